@@ -8,6 +8,7 @@
 //! A few queries at a time are compiled on blocking threads. Rows are decoded in the caller's task; the actor
 //! only schedules statements.
 
+mod diagnosis;
 pub mod flame;
 mod id_cache;
 mod rows;

@@ -9,6 +9,7 @@ mod access;
 mod attributes;
 mod counting;
 mod crash;
+mod diagnosis;
 mod fairness;
 mod fence;
 mod insert;

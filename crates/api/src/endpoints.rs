@@ -8,6 +8,7 @@ use crate::agents::{AgentFilter, AgentsResponse};
 use crate::cluster::{
     DrainPlan, KnownAgent, MemberOptions, MemberReport, Members, Overview, Reachability, Removed, Status,
 };
+use crate::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChanges};
 use crate::diagnostics::{DoctorReport, EventFilter, EventPage, LogFilter, LogLines, NodeFilter, Settings};
 use crate::dictionary::{
     DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
@@ -52,6 +53,10 @@ endpoints! {
     FOLDED_STACKS: Get "/v1/profile/folded", ProfileRequest => Text;
     /// Request rates, errors and latencies of the active services.
     TOP: Get "/v1/top", TopRequest => TopResponse;
+    /// The health of services, and the causes of their problems.
+    DIAGNOSIS: Get "/v1/diagnosis", DiagnosisRequest => Diagnosis;
+    /// Deployments, restarts, signals and OOM kills of services.
+    CHANGES: Get "/v1/changes", ChangesRequest => ServiceChanges;
     /// Streams live requests from the whole cluster until the client disconnects.
     OBSERVE: Get "/v1/observe", LiveFilter => Lines<LiveLine>;
     /// All agents in the cluster.

@@ -6,6 +6,7 @@
 
 pub mod agents;
 pub mod cluster;
+pub mod diagnosis;
 pub mod diagnostics;
 pub mod dictionary;
 pub mod endpoints;

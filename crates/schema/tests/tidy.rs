@@ -73,6 +73,7 @@ const PURE: &[&str] = &[
     "crates/protocols/src/",
     "crates/receivers/src/",
     "crates/traceql/src/",
+    "crates/diagnosis/src/",
     "agent/src/network/flow",
     "agent/src/network/packet",
     "agent/src/ebpf/correlation",

@@ -9,6 +9,7 @@ mod authorization;
 mod cluster;
 mod connection;
 mod cross_site;
+mod diagnosis;
 mod endpoints;
 mod fleet;
 mod forward;
@@ -99,6 +100,7 @@ fn routes() -> Router<Services> {
         .merge(trace::routes())
         .merge(profile::routes())
         .merge(top::routes())
+        .merge(diagnosis::routes())
         .merge(prometheus::routes())
         .merge(loki::routes())
         .route("/metrics", get(metrics))

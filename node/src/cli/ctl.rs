@@ -11,6 +11,7 @@ mod calls;
 mod cert;
 mod client;
 mod debug;
+mod diagnose;
 mod dict;
 mod doctor;
 mod events;
@@ -45,6 +46,8 @@ use client::{Client, ConnectionOptions, QueryResult};
 pub(crate) enum ClientCommand {
     /// Show live request rate, errors, latency and callers for each service.
     Top(WithConnection<top::Arguments>),
+    /// Show which services are unhealthy, and why.
+    Diagnose(WithConnection<diagnose::Arguments>),
     /// Run a SQL query.
     Query(WithConnection<query::Arguments>),
     /// Show a trace as a tree, with each span's duration and how it was linked to its parent.
@@ -72,6 +75,7 @@ impl ClientCommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         match self {
             Self::Top(command) => top::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Diagnose(command) => diagnose::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Query(command) => query::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Trace(command) => trace::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Logs(command) => logs::run(&Client::new(&command.access)?, command.arguments).await,

@@ -31,6 +31,13 @@ async fn top_and_traces_show_ingested_requests() {
     let (_, table) = node.ctl(&["top", "--once", "--seconds", "600"]).await;
     assert!(table.contains("10.0% (5)"), "{table}");
 
+    let (code, health) = node.ctl(&["diagnose", "--at", "0s"]).await;
+    assert_eq!(code, Some(0), "{health}");
+    for path in ["diagnosis?time=soon", "diagnosis?timezone=Mars", "changes", "changes?service=a&from=2&to=1"]
+    {
+        assert_eq!(node.page(&format!("/v1/{path}")).await.status, 400, "{path}");
+    }
+
     let row_id = format!("{}-{agent_id}-0-2-0-0-0", second * 1_000_000);
     let (code, tree) = node.ctl(&["trace", &row_id]).await;
     assert!(code == Some(0) && tree.contains("HTTP GET") && tree.contains("normal 200"), "{tree}");

@@ -367,6 +367,7 @@ pub(crate) fn requests(agent_id: u32, seq: u64, rows: u32, second: u64) -> Batch
 
 /// The arguments of `metaflow` for a client command, with `ctl` in front of the administrative ones.
 pub(crate) fn command_line<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
-    let is_top_level = matches!(arguments, ["top" | "query" | "trace" | "logs" | "profile" | "doctor", ..]);
+    let is_top_level =
+        matches!(arguments, ["top" | "query" | "trace" | "logs" | "profile" | "doctor" | "diagnose", ..]);
     (!is_top_level).then_some("ctl").into_iter().chain(arguments.iter().copied()).collect()
 }

@@ -29,6 +29,15 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("/loki/api/v1/labels", "logs by LogQL, compatible with Loki"),
     ("/tempo/api/search", "traces by TraceQL (<code>q</code>), compatible with Tempo"),
     ("/v1/top?seconds=60", "request rates, errors and latencies of the active services"),
+    (
+        "/v1/diagnosis",
+        "the health of services and the causes of their problems; <code>service</code>, <code>time</code>",
+    ),
+    (
+        "/v1/changes",
+        "deployments, restarts, signals and OOM kills; <code>service</code>, <code>from</code>, \
+         <code>to</code>",
+    ),
     ("/v1/openapi.json", "the OpenAPI description of this API"),
     ("/v1/agents", "agents known to this node"),
     ("/v1/cluster/agents", "all agents in the cluster"),

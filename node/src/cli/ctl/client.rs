@@ -293,6 +293,11 @@ impl Client {
         Ok(request.body(body).send().await?)
     }
 
+    /// The node's URL, for links to its UI.
+    pub(super) fn url(&self) -> &str {
+        &self.base
+    }
+
     fn unreachable(&self, cause: &http::Error) -> Failure {
         Failure::Unreachable(format!(
             "cannot reach a node at {}: {cause}; check that it is running and that --url (METAFLOW_URL) is \

@@ -68,7 +68,7 @@ fn readable(value: &Value, schema: &ColumnSchema, timezone: &str) -> Option<Stri
 }
 
 /// The name of the local time zone, if it can be determined: this process's, or else the machine's.
-fn local_timezone() -> Option<String> {
+pub(super) fn local_timezone() -> Option<String> {
     let machine = || fs::read_link("/etc/localtime").ok()?.into_os_string().into_string().ok();
     zone_name(&env::var("TZ").ok().or_else(machine)?)
 }

@@ -1,0 +1,178 @@
+//! The health of services, the causes of their problems, and the changes that they went through.
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::query::Partial;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
+#[serde(default)]
+pub struct DiagnosisRequest {
+    /// Only report this service, and the findings that it causes or is affected by.
+    pub service: Option<String>,
+    /// The Unix time in seconds to diagnose. Defaults to now.
+    pub time: Option<u32>,
+    /// The IANA time zone of the times in sentences. Defaults to UTC.
+    pub timezone: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Diagnosis {
+    /// The Unix time in seconds that was diagnosed.
+    pub time: u32,
+    /// One per root cause, the most serious first. Empty if nothing is wrong.
+    pub findings: Vec<Finding>,
+    /// The worst first.
+    pub services: Vec<ServiceHealth>,
+    /// What the diagnosis had to leave out.
+    pub notes: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partial: Option<Partial>,
+}
+
+/// A problem and the deepest service that explains it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Finding {
+    /// The symptom and its cause in one sentence.
+    pub summary: String,
+    /// The service in which the problem originates.
+    pub service: String,
+    /// How it shows in that service or in calls to it.
+    pub state: State,
+    pub cause: Cause,
+    /// What the cause refers to, such as the instance, function or client. May be empty.
+    pub subject: String,
+    /// When the problem began, in Unix seconds.
+    pub since: u32,
+    /// The other services whose problems it explains, the nearest callers first.
+    pub affected: Vec<String>,
+    /// The observations behind the summary, the strongest first.
+    pub evidence: Vec<Evidence>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Evidence {
+    pub text: String,
+    /// The path and query of the UI page that shows it.
+    pub link: String,
+}
+
+/// How a service compares with its own recent past. The worst sorts first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    /// It is being called, but responds to nothing.
+    Down,
+    /// More requests end in errors or timeouts.
+    Failing,
+    Slow,
+    /// Its steady traffic has ended, and no call to it fails.
+    NoData,
+    #[default]
+    Healthy,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// A process was killed for lack of memory.
+    OutOfMemory,
+    /// A process was killed by a signal, or exited with an error.
+    Crash,
+    /// A process was stopped or suspended.
+    Stopped,
+    /// The problem began when the service's processes were replaced, or is limited to a new version.
+    Deployment,
+    /// Statements wait for another transaction.
+    Lock,
+    /// Packets are lost, or the network is slow.
+    Network,
+    /// Connections are refused or time out.
+    Unreachable,
+    /// Requests are accepted and get no response.
+    Hang,
+    Instance,
+    Cpu,
+    /// The request rate has risen.
+    Traffic,
+    Client,
+    /// An endpoint, statement or DNS name.
+    Endpoint,
+    /// The service is known, but not what is wrong in it.
+    #[default]
+    Unknown,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ServiceHealth {
+    pub service: String,
+    pub state: State,
+    /// When the state began, in Unix seconds. Absent if the service is healthy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub since: Option<u32>,
+    /// The figures behind the state. Empty if the service is healthy.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
+pub struct ChangesRequest {
+    pub service: String,
+    /// Unix seconds. Defaults to an hour before `to`.
+    pub from: Option<u32>,
+    /// Unix seconds. Defaults to now.
+    pub to: Option<u32>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ServiceChanges {
+    /// The oldest first.
+    pub changes: Vec<ServiceChange>,
+    /// Whether older changes were left out because there are too many, or the range exceeds a day.
+    pub truncated: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partial: Option<Partial>,
+}
+
+/// Something that happened to a service's processes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ServiceChange {
+    /// Unix seconds.
+    pub time: u32,
+    pub kind: ChangeKind,
+    /// A predicate for the service's name, such as "was killed by SIGKILL from bash".
+    pub text: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangeKind {
+    OutOfMemory,
+    /// A process died of a signal, or exited with an error.
+    Crash,
+    /// A process was terminated or suspended.
+    Signal,
+    /// A version or image began to serve requests.
+    Deployment,
+    #[default]
+    Restart,
+}
+
+impl State {
+    /// The state as it is written in a sentence.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Down => "down",
+            Self::Failing => "failing",
+            Self::Slow => "slow",
+            Self::NoData => "no data",
+            Self::Healthy => "healthy",
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Causes among the things that happened to a service's processes.
+
+use metaflow_api::diagnosis::Cause;
+
+use super::{Case, Clue};
+use crate::changes::{Action, Change};
+use crate::health::Signal;
+
+/// For how long a crash is reported if requests show nothing of it.
+pub(crate) const EXIT_SECONDS: u32 = 120;
+/// How long before and after the start of an incident a change still counts as its beginning. A longer time
+/// would blame the fix for one incident for the next.
+const BEFORE_SECONDS: u32 = 40;
+const AFTER_SECONDS: u32 = 25;
+
+/// A process died or was stopped, and the service has not got over it.
+pub(super) fn end(case: &Case) -> Option<Clue> {
+    let from = match case.signal() {
+        Signal::Exit => crashing_since(case)?,
+        _ => case.window().since.saturating_sub(BEFORE_SECONDS),
+    };
+    let since = |actions: &[Action]| -> Vec<&Change> {
+        case.details.changes.iter().filter(|it| it.time >= from && actions.contains(&it.action)).collect()
+    };
+    let is_absent = case.is_absent();
+    let (killed, ended) = (since(&[Action::Killed]), since(&[Action::Killed, Action::Failed]));
+    let has_started =
+        |change: &Change| since(&[Action::Started, Action::Deployed]).iter().any(|it| it.time >= change.time);
+    // Tests and jobs are ended with SIGKILL, and nothing starts them again.
+    let is_crash = |last: &&Change| last.subject != "SIGKILL" || has_started(last);
+    let is_crashing = match case.signal() {
+        Signal::Exit => killed.last().is_some_and(is_crash),
+        _ => killed.len() > 1,
+    };
+    let (mut stopped, suspended) = (since(&[Action::Stopped]), since(&[Action::Suspended]));
+    if stopped.is_empty() {
+        stopped = since(&[Action::Exited]);
+    }
+    let is_running = stopped.last().is_some_and(|last| has_started(last));
+    let candidates = [
+        (Cause::OutOfMemory, since(&[Action::OutOfMemory]), true),
+        (Cause::Crash, killed, is_absent || is_crashing),
+        (Cause::Stopped, suspended, case.is_waiting() || is_absent),
+        (Cause::Stopped, stopped, is_absent && !is_running && !case.is_waiting() && ended.is_empty()),
+        (Cause::Crash, ended, is_absent && !case.is_waiting()),
+    ];
+    let (cause, changes, _) =
+        candidates.into_iter().find(|(_, changes, holds)| *holds && !changes.is_empty())?;
+    let last = changes.last()?;
+    let time = case.zone.clock(last.time);
+    let text = match changes.len() {
+        1 => format!("it {} at {time}", last.text),
+        times => format!("it {} {times} times, last at {time}", last.text),
+    };
+    Some(Clue { cause, subject: last.subject.clone(), text, link: case.service_link() })
+}
+
+/// The first of the crashes that follow each other closely until now.
+pub(super) fn crashing_since(case: &Case) -> Option<u32> {
+    let changes = case.details.changes.iter().rev();
+    let mut since = None;
+    for change in changes.filter(|it| matches!(it.action, Action::OutOfMemory | Action::Killed)) {
+        if change.time + EXIT_SECONDS < since.unwrap_or_else(|| case.window().end) {
+            break;
+        }
+        since = Some(change.time);
+    }
+    since
+}
+
+pub(super) fn deployment(case: &Case) -> Option<Clue> {
+    at_start(case, &[Action::Deployed])
+}
+
+/// Without a version, a new process is the only sign of a deployment, and SIGHUP of a new configuration.
+pub(super) fn restart(case: &Case) -> Option<Clue> {
+    at_start(case, &[Action::Started, Action::Reloaded]).filter(|_| end(case).is_none())
+}
+
+fn at_start(case: &Case, actions: &[Action]) -> Option<Clue> {
+    let since = case.window().since;
+    let times = since.saturating_sub(BEFORE_SECONDS)..=since.saturating_add(AFTER_SECONDS);
+    let all = || case.details.changes.iter().filter(|it| actions.contains(&it.action));
+    // Something that happens all the time is near every incident.
+    let is_rare = all().filter(|it| it.time < *times.start()).count() < 5;
+    let change = all().find(|it| is_rare && times.contains(&it.time))?;
+    let text = format!("it {} at {}, when this began", change.text, case.zone.clock(change.time));
+    Some(Clue { cause: Cause::Deployment, subject: change.subject.clone(), text, link: case.service_link() })
+}

@@ -1,0 +1,148 @@
+//! Causes in the network and the CPU.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use metaflow_api::diagnosis::Cause;
+use serde::Deserialize;
+
+use super::{Case, Clue, breakdown::surge, observation};
+use crate::health::ADDED_MICROS_MIN;
+use crate::series::{Comparison, ratio};
+use crate::text::{amount, code, duration, link, link_for, percent, plain};
+
+/// TCP's shortest retransmission timeout.
+const RETRANSMISSION_MICROS: f64 = 200_000.0;
+/// A larger slowdown deserves a finding even if a busy host is the reason.
+const CONTENTION_MICROS_MAX: f64 = 250_000.0;
+/// Frames of interpreters and virtual machines, which say nothing about the program.
+const RUNTIME_PREFIXES: [&str; 9] =
+    ["[", "_Py", "Py", "v8::", "Builtins_", "node::", "uv_", "Interpreter", "runtime."];
+
+/// The packets to and from a service.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Packets {
+    pub(crate) packets: f64,
+    /// Without those of SYNs, which a full accept queue causes too.
+    pub(crate) retransmissions: f64,
+    pub(crate) handshake_micros: Option<f64>,
+}
+
+/// The CPU time of one call stack, in microseconds.
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct Stack {
+    pub(crate) process: String,
+    /// The frames from the root, joined by `;`.
+    pub(crate) frames: String,
+    pub(crate) before: f64,
+    pub(crate) during: f64,
+}
+
+/// A host of the service or of its clients during the incident.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Host {
+    pub(crate) name: String,
+    pub(crate) cpus: f64,
+    pub(crate) load: f64,
+    pub(crate) idle_cpus: Option<f64>,
+}
+
+pub(super) fn network(case: &Case) -> Option<Clue> {
+    let [before, during] = case.details.packets;
+    let comparison = case.node.comparison();
+    let (usual, now) =
+        (ratio(before.retransmissions, before.packets), ratio(during.retransmissions, during.packets));
+    let added = (now - usual) * during.packets;
+    let explains = added * RETRANSMISSION_MICROS >= 0.2 * comparison.added_micros();
+    let is_loss = added >= 10.0 && now >= 4.0 * usual && (now >= 0.02 || explains && case.node.is_outside);
+    // A server that does not keep up with its connections makes its clients retransmit as well.
+    let served = case.window().compare(&case.node.sides.server);
+    let is_overloaded =
+        served.is_slower() && served.added_mean_micros() >= ADDED_MICROS_MIN || surge(case).is_some();
+    let text = if is_loss && !is_overloaded && case.is_waiting() {
+        format!("packets are being lost, and {} are retransmitted, up from {}", percent(now), percent(usual))
+    } else {
+        let (usual, now) = before.handshake_micros.zip(during.handshake_micros)?;
+        let explains = now - usual >= (0.2 * comparison.added_mean_micros()).max(10_000.0);
+        (explains && now >= 3.0 * usual && during.retransmissions < 10.0 && case.is_waiting()).then(|| {
+            format!("the network's round-trip time is {}, up from {}", duration(now), duration(usual))
+        })?
+    };
+    Some(Clue { cause: Cause::Network, subject: String::new(), text, link: case.service_link() })
+}
+
+pub(super) fn cpu(case: &Case) -> Option<Clue> {
+    let (window, stacks) = (case.window(), &case.details.stacks);
+    let comparison = case.node.comparison();
+    let Comparison { before: requests_before, during: requests } = case.node.served();
+    let (before, during) = stacks.iter().fold((0.0, 0.0), |sum, it| (sum.0 + it.before, sum.1 + it.during));
+    let scale = ratio(window.during_seconds(), window.before_seconds());
+    let cpus = |micros: f64| micros / 1e6 / window.during_seconds();
+    let added = during - before * scale;
+    // More CPU for as many more requests is a surge.
+    let is_costlier = during * requests_before.requests >= 2.0 * before * requests.requests;
+    let explains = cpus(added) >= 0.02 && added >= 0.2 * comparison.added_micros();
+    // On a busy host, or behind a queue, a little CPU time adds much latency.
+    let is_large = explains || cpus(added) >= 0.25 || cpus(added) >= 0.05 && during >= 4.0 * before * scale;
+    if !(case.is_waiting() && scale > 0.0 && during >= 2.0 * before * scale && is_costlier && is_large) {
+        return None;
+    }
+    let process = &stacks.iter().max_by(|a, b| a.during.total_cmp(&b.during))?.process;
+    let mut text = format!("it uses {} CPUs, up from {}", amount(cpus(during)), amount(cpus(before * scale)));
+    let function = hottest(stacks, scale, added);
+    if let Some((name, time)) = function {
+        text += &format!(", and {} of the increase is in {}", percent(time / added), code(name));
+    }
+    let name = function.map_or("", |(name, _)| name);
+    let baseline = window.baseline.first().map(|it| format!("{}-{}", it.start, it.end)).unwrap_or_default();
+    let link = link_for("profiles", process, window.during(), &[("before", &baseline), ("find", name)]);
+    Some(Clue { cause: Cause::Cpu, subject: plain(name), text, link })
+}
+
+/// The innermost function with most of the added time, and that time. `scale` converts the baseline's times.
+fn hottest(stacks: &[Stack], scale: f64, added: f64) -> Option<(&str, f64)> {
+    // The added time including callees, and the depth weighted by time.
+    let mut functions: BTreeMap<&str, (f64, f64, f64)> = BTreeMap::new();
+    for stack in stacks {
+        let mut seen = BTreeSet::new();
+        for (depth, name) in stack.frames.split(';').enumerate().filter(|(_, name)| seen.insert(*name)) {
+            let (time, depths, total) = functions.entry(name).or_default();
+            *time += stack.during - stack.before * scale;
+            *depths += depth as f64 * stack.during;
+            *total += stack.during;
+        }
+    }
+    functions.retain(|name, (time, ..)| {
+        *time >= 0.5 * added && !name.is_empty() && !RUNTIME_PREFIXES.iter().any(|it| name.starts_with(it))
+    });
+    // A script's function is of more use than the native one that it calls.
+    let is_script = |name: &str| name.ends_with(')') && name.contains(" (") || name.starts_with("JS:");
+    let rank = |name: &str, (_, depths, total): (f64, f64, f64)| (is_script(name), ratio(depths, total));
+    let ranked = functions.into_iter().map(|(name, sums)| (rank(name, sums), name, sums.0));
+    ranked
+        .max_by(|(a, ..), (b, ..)| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)))
+        .map(|(_, name, time)| (name, time))
+}
+
+pub(super) fn busy_host(case: &Case) -> Option<Clue> {
+    let host = busiest(case).filter(|_| case.is_waiting())?;
+    let (name, load) = (plain(&host.name), amount(host.load));
+    let text = format!("the host {name} is busy, with a load of {load} on {:.0} CPUs", host.cpus);
+    Some(observation(text, link("profiles", "", case.window(), &[("host", &host.name)])))
+}
+
+/// The added latency that waiting for a CPU can account for.
+pub(super) fn contention_micros(case: &Case) -> f64 {
+    let Some(host) = busiest(case) else { return 0.0 };
+    let usual = case.node.comparison().before.mean_micros();
+    // The load average lags behind.
+    let stretch = (1.5 * host.load / host.cpus).max(3.0);
+    (stretch * (usual + ADDED_MICROS_MIN)).min(usual + CONTENTION_MICROS_MAX)
+}
+
+fn busiest<'a>(case: &Case<'a>) -> Option<&'a Host> {
+    let is_busy = |host: &&Host| {
+        host.cpus > 0.0
+            && (host.load >= host.cpus || host.idle_cpus.is_some_and(|idle| idle <= 0.2 * host.cpus))
+    };
+    case.details.hosts.iter().filter(is_busy).max_by(|a, b| (a.load / a.cpus).total_cmp(&(b.load / b.cpus)))
+}
