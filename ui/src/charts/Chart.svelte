@@ -8,6 +8,7 @@
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
   import { color, faded } from "./colors";
+  import Markers from "./Markers.svelte";
 
   interface Series {
     name: string;
@@ -135,6 +136,7 @@
   );
 </script>
 
+{#if view.page === "service"}<Markers service={view.subject} {range} {height} left={SCALE} />{/if}
 <div class="chart" role="img" aria-label="{label}. {summary}" ondblclick={widen} bind:clientWidth={width}>
   <div bind:this={box}></div>
 </div>

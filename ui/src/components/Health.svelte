@@ -2,8 +2,8 @@
 <script lang="ts">
   import type { State } from "../api/services";
 
-  const WORDS = { failing: "failing", errors: "some errors", fine: "healthy" };
-  let { state, words = WORDS[state] }: { state: State; words?: string } = $props();
+  const WORDS = { failing: "failing", errors: "some errors", fine: "healthy", unknown: "unknown" };
+  let { state, words = WORDS[state] }: { state: State | "unknown"; words?: string } = $props();
 </script>
 
 <i class={state} title={words}><span class="unseen">{words}</span></i>
@@ -20,6 +20,10 @@
   }
   .errors {
     background: var(--warn);
+  }
+  .unknown {
+    border: 1.5px solid var(--quiet);
+    background: none;
   }
   /* A diamond, so that the state does not depend on color alone. */
   .failing {

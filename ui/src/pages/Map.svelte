@@ -2,6 +2,8 @@
 <script lang="ts">
   import ServiceMap from "../charts/ServiceMap.svelte";
   import { query } from "../api/client";
+  import { withDeadCalls } from "../api/deadCalls";
+  import { deadCalls } from "../api/diagnosis";
   import { createResource } from "../api/resource.svelte";
   import {
     ATTRIBUTES,
@@ -27,13 +29,17 @@
     const range = clock.settled(time);
     const onlyErrors = view.get("only") === "errors";
     const wanted = groupByKey(view.get("group"));
+    const dead = deadCalls(time, filter, signal);
     const counts = (await query(countStatement(time, filter), signal)).rows[0];
     const group = wanted ?? defaultGroup(counts);
     const data = await query(callsStatement(group, time, filter), signal);
     return {
       group,
       groups: availableGroups(counts, group),
-      ...buildGraph(withRates(data, range), onlyErrors),
+      ...buildGraph(
+        withDeadCalls(withRates(data, range), group.key === "service" ? await dead : []),
+        onlyErrors,
+      ),
     };
   });
 

@@ -1,12 +1,14 @@
-<!-- Landing page: all services with their request rate, errors, latency and callers. -->
+<!-- Landing page: what is wrong and why, then all services with their health and figures, worst first. -->
 <script lang="ts">
   import Sparkline from "../charts/Sparkline.svelte";
   import { amount, duration, percent } from "../format";
   import { query, type QueryResult } from "../api/client";
+  import { CONDITIONS, diagnose, formerCalls, type Condition } from "../api/diagnosis";
   import { createResource } from "../api/resource.svelte";
-  import { latencyAccuracy, services, statements, type Service, type State } from "../api/services";
+  import { latencyAccuracy, services, statements, type Service } from "../api/services";
   import ResourceView from "../components/ResourceView.svelte";
   import Empty from "../components/Empty.svelte";
+  import Findings from "../components/Findings.svelte";
   import Heading from "../components/Heading.svelte";
   import Health from "../components/Health.svelte";
   import Panel from "../components/Panel.svelte";
@@ -29,20 +31,52 @@
     return services(await Promise.all([figures!, latency!, timeSeries!, callers!]), range);
   });
 
-  const STATES: [State, string, string][] = [
-    ["failing", "failing", "At least 5 % of requests end in a server error or a timeout"],
-    ["errors", "with errors", "At least 1 % server errors and timeouts, or 10 % errors of any kind"],
-    ["fine", "healthy", "Few or no requests fail"],
-  ];
+  const diagnosis = createResource(async (signal) => {
+    const { time, filter } = view;
+    const result = await diagnose(time, signal);
+    return { ...result, former: await formerCalls(result, ["down", "no_data"], filter, signal) };
+  });
+
+  /** `condition` is undefined while the diagnosis is missing. A lower `rank` is worse. */
+  type Listed = Service & { condition?: Condition; reason?: string; rank: number };
+
+  /** Adds each service's health, and the services that are gone. */
+  function withHealth(active: Service[]): Listed[] {
+    const { services = [], former = [] } = diagnosis.data ?? {};
+    const health = new Map(services.map((it, at) => [it.service, { ...it, at }]));
+    const gone = [...Map.groupBy(former, ({ server }) => `${server}`)]
+      .filter(([name]) => !active.some((service) => service.name === name))
+      .map(([name, calls]) =>
+        withoutRequests(
+          name,
+          calls.map(({ client }) => `${client}`),
+        ),
+      );
+    return [...active, ...gone].map((service) => {
+      const { state = diagnosis.data && "no_data", reason, at } = health.get(service.name) ?? {};
+      const rank = state === "healthy" ? services.length + 1 : (at ?? services.length);
+      return { ...service, condition: state, reason, rank };
+    });
+  }
+
+  const withoutRequests = (name: string, callers: string[]): Service => ({
+    ...{ name, kind: "", protocols: "", instances: 0, rate: 0, errors: 0, serverErrors: 0, state: "fine" },
+    ...{ hasPending: false, p50: null, p95: null, timeSeries: [] },
+    callers: callers.slice(0, 3),
+    callersCount: callers.length,
+  });
+
+  const TONES = { failing: "bad", errors: "warn", fine: "quiet", unknown: "quiet" };
 
   // Sort by the displayed precision, so that tiny changes do not reorder rows.
   const steady = (value: number | null) => (value === null ? null : Number(value.toPrecision(3)));
 
-  const columns: Column<Service>[] = $derived([
+  const columns: Column<Listed>[] = $derived([
     { key: "name", name: "Service", by: (row) => row.name },
+    { key: "health", name: "Health", by: (row) => row.rank },
     { key: "protocol", name: "Protocol", class: "roomy", by: (row) => row.protocols },
     { key: "course", name: "", class: "roomy" },
-    { key: "rate", name: "Requests/s", class: "number", by: (row) => steady(row.rate) },
+    { key: "rate", name: "Requests/s", class: "number roomy", by: (row) => steady(row.rate) },
     { key: "errors", name: "Errors", class: "number", by: (row) => steady(row.errors) },
     {
       key: "p50",
@@ -54,7 +88,7 @@
     {
       key: "p95",
       name: "p95",
-      class: "number roomy",
+      class: "number",
       title: `95th percentile latency ${latencyAccuracy(view.time)}`,
       by: (row) => steady(row.p95),
     },
@@ -63,8 +97,15 @@
 </script>
 
 <Heading title="Services" />
+<!-- If the list fails too, one error message is enough. -->
+{#if !found.failure && (diagnosis.data || diagnosis.failure)}
+  <ResourceView of={diagnosis}>
+    {#snippet children({ findings })}<Findings {findings} />{/snippet}
+  </ResourceView>
+{/if}
 <ResourceView of={found}>
-  {#snippet children(all)}
+  {#snippet children(active)}
+    {const all = $derived(withHealth(active))}
     {#if all.length === 0}
       <Panel>
         <Empty title="No requests in this time range">
@@ -76,30 +117,35 @@
       </Panel>
     {:else}
       <nav class="states" aria-label="Service health">
-        {#each STATES as [state, words, title] (state)}
-          <a
-            {title}
-            href={view.linkHere({ state: view.get("state") === state ? undefined : state })}
-            aria-current={view.get("state") === state ? "true" : undefined}
-          >
-            <Health {state} />
-            <b>{all.filter((service) => service.state === state).length}</b>
-            {words}
-          </a>
+        {#each Object.entries(CONDITIONS) as [state, { name, light, about }] (state)}
+          {const count = $derived(all.filter(({ condition }) => condition === state).length)}
+          {const isChosen = $derived(view.get("state") === state)}
+          {#if count || isChosen}
+            <a
+              title={about}
+              href={view.linkHere({ state: isChosen ? undefined : state })}
+              aria-current={isChosen ? "true" : undefined}
+            >
+              <Health state={light} words="" />
+              <b>{count}</b>
+              {name}
+            </a>
+          {/if}
         {/each}
       </nav>
       <Panel>
         <Table
           label="Services"
           {columns}
-          rows={all.filter((service) => !view.get("state") || service.state === view.get("state"))}
+          rows={all.filter((service) => !view.get("state") || service.condition === view.get("state"))}
           key={(service) => `${service.kind}/${service.name}`}
-          order="-rate"
+          order="health"
         >
           {#snippet row(service)}
+            {const condition = $derived(service.condition && CONDITIONS[service.condition])}
             <th scope="row">
               <span class="name">
-                <Health state={service.state} />
+                <Health state={condition?.light ?? "unknown"} words="" />
                 <a href={serviceLink(service.name)}>{service.name || "(unknown)"}</a>
                 {#if service.instances > 1}<span class="quiet">×{service.instances}</span>{/if}
                 {#if service.hasPending}
@@ -107,14 +153,15 @@
                 {/if}
               </span>
             </th>
+            <td class={TONES[condition?.light ?? "unknown"]} title={service.reason}>{condition?.name}</td>
             <td class="roomy quiet">{service.protocols}</td>
             <td class="roomy"><Sparkline values={service.timeSeries} /></td>
-            <td class="number">{amount(service.rate)}</td>
+            <td class="number roomy">{amount(service.rate)}</td>
             <td class={["number", { failing: "bad", errors: "warn", fine: "" }[service.state]]}>
-              {service.errors ? percent(service.errors) : "0"}
+              {service.errors ? percent(service.errors) : service.rate ? "0" : "–"}
             </td>
             <td class="number roomy">{duration(service.p50)}</td>
-            <td class="number roomy">{duration(service.p95)}</td>
+            <td class="number">{duration(service.p95)}</td>
             <td class="roomy callers">
               {#each service.callers as caller, at (caller)}
                 {at ? ", " : ""}<a href={serviceLink(caller)}>{caller}</a>
@@ -135,6 +182,7 @@
     display: flex;
     flex-wrap: wrap;
     gap: 8px;
+    min-height: 33px;
     margin-bottom: 12px;
   }
   .states a {

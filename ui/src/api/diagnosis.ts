@@ -1,0 +1,99 @@
+/** The node's diagnosis (docs/diagnosis.md): findings, service health and changes. */
+
+import { preferences } from "../state/preferences.svelte";
+import type { Time } from "../state/url";
+import { get, query, type Row } from "./client";
+import { quoted } from "./filter";
+import type { State } from "./services";
+import { where } from "./statement";
+
+export type Condition = "down" | "failing" | "slow" | "no_data" | "healthy";
+
+export interface Finding {
+  summary: string;
+  service: string;
+  state: Condition;
+  affected: string[];
+  evidence: { text: string; link: string }[];
+}
+
+export interface Diagnosis {
+  time: number;
+  findings: Finding[];
+  /** The worst first. */
+  services: { service: string; state: Condition; reason?: string }[];
+  notes: string[];
+}
+
+export interface Change {
+  time: number;
+  kind: "out_of_memory" | "crash" | "signal" | "deployment" | "restart";
+  text: string;
+}
+
+/** The worst first. `light` is the indicator's color. */
+export const CONDITIONS: Record<Condition, { name: string; light: State | "unknown"; about: string }> = {
+  down: { name: "down", light: "failing", about: "Is being called, but responds to nothing" },
+  failing: { name: "failing", light: "failing", about: "Has more errors or timeouts than usual" },
+  slow: { name: "slow", light: "errors", about: "Takes at least twice as long as usual" },
+  no_data: { name: "no data", light: "unknown", about: "Its steady requests have ended" },
+  healthy: { name: "healthy", light: "fine", about: "Is like in its recent past" },
+};
+
+/** The node remembers a dead service for this long. */
+const REMEMBERED_SECONDS = 86_400;
+const MISSING_MAX = 100;
+
+/** Diagnoses the end of a time range. */
+export function diagnose(time: Time, signal: AbortSignal): Promise<Diagnosis> {
+  const parameters = new URLSearchParams("to" in time ? { time: `${Math.ceil(time.to)}` } : {});
+  if (preferences.zone === "local") {
+    parameters.set("timezone", Intl.DateTimeFormat().resolvedOptions().timeZone);
+  }
+  return get(`/v1/diagnosis?${parameters}`, signal);
+}
+
+/** The earlier calls (`client`, `server`) to the services in these conditions, which may have none now. */
+export async function formerCalls(
+  { time, services }: Diagnosis,
+  conditions: Condition[],
+  filter: string,
+  signal: AbortSignal,
+): Promise<Row[]> {
+  const names = services.filter(({ state }) => conditions.includes(state)).slice(0, MISSING_MAX);
+  if (!names.length) return [];
+  const servers = `auto_service_1 IN (${names.map(({ service }) => quoted(service)).join(", ")})`;
+  const sql = `SELECT auto_service_0 AS client, auto_service_1 AS server, Sum(request) AS requests
+FROM application_map ${where({ from: time - REMEMBERED_SECONDS, to: time }, filter, servers)}
+GROUP BY client, server ORDER BY requests DESC LIMIT ${10 * MISSING_MAX}`;
+  return (await query(sql, signal)).rows;
+}
+
+/** The calls to services that are down. A map is still useful without them, so this does not fail. */
+export const deadCalls = (time: Time, filter: string, signal: AbortSignal) =>
+  diagnose(time, signal)
+    .then((diagnosis) => formerCalls(diagnosis, ["down"], filter, signal))
+    .catch((): Row[] => []);
+
+/** Splits a sentence at its backticks. The parts at odd positions are code. */
+export const parts = (sentence: string) => sentence.split("`");
+
+let latest: { key: string; changes: Promise<Change[]> } | undefined;
+
+/** The changes of a service. The charts of a page share one request for each `version`. */
+export function changes(service: string, time: Time, now: number, version: string): Promise<Change[]> {
+  const key = JSON.stringify([service, time, version]);
+  if (latest?.key !== key) {
+    const { from, to } = "last" in time ? { from: now - time.last, to: now } : time;
+    const parameters = new URLSearchParams({
+      service,
+      from: `${Math.max(Math.floor(from), 0)}`,
+      to: `${Math.ceil(to)}`,
+    });
+    latest = {
+      key,
+      changes: get<{ changes: Change[] }>(`/v1/changes?${parameters}`).then((it) => it.changes),
+    };
+  }
+  return latest.changes;
+}
