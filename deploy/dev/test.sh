@@ -188,6 +188,7 @@ verb_test() {
         try_step "Go versions" verb_go
         try_step "tests" run_tests all
         try_step "UI browser tests" check_ui_in_browser
+        try_step "incidents" verb_incidents
         try_step "Grafana" "$ROOT/dev" grafana
         try_step "field tests" verb_field
         try_step "Kubernetes" "$ROOT/dev" kubernetes

@@ -1,0 +1,139 @@
+/**
+ * Switches on the demo shop's incidents, and checks that `metaflow diagnose` names the service and the cause,
+ * and that the first screen leads to the evidence. `./dev incidents` starts the demo and runs this.
+ */
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { writeFile } from "node:fs/promises";
+import { after, before, test } from "node:test";
+import { setTimeout } from "node:timers/promises";
+
+import AxeBuilder from "@axe-core/playwright";
+import { chromium } from "playwright-core";
+
+const { env } = process;
+const url = env.METAFLOW_URL;
+const SHOP = /^(nginx|catalog|cart|checkout|payments|redis|postgres|stock-sync|shopper)/;
+const DIAGNOSIS_SECONDS_MAX = 120;
+const POLL_MS = 5_000;
+
+const request = (page, text) => page.getByRole("table", { name: "Requests" }).getByText(text).first();
+const marker = (page, name) => page.getByRole("img", { name }).first();
+
+/** What the finding must say, and what the page behind its first link must show. */
+const INCIDENTS = {
+  lock: {
+    finding: { service: /^postgres/, cause: /^lock$/, summary: /`UPDATE stock` waits for .* of stock-sync/ },
+    evidence: (page) => request(page, /UPDATE stock/),
+  },
+  "bad-instance": {
+    finding: { service: /^catalog$/, cause: /^instance$/, summary: /1 of its 2 instances/ },
+    evidence: (page) => request(page, /500/),
+  },
+  cpu: {
+    finding: { service: /^catalog$/, cause: /^cpu$/, subject: /rank_products/ },
+    evidence: (page) => page.getByRole("application", { name: /Flame graph of catalog/ }),
+  },
+  crash: {
+    finding: { service: /^payments$/, cause: /^crash$/, subject: /^SIGSEGV$/ },
+    evidence: (page) => marker(page, /payments was killed by SIGSEGV/),
+  },
+  oom: {
+    finding: { service: /^cart$/, cause: /^out_of_memory$/ },
+    evidence: (page) => marker(page, /cart ran out of memory/),
+  },
+  "packet-loss": {
+    finding: { service: /^redis/, cause: /^network$/, summary: /packets are being lost/ },
+    evidence: (page) => page.getByText("Retransmissions").first(),
+  },
+  "bad-deployment": {
+    finding: { service: /^checkout$/, cause: /^deployment$/, subject: /^1\.1\.0$/ },
+    evidence: (page) => marker(page, /checkout changed from version 1\.0\.0 to 1\.1\.0/),
+  },
+};
+
+let browser;
+let startedAt;
+
+before(async () => {
+  startedAt = Date.now();
+  browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] });
+});
+after(() => browser.close());
+
+/** The findings about the shop. The agent also observes whatever else runs on this host. */
+async function findings() {
+  const command = ["diagnose", "--url", url, "-o", "json"];
+  // The exit code is 3 if there are findings.
+  const [error, output] = await new Promise((done) =>
+    execFile(env.METAFLOW_PROGRAM, command, (...all) => done(all)),
+  );
+  assert.ok(output, error);
+  return JSON.parse(output).findings.filter((it) =>
+    [it.service, ...it.affected].some((name) => SHOP.test(name)),
+  );
+}
+
+/** Polls until `select` returns something for the findings. */
+async function waitFor(what, seconds, select) {
+  for (const end = Date.now() + seconds * 1_000; ; await setTimeout(POLL_MS)) {
+    const all = await findings();
+    const selected = select(all);
+    if (selected) return selected;
+    assert.ok(Date.now() + POLL_MS < end, `${what} within ${seconds} s: ${JSON.stringify(all, null, 2)}`);
+  }
+}
+
+async function staysHealthy(until) {
+  for (; Date.now() < until; await setTimeout(POLL_MS)) assert.deepEqual(await findings(), []);
+}
+
+/** Opens the first screen, and reaches the evidence with one click. */
+async function followEvidence({ service }, evidence) {
+  const context = await browser.newContext({ viewport: { width: 1400, height: 900 } });
+  try {
+    const page = await context.newPage();
+    await page.goto(url);
+    const link = page
+      .getByRole("list", { name: `Evidence for ${service}` })
+      .getByRole("link")
+      .first();
+    await link.waitFor();
+    await page.getByRole("table", { name: "Services" }).getByRole("rowheader", { name: service }).waitFor();
+    const { violations } = await new AxeBuilder({ page }).analyze();
+    assert.deepEqual(
+      violations.filter(({ impact }) => ["serious", "critical"].includes(impact)),
+      [],
+    );
+    await link.click();
+    await evidence(page).waitFor();
+  } finally {
+    await context.close();
+  }
+}
+
+for (const name of env.METAFLOW_INCIDENTS.split(" ")) {
+  if (name === "healthy") {
+    test("a healthy shop gives no finding", () =>
+      staysHealthy(Date.now() + env.METAFLOW_HEALTHY_SECONDS * 1_000));
+    continue;
+  }
+  test(`${name} is diagnosed, and its evidence is a click away`, async (t) => {
+    const { finding, evidence } = INCIDENTS[name];
+    const isExpected = (found) => Object.entries(finding).every(([key, pattern]) => pattern.test(found[key]));
+    await staysHealthy(startedAt + env.METAFLOW_HISTORY_SECONDS * 1_000);
+    await writeFile(env.METAFLOW_INCIDENT_FILE, name);
+    try {
+      const since = Date.now();
+      const isAlone = (all) => all.length === 1 && all.find(isExpected);
+      const found = await waitFor("no diagnosis", DIAGNOSIS_SECONDS_MAX, isAlone);
+      t.diagnostic(`after ${Math.round((Date.now() - since) / 1_000)} s: ${found.summary}`);
+      await followEvidence(found, evidence);
+    } finally {
+      await writeFile(env.METAFLOW_INCIDENT_FILE, "none");
+      // A crash is reported for two minutes.
+      await waitFor("no recovery", 240, (all) => all.length === 0);
+    }
+  });
+}
