@@ -11,6 +11,7 @@ mod calls;
 mod cert;
 mod client;
 mod debug;
+mod diagnose;
 mod dict;
 mod doctor;
 mod events;
@@ -47,6 +48,8 @@ use client::{Client, ConnectionOptions, QueryResult};
 pub(crate) enum ClientCommand {
     /// Show live request rate, errors, latency and callers for each service.
     Top(WithConnection<top::Arguments>),
+    /// Show which services are unhealthy, and why.
+    Diagnose(WithConnection<diagnose::Arguments>),
     /// Run a SQL query.
     Query(WithConnection<query::Arguments>),
     /// List the latest or slowest requests, with the IDs of their traces.
@@ -76,6 +79,7 @@ impl ClientCommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         match self {
             Self::Top(command) => top::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Diagnose(command) => diagnose::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Query(command) => query::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Requests(command) => requests::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Trace(command) => trace::run(&Client::new(&command.access)?, command.arguments).await,

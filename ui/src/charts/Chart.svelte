@@ -8,6 +8,7 @@
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
   import { color, faded } from "./colors";
+  import Markers from "./Markers.svelte";
 
   interface Series {
     name: string;
@@ -156,6 +157,7 @@
   const moment = $derived((Number(view.get("moment")) / 1e6 - range.from) / (range.to - range.from));
 </script>
 
+{#if view.page === "service"}<Markers service={view.subject} {range} {height} left={SCALE} />{/if}
 <div class="chart" role="img" aria-label="{label}. {summary}" ondblclick={widen} bind:clientWidth={width}>
   <div bind:this={box}></div>
   {#if moment > 0 && moment < 1}
