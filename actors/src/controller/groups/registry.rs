@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::{Change, GroupError, Groups, Plan, plan};
+use super::{Change, GroupError, Groups, Plan, model, plan, plugins};
 use crate::metadata::records::{Record, Records, settings};
 
 /// Handle to the groups. Clones share the same state.
@@ -18,7 +18,11 @@ impl Registry {
     /// Derives the groups from the settings, now and whenever they change.
     pub fn new(records: Records) -> Self {
         let (sender, current) = watch::channel(Arc::default());
-        records.observe_settings(move |settings| drop(sender.send_replace(Arc::new(Groups::new(settings)))));
+        // A change wakes every agent's stream, so other settings must not cause one.
+        let prefixes = &[model::GROUP_KEY, model::AGENT_KEY, plugins::KEY];
+        records.observe_settings(prefixes, move |settings| {
+            sender.send_replace(Arc::new(Groups::new(settings)));
+        });
         Self { records, current }
     }
 

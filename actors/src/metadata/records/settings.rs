@@ -1,7 +1,7 @@
 //! Settings: small operator-defined records that every node in every region holds, and also keeps in memory.
 //!
 //! A deleted setting leaves a tombstone, so that no node resurrects it. The meaning of a setting is defined
-//! in `groups` and `overrides`.
+//! in `groups`, `overrides` and `crates/alerts`.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,8 @@ type Observer = Box<dyn Fn(&SettingsMap) + Send + Sync>;
 #[derive(Default)]
 pub(super) struct Settings {
     current: watch::Sender<SettingsMap>,
-    observer: OnceLock<Observer>,
+    /// With the prefixes of the keys that it observes.
+    observer: OnceLock<(&'static [&'static str], Observer)>,
     /// Serializes local updates, so that each is planned on the result of the previous one.
     updating: Mutex<()>,
 }
@@ -48,7 +49,11 @@ impl Settings {
         let writes =
             records.iter().map(|record| (text(&record.topic[1..]), record.body.as_deref().map(text)));
         self.current.send_modify(|settings| apply(settings, writes));
-        if let Some(observer) = self.observer.get() {
+        let has_prefix =
+            |prefix: &&str| records.iter().any(|it| it.topic[1..].starts_with(prefix.as_bytes()));
+        if let Some((prefixes, observer)) = self.observer.get()
+            && prefixes.iter().any(has_prefix)
+        {
             observer(&self.current.borrow());
         }
     }
@@ -70,11 +75,27 @@ impl Records {
         self.inner.settings.current.subscribe()
     }
 
-    /// Calls `observer` now, and then with every change before the write returns. There is only one observer.
-    pub fn observe_settings(&self, observer: impl Fn(&SettingsMap) + Send + Sync + 'static) {
+    /// Calls `observer` now, and then before every write to a key with one of the `prefixes` returns. There
+    /// is only one observer.
+    pub fn observe_settings(
+        &self,
+        prefixes: &'static [&'static str],
+        observer: impl Fn(&SettingsMap) + Send + Sync + 'static,
+    ) {
         let _writing = lock(&self.inner.writing);
         observer(&self.inner.settings.current.borrow());
-        self.inner.settings.observer.set(Box::new(observer)).ok();
+        self.inner.settings.observer.set((prefixes, Box::new(observer))).ok();
+    }
+
+    /// Deletes a setting if it has this body. Unlike an update, this loses to any later write by the
+    /// setting's author, even one that has not arrived yet. Returns the records to send to other nodes.
+    pub fn retire_setting(&self, key: &str, body: &str) -> Result<Vec<Record>, Error> {
+        let mut records = self.read(&Topic::Setting.named(key.as_bytes()))?;
+        records.retain(|record| record.body.as_deref() == Some(body.as_bytes()));
+        let tombstone = |record: Record| self.record(record.topic, record.counter + 1, None);
+        let tombstones: Vec<_> = records.into_iter().map(tombstone).collect();
+        self.merge(tombstones.clone())?;
+        Ok(tombstones)
     }
 
     /// Applies the writes that `plan` derives from the current settings. Blocks until they are durable.

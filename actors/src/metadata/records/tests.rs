@@ -264,3 +264,16 @@ fn settings_converge_in_any_order_despite_a_fast_clock_and_survive_restart() {
         assert_eq!(*node.settings().borrow(), [("a".to_owned(), "é".to_owned())].into());
     }
 }
+
+#[test]
+fn retiring_a_setting_loses_to_a_write_that_is_still_on_its_way() {
+    let (author, other) = (open(1, &Memory::default()), open(2, &Memory::default()));
+    other.merge(set(&author, "key", Some("old"))).unwrap();
+    let late = set(&author, "key", Some("new"));
+    NOW_MS.set(NOW_MS.get() + 1_000);
+    assert_eq!(other.retire_setting("key", "new").unwrap(), []);
+    author.merge(other.retire_setting("key", "old").unwrap()).unwrap();
+    assert!(other.settings().borrow().is_empty());
+    other.merge(late).unwrap();
+    assert!([author, other].iter().all(|node| node.settings().borrow()["key"] == "new"));
+}
