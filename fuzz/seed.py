@@ -161,6 +161,8 @@ def seeds(target):
         return capture_files()
     if target == "sql":
         return queries()
+    if target == "alert_rules":
+        return [(CRATES / "alerts/src/builtin.yaml").read_bytes().replace(b"name: builtin", b"name: a")]
     if target == "logql":
         return logql_queries()
     if target == "traceql":

@@ -10,6 +10,7 @@
 //!
 //! Crashes of whole processes are tested in `metaflow-chaos`.
 
+pub mod alerts;
 mod checks;
 mod faults;
 pub mod links;

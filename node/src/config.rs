@@ -114,6 +114,8 @@ pub struct Http {
     /// Host names under which this node is reached through DNS or a reverse proxy. Requests for other names
     /// are rejected to prevent DNS rebinding.
     pub allowed_hosts: Vec<String>,
+    /// The URL at which users open the UI, for the links in notifications.
+    pub public_url: Option<String>,
     /// Maximum concurrent connections. At the limit, a new connection replaces the longest-idle one.
     pub connections_max: NonZeroUsize,
 }
@@ -292,6 +294,7 @@ impl Default for Http {
             listen: loopback(20416),
             tokens_file: None,
             allowed_hosts: vec![],
+            public_url: None,
             connections_max: non_zero(512),
         }
     }
@@ -386,6 +389,9 @@ fn check(config: &Config) -> anyhow::Result<()> {
             "http.allowed_hosts: {name:?} must be a host name without scheme or port"
         );
     }
+    let is_web_url =
+        |url: &str| url.parse::<reqwest::Url>().is_ok_and(|url| url.scheme().starts_with("http"));
+    ensure!(http.public_url.as_deref().is_none_or(is_web_url), "http.public_url must be an http(s):// URL");
     cluster.check()?;
     tls::check(config)?;
     let seconds = query.timeout.as_secs();

@@ -15,6 +15,7 @@ mod doctor;
 mod log;
 mod shard;
 mod status;
+mod vitals;
 mod wal;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -50,6 +51,7 @@ pub(crate) use dictionary::{lookup, resolve};
 pub(crate) use dictionary_check::verify;
 pub(crate) use doctor::{NO_SANDBOX, NO_SANDBOX_ADVICE, check_cluster};
 pub(crate) use shard::explain;
+pub(crate) use vitals::Vitals;
 
 /// Timeout for another node's response. It may have to read its whole dictionary or query ClickHouse.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -118,11 +120,13 @@ pub(crate) enum Topic {
     Logs,
     Metrics,
     Settings,
+    /// What alerting rules check.
+    Vitals,
     Wal,
 }
 
 impl Topic {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 14] = [
         Self::Agent,
         Self::Batch,
         Self::DictionaryStats,
@@ -135,6 +139,7 @@ impl Topic {
         Self::Logs,
         Self::Metrics,
         Self::Settings,
+        Self::Vitals,
         Self::Wal,
     ];
 
@@ -152,6 +157,7 @@ impl Topic {
             Self::Logs => "logs",
             Self::Metrics => "metrics",
             Self::Settings => "settings",
+            Self::Vitals => "vitals",
             Self::Wal => "wal",
         }
     }
@@ -248,6 +254,7 @@ impl Diagnostics {
             Topic::Logs => to_json(log::lines(arguments)?),
             Topic::Metrics => to_json(metrics.encode().map_err(|error| error.to_string())?),
             Topic::Settings => to_json(log::settings(config)),
+            Topic::Vitals => to_json(vitals::measure(config, &running?.pipeline).await?),
             Topic::Wal => to_json(wal::status(&running?.pipeline).await),
         }
     }

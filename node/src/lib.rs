@@ -6,12 +6,14 @@
 //! - `cli` dispatches subcommands and is the HTTP API's client.
 //! - `server` starts and stops everything, and hands each consumer the components that it needs.
 //! - `api` has the gRPC and HTTP servers.
+//! - `alerts` evaluates alerting rules and sends notifications.
 //! - `diagnostics` inspects this node and gathers the results of the others.
 //! - `cluster` has membership, placement and the calls between nodes.
 //! - `export` sends rows on to other back ends.
 //! - `maintenance` applies the retention and computes rollups.
 //! - `auth`, `telemetry`, `config`, `lifecycle` and `clock` are the foundation.
 
+mod alerts;
 mod api;
 mod auth;
 pub mod cli;

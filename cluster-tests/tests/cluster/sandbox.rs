@@ -29,3 +29,14 @@ async fn no_loss_or_duplicates_when_links_fail_and_nodes_crash() -> Result<()> {
 async fn no_loss_or_duplicates_with_mutual_tls() -> Result<()> {
     check(&[2], Options { nodes: 2, faults: Duration::from_secs(4), mutual_tls: true }).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn alerts_survive_the_crash_of_their_node() -> Result<()> {
+    let (sender, notifications) = tokio::sync::mpsc::channel(64);
+    let receive = async move |axum::Json(body)| drop(sender.send(body).await);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let url = format!("http://{}", listener.local_addr()?);
+    let webhook = axum::Router::new().route("/", axum::routing::post(receive));
+    tokio::spawn(async { axum::serve(listener, webhook).await });
+    sandbox::alerts::run(tempfile::tempdir()?.path(), &url, notifications).await
+}

@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use serde_json::Value;
 
 use crate::agents::{AgentFilter, AgentsResponse};
+use crate::alerts::{self, Alerting, AlertsRequest};
 use crate::cluster::{
     DrainPlan, KnownAgent, MemberOptions, MemberReport, Members, Overview, Reachability, Removed, Status,
 };
@@ -70,6 +71,10 @@ endpoints! {
     TAGS: Get "/v1/tags", NoParams => Overrides;
     /// Changes a host's tags or a service.
     CHANGE_TAGS: Post "/v1/tags", Body<tags::Change> => tags::ChangeResponse;
+    /// Alerting rules with their alerts, silences and receivers.
+    ALERTS: Get "/v1/alerts", AlertsRequest => Alerting;
+    /// Changes alerting rules, silences or receivers.
+    CHANGE_ALERTS: Post "/v1/alerts", Body<alerts::Change> => alerts::ChangeResponse;
     /// This document.
     OPENAPI: Get "/v1/openapi.json", NoParams => Value;
     /// This node's status.

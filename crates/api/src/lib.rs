@@ -5,6 +5,7 @@
 //! This crate has no server or client.
 
 pub mod agents;
+pub mod alerts;
 pub mod cluster;
 pub mod diagnostics;
 pub mod dictionary;

@@ -43,15 +43,17 @@ pub fn handle(
         "labels" => strings(store, parameters, Wanted::Names),
         "metadata" => metadata(store, parameters),
         "status/buildinfo" => Reply::new(&build_info()),
-        // Grafana requests these on its own, and shows an error if they fail.
-        "rules" => Reply::new(&BTreeMap::from([("groups", [(); 0])])),
-        "alerts" => Reply::new(&BTreeMap::from([("alerts", [(); 0])])),
         _ => {
             let name =
                 endpoint.strip_prefix("label/")?.strip_suffix("/values").filter(|it| !it.is_empty())?;
             strings(store, parameters, Wanted::Values(&parameters::unescape_name(name)))
         }
     })
+}
+
+/// Evaluates an instant query without encoding its result.
+pub fn instant(text: &str, time_ms: i64, backend: &dyn Backend, now_ms: i64) -> Result<Evaluation, Error> {
+    Query::parse(text, Steps::instant(time_ms))?.evaluate(&Store { backend, now_ms }, QUERY_BYTES_MAX)
 }
 
 fn query(store: Store<'_>, parameters: &Parameters, steps: Steps) -> Result<Reply, Error> {
@@ -120,7 +122,8 @@ fn search(
     Ok(())
 }
 
-fn selector(text: &str) -> Result<Vec<Matcher>, Error> {
+/// Parses a selector.
+pub fn selector(text: &str) -> Result<Vec<Matcher>, Error> {
     match Query::parse(text, Steps::instant(0))?.root.node {
         Node::Selector(matchers, _) => Ok(matchers),
         _ => Err(Error::Invalid("match[] must be a selector, such as up{job=\"node\"}".to_owned())),

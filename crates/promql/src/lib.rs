@@ -21,7 +21,7 @@ mod syntax;
 pub use eval::{Evaluation, Notes, Value};
 pub use labels::{Labels, Matcher, NAME};
 pub use source::{Fetch, STALE_BITS, Series, Source};
-pub use syntax::{Dialect, Query, Scanner, Steps};
+pub use syntax::{Dialect, Query, Scanner, Steps, duration::seconds as parse_duration};
 
 /// Why a query failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

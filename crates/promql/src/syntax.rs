@@ -182,6 +182,11 @@ impl Query {
         }
         Ok(query)
     }
+
+    /// Whether its result is a scalar or an instant vector.
+    pub fn has_samples(&self) -> bool {
+        matches!(self.root.kind, Kind::Scalar | Kind::Vector)
+    }
 }
 
 impl Steps {

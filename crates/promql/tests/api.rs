@@ -99,7 +99,6 @@ fn bodies_have_the_format_of_prometheus() {
         &[("query", "test"), ("start", "1700000000000"), ("end", "1700001800000")],
         "[]",
     );
-    check("rules", &[], r#"{"groups":[]}"#);
 }
 
 #[test]

@@ -31,6 +31,7 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
     ("libloading", &["node/src/"], true),
     ("consistent_hash", &["actors/src/metadata/placement/"], true),
     ("sqlparser", &["crates/query/src/sql"], false),
+    ("rmcp", &["node/src/api/http/mcp"], false),
     ("wasmi", &["crates/plugins/src/"], true),
     ("rustls", &["crates/tls/"], false),
     (
@@ -63,6 +64,7 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
 
 /// Code without I/O, which takes time, bytes and names as arguments.
 const PURE: &[&str] = &[
+    "crates/alerts/src/",
     "crates/intake/src/",
     "crates/logql/src/",
     "crates/plugin-sdk/src/",

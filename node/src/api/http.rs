@@ -4,6 +4,7 @@
 //! (`response_budget`). The querier limits queries. A client disconnect cancels its query, because the
 //! connection's future is dropped.
 
+mod alerts;
 mod api;
 mod authorization;
 mod cluster;
@@ -15,6 +16,7 @@ mod forward;
 mod in_progress;
 mod inspect;
 mod loki;
+mod mcp;
 mod member;
 mod observe;
 mod overview;
@@ -95,6 +97,8 @@ fn routes() -> Router<Services> {
         .merge(inspect::routes())
         .merge(fleet::routes())
         .merge(tags::routes())
+        .merge(alerts::routes())
+        .merge(mcp::routes())
         .merge(observe::routes())
         .merge(trace::routes())
         .merge(profile::routes())

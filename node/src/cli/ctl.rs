@@ -5,6 +5,7 @@
 //! `arguments` (common options), `output` (formatting) and `client` (the HTTP client).
 
 mod agent;
+mod alert;
 mod arguments;
 mod balance;
 mod calls;
@@ -105,6 +106,11 @@ enum CtlCommand {
         #[command(subcommand)]
         action: agent::AgentCommand,
     },
+    /// Show alerts, and manage rules, silences and receivers.
+    Alert {
+        #[command(subcommand)]
+        action: alert::AlertCommand,
+    },
     /// Distribute WebAssembly plugins to agents.
     Plugin {
         #[command(subcommand)]
@@ -163,6 +169,7 @@ pub(crate) async fn run(Arguments { access, action }: Arguments) -> Result<(), F
         CtlCommand::Status(arguments) => status::run(&client()?, arguments).await,
         CtlCommand::Member { action } => member::run(&client()?, action).await,
         CtlCommand::Agent { action } => agent::run(&client()?, action).await,
+        CtlCommand::Alert { action } => alert::run(&client()?, action).await,
         CtlCommand::Plugin { action } => agent::plugin::run(&client()?, action).await,
         CtlCommand::Shard { action } => shard::run(&client()?, action).await,
         CtlCommand::Balance(arguments) => balance::run(&client()?, arguments).await,

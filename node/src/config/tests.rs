@@ -58,6 +58,7 @@ fn errors_name_the_unknown_or_unsafe_key() {
         ("grpc.listen = '127.0.0.1:20416'", "grpc.listen"),
         ("http.listen = 'everywhere'", "listen"),
         ("http.connections_max = 0", "connections_max"),
+        ("http.public_url = 'metaflow.example'", "http.public_url"),
         ("http.allowed_hosts = ['https://metaflow.example']", "http.allowed_hosts"),
         ("http.allowed_hosts = ['metaflow.example:443']", "http.allowed_hosts"),
         ("grpc.listen = '0.0.0.0:1'", "tls.certificate"),

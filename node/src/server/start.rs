@@ -110,6 +110,7 @@ pub(super) async fn start(
     let querier = Querier::start(&pipeline.supervisor, store.clone(), querier_config(config));
     let querier = querier.await.context("failed to start the querier")?;
     wiring.connect(&pipeline, &agents, &fleet, querier, store, memory.total);
+    let alerts = wiring.run_alerts(&fleet);
     let (sessions, streams) = (agents.sessions.clone(), Arc::clone(&agents.streams));
     let nodes = grpc::nodes::PeerService {
         dictionary: pipeline.dictionary.clone(),
@@ -117,7 +118,7 @@ pub(super) async fn start(
         http_routes,
     };
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));
-    let watchers = [placement, replication, rollouts].into_iter().chain(regions).collect();
+    let watchers = [placement, replication, rollouts, alerts].into_iter().chain(regions).collect();
     Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })
 }
 

@@ -8,6 +8,7 @@ use super::actor_metrics::ActorMetrics;
 use super::change_events::{self, Watched};
 use super::engine;
 use super::pipeline::Pipeline;
+use crate::alerts::{self, Alerts};
 use crate::api::{grpc::AgentContext, http};
 use crate::cluster::client::ClusterClient;
 use crate::cluster::fleet::Fleet;
@@ -36,7 +37,8 @@ impl Wiring {
         let (lifecycle, events) = (Lifecycle::start(), Events::default());
         let actor_metrics = Deferred::new(&lifecycle);
         let readings = readings(Arc::clone(&lifecycle), actor_metrics.clone(), Arc::clone(membership), tls);
-        let metrics = Arc::new(Metrics::new(readings));
+        let alerts = Arc::new(Alerts::default());
+        let metrics = Arc::new(Metrics::new(with_alerts(readings, Arc::clone(&alerts))));
         let cluster = ClusterClient { membership: Arc::clone(membership), peers: Deferred::new(&lifecycle) };
         let diagnostics = Arc::new(Diagnostics {
             config: config.clone(),
@@ -51,6 +53,7 @@ impl Wiring {
         let evaluators = http::Evaluators::default();
         let (watched, receivers) = (Deferred::new(&lifecycle), Deferred::new(&lifecycle));
         let http = http::Services {
+            alerts,
             cluster,
             diagnostics,
             fleet,
@@ -75,6 +78,12 @@ impl Wiring {
         let (membership, metrics) =
             (Arc::clone(&self.http.cluster.membership), Arc::clone(&self.http.metrics));
         tokio::spawn(change_events::watch(membership, metrics, self.watched.clone(), self.events.clone()))
+    }
+
+    /// Starts the task that evaluates alerting rules.
+    pub(super) fn run_alerts(&self, fleet: &Fleet) -> tokio::task::JoinHandle<()> {
+        let (alerts, diagnostics) = (Arc::clone(&self.http.alerts), Arc::clone(&self.http.diagnostics));
+        tokio::spawn(alerts::run(alerts, self.http.clone(), fleet.clone(), diagnostics))
     }
 
     /// Hands over the started components.
@@ -137,6 +146,14 @@ impl Wiring {
         });
         self.record_event("ready");
     }
+}
+
+fn with_alerts(read: ReadFn, alerts: Arc<Alerts>) -> ReadFn {
+    Box::new(move || {
+        let mut readings = read();
+        alerts.readings(&mut readings);
+        readings
+    })
 }
 
 /// Reads the metrics that are not counted in the registry.

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
 mod agents;
+mod alerts;
 mod backlog;
 mod damage;
 mod delays;

@@ -11,7 +11,7 @@ const UNITS: [(&str, f64); 7] =
     [("y", 31_536e6), ("w", 6_048e5), ("d", 864e5), ("h", 36e5), ("m", 6e4), ("s", 1e3), ("ms", 1.0)];
 
 /// Parses a duration such as `1h30m`.
-pub(crate) fn seconds(mut text: &str) -> Option<f64> {
+pub fn seconds(mut text: &str) -> Option<f64> {
     let (mut units, mut total_ms) = (UNITS.iter(), 0.0);
     loop {
         let (count, rest) = text.split_at(text.find(|letter: char| !letter.is_ascii_digit())?);

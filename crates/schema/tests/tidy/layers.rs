@@ -16,6 +16,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "export",
             "cluster",
             "diagnostics",
+            "alerts",
             "api",
             "server",
             "cli",

@@ -59,7 +59,8 @@ enum Denied {
 }
 
 /// POST endpoints that are read-only.
-const READ_ONLY_POSTS: [&str; 4] = [super::QUERY_ALIAS, v1::QUERY.path, v1::TRACE.path, v1::PROFILE.path];
+const READ_ONLY_POSTS: [&str; 5] =
+    [super::QUERY_ALIAS, v1::QUERY.path, v1::TRACE.path, v1::PROFILE.path, super::mcp::PATH];
 
 /// The scope that a request requires. `None` for health checks and the UI, which contains no data.
 pub(super) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
@@ -192,6 +193,8 @@ mod tests {
             (Method::POST, "/v1/anything", Some(Scope::Admin)),
             (Method::POST, "/v1/agent-groups", Some(Scope::Admin)),
             (Method::GET, "/v1/agent-groups", Some(Scope::Read)),
+            (Method::POST, "/v1/alerts", Some(Scope::Admin)),
+            (Method::POST, "/mcp", Some(Scope::Read)),
             (Method::GET, "/v1/observe", Some(Scope::Read)),
             (Method::POST, "/v1/logs", Some(Scope::Ingest)),
             (Method::GET, "/v1/logs", Some(Scope::Read)),

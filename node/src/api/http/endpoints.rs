@@ -35,6 +35,8 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("/v1/agent-groups", "agent groups and their settings"),
     ("/v1/plugins", "the plugins of agent groups"),
     ("/v1/tags", "static host tags and services"),
+    ("/v1/alerts", "alerting rules with their alerts, silences and receivers"),
+    ("/mcp", "read-only tools for assistants: POST messages of the Model Context Protocol"),
     ("/v1/observe", "live requests from the whole cluster, one JSON object per line"),
     ("/v1/cluster/members", "the cluster's nodes, as seen by this node"),
     ("/v1/status", "this node's status"),

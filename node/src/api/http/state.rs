@@ -10,6 +10,7 @@ use axum::{
 use metaflow_actors::{querier::Querier, store::Store};
 
 use super::{Authorizer, Evaluators, Tails, api::failure};
+use crate::alerts::Alerts;
 use crate::api::receivers::Receivers;
 use crate::cluster::client::ClusterClient;
 use crate::cluster::fleet::Fleet;
@@ -19,6 +20,7 @@ use crate::telemetry::metrics::Metrics;
 
 #[derive(Clone)]
 pub(crate) struct Services {
+    pub(crate) alerts: Arc<Alerts>,
     pub(crate) cluster: ClusterClient,
     pub(crate) diagnostics: Arc<Diagnostics>,
     pub(crate) fleet: Deferred<Fleet>,

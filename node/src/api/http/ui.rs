@@ -24,8 +24,8 @@ use super::{Services, endpoints};
 static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/page_files.rs"));
 
 /// The first path segments of the UI's routes, as in `ui/src/pages.ts`.
-const PAGES: [&str; 8] =
-    ["services", "map", "service", "requests", "trace", "profiles", "console", "cluster"];
+const PAGES: [&str; 9] =
+    ["services", "map", "service", "requests", "trace", "profiles", "alerts", "console", "cluster"];
 
 const DOCUMENT: &str = "/index.html";
 const ENDPOINTS: &str = "/v1/";

@@ -13,9 +13,8 @@ const SILENT_SECONDS_MAX: u64 = 3_600;
 const REPLAY_SUFFIX: &str = "-replay";
 
 impl ClusterAgents {
-    /// A sentence that names the silent agents, if there are any. Replays and disabled agents are not
-    /// expected to keep reporting. `has_dead_nodes` means that some nodes were not queried.
-    pub(crate) fn describe_silent(&self, groups: &Groups, has_dead_nodes: bool) -> Option<String> {
+    /// The silent agents. Replays and disabled agents are not expected to keep reporting.
+    pub(crate) fn silent(&self, groups: &Groups) -> Vec<&Agent> {
         let (mut silent, reporting): (Vec<&Agent>, Vec<&Agent>) =
             self.agents.iter().partition(|agent| agent.status == "silent");
         // A reinstalled agent has a new ID.
@@ -27,6 +26,13 @@ impl ClusterAgents {
                 && !machine.ends_with(REPLAY_SUFFIX)
                 && !groups.desired_config(&identity(agent)).is_off
         });
+        silent
+    }
+
+    /// A sentence that names the silent agents, if there are any. `has_dead_nodes` means that some nodes were
+    /// not queried.
+    pub(crate) fn describe_silent(&self, groups: &Groups, has_dead_nodes: bool) -> Option<String> {
+        let silent = self.silent(groups);
         let hosts: Vec<_> = silent.iter().map(|agent| agent.host.clone()).collect();
         let caveat = if has_dead_nodes || !self.missing.is_empty() {
             ", or connected to a node that did not respond"

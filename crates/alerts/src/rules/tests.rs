@@ -1,0 +1,97 @@
+//! Tests of rule files.
+
+use super::*;
+
+const NOW: u32 = 1_700_000_000;
+
+/// Checks the error for a rule that starts on line 4.
+#[track_caller]
+fn check_error(rule: &str, expected: &str) {
+    let yaml = format!("groups:\n- name: g\n  rules:\n  - {}\n", rule.replace('\n', "\n    "));
+    let error = parse(&yaml, NOW).unwrap_err();
+    assert!(error.starts_with(expected), "{error}");
+}
+
+#[test]
+fn prometheus_rule_files_are_accepted() {
+    let yaml = r#"
+groups:
+  - name: node
+    interval: 30s
+    query_offset: 1m
+    limit: 10
+    labels: {team: infra, severity: info}
+    rules:
+      - record: job:up:sum
+        expr: sum by (job) (up)
+      - alert: InstanceDown
+        expr: |
+          up == 0
+        for: 1h30m
+        keep_firing_for: 0
+        labels:
+          severity: 1
+        annotations:
+          summary: "{{ $labels.instance }} is down"
+          description: '{{ with query "up" }}{{ . | first }}{{ end }}'
+      - alert: Watchdog
+        expr: 1
+        labels:
+"#;
+    let RuleFile { groups, warnings } = parse(yaml, NOW).unwrap();
+    let [down, watchdog] = &groups[0].rules[..] else { panic!("{groups:?}") };
+    assert_eq!((down.query.as_str(), watchdog.query.as_str()), ("up == 0", "1"));
+    assert_eq!(
+        (down.interval_seconds, down.offset_seconds, down.for_seconds, down.limit),
+        (30, 60, 5400, 10)
+    );
+    assert_eq!((down.labels["team"].as_str(), down.labels["severity"].as_str()), ("infra", "1"));
+    assert_eq!(warnings[0], "line 9, column 17: skipped the recording rule job:up:sum");
+    assert!(warnings[1].starts_with("line 20, column 24: ") && warnings.len() == 2, "{warnings:?}");
+}
+
+#[test]
+fn errors_have_their_position() {
+    check_error("alert: A\nexpr: up ==", "line 5, column 11: rule A: 1:6: parse error: ");
+    check_error("alert: A\nexpr: up[5m]", "line 5, column 11: rule A: the expression must return");
+    check_error("alert: A\nexpr: up\nfor: soon", "line 6, column 10: \"soon\" is not a duration");
+    check_error("alert: A\nexpr: up\nfor: 1y", "line 6, column 10: \"1y\" is not a duration");
+    check_error("alert: A\nexpr: up\nfore: 1m", "line 6, column 5: unknown field `fore`");
+    check_error("alert: A\nexpr: up\nlabels: {a-b: c}", "line 6, column 19: \"a-b\" is not a valid label");
+    check_error("alert: A\nexpr: up\nlabels: {a: '{{ if }}'}", "line 6, column 17: the template");
+    check_error("alert: A", "line 4, column 12: rule A: expected one of expr, sql and check");
+    check_error("expr: up", "line 4, column 11: a rule needs either alert or record");
+    check_error("alert: A\ncheck: x", "line 5, column 12: rule A: unknown check \"x\"");
+    check_error("alert: \"a\\tb\"\nexpr: up", "line 4, column 12: a name must have");
+}
+
+#[test]
+fn sql_rules_need_a_value_and_stable_labels() {
+    let check = |sql, expected| {
+        check_error(&format!("alert: A\nsql: {sql}"), &format!("line 5, column 10: rule A: {expected}"));
+    };
+    check("SHOW TABLES", "expected a SELECT");
+    check("SELECT Sum(error) FROM application", "select one number AS value");
+    check("SELECT Sum(error) AS value, Sum(request) AS n FROM application", "the column n would be a label");
+    check("SELECT host.os, Sum(error) AS value FROM application GROUP BY 1", "\"host.os\" is not a valid");
+    check("SELECT Sum(nothing) AS value FROM application", "application has no tag or metric nothing");
+}
+
+#[test]
+fn an_alert_that_needs_a_recording_rule_is_rejected() {
+    let yaml = "groups: [{name: g, rules: [{alert: A, expr: 'a:b > 1'}, {record: 'a:b', expr: up}]}]";
+    assert!(parse(yaml, NOW).unwrap_err().ends_with("replace a:b with its expression"));
+}
+
+#[test]
+fn group_names_are_unique() {
+    assert!(parse("groups: [{name: g}, {name: g}]", NOW).unwrap_err().contains("defined twice"));
+    assert!(parse("groups: [{name: builtin}]", NOW).unwrap_err().contains("reserved"));
+}
+
+#[test]
+fn builtin_rules_are_valid() {
+    let file = parse_any(include_str!("../builtin.yaml"), NOW, true).unwrap();
+    assert_eq!(file.warnings, [""; 0]);
+    assert_eq!(builtin().iter().map(|group| group.rules.len()).sum::<usize>(), 7);
+}

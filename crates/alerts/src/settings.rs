@@ -1,0 +1,287 @@
+//! Rules, silences, receivers and alert states as replicated settings, and the changes that operators make.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use metaflow_api::alerts::{Change, Receiver, Rule, Silence};
+use metaflow_promql::Matcher;
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::rules::{self, Group};
+use crate::{Labels, timestamp};
+
+/// All settings' bodies, by key.
+pub type Settings = BTreeMap<String, String>;
+
+/// The prefix of the keys that [`Config`] is made of.
+pub const CONFIG_KEY: &str = "alerts/";
+const GROUP_KEY: &str = "alerts/group/";
+const DISABLED_KEY: &str = "alerts/disabled/";
+const SILENCE_KEY: &str = "alerts/silence/";
+const RECEIVER_KEY: &str = "alerts/receiver/";
+/// Followed by a rule's ID, a line break and a node's ID. Each node writes its own, so that two nodes that
+/// both consider themselves a rule's owner cannot overwrite each other's alerts.
+const STATE_KEY: &str = "alert-state/";
+
+/// Rules in all groups, besides the built-in ones.
+const RULES_MAX: usize = 500;
+const SILENCES_MAX: usize = 200;
+/// Silences reuse this many IDs, which bounds their tombstones.
+const SILENCE_IDS: u16 = 10_000;
+const SILENCE_SECONDS_MAX: u32 = 366 * 86_400;
+/// Every alert lists the receivers' names.
+pub(crate) const RECEIVERS_MAX: usize = 8;
+pub(crate) const RECEIVER_NAME_BYTES_MAX: usize = 32;
+/// Matchers, comments and URLs.
+const TEXT_BYTES_MAX: usize = 2_048;
+
+/// What operators have configured, and the built-in rules.
+#[derive(Default)]
+pub struct Config {
+    pub rules: Vec<Configured>,
+    pub silences: Vec<(Silence, Matchers)>,
+    pub routes: Vec<Route>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Configured {
+    pub id: String,
+    pub group: String,
+    pub rule: Rule,
+    pub is_enabled: bool,
+}
+
+/// A receiver and the alerts that it gets.
+pub struct Route {
+    pub receiver: Receiver,
+    pub matchers: Matchers,
+}
+
+#[derive(Default)]
+pub struct Matchers(Vec<Matcher>);
+
+/// The effects of a change.
+#[derive(Default)]
+pub struct Plan {
+    /// Keys with their new bodies, or `None` to delete them.
+    pub writes: Vec<(String, Option<String>)>,
+    pub summary: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+impl Config {
+    /// Skips settings that cannot be parsed; a newer release may have written them.
+    pub fn new(settings: &Settings) -> Self {
+        let groups: Vec<Group> = read(settings, GROUP_KEY).collect();
+        let mut rules = Vec::new();
+        for group in rules::builtin().iter().chain(&groups) {
+            for (at, rule) in group.rules.iter().enumerate() {
+                // Rules that differ in their thresholds often share a name.
+                let repeat = group.rules[..at].iter().filter(|other| other.name == rule.name).count();
+                let is_disabled = group.name.starts_with(rules::BUILTIN)
+                    && settings.contains_key(&format!("{DISABLED_KEY}{}", rule.name));
+                let id = format!("{}\t{}\t{repeat}", group.name, rule.name);
+                rules.push(Configured {
+                    id,
+                    group: group.name.clone(),
+                    rule: rule.clone(),
+                    is_enabled: !is_disabled,
+                });
+            }
+        }
+        let silences = read(settings, SILENCE_KEY)
+            .filter_map(|silence: Silence| Matchers::parse(&silence.matchers).ok().map(|it| (silence, it)));
+        let routes = read(settings, RECEIVER_KEY).filter_map(|receiver: Receiver| {
+            Some(Route { matchers: Matchers::parse(&receiver.matchers).ok()?, receiver })
+        });
+        Self { rules, silences: silences.collect(), routes: routes.take(RECEIVERS_MAX).collect() }
+    }
+
+    /// The ID of a silence that matches these labels.
+    pub fn silence_of(&self, labels: &Labels, now: u32) -> Option<u16> {
+        let mut active = self.silences.iter().filter(|(silence, _)| now < silence.ends_at);
+        active.find(|(_, matchers)| matchers.accept(labels)).map(|(silence, _)| silence.id)
+    }
+}
+
+impl Matchers {
+    /// Parses a PromQL selector, whose braces are optional. Without text, everything matches.
+    fn parse(text: &str) -> Result<Self, String> {
+        let selector = match text.trim() {
+            "" => return Ok(Self::default()),
+            _ if text.len() > TEXT_BYTES_MAX => {
+                return Err(format!("matchers exceed {TEXT_BYTES_MAX} bytes"));
+            }
+            text if text.starts_with('{') => text.to_owned(),
+            text => format!("{{{text}}}"),
+        };
+        let invalid =
+            |error| format!("expected matchers such as {{service=\"cart\"}} in {selector}: {error}");
+        metaflow_promql::api::selector(&selector).map(Self).map_err(invalid)
+    }
+
+    pub fn accept(&self, labels: &Labels) -> bool {
+        self.0.iter().all(|matcher| matcher.accepts(labels.get(matcher.name()).map_or("", String::as_str)))
+    }
+}
+
+/// The keys and bodies of the settings with a prefix.
+pub fn with_prefix<'a>(
+    settings: &'a Settings,
+    prefix: &str,
+) -> impl Iterator<Item = (&'a String, &'a String)> + use<'a> {
+    let prefix = prefix.to_owned();
+    settings.range(prefix.clone()..).take_while(move |(key, _)| key.starts_with(&prefix))
+}
+
+/// Copies the settings that are about alerting.
+pub fn copy(settings: &Settings) -> Settings {
+    let own = with_prefix(settings, CONFIG_KEY).chain(with_prefix(settings, STATE_KEY));
+    own.map(|(key, body)| (key.clone(), body.clone())).collect()
+}
+
+/// The key of the state that a node has of a rule.
+pub fn state_key(rule_id: &str, node_id: u16) -> String {
+    format!("{STATE_KEY}{rule_id}\n{node_id}")
+}
+
+/// The keys and bodies of all nodes' states of a rule.
+pub fn states(settings: &Settings, rule_id: &str) -> Vec<(String, String)> {
+    let states = with_prefix(settings, &format!("{STATE_KEY}{rule_id}\n"));
+    states.map(|(key, body)| (key.clone(), body.clone())).collect()
+}
+
+/// The IDs of the rules that have a state. They may no longer exist.
+pub fn rules_with_state(settings: &Settings) -> impl Iterator<Item = &str> {
+    with_prefix(settings, STATE_KEY).filter_map(|(key, _)| Some(key[STATE_KEY.len()..].split_once('\n')?.0))
+}
+
+/// Validates a change, except for a receiver's URL. `random` keeps apart the IDs of silences that are added
+/// on different nodes at the same time.
+pub fn plan(settings: &Settings, change: &Change, now: u32, random: u16) -> Result<Plan, String> {
+    let remove = |prefix: &str, what: &str, name: &str| {
+        let key = format!("{prefix}{name}");
+        let exists = settings.contains_key(&key);
+        let plan = Plan::single(key, None, format!("removed the {what} {name}"));
+        exists.then_some(plan).ok_or_else(|| format!("there is no {what} {name:?}"))
+    };
+    match change {
+        Change::ApplyRules { yaml, dry_run } => apply_rules(settings, yaml, *dry_run, now),
+        Change::RemoveGroup { name } if name.starts_with(rules::BUILTIN) => {
+            Err("built-in rules cannot be removed, but each can be disabled".to_owned())
+        }
+        Change::RemoveGroup { name } => remove(GROUP_KEY, "rule group", name),
+        Change::EnableBuiltin { name, enabled } => enable(name, *enabled),
+        Change::AddSilence { matchers, seconds, comment } => {
+            if !(1..=SILENCE_SECONDS_MAX).contains(seconds) {
+                return Err("a silence must last between a second and a year".to_owned());
+            }
+            let (matchers, comment) = (matchers.trim().to_owned(), comment.clone());
+            let (id, ends_at) = (random % SILENCE_IDS, now.saturating_add(*seconds));
+            add_silence(settings, Silence { id, matchers, starts_at: now, ends_at, comment })
+        }
+        Change::RemoveSilence { id } => remove(SILENCE_KEY, "silence", &id.to_string()),
+        Change::SetReceiver(receiver) => set_receiver(settings, receiver),
+        Change::RemoveReceiver { name } => remove(RECEIVER_KEY, "receiver", name),
+        Change::TestReceiver { name: _ } => Ok(Plan::default()),
+    }
+}
+
+impl Plan {
+    fn single(key: String, body: Option<String>, summary: String) -> Self {
+        Self { writes: vec![(key, body)], summary: vec![summary], warnings: Vec::new() }
+    }
+}
+
+fn apply_rules(settings: &Settings, yaml: &str, is_dry_run: bool, now: u32) -> Result<Plan, String> {
+    let file = rules::parse(yaml, now)?;
+    let others =
+        read(settings, GROUP_KEY).filter(|it: &Group| file.groups.iter().all(|new| new.name != it.name));
+    let count = others
+        .map(|group| group.rules.len())
+        .chain(file.groups.iter().map(|it| it.rules.len()))
+        .sum::<usize>();
+    if count > RULES_MAX {
+        return Err(format!("the cluster would have {count} rules; the limit is {RULES_MAX}"));
+    }
+    let mut plan = Plan { warnings: file.warnings, ..Plan::default() };
+    for group in file.groups {
+        let key = format!("{GROUP_KEY}{}", group.name);
+        let body = (!group.rules.is_empty()).then(|| to_json(&group));
+        let effect = match (settings.get(&key), &body) {
+            (old, new) if old == new.as_ref() => "unchanged",
+            (None, _) => "created",
+            (_, None) => "removed",
+            _ => "replaced",
+        };
+        if effect != "unchanged" && !is_dry_run {
+            plan.writes.push((key, body));
+        }
+        let (rules, note) = (group.rules.len(), if is_dry_run { " (dry run)" } else { "" });
+        let noun = if rules == 1 { "rule" } else { "rules" };
+        plan.summary.push(format!("group {} with {rules} {noun}: {effect}{note}", group.name));
+    }
+    Ok(plan)
+}
+
+fn enable(name: &str, is_enabled: bool) -> Result<Plan, String> {
+    let names: Vec<_> = rules::builtin().iter().flat_map(|it| &it.rules).map(|it| it.name.as_str()).collect();
+    if !names.contains(&name) {
+        return Err(format!("{name:?} is not a built-in rule; those are {}", names.join(", ")));
+    }
+    let summary = format!("{} the rule {name}", if is_enabled { "enabled" } else { "disabled" });
+    Ok(Plan::single(format!("{DISABLED_KEY}{name}"), (!is_enabled).then(|| "true".to_owned()), summary))
+}
+
+/// Also deletes the silences that have ended.
+fn add_silence(settings: &Settings, mut silence: Silence) -> Result<Plan, String> {
+    if Matchers::parse(&silence.matchers)?.0.is_empty() {
+        return Err("a silence needs matchers; {alertname=~\".+\"} matches all alerts".to_owned());
+    }
+    if silence.comment.len() > TEXT_BYTES_MAX {
+        return Err(format!("the comment exceeds {TEXT_BYTES_MAX} bytes"));
+    }
+    let (ended, active): (Vec<Silence>, Vec<Silence>) =
+        read(settings, SILENCE_KEY).partition(|it: &Silence| it.ends_at <= silence.starts_at);
+    if active.len() >= SILENCES_MAX {
+        return Err(format!("the limit of {SILENCES_MAX} silences has been reached"));
+    }
+    while active.iter().any(|other| other.id == silence.id) {
+        silence.id = (silence.id + 1) % SILENCE_IDS;
+    }
+    let Silence { id, matchers, ends_at, .. } = &silence;
+    let summary = format!("added the silence {id} for {matchers} until {}", timestamp(*ends_at));
+    let mut plan = Plan::single(format!("{SILENCE_KEY}{id}"), Some(to_json(&silence)), summary);
+    let ended = ended.iter().filter(|other| other.id != *id);
+    plan.writes.extend(ended.map(|other| (format!("{SILENCE_KEY}{}", other.id), None)));
+    Ok(plan)
+}
+
+fn set_receiver(settings: &Settings, receiver: &Receiver) -> Result<Plan, String> {
+    let Receiver { name, kind: _, url, matchers, plaintext: _ } = receiver;
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if !is_plain || !(1..=RECEIVER_NAME_BYTES_MAX).contains(&name.len()) {
+        return Err(format!(
+            "a receiver's name must be 1 to {RECEIVER_NAME_BYTES_MAX} letters, digits or -_."
+        ));
+    }
+    if url.len() > TEXT_BYTES_MAX {
+        return Err(format!("the URL exceeds {TEXT_BYTES_MAX} bytes"));
+    }
+    Matchers::parse(matchers)?;
+    let key = format!("{RECEIVER_KEY}{name}");
+    if !settings.contains_key(&key) && with_prefix(settings, RECEIVER_KEY).count() >= RECEIVERS_MAX {
+        return Err(format!("the limit of {RECEIVERS_MAX} receivers has been reached"));
+    }
+    Ok(Plan::single(key, Some(to_json(receiver)), format!("set the receiver {name}")))
+}
+
+fn read<T: DeserializeOwned>(settings: &Settings, prefix: &str) -> impl Iterator<Item = T> {
+    with_prefix(settings, prefix).filter_map(|(_, body)| serde_json::from_str(body).ok())
+}
+
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("all maps have strings as keys")
+}

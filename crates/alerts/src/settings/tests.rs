@@ -1,0 +1,89 @@
+//! Tests of operators' changes.
+
+use super::*;
+
+const NOW: u32 = 1_700_000_000;
+
+fn apply(settings: &mut Settings, change: &Change, now: u32) -> Result<String, String> {
+    let Plan { writes, summary, .. } = plan(settings, change, now, 7)?;
+    for (key, body) in writes {
+        match body {
+            Some(body) => settings.insert(key, body),
+            None => settings.remove(&key),
+        };
+    }
+    Ok(summary.join("; "))
+}
+
+fn group(name: &str, rules: usize, dry_run: bool) -> Change {
+    let rules = vec!["{alert: A, expr: up}"; rules].join(", ");
+    Change::ApplyRules { yaml: format!("groups: [{{name: {name}, rules: [{rules}]}}]"), dry_run }
+}
+
+fn silence(matchers: &str, seconds: u32) -> Change {
+    Change::AddSilence { matchers: matchers.to_owned(), seconds, comment: String::new() }
+}
+
+#[test]
+fn a_file_replaces_only_its_own_groups() {
+    let mut settings = Settings::new();
+    for (change, expected) in [
+        (group("a", 1, false), "group a with 1 rule: created"),
+        (group("b", 1, false), "group b with 1 rule: created"),
+        (group("b", 1, false), "group b with 1 rule: unchanged"),
+        (group("b", 2, false), "group b with 2 rules: replaced"),
+        (group("b", 0, true), "group b with 0 rules: removed (dry run)"),
+    ] {
+        assert_eq!(apply(&mut settings, &change, NOW).unwrap(), expected);
+    }
+    let ids: Vec<_> = Config::new(&settings).rules.into_iter().map(|rule| rule.id).collect();
+    assert!(ids.ends_with(&["a\tA\t0", "b\tA\t0", "b\tA\t1"].map(str::to_owned)), "{ids:?}");
+    assert!(apply(&mut settings, &group("b", RULES_MAX, false), NOW).unwrap_err().contains("501 rules"));
+}
+
+#[test]
+fn builtin_rules_can_be_disabled() {
+    let mut settings = Settings::new();
+    for enabled in [false, true] {
+        apply(&mut settings, &Change::EnableBuiltin { name: "ServiceDown".into(), enabled }, NOW).unwrap();
+        let disabled = Config::new(&settings).rules.iter().filter(|rule| !rule.is_enabled).count();
+        assert_eq!(disabled, usize::from(!enabled));
+    }
+}
+
+#[test]
+fn silences_match_until_they_end_and_are_then_deleted() {
+    let mut settings = Settings::new();
+    apply(&mut settings, &silence("service=~'ca.*', severity!='critical'", 60), NOW).unwrap();
+    apply(&mut settings, &silence("{service=\"db\"}", 60), NOW).unwrap();
+    let config = Config::new(&settings);
+    let check = |service: &str, now| config.silence_of(&[("service".into(), service.into())].into(), now);
+    assert_eq!([check("cart", NOW + 59), check("db", NOW)], [Some(7), Some(8)]);
+    assert_eq!([check("cart", NOW + 60), check("scart", NOW)], [None, None]);
+    apply(&mut settings, &silence("a='b'", 60), NOW + 60).unwrap();
+    assert_eq!(settings.keys().collect::<Vec<_>>(), ["alerts/silence/7"]);
+}
+
+#[test]
+fn invalid_changes_are_rejected() {
+    let receiver = |name: &str| Change::SetReceiver(Receiver { name: name.into(), ..Receiver::default() });
+    let mut settings = Settings::new();
+    for number in 0..SILENCES_MAX {
+        apply(&mut settings, &silence("a='b'", 60), NOW).unwrap();
+        apply(&mut settings, &receiver(&format!("r{}", number % RECEIVERS_MAX)), NOW).unwrap();
+    }
+    for (change, expected) in [
+        (silence("a='b'", 60), "the limit of 200 silences"),
+        (silence("", 60), "a silence needs matchers"),
+        (silence("a=b", 60), "expected matchers such as"),
+        (silence("a='b'", 0), "a silence must last"),
+        (receiver("other"), "the limit of 8 receivers"),
+        (receiver("https://example.com"), "a receiver's name must be"),
+        (Change::RemoveSilence { id: 9_999 }, "there is no silence"),
+        (Change::RemoveGroup { name: "builtin".into() }, "built-in rules cannot be removed"),
+        (Change::EnableBuiltin { name: "A".into(), enabled: false }, "\"A\" is not a built-in rule"),
+    ] {
+        let error = apply(&mut settings, &change, NOW).unwrap_err();
+        assert!(error.starts_with(expected), "{error}");
+    }
+}

@@ -1,0 +1,213 @@
+//! Tests of the alert life cycle, notifications and takeovers.
+
+use metaflow_api::alerts::{Change, Receiver};
+
+use super::*;
+use crate::settings::{self, RECEIVER_NAME_BYTES_MAX, RECEIVERS_MAX, Settings};
+
+const START: u32 = 1_700_000_000;
+
+/// A node that evaluates a rule. Times are relative to `START`.
+struct Owner {
+    rule: Rule,
+    settings: Settings,
+    state: State,
+    kind: ReceiverKind,
+}
+
+fn samples(services: &[&str]) -> Samples {
+    let values = services.iter().map(|name| ([("service".to_owned(), (*name).to_owned())].into(), 1.0));
+    Samples { values: values.collect(), ..Samples::default() }
+}
+
+impl Owner {
+    fn new(for_seconds: u32, kind: ReceiverKind) -> Self {
+        let rule = Rule { name: "A".to_owned(), for_seconds, interval_seconds: 10, ..Rule::default() };
+        let mut owner = Self { rule, settings: Settings::new(), state: State::default(), kind };
+        owner.change(&Change::SetReceiver(Receiver { name: "r".to_owned(), kind, ..Receiver::default() }));
+        owner
+    }
+
+    fn change(&mut self, change: &Change) {
+        let writes = settings::plan(&self.settings, change, START, 0).unwrap().writes;
+        self.settings.extend(writes.into_iter().map(|(key, body)| (key, body.unwrap())));
+    }
+
+    fn silence(&mut self, seconds: u32) {
+        self.change(&Change::AddSilence { matchers: "service='a'".into(), seconds, comment: String::new() });
+    }
+
+    /// Evaluates the rule, but delivers nothing.
+    fn evaluate(&mut self, time: u32, services: &[&str]) -> Losses {
+        let losses = self.state.evaluate(&self.rule, &samples(services), START + time).unwrap();
+        self.state.address(&Config::new(&self.settings), START + time);
+        losses
+    }
+
+    /// Evaluates the rule, and checks the notifications.
+    #[track_caller]
+    fn check(&mut self, time: u32, services: &[&str], expected: &str) {
+        self.evaluate(time, services);
+        let due = self.state.due("r", self.kind, &self.rule, &Config::new(&self.settings), START + time);
+        self.state.delivered("r", &due, START + time);
+        let sent: Vec<_> =
+            due.iter().map(|it| format!("{} {}", it.labels["service"], it.state.name())).collect();
+        assert_eq!(sent.join(", "), expected);
+    }
+
+    /// Takes over another node's replicated state.
+    fn absorb(&mut self, time: u32, other: &Self) -> Losses {
+        let state = serde_json::from_str(&serde_json::to_string(&other.state).unwrap()).unwrap();
+        self.state.absorb(state, &self.rule, START + time)
+    }
+}
+
+fn webhook(for_seconds: u32) -> Owner {
+    Owner::new(for_seconds, ReceiverKind::Webhook)
+}
+
+#[test]
+fn an_alert_fires_after_an_uninterrupted_for_and_resolves_once() {
+    let mut owner = webhook(20);
+    owner.check(0, &["a", "b"], "");
+    owner.check(10, &["a"], "");
+    owner.check(20, &["a", "b"], "a firing");
+    owner.check(30, &["a", "b"], "");
+    owner.check(40, &["b"], "b firing, a resolved");
+    owner.check(50, &["b"], "");
+    owner.check(40 + REMINDER_SECONDS, &["b"], "b firing");
+    assert_eq!(owner.state.alerts.len(), 1);
+}
+
+#[test]
+fn keep_firing_for_bridges_gaps() {
+    let mut owner = webhook(0);
+    owner.rule.keep_firing_seconds = 20;
+    owner.check(0, &["a"], "a firing");
+    owner.check(10, &[], "");
+    owner.check(20, &["a"], "");
+    owner.check(30, &[], "");
+    owner.check(40, &[], "");
+    owner.check(50, &[], "a resolved");
+}
+
+#[test]
+fn alertmanager_is_refreshed_even_during_a_silence() {
+    let mut owner = Owner::new(0, ReceiverKind::Alertmanager);
+    owner.check(0, &["a"], "a firing");
+    let saved = owner.state.clone();
+    owner.silence(1_000);
+    owner.check(50, &["a"], "");
+    owner.check(60, &["a"], "a firing");
+    assert!(!owner.state.has_changed_since(&saved), "a refresh is not worth replicating");
+    owner.check(70, &[], "a resolved");
+    assert!(owner.state.has_changed_since(&saved));
+    owner.check(80, &["a"], "");
+}
+
+#[test]
+fn a_silence_holds_back_notifications_until_it_ends() {
+    let mut owner = webhook(0);
+    owner.silence(100);
+    owner.check(0, &["a", "b"], "b firing");
+    owner.check(10, &["b"], "");
+    owner.check(20, &["a", "b"], "");
+    owner.check(100, &["a", "b"], "a firing");
+}
+
+#[test]
+fn receivers_get_only_the_alerts_that_they_match() {
+    let mut owner = webhook(0);
+    let matchers = "service='b'".to_owned();
+    owner.change(&Change::SetReceiver(Receiver { name: "r".to_owned(), matchers, ..Receiver::default() }));
+    owner.check(0, &["a", "b"], "b firing");
+    owner.check(10, &[], "b resolved");
+}
+
+#[test]
+fn undelivered_notifications_stay_due_for_a_day() {
+    let mut owner = webhook(10);
+    owner.evaluate(0, &["a", "b"]);
+    owner.evaluate(10, &["a", "b"]);
+    owner.evaluate(20, &[]);
+    owner.evaluate(30, &["a"]);
+    owner.check(40, &["a"], "a firing, b resolved");
+    owner.evaluate(50, &[]);
+    assert_eq!(owner.evaluate(49 + RESOLVED_RETRY_SECONDS, &[]).undelivered, 0);
+    assert_eq!(owner.evaluate(50 + RESOLVED_RETRY_SECONDS, &[]).undelivered, 1);
+    assert!(owner.state.is_empty());
+}
+
+#[test]
+fn a_takeover_continues_for_and_resolves_what_was_firing() {
+    let (mut first, mut second) = (webhook(20), webhook(20));
+    first.check(0, &["a", "b"], "");
+    first.check(20, &["a", "b", "c"], "a firing, b firing");
+    assert_eq!(second.absorb(40, &first), Losses::default());
+    second.check(40, &["b", "c"], "c firing, a resolved");
+}
+
+#[test]
+fn the_alerts_of_two_owners_are_merged() {
+    let (mut first, mut second) = (webhook(0), webhook(0));
+    first.check(0, &["a", "b"], "a firing, b firing");
+    second.check(5, &["b", "c"], "b firing, c firing");
+    first.evaluate(10, &["a"]);
+    first.absorb(20, &second);
+    first.check(20, &["b"], "a resolved, c resolved");
+}
+
+#[test]
+fn for_restarts_only_after_a_long_outage_which_is_reported() {
+    let (mut first, mut second) = (webhook(20), webhook(20));
+    first.check(0, &["a"], "");
+    first.check(20, &["a", "b"], "a firing");
+    assert_eq!(second.absorb(9_000, &first).restarted, 1);
+    second.check(9_000, &["b"], "a resolved");
+}
+
+#[test]
+fn incomplete_results_resolve_nothing() {
+    let mut owner = webhook(0);
+    owner.rule.labels.insert("node".to_owned(), "{{ $labels.service }}".to_owned());
+    owner.check(0, &["a", "b"], "a firing, b firing");
+    for (coverage, firing) in [(Coverage::Partial, 2), (Coverage::WithoutNodes(vec!["a".to_owned()]), 1)] {
+        owner.state.evaluate(&owner.rule, &Samples { coverage, ..Samples::default() }, START + 10).unwrap();
+        assert_eq!(owner.state.count(AlertState::Firing), firing);
+    }
+}
+
+#[test]
+fn invalid_results_change_nothing() {
+    let mut owner = webhook(0);
+    owner.rule.limit = 2;
+    owner.check(0, &["a"], "a firing");
+    let (before, long) = (owner.state.clone(), "x".repeat(LABEL_BYTES_MAX));
+    for (services, expected) in
+        [(&["b", "b"][..], "same labels"), (&["b", "c", "d"], "limit of 2"), (&[&long], "exceed 1500 bytes")]
+    {
+        let error = owner.state.evaluate(&owner.rule, &samples(services), START + 10).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+        assert_eq!(owner.state, before);
+    }
+}
+
+#[test]
+fn the_largest_state_fits_in_a_setting() {
+    let mut owner = webhook(0);
+    owner.settings.clear();
+    for number in 0..RECEIVERS_MAX {
+        let name = format!("{number:0RECEIVER_NAME_BYTES_MAX$}");
+        owner.change(&Change::SetReceiver(Receiver { name, ..Receiver::default() }));
+    }
+    let names: Vec<_> =
+        (0..300).map(|number| format!("{number:0width$}", width = LABEL_BYTES_MAX - 30)).collect();
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    assert_eq!(owner.evaluate(0, &names[..150]).omitted, 50);
+    assert_eq!(owner.evaluate(10, &names[150..]), Losses { omitted: 50, restarted: 0, undelivered: 80 });
+    for alert in &mut owner.state.alerts {
+        alert.notified.values_mut().for_each(|time| *time = START);
+        (alert.value, alert.missing_since) = (template::number(-f64::MAX), Some(START));
+    }
+    assert!(serde_json::to_vec(&owner.state).unwrap().len() <= 256 << 10);
+}

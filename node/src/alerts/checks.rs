@@ -1,0 +1,92 @@
+//! The conditions of `check` rules, which are about the cluster itself and need no query.
+
+use metaflow_alerts::Labels;
+use metaflow_alerts::rules::Check;
+use metaflow_alerts::state::{Coverage, Samples};
+
+use crate::cluster::fleet::Fleet;
+use crate::diagnostics::{self, Arguments, Diagnostics, Topic, Vitals};
+
+/// A disk is almost full below a tenth of its size, but a large one can go further.
+const FREE_DIVISOR: u64 = 10;
+const FREE_BYTES_ENOUGH: u64 = 20 << 30;
+/// Later than `doctor` warns, so that automatic renewal at 30 days comes first.
+const CERTIFICATE_DAYS_MIN: u64 = 14;
+
+pub(super) async fn measure(
+    check: Check,
+    diagnostics: &Diagnostics,
+    fleet: &Fleet,
+    now: u32,
+) -> Result<Samples, String> {
+    if check == Check::AgentSilent {
+        return silent_agents(fleet).await;
+    }
+    let nodes = diagnostics::query_cluster::<Vitals>(diagnostics, Topic::Vitals, &Arguments::default()).await;
+    let nodes = nodes.map_err(|error| error.to_string())?;
+    let values = nodes.responses().flat_map(|(name, vitals)| judge(check, name, vitals, now)).collect();
+    let missing: Vec<_> = nodes.unresponsive().into_iter().map(|node| node.name).collect();
+    let warnings = missing.iter().map(|name| format!("node {name} did not respond")).collect();
+    Ok(Samples { values, coverage: Coverage::WithoutNodes(missing), warnings })
+}
+
+async fn silent_agents(fleet: &Fleet) -> Result<Samples, String> {
+    let agents = fleet.agents().await.map_err(|status| status.message().to_owned())?;
+    let values = agents.silent(&fleet.registry.groups()).into_iter().map(|agent| {
+        let labels = labels(&[("host", &agent.host), ("agent_id", &agent.agent_id.to_string())]);
+        (labels, agent.silent_seconds.unwrap_or(0) as f64)
+    });
+    let warnings = agents.missing.iter().map(|node| format!("node {} did not respond", node.node_id));
+    let coverage = if agents.missing.is_empty() { Coverage::Complete } else { Coverage::Partial };
+    Ok(Samples { values: values.collect(), coverage, warnings: warnings.collect() })
+}
+
+/// What is wrong with one node.
+fn judge(check: Check, node: &str, vitals: &Vitals, now: u32) -> Vec<(Labels, f64)> {
+    match check {
+        Check::AgentSilent => Vec::new(),
+        Check::IngestionLag => {
+            Vec::from_iter(vitals.lag_seconds.map(|seconds| (labels(&[("node", node)]), seconds as f64)))
+        }
+        Check::DiskAlmostFull => {
+            let (free, total) = vitals.disk_bytes;
+            let is_short = free < FREE_BYTES_ENOUGH.min(total / FREE_DIVISOR);
+            Vec::from_iter(is_short.then(|| (labels(&[("node", node)]), free as f64)))
+        }
+        Check::CertificateExpiring => {
+            let expiring = vitals.certificates.iter().filter_map(|(name, end)| {
+                let days = end.saturating_sub(now.into()) / 86_400;
+                (days < CERTIFICATE_DAYS_MIN)
+                    .then(|| (labels(&[("node", node), ("certificate", name)]), days as f64))
+            });
+            expiring.collect()
+        }
+    }
+}
+
+fn labels(pairs: &[(&str, &str)]) -> Labels {
+    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_measurements_beyond_a_threshold_are_returned() {
+        let check = |check, vitals: Vitals| -> Vec<f64> {
+            judge(check, "n1", &vitals, 0).into_iter().map(|(_, value)| value).collect()
+        };
+        let disk = |free, total| Vitals { disk_bytes: (free, total), ..Vitals::default() };
+        assert_eq!(check(Check::DiskAlmostFull, disk(9, 100)), [9.0]);
+        assert!(check(Check::DiskAlmostFull, disk(10, 100)).is_empty());
+        assert!(check(Check::DiskAlmostFull, disk(30 << 30, 4 << 40)).is_empty());
+        assert_eq!(check(Check::IngestionLag, Vitals { lag_seconds: Some(40), ..Vitals::default() }), [40.0]);
+        assert!(check(Check::IngestionLag, Vitals::default()).is_empty());
+        let certificates = [0, 13, 14].map(|days| (format!("c{days}"), days * 86_400)).into();
+        assert_eq!(
+            check(Check::CertificateExpiring, Vitals { certificates, ..Vitals::default() }),
+            [0.0, 13.0]
+        );
+    }
+}

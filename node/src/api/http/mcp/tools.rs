@@ -1,0 +1,332 @@
+//! The MCP tools: their arguments, the request that each stands for, and what is kept of its response.
+
+use metaflow_api::endpoints as v1;
+use metaflow_wire::{ForwardRequest, ForwardResponse};
+use rmcp::model::{self, JsonObject, ToolAnnotations};
+use serde_json::{Value, json};
+
+/// About 25,000 tokens, which is the most that common clients pass on.
+const RESULT_BYTES_MAX: usize = 100_000;
+/// Healthy services in a diagnosis, which lists the others first.
+const HEALTHY_MAX: usize = 100;
+const SINCE_DEFAULT: &str = "15m";
+const LIMIT_DEFAULT: &str = "50";
+/// Points per series in a range.
+const STEPS: u32 = 30;
+
+pub(super) struct Tool {
+    pub(super) name: &'static str,
+    description: &'static str,
+    /// Names and descriptions. The first `required` of them must be given.
+    arguments: &'static [(&'static str, &'static str)],
+    required: usize,
+    /// Paths are constants, so that no argument can lead to another endpoint.
+    request: fn(&Arguments<'_>) -> ForwardRequest,
+    /// Removes what an assistant has no use for.
+    trim: fn(&mut Value),
+}
+
+struct Arguments<'a> {
+    values: &'a JsonObject,
+    /// The end of the time range, and its length.
+    end: u32,
+    seconds: u32,
+}
+
+const SINCE: (&str, &str) = ("since", "The length of the time range, such as 90s or 2h. Default: 15m");
+const TIME: (&str, &str) =
+    ("time", "The end of the time range, in Unix seconds or RFC 3339 UTC. Default: now");
+const LIMIT: (&str, &str) = ("limit", "The maximum number of results. Default: 50");
+
+pub(super) const TOOLS: &[Tool] = &[
+    Tool {
+        name: "diagnose",
+        description: "Names the root causes of current problems with their evidence, and lists the health of \
+            services, the worst first. No findings means that nothing differs from the recent past.",
+        arguments: &[("service", "Only this service and the findings that concern it"), TIME],
+        required: 0,
+        request: |it| get("/v1/diagnosis", &[("service", it.text("service")), ("time", it.end.to_string())]),
+        trim: |body| {
+            let mut healthy = 0;
+            retain(&mut body["services"], |service| {
+                healthy += usize::from(service["state"] == "healthy");
+                healthy <= HEALTHY_MAX
+            });
+            body["healthy_services"] = healthy.into();
+        },
+    },
+    Tool {
+        name: "alerts",
+        description: "Lists the alerting rules that have pending, firing or recently resolved alerts, or \
+            that fail to evaluate, and the silences.",
+        arguments: &[],
+        required: 0,
+        request: |_| get(v1::ALERTS.path, &[]),
+        trim: |body| retain(&mut body["rules"], |rule| rule["alerts"] != json!([]) || rule["error"] != ""),
+    },
+    Tool {
+        name: "schema",
+        description: "Lists the SQL tables, or the tags and metrics of one.",
+        arguments: &[("table", "A table, such as application or l7_flow_log")],
+        required: 0,
+        request: |it| match it.text("table") {
+            table if table.is_empty() => sql("SHOW TABLES".to_owned()),
+            table => sql(format!("DESCRIBE {table}")),
+        },
+        trim: trim_sql,
+    },
+    Tool {
+        name: "sql",
+        description: "Runs a ClickHouse-style SELECT. Always restrict time and use LIMIT. Tags ending in _0 \
+            describe the client, and in _1 the server. Latencies are in microseconds. Example: SELECT \
+            auto_service, Sum(request), Sum(server_error), Percentile(rrt, 0.95) FROM application WHERE time \
+            > now() - 300 GROUP BY auto_service LIMIT 20",
+        arguments: &[("query", "The statement")],
+        required: 1,
+        request: |it| sql(it.text("query")),
+        trim: trim_sql,
+    },
+    Tool {
+        name: "promql",
+        description: "Evaluates PromQL at one time or, with since, at 30 steps of a range. Example: sum by \
+            (service) (rate(metaflow_requests_total[5m]))",
+        arguments: &[("query", "The expression"), ("since", "The length of a range, such as 2h"), TIME],
+        required: 1,
+        request: |it| match it.text("since").is_empty() {
+            true => {
+                get("/prometheus/api/v1/query", &[("query", it.text("query")), ("time", it.end.to_string())])
+            }
+            false => it.range("/prometheus/api/v1/query_range", "query"),
+        },
+        trim: |_| {},
+    },
+    Tool {
+        name: "metric_names",
+        description: "Lists the names of the metrics that PromQL can query.",
+        arguments: &[("selector", "Only those that match, such as {__name__=~\"node_.*\"}")],
+        required: 0,
+        request: |it| get("/prometheus/api/v1/label/__name__/values", &[("match[]", it.text("selector"))]),
+        trim: |_| {},
+    },
+    Tool {
+        name: "logs",
+        description: "Returns the newest log lines that match a LogQL query, or evaluates a LogQL metric \
+            query. Example: {service_name=\"checkout\"} |= \"timeout\"",
+        arguments: &[("query", "The LogQL query"), SINCE, TIME, LIMIT],
+        required: 1,
+        request: |it| it.range("/loki/api/v1/query_range", "query"),
+        trim: |_| {},
+    },
+    Tool {
+        name: "search_traces",
+        description: "Finds traces by TraceQL. Example: {resource.service.name=\"cart\" && duration > 1s}",
+        arguments: &[("query", "The TraceQL query"), SINCE, TIME, LIMIT],
+        required: 1,
+        request: |it| it.range("/tempo/api/search", "q"),
+        trim: |_| {},
+    },
+    Tool {
+        name: "trace",
+        description: "Returns the spans of a trace, each after its parent. Durations are in microseconds.",
+        arguments: &[
+            ("id", "A trace ID, or the _id of a row in l7_flow_log"),
+            ("since", "How far back to search. Default: 1h"),
+            TIME,
+        ],
+        required: 1,
+        request: |it| {
+            let start = (!it.text("since").is_empty()).then(|| it.end.saturating_sub(it.seconds));
+            let body = json!({ "_id": it.text("id"), "time_start": start, "time_end": it.end });
+            ForwardRequest {
+                method: "POST".to_owned(),
+                path: v1::TRACE.path.to_owned(),
+                content_type: "application/json".to_owned(),
+                body: body.to_string().into_bytes(),
+            }
+        },
+        trim: |body| {
+            let spans = body.pointer_mut("/DATA/tracing").and_then(Value::as_array_mut);
+            for span in spans.into_iter().flatten().filter_map(Value::as_object_mut) {
+                span.retain(|name, value| {
+                    SPAN_FIELDS.contains(&name.as_str()) && !value.is_null() && *value != ""
+                });
+            }
+        },
+    },
+];
+
+const SPAN_FIELDS: [&str; 16] = [
+    "id",
+    "parent_id",
+    "_id",
+    "reason",
+    "service_uname",
+    "tap_side",
+    "start_time_us",
+    "duration",
+    "selftime",
+    "l7_protocol",
+    "request_type",
+    "request_resource",
+    "response_status",
+    "response_code",
+    "response_exception",
+    "trace_id",
+];
+
+impl Tool {
+    pub(super) fn describe(&self) -> model::Tool {
+        let properties = self.arguments.iter().map(|(name, description)| {
+            let kind = if *name == LIMIT.0 { "integer" } else { "string" };
+            ((*name).to_owned(), json!({ "type": kind, "description": description }))
+        });
+        let required = self.arguments.iter().take(self.required).map(|(name, _)| *name);
+        let schema = JsonObject::from_iter([
+            ("type".to_owned(), "object".into()),
+            ("properties".to_owned(), properties.collect()),
+            ("required".to_owned(), required.collect()),
+            ("additionalProperties".to_owned(), false.into()),
+        ]);
+        let annotations = ToolAnnotations::new().read_only(true).open_world(false);
+        model::Tool::new(self.name, self.description, schema).with_annotations(annotations)
+    }
+
+    pub(super) fn request(&self, values: &JsonObject, now: u32) -> Result<ForwardRequest, String> {
+        let names: Vec<_> = self.arguments.iter().map(|(name, _)| *name).collect();
+        if let Some(unknown) = values.keys().find(|name| !names.contains(&name.as_str())) {
+            return Err(format!("unknown argument {unknown:?}; the arguments are: {}", names.join(", ")));
+        }
+        let mut arguments = Arguments { values, end: now, seconds: 0 };
+        if let Some(missing) = names.iter().take(self.required).find(|name| arguments.text(name).is_empty()) {
+            return Err(format!("the argument {missing} is missing"));
+        }
+        let since = humantime::parse_duration(&arguments.text_or("since", SINCE_DEFAULT));
+        let since = since.map_err(|error| format!("since: {error}"))?;
+        arguments.seconds = u32::try_from(since.as_secs()).unwrap_or(u32::MAX);
+        arguments.end = parse_time(&arguments.text_or("time", &now.to_string()))?;
+        Ok((self.request)(&arguments))
+    }
+
+    /// The text for the assistant.
+    pub(super) fn result(&self, response: &ForwardResponse) -> Result<String, String> {
+        let body = serde_json::from_slice::<Value>(&response.body).ok().filter(Value::is_object);
+        let mut body = match body {
+            Some(body) if response.status < 300 => body,
+            body => {
+                let message =
+                    body.as_ref().and_then(|it| it["DESCRIPTION"].as_str().or_else(|| it["error"].as_str()));
+                let text = String::from_utf8_lossy(&response.body);
+                return Err(message.unwrap_or_else(|| text.trim()).to_owned());
+            }
+        };
+        (self.trim)(&mut body);
+        if response.status == 206 {
+            body["partial"] = "some regions did not respond".into();
+        }
+        let text = body.to_string();
+        if text.len() > RESULT_BYTES_MAX {
+            let advice = "aggregate, filter, or lower the limit";
+            return Err(format!(
+                "the result has {} bytes, more than {RESULT_BYTES_MAX}: {advice}",
+                text.len()
+            ));
+        }
+        Ok(text)
+    }
+}
+
+impl Arguments<'_> {
+    /// Empty if the argument is missing.
+    fn text(&self, name: &str) -> String {
+        self.text_or(name, "")
+    }
+
+    fn text_or(&self, name: &str, default: &str) -> String {
+        match self.values.get(name) {
+            Some(Value::String(text)) if !text.is_empty() => text.clone(),
+            None | Some(Value::Null | Value::String(_)) => default.to_owned(),
+            Some(other) => other.to_string(),
+        }
+    }
+
+    /// Prometheus', Loki's and Tempo's APIs agree in these parameters, except for the name of the query.
+    fn range(&self, path: &str, query: &str) -> ForwardRequest {
+        let parameters = [
+            (query, self.text("query")),
+            ("start", self.end.saturating_sub(self.seconds).to_string()),
+            // Includes the current second.
+            ("end", self.end.saturating_add(1).to_string()),
+            ("step", self.seconds.div_ceil(STEPS).max(1).to_string()),
+            ("limit", self.text_or("limit", LIMIT_DEFAULT)),
+        ];
+        get(path, &parameters)
+    }
+}
+
+/// Leaves out empty parameters.
+fn get(path: &str, parameters: &[(&str, String)]) -> ForwardRequest {
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    query.extend_pairs(parameters.iter().filter(|(_, value)| !value.is_empty()));
+    let path = format!("{path}?{}", query.finish());
+    ForwardRequest { method: "GET".to_owned(), path, ..ForwardRequest::default() }
+}
+
+fn sql(statement: String) -> ForwardRequest {
+    get(v1::QUERY_BY_URL.path, &[("sql", statement)])
+}
+
+fn parse_time(text: &str) -> Result<u32, String> {
+    let date = || humantime::parse_rfc3339_weak(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok();
+    let seconds = text.parse().ok().or_else(|| u32::try_from(date()?.as_secs()).ok());
+    seconds.ok_or_else(|| format!("time: {text:?} is neither Unix seconds nor like 2026-01-02T03:04:05Z"))
+}
+
+fn retain(list: &mut Value, keep: impl FnMut(&Value) -> bool) {
+    if let Some(list) = list.as_array_mut() {
+        list.retain(keep);
+    }
+}
+
+/// Replaces the columns' schemas with their units.
+fn trim_sql(body: &mut Value) {
+    let Some(result) = body["result"].as_object_mut() else { return };
+    let schemas = result.remove("schemas").unwrap_or_default();
+    let units = schemas.as_array().into_iter().flatten().map(|schema| schema["unit"].clone());
+    result.insert("units".to_owned(), units.collect());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::http::authorization::required_scope;
+    use crate::auth::tokens::Scope;
+
+    #[test]
+    fn every_tool_needs_only_the_read_scope() {
+        for tool in TOOLS {
+            let value = |name| if matches!(name, "since" | "time") { "0" } else { "/../v1/tags?#" };
+            for count in [tool.required, tool.arguments.len()] {
+                let values =
+                    tool.arguments[..count].iter().map(|(name, _)| ((*name).into(), value(*name).into()));
+                let request = tool.request(&values.collect(), 1_700_000_000).unwrap();
+                let uri: axum::http::Uri = request.path.parse().unwrap();
+                assert!(!uri.path().contains("tags"), "{uri}");
+                assert_eq!(required_scope(&request.method.parse().unwrap(), uri.path()), Some(Scope::Read));
+            }
+        }
+    }
+
+    #[test]
+    fn mistakes_and_large_results_are_explained() {
+        let logs = TOOLS.iter().find(|tool| tool.name == "logs").unwrap();
+        let check = |values: Value| logs.request(values.as_object().unwrap(), 0).map(|request| request.path);
+        assert_eq!(check(json!({})).unwrap_err(), "the argument query is missing");
+        assert!(check(json!({ "q": "" })).unwrap_err().ends_with("are: query, since, time, limit"));
+        assert!(check(json!({ "query": "a", "time": "noon" })).unwrap_err().starts_with("time: "));
+        let path = check(json!({ "query": "a", "time": "1970-01-01T01:00:00Z", "limit": 3 })).unwrap();
+        assert!(path.ends_with("?query=a&start=2700&end=3601&step=30&limit=3"), "{path}");
+        let body = json!({ "data": "x".repeat(RESULT_BYTES_MAX) }).to_string().into_bytes();
+        let response = ForwardResponse { status: 200, body, ..ForwardResponse::default() };
+        assert!(logs.result(&response).unwrap_err().ends_with("lower the limit"));
+    }
+}

@@ -1,0 +1,42 @@
+//! The measurements of a node that alerting rules check. Unlike `doctor`'s, they are cheap and need no store.
+
+use serde::{Deserialize, Serialize};
+
+use super::Pipeline;
+use crate::config::Config;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Vitals {
+    /// The age of the oldest batch that is not stored yet, if it exceeds `ingest.lag_max`.
+    pub(crate) lag_seconds: Option<u64>,
+    /// The free and the total space of the data directory's file system.
+    pub(crate) disk_bytes: (u64, u64),
+    /// The setting that names each certificate, and its expiry in Unix seconds.
+    pub(crate) certificates: Vec<(String, u64)>,
+}
+
+pub(super) async fn measure(config: &Config, pipeline: &Pipeline) -> Result<Vitals, String> {
+    let lag = pipeline.ingester.oldest_age().await.filter(|lag| *lag > config.ingest.lag_max);
+    let (data_dir, tls) = (config.data_dir.clone(), config.tls.clone());
+    let read = move || {
+        let disk =
+            rustix::fs::statvfs(&data_dir).map_err(|error| format!("failed to read data_dir: {error}"))?;
+        let expiries = match tls.grpc() {
+            Ok(Some(tls)) => [Some(tls.certificate_expiry()), tls.client_ca_expiry()],
+            Ok(None) => [None, None],
+            // The node could not restart with these files, as if they had expired.
+            Err(_) => [Some(0), None],
+        };
+        let named = ["tls.certificate", "tls.client_ca"].into_iter().zip(expiries);
+        Ok(Vitals {
+            lag_seconds: lag.map(|lag| lag.as_secs()),
+            disk_bytes: (
+                disk.f_bavail.saturating_mul(disk.f_frsize),
+                disk.f_blocks.saturating_mul(disk.f_frsize),
+            ),
+            certificates: named.filter_map(|(name, end)| Some((name.to_owned(), end?))).collect(),
+        })
+    };
+    tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?
+}

@@ -1,0 +1,172 @@
+//! Alerting and the MCP endpoint on one node. The life cycle of alerts has its own tests in `crates/alerts`.
+
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use axum::{Json, Router, http::StatusCode, routing::post};
+use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, NETWORK_MAP_1S};
+use metaflow_wire::{Columns, encode_batch, seq};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use crate::agents::now;
+use crate::test_node::{Node, TEST_TIMEOUT, acks_until, covers};
+
+const RULES: &str = r#"
+groups:
+  - name: test
+    interval: 1s
+    rules:
+      - alert: Hot
+        expr: heat_degrees > 50
+        for: 1s
+        annotations: { summary: "{{ $labels.room }} has {{ $value }} degrees" }
+      - alert: Counted
+        sql: SELECT 'x' AS room, Count(row) AS value FROM samples WHERE time > now() - 600 HAVING value > 0
+      - alert: Broken
+        expr: vector(1) + on() (vector(1) or label_replace(vector(2), "b", "1", "", ""))
+"#;
+
+#[tokio::test]
+async fn rules_notify_receivers_and_assistants_can_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start_with(dir.path(), "", "public_url = 'https://ui.example/'\n").await;
+    check_life_cycle(&node, dir.path()).await;
+    check_builtin_queries(&node).await;
+    check_mcp(&node).await;
+    assert_eq!(node.terminate().await, Some(0));
+    assert!(!std::fs::read_to_string(dir.path().join("log")).unwrap().contains("s3cret"));
+}
+
+/// Starts a webhook whose first request fails. Returns its URL and the bodies of the others.
+async fn webhook() -> (String, mpsc::Receiver<Value>) {
+    let ((sender, bodies), has_failed) = (mpsc::channel(16), Arc::new(AtomicBool::new(false)));
+    let receive = async move |Json(body): Json<Value>| {
+        if !has_failed.swap(true, Ordering::Relaxed) {
+            return StatusCode::SERVICE_UNAVAILABLE;
+        }
+        sender.send(body).await.unwrap();
+        StatusCode::OK
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/s3cret", listener.local_addr().unwrap());
+    tokio::spawn(async { axum::serve(listener, Router::new().route("/s3cret", post(receive))).await });
+    (url, bodies)
+}
+
+async fn ctl(node: &Node, arguments: &[&str], code: i32, expected: &str) {
+    let (actual, text) = node.ctl(&[&["alert"], arguments].concat()).await;
+    assert!(actual == Some(code) && text.contains(expected), "{arguments:?}: {actual:?} {text}");
+}
+
+async fn check_life_cycle(node: &Node, dir: &Path) {
+    let (url, mut bodies) = webhook().await;
+    let mut expect = async |expected: &str| {
+        let body = tokio::time::timeout(TEST_TIMEOUT, bodies.recv()).await.unwrap().unwrap();
+        assert_eq!(body["text"], expected);
+    };
+    let file = dir.join("rules.yaml");
+    let apply = ["rule", "apply", file.to_str().unwrap()];
+    std::fs::write(&file, RULES.replace("heat_degrees > 50", "heat >")).unwrap();
+    ctl(node, &apply, 1, "line 7, column 15: rule Hot: 1:7: parse error").await;
+    std::fs::write(&file, RULES).unwrap();
+    ctl(node, &["receiver", "set", "hook", "http://far/s3cret"], 1, "unencrypted").await;
+    ctl(node, &["receiver", "set", "hook", &url], 0, "set the receiver hook").await;
+    ctl(node, &["silence", "add", "room='x'"], 0, "added the silence").await;
+    ctl(node, &apply, 0, "group test with 3 rules: created").await;
+
+    assert_eq!(node.push("/write", "heat,room=a,instance=10.0.0.1:80 degrees=60").await.0, 204);
+    let link = "<https://ui.example/alerts|Hot>: a has 60 degrees (instance=10.0.0.1:80, room=a)";
+    expect(&format!("[FIRING] {link}")).await;
+    assert_eq!(node.metric("metaflow_alert_notifications_failed_total").await, 1.0);
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    let rules = loop {
+        let mut body = node.page("/prometheus/api/v1/rules").await.body;
+        let rules = body["data"]["groups"][2]["rules"].take();
+        if rules[1]["state"] == "firing" && rules[2]["health"] == "err" {
+            break rules;
+        }
+        assert!(Instant::now() < deadline, "{rules}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
+    assert_eq!(
+        (&rules[0]["alerts"][0]["value"], &rules[1]["alerts"][0]["value"]),
+        (&json!("60"), &json!("1"))
+    );
+    ctl(node, &["rule", "list"], 0, rules[2]["lastError"].as_str().unwrap()).await;
+    ctl(node, &["list"], 0, "a has 60 degrees").await;
+    assert_eq!(node.page("/prometheus/api/v1/alerts").await.body["data"]["alerts"][1]["labels"]["room"], "x");
+    for path in ["/v1/alerts", "/v1/alerts?local=true", "/v1/events"] {
+        assert!(!node.page(path).await.body.to_string().contains("s3cret"), "{path}");
+    }
+
+    ctl(node, &["rule", "remove", "test"], 0, "removed the rule group test").await;
+    expect(&format!("[RESOLVED] {link}")).await;
+}
+
+/// Stores metric rows. Each has a server address, its age in seconds, and the values of the `columns`.
+async fn store<const N: usize>(
+    node: &Node,
+    table: &metaflow_schema::Table,
+    columns: [&str; N],
+    rows: &[(u8, u64, [u64; N])],
+) {
+    let (agent_id, sender, mut acks) = node.ingest(table.name).await;
+    let time = |age| if age == 0 { now() } else { now() / 60 * 60 - age };
+    let all = |value: &dyn Fn(&(u8, u64, [u64; N])) -> u64| rows.iter().map(value).collect::<Vec<_>>();
+    let mut cells = vec![("server_ip", all(&|row| row.0.into())), ("time", all(&|row| time(row.1)))];
+    cells.extend(columns.iter().enumerate().map(|(at, name)| (*name, all(&|row| row.2[at]))));
+    let columns = Columns {
+        // Histograms of 100 latencies of 1.8 ms, and of 1 s.
+        strings: ["", "10035", "10071"].map(str::to_owned).to_vec(),
+        addresses: (0..8).map(|host| vec![10, 0, 0, host]).collect(),
+        elements: vec![],
+        cells: cells.into_iter().map(|(name, values)| (table.field(name).unwrap(), values)).collect(),
+    };
+    sender.send(encode_batch(agent_id, seq(1, 1), table, rows.len() as u32, &columns)).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
+}
+
+/// Service 1 is healthy, 2 fails, 3 has become slow and 4 is down. 5 is slow but new, 6 has too few failures
+/// to judge, and 7 never accepted a connection.
+async fn check_builtin_queries(node: &Node) {
+    let columns = ["request", "response", "server_error", "rrt_count", "rrt_sum", "rrt_max", "rrt_histogram"];
+    let fast = |requests, errors| [requests, requests, errors, 100, 180_000, 1_800, 1];
+    let slow = [100, 100, 0, 100, 100_000_000, 1_000_000, 2];
+    let past = (1..=4).flat_map(|service| (6..20).map(move |minutes| (service, minutes * 60, fast(100, 0))));
+    store(node, &APPLICATION_MAP_1M, columns, &past.collect::<Vec<_>>()).await;
+    let recent =
+        [(1, 0, fast(1_000, 9)), (2, 0, fast(100, 9)), (3, 0, slow), (5, 0, slow), (6, 0, fast(4, 4))];
+    store(node, &APPLICATION_MAP_1S, columns, &recent).await;
+    let connections = [(1, 0, [9, 0]), (2, 0, [9, 9]), (4, 0, [9, 0]), (7, 0, [9, 0])];
+    store(node, &NETWORK_MAP_1S, ["syn_count", "synack_count"], &connections).await;
+    let alerting = node.page("/v1/alerts").await.body;
+    for (name, service) in [("HighErrorRatio", 2), ("LatencyRegression", 3), ("ServiceDown", 4)] {
+        let rule = alerting["rules"].as_array().unwrap().iter().find(|rule| rule["name"] == name).unwrap();
+        let response = node.sql("", rule["query"].as_str().unwrap()).await;
+        let services: Vec<_> = response.rows().into_iter().map(|mut row| row.remove(0)).collect();
+        assert_eq!(services, [format!("10.0.0.{service}")], "{name}: {}", response.description());
+    }
+}
+
+async fn check_mcp(node: &Node) {
+    for (name, arguments, is_error, expected) in [
+        ("schema", json!({ "table": "application" }), false, "server_error"),
+        ("promql", json!({ "query": "heat_degrees" }), false, "\"60\""),
+        ("sql", json!({ "query": "DROP TABLE samples" }), true, "SELECT"),
+    ] {
+        let params = json!({ "name": name, "arguments": arguments });
+        let request = node.http.post(format!("{}/mcp", node.url));
+        let request = request.header("accept", "application/json, text/event-stream");
+        let message = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params });
+        let body: Value = request.json(&message).send().await.unwrap().json().await.unwrap();
+        let text = body["result"]["content"][0]["text"].as_str().unwrap_or_default();
+        assert!(body["result"]["isError"] == is_error && text.contains(expected), "{body}");
+    }
+}
