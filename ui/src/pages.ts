@@ -58,6 +58,7 @@ export const PAGES: Page[] = [
     uses: ["time"],
     load: () => import("./pages/Profiles.svelte"),
   },
+  { path: "alerts", name: "Alerts", key: "a", uses: [], load: () => import("./pages/Alerts.svelte") },
   {
     path: "console",
     name: "Console",

@@ -26,6 +26,8 @@ const PAGES = [
   "requests",
   "profiles",
   "profiles/nginx",
+  "alerts",
+  "alerts/rules",
   "console",
   "cluster",
   "cluster/agents",
@@ -155,6 +157,27 @@ test("navigates to an agent and its group, where changes require confirmation", 
   await dialog.getByText(/agents? will be reconfigured/).waitFor();
   await dialog.getByRole("button", { name: "Cancel" }).click();
   await page.getByRole("button", { name: "Stop capturing" }).waitFor();
+});
+
+test("a rule is applied, and its alert is silenced", async () => {
+  const submit = (name) => page.getByRole("dialog").getByRole("button", { name }).click();
+  const rule = (expr) => `groups: [{name: browser, rules: [{alert: Always, expr: "${expr}"}]}]`;
+  await page.goto(`${url}/alerts/rules`);
+  await page.getByRole("button", { name: "Apply rule file" }).click();
+  await page.getByRole("textbox").fill(rule("vector(1)"));
+  await submit("Apply rule file");
+  await submit("Close");
+  await page.getByRole("link", { name: "Current" }).click();
+  const alert = page.getByRole("listitem").filter({ hasText: "Always" });
+  await alert.getByRole("button", { name: "Silence" }).click();
+  await submit("Silence");
+  await alert.getByRole("link", { name: "Silenced" }).click();
+  await page.getByRole("button", { name: "End" }).click();
+  await submit("End");
+  await page.getByRole("link", { name: "Rules" }).click();
+  await page.getByRole("button", { name: "Remove group" }).click();
+  await submit("Remove group");
+  await page.getByText("Always").waitFor({ state: "detached" });
 });
 
 test("the time range carries over between pages", async () => {
