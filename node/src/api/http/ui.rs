@@ -26,7 +26,7 @@ static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/page_files.
 /// The first path segments of the UI's routes, as in `ui/src/pages.ts`.
 const PAGES: &[&str] = &[
     "services", "map", "service", "requests", "trace", "errors", "logs", "explore", "profiles", "hosts",
-    "console", "cluster",
+    "alerts", "console", "cluster",
 ];
 
 const DOCUMENT: &str = "/index.html";
