@@ -62,7 +62,7 @@ impl ColumnFamily {
     const ALL: [Self; 6] =
         [Self::Wal, Self::NameToId, Self::IdToName, Self::Inventory, Self::Meta, Self::Records];
 
-    const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Wal => "wal",
             Self::NameToId => "name_to_id",

@@ -4,6 +4,7 @@
 //! kinds of ClickHouse use HTTP, so there is one code path. Not covered here: what to insert and when to
 //! retry (`writer`), and what to query (`querier`).
 
+mod backup;
 mod client;
 mod damage;
 pub mod embedded;
@@ -34,6 +35,7 @@ use tokio::sync::watch;
 use crate::runtime::rows::BatchId;
 use client::Client;
 
+pub use backup::{BackupTable, Import};
 pub use damage::BrokenParts;
 pub use fence::{FenceCondition, FencingToken};
 pub use lookup::{StoredSeries, TagValue};

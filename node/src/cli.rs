@@ -63,6 +63,9 @@ struct NodeArguments {
     /// Directory for the node's state. Overrides the configuration file.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// Validate the configuration and the files that it names, and exit.
+    #[arg(long)]
+    check_config: bool,
 }
 
 /// Runs the subcommand and returns its exit code.
@@ -96,6 +99,11 @@ fn run_node(arguments: NodeArguments) -> anyhow::Result<()> {
     allocator::use_one_arena();
     let config = config::load(arguments.config.as_deref(), arguments.data_dir)?;
     crate::telemetry::logging::init(&config.log);
+    if arguments.check_config {
+        let checked = runtime()?.block_on(server::check_files(&config));
+        checked.with_context(|| config::invalid(arguments.config.as_deref()))?;
+        return Ok(ctl::print("the configuration is valid\n")?);
+    }
     runtime()?.block_on(server::run(config, Environment::default()))
 }
 

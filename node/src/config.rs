@@ -6,6 +6,7 @@
 mod cluster;
 mod export;
 mod memory;
+mod proxy;
 mod retention;
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,7 @@ pub(crate) use export::STORE_SINK;
 pub use export::{ExportProtocol, Exporter, Sinks};
 pub use memory::Memory;
 pub use metaflow_agent_config::Size;
+pub use proxy::ProxyLogin;
 pub use retention::Retention;
 pub use tls::Tls;
 pub(crate) use tls::{is_local, store as store_tls};
@@ -58,6 +60,7 @@ pub struct Config {
     pub cluster: Cluster,
     pub grpc: Grpc,
     pub http: Http,
+    pub proxy_login: ProxyLogin,
     pub query: Query,
     pub memory: Memory,
     pub ingest: Ingest,
@@ -239,6 +242,7 @@ impl Default for Config {
             cluster: Cluster::default(),
             grpc: Grpc::default(),
             http: Http::default(),
+            proxy_login: ProxyLogin::default(),
             query: Query::default(),
             memory: Memory::default(),
             ingest: Ingest::default(),
@@ -332,15 +336,23 @@ pub fn load(file: Option<&Path>, data_dir: Option<PathBuf>) -> anyhow::Result<Co
         Some(file) => {
             let text = fs::read_to_string(file)
                 .with_context(|| format!("failed to read configuration {}", file.display()))?;
-            parse(&text).with_context(|| format!("invalid configuration {}", file.display()))?
+            parse(&text).with_context(|| invalid(Some(file)))?
         }
         None => Config::default(),
     };
     if let Some(data_dir) = data_dir {
         config.data_dir = data_dir;
     }
-    check(&config)?;
+    check(&config).with_context(|| invalid(file))?;
     Ok(config)
+}
+
+/// The context of an error in the configuration.
+pub(crate) fn invalid(file: Option<&Path>) -> String {
+    file.map_or_else(
+        || "invalid configuration".to_owned(),
+        |it| format!("invalid configuration {}", it.display()),
+    )
 }
 
 fn parse(text: &str) -> anyhow::Result<Config> {
@@ -359,6 +371,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         cluster,
         grpc,
         http,
+        proxy_login,
         query,
         memory,
         ingest,
@@ -377,7 +390,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
     );
     ensure!(
         grpc.listen.port() == 0 || grpc.listen != http.listen,
-        "grpc.listen and http.listen are both {}",
+        "grpc.listen and http.listen are both {}: give them different ports",
         http.listen
     );
     for name in &http.allowed_hosts {
@@ -386,6 +399,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
             "http.allowed_hosts: {name:?} must be a host name without scheme or port"
         );
     }
+    proxy_login.check(http.tokens_file.is_some())?;
     cluster.check()?;
     tls::check(config)?;
     let seconds = query.timeout.as_secs();
@@ -448,10 +462,13 @@ fn check_store(store: &Store, insecure: bool) -> anyhow::Result<()> {
          ClickHouse's <remote_servers>"
     );
     ensure!(!user.is_empty(), "store.user must not be empty");
-    ensure!(query_user.as_deref() != Some(""), "store.query_user is empty");
+    ensure!(
+        query_user.as_deref() != Some(""),
+        "store.query_user is empty: name a read-only user, or remove the key"
+    );
     ensure!(
         query_user.is_some() || query_password_file.is_none(),
-        "store.query_password_file is set without store.query_user"
+        "store.query_password_file is set without store.query_user: set both or neither"
     );
     if password.is_some() && password_file.is_some() {
         bail!("store.password and store.password_file cannot both be set");

@@ -69,6 +69,15 @@ impl Sink for Queue {
     }
 }
 
+/// Reads each exporter's certificate and token.
+pub(crate) fn check_files(config: &Config) -> anyhow::Result<()> {
+    for (name, exporter) in &config.exporters {
+        let status = Arc::new(Status::new(name.clone(), Budget::new(1)));
+        Client::new(exporter.clone(), status).with_context(|| format!("invalid exporters.{name}"))?;
+    }
+    Ok(())
+}
+
 impl Exporters {
     /// Starts the exporters and returns the writer's routes to them. `flush_names` stores the dictionary's
     /// new entries, which exporters read back from ClickHouse.

@@ -10,10 +10,12 @@
 //! - `cluster` has membership, placement and the calls between nodes.
 //! - `export` sends rows on to other back ends.
 //! - `maintenance` applies the retention and computes rollups.
+//! - `backup` writes and reads backups.
 //! - `auth`, `telemetry`, `config`, `lifecycle` and `clock` are the foundation.
 
 mod api;
 mod auth;
+mod backup;
 pub mod cli;
 mod clock;
 pub mod cluster;

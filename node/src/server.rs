@@ -10,6 +10,7 @@
 
 mod actor_metrics;
 mod change_events;
+mod check;
 mod credentials;
 mod data_dir;
 pub(crate) mod engine;
@@ -19,6 +20,7 @@ pub(crate) mod open_files;
 mod pipeline;
 mod regions;
 mod resources;
+pub(crate) mod restore;
 mod signals;
 mod start;
 pub(crate) mod store;
@@ -44,6 +46,7 @@ use crate::config::Config;
 use crate::diagnostics::{NO_SANDBOX, NO_SANDBOX_ADVICE};
 use crate::telemetry::metrics::Listener;
 
+pub(crate) use check::check_files;
 use credentials::Credentials;
 use data_dir::DataDir;
 pub(crate) use signals::Signals;
@@ -140,7 +143,8 @@ fn guard(
     tls: Option<metaflow_tls::Server>,
 ) -> http::Authorizer {
     let own_name = config.cluster.display_name(config.node_id);
-    http::Authorizer::new(tokens, http::AllowedHosts::new(config.http.allowed_hosts.clone(), own_name, tls))
+    let hosts = http::AllowedHosts::new(config.http.allowed_hosts.clone(), own_name, tls);
+    http::Authorizer::new(tokens, hosts, config.proxy_login.clone())
 }
 
 fn log_ready(config: &Config, scheme: &str, http: SocketAddr, grpc: SocketAddr) {

@@ -7,6 +7,7 @@
 //!
 //! Versions come from a hybrid logical clock, and TTLs are relative, so nodes' clocks need not agree.
 
+pub mod audit;
 mod lookup;
 mod replication;
 pub mod settings;
@@ -53,6 +54,8 @@ pub enum Topic {
     Resource = b'r',
     /// An operator's setting.
     Setting = b's',
+    /// An entry of the audit log.
+    Audit = b'u',
 }
 
 impl Topic {
@@ -62,7 +65,7 @@ impl Topic {
     }
 
     fn of(topic: &[u8]) -> Option<Self> {
-        let all = [Self::Address, Self::Host, Self::Providers, Self::Resource, Self::Setting];
+        let all = [Self::Address, Self::Host, Self::Providers, Self::Resource, Self::Setting, Self::Audit];
         all.into_iter().find(|kind| topic.first() == Some(&(*kind as u8)) && topic.len() <= TOPIC_BYTES_MAX)
     }
 }
@@ -101,7 +104,7 @@ fn locate(topic: &[u8]) -> Option<(Reach, PartitionId)> {
     let reach = match Topic::of(topic)? {
         Topic::Address | Topic::Host => Reach::Partition,
         Topic::Providers | Topic::Resource => Reach::Region,
-        Topic::Setting => Reach::Cluster,
+        Topic::Setting | Topic::Audit => Reach::Cluster,
     };
     Some((reach, PartitionId::new((string_hash(0, topic) % u64::from(reach.limits().0)) as u16)?))
 }
@@ -327,7 +330,7 @@ impl Records {
                 changes.put(ColumnFamily::Records, key, encode(&after));
             }
             // Agents report all other records again.
-            if Topic::of(&topic) == Some(Topic::Setting) {
+            if matches!(Topic::of(&topic), Some(Topic::Setting | Topic::Audit)) {
                 durability = Durability::Synced;
             }
             edits.push((topic, before, after));
@@ -354,7 +357,7 @@ impl Records {
                 }
                 Some(Topic::Resource) => self.mark_changed(vec![topic]),
                 Some(Topic::Setting) => settings.extend(after.into_values().map(|stored| stored.0)),
-                Some(Topic::Providers) | None => {}
+                Some(Topic::Providers | Topic::Audit) | None => {}
             }
         }
         self.inner.settings.apply(settings);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use clickhouse::{Client as Http, Compression, error::Error as HttpError};
+use clickhouse::{Client as Http, Compression, error::Error as HttpError, insert_formatted::InsertFormatted};
 use futures::{Stream, TryStreamExt as _, stream};
 use hyper_util::{client::legacy::Client as Hyper, rt::TokioExecutor};
 use tokio::sync::watch;
@@ -23,6 +23,8 @@ const INSERT_TIMEOUT: Duration = Duration::from_secs(120);
 const INSERT_FREE_BYTES_MIN: u64 = 16 << 20;
 /// ClickHouse closes connections after 3 s of idle time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A restore may have to wait for merges.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for internal queries, which are small.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -177,6 +179,22 @@ impl Client {
         self.fetch(&self.http().with_user(user).with_password(password), sql, &all)
     }
 
+    /// Like [`Self::query`], but as the user that writes, whose profile has no limits for queries.
+    pub(super) fn download(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+    ) -> impl Stream<Item = Result<Bytes, Error>> + use<'_> {
+        self.fetch(&self.http(), sql, settings)
+    }
+
+    pub(super) fn upload(&self, sql: String, settings: &[(&'static str, &str)]) -> Upload {
+        let request = self.http().insert_formatted_with(sql);
+        let request =
+            settings.iter().fold(request, |request, (name, value)| request.with_setting(*name, *value));
+        Upload(request.with_timeouts(Some(UPLOAD_TIMEOUT), Some(UPLOAD_TIMEOUT)))
+    }
+
     fn fetch(
         &self,
         http: &Http,
@@ -208,6 +226,19 @@ impl Client {
             HttpError::Unsupported(message) => Error::Setup(message),
             other => Error::Unknown(other.to_string()),
         }
+    }
+}
+
+/// An insert whose data is sent in parts.
+pub(super) struct Upload(InsertFormatted);
+
+impl Upload {
+    pub(super) async fn send(&mut self, client: &Client, data: Bytes) -> Result<(), Error> {
+        self.0.send(data).await.map_err(|error| client.classify(error))
+    }
+
+    pub(super) async fn finish(self, client: &Client) -> Result<(), Error> {
+        self.0.end().await.map_err(|error| client.classify(error))
     }
 }
 

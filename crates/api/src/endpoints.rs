@@ -4,6 +4,9 @@ use std::marker::PhantomData;
 
 use serde_json::Value;
 
+use crate::admin::{
+    AuditEntry, AuditFilter, BackupRequest, CreateToken, CreatedToken, RevokeToken, RevokedToken, Token,
+};
 use crate::agents::{AgentFilter, AgentsResponse};
 use crate::cluster::{
     DrainPlan, KnownAgent, MemberOptions, MemberReport, Members, Overview, Reachability, Removed, Status,
@@ -22,7 +25,7 @@ use crate::query::{
     TopResponse, TraceRequest, TraceTree,
 };
 use crate::tags::{self, Overrides};
-use crate::{Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
+use crate::{Archive, Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
 
 /// Declares a constant for each endpoint, so that none can be missing from the OpenAPI document.
 macro_rules! endpoints {
@@ -72,6 +75,16 @@ endpoints! {
     CHANGE_TAGS: Post "/v1/tags", Body<tags::Change> => tags::ChangeResponse;
     /// This document.
     OPENAPI: Get "/v1/openapi.json", NoParams => Value;
+    /// The cluster's tokens, and those in this node's tokens file.
+    TOKENS: Get "/v1/tokens", NoParams => Vec<Token>;
+    /// Creates a token that all nodes accept.
+    CREATE_TOKEN: Post "/v1/tokens", Body<CreateToken> => CreatedToken;
+    /// Revokes a token on all nodes.
+    REVOKE_TOKEN: Post "/v1/tokens/revoke", Body<RevokeToken> => RevokedToken;
+    /// The administrative changes made through any node, oldest first.
+    AUDIT: Get "/v1/audit", AuditFilter => Vec<AuditEntry>;
+    /// Streams a backup of this node and its store. A failure is reported inside the archive.
+    BACKUP: Post "/v1/backup", Body<BackupRequest> => Archive;
     /// This node's status.
     STATUS: Get "/v1/status", NoParams => Status;
     /// The agents that this node knows.

@@ -4,6 +4,7 @@
 //! Missing response fields take their default, so that adjacent releases can read each other's responses.
 //! This crate has no server or client.
 
+pub mod admin;
 pub mod agents;
 pub mod cluster;
 pub mod diagnostics;
@@ -56,6 +57,10 @@ pub struct Lines<T>(PhantomData<T>);
 /// A plain text response.
 #[derive(Debug)]
 pub enum Text {}
+
+/// A response with a compressed archive.
+#[derive(Debug)]
+pub enum Archive {}
 
 /// An empty response.
 #[derive(Debug)]

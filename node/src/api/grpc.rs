@@ -151,7 +151,9 @@ fn until_revoked<T: 'static>(
     let Some(grant) = grant else { return responses };
     Box::pin(grant.limit(responses, move || {
         caller.set_authorized(false);
-        Status::unauthenticated("the agent's token was revoked: write a valid one into its token_file")
+        Status::unauthenticated(
+            "the agent's token was revoked or has expired: write a valid one into its token_file",
+        )
     }))
 }
 
@@ -172,7 +174,8 @@ impl AgentContext {
             self.metrics.reject(refusal.name());
             let what = match refusal {
                 AuthError::NoToken => "the agent sent no token",
-                AuthError::UnknownToken => "the agent's token is unknown",
+                AuthError::UnknownToken | AuthError::Starting => "the agent's token is unknown",
+                AuthError::Expired => "the agent's token has expired",
                 AuthError::Scope => "the agent's token does not have the scope ingest",
             };
             Status::unauthenticated(format!(

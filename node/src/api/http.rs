@@ -4,7 +4,9 @@
 //! (`response_budget`). The querier limits queries. A client disconnect cancels its query, because the
 //! connection's future is dropped.
 
+mod admin;
 mod api;
+mod audit;
 mod authorization;
 mod cluster;
 mod connection;
@@ -20,6 +22,7 @@ mod observe;
 mod overview;
 mod profile;
 mod prometheus;
+mod proxy_login;
 mod receivers;
 mod response_budget;
 mod state;
@@ -63,6 +66,7 @@ const QUERY_ALIAS: &str = "/v1/query";
 pub(crate) fn router(services: Services) -> Router {
     local_routes(services.clone())
         .layer(middleware::from_fn_with_state(services.cluster.clone(), forward::to_member))
+        .layer(middleware::from_fn_with_state(services.clone(), audit::record))
         .layer(middleware::from_fn_with_state(services.clone(), receivers::intercept))
         .layer(middleware::from_fn_with_state(
             Budget::new(response_budget::BYTES_MAX),
@@ -92,6 +96,7 @@ fn routes() -> Router<Services> {
         .route(v1::REACHABILITY.path, get(cluster::local_reachability))
         .route(v1::STATUS.path, get(api::status))
         .route(v1::OPENAPI.path, get(async || axum::Json(metaflow_api::openapi())))
+        .merge(admin::routes())
         .merge(inspect::routes())
         .merge(fleet::routes())
         .merge(tags::routes())

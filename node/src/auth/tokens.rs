@@ -1,8 +1,10 @@
 //! Bearer tokens that authorize HTTP requests and agent ingestion.
 //!
-//! The file holds names, scopes and digests. A token is shown once, on creation, and is never stored or
-//! logged. The file is reloaded when it changes, so deleting a token's lines revokes it and closes the
-//! streams that were opened with it.
+//! A token is either in this node's tokens file or in the replicated settings ([`cluster`]). Both hold names,
+//! scopes and digests: a token is shown once, on creation, and is never stored or logged. When it is deleted
+//! or expires, the streams that were opened with it are closed.
+
+pub(crate) mod cluster;
 
 use std::{
     fs,
@@ -16,13 +18,16 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use futures::{Stream, StreamExt as _};
+use metaflow_actors::metadata::records::settings::SettingsMap;
+use metaflow_api::admin;
 use metaflow_tls::{Error, Reloading};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::auth::secrets::{self, Digest};
+use crate::clock;
 
-/// Maximum tokens per file, since every request is compared against all of them.
+/// Maximum tokens per file and per cluster, since every request is compared against all of them.
 const TOKENS_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 64;
 /// Makes tokens recognizable to people and secret scanners.
@@ -31,7 +36,7 @@ const PREFIX: &str = "mf_";
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a token grants access to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Scope {
     /// Send data, as agents and third-party senders do.
@@ -54,33 +59,106 @@ impl Scope {
 
 /// Tokens shared by the HTTP and gRPC servers. Reloaded when the file changes.
 #[derive(Debug, Clone)]
-pub(crate) struct SharedTokens(watch::Receiver<Arc<Tokens>>);
+pub(crate) struct SharedTokens {
+    current: watch::Receiver<Sources>,
+    updates: watch::Sender<Sources>,
+}
+
+#[derive(Debug)]
+struct Sources {
+    file: Arc<Tokens>,
+    /// `None` until the node has opened its local state.
+    cluster: Option<Tokens>,
+}
+
+impl Sources {
+    /// The name of the token with this digest, if it grants `scope`.
+    fn allows(&self, presented: &Digest, scope: Scope) -> Result<&str, AuthError> {
+        let cluster =
+            self.cluster.as_ref().map_or(Err(AuthError::Starting), |it| it.allows(presented, scope));
+        match self.file.allows(presented, scope) {
+            Err(AuthError::UnknownToken) => cluster,
+            file => file,
+        }
+    }
+}
 
 impl SharedTokens {
     /// Watches the file in one task, so that open streams need no timers. The task exits when the last clone
     /// is dropped.
     pub(crate) fn watch(file: Reloading<Tokens>) -> Self {
-        let (sender, receiver) = watch::channel(file.get());
+        let (sender, current) = watch::channel(Sources { file: file.get(), cluster: None });
+        let updates = sender.clone();
         tokio::spawn(async move {
             while tokio::time::timeout(WATCH_INTERVAL, sender.closed()).await.is_err() {
                 let current = file.get();
-                sender.send_if_modified(|last| !Arc::ptr_eq(&std::mem::replace(last, current), last));
+                sender
+                    .send_if_modified(|it| !Arc::ptr_eq(&std::mem::replace(&mut it.file, current), &it.file));
             }
         });
-        Self(receiver)
+        Self { current, updates }
+    }
+
+    /// Loads the cluster's tokens now. The returned future applies their changes and expiry.
+    pub(crate) fn follow(
+        &self,
+        mut settings: watch::Receiver<SettingsMap>,
+    ) -> impl Future<Output = ()> + use<> {
+        let updates = self.updates.clone();
+        let apply = move |settings: &mut watch::Receiver<SettingsMap>| {
+            let tokens = cluster::from_settings(&settings.borrow_and_update(), clock::seconds());
+            // Every open stream checks its token after a change.
+            updates.send_if_modified(|sources| {
+                let is_same = |(old, new): (&Token, &Token)| {
+                    (&old.name, &old.stored, old.is_expired) == (&new.name, &new.stored, new.is_expired)
+                };
+                let is_changed = sources.cluster.as_ref().is_none_or(|Tokens { tokens: old }| {
+                    old.len() != tokens.len() || !old.iter().zip(&tokens).all(is_same)
+                });
+                sources.cluster = Some(Tokens { tokens });
+                is_changed
+            });
+        };
+        apply(&mut settings);
+        async move {
+            while !matches!(tokio::time::timeout(WATCH_INTERVAL, settings.changed()).await, Ok(Err(_))) {
+                apply(&mut settings);
+            }
+        }
+    }
+
+    pub(crate) fn list(&self) -> Vec<admin::Token> {
+        let sources = self.current.borrow();
+        let all = sources.file.tokens.iter().chain(sources.cluster.iter().flat_map(|it| &it.tokens));
+        let describe = |Token { name, scopes, digest: _, is_expired, stored }: &Token| admin::Token {
+            name: name.clone(),
+            scopes: scopes.iter().map(|scope| scope.name().to_owned()).collect(),
+            source: if stored.is_some() { "cluster" } else { "file" }.to_owned(),
+            created: stored.as_ref().map(|it| it.created),
+            created_by: stored.as_ref().map(|it| it.created_by.clone()),
+            expires: stored.as_ref().and_then(|it| it.expires),
+            is_expired: *is_expired,
+        };
+        all.map(describe).collect()
+    }
+
+    pub(crate) fn is_in_file(&self, name: &str) -> bool {
+        self.current.borrow().file.tokens.iter().any(|token| token.name == name)
     }
 
     /// Checks an `Authorization` header for a scope.
     pub(crate) fn authorize(&self, authorization: Option<&[u8]>, scope: Scope) -> Result<Grant, AuthError> {
-        let digest = self.0.borrow().check(authorization, scope)?;
-        Ok(Grant { tokens: self.clone(), digest, scope })
+        let digest = presented(authorization)?;
+        let name = self.current.borrow().allows(&digest, scope)?.to_owned();
+        Ok(Grant { name, tokens: self.current.clone(), digest, scope })
     }
 }
 
 /// A token that was accepted for a scope.
 #[derive(Debug, Clone)]
 pub(crate) struct Grant {
-    tokens: SharedTokens,
+    pub(crate) name: String,
+    tokens: watch::Receiver<Sources>,
     digest: Digest,
     scope: Scope,
 }
@@ -102,14 +180,14 @@ impl Grant {
         })
     }
 
-    /// Resolves when the token is deleted or loses the scope.
+    /// Resolves when the token is deleted, expires or loses the scope.
     pub(crate) async fn revoked(mut self) {
         // The watcher only ends with the runtime, and then no token is valid either.
-        self.tokens.0.wait_for(|tokens| tokens.allows(&self.digest, self.scope).is_err()).await.ok();
+        self.tokens.wait_for(|tokens| tokens.allows(&self.digest, self.scope).is_err()).await.ok();
     }
 }
 
-/// The parsed tokens file.
+/// The tokens of the file or of the cluster.
 #[derive(Debug)]
 pub(crate) struct Tokens {
     tokens: Vec<Token>,
@@ -120,6 +198,9 @@ struct Token {
     name: String,
     scopes: Vec<Scope>,
     digest: Digest,
+    is_expired: bool,
+    /// `None` for a token in the file.
+    stored: Option<cluster::Stored>,
 }
 
 /// Why a request failed authorization.
@@ -127,6 +208,9 @@ struct Token {
 pub(crate) enum AuthError {
     NoToken,
     UnknownToken,
+    Expired,
+    /// The token is not in the file, and the cluster's tokens are not loaded yet.
+    Starting,
     Scope,
 }
 
@@ -136,6 +220,8 @@ impl AuthError {
         match self {
             Self::NoToken => "no_token",
             Self::UnknownToken => "unknown_token",
+            Self::Expired => "expired_token",
+            Self::Starting => "starting",
             Self::Scope => "scope",
         }
     }
@@ -180,19 +266,18 @@ impl Tokens {
             ensure!(!scopes.is_empty(), "token {name} has no scope");
             let digest = Digest::from_hex(&sha256)
                 .with_context(|| format!("sha256 of token {name} is not 64 hexadecimal digits"))?;
-            tokens.push(Token { name, scopes, digest });
+            tokens.push(Token { name, scopes, digest, is_expired: false, stored: None });
         }
         Ok(Self { tokens })
     }
 
     /// Checks that the `Authorization` header grants `scope`.
-    fn check(&self, authorization: Option<&[u8]>, scope: Scope) -> Result<Digest, AuthError> {
-        let presented = authorization.and_then(bearer).ok_or(AuthError::NoToken)?;
-        let presented = Digest::of(presented);
-        self.allows(&presented, scope).map(|()| presented)
+    #[cfg(test)]
+    fn check(&self, authorization: Option<&[u8]>, scope: Scope) -> Result<&str, AuthError> {
+        self.allows(&presented(authorization)?, scope)
     }
 
-    fn allows(&self, presented: &Digest, scope: Scope) -> Result<(), AuthError> {
+    fn allows(&self, presented: &Digest, scope: Scope) -> Result<&str, AuthError> {
         // Compare against every token so that timing does not reveal which one matched.
         let mut found = None;
         for token in &self.tokens {
@@ -200,9 +285,26 @@ impl Tokens {
                 found = Some(token);
             }
         }
-        let scopes = &found.ok_or(AuthError::UnknownToken)?.scopes;
-        if scopes.contains(&scope) || scopes.contains(&Scope::Admin) { Ok(()) } else { Err(AuthError::Scope) }
+        let Token { name, scopes, is_expired, .. } = found.ok_or(AuthError::UnknownToken)?;
+        if *is_expired {
+            return Err(AuthError::Expired);
+        }
+        if scopes.contains(&scope) || scopes.contains(&Scope::Admin) {
+            Ok(name)
+        } else {
+            Err(AuthError::Scope)
+        }
     }
+}
+
+/// The digest of the token in an `Authorization` header.
+fn presented(authorization: Option<&[u8]>) -> Result<Digest, AuthError> {
+    authorization.and_then(bearer).map(Digest::of).ok_or(AuthError::NoToken)
+}
+
+pub(crate) fn generate() -> anyhow::Result<String> {
+    let secret = secrets::generate().context("failed to get random bytes from the system")?;
+    Ok(format!("{PREFIX}{secret}"))
 }
 
 /// Extracts the token from `Bearer TOKEN`.
@@ -237,8 +339,7 @@ pub(crate) fn create(file: &Path, name: &str, scopes: &[Scope]) -> anyhow::Resul
     if tokens.tokens.iter().any(|token| token.name == name) {
         bail!("{} already has a token named {name}: choose another name or delete its lines", file.display());
     }
-    let secret = secrets::generate().context("failed to get random bytes from the system")?;
-    let token = format!("{PREFIX}{secret}");
+    let token = generate()?;
     let names: Vec<String> = scopes.iter().map(|scope| format!("\"{}\"", scope.name())).collect();
     let digest = Digest::of(token.as_bytes()).to_hex();
     let text = format!(

@@ -6,6 +6,8 @@
 
 mod agent;
 mod arguments;
+mod audit;
+mod backup;
 mod balance;
 mod calls;
 mod cert;
@@ -149,7 +151,13 @@ enum CtlCommand {
         #[command(subcommand)]
         action: cert::CertCommand,
     },
-    /// Manage tokens for users, programs and agents. Does not need a running node.
+    /// Show who made administrative changes.
+    Audit(audit::Arguments),
+    /// Save the settings, tag values and rows of a running node to a file.
+    Backup(backup::Backup),
+    /// Restore a backup into an empty data directory and store. The node must not be running.
+    Restore(backup::Restore),
+    /// Create, list and revoke tokens for users, programs and agents.
     Token {
         #[command(subcommand)]
         action: token::TokenCommand,
@@ -173,7 +181,10 @@ pub(crate) async fn run(Arguments { access, action }: Arguments) -> Result<(), F
         CtlCommand::Events(arguments) => events::run(&client()?, arguments).await,
         CtlCommand::Debug { action } => debug::run(&client()?, action).await,
         CtlCommand::Cert { action } => cert::run(action),
-        CtlCommand::Token { action } => token::run(action),
+        CtlCommand::Token { action } => token::run(&access, action).await,
+        CtlCommand::Audit(arguments) => audit::run(&client()?, arguments).await,
+        CtlCommand::Backup(arguments) => backup::backup(&client()?, arguments).await,
+        CtlCommand::Restore(arguments) => backup::restore(arguments).await,
     }
 }
 

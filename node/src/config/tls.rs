@@ -90,7 +90,7 @@ pub(super) fn check(config: &Config) -> anyhow::Result<()> {
     ensure!(
         is_local(config.http.listen) || config.http.tokens_file.is_some(),
         "http.listen = {} is reachable from other machines without authentication: set http.tokens_file \
-         (`metaflow ctl token create` creates one), listen on 127.0.0.1, or set insecure = true",
+         (`metaflow ctl token create --file` creates one), listen on 127.0.0.1, or set insecure = true",
         config.http.listen
     );
     Ok(())

@@ -7,7 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
+
+/// A file that exists while a backup is being restored.
+const RESTORE_MARKER: &str = "restore-incomplete";
 
 /// A locked data directory. The lock is released on drop.
 #[derive(Debug)]
@@ -53,7 +56,20 @@ impl DataDir {
         lock.set_len(0)
             .and_then(|()| writeln!(lock, "{}", std::process::id()))
             .with_context(|| format!("failed to write {}", lock_path.display()))?;
+        ensure!(
+            !path.join(RESTORE_MARKER).exists(),
+            "data_dir {} has an incomplete restore: empty it and the store, and restore again",
+            path.display()
+        );
         Ok(Self { path: path.to_owned(), _lock: lock })
+    }
+
+    /// While this is set, the directory cannot be acquired again.
+    pub(super) fn set_restoring(&self, is_restoring: bool) -> anyhow::Result<()> {
+        let marker = self.path.join(RESTORE_MARKER);
+        let changed = if is_restoring { fs::write(&marker, "") } else { fs::remove_file(&marker) };
+        let synced = changed.and_then(|()| File::open(&self.path)?.sync_all());
+        synced.with_context(|| format!("failed to update {}", marker.display()))
     }
 
     /// Directory of the node's local database.
@@ -85,6 +101,13 @@ mod tests {
         assert!(error.contains(&format!("in use by process {}", std::process::id())), "{error}");
         drop(first);
         DataDir::acquire(&path).unwrap();
+    }
+
+    #[test]
+    fn interrupted_restore_blocks_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        DataDir::acquire(dir.path()).unwrap().set_restoring(true).unwrap();
+        assert!(DataDir::acquire(dir.path()).unwrap_err().to_string().contains("incomplete restore"));
     }
 
     #[test]

@@ -17,6 +17,7 @@ use crate::api::grpc::{self, ShutdownPhases};
 use crate::api::receivers::{self, Receivers};
 use crate::auth::cluster_secret::Secret;
 use crate::auth::tokens::SharedTokens;
+use crate::backup;
 use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::Membership;
@@ -81,7 +82,10 @@ pub(super) async fn start(
     let regions = regions::follow(config, &store, &wiring.http.cluster.membership).await?;
     lifecycle.set_stage("opening the dictionary and WAL");
     let rows = Memory::new(memory.rows);
-    let pipeline = Pipeline::start(config, disk, store.clone(), rows.clone()).await?;
+    let pipeline = Pipeline::start(config, disk.clone(), store.clone(), rows.clone()).await?;
+    wiring.http.backups.set(backup::Source::new(config, disk, store.clone()));
+    let settings = pipeline.dictionary.records().settings();
+    let token_changes = wiring.http.guard.tokens().map(|tokens| tokio::spawn(tokens.follow(settings)));
     let stop = ShutdownPhases::default();
     let (guides, placement) = placement::follow(membership.view(), pipeline.dictionary.clone());
     let own = NodeId::new(config.node_id).context("node_id is out of range")?;
@@ -117,7 +121,8 @@ pub(super) async fn start(
         http_routes,
     };
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));
-    let watchers = [placement, replication, rollouts].into_iter().chain(regions).collect();
+    let watchers =
+        [placement, replication, rollouts].into_iter().chain(regions).chain(token_changes).collect();
     Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })
 }
 
@@ -160,7 +165,10 @@ fn querier_config(config: &Config) -> querier::Config {
     }
 }
 
-async fn open_store(config: &Config, dir: &DataDir) -> anyhow::Result<(Option<embedded::Engine>, Store)> {
+pub(super) async fn open_store(
+    config: &Config,
+    dir: &DataDir,
+) -> anyhow::Result<(Option<embedded::Engine>, Store)> {
     match &config.store {
         config::Store::Embedded { library } => {
             let library = embedded::find_library(library.as_deref())?;
@@ -199,7 +207,7 @@ async fn open_store(config: &Config, dir: &DataDir) -> anyhow::Result<(Option<em
 }
 
 /// Without a file, the password is empty.
-async fn read_password(setting: &str, file: Option<&Path>) -> anyhow::Result<String> {
+pub(super) async fn read_password(setting: &str, file: Option<&Path>) -> anyhow::Result<String> {
     let Some(file) = file else { return Ok(String::new()) };
     let text = tokio::fs::read_to_string(file).await;
     Ok(text.with_context(|| format!("failed to read {setting} {}", file.display()))?.trim_end().to_owned())

@@ -51,6 +51,7 @@ impl Wiring {
         let evaluators = http::Evaluators::default();
         let (watched, receivers) = (Deferred::new(&lifecycle), Deferred::new(&lifecycle));
         let http = http::Services {
+            backups: Deferred::new(&lifecycle),
             cluster,
             diagnostics,
             fleet,

@@ -34,7 +34,7 @@ const SECRET: &str = "what the nodes of one cluster share, and nobody else";
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Polls until a condition holds.
-async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let polling = async {
         while !condition().await {
             tokio::time::sleep(RETRY_INTERVAL).await;

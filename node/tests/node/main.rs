@@ -4,10 +4,13 @@
 //! They need libchdb.so (`./dev engine`). Without it, they fail with instructions for getting it.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
+mod access;
 mod agents;
 mod backlog;
+mod backup;
 mod damage;
 mod delays;
+mod docs;
 mod export;
 mod fleet;
 mod health;

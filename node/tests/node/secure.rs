@@ -31,7 +31,7 @@ struct SecuredNode {
 }
 
 /// Runs a command. Returns its exit code and output.
-async fn run(arguments: &[&str]) -> (Option<i32>, String) {
+pub(crate) async fn run(arguments: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(program());
     let output = command.args(arguments).kill_on_drop(true).output();
     let output = tokio::time::timeout(TEST_TIMEOUT, output).await.expect("it ends").unwrap();

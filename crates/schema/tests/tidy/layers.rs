@@ -12,6 +12,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "lifecycle",
             "telemetry",
             "auth",
+            "backup",
             "maintenance",
             "export",
             "cluster",

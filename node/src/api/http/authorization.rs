@@ -2,7 +2,10 @@
 //!
 //! Every node rejects cross-site requests (`cross_site`). Tokens are required if there is a tokens file; a
 //! node without one listens on loopback or has `insecure = true`. Anything not known to be read-only requires
-//! the broadest scope, so that a new endpoint is never open by mistake.
+//! the broadest scope, so that a new endpoint is never open by mistake. A user who logged in through a
+//! trusted proxy (`proxy_login`) needs no token.
+
+use std::sync::Arc;
 
 use axum::{
     body::{Body, HttpBody as _},
@@ -16,10 +19,11 @@ use metaflow_api::endpoints as v1;
 use super::{
     Services, api,
     cross_site::{self, AllowedHosts},
-    receivers,
+    proxy_login, receivers,
 };
 use crate::api::receivers::{SenderAddress, credentials};
 use crate::auth::tokens::{AuthError, Grant, Scope, SharedTokens};
+use crate::config::ProxyLogin;
 
 /// The state used to authorize requests.
 #[derive(Debug, Clone)]
@@ -27,28 +31,63 @@ pub(crate) struct Authorizer {
     /// `None` if no token is required.
     tokens: Option<SharedTokens>,
     allowed_hosts: AllowedHosts,
+    proxy: Arc<ProxyLogin>,
+}
+
+/// Who sent a request, as the audit log names them. A request extension.
+#[derive(Debug, Clone)]
+pub(super) struct Who(pub(super) String);
+
+/// How a request was authorized.
+enum Access {
+    /// The route or the node requires no credentials.
+    Open,
+    Token(Grant),
+    /// A user's name, from the proxy.
+    User(String),
 }
 
 impl Authorizer {
-    pub(crate) fn new(tokens: Option<SharedTokens>, allowed_hosts: AllowedHosts) -> Self {
-        Self { tokens, allowed_hosts }
+    pub(crate) fn new(tokens: Option<SharedTokens>, allowed_hosts: AllowedHosts, proxy: ProxyLogin) -> Self {
+        Self { tokens, allowed_hosts, proxy: Arc::new(proxy) }
     }
 
-    fn check(&self, request: &Request) -> Result<Option<Grant>, Denied> {
+    pub(crate) fn tokens(&self) -> Option<&SharedTokens> {
+        self.tokens.as_ref()
+    }
+
+    fn check(&self, request: &Request) -> Result<Access, Denied> {
         let headers = request.headers();
         self.allowed_hosts.check(headers).map_err(Denied::Site)?;
-        let Some(scope) = required_scope(request.method(), request.uri().path()) else { return Ok(None) };
+        let Some(scope) = required_scope(request.method(), request.uri().path()) else {
+            return Ok(Access::Open);
+        };
         let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
         let query = request.uri().query().unwrap_or_default();
         let of_sender = receivers::protocol(request.method(), request.uri().path())
             .and_then(|protocol| credentials::bearer(protocol, headers, query));
         let authorization = of_sender.as_deref().or(authorization);
-        let grant = self.tokens.as_ref().map(|tokens| tokens.authorize(authorization, scope)).transpose();
-        let grant = grant.map_err(|refusal| Denied::Token(refusal, scope))?;
-        if scope == Scope::Admin {
+        let access = match self.tokens.as_ref().map(|tokens| tokens.authorize(authorization, scope)) {
+            None => Access::Open,
+            Some(Ok(grant)) => Access::Token(grant),
+            // A proxy may pass on the identity provider's token.
+            Some(Err(refusal @ (AuthError::NoToken | AuthError::UnknownToken))) => {
+                self.check_user(request, scope).unwrap_or(Err(Denied::Token(refusal, scope)))?
+            }
+            Some(Err(refusal)) => return Err(Denied::Token(refusal, scope)),
+        };
+        if is_change(request.method(), request.uri().path()) {
             cross_site::check_mutation(headers).map_err(Denied::Site)?;
         }
-        Ok(grant)
+        Ok(access)
+    }
+
+    /// `None` unless the proxy names a user. Senders of telemetry always need a token.
+    fn check_user(&self, request: &Request, scope: Scope) -> Option<Result<Access, Denied>> {
+        let SenderAddress(peer) = request.extensions().get().filter(|_| scope != Scope::Ingest)?;
+        let user = proxy_login::user(&self.proxy, *peer, request.headers())?;
+        let is_allowed = user.is_admin || scope == Scope::Read;
+        Some(if is_allowed { Ok(Access::User(user.name.to_owned())) } else { Err(Denied::NotAdmin) })
     }
 }
 
@@ -56,10 +95,19 @@ impl Authorizer {
 enum Denied {
     Site(cross_site::CrossSiteError),
     Token(AuthError, Scope),
+    NotAdmin,
 }
 
 /// POST endpoints that are read-only.
 const READ_ONLY_POSTS: [&str; 4] = [super::QUERY_ALIAS, v1::QUERY.path, v1::TRACE.path, v1::PROFILE.path];
+
+/// Endpoints that only administrators may read.
+const ADMIN_READS: [&str; 2] = [v1::TOKENS.path, v1::AUDIT.path];
+
+/// Whether a request is an administrative change.
+pub(super) fn is_change(method: &Method, path: &str) -> bool {
+    !matches!(*method, Method::GET | Method::HEAD) && required_scope(method, path) == Some(Scope::Admin)
+}
 
 /// The scope that a request requires. `None` for health checks and the UI, which contains no data.
 pub(super) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
@@ -71,6 +119,9 @@ pub(super) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
     }
     if receivers::protocol(method, path).is_some() {
         return Some(Scope::Ingest);
+    }
+    if ADMIN_READS.iter().any(|prefix| path.starts_with(prefix)) {
+        return Some(Scope::Admin);
     }
     let mut prefixes = [super::prometheus::PREFIX].into_iter().chain(super::loki::PREFIXES);
     let is_query = READ_ONLY_POSTS.contains(&path) || prefixes.any(|prefix| path.starts_with(prefix));
@@ -85,8 +136,16 @@ pub(super) async fn check(State(services): State<Services>, mut request: Request
     let protocol = receivers::protocol(request.method(), request.uri().path());
     let sender = protocol.zip(request.extensions().get::<SenderAddress>().copied());
     let response = match services.guard.check(&request) {
-        Ok(None) => next.run(request).await,
-        Ok(Some(grant)) => {
+        Ok(Access::Open) => {
+            request.extensions_mut().insert(Who("anonymous".to_owned()));
+            next.run(request).await
+        }
+        Ok(Access::User(name)) => {
+            request.extensions_mut().insert(Who(format!("user:{name}")));
+            next.run(request).await
+        }
+        Ok(Access::Token(grant)) => {
+            request.extensions_mut().insert(Who(format!("token:{}", grant.name)));
             // For handlers that upgrade the connection, and so have no body to abort.
             request.extensions_mut().insert(grant.clone());
             next.run(request).await.map(|body| until_revoked(body, grant))
@@ -123,6 +182,7 @@ impl Denied {
             Self::Site(cross_site::CrossSiteError::Origin(_)) => "origin",
             Self::Site(cross_site::CrossSiteError::ContentType) => "content_type",
             Self::Token(refusal, _) => refusal.name(),
+            Self::NotAdmin => AuthError::Scope.name(),
         }
     }
 
@@ -133,6 +193,10 @@ impl Denied {
             }
             Self::Site(refusal) => api::failure(StatusCode::FORBIDDEN, "FORBIDDEN", &refusal.to_string()),
             Self::Token(refusal, scope) => token_error_response(*refusal, *scope),
+            Self::NotAdmin => {
+                let text = "this requires a user in proxy_login.admin_users or proxy_login.admin_groups";
+                api::failure(StatusCode::FORBIDDEN, "FORBIDDEN", text)
+            }
         }
     }
 }
@@ -153,6 +217,11 @@ fn token_error_response(refusal: AuthError, scope: Scope) -> Response {
             "UNAUTHORIZED",
             format!("the token is unknown; one with the scope {scope} is required"),
         ),
+        AuthError::Expired => (StatusCode::UNAUTHORIZED, "UNAUTHORIZED", "the token has expired".to_owned()),
+        // Senders drop their data on status 401, but retry on this one.
+        AuthError::Starting => {
+            (StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting".to_owned())
+        }
         AuthError::Scope => {
             (StatusCode::FORBIDDEN, "FORBIDDEN", format!("the token does not have the scope {scope}"))
         }
@@ -192,6 +261,9 @@ mod tests {
             (Method::POST, "/v1/anything", Some(Scope::Admin)),
             (Method::POST, "/v1/agent-groups", Some(Scope::Admin)),
             (Method::GET, "/v1/agent-groups", Some(Scope::Read)),
+            (Method::GET, "/v1/tokens", Some(Scope::Admin)),
+            (Method::HEAD, "/v1/audit", Some(Scope::Admin)),
+            (Method::POST, "/v1/backup", Some(Scope::Admin)),
             (Method::GET, "/v1/observe", Some(Scope::Read)),
             (Method::POST, "/v1/logs", Some(Scope::Ingest)),
             (Method::GET, "/v1/logs", Some(Scope::Read)),

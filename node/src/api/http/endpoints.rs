@@ -36,6 +36,8 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("/v1/plugins", "the plugins of agent groups"),
     ("/v1/tags", "static host tags and services"),
     ("/v1/observe", "live requests from the whole cluster, one JSON object per line"),
+    ("/v1/tokens", "the cluster's tokens, without their secrets"),
+    ("/v1/audit", "who made administrative changes; <code>limit</code>"),
     ("/v1/cluster/members", "the cluster's nodes, as seen by this node"),
     ("/v1/status", "this node's status"),
     ("/v1/shard?agent=1", "why an agent (ID, host name or machine ID) is assigned to its node"),

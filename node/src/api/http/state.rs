@@ -11,6 +11,7 @@ use metaflow_actors::{querier::Querier, store::Store};
 
 use super::{Authorizer, Evaluators, Tails, api::failure};
 use crate::api::receivers::Receivers;
+use crate::backup;
 use crate::cluster::client::ClusterClient;
 use crate::cluster::fleet::Fleet;
 use crate::diagnostics::Diagnostics;
@@ -19,6 +20,7 @@ use crate::telemetry::metrics::Metrics;
 
 #[derive(Clone)]
 pub(crate) struct Services {
+    pub(crate) backups: Deferred<backup::Source>,
     pub(crate) cluster: ClusterClient,
     pub(crate) diagnostics: Arc<Diagnostics>,
     pub(crate) fleet: Deferred<Fleet>,

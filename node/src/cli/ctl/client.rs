@@ -247,15 +247,7 @@ impl Client {
         mut take: impl FnMut(&str) -> Result<ControlFlow<()>, Failure>,
     ) -> Result<(), Failure> {
         let broken = |error| self.unreachable(&error);
-        let mut response = self.open(Method::GET, path, String::new()).await.map_err(broken)?;
-        let status = response.status();
-        if !status.is_success() {
-            let body = http::read_body(&mut response, RESPONSE_BYTES_MAX).await.map_err(broken)?;
-            return Err(match serde_json::from_slice::<Envelope>(&body) {
-                Ok(envelope) => failure(status, envelope.description),
-                Err(_) => Failure::Degraded(format!("{}{path} returned {status}", self.base)),
-            });
-        }
+        let mut response = self.open_stream(Method::GET, path, String::new()).await?;
         let mut text = Vec::new();
         while let Some(part) = response.chunk().await.map_err(|error| broken(error.into()))? {
             text.extend_from_slice(&part);
@@ -270,6 +262,38 @@ impl Client {
             }
         }
         Err(Failure::Degraded("the node closed the stream".to_owned()))
+    }
+
+    /// Posts a JSON body, and passes each part of the response to `take`.
+    pub(super) async fn download(
+        &self,
+        path: &str,
+        body: String,
+        mut take: impl FnMut(&[u8]) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let timed_out = |_| self.unreachable(&http::Error::Timeout);
+        let opening = self.open_stream(Method::POST, path, body);
+        let mut response = tokio::time::timeout(TIMEOUT, opening).await.map_err(timed_out)??;
+        loop {
+            let part = tokio::time::timeout(TIMEOUT, response.chunk()).await.map_err(timed_out)?;
+            let Some(part) = part.map_err(|error| self.unreachable(&error.into()))? else { return Ok(()) };
+            take(&part)?;
+        }
+    }
+
+    /// Like `open`, but fails unless the status is a success.
+    async fn open_stream(&self, method: Method, path: &str, body: String) -> Result<Response, Failure> {
+        let broken = |error| self.unreachable(&error);
+        let mut response = self.open(method, path, body).await.map_err(broken)?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let body = http::read_body(&mut response, RESPONSE_BYTES_MAX).await.map_err(broken)?;
+        Err(match serde_json::from_slice::<Envelope>(&body) {
+            Ok(envelope) => failure(status, envelope.description),
+            Err(_) => Failure::Degraded(format!("{}{path} returned {status}", self.base)),
+        })
     }
 
     /// Sends a request and waits for the response headers.

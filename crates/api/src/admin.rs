@@ -1,0 +1,90 @@
+//! Tokens, the audit log and backups. All of these need the `admin` scope, even to read.
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::agents::MissingNode;
+
+/// A token, without its secret.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Token {
+    pub name: String,
+    /// `ingest`, `read` or `admin`.
+    pub scopes: Vec<String>,
+    /// `cluster`, or `file` for one in the responding node's tokens file.
+    pub source: String,
+    /// Unix seconds.
+    pub created: Option<u32>,
+    pub created_by: Option<String>,
+    /// Unix seconds.
+    pub expires: Option<u32>,
+    pub is_expired: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateToken {
+    pub name: String,
+    /// `ingest`, `read` or `admin`.
+    pub scopes: Vec<String>,
+    /// Without this, the token does not expire.
+    pub expires_in_seconds: Option<u32>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct CreatedToken {
+    /// The only copy of the token.
+    pub token: String,
+    /// Nodes that will receive it later.
+    pub missing: Vec<MissingNode>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RevokeToken {
+    pub name: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct RevokedToken {
+    /// Nodes that accept the token until they are in contact again.
+    pub missing: Vec<MissingNode>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
+pub struct AuditFilter {
+    /// Number of entries, counted from the newest. Default: 100.
+    pub limit: Option<usize>,
+}
+
+/// One administrative request.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct AuditEntry {
+    /// Unix milliseconds.
+    pub time_ms: u64,
+    /// `token:NAME`, `user:NAME` for a login through a proxy, or `anonymous` on a node without tokens.
+    pub who: String,
+    /// The client's IP address.
+    pub address: String,
+    /// The node that received the request.
+    pub node_id: u16,
+    /// The node that it was forwarded to, if any.
+    pub forwarded_to: Option<String>,
+    /// The method and path.
+    pub request: String,
+    /// The JSON body, shortened and with likely secrets masked.
+    pub body: String,
+    /// The HTTP status. Missing if the node or the client stopped first; the change may have been made.
+    pub status: Option<u16>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct BackupRequest {
+    /// Include only the settings and tag values.
+    pub without_rows: bool,
+}

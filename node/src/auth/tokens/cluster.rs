@@ -1,0 +1,129 @@
+//! Cluster-wide tokens: each is a replicated setting with its digest, scopes and expiry. No I/O.
+
+use metaflow_actors::metadata::records::settings::{self, SettingsMap, Write};
+use metaflow_api::admin::CreateToken;
+use serde::{Deserialize, Serialize};
+
+use super::{Digest, Scope, TOKENS_MAX, Token, check_name};
+
+const KEY_PREFIX: &str = "token/";
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TokenError {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("there is no token named {0:?}: `metaflow ctl token list` shows them")]
+    Unknown(String),
+    #[error(transparent)]
+    Settings(#[from] settings::Error),
+}
+
+/// The body of a setting.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stored {
+    sha256: String,
+    scopes: Vec<Scope>,
+    pub(super) created: u32,
+    pub(super) created_by: String,
+    pub(super) expires: Option<u32>,
+}
+
+/// The tokens in the settings. One that only a newer release can parse grants nothing.
+pub(super) fn from_settings(settings: &SettingsMap, now: u32) -> Vec<Token> {
+    let bodies = settings.range(KEY_PREFIX.to_owned()..);
+    let named = bodies.map_while(|(key, body)| Some((key.strip_prefix(KEY_PREFIX)?, body)));
+    let token = |(name, body): (&str, &String)| {
+        let stored: Stored = serde_json::from_str(body).ok()?;
+        Some(Token {
+            name: name.to_owned(),
+            scopes: stored.scopes.clone(),
+            digest: Digest::from_hex(&stored.sha256)?,
+            is_expired: stored.expires.is_some_and(|end| end <= now),
+            stored: Some(stored),
+        })
+    };
+    named.filter_map(token).collect()
+}
+
+/// The write that adds `token`. It may replace an expired one.
+pub(crate) fn plan_create(
+    settings: &SettingsMap,
+    request: &CreateToken,
+    token: &str,
+    who: &str,
+    now: u32,
+) -> Result<Vec<Write>, TokenError> {
+    let CreateToken { name, scopes, expires_in_seconds } = request;
+    let invalid = |text: &str| TokenError::Invalid(text.to_owned());
+    check_name(name).map_err(|error| invalid(&error.to_string()))?;
+    let all = [Scope::Ingest, Scope::Read, Scope::Admin];
+    let is_known = |name: &String| all.iter().any(|scope| scope.name() == name);
+    if scopes.is_empty() || !scopes.iter().all(is_known) {
+        return Err(invalid("a token needs one or more of the scopes ingest, read and admin"));
+    }
+    if *expires_in_seconds == Some(0) {
+        return Err(invalid("a token must last for at least one second"));
+    }
+    let known = from_settings(settings, now);
+    match known.iter().find(|known| known.name == *name) {
+        Some(known) if !known.is_expired => {
+            return Err(invalid(&format!("a token named {name} exists: choose another name or revoke it")));
+        }
+        None if known.len() >= TOKENS_MAX => {
+            return Err(invalid(&format!(
+                "the cluster has {TOKENS_MAX} tokens: revoke some, expired or not"
+            )));
+        }
+        _ => {}
+    }
+    let stored = Stored {
+        sha256: Digest::of(token.as_bytes()).to_hex(),
+        scopes: all.into_iter().filter(|scope| scopes.iter().any(|name| name == scope.name())).collect(),
+        created: now,
+        created_by: who.to_owned(),
+        expires: expires_in_seconds.map(|seconds| now.saturating_add(seconds)),
+    };
+    let body = serde_json::to_string(&stored).expect("strings and numbers serialize to JSON");
+    Ok(vec![(format!("{KEY_PREFIX}{name}"), Some(body))])
+}
+
+pub(crate) fn plan_revoke(settings: &SettingsMap, name: &str) -> Result<Vec<Write>, TokenError> {
+    let key = format!("{KEY_PREFIX}{name}");
+    if settings.contains_key(&key) {
+        Ok(vec![(key, None)])
+    } else {
+        Err(TokenError::Unknown(name.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{AuthError, Tokens};
+    use super::*;
+
+    #[test]
+    fn token_lasts_until_its_expiry_and_only_then_frees_its_name() {
+        let mut kept = SettingsMap::from([("tags/a".to_owned(), "{}".to_owned())]);
+        let request =
+            CreateToken { name: "ci".into(), scopes: vec!["read".into()], expires_in_seconds: Some(10) };
+        let writes = plan_create(&kept, &request, "mf_secret", "token:root", 100).unwrap();
+        assert!(!format!("{writes:?}").contains("secret"));
+        settings::apply(&mut kept, writes);
+        let check = |now, scope| {
+            Tokens { tokens: from_settings(&kept, now) }.check(Some(b"Bearer mf_secret"), scope).map(drop)
+        };
+        assert_eq!(check(109, Scope::Read), Ok(()));
+        assert_eq!(check(109, Scope::Admin), Err(AuthError::Scope));
+        assert_eq!(check(110, Scope::Read), Err(AuthError::Expired));
+        assert!(plan_create(&kept, &request, "mf_2", "", 109).is_err());
+        assert!(plan_create(&kept, &request, "mf_2", "", 110).is_ok());
+        for wrong in [
+            CreateToken { name: "a/b".into(), ..request.clone() },
+            CreateToken { scopes: vec![], ..request.clone() },
+            CreateToken { scopes: vec!["read".into(), "all".into()], ..request.clone() },
+            CreateToken { expires_in_seconds: Some(0), ..request },
+        ] {
+            assert!(plan_create(&kept, &wrong, "mf_2", "", 110).is_err(), "{wrong:?}");
+        }
+    }
+}

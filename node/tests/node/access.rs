@@ -1,0 +1,157 @@
+//! Cluster-wide tokens, the audit log, and login through nginx with the documented configuration.
+
+use std::{path::Path, time::Duration};
+
+use metaflow_api::admin::AuditEntry;
+use serde_json::json;
+use tokio::process::Command;
+
+use crate::{
+    docs::block,
+    identity::until,
+    secure::token,
+    test_node::{Node, Store, TEST_TIMEOUT, free_port},
+};
+
+async fn status(node: &Node, path: &str, token: &str) -> u16 {
+    node.http.get(format!("{}{path}", node.url)).bearer_auth(token).send().await.unwrap().status().as_u16()
+}
+
+async fn ctl(node: &Node, token: &str, line: &str) -> (Option<i32>, String) {
+    node.ctl(&line.split(' ').chain(["--token", token]).collect::<Vec<_>>()).await
+}
+
+async fn create(node: &Node, admin: &str, options: &str) -> String {
+    let (code, text) = ctl(node, admin, &format!("token create {options}")).await;
+    assert_eq!(code, Some(0), "{text}");
+    text.lines().next().unwrap().to_owned()
+}
+
+/// Who made each request, and its status.
+async fn audit(node: &Node, admin: &str) -> Vec<String> {
+    let response = node.http.get(format!("{}/v1/audit", node.url)).bearer_auth(admin).send().await.unwrap();
+    let entries: Vec<AuditEntry> = response.json().await.unwrap();
+    entries.iter().map(|it| format!("{} {} {}", it.who, it.request, it.status.unwrap_or(0))).collect()
+}
+
+async fn member(dir: &Path, store: &Store, node_id: usize, ports: [u16; 2]) -> Node {
+    let (own, secret) = (dir.join(node_id.to_string()), dir.join("secret"));
+    std::fs::create_dir_all(&own).unwrap();
+    std::fs::write(&secret, "what the nodes of one cluster share, and nobody else").unwrap();
+    let settings = format!(
+        "tokens_file = {:?}\n{}[cluster]\nlisten = \"127.0.0.1:{}\"\nseeds = [\"127.0.0.1:{}\"]\n\
+         phi_threshold = 100.0\nsecret_file = {secret:?}\n",
+        dir.join("tokens.toml"),
+        store.settings,
+        ports[node_id - 1],
+        ports[0]
+    );
+    Node::start_with(&own, &format!("node_id = {node_id}\n"), &settings).await
+}
+
+#[tokio::test]
+async fn tokens_and_the_audit_log_are_shared_by_all_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = token(&dir.path().join("tokens.toml"), "root", "admin").await;
+    let (store, ports) = (Store::start(dir.path()).await, [free_port(), free_port()]);
+    let mut one = member(dir.path(), &store, 1, ports).await;
+    // The second node does not exist yet, so it has to catch up.
+    let ada = create(&one, &root, "--name ada --scope admin").await;
+    let two = member(dir.path(), &store, 2, ports).await;
+    until("the token on node 2", async || status(&two, "/v1/tokens", &ada).await == 200).await;
+
+    let reader = create(&two, &ada, "--name grafana --scope read").await;
+    until("the token on node 1", async || status(&one, "/v1/status", &reader).await == 200).await;
+    for path in ["/v1/tokens", "/v1/audit"] {
+        assert_eq!(status(&one, path, &reader).await, 403);
+    }
+    let (code, text) = ctl(&one, &reader, &format!("backup {}", dir.path().join("stolen").display())).await;
+    assert!(code == Some(1) && text.contains("scope admin"), "{text}");
+    let (_, list) = ctl(&one, &root, "token list -o json").await;
+    assert!(["root", "grafana", "token:ada"].iter().all(|part| list.contains(part)), "{list}");
+    assert!(!list.contains(&reader) && !list.contains("sha256"), "{list}");
+
+    let stream = one.http.get(format!("{}/v1/observe", one.url)).bearer_auth(&reader).send().await.unwrap();
+    assert_eq!(stream.status(), 200);
+    assert_eq!(ctl(&two, &ada, "token revoke grafana").await.0, Some(0));
+    assert!(!stream.bytes().await.unwrap_err().is_timeout(), "the stream ends with the token");
+    assert_eq!(status(&one, "/v1/status", &reader).await, 401);
+    let (code, text) = ctl(&two, &ada, "token revoke root").await;
+    assert!(code == Some(1) && text.contains("http.tokens_file"), "{text}");
+
+    let brief = create(&one, &root, "--name brief --scope read --expires-in 1s").await;
+    until("the expiry", async || ctl(&two, &brief, "status").await.1.contains("has expired")).await;
+
+    let expected = [
+        "token:root POST /v1/tokens 200",
+        "token:ada POST /v1/tokens 200",
+        "token:ada POST /v1/tokens/revoke 200",
+        "token:ada POST /v1/tokens/revoke 400",
+        "token:root POST /v1/tokens 200",
+    ];
+    for node in [&one, &two] {
+        until("the audit log", async || audit(node, &root).await == expected).await;
+    }
+    drop(two);
+    one.child.kill().await.unwrap();
+    let one = member(dir.path(), &store, 1, ports).await;
+    assert_eq!(audit(&one, &ada).await, expected);
+    assert_eq!(status(&one, "/v1/status", &reader).await, 401);
+}
+
+/// Starts nginx with the documented `location`. It connects to the node from 127.0.0.77.
+fn nginx(dir: &Path, port: u16, node: &Node) -> tokio::process::Child {
+    let location = block("access.md", "# nginx.conf");
+    let location = location.replace("https://10.0.0.11:20416", &node.url).replace("/etc/nginx/", "");
+    let lines: Vec<_> = location.lines().filter(|line| !line.contains("proxy_ssl")).collect();
+    let temporary =
+        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|it| format!("{it}_temp_path t;"));
+    let config = format!(
+        "daemon off; master_process off; pid pid; events {{}}\nhttp {{ access_log off; {}\n\
+         server {{ listen 127.0.0.1:{port}; proxy_bind 127.0.0.77;\n{}\n}} }}",
+        temporary.concat(),
+        lines.join("\n")
+    );
+    std::fs::write(dir.join("nginx.conf"), config).unwrap();
+    std::fs::write(dir.join("metaflow.htpasswd"), "ada:{PLAIN}a\nbob:{PLAIN}b\n").unwrap();
+    let mut command = Command::new("nginx");
+    command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir).kill_on_drop(true);
+    command.spawn().expect("nginx is installed by ./dev setup")
+}
+
+#[tokio::test]
+async fn users_log_in_through_nginx_and_nobody_around_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let tokens = dir.path().join("tokens.toml");
+    let root = token(&tokens, "root", "admin").await;
+    let login = block("access.md", "[proxy_login]").replace("10.0.0.7", "127.0.0.77");
+    let node = Node::start_with(dir.path(), "", &format!("tokens_file = {tokens:?}\n{login}")).await;
+    let port = free_port();
+    let _nginx = nginx(dir.path(), port, &node);
+    let url = |path: &str| format!("http://127.0.0.1:{port}{path}");
+    let get = || node.http.get(url("/v1/status"));
+    let listening = async {
+        while get().send().await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, listening).await.expect("nginx starts");
+    let service = json!({"service": {"name": "db", "service": {"addresses": [":5432"]}}});
+    let change = || node.http.post(url("/v1/tags")).json(&service);
+    let (as_ada, header) =
+        (|it: reqwest::RequestBuilder| it.basic_auth("ada", Some("a")), "x-forwarded-user");
+    for (request, expected) in [
+        (get().header(header, "ada"), 401),
+        (node.http.get(format!("{}/v1/status", node.url)).header(header, "ada"), 401),
+        (get().basic_auth("bob", Some("b")), 200),
+        (change().basic_auth("bob", Some("b")).header(header, "ada"), 403),
+        (as_ada(change()).header("origin", "https://evil.example"), 403),
+        (as_ada(node.http.post(url("/v1/tags"))).body(service.to_string()), 415),
+        (as_ada(node.http.post(url("/v1/logs"))).json(&json!({})), 401),
+        (as_ada(change()).header("origin", url("")), 200),
+    ] {
+        let description = format!("{request:?}");
+        assert_eq!(request.send().await.unwrap().status(), expected, "{description}");
+    }
+    assert_eq!(audit(&node, &root).await, ["user:ada POST /v1/tags 200"]);
+}
