@@ -39,6 +39,9 @@ struct Options {
     /// Print a JSON summary on exit
     #[arg(long, global = true)]
     status_json: bool,
+    /// Validate the configuration and the files that it names, and exit
+    #[arg(long)]
+    check_config: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -116,6 +119,11 @@ fn start(cli: Cli) -> anyhow::Result<()> {
         config.data_dir.clone_from(directory);
     }
     config.check()?;
+    if options.check_config {
+        let file = options.config.map(|path| format!(" {}", path.display())).unwrap_or_default();
+        check_config(&config).with_context(|| format!("invalid configuration{file}"))?;
+        return Ok(writeln!(terminal::Stdout, "the configuration is valid")?);
+    }
     if let Some(Command::Capabilities) = command {
         return capabilities::print(&mut terminal::Stdout, &config);
     }
@@ -135,6 +143,13 @@ fn start(cli: Cli) -> anyhow::Result<()> {
     let result = runtime.block_on(serve(config, options, command, watchdog.stop_token()));
     watchdog.finish();
     result
+}
+
+/// Fails if startup or connecting would fail on a setting or a file. Needs no privileges.
+fn check_config(config: &Config) -> anyhow::Result<()> {
+    init_logging(&config.log)?;
+    metaflow_protocols::Registry::configured(&config.protocols)?.install()?;
+    runtime::check_files(config)
 }
 
 async fn serve(

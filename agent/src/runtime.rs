@@ -281,6 +281,15 @@ async fn wait_for_next_generation(generation: u32) {
     }
 }
 
+/// Reads the certificates, the token and the plugins that the configuration names.
+pub fn check_files(config: &Config) -> anyhow::Result<()> {
+    sender_config(config).context("[tls]")?;
+    if let Some(file) = &config.token_file {
+        std::fs::read(file).with_context(|| format!("failed to read token_file {}", file.display()))?;
+    }
+    Plugins::local(&config.plugins).map(drop).context("plugins.files")
+}
+
 /// Builds the configuration for connecting to nodes.
 fn sender_config(config: &Config) -> anyhow::Result<sender::Config> {
     Ok(sender::Config {
