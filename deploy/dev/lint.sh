@@ -58,8 +58,9 @@ verb_lint() {
     fi
 }
 
-# Builds the API documentation, failing on broken links.
+# Builds the documentation site and the API documentation, failing on broken links.
 verb_doc() {
+    verb_book
     cd "$ROOT"
     setup_rocksdb
     RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
