@@ -1,5 +1,5 @@
 //! Generates the test fixture for a release: `release_fixture NAME [PROGRAM VERSION]` writes
-//! `cluster-tests/fixtures/NAME.tar.gz`.
+//! `cluster-tests/fixtures/NAME.tar.gz`, and this workspace's schema as `NAME.schema`.
 //!
 //! PROGRAM is that release's `metaflow` binary and VERSION its protocol version. They default to those of
 //! this workspace. The node receives batches from one agent while its embedded engine is paused, and is then

@@ -1,16 +1,18 @@
 //! Data directories from earlier releases, kept to check that later releases can read them.
 //!
 //! `cargo run -p metaflow-cluster-tests --example release_fixture -- NAME` creates one, from a node that was
-//! killed with unstored batches in its WAL. There is one small archive per release in `fixtures/`. Never
-//! regenerate an archive, or it would hold the data of a different release.
+//! killed with unstored batches in its WAL. Each release has one small archive in `fixtures/`, and its
+//! [`schema`] beside it. Never regenerate them, or they would describe a different release.
 
 use std::{
+    collections::BTreeSet,
     fs::File,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context as _, Result, ensure};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
+use metaflow_schema::{Role, TABLES, Table, enums::Kind};
 
 /// Machine ID of the agent whose batches are in a fixture.
 pub const MACHINE_ID: &str = "fixture-machine";
@@ -38,6 +40,34 @@ pub fn all() -> Result<Vec<PathBuf>> {
     Ok(archives)
 }
 
+/// What stored rows and batches depend on, one fact per line. A later release may only add lines.
+pub fn schema() -> BTreeSet<String> {
+    let mut facts: BTreeSet<_> =
+        Kind::ALL.iter().map(|it| format!("kind {} = {}", it.name(), *it as u8)).collect();
+    for table in TABLES {
+        let Table { database, name, number, engine, partition, order_by, .. } = table;
+        let order_by = order_by.join(", ");
+        facts.insert(format!("table {database}.{name} = {number}: {engine:?} by {partition:?} ({order_by})"));
+        for column in table.columns() {
+            let field = column.field.map(|field| format!(" = {field}")).unwrap_or_default();
+            let kind = if let Role::Dictionary(kind) = column.role { kind.name() } else { "-" };
+            let cells = column.cells.clickhouse();
+            facts.insert(format!("column {database}.{name}.{}{field}: {cells} {kind}", column.name));
+            if let Role::Enum(values) = column.role {
+                facts.extend(
+                    values.iter().map(|it| format!("enum {} {} = {}", column.name, it.name, it.value)),
+                );
+            }
+        }
+    }
+    facts
+}
+
+/// The file with the [`schema`] of an archive's release.
+pub fn schema_path(archive: &Path) -> PathBuf {
+    archive.with_extension("").with_extension("schema")
+}
+
 /// Unpacks a fixture into a node's data directory.
 pub fn unpack(archive: &Path, data: &Path) -> Result<()> {
     let file = File::open(archive).with_context(|| format!("failed to open {}", archive.display()))?;
@@ -45,7 +75,7 @@ pub fn unpack(archive: &Path, data: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Packs the node's local state from a data directory, excluding ClickHouse's files.
+/// Packs the node's local state from a data directory, excluding ClickHouse's files, and records the schema.
 pub fn pack(data: &Path, name: &str) -> Result<PathBuf> {
     let path = fixtures_dir().join(format!("{name}.tar.gz"));
     ensure!(!path.exists(), "{} already exists: a fixture must never be regenerated", path.display());
@@ -61,5 +91,6 @@ pub fn pack(data: &Path, name: &str) -> Result<PathBuf> {
         }
     }
     archive.into_inner()?.finish()?;
+    std::fs::write(schema_path(&path), schema().into_iter().map(|fact| fact + "\n").collect::<String>())?;
     Ok(path)
 }

@@ -17,6 +17,17 @@ async fn data_of_earlier_releases_is_stored_and_labeled() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn schema_of_earlier_releases_is_only_extended() -> Result<()> {
+    let current = fixture::schema();
+    for path in fixture::all()?.iter().map(|archive| fixture::schema_path(archive)) {
+        let released = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+        let changed: Vec<_> = released.lines().filter(|fact| !current.contains(*fact)).collect();
+        ensure!(changed.is_empty(), "no longer true of {}: {changed:#?}", path.display());
+    }
+    Ok(())
+}
+
 async fn check(archive: &std::path::Path) -> Result<()> {
     let dir = tempfile::tempdir()?;
     fixture::unpack(archive, &dir.path().join("data"))?;
@@ -38,7 +49,7 @@ async fn check(archive: &std::path::Path) -> Result<()> {
         let is_named = |at: usize, part: &str| row[at].as_str().is_some_and(|name| name.contains(part));
         ensure!(is_named(0, ".shop.example") && is_named(1, "/api/v1/resource-"), "{row:?}");
     }
-    let sql = format!("SELECT Count(row) FROM l7_flow_log WHERE agent = '{MACHINE_ID}'");
+    let sql = format!("SELECT Count(row) FROM l7_flow_log WHERE agent LIKE '{MACHINE_ID}~%'");
     ensure!(node.number("flow_log", &sql).await? == rows, "the rows lost their agent");
     node.terminate().await
 }
