@@ -33,6 +33,8 @@ impl Size {
 pub enum Fault {
     /// The node is killed with SIGKILL and restarted.
     Kill { node: usize },
+    /// The node is stopped with SIGTERM, as in an upgrade. The fault lasts until it is ready again.
+    Restart { node: usize },
     /// The node is paused with SIGSTOP and resumed with SIGCONT.
     Stop { node: usize },
     /// The node is partitioned from everything else.
@@ -80,6 +82,7 @@ impl Fault {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Kill { .. } => "kill",
+            Self::Restart { .. } => "restart",
             Self::Stop { .. } => "stop",
             Self::Isolate { .. } => "isolate",
             Self::Split { .. } => "split",
@@ -108,6 +111,7 @@ impl Fault {
             Self::WanCut { .. } | Self::WanDelay { .. } => false,
             Self::StoreStop { region: own } | Self::StoreKill { region: own } => *own == region,
             Self::Kill { node: number }
+            | Self::Restart { node: number }
             | Self::Stop { node: number }
             | Self::Isolate { node: number }
             | Self::StoreCut { node: number }
@@ -125,7 +129,9 @@ impl Fault {
     /// each other.
     fn exclusive_resource(&self) -> Option<ExclusiveResource> {
         Some(match self {
-            Self::Kill { node } | Self::Stop { node } => ExclusiveResource::Process(*node),
+            Self::Kill { node } | Self::Restart { node } | Self::Stop { node } => {
+                ExclusiveResource::Process(*node)
+            }
             Self::StoreStop { region } | Self::StoreKill { region } => ExclusiveResource::Store(*region),
             Self::AgentRestart { host } | Self::AgentKill { host } => ExclusiveResource::Agent(*host),
             Self::WanCut { .. } => ExclusiveResource::WanCut,

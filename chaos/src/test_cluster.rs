@@ -240,6 +240,7 @@ impl<'a> TestCluster<'a> {
                 self.check_memory(*node)?;
                 self.nodes[*node].kill().await
             }
+            Fault::Restart { node } => self.nodes[*node].terminate().await,
             Fault::Stop { node } => self.nodes[*node].signal(Signal::STOP),
             Fault::StoreStop { region } => self.stores[*region].signal(Signal::STOP),
             Fault::StoreKill { region } => self.stores[*region].kill().await,
@@ -269,6 +270,7 @@ impl<'a> TestCluster<'a> {
                 self.was_full[*node] = self.full[*node];
                 self.nodes[*node].spawn()
             }
+            Fault::Restart { node } => self.nodes[*node].restart().await,
             Fault::Stop { node } => self.nodes[*node].signal(Signal::CONT),
             Fault::StoreStop { region } => self.stores[*region].signal(Signal::CONT),
             Fault::StoreKill { region } => self.stores[*region].spawn(),

@@ -38,6 +38,25 @@ fn requests_count_once_through_partitions_and_agent_restarts_as_root() -> Result
     Ok(())
 }
 
+/// The procedure in docs/upgrades.md.
+#[test]
+fn requests_count_once_through_a_rolling_upgrade_as_root() -> Result<()> {
+    let steps = [
+        (2, Fault::Restart { node: 0 }),
+        (8, Fault::Restart { node: 1 }),
+        (14, Fault::Restart { node: 2 }),
+        (20, Fault::AgentRestart { host: 0 }),
+        // Requests may be missing if both sides have a gap within a minute.
+        (90, Fault::AgentRestart { host: 1 }),
+    ];
+    let step =
+        |(second, fault): (u64, _)| Step { begins_ms: second * 1_000, ends_ms: second * 1_000 + 500, fault };
+    let size = Size { nodes: 3, hosts: 3, regions: 1, ..Size::TRAFFIC };
+    let report = check(&Plan { steps: steps.map(step).into(), ..plan(0, size) })?;
+    assert_eq!(report.in_gaps, 0, "one side observes every request");
+    Ok(())
+}
+
 /// Set `METAFLOW_CHAOS_SEED` to run another seed.
 #[test]
 fn requests_count_once_under_random_faults_as_root() -> Result<()> {
