@@ -54,6 +54,7 @@ impl Wiring {
         let (watched, receivers) = (Deferred::new(&lifecycle), Deferred::new(&lifecycle));
         let http = http::Services {
             alerts,
+            backups: Deferred::new(&lifecycle),
             cluster,
             diagnostics,
             fleet,

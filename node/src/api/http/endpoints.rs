@@ -47,6 +47,8 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("/v1/alerts", "alerting rules with their alerts, silences and receivers"),
     ("/mcp", "read-only tools for assistants: POST messages of the Model Context Protocol"),
     ("/v1/observe", "live requests from the whole cluster, one JSON object per line"),
+    ("/v1/tokens", "the cluster's tokens, without their secrets"),
+    ("/v1/audit", "who made administrative changes; <code>limit</code>"),
     ("/v1/cluster/members", "the cluster's nodes, as seen by this node"),
     ("/v1/status", "this node's status"),
     ("/v1/shard?agent=1", "why an agent (ID, host name or machine ID) is assigned to its node"),
