@@ -104,6 +104,7 @@ fn survives(options: &[String]) {
 #[test]
 fn an_agent_survives_hostile_processes_with_all_and_with_few_capabilities_as_root() {
     survives(&[]);
+    // Only the first list: the agent must also work without CAP_SYS_ADMIN, which operators may remove.
     let line = UNIT.replace("\\\n", "");
     let names = line.lines().find_map(|line| line.strip_prefix("AmbientCapabilities=")).unwrap();
     let names: String =

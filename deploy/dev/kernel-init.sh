@@ -58,7 +58,11 @@ cpu_percent_max = 2000
 END
 
 echo "--- capabilities"
-metaflow-agent capabilities | tee /tmp/capabilities
+# With only the unit's capabilities, because Debian's kernels require more of them than others.
+granted=-all$(grep -v '^#' /etc/metaflow-agent.service | grep -o 'CAP_[A-Z_]*' | sort -u | sed 's/CAP_/,+/' |
+    tr -d '\n' | tr '[:upper:]' '[:lower:]')
+/usr/bin/setpriv --reuid 65534 --inh-caps "$granted" --ambient-caps "$granted" metaflow-agent capabilities |
+    tee /tmp/capabilities
 if python3 -c '
 import sys
 sys.exit(b"\0btf_trace_sock_send_length\0" not in open("/sys/kernel/btf/vmlinux", "rb").read())'; then

@@ -118,6 +118,9 @@ kernel_image() {
     kernel_add "$tree" "$KERNEL_HOST_TESTS" /usr/bin/host-events || return 1
     kernel_add "$tree" "$(readlink -f /usr/bin/python3)" /usr/bin/python3 || return 1
     kernel_add "$tree" /usr/bin/curl || return 1
+    kernel_add "$tree" /usr/bin/setpriv || return 1
+    cp "$ROOT/deploy/systemd/metaflow-agent.service" "$tree/etc"
+    chmod 755 "$tree"
     kernel_peers "$tree/usr/bin" || return 1
     python=$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
     mkdir -p "$tree$python"
