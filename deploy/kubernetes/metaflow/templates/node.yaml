@@ -1,0 +1,189 @@
+{{- $node := .Values.node }}
+{{- $labels := include "metaflow.labels" (list . "node") }}
+{{- if and (gt (int $node.replicas) 1) (not .Values.store.urls) }}
+{{- fail "embedded ClickHouse supports one node: set store.urls, or node.replicas to 1" }}
+{{- end }}
+{{- if int $node.replicas }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+  annotations: {{ toJson $node.service.annotations }}
+spec:
+  type: {{ $node.service.type }}
+  {{- with $node.service.clusterIP }}
+  clusterIP: {{ quote . }}
+  {{- end }}
+  selector: {{ $labels }}
+  ports:
+    - {name: grpc, port: 20035}
+    - {name: http, port: 20416}
+---
+# Gives the pods DNS names, which they need for gossip before they are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-nodes
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{ $labels }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}
+data:
+  node.toml: |
+    {{- include "metaflow.nodeConfig" . | nindent 4 }}
+---
+{{- if gt (int $node.replicas) 1 }}
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{ $labels }}
+---
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  serviceName: {{ .Release.Name }}-nodes
+  replicas: {{ int $node.replicas }}
+  # Nodes start in any order. Upgrades still replace one pod at a time.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{ $labels }}
+  template:
+    metadata:
+      labels: {{ $labels }}
+      annotations:
+        checksum/config: {{ include "metaflow.nodeConfig" . | sha256sum | quote }}
+    spec:
+      {{- with $node.podSpec }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+      automountServiceAccountToken: false
+      # Their names would collide with the command line's variables.
+      enableServiceLinks: false
+      # Allows time to drain the WAL on shutdown.
+      terminationGracePeriodSeconds: 120
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      {{- if $node.persistence.hostPath }}
+      # fsGroup does not apply to host paths.
+      initContainers:
+        - name: chown
+          {{- include "metaflow.image" (list . "node") | nindent 10 }}
+          command: [chown, "10001:10001", /data]
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+          securityContext:
+            runAsNonRoot: false
+            runAsUser: 0
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL], add: [CHOWN]}
+          volumeMounts:
+            - {name: data, mountPath: /data, subPathExpr: $(POD_NAME)}
+      {{- end }}
+      containers:
+        - name: node
+          {{- include "metaflow.image" (list . "node") | nindent 10 }}
+          command:
+            - sh
+            - -ec
+            - |
+              case $POD_IP in *:*) ip="[$POD_IP]" any="[::]" ;; *) ip=$POD_IP any=0.0.0.0 ;; esac
+              echo "node_id = $(expr "${POD_NAME##*-}" + {{ int $node.firstId }})" >/tmp/node.toml
+              sed "s/@POD_IP@/$ip/g; s/@ANY_IP@/$any/g; s/@POD_NAME@/$POD_NAME/g" \
+                  /etc/metaflow/config/node.toml >>/tmp/node.toml
+              {{- if .Values.tls.caSecret }}
+              # Agents connect to a pod's address, so the certificate must have it.
+              rm -rf /tmp/tls
+              mkdir /tmp/tls
+              ln -s /etc/metaflow/ca/ca.crt /etc/metaflow/ca/ca.key /tmp/tls
+              names={{ include "metaflow.hosts" . }}{{ with $node.service.clusterIP }},{{ . }}{{ end }}
+              metaflow ctl cert bootstrap --directory /tmp/tls --node "$POD_NAME,$POD_IP,$names" >/dev/null
+              {{- end }}
+              exec metaflow node --config /tmp/node.toml
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          ports:
+            - {name: grpc, containerPort: 20035}
+            - {name: gossip, containerPort: 20037, protocol: UDP}
+            - {name: http, containerPort: 20416}
+          {{- $scheme := .Values.tls.caSecret | empty | ternary "HTTP" "HTTPS" }}
+          readinessProbe:
+            httpGet: {path: /health/ready, port: http, scheme: {{ $scheme }}}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: {path: /health/live, port: http, scheme: {{ $scheme }}}
+            timeoutSeconds: 5
+            failureThreshold: 12
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          resources: {{ toJson $node.resources }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/metaflow/config}
+            - {name: secrets, mountPath: /etc/metaflow/secrets}
+            {{- if .Values.tls.caSecret }}
+            - {name: ca, mountPath: /etc/metaflow/ca}
+            {{- end }}
+            {{- if .Values.store.urls }}
+            - {name: store, mountPath: /etc/metaflow/store}
+            {{- end }}
+            - name: data
+              mountPath: /var/lib/metaflow
+              {{- if $node.persistence.hostPath }}
+              subPathExpr: $(POD_NAME)
+              {{- end }}
+            - {name: temporary, mountPath: /tmp}
+      volumes:
+        - name: config
+          configMap: {name: {{ .Release.Name }}}
+        - name: secrets
+          secret:
+            secretName: {{ include "metaflow.secret" . }}
+            defaultMode: 0440
+            items: [{key: tokens.toml, path: tokens.toml}, {key: cluster-secret, path: cluster-secret}]
+        {{- with .Values.tls.caSecret }}
+        - name: ca
+          secret: {secretName: {{ . }}, defaultMode: 0440}
+        {{- end }}
+        {{- if .Values.store.urls }}
+        - name: store
+          secret:
+            secretName: {{ required "store.urls requires store.secret" .Values.store.secret }}
+            defaultMode: 0440
+        {{- end }}
+        - name: temporary
+          emptyDir: {}
+  {{- if $node.persistence.hostPath }}
+        - name: data
+          hostPath: {path: {{ quote $node.persistence.hostPath }}, type: DirectoryOrCreate}
+  {{- else }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $node.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources: {requests: {storage: {{ $node.persistence.size }}}}
+  {{- end }}
+{{- end }}
