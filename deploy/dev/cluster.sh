@@ -51,7 +51,7 @@ address = "$CLUSTER/containerd.sock"
 restrict_oom_score_adj = true
 sandbox_image = "docker.io/local/pause:1"
 cni = { bin_dir = "/usr/lib/cni", conf_dir = "$CLUSTER/cni" }
-containerd = { snapshotter = "native", runtimes = { runc = { runtime_type = "io.containerd.runc.v2" } } }
+containerd = { runtimes = { runc = { runtime_type = "io.containerd.runc.v2" } } }
 END
     cat >"$CLUSTER/cni/pods.conflist" <<END
 {"cniVersion": "0.4.0", "name": "pods", "plugins": [{
@@ -67,6 +67,8 @@ cgroupDriver: cgroupfs
 cgroupsPerQOS: false
 enforceNodeAllocatable: []
 evictionHard: {}
+# Imported images cannot be pulled again.
+imageGCHighThresholdPercent: 100
 failCgroupV1: false
 failSwapOn: false
 makeIPTablesUtilChains: false

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# ./dev kubernetes: node and agent as deploy/kubernetes runs them, in a real Kubernetes with a small shop. The
+# ./dev kubernetes: the chart and images of ./dev package, in a real Kubernetes with a small shop. The
 # map has to say what kubectl says. Read by ./dev; cluster.sh starts the Kubernetes.
 
 # How long the map may take to become right.
@@ -42,39 +42,36 @@ wait_for_shop() {
     tell_addresses_of_stock
 }
 
-# An image as deploy/kubernetes/Dockerfile makes it.
-make_image() {
-    local name files=()
-    for name in metaflow metaflow-agent; do
-        strip -o "$DEMO/$name" "$CARGO_TARGET_DIR/debug/$name"
-        files+=("$DEMO/$name=/bin/$name")
+# Builds the chart and the images, and imports the images.
+make_images() {
+    local archive
+    test_packages image chart
+    conda_tool "$HELM"
+    helm lint --strict --quiet --set image.registry=localhost "$DEMO"/share/*.tgz || fail "helm lint"
+    for archive in "$DEMO"/share/*.oci.tar; do
+        containers images import "$archive" >/dev/null
+        rm "$archive"
     done
-    mapfile -t -O "${#files[@]}" files < <(ldd "$DEMO"/metaflow{,-agent} "$METAFLOW_ENGINE" |
-        grep -oP '\s\K/lib\S+' | sort -u | sed 's/.*/&=&/')
-    cluster_image metaflow "${files[@]}" "$METAFLOW_ENGINE=/bin/libchdb.so"
-    rm "$DEMO"/metaflow{,-agent}
 }
 
-# apply_example FILE [SED'S ARGUMENTS...]: a file of deploy/kubernetes, with the image of this test.
-apply_example() {
-    local file=$ROOT/deploy/kubernetes/$1
-    shift
-    sed -e 's|^\( *\)image: .*|\1image: docker.io/local/metaflow:1\n\1imagePullPolicy: Never|' "$@" "$file" |
-        kubectl apply -f - >/dev/null
-}
-
-# The secrets that deploy/kubernetes/README.md describes. Exports the token for `metaflow ctl`.
-create_tokens() {
-    local create=("$CARGO_TARGET_DIR/debug/metaflow" ctl token create --file "$DEMO/tokens.toml")
-    "${create[@]}" --name agents --scope ingest >"$DEMO/agent-token"
-    METAFLOW_TOKEN=$("${create[@]}" --name admin --scope admin)
+# install_chart NAMESPACE [OPTION...]: installs or upgrades, and exports the admin token.
+install_chart() {
+    # There is no DNS here, so the Service gets a fixed address.
+    helm upgrade --install metaflow "$DEMO"/share/*.tgz --namespace "$1" --create-namespace --wait \
+        --timeout 180s --set image.registry=localhost,image.pullPolicy=Never \
+        --set node.resources.requests.cpu=10m \
+        --set "node.service.clusterIP=${SERVICE_NETWORK%.*}.10,agent.hostPath=$DEMO/agent-$1" "${@:2}" \
+        >/dev/null || {
+        kubectl logs -n "$1" -l app.kubernetes.io/instance=metaflow --prefix --tail=20 >&2 || true
+        kubectl get events -n "$1" --field-selector type=Warning >&2
+        fail "the chart's pods do not become ready"
+    }
+    METAFLOW_TOKEN=$(kubectl get secret -n "$1" metaflow -o jsonpath='{.data.admin-token}' | base64 -d)
     export METAFLOW_TOKEN
-    local secret=(kubectl create secret generic -n metaflow)
-    "${secret[@]}" metaflow-tokens --from-file="$DEMO/tokens.toml" >/dev/null
-    "${secret[@]}" metaflow-agent-token --from-file=token="$DEMO/agent-token" >/dev/null
 }
 
-start_node_as_pod() {
+# The chart's defaults: one node with embedded ClickHouse on a claimed volume, and agents.
+start_trial() {
     HTTP_PORT=$(free_port 20416)
     install -d -o 10001 "$DEMO/node"
     kubectl apply -f - >/dev/null <<END
@@ -86,25 +83,57 @@ spec:
   accessModes: [ReadWriteOnce]
   hostPath: {path: $DEMO/node}
 END
-    kubectl create namespace metaflow --save-config >/dev/null
-    create_tokens
-    apply_example node.yaml
-    kubectl rollout status -n metaflow --timeout=90s statefulset/metaflow >/dev/null ||
-        fail "the node does not run as a pod"
-    start forward kubectl port-forward -n metaflow metaflow-0 "$HTTP_PORT:20416"
+    install_chart metaflow
+    start forward kubectl port-forward -n metaflow service/metaflow "$HTTP_PORT:20416"
     until_true 60 "the start of the node" curl -fs "http://127.0.0.1:$HTTP_PORT/health/ready"
-    say "node: runs as a pod"
+    say "chart: one node and an agent run as pods"
 }
 
-start_agent_as_pod() {
-    # There is no DNS here.
-    local node
-    node=$(kubectl get service -n metaflow metaflow -o jsonpath='{.spec.clusterIP}')
-    apply_example agent.yaml -e "s|metaflow.metaflow:|$node:|" \
-        -e "s|path: /var/lib/metaflow-agent|path: $DEMO/agent|"
-    kubectl rollout status -n metaflow --timeout=60s daemonset/metaflow-agent >/dev/null ||
-        fail "the agent does not run as a pod"
-    say "agent: runs as a pod"
+in_node() {
+    kubectl exec -n production "$1" -c node -- env METAFLOW_TOKEN="$METAFLOW_TOKEN" \
+        METAFLOW_URL=https://localhost:20416 METAFLOW_CA=/etc/metaflow/ca/ca.crt metaflow "${@:2}"
+}
+
+# names_pods_since POD TIME: that node has the shop's requests, with the pod's name.
+names_pods_since() {
+    in_node "$1" query "SELECT pod_1 FROM l7_flow_log WHERE server_port = 8080 AND time > $2 GROUP BY 1" |
+        grep -q stock-0
+}
+
+# Two nodes with TLS, host paths and an external store. An upgrade replaces them and keeps the tokens.
+check_production_chart() {
+    local store=${POD_NETWORK%.*}.1 port token next days program=$METAFLOW_BINARIES/metaflow
+    port=$(free_port 28443)
+    "$program" ctl cert bootstrap --directory "$DEMO/tls" --node "store,$store" --agents >/dev/null
+    start store "$program" store --data "$DEMO/store" --listen "$store:$port" --library "$METAFLOW_ENGINE" \
+        --certificate "$DEMO/tls/store.crt" --key "$DEMO/tls/store.key"
+    until_true 120 "the store" grep -q 'store is ready' "$DEMO/log/store"
+    kubectl create namespace production >/dev/null
+    kubectl create secret generic -n production ca --from-file="$DEMO"/tls/{ca,agent}.{crt,key} >/dev/null
+    kubectl create secret generic -n production store \
+        --from-file="$DEMO"/{tls/ca.crt,store/{,query-}password} >/dev/null
+    # Without DNS, the seeds are the addresses that the next pods will get.
+    next=$(cut -d. -f4 "$CLUSTER/addresses/pods/last_reserved_ip.0")
+    cat >"$DEMO/values.yaml" <<END
+tls: {caSecret: ca}
+store: {urls: ["https://$store:$port"], secret: store}
+node:
+  replicas: 2
+  seeds: [$(seq -s, -f "\"${POD_NETWORK%.*}.%g:20037\"" $((next + 1)) $((next + 4)))]
+  persistence: {hostPath: $DEMO/nodes}
+  config: {receivers: {series_max: 3000000}}
+networkPolicy: {agentCIDRs: [$store/32]}
+END
+    for days in 3 4; do
+        install_chart production --values "$DEMO/values.yaml" --set "node.config.retention.logs=${days}d"
+        [ "${token:=$METAFLOW_TOKEN}" = "$METAFLOW_TOKEN" ] || fail "an upgrade changed the tokens"
+        until_true 90 "pod names at the second node" names_pods_since metaflow-1 "$(date +%s)"
+        until_true 60 "a healthy cluster" in_node metaflow-0 ctl status
+        (($(in_node metaflow-0 ctl member list | grep -c 'metaflow-[01] .*ready') == 2)) ||
+            fail "the nodes did not form a cluster"
+    done
+    helm uninstall metaflow --namespace production --wait --cascade foreground >/dev/null
+    say "right: two nodes with TLS and an external store, before and after an upgrade"
 }
 
 # A new pod of the agent finds the key of the old one, so the node still knows only one agent.
@@ -211,16 +240,17 @@ verb_kubernetes() {
     setup_to_run
     cluster_setup
     build_quickly
+    METAFLOW_BINARIES=${METAFLOW_BINARIES:-$CARGO_TARGET_DIR/debug}
     DEMO=$(mktemp -d /var/tmp/metaflow.XXXXXX)
     CLUSTER=$DEMO/k
     mkdir -p "$DEMO/log"
     trap kubernetes_stop EXIT
     trap 'exit 143' INT TERM HUP
     cluster_start
-    make_image
-    start_node_as_pod
+    make_images
     start_shop
-    start_agent_as_pod
+    check_production_chart
+    start_trial
     check_map "of a running shop"
     kubectl rollout restart -n shop deployment/{front,catalog,pay} >/dev/null
     kubectl delete pod -n shop stock-0 >/dev/null

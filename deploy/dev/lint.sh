@@ -48,7 +48,7 @@ verb_lint() {
     check typos "spelling" typos
     # The excluded rules do not apply: the scripts share variables and run under `set -e`.
     check shellcheck "shell scripts" \
-        shellcheck --exclude SC2034,SC2153,SC2154,SC2164 dev .ci/run deploy/dev/*.sh \
+        shellcheck --exclude SC2034,SC2153,SC2154,SC2164 dev .ci/run deploy/{dev,package}/*sh \
         cluster-tests/field/{,peers/}*.sh crates/protocols/testdata/record.sh
     check cargo-clippy "clippy" cargo clippy --locked --workspace --all-targets --quiet -- -D warnings
     if [ ${#FAILED_CHECKS[@]} -gt 0 ]; then

@@ -191,6 +191,8 @@ verb_test() {
         try_step "Grafana" "$ROOT/dev" grafana
         try_step "field tests" verb_field
         try_step "Kubernetes" "$ROOT/dev" kubernetes
+        try_step "packages under systemd" "$ROOT/dev" systemd
+        try_step "Ansible" "$ROOT/dev" ansible
         try_step "fuzzing" verb_fuzz
         try_step "documentation" verb_doc
         run_step ebpf check_ebpf_object
