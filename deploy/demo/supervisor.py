@@ -109,7 +109,7 @@ def install():
 
 
 def drop_packets(is_on):
-    rule = f"iif lo tcp dport {PORTS['redis']} numgen random mod 5 0 drop;"
+    rule = f"ip daddr 127.0.0.1 tcp dport {PORTS['redis']} numgen random mod 5 0 drop;"
     chain = f"chain input {{ type filter hook input priority 0; {rule} }}"
     # Adding the table first makes deleting it succeed whether or not it exists.
     script = f"add table {FIREWALL_TABLE}\ndelete table {FIREWALL_TABLE}\n"
