@@ -42,7 +42,7 @@ wait_for_shop() {
     tell_addresses_of_stock
 }
 
-# Builds the chart and the images, and imports the images.
+# Builds the chart and the images, and imports them along with one of a web server.
 make_images() {
     local archive
     test_packages image chart
@@ -52,6 +52,8 @@ make_images() {
         containers images import "$archive" >/dev/null
         rm "$archive"
     done
+    printf '#!/bin/sh\nexec httpd -f -p 8080 -h /www\n' >"$DEMO/run"
+    cluster_image shop "$DEMO/run=/run" "$SHOP/ask.sh=/www/cgi-bin/ask"
 }
 
 # install_chart NAMESPACE [OPTION...]: installs or upgrades, and exports the admin token.
