@@ -3,7 +3,7 @@
 
 prepare() { setup_senders; }
 
-# This host plays the virtual machine. The hypervisor is a second agent, with its own host name and no capture.
+# This host plays the virtual machine. The hypervisor is a second agent with its own host name and no capture.
 start_hypervisor() {
     cat >inventory.json <<END
 {"source": "inventory", "resources": [
