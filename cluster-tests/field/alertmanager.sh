@@ -45,7 +45,10 @@ END
     set_queue 1500
     until_true 60 "a failed notification" has_failed
     printf 'route: {receiver: none}\nreceivers: [{name: none}]\n' >alertmanager.yml
-    background "$CACHE/alertmanager/usr/bin/prometheus-alertmanager" --config.file=alertmanager.yml \
+    # Debian's build reads its templates from /usr/share.
+    background unshare -m sh -c "mount --bind \"\$0/usr/share\" /usr/share && exec \"\$@\"" \
+        "$CACHE/alertmanager" "$CACHE/alertmanager/usr/bin/prometheus-alertmanager" \
+        --config.file=alertmanager.yml \
         --storage.path=alertmanager --web.listen-address="$ALERTMANAGER" --cluster.listen-address=
     until_true 90 "the alert" is_firing
     active_alerts >"$DEMO/alertmanager.txt"

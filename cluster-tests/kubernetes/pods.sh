@@ -176,7 +176,7 @@ pods_named() { in_pods get pods -o name | sed -n "s|^pod/\($1-\)|\1|p"; }
 case_log_lines_arrive_once_with_their_tags() {
     lines 'hello *'
     lines 'done by *'
-    echo =
+    echo '='
     pods_named talker | sed "s|.*|talker,&,greeter,&/greeter,$GREETINGS,$GREETINGS|"
     pods_named nightly | sed 's|.*|nightly,&,report,&/report,1,1|'
 }
@@ -201,7 +201,6 @@ check_pod_cases() {
         sleep 2
     done
     for name in "${failed[@]}"; do echo "wrong: $name" && cat "$DEMO/$name.diff"; done >&2
-    [ -z "${NAMES_HOOK:-}" ] || . "$NAMES_HOOK"
     fail "${#failed[@]} cases of pods" "< is right, > is what MetaFlow says"
 }
 

@@ -145,6 +145,7 @@ fn row(call: ProcessRequest) -> TraceRow {
         session,
         counted: _,
         inferred_correlation_id: _,
+        is_encrypted: _,
     } = call;
     let (session, is_client) = (*session, point == ObservationPoint::ClientProcess);
     TraceRow {

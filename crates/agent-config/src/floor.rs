@@ -93,7 +93,10 @@ const RULES: &[(&str, Rule)] = &[
     ("session.attribute_headers", Rule::Headers),
     ("session.remote_headers", Rule::Local),
     // These decide how requests count, not what is seen of them.
-    ("requests", Rule::Free),
+    ("requests.count_probes", Rule::Free),
+    ("requests.probe_paths", Rule::Free),
+    ("requests.probe_user_agents", Rule::Free),
+    ("requests.sidecars", Rule::Free),
     ("spool.bytes_max", Rule::AtMost),
     ("spool.flush_interval", Rule::AtLeast),
     ("limits.cpu_percent_max", Rule::AtMost),

@@ -4,8 +4,8 @@ use crate::{BATCH_ELEMENTS_MAX, BATCH_ROWS_MAX, Batch, COLUMNS_BYTES_MAX, TEXT_B
 
 /// Maximum number of string columns in a table.
 const STRINGS_PER_ROW: usize = 18;
-/// Client and server, and the endpoints of a tunnel.
-const ADDRESSES_PER_ROW: usize = 4;
+/// Client and server, the address that the client dialed, and the endpoints of a tunnel.
+const ADDRESSES_PER_ROW: usize = 5;
 /// Bytes of shared strings, such as hosts and user agents, in a typical request.
 const SHARED_TEXT_BYTES_PER_ROW: usize = 512;
 /// Lower bound for the shared string limit, because a few rows may share long strings.

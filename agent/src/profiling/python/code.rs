@@ -34,8 +34,8 @@ pub(crate) fn function_name(
     let name = reader.string(name)?;
     let field = |offset| reader.string(reader.word(code, offset)?);
     let path = field(layout.code_file).unwrap_or_default();
-    // These shims are named after themselves.
-    if path == name && matches!(&*name, "<interpreter trampoline>" | "__init__") {
+    // The shims for calls from C code in 3.12, and for constructors since 3.13.
+    if matches!(&*path, "<shim>" | "__init__") {
         return Some(String::new());
     }
     let name = field(layout.code_qualified_name).filter(|full| full.ends_with(&name)).unwrap_or(name);

@@ -57,6 +57,7 @@ fn functions_are_named_with_their_class_and_file() {
         ("größe", "Korb.größe", "käufe.py", "Korb.größe (käufe.py)"),
         ("walk", "walk", "<frozen os>", "walk (<frozen os>)"),
         ("price", "price", &long, "price (shop.py)"),
+        ("<interpreter trampoline>", "<interpreter trampoline>", "<shim>", ""),
         ("__init__", "__init__", "__init__", ""),
     ] {
         assert_eq!(Heap::with_code(name, qualified_name, path).name(HASH).as_deref(), Some(expected));

@@ -19,9 +19,8 @@
   })}
 >
   <label>
-    Matchers
-    <textarea class="code" name="matchers" required placeholder={'service=~"test-.*"'} value={matchers}
-    ></textarea>
+    Matchers, such as service=~"test-.*"
+    <textarea class="code" name="matchers" rows="4" required value={matchers}></textarea>
   </label>
   <label>
     Duration
