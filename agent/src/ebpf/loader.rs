@@ -283,7 +283,7 @@ impl Probes {
             .map_err(|error| explain(&error))?;
         tracepoints::load(&mut ebpf, step, &btf.library)?;
         let (uprobes, problems) = match Uprobes::load(&mut ebpf, settings) {
-            Ok((uprobes, [go, tokio, rust, python])) => (Some(uprobes), [None, go, tokio, rust, python]),
+            Ok((uprobes, problems)) => (Some(uprobes), problems),
             Err(problem) => (None, [(); 5].map(|()| Some(problem.clone()))),
         };
         let transfers = tracepoints::transfers(&mut ebpf, step)?;

@@ -29,6 +29,10 @@ pub(super) enum Compiler {
 
 impl Compiler {
     pub(super) fn of(mappings: &[Mapping]) -> Self {
+        // OpenJ9 also has a `libjvm.so`, but it answers SIGQUIT by pausing and writing a dump file.
+        if mappings.iter().any(|mapping| mapping.file_name().starts_with("libj9vm")) {
+            return Self::Other;
+        }
         let known = mappings.iter().find_map(|mapping| match mapping.file_name() {
             "libjvm.so" => Some(Self::Jvm),
             name if matches!(name, "node" | "nodejs") || name.starts_with("libnode.so") => Some(Self::Node),
@@ -103,7 +107,7 @@ pub(super) struct JvmAttach {
     next_ms: u64,
     interval_ms: u64,
     /// A JVM that refuses to be attached prints a thread dump for each signal, so it gets only one.
-    is_signaled: bool,
+    pub(super) is_signaled: bool,
     trigger: Option<jvm::Trigger>,
     is_failure_logged: bool,
 }

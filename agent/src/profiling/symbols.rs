@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::{
     PythonStack, Symbolizer, UNKNOWN,
@@ -112,6 +112,8 @@ pub struct Symbols {
     /// Interpreters that the kernel has yet to learn about, by process.
     interpreters: Vec<(u32, python_abi::Interpreter)>,
     may_attach: bool,
+    /// The running JVMs that were signaled. This outlasts their entries in `spaces`.
+    signaled: FxHashSet<u32>,
     /// Memory added to address spaces since their total was last checked.
     growth_bytes: usize,
     names_cleared_ms: u64,
@@ -139,6 +141,7 @@ impl Symbols {
         self.files.evict();
         if now_ms >= self.names_cleared_ms + NAMES_TTL_MS {
             self.names_cleared_ms = now_ms;
+            self.signaled.retain(|pid| proc::has_thread(*pid, *pid));
             for space in self.spaces.values_mut() {
                 (space.names, space.names_bytes) = (FxHashMap::default(), 0);
             }
@@ -189,7 +192,7 @@ impl Symbolizer for Symbols {
         // so look up the preceding address.
         let address = address.wrapping_sub(u64::from(is_call));
         self.load_mappings(pid, space);
-        let Self { spaces, files, now_ms, may_attach, .. } = self;
+        let Self { spaces, files, now_ms, may_attach, signaled, .. } = self;
         let Some(space) = spaces.get_mut(&(pid, space)) else { return UNKNOWN.into() };
         space.used_ms = *now_ms;
         if let Some(name) = space.names.get(&address) {
@@ -205,7 +208,9 @@ impl Symbolizer for Symbols {
             let most = if space.read() { REREAD_AFTER_MS } else { REREAD_UNCHANGED_MS };
             space.backoff_ms = (2 * space.backoff_ms).min(most);
         }
+        space.attach.is_signaled |= signaled.contains(&pid);
         let (name, is_final) = space.name(address, files, *now_ms, *may_attach);
+        signaled.extend(space.attach.is_signaled.then_some(pid));
         let name: Arc<str> = name.into();
         if is_final && space.names.len() < NAMES_MAX {
             space.names.insert(address, Arc::clone(&name));

@@ -114,10 +114,18 @@ pub(super) struct Uprobes {
     unseen_go: u64,
 }
 
+/// Since Linux 6.11, a return probe on x86-64 makes the process issue a system call. Until that was exempted
+/// from seccomp, a filter that does not know it, such as a container runtime's, crashed the process.
+fn filters_return_probes(release: &str) -> bool {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>());
+    let version = [(); 3].map(|()| numbers.next().and_then(Result::ok).unwrap_or(0));
+    matches!(version, [6, 11, _] | [6, 12, 0..=13] | [6, 13, 0..=2])
+}
+
 impl Uprobes {
     /// Loads the programs. Call before taking maps out of `ebpf`. The second value holds the reasons why the
-    /// Go, tokio, rustls and Python probes do not work.
-    pub(super) fn load(ebpf: &mut Ebpf, settings: &Settings) -> Result<(Self, [Option<String>; 4]), String> {
+    /// probes for TLS libraries, Go, tokio, rustls and Python do not work.
+    pub(super) fn load(ebpf: &mut Ebpf, settings: &Settings) -> Result<(Self, [Option<String>; 5]), String> {
         let mut programs = Programs::open(ebpf, &binary::PROGRAMS)?;
         let parts = [
             &binary::GO_PROGRAMS[..],
@@ -125,7 +133,18 @@ impl Uprobes {
             &binary::RUST_PROGRAMS[..],
             &binary::PYTHON_PROGRAMS[..],
         ];
-        let problems = parts.map(|part| programs.load(ebpf, part).err());
+        let [go, tokio, rust, python] = parts.map(|part| programs.load(ebpf, part).err());
+        let release = rustix::system::uname().release().to_string_lossy().into_owned();
+        let problems = if cfg!(target_arch = "x86_64") && filters_return_probes(&release) {
+            programs.disable(&binary::PROGRAMS);
+            programs.disable(&binary::RUST_PROGRAMS);
+            programs.disable(&binary::PYTHON_PROGRAMS);
+            let reason = "return probes crash processes that use seccomp: upgrade to Linux 6.12.14 or 6.14";
+            let problem = || Some(reason.to_owned());
+            [problem(), go, tokio, problem(), problem()]
+        } else {
+            [None, go, tokio, rust, python]
+        };
         programs.finish_loading();
         let map = ebpf.take_map("GO_PROCESSES").ok_or("map GO_PROCESSES not found in the eBPF object")?;
         raise_descriptor_limit();

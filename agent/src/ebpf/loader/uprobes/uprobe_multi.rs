@@ -88,6 +88,11 @@ impl Programs {
         self.try_load(ebpf, names).inspect_err(|_| self.failed.extend_from_slice(names))
     }
 
+    /// Skips the probe points of these programs from now on.
+    pub(super) fn disable(&mut self, names: &[&'static str]) {
+        self.failed.extend_from_slice(names);
+    }
+
     pub(super) fn has(&self, name: &str) -> bool {
         !self.failed.contains(&name)
     }
