@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::try_join;
 use metaflow_api::diagnosis::State;
 use metaflow_query::selection::{Aggregate, Expr, Literal, Operator, Predicate, Selection, TimeRange, field};
-use metaflow_schema::enums::{L7Protocol, LogLevel, ObservationPoint, ResponseStatus};
+use metaflow_schema::enums::{L7Protocol, LogLevel, ObservationPoint, RequestClass, ResponseStatus};
 use serde::de::DeserializeOwned;
 
 use super::{Keyed, Reader, observed_by, observed_by_agents, requests, step, sum};
@@ -273,6 +273,8 @@ impl Scope<'_> {
         };
         self.logged(self.window.during().start)
             .filter(field("response_status").equals(status as u8))
+            // Probes are usually not in the metrics, so their errors do not explain the symptom.
+            .filter(field("request_class").equals(RequestClass::Regular as u8))
             .group_by([field("response_code"), field("response_exception")])
             .select([sum("error")])
             .order_by_descending(sum("error"))
