@@ -79,6 +79,10 @@ fn errors_name_the_unknown_or_unsafe_key() {
         ("cluster.seeds = ['127.0.0.1:1']", "cluster.secret_file"),
         ("cluster.seeds = ['127.0.0.1:1']\ninsecure = true", "cluster.secret_file"),
         ("cluster.seeds = ['127.0.0.1:1']\ncluster.secret_file = '/a'", "store.mode"),
+        (
+            "tls.certificate = '/a'\ntls.key = '/b'\ncluster.seeds = ['a:1']\ncluster.secret_file = '/c'",
+            "tls.client_ca",
+        ),
         ("tls.certificate = '/a'", "tls.key"),
         ("tls.key = '/a'\ninsecure = true", "tls.key"),
         ("tls.client_ca = '/a'", "tls.client_ca"),
@@ -125,11 +129,12 @@ fn wildcard_listener_advertises_the_gossip_ip() {
 fn public_sockets_are_allowed_if_secured_or_insecure_is_set() {
     const FILES: &str =
         "tls.certificate = '/a'\ntls.key = '/b'\nhttp.tokens_file = '/c'\ncluster.secret_file = '/d'";
+    const CA: &str = "tls.client_ca = '/e'";
     const SEVERAL: &str =
         "cluster.seeds = ['127.0.0.1:1']\nstore.mode = 'server'\nstore.urls = ['http://127.0.0.1:2']";
     for text in [
         "grpc.listen = '0.0.0.0:1'\nhttp.listen = '0.0.0.0:2'\ninsecure = true",
-        &format!("grpc.listen = '0.0.0.0:1'\nhttp.listen = '[::]:2'\n{SEVERAL}\n{FILES}"),
+        &format!("grpc.listen = '0.0.0.0:1'\nhttp.listen = '[::]:2'\n{SEVERAL}\n{FILES}\n{CA}"),
         "grpc.listen = '127.0.0.2:1'\nhttp.listen = '[::1]:2'",
         &format!("{SEVERAL}\ncluster.secret_file = '/d'\ninsecure = true"),
         "store.mode = 'server'\nstore.urls = ['http://a:1']\ninsecure = true",

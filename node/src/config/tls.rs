@@ -76,6 +76,11 @@ pub(super) fn check(config: &Config) -> anyhow::Result<()> {
         "cluster.seeds requires cluster.secret_file: set it to a file with the same secret on all nodes \
          (`openssl rand -hex 32` makes one)"
     );
+    ensure!(
+        !config.cluster.is_multi_node() || certificate.is_none() || client_ca.is_some(),
+        "cluster.seeds with tls.certificate requires tls.client_ca, with which nodes verify each other: set \
+         it to the CA's certificate. Agents then need client certificates"
+    );
     if config.insecure {
         return Ok(());
     }
