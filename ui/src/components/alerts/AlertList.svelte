@@ -36,13 +36,13 @@
 {/if}
 
 {#each ["firing", "pending", "resolved"] as const as state (state)}
-  {@const some = alerts.filter(({ alert }) => alert.state === state)}
+  {const some = $derived(alerts.filter(({ alert }) => alert.state === state))}
   {#if some.length}
     <Panel title={TITLES[state]} about={`${some.length}`}>
       <ul>
         {#each some.slice(0, shown) as { rule, alert } (rule.id + JSON.stringify(alert.labels))}
-          {@const { alertname: _, ...labels } = alert.labels}
-          {@const age = longDuration(clock.now() - since(alert))}
+          {const { alertname: _, ...labels } = $derived(alert.labels)}
+          {const age = $derived(longDuration(clock.now() - since(alert)))}
           <li>
             <Health state={STATES[state]} words={state} />
             <div class="text">

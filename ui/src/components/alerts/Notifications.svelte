@@ -78,7 +78,7 @@
 <Panel title="Silences" about={data.silences.length ? undefined : "None"}>
   <ul>
     {#each data.silences as { id, matchers, ends_at, comment } (id)}
-      {@const count = matching(id)}
+      {const count = $derived(matching(id))}
       <li>
         <div class="text">
           <code>{matchers}</code>

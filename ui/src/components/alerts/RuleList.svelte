@@ -58,8 +58,8 @@
   <Panel title={group === BUILTIN ? "Built-in rules" : group}>
     <ul>
       {#each shown.filter((rule) => groupOf(rule) === group) as rule (rule.id)}
-        {@const { state, words } = status(rule)}
-        {@const isOff = rule.health === "disabled"}
+        {const { state, words } = $derived(status(rule))}
+        {const isOff = $derived(rule.health === "disabled")}
         <li>
           {#if state}<Health {state} words="" />{:else}<i></i>{/if}
           <div class="text">
@@ -81,7 +81,7 @@
             </details>
           </div>
           {#if group === BUILTIN}
-            {@const verb = isOff ? "Enable" : "Disable"}
+            {const verb = $derived(isOff ? "Enable" : "Disable")}
             <ChangeDialog
               name={verb}
               title="{verb} the rule {rule.name}"
