@@ -21,6 +21,11 @@ const UNFINISHED_ROWS_MAX: u64 = 100_000;
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The start of the temporary tables' names.
 const STAGING: &str = "rollup_";
+/// Two replacements of a partition that overlap in time can both keep their rows. All nodes use this query ID
+/// for them, because ClickHouse runs only one statement with an ID at a time.
+const REPLACE_QUERY_ID: &str = "metaflow-rollup-replace";
+/// ClickHouse's error QUERY_WITH_SAME_ID_IS_ALREADY_RUNNING.
+const SAME_QUERY_ID: u32 = 216;
 /// A temporary table of this age was abandoned. Should its node still be working, it only fails.
 const ABANDONED_SECONDS: u32 = 3_600;
 /// Beyond this much memory, ClickHouse aggregates on disk.
@@ -120,20 +125,29 @@ impl Store {
             ),
         ];
         statements.extend(hours.iter().map(|hour| rollup.insert(&staging, &source, &between(*hour, HOUR))));
-        statements.push(format!("ALTER TABLE {target} REPLACE PARTITION ID '{day}' FROM {staging}"));
-        let mut result = Ok(());
-        for statement in statements {
-            result = self.run(&statement).await;
-            if result.is_err() {
-                break;
+        let work = async {
+            for statement in statements {
+                self.run(&statement).await?;
             }
-        }
-        result.and(self.run(&format!("DROP TABLE IF EXISTS {staging} SYNC")).await)
+            let replace = format!("ALTER TABLE {target} REPLACE PARTITION ID '{day}' FROM {staging}");
+            match self.run_as(REPLACE_QUERY_ID.to_owned(), &replace).await {
+                // Another node is replacing a partition. The next round checks what is left to do.
+                Err(
+                    Error::Transient { code: SAME_QUERY_ID, .. } | Error::Refused { code: SAME_QUERY_ID, .. },
+                ) => Ok(()),
+                result => result,
+            }
+        };
+        work.await.and(self.run(&format!("DROP TABLE IF EXISTS {staging} SYNC")).await)
     }
 
     async fn run(&self, sql: &str) -> Result<(), Error> {
+        self.run_as(self.query_id(), sql).await
+    }
+
+    async fn run_as(&self, query_id: String, sql: &str) -> Result<(), Error> {
         let settings = [
-            ("query_id", self.query_id()),
+            ("query_id", query_id),
             ("async_insert", "0".to_owned()),
             ("max_execution_time", STATEMENT_TIMEOUT.as_secs().to_string()),
             ("max_bytes_before_external_group_by", MEMORY_BYTES.to_string()),
