@@ -31,7 +31,8 @@ impl Default for Config {
         Self {
             interval_delay: Duration::from_secs(2),
             batch_age: Duration::from_secs(1),
-            batch_rows: 8_192,
+            // A row of the request log takes about 1 KiB until its batch is encoded.
+            batch_rows: 4_096,
             // Below the message size limit even if nothing compresses.
             batch_bytes: 3 << 20,
             interval_keys: 10_000,
