@@ -36,6 +36,16 @@ pub struct Cli {
     action: CliCommand,
 }
 
+impl Cli {
+    /// Checks a command line without running it. Asking for help or the version is valid.
+    pub fn check(words: &[String]) -> Result<(), String> {
+        match Self::try_parse_from(words) {
+            Err(error) if error.use_stderr() => Err(error.to_string()),
+            _ => Ok(()),
+        }
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum CliCommand {
     /// Run a node, which ingests rows from agents, stores them and serves queries.

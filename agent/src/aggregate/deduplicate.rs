@@ -163,6 +163,7 @@ impl Count {
 
 /// The outcome of a deferred decision.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "it is only passed to a callback")]
 pub(super) enum Resolved {
     Count(Count),
     /// A better observation counts, so this log row must be marked.

@@ -110,16 +110,18 @@ async fn check_life_cycle(node: &Node, dir: &Path) {
     expect(&format!("[RESOLVED] {link}")).await;
 }
 
-/// Stores metric rows. Each has a server address, its age in seconds, and the values of the `columns`.
+/// A server address, the row's age in seconds, and the values of some columns.
+type MetricRow<const N: usize> = (u8, u64, [u64; N]);
+
 async fn store<const N: usize>(
     node: &Node,
     table: &metaflow_schema::Table,
     columns: [&str; N],
-    rows: &[(u8, u64, [u64; N])],
+    rows: &[MetricRow<N>],
 ) {
     let (agent_id, sender, mut acks) = node.ingest(table.name).await;
     let time = |age| if age == 0 { now() } else { now() / 60 * 60 - age };
-    let all = |value: &dyn Fn(&(u8, u64, [u64; N])) -> u64| rows.iter().map(value).collect::<Vec<_>>();
+    let all = |value: &dyn Fn(&MetricRow<N>) -> u64| rows.iter().map(value).collect::<Vec<_>>();
     let mut cells = vec![("server_ip", all(&|row| row.0.into())), ("time", all(&|row| time(row.1)))];
     cells.extend(columns.iter().enumerate().map(|(at, name)| (*name, all(&|row| row.2[at]))));
     let columns = Columns {

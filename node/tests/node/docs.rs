@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{Parser as _, error::ErrorKind};
 use metaflow_node::cli::Cli;
 
 use crate::{secure::run, test_node::program};
@@ -61,9 +60,7 @@ fn documented_commands_have_valid_arguments() {
             };
             if words.first().is_some_and(|first| first == "metaflow") {
                 checked += 1;
-                let error = Cli::try_parse_from(words).err();
-                let is_help = |kind| matches!(kind, ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
-                let error = error.filter(|error| !is_help(error.kind()));
+                let error = Cli::check(words).err();
                 wrong.extend(error.map(|error| format!("{}: {}\n{error}", page.display(), words.join(" "))));
             }
         }

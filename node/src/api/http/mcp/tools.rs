@@ -1,9 +1,9 @@
 //! The MCP tools: their arguments, the request that each stands for, and what is kept of its response.
 
-use metaflow_api::endpoints as v1;
+use metaflow_api::{endpoints as v1, query::TraceRequest};
 use metaflow_wire::{ForwardRequest, ForwardResponse};
 use rmcp::model::{self, JsonObject, ToolAnnotations};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// About 25,000 tokens, which is the most that common clients pass on.
 const RESULT_BYTES_MAX: usize = 100_000;
@@ -62,7 +62,7 @@ pub(super) const TOOLS: &[Tool] = &[
         arguments: &[],
         required: 0,
         request: |_| get(v1::ALERTS.path, &[]),
-        trim: |body| retain(&mut body["rules"], |rule| rule["alerts"] != json!([]) || rule["error"] != ""),
+        trim: |body| retain(&mut body["rules"], |rule| !rule["alerts"][0].is_null() || rule["error"] != ""),
     },
     Tool {
         name: "schema",
@@ -136,12 +136,13 @@ pub(super) const TOOLS: &[Tool] = &[
         required: 1,
         request: |it| {
             let start = (!it.text("since").is_empty()).then(|| it.end.saturating_sub(it.seconds));
-            let body = json!({ "_id": it.text("id"), "time_start": start, "time_end": it.end });
+            let (time_start, time_end) = (start.map(u64::from), Some(it.end.into()));
+            let body = TraceRequest { id: it.text("id"), trace_id: String::new(), time_start, time_end };
             ForwardRequest {
                 method: "POST".to_owned(),
                 path: v1::TRACE.path.to_owned(),
                 content_type: "application/json".to_owned(),
-                body: body.to_string().into_bytes(),
+                body: serde_json::to_vec(&body).expect("it has only strings and numbers"),
             }
         },
         trim: |body| {
@@ -178,7 +179,7 @@ impl Tool {
     pub(super) fn describe(&self) -> model::Tool {
         let properties = self.arguments.iter().map(|(name, description)| {
             let kind = if *name == LIMIT.0 { "integer" } else { "string" };
-            ((*name).to_owned(), json!({ "type": kind, "description": description }))
+            ((*name).to_owned(), Value::from_iter([("type", kind), ("description", *description)]))
         });
         let required = self.arguments.iter().take(self.required).map(|(name, _)| *name);
         let schema = JsonObject::from_iter([
@@ -297,6 +298,8 @@ fn trim_sql(body: &mut Value) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::api::http::authorization::required_scope;
     use crate::auth::tokens::Scope;
