@@ -3,7 +3,7 @@
 
 prepare() { prepare_gateway; }
 
-SETUPS=({uvicorn,aiohttp,streams},{asyncio,uvloop})
+SETUPS=({uvicorn,aiohttp,streams}","{asyncio,uvloop})
 
 traffic() {
     local at
