@@ -121,6 +121,8 @@ echo "--- requests"
 (agent three --status-json) &
 third=$!
 check "the next agent starts" await has "eBPF: observing requests in processes" /tmp/three.err
+# Under emulation, verifying the profiler's programs takes longer than a shutdown may.
+check "and loads all its programs" await has "eBPF: process lifecycle events" /tmp/three.err
 check "an HTTP server and its client" python3 -c '
 import http.client, http.server, threading
 class Handler(http.server.BaseHTTPRequestHandler):
