@@ -56,6 +56,10 @@ fn agent(dir: &Path) -> Program {
     );
     let (file, log) = (dir.join("agent.toml"), dir.join("agent.log"));
     fs::write(&file, config).unwrap();
+    // The page cache holds a newly linked file in large blocks, which count as resident as a whole.
+    let program = File::open(env!("CARGO_BIN_EXE_metaflow-agent")).unwrap();
+    program.sync_all().unwrap();
+    rustix::fs::fadvise(&program, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     let start = || {
         Program::start(Command::new(env!("CARGO_BIN_EXE_metaflow-agent")).arg("--config").arg(&file), &log)
     };

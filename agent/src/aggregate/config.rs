@@ -32,7 +32,7 @@ impl Default for Config {
             interval_delay: Duration::from_secs(2),
             batch_age: Duration::from_secs(1),
             // A row of the request log takes about 1 KiB until its batch is encoded.
-            batch_rows: 4_096,
+            batch_rows: 2_048,
             // Below the message size limit even if nothing compresses.
             batch_bytes: 3 << 20,
             interval_keys: 10_000,

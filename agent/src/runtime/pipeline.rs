@@ -16,8 +16,9 @@ use crate::aggregate::Input;
 
 /// Capacity of the queue between the threads, in chunks.
 pub const CHUNK_QUEUE_CAPACITY: usize = 8;
-/// A chunk is sent once it has this many rows.
-pub const OUTPUT_CHUNK_ROWS: usize = 1_024;
+/// A chunk is sent once it has this many rows. The queue then holds as many as a batch, which lets capture
+/// continue while one is encoded.
+pub const OUTPUT_CHUNK_ROWS: usize = 256;
 
 /// A chunk of output that a capture, eBPF or profile thread sends to the encoder thread.
 #[derive(Debug)]
