@@ -79,10 +79,6 @@ fn errors_name_the_unknown_or_unsafe_key() {
         ("cluster.seeds = ['127.0.0.1:1']", "cluster.secret_file"),
         ("cluster.seeds = ['127.0.0.1:1']\ninsecure = true", "cluster.secret_file"),
         ("cluster.seeds = ['127.0.0.1:1']\ncluster.secret_file = '/a'", "store.mode"),
-        (
-            "tls.certificate = '/a'\ntls.key = '/b'\ncluster.seeds = ['a:1']\ncluster.secret_file = '/c'",
-            "tls.client_ca",
-        ),
         ("tls.certificate = '/a'", "tls.key"),
         ("tls.key = '/a'\ninsecure = true", "tls.key"),
         ("tls.client_ca = '/a'", "tls.client_ca"),
@@ -104,8 +100,7 @@ fn errors_name_the_unknown_or_unsafe_key() {
         ("store.mode = 'server'\nstore.urls = ['http://[::1]:1']\nstore.cluster = \"a'b\"", "store.cluster"),
         ("store.mode = 'server'\nstore.urls = ['http://127.0.0.1:1', 'http://a:1']", "insecure = true"),
         (
-            "store.mode = 'server'\nstore.urls = ['http://[::1]:1']\nstore.password = \
-             'x'\nstore.password_file = '/x'",
+            "[store]\nmode = 'server'\nurls = ['http://[::1]:1']\npassword = 'x'\npassword_file = '/x'",
             "password_file",
         ),
     ];
@@ -113,6 +108,13 @@ fn errors_name_the_unknown_or_unsafe_key() {
         let error = parse(text).and_then(|config| check(&config)).unwrap_err();
         assert!(format!("{error:#}").contains(name), "{text}: {error:#}");
     }
+}
+
+#[test]
+fn cluster_with_tls_requires_a_client_ca() {
+    let text = "tls.certificate = '/a'\ntls.key = '/b'\ncluster.seeds = ['a:1']\ncluster.secret_file = '/c'";
+    let error = parse(text).and_then(|config| check(&config)).unwrap_err();
+    assert!(format!("{error:#}").contains("tls.client_ca"), "{error:#}");
 }
 
 #[test]
