@@ -2,9 +2,10 @@
 # Clients have their own names if they are short-lived, reuse a PID, or wait long for a hung server.
 
 traffic() {
-    local port number pid
+    local port number pid hung
     for port in 28462 28463 28464; do serve "$port"; done
     seq 20 | xargs -P20 -I{} curl -s -m12 "127.0.0.1:28462/wait=30/{}" &
+    hung=$!
     for number in $(seq 30); do curl -s -o /dev/null "127.0.0.1:28463/$number"; done
     # These live long enough to be in the inventory.
     for number in $(seq 10); do sleep 4 & echo "$!"; done >ended-pids
@@ -13,7 +14,7 @@ traffic() {
         echo $((pid - 1)) >/proc/sys/kernel/ns_last_pid
         curl -s -o /dev/null "127.0.0.1:28464/$pid"
     done <ended-pids
-    wait || true
+    wait "$hung" || true
 }
 
 prepare() { [ -w /proc/sys/kernel/ns_last_pid ] || skip_case "process_names needs to choose PIDs"; }
