@@ -345,6 +345,9 @@ impl ConnectionParser {
         let segment_of_parser = Segment { direction, is_turn, ..*segment };
         let progress = parsing.parser.parse(&ctx, &segment_of_parser, &mut parsing.messages);
         parsing.pair(&self.config, out);
+        if direction == Direction::ToClient {
+            parsing.pending.server_sent(segment.timestamp);
+        }
         let progress = match progress {
             Progress::SwitchProtocol { protocol, .. }
                 if Registry::installed().get(protocol.number).is_none() =>

@@ -90,6 +90,19 @@ impl PendingRequests {
         }
     }
 
+    /// Records that the server has sent bytes. Parsers report nothing for the middle of a body, but in an
+    /// in-order protocol it can only belong to the first request.
+    pub(super) fn server_sent(&mut self, time: u64) {
+        if self.pairing == Pairing::Order
+            && let Some(Entry::Open(open)) = self.entries.front_mut()
+            && open.progress == ResponseProgress::Begun
+        {
+            postpone(open, time);
+            let session = open.session();
+            session.end_time = session.end_time.max(time);
+        }
+    }
+
     pub(super) fn is_open(&self) -> bool {
         self.entries.iter().any(|entry| matches!(entry, Entry::Open(_)))
     }
@@ -346,10 +359,7 @@ impl PendingRequests {
                 open.due = due;
             }
         }
-        if !open.long_poll {
-            let last = open.session().start_time.saturating_add(RESPONSE_AGE_MAX_US);
-            open.due = open.due.max(envelope.end_time.saturating_add(RESPONSE_PAUSE_MAX_US).min(last));
-        }
+        postpone(open, envelope.end_time);
         let session = open.session();
         session.response_length = session.response_length.saturating_add(envelope.length);
         session.captured_response_byte = add(session.captured_response_byte, envelope.captured);
@@ -436,6 +446,14 @@ impl RequestRecord {
         self.status = outcome.status;
         self.response_code = outcome.code;
         self.texts.set(Text::Exception, &outcome.exception);
+    }
+}
+
+/// Keeps waiting for a response of which more has arrived at `time`.
+fn postpone(open: &mut OpenRequest, time: u64) {
+    if !open.long_poll {
+        let last = open.session().start_time.saturating_add(RESPONSE_AGE_MAX_US);
+        open.due = open.due.max(time.saturating_add(RESPONSE_PAUSE_MAX_US).min(last));
     }
 }
 

@@ -27,6 +27,20 @@ fn headers_alone_are_not_a_response() {
 }
 
 #[test]
+fn flowing_body_is_awaited_until_its_last_byte() {
+    for head in HEADS {
+        let mut connection = TestConnection::tcp(80);
+        connection.client(0, GET).server(3, head);
+        for (step, part) in (1..).zip(["4\r", "\nab", "cd\r\n"]) {
+            connection.server(step * 8 * SECOND, part);
+            connection.parser.expire((step * 8 + 7) * SECOND, &mut connection.sessions);
+        }
+        connection.parser.expire(60 * SECOND, &mut connection.sessions);
+        assert_eq!(connection.sessions[0].time_to_last_byte(), Some(24 * SECOND), "{head}");
+    }
+}
+
+#[test]
 fn close_long_after_headers_only_is_a_timeout() {
     for head in HEADS {
         let mut connection = TestConnection::tcp(80);
