@@ -127,7 +127,7 @@ impl Lines {
     async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Error> {
         let mut searched = self.start;
         loop {
-            if let Some(at) = self.buffer[searched..].iter().position(|byte| *byte == b'\n') {
+            if let Some(at) = memchr::memchr(b'\n', &self.buffer[searched..]) {
                 let line = &self.buffer[self.start..searched + at];
                 self.start = searched + at + 1;
                 return decode(line).map(Some);
@@ -148,7 +148,9 @@ impl Lines {
 
 fn decode<T: DeserializeOwned>(line: &[u8]) -> Result<T, Error> {
     // ClickHouse strings are arbitrary bytes, and this format does not validate them.
-    serde_json::from_str(&String::from_utf8_lossy(line)).map_err(|error| unparsable(line, error))
+    // Validating is several times faster than the lossy conversion.
+    let text = str::from_utf8(line).map_or_else(|_| String::from_utf8_lossy(line), Into::into);
+    serde_json::from_str(&text).map_err(|error| unparsable(line, error))
 }
 
 fn unparsable(line: &[u8], reason: impl std::fmt::Display) -> Error {
