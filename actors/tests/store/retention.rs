@@ -63,6 +63,24 @@ async fn the_longest_setting_applies_to_existing_rows_and_to_their_ids() {
 }
 
 #[tokio::test]
+async fn rollups_count_resent_spans_once() {
+    const START: u32 = NEW_YEAR - 40 * 86_400;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // The sender, the batch and the checksum. The first two rows have the same spans.
+    let span = metaflow_schema::enums::ObservationPoint::ServerApp as u8;
+    let rows = ["1, 1, 7", "2, 1, 7", "2, 2, 8"].map(|row| format!("({START}, {span}, 5, '535', {row})"));
+    let columns = "time, observation_point, request, rrt_histogram, agent_id, batch_seq, request_checksum";
+    let values = rows.join(", ");
+    cell(&store, &format!("INSERT INTO flow_metrics.`application_map.1m` ({columns}) VALUES {values}")).await;
+    let mut progress = RollupProgress::default();
+    assert_eq!(store.roll_up(&mut progress).await.unwrap(), 1);
+    assert_eq!(store.roll_up(&mut progress).await.unwrap(), 0);
+    let rows = "SELECT sum(request), max(rrt_histogram) FROM flow_metrics.`application_map.1h`";
+    assert_eq!(cell(&store, rows).await, "10 535");
+}
+
+#[tokio::test]
 async fn rollups_match_the_minutes_take_in_late_rows_and_outlive_their_source() {
     const START: u32 = NEW_YEAR - 40 * 86_400;
     let dir = tempfile::tempdir().unwrap();

@@ -116,6 +116,8 @@ impl<L: Layout> Aggregation<L> {
             let Totals { spans, client_errors, server_errors, duration_sum_us, duration_max_us, histogram } =
                 totals;
             let requests = u32::try_from(spans.len()).unwrap_or(u32::MAX);
+            // Queries recognize resent spans by it.
+            let checksum = spans.iter().fold(0_u32, |sum, key| sum.wrapping_add(*key as u32));
             let open = self.batches.begin_row(time.into(), ROW_BYTES);
             open.receipt.spans.extend(spans);
             set_row!(open.builder, {
@@ -130,6 +132,7 @@ impl<L: Layout> Aggregation<L> {
                 endpoint_id: endpoint.as_str(),
                 request: requests,
                 response: requests,
+                request_checksum: checksum,
                 client_error: client_errors,
                 server_error: server_errors,
                 rrt_sum: duration_sum_us,

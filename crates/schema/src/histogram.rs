@@ -26,8 +26,8 @@ pub(crate) const LATENCIES: &str = "if(rrt_histogram = '', [exp2(round(8 * log2(
 pub(crate) const COUNTS: &str = "if(rrt_histogram = '', [toUInt64(rrt_count)], \
      arrayMap(n -> intDiv(toUInt64OrZero(n), 100), splitByChar(',', rrt_histogram)))";
 
-/// SQL for the histogram of a group of rows.
-pub(crate) fn merged() -> String {
+/// SQL for the histogram of the rows of a group that meet a condition.
+pub(crate) fn merged(condition: &str) -> String {
     let last = BUCKETS - 1;
     let of_average = format!(
         "rrt_count * {BUCKETS} + toUInt64(least({last}, {BUCKETS_PER_DOUBLING} * \
@@ -38,7 +38,8 @@ pub(crate) fn merged() -> String {
          arrayMap(n -> toUInt64OrZero(n), splitByChar(',', rrt_histogram))))"
     );
     let sums = format!(
-        "sumMap(arrayMap(n -> n % {BUCKETS}, {entries}), arrayMap(n -> intDiv(n, {BUCKETS}), {entries}))"
+        "sumMapIf(arrayMap(n -> n % {BUCKETS}, {entries}), arrayMap(n -> intDiv(n, {BUCKETS}), {entries}), \
+         {condition})"
     );
     format!("arrayStringConcat(arrayMap((at, n) -> toString(n * {BUCKETS} + at), {sums}.1, {sums}.2), ',')")
 }

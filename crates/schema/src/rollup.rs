@@ -6,7 +6,9 @@
 
 use crate::{
     column::{Column, Role, Type},
+    enums::ObservationPoint,
     histogram,
+    resent_spans::is_resent,
     tables::{APPLICATION_MAP_1H, APPLICATION_MAP_1M, NETWORK_MAP_1H, NETWORK_MAP_1M, Table},
 };
 
@@ -40,7 +42,17 @@ impl Rollup {
             values.push(value);
         }
         let (names, values, keys) = (names.join(", "), values.join(", "), keys.join(", "));
-        format!("INSERT INTO {into} ({names}) SELECT {values} FROM {from} WHERE {condition} GROUP BY {keys}")
+        // Resent spans add nothing, but their rows are among the source rows.
+        let counts = if self.source.field("request_checksum").is_some() {
+            let is_resent = is_resent(from, condition, "request_checksum");
+            format!("NOT (observation_point = {} AND {is_resent})", ObservationPoint::ServerApp as u8)
+        } else {
+            "1".to_owned()
+        };
+        format!(
+            "INSERT INTO {into} ({names}) WITH {counts} AS counts \
+             SELECT {values} FROM {from} WHERE {condition} GROUP BY {keys}"
+        )
     }
 }
 
@@ -50,10 +62,10 @@ fn aggregate(Column { name, role, cells, .. }: &Column) -> Option<String> {
         (SOURCE_ROWS, ..) => "count()".to_owned(),
         ("batch_seq" | "start_second", ..) => "toUInt8(0)".to_owned(),
         ("request_checksum", ..) => format!("toUInt32(sum({name}))"),
-        ("rrt_histogram", ..) => histogram::merged(),
+        ("rrt_histogram", ..) => histogram::merged("counts"),
         (_, Role::Amount, _) if name.ends_with("_max") => format!("max({name})"),
-        (_, Role::Amount, Type::U32) => format!("least(sum({name}), {})", u32::MAX),
-        (_, Role::Amount, _) => format!("sum({name})"),
+        (_, Role::Amount, Type::U32) => format!("least(sumIf({name}, counts), {})", u32::MAX),
+        (_, Role::Amount, _) => format!("sumIf({name}, counts)"),
         _ => return None,
     })
 }

@@ -31,6 +31,7 @@
 use metaflow_schema::{
     TABLES, Table,
     enums::{Kind, L7Protocol, ObservationPoint, SidecarHop},
+    resent_spans::is_resent,
     tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS, LOOPBACK_CLIENT_KEY},
 };
 
@@ -185,6 +186,15 @@ impl Query<'_> {
         let to = end.map(|end| format!("time < {} AND ", time((end / width + 2) * width)));
         let range: String = from.into_iter().chain(to).collect();
         let service = "auto_service_type_1, auto_service_id_1";
+        let table = format!("{database}.`{name}`");
+        // Rollups have already left out what was resent.
+        let first_copy = match self.table.interval {
+            Some(3_600) => String::new(),
+            _ => format!(
+                " AND NOT {}",
+                is_resent(&table, &format!("{range}{servers}"), self.measures.checksum)
+            ),
+        };
         format!(
             "observation_point = {SERVER_SPAN} AND (auto_service_type_1 != {} OR host_id_1 = 0) AND \
              ({service}, toInt64({period})) IN (SELECT {service}, \
@@ -192,7 +202,7 @@ impl Query<'_> {
              FROM (SELECT {service}, \
              groupUniqArrayIf(toInt64({period}), observation_point = {SERVER_SPAN}) AS reported, \
              groupUniqArrayIf(toInt64({period}), {}) AS observed \
-             FROM {database}.`{name}` WHERE {range}{servers} GROUP BY {service}))",
+             FROM {table} WHERE {range}{servers} GROUP BY {service})){first_copy}",
             Kind::AppService as u8,
             is_from_agent(),
         )
