@@ -8,7 +8,7 @@ use metaflow_schema::{
     tables::DICTIONARY,
 };
 
-use super::{Error, Store, client::Upload, number, row};
+use super::{Error, Store, client::Upload, number, quoted, row};
 
 /// The ID ranges of each node that a restore skips: about 65,000 IDs of each kind, a 64th of all.
 const SKIPPED_RANGES: u32 = 64;
@@ -94,7 +94,13 @@ impl Store {
         Import { store: self.clone(), upload: client.upload(sql, &settings) }
     }
 
+    /// The number of rows, which is 0 if the table has not been created.
     pub async fn count(&self, table: BackupTable) -> Result<u64, Error> {
+        let name = quoted(&table.name());
+        let sql = format!("SELECT name FROM system.tables WHERE concat(database, '.', name) = {name}");
+        if self.rows(&sql).await?.is_empty() {
+            return Ok(0);
+        }
         let sql = format!("SELECT count() FROM {}", table.quoted(None));
         let [rows] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
         number(&rows)

@@ -67,7 +67,7 @@ async fn restore_all(
     file: &Path,
     store: &Store,
 ) -> anyhow::Result<Vec<(String, u64)>> {
-    store.migrate().await.context("failed to create ClickHouse tables")?;
+    // A migration would alter the tables of a store that is in use, so it comes after this check.
     let used = used_tables(store).await?;
     ensure!(
         used.is_empty(),
@@ -75,6 +75,7 @@ async fn restore_all(
          pass --settings-only",
         used[0].0
     );
+    store.migrate().await.context("failed to create ClickHouse tables")?;
     // Under the default retention, ClickHouse would discard older rows as they arrive.
     store.apply_retention(config.node_id, config.retention.days).await?;
     load(dir, file, Some(store.clone())).await?;

@@ -40,6 +40,17 @@ async fn restore(file: &Path, dir: &Path, settings: &str, more: &[&str]) -> (Opt
     run(&[&arguments, more].concat()).await
 }
 
+/// Runs a statement directly in ClickHouse, and returns the response.
+async fn store_sql(store: &Store, sql: &str) -> String {
+    let settings: toml::Table = toml::from_str(&store.settings).unwrap();
+    let settings = &settings["store"];
+    let password = std::fs::read_to_string(settings["password_file"].as_str().unwrap()).unwrap();
+    let http = metaflow_tls::http::builder().no_proxy().build().unwrap();
+    let request = http.post(settings["urls"][0].as_str().unwrap()).body(sql.to_owned());
+    let request = request.header("X-ClickHouse-User", "metaflow").header("X-ClickHouse-Key", password.trim());
+    request.send().await.unwrap().error_for_status().unwrap().text().await.unwrap()
+}
+
 async fn succeeds(node: &Node, arguments: &[&str]) -> String {
     let (code, text) = node.ctl(arguments).await;
     assert_eq!(code, Some(0), "{arguments:?}: {text}");
@@ -102,8 +113,13 @@ async fn shared_store_is_restored_only_while_empty_and_settings_at_any_time() {
     let store = Store::start(new.path()).await;
     let (code, text) = restore(&file, new.path(), &store.settings, &[]).await;
     assert_eq!(code, Some(0), "{text}");
+    // As in the store of an older release, which a refused restore must not migrate.
+    store_sql(&store, "ALTER TABLE flow_metrics.`network_map.1s` DROP COLUMN packet_tx").await;
+    let columns = "SELECT count() FROM system.columns WHERE database = 'flow_metrics'";
+    let before = store_sql(&store, columns).await;
     let (code, text) = restore(&file, other.path(), &store.settings, &[]).await;
     assert!(code == Some(1) && text.contains("the store is not empty"), "{text}");
+    assert_eq!(store_sql(&store, columns).await, before);
     let (code, text) = restore(&file, other.path(), &store.settings, &["--settings-only"]).await;
     assert_eq!(code, Some(0), "{text}");
     let node = Node::start_with(other.path(), "", &store.settings).await;
