@@ -90,11 +90,12 @@ verb_ansible() {
     fi
     check_cluster 20
 
-    before=$(service_starts | grep -v ^eu-1)
-    if playbook mistake --extra-vars "{metaflow_version: $new, metaflow_ready_timeout: 5,
-        metaflow_node_config: {no_such_key: 1}}" || ! grep -q no_such_key "$DEMO/log/mistake"; then
+    before=$(service_starts)
+    if playbook mistake --extra-vars "{metaflow_version: $new, metaflow_node_config: {no_such_key: 1}}" ||
+        ! grep -q no_such_key "$DEMO/log/mistake"; then
         demo_fail "an invalid setting must fail the run and be named" mistake
     fi
-    [ "$before" = "$(service_starts | grep -v ^eu-1)" ] || fail "an invalid setting reached a second node"
+    [ "$before" = "$(service_starts)" ] || fail "an invalid setting restarted a service"
+    if on eu-1 grep -q no_such_key /etc/metaflow/node.toml; then fail "an invalid setting was written"; fi
     say "ansible: deployed, changed nothing in a second run, upgraded, and stopped at an invalid setting"
 }

@@ -20,10 +20,14 @@
   loop: "{{ _passwords[metaflow_component] }}"
   diff: false
 
+# The tokens come first, because validating node.toml reads them.
 - name: Write the configuration
   ansible.builtin.template:
     src: "{{ item }}.j2"
     dest: "/etc/metaflow/{{ item }}"
     group: "{{ _program }}"
     mode: "0640"
-  loop: "{{ [_config] + (['tokens.toml'] if metaflow_component == 'node' else []) }}"
+    validate: "{{ _check_config[metaflow_component] + ' %s' if item == _validated else omit }}"
+  loop: "{{ (['tokens.toml'] if metaflow_component == 'node' else []) + [_config] }}"
+  vars:
+    _validated: "{{ metaflow_component }}.toml"

@@ -1,5 +1,6 @@
 # A handler would forget the restart if a run fails before it. Certificates, tokens and the cluster secret are
-# reloaded without one.
+# reloaded without one. The configuration is validated again, because a new release may reject an unchanged
+# file, and the service's user may be unable to read what it names.
 - name: Restart the service if its program, configuration or passwords have changed
   ansible.builtin.shell:
     chdir: /etc/metaflow
@@ -8,6 +9,10 @@
       pid=$(systemctl show --value -p MainPID {{ _unit }})
       if ! { systemctl -q is-enabled {{ _unit }} && [ /proc/$pid/exe -ef /usr/bin/{{ _program }} ] &&
           sha256sum --check --status .{{ _unit }}.started; }; then
+          if [ {{ metaflow_component }} != store ]; then
+              runuser -u {{ _program }} -- {{ _check_config[metaflow_component] | default('') }} \
+                  /etc/metaflow/{{ _config }} >&2
+          fi
           systemctl -q enable {{ _unit }}
           systemctl stop {{ _unit }}
           umask 077

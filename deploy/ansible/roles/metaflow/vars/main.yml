@@ -12,6 +12,11 @@ _passwords:
   node: [store-password, store-query-password, cluster-secret]
   agent: []
 
+# Validates the file that follows. The store has no such option.
+_check_config:
+  node: /usr/bin/metaflow node --check-config --config
+  agent: /usr/bin/metaflow-agent --check-config --config
+
 _curl: "curl -fsS -m 5 --noproxy '*' --cacert /etc/metaflow/tls/ca.crt https://{{ _address }}"
 # Succeeds once the service is ready. An agent writes status.json when it has started.
 _is_ready:
