@@ -29,6 +29,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between rounds of queries, which would otherwise take the CPU from ingestion.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long requests continue after the last fault, so that an agent that it restarted observes some.
+const HEALED_PERIOD: Duration = Duration::from_secs(5);
 
 /// The results of a run.
 #[derive(Debug)]
@@ -57,6 +59,7 @@ async fn run_cluster(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result
     apply_faults(&mut cluster, plan, Instant::now(), &watching).await?;
     watching.finish().await??;
     cluster.ready().await.context("after the last fault")?;
+    sleep(HEALED_PERIOD).await;
     let requests = cluster.hosts.stop_clients(SETTLE_TIMEOUT).await?;
 
     let judge = Judge { observer: &observer, hosts: cluster.hosts.addresses(), requests: &requests, since };
