@@ -120,7 +120,8 @@ pub struct FlowTable {
 /// `minutes`.
 #[derive(Default)]
 struct Slot {
-    flow: Option<Flow>,
+    /// Boxed because slots are never freed: a burst of connections would hold its memory forever.
+    flow: Option<Box<Flow>>,
     in_seconds: bool,
     in_minutes: bool,
 }
@@ -334,7 +335,7 @@ impl FlowTable {
                 (self.slots.len() - 1) as u32
             }
         };
-        self.slots[at as usize].flow = Some(flow);
+        self.slots[at as usize].flow = Some(Box::new(flow));
         self.index.insert(key, at);
         self.timers.schedule(at, deadline);
         at

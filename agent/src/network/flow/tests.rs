@@ -542,3 +542,8 @@ fn kernel_counters_add_to_captured_traffic() {
         output.sessions
     );
 }
+
+#[test]
+fn a_free_slot_keeps_almost_no_memory() {
+    assert!(size_of::<Slot>() <= 16);
+}
