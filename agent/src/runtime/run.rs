@@ -17,7 +17,7 @@ use super::ebpf_thread::EbpfThread;
 use super::excluded_ports::ExcludedServers;
 use super::inputs::Inputs;
 use super::usage_reporter::UsageReporter;
-use super::{Process, StartOptions, Status, initial_level, join, profile_thread};
+use super::{Process, StartOptions, Status, heap, initial_level, join, profile_thread};
 use crate::config::{Config, Enabled};
 use crate::ebpf::loader::Loopback;
 use crate::export::sender::State;
@@ -39,6 +39,8 @@ use crate::{aggregate, clock, watchdog};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the host inventory is collected and the status file is written.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// How often free memory is returned to the system. Pages that are needed again cost a fault each.
+const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Minimum interval between inventory updates that cannot wait for the next scan.
 const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -266,8 +268,13 @@ impl InventoryScanner {
             let _watched = watchdog::watch("inventory");
             self.short_lived.set_reporter(std::thread::current());
             let (mut sampled_out, mut scanned_at) = (0, Instant::now());
+            let mut trimmed_at = Instant::now();
             while !stop.is_cancelled() {
                 watchdog::beat();
+                if trimmed_at.elapsed() >= TRIM_INTERVAL {
+                    trimmed_at = Instant::now();
+                    heap::trim();
+                }
                 let (mut left, has_updates) =
                     (SCAN_INTERVAL.saturating_sub(scanned_at.elapsed()), self.has_updates());
                 if has_updates {
