@@ -22,6 +22,7 @@ mod columns;
 mod config;
 mod deduplicate;
 mod dns_retries;
+mod eviction;
 mod host;
 mod input;
 mod interner;

@@ -23,8 +23,8 @@ use metaflow_protocols::RequestRecord;
 use metaflow_schema::enums::{ObservationPoint, RequestClass};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::Config;
 use super::metrics::{ApplicationKey, ApplicationValue, rollup::Rollup};
+use super::{Config, eviction};
 use crate::endpoints::FlowEndpoints;
 use held_batches::Row;
 
@@ -333,8 +333,8 @@ impl Deduplicator {
         }
         if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
             self.purged = now;
-            self.best.retain(|_, best| now.saturating_sub(best.used) < IDLE_TTL_US);
-            self.abandoned.retain(|_, time| now.saturating_sub(*time) < ABANDONED_TTL_US);
+            eviction::retain(&mut self.best, |_, best| now.saturating_sub(best.used) < IDLE_TTL_US);
+            eviction::retain(&mut self.abandoned, |_, time| now.saturating_sub(*time) < ABANDONED_TTL_US);
         }
     }
 

@@ -14,6 +14,7 @@ use metaflow_protocols::Transport;
 use metaflow_schema::enums::{ObservationPoint, SidecarHop, TunnelType};
 use rustc_hash::FxHashMap;
 
+use super::eviction;
 use crate::endpoints::FlowEndpoints;
 use crate::host::lookup::HostInfo;
 use crate::network::flow::FlowInfo;
@@ -201,7 +202,7 @@ impl PeerCache {
             return;
         }
         self.purged = now;
-        self.entries.retain(|_, entry| {
+        eviction::retain(&mut self.entries, |_, entry| {
             let kept = if entry.closed { CLOSED_TTL_US } else { IDLE_TTL_US };
             now < entry.used + kept
         });

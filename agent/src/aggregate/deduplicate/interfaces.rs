@@ -5,6 +5,7 @@
 use rustc_hash::FxHashMap;
 
 use super::Connection;
+use crate::aggregate::eviction;
 use crate::network::flow::FlowInfo;
 use crate::network::packet::Tunnel;
 
@@ -51,7 +52,7 @@ impl Interfaces {
     pub(in crate::aggregate) fn purge(&mut self, now: u64) {
         if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
             self.purged = now;
-            self.first.retain(|_, (_, used)| now.saturating_sub(*used) < IDLE_TTL_US);
+            eviction::retain(&mut self.first, |_, (_, used)| now.saturating_sub(*used) < IDLE_TTL_US);
         }
     }
 }

@@ -17,6 +17,7 @@ use metaflow_schema::{
 use rustc_hash::FxHashMap;
 
 use super::link::Link;
+use crate::aggregate::eviction;
 use crate::endpoints::FlowEndpoints;
 use crate::host::lookup::{HostInfo, Translation, UnknownHost};
 use crate::host::servers::Server;
@@ -114,7 +115,7 @@ impl NatCache {
     pub(in crate::aggregate) fn purge(&mut self, now: u64) {
         if now >= self.purged.saturating_add(PURGE_INTERVAL_US) {
             self.purged = now;
-            self.flows.retain(|_, known| now.saturating_sub(known.used) < IDLE_TTL_US);
+            eviction::retain(&mut self.flows, |_, known| now.saturating_sub(known.used) < IDLE_TTL_US);
         }
     }
 }
