@@ -35,6 +35,7 @@ pub(super) use self::thread_pools::Wakeup;
 use self::threads::{DEFERRED_STREAMS_MAX, Threads};
 use self::tokio_tasks::Tasks;
 use crate::ebpf::events::{ContextAction, IoDirection, Task, TaskAction};
+use crate::ebpf::recent_map::Worker;
 use crate::ebpf::request::ProcessRequest;
 
 /// Maximum number of tracked connection attempts.
@@ -427,6 +428,11 @@ impl Correlator {
             self.responders.remove(task.pid);
             self.event_loops.remove(task.pid);
         }
+    }
+
+    /// Evicts the coroutines that were idle since the last call, unless `keep` accepts them.
+    pub(super) fn expire_coroutines(&mut self, keep: impl Fn(&Worker) -> bool) {
+        self.threads.expire_coroutines(keep);
     }
 
     pub(super) fn on_exec(&mut self, pid: u32) {

@@ -4,8 +4,9 @@ use rustc_hash::FxHashMap;
 
 use crate::ebpf::events::Task;
 
-/// At least this many recently used entries are kept, and at most twice as many.
-const GENERATION_MAX: usize = 32_768;
+/// At least this many recently used entries are kept, and at most twice as many. It is the capacity of a
+/// table with 32,768 buckets; one more entry would double the table.
+const GENERATION_MAX: usize = 28_672;
 
 /// Identifies a coroutine within a process, or a thread on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -52,6 +53,13 @@ impl<K: Copy + Eq + std::hash::Hash, V: Default> RecentMap<K, V> {
 
     pub(super) fn get(&self, key: &K) -> Option<&V> {
         self.young.get(key).or_else(|| self.old.get(key))
+    }
+
+    /// Evicts the entries that were not used since the last call, unless `keep` accepts them.
+    pub(super) fn expire(&mut self, keep: impl Fn(&K, &V) -> bool) {
+        let idle = std::mem::replace(&mut self.old, std::mem::take(&mut self.young));
+        let room = GENERATION_MAX.saturating_sub(self.old.len());
+        self.old.extend(idle.into_iter().filter(|(key, value)| keep(key, value)).take(room));
     }
 
     pub(super) fn remove(&mut self, key: &K) -> Option<V> {

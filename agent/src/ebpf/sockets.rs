@@ -44,6 +44,9 @@ use crate::ebpf::verdict::{SocketVerdict, Verdicts};
 
 /// How often to check for timed-out requests and idle sockets.
 const SWEEP_INTERVAL_NS: u64 = 1_000_000_000;
+/// The end of a coroutine is not observed. One without an open socket is evicted after being idle for one to
+/// two of these periods.
+const COROUTINE_TTL_NS: u64 = 120_000_000_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
@@ -101,6 +104,7 @@ pub struct Sockets {
     /// The verdict on encrypted connections, whose transfers matter only if probes report their plaintext.
     tls_verdict: SocketVerdict,
     swept_ns: u64,
+    coroutines_expired_ns: u64,
     /// Transfers preceded by missed bytes.
     gaps: u64,
     /// Transfers on reset connections that are not tracked.
@@ -115,6 +119,7 @@ impl Sockets {
             tls: TlsSessions::default(),
             tls_verdict: if config.tls { SocketVerdict::NoPayload } else { SocketVerdict::Ignore },
             swept_ns: 0,
+            coroutines_expired_ns: 0,
             gaps: 0,
             unattributed: 0,
             pipeline: Pipeline::new(config),
@@ -242,6 +247,11 @@ impl Sockets {
         self.swept_ns = now_ns;
         self.datagrams.sweep(now_ns, &mut self.pipeline.verdicts);
         self.lifecycle.sweep(&mut self.pipeline, now_ns, out);
+        if now_ns >= self.coroutines_expired_ns.saturating_add(COROUTINE_TTL_NS) {
+            self.coroutines_expired_ns = now_ns;
+            self.tls.expire_coroutines(&self.pipeline);
+            self.pipeline.correlator.expire_coroutines(|worker| self.tls.has_worker(worker));
+        }
     }
 
     /// Returns the new kernel verdicts since the last call.

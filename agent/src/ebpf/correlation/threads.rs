@@ -85,6 +85,10 @@ impl Threads {
         self.workers.remove(&Worker::Thread(task.thread));
     }
 
+    pub(super) fn expire_coroutines(&mut self, keep: impl Fn(&Worker) -> bool) {
+        self.workers.expire(|worker, _| matches!(worker, Worker::Thread(_)) || keep(worker));
+    }
+
     /// Makes a new coroutine inherit its creator's correlation ID.
     pub(super) fn spawn(&mut self, task: Task, child: u64) {
         let correlation_id = self.workers.get(&Worker::of(task)).map_or(0, |parent| parent.correlation_id);

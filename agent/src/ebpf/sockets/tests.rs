@@ -12,6 +12,7 @@ mod verdicts;
 use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint, ResponseStatus, SyscallTraceSource};
 
 use super::*;
+use crate::ebpf::recent_map::Worker;
 use crate::ebpf::verdict::{SocketVerdict, VerdictTarget};
 
 pub(super) const GET: &[u8] = b"GET /a HTTP/1.1\r\nHost: h\r\n\r\n";
@@ -521,4 +522,22 @@ fn datagram_peers_do_not_crowd_out_connections() {
     host.sockets.tick(Some(host.now + lifecycle::IDLE_UDP_NS + 1), &mut host.calls);
     assert!(host.sockets.is_empty());
     assert_eq!(host.sockets.pipeline.sockets.datagram_peers(), 0);
+}
+
+#[test]
+fn idle_coroutine_is_evicted_once_its_socket_is_closed() {
+    let mut host = Host::new();
+    for (socket, coroutine) in [(1, 1), (2, 2), (3, 0)] {
+        host.coroutine = coroutine;
+        host.open(socket);
+        host.transfer(socket, 70, IoDirection::Out, GET);
+    }
+    host.close(1);
+    host.close(3);
+    let coroutine = |number| Worker::Coroutine { pid: 7, number };
+    let workers = [coroutine(1), coroutine(2), Worker::Thread(70)];
+    for expected in [[true; 3], [false, true, true], [false, true, true]] {
+        host.tick(COROUTINE_TTL_NS / 1_000_000);
+        assert_eq!(workers.map(|worker| host.sockets.tls.has_worker(&worker)), expected);
+    }
 }

@@ -117,6 +117,20 @@ impl TlsSessions {
         self.threads.remove(&Worker::Thread(thread));
     }
 
+    /// Evicts the coroutines that were idle since the last call, unless their last socket is still open.
+    pub(super) fn expire_coroutines(&mut self, pipeline: &Pipeline) {
+        self.threads.expire(|worker, io| {
+            let Worker::Coroutine { pid, .. } = *worker else { return true };
+            let socket =
+                io.last_socket().and_then(|socket| pipeline.sockets.get(&Key { socket, peer: None }));
+            socket.is_some_and(|socket| socket.pid == pid)
+        });
+    }
+
+    pub(super) fn has_worker(&self, worker: &Worker) -> bool {
+        self.threads.get(worker).is_some()
+    }
+
     /// Returns a session's held plaintext if it has capacity for more.
     fn reserve(&mut self, session_id: TlsSessionId, now: u64) -> Option<&mut HeldPlaintext> {
         if self.held.len() >= SESSIONS_MAX && !self.held.contains_key(&session_id) {
