@@ -33,6 +33,8 @@ const SPACE_TTL_MS: u64 = 60_000;
 /// How often the names of addresses are forgotten. A large program keeps reaching new addresses, so the names
 /// of a few busy processes would otherwise grow to the limit below.
 const NAMES_TTL_MS: u64 = 60_000;
+/// Names are dropped sooner if their process has no samples, which mostly means that it has exited.
+const IDLE_NAMES_TTL_MS: u64 = 10_000;
 /// Memory limit for the mappings and names of all address spaces. When it is exceeded, the largest one is
 /// cleared and temporarily not symbolized.
 const SPACES_BYTES_MAX: usize = 64 << 20;
@@ -45,6 +47,9 @@ const FILE_BYTES_MIN: u64 = 128 << 10;
 /// Limits for the per-file function cache.
 const FILES_BYTES_MAX: usize = 16 << 20;
 const FILES_MAX: usize = 512;
+/// Longer than `NAMES_TTL_MS`, because cached names do not count as a use of their file. A cached file stays
+/// open, so this also frees the disk space of deleted programs.
+const FILE_TTL_MS: u64 = 300_000;
 /// Loading libraries changes a process's mappings, so they are reread with exponential backoff.
 const REREAD_FIRST_MS: u64 = 20;
 const REREAD_AFTER_MS: u64 = 1_000;
@@ -138,7 +143,10 @@ impl Symbols {
         self.now_ms = now_ms;
         self.files.loaded_bytes = 0;
         self.spaces.retain(|_, space| now_ms < space.used_ms + SPACE_TTL_MS);
-        self.files.evict();
+        for space in self.spaces.values_mut().filter(|space| now_ms >= space.used_ms + IDLE_NAMES_TTL_MS) {
+            (space.names, space.names_bytes) = (FxHashMap::default(), 0);
+        }
+        self.files.evict(now_ms);
         if now_ms >= self.names_cleared_ms + NAMES_TTL_MS {
             self.names_cleared_ms = now_ms;
             self.signaled.retain(|pid| proc::has_thread(*pid, *pid));
@@ -389,7 +397,8 @@ impl Files {
         Some(functions.flatten())
     }
 
-    fn evict(&mut self) {
+    fn evict(&mut self, now_ms: u64) {
+        self.cached.retain(|_, cached| now_ms < cached.used_ms + FILE_TTL_MS);
         while self.cached.len() > FILES_MAX || self.bytes() > FILES_BYTES_MAX {
             let oldest = self.cached.iter().min_by_key(|(_, cached)| cached.used_ms);
             let Some(key) = oldest.map(|(key, _)| key.clone()) else { break };
@@ -427,6 +436,17 @@ mod tests {
             symbols.user(pid, 1, start + second, false);
         }
         assert!((1..=60).contains(&symbols.spaces[&(pid, 1)].names.len()));
+    }
+
+    #[test]
+    fn names_and_files_of_an_idle_process_expire() {
+        let (pid, mut symbols) = (std::process::id(), Symbols::default());
+        symbols.user(pid, 1, own_pid as fn(u32) -> u32 as usize as u64, false);
+        assert_eq!(symbols.spaces[&(pid, 1)].names.len(), 1);
+        symbols.tick(IDLE_NAMES_TTL_MS);
+        assert!(symbols.spaces[&(pid, 1)].names.is_empty() && !symbols.files.cached.is_empty());
+        symbols.tick(FILE_TTL_MS);
+        assert!(symbols.files.cached.is_empty());
     }
 
     #[test]
