@@ -10,7 +10,7 @@ mod tests;
 
 use std::{ops::Range, sync::Arc};
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use self::layout::{DEBUG_OFFSETS_BYTES, Layout};
 use super::names::{NAME_OVERHEAD_BYTES, NAMES_MAX, sanitize};
@@ -57,6 +57,8 @@ pub(super) struct Interpreter {
     /// By frame, as the kernel reports it. Empty for the frames that are left out.
     names: FxHashMap<u64, Arc<str>>,
     names_bytes: usize,
+    /// Frames that could not be read. Retrying them with every sample would use up all processes' reads.
+    failed: FxHashSet<u64>,
     registered_ms: Option<u64>,
 }
 
@@ -69,12 +71,18 @@ impl Interpreter {
             code,
             names: FxHashMap::default(),
             names_bytes: 0,
+            failed: FxHashSet::default(),
             registered_ms: None,
         }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.names_bytes
+        self.names_bytes + self.failed.capacity() * size_of::<u64>()
+    }
+
+    /// Allows another attempt at the frames that could not be read, since a read may have timed out.
+    pub(super) fn retry_failed(&mut self) {
+        self.failed = FxHashSet::default();
     }
 
     /// Returns what the eBPF program needs to walk the stacks, unless it was returned recently.
@@ -110,14 +118,19 @@ impl Interpreter {
         if self.names.len() >= NAMES_MAX {
             (self.names, self.names_bytes) = (FxHashMap::default(), 0);
         }
-        let mut missing: Vec<u64> =
-            frames.iter().copied().filter(|frame| !self.names.contains_key(frame)).collect();
+        if self.failed.len() >= NAMES_MAX {
+            self.retry_failed();
+        }
+        let is_missing = |frame: &u64| !self.names.contains_key(frame) && !self.failed.contains(frame);
+        let mut missing: Vec<u64> = frames.iter().copied().filter(is_missing).collect();
         missing.sort_unstable();
         missing.dedup();
         missing.truncate(*reads_left);
         *reads_left -= missing.len();
         if !missing.is_empty() {
+            self.failed.extend(missing.iter().copied());
             for (frame, name) in read_names(pid, self.layout, missing) {
+                self.failed.remove(&frame);
                 self.names_bytes += NAME_OVERHEAD_BYTES + name.len();
                 self.names.insert(frame, name);
             }

@@ -152,6 +152,9 @@ impl Symbols {
             self.signaled.retain(|pid| proc::has_thread(*pid, *pid));
             for space in self.spaces.values_mut() {
                 (space.names, space.names_bytes) = (FxHashMap::default(), 0);
+                if let Some(interpreter) = &mut space.interpreter {
+                    interpreter.retry_failed();
+                }
             }
         }
         if now_ms >= self.code_reads_ms + 1_000 {

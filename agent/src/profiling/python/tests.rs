@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::{code::function_name, layout::Layout};
+use super::{Build, Interpreter, code::function_name, layout::Layout};
 
 const CODE: u64 = 256;
 const TYPE: u64 = 64;
@@ -71,6 +71,21 @@ fn data_in_the_place_of_a_freed_code_object_is_not_reported() {
     let mut other_type = Heap::with_code("hunter2", "hunter2", "shop.py");
     other_type.0[8..13].copy_from_slice(b"dict\0");
     assert_eq!(other_type.name(HASH), None);
+}
+
+#[test]
+fn unreadable_frame_is_read_once_until_the_next_retry() {
+    let build = Build { runtime: 0, layout: Layout::of(12, &[]).unwrap() };
+    let mut interpreter = Interpreter::new(build, 0, 0..1);
+    let reads = |interpreter: &mut Interpreter| {
+        let mut reads_left = 10;
+        // The first page is never mapped.
+        assert_eq!(interpreter.names(std::process::id(), &[CODE], &mut reads_left), None);
+        10 - reads_left
+    };
+    assert_eq!([reads(&mut interpreter), reads(&mut interpreter)], [1, 0]);
+    interpreter.retry_failed();
+    assert_eq!(reads(&mut interpreter), 1);
 }
 
 #[test]
