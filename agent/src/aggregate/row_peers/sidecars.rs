@@ -58,8 +58,8 @@ pub(in crate::aggregate) struct Sidecars {
     opaque: Recent<u64, Vec<FlowEndpoints>>,
     /// The latest end of a request that entered or left a pod, by [`request_keys`].
     crossed: Recent<u64, u64>,
-    /// Each with its deadline.
-    held: Vec<(u64, ProcessRequest)>,
+    /// Each with its deadline and its provisional verdict, which applies if its pod ends first.
+    held: Vec<(u64, ProcessRequest, Hop)>,
     rotated_at: u64,
 }
 
@@ -103,16 +103,20 @@ impl Sidecars {
         let Some(pods) = host.sidecar_pods() else {
             // The last such pod has ended.
             let held = std::mem::take(self).held;
-            return held.into_iter().map(|(_, call)| (call, Hop::INTERNAL)).collect();
+            return held.into_iter().map(|(_, call, hop)| (call, hop)).collect();
         };
         self.record(input, pods);
         let new = input.calls.extract_if(.., |call| pod_of(call, pods).is_some());
-        let new = new.map(|call| (now.saturating_add(HOLD_US), call));
+        let new = new.map(|call| (now.saturating_add(HOLD_US), call, Hop::NONE));
         let mut decided = Vec::new();
-        for (deadline, mut call) in std::mem::take(&mut self.held).into_iter().chain(new) {
-            match self.judge(&mut call, pods) {
-                Verdict::Provisional(_) if now < deadline && self.held.len() < HELD_MAX => {
-                    self.held.push((deadline, call));
+        for (deadline, mut call, previous) in std::mem::take(&mut self.held).into_iter().chain(new) {
+            let Some(pod) = pod_of(&call, pods) else {
+                decided.push((call, previous));
+                continue;
+            };
+            match self.judge(pod, &mut call, pods) {
+                Verdict::Provisional(hop) if now < deadline && self.held.len() < HELD_MAX => {
+                    self.held.push((deadline, call, hop));
                 }
                 Verdict::Final(hop) | Verdict::Provisional(hop) => decided.push((call, hop)),
             }
@@ -182,8 +186,7 @@ impl Sidecars {
         request_keys(pod, is_inbound, &call.session).any(is_later)
     }
 
-    fn judge(&mut self, call: &mut ProcessRequest, pods: &SidecarPods) -> Verdict {
-        let Some(pod) = pod_of(call, pods) else { return Verdict::Final(Hop::INTERNAL) };
+    fn judge(&mut self, pod: u64, call: &mut ProcessRequest, pods: &SidecarPods) -> Verdict {
         let ends = call.info.endpoints;
         let [is_proxy, is_peer_proxy] = pids(call).map(|pid| pods.by_proxy_pid.contains_key(&pid));
         let is_client = call.point == ObservationPoint::ClientProcess;

@@ -40,6 +40,16 @@ fn between(addresses: [&str; 2]) -> FlowInfo {
 /// Observes one request, 300 ms apart in this order, and then the packets of one connection. Returns its
 /// metric rows as `point port hop`.
 fn counted(observations: &[Observation], packets: [&str; 2], protocol: L7Protocol) -> Vec<String> {
+    counted_with(observations, packets, protocol, None)
+}
+
+/// Like [`counted`]. `later` replaces the host while requests are still held.
+fn counted_with(
+    observations: &[Observation],
+    packets: [&str; 2],
+    protocol: L7Protocol,
+    later: Option<&Host>,
+) -> Vec<String> {
     let addresses = [[10, 0, 0, 1].into(), [10, 0, 0, 2].into()];
     let host = Host::default().with_container_addresses(addresses).with_sidecar_pods(SidecarPods {
         by_proxy_pid: PROXIES.into_iter().zip(1..).collect(),
@@ -56,7 +66,7 @@ fn counted(observations: &[Observation], packets: [&str; 2], protocol: L7Protoco
     }
     let second = FlowReport { l7_protocol: protocol, ..report(between(packets), 0, 100, CloseType::Finish) };
     emitter.accept(&mut Input { seconds: vec![second], ..Input::default() }, now, &host);
-    emitter.release_held(now, &host);
+    emitter.release_held(now, later.unwrap_or(&host));
     emitter.finish(now);
     let chunks = emitter.take();
     assert_eq!(of_table(&chunks, &L7_FLOW_LOG).rows as usize, observations.len(), "every hop is logged");
@@ -96,4 +106,14 @@ fn the_applications_hops_stand_in_for_an_unreadable_one() {
 fn a_request_that_bypasses_the_sidecars_is_ordinary() {
     let direct = [(ClientProcess, [APPLICATION, 0], WIRE), (ServerProcess, [0, APPLICATION], WIRE)];
     assert_eq!(counted(&direct, WIRE, L7Protocol::Http1), ["c-p 80 none", "s-p 80 none"]);
+}
+
+#[test]
+fn held_requests_count_although_their_pods_have_ended() {
+    let other_pod = SidecarPods { by_proxy_pid: [(99, 9)].into_iter().collect(), ..SidecarPods::default() };
+    for remaining in [SidecarPods::default(), other_pod] {
+        let later = Host::default().with_sidecar_pods(remaining);
+        let rows = counted_with(&[FIRST, THIRD].concat(), WIRE, L7Protocol::Tls, Some(&later));
+        assert_eq!(rows, ["c-p 81 outbound", "s-p 80 inbound"]);
+    }
 }
