@@ -91,29 +91,153 @@ const CONCURRENT: [Exchange; 9] = [
     ),
 ];
 
-/// A server that responds at once sees request, response, request. Its client may have sent all requests
-/// before it reads anything, and responses may overtake each other. Negative numbers are responses.
+fn http2(kind: u8, flags: u8, stream: u8, body: &[u8]) -> Vec<u8> {
+    [&[0, 0, body.len() as u8, kind, flags, 0, 0, 0, stream][..], body].concat()
+}
+
+fn dns(id: u8, flags: [u8; 2]) -> Vec<u8> {
+    [&[0, 27, 0, id][..], &flags, b"\0\x01\0\0\0\0\0\0\x01a\x07example\0\0\x01\0\x01"].concat()
+}
+
+fn mysql(sequence: u8, body: &[u8]) -> Vec<u8> {
+    [&[body.len() as u8, 0, 0, sequence][..], body].concat()
+}
+
+fn postgresql(kind: u8, body: &[u8]) -> Vec<u8> {
+    [&[kind, 0, 0, 0, body.len() as u8 + 4][..], body].concat()
+}
+
+fn postgresql_result(fails: bool) -> Vec<u8> {
+    let result = match fails {
+        true => postgresql(b'E', b"SERROR\0C23505\0Mduplicate\0\0"),
+        false => postgresql(b'C', b"DELETE 1\0"),
+    };
+    [result, postgresql(b'Z', b"I")].concat()
+}
+
+/// Protocols whose responses may overtake each other, with their ports.
+const MULTIPLEXED: [(u16, Exchange); 2] = [
+    (
+        80,
+        (
+            L7Protocol::Http2,
+            |id| {
+                let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), http2(4, 0, 0, b"")].concat();
+                let headers = http2(1, 5, 2 * id - 1, b"\x82\x86\x84\x01\x01h");
+                if id == 1 { [preface, headers].concat() } else { headers }
+            },
+            |id, fails| {
+                let status = if fails { 0x8e } else { 0x88 };
+                [http2(4, 0, 0, b""), http2(1, 5, 2 * id - 1, &[status])].concat()
+            },
+        ),
+    ),
+    (53, (L7Protocol::Dns, |id| dns(id, [1, 0]), |id, fails| dns(id, [0x81, 0x80 + 2 * u8::from(fails)]))),
+];
+
+/// Protocols whose responses come in the order of their requests, with their ports.
+const PIPELINED: [(u16, Exchange); 6] = [
+    (
+        80,
+        (
+            L7Protocol::Http1,
+            |_| b"GET /a HTTP/1.1\r\n\r\n".to_vec(),
+            |_, fails| if fails { OK.replace("200 OK", "500 Error").into() } else { OK.into() },
+        ),
+    ),
+    (
+        6_379,
+        (
+            L7Protocol::Redis,
+            |_| b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n".to_vec(),
+            |_, fails| if fails { b"-ERR no\r\n".to_vec() } else { b"$1\r\nx\r\n".to_vec() },
+        ),
+    ),
+    (
+        11_211,
+        (
+            L7Protocol::Memcached,
+            |_| b"get k\r\n".to_vec(),
+            |_, fails| if fails { b"SERVER_ERROR no\r\n".to_vec() } else { b"END\r\n".to_vec() },
+        ),
+    ),
+    (
+        3_306,
+        (
+            L7Protocol::MySql,
+            |_| mysql(0, b"\x03insert into t values (1)"),
+            |_, fails| match fails {
+                true => mysql(1, b"\xff\x26\x04#23000Duplicate entry"),
+                false => mysql(1, &[0, 0, 0, 2, 0, 0, 0]),
+            },
+        ),
+    ),
+    (
+        5_432,
+        (
+            L7Protocol::PostgreSql,
+            |_| postgresql(b'Q', b"delete from t\0"),
+            |_, fails| postgresql_result(fails),
+        ),
+    ),
+    // The extended protocol: the first request prepares the statement that all of them execute.
+    (
+        5_432,
+        (
+            L7Protocol::PostgreSql,
+            |id| {
+                let parse = if id == 1 { postgresql(b'P', b"s\0delete from t\0\0\0") } else { Vec::new() };
+                let bind = postgresql(b'B', b"\0s\0\0\0\0\0\0\0");
+                [parse, bind, postgresql(b'E', &[0; 5]), postgresql(b'S', b"")].concat()
+            },
+            |id, fails| {
+                let parsed = if id == 1 { postgresql(b'1', b"") } else { Vec::new() };
+                [parsed, postgresql(b'2', b""), postgresql_result(fails)].concat()
+            },
+        ),
+    ),
+];
+
+/// Three requests as a server that responds at once sees them, as their client does, and as they may appear
+/// on the wire. Negative numbers are responses.
+const ORDERS: [[i8; 6]; 3] = [[1, -1, 2, -2, 3, -3], [1, 2, 3, -1, -2, -3], [1, 2, -1, 3, -2, -3]];
+const OVERTAKING: [i8; 6] = [1, 2, -2, 3, -3, -1];
+
+/// Checks that each request gets its own response, of which the second fails. Returns the request IDs.
+fn check_order(port: u16, (protocol, request, response): Exchange, order: [i8; 6]) -> Vec<u64> {
+    let mut connection = TestConnection::tcp(port);
+    for (time, step) in (0..).zip(order) {
+        match step.unsigned_abs() {
+            id if step > 0 => connection.client(time, request(id)),
+            id => connection.server(time, response(id, id == 2)),
+        };
+    }
+    let time = |step: i8| order.iter().position(|other| *other == step).unwrap() as u64;
+    let expected = [1, 2, 3].map(|id| (protocol, id == 2, Some(time(-id) - time(id))));
+    let found = |row: &BoxedRequestRecord| (row.protocol, row.has_failed(), row.response_duration);
+    connection.sessions.sort_by_key(|record| record.start_time);
+    assert_eq!(connection.sessions.iter().map(found).collect::<Vec<_>>(), expected, "{order:?}");
+    connection.sessions.iter().map(|record| record.request_id).collect()
+}
+
 #[test]
 fn concurrent_requests_are_matched_in_any_order() {
-    let orders: [[i8; 6]; 4] =
-        [[1, -1, 2, -2, 3, -3], [1, 2, 3, -1, -2, -3], [1, 2, -1, 3, -2, -3], [1, 2, -2, 3, -3, -1]];
-    for ((protocol, request, response), order) in
-        CONCURRENT.iter().flat_map(|one| orders.map(|order| (one, order)))
-    {
-        let mut connection = TestConnection::tcp(OTHER_PORT);
-        for (time, step) in (0..).zip(order) {
-            match step.unsigned_abs() {
-                id if step > 0 => connection.client(time, request(id)),
-                id => connection.server(time, response(id, id == 2)),
-            };
+    for order in ORDERS.into_iter().chain([OVERTAKING]) {
+        for exchange in CONCURRENT {
+            assert_eq!(check_order(OTHER_PORT, exchange, order), [1, 2, 3], "{:?} {order:?}", exchange.0);
         }
-        let time = |step: i8| order.iter().position(|other| *other == step).unwrap() as u64;
-        let expected = [1, 2, 3].map(|id| (*protocol, id as u64, id == 2, Some(time(-id) - time(id))));
-        let found = |row: &BoxedRequestRecord| {
-            (row.protocol, row.request_id, row.has_failed(), row.response_duration)
-        };
-        connection.sessions.sort_by_key(|record| record.start_time);
-        assert_eq!(connection.sessions.iter().map(found).collect::<Vec<_>>(), expected, "{order:?}");
+        for (port, exchange) in MULTIPLEXED {
+            check_order(port, exchange, order);
+        }
+    }
+}
+
+#[test]
+fn pipelined_requests_are_matched_in_the_order_of_any_observer() {
+    for order in ORDERS {
+        for (port, exchange) in PIPELINED {
+            check_order(port, exchange, order);
+        }
     }
 }
 
