@@ -128,6 +128,14 @@ fn more_requests_matter_only_if_they_do_harm() {
 }
 
 #[test]
+fn retries_are_not_the_cause_of_the_errors_that_they_follow() {
+    let world = World { retries: ("orders", 7), ..World::default() };
+    let summary = check(&world, at("10.0.0.9", Effect::Error), &[("10.0.0.9", Cause::Unknown)]);
+    assert!(summary.ends_with("which may be retries."), "{summary}");
+    check(&world, at("db", Effect::Error), &[("db", Cause::Unknown)]);
+}
+
+#[test]
 fn two_faults_at_once_are_two_findings() {
     let both = |call: &Call| match call.server {
         "search" => at("search", Effect::Error)(call),

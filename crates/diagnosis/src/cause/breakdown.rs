@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use metaflow_api::diagnosis::Cause;
 
-use super::{Case, Clue};
+use super::{Case, Clue, observation};
 use crate::health::Signal;
 use crate::series::{Comparison, Counts, quantile, ratio};
 use crate::text::{amount, code, percent, plain, term};
@@ -102,7 +102,8 @@ pub(super) fn new_client(case: &Case) -> Option<Clue> {
     let total_before: f64 = clients.iter().map(|it| rates(&it.counts).0).sum();
     let is_new = |it: &&Slice| {
         let (before, during) = rates(&it.counts);
-        during >= 3.0 * before && 2.0 * before < total_before && !it.name.is_empty()
+        let first_attempts = without_retries(&it.counts.during) / window.during_seconds();
+        during > 0.0 && first_attempts >= 3.0 * before && 2.0 * before < total_before && !it.name.is_empty()
     };
     let has_load =
         |it: &&Slice| added(it) >= total_before.max(SHARE_MIN * clients.iter().map(added).sum::<f64>());
@@ -126,12 +127,19 @@ pub(super) fn surge(case: &Case) -> Option<Clue> {
     let rate = during.requests / window.during_seconds();
     // Retries multiply the requests that fail.
     let factor = if case.is_waiting() { 2.0 } else { 4.0 };
-    (before > 0.0 && rate >= factor * before && during.requests >= 50.0).then(|| Clue {
-        cause: Cause::Traffic,
-        subject: String::new(),
-        text: format!("it gets {} requests/s, up from {}", amount(rate), amount(before)),
-        link: case.service_link(),
-    })
+    if !(before > 0.0 && rate >= factor * before && during.requests >= 50.0) {
+        return None;
+    }
+    let text = format!("it gets {} requests/s, up from {}", amount(rate), amount(before));
+    if without_retries(&during) / window.during_seconds() < 1.5 * before {
+        return Some(observation(text + ", which may be retries", case.service_link()));
+    }
+    Some(Clue { cause: Cause::Traffic, subject: String::new(), text, link: case.service_link() })
+}
+
+/// The requests that remain if each one that failed was retried.
+fn without_retries(counts: &Counts) -> f64 {
+    (counts.requests - counts.server_errors - counts.client_errors - counts.timeouts).max(0.0)
 }
 
 /// Whether the mean latency has risen mostly because slow endpoints have a larger share of the requests.

@@ -20,6 +20,7 @@ use crate::text::Zone;
 /// When faults begin: a few seconds after a midnight.
 pub(super) const ONSET: u32 = 86_400 * 20_000 + 4;
 const TIMEOUT_MS: f64 = 5_000.0;
+const BACKOFF_MS: f64 = 100.0;
 
 pub(super) struct World {
     /// Requests per second from the browser.
@@ -29,6 +30,8 @@ pub(super) struct World {
     pub(super) seconds: u32,
     /// A client that sends this many more requests per second after the onset.
     pub(super) extra: Option<(&'static str, f64)>,
+    /// A service that retries a call this many times after an error.
+    pub(super) retries: (&'static str, u32),
     pub(super) events: Vec<(&'static str, Event)>,
     pub(super) host: Option<Host>,
     pub(super) packets: Option<(&'static str, [Packets; 2])>,
@@ -66,6 +69,7 @@ pub(super) enum Effect {
 
 struct Run<'a> {
     fault: &'a dyn Fn(&Call) -> Effect,
+    retries: (&'static str, u32),
     random: u64,
     observed: Vec<(Call, Side, Counts)>,
 }
@@ -77,6 +81,7 @@ impl Default for World {
             history: 120,
             seconds: 57,
             extra: None,
+            retries: ("", 0),
             events: vec![],
             host: None,
             packets: None,
@@ -89,7 +94,7 @@ impl Default for World {
 impl World {
     pub(super) fn run(&self, seed: u64, fault: &dyn Fn(&Call) -> Effect) -> Diagnosis {
         let end = ONSET + self.seconds;
-        let mut run = Run { fault, random: seed, observed: vec![] };
+        let mut run = Run { fault, retries: self.retries, random: seed, observed: vec![] };
         for time in ONSET - self.history..=end {
             for (client, rate) in
                 [("browser", self.rate)].into_iter().chain(self.extra.filter(|_| time >= ONSET))
@@ -162,6 +167,19 @@ impl Run<'_> {
         (self.random >> 11) as f64 / (1_u64 << 53) as f64
     }
 
+    fn call_with_retries(&mut self, time: u32, client: &'static str, server: &'static str) -> (Effect, f64) {
+        let (mut result, mut ms) = self.call(time, client, server);
+        let retries = if self.retries.0 == client { self.retries.1 } else { 0 };
+        for _ in 0..retries {
+            if result == Effect::Error {
+                let (next, waited) = self.call(time, client, server);
+                result = next;
+                ms += BACKOFF_MS + waited;
+            }
+        }
+        (result, ms)
+    }
+
     /// Makes a request, and returns how it ended and its milliseconds.
     fn call(&mut self, time: u32, client: &'static str, server: &'static str) -> (Effect, f64) {
         let (endpoint, instance) = ((self.random() * 3.0) as u8, (self.random() * 2.0) as u8);
@@ -180,7 +198,7 @@ impl Run<'_> {
         let is_served = |outcome| matches!(outcome, Effect::Delay(_) | Effect::Network(_));
         for callee in callees {
             if is_served(outcome) {
-                let (result, waited) = self.call(time, server, callee);
+                let (result, waited) = self.call_with_retries(time, server, callee);
                 ms += waited;
                 if !is_served(result) {
                     outcome = if result == Effect::Hang { Effect::Hang } else { Effect::Error };
