@@ -16,6 +16,8 @@ const SHARE_MIN: f64 = 0.25;
 const UNHEALTHY_SHARE_MIN: f64 = 0.05;
 /// The share at which the callees together clear a service.
 const EXPLAINED_SHARE: f64 = 0.6;
+/// The backoff between retries is in no call's latency, so failing calls do not clear a slow caller.
+const RETRIED_SHARE_MAX: f64 = 0.5;
 
 #[derive(Debug, Default)]
 pub(crate) struct Graph {
@@ -172,7 +174,12 @@ impl Graph {
         let is_down = own.is_some_and(|it| it.state == State::Down) && before.requests > 0.0;
         let is_notable = symptom.signal == Signal::Latency || served.added_mean_micros() >= ADDED_MICROS_MIN;
         let is_slow = is_notable && served.is_slower() && calls.is_slower();
+        let began_together = own
+            .is_some_and(|it| it.signal == Signal::Failures && it.window.since.abs_diff(window.since) <= 60);
+        let is_retried = symptom.signal == Signal::Latency && is_failing && began_together;
+        let retried = ratio(calls.added_failures(), served.during.requests).min(RETRIED_SHARE_MAX);
         let shares = [
+            (Signal::Failures, when(is_retried, retried)),
             (Signal::Pending, when(is_waiting && during.pending > 0.0 && before.pending == 0.0, 1.0)),
             (Signal::Latency, when(is_slow, ratio(calls.added_micros(), served.added_micros()))),
             (Signal::ClientErrors, when(is_rejected, ratio(calls.added_client_errors(), errors))),

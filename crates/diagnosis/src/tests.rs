@@ -136,6 +136,14 @@ fn retries_are_not_the_cause_of_the_errors_that_they_follow() {
 }
 
 #[test]
+fn a_caller_that_is_slow_because_it_retries_is_only_affected() {
+    let world = World { retries: ("orders", 9), ..World::default() };
+    let flaky = |call: &Call| if call.chance < 0.5 { at("10.0.0.9", Effect::Error)(call) } else { FINE };
+    let summary = check(&world, flaky, &[("10.0.0.9", Cause::Unknown)]);
+    assert!(summary.starts_with("orders has been slow"), "{summary}");
+}
+
+#[test]
 fn two_faults_at_once_are_two_findings() {
     let both = |call: &Call| match call.server {
         "search" => at("search", Effect::Error)(call),
