@@ -130,7 +130,10 @@ impl Graph {
             Signal::Silence | Signal::Exit => Blame::Possible,
             _ if explained >= EXPLAINED_SHARE => {
                 let is_rest = is_also_slow && waiting.max(errors) < EXPLAINED_SHARE || own_share < 0.5;
-                if is_rest || !callees.iter().all(is_confirmed) { Blame::Possible } else { Blame::Cleared }
+                // Rejected calls may be the caller's fault.
+                let is_rejected = callees.iter().any(|it| it.signal == Signal::ClientErrors);
+                let is_open = is_rest || is_rejected || !callees.iter().all(is_confirmed);
+                if is_open { Blame::Possible } else { Blame::Cleared }
             }
             _ if callees.iter().any(is_related) => Blame::Possible,
             Signal::Latency if is_outside && !is_busy => Blame::Possible,

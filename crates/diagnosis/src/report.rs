@@ -112,7 +112,7 @@ impl<'a> Report<'a> {
         };
         let mut roots: BTreeSet<&str> =
             self.explanations.keys().map(String::as_str).filter(is_root).collect();
-        roots.retain(|root| !self.is_noise(root));
+        roots.retain(|root| !self.is_noise(root) && !self.rejects_deployment(root));
         // What a root cause calls may only look unhealthy because of it.
         let mut covered: BTreeSet<&str> = roots.iter().flat_map(|root| self.below(root)).collect();
         let mut unhealthy: Vec<&str> = self.nodes.keys().map(String::as_str).collect();
@@ -132,6 +132,17 @@ impl<'a> Report<'a> {
             }
         }
         roots
+    }
+
+    /// Whether a service merely rejects the calls of a caller that has just been deployed.
+    fn rejects_deployment(&self, name: &str) -> bool {
+        let is_deployed_caller = |(caller, explanation): (&String, &Explanation)| {
+            explanation.cause() == Cause::Deployment
+                && self.callees(caller).iter().any(|it| it.name == name && it.signal == Signal::ClientErrors)
+        };
+        self.nodes[name].symptom.signal == Signal::ClientErrors
+            && !is_specific(self.explanations[name].cause())
+            && self.explanations.iter().any(is_deployed_caller)
     }
 
     /// The last service on the path of the dominant callees.

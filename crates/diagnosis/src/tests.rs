@@ -290,6 +290,13 @@ fn a_restart_is_blamed_only_for_what_begins_with_it() {
 }
 
 #[test]
+fn a_deployment_that_sends_invalid_requests_is_blamed_rather_than_their_server() {
+    let invalid = |call: &Call| if call.client == "orders" { at("db", Effect::Rejected)(call) } else { FINE };
+    let world = World { events: vec![("orders", event(ONSET - 5, "exec", ""))], ..World::default() };
+    check(&world, invalid, &[("orders", Cause::Deployment)]);
+}
+
+#[test]
 fn markers_show_deployments_and_rollbacks_but_not_workers() {
     let version = |bucket: u32| if (300..600).contains(&bucket) { "v2" } else { "v1" }.to_owned();
     let sightings = (0..90).map(|at| Sighting {
