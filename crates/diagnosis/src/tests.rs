@@ -25,6 +25,13 @@ fn event(time: u32, kind: &str, signal: &str) -> Event {
     }
 }
 
+/// A statement that starts `start_ms` after the onset. `UPDATE` stands for the endpoint `/1`.
+fn statement(client: &str, flow: u64, verb: &str, start_ms: u64, ms: u64) -> Statement {
+    let start = u64::from(ONSET) * 1_000_000 + start_ms * 1_000;
+    let endpoint = if verb == "UPDATE" { "/1" } else { verb }.to_owned();
+    Statement { start, end: start + ms * 1_000, agent: 1, flow, client: client.into(), endpoint }
+}
+
 /// Checks the root causes in several runs, each a minute into the incident.
 #[track_caller]
 fn check(world: &World, fault: impl Fn(&Call) -> Effect, expected: &[(&str, Cause)]) -> String {
@@ -252,11 +259,6 @@ fn the_function_that_burns_cpu_is_named() {
 
 #[test]
 fn the_transaction_that_statements_wait_for_is_named() {
-    let statement = |client: &str, flow, verb: &str, start_ms: u64, ms: u64| {
-        let start = u64::from(ONSET) * 1_000_000 + start_ms * 1_000;
-        let endpoint = if verb == "UPDATE" { "/1" } else { verb }.to_owned();
-        Statement { start, end: start + ms * 1_000, agent: 1, flow, client: client.into(), endpoint }
-    };
     let statements = |commit_ms: u64| {
         let round = |at: u64| {
             let waiter = |flow: u64| {
@@ -280,6 +282,24 @@ fn the_transaction_that_statements_wait_for_is_named() {
         "{summary}"
     );
     check(&statements(2_000), waiting, &[("db", Cause::Endpoint)]);
+}
+
+#[test]
+fn statements_that_stall_together_do_not_wait_for_each_other() {
+    let world = |others: &[(&str, u64, u64)]| {
+        let mut statements = vec![];
+        for at in (0..50_000).step_by(5_000) {
+            statements
+                .extend(others.iter().map(|&(verb, start, ms)| statement("search", 9, verb, at + start, ms)));
+            statements.push(statement("orders", 1, "UPDATE", at + 500, 2_502));
+        }
+        World { statements, ..World::default() }
+    };
+    let waiting =
+        |call: &Call| if call.endpoint == 1 { at("db", Effect::Delay(1_500.0))(call) } else { FINE };
+    check(&world(&[("BEGIN", 0, 1), ("COMMIT", 2, 2_998)]), waiting, &[("db", Cause::Endpoint)]);
+    check(&world(&[("/0", 0, 3_000)]), waiting, &[("db", Cause::Endpoint)]);
+    check(&world(&[("ALTER stock", 0, 3_000)]), waiting, &[("db", Cause::Lock)]);
 }
 
 #[test]

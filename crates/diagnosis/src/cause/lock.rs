@@ -44,10 +44,21 @@ struct Hold<'a> {
 
 pub(super) fn holder(case: &Case) -> Option<Clue> {
     let endpoint = worst_endpoint(case).filter(|_| case.is_waiting())?;
-    let is_waiting = |it: &Statement| it.endpoint == endpoint && it.end >= it.start + WAIT_MICROS_MIN;
+    let is_slow = |it: &Statement| it.end >= it.start + WAIT_MICROS_MIN;
+    // A statement that is usually fast waits too, for the same lock or for a server that stalls. But a slow
+    // BEGIN is a whole transaction, and a SELECT without a table is how a transaction sleeps.
+    let usually_fast: BTreeSet<&str> = (case.details.endpoints.iter())
+        .filter(|it| it.counts.before.requests > 0.0 && !["BEGIN", "SELECT"].contains(&it.name.as_str()))
+        .filter(|it| it.counts.before.mean_micros() < WAIT_MICROS_MIN as f64 / 2.0)
+        .map(|it| it.name.as_str())
+        .collect();
+    let is_waiting = |it: &Statement| {
+        is_slow(it) && (it.endpoint == endpoint || usually_fast.contains(it.endpoint.as_str()))
+    };
     let since = u64::from(case.window().since) * 1_000_000;
     let statements = &case.details.statements;
-    let waiting: Vec<_> = statements.iter().filter(|it| it.end >= since && is_waiting(it)).collect();
+    let waiting: Vec<_> =
+        statements.iter().filter(|it| it.end >= since && it.endpoint == endpoint && is_slow(it)).collect();
     let holds = holds(statements, is_waiting);
     let (client, detail) = released(&holds, &waiting).or_else(|| still_open(case, &holds, since))?;
     let text = format!("{} waits for a transaction of {}, {detail}", code(endpoint), plain(client));
@@ -70,6 +81,8 @@ fn holds(statements: &[Statement], is_waiting: impl Fn(&Statement) -> bool) -> V
         let hold = Hold { first: statement, last: Some(statement), is_waiting: is_waiting(statement) };
         match open.get_mut(&connection) {
             Some(transaction) if verb.is_none() || is_opening => transaction.is_waiting |= hold.is_waiting,
+            // A slow COMMIT waits for the disk or a replica, and so does whatever ends with it.
+            Some(_) if is_slow => _ = open.remove(&connection),
             Some(_) => holds.extend(open.remove(&connection).map(|it| Hold { last: hold.last, ..it })),
             None if is_opening && !is_slow => drop(open.insert(connection, Hold { last: None, ..hold })),
             None if is_slow && (verb.is_none() || is_opening) => holds.push(hold),
