@@ -94,7 +94,7 @@ pub(crate) fn explain(case: &Case) -> Explanation {
         let clues = lifecycle::end(case).into_iter().collect();
         return Explanation { clues, crashing_since, ..Explanation::default() };
     }
-    let rules: [fn(&Case) -> Option<Clue>; 18] = [
+    let rules: [fn(&Case) -> Option<Clue>; 19] = [
         lifecycle::end,
         lifecycle::deployment,
         lock::holder,
@@ -103,6 +103,7 @@ pub(crate) fn explain(case: &Case) -> Explanation {
         resources::network,
         breakdown::instance,
         resources::cpu,
+        breakdown::new_endpoint,
         breakdown::new_client,
         breakdown::surge,
         lifecycle::restart,

@@ -4,8 +4,9 @@ mod world;
 
 use metaflow_api::diagnosis::{Cause, ChangeKind, State};
 
-use crate::cause::{Host, Packets, Stack, Statement};
+use crate::cause::{Host, Packets, Slice, Stack, Statement};
 use crate::changes::{Change, Event, Sighting, changes};
+use crate::series::{Comparison, Counts};
 use world::{Call, Effect, ONSET, World};
 
 const FINE: Effect = Effect::Delay(0.0);
@@ -122,6 +123,20 @@ fn the_tag_that_separates_bad_requests_is_the_cause() {
     let of_one_client =
         |call: &Call| if call.client == "orders" { at("db", Effect::Error)(call) } else { FINE };
     check(&world, of_one_client, &[("db", Cause::Client)]);
+}
+
+#[test]
+fn requests_that_queue_behind_a_slow_command_are_not_blamed() {
+    let counts =
+        |requests: f64, micros| Counts { requests, responses: requests, micros, ..Counts::default() };
+    let world = |before| {
+        let counts = Comparison { before, during: counts(10.0, 10e6) };
+        World { endpoint: Some(Slice { name: "KEYS".into(), counts }), ..World::default() }
+    };
+    let queued = |call: &Call| if call.endpoint == 1 { at("db", Effect::Delay(400.0))(call) } else { FINE };
+    let summary = check(&world(Counts::default()), queued, &[("db", Cause::Endpoint)]);
+    assert!(summary.ends_with("`KEYS` is new, and takes 1.0 s."), "{summary}");
+    check(&world(counts(20.0, 20e3)), queued, &[("db", Cause::Unknown)]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use metaflow_api::diagnosis::Cause;
 use super::{Case, Clue, observation};
 use crate::health::Signal;
 use crate::series::{Comparison, Counts, quantile, ratio};
-use crate::text::{amount, code, percent, plain, term};
+use crate::text::{amount, code, duration, percent, plain, term};
 
 /// Up to this many values may share a problem, such as the instances on one host.
 const CULPRITS_MAX: usize = 3;
@@ -15,6 +15,8 @@ const CULPRITS_MAX: usize = 3;
 const SHARE_MIN: f64 = 0.8;
 /// How many times worse they must be than the rest, per request.
 const CONTRAST_MIN: f64 = 4.0;
+/// The mean latency of fewer requests is chance.
+const REQUESTS_MIN: f64 = 3.0;
 
 /// The requests with one value of a tag.
 #[derive(Debug, Clone, Default)]
@@ -75,6 +77,26 @@ pub(super) fn endpoint(case: &Case) -> Option<Clue> {
     let text = format!("{} {}", portion(case, share, "in"), names.join(", "));
     let link = case.requests_link(&term("endpoint", &culprits[0].name));
     Some(Clue { cause: Cause::Endpoint, subject: plain(&culprits[0].name), text, link })
+}
+
+/// A new endpoint that is the slowest, and that runs for long enough to hold up the others.
+pub(super) fn new_endpoint(case: &Case) -> Option<Clue> {
+    let endpoints = &case.details.endpoints;
+    let mean = |it: &Slice| it.counts.during.mean_micros();
+    let repeated = endpoints.iter().filter(|it| it.counts.during.requests >= REQUESTS_MIN);
+    let slowest = repeated.max_by(|a, b| mean(a).total_cmp(&mean(b)))?;
+    let others = endpoints.iter().filter(|it| it.name != slowest.name);
+    let rest: Counts = others.map(|it| it.counts.during).sum();
+    let Comparison { before, during } = slowest.counts;
+    let is_new = before.requests == 0.0 && case.node.comparison().before.requests > 0.0;
+    let is_heavy = during.mean_micros() >= 1.5 * rest.mean_micros()
+        && during.micros >= 0.1e6 * case.window().during_seconds();
+    (case.is_waiting() && is_new && is_heavy && !slowest.name.is_empty()).then(|| Clue {
+        cause: Cause::Endpoint,
+        subject: plain(&slowest.name),
+        text: format!("{} is new, and takes {}", code(&slowest.name), duration(during.mean_micros())),
+        link: case.requests_link(&term("endpoint", &slowest.name)),
+    })
 }
 
 /// The endpoint that has most of the problem, even if there is no other to compare it with.
@@ -181,7 +203,12 @@ fn harm(case: &Case, counts: &Comparison) -> f64 {
 fn concentrated<'a>(case: &Case, slices: &'a [Slice]) -> Option<(Vec<&'a Slice>, f64)> {
     let (culprits, share) = concentration(case, &slices.iter().map(|it| it.counts).collect::<Vec<_>>())?;
     let culprits: Vec<_> = culprits.into_iter().map(|at| &slices[at]).collect();
-    culprits.iter().all(|slice| !slice.name.is_empty()).then_some((culprits, share))
+    // Frequent requests that queue behind a few much slower ones have most of the added time.
+    let added = |it: &Slice| ratio(harm(case, &it.counts), it.counts.during.requests);
+    let worst = culprits.iter().copied().map(added).fold(0.0, f64::max);
+    let are_victims = case.signal() == Signal::Latency
+        && slices.iter().any(|it| it.counts.during.requests >= REQUESTS_MIN && added(it) > 2.0 * worst);
+    (!are_victims && culprits.iter().all(|slice| !slice.name.is_empty())).then_some((culprits, share))
 }
 
 /// The few slices that have the problem while the others do not, the worst first, and their share of it.

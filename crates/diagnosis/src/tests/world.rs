@@ -38,6 +38,8 @@ pub(super) struct World {
     pub(super) stacks: (&'static str, Vec<Stack>),
     /// Those of `db`.
     pub(super) statements: Vec<Statement>,
+    /// One more endpoint of `db`.
+    pub(super) endpoint: Option<Slice>,
 }
 
 #[derive(Clone, Copy)]
@@ -87,6 +89,7 @@ impl Default for World {
             packets: None,
             stacks: ("", vec![]),
             statements: vec![],
+            endpoint: None,
         }
     }
 }
@@ -146,10 +149,12 @@ impl World {
         let instance = |Slice { name, counts }| Instance { ip: name, counts, ..Instance::default() };
         let events: Vec<Event> =
             self.events.iter().filter(|it| it.0 == service).map(|it| it.1.clone()).collect();
+        let mut endpoints = by(|call| format!("/{}", call.endpoint));
+        endpoints.extend(self.endpoint.iter().filter(|_| service == "db").cloned());
         Details {
             changes: changes(&events, &[]),
             instances: by(|call| format!("10.0.1.{}", call.instance)).into_iter().map(instance).collect(),
-            endpoints: by(|call| format!("/{}", call.endpoint)),
+            endpoints,
             clients: by(|call| call.client.into()),
             hosts: self.host.iter().cloned().collect(),
             packets: self.packets.filter(|it| it.0 == service).unwrap_or_default().1,
