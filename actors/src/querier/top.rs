@@ -14,6 +14,9 @@ use super::{Error, Querier, QueryBackend};
 /// Pending requests are counted at each minute boundary, and those rows arrive a little later.
 const PENDING_SECONDS: u32 = 70;
 
+/// Rows reach the store this much later than their requests end. Rates leave those seconds out.
+const DELAY_SECONDS: u32 = 3;
+
 /// The protocol of flows whose requests cannot be parsed.
 const ENCRYPTED_PROTOCOL: &str = "TLS";
 
@@ -40,28 +43,32 @@ impl<S: QueryBackend> Querier<S> {
 
 fn selections(seconds: u32, now: u32) -> [Selection; 5] {
     let protocol = || field("l7_protocol").enum_name();
-    let by_service = |table: &str, seconds: u32| {
-        Selection::new(table)
-            .range(TimeRange::since(u64::from(now.saturating_sub(seconds)) + 1))
-            .group_by([field("auto_service_1"), protocol()])
+    let by_service = |table: &str, range: TimeRange| {
+        Selection::new(table).range(range).group_by([field("auto_service_1"), protocol()])
     };
+    let window = window(seconds, now);
+    let latest = |seconds: u32| TimeRange::since(u64::from(now.saturating_sub(seconds)) + 1);
     let sum = |metric: &str| Aggregate::Sum(metric.into());
     let latency = |level| Aggregate::Quantile { metric: "rrt".into(), level };
     let pending = Expr::from(Aggregate::Max("pending".into()));
     [
-        by_service("application_map.1s", seconds).select(["request", "error", "timeout"].map(sum)),
-        by_service("l7_flow_log", seconds).select([0.5, 0.95].map(latency)),
-        by_service("application_map.1s", seconds)
-            .group_by([field("auto_service_0")])
-            .select([sum("request")]),
-        by_service("application_map.1s", seconds.max(PENDING_SECONDS))
+        by_service("application_map.1s", window).select(["request", "error", "timeout"].map(sum)),
+        by_service("l7_flow_log", window).select([0.5, 0.95].map(latency)),
+        by_service("application_map.1s", window).group_by([field("auto_service_0")]).select([sum("request")]),
+        by_service("application_map.1s", latest(seconds.max(PENDING_SECONDS)))
             .select([pending.clone()])
             .having(pending.compare(Operator::Greater, 0)),
-        by_service("network_map.1s", seconds)
+        by_service("network_map.1s", latest(seconds))
             .filter(protocol().equals(ENCRYPTED_PROTOCOL))
             .group_by([field("auto_service_0")])
             .select([sum("byte")]),
     ]
+}
+
+/// The last `seconds` whose rows have been stored.
+fn window(seconds: u32, now: u32) -> TimeRange {
+    let end = now.saturating_sub(DELAY_SECONDS);
+    TimeRange::between(u64::from(end.saturating_sub(seconds)) + 1, end.into())
 }
 
 fn join(
@@ -153,6 +160,12 @@ mod tests {
             ServiceStats { is_unparsed: true, callers: callers(), ..named("shop", "TLS") },
         ];
         assert_eq!(services, expected);
+    }
+
+    #[test]
+    fn rates_leave_out_the_seconds_that_are_not_stored_yet() {
+        let [rates, ..] = selections(10, 1_000);
+        assert_eq!((rates.range.from, rates.range.to), (Some(988), Some(997)));
     }
 
     #[test]
