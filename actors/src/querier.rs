@@ -154,7 +154,7 @@ pub enum Error {
     Refused(#[from] metaflow_query::Error),
     #[error("too many queries: {running} running and {waiting} queued; try again later")]
     Busy { running: usize, waiting: usize },
-    #[error("the query timed out after {0:?}; narrow its time range")]
+    #[error("the query timed out after {0:?}: ClickHouse is overloaded, or the query reads too much")]
     TimedOut(Duration),
     #[error("the query exceeds a resource limit: {0}; narrow its time range or set a LIMIT")]
     TooLarge(String),

@@ -171,7 +171,7 @@ async fn rejected_queries_never_reach_clickhouse() {
 async fn backend_errors_are_classified() {
     type Case = (Result<&'static [u8], u32>, fn(&Error) -> bool);
     let cases: [Case; 9] = [
-        (Err(159), |error| matches!(error, Error::TimedOut(_))),
+        (Err(159), |error| matches!(error, Error::TimedOut(_)) && error.to_string().contains("overloaded")),
         (Err(396), |error| matches!(error, Error::TooLarge(_))),
         (Err(241), |error| matches!(error, Error::TooLarge(_))),
         (Err(279), |error| matches!(error, Error::Unavailable(_))),
