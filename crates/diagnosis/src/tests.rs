@@ -314,6 +314,7 @@ fn statements_that_stall_together_do_not_wait_for_each_other() {
         |call: &Call| if call.endpoint == 1 { at("db", Effect::Delay(1_500.0))(call) } else { FINE };
     check(&world(&[("BEGIN", 0, 1), ("COMMIT", 2, 2_998)]), waiting, &[("db", Cause::Endpoint)]);
     check(&world(&[("/0", 0, 3_000)]), waiting, &[("db", Cause::Endpoint)]);
+    check(&world(&[("BEGIN", 0, 1), ("COMMIT", 2_800, 200)]), waiting, &[("db", Cause::Lock)]);
     check(&world(&[("ALTER stock", 0, 3_000)]), waiting, &[("db", Cause::Lock)]);
 }
 

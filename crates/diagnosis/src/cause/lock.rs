@@ -43,7 +43,8 @@ struct Hold<'a> {
 }
 
 pub(super) fn holder(case: &Case) -> Option<Clue> {
-    let endpoint = worst_endpoint(case).filter(|_| case.is_waiting())?;
+    let is_closing = |endpoint: &str| TRANSACTION_VERBS[OPENING_VERBS..].contains(&endpoint);
+    let endpoint = worst_endpoint(case).filter(|it| case.is_waiting() && !is_closing(it))?;
     let is_slow = |it: &Statement| it.end >= it.start + WAIT_MICROS_MIN;
     // A statement that is usually fast waits too, for the same lock or for a server that stalls. But a slow
     // BEGIN is a whole transaction, and a SELECT without a table is how a transaction sleeps.
@@ -81,8 +82,10 @@ fn holds(statements: &[Statement], is_waiting: impl Fn(&Statement) -> bool) -> V
         let hold = Hold { first: statement, last: Some(statement), is_waiting: is_waiting(statement) };
         match open.get_mut(&connection) {
             Some(transaction) if verb.is_none() || is_opening => transaction.is_waiting |= hold.is_waiting,
-            // A slow COMMIT waits for the disk or a replica, and so does whatever ends with it.
-            Some(_) if is_slow => _ = open.remove(&connection),
+            // A transaction that mostly commits waits for the disk or a replica, like whatever ends with it.
+            Some(it) if is_slow && it.first.start + statement.end >= 2 * statement.start => {
+                open.remove(&connection);
+            }
             Some(_) => holds.extend(open.remove(&connection).map(|it| Hold { last: hold.last, ..it })),
             None if is_opening && !is_slow => drop(open.insert(connection, Hold { last: None, ..hold })),
             None if is_slow && (verb.is_none() || is_opening) => holds.push(hold),
