@@ -145,6 +145,8 @@ pub struct Metrics {
     pub shedding: AtomicU32,
     /// Whether another agent on this host keeps this one from using eBPF.
     pub is_displaced: AtomicBool,
+    /// Whether eBPF is enabled, but could not be loaded.
+    pub lacks_ebpf: AtomicBool,
     /// The gap since the previous run.
     pub gap: OnceLock<Gap>,
     pub discovery: Arc<metaflow_discovery::Metrics>,
@@ -162,10 +164,15 @@ pub struct Metrics {
 const ERROR_BYTES_MAX: usize = 200;
 
 impl Metrics {
-    /// The fault to report: `problem`, or else that another agent holds eBPF.
+    /// The fault to report: `problem`, or else why the agent has fallen back to packets.
     pub fn fault(&self, problem: String) -> String {
         if problem.is_empty() && self.is_displaced.load(Ordering::Relaxed) {
             return "another agent on this host uses eBPF, so this one captures only packets".to_owned();
+        }
+        if problem.is_empty() && self.lacks_ebpf.load(Ordering::Relaxed) {
+            return "eBPF is unavailable, so this agent captures only packets: run `metaflow-agent \
+                    capabilities` on its host, or set ebpf.enabled = \"off\""
+                .to_owned();
         }
         problem
     }
@@ -246,5 +253,19 @@ impl Metrics {
 
     pub fn rows(&self) -> BTreeMap<&'static str, u64> {
         self.rows.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn falling_back_to_packets_is_a_fault_unless_there_is_another() {
+        let metrics = Metrics::default();
+        assert_eq!(metrics.fault(String::new()), "");
+        metrics.lacks_ebpf.store(true, Ordering::Relaxed);
+        assert!(metrics.fault(String::new()).starts_with("eBPF is unavailable"));
+        assert_eq!(metrics.fault("stuck".to_owned()), "stuck");
     }
 }

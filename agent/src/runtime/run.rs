@@ -75,6 +75,8 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     };
     let process = Process::start(config, control, start)?;
     process.shedding.set(initial_level(&process.config));
+    let lacks_ebpf = ebpf.is_none() && process.config.ebpf.enabled != Enabled::Off;
+    process.metrics.lacks_ebpf.store(lacks_ebpf, Ordering::Relaxed);
     // Keep publishing the inventory until the sender exits, so that a node that connects late still receives
     // it.
     let stop_inventory = CancellationToken::new();
