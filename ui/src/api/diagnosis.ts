@@ -44,9 +44,10 @@ export const CONDITIONS: Record<Condition, { name: string; light: State | "unkno
 const REMEMBERED_SECONDS = 86_400;
 const MISSING_MAX = 100;
 
-/** Diagnoses the end of a time range. */
-export function diagnose(time: Time, signal: AbortSignal): Promise<Diagnosis> {
+/** Diagnoses the end of a time range, for all services or for one. */
+export function diagnose(time: Time, signal: AbortSignal, service?: string): Promise<Diagnosis> {
   const parameters = new URLSearchParams("to" in time ? { time: `${Math.ceil(time.to)}` } : {});
+  if (service) parameters.set("service", service);
   if (preferences.zone === "local") {
     parameters.set("timezone", Intl.DateTimeFormat().resolvedOptions().timeZone);
   }

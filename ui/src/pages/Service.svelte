@@ -1,8 +1,9 @@
-<!-- Service page: requests, CPU and memory over time, callers, callees, endpoints, instances and logs. -->
+<!-- Service page: health, requests, CPU and memory, callers, callees, endpoints, instances and logs. -->
 <script lang="ts">
   import Chart from "../charts/Chart.svelte";
   import { amount, duration, percent } from "../format";
   import { query } from "../api/client";
+  import { CONDITIONS, diagnose } from "../api/diagnosis";
   import { createResource } from "../api/resource.svelte";
   import { term, withTerm } from "../api/filter";
   import * as logs from "../api/logs";
@@ -12,7 +13,9 @@
   import { processCharts } from "../api/usage";
   import ResourceView from "../components/ResourceView.svelte";
   import Empty from "../components/Empty.svelte";
+  import Findings from "../components/Findings.svelte";
   import Heading from "../components/Heading.svelte";
+  import Health from "../components/Health.svelte";
   import LogList from "../components/LogList.svelte";
   import Panel from "../components/Panel.svelte";
   import MetricsTable from "../components/MetricsTable.svelte";
@@ -25,6 +28,10 @@
 
   const name = view.subject;
   const sql = $derived(service.statements(name, view.time, view.filter));
+
+  const diagnosis = createResource((signal) => diagnose(view.time, signal, name));
+  /** A pure client has none. */
+  const health = $derived(diagnosis.data?.services.find((it) => it.service === name));
 
   /** Inbound requests, or outbound requests for a pure client. */
   const byTime = (of: "timeSeries" | "latency") =>
@@ -72,6 +79,13 @@
 </script>
 
 <Heading title={name}>
+  {#if health}
+    {const condition = $derived(CONDITIONS[health.state])}
+    <span role="status" aria-label="Health" title={health.reason ?? condition.about}>
+      <Health state={condition.light} words="" />
+      {condition.name}
+    </span>
+  {/if}
   <nav aria-label="More about {name}">
     <a href={requestsOf(own)}>Requests</a>
     <a href={view.link("/errors", { filter: own })}>Errors</a>
@@ -81,6 +95,12 @@
   </nav>
 </Heading>
 <ServiceTags service={name} />
+<!-- If the charts fail too, their error messages are enough. -->
+{#if !timeSeries.failure && (diagnosis.data || diagnosis.failure)}
+  <ResourceView of={diagnosis}>
+    {#snippet children({ findings })}<Findings {findings} />{/snippet}
+  </ResourceView>
+{/if}
 
 {#if isSilent}
   <div class="silent">
