@@ -4,8 +4,9 @@ mod world;
 
 use metaflow_api::diagnosis::{Cause, ChangeKind, State};
 
-use crate::cause::{Host, Packets, Stack, Statement};
+use crate::cause::{Host, Packets, Slice, Stack, Statement};
 use crate::changes::{Change, Event, Sighting, changes};
+use crate::series::{Comparison, Counts};
 use world::{Call, Effect, ONSET, World};
 
 const FINE: Effect = Effect::Delay(0.0);
@@ -23,6 +24,13 @@ fn event(time: u32, kind: &str, signal: &str) -> Event {
         lifetime_micros: Some(900_000_000),
         ..Event::default()
     }
+}
+
+/// A statement that starts `start_ms` after the onset. `UPDATE` stands for the endpoint `/1`.
+fn statement(client: &str, flow: u64, verb: &str, start_ms: u64, ms: u64) -> Statement {
+    let start = u64::from(ONSET) * 1_000_000 + start_ms * 1_000;
+    let endpoint = if verb == "UPDATE" { "/1" } else { verb }.to_owned();
+    Statement { start, end: start + ms * 1_000, agent: 1, flow, client: client.into(), endpoint }
 }
 
 /// Checks the root causes in several runs, each a minute into the incident.
@@ -118,6 +126,20 @@ fn the_tag_that_separates_bad_requests_is_the_cause() {
 }
 
 #[test]
+fn requests_that_queue_behind_a_slow_command_are_not_blamed() {
+    let counts =
+        |requests: f64, micros| Counts { requests, responses: requests, micros, ..Counts::default() };
+    let world = |before| {
+        let counts = Comparison { before, during: counts(10.0, 10e6) };
+        World { endpoint: Some(Slice { name: "KEYS".into(), counts }), ..World::default() }
+    };
+    let queued = |call: &Call| if call.endpoint == 1 { at("db", Effect::Delay(400.0))(call) } else { FINE };
+    let summary = check(&world(Counts::default()), queued, &[("db", Cause::Endpoint)]);
+    assert!(summary.ends_with("`KEYS` is new, and takes 1.0 s."), "{summary}");
+    check(&world(counts(20.0, 20e3)), queued, &[("db", Cause::Unknown)]);
+}
+
+#[test]
 fn more_requests_matter_only_if_they_do_harm() {
     let surge = World { extra: Some(("browser", 40.0)), ..World::default() };
     check(&surge, at("search", Effect::Delay(200.0)), &[("search", Cause::Traffic)]);
@@ -125,6 +147,22 @@ fn more_requests_matter_only_if_they_do_harm() {
     let crawler = World { extra: Some(("crawler", 40.0)), ..World::default() };
     let summary = check(&crawler, at("gateway", Effect::Delay(200.0)), &[("gateway", Cause::Client)]);
     assert!(summary.contains("crawler sends"), "{summary}");
+}
+
+#[test]
+fn retries_are_not_the_cause_of_the_errors_that_they_follow() {
+    let world = World { retries: ("orders", 7), ..World::default() };
+    let summary = check(&world, at("10.0.0.9", Effect::Error), &[("10.0.0.9", Cause::Unknown)]);
+    assert!(summary.ends_with("which may be retries."), "{summary}");
+    check(&world, at("db", Effect::Error), &[("db", Cause::Unknown)]);
+}
+
+#[test]
+fn a_caller_that_is_slow_because_it_retries_is_only_affected() {
+    let world = World { retries: ("orders", 9), ..World::default() };
+    let flaky = |call: &Call| if call.chance < 0.5 { at("10.0.0.9", Effect::Error)(call) } else { FINE };
+    let summary = check(&world, flaky, &[("10.0.0.9", Cause::Unknown)]);
+    assert!(summary.starts_with("orders has been slow"), "{summary}");
 }
 
 #[test]
@@ -236,11 +274,6 @@ fn the_function_that_burns_cpu_is_named() {
 
 #[test]
 fn the_transaction_that_statements_wait_for_is_named() {
-    let statement = |client: &str, flow, verb: &str, start_ms: u64, ms: u64| {
-        let start = u64::from(ONSET) * 1_000_000 + start_ms * 1_000;
-        let endpoint = if verb == "UPDATE" { "/1" } else { verb }.to_owned();
-        Statement { start, end: start + ms * 1_000, agent: 1, flow, client: client.into(), endpoint }
-    };
     let statements = |commit_ms: u64| {
         let round = |at: u64| {
             let waiter = |flow: u64| {
@@ -267,10 +300,36 @@ fn the_transaction_that_statements_wait_for_is_named() {
 }
 
 #[test]
+fn statements_that_stall_together_do_not_wait_for_each_other() {
+    let world = |others: &[(&str, u64, u64)]| {
+        let mut statements = vec![];
+        for at in (0..50_000).step_by(5_000) {
+            statements
+                .extend(others.iter().map(|&(verb, start, ms)| statement("search", 9, verb, at + start, ms)));
+            statements.push(statement("orders", 1, "UPDATE", at + 500, 2_502));
+        }
+        World { statements, ..World::default() }
+    };
+    let waiting =
+        |call: &Call| if call.endpoint == 1 { at("db", Effect::Delay(1_500.0))(call) } else { FINE };
+    check(&world(&[("BEGIN", 0, 1), ("COMMIT", 2, 2_998)]), waiting, &[("db", Cause::Endpoint)]);
+    check(&world(&[("/0", 0, 3_000)]), waiting, &[("db", Cause::Endpoint)]);
+    check(&world(&[("BEGIN", 0, 1), ("COMMIT", 2_800, 200)]), waiting, &[("db", Cause::Lock)]);
+    check(&world(&[("ALTER stock", 0, 3_000)]), waiting, &[("db", Cause::Lock)]);
+}
+
+#[test]
 fn a_restart_is_blamed_only_for_what_begins_with_it() {
     let started = |time| World { events: vec![("orders", event(time, "exec", ""))], ..World::default() };
     check(&started(ONSET - 5), at("orders", Effect::Error), &[("orders", Cause::Deployment)]);
     check(&started(ONSET - 100), at("orders", Effect::Error), &[("orders", Cause::Unknown)]);
+}
+
+#[test]
+fn a_deployment_that_sends_invalid_requests_is_blamed_rather_than_their_server() {
+    let invalid = |call: &Call| if call.client == "orders" { at("db", Effect::Rejected)(call) } else { FINE };
+    let world = World { events: vec![("orders", event(ONSET - 5, "exec", ""))], ..World::default() };
+    check(&world, invalid, &[("orders", Cause::Deployment)]);
 }
 
 #[test]

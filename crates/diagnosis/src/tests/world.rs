@@ -20,6 +20,7 @@ use crate::text::Zone;
 /// When faults begin: a few seconds after a midnight.
 pub(super) const ONSET: u32 = 86_400 * 20_000 + 4;
 const TIMEOUT_MS: f64 = 5_000.0;
+const BACKOFF_MS: f64 = 100.0;
 
 pub(super) struct World {
     /// Requests per second from the browser.
@@ -29,12 +30,16 @@ pub(super) struct World {
     pub(super) seconds: u32,
     /// A client that sends this many more requests per second after the onset.
     pub(super) extra: Option<(&'static str, f64)>,
+    /// A service that retries a call this many times after an error.
+    pub(super) retries: (&'static str, u32),
     pub(super) events: Vec<(&'static str, Event)>,
     pub(super) host: Option<Host>,
     pub(super) packets: Option<(&'static str, [Packets; 2])>,
     pub(super) stacks: (&'static str, Vec<Stack>),
     /// Those of `db`.
     pub(super) statements: Vec<Statement>,
+    /// One more endpoint of `db`.
+    pub(super) endpoint: Option<Slice>,
 }
 
 #[derive(Clone, Copy)]
@@ -66,6 +71,7 @@ pub(super) enum Effect {
 
 struct Run<'a> {
     fault: &'a dyn Fn(&Call) -> Effect,
+    retries: (&'static str, u32),
     random: u64,
     observed: Vec<(Call, Side, Counts)>,
 }
@@ -77,11 +83,13 @@ impl Default for World {
             history: 120,
             seconds: 57,
             extra: None,
+            retries: ("", 0),
             events: vec![],
             host: None,
             packets: None,
             stacks: ("", vec![]),
             statements: vec![],
+            endpoint: None,
         }
     }
 }
@@ -89,7 +97,7 @@ impl Default for World {
 impl World {
     pub(super) fn run(&self, seed: u64, fault: &dyn Fn(&Call) -> Effect) -> Diagnosis {
         let end = ONSET + self.seconds;
-        let mut run = Run { fault, random: seed, observed: vec![] };
+        let mut run = Run { fault, retries: self.retries, random: seed, observed: vec![] };
         for time in ONSET - self.history..=end {
             for (client, rate) in
                 [("browser", self.rate)].into_iter().chain(self.extra.filter(|_| time >= ONSET))
@@ -141,10 +149,12 @@ impl World {
         let instance = |Slice { name, counts }| Instance { ip: name, counts, ..Instance::default() };
         let events: Vec<Event> =
             self.events.iter().filter(|it| it.0 == service).map(|it| it.1.clone()).collect();
+        let mut endpoints = by(|call| format!("/{}", call.endpoint));
+        endpoints.extend(self.endpoint.iter().filter(|_| service == "db").cloned());
         Details {
             changes: changes(&events, &[]),
             instances: by(|call| format!("10.0.1.{}", call.instance)).into_iter().map(instance).collect(),
-            endpoints: by(|call| format!("/{}", call.endpoint)),
+            endpoints,
             clients: by(|call| call.client.into()),
             hosts: self.host.iter().cloned().collect(),
             packets: self.packets.filter(|it| it.0 == service).unwrap_or_default().1,
@@ -160,6 +170,19 @@ impl Run<'_> {
         self.random =
             self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.random >> 11) as f64 / (1_u64 << 53) as f64
+    }
+
+    fn call_with_retries(&mut self, time: u32, client: &'static str, server: &'static str) -> (Effect, f64) {
+        let (mut result, mut ms) = self.call(time, client, server);
+        let retries = if self.retries.0 == client { self.retries.1 } else { 0 };
+        for _ in 0..retries {
+            if result == Effect::Error {
+                let (next, waited) = self.call(time, client, server);
+                result = next;
+                ms += BACKOFF_MS + waited;
+            }
+        }
+        (result, ms)
     }
 
     /// Makes a request, and returns how it ended and its milliseconds.
@@ -180,7 +203,7 @@ impl Run<'_> {
         let is_served = |outcome| matches!(outcome, Effect::Delay(_) | Effect::Network(_));
         for callee in callees {
             if is_served(outcome) {
-                let (result, waited) = self.call(time, server, callee);
+                let (result, waited) = self.call_with_retries(time, server, callee);
                 ms += waited;
                 if !is_served(result) {
                     outcome = if result == Effect::Hang { Effect::Hang } else { Effect::Error };
