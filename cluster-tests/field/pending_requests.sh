@@ -4,9 +4,9 @@
 
 traffic() {
     serve 28030
-    for number in 1 2 3; do background curl -s "127.0.0.1:28030/wait=600/$number"; done
-    background curl -s 127.0.0.1:28030/body=600
-    head -c 1000000 /dev/zero >upload
+    for number in 1 2 3; do background curl -s "127.0.0.1:28030/wait=3600/$number"; done
+    background curl -s 127.0.0.1:28030/body=3600
+    head -c 10000000 /dev/zero >upload
     background curl -s --limit-rate 2k -T upload 127.0.0.1:28030/upload
     curl -s -o /dev/null 127.0.0.1:28030/fine
     # Sleep until the first minute boundary at which they have been pending for 10 s.

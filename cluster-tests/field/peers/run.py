@@ -62,7 +62,7 @@ def server(port, *command, **variables):
             os.killpg(process.pid, signal.SIGKILL)
 
 
-def memcached(port=28201):
+def memcached(port=28301):
     from pymemcache.client.base import Client
 
     def client(number):
@@ -79,7 +79,7 @@ def memcached(port=28201):
         concurrently(client)
 
 
-def mqtt(port=28202):
+def mqtt(port=28302):
     from paho.mqtt import client as paho
 
     def client(number):
@@ -103,7 +103,7 @@ def mqtt(port=28202):
         concurrently(client)
 
 
-def nats(port=28203):
+def nats(port=28303):
     import nats
 
     async def respond(message):
@@ -124,7 +124,7 @@ def nats(port=28203):
         concurrently(lambda number: asyncio.run(client(number)))
 
 
-def fastcgi(port=28204, front=28214):
+def fastcgi(port=28304, front=28314):
     def client(_):
         connection = http.client.HTTPConnection(HOST, front)
         for value in VALUES:
@@ -156,7 +156,7 @@ def fastcgi(port=28204, front=28214):
             concurrently(client)
 
 
-def thrift(port=28205):
+def thrift(port=28305):
     Path("shop.thrift").write_text("""
         exception Missing { 1: string why }
         service Shop {
@@ -205,7 +205,7 @@ def thrift_server(port):
     TThreadedServer(Shop.Processor(Handler()), listener, *factories).serve()
 
 
-def dubbo(port=28209):
+def dubbo(port=28309):
     program = ["node", Path(__file__).with_name("dubbo.js")]
 
     def client(_):
@@ -240,7 +240,7 @@ def kafka():
     concurrently(client)
 
 
-def mongodb(port=28206):
+def mongodb(port=28306):
     import pymongo
 
     def client(number):
@@ -257,7 +257,7 @@ def mongodb(port=28206):
         concurrently(client)
 
 
-def amqp(port=28207, mapper=28217):
+def amqp(port=28307, mapper=28317):
     import pika
 
     def client(number):
@@ -281,7 +281,7 @@ def amqp(port=28207, mapper=28217):
     settings = {
         "NODE_IP_ADDRESS": HOST,
         "NODE_PORT": str(port),
-        "DIST_PORT": "28227",
+        "DIST_PORT": "28327",
         "NODENAME": "field@localhost",
         "MNESIA_BASE": here,
         "LOG_BASE": here,
@@ -297,7 +297,7 @@ def amqp(port=28207, mapper=28217):
             concurrently(client)
 
 
-def zookeeper(port=28208):
+def zookeeper(port=28308):
     from kazoo.client import KazooClient
 
     def client(number):
