@@ -78,6 +78,7 @@ async fn rollups_count_resent_spans_once() {
     assert_eq!(store.roll_up(&mut progress).await.unwrap(), 0);
     let rows = "SELECT sum(request), max(rrt_histogram) FROM flow_metrics.`application_map.1h`";
     assert_eq!(cell(&store, rows).await, "10 535");
+    engine.stop().await;
 }
 
 #[tokio::test]
