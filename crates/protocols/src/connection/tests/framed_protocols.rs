@@ -25,6 +25,9 @@ fn rocketmq(code: u8, id: u8, flags: u8, fields: &[u8]) -> Vec<u8> {
     sized(&[&[1, 0, 0, header.len() as u8], &header])
 }
 
+/// The headers that start a request: only the transaction descriptor.
+const TDS_HEADERS: &[u8; 22] = b"\x16\0\0\0\x12\0\0\0\x02\0\0\0\0\0\0\0\0\0\x01\0\0\0";
+
 fn tds(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[kind, 1, 0, body.len() as u8 + 8, 0, 0, 1, 0][..], body].concat()
 }
@@ -115,8 +118,12 @@ fn postgresql_result(fails: bool) -> Vec<u8> {
     [result, postgresql(b'Z', b"I")].concat()
 }
 
+fn fastcgi(kind: u8, id: u8, body: &[u8]) -> Vec<u8> {
+    [&[1, kind, 0, id, 0, body.len() as u8, 0, 0][..], body].concat()
+}
+
 /// Protocols whose responses may overtake each other, with their ports.
-const MULTIPLEXED: [(u16, Exchange); 2] = [
+const MULTIPLEXED: [(u16, Exchange); 6] = [
     (
         80,
         (
@@ -133,6 +140,66 @@ const MULTIPLEXED: [(u16, Exchange); 2] = [
         ),
     ),
     (53, (L7Protocol::Dns, |id| dns(id, [1, 0]), |id, fails| dns(id, [0x81, 0x80 + 2 * u8::from(fails)]))),
+    // The first request adds the path and the content type to the header table, and the others refer to them.
+    (
+        OTHER_PORT,
+        (
+            L7Protocol::Grpc,
+            |id| {
+                let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), http2(4, 0, 0, b"")].concat();
+                let headers = match id {
+                    1 => {
+                        [preface, http2(1, 4, 1, b"\x83\x86\x44\x06/a.S/m\x5f\x10application/grpc")].concat()
+                    }
+                    _ => http2(1, 4, 2 * id - 1, b"\x83\x86\xbf\xbe"),
+                };
+                [headers, http2(0, 1, 2 * id - 1, &[0; 5])].concat()
+            },
+            |id, fails| {
+                let headers = http2(1, 4, 2 * id - 1, b"\x88\x0f\x10\x10application/grpc");
+                let status = [&b"\0\x0bgrpc-status\x01"[..], if fails { b"2" } else { b"0" }].concat();
+                [headers, http2(0, 0, 2 * id - 1, &[0; 5]), http2(1, 5, 2 * id - 1, &status)].concat()
+            },
+        ),
+    ),
+    // `queue.declare` on a channel of its own, which the broker closes if it fails.
+    (
+        OTHER_PORT,
+        (
+            L7Protocol::Amqp,
+            |id| amqp(1, id, b"\0\x32\0\x0a\0\0\x01q\0\0\0\0\0"),
+            |id, fails| match fails {
+                true => amqp(1, id, b"\0\x14\0\x28\x01\x94\x02no\0\x32\0\x0a"),
+                false => amqp(1, id, b"\0\x32\0\x0b\x01q\0\0\0\0\0\0\0\0"),
+            },
+        ),
+    ),
+    (
+        OTHER_PORT,
+        (
+            L7Protocol::Nats,
+            |id| format!("PUB a _INBOX.{id} 0\r\n\r\n").into_bytes(),
+            |id, fails| match fails {
+                true => format!("HMSG _INBOX.{id} 1 16 16\r\nNATS/1.0 503\r\n\r\n\r\n").into_bytes(),
+                false => format!("MSG _INBOX.{id} 1 0\r\n\r\n").into_bytes(),
+            },
+        ),
+    ),
+    (
+        9_000,
+        (
+            L7Protocol::FastCgi,
+            |id| {
+                let begin = fastcgi(1, id, &[0, 1, 1, 0, 0, 0, 0, 0]);
+                let parameters = fastcgi(4, id, b"\x0b\x02REQUEST_URI/a");
+                [begin, parameters, fastcgi(4, id, b""), fastcgi(5, id, b"")].concat()
+            },
+            |id, fails| {
+                let output = if fails { b"Status: 500\r\n\r\n" } else { b"Status: 200\r\n\r\n" };
+                [fastcgi(6, id, output), fastcgi(3, id, &[0; 8])].concat()
+            },
+        ),
+    ),
 ];
 
 /// Protocols whose responses come in the order of their requests, with their ports.
@@ -204,8 +271,12 @@ const ORDERS: [[i8; 6]; 3] = [[1, -1, 2, -2, 3, -3], [1, 2, 3, -1, -2, -3], [1, 
 const OVERTAKING: [i8; 6] = [1, 2, -2, 3, -3, -1];
 
 /// Checks that each request gets its own response, of which the second fails. Returns the request IDs.
-fn check_order(port: u16, (protocol, request, response): Exchange, order: [i8; 6]) -> Vec<u64> {
-    let mut connection = TestConnection::tcp(port);
+fn check_order(port: u16, exchange: Exchange, order: [i8; 6]) -> Vec<u64> {
+    check_order_on(TestConnection::tcp(port), exchange, order)
+}
+
+fn check_order_on(mut connection: TestConnection, exchange: Exchange, order: [i8; 6]) -> Vec<u64> {
+    let (protocol, request, response) = exchange;
     for (time, step) in (0..).zip(order) {
         match step.unsigned_abs() {
             id if step > 0 => connection.client(time, request(id)),
@@ -239,6 +310,29 @@ fn pipelined_requests_are_matched_in_the_order_of_any_observer() {
             check_order(port, exchange, order);
         }
     }
+}
+
+#[test]
+fn amqp_confirms_are_matched_in_any_order() {
+    let exchange: Exchange = (
+        L7Protocol::Amqp,
+        |_| amqp_publish(),
+        |id, fails| amqp(1, 1, &[0, 60, 0, if fails { 120 } else { 80 }, 0, 0, 0, 0, 0, 0, 0, id, 0]),
+    );
+    for order in ORDERS.into_iter().chain([OVERTAKING]) {
+        check_order_on(amqp_with_confirms(), exchange, order);
+    }
+}
+
+/// A TDS client waits for each response, so all observers see the same order.
+#[test]
+fn tds_requests_are_matched_one_at_a_time() {
+    let exchange: Exchange = (
+        L7Protocol::SqlServer,
+        |_| tds(1, &[&TDS_HEADERS[..], b"C\0O\0M\0M\0I\0T\0"].concat()),
+        |_, fails| tds(4, &[&[0xfd, 2 * u8::from(fails)][..], &[0; 11]].concat()),
+    );
+    check_order(OTHER_PORT, exchange, ORDERS[0]);
 }
 
 #[test]
@@ -368,9 +462,8 @@ fn amqp_confirms_cover_several_messages_of_their_channel() {
 
 #[test]
 fn tds_prepared_statements_are_named_and_can_be_canceled() {
-    let headers = b"\x16\0\0\0\x12\0\0\0\x02\0\0\0\0\0\0\0\0\0\x01\0\0\0";
     let call = |procedure: u8, rest: &[u8]| {
-        tds(3, &[&headers[..], &[0xff, 0xff, procedure, 0, 0, 0], rest].concat())
+        tds(3, &[&TDS_HEADERS[..], &[0xff, 0xff, procedure, 0, 0, 0], rest].concat())
     };
     let text = |text: &str| {
         let units: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
