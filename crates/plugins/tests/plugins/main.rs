@@ -4,6 +4,7 @@ mod bundled;
 mod connection;
 mod corpus;
 mod enrichers;
+mod orders;
 #[path = "../../../protocols/tests/captures/replay.rs"]
 #[allow(dead_code, reason = "the tests of the built-in parsers use the rest")]
 mod replay;
