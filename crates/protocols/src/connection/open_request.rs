@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use metaflow_schema::enums::{L7Type, ResponseStatus};
+use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 
 use crate::parser::{NO_TIME_LIMIT, Outcome};
 use crate::plugin::Exchange;
@@ -169,7 +169,8 @@ impl OpenRequest {
     }
 
     /// Builds the request record from what is known. `status` applies if there was no response.
-    pub(super) fn close(self, status: ResponseStatus) -> BoxedRequestRecord {
+    pub(super) fn close(mut self, status: ResponseStatus) -> BoxedRequestRecord {
+        self.doubt_success();
         let is_answered = self.progress != ResponseProgress::Nothing;
         let mut session = self.into_session();
         if !is_answered {
@@ -181,6 +182,7 @@ impl OpenRequest {
     /// Builds the record of a request whose connection has closed.
     pub(super) fn on_connection_close(mut self, ending: ConnectionClose) -> BoxedRequestRecord {
         let ConnectionClose { by, time, is_all_seen: _ } = ending;
+        self.doubt_success();
         match (by, self.progress) {
             _ if !self.is_owed() => self.abandon(time),
             (Direction::ToServer, ResponseProgress::Head) if !self.waited_after_headers(time) => {}
@@ -199,6 +201,17 @@ impl OpenRequest {
             (Direction::ToClient, _) => {}
         }
         self.into_session()
+    }
+
+    /// A gRPC call's status is in its trailers. If those may have been lost, its headers prove no success.
+    fn doubt_success(&mut self) {
+        if self.is_uncertain
+            && let StoredRequest::Full(session) = &mut self.request
+            && matches!(session.protocol, L7Protocol::Grpc | L7Protocol::Triple)
+            && session.status == ResponseStatus::Normal
+        {
+            session.status = ResponseStatus::Unknown;
+        }
     }
 
     /// Marks a response as truncated because the server closed the connection.

@@ -75,6 +75,25 @@ fn idle_stream_is_not_a_timeout() {
 }
 
 #[test]
+fn call_with_uncaptured_trailers_has_an_unknown_status() {
+    let request = |stream| [call(stream, "/shop.Cart/Get"), messages(stream, true, &[30])].concat();
+    for is_closed in [false, true] {
+        let mut connection = begun(request(1));
+        let response = [opens(1), messages(1, false, &[5_000]), trailers(1, "13", "")].concat();
+        connection.send(ToClient, 2, &response[..2_000], response.len());
+        // The next response refers to the table entries of the first, including those that were not captured.
+        let response = [frame(1, 0x4, 3, &[0xc1, 0xc0]), frame(1, 0x5, 3, &[0xbf, 0xbe])].concat();
+        connection.client(3, request(3)).server(5, response);
+        if is_closed {
+            connection.ended_by(ToServer, 6);
+        } else {
+            connection.parser.expire(u64::MAX, &mut connection.sessions);
+        }
+        connection.check(&["Get /shop.Cart/Get Session Unknown 0 2"; 2]);
+    }
+}
+
+#[test]
 fn flowing_stream_is_reported_when_it_ends_or_after_five_minutes() {
     for (seconds, expected) in [(60, (15, 60)), (600, (0, 300))] {
         let mut connection = begun([call(1, "/shop.Cart/List"), messages(1, true, &[30])].concat());
