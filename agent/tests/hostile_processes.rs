@@ -76,9 +76,11 @@ fn survives(options: &[String]) {
         .stderr(File::create(path("log")).unwrap());
     let mut agent = Program(command.spawn().unwrap());
     // A new copy of a TLS library shows that files are still examined after the crafted one.
-    let library = "import ssl, shutil, ctypes, sys\n\
+    // It is deleted, as by an upgrade, so opening it needs CAP_CHECKPOINT_RESTORE.
+    let library = "import os, ssl, shutil, ctypes, sys\n\
         path = next(line.split()[-1] for line in open('/proc/self/maps') if 'libssl' in line)\n\
-        ctypes.CDLL(shutil.copy(path, sys.argv[1])); sys.stdin.read()";
+        copy = os.open(shutil.copy(path, sys.argv[1]), os.O_RDONLY); os.remove(sys.argv[1])\n\
+        ctypes.CDLL(f'/proc/self/fd/{copy}'); sys.stdin.read()";
     wait_until("the agent does not start", &path("log"), || path("data/status.json").exists());
     // Files are examined at a low priority, which takes minutes on a busy machine.
     for thread in fs::read_dir(format!("/proc/{}/task", agent.0.id())).unwrap() {

@@ -82,6 +82,34 @@ fn tls_requests_are_captured_on_both_sides_as_root() {
     }
 }
 
+#[test]
+fn server_with_a_replaced_library_is_read_as_root() {
+    let (dir, [certificate, key]) = certificate();
+    let installed = format!("/usr/lib/{}-linux-gnu/libssl.so.3", std::env::consts::ARCH);
+    let library = dir.path().join("libssl.so.3");
+    std::fs::copy(&installed, &library).unwrap();
+    let mut command = Command::new("/usr/bin/python3");
+    command.args(["-c", TLS, &certificate, &key, "0"]).env("LD_LIBRARY_PATH", dir.path());
+    let mut server = TestProcess::start(&mut command);
+    let port = server.line().parse::<u16>().unwrap();
+    // An upgrade before the agent starts leaves another file at the library's path.
+    std::fs::remove_file(&library).unwrap();
+    std::fs::copy(&installed, &library).unwrap();
+    let maps = std::fs::read_to_string(format!("/proc/{}/maps", server.id())).unwrap();
+    assert!(maps.contains("libssl.so.3 (deleted)"), "{maps}");
+    let mut watch = Watch::start(Settings::default());
+    watch.wait_for_libraries(&server);
+    let url = format!("https://localhost:{port}/old");
+    let mut curl = Command::new("curl");
+    watch.run(curl.args(["--silent", "--fail", "--output", "/dev/null", "--cacert", &certificate, &url]));
+    watch.until(|watch| {
+        watch.calls_to(port).iter().any(|call| {
+            call.point == ObservationPoint::ServerProcess
+                && (call.session.texts.request_resource(), call.session.response_code) == ("/old", 200)
+        })
+    });
+}
+
 /// Builds the C client with these flags.
 fn build(flags: &[&str]) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
