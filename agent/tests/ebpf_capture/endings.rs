@@ -1,8 +1,10 @@
 //! Connections that close before the response: both processes agree on which side closed them.
 
 use metaflow_agent::ebpf::loader::Settings;
-use metaflow_schema::enums::{ObservationPoint, ResponseStatus};
+use metaflow_agent::host::inventory::Collector;
+use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
 
+use crate::port::free_port;
 use crate::watch::Watch;
 
 /// Sends one request to each of four ports. The client or the server closes the connection, first gracefully
@@ -88,4 +90,53 @@ fn response_to_a_client_that_resets_passes_the_port_filter_as_root() {
     let calls = watch.calls_until(port, 2);
     let server = calls.iter().find(|call| call.point == ObservationPoint::ServerProcess).unwrap();
     assert_eq!(server.session.response_code, 200, "{server:#?}");
+}
+
+/// A program with its own name in `ps`, whose responses end by closing the connection.
+const CLOSING: &str = r#"
+import socket, sys
+with open("/proc/self/comm", "w") as name:
+    name.write("gunicorn")
+server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+print("ready", flush=True)
+sys.stdin.readline()
+for number in range(20):
+    with socket.create_connection(server.getsockname()) as client:
+        client.sendall(b"GET /%02d HTTP/1.1\r\nHost: lo\r\n\r\n" % number)
+        with server.accept()[0] as peer:
+            peer.recv(1000)
+            peer.sendall(b"HTTP/1.0 404 Not Found\r\nConnection: close\r\n\r\nmissing")
+        while client.recv(1000):
+            pass
+sys.stdin.readline()
+"#;
+
+#[test]
+fn responses_that_end_by_closing_are_reported_once_with_both_filters_as_root() {
+    let port = free_port();
+    let mut watch =
+        Watch::start(Settings { only_ports: vec![port], only_listed: true, ..Settings::default() });
+    let mut program = watch.serve(CLOSING, &[&port.to_string()]);
+    assert_eq!(program.line(), "ready");
+    let (inventory, _) = Collector::default().scan();
+    let process = &inventory.processes[&program.id()];
+    assert!(inventory.is_listed(&["gunicorn".to_owned()], process), "{process:?}");
+    watch.list_process(program.id());
+    program.send_line("go");
+    let calls = watch.calls_until(port, 40);
+    let [sent, served] = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess].map(|point| {
+        let sessions = calls.iter().filter(|call| call.point == point).map(|call| &call.session);
+        let mut requests: Vec<_> =
+            sessions.map(|session| (session.texts.request_resource(), session.req_tcp_seq)).collect();
+        requests.sort_unstable();
+        requests
+    });
+    let paths: Vec<_> = (0..20).map(|number| format!("/{number:02}")).collect();
+    assert!(served.iter().map(|(path, _)| *path).eq(&paths), "{served:?}");
+    assert_eq!(sent, served);
+    for call in &calls {
+        assert_eq!((call.session.l7_type, call.session.response_code), (L7Type::Session, 404), "{call:#?}");
+        // Deduplication needs the sequence number to recognize a request that has counted in packets.
+        assert_ne!(call.session.req_tcp_seq, 0, "{call:#?}");
+    }
 }
