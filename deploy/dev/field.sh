@@ -95,19 +95,21 @@ is_seen() {
 }
 
 # links PORT [COUNT]: each request for /.../N on this port should have /work/N as its parent. Counts the
-# traces with the right parent, with none, and with a wrong one, among 50 or COUNT.
+# traces with the right parent, with none, and with a wrong one, among 50 or COUNT. Wrong links that the trace
+# marks as heuristic are counted in a line of their own, "wrong,COUNT,heuristic".
 links() {
-    local id path works
+    local id path trace works
     ask "SELECT _id, request_resource FROM l7_flow_log WHERE server_port = $1
         AND Enum(observation_point) = 's-p' LIMIT ${2:-50}" |
         while IFS=, read -r id path; do
-            works=$(metaflow trace "$id" -o csv | grep -o '/work/[0-9]*' | sort -u | xargs)
+            trace=$(metaflow trace "$id" -o csv | tr -d '"')
+            works=$(grep -o '/work/[0-9]*' <<<"$trace" | sort -u | xargs)
             case $works in
                 "/work/${path##*/}") echo right ;;
                 "") echo alone ;;
-                *) echo wrong ;;
+                *) grep -q "$path,.*,event_loop," <<<"$trace" && echo wrong heuristic || echo wrong ;;
             esac
-        done | sort | uniq -c | awk '{ print $2 "," $1 }'
+        done | sort | uniq -c | awk '{ print $2 "," $1 ($3 ? "," $3 : "") }'
 }
 
 # mostly_linked PORT [COUNT]: prints "linked" if 90 % of the requests have the right parent and none a wrong
@@ -159,10 +161,13 @@ field_start() {
 check_case() (
     # shellcheck source=/dev/null
     . "$FIELD/$1.sh"
-    actual 2>&1 | sed '/^note: /d' >"$DEMO/results/$1" || true
+    { actual | tee "$DEMO/results/$1.stdout"; } 2>&1 | sed '/^note: /d' >"$DEMO/results/$1" || true
     expected >"$DEMO/results/$1.expected"
     diff "$DEMO/results/$1.expected" "$DEMO/results/$1" >"$DEMO/results/$1.diff"
 )
+
+# print_notes NAME: prints the lines of a case's output that are not compared.
+print_notes() { sed -n 's/^note: /    /p' "$DEMO/results/$1.stdout"; }
 
 # skip_case REASON: for a case's `prepare`.
 skip_case() { say "skipped: $1" && exit 77; }
@@ -206,7 +211,7 @@ verb_field() {
     while :; do
         failed=()
         for name in "${remaining[@]}"; do
-            if check_case "$name"; then say "passed: $name"; else failed+=("$name"); fi
+            if check_case "$name"; then say "passed: $name" && print_notes "$name"; else failed+=("$name"); fi
         done
         remaining=("${failed[@]}")
         if ((${#remaining[@]} == 0 || SECONDS - ended > FIELD_TIMEOUT)); then break; fi
@@ -215,6 +220,7 @@ verb_field() {
     for name in "${remaining[@]}"; do
         say "failed: $name: $(sed -n '2s/^# //p' "$FIELD/$name.sh")"
         cat "$DEMO/results/$name.diff"
+        print_notes "$name"
     done
     ((${#remaining[@]} == 0)) || fail "${#remaining[@]} of ${#names[@]} cases" "< is expected, > is actual"
     say "all ${#names[@]} cases passed"

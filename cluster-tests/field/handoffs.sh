@@ -1,0 +1,126 @@
+# shellcheck shell=bash
+# Calls that wait for another thread, a channel, a timer or a connection have no wrong link that is unmarked.
+
+# Each gateway listens on 28700 plus its index, and calls the server on 28710 plus its index.
+GATEWAYS=(java-http-client go-channel node-timer node-connection-limit)
+
+start_java() {
+    cat >Handoffs.java <<'END'
+import com.sun.net.httpserver.HttpServer;
+import java.net.InetSocketAddress;
+import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse.BodyHandlers;
+import java.util.concurrent.Executors;
+
+class Handoffs {
+    public static void main(String[] none) throws Exception {
+        var client = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
+        var server = HttpServer.create(new InetSocketAddress("127.0.0.1", 28700), 0);
+        server.setExecutor(Executors.newFixedThreadPool(8));
+        server.createContext("/", exchange -> {
+            try {
+                var number = exchange.getRequestURI().getPath().replaceAll(".*/", "");
+                var uri = URI.create("http://127.0.0.1:28710/wait=.02/" + number);
+                client.send(HttpRequest.newBuilder(uri).build(), BodyHandlers.discarding());
+                exchange.sendResponseHeaders(200, -1);
+                exchange.close();
+            } catch (InterruptedException error) {
+                throw new RuntimeException(error);
+            }
+        });
+        server.start();
+    }
+}
+END
+    background java Handoffs.java
+}
+
+start_go() {
+    cat >handoffs.go <<'END'
+package main
+
+import (
+    "io"
+    "log"
+    "net/http"
+    "path"
+)
+
+type job struct {
+    number string
+    done   chan struct{}
+}
+
+func work(jobs chan job) {
+    for job := range jobs {
+        response, err := http.Get("http://127.0.0.1:28711/wait=.02/" + job.number)
+        if err != nil {
+            log.Fatal(err)
+        }
+        io.Copy(io.Discard, response.Body)
+        response.Body.Close()
+        close(job.done)
+    }
+}
+
+func main() {
+    jobs := make(chan job, 100)
+    for worker := 0; worker < 4; worker++ {
+        go work(jobs)
+    }
+    http.HandleFunc("/", func(_ http.ResponseWriter, request *http.Request) {
+        done := make(chan struct{})
+        jobs <- job{path.Base(request.URL.Path), done}
+        <-done
+    })
+    log.Fatal(http.ListenAndServe("127.0.0.1:28701", nil))
+}
+END
+    go build -o handoffs handoffs.go
+    background ./handoffs
+}
+
+start_node_gateways() {
+    cat >handoffs.js <<'END'
+const http = require("http");
+const [port, delay, maxSockets] = process.argv.slice(2).map(Number);
+const agent = new http.Agent({ keepAlive: true, maxSockets });
+http.createServer((request, response) => {
+  const path = "/wait=.02/" + request.url.split("/").pop();
+  const target = { host: "127.0.0.1", port: port + 10, path, agent };
+  const call = () => http.get(target, (result) => result.resume().on("end", () => response.end()));
+  if (delay) setTimeout(call, Math.random() * delay);
+  else call();
+}).listen(port, "127.0.0.1");
+END
+    background node handoffs.js 28702 40 Infinity
+    background node handoffs.js 28703 0 2
+}
+
+traffic() {
+    local at
+    for at in "${!GATEWAYS[@]}"; do serve $((28710 + at)); done
+    start_java
+    start_go
+    start_node_gateways
+    for at in "${!GATEWAYS[@]}"; do work_for_pool $((28700 + at)); done
+}
+
+# Without the gateway's own requests, no link could be wrong, so they are counted too.
+actual() {
+    local at served
+    for at in "${!GATEWAYS[@]}"; do
+        served=$(ask "SELECT Sum(request) FROM application WHERE server_port = $((28700 + at))")
+        links $((28710 + at)) | awk -F, -v name="${GATEWAYS[at]}" -v served="$served" '
+            { count[$3 ? $3 : $1] = $2; calls += $2 }
+            END {
+                printf "%s: %d requests, %d calls, %d wrong\n", name, served, calls, count["wrong"]
+                printf "note: %s: %d linked, %d unlinked, %d wrong but marked as heuristic\n",
+                    name, count["right"], count["alone"], count["heuristic"]
+            }'
+    done
+}
+
+expected() { printf '%s: 50 requests, 50 calls, 0 wrong\n' "${GATEWAYS[@]}"; }
