@@ -187,7 +187,7 @@ check_pod_cases() {
     while :; do
         failed=()
         for name in "${remaining[@]}"; do
-            "$name" >"$DEMO/result" 2>&1 || true
+            "$name" 2>&1 | sed '/^note: /d' >"$DEMO/result" || true
             if diff <(sed '1,/^=$/d' <(echo && cat "$DEMO/result")) <(sed '/^=$/,$d' "$DEMO/result") \
                 >"$DEMO/$name.diff"; then
                 say "right: $(tr _ ' ' <<<"${name#case_}")"
