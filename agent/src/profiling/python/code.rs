@@ -39,10 +39,8 @@ pub(crate) fn function_name(
         return Some(String::new());
     }
     let name = field(layout.code_qualified_name).filter(|full| full.ends_with(&name)).unwrap_or(name);
-    Some(match file(&path) {
-        Some(file) => format!("{name} ({file})"),
-        None => name,
-    })
+    // Installed scripts have no extension. Without a suffix, their functions would look like native ones.
+    Some(format!("{name} ({})", file(&path).unwrap_or("script")))
 }
 
 /// Omits the directories that differ between hosts and releases of the same program.

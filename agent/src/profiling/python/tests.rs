@@ -67,7 +67,7 @@ fn functions_are_named_with_their_class_and_file() {
 #[test]
 fn data_in_the_place_of_a_freed_code_object_is_not_reported() {
     assert_eq!(Heap::with_code("hunter2", "hunter2", "shop.py").name(HASH + 1), None);
-    assert_eq!(Heap::with_code("price", "hunter2", "hunter2").name(HASH).as_deref(), Some("price"));
+    assert_eq!(Heap::with_code("price", "hunter2", "hunter2").name(HASH).as_deref(), Some("price (script)"));
     let mut other_type = Heap::with_code("hunter2", "hunter2", "shop.py");
     other_type.0[8..13].copy_from_slice(b"dict\0");
     assert_eq!(other_type.name(HASH), None);
