@@ -318,6 +318,7 @@ impl EbpfWorker {
         match Probes::open_exclusive(&self.settings) {
             Ok((probes, report)) => {
                 log_capabilities(probes.as_ref(), report);
+                self.metrics.lacks_ebpf.store(probes.is_none(), Ordering::Relaxed);
                 self.probes = probes;
             }
             Err(other) => tracing::debug!("{other}"),

@@ -69,12 +69,19 @@ fn gaps(agents: &[Agent], now: u32) -> Check {
 pub(super) async fn faults(controller: &Controller) -> Option<Check> {
     /// An agent that has been gone for longer has been removed, or has moved to another node.
     const SILENCE_MAX: Duration = Duration::from_secs(600);
+    /// The advice says how to list the others.
+    const FAULTS_MAX: usize = 5;
     let mut agents = controller.agents().await.ok()?;
     agents.retain(|agent| {
         !agent.fault.is_empty() && agent.last_seen_ago.is_some_and(|time| time < SILENCE_MAX)
     });
-    let hosts: Vec<String> = agents.iter().map(|agent| agent.host.clone()).collect();
-    Some(rules::agent_faults(&format_hosts(&hosts), &agents.first()?.fault))
+    let mut by_fault: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for agent in agents {
+        by_fault.entry(agent.fault).or_default().push(agent.host);
+    }
+    let shown = by_fault.iter().take(FAULTS_MAX);
+    let faults: Vec<_> = shown.map(|(fault, hosts)| format!("{}: {fault}", format_hosts(hosts))).collect();
+    (!faults.is_empty()).then(|| rules::agent_faults(faults.join("; ")))
 }
 
 /// Agents that have lost rows to damaged spool files since they started.

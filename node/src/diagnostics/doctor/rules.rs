@@ -197,10 +197,10 @@ pub(super) fn source(name: &str, resources: u64, watcher: Option<ProviderWatcher
 }
 
 /// `fault` is that of the first host.
-pub(super) fn agent_faults(hosts: &str, fault: &str) -> Check {
+pub(super) fn agent_faults(faults: String) -> Check {
     let advice = "run `metaflow ctl agent list --status faulty` and read those agents' logs; a restart after \
          a failure is reported for an hour, or until you restart the agent";
-    Check::warn("agents", format!("{hosts}: {fault}"), advice)
+    Check::warn("agents", faults, advice)
 }
 
 /// The check for a discovery provider that no agent has ever reached.
