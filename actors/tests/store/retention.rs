@@ -67,9 +67,10 @@ async fn rollups_count_resent_spans_once() {
     const START: u32 = NEW_YEAR - 40 * 86_400;
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
-    // The sender, the batch and the checksum. The first two rows have the same spans.
+    // The sender, the batch and the checksum. Only the first two rows are known to have the same spans.
     let span = metaflow_schema::enums::ObservationPoint::ServerApp as u8;
-    let rows = ["1, 1, 7", "2, 1, 7", "2, 2, 8"].map(|row| format!("({START}, {span}, 5, '535', {row})"));
+    let rows = ["1, 1, 7", "2, 1, 7", "2, 2, 8", "2, 3, 0", "2, 4, 0"];
+    let rows = rows.map(|row| format!("({START}, {span}, 5, '535', {row})"));
     let columns = "time, observation_point, request, rrt_histogram, agent_id, batch_seq, request_checksum";
     let values = rows.join(", ");
     cell(&store, &format!("INSERT INTO flow_metrics.`application_map.1m` ({columns}) VALUES {values}")).await;
@@ -77,7 +78,7 @@ async fn rollups_count_resent_spans_once() {
     assert_eq!(store.roll_up(&mut progress).await.unwrap(), 1);
     assert_eq!(store.roll_up(&mut progress).await.unwrap(), 0);
     let rows = "SELECT sum(request), max(rrt_histogram) FROM flow_metrics.`application_map.1h`";
-    assert_eq!(cell(&store, rows).await, "10 535");
+    assert_eq!(cell(&store, rows).await, "20 1535");
     engine.stop().await;
 }
 
