@@ -31,6 +31,8 @@ pub(crate) struct Details {
     pub(crate) changes: Vec<Change>,
     pub(crate) instances: Vec<Instance>,
     pub(crate) endpoints: Vec<Slice>,
+    /// Rare endpoints were left out, so one without a baseline need not be new.
+    pub(crate) are_endpoints_truncated: bool,
     pub(crate) clients: Vec<Slice>,
     /// The most frequent first.
     pub(crate) errors: Vec<ErrorCount>,

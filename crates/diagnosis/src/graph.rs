@@ -107,8 +107,8 @@ impl Graph {
         let share = |signals: &[Signal]| -> f64 {
             callees.iter().filter(|it| signals.contains(&it.signal)).map(|it| it.share).sum()
         };
-        let (waiting, errors) =
-            (share(&[Signal::Latency, Signal::Pending]), share(&[Signal::Failures, Signal::ClientErrors]));
+        let waiting = share(&[Signal::Latency, Signal::Pending]);
+        let errors = share(&[Signal::Failures, Signal::ClientErrors]).min(errors_max(&symptom, &callees));
         let is_waiting = matches!(symptom.signal, Signal::Latency | Signal::Pending)
             || seen.fails_by(|counts| counts.timeouts);
         let explained = if is_waiting { waiting.max(errors) } else { errors };
@@ -240,6 +240,13 @@ pub(crate) fn reachable<'a>(start: &'a str, next: impl Fn(&'a str) -> Vec<&'a st
         at += 1;
     }
     found
+}
+
+/// The largest share that the errors of all callees together can account for.
+fn errors_max(symptom: &Symptom, callees: &[Callee]) -> f64 {
+    // Of a slow caller's failing callees, only one that is down has a larger share than retries give.
+    let is_down = |it: &Callee| it.signal == Signal::Failures && it.share > RETRIED_SHARE_MAX;
+    if symptom.signal == Signal::Latency && !callees.iter().any(is_down) { RETRIED_SHARE_MAX } else { 1.0 }
 }
 
 /// The symptom of a callee that is unremarkable as a whole, but not for this caller.

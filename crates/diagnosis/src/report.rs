@@ -7,10 +7,13 @@ use metaflow_api::diagnosis::{Cause, Evidence, Finding, ServiceHealth, State};
 use crate::cause::{Clue, Explanation, figures, is_specific, requests_link};
 use crate::graph::{Blame, Callee, Graph, Node, reachable};
 use crate::health::Signal;
+use crate::series::Sides;
 use crate::text::{Zone, link, percent, plain, term};
 
 /// The share for which a callee is named although nothing specific is wrong with it.
 const FALLBACK_SHARE_MIN: f64 = 0.7;
+/// The share of a service's added client errors that deployed callers must have to take the blame.
+const DEPLOYED_SHARE_MIN: f64 = 0.8;
 const EVIDENCE_MAX: usize = 7;
 
 /// The traced services, and what was found in those that may be root causes.
@@ -134,15 +137,23 @@ impl<'a> Report<'a> {
         roots
     }
 
-    /// Whether a service merely rejects the calls of a caller that has just been deployed.
+    /// Whether a service merely rejects the calls of callers that have just been deployed.
     fn rejects_deployment(&self, name: &str) -> bool {
-        let is_deployed_caller = |(caller, explanation): (&String, &Explanation)| {
+        let node = &self.nodes[name];
+        if node.symptom.signal != Signal::ClientErrors || is_specific(self.explanations[name].cause()) {
+            return false;
+        }
+        let is_deployed_caller = |(caller, explanation): &(&String, &Explanation)| {
             explanation.cause() == Cause::Deployment
                 && self.callees(caller).iter().any(|it| it.name == name && it.signal == Signal::ClientErrors)
         };
-        self.nodes[name].symptom.signal == Signal::ClientErrors
-            && !is_specific(self.explanations[name].cause())
-            && self.explanations.iter().any(is_deployed_caller)
+        let (window, side) = (&node.symptom.window, node.symptom.side);
+        let added = |it: &Sides| window.compare(it.of(it.available(side, window))).added_client_errors();
+        let deployed = self.explanations.iter().filter(is_deployed_caller);
+        let calls = deployed.filter_map(|(caller, _)| self.graph.calls.get(caller)?.get(name));
+        // A node with an inherited symptom has only the calls of one caller.
+        let all = self.graph.traffic.get(name).map_or(&node.sides, |traffic| &traffic.sides);
+        calls.map(added).sum::<f64>() > DEPLOYED_SHARE_MIN * added(all)
     }
 
     /// The last service on the path of the dominant callees.

@@ -140,6 +140,15 @@ fn requests_that_queue_behind_a_slow_command_are_not_blamed() {
 }
 
 #[test]
+fn an_endpoint_is_not_new_if_its_baseline_may_have_been_left_out() {
+    let during = Counts { requests: 10.0, responses: 10.0, micros: 10e6, ..Counts::default() };
+    let endpoint =
+        Some(Slice { name: "KEYS".into(), counts: Comparison { during, ..Comparison::default() } });
+    let world = World { endpoint, are_endpoints_truncated: true, ..World::default() };
+    check(&world, at("db", Effect::Delay(400.0)), &[("db", Cause::Unknown)]);
+}
+
+#[test]
 fn more_requests_matter_only_if_they_do_harm() {
     let surge = World { extra: Some(("browser", 40.0)), ..World::default() };
     check(&surge, at("search", Effect::Delay(200.0)), &[("search", Cause::Traffic)]);
@@ -147,6 +156,28 @@ fn more_requests_matter_only_if_they_do_harm() {
     let crawler = World { extra: Some(("crawler", 40.0)), ..World::default() };
     let summary = check(&crawler, at("gateway", Effect::Delay(200.0)), &[("gateway", Cause::Client)]);
     assert!(summary.contains("crawler sends"), "{summary}");
+}
+
+#[test]
+fn a_surge_that_is_shed_is_still_traffic() {
+    let surge = World { extra: Some(("browser", 90.0)), ..World::default() };
+    for (effect, share) in [(Effect::Rejected, 0.9), (Effect::Error, 0.87), (Effect::Timeout, 0.87)] {
+        let shed = |call: &Call| if call.chance < share { at("gateway", effect)(call) } else { FINE };
+        check(&surge, shed, &[("gateway", Cause::Traffic)]);
+    }
+}
+
+#[test]
+fn a_client_that_multiplies_its_requests_is_named_although_it_is_rate_limited() {
+    let world = World {
+        steady: Some(("crawler", "gateway", 2.0)),
+        extra: Some(("crawler", 40.0)),
+        ..World::default()
+    };
+    let is_limited = |call: &Call| call.client == "crawler" && call.chance < 0.95;
+    let limited = |call: &Call| if is_limited(call) { at("gateway", Effect::Rejected)(call) } else { FINE };
+    let summary = check(&world, limited, &[("gateway", Cause::Client)]);
+    assert!(summary.contains("crawler sends") && summary.contains("up from"), "{summary}");
 }
 
 #[test]
@@ -163,6 +194,16 @@ fn a_caller_that_is_slow_because_it_retries_is_only_affected() {
     let flaky = |call: &Call| if call.chance < 0.5 { at("10.0.0.9", Effect::Error)(call) } else { FINE };
     let summary = check(&world, flaky, &[("10.0.0.9", Cause::Unknown)]);
     assert!(summary.starts_with("orders has been slow"), "{summary}");
+}
+
+#[test]
+fn two_retried_callees_do_not_clear_a_slow_caller() {
+    let events = vec![("orders", event(ONSET - 5, "exec", ""))];
+    let world = World { retries: ("orders", 9), events, ..World::default() };
+    let is_flaky = |call: &Call| ["dns", "10.0.0.9"].contains(&call.server) && call.chance < 0.5;
+    let flaky = |call: &Call| if is_flaky(call) { at(call.server, Effect::Error)(call) } else { FINE };
+    let expected = [("10.0.0.9", Cause::Unknown), ("dns", Cause::Unknown), ("orders", Cause::Deployment)];
+    check(&world, flaky, &expected);
 }
 
 #[test]
@@ -330,6 +371,13 @@ fn a_deployment_that_sends_invalid_requests_is_blamed_rather_than_their_server()
     let invalid = |call: &Call| if call.client == "orders" { at("db", Effect::Rejected)(call) } else { FINE };
     let world = World { events: vec![("orders", event(ONSET - 5, "exec", ""))], ..World::default() };
     check(&world, invalid, &[("orders", Cause::Deployment)]);
+}
+
+#[test]
+fn a_service_that_rejects_all_callers_is_not_hidden_by_the_restart_of_one() {
+    let events = vec![("orders", event(ONSET - 5, "exec", ""))];
+    let world = World { steady: Some(("mailer", "dns", 5.0)), events, ..World::default() };
+    check(&world, at("dns", Effect::Rejected), &[("dns", Cause::Unknown), ("orders", Cause::Deployment)]);
 }
 
 #[test]

@@ -81,6 +81,9 @@ pub(super) fn endpoint(case: &Case) -> Option<Clue> {
 
 /// A new endpoint that is the slowest, and that runs for long enough to hold up the others.
 pub(super) fn new_endpoint(case: &Case) -> Option<Clue> {
+    if case.details.are_endpoints_truncated {
+        return None;
+    }
     let endpoints = &case.details.endpoints;
     let mean = |it: &Slice| it.counts.during.mean_micros();
     let repeated = endpoints.iter().filter(|it| it.counts.during.requests >= REQUESTS_MIN);
@@ -124,8 +127,9 @@ pub(super) fn new_client(case: &Case) -> Option<Clue> {
     let total_before: f64 = clients.iter().map(|it| rates(&it.counts).0).sum();
     let is_new = |it: &&Slice| {
         let (before, during) = rates(&it.counts);
-        let first_attempts = without_retries(&it.counts.during) / window.during_seconds();
-        during > 0.0 && first_attempts >= 3.0 * before && 2.0 * before < total_before && !it.name.is_empty()
+        let has_multiplied =
+            during > 0.0 && during >= 3.0 * before && !may_be_retries(case, &it.counts.during, before);
+        has_multiplied && 2.0 * before < total_before && !it.name.is_empty()
     };
     let has_load =
         |it: &&Slice| added(it) >= total_before.max(SHARE_MIN * clients.iter().map(added).sum::<f64>());
@@ -153,15 +157,19 @@ pub(super) fn surge(case: &Case) -> Option<Clue> {
         return None;
     }
     let text = format!("it gets {} requests/s, up from {}", amount(rate), amount(before));
-    if without_retries(&during) / window.during_seconds() < 1.5 * before {
+    if may_be_retries(case, &during, before) {
         return Some(observation(text + ", which may be retries", case.service_link()));
     }
     Some(Clue { cause: Cause::Traffic, subject: String::new(), text, link: case.service_link() })
 }
 
-/// The requests that remain if each one that failed was retried.
-fn without_retries(counts: &Counts) -> f64 {
-    (counts.requests - counts.server_errors - counts.client_errors - counts.timeouts).max(0.0)
+/// Whether the requests that did not fail are no more frequent than before, so that the rest may be retries.
+/// Client errors are not failures here, because a rate limit rejects a surge with them.
+fn may_be_retries(case: &Case, during: &Counts, rate_before: f64) -> bool {
+    let expected = rate_before * case.window().during_seconds();
+    let successes = (during.requests - during.server_errors - during.timeouts).max(0.0);
+    // A small count varies by more than a tenth by chance.
+    successes < expected + (0.1 * expected).max(3.0 * expected.sqrt())
 }
 
 /// Whether the mean latency has risen mostly because slow endpoints have a larger share of the requests.

@@ -43,16 +43,25 @@ impl<S: Source> Reader<'_, S> {
                 try_join!(Box::pin(changes), self.source.select(scope.log_patterns()))?;
             return Ok(Details { changes, log_patterns, ..Details::default() });
         }
-        let (changes, instances, endpoints, clients, errors, log_patterns) = try_join!(
-            Box::pin(changes),
-            self.instances(&scope),
-            self.slices(&scope, "endpoint"),
-            self.slices(&scope, "auto_service_0"),
-            self.rows_if(signal != Signal::Latency, scope.errors(signal)),
-            self.source.select(scope.log_patterns()),
-        )?;
-        let details =
-            Details { changes, instances, endpoints, clients, errors, log_patterns, ..Details::default() };
+        let (changes, instances, (endpoints, are_endpoints_truncated), (clients, _), errors, log_patterns) =
+            try_join!(
+                Box::pin(changes),
+                self.instances(&scope),
+                self.slices(&scope, "endpoint"),
+                self.slices(&scope, "auto_service_0"),
+                self.rows_if(signal != Signal::Latency, scope.errors(signal)),
+                self.source.select(scope.log_patterns()),
+            )?;
+        let details = Details {
+            changes,
+            instances,
+            endpoints,
+            are_endpoints_truncated,
+            clients,
+            errors,
+            log_patterns,
+            ..Details::default()
+        };
         if !node.is_waiting() {
             return Ok(details);
         }
@@ -125,15 +134,17 @@ impl<S: Source> Reader<'_, S> {
         if is_needed { self.source.select(selection).await } else { Ok(vec![]) }
     }
 
-    async fn slices(&self, scope: &Scope<'_>, tag: &str) -> Result<Vec<Slice>, S::Error> {
+    /// The requests by the values of a tag, and whether the rarest were left out.
+    async fn slices(&self, scope: &Scope<'_>, tag: &str) -> Result<(Vec<Slice>, bool), S::Error> {
         let rows: Vec<Keyed<(u8, String)>> =
             self.source.select(scope.requests().group_by([field(tag)])).await?;
+        let is_truncated = rows.len() as u64 >= SLICES_MAX;
         let mut slices: BTreeMap<String, Comparison> = BTreeMap::new();
         for Keyed(counts, (is_during, name)) in rows {
             let slice = slices.entry(name).or_default();
             *(if is_during == 1 { &mut slice.during } else { &mut slice.before }) = counts;
         }
-        Ok(slices.into_iter().map(|(name, counts)| Slice { name, counts }).collect())
+        Ok((slices.into_iter().map(|(name, counts)| Slice { name, counts }).collect(), is_truncated))
     }
 
     async fn instances(&self, scope: &Scope<'_>) -> Result<Vec<Instance>, S::Error> {

@@ -28,6 +28,8 @@ pub(super) struct World {
     /// The seconds before and after the onset.
     pub(super) history: u32,
     pub(super) seconds: u32,
+    /// Another client, its server, and its requests per second.
+    pub(super) steady: Option<(&'static str, &'static str, f64)>,
     /// A client that sends this many more requests per second after the onset.
     pub(super) extra: Option<(&'static str, f64)>,
     /// A service that retries a call this many times after an error.
@@ -40,6 +42,7 @@ pub(super) struct World {
     pub(super) statements: Vec<Statement>,
     /// One more endpoint of `db`.
     pub(super) endpoint: Option<Slice>,
+    pub(super) are_endpoints_truncated: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -82,6 +85,7 @@ impl Default for World {
             rate: 10.0,
             history: 120,
             seconds: 57,
+            steady: None,
             extra: None,
             retries: ("", 0),
             events: vec![],
@@ -90,6 +94,7 @@ impl Default for World {
             stacks: ("", vec![]),
             statements: vec![],
             endpoint: None,
+            are_endpoints_truncated: false,
         }
     }
 }
@@ -99,11 +104,11 @@ impl World {
         let end = ONSET + self.seconds;
         let mut run = Run { fault, retries: self.retries, random: seed, observed: vec![] };
         for time in ONSET - self.history..=end {
-            for (client, rate) in
-                [("browser", self.rate)].into_iter().chain(self.extra.filter(|_| time >= ONSET))
-            {
+            let extra = self.extra.filter(|_| time >= ONSET).map(|(client, rate)| (client, "gateway", rate));
+            let clients = [Some(("browser", "gateway", self.rate)), self.steady, extra];
+            for (client, server, rate) in clients.into_iter().flatten() {
                 for _ in 0..(rate + run.random()) as u32 {
-                    run.call(time, client, "gateway");
+                    run.call(time, client, server);
                 }
             }
         }
@@ -155,6 +160,7 @@ impl World {
             changes: changes(&events, &[]),
             instances: by(|call| format!("10.0.1.{}", call.instance)).into_iter().map(instance).collect(),
             endpoints,
+            are_endpoints_truncated: self.are_endpoints_truncated,
             clients: by(|call| call.client.into()),
             hosts: self.host.iter().cloned().collect(),
             packets: self.packets.filter(|it| it.0 == service).unwrap_or_default().1,
