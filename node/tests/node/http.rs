@@ -144,6 +144,7 @@ async fn check_commands(node: &Node) {
         (&["query", "SHOW TABLES", "-o", "csv"][..], 0, "l7_flow_log"),
         (&["query", "SELECT nonsense FROM application"], 1, "nonsense"),
         (&["top", "--once"], 3, "SERVICE"),
+        (&["top"], 3, "SERVICE"),
         (&["agent", "list"], 0, "no agents"),
         (&["status"], 0, "1 of 1 nodes ready, 0 agents"),
         (&["member", "list"], 0, "NODE  NAME"),

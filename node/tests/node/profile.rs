@@ -166,6 +166,7 @@ async fn check_commands(node: &Node) {
         // These processes are not in the inventory, so their service is named after the host.
         (&["profile", "machine-1-host", "--folded"], 0, "machine-1-host;[t] shop;main 2000000"),
         (&["profile", "nobody"], 3, "no on-cpu samples for nobody"),
+        (&["profile", "nobody", "--event", "off-cpu"], 3, "profile.off_cpu = true"),
     ] {
         let (status, text) = node.ctl(arguments).await;
         assert_eq!(status, Some(code), "{arguments:?}: {text}");

@@ -114,6 +114,14 @@ export function compile(filter: string, scope: Scope): { conditions: Condition[]
   const problems: string[] = [];
   for (const { text, tag, operator, values, isNegated } of parseFilter(filter)) {
     try {
+      if (/^([!=<>]?=|!?~|<|>)$/.test(text)) {
+        throw new InvalidTerm("write tag=value without spaces, or quote it to search for it");
+      }
+      if (text === "OR" || text === "AND") {
+        throw new InvalidTerm(
+          "all terms must match; write tag=a,b for alternatives, or quote it to search for it",
+        );
+      }
       if (!values.length) throw new InvalidTerm("expected a value");
       const any = values.flatMap((value) =>
         tag ? compare(column(tag), operator.replace("!", ""), value, scope) : search(value, scope),

@@ -78,8 +78,9 @@ impl ServerHandler for Server {
         let tool = tools::TOOLS.iter().find(|tool| tool.name == name);
         let tool = tool.ok_or_else(|| ErrorData::invalid_params(format!("unknown tool {name:?}"), None))?;
         let call = async {
-            let request = tool.request(&arguments.unwrap_or_default(), clock::seconds())?;
-            tool.result(&handle_forwarded(local_routes(self.0.clone()), request).await?)
+            let values = arguments.unwrap_or_default();
+            let request = tool.request(&values, clock::seconds())?;
+            tool.result(&values, &handle_forwarded(local_routes(self.0.clone()), request).await?)
         };
         // Errors are results too, so that the assistant can correct its call.
         let result = match ctx.ct.run_until_cancelled(call).await {

@@ -110,6 +110,12 @@ impl Filter {
         self.0.iter().map(sql).collect()
     }
 
+    /// The terms that name no tag.
+    pub(super) fn free_text(&self) -> Vec<&str> {
+        let terms = self.0.iter().map(|condition| condition.text.as_str());
+        terms.filter(|text| tagged(text.trim_start_matches('-')).is_none()).collect()
+    }
+
     /// The first term that needs a tag which live requests do not have.
     pub(super) fn unsupported_live_term(&self) -> Option<&str> {
         let request = ObservedRequest::default();
@@ -215,6 +221,13 @@ fn tagged(term: &str) -> Option<(&str, &'static str, &str)> {
 
 /// `None` for a term that has no content, such as a lone minus.
 fn condition(text: &str, scope: Scope) -> Result<Option<Condition>, String> {
+    if text == "==" || SIGNS.contains(&text) {
+        return Err("write tag=value without spaces, or quote it to search for it".to_owned());
+    }
+    if matches!(text, "OR" | "AND") {
+        let hint = "all terms must match; write tag=a,b for alternatives, or quote it to search for it";
+        return Err(hint.to_owned());
+    }
     let term = text.strip_prefix('-').unwrap_or(text);
     let (tag, sign, list) = tagged(term).unwrap_or(("", "~", term));
     let values: Vec<String> = split(list, |letter| letter == ',').map(unquoted).collect();

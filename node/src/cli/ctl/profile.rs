@@ -72,10 +72,13 @@ pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     let total = data.node_values.values.first().map_or(0, |(.., total)| *total);
     if total == 0 {
         let subject = process.unwrap_or_else(|| "any process".to_owned());
+        let hint = match event {
+            Event::OnCpu => "the agent's [profile] section controls what is sampled",
+            Event::OffCpu => "off-CPU profiling is off by default: set profile.off_cpu = true on the agent",
+        };
         return Err(Failure::Degraded(format!(
             "no {} samples for {subject} in the last {}; `metaflow query \"SHOW TAG app_service VALUES \
-             FROM in_process\"` lists the processes, and the agent's [profile] section controls what is \
-             sampled",
+             FROM in_process\"` lists the processes, and {hint}",
             event.name(),
             humantime::format_duration(since)
         )));

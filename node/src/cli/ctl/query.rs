@@ -32,9 +32,15 @@ pub(crate) struct Arguments {
     pub(super) view: View,
 }
 
-pub(super) async fn run(
+pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
+    run_with_note(client, arguments, None).await
+}
+
+/// Prints `empty_note` to standard error if the result has no rows.
+pub(super) async fn run_with_note(
     client: &Client,
     Arguments { sql, db, timezone, view }: Arguments,
+    empty_note: Option<String>,
 ) -> Result<(), Failure> {
     let timezone = timezone.or_else(local_timezone).unwrap_or_default();
     let request = QueryRequest { db: db.unwrap_or_default(), sql, timezone };
@@ -42,6 +48,11 @@ pub(super) async fn run(
         let QueryResult { columns, mut values, schemas, note, partial } = client.query(&request).await?;
         if !note.is_empty() {
             metaflow_terminal::eprintln(&format_args!("note: {note}"));
+        }
+        if values.is_empty()
+            && let Some(text) = &empty_note
+        {
+            metaflow_terminal::eprintln(&format_args!("note: {text}"));
         }
         if matches!(format, Format::Table | Format::Wide) {
             for (value, schema) in values.iter_mut().flat_map(|row| row.iter_mut().zip(&schemas)) {

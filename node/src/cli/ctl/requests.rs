@@ -40,12 +40,53 @@ pub(crate) struct Arguments {
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { filter, since, limit, slowest, view } = arguments;
     let mut terms = vec![format!("time >= now() - {}", since.as_secs().min(u32::MAX.into()))];
-    terms.extend(Filter::parse(&filter, Scope::Requests)?.sql());
+    let filter = Filter::parse(&filter, Scope::Requests)?;
+    terms.extend(filter.sql());
     let order = if slowest { "duration" } else { "start_time" };
     let sql = format!(
         "SELECT {COLUMNS} FROM l7_flow_log WHERE {} AND {NOT_SPAN} ORDER BY {order} DESC \
          LIMIT 1 BY {REQUEST} LIMIT {limit}",
         terms.join(" AND ")
     );
-    query::run(client, query::Arguments { sql, db: None, timezone: None, view }).await
+    let arguments = query::Arguments { sql, db: None, timezone: None, view };
+    query::run_with_note(client, arguments, Some(empty_note(&filter, since))).await.map_err(without_position)
+}
+
+/// An empty list must not read as "no errors" when the filter has a typo.
+fn empty_note(filter: &Filter, since: Duration) -> String {
+    let hint = match filter.free_text().join(" ") {
+        words if words.is_empty() => "`metaflow top` lists the services and protocols".to_owned(),
+        words => format!("searched as free text, not as tag=value: {words}"),
+    };
+    format!("no matching requests in the last {}; {hint}", humantime::format_duration(since))
+}
+
+/// Removes the position from a query error, because it refers to SQL that the user did not write.
+fn without_position(failure: Failure) -> Failure {
+    if let Failure::Usage(text) = &failure
+        && let Some((message, rest)) = text.split_once(" (line ")
+        && let Some((_, hint)) = rest.split_once(')')
+    {
+        return Failure::Usage(format!("--filter: {message}{hint}"));
+    }
+    failure
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_list_names_the_free_text() {
+        let note =
+            |text: &str| empty_note(&Filter::parse(text, Scope::Requests).unwrap(), Duration::from_secs(900));
+        assert!(note("server=chekout").starts_with("no matching requests in the last 15m; `metaflow top`"));
+        assert!(note("server:cart -code=200 slow").ends_with("tag=value: server:cart slow"));
+    }
+
+    #[test]
+    fn errors_have_no_position_in_the_generated_sql() {
+        let failure = Failure::Usage("no tag sever (line 1, column 250); a hint".to_owned());
+        assert_eq!(without_position(failure).to_string(), "--filter: no tag sever; a hint");
+    }
 }

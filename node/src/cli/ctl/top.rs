@@ -1,6 +1,6 @@
 //! `metaflow top`: a live view of the services that are handling requests.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, io::IsTerminal, time::Duration};
 
 use clap::Args;
 use metaflow_actors::querier::top::is_name;
@@ -12,7 +12,8 @@ use super::{Client, Failure, arguments::repeat, client::warn_if_partial, print, 
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Print the table once and exit. Exits with 3 if no named service had requests.
+    /// Print the table once and exit, which is the default if the output is not a terminal. Exits with 3 if
+    /// no named service had requests.
     #[arg(long)]
     once: bool,
     /// Refresh interval.
@@ -36,7 +37,7 @@ const CALLERS_NAMED: usize = 3;
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { once, interval, seconds } = arguments;
     let request = TopRequest { seconds };
-    if !once {
+    if !once && std::io::stdout().is_terminal() {
         let screen = async || {
             let table = render(&client.call(&v1::TOP, &request).await?, true);
             Ok(table + &lag_warning(client).await.map_or_else(String::new, |text| format!("\n{text}\n")))

@@ -209,7 +209,7 @@ impl Tool {
     }
 
     /// The text for the assistant.
-    pub(super) fn result(&self, response: &ForwardResponse) -> Result<String, String> {
+    pub(super) fn result(&self, values: &JsonObject, response: &ForwardResponse) -> Result<String, String> {
         let body = serde_json::from_slice::<Value>(&response.body).ok().filter(Value::is_object);
         let mut body = match body {
             Some(body) if response.status < 300 => body,
@@ -220,6 +220,15 @@ impl Tool {
                 return Err(message.unwrap_or_else(|| text.trim()).to_owned());
             }
         };
+        // An empty diagnosis of a misspelled service would look healthy.
+        let service = Arguments { values, end: 0, seconds: 0 }.text("service");
+        let is_empty = body["services"][0].is_null() && body["findings"][0].is_null();
+        if self.name == "diagnose" && !service.is_empty() && is_empty {
+            return Err(format!(
+                "no service {service:?} had requests in the last 30 minutes; diagnose without a service \
+                 lists them"
+            ));
+        }
         (self.trim)(&mut body);
         if response.status == 206 {
             body["partial"] = "some regions did not respond".into();
@@ -330,6 +339,20 @@ mod tests {
         assert!(path.ends_with("?query=a&start=2700&end=3601&step=30&limit=3"), "{path}");
         let body = json!({ "data": "x".repeat(RESULT_BYTES_MAX) }).to_string().into_bytes();
         let response = ForwardResponse { status: 200, body, ..ForwardResponse::default() };
-        assert!(logs.result(&response).unwrap_err().ends_with("lower the limit"));
+        assert!(logs.result(&JsonObject::new(), &response).unwrap_err().ends_with("lower the limit"));
+    }
+
+    #[test]
+    fn diagnosing_an_unknown_service_is_an_error() {
+        let diagnose = TOOLS.iter().find(|tool| tool.name == "diagnose").unwrap();
+        let check = |values: Value, services: Value| {
+            let body = json!({ "findings": [], "services": services }).to_string().into_bytes();
+            let response = ForwardResponse { status: 200, body, ..ForwardResponse::default() };
+            diagnose.result(values.as_object().unwrap(), &response)
+        };
+        let error = check(json!({ "service": "chekout" }), json!([])).unwrap_err();
+        assert!(error.starts_with("no service \"chekout\" had requests"), "{error}");
+        check(json!({ "service": "cart" }), json!([{ "service": "cart" }])).unwrap();
+        check(json!({}), json!([])).unwrap();
     }
 }
