@@ -169,7 +169,7 @@ impl Metrics {
         if problem.is_empty() && self.is_displaced.load(Ordering::Relaxed) {
             return "another agent on this host uses eBPF, so this one captures only packets".to_owned();
         }
-        // This one is permanent on some hosts, and a fault takes precedence over losses in the agent's status.
+        // This one can be permanent, and a fault would hide losses in the agent's status.
         if problem.is_empty() && self.lacks_ebpf.load(Ordering::Relaxed) && self.recent_loss().is_empty() {
             return "eBPF is unavailable, so this agent captures only packets: run `metaflow-agent \
                     capabilities` on its host, or set ebpf.enabled = \"off\""

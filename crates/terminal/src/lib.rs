@@ -35,6 +35,11 @@ pub fn escape_line(text: &str) -> Cow<'_, str> {
     escape(text, |_| false)
 }
 
+/// Whether standard output is a terminal.
+pub fn is_interactive() -> bool {
+    io::stdout().is_terminal()
+}
+
 /// Writes a message to standard error. A closed pipe is ignored, because there is nowhere to report it.
 pub fn eprintln(message: &dyn Display) {
     writeln!(io::stderr(), "{}", escape_text(&message.to_string())).ok();

@@ -1,6 +1,6 @@
 //! `metaflow top`: a live view of the services that are handling requests.
 
-use std::{collections::BTreeSet, io::IsTerminal, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use metaflow_actors::querier::top::is_name;
@@ -37,7 +37,7 @@ const CALLERS_NAMED: usize = 3;
 pub(super) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
     let Arguments { once, interval, seconds } = arguments;
     let request = TopRequest { seconds };
-    if !once && std::io::stdout().is_terminal() {
+    if !once && metaflow_terminal::is_interactive() {
         let screen = async || {
             let table = render(&client.call(&v1::TOP, &request).await?, true);
             Ok(table + &lag_warning(client).await.map_or_else(String::new, |text| format!("\n{text}\n")))
