@@ -77,7 +77,7 @@ async fn rollups_count_resent_spans_once() {
     let mut progress = RollupProgress::default();
     assert_eq!(store.roll_up(&mut progress).await.unwrap(), 1);
     assert_eq!(store.roll_up(&mut progress).await.unwrap(), 0);
-    let rows = "SELECT sum(request), max(rrt_histogram) FROM flow_metrics.`application_map.1h`";
+    let rows = "SELECT sum(request), min(rrt_histogram) FROM flow_metrics.`application_map.1h`";
     assert_eq!(cell(&store, rows).await, "20 1535");
     engine.stop().await;
 }

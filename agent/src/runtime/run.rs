@@ -76,9 +76,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         plugins: Plugins::local(&config.plugins)?.with_remote(&config),
     };
     let process = Process::start(config, control, start)?;
-    process.shedding.set(initial_level(&process.config));
-    let lacks_ebpf = ebpf.is_none() && process.config.ebpf.enabled != Enabled::Off;
-    process.metrics.lacks_ebpf.store(lacks_ebpf, Ordering::Relaxed);
+    set_initial_state(&process, ebpf.is_some());
     // Keep publishing the inventory until the sender exits, so that a node that connects late still receives
     // it.
     let stop_inventory = CancellationToken::new();
@@ -122,6 +120,12 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let status = finish(process, inventory_thread, stop_inventory).await?;
     captured.inspect_err(|error| watchdog::fail(format!("{error:#}")))?;
     watched.map(|()| status)
+}
+
+fn set_initial_state(process: &Process, has_ebpf: bool) {
+    process.shedding.set(initial_level(&process.config));
+    let lacks_ebpf = !has_ebpf && process.config.ebpf.enabled != Enabled::Off;
+    process.metrics.lacks_ebpf.store(lacks_ebpf, Ordering::Relaxed);
 }
 
 fn feed(process: &Process, server_ports: Vec<u16>, sees_processes: bool) -> anyhow::Result<Feed> {

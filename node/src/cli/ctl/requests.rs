@@ -80,7 +80,7 @@ mod tests {
     fn an_empty_list_names_the_free_text() {
         let note =
             |text: &str| empty_note(&Filter::parse(text, Scope::Requests).unwrap(), Duration::from_secs(900));
-        assert!(note("server=chekout").starts_with("no matching requests in the last 15m; `metaflow top`"));
+        assert!(note("server=billing").starts_with("no matching requests in the last 15m; `metaflow top`"));
         assert!(note("server:cart -code=200 slow").ends_with("tag=value: server:cart slow"));
     }
 

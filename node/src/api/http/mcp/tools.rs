@@ -350,8 +350,8 @@ mod tests {
             let response = ForwardResponse { status: 200, body, ..ForwardResponse::default() };
             diagnose.result(values.as_object().unwrap(), &response)
         };
-        let error = check(json!({ "service": "chekout" }), json!([])).unwrap_err();
-        assert!(error.starts_with("no service \"chekout\" had requests"), "{error}");
+        let error = check(json!({ "service": "billing" }), json!([])).unwrap_err();
+        assert!(error.starts_with("no service \"billing\" had requests"), "{error}");
         check(json!({ "service": "cart" }), json!([{ "service": "cart" }])).unwrap();
         check(json!({}), json!([])).unwrap();
     }
