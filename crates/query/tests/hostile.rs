@@ -161,7 +161,7 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          checksum step balances first last matched change it row rows keys span spans span_keys \
          LEFT INNER CROSS FULL SEMI ANTI QUALIFY ROWS NULLS FIRST INTERSECT EXCEPT REPLACE materialize \
          toUInt16 toIPv6OrDefault fromUnixTimestamp64Micro toIntervalDay k v \
-         USING toDate day reinterpretAsUInt64 hasAny observed reported";
+         USING toDate day reinterpretAsUInt64 hasAny observed reported batch arrayPopFront";
     let Ok(Compiled::Catalog { rows, .. }) = compile("SHOW FUNCTIONS", &REQUEST) else { panic!("no list") };
     let functions = rows.iter().filter_map(|row| match &row[0] {
         Value::Text(name) => Some(name.as_str()),
