@@ -429,8 +429,8 @@ fn long_lists_and_chains_are_accepted() {
     assert!(compiled(&text).unwrap().contains("'pod-2999'"));
     let chain: Vec<String> = (0..300).map(|number| format!("server_port = {number}")).collect();
     let sql = compiled(&format!("SELECT Count(row) FROM l7_flow_log WHERE {}", chain.join(" OR "))).unwrap();
-    // Conditions on servers also apply to the rows that sides are compared by, and to those for spans.
-    assert_eq!(sql.matches(" OR (server_port = ").count(), 3 * 299);
+    // Conditions on servers also apply to the subqueries that compare sides, spans and resent batches.
+    assert_eq!(sql.matches(" OR (server_port = ").count(), 4 * 299);
 }
 
 /// A sum of `count` terms in balanced brackets, which is shallow however long it is.
