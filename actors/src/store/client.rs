@@ -118,8 +118,7 @@ impl Client {
             .with_setting("min_insert_block_size_bytes", "0")
             .with_setting("max_insert_threads", "1")
             .with_setting("max_partitions_per_insert_block", "1")
-            // The engine can commit a part with empty files if the disk runs out while it is written. Without
-            // new parts, no merges start either.
+            // Dropping a partition needs some space too.
             .with_setting("min_free_disk_bytes_to_perform_insert", INSERT_FREE_BYTES_MIN.to_string())
             // An error after the response has started would be mistaken for success.
             .with_setting("wait_end_of_query", "1")

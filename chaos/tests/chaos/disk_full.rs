@@ -4,12 +4,13 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use metaflow_actors::store::{Store, embedded};
 use metaflow_agent::export::spool::{Config, Spool};
 use metaflow_chaos::{check_ledger, disk::SmallDisk, now_seconds, stored_batches};
 use metaflow_cluster_tests::{
     corpus,
     ledger::{LedgerAgent, request_batch},
-    process::{Node, Replay, tail},
+    process::{Node, Replay, binary, tail},
     wait_for,
 };
 
@@ -122,13 +123,35 @@ async fn full_data_disk_loses_no_acknowledged_row_as_root() -> Result<()> {
     check_recovery(&Case {
         mount_point: "data",
         bytes: 256 << 20,
-        // Needed because ClickHouse has been seen to acknowledge parts with empty files after losing the
-        // disk's last free page.
         keep_free: "64MiB",
         errors: None,
         health: "is nearly full",
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn merge_that_runs_out_of_space_keeps_its_source_parts_as_root() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let _disk = SmallDisk::mount(dir.path(), 32 << 20)?;
+    let config = embedded::Config::new(binary("metaflow"), embedded::find_library(None)?, dir.path().into());
+    let engine = embedded::Engine::start(config).await?;
+    let store = Store::embedded(&engine, 1);
+    for sql in [
+        "CREATE DATABASE flow_log",
+        "CREATE TABLE flow_log.ones (n UInt64) ENGINE = MergeTree ORDER BY n",
+        "INSERT INTO flow_log.ones SELECT arrayJoin(arrayWithConstant(1000, 1)) \
+         FROM (SELECT arrayJoin(range(8000)))",
+        // The engine reserves space by the size of the compressed sources, but then writes 64 MB.
+        "ALTER TABLE flow_log.ones MODIFY COLUMN n CODEC(NONE)",
+    ] {
+        store.rows(sql).await?;
+    }
+    let merged = store.rows("OPTIMIZE TABLE flow_log.ones FINAL").await;
+    ensure!(matches!(&merged, Err(error) if error.to_string().contains("fsync")), "the merge: {merged:?}");
+    let sum = store.rows("SELECT sum(n) FROM flow_log.ones").await?;
+    ensure!(sum == [["8000000"]], "{sum:?}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

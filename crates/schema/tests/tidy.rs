@@ -110,6 +110,7 @@ const UNSAFE: &[&str] = &[
     "agent/src/runtime/heap.rs",
     "agent/src/runtime/scheduling.rs",
     "crates/plugin-sdk/src/export.rs",
+    "node/src/server/engine/failed_writes.rs",
     "node/src/server/engine/front.rs",
     "node/src/server/engine/library.rs",
     "node/src/cluster/membership/loopback.rs",
