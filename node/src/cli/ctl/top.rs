@@ -26,7 +26,7 @@ pub(crate) struct Arguments {
 }
 
 const HEADER: [&str; 8] = ["SERVICE", "PROTOCOL", "REQ/S", "ERRORS", "PENDING", "P50", "P95", "CALLERS"];
-/// Number of rows that fit on a typical terminal.
+/// Number of rows that fit on a typical terminal. A table that is printed once is complete.
 const ROWS_MAX: usize = 40;
 /// Nodes normally store rows within this time.
 const LAG_SECONDS_MAX: u64 = 5;
@@ -64,8 +64,9 @@ async fn lag_warning(client: &Client) -> Option<String> {
         .then(|| format!("warning: storage is {seconds} s behind, so rates are too low"))
 }
 
-fn render(TopResponse { seconds, services, partial }: &TopResponse, with_title: bool) -> String {
-    let hidden = services.len().saturating_sub(ROWS_MAX);
+fn render(TopResponse { seconds, services, partial }: &TopResponse, is_screen: bool) -> String {
+    let shown = if is_screen { ROWS_MAX } else { services.len() };
+    let hidden = services.len().saturating_sub(shown);
     let row = |service: &ServiceStats| {
         let if_parsed = |text: String| if service.is_unparsed { "-".to_owned() } else { text };
         vec![
@@ -79,9 +80,9 @@ fn render(TopResponse { seconds, services, partial }: &TopResponse, with_title: 
             callers(&service.callers),
         ]
     };
-    let rows: Vec<Vec<String>> = services.iter().take(ROWS_MAX).map(row).collect();
+    let rows: Vec<Vec<String>> = services.iter().take(shown).map(row).collect();
     let mut out = String::new();
-    if with_title {
+    if is_screen {
         out.push_str(&format!("MetaFlow: services in the last {seconds} s\n\n"));
         // Each refresh clears the screen, including standard error.
         out.extend(partial.iter().map(|partial| format!("warning: {}\n\n", partial.message)));
