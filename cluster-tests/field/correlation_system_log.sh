@@ -8,7 +8,8 @@ serve_as() {
 }
 
 is_named() {
-    curl -s -o /dev/null "127.0.0.1:$2/"
+    # As slow as usual, because these requests count towards the usual latency.
+    curl -s -o /dev/null "127.0.0.1:$2/wait=0.5"
     has_rows "SELECT pid_1 FROM l7_flow_log WHERE auto_service_1 = '$1.py' LIMIT 1"
 }
 

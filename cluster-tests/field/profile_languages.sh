@@ -34,7 +34,8 @@ END
 function priceBasket() { let sum = 0; for (let n = 0; n < 1e7; n++) sum = (sum + n % 7) | 0; return sum; }
 while (process.cpuUsage().user < 3e6) globalThis.total = priceBasket();
 END
-    cp plain.js flagged.js
+    # A perf map can only be read while its process runs, and a busy agent is some seconds behind.
+    { cat plain.js && echo 'setTimeout(() => {}, 10_000);'; } >flagged.js
     cat >Burn.java <<'END'
 class Burn {
     static volatile long total;

@@ -222,6 +222,7 @@ verb_field() {
         cat "$DEMO/results/$name.diff"
         print_notes "$name"
     done
+    ((${#remaining[@]} == 0)) || metaflow doctor --problems || true
     ((${#remaining[@]} == 0)) || fail "${#remaining[@]} of ${#names[@]} cases" "< is expected, > is actual"
     say "all ${#names[@]} cases passed"
 }
