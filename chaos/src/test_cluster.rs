@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use metaflow_cluster_tests::{
     network::{Network, SlowLink},
-    process::{Node, tail},
+    process::{Node, tail, upgraded_binary},
     store_proxy::Proxy,
     store_server::StoreServer,
 };
@@ -270,7 +270,10 @@ impl<'a> TestCluster<'a> {
                 self.was_full[*node] = self.full[*node];
                 self.nodes[*node].spawn()
             }
-            Fault::Restart { node } => self.nodes[*node].restart().await,
+            Fault::Restart { node } => {
+                self.nodes[*node].set_program(upgraded_binary("metaflow"));
+                self.nodes[*node].restart().await
+            }
             Fault::Stop { node } => self.nodes[*node].signal(Signal::CONT),
             Fault::StoreStop { region } => self.stores[*region].signal(Signal::CONT),
             Fault::StoreKill { region } => self.stores[*region].spawn(),

@@ -20,6 +20,8 @@ pub const CONTAINER: &str = "nsenter --net=/proc/$(cat container)/ns/net";
 
 /// A shell that runs as the host's init process. All of the host's processes die with it.
 pub struct Host {
+    /// The binary that `start_agent` runs.
+    pub agent_program: PathBuf,
     dir: PathBuf,
     shell: Child,
     input: ChildStdin,
@@ -43,7 +45,7 @@ impl Host {
             .spawn()?;
         let input = shell.stdin.take().context("no stdin")?;
         let output = BufReader::new(shell.stdout.take().context("no stdout")?);
-        let mut host = Self { dir, shell, input, output };
+        let mut host = Self { agent_program: binary("metaflow-agent"), dir, shell, input, output };
         host.run(&format!("hostname {name}"))?;
         Ok(host)
     }
@@ -81,7 +83,7 @@ impl Host {
              true\nebpf.enabled = \"off\"\n{more}\n"
         );
         std::fs::write(self.dir.join("agent.toml"), text)?;
-        self.spawn(&format!("{} --config agent.toml", binary("metaflow-agent").display()))?;
+        self.spawn(&format!("{} --config agent.toml", self.agent_program.display()))?;
         self.run("agent=$!").map(drop)
     }
 

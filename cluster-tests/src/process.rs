@@ -28,6 +28,13 @@ pub fn binary(name: &str) -> PathBuf {
     path
 }
 
+/// The binary that a process runs after a chaos test restarts it: the one in the directory
+/// `METAFLOW_TEST_UPGRADE_TO` if that is set, and otherwise the same as before.
+pub fn upgraded_binary(name: &str) -> PathBuf {
+    std::env::var_os("METAFLOW_TEST_UPGRADE_TO")
+        .map_or_else(|| binary(name), |dir| Path::new(&dir).join(name))
+}
+
 /// Where a process runs: in the test's network namespace, or in another one on this machine.
 #[derive(Debug, Clone)]
 pub struct Location {

@@ -8,7 +8,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use metaflow_cluster_tests::{hosts::Host, network::Network, process::Node, wait_for};
+use metaflow_cluster_tests::{
+    hosts::Host,
+    network::Network,
+    process::{Node, upgraded_binary},
+    wait_for,
+};
 
 use super::ledger::Request;
 use crate::plan::{Plan, REGIONS};
@@ -85,7 +90,9 @@ impl Hosts {
 
     /// Waits until a signaled agent has exited, and starts it again.
     pub(crate) fn restart_agent(&mut self, number: usize) -> Result<()> {
-        self.hosts[number].host.run("wait $agent 2>/dev/null || true")?;
+        let host = &mut self.hosts[number].host;
+        host.run("wait $agent 2>/dev/null || true")?;
+        host.agent_program = upgraded_binary("metaflow-agent");
         self.start_agent(number)
     }
 

@@ -38,7 +38,7 @@ fn requests_count_once_through_partitions_and_agent_restarts_as_root() -> Result
     Ok(())
 }
 
-/// The procedure in docs/upgrades.md.
+/// The procedure in docs/upgrades.md. Set `METAFLOW_TEST_UPGRADE_TO` to a directory with newer binaries.
 #[test]
 fn requests_count_once_through_a_rolling_upgrade_as_root() -> Result<()> {
     let steps = [
