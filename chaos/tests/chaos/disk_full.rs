@@ -137,16 +137,15 @@ async fn merge_that_runs_out_of_space_keeps_its_source_parts_as_root() -> Result
     let config = embedded::Config::new(binary("metaflow"), embedded::find_library(None)?, dir.path().into());
     let engine = embedded::Engine::start(config).await?;
     let store = Store::embedded(&engine, 1);
-    for sql in [
-        "CREATE DATABASE flow_log",
-        "CREATE TABLE flow_log.ones (n UInt64) ENGINE = MergeTree ORDER BY n",
-        "INSERT INTO flow_log.ones SELECT arrayJoin(arrayWithConstant(1000, 1)) \
-         FROM (SELECT arrayJoin(range(8000)))",
-        // The engine reserves space by the size of the compressed sources, but then writes 64 MB.
-        "ALTER TABLE flow_log.ones MODIFY COLUMN n CODEC(NONE)",
-    ] {
-        store.rows(sql).await?;
+    store.rows("CREATE DATABASE flow_log").await?;
+    let without_background_merges = "CREATE TABLE flow_log.ones (n UInt64) ENGINE = MergeTree ORDER BY n \
+        SETTINGS max_bytes_to_merge_at_max_space_in_pool = 0";
+    store.rows(without_background_merges).await?;
+    for _ in 0..8 {
+        store.rows("INSERT INTO flow_log.ones SELECT arrayJoin(arrayWithConstant(1000000, 1))").await?;
     }
+    // The engine reserves space by the size of the compressed sources, but then writes 64 MB.
+    store.rows("ALTER TABLE flow_log.ones MODIFY COLUMN n CODEC(NONE)").await?;
     let merged = store.rows("OPTIMIZE TABLE flow_log.ones FINAL").await;
     ensure!(matches!(&merged, Err(error) if error.to_string().contains("fsync")), "the merge: {merged:?}");
     let sum = store.rows("SELECT sum(n) FROM flow_log.ones").await?;
