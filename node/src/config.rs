@@ -149,10 +149,6 @@ pub struct Ingest {
     /// `status` and `doctor` fail if a batch has waited this long to be stored.
     #[serde(with = "humantime_serde")]
     pub lag_max: Duration,
-    /// How long rows are buffered for one insert, unless their block fills up. On a quiet node, most CPU time
-    /// is the fixed cost of inserts.
-    #[serde(with = "humantime_serde")]
-    pub flush_interval: Duration,
 }
 
 /// Limits for third-party telemetry.
@@ -321,11 +317,7 @@ impl Default for Query {
 
 impl Default for Ingest {
     fn default() -> Self {
-        Self {
-            future_max: Duration::from_secs(86_400),
-            lag_max: Duration::from_secs(30),
-            flush_interval: Duration::from_secs(1),
-        }
+        Self { future_max: Duration::from_secs(86_400), lag_max: Duration::from_secs(30) }
     }
 }
 
@@ -424,9 +416,6 @@ fn check(config: &Config) -> anyhow::Result<()> {
         ingest.future_max.as_secs() >= 60,
         "ingest.future_max is below 1m: current rows could be refused"
     );
-    // Queries take rows to be complete after less than half a minute, part of which they spend in the agent.
-    ensure!((1..=10).contains(&ingest.flush_interval.as_secs()), "ingest.flush_interval must be 1s to 10s");
-    ensure!(ingest.flush_interval <= ingest.lag_max, "ingest.lag_max must be at least ingest.flush_interval");
     ensure!(receivers.decoders.get() <= 1_024, "receivers.decoders must be 1 to 1024");
     sinks.check(exporters, *insecure)?;
     ensure!(wal.size_max.0 >= 64 * MIB, "wal.size_max must be at least 64MiB");

@@ -85,8 +85,6 @@ fn errors_name_the_unknown_or_unsafe_key() {
         ("query.timeout = '0s'", "query.timeout"),
         ("query.memory = '1MiB'", "query.memory"),
         ("memory.budget = '1MiB'", "memory.budget"),
-        ("ingest.flush_interval = '1m'", "ingest.flush_interval"),
-        ("ingest = { flush_interval = '10s', lag_max = '5s' }", "ingest.lag_max"),
         ("wal.size_max = '1 banana'", "size_max"),
         ("retention.log = '1d'", "retention.log,"),
         ("retention.logs = '12h'", "retention.logs"),

@@ -93,8 +93,7 @@ impl Pipeline {
         let again = ingester.replay_callback();
         let before_insert = before_insert(dictionary.clone(), store.clone());
         let (exporters, routes) = Exporters::start(config, &store, &before_insert)?;
-        let age_max = config.ingest.flush_interval;
-        let writer = writer::Config { is_shared, age_max, ..writer::Config::default() };
+        let writer = writer::Config { is_shared, ..writer::Config::default() };
         let id_ranges = store.id_ranges(node_id);
         let resources = resources::copy_to_store(controller.resources().clone(), store.clone());
         // Must run before any row is labeled.
