@@ -150,8 +150,8 @@ fn server(dir: &Path, limits: &Limits, clusters: &str) -> String {
     };
     // The caches are a tenth of the engine's defaults, which are made for servers; the pools likewise. The
     // port is shared with its reservation (`port.rs`). Damaged parts never prevent a start: they are
-    // detached, and the node reports them. Merges are synced, because only that reveals a failed write (the
-    // engine's `failed_writes`).
+    // detached, and the node reports them. All parts are synced, because only that reveals a failed write
+    // (the engine's `failed_writes`).
     format!(
         "<clickhouse>
 <users_config>{users}</users_config>
@@ -176,6 +176,7 @@ fn server(dir: &Path, limits: &Limits, clusters: &str) -> String {
 <max_concurrent_queries>100</max_concurrent_queries>
 <shutdown_wait_unfinished>1</shutdown_wait_unfinished>
 <merge_tree>
+<fsync_after_insert>1</fsync_after_insert>
 <min_rows_to_fsync_after_merge>1</min_rows_to_fsync_after_merge>
 <max_suspicious_broken_parts>1000000</max_suspicious_broken_parts>
 <max_suspicious_broken_parts_bytes>1000000000000000</max_suspicious_broken_parts_bytes>
