@@ -144,7 +144,9 @@ field_start() {
     field_mariadb
     start_node
     SYSLOG=$(free_port 25514)
-    AGENT_SETTINGS=$(printf '[logs]\nsyslog = ["127.0.0.1:%s"]' "$SYSLOG") start_agent
+    # The debug agent would reach the default limit while many programs start, and then skip connections.
+    AGENT_SETTINGS=$(printf '%s\n' '[limits]' 'cpu_percent_max = 1000' '[logs]' \
+        "syslog = [\"127.0.0.1:$SYSLOG\"]") start_agent
     wait_for_port "$POSTGRES" "$MARIADB"
     # Wait until the agent captures a request before starting the test traffic.
     serve 28000
@@ -222,7 +224,10 @@ verb_field() {
         cat "$DEMO/results/$name.diff"
         print_notes "$name"
     done
-    ((${#remaining[@]} == 0)) || metaflow doctor --problems || true
-    ((${#remaining[@]} == 0)) || fail "${#remaining[@]} of ${#names[@]} cases" "< is expected, > is actual"
+    if ((${#remaining[@]})); then
+        grep -E 'WARN|ERROR' "$DEMO/log/agent" | tail -n 20 || true
+        metaflow doctor --problems || true
+        fail "${#remaining[@]} of ${#names[@]} cases" "< is expected, > is actual"
+    fi
     say "all ${#names[@]} cases passed"
 }
