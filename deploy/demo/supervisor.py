@@ -144,6 +144,10 @@ def switch(before, after):
         limit_memory("cart")
     Path("incident.new").write_text(after)
     os.rename("incident.new", "incident")
+    # Otherwise it would keep what it has leaked, and could be killed minutes later.
+    if before == "oom":
+        stop("cart")
+        start("cart")
 
 
 def supervise():
