@@ -3,11 +3,9 @@
 import { preferences } from "../state/preferences.svelte";
 import type { Time } from "../state/url";
 import { get, query, type Row } from "./client";
+import type { Condition } from "./conditions";
 import { quoted } from "./filter";
-import type { State } from "./services";
 import { where } from "./statement";
-
-export type Condition = "down" | "failing" | "slow" | "no_data" | "healthy";
 
 export interface Finding {
   summary: string;
@@ -30,15 +28,6 @@ export interface Change {
   kind: "out_of_memory" | "crash" | "signal" | "deployment" | "restart";
   text: string;
 }
-
-/** The worst first. `light` is the indicator's color. */
-export const CONDITIONS: Record<Condition, { name: string; light: State | "unknown"; about: string }> = {
-  down: { name: "down", light: "failing", about: "Is being called, but responds to nothing" },
-  failing: { name: "failing", light: "failing", about: "Has more errors or timeouts than usual" },
-  slow: { name: "slow", light: "errors", about: "Takes at least twice as long as usual" },
-  no_data: { name: "no data", light: "unknown", about: "Its steady requests have ended" },
-  healthy: { name: "healthy", light: "fine", about: "Is like in its recent past" },
-};
 
 /** The node remembers a dead service for this long. */
 const REMEMBERED_SECONDS = 86_400;
@@ -70,11 +59,15 @@ GROUP BY client, server ORDER BY requests DESC LIMIT ${10 * MISSING_MAX}`;
   return (await query(sql, signal)).rows;
 }
 
-/** The calls to services that are down. A map is still useful without them, so this does not fail. */
-export const deadCalls = (time: Time, filter: string, signal: AbortSignal) =>
-  diagnose(time, signal)
-    .then((diagnosis) => formerCalls(diagnosis, ["down"], filter, signal))
-    .catch((): Row[] => []);
+/** The services' health, and the calls to those that are down. Never fails: a map is useful without. */
+export async function healthForMap(time: Time, filter: string, signal: AbortSignal) {
+  try {
+    const diagnosis = await diagnose(time, signal);
+    return { services: diagnosis.services, dead: await formerCalls(diagnosis, ["down"], filter, signal) };
+  } catch {
+    return undefined;
+  }
+}
 
 /** Splits a sentence at its backticks. The parts at odd positions are code. */
 export const parts = (sentence: string) => sentence.split("`");

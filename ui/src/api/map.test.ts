@@ -84,3 +84,14 @@ test("a box's kind follows from its protocol", () => {
     "external DNS",
   ]);
 });
+
+test("a slow service is marked although it has no errors", () => {
+  const rows = [call("shop", "postgres")];
+  const { boxes } = buildGraph({ columns: [], rows, notes: [] }, false, [
+    { service: "postgres", state: "slow" },
+  ]);
+  expect(boxes).toMatchObject([
+    { name: "shop", state: "fine" },
+    { name: "postgres", state: "errors", role: "slow" },
+  ]);
+});

@@ -2,6 +2,8 @@
 
 import type { Time } from "../state/url";
 import type { QueryResult, Row } from "./client";
+import { CONDITIONS } from "./conditions";
+import type { Diagnosis } from "./diagnosis";
 import { known, number, stateOf, text, type State } from "./services";
 import { REQUESTS, source, where } from "./statement";
 
@@ -48,7 +50,7 @@ const PROTOCOLS: [Kind, string[]][] = [
 export interface Box {
   name: string;
   kind: Kind;
-  /** The kind in words, such as "Redis cache". */
+  /** The kind in words, such as "Redis cache", or the condition of an unhealthy service. */
   role: string;
   /** Inbound requests per second, or outbound if there are none. */
   rate: number;
@@ -104,7 +106,11 @@ GROUP BY client, server ORDER BY requests DESC LIMIT ${CALLS_MAX}`;
 /**
  * Builds the graph from the busiest calls, up to the box limit. `onlyErrors` keeps only calls with errors.
  */
-export function buildGraph({ rows, notes }: QueryResult, onlyErrors: boolean): Graph {
+export function buildGraph(
+  { rows, notes }: QueryResult,
+  onlyErrors: boolean,
+  health: Diagnosis["services"] = [],
+): Graph {
   const calls = rows.map(call).filter(({ errors }) => !onlyErrors || errors > 0);
   const all = new Set(calls.flatMap(({ client, server }) => [client, server])).size;
   const drawn = new Set<string>();
@@ -113,7 +119,8 @@ export function buildGraph({ rows, notes }: QueryResult, onlyErrors: boolean): G
     if (drawn.size + more <= BOXES_MAX) drawn.add(client).add(server);
   }
   const shown = calls.filter(({ client, server }) => drawn.has(client) && drawn.has(server));
-  return { boxes: [...drawn].map((name) => box(name, shown)), calls: shown, all, notes };
+  const boxes = [...drawn].map((name) => withHealth(box(name, shown), health));
+  return { boxes, calls: shown, all, notes };
 }
 
 function call(row: Row): Call {
@@ -141,6 +148,13 @@ function box(name: string, calls: Call[]): Box {
   // Use the worst state among significant callers, so that one minor caller does not color the service.
   const worst = served.filter((call) => call.rate >= rate / 20).map(({ state }) => RANKS.indexOf(state));
   return { name, ...kindOf(name, served[0]?.protocol), rate, errors, state: RANKS[Math.max(0, ...worst)]! };
+}
+
+/** A service can be slow, or have just begun to fail, while its errors in the time range look fine. */
+function withHealth(box: Box, health: Diagnosis["services"]): Box {
+  const { name, light } = CONDITIONS[health.find(({ service }) => service === box.name)?.state ?? "healthy"];
+  if (light === "fine" || light === "unknown") return box;
+  return { ...box, role: name, state: RANKS.indexOf(light) > RANKS.indexOf(box.state) ? light : box.state };
 }
 
 /** Classifies a box by the protocol of its busiest caller, if it has one. */

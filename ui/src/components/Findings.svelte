@@ -1,6 +1,7 @@
 <!-- The causes of the current problems, each in one sentence with links to the evidence. -->
 <script lang="ts">
-  import { CONDITIONS, parts, type Finding } from "../api/diagnosis";
+  import { CONDITIONS } from "../api/conditions";
+  import { parts, type Finding } from "../api/diagnosis";
   import { serviceLink } from "../state/view.svelte";
 
   let { findings }: { findings: Finding[] } = $props();

@@ -106,6 +106,12 @@
     gap: 8px 12px;
     margin-bottom: 12px;
   }
+  th {
+    width: 40%;
+    max-width: 0;
+    overflow: hidden;
+    text-overflow: ellipsis;
+  }
   .bar {
     width: 40%;
   }

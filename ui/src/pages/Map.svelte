@@ -3,7 +3,7 @@
   import ServiceMap from "../charts/ServiceMap.svelte";
   import { query } from "../api/client";
   import { withDeadCalls } from "../api/deadCalls";
-  import { deadCalls } from "../api/diagnosis";
+  import { healthForMap } from "../api/diagnosis";
   import { createResource } from "../api/resource.svelte";
   import {
     ATTRIBUTES,
@@ -29,17 +29,15 @@
     const range = clock.settled(time);
     const onlyErrors = view.get("only") === "errors";
     const wanted = groupByKey(view.get("group"));
-    const dead = deadCalls(time, filter, signal);
+    const pending = healthForMap(time, filter, signal);
     const counts = (await query(countStatement(time, filter), signal)).rows[0];
     const group = wanted ?? defaultGroup(counts);
     const data = await query(callsStatement(group, time, filter), signal);
+    const health = group.key === "service" ? await pending : undefined;
     return {
       group,
       groups: availableGroups(counts, group),
-      ...buildGraph(
-        withDeadCalls(withRates(data, range), group.key === "service" ? await dead : []),
-        onlyErrors,
-      ),
+      ...buildGraph(withDeadCalls(withRates(data, range), health?.dead ?? []), onlyErrors, health?.services),
     };
   });
 

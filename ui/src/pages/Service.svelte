@@ -3,7 +3,8 @@
   import Chart from "../charts/Chart.svelte";
   import { amount, duration, percent } from "../format";
   import { query } from "../api/client";
-  import { CONDITIONS, diagnose } from "../api/diagnosis";
+  import { CONDITIONS } from "../api/conditions";
+  import { diagnose } from "../api/diagnosis";
   import { createResource } from "../api/resource.svelte";
   import { term, withTerm } from "../api/filter";
   import * as logs from "../api/logs";

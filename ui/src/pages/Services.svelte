@@ -3,7 +3,8 @@
   import Sparkline from "../charts/Sparkline.svelte";
   import { amount, duration, percent } from "../format";
   import { query, type QueryResult } from "../api/client";
-  import { CONDITIONS, diagnose, formerCalls, type Condition } from "../api/diagnosis";
+  import { CONDITIONS, type Condition } from "../api/conditions";
+  import { diagnose, formerCalls } from "../api/diagnosis";
   import { createResource } from "../api/resource.svelte";
   import { latencyAccuracy, services, statements, type Service } from "../api/services";
   import ResourceView from "../components/ResourceView.svelte";
