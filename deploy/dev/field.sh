@@ -144,9 +144,7 @@ field_start() {
     field_mariadb
     start_node
     SYSLOG=$(free_port 25514)
-    # The debug agent would reach the default limit while many programs start, and then skip connections.
-    AGENT_SETTINGS=$(printf '%s\n' '[limits]' 'cpu_percent_max = 1000' '[logs]' \
-        "syslog = [\"127.0.0.1:$SYSLOG\"]") start_agent
+    AGENT_SETTINGS=$(printf '[logs]\nsyslog = ["127.0.0.1:%s"]' "$SYSLOG") start_agent
     wait_for_port "$POSTGRES" "$MARIADB"
     # Wait until the agent captures a request before starting the test traffic.
     serve 28000
