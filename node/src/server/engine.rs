@@ -89,7 +89,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<u8> {
     // The engine serves while it waits for the end of the second file.
     engine_arguments
         .extend(["--queries-file", &start.to_string_lossy(), "/proc/self/fd/0"].map(str::to_owned));
-    failed_writes::fail_the_next_sync();
+    failed_writes::enable();
     let library = library::load(&library)?;
     front::start(&data, http_port, native_port)
         .with_context(|| format!("failed to listen on port {http_port}"))?;

@@ -2,8 +2,8 @@
 //!
 //! Unlike a ClickHouse server, libchdb ignores errors of `write` (`WriteBufferFromFileDescriptor::nextImpl`).
 //! On a full disk, it would replace good parts with one that has truncated files. It does check `fdatasync`,
-//! which it calls for every part and table definition. So this module overrides `write`, and after a failure
-//! replaces the file descriptor with one that cannot be synced.
+//! which our configuration makes it call for every part. So this module overrides `write`, and after a
+//! failure replaces the file descriptor with one that cannot be synced.
 #![allow(unsafe_code, reason = "overrides a function of the C library")]
 
 use std::{
@@ -14,7 +14,7 @@ use std::{
 /// The override is linked into the whole program, but only acts in the engine's process.
 static IS_ENGINE: AtomicBool = AtomicBool::new(false);
 
-pub(super) fn fail_the_next_sync() {
+pub(super) fn enable() {
     IS_ENGINE.store(true, Ordering::Relaxed);
 }
 
