@@ -18,7 +18,7 @@ build_quickly() {
     verb_engine >"$CACHE/engine.log" 2>&1 &
     local fetching=$!
     setup_rocksdb
-    say "build (into $CARGO_TARGET_DIR; a few minutes the first time)"
+    say "build (into $CARGO_TARGET_DIR; up to 15 minutes the first time)"
     (cd "$ROOT" && cargo build --locked -p metaflow-node -p metaflow-agent) ||
         fail "the build" "see the compiler output above; a full disk shows as 'No space left on device'"
     wait "$fetching" || { cat "$CACHE/engine.log" >&2; exit 1; }

@@ -9,6 +9,7 @@ demo_usage="usage: ./dev demo [--once] [--seconds N] [--incident NAME]
 
 SHOP_PACKAGES=(nftables postgresql prometheus python3-prometheus-client python3-psycopg)
 SHOP_PYTHON=$CACHE/shop
+PROGRAMS=$CARGO_TARGET_DIR/debug
 # Names the current incident. A running demo holds a lock on it.
 INCIDENT_FILE=$CACHE/incident
 HEALTHY_SECONDS=120
@@ -142,7 +143,7 @@ listen = "127.0.0.1:$HTTP_PORT"
 [grpc]
 listen = "127.0.0.1:$GRPC_PORT"
 END
-    start node "$CARGO_TARGET_DIR/debug/metaflow" node --config "$DEMO/node.toml"
+    start node "$PROGRAMS/metaflow" node --config "$DEMO/node.toml"
     local started=$SECONDS
     until curl -fs -o /dev/null "http://127.0.0.1:$HTTP_PORT/health/ready"; do
         alive
@@ -164,7 +165,7 @@ excluded_ports = [$HTTP_PORT]
 
 ${AGENT_SETTINGS:-}
 END
-    start_as_root agent "$CARGO_TARGET_DIR/debug/metaflow-agent" --config "$DEMO/agent.toml"
+    start_as_root agent "$PROGRAMS/metaflow-agent" --config "$DEMO/agent.toml"
     say "agent: started"
 }
 
@@ -175,7 +176,7 @@ print_query_hints() {
     cat <<END
 Open $url in a browser, or query from another terminal:
 
-  $CARGO_TARGET_DIR/debug/metaflow query --url $url "$sql"
+  $PROGRAMS/metaflow query --url $url "$sql"
   curl -d db=flow_metrics --data-urlencode "sql=$sql" $url/v1/query/
 
 END
@@ -222,16 +223,20 @@ show_once() {
     cat "$DEMO/table"
 }
 
-metaflow() { "$CARGO_TARGET_DIR/debug/metaflow" "$@" --url "http://127.0.0.1:$HTTP_PORT"; }
+metaflow() { "$PROGRAMS/metaflow" "$@" --url "http://127.0.0.1:$HTTP_PORT"; }
 
 # Creates the demo's directory. Everything started afterwards is stopped when this shell exits.
-demo_open() {
-    build_quickly
+demo_directory() {
     DEMO=$(mktemp -d "$CACHE/demo.XXXXXX")
     mkdir -p "$DEMO/log"
     trap demo_stop EXIT
     trap 'echo; say "stopping"; exit 0' INT
     trap 'exit 143' TERM HUP
+}
+
+demo_open() {
+    build_quickly
+    demo_directory
 }
 
 is_demo_running() { [ -e "$INCIDENT_FILE" ] && ! flock -n "$INCIDENT_FILE" true; }

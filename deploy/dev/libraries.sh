@@ -62,7 +62,7 @@ setup_rocksdb() {
     if [ ! -r "$dir/librocksdb.a" ]; then
         rm -rf "$CACHE/rocksdb/build"
         mkdir -p "$CACHE/rocksdb/build"
-        logged "compile RocksDB $version (once; four minutes on two cores)" \
+        logged "compile RocksDB $version (once; four to eight minutes on two cores)" \
             compile_rocksdb "$CACHE/rocksdb/build"
         mkdir -p "$dir"
         mv "$(find "$CACHE/rocksdb/build" -name librocksdb.a | head -n1)" "$dir/librocksdb.a"

@@ -33,6 +33,7 @@ verb_bench() {
         } | tee "bench/${result:-$name.txt}" || fail "$name" "see the output above"
     done
     if [[ intake = *"$part"* ]]; then bench_intake "$@"; fi
+    if [[ idle = *"$part"* ]]; then bench_idle; fi
     say "results are in bench/"
 }
 
