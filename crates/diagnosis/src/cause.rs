@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 pub(crate) use breakdown::{Instance, Slice};
 pub(crate) use lifecycle::EXIT_SECONDS;
-pub(crate) use lock::{Statement, TRANSACTION_VERBS, WAIT_MICROS_MIN};
+pub(crate) use lock::{Statement, TRANSACTION_VERBS, WAIT_MICROS_MIN, WRITE_PATTERN};
 pub(crate) use resources::{Host, Packets, Stack};
 
 use crate::changes::Change;
@@ -34,6 +34,8 @@ pub(crate) struct Details {
     /// Rare endpoints were left out, so one without a baseline need not be new.
     pub(crate) are_endpoints_truncated: bool,
     pub(crate) clients: Vec<Slice>,
+    /// By `request_domain`, for a service that stands for many hosts.
+    pub(crate) domains: Vec<Slice>,
     /// The most frequent first.
     pub(crate) errors: Vec<ErrorCount>,
     pub(crate) log_patterns: Vec<LogPattern>,
@@ -96,13 +98,14 @@ pub(crate) fn explain(case: &Case) -> Explanation {
         let clues = lifecycle::end(case).into_iter().collect();
         return Explanation { clues, crashing_since, ..Explanation::default() };
     }
-    let rules: [fn(&Case) -> Option<Clue>; 19] = [
+    let rules: [fn(&Case) -> Option<Clue>; 20] = [
         lifecycle::end,
         lifecycle::deployment,
         lock::holder,
         unreachable,
         hang,
         resources::network,
+        breakdown::domain,
         breakdown::instance,
         resources::cpu,
         breakdown::new_endpoint,
@@ -220,7 +223,9 @@ fn unreachable(case: &Case) -> Option<Clue> {
     let comparison = case.node.comparison();
     let first = case.unreachable.first().filter(|_| comparison.fails_by(|it| it.failed_connections))?;
     // An overloaded server drops connections when its accept queue is full.
-    if !first.is_refused && breakdown::surge(case).is_some() {
+    let is_blocked =
+        case.node.callees.iter().any(|it| matches!(it.signal, Signal::Pending | Signal::Latency));
+    if !first.is_refused && (is_blocked || breakdown::surge(case).is_some()) {
         return None;
     }
     let verb = if first.is_refused { "were refused" } else { "timed out" };

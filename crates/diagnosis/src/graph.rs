@@ -96,8 +96,11 @@ impl Graph {
             if has_both { ratio(served.added_mean_micros(), called.added_mean_micros()) } else { 1.0 };
         let is_outside = own_share < 0.3 && served.during.requests > 0.0;
         let edges = || self.calls.get(name).into_iter().flatten().filter(|(callee, _)| *callee != name);
+        // Connections also time out when the accept queue fills up behind a callee that hangs.
+        let unreachable = self.traffic.get(name).and_then(|it| it.unreachable.first());
         let is_absent = matches!(symptom.signal, Signal::Silence | Signal::Exit)
-            || seen.fails_by(|counts| counts.failed_connections);
+            || seen.fails_by(|counts| counts.failed_connections)
+                && unreachable.is_none_or(|it| it.is_refused);
         let mut callees: Vec<Callee> = (edges().filter(|_| !is_absent))
             .filter_map(|(callee, calls)| self.follow(&symptom, &seen, &served, callee, calls))
             .filter(|callee| !is_outside || callee.signal != Signal::Latency || served.is_slower())

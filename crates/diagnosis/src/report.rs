@@ -212,6 +212,10 @@ impl<'a> Report<'a> {
                 let is_telling = |clue: &&Clue| matches!(clue.cause, Cause::Instance | Cause::Endpoint);
                 clauses.extend(clues.iter().find(is_telling).map(|clue| clue.text.as_str()));
             }
+            Cause::Cpu => {
+                let endpoint = clues.iter().find(|clue| clue.cause == Cause::Endpoint);
+                clauses.extend(endpoint.map(|clue| clue.text.as_str()));
+            }
             Cause::Deployment | Cause::Instance => {
                 let is_telling = |clue: &&Clue| clue.cause == Cause::Cpu || clue.link.starts_with("/logs");
                 clauses.extend(clues[1..].iter().find(is_telling).map(|clue| clue.text.as_str()));

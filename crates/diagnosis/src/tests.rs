@@ -74,6 +74,25 @@ fn a_hung_server_is_blamed_rather_than_the_callers_that_time_out() {
 }
 
 #[test]
+fn a_full_accept_queue_does_not_hide_the_callee_that_hangs() {
+    let world = World { seconds: 75, drops_connections: true, ..World::default() };
+    let overflowing = |call: &Call| match call.server {
+        "orders" if call.time >= ONSET + 10 && call.chance < 0.9 => Effect::Refused,
+        _ => at("10.0.0.9", Effect::Hang)(call),
+    };
+    check(&world, overflowing, &[("10.0.0.9", Cause::Hang)]);
+    check(&world, at("orders", Effect::Refused), &[("orders", Cause::Unreachable)]);
+}
+
+#[test]
+fn a_public_dependency_is_named_by_its_domain() {
+    let world = World { internet: "10.0.0.9", ..World::default() };
+    let of_one = |call: &Call| if call.instance == 1 { at("10.0.0.9", Effect::Error)(call) } else { FINE };
+    let summary = check(&world, of_one, &[("10.0.0.9", Cause::Instance)]);
+    assert!(summary.ends_with("100% of its errors are in requests to `api1.example`."), "{summary}");
+}
+
+#[test]
 fn a_dead_service_is_down_with_the_reason_if_there_is_one() {
     for (events, cause) in [
         (vec![], Cause::Unreachable),
@@ -165,6 +184,12 @@ fn a_surge_that_is_shed_is_still_traffic() {
         let shed = |call: &Call| if call.chance < share { at("gateway", effect)(call) } else { FINE };
         check(&surge, shed, &[("gateway", Cause::Traffic)]);
     }
+}
+
+#[test]
+fn requests_that_are_repeated_because_they_are_rejected_are_no_surge() {
+    let world = World { extra: Some(("browser", 90.0)), rejection_code: 401, ..World::default() };
+    check(&world, at("gateway", Effect::Rejected), &[("gateway", Cause::Unknown)]);
 }
 
 #[test]
@@ -305,6 +330,10 @@ fn the_function_that_burns_cpu_is_named() {
     let world = World { stacks: ("search", stacks), ..World::default() };
     let summary = check(&world, at("search", Effect::Delay(150.0)), &[("search", Cause::Cpu)]);
     assert!(summary.ends_with("100% of the increase is in `rank (app.py)`."), "{summary}");
+    let in_one =
+        |call: &Call| if call.endpoint == 2 { at("search", Effect::Delay(450.0))(call) } else { FINE };
+    let summary = check(&world, in_one, &[("search", Cause::Cpu)]);
+    assert!(summary.ends_with("of its added time is in `/2`."), "{summary}");
     // A caller without CPU also sees its calls take longer.
     let starved = |call: &Call| match call.client {
         "search" => at("db", Effect::Network(100.0))(call),
@@ -357,6 +386,27 @@ fn statements_that_stall_together_do_not_wait_for_each_other() {
     check(&world(&[("/0", 0, 3_000)]), waiting, &[("db", Cause::Endpoint)]);
     check(&world(&[("BEGIN", 0, 1), ("COMMIT", 2_800, 200)]), waiting, &[("db", Cause::Lock)]);
     check(&world(&[("ALTER stock", 0, 3_000)]), waiting, &[("db", Cause::Lock)]);
+    // With autocommit off, no BEGIN is sent. A write after the wait began cannot have caused it.
+    check(&world(&[("UPDATE", 0, 1), ("COMMIT", 3_000, 1)]), waiting, &[("db", Cause::Lock)]);
+    check(&world(&[("UPDATE", 2_990, 1), ("COMMIT", 3_000, 1)]), waiting, &[("db", Cause::Endpoint)]);
+    // The holder's sleep adds more time than the statements that wait for it.
+    let during = Counts { requests: 10.0, responses: 10.0, micros: 1e10, ..Counts::default() };
+    let endpoint =
+        Some(Slice { name: "SELECT".into(), counts: Comparison { during, ..Comparison::default() } });
+    let sleeping = world(&[("BEGIN", 0, 1), ("SELECT", 2, 2_997), ("COMMIT", 3_000, 1)]);
+    check(&World { endpoint, ..sleeping }, waiting, &[("db", Cause::Lock)]);
+}
+
+#[test]
+fn a_transaction_that_is_left_open_is_named_unless_its_client_waits_too() {
+    let begun = |client| World {
+        seconds: 75,
+        statements: vec![statement(client, 9, "BEGIN", 0, 1)],
+        ..World::default()
+    };
+    let summary = check(&begun("psql"), at("db", Effect::Hang), &[("db", Cause::Lock)]);
+    assert!(summary.contains("waits for a transaction of psql, which has been open since"), "{summary}");
+    check(&begun("orders"), at("db", Effect::Hang), &[("db", Cause::Hang)]);
 }
 
 #[test]

@@ -17,6 +17,8 @@ const SHARE_MIN: f64 = 0.8;
 const CONTRAST_MIN: f64 = 4.0;
 /// The mean latency of fewer requests is chance.
 const REQUESTS_MIN: f64 = 3.0;
+/// HTTP's Too Many Requests, and gRPC's `RESOURCE_EXHAUSTED`.
+const RATE_LIMIT_CODES: [i32; 2] = [429, 8];
 
 /// The requests with one value of a tag.
 #[derive(Debug, Clone, Default)]
@@ -71,6 +73,19 @@ pub(super) fn instance(case: &Case) -> Option<Clue> {
     Some(Clue { cause: Cause::Instance, subject, text, link })
 }
 
+/// The host name that has most of the problem, even if there is no other to compare it with.
+pub(super) fn domain(case: &Case) -> Option<Clue> {
+    let domains = &case.details.domains;
+    let worst = worst(case, domains.iter())?;
+    let share = ratio(harm(case, &worst.counts), domains.iter().map(|it| harm(case, &it.counts)).sum());
+    (share >= SHARE_MIN).then(|| Clue {
+        cause: Cause::Instance,
+        subject: plain(&worst.name),
+        text: format!("{} requests to {}", portion(case, share, "in"), code(&worst.name)),
+        link: case.requests_link(&term("request_domain", &worst.name)),
+    })
+}
+
 pub(super) fn endpoint(case: &Case) -> Option<Clue> {
     let (culprits, share) = concentrated(case, &case.details.endpoints)?;
     let names: Vec<_> = culprits.iter().map(|slice| code(&slice.name)).collect();
@@ -104,9 +119,12 @@ pub(super) fn new_endpoint(case: &Case) -> Option<Clue> {
 
 /// The endpoint that has most of the problem, even if there is no other to compare it with.
 pub(super) fn worst_endpoint<'a>(case: &Case<'a>) -> Option<&'a str> {
+    worst(case, case.details.endpoints.iter()).map(|slice| slice.name.as_str())
+}
+
+pub(super) fn worst<'a>(case: &Case, slices: impl Iterator<Item = &'a Slice>) -> Option<&'a Slice> {
     let harm = |slice: &Slice| harm(case, &slice.counts);
-    let worst = case.details.endpoints.iter().max_by(|a, b| harm(a).total_cmp(&harm(b)))?;
-    (harm(worst) > 0.0 && !worst.name.is_empty()).then_some(&worst.name)
+    slices.max_by(|a, b| harm(a).total_cmp(&harm(b))).filter(|it| harm(it) > 0.0 && !it.name.is_empty())
 }
 
 pub(super) fn client(case: &Case) -> Option<Clue> {
@@ -164,10 +182,13 @@ pub(super) fn surge(case: &Case) -> Option<Clue> {
 }
 
 /// Whether the requests that did not fail are no more frequent than before, so that the rest may be retries.
-/// Client errors are not failures here, because a rate limit rejects a surge with them.
 fn may_be_retries(case: &Case, during: &Counts, rate_before: f64) -> bool {
     let expected = rate_before * case.window().during_seconds();
-    let successes = (during.requests - during.server_errors - during.timeouts).max(0.0);
+    // A rate limit rejects a surge with client errors. Others, such as NXDOMAIN, make clients try again.
+    let top_error = case.details.errors.first().filter(|_| case.signal() == Signal::ClientErrors);
+    let is_retried = top_error.is_some_and(|error| !RATE_LIMIT_CODES.contains(&error.code));
+    let rejected = if is_retried { during.client_errors } else { 0.0 };
+    let successes = (during.requests - during.server_errors - during.timeouts - rejected).max(0.0);
     // A small count varies by more than a tenth by chance.
     successes < expected + (0.1 * expected).max(3.0 * expected.sqrt())
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use metaflow_api::diagnosis::Cause;
 use serde::Deserialize;
 
-use super::{Case, Clue, breakdown::worst_endpoint};
+use super::{Case, Clue, Slice, breakdown::worst};
 use crate::series::quantile;
 use crate::text::{code, duration, link, plain, term};
 
@@ -18,10 +18,14 @@ pub(crate) const TRANSACTION_VERBS: [&str; 7] =
     ["BEGIN", "START", "LOCK", "COMMIT", "ROLLBACK", "END", "UNLOCK"];
 /// How many of those open a transaction.
 const OPENING_VERBS: usize = 3;
+/// Statements that take locks. With autocommit off, MySQL's clients begin a transaction with one of them.
+pub(crate) const WRITE_PATTERN: &str = r"(?i)^\s*(UPDATE|DELETE|INSERT|REPLACE)\s|\sFOR (UPDATE|SHARE)";
+/// A statement without a table is how a transaction sleeps.
+const SLEEPS: [&str; 2] = ["SELECT", "DO"];
 /// How long the waiting statements may take once the lock is free.
 const WAKE_MICROS: u64 = 80_000;
 
-/// A slow statement, or one of the [`TRANSACTION_VERBS`]. Times are Unix microseconds.
+/// A slow statement, a write to MySQL, or one of the [`TRANSACTION_VERBS`]. Times are Unix microseconds.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct Statement {
     pub(crate) start: u64,
@@ -34,6 +38,7 @@ pub(crate) struct Statement {
 }
 
 /// A transaction, or a slow statement outside of one.
+#[derive(Clone, Copy)]
 struct Hold<'a> {
     first: &'a Statement,
     /// `None` while it is open.
@@ -44,12 +49,14 @@ struct Hold<'a> {
 
 pub(super) fn holder(case: &Case) -> Option<Clue> {
     let is_closing = |endpoint: &str| TRANSACTION_VERBS[OPENING_VERBS..].contains(&endpoint);
-    let endpoint = worst_endpoint(case).filter(|it| case.is_waiting() && !is_closing(it))?;
+    let awake = || case.details.endpoints.iter().filter(|it| !SLEEPS.contains(&it.name.as_str()));
+    let endpoint =
+        worst(case, awake()).map(|it| it.name.as_str()).filter(|it| case.is_waiting() && !is_closing(it))?;
     let is_slow = |it: &Statement| it.end >= it.start + WAIT_MICROS_MIN;
     // A statement that is usually fast waits too, for the same lock or for a server that stalls. But a slow
-    // BEGIN is a whole transaction, and a SELECT without a table is how a transaction sleeps.
-    let usually_fast: BTreeSet<&str> = (case.details.endpoints.iter())
-        .filter(|it| it.counts.before.requests > 0.0 && !["BEGIN", "SELECT"].contains(&it.name.as_str()))
+    // BEGIN is a whole transaction.
+    let usually_fast: BTreeSet<&str> = awake()
+        .filter(|it| it.counts.before.requests > 0.0 && it.name != "BEGIN")
         .filter(|it| it.counts.before.mean_micros() < WAIT_MICROS_MIN as f64 / 2.0)
         .map(|it| it.name.as_str())
         .collect();
@@ -71,6 +78,8 @@ pub(super) fn holder(case: &Case) -> Option<Clue> {
 /// The holds that do not wait themselves. `statements` must be ordered by their start.
 fn holds(statements: &[Statement], is_waiting: impl Fn(&Statement) -> bool) -> Vec<Hold<'_>> {
     let mut open: BTreeMap<(u32, u64), Hold> = BTreeMap::new();
+    // With autocommit off, only the COMMIT reveals that the statements before it were a transaction.
+    let mut implicit: BTreeMap<(u32, u64), Hold> = BTreeMap::new();
     let mut holds = vec![];
     for statement in statements {
         let connection = (statement.agent, statement.flow);
@@ -80,6 +89,11 @@ fn holds(statements: &[Statement], is_waiting: impl Fn(&Statement) -> bool) -> V
         let is_opening = verb.is_some_and(|at| at < OPENING_VERBS);
         let is_slow = statement.end >= statement.start + WAIT_MICROS_MIN;
         let hold = Hold { first: statement, last: Some(statement), is_waiting: is_waiting(statement) };
+        if verb.is_none() && !open.contains_key(&connection) {
+            implicit.entry(connection).or_insert(hold).is_waiting |= hold.is_waiting;
+        } else if let Some(transaction) = implicit.remove(&connection).filter(|_| !is_opening) {
+            open.insert(connection, transaction);
+        }
         match open.get_mut(&connection) {
             Some(transaction) if verb.is_none() || is_opening => transaction.is_waiting |= hold.is_waiting,
             // A transaction that mostly commits waits for the disk or a replica, like whatever ends with it.
@@ -131,7 +145,11 @@ fn still_open<'a>(case: &Case, holds: &[Hold<'a>], since: u64) -> Option<(&'a st
     let first = open.map(|hold| hold.first).min_by_key(|first| first.start)?;
     let time = case.zone.clock(u32::try_from(first.start / 1_000_000).ok()?);
     // A database that hangs as a whole also leaves transactions open, but on behalf of those that wait.
-    let own = case.details.clients.iter().find(|client| client.name == first.client)?.counts.during;
-    (during.pending + during.failures() > 0.0 && own.pending + own.failures() == 0.0)
+    let counts = |slices: &[Slice], name: &str| {
+        slices.iter().find(|it| it.name == name).map(|it| it.counts.during).unwrap_or_default()
+    };
+    let own = counts(&case.details.clients, &first.client);
+    let sleeping: f64 = SLEEPS.iter().map(|name| counts(&case.details.endpoints, name).pending).sum();
+    (during.pending + during.failures() > own.pending && own.pending <= sleeping && own.failures() == 0.0)
         .then(|| (first.client.as_str(), format!("which has been open since {time}")))
 }

@@ -10,7 +10,9 @@ use serde::de::DeserializeOwned;
 
 use super::{Keyed, Reader, observed_by, observed_by_agents, requests, step, sum};
 use crate::Source;
-use crate::cause::{Details, Host, Instance, Packets, Slice, Statement, TRANSACTION_VERBS, WAIT_MICROS_MIN};
+use crate::cause::{
+    Details, Host, Instance, Packets, Slice, Statement, TRANSACTION_VERBS, WAIT_MICROS_MIN, WRITE_PATTERN,
+};
 use crate::changes::{self, Change, Event, LIFETIME_MICROS_MIN, Sighting};
 use crate::graph::Node;
 use crate::health::Signal;
@@ -26,6 +28,8 @@ const SIGHTINGS_MAX: u64 = 3_000;
 const SLICES_MAX: u64 = 2_000;
 const STATEMENTS_MAX: u64 = 10_000;
 const STACKS_MAX: u64 = 3_000;
+/// The service of all public addresses.
+const INTERNET: &str = "internet";
 /// Numbers, and words that contain digits, such as IDs.
 const VARIABLE: &str = "[0-9A-Za-z]*[0-9][0-9A-Za-z]*";
 
@@ -52,7 +56,10 @@ impl<S: Source> Reader<'_, S> {
                 self.rows_if(signal != Signal::Latency, scope.errors(signal)),
                 self.source.select(scope.log_patterns()),
             )?;
+        let domains =
+            if service == INTERNET { self.slices(&scope, "request_domain").await?.0 } else { vec![] };
         let details = Details {
+            domains,
             changes,
             instances,
             endpoints,
@@ -66,14 +73,31 @@ impl<S: Source> Reader<'_, S> {
             return Ok(details);
         }
         let side = node.sides.available(Side::Server, window);
-        let (mut statements, stacks, packets, hosts) = try_join!(
-            self.source.select::<Statement>(Scope { side, ..scope }.statements()),
+        let (statements, stacks, packets, hosts) = try_join!(
+            self.statements(Scope { side, ..scope }),
             self.source.select(scope.stacks()),
             self.packets(&scope),
             self.hosts(&scope, &details.instances),
         )?;
-        statements.reverse();
         Ok(Details { statements, stacks, packets, hosts, ..details })
+    }
+
+    /// The latest statements that can reveal a lock, ordered by their start.
+    async fn statements(&self, scope: Scope<'_>) -> Result<Vec<Statement>, S::Error> {
+        let is_boundary = format!("^({})( |$)", TRANSACTION_VERBS.join("|"));
+        let is_slow = || field("response_duration").compare(Operator::GreaterEqual, WAIT_MICROS_MIN);
+        let is_notable =
+            Predicate::Any(vec![is_slow(), field("endpoint").compare(Operator::Match, is_boundary)]);
+        let protocols = [L7Protocol::MySql, L7Protocol::PostgreSql, L7Protocol::SqlServer];
+        let mut all: Vec<Statement> = self.source.select(scope.statements(&protocols, is_notable)).await?;
+        if all.iter().any(|it| it.endpoint == "COMMIT" || it.endpoint == "ROLLBACK") {
+            // These have their own limit, because they would crowd out the others.
+            let is_write = field("request_resource").compare(Operator::Match, WRITE_PATTERN);
+            let writes = scope.statements(&[L7Protocol::MySql], is_write).filter(is_slow().negated());
+            all.extend(self.source.select::<Statement>(writes).await?);
+        }
+        all.sort_by_key(|it| it.start);
+        Ok(all)
     }
 
     /// The changes of a service from about `from` on.
@@ -294,14 +318,11 @@ impl Scope<'_> {
     }
 
     /// The latest first.
-    fn statements(&self) -> Selection {
-        let protocols = [L7Protocol::MySql, L7Protocol::PostgreSql, L7Protocol::SqlServer];
-        let is_boundary = format!("^({})( |$)", TRANSACTION_VERBS.join("|"));
-        let is_slow = field("response_duration").compare(Operator::GreaterEqual, WAIT_MICROS_MIN);
+    fn statements(&self, protocols: &[L7Protocol], predicate: Predicate) -> Selection {
         let columns = ["start_time", "end_time", "agent_id", "flow_id", "auto_service_0", "endpoint"];
         self.logged(self.window.since.saturating_sub(60))
-            .filter(field("l7_protocol").is_in(protocols.map(|protocol| protocol as u8)))
-            .filter(Predicate::Any(vec![is_slow, field("endpoint").compare(Operator::Match, is_boundary)]))
+            .filter(field("l7_protocol").is_in(protocols.iter().map(|protocol| *protocol as u8)))
+            .filter(predicate)
             .select(columns.map(field))
             .order_by_descending(field("start_time"))
             .limit(STATEMENTS_MAX)

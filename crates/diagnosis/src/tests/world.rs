@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_api::diagnosis::Diagnosis;
 
-use crate::cause::{Details, Host, Instance, Packets, Slice, Stack, Statement};
+use crate::cause::{Details, ErrorCount, Host, Instance, Packets, Slice, Stack, Statement};
 use crate::changes::{Event, FATAL_SIGNALS, changes};
 use crate::graph::{Graph, Node};
-use crate::health::Unreachable;
+use crate::health::{Signal, Unreachable};
 use crate::report::Report;
 use crate::series::{Counts, Series, Side, bucket};
 use crate::text::Zone;
@@ -43,6 +43,12 @@ pub(super) struct World {
     /// One more endpoint of `db`.
     pub(super) endpoint: Option<Slice>,
     pub(super) are_endpoints_truncated: bool,
+    /// Whether failed connections time out instead of being refused.
+    pub(super) drops_connections: bool,
+    /// The service that stands for all public addresses.
+    pub(super) internet: &'static str,
+    /// The status code of client errors.
+    pub(super) rejection_code: i32,
 }
 
 #[derive(Clone, Copy)]
@@ -95,6 +101,9 @@ impl Default for World {
             statements: vec![],
             endpoint: None,
             are_endpoints_truncated: false,
+            drops_connections: false,
+            internet: "",
+            rejection_code: 429,
         }
     }
 }
@@ -118,7 +127,8 @@ impl World {
             let traffic = graph.traffic.entry(call.server.into()).or_default();
             traffic.sides.add(*side, bucket(call.time), *counts);
             if counts.failed_connections > 0.0 {
-                traffic.unreachable = vec![Unreachable { is_refused: true, ..Unreachable::default() }];
+                traffic.unreachable =
+                    vec![Unreachable { is_refused: !self.drops_connections, ..Unreachable::default() }];
             } else {
                 let calls = graph.calls.entry(call.client.into()).or_default();
                 calls.entry(call.server.into()).or_default().add(*side, bucket(call.time), *counts);
@@ -156,7 +166,14 @@ impl World {
             self.events.iter().filter(|it| it.0 == service).map(|it| it.1.clone()).collect();
         let mut endpoints = by(|call| format!("/{}", call.endpoint));
         endpoints.extend(self.endpoint.iter().filter(|_| service == "db").cloned());
+        let rejection = ErrorCount { code: self.rejection_code, message: String::new(), count: 1.0 };
         Details {
+            errors: Vec::from_iter((node.symptom.signal == Signal::ClientErrors).then_some(rejection)),
+            domains: if service == self.internet {
+                by(|call| format!("api{}.example", call.instance))
+            } else {
+                vec![]
+            },
             changes: changes(&events, &[]),
             instances: by(|call| format!("10.0.1.{}", call.instance)).into_iter().map(instance).collect(),
             endpoints,
