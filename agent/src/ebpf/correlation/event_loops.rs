@@ -35,8 +35,10 @@ const LOOPS_MAX: usize = 16_384;
 /// Maximum number of pending requests per process.
 const OPEN_MAX: usize = 4_096;
 /// Confirmations needed before heuristic links are reported. A contradiction subtracts the same amount.
-const CONFIDENCE_THRESHOLD: u8 = 4;
-const CONFIDENCE_MAX: u8 = 8 * CONFIDENCE_THRESHOLD;
+const CONFIDENCE_THRESHOLD: i8 = 4;
+const CONFIDENCE_MAX: i8 = 8 * CONFIDENCE_THRESHOLD;
+/// Below zero, so that a program that usually fails the test cannot pass it with a lucky streak.
+const CONFIDENCE_MIN: i8 = -4 * CONFIDENCE_THRESHOLD;
 
 /// Evidence that a process serves several requests on one thread.
 #[derive(Debug, Clone, Copy)]
@@ -98,7 +100,7 @@ pub(super) struct EventLoop {
     /// Pending requests, and whether each has caused outgoing requests.
     open: FxHashMap<u64, bool>,
     /// Recent accuracy of the heuristic: confirmations minus the more heavily weighted contradictions.
-    confidence: u8,
+    confidence: i8,
     /// Set once work has been seen to move between threads: the pending requests in the order in which they
     /// became ready, by having the request or a downstream response read.
     moving: Option<VecDeque<u64>>,
@@ -167,7 +169,7 @@ impl EventLoop {
     pub(super) fn on_response_start(&mut self, correlation_id: u64, last_read: u64) {
         let first = self.moving.as_ref().map(|ready| ready.front().copied().unwrap_or(0));
         if first.unwrap_or(last_read) != correlation_id {
-            self.confidence = self.confidence.saturating_sub(CONFIDENCE_THRESHOLD);
+            self.confidence = CONFIDENCE_MIN.max(self.confidence - CONFIDENCE_THRESHOLD);
         } else if self.open.get(&correlation_id) == Some(&true) {
             self.confidence = CONFIDENCE_MAX.min(self.confidence + 1);
         }
@@ -183,5 +185,26 @@ impl EventLoop {
         {
             ready.push_back(correlation_id);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lucky_streak_does_not_outweigh_many_contradictions() {
+        let is_trusted_after = |contradictions, confirmations| {
+            let mut event_loop =
+                EventLoop { open: [(1, true), (2, true)].into_iter().collect(), ..EventLoop::default() };
+            (0..contradictions).for_each(|_| event_loop.on_response_start(1, 2));
+            (0..confirmations).for_each(|_| event_loop.on_response_start(1, 1));
+            let mut socket = SocketLinks::default();
+            event_loop.choose(&mut Thread::default(), &mut socket, true);
+            !socket.link.is_low_confidence
+        };
+        assert!(is_trusted_after(0, 4));
+        assert!(!is_trusted_after(100, 10));
+        assert!(is_trusted_after(100, 20));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use metaflow_protocols::{RequestRecord, is_multiplexed};
-use metaflow_schema::enums::{L7Protocol, SyscallTraceSource};
+use metaflow_schema::enums::{L7Protocol, L7Type, SyscallTraceSource};
 
 use crate::ebpf::events::Task;
 
@@ -76,8 +76,9 @@ impl SocketLinks {
     ) -> RequestLinks {
         // On a connection shared by several requests, the response may have arrived while the socket was
         // working on another.
-        let correlation_id =
-            if request.correlation_id == 0 { response.correlation_id } else { request.correlation_id };
+        let is_shared = is_multiplexed(record.protocol) && record.l7_type != L7Type::Response;
+        let uses_response = request.correlation_id == 0 && !is_shared;
+        let correlation_id = if uses_response { response.correlation_id } else { request.correlation_id };
         let inferred_correlation_id = self.stream_correlation_id(record).unwrap_or(correlation_id);
         let correlation_ids = [if request.is_low_confidence { 0 } else { inferred_correlation_id }; 2];
         let source = match correlation_ids {
@@ -102,5 +103,21 @@ impl SocketLinks {
         let mut newest_first = self.streams.iter().rev();
         let (_, correlation_id) = newest_first.find(|(stream, _)| u64::from(*stream) == record.request_id)?;
         is_multiplexed(record.protocol).then_some(*correlation_id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_for_no_request_does_not_take_the_link_of_another_stream() {
+        let links = [Link::default(), Link { correlation_id: 7, ..Link::default() }];
+        let resolved = |l7_type| {
+            let record = RequestRecord { l7_type, ..*RequestRecord::empty(L7Protocol::Http2) };
+            SocketLinks::default().resolve(&record, Task::default(), links, false).correlation_ids
+        };
+        assert_eq!(resolved(L7Type::Session), [0, 0]);
+        assert_eq!(resolved(L7Type::Response), [7, 7]);
     }
 }
