@@ -192,6 +192,15 @@ impl ObservedFile {
         self.read(0, self.size.min(bytes_max), &Budget::new(u64::MAX)).ok().map(super::text)
     }
 
+    /// The lines that begin within the last `bytes_max` bytes.
+    pub(crate) fn last_lines(&self, bytes_max: u64) -> Option<String> {
+        // One more byte shows whether the first line is complete.
+        let Some(offset) = self.size.checked_sub(bytes_max + 1) else { return self.text(bytes_max) };
+        let mut bytes = self.read(offset, bytes_max + 1, &Budget::new(u64::MAX)).ok()?;
+        bytes.drain(..=bytes.iter().position(|byte| *byte == b'\n')?);
+        Some(super::text(bytes))
+    }
+
     /// A path that leads to this file while it is open, even after it was deleted.
     pub(crate) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.file().as_raw_fd()).into()

@@ -86,12 +86,10 @@ pub(crate) fn start_listener(root: &Root, own_pid: u32) -> io::Result<Option<Tri
             return Err(io::Error::other("it may not write to its /tmp"));
         }
         let name = format!(".attach_pid{own_pid}");
-        // `create_new` does not follow links.
-        fs::File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(format!("{}/{name}", node.path()))?;
+        let path = format!("{}/{name}", node.path());
+        // An agent that was killed may have left the file. Neither call follows links.
+        fs::remove_file(&path).ok();
+        fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
         let trigger = Trigger { pid, directory: Arc::new(node), name };
         pidfd_send_signal(&process, Signal::QUIT)?;
         Ok(Some(trigger))

@@ -123,6 +123,15 @@ fn as_root_only_what_the_user_may_read_is_opened() {
 }
 
 #[test]
+fn as_root_the_tail_of_a_file_has_only_whole_lines() {
+    let scene = Scene::start(|directory| fs::write(directory.join("map"), "one\ntwo\n").unwrap(), "");
+    let file = scene.root().open(scene.path("map")).unwrap();
+    for (bytes_max, expected) in [(3, ""), (4, "two\n"), (7, "two\n"), (8, "one\ntwo\n")] {
+        assert_eq!(file.last_lines(bytes_max).as_deref(), Some(expected), "{bytes_max}");
+    }
+}
+
+#[test]
 fn as_root_only_regular_files_are_opened_and_nothing_blocks() {
     let prepare = |directory: &Path| {
         rustix::fs::mknodat(CWD, directory.join("fifo"), FileType::Fifo, 0o644.into(), 0).unwrap();

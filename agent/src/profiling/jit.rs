@@ -91,7 +91,7 @@ impl PerfMap {
         if file.size() == self.file_bytes {
             return None;
         }
-        let text = file.text(PERF_MAP_BYTES_MAX)?;
+        let text = file.last_lines(PERF_MAP_BYTES_MAX)?;
         self.file_bytes = file.size();
         let entries = maps::perf_map(&text).into_iter();
         let kept = |name: &str| name[..name.floor_char_boundary(4 * DISPLAY_NAME_MAX)].into();

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 const PERCENT_MIN: u128 = 10;
 
 const JVM: &str = "in Java methods without names. Run `jcmd PID Compiler.perfmap` (JDK 17 or later), or set \
-    `profile.jvm_attach = true` in agent.toml. Start Java with `-XX:+PreserveFramePointer` to see callers.";
+    `profile.jvm_attach = true` for an agent that runs as root. Start Java with `-XX:+PreserveFramePointer` \
+    to see callers.";
 const NODE: &str = "in JavaScript functions without names. Start the program with `node --perf-basic-prof \
     --interpreted-frames-native-stack`.";
 const JIT: &str = "in JIT-compiled code without names. Make the runtime write `/tmp/perf-PID.map`; for .NET, \
