@@ -23,6 +23,9 @@ for (const colorScheme of ["light", "dark"]) {
     tab.on("pageerror", (error) => console.log(`${error}`));
     for (const page of pages) {
       await tab.goto(url + page, { waitUntil: "networkidle" });
+      // On a busy host, the network is also idle before the page sends its queries.
+      await tab.getByRole("heading").first().waitFor();
+      await tab.getByText("Loading …").first().waitFor({ state: "hidden" });
       const name = page.split("?")[0].replaceAll("/", "-").slice(1) || "first";
       const path = join(directory, `${name}-${colorScheme}-${width}.png`);
       await tab.screenshot({ path });
