@@ -15,8 +15,8 @@ const CPU_LIMIT_PERCENT: u32 = 4;
 /// Window over which CPU usage is measured.
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(3);
 /// How much load must be shed depends on the machine. Each of the three steps takes three checks, one second
-/// apart, and other programs may compete for CPU.
-const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// apart, after the 15 s of startup, and other programs may compete for CPU.
+const TEST_TIMEOUT: Duration = Duration::from_secs(75);
 
 struct Agent(Child);
 

@@ -65,6 +65,9 @@ pub struct ResourceLimits {
 
 /// Consecutive checks above a limit before escalating one level. A single busy second is not enough.
 const ESCALATION_CHECKS: u32 = 3;
+/// CPU usage is ignored for this many checks after the start. The agent then loads its eBPF programs and
+/// analyzes every running executable, which takes seconds of CPU that shedding requests would not save.
+const STARTUP_CHECKS: u32 = 15;
 /// Consecutive checks well below the limits before recovering one level. Grows after a premature recovery.
 const RECOVERY_CHECKS: u32 = 10;
 const RECOVERY_CHECKS_MAX: u32 = 640;
@@ -81,6 +84,7 @@ pub const USAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct ResourceLimiter {
     level: SheddingLevel,
+    startup_checks_left: u32,
     above: u32,
     below: u32,
     /// Checks below the limits required for the next step down. Doubles after each premature step down, so
@@ -94,6 +98,7 @@ impl Default for ResourceLimiter {
     fn default() -> Self {
         Self {
             level: SheddingLevel::Normal,
+            startup_checks_left: STARTUP_CHECKS,
             above: 0,
             below: 0,
             recovery_checks: RECOVERY_CHECKS,
@@ -105,6 +110,8 @@ impl Default for ResourceLimiter {
 impl ResourceLimiter {
     pub fn check(&mut self, usage: &Usage, limits: &ResourceLimits) -> SheddingLevel {
         let Usage { cpu_percent, memory_bytes, disk_free_bytes: _ } = *usage;
+        let cpu_percent = if self.startup_checks_left > 0 { 0 } else { cpu_percent };
+        self.startup_checks_left = self.startup_checks_left.saturating_sub(1);
         let pairs = [
             (u64::from(cpu_percent), u64::from(limits.cpu_percent)),
             (memory_bytes, limits.memory_bytes / 100 * MEMORY_SHED_PERCENT),
@@ -159,6 +166,7 @@ mod tests {
     #[test]
     fn escalates_on_sustained_load_and_recovers_well_below_limit() {
         let mut limiter = ResourceLimiter::default();
+        assert_eq!(run_checks(&mut limiter, usage(200, 0), 15), [0; 15], "the agent is starting");
         assert_eq!(run_checks(&mut limiter, usage(80, 0), 2), [0, 0]);
         assert_eq!(run_checks(&mut limiter, usage(40, 0), 1), [0], "a busy moment is over");
         assert_eq!(run_checks(&mut limiter, usage(80, 0), 9), [0, 0, 1, 1, 1, 2, 2, 2, 3]);
@@ -174,7 +182,7 @@ mod tests {
 
     #[test]
     fn steady_load_does_not_cause_flapping() {
-        let mut limiter = ResourceLimiter::default();
+        let mut limiter = ResourceLimiter { startup_checks_left: 0, ..ResourceLimiter::default() };
         // The load exceeds the limit unless one level is shed.
         let levels: Vec<u8> = (0..3_600)
             .scan(SheddingLevel::Normal, |level, _| {
