@@ -18,9 +18,11 @@ http.createServer(async (request, response) => {
 END
     background node loop.js
     wait_for_port 28021
-    seq 200 | xargs -P20 -I{} curl -s -o /dev/null 127.0.0.1:28021/work/{}
+    # With two clients, the program often responds in the order of its reads by chance.
+    seq 70 | xargs -P2 -I{} curl -s -o /dev/null 127.0.0.1:28021/work/{}
+    seq 71 120 | xargs -P20 -I{} curl -s -o /dev/null 127.0.0.1:28021/work/{}
 }
 
-actual() { links 28020 | grep wrong; }
+actual() { links 28020 120 | grep wrong; }
 
 expected() { :; }

@@ -2,7 +2,7 @@
 # Calls that wait for another thread, a channel, a timer or a connection have no wrong link that is unmarked.
 
 # Each gateway listens on 28700 plus its index, and calls the server on 28710 plus its index.
-GATEWAYS=(java-http-client go-channel node-timer node-connection-limit)
+GATEWAYS=(java-http-client go-channel node-timer node-connection-limit go-growing-pool)
 
 start_java() {
     cat >Handoffs.java <<'END'
@@ -46,16 +46,17 @@ import (
     "log"
     "net/http"
     "path"
+    "time"
 )
 
 type job struct {
-    number string
-    done   chan struct{}
+    url  string
+    done chan struct{}
 }
 
 func work(jobs chan job) {
     for job := range jobs {
-        response, err := http.Get("http://127.0.0.1:28711/wait=.02/" + job.number)
+        response, err := http.Get(job.url)
         if err != nil {
             log.Fatal(err)
         }
@@ -65,14 +66,31 @@ func work(jobs chan job) {
     }
 }
 
+// Starts a worker whenever none is idle, and keeps working on the request after its job is done.
+func growingPool() http.HandlerFunc {
+    jobs := make(chan job)
+    return func(_ http.ResponseWriter, request *http.Request) {
+        next := job{"http://127.0.0.1:28714/wait=.02/" + path.Base(request.URL.Path), make(chan struct{})}
+        select {
+        case jobs <- next:
+        default:
+            go work(jobs)
+            jobs <- next
+        }
+        <-next.done
+        time.Sleep(300 * time.Millisecond)
+    }
+}
+
 func main() {
+    go http.ListenAndServe("127.0.0.1:28704", growingPool())
     jobs := make(chan job, 100)
     for worker := 0; worker < 4; worker++ {
         go work(jobs)
     }
     http.HandleFunc("/", func(_ http.ResponseWriter, request *http.Request) {
         done := make(chan struct{})
-        jobs <- job{path.Base(request.URL.Path), done}
+        jobs <- job{"http://127.0.0.1:28711/wait=.02/" + path.Base(request.URL.Path), done}
         <-done
     })
     log.Fatal(http.ListenAndServe("127.0.0.1:28701", nil))

@@ -32,7 +32,7 @@ pub(super) use self::links::{Connection, Link, RequestLinks, SocketLinks};
 use self::responders::Responders;
 use self::thread_pools::ThreadPools;
 pub(super) use self::thread_pools::Wakeup;
-use self::threads::{DEFERRED_STREAMS_MAX, Threads};
+use self::threads::{DEFERRED_STREAMS_MAX, Role, Threads};
 use self::tokio_tasks::Tasks;
 use crate::ebpf::events::{ContextAction, IoDirection, Task, TaskAction};
 use crate::ebpf::recent_map::Worker;
@@ -151,9 +151,9 @@ impl Correlator {
     }
 
     fn on_server_read(&mut self, socket: &mut Connection<'_>, transfer: Transfer) -> Option<Evidence> {
-        let Transfer { task, is_turn, begins, .. } = transfer;
+        let Transfer { time, task, is_turn, begins, .. } = transfer;
         let thread = self.threads.at(task);
-        thread.on_read();
+        thread.on_read(time);
         let link = &mut socket.links.link;
         link.is_heuristic = false;
         if is_turn || begins == Some(true) {
@@ -177,7 +177,7 @@ impl Correlator {
         (is_batch && !self.event_loops.contains(task.pid)).then_some(Evidence::BatchedReads(task))
     }
 
-    fn on_server_write(&mut self, socket: &Connection<'_>, Transfer { task, is_turn, .. }: Transfer) {
+    fn on_server_write(&mut self, socket: &Connection<'_>, Transfer { time, task, is_turn, .. }: Transfer) {
         let thread = self.threads.at(task);
         thread.has_written = true;
         let correlation_id = socket.links.link.correlation_id;
@@ -193,7 +193,7 @@ impl Correlator {
             && let Some(event_loop) = self.event_loops.of_task(task)
             && !is_multiplexed(socket.protocol)
         {
-            event_loop.on_response_start(correlation_id, thread.correlation_id);
+            event_loop.on_response_start(correlation_id, thread, time);
         }
     }
 
@@ -216,6 +216,9 @@ impl Correlator {
                 None => event_loop.choose(thread, socket.links, begins),
             }
         } else if task.coroutine != 0 {
+            if begins {
+                thread.on_call();
+            }
             self.tasks.on_send(task, thread, socket, begins);
         } else {
             if begins {
@@ -229,7 +232,7 @@ impl Correlator {
 
     fn on_client_read(&mut self, socket: &Connection<'_>, Transfer { time, task, is_turn, .. }: Transfer) {
         let thread = self.threads.at(task);
-        thread.on_read();
+        thread.on_read(time);
         if is_turn {
             self.responders.on_call_returned(task, &thread.responder, socket);
         }
@@ -325,7 +328,7 @@ impl Correlator {
     /// sent a response continues with the `next` request, or 0 if none has arrived. A thread that has read a
     /// response resumes the request that caused it.
     pub(super) fn on_completed(&mut self, transfer: Transfer, next: u64, requests: &[ProcessRequest]) {
-        let Transfer { task, way, .. } = transfer;
+        let Transfer { time, task, way, .. } = transfer;
         for request in requests.iter().filter(|request| is_over(&request.session)) {
             if request.point == ObservationPoint::ServerProcess {
                 self.tasks.on_request_done(request.correlation_ids[0]);
@@ -335,7 +338,7 @@ impl Correlator {
             let thread = self.threads.at(task);
             if let Some(event_loop) = self.event_loops.of_process(task.pid) {
                 if is_multiplexed(request.session.protocol) {
-                    event_loop.on_response_start(correlation_id, thread.correlation_id);
+                    event_loop.on_response_start(correlation_id, thread, time);
                 }
                 event_loop.on_completed(request);
             }
@@ -388,7 +391,7 @@ impl Correlator {
         if stream != 0 && !socket.as_ref().is_some_and(|socket| socket.is_client) {
             let correlation_id = next_correlation_id(&mut self.last_id);
             let thread = self.threads.at(task);
-            thread.correlation_id = correlation_id;
+            (thread.correlation_id, thread.role) = (correlation_id, Role::Dispatcher);
             if let Some(socket) = socket {
                 socket.links.set_stream(stream, correlation_id);
             } else if thread.deferred_streams.len() < DEFERRED_STREAMS_MAX {

@@ -9,7 +9,9 @@
 //! Heuristic links are reported only above a confidence threshold. While only one request is pending, it must
 //! be the cause. While several are, the process must have shown that it acts immediately on what it reads:
 //! when it responds to a request, its last read must have been for that request. Programs that wait for
-//! timers, files or other threads in between fail this test, and their outgoing requests stay unlinked.
+//! timers, files or other threads in between fail this test, and their outgoing requests stay unlinked. Under
+//! light load they also pass it by chance, so a response that was slow to follow the read counts for little,
+//! and for nothing if no other request was pending.
 //!
 //! * An outgoing request is linked to whatever its thread last read before sending it.
 //! * The first request on a new connection is linked to whatever the thread last read before it started
@@ -34,11 +36,14 @@ use crate::ebpf::request::ProcessRequest;
 const LOOPS_MAX: usize = 16_384;
 /// Maximum number of pending requests per process.
 const OPEN_MAX: usize = 4_096;
-/// Confirmations needed before heuristic links are reported. A contradiction subtracts the same amount.
-const CONFIDENCE_THRESHOLD: i8 = 4;
-const CONFIDENCE_MAX: i8 = 8 * CONFIDENCE_THRESHOLD;
+/// Confidence needed before heuristic links are reported. A contradiction subtracts the same amount.
+const CONFIDENCE_THRESHOLD: i16 = 16;
+const CONFIDENCE_MAX: i16 = 8 * CONFIDENCE_THRESHOLD;
 /// Below zero, so that a program that usually fails the test cannot pass it with a lucky streak.
-const CONFIDENCE_MIN: i8 = -4 * CONFIDENCE_THRESHOLD;
+const CONFIDENCE_MIN: i16 = -4 * CONFIDENCE_THRESHOLD;
+/// A response this soon after a read is unlikely to have waited for anything else. It adds `PROMPT_WEIGHT`.
+const PROMPT_NS: u64 = 2_000_000;
+const PROMPT_WEIGHT: i16 = 4;
 
 /// Evidence that a process serves several requests on one thread.
 #[derive(Debug, Clone, Copy)]
@@ -100,7 +105,7 @@ pub(super) struct EventLoop {
     /// Pending requests, and whether each has caused outgoing requests.
     open: FxHashMap<u64, bool>,
     /// Recent accuracy of the heuristic: confirmations minus the more heavily weighted contradictions.
-    confidence: i8,
+    confidence: i16,
     /// Set once work has been seen to move between threads: the pending requests in the order in which they
     /// became ready, by having the request or a downstream response read.
     moving: Option<VecDeque<u64>>,
@@ -163,15 +168,16 @@ impl EventLoop {
         }
     }
 
-    /// Scores the heuristic when the process starts responding to a request. `last_read` is the request for
-    /// which the thread last read something. If the two differ, the process does not act immediately on what
-    /// it reads.
-    pub(super) fn on_response_start(&mut self, correlation_id: u64, last_read: u64) {
+    /// Scores the heuristic when a thread starts responding to a request at `time`. If its last read was for
+    /// another request, the process does not act immediately on what it reads.
+    pub(super) fn on_response_start(&mut self, correlation_id: u64, thread: &Thread, time: u64) {
         let first = self.moving.as_ref().map(|ready| ready.front().copied().unwrap_or(0));
-        if first.unwrap_or(last_read) != correlation_id {
+        if first.unwrap_or(thread.correlation_id) != correlation_id {
             self.confidence = CONFIDENCE_MIN.max(self.confidence - CONFIDENCE_THRESHOLD);
         } else if self.open.get(&correlation_id) == Some(&true) {
-            self.confidence = CONFIDENCE_MAX.min(self.confidence + 1);
+            let is_prompt = time.saturating_sub(thread.read_at) <= PROMPT_NS;
+            let weight = if is_prompt { PROMPT_WEIGHT } else { i16::from(self.open.len() > 1) };
+            self.confidence = CONFIDENCE_MAX.min(self.confidence + weight);
         }
     }
 
@@ -192,19 +198,33 @@ impl EventLoop {
 mod tests {
     use super::*;
 
+    /// Scores runs of responses to request 1: how many, the request last read, how many were pending, and the
+    /// delay after the read. Returns whether a link is then reported while two requests are pending.
+    fn is_trusted_after(runs: &[(usize, u64, u64, u64)]) -> bool {
+        let mut event_loop = EventLoop::default();
+        for &(count, correlation_id, pending, delay) in runs {
+            event_loop.open = (1..=pending).map(|request| (request, true)).collect();
+            let thread = Thread { correlation_id, ..Thread::default() };
+            (0..count).for_each(|_| event_loop.on_response_start(1, &thread, delay));
+        }
+        event_loop.on_request(2);
+        let mut socket = SocketLinks::default();
+        event_loop.choose(&mut Thread::default(), &mut socket, true);
+        !socket.link.is_low_confidence
+    }
+
     #[test]
     fn a_lucky_streak_does_not_outweigh_many_contradictions() {
-        let is_trusted_after = |contradictions, confirmations| {
-            let mut event_loop =
-                EventLoop { open: [(1, true), (2, true)].into_iter().collect(), ..EventLoop::default() };
-            (0..contradictions).for_each(|_| event_loop.on_response_start(1, 2));
-            (0..confirmations).for_each(|_| event_loop.on_response_start(1, 1));
-            let mut socket = SocketLinks::default();
-            event_loop.choose(&mut Thread::default(), &mut socket, true);
-            !socket.link.is_low_confidence
-        };
-        assert!(is_trusted_after(0, 4));
-        assert!(!is_trusted_after(100, 10));
-        assert!(is_trusted_after(100, 20));
+        assert!(is_trusted_after(&[(4, 1, 2, 0)]));
+        assert!(!is_trusted_after(&[(100, 2, 2, 0), (10, 1, 2, 0)]));
+        assert!(is_trusted_after(&[(100, 2, 2, 0), (20, 1, 2, 0)]));
+    }
+
+    #[test]
+    fn slow_responses_are_weak_evidence() {
+        let slow = 10 * PROMPT_NS;
+        assert!(!is_trusted_after(&[(1_000, 1, 1, slow)]), "a timer passes when nothing else is pending");
+        assert!(!is_trusted_after(&[(10, 1, 2, slow)]));
+        assert!(is_trusted_after(&[(16, 1, 2, slow)]), "a program that computes for long is still linked");
     }
 }

@@ -14,6 +14,20 @@ pub(super) const DEFERRED_STREAMS_MAX: usize = 64;
 /// otherwise grow without bound.
 const UNSPAWNED_STREAMS_MAX: usize = 256;
 
+/// How far a goroutine can be trusted to work for the request whose ID it carries. Channels are not observed,
+/// so one that a handler spawns may be a pool's worker, which goes on to the jobs of other requests.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Role {
+    #[default]
+    Handler,
+    /// Reads the streams of a connection, and spawns their handlers.
+    Dispatcher,
+    /// Spawned by a handler. Its first call is what it was spawned for.
+    Helper { has_called: bool },
+    /// A helper after its first call, or whatever acts for one. Its links are heuristic.
+    PossibleWorker,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Thread {
     /// Correlation ID of the most recent incoming request that is still pending, or 0 if none.
@@ -22,6 +36,8 @@ pub(super) struct Thread {
     /// turn.
     pub(super) next: VecDeque<u64>,
     pub(super) has_written: bool,
+    /// When it last read from a socket, in monotonic nanoseconds.
+    pub(super) read_at: u64,
     /// The socket with an incoming request whose response has not started, or 0 if none.
     pub(super) request_socket: u64,
     pub(super) pool: PoolThread,
@@ -34,13 +50,15 @@ pub(super) struct Thread {
     pub(super) serves_concurrently: bool,
     /// Whether it inherited its correlation ID from the task that spawned it.
     pub(super) inherits: bool,
+    pub(super) role: Role,
     /// Streams whose headers it has read and for which it will spawn tasks.
     pub(super) unspawned_streams: VecDeque<u64>,
 }
 
 impl Thread {
     /// Records a read.
-    pub(super) fn on_read(&mut self) {
+    pub(super) fn on_read(&mut self, time: u64) {
+        self.read_at = time;
         if std::mem::take(&mut self.has_written) {
             self.next.clear();
         }
@@ -50,6 +68,13 @@ impl Thread {
     pub(super) fn has_read(&mut self, correlation_id: u64) {
         if self.next.len() < UNSPAWNED_STREAMS_MAX {
             self.next.push_back(correlation_id);
+        }
+    }
+
+    /// Records that it begins an outgoing request, or hands one over.
+    pub(super) fn on_call(&mut self) {
+        if let Role::Helper { has_called } = self.role {
+            self.role = if has_called { Role::PossibleWorker } else { Role::Helper { has_called: true } };
         }
     }
 
@@ -64,8 +89,8 @@ impl Thread {
 #[derive(Debug, Default)]
 pub(super) struct Threads {
     workers: RecentMap<Worker, Thread>,
-    /// Correlation IDs that a coroutine has left for another, keyed by process and address.
-    handovers: RecentMap<(u32, u64), u64>,
+    /// Correlation IDs that a coroutine has left for another, with its role, keyed by process and address.
+    handovers: RecentMap<(u32, u64), (u64, Role)>,
 }
 
 impl Threads {
@@ -91,22 +116,31 @@ impl Threads {
 
     /// Makes a new coroutine inherit its creator's correlation ID.
     pub(super) fn spawn(&mut self, task: Task, child: u64) {
-        let correlation_id = self.workers.get(&Worker::of(task)).map_or(0, |parent| parent.correlation_id);
+        let parent = self.workers.get(&Worker::of(task)).map(|parent| (parent.correlation_id, parent.role));
         // Most coroutines are not spawned for a request and need no entry.
-        if correlation_id != 0 {
-            self.at(Task { coroutine: child, ..task }).correlation_id = correlation_id;
-        }
+        let Some((correlation_id @ 1.., role)) = parent else { return };
+        let child = self.at(Task { coroutine: child, ..task });
+        child.correlation_id = correlation_id;
+        child.role = match role {
+            Role::Dispatcher => Role::Handler,
+            Role::Handler | Role::Helper { .. } => Role::Helper { has_called: false },
+            Role::PossibleWorker => Role::PossibleWorker,
+        };
     }
 
     pub(super) fn hand_over(&mut self, task: Task, address: u64) {
-        let correlation_id = self.workers.get(&Worker::of(task)).map_or(0, |worker| worker.correlation_id);
-        *self.handovers.at((task.pid, address)) = correlation_id;
+        let worker = self.at(task);
+        worker.on_call();
+        let handover = (worker.correlation_id, worker.role);
+        *self.handovers.at((task.pid, address)) = handover;
     }
 
     /// Replaces a coroutine's correlation ID with the one that was handed over.
     pub(super) fn take_over(&mut self, task: Task, address: u64) -> u64 {
-        let correlation_id = self.handovers.get(&(task.pid, address)).copied().unwrap_or(0);
-        self.at(task).correlation_id = correlation_id;
+        let (correlation_id, role) = self.handovers.get(&(task.pid, address)).copied().unwrap_or_default();
+        let worker = self.at(task);
+        worker.correlation_id = correlation_id;
+        worker.role = if matches!(role, Role::Helper { .. }) { Role::Handler } else { role };
         correlation_id
     }
 }

@@ -21,7 +21,7 @@ use metaflow_protocols::{is_multiplexed, is_sequential};
 use rustc_hash::FxHashSet;
 
 use super::links::Connection;
-use super::threads::{Thread, Threads};
+use super::threads::{Role, Thread, Threads};
 use crate::ebpf::events::{Task, TaskAction};
 use crate::ebpf::recent_map::RecentMap;
 
@@ -267,6 +267,7 @@ impl Tasks {
         worker.serves_concurrently |=
             worker.correlation_id != 0 && worker.served_socket != 0 && worker.served_socket != socket.id;
         worker.served_socket = socket.id;
+        worker.role = if is_stream { Role::Dispatcher } else { Role::Handler };
         if begins {
             let correlation_id = socket.links.link.correlation_id;
             if is_stream {
@@ -290,7 +291,7 @@ impl Tasks {
         if sends_itself {
             let is_stale = worker.inherits && !self.open.contains(&worker.correlation_id);
             link.correlation_id = if is_stale { 0 } else { worker.correlation_id };
-            link.is_heuristic = worker.serves_concurrently;
+            link.is_heuristic = worker.serves_concurrently || worker.role == Role::PossibleWorker;
         } else if begins {
             let one_by_one = has_streams || is_sequential(socket.protocol);
             let Attribution { correlation_id, is_heuristic } = self.take(task, one_by_one);

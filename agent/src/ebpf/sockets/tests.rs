@@ -261,6 +261,34 @@ fn coroutines_inherit_ids_on_spawn_and_handover() {
 }
 
 #[test]
+fn later_calls_of_a_goroutine_that_a_handler_spawned_are_heuristic() {
+    for hands_over in [false, true] {
+        let mut host = Host::new();
+        let task = |coroutine| Task { pid: 2, thread: 20, coroutine };
+        host.open(101);
+        host.open(3);
+        host.coroutine = 1;
+        host.transfer(101, 20, IoDirection::In, GET);
+        host.event(Event::Spawn { task: task(1), child: 11 });
+        let sources = [11, 11, 1, 1].map(|caller| {
+            host.coroutine = caller;
+            if hands_over {
+                host.event(Event::HandOver { task: task(caller), place: 0xa, stream: 0 });
+                host.event(Event::TakeOver { task: task(9), place: 0xa, stream: 0 });
+                host.coroutine = 9;
+            }
+            host.transfer(3, 20, IoDirection::Out, GET);
+            host.transfer(3, 20, IoDirection::In, OK);
+            let call = host.call();
+            assert_eq!(call.correlation_ids, [BASE + 1; 2]);
+            call.source
+        });
+        let (certain, heuristic) = (SyscallTraceSource::Coroutine, SyscallTraceSource::EventLoop);
+        assert_eq!(sources, [certain, heuristic, certain, certain]);
+    }
+}
+
+#[test]
 fn event_loop_resumes_the_request_whose_response_it_reads() {
     let mut host = Host::new();
     for socket in [101, 102, 3, 4] {
