@@ -54,15 +54,19 @@ type job struct {
     done chan struct{}
 }
 
+func (job job) run() {
+    response, err := http.Get(job.url)
+    if err != nil {
+        log.Fatal(err)
+    }
+    io.Copy(io.Discard, response.Body)
+    response.Body.Close()
+    close(job.done)
+}
+
 func work(jobs chan job) {
     for job := range jobs {
-        response, err := http.Get(job.url)
-        if err != nil {
-            log.Fatal(err)
-        }
-        io.Copy(io.Discard, response.Body)
-        response.Body.Close()
-        close(job.done)
+        job.run()
     }
 }
 
@@ -74,8 +78,10 @@ func growingPool() http.HandlerFunc {
         select {
         case jobs <- next:
         default:
-            go work(jobs)
-            jobs <- next
+            go func() {
+                next.run()
+                work(jobs)
+            }()
         }
         <-next.done
         time.Sleep(300 * time.Millisecond)

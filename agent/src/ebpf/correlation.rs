@@ -337,7 +337,9 @@ impl Correlator {
             let has_sources = self.tasks.has_sources(task);
             let thread = self.threads.at(task);
             if let Some(event_loop) = self.event_loops.of_process(task.pid) {
-                if is_multiplexed(request.session.protocol) {
+                if request.point == ObservationPoint::ServerProcess
+                    && is_multiplexed(request.session.protocol)
+                {
                     event_loop.on_response_start(correlation_id, thread, time);
                 }
                 event_loop.on_completed(request);
@@ -392,11 +394,12 @@ impl Correlator {
             let correlation_id = next_correlation_id(&mut self.last_id);
             let thread = self.threads.at(task);
             (thread.correlation_id, thread.role) = (correlation_id, Role::Dispatcher);
+            let link = Link { correlation_id, ..Link::default() };
             if let Some(socket) = socket {
-                socket.links.set_stream(stream, correlation_id);
+                socket.links.set_stream(stream, link);
             } else if thread.deferred_streams.len() < DEFERRED_STREAMS_MAX {
                 // The stream arrived with the handshake, which another coroutine performed.
-                thread.deferred_streams.push((stream, correlation_id));
+                thread.deferred_streams.push((stream, link));
             }
         }
         self.threads.hand_over(task, address);
@@ -410,9 +413,11 @@ impl Correlator {
         stream: u32,
         socket: Option<Connection<'_>>,
     ) {
-        let correlation_id = self.threads.take_over(task, address);
-        if let Some(socket) = socket.filter(|socket| socket.is_client && stream != 0 && correlation_id != 0) {
-            socket.links.set_stream(stream, correlation_id);
+        let link = self.threads.take_over(task, address);
+        if let Some(socket) =
+            socket.filter(|socket| socket.is_client && stream != 0 && link.correlation_id != 0)
+        {
+            socket.links.set_stream(stream, link);
         }
     }
 
@@ -420,7 +425,7 @@ impl Correlator {
     pub(super) fn assign_deferred_streams(&mut self, task: Task, socket: &mut Connection<'_>) {
         let streams = std::mem::take(&mut self.threads.at(task).deferred_streams);
         if !socket.is_client {
-            streams.into_iter().for_each(|(stream, id)| socket.links.set_stream(stream, id));
+            streams.into_iter().for_each(|(stream, link)| socket.links.set_stream(stream, link));
         }
     }
 

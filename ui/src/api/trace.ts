@@ -195,7 +195,7 @@ export const REASONS: Record<string, { why: string; isHeuristic?: boolean }> = {
   syscall: { why: "System calls show that the process sent this request while handling the parent." },
   event_loop: {
     why:
-      "The process handles many requests on one thread, and the parent is the one it read last. " +
+      "The parent is inferred from the order of events in an event loop or a worker pool. " +
       "This span may belong to another concurrent request.",
     isHeuristic: true,
   },

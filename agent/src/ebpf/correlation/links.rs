@@ -49,8 +49,8 @@ pub(crate) struct SocketLinks {
     pub(super) has_sent: bool,
     /// Whether it is used by coroutines that the probes can distinguish.
     pub(super) has_coroutines: bool,
-    /// Streams that were passed between coroutines, with their correlation IDs.
-    streams: VecDeque<(u32, u64)>,
+    /// Streams that were passed between coroutines, with their links.
+    streams: VecDeque<(u32, Link)>,
 }
 
 /// The correlation fields of a [`ProcessRequest`](crate::ebpf::request::ProcessRequest).
@@ -79,11 +79,12 @@ impl SocketLinks {
         let is_shared = is_multiplexed(record.protocol) && record.l7_type != L7Type::Response;
         let uses_response = request.correlation_id == 0 && !is_shared;
         let correlation_id = if uses_response { response.correlation_id } else { request.correlation_id };
-        let inferred_correlation_id = self.stream_correlation_id(record).unwrap_or(correlation_id);
-        let correlation_ids = [if request.is_low_confidence { 0 } else { inferred_correlation_id }; 2];
+        let link = self.stream_link(record).unwrap_or(Link { correlation_id, ..request });
+        let inferred_correlation_id = link.correlation_id;
+        let correlation_ids = [if link.is_low_confidence { 0 } else { inferred_correlation_id }; 2];
         let source = match correlation_ids {
             [0, 0] => SyscallTraceSource::None,
-            _ if request.is_heuristic => SyscallTraceSource::EventLoop,
+            _ if link.is_heuristic => SyscallTraceSource::EventLoop,
             // Distinguishable coroutines need no heuristics.
             _ if task.coroutine != 0 => SyscallTraceSource::Coroutine,
             _ if is_event_loop => SyscallTraceSource::EventLoop,
@@ -92,17 +93,17 @@ impl SocketLinks {
         RequestLinks { correlation_ids, inferred_correlation_id, source }
     }
 
-    pub(super) fn set_stream(&mut self, stream: u32, correlation_id: u64) {
+    pub(super) fn set_stream(&mut self, stream: u32, link: Link) {
         if self.streams.len() >= STREAMS_MAX {
             self.streams.pop_front();
         }
-        self.streams.push_back((stream, correlation_id));
+        self.streams.push_back((stream, link));
     }
 
-    fn stream_correlation_id(&self, record: &RequestRecord) -> Option<u64> {
+    fn stream_link(&self, record: &RequestRecord) -> Option<Link> {
         let mut newest_first = self.streams.iter().rev();
-        let (_, correlation_id) = newest_first.find(|(stream, _)| u64::from(*stream) == record.request_id)?;
-        is_multiplexed(record.protocol).then_some(*correlation_id)
+        let (_, link) = newest_first.find(|(stream, _)| u64::from(*stream) == record.request_id)?;
+        is_multiplexed(record.protocol).then_some(*link)
     }
 }
 

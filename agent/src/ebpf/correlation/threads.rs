@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use super::links::Link;
 use super::responders::Responder;
 use super::thread_pools::PoolThread;
 use crate::ebpf::events::Task;
@@ -42,8 +43,8 @@ pub(super) struct Thread {
     pub(super) request_socket: u64,
     pub(super) pool: PoolThread,
     pub(super) responder: Responder,
-    /// Streams whose connection is not known yet, with their correlation IDs.
-    pub(super) deferred_streams: Vec<(u32, u64)>,
+    /// Streams whose connection is not known yet, with their links.
+    pub(super) deferred_streams: Vec<(u32, Link)>,
     /// For a coroutine, the socket of its last incoming request; 0 if it serves none.
     pub(super) served_socket: u64,
     /// Whether it received a request on a second socket before responding to the first.
@@ -135,12 +136,13 @@ impl Threads {
         *self.handovers.at((task.pid, address)) = handover;
     }
 
-    /// Replaces a coroutine's correlation ID with the one that was handed over.
-    pub(super) fn take_over(&mut self, task: Task, address: u64) -> u64 {
+    /// Replaces a coroutine's correlation ID with the one that was handed over, and returns it as a link.
+    pub(super) fn take_over(&mut self, task: Task, address: u64) -> Link {
         let (correlation_id, role) = self.handovers.get(&(task.pid, address)).copied().unwrap_or_default();
         let worker = self.at(task);
         worker.correlation_id = correlation_id;
-        worker.role = if matches!(role, Role::Helper { .. }) { Role::Handler } else { role };
-        correlation_id
+        let is_heuristic = role == Role::PossibleWorker;
+        worker.role = if is_heuristic { role } else { Role::Handler };
+        Link { correlation_id, is_heuristic, is_low_confidence: false }
     }
 }

@@ -49,6 +49,27 @@ fn streams_of_a_connection_are_distinguished() {
 }
 
 #[test]
+fn streams_written_together_keep_their_own_certainty() {
+    let mut host = Host::new();
+    [101, 3].into_iter().for_each(|socket| host.open(socket));
+    let task = |coroutine| Task { pid: 2, thread: 20, coroutine };
+    host.coroutine = 9;
+    host.transfer(3, 20, IoDirection::Out, PREFACE);
+    host.coroutine = 1;
+    host.transfer(101, 20, IoDirection::In, GET);
+    host.event(Event::Spawn { task: task(1), child: 11 });
+    for (caller, stream) in [(11, 1), (11, 3), (1, 5)] {
+        host.event(Event::HandOver { task: task(caller), place: 0xa, stream: 0 });
+        host.event(Event::TakeOver { task: task(9), place: 0xa, stream });
+    }
+    host.coroutine = 9;
+    host.transfer(3, 20, IoDirection::Out, &[get(1), get(3), get(5)].concat());
+    host.transfer(3, 20, IoDirection::In, &[ok(1), ok(3), ok(5)].concat());
+    let is_heuristic = [(); 3].map(|()| host.call().source == SyscallTraceSource::EventLoop);
+    assert_eq!(is_heuristic, [false, true, false]);
+}
+
+#[test]
 fn window_update_does_not_start_a_request() {
     let (settings, window) = ([0, 0, 0, 4, 1, 0, 0, 0, 0], [0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 1, 0, 0]);
     let mut host = Host::new();
