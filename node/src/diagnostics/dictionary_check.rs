@@ -170,28 +170,29 @@ async fn unresolved(store: &Store, hours: u32) -> Result<Findings, InspectError>
     Ok(found)
 }
 
-/// A query for the IDs in all dictionary-encoded columns that the dictionary does not contain.
+/// A query for the IDs in all dictionary-encoded columns that the dictionary does not contain. It reads the
+/// table once, because a subquery for each of fifty columns takes ClickHouse seconds to plan.
 fn unresolved_sql(table: &Table, hours: u32) -> Option<String> {
     let seconds = u64::from(hours) * 3600;
-    let selects: Vec<String> = table
+    let lists: Vec<String> = table
         .columns()
         .iter()
         .filter_map(|column| match column.role {
-            Role::Dictionary(kind) => Some(format!(
-                "SELECT DISTINCT toUInt8({}) AS kind, toUInt64(`{}`) AS id FROM {}.`{}` WHERE time > now() - \
-                 {seconds}",
-                kind as u8, column.name, table.database, table.name
-            )),
+            Role::Dictionary(kind) => {
+                Some(format!("arrayMap(id -> ({}, id), groupUniqArray(`{}`))", kind as u8, column.name))
+            }
             _ => None,
         })
         .collect();
     let (database, dictionary) = (DICTIONARY.database, DICTIONARY.name);
-    (!selects.is_empty()).then(|| {
+    (!lists.is_empty()).then(|| {
         format!(
-            "SELECT DISTINCT kind, id FROM ({}) WHERE id != 0 AND (kind, id) NOT IN (SELECT kind, id FROM \
-             {database}.`{dictionary}`) \
-             ORDER BY kind, id LIMIT 1000",
-            selects.join(" UNION ALL ")
+            "SELECT DISTINCT pair.1 AS kind, pair.2 AS id FROM (SELECT arrayJoin(arrayConcat({})) AS pair \
+             FROM {}.`{}` WHERE time > now() - {seconds}) WHERE id != 0 AND (kind, id) NOT IN \
+             (SELECT kind, id FROM {database}.`{dictionary}`) ORDER BY kind, id LIMIT 1000",
+            lists.join(", "),
+            table.database,
+            table.name
         )
     })
 }

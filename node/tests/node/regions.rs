@@ -341,7 +341,8 @@ async fn check_peer_names(files: &Files, stores: [&Store; 2], ports: [u16; 2], n
             format!(
                 "INSERT INTO flow_metrics.`application_map.1s` (time, request, server_key, client_key, \
                  observation_point, auto_service_type_{own}, auto_service_id_{own}, \
-                 auto_service_type_{other}) VALUES ({second}, 3, 1, 5, {point}, {process}, {id}, {ip})"
+                 auto_service_type_{other}, endpoint_id) \
+                 VALUES ({second}, 3, 1, 5, {point}, {process}, {id}, {ip}, 4242)"
             ),
         ] {
             let request = http.post(format!("https://127.0.0.1:{}", ports[own])).body(sql);
@@ -355,6 +356,10 @@ async fn check_peer_names(files: &Files, stores: [&Store; 2], ports: [u16; 2], n
         let sql = format!("{edges} {filter} GROUP BY 1, 2");
         assert_eq!(complete(node, &sql).await, json!([["frontend", "backend", 3]]), "{sql}");
     }
+    // These rows bypassed the dictionary, which has no name for their endpoint.
+    let verification = node.page("/v1/dictionary/verify").await.body;
+    let unresolved = &verification["nodes"][0]["store"]["unresolved"]["examples"];
+    assert_eq!(unresolved, &json!(["flow_metrics.application_map.1s: endpoint 4242"]), "{verification}");
 }
 
 async fn check_partial(node: &Node) {

@@ -201,10 +201,13 @@ fn verify(response: &Verification, format: Format) -> Result<Rendered, Failure> 
         Format::Table | Format::Wide => {}
     }
     let mut text = format_table(&nodes, &VERIFY_COLUMNS, format);
-    text += &format!(
-        "{} of {} partitions differ between replicas\n",
-        response.differing.count, response.partitions
-    );
+    // Without every node's response, a count of zero would read as success.
+    if response.unresponsive.is_empty() || response.differing.count > 0 {
+        text += &format!(
+            "{} of {} partitions differ between replicas\n",
+            response.differing.count, response.partitions
+        );
+    }
     let mut findings = vec![("replicas differ", &response.differing)];
     for node in &response.nodes {
         findings.push(("ambiguous IDs", &node.store.compared.ambiguous_ids));

@@ -198,8 +198,9 @@ pub(super) fn source(name: &str, resources: u64, watcher: Option<ProviderWatcher
 
 /// `fault` is that of the first host.
 pub(super) fn agent_faults(faults: String) -> Check {
-    let advice = "run `metaflow ctl agent list --status faulty` and read those agents' logs; a restart after \
-         a failure is reported for an hour, or until you restart the agent";
+    let advice = "run `metaflow ctl agent list --status faulty` for the reasons; without eBPF, see \
+         `metaflow-agent capabilities` or set ebpf.enabled = \"off\"; a crash is reported for an hour, or \
+         until you restart the agent";
     Check::warn("agents", faults, advice)
 }
 
