@@ -2,7 +2,7 @@
 # Calls that wait for another thread, a channel, a timer or a connection have no wrong link that is unmarked.
 
 # Each gateway listens on 28700 plus its index, and calls the server on 28710 plus its index.
-GATEWAYS=(java-http-client go-channel node-timer node-connection-limit go-growing-pool)
+GATEWAYS=(java-http-client go-channel node-timer node-connection-limit go-growing-pool go-spawning-pool)
 
 start_java() {
     cat >Handoffs.java <<'END'
@@ -64,23 +64,28 @@ func (job job) run() {
     close(job.done)
 }
 
-func work(jobs chan job) {
+func (job job) spawn() {
+    go job.run()
+    <-job.done
+}
+
+func work(jobs chan job, run func(job)) {
     for job := range jobs {
-        job.run()
+        run(job)
     }
 }
 
 // Starts a worker whenever none is idle, and keeps working on the request after its job is done.
-func growingPool() http.HandlerFunc {
+func growingPool(url string, run func(job)) http.HandlerFunc {
     jobs := make(chan job)
     return func(_ http.ResponseWriter, request *http.Request) {
-        next := job{"http://127.0.0.1:28714/wait=.02/" + path.Base(request.URL.Path), make(chan struct{})}
+        next := job{url + path.Base(request.URL.Path), make(chan struct{})}
         select {
         case jobs <- next:
         default:
             go func() {
-                next.run()
-                work(jobs)
+                run(next)
+                work(jobs, run)
             }()
         }
         <-next.done
@@ -89,10 +94,11 @@ func growingPool() http.HandlerFunc {
 }
 
 func main() {
-    go http.ListenAndServe("127.0.0.1:28704", growingPool())
+    go http.ListenAndServe("127.0.0.1:28704", growingPool("http://127.0.0.1:28714/wait=.02/", job.run))
+    go http.ListenAndServe("127.0.0.1:28705", growingPool("http://127.0.0.1:28715/wait=.02/", job.spawn))
     jobs := make(chan job, 100)
     for worker := 0; worker < 4; worker++ {
-        go work(jobs)
+        go work(jobs, job.run)
     }
     http.HandleFunc("/", func(_ http.ResponseWriter, request *http.Request) {
         done := make(chan struct{})

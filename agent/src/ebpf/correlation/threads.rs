@@ -25,7 +25,7 @@ pub(super) enum Role {
     Dispatcher,
     /// Spawned by a handler. Its first call is what it was spawned for.
     Helper { has_called: bool },
-    /// A helper after its first call, or whatever acts for one. Its links are heuristic.
+    /// A helper after its first call, or a goroutine that a helper spawned. Its links are heuristic.
     PossibleWorker,
 }
 
@@ -124,8 +124,9 @@ impl Threads {
         child.correlation_id = correlation_id;
         child.role = match role {
             Role::Dispatcher => Role::Handler,
-            Role::Handler | Role::Helper { .. } => Role::Helper { has_called: false },
-            Role::PossibleWorker => Role::PossibleWorker,
+            Role::Handler => Role::Helper { has_called: false },
+            // A worker may run each job in a new goroutine, as the HTTP/2 client does with each call.
+            Role::Helper { .. } | Role::PossibleWorker => Role::PossibleWorker,
         };
     }
 

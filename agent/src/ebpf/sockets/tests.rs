@@ -261,7 +261,7 @@ fn coroutines_inherit_ids_on_spawn_and_handover() {
 }
 
 #[test]
-fn later_calls_of_a_goroutine_that_a_handler_spawned_are_heuristic() {
+fn only_the_first_call_of_a_goroutine_that_a_handler_spawned_is_certain() {
     for hands_over in [false, true] {
         let mut host = Host::new();
         let task = |coroutine| Task { pid: 2, thread: 20, coroutine };
@@ -270,7 +270,8 @@ fn later_calls_of_a_goroutine_that_a_handler_spawned_are_heuristic() {
         host.coroutine = 1;
         host.transfer(101, 20, IoDirection::In, GET);
         host.event(Event::Spawn { task: task(1), child: 11 });
-        let sources = [11, 11, 1, 1].map(|caller| {
+        host.event(Event::Spawn { task: task(11), child: 111 });
+        let sources = [111, 11, 11, 1, 1].map(|caller| {
             host.coroutine = caller;
             if hands_over {
                 host.event(Event::HandOver { task: task(caller), place: 0xa, stream: 0 });
@@ -284,7 +285,7 @@ fn later_calls_of_a_goroutine_that_a_handler_spawned_are_heuristic() {
             call.source
         });
         let (certain, heuristic) = (SyscallTraceSource::Coroutine, SyscallTraceSource::EventLoop);
-        assert_eq!(sources, [certain, heuristic, certain, certain]);
+        assert_eq!(sources, [heuristic, certain, heuristic, certain, certain]);
     }
 }
 
