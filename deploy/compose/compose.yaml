@@ -77,6 +77,7 @@ services:
     cap_drop: [ALL]
     cap_add:
       [NET_RAW, NET_ADMIN, SYS_PTRACE, DAC_READ_SEARCH, BPF, PERFMON, LEASE, CHECKPOINT_RESTORE, SYS_ADMIN]
+    ulimits: {memlock: -1}
     security_opt: ["apparmor=unconfined"]
     volumes: ["agent:/var/lib/metaflow-agent", "/etc/machine-id:/etc/machine-id:ro"]
 

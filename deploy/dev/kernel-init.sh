@@ -58,7 +58,8 @@ cpu_percent_max = 2000
 END
 
 echo "--- capabilities"
-# With only the unit's capabilities, because Debian's kernels require more of them than others.
+# With only the unit's capabilities and limits, because Debian's kernels require more than others.
+if grep -qx LimitMEMLOCK=infinity /etc/metaflow-agent.service; then ulimit -l unlimited; fi
 granted=-all$(grep -v '^#' /etc/metaflow-agent.service | grep -o 'CAP_[A-Z_]*' | sort -u | sed 's/CAP_/,+/' |
     tr -d '\n' | tr '[:upper:]' '[:lower:]')
 /usr/bin/setpriv --reuid 65534 --inh-caps "$granted" --ambient-caps "$granted" metaflow-agent capabilities |

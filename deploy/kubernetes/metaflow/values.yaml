@@ -68,7 +68,8 @@ agent:
   # Holds the agent's key, and thus its ID, and its spool.
   hostPath: /var/lib/metaflow-agent
   # deploy/systemd/metaflow-agent.service explains what each one is for. Remove SYS_ADMIN if all hosts have
-  # Linux 6.6 or later and a kernel.perf_event_paranoid of at most 2.
+  # Linux 6.6 or later and a kernel.perf_event_paranoid of at most 2. Add SYS_RESOURCE for Linux 5.10, where
+  # the agent must raise its limit of locked memory.
   capabilities:
     [NET_RAW, NET_ADMIN, SYS_PTRACE, DAC_READ_SEARCH, BPF, PERFMON, LEASE, CHECKPOINT_RESTORE, SYS_ADMIN]
   resources:

@@ -48,7 +48,9 @@ pub(super) fn explain(error: &dyn std::error::Error) -> String {
         cause = error.source();
     }
     if text.contains("Operation not permitted") || text.contains("EPERM") {
-        return "permission denied: run as root or grant CAP_BPF and CAP_PERFMON".to_owned();
+        return "permission denied: run as root or grant CAP_BPF and CAP_PERFMON, and on Linux 5.10 also \
+                CAP_SYS_RESOURCE"
+            .to_owned();
     }
     let text: Cow<'_, str> = match text.char_indices().rev().nth(LOG_MAX) {
         Some((at, _)) => Cow::Owned(format!("... {}", &text[at..])),
