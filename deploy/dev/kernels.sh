@@ -168,8 +168,8 @@ boot_kernel() {
 # Builds the binaries as `./dev test` does. Sets KERNEL_AGENT, KERNEL_CAPTURE_TESTS and KERNEL_HOST_TESTS.
 kernel_programs() {
     cd "$ROOT" || return 1
+    # Cargo builds the agent along with its integration tests.
     KERNEL_AGENT=$CARGO_TARGET_DIR/debug/metaflow-agent
-    cargo build --locked --workspace --bins || return 1
     KERNEL_CAPTURE_TESTS=$(kernel_tests ebpf_capture)
     KERNEL_HOST_TESTS=$(kernel_tests host_events)
     [ -x "$KERNEL_CAPTURE_TESTS" ] && [ -x "$KERNEL_HOST_TESTS" ]
