@@ -40,7 +40,7 @@ use crate::ebpf::correlation::{Connection, Wakeup};
 use crate::ebpf::events::{self, Data, Event, IoDirection, LOST_MAX, SocketEndpoints, Task, UnixSocketInfo};
 use crate::ebpf::overload::{Evaluation, Overload};
 use crate::ebpf::request::ProcessRequest;
-use crate::ebpf::verdict::{SocketVerdict, Verdicts};
+use crate::ebpf::verdict::{SocketVerdict, VerdictTarget, Verdicts};
 
 /// How often to check for timed-out requests and idle sockets.
 const SWEEP_INTERVAL_NS: u64 = 1_000_000_000;
@@ -350,6 +350,7 @@ impl Sockets {
         data: &Data<'_>,
         out: &mut Vec<ProcessRequest>,
     ) {
+        let target = VerdictTarget::new(socket, &ends);
         if data.way == IoDirection::Out {
             if let Some(held) = self.datagrams.sent(time, socket, ends.remote, data.payload) {
                 self.transfer(held.time, Key::new(socket, &ends), ends, 0, &held.data(), out);
@@ -357,7 +358,7 @@ impl Sockets {
         } else if ends.remote.port() == 0 {
             let Some(remote) = self.datagrams.received(time, socket, data) else {
                 let is_known = transaction_id(data.payload).is_some();
-                self.datagrams.record(time, socket, is_known, &mut self.pipeline.verdicts);
+                self.datagrams.record(time, target, is_known, &mut self.pipeline.verdicts);
                 return;
             };
             ends = SocketEndpoints { remote, ..ends }.within_host();
@@ -366,7 +367,7 @@ impl Sockets {
         self.transfer(time, key, ends, 0, data, out);
         let is_known =
             self.pipeline.sockets.get(&key).is_none_or(|socket| socket.protocol() != L7Protocol::Unknown);
-        self.datagrams.record(time, socket, is_known, &mut self.pipeline.verdicts);
+        self.datagrams.record(time, target, is_known, &mut self.pipeline.verdicts);
     }
 
     fn unix_transfer(

@@ -12,21 +12,16 @@ pub type Verdicts = Vec<(VerdictTarget, SocketVerdict)>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VerdictTarget {
     pub socket: u64,
-    /// Local and remote port of a TCP connection, or 0 for any. The socket ID is a kernel address, which may
-    /// have been reused for another connection by the time the verdict arrives.
-    pub ports: [u16; 2],
+    /// See [`bpf_abi::SocketPolicy::identity`]. The socket ID may be a kernel address, which the next socket
+    /// reuses: before the verdict arrives, or at any time if the close is not reported (UDP, Unix).
+    pub identity: u32,
 }
 
 impl VerdictTarget {
+    /// Identifies a socket by its ports. Unix sockets have none, so they match any socket with this ID.
     pub(super) fn new(socket: u64, ends: &SocketEndpoints) -> Self {
-        match ends.transport {
-            Transport::Tcp => Self { socket, ports: [ends.local.port(), ends.remote.port()] },
-            Transport::Udp | Transport::Unix => Self::any_ports(socket),
-        }
-    }
-
-    pub(super) fn any_ports(socket: u64) -> Self {
-        Self { socket, ports: [0; 2] }
+        let remote_port = if ends.transport == Transport::Tcp { ends.remote.port() } else { 0 };
+        Self { socket, identity: u32::from(ends.local.port()) << 16 | u32::from(remote_port) }
     }
 }
 

@@ -429,6 +429,54 @@ fn datagram_flood_does_not_crowd_out_requests_as_root() {
     }
 }
 
+/// Replaces a pair of UDP or Unix sockets on each command, and sends noise or a request through the new pair.
+const REPLACED: &str = r#"
+import os, socket, sys
+# Freed addresses are reused on the same CPU.
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+def udp():
+    pair = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(2)]
+    for end in pair:
+        end.bind(("127.0.0.1", 0))
+    for end, peer in (pair, pair[::-1]):
+        end.connect(peer.getsockname())
+    return pair
+question = b"\x00\x00\x01" + bytes(6) + b"\x01a\x04test\x00\x00\x01\x00\x01"
+make, request, response = {
+    "udp": (udp, b"ID\x01" + question, b"ID\x81" + question),
+    "unix": (socket.socketpair, b"GET / HTTP/1.1\r\nHost: lo\r\n\r\n", b"HTTP/1.1 204 No Content\r\n\r\n"),
+}[sys.argv[1]]
+pairs = []
+for line in sys.stdin:
+    for end in sum(map(list, pairs), []):
+        end.close()
+    pairs = [make() for _ in range(10)]
+    turns = [(request, response)] if line.strip() == "request" else [(b"\xfe" * 300,) * 2] * 40
+    for client, server in pairs:
+        for one, other in turns:
+            client.send(one)
+            server.recv(1000)
+            server.send(other)
+            client.recv(1000)
+    print("done", flush=True)
+"#;
+
+/// The close of a UDP or Unix socket is not reported, so its verdict outlives it.
+#[test]
+fn ignoring_a_socket_does_not_hide_the_next_one_at_its_address_as_root() {
+    for (step, family) in steps().flat_map(|step| [(step, "udp"), (step, "unix")]) {
+        let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..large_ring_settings() });
+        let mut program = watch.serve(REPLACED, &[family]);
+        program.send_line("noise");
+        program.line();
+        watch.until(|watch| watch.ignored_sockets() >= 20);
+        program.send_line("request");
+        program.line();
+        watch.until(|watch| complete(&watch.calls_of(program.id()), BOTH[0]).len() == 10);
+        watch.until(|watch| complete(&watch.calls_of(program.id()), BOTH[1]).len() == 10);
+    }
+}
+
 /// Opens connections one after another, driven by commands on stdin.
 const SEQUENTIAL: &str = r#"
 import socket, sys

@@ -137,7 +137,7 @@ impl Watch {
         for (target, verdict) in sockets.take_verdicts() {
             self.ignored_sockets += usize::from(verdict == SocketVerdict::Ignore);
             if let SocketVerdict::Skip { .. } = verdict {
-                self.skipped.insert(target.ports);
+                self.skipped.insert([(target.identity >> 16) as u16, target.identity as u16]);
             }
             if let Some(event) = probes.set_socket_verdict(target, verdict) {
                 sockets.event(&event, calls);
@@ -301,6 +301,11 @@ impl Watch {
     /// The calls through the Unix socket with this path.
     pub(crate) fn calls_through(&self, path: &str) -> Vec<ProcessRequest> {
         self.calls.iter().filter(|call| call.session.texts.socket_path() == path).cloned().collect()
+    }
+
+    /// The calls in which a process is the client or the server.
+    pub(crate) fn calls_of(&self, pid: u32) -> Vec<ProcessRequest> {
+        self.calls.iter().filter(|call| [call.client_pid, call.server_pid].contains(&pid)).cloned().collect()
     }
 
     pub(crate) fn calls_to(&self, port: u16) -> Vec<ProcessRequest> {

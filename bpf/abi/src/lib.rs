@@ -458,9 +458,10 @@ pub struct SocketPolicy {
     /// TCP sequence numbers before which payload is not needed, for sent and received data.
     pub sent_until: u32,
     pub received_until: u32,
-    /// Local port times 65,536 plus remote port of the intended connection, or 0 for any connection with this
-    /// key. Protects a new socket that reuses the address of a closed one.
-    pub ports: u32,
+    /// Distinguishes the intended socket from a later one that reuses its address; 0 matches any. For TCP,
+    /// the local port times 65,536 plus the remote port. For UDP, where the peer varies, the same with remote
+    /// port 0. For a Unix socket, the low half of its inode number.
+    pub identity: u32,
 }
 
 const _: () = assert!(size_of::<SocketPolicy>() == 20 && align_of::<SocketPolicy>() == 4);

@@ -114,10 +114,14 @@ impl Socket {
         self.common.remote_port != 0 || self.is_unix()
     }
 
-    /// The ports, packed as in `SocketPolicy`.
+    /// See `SocketPolicy::identity`.
     #[inline(always)]
-    pub(crate) fn ports(&self) -> u32 {
-        u32::from(self.common.local_port) << 16 | u32::from(u16::from_be(self.common.remote_port))
+    pub(crate) fn identity(&self) -> u32 {
+        if self.is_unix() {
+            return unix::inode(self.sk) as u32;
+        }
+        let remote_port = if self.is_tcp() { u16::from_be(self.common.remote_port) } else { 0 };
+        u32::from(self.common.local_port) << 16 | u32::from(remote_port)
     }
 
     /// Whether the peer has closed: states TIME_WAIT, CLOSE, CLOSE_WAIT, LAST_ACK and CLOSING.

@@ -206,10 +206,10 @@ pub(crate) struct Transfer {
 #[inline(always)]
 pub(crate) fn policy(socket: &Socket, key: u64, task: Task) -> Option<SocketPolicy> {
     const NONE: SocketPolicy =
-        SocketPolicy { verdict: 0, skips: 0, sent_until: 0, received_until: 0, ports: 0 };
+        SocketPolicy { verdict: 0, skips: 0, sent_until: 0, received_until: 0, identity: 0 };
     // SAFETY: the value is copied immediately.
     let mut policy = unsafe { SOCKETS.get(key) }.copied().unwrap_or(NONE);
-    if policy.ports != 0 && policy.ports != socket.ports() {
+    if policy.identity != 0 && policy.identity != socket.identity() {
         policy = NONE;
     }
     if policy.verdict == verdict::IGNORE {

@@ -57,7 +57,7 @@ pub(crate) fn describe(sk: *const u8, header: &mut Header) {
 /// The inode number, which distinguishes a socket from an earlier one with the same key. 0 if keys are never
 /// reused.
 #[inline(always)]
-fn inode(sk: *const u8) -> u64 {
+pub(crate) fn inode(sk: *const u8) -> u64 {
     if constant(constant::BY_ADDRESS) == 0 {
         return 0;
     }

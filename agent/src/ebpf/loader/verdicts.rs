@@ -108,15 +108,14 @@ impl Probes {
     }
 
     fn set_data_verdict(&mut self, target: VerdictTarget, verdict: SocketVerdict) {
-        let VerdictTarget { socket, ports: [local, remote] } = target;
-        let ports = u32::from(local) << 16 | u32::from(remote);
+        let VerdictTarget { socket, identity } = target;
         // The fields of `bpf_abi::SocketPolicy`.
         let policy = match verdict {
-            SocketVerdict::NoPayload => Some([verdict::NO_PAYLOAD, 0, 0, 0, ports]),
-            SocketVerdict::Ignore => Some([verdict::IGNORE, 0, 0, 0, ports]),
+            SocketVerdict::NoPayload => Some([verdict::NO_PAYLOAD, 0, 0, 0, identity]),
+            SocketVerdict::Ignore => Some([verdict::IGNORE, 0, 0, 0, identity]),
             SocketVerdict::Skip { sent, received } => {
                 let skip_flags = bit(sent.is_some(), skips::SENT) | bit(received.is_some(), skips::RECEIVED);
-                Some([0, skip_flags, sent.unwrap_or(0), received.unwrap_or(0), ports])
+                Some([0, skip_flags, sent.unwrap_or(0), received.unwrap_or(0), identity])
             }
             SocketVerdict::Clear | SocketVerdict::Sample { .. } | SocketVerdict::ReportAll => None,
         };

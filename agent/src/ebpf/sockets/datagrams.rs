@@ -55,8 +55,11 @@ struct Entry {
     held: VecDeque<HeldDatagram>,
     queries: VecDeque<SentQuery>,
     used: u64,
-    /// Datagrams with no known protocol since the last recognized one.
+    /// Datagrams with no known protocol since the last recognized one, and the identity of their socket.
     unknown: u32,
+    identity: u32,
+    /// Whether the kernel has a verdict to clear.
+    has_verdict: bool,
 }
 
 #[derive(Debug, Default)]
@@ -101,17 +104,19 @@ impl Datagrams {
     }
 
     /// Counts datagrams with no known protocol. At the limit, the eBPF programs are set to ignore the socket.
-    pub(super) fn record(&mut self, time: u64, socket: u64, is_known: bool, out: &mut Verdicts) {
+    pub(super) fn record(&mut self, time: u64, target: VerdictTarget, is_known: bool, out: &mut Verdicts) {
         if is_known {
-            if let Some(entry) = self.0.get_mut(&socket) {
+            if let Some(entry) = self.0.get_mut(&target.socket) {
                 entry.unknown = 0;
             }
             return;
         }
-        let Some(entry) = self.entry(time, socket) else { return };
-        entry.unknown = entry.unknown.saturating_add(1);
+        let Some(entry) = self.entry(time, target.socket) else { return };
+        let before = if entry.identity == target.identity { entry.unknown } else { 0 };
+        (entry.unknown, entry.identity) = (before.saturating_add(1), target.identity);
         if entry.unknown == UNKNOWN_MAX {
-            out.push((VerdictTarget::any_ports(socket), SocketVerdict::Ignore));
+            entry.has_verdict = true;
+            out.push((target, SocketVerdict::Ignore));
         }
     }
 
@@ -119,8 +124,8 @@ impl Datagrams {
     pub(super) fn sweep(&mut self, now: u64, out: &mut Verdicts) {
         self.0.retain(|socket, entry| {
             let is_kept = now.saturating_sub(entry.used) < TIMEOUT_NS;
-            if !is_kept && entry.unknown >= UNKNOWN_MAX {
-                out.push((VerdictTarget::any_ports(*socket), SocketVerdict::Clear));
+            if !is_kept && entry.has_verdict {
+                out.push((VerdictTarget { socket: *socket, identity: entry.identity }, SocketVerdict::Clear));
             }
             is_kept
         });
@@ -238,16 +243,16 @@ mod tests {
             correlation_id_base: 0,
         };
         let sockets = &mut Sockets::new(config);
-        let ignored = [(VerdictTarget::any_ports(7), SocketVerdict::Ignore)];
+        let target = VerdictTarget { socket: 7, identity: 4000 << 16 };
+        let ignored = [(target, SocketVerdict::Ignore)];
         assert!(carry(sockets, SECOND, 7, UNKNOWN_MAX - 1, &[0xfe; 300]).is_empty());
         assert_eq!(carry(sockets, SECOND, 7, 10, &[0xfe; 300]), ignored);
         sockets.resend_verdicts();
         assert_eq!(carry(sockets, 3 * SECOND, 7, UNKNOWN_MAX + 10, &[0xfe; 300]), ignored);
+        // A known datagram that was reported before the verdict arrived must not make it permanent.
+        assert!(carry(sockets, 3 * SECOND, 7, 1, &message(1, false, b'a')).is_empty());
         assert!(carry(sockets, 12 * SECOND, 8, 2 * UNKNOWN_MAX, &message(1, false, b'a')).is_empty());
-        assert_eq!(
-            carry(sockets, 13 * SECOND, 8, 1, &[0xfe; 300]),
-            [(VerdictTarget::any_ports(7), SocketVerdict::Clear)]
-        );
+        assert_eq!(carry(sockets, 13 * SECOND, 8, 1, &[0xfe; 300]), [(target, SocketVerdict::Clear)]);
         assert_eq!(carry(sockets, 14 * SECOND, 7, UNKNOWN_MAX, &[0xfe; 300]), ignored);
         // A known protocol resets the count.
         assert!(carry(sockets, 15 * SECOND, 9, UNKNOWN_MAX - 1, &[0xfe; 300]).is_empty());

@@ -159,6 +159,7 @@ impl Lifecycle {
         }
         self.flows += 1;
         let mut socket = Socket::new(ends, is_client, FLOW_BIT | self.flows, now);
+        socket.inode = pipeline.unix.inode(key.socket);
         // A shed socket stays in the table so that its reporting can be reenabled in the kernel afterward.
         socket.is_shed = pipeline.overload.is_shedding();
         if socket.is_shed {

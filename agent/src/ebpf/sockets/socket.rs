@@ -27,6 +27,8 @@ const SKIP_MAX: u64 = 1 << 30;
 /// One process's side of a connection.
 pub(super) struct Socket {
     pub(super) ends: SocketEndpoints,
+    /// The inode number of a Unix socket whose ID can be reused, otherwise 0.
+    pub(super) inode: u64,
     pub(super) flow_id: u64,
     /// Unix time in microseconds.
     pub(super) first_seen: u64,
@@ -82,6 +84,7 @@ impl Socket {
     pub(super) fn new(ends: SocketEndpoints, is_client: bool, flow_id: u64, now: Moment) -> Self {
         Self {
             ends,
+            inode: 0,
             flow_id,
             first_seen: now.wall_us,
             last_used_ns: now.monotonic_ns,
@@ -218,7 +221,10 @@ impl Socket {
 
     /// Identifies this socket for a verdict.
     pub(super) fn verdict_target(&self, socket: u64) -> VerdictTarget {
-        VerdictTarget::new(socket, &self.ends)
+        match self.ends.transport {
+            Transport::Unix => VerdictTarget { socket, identity: self.inode as u32 },
+            Transport::Tcp | Transport::Udp => VerdictTarget::new(socket, &self.ends),
+        }
     }
 
     /// The verdict once parsing has stopped. A connection with a known protocol may switch to TLS later, so

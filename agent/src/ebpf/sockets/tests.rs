@@ -63,7 +63,7 @@ impl Host {
 
     fn target(socket: u64) -> VerdictTarget {
         let SocketEndpoints { local, remote, .. } = Self::ends(socket);
-        VerdictTarget { socket, ports: [local.port(), remote.port()] }
+        VerdictTarget { socket, identity: u32::from(local.port()) << 16 | u32::from(remote.port()) }
     }
 
     pub(super) fn open(&mut self, socket: u64) {

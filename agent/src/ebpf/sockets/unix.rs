@@ -94,6 +94,10 @@ impl Unix {
         self.known.get(&socket).map_or(0, |end| end.reported.peer_pid)
     }
 
+    pub(super) fn inode(&self, socket: u64) -> u64 {
+        self.known.get(&socket).map_or(0, |end| end.reported.inode)
+    }
+
     /// The well-known TCP port of this kind of server, as a hint for protocol detection. `None` if this is
     /// not a Unix socket.
     pub(super) fn well_known_port(&self, socket: u64) -> Option<u16> {
