@@ -437,6 +437,8 @@ fn open_host_events(config: &Events) -> Option<HostEventMonitor> {
     let from = u32::try_from(file_latency_min.as_micros()).unwrap_or(u32::MAX);
     let settings = EventSettings { processes: *processes, files_from_us: files.then_some(from) };
     let (probes, report) = HostProbes::events(&settings);
+    // Loading parses the kernel's types, which leaves megabytes of free pages behind.
+    super::heap::trim();
     log_capabilities(report);
     let mut host_events = HostEventRows::default();
     host_events.set_clock(clock::wall_minus_monotonic_us());

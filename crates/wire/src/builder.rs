@@ -141,10 +141,12 @@ impl<L: Layout> BatchBuilder<L> {
         }
         let cell = value.encode(&mut self.pool, elements);
         self.elements += cell as usize * per_entry;
-        if cells.len() != row {
+        // Trailing defaults are implied, so the many columns that a protocol never uses take no memory.
+        cells.truncate(row);
+        if cell != 0 {
             cells.resize(row, 0);
+            cells.push(cell);
         }
-        cells.push(cell);
     }
 
     /// Sets a scalar column of an earlier row.
