@@ -128,9 +128,20 @@ impl Profile {
     pub fn stack(&mut self, stack: Stack, names: &mut dyn Symbolizer) {
         let Stack { time, state, pid, thread, thread_name, space, weight, kernel, user, python } = stack;
         let raw = RawStack { space, thread_name, kernel, user, python };
-        let folded = match self.folded.get(&raw) {
+        let is_full = self.folded.len() >= STACKS_MAX || self.folded_bytes >= STACKS_BYTES_MAX;
+        let folded = match self.folded.get_mut(&raw) {
+            // Code that was just mapped is unknown until the mappings are reread. A hot loop has few distinct
+            // stacks, so it would stay unknown for the whole period, which may outlast the process.
+            Some(folded) if !is_full && folded.contains(UNKNOWN) => {
+                let again = fold(pid, &raw, names);
+                if *again != **folded {
+                    self.folded_bytes += again.len();
+                    *folded = again.into();
+                }
+                Arc::clone(folded)
+            }
             Some(folded) => Arc::clone(folded),
-            None if self.folded.len() >= STACKS_MAX || self.folded_bytes >= STACKS_BYTES_MAX => {
+            None if is_full => {
                 self.excess += 1;
                 return;
             }

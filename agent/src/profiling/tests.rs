@@ -73,6 +73,31 @@ fn frames_after_an_unmapped_address_are_dropped() {
 }
 
 #[test]
+fn a_stack_gets_its_name_as_soon_as_its_mapping_is_known() {
+    struct StaleMappings;
+    impl Symbolizer for StaleMappings {
+        fn user(&mut self, _: u32, _: u64, _: u64, _: bool) -> Arc<str> {
+            UNKNOWN.into()
+        }
+        fn kernel(&mut self, _: u64, _: bool) -> Arc<str> {
+            UNKNOWN.into()
+        }
+    }
+    let mut profile = Profile::new(100);
+    profile.stack(stack(ThreadState::OnCpu, 1, 0, &[10]), &mut StaleMappings);
+    for _ in 0..3 {
+        profile.stack(stack(ThreadState::OnCpu, 1, 0, &[10]), &mut EchoSymbolizer);
+    }
+    assert_eq!(
+        take(&mut profile, 0),
+        [
+            (ThreadState::OnCpu, "[t] main;[unknown]".to_owned(), 10_000),
+            (ThreadState::OnCpu, "[t] main;u7.1.10".to_owned(), 30_000),
+        ]
+    );
+}
+
+#[test]
 fn python_functions_replace_the_interpreter_and_its_callers() {
     let check = |user: &[u64], python: Vec<u64>| {
         let mut profile = Profile::new(100);
