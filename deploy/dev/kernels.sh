@@ -151,7 +151,8 @@ boot_kernel() {
     local image=$CACHE/kernels/$1.cpio log=$CACHE/log/kernel-$1.log started=$SECONDS passed
     kernel_image "$CACHE/kernels/$1/busybox" "$image" || fail "the image for Linux $1" "see the output above"
     mkdir -p "$CACHE/log"
-    timeout "$KERNEL_TIMEOUT" qemu-system-x86_64 -accel tcg,thread=single -cpu max,la57=off \
+    # Without --foreground, QEMU gets its own process group and outlives an interrupted run.
+    timeout --foreground "$KERNEL_TIMEOUT" qemu-system-x86_64 -accel tcg,thread=single -cpu max,la57=off \
         -smp "$KERNEL_CPUS" -m 1024 -display none -monitor none -no-reboot -nic none -serial "file:$log" \
         -kernel "$CACHE/kernels/$1/vmlinuz" -initrd "$image" -append "console=ttyS0 quiet panic=-1" \
         </dev/null || say "Linux $1: QEMU did not exit cleanly"
