@@ -74,16 +74,6 @@ pub struct Row {
     pub end: u64,
 }
 
-/// A stack as the kernel reports it.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct RawStack {
-    space: u64,
-    thread_name: String,
-    kernel: Vec<u64>,
-    user: Vec<u64>,
-    python: Vec<u64>,
-}
-
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Key {
     pid: u32,
@@ -103,7 +93,6 @@ struct Wait {
 pub struct Profile {
     /// Nanoseconds between two ticks.
     tick: u64,
-    folded: FxHashMap<RawStack, Arc<str>>,
     folded_bytes: usize,
     /// Nanoseconds.
     sums: FxHashMap<Key, f64>,
@@ -117,7 +106,6 @@ impl Profile {
     pub fn new(frequency: u32) -> Self {
         Self {
             tick: 1_000_000_000 / u64::from(frequency.max(1)),
-            folded: FxHashMap::default(),
             folded_bytes: 0,
             sums: FxHashMap::default(),
             waits: FxHashMap::default(),
@@ -125,34 +113,14 @@ impl Profile {
         }
     }
 
+    /// Adds a sample. Folded stacks are not cached, because a frame's name can improve from one sample to the
+    /// next: mappings, files and perf maps are read on demand. `names` caches the names that are final.
     pub fn stack(&mut self, stack: Stack, names: &mut dyn Symbolizer) {
-        let Stack { time, state, pid, thread, thread_name, space, weight, kernel, user, python } = stack;
-        let raw = RawStack { space, thread_name, kernel, user, python };
-        let is_full = self.folded.len() >= STACKS_MAX || self.folded_bytes >= STACKS_BYTES_MAX;
-        let folded = match self.folded.get_mut(&raw) {
-            // Code that was just mapped is unknown until the mappings are reread. A hot loop has few distinct
-            // stacks, so it would stay unknown for the whole period, which may outlast the process.
-            Some(folded) if !is_full && folded.contains(UNKNOWN) => {
-                let again = fold(pid, &raw, names);
-                if *again != **folded {
-                    self.folded_bytes += again.len();
-                    *folded = again.into();
-                }
-                Arc::clone(folded)
-            }
-            Some(folded) => Arc::clone(folded),
-            None if is_full => {
-                self.excess += 1;
-                return;
-            }
-            None => {
-                let folded: Arc<str> = fold(pid, &raw, names).into();
-                self.folded_bytes += folded.len();
-                self.folded.insert(raw, Arc::clone(&folded));
-                folded
-            }
+        let Stack { time, state, pid, thread, weight, .. } = stack;
+        let Some(key) = self.admit(Key { pid, state, folded: fold(&stack, names).into() }) else {
+            self.excess += 1;
+            return;
         };
-        let key = Key { pid, state, folded };
         match state {
             ThreadState::OnCpu => *self.sums.entry(key).or_default() += self.tick as f64,
             // A thread that waits again must have run in between, even if that was not reported.
@@ -161,6 +129,19 @@ impl Profile {
             }
             ThreadState::OffCpu => self.excess += 1,
         }
+    }
+
+    /// Returns the period's shared copy of `key`, or `None` if it is new and the period is full.
+    fn admit(&mut self, key: Key) -> Option<Key> {
+        if let Some((known, _)) = self.sums.get_key_value(&key) {
+            return Some(known.clone());
+        }
+        if self.sums.len() >= STACKS_MAX || self.folded_bytes >= STACKS_BYTES_MAX {
+            return None;
+        }
+        self.folded_bytes += key.folded.len();
+        self.sums.insert(key.clone(), 0.0);
+        Some(key)
     }
 
     /// Records that a thread has stopped waiting.
@@ -191,15 +172,13 @@ impl Profile {
         mut process: impl FnMut(u32) -> Arc<str>,
     ) -> Vec<Row> {
         self.folded_bytes = 0;
-        let Self { waits, sums, folded, .. } = self;
+        let Self { waits, sums, .. } = self;
         waits.retain(|thread, wait| thread_exists(wait.key.pid, *thread));
         for wait in waits.values_mut() {
             let lasted = now.saturating_sub(wait.since);
             *sums.entry(wait.key.clone()).or_default() += lasted as f64 * wait.weight;
             wait.since = now;
         }
-        // Some symbols may resolve only in the next period.
-        folded.clear();
         let mut rows: Vec<Row> = sums
             .drain()
             .map(|(Key { pid, state, folded }, nanoseconds)| {
@@ -215,14 +194,14 @@ impl Profile {
 }
 
 /// Folds a stack into `[t] thread;outermost;...;innermost;[k] outermost kernel frame;...`.
-fn fold(pid: u32, raw: &RawStack, names: &mut dyn Symbolizer) -> String {
-    let mut frames: Vec<Arc<str>> = Vec::with_capacity(raw.kernel.len() + raw.user.len());
+fn fold(stack: &Stack, names: &mut dyn Symbolizer) -> String {
+    let mut frames: Vec<Arc<str>> = Vec::with_capacity(stack.kernel.len() + stack.user.len());
     // Only the innermost address is the instruction pointer. All others are return addresses.
-    let kernel = raw.kernel.iter().enumerate().map(|(at, address)| names.kernel(*address, at > 0));
+    let kernel = stack.kernel.iter().enumerate().map(|(at, address)| names.kernel(*address, at > 0));
     frames.extend(kernel.skip_while(|name| OWN_FRAMES.iter().any(|own| name.starts_with(own))));
     let kernel_frames = frames.len();
-    for (at, address) in raw.user.iter().enumerate() {
-        let name = names.user(pid, raw.space, *address, at > 0);
+    for (at, address) in stack.user.iter().enumerate() {
+        let name = names.user(stack.pid, stack.space, *address, at > 0);
         // A function without a frame pointer used that register for something else, so all further addresses
         // are invalid.
         if at > 0 && *name == *UNKNOWN {
@@ -230,14 +209,15 @@ fn fold(pid: u32, raw: &RawStack, names: &mut dyn Symbolizer) -> String {
         }
         frames.push(name);
     }
-    if let Some(PythonStack { functions, interpreter }) = names.python(pid, raw.space, &raw.python) {
+    if let Some(PythonStack { functions, interpreter }) = names.python(stack.pid, stack.space, &stack.python)
+    {
         // The interpreter's own time belongs to the Python function. Only the libraries that it calls remain.
-        let called = raw.user.iter().take_while(|address| !interpreter.contains(address)).count();
+        let called = stack.user.iter().take_while(|address| !interpreter.contains(address)).count();
         frames.truncate(kernel_frames + called);
         frames.extend(functions);
-        frames.extend((raw.python.len() == PYTHON_FRAMES).then(|| OMITTED.into()));
+        frames.extend((stack.python.len() == PYTHON_FRAMES).then(|| OMITTED.into()));
     }
-    let mut folded = format!("[t] {}", raw.thread_name.replace(';', ":"));
+    let mut folded = format!("[t] {}", stack.thread_name.replace(';', ":"));
     let mut remaining = FOLDED_MAX - folded.len();
     let fit = frames.iter().take_while(|frame| {
         let fits = remaining > frame.len() + "[...];".len();

@@ -73,25 +73,25 @@ fn frames_after_an_unmapped_address_are_dropped() {
 }
 
 #[test]
-fn a_stack_gets_its_name_as_soon_as_its_mapping_is_known() {
-    struct StaleMappings;
-    impl Symbolizer for StaleMappings {
+fn a_placeholder_does_not_outlast_the_samples_that_had_no_name() {
+    struct UnreadPerfMap;
+    impl Symbolizer for UnreadPerfMap {
         fn user(&mut self, _: u32, _: u64, _: u64, _: bool) -> Arc<str> {
-            UNKNOWN.into()
+            "[Node.js code]".into()
         }
         fn kernel(&mut self, _: u64, _: bool) -> Arc<str> {
             UNKNOWN.into()
         }
     }
     let mut profile = Profile::new(100);
-    profile.stack(stack(ThreadState::OnCpu, 1, 0, &[10]), &mut StaleMappings);
+    profile.stack(stack(ThreadState::OnCpu, 1, 0, &[10]), &mut UnreadPerfMap);
     for _ in 0..3 {
         profile.stack(stack(ThreadState::OnCpu, 1, 0, &[10]), &mut EchoSymbolizer);
     }
     assert_eq!(
         take(&mut profile, 0),
         [
-            (ThreadState::OnCpu, "[t] main;[unknown]".to_owned(), 10_000),
+            (ThreadState::OnCpu, "[t] main;[Node.js code]".to_owned(), 10_000),
             (ThreadState::OnCpu, "[t] main;u7.1.10".to_owned(), 30_000),
         ]
     );
