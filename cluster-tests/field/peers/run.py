@@ -44,6 +44,12 @@ def find(pattern):
     return (glob.glob(ROOT + pattern) or glob.glob(pattern))[0]
 
 
+def has_unread_data(port):
+    sockets = subprocess.check_output(["ss", "-Htn", f"sport = :{port}"], text=True).splitlines()
+    # The queue of a connection that the client has closed includes its FIN.
+    return any(int(queued) > (state == "CLOSE-WAIT") for state, queued, *_ in map(str.split, sockets))
+
+
 @contextlib.contextmanager
 def server(port, *command, **variables):
     """The ledger is about the first server that starts."""
@@ -57,6 +63,9 @@ def server(port, *command, **variables):
                 break
             time.sleep(0.2)
         yield
+        # A last request without a response, such as MQTT's DISCONNECT, may not have been read yet.
+        while has_unread_data(port):
+            time.sleep(0.1)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
@@ -95,7 +104,7 @@ def mqtt(port=28302):
         while len(published) < 2 * len(VALUES) or len(received) < len(VALUES):
             assert sensor.loop() == paho.MQTT_ERR_SUCCESS
         outcomes.extend(published)
-        sensor.disconnect()
+        call("DISCONNECT", sensor.disconnect)
 
     Path("acl").write_text("topic readwrite sensors/#\n")
     Path("conf").write_text(f"listener {port} {HOST}\nallow_anonymous true\nacl_file acl\nuser root\n")
