@@ -301,8 +301,9 @@ test("a request links to its trace", async () => {
   const filters = [{ tag: "auto_service_0", operator: "=", values: ["nginx"] }];
   const [{ fields }] = await frames({ format: "logs", table: "l7_flow_log", filters });
   const { values, config } = fields.find(({ name }) => name === "_id");
-  // The oldest, whose other spans have been stored.
-  const traceId = values.at(-1);
+  // The newest requests may lack spans that are not stored yet. The oldest were captured only from packets,
+  // while the agent was still loading its eBPF programs.
+  const traceId = values[values.length >> 1];
   const [linked] = await frames({ ...config.links[0].internal.query, traceId });
   await explore();
   await format("Trace");
@@ -310,7 +311,7 @@ test("a request links to its trace", async () => {
   await page.keyboard.press("Enter");
   const [{ columns, meta }] = await frames();
   assert.deepEqual([meta.preferredVisualisationType, columns.spanID], ["trace", linked.columns.spanID]);
-  assert.ok(columns.spanID.length > 1 && columns.parentSpanID[0] === null);
+  assert.ok(columns.spanID.length > 1 && columns.parentSpanID[0] === null, JSON.stringify(columns));
   assert.ok(columns.parentSpanID.slice(1).every((id) => columns.spanID.includes(id)));
   assert.match(columns.operationName[0], /^GET \/orders/);
   assert.ok(Math.abs(columns.startTime[0] - Date.now()) < 3_600_000 && columns.duration[0] < 10_000);
