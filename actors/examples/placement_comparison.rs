@@ -27,13 +27,15 @@ const TRIALS: u64 = 8;
 fn main() -> anyhow::Result<()> {
     println!("# Placement: balance, movement and CPU time\n");
     println!(
-        "{SHARDS} agent shards on N equally weighted nodes in three zones. *max/mean*: shards on the fullest \
-         node divided by the mean; placement allows 1.05, rounded up to a whole shard from 129 nodes \
-         on.\n*join*, *leave*: shards that change their primary node, as a multiple of the minimum, which is \
-         1/(N+1) and 1/N of all shards; mean and worst of {TRIALS} clusters. The target for placement is 1.3 \
-         up to 50 nodes.\n*plain ring*: {PLAIN_POINTS} random virtual nodes per node and no load bound. \
-         *rendezvous*: highest random weight, shard by shard, with the same bound as placement.\n*CPU*: one \
-         full computation, which for placement includes fallbacks and dictionary partitions.\n"
+        "{SHARDS} agent shards on N equally weighted nodes in three zones.\n\n\
+         * *max/mean*: shards on the fullest node divided by the mean. Placement allows 1.05,\n  \
+           rounded up to a whole shard from 129 nodes on.\n\
+         * *join*, *leave*: shards that change their primary node, as a multiple of the minimum,\n  \
+           which is 1/(N+1) and 1/N of all shards; mean and worst of {TRIALS} clusters. The target for\n  \
+           placement is 1.3 up to 50 nodes.\n\
+         * *plain ring*: {PLAIN_POINTS} random virtual nodes per node and no load bound.\n\
+         * *rendezvous*: highest random weight, shard by shard, with the same bound as placement.\n\
+         * *CPU*: one full computation, which for placement includes fallbacks and dictionary partitions.\n"
     );
     println!("| N | method | max/mean | join, mean | join, worst | leave, mean | leave, worst | CPU |");
     println!("|---:|---|---:|---:|---:|---:|---:|---:|");
@@ -89,8 +91,8 @@ fn steps() -> String {
     let mean = joins.iter().map(|(moved, after)| moved * after).sum::<f64>() / joins.len() as f64;
     let (worst, after) = joins.into_iter().fold((0.0, 0.0), |a, b| if b.0 > a.0 { b } else { a });
     format!(
-        "Growing from 490 to 511 nodes one at a time moves {mean:.2} times the minimum on average. In the \
-         worst case, when every node's capacity drops by a whole shard at once ({after} nodes), it moves \
+        "Growing from 490 to 511 nodes one at a time moves {mean:.2} times the minimum on average. In the\n\
+         worst case, when every node's capacity drops by a whole shard at once ({after} nodes), it moves\n\
          {:.1} times the minimum, or {:.1} % of the shards.",
         worst * after,
         worst * 100.0
@@ -111,7 +113,7 @@ fn partitions() -> String {
         let most = f64::from(fullest(&before)) * nodes as f64 / before.len() as f64;
         format!("{nodes} nodes: max/mean {most:.3}, join {:.2}", moved(&before, &after) * (nodes + 1) as f64)
     });
-    format!("Dictionary partitions by owner: {}.", rows.join("; "))
+    format!("Dictionary partitions by owner:\n\n* {}", rows.join("\n* "))
 }
 
 fn regions() -> anyhow::Result<String> {
