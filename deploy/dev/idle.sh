@@ -11,8 +11,8 @@ cpu_ticks() { awk '{ sub(/.*\) /, ""); print $12 + $13 }' "/proc/$1/stat"; }
 measure_idle() (
     local port names=(agent node engine) pids before=() at
     demo_directory
-    start_node
-    start_agent
+    start_node >&2
+    start_agent >&2
     port=$(free_port 28000)
     start server python3 -m http.server --bind 127.0.0.1 --directory "$DEMO/log" "$port"
     wait_for_port "$port"
