@@ -25,6 +25,9 @@ verb_bench() {
         fi
         say "$name"
         if [ "$name" = traces_comparison ]; then setup_packages "${TRACES_PACKAGES[@]}"; fi
+        if [ "$name" = capture_speed ]; then
+            setup_packages "${TRACES_PACKAGES[@]}" wrk sysbench python3-flask python3-waitress
+        fi
         result=$(sed -n 's|^// bench: ||p' "$file")
         {
             printf '%s, commit %s\n\n' "$(describe_processor)" \
