@@ -1,8 +1,9 @@
 //! Benchmark: the overhead of profiling and host events. Prints the time per run of each eBPF program, and
 //! the agent's CPU usage as a percentage of one CPU.
 //!
-//! The load is heavier than real workloads: a shell keeps each CPU busy, and two programs connected by a pipe
-//! context-switch as fast as possible. Requires root. Run it with `./dev bench profile_speed`.
+//! The load is heavier than real workloads: a shell keeps each CPU busy, another starts short-lived
+//! processes, and two programs connected by a pipe context-switch as fast as possible. Requires root. Run it
+//! with `./dev bench profile_speed`.
 
 #![allow(
     clippy::unwrap_used,
@@ -33,6 +34,7 @@ impl Load {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let shell = |program: &str| Command::new("sh").args(["-c", program]).stdout(Stdio::null()).spawn();
         let mut children: Vec<Child> = (0..cpus).map(|_| shell("while :; do :; done").unwrap()).collect();
+        children.push(shell("while :; do sleep 0.02; done").unwrap());
         let mut yes = Command::new("yes").stdout(Stdio::piped()).spawn().unwrap();
         let pipe = yes.stdout.take().unwrap();
         children.push(yes);
