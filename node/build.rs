@@ -1,4 +1,4 @@
-//! Embeds the UI: the compressed files in the `METAFLOW_PAGE` directory, which `./dev` builds from `ui/`. If
+//! Embeds the UI: the compressed files in the `METAFLOW_UI` directory, which `./dev` builds from `ui/`. If
 //! the variable is unset, the node is built without a UI, so that plain cargo needs only Rust.
 
 use std::{
@@ -10,20 +10,19 @@ use std::{
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rerun-if-env-changed=METAFLOW_PAGE");
+    println!("cargo::rerun-if-env-changed=METAFLOW_UI");
     let mut files = Vec::new();
-    if let Some(dir) = env::var_os("METAFLOW_PAGE").map(PathBuf::from) {
+    if let Some(dir) = env::var_os("METAFLOW_UI").map(PathBuf::from) {
         println!("cargo::rerun-if-changed={}", dir.display());
-        add_files(&dir, "/", &mut files).map_err(|error| {
-            format!("METAFLOW_PAGE={}: {error}; build the UI with ./dev page", dir.display())
-        })?;
+        add_files(&dir, "/", &mut files)
+            .map_err(|error| format!("METAFLOW_UI={}: {error}; build the UI with ./dev ui", dir.display()))?;
     }
     files.sort();
     let list: String = files
         .iter()
         .map(|(address, path)| format!("    ({address:?}, include_bytes!({path:?})),\n"))
         .collect();
-    let out = Path::new(&env::var("OUT_DIR")?).join("page_files.rs");
+    let out = Path::new(&env::var("OUT_DIR")?).join("ui_files.rs");
     fs::write(out, format!("&[\n{list}]\n"))?;
     Ok(())
 }

@@ -4,9 +4,9 @@
 //!
 //! ```text
 //! network (packets) --.
-//! ebpf (sockets) -----+--> aggregate --> export (spool, sender)
+//! ebpf (sockets) -----+--> aggregate --> delivery (spool, sender)
 //! profiling, host ----'                    ^
-//! telemetry (receivers, logs) -------------'
+//! intake (receivers, logs) ----------------'
 //! ```
 //!
 //! `runtime` runs these stages on their threads and limits their resources. Modules import each other in one
@@ -14,10 +14,11 @@
 
 pub mod aggregate;
 pub mod clock;
+pub mod delivery;
 pub mod ebpf;
 pub mod endpoints;
-pub mod export;
 pub mod host;
+mod intake;
 pub mod metrics;
 pub mod network;
 mod observed;
@@ -25,7 +26,6 @@ pub mod plugins;
 pub mod profiling;
 pub mod remote_config;
 pub mod runtime;
-mod telemetry;
 pub mod watchdog;
 
 pub use metaflow_agent_config as config;

@@ -5,7 +5,7 @@ use std::{io::Write as _, path::PathBuf, process::ExitCode, time::Duration};
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use metaflow_agent::config::{Config, Log, LogFormat};
-use metaflow_agent::export::spool::prepare_data_dir;
+use metaflow_agent::delivery::spool::prepare_data_dir;
 use metaflow_agent::runtime::{self, Replay, Status, capabilities, heap, scheduling};
 use metaflow_agent::watchdog::Watchdog;
 use metaflow_terminal as terminal;

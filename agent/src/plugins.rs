@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io, sync::Arc};
 
 use anyhow::{Context as _, anyhow, ensure};
-use metaflow_plugins::{MODULE_BYTES_MAX, PLUGINS_MAX, Sandbox, checksum};
+use metaflow_plugin_host::{MODULE_BYTES_MAX, PLUGINS_MAX, Sandbox, checksum};
 use metaflow_protocols::catch_panic;
 use metaflow_protocols::plugin::{self, Plugin};
 

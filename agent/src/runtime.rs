@@ -51,8 +51,8 @@ pub use run::run;
 pub use status::Status;
 
 use crate::config::Config;
-use crate::export::sender::{self, Sender, SharedSpool, State};
-use crate::export::spool::{self, Spool, generation_at};
+use crate::delivery::sender::{self, Sender, SharedSpool, State};
+use crate::delivery::spool::{self, Spool, generation_at};
 use crate::host::inventory::{Host, Identity, SeenServers, Snapshot};
 use crate::host::usage::OomKills;
 use crate::metrics::usage::UsageMeter;

@@ -9,8 +9,8 @@ use std::{
 
 use anyhow::{Result, ensure};
 use metaflow_agent::config::Config;
-use metaflow_agent::export::sender::{self, Sender, SharedSpool};
-use metaflow_agent::export::spool::{self, Spool};
+use metaflow_agent::delivery::sender::{self, Sender, SharedSpool};
+use metaflow_agent::delivery::spool::{self, Spool};
 use metaflow_agent::host::inventory::Snapshot;
 use metaflow_agent::remote_config::Control;
 use metaflow_cluster_tests::ledger::{domains, request_batch_of};

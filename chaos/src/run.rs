@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Error, Result, bail, ensure};
-use metaflow_agent::export::sender;
+use metaflow_agent::delivery::sender;
 use metaflow_cluster_tests::{ledger::LedgerAgent, process::Node, wait_for};
 use tokio::{
     runtime::Handle,

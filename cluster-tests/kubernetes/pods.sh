@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # The part `pods` of ./dev kubernetes: sidecars, probes, jobs, host-network pods, pods in several services,
-# and container logs. Each case has a port of its own. Sourced by deploy/dev/kubernetes.sh.
+# and container logs. Each case has a port of its own. Sourced by tools/kubernetes.sh.
 
 PODS_IMAGE='image: docker.io/local/shop:1, imagePullPolicy: Never'
 # How long the results may take after the traffic has ended.

@@ -3,7 +3,7 @@
 //! dies.
 //!
 //! They use real TCP and gRPC, and the real agent's logic for choosing a server and deciding when to move
-//! (`metaflow_agent::export::sender`). They send no rows.
+//! (`metaflow_agent::delivery::sender`). They send no rows.
 
 pub mod http2;
 pub mod processes;
@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use metaflow_agent::export::sender::{self, ConnectionOutcome, Servers};
+use metaflow_agent::delivery::sender::{self, ConnectionOutcome, Servers};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 

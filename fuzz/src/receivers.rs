@@ -1,9 +1,9 @@
 //! The harness that the fuzz targets of all receivers share.
 //!
-//! An input has the format of the recordings in `crates/receivers/testdata/requests`: the path, the content
+//! An input has the format of the recordings in `crates/intake-formats/testdata/requests`: the path, the content
 //! type and the content encoding on one line each, and then the body.
 
-use metaflow_receivers::{Batch, Call, Limits, Protocol, Request};
+use metaflow_intake_formats::{Batch, Call, Limits, Protocol, Request};
 
 const NOW_NS: i64 = 1_700_000_000_000_000_000;
 

@@ -25,8 +25,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::fleet::Fleet;
-use crate::diagnostics::Diagnostics;
-use crate::telemetry::metrics::Reading;
+use crate::inspect::Inspector;
+use crate::monitoring::metrics::Reading;
 
 pub(crate) use delivery::{Deliveries, base_url, check_url};
 
@@ -67,7 +67,7 @@ struct Context<S> {
     alerts: Arc<Alerts>,
     source: S,
     fleet: Fleet,
-    diagnostics: Arc<Diagnostics>,
+    inspector: Arc<Inspector>,
     config: watch::Sender<Arc<Config>>,
     queries: Semaphore,
     /// The latest diagnoses and their time.
@@ -99,13 +99,8 @@ impl Alerts {
 }
 
 /// Keeps a runner going for each rule that this node owns, until it is aborted.
-pub(crate) async fn run(
-    alerts: Arc<Alerts>,
-    source: impl Source,
-    fleet: Fleet,
-    diagnostics: Arc<Diagnostics>,
-) {
-    if diagnostics.config.cluster.is_multi_node() {
+pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, inspector: Arc<Inspector>) {
+    if inspector.config.cluster.is_multi_node() {
         tokio::time::sleep(JOIN_DELAY).await;
     }
     let started = tokio::time::Instant::now();
@@ -113,7 +108,7 @@ pub(crate) async fn run(
     settings.mark_changed();
     let (config, diagnoses) = Default::default();
     let queries = Semaphore::new(QUERIES_MAX);
-    let ctx = Arc::new(Context { alerts, source, fleet, diagnostics, config, queries, diagnoses });
+    let ctx = Arc::new(Context { alerts, source, fleet, inspector, config, queries, diagnoses });
     let (mut known, mut rule_ids) = (None, BTreeSet::new());
     let mut runners: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
     loop {
@@ -160,7 +155,7 @@ impl<S> Context<S> {
         let is_primary = snapshot
             .placement()
             .is_none_or(|placement| placement.servers(ANY_REGION, shard).primary() == Some(self.fleet.own));
-        is_primary && !self.diagnostics.lifecycle.is_stopping()
+        is_primary && !self.inspector.lifecycle.is_stopping()
     }
 }
 

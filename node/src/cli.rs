@@ -108,7 +108,7 @@ pub(crate) fn print_error(what: &dyn std::fmt::Display) {
 fn run_node(arguments: NodeArguments) -> anyhow::Result<()> {
     allocator::use_one_arena();
     let config = config::load(arguments.config.as_deref(), arguments.data_dir)?;
-    crate::telemetry::logging::init(&config.log);
+    crate::monitoring::logging::init(&config.log);
     if arguments.check_config {
         let checked = runtime()?.block_on(server::check_files(&config));
         checked.with_context(|| config::invalid(arguments.config.as_deref()))?;
@@ -118,7 +118,7 @@ fn run_node(arguments: NodeArguments) -> anyhow::Result<()> {
 }
 
 fn run_store(arguments: store::Arguments) -> anyhow::Result<()> {
-    crate::telemetry::logging::init(&config::Log::default());
+    crate::monitoring::logging::init(&config::Log::default());
     runtime()?.block_on(store::run(arguments))
 }
 

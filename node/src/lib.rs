@@ -7,12 +7,12 @@
 //! - `server` starts and stops everything, and hands each consumer the components that it needs.
 //! - `api` has the gRPC and HTTP servers.
 //! - `alerts` evaluates alerting rules and sends notifications.
-//! - `diagnostics` inspects this node and gathers the results of the others.
+//! - `inspect` inspects this node and gathers the results of the others.
 //! - `cluster` has membership, placement and the calls between nodes.
 //! - `export` sends rows on to other back ends.
 //! - `maintenance` applies the retention and computes rollups.
 //! - `backup` writes and reads backups.
-//! - `auth`, `telemetry`, `config`, `lifecycle` and `clock` are the foundation.
+//! - `auth`, `monitoring`, `config`, `lifecycle` and `clock` are the foundation.
 
 mod alerts;
 mod api;
@@ -22,12 +22,12 @@ pub mod cli;
 mod clock;
 pub mod cluster;
 pub mod config;
-mod diagnostics;
 mod export;
+mod inspect;
 mod lifecycle;
 mod maintenance;
+mod monitoring;
 mod server;
-mod telemetry;
 
 pub use cluster::peers::Route;
 pub use server::in_process::Environment;

@@ -12,7 +12,7 @@ use std::{
 use metaflow_actors::store::{AppliedRetention, Error, RollupProgress, Store, StoredPartition};
 use tokio::time::{Instant, sleep};
 
-use crate::telemetry::metrics::Reading;
+use crate::monitoring::metrics::Reading;
 use crate::{clock, config};
 
 /// Interval between checks of the free space. The default reserve lasts that long at 200 MB/s.

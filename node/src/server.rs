@@ -43,8 +43,8 @@ use crate::auth::cluster_secret::Secret;
 use crate::auth::tokens::SharedTokens;
 use crate::cluster::membership::{self, Membership, NodeMetadata, State, Transport};
 use crate::config::Config;
-use crate::diagnostics::{NO_SANDBOX, NO_SANDBOX_ADVICE};
-use crate::telemetry::metrics::Listener;
+use crate::inspect::{NO_SANDBOX, NO_SANDBOX_ADVICE};
+use crate::monitoring::metrics::Listener;
 
 pub(crate) use check::check_files;
 use credentials::Credentials;

@@ -328,7 +328,7 @@ impl Agents {
         heartbeat.missing_plugin = String::new();
         let problems = std::mem::take(&mut heartbeat.plugin_problems).into_iter();
         // An agent also reports those that it has no room for.
-        for (mut name, mut problem) in problems.take(2 * metaflow_plugins::PLUGINS_MAX) {
+        for (mut name, mut problem) in problems.take(2 * metaflow_plugin_host::PLUGINS_MAX) {
             shorten(&mut name, TEXT_BYTES_MAX);
             shorten(&mut problem, TEXT_BYTES_MAX);
             heartbeat.plugin_problems.insert(name, problem);

@@ -13,7 +13,7 @@ mod tests;
 
 use std::sync::{Mutex, PoisonError};
 
-use metaflow_receivers::{Batch, Labels};
+use metaflow_intake_formats::{Batch, Labels};
 use metaflow_wire::Process;
 use rustc_hash::FxHashMap;
 

@@ -5,7 +5,7 @@ use metaflow_wire::decode_batch;
 use tempfile::TempDir;
 
 use super::*;
-use crate::export::sender::test_node::{NodeBehavior, ReceivedMessages, TestNode};
+use crate::delivery::sender::test_node::{NodeBehavior, ReceivedMessages, TestNode};
 
 /// Path of a third-party capture; see the README next to the files.
 fn corpus(file: &str) -> PathBuf {
@@ -113,7 +113,7 @@ async fn canceled_replay_exits_promptly_without_loss() {
     let stopping = stop.clone();
     let spooled = directory.path().join("replay/spool");
     let stopper = tokio::spawn(async move {
-        crate::export::sender::test_node::until("spool", || spooled.exists()).await;
+        crate::delivery::sender::test_node::until("spool", || spooled.exists()).await;
         stopping.cancel();
     });
     let (status, result) = replay(config(&directory, "127.0.0.1:1".to_owned()), slow, stop).await.unwrap();

@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::Process;
 use crate::host::inventory::{Host, ShortLivedProcesses, Snapshot};
+use crate::intake::{self, Senders, Sink};
 use crate::remote_config::ConfigWatch;
-use crate::telemetry::{self, Senders, Sink};
 
 /// Time for the threads to store what they hold. A file system may block one forever.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,10 +31,10 @@ impl Inputs {
     ) -> anyhow::Result<Self> {
         let (config, stop) = (&process.config, process.stop.child_token());
         let sink = Arc::new(Sink::new(process.spool.clone(), settings.clone(), Arc::clone(&process.metrics)));
-        let threads = telemetry::collect(config, &sink, inventory.subscribe(), &stop)?;
+        let threads = intake::collect(config, &sink, inventory.subscribe(), &stop)?;
         if config.receivers.enabled {
             let senders = Senders::new(inventory.subscribe(), host.subscribe(), Arc::clone(short_lived));
-            telemetry::serve(&config.receivers, sink, senders, &stop);
+            intake::serve(&config.receivers, sink, senders, &stop);
         }
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         let wanted = maximum.map_or(DESCRIPTORS, |maximum| maximum.min(DESCRIPTORS));

@@ -19,8 +19,8 @@ use super::inputs::Inputs;
 use super::usage_reporter::UsageReporter;
 use super::{Process, StartOptions, Status, heap, initial_level, join, profile_thread};
 use crate::config::{Config, Enabled};
+use crate::delivery::sender::State;
 use crate::ebpf::loader::Loopback;
-use crate::export::sender::State;
 use crate::host::inventory::{
     self, Collector, Guest, GuestScanner, Host, RecentlyEnded, SeenServers, ShortLivedProcesses, Snapshot,
     machine_id,

@@ -7,8 +7,8 @@ use metaflow_discovery::DiscoveryProviderStatus;
 use metaflow_wire::describe_unparsed;
 use serde::Serialize;
 
-use crate::export::sender::State;
-use crate::export::spool::Spool;
+use crate::delivery::sender::State;
+use crate::delivery::spool::Spool;
 use crate::metrics::{Losses, Metrics};
 use crate::runtime::limiter::SheddingLevel;
 

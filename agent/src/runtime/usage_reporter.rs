@@ -7,11 +7,11 @@ use std::{
 };
 
 use metaflow_intake::{Arrival, Intake, Output};
-use metaflow_receivers::{Labels, Protocol, Signal};
+use metaflow_intake_formats::{Labels, Protocol, Signal};
 
 use super::Process;
 use crate::clock;
-use crate::export::{
+use crate::delivery::{
     sender::{SharedSpool, State},
     spool::generation_at,
 };

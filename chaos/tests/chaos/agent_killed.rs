@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use metaflow_agent::export::spool::{Config, Spool};
+use metaflow_agent::delivery::spool::{Config, Spool};
 use metaflow_chaos::{SeededRandom, stored_batches};
 use metaflow_cluster_tests::{
     corpus,

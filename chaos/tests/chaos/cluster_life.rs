@@ -5,7 +5,7 @@
 use std::{path::Path, process::Output, time::Duration};
 
 use anyhow::{Result, ensure};
-use metaflow_agent::export::sender;
+use metaflow_agent::delivery::sender;
 use metaflow_chaos::{agent::Agent, stored_batches};
 use metaflow_cluster_tests::{
     Value, cluster,

@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use metaflow_actors::store::{Store, embedded};
-use metaflow_agent::export::spool::{Config, Spool};
+use metaflow_agent::delivery::spool::{Config, Spool};
 use metaflow_chaos::{check_ledger, disk::SmallDisk, now_seconds, stored_batches};
 use metaflow_cluster_tests::{
     corpus,

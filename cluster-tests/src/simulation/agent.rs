@@ -6,8 +6,8 @@ use std::{
     time::Instant,
 };
 
-use metaflow_agent::export::sender::{Config, Servers, Session};
-use metaflow_agent::export::spool::{self, Spool};
+use metaflow_agent::delivery::sender::{Config, Servers, Session};
+use metaflow_agent::delivery::spool::{self, Spool};
 use metaflow_schema::tables::L7_FLOW_LOG;
 use metaflow_wire::{Batch, Columns, IngestAck, encode_batch};
 

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use metaflow_actors::ingester::Acks;
 use metaflow_actors::metadata::dictionary::NodeId;
 use metaflow_actors::metadata::placement::shard_of;
-use metaflow_agent::export::sender::{ConnectionOutcome, LinkTimeout, Session};
+use metaflow_agent::delivery::sender::{ConnectionOutcome, LinkTimeout, Session};
 use metaflow_wire::{Batch, IngestAck, Rejection, SeqRange};
 
 use super::{

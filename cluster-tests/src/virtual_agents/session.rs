@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_agent::export::sender::{self, ConnectionOutcome, LinkTimeout, Servers, WelcomeTimeout};
+use metaflow_agent::delivery::sender::{self, ConnectionOutcome, LinkTimeout, Servers, WelcomeTimeout};
 use metaflow_wire::{
     Address, Heartbeat, Hello, Interface, InventoryUpdate, Listener, PROTOCOL_VERSION, Process, SyncRequest,
     SyncResponse, sync_request, sync_response,

@@ -6,6 +6,7 @@
 mod discovery;
 mod ebpf;
 mod floor;
+mod intake;
 mod patterns;
 mod plugins;
 mod profile_and_events;
@@ -13,7 +14,6 @@ mod remote;
 mod requests;
 mod session;
 mod size;
-mod telemetry;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 pub use discovery::{LOCAL_CONSUL, Registry, Sources};
 pub use ebpf::{Ebpf, Enabled};
 pub use floor::Refused;
+pub use intake::{FileFormat, LogFiles, Logs, Metrics, Receivers};
 pub use patterns::Patterns;
 pub use plugins::Plugins;
 pub use profile_and_events::{Events, Profile};
@@ -38,7 +39,6 @@ pub use remote::{Change, HOT, RemoteConfig, RemoteConfigError, TOML_BYTES_MAX, a
 pub use requests::Requests;
 pub use session::{Session, is_credential_name};
 pub use size::Size;
-pub use telemetry::{FileFormat, LogFiles, Logs, Metrics, Receivers};
 pub use tls::Tls;
 
 /// Labels, region and zone are limited because nodes keep them in memory for every agent.

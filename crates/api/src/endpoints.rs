@@ -13,12 +13,12 @@ use crate::cluster::{
     DrainPlan, KnownAgent, MemberOptions, MemberReport, Members, Overview, Reachability, Removed, Status,
 };
 use crate::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChanges};
-use crate::diagnostics::{DoctorReport, EventFilter, EventPage, LogFilter, LogLines, NodeFilter, Settings};
 use crate::dictionary::{
     DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
 };
 use crate::groups::{ChangeRequest, ChangeResult, GroupDetail, GroupsResponse, PluginsResponse};
 use crate::ingest::{BatchParams, BatchTrace, WalStatus};
+use crate::inspect::{DoctorReport, EventFilter, EventPage, LogFilter, LogLines, NodeFilter, Settings};
 use crate::live::{LiveFilter, LiveLine};
 use crate::openapi::Document;
 use crate::placement::{Balance, BalanceParams, ShardExplanation, ShardParams};

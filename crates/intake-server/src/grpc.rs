@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use http::{HeaderMap, HeaderValue, header};
 use hyper::body::{Body as HttpBody, Frame};
-use metaflow_receivers::{Batch, Call, Error, Limits, Rejected};
+use metaflow_intake_formats::{Batch, Call, Error, Limits, Rejected};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body};

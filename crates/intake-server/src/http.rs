@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Body;
-use metaflow_receivers::{Error, Limits, Protocol};
+use metaflow_intake_formats::{Error, Limits, Protocol};
 
 use crate::{BODY_TIMEOUT, Backend, Buffer, Refusal, Response};
 
@@ -36,7 +36,7 @@ pub async fn serve<B: Backend>(
         let decode = move |now_ns, limits: &Limits| {
             // Moves the permit into the closure along with the bytes.
             let buffer = buffer;
-            let request = metaflow_receivers::Request {
+            let request = metaflow_intake_formats::Request {
                 body: &buffer.bytes,
                 content_type: &content_type,
                 content_encoding: &content_encoding,
@@ -72,7 +72,7 @@ pub fn refuse(protocol: Protocol, headers: &HeaderMap, refusal: &Refusal) -> Res
 
 /// Converts a protocol's response.
 pub fn convert(
-    metaflow_receivers::Response { status, headers, body }: metaflow_receivers::Response,
+    metaflow_intake_formats::Response { status, headers, body }: metaflow_intake_formats::Response,
 ) -> Response {
     let mut response = Response::new(tonic::body::Body::new(Full::new(Bytes::from(body))));
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);

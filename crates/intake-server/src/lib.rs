@@ -8,7 +8,7 @@ pub mod http;
 
 use std::{sync::Arc, time::Duration};
 
-use metaflow_receivers::{Batch, Counts, Error, Limits, Protocol, Rejected};
+use metaflow_intake_formats::{Batch, Counts, Error, Limits, Protocol, Rejected};
 
 /// Time for a sender to complete a body or message that it has begun.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use metaflow_receivers::{Bucket, Histogram};
+use metaflow_intake_formats::{Bucket, Histogram};
 use metaflow_schema::native_histogram::NativeHistogram;
 
 use crate::{Conversion, lock, series::ACTIVE_SECONDS};

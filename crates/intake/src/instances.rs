@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, net::IpAddr};
 
-use metaflow_receivers::{Group, Labels};
+use metaflow_intake_formats::{Group, Labels};
 
 use crate::{fingerprint, source::first};
 

@@ -24,7 +24,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use metaflow_receivers::{Batch, Counts, Error, Labels, Protocol, Reason, Rejected};
+use metaflow_intake_formats::{Batch, Counts, Error, Labels, Protocol, Reason, Rejected};
 use metaflow_schema::{Table, retention::Retention};
 
 pub use series::SenderUsage;

@@ -1,6 +1,6 @@
 //! Converts log records to rows of `logs`.
 
-use metaflow_receivers::{Group, LogRecord};
+use metaflow_intake_formats::{Group, LogRecord};
 use metaflow_schema::{enums::LogLevel, tables::LOGS};
 use metaflow_wire::{Map, layout, set_row};
 

@@ -5,7 +5,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use metaflow_receivers::{Group, Metadata, MetricType, Reason, STALE_NAN_BITS, Sample, Series};
+use metaflow_intake_formats::{Group, Metadata, MetricType, Reason, STALE_NAN_BITS, Sample, Series};
 use metaflow_schema::{
     tables::{EXEMPLARS, SAMPLES, SERIES, telemetry::HISTOGRAM_MARKER_BITS},
     texts::shorten,

@@ -8,7 +8,7 @@ use std::{
     net::IpAddr,
 };
 
-use metaflow_receivers::{STALE_NAN_BITS, Sample};
+use metaflow_intake_formats::{STALE_NAN_BITS, Sample};
 
 /// A series is active for this long after its last sample.
 pub(crate) const ACTIVE_SECONDS: u32 = 20 * 60;

@@ -1,6 +1,6 @@
 //! Works out where telemetry comes from, by its resource attributes or else by its labels.
 
-use metaflow_receivers::{Labels, Protocol};
+use metaflow_intake_formats::{Labels, Protocol};
 use metaflow_schema::origin::Origin;
 
 use crate::Conversion;
@@ -170,7 +170,7 @@ fn named(service: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use metaflow_receivers::Signal;
+    use metaflow_intake_formats::Signal;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use metaflow_receivers::Span;
+use metaflow_intake_formats::Span;
 use metaflow_schema::{
     enums::{ObservationPoint, ResponseStatus},
     histogram::Histogram,

@@ -6,7 +6,7 @@
 
 use std::{borrow::Cow, collections::HashSet, net::IpAddr};
 
-use metaflow_receivers::{Group, Labels, Span, SpanKind, Status};
+use metaflow_intake_formats::{Group, Labels, Span, SpanKind, Status};
 use metaflow_schema::{
     enums::{L7Protocol, L7Type, ObservationPoint, RequestClass, ResponseStatus, SignalSource},
     probes,

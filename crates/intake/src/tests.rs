@@ -1,6 +1,6 @@
 //! Tests of what is stored once, what is limited, and that batches stay within a node's limits.
 
-use metaflow_receivers::{
+use metaflow_intake_formats::{
     Bucket, Group, Histogram, LogRecord, Metadata, Sample, Series, Signal, SkyWalkingMethod, Span, SpanKind,
 };
 use metaflow_schema::tables::{L7_FLOW_LOG, LOGS, SAMPLES};

@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use metaflow_receivers::host::{BODY_BYTES_MAX, Host, journal};
+use metaflow_intake_formats::host::{BODY_BYTES_MAX, Host, journal};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     if let Some((group, _)) = journal(input, Host { name: "web-1", now_ns: 1, had_pid: &|_, _| true }) {

@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use metaflow_receivers::host::{BODY_BYTES_MAX, End, LineFormat, Lines};
+use metaflow_intake_formats::host::{BODY_BYTES_MAX, End, LineFormat, Lines};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let is_start: &dyn Fn(&[u8]) -> bool = &|line| !line.starts_with(b" ");

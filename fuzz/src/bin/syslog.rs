@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use metaflow_receivers::host::{Host, SYSLOG_BYTES_MAX, syslog, syslog_frame};
+use metaflow_intake_formats::host::{Host, SYSLOG_BYTES_MAX, syslog, syslog_frame};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let host = Host { name: "web-1", now_ns: 1, had_pid: &|_, _| true };

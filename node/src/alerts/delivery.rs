@@ -23,7 +23,7 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use super::lock;
 use crate::clock;
-use crate::diagnostics::Diagnostics;
+use crate::inspect::Inspector;
 
 /// Includes the wait for a free connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -135,7 +135,7 @@ pub(crate) fn check_url(receiver: &Receiver) -> Result<Url, String> {
 }
 
 /// Where the links in notifications lead.
-pub(crate) fn base_url(Diagnostics { config, cluster, .. }: &Diagnostics) -> String {
+pub(crate) fn base_url(Inspector { config, cluster, .. }: &Inspector) -> String {
     if let Some(url) = &config.http.public_url {
         return url.trim_end_matches('/').to_owned();
     }

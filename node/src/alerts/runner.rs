@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::{Context, Source, TICK, base_url, checks, lock};
 use crate::clock;
-use crate::telemetry::events::Kind;
+use crate::monitoring::events::Kind;
 
 /// How often a state is replicated if only its values change.
 const SAVE_INTERVAL_SECONDS: u32 = 60;
@@ -129,7 +129,7 @@ impl<S: Source> Runner<S> {
 
     /// Also returns the time at which the query started.
     async fn query(&self) -> (u32, Instant, Result<Samples, String>) {
-        let Context { source, diagnostics, fleet, queries, .. } = &*self.ctx;
+        let Context { source, inspector, fleet, queries, .. } = &*self.ctx;
         let Rule { language, query, offset_seconds, .. } = &self.rule;
         // Checks do not wait for queries, because they report that the store is in trouble.
         let _permit = if *language == Language::Check { None } else { queries.acquire().await.ok() };
@@ -139,7 +139,7 @@ impl<S: Source> Runner<S> {
             Language::Promql => source.promql(query, time).await,
             Language::Sql => source.sql(query, time).await,
             Language::Check => match Check::parse(query) {
-                Ok(check) => checks::measure(check, diagnostics, fleet, now).await,
+                Ok(check) => checks::measure(check, inspector, fleet, now).await,
                 Err(error) => Err(error),
             },
         };
@@ -234,7 +234,7 @@ impl<S: Source> Runner<S> {
             |it: &Alert| it.state == AlertState::Firing && it.labels.contains_key(SERVICE_LABEL);
         let needs_diagnosis = due.iter().any(|(_, alerts)| alerts.iter().any(is_about_service));
         let diagnoses = &if needs_diagnosis { self.diagnoses().await } else { Arc::default() };
-        let (base_url, omitted) = (&base_url(&self.ctx.diagnostics), self.omitted);
+        let (base_url, omitted) = (&base_url(&self.ctx.inspector), self.omitted);
         let mut requests = Vec::new();
         for (receiver, alerts) in &due {
             let body = Notification { alerts, omitted, diagnoses, base_url, now }.body(receiver.kind);

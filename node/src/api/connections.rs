@@ -23,7 +23,7 @@ use tokio::{
 use tokio_util::{either::Either, sync::CancellationToken, task::TaskTracker};
 
 use crate::api::{plaintext, receivers::SenderAddress};
-use crate::telemetry::metrics::{Connections, Listener};
+use crate::monitoring::metrics::{Connections, Listener};
 use slots::{Lease, Policy, Slots};
 pub(crate) use slots::{Rank, Slot};
 

@@ -43,7 +43,7 @@ use crate::auth::tokens::{AuthError, Grant, Scope, SharedTokens};
 use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::placement::PlacementWatch;
-use crate::telemetry::metrics::Ingest;
+use crate::monitoring::metrics::Ingest;
 use caller::Caller;
 pub(crate) use ingest::Streams;
 use message_memory::{Gated, MessagePermit};

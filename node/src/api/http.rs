@@ -47,8 +47,8 @@ use axum::{
 use metaflow_actors::runtime::memory::Budget;
 use metaflow_api::endpoints as v1;
 
-use crate::diagnostics::Diagnostics;
-use crate::telemetry::metrics::Metrics;
+use crate::inspect::Inspector;
+use crate::monitoring::metrics::Metrics;
 
 pub(crate) use authorization::Authorizer;
 pub(crate) use connection::serve;
@@ -125,8 +125,8 @@ async fn not_found() -> Response {
     (StatusCode::NOT_FOUND, text).into_response()
 }
 
-async fn ready(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
-    let problems = diagnostics.problems().await;
+async fn ready(State(inspector): State<Arc<Inspector>>) -> Response {
+    let problems = inspector.problems().await;
     if problems.is_empty() {
         return "ready\n".into_response();
     }

@@ -21,8 +21,8 @@ use metaflow_actors::metadata::dictionary::Dictionary;
 use metaflow_actors::runtime::memory::{Budget, Permit};
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_intake::{Arrival, Converted, Intake, Output};
+use metaflow_intake_formats::{Batch, Counts, Error, Limits, Protocol, Rejected};
 use metaflow_intake_server::{Backend, Buffer, Refusal};
-use metaflow_receivers::{Batch, Counts, Error, Limits, Protocol, Rejected};
 use metaflow_schema::enums::Kind;
 use tokio::{
     sync::{OnceCell, Semaphore},
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock;
 use crate::config::Config;
-use crate::telemetry::receivers::ReceiverMetrics;
+use crate::monitoring::receivers::ReceiverMetrics;
 
 /// Time from a complete request to its response. Most senders give up after 10 to 30 seconds.
 const STORE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -27,7 +27,7 @@ use tonic::Status;
 
 use crate::clock;
 use crate::cluster::peers::Peers;
-use crate::telemetry::events::{self, Events};
+use crate::monitoring::events::{self, Events};
 
 pub(crate) use agent::matches_name;
 pub(crate) use clones::{ADVICE as CLONES_ADVICE, clones, format_hosts};

@@ -50,7 +50,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::auth::cluster_secret::Secret;
 use crate::clock;
-use crate::telemetry::metrics::Reading;
+use crate::monitoring::metrics::Reading;
 use gossip::{Wire, lock};
 use known_members::KnownMembers;
 use sessions::Shared;

@@ -4,7 +4,7 @@
 //! take at most 64 MiB per running query.
 
 use anyhow::ensure;
-use metaflow_receivers::Limits;
+use metaflow_intake_formats::Limits;
 use serde::Deserialize;
 
 use super::{Config, GIB, MIB, Size};

@@ -6,7 +6,7 @@ use metaflow_actors::runtime::memory::Budget;
 use metaflow_schema::texts::shortened;
 
 use crate::clock;
-use crate::telemetry::metrics::Reading;
+use crate::monitoring::metrics::Reading;
 
 /// Losses are logged at most this often.
 const LOG_INTERVAL_SECONDS: u32 = 60;

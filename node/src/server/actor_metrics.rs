@@ -15,7 +15,7 @@ use crate::api::grpc::Streams;
 use crate::cluster::agent_sessions::Sessions;
 use crate::export;
 use crate::maintenance::Maintenance;
-use crate::telemetry::metrics::Reading;
+use crate::monitoring::metrics::Reading;
 
 /// The components whose counters are exported.
 pub(super) struct ActorMetrics {

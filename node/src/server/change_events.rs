@@ -18,8 +18,8 @@ use metaflow_actors::store::Store;
 use crate::cluster::agent_sessions::{AgentSample, Churn, Sessions};
 use crate::cluster::membership::{Membership, View};
 use crate::lifecycle::Deferred;
-use crate::telemetry::events::{Events, Kind};
-use crate::telemetry::metrics::Metrics;
+use crate::monitoring::events::{Events, Kind};
+use crate::monitoring::metrics::Metrics;
 
 const TICK: Duration = Duration::from_secs(1);
 /// Minimum time between reports of rejections for the same reason.

@@ -25,7 +25,7 @@ use crate::cluster::peers::{Peers, Route};
 use crate::cluster::{drain, placement};
 use crate::config::{self, Config};
 use crate::lifecycle::Lifecycle;
-use crate::telemetry::events::Events;
+use crate::monitoring::events::Events;
 
 /// Time for agents to read their final acknowledgments.
 const STREAM_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -118,7 +118,7 @@ pub(super) async fn start(
     let (sessions, streams) = (agents.sessions.clone(), Arc::clone(&agents.streams));
     let nodes = grpc::nodes::PeerService {
         dictionary: pipeline.dictionary.clone(),
-        diagnostics: Some(Arc::clone(&wiring.http.diagnostics)),
+        inspector: Some(Arc::clone(&wiring.http.inspector)),
         http_routes,
     };
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));

@@ -14,10 +14,10 @@ use crate::cluster::client::ClusterClient;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::Membership;
 use crate::config::Config;
-use crate::diagnostics::{self, Components, Diagnostics};
+use crate::inspect::{self, Components, Inspector};
 use crate::lifecycle::{Deferred, Lifecycle};
-use crate::telemetry::events::{Events, Kind};
-use crate::telemetry::metrics::{Metrics, ReadFn, Reading};
+use crate::monitoring::events::{Events, Kind};
+use crate::monitoring::metrics::{Metrics, ReadFn, Reading};
 
 pub(super) struct Wiring {
     pub(super) http: http::Services,
@@ -40,7 +40,7 @@ impl Wiring {
         let alerts = Arc::new(Alerts::default());
         let metrics = Arc::new(Metrics::new(with_alerts(readings, Arc::clone(&alerts))));
         let cluster = ClusterClient { membership: Arc::clone(membership), peers: Deferred::new(&lifecycle) };
-        let diagnostics = Arc::new(Diagnostics {
+        let inspector = Arc::new(Inspector {
             config: config.clone(),
             cluster: cluster.clone(),
             events: events.clone(),
@@ -56,7 +56,7 @@ impl Wiring {
             alerts,
             backups: Deferred::new(&lifecycle),
             cluster,
-            diagnostics,
+            inspector,
             fleet,
             querier,
             receivers,
@@ -83,8 +83,8 @@ impl Wiring {
 
     /// Starts the task that evaluates alerting rules.
     pub(super) fn run_alerts(&self, fleet: &Fleet) -> tokio::task::JoinHandle<()> {
-        let (alerts, diagnostics) = (Arc::clone(&self.http.alerts), Arc::clone(&self.http.diagnostics));
-        tokio::spawn(alerts::run(alerts, self.http.clone(), fleet.clone(), diagnostics))
+        let (alerts, inspector) = (Arc::clone(&self.http.alerts), Arc::clone(&self.http.inspector));
+        tokio::spawn(alerts::run(alerts, self.http.clone(), fleet.clone(), inspector))
     }
 
     /// Hands over the started components.
@@ -127,11 +127,11 @@ impl Wiring {
         });
         let streams = Arc::clone(streams);
         // Set last, because it makes the health check pass.
-        self.http.diagnostics.components.set(Components {
+        self.http.inspector.components.set(Components {
             store,
             controller: controller.clone(),
             dictionary: dictionary.clone(),
-            pipeline: diagnostics::Pipeline {
+            pipeline: inspect::Pipeline {
                 ingester: ingester.clone(),
                 labeler: Arc::clone(&pipeline.labeler),
                 writer: Arc::clone(&pipeline.writer),

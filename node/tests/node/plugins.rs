@@ -22,10 +22,10 @@ async fn modules_reach_agents_and_failures_reach_the_operator() {
 
     // A custom section makes it as large as a module can be.
     let mut module = std::fs::read(MODULE).unwrap();
-    let padding = metaflow_plugins::MODULE_BYTES_MAX - module.len() - 4;
+    let padding = metaflow_plugin_host::MODULE_BYTES_MAX - module.len() - 4;
     module.extend([0, padding as u8 | 0x80, (padding >> 7) as u8 | 0x80, (padding >> 14) as u8]);
-    module.resize(metaflow_plugins::MODULE_BYTES_MAX, 0);
-    let checksum = metaflow_plugins::checksum(&module);
+    module.resize(metaflow_plugin_host::MODULE_BYTES_MAX, 0);
+    let checksum = metaflow_plugin_host::checksum(&module);
     let (code, out, error) = add(&module).await;
     assert!(
         code == 0 && out.contains(&format!("add protocol Tars in default, SHA-256 {checksum}")),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use metaflow_plugins::{PLUGINS_MAX, Sandbox, checksum};
+use metaflow_plugin_host::{PLUGINS_MAX, Sandbox, checksum};
 use serde::{Deserialize, Serialize};
 
 use super::change::{GroupError, Plan, find, invalid};

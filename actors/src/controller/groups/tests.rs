@@ -242,7 +242,10 @@ fn plugins_are_inherited_replaced_and_deleted_with_their_group() {
         module: base64::engine::general_purpose::STANDARD.encode(module),
     };
     let runs = |host, module| {
-        rig.wanted(&who(host)).config.toml.contains(&format!("Tars@{}", metaflow_plugins::checksum(module)))
+        rig.wanted(&who(host))
+            .config
+            .toml
+            .contains(&format!("Tars@{}", metaflow_plugin_host::checksum(module)))
     };
     rig.change(&add(ROOT, &old));
     assert!(runs("web-1", &old) && runs("db-1", &old));

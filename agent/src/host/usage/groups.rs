@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use metaflow_receivers::Labels;
+use metaflow_intake_formats::Labels;
 use metaflow_wire::Process;
 
 /// Maximum groups. The members of any others are added up in one group called [`OTHER`].

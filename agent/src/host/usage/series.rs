@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use metaflow_receivers::{Batch, Group as Source, Labels, Metadata, MetricType, Sample, Series};
+use metaflow_intake_formats::{Batch, Group as Source, Labels, Metadata, MetricType, Sample, Series};
 
 use super::groups::{Counters, Group, OTHER};
 

@@ -18,9 +18,9 @@ use tokio::sync::watch;
 
 use super::OutputChunk;
 use crate::aggregate::{self, Chunk, Emitter, Input, second_of};
+use crate::delivery::sender::SharedSpool;
+use crate::delivery::spool::{Checkpoint, generation_at};
 use crate::ebpf::host_events::LifecycleRow;
-use crate::export::sender::SharedSpool;
-use crate::export::spool::{Checkpoint, generation_at};
 use crate::host::inventory::{Conntrack, Host, SeenServers};
 use crate::metrics::{Metrics, reason};
 use crate::network::flow::FlowInfo;

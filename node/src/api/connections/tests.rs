@@ -16,7 +16,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::ListenerSettings;
 use crate::api::http;
-use crate::telemetry::metrics::{Connections, Listener};
+use crate::monitoring::metrics::{Connections, Listener};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 

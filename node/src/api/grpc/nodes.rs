@@ -17,13 +17,13 @@ use tonic::{Request, Response, Status};
 
 use crate::api::http;
 use crate::auth::cluster_secret::FromNode;
-use crate::diagnostics::{Arguments, Diagnostics, InspectError, Topic};
+use crate::inspect::{Arguments, InspectError, Inspector, Topic};
 
 /// The node service for other nodes.
 pub(crate) struct PeerService {
     pub(crate) dictionary: Dictionary,
     /// `None` if only a dictionary is served.
-    pub(crate) diagnostics: Option<Arc<Diagnostics>>,
+    pub(crate) inspector: Option<Arc<Inspector>>,
     /// This node's HTTP routes.
     pub(crate) http_routes: Router,
 }
@@ -63,14 +63,14 @@ impl NodeService for PeerService {
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
         FromNode::require(&request)?;
         let InspectRequest { topic, arguments } = request.into_inner();
-        let diagnostics = self
-            .diagnostics
+        let inspector = self
+            .inspector
             .as_ref()
             .ok_or_else(|| Status::unavailable("this node does not support inspection"))?;
         let topic =
             Topic::from_name(&topic).ok_or_else(|| Status::unimplemented("unknown inspection topic"))?;
         let arguments = Arguments::new(arguments);
-        let response = diagnostics.response(topic, &arguments).await.map_err(|failure| match failure {
+        let response = inspector.response(topic, &arguments).await.map_err(|failure| match failure {
             InspectError::Invalid(reason) => Status::invalid_argument(reason),
             InspectError::Unavailable(reason) => Status::unavailable(reason),
         })?;
@@ -80,7 +80,7 @@ impl NodeService for PeerService {
 
     async fn ping(&self, request: Request<PingRequest>) -> Result<Response<PingResponse>, Status> {
         FromNode::require(&request)?;
-        let node_id = self.diagnostics.as_ref().map_or(0, |diagnostics| diagnostics.config.node_id);
+        let node_id = self.inspector.as_ref().map_or(0, |inspector| inspector.config.node_id);
         Ok(Response::new(PingResponse { node_id: node_id.into() }))
     }
 

@@ -9,8 +9,8 @@ use axum::{
     response::Response,
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
+use metaflow_intake_formats::Call;
 use metaflow_intake_server::grpc;
-use metaflow_receivers::Call;
 use tonic::Status;
 
 use super::{AgentContext, caller::Caller};

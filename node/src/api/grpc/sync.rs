@@ -22,7 +22,7 @@ use super::caller::Caller;
 use super::{AgentContext, MessagePermit, proofs};
 use crate::cluster::agent_sessions::{HeartbeatOutcome, SessionGuard, Verdict};
 use crate::cluster::placement::{PlacementSnapshot, PlacementWatch};
-use crate::telemetry::agent_totals::AgentContribution;
+use crate::monitoring::agent_totals::AgentContribution;
 
 /// Timeout for the first message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);

@@ -35,7 +35,7 @@ use super::{
 use crate::alerts;
 use crate::clock;
 use crate::cluster::{fleet::Fleet, membership::Member};
-use crate::telemetry::events::Kind;
+use crate::monitoring::events::Kind;
 
 /// Timeout for another node's report, which it has in memory.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -201,7 +201,7 @@ async fn test_receiver(
     let now = clock::seconds();
     let alerts =
         &[Alert { state: AlertState::Firing, labels, annotations, active_at: now, ..Alert::default() }];
-    let (diagnoses, base_url) = (&BTreeMap::new(), &alerts::base_url(&services.diagnostics));
+    let (diagnoses, base_url) = (&BTreeMap::new(), &alerts::base_url(&services.inspector));
     let body = Notification { alerts, omitted: 0, diagnoses, base_url, now }.body(receiver.kind);
     let failed = |error| ChangeError::Failed(format!("failed to notify {name}: {error}"));
     services.alerts.deliveries.send(&receiver, body).await.map_err(failed)?;

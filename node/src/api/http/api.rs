@@ -29,8 +29,8 @@ use super::{RECEIVE_TIMEOUT, Services};
 use crate::clock;
 use crate::cluster::client::ClusterClient;
 use crate::cluster::stores;
-use crate::diagnostics::Diagnostics;
-use crate::telemetry::metrics::QueryOutcome;
+use crate::inspect::Inspector;
+use crate::monitoring::metrics::QueryOutcome;
 
 pub(super) async fn query_get(State(services): State<Services>, params: Query<QueryRequest>) -> Response {
     response(&services, params.0).await
@@ -116,8 +116,7 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
     query: impl FnOnce(Querier<Store>) -> F,
 ) -> Result<(T, Option<Partial>), Response> {
     let started = Instant::now();
-    let Some((querier, components)) = services.querier.get().zip(services.diagnostics.components.get())
-    else {
+    let Some((querier, components)) = services.querier.get().zip(services.inspector.components.get()) else {
         return Err(failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting"));
     };
     let missing = MissingRegions::default();
@@ -220,8 +219,8 @@ pub(super) fn json(status: StatusCode, value: &impl Serialize) -> Response {
     }
 }
 
-pub(super) async fn agents(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
-    match diagnostics.agents().await {
+pub(super) async fn agents(State(inspector): State<Arc<Inspector>>) -> Response {
+    match inspector.agents().await {
         Ok(agents) => json(StatusCode::OK, &agents),
         Err(reason) => failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", &reason),
     }
@@ -232,6 +231,6 @@ pub(super) async fn members(State(cluster): State<ClusterClient>) -> Response {
     json(StatusCode::OK, &view.report(Instant::now()))
 }
 
-pub(super) async fn status(State(diagnostics): State<Arc<Diagnostics>>) -> Response {
-    json(StatusCode::OK, &diagnostics.status().await)
+pub(super) async fn status(State(inspector): State<Arc<Inspector>>) -> Response {
+    json(StatusCode::OK, &inspector.status().await)
 }

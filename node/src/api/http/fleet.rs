@@ -24,7 +24,7 @@ use crate::cluster::client::ClusterClient;
 use crate::cluster::fleet::{CLONES_ADVICE, Fleet, clones, matches_name};
 
 /// A change can include a plugin in Base64.
-const CHANGE_BYTES_MAX: usize = 2 * metaflow_plugins::MODULE_BYTES_MAX;
+const CHANGE_BYTES_MAX: usize = 2 * metaflow_plugin_host::MODULE_BYTES_MAX;
 
 pub(super) fn routes() -> Router<Services> {
     Router::new()

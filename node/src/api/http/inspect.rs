@@ -1,4 +1,4 @@
-//! Operator endpoints for inspecting the cluster through any node. See [`crate::diagnostics`].
+//! Operator endpoints for inspecting the cluster through any node. See [`crate::inspect`].
 
 use std::sync::Arc;
 
@@ -13,30 +13,30 @@ use metaflow_api::{Endpoint, PerNode, endpoints as v1, query_pairs};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{Services, api};
-use crate::diagnostics::{self, Arguments, Diagnostics, InspectError, InspectResult, Topic};
+use crate::inspect::{self, Arguments, InspectError, InspectResult, Inspector, Topic};
 
 type Params<P> = Result<Query<P>, QueryRejection>;
 
 pub(super) fn routes() -> Router<Services> {
     [
         route(&v1::BALANCE, |node, arguments| async move {
-            diagnostics::balance(node.cluster.view(), &arguments).await
+            inspect::balance(node.cluster.view(), &arguments).await
         }),
-        route(&v1::SHARD, |node, arguments| async move { diagnostics::explain(&node, &arguments).await }),
-        route(&v1::BATCH_TRACE, |node, arguments| async move { diagnostics::trace(&node, &arguments).await }),
-        route(&v1::DICTIONARY_LOOKUP, |node, arguments| async move {
-            diagnostics::lookup(&node, &arguments).await
-        }),
-        route(&v1::DICTIONARY_RESOLVE, |node, arguments| async move {
-            diagnostics::resolve(&node, &arguments).await
-        }),
-        route(&v1::DICTIONARY_VERIFY, |node, arguments| async move {
-            diagnostics::verify(&node, &arguments).await
-        }),
+        route(&v1::SHARD, |node, arguments| async move { inspect::explain(&node, &arguments).await }),
+        route(&v1::BATCH_TRACE, |node, arguments| async move { inspect::trace(&node, &arguments).await }),
         route(
-            &v1::DOCTOR,
-            |node, arguments| async move { diagnostics::check_cluster(&node, &arguments).await },
+            &v1::DICTIONARY_LOOKUP,
+            |node, arguments| async move { inspect::lookup(&node, &arguments).await },
         ),
+        route(
+            &v1::DICTIONARY_RESOLVE,
+            |node, arguments| async move { inspect::resolve(&node, &arguments).await },
+        ),
+        route(
+            &v1::DICTIONARY_VERIFY,
+            |node, arguments| async move { inspect::verify(&node, &arguments).await },
+        ),
+        route(&v1::DOCTOR, |node, arguments| async move { inspect::check_cluster(&node, &arguments).await }),
         per_node(&v1::DICTIONARY_STATS, Topic::DictionaryStats),
         per_node(&v1::EVENTS, Topic::Events),
         per_node(&v1::LOGS, Topic::Logs),
@@ -54,22 +54,23 @@ where
     P: Serialize + DeserializeOwned + Send + 'static,
     T: Serialize + DeserializeOwned + Send + 'static,
 {
-    route(endpoint, move |node, arguments| async move {
-        diagnostics::query_cluster(&node, topic, &arguments).await
-    })
+    route(
+        endpoint,
+        move |node, arguments| async move { inspect::query_cluster(&node, topic, &arguments).await },
+    )
 }
 
 /// Routes an endpoint to a report with the endpoint's response type.
 fn route<P, R, F>(
     endpoint: &Endpoint<P, R>,
-    report: impl Fn(Arc<Diagnostics>, Arguments) -> F + Copy + Send + Sync + 'static,
+    report: impl Fn(Arc<Inspector>, Arguments) -> F + Copy + Send + Sync + 'static,
 ) -> Router<Services>
 where
     P: Serialize + DeserializeOwned + Send + 'static,
     R: Serialize + 'static,
     F: Future<Output = InspectResult<R>> + Send + 'static,
 {
-    let handler = move |State(node): State<Arc<Diagnostics>>, params: Params<P>| async move {
+    let handler = move |State(node): State<Arc<Inspector>>, params: Params<P>| async move {
         let arguments = match params {
             Ok(Query(params)) => Arguments::new(query_pairs(&params)),
             Err(rejection) => return failure(InspectError::Invalid(rejection.body_text())),

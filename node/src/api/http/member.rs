@@ -23,7 +23,7 @@ use super::{
 use crate::cluster::client::ClusterClient;
 use crate::cluster::drain;
 use crate::cluster::membership::{self, Member};
-use crate::diagnostics::Diagnostics;
+use crate::inspect::Inspector;
 use crate::lifecycle::Lifecycle;
 
 /// Timeout for a node to return its plan or start the operation.
@@ -39,7 +39,7 @@ pub(super) async fn show(State(cluster): State<ClusterClient>, Path(name): Path<
 /// Drains and stops a node. Responds with the plan while the drain continues in the background.
 pub(super) async fn drain(
     State(cluster): State<ClusterClient>,
-    State(diagnostics): State<Arc<Diagnostics>>,
+    State(inspector): State<Arc<Inspector>>,
     State(lifecycle): State<Arc<Lifecycle>>,
     Path(name): Path<String>,
     Query(options): Query<MemberOptions>,
@@ -49,7 +49,7 @@ pub(super) async fn drain(
         Err(refused) => return refused,
     };
     if member.node_id == cluster.own_id() {
-        return drain_self(&diagnostics, &lifecycle, options).await;
+        return drain_self(&inspector, &lifecycle, options).await;
     }
     if member.metadata.state == membership::State::Drained {
         return json(StatusCode::OK, &drain::plan_for_departed(&member));
@@ -75,14 +75,14 @@ pub(super) async fn drain(
 }
 
 async fn drain_self(
-    diagnostics: &Diagnostics,
+    inspector: &Inspector,
     lifecycle: &Lifecycle,
     MemberOptions { dry_run, force }: MemberOptions,
 ) -> Response {
-    let Some(standing) = diagnostics.drain_status().await else {
+    let Some(standing) = inspector.drain_status().await else {
         return failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting");
     };
-    let view = diagnostics.cluster.view();
+    let view = inspector.cluster.view();
     let name = view.member(view.own).map(|own| own.metadata.name.clone()).unwrap_or_default();
     let plan = match tokio::task::spawn_blocking(move || drain::plan(&view, standing)).await {
         Ok(plan) => plan,

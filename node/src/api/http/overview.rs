@@ -17,7 +17,7 @@ use super::{api::json, cluster::get_from_member};
 use crate::cluster::client::ClusterClient;
 use crate::cluster::membership::{Member, State as Life, View};
 use crate::cluster::placement::PlacementSnapshot;
-use crate::diagnostics::Diagnostics;
+use crate::inspect::Inspector;
 
 /// Timeout for a node's status. Slower nodes are shown with gossip data only. A healthy node may
 /// first wait for a store that hangs.
@@ -27,11 +27,11 @@ const SKEW_MS_MAX: i64 = 2_000;
 
 pub(super) async fn overview(
     State(cluster): State<ClusterClient>,
-    State(diagnostics): State<Arc<Diagnostics>>,
+    State(inspector): State<Arc<Inspector>>,
 ) -> Response {
     let view = cluster.view();
-    let responses = join_all(view.members.iter().map(|member| status_of(&cluster, &diagnostics, member)));
-    let (responses, silent_agents) = tokio::join!(responses, diagnostics.silent_agents());
+    let responses = join_all(view.members.iter().map(|member| status_of(&cluster, &inspector, member)));
+    let (responses, silent_agents) = tokio::join!(responses, inspector.silent_agents());
     let mut problems: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     problems.extend(silent_agents.map(|problem| (problem, vec![])));
     let mut nodes = Vec::new();
@@ -81,13 +81,13 @@ fn format_problem(problem: String, by: &[&str]) -> String {
 
 async fn status_of(
     cluster: &ClusterClient,
-    diagnostics: &Diagnostics,
+    inspector: &Inspector,
     member: &Member,
 ) -> Result<Status, String> {
     if member.node_id != cluster.own_id() {
         return get_from_member(cluster, member, STATUS.path, STATUS_TIMEOUT).await;
     }
-    Ok(diagnostics.status().await)
+    Ok(inspector.status().await)
 }
 
 fn node(member: &Member, own: Option<Status>) -> NodeSummary {

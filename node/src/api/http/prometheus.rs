@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{RECEIVE_TIMEOUT, Services, api};
 use crate::clock;
-use crate::telemetry::metrics::QueryOutcome;
+use crate::monitoring::metrics::QueryOutcome;
 
 /// All endpoints below this path are read-only.
 pub(super) const PREFIX: &str = "/prometheus/api/v1/";
@@ -111,7 +111,7 @@ pub(super) async fn evaluate<T: Send + 'static>(
     requested: Option<Duration>,
     serve: impl FnOnce(&Blocking) -> Option<Result<T, Error>> + Send + 'static,
 ) -> Result<T, Failure> {
-    let limit = requested.unwrap_or(Duration::MAX).min(services.diagnostics.config.query.timeout);
+    let limit = requested.unwrap_or(Duration::MAX).min(services.inspector.config.query.timeout);
     let (runtime, canceled) = (Handle::current(), CancellationToken::new());
     // A disconnect drops this future.
     let _cancel_on_drop = canceled.clone().drop_guard();

@@ -15,16 +15,16 @@ use crate::api::receivers::Receivers;
 use crate::backup;
 use crate::cluster::client::ClusterClient;
 use crate::cluster::fleet::Fleet;
-use crate::diagnostics::Diagnostics;
+use crate::inspect::Inspector;
 use crate::lifecycle::{Deferred, Lifecycle};
-use crate::telemetry::metrics::Metrics;
+use crate::monitoring::metrics::Metrics;
 
 #[derive(Clone)]
 pub(crate) struct Services {
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) backups: Deferred<backup::Source>,
     pub(crate) cluster: ClusterClient,
-    pub(crate) diagnostics: Arc<Diagnostics>,
+    pub(crate) inspector: Arc<Inspector>,
     pub(crate) fleet: Deferred<Fleet>,
     pub(crate) querier: Deferred<Querier<Store>>,
     pub(crate) receivers: Deferred<Arc<Receivers>>,
@@ -48,7 +48,7 @@ macro_rules! substates {
 
 substates!(
     cluster: ClusterClient,
-    diagnostics: Arc<Diagnostics>,
+    inspector: Arc<Inspector>,
     lifecycle: Arc<Lifecycle>,
     metrics: Arc<Metrics>
 );

@@ -21,7 +21,7 @@ use flate2::read::GzDecoder;
 use super::{Services, endpoints};
 
 /// Each file's path and gzipped content. Brotli is slightly smaller, but browsers only accept it over HTTPS.
-static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/page_files.rs"));
+static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/ui_files.rs"));
 
 /// The first path segments of the UI's routes, as in `ui/src/pages.ts`.
 const PAGES: &[&str] = &[

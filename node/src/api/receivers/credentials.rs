@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderMap, header::AUTHORIZATION};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use metaflow_receivers::Protocol;
+use metaflow_intake_formats::Protocol;
 
 /// The request's token as the value of an `Authorization: Bearer` header.
 pub(in crate::api) fn bearer(protocol: Protocol, headers: &HeaderMap, query: &str) -> Option<Vec<u8>> {
@@ -37,7 +37,7 @@ fn standard(authorization: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use metaflow_receivers::SkyWalkingMethod;
+    use metaflow_intake_formats::SkyWalkingMethod;
 
     use super::*;
 

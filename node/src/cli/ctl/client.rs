@@ -350,7 +350,7 @@ fn failure(status: StatusCode, description: String) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use metaflow_api::diagnostics::EventFilter;
+    use metaflow_api::inspect::EventFilter;
 
     use super::*;
 

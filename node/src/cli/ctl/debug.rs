@@ -10,8 +10,8 @@ use std::{
 use clap::Subcommand;
 use flate2::{Compression, write::GzEncoder};
 use metaflow_api::PerNode;
-use metaflow_api::diagnostics::{LogFilter, LogLines, NodeFilter};
 use metaflow_api::endpoints as v1;
+use metaflow_api::inspect::{LogFilter, LogLines, NodeFilter};
 use serde::Deserialize as _;
 use serde_json::Value;
 

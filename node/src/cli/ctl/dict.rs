@@ -2,11 +2,11 @@
 
 use clap::Subcommand;
 use metaflow_api::PerNode;
-use metaflow_api::diagnostics::NodeFilter;
 use metaflow_api::dictionary::{
     DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
 };
 use metaflow_api::endpoints as v1;
+use metaflow_api::inspect::NodeFilter;
 
 use super::{
     Client, Failure,

@@ -3,8 +3,8 @@
 
 use clap::Args;
 use metaflow_api::PerNode;
-use metaflow_api::diagnostics::{DoctorReport, Health, NodeFilter};
 use metaflow_api::endpoints as v1;
+use metaflow_api::inspect::{DoctorReport, Health, NodeFilter};
 
 use super::{
     Client, Failure,

@@ -4,8 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use metaflow_api::PerNode;
-use metaflow_api::diagnostics::{EventFilter, EventPage};
 use metaflow_api::endpoints as v1;
+use metaflow_api::inspect::{EventFilter, EventPage};
 use serde_json::Value;
 
 use super::{

@@ -2,9 +2,9 @@
 
 use clap::Subcommand;
 use metaflow_api::PerNode;
-use metaflow_api::diagnostics::NodeFilter;
 use metaflow_api::endpoints as v1;
 use metaflow_api::ingest::WalStatus;
+use metaflow_api::inspect::NodeFilter;
 
 use super::{
     Client, Failure,

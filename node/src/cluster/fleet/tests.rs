@@ -62,7 +62,7 @@ impl Member {
         let mark = move |request| if trusts_callers { FromNode::assume(request) } else { Ok(request) };
         let nodes = PeerService {
             dictionary: fleet.dictionary.clone(),
-            diagnostics: None,
+            inspector: None,
             http_routes: axum::Router::new(),
         };
         fleet.dictionary.records().set_cluster(Arc::new(fleet.peers.clone()));

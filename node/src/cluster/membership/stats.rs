@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::{authentication::Refusal, member};
-use crate::telemetry::metrics::Reading;
+use crate::monitoring::metrics::Reading;
 
 /// Why gossip was restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

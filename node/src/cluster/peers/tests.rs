@@ -36,7 +36,7 @@ impl Member {
         let listener = socket.listen(64).unwrap();
         let nodes = PeerService {
             dictionary: self.dictionary.clone(),
-            diagnostics: None,
+            inspector: None,
             http_routes: axum::Router::new(),
         };
         let nodes = NodeServiceServer::with_interceptor(nodes, FromNode::assume);

@@ -20,8 +20,8 @@ use tokio::{
 use tokio_util::{either::Either, sync::CancellationToken};
 
 use crate::api::connections::{self, ListenerSettings, Rank, Slot, Stream};
+use crate::monitoring::metrics::{Connections, Listener};
 use crate::server::engine::opening::{Opening, Passwords, native_error};
-use crate::telemetry::metrics::{Connections, Listener};
 
 /// ClickHouse serves as many connections, each with a thread.
 const CONNECTIONS_MAX: usize = 1_024;

@@ -16,7 +16,7 @@ use tonic::service::Routes;
 
 use super::serve;
 use crate::api::connections::ListenerSettings;
-use crate::telemetry::metrics::{Connections, Listener};
+use crate::monitoring::metrics::{Connections, Listener};
 
 /// The preface and an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";

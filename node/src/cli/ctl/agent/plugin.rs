@@ -7,7 +7,7 @@ use clap::Subcommand;
 use metaflow_actors::controller::groups::ROOT;
 use metaflow_api::groups::Change;
 use metaflow_api::{NoParams, endpoints as v1};
-use metaflow_plugins::MODULE_BYTES_MAX;
+use metaflow_plugin_host::MODULE_BYTES_MAX;
 
 use super::change::{apply, wait_for_group};
 use super::describe_missing;
@@ -74,7 +74,7 @@ pub(in crate::cli::ctl) async fn run(client: &Client, action: PluginCommand) -> 
                 .map_err(|error| Failure::Usage(format!("failed to read {}: {error}", file.display())))?;
             // The node would refuse the request before it could give the reason.
             if module.len() > MODULE_BYTES_MAX {
-                return Err(Failure::Usage(metaflow_plugins::Error::TooLarge.to_string()));
+                return Err(Failure::Usage(metaflow_plugin_host::Error::TooLarge.to_string()));
             }
             (
                 Change::AddPlugin { group: group.clone(), module: STANDARD.encode(module) },

@@ -1,0 +1,194 @@
+//! Collects the host's logs. Each input has a thread, which waits while the [`Sink`] takes nothing.
+//!
+//! `files` and `journal` save their positions only after the records before them are durable, so a crash can
+//! repeat records but not lose them.
+
+mod files;
+mod journal;
+mod syslog;
+
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    thread::JoinHandle,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use metaflow_intake_formats::{Batch, Group, Protocol, Signal, host::Host};
+use metaflow_intake_server::Refusal;
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::sink::{Provenance, Sink};
+use crate::config::Config;
+use crate::host::inventory::{Identity, Snapshot};
+use crate::metrics::reason;
+use crate::{clock, watchdog};
+
+/// Pause when there is nothing to read, or nowhere to store it.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum time between writes of a position file.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// What a record counts as besides its body, toward the rate limit and the size of a batch.
+const RECORD_BYTES: usize = 128;
+/// A batch is stored once it is this large.
+const BATCH_BYTES: usize = 1 << 20;
+/// Start times are rounded.
+const START_TOLERANCE_SECONDS: i64 = 2;
+
+/// What all inputs share.
+struct Context {
+    sink: Arc<Sink>,
+    inventory: watch::Receiver<Arc<Snapshot>>,
+    host_name: String,
+    bytes_per_second_max: u64,
+    stop: CancellationToken,
+}
+
+/// A file with an input's position.
+struct Saved<T> {
+    path: PathBuf,
+    /// What the file holds.
+    value: T,
+    written_at: Option<Instant>,
+}
+
+/// Starts the inputs that are enabled. Their threads end soon after `stop`.
+pub(crate) fn collect(
+    config: &Config,
+    sink: &Arc<Sink>,
+    inventory: watch::Receiver<Arc<Snapshot>>,
+    stop: &CancellationToken,
+) -> anyhow::Result<Vec<JoinHandle<()>>> {
+    let (logs, mut threads) = (&config.logs, Vec::new());
+    let (sink, host_name, stop) = (Arc::clone(sink), Identity::read().hostname, stop.clone());
+    let context =
+        Arc::new(Context { sink, inventory, host_name, bytes_per_second_max: logs.rate_max.0, stop });
+    let mut spawn = |name: &'static str, run: Box<dyn FnOnce(&Context) + Send>| {
+        let context = Arc::clone(&context);
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let _watched = watchdog::watch(name);
+            run(&context);
+        });
+        thread
+            .map(|thread| threads.push(thread))
+            .with_context(|| format!("failed to start the {name} thread"))
+    };
+    if logs.containers || !logs.files.is_empty() {
+        let files = files::Files::new(logs, config.data_dir.join("log-positions"));
+        spawn("log files", Box::new(|context| files.run(context)))?;
+    }
+    if logs.journal {
+        let journal = journal::Journal::new(logs, config.data_dir.join("journal-position"));
+        spawn("journal", Box::new(|context| journal.run(context)))?;
+    }
+    if !logs.syslog.is_empty() {
+        let queue = syslog::listen(&logs.syslog, &context);
+        spawn("syslog", Box::new(move |context| syslog::run(&queue, context)))?;
+    }
+    Ok(threads)
+}
+
+impl Context {
+    /// Makes records durable, however long that takes, and then keeps to the rate limit. Returns `false` if
+    /// the agent stops first.
+    fn store(&self, input: &'static str, groups: &[Group]) -> bool {
+        let (protocol, address) = (Protocol::Otlp(Signal::Logs), Ipv4Addr::LOCALHOST.into());
+        let from = Provenance { input, name: &self.host_name, protocol, address, process: None };
+        let started = Instant::now();
+        while groups.iter().any(|group| !group.logs.is_empty()) {
+            watchdog::beat();
+            let batch = || Batch { groups: groups.to_vec(), ..Batch::default() };
+            match watchdog::catch_panic(|| self.sink.check().and_then(|()| self.sink.store(batch(), from))) {
+                Some(Ok(_)) => break,
+                Some(Err(Refusal::Unavailable(_))) if self.stop.is_cancelled() => return false,
+                Some(Err(Refusal::Unavailable(_))) => self.pause(POLL_INTERVAL),
+                // Retrying would block the input forever.
+                Some(Err(Refusal::Invalid(_))) | None => {
+                    self.count_lost(groups.iter().map(|group| group.logs.len() as u64).sum());
+                    break;
+                }
+            }
+        }
+        self.throttle(groups.iter().map(weight).sum(), started);
+        true
+    }
+
+    fn throttle(&self, bytes: usize, started: Instant) {
+        let due = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second_max as f64);
+        while started.elapsed() < due && !self.stop.is_cancelled() {
+            self.pause(due.saturating_sub(started.elapsed()).min(POLL_INTERVAL));
+        }
+    }
+
+    fn pause(&self, time: Duration) {
+        watchdog::idle(|| std::thread::park_timeout(time));
+    }
+
+    fn count_lost(&self, records: u64) {
+        self.sink.metrics.record_loss(reason::LOG_RECORDS, records);
+    }
+
+    fn report(&self, problem: &str) {
+        tracing::warn!(problem, "logs are not collected");
+        self.sink.metrics.record_error(problem);
+    }
+
+    /// Runs a decoder. A panic counts as a parser's.
+    fn decode<T>(&self, decode: impl FnOnce(Host<'_>) -> T) -> Option<T> {
+        let had_pid = |pid: u32, time_ns: i64| {
+            let started = self.inventory.borrow().processes.get(&pid).map(|it| it.started.cast_signed());
+            started.is_some_and(|started| started <= time_ns / 1_000_000_000 + START_TOLERANCE_SECONDS)
+        };
+        let now_ns = clock::now().cast_signed() * 1_000;
+        watchdog::catch_panic(|| decode(Host { name: &self.host_name, now_ns, had_pid: &had_pid }))
+    }
+}
+
+/// About the size of a group's rows.
+fn weight(group: &Group) -> usize {
+    let shared = RECORD_BYTES + group.resource.bytes() / 4;
+    group.logs.iter().map(|log| shared + log.body.len() + log.attributes.bytes()).sum()
+}
+
+impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
+    fn load(path: PathBuf) -> Self {
+        let value = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let value = value.unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::error!(path = %path.display(), %error, "failed to read positions: starting over");
+            }
+            T::default()
+        });
+        Self { path, value, written_at: None }
+    }
+
+    /// Writes the value if it has changed, and either that is due or `is_last`.
+    fn save(&mut self, is_last: bool, value: impl FnOnce() -> T) {
+        if !is_last && self.written_at.is_some_and(|at| at.elapsed() < SAVE_INTERVAL) {
+            return;
+        }
+        self.written_at = Some(Instant::now());
+        let value = value();
+        if value != self.value {
+            match replace(&self.path, &value) {
+                Ok(()) => self.value = value,
+                // The spool reports a full disk. Records repeat if the agent restarts before the next write.
+                Err(error) => tracing::debug!(%error, "failed to save log positions"),
+            }
+        }
+    }
+}
+
+fn replace(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let next = path.with_extension("next");
+    let mut file = File::create(&next)?;
+    file.write_all(&serde_json::to_vec(value)?)?;
+    file.sync_data()?;
+    fs::rename(next, path)
+}

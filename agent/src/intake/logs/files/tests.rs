@@ -1,0 +1,160 @@
+//! Tests of rotation, restarts and hostile files, with a real spool.
+
+use std::{
+    fs,
+    io::Write as _,
+    os::unix::fs::symlink,
+    sync::{Arc, atomic::Ordering},
+};
+
+use metaflow_schema::tables::LOGS;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::*;
+use crate::config::Config;
+use crate::delivery::sender::SharedSpool;
+use crate::delivery::spool::{self, Spool};
+use crate::intake::Sink;
+
+struct Fixture {
+    directory: tempfile::TempDir,
+    config: Config,
+    spool: SharedSpool,
+    context: Context,
+    last_seq: Option<u64>,
+}
+
+impl Fixture {
+    /// `rule` has the keys of a rule other than its path.
+    fn new(pattern: &str, rule: &str) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let pattern = directory.path().join(pattern);
+        let config = Config::parse(&format!("[[logs.files]]\npath = {pattern:?}\n{rule}")).unwrap();
+        let spool = Spool::open(spool::Config::new(directory.path().join("data"), 1 << 30), 1).unwrap().0;
+        let spool = SharedSpool::new(spool);
+        let sink = Sink::new(spool.clone(), watch::channel(Arc::new(config.clone())).1, Arc::default());
+        let context = Context {
+            sink: Arc::new(sink),
+            inventory: watch::channel(Arc::default()).1,
+            host_name: "web-1".to_owned(),
+            bytes_per_second_max: u64::MAX,
+            stop: CancellationToken::new(),
+        };
+        Self { directory, config, spool, context, last_seq: None }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    fn append(&self, name: &str, text: &str) {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        let mut file = fs::File::options().create(true).append(true).open(self.path(name)).unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+    }
+
+    fn start(&self) -> Files {
+        let mut files = Files::new(&self.config.logs, self.path("data/log-positions"));
+        files.start(&self.context);
+        files
+    }
+
+    /// Scans and reads as if `seconds` had passed, and returns the bodies that are new in the spool.
+    fn read(&mut self, files: &mut Files, seconds: u64) -> Vec<String> {
+        files.scan(&self.context, |_| false);
+        for now in [Instant::now(), Instant::now() + Duration::from_secs(seconds)] {
+            while files.poll(&self.context, now) {}
+        }
+        let (mut spool, mut bodies) = (self.spool.lock(), Vec::new());
+        while let Some((seq, _)) = spool.next_after(self.last_seq) {
+            self.last_seq = Some(seq);
+            let columns = metaflow_wire::decode_batch(&spool.read(seq).unwrap().unwrap(), &LOGS).unwrap();
+            let cells = columns.cells_of(LOGS.field("body").unwrap());
+            bodies.extend(cells.iter().map(|at| columns.strings[*at as usize].clone()));
+        }
+        bodies
+    }
+}
+
+#[test]
+fn no_line_is_lost_or_repeated_by_a_rotation_or_a_restart() {
+    for (is_copied, is_restarted) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut it = Fixture::new("*.log", "");
+        it.append("app.log", "before the agent\n");
+        let mut files = it.start();
+        it.append("app.log", "one\ntw");
+        assert_eq!(it.read(&mut files, 5), ["one"]);
+        files.save(true);
+        it.append("app.log", "o\n");
+        if is_copied {
+            fs::copy(it.path("app.log"), it.path("app.log.1")).unwrap();
+            fs::write(it.path("app.log"), "").unwrap();
+        } else {
+            fs::rename(it.path("app.log"), it.path("app.log.1")).unwrap();
+        }
+        it.append("app.log", "three, which is longer than the old file\n");
+        it.append("app.log.1", "unterminated");
+        if is_restarted {
+            files = it.start();
+        }
+        let expected = ["two", "three, which is longer than the old file"];
+        assert_eq!(it.read(&mut files, 0), expected, "{is_copied} {is_restarted}");
+        assert_eq!(it.read(&mut files, 60), ["unterminated"]);
+        assert_eq!(files.tails.len(), 1);
+    }
+}
+
+#[test]
+fn a_truncated_file_is_not_continued_in_that_of_another_owner_as_root() {
+    let mut it = Fixture::new("*.log", "");
+    let mut files = it.start();
+    it.append("app.log", "guessed\n");
+    assert_eq!(it.read(&mut files, 5), ["guessed"]);
+    it.append("app.log.1", "guessed\nsecret\n");
+    std::os::unix::fs::chown(it.path("app.log.1"), Some(12_345), None).unwrap();
+    fs::write(it.path("app.log"), "new\n").unwrap();
+    assert_eq!(it.read(&mut files, 5), ["new"]);
+}
+
+#[test]
+fn a_position_stays_until_its_records_are_durable() {
+    let mut it = Fixture::new("*.log", "record_start = ['^\\S']");
+    let mut files = it.start();
+    it.append("app.log", "Traceback:\n  password=hunter2\n");
+    it.context.sink.metrics.shedding.store(1, Ordering::Relaxed);
+    it.context.stop.cancel();
+    assert!(it.read(&mut files, 5).is_empty());
+    files.save(true);
+    it.context.sink.metrics.shedding.store(0, Ordering::Relaxed);
+    let mut files = it.start();
+    assert!(it.read(&mut files, 0).is_empty(), "more lines may follow");
+    assert_eq!(it.read(&mut files, 5), ["Traceback:\n  password=?"]);
+}
+
+#[test]
+fn links_and_special_files_are_not_read() {
+    let mut it = Fixture::new("logs/*/*.log", "");
+    let mut files = it.start();
+    it.append("private/a.log", "secret\n");
+    it.append("private/b.log", "secret\n");
+    it.append("logs/app/real.log", "real\n");
+    symlink(it.path("private/a.log"), it.path("logs/app/link.log")).unwrap();
+    symlink(it.path("private"), it.path("logs/linked")).unwrap();
+    fs::hard_link(it.path("private/b.log"), it.path("logs/app/hard.log")).unwrap();
+    rustix::fs::mkfifoat(rustix::fs::CWD, it.path("logs/app/fifo.log"), rustix::fs::Mode::RWXU).unwrap();
+    assert_eq!(it.read(&mut files, 5), ["real"]);
+    assert_eq!(files.problems.len(), 3, "{:?}", files.problems);
+}
+
+#[test]
+fn a_pod_and_its_container_are_named_by_the_path() {
+    let it = Fixture::new("pods/*/*/*.log", "format = 'cri'");
+    let file = "pods/shop_web-0_1f-2e/nginx/1.log";
+    it.append("containers/web-0_shop_nginx-old.log", "");
+    symlink(Path::new("/var/log").join(file), it.path("containers/web-0_shop_nginx-abc.log")).unwrap();
+    let Group { resource, stream, .. } =
+        source::describe(&it.config.logs.files[0], &it.path(file), &it.context);
+    assert_eq!(["container.id", "k8s.pod.uid"].map(|name| resource.get(name)), [Some("abc"), Some("1f-2e")]);
+    assert_eq!(["service_name", "k8s_pod_name"].map(|name| stream.get(name)), [Some("nginx"), Some("web-0")]);
+}

@@ -1,0 +1,218 @@
+//! The agent's receivers. Every address serves all protocols, over HTTP/1 and HTTP/2 without TLS.
+//!
+//! Limits: bodies share one memory budget, and one request is decoded at a time. A request that gets neither
+//! in time, or that the [`Sink`] does not take, is refused with a status on which senders retry.
+
+use std::{
+    convert::Infallible,
+    hash::BuildHasher as _,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use http_body_util::BodyExt as _;
+use hyper::{Request, body::Incoming, header, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+};
+use metaflow_intake_formats::{Batch, Call, Counts, Error, Limits, Protocol, Rejected};
+use metaflow_intake_server::{Backend, Buffer, Refusal, Response, grpc, http};
+use tokio::{
+    net::TcpStream,
+    sync::{OnceCell, OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+use tokio_stream::StreamExt as _;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::listen;
+use super::senders::{Local, Senders};
+use super::sink::{Provenance, Sink};
+use crate::config::Receivers;
+use crate::metrics::ReceiverCounter;
+use crate::{clock, watchdog};
+
+/// Time from a complete request to its response. Most senders give up after 10 to 30 seconds.
+const STORE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Memory for request bodies: two of the largest.
+const BODIES_BYTES: usize = 32 << 20;
+/// What a connection may buffer besides that.
+const CONNECTION_BYTES: u32 = 128 << 10;
+const STREAMS_MAX: u32 = 16;
+/// After this time a connection is asked to close, so that idle ones give way. Senders reconnect.
+const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
+/// Time for the requests of such a connection to end.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+const OVERLOADED: Refusal = Refusal::Unavailable("the agent is overloaded");
+const FAILED: Refusal = Refusal::Unavailable("the agent failed to process the request");
+
+struct Server {
+    sink: Arc<Sink>,
+    senders: Senders,
+    forwarders: Vec<String>,
+    limits: Limits,
+    bodies: Arc<Semaphore>,
+    decoder: Arc<Semaphore>,
+    stop: CancellationToken,
+}
+
+struct Connection {
+    client: SocketAddr,
+    server: SocketAddr,
+    /// The result of the search for its process.
+    searched: OnceCell<Option<Local>>,
+}
+
+/// Starts the receivers, which run until `stop`.
+pub(crate) fn serve(config: &Receivers, sink: Arc<Sink>, senders: Senders, stop: &CancellationToken) {
+    let server = Arc::new(Server {
+        sink,
+        senders,
+        forwarders: config.forwarders.clone(),
+        limits: Limits::default(),
+        bodies: Arc::new(Semaphore::new(BODIES_BYTES)),
+        decoder: Arc::new(Semaphore::new(1)),
+        stop: stop.clone(),
+    });
+    for &address in &config.listen {
+        let (server, metrics) = (Arc::clone(&server), Arc::clone(&server.sink.metrics));
+        let serve = move |stream, client| Arc::clone(&server).serve_connection(stream, client);
+        tokio::spawn(stop.clone().run_until_cancelled_owned(listen::accept(address, metrics, serve)));
+    }
+}
+
+impl Server {
+    async fn serve_connection(self: Arc<Self>, stream: TcpStream, client: SocketAddr) {
+        let Ok(server) = stream.local_addr().map(listen::canonical) else { return };
+        let connection = Arc::new(Connection { client, server, searched: OnceCell::new() });
+        let service = service_fn(move |request| {
+            let (this, connection) = (Arc::clone(&self), Arc::clone(&connection));
+            async move { Ok::<_, Infallible>(this.respond(connection, request).await) }
+        });
+        let mut builder = auto::Builder::new(TokioExecutor::new());
+        builder.http1().timer(TokioTimer::new()).header_read_timeout(CONNECTION_AGE_MAX);
+        builder.http1().max_buf_size(CONNECTION_BYTES as usize);
+        builder.http2().max_concurrent_streams(STREAMS_MAX).initial_connection_window_size(CONNECTION_BYTES);
+        let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), service));
+        if timeout(CONNECTION_AGE_MAX, serving.as_mut()).await.is_err() {
+            serving.as_mut().graceful_shutdown();
+            timeout(CLOSE_TIMEOUT, serving).await.ok();
+        }
+    }
+
+    async fn respond(self: Arc<Self>, connection: Arc<Connection>, request: Request<Incoming>) -> Response {
+        let plain = |status, body: &str| {
+            http::convert(metaflow_intake_formats::Response {
+                status,
+                headers: Vec::new(),
+                body: body.into(),
+            })
+        };
+        let path = request.uri().path();
+        // Any page can make a browser post to loopback.
+        if request.headers().contains_key(header::ORIGIN) {
+            plain(403, "requests from web pages are refused\n")
+        } else if let Some(protocol) = http::protocol(request.method(), path) {
+            http::serve(&self, protocol, connection, request).await
+        } else if let Some(call) = Call::for_path(path) {
+            let (head, body) = request.into_parts();
+            let chunks = body.into_data_stream().map(canceled);
+            grpc::serve(&self, call, connection, &head.headers, chunks, &self.stop).await
+        } else if path == http::INFLUX_PING {
+            plain(204, "")
+        } else {
+            // gRPC clients take this for `UNIMPLEMENTED`.
+            plain(404, "no receiver has this method and path\n")
+        }
+    }
+
+    async fn sender(&self, connection: &Connection) -> Option<Local> {
+        let Connection { client, server, searched } = connection;
+        if searched.get().is_none_or(Option::is_none)
+            && let Some(local) = self.senders.scanned(*client, *server)
+        {
+            return Some(local);
+        }
+        searched.get_or_init(|| self.senders.search(*client, *server)).await.clone()
+    }
+
+    fn store_from(
+        &self,
+        protocol: Protocol,
+        address: IpAddr,
+        local: Option<&Local>,
+        batch: Batch,
+    ) -> Result<(Counts, Rejected), Refusal> {
+        let name = local.map_or_else(|| address.to_string(), |local| local.name.clone());
+        let is_forwarder = self.forwarders.iter().any(|prefix| name.starts_with(prefix));
+        let process = local.filter(|_| !is_forwarder).map(|local| &local.process);
+        // Series are limited per address, so each program on loopback gets one of its own.
+        let [a, b, c, ..] = rustc_hash::FxBuildHasher.hash_one(&name).to_be_bytes();
+        let address = if address.is_loopback() { Ipv4Addr::new(127, a, b, c).into() } else { address };
+        self.sink.store(batch, Provenance { input: protocol.name(), name: &name, protocol, address, process })
+    }
+}
+
+impl Backend for Server {
+    type Sender = Arc<Connection>;
+    type Permit = Option<OwnedSemaphorePermit>;
+
+    fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    fn append(&self, buffer: &mut Buffer<Self::Permit>, chunk: &[u8]) -> Result<(), Refusal> {
+        let bytes = u32::try_from(chunk.len()).map_err(|_| OVERLOADED)?;
+        let more = Arc::clone(&self.bodies).try_acquire_many_owned(bytes).map_err(|_| OVERLOADED)?;
+        match &mut buffer.permit {
+            Some(permit) => permit.merge(more),
+            None => buffer.permit = Some(more),
+        }
+        buffer.bytes.extend_from_slice(chunk);
+        Ok(())
+    }
+
+    fn split(permit: &mut Self::Permit, bytes: usize) -> Self::Permit {
+        permit.as_mut()?.split(bytes)
+    }
+
+    async fn store(
+        self: &Arc<Self>,
+        protocol: Protocol,
+        connection: Arc<Connection>,
+        decode: impl FnOnce(i64, &Limits) -> Result<Batch, Error> + Send + 'static,
+    ) -> Result<(Counts, Rejected), Refusal> {
+        let work = async {
+            self.sink.check()?;
+            let local = self.sender(&connection).await;
+            let decoder = Arc::clone(&self.decoder).acquire_owned().await.map_err(|_| FAILED)?;
+            if self.stop.is_cancelled() {
+                return Err(Refusal::Unavailable("the agent is stopping"));
+            }
+            self.sink.check()?;
+            let (this, address) = (Arc::clone(self), connection.client.ip());
+            // This runs to its end even if the sender leaves, so that a retry finds out what was stored.
+            let store = move || {
+                let _decoder = decoder;
+                let batch = decode(clock::now().cast_signed() * 1_000, &this.limits)?;
+                this.store_from(protocol, address, local.as_ref(), batch)
+            };
+            let stored = tokio::task::spawn_blocking(|| watchdog::catch_panic(store)).await;
+            stored.ok().flatten().ok_or(FAILED)?
+        };
+        timeout(STORE_TIMEOUT, work).await.map_err(|_| OVERLOADED)?
+    }
+
+    fn refused(&self, protocol: Protocol, reason: &'static str) {
+        self.sink.metrics.count_received(ReceiverCounter::RefusedRequests, protocol.name(), reason, 1);
+    }
+}
+
+fn canceled<T>(chunk: hyper::Result<T>) -> Result<T, Status> {
+    chunk.map_err(|error| Status::cancelled(error.to_string()))
+}

@@ -1,0 +1,134 @@
+//! Redacts decoded telemetry, converts it to batches and makes them durable in the spool.
+
+use std::{
+    net::IpAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use metaflow_intake::{Arrival, Converted, Intake, Output, SenderProcess};
+use metaflow_intake_formats::{Batch, Counts, Labels, Protocol, Rejected};
+use metaflow_intake_server::Refusal;
+use metaflow_protocols::redact;
+
+use crate::clock;
+use crate::config::Session;
+use crate::delivery::{sender::SharedSpool, spool::generation_at};
+use crate::host::inventory::{Identity, machine_id};
+use crate::metrics::{Metrics, ReceiverCounter, reason};
+use crate::remote_config::ConfigWatch;
+
+/// Items further ahead of the clock are rejected. Nodes refuse whole batches beyond `ingest.future_max`.
+const FUTURE_SECONDS_MAX: u64 = 600;
+/// Minimum time between warnings about rejected items.
+const WARNING_INTERVAL_US: u64 = 60_000_000;
+
+/// All methods that store block the calling thread.
+pub(crate) struct Sink {
+    pub(super) metrics: Arc<Metrics>,
+    intake: Intake,
+    spool: SharedSpool,
+    settings: ConfigWatch,
+    warned_at: AtomicU64,
+}
+
+/// Where telemetry came from.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Provenance<'a> {
+    /// The value for the `protocol` label of a counter.
+    pub(super) input: &'static str,
+    /// The sender, for messages.
+    pub(super) name: &'a str,
+    /// Determines which attributes identify the source.
+    pub(super) protocol: Protocol,
+    pub(super) address: IpAddr,
+    pub(super) process: Option<&'a SenderProcess>,
+}
+
+impl Sink {
+    pub(crate) fn new(spool: SharedSpool, settings: ConfigWatch, metrics: Arc<Metrics>) -> Self {
+        let config = Arc::clone(&settings.borrow());
+        let intake = Intake::new(metaflow_intake::Config {
+            producer: format!("agent-{}", machine_id(&config.machine_id)),
+            host_name: Identity::read().hostname,
+            series_max: config.receivers.series_max,
+            sender_series_max: config.receivers.sender_series_max,
+            future_seconds_max: FUTURE_SECONDS_MAX,
+        });
+        Self { metrics, intake, spool, settings, warned_at: AtomicU64::new(0) }
+    }
+
+    /// Fails while the agent takes no telemetry.
+    pub(super) fn check(&self) -> Result<(), Refusal> {
+        if !self.settings.borrow().enabled {
+            Err(Refusal::Unavailable("the agent is disabled"))
+        } else if self.metrics.shedding.load(Relaxed) > 0 {
+            Err(Refusal::Unavailable("the agent is at its CPU or memory limit"))
+        } else if !self.spool.lock().is_half_empty() {
+            // A full spool would drop its oldest rows, which senders were told are stored.
+            Err(Refusal::Unavailable("the agent's spool is full"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns what is durable now, and what was left out.
+    pub(super) fn store(
+        &self,
+        mut batch: Batch,
+        from: Provenance<'_>,
+    ) -> Result<(Counts, Rejected), Refusal> {
+        let (config, now) = (Arc::clone(&self.settings.borrow()), clock::now());
+        redact_logs(&config.session, &mut batch);
+        let arrival =
+            Arrival { protocol: from.protocol, sender: from.address, now_ns: now.cast_signed() * 1_000 };
+        let Converted { outputs, accepted, rejected } =
+            self.intake.convert_from(batch, arrival, from.process)?;
+        let (batches, receipts): (Vec<_>, Vec<_>) =
+            outputs.into_iter().map(|Output { batch, receipt }| (batch, receipt)).unzip();
+        let batches = batches.into_iter().inspect(|batch| self.metrics.add_batch(batch));
+        self.spool.append_durably(batches, generation_at(now)).map_err(|error| {
+            tracing::debug!(%error, "failed to spool telemetry");
+            Refusal::Unavailable("the agent failed to write its spool")
+        })?;
+        receipts.into_iter().for_each(|receipt| self.intake.confirm(receipt));
+        let Counts { samples, histograms, exemplars, logs, spans } = accepted;
+        let kinds = ["sample", "histogram", "exemplar", "log", "span"];
+        for (kind, items) in kinds.into_iter().zip([samples, histograms, exemplars, logs, spans]) {
+            self.metrics.count_received(ReceiverCounter::Items, from.input, kind, items);
+        }
+        self.count_rejected(from, &rejected, now);
+        Ok((accepted, rejected))
+    }
+
+    fn count_rejected(&self, from: Provenance<'_>, rejected: &Rejected, now: u64) {
+        for (reason, items) in rejected.iter() {
+            self.metrics.count_received(ReceiverCounter::RejectedItems, from.input, reason.name(), items);
+        }
+        self.metrics.record_loss(reason::TELEMETRY_REJECTED, rejected.total());
+        if !rejected.is_empty() && now.abs_diff(self.warned_at.load(Relaxed)) >= WARNING_INTERVAL_US {
+            self.warned_at.store(now, Relaxed);
+            let Provenance { input, name, .. } = from;
+            tracing::warn!(input, sender = name, %rejected, "telemetry was rejected");
+            self.metrics.record_error(&format!("{input} from {name}: {rejected}"));
+        }
+    }
+}
+
+fn redact_logs(session: &Session, batch: &mut Batch) {
+    for log in batch.groups.iter_mut().flat_map(|group| &mut group.logs) {
+        if let Some(body) = redact::log_text(session, &log.body) {
+            log.body = body;
+        }
+        let masked: Vec<_> = (log.attributes.iter())
+            .filter_map(|(name, value)| Some((name, redact::log_attribute(session, name, value)?)))
+            .collect();
+        if !masked.is_empty() {
+            let masked = masked.iter().map(|(name, value)| (*name, value.as_str()));
+            let attributes: Labels = log.attributes.iter().chain(masked).collect();
+            log.attributes = attributes;
+        }
+    }
+}

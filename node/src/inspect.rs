@@ -1,0 +1,428 @@
+//! Cluster introspection for operators, through any node: why an agent is connected to its node, where a
+//! batch is, whether the dictionaries agree, whether a machine has problems, and what happened recently.
+//!
+//! A [`Topic`] is something that a node can report about itself. The serving node handles the topic locally,
+//! queries the others over `NodeService` with a timeout, and merges the responses. Nodes that did not respond
+//! are listed with the reason. The response types are in `metaflow_api`, and travel between nodes as JSON.
+//! Access is controlled by `http/authorization` and the cluster secret.
+
+mod agent;
+mod balance;
+mod batch;
+mod dictionary;
+mod dictionary_check;
+mod doctor;
+mod log;
+mod shard;
+mod status;
+mod vitals;
+mod wal;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use metaflow_actors::controller::Controller;
+use metaflow_actors::ingester::Ingester;
+use metaflow_actors::metadata::dictionary::Dictionary;
+use metaflow_actors::runtime::memory::Memory;
+use metaflow_actors::store::{self, Store};
+use metaflow_actors::{labeler, writer};
+use metaflow_api::cluster::{KnownAgent, Status};
+use metaflow_api::{NodeResult, PerNode, Unresponsive};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+use crate::cluster::agent_sessions::Sessions;
+use crate::cluster::client::ClusterClient;
+use crate::cluster::drain::LocalStatus;
+use crate::cluster::fleet::Fleet;
+use crate::cluster::membership::Member;
+use crate::config::Config;
+use crate::export;
+use crate::lifecycle::{Deferred, Lifecycle};
+use crate::maintenance::Maintenance;
+use crate::monitoring::events::Events;
+use crate::monitoring::metrics::Metrics;
+use crate::monitoring::receivers::ReceiverMetrics;
+
+pub(crate) use balance::balance;
+pub(crate) use batch::trace;
+pub(crate) use dictionary::{lookup, resolve};
+pub(crate) use dictionary_check::verify;
+pub(crate) use doctor::{NO_SANDBOX, NO_SANDBOX_ADVICE, check_cluster};
+pub(crate) use shard::explain;
+pub(crate) use vitals::Vitals;
+
+/// Timeout for another node's response. It may have to read its whole dictionary or query ClickHouse.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a small ClickHouse query. If ClickHouse hangs, the node still responds with its local state.
+const STORE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for the other nodes' agent lists. A node that hangs must not delay a health check for long.
+const AGENT_LIST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum length of an argument.
+const ARGUMENT_BYTES_MAX: usize = 4_096;
+
+/// The node state that diagnostics inspect. Each report receives only the parts that it reads.
+pub(crate) struct Inspector {
+    pub(crate) config: Config,
+    pub(crate) cluster: ClusterClient,
+    pub(crate) events: Events,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    /// Whether the kernel can confine the embedded engine.
+    pub(crate) has_sandbox: bool,
+    pub(crate) components: Deferred<Components>,
+}
+
+/// The inspected components that only exist after startup.
+pub(crate) struct Components {
+    pub(crate) store: Store,
+    pub(crate) controller: Controller,
+    pub(crate) dictionary: Dictionary,
+    pub(crate) pipeline: Pipeline,
+    pub(crate) fleet: Fleet,
+    pub(crate) intake: Arc<metaflow_intake::Intake>,
+    pub(crate) receivers: ReceiverMetrics,
+    pub(crate) sessions: Sessions,
+    /// Returns the number of open ingest streams.
+    pub(crate) open_streams: Box<dyn Fn() -> u64 + Send + Sync>,
+}
+
+/// The stages that a batch passes through.
+pub(crate) struct Pipeline {
+    pub(crate) ingester: Ingester,
+    pub(crate) labeler: Arc<labeler::Counters>,
+    pub(crate) writer: Arc<writer::Metrics>,
+    pub(crate) memory: Memory,
+    pub(crate) maintenance: Maintenance,
+    pub(crate) exporters: Vec<Arc<export::Status>>,
+}
+
+/// What a node can report about itself. The names are part of the node-to-node protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Topic {
+    /// Whether an agent is known and connected.
+    Agent,
+    /// The state of a batch.
+    Batch,
+    /// Number of tag values by kind.
+    DictionaryStats,
+    /// Digests of all partitions, for comparison between nodes.
+    DictionaryDigests,
+    /// The IDs of a tag value.
+    DictionaryName,
+    /// The tag value of an ID.
+    DictionaryId,
+    /// A comparison of the dictionary with ClickHouse.
+    DictionaryStore,
+    Doctor,
+    Events,
+    Logs,
+    Metrics,
+    Settings,
+    /// What alerting rules check.
+    Vitals,
+    Wal,
+}
+
+impl Topic {
+    const ALL: [Self; 14] = [
+        Self::Agent,
+        Self::Batch,
+        Self::DictionaryStats,
+        Self::DictionaryDigests,
+        Self::DictionaryName,
+        Self::DictionaryId,
+        Self::DictionaryStore,
+        Self::Doctor,
+        Self::Events,
+        Self::Logs,
+        Self::Metrics,
+        Self::Settings,
+        Self::Vitals,
+        Self::Wal,
+    ];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Agent => "agent",
+            Self::Batch => "batch",
+            Self::DictionaryStats => "dictionary_stats",
+            Self::DictionaryDigests => "dictionary_digests",
+            Self::DictionaryName => "dictionary_name",
+            Self::DictionaryId => "dictionary_id",
+            Self::DictionaryStore => "dictionary_store",
+            Self::Doctor => "doctor",
+            Self::Events => "events",
+            Self::Logs => "logs",
+            Self::Metrics => "metrics",
+            Self::Settings => "settings",
+            Self::Vitals => "vitals",
+            Self::Wal => "wal",
+        }
+    }
+
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|topic| topic.name() == name)
+    }
+}
+
+/// Why an inspection request failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InspectError {
+    /// The request is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The node or ClickHouse is currently unavailable.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl From<String> for InspectError {
+    fn from(reason: String) -> Self {
+        Self::Unavailable(reason)
+    }
+}
+
+pub(crate) type InspectResult<T> = Result<T, InspectError>;
+
+/// The arguments of a request. Empty values count as missing.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Arguments(BTreeMap<String, String>);
+
+impl Arguments {
+    pub(crate) fn new(arguments: impl IntoIterator<Item = (String, String)>) -> Self {
+        Self(arguments.into_iter().filter(|(_, value)| !value.is_empty()).collect())
+    }
+
+    pub(crate) fn with(mut self, name: &str, value: impl ToString) -> Self {
+        self.0.insert(name.to_owned(), value.to_string());
+        self
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// A required string argument.
+    fn text(&self, name: &str) -> Result<&str, InspectError> {
+        let text = self
+            .get(name)
+            .ok_or_else(|| InspectError::Invalid(format!("the parameter {name} is missing")))?;
+        if text.len() > ARGUMENT_BYTES_MAX {
+            return Err(InspectError::Invalid(format!("{name} is longer than {ARGUMENT_BYTES_MAX} bytes")));
+        }
+        Ok(text)
+    }
+
+    /// An optional numeric argument.
+    fn number<T: std::str::FromStr>(&self, name: &str, default: T) -> Result<T, InspectError> {
+        let Some(text) = self.get(name) else { return Ok(default) };
+        text.parse().map_err(|_| InspectError::Invalid(format!("{name} = {text:?} is not a valid number")))
+    }
+}
+
+impl Inspector {
+    /// Handles a topic for this node.
+    pub(crate) async fn response(&self, topic: Topic, arguments: &Arguments) -> InspectResult<Value> {
+        let Self { config, cluster, events, metrics, lifecycle: _, has_sandbox, components } = self;
+        let running = components.require();
+        match topic {
+            Topic::Agent => {
+                let Components { controller, sessions, pipeline, .. } = running?;
+                to_json(agent::agent(controller, sessions, &pipeline.labeler, arguments).await?)
+            }
+            Topic::Batch => {
+                let Components { pipeline, store, .. } = running?;
+                to_json(batch::batch(pipeline, store, arguments).await?)
+            }
+            Topic::DictionaryStats => to_json(dictionary::stats(&running?.dictionary)),
+            Topic::DictionaryDigests => to_json(dictionary_check::digests(&running?.dictionary)),
+            Topic::DictionaryName => to_json(dictionary::name(&running?.dictionary, arguments).await?),
+            Topic::DictionaryId => {
+                let Components { dictionary, store, .. } = running?;
+                to_json(dictionary::id(dictionary, store, arguments).await?)
+            }
+            Topic::DictionaryStore => {
+                let Components { dictionary, store, .. } = running?;
+                to_json(dictionary_check::store(dictionary, store, arguments).await?)
+            }
+            Topic::Doctor => {
+                to_json(doctor::run_checks(config, &cluster.membership, *has_sandbox, running).await)
+            }
+            Topic::Events => to_json(log::events(events, config.node_id, arguments)?),
+            Topic::Logs => to_json(log::lines(arguments)?),
+            Topic::Metrics => to_json(metrics.encode().map_err(|error| error.to_string())?),
+            Topic::Settings => to_json(log::settings(config)),
+            Topic::Vitals => to_json(vitals::measure(config, &running?.pipeline).await?),
+            Topic::Wal => to_json(wal::status(&running?.pipeline).await),
+        }
+    }
+
+    /// Why the node is not ready. Empty if it is.
+    pub(crate) async fn problems(&self) -> Vec<String> {
+        status::problems(&self.lifecycle, self.components.get()).await
+    }
+
+    pub(crate) async fn status(&self) -> Status {
+        let lag_max = self.config.ingest.lag_max;
+        status::status(&self.lifecycle, &self.cluster.view(), lag_max, self.components.get()).await
+    }
+
+    /// A sentence that names the cluster's silent agents, if there are any.
+    pub(crate) async fn silent_agents(&self) -> Option<String> {
+        let fleet = &self.components.get()?.fleet;
+        let agents = fleet.agents_with_timeout(AGENT_LIST_TIMEOUT).await.ok()?;
+        agents.describe_silent(&fleet.registry.groups(), self.cluster.view().dead().next().is_some())
+    }
+
+    /// The agents that this node knows.
+    pub(crate) async fn agents(&self) -> Result<Vec<KnownAgent>, String> {
+        status::agents(&self.components.get().ok_or("the node is starting")?.controller).await
+    }
+
+    /// Local input for a drain plan; `None` until startup is complete.
+    pub(crate) async fn drain_status(&self) -> Option<LocalStatus> {
+        Some(status::for_drain(self.components.get()?).await)
+    }
+}
+
+/// A node's response, or the reason why there is none.
+struct NodeResponse<T> {
+    node_id: u16,
+    name: String,
+    /// Whether this node has recently received gossip from it.
+    is_live: bool,
+    response: Result<T, String>,
+}
+
+fn to_json(report: impl Serialize) -> InspectResult<Value> {
+    serde_json::to_value(report).map_err(|error| InspectError::Unavailable(error.to_string()))
+}
+
+/// The ID, name and response of each node that responded.
+fn responded<T>(responses: &[NodeResponse<T>]) -> impl Iterator<Item = (u16, String, &T)> {
+    responses.iter().filter_map(|node| Some((node.node_id, node.name.clone(), node.response.as_ref().ok()?)))
+}
+
+fn unresponsive_nodes<T>(responses: &[NodeResponse<T>]) -> Vec<Unresponsive> {
+    let failed = responses.iter().filter_map(|node| {
+        let reason = node.response.as_ref().err()?.clone();
+        Some(Unresponsive { node_id: node.node_id, name: node.name.clone(), reason })
+    });
+    failed.collect()
+}
+
+fn per_node<T>(responses: Vec<NodeResponse<T>>) -> PerNode<T> {
+    let nodes = responses.into_iter().map(|NodeResponse { node_id, name, is_live: _, response: reply }| {
+        NodeResult { node_id, name, error: reply.as_ref().err().cloned(), response: reply.ok() }
+    });
+    PerNode { nodes: nodes.collect() }
+}
+
+/// The responses of all nodes, or of one if the `node` argument is set.
+pub(crate) async fn query_cluster<T: DeserializeOwned>(
+    inspector: &Inspector,
+    topic: Topic,
+    arguments: &Arguments,
+) -> InspectResult<PerNode<T>> {
+    Ok(per_node(gather(inspector, topic, arguments).await?))
+}
+
+/// Queries this node and all others. The result is sorted by node ID.
+async fn gather<T: DeserializeOwned>(
+    inspector: &Inspector,
+    topic: Topic,
+    arguments: &Arguments,
+) -> InspectResult<Vec<NodeResponse<T>>> {
+    let view = inspector.cluster.view();
+    let wanted = arguments.get("node");
+    let is_wanted = |member: &&Member| {
+        wanted.is_none_or(|node| member.metadata.name == node || member.node_id.to_string() == node)
+    };
+    // Nodes that have left are no longer part of the cluster.
+    let members: Vec<_> =
+        view.members.iter().filter(is_wanted).filter(|member| member.state_name() != "left").collect();
+    if members.is_empty() {
+        let names: Vec<_> = view.members.iter().map(|member| member.metadata.name.as_str()).collect();
+        return Err(InspectError::Invalid(format!(
+            "unknown node {:?}; the nodes are {}",
+            wanted.unwrap_or_default(),
+            names.join(", ")
+        )));
+    }
+    let requests = members.into_iter().map(async |member| {
+        let response = if member.node_id == view.own {
+            let answering = tokio::time::timeout(RESPONSE_TIMEOUT, inspector.response(topic, arguments));
+            let late = || format!("timed out after {} s", RESPONSE_TIMEOUT.as_secs());
+            match answering.await {
+                Ok(Ok(response)) => Ok(response),
+                // A request that is invalid on one node is invalid on all.
+                Ok(Err(invalid @ InspectError::Invalid(_))) => return Err(invalid),
+                Ok(Err(failure)) => Err(failure.to_string()),
+                Err(_) => Err(late()),
+            }
+        } else {
+            query_member(&inspector.cluster, member, topic, arguments).await
+        };
+        let response = response.and_then(|json| {
+            serde_json::from_value(json).map_err(|error| format!("its response is invalid: {error}"))
+        });
+        let Member { node_id, live, metadata, .. } = member;
+        Ok(NodeResponse { node_id: *node_id, name: metadata.name.clone(), is_live: *live, response })
+    });
+    join_all(requests).await.into_iter().collect()
+}
+
+/// Queries another node.
+async fn query_member(
+    cluster: &ClusterClient,
+    member: &Member,
+    topic: Topic,
+    arguments: &Arguments,
+) -> Result<Value, String> {
+    if !member.live {
+        return Err("it is dead or unreachable: no recent heartbeat".to_owned());
+    }
+    let address = member.metadata.grpc.ok_or("it has not advertised a gRPC address")?;
+    let peers = cluster.peers.require()?;
+    peers.inspect(address, topic.name(), &arguments.0, RESPONSE_TIMEOUT).await
+}
+
+/// Runs a small query on this node's ClickHouse.
+async fn query_store(store: &Store, sql: &str) -> Result<Vec<Vec<String>>, String> {
+    with_store_timeout(store.rows(sql)).await.map_err(|error| error.to_string())
+}
+
+async fn with_store_timeout<T>(
+    query: impl Future<Output = Result<T, store::Error>>,
+) -> Result<T, store::Error> {
+    let late = |_| store::Error::Unknown(format!("the query timed out after {} s", STORE_TIMEOUT.as_secs()));
+    tokio::time::timeout(STORE_TIMEOUT, query).await.map_err(late)?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn topics_have_one_name_each() {
+        for topic in Topic::ALL {
+            assert_eq!(Topic::from_name(topic.name()), Some(topic));
+        }
+        assert_eq!(Topic::from_name("shadow"), None);
+    }
+
+    #[test]
+    fn errors_name_missing_or_invalid_arguments() {
+        let arguments =
+            Arguments::new([("a", "1"), ("b", ""), ("c", "x")].map(|(n, v)| (n.to_owned(), v.to_owned())));
+        assert_eq!(arguments.text("a").unwrap(), "1");
+        assert!(arguments.text("b").unwrap_err().to_string().contains("parameter b"));
+        assert_eq!(arguments.number("a", 7_u32).unwrap(), 1);
+        assert_eq!(arguments.number("b", 7_u32).unwrap(), 7);
+        assert!(arguments.number("c", 7_u32).unwrap_err().to_string().contains("c = \"x\""));
+        let long = Arguments::default().with("a", "x".repeat(ARGUMENT_BYTES_MAX + 1));
+        assert!(long.text("a").is_err());
+    }
+}

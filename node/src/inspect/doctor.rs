@@ -1,0 +1,88 @@
+//! Diagnoses problems with this node, its machine and its store, and suggests fixes.
+//!
+//! Each check takes a measurement and passes it to a pure rule, so that every rule can be tested. The checks
+//! have no side effects, apart from writing, syncing and removing one small file. Problems that only show
+//! over time are left to metrics and alerts.
+
+mod agents;
+mod cardinality;
+mod exporters;
+mod host;
+mod network;
+mod retention;
+mod rules;
+mod senders;
+mod series;
+mod store;
+mod timestamps;
+
+use metaflow_api::PerNode;
+use metaflow_api::inspect::{Check, DoctorReport, Health};
+
+use super::{Arguments, Components, InspectResult, Inspector, Topic, gather, per_node};
+use crate::clock;
+use crate::cluster::membership::Membership;
+use crate::config::Config;
+
+/// Warning for embedded ClickHouse running without its sandbox.
+pub(crate) const NO_SANDBOX: &str = "Landlock is not available, so anyone with a password of the embedded \
+    ClickHouse can read files and run programs as this user";
+pub(crate) const NO_SANDBOX_ADVICE: &str =
+    "use Linux 5.19 or later with Landlock enabled (lsm=landlock,...), and allow its system calls";
+
+/// Runs all checks. Until startup is complete, `running` names the current stage.
+pub(super) async fn run_checks(
+    config: &Config,
+    membership: &Membership,
+    has_sandbox: bool,
+    running: Result<&Components, String>,
+) -> DoctorReport {
+    let mut checks = network::sockets(membership).await;
+    checks.extend(network::gossip(&config.cluster, membership));
+    checks.extend(network::peers(membership));
+    checks.extend(host::disk(config).await);
+    checks.push(host::files(config));
+    checks.extend(host::certificates(config));
+    checks.extend(
+        store::store(&config.store, has_sandbox, running.clone().map(|running| &running.store)).await,
+    );
+    if let Ok(Components { controller, dictionary, pipeline, fleet, store, intake, receivers, .. }) = running
+    {
+        checks.extend(store::regions(&membership.view().borrow(), &store.topology()));
+        checks.extend(store::state(&pipeline.ingester, dictionary));
+        checks.push(store::lag(&pipeline.ingester, config.ingest.lag_max).await);
+        checks.extend(retention::checks(&pipeline.maintenance.status(), clock::seconds()));
+        checks.extend(pipeline.exporters.iter().map(|status| exporters::check(status, clock::seconds())));
+        checks.push(cardinality::limits(dictionary, controller).await);
+        checks.push(timestamps::refused_rows(&pipeline.labeler, controller).await);
+        checks.extend(series::limits(intake.senders(clock::seconds())));
+        checks.extend(senders::refused(receivers.offenses(), clock::seconds()));
+        let has_dead_nodes = membership.view().borrow().dead().next().is_some();
+        checks.extend(agents::fleet(fleet, has_dead_nodes).await);
+        checks.extend(agents::faults(controller).await);
+        checks.extend(agents::spools(controller).await);
+        checks.extend(agents::receivers(controller).await);
+        checks.extend(agents::sources(controller).await.unwrap_or_default());
+    }
+    findings(checks)
+}
+
+/// Runs the checks on every node. A missing response is a failed check.
+pub(crate) async fn check_cluster(
+    inspector: &Inspector,
+    arguments: &Arguments,
+) -> InspectResult<PerNode<DoctorReport>> {
+    let mut responses = gather(inspector, Topic::Doctor, arguments).await?;
+    for response in &mut responses {
+        if let Err(reason) = &response.response {
+            response.response =
+                Ok(findings(vec![rules::unresponsive_node(&response.name, response.is_live, reason)]));
+        }
+    }
+    Ok(per_node(responses))
+}
+
+fn findings(checks: Vec<Check>) -> DoctorReport {
+    let worst = checks.iter().map(|check| check.health).max().unwrap_or(Health::Ok);
+    DoctorReport { health: worst, checks }
+}

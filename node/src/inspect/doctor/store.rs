@@ -1,0 +1,178 @@
+//! Checks on ClickHouse, its tables and the node's internal state.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    time::Duration,
+};
+
+use metaflow_actors::ingester::Ingester;
+use metaflow_actors::metadata::dictionary::Dictionary;
+use metaflow_actors::store::{Error, Store, embedded, regions::Topology};
+use metaflow_schema::{TABLES, ddl};
+
+use super::{Check, NO_SANDBOX, NO_SANDBOX_ADVICE, rules};
+use crate::cluster::{membership::View, stores};
+use crate::config;
+use crate::inspect::{query_store, status::excessive_lag, with_store_timeout};
+
+/// Checks that ClickHouse responds and that its tables can store each batch exactly once.
+pub(super) async fn store(
+    config: &config::Store,
+    has_sandbox: bool,
+    store: Result<&Store, String>,
+) -> Vec<Check> {
+    let mut checks = Vec::new();
+    let advice = match config {
+        config::Store::Embedded { library } => {
+            checks.push(engine(library.as_deref()));
+            checks.push(sandbox(has_sandbox));
+            "embedded ClickHouse restarts automatically; if it does not, read its log under data_dir/store"
+        }
+        config::Store::Server { .. } => {
+            "check that the servers in store.urls are running, reachable from this machine and not overloaded"
+        }
+    };
+    let store = match store {
+        Ok(store) => store,
+        Err(stage) => {
+            checks.push(Check::fail("store", stage, "wait, or check the node's log output"));
+            return checks;
+        }
+    };
+    match query_store(store, "SELECT version()").await {
+        Ok(rows) => {
+            let version = rows.first().and_then(|row| row.first()).map_or("?", String::as_str);
+            checks.push(Check::ok("store", format!("ClickHouse {version} is responding")));
+        }
+        Err(error) => {
+            checks.push(Check::fail("store", format!("ClickHouse is not responding: {error}"), advice));
+            return checks;
+        }
+    }
+    let cluster = match config {
+        config::Store::Server { cluster, .. } => cluster.as_deref(),
+        config::Store::Embedded { .. } => None,
+    };
+    let databases: BTreeSet<String> = TABLES.iter().map(|table| format!("'{}'", table.database)).collect();
+    let databases = databases.into_iter().collect::<Vec<_>>().join(", ");
+    let sql =
+        format!("SELECT database, name, engine_full FROM system.tables WHERE database IN ({databases})");
+    match with_store_timeout(store.rows(&sql)).await {
+        Ok(rows) => {
+            let engines: HashMap<(&str, &str), &str> = rows
+                .iter()
+                .filter_map(|row| match row.as_slice() {
+                    [database, name, engine] => Some(((database.as_str(), name.as_str()), engine.as_str())),
+                    _ => None,
+                })
+                .collect();
+            let results = TABLES.iter().map(|table| {
+                let name = ddl::insert_target(table, cluster);
+                rules::table(table, engines.get(&(table.database, name.as_str())).copied())
+            });
+            checks.extend(rules::tables(results.collect()));
+        }
+        Err(error) => {
+            let found = format!("failed to list the tables in ClickHouse: {error}");
+            checks.push(Check::fail("table", found, rules::system_table_advice("tables", &error)));
+        }
+    }
+    checks.extend(broken_parts(store).await);
+    checks
+}
+
+/// Checks that this node's queries see the rows of all nodes.
+pub(super) fn regions(view: &View, topology: &Topology) -> Vec<Check> {
+    const NAME: &str = "regions";
+    let gaps = stores::gaps(view, topology);
+    if gaps.is_empty() && !topology.peers.is_empty() {
+        return vec![Check::ok(
+            NAME,
+            format!("the stores of all {} regions respond", topology.peers.len() + 1),
+        )];
+    }
+    let name = if topology.is_reader_rejected { "query user" } else { NAME };
+    gaps.into_iter().map(|gap| Check::fail(name, gap.problem, gap.advice)).collect()
+}
+
+async fn broken_parts(store: &Store) -> Vec<Check> {
+    const NAME: &str = "store parts";
+    let unknown = |error: Error| {
+        let advice = rules::system_table_advice("detached_parts", &error);
+        vec![Check::warn(NAME, format!("failed to check for damaged parts: {error}"), advice)]
+    };
+    match with_store_timeout(store.broken_parts()).await {
+        Ok(tables) if tables.is_empty() => vec![Check::ok(NAME, "no damaged parts were found")],
+        Ok(tables) => tables.into_iter().map(|table| Check::fail(NAME, table.loss, table.advice)).collect(),
+        Err(error) => unknown(error),
+    }
+}
+
+fn sandbox(is_supported: bool) -> Check {
+    if is_supported {
+        return Check::ok("engine sandbox", "Landlock confines the engine to its own files");
+    }
+    Check::warn("engine sandbox", NO_SANDBOX, NO_SANDBOX_ADVICE)
+}
+
+fn engine(library: Option<&std::path::Path>) -> Check {
+    match embedded::find_library(library) {
+        Ok(path) => Check::ok("engine", format!("{}", path.display())),
+        Err(error) => Check::fail(
+            "engine",
+            format!("running, but would fail to restart: {error}"),
+            "restore libchdb.so next to the program or at the path in store.library",
+        ),
+    }
+}
+
+pub(super) async fn lag(ingester: &Ingester, lag_max: Duration) -> Check {
+    const NAME: &str = "ingestion lag";
+    let advice = "check the load and log of ClickHouse, and this node's log for failed inserts; the rows are \
+         safe in the WAL (metaflow ctl wal status), but queries do not see them yet";
+    match excessive_lag(ingester, lag_max).await {
+        Some(found) => Check::fail(NAME, found, advice),
+        None => Check::ok(NAME, format!("no batch has been waiting for more than {} s", lag_max.as_secs())),
+    }
+}
+
+/// Checks the state reported by the node's components.
+pub(super) fn state(ingester: &Ingester, dictionary: &Dictionary) -> Vec<Check> {
+    let wal = ingester.wal();
+    let mut checks = vec![match () {
+        () if wal.is_failing() => Check::fail(
+            "write-ahead log",
+            "writes are failing: the node accepts no data from agents",
+            "free space on the disk of data_dir; the node then resumes automatically",
+        ),
+        () if wal.is_disk_nearly_full() => Check::fail(
+            "write-ahead log",
+            "the disk is nearly full: the node accepts no data from agents",
+            "free space on the disk of data_dir, or lower wal.keep_free; the node then resumes automatically",
+        ),
+        () if wal.available_bytes() == 0 => Check::warn(
+            "write-ahead log",
+            "full: agents buffer their rows until ClickHouse catches up",
+            "find out why ClickHouse is slow (metaflow ctl wal status), or raise wal.size_max",
+        ),
+        () => Check::ok("write-ahead log", "writable and has free space"),
+    }];
+    if dictionary.conflicts() > 0 {
+        checks.push(Check::fail(
+            "dictionary",
+            format!("{} entries from other nodes conflict with this node's", dictionary.conflicts()),
+            "two nodes had the same node_id: give each a unique one, and run metaflow ctl dict verify",
+        ));
+    }
+    for stats in dictionary.stats() {
+        if stats.used_fraction() >= 0.5 {
+            checks.push(Check::warn(
+                "dictionary",
+                format!("{:.0} % of the {} IDs are used", stats.used_fraction() * 100.0, stats.kind.name()),
+                "plan a new node_id for this node: existing tag values stay valid, and new ones get IDs from \
+                 a fresh range",
+            ));
+        }
+    }
+    checks
+}

@@ -1,0 +1,72 @@
+//! Recent events, recent log output and the node's settings.
+
+use metaflow_api::inspect::{EventPage, LogLines, Settings};
+
+use super::{Arguments, InspectError, InspectResult};
+use crate::config::Config;
+use crate::monitoring::{events, logging};
+
+/// Maximum number of events per response.
+const EVENTS_MAX: usize = 500;
+const LINES_MAX: usize = 2_000;
+
+/// The most recent events. `after` is a cursor: the previous response's `next`, with an event number for each
+/// node, such as `1:17,2:55`.
+pub(super) fn events(recent: &events::Events, own: u16, arguments: &Arguments) -> InspectResult<EventPage> {
+    let kind = match arguments.get("kind") {
+        None => None,
+        Some(name) => Some(events::Kind::from_name(name).ok_or_else(|| {
+            let names: Vec<_> = events::Kind::ALL.iter().map(|kind| kind.name()).collect();
+            InspectError::Invalid(format!("unknown event kind {name:?}; the kinds are {}", names.join(", ")))
+        })?),
+    };
+    let events_max = arguments.number("limit", EVENTS_MAX)?.min(EVENTS_MAX);
+    let after = arguments.get("after").map_or(Ok(0), |after| parse_cursor(after, own))?;
+    let (events, next) = recent.after(after, kind, events_max);
+    Ok(EventPage { events, next })
+}
+
+fn parse_cursor(text: &str, own: u16) -> Result<u64, InspectError> {
+    let wrong =
+        || InspectError::Invalid(format!("after = {text:?}: expected NODE:NUMBER,... as returned in `next`"));
+    let mut after = 0;
+    for part in text.split(',') {
+        let (node, number) = part.split_once(':').ok_or_else(wrong)?;
+        let number = number.parse().map_err(|_| wrong())?;
+        if node.parse::<u16>().map_err(|_| wrong())? == own {
+            after = number;
+        }
+    }
+    Ok(after)
+}
+
+/// The most recent lines of log output.
+pub(super) fn lines(arguments: &Arguments) -> InspectResult<LogLines> {
+    let lines_max = arguments.number("limit", LINES_MAX)?.min(LINES_MAX);
+    Ok(LogLines { lines: logging::recent_lines(lines_max) })
+}
+
+/// The node's settings without secrets. Passwords appear as `(hidden)`, and keys and tokens only by file
+/// name.
+pub(super) fn settings(config: &Config) -> Settings {
+    Settings {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        disk_format: metaflow_actors::local_state::FORMAT,
+        protocol: [metaflow_wire::PROTOCOL_VERSION_OLDEST, metaflow_wire::PROTOCOL_VERSION],
+        configuration: format!("{:#?}", config),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cursor_yields_this_nodes_number() {
+        assert_eq!(parse_cursor("1:17,2:55", 2).unwrap(), 55);
+        assert_eq!(parse_cursor("1:17", 2).unwrap(), 0);
+        for wrong in ["17", "x:1", "1:x", "1:1,", ""] {
+            assert!(parse_cursor(wrong, 1).unwrap_err().to_string().contains("NODE:NUMBER"), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Counters for third-party telemetry.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use metaflow_intake_formats::{Counts, Protocol, Rejected};
+use prometheus_client::{
+    metrics::{counter::Counter, family::Family},
+    registry::Registry,
+};
+
+use crate::clock;
+
+/// Offenses that are remembered. Beyond this, the oldest is forgotten.
+const OFFENSES_MAX: usize = 256;
+
+/// A sender, and a reason for which its data was refused.
+pub(crate) type Offense = (IpAddr, &'static str);
+type Counters = Family<[(&'static str, &'static str); 2], Counter>;
+
+/// Clones share the counts.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ReceiverMetrics {
+    accepted: Counters,
+    rejected: Counters,
+    refused: Counters,
+    /// With the Unix time of the last occurrence. Addresses would be too many for a metric label.
+    offenses: Arc<Mutex<BTreeMap<Offense, u32>>>,
+}
+
+impl ReceiverMetrics {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        for (name, help, counters) in [
+            ("receiver_items", "Third-party items made durable, by protocol and kind", &metrics.accepted),
+            (
+                "receiver_rejected_items",
+                "Third-party items left out, by protocol and reason",
+                &metrics.rejected,
+            ),
+            (
+                "receiver_refused_requests",
+                "Requests refused as a whole, by protocol and reason",
+                &metrics.refused,
+            ),
+        ] {
+            registry.register(name, help, counters.clone());
+        }
+        metrics
+    }
+
+    pub(crate) fn stored(&self, protocol: Protocol, accepted: Counts, rejected: &Rejected) {
+        let Counts { samples, histograms, exemplars, logs, spans } = accepted;
+        let kinds = ["sample", "histogram", "exemplar", "log", "span"];
+        for (kind, items) in kinds.into_iter().zip([samples, histograms, exemplars, logs, spans]) {
+            add(&self.accepted, protocol, ("kind", kind), items);
+        }
+        for (reason, items) in rejected.iter() {
+            add(&self.rejected, protocol, ("reason", reason.name()), items);
+        }
+    }
+
+    pub(crate) fn refused(&self, protocol: Protocol, reason: &'static str) {
+        add(&self.refused, protocol, ("reason", reason), 1);
+    }
+
+    /// Remembers for `doctor` that a sender's data was refused.
+    pub(crate) fn blame(&self, sender: IpAddr, reason: &'static str) {
+        let mut offenses = self.offenses.lock().unwrap_or_else(PoisonError::into_inner);
+        offenses.insert((sender.to_canonical(), reason), clock::seconds());
+        if offenses.len() > OFFENSES_MAX
+            && let Some((&oldest, _)) = offenses.iter().min_by_key(|(_, seconds)| **seconds)
+        {
+            offenses.remove(&oldest);
+        }
+    }
+
+    pub(crate) fn offenses(&self) -> BTreeMap<Offense, u32> {
+        self.offenses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+fn add(counters: &Counters, protocol: Protocol, label: (&'static str, &'static str), count: u64) {
+    if count > 0 {
+        counters.get_or_create(&[("protocol", protocol.name()), label]).inc_by(count);
+    }
+}
