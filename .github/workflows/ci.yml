@@ -24,6 +24,15 @@ jobs:
       # The first build needs 15 GB.
       - name: Free disk space
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      # The eBPF and packet capture tests are skipped without root.
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cache/metaflow
+            ~/.cargo/registry
+          key: ci-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'rust-toolchain.toml', 'tools/setup/*') }}
       - name: Run the checks
-        run: sudo --set-home .ci/run
+        run: .ci/run
+        env:
+          CARGO_INCREMENTAL: 0
+      - name: Cache only the dependencies
+        run: cargo clean --workspace --target-dir ~/.cache/metaflow/target

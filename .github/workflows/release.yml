@@ -1,4 +1,5 @@
-# Builds a tag's artifacts with ./dev package, pushes the images and the chart, and drafts a release.
+# Builds a tag's artifacts with ./dev package. If all nightly tests pass on that tag, pushes the images and
+# the chart, and drafts a release.
 name: Release
 
 on:
@@ -9,18 +10,20 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    uses: ./.github/workflows/nightly.yml
+
   package:
     runs-on: ubuntu-24.04
     # Code that is compiled with a newer distribution's C headers does not link against the old glibc.
     container: debian:12
     timeout-minutes: 120
     steps:
-      - name: Install Git and what micromamba needs
-        run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates curl git
+      - name: Install Git
+        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
       - name: Check that the tag is the version in Cargo.toml
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: ./dev package --output dist
@@ -32,7 +35,7 @@ jobs:
 
   # A separate job, so that no dependency's build script runs with write access.
   publish:
-    needs: package
+    needs: [test, package]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

@@ -1,0 +1,86 @@
+# Runs each step of `./dev test all` as a job of its own, and the README's commands on a bare system. A check
+# that is skipped fails its job, unless it is listed below. Releases call this workflow.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  list:
+    runs-on: ubuntu-24.04
+    outputs:
+      steps: ${{ steps.list.outputs.steps }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "steps=$(./dev test --list | jq -cnR '[inputs]')" >>"$GITHUB_OUTPUT"
+
+  test:
+    needs: list
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        step: ${{ fromJSON(needs.list.outputs.steps) }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          path: metaflow
+          persist-credentials: false
+      - name: Check out Prometheus' PromQL test suite
+        uses: actions/checkout@v4
+        with:
+          repository: prometheus/prometheus
+          ref: v3.14.0
+          path: prometheus
+          sparse-checkout: promql/promqltest/testdata
+          persist-credentials: false
+      - name: Free disk space
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - id: cache
+        uses: actions/cache/restore@v4
+        with:
+          path: home
+          key: nightly-${{ hashFiles('metaflow/Cargo.*', 'metaflow/rust-toolchain.toml', 'metaflow/tools/setup/*') }}
+      # Several steps need Debian's packages and glibc. The agent needs the host's PIDs and cgroups.
+      # Two skips are expected: the third-party captures cannot be redistributed, and there is no Keeper here.
+      - name: ./dev test ${{ matrix.step }}
+        env:
+          STEP: ${{ matrix.step }}
+        run: |
+          mkdir -p home
+          sudo chown -R root: home metaflow
+          docker run --rm --privileged --pid=host --cgroupns=host --volume /tmp --volume /var/tmp \
+            --volume /sys/kernel/tracing:/sys/kernel/tracing --volume /lib/modules:/lib/modules:ro \
+            --volume "$PWD/home:/root" --volume "$PWD:/src" --workdir /src/metaflow \
+            --env CARGO_INCREMENTAL=0 --env METAFLOW_TEST_PROMETHEUS=/src/prometheus debian:12 \
+            ./dev test "$STEP" --strict --allow-skip corpus --allow-skip replicated-clickhouse
+      - name: Return the files to the runner
+        if: always()
+        run: sudo chown -R "$USER:" home metaflow
+      # This step builds what the others need. One entry for all of them fits the cache's quota.
+      - if: matrix.step == 'long-tests' && steps.cache.outputs.cache-hit != 'true'
+        uses: actions/cache/save@v4
+        with:
+          path: home
+          key: ${{ steps.cache.outputs.cache-primary-key }}
+
+  bare:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Free disk space
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - run: ./dev bare
