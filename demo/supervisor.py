@@ -36,10 +36,9 @@ ENVIRONMENT = {
     "NODE_URL": NODE_URL,
     "PYTHONUNBUFFERED": "1",
 }
-POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name))
 # The agent names an interpreter after its script, so the scripts are installed without an extension.
 COMMANDS = {
-    "postgres": f"{POSTGRES}/postgres -D postgres -h 127.0.0.1 -p PORT -c unix_socket_directories= -F",
+    "postgres": "run-postgres postgres PORT schema.sql",
     "redis": "redis-server --bind 127.0.0.1 --port PORT",
     "catalog": "python3 catalog PORT",
     "catalog_2": "python3 catalog PORT",
@@ -69,9 +68,8 @@ def instrumentation(version):
 
 
 def account(name):
-    """PostgreSQL refuses to run as root."""
-    user, group = ("postgres", "postgres") if name == "postgres" else (OWNER.st_uid, OWNER.st_gid)
-    return {"user": user, "group": group, "extra_groups": []}
+    """PostgreSQL's launcher switches to an account of its own."""
+    return {} if name == "postgres" else {"user": OWNER.st_uid, "group": OWNER.st_gid, "extra_groups": []}
 
 
 def start(name, version="1.0.0"):
@@ -101,11 +99,6 @@ def install():
         else:
             shutil.copy(source, source.stem if source.stem in COMMANDS else source.name)
     Path("incident").write_text("none")
-    os.mkdir("postgres")
-    shutil.chown("postgres", "postgres")
-    for command in ["initdb --auth=trust --no-sync -D postgres", "postgres --single -j -D postgres postgres"]:
-        schema = (SOURCES / "schema.sql").read_bytes()
-        subprocess.run(f"{POSTGRES}/{command}".split(), input=schema, check=True, **account("postgres"))
 
 
 def drop_packets(is_on):

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Progress and error output. Sourced by ./dev.
+# Progress and error output, and running commands as root. Sourced by ./dev.
 
 say() { printf '%s dev: %s\n' "$(date +%T)" "$*"; }
 
@@ -8,6 +8,17 @@ fail() {
     printf '\ndev: failed: %s\n' "$1" >&2
     [ -z "${2:-}" ] || printf 'dev: hint: %s\n' "$2" >&2
     exit 1
+}
+
+# skip NAME REASON: reports a check that cannot run on this host. `./dev test --strict` fails on it.
+skip() {
+    say "skipped $1: $2" >&2
+    echo "$1" >>"${METAFLOW_SKIP_LOG:-/dev/null}"
+}
+
+have() {
+    local tool
+    for tool in "$@"; do command -v "$tool" >/dev/null || return 1; done
 }
 
 # failure_hint LOG: suggests a fix for the error in the log.
@@ -32,7 +43,7 @@ failure_hint() {
 
 # logged WHAT COMMAND...: runs a command quietly, reports progress every 20 s, and explains failures.
 logged() {
-    local what=$1 log started=$SECONDS pid
+    local what=$1 log started=$SECONDS reported=$SECONDS pid
     shift
     mkdir -p "$CACHE/log"
     log=$CACHE/log/$(tr -cs 'a-zA-Z0-9\n' '-' <<<"$what").log
@@ -40,8 +51,11 @@ logged() {
     (trap - ERR && "$@") >"$log" 2>&1 </dev/null &
     pid=$!
     while kill -0 "$pid" 2>/dev/null; do
-        if (((SECONDS - started) % 20 == 19)); then say "$what: $((SECONDS - started + 1)) s so far"; fi
-        sleep 1
+        if ((SECONDS - reported >= 20)); then
+            reported=$SECONDS
+            say "$what: $((SECONDS - started)) s so far"
+        fi
+        sleep 0.2
     done
     if ! wait "$pid"; then
         tail -n 25 "$log" >&2
@@ -54,12 +68,30 @@ describe_processor() {
     printf '%s, %s cores' "$(sed -n 's/^model name\s*: //p' /proc/cpuinfo | head -n1)" "$(nproc)"
 }
 
+is_root() { [ "$(id -u)" = 0 ]; }
+
+# require_root PURPOSE: prompts for sudo's password now, and keeps sudo's ticket valid until ./dev exits, so
+# that no prompt follows a long build.
+require_root() {
+    if is_root || [ -n "${METAFLOW_HAS_SUDO:-}" ]; then return; fi
+    have sudo || fail "root is needed $1, and there is no sudo" "run ./dev as root, or install sudo"
+    say "sudo is needed $1"
+    # `sudo -v` would prompt even with NOPASSWD, if any other rule for this user lacks it.
+    sudo true || fail "sudo" "run ./dev in a terminal as a user who may use sudo, or as root"
+    export METAFLOW_HAS_SUDO=1
+    # The pipe closes when ./dev exits, which ends the loop. A status above 128 is the timeout.
+    exec {SUDO_KEEPALIVE}> >(
+        trap - ERR
+        exec >/dev/null 2>&1
+        while read -rt 30 || (($? > 128)) && kill -0 $$; do sudo -nv || true; done
+    )
+}
+
 as_root() {
-    if [ "$(id -u)" = 0 ]; then
+    if is_root; then
         "$@"
-    elif command -v sudo >/dev/null; then
-        sudo "$@"
     else
-        fail "'$1' needs root and there is no sudo" "run ./dev as root, or install sudo"
+        have sudo || fail "'$1' needs root and there is no sudo" "run ./dev as root, or install sudo"
+        sudo "$@"
     fi
 }

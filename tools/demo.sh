@@ -7,7 +7,6 @@ INCIDENTS=(lock bad-instance cpu crash oom packet-loss bad-deployment)
 demo_usage="usage: ./dev demo [--once] [--seconds N] [--incident NAME]
   --incident  switches on one of: ${INCIDENTS[*]} none"
 
-SHOP_PACKAGES=(nftables postgresql prometheus python3-prometheus-client python3-psycopg)
 SHOP_PYTHON=$CACHE/shop
 PROGRAMS=$CARGO_TARGET_DIR/debug
 # Names the current incident. A running demo holds a lock on it.
@@ -37,16 +36,19 @@ start() {
 }
 
 start_as_root() {
-    if [ "$(id -u)" = 0 ]; then
+    if is_root; then
         start "$@"
-    else
-        sudo -v || fail "sudo failed for the $1" "run ./dev as root or as a user who may use sudo"
-        start "$1" sudo "${@:2}"
+        return
     fi
+    local owner=$BASHPID pid
+    require_root "to run the $1"
+    : >"$DEMO/log/$1"
+    pid=$(sudo /usr/bin/python3 "$ROOT/tools/detach.py" "$owner" "$DEMO/log/$1" "${@:2}" </dev/null)
+    DEMO_NAMES+=("$1")
+    DEMO_PIDS+=("$pid")
 }
 
-# Under sudo, a program is a child of the sudo process, which forwards the signal.
-demo_kill() { kill "$@" 2>/dev/null || { [ "$(id -u)" = 0 ] || sudo -n kill "$@" 2>/dev/null; } || true; }
+demo_kill() { kill "$@" 2>/dev/null || true; }
 
 # Stops the children in reverse order: the agent flushes to the node, then the node flushes to ClickHouse.
 demo_stop() {
@@ -82,24 +84,19 @@ alive() {
     done
 }
 
-have() {
-    local tool
-    for tool in "$@"; do command -v "$tool" >/dev/null || return 1; done
-}
-
 # --- the shop ---
 
 # The versions are those that the field tests use.
 install_shop() {
-    /usr/bin/python3 -m venv --clear --system-site-packages "$SHOP_PYTHON" &&
-        "$SHOP_PYTHON/bin/python" -m pip install --quiet --disable-pip-version-check --only-binary :all: \
-            --constraint "$SENDER_SOURCES/requirements.txt" flask opentelemetry-distro \
+    /usr/bin/python3 -m venv --clear --without-pip --system-site-packages "$SHOP_PYTHON" &&
+        pip_into "$SHOP_PYTHON" --constraint "$SENDER_SOURCES/requirements.txt" flask opentelemetry-distro \
             opentelemetry-exporter-otlp-proto-http opentelemetry-instrumentation-{flask,requests} &&
         cp "$SENDER_SOURCES/requirements.txt" "$SHOP_PYTHON/installed.txt"
 }
 
-setup_shop() {
-    setup_packages "${SHOP_PACKAGES[@]}"
+setup_demo() {
+    setup_build "${DEMO_PACKAGES[@]}"
+    setup_servers "${DEMO_SERVERS[@]}"
     setup_node
     cmp -s "$SENDER_SOURCES/requirements.txt" "$SHOP_PYTHON/installed.txt" ||
         logged "fetch the shop's Python packages" install_shop
@@ -243,12 +240,14 @@ is_demo_running() { [ -e "$INCIDENT_FILE" ] && ! flock -n "$INCIDENT_FILE" true;
 
 # Starts the node, the agent and the shop.
 demo_start() {
-    setup_shop
+    check_runtime_platform
+    require_root "to install system packages (./dev setup --list), and to run the agent and the shop"
+    setup_demo
     demo_open
     exec {INCIDENT_LOCK}>>"$INCIDENT_FILE"
     flock -n "$INCIDENT_LOCK" || fail "another demo is running" "stop it first"
     set_incident none
-    # The user postgres cannot access the cache directory.
+    # PostgreSQL's account cannot access the cache directory.
     SHOP_DIR=$(mktemp -d "${TMPDIR:-/tmp}/metaflow-shop.XXXXXX")
     install -d -m 755 "$SHOP_DIR" "$SHOP_DIR/log"
     start_node
@@ -286,7 +285,6 @@ cmd_demo() {
         say "the running demo now has the incident: $incident"
         return
     fi
-    setup_to_run
     demo_start
     [ "${incident:-none}" = none ] || start_incident_later "$incident"
     if [ $once = 1 ]; then

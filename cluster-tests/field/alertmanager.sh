@@ -3,16 +3,9 @@
 
 ALERTMANAGER=127.0.0.1:28093
 
-# Unpacked, because installing the package would start a service.
-install_alertmanager() {
-    rm -rf "$CACHE/alertmanager"
-    mkdir -p "$CACHE/alertmanager"
-    cd "$CACHE/alertmanager" && apt-get download prometheus-alertmanager && dpkg -x ./*.deb .
-}
-
 prepare() {
     [ -x "$CACHE/alertmanager/usr/bin/prometheus-alertmanager" ] ||
-        logged "fetch Alertmanager" install_alertmanager
+        logged "fetch Alertmanager" unpack_packages "$CACHE/alertmanager" prometheus-alertmanager
 }
 
 active_alerts() {

@@ -24,10 +24,10 @@ actual() {
             sed -E 's/^(c-p nginx) (syscall|event_loop|span_id)$/\1/'
     done
     for table in application.1s application.1m l7_flow_log; do
-        ask "SELECT auto_service_1, Sum(request) FROM $table WHERE time > now() - 7200
+        query "SELECT auto_service_1, Sum(request) FROM $table WHERE time > now() - 7200
             AND endpoint LIKE '/order/%' AND auto_service_1 REGEXP 'front|cart' GROUP BY 1 ORDER BY 1" | xargs
     done
-    ask "SELECT DISTINCT auto_service FROM logs WHERE app_service IN ('front', 'cart')
+    query "SELECT DISTINCT auto_service FROM logs WHERE app_service IN ('front', 'cart')
         AND body LIKE '%order 7%' ORDER BY 1" | xargs
 }
 

@@ -8,7 +8,7 @@ traffic() {
 }
 
 actual() {
-    ask "SELECT Sum(request), Sum(server_error), Sum(timeout) FROM application WHERE server_port = 28034"
+    query "SELECT Sum(request), Sum(server_error), Sum(timeout) FROM application WHERE server_port = 28034"
 }
 
 expected() { echo 12,9,0; }

@@ -12,7 +12,7 @@ traffic() {
 }
 
 actual() {
-    ask "SELECT server_port, Sum(request) FROM application WHERE server_port IN (8123, 9000)
+    query "SELECT server_port, Sum(request) FROM application WHERE server_port IN (8123, 9000)
         GROUP BY 1 ORDER BY 1"
 }
 

@@ -40,7 +40,7 @@ traffic() {
 }
 
 actual() {
-    ask "$(documented 'From a trace to its process, virtual machine and hypervisor')" | cut -d, -f1-3 | sort
+    query "$(documented 'From a trace to its process, virtual machine and hypervisor')" | cut -d, -f1-3 | sort
 }
 
 expected() {

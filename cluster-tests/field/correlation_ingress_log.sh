@@ -12,6 +12,6 @@ traffic() {
     python "$SENDER_SOURCES/send.py" loki ingress <"$DEMO/access-28674.log"
 }
 
-actual() { ask "$(documented "Join an ingress log with the application's log")" | cut -d' ' -f2- | sort; }
+actual() { query "$(documented "Join an ingress log with the application's log")" | cut -d' ' -f2- | sort; }
 
 expected() { printf '/order/%s 500,order %s\n' 10 10 20 20; }

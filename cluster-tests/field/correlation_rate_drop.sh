@@ -24,7 +24,7 @@ is_second_tagged() {
 }
 
 actual() {
-    ask "$(documented 'From a drop in request rate to logs' |
+    query "$(documented 'From a drop in request rate to logs' |
         sed "s/1767225600/$(cat "$DEMO/drop")/; s/'checkout'/'steady.py'/")" | awk -F, '{ print $NF }'
 }
 

@@ -31,7 +31,8 @@ traffic() {
 }
 
 actual() {
-    ask "$(documented 'Compare system log errors with request latency')" | grep -oE '^(stalled|unaffected).py'
+    query "$(documented 'Compare system log errors with request latency')" |
+        grep -oE '^(stalled|unaffected).py'
 }
 
 expected() { echo stalled.py; }

@@ -7,11 +7,11 @@ traffic() {
 const http = require("http");
 const agent = new http.Agent({ keepAlive: true });
 const pause = () => new Promise((done) => setTimeout(done, Math.random() * 40));
-const ask = (path) =>
+const get = (path) =>
   new Promise((done) => http.get({ port: 28020, path, agent }, (answer) => answer.resume().on("end", done)));
 http.createServer(async (request, response) => {
   await pause();
-  await ask("/wait=.02/" + request.url.split("/").pop());
+  await get("/wait=.02/" + request.url.split("/").pop());
   await pause();
   response.end("done");
 }).listen(28021, "127.0.0.1");

@@ -5,7 +5,7 @@ HTTP_PORT=28654 GRPC_PORT=28655 BACK_END=127.0.0.1:28656
 
 prepare() {
     setup_senders
-    setup_prometheus || skip_case "exporter_prometheus needs Debian's packages"
+    setup_prometheus || skip_case "it needs Debian's packages"
 }
 
 traffic() {

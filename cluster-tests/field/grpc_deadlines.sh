@@ -28,6 +28,6 @@ server.stop(None)
 END
 }
 
-actual() { ask "SELECT Sum(request) FROM application WHERE server_port = 28072"; }
+actual() { query "SELECT Sum(request) FROM application WHERE server_port = 28072"; }
 
 expected() { echo 20; }

@@ -35,7 +35,7 @@ END
 }
 
 actual() {
-    ask "SELECT endpoint, Sum(request), Sum(error) FROM application WHERE server_port = 28028
+    query "SELECT endpoint, Sum(request), Sum(error) FROM application WHERE server_port = 28028
         GROUP BY endpoint ORDER BY endpoint"
 }
 

@@ -142,7 +142,7 @@ traffic() {
 actual() {
     local at served
     for at in "${!GATEWAYS[@]}"; do
-        served=$(ask "SELECT Sum(request) FROM application WHERE server_port = $((28700 + at))")
+        served=$(query "SELECT Sum(request) FROM application WHERE server_port = $((28700 + at))")
         links $((28710 + at)) | awk -F, -v name="${GATEWAYS[at]}" -v served="$served" '
             { count[$3 ? $3 : $1] = $2; calls += $2 }
             END {

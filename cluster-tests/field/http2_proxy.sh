@@ -7,6 +7,7 @@ traffic() {
 daemon off; worker_processes 1; pid $DEMO/proxy.pid; error_log $DEMO/log/proxy; user root;
 events {}
 http {
+    $(nginx_temp_paths "$DEMO/nginx-temp")
     access_log off;
     upstream behind { server 127.0.0.1:28024; keepalive 8; }
     server {

@@ -7,6 +7,6 @@ traffic() {
     curl -s -o /dev/null 127.0.0.1:28013/fine
 }
 
-actual() { ask "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28013"; }
+actual() { query "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28013"; }
 
 expected() { echo 21,0,20; }

@@ -43,7 +43,7 @@ END
 }
 
 actual() {
-    ask "SELECT auto_service_1 FROM network_map WHERE server_port = 28026 GROUP BY auto_service_1"
+    query "SELECT auto_service_1 FROM network_map WHERE server_port = 28026 GROUP BY auto_service_1"
     metaflow top --seconds 3600 --once | awk '/Encrypted/ { print $2; exit }'
 }
 

@@ -11,7 +11,7 @@ traffic() {
 }
 
 actual() {
-    ask "SELECT request_resource, trace_id FROM l7_flow_log WHERE server_port = 28012 AND duplicate = 0
+    query "SELECT request_resource, trace_id FROM l7_flow_log WHERE server_port = 28012 AND duplicate = 0
         AND Enum(observation_point) != 'c-p' ORDER BY start_time"
 }
 

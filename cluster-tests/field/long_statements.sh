@@ -20,7 +20,7 @@ END
 }
 
 actual() {
-    ask "SELECT endpoint, Sum(request), Sum(error) FROM application WHERE server_port = $POSTGRES
+    query "SELECT endpoint, Sum(request), Sum(error) FROM application WHERE server_port = $POSTGRES
         AND endpoint LIKE '%letter' GROUP BY endpoint ORDER BY endpoint"
 }
 

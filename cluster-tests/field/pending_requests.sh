@@ -13,6 +13,6 @@ traffic() {
     sleep $((10 + (110 - $(date +%s) % 60) % 60))
 }
 
-actual() { ask "SELECT Max(pending), Sum(request) FROM application WHERE server_port = 28030"; }
+actual() { query "SELECT Max(pending), Sum(request) FROM application WHERE server_port = 28030"; }
 
 expected() { echo 4,1; }

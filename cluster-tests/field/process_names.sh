@@ -17,12 +17,12 @@ traffic() {
     wait "$hung" || true
 }
 
-prepare() { [ -w /proc/sys/kernel/ns_last_pid ] || skip_case "process_names needs to choose PIDs"; }
+prepare() { [ -w /proc/sys/kernel/ns_last_pid ] || skip_case "it needs to choose PIDs"; }
 
 actual() {
-    ask "SELECT server_port, process_0, Sum(request) FROM application_map
+    query "SELECT server_port, process_0, Sum(request) FROM application_map
         WHERE server_port IN (28462, 28463, 28464) GROUP BY 1, 2 ORDER BY 1"
-    ask "SELECT process_0, Sum(request) FROM l7_flow_log WHERE server_port IN (28462, 28463, 28464)
+    query "SELECT process_0, Sum(request) FROM l7_flow_log WHERE server_port IN (28462, 28463, 28464)
         GROUP BY 1"
 }
 

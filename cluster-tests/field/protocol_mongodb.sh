@@ -7,9 +7,6 @@ PEER=mongodb PROTOCOL=MongoDB PACKAGES=(python3-pymongo)
 
 # Debian has no MongoDB.
 prepare() {
-    if ! have mongod && [ ! -x "$PEERS/mongodb/bin/mongod" ]; then
-        have micromamba || skip_case "protocol_mongodb needs mongod or micromamba"
-        logged "fetch MongoDB" micromamba create -y -p "$PEERS/mongodb" -c conda-forge mongodb
-    fi
+    have mongod || conda_package mongodb
     unpack_peer
 }

@@ -24,6 +24,6 @@ assert answers.count(b"-WRONGTYPE") == 1
 END
 }
 
-actual() { ask "SELECT Sum(request), Sum(error) FROM application WHERE server_port = 28010"; }
+actual() { query "SELECT Sum(request), Sum(error) FROM application WHERE server_port = 28010"; }
 
 expected() { echo 1000,1; }

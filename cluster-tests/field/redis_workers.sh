@@ -14,9 +14,9 @@ traffic() {
 }
 
 actual() {
-    ask "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28011"
+    query "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28011"
     # Microseconds.
-    ask "SELECT Max(rrt) FROM application WHERE server_port = 28011" |
+    query "SELECT Max(rrt) FROM application WHERE server_port = 28011" |
         awk '{ print ($1 < 500000) ? "fast" : "slow: " $1 " us" }'
 }
 

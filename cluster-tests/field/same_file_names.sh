@@ -14,7 +14,7 @@ traffic() {
 }
 
 actual() {
-    ask "SELECT auto_service, Sum(request) FROM application WHERE server_port IN (28018, 28019)
+    query "SELECT auto_service, Sum(request) FROM application WHERE server_port IN (28018, 28019)
         GROUP BY auto_service ORDER BY auto_service"
 }
 

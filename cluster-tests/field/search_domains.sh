@@ -21,9 +21,9 @@ END
 }
 
 actual() {
-    ask "SELECT Sum(error) FROM application WHERE ip = '127.0.0.77' AND endpoint ILIKE 'cart%'"
+    query "SELECT Sum(error) FROM application WHERE ip = '127.0.0.77' AND endpoint ILIKE 'cart%'"
     # A name that never resolves may count as one error, or as one per search domain.
-    ask "SELECT Sum(error) FROM application WHERE ip = '127.0.0.77' AND endpoint LIKE 'nowhere%'" |
+    query "SELECT Sum(error) FROM application WHERE ip = '127.0.0.77' AND endpoint LIKE 'nowhere%'" |
         awk '{ print ($1 > 0) ? "missing" : "found" }'
 }
 

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # A second agent with the capabilities of the systemd unit leaves eBPF to the first, and reports that.
 
-prepare() { [ "$(id -u)" = 0 ] || skip_case "second_agent needs root"; }
+prepare() { [ "$(id -u)" = 0 ] || skip_case "it needs root"; }
 
 traffic() {
     # It has no node, so its packets do not add to the other cases.

@@ -18,9 +18,9 @@ send() {
 }
 
 stored() {
-    ask "SELECT app_service, label.db, Count(row), Sum(value) FROM samples
+    query "SELECT app_service, label.db, Count(row), Sum(value) FROM samples
         WHERE metric = 'order_number' AND app_service LIKE 'influx-__-$1' GROUP BY 1, 2 ORDER BY 1"
-    ask "SELECT Count(row), Uniq(body) FROM logs
+    query "SELECT Count(row), Uniq(body) FROM logs
         WHERE app_service LIKE 'influx-__-$1' AND body LIKE 'order %'"
 }
 

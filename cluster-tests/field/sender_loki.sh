@@ -12,7 +12,7 @@ send() {
 stored() {
     local service
     for service in "loki-py-$1" "loki-js-$1"; do
-        ask "SELECT body FROM logs WHERE app_service = '$service' AND level = 'warn'
+        query "SELECT body FROM logs WHERE app_service = '$service' AND level = 'warn'
             ORDER BY end_time, position" | xargs
     done
 }

@@ -16,9 +16,9 @@ send() {
 }
 
 stored() {
-    ask "SELECT app_service, Count(row), Uniq(trace_id), Sum(server_error) FROM l7_flow_log
+    query "SELECT app_service, Count(row), Uniq(trace_id), Sum(server_error) FROM l7_flow_log
         WHERE app_service LIKE 'otel-__-$1' AND Enum(observation_point) = 's-app' GROUP BY 1 ORDER BY 1"
-    ask "SELECT Count(row), Uniq(body), Uniq(trace_id) FROM logs
+    query "SELECT Count(row), Uniq(body), Uniq(trace_id) FROM logs
         WHERE app_service = 'otel-py-$1' AND body LIKE 'order %' AND level = 'warn'"
     promql "histogram_count(sum(last_over_time(http_server_duration_milliseconds{job='otel-py-$1'}[1h])))"
     promql "sum(last_over_time(http_server_request_duration_seconds_count{job='otel-js-$1'}[1h]))"

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # PromQL returns what Prometheus does, for what it sent by remote write 1.0 and 2.0 and what vmagent sent.
 
-prepare() { setup_prometheus || skip_case "sender_prometheus needs Debian's packages"; }
+prepare() { setup_prometheus || skip_case "it needs Debian's packages"; }
 
 # Both scrape Prometheus, which also receives vmagent's samples and is the reference.
 start_scrapers() {
@@ -44,7 +44,7 @@ END
 
 # has_scrapes RUN TIME: succeeds once all three streams have delivered ten scrapes after that time.
 has_scrapes() {
-    [ "$(ask "SELECT series_id FROM samples WHERE metric = 'up' AND label.job LIKE '%-$1' AND time > $2
+    [ "$(query "SELECT series_id FROM samples WHERE metric = 'up' AND label.job LIKE '%-$1' AND time > $2
         GROUP BY 1 HAVING Count(row) >= 10" | wc -l)" = 3 ]
 }
 

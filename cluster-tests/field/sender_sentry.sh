@@ -10,9 +10,10 @@ send() {
 }
 
 stored() {
-    ask "SELECT app_service, Count(row), Uniq(attribute.exception.message), Uniq(attribute.sentry.fingerprint)
+    query "SELECT app_service, Count(row), Uniq(attribute.exception.message),
+        Uniq(attribute.sentry.fingerprint)
         FROM logs WHERE app_service LIKE 'sentry-__-$1' AND level = 'error' GROUP BY 1 ORDER BY 1"
-    ask "SELECT app_service, Count(row) FROM l7_flow_log WHERE app_service LIKE 'sentry-__-$1'
+    query "SELECT app_service, Count(row) FROM l7_flow_log WHERE app_service LIKE 'sentry-__-$1'
         AND trace_id IN (SELECT trace_id FROM logs WHERE app_service LIKE 'sentry-__-$1')
         GROUP BY 1 ORDER BY 1"
 }

@@ -6,7 +6,7 @@ OTHERS=(skywalking opentelemetry influx sentry loki)
 
 prepare() {
     setup_senders && setup_packages influxdb-client
-    setup_prometheus || skip_case "senders_without_agent needs Debian's packages"
+    setup_prometheus || skip_case "it needs Debian's packages"
 }
 
 # of SENDER COMMAND...: runs a function of that sender's case.
@@ -50,7 +50,7 @@ actual() {
     results stored
     local table
     for table in application.1s application.1m l7_flow_log; do
-        ask "SELECT auto_service_1, Sum(request), Sum(server_error) FROM $table
+        query "SELECT auto_service_1, Sum(request), Sum(server_error) FROM $table
             WHERE time > now() - 7200 AND auto_service_1 LIKE '%-py-1' GROUP BY 1 ORDER BY 1" | xargs
     done
 }

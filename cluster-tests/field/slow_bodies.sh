@@ -47,7 +47,7 @@ END
 }
 
 actual() {
-    ask "SELECT endpoint, Sum(request), Max(rrt), Max(ttlb) FROM application WHERE server_port = 28233
+    query "SELECT endpoint, Sum(request), Max(rrt), Max(ttlb) FROM application WHERE server_port = 28233
         GROUP BY endpoint ORDER BY endpoint" |
         awk -F, '{ print $1, $2, ($3 < 1e6 ? "at once" : $3), ($4 >= 12e6 && $4 < 14e6 ? "12 s" : $4) }'
 }

@@ -7,9 +7,9 @@ traffic() {
 }
 
 actual() {
-    ask "SELECT request_resource, response_code, Enum(response_status) FROM l7_flow_log
+    query "SELECT request_resource, response_code, Enum(response_status) FROM l7_flow_log
         WHERE server_port = 28016 AND duplicate = 0 AND Enum(observation_point) != 'c-p'"
-    ask "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28016
+    query "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28016
         AND time > now() - 600"
 }
 

@@ -31,17 +31,17 @@ END
 
 has_tls_probes() {
     curl -sk --http1.1 -o /dev/null "https://127.0.0.1:$1/work/0"
-    [[ "$(ask "SELECT Count(row) FROM l7_flow_log WHERE server_port = $1 AND response_code = 200
+    [[ "$(query "SELECT Count(row) FROM l7_flow_log WHERE server_port = $1 AND response_code = 200
         AND Enum(observation_point) = 's-p'")" == [1-9]* ]]
 }
 
 actual() {
     local rows="FROM l7_flow_log WHERE request_resource NOT LIKE '*/0' AND server_port BETWEEN 28201 AND 28205
         AND Enum(observation_point) IN ('c-p', 's-p') AND Enum(l7_protocol) != 'TLS'"
-    ask "SELECT server_port, extract(request_resource, '^/(\\w+)'), response_code, Enum(observation_point),
+    query "SELECT server_port, extract(request_resource, '^/(\\w+)'), response_code, Enum(observation_point),
         Count(row) $rows GROUP BY 1, 2, 3, 4" | LC_ALL=C sort
     # Traces need both sides of a request to have the same sequence number.
-    ask "SELECT server_port, client_port, req_tcp_seq $rows" | sort | uniq -u | sed 's/^/unmatched: /'
+    query "SELECT server_port, client_port, req_tcp_seq $rows" | sort | uniq -u | sed 's/^/unmatched: /'
 }
 
 expected() {

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # The part `pods` of ./dev kubernetes: sidecars, probes, jobs, host-network pods, pods in several services,
-# and container logs. Each case has a port of its own. Sourced by tools/kubernetes.sh.
+# and container logs. Each case has a port of its own. Sourced by tools/e2e/kubernetes.sh.
 
 PODS_IMAGE='image: docker.io/local/shop:1, imagePullPolicy: Never'
 # How long the results may take after the traffic has ended.
@@ -38,7 +38,7 @@ run_in() { in_pods exec "deployment/$1" -c web -- sh -c "$2"; }
 
 make_sidecar_image() {
     local nginx files
-    setup_packages nginx
+    setup_servers nginx
     nginx=$(command -v nginx)
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=mesh \
         -keyout "$DEMO/key" -out "$DEMO/crt" 2>/dev/null
@@ -75,7 +75,7 @@ END
 }
 
 start_pods() {
-    local probe='{httpGet: {port: 8083, path: /cgi-bin/ask}, periodSeconds: 2, timeoutSeconds: 10}' name
+    local probe='{httpGet: {port: 8083, path: /cgi-bin/call}, periodSeconds: 2, timeoutSeconds: 10}' name
     make_sidecar_image
     kubectl create namespace pods >/dev/null
     for name in caller callee; do
@@ -100,31 +100,31 @@ start_pods() {
     until_true 60 "the first probe" has_rows "l7_flow_log WHERE server_port = 8083 AND pod_group_1 = 'quiet'"
 }
 
-has_rows() { [[ $(ask "SELECT count() FROM $1") == [1-9]* ]]; }
+has_rows() { [[ $(query "SELECT count() FROM $1") == [1-9]* ]]; }
 
 send_to_pods() {
     local store number machine
-    store=$(url store)/cgi-bin/ask
+    store=$(url store)/cgi-bin/call
     apply_object "{apiVersion: batch/v1, kind: CronJob, metadata: {name: nightly},
         spec: {schedule: '0 0 1 1 *', jobTemplate: {spec: {template: {spec: {restartPolicy: Never,
         containers: [$(shell report "$(requests 10 "$store"); echo done by \$HOSTNAME")]}}}}}}"
     for number in 1 2 3; do in_pods create job "nightly-$number" --from=cronjob/nightly >/dev/null; done
-    run_in caller "$(requests 20 "$(url callee)/cgi-bin/ask")"
-    run_in tls-caller "$(requests 20 "$(url tls-callee)/cgi-bin/ask")"
+    run_in caller "$(requests 20 "$(url callee)/cgi-bin/call")"
+    run_in tls-caller "$(requests 20 "$(url tls-callee)/cgi-bin/call")"
     machine=$(in_pods get pod -l app=edge -o jsonpath='{..status.hostIP}')
     run_in talker "$(requests 10 "$(url quiet)/missing"); $(requests 7 "$store")
-        $(requests 5 "$(url admin)/cgi-bin/ask"); $(requests 4 "http://$machine:28085/cgi-bin/ask")"
+        $(requests 5 "$(url admin)/cgi-bin/call"); $(requests 4 "http://$machine:28085/cgi-bin/call")"
     run_in edge "$(requests 6 "$store")"
     in_pods wait --for=condition=complete --timeout=90s jobs --all >/dev/null
 }
 
 # edges PORTS, services PORTS: the requests and errors on these ports.
 edges() {
-    ask "SELECT auto_service_0, auto_service_1, Sum(request), Sum(error) FROM application_map
+    query "SELECT auto_service_0, auto_service_1, Sum(request), Sum(error) FROM application_map
         WHERE server_port IN ($1) GROUP BY 1, 2" | sort
 }
 services() {
-    ask "SELECT auto_service, Sum(request), Sum(error) FROM application WHERE server_port IN ($1)
+    query "SELECT auto_service, Sum(request), Sum(error) FROM application WHERE server_port IN ($1)
         GROUP BY 1" | sort
 }
 
@@ -133,14 +133,14 @@ services() {
 case_sidecars_make_one_edge() {
     edges 8081,15001,15006
     services 8081,15001,15006
-    ask "SELECT pod_group_0, pod_group_1, Sum(request) FROM l7_flow_log
+    query "SELECT pod_group_0, pod_group_1, Sum(request) FROM l7_flow_log
         WHERE server_port IN (8081, 15001, 15006) GROUP BY 1, 2"
     printf '%s\n' = caller,callee,20,0 callee,20,0 caller,callee,20
 }
 
 case_the_trace_has_every_hop() {
     local id
-    id=$(ask "SELECT _id FROM l7_flow_log WHERE server_port = 15001 LIMIT 1")
+    id=$(query "SELECT _id FROM l7_flow_log WHERE server_port = 15001 LIMIT 1")
     metaflow trace "$id" -o csv | tr -d '\r"' | awk -F, '$6 ~ /-p$/ { print $6, $7 }'
     printf '%s\n' = {c-p,s-p,c-p}" caller" {s-p,c-p,s-p}" callee"
 }
@@ -153,21 +153,22 @@ case_unreadable_sidecars_make_one_edge() {
 
 case_probes_are_only_logged() {
     services 8083
-    ask "SELECT Enum(request_class), endpoint FROM l7_flow_log WHERE server_port = 8083 GROUP BY 1, 2" | sort
-    printf '%s\n' = quiet,10,10 probe,/cgi-bin/ask regular,/missing
+    query "SELECT Enum(request_class), endpoint FROM l7_flow_log WHERE server_port = 8083 GROUP BY 1, 2" |
+        sort
+    printf '%s\n' = quiet,10,10 probe,/cgi-bin/call regular,/missing
 }
 
 case_jobs_host_networks_and_services_have_their_names() {
     edges 8084,28085
     services 8084
-    ask "SELECT process_0, Sum(request) FROM l7_flow_log WHERE server_port = 8084 GROUP BY 1"
+    query "SELECT process_0, Sum(request) FROM l7_flow_log WHERE server_port = 8084 GROUP BY 1"
     printf '%s\n' = edge,store,6,0 nightly,store,30,0 talker,admin,5,0 talker,edge,4,0 talker,store,7,0 \
         admin,5,0 store,43,0 wget,48
 }
 
 # lines PATTERN: the tags of these log lines, their number, and the number of distinct ones.
 lines() {
-    ask "SELECT pod_group, pod, label.container_name, container, count(), uniq(body) FROM logs
+    query "SELECT pod_group, pod, label.container_name, container, count(), uniq(body) FROM logs
         WHERE pod_ns = 'pods' AND body LIKE '$1' GROUP BY 1, 2, 3, 4" | sort
 }
 

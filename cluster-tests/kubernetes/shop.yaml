@@ -100,7 +100,7 @@ spec:
             - name: MACHINE
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
             - name: ASKS
-              value: http://$(CATALOG_SERVICE_HOST)/cgi-bin/ask http://$(MACHINE):30080/cgi-bin/ask
+              value: http://$(CATALOG_SERVICE_HOST)/cgi-bin/call http://$(MACHINE):30080/cgi-bin/call
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -118,4 +118,4 @@ spec:
           command:
             - sh
             - -c
-            - while :; do timeout 5 wget -q -O- http://$(FRONT_SERVICE_HOST)/cgi-bin/ask; sleep 0.2; done
+            - while :; do timeout 5 wget -q -O- http://$(FRONT_SERVICE_HOST)/cgi-bin/call; sleep 0.2; done

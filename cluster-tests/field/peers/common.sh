@@ -6,19 +6,17 @@
 PEERS=$CACHE/peers
 
 # Downloads and unpacks these packages, and those of their dependencies that are not installed.
-unpack_packages() (
-    set -e -o pipefail
-    mkdir -p "$PEERS/root" "$PEERS/download" && cd "$PEERS/download"
-    plan=$(apt-get install --simulate --no-install-recommends "$@") || return
-    mapfile -t names < <({ printf '%s\n' "$@" && awk '/^Inst / { print $2 }' <<<"$plan"; } | sort -u)
-    apt-get download "${names[@]}" || return
-    for package in *.deb; do dpkg --extract "$package" ../root && rm "$package" || return; done
-)
+unpack_with_dependencies() {
+    local planned
+    planned=$(planned_packages "$@") || return
+    # shellcheck disable=SC2086 # a list of names
+    unpack_packages "$PEERS/root" "$@" $planned
+}
 
 install_peer_clients() {
     local list=$FIELD/peers/requirements.txt
     if ! cmp -s "$list" "$PEERS/python/installed.txt"; then
-        PATH=/usr/bin:$PATH logged "fetch the protocol clients" pip_install "$PEERS/python" "$list"
+        logged "fetch the protocol clients" pip_install "$PEERS/python" "$list"
         cp "$list" "$PEERS/python/installed.txt"
     fi
 }
@@ -26,7 +24,7 @@ install_peer_clients() {
 unpack_peer() {
     install_peer_clients
     if [ "$(cat "$PEERS/$PEER.unpacked" 2>/dev/null)" != "${PACKAGES[*]}" ]; then
-        logged "unpack ${PACKAGES[*]}" unpack_packages "${PACKAGES[@]}"
+        logged "unpack ${PACKAGES[*]}" unpack_with_dependencies "${PACKAGES[@]}"
         echo "${PACKAGES[*]}" >"$PEERS/$PEER.unpacked"
     fi
 }
@@ -37,7 +35,7 @@ traffic() {
     local root=$PEERS/root libraries
     libraries=lib/$(uname -m)-linux-gnu
     mkdir "$PEER" && cd "$PEER" &&
-        PEER_ROOT=$root PATH=$PATH:/usr/sbin:$root/usr/bin:$root/usr/sbin:$PEERS/mongodb/bin \
+        PEER_ROOT=$root PATH=$PATH:/usr/sbin:$root/usr/bin:$root/usr/sbin:$CACHE/conda/mongodb/bin \
             LD_LIBRARY_PATH=$root/usr/$libraries:$root/$libraries:$root/usr/lib \
             PYTHONPATH=$root/usr/lib/python3/dist-packages:/usr/lib/python3/dist-packages \
             timeout 300 "$PEERS/python/bin/python" -B "$FIELD/peers/run.py" "$PEER"
@@ -48,11 +46,11 @@ actual() {
     local server types sums="Sum(request), Sum(error)"
     server="server_port = $(cat "$DEMO/$PEER/port")"
     types=$(cut -d, -f1 "$DEMO/$PEER/ledger" | sed "s/.*/'&'/" | paste -sd,)
-    ask "SELECT Enum(observation_point), Enum(l7_protocol), request_type, $sums FROM l7_flow_log
+    query "SELECT Enum(observation_point), Enum(l7_protocol), request_type, $sums FROM l7_flow_log
         WHERE $server AND request_type IN ($types) AND Enum(observation_point) IN ('c-p', 's-p')
         GROUP BY 1, 2, 3" | LC_ALL=C sort
-    diff <(ask "SELECT $sums FROM application WHERE $server") \
-        <(ask "SELECT $sums FROM l7_flow_log WHERE $server AND Enum(observation_point) = 's-p'")
+    diff <(query "SELECT $sums FROM application WHERE $server") \
+        <(query "SELECT $sums FROM l7_flow_log WHERE $server AND Enum(observation_point) = 's-p'")
 }
 
 expected() {

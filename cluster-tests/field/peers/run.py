@@ -156,7 +156,7 @@ def fastcgi(port=28304, front=28314):
     Path("nginx.conf").write_text(f"""
         daemon off; user root; pid nginx.pid; events {{}}
         http {{ access_log off; {" ".join(temporary)} server {{ listen {HOST}:{front}; location / {{
-            include /etc/nginx/fastcgi_params; fastcgi_param SCRIPT_FILENAME {here}/index.php;
+            include {ROOT}/etc/nginx/fastcgi_params; fastcgi_param SCRIPT_FILENAME {here}/index.php;
             fastcgi_pass {HOST}:{port};
         }} }} }}
     """)

@@ -68,7 +68,6 @@ cmd_soak() {
         minutes=$2
     fi
     [ "$(id -u)" = 0 ] || fail "only root can list the agent's file descriptors" "run ./dev soak as root"
-    setup_to_run
     setup_packages procps
     demo_start
     show_once

@@ -33,7 +33,7 @@ measure_idle() (
 )
 
 bench_idle() {
-    [ "$(id -u)" = 0 ] || { say "skipped: idle needs root" && return; }
+    [ "$(id -u)" = 0 ] || { skip idle "it needs root" && return; }
     setup_packages procps
     cmd_build
     cmd_engine

@@ -20,7 +20,6 @@ cmd_incidents() (
     done
     [[ "$minutes" =~ ^[0-9]+$ ]] || fail "--healthy-minutes requires a number" "$incidents_usage"
     [ ${#names[@]} != 0 ] || names=(healthy "${INCIDENTS[@]}")
-    setup_to_run
     setup_packages chromium
     demo_start
     show_once

@@ -25,9 +25,7 @@ daemon off; worker_processes 1; pid $DEMO/nginx/pid; error_log $DEMO/log/nginx-e
 events { worker_connections 64; }
 http {
     access_log off;
-    client_body_temp_path $DEMO/nginx/body; proxy_temp_path $DEMO/nginx/proxy;
-    fastcgi_temp_path $DEMO/nginx/fastcgi;
-    uwsgi_temp_path $DEMO/nginx/uwsgi; scgi_temp_path $DEMO/nginx/scgi;
+    $(nginx_temp_paths "$DEMO/nginx/temp")
     server {
         listen 127.0.0.1:$front;
         location /orders { proxy_pass http://127.0.0.1:$back; }
@@ -67,7 +65,7 @@ traffic_redis() {
 
 # The tests check exact ratios, so they use this regular traffic instead of the demo shop.
 check_grafana() (
-    setup_to_run
+    setup_servers nginx
     setup_packages chromium
     demo_open
     traffic_http

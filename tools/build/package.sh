@@ -5,7 +5,7 @@
 ARTIFACTS=(deb rpm tar image chart grafana sbom)
 package_usage="usage: ./dev package [--binaries DIR] [--output DIR] [--version X] [--quick] [ARTIFACT ...]
   --binaries  package the metaflow and metaflow-agent in DIR instead of building them
-  --output    where to write the artifacts (default: dist/ in the target directory)
+  --output    where to write the artifacts (default: packages/ in the target directory)
   --version   the artifacts' version (default: the one in Cargo.toml)
   --quick     for tests: compress little, and accept binaries that exceed the limits of a release
   ARTIFACT is any of: ${ARTIFACTS[*]} (default: all)"
@@ -16,37 +16,19 @@ declare -A SUMMARY=(
     [agent]="MetaFlow agent, which observes a host with eBPF and packet capture"
 )
 declare -A LICENSES=([node]=Apache-2.0 [agent]="Apache-2.0 AND GPL-2.0-only")
-# The oldest supported glibc. The node's is newer because RocksDB is compiled with this host's headers.
+# The oldest supported glibc. The node's is newer because its C++ code is compiled with this host's headers.
 declare -A GLIBC=([node]=2.34 [agent]=2.28)
 AGENT_BYTES_MAX=40000000
 # Debian packages whose files are the base of the images. Only binaries for tests need libstdc++.
 IMAGE_PACKAGES=(libc6 libgcc-s1 libstdc++6 busybox-static ca-certificates)
 HELM=kubernetes-helm=4.2.0
 
-# conda_package NAME=VERSION: installs a package from conda-forge, and sets CONDA_DIR to its directory.
-conda_package() {
-    CONDA_DIR=$CACHE/conda/${1/=/-}
-    [ ! -e "$CONDA_DIR/installed" ] || return 0
-    have micromamba || fail "fetching $1" "install micromamba, which fetches packages from conda-forge"
-    logged "fetch $1" micromamba create -y -q -p "$CONDA_DIR" -c conda-forge "$1"
-    touch "$CONDA_DIR/installed"
-}
-
-conda_tool() { conda_package "$1" && PATH=$CONDA_DIR/bin:$PATH; }
-
 # --- binaries ---
 
-# build_portable COMPONENT [CARGO OPTION...]: links the binary against an old glibc. Only that last step
-# differs from `./dev build`. If C code uses a function that the old glibc lacks, the link fails.
+# build_portable COMPONENT [CARGO OPTION...]: links the binary against an old glibc. If C code uses a function
+# that the old glibc lacks, the link fails.
 build_portable() {
     local sysroot options=()
-    if [ "$1" = node ]; then
-        # The linker finds only a static libstdc++ here, so the target's version does not matter.
-        conda_package libstdcxx-devel_linux-64=14.4.0
-        mkdir -p "$CONDA_DIR/static"
-        ln -sf "$CONDA_DIR"/lib/gcc/*/*/libstdc++.a "$CONDA_DIR/static"
-        options=("-L$CONDA_DIR/static")
-    fi
     conda_package "sysroot_linux-64=${GLIBC[$1]}"
     sysroot=$CONDA_DIR/x86_64-conda-linux-gnu/sysroot
     options+=("--sysroot=$sysroot" "-B$sysroot/usr/lib64" "-L$sysroot/usr/lib64")
@@ -293,7 +275,7 @@ workspace_version() { sed -n 's/^version = "\(.*\)"$/\1/p' "$ROOT/Cargo.toml"; }
 
 # Sets BINARIES, OUTPUT, VERSION, QUICK and WANTED.
 package_options() {
-    BINARIES="" OUTPUT=$CARGO_TARGET_DIR/dist VERSION=$(workspace_version) QUICK=0 WANTED=()
+    BINARIES="" OUTPUT=$CARGO_TARGET_DIR/packages VERSION=$(workspace_version) QUICK=0 WANTED=()
     while [ $# -gt 0 ]; do
         case $1 in
             --binaries) BINARIES=$(realpath "${2:?$package_usage}") && shift ;;
@@ -319,12 +301,9 @@ cmd_package() {
     setup_packages "${BUILD_PACKAGES[@]}" help2man pigz rpm umoci
     cmd_engine
     if [ -z "$BINARIES" ]; then
-        check_machine
-        setup_rust
-        setup_ui
-        setup_rocksdb
-        for component in node agent; do build_portable $component --release; done
-        BINARIES=$CARGO_TARGET_DIR/release
+        setup_build
+        for component in node agent; do build_portable $component --profile dist; done
+        BINARIES=$CARGO_TARGET_DIR/dist
     fi
     umask 022
     STAGE=$(mktemp -d "$CACHE/package.XXXXXX")

@@ -52,7 +52,7 @@ setup_prometheus() {
 
 # bench_intake [SCALE]: measures the receivers beside Prometheus and VictoriaMetrics.
 bench_intake() {
-    setup_prometheus || { say "skipped: intake needs Debian's packages" && return; }
+    setup_prometheus || { skip intake "it needs Debian's packages" && return; }
     cmd_build
     cmd_engine
     {
@@ -98,7 +98,7 @@ order() { seq "$2" "$3" | xargs -P4 -I{} curl -s -o /dev/null "127.0.0.1:$1/orde
 close_shop() { kill "$SHOP" && { wait "$SHOP" || true; }; }
 
 # Succeeds if the query returns a row.
-has_rows() { [ -n "$(ask "$1")" ]; }
+has_rows() { [ -n "$(query "$1")" ]; }
 
 # proxy PORT UPSTREAM_PORT [DIRECTIVES]: starts an nginx, which logs to access-PORT.log.
 proxy() {
@@ -106,6 +106,7 @@ proxy() {
 daemon off; worker_processes 1; pid $DEMO/proxy-$1.pid; error_log $DEMO/log/proxy-$1; user root;
 events {}
 http {
+    $(nginx_temp_paths "$DEMO/nginx-temp")
     log_format short '\$request_id \$request_uri \$status';
     access_log $DEMO/access-$1.log short;
     limit_req_zone \$server_port zone=slow:32k rate=1r/s;
@@ -129,7 +130,7 @@ is_tagged() {
 
 # trace_id SERVICE PATH: the trace ID of the server span that a service reported for a path.
 trace_id() {
-    ask "SELECT trace_id FROM l7_flow_log WHERE app_service = '$1' AND Enum(observation_point) = 's-app'
+    query "SELECT trace_id FROM l7_flow_log WHERE app_service = '$1' AND Enum(observation_point) = 's-app'
         AND request_resource LIKE '%$2'"
 }
 

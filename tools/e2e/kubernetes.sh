@@ -23,7 +23,7 @@ kubernetes_stop() {
 # Where catalogs find the pods of the stock: there is no DNS here.
 tell_addresses_of_stock() {
     kubectl get pods -n shop -l app=stock -o jsonpath='{.items[0].status.podIP}' |
-        sed 's|.*|http://&:8080/cgi-bin/ask|' >"$DEMO/addresses/stock"
+        sed 's|.*|http://&:8080/cgi-bin/call|' >"$DEMO/addresses/stock"
 }
 
 start_shop() {
@@ -53,7 +53,7 @@ make_images() {
         rm "$archive"
     done
     printf '#!/bin/sh\nexec httpd -f -p 8080 -h /www\n' >"$DEMO/run"
-    cluster_image shop "$DEMO/run=/run" "$SHOP/ask.sh=/www/cgi-bin/ask"
+    cluster_image shop "$DEMO/run=/run" "$SHOP/call.sh=/www/cgi-bin/call"
 }
 
 # install_chart NAMESPACE [OPTION...]: installs or upgrades, and exports the admin token.
@@ -150,16 +150,16 @@ restart_agent() {
 check_agent_restart() {
     restart_agent
     check_map "after a restart of the agent"
-    (($(ask "SELECT agent FROM l7_flow_log GROUP BY agent" | wc -l) == 1)) ||
+    (($(query "SELECT agent FROM l7_flow_log GROUP BY agent" | wc -l) == 1)) ||
         fail "the agent has another identity after a restart"
 }
 
-# The map since a moment: who asks whom, each pod that is asked, and the address that the buyer asks for.
+# The map since a given time: its edges, each called pod, and the address that the buyer dials.
 map_since() {
     local requests="FROM l7_flow_log WHERE server_port = 8080 AND time > $1"
-    ask "SELECT auto_service_0, auto_service_1 $requests GROUP BY 1, 2" | sort
-    ask "SELECT pod_ns_1, pod_group_1, pod_service_1, auto_instance_1 $requests GROUP BY 1, 2, 3, 4" | sort
-    ask "SELECT attribute.server.address $requests AND auto_service_0 = 'buyer'
+    query "SELECT auto_service_0, auto_service_1 $requests GROUP BY 1, 2" | sort
+    query "SELECT pod_ns_1, pod_group_1, pod_service_1, auto_instance_1 $requests GROUP BY 1, 2, 3, 4" | sort
+    query "SELECT attribute.server.address $requests AND auto_service_0 = 'buyer'
         AND exist(attribute.server.address) GROUP BY 1"
 }
 
@@ -199,7 +199,7 @@ check_map() {
 expect() {
     local sql=$1
     shift
-    diff <(printf '%s\n' "$@" | sort) <(ask "$sql" | sort) >&2 ||
+    diff <(printf '%s\n' "$@" | sort) <(query "$sql" | sort) >&2 ||
         fail "the answer to $sql" "< is right, > is what MetaFlow says"
 }
 
@@ -224,7 +224,7 @@ node_megabytes() {
     awk '$1 == "RssAnon:" { print int($2 / 1000) }' "/proc/$pid/status"
 }
 
-knows_pods() { (($(ask "SHOW TAG k8s.label.number VALUES LIMIT 20000" | wc -l) == $1)); }
+knows_pods() { (($(query "SHOW TAG k8s.label.number VALUES LIMIT 20000" | wc -l) == $1)); }
 
 # 10,000 pods, of which 50 a second are replaced for a minute.
 check_crowd() {
@@ -252,17 +252,12 @@ check_shop() {
 }
 
 cmd_kubernetes() {
-    local problem part parts=${*:-shop pods}
+    local part parts=${*:-shop pods}
     for part in "$@"; do
         [[ $part =~ ^(shop|pods)$ ]] || fail "unknown part '$part'" "$kubernetes_usage"
     done
-    problem=$(cluster_problem)
-    if [ -n "$problem" ]; then
-        say "kubernetes: left out, because $problem"
-        return
-    fi
+    is_root || { skip kubernetes "it needs root" && return; }
     SHOP=$ROOT/cluster-tests/kubernetes
-    setup_to_run
     cluster_setup
     build_quickly
     METAFLOW_BINARIES=${METAFLOW_BINARIES:-$CARGO_TARGET_DIR/debug}

@@ -72,7 +72,7 @@ setup_kernels() {
     local problem version
     problem=$(kernels_problem)
     if [ -n "$problem" ]; then
-        say "other kernels: skipped, $problem"
+        skip kernels "$problem"
         return 1
     fi
     setup_packages "${KERNEL_PACKAGES[@]}"
@@ -81,7 +81,7 @@ setup_kernels() {
             fail "unknown kernel '$version'" "use one of these: ${!KERNEL_SUITES[*]}"
         if [ ! -r "$CACHE/kernels/$version/vmlinuz" ] || [ ! -x "$CACHE/kernels/$version/busybox" ]; then
             if ! (logged "fetch Linux $version" fetch_kernel "$version"); then
-                say "other kernels: skipped, this machine's Debian mirrors do not serve Linux $version"
+                skip kernels "this machine's Debian mirrors do not serve Linux $version"
                 return 1
             fi
         fi
@@ -91,9 +91,9 @@ setup_kernels() {
 
 # kernel_add TREE FILE [DEST]: copies a binary without debug info, along with its shared libraries.
 kernel_add() {
-    local tree=$1 file=$2 place=${3:-$2} library
-    mkdir -p "$tree$(dirname "$place")"
-    strip --strip-debug -o "$tree$place" "$(readlink -f "$file")" || return 1
+    local tree=$1 file=$2 destination=${3:-$2} library
+    mkdir -p "$tree$(dirname "$destination")"
+    strip --strip-debug -o "$tree$destination" "$(readlink -f "$file")" || return 1
     ldd "$file" 2>/dev/null | grep -o '/[^ ]*' | while read -r library; do
         if [ ! -e "$tree$library" ]; then
             mkdir -p "$tree$(dirname "$library")" && cp -L "$library" "$tree$library"
@@ -107,7 +107,7 @@ kernel_image() {
     tree=$(mktemp -d "$CACHE/kernels/image.XXXXXX")
     mkdir -p "$tree"/{bin,dev,etc,proc,root,sys,tmp,usr/bin,var/tmp}
     cp "$1" "$tree/bin/busybox"
-    cp "$ROOT/tools/kernel-init.sh" "$tree/init"
+    cp "$ROOT/tools/test/kernel-init" "$tree/init"
     chmod 755 "$tree/init" "$tree/bin/busybox"
     printf '%s\n' "${KERNEL_TESTS[@]}" >"$tree/etc/tests"
     kernel_add "$tree" "$KERNEL_AGENT" /usr/bin/metaflow-agent || return 1
@@ -186,8 +186,7 @@ cmd_kernels() {
     local versions=("$@")
     [ $# -gt 0 ] || versions=(5.10 6.1 6.12)
     setup_kernels "${versions[@]}" || return 0
-    setup_rust
-    setup_rocksdb
+    setup_build
     kernel_programs || fail "the build" "see the compiler output above"
     on_all_cores boot_kernel -- "${versions[@]}"
 }

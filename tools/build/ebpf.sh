@@ -93,7 +93,7 @@ check_ebpf_hash() {
 check_ebpf_object() {
     local built=$CACHE/probes.o
     if ! setup_bpf; then
-        say "eBPF object: rebuild skipped because tools are missing; the source hash matches"
+        skip ebpf "the tools that rebuild the eBPF object are missing"
         return
     fi
     build_bpf "$built" || fail "the eBPF programs" "see the compiler output above"
@@ -112,7 +112,7 @@ check_other_target() {
     [ "$(uname -m)" = x86_64 ] || return 0
     if ! command -v rustup >/dev/null ||
         ! (cd "$ROOT" && rustup target add "$OTHER_TARGET") >"$CACHE/rust-target.log" 2>&1; then
-        say "agent for $OTHER_TARGET: not compiled, because its standard library could not be fetched"
+        skip aarch64 "the standard library for $OTHER_TARGET could not be fetched"
         return
     fi
     setup_packages gcc-aarch64-linux-gnu libc6-dev-arm64-cross

@@ -30,8 +30,7 @@ cmd_engine() {
         return
     fi
     if [ ! -r "$ENGINE_PATH" ]; then
-        [ "$(uname -m)" = x86_64 ] || fail "the registry has no embedded engine for $(uname -m)" \
-            "build libchdb.so and set METAFLOW_ENGINE to it, or use a ClickHouse server (store.mode)"
+        check_engine_platform
         setup_node
         mkdir -p "$CACHE/engine"
         local dir
@@ -47,35 +46,56 @@ cmd_engine() {
     say "engine: $ENGINE_PATH"
 }
 
+# --- RocksDB ---
+
+# conda-forge's build of the version in Cargo.lock, and the C++ library that it was compiled against, which is
+# newer than Debian 12's. Both are linked statically.
+PREBUILT_ROCKSDB=(linux-64/rocksdb-11.8.1-h5280e37_1_default.conda
+    00c1c04f682a110b5be390e407f855a08104dc24645c69c52114fdcd6ee58489)
+PREBUILT_LIBSTDCXX=(noarch/libstdcxx-devel_linux-64-14.4.0-ha5b54cb_107.conda
+    a518b2878cecd324082d334d36907156b68074b18736c111b15ff34efcb22aaf)
+
 # Number of translation units for RocksDB. Fewer compile faster but need more memory each.
 ROCKSDB_UNITS=8
 
-# --- RocksDB ---
-
-# Cargo would recompile RocksDB for each target directory and after unrelated dependency changes, so build it
-# once with its own crate and link it from the cache.
+# Links RocksDB from the cache, because cargo would compile it for each target directory and profile.
 setup_rocksdb() {
-    local version dir
+    local version dir work=$CACHE/rocksdb/work
+    [ -z "${ROCKSDB_LIB_DIR:-}" ] || return 0
     version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p}' "$ROOT/Cargo.lock")
-    if [ -z "$version" ] || [ -n "${ROCKSDB_LIB_DIR:-}" ]; then return; fi
-    dir=$CACHE/rocksdb/$version
-    if [ ! -r "$dir/librocksdb.a" ]; then
-        rm -rf "$CACHE/rocksdb/build"
-        mkdir -p "$CACHE/rocksdb/build"
-        logged "compile RocksDB $version (once; four to eight minutes on two cores)" \
-            compile_rocksdb "$CACHE/rocksdb/build"
-        mkdir -p "$dir"
-        mv "$(find "$CACHE/rocksdb/build" -name librocksdb.a | head -n1)" "$dir/librocksdb.a"
-        rm -rf "$CACHE/rocksdb/build"
+    dir=$CACHE/rocksdb/$version-prebuilt
+    [ -d "$dir" ] || dir=$CACHE/rocksdb/$version-compiled
+    if [ ! -d "$dir" ]; then
+        rm -rf "$work"
+        mkdir -p "$work/lib" "$CACHE/log"
+        say "fetch RocksDB $version (33 MB) ..."
+        if fetch_rocksdb "$work" "$version" >"$CACHE/log/rocksdb.log" 2>&1; then
+            dir=$CACHE/rocksdb/$version-prebuilt
+        else
+            say "no prebuilt RocksDB: $(tail -n1 "$CACHE/log/rocksdb.log")"
+            logged "compile RocksDB $version (once; about ten minutes on two cores)" compile_rocksdb "$work"
+        fi
+        mv "$work/lib" "$dir"
+        rm -rf "$work"
     fi
     export ROCKSDB_LIB_DIR=$dir ROCKSDB_STATIC=1
     say "rocksdb: $dir"
 }
 
+# fetch_rocksdb DIRECTORY VERSION
+fetch_rocksdb() {
+    if [[ $(uname -m) != x86_64 || ${PREBUILT_ROCKSDB[0]} != */rocksdb-$2-* ]]; then
+        echo "none is pinned for version $2 on $(uname -m)"
+        return 1
+    fi
+    conda unpack "$1/rocksdb" "${PREBUILT_ROCKSDB[@]}" &&
+        conda unpack "$1/libstdcxx" "${PREBUILT_LIBSTDCXX[@]}" &&
+        mv "$1/rocksdb/lib/librocksdb.a" "$1"/libstdcxx/lib/gcc/*/*/libstdc++.a "$1/lib"
+}
+
 # Most of the compile time goes to headers that all 343 source files include. A unity build, like RocksDB's
-# `make unity.a`, takes a sixth of the time. Low optimization saves another quarter and costs little, because
-# MetaFlow loads RocksDB far less than ClickHouse. The crate's build script compiles the files in its source
-# list with its own flags.
+# `make unity.a`, takes a sixth of the time. The crate's build script compiles the files in its source list
+# with its own flags.
 compile_rocksdb() {
     local crate=$1/crate manifest
     (cd "$ROOT" && cargo fetch --locked) || return 1
@@ -89,7 +109,9 @@ compile_rocksdb() {
         split -n "r/$ROCKSDB_UNITS" -d -a 3 --additional-suffix=.cc - "$crate/rocksdb/together/"
     (cd "$crate/rocksdb" && ls together/*.cc) >"$crate/rocksdb_lib_sources.txt"
     # Features match Cargo.toml. Hardware checksums are safe: the embedded engine also requires SSE 4.2.
-    cd "$crate" && CARGO_TARGET_DIR=$1/target CARGO_PROFILE_RELEASE_OPT_LEVEL=1 \
+    cd "$crate" && CARGO_TARGET_DIR=$1/target CARGO_PROFILE_RELEASE_OPT_LEVEL=2 \
         RUSTFLAGS=$([ "$(uname -m)" != x86_64 ] || echo -Ctarget-feature=+sse4.2) \
-        cargo build --release --no-default-features --features lz4,zstd,bindgen-runtime
+        cargo build --release --no-default-features --features lz4,snappy,zlib,zstd,bindgen-runtime &&
+        mv "$1"/target/release/build/*/out/librocksdb.a "$1/lib" &&
+        cp "$(g++ -print-file-name=libstdc++.a)" "$1/lib"
 }

@@ -17,27 +17,18 @@ TRAFFIC=()
 
 # --- shared servers ---
 
-# The user postgres owns the data, because PostgreSQL refuses to run as root.
 field_postgres() {
-    local programs
-    programs=$(find /usr/lib/postgresql -maxdepth 2 -name bin | sort -V | tail -n1)
     POSTGRES=$(free_port 25432)
-    install -d -o postgres "$DEMO/postgres"
-    (cd / && setpriv --reuid=postgres --regid=postgres --clear-groups \
-        "$programs/initdb" --auth=trust --no-sync -U postgres -D "$DEMO/postgres") >"$DEMO/log/initdb"
-    start postgres setpriv --reuid=postgres --regid=postgres --clear-groups \
-        "$programs/postgres" -D "$DEMO/postgres" -p "$POSTGRES" -c listen_addresses=127.0.0.1 \
-        -c unix_socket_directories= -c fsync=off
+    start postgres run-postgres "$DEMO/postgres" "$POSTGRES"
 }
 
 field_mariadb() {
     MARIADB=$(free_port 23306)
-    install -d -o mysql "$DEMO/mariadb"
-    mariadb-install-db --no-defaults --user=mysql --datadir="$DEMO/mariadb" >"$DEMO/log/mariadb-install"
-    start mariadb mariadbd --no-defaults --user=mysql --datadir="$DEMO/mariadb" --skip-grant-tables \
+    install -d -o nobody "$DEMO/mariadb"
+    mariadb-install-db --no-defaults --user=nobody --datadir="$DEMO/mariadb" >"$DEMO/log/mariadb-install"
+    start mariadb mariadbd --no-defaults --user=nobody --datadir="$DEMO/mariadb" --skip-grant-tables \
         --bind-address=127.0.0.1 --port="$MARIADB" --socket="$DEMO/mariadb/socket"
 }
-
 
 wait_for_port() {
     local port
@@ -51,8 +42,8 @@ wait_for_port() {
 
 # --- helpers for test cases ---
 
-# ask SQL: prints the query result as CSV, without the header.
-ask() { metaflow query -o csv "$1" | tail -n +2 | tr -d '\r"'; }
+# query SQL: prints the query result as CSV, without the header.
+query() { metaflow query -o csv "$1" | tail -n +2 | tr -d '\r"'; }
 
 # serve PORT: runs server.py in the background until the test run ends.
 serve() {
@@ -76,7 +67,7 @@ gateway() {
 prepare_gateway() {
     setup_packages python3-aiohttp python3-fastapi python3-httpx python3-uvicorn
     cmp -s "$FIELD/uvloop.txt" "$CACHE/uvloop/installed.txt" && return
-    PATH=/usr/bin:$PATH logged "fetch uvloop" pip_install "$CACHE/uvloop" "$FIELD/uvloop.txt"
+    logged "fetch uvloop" pip_install "$CACHE/uvloop" "$FIELD/uvloop.txt"
     cp "$FIELD/uvloop.txt" "$CACHE/uvloop/installed.txt"
 }
 
@@ -91,7 +82,7 @@ work_for_pool() {
 }
 
 is_seen() {
-    [[ "$(ask "SELECT Sum(request) FROM application.1s WHERE server_port = $1")" == [1-9]* ]]
+    [[ "$(query "SELECT Sum(request) FROM application.1s WHERE server_port = $1")" == [1-9]* ]]
 }
 
 # links PORT [COUNT]: each request for /.../N on this port should have /work/N as its parent. Counts the
@@ -99,7 +90,7 @@ is_seen() {
 # marks as heuristic are counted in a line of their own, "wrong,COUNT,heuristic".
 links() {
     local id path trace works
-    ask "SELECT _id, request_resource FROM l7_flow_log WHERE server_port = $1
+    query "SELECT _id, request_resource FROM l7_flow_log WHERE server_port = $1
         AND Enum(observation_point) = 's-p' LIMIT ${2:-50}" |
         while IFS=, read -r id path; do
             trace=$(metaflow trace "$id" -o csv | tr -d '"')
@@ -134,7 +125,7 @@ field_start() {
     # The client libraries are installed for Debian's Python.
     PATH=/usr/bin:$PATH
     DEMO=$(mktemp -d "${TMPDIR:-/tmp}/metaflow-field.XXXXXX")
-    # PostgreSQL and MariaDB run as their own users, which cannot access the cache directory.
+    # PostgreSQL and MariaDB run as nobody, who cannot access the cache directory.
     chmod 755 "$DEMO"
     mkdir -p "$DEMO/log"
     : >"$DEMO/pids"
@@ -170,12 +161,12 @@ check_case() (
 print_notes() { sed -n 's/^note: /    /p' "$DEMO/results/$1.stdout"; }
 
 # skip_case REASON: for a case's `prepare`.
-skip_case() { say "skipped: $1" && exit 77; }
+skip_case() { skip "$CASE" "$1" && exit 77; }
 
 # prepare_case NAME: lets a case install what it needs. Fails if the case is skipped.
 prepare_case() {
     # shellcheck source=/dev/null
-    (prepare() { :; } && . "$FIELD/$1.sh" && prepare) && return
+    (CASE=$1 && prepare() { :; } && . "$FIELD/$1.sh" && prepare) && return
     [ $? = 77 ] || exit 1
     return 1
 }
@@ -187,8 +178,9 @@ cmd_field() {
     for name in "${names[@]}"; do
         [ -r "$FIELD/$name.sh" ] || fail "unknown test case '$name'" "$field_usage"
     done
-    setup_to_run
-    setup_packages "${PEER_PACKAGES[@]}" "${TRACES_PACKAGES[@]}" "${FIELD_PACKAGES[@]}"
+    is_root || { skip field "it needs root" && return; }
+    setup_build "${FIELD_PACKAGES[@]}"
+    setup_test_programs
     for name in "${!names[@]}"; do prepare_case "${names[name]}" || unset 'names[name]'; done
     names=("${names[@]}")
     field_start

@@ -9,7 +9,7 @@ declare -A HOST_PIDS=()
 # hosts_begin STEP: creates the network, or exits if test hosts cannot run here.
 hosts_begin() {
     if [ "$(id -u)" != 0 ] || [ "$(uname -m)" != x86_64 ]; then
-        say "$1: skipped, it needs root on x86_64"
+        skip "$1" "it needs root on x86_64"
         exit 0
     fi
     setup_packages debootstrap debian-archive-keyring systemd-container iproute2
@@ -43,7 +43,7 @@ hosts_stop() {
 test_packages() {
     if [ -z "${METAFLOW_BINARIES:-}" ]; then
         # In a subshell, because these replace the EXIT trap.
-        (setup_to_run && build_quickly)
+        (build_quickly)
         METAFLOW_BINARIES=$CARGO_TARGET_DIR/debug
     fi
     "$ROOT/dev" package --quick --binaries "$METAFLOW_BINARIES" --output "$DEMO/share" "$@"

@@ -8,21 +8,9 @@ CLUSTER_PACKAGES=(containerd runc containernetworking-plugins nftables conntrack
 POD_NETWORK=10.88.0.0/16
 SERVICE_NETWORK=10.96.0.0/16
 
-# Prints why Kubernetes cannot run on this host, or nothing if it can.
-cluster_problem() {
-    if [ "$(id -u)" != 0 ]; then
-        echo "it needs root"
-    elif ! have micromamba; then
-        echo "micromamba, which fetches the Kubernetes binaries, is not installed"
-    fi
-}
-
 cluster_setup() {
     setup_packages "${CLUSTER_PACKAGES[@]}"
-    local dir=$CACHE/kubernetes/$KUBERNETES_VERSION
-    [ -x "$dir/bin/kubelet" ] || logged "fetch Kubernetes" micromamba create -y -q -p "$dir" \
-        -c conda-forge "kubernetes-server=$KUBERNETES_VERSION" "kubernetes-client=$KUBERNETES_VERSION" etcd
-    PATH=$dir/bin:$PATH
+    conda_tool "kubernetes-server=$KUBERNETES_VERSION" "kubernetes-client=$KUBERNETES_VERSION" etcd
 }
 
 # until_true SECONDS WHAT COMMAND...
