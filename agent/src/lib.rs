@@ -10,7 +10,7 @@
 //! ```
 //!
 //! `runtime` runs these stages on their threads and limits their resources. Modules import each other in one
-//! direction only; `crates/schema/tests/tidy/layers.rs` declares the order.
+//! direction only; `crates/testkit/tests/tidy/layers.rs` declares the order.
 
 pub mod aggregate;
 pub mod clock;

@@ -12,7 +12,7 @@
 //! * [`logs`] finds log files in directories that other users can write to.
 //! * Calls that a process can block run on a helper thread, with a timeout (`timeout`).
 //!
-//! `crates/schema/tests/tidy.rs` keeps other code from opening such paths.
+//! `crates/testkit/tests/tidy.rs` keeps other code from opening such paths.
 
 mod access;
 mod budget;

@@ -2,7 +2,7 @@
 //!
 //! Observed traffic, process names and host names are untrusted, and end up in command output, errors and
 //! logs. Everything written here has its control characters escaped, so that it cannot drive a terminal.
-//! `crates/schema/tests/tidy.rs` keeps other code from using the two streams directly.
+//! `crates/testkit/tests/tidy.rs` keeps other code from using the two streams directly.
 //!
 //! Escapes have the form `\u001b`, which keeps JSON valid and lossless.
 

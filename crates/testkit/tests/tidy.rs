@@ -1,8 +1,7 @@
 //! Repository-wide rules that the compiler and linters do not check: line and file length, module docs, which
 //! files may import which crates, purity, and where `unsafe` is allowed.
 //!
-//! The tests live in this crate because it builds in seconds. Clippy checks function length, and `deny.toml`
-//! restricts dependencies between crates.
+//! Clippy checks function length, and `deny.toml` restricts dependencies between crates.
 
 #[path = "tidy/layers.rs"]
 mod layers;
@@ -422,7 +421,7 @@ fn programs_print_through_the_terminal_crate() {
 fn unsafe_code_is_confined_and_documented() {
     let forms = ["unsafe {", "unsafe fn", "unsafe impl", "unsafe extern", "allow(unsafe_code"];
     let mut violations = Vec::new();
-    for source in files(".rs").iter().filter(|source| source.path != "crates/schema/tests/tidy.rs") {
+    for source in files(".rs").iter().filter(|source| source.path != "crates/testkit/tests/tidy.rs") {
         let lines: Vec<_> = source.text.lines().collect();
         for (number, line) in source.code() {
             if !forms.iter().any(|form| line.contains(form)) {
