@@ -78,7 +78,7 @@ setup_rocksdb() {
         mv "$work/lib" "$dir"
         rm -rf "$work"
     fi
-    export ROCKSDB_LIB_DIR=$dir ROCKSDB_STATIC=1
+    export ROCKSDB_LIB_DIR=$dir ROCKSDB_STATIC=1 SNAPPY_LIB_DIR=$dir SNAPPY_STATIC=1
     say "rocksdb: $dir"
 }
 
@@ -88,7 +88,9 @@ fetch_rocksdb() {
         echo "none is pinned for version $2 on $(uname -m)"
         return 1
     fi
-    conda unpack "$1/rocksdb" "${PREBUILT_ROCKSDB[@]}" &&
+    # The crate bundles Snappy 1.2.0, the one version that lacks a function which this RocksDB calls.
+    cp "$(g++ -print-file-name=libsnappy.a)" "$1/lib" &&
+        conda unpack "$1/rocksdb" "${PREBUILT_ROCKSDB[@]}" &&
         conda unpack "$1/libstdcxx" "${PREBUILT_LIBSTDCXX[@]}" &&
         mv "$1/rocksdb/lib/librocksdb.a" "$1"/libstdcxx/lib/gcc/*/*/libstdc++.a "$1/lib"
 }
@@ -112,6 +114,6 @@ compile_rocksdb() {
     cd "$crate" && CARGO_TARGET_DIR=$1/target CARGO_PROFILE_RELEASE_OPT_LEVEL=2 \
         RUSTFLAGS=$([ "$(uname -m)" != x86_64 ] || echo -Ctarget-feature=+sse4.2) \
         cargo build --release --no-default-features --features lz4,snappy,zlib,zstd,bindgen-runtime &&
-        mv "$1"/target/release/build/*/out/librocksdb.a "$1/lib" &&
-        cp "$(g++ -print-file-name=libstdc++.a)" "$1/lib"
+        mv "$1"/target/release/build/*/out/lib{rocksdb,snappy}.a "$1/lib" &&
+        cp -f "$(g++ -print-file-name=libstdc++.a)" "$1/lib"
 }

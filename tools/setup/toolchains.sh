@@ -7,8 +7,8 @@ RUST_VERSION=$(sed -n 's/^channel = "\(.*\)"/\1/p' "$ROOT/rust-toolchain.toml")
 FIRST_BUILD_GB=15
 NEXT_BUILD_GB=3
 
-# bindgen needs libclang.
-BUILD_PACKAGES=(ca-certificates curl git g++ libclang-dev python3-venv)
+# bindgen needs libclang, and the prebuilt RocksDB needs Snappy.
+BUILD_PACKAGES=(ca-certificates curl git g++ libclang-dev libsnappy-dev python3-venv)
 DEMO_PACKAGES=(nftables python3-prometheus-client python3-psycopg)
 DEMO_SERVERS=(nginx redis postgresql prometheus)
 TEST_PACKAGES=(
