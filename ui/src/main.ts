@@ -1,6 +1,6 @@
 import { mount } from "svelte";
 
-import "./style.css";
-import App from "./App.svelte";
+import "./shared/style.css";
+import App from "./app/App.svelte";
 
 mount(App, { target: document.body });

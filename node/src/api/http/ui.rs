@@ -23,7 +23,7 @@ use super::{Services, endpoints};
 /// Each file's path and gzipped content. Brotli is slightly smaller, but browsers only accept it over HTTPS.
 static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/ui_files.rs"));
 
-/// The first path segments of the UI's routes, as in `ui/src/pages.ts`.
+/// The first path segments of the UI's routes, as in `ui/src/shared/page/pages.ts`.
 const PAGES: &[&str] = &[
     "services", "map", "service", "requests", "trace", "errors", "logs", "explore", "profiles", "hosts",
     "alerts", "console", "cluster",

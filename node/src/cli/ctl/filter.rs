@@ -1,6 +1,6 @@
 //! The filter syntax of `docs/filters.md`, such as `shop code=5xx duration>1s -curl`.
 //!
-//! The UI has the same syntax in `ui/src/api/filter.ts`. Both are tested with `filter.cases.json` next to it.
+//! The UI has the same syntax in `ui/src/shared/filter`. Both are tested with its `filter.cases.json`.
 
 use metaflow_api::live::ObservedRequest;
 use metaflow_schema::enums::LogLevel;
@@ -383,7 +383,7 @@ mod tests {
     #[test]
     fn filters_mean_the_same_as_in_the_ui() {
         let cases: Cases =
-            serde_json::from_str(include_str!("../../../../ui/src/api/filter.cases.json")).unwrap();
+            serde_json::from_str(include_str!("../../../../ui/src/shared/filter/filter.cases.json")).unwrap();
         for Case { scope, filter, sql, problem } in cases.sql {
             let found = Filter::parse(&filter, if scope == "logs" { Scope::Logs } else { Scope::Requests });
             let expected = sql.ok_or_else(|| format!("{filter}: {}", problem.unwrap()));

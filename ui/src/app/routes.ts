@@ -1,0 +1,23 @@
+/** The component of each page in shared/page/pages.ts. */
+
+import type { Component } from "svelte";
+
+import Services from "../services/Services.svelte";
+import type { Path } from "../shared/page/pages";
+
+export const ROUTES: Record<Path, () => Promise<{ default: Component }>> = {
+  // The landing page is bundled with the shell so that it renders immediately.
+  services: () => Promise.resolve({ default: Services }),
+  map: () => import("../map/Map.svelte"),
+  service: () => import("../services/Service.svelte"),
+  requests: () => import("../requests/Requests.svelte"),
+  trace: () => import("../traces/Trace.svelte"),
+  errors: () => import("../errors/Errors.svelte"),
+  logs: () => import("../logs/Logs.svelte"),
+  explore: () => import("../metrics/Metrics.svelte"),
+  hosts: () => import("../hosts/Hosts.svelte"),
+  profiles: () => import("../profiles/Profiles.svelte"),
+  alerts: () => import("../alerts/Alerts.svelte"),
+  console: () => import("../console/Console.svelte"),
+  cluster: () => import("../cluster/Cluster.svelte"),
+};

@@ -1,0 +1,91 @@
+/** Converts console query results to charts, CSV and curl commands. */
+
+import type { Value } from "../../shared/api/rows";
+
+export interface Column {
+  name: string;
+  kind: "tag" | "time" | "metric";
+  unit: string;
+}
+
+export interface Result {
+  columns: Column[];
+  rows: Value[][];
+  notes: string[];
+}
+
+export interface Lines {
+  times: number[];
+  series: { name: string; values: (number | null)[] }[];
+  /** Total number of series; only the largest are drawn. */
+  all: number;
+}
+
+const LINES_MAX = 5;
+
+/** A chartable column, named after all the columns plotted with it. */
+export interface Chartable {
+  column: number;
+  name: string;
+}
+
+/** Chartable columns of a result; empty unless the rows form a time series. */
+export function chartables({ columns, rows }: Result): Chartable[] {
+  const time = columns.findIndex(({ kind }) => kind === "time");
+  if (time < 0) return [];
+  const places = new Set(rows.map((row) => JSON.stringify([row[time], ...tagsOf(columns, row)])));
+  const isTimeSeries = places.size === rows.length && new Set(rows.map((row) => row[time])).size > 1;
+  if (!isTimeSeries) return [];
+  const metrics = columns.flatMap(({ kind, name, unit }, column) =>
+    kind === "metric" ? [{ column, name, unit }] : [],
+  );
+  if (columns.some(({ kind }) => kind === "tag")) return metrics;
+  return [...Map.groupBy(metrics, ({ unit }) => unit).values()].map((alike) => ({
+    column: alike[0]!.column,
+    name: alike.map(({ name }) => name).join(", "),
+  }));
+}
+
+const tagsOf = (columns: Column[], row: Value[]) => row.filter((_, at) => columns[at]?.kind === "tag");
+
+/**
+ * Time series for a column, one per tag combination. Without tags, columns with the same unit are plotted
+ * together.
+ */
+export function lines({ columns, rows }: Result, metric: number): Lines {
+  const time = columns.findIndex(({ kind }) => kind === "time");
+  const times = [...new Set(rows.map((row) => Number(row[time])))].toSorted((a, b) => a - b);
+  const placeOf = new Map(times.map((time, at) => [time, at]));
+  const isTagged = columns.some(({ kind }) => kind === "tag");
+  const alike = columns.flatMap(({ kind, unit }, at) =>
+    kind === "metric" && unit === columns[metric]?.unit ? [at] : [],
+  );
+  const series = new Map<string, (number | null)[]>();
+  for (const row of rows) {
+    for (const column of isTagged ? [metric] : alike) {
+      const name = isTagged ? tagsOf(columns, row).join(", ") || "(none)" : columns[column]!.name;
+      let values = series.get(name);
+      if (!values) series.set(name, (values = times.map(() => null)));
+      const value = row[column];
+      values[placeOf.get(Number(row[time]))!] = value === null || value === undefined ? null : Number(value);
+    }
+  }
+  const sum = (values: (number | null)[]) => values.reduce<number>((sum, value) => sum + (value ?? 0), 0);
+  const all = [...series].map(([name, values]) => ({ name, values }));
+  const largest = all.toSorted((a, b) => sum(b.values) - sum(a.values)).slice(0, LINES_MAX);
+  return { times, series: largest, all: all.length };
+}
+
+export function csv({ columns, rows }: { columns: { name: string }[]; rows: Value[][] }): string {
+  const cell = (value: Value) => {
+    const text = `${value ?? ""}`;
+    return /[",\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
+  };
+  return [columns.map(({ name }) => name), ...rows].map((row) => `${row.map(cell).join(",")}\r\n`).join("");
+}
+
+/** Formats the query as a curl command. */
+export function curl(url: string, sql: string, timezone: string): string {
+  const quoted = `'${`sql=${sql}`.replaceAll("'", `'\\''`)}'`;
+  return `curl ${url}/v1/query/ -d timezone=${timezone} --data-urlencode ${quoted}`;
+}

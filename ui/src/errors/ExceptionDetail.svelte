@@ -1,0 +1,131 @@
+<!-- A group of exceptions: the stack trace of one, and the latest occurrences. -->
+<script lang="ts">
+  import { query } from "../shared/api/client";
+  import { createResource } from "../shared/api/resource.svelte";
+  import { number, text } from "../shared/api/rows";
+  import Copy from "../shared/controls/Copy.svelte";
+  import { term } from "../shared/filter/filter";
+  import { amount, dateTime, preciseTime } from "../shared/format";
+  import Panel from "../shared/page/Panel.svelte";
+  import ResourceView from "../shared/page/ResourceView.svelte";
+  import { preferences } from "../shared/state/preferences.svelte";
+  import { around } from "../shared/state/url";
+  import { serviceLink, view } from "../shared/state/view.svelte";
+  import { occurrencesStatement, stackLines, type ExceptionGroup } from "./errors";
+
+  let { group }: { group: ExceptionGroup } = $props();
+
+  const sql = $derived(occurrencesStatement(group.key, view.time, view.filter));
+  const found = createResource((signal) => query(sql, signal), { live: false });
+</script>
+
+<Panel title={group.type || "Exception"} {sql}>
+  <p class="facts">
+    <a href={serviceLink(group.service)}>{group.service}</a>
+    <span class="quiet">
+      {amount(group.count)} in this time range, from {dateTime(group.first, preferences.zone)}
+    </span>
+    <a href={view.linkHere({ exception: undefined, occurrence: undefined })}>Close</a>
+  </p>
+  <ResourceView of={found}>
+    {#snippet children({ rows })}
+      {const chosen = $derived(
+        rows.find((row) => text(row, "end_time") === view.get("occurrence")) ?? rows[0],
+      )}
+      {const lines = $derived(stackLines(text(chosen, "stack") || "No stack trace"))}
+      <div class="columns">
+        <div class="trace">
+          <p class="message">{text(chosen, "message").split("\n")[0]}</p>
+          <pre>{#each lines as { line, isLibrary }, at (at)}<span class={{ quiet: isLibrary }}
+                >{line}{"\n"}</span
+              >{/each}</pre>
+          <Copy forms={[{ name: "text", text: () => text(chosen, "stack") }]} />
+        </div>
+        <ul aria-label="Latest occurrences">
+          {#each rows as row, at (at)}
+            {const time = $derived(number(row, "end_time"))}
+            <li class={{ chosen: row === chosen }}>
+              <a
+                class="when"
+                href={view.linkHere({ occurrence: `${time}` })}
+                aria-current={row === chosen ? "true" : undefined}
+              >
+                {preciseTime(time, preferences.zone)} <span class="quiet">{text(row, "machine")}</span>
+              </a>
+              {#if row.trace_id}
+                <a href={view.link(`/trace/${encodeURIComponent(row.trace_id)}`, around(time, 300))}>Trace</a>
+              {/if}
+              <a
+                href={view.link("/logs", {
+                  filter: term("service", group.service),
+                  ...around(time, 5),
+                  moment: `${time}`,
+                })}
+              >
+                Logs
+              </a>
+            </li>
+          {/each}
+        </ul>
+      </div>
+    {/snippet}
+  </ResourceView>
+</Panel>
+
+<style>
+  .facts {
+    display: flex;
+    flex-wrap: wrap;
+    gap: 2px 14px;
+    padding: 0 14px;
+    font-size: 13px;
+  }
+  .columns {
+    display: grid;
+    grid-template-columns: minmax(0, 1fr) 290px;
+    align-items: start;
+    gap: 12px;
+    padding: 10px 14px 14px;
+  }
+  .message {
+    font-weight: 600;
+    overflow-wrap: anywhere;
+  }
+  pre {
+    margin: 6px 0;
+    padding: 10px 12px;
+    border-radius: 6px;
+    background: var(--raised);
+    overflow-wrap: anywhere;
+    white-space: pre-wrap;
+  }
+  ul {
+    overflow-y: auto;
+    max-height: 250px;
+    margin: 0;
+    padding: 0;
+    font-size: 13px;
+    list-style: none;
+  }
+  li {
+    display: flex;
+    gap: 12px;
+    padding: 4px 8px;
+    border-radius: 5px;
+  }
+  .chosen {
+    background: var(--accent-ground);
+  }
+  .when {
+    flex: 1;
+    overflow: hidden;
+    color: var(--text);
+    text-overflow: ellipsis;
+    white-space: nowrap;
+  }
+  @media (max-width: 900px) {
+    .columns {
+      grid-template-columns: minmax(0, 1fr);
+    }
+  }
+</style>

@@ -1,0 +1,177 @@
+/** Queries for failed requests, and for exceptions in logs and spans. */
+
+import { masked } from "../logs/logs";
+import { ERRORS } from "../requests/requests";
+import { query } from "../shared/api/client";
+import { number, text, type Row } from "../shared/api/rows";
+import { quoted } from "../shared/filter/filter";
+import { bucketSeconds, whereIn } from "../shared/filter/statement";
+import type { Time } from "../shared/state/url";
+
+const GROUPS_MAX = 100;
+const OCCURRENCES_MAX = 20;
+const BUCKETS = 60;
+
+export const failuresStatement = (time: Time, filter: string) =>
+  `SELECT auto_service_1 AS server, request_type, endpoint, response_status_str AS status,
+  response_code AS code, any(response_exception) AS message, Sum(request) AS failed, max(time) AS last
+FROM l7_flow_log ${whereIn("requests", time, filter, ERRORS)}
+GROUP BY server, request_type, endpoint, status, code ORDER BY failed DESC LIMIT ${GROUPS_MAX}`;
+
+export const failureSeriesStatement = (time: Time, filter: string) =>
+  `SELECT time(time, ${bucketSeconds(time, BUCKETS)}, 1, 0) AS t, Sum(server_error) AS server_errors,
+  Sum(timeout) AS timeouts, Sum(client_error) AS client_errors
+FROM l7_flow_log ${whereIn("requests", time, filter, ERRORS)} GROUP BY t ORDER BY t`;
+
+/** A table with exceptions, and SQL for their parts. */
+interface Source {
+  table: string;
+  scope: "logs" | "requests";
+  condition: string;
+  service: string;
+  host: string;
+  type: string;
+  message: string;
+  stack: string;
+  fingerprint: string;
+  count: string;
+}
+
+const attribute = (name: string) => `\`attribute.${name}\``;
+const either = (first: string, second: string) => `if(${first} != '', ${first}, ${second})`;
+
+/** Stack traces that programs print: Python's, Go's, and those with `at`, as from Java, .NET and Node.js. */
+const PRINTED = quoted("Traceback \\(most recent call last\\)|\\n\\s+at \\S|\\ngoroutine \\d+ \\[");
+/** A printed line such as `KeyError: 'price'`. */
+const HEADLINE = "(?m)^(?:.* )?((?:[\\w$]+\\.)*\\w*(?:Error|Exception)|panic): ";
+const lastMatch = (pattern: string) => `extractAll(body, ${quoted(pattern)})[-1]`;
+
+const inEvent = (name: string) =>
+  `JSONExtractString(arrayFirst(event -> JSONExtractString(event, 'name') = 'exception',
+  JSONExtractArrayRaw(${attribute("span.events")})), 'attributes', 'exception.${name}')`;
+
+const SOURCES: Source[] = [
+  {
+    table: "logs",
+    scope: "logs",
+    condition: `(exist(${attribute("exception.type")}) OR exist(${attribute("exception.stacktrace")})
+  OR body REGEXP ${PRINTED})`,
+    service: "auto_service",
+    host: "host",
+    type: either(attribute("exception.type"), lastMatch(HEADLINE)),
+    message: either(
+      attribute("exception.message"),
+      either(lastMatch(`${HEADLINE.replace("((", "(?:(")}(.*)`), "body"),
+    ),
+    stack: either(attribute("exception.stacktrace"), "body"),
+    fingerprint: attribute("sentry.fingerprint"),
+    count: "Count(row)",
+  },
+  {
+    table: "l7_flow_log",
+    scope: "requests",
+    condition: `signal_source = 'otel' AND ${attribute("span.events")} LIKE '%"exception.%'`,
+    // A client span belongs to the client.
+    service: "if(observation_point = 6, auto_service_0, auto_service_1)",
+    host: "if(observation_point = 6, host_0, host_1)",
+    type: inEvent("type"),
+    message: inEvent("message"),
+    stack: inEvent("stacktrace"),
+    fingerprint: "''",
+    // Every span that an exception passes through records it.
+    count: "Uniq(trace_id)",
+  },
+];
+
+/** Identifies a group: by Sentry's fingerprint, or else by the type and the message without its numbers. */
+const groupKey = ({ table, service, type, message, fingerprint }: Source) =>
+  `concat('${table}:', ${service}, ':', ${either(fingerprint, `concat(${type}, ':', ${masked(message)})`)})`;
+
+const from = (source: Source, time: Time, filter: string, ...more: string[]) =>
+  `FROM ${source.table} ${whereIn(source.scope, time, filter, source.condition, ...more)}`;
+
+export interface ExceptionGroup {
+  key: string;
+  service: string;
+  type: string;
+  message: string;
+  count: number;
+  /** Unix seconds. */
+  first: number;
+  last: number;
+  /** Counts per bucket. */
+  counts: number[];
+}
+
+/** Exceptions over time and by group. `range` is `time` in Unix seconds. */
+export async function exceptions(
+  time: Time,
+  range: { from: number; to: number },
+  filter: string,
+  signal: AbortSignal,
+) {
+  const width = bucketSeconds(time, BUCKETS);
+  const statement = (source: Source) =>
+    `SELECT group_key, any(origin) AS service, any(kind) AS type, argMax(said, last) AS message,
+  sum(found) AS occurrences, min(first) AS earliest, max(last) AS latest, groupArray(t) AS buckets,
+  groupArray(found) AS counts
+FROM (SELECT ${groupKey(source)} AS group_key, time(time, ${width}) AS t, any(${source.service}) AS origin,
+  any(${source.type}) AS kind, any(substring(${source.message}, 1, 300)) AS said, ${source.count} AS found,
+  min(time) AS first, max(time) AS last ${from(source, time, filter)} GROUP BY group_key, t)
+GROUP BY group_key ORDER BY occurrences DESC LIMIT ${GROUPS_MAX}`;
+  const results = await Promise.all(SOURCES.map((source) => query(statement(source), signal)));
+  const start = Math.floor(range.from / width) * width;
+  const times = Array.from({ length: Math.ceil((range.to - start) / width) }, (_, at) => start + at * width);
+  const [logged = [], traced = []] = results.map(({ rows }) => rows.map((row) => group(row, times, width)));
+  // Programs often report an exception in both ways, with slightly different text.
+  const likeness = ({ service, type, message }: ExceptionGroup) =>
+    [service, type.split(".").at(-1), message.replace(/\w*\d\w*|\W/g, "").slice(0, 80)].join();
+  const known = new Set(logged.map(likeness));
+  const groups = [...logged, ...traced.filter((group) => !known.has(likeness(group)))];
+  const counts = times.map((_, at) => groups.reduce((sum, { counts }) => sum + counts[at]!, 0));
+  return { times, counts, groups };
+}
+
+function group(row: Row, times: number[], width: number): ExceptionGroup {
+  const list = (name: string) => (text(row, name).match(/[\d.]+/g) ?? []).map(Number);
+  const [buckets, found] = [list("buckets"), list("counts")];
+  const counts = times.map(() => 0);
+  for (const [at, time] of buckets.entries()) {
+    const place = Math.min(Math.max(Math.floor((time - times[0]!) / width), 0), times.length - 1);
+    counts[place]! += found[at] ?? 0;
+  }
+  return {
+    key: text(row, "group_key"),
+    service: text(row, "service"),
+    type: text(row, "type"),
+    message: text(row, "message").split("\n")[0]!,
+    count: number(row, "occurrences"),
+    first: number(row, "earliest"),
+    last: number(row, "latest"),
+    counts,
+  };
+}
+
+/** The latest exceptions of a group. */
+export function occurrencesStatement(key: string, time: Time, filter: string): string {
+  const source = SOURCES.find(({ table }) => key.startsWith(`${table}:`)) ?? SOURCES[0]!;
+  return `SELECT end_time, trace_id, ${source.host} AS machine, ${source.message} AS message,
+  ${source.stack} AS stack
+${from(source, time, filter, `${groupKey(source)} = ${quoted(key)}`)}
+ORDER BY end_time DESC LIMIT ${OCCURRENCES_MAX}`;
+}
+
+/** Splits a stack trace into lines, and marks the frames of libraries and runtimes. */
+export function stackLines(stack: string): { line: string; isLibrary: boolean }[] {
+  const LIBRARY = /-packages\/|\/lib\/python|node_modules|node:|\/pkg\/mod\/|\bat (java|jdk|sun|System)\./;
+  let isLibrary = false;
+  return stack
+    .trimEnd()
+    .split("\n")
+    .map((line) => {
+      // Python follows a frame with its source code.
+      const isSource = /^ {4}(?!\s*at )/.test(line);
+      isLibrary = LIBRARY.test(line) || (isLibrary && isSource);
+      return { line, isLibrary };
+    });
+}

@@ -1,0 +1,173 @@
+/** PromQL for the usage of hosts, pods and processes (see docs/host-metrics.md). */
+
+import { matcher, rate, vector, type Format, type Labels } from "../shared/api/prometheus";
+import { amount, bytes, percent } from "../shared/format";
+
+interface Range {
+  from: number;
+  to: number;
+}
+
+export interface UsageChart {
+  title: string;
+  about?: string;
+  query: string;
+  format: Format;
+}
+
+const perSecond: Format = (value) => bytes(value) + (value === null ? "" : "/s");
+
+/** Other senders, such as cAdvisor, have metrics of the same names. */
+const selecting =
+  (labels: Labels) =>
+  (metric: string, ...more: string[]) => {
+    const own = Object.entries({ job: "metaflow-agent", ...labels }).map(([name, value]) =>
+      matcher(name, value),
+    );
+    return `${metric}{${[...own, ...more].join(", ")}}`;
+  };
+
+/** Gives a query's only series a name for the legend. */
+const named = (name: string, query: string) => `label_replace(${query}, "series", "${name}", "", "")`;
+
+/** CPU and memory of the matching processes, with a line for each value of the labels in `by`. */
+export function processCharts(labels: Labels, by: string, range: Range): UsageChart[] {
+  const of = selecting(labels);
+  const cpu = rate(of("process_cpu_time_seconds_total"), range);
+  return [
+    { title: "CPU", about: "percent of one core", query: `sum by (${by}) (${cpu})`, format: percent },
+    {
+      title: "Memory",
+      about: "resident",
+      query: `sum by (${by}) (${of("process_memory_usage_bytes")})`,
+      format: bytes,
+    },
+  ];
+}
+
+export function processDisk(labels: Labels, range: Range): UsageChart {
+  const moved = rate(selecting(labels)("process_disk_io_bytes_total"), range);
+  return { title: "Disk I/O", query: `sum by (disk_io_direction) (${moved})`, format: perSecond };
+}
+
+/** Usage of the containers that match, such as those of a pod. */
+export function containerCharts(labels: Labels, range: Range): UsageChart[] {
+  const of = selecting(labels);
+  const each = (query: string) => `sum by (container_name) (${query})`;
+  const limit = named("limit", each(of("container_memory_limit_bytes")));
+  return [
+    {
+      title: "CPU",
+      about: "percent of one core",
+      query: each(rate(of("container_cpu_time_seconds_total"), range)),
+      format: percent,
+    },
+    {
+      title: "Memory",
+      about: "working set",
+      query: `${each(of("container_memory_working_set_bytes"))} or ${limit}`,
+      format: bytes,
+    },
+    {
+      title: "CPU throttling",
+      about: "share of the time",
+      query: each(rate(of("container_cpu_throttled_time_seconds_total"), range)),
+      format: percent,
+    },
+  ];
+}
+
+export function hostCharts(host: string, range: Range): UsageChart[] {
+  const of = selecting({ host });
+  const by = (label: string, metric: string, ...more: string[]) =>
+    `sum by (${label}) (${rate(of(metric, ...more), range)})`;
+  const cores = `sum(${of("system_cpu_logical_count")})`;
+  const total = `sum(${of("system_memory_limit_bytes")})`;
+  const used = `${total} - sum(${of("system_memory_linux_available_bytes")})`;
+  const load = `sum(${of("system_cpu_load_average_1m")})`;
+  return [
+    {
+      title: "CPU",
+      about: "percent of all cores",
+      query: `${by("cpu_mode", "system_cpu_time_seconds_total", 'cpu_mode!="idle"')} / scalar(${cores})`,
+      format: percent,
+    },
+    { title: "Memory", query: `${named("used", used)} or ${named("total", total)}`, format: bytes },
+    {
+      title: "Load",
+      about: "one-minute average",
+      query: `${named("load", load)} or ${named("cores", cores)}`,
+      format: amount,
+    },
+    { title: "Disk I/O", query: by("disk_io_direction", "system_disk_io_bytes_total"), format: perSecond },
+    {
+      title: "Disk utilization",
+      about: "share of the time",
+      query: by("system_device", "system_disk_io_time_seconds_total"),
+      format: percent,
+    },
+    {
+      title: "Network",
+      query: by("network_io_direction", "system_network_io_bytes_total"),
+      format: perSecond,
+    },
+  ];
+}
+
+export type Usage<Key extends string> = { name: string } & Record<Key, number | null>;
+
+/** Runs instant queries at the end of the range, and joins their results by a label. */
+async function table<Key extends string>(
+  queries: Record<Key, string>,
+  label: string,
+  range: Range,
+  signal: AbortSignal,
+) {
+  const run = async ([key, query]: [string, string]) =>
+    [key, await vector(query, label, range.to, signal)] as const;
+  const columns = await Promise.all(Object.entries<string>(queries).map(run));
+  const names = new Set(columns.flatMap(([, values]) => [...values.keys()]));
+  return [...names].map(
+    (name) =>
+      ({
+        name,
+        ...Object.fromEntries(columns.map(([key, values]) => [key, values.get(name) ?? null])),
+      }) as Usage<Key>,
+  );
+}
+
+const whole = ({ from, to }: Range) => `[${Math.max(Math.round(to - from), 120)}s]`;
+
+/** The latest usage of each host, and its OOM kills in the range. */
+export function hosts(range: Range, signal: AbortSignal) {
+  const of = selecting({});
+  const now = (metric: string) => `sum by (host) (${of(metric)})`;
+  const moved = (metric: string, ...more: string[]) => `sum by (host) (irate(${of(metric, ...more)}[5m]))`;
+  const cpu = (...more: string[]) => moved("system_cpu_time_seconds_total", ...more);
+  const queries = {
+    cpu: `1 - ${cpu('cpu_mode=~"idle|iowait"')} / ${cpu()}`,
+    cores: now("system_cpu_logical_count"),
+    memory: `1 - ${now("system_memory_linux_available_bytes")} / ${now("system_memory_limit_bytes")}`,
+    installed: now("system_memory_limit_bytes"),
+    load: now("system_cpu_load_average_1m"),
+    disk: moved("system_disk_io_bytes_total"),
+    network: moved("system_network_io_bytes_total"),
+    kills: `sum by (host) (increase(${of("system_oom_kills_total")}${whole(range)}))`,
+    uptime: now("system_uptime_seconds"),
+  };
+  return table(queries, "host", range, signal);
+}
+
+/** The mean CPU and peak memory of a host's processes in the range. */
+export function processes(host: string, range: Range, signal: AbortSignal) {
+  const over = (step: string, metric: string) =>
+    `sum by (process) (${step}(${selecting({ host })(metric)}${whole(range)}))`;
+  const queries = {
+    cpu: over("rate", "process_cpu_time_seconds_total"),
+    memory: over("max_over_time", "process_memory_usage_bytes"),
+    count: over("last_over_time", "process_count"),
+    restarts: over("increase", "process_restarts_total"),
+    kills: over("increase", "process_oom_kills_total"),
+  };
+  return table(queries, "process", range, signal);
+}

@@ -1,0 +1,36 @@
+import { globSync, readFileSync } from "node:fs";
+import { dirname, join } from "node:path";
+
+import { expect, test } from "vitest";
+
+/** Each directory may import only those before it. */
+const ORDER = [
+  "shared",
+  "alerts",
+  "cluster",
+  "console",
+  "hosts",
+  "logs",
+  "metrics",
+  "profiles",
+  "requests",
+  "errors",
+  "traces",
+  "services",
+  "map",
+  "app",
+];
+
+const rank = (path: string) => ORDER.indexOf(path.split("/")[0]!);
+
+test("directories import in one direction", () => {
+  const files = globSync("*/**/*.{ts,svelte}", { cwd: import.meta.dirname });
+  expect(files).toContain("app/App.svelte");
+  for (const file of files) {
+    expect(rank(file), `${file} is not in ORDER`).not.toBe(-1);
+    const text = readFileSync(join(import.meta.dirname, file), "utf8");
+    for (const [, path] of text.matchAll(/"(\.\.\/[^"]+)"/g)) {
+      expect(rank(join(dirname(file), path!)), `${file} imports ${path}`).toBeLessThanOrEqual(rank(file));
+    }
+  }
+});

@@ -1,0 +1,160 @@
+<!-- Details of the selected map box: metrics over time, callers and callees. -->
+<script lang="ts">
+  import { errorShare } from "../services/service";
+  import { query } from "../shared/api/client";
+  import { createResource } from "../shared/api/resource.svelte";
+  import { known, number } from "../shared/api/rows";
+  import Chart from "../shared/charts/Chart.svelte";
+  import { quoted, term } from "../shared/filter/filter";
+  import { bucketSeconds, ERRORS, source, where, withRatesByTime } from "../shared/filter/statement";
+  import { amount, duration, percent } from "../shared/format";
+  import Panel from "../shared/page/Panel.svelte";
+  import ResourceView from "../shared/page/ResourceView.svelte";
+  import { clock } from "../shared/state/clock.svelte";
+  import { serviceLink, view } from "../shared/state/view.svelte";
+  import { UNNAMED, type Call, type Group } from "./map";
+
+  interface Props {
+    group: Group;
+    name: string;
+    calls: Call[];
+    close: string;
+  }
+  let { group, name, calls, close }: Props = $props();
+
+  const own = $derived(`\`${group.tag}_1\` = ${quoted(name === UNNAMED ? "" : name)}`);
+  const sql = $derived(`SELECT time(time, ${bucketSeconds(view.time, 60)}, 1, 0) AS t,
+  Sum(request) AS requests, ${ERRORS}, Percentile(rrt, 0.95) AS delay
+FROM ${source("application", view.filter)} ${where(view.time, view.filter, own)} GROUP BY t ORDER BY t`);
+  const timeSeries = createResource(async (signal) => {
+    const range = clock.settled(view.time);
+    return withRatesByTime(await query(sql, signal), range);
+  });
+
+  const isService = $derived(group.key === "service");
+  const sides = $derived([
+    { title: "Callers", calls: calls.filter((call) => call.server === name), other: "client" as const },
+    { title: "Callees", calls: calls.filter((call) => call.client === name), other: "server" as const },
+  ]);
+  const inside = $derived(
+    view.link("/map", { filter: `${view.filter} ${term(group.key, name)}`.trim(), group: "service" }),
+  );
+</script>
+
+<aside aria-label={name}>
+  <Panel>
+    <div class="head">
+      <h2>{name}</h2>
+      <a href={close} aria-label="Close">✕</a>
+    </div>
+    <p class="links">
+      {#if isService}
+        <a href={serviceLink(name)}>Service details</a>
+        <a href={view.link("/map", { filter: term("service", name), selected: name })}>
+          Focus on this service
+        </a>
+      {:else if name !== UNNAMED}
+        <a href={inside}>Show services</a>
+      {/if}
+    </p>
+    <ResourceView of={timeSeries}>
+      {#snippet children({ rows })}
+        <Chart
+          label="Requests per second"
+          height={96}
+          times={rows.map((row) => number(row, "t"))}
+          series={[{ name: "requests/s", values: rows.map((row) => known(row, "rate")) }]}
+          format={amount}
+        />
+        <Chart
+          label="Errors"
+          height={96}
+          times={rows.map((row) => number(row, "t"))}
+          series={[{ name: "errors", values: rows.map(errorShare), color: "--bad" }]}
+          format={percent}
+        />
+        <Chart
+          label="Latency"
+          height={96}
+          times={rows.map((row) => number(row, "t"))}
+          series={[{ name: "p95 latency", values: rows.map((row) => known(row, "delay") || null) }]}
+          format={duration}
+        />
+      {/snippet}
+    </ResourceView>
+    {#each sides as { title, calls, other } (title)}
+      {#if calls.length}
+        <h3>{title}</h3>
+        <ul>
+          {#each calls.slice(0, 12) as call (call[other])}
+            <li>
+              <a href={view.linkHere({ selected: call[other] })}>{call[other]}</a>
+              <span class={{ failing: "bad", errors: "warn", fine: "quiet" }[call.state]}>
+                {amount(call.rate)}/s · {duration(call.delay)}{call.errors >= 0.0001
+                  ? ` · ${percent(call.errors)}`
+                  : ""}
+              </span>
+            </li>
+          {/each}
+          {#if calls.length > 12}<li class="quiet">and {calls.length - 12} more</li>{/if}
+        </ul>
+      {/if}
+    {/each}
+  </Panel>
+</aside>
+
+<style>
+  aside {
+    flex: 0 0 340px;
+    min-width: 0;
+  }
+  .head {
+    display: flex;
+    justify-content: space-between;
+    gap: 12px;
+    padding: 12px 14px 2px;
+    overflow-wrap: anywhere;
+  }
+  h2 {
+    font-size: 16px;
+  }
+  .head a {
+    color: var(--quiet);
+  }
+  .links {
+    display: flex;
+    gap: 14px;
+    padding: 0 14px 10px;
+  }
+  h3 {
+    padding: 4px 14px;
+    color: var(--quiet);
+    font-size: 12.5px;
+    font-weight: 500;
+  }
+  ul {
+    margin: 0 0 10px;
+    padding: 0 14px;
+    list-style: none;
+  }
+  li {
+    display: flex;
+    justify-content: space-between;
+    gap: 12px;
+    padding: 3px 0;
+  }
+  li a {
+    overflow: hidden;
+    color: var(--text);
+    text-overflow: ellipsis;
+    white-space: nowrap;
+  }
+  li span {
+    white-space: nowrap;
+  }
+  @media (max-width: 900px) {
+    aside {
+      flex-basis: auto;
+    }
+  }
+</style>

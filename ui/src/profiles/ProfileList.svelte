@@ -1,0 +1,126 @@
+<!-- Processes, services or hosts, ranked by on-CPU or off-CPU time. -->
+<script lang="ts">
+  import { query } from "../shared/api/client";
+  import { createResource } from "../shared/api/resource.svelte";
+  import { number, text, type Row } from "../shared/api/rows";
+  import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
+  import type { Column } from "../shared/controls/table";
+  import Table from "../shared/controls/Table.svelte";
+  import { withRates } from "../shared/filter/statement";
+  import { amount, percent } from "../shared/format";
+  import Heading from "../shared/page/Heading.svelte";
+  import Panel from "../shared/page/Panel.svelte";
+  import ResourceView from "../shared/page/ResourceView.svelte";
+  import { clock } from "../shared/state/clock.svelte";
+  import { view } from "../shared/state/view.svelte";
+  import NoProfile from "./NoProfile.svelte";
+  import { ALL, EVENTS, GROUPS, listStatement } from "./profiles";
+
+  const event = $derived(EVENTS.find(({ key }) => key === view.get("event")) ?? EVENTS[0]!);
+  const group = $derived(GROUPS.find(({ key }) => key === view.get("group")) ?? GROUPS[0]!);
+  const host = $derived(view.get("host"));
+  const sql = $derived(listStatement(group, { name: "", host, event: event.key }, view.time));
+  const found = createResource(async (signal) => {
+    const { rows, notes } = withRates(await query(sql, signal), clock.settled(view.time), "spent");
+    return { rows, notes, most: number(rows[0], "spent") || 1 };
+  });
+
+  const isOnCpu = $derived(event.key === "on-cpu");
+  const isHosts = $derived(group.key === "host");
+  const link = (row: Row) =>
+    isHosts ? view.linkHere({ group: undefined, host: text(row, "name") }) : graph(text(row, "name"));
+  const graph = (name: string) =>
+    view.link(`/profiles/${encodeURIComponent(name)}`, { event: view.get("event"), host });
+
+  const columns: Column<Row>[] = $derived([
+    { key: "name", name: "Name", by: (row) => text(row, "name") },
+    { key: "share", name: "", class: "roomy" },
+    {
+      key: "spent",
+      name: isOnCpu ? "CPU" : "Threads",
+      title: isOnCpu ? "Percent of one core, as in top" : "Average number of waiting threads",
+      class: "number",
+      by: (row) => number(row, "spent"),
+    },
+    isHosts
+      ? { key: "many", name: "Processes", class: "number roomy", by: (row) => number(row, "processes") }
+      : { key: "many", name: "Hosts", class: "number roomy", by: (row) => number(row, "hosts") },
+  ]);
+</script>
+
+<Heading title="Profiles">
+  {#if host}
+    <span class="quiet">on {host}</span>
+    <a href={view.linkHere({ host: undefined })}>All hosts</a>
+  {/if}
+</Heading>
+<div class="choices">
+  <SegmentedControl
+    label="Profile type"
+    choices={EVENTS.map(({ key, name, about }) => ({
+      name,
+      title: about,
+      href: view.linkHere({ event: key === "on-cpu" ? undefined : key }),
+      isChosen: key === event.key,
+    }))}
+  />
+  <SegmentedControl
+    label="Group by"
+    choices={GROUPS.map(({ key, name }) => ({
+      name,
+      href: view.linkHere({ group: key === "process" ? undefined : key }),
+      isChosen: key === group.key,
+    }))}
+  />
+  <a class="button" href={graph(ALL)}>Flame graph of all processes{host ? ` on ${host}` : ""}</a>
+</div>
+<ResourceView of={found}>
+  {#snippet children({ rows, most })}
+    <Panel title={group.name} about="by {event.name} time" {sql}>
+      {#if rows.length}
+        <Table label={group.name} {columns} {rows} key={(row) => text(row, "name")} order="-spent">
+          {#snippet row(row)}
+            <th scope="row">
+              {#if text(row, "name")}
+                <a href={link(row)}>{text(row, "name")}</a>
+              {:else}
+                <span class="quiet">Kernel, short-lived</span>
+              {/if}
+            </th>
+            <td class="roomy bar"><i style:width="{(number(row, 'spent') / most) * 100}%"></i></td>
+            <td class="number">{(isOnCpu ? percent : amount)(number(row, "rate") / 1e6)}</td>
+            <td class="number roomy">{number(row, isHosts ? "processes" : "hosts")}</td>
+          {/snippet}
+        </Table>
+      {:else}
+        <NoProfile event={event.key} />
+      {/if}
+    </Panel>
+  {/snippet}
+</ResourceView>
+
+<style>
+  .choices {
+    display: flex;
+    flex-wrap: wrap;
+    gap: 8px 12px;
+    margin-bottom: 12px;
+  }
+  th {
+    width: 40%;
+    max-width: 0;
+    overflow: hidden;
+    text-overflow: ellipsis;
+  }
+  .bar {
+    width: 40%;
+  }
+  i {
+    display: block;
+    min-width: 1px;
+    height: 8px;
+    border-radius: 2px;
+    background: var(--series-1);
+    opacity: 0.55;
+  }
+</style>

@@ -1,0 +1,113 @@
+/** Parsing and client-side filtering of the live request stream. */
+
+import { compile, holds, type Condition } from "../../shared/filter/filter";
+import type { Request } from "../requests";
+
+/** A request line from /v1/observe. */
+export interface Call {
+  /** End of the request, in Unix microseconds. */
+  time: number;
+  from: string;
+  to: string;
+  /** Addresses with ports. */
+  client: string;
+  server: string;
+  protocol: string;
+  request_type: string;
+  request_domain: string;
+  endpoint: string;
+  resource: string;
+  status: string;
+  code: number;
+  exception: string;
+  duration_us: number;
+  trace_id: string;
+  req_tcp_seq: number;
+  request_id: number;
+}
+
+/** A control line in the stream. */
+export interface Note {
+  dropped?: { node_id: number; requests: number };
+  missing?: { node_id: number; address: string; reason: string };
+  alive?: object;
+}
+
+const port = (address: string) => address.slice(address.lastIndexOf(":") + 1);
+const ip = (address: string) => address.slice(0, address.lastIndexOf(":")).replace(/^\[|\]$/g, "");
+
+/** Accessors by SQL tag. Tags without a side suffix yield both the client and the server value. */
+const VALUES: Record<string, (call: Call) => (string | number)[]> = {
+  auto_service: ({ from, to }) => [from, to],
+  auto_service_0: ({ from }) => [from],
+  auto_service_1: ({ to }) => [to],
+  ip: ({ client, server }) => [ip(client), ip(server)],
+  ip_0: ({ client }) => [ip(client)],
+  ip_1: ({ server }) => [ip(server)],
+  client_port: ({ client }) => [port(client)],
+  server_port: ({ server }) => [port(server)],
+  l7_protocol_str: ({ protocol }) => [protocol],
+  request_type: (call) => [call.request_type],
+  request_domain: (call) => [call.request_domain],
+  endpoint: ({ endpoint }) => [endpoint],
+  request_resource: ({ resource }) => [resource],
+  response_status_str: ({ status }) => [status],
+  response_code: ({ code }) => [code],
+  response_exception: ({ exception }) => [exception],
+  response_duration: (call) => [call.duration_us],
+  trace_id: (call) => [call.trace_id],
+};
+
+/** Compiles a filter to a predicate, and lists the terms that cannot be applied to live requests. */
+export function liveFilter(text: string): { fits: (call: Call) => boolean; ignored: string[] } {
+  const { conditions } = compile(text, "requests");
+  const known = conditions.filter(({ any }) => any.every(({ column }) => Object.hasOwn(VALUES, column)));
+  const fits = ({ any, isNegated }: Condition, call: Call) =>
+    any.some((one) => VALUES[one.column]!(call).some((found) => holds(one, `${found}`))) !== isNegated;
+  return {
+    fits: (call) => known.every((condition) => fits(condition, call)),
+    ignored: conditions.filter((condition) => !known.includes(condition)).map(({ text }) => text),
+  };
+}
+
+/** Key shared by all observations of a request; undefined if they cannot be correlated. */
+export const identity = ({ client, server, req_tcp_seq, request_id }: Call) =>
+  req_tcp_seq || request_id ? [client, server, req_tcp_seq, request_id].join() : undefined;
+
+/**
+ * Converts a streamed call to a list entry. Its row is not stored yet, so the ID encodes the lookup key,
+ * which the trace page resolves with `liveStatement`.
+ */
+export function liveRequest(call: Call): Request {
+  const start = call.time - call.duration_us;
+  return {
+    id: ["live", start, port(call.client), call.req_tcp_seq, call.request_id].join("-"),
+    start,
+    client: call.from,
+    server: call.to,
+    host: "",
+    protocol: call.protocol,
+    type: call.request_type,
+    domain: call.request_domain,
+    endpoint: call.endpoint,
+    resource: call.resource || call.endpoint,
+    status: call.status,
+    code: call.code,
+    duration: call.duration_us || null,
+    size: null,
+    exception: call.exception,
+    result: "",
+  };
+}
+
+/** Query for the stored row of a live request; undefined for other IDs. */
+export function liveStatement(id: string): string | undefined {
+  const found = /^live-(\d+)-(\d+)-(\d+)-(\d+)$/.exec(id);
+  if (!found) return undefined;
+  const [start = 0, port, sequence, request] = found.slice(1).map(Number);
+  const seconds = Math.floor(start / 1e6);
+  return `SELECT _id FROM l7_flow_log WHERE time >= ${seconds - 1} AND time <= ${seconds + 600}
+  AND start_time >= ${seconds - 1} AND start_time <= ${seconds + 2}
+  AND client_port = ${port} AND req_tcp_seq = ${sequence} AND request_id = ${request}
+ORDER BY observation_point DESC LIMIT 1`;
+}

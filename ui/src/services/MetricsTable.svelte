@@ -1,0 +1,99 @@
+<!-- Table of request rate, errors and latency per caller, endpoint or instance. -->
+<script lang="ts">
+  import { number, text, known, type Row } from "../shared/api/rows";
+  import type { Column } from "../shared/controls/table";
+  import Table from "../shared/controls/Table.svelte";
+  import { amount, duration, percent } from "../shared/format";
+  import { errorShare as errors } from "./service";
+  import { stateOf } from "./services";
+
+  interface Props {
+    label: string;
+    /** Must have the columns rate, requests, failed, server_failed, waiting, p50, p95 and p99. */
+    rows: Row[];
+    /** The name column. */
+    by: string;
+    /** Secondary column, shown next to the name. */
+    beside?: string;
+    link: (row: Row) => string;
+    /** Shown when there are no rows. */
+    nothing?: string;
+  }
+  let { label, rows, by, beside, link, nothing = "None in this time range" }: Props = $props();
+
+  const TONES: Record<string, string> = { failing: "bad", errors: "warn" };
+  const tone = (row: Row) =>
+    TONES[stateOf(errors(row), number(row, "server_failed") / Math.max(number(row, "requests"), 1))];
+  const PERCENTILES = { p50: "number roomy", p95: "number", p99: "number roomy" };
+  const pendingColumn: Column<Row> = {
+    key: "pending",
+    name: "Pending",
+    class: "number roomy",
+    title: "Peak number of requests waiting 10 s or more for a response",
+    by: (row) => number(row, "waiting"),
+  };
+  const pending = (row: Row) => number(row, "waiting");
+  const hasPending = $derived(rows.some((row) => pending(row) > 0));
+  const columns: Column<Row>[] = $derived([
+    { key: "name", name: "Name", by: (row) => text(row, by) },
+    { key: "rate", name: "Req/s", class: "number", by: (row) => number(row, "rate") },
+    {
+      key: "errors",
+      name: "Errors",
+      class: "number",
+      title: "Client errors, server errors and timeouts",
+      by: errors,
+    },
+    ...(hasPending ? [pendingColumn] : []),
+    ...Object.entries(PERCENTILES).map(([key, kind]) => ({
+      key,
+      name: key,
+      class: kind,
+      by: (row: Row) => known(row, key),
+    })),
+  ]);
+</script>
+
+{#if rows.length}
+  <Table
+    {label}
+    {columns}
+    {rows}
+    key={(row) => `${text(row, by)}\n${text(row, beside ?? "")}`}
+    order="-rate"
+    parameter="{by}-sort"
+    rowsShown={8}
+  >
+    {#snippet row(row)}
+      <th scope="row">
+        <a href={link(row)} title={text(row, by)}>{text(row, by) || "(unknown)"}</a>
+        {#if beside}<span class="quiet">{text(row, beside)}</span>{/if}
+      </th>
+      <td class="number">{amount(number(row, "rate"))}</td>
+      <td class={["number", tone(row)]}>{errors(row) ? percent(errors(row)) : "0"}</td>
+      {#if hasPending}<td class={["number roomy", { warn: pending(row) > 0 }]}>
+          {amount(pending(row))}
+        </td>{/if}
+      {#each Object.entries(PERCENTILES) as [key, kind] (key)}
+        <td class={[kind, { warn: number(row, key) >= 1e6 }]}>{duration(known(row, key) || null)}</td>
+      {/each}
+    {/snippet}
+  </Table>
+{:else}
+  <p class="quiet">{nothing}</p>
+{/if}
+
+<style>
+  th {
+    width: 99%;
+    max-width: 0;
+    overflow: hidden;
+    text-overflow: ellipsis;
+  }
+  p {
+    padding: 4px 14px 14px;
+  }
+  th .quiet {
+    margin-left: 6px;
+  }
+</style>

@@ -1,0 +1,313 @@
+<!-- Service page: health, requests, CPU and memory, callers, callees, endpoints, instances and logs. -->
+<script lang="ts">
+  import { processCharts } from "../hosts/usage";
+  import UsagePanel from "../hosts/UsagePanel.svelte";
+  import LogList from "../logs/LogList.svelte";
+  import * as logs from "../logs/logs";
+  import { query } from "../shared/api/client";
+  import { CONDITIONS } from "../shared/api/conditions";
+  import { diagnose } from "../shared/api/diagnosis";
+  import { createResource } from "../shared/api/resource.svelte";
+  import { number, text, known } from "../shared/api/rows";
+  import Chart from "../shared/charts/Chart.svelte";
+  import Health from "../shared/controls/Health.svelte";
+  import { term, withTerm } from "../shared/filter/filter";
+  import { withRates, withRatesByTime } from "../shared/filter/statement";
+  import { amount, duration, percent } from "../shared/format";
+  import Empty from "../shared/page/Empty.svelte";
+  import Heading from "../shared/page/Heading.svelte";
+  import Panel from "../shared/page/Panel.svelte";
+  import ResourceView from "../shared/page/ResourceView.svelte";
+  import { clock } from "../shared/state/clock.svelte";
+  import { serviceLink, view } from "../shared/state/view.svelte";
+  import Findings from "./Findings.svelte";
+  import MetricsTable from "./MetricsTable.svelte";
+  import * as service from "./service";
+  import { latencyAccuracy } from "./services";
+  import ServiceTags from "./ServiceTags.svelte";
+
+  const LOG_LINES = 10;
+
+  const name = view.subject;
+  const sql = $derived(service.statements(name, view.time, view.filter));
+
+  const diagnosis = createResource((signal) => diagnose(view.time, signal, name));
+  /** A pure client has none. */
+  const health = $derived(diagnosis.data?.services.find((it) => it.service === name));
+
+  /** Inbound requests, or outbound requests for a pure client. */
+  const byTime = (of: "timeSeries" | "latency") =>
+    createResource(async (signal) => {
+      const { served, sent } = sql;
+      const range = clock.settled(view.time);
+      const data = await query(served[of], signal);
+      const isServer = data.rows.some((row) => number(row, "requests") > 0);
+      const shown = isServer ? data : await query(sent[of], signal);
+      return {
+        ...withRatesByTime(shown, range),
+        sql: (isServer ? served : sent)[of],
+        direction: isServer ? "" : "outbound",
+      };
+    });
+  const timeSeries = byTime("timeSeries");
+  const latency = byTime("latency");
+  const figures = (sql: () => string) =>
+    createResource(async (signal) => {
+      const range = clock.settled(view.time);
+      return withRates(await query(sql(), signal), range);
+    });
+  const pending = createResource((signal) => query(sql.pending, signal));
+  const callers = figures(() => sql.callers);
+  const callees = figures(() => sql.callees);
+  const endpoints = figures(() => sql.endpoints);
+  const instances = figures(() => sql.instances);
+  const network = createResource((signal) => query(sql.network, signal));
+
+  const logFilter = $derived(withTerm(view.filter, term("service", name)));
+  const logsSql = $derived(logs.listStatement({ time: view.time, filter: logFilter }, LOG_LINES));
+  const latest = createResource(async (signal) => logs.records((await query(logsSql, signal)).rows));
+  const usage = $derived(
+    processCharts({ service: name }, "host, pod, process, systemd_unit", clock.range(view.time)),
+  );
+
+  const hasPending = $derived(pending.data?.rows.some((row) => number(row, "waiting") > 0));
+  /** The service neither received nor sent any requests. */
+  const isSilent = $derived(
+    !hasPending && timeSeries.data?.rows.every((row) => number(row, "requests") === 0),
+  );
+
+  const own = $derived(withTerm(view.filter, term("server", name)));
+  const requestsOf = (filter: string) => view.link("/requests", { filter });
+</script>
+
+<Heading title={name}>
+  {#if health}
+    {const condition = $derived(CONDITIONS[health.state])}
+    <span role="status" aria-label="Health" title={health.reason ?? condition.about}>
+      <Health state={condition.light} words="" />
+      {condition.name}
+    </span>
+  {/if}
+  <nav aria-label="More about {name}">
+    <a href={requestsOf(own)}>Requests</a>
+    <a href={view.link("/errors", { filter: own })}>Errors</a>
+    <a href={view.link("/logs", { filter: logFilter })}>Logs</a>
+    <a href={view.link("/map", { filter: term("service", name), selected: name })}>Map</a>
+    <a href={view.link(`/profiles/${encodeURIComponent(name)}`)}>Profile</a>
+  </nav>
+</Heading>
+<ServiceTags service={name} />
+<!-- If the charts fail too, their error messages are enough. -->
+{#if !timeSeries.failure && (diagnosis.data || diagnosis.failure)}
+  <ResourceView of={diagnosis}>
+    {#snippet children({ findings })}<Findings {findings} />{/snippet}
+  </ResourceView>
+{/if}
+
+{#if isSilent}
+  <div class="silent">
+    <Panel>
+      <Empty title="No requests for “{name}” in this time range">
+        <p><a href={view.link("/services")}>Show all services</a></p>
+      </Empty>
+    </Panel>
+  </div>
+{:else}
+  <div class="charts">
+    <Panel title="Requests" about="{timeSeries.data?.direction ?? ''} per second" sql={timeSeries.data?.sql}>
+      <ResourceView of={timeSeries}>
+        {#snippet children({ rows })}
+          <Chart
+            label="Requests per second"
+            times={rows.map((row) => number(row, "t"))}
+            series={[{ name: "requests/s", values: rows.map((row) => known(row, "rate")) }]}
+            format={amount}
+          />
+        {/snippet}
+      </ResourceView>
+    </Panel>
+    <Panel
+      title="Errors"
+      about="share of {timeSeries.data?.direction ?? ''} requests"
+      sql={timeSeries.data?.sql}
+    >
+      <ResourceView of={timeSeries}>
+        {#snippet children({ rows })}
+          <Chart
+            label="Error rate"
+            times={rows.map((row) => number(row, "t"))}
+            series={[
+              { name: "server, timeout", values: rows.map(service.serverErrors), color: "--bad" },
+              { name: "client", values: rows.map(service.clientErrors), color: "--warn" },
+            ]}
+            format={percent}
+          />
+        {/snippet}
+      </ResourceView>
+    </Panel>
+    <Panel
+      title="Latency"
+      about="{latency.data?.direction ?? ''} {latencyAccuracy(view.time)}"
+      sql={latency.data?.sql}
+    >
+      <ResourceView of={latency}>
+        {#snippet children({ rows })}
+          <Chart
+            label="Latency"
+            times={rows.map((row) => number(row, "t"))}
+            series={[
+              { name: "p99", values: rows.map((row) => known(row, "p99")), color: "--series-4" },
+              { name: "p95", color: "--series-1", values: rows.map((row) => known(row, "p95")) },
+              { name: "p50", values: rows.map((row) => known(row, "p50")), color: "--series-3" },
+            ]}
+            format={duration}
+          />
+        {/snippet}
+      </ResourceView>
+    </Panel>
+  </div>
+  <div class="charts">
+    {#each usage as chart (chart.title)}<UsagePanel {...chart} />{/each}
+    {#if hasPending}
+      <Panel title="Pending" about="requests waiting 10 s or more" sql={sql.pending}>
+        <ResourceView of={pending}>
+          {#snippet children({ rows })}
+            <Chart
+              label="Pending requests"
+              times={rows.map((row) => number(row, "t"))}
+              series={[
+                { name: "requests", values: rows.map((row) => known(row, "waiting")), color: "--warn" },
+              ]}
+              format={amount}
+            />
+          {/snippet}
+        </ResourceView>
+      </Panel>
+    {/if}
+  </div>
+
+  <div class="pairs">
+    <Panel title="Endpoints" sql={sql.endpoints}>
+      <ResourceView of={endpoints}>
+        {#snippet children({ rows })}
+          <MetricsTable
+            label="Endpoints"
+            {rows}
+            by="endpoint"
+            link={(row) => requestsOf(`${own} ${term("endpoint", text(row, "endpoint"))}`)}
+          />
+        {/snippet}
+      </ResourceView>
+    </Panel>
+    <Panel title="Instances" sql={sql.instances}>
+      <ResourceView of={instances}>
+        {#snippet children({ rows })}
+          <MetricsTable
+            label="Instances"
+            rows={rows.map((row) => ({ ...row, ...service.instance(row) }))}
+            by="instance"
+            beside="host"
+            link={(row) => requestsOf(`${own} ${text(row, "filter")}`)}
+          />
+        {/snippet}
+      </ResourceView>
+    </Panel>
+    <Panel title="Callers" sql={sql.callers}>
+      <ResourceView of={callers}>
+        {#snippet children({ rows })}
+          <MetricsTable
+            label="Callers"
+            {rows}
+            by="caller"
+            nothing="No callers in this time range"
+            link={(row) => serviceLink(text(row, "caller"))}
+          />
+        {/snippet}
+      </ResourceView>
+    </Panel>
+    <Panel title="Callees" sql={sql.callees}>
+      <ResourceView of={callees}>
+        {#snippet children({ rows })}
+          <MetricsTable
+            label="Callees"
+            {rows}
+            by="callee"
+            nothing="No callees in this time range"
+            link={(row) => serviceLink(text(row, "callee"))}
+          />
+        {/snippet}
+      </ResourceView>
+    </Panel>
+  </div>
+{/if}
+
+<div class="logs">
+  <Panel title="Logs" about="the latest lines" sql={logsSql}>
+    <ResourceView of={latest}>
+      {#snippet children(records)}
+        {#if records.length}
+          {#key logsSql}<LogList {records} page="/logs" />{/key}
+        {:else}
+          <p class="quiet">None in this time range</p>
+        {/if}
+      {/snippet}
+    </ResourceView>
+  </Panel>
+</div>
+
+<Panel title="Network" about="TCP connections to this service" sql={sql.network}>
+  <ResourceView of={network}>
+    {#snippet children({ rows })}
+      <dl>
+        {#each service.networkStats(rows[0]) as { name, value, title, isBad } (name)}
+          <div {title}>
+            <dt>{name}</dt>
+            <dd class={{ bad: isBad }}>{value}</dd>
+          </div>
+        {/each}
+      </dl>
+    {/snippet}
+  </ResourceView>
+</Panel>
+
+<style>
+  nav {
+    display: flex;
+    flex-wrap: wrap;
+    gap: 0 14px;
+  }
+  .logs p {
+    padding: 4px 14px 14px;
+  }
+  .logs,
+  .silent {
+    margin-bottom: 12px;
+  }
+  .charts,
+  .pairs {
+    display: grid;
+    grid-template-columns: repeat(auto-fit, minmax(min(100%, 310px), 1fr));
+    gap: 12px;
+    margin-bottom: 12px;
+  }
+  .pairs {
+    grid-template-columns: repeat(auto-fit, minmax(min(100%, 480px), 1fr));
+    align-items: start;
+  }
+  dl {
+    display: flex;
+    flex-wrap: wrap;
+    gap: 10px 36px;
+    margin: 0;
+    padding: 4px 14px 14px;
+  }
+  dt {
+    color: var(--quiet);
+    font-size: 12.5px;
+  }
+  dd {
+    margin: 0;
+    font-size: 17px;
+    font-weight: 550;
+  }
+</style>

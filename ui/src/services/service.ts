@@ -1,0 +1,120 @@
+/** Queries and network statistics for the service page. */
+
+import { number, text, known, type Row } from "../shared/api/rows";
+import { quoted, term } from "../shared/filter/filter";
+import { bucketSeconds, ERRORS, pendingIn, REQUESTS, source, where } from "../shared/filter/statement";
+import { amount, bytes, duration, percent } from "../shared/format";
+import type { Time } from "../shared/state/url";
+import { latencyTable, PERCENTILES } from "./services";
+
+const POINTS = 120;
+const ROWS_MAX = 200;
+/** Pending requests are sampled once per minute. */
+const PENDING_INTERVAL = 60;
+
+const P99 = "Percentile(rrt, 0.99) AS p99";
+
+/** Time series queries for requests and latency, for either the client or the server side. */
+function timeSeriesQueries(
+  where: string,
+  filter: string,
+  table: string,
+  bucket: number,
+): { timeSeries: string; latency: string } {
+  return {
+    timeSeries: `SELECT time(time, ${bucket}, 1, 0) AS t, Sum(request) AS requests,
+  Sum(client_error) AS client_errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts
+FROM ${source("application_map", filter)} ${where} GROUP BY t ORDER BY t`,
+    latency: `SELECT time(time, ${bucket}, 1, null) AS t, Sum(request) AS requests, ${PERCENTILES},
+  ${P99}
+FROM ${source(table, filter)} ${where} GROUP BY t ORDER BY t`,
+  };
+}
+
+export function statements(name: string, time: Time, filter: string) {
+  const own = (tag: string) => where(time, filter, `${tag} = ${quoted(name)}`);
+  const figures = `${REQUESTS}, ${ERRORS},
+  ${pendingIn(filter)} AS waiting, ${PERCENTILES}, ${P99}`;
+  const [byServer, byPair] = [source("application", filter), source("application_map", filter)];
+  const busiest = `HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${ROWS_MAX}`;
+  // One-minute buckets would be read from the minute table, which lags by up to 20 seconds.
+  const soon = "last" in time && time.last <= 3_600 ? "`application.1s`" : "application";
+  const [table, bucket] = [latencyTable(time), bucketSeconds(time, POINTS)];
+  return {
+    served: timeSeriesQueries(own("auto_service_1"), filter, table, bucket),
+    sent: timeSeriesQueries(own("auto_service_0"), filter, table, bucket),
+    pending: `SELECT time(time, ${Math.max(bucket, PENDING_INTERVAL)}, 1, 0) AS t,
+  ${pendingIn(filter)} AS waiting
+FROM ${source(soon, filter)} ${own("auto_service_1")} GROUP BY t ORDER BY t`,
+    callers: `SELECT auto_service_0 AS caller, ${figures}
+FROM ${byPair} ${own("auto_service_1")} GROUP BY caller ${busiest}`,
+    callees: `SELECT auto_service_1 AS callee, ${figures}
+FROM ${byPair} ${own("auto_service_0")} GROUP BY callee ${busiest}`,
+    endpoints: `SELECT endpoint, ${figures}
+FROM ${byServer} ${own("auto_service_1")} GROUP BY endpoint ${busiest}`,
+    instances: `SELECT host_1 AS machine, pod_1 AS pod_name, container_1 AS container_name, ip_1 AS address,
+  server_port, ${figures}
+FROM ${byServer} ${own("auto_service_1")}
+GROUP BY machine, pod_name, container_name, address, server_port ${busiest}`,
+    network: `SELECT Avg(byte) AS bytes, Sum(new_flow) AS connections, Avg(rtt) AS rtt,
+  Avg(retrans_ratio) AS retransmitted, Sum(syn_timeout) AS failed, Sum(client_reset) AS client_resets,
+  Sum(server_reset) AS server_resets
+FROM network ${where(time, "", `auto_service = ${quoted(name)}`)}`,
+  };
+}
+
+const share = (row: Row, errors: number) => errors / Math.max(number(row, "requests"), 1);
+
+/** For rows with the columns of `ERRORS`. */
+export const errorShare = (row: Row) => share(row, number(row, "failed"));
+
+/** A service's instance is a listening socket, because its worker processes and their IDs come and go. */
+export function instance(row: Row): { instance: string; host: string; filter: string } {
+  const [host = "", pod, container, ip = "", port = ""] = [
+    "machine",
+    "pod_name",
+    "container_name",
+    "address",
+    "server_port",
+  ].map((name) => text(row, name));
+  const address = port === "0" ? "Unix socket" : ip.includes(":") ? `[${ip}]:${port}` : `${ip}:${port}`;
+  const place = pod ? term("pod_1", pod) : host && term("host_1", host);
+  return {
+    instance: pod || container || address,
+    host: pod || container ? `${address} ${host}` : host,
+    filter: [place, port === "0" ? "" : term("ip_1", ip), term("port", port)].filter(Boolean).join(" "),
+  };
+}
+
+export const serverErrors = (row: Row) => share(row, number(row, "server_errors") + number(row, "timeouts"));
+export const clientErrors = (row: Row) => share(row, number(row, "client_errors"));
+
+/** TCP statistics, labeled for readers who are not TCP experts. */
+export function networkStats(row: Row | undefined) {
+  const connections = Math.max(number(row, "connections"), 1);
+  const count = (name: string, column: string, title: string) => ({
+    name,
+    title,
+    value: amount(number(row, column)),
+    isBad: number(row, column) / connections >= 0.01,
+  });
+  return [
+    { name: "Traffic", title: "Bytes per second", value: `${bytes(known(row, "bytes"))}/s`, isBad: false },
+    { name: "New connections", title: "", value: amount(number(row, "connections")), isBad: false },
+    {
+      name: "Connect time",
+      title: "Mean TCP handshake time",
+      value: duration(known(row, "rtt")),
+      isBad: false,
+    },
+    {
+      name: "Retransmissions",
+      title: "Share of packets that were retransmitted",
+      value: percent(known(row, "retransmitted")),
+      isBad: number(row, "retransmitted") >= 0.01,
+    },
+    count("Failed connections", "failed", "Connections that were never established"),
+    count("Client resets", "client_resets", "Connections reset by the client"),
+    count("Server resets", "server_resets", "Connections reset by the server"),
+  ];
+}

@@ -1,0 +1,42 @@
+import { expect, test } from "vitest";
+
+import type { Row } from "../shared/api/rows";
+import { services, stateOf } from "./services";
+
+const answer = (rows: Row[]) => ({ columns: [], rows, notes: [] });
+
+test("joins a service's totals, latency and time series", () => {
+  const figures = { auto_service: "shop", kind: "process", protocols: "HTTP,gRPC", instances: 2, first: 0 };
+  const [shop] = services(
+    [
+      answer([{ ...figures, requests: 1_000, errors: 20, server_errors: 10, timeouts: 10, waiting: 1 }]),
+      answer([{ auto_service_1: "shop", p50: 7, p95: 9 }]),
+      answer([0, 10, 20].map((t) => ({ t, auto_service: "shop", requests: t }))),
+      answer([{ auto_service_1: "shop", callers: "web,cron", callers_count: 5 }]),
+    ],
+    { from: 0, to: 100 },
+  );
+  expect(shop).toMatchObject({
+    name: "shop",
+    protocols: "HTTP, gRPC",
+    rate: 10,
+    errors: 0.03,
+    state: "errors",
+    hasPending: true,
+    p50: 7,
+    p95: 9,
+    callers: ["web", "cron"],
+    callersCount: 5,
+    timeSeries: [1, 2],
+  });
+});
+
+test.each([
+  [0, 0, "fine"],
+  [0.05, 0, "fine"],
+  [0.2, 0, "errors"],
+  [0.02, 0.02, "errors"],
+  [0.06, 0.06, "failing"],
+])("%s errors, %s of them the server's: %s", (errors, serverErrors, state) =>
+  expect(stateOf(errors, serverErrors)).toBe(state),
+);

@@ -1,0 +1,129 @@
+/** Queries for the service list, and processing of their results. */
+
+import type { State } from "../shared/api/conditions";
+import { known, number, text, type QueryResult, type Row } from "../shared/api/rows";
+import {
+  bucketSeconds,
+  pendingIn,
+  REQUESTS,
+  seconds,
+  source,
+  where,
+  withRates,
+  withRatesByTime,
+} from "../shared/filter/statement";
+import type { Time } from "../shared/state/url";
+
+export interface Service {
+  name: string;
+  /** For example "process", "pod_service" or "ip". */
+  kind: string;
+  protocols: string;
+  instances: number;
+  /** Requests per second. */
+  rate: number;
+  /** Fractions of all requests. */
+  errors: number;
+  serverErrors: number;
+  state: State;
+  /** Whether any request waited 10 s or more for a response. */
+  hasPending: boolean;
+  /** Microseconds; null if no request had a response. */
+  p50: number | null;
+  p95: number | null;
+  callers: string[];
+  callersCount: number;
+  /** Request rate per time bucket; only set for the busiest services. */
+  timeSeries: number[];
+}
+
+const SERVICES_MAX = 5_000;
+/** Maximum number of services with a sparkline. */
+const SPARKLINES_MAX = 300;
+const BUCKETS = 30;
+const EXACT_SECONDS_MAX = 3_600;
+
+/**
+ * Source table for latency percentiles. The request log is exact but too large for long ranges, which use the
+ * per-minute histograms instead (accurate to within 9 %).
+ */
+export const latencyTable = (time: Time) =>
+  seconds(time) <= EXACT_SECONDS_MAX ? "l7_flow_log" : "application_map";
+
+export const PERCENTILES = "Percentile(rrt, 0.5) AS p50, Percentile(rrt, 0.95) AS p95";
+
+/** Error margin of the percentiles; empty if they are exact. */
+export const latencyAccuracy = (time: Time) => (seconds(time) <= EXACT_SECONDS_MAX ? "" : "(± 9 %)");
+
+export function statements(time: Time, filter: string): [string, string, string, string] {
+  return [
+    `SELECT auto_service, Enum(auto_service_type) AS kind, TopK(l7_protocol_str, 3) AS protocols,
+  Uniq(auto_instance) AS instances, ${REQUESTS}, Sum(error) AS errors,
+  Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, ${pendingIn(filter)} AS waiting
+FROM ${source("application", filter)} ${where(time, filter)}
+GROUP BY auto_service, kind HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${SERVICES_MAX}`,
+    `SELECT auto_service_1, ${PERCENTILES}
+FROM ${source(latencyTable(time), filter)} ${where(time, filter)}
+GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`,
+    `SELECT time(time, ${bucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service, Sum(request) AS requests
+FROM ${source("application", filter)} ${where(time, filter)}
+GROUP BY t, auto_service ORDER BY t SLIMIT ${SPARKLINES_MAX}`,
+    // A separate query, because one with client tags reports the clients' latencies.
+    `SELECT auto_service_1, TopK(auto_service_0, 3) AS callers, Uniq(auto_service_0) AS callers_count
+FROM ${source("application_map", filter)} ${where(time, filter)}
+GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`,
+  ];
+}
+
+/** Server errors weigh more than client errors: a request for a missing page is not a service failure. */
+export function stateOf(errors: number, serverErrors: number): State {
+  if (serverErrors >= 0.05) return "failing";
+  return serverErrors >= 0.01 || errors >= 0.1 ? "errors" : "fine";
+}
+
+/** Joins the results of `statements`. `range` is the time range for which the data is complete. */
+export function services(
+  answers: [QueryResult, QueryResult, QueryResult, QueryResult],
+  range: { from: number; to: number },
+): Service[] {
+  const figures = withRates(answers[0], range);
+  const latencyOf = new Map(answers[1].rows.map((row) => [row.auto_service_1, row]));
+  const callersOf = new Map(answers[3].rows.map((row) => [row.auto_service_1, row]));
+  const seriesOf = Map.groupBy(
+    sinceFirst(withRatesByTime(answers[2], range).rows),
+    (row) => row.auto_service,
+  );
+  return figures.rows.map((row) => {
+    const delay = latencyOf.get(row.auto_service ?? null);
+    const callers = callersOf.get(row.auto_service ?? null);
+    const share = (value: number) => value / Math.max(number(row, "requests"), 1);
+    const errors = share(number(row, "errors") + number(row, "timeouts"));
+    const serverErrors = share(number(row, "server_errors") + number(row, "timeouts"));
+    return {
+      name: text(row, "auto_service"),
+      kind: text(row, "kind"),
+      protocols: text(row, "protocols").replaceAll(",", ", "),
+      instances: number(row, "instances"),
+      rate: number(row, "rate"),
+      errors,
+      serverErrors,
+      state: stateOf(errors, serverErrors),
+      hasPending: number(row, "waiting") > 0,
+      p50: known(delay, "p50"),
+      p95: known(delay, "p95"),
+      callers: text(callers, "callers").split(",").filter(Boolean),
+      callersCount: number(callers, "callers_count"),
+      timeSeries: (seriesOf.get(row.auto_service ?? null) ?? []).map((point) => number(point, "rate")),
+    };
+  });
+}
+
+/**
+ * Trims the time before the first request, when no agent was running. Keeps at least a third of the range.
+ */
+function sinceFirst(rows: Row[]): Row[] {
+  const first = rows.find((row) => number(row, "requests") > 0);
+  const latest = number(rows[Math.floor((rows.length * 2) / 3)], "t");
+  const from = Math.min(number(first, "t"), latest);
+  return rows.filter((row) => number(row, "t") >= from);
+}

@@ -1,0 +1,102 @@
+/**
+ * HTTP client for the node's API. Every call returns data or throws an ApiError that describes the problem
+ * and how to fix it. Any `notes` in a response are displayed with the data.
+ */
+
+import { clock } from "../state/clock.svelte";
+import { partial } from "./partial.svelte";
+import type { QueryResult, Value } from "./rows";
+import { token } from "./token.svelte";
+
+/** A failed API request. */
+export class ApiError extends Error {
+  constructor(
+    message: string,
+    readonly advice: string,
+    /** HTTP status; 0 if there was no response. */
+    readonly status = 0,
+  ) {
+    super(message);
+  }
+}
+
+/** Slightly longer than the node's own one-minute timeout. */
+const TIMEOUT_MS = 70_000;
+
+/** Runs an SQL query (see docs/sql.md). Time literals are interpreted in the browser's time zone. */
+export async function query(sql: string, signal?: AbortSignal): Promise<QueryResult> {
+  const timezone = Intl.DateTimeFormat().resolvedOptions().timeZone;
+  const body = new URLSearchParams({ sql, timezone });
+  const response = (await request("/v1/query/", { method: "POST", body, signal })) as {
+    DESCRIPTION: string;
+    result: { columns: string[]; values: Value[][] };
+    partial?: { message: string };
+  };
+  const { columns, values } = response.result;
+  const rows = values.map((row) => Object.fromEntries(columns.map((name, at) => [name, row[at] ?? null])));
+  // The banner shows that a result is partial.
+  const notes = response.DESCRIPTION.split("; ").filter((note) => note && note !== response.partial?.message);
+  return { columns, rows, notes };
+}
+
+/** Fetches a JSON endpoint. A node built without the UI lists its endpoints at `/`. */
+export async function get<T>(path: string, signal?: AbortSignal): Promise<T> {
+  return (await request(path, { signal })) as T;
+}
+
+/** Posts a JSON body. */
+export async function post<T>(path: string, value: unknown, signal?: AbortSignal): Promise<T> {
+  const headers = { "Content-Type": "application/json" };
+  return (await request(path, { method: "POST", headers, body: JSON.stringify(value), signal })) as T;
+}
+
+/** Sends an authenticated request and returns the raw response, for streaming. Throws ApiError on failure. */
+export async function open(path: string, options: RequestInit = {}): Promise<Response> {
+  let response;
+  try {
+    response = await fetch(path, { ...options, headers: { ...options.headers, ...token.header } });
+  } catch (error) {
+    if (options.signal?.aborted) throw error;
+    throw new ApiError("The node is unreachable.", "Check that it is running and that the network is up.");
+  }
+  clock.sync(response.headers.get("Date"));
+  if (response.ok) return response;
+  throw await failure(response);
+}
+
+async function request(path: string, options: RequestInit): Promise<unknown> {
+  const timeout = AbortSignal.timeout(TIMEOUT_MS);
+  const signal = options.signal ? AbortSignal.any([options.signal, timeout]) : timeout;
+  try {
+    const body: unknown = await (await open(path, { ...options, signal })).json();
+    partial.record(body);
+    return body;
+  } catch (error) {
+    if (error instanceof ApiError || !timeout.aborted) throw error;
+    throw new ApiError("The request timed out.", ADVICE[504]!, 504);
+  }
+}
+
+async function failure(response: Response): Promise<ApiError> {
+  const text = await response.text().catch(() => "");
+  const message = errorMessage(text) || `The node returned status ${response.status}.`;
+  if (response.status === 401) token.wanted = message;
+  return new ApiError(message, ADVICE[response.status] ?? "", response.status);
+}
+
+const ADVICE: Record<number, string> = {
+  401: "Enter a token.",
+  403: "Ask the cluster administrator for access.",
+  422: "Shorten the time range or narrow the filter.",
+  503: "Retrying automatically.",
+  504: "The store may be overloaded; see Cluster. If the time range is long, shorten it.",
+};
+
+function errorMessage(text: string): string {
+  try {
+    const { DESCRIPTION, error } = JSON.parse(text) as { DESCRIPTION?: string; error?: string };
+    return DESCRIPTION ?? error ?? "";
+  } catch {
+    return text.length < 300 ? text.trim() : "";
+  }
+}

@@ -1,0 +1,94 @@
+/** The node's diagnosis (docs/diagnosis.md): findings, service health and changes. */
+
+import { quoted } from "../filter/filter";
+import { where } from "../filter/statement";
+import { preferences } from "../state/preferences.svelte";
+import type { Time } from "../state/url";
+import { get, query } from "./client";
+import type { Condition } from "./conditions";
+import type { Row } from "./rows";
+
+export interface Finding {
+  summary: string;
+  service: string;
+  state: Condition;
+  affected: string[];
+  evidence: { text: string; link: string }[];
+}
+
+export interface Diagnosis {
+  time: number;
+  findings: Finding[];
+  /** The worst first. */
+  services: { service: string; state: Condition; reason?: string }[];
+  notes: string[];
+}
+
+export interface Change {
+  time: number;
+  kind: "out_of_memory" | "crash" | "signal" | "deployment" | "restart";
+  text: string;
+}
+
+/** The node remembers a dead service for this long. */
+const REMEMBERED_SECONDS = 86_400;
+const MISSING_MAX = 100;
+
+/** Diagnoses the end of a time range, for all services or for one. */
+export function diagnose(time: Time, signal: AbortSignal, service?: string): Promise<Diagnosis> {
+  const parameters = new URLSearchParams("to" in time ? { time: `${Math.ceil(time.to)}` } : {});
+  if (service) parameters.set("service", service);
+  if (preferences.zone === "local") {
+    parameters.set("timezone", Intl.DateTimeFormat().resolvedOptions().timeZone);
+  }
+  return get(`/v1/diagnosis?${parameters}`, signal);
+}
+
+/** The earlier calls (`client`, `server`) to the services in these conditions, which may have none now. */
+export async function formerCalls(
+  { time, services }: Diagnosis,
+  conditions: Condition[],
+  filter: string,
+  signal: AbortSignal,
+): Promise<Row[]> {
+  const names = services.filter(({ state }) => conditions.includes(state)).slice(0, MISSING_MAX);
+  if (!names.length) return [];
+  const servers = `auto_service_1 IN (${names.map(({ service }) => quoted(service)).join(", ")})`;
+  const sql = `SELECT auto_service_0 AS client, auto_service_1 AS server, Sum(request) AS requests
+FROM application_map ${where({ from: time - REMEMBERED_SECONDS, to: time }, filter, servers)}
+GROUP BY client, server ORDER BY requests DESC LIMIT ${10 * MISSING_MAX}`;
+  return (await query(sql, signal)).rows;
+}
+
+/** The services' health, and the calls to those that are down. Never fails: a map is useful without. */
+export async function healthForMap(time: Time, filter: string, signal: AbortSignal) {
+  try {
+    const diagnosis = await diagnose(time, signal);
+    return { services: diagnosis.services, dead: await formerCalls(diagnosis, ["down"], filter, signal) };
+  } catch {
+    return undefined;
+  }
+}
+
+/** Splits a sentence at its backticks. The parts at odd positions are code. */
+export const parts = (sentence: string) => sentence.split("`");
+
+let latest: { key: string; changes: Promise<Change[]> } | undefined;
+
+/** The changes of a service. The charts of a page share one request for each `version`. */
+export function changes(service: string, time: Time, now: number, version: string): Promise<Change[]> {
+  const key = JSON.stringify([service, time, version]);
+  if (latest?.key !== key) {
+    const { from, to } = "last" in time ? { from: now - time.last, to: now } : time;
+    const parameters = new URLSearchParams({
+      service,
+      from: `${Math.max(Math.floor(from), 0)}`,
+      to: `${Math.ceil(to)}`,
+    });
+    latest = {
+      key,
+      changes: get<{ changes: Change[] }>(`/v1/changes?${parameters}`).then((it) => it.changes),
+    };
+  }
+  return latest.changes;
+}

@@ -1,0 +1,19 @@
+/** The rows of an SQL result, and accessors for their values. */
+
+export type Value = string | number | null;
+export type Row = Record<string, Value>;
+
+export const text = (row: Row | undefined, name: string) => `${row?.[name] ?? ""}`;
+export const number = (row: Row | undefined, name: string) => Number(row?.[name] ?? 0);
+export const known = (row: Row | undefined, name: string) => {
+  const value = row?.[name];
+  return value === null || value === undefined ? null : Number(value);
+};
+
+/** Result rows, keyed by column name. */
+export interface QueryResult {
+  columns: string[];
+  rows: Row[];
+  /** Caveats for interpreting the result. */
+  notes: string[];
+}

@@ -1,0 +1,37 @@
+<!-- A value that adds itself to the filter when clicked. With `page`, it opens that page with the filter. -->
+<script lang="ts">
+  import type { Snippet } from "svelte";
+
+  import { view } from "../state/view.svelte";
+  import { term, withTerm } from "./filter";
+
+  interface Props {
+    tag: string;
+    value: string;
+    page?: string;
+    /** Shown instead of the value. */
+    children?: Snippet;
+  }
+  let { tag, value, page, children }: Props = $props();
+
+  const filter = $derived(withTerm(view.filter, term(tag, value)));
+</script>
+
+{#if value}
+  <a
+    href={page ? view.link(page, { filter }) : view.linkHere({ filter })}
+    title="Filter by {term(tag, value)}"
+  >
+    {#if children}{@render children()}{:else}{value}{/if}
+  </a>
+{/if}
+
+<style>
+  a {
+    color: inherit;
+  }
+  a:hover {
+    color: var(--accent);
+    text-decoration: underline dotted;
+  }
+</style>

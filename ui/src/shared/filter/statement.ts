@@ -1,0 +1,86 @@
+/** SQL fragments shared by all pages. See docs/sql.md for the language. */
+
+import type { QueryResult } from "../api/rows";
+import type { Time } from "../state/url";
+import { compile, conditions, type Scope } from "./filter";
+
+/** Builds a `WHERE` clause from the time range, the user's filter and extra conditions. */
+export const where = (time: Time, filter = "", ...more: string[]) =>
+  whereIn("services", time, filter, ...more);
+
+/** Like `where`, for lists of requests or log records, in which free text searches more. */
+export function whereIn(scope: Scope, time: Time, filter: string, ...more: string[]): string {
+  const range =
+    "last" in time
+      ? [`time > now() - ${time.last}`]
+      : [`time >= ${Math.floor(time.from)}`, `time <= ${Math.ceil(time.to)}`];
+  return `WHERE ${[...range, ...conditions(filter, scope), ...more].join(" AND ")}`;
+}
+
+/** Columns that the metrics tables lack. */
+const PER_REQUEST =
+  /^`?(response_|request_(?!domain)|attribute|trace_id|span_id|x_request_id|client_port|user_agent|version)/;
+
+const columns = (filter: string) =>
+  compile(filter, "services").conditions.flatMap(({ any }) => any.map(({ column }) => column));
+
+const needsRequestLog = (filter: string) => columns(filter).some((column) => PER_REQUEST.test(column));
+
+/** The given table of request metrics, or a more detailed one if the filter needs it. */
+export function source(table: string, filter: string): string {
+  if (needsRequestLog(filter)) return "l7_flow_log";
+  const hasClient = columns(filter).some((column) => /_0`?$/.test(column));
+  return hasClient ? table.replace(/\bapplication\b/, "application_map") : table;
+}
+
+/** Peak number of pending requests in a `source`. The request log has only requests that ended. */
+export const pendingIn = (filter: string) => (needsRequestLog(filter) ? "0 * Sum(request)" : "Max(pending)");
+
+/** Requests that failed for any reason. Every page that shows "Errors" means these. */
+export const ERRORS =
+  "Sum(error) + Sum(timeout) AS failed, Sum(server_error) + Sum(timeout) AS server_failed";
+
+const WIDTHS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1_800, 3_600, 7_200, 21_600, 43_200, 86_400];
+
+export const seconds = (time: Time) => ("last" in time ? time.last : time.to - time.from);
+
+/** Bucket width in seconds for a chart with at most `points` points. */
+export function bucketSeconds(time: Time, points: number): number {
+  const least = seconds(time) / points;
+  return WIDTHS.find((width) => width >= least) ?? 86_400;
+}
+
+/** Columns needed to compute rates. */
+export const REQUESTS = "Sum(request) AS requests, min(time) AS first";
+
+interface Range {
+  from: number;
+  to: number;
+}
+
+/** Minimum window for a rate, so that a single request does not produce a spike. */
+const RATE_SECONDS_MIN = 60;
+
+/**
+ * Adds `rate`, the per-second rate of the column `of`. Agents may have started partway through the range, so
+ * the window begins at the first row.
+ */
+export function withRates(answer: QueryResult, { from, to }: Range, of = "requests"): QueryResult {
+  const first = answer.rows.reduce((least, row) => Math.min(least, Number(row.first)), Infinity);
+  const covered = Math.min(Math.max(to - Math.max(from, first), RATE_SECONDS_MIN), to - from);
+  return { ...answer, rows: answer.rows.map((row) => ({ ...row, rate: Number(row[of]) / covered })) };
+}
+
+/**
+ * Adds `rate` to rows bucketed by `t`. The first and last buckets overlap the range only partly: they are
+ * prorated, or dropped if the overlap is small.
+ */
+export function withRatesByTime(answer: QueryResult, { from, to }: Range): QueryResult {
+  const times = [...new Set(answer.rows.map((row) => Number(row.t)))];
+  const width = times.length > 1 ? times[1]! - times[0]! : to - from;
+  const covered = (start: number) => Math.min(start + width, to) - Math.max(start, from);
+  const rows = answer.rows
+    .filter((row) => covered(Number(row.t)) >= width / 2)
+    .map((row) => ({ ...row, rate: Number(row.requests) / covered(Number(row.t)) }));
+  return { ...answer, rows };
+}

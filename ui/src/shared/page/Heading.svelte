@@ -1,0 +1,69 @@
+<!-- Page header: the title and the controls that pages.ts lists for the page. -->
+<script lang="ts">
+  import type { Snippet } from "svelte";
+
+  import { compile } from "../filter/filter";
+  import FilterBox from "../filter/FilterBox.svelte";
+  import FilterChips from "../filter/FilterChips.svelte";
+  import { view } from "../state/view.svelte";
+  import Origin from "./Origin.svelte";
+  import { pageAt } from "./pages";
+  import TimePicker from "./TimePicker.svelte";
+
+  /** `children` follow the title, and `controls` precede the time picker. */
+  let { title, children, controls }: { title: string; children?: Snippet; controls?: Snippet } = $props();
+  const scope = $derived(pageAt(view.page)?.scope ?? "services");
+  const problems = $derived(compile(view.filter, scope).problems);
+  const uses = $derived(pageAt(view.page)?.uses ?? []);
+</script>
+
+<svelte:head><title>{title} – MetaFlow</title></svelte:head>
+
+<Origin />
+<div class="heading">
+  <div class="title">
+    <h1 tabindex="-1">{title}</h1>
+    {@render children?.()}
+  </div>
+  {#if uses.includes("filter")}<FilterBox {scope} />{/if}
+  {@render controls?.()}
+  {#if uses.includes("time")}<TimePicker />{/if}
+  {#if uses.includes("filter") && view.filter}
+    <p class="chips">
+      <FilterChips />
+      {#each problems as problem, at (at)}<span class="warn" role="status">Ignoring {problem}.</span>{/each}
+    </p>
+  {/if}
+</div>
+
+<style>
+  .heading {
+    display: flex;
+    flex-wrap: wrap;
+    align-items: center;
+    gap: 8px 12px;
+    margin-bottom: var(--gap);
+  }
+  .title {
+    display: flex;
+    flex: 1;
+    flex-wrap: wrap;
+    align-items: baseline;
+    gap: 2px 12px;
+  }
+  .chips {
+    display: flex;
+    flex-basis: 100%;
+    flex-wrap: wrap;
+    align-items: center;
+    gap: 4px 8px;
+    min-width: 0;
+    font-size: 13px;
+    overflow-wrap: anywhere;
+  }
+  @media (max-width: 700px) {
+    .title {
+      flex-basis: 100%;
+    }
+  }
+</style>

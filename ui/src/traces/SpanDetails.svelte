@@ -1,0 +1,227 @@
+<!-- Details of one span, including how it was linked to its parent. -->
+<script lang="ts">
+  import { requestTitle } from "../requests/requests";
+  import { query } from "../shared/api/client";
+  import { createResource } from "../shared/api/resource.svelte";
+  import { known, text, type Row } from "../shared/api/rows";
+  import Copy from "../shared/controls/Copy.svelte";
+  import { term } from "../shared/filter/filter";
+  import Value from "../shared/filter/Value.svelte";
+  import { bytes, dateTime, duration, offset } from "../shared/format";
+  import { preferences } from "../shared/state/preferences.svelte";
+  import { serviceLink, view } from "../shared/state/view.svelte";
+  import SpanLinks from "./SpanLinks.svelte";
+  import {
+    attributes,
+    EXTRAS,
+    extrasStatement,
+    REASONS,
+    serverObservation,
+    serverTime,
+    type Span,
+  } from "./trace";
+
+  interface Props {
+    span: Span;
+    /** Start of the trace, in Unix microseconds. */
+    start: number;
+    /** Self time on the critical path, in microseconds. */
+    own: number;
+  }
+  let { span, start, own }: Props = $props();
+
+  const first = $derived(span.hops[0]!.row);
+  const best = $derived(serverObservation(span)?.row ?? span.hops.at(-1)!.row);
+  const reason = $derived(REASONS[span.reason]);
+  // Additional tags are fetched on demand.
+  const more = createResource(
+    (signal) => query(extrasStatement(serverObservation(span) ?? span.hops[0]!), signal),
+    {
+      live: false,
+    },
+  );
+  const extra = $derived(more.data?.rows[0]);
+
+  const server = $derived(serverTime(span));
+  const transit = $derived(span.end - span.start - (server.to - server.from));
+
+  const times = $derived([
+    ["Start", offset(span.start - start)],
+    ["Duration", duration(span.end - span.start)],
+    ["Self time", duration(own)],
+    ...(transit > 0 ? [["Network and client", duration(transit)]] : []),
+  ]);
+
+  type Fields = [name: string, value: string, tag?: string][];
+  const filled = (fields: Fields) => fields.filter(([, value]) => value && value !== "0" && value !== "–");
+
+  /** Fields for the client or server side of the connection. */
+  function end(side: 0 | 1, port: string): Fields {
+    const ip = text(first, `ip_${side}`);
+    const pid = text(side ? best : first, `pid_${side}`);
+    const tags: Fields = EXTRAS.map(([tag, name]) => [name, text(extra, `${tag}_${side}`), `${tag}_${side}`]);
+    return filled([
+      // An application's span may have no address.
+      ["Address", ip === "::" ? "" : ip.includes(":") ? `[${ip}]:${port}` : `${ip}:${port}`],
+      ["PID", pid, `pid_${side}`],
+      ...tags,
+    ]);
+  }
+
+  const request = $derived(
+    filled([
+      ["Protocol", `${span.protocol} ${text(extra, "version")}`.trim()],
+      ["Domain", text(best, "request_domain"), "domain"],
+      ["Endpoint", span.endpoint, "endpoint"],
+      ["User agent", text(extra, "user_agent"), "user_agent"],
+      ["Request size", bytes(known(extra, "request_length"))],
+      ["Status", `${span.code || ""} ${span.status}`.trim()],
+      ["Error", text(best, "response_exception"), "exception"],
+      ["Result", text(extra, "response_result")],
+      ["Response size", bytes(known(extra, "response_length"))],
+      ["Trace ID", text(best, "trace_id"), "trace"],
+      ["Span ID", text(best, "span_id")],
+      ["Parent span ID", text(best, "parent_span_id")],
+      ["X-Request-ID", text(best, "x_request_id_0") || text(best, "x_request_id_1")],
+      ["Time", dateTime(span.start / 1e6, preferences.zone)],
+    ]),
+  );
+
+  const alike = $derived(
+    [term("server", text(best, "auto_service_1")), span.endpoint && term("endpoint", span.endpoint)]
+      .filter(Boolean)
+      .join(" "),
+  );
+  const facts = $derived<Fields>(
+    attributes(span).map(([key, value]) => [
+      key,
+      value,
+      /^[\w./-]+$/.test(key) && value.length <= 200 ? `attribute.${key}` : undefined,
+    ]),
+  );
+  const rows = (): Row[] => span.hops.map(({ row }) => row);
+</script>
+
+{#snippet list(fields: Fields)}
+  <dl>
+    {#each fields as [name, value, tag] (name)}
+      <dt>
+        {#each name.split(/(?<=\.)/) as part, at (at)}{part}<wbr />{/each}
+      </dt>
+      <dd>
+        {#if tag}<Value {tag} {value} page="/requests" />{:else}{value}{/if}
+      </dd>
+    {/each}
+  </dl>
+{/snippet}
+
+<div class="details">
+  <p class="what">{requestTitle(span) || span.protocol}</p>
+  <dl class="times">
+    {#each times as [name, value] (name)}
+      <div>
+        <dt>{name}</dt>
+        <dd>{value}</dd>
+      </div>
+    {/each}
+  </dl>
+  <SpanLinks {span} />
+  <p class="links">
+    <a href={view.link("/requests", { filter: alike })}>Similar requests</a>
+    {#if span.children.length}
+      <a href={view.linkHere({ below: span.id })}>Focus on subtree</a>
+    {/if}
+  </p>
+  {#if reason}
+    <p class={["reason", { guess: reason.isHeuristic }]}>
+      {#if reason.isHeuristic}<b>Heuristic link.</b>{/if}
+      {reason.why}
+    </p>
+  {/if}
+  <h3>Request</h3>
+  {@render list(request)}
+  {#if facts.length}
+    <h3>Attributes</h3>
+    {@render list(facts)}
+  {/if}
+  <h3>Client: <a href={serviceLink(text(first, "auto_service_0"))}>{text(first, "auto_service_0")}</a></h3>
+  {@render list(end(0, text(first, "client_port")))}
+  <h3>Server: <a href={serviceLink(text(best, "auto_service_1"))}>{text(best, "auto_service_1")}</a></h3>
+  {@render list(end(1, text(first, "server_port")))}
+  <h3>Observation points</h3>
+  <dl>
+    {#each span.hops as { place, row, start: begin, end } (text(row, "_id"))}
+      <dt>{place}</dt>
+      <dd>{duration(end - begin)} <span class="quiet">from {offset(begin - start)}</span></dd>
+    {/each}
+  </dl>
+  <p>
+    <Copy
+      forms={[
+        { name: "JSON", text: () => JSON.stringify(rows(), null, 2) },
+        { name: "ID", text: () => span.id },
+      ]}
+    />
+  </p>
+</div>
+
+<style>
+  .details {
+    display: grid;
+    gap: 10px;
+    padding: 2px 14px 14px;
+  }
+  .what {
+    overflow: auto;
+    max-height: 140px;
+    font-weight: 600;
+    overflow-wrap: anywhere;
+    white-space: pre-wrap;
+  }
+  .links {
+    display: flex;
+    flex-wrap: wrap;
+    gap: 2px 14px;
+  }
+  .reason {
+    padding: 8px 11px;
+    border-radius: 6px;
+    background: var(--raised);
+    font-size: 13px;
+  }
+  .guess {
+    background: var(--warn-ground);
+  }
+  h3 {
+    margin-top: 4px;
+    font-size: 13px;
+  }
+  /* Color alone does not distinguish a link from adjacent text. */
+  h3 a {
+    text-decoration: underline;
+  }
+  dl {
+    display: grid;
+    grid-template-columns: 128px minmax(0, 1fr);
+    gap: 3px 10px;
+    margin: 0;
+    font-size: 13px;
+  }
+  dt {
+    color: var(--quiet);
+    overflow-wrap: anywhere;
+  }
+  dd {
+    margin: 0;
+    overflow-wrap: anywhere;
+  }
+  .times {
+    display: flex;
+    flex-wrap: wrap;
+    gap: 4px 18px;
+  }
+  .times dd {
+    font-size: 16px;
+    font-weight: 550;
+  }
+</style>
