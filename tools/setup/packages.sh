@@ -29,7 +29,7 @@ planned_packages() {
 
 # Lists the links that start a service at boot.
 boot_links() {
-    { find /etc/systemd/system/*.wants /etc/rc2.d/S* -type l 2>/dev/null || true; } | sort
+    { find /etc/systemd/system/*.wants /etc/rc[S2].d/S* -type l 2>/dev/null || true; } | sort
 }
 
 # Runs as root. Debian's packages start and enable their services: a policy prevents the first, and the
@@ -46,7 +46,7 @@ install_without_services() {
         apt-get install -y --no-install-recommends -o DPkg::Lock::Timeout=120 "$@" || status=$?
     for link in $(comm -13 <(echo "$before") <(boot_links)); do
         case $link in
-            /etc/rc2.d/*) update-rc.d "${link#/etc/rc2.d/S??}" disable ;;
+            /etc/rc?.d/*) update-rc.d "${link#/etc/rc?.d/S??}" disable ;;
             *) rm -f "$link" ;;
         esac
     done
