@@ -13,8 +13,7 @@
 //!   bound conflicts with zone diversity, which matters more.
 //! * A node that has not been ready for long enough is skipped if there is an alternative; see [`view`].
 //!
-//! `bench/placement.md` measures balance and movement. Membership, and what a node does with its shards, are
-//! not covered here.
+//! Membership, and what a node does with its shards, are not covered here.
 
 mod assign;
 mod explain;
