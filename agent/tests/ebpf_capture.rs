@@ -10,12 +10,10 @@ mod go;
 mod grpc;
 #[path = "ebpf_capture/guarded.rs"]
 mod guarded;
-#[path = "ebpf_capture/ladder.rs"]
-mod ladder;
+#[path = "ebpf_capture/hook_modes.rs"]
+mod hook_modes;
 #[path = "ebpf_capture/long_transfers.rs"]
 mod long_transfers;
-#[path = "../../cluster-tests/src/process/port.rs"]
-mod port;
 #[path = "ebpf_capture/programs.rs"]
 mod programs;
 #[path = "ebpf_capture/roots.rs"]
@@ -37,13 +35,13 @@ use std::collections::{HashMap, HashSet};
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, TcpListener, TcpStream};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use metaflow_agent::ebpf::loader::{self, Settings};
 use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_agent::endpoints::FlowEndpoints;
 use metaflow_schema::enums::ObservationPoint;
-use port::free_port;
+use metaflow_testkit::{free_port, holds_within, rerun};
 use watch::{TestProcess, Watch};
 
 const REQUEST: &[u8] = b"GET /live HTTP/1.1\r\nHost: lo\r\n\r\n";
@@ -51,19 +49,6 @@ const RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
 
 /// Environment variable that is set when a test re-executes itself in a child process.
 const CHILD_ENV: &str = "METAFLOW_TEST_INSIDE";
-
-/// Reruns a test in its own network namespace, so that unread packets from other tests cannot fill the
-/// buffers. Returns true inside the rerun.
-fn in_a_namespace(test: &str) -> bool {
-    if std::env::var_os(CHILD_ENV).is_some() {
-        return true;
-    }
-    let script = "ip link set lo up && exec \"$0\" --exact \"$1\" --nocapture";
-    let mut command = Command::new("unshare");
-    command.args(["-n", "sh", "-c", script]).arg(std::env::current_exe().unwrap()).arg(test);
-    assert!(command.env(CHILD_ENV, "1").status().unwrap().success());
-    false
-}
 
 /// Sends requests over one connection. Both sides run in a child process, because the agent does not observe
 /// itself.
@@ -124,14 +109,14 @@ class Quiet(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     def log_message(self, *arguments):
         pass
-    def answer(self, body):
+    def reply(self, body):
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 class Backend(Quiet):
     def do_GET(self):
-        self.answer(b"backend")
+        self.reply(b"backend")
 class Front(Quiet):
     def do_GET(self):
         for part in "ab":
@@ -139,17 +124,17 @@ class Front(Quiet):
             connection.request("GET", self.path + part)
             connection.getresponse().read()
             connection.close()
-        self.answer(b"front")
+        self.reply(b"front")
 backend, front = [Server(("127.0.0.1", 0), handler) for handler in (Backend, Front)]
 for server in (backend, front):
     threading.Thread(target=server.serve_forever, daemon=True).start()
-def ask(client):
+def send_requests(client):
     connection = http.client.HTTPConnection("127.0.0.1", front.server_port)
     for number in range(int(sys.argv[2])):
         connection.request("GET", f"/{client}-{number}")
         connection.getresponse().read()
     connection.close()
-clients = [threading.Thread(target=ask, args=(client,)) for client in range(int(sys.argv[1]))]
+clients = [threading.Thread(target=send_requests, args=(client,)) for client in range(int(sys.argv[1]))]
 [client.start() for client in clients]
 [client.join() for client in clients]
 print(front.server_port, backend.server_port)
@@ -218,11 +203,7 @@ fn a_killed_agent_leaves_no_program_in_the_kernel_as_root() {
             std::thread::park_timeout(Duration::from_millis(5));
         }
     }
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command
-        .args(["--exact", "a_killed_agent_leaves_no_program_in_the_kernel_as_root", "--nocapture"])
-        .env(CHILD_ENV, "1");
-    let mut child = TestProcess::start(&mut command);
+    let mut child = TestProcess::start(rerun::this_test().env(CHILD_ENV, "1"));
     let line = loop {
         let line = child.line();
         if let Some(ids) = line.split("loaded ").nth(1) {
@@ -234,9 +215,6 @@ fn a_killed_agent_leaves_no_program_in_the_kernel_as_root() {
     assert!(ids.iter().all(|id| loader::loaded_program_ids().contains(id)));
     assert_eq!(loader::holder(ids[0]), Some(child.id()));
     drop(child);
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while ids.iter().any(|id| loader::loaded_program_ids().contains(id)) {
-        assert!(Instant::now() < deadline, "{ids:?}");
-        std::thread::park_timeout(Duration::from_millis(20));
-    }
+    let are_unloaded = || !loader::loaded_program_ids().iter().any(|id| ids.contains(id));
+    assert!(holds_within(Duration::from_secs(30), are_unloaded), "{ids:?}");
 }

@@ -18,7 +18,8 @@ use metaflow_agent::ebpf::host_events::LifecycleRow;
 use metaflow_agent::ebpf::loader::host::EventSettings;
 use metaflow_agent::ebpf::loader::loaded_program_ids;
 use metaflow_agent::profiling::Row;
-use watch::{EventCollector, Program, StackCollector, compile, until};
+use metaflow_testkit::holds_within;
+use watch::{EventCollector, Program, StackCollector, TEST_TIMEOUT, compile};
 
 fn micros(rows: &[Row], part: &str) -> u64 {
     rows.iter().filter(|row| row.folded.contains(part)).map(|row| row.value).sum()
@@ -48,7 +49,7 @@ fn busy_program_is_symbolized_and_timed_as_root() {
     drop(sampled);
     let left = || loaded_program_ids().into_iter().filter(|id| ids.contains(id)).count();
     // The kernel releases the program shortly after its timer.
-    until("programs stay in the kernel", || left() == 0);
+    assert!(holds_within(TEST_TIMEOUT, || left() == 0), "programs stay in the kernel");
 }
 
 #[test]
@@ -62,7 +63,7 @@ fn sampling_timer_can_be_stopped_and_restarted_as_root() {
     sampled.samples();
     // Twenty timer ticks.
     let started = Instant::now();
-    until("time stands still", || started.elapsed().as_millis() >= 200);
+    assert!(holds_within(TEST_TIMEOUT, || started.elapsed().as_millis() >= 200));
     assert_eq!(sampled.samples(), 0);
     sampled.set_clock(true);
     sampled.until(busy.id(), |rows| !rows.is_empty());

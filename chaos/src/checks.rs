@@ -18,7 +18,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use metaflow_cluster_tests::{Value, ledger::LedgerAgent, process::Node, wait_for};
+use metaflow_cluster_tests::ledger::LedgerAgent;
+use metaflow_testkit::{Node, wait_for};
+use serde_json::Value;
 
 use crate::{agent::Agent, check_ledger};
 
@@ -42,8 +44,7 @@ pub struct Observer {
 impl Observer {
     pub fn new(nodes: &[Node], timeout: Duration) -> Result<Self> {
         // Use a new connection for each request, because an old one may be stuck after a network cut.
-        let http =
-            metaflow_tls::http::builder().timeout(timeout).no_proxy().pool_max_idle_per_host(0).build()?;
+        let http = nodes[0].http_builder()?.timeout(timeout).pool_max_idle_per_host(0).build()?;
         Ok(Self { http, urls: nodes.iter().map(Node::http_url).collect() })
     }
 
@@ -199,6 +200,18 @@ pub async fn check_end(nodes: &[Node], ledgers: &Ledgers<'_>) -> Result<()> {
     .await
 }
 
+/// Checks I9 once the agents have stopped sending: the nodes release all memory.
+pub async fn check_memory_released(node: &Node, nodes: usize) -> Result<()> {
+    wait_for("I9: nodes to release all memory", SETTLE_TIMEOUT, async || {
+        let status = node.get("/v1/cluster/status").await?;
+        let statuses = status["nodes"].as_array().into_iter().flatten().map(|node| &node["status"]);
+        let released = statuses.filter(|own| own["memory_used_bytes"] == 0 && own["wal_bytes"] == 0);
+        ensure!(released.count() == nodes, "{status}");
+        Ok(())
+    })
+    .await
+}
+
 /// Number of stored rows for each batch of an agent.
 async fn batches_of(node: &Node, agent: &str) -> Result<BTreeMap<u64, u64>> {
     let sql = format!(
@@ -244,8 +257,8 @@ async fn check_rows(node: &Node, observer: &Observer, ledgers: &Ledgers<'_>) -> 
         let (found, made) = (stored.len(), agent.batches as usize);
         if found != made {
             let missing = agent.seqs().find(|seq| !stored.contains_key(seq)).unwrap_or_default();
-            let namespace = locate_batch(observer, name, missing).await;
-            bail!("I5: {found} of {made} batches of {name} are stored; {namespace}");
+            let location = locate_batch(observer, name, missing).await;
+            bail!("I5: {found} of {made} batches of {name} are stored; {location}");
         }
         for (domain, count) in &agent.domains {
             *domains.entry(domain.clone()).or_default() += count;
@@ -287,8 +300,8 @@ async fn check_no_duplicates(
 ) -> Result<()> {
     let rows = u64::from(ledgers.rows_per_batch);
     let Some((seq, found)) = stored.iter().find(|(_, found)| **found != rows) else { return Ok(()) };
-    let namespace = locate_batch(observer, agent, *seq).await;
-    bail!("I6: batch {seq:#x} of {agent} has {found} rows in ClickHouse instead of {rows}; {namespace}")
+    let location = locate_batch(observer, agent, *seq).await;
+    bail!("I6: batch {seq:#x} of {agent} has {found} rows in ClickHouse instead of {rows}; {location}")
 }
 
 /// Checks that filtering by a tag value finds as many rows as grouping did.

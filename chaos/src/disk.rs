@@ -9,8 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-
-use metaflow_cluster_tests::network;
+use metaflow_testkit::network;
 
 const PREFIX: &str = "metaflow-test-";
 

@@ -2,12 +2,12 @@
 //! the data is checked.
 //!
 //! `run` executes a random schedule of faults (`plan`) against a cluster of real processes, each in its own
-//! network namespace (`network`, `test_cluster`), and checks the invariants (`checks`). `traffic` does
+//! network namespace (`test_cluster`), and checks the invariants (`checks`). `traffic` does
 //! the same with regions, real agents and real HTTP requests. `./dev chaos` does many runs of both kinds.
 //! The other tests each inject one kind of fault.
 //!
 //! Every schedule comes from a printed seed, so that a failure can be reproduced by setting `METAFLOW_SEED`.
-//! The code that starts and queries processes is in `metaflow-cluster-tests`.
+//! The code that starts and queries processes is in `metaflow-testkit`.
 
 pub mod agent;
 pub mod checks;
@@ -23,44 +23,8 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use metaflow_cluster_tests::{
-    ledger::LedgerAgent,
-    process::{Node, number},
-};
-
-/// A small seeded random number generator: splitmix64 (Steele, Lea, Flood 2014).
-#[derive(Debug)]
-pub struct SeededRandom {
-    state: u64,
-}
-
-impl SeededRandom {
-    /// Takes the seed from `METAFLOW_SEED` if it is set, otherwise uses `default`.
-    pub fn new(default: u64) -> Self {
-        let seed = std::env::var("METAFLOW_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(default);
-        eprintln!("seed {seed}: set METAFLOW_SEED={seed} to reproduce this schedule");
-        Self::with_seed(seed)
-    }
-
-    /// Uses this seed regardless of `METAFLOW_SEED`.
-    pub fn with_seed(seed: u64) -> Self {
-        Self { state: seed }
-    }
-
-    /// A random index below `count`.
-    pub fn index(&mut self, count: usize) -> usize {
-        usize::try_from(self.between(0..count as u64)).unwrap_or(0)
-    }
-
-    /// A random number in `range`.
-    pub fn between(&mut self, range: std::ops::Range<u64>) -> u64 {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.state;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        range.start + (mixed ^ (mixed >> 31)) % (range.end - range.start)
-    }
-}
+use metaflow_cluster_tests::ledger::LedgerAgent;
+use metaflow_testkit::{Node, number};
 
 /// The real current time for rows, since old rows would be deleted by their table's TTL.
 #[expect(clippy::disallowed_methods, reason = "tests have no injected clock")]
@@ -86,7 +50,7 @@ pub async fn stored_batches(
     Ok(rows.iter().map(|row| (parse_u64(&row[0]), cell(row, 1))).collect())
 }
 
-fn parse_u64(cell: &metaflow_cluster_tests::Value) -> u64 {
+fn parse_u64(cell: &serde_json::Value) -> u64 {
     cell.as_u64().or_else(|| cell.as_str().and_then(|text| text.parse().ok())).unwrap_or(0)
 }
 

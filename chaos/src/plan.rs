@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::SeededRandom;
+use metaflow_testkit::Random;
 
 /// Size and duration of a run.
 #[derive(Debug, Clone, Copy)]
@@ -45,6 +45,8 @@ pub enum Fault {
     OneWay { from: usize, to: usize },
     /// One group of agents cannot reach a node.
     AgentsCut { agents: usize, node: usize },
+    /// A node receives the batches of one group of agents, but its responses are dropped.
+    AcksLost { agents: usize, node: usize },
     /// A node and the ClickHouse server cannot reach each other.
     StoreCut { node: usize },
     /// A region's ClickHouse server is paused with SIGSTOP.
@@ -73,7 +75,8 @@ pub enum Fault {
     AgentKill { host: usize },
     /// The regions are partitioned. Unless `requests_too`, hosts still reach each other by another route.
     WanCut { requests_too: bool },
-    /// Packets between the regions take this long in each direction.
+    /// Packets between the regions take this long in each direction. With one region, this applies to the
+    /// packets of the last node.
     WanDelay { milliseconds: u64 },
 }
 
@@ -88,6 +91,7 @@ impl Fault {
             Self::Split { .. } => "split",
             Self::OneWay { .. } => "one way",
             Self::AgentsCut { .. } => "agents cut",
+            Self::AcksLost { .. } => "acks lost",
             Self::StoreCut { .. } => "store cut",
             Self::StoreStop { .. } => "store stopped",
             Self::StoreKill { .. } => "store killed",
@@ -143,6 +147,7 @@ impl Fault {
             | Self::Split { .. }
             | Self::OneWay { .. }
             | Self::AgentsCut { .. }
+            | Self::AcksLost { .. }
             | Self::StoreCut { .. }
             | Self::Unheard { .. }
             | Self::HostCut { .. }
@@ -167,8 +172,8 @@ enum ExclusiveResource {
 /// A fault with its start and end times, relative to the start of the run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    pub begins_ms: u64,
-    pub ends_ms: u64,
+    pub start_ms: u64,
+    pub end_ms: u64,
     pub fault: Fault,
 }
 
@@ -179,6 +184,8 @@ pub struct Plan {
     pub agents: u32,
     pub hosts: usize,
     pub regions: usize,
+    /// Whether synthetic agents and nodes authenticate each other with certificates.
+    pub mutual_tls: bool,
     /// Sorted by start time.
     pub steps: Vec<Step>,
 }
@@ -197,15 +204,15 @@ pub const AGENT_GROUPS: usize = 2;
 
 /// Generates the schedule for a seed.
 pub fn plan(seed: u64, size: Size) -> Plan {
-    let mut random = SeededRandom::with_seed(seed);
+    let mut random = Random::new(seed);
     let mut steps: Vec<Step> = Vec::new();
     let Size { nodes, agents, hosts, regions, faults_ms, fault_ms_max } = size;
-    let mut begins_ms = 0;
+    let mut start_ms = 0;
     loop {
-        begins_ms += random.between(100..if hosts == 0 { 2_500 } else { fault_ms_max / 2 });
-        let ends_ms = begins_ms + random.between(500..fault_ms_max);
-        if ends_ms > faults_ms {
-            return Plan { seed, nodes, agents, hosts, regions, steps };
+        start_ms += random.within(100..if hosts == 0 { 2_500 } else { fault_ms_max / 2 });
+        let end_ms = start_ms + random.within(500..fault_ms_max);
+        if end_ms > faults_ms {
+            return Plan { seed, nodes, agents, hosts, regions, mutual_tls: false, steps };
         }
         let fault = if hosts == 0 {
             random_fault(&mut random, nodes)
@@ -216,17 +223,17 @@ pub fn plan(seed: u64, size: Size) -> Plan {
         let is_free = need.is_none()
             || steps
                 .iter()
-                .all(|other| other.ends_ms + 500 < begins_ms || other.fault.exclusive_resource() != need);
+                .all(|other| other.end_ms + 500 < start_ms || other.fault.exclusive_resource() != need);
         if is_free {
-            steps.push(Step { begins_ms, ends_ms, fault });
+            steps.push(Step { start_ms, end_ms, fault });
         }
     }
 }
 
-fn random_fault(random: &mut SeededRandom, nodes: usize) -> Fault {
+fn random_fault(random: &mut Random, nodes: usize) -> Fault {
     let node = random.index(nodes);
     let other = (node + 1 + random.index(nodes - 1)) % nodes;
-    match random.between(0..15) {
+    match random.below(15) {
         0 | 1 => Fault::Kill { node },
         2 | 3 => Fault::Stop { node },
         4 => Fault::Isolate { node },
@@ -235,20 +242,20 @@ fn random_fault(random: &mut SeededRandom, nodes: usize) -> Fault {
         8 => Fault::AgentsCut { agents: random.index(AGENT_GROUPS), node },
         9 => Fault::DiskFull { node },
         10 => {
-            let seconds = i64::try_from(random.between(5..7_200)).unwrap_or(0);
-            Fault::Clock { node, seconds: if random.between(0..2) == 0 { -seconds } else { seconds } }
+            let seconds = i64::try_from(random.within(5..7_200)).unwrap_or(0);
+            Fault::Clock { node, seconds: if random.below(2) == 0 { -seconds } else { seconds } }
         }
         11 => Fault::StoreStop { region: 0 },
         12 => Fault::StoreKill { region: 0 },
         13 => Fault::Twin { node },
-        _ if random.between(0..3) == 0 => Fault::StoreCut { node },
-        _ => Fault::ResponsesLost { inserts: u32::try_from(random.between(1..6)).unwrap_or(1) },
+        _ if random.below(3) == 0 => Fault::StoreCut { node },
+        _ => Fault::ResponsesLost { inserts: u32::try_from(random.within(1..6)).unwrap_or(1) },
     }
 }
 
-fn random_traffic_fault(random: &mut SeededRandom, Size { nodes, hosts, regions, .. }: Size) -> Fault {
+fn random_traffic_fault(random: &mut Random, Size { nodes, hosts, regions, .. }: Size) -> Fault {
     let (node, host, region) = (random.index(nodes), random.index(hosts), random.index(regions));
-    match random.between(0..if regions > 1 { 19 } else { 13 }) {
+    match random.below(if regions > 1 { 19 } else { 13 }) {
         0 => Fault::Kill { node },
         1 => Fault::Stop { node },
         2 => Fault::Isolate { node },
@@ -261,20 +268,20 @@ fn random_traffic_fault(random: &mut SeededRandom, Size { nodes, hosts, regions,
         9 | 10 => Fault::AgentRestart { host },
         11 | 12 => Fault::AgentKill { host },
         13 | 14 => Fault::HomeCut { host },
-        15 => Fault::WanDelay { milliseconds: random.between(50..300) },
-        _ => Fault::WanCut { requests_too: random.between(0..2) == 0 },
+        15 => Fault::WanDelay { milliseconds: random.within(50..300) },
+        _ => Fault::WanCut { requests_too: random.below(2) == 0 },
     }
 }
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, nodes, agents, hosts, regions, steps } = self;
+        let Self { seed, nodes, agents, hosts, regions, mutual_tls: _, steps } = self;
         writeln!(
             f,
             "seed {seed}: {nodes} nodes in {regions} regions, {agents} synthetic agents, {hosts} hosts"
         )?;
-        for Step { begins_ms, ends_ms, fault } in steps {
-            writeln!(f, "  {:6.1} s to {:5.1} s  {fault:?}", *begins_ms as f64 / 1e3, *ends_ms as f64 / 1e3)?;
+        for Step { start_ms, end_ms, fault } in steps {
+            writeln!(f, "  {:6.1} s to {:5.1} s  {fault:?}", *start_ms as f64 / 1e3, *end_ms as f64 / 1e3)?;
         }
         Ok(())
     }
@@ -300,10 +307,10 @@ mod tests {
             let Plan { steps, .. } = plan(seed, size);
             for (index, step) in steps.iter().enumerate() {
                 kinds.insert(step.fault.kind());
-                assert!(step.begins_ms < step.ends_ms && step.ends_ms <= size.faults_ms);
+                assert!(step.start_ms < step.end_ms && step.end_ms <= size.faults_ms);
                 let clashes = |other: &&Step| {
                     other.fault.exclusive_resource() == step.fault.exclusive_resource()
-                        && other.ends_ms >= step.begins_ms
+                        && other.end_ms >= step.start_ms
                 };
                 let clash = steps[..index].iter().find(clashes);
                 assert!(

@@ -14,7 +14,9 @@ use std::{
 
 use anyhow::{Context as _, Error, Result, bail, ensure};
 use metaflow_agent::delivery::sender;
-use metaflow_cluster_tests::{ledger::LedgerAgent, process::Node, wait_for};
+use metaflow_cluster_tests::ledger::LedgerAgent;
+use metaflow_testkit::{Node, wait_for};
+use rustix::process::Signal;
 use tokio::{
     runtime::Handle,
     task::JoinHandle,
@@ -24,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     agent::Agent,
-    checks::{Ledgers, Observer, check_connection, check_end},
+    checks::{Ledgers, Observer, check_connection, check_end, check_memory_released},
     now_seconds,
     plan::Plan,
     test_cluster::{Namespaces, TestCluster},
@@ -154,6 +156,10 @@ async fn run_cluster(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result
     let mut report = run_faults(&mut cluster, &observer, &agents, plan, namespaces).await?;
     feeding.finish().await??;
     end(&cluster, &agents, &mut report).await?;
+    cluster.nodes.iter().try_for_each(|node| node.signal(Signal::TERM))?;
+    for node in &mut cluster.nodes {
+        node.ended().await.context("while all nodes stop at once")?;
+    }
     Ok(report)
 }
 
@@ -165,14 +171,20 @@ async fn run_faults(
     plan: &Plan,
     namespaces: &Namespaces,
 ) -> Result<Report> {
-    let begins = Instant::now();
+    let start = Instant::now();
     let watching = Task::start(|stop| check_continuously(observer.clone(), plan.nodes, stop));
-    let service = Task::start(|stop| record_outages(Arc::clone(agents), begins, stop));
+    let service = Task::start(|stop| record_outages(Arc::clone(agents), start, stop));
     let urls = cluster.nodes.iter().map(Node::grpc_url).collect();
     let leaving = Task::start(|stop| {
-        run_short_lived_agents(urls, plan.seed, namespaces.agents[0].handle().clone(), stop)
+        run_short_lived_agents(
+            urls,
+            cluster.agent_tls.clone(),
+            plan.seed,
+            namespaces.agents[0].handle().clone(),
+            stop,
+        )
     });
-    apply_faults(cluster, plan, begins, &watching).await?;
+    apply_faults(cluster, plan, start, &watching).await?;
     if watching.handle.is_finished() {
         watching.finish().await??;
         bail!("the invariant checker exited early");
@@ -190,20 +202,15 @@ async fn run_faults(
 pub(crate) async fn apply_faults<T: Send + 'static>(
     cluster: &mut TestCluster<'_>,
     plan: &Plan,
-    mut begins: Instant,
+    mut start: Instant,
     watching: &Task<Result<T>>,
 ) -> Result<()> {
-    let ends = plan.steps.iter().enumerate().map(|(index, step)| (step.ends_ms, index, false));
-    let mut moments: Vec<(u64, usize, bool)> = plan
-        .steps
-        .iter()
-        .enumerate()
-        .map(|(index, step)| (step.begins_ms, index, true))
-        .chain(ends)
-        .collect();
-    moments.sort_unstable();
-    for (at_ms, step, is_begin) in moments {
-        let at = begins + Duration::from_millis(at_ms);
+    let ends = plan.steps.iter().enumerate().map(|(index, step)| (step.end_ms, index, false));
+    let mut transitions: Vec<(u64, usize, bool)> =
+        plan.steps.iter().enumerate().map(|(index, step)| (step.start_ms, index, true)).chain(ends).collect();
+    transitions.sort_unstable();
+    for (at_ms, step, is_begin) in transitions {
+        let at = start + Duration::from_millis(at_ms);
         while Instant::now() < at && !watching.handle.is_finished() {
             cluster.supervise()?;
             (0..plan.nodes).try_for_each(|node| cluster.check_memory(node))?;
@@ -217,7 +224,7 @@ pub(crate) async fn apply_faults<T: Send + 'static>(
         done.with_context(|| format!("{:?}, {}", plan.steps[step], if is_begin { "begin" } else { "end" }))?;
         if plan.hosts > 0 {
             // Checking a partition or stopping an agent takes a while, which must not shorten later faults.
-            begins += at.elapsed();
+            start += at.elapsed();
         }
     }
     cluster.supervise()
@@ -229,6 +236,7 @@ async fn end(cluster: &TestCluster<'_>, agents: &Agents, report: &mut Report) ->
     (0..cluster.nodes.len()).try_for_each(|node| cluster.check_memory(node))?;
     let ledgers = Ledgers { agents: &agents, rows_per_batch: ROWS_PER_BATCH, departed: &report.departed };
     check_end(&cluster.nodes, &ledgers).await?;
+    check_memory_released(&cluster.nodes[0], cluster.nodes.len()).await?;
     (0..cluster.nodes.len()).try_for_each(|node| cluster.check_memory(node))
 }
 
@@ -241,7 +249,11 @@ async fn start_agents(
     let servers: Vec<String> = cluster.nodes.iter().map(|node| node.grpc_address()).collect();
     let mut agents = Vec::new();
     for number in 0..plan.agents {
-        let config = sender::Config { insecure: true, ..sender::Config::new(servers.clone()) };
+        let config = sender::Config {
+            insecure: true,
+            tls: cluster.agent_tls.clone(),
+            ..sender::Config::new(servers.clone())
+        };
         let dir = dir.to_owned();
         let runtime = &namespaces.agents[number as usize % namespaces.agents.len()];
         agents.push(runtime.spawn(async move { Agent::start(&dir, number, config) }).await??);
@@ -282,9 +294,9 @@ async fn check_no_agent_moves(agents: &Agents) -> Result<()> {
 /// Has each agent send batches with domains that are new every second, so that all nodes must assign IDs
 /// concurrently.
 async fn send_batches(agents: Agents, seed: u64, stop: CancellationToken) -> Result<()> {
-    let (mut ticks, began) = (interval(APPEND_INTERVAL), Instant::now());
+    let (mut ticks, started) = (interval(APPEND_INTERVAL), Instant::now());
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        let shop = format!("s{}.r{seed}.example", began.elapsed().as_secs());
+        let shop = format!("s{}.r{seed}.example", started.elapsed().as_secs());
         for agent in lock(&agents).iter_mut() {
             agent.append(ROWS_PER_BATCH, &shop)?;
         }
@@ -295,8 +307,9 @@ async fn send_batches(agents: Agents, seed: u64, stop: CancellationToken) -> Res
 /// Starts agents that send briefly and then leave permanently, along with any unsent data.
 async fn run_short_lived_agents(
     urls: Vec<String>,
+    tls: Option<metaflow_tls::Client>,
     seed: u64,
-    there: Handle,
+    runtime: Handle,
     stop: CancellationToken,
 ) -> Result<Vec<LedgerAgent>> {
     let mut departed = Vec::new();
@@ -304,9 +317,10 @@ async fn run_short_lived_agents(
         let number = departed.len();
         let name = format!("gone-{seed}-{number}");
         let mut agent = LedgerAgent::new(&name, 1, SHORT_LIVED_BATCHES, ROWS_PER_BATCH, now_seconds());
+        agent.tls.clone_from(&tls);
         agent.response_timeout = Duration::from_secs(1);
         let (urls, turn) = (urls.clone(), AtomicUsize::new(number));
-        let sending = there.spawn(async move {
+        let sending = runtime.spawn(async move {
             let next = || urls[turn.fetch_add(1, Ordering::Relaxed) % urls.len()].clone();
             // Timeouts are expected here.
             agent.run(next, SHORT_LIVED_LIFETIME).await.ok();
@@ -332,16 +346,16 @@ async fn check_continuously(observer: Observer, nodes: usize, stop: Cancellation
 }
 
 /// Returns the periods in which at least one agent was not served, in milliseconds.
-async fn record_outages(agents: Agents, begins: Instant, stop: CancellationToken) -> Vec<(u64, u64)> {
-    let now = || u64::try_from(begins.elapsed().as_millis()).unwrap_or(u64::MAX);
+async fn record_outages(agents: Agents, start: Instant, stop: CancellationToken) -> Vec<(u64, u64)> {
+    let now = || u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
     let (mut gaps, mut since) = (Vec::new(), None);
     let mut ticks = interval(SAMPLE_INTERVAL);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let are_connected = lock(&agents).iter().all(Agent::is_connected);
         match since {
             None if !are_connected => since = Some(now()),
-            Some(began) if are_connected => {
-                gaps.push((began, now()));
+            Some(started) if are_connected => {
+                gaps.push((started, now()));
                 since = None;
             }
             _ => {}
@@ -354,8 +368,8 @@ async fn record_outages(agents: Agents, begins: Instant, stop: CancellationToken
 fn by_kind(plan: &Plan, gaps: &[(u64, u64)]) -> BTreeMap<&'static str, Vec<u64>> {
     let mut served: BTreeMap<&'static str, Vec<u64>> = BTreeMap::new();
     for (from, to) in gaps {
-        if let Some(step) = plan.steps.iter().rfind(|step| step.begins_ms <= *from) {
-            served.entry(step.fault.kind()).or_default().push(to - step.begins_ms);
+        if let Some(step) = plan.steps.iter().rfind(|step| step.start_ms <= *from) {
+            served.entry(step.fault.kind()).or_default().push(to - step.start_ms);
         }
     }
     served

@@ -8,12 +8,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use metaflow_cluster_tests::{
+use metaflow_cluster_tests::store_proxy::Proxy;
+use metaflow_testkit::{
+    Node, StoreServer, binary,
     network::{Network, SlowLink},
-    process::{Node, tail, upgraded_binary},
-    store_proxy::Proxy,
-    store_server::StoreServer,
+    tail, upgraded_binary,
 };
+use metaflow_tls::{Client, ClientFiles, HTTP_2, Identity};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
@@ -49,7 +50,7 @@ pub struct Namespaces {
     pub watch: Runtime,
     pub agents: Vec<Runtime>,
     pub store: Runtime,
-    /// The link to the second region.
+    /// The link to the second region, or to the last node of the only one.
     wan: Option<SlowLink>,
 }
 
@@ -81,8 +82,12 @@ impl Namespaces {
         namespaces.extend((0..AGENT_GROUPS).map(agents_namespace));
         namespaces.extend((0..plan.regions).flat_map(|region| region_namespaces(plan, region)));
         let network = Network::create(&namespaces)?;
-        let wan =
-            (plan.regions > 1).then(|| network.move_behind_link(&region_namespaces(plan, 1))).transpose()?;
+        let is_delayed = plan.steps.iter().any(|step| matches!(step.fault, Fault::WanDelay { .. }));
+        let distant = match plan.regions {
+            1 => is_delayed.then(|| vec![node_namespace(plan.nodes - 1)]),
+            _ => Some(region_namespaces(plan, 1)),
+        };
+        let wan = distant.map(|distant| network.move_behind_link(&distant)).transpose()?;
         wan.iter().try_for_each(|wan| wan.set_delay(WAN_DELAY_MS))?;
         let agents = (0..AGENT_GROUPS).map(|agents| network.runtime(&agents_namespace(agents)));
         Ok(Self {
@@ -111,6 +116,8 @@ pub struct TestCluster<'a> {
     /// One for each region.
     pub(crate) stores: Vec<StoreServer>,
     pub(crate) hosts: Hosts,
+    /// The agents' credentials, if the plan has mutual TLS.
+    pub(crate) agent_tls: Option<Client>,
     /// The proxy between the nodes and ClickHouse, if there is only one region.
     proxy: Option<Proxy>,
     /// The steps in progress, each with its start in Unix seconds.
@@ -133,8 +140,10 @@ impl<'a> TestCluster<'a> {
         } else {
             (start_region_stores(namespaces, dir).await?, None)
         };
-        std::fs::write(dir.join(SECRET_FILE), metaflow_cluster_tests::cluster::SECRET)?;
+        std::fs::write(dir.join(SECRET_FILE), metaflow_testkit::cluster::SECRET)?;
+        let agent_tls = plan.mutual_tls.then(|| create_certificates(plan, namespaces, dir)).transpose()?;
         let mut cluster = Self {
+            agent_tls,
             plan,
             namespaces,
             dir: dir.to_owned(),
@@ -166,6 +175,9 @@ impl<'a> TestCluster<'a> {
         namespace.environment = clock_environment(&self.clock(node))?;
         let configuration = self.configuration(node, self.namespaces.node(node));
         self.nodes.push(Node::configure_in(&dir, u16::try_from(node + 1)?, namespace, &configuration)?);
+        if self.plan.mutual_tls {
+            self.nodes[node].use_tls(self.dir.join("tls/ca.crt"))?;
+        }
         Ok(())
     }
 
@@ -179,8 +191,15 @@ impl<'a> TestCluster<'a> {
         let seeds: Vec<String> = (0..self.plan.nodes)
             .map(|seed| format!("\"{}:{GOSSIP_PORT}\"", self.namespaces.node(seed)))
             .collect();
+        let tls = if self.plan.mutual_tls {
+            let file = |name: &str| self.dir.join("tls").join(name);
+            let [certificate, key] = ["crt", "key"].map(|suffix| file(&format!("n{}.{suffix}", node + 1)));
+            format!("[tls]\ncertificate = {certificate:?}\nkey = {key:?}\nclient_ca = {:?}\n", file("ca.crt"))
+        } else {
+            String::new()
+        };
         format!(
-            "{store}\n[memory]\nbudget = \"{}MiB\"\n[cluster]\nlisten = \
+            "{tls}{store}\n[memory]\nbudget = \"{}MiB\"\n[cluster]\nlisten = \
              \"{address}:{GOSSIP_PORT}\"\nphi_threshold = {PHI_THRESHOLD}\nzone = \"z{node}\"\nseeds = \
              [{}]\nsecret_file = {:?}\nregion = {:?}\n",
             MEMORY_BUDGET >> 20,
@@ -318,7 +337,7 @@ impl<'a> TestCluster<'a> {
     }
 
     fn set_wan_delay(&self, milliseconds: u64) -> Result<()> {
-        self.namespaces.wan.as_ref().context("there is only one region")?.set_delay(milliseconds)
+        self.namespaces.wan.as_ref().context("the network has no slow link")?.set_delay(milliseconds)
     }
 
     fn cut(&self) -> Result<()> {
@@ -353,6 +372,18 @@ impl<'a> TestCluster<'a> {
     }
 }
 
+/// Creates a CA and the certificates of the nodes and agents. Returns the agents' client.
+fn create_certificates(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result<Client> {
+    let dir = dir.join("tls");
+    let mut command = std::process::Command::new(binary("metaflow"));
+    command.args(["ctl", "cert", "bootstrap", "--agents", "--directory"]).arg(&dir);
+    command.args((0..plan.nodes).map(|node| format!("--node=n{},{}", node + 1, namespaces.node(node))));
+    let output = command.output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let identity = Some(Identity { certificate: dir.join("agent.crt"), key: dir.join("agent.key") });
+    Ok(Client::load(ClientFiles { ca: dir.join("ca.crt"), identity }, HTTP_2)?)
+}
+
 /// Starts one ClickHouse server for all nodes, and the proxy in front of it.
 async fn start_store(namespaces: &Namespaces, dir: &Path) -> Result<(StoreServer, Proxy)> {
     let address = format!("{}:{STORE_PORT}", namespaces.network.address(&store_namespace(0)));
@@ -371,8 +402,8 @@ async fn start_region_stores(namespaces: &Namespaces, dir: &Path) -> Result<Vec<
     let mut stores = Vec::new();
     for (region, name) in REGIONS.into_iter().enumerate() {
         let namespace = store_namespace(region);
-        let place = namespaces.network.namespace(&namespace);
-        let mut store = StoreServer::configure_region(&dir.join(namespace), place, name, &shards)?;
+        let location = namespaces.network.namespace(&namespace);
+        let mut store = StoreServer::configure_region(&dir.join(namespace), location, name, &shards)?;
         store.start().await?;
         stores.push(store);
     }
@@ -403,6 +434,7 @@ fn directions(fault: &Fault, plan: &Plan) -> Vec<(String, String)> {
         }
         Fault::OneWay { from, to } => vec![(node_namespace(*from), node_namespace(*to))],
         Fault::AgentsCut { agents, node } => both(agents_namespace(*agents), node_namespace(*node)).to_vec(),
+        Fault::AcksLost { agents, node } => vec![(node_namespace(*node), agents_namespace(*agents))],
         Fault::StoreCut { node } => {
             both(node_namespace(*node), store_namespace(plan.region_of(*node))).to_vec()
         }

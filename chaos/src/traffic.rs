@@ -9,7 +9,7 @@ mod ledger;
 use std::{collections::BTreeSet, fmt, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_cluster_tests::wait_for;
+use metaflow_testkit::wait_for;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -121,14 +121,10 @@ async fn settle<T>(check: impl AsyncFn() -> Result<T, Verdict>) -> Result<T> {
 }
 
 async fn wait_for_empty_wals(cluster: &TestCluster<'_>) -> Result<()> {
-    wait_for("every batch to be stored", SETTLE_TIMEOUT, async || {
-        for node in &cluster.nodes {
-            let left = node.metric("metaflow_wal_batches").await?;
-            ensure!(left == 0.0, "{left} batches are still in the WAL of {}", node.http_url());
-        }
-        Ok(())
-    })
-    .await
+    for node in &cluster.nodes {
+        node.wait_for_empty_wal(SETTLE_TIMEOUT).await?;
+    }
+    Ok(())
 }
 
 impl fmt::Display for Report {

@@ -16,17 +16,14 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use metaflow_cluster_tests::{
-    cluster::Cluster,
-    process::{Node, binary},
-    store_server::StoreServer,
     synthetic_traces::deliver,
     virtual_agents::{
         Config, Count, host_address,
         processes::{self, AgentProcesses},
     },
-    wait_for,
 };
 use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_testkit::{Node, StoreServer, binary, cluster::Cluster, wait_for};
 use metaflow_wire::{Columns, encode_batch};
 use tokio::{process::Command, task::JoinSet};
 
@@ -137,7 +134,7 @@ fn fit_file_limit(options: &mut Options, text: &mut String) -> Result<()> {
 
 async fn run(options: &Options, text: &mut String) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let grpc = format!("connections_max = {}\n", options.sessions + 1_000);
+    let grpc = format!("grpc.connections_max = {}\n", options.sessions + 1_000);
     let mut cluster = Cluster::start(dir.path(), options.nodes, &grpc).await?;
     let servers = cluster.servers();
     let nodes: Vec<u32> = cluster.nodes.iter().filter_map(pid).collect();

@@ -12,11 +12,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use metaflow_cluster_tests::{
-    ledger::LedgerAgent,
-    process::{Node, Replay},
-    wait_for,
-};
+use metaflow_cluster_tests::ledger::LedgerAgent;
+use metaflow_testkit::{Node, Replay, wait_for};
 use rustix::process::Pid;
 
 const ROWS_PER_BATCH: u32 = 5_000;

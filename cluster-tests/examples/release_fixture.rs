@@ -11,9 +11,8 @@ use anyhow::{Context as _, Result, ensure};
 use metaflow_cluster_tests::{
     fixture::{BATCHES, MACHINE_ID, ROWS_PER_BATCH, SECOND, pack},
     ledger::LedgerAgent,
-    process::Node,
-    wait_for,
 };
+use metaflow_testkit::{Node, wait_for};
 use rustix::process::Signal;
 
 #[tokio::main]

@@ -9,7 +9,9 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use metaflow_cluster_tests::{Value, ledger::LedgerAgent, process::Node, synthetic_traces};
+use metaflow_cluster_tests::{ledger::LedgerAgent, synthetic_traces};
+use metaflow_testkit::Node;
+use serde_json::Value;
 use serde_json::json;
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";

@@ -1,6 +1,6 @@
 //! Compares traces of real programs with ground truth: how many requests are observed, and how many traces
 //! are complete and correct. Needs root, BPF and these programs: nginx, haproxy, Python with redis and
-//! pymysql, Redis, MariaDB, Go, PostgreSQL, Node.js, a JDK, and the `tokio_peer` example.
+//! pymysql, Redis, MariaDB, Go, PostgreSQL, Node.js, a JDK, and the `tokio_peer` binary.
 //!
 //! Arguments: part of a chain's name (default: all chains), and the number of traces in the long runs
 //! (default 10,000).

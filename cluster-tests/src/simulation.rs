@@ -17,7 +17,6 @@ mod faults;
 mod metadata;
 mod node;
 mod node_steps;
-mod random;
 mod store;
 mod store_calls;
 mod trace;
@@ -29,6 +28,7 @@ use std::{
 };
 
 use metaflow_actors::metadata::placement::{self, Placement};
+use metaflow_testkit::Random;
 use metaflow_wire::LearnRequest;
 
 use agent::Agent;
@@ -36,7 +36,6 @@ use connections::Connection;
 use dictionary_sync::Net;
 use faults::Fault;
 use node::Machine;
-pub(crate) use random::Random;
 use store::{Call, Outbox, Store, lock};
 use trace::Trace;
 
@@ -118,7 +117,7 @@ enum Event {
     Served,
     Settled,
     SharedId,
-    Rest,
+    CountWelcomes,
     /// The node crashes and restarts immediately.
     Flap(usize),
     View(usize),
@@ -223,15 +222,15 @@ impl World {
     }
 
     fn new(seed: u64, options: Options, dir: PathBuf) -> Self {
-        let mut random = Random::new(seed);
-        let outbox = Outbox::new(Random::new(random.next()));
+        let mut random = generator(seed);
+        let outbox = Outbox::new(generator(random.next_u64()));
         let nodes = 3 + random.index(3);
         // One seed in eight has a second node with the same ID as the first, one in eight has no faults,
         // and two in eight have two regions.
         let kind = seed % 8;
         let regions = if matches!(kind, 5 | 6) { 2 } else { 1 };
-        let net = Net::new(Random::new(random.next()), Arc::clone(&outbox), regions, options.mutation);
-        let places = (0..nodes + usize::from(kind == 3)).map(|at| Machine {
+        let net = Net::new(generator(random.next_u64()), Arc::clone(&outbox), regions, options.mutation);
+        let machines = (0..nodes + usize::from(kind == 3)).map(|at| Machine {
             node_id: node::node_id(if at == nodes { 0 } else { at }),
             region: at % regions,
             zone: ZONES[at % ZONES.len()],
@@ -245,11 +244,12 @@ impl World {
             may_reach_store: true,
             is_removed: at == nodes,
         });
-        let places: Vec<_> = places.collect();
+        let machines: Vec<_> = machines.collect();
         let agents: Vec<Agent> = (0..AGENTS)
             .map(|at| {
                 let dir = dir.join(format!("agent-{at}"));
-                let nodes = (0..places.len()).cycle().skip(at).filter(|node| node % regions == at % regions);
+                let nodes =
+                    (0..machines.len()).cycle().skip(at).filter(|node| node % regions == at % regions);
                 let servers = nodes.take(2).map(address).collect();
                 Agent::new(at, dir, servers)
             })
@@ -265,7 +265,7 @@ impl World {
             stores: (0..regions).map(|_| Store::default()).collect(),
             store_is_down: false,
             store_is_slow: false,
-            nodes: places,
+            nodes: machines,
             stopped: BTreeSet::new(),
             deferred: BTreeMap::new(),
             agents,
@@ -301,7 +301,7 @@ impl World {
         }
         if self.is_quiet {
             [1_500, 3_000, 7_000].into_iter().for_each(|at| self.at(at, Event::ConvergeViews));
-            self.at(15_000, Event::Rest);
+            self.at(15_000, Event::CountWelcomes);
         } else {
             self.at(3_000, Event::Fault);
         }
@@ -342,7 +342,7 @@ impl World {
             Event::ConvergeViews => self.converge_views(),
             Event::Served => self.check_served(),
             Event::Settled => self.check_settled(),
-            Event::Rest => self.welcomes = self.all_welcomes(),
+            Event::CountWelcomes => self.welcomes = self.all_welcomes(),
             Event::Flap(node) => self.flap(node),
             Event::SharedId => self.detect_duplicate_id(),
             Event::View(node) => self.view(node),
@@ -444,4 +444,9 @@ fn slot(view: &placement::View) -> Arc<Placement> {
     let placed = Arc::new(Placement::new(&placement::View { members: members.clone() }));
     known.insert(members, Arc::clone(&placed));
     placed
+}
+
+/// The recorded seeds in the tests depend on this mapping.
+fn generator(seed: u64) -> Random {
+    Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x6d65_7461_666c_6f77)
 }

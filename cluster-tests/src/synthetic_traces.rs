@@ -68,7 +68,7 @@ struct SyntheticRow {
     syscalls: (u64, u64),
     /// Thread on the side where the row was observed.
     thread: u32,
-    ends: (u32, u32),
+    addresses: (u32, u32),
     traced: bool,
 }
 
@@ -81,8 +81,8 @@ pub fn batch(agent_id: u32, seq: u64, trace_id: &str, services: u32, start: u64)
     let last = u64::from(services) * step + 100;
     let base = (u64::from(agent_id) << 32) | ((start % 100_000) << 12);
     let mut made = Vec::new();
-    let mut push = |point, path: String, time, seq, (syscalls, thread), ends, traced| {
-        made.push(SyntheticRow { point, path, time, seq, syscalls, thread, ends, traced });
+    let mut push = |point, path: String, time, seq, (syscalls, thread), addresses, traced| {
+        made.push(SyntheticRow { point, path, time, seq, syscalls, thread, addresses, traced });
     };
     // Like the agent, assign a correlation ID to each served request and to the requests sent while serving
     // it.
@@ -139,8 +139,8 @@ fn columns(made: &[SyntheticRow], trace_id: &str, start: u64) -> Columns {
         strings,
         elements: vec![],
         cells: L7_FLOW_LOG.cells([
-            ("client_ip", each(&|row| row.ends.0.into())),
-            ("server_ip", each(&|row| row.ends.1.into())),
+            ("client_ip", each(&|row| row.addresses.0.into())),
+            ("server_ip", each(&|row| row.addresses.1.into())),
             ("server_port", all(80)),
             ("protocol", all(6)),
             ("observation_point", each(&|row| row.point.into())),

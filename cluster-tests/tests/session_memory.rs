@@ -13,15 +13,15 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_cluster_tests::{
-    process::free_port, store_server::StoreServer, virtual_agents::http2::Connection, wait_for,
-};
-use metaflow_node::{Environment, config};
+use metaflow_cluster_tests::virtual_agents::http2::Connection;
+use metaflow_node::config;
+use metaflow_testkit::{Node, StoreServer, free_port, wait_for};
 use metaflow_wire::{
     Heartbeat, Hello, PROTOCOL_VERSION, SyncRequest, SyncResponse, sync_request, sync_response,
 };
 use peak_alloc::PeakAlloc;
 use prost::Message as _;
+use rustix::process::{Signal, getpid, kill_process};
 use tokio::runtime::{Builder, Runtime};
 
 #[global_allocator]
@@ -79,7 +79,7 @@ impl Agent {
     fn send(&mut self, body: sync_request::Body) -> Result<()> {
         let mut out = Vec::new();
         let message = SyncRequest { body: Some(body) }.encode_to_vec();
-        ensure!(self.http.send(&message, &mut out), "the node takes no more");
+        ensure!(self.http.send(&message, &mut out), "the flow-control window is full");
         self.stream.write_all(&out).context("the node is gone")
     }
 
@@ -99,20 +99,6 @@ impl Agent {
         }
         Ok(())
     }
-}
-
-/// The configuration of a node that uses this store.
-fn configuration(dir: &Path, grpc: SocketAddr, store: &StoreServer) -> Result<config::Config> {
-    let file = dir.join("node.toml");
-    let text = format!(
-        "node_id = 1\ndata_dir = {:?}\nmemory.budget = \"160MiB\"\n[http]\nlisten = \
-         \"127.0.0.1:{}\"\n[grpc]\nlisten = \"{grpc}\"\n{}",
-        dir.join("data"),
-        free_port(),
-        store.node_configuration(),
-    );
-    std::fs::write(&file, text)?;
-    config::load(Some(&file), None)
 }
 
 /// Connects agents until there are `count`, has each send heartbeats, and returns the memory in use.
@@ -137,10 +123,10 @@ fn idle_session_uses_bounded_memory() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut store = StoreServer::configure(&dir.path().join("store"))?;
     outside.block_on(store.start())?;
-    let grpc = SocketAddr::from(([127, 0, 0, 1], free_port()));
-    let config = configuration(dir.path(), grpc, &store)?;
-    let stop = Environment::default();
-    let node = inside.spawn(stop.clone().run(config));
+    let node =
+        Node::configure(dir.path(), &format!("memory.budget = \"160MiB\"\n{}", store.node_configuration()))?;
+    let grpc = node.grpc_address().parse()?;
+    let running = inside.spawn(metaflow_node::run(config::load(Some(&node.config_file()), None)?));
     let served =
         wait_for("the node to serve agents", TEST_TIMEOUT, async || Agent::connect(grpc, 0).map(drop));
     outside.block_on(served)?;
@@ -153,7 +139,9 @@ fn idle_session_uses_bounded_memory() -> Result<()> {
     ensure!(bytes <= BOUND_BYTES, "{bytes} bytes a session");
 
     drop(agents);
-    stop.stop.cancel();
-    outside
-        .block_on(async { tokio::time::timeout(TEST_TIMEOUT, node).await.context("the node did not end")?? })
+    // The node handles the signals of this process.
+    kill_process(getpid(), Signal::TERM)?;
+    outside.block_on(async {
+        tokio::time::timeout(TEST_TIMEOUT, running).await.context("the node did not stop")??
+    })
 }

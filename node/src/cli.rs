@@ -17,7 +17,7 @@ use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 
 use crate::server::engine;
-use crate::{Environment, config, server};
+use crate::{config, server};
 
 /// Invalid usage or configuration, or the command failed.
 pub(crate) const USAGE: u8 = 1;
@@ -114,7 +114,7 @@ fn run_node(arguments: NodeArguments) -> anyhow::Result<()> {
         checked.with_context(|| config::invalid(arguments.config.as_deref()))?;
         return Ok(ctl::print("the configuration is valid\n")?);
     }
-    runtime()?.block_on(server::run(config, Environment::default()))
+    runtime()?.block_on(server::run(config))
 }
 
 fn run_store(arguments: store::Arguments) -> anyhow::Result<()> {

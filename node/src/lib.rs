@@ -29,5 +29,4 @@ mod maintenance;
 mod monitoring;
 mod server;
 
-pub use cluster::peers::Route;
-pub use server::in_process::Environment;
+pub use server::run;

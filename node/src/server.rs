@@ -14,7 +14,6 @@ mod check;
 mod credentials;
 mod data_dir;
 pub(crate) mod engine;
-pub(crate) mod in_process;
 mod load;
 pub(crate) mod open_files;
 mod pipeline;
@@ -36,7 +35,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::Environment;
 use crate::api::connections::ListenerSettings;
 use crate::api::http;
 use crate::auth::cluster_secret::Secret;
@@ -67,8 +65,8 @@ const HTTP_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKLOG: u32 = 16_384;
 
 /// Runs a node until a signal stops it.
-pub(crate) async fn run(config: Config, environment: Environment) -> anyhow::Result<()> {
-    let mut signals = Signals::listen(environment.stop)?;
+pub async fn run(config: Config) -> anyhow::Result<()> {
+    let mut signals = Signals::listen()?;
     let files = open_files::raise_limit();
     let Credentials { http: http_tls, grpc: grpc_tls, tokens, secret } = Credentials::load(&config)?;
     let dir = DataDir::acquire(&config.data_dir)?;
@@ -100,7 +98,7 @@ pub(crate) async fn run(config: Config, environment: Environment) -> anyhow::Res
     };
     let tokens = credentials::agent_tokens(&config, tokens);
     let server = start::GrpcServer { listener: grpc_listener, door, routes, tokens, secret };
-    let starting = start::start(&config, &dir, &wiring, &membership, server, environment.route);
+    let starting = start::start(&config, &dir, &wiring, &membership, server);
     let started = tokio::select! {
         started = starting => started,
         signal = signals.next() => {

@@ -14,7 +14,7 @@ KERNEL_TIMEOUT=1800
 KERNEL_CPUS=2
 # Tests in agent/tests/ebpf_capture.rs that only need Python, curl and prebuilt programs.
 KERNEL_TESTS=(
-    ladder:: programs:: own_connections ipv6 a_killed_agent each_message tls::tls_requests
+    hook_modes:: programs:: own_connections ipv6 a_killed_agent each_message tls::tls_requests
     go::go_tls_requests rust::a_server rust::a_client unix::unix_sockets
 )
 

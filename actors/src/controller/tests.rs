@@ -9,6 +9,7 @@ mod reused_pids;
 use std::collections::HashMap;
 
 use metaflow_schema::{enums::Kind, tables::APPLICATION_MAP_1S};
+use metaflow_testkit::until;
 use prost::Message as _;
 
 use super::{inventory::*, *};
@@ -201,17 +202,6 @@ async fn agent_keeps_proven_id_and_cannot_take_another_agents() {
     controller.mailbox().close().await;
 }
 
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), waiting)
-        .await
-        .unwrap_or_else(|_| panic!("waited for {what}"));
-}
-
 fn web_inventory() -> wire::InventoryUpdate {
     wire::InventoryUpdate {
         version: 1,
@@ -233,7 +223,8 @@ async fn inventory_becomes_tags_and_survives_restart() {
     assert_eq!(names.lookup(Kind::Agent, "m1"), Some(agent_id));
     assert_eq!(controller.inventory(agent_id, web_inventory()).await.unwrap(), InventoryReply::Accepted);
     let snapshot = controller.snapshot();
-    until("the service", || service(&snapshot.load(), &names, agent_id).as_deref() == Some("nginx")).await;
+    until("the service", async || service(&snapshot.load(), &names, agent_id).as_deref() == Some("nginx"))
+        .await;
 
     let stop = wire::InventoryUpdate {
         version: 2,
@@ -242,7 +233,7 @@ async fn inventory_becomes_tags_and_survives_restart() {
         ..Default::default()
     };
     assert_eq!(controller.inventory(agent_id, stop).await.unwrap(), InventoryReply::Accepted);
-    until("the host", || service(&snapshot.load(), &names, agent_id).as_deref() == Some("m1")).await;
+    until("the host", async || service(&snapshot.load(), &names, agent_id).as_deref() == Some("m1")).await;
     let again = wire::InventoryUpdate {
         version: 3,
         listeners: vec![listener(80, 7)],

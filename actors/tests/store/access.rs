@@ -16,7 +16,7 @@ fn url(engine: &Engine) -> String {
 }
 
 #[tokio::test]
-async fn without_a_password_nothing_is_answered() {
+async fn requests_without_a_password_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, _store) = kit::engine(dir.path()).await;
     let (http, url) = (metaflow_tls::http::builder().no_proxy().build().unwrap(), url(&engine));

@@ -6,9 +6,10 @@ use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::{Labeled, Outcome};
 use metaflow_actors::writer::{Config, Writer, noop_before_insert};
 use metaflow_schema::tables::NETWORK_MAP_1S;
+use metaflow_testkit::Random;
 use rustix::process::Signal;
 
-use crate::kit::{self, NEW_YEAR, TestRng};
+use crate::kit::{self, NEW_YEAR};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_batch_is_stored_once_while_the_engine_is_killed_again_and_again() {
@@ -35,7 +36,7 @@ async fn every_batch_is_stored_once_while_the_engine_is_killed_again_and_again()
             }
         }
     });
-    let mut rng = TestRng(20_260_101);
+    let mut rng = Random::new(20_260_101);
     for _ in 0..KILLS {
         // Kill it within the first few inserts after the restart: before, during or between them.
         tokio::time::sleep(Duration::from_micros(rng.below(400_000))).await;

@@ -13,6 +13,7 @@ use metaflow_actors::store::Store;
 use metaflow_actors::store::embedded::{Config, Engine, Limits, find_library};
 use metaflow_query::{Compiled, Request, Statement, compile};
 use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
+use metaflow_testkit::eventually;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc;
 
@@ -91,11 +92,8 @@ pub(crate) fn reports() -> (Report, mpsc::Receiver<Outcome>) {
 pub(crate) async fn rows_per_batch(store: &Store, table: &Table) -> BTreeMap<u64, u64> {
     let sql =
         format!("SELECT batch_seq, count() FROM {}.`{}` GROUP BY batch_seq", table.database, table.name);
-    eventually(|| async {
-        let rows = store.rows(&sql).await.ok()?;
-        Some(rows.iter().map(|row| (row[0].parse().unwrap(), row[1].parse().unwrap())).collect())
-    })
-    .await
+    let rows = eventually("the engine to respond", async || store.rows(&sql).await).await;
+    rows.iter().map(|row| (row[0].parse().unwrap(), row[1].parse().unwrap())).collect()
 }
 
 /// Compiles and runs a user query, and returns the sorted rows.
@@ -104,35 +102,9 @@ pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>>
     let sql = match compile(query, &request).unwrap_or_else(|error| panic!("{query}: {error}")) {
         Compiled::Select(Statement { sql, .. })
         | Compiled::Catalog { more: Some(Statement { sql, .. }), .. } => sql,
-        Compiled::Catalog { .. } => panic!("{query} asks no store"),
+        Compiled::Catalog { .. } => panic!("{query} does not read the store"),
     };
     let mut rows = store.rows(&sql).await.unwrap_or_else(|error| panic!("{query}: {error}"));
     rows.sort();
     rows
-}
-
-/// Polls until `poll` returns a value.
-pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(mut poll: impl FnMut() -> F) -> T {
-    let task = async {
-        let mut pause = tokio::time::interval(Duration::from_millis(10));
-        loop {
-            pause.tick().await;
-            if let Some(query_result) = poll().await {
-                return query_result;
-            }
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, task).await.expect("it happens in time")
-}
-
-/// A deterministic pseudorandom number generator.
-pub(crate) struct TestRng(pub(crate) u64);
-
-impl TestRng {
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % bound
-    }
 }

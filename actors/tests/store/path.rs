@@ -19,11 +19,12 @@ use metaflow_actors::runtime::supervisor::{Mailbox, Supervisor};
 use metaflow_actors::store::Store;
 use metaflow_actors::writer::{self, BeforeInsert, Writer, noop_before_insert};
 use metaflow_schema::tables::NETWORK_MAP_1S;
+use metaflow_testkit::{Random, eventually, until};
 use metaflow_wire as wire;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use rustix::process::Signal;
 
-use crate::kit::{self, NEW_YEAR, TestRng};
+use crate::kit::{self, NEW_YEAR};
 
 /// One run of a node, from start to kill.
 struct Run {
@@ -80,7 +81,7 @@ impl Run {
         before: BeforeInsert,
     ) -> Self {
         // A read from the previous run may still hold the lock.
-        let disk = kit::eventually(|| async { Disk::open(dir).ok() }).await;
+        let disk = eventually("the local state to be unlocked", async || Disk::open(dir)).await;
         let memory = Memory::new(memory_bytes);
         let config = Config { wal_bytes_max, ..Config::default() };
         let (supervisor, labeler) = (Supervisor::start().await.unwrap(), Mailbox::default());
@@ -134,7 +135,7 @@ fn batch(seq: u64, resent: bool) -> wire::Batch {
 }
 
 /// Reads acks until the counts extracted by `count_of` add up to `target`.
-async fn wait_for(responses: &mut AckReceiver, target: u64, count_of: impl Fn(&Acks) -> u64) {
+async fn read_acks(responses: &mut AckReceiver, target: u64, count_of: impl Fn(&Acks) -> u64) {
     let mut seen = 0;
     while seen < target {
         let acks = tokio::time::timeout(kit::TEST_TIMEOUT, responses.next()).await.unwrap().unwrap();
@@ -159,14 +160,14 @@ async fn received_batches_survive_their_run_and_are_stored_by_the_next() {
     for seq in 0..50 {
         run.send(batch(seq, false), &reply).await;
     }
-    wait_for(&mut responses, 50, |acks| acks.received.count()).await;
+    read_acks(&mut responses, 50, |acks| acks.received.count()).await;
     run.kill().await;
 
     let run = Run::start(log.path(), Some(&store), 1 << 30).await;
     run.ingester.wal().emptied().await;
     assert_eq!(stored(&store).await, expected(50));
     run.send(batch(3, true), &reply).await;
-    wait_for(&mut responses, 1, |acks| acks.committed.count()).await;
+    read_acks(&mut responses, 1, |acks| acks.committed.count()).await;
     run.kill().await;
     assert_eq!(stored(&store).await, expected(50));
     engine.stop().await;
@@ -186,12 +187,12 @@ async fn wal_buffers_more_than_fits_in_memory_and_every_batch_is_stored() {
         // From several agents, because one may use only its share of the WAL.
         run.send(wire::Batch { agent_id: 7 + (seq % 4) as u32, ..batch(seq, false) }, &reply).await;
     }
-    wait_for(&mut responses, BATCHES, |acks| acks.received.count()).await;
+    read_acks(&mut responses, BATCHES, |acks| acks.received.count()).await;
     let waiting = || run.ingester.metrics().waiting.load(Relaxed);
     assert!(waiting() > 150, "{} batches left memory", waiting());
     assert!(run.memory.pipeline.available() < 32 << 10, "what memory has room for is on its way");
     kit::signal(Signal::CONT, process);
-    wait_for(&mut responses, BATCHES, |acks| acks.committed.count()).await;
+    read_acks(&mut responses, BATCHES, |acks| acks.committed.count()).await;
     assert_eq!(stored(&store).await, expected(BATCHES));
     assert_eq!((waiting(), run.memory.used()), (0, 0));
     run.kill().await;
@@ -203,7 +204,7 @@ async fn batches_are_stored_once_despite_crashes_and_resends() {
     const BATCHES: u64 = 300;
     let (data, log) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (engine, store) = kit::engine(data.path()).await;
-    let mut rng = TestRng(42);
+    let mut rng = Random::new(42);
     let (reply, mut responses) = ingester::acks();
     let mut resent = false;
     for _ in 0..8 {
@@ -225,7 +226,7 @@ async fn batches_are_stored_once_despite_crashes_and_resends() {
     for seq in 0..BATCHES {
         run.send(batch(seq, true), &reply).await;
     }
-    wait_for(&mut responses, BATCHES, |acks| acks.committed.count()).await;
+    read_acks(&mut responses, BATCHES, |acks| acks.committed.count()).await;
     assert_eq!(stored(&store).await, expected(BATCHES));
     run.kill().await;
     engine.stop().await;
@@ -240,9 +241,9 @@ async fn full_wal_withholds_credit_until_drained() {
     for seq in 0..4 {
         run.send(batch(seq, false), &reply).await;
     }
-    wait_for(&mut responses, 2, |acks| acks.received.count()).await;
+    read_acks(&mut responses, 2, |acks| acks.received.count()).await;
     let dropped = || run.ingester.metrics().batches_dropped[0].load(Relaxed);
-    kit::eventually(|| async { (dropped() == 2).then_some(()) }).await;
+    until("two drops", async || dropped() == 2).await;
     assert!(run.ingester.credit() < 164, "no room for one more");
     run.kill().await;
 
@@ -264,13 +265,13 @@ async fn the_backlog_of_one_agent_leaves_memory_for_another() {
     for seq in 0..BATCHES {
         run.send(batch(seq, false), &reply).await;
     }
-    wait_for(&mut responses, BATCHES, |acks| acks.received.count()).await;
+    read_acks(&mut responses, BATCHES, |acks| acks.received.count()).await;
     // The ingester replies after it has forwarded what it can.
     run.ingester.oldest_age().await;
     assert!(run.ingester.metrics().waiting.load(Relaxed) > 0);
     let available = run.memory.pipeline.available();
     run.send(wire::Batch { agent_id: 8, ..batch(0, false) }, &reply).await;
-    kit::eventually(|| async { (run.memory.pipeline.available() < available).then_some(()) }).await;
+    until("memory to be reserved", async || run.memory.pipeline.available() < available).await;
     run.kill().await;
 }
 
@@ -327,13 +328,13 @@ async fn ingester_labeler_and_writer_fail_under_load_and_every_batch_is_stored_o
     };
     let breaking = async {
         for failures in 1..=6 {
-            kit::eventually(|| async {
+            until("an actor to fail", async || {
                 // Retry until it takes effect, since an actor that just failed may not have restarted yet.
                 match failures % 2 {
                     0 => run.ingester.mailbox().kill_actor(),
                     _ => run.labeler.kill_actor(),
                 }
-                (run.supervisor.failures() >= failures).then_some(())
+                run.supervisor.failures() >= failures
             })
             .await;
         }

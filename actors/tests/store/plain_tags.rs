@@ -4,8 +4,9 @@
 use metaflow_actors::metadata::resources::{DiscoveryInfo, Resource};
 use metaflow_actors::store::Store;
 use metaflow_schema::enums::Kind;
+use metaflow_testkit::Random;
 
-use crate::kit::{self, NEW_YEAR, TestRng, query_result};
+use crate::kit::{self, NEW_YEAR, query_result};
 
 const ROWS: u64 = 400;
 const QUERIES: u64 = 40;
@@ -148,7 +149,7 @@ async fn store_resources(store: &Store) {
 }
 
 /// Stores the same rows twice: with IDs and with plain strings.
-async fn store_rows(store: &Store, rng: &mut TestRng) {
+async fn store_rows(store: &Store, rng: &mut Random) {
     let (mut rows, mut plain_rows) = (vec![], vec![]);
     for _ in 0..ROWS {
         let request = rng.below(10) + 1;
@@ -190,7 +191,7 @@ async fn store_rows(store: &Store, rng: &mut TestRng) {
 }
 
 /// A random condition, written for the metrics table and for the plain table.
-fn condition(rng: &mut TestRng) -> (String, String) {
+fn condition(rng: &mut Random) -> (String, String) {
     let tag = TAGS[rng.below(TAGS.len() as u64) as usize];
     let mut value = || match rng.below(3) {
         0 => name(KINDS[rng.below(KINDS.len() as u64) as usize].0, rng.below(RESOURCES) + 1),
@@ -222,7 +223,7 @@ fn condition(rng: &mut TestRng) -> (String, String) {
 }
 
 /// A random query, written for the metrics table and for the plain table.
-fn random_query(rng: &mut TestRng) -> (String, String) {
+fn random_query(rng: &mut Random) -> (String, String) {
     let tags: Vec<String> = (0..=rng.below(2))
         .map(|_| format!("`{}_{}`", TAGS[rng.below(TAGS.len() as u64) as usize], rng.below(2)))
         .collect();
@@ -239,7 +240,7 @@ fn random_query(rng: &mut TestRng) -> (String, String) {
 async fn results_match_those_for_plain_string_tags() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
-    let mut rng = TestRng(7);
+    let mut rng = Random::new(7);
     store_resources(&store).await;
     store_rows(&store, &mut rng).await;
     let mut non_empty = 0;
@@ -250,7 +251,7 @@ async fn results_match_those_for_plain_string_tags() {
         assert_eq!(query_result(&store, &tagged).await, expected, "{tagged}");
         non_empty += usize::from(!expected.is_empty());
     }
-    assert!(non_empty > QUERIES as usize / 2, "only {non_empty} questions have an answer");
+    assert!(non_empty > QUERIES as usize / 2, "only {non_empty} queries return rows");
 
     for tag in ["k8s.label.app_0", "cloud.tag.team_1", "tag.team_1"] {
         let plain = format!("SELECT DISTINCT `{tag}` FROM {PLAIN_TABLE} WHERE notEmpty(`{tag}`) ORDER BY 1");

@@ -88,7 +88,7 @@ async fn rows_are_stored_once_when_the_insert_response_is_lost() {
     for _ in 0..30 {
         assert!(matches!(outcomes.recv().await.unwrap(), Outcome::Committed(_)));
     }
-    assert_eq!(faults.cuts.load(SeqCst), 5, "the answers were cut");
+    assert_eq!(faults.cuts.load(SeqCst), 5, "the responses were truncated");
     let expected: Vec<_> = (0..30).map(|seq| (seq, 2)).collect();
     assert_eq!(kit::rows_per_batch(&direct, &NETWORK_MAP_1S).await.into_iter().collect::<Vec<_>>(), expected);
     assert_eq!(budget.available(), budget.capacity(), "every permit came back");

@@ -28,7 +28,7 @@ async fn concurrent_claims_get_disjoint_ranges() {
     for claim in claims.collect::<Vec<_>>() {
         got.extend(claim.await.unwrap());
     }
-    assert!(!got.is_empty(), "nobody got any");
+    assert!(!got.is_empty(), "no range was claimed");
     assert_eq!(got.iter().collect::<HashSet<_>>().len(), got.len(), "{got:?}");
 
     // Another node ID has no claims yet, and this one still has free ranges above those claimed.

@@ -7,6 +7,7 @@ use metaflow_actors::runtime::rows::{Labeled, Outcome, Rows};
 use metaflow_actors::store::Store;
 use metaflow_actors::writer::{Config, Writer, noop_before_insert};
 use metaflow_schema::{ColumnData, tables::L7_FLOW_LOG, texts::StringColumn};
+use metaflow_testkit::until;
 
 use crate::kit::{self, NEW_YEAR};
 
@@ -82,11 +83,7 @@ async fn query_is_canceled_when_its_caller_is_dropped() {
     let (engine, store) = kit::engine(dir.path()).await;
     let count = "SELECT count() FROM system.processes WHERE query LIKE 'SELECT sum(number)%'";
     let running = async |expected: &str| {
-        kit::eventually(|| async {
-            let rows = store.rows(count).await.ok()?;
-            (rows[0][0] == expected).then_some(())
-        })
-        .await;
+        until(count, async || store.rows(count).await.is_ok_and(|rows| rows[0][0] == expected)).await;
     };
     let endless = tokio::spawn({
         let store = store.clone();

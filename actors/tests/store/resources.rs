@@ -83,7 +83,7 @@ async fn discovered_resources_are_shared_and_keep_metadata_when_ended() {
                 (Kind::PodGroup, "web".to_owned()),
             ]),
             addresses: ["10.42.0.7", "[fd00::1]:53/17", ":30080/6"]
-                .map(|place| AddressMatcher::parse(place).unwrap())
+                .map(|address| AddressMatcher::parse(address).unwrap())
                 .into(),
             since: now - 50,
             until,

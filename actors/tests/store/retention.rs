@@ -5,8 +5,9 @@ use metaflow_schema::{
     epochs,
     retention::{Retention, Signal},
 };
+use metaflow_testkit::until;
 
-use crate::kit::{self, NEW_YEAR, eventually, query_result};
+use crate::kit::{self, NEW_YEAR, query_result};
 
 async fn cell(store: &Store, sql: &str) -> String {
     store.rows(sql).await.unwrap_or_else(|error| panic!("{sql}: {error}")).concat().join(" ")
@@ -22,7 +23,7 @@ async fn the_longest_setting_applies_to_existing_rows_and_to_their_ids() {
     let days_of_parts = "SELECT DISTINCT round((toUInt32(delete_ttl_info_max) - toUInt32(max_time)) / 86400) \
                          FROM system.parts WHERE active AND table = 'logs'";
     let expect = async |sql: &str, expected: &str| {
-        eventually(|| async { (cell(&store, sql).await == expected).then_some(()) }).await;
+        until(sql, async || cell(&store, sql).await == expected).await;
     };
 
     assert_eq!(store.apply_retention(1, logs(500)).await.unwrap(), Default::default());

@@ -10,8 +10,7 @@ const DATA_DIR: &str = "METAFLOW_TEST_DATA_DIR";
 
 /// In the parent, runs the current test again with a scenario and returns its exit code.
 fn run(scenario: &str, data_dir: &Path) -> Option<i32> {
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", std::thread::current().name().unwrap()]);
+    let mut command = metaflow_testkit::rerun::this_test();
     command.env(SCENARIO, scenario).env(DATA_DIR, data_dir).output().unwrap().status.code()
 }
 

@@ -3,8 +3,8 @@
 use metaflow_agent::ebpf::loader::Settings;
 use metaflow_agent::host::inventory::Collector;
 use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
+use metaflow_testkit::free_port;
 
-use crate::port::free_port;
 use crate::watch::Watch;
 
 /// Sends one request to each of four ports. The client or the server closes the connection, first gracefully

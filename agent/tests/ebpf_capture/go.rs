@@ -8,8 +8,8 @@ use std::process::Command;
 use metaflow_agent::ebpf::loader::Settings;
 use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
+use metaflow_testkit::free_port;
 
-use super::port::free_port;
 use super::tls::certificate;
 use super::watch::{TestProcess, Watch};
 
@@ -321,8 +321,8 @@ fn stripped_program_of_unknown_go_version_is_counted_not_probed_as_root() {
     let (_dir, program) = build_with(&compiler(NEWEST_GO), "shop", &["-ldflags=-s -w"]);
     let known = format!("go{NEWEST_GO}").into_bytes();
     let mut bytes = std::fs::read(&program).unwrap();
-    let places: Vec<usize> = memchr::memmem::find_iter(&bytes, &known).collect();
-    for at in places {
+    let offsets: Vec<usize> = memchr::memmem::find_iter(&bytes, &known).collect();
+    for at in offsets {
         // Change 1.27.3 to 1.97.3.
         bytes[at + "go1.".len()] = b'9';
     }
@@ -345,7 +345,7 @@ fn check_preexisting_connection(program: &Path) {
     let port = front.line().parse::<u16>().unwrap();
     let url = format!("https://127.0.0.1:{port}");
     let mut customer = TestProcess::start(Command::new(program).args(["twice", &url, &TIMES.to_string()]));
-    assert_eq!(customer.line(), "asked");
+    assert_eq!(customer.line(), "requested");
     let mut watch = Watch::start(large_ring_settings());
     watch.wait_for_libraries(&front);
     customer.send_line("again");

@@ -28,13 +28,14 @@ fn number(call: &ProcessRequest) -> usize {
     number
 }
 
-/// Starts the server and the client. The client makes its first calls before it prints "asked".
+/// Starts the server and the client. The client makes its first calls before it prints "requested".
 fn programs(program: &Path, files: [&str; 2]) -> (TestProcess, TestProcess, u16) {
     let mut server = TestProcess::start(Command::new(program).args(["serve", files[0], files[1]]));
     let port = server.line().parse::<u16>().unwrap();
     let (before, after) = (BEFORE.to_string(), AFTER.to_string());
     let address = format!("localhost:{port}");
-    let client = TestProcess::start(Command::new(program).args(["ask", &address, files[0], &before, &after]));
+    let client =
+        TestProcess::start(Command::new(program).args(["request", &address, files[0], &before, &after]));
     (server, client, port)
 }
 
@@ -45,11 +46,11 @@ fn check_new_connection(is_tls: bool) {
     let mut watch = Watch::start(large_ring_settings());
     // This client only gets the binary probed before the real one starts.
     let (_first, mut known, _) = programs(&program, files);
-    assert_eq!(known.line(), "asked");
+    assert_eq!(known.line(), "requested");
     watch.wait_for_libraries(&known);
     let (server, mut client, port) = programs(&program, files);
     watch.wait_for_libraries(&server);
-    assert_eq!(client.line(), "asked");
+    assert_eq!(client.line(), "requested");
     client.send_line("go");
     let calls = watch.calls_until(port, 2 * (BEFORE + AFTER));
     for point in [ObservationPoint::ServerProcess, ObservationPoint::ClientProcess] {
@@ -81,7 +82,7 @@ fn check_preexisting_connection(is_tls: bool) {
     let (_certificates, [certificate, key]) = certificate();
     let files = if is_tls { [certificate.as_str(), &key] } else { [""; 2] };
     let (server, mut client, port) = programs(&program, files);
-    assert_eq!(client.line(), "asked");
+    assert_eq!(client.line(), "requested");
     let mut watch = Watch::start(large_ring_settings());
     watch.wait_for_libraries(&server);
     watch.wait_for_libraries(&client);

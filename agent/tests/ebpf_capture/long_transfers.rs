@@ -5,7 +5,7 @@ use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::attributes;
 use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
 
-use super::watch::{Watch, steps};
+use super::watch::{Watch, hook_modes};
 
 const BOTH: [ObservationPoint; 2] = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess];
 
@@ -16,30 +16,30 @@ import socket, sys, threading
 def whole(peer, length):
     while length:
         length -= len(peer.recv(min(length, 1 << 16)))
-def talk(request, answer):
+def round_trip(request, reply):
     server = socket.create_server(("127.0.0.1", 0))
     def serve():
         peer, _ = server.accept()
         whole(peer, len(request))
-        peer.sendall(answer)
+        peer.sendall(reply)
     thread = threading.Thread(target=serve)
     thread.start()
     client = socket.create_connection(server.getsockname())
     part = len(request) // int(sys.argv[1]) + 1
     sent = client.sendmsg([request[at:at + part] for at in range(0, len(request), part)])
     assert sent == len(request)
-    whole(client, len(answer))
+    whole(client, len(reply))
     thread.join()
     print(server.getsockname()[1])
 def command(*words):
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
 commands = [command(b"SET", b"key:%d" % number, b"v" * 100) for number in range(1000)]
-answers = [b"+OK\r\n"] * 1000
-answers[700] = b"-WRONGTYPE not a list\r\n"
-talk(b"".join(commands), b"".join(answers))
+replies = [b"+OK\r\n"] * 1000
+replies[700] = b"-WRONGTYPE not a list\r\n"
+round_trip(b"".join(commands), b"".join(replies))
 trace = b"traceparent: 00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-01\r\n"
 head = b"GET /long HTTP/1.1\r\nCookie: c=" + b"x" * 12000 + b"\r\n" + trace + b"\r\n"
-talk(head, b"HTTP/1.1 204 No\r\n\r\n")
+round_trip(head, b"HTTP/1.1 204 No\r\n\r\n")
 "#;
 
 fn of(calls: &[ProcessRequest], point: ObservationPoint) -> Vec<&ProcessRequest> {
@@ -49,7 +49,7 @@ fn of(calls: &[ProcessRequest], point: ObservationPoint) -> Vec<&ProcessRequest>
 
 #[test]
 fn whole_pipeline_and_long_headers_are_captured_as_root() {
-    for first_hook_mode in steps() {
+    for first_hook_mode in hook_modes() {
         let mut watch = Watch::start(Settings { first_hook_mode, ..Settings::default() });
         // A call can have up to 1,024 buffers.
         let ports = watch.python(PAIRS, &["1000"]);
@@ -120,9 +120,9 @@ def serve():
     for count in (COUNT, 1):
         peer.recv(1000)
         tag = b"SELECT %d\0" % count
-        answer = columns + row * count + message(b"C", tag) + message(b"Z", b"I")
-        for at in range(0, len(answer), 8192):
-            peer.sendall(answer[at:at + 8192])
+        reply = columns + row * count + message(b"C", tag) + message(b"Z", b"I")
+        for at in range(0, len(reply), 8192):
+            peer.sendall(reply[at:at + 8192])
 thread = threading.Thread(target=serve)
 thread.start()
 client = socket.create_connection(server.getsockname())
@@ -137,7 +137,7 @@ print(server.getsockname()[1])
 
 #[test]
 fn long_response_is_truncated_but_its_tail_is_read_as_root() {
-    for first_hook_mode in steps() {
+    for first_hook_mode in hook_modes() {
         let mut watch = Watch::start(Settings { first_hook_mode, ..Settings::default() });
         let port: u16 = watch.python(ROWS, &[]).trim().parse().unwrap();
         let calls = watch.calls_until(port, 4);

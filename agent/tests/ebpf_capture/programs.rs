@@ -10,7 +10,7 @@ use metaflow_agent::ebpf::loader::{HookMode, Settings};
 use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::enums::{L7Type, ObservationPoint, ResponseStatus};
 
-use super::watch::{Watch, steps};
+use super::watch::{Watch, hook_modes};
 
 /// Prelude shared by all programs. Each prints a port and process IDs.
 const COMMON: &str = r#"
@@ -21,7 +21,7 @@ def serve(read, write, count):
     for _ in range(count):
         number = int(read.recv(1000).split()[1][1:])
         write.sendall(b"HTTP/1.1 %d Fine\r\nContent-Length: 0\r\n\r\n" % (200 + number))
-def ask(client, numbers):
+def send_requests(client, numbers):
     for number in numbers:
         client.sendall(b"GET /%d HTTP/1.1\r\nHost: lo\r\n\r\n" % number)
         assert client.recv(1000).startswith(b"HTTP/1.1 %d" % (200 + number))
@@ -31,8 +31,8 @@ def child(work):
         work()
         os._exit(0)
     return pid
-def asking(numbers):
-    return child(lambda: ask(socket.create_connection(("127.0.0.1", port)), numbers))
+def start_client(numbers):
+    return child(lambda: send_requests(socket.create_connection(("127.0.0.1", port)), numbers))
 def wait(*pids):
     for pid in pids:
         assert os.waitpid(pid, 0)[1] == 0, pid
@@ -40,7 +40,7 @@ def wait(*pids):
 
 /// The child serves on a socket that its parent accepted, and then the parent takes over.
 const FORK: &str = r#"
-client = asking(range(10))
+client = start_client(range(10))
 peer, _ = listener.accept()
 worker = child(lambda: serve(peer, peer, 5))
 wait(worker)
@@ -55,7 +55,7 @@ if len(sys.argv) > 1:
     read, write = [socket.socket(fileno=int(descriptor)) for descriptor in sys.argv[1:]]
     serve(read, write, 5)
     sys.exit(0)
-client = asking(range(10))
+client = start_client(range(10))
 def work():
     peer, _ = listener.accept()
     copy = peer.dup()
@@ -81,7 +81,7 @@ def work():
 worker = child(work)
 clients = []
 for numbers in (range(5), range(5, 10)):
-    clients.append(asking(numbers))
+    clients.append(start_client(numbers))
     peer, _ = listener.accept()
     socket.send_fds(left, [b"x"], [peer.fileno()])
     peer.close()
@@ -118,7 +118,7 @@ server = child(killed_server)
 second = child(deserted_client)
 os.waitpid(server, 0)
 wait(second)
-client = asking(range(10))
+client = start_client(range(10))
 peer, _ = listener.accept()
 serve(peer, peer, 10)
 wait(client)
@@ -172,13 +172,13 @@ client_pid = os.getpid()
 server = child(slow)
 client = socket.create_connection(("127.0.0.1", port))
 for number in range(10):
-    answer = bytearray(1000)
-    submit(RECEIVE, client.fileno(), answer)
+    reply = bytearray(1000)
+    submit(RECEIVE, client.fileno(), reply)
     submit(SEND, client.fileno(), bytearray(b"GET /%d HTTP/1.1\r\nHost: lo\r\n\r\n" % number))
     assert result() > 0
     other = bytearray(b"HTTP/1.1 299 Wrong\r\nContent-Length: 0\r\n\r\n")
     os.readv(out, [other])
-    assert result() > 0 and answer.startswith(b"HTTP/1.1 %d" % (200 + number)), answer
+    assert result() > 0 and reply.startswith(b"HTTP/1.1 %d" % (200 + number)), reply
 wait(server)
 print(port, client_pid, server, server)
 "#;
@@ -211,7 +211,7 @@ fn at(calls: &[ProcessRequest], point: ObservationPoint) -> BTreeMap<i32, &Proce
 /// Checks that both sides observe the same ten requests. One process serves the first five, and another the
 /// rest.
 fn check_socket_handoff(program: &str) {
-    for step in steps() {
+    for step in hook_modes() {
         let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..Settings::default() });
         let (calls, pids) = run(&mut watch, program, 20);
         let sent = at(&calls, ObservationPoint::ClientProcess);
@@ -245,7 +245,7 @@ fn passed_socket_is_attributed_to_its_receiver_as_root() {
 
 #[test]
 fn killed_process_leaves_a_request_without_response_as_root() {
-    for step in steps() {
+    for step in hook_modes() {
         let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..Settings::default() });
         // Ten requests observed on both sides, one whose response only the server saw, and one without a
         // response.
@@ -266,7 +266,7 @@ fn killed_process_leaves_a_request_without_response_as_root() {
 
 #[test]
 fn io_uring_transfers_are_not_confused_with_other_buffers_as_root() {
-    for step in steps() {
+    for step in hook_modes() {
         let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..Settings::default() });
         let before = watch.losses();
         let is_seen = step == HookMode::SocketLayer;

@@ -1,11 +1,11 @@
 //! TLS requests of a Rust program (rustls). The test binary itself acts as server or client, using
 //! tokio-rustls. Its peers use OpenSSL.
 
-use std::path::Path;
 use std::process::Command;
 
 use metaflow_agent::ebpf::loader::Settings;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
+use metaflow_testkit::rerun;
 use metaflow_tls::{Client, ClientFiles, Identity, Server, ServerFiles};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -18,14 +18,8 @@ const CHILD_ENV: &str = "METAFLOW_TEST_RUSTLS";
 const REQUESTS: usize = 20;
 const HTTP: &[u8] = b"http/1.1";
 
-/// Re-executes this binary to run one of its tests as the observed program.
-fn spawn_self(test: &str, arguments: &[&str]) -> TestProcess {
-    spawn_test(&std::env::current_exe().unwrap(), test, arguments)
-}
-
-fn spawn_test(program: &Path, test: &str, arguments: &[&str]) -> TestProcess {
-    let mut command = Command::new(program);
-    command.args(["--exact", &format!("rust::{test}"), "--nocapture"]);
+/// Runs a test as the observed program.
+fn spawn_test(mut command: Command, arguments: &[&str]) -> TestProcess {
     TestProcess::start(command.env(CHILD_ENV, arguments.join(" ")))
 }
 
@@ -133,7 +127,7 @@ fn a_server_with_rustls_is_seen_inside_tls_as_root() {
     // Get the client's TLS library probed before its first request.
     let other = watch.serve(TLS, &[&certificate, &key, "0"]);
     watch.wait_for_libraries(&other);
-    let mut server = spawn_self("a_server_with_rustls_is_seen_inside_tls_as_root", &[&certificate, &key]);
+    let mut server = spawn_test(rerun::this_test(), &[&certificate, &key]);
     let port = port(&mut server);
     watch.wait_for_libraries(&server);
     watch.run(&mut curl(port, &certificate));
@@ -169,8 +163,8 @@ fn a_stripped_program_with_rustls_is_counted_as_unseen_as_root() {
     let mut watch = Watch::start(Settings::default());
     let other = watch.serve(TLS, &[&certificate, &key, "0"]);
     watch.wait_for_libraries(&other);
-    let test = "a_server_with_rustls_is_seen_inside_tls_as_root";
-    let mut server = spawn_test(&program, test, &[&certificate, &key]);
+    let test = "rust::a_server_with_rustls_is_seen_inside_tls_as_root";
+    let mut server = spawn_test(rerun::named_test(&program, test), &[&certificate, &key]);
     let port = port(&mut server);
     watch.run(&mut curl(port, &certificate));
     // curl's TLS library has symbols, so its side is observed.
@@ -194,8 +188,7 @@ fn a_client_with_rustls_is_seen_inside_tls_as_root() {
     let mut server = watch.serve(TLS, &[&certificate, &key, "0"]);
     let port = server.line().parse::<u16>().unwrap();
     let port_text = port.to_string();
-    let mut client =
-        spawn_self("a_client_with_rustls_is_seen_inside_tls_as_root", &[&certificate, &port_text]);
+    let mut client = spawn_test(rerun::this_test(), &[&certificate, &port_text]);
     while !client.line().contains("role") {}
     watch.wait_for_libraries(&server);
     watch.wait_for_libraries(&client);

@@ -14,9 +14,9 @@ use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
 use metaflow_agent::network::flow::{Activity, Config, FlowReport, FlowTable, Output};
 use metaflow_agent::network::packet::decode;
 use metaflow_schema::enums::{CloseType, L7Type, ObservationPoint, ResponseStatus};
+use metaflow_testkit::rerun;
 use socket2::{Domain, Socket, Type};
 
-use super::in_a_namespace;
 use super::watch::{TestProcess, Watch, require_socket_tracepoints};
 
 /// An HTTP server, and a client in a separate process that sends as many requests as stdin specifies. Every
@@ -53,9 +53,9 @@ else:
             if length:
                 client.recv(1000)
                 client.sendall(b"x")
-            answer = b""
-            while not answer.endswith(b"ok"):
-                answer += client.recv(1000)
+            reply = b""
+            while not reply.endswith(b"ok"):
+                reply += client.recv(1000)
         print("done", flush=True)
         if number > 1000:
             break
@@ -66,7 +66,7 @@ else:
 const REDIS_PROGRAM: &str = r#"
 import os, socket, sys
 TOGETHER = 1
-def answer(number):
+def reply(number):
     if number % 5 == 0:
         return b"-WRONGTYPE no\r\n"
     return b"-LOADING it\r\n" if number % 8 == 0 else b":%d\r\n" % number
@@ -77,7 +77,7 @@ if os.fork():
         request = peer.recv(1000)
         if not request:
             break
-        peer.sendall(b"".join(answer(int(number)) for number in request.split()[4::5]))
+        peer.sendall(b"".join(reply(int(number)) for number in request.split()[4::5]))
     peer.close()
     os.wait()
 else:
@@ -89,9 +89,9 @@ else:
             commands = range(number + 1, number + 1 + TOGETHER)
             number += TOGETHER
             client.sendall(b"".join(b"*2\r\n$3\r\nGET\r\n$5\r\n%05d\r\n" % command for command in commands))
-            answers = 0
-            while answers < TOGETHER:
-                answers += client.recv(1000).count(b"\n")
+            replies = 0
+            while replies < TOGETHER:
+                replies += client.recv(1000).count(b"\n")
         print("done", flush=True)
         if number > 1000:
             break
@@ -115,14 +115,14 @@ if os.fork():
         command = peer.recv(int.from_bytes(header[:3], "little"))
         number = int(command.split(b"thing_")[1])
         if number % 5 == 0:
-            answer = error(1064, b"42000")
+            reply = error(1064, b"42000")
         elif number % 8 == 0:
-            answer = error(1205, b"HY000")
+            reply = error(1205, b"HY000")
         elif command[0] == 0x16:
-            answer = b"\0" + struct.pack("<IHHBH", number, 0, 0, 0, 0)
+            reply = b"\0" + struct.pack("<IHHBH", number, 0, 0, 0, 0)
         else:
-            answer = b"\0\0\0\2\0\0\0"
-        peer.sendall(packet(1, answer))
+            reply = b"\0\0\0\2\0\0\0"
+        peer.sendall(packet(1, reply))
     peer.close()
     os.wait()
 else:
@@ -146,7 +146,7 @@ fn sums(calls: &[ProcessRequest]) -> [[u32; 4]; 2] {
     let mut sums = [[0; 4]; 2];
     for call in calls {
         let is = |status| u32::from(call.session.status == status);
-        let (place, more) = match call.counted {
+        let (index, more) = match call.counted {
             Some(RequestSums { requests, responses, client_errors, server_errors, .. }) => {
                 (1, [requests, responses, client_errors, server_errors])
             }
@@ -155,7 +155,7 @@ fn sums(calls: &[ProcessRequest]) -> [[u32; 4]; 2] {
                 (0, [1, 1, is(ResponseStatus::ClientError), is(ResponseStatus::ServerError)])
             }
         };
-        sums[place].iter_mut().zip(more).for_each(|(sum, more)| *sum += more);
+        sums[index].iter_mut().zip(more).for_each(|(sum, more)| *sum += more);
     }
     sums
 }
@@ -193,7 +193,7 @@ fn busy_mysql_connection_is_sampled_but_reports_every_prepare_as_root() {
         assert_eq!(is_prepared, number.parse::<u32>().unwrap().is_multiple_of(11), "{call:?}");
         prepared += u32::from(is_prepared);
     }
-    assert!(calls.is_empty() || prepared == 2 * (2_100 / 11), "{prepared} at both ends");
+    assert!(calls.is_empty() || prepared == 2 * (2_100 / 11), "{prepared} on both sides");
 }
 
 /// Starts a program and observes either only its client or both sides. Other programs are excluded, since
@@ -264,7 +264,7 @@ fn check_each(script: &str, is_server_seen: bool, sent: [u32; 2], error: f64) ->
     let reported: Vec<_> = reported.collect();
     assert!(
         reported.iter().all(|requests| *requests == reported[0]),
-        "a request is told by both ends or by neither"
+        "a request is reported by both sides or by neither"
     );
     calls
 }
@@ -347,8 +347,7 @@ fn connect(from: &str, listener: &TcpListener) {
 
 #[test]
 fn packets_of_busy_servers_within_the_host_are_counted_in_the_kernel_as_root() {
-    const TEST: &str = "packets_of_busy_servers_within_the_host_are_counted_in_the_kernel_as_root";
-    if !in_a_namespace(&format!("sampled::{TEST}")) {
+    if !rerun::in_network_namespace() {
         return;
     }
     for address in LOCAL_ADDRESSES {

@@ -5,11 +5,11 @@ use std::process::Command;
 use metaflow_agent::ebpf::loader::{HookMode, Settings};
 use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint};
+use metaflow_testkit::free_port;
 
 use super::PAIR;
 use super::go::large_ring_settings;
-use super::port::free_port;
-use super::watch::{TestProcess, Watch, steps};
+use super::watch::{TestProcess, Watch, hook_modes};
 
 const BOTH: [ObservationPoint; 2] = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess];
 
@@ -108,14 +108,14 @@ def serve():
         peer.sendall(b"HTTP/1.1 204 No Content\r\n\r\n")
 threading.Thread(target=serve, daemon=True).start()
 client = socket.create_connection(("127.0.0.1", server.getsockname()[1]))
-def ask(number):
+def send_requests(number):
     client.sendall(b"GET /%d HTTP/1.1\r\nHost: lo\r\n\r\n" % number)
     client.recv(1000)
-ask(99)
+send_requests(99)
 print(server.getsockname()[1], flush=True)
 sys.stdin.readline()
 for number in range(10):
-    ask(number)
+    send_requests(number)
 print("done", flush=True)
 sys.stdin.readline()
 "#;
@@ -259,7 +259,7 @@ print(server.getsockname()[1])
 
 #[test]
 fn each_message_of_a_call_is_seen_as_root() {
-    for first_hook_mode in steps() {
+    for first_hook_mode in hook_modes() {
         let mut watch = Watch::start(Settings { first_hook_mode, ..Settings::default() });
         let port: u16 = watch.python(MULTI_MESSAGE, &[]).trim().parse().unwrap();
         let seen = |watch: &Watch| BOTH.map(|point| complete(&watch.calls_to(port), point).len());
@@ -306,7 +306,7 @@ fn io_uring_sends_are_captured_on_both_sides_as_root() {
     let mut watch = Watch::start(Settings::default());
     let port: u16 = watch.python(URING, &[]).trim().parse().unwrap();
     let seen = |watch: &Watch| BOTH.map(|point| complete(&watch.calls_to(port), point).len());
-    let is_seen = watch.step() == HookMode::SocketLayer;
+    let is_seen = watch.hook_mode() == HookMode::SocketLayer;
     watch.until(|watch| seen(watch) == [if is_seen { 5 } else { 0 }, 5]);
 }
 
@@ -412,7 +412,7 @@ while os.getppid() == parent:
 
 #[test]
 fn datagram_flood_does_not_crowd_out_requests_as_root() {
-    for first_hook_mode in steps() {
+    for first_hook_mode in hook_modes() {
         let mut watch = Watch::start(Settings { first_hook_mode, tls: false, ..Settings::default() });
         let mut flood = watch.serve(FLOOD, &[]);
         // One line from each process.
@@ -464,7 +464,7 @@ for line in sys.stdin:
 /// The close of a UDP or Unix socket is not reported, so its verdict outlives it.
 #[test]
 fn ignoring_a_socket_does_not_hide_the_next_one_at_its_address_as_root() {
-    for (step, family) in steps().flat_map(|step| [(step, "udp"), (step, "unix")]) {
+    for (step, family) in hook_modes().flat_map(|step| [(step, "udp"), (step, "unix")]) {
         let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..large_ring_settings() });
         let mut program = watch.serve(REPLACED, &[family]);
         program.send_line("noise");
@@ -505,7 +505,7 @@ for line in sys.stdin:
 /// late verdict on the closed socket must not affect the new one.
 #[test]
 fn late_verdict_does_not_affect_a_socket_reusing_the_address_as_root() {
-    for step in steps() {
+    for step in hook_modes() {
         let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..large_ring_settings() });
         let mut pair = watch.serve(SEQUENTIAL, &[]);
         let port = pair.line().parse().unwrap();

@@ -6,8 +6,8 @@ use std::process::Command;
 
 use metaflow_agent::ebpf::loader::Settings;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
+use metaflow_testkit::free_port;
 
-use super::port::free_port;
 use super::roots::host_path;
 use super::watch::{TestProcess, Watch, has_uprobe_multi};
 
@@ -204,13 +204,13 @@ gnutls.gnutls_credentials_set(session, 1, keys)
 peer = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
 gnutls.gnutls_transport_set_int2(session, peer.fileno(), peer.fileno())
 assert gnutls.gnutls_handshake(session) == 0
-answer = ctypes.create_string_buffer(1 << 16)
+reply = ctypes.create_string_buffer(1 << 16)
 for number in range(int(sys.argv[2])):
     request = b"GET /%d HTTP/1.1\r\nHost: localhost\r\n\r\n" % number
     assert gnutls.gnutls_record_send(session, request, len(request)) == len(request)
     left = 30000
     while left > 0:
-        left -= gnutls.gnutls_record_recv(session, answer, len(answer))
+        left -= gnutls.gnutls_record_recv(session, reply, len(reply))
 sys.stdin.readline()
 "#;
 

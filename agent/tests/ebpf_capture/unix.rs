@@ -8,8 +8,8 @@ use std::process::Command;
 use metaflow_agent::ebpf::loader::{HookMode, Settings};
 use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
+use metaflow_testkit::free_port;
 
-use super::port::free_port;
 use super::watch::{TestProcess, Watch, require_socket_tracepoints};
 
 /// A thread-per-connection HTTP server on a Unix socket. Each request increments a Redis key over another

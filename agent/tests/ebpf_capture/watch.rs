@@ -17,12 +17,13 @@ use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_agent::ebpf::sockets::{Config, Sockets};
 use metaflow_agent::ebpf::verdict::SocketVerdict;
 use metaflow_agent::network::capture::LocalConnections;
+use metaflow_testkit::holds_within;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// Generous, because the machine is shared. Only failing tests wait this long.
 const TEST_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// Whether this kernel's BTF has the socket tracepoints that the first step needs.
+/// Whether this kernel's BTF has the socket tracepoints that the first hook mode needs.
 pub(crate) fn has_socket_tracepoints() -> bool {
     let types = std::fs::read("/sys/kernel/btf/vmlinux").unwrap();
     memchr::memmem::find(&types, b"\0btf_trace_sock_send_length\0").is_some()
@@ -41,9 +42,11 @@ pub(crate) fn has_uprobe_multi() -> bool {
     memchr::memmem::find(&types, b"\0bpf_uprobe_multi_link\0").is_some()
 }
 
-/// The steps that this kernel supports.
-pub(crate) fn steps() -> impl Iterator<Item = HookMode> {
-    HookMode::ALL.into_iter().filter(|step| *step != HookMode::SocketLayer || has_socket_tracepoints())
+/// The hook modes that this kernel supports.
+pub(crate) fn hook_modes() -> impl Iterator<Item = HookMode> {
+    HookMode::ALL
+        .into_iter()
+        .filter(|hook_mode| *hook_mode != HookMode::SocketLayer || has_socket_tracepoints())
 }
 
 pub(crate) struct Watch {
@@ -65,7 +68,7 @@ impl Watch {
         let probes = probes.unwrap_or_else(|| panic!("{report:#?}"));
         let expected = match settings.first_hook_mode {
             HookMode::SocketLayer if !has_socket_tracepoints() => HookMode::SyscallExit,
-            step => step,
+            hook_mode => hook_mode,
         };
         assert_eq!(probes.step(), expected, "{report:#?}");
         let config = Config {
@@ -101,11 +104,11 @@ impl Watch {
     /// Like `poll`, but calls `meanwhile` before the resulting verdicts reach the kernel.
     pub(crate) fn poll_with_delayed_verdicts(&mut self, meanwhile: impl FnOnce()) {
         let Self { probes, sockets, calls, events: counts, .. } = self;
-        let mut began = Vec::new();
+        let mut executed = Vec::new();
         let taken = probes.poll(&mut |record| {
             if let Ok(event) = events::read(record) {
                 if let events::Event::Exec { task } = event {
-                    began.push(task.pid);
+                    executed.push(task.pid);
                 }
                 if let events::Event::Transfer { ends, data, .. } = event {
                     for port in [ends.local.port(), ends.remote.port()] {
@@ -118,7 +121,7 @@ impl Watch {
             ControlFlow::Continue(())
         });
         let now_ms = self.started.elapsed().as_millis() as u64;
-        for pid in began {
+        for pid in executed {
             probes.on_exec(pid, now_ms);
         }
         for pid in sockets.take_new_socket_pids() {
@@ -162,12 +165,7 @@ impl Watch {
     /// Runs a command to completion and returns its output.
     pub(crate) fn run(&mut self, command: &mut Command) -> String {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let deadline = Instant::now() + TEST_TIMEOUT;
-        while child.try_wait().unwrap().is_none() {
-            assert!(Instant::now() < deadline, "{command:?} does not end");
-            self.poll();
-            std::thread::park_timeout(Duration::from_millis(5));
-        }
+        assert!(self.poll_until(|_| child.try_wait().unwrap().is_some()), "{command:?} does not exit");
         let output = child.wait_with_output().unwrap();
         assert!(output.status.success(), "{command:?}");
         String::from_utf8(output.stdout).unwrap()
@@ -187,18 +185,19 @@ impl Watch {
 
     /// Processes records until the condition holds.
     pub(crate) fn until(&mut self, mut condition: impl FnMut(&Self) -> bool) {
-        let deadline = Instant::now() + TEST_TIMEOUT;
-        while !condition(self) {
-            assert!(
-                Instant::now() < deadline,
-                "{:?} {:?} {:#?}",
-                self.losses(),
-                self.sockets.counters(),
-                self.calls
-            );
-            self.poll();
-            std::thread::park_timeout(Duration::from_millis(5));
-        }
+        let holds = self.poll_until(&mut condition);
+        assert!(holds, "{:?} {:?} {:#?}", self.losses(), self.sockets.counters(), self.calls);
+    }
+
+    /// Returns false after a timeout.
+    fn poll_until(&mut self, mut condition: impl FnMut(&Self) -> bool) -> bool {
+        holds_within(TEST_TIMEOUT, || {
+            let holds = condition(self);
+            if !holds {
+                self.poll();
+            }
+            holds
+        })
     }
 
     /// Waits until a program's TLS library has been probed.
@@ -210,7 +209,7 @@ impl Watch {
         self.probes.has_uprobes(process.id())
     }
 
-    pub(crate) fn step(&self) -> HookMode {
+    pub(crate) fn hook_mode(&self) -> HookMode {
         self.probes.step()
     }
 
@@ -282,19 +281,14 @@ impl Watch {
 
     /// Waits for this many calls to a port.
     pub(crate) fn calls_until(&mut self, port: u16, count: usize) -> Vec<ProcessRequest> {
-        let deadline = Instant::now() + TEST_TIMEOUT;
-        while self.calls_to(port).len() < count {
-            assert!(
-                Instant::now() < deadline,
-                "{} of {count} at {:?}, {:?}: {:#?}",
-                self.calls_to(port).len(),
-                self.step(),
-                self.losses(),
-                self.calls_to(port)
-            );
-            self.poll();
-            std::thread::park_timeout(Duration::from_millis(5));
-        }
+        assert!(
+            self.poll_until(|watch| watch.calls_to(port).len() >= count),
+            "{} of {count} at {:?}, {:?}: {:#?}",
+            self.calls_to(port).len(),
+            self.hook_mode(),
+            self.losses(),
+            self.calls_to(port)
+        );
         self.calls_to(port)
     }
 

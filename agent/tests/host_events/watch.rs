@@ -10,9 +10,10 @@ use metaflow_agent::ebpf::events::host::{self, Event};
 use metaflow_agent::ebpf::host_events::{FileRow, HostEventRows, LifecycleRow};
 use metaflow_agent::ebpf::loader::host::{EventSettings, HostProbes, ProfileSettings};
 use metaflow_agent::profiling::{Profile, Row, Symbols};
+use metaflow_testkit::holds_within;
 
 /// Generous, because the machine is shared. Only failing tests wait this long.
-const TEST_TIMEOUT: Duration = Duration::from_secs(100);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) const FREQUENCY: u32 = 99;
 
@@ -118,21 +119,11 @@ impl EventCollector {
     }
 
     pub(crate) fn until(&mut self, mut condition: impl FnMut(&Self) -> bool) {
-        let deadline = Instant::now() + TEST_TIMEOUT;
-        while !condition(self) {
-            assert!(Instant::now() < deadline, "{:#?} {:#?}", self.files, self.lifecycle_rows);
+        let holds = holds_within(TEST_TIMEOUT, || {
             self.poll();
-            std::thread::park_timeout(POLL_INTERVAL);
-        }
-    }
-}
-
-/// Waits until the condition holds, or panics with the message `message`.
-pub(crate) fn until(message: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "{message}");
-        std::thread::park_timeout(POLL_INTERVAL);
+            condition(self)
+        });
+        assert!(holds, "{:#?} {:#?}", self.files, self.lifecycle_rows);
     }
 }
 

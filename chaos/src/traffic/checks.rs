@@ -11,7 +11,8 @@
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use metaflow_cluster_tests::{Value, wait_for};
+use metaflow_testkit::wait_for;
+use serde_json::Value;
 
 pub(super) use super::ledger::Verdict;
 use super::{

@@ -8,12 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use metaflow_cluster_tests::{
-    hosts::Host,
-    network::Network,
-    process::{Node, upgraded_binary},
-    wait_for,
-};
+use metaflow_testkit::{Node, hosts::Host, network::Network, upgraded_binary, wait_for};
 
 use super::ledger::Request;
 use crate::plan::{Plan, REGIONS};

@@ -9,13 +9,9 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use metaflow_agent::delivery::spool::{Config, Spool};
-use metaflow_chaos::{SeededRandom, stored_batches};
-use metaflow_cluster_tests::{
-    corpus,
-    process::{Node, Replay},
-    wait_for,
-};
+use metaflow_chaos::stored_batches;
 use metaflow_schema::TABLES;
+use metaflow_testkit::{Node, Random, Replay, corpus, wait_for};
 
 const KILLS: u32 = 5;
 
@@ -70,10 +66,10 @@ async fn spooled_corpus_batches_are_stored_once_despite_agent_kills() -> Result<
     let agent_dir: PathBuf = dir.path().join("agent");
     replay(&agent_dir, &server, "redis/redis.pcap", "1").run(Duration::from_secs(60)).await?;
     node.terminate().await?;
-    let mut schedule = SeededRandom::new(5);
+    let mut schedule = Random::from_environment(5);
     let busy = replay(&agent_dir, &server, "mysql/171-mysql.pcap", "100000");
     for _ in 0..KILLS {
-        kill_after(&busy, schedule.between(300..1_500)).await?;
+        kill_after(&busy, schedule.within(300..1_500)).await?;
     }
     // On a slow machine, the first kills may come before there is much to lose.
     let mut copies = 0;
@@ -91,7 +87,7 @@ async fn spooled_corpus_batches_are_stored_once_despite_agent_kills() -> Result<
     node.restart().await?;
     let short = replay(&agent_dir, &server, "redis/redis.pcap", "1");
     for _ in 0..KILLS {
-        kill_after(&short, schedule.between(50..700)).await?;
+        kill_after(&short, schedule.within(50..700)).await?;
     }
     short.run(Duration::from_secs(120)).await?;
 

@@ -7,12 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use metaflow_actors::store::{Store, embedded};
 use metaflow_agent::delivery::spool::{Config, Spool};
 use metaflow_chaos::{check_ledger, disk::SmallDisk, now_seconds, stored_batches};
-use metaflow_cluster_tests::{
-    corpus,
-    ledger::{LedgerAgent, request_batch},
-    process::{Node, Replay, binary, tail},
-    wait_for,
-};
+use metaflow_cluster_tests::ledger::{LedgerAgent, request_batch};
+use metaflow_testkit::{Node, Replay, binary, corpus, tail, wait_for};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const AGENT_DISK: u64 = 4 << 20;
@@ -36,7 +32,7 @@ struct Case {
 async fn fill_until_refused(node: &Node, disk: &SmallDisk, case: &Case) -> Result<()> {
     wait_for("rows to be stored", TEST_TIMEOUT, async || {
         let committed = node.metric("metaflow_ingest_batches_committed_total").await?;
-        ensure!(committed >= 20.0, "only {committed} batches are");
+        ensure!(committed >= 20.0, "only {committed} batches are committed");
         Ok(())
     })
     .await?;
@@ -78,29 +74,24 @@ async fn check_recovery(case: &Case) -> Result<()> {
     node.kill().await?;
     disk.empty()?;
     node.restart().await?;
-    wait_for("the log to be replayed", TEST_TIMEOUT, async || {
-        let left = node.metric("metaflow_wal_batches").await?;
-        ensure!(left == 0.0, "{left} batches are left");
-        Ok(())
-    })
-    .await?;
+    node.wait_for_empty_wal(TEST_TIMEOUT).await?;
     ensure!(killed.received.len() > 20, "only {} batches were acknowledged", killed.received.len());
     let stored = stored_batches(&node, "flow_log", "l7_flow_log", "killed").await?;
     check_ledger(&killed, &stored, u64::from(ROWS_PER_BATCH))?;
 
     // This time the node is not killed, and must recover on its own.
-    let mut patient = LedgerAgent::new("patient", 1, 1_000_000, ROWS_PER_BATCH, now_seconds());
+    let mut surviving = LedgerAgent::new("surviving", 1, 1_000_000, ROWS_PER_BATCH, now_seconds());
     tokio::select! {
-        ended = patient.run(|| url.clone(), TEST_TIMEOUT * 2) => ended.context("the agent ended early")?,
+        ended = surviving.run(|| url.clone(), TEST_TIMEOUT * 2) => ended.context("the agent ended early")?,
         refused = fill_until_refused(&node, &disk, case) => refused?,
     }
-    patient.send_no_more_than(0);
+    surviving.send_no_more_than(0);
     disk.empty()?;
-    let result = patient.run(|| url.clone(), TEST_TIMEOUT).await;
+    let result = surviving.run(|| url.clone(), TEST_TIMEOUT).await;
     result.with_context(|| format!("the node's log ends with:\n{}", tail(&node.log())))?;
-    let stored = stored_batches(&node, "flow_log", "l7_flow_log", "patient").await?;
-    ensure!(stored.len() == patient.committed.len(), "{} batches are stored", stored.len());
-    check_ledger(&patient, &stored, u64::from(ROWS_PER_BATCH))?;
+    let stored = stored_batches(&node, "flow_log", "l7_flow_log", "surviving").await?;
+    ensure!(stored.len() == surviving.committed.len(), "{} batches are stored", stored.len());
+    check_ledger(&surviving, &stored, u64::from(ROWS_PER_BATCH))?;
     ensure!(node.health().await?.0 == 200, "the node has not recovered");
     node.terminate().await
 }
@@ -172,9 +163,9 @@ async fn full_agent_disk_blocks_corpus_replay_without_loss_as_root() -> Result<(
     disk.fill(0)?;
     let busy = replay("mysql/171-mysql.pcap", LOOPS);
     let mut child = busy.spawn()?;
-    wait_for("the agent to say that its disk is full", TEST_TIMEOUT, async || {
+    wait_for("the agent to report that its disk is full", TEST_TIMEOUT, async || {
         let text = std::fs::read_to_string(busy.log())?;
-        ensure!(text.contains("No space left on device"), "it says:\n{text}");
+        ensure!(text.contains("No space left on device"), "its log:\n{text}");
         anyhow::Ok(())
     })
     .await?;

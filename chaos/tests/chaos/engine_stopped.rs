@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use metaflow_chaos::{check_ledger, now_seconds, stored_batches};
-use metaflow_cluster_tests::{ledger::LedgerAgent, process::Node, wait_for};
+use metaflow_cluster_tests::ledger::LedgerAgent;
+use metaflow_testkit::{Node, wait_for};
 use rustix::process::Signal;
 use tokio::time::Instant;
 

@@ -2,9 +2,10 @@
 //! one binary because linking a node is slow.
 
 mod agent_killed;
-mod cluster_life;
 mod disk_full;
 mod engine_stopped;
+mod lifecycle;
+mod link_faults;
 mod node_killed;
 mod node_lost;
 mod node_paused;

@@ -4,14 +4,12 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use metaflow_chaos::{SeededRandom, check_ledger, now_seconds, stored_batches};
+use metaflow_chaos::{check_ledger, now_seconds, stored_batches};
 use metaflow_cluster_tests::{
     ledger::LedgerAgent,
-    process::Node,
-    rounds,
     store_proxy::{Hold, Proxy},
-    store_server::StoreServer,
 };
+use metaflow_testkit::{Node, Random, StoreServer, rounds};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Enough for twenty starts of the node and its embedded engine on a slow machine.
@@ -25,10 +23,10 @@ async fn acknowledged_batches_are_stored_once_despite_node_kills() -> Result<()>
     let mut node = Node::start(dir.path()).await?;
     let url = node.grpc_url();
     let mut agent = LedgerAgent::new("ledger", 7, 1_000_000, ROWS_PER_BATCH, now_seconds());
-    let mut schedule = SeededRandom::new(20);
+    let mut schedule = Random::from_environment(20);
     let killing = async {
         for _ in 0..kills {
-            tokio::time::sleep(Duration::from_millis(schedule.between(20..900))).await;
+            tokio::time::sleep(Duration::from_millis(schedule.within(20..900))).await;
             node.kill().await?;
             node.restart().await?;
         }

@@ -8,30 +8,15 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_chaos::{SeededRandom, check_ledger, now_seconds, stored_batches};
-use metaflow_cluster_tests::{
-    cluster,
-    ledger::LedgerAgent,
-    process::{Node, free_port, number},
-    store_server::StoreServer,
-    wait_for,
-};
+use metaflow_chaos::{check_ledger, now_seconds, stored_batches};
+use metaflow_cluster_tests::ledger::LedgerAgent;
+use metaflow_testkit::{Node, Random, StoreServer, cluster, free_port, number, wait_for};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const KILLS: u32 = 6;
 /// Number of batches stored before each kill, so that it happens while others are in flight.
 const BATCHES_PER_KILL: u32 = 170;
 const ROWS_PER_BATCH: u32 = 100;
-
-async fn wait_for_two_members(node: &Node) -> Result<()> {
-    wait_for("the nodes to see each other", TEST_TIMEOUT, async || {
-        let url = format!("{}/v1/cluster/members", node.http_url());
-        let text = metaflow_tls::http::builder().no_proxy().build()?.get(url).send().await?.text().await?;
-        ensure!(text.matches("\"state\":\"ready\"").count() == 2, "{text}");
-        anyhow::Ok(())
-    })
-    .await
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn alternating_node_crashes_lose_and_duplicate_no_row() -> Result<()> {
@@ -49,12 +34,12 @@ async fn alternating_node_crashes_lose_and_duplicate_no_row() -> Result<()> {
         node.restart().await?;
         nodes.push(node);
     }
-    wait_for_two_members(&nodes[0]).await?;
+    nodes[0].wait_for_members(2).await?;
 
     let urls: Vec<String> = nodes.iter().map(Node::grpc_url).collect();
     let at = AtomicUsize::new(0);
     let mut agent = LedgerAgent::new("ledger", 3, 1_000_000, ROWS_PER_BATCH, now_seconds());
-    let mut schedule = SeededRandom::new(11);
+    let mut schedule = Random::from_environment(11);
     let killing = async {
         for kill in 1..=KILLS {
             let (victim, other) = if at.load(Ordering::Relaxed) == 0 { (0, 1) } else { (1, 0) };
@@ -66,7 +51,7 @@ async fn alternating_node_crashes_lose_and_duplicate_no_row() -> Result<()> {
                 anyhow::Ok(())
             })
             .await?;
-            tokio::time::sleep(Duration::from_millis(schedule.between(0..200))).await;
+            tokio::time::sleep(Duration::from_millis(schedule.below(200))).await;
             at.store(other, Ordering::Relaxed);
             nodes[victim].kill().await?;
             nodes[victim].restart().await?;

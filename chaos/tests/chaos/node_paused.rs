@@ -12,13 +12,10 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use metaflow_chaos::{check_ledger, now_seconds, stored_batches};
 use metaflow_cluster_tests::{
-    cluster,
     ledger::LedgerAgent,
-    process::{Node, free_port},
     store_proxy::{Hold, Proxy},
-    store_server::StoreServer,
-    wait_for,
 };
+use metaflow_testkit::{Node, StoreServer, cluster, free_port, wait_for};
 use rustix::process::{Signal, kill_process};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,15 +25,6 @@ const BATCHES: u32 = 60;
 const IN_FLIGHT_MAX: usize = 24;
 /// Enough rows that an insert is large enough to be paused midway.
 const ROWS_PER_BATCH: u32 = 1_000;
-
-async fn wait_for_empty_wal(node: &Node) -> Result<()> {
-    wait_for("the log to be empty", TEST_TIMEOUT, async || {
-        let left = node.metric("metaflow_wal_batches").await?;
-        ensure!(left == 0.0, "{left} batches are in the log");
-        Ok(())
-    })
-    .await
-}
 
 /// How long ClickHouse spends on an insert from the first node. This is longer than an agent waits for its
 /// batch, and longer than a claim waits before canceling the insert.
@@ -92,7 +80,7 @@ async fn pause(
     let (agent, result) = sent?;
     result?;
     ensure!(agent.breaks >= 1, "the agent never left the stopped node");
-    wait_for_empty_wal(&nodes[0]).await?;
+    nodes[0].wait_for_empty_wal(TEST_TIMEOUT).await?;
     let stored = stored_batches(&nodes[1], "flow_log", "l7_flow_log", name).await?;
     ensure!(stored.len() == BATCHES as usize, "{} batches are stored", stored.len());
     check_ledger(&agent, &stored, u64::from(ROWS_PER_BATCH))

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_cluster_tests::{process::Node, store_server::StoreServer, wait_for};
+use metaflow_testkit::{Node, StoreServer, wait_for};
 use rustix::process::Signal;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ async fn excess_query_is_rejected_and_disconnect_frees_its_slot() -> Result<()> 
     let waits = spawn_query(&node, SQL);
     running(&node, 1.0).await?;
     node.signal_engine(Signal::CONT)?;
-    ensure!(waits.await?? == 200, "the place of the one that went is taken, and answered");
+    ensure!(waits.await?? == 200, "the canceled query's slot is reused");
     node.terminate().await
 }
 

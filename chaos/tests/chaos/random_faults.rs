@@ -14,7 +14,7 @@ fn invariants_hold_under_random_faults_as_root() -> Result<()> {
     let plan = plan(seed, Size::SMALL);
     eprintln!("{plan}");
     let report = run(&plan)
-        .with_context(|| format!("METAFLOW_CHAOS_SEED={seed} runs it again; this was done:\n{plan}"))?;
+        .with_context(|| format!("METAFLOW_CHAOS_SEED={seed} runs it again; with this plan:\n{plan}"))?;
     eprintln!("{report}");
     Ok(())
 }

@@ -7,12 +7,9 @@ use anyhow::{Context as _, Result, ensure};
 use metaflow_chaos::{check_ledger, now_seconds, stored_batches};
 use metaflow_cluster_tests::{
     ledger::LedgerAgent,
-    process::Node,
-    rounds,
     store_proxy::{Hold, Proxy},
-    store_server::StoreServer,
-    wait_for,
 };
+use metaflow_testkit::{Node, StoreServer, rounds, wait_for};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of batches stored before each kill.
@@ -27,7 +24,7 @@ async fn late_and_killed_server_loses_and_duplicates_no_row() -> Result<()> {
     let mut node =
         Node::configure(&dir.path().join("node"), &server.node_configuration_through(proxy.url()))?;
     node.spawn()?;
-    wait_for("the node to say what it waits for", TEST_TIMEOUT, async || {
+    wait_for("the node to report what it waits for", TEST_TIMEOUT, async || {
         let (status, text) = node.health().await?;
         ensure!(status == 503 && text.contains("ClickHouse is not responding"), "{status} {text}");
         let (status, response) = node.query_raw("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;

@@ -9,7 +9,7 @@ use metaflow_chaos::{
 
 fn check(plan: &Plan) -> Result<Report> {
     eprintln!("{plan}");
-    let report = run(plan).with_context(|| format!("this was done:\n{plan}"))?;
+    let report = run(plan).with_context(|| format!("with this plan:\n{plan}"))?;
     eprintln!("{report}");
     assert!(report.requests > 100, "{report}");
     Ok(report)
@@ -27,11 +27,8 @@ fn requests_count_once_through_partitions_and_agent_restarts_as_root() -> Result
         (23, 25, Fault::AgentKill { host: 3 }),
         (27, 31, Fault::WanCut { requests_too: true }),
     ];
-    let step = |(begins, ends, fault): (u64, u64, _)| Step {
-        begins_ms: begins * 1_000,
-        ends_ms: ends * 1_000,
-        fault,
-    };
+    let step =
+        |(start, end, fault): (u64, u64, _)| Step { start_ms: start * 1_000, end_ms: end * 1_000, fault };
     let report =
         check(&Plan { steps: steps.map(step).into(), ..plan(0, Size { nodes: 3, ..Size::TRAFFIC }) })?;
     assert_eq!(report.partial_results, 4);
@@ -50,7 +47,7 @@ fn requests_count_once_through_a_rolling_upgrade_as_root() -> Result<()> {
         (90, Fault::AgentRestart { host: 1 }),
     ];
     let step =
-        |(second, fault): (u64, _)| Step { begins_ms: second * 1_000, ends_ms: second * 1_000 + 500, fault };
+        |(second, fault): (u64, _)| Step { start_ms: second * 1_000, end_ms: second * 1_000 + 500, fault };
     let size = Size { nodes: 3, hosts: 3, regions: 1, ..Size::TRAFFIC };
     let report = check(&Plan { steps: steps.map(step).into(), ..plan(0, size) })?;
     assert_eq!(report.in_gaps, 0, "one side observes every request");

@@ -9,10 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use metaflow_agent::ebpf::loader::{self, ProgramCost};
-use metaflow_cluster_tests::{
-    process::{binary, signal, tail},
-    wait_for,
-};
+use metaflow_testkit::{binary, signal, tail, wait_for};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::{Child, Command};

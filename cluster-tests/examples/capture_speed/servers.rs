@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_cluster_tests::{process::free_port, wait_for};
+use metaflow_testkit::{free_port, wait_for};
 use tokio::process::Command;
 
 use crate::agent::cpu_us;

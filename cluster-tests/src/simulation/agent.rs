@@ -9,9 +9,10 @@ use std::{
 use metaflow_agent::delivery::sender::{Config, Servers, Session};
 use metaflow_agent::delivery::spool::{self, Spool};
 use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_testkit::Random;
 use metaflow_wire::{Batch, Columns, IngestAck, encode_batch};
 
-use super::{AGENTS, metadata, random::Random};
+use super::{AGENTS, metadata};
 
 /// Number of distinct endpoint names across all agents.
 const ENDPOINTS: u64 = 40;

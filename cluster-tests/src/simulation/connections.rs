@@ -93,7 +93,7 @@ impl World {
     /// Handles the end of a connection on the agent's side.
     pub(super) fn disconnected(&mut self, agent: usize, how: ConnectionOutcome) {
         let now = self.outbox.instant();
-        let random = self.random.next();
+        let random = self.random.next_u64();
         let it = &mut self.agents[agent];
         let connection = it.connection.take();
         it.session = None;
@@ -110,7 +110,7 @@ impl World {
     pub(super) fn tick(&mut self, agent: usize) {
         self.after(TICK_MS, Event::Tick(agent));
         let now = self.outbox.instant();
-        let random = self.random.next();
+        let random = self.random.next_u64();
         let now_ms = self.now;
         let it = &mut self.agents[agent];
         let (Some(connection), Some(session), Some(spool)) = (it.connection, &mut it.session, &it.spool)
@@ -249,7 +249,7 @@ impl World {
         }
         let Some((_, message)) = connection.to_agent.pop_front() else { return };
         let now = self.outbox.instant();
-        let random = self.random.next();
+        let random = self.random.next_u64();
         let it = &mut self.agents[agent];
         if it.connection != Some(id) {
             return;
@@ -327,11 +327,11 @@ impl World {
         let placement = net.members.get(&node).and_then(|member| member.placement.clone());
         let Some(placement) = placement else { return vec![] };
         let region = self.nodes[node].region;
-        let place_of = |id: NodeId| self.nodes.iter().position(|slot| slot.node_id == id);
+        let index_of = |id: NodeId| self.nodes.iter().position(|slot| slot.node_id == id);
         let servers = placement.servers(REGIONS[region], shard_of(agent_id));
         servers
             .iter()
-            .filter_map(place_of)
+            .filter_map(index_of)
             .filter(|at| self.nodes[*at].region == region)
             .map(address)
             .collect()

@@ -10,9 +10,13 @@ use metaflow_actors::metadata::dictionary::{Backoffs, Comparison, Dictionary, No
 use metaflow_actors::metadata::placement::{self, PartitionId, Placement};
 use metaflow_actors::metadata::records::Cluster;
 use metaflow_schema::enums::Kind;
+use metaflow_testkit::Random;
 use metaflow_wire::{LearnRequest, LookupRequest, LookupResponse, Name, NameIdsRequest};
 
-use super::{Mutation, random::Random, store::Outbox, store::lock};
+use super::{
+    Mutation,
+    store::{Outbox, lock},
+};
 
 /// A node as seen by its peers.
 #[derive(Clone)]
@@ -101,14 +105,14 @@ impl Net {
         let now = self.outbox.instant();
         let owners = |partition| placement.owners(requester.region, partition);
         let requests = self.backoffs.entry(from).or_default().requests(requester.node_id, names, owners, now);
-        for (node, places) in requests {
-            let wanted = places.iter().map(|at| (names[*at].0 as u32, names[*at].1.to_owned()));
+        for (node, indexes) in requests {
+            let wanted = indexes.iter().map(|at| (names[*at].0 as u32, names[*at].1.to_owned()));
             let request =
                 NameIdsRequest { names: wanted.map(|(kind, name)| Name { kind, name, id: 0 }).collect() };
             let ids = self.request_ids(from, node, &request);
             let backoffs = self.backoffs.entry(from).or_default();
             backoffs.record(node, ids.is_some(), now);
-            for (at, id) in places.iter().zip(ids.unwrap_or_default()) {
+            for (at, id) in indexes.iter().zip(ids.unwrap_or_default()) {
                 resolved[*at] = Some(id).filter(|id| *id != 0);
             }
         }

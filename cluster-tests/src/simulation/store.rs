@@ -21,8 +21,7 @@ use metaflow_actors::runtime::rows::{BatchId, Rows};
 use metaflow_actors::store::{Error, FenceCondition, FencingToken, Insert};
 use metaflow_actors::writer::{Block, StoreAccess};
 use metaflow_schema::{Table, enums::Kind};
-
-use super::random::Random;
+use metaflow_testkit::Random;
 
 /// A request from a node to ClickHouse.
 #[derive(Debug, Clone)]
@@ -113,7 +112,7 @@ impl Outbox {
     }
 
     pub(super) fn random(&self) -> u64 {
-        lock(&self.random).next()
+        lock(&self.random).next_u64()
     }
 
     pub(super) fn instant(&self) -> Instant {

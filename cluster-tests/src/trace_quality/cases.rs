@@ -1,9 +1,9 @@
 //! The chains of programs that are traced, and the results that each must achieve.
 
 use anyhow::{Context as _, Result};
+use metaflow_testkit::free_port;
 
 use super::{Chain, Load, Observer, Verdict, judge};
-use crate::process::free_port;
 
 /// A chain of programs with its required results.
 pub struct Case {

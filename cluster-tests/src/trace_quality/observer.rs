@@ -18,6 +18,7 @@ use metaflow_agent::ebpf::loader::{Probes, Settings};
 use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_agent::ebpf::sockets::{Config, Sockets};
 use metaflow_schema::enums::{ObservationPoint, SignalSource};
+use metaflow_testkit::holds_within;
 
 use super::{Chain, verdict::belongs_to_trace};
 
@@ -48,15 +49,11 @@ impl Observer {
         let (probes, report) = Probes::open(&settings);
         let mut probes = probes.with_context(|| format!("eBPF is not available: {report:#?}"))?;
         let begin = Instant::now();
-        while !chain.probed_pids.iter().all(|pid| probes.has_uprobes(*pid)) {
-            ensure!(
-                begin.elapsed() < WAIT_TIMEOUT,
-                "failed to attach probes to one of {:?}",
-                chain.probed_pids
-            );
+        let are_probed = holds_within(WAIT_TIMEOUT, || {
             probes.search_libraries(u64::try_from(begin.elapsed().as_millis()).unwrap_or(u64::MAX));
-            std::thread::park_timeout(POLL_INTERVAL);
-        }
+            chain.probed_pids.iter().all(|pid| probes.has_uprobes(*pid))
+        });
+        ensure!(are_probed, "failed to attach probes to one of {:?}", chain.probed_pids);
         // The requests contain the trace numbers, so they must not be redacted.
         let session = metaflow_protocols::Config { redact: false, ..metaflow_protocols::Config::default() };
         let mut sockets = Sockets::new(Config {

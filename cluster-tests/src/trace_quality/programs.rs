@@ -7,12 +7,11 @@ use std::{
     net::TcpStream,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
-
-use crate::process::{free_port, tail};
+use metaflow_testkit::{free_port, holds_within, tail};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The distribution's Python, since others lack the required libraries.
@@ -112,14 +111,14 @@ impl Chain {
         let log = File::create(&path)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).current_dir(&self.dir);
         self.children.push(command.spawn().with_context(|| format!("failed to start {command:?}"))?);
-        let deadline = Instant::now() + START_TIMEOUT;
-        while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            let log = || tail(&path);
-            let ended = self.children.last_mut().and_then(|child| child.try_wait().ok().flatten());
-            ensure!(ended.is_none(), "{command:?} exited: {}", log());
-            ensure!(Instant::now() < deadline, "{command:?} is not listening: {}", log());
-            std::thread::park_timeout(Duration::from_millis(20));
-        }
+        let mut has_exited = false;
+        let is_listening = holds_within(START_TIMEOUT, || {
+            has_exited =
+                self.children.last_mut().is_some_and(|child| matches!(child.try_wait(), Ok(Some(_))));
+            has_exited || TcpStream::connect(("127.0.0.1", port)).is_ok()
+        });
+        ensure!(!has_exited, "{command:?} exited: {}", tail(&path));
+        ensure!(is_listening, "{command:?} is not listening: {}", tail(&path));
         Ok(())
     }
 
@@ -213,11 +212,9 @@ impl Chain {
     }
 
     /// Adds an HTTP server and a gRPC server that use tokio tasks, both from this crate's `tokio_peer`
-    /// example.
+    /// binary.
     pub fn tokio(&mut self, port: u16) -> Result<()> {
-        let own = std::env::current_exe()?;
-        let profile = own.ancestors().nth(2).context("failed to find the cargo profile directory")?;
-        let binary = profile.join("examples/tokio_peer");
+        let binary = metaflow_testkit::binary("tokio_peer");
         let backend = free_port();
         self.start(Command::new(&binary).args(["back", &backend.to_string()]), backend)?;
         self.require_probes_in_last();

@@ -4,11 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use metaflow_cluster_tests::{
-    cluster::Cluster,
-    virtual_agents::{Config, VirtualAgents},
-    wait_for,
-};
+use metaflow_cluster_tests::virtual_agents::{Config, VirtualAgents};
+use metaflow_testkit::{cluster::Cluster, wait_for};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const AGENTS: u32 = 300;
@@ -42,8 +39,8 @@ async fn agents_of_a_killed_node_are_served_by_the_others() -> Result<()> {
     })
     .await?;
     let then = evenly_served_by(&servers[1..]).await?;
-    ensure!(then.all_breaks() > 0, "nobody noticed the death: {then:?}");
-    wait_for("heartbeats to be answered", TEST_TIMEOUT, async || {
+    ensure!(then.all_breaks() > 0, "no agent noticed the crash: {then:?}");
+    wait_for("heartbeat responses", TEST_TIMEOUT, async || {
         let answered = virtual_agents.count().replies - then.replies;
         ensure!(answered >= u64::from(AGENTS), "{answered}");
         Ok(())

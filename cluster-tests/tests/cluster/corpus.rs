@@ -6,10 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use metaflow_cluster_tests::{
-    corpus,
-    process::{Node, Replay, number},
-};
+use metaflow_testkit::{Node, Replay, corpus, number};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 

@@ -4,13 +4,13 @@
 use std::{net::Ipv4Addr, time::Duration};
 
 use anyhow::{Result, ensure};
-use metaflow_cluster_tests::{
-    Value,
+use metaflow_testkit::{
     cluster::Cluster,
     hosts::{CONTAINER, Host},
     network::Network,
     wait_for,
 };
+use serde_json::Value;
 
 pub(crate) const SERVERS: &str = "servers";
 pub(crate) const HOSTS: [&str; 3] = ["ha", "hb", "hc"];
@@ -48,7 +48,7 @@ impl Fleet {
     /// Waits until every node returns the expected result.
     pub(crate) async fn expect(&self, sql: &str, expected: &[&str]) -> Result<()> {
         for node in 0..self.cluster.nodes.len() {
-            wait_for("the answer", TEST_TIMEOUT, async || {
+            wait_for("the expected rows", TEST_TIMEOUT, async || {
                 let rows = self.query(node, sql).await?;
                 ensure!(rows == expected, "{sql}: {rows:#?}");
                 anyhow::Ok(())

@@ -5,14 +5,10 @@
 use std::{path::Path, process::Output, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_cluster_tests::{
-    Value, cluster,
-    ledger::LedgerAgent,
-    process::{Node, binary, free_port, number},
-    store_server::StoreServer,
-    wait_for,
-};
+use metaflow_cluster_tests::ledger::LedgerAgent;
+use metaflow_testkit::{Node, StoreServer, binary, cluster, free_port, number, wait_for};
 use metaflow_tls::{Client, ClientFiles, HTTP_2, Identity};
+use serde_json::Value;
 use tokio::process::Command;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,7 +25,7 @@ struct Cluster<'a> {
 
 /// Directory of the CA that signed a node's certificate. The last node has a different CA.
 fn ca_directory(index: usize) -> &'static str {
-    if index < BATCHES.len() { "tls" } else { "strange" }
+    if index < BATCHES.len() { "tls" } else { "untrusted" }
 }
 
 async fn metaflow(arguments: &[&str]) -> Result<Output> {
@@ -50,7 +46,7 @@ async fn bootstrap(directory: &Path, nodes: &[&str]) -> Result<()> {
 impl<'a> Cluster<'a> {
     async fn start(dir: &'a Path) -> Result<Self> {
         bootstrap(&dir.join("tls"), &["n1", "n2"]).await?;
-        bootstrap(&dir.join("strange"), &["n3"]).await?;
+        bootstrap(&dir.join("untrusted"), &["n3"]).await?;
         std::fs::write(dir.join("secret"), cluster::SECRET)?;
         let mut store = StoreServer::configure(&dir.join("store"))?;
         store.start().await?;
@@ -69,6 +65,7 @@ impl<'a> Cluster<'a> {
                 tls.join("ca.crt"),
             );
             let mut node = Node::configure_member(&dir.join(format!("n{node_id}")), node_id, &configuration)?;
+            node.use_tls(tls.join("ca.crt"))?;
             node.spawn()?;
             nodes.push(node);
         }
@@ -77,7 +74,7 @@ impl<'a> Cluster<'a> {
 
     /// Runs a command against a node. Returns its exit code, JSON output and stderr.
     async fn try_ctl(&self, index: usize, arguments: &[&str]) -> Result<(Option<i32>, Value, String)> {
-        let url = self.nodes[index].http_url().replace("http://", "https://");
+        let url = self.nodes[index].http_url();
         let ca = self.dir.join(ca_directory(index)).join("ca.crt").display().to_string();
         let access = ["--url", &url, "--ca", &ca, "-o", "json"];
         let output = metaflow(&[arguments, &access].concat()).await?;
@@ -95,15 +92,8 @@ impl<'a> Cluster<'a> {
     /// Waits until all nodes see each other. This includes the third node, because gossip does not use
     /// certificates.
     async fn wait_for_membership(&self) -> Result<()> {
-        for index in 0..self.nodes.len() {
-            wait_for("a node to see all others ready", TEST_TIMEOUT, async || {
-                let (_, members, stderr) = self.try_ctl(index, &["member", "list"]).await?;
-                let ready = members.as_array().into_iter().flatten();
-                let ready = ready.filter(|member| member["state"] == "ready").count();
-                ensure!(ready == self.nodes.len(), "n{}: {stderr} {members}", index + 1);
-                Ok(())
-            })
-            .await?;
+        for node in &self.nodes {
+            node.wait_for_members(self.nodes.len()).await?;
         }
         Ok(())
     }
@@ -117,7 +107,7 @@ impl<'a> Cluster<'a> {
         for (index, batches) in BATCHES.into_iter().enumerate() {
             let mut agent = LedgerAgent::new(&format!("ledger-{index}"), 4, batches, ROWS_PER_BATCH, now);
             agent.tls = Some(tls.clone());
-            let url = self.nodes[index].grpc_url().replace("http://", "https://");
+            let url = self.nodes[index].grpc_url();
             agent.run(|| url.clone(), TEST_TIMEOUT).await?;
         }
         Ok(())
@@ -158,7 +148,7 @@ async fn nodes_with_one_ca_cooperate_and_reject_an_untrusted_node() -> Result<()
 async fn check_queries(cluster: &Cluster<'_>) -> Result<()> {
     let all = f64::from(BATCHES.iter().sum::<u32>() * ROWS_PER_BATCH);
     for index in 0..BATCHES.len() {
-        wait_for("a node to answer for both", TEST_TIMEOUT, async || {
+        wait_for("a node to return the rows of both", TEST_TIMEOUT, async || {
             let (code, response, stderr) =
                 cluster.try_ctl(index, &["query", "--db", "flow_log", COUNT_ROWS]).await?;
             let found = number(response["values"][0].get(0));
@@ -220,7 +210,7 @@ async fn check_forwarding(cluster: &Cluster<'_>) -> Result<()> {
 async fn check_untrusted_node(cluster: &Cluster<'_>) -> Result<()> {
     for (index, from, to) in [(0, 1, 3), (2, 3, 1)] {
         // At first, a node may only report that its peer is slow.
-        wait_for("a node to say why it does not reach the other", TEST_TIMEOUT, async || {
+        wait_for("a node to report why it cannot reach the other", TEST_TIMEOUT, async || {
             let (code, rows, stderr) = cluster.try_ctl(index, &["member", "reachability"]).await?;
             let reason = error(reached(&rows, from, to));
             ensure!(code == Some(3) && reason.contains("UnknownIssuer"), "{stderr} {rows}");

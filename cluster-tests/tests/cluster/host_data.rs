@@ -3,10 +3,7 @@
 use std::{io::Write as _, path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Result, ensure};
-use metaflow_cluster_tests::{
-    process::{Node, binary, free_port, tail},
-    wait_for,
-};
+use metaflow_testkit::{Node, binary, free_port, tail, wait_for};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tonic::{codegen::http::uri::PathAndQuery, transport::Endpoint};

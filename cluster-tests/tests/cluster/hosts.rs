@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use metaflow_cluster_tests::process::binary;
+use metaflow_testkit::binary;
 
 use crate::counting::run_with_host_names;
 

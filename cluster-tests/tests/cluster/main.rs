@@ -2,6 +2,7 @@
 //! node is slow.
 
 mod agents;
+mod alerts;
 mod corpus;
 mod counting;
 mod encrypted;
@@ -10,7 +11,6 @@ mod hosts;
 mod names;
 mod outages;
 mod releases;
-mod sandbox;
 mod simulation;
 mod store_encrypted;
 mod trace_quality;

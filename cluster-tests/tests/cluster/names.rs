@@ -3,11 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use metaflow_cluster_tests::{
-    corpus,
-    process::{Node, Replay, number},
-};
 use metaflow_schema::{Role, TABLES};
+use metaflow_testkit::{Node, Replay, corpus, number};
 
 #[tokio::test]
 async fn every_stored_id_of_the_corpus_resolves_to_a_name() -> Result<()> {

@@ -3,11 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_cluster_tests::{
-    fixture::{self, BATCHES, MACHINE_ID, ROWS_PER_BATCH},
-    process::Node,
-    wait_for,
-};
+use metaflow_cluster_tests::fixture::{self, BATCHES, MACHINE_ID, ROWS_PER_BATCH};
+use metaflow_testkit::{Node, wait_for};
 
 #[tokio::test]
 async fn data_of_earlier_releases_is_stored_and_labeled() -> Result<()> {

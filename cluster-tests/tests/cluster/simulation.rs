@@ -6,10 +6,8 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use metaflow_cluster_tests::{
-    rounds,
-    simulation::{self, Failure, Mutation, Options},
-};
+use metaflow_cluster_tests::simulation::{self, Failure, Mutation, Options};
+use metaflow_testkit::rounds;
 
 /// Runs seeds on all cores. Returns the first failures, at most one per thread.
 fn failures(seeds: std::ops::Range<u64>, options: Options) -> Vec<Failure> {

@@ -5,12 +5,8 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_cluster_tests::{
-    ledger::LedgerAgent,
-    process::{Node, binary},
-    store_server::StoreServer,
-    wait_for,
-};
+use metaflow_cluster_tests::ledger::LedgerAgent;
+use metaflow_testkit::{Node, StoreServer, binary, wait_for};
 use metaflow_tls::{HTTP_1, Identity, Server, ServerFiles};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -72,7 +68,7 @@ async fn rows_are_only_sent_to_a_trusted_server() -> Result<()> {
 
     let mut stranger = Node::configure(&path("stranger"), &configuration(&other))?;
     stranger.spawn()?;
-    wait_for("the node to say why it does not reach the store", TEST_TIMEOUT, async || {
+    wait_for("the node to report why it cannot reach the store", TEST_TIMEOUT, async || {
         let log = std::fs::read_to_string(stranger.log())?;
         ensure!(log.contains("certificate") && log.contains("UnknownIssuer"), "{log}");
         Ok(())
@@ -89,7 +85,7 @@ async fn rows_are_only_sent_to_a_trusted_server() -> Result<()> {
     let rows = node.number("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
     ensure!(rows == f64::from(BATCHES * ROWS_PER_BATCH), "{rows} rows");
     let stored = server.sql("SELECT count() FROM flow_log.l7_flow_log").await?;
-    let stored: f64 = stored.first().context("no answer")?.parse()?;
+    let stored: f64 = stored.first().context("no result")?.parse()?;
     ensure!(stored == rows, "{stored} rows");
     Ok(())
 }

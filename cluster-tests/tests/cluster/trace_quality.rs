@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use metaflow_cluster_tests::trace_quality::{Case, Load};
 
 /// Runs a chain with a concurrency of 1 and of 50.
-#[expect(clippy::print_stdout, reason = "figures for who runs a test by itself")]
+#[expect(clippy::print_stdout, reason = "shows the results when the test runs alone")]
 fn check_targets(name: &str) -> Result<()> {
     for (connections, rate) in [(1, 150), (50, 250)] {
         let case = Case::named(name)?;

@@ -4,11 +4,9 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use metaflow_cluster_tests::{
-    Value,
-    process::{Node, binary},
-    synthetic_traces,
-};
+use metaflow_cluster_tests::synthetic_traces;
+use metaflow_testkit::{Node, binary};
+use serde_json::Value;
 use serde_json::json;
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";

@@ -4,12 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_cluster_tests::{
-    Value,
-    hosts::CONTAINER,
-    process::{binary, number},
-    wait_for,
-};
+use metaflow_testkit::{binary, hosts::CONTAINER, number, wait_for};
+use serde_json::Value;
 use serde_json::json;
 
 use crate::counting::{CURL, Fleet, HOSTS, SERVERS, run_with_nodes};

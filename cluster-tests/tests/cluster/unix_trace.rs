@@ -8,10 +8,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use metaflow_cluster_tests::{
-    process::{Node, binary, free_port, tail},
-    wait_for,
-};
+use metaflow_testkit::{Node, binary, free_port, tail, wait_for};
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -103,7 +100,7 @@ async fn a_trace_through_unix_sockets_is_shown_as_a_tree_as_root() -> Result<()>
     let _agent = agent(dir.path(), &node).await?;
     let url = format!("http://127.0.0.1:{port}/order");
     let client = metaflow_tls::http::builder().no_proxy().build()?;
-    wait_for("nginx to answer", TEST_TIMEOUT, async || client.get(&url).send().await?.error_for_status())
+    wait_for("nginx to respond", TEST_TIMEOUT, async || client.get(&url).send().await?.error_for_status())
         .await?;
 
     let mut curl = Command::new("curl");

@@ -196,8 +196,8 @@ fn files(suffix: &str) -> Vec<Source> {
     let mut found = Vec::new();
     let mut dirs = vec![root.clone()];
     while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(&dir).expect("a folder of the workspace can be read") {
-            let path = entry.expect("a folder entry can be read").path();
+        for entry in fs::read_dir(&dir).expect("a directory of the workspace can be read") {
+            let path = entry.expect("a directory entry can be read").path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or("");
             if name.starts_with('.') || name == "target" || name == "node_modules" {
                 continue;
@@ -282,7 +282,7 @@ fn files_start_with_module_docs() {
 fn modules_are_named_after_their_file() {
     let violations: Vec<_> =
         files(".rs").into_iter().map(|source| source.path).filter(|path| path.ends_with("/mod.rs")).collect();
-    check("rename name/mod.rs to name.rs beside the folder", &violations);
+    check("rename name/mod.rs to name.rs beside the directory", &violations);
 }
 
 #[test]

@@ -13,7 +13,6 @@ use anyhow::{Context as _, ensure};
 use metaflow_actors::store::{embedded, regions};
 use metaflow_tls::{ClientFiles, HTTP_1, Identity, ServerFiles};
 use reqwest::Url;
-use tokio_util::sync::CancellationToken;
 
 use crate::cli::ctl;
 use crate::config::{self, Size};
@@ -67,7 +66,7 @@ pub(crate) struct Arguments {
 
 /// Runs the server until it receives a signal.
 pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
-    let mut signals = Signals::listen(CancellationToken::new())?;
+    let mut signals = Signals::listen()?;
     let (tls, regions) = (arguments.tls()?, arguments.regions()?);
     let engine = arguments.engine()?;
     let server = tokio::select! {

@@ -52,9 +52,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) type Client = NodeServiceClient<Channel>;
 type FleetClient = FleetServiceClient<Channel>;
 
-/// Maps a node's advertised address to the address to actually connect to.
-pub type Route = Arc<dyn Fn(SocketAddr) -> SocketAddr + Send + Sync>;
-
 /// The other nodes; clones share connections.
 #[derive(Clone)]
 pub(crate) struct Peers {
@@ -66,7 +63,6 @@ struct Inner {
     placements: PlacementWatch,
     secret: Option<Secret>,
     tls: Option<metaflow_tls::Client>,
-    route: Route,
     runtime: tokio::runtime::Handle,
     /// [`ID_TIMEOUT`], except in tests.
     timeout_min: Duration,
@@ -89,7 +85,6 @@ impl Peers {
             placements,
             secret,
             tls,
-            route: Arc::new(|address| address),
             runtime: tokio::runtime::Handle::current(),
             timeout_min: ID_TIMEOUT,
             links: Mutex::default(),
@@ -102,14 +97,6 @@ impl Peers {
     /// The current placement.
     pub(crate) fn placement(&self) -> Arc<PlacementSnapshot> {
         Arc::clone(&self.inner.placements.borrow())
-    }
-
-    /// Redirects connections. Must be called before the first use.
-    pub(crate) fn over(mut self, route: Route) -> Self {
-        if let Some(inner) = Arc::get_mut(&mut self.inner) {
-            inner.route = route;
-        }
-        self
     }
 
     /// Extends the timeouts. Must be called before the first use.
@@ -152,7 +139,6 @@ impl Peers {
     }
 
     fn new_channel(&self, address: SocketAddr) -> Option<Channel> {
-        let address = (self.inner.route)(address);
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .ok()?
             .connect_timeout(self.inner.timeout_min.max(CONNECT_TIMEOUT));

@@ -21,7 +21,7 @@ use crate::backup;
 use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::Membership;
-use crate::cluster::peers::{Peers, Route};
+use crate::cluster::peers::Peers;
 use crate::cluster::{drain, placement};
 use crate::config::{self, Config};
 use crate::lifecycle::Lifecycle;
@@ -66,7 +66,6 @@ pub(super) async fn start(
     wiring: &Wiring,
     membership: &Membership,
     server: GrpcServer,
-    route: Route,
 ) -> anyhow::Result<StartedNode> {
     let GrpcServer { listener, door, routes: http_routes, tokens, secret } = server;
     let lifecycle = &wiring.http.lifecycle;
@@ -89,7 +88,7 @@ pub(super) async fn start(
     let stop = ShutdownPhases::default();
     let (guides, placement) = placement::follow(membership.view(), pipeline.dictionary.clone());
     let own = NodeId::new(config.node_id).context("node_id is out of range")?;
-    let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?).over(route);
+    let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?);
     pipeline.dictionary.set_owners(Arc::new(peers.clone()));
     pipeline.dictionary.records().set_cluster(Arc::new(peers.clone()));
     let fleet = build_fleet(own, &pipeline, &peers, &wiring.events);

@@ -1,17 +1,13 @@
 //! Cluster-wide tokens, the audit log, and login through nginx with the documented configuration.
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
 use metaflow_api::admin::AuditEntry;
+use metaflow_testkit::{Store, free_port, until};
 use serde_json::json;
 use tokio::process::Command;
 
-use crate::{
-    docs::block,
-    identity::until,
-    secure::token,
-    test_node::{Node, Store, TEST_TIMEOUT, free_port},
-};
+use crate::{docs::block, secure::token, test_node::Node};
 
 async fn status(node: &Node, path: &str, token: &str) -> u16 {
     node.http.get(format!("{}{path}", node.url)).bearer_auth(token).send().await.unwrap().status().as_u16()
@@ -37,23 +33,23 @@ async fn audit(node: &Node, admin: &str) -> Vec<String> {
 async fn member(dir: &Path, store: &Store, node_id: usize, ports: [u16; 2]) -> Node {
     let (own, secret) = (dir.join(node_id.to_string()), dir.join("secret"));
     std::fs::create_dir_all(&own).unwrap();
-    std::fs::write(&secret, "what the nodes of one cluster share, and nobody else").unwrap();
+    std::fs::write(&secret, "a cluster secret for tests that is long enough").unwrap();
     let settings = format!(
-        "tokens_file = {:?}\n{}[cluster]\nlisten = \"127.0.0.1:{}\"\nseeds = [\"127.0.0.1:{}\"]\n\
+        "http.tokens_file = {:?}\n{}[cluster]\nlisten = \"127.0.0.1:{}\"\nseeds = [\"127.0.0.1:{}\"]\n\
          phi_threshold = 100.0\nsecret_file = {secret:?}\n",
         dir.join("tokens.toml"),
         store.settings,
         ports[node_id - 1],
         ports[0]
     );
-    Node::start_with(&own, &format!("node_id = {node_id}\n"), &settings).await
+    Node::start_member(&own, node_id as u16, &settings).await
 }
 
 #[tokio::test]
 async fn tokens_and_the_audit_log_are_shared_by_all_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let root = token(&dir.path().join("tokens.toml"), "root", "admin").await;
-    let (store, ports) = (Store::start(dir.path()).await, [free_port(), free_port()]);
+    let (store, ports) = (Store::start(dir.path()).await.unwrap(), [free_port(), free_port()]);
     let mut one = member(dir.path(), &store, 1, ports).await;
     // The second node does not exist yet, so it has to catch up.
     let ada = create(&one, &root, "--name ada --scope admin").await;
@@ -93,7 +89,7 @@ async fn tokens_and_the_audit_log_are_shared_by_all_nodes() {
         until("the audit log", async || audit(node, &root).await == expected).await;
     }
     drop(two);
-    one.child.kill().await.unwrap();
+    one.process.kill().await.unwrap();
     let one = member(dir.path(), &store, 1, ports).await;
     assert_eq!(audit(&one, &ada).await, expected);
     assert_eq!(status(&one, "/v1/status", &reader).await, 401);
@@ -120,22 +116,17 @@ fn nginx(dir: &Path, port: u16, node: &Node) -> tokio::process::Child {
 }
 
 #[tokio::test]
-async fn users_log_in_through_nginx_and_nobody_around_it() {
+async fn users_log_in_through_nginx_and_cannot_bypass_it() {
     let dir = tempfile::tempdir().unwrap();
     let tokens = dir.path().join("tokens.toml");
     let root = token(&tokens, "root", "admin").await;
     let login = block("access.md", "[proxy_login]").replace("10.0.0.7", "127.0.0.77");
-    let node = Node::start_with(dir.path(), "", &format!("tokens_file = {tokens:?}\n{login}")).await;
+    let node = Node::start_with(dir.path(), &format!("http.tokens_file = {tokens:?}\n{login}")).await;
     let port = free_port();
     let _nginx = nginx(dir.path(), port, &node);
     let url = |path: &str| format!("http://127.0.0.1:{port}{path}");
     let get = || node.http.get(url("/v1/status"));
-    let listening = async {
-        while get().send().await.is_err() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, listening).await.expect("nginx starts");
+    until("nginx to start", async || get().send().await.is_ok()).await;
     let service = json!({"service": {"name": "db", "service": {"addresses": [":5432"]}}});
     let change = || node.http.post(url("/v1/tags")).json(&service);
     let (as_ada, header) =

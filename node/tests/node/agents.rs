@@ -46,24 +46,24 @@ async fn rows_are_queryable_by_name_and_survive_a_restart() {
     sender.send(again).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, batch)).await;
     drop((sender, acks));
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 
     let node = Node::start(dir.path()).await;
     let count = "SELECT Count(row) FROM l7_flow_log WHERE time > now() - 600";
     assert_eq!(node.sql("flow_log", count).await.rows()[0][0], 7);
     assert_eq!(node.agent_id("machine-1").await, agent_id, "an agent keeps its id");
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 #[tokio::test]
 async fn agent_keeps_id_from_another_node_with_valid_proof() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let secret = dirs[0].path().join("secret");
-    std::fs::write(&secret, "what the nodes of one cluster share, and nobody else\n").unwrap();
+    std::fs::write(&secret, "a cluster secret for tests that is long enough\n").unwrap();
     let cluster = format!("[cluster]\nsecret_file = {secret:?}\n");
-    let issuer = Node::start_with(dirs[0].path(), "", &cluster).await;
+    let issuer = Node::start_with(dirs[0].path(), &cluster).await;
     // This node has never seen the other one.
-    let node = Node::start_with(dirs[1].path(), "node_id = 2\n", &cluster).await;
+    let node = Node::start_member(dirs[1].path(), 2, &cluster).await;
     let given = issuer.welcome("machine-1", &Welcome::default()).await;
     assert_eq!((given.agent_id >> 22, given.agent_id_unknown), (1, false));
     assert_eq!(node.welcome("machine-1", &given).await.agent_id, given.agent_id);
@@ -72,7 +72,7 @@ async fn agent_keeps_id_from_another_node_with_valid_proof() {
     assert_eq!((borrowed.agent_id >> 22, borrowed.agent_id_unknown), (2, false), "it is another's");
     let made_up = Welcome { agent_id: given.agent_id + 1, ..given.clone() };
     let refused = node.welcome("machine-3", &made_up).await;
-    assert_eq!((refused.agent_id >> 22, refused.agent_id_unknown), (2, true), "nobody gave it");
+    assert_eq!((refused.agent_id >> 22, refused.agent_id_unknown), (2, true), "no node issued this ID");
 
     // A machine that had an ID here before presenting the other node's ID owns the batches under both.
     let own = node.welcome("machine-4", &Welcome::default()).await;
@@ -84,7 +84,7 @@ async fn agent_keeps_id_from_another_node_with_valid_proof() {
         sender.send(requests(agent_id, seq(1, number), 1, now())).await.unwrap();
         acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, number))).await;
     }
-    assert_eq!((issuer.terminate().await, node.terminate().await), (Some(0), Some(0)));
+    tokio::join!(issuer.terminate(), node.terminate());
 }
 
 /// Nodes are upgraded first, so agents of the previous release connect to new nodes.
@@ -135,7 +135,7 @@ async fn agents_are_served_in_their_own_version_if_it_is_supported() {
         assert_eq!(refused.code(), tonic::Code::InvalidArgument);
         assert!(refused.message().contains("update nodes before agents"), "{refused}");
     }
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 #[tokio::test]
@@ -180,7 +180,7 @@ async fn invalid_batches_are_rejected_and_ingest_continues() {
     let nothing = tokio_stream::once(SyncRequest { body: None });
     let mut responses = node.agent().await.sync(nothing).await.unwrap().into_inner();
     assert_eq!(responses.message().await.unwrap_err().code(), tonic::Code::FailedPrecondition);
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 /// Returns the error that ends an ingest stream, asserting that no batch was accepted or rejected.
@@ -234,7 +234,7 @@ async fn agent_can_only_send_and_confirm_its_own_batches() {
     handshake(&mut client, hello("machine-2")).await.unwrap();
     let refused = handshake(&mut client, hello("machine-1")).await.unwrap_err();
     assert!(refused.message().contains("its own connection"), "{refused}");
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 /// Every batch is rejected, but only after it has been read in full.
@@ -242,7 +242,7 @@ async fn agent_can_only_send_and_confirm_its_own_batches() {
 async fn many_agents_that_send_the_largest_batches_at_once_stay_within_the_memory_budget() {
     const AGENTS: usize = 60;
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start_with(dir.path(), "", "[memory]\nbudget = \"192MiB\"\n").await;
+    let node = Node::start_with(dir.path(), "[memory]\nbudget = \"192MiB\"\n").await;
     let largest = Batch {
         payload: vec![7; BATCH_BYTES_MAX].into(),
         uncompressed_bytes: 1,
@@ -258,11 +258,9 @@ async fn many_agents_that_send_the_largest_batches_at_once_stay_within_the_memor
         acks_until(&mut acks, |ack| !ack.rejected.is_empty()).await;
     });
     futures::future::join_all(sending).await;
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.child.id().unwrap())).unwrap();
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-    let peak: u64 = peak.trim().trim_end_matches(" kB").parse().unwrap();
-    assert!(peak < 192 << 10, "{peak} KiB were in memory");
-    assert_eq!(node.terminate().await, Some(0));
+    let peak = node.process.peak_bytes().unwrap();
+    assert!(peak < 192 << 20, "peak memory: {peak} bytes");
+    node.terminate().await;
 }
 
 #[tokio::test]
@@ -284,5 +282,5 @@ async fn call_ends_at_the_client_deadline() {
     let status = responses.message().await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::DeadlineExceeded, "{status:?}");
     assert!(status.message().contains("deadline exceeded"), "{status:?}");
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }

@@ -6,11 +6,11 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
 };
 
 use axum::{Json, Router, http::StatusCode, routing::post};
 use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, NETWORK_MAP_1S};
+use metaflow_testkit::eventually;
 use metaflow_wire::{Columns, encode_batch, seq};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -36,12 +36,12 @@ groups:
 #[tokio::test]
 async fn rules_notify_receivers_and_assistants_can_read() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start_with(dir.path(), "", "public_url = 'https://ui.example/'\n").await;
+    let node = Node::start_with(dir.path(), "http.public_url = 'https://ui.example/'\n").await;
     check_life_cycle(&node, dir.path()).await;
     check_builtin_queries(&node).await;
     check_mcp(&node).await;
-    assert_eq!(node.terminate().await, Some(0));
-    assert!(!std::fs::read_to_string(dir.path().join("log")).unwrap().contains("s3cret"));
+    node.terminate().await;
+    assert!(!std::fs::read_to_string(dir.path().join("node.log")).unwrap().contains("s3cret"));
 }
 
 /// Starts a webhook whose first request fails. Returns its URL and the bodies of the others.
@@ -85,16 +85,12 @@ async fn check_life_cycle(node: &Node, dir: &Path) {
     let link = "<https://ui.example/alerts|Hot>: a has 60 degrees (instance=10.0.0.1:80, room=a)";
     expect(&format!("[FIRING] {link}")).await;
     assert_eq!(node.metric("metaflow_alert_notifications_failed_total").await, 1.0);
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    let rules = loop {
+    let rules = eventually("the rules to be evaluated", async || {
         let mut body = node.page("/prometheus/api/v1/rules").await.body;
         let rules = body["data"]["groups"][2]["rules"].take();
-        if rules[1]["state"] == "firing" && rules[2]["health"] == "err" {
-            break rules;
-        }
-        assert!(Instant::now() < deadline, "{rules}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    };
+        if rules[1]["state"] == "firing" && rules[2]["health"] == "err" { Ok(rules) } else { Err(rules) }
+    })
+    .await;
     assert_eq!(
         (&rules[0]["alerts"][0]["value"], &rules[1]["alerts"][0]["value"]),
         (&json!("60"), &json!("1"))

@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
+use metaflow_testkit::Store;
 use metaflow_wire::{Batch, Welcome};
 use serde_json::{Value, json};
 
 use crate::{
     agents::now,
     secure::run,
-    test_node::{Node, Store, acks_until, configure_with, covers, requests},
+    test_node::{Node, acks_until, configure, covers, requests},
 };
 
 /// Longer than the default, under which ClickHouse would discard the old rows as they are restored.
@@ -35,7 +36,7 @@ async fn send(node: &Node, machine: &str, seq: u64, rows: u32, second: u64, rese
 
 /// Restores into `dir`, with a configuration that ends with `settings`.
 async fn restore(file: &Path, dir: &Path, settings: &str, more: &[&str]) -> (Option<i32>, String) {
-    let (config, ..) = configure_with(dir, "", settings);
+    let config = configure(dir, settings).config_file();
     let arguments = ["ctl", "restore", file.to_str().unwrap(), "--config", config.to_str().unwrap()];
     run(&[&arguments, more].concat()).await
 }
@@ -61,7 +62,7 @@ async fn succeeds(node: &Node, arguments: &[&str]) -> String {
 async fn restored_node_has_old_rows_and_stores_new_and_resent_ones_once() {
     let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (file, today, last_week) = (old.path().join("backup.tar.zst"), now(), now() - 7 * 86_400);
-    let node = Node::start_with(old.path(), "", RETENTION).await;
+    let node = Node::start_with(old.path(), RETENTION).await;
     let a = send(&node, "a", 1, 3, last_week, false).await;
     send(&node, "a", 2, 4, today, false).await;
     check_requests(&node, &["a /cart 7"]).await;
@@ -85,7 +86,7 @@ async fn restored_node_has_old_rows_and_stores_new_and_resent_ones_once() {
     let (code, text) = restore(&file, new.path(), RETENTION, &[]).await;
     assert!(code == Some(1) && text.contains("already has a node's state"), "{text}");
 
-    let node = Node::start_with(new.path(), "", RETENTION).await;
+    let node = Node::start_with(new.path(), RETENTION).await;
     check_requests(&node, &["a /cart 7"]).await;
     node.expect_rows("SELECT body FROM logs", json!([["hi"]])).await;
     assert!(succeeds(&node, &["tag", "list"]).await.contains("billing"));
@@ -110,7 +111,7 @@ async fn shared_store_is_restored_only_while_empty_and_settings_at_any_time() {
     succeeds(&node, &["backup", file.to_str().unwrap()]).await;
     drop(node);
 
-    let store = Store::start(new.path()).await;
+    let store = Store::start(new.path()).await.unwrap();
     let (code, text) = restore(&file, new.path(), &store.settings, &[]).await;
     assert_eq!(code, Some(0), "{text}");
     // As in the store of an older release, which a refused restore must not migrate.
@@ -122,7 +123,7 @@ async fn shared_store_is_restored_only_while_empty_and_settings_at_any_time() {
     assert_eq!(store_sql(&store, columns).await, before);
     let (code, text) = restore(&file, other.path(), &store.settings, &["--settings-only"]).await;
     assert_eq!(code, Some(0), "{text}");
-    let node = Node::start_with(other.path(), "", &store.settings).await;
+    let node = Node::start_with(other.path(), &store.settings).await;
     assert!(succeeds(&node, &["tag", "list"]).await.contains("billing"));
     send(&node, "a", 2, 1, now(), false).await;
     check_requests(&node, &["a /cart 4"]).await;

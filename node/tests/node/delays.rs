@@ -63,5 +63,5 @@ async fn second_and_minute_percentiles_match_the_requests() {
         }
         assert_eq!(response.rows().len(), 2, "{table}: {response:?}");
     }
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }

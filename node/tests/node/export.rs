@@ -1,21 +1,16 @@
 //! Exporters, with a second node as the back end.
 
+use metaflow_testkit::{free_port, until};
 use serde_json::json;
 
 use crate::agents::now;
 use crate::receivers::{local_agent, remote_write};
-use crate::test_node::{Node, TEST_TIMEOUT, acks_until, configure, covers, free_port, requests};
+use crate::test_node::{Node, acks_until, configure, covers, requests};
 
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 
 async fn wait_for_metric(node: &Node, name: &str, is_reached: impl Fn(f64) -> bool) {
-    let polling = async {
-        let mut interval = tokio::time::interval(std::time::Duration::from_millis(100));
-        while !is_reached(node.metric(name).await) {
-            interval.tick().await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, polling).await.unwrap_or_else(|_| panic!("{name}"));
+    until(name, async || is_reached(node.metric(name).await)).await;
 }
 
 /// Sends a span and a log record that name only a process on this host, and an observed request.
@@ -55,8 +50,8 @@ async fn send_histogram(node: &Node, second: u64) {
 #[tokio::test]
 async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
     let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let configured = configure(other_dir.path());
-    let (url, dead) = (&configured.1, free_port());
+    let mut other = Node::new(configure(other_dir.path(), ""));
+    let (url, dead) = (&other.url, free_port());
     let settings = format!(
         r#"[sinks]
         metrics = ["store", "otlp", "prometheus"]
@@ -68,7 +63,7 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
         prometheus = {{ protocol = "remote_write", url = "{url}/api/v1/write" }}
         dead = {{ protocol = "otlp", url = "http://127.0.0.1:{dead}", queue_size = "1MiB" }}"#
     );
-    let node = Node::start_with(dir.path(), "", &settings).await;
+    let node = Node::start_with(dir.path(), &settings).await;
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let (_agent, second) = (local_agent(&node, &host).await, now());
     let labels = [("__name__", "keys"), ("instance", "localhost:6379"), ("region", "carried")];
@@ -79,7 +74,7 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
 
     // The back end starts late, and gets everything.
     wait_for_metric(&node, "metaflow_exporter_retries_total{exporter=\"prometheus\"}", |it| it > 0.0).await;
-    let other = Node::start_configured(other_dir.path(), configured, "/health/ready").await;
+    other.process.restart().await.unwrap();
     let sql = "SELECT label.host, label.process, label.host_name, label.job, label.region, Sum(value) \
                FROM samples WHERE metric = 'keys' GROUP BY 1, 2, 3, 4, 5 ORDER BY 1";
     let expected =

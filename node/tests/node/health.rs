@@ -31,10 +31,10 @@ async fn lag_and_silent_agents_are_failures_at_every_node() {
     poll_until(&two, STATUS, is_healthy).await;
     let (agent_id, sender, mut acks) = one.ingest("web").await;
 
-    store.signal_engine(Signal::STOP);
+    store.signal_engine(Signal::STOP).unwrap();
     sender.send(requests(agent_id, seq(1, 1), 1, now())).await.unwrap();
     check_failure(&two, "ingestion lags by").await;
-    store.signal_engine(Signal::CONT);
+    store.signal_engine(Signal::CONT).unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
 
     // The agent has sent no heartbeat since it connected.

@@ -68,7 +68,7 @@ async fn endpoints_respond_and_invalid_requests_get_clear_errors() {
     assert!(node.metric("metaflow_query_seconds_count").await >= 9.0);
     local_routes(&node).await;
     check_commands(&node).await;
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 /// Checks invalid request bodies and both valid encodings.

@@ -3,6 +3,7 @@
 
 use std::{path::Path, time::Duration};
 
+use metaflow_testkit::{Store, free_port, until};
 use metaflow_wire::{
     AGENT_KEY_BYTES, Batch, ForwardRequest, Heartbeat, Hello, PROTOCOL_VERSION, SyncRequest, SyncResponse,
     Welcome, agent_service_client::AgentServiceClient, node_service_client::NodeServiceClient, seq,
@@ -27,21 +28,11 @@ use tonic::{Code, Request, Status, Streaming, transport::Channel};
 use crate::{
     agents::now,
     secure::token,
-    test_node::{Node, Store, TEST_TIMEOUT, acks_until, configure_with, covers, free_port, requests},
+    test_node::{Node, TEST_TIMEOUT, acks_until, covers, requests},
 };
 
-const SECRET: &str = "what the nodes of one cluster share, and nobody else";
+const SECRET: &str = "a cluster secret for tests that is long enough";
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Polls until a condition holds.
-pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let polling = async {
-        while !condition().await {
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, polling).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
-}
 
 /// Starts a member of a cluster that is slow to notice deaths.
 async fn member(directory: &Path, store: &Store, node_id: u16, port: u16, seed: u16) -> Node {
@@ -52,7 +43,7 @@ async fn member(directory: &Path, store: &Store, node_id: u16, port: u16, seed: 
          secret_file = {secret:?}\n",
         store.settings
     );
-    Node::start_with(directory, &format!("node_id = {node_id}\n"), &settings).await
+    Node::start_member(directory, node_id, &settings).await
 }
 
 /// A valid but unauthenticated SYN of the gossip library that introduces node 9.
@@ -65,14 +56,14 @@ fn forged_gossip(heartbeat: u64) -> Vec<u8> {
 #[tokio::test]
 async fn neither_forged_gossip_nor_a_dead_members_address_gives_access_to_a_cluster() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let store = Store::start(directories[0].path()).await;
+    let store = Store::start(directories[0].path()).await.unwrap();
     let ports = [free_port(), free_port()];
     let (one, mut two) = tokio::join!(
         member(directories[0].path(), &store, 1, ports[0], ports[1]),
         member(directories[1].path(), &store, 2, ports[1], ports[0]),
     );
-    let ask_two = || one.http.get(format!("{}/v1/status", one.url)).header("metaflow-node", "2").send();
-    until("a call between nodes", async || ask_two().await.unwrap().status() == 200).await;
+    let query_two = || one.http.get(format!("{}/v1/status", one.url)).header("metaflow-node", "2").send();
+    until("a call between nodes", async || query_two().await.unwrap().status() == 200).await;
 
     let attacker = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     for heartbeat in 1..=20 {
@@ -80,12 +71,12 @@ async fn neither_forged_gossip_nor_a_dead_members_address_gives_access_to_a_clus
     }
     let refused = "metaflow_gossip_refused_total{reason=\"unauthenticated\"}";
     until("refused gossip", async || one.metric(refused).await == 20.0).await;
-    attacker.try_recv(&mut [0; 64]).expect_err("forged gossip gets no answer");
+    attacker.try_recv(&mut [0; 64]).expect_err("forged gossip gets no response");
     let mut client = NodeServiceClient::connect(one.grpc.clone()).await.unwrap();
     assert_eq!(client.forward(ForwardRequest::default()).await.unwrap_err().code(), Code::Unauthenticated);
 
     // The attacker takes over the address and poses as a gRPC server. The first node still calls it.
-    two.child.kill().await.unwrap();
+    two.process.kill().await.unwrap();
     let listener = TcpListener::bind(two.grpc.trim_start_matches("http://")).await.unwrap();
     let (mut stream, _) = timeout(TEST_TIMEOUT, listener.accept()).await.unwrap().unwrap();
     stream.write_all(b"\0\0\0\x04\0\0\0\0\0").await.unwrap();
@@ -141,7 +132,7 @@ impl Agent {
         let Some(SyncResponse { body: Some(sync_response::Body::Welcome(welcome)) }) =
             responses.message().await?
         else {
-            panic!("the first answer is a Welcome");
+            panic!("the first response is not a Welcome");
         };
         let control = AbortOnDropHandle::new(tokio::spawn(drain(responses)));
         Ok(Self { client, welcome, control, _heartbeats: stop.drop_guard() })
@@ -250,11 +241,8 @@ async fn revoking_a_token_ends_its_streams_and_no_others() {
     let kept = token(&file, "kept", "ingest").await;
     let without = std::fs::read(&file).unwrap();
     let (ingest, read) = (token(&file, "agents", "ingest").await, token(&file, "reader", "read").await);
-    // The first line belongs to the `[http]` section.
-    let (config, url, grpc) = configure_with(directory.path(), "", &format!("tokens_file = {file:?}\n"));
-    let text = std::fs::read_to_string(&config).unwrap().replace("[grpc]\n", "[grpc]\nconnections_max = 2\n");
-    std::fs::write(&config, text).unwrap();
-    let node = Node::start_configured(directory.path(), (config, url, grpc), "/health/ready").await;
+    let settings = format!("http.tokens_file = {file:?}\ngrpc.connections_max = 2");
+    let node = Node::start_with(directory.path(), &settings).await;
     let bystander = Agent::connect(&node, hello("web-1", 1, 1), &kept).await.unwrap();
     let mut agent = Agent::connect(&node, hello("web-2", 2, 2), &ingest).await.unwrap();
     let (batches, queue) = mpsc::channel(1);
@@ -268,8 +256,9 @@ async fn revoking_a_token_ends_its_streams_and_no_others() {
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
 
     std::fs::write(&file, without).unwrap();
-    let ends = async { tokio::join!(agent.control, drain(acks), observed.bytes()) };
-    let (control, ingest, observed) = timeout(Duration::from_secs(20), ends).await.expect("all streams end");
+    let streams = async { tokio::join!(agent.control, drain(acks), observed.bytes()) };
+    let (control, ingest, observed) =
+        timeout(Duration::from_secs(20), streams).await.expect("all streams end");
     for status in [control.unwrap().unwrap_err(), ingest.unwrap_err()] {
         assert!(status.code() == Code::Unauthenticated && status.message().contains("revoked"), "{status}");
     }

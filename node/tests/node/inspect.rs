@@ -2,6 +2,7 @@
 
 use std::{io::Read as _, path::Path, time::Duration};
 
+use metaflow_testkit::{Store, eventually, free_port};
 use metaflow_wire::{
     Batch, Heartbeat, Hello, PROTOCOL_VERSION, SyncRequest, seq, sync_request, sync_response,
 };
@@ -13,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     agents::now,
-    test_node::{Node, Store, TEST_TIMEOUT, acks_until, covers, free_port, program, requests},
+    test_node::{Node, acks_until, covers, program, requests},
 };
 
 /// The identity of `machine-1` with the key that all test agents have.
@@ -21,26 +22,19 @@ const IDENTITY: &str = "machine-1~7ba37425c313b42fecc07b58";
 
 /// Polls an endpoint until its response satisfies a condition.
 pub(crate) async fn poll_until(node: &Node, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-    let mut last = Value::Null;
-    let polling = async {
-        loop {
-            last = node.page(path).await.body;
-            if wanted(&last) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    assert!(tokio::time::timeout(TEST_TIMEOUT, polling).await.is_ok(), "{path} never was as wanted: {last}");
-    last
+    eventually(path, async || {
+        let body = node.page(path).await.body;
+        if wanted(&body) { Ok(body) } else { Err(body) }
+    })
+    .await
 }
 
 /// Starts two nodes and the store that they share. `settings` has further sections for both.
 pub(crate) async fn start_pair(dirs: [&Path; 2], settings: &str) -> ([Node; 2], Store) {
-    let store = Store::start(dirs[0]).await;
+    let store = Store::start(dirs[0]).await.unwrap();
     let ports = [free_port(), free_port()];
     let secret = dirs[0].join("secret");
-    std::fs::write(&secret, "nobody else would say this, and it is long enough").unwrap();
+    std::fs::write(&secret, "a cluster secret for tests that is long enough").unwrap();
     let cluster = |own: usize| {
         format!(
             "{}{settings}[cluster]\nlisten = \"127.0.0.1:{}\"\nseeds = [\"127.0.0.1:{}\"]\nsecret_file = \
@@ -52,8 +46,8 @@ pub(crate) async fn start_pair(dirs: [&Path; 2], settings: &str) -> ([Node; 2], 
     };
     let settings = [cluster(0), cluster(1)];
     let (one, two) = tokio::join!(
-        Node::start_with(dirs[0], "node_id = 1\n", &settings[0]),
-        Node::start_with(dirs[1], "node_id = 2\n", &settings[1])
+        Node::start_member(dirs[0], 1, &settings[0]),
+        Node::start_member(dirs[1], 2, &settings[1])
     );
     ([one, two], store)
 }
@@ -111,7 +105,7 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     acks_until(&mut acks, |ack| ack.rejected.iter().any(|rejection| rejection.seq == seq(1, 2))).await;
     check_batches(&two, agent_id).await;
     // While ClickHouse is paused, the batch is in flight, and the node reports where it is.
-    store.signal_engine(Signal::STOP);
+    store.signal_engine(Signal::STOP).unwrap();
     sender.send(requests(agent_id, seq(1, 4), 2, now())).await.unwrap();
     let path = format!("/v1/ingest/trace?agent={agent_id}&seq=1:4");
     let part = "in the WAL of n1 for";
@@ -125,7 +119,7 @@ async fn any_node_locates_agents_batches_and_tag_values() {
         (&wal["nodes"][0]["response"]["batches"], &wal["nodes"][0]["response"]["writing"]),
         (&1.into(), &1.into())
     );
-    store.signal_engine(Signal::CONT);
+    store.signal_engine(Signal::CONT).unwrap();
     poll_until(&two, &path, |page| page["is_stored"] == true).await;
     names(&two, &one).await;
     check_hosts(&two).await;
@@ -135,13 +129,13 @@ async fn any_node_locates_agents_batches_and_tag_values() {
 
     drop(one);
     let silent = poll_until(&two, "/v1/wal", |page| page["nodes"][0]["error"].is_string()).await;
-    assert_eq!(silent["nodes"][1]["response"]["state"], "open", "the others answer all the same: {silent}");
+    assert_eq!(silent["nodes"][1]["response"]["state"], "open", "the other nodes still respond: {silent}");
     let trace = two.page(&format!("/v1/ingest/trace?agent={agent_id}&seq=9:9")).await.body;
     assert!(trace["conclusion"].as_str().unwrap().contains("one node did not respond"), "{trace}");
     let (code, text) = two.ctl(&["wal", "status"]).await;
     assert!(code == Some(3) && text.contains("n1: "), "{text}");
     check_dead_peer(&two, dirs[0].path()).await;
-    assert_eq!(two.terminate().await, Some(0));
+    two.terminate().await;
 }
 
 /// Checks what a node reports about a dead peer, and the fix that it suggests.
@@ -216,12 +210,11 @@ async fn no_secret_is_in_a_bundle() {
     let (cluster, password) = ("the-secret-of-the-cluster-0123456789abcdef", "the password of the store");
     let secret_file = dir.path().join("secret");
     std::fs::write(&secret_file, cluster).unwrap();
-    // The first line belongs to the `[http]` section.
     let settings = format!(
-        "tokens_file = {tokens:?}\n[cluster]\nsecret_file = {secret_file:?}\n\
+        "http.tokens_file = {tokens:?}\n[cluster]\nsecret_file = {secret_file:?}\n\
          [store]\nmode = \"server\"\nurls = [\"http://127.0.0.1:1\"]\npassword = \"{password}\"\n"
     );
-    let node = Node::spawn_with(dir.path(), "", &settings).await;
+    let node = Node::spawn_with(dir.path(), &settings).await;
     let file = dir.path().join("bundle.tar.gz");
     let (code, text) =
         node.ctl(&["debug", "bundle", "--file", &file.display().to_string(), "--token", &token]).await;

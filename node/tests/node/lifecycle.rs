@@ -13,7 +13,8 @@ pub(crate) async fn failed_start(arguments: &[&std::ffi::OsStr], engine: Option<
     if let Some(engine) = engine {
         command.env("METAFLOW_ENGINE", engine);
     }
-    let output = tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("it ends").unwrap();
+    let output =
+        tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("the command exits").unwrap();
     assert_eq!(output.status.code(), Some(1));
     String::from_utf8(output.stderr).unwrap()
 }
@@ -29,13 +30,13 @@ async fn second_node_on_same_directory_or_ports_fails_clearly() {
     let arguments = ["--config".as_ref(), config.as_os_str(), "--data-dir".as_ref(), elsewhere.as_os_str()];
     let text = failed_start(&arguments, None).await;
     assert!(text.contains("http.listen") && text.contains("in use"), "{text}");
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 #[tokio::test]
 async fn missing_engine_error_explains_how_to_install_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (config, ..) = configure(dir.path());
+    let config = configure(dir.path(), "").config_file();
     let text = failed_start(&["--config".as_ref(), config.as_ref()], Some("/no/such/libchdb.so")).await;
     assert!(text.contains("/no/such/libchdb.so") && text.contains("./dev engine"), "{text}");
 }
@@ -47,17 +48,17 @@ async fn node_restarts_after_kill_9() {
         let mut node = Node::start(dir.path()).await;
         let agent = node.agent_id("machine-1").await;
         assert_eq!(agent, node.agent_id("machine-1").await);
-        node.child.kill().await.unwrap();
+        node.process.kill().await.unwrap();
     }
     let node = Node::start(dir.path()).await;
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 #[tokio::test]
 async fn pipeline_stops_without_being_aborted() {
     let dir = tempfile::tempdir().unwrap();
-    assert_eq!(Node::start(dir.path()).await.terminate().await, Some(0));
-    let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
+    Node::start(dir.path()).await.terminate().await;
+    let log = std::fs::read_to_string(dir.path().join("node.log")).unwrap();
     assert!(log.contains("stopped") && !log.contains("did not stop in time"), "{log}");
 }
 

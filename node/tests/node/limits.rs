@@ -8,7 +8,7 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 
 use crate::{
     agents::now,
-    test_node::{Node, acks_until, configure, covers, requests},
+    test_node::{Node, acks_until, covers, requests},
 };
 
 #[tokio::test]
@@ -103,11 +103,7 @@ async fn stalled_connections_lock_out_neither_clients_nor_agents() {
     // Shorter than any of the timeouts that end a stalled connection.
     const PROMPTLY: Duration = Duration::from_secs(8);
     let dir = tempfile::tempdir().unwrap();
-    let (file, url, grpc) = configure(dir.path());
-    let text =
-        std::fs::read_to_string(&file).unwrap().replace("]\nlisten", "]\nconnections_max = 32\nlisten");
-    std::fs::write(&file, text).unwrap();
-    let node = Node::start_configured(dir.path(), (file, url, grpc), "/health/ready").await;
+    let node = Node::start_with(dir.path(), "http.connections_max = 32\ngrpc.connections_max = 32").await;
     let (agent_id, sender, mut acks) = node.ingest("connected").await;
 
     let post = "POST /v1/query HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\

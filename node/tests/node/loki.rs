@@ -101,7 +101,7 @@ async fn logql_finds_counts_and_follows_logs() {
     check_browsing(&client, &host).await;
     // An open tail does not delay the shutdown.
     let _socket = check_tail(&client).await;
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 async fn send(&Client { node, start }: &Client<'_>) {

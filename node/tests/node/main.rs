@@ -2,7 +2,7 @@
 //! interfaces.
 //!
 //! They need libchdb.so (`./dev engine`). Without it, they fail with instructions for getting it.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod access;
 mod agents;

@@ -95,7 +95,7 @@ async fn profiles_file_events_and_process_exits_are_queryable() {
     flame_data(&node).await;
     sql(&node).await;
     check_commands(&node).await;
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 async fn flame_data(node: &Node) {

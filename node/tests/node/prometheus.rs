@@ -5,12 +5,13 @@ use std::time::Duration;
 use metaflow_schema::tables::{
     APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG, NETWORK_MAP_1S, telemetry::STALE_MARKER_BITS,
 };
+use metaflow_testkit::until;
 use serde_json::{Value, json};
 
 use crate::agents::now;
 use crate::profile::batch;
 use crate::receivers::{local_agent, remote_write};
-use crate::test_node::{Node, TEST_TIMEOUT, acks_until, covers};
+use crate::test_node::{Node, acks_until, covers};
 
 /// Posts a form, as Grafana does.
 async fn post(node: &Node, endpoint: &str, form: &[(&str, &str)]) -> (u16, Value) {
@@ -45,7 +46,7 @@ async fn promql_covers_ingested_samples_and_the_agents_metrics() {
     check_handshakes(&node, start).await;
     check_exemplars(&node, start).await;
     check_failures(&node).await;
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 async fn check_histograms(node: &Node, start: u64) {
@@ -72,12 +73,8 @@ async fn check_ingested(node: &Node, host: &str, start: u64) {
         assert_eq!(remote_write(node, &labels, &samples).await, 204);
     }
     assert_eq!(remote_write(node, &[("__name__", "limit")], &[(start, f64::NAN.to_bits())]).await, 204);
-    let stored = async {
-        while instant(node, "hits_total and on () limit", start).await == json!([]) {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, stored).await.expect("the samples are stored");
+    until("the samples", async || instant(node, "hits_total and on () limit", start).await != json!([]))
+        .await;
 
     let own = json!({ "instance": "localhost:6379", "path": "/a\"\\/", "sender": host });
     for (query, seconds, expected) in [
@@ -211,10 +208,11 @@ async fn check_exemplars(node: &Node, start: u64) {
 
     // Three requests in one interval, of which the slowest is to /pay, and one a minute later.
     let (agent_id, sender, mut acks) = node.ingest("machine-3").await;
-    let (ends, latencies) = ([1, 2, 3, 61].map(|it| (start + it) * 1_000_000), [700, 2_000, 900_000, 300]);
+    let (end_times, latencies) =
+        ([1, 2, 3, 61].map(|it| (start + it) * 1_000_000), [700, 2_000, 900_000, 300]);
     let cells = [
-        ("start_time", ends.iter().zip(latencies).map(|(end, latency)| end - latency).collect()),
-        ("time", ends.into()),
+        ("start_time", end_times.iter().zip(latencies).map(|(end, latency)| end - latency).collect()),
+        ("time", end_times.into()),
         ("response_duration", latencies.into()),
         ("l7_protocol", vec![20; 4]),
         ("l7_type", vec![2; 4]),

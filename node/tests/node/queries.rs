@@ -50,5 +50,5 @@ async fn top_and_traces_show_ingested_requests() {
     assert!(json.contains(r#""request_domain": "shop.example""#), "{json}");
     let tempo = node.page(&format!("/api/traces/{row_id}")).await;
     assert_eq!(tempo.body["batches"][0]["scopeSpans"][0]["spans"][0]["name"], "GET /cart", "{tempo:?}");
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }

@@ -3,6 +3,7 @@
 use std::process::Stdio;
 
 use metaflow_schema::tables::telemetry::STALE_MARKER_BITS;
+use metaflow_testkit::{Store, until};
 use metaflow_wire::{
     Hello, InventoryUpdate, Listener, PROTOCOL_VERSION, Process, SyncRequest, seq, sync_request::Body,
 };
@@ -15,7 +16,7 @@ use tonic::{Code, codegen::http::uri::PathAndQuery, transport::Endpoint};
 
 use crate::agents::now;
 use crate::secure::token;
-use crate::test_node::{Node, Store, TEST_TIMEOUT, acks_until, covers, program, requests};
+use crate::test_node::{Node, TEST_TIMEOUT, acks_until, covers, program, requests};
 
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 const OTLP_LOGS: &str = "/opentelemetry.proto.collector.logs.v1.LogsService/Export";
@@ -106,15 +107,16 @@ pub(crate) async fn local_agent(node: &Node, host: &str) -> impl Sized + use<> {
     let messages = tokio_stream::iter(messages).chain(tokio_stream::pending());
     let responses = node.agent().await.sync(messages).await.unwrap().into_inner();
     // Rows are tagged with what is known when they arrive.
-    let probe = async {
-        let sql = "SELECT body FROM logs WHERE process = 'redis-server'";
-        while node.sql("", sql).await.rows().is_empty() {
+    until("the inventory to be used", async || {
+        let is_used =
+            !node.sql("", "SELECT body FROM logs WHERE process = 'redis-server'").await.rows().is_empty();
+        if !is_used {
             node.push("/loki/api/v1/push", loki(&json!({ "instance": "localhost:6379" }), now(), &["probe"]))
                 .await;
-            tokio::time::sleep(std::time::Duration::from_millis(250)).await;
         }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, probe).await.expect("the inventory is used");
+        is_used
+    })
+    .await;
     responses
 }
 
@@ -288,9 +290,9 @@ async fn check_follow(node: &Node) {
 #[tokio::test]
 async fn what_is_not_stored_is_reported_and_what_is_acknowledged_survives_a_crash() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::start(dir.path()).await;
+    let store = Store::start(dir.path()).await.unwrap();
     let settings = format!("{}[receivers]\nsender_series_max = 2\n", store.settings);
-    let mut node = Node::start_with(dir.path(), "", &settings).await;
+    let mut node = Node::start_with(dir.path(), &settings).await;
     let (status, text) = node.push("/v1/traces", json!({ "resourceSpans": 7 })).await;
     assert!(status == 400 && text.contains("resourceSpans"), "{status} {text}");
     assert_eq!(
@@ -306,14 +308,14 @@ async fn what_is_not_stored_is_reported_and_what_is_acknowledged_survives_a_cras
     socket.read_exact(&mut status_line).await.unwrap();
     assert_eq!(&status_line, b"HTTP/1.1 413");
 
-    store.signal_engine(Signal::STOP);
+    store.signal_engine(Signal::STOP).unwrap();
     let (status, text) = node.push("/write", "m a=1,b=2,c=3,note=\"kept\"\nm a=4 1000").await;
     assert!(status == 400 && text.contains("too_many_series: 1") && text.contains("too_old: 1"), "{text}");
     assert_eq!(node.metric("metaflow_receiver_active_series").await, 2.0);
     assert_eq!(node.metric("metaflow_receiver_items_total{protocol=\"influx\",kind=\"sample\"}").await, 2.0);
-    node.child.kill().await.unwrap();
-    store.signal_engine(Signal::CONT);
-    let node = Node::start_with(dir.path(), "", &settings).await;
+    node.process.kill().await.unwrap();
+    store.signal_engine(Signal::CONT).unwrap();
+    let node = Node::start_with(dir.path(), &settings).await;
     assert_eq!(node.push("/write", "m note=\"new\"").await.0, 204);
     node.expect_rows("SELECT metric, value FROM samples ORDER BY metric", json!([["m_a", 1], ["m_b", 2]]))
         .await;
@@ -335,10 +337,10 @@ async fn senders_need_the_ingest_scope_and_retry_while_the_node_starts() {
     let dir = tempfile::tempdir().unwrap();
     let tokens = dir.path().join("tokens.toml");
     let (ingest, read) = (token(&tokens, "sender", "ingest").await, token(&tokens, "reader", "read").await);
-    let store = Store::start(dir.path()).await;
-    store.signal_engine(Signal::STOP);
+    let store = Store::start(dir.path()).await.unwrap();
+    store.signal_engine(Signal::STOP).unwrap();
     let node =
-        Node::spawn_with(dir.path(), "", &format!("tokens_file = {tokens:?}\n{}", store.settings)).await;
+        Node::spawn_with(dir.path(), &format!("http.tokens_file = {tokens:?}\n{}", store.settings)).await;
     let write = async |token: &str| {
         let request = node.http.post(format!("{}/api/v2/write", node.url)).body("m a=1");
         request.header("authorization", format!("Token {token}")).send().await.unwrap()
@@ -346,7 +348,7 @@ async fn senders_need_the_ingest_scope_and_retry_while_the_node_starts() {
     assert_eq!([write("").await.status(), write(&read).await.status()], [401, 403]);
     let early = write(&ingest).await;
     assert!(early.status() == 503 && early.headers().contains_key("retry-after"), "{early:?}");
-    store.signal_engine(Signal::CONT);
+    store.signal_engine(Signal::CONT).unwrap();
     // The gRPC port is served once the node has started.
     assert_eq!(call(&node, OTLP_LOGS, &read, vec![resource_logs("a")]).await, Err(Code::Unauthenticated));
     assert_eq!(call(&node, OTLP_LOGS, &ingest, vec![resource_logs("a")]).await, Ok(vec![]));

@@ -6,6 +6,7 @@ use std::{
 };
 
 use metaflow_schema::{enums::Kind, tables::L7_FLOW_LOG};
+use metaflow_testkit::{Store, eventually, free_port, until};
 use metaflow_wire::{Batch, Columns, encode_batch, seq};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ use tokio::{
 
 use crate::agents::now;
 use crate::profile::stacks;
-use crate::test_node::{ApiResponse, Node, Store, TEST_TIMEOUT, acks_until, covers, free_port, program};
+use crate::test_node::{ApiResponse, Node, TEST_TIMEOUT, acks_until, covers, program};
 
 const REGIONS: [&str; 2] = ["eu", "us"];
 const QUERY_PASSWORD: &str = "the-<query>-password-of-all-regions";
@@ -98,7 +99,7 @@ impl Files {
         let mut bootstrap = Command::new(program());
         bootstrap.args(["ctl", "cert", "bootstrap", "--node", "store", "--directory"]).arg(files.0.path());
         assert!(bootstrap.output().await.unwrap().status.success());
-        files.write("secret", "nobody else would say this, and it is long enough");
+        files.write("secret", "a cluster secret for tests that is long enough");
         files
     }
 
@@ -127,7 +128,7 @@ impl Files {
             ports[0],
             ports[1]
         );
-        Store::start_with(&self.directory(region), &arguments).await
+        Store::start_with(&self.directory(region), &arguments).await.unwrap()
     }
 
     /// Starts two nodes of one cluster, each with a region and the section for its store.
@@ -141,13 +142,8 @@ impl Files {
                 ports[own],
                 ports[1 - own]
             );
-            let node_id = own + 1;
-            Node::start_with(
-                &self.directory(&format!("n{node_id}")),
-                &format!("node_id = {node_id}\n"),
-                &cluster,
-            )
-            .await
+            let node_id = own as u16 + 1;
+            Node::start_member(&self.directory(&format!("n{node_id}")), node_id, &cluster).await
         };
         tokio::join!(start(0), start(1)).into()
     }
@@ -192,16 +188,12 @@ async fn ingest(node: &Node, machine: &str, second: u64, rows: &[(u64, u64, &str
 
 /// Repeats a query until its result is complete, or until it is partial.
 async fn query_until(node: &Node, sql: &str, is_partial: bool) -> ApiResponse {
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    loop {
+    eventually(sql, async || {
         let response = node.sql("", sql).await;
         assert_eq!(response.status, 200, "{sql}: {response:?}");
-        if response.body["partial"].is_object() == is_partial {
-            return response;
-        }
-        assert!(Instant::now() < deadline, "{response:?}\n{}", node.check("regions").await);
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        if response.body["partial"].is_object() == is_partial { Ok(response) } else { Err(response.body) }
+    })
+    .await
 }
 
 async fn complete(node: &Node, sql: &str) -> Value {
@@ -241,7 +233,7 @@ async fn profile(node: &Node) -> Value {
 }
 
 #[tokio::test]
-async fn any_node_answers_for_both_regions_and_says_when_it_cannot() {
+async fn any_node_queries_both_regions_and_reports_partial_results() {
     let (files, state) = (Files::new().await, watch::Sender::new(LinkState::Up));
     let ports = [free_port(), free_port()];
     let us_ports = [link(ports[0], &state).await, ports[1]];
@@ -282,13 +274,14 @@ async fn any_node_answers_for_both_regions_and_says_when_it_cannot() {
         assert_eq!(complete(&eu, &by_name).await, json!([[if is_refusing { 4 } else { 5 }]]));
     }
 
-    us_store.stop().await;
+    us_store.kill().await.unwrap();
     assert_eq!(eu.sql("", COUNT).await.body["partial"]["missing_regions"], json!(["us"]));
     let _us_store = files.store(1, us_ports, "another-password-that-is-long-enough").await;
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    while !eu.check("regions").await.contains("different --query-password-file") {
-        assert!(Instant::now() < deadline, "{}", eu.check("regions").await);
-    }
+    eventually("doctor to report the password", async || {
+        let check = eu.check("regions").await;
+        if check.contains("different --query-password-file") { Ok(()) } else { Err(check) }
+    })
+    .await;
     assert_eq!(query_until(&eu, COUNT, true).await.rows(), [[json!(3)]]);
 }
 
@@ -417,7 +410,9 @@ async fn check_store_access(files: &Files, store: &Store, port: u16) {
     assert!(run("https", QUERY_PASSWORD, remote).await.contains("ACCESS_DENIED"));
 
     // A local user must not reach the native port, where `default` has no password.
-    let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", store.engine_pid())).unwrap();
+    let arguments =
+        std::fs::read_to_string(format!("/proc/{}/cmdline", store.engine().unwrap().as_raw_nonzero()))
+            .unwrap();
     let options = arguments.split('\0').filter_map(|argument| argument.split_once("-port="));
     let ports: Vec<_> = options.map(|(_, port)| port).collect();
     assert_eq!(ports.len(), 2, "the native port and one tunnel");
@@ -453,7 +448,7 @@ async fn unauthenticated_connections_do_not_lock_a_node_out_of_the_store() {
         stream.flush().await.unwrap();
         attackers.push(Box::new(stream));
     }
-    let node = Node::start_with(&files.directory("node"), "", &in_region(&store, "eu")).await;
+    let node = Node::start_with(&files.directory("node"), &in_region(&store, "eu")).await;
     assert_eq!(query_until(&node, COUNT, true).await.rows(), [[json!(0)]]);
     // Those that were not evicted time out, with either a close or a reset.
     let closed = async {
@@ -478,7 +473,7 @@ fn in_region(store: &Store, region: &str) -> String {
 
 /// The log of a node that refuses to start.
 async fn startup_errors(directory: &Path, settings: &str) -> String {
-    let (file, ..) = crate::test_node::configure_with(directory, "", settings);
+    let file = crate::test_node::configure(directory, settings).config_file();
     let node = Command::new(program()).args(["node", "--config"]).arg(file).kill_on_drop(true).output();
     let output = tokio::time::timeout(TEST_TIMEOUT, node).await.expect("the node exits").unwrap();
     String::from_utf8(output.stderr).unwrap()
@@ -488,10 +483,10 @@ async fn startup_errors(directory: &Path, settings: &str) -> String {
 async fn a_new_node_does_not_start_with_a_node_id_that_another_region_has_used() {
     let (files, ports) = (Files::new().await, [free_port(), free_port()]);
     let (eu, us) = tokio::join!(files.store(0, ports, QUERY_PASSWORD), files.store(1, ports, QUERY_PASSWORD));
-    let retired = Node::start_with(&files.directory("retired"), "", &in_region(&eu, "eu")).await;
-    assert_eq!(retired.terminate().await, Some(0));
+    let retired = Node::start_with(&files.directory("retired"), &in_region(&eu, "eu")).await;
+    retired.terminate().await;
     // An unused ID is accepted. This also ensures that the link is up.
-    let other = Node::start_with(&files.directory("other"), "node_id = 2\n", &in_region(&us, "us")).await;
+    let other = Node::start_member(&files.directory("other"), 2, &in_region(&us, "us")).await;
     complete(&other, COUNT).await;
     let errors = startup_errors(&files.directory("reused"), &in_region(&us, "us")).await;
     assert!(errors.contains("node_id 1 has already been used in region \"eu\""), "{errors}");
@@ -504,7 +499,7 @@ async fn a_wrong_query_password_is_not_blamed_on_another_region() {
     let wrong = files.write("wrong.password", "not-the-password-of-the-store");
     let (settings, _) = store.settings.split_once("query_password_file").unwrap();
     let settings = format!("{settings}query_password_file = {wrong:?}\n[cluster]\nregion = \"eu\"\n");
-    let node = Node::start_with(&files.directory("node"), "", &settings).await;
+    let node = Node::start_with(&files.directory("node"), &settings).await;
     for (command, expected) in
         [("status", "rejects store.query_user"), ("doctor", "store.query_password_file")]
     {
@@ -518,7 +513,8 @@ async fn a_wrong_query_password_is_not_blamed_on_another_region() {
 async fn nodes_with_unrelated_stores_are_reported() {
     let files = Files::new().await;
     let directories = REGIONS.map(|name| files.directory(name));
-    let (one, other) = tokio::join!(Store::start(&directories[0]), Store::start(&directories[1]));
+    let (one, other) =
+        tokio::try_join!(Store::start(&directories[0]), Store::start(&directories[1])).unwrap();
     let nodes = files.nodes([("eu", &one.settings), ("us", &other.settings)]).await;
     for (node, missing) in nodes.iter().zip(["us", "eu"]) {
         let response = query_until(node, COUNT, true).await;
@@ -547,14 +543,11 @@ async fn replicated_clickhouse_counts_rows_from_two_servers_once() {
         ingest(node, &format!("{run}-{point}"), second, &[(point, client, endpoint.as_str(), ""); 3]).await;
     }
     let filter = format!("FROM l7_flow_log WHERE time > now() - 3600 AND endpoint = '{endpoint}'");
-    let deadline = Instant::now() + TEST_TIMEOUT;
     for node in &nodes {
         // Replication is asynchronous.
         let observations = format!("SELECT observation_point, Count(row) {filter} GROUP BY 1 ORDER BY 1");
-        while complete(node, &observations).await != json!([[CLIENT, 3], [SERVER, 3]]) {
-            assert!(Instant::now() < deadline, "{}", complete(node, &observations).await);
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+        let expected = json!([[CLIENT, 3], [SERVER, 3]]);
+        until("both observations", async || complete(node, &observations).await == expected).await;
         let counted = complete(node, &format!("SELECT endpoint, Count(row) {filter} GROUP BY 1")).await;
         assert_eq!(counted, json!([[endpoint, 3]]));
     }

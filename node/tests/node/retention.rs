@@ -54,7 +54,7 @@ async fn a_full_disk_loses_the_oldest_partitions_and_ingestion_continues_as_root
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let disk = SmallDisk::mount(&data);
-    let node = Node::start_with(dir.path(), "", "[retention]\nlogs = \"20d\"\n").await;
+    let node = Node::start_with(dir.path(), "[retention]\nlogs = \"20d\"\n").await;
     assert_eq!(push(&node, 21 * DAY, &["expired".to_owned()]).await, 400);
     // The first is beyond the default retention.
     for age in [19 * DAY, 5 * HOUR] {
@@ -72,5 +72,5 @@ async fn a_full_disk_loses_the_oldest_partitions_and_ingestion_continues_as_root
     assert_eq!(node.metric("metaflow_retention_dropped_rows_total{table=\"logs\"}").await, 1_280.0);
     let check = node.check("retention").await;
     assert!(check.contains("dropped 1 partition(s) of logs with 1280 rows"), "{check}");
-    assert!(std::fs::read_to_string(dir.path().join("log")).unwrap().contains("dropped a partition"));
+    assert!(std::fs::read_to_string(dir.path().join("node.log")).unwrap().contains("dropped a partition"));
 }

@@ -1,10 +1,6 @@
 //! TLS and tokens: which clients may connect, which are rejected, and with what message.
 
-use std::{
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::Instant,
-};
+use std::path::{Path, PathBuf};
 
 use metaflow_tls::{Client, ClientFiles, HTTP_1, HTTP_2, Identity};
 use metaflow_wire::{
@@ -14,7 +10,7 @@ use metaflow_wire::{
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    process::{Child, Command},
+    process::Command,
 };
 use tonic::transport::{Channel, Endpoint};
 
@@ -22,7 +18,7 @@ use crate::test_node::{Node, TEST_TIMEOUT, configure, program};
 
 /// A node with certificates and tokens, and the credentials of its clients.
 struct SecuredNode {
-    _child: Child,
+    process: metaflow_testkit::Node,
     dir: PathBuf,
     http_port: u16,
     grpc_port: u16,
@@ -34,7 +30,7 @@ struct SecuredNode {
 pub(crate) async fn run(arguments: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(program());
     let output = command.args(arguments).kill_on_drop(true).output();
-    let output = tokio::time::timeout(TEST_TIMEOUT, output).await.expect("it ends").unwrap();
+    let output = tokio::time::timeout(TEST_TIMEOUT, output).await.expect("the command exits").unwrap();
     let text = [output.stdout, output.stderr].concat();
     (output.status.code(), String::from_utf8_lossy(&text).into_owned())
 }
@@ -64,41 +60,21 @@ impl SecuredNode {
         bootstrap(&tls).await;
         let tokens = dir.join("tokens.toml");
         let (read, admin) = (token(&tokens, "reader", "read").await, token(&tokens, "root", "admin").await);
-        let (file, http, grpc) = configure(dir);
-        let text = std::fs::read_to_string(&file).unwrap();
-        let text = text.replace("[http]\n", &format!("[http]\ntokens_file = {tokens:?}\n"));
-        let text = format!(
-            "{text}[tls]\ncertificate = {:?}\nkey = {:?}\nclient_ca = {:?}\n",
+        let settings = format!(
+            "http.tokens_file = {tokens:?}\n[tls]\ncertificate = {:?}\nkey = {:?}\nclient_ca = {:?}\n",
             tls.join("n1.crt"),
             tls.join("n1.key"),
             tls.join("ca.crt")
         );
-        std::fs::write(&file, text).unwrap();
-        let child = Command::new(program())
-            .args(["node", "--config"])
-            .arg(&file)
-            .stderr(Stdio::from(std::fs::File::create(dir.join("log")).unwrap()))
-            .kill_on_drop(true)
-            .spawn()
-            .unwrap();
-        let node = Self {
-            _child: child,
-            dir: dir.to_owned(),
-            http_port: port(&http),
-            grpc_port: port(&grpc),
-            read,
-            admin,
-        };
-        let deadline = Instant::now() + TEST_TIMEOUT;
-        while !matches!(node.try_get("/health/ready", None).await, Some(text) if text.contains(" 200 ")) {
-            assert!(Instant::now() < deadline, "the node is not ready: {}", node.log());
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-        node
+        let mut process = configure(dir, &settings);
+        process.use_tls(tls.join("ca.crt")).unwrap();
+        process.restart().await.unwrap();
+        let (http_port, grpc_port) = (port(&process.http_url()), port(&process.grpc_url()));
+        Self { process, dir: dir.to_owned(), http_port, grpc_port, read, admin }
     }
 
     fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.process.log()).unwrap_or_default()
     }
 
     fn client(&self, dir: &str, identity: bool, protocol: &'static [u8]) -> Client {
@@ -299,8 +275,7 @@ async fn agent_needs_an_ingest_token_if_tokens_are_configured() {
     let dir = tempfile::tempdir().unwrap();
     let tokens = dir.path().join("tokens.toml");
     let (ingest, read) = (token(&tokens, "agents", "ingest").await, token(&tokens, "reader", "read").await);
-    // The first line belongs to the `[http]` section.
-    let node = Node::start_with(dir.path(), "", &format!("tokens_file = {tokens:?}\n")).await;
+    let node = Node::start_with(dir.path(), &format!("http.tokens_file = {tokens:?}\n")).await;
     for (token, part) in [
         (None, Some("sent no token")),
         (Some("mf_wrong"), Some("token is unknown")),
@@ -342,8 +317,7 @@ async fn agent_needs_an_ingest_token_if_tokens_are_configured() {
 #[tokio::test]
 async fn cross_site_requests_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    // The first line belongs to the `[http]` section.
-    let node = Node::start_with(dir.path(), "", "allowed_hosts = [\"metaflow.example\"]\n").await;
+    let node = Node::start_with(dir.path(), "http.allowed_hosts = [\"metaflow.example\"]\n").await;
     let own = node.url.trim_start_matches("http://").to_owned();
     let query = "/v1/query/?sql=SHOW%20TABLES";
     let drain = "/v1/cluster/members/n1/drain?dry_run=true";

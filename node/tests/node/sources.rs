@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use metaflow_schema::enums::Kind;
+use metaflow_testkit::until;
 use metaflow_wire::{
     FailingSources, Heartbeat, Hello, PROTOCOL_VERSION, Place, Resource, ResourceKey, Resources, SyncRequest,
     SyncResponse, Welcome, seq, sync_request::Body, sync_response,
@@ -107,7 +108,7 @@ fn resource(kind: Kind, key: &str, name: &str, ip: [u8; 4], port: u32) -> Resour
 #[tokio::test]
 async fn an_agent_of_another_region_does_not_run_discovery() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start_with(dir.path(), "", "[cluster]\nregion = \"eu\"\n").await;
+    let node = Node::start_with(dir.path(), "[cluster]\nregion = \"eu\"\n").await;
     // The candidate with the lowest ID is chosen, which would be the visitor.
     let mut visitor = Agent::connect_from(&node, "visitor", "us").await;
     let visitor_id = visitor.welcome().await.agent_id;
@@ -190,16 +191,11 @@ async fn rows_are_labeled_with_resources_reported_by_one_agent() {
     ];
     let all = Resources { source: SOURCE.to_owned(), resources, gone: vec![], begins: true, ends: true };
     first.send(Body::Resources(all)).await;
-    let reported = async {
-        loop {
-            let metrics = node.http.get(format!("{}/metrics", node.url)).send().await.unwrap();
-            if metrics.text().await.unwrap().contains("metaflow_resources{source=\"kubernetes/c1\"} 2") {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, reported).await.expect("the node reads what was told");
+    until("the node to read the resources", async || {
+        let metrics = node.http.get(format!("{}/metrics", node.url)).send().await.unwrap();
+        metrics.text().await.unwrap().contains("metaflow_resources{source=\"kubernetes/c1\"} 2")
+    })
+    .await;
 
     let (agent_id, sender, mut acks) = node.ingest("machine-3").await;
     let store = async |number, acks: &mut _| {
@@ -221,11 +217,11 @@ async fn rows_are_labeled_with_resources_reported_by_one_agent() {
     assert_eq!(second.wait_for_assignment().await, [SOURCE]);
     assert!(silent.elapsed() < Duration::from_secs(20), "it took {:?}", silent.elapsed());
     drop((first, second, sender, acks));
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
     let node = Node::start(dir.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-3").await;
     sender.send(requests(agent_id, seq(1, 2), 1, now())).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 2))).await;
     assert_eq!(node.sql("flow_log", names).await.rows()[0][3], 2);
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }

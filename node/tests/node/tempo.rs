@@ -82,7 +82,7 @@ async fn traceql_finds_application_spans_and_observed_requests() {
     check_search(&client, &host).await;
     check_traces(&client).await;
     check_tags(&client).await;
-    assert_eq!(node.terminate().await, Some(0));
+    node.terminate().await;
 }
 
 /// `checkout` calls `charge`, which fails.

@@ -1,99 +1,27 @@
-//! Test harness: starts a node, and provides a minimal agent that talks to it.
+//! A client for a node's HTTP API and CLI, and a minimal agent. Both panic on errors.
 
-#[path = "../../../cluster-tests/src/process/port.rs"]
-mod port;
-
-use std::{
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::{Duration, Instant},
-};
+use std::{path::Path, time::Duration};
 
 use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_testkit::eventually;
 use metaflow_wire::{
     Batch, Columns, Hello, IngestAck, PROTOCOL_VERSION, SyncRequest, Welcome,
     agent_service_client::AgentServiceClient, encode_batch, sync_request, sync_response, zigzag,
 };
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::{
-    io::AsyncReadExt as _,
-    process::{Child, Command},
-    sync::mpsc,
-};
+use tokio::{process::Command, sync::mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
-
-pub(crate) use port::free_port;
 
 /// Generous, because startup is slow on a busy machine.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running node. Dropping this kills it.
 pub(crate) struct Node {
-    pub(crate) child: Child,
+    pub(crate) process: metaflow_testkit::Node,
     pub(crate) url: String,
     pub(crate) grpc: String,
     pub(crate) http: reqwest::Client,
-}
-
-/// A running `metaflow store`. Dropping this kills it.
-pub(crate) struct Store {
-    child: Child,
-    /// The node configuration lines that the store prints.
-    pub(crate) settings: String,
-}
-
-impl Store {
-    pub(crate) async fn start(dir: &Path) -> Self {
-        Self::start_with(dir, "--listen 127.0.0.1:0").await
-    }
-
-    /// Like `start`, with these arguments, separated by spaces.
-    pub(crate) async fn start_with(dir: &Path, arguments: &str) -> Self {
-        let mut child = Command::new(program())
-            .args(["store", "--data"])
-            .arg(dir.join("store"))
-            .args(arguments.split(' '))
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .unwrap();
-        let mut printed = child.stdout.take().unwrap();
-        let mut settings = String::new();
-        let reading = async {
-            while !settings.contains("query_password_file") || !settings.ends_with('\n') {
-                let mut part = [0; 1024];
-                let length = printed.read(&mut part).await.unwrap();
-                assert!(length > 0, "the store ended: {settings}");
-                settings.push_str(std::str::from_utf8(&part[..length]).unwrap());
-            }
-        };
-        tokio::time::timeout(TEST_TIMEOUT, reading).await.expect("the store starts");
-        Self { child, settings }
-    }
-
-    /// Kills the store and waits until its port is closed.
-    pub(crate) async fn stop(mut self) {
-        self.child.kill().await.unwrap();
-    }
-
-    pub(crate) fn signal_engine(&self, signal: Signal) {
-        kill_process(Pid::from_raw(self.engine_pid()).unwrap(), signal).unwrap();
-    }
-
-    /// The PID of the embedded engine, which is a child process of the store.
-    pub(crate) fn engine_pid(&self) -> i32 {
-        let process = self.child.id().unwrap();
-        let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten();
-        let children =
-            threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
-        let pids: Vec<i32> = children
-            .flat_map(|pids| pids.split_whitespace().map(|pid| pid.parse().unwrap()).collect::<Vec<_>>())
-            .collect();
-        assert_eq!(pids.len(), 1, "the engine is the only child");
-        pids[0]
-    }
 }
 
 /// A response from the HTTP API.
@@ -117,78 +45,44 @@ pub(crate) fn program() -> &'static str {
     env!("CARGO_BIN_EXE_metaflow")
 }
 
-/// Writes a configuration with free ports. Returns its path and the HTTP and gRPC URLs.
-pub(crate) fn configure(dir: &Path) -> (PathBuf, String, String) {
-    configure_with(dir, "", "")
-}
-
-/// Like `configure`, with extra lines before and after the sections.
-pub(crate) fn configure_with(dir: &Path, before: &str, after: &str) -> (PathBuf, String, String) {
-    let (http, grpc) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
-    let file = dir.join("node.toml");
-    let data = dir.join("data");
-    let text = format!(
-        "{before}data_dir = {:?}\n[grpc]\nlisten = \"{grpc}\"\n[http]\nlisten = \"{http}\"\n{after}",
-        data.to_str().unwrap()
-    );
-    std::fs::write(&file, text).unwrap();
-    (file, format!("http://{http}"), format!("http://{grpc}"))
+/// Prepares a node without starting it.
+pub(crate) fn configure(dir: &Path, settings: &str) -> metaflow_testkit::Node {
+    metaflow_testkit::Node::configure(dir, settings).unwrap()
 }
 
 impl Node {
     /// Starts a node and waits until it is ready.
     pub(crate) async fn start(dir: &Path) -> Self {
-        Self::start_with(dir, "", "").await
+        Self::start_with(dir, "").await
     }
 
-    /// Like `start`, with extra configuration lines before and after the sections.
-    pub(crate) async fn start_with(dir: &Path, before: &str, after: &str) -> Self {
-        Self::start_until(dir, before, after, "/health/ready").await
+    /// Like `start`, with extra configuration lines.
+    pub(crate) async fn start_with(dir: &Path, settings: &str) -> Self {
+        Self::start_member(dir, 1, settings).await
+    }
+
+    pub(crate) async fn start_member(dir: &Path, node_id: u16, settings: &str) -> Self {
+        let mut process = metaflow_testkit::Node::configure_member(dir, node_id, settings).unwrap();
+        process.restart().await.unwrap();
+        Self::new(process)
     }
 
     /// Starts a node and waits until it is live, but not necessarily ready.
-    pub(crate) async fn spawn_with(dir: &Path, before: &str, after: &str) -> Self {
-        Self::start_until(dir, before, after, "/health/live").await
+    pub(crate) async fn spawn_with(dir: &Path, settings: &str) -> Self {
+        let mut process = configure(dir, settings);
+        process.spawn().unwrap();
+        process.live().await.unwrap();
+        Self::new(process)
     }
 
-    async fn start_until(dir: &Path, before: &str, after: &str, page: &str) -> Self {
-        Self::start_configured(dir, configure_with(dir, before, after), page).await
+    pub(crate) fn new(process: metaflow_testkit::Node) -> Self {
+        let http = process.http_builder().unwrap().timeout(TEST_TIMEOUT).build().unwrap();
+        Self { url: process.http_url(), grpc: process.grpc_url(), http, process }
     }
 
-    /// Starts a node with what `configure` returned, and waits until `page` succeeds.
-    pub(crate) async fn start_configured(
-        dir: &Path,
-        (file, url, grpc): (PathBuf, String, String),
-        page: &str,
-    ) -> Self {
-        let child = Command::new(program())
-            .args(["node", "--config"])
-            .arg(&file)
-            .stderr(Stdio::from(std::fs::File::create(dir.join("log")).unwrap()))
-            .kill_on_drop(true)
-            .spawn()
-            .unwrap();
-        let http = metaflow_tls::http::builder().no_proxy().timeout(TEST_TIMEOUT).build().unwrap();
-        let mut node = Self { child, url, grpc, http };
-        let deadline = Instant::now() + TEST_TIMEOUT;
-        loop {
-            if let Ok(response) = node.http.get(format!("{}{page}", node.url)).send().await
-                && response.status().is_success()
-            {
-                return node;
-            }
-            let log = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
-            assert!(node.child.try_wait().unwrap().is_none(), "the node ended: {}", log());
-            assert!(Instant::now() < deadline, "the node is not ready: {}", log());
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    }
-
-    /// Stops the node with SIGTERM. Returns its exit code.
-    pub(crate) async fn terminate(mut self) -> Option<i32> {
-        let pid = self.child.id().and_then(|id| Pid::from_raw(i32::try_from(id).unwrap())).unwrap();
-        kill_process(pid, Signal::TERM).unwrap();
-        tokio::time::timeout(TEST_TIMEOUT, self.child.wait()).await.expect("it ends").unwrap().code()
+    /// Stops the node with SIGTERM. Its exit code must be 0.
+    pub(crate) async fn terminate(mut self) {
+        self.process.terminate().await.unwrap();
     }
 
     pub(crate) async fn sql(&self, database: &str, sql: &str) -> ApiResponse {
@@ -200,17 +94,13 @@ impl Node {
 
     /// Repeats a query until it returns these rows.
     pub(crate) async fn expect_rows(&self, sql: &str, expected: Value) {
-        let deadline = Instant::now() + TEST_TIMEOUT;
-        loop {
+        eventually(&format!("{sql} to return {expected}"), async || {
             let response = self.sql("", sql).await;
             assert_eq!(response.status, 200, "{sql}: {}", response.description());
             let rows = Value::from(response.rows());
-            if rows == expected {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{sql}: {rows}, expected {expected}");
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
+            if rows == expected { Ok(()) } else { Err(rows) }
+        })
+        .await;
     }
 
     /// Posts third-party telemetry, as JSON if it starts like that. Returns the status and the body.
@@ -326,13 +216,13 @@ pub(crate) async fn acks_until(
 ) -> IngestAck {
     let reading = async {
         loop {
-            let ack = acks.message().await.expect("the stream lives").expect("the stream goes on");
+            let ack = acks.message().await.expect("the stream does not fail").expect("the stream stays open");
             if done(&ack) {
                 return ack;
             }
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, reading).await.expect("the ack comes")
+    tokio::time::timeout(TEST_TIMEOUT, reading).await.expect("the ack arrives in time")
 }
 
 pub(crate) fn covers(ranges: &[metaflow_wire::SeqRange], seq: u64) -> bool {

@@ -121,7 +121,8 @@ async fn another_node_labels_identically_and_ends_resources_that_vanished_unwatc
         )
         .await
         .unwrap();
-    until("a snapshot", || service(&second.snapshot().load(), &names, other).as_deref() == Some("web")).await;
+    until("a snapshot", async || service(&second.snapshot().load(), &names, other).as_deref() == Some("web"))
+        .await;
 
     second.report_resources(other, full_listing(vec![pod("p2", [10, 42, 0, 2])])).await.unwrap();
     assert_eq!(store.take(&second), (vec!["p2".into()], vec!["p1".into()]));
@@ -160,7 +161,7 @@ async fn same_service_in_two_registries_is_shown_as_one() {
         store.rows.values().map(|(_, service)| (service.name.as_str(), service.disambiguator.as_str()));
     assert_eq!(shown.collect::<Vec<_>>(), [("shop", "shop"); 2]);
     controller.refresh(true).await.unwrap();
-    until("a snapshot", || {
+    until("a snapshot", async || {
         service(&controller.snapshot().load(), &names, agent_id).as_deref() == Some("zookeeper/1/shop")
     })
     .await;
@@ -245,7 +246,7 @@ async fn provider_is_assigned_to_lowest_connected_agent() {
     assert_eq!(asks(first), ["aws/1", SOURCE]);
 
     controller.disconnected(first, 1);
-    until("the second agent asks", || asks(second) == [SOURCE]).await;
+    until("the second agent asks", async || asks(second) == [SOURCE]).await;
     assert_eq!(asks(first), Vec::<String>::new());
     controller.mailbox().close().await;
 }
@@ -280,7 +281,7 @@ async fn every_node_tags_region_zone_and_machine() {
             ("az_id_1", Kind::Az, "eu-1b"),
             ("chost_id_1", Kind::Chost, "i-1"),
         ] {
-            until(tag, || {
+            until(tag, async || {
                 let id = tag_of_server(&controller.snapshot().load(), &names, agent_id, tag);
                 names.resolve(kind, id).unwrap().as_deref() == Some(expected)
             })

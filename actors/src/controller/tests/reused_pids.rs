@@ -65,7 +65,7 @@ async fn late_rows_keep_their_process_name_across_restart() {
         }
     };
     let snapshot = controller.snapshot();
-    until("the second process", || process(&snapshot.load(), 9_000) == "nginx").await;
+    until("the second process", async || process(&snapshot.load(), 9_000) == "nginx").await;
     check(&snapshot.load());
     controller.mailbox().close().await;
     let controller = start(Config::default(), disk, dictionary.clone()).await;

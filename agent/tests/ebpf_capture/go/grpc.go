@@ -1,6 +1,6 @@
 // gRPC test programs: a health service, and a client that calls it over one connection.
 //
-// Usage: grpc serve CERTIFICATE KEY | grpc ask ADDRESS CERTIFICATE BEFORE AFTER
+// Usage: grpc serve CERTIFICATE KEY | grpc request ADDRESS CERTIFICATE BEFORE AFTER
 //
 // An empty CERTIFICATE disables TLS. The client makes BEFORE calls, prints a line, waits for a line on stdin,
 // and makes AFTER more calls.
@@ -86,7 +86,7 @@ func main() {
 	after, err := strconv.Atoi(os.Args[5])
 	check(err)
 	callHealth(client, 0, before)
-	fmt.Println("asked")
+	fmt.Println("requested")
 	lines := bufio.NewReader(os.Stdin)
 	_, err = lines.ReadString('\n')
 	check(err)

@@ -200,7 +200,7 @@ func twice(url string, times int) {
 		for time := 0; time < times; time++ {
 			get(client, url+"/ready/")
 		}
-		fmt.Println("asked")
+		fmt.Println("requested")
 		lines.ReadString('\n')
 	}
 }

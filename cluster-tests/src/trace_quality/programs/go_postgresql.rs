@@ -9,9 +9,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use metaflow_testkit::free_port;
 
 use super::{Chain, START_TIMEOUT, program};
-use crate::process::free_port;
 
 /// Directory in which Debian installs each PostgreSQL version.
 const POSTGRESQL: &str = "/usr/lib/postgresql";

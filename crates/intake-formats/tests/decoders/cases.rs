@@ -94,7 +94,7 @@ fn otlp_points_that_cannot_be_stored_are_counted() {
 }
 
 #[test]
-fn otlp_scopes_and_resources_tell_series_apart() {
+fn otlp_scopes_and_resources_distinguish_series() {
     let resource = |pod, scope| {
         format!(
             r#"{{"resource":{{"attributes":[{{"key":"k8s.pod.name","value":{{"stringValue":"{pod}"}}}}]}},

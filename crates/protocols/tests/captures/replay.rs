@@ -27,7 +27,7 @@ pub(crate) fn locate(path: &str) -> PathBuf {
 
 /// The capture files in a corpus directory.
 pub(crate) fn captures(dir: &str) -> Vec<String> {
-    let entries = std::fs::read_dir(locate(dir)).expect("the folder is readable");
+    let entries = std::fs::read_dir(locate(dir)).expect("the directory is readable");
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut found: Vec<_> =
         names.filter(|name| name.ends_with(".pcap")).map(|name| format!("{dir}/{name}")).collect();
@@ -123,9 +123,9 @@ pub(crate) fn replay(capture: &str, config: Config) -> Vec<RequestRecord> {
     let mut flows: HashMap<[Endpoint; 2], (ConnectionParser, Endpoint)> = HashMap::new();
     let mut sessions = Vec::new();
     for payload in payloads(capture) {
-        let mut ends = [payload.source, payload.destination];
-        ends.sort_unstable();
-        let (conversation, server) = flows.entry(ends).or_insert_with(|| {
+        let mut endpoints = [payload.source, payload.destination];
+        endpoints.sort_unstable();
+        let (parser, server) = flows.entry(endpoints).or_insert_with(|| {
             (ConnectionParser::new(payload.transport, payload.destination.1, &config), payload.destination)
         });
         let direction =
@@ -139,12 +139,12 @@ pub(crate) fn replay(capture: &str, config: Config) -> Vec<RequestRecord> {
             gap: false,
             is_turn: false,
         };
-        conversation.segment(&segment, &mut sessions);
+        parser.segment(&segment, &mut sessions);
     }
-    for (conversation, _) in flows.values_mut() {
-        conversation.finish(None, &mut sessions);
+    for (parser, _) in flows.values_mut() {
+        parser.finish(None, &mut sessions);
         // One of its flows starts with a delivery from the broker.
-        assert!(!conversation.reversed() || capture == "amqp/amqp2.pcap", "{capture}");
+        assert!(!parser.reversed() || capture == "amqp/amqp2.pcap", "{capture}");
     }
     assert_eq!(metaflow_protocols::take_caught_panics(), 0, "a parser panicked");
     sessions.sort_by_key(|session| session.start_time);

@@ -11,6 +11,7 @@ use metaflow_actors::runtime::rows::{BatchId, Rows};
 use metaflow_actors::runtime::supervisor::Supervisor;
 use metaflow_api::live::LiveFilter;
 use metaflow_schema::{enums::Kind, tables::L7_FLOW_LOG};
+use metaflow_testkit::until;
 use metaflow_wire::{
     Columns, Heartbeat, Hello, PROTOCOL_VERSION, fleet_service_server::FleetServiceServer,
     node_service_server::NodeServiceServer,
@@ -133,15 +134,6 @@ fn connect_members(members: &[Member], side: &[usize]) {
 fn placement_of(members: &[Member], side: &[usize]) -> Arc<PlacementSnapshot> {
     let nodes: Vec<_> = side.iter().map(|at| (members[*at].fleet.own, members[*at].address)).collect();
     Arc::new(PlacementSnapshot::of(&nodes))
-}
-
-async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap_or_else(|_| panic!("no {what}"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -47,14 +47,6 @@ pub(super) struct Identity {
 #[derive(Clone, Default)]
 pub struct Network(ChannelTransport);
 
-impl Network {
-    /// Total bytes and datagrams sent by all members.
-    pub fn sent(&self) -> (u64, u64) {
-        let statistics = self.0.statistics();
-        (statistics.num_bytes_total, statistics.num_messages_total)
-    }
-}
-
 impl std::fmt::Debug for Network {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Network")

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use metaflow_testkit::until;
 use tempfile::TempDir;
 use tokio::{
     net::UdpSocket,
@@ -65,29 +66,19 @@ async fn join(directory: &TempDir, node_id: u16, members: &[Membership]) -> Memb
 }
 
 /// Waits until the view satisfies a condition.
-async fn until(membership: &Membership, mut condition: impl FnMut(&View) -> bool) -> Arc<View> {
+async fn view_when(membership: &Membership, mut condition: impl FnMut(&View) -> bool) -> Arc<View> {
     let mut views = membership.view();
     let waiting = async { views.wait_for(|view| condition(view)).await.map(|view| Arc::clone(&view)) };
     match tokio::time::timeout(TEST_TIMEOUT, waiting).await {
         Ok(view) => view.expect("the membership runs"),
-        Err(_) => panic!("not so in time: {:#?}", membership.view().borrow()),
+        Err(_) => panic!("timed out with this view: {:#?}", membership.view().borrow()),
     }
 }
 
 async fn everyone(members: &[Membership], condition: impl Fn(&View) -> bool) {
     for member in members {
-        until(member, &condition).await;
+        view_when(member, &condition).await;
     }
-}
-
-/// Waits for a condition outside the view.
-async fn eventually(mut condition: impl FnMut() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect("it becomes so");
 }
 
 /// A stopwatch that pauses while this process is starved of CPU.
@@ -189,7 +180,7 @@ async fn a_node_that_leaves_is_never_dead() {
     let leaving = tokio::spawn(async move { last.leave().await });
     for (member, flaps) in members.iter().zip(flaps) {
         let mut words = vec![];
-        let view = until(member, |view| {
+        let view = view_when(member, |view| {
             words.push(state_name(view, 3));
             state_name(view, 3) == "left"
         })
@@ -220,7 +211,7 @@ async fn a_node_comes_back_with_a_higher_generation() {
     }
     let again = again.expect("the port is free again");
     again.set_state(State::Ready);
-    let view = until(&members[0], |view| {
+    let view = view_when(&members[0], |view| {
         state_name(view, 2) == "ready" && view.member(2).unwrap().generation > before
     })
     .await;
@@ -257,8 +248,11 @@ async fn unresolvable_seed_does_not_block_joining() {
     let first = join(&directory, 1, &[]).await;
     let seeds = ["no-such-host.invalid:20037".to_owned(), first.address().to_string()];
     let second = listening(config(directory.path(), 2, &seeds), 0).await.unwrap();
-    until(&second, |view| view.live().count() == 2).await;
-    eventually(|| second.shared.stats.seeds_unresolved.load(std::sync::atomic::Ordering::Relaxed) > 0).await;
+    view_when(&second, |view| view.live().count() == 2).await;
+    until("an unresolved seed", async || {
+        second.shared.stats.seeds_unresolved.load(std::sync::atomic::Ordering::Relaxed) > 0
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -284,17 +278,17 @@ async fn hostile_datagrams_change_nothing_and_are_counted() {
     let refused = || members[0].shared.stats.refused(Refusal::Unauthenticated);
     for (count, datagram) in [vec![], b"garbage".to_vec(), vec![0xa5; 65_507]].iter().enumerate() {
         attacker.send_to(datagram, members[0].address()).await.unwrap();
-        eventually(|| refused() > count as u64).await;
+        until("refused gossip", async || refused() > count as u64).await;
     }
     let (listen, secret) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), Secret::of(&["2"]));
     let config = config(directory.path(), 3, &[members[0].address().to_string()]);
     let stranger =
         Membership::start(config, Transport::Udp { listen, advertise: None, secret }).await.unwrap();
-    eventually(|| refused() > 3).await;
+    until("refused gossip", async || refused() > 3).await;
     assert_eq!(stranger.shared.stats.datagrams_in.load(Ordering::Relaxed), 0, "it gets no answer");
     // The node is still the same incarnation, and its updates still arrive.
     members[0].set_load(Load { agents: 42, ..Load::default() });
-    until(&members[1], |view| view.member(1).unwrap().metadata.load.agents == 42).await;
+    view_when(&members[1], |view| view.member(1).unwrap().metadata.load.agents == 42).await;
     assert_eq!(identity(&members[0]), before);
     assert!(members.iter().all(|member| member.view().borrow().members.len() == 2));
     let mut readings = vec![];
@@ -333,7 +327,7 @@ async fn gossip_recovers_from_a_library_panic() {
         tokio::spawn(async move { poisoned.publish(vec![("\u{e9}".to_owned(), String::new())]).await });
     assert!(publish.await.unwrap_err().is_panic());
     attacker.contact(address(1));
-    eventually(|| members[0].shared.stats.restarts(Restart::Ended) > 0).await;
+    until("a restart", async || members[0].shared.stats.restarts(Restart::Ended) > 0).await;
     drop(attacker);
     members[0].set_load(Load { agents: 42, ..Load::default() });
     everyone(&members, |view| view.live().count() >= 2 && view.member(1).unwrap().metadata.load.agents == 42)

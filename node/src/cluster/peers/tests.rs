@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::{Config, Dictionary, Digest};
+use metaflow_testkit::until;
 use metaflow_wire::node_service_server::NodeServiceServer;
 use tokio::{net::TcpSocket, sync::watch, task::JoinHandle};
 use tokio_stream::wrappers::TcpListenerStream;
@@ -87,17 +88,6 @@ fn two(dirs: [&Path; 2], secrets: [Option<Secret>; 2]) -> ([Member; 2], [TcpSock
     (members, sockets)
 }
 
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), waiting)
-        .await
-        .unwrap_or_else(|_| panic!("waited for {what}"));
-}
-
 fn names(range: std::ops::Range<usize>) -> Vec<String> {
     range.map(|number| format!("/path/{number}")).collect()
 }
@@ -132,7 +122,7 @@ async fn ids_allocated_while_partitioned_converge() {
     );
     one.serve(first);
     two.serve(second);
-    until("both nodes to know the same", || one.digests() == two.digests()).await;
+    until("both nodes to know the same", async || one.digests() == two.digests()).await;
     let all = names(0..500);
     assert_eq!(one.ids(&all).await, two.ids(&all).await);
     let aliases = |member: &Member| member.dictionary.stats()[0].aliases;

@@ -26,15 +26,15 @@ const FRAMED_PROTOCOLS: [(&str, L7Protocol); 9] = [
 /// The payloads of each flow of a capture.
 fn flows(capture: &str) -> Vec<Vec<Payload>> {
     let mut flows: Vec<Vec<Payload>> = Vec::new();
-    let mut places = HashMap::new();
+    let mut indexes = HashMap::new();
     for payload in payloads(capture).into_iter().filter(|payload| !payload.bytes.is_empty()) {
-        let mut ends = [payload.source, payload.destination];
-        ends.sort_unstable();
-        let place = *places.entry(ends).or_insert(flows.len());
-        if place == flows.len() {
+        let mut endpoints = [payload.source, payload.destination];
+        endpoints.sort_unstable();
+        let index = *indexes.entry(endpoints).or_insert(flows.len());
+        if index == flows.len() {
             flows.push(Vec::new());
         }
-        flows[place].push(payload);
+        flows[index].push(payload);
     }
     flows
 }
@@ -42,7 +42,7 @@ fn flows(capture: &str) -> Vec<Vec<Payload>> {
 /// The protocol detected for a flow, and the number of request records it yields.
 fn detect(flow: &[Payload], port: u16) -> (L7Protocol, usize) {
     let first = &flow[0];
-    let mut conversation = ConnectionParser::new(first.transport, port, &Arc::new(Config::default()));
+    let mut parser = ConnectionParser::new(first.transport, port, &Arc::new(Config::default()));
     let mut sessions = Vec::new();
     for payload in flow {
         let to_server = payload.destination == first.destination;
@@ -55,10 +55,10 @@ fn detect(flow: &[Payload], port: u16) -> (L7Protocol, usize) {
             gap: false,
             is_turn: false,
         };
-        conversation.segment(&segment, &mut sessions);
+        parser.segment(&segment, &mut sessions);
     }
-    conversation.finish(None, &mut sessions);
-    (conversation.protocol(), sessions.len())
+    parser.finish(None, &mut sessions);
+    (parser.protocol(), sessions.len())
 }
 
 /// One for each protocol.

@@ -78,7 +78,7 @@ async fn record_connection() -> Result<Vec<(Direction, Vec<u8>)>> {
             let path = request.uri().path().to_owned();
             let response = Response::builder()
                 .status(status(&path))
-                .header("x-request-id", format!("answer-of-{path}"))
+                .header("x-request-id", format!("response-to-{path}"))
                 .header("server", "peer");
             let mut body = respond.send_response(response.body(())?, false)?;
             body.send_data(path.into(), true)?;
@@ -110,7 +110,7 @@ async fn record_connection() -> Result<Vec<(Direction, Vec<u8>)>> {
 
 /// The sessions seen by an observer that misses all writes before index `first`.
 fn observe(writes: &[(Direction, Vec<u8>)], first: usize) -> Vec<RequestRecord> {
-    let mut conversation = ConnectionParser::new(Transport::Tcp, 40_000, &Arc::new(Config::default()));
+    let mut parser = ConnectionParser::new(Transport::Tcp, 40_000, &Arc::new(Config::default()));
     let (mut sessions, mut next) = (Vec::new(), [1u32, 1]);
     for (time, (direction, bytes)) in writes.iter().enumerate() {
         let tcp_seq = next[*direction as usize];
@@ -125,10 +125,10 @@ fn observe(writes: &[(Direction, Vec<u8>)], first: usize) -> Vec<RequestRecord> 
                 gap: false,
                 is_turn: false,
             };
-            conversation.segment(&segment, &mut sessions);
+            parser.segment(&segment, &mut sessions);
         }
     }
-    conversation.finish(None, &mut sessions);
+    parser.finish(None, &mut sessions);
     sessions.into_iter().map(|session| *session).collect()
 }
 
@@ -150,7 +150,7 @@ async fn reported_fields_are_correct_or_empty() -> Result<()> {
                 "{first} {session:?}"
             );
             assert!(
-                truth(session.texts.x_request_id_response(), &format!("answer-of-{path}")),
+                truth(session.texts.x_request_id_response(), &format!("response-to-{path}")),
                 "{first} {session:?}"
             );
             let code = session.response_code;

@@ -1,5 +1,4 @@
-//! Reserves ports for servers that a test starts later, possibly more than once. Other packages' tests
-//! include this file.
+//! Reserves ports for servers that a test starts later, possibly more than once.
 
 use std::{
     net::{TcpListener, UdpSocket},
@@ -13,7 +12,6 @@ const FIRST: u32 = 12_000;
 const COUNT: u32 = 20_000;
 
 /// A loopback port that no other test gets until this process exits.
-#[allow(unreachable_pub, reason = "one of the packages that include this file re-exports it")]
 pub fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     for _ in 0..COUNT {

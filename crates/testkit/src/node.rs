@@ -1,81 +1,36 @@
-//! Runs nodes and agents as child processes and talks to them.
-
-mod port;
+//! Runs a node as a child process, and queries it.
 
 use std::{
-    ffi::OsStr,
     path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
+use metaflow_tls::{Client, ClientFiles, HTTP_1};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
-use crate::wait_for;
-pub use port::free_port;
+use crate::{
+    Location, binary, free_port,
+    process::{engine_of, pid_of},
+    signal, tail, wait_for,
+};
 
 /// Includes starting the embedded engine and replaying the WAL.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Path of one of this workspace's binaries, which are next to the running test's directory.
-pub fn binary(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("a running test has a path");
-    let path = test.ancestors().nth(2).expect("tests live in target/PROFILE/deps").join(name);
-    assert!(path.is_file(), "{} is missing: build the workspace's binaries first", path.display());
-    path
-}
-
-/// The binary that a process runs after a chaos test restarts it: the one in the directory
-/// `METAFLOW_TEST_UPGRADE_TO` if that is set, and otherwise the same as before.
-pub fn upgraded_binary(name: &str) -> PathBuf {
-    std::env::var_os("METAFLOW_TEST_UPGRADE_TO")
-        .map_or_else(|| binary(name), |dir| Path::new(&dir).join(name))
-}
-
-/// Where a process runs: in the test's network namespace, or in another one on this machine.
-#[derive(Debug, Clone)]
-pub struct Location {
-    /// The address at which others reach the process.
-    pub host: String,
-    /// A command prefix that enters the namespace.
-    pub enter: Vec<String>,
-    /// Environment variables for the process.
-    pub environment: Vec<(String, String)>,
-}
-
-impl Default for Location {
-    fn default() -> Self {
-        Self { host: "127.0.0.1".to_owned(), enter: vec![], environment: vec![] }
-    }
-}
-
-impl Location {
-    /// A command that runs `program` in this location.
-    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut command = match self.enter.split_first() {
-            None => Command::new(program),
-            Some((first, rest)) => {
-                let mut command = Command::new(first);
-                command.args(rest).arg(program);
-                command
-            }
-        };
-        command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        command
-    }
-}
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node process with its own directory.
 pub struct Node {
     dir: PathBuf,
-    place: Location,
+    location: Location,
     http_port: u16,
     grpc_port: u16,
     child: Option<Child>,
     http: reqwest::Client,
+    tls: Option<Client>,
     /// The node's binary. `None` for this workspace's.
     program: Option<PathBuf>,
 }
@@ -104,18 +59,47 @@ impl Node {
     }
 
     /// Prepares a node that runs in another network namespace, with plaintext allowed.
-    pub fn configure_in(dir: &Path, node_id: u16, place: Location, configuration: &str) -> Result<Self> {
+    pub fn configure_in(dir: &Path, node_id: u16, location: Location, configuration: &str) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let (http_port, grpc_port) = (free_port(), free_port());
-        let (host, insecure) = (&place.host, !place.enter.is_empty());
+        let (host, insecure) = (&location.host, !location.enter.is_empty());
+        // Dotted keys leave both tables open, so that `configuration` can start with more of their keys.
         let text = format!(
-            "node_id = {node_id}\ndata_dir = \"{}\"\ninsecure = {insecure}\n[http]\nlisten = \
-             \"{host}:{http_port}\"\n[grpc]\nlisten = \"{host}:{grpc_port}\"\n{configuration}\n",
-            dir.join("data").display()
+            "node_id = {node_id}\ndata_dir = {:?}\ninsecure = {insecure}\nhttp.listen = \
+             \"{host}:{http_port}\"\ngrpc.listen = \"{host}:{grpc_port}\"\n{configuration}\n",
+            dir.join("data")
         );
         std::fs::write(dir.join("node.toml"), text)?;
-        let http = metaflow_tls::http::builder().timeout(Duration::from_secs(30)).no_proxy().build()?;
-        Ok(Self { dir: dir.to_owned(), place, http_port, grpc_port, child: None, http, program: None })
+        let http = metaflow_tls::http::builder().timeout(REQUEST_TIMEOUT).no_proxy().build()?;
+        Ok(Self {
+            dir: dir.to_owned(),
+            location,
+            http_port,
+            grpc_port,
+            child: None,
+            http,
+            tls: None,
+            program: None,
+        })
+    }
+
+    /// Reaches the node over TLS from now on, and trusts this CA.
+    pub fn use_tls(&mut self, ca: PathBuf) -> Result<()> {
+        self.tls = Some(Client::load(ClientFiles { ca, identity: None }, HTTP_1)?);
+        self.http = self.http_builder()?.timeout(REQUEST_TIMEOUT).build()?;
+        Ok(())
+    }
+
+    /// The basis of an HTTP client for this node.
+    pub fn http_builder(&self) -> Result<reqwest::ClientBuilder> {
+        match &self.tls {
+            Some(tls) => Ok(tls.http_builder()?),
+            None => Ok(metaflow_tls::http::builder().no_proxy()),
+        }
+    }
+
+    fn scheme(&self) -> &'static str {
+        if self.tls.is_some() { "https" } else { "http" }
     }
 
     /// Uses a different binary from the next start on, such as one from another release.
@@ -135,10 +119,10 @@ impl Node {
         let log = std::fs::File::options().create(true).append(true).open(self.log())?;
         let program = self.program.clone().unwrap_or_else(|| binary("metaflow"));
         let child = self
-            .place
+            .location
             .command(program)
             .args(["node", "--config"])
-            .arg(self.dir.join("node.toml"))
+            .arg(self.config_file())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -150,17 +134,27 @@ impl Node {
 
     /// Waits until a spawned node is ready.
     pub async fn ready(&mut self) -> Result<()> {
-        let url = format!("{}/health/ready", self.http_url());
+        self.wait_for_probe("ready").await
+    }
+
+    /// Waits until a spawned node serves HTTP. It may not be ready yet.
+    pub async fn live(&mut self) -> Result<()> {
+        self.wait_for_probe("live").await
+    }
+
+    async fn wait_for_probe(&mut self, probe: &str) -> Result<()> {
+        let url = format!("{}/health/{probe}", self.http_url());
         let (http, log, child) = (self.http.clone(), self.log(), &mut self.child);
-        wait_for("the node to be ready", START_TIMEOUT, async || {
+        wait_for(&format!("the node to be {probe}"), START_TIMEOUT, async || {
             if let Some(status) = child.as_mut().and_then(|child| child.try_wait().ok().flatten()) {
-                anyhow::bail!("the node exited with {status}");
+                return Ok(Err(anyhow::anyhow!("the node exited with {status}")));
             }
             let response = http.get(&url).send().await?;
             ensure!(response.status().is_success(), "{}", response.status());
-            Ok(())
+            Ok(Ok(()))
         })
         .await
+        .flatten()
         .with_context(|| format!("last lines of the node's log output:\n{}", tail(&log)))
     }
 
@@ -209,27 +203,11 @@ impl Node {
 
     /// PID of the embedded engine, the node's child that runs `store-engine`.
     pub fn engine(&self) -> Option<Pid> {
-        let node = self.pid()?.as_raw_nonzero().get();
-        let children = std::fs::read_to_string(format!("/proc/{node}/task/{node}/children")).ok();
-        let of_any_thread = std::fs::read_dir(format!("/proc/{node}/task"))
-            .ok()?
-            .flatten()
-            .filter_map(|task| std::fs::read_to_string(task.path().join("children")).ok());
-        let pids: Vec<i32> = children
-            .into_iter()
-            .chain(of_any_thread)
-            .flat_map(|text| text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<i32>>())
-            .collect();
-        pids.into_iter()
-            .find(|pid| {
-                std::fs::read(format!("/proc/{pid}/cmdline"))
-                    .is_ok_and(|line| line.windows(12).any(|part| part == b"store-engine"))
-            })
-            .and_then(Pid::from_raw)
+        engine_of(self.pid()?)
     }
 
     pub fn pid(&self) -> Option<Pid> {
-        self.child.as_ref().and_then(Child::id).and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
+        self.child.as_ref().and_then(pid_of)
     }
 
     /// Peak resident memory of the node's process, in bytes.
@@ -243,16 +221,16 @@ impl Node {
 
     /// The address that agents connect to, as `host:port`.
     pub fn grpc_address(&self) -> String {
-        format!("{}:{}", self.place.host, self.grpc_port)
+        format!("{}:{}", self.location.host, self.grpc_port)
     }
 
     /// The address that agents connect to, as a URL.
     pub fn grpc_url(&self) -> String {
-        format!("http://{}", self.grpc_address())
+        format!("{}://{}", self.scheme(), self.grpc_address())
     }
 
     pub fn http_url(&self) -> String {
-        format!("http://{}:{}", self.place.host, self.http_port)
+        format!("{}://{}:{}", self.scheme(), self.location.host, self.http_port)
     }
 
     /// Runs an SQL query and returns the HTTP status and body.
@@ -294,6 +272,36 @@ impl Node {
         Ok((response.status().as_u16(), response.text().await?))
     }
 
+    /// Fetches a JSON endpoint.
+    pub async fn get(&self, path: &str) -> Result<Value> {
+        let response = self.http.get(format!("{}{path}", self.http_url())).send().await?;
+        Ok(response.error_for_status()?.json().await?)
+    }
+
+    /// Waits until the node sees this many ready members, including itself.
+    pub async fn wait_for_members(&self, count: usize) -> Result<()> {
+        wait_for("a node to see all others", START_TIMEOUT, async || {
+            let text = self.get("/v1/cluster/members").await?.to_string();
+            ensure!(text.matches("\"state\":\"ready\"").count() == count, "{text}");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Waits until everything that the node has acknowledged is stored.
+    pub async fn wait_for_empty_wal(&self, timeout: Duration) -> Result<()> {
+        wait_for("the WAL to be empty", timeout, async || {
+            let batches = self.metric("metaflow_wal_batches").await?;
+            ensure!(batches == 0.0, "{batches} batches are in the WAL of {}", self.http_url());
+            Ok(())
+        })
+        .await
+    }
+
+    pub fn config_file(&self) -> PathBuf {
+        self.dir.join("node.toml")
+    }
+
     pub fn log(&self) -> PathBuf {
         self.dir.join("node.log")
     }
@@ -306,63 +314,4 @@ pub fn number(cell: Option<&Value>) -> Option<f64> {
         Value::String(text) => text.parse().ok(),
         _ => None,
     }
-}
-
-/// An agent that replays captures.
-pub struct Replay<'a> {
-    pub dir: &'a Path,
-    pub server: String,
-    pub machine_id: &'a str,
-    pub captures: Vec<PathBuf>,
-    pub extra_arguments: Vec<String>,
-}
-
-impl Replay<'_> {
-    /// Starts the agent, which exits once everything is committed.
-    pub fn spawn(&self) -> Result<Child> {
-        std::fs::create_dir_all(self.dir)?;
-        let log = std::fs::File::options().create(true).append(true).open(self.log())?;
-        let child = Command::new(binary("metaflow-agent"))
-            .args(["--server", &self.server, "--machine-id", self.machine_id, "--data-dir"])
-            .arg(self.dir.join("data"))
-            .arg("replay")
-            .args(&self.captures)
-            .args(&self.extra_arguments)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .kill_on_drop(true)
-            .spawn()?;
-        Ok(child)
-    }
-
-    /// Runs the agent to completion. It must report that everything is committed.
-    pub async fn run(&self, deadline: Duration) -> Result<()> {
-        let mut child = self.spawn()?;
-        let status = tokio::time::timeout(deadline, child.wait())
-            .await
-            .context("timed out waiting for the agent to exit")??;
-        ensure!(status.success(), "the agent exited with {status}:\n{}", tail(&self.log()));
-        Ok(())
-    }
-
-    pub fn log(&self) -> PathBuf {
-        self.dir.join("agent.log")
-    }
-}
-
-/// Sends a signal to a process that the test started.
-pub fn signal(child: &Child, signal: Signal) -> Result<()> {
-    let pid = child
-        .id()
-        .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
-        .context("the process has exited")?;
-    kill_process(pid, signal).context("failed to send the signal")
-}
-
-/// The last lines of a log file, for error messages.
-pub fn tail(log: &Path) -> String {
-    let text = std::fs::read_to_string(log).unwrap_or_default();
-    let lines: Vec<_> = text.lines().rev().take(30).collect();
-    lines.into_iter().rev().collect::<Vec<_>>().join("\n")
 }

@@ -1,6 +1,5 @@
 //! Requests through NAT, with real packets and nftables rules: a client and a server in separate network
 //! namespaces, and a forwarding host between them. Needs root, iproute2, nftables and Python.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::{
     fs,
@@ -16,6 +15,7 @@ use metaflow_agent::host::inventory::{Conntrack, Host};
 use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source as _};
 use metaflow_agent::network::flow::{Config, FlowTable, Output};
 use metaflow_agent::network::packet::decode;
+use metaflow_testkit::rerun;
 
 const REQUESTS: usize = 20;
 /// Sends requests to a virtual IP that no interface has.
@@ -46,9 +46,6 @@ table ip nat {
         ip daddr 10.96.0.1 tcp dport 80 dnat to 10.9.2.2:8080; }
     chain sending { type nat hook postrouting priority 100; ip saddr 10.9.1.2 masquerade; }
 }";
-
-/// Environment variable that is set in the process that acts as the forwarding host.
-const CHILD_ENV: &str = "METAFLOW_TEST_NAMESPACE";
 
 #[track_caller]
 fn run(line: &str) {
@@ -125,16 +122,10 @@ fn column(chunks: &[aggregate::Chunk], table: &str, name: &str) -> Vec<u64> {
 
 #[test]
 fn a_request_to_a_virtual_address_counts_once_at_its_real_server_as_root() {
-    const TEST: &str = "a_request_to_a_virtual_address_counts_once_at_its_real_server_as_root";
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
-    if std::env::var_os(CHILD_ENV).is_none() {
-        let program = std::env::current_exe().unwrap();
-        let mut again = Command::new("unshare");
-        again.arg("--net").arg(program).args(["--exact", TEST, "--nocapture"]).env(CHILD_ENV, "1");
-        assert!(again.status().unwrap().success());
+    if !rerun::in_network_namespace() {
         return;
     }
-    run("ip link set lo up");
     run(&format!("nft '{RULES}'"));
     fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
     let (mut client, mut server) = (Peer::start(CLIENT, 1), Peer::start(SERVER, 2));

@@ -1,19 +1,19 @@
 //! A real agent beside hostile processes of the user `nobody`, as root and with the capabilities of the
 //! systemd unit.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs::{self, File, Permissions};
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::{fs::PermissionsExt as _, process::CommandExt as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use metaflow_agent::host::inventory::Collector;
+use metaflow_testkit::holds_within;
 use rustix::process::{Pid, Signal, kill_process, setpriority_process};
 
 const NOBODY: u32 = 65_534;
-const UNIT: &str = include_str!("../../deploy/systemd/metaflow-agent.service");
+const UNIT: &str = include_str!("../../../deploy/systemd/metaflow-agent.service");
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Each attack on memory used to take more than a gigabyte.
 const MEMORY_KIB_MAX: u64 = 256 << 10;
@@ -54,12 +54,8 @@ impl Drop for Program {
     }
 }
 
-fn wait_until(what: &str, log: &Path, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{what}:\n{}", fs::read_to_string(log).unwrap());
-        std::thread::park_timeout(Duration::from_millis(50));
-    }
+fn wait_until(what: &str, log: &Path, condition: impl FnMut() -> bool) {
+    assert!(holds_within(TIMEOUT, condition), "{what}:\n{}", fs::read_to_string(log).unwrap());
 }
 
 /// Starts the agent through `setpriv` with these options while the attacks run.

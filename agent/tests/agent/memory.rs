@@ -1,22 +1,19 @@
 //! Checks the agent's peak memory under its most demanding load: pipelined Redis. The test needs root, BPF
 //! and the Debian packages redis-server and redis-tools, so its name contains `as_root`.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-#[path = "../../cluster-tests/src/process/port.rs"]
-mod port;
 
 use std::fs::{self, File};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use metaflow_testkit::{free_port, holds_within, tail};
 
 /// Limit for the whole process, with packet capture and eBPF: ring buffers shared with the kernel (32 MiB by
 /// its accounting), code, symbols, and rows in flight. Unoptimized code is larger.
 const BOUND_MB: f64 = if cfg!(debug_assertions) { 112.0 } else { 100.0 };
 /// Agents from other tests on this machine have to exit first.
 const TEST_TIMEOUT: Duration = Duration::from_secs(180);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Total number of requests, and the pipeline depth.
 const REQUESTS: &str = "3000000";
 const PIPELINE: &str = "64";
@@ -39,14 +36,6 @@ impl Drop for Program {
     }
 }
 
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < TEST_TIMEOUT, "{what}");
-        std::thread::park_timeout(POLL_INTERVAL);
-    }
-}
-
 /// Starts an agent that observes everything, and waits until it has examined the existing processes.
 fn agent(dir: &Path) -> Program {
     let config = format!(
@@ -64,13 +53,14 @@ fn agent(dir: &Path) -> Program {
         Program::start(Command::new(env!("CARGO_BIN_EXE_metaflow-agent")).arg("--config").arg(&file), &log)
     };
     let mut agent = start();
-    until("the agent looks", || {
+    let has_started = holds_within(TEST_TIMEOUT, || {
         if agent.0.try_wait().unwrap().is_some() {
             agent = start();
         }
         let log = fs::read_to_string(&log).unwrap();
         log.contains("capturing") && log.contains("process lifecycle events")
     });
+    assert!(has_started, "{}", tail(&log));
     // Reset the peak RSS.
     fs::write(format!("/proc/{}/clear_refs", agent.0.id()), "5").unwrap();
     agent
@@ -93,19 +83,19 @@ fn sessions(dir: &Path) -> u64 {
 #[test]
 fn pipelined_overload_uses_bounded_memory_as_root() {
     let dir = tempfile::tempdir().unwrap();
-    let port = port::free_port();
+    let port = free_port();
     let number = port.to_string();
     let mut server = Command::new("redis-server");
     server.args(["--port", &number, "--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--dir"]);
     let _server = Program::start(server.arg(dir.path()), &dir.path().join("redis.log"));
-    until("redis listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+    assert!(holds_within(TEST_TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).is_ok()));
     let agent = agent(dir.path());
     let client = Command::new("redis-benchmark")
         .args(["-p", &number, "-P", PIPELINE, "-c", "32", "-n", REQUESTS, "-t", "get", "-q"])
         .output()
         .unwrap();
     assert!(client.status.success(), "{client:?}");
-    until("requests are seen", || sessions(dir.path()) > 10_000);
+    assert!(holds_within(TEST_TIMEOUT, || sessions(dir.path()) > 10_000));
     let peak = peak_mb(agent.0.id());
     let status = fs::read_to_string(dir.path().join("data/status.json")).unwrap();
     assert!(peak < BOUND_MB, "{peak} MB\n{status}");

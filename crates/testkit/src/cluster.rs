@@ -1,18 +1,13 @@
 //! Starts a cluster of nodes that share a ClickHouse server.
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
-use crate::{
-    process::{Location, Node, free_port},
-    store_server::StoreServer,
-    wait_for,
-};
+use crate::{Location, Node, free_port, store_server::StoreServer};
 
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The cluster secret that all nodes of a test share.
-pub const SECRET: &str = "nobody else would say this, and it is long enough\n";
+pub const SECRET: &str = "a cluster secret for tests that is long enough\n";
 
 /// Nodes 1, 2, ... and their ClickHouse server. All of them are killed when the test ends.
 pub struct Cluster {
@@ -21,23 +16,23 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the nodes and waits until each sees all others as ready. `grpc` holds extra lines for the
-    /// `[grpc]` table.
-    pub async fn start(dir: &Path, count: u16, grpc: &str) -> Result<Self> {
-        Self::start_at(&Location::default(), dir, count, grpc).await
+    /// Starts the nodes and waits until each sees all others as ready. `settings` holds extra configuration
+    /// lines.
+    pub async fn start(dir: &Path, count: u16, settings: &str) -> Result<Self> {
+        Self::start_at(&Location::default(), dir, count, settings).await
     }
 
-    /// Like `start`, for a thread that has entered the network namespace `place`.
-    pub async fn start_at(place: &Location, dir: &Path, count: u16, grpc: &str) -> Result<Self> {
+    /// Like `start`, for a thread that has entered the network namespace `location`.
+    pub async fn start_at(location: &Location, dir: &Path, count: u16, settings: &str) -> Result<Self> {
         let mut store = StoreServer::configure(&dir.join("store"))?;
         store.start().await?;
         let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
         let mut nodes = Vec::new();
         for (node_id, port) in (1..).zip(&ports) {
             let table = table(dir, *port, &ports)?;
-            let configuration = format!("{grpc}\n{}\n{table}", store.node_configuration());
+            let configuration = format!("{settings}\n{}\n{table}", store.node_configuration());
             let dir = dir.join(format!("node-{node_id}"));
-            let mut node = Node::configure_in(&dir, node_id, place.clone(), &configuration)?;
+            let mut node = Node::configure_in(&dir, node_id, location.clone(), &configuration)?;
             node.spawn()?;
             nodes.push(node);
         }
@@ -46,14 +41,7 @@ impl Cluster {
         }
         let cluster = Self { store, nodes };
         for node in &cluster.nodes {
-            wait_for("a node to see all others", STARTUP_TIMEOUT, async || {
-                let url = format!("{}/v1/cluster/members", node.http_url());
-                let text =
-                    metaflow_tls::http::builder().no_proxy().build()?.get(url).send().await?.text().await?;
-                ensure!(text.matches("\"state\":\"ready\"").count() == usize::from(count), "{text}");
-                anyhow::Ok(())
-            })
-            .await?;
+            node.wait_for_members(count.into()).await?;
         }
         Ok(cluster)
     }

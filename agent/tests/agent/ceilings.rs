@@ -1,5 +1,4 @@
 //! Checks that the whole agent stays within its resource limits under real loopback traffic. Needs root.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -122,7 +121,7 @@ fn assert_sheds_load(agent: &Agent, log: &Path, load: fn(&AtomicBool)) {
         }
         stop.store(true, Ordering::Relaxed);
         let text = fs::read_to_string(log).unwrap();
-        assert!(has_shed(), "it never looked at less:\n{text}");
+        assert!(has_shed(), "the agent never shed load:\n{text}");
         assert!(used <= ceiling, "{used} of a CPU:\n{text}");
     });
 }

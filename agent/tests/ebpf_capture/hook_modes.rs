@@ -13,9 +13,10 @@ use metaflow_agent::network::flow::{self, FlowTable, Output};
 use metaflow_agent::network::packet::decode;
 use metaflow_protocols::RequestRecord;
 use metaflow_schema::enums::ObservationPoint;
+use metaflow_testkit::rerun;
 
-use super::watch::{Watch, steps};
-use super::{PAIR, in_a_namespace};
+use super::PAIR;
+use super::watch::{Watch, hook_modes};
 
 const REQUESTS: usize = 20;
 
@@ -78,9 +79,9 @@ fn from_zero(rows: &[Row]) -> Vec<Row> {
     moved.collect()
 }
 
-fn check(step: HookMode) -> Vec<Row> {
-    let mut watch = Watch::start(Settings { first_hook_mode: step, tls: false, ..Settings::default() });
-    assert_eq!(watch.step(), step);
+fn check(hook_mode: HookMode) -> Vec<Row> {
+    let mut watch = Watch::start(Settings { first_hook_mode: hook_mode, tls: false, ..Settings::default() });
+    assert_eq!(watch.hook_mode(), hook_mode);
     let config = LiveConfig { interfaces: vec!["lo".to_owned()], ..LiveConfig::default() };
     let mut packets = LiveSource::open::<Loopback>(config).unwrap();
     let port: u16 = watch.python(PAIR, &["127.0.0.1", &REQUESTS.to_string()]).trim().parse().unwrap();
@@ -88,40 +89,40 @@ fn check(step: HookMode) -> Vec<Row> {
     let expected = from_packets(&mut packets, port);
     for point in [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess] {
         let of_point = calls.iter().filter(|call| call.point == point);
-        assert_eq!(sorted(of_point.map(|call| Row::new(&call.session))), expected, "{step:?} {point:?}");
+        assert_eq!(sorted(of_point.map(|call| Row::new(&call.session))), expected, "{hook_mode:?} {point:?}");
     }
     let has_pids = |call: &ProcessRequest| call.client_pid != 0 && call.client_pid == call.server_pid;
-    assert!(calls.iter().all(has_pids), "{step:?} {calls:#?}");
-    assert!(calls.iter().all(|call| !call.threads.contains(&0)), "{step:?} {calls:#?}");
+    assert!(calls.iter().all(has_pids), "{hook_mode:?} {calls:#?}");
+    assert!(calls.iter().all(|call| !call.threads.contains(&0)), "{hook_mode:?} {calls:#?}");
     from_zero(&expected)
 }
 
 #[test]
-fn every_step_gives_the_same_rows_as_root() {
-    if !in_a_namespace("ladder::every_step_gives_the_same_rows_as_root") {
+fn every_hook_mode_gives_the_same_rows_as_root() {
+    if !rerun::in_network_namespace() {
         return;
     }
-    let rows: Vec<_> = steps().map(|step| (step, check(step))).collect();
+    let rows: Vec<_> = hook_modes().map(|hook_mode| (hook_mode, check(hook_mode))).collect();
     assert!(rows.len() >= 2);
-    for (step, rows_of_step) in &rows {
-        assert_eq!(*rows_of_step, rows[0].1, "{step:?}");
-        assert_eq!(rows_of_step.iter().map(|row| row.number).max(), Some(REQUESTS as u32 - 1));
+    for (hook_mode, mode_rows) in &rows {
+        assert_eq!(*mode_rows, rows[0].1, "{hook_mode:?}");
+        assert_eq!(mode_rows.iter().map(|row| row.number).max(), Some(REQUESTS as u32 - 1));
     }
 }
 
 #[test]
 fn paused_programs_capture_nothing_and_resume_as_root() {
-    for first_hook_mode in steps() {
+    for first_hook_mode in hook_modes() {
         let mut watch = Watch::start(Settings { first_hook_mode, tls: false, ..Settings::default() });
-        let mut request = |rests| {
-            watch.set_paused(rests);
+        let mut request = |is_paused| {
+            watch.set_paused(is_paused);
             let port: u16 = watch.python(PAIR, &["127.0.0.1", "3"]).trim().parse().unwrap();
-            let calls = if rests { 0 } else { watch.calls_until(port, 6).len() };
+            let calls = if is_paused { 0 } else { watch.calls_until(port, 6).len() };
             watch.poll();
             (calls, watch.events(port))
         };
-        let asked = [true, false, true].map(&mut request);
-        assert_eq!(asked, [(0, 0), (6, 12), (0, 0)], "{first_hook_mode:?}");
+        let captured = [true, false, true].map(&mut request);
+        assert_eq!(captured, [(0, 0), (6, 12), (0, 0)], "{first_hook_mode:?}");
     }
 }
 
@@ -132,9 +133,9 @@ const WAKEUP_TIMEOUT: Duration = Duration::from_secs(60);
 fn time_to_wakeup(probes: &mut Probes, command: &mut Command) -> Duration {
     let mut child = command.stdout(Stdio::null()).spawn().unwrap();
     probes.set_process_verdict(child.id(), Some(Verdict::Listed));
-    let began = Instant::now();
+    let started = Instant::now();
     probes.wait(WAKEUP_TIMEOUT);
-    let waited = began.elapsed();
+    let waited = started.elapsed();
     child.kill().unwrap();
     child.wait().unwrap();
     while probes.poll(&mut |_| ControlFlow::Continue(())).records > 0 {}
@@ -150,7 +151,7 @@ while True:
     client.sendall(bytes(1000))
     peer.recv(1000)";
     const EXEC_LOOP: &str = "exec sh -c \"$0\" \"$0\"";
-    for first_hook_mode in steps() {
+    for first_hook_mode in hook_modes() {
         let settings = Settings {
             first_hook_mode,
             ring_bytes: 1 << 16,
@@ -159,11 +160,11 @@ while True:
             ..Settings::default()
         };
         let mut probes = Probes::open(&settings).0.unwrap();
-        let talks = time_to_wakeup(&mut probes, Command::new("/usr/bin/python3").args(["-c", SEND_LOOP]));
-        let begins = time_to_wakeup(&mut probes, Command::new("sh").args(["-c", EXEC_LOOP, EXEC_LOOP]));
+        let on_send = time_to_wakeup(&mut probes, Command::new("/usr/bin/python3").args(["-c", SEND_LOOP]));
+        let on_exec = time_to_wakeup(&mut probes, Command::new("sh").args(["-c", EXEC_LOOP, EXEC_LOOP]));
         assert!(
-            talks < WAKEUP_TIMEOUT && begins < WAKEUP_TIMEOUT,
-            "{first_hook_mode:?} {talks:?} {begins:?}"
+            on_send < WAKEUP_TIMEOUT && on_exec < WAKEUP_TIMEOUT,
+            "{first_hook_mode:?} {on_send:?} {on_exec:?}"
         );
     }
 }
@@ -175,7 +176,7 @@ const INSTRUCTIONS_MAX: u32 = 100_000;
 #[test]
 fn programs_stay_well_below_the_verifier_limit_as_root() {
     let mut all = Vec::new();
-    for first_hook_mode in steps() {
+    for first_hook_mode in hook_modes() {
         let watch = Watch::start(Settings { first_hook_mode, ..Settings::default() });
         all.extend(watch.verified().into_iter().map(|verified| (first_hook_mode.name(), verified)));
     }

@@ -1,7 +1,5 @@
 //! Hostile input must not cause a panic or stack overflow, or inject tokens into the generated SQL.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::{collections::HashSet, sync::LazyLock};
 
 use metaflow_query::{Compiled, Request, Statement, Value, compile};

@@ -1,7 +1,5 @@
 //! Selections built in Rust compile to the same statements as their SQL equivalents, with the same checks.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::time::Duration;
 
 use metaflow_query::{

@@ -8,13 +8,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::process::Child;
 
-use crate::{
-    process::{Location, binary, free_port, tail},
-    wait_for,
-};
+use crate::{Location, binary, free_port, signal, tail, wait_for};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const USER: &str = "operator";
@@ -27,7 +24,7 @@ const REGION_QUERY_PASSWORD: &str = "the-password-of-the-user-that-only-reads";
 /// A server with its own directory, killed when the test ends.
 pub struct StoreServer {
     dir: PathBuf,
-    place: Location,
+    location: Location,
     /// Where the test reaches the server, as `host:port`.
     reached_at: String,
     http_port: u16,
@@ -47,7 +44,7 @@ impl StoreServer {
 
     /// Prepares a server in another network namespace. It listens only on that namespace's loopback, so the
     /// test reaches it through a proxy at `reached_at`.
-    pub fn configure_in(dir: &Path, place: Location, reached_at: String) -> Result<Self> {
+    pub fn configure_in(dir: &Path, location: Location, reached_at: String) -> Result<Self> {
         std::fs::create_dir_all(dir.join("data"))?;
         let dir = dir.canonicalize()?;
         std::fs::write(dir.join("config.xml"), server_configuration(&dir))?;
@@ -55,13 +52,13 @@ impl StoreServer {
         for name in ["password", "query-password"] {
             std::fs::write(dir.join(name), format!("{PASSWORD}\n"))?;
         }
-        Ok(Self { dir, place, reached_at, http_port: free_port(), child: None, region: None })
+        Ok(Self { dir, location, reached_at, http_port: free_port(), child: None, region: None })
     }
 
     /// Prepares the store of a region. `shards` has the name of each region and its store's `host:port`.
     pub fn configure_region(
         dir: &Path,
-        place: Location,
+        location: Location,
         region: &str,
         shards: &[(&str, String)],
     ) -> Result<Self> {
@@ -72,7 +69,7 @@ impl StoreServer {
         let mut arguments = vec![format!("--region={region}"), format!("--listen={address}")];
         arguments.extend(shards.iter().map(|(name, address)| format!("--shard={name}=http://{address}")));
         let (dir, reached_at) = (dir.canonicalize()?, address.clone());
-        Ok(Self { dir, place, reached_at, http_port: 0, child: None, region: Some(arguments) })
+        Ok(Self { dir, location, reached_at, http_port: 0, child: None, region: Some(arguments) })
     }
 
     fn credentials(&self) -> (&'static str, &'static str) {
@@ -114,7 +111,7 @@ impl StoreServer {
         ensure!(self.child.is_none(), "the server is already running");
         let library = library()?;
         let log = std::fs::File::options().create(true).append(true).open(self.dir.join("server.log"))?;
-        let mut command = self.place.command(binary("metaflow"));
+        let mut command = self.location.command(binary("metaflow"));
         match &self.region {
             None => command
                 .args(["store-engine", "--http-port", &self.http_port.to_string(), "--data"])
@@ -154,10 +151,8 @@ impl StoreServer {
     }
 
     /// Sends a signal to the server, for example to pause it.
-    pub fn signal(&self, signal: Signal) -> Result<()> {
-        let pid =
-            self.child.as_ref().and_then(Child::id).and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-        kill_process(pid.context("the server is not running")?, signal).context("failed to signal the server")
+    pub fn signal(&self, name: Signal) -> Result<()> {
+        signal(self.child.as_ref().context("the server is not running")?, name)
     }
 
     /// Runs a statement as the operator and returns the lines of the result.

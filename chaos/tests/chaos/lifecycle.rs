@@ -7,12 +7,8 @@ use std::{path::Path, process::Output, time::Duration};
 use anyhow::{Result, ensure};
 use metaflow_agent::delivery::sender;
 use metaflow_chaos::{agent::Agent, stored_batches};
-use metaflow_cluster_tests::{
-    Value, cluster,
-    process::{Node, binary, free_port},
-    store_server::StoreServer,
-    time_until, wait_for,
-};
+use metaflow_testkit::{Node, StoreServer, binary, cluster, free_port, time_until, wait_for};
+use serde_json::Value;
 
 /// Much longer than anything here takes, because other builds may be using the machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,14 +21,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn page(&self, node: usize, path: &str) -> Result<Value> {
-        let url = format!("{}{path}", self.nodes[node].http_url());
-        Ok(metaflow_tls::http::builder().no_proxy().build()?.get(url).send().await?.json().await?)
-    }
-
     /// The state of a node as seen by another node.
     async fn state(&self, seen_by: usize, node_id: u16) -> Result<String> {
-        let page = self.page(seen_by, "/v1/cluster/members").await?;
+        let page = self.nodes[seen_by].get("/v1/cluster/members").await?;
         let members = page["members"].as_array().cloned().unwrap_or_default();
         let state = members.iter().find(|member| member["node_id"] == node_id).map(|member| &member["state"]);
         Ok(state.and_then(Value::as_str).unwrap_or("unknown").to_owned())
@@ -99,7 +90,8 @@ impl Cluster {
     /// Like `expect`, but retries for a while, because moving agents are briefly disconnected and a node may
     /// be slow.
     async fn expect_eventually(&self, node: usize, arguments: &str, code: i32, part: &str) -> Result<()> {
-        wait_for("an answer", TEST_TIMEOUT, async || self.expect(node, arguments, code, part).await).await
+        wait_for("the expected output", TEST_TIMEOUT, async || self.expect(node, arguments, code, part).await)
+            .await
     }
 }
 
@@ -172,8 +164,8 @@ async fn join(cluster: &mut Cluster) -> Result<()> {
     cluster.wait_until_served_by(&[0, 1, 2, 3]).await?;
     cluster.append()?;
     // Some agents may still be moving.
-    wait_for("the figures of four nodes", TEST_TIMEOUT, async || {
-        let status = cluster.page(0, "/v1/cluster/status").await?;
+    wait_for("the status of four nodes", TEST_TIMEOUT, async || {
+        let status = cluster.nodes[0].get("/v1/cluster/status").await?;
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
         let fourth = nodes.iter().find(|node| node["node_id"] == 4).cloned().unwrap_or_default();
         let (expected, mean) = (fourth["agents_expected"].as_f64().unwrap_or(0.0), f64::from(AGENTS) / 4.0);

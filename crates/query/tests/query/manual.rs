@@ -1,11 +1,9 @@
 //! Checks that the examples in `docs/sql.md` compile and that it documents every function.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use metaflow_query::{Compiled, Request, Value, compile};
 
-const MANUAL: &str = include_str!("../../../docs/sql.md");
-const PROFILING: &str = include_str!("../../../docs/profiling.md");
+const MANUAL: &str = include_str!("../../../../docs/sql.md");
+const PROFILING: &str = include_str!("../../../../docs/profiling.md");
 
 fn compiled(statement: &str) -> Compiled {
     let request =
@@ -65,7 +63,7 @@ fn describe_lists_the_columns_of_select_star() {
 
 #[test]
 fn every_function_is_in_the_manual() {
-    let Compiled::Catalog { rows, .. } = compiled("SHOW METRICS FUNCTIONS") else { panic!("no answer") };
+    let Compiled::Catalog { rows, .. } = compiled("SHOW METRICS FUNCTIONS") else { panic!("no result") };
     for row in rows {
         let Some(Value::Text(name)) = row.first() else { panic!("{row:?}") };
         assert!(MANUAL.contains(&format!("`{name}(")), "{name} is not in the manual");

@@ -2,23 +2,15 @@
 //!
 //! Needs the corpus at `METAFLOW_CORPUS`.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use metaflow_agent::network::capture::{FileSource, Progress, Replay, Source};
 use metaflow_agent::network::flow::{Activity, Config, FlowReport, FlowTable, LatencyStats, Output};
 use metaflow_agent::network::packet::{Fragments, Frame, Skips, decode};
 use metaflow_schema::enums::{CloseType, L7Protocol};
-
-fn corpus() -> PathBuf {
-    let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/corpus");
-    let path = std::env::var_os("METAFLOW_CORPUS").map_or(default, PathBuf::from);
-    assert!(path.is_dir(), "no corpus at {}: set METAFLOW_CORPUS to its folder", path.display());
-    path
-}
+use metaflow_testkit::{Random, corpus};
 
 /// The result of replaying a capture file.
 struct Run {
@@ -191,8 +183,8 @@ fn metrics_match_the_result_files() {
 fn close_types_match_the_reference_implementation() {
     fn check(name: &str, expected: CloseType) {
         let run = run(&corpus().join("packets/tcp").join(name));
-        let ends: Vec<CloseType> = run.output.logs.iter().map(|log| log.close_type).collect();
-        assert_eq!(ends, [expected], "{name}");
+        let close_types: Vec<CloseType> = run.output.logs.iter().map(|log| log.close_type).collect();
+        assert_eq!(close_types, [expected], "{name}");
     }
     check("tcp-n-syn-ack.pcap", CloseType::ServerSynAckRepeat);
     check("server-reset.pcap", CloseType::ServerReset);
@@ -263,17 +255,9 @@ fn grpc_flows_are_detected() {
     }
 }
 
-/// Pseudo-random numbers (xorshift).
-fn scramble(state: &mut u64) -> usize {
-    *state ^= *state << 13;
-    *state ^= *state >> 7;
-    *state ^= *state << 17;
-    (*state >> 11) as usize
-}
-
 #[test]
 fn damaged_packets_are_counted_and_harmless() {
-    let mut state = 0x9e37_79b9_7f4a_7c15;
+    let mut random = Random::new(1);
     for dir in std::fs::read_dir(corpus().join("packets")).unwrap() {
         for entry in std::fs::read_dir(dir.unwrap().path()).unwrap() {
             let path = entry.unwrap().path();
@@ -286,14 +270,14 @@ fn damaged_packets_are_counted_and_harmless() {
                 let mut source = FileSource::open(&path, Replay::default()).unwrap();
                 let mut each = |frame: &Frame<'_>| {
                     let mut data = frame.data.to_vec();
-                    for _ in 0..scramble(&mut state) % 4 {
-                        let at = scramble(&mut state) % data.len();
-                        data[at] = scramble(&mut state) as u8;
+                    for _ in 0..random.index(4) {
+                        let at = random.index(data.len());
+                        data[at] = random.below(256) as u8;
                     }
-                    if scramble(&mut state).is_multiple_of(8) {
-                        data.truncate(scramble(&mut state) % data.len());
+                    if random.below(8) == 0 {
+                        data.truncate(random.index(data.len()));
                     }
-                    let timestamp = frame.timestamp + scramble(&mut state) as u64 % 3_000_000;
+                    let timestamp = frame.timestamp + random.below(3_000_000);
                     frames += 1;
                     match decode(&Frame { data: &data, timestamp, ..*frame }) {
                         Ok(packet) => table.packet(&packet, &mut output),

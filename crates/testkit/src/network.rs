@@ -28,7 +28,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::process::Location;
 
-const PREFIX: &str = "metaflow-chaos";
+const PREFIX: &str = "metaflow-test";
 const HUB: &str = "hub";
 /// The first three octets of every address. The last is the namespace's number, starting at 1.
 const NETWORK: [u8; 3] = [10, 214, 0];
@@ -108,7 +108,7 @@ impl Network {
         let hub = self.name(HUB);
         let mut link = Command::new("nsenter")
             .arg(format!("--net={}", self.path(HUB)))
-            .args(["/usr/bin/python3", "-c", include_str!("../programs/delay.py")])
+            .args(["/usr/bin/python3", "-c", include_str!("network/delay.py")])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -301,7 +301,7 @@ mod tests {
         network.cut(&[("a".to_owned(), "b".to_owned())])?;
         ensure!(!connect()?, "what a sends does not arrive");
         network.cut(&[("b".to_owned(), "a".to_owned())])?;
-        ensure!(!connect()?, "what b answers does not arrive");
+        ensure!(!connect()?, "the response of b does not arrive");
         network.cut(&[])?;
         ensure!(reaches()?, "it is healed");
         drop(listener);

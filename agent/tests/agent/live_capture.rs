@@ -1,5 +1,4 @@
 //! Tests of packet capture on the loopback interface, with real connections. They need root.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -11,6 +10,7 @@ use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
 use metaflow_agent::network::flow::{Config, FlowTable, Output};
 use metaflow_agent::network::packet::{Frame, decode};
 use metaflow_schema::enums::CloseType;
+use metaflow_testkit::{holds_within, rerun};
 
 const REQUEST: &[u8] = b"GET /live HTTP/1.1\r\nHost: lo\r\n\r\n";
 const RESPONSE: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
@@ -209,86 +209,61 @@ fn burst_on_loopback_is_captured_without_loss_as_root() {
     }
 }
 
-/// Environment variable that is set in the process that runs in its own network namespace.
-const CHILD_ENV: &str = "METAFLOW_TEST_NAMESPACE";
-
-/// Reruns a test in its own network namespace. Returns true inside the rerun.
-fn in_a_namespace(test: &str) -> bool {
-    if std::env::var_os(CHILD_ENV).is_some() {
-        return true;
-    }
-    let has_veth =
-        run("unshare", &["--net", "ip", "link", "add", "mf0", "type", "veth", "peer", "name", "mf1"]);
-    assert!(has_veth, "this test needs root, network namespaces, veth devices and iproute2");
-    let program = std::env::current_exe().unwrap();
-    assert!(run("unshare", &["--net", program.to_str().unwrap(), "--exact", test, "--nocapture"]));
-    false
-}
-
-fn run(program: &str, arguments: &[&str]) -> bool {
-    Command::new(program).args(arguments).env(CHILD_ENV, "1").status().is_ok_and(|status| status.success())
-}
-
 #[track_caller]
 fn ip(arguments: &str) {
-    assert!(run("ip", &arguments.split(' ').collect::<Vec<_>>()), "ip {arguments}");
+    assert!(Command::new("ip").args(arguments.split(' ')).status().unwrap().success(), "ip {arguments}");
 }
 
 #[track_caller]
-fn wait_for(source: &mut LiveSource, names: &[&str]) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    loop {
+fn expect_interfaces(source: &mut LiveSource, names: &[&str]) {
+    let are_captured = holds_within(Duration::from_secs(20), || {
+        source.poll(Duration::from_millis(50), &mut |_| {}).unwrap();
         let mut found: Vec<_> = source.interfaces().collect();
         found.sort_unstable();
-        if found == names {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{names:?} {found:?}");
-        source.poll(Duration::from_millis(50), &mut |_| {}).unwrap();
-    }
+        found == names
+    });
+    assert!(are_captured, "{names:?} {:?}", source.interfaces().collect::<Vec<_>>());
 }
 
 #[test]
 fn named_interfaces_may_come_and_go_as_root() {
-    const TEST: &str = "named_interfaces_may_come_and_go_as_root";
-    if !in_a_namespace(TEST) {
+    if !rerun::in_network_namespace() {
         return;
     }
-    ip("link set lo up");
     let interfaces = vec!["lo".to_owned(), "mf0".to_owned()];
     let mut source = open(LiveConfig { interfaces, ..LiveConfig::default() });
     for _ in 0..2 {
-        wait_for(&mut source, &["lo"]);
+        expect_interfaces(&mut source, &["lo"]);
         ip("link add mf0 type veth peer name mf1");
         ip("link set mf0 up");
-        wait_for(&mut source, &["lo", "mf0"]);
+        expect_interfaces(&mut source, &["lo", "mf0"]);
         ip("link set mf0 down");
         check_one_exchange(&mut source);
         ip("link del mf0");
     }
-    wait_for(&mut source, &["lo"]);
+    expect_interfaces(&mut source, &["lo"]);
 }
 
 #[test]
 fn many_interfaces_have_one_ring_together_as_root() {
-    const TEST: &str = "many_interfaces_have_one_ring_together_as_root";
-    if !in_a_namespace(TEST) {
+    if !rerun::in_network_namespace() {
         return;
     }
+    ip("link set lo down");
     let mut source = open(LiveConfig::default());
     ip("link set lo up");
-    wait_for(&mut source, &["lo"]);
+    expect_interfaces(&mut source, &["lo"]);
     check_one_exchange(&mut source);
     ip("link add mf0 type veth peer name mf1");
     for name in ["mf0", "mf1"] {
         ip(&format!("link set {name} up"));
     }
-    wait_for(&mut source, &["lo", "mf0", "mf1"]);
+    expect_interfaces(&mut source, &["lo", "mf0", "mf1"]);
     check_one_exchange(&mut source);
     ip("link add mf2 type veth peer name mf3");
     for name in ["mf2", "mf3"] {
         ip(&format!("link set {name} up"));
     }
-    wait_for(&mut source, &["all interfaces"]);
+    expect_interfaces(&mut source, &["all interfaces"]);
     check_one_exchange(&mut source);
 }

@@ -3,8 +3,6 @@
 //! The corpus is in the directory given by `METAFLOW_CORPUS`, by default `../shared/corpus` next to the
 //! workspace.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use metaflow_query::{Request, compile};

@@ -3,8 +3,6 @@
 //! `UPDATE_GOLDEN=1 cargo nextest run -p metaflow-query` regenerates the files from the statements in them
 //! (`--> `).
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::{fmt::Write as _, fs, path::Path};
 
 use metaflow_query::{Compiled, Request, Statement, Value, compile};
