@@ -125,16 +125,20 @@ async fn migrate_indexes(
     cluster: Option<&str>,
     (table, name): (&Table, &str),
 ) -> Result<(), Error> {
-    let indexes = table.indexes.iter().map(|index| {
-        let declared = ddl::declare_index(index);
-        declared.replacen("INDEX", "INDEX IF NOT EXISTS", 1)
-    });
-    let projections = table.projections.iter().map(|projection| {
-        let declared = ddl::declare_projection(projection);
-        declared.replacen("PROJECTION", "PROJECTION IF NOT EXISTS", 1)
-    });
     let (database, on) = (table.database, ddl::on_cluster(cluster));
-    for declared in indexes.chain(projections) {
+    let sql = format!(
+        "SELECT create_table_query FROM system.tables WHERE database = '{database}' AND name = '{name}'"
+    );
+    let definition = client.rows(&sql, super::INTERNAL_RESPONSE_BYTES_MAX).await?.concat().concat();
+    let indexes = table.indexes.iter().map(|index| ("INDEX", index.name, ddl::declare_index(index)));
+    let projections = table.projections.iter().map(|it| ("PROJECTION", it.name, ddl::declare_projection(it)));
+    for (kind, identifier, declared) in indexes.chain(projections) {
+        // An ALTER costs about 25 ms of CPU even if it changes nothing. In a cluster, other servers may still
+        // lack what this one has.
+        if cluster.is_none() && definition.contains(&format!(" {kind} {identifier} ")) {
+            continue;
+        }
+        let declared = declared.replacen(kind, &format!("{kind} IF NOT EXISTS"), 1);
         let sql = format!("ALTER TABLE {database}.`{name}`{on} ADD {declared}");
         client.execute(&sql, &ddl_timeout_settings(cluster)).await?;
     }

@@ -85,12 +85,18 @@ async fn errors_are_classified_by_cause() {
 }
 
 #[tokio::test]
-async fn columns_of_a_newer_release_are_added() {
+async fn columns_and_indexes_of_a_newer_release_are_added() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     store.rows("ALTER TABLE flow_metrics.`network_map.1s` DROP COLUMN packet_tx").await.unwrap();
     store.rows("ALTER TABLE flow_metrics.`network_map.1s` MODIFY COLUMN packet_rx UInt32").await.unwrap();
+    let parts = ["INDEX by_trace_id", "PROJECTION trace_keys"];
+    for part in parts {
+        store.rows(&format!("ALTER TABLE flow_log.l7_flow_log DROP {part}")).await.unwrap();
+    }
     let migration = store.migrate().await.unwrap();
+    let definition = store.rows("SHOW CREATE TABLE flow_log.l7_flow_log").await.unwrap().concat().concat();
+    assert!(parts.iter().all(|part| definition.contains(part)), "{definition}");
     assert_eq!(migration.added, ["flow_metrics.network_map.1s.packet_tx"]);
     assert_eq!(migration.mismatched.len(), 1, "{migration:?}");
     engine.stop().await;
