@@ -8,14 +8,13 @@
 use std::{
     io::{Read as _, Write as _},
     net::{SocketAddr, TcpStream},
-    path::Path,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
 use metaflow_cluster_tests::virtual_agents::http2::Connection;
 use metaflow_node::config;
-use metaflow_testkit::{Node, StoreServer, free_port, wait_for};
+use metaflow_testkit::{Node, StoreServer, wait_for};
 use metaflow_wire::{
     Heartbeat, Hello, PROTOCOL_VERSION, SyncRequest, SyncResponse, sync_request, sync_response,
 };

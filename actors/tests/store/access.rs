@@ -129,7 +129,7 @@ fn escapes(outside: &Path, dir: &Path, url: &str) -> Vec<String> {
 async fn read_dictionary(store: &Store, source: &str) -> Option<Vec<Vec<String>>> {
     let create = format!(
         "CREATE OR REPLACE DICTIONARY flow_tag.source (a String) PRIMARY KEY a \
-         SOURCE({source} FORMAT 'TSV')) LAYOUT(COMPLEX_KEY_HASHED()) LIFETIME(0)"
+         SOURCE({source} FORMAT 'TSV')) LAYOUT(COMPLEX_KEY_HASHED()) LIFETIME(0) SETTINGS(http_max_tries = 1)"
     );
     store.rows(&create).await.unwrap();
     store.rows("SELECT * FROM flow_tag.source").await.ok().filter(|rows| !rows.is_empty())

@@ -21,13 +21,17 @@ async fn every_stored_id_of_the_corpus_resolves_to_a_name() -> Result<()> {
     agent.run(Duration::from_secs(60)).await?;
     let mut resolved = 0;
     for table in TABLES.iter().filter(|table| table.database != "flow_tag") {
+        // Grouping by observation point reads all observations, and is much cheaper to plan than counting
+        // each request once.
+        let has_points = table.columns().iter().any(|column| column.name == "observation_point");
+        let by_point = if has_points { ", observation_point" } else { "" };
         for column in table.columns() {
             if !matches!(column.role, Role::Dictionary(_)) {
                 continue;
             }
             let tag = column.name.replace("_id", "");
             let sql = format!(
-                "SELECT {}, {tag} FROM `{}` GROUP BY {}, {tag} LIMIT 10000",
+                "SELECT {}, {tag} FROM `{}` GROUP BY {}, {tag}{by_point} LIMIT 10000",
                 column.name, table.name, column.name
             );
             for row in node.sql(table.database, &sql).await? {
