@@ -48,6 +48,12 @@ start_as_root() {
     DEMO_PIDS+=("$pid")
 }
 
+# In a container, an orphan may remain a zombie after it has exited.
+is_running() {
+    local stat
+    { read -r stat <"/proc/$1/stat"; } 2>/dev/null && [[ ${stat##*) } != Z* ]]
+}
+
 demo_kill() { kill "$@" 2>/dev/null || true; }
 
 # Stops the children in reverse order: the agent flushes to the node, then the node flushes to ClickHouse.
@@ -59,7 +65,7 @@ demo_stop() {
         pid=${DEMO_PIDS[at]}
         demo_kill -TERM "$pid"
         for ((tries = 0; tries < 150; tries++)); do
-            [ -d "/proc/$pid" ] || break
+            is_running "$pid" || break
             sleep 0.1
         done
         demo_kill -KILL -- "-$pid"
@@ -80,7 +86,7 @@ demo_fail() {
 alive() {
     local at
     for at in "${!DEMO_PIDS[@]}"; do
-        [ -d "/proc/${DEMO_PIDS[at]}" ] || demo_fail "${DEMO_NAMES[at]} exited early" "${DEMO_NAMES[at]}"
+        is_running "${DEMO_PIDS[at]}" || demo_fail "${DEMO_NAMES[at]} exited early" "${DEMO_NAMES[at]}"
     done
 }
 
@@ -290,6 +296,7 @@ cmd_demo() {
     if [ $once = 1 ]; then
         print_query_hints
         show_once
+        ! grep -m3 '" 500 ' "$SHOP_DIR/log/nginx.log" || fail "the shop returns errors without an incident"
     else
         show_refreshed "$seconds"
     fi
