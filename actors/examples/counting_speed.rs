@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use anyhow::{Context, Result, bail, ensure};
 use metaflow_actors::store::Store;
-use metaflow_actors::store::embedded::{Config, Engine, find_library};
+use metaflow_engine::supervisor::{Config, Engine, find_library};
 use metaflow_query::{Compiled, Request, Statement, compile};
 
 /// 2040-01-01 00:00 UTC, so that no table's TTL has expired.

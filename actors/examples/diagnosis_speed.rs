@@ -8,8 +8,8 @@ use anyhow::{Result, ensure};
 use metaflow_actors::querier::{self, Querier};
 use metaflow_actors::runtime::supervisor::Supervisor;
 use metaflow_actors::store::Store;
-use metaflow_actors::store::embedded::{Config, Engine, find_library};
 use metaflow_api::diagnosis::DiagnosisRequest;
+use metaflow_engine::supervisor::{Config, Engine, find_library};
 use metaflow_schema::retention::Retention;
 
 const ROWS: &str = include_str!("../tests/store/diagnosis/rows.sql");

@@ -12,10 +12,8 @@
 use std::{fmt::Write as _, process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use metaflow_actors::store::{
-    Servers,
-    embedded::{Config, Engine, find_library},
-};
+use metaflow_actors::store::Servers;
+use metaflow_engine::supervisor::{Config, Engine, find_library};
 use metaflow_schema::texts::{write_text, write_varint};
 
 const ROWS_PER_BATCH: u64 = 20_000;

@@ -7,7 +7,6 @@
 mod backup;
 mod client;
 mod damage;
-pub mod embedded;
 mod fence;
 mod lookup;
 mod migrate;
@@ -29,6 +28,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use metaflow_engine::supervisor::Engine;
 use metaflow_schema::{Partition, Table};
 use tokio::sync::watch;
 
@@ -39,6 +39,7 @@ pub use backup::{BackupTable, Import};
 pub use damage::BrokenParts;
 pub use fence::{FenceCondition, FencingToken};
 pub use lookup::{StoredSeries, TagValue};
+pub use metaflow_engine::{Credentials, Servers};
 pub use migrate::Migration;
 pub use ranges::IdRanges;
 pub use retention::{AppliedRetention, SETTING_DAYS};
@@ -53,34 +54,6 @@ const LOOKUP_IDS_MAX: usize = 4_000;
 const INTERNAL_RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Two estimates of a server's start time may differ by rounding; a server cannot restart within this time.
 const START_TOLERANCE_SECONDS: i64 = 2;
-
-/// ClickHouse connection settings.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Servers {
-    /// HTTP URLs of the same database, tried in turn when one is unreachable.
-    pub urls: Vec<String>,
-    pub user: String,
-    pub password: String,
-    /// The read-only user for [`Store::query`]. Without one, `user` runs those queries in read-only mode.
-    pub reader: Option<Credentials>,
-    /// The ClickHouse cluster that the servers belong to. If `None`, each server has all data.
-    pub cluster: Option<String>,
-    /// Use LZ4 for inserts and responses. Worthwhile over a network, but not on loopback.
-    pub compress: bool,
-}
-
-/// A ClickHouse user and its password.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Credentials {
-    pub user: String,
-    pub password: String,
-}
-
-impl std::fmt::Debug for Servers {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Servers").field("urls", &self.urls).field("user", &self.user).finish_non_exhaustive()
-    }
-}
 
 /// Why a ClickHouse request failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -160,7 +133,7 @@ impl Store {
     }
 
     /// Creates a client for the embedded engine, which follows it across restarts.
-    pub fn embedded(engine: &embedded::Engine, node_id: u32) -> Self {
+    pub fn embedded(engine: &Engine, node_id: u32) -> Self {
         Self::new(Client::new(engine.servers(), None), node_id, Some(engine.process()))
     }
 

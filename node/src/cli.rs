@@ -7,7 +7,7 @@
 //! * 4: refused as unsafe
 
 mod allocator;
-pub(crate) mod ctl;
+mod backup;
 mod manual;
 pub(crate) mod store;
 
@@ -15,18 +15,10 @@ use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use metaflow_cli::{Client, ClientCommand, ConnectionOptions, Failure, USAGE, print, print_error};
+use metaflow_engine::process;
 
-use crate::server::engine;
-use crate::{config, server};
-
-/// Invalid usage or configuration, or the command failed.
-pub(crate) const USAGE: u8 = 1;
-/// The node did not respond.
-pub(crate) const UNREACHABLE: u8 = 2;
-/// The node responded, but something is missing, unhealthy or incomplete.
-pub(crate) const DEGRADED: u8 = 3;
-/// Refused because it would put data or availability at risk.
-pub(crate) const UNSAFE: u8 = 4;
+use crate::{auth::tokens, config, server};
 
 /// Observability for everything that runs on your hosts.
 #[derive(Debug, Parser)]
@@ -51,9 +43,9 @@ enum CliCommand {
     /// Run a node, which ingests rows from agents, stores them and serves queries.
     Node(NodeArguments),
     #[command(flatten)]
-    Client(ctl::ClientCommand),
+    Client(ClientCommand),
     /// Administer a cluster: members, agents, tags, tokens and certificates.
-    Ctl(ctl::Arguments),
+    Ctl(CtlArguments),
     /// Run the ClickHouse server of a cluster, or of one of its regions.
     Store(store::Arguments),
     /// Print a shell completion script.
@@ -62,7 +54,25 @@ enum CliCommand {
     Man(manual::Man),
     /// Run embedded ClickHouse. The node starts and supervises this process.
     #[command(hide = true)]
-    StoreEngine(engine::Arguments),
+    StoreEngine(process::Arguments),
+}
+
+#[derive(Debug, Args)]
+struct CtlArguments {
+    #[command(flatten)]
+    access: ConnectionOptions,
+    #[command(subcommand)]
+    action: CtlCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum CtlCommand {
+    #[command(flatten)]
+    Client(metaflow_cli::CtlCommand),
+    /// Save the settings, tag values and rows of a running node to a file.
+    Backup(backup::Backup),
+    /// Restore a backup into an empty data directory and store. The node must not be running.
+    Restore(backup::Restore),
 }
 
 #[derive(Debug, Args)]
@@ -82,13 +92,13 @@ struct NodeArguments {
 pub fn run(cli: Cli) -> ExitCode {
     let result = match cli.action {
         CliCommand::Node(arguments) => run_node(arguments),
-        CliCommand::Ctl(arguments) => return ExitCode::from(run_client(ctl::run(arguments))),
+        CliCommand::Ctl(arguments) => return ExitCode::from(run_client(run_ctl(arguments))),
         CliCommand::Client(command) => return ExitCode::from(run_client(command.run())),
         CliCommand::Store(arguments) => run_store(arguments),
         CliCommand::Completion(arguments) => manual::completion(&arguments, Cli::command()),
         CliCommand::Man(arguments) => manual::man(&arguments, Cli::command()),
         CliCommand::StoreEngine(arguments) => {
-            return ExitCode::from(engine::run(arguments).unwrap_or_else(|error| fail(&error)));
+            return ExitCode::from(process::run(arguments).unwrap_or_else(|error| fail(&error)));
         }
     };
     ExitCode::from(result.map_or_else(|error| fail(&error), |()| 0))
@@ -99,12 +109,6 @@ fn fail(error: &anyhow::Error) -> u8 {
     USAGE
 }
 
-/// Writes an error to standard error. A closed pipe (`2>&1 | head`) is ignored, since the exit code still
-/// reports the failure.
-pub(crate) fn print_error(what: &dyn std::fmt::Display) {
-    metaflow_terminal::eprintln(&format_args!("metaflow: {what}"));
-}
-
 fn run_node(arguments: NodeArguments) -> anyhow::Result<()> {
     allocator::use_one_arena();
     let config = config::load(arguments.config.as_deref(), arguments.data_dir)?;
@@ -112,7 +116,7 @@ fn run_node(arguments: NodeArguments) -> anyhow::Result<()> {
     if arguments.check_config {
         let checked = runtime()?.block_on(server::check_files(&config));
         checked.with_context(|| config::invalid(arguments.config.as_deref()))?;
-        return Ok(ctl::print("the configuration is valid\n")?);
+        return Ok(print("the configuration is valid\n")?);
     }
     runtime()?.block_on(server::run(config))
 }
@@ -122,7 +126,15 @@ fn run_store(arguments: store::Arguments) -> anyhow::Result<()> {
     runtime()?.block_on(store::run(arguments))
 }
 
-fn run_client(work: impl Future<Output = Result<(), ctl::Failure>>) -> u8 {
+async fn run_ctl(CtlArguments { access, action }: CtlArguments) -> Result<(), Failure> {
+    match action {
+        CtlCommand::Client(action) => metaflow_cli::run(&access, action, tokens::create).await,
+        CtlCommand::Backup(arguments) => backup::backup(&Client::new(&access)?, arguments).await,
+        CtlCommand::Restore(arguments) => backup::restore(arguments).await,
+    }
+}
+
+fn run_client(work: impl Future<Output = Result<(), Failure>>) -> u8 {
     let runtime = match runtime() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error),

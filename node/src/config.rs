@@ -4,7 +4,6 @@
 //! at startup with an error that names the key.
 
 mod cluster;
-mod export;
 mod memory;
 mod proxy;
 mod retention;
@@ -22,14 +21,13 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use metaflow_exporters::config::{Exporter, Sinks};
 use serde::Deserialize;
 
 pub use cluster::Cluster;
 #[cfg(test)]
 pub(crate) use cluster::LABEL_BYTES_MAX;
 pub(crate) use cluster::{WEIGHTS, is_label};
-pub(crate) use export::STORE_SINK;
-pub use export::{ExportProtocol, Exporter, Sinks};
 pub use memory::Memory;
 pub use metaflow_agent_config::Size;
 pub use proxy::ProxyLogin;
@@ -417,6 +415,9 @@ fn check(config: &Config) -> anyhow::Result<()> {
         "ingest.future_max is below 1m: current rows could be refused"
     );
     ensure!(receivers.decoders.get() <= 1_024, "receivers.decoders must be 1 to 1024");
+    for name in exporters.keys() {
+        ensure!(is_label(name), "exporters.{name}: choose another name");
+    }
     sinks.check(exporters, *insecure)?;
     ensure!(wal.size_max.0 >= 64 * MIB, "wal.size_max must be at least 64MiB");
     ensure!(

@@ -38,7 +38,6 @@ use crate::cluster::drain::LocalStatus;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::Member;
 use crate::config::Config;
-use crate::export;
 use crate::lifecycle::{Deferred, Lifecycle};
 use crate::maintenance::Maintenance;
 use crate::monitoring::events::Events;
@@ -95,7 +94,7 @@ pub(crate) struct Pipeline {
     pub(crate) writer: Arc<writer::Metrics>,
     pub(crate) memory: Memory,
     pub(crate) maintenance: Maintenance,
-    pub(crate) exporters: Vec<Arc<export::Status>>,
+    pub(crate) exporters: Vec<Arc<metaflow_exporters::Status>>,
 }
 
 /// What a node can report about itself. The names are part of the node-to-node protocol.

@@ -1,15 +1,14 @@
-//! The node process: configuration, sockets, startup and shutdown, and the CLI that talks to a node.
+//! The node process: configuration, sockets, startup and shutdown, and the command line.
 //!
 //! It connects the actors in `metaflow-actors` to the outside world: agents use gRPC, and users and
 //! dashboards use HTTP. It contains no data processing logic. Each module imports only those after it:
 //!
-//! - `cli` dispatches subcommands and is the HTTP API's client.
+//! - `cli` dispatches subcommands; those that only call the HTTP API are in `metaflow-cli`.
 //! - `server` starts and stops everything, and hands each consumer the components that it needs.
 //! - `api` has the gRPC and HTTP servers.
 //! - `alerts` evaluates alerting rules and sends notifications.
 //! - `inspect` inspects this node and gathers the results of the others.
 //! - `cluster` has membership, placement and the calls between nodes.
-//! - `export` sends rows on to other back ends.
 //! - `maintenance` applies the retention and computes rollups.
 //! - `backup` writes and reads backups.
 //! - `auth`, `monitoring`, `config`, `lifecycle` and `clock` are the foundation.
@@ -22,7 +21,6 @@ pub mod cli;
 mod clock;
 pub mod cluster;
 pub mod config;
-mod export;
 mod inspect;
 mod lifecycle;
 mod maintenance;

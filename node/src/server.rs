@@ -13,7 +13,6 @@ mod change_events;
 mod check;
 mod credentials;
 mod data_dir;
-pub(crate) mod engine;
 mod load;
 pub(crate) mod open_files;
 mod pipeline;
@@ -183,7 +182,7 @@ async fn stop(
 }
 
 fn warn_without_sandbox() {
-    if !engine::sandbox::is_supported() {
+    if !metaflow_engine::process::sandbox::is_supported() {
         tracing::warn!(advice = NO_SANDBOX_ADVICE, "{NO_SANDBOX}");
     }
 }

@@ -24,11 +24,12 @@ use std::{
 };
 
 use metaflow_agent_config::RemoteConfig;
+use metaflow_api::groups::ROOT;
 use metaflow_wire as wire;
 
 pub use change::{GroupError, Plan, plan};
 pub use metaflow_api::groups::{Change, MatchRules, Rollout, Scope, Share, Version};
-pub use model::{AgentIdentity, Assignment, Group, ROOT};
+pub use model::{AgentIdentity, Assignment, Group};
 pub use plugins::Plugin;
 pub use registry::Registry;
 pub use rollout::{RolloutMonitor, Sample, Verdict};

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_api::query::ServiceStats;
+use metaflow_api::query::is_service_name;
 use metaflow_query::selection::{Aggregate, Expr, Operator, Selection, TimeRange, field};
 
 use super::{Error, Querier, QueryBackend};
@@ -95,7 +96,7 @@ fn join(
     }
     let parsed: BTreeSet<String> = services.keys().map(|(service, _)| service.clone()).collect();
     for (service, protocol, caller, _) in encrypted {
-        if is_name(&service) && !parsed.contains(&service) {
+        if is_service_name(&service) && !parsed.contains(&service) {
             let stats = services.entry((service, protocol)).or_default();
             stats.is_unparsed = true;
             stats.callers.insert(caller);
@@ -110,11 +111,6 @@ fn join(
         .collect();
     active.sort_by_key(|stats| std::cmp::Reverse(stats.requests));
     active
-}
-
-/// Whether a service has a name rather than just an address.
-pub fn is_name(service: &str) -> bool {
-    !service.is_empty() && service.parse::<std::net::IpAddr>().is_err()
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use futures::{
     future::join_all,
     stream::{self, BoxStream},
 };
+use metaflow_engine::regions::{PEERS_MACRO, REGION_MACRO, cluster_name};
 use metaflow_query::{DISTRIBUTED_SETTINGS, distributed};
 use metaflow_schema::{Table, ddl::ID_RANGES, tables::L7_FLOW_LOG};
 
@@ -24,9 +25,6 @@ use super::{Error, INTERNAL_RESPONSE_BYTES_MAX, PING_TIMEOUT, Store};
 
 /// A store defines a ClickHouse cluster for every set of the other regions, so their number is limited.
 pub const REGIONS_MAX: usize = 10;
-/// The ClickHouse macros with a store's region, and with the other regions separated by spaces.
-pub(super) const REGION_MACRO: &str = "metaflow_region";
-pub(super) const PEERS_MACRO: &str = "metaflow_peers";
 
 /// Allows for a new connection, which takes five round trips. Queries wait this long for a broken link.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -78,12 +76,6 @@ pub fn is_name(name: &str) -> bool {
         !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     };
     name.split('-').all(is_word)
-}
-
-/// The name of the ClickHouse cluster that consists of these regions.
-pub(super) fn cluster_name<'a>(regions: impl IntoIterator<Item = &'a str>) -> String {
-    let sorted: BTreeSet<&str> = regions.into_iter().collect();
-    ["regions"].into_iter().chain(sorted).collect::<Vec<_>>().join("--")
 }
 
 /// The `FROM` clause for a table's `uuid`, which ClickHouse picks at random and which identifies a store.

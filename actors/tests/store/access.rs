@@ -4,7 +4,8 @@ use std::{
     collections::HashSet, io::Write as _, os::unix::process::CommandExt as _, path::Path, process::Command,
 };
 
-use metaflow_actors::store::{Store, embedded::Engine};
+use metaflow_actors::store::Store;
+use metaflow_engine::supervisor::Engine;
 
 use crate::kit;
 

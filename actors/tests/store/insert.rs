@@ -2,7 +2,8 @@
 //! and restarts.
 
 use bytes::Bytes;
-use metaflow_actors::store::{Error, FenceCondition, Insert, Migration, Store, embedded::Engine};
+use metaflow_actors::store::{Error, FenceCondition, Insert, Migration, Store};
+use metaflow_engine::supervisor::Engine;
 use metaflow_schema::{Rows, TABLES, tables::NETWORK_MAP_1S};
 
 use crate::kit::{self, NEW_YEAR};
@@ -140,6 +141,6 @@ async fn data_and_names_survive_a_restart_and_a_second_engine_waits_its_turn() {
 
 #[tokio::test]
 async fn missing_library_error_explains_how_to_install_it() {
-    let error = metaflow_actors::store::embedded::find_library(Some("/nowhere/libchdb.so".as_ref()));
+    let error = metaflow_engine::supervisor::find_library(Some("/nowhere/libchdb.so".as_ref()));
     assert!(error.unwrap_err().to_string().contains("./dev engine"));
 }

@@ -10,7 +10,7 @@ use std::{
 use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
 use metaflow_actors::store::Store;
-use metaflow_actors::store::embedded::{Config, Engine, Limits, find_library};
+use metaflow_engine::supervisor::{Config, Engine, Limits, find_library};
 use metaflow_query::{Compiled, Request, Statement, compile};
 use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
 use metaflow_testkit::eventually;

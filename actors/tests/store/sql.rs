@@ -1,9 +1,7 @@
 //! Full SQL on the real engine: results are those worked out by hand, and filters still skip rows.
 
-use metaflow_actors::store::{
-    Store,
-    embedded::{Config, Engine, Shards},
-};
+use metaflow_actors::store::Store;
+use metaflow_engine::supervisor::{Config, Engine, Shards};
 use metaflow_query::{
     Compiled, DISTRIBUTED_SETTINGS, Error, Request, Statement, Value, compile, distributed,
 };

@@ -4,10 +4,11 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_actors::store::{Store, embedded};
+use metaflow_actors::store::Store;
 use metaflow_agent::delivery::spool::{Config, Spool};
 use metaflow_chaos::{check_ledger, disk::SmallDisk, now_seconds, stored_batches};
 use metaflow_cluster_tests::ledger::{LedgerAgent, request_batch};
+use metaflow_engine::supervisor;
 use metaflow_testkit::{Node, Replay, binary, corpus, tail, wait_for};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -125,8 +126,9 @@ async fn full_data_disk_loses_no_acknowledged_row_as_root() -> Result<()> {
 async fn merge_that_runs_out_of_space_keeps_its_source_parts_as_root() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let _disk = SmallDisk::mount(dir.path(), 32 << 20)?;
-    let config = embedded::Config::new(binary("metaflow"), embedded::find_library(None)?, dir.path().into());
-    let engine = embedded::Engine::start(config).await?;
+    let config =
+        supervisor::Config::new(binary("metaflow"), supervisor::find_library(None)?, dir.path().into());
+    let engine = supervisor::Engine::start(config).await?;
     let store = Store::embedded(&engine, 1);
     store.rows("CREATE DATABASE flow_log").await?;
     let without_background_merges = "CREATE TABLE flow_log.ones (n UInt64) ENGINE = MergeTree ORDER BY n \

@@ -252,7 +252,7 @@ fn checked_name(name: &Text) -> Result<String, String> {
 fn checked_label(name: &str) -> Result<String, String> {
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     let starts_well = name.starts_with(|letter: char| !letter.is_ascii_digit());
-    if is_word && starts_well && name != metaflow_promql::NAME {
+    if is_word && starts_well && name != metaflow_query::language::NAME {
         return Ok(name.to_owned());
     }
     Err(format!("{name:?} is not a valid label name"))
@@ -261,7 +261,8 @@ fn checked_label(name: &str) -> Result<String, String> {
 /// Parses a duration, rounded up. A missing one is 0.
 fn seconds(text: Option<&Text>) -> Result<u32, String> {
     let Some(text) = text.filter(|text| text.value != "0") else { return Ok(0) };
-    let seconds = metaflow_promql::parse_duration(&text.value).filter(|it| *it <= f64::from(SECONDS_MAX));
+    let seconds =
+        metaflow_query::language::duration::seconds(&text.value).filter(|it| *it <= f64::from(SECONDS_MAX));
     let invalid = || at(text, format!("{:?} is not a duration such as 90s or 1h30m, up to 30d", text.value));
     seconds.map(|seconds| seconds.ceil() as u32).ok_or_else(invalid)
 }

@@ -6,7 +6,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use metaflow_api::alerts::{Change, Receiver, Rule, Silence};
-use metaflow_promql::Matcher;
+use metaflow_query::language::Matcher;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::rules::{self, Group};

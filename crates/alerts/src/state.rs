@@ -314,7 +314,7 @@ fn label(rule: &Rule, values: &[(Labels, f64)]) -> Result<Vec<(Labels, f64)>, St
         let mut labels = own.clone();
         labels.extend(rule.labels.iter().map(|(name, it)| (name.clone(), template::expand(it, own, *value))));
         labels.insert(ALERT_NAME.to_owned(), rule.name.clone());
-        labels.retain(|name, value| !value.is_empty() && name != metaflow_promql::NAME);
+        labels.retain(|name, value| !value.is_empty() && name != metaflow_query::language::NAME);
         if serde_json::to_vec(&labels).is_ok_and(|json| json.len() <= LABEL_BYTES_MAX) {
             return Ok((labels, *value));
         }

@@ -88,3 +88,25 @@ pub struct BackupRequest {
     /// Include only the settings and tag values.
     pub without_rows: bool,
 }
+
+/// What a token grants access to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Scope {
+    /// Send data, as agents and third-party senders do.
+    Ingest,
+    /// Run queries and read metrics.
+    Read,
+    /// Full access, including changes.
+    Admin,
+}
+
+impl Scope {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ingest => "ingest",
+            Self::Read => "read",
+            Self::Admin => "admin",
+        }
+    }
+}

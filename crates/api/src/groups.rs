@@ -7,6 +7,9 @@ use utoipa::ToSchema;
 
 use crate::agents::MissingNode;
 
+/// The root group. It always exists and contains the agents that no other group matches.
+pub const ROOT: &str = "default";
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct GroupsResponse {

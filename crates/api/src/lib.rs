@@ -28,6 +28,9 @@ use utoipa::{IntoParams, ToSchema};
 
 pub use openapi::openapi;
 
+/// The request header that names, by ID or name, the node to which a request is forwarded.
+pub const MEMBER_HEADER: &str = "metaflow-node";
+
 /// An operation. `P` is its query parameters or a [`Body`]; `R` is its JSON response, [`Lines`], [`Text`] or
 /// [`NoContent`].
 #[derive(Debug)]

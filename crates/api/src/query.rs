@@ -259,3 +259,8 @@ impl Default for TopRequest {
         Self { seconds: 60 }
     }
 }
+
+/// Whether a service has a name rather than just an address.
+pub fn is_service_name(service: &str) -> bool {
+    !service.is_empty() && service.parse::<std::net::IpAddr>().is_err()
+}

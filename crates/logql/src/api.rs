@@ -6,11 +6,8 @@ mod tail;
 
 use std::ops::Range;
 
-use metaflow_promql::{
-    Error, Steps,
-    api::{Parameters, Reply},
-    store::Backend,
-};
+use metaflow_promql::{Steps, api::Reply};
+use metaflow_query::language::{Backend, Error, Parameters};
 use serde::Serialize;
 
 use crate::{

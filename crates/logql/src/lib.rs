@@ -14,11 +14,12 @@ mod metric;
 mod pipeline;
 mod store;
 mod syntax;
+
+use metaflow_query::language::Error;
+
 #[cfg(test)]
 mod tests;
 mod units;
-
-use metaflow_promql::Error;
 
 /// Accounts for the memory of a result while it is collected.
 #[derive(Default)]

@@ -4,10 +4,8 @@
 
 use std::collections::HashMap;
 
-use metaflow_promql::{
-    Error, Evaluation, Fetch, Labels, Series, Source,
-    store::{Backend, Each, unexpected_row},
-};
+use metaflow_promql::{Evaluation, Fetch, Series, Source};
+use metaflow_query::language::{Backend, Each, Error, Labels, unexpected_row};
 use metaflow_query::selection::{Aggregate, Arithmetic, Expr, ExprKind, Literal, Scalar, field};
 
 use crate::{

@@ -7,7 +7,7 @@ pub(crate) mod parsers;
 pub(crate) mod pattern;
 pub(crate) mod template;
 
-use metaflow_promql::Matcher;
+use metaflow_query::language::Matcher;
 use regex_lite::{Regex, RegexBuilder};
 
 use crate::units::Unit;

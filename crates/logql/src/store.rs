@@ -8,10 +8,7 @@ mod conditions;
 
 use std::{collections::BTreeSet, ops::Range};
 
-use metaflow_promql::{
-    Error,
-    store::{Backend, text, unexpected_row},
-};
+use metaflow_query::language::{Backend, Error, text, unexpected_row};
 use metaflow_query::{
     ROWS_MAX, Selection,
     selection::{Aggregate, Expr, ExprKind, Operator, Predicate, TimeRange, field},

@@ -2,8 +2,8 @@
 
 pub(crate) mod metric;
 
-use metaflow_promql::{Error, Matcher, Scanner};
 use metaflow_query::QUERY_BYTES_MAX;
+use metaflow_query::language::{Error, Matcher, Scanner};
 
 use crate::{
     pipeline::{

@@ -1,6 +1,7 @@
 //! The language without a store. The node's tests cover what is pushed down.
 
-use metaflow_promql::{Error, Steps};
+use metaflow_promql::Steps;
+use metaflow_query::language::Error;
 
 use crate::{
     pipeline::entry::{ERROR, ERROR_DETAILS, Entry, Origin},

@@ -2,19 +2,19 @@
 
 mod exemplars;
 mod json;
-mod parameters;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use metaflow_query::language::{Backend, Error, Labels, Matcher, Parameters, TIME_MS_MAX, unescape_name};
 use serde::Serialize;
 
 use crate::{
-    Error, Evaluation, Labels, Matcher, Query, Steps, Value,
-    store::{Backend, Search, Store, Wanted},
-    syntax::{Node, TIME_MS_MAX},
+    Evaluation, Query, Steps, Value,
+    store::{Search, Store, Wanted},
+    syntax::Node,
 };
+
 pub use json::{Reply, error_body};
-pub use parameters::Parameters;
 
 /// Memory for the intermediate results of one query: 16 million points.
 const QUERY_BYTES_MAX: usize = 128 << 20;
@@ -37,7 +37,7 @@ pub fn handle(
         "query" => parameters
             .time("time")
             .and_then(|time| query(store, parameters, Steps::instant(time.unwrap_or(now_ms)))),
-        "query_range" => parameters.steps().and_then(|steps| query(store, parameters, steps)),
+        "query_range" => steps(parameters).and_then(|steps| query(store, parameters, steps)),
         "query_exemplars" => exemplars::query(store, parameters),
         "series" => series(store, parameters),
         "labels" => strings(store, parameters, Wanted::Names),
@@ -46,7 +46,7 @@ pub fn handle(
         _ => {
             let name =
                 endpoint.strip_prefix("label/")?.strip_suffix("/values").filter(|it| !it.is_empty())?;
-            strings(store, parameters, Wanted::Values(&parameters::unescape_name(name)))
+            strings(store, parameters, Wanted::Values(&unescape_name(name)))
         }
     })
 }
@@ -156,4 +156,9 @@ fn build_info() -> BTreeMap<&'static str, &'static str> {
     let revision = concat!("metaflow-", env!("CARGO_PKG_VERSION"));
     let empty = ["branch", "buildUser", "buildDate", "goVersion"].map(|name| (name, ""));
     empty.into_iter().chain([("version", PROMETHEUS_VERSION), ("revision", revision)]).collect()
+}
+
+fn steps(parameters: &Parameters) -> Result<Steps, Error> {
+    let (start_ms, end_ms, step_ms) = parameters.range()?;
+    Steps::range(start_ms, end_ms, step_ms)
 }

@@ -20,8 +20,10 @@ use std::{
     collections::BTreeSet,
 };
 
+use metaflow_query::language::{Error, Labels, NAME};
+
 use crate::{
-    Error, Labels, NAME, Query, Series, Source, Steps,
+    Query, Series, Source, Steps,
     syntax::{Expr, Kind, Node},
 };
 use vector::{Track, Values};

@@ -2,9 +2,8 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use metaflow_query::language::{Error, Labels, Matcher};
 use metaflow_schema::native_histogram::NativeHistogram;
-
-use crate::{Error, Labels, Matcher};
 
 /// The NaN with which a sender marks the end of a series.
 pub const STALE_BITS: u64 = metaflow_schema::tables::telemetry::STALE_MARKER_BITS;

@@ -7,39 +7,17 @@ mod computed;
 mod exemplars;
 mod families;
 mod ingested;
-pub mod tags;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use metaflow_query::language::{Backend, Each, Error, Labels, Matcher, tags};
 use metaflow_query::{Selection, selection::TimeRange};
-use metaflow_schema::retention::Retention;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::{Error, Fetch, Labels, Matcher, Series, Source};
+use crate::{Fetch, Series, Source};
+
 pub(crate) use exemplars::Exemplar;
-
-/// Receives the rows of a result, one at a time.
-pub type Each<'a, Row> = &'a mut dyn FnMut(Row) -> Result<(), Error>;
-
-/// A series ID, Unix microseconds and the bits of a value.
-pub type SampleRow = (u64, i64, u64);
-
-/// Runs selections, and blocks until their rows have been passed on.
-pub trait Backend {
-    fn rows(&self, selection: Selection, each: Each<'_, Vec<Value>>) -> Result<(), Error>;
-
-    /// Like `rows`, without an allocation per row.
-    fn samples(&self, selection: Selection, each: Each<'_, SampleRow>) -> Result<(), Error>;
-
-    /// See [`Source::check_canceled`].
-    fn check_canceled(&self) -> Result<(), Error>;
-
-    /// How far back the tables reach.
-    fn retention(&self) -> Retention {
-        Retention::default()
-    }
-}
 
 /// Both kinds of series.
 #[derive(Clone, Copy)]
@@ -125,18 +103,4 @@ impl Store<'_> {
 fn seconds(start_ms: i64, end_ms: i64) -> TimeRange {
     let second = |ms: i64| (ms / 1_000).clamp(0, i64::from(u32::MAX) - 1).unsigned_abs();
     TimeRange::between(second(start_ms), second(end_ms))
-}
-
-/// A cell as a label value.
-pub fn text(cell: Value) -> String {
-    match cell {
-        Value::String(text) => text,
-        Value::Null => String::new(),
-        other => other.to_string(),
-    }
-}
-
-/// The error for a row that lacks the selected columns.
-pub fn unexpected_row() -> Error {
-    Error::Execution("the store returned a row in an unexpected format".to_owned())
 }

@@ -4,24 +4,18 @@ pub(crate) mod duration;
 pub(crate) mod function;
 mod operator;
 mod parser;
-mod scanner;
 mod selector;
 
 use std::collections::BTreeSet;
 
-use crate::{
-    Error, Matcher,
-    labels::{Labels, NAME},
-};
+use metaflow_query::language::{Error, Labels, Matcher, NAME, Scanner, TIME_MS_MAX};
+
 use function::{Function, Reducer};
-pub use scanner::Scanner;
 
 /// Maximum query length. Dashboard variables can expand to thousands of values.
 const QUERY_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of steps after the first, as in Prometheus.
 const STEPS_MAX: i64 = 11_000;
-/// Times are limited to three million years around 1970, so that adding durations cannot overflow.
-pub(crate) const TIME_MS_MAX: i64 = 100_000_000_000_000_000;
 
 /// Adds another language's operands to PromQL. It is called wherever an operand may start, and either
 /// consumes one and returns its meaning as PromQL, or returns `None`.

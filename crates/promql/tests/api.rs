@@ -4,11 +4,8 @@
 
 use std::cell::RefCell;
 
-use metaflow_promql::{
-    Error,
-    api::{Parameters, handle},
-    store::{Backend, Each, SampleRow},
-};
+use metaflow_promql::api::handle;
+use metaflow_query::language::{Backend, Each, Error, Parameters, SampleRow};
 use metaflow_query::{Request, Selection};
 use serde_json::{Value, json};
 

@@ -16,6 +16,7 @@ mod clock;
 mod error;
 mod functions;
 mod id_set;
+pub mod language;
 mod plan;
 mod relation;
 mod render;

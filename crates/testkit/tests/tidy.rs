@@ -27,7 +27,7 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
     ("rocksdb", &["actors/src/"], true),
     ("clickhouse", &["actors/src/"], true),
     ("chitchat", &["node/src/"], true),
-    ("libloading", &["node/src/"], true),
+    ("libloading", &["crates/engine/src/"], true),
     ("consistent_hash", &["actors/src/metadata/placement/"], true),
     ("sqlparser", &["crates/query/src/sql"], false),
     ("rmcp", &["node/src/api/http/mcp"], false),
@@ -36,7 +36,7 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
     (
         "rcgen",
         &[
-            "node/src/cli/ctl/",
+            "crates/cli/src/manage/cert.rs",
             "crates/tls/src/tests.rs",
             "crates/tls/src/validity.rs",
             "agent/src/delivery/sender/connect/tests.rs",
@@ -58,7 +58,19 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
         false,
     ),
     ("axum", &["node/", "cluster-tests/"], false),
-    ("clap", &["node/src/", "actors/examples/", "agent/src/main.rs", "chaos/src/"], false),
+    (
+        "clap",
+        &[
+            "node/src/",
+            "crates/api/src/",
+            "crates/cli/src/",
+            "crates/engine/src/process.rs",
+            "actors/examples/",
+            "agent/src/main.rs",
+            "chaos/src/",
+        ],
+        false,
+    ),
 ];
 
 /// Code without I/O, which takes time, bytes and names as arguments.
@@ -109,9 +121,9 @@ const UNSAFE: &[&str] = &[
     "agent/src/runtime/heap.rs",
     "agent/src/runtime/scheduling.rs",
     "crates/plugin-sdk/src/export.rs",
-    "node/src/server/engine/failed_writes.rs",
-    "node/src/server/engine/front.rs",
-    "node/src/server/engine/library.rs",
+    "crates/engine/src/process/failed_writes.rs",
+    "crates/engine/src/process/front.rs",
+    "crates/engine/src/process/library.rs",
     "node/src/cluster/membership/loopback.rs",
 ];
 
@@ -401,7 +413,14 @@ fn actors_use_no_listeners_or_command_line() {
 
 #[test]
 fn programs_print_through_the_terminal_crate() {
-    let programs = ["agent/src/", "actors/src/", "node/src/"];
+    let programs = [
+        "agent/src/",
+        "actors/src/",
+        "node/src/",
+        "crates/cli/src/",
+        "crates/engine/src/",
+        "crates/exporters/src/",
+    ];
     let streams = ["io::stdout", "io::stderr", "stdout()", "stderr()", "print!(", "println!("];
     let mut violations = Vec::new();
     for source in files(".rs").iter().filter(|source| source.starts_with_any(&programs) && !source.is_test())

@@ -2,7 +2,7 @@
 
 mod tags;
 
-use metaflow_promql::{Error, api::Parameters};
+use metaflow_query::language::{Error, Parameters};
 use metaflow_query::selection::TimeRange;
 use serde::Serialize;
 

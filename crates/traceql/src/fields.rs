@@ -3,7 +3,7 @@
 //! A row is a span that an application reported or a request that an agent observed, and belongs to either
 //! the client or the server. So a field has one source for each kind of row.
 
-use metaflow_promql::store::tags;
+use metaflow_query::language::tags;
 use metaflow_query::selection::{Arithmetic, Expr, ExprKind, Literal, Predicate, field};
 
 /// The attributes in which the receivers keep the parts of a span that have no column.

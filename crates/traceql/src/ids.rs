@@ -5,10 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use metaflow_promql::{
-    Error,
-    store::{Backend, text, unexpected_row},
-};
+use metaflow_query::language::{Backend, Error, text, unexpected_row};
 use metaflow_query::{
     Selection,
     selection::{Predicate, TimeRange, field},

@@ -16,17 +16,18 @@ pub mod ids;
 mod search;
 mod spanset;
 mod syntax;
+
+use metaflow_query::language::{self, Error};
+
 #[cfg(test)]
 mod tests;
-
-use metaflow_promql::{Error, store};
 
 pub use fields::{is_resource_attribute, packed};
 
 const TABLE: &str = "l7_flow_log";
 
 /// Runs selections and assembles traces.
-pub trait Backend: store::Backend {
+pub trait Backend: language::Backend {
     /// The row IDs of the trace that contains a row, each with the index of its parent, which precedes it.
     fn assemble(&self, row_id: &str) -> Result<Vec<(String, Option<usize>)>, Error>;
 }

@@ -8,7 +8,7 @@ mod rows;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use metaflow_promql::Error;
+use metaflow_query::language::Error;
 use metaflow_query::selection::{Operator, Predicate, field};
 
 use crate::{

@@ -1,6 +1,6 @@
 //! The meaning of a query: which spans of a trace it selects, and which rows can lead to such a trace.
 
-use metaflow_promql::Matcher;
+use metaflow_query::language::Matcher;
 use metaflow_query::selection::Predicate;
 
 #[derive(Debug)]

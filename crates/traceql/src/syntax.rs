@@ -1,6 +1,6 @@
 //! Parses TraceQL. Each comparison of a span's field is lowered to a predicate on the way.
 
-use metaflow_promql::{Error, Matcher, Scanner};
+use metaflow_query::language::{Error, Matcher, Scanner};
 use metaflow_query::{
     QUERY_BYTES_MAX,
     selection::{Literal, Operator, Predicate, field},

@@ -6,12 +6,8 @@
 use std::cell::Cell;
 
 use metaflow_logql::api::Request;
-use metaflow_promql::{
-    Error,
-    api::Parameters,
-    store::{Backend, Each, SampleRow},
-};
 use metaflow_query::Selection;
+use metaflow_query::language::{Backend, Each, Error, Parameters, SampleRow};
 use serde_json::Value;
 
 const NOW: u32 = 1_700_000_000;

@@ -4,7 +4,8 @@
 
 use std::cell::Cell;
 
-use metaflow_promql::{Error, Fetch, NAME, Query, STALE_BITS, Series, Source, Steps};
+use metaflow_promql::{Fetch, Query, STALE_BITS, Series, Source, Steps};
+use metaflow_query::language::{Error, NAME};
 use metaflow_schema::native_histogram::NativeHistogram;
 
 const HISTOGRAMS: [&str; 4] = [

@@ -3,12 +3,8 @@
 
 #![no_main]
 
-use metaflow_promql::{
-    Error,
-    api::Parameters,
-    store::{self, Each, SampleRow},
-};
 use metaflow_query::Selection;
+use metaflow_query::language::{self, Each, Error, Parameters, SampleRow};
 use metaflow_traceql::{Backend, api::Request};
 use serde_json::Value;
 
@@ -16,7 +12,7 @@ const NOW: u32 = 1_700_000_000;
 
 struct Fixture;
 
-impl store::Backend for Fixture {
+impl language::Backend for Fixture {
     fn rows(&self, selection: Selection, each: Each<'_, Vec<Value>>) -> Result<(), Error> {
         let request = metaflow_query::Request {
             database: None,

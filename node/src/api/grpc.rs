@@ -26,6 +26,7 @@ use metaflow_actors::controller::groups::Registry;
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
 use metaflow_actors::runtime::memory::Memory;
+use metaflow_api::admin::Scope;
 use metaflow_wire::{
     Batch, MESSAGE_BYTES_MAX, SyncRequest,
     agent_service_server::{AgentService, AgentServiceServer},
@@ -39,7 +40,7 @@ use tonic::{Request, Response, Status, Streaming, service::Routes};
 use crate::api::connections::ListenerSettings;
 use crate::api::receivers::Receivers;
 use crate::auth::cluster_secret::Secret;
-use crate::auth::tokens::{AuthError, Grant, Scope, SharedTokens};
+use crate::auth::tokens::{AuthError, Grant, SharedTokens};
 use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::placement::PlacementWatch;

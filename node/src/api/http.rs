@@ -4,35 +4,15 @@
 //! (`response_budget`). The querier limits queries. A client disconnect cancels its query, because the
 //! connection's future is dropped.
 
-mod admin;
-mod alerts;
 mod api;
-mod audit;
-mod authorization;
-mod cluster;
+mod compat;
 mod connection;
-mod cross_site;
-mod diagnosis;
-mod endpoints;
-mod fleet;
-mod forward;
-mod in_progress;
-mod inspect;
-mod loki;
+mod index;
 mod mcp;
-mod member;
-mod observe;
-mod overview;
-mod profile;
-mod prometheus;
-mod proxy_login;
-mod receivers;
-mod response_budget;
+mod middleware;
 mod state;
-mod tags;
-mod top;
-mod trace;
 mod ui;
+mod v1;
 
 use std::{sync::Arc, time::Duration};
 
@@ -40,22 +20,27 @@ use axum::{
     Router,
     extract::{DefaultBodyLimit, State},
     http::{StatusCode, header},
-    middleware,
+    middleware::{from_fn, from_fn_with_state},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
 use metaflow_actors::runtime::memory::Budget;
-use metaflow_api::endpoints as v1;
+use metaflow_api::endpoints;
 
 use crate::inspect::Inspector;
 use crate::monitoring::metrics::Metrics;
+use compat::{loki, prometheus, rules, tempo};
+use middleware::{audit, authorization, forward, in_progress, receivers, response_budget};
+use v1::{
+    admin, alerts, cluster, diagnosis, fleet, inspect, member, observe, overview, profile, tags, top, trace,
+};
 
-pub(crate) use authorization::Authorizer;
+pub(crate) use compat::loki::Tails;
+pub(crate) use compat::prometheus::Evaluators;
 pub(crate) use connection::serve;
-pub(crate) use cross_site::AllowedHosts;
-pub(crate) use forward::{HEADER as MEMBER_HEADER, handle_forwarded};
-pub(crate) use loki::Tails;
-pub(crate) use prometheus::Evaluators;
+pub(crate) use middleware::authorization::Authorizer;
+pub(crate) use middleware::cross_site::AllowedHosts;
+pub(crate) use middleware::forward::handle_forwarded;
 pub(crate) use state::Services;
 
 /// Queries are limited to 64 KiB, and form encoding can triple that.
@@ -68,15 +53,12 @@ const QUERY_ALIAS: &str = "/v1/query";
 /// All routes, with authorization.
 pub(crate) fn router(services: Services) -> Router {
     local_routes(services.clone())
-        .layer(middleware::from_fn_with_state(services.cluster.clone(), forward::to_member))
-        .layer(middleware::from_fn_with_state(services.clone(), audit::record))
-        .layer(middleware::from_fn_with_state(services.clone(), receivers::intercept))
-        .layer(middleware::from_fn_with_state(
-            Budget::new(response_budget::BYTES_MAX),
-            response_budget::limit_memory,
-        ))
-        .layer(middleware::from_fn(in_progress::protect))
-        .layer(middleware::from_fn_with_state(services, authorization::check))
+        .layer(from_fn_with_state(services.cluster.clone(), forward::to_member))
+        .layer(from_fn_with_state(services.clone(), audit::record))
+        .layer(from_fn_with_state(services.clone(), receivers::intercept))
+        .layer(from_fn_with_state(Budget::new(response_budget::BYTES_MAX), response_budget::limit_memory))
+        .layer(from_fn(in_progress::protect))
+        .layer(from_fn_with_state(services, authorization::check))
 }
 
 /// This node's routes without authorization or forwarding.
@@ -88,17 +70,17 @@ fn routes() -> Router<Services> {
     Router::new()
         .merge(ui::routes())
         .route(QUERY_ALIAS, get(api::query_get).post(api::query_post))
-        .route(v1::QUERY.path, get(api::query_get).post(api::query_post))
-        .route(v1::AGENTS.path, get(api::agents))
-        .route(v1::MEMBERS.path, get(api::members))
-        .route(v1::MEMBER.path, get(member::show).delete(member::remove))
-        .route(v1::DRAIN.path, post(member::drain))
-        .route(v1::FORGET_MEMBER.path, post(member::forget))
-        .route(v1::CLUSTER_STATUS.path, get(overview::overview))
-        .route(v1::CLUSTER_REACHABILITY.path, get(cluster::reachability))
-        .route(v1::REACHABILITY.path, get(cluster::local_reachability))
-        .route(v1::STATUS.path, get(api::status))
-        .route(v1::OPENAPI.path, get(async || axum::Json(metaflow_api::openapi())))
+        .route(endpoints::QUERY.path, get(api::query_get).post(api::query_post))
+        .route(endpoints::AGENTS.path, get(api::agents))
+        .route(endpoints::MEMBERS.path, get(api::members))
+        .route(endpoints::MEMBER.path, get(member::show).delete(member::remove))
+        .route(endpoints::DRAIN.path, post(member::drain))
+        .route(endpoints::FORGET_MEMBER.path, post(member::forget))
+        .route(endpoints::CLUSTER_STATUS.path, get(overview::overview))
+        .route(endpoints::CLUSTER_REACHABILITY.path, get(cluster::reachability))
+        .route(endpoints::REACHABILITY.path, get(cluster::local_reachability))
+        .route(endpoints::STATUS.path, get(api::status))
+        .route(endpoints::OPENAPI.path, get(async || axum::Json(metaflow_api::openapi())))
         .merge(admin::routes())
         .merge(inspect::routes())
         .merge(fleet::routes())
@@ -111,7 +93,9 @@ fn routes() -> Router<Services> {
         .merge(top::routes())
         .merge(diagnosis::routes())
         .merge(prometheus::routes())
+        .merge(rules::routes())
         .merge(loki::routes())
+        .merge(tempo::routes())
         .route("/metrics", get(metrics))
         .route("/health/live", get(|| async { "alive\n" }))
         .route(receivers::INFLUX_PING, get(|| async { StatusCode::NO_CONTENT }))

@@ -19,9 +19,9 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use futures::{Stream, StreamExt as _};
 use metaflow_actors::metadata::records::settings::SettingsMap;
-use metaflow_api::admin;
+use metaflow_api::admin::{self, Scope};
 use metaflow_tls::{Error, Reloading};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::sync::watch;
 
 use crate::auth::secrets::{self, Digest};
@@ -34,28 +34,6 @@ const NAME_BYTES_MAX: usize = 64;
 const PREFIX: &str = "mf_";
 /// How often the watcher polls the tokens. `Reloading` decides when the file is read.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-
-/// What a token grants access to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Scope {
-    /// Send data, as agents and third-party senders do.
-    Ingest,
-    /// Run queries and read metrics.
-    Read,
-    /// Full access, including changes.
-    Admin,
-}
-
-impl Scope {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Ingest => "ingest",
-            Self::Read => "read",
-            Self::Admin => "admin",
-        }
-    }
-}
 
 /// Tokens shared by the HTTP and gRPC servers. Reloaded when the file changes.
 #[derive(Debug, Clone)]

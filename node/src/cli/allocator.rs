@@ -9,7 +9,7 @@
 
 use std::{env, os::unix::process::CommandExt as _, process::Command};
 
-use crate::cli::print_error;
+use metaflow_cli::print_error;
 
 /// The variable that glibc reads. A value set by the operator is kept. Other C libraries ignore it and do not
 /// need it.

@@ -7,8 +7,6 @@ use anyhow::Context as _;
 use clap::{Args, Command};
 use clap_complete::{Generator as _, Shell};
 
-use crate::cli::ctl;
-
 /// Print a shell completion script.
 #[derive(Debug, Args)]
 pub(super) struct Completion {
@@ -49,7 +47,7 @@ pub(super) fn man(arguments: &Man, command: Command) -> anyhow::Result<()> {
 }
 
 fn print(bytes: Vec<u8>) -> anyhow::Result<()> {
-    Ok(ctl::print(&String::from_utf8(bytes).context("the generated output is not UTF-8")?)?)
+    Ok(metaflow_cli::print(&String::from_utf8(bytes).context("the generated output is not UTF-8")?)?)
 }
 
 #[cfg(test)]

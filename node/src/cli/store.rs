@@ -10,11 +10,11 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use metaflow_actors::store::{embedded, regions};
+use metaflow_actors::store::regions;
+use metaflow_engine::supervisor;
 use metaflow_tls::{ClientFiles, HTTP_1, Identity, ServerFiles};
 use reqwest::Url;
 
-use crate::cli::ctl;
 use crate::config::{self, Size};
 use crate::server::Signals;
 use crate::server::store::{Config, Peer, Server};
@@ -53,7 +53,7 @@ pub(crate) struct Arguments {
     #[arg(long = "shard", value_name = "REGION=URL", requires = "region")]
     shards: Vec<String>,
     /// Memory limit of ClickHouse.
-    #[arg(long, value_name = "SIZE", default_value_t = Size(embedded::Limits::default().memory_bytes))]
+    #[arg(long, value_name = "SIZE", default_value_t = Size(supervisor::Limits::default().memory_bytes))]
     memory: Size,
     /// Threads per query, and concurrent merges.
     #[arg(long, value_name = "N", default_value = "2")]
@@ -73,29 +73,29 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
         server = Server::start(Config { engine, listen: arguments.listen, tls, regions }) => server?,
         _ = signals.next() => return Ok(()),
     };
-    ctl::print(&arguments.node_settings(server.address)?)?;
+    metaflow_cli::print(&arguments.node_settings(server.address)?)?;
     signals.next().await;
     server.stop().await;
     Ok(())
 }
 
 impl Arguments {
-    fn engine(&self) -> anyhow::Result<embedded::Config> {
-        let library = embedded::find_library(self.library.as_deref())?;
+    fn engine(&self) -> anyhow::Result<supervisor::Config> {
+        let library = supervisor::find_library(self.library.as_deref())?;
         let program = std::env::current_exe().context("failed to locate the current executable")?;
         let dir = absolute(&self.data).with_context(|| format!("--data {}", self.data.display()))?;
         ensure!(self.memory.0 >= 512 << 20, "--memory must be at least 512MiB");
         let (memory_bytes, threads) = (self.memory.0, self.threads.get());
-        Ok(embedded::Config {
-            limits: embedded::Limits {
+        Ok(supervisor::Config {
+            limits: supervisor::Limits {
                 memory_bytes,
-                merges: threads.max(embedded::Limits::default().merges),
+                merges: threads.max(supervisor::Limits::default().merges),
                 query_threads: threads,
                 query_log: false,
             },
             password_file: self.password_file.clone(),
             query_password_file: self.query_password_file.clone(),
-            ..embedded::Config::new(program, library, dir)
+            ..supervisor::Config::new(program, library, dir)
         })
     }
 
@@ -179,10 +179,10 @@ impl Arguments {
             "# The store is ready. Put this into node.toml of each of its nodes, and copy the files to \
              them:\n[store]\nmode = \"server\"\nurls = [{url:?}]\n{ca}user = \"{}\"\npassword_file = \
              {:?}\nquery_user = \"{}\"\nquery_password_file = {:?}\n",
-            embedded::USER,
-            path(&self.password_file, embedded::password_file(&self.data))?,
-            embedded::QUERY_USER,
-            path(&self.query_password_file, embedded::query_password_file(&self.data))?,
+            supervisor::USER,
+            path(&self.password_file, supervisor::password_file(&self.data))?,
+            supervisor::QUERY_USER,
+            path(&self.query_password_file, supervisor::query_password_file(&self.data))?,
         ))
     }
 }

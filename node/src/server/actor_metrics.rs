@@ -9,11 +9,11 @@ use metaflow_actors::querier::Querier;
 use metaflow_actors::runtime::{memory::Memory, supervisor::Supervisor};
 use metaflow_actors::store::Store;
 use metaflow_actors::{ingester, labeler, writer};
+use metaflow_exporters::LOSS_NAMES;
 use metaflow_schema::TABLES;
 
 use crate::api::grpc::Streams;
 use crate::cluster::agent_sessions::Sessions;
-use crate::export;
 use crate::maintenance::Maintenance;
 use crate::monitoring::metrics::Reading;
 
@@ -30,7 +30,7 @@ pub(super) struct ActorMetrics {
     pub(super) labeler: Arc<labeler::Counters>,
     pub(super) writer: Arc<writer::Metrics>,
     pub(super) maintenance: Maintenance,
-    pub(super) exporters: Vec<Arc<export::Status>>,
+    pub(super) exporters: Vec<Arc<metaflow_exporters::Status>>,
     pub(super) streams: Arc<Streams>,
     pub(super) sessions: Sessions,
     pub(super) intake: Arc<metaflow_intake::Intake>,
@@ -88,7 +88,7 @@ impl ActorMetrics {
         self.read_labeler(out);
         self.read_writer(out);
         self.maintenance.readings(out);
-        export::readings(&self.exporters, out);
+        exporter_readings(&self.exporters, out);
         self.read_dictionary(out);
     }
 
@@ -262,4 +262,22 @@ fn resident_bytes() -> Option<u64> {
 
 fn get(counter: &AtomicU64) -> u64 {
     counter.load(Relaxed)
+}
+
+/// Appends the metrics of all exporters.
+fn exporter_readings(statuses: &[Arc<metaflow_exporters::Status>], out: &mut Vec<Reading>) {
+    let mut readings = Vec::new();
+    for status in statuses {
+        let metaflow_exporters::State { sent, lost, retries, .. } = status.state();
+        let mut add = |reading: Reading| readings.push(reading.label("exporter", status.name.as_str()));
+        add(Reading::counter("exporter_sent_rows", "Samples, log records and spans delivered", sent));
+        add(Reading::counter("exporter_retries", "Failed attempts that were repeated", retries));
+        add(Reading::gauge("exporter_queue_bytes", "Rows waiting to be sent", status.queued_bytes() as f64));
+        for (reason, rows) in LOSS_NAMES.into_iter().zip(lost) {
+            let reading = Reading::counter("exporter_dropped_rows", "Rows not delivered, by reason", rows);
+            add(reading.label("reason", reason));
+        }
+    }
+    readings.sort_by_key(|reading| reading.name);
+    out.extend(readings);
 }

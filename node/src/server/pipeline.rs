@@ -17,6 +17,7 @@ use metaflow_actors::runtime::rows::Accepted;
 use metaflow_actors::runtime::supervisor::{Mailbox, Supervisor};
 use metaflow_actors::store::{self, FenceCondition, Insert, Store};
 use metaflow_actors::writer::{self, BeforeInsert, Writer};
+use metaflow_exporters::Exporters;
 use metaflow_schema::{enums::Kind, epochs, tables::DICTIONARY};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -25,7 +26,6 @@ use super::resources;
 use crate::{
     clock,
     config::{self, Config},
-    export::Exporters,
     maintenance::Maintenance,
 };
 
@@ -92,7 +92,7 @@ impl Pipeline {
         let ingester = Ingester::new(disk, &log, memory, to_labeler.clone());
         let again = ingester.replay_callback();
         let before_insert = before_insert(dictionary.clone(), store.clone());
-        let (exporters, routes) = Exporters::start(config, &store, &before_insert)?;
+        let (exporters, routes) = Exporters::start(&config.exporters, &config.sinks, &store, &before_insert)?;
         let writer = writer::Config { is_shared, ..writer::Config::default() };
         let id_ranges = store.id_ranges(node_id);
         let resources = resources::copy_to_store(controller.resources().clone(), store.clone());

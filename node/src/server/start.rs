@@ -7,7 +7,8 @@ use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::NodeId;
 use metaflow_actors::querier::{self, Querier};
 use metaflow_actors::runtime::memory::Memory;
-use metaflow_actors::store::{self, Credentials, Servers, Store, embedded};
+use metaflow_actors::store::{self, Credentials, Servers, Store};
+use metaflow_engine::supervisor;
 use tokio::{net::TcpListener, task::JoinHandle};
 
 use super::pipeline::Pipeline;
@@ -37,7 +38,7 @@ pub(super) const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A running node.
 pub(super) struct StartedNode {
-    engine: Option<embedded::Engine>,
+    engine: Option<supervisor::Engine>,
     pipeline: Pipeline,
     grpc: JoinHandle<()>,
     /// Tasks that watch the cluster view.
@@ -168,14 +169,14 @@ fn querier_config(config: &Config) -> querier::Config {
 pub(super) async fn open_store(
     config: &Config,
     dir: &DataDir,
-) -> anyhow::Result<(Option<embedded::Engine>, Store)> {
+) -> anyhow::Result<(Option<supervisor::Engine>, Store)> {
     match &config.store {
         config::Store::Embedded { library } => {
-            let library = embedded::find_library(library.as_deref())?;
+            let library = supervisor::find_library(library.as_deref())?;
             let program = std::env::current_exe().context("failed to locate the current executable")?;
-            let engine = embedded::Config::new(program, library, dir.engine());
+            let engine = supervisor::Config::new(program, library, dir.engine());
             let engine =
-                embedded::Engine::start(engine).await.context("failed to start the embedded engine")?;
+                supervisor::Engine::start(engine).await.context("failed to start the embedded engine")?;
             super::warn_without_sandbox();
             let store = Store::embedded(&engine, config.node_id.into());
             Ok((Some(engine), store))

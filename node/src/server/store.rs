@@ -8,15 +8,17 @@ mod relay;
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
-use metaflow_actors::store::embedded::{self, Engine, Shards};
+use metaflow_engine::{
+    process::opening::Passwords,
+    supervisor::{self, Engine, Shards},
+};
 use tokio::task::JoinSet;
 
-use super::engine::opening::Passwords;
 pub(crate) use relay::Peer;
 
 /// What a standalone store runs.
 pub(crate) struct Config {
-    pub(crate) engine: embedded::Config,
+    pub(crate) engine: supervisor::Config,
     pub(crate) listen: SocketAddr,
     pub(crate) tls: Option<metaflow_tls::Server>,
     /// This store's region, and the stores of the other regions.

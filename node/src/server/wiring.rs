@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use metaflow_actors::{querier::Querier, store::Store};
+use metaflow_engine::process;
 
 use super::actor_metrics::ActorMetrics;
 use super::change_events::{self, Watched};
-use super::engine;
 use super::pipeline::Pipeline;
 use crate::alerts::{self, Alerts};
 use crate::api::{grpc::AgentContext, http};
@@ -46,7 +46,7 @@ impl Wiring {
             events: events.clone(),
             metrics: Arc::clone(&metrics),
             lifecycle: Arc::clone(&lifecycle),
-            has_sandbox: engine::sandbox::is_supported(),
+            has_sandbox: process::sandbox::is_supported(),
             components: Deferred::new(&lifecycle),
         });
         let (fleet, querier) = (Deferred::new(&lifecycle), Deferred::new(&lifecycle));

@@ -2,10 +2,11 @@
 //! the fix.
 
 use metaflow_agent_config::{Config, RemoteConfig, RemoteConfigError};
+use metaflow_api::groups::ROOT;
 use metaflow_api::groups::{Change, MatchRules, Rollout, Scope, Share, Version};
 
 use super::{
-    GROUPS_MAX, Groups, ROOT,
+    GROUPS_MAX, Groups,
     model::{AGENT_KEY, Assignment, GROUP_KEY, Group, VERSIONS_MAX},
     plugins,
 };

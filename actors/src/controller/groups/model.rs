@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use metaflow_api::groups::ROOT;
 use metaflow_api::groups::{MatchRules, Rollout, Share, Version};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::metadata::placement::string_hash;
-
-/// The root group. It always exists and contains the agents that no other group matches.
-pub const ROOT: &str = "default";
 
 /// Key prefixes of the replicated settings.
 pub(super) const GROUP_KEY: &str = "group/";

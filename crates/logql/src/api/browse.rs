@@ -2,11 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_promql::{
-    Error, Labels, Steps,
-    api::Reply,
-    store::{tags, unexpected_row},
-};
+use metaflow_promql::{Steps, api::Reply};
+use metaflow_query::language::{Error, Labels, tags, unexpected_row};
 use metaflow_query::selection::{Aggregate, Expr, field};
 use serde::Serialize;
 use serde_json::Value;

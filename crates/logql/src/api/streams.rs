@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use metaflow_promql::Labels;
+use metaflow_query::language::Labels;
 use serde::Serialize;
 
 use crate::pipeline::entry::{Entry, Origin};

@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use metaflow_promql::{Error, Labels, api::Parameters, store::Backend};
+use metaflow_query::language::{Backend, Error, Labels, Parameters};
 use metaflow_query::selection::{Operator, Predicate, field};
 use serde::Serialize;
 

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use metaflow_promql::Labels;
+use metaflow_query::language::Labels;
 
 pub(crate) const ERROR: &str = "__error__";
 pub(crate) const ERROR_DETAILS: &str = "__error_details__";

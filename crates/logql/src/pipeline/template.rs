@@ -5,7 +5,7 @@ mod functions;
 
 use std::collections::BTreeSet;
 
-use metaflow_promql::Scanner;
+use metaflow_query::language::Scanner;
 use regex_lite::Regex;
 
 use super::{compile_regex, entry::Entry};

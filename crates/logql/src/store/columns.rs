@@ -8,10 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use metaflow_promql::{
-    Error,
-    store::{tags, text, unexpected_row},
-};
+use metaflow_query::language::{Error, tags, text, unexpected_row};
 use metaflow_query::selection::{Expr, field};
 use serde_json::Value;
 

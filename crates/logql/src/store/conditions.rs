@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use metaflow_promql::{Matcher, store::tags};
+use metaflow_query::language::{Matcher, tags};
 use metaflow_query::selection::{Expr, Operator, Predicate, field};
 
 use super::columns;

@@ -4,7 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use metaflow_promql::{Error, NAME, Query, Steps};
+use metaflow_promql::{Query, Steps};
+use metaflow_query::language::{Error, NAME};
 
 use super::{LogQuery, Parser};
 use crate::{pipeline::Stage, units::Unit};

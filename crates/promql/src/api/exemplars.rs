@@ -2,15 +2,16 @@
 
 use std::{cell::RefCell, collections::BTreeMap};
 
+use metaflow_query::language::{Each, Error, Labels, Parameters};
 use serde::Serialize;
 
 use super::{
-    Parameters, Reply, SEARCH_AGE_MS, SEARCH_BYTES_MAX,
+    Reply, SEARCH_AGE_MS, SEARCH_BYTES_MAX,
     json::{Number, Time},
 };
 use crate::{
-    Error, Fetch, Labels, Query, Series, Source, Steps,
-    store::{Each, Exemplar, Search, Store, Wanted},
+    Fetch, Query, Series, Source, Steps,
+    store::{Exemplar, Search, Store, Wanted},
 };
 
 /// A source without series, which looks up the exemplars of every selector that the evaluator reads.

@@ -2,11 +2,12 @@
 
 use std::io;
 
+use metaflow_query::language::{Error, Labels};
 use metaflow_schema::native_histogram::NativeHistogram;
 use serde::{Serialize, Serializer, ser::SerializeMap};
 
 use crate::{
-    Error, Evaluation, Labels, Notes, Series, Value,
+    Evaluation, Notes, Series, Value,
     eval::{distribution, math},
 };
 
@@ -130,12 +131,6 @@ impl Serialize for QueryData<'_> {
                 &List(all.iter().map(|series| Samples { series, is_instant: false })),
             ),
         }
-    }
-}
-
-impl Serialize for Labels {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.iter())
     }
 }
 

@@ -2,12 +2,14 @@
 
 use std::collections::{HashMap, hash_map::Entry};
 
+use metaflow_query::language::Error;
+
 use super::{
     Context, math, native,
     vector::{self, Track},
 };
 use crate::{
-    Error, Steps,
+    Steps,
     syntax::{Aggregation, Aggregator, Grouping, function::Reducer},
 };
 
@@ -111,7 +113,8 @@ fn count_values(
     let mut results: Vec<Track> = vec![];
     for (labels, members) in vector::group(ctx, tracks, key)? {
         let mut positions = HashMap::new();
-        let drops_name = label != crate::NAME && members.iter().any(|track| track.drops_name);
+        let drops_name =
+            label != metaflow_query::language::NAME && members.iter().any(|track| track.drops_name);
         for member in &members {
             ctx.work(steps.count())?;
             for (step, value) in member.values.iter() {

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
+use metaflow_query::language::{Error, Labels, NAME};
+
 use super::{
     Context, native,
     vector::{self, Point, Track},
 };
 use crate::{
-    Error, Labels, NAME, Steps,
+    Steps,
     syntax::{Binary, Grouping, Kind, Operator, Side},
 };
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
+use metaflow_query::language::{Error, Labels, NAME, Pattern};
 use metaflow_schema::native_histogram::NativeHistogram;
 
 use super::{
@@ -11,8 +12,7 @@ use super::{
     window::seconds,
 };
 use crate::{
-    Error, Labels, NAME, Series, Steps,
-    labels::Pattern,
+    Series, Steps,
     syntax::{
         Expr, Kind, Node, RangeInput,
         function::{Function, Reducer, Window},

@@ -1,10 +1,12 @@
 //! Quantiles and fractions of classic histograms, which are series of cumulative counts with an `le` label.
 
+use metaflow_query::language::{Error, NAME};
+
 use super::{
     Context, math,
     vector::{self, Track},
 };
-use crate::{Error, NAME, Steps};
+use crate::Steps;
 
 /// Counts that differ by less than this fraction of their sum differ only by rounding.
 const ROUNDING: f64 = 1e-12;

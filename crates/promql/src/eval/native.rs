@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use metaflow_query::language::Error;
 use metaflow_schema::native_histogram::NativeHistogram;
 
 use super::{
@@ -10,7 +11,7 @@ use super::{
     window::{Samples, seconds},
 };
 use crate::{
-    Error, Series,
+    Series,
     syntax::{
         OnHistograms,
         function::{Reducer, Window},

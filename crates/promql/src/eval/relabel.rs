@@ -1,10 +1,12 @@
 //! `label_replace` and `label_join`. Their `arguments` are the strings after the vector.
 
+use metaflow_query::language::{Error, Labels, NAME, anchored};
+
 use super::{
     Context,
     vector::{self, Track},
 };
-use crate::{Error, Labels, NAME, labels::anchored, syntax::Expr};
+use crate::syntax::Expr;
 
 pub(super) fn replace(
     ctx: &Context<'_>,

@@ -1,5 +1,7 @@
 //! Selectors and subqueries: fetches series and finds the samples that each step sees.
 
+use metaflow_query::language::{Error, Matcher};
+
 use super::{
     Context,
     native::Mixed,
@@ -7,7 +9,7 @@ use super::{
     window::Samples,
 };
 use crate::{
-    Error, Fetch, Matcher, STALE_BITS, Series, Steps,
+    Fetch, STALE_BITS, Series, Steps,
     syntax::{
         Expr, Node, Range, RangeInput, Shift,
         function::{Function, Window},

@@ -2,10 +2,11 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use metaflow_query::language::{Error, Labels};
 use metaflow_schema::native_histogram::NativeHistogram;
 
 use super::Context;
-use crate::{Error, Labels, STALE_BITS, Series, Steps, source::histogram_bytes};
+use crate::{STALE_BITS, Series, Steps, source::histogram_bytes};
 
 /// One series of an instant vector.
 #[derive(Debug)]

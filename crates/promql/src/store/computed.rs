@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use metaflow_query::language::{Each, Error, Labels, Matcher, NAME, tags, text, unexpected_row};
 use metaflow_query::{
     Selection,
     selection::{Expr, ExprKind, Step, TimeRange},
@@ -15,11 +16,11 @@ use metaflow_schema::{
 };
 
 use super::{
-    Each, Search, Store, Wanted,
+    Search, Store, Wanted,
     families::{FAMILIES, Family, Output},
-    seconds, tags, text, unexpected_row,
+    seconds,
 };
-use crate::{Error, Fetch, Labels, Matcher, NAME, Series};
+use crate::{Fetch, Series};
 
 const MINUTE: i64 = 60;
 const HOUR: i64 = 3_600;

@@ -6,16 +6,14 @@ use std::{
     time::Duration,
 };
 
+use metaflow_query::language::{Each, Error, Labels, NAME, text, unexpected_row};
 use metaflow_query::{
     Selection,
     selection::{Aggregate, Operator, Predicate, Step, field},
 };
 use serde_json::Value;
 
-use super::{
-    Each, Search, Store, computed::Scan, families::FAMILIES, ingested, seconds, text, unexpected_row,
-};
-use crate::{Error, Labels, NAME};
+use super::{Search, Store, computed::Scan, families::FAMILIES, ingested, seconds};
 
 /// Maximum series per statement, whose IDs and metric names must fit into its text.
 const BATCH_SERIES_MAX: usize = 1_000;

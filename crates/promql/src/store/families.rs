@@ -1,9 +1,9 @@
 //! The metrics that are computed from the agents' tables, and their labels.
 
+use metaflow_query::language::{Labels, NAME, tags};
 use metaflow_query::selection::{Aggregate, Arithmetic, Expr, ExprKind, Scalar, field};
 
-use super::{Metadata, tags};
-use crate::{Labels, NAME};
+use super::Metadata;
 
 /// The upper bounds of latency buckets in seconds, as Prometheus 3 writes them.
 const BOUNDS: [&str; 19] = [

@@ -8,6 +8,7 @@ use std::{
     sync::Arc,
 };
 
+use metaflow_query::language::{Each, Error, Labels, NAME, tags, text, unexpected_row};
 use metaflow_query::{
     Selection,
     selection::{Aggregate, Expr, field},
@@ -15,8 +16,8 @@ use metaflow_query::{
 use metaflow_schema::{native_histogram::NativeHistogram, tables::telemetry::HISTOGRAM_MARKER_BITS};
 use serde_json::Value;
 
-use super::{Each, Metadata, Search, Store, Wanted, seconds, tags, text, unexpected_row};
-use crate::{Error, Fetch, Labels, NAME, Series};
+use super::{Metadata, Search, Store, Wanted, seconds};
+use crate::{Fetch, Series};
 
 /// The label, and column, that separates series whose own labels do not identify their source.
 const SENDER: &str = "sender";
@@ -148,7 +149,7 @@ fn read_histograms(
     Ok(())
 }
 
-/// Selects the columns of a [`SampleRow`](super::SampleRow) for these series.
+/// Selects the columns of a [`SampleRow`](metaflow_query::language::SampleRow) for these series.
 fn samples(fetch: &Fetch<'_>, metrics: &BTreeSet<String>, ids: impl Iterator<Item = u64>) -> Selection {
     Selection::new("samples")
         .range(seconds(fetch.start_ms, fetch.end_ms))

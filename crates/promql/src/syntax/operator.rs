@@ -1,9 +1,10 @@
 //! Binary operators: their symbols, precedence and meaning for two numbers.
 
+use metaflow_query::language::Scanner;
+
 use super::{
     OnHistograms::{Add, Divide, Equal, Multiply, NotEqual, Nothing, Subtract},
     Operator::{self, And, Arithmetic, Comparison, Or, Unless},
-    scanner::Scanner,
 };
 
 /// The precedence of `^`, the only operator that is right-associative and binds tighter than a sign.

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use metaflow_query::language::{DEPTH_MAX, Error, Pattern, Scanner};
+
 use super::{
     Aggregation, Aggregator, Binary, Dialect, Expr, Grouping, Kind, Modifiers, Node, Operator, Query, Shift,
     Side, Steps, duration,
     function::{self, Function},
-    operator,
-    scanner::{DEPTH_MAX, Scanner},
-    selector,
+    operator, selector,
 };
-use crate::{Error, labels::Pattern};
 
 /// Maximum number of regular expressions in matchers, which stay compiled for as long as the query runs.
 const REGEXES_MAX: usize = 128;

@@ -1,11 +1,11 @@
 //! Parses label matchers, and the ranges and modifiers that follow an expression.
 
+use metaflow_query::language::{Error, Matcher, NAME, Scanner, TIME_MS_MAX};
+
 use super::{
-    Expr, Kind, Node, Range, RangeInput, Steps, TIME_MS_MAX,
+    Expr, Kind, Node, Range, RangeInput, Steps,
     duration::{self, positive_ms},
-    scanner::Scanner,
 };
-use crate::{Error, Matcher, NAME};
 
 /// The step of a subquery that has none: Prometheus' default evaluation interval.
 const SUBQUERY_STEP_MS: i64 = 60_000;

@@ -1,6 +1,7 @@
 //! Malformed, oversized and canceled queries end with an error that explains why.
 
-use metaflow_promql::{Error, NAME, Query, Steps};
+use metaflow_promql::{Query, Steps};
+use metaflow_query::language::{Error, NAME};
 
 use crate::memory::{Memory, Point};
 

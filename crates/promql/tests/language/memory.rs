@@ -5,7 +5,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use metaflow_promql::{Error, Fetch, Labels, Series, Source};
+use metaflow_promql::{Fetch, Series, Source};
+use metaflow_query::language::{Error, Labels};
 use metaflow_schema::native_histogram::NativeHistogram;
 
 #[derive(Debug, Clone)]

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use metaflow_promql::{Evaluation, Labels, NAME, Query, STALE_BITS, Series, Steps, Value};
+use metaflow_promql::{Evaluation, Query, STALE_BITS, Series, Steps, Value};
+use metaflow_query::language::{Labels, NAME};
 
 use crate::{
     histograms,

@@ -14,7 +14,6 @@ const LAYERS: &[(&str, &[&str])] = &[
             "auth",
             "backup",
             "maintenance",
-            "export",
             "cluster",
             "inspect",
             "alerts",

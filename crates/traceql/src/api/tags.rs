@@ -2,10 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_promql::{
-    Error,
-    store::{text, unexpected_row},
-};
+use metaflow_query::language::{Error, text, unexpected_row};
 use metaflow_query::{
     Selection,
     selection::{Aggregate, Predicate, TimeRange},

@@ -1,9 +1,6 @@
 //! Reads rows as spans, with the outcomes of a query's tests and the values of its fields.
 
-use metaflow_promql::{
-    Error,
-    store::{text, unexpected_row},
-};
+use metaflow_query::language::{Error, text, unexpected_row};
 use metaflow_query::{
     Selection,
     selection::{Expr, Predicate, TimeRange, field},

@@ -9,13 +9,13 @@ use axum::{
     response::Response,
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
+use metaflow_api::admin::Scope;
 use metaflow_intake_formats::Call;
 use metaflow_intake_server::grpc;
 use tonic::Status;
 
 use super::{AgentContext, caller::Caller};
 use crate::api::receivers::{SenderAddress, credentials};
-use crate::auth::tokens::Scope;
 
 /// Serves the calls that no other service has.
 pub(super) async fn serve(context: Arc<AgentContext>, request: Request) -> Response {

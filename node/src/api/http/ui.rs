@@ -18,7 +18,7 @@ use axum::{
 };
 use flate2::read::GzDecoder;
 
-use super::{Services, endpoints};
+use super::{Services, index};
 
 /// Each file's path and gzipped content. Brotli is slightly smaller, but browsers only accept it over HTTPS.
 static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/ui_files.rs"));
@@ -71,7 +71,7 @@ fn find(address: &str) -> Option<&'static [u8]> {
 }
 
 async fn list() -> Html<String> {
-    Html(endpoints::list())
+    Html(index::list())
 }
 
 async fn document(headers: HeaderMap) -> Response {

@@ -2,9 +2,10 @@
 
 use metaflow_actors::metadata::records::settings::{self, SettingsMap, Write};
 use metaflow_api::admin::CreateToken;
+use metaflow_api::admin::Scope;
 use serde::{Deserialize, Serialize};
 
-use super::{Digest, Scope, TOKENS_MAX, Token, check_name};
+use super::{Digest, TOKENS_MAX, Token, check_name};
 
 const KEY_PREFIX: &str = "token/";
 

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use metaflow_actors::controller::groups::{AgentIdentity, MatchRules, ROOT, Scope, Share};
+use metaflow_actors::controller::groups::{AgentIdentity, MatchRules, Scope, Share};
 use metaflow_actors::controller::{self, HelloRequest};
 use metaflow_actors::labeler::{AgentView, HostTags, Input, ProcessTags, Snapshot};
 use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::Config;
 use metaflow_actors::runtime::rows::{BatchId, Rows};
 use metaflow_actors::runtime::supervisor::Supervisor;
+use metaflow_api::groups::ROOT;
 use metaflow_api::live::LiveFilter;
 use metaflow_schema::{enums::Kind, tables::L7_FLOW_LOG};
 use metaflow_testkit::until;

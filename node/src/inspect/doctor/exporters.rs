@@ -1,7 +1,8 @@
 //! Reports exporters that cannot deliver or have dropped rows.
 
+use metaflow_exporters::{Loss, Status};
+
 use super::Check;
-use crate::export::{Loss, Status};
 
 const NAME: &str = "exporter";
 /// A loss is reported for this long.

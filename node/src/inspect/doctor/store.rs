@@ -7,7 +7,8 @@ use std::{
 
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
-use metaflow_actors::store::{Error, Store, embedded, regions::Topology};
+use metaflow_actors::store::{Error, Store, regions::Topology};
+use metaflow_engine::supervisor;
 use metaflow_schema::{TABLES, ddl};
 
 use super::{Check, NO_SANDBOX, NO_SANDBOX_ADVICE, rules};
@@ -116,7 +117,7 @@ fn sandbox(is_supported: bool) -> Check {
 }
 
 fn engine(library: Option<&std::path::Path>) -> Check {
-    match embedded::find_library(library) {
+    match supervisor::find_library(library) {
         Ok(path) => Check::ok("engine", format!("{}", path.display())),
         Err(error) => Check::fail(
             "engine",

@@ -10,6 +10,7 @@ use std::{
 };
 
 use metaflow_actors::store::Servers;
+use metaflow_engine::process::opening::{Opening, Passwords, native_error};
 use rustix::net::sockopt;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
@@ -21,7 +22,6 @@ use tokio_util::{either::Either, sync::CancellationToken};
 
 use crate::api::connections::{self, ListenerSettings, Rank, Slot, Stream};
 use crate::monitoring::metrics::{Connections, Listener};
-use crate::server::engine::opening::{Opening, Passwords, native_error};
 
 /// ClickHouse serves as many connections, each with a thread.
 const CONNECTIONS_MAX: usize = 1_024;

@@ -1,7 +1,7 @@
 /**
  * Translates the filter syntax of docs/filters.md, such as `shop code=5xx duration>1s -curl`, into SQL.
  *
- * The CLI has the same syntax in node/src/cli/ctl/filter.rs. Both are tested with filter.cases.json.
+ * The CLI has the same syntax in crates/cli/src/explore/filter.rs. Both are tested with filter.cases.json.
  */
 
 export interface Term {

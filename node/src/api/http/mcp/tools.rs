@@ -310,8 +310,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::api::http::authorization::required_scope;
-    use crate::auth::tokens::Scope;
+    use crate::api::http::middleware::authorization::required_scope;
+    use metaflow_api::admin::Scope;
 
     #[test]
     fn every_tool_needs_only_the_read_scope() {

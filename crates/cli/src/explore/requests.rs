@@ -1,0 +1,91 @@
+//! `metaflow requests`: lists stored requests, with the IDs that `metaflow trace` takes.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use super::{
+    filter::{Filter, Scope},
+    query,
+};
+use crate::{Client, Failure, arguments::View};
+
+const COLUMNS: &str = "start_time, auto_service_0 AS client, auto_service_1 AS server, \
+                       request_type AS method, endpoint, response_status_str AS status, \
+                       response_code AS code, response_duration AS duration, _id AS id";
+/// The columns that all observations of a request share.
+const REQUEST: &str = "client_port, server_port, req_tcp_seq, request_id";
+/// Application spans would repeat observed requests, except server spans from hosts without an agent.
+const NOT_SPAN: &str = "(signal_source != 'otel' OR (observation_point = 's-app' AND host_id_1 = 0))";
+
+#[derive(Debug, Args)]
+pub struct Arguments {
+    /// Only matching requests, e.g. "server=cart code=5xx duration>1s". See docs/filters.md.
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+    filter: String,
+    /// How far back to look.
+    #[arg(long, default_value = "15m", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    since: Duration,
+    /// Number of requests to list.
+    #[arg(short = 'n', long, default_value_t = 20, value_name = "N")]
+    limit: usize,
+    /// List the slowest requests instead of the latest.
+    #[arg(long)]
+    slowest: bool,
+    #[command(flatten)]
+    view: View,
+}
+
+pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
+    let Arguments { filter, since, limit, slowest, view } = arguments;
+    let mut terms = vec![format!("time >= now() - {}", since.as_secs().min(u32::MAX.into()))];
+    let filter = Filter::parse(&filter, Scope::Requests)?;
+    terms.extend(filter.sql());
+    let order = if slowest { "duration" } else { "start_time" };
+    let sql = format!(
+        "SELECT {COLUMNS} FROM l7_flow_log WHERE {} AND {NOT_SPAN} ORDER BY {order} DESC \
+         LIMIT 1 BY {REQUEST} LIMIT {limit}",
+        terms.join(" AND ")
+    );
+    let arguments = query::Arguments { sql, db: None, timezone: None, view };
+    query::run_with_note(client, arguments, Some(empty_note(&filter, since))).await.map_err(without_position)
+}
+
+/// An empty list must not read as "no errors" when the filter has a typo.
+fn empty_note(filter: &Filter, since: Duration) -> String {
+    let hint = match filter.free_text().join(" ") {
+        words if words.is_empty() => "`metaflow top` lists the services and protocols".to_owned(),
+        words => format!("searched as free text, not as tag=value: {words}"),
+    };
+    format!("no matching requests in the last {}; {hint}", humantime::format_duration(since))
+}
+
+/// Removes the position from a query error, because it refers to SQL that the user did not write.
+fn without_position(failure: Failure) -> Failure {
+    if let Failure::Usage(text) = &failure
+        && let Some((message, rest)) = text.split_once(" (line ")
+        && let Some((_, hint)) = rest.split_once(')')
+    {
+        return Failure::Usage(format!("--filter: {message}{hint}"));
+    }
+    failure
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_list_names_the_free_text() {
+        let note =
+            |text: &str| empty_note(&Filter::parse(text, Scope::Requests).unwrap(), Duration::from_secs(900));
+        assert!(note("server=billing").starts_with("no matching requests in the last 15m; `metaflow top`"));
+        assert!(note("server:cart -code=200 slow").ends_with("tag=value: server:cart slow"));
+    }
+
+    #[test]
+    fn errors_have_no_position_in_the_generated_sql() {
+        let failure = Failure::Usage("no tag sever (line 1, column 250); a hint".to_owned());
+        assert_eq!(without_position(failure).to_string(), "--filter: no tag sever; a hint");
+    }
+}

@@ -1,0 +1,161 @@
+//! `metaflow top`: a live view of the services that are handling requests.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use clap::Args;
+use metaflow_api::cluster::Members;
+use metaflow_api::endpoints as v1;
+use metaflow_api::query::is_service_name;
+use metaflow_api::query::{ServiceStats, TopRequest, TopResponse};
+
+use crate::{Client, Failure, arguments::repeat, client::warn_if_partial, output::table, print};
+
+#[derive(Debug, Args)]
+pub struct Arguments {
+    /// Print the table once and exit, which is the default if the output is not a terminal. Exits with 3 if
+    /// no named service had requests.
+    #[arg(long)]
+    once: bool,
+    /// Refresh interval.
+    #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
+    interval: Duration,
+    /// Time window of the statistics, in seconds.
+    #[arg(long, default_value_t = 60)]
+    #[arg(value_parser = clap::value_parser!(u32).range(2..=i64::from(TopRequest::SECONDS_MAX)))]
+    seconds: u32,
+}
+
+const HEADER: [&str; 8] = ["SERVICE", "PROTOCOL", "REQ/S", "ERRORS", "PENDING", "P50", "P95", "CALLERS"];
+/// Number of rows that fit on a typical terminal. A table that is printed once is complete.
+const ROWS_MAX: usize = 40;
+/// Nodes normally store rows within this time.
+const LAG_SECONDS_MAX: u64 = 5;
+/// Number of callers listed by name. The rest are only counted.
+const CALLERS_NAMED: usize = 3;
+
+/// Prints the table, once or repeatedly.
+pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
+    let Arguments { once, interval, seconds } = arguments;
+    let request = TopRequest { seconds };
+    if !once && metaflow_terminal::is_interactive() {
+        let screen = async || {
+            let table = render(&client.call(&v1::TOP, &request).await?, true);
+            Ok(table + &lag_warning(client).await.map_or_else(String::new, |text| format!("\n{text}\n")))
+        };
+        return repeat(interval, screen).await;
+    }
+    let top = client.call(&v1::TOP, &request).await?;
+    warn_if_partial(top.partial.as_ref());
+    if let Some(text) = lag_warning(client).await {
+        metaflow_terminal::eprintln(&text);
+    }
+    print(&render(&top, false))?;
+    if top.services.iter().any(|service| is_service_name(&service.service) && service.requests > 0) {
+        return Ok(());
+    }
+    Err(Failure::Degraded(format!("no named service had requests in the last {seconds} s")))
+}
+
+/// Rows that are not stored yet make the rates too low. The table is useful even if the lag is unknown.
+async fn lag_warning(client: &Client) -> Option<String> {
+    let cluster: Members = client.get(v1::MEMBERS.path).await.ok()?;
+    let seconds = cluster.members.iter().map(|node| node.load.store_lag_ms / 1_000).max()?;
+    (seconds > LAG_SECONDS_MAX)
+        .then(|| format!("warning: storage is {seconds} s behind, so rates are too low"))
+}
+
+fn render(TopResponse { seconds, services, partial }: &TopResponse, is_screen: bool) -> String {
+    let shown = if is_screen { ROWS_MAX } else { services.len() };
+    let hidden = services.len().saturating_sub(shown);
+    let row = |service: &ServiceStats| {
+        let if_parsed = |text: String| if service.is_unparsed { "-".to_owned() } else { text };
+        vec![
+            if service.service.is_empty() { "(unknown)".to_owned() } else { service.service.clone() },
+            service.protocol.clone(),
+            if_parsed(format!("{:.1}", service.requests as f64 / f64::from(*seconds))),
+            if_parsed(errors(service)),
+            if_parsed(service.pending.to_string()),
+            format_latency(service.p50_us),
+            format_latency(service.p95_us),
+            callers(&service.callers),
+        ]
+    };
+    let rows: Vec<Vec<String>> = services.iter().take(shown).map(row).collect();
+    let mut out = String::new();
+    if is_screen {
+        out.push_str(&format!("MetaFlow: services in the last {seconds} s\n\n"));
+        // Each refresh clears the screen, including standard error.
+        out.extend(partial.iter().map(|partial| format!("warning: {}\n\n", partial.message)));
+    }
+    out.push_str(&table::aligned(&HEADER, &rows));
+    if rows.is_empty() {
+        out.push_str("(no requests yet)\n");
+    }
+    if hidden > 0 {
+        out.push_str(&format!("... and {hidden} more\n"));
+    }
+    out
+}
+
+fn errors(service: &ServiceStats) -> String {
+    match service.errors {
+        0 => "0".to_owned(),
+        errors => format!("{:.1}% ({errors})", errors as f64 * 100.0 / service.requests as f64),
+    }
+}
+
+pub(crate) fn format_latency(micros: Option<f64>) -> String {
+    match micros {
+        None => "-".to_owned(),
+        Some(micros) if micros < 1_000.0 => format!("{micros:.0}us"),
+        Some(micros) if micros < 1_000_000.0 => format!("{:.1}ms", micros / 1e3),
+        Some(micros) => format!("{:.2}s", micros / 1e6),
+    }
+}
+
+fn callers(names: &BTreeSet<String>) -> String {
+    let mut text: Vec<String> = names.iter().take(CALLERS_NAMED).cloned().collect();
+    if names.len() > CALLERS_NAMED {
+        text.push(format!("+{}", names.len() - CALLERS_NAMED));
+    }
+    if text.is_empty() { "-".to_owned() } else { text.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_shows_rates_latencies_and_callers() {
+        let service = |service: &str, protocol: &str, callers: &[&str]| ServiceStats {
+            service: service.into(),
+            protocol: protocol.into(),
+            callers: callers.iter().map(ToString::to_string).collect(),
+            ..ServiceStats::default()
+        };
+        let nginx = service("nginx", "HTTP", &["curl", "a", "b", "e"]);
+        let services = vec![
+            ServiceStats {
+                requests: 120,
+                errors: 6,
+                pending: 12,
+                p50_us: Some(250.0),
+                p95_us: Some(2500.0),
+                ..nginx
+            },
+            ServiceStats { requests: 30, p95_us: Some(2e6), ..service("redis", "Redis", &[]) },
+            ServiceStats { is_unparsed: true, ..service("shop", "TLS", &["curl"]) },
+        ];
+        let expected = "\
+SERVICE  PROTOCOL  REQ/S  ERRORS    PENDING  P50    P95    CALLERS
+nginx    HTTP      2.0    5.0% (6)  12       250us  2.5ms  a, b, curl, +1
+redis    Redis     0.5    0         0        -      2.00s  -
+shop     TLS       -      -         -        -      -      curl
+";
+        assert_eq!(render(&TopResponse { seconds: 60, services, partial: None }, false), expected);
+        assert!(
+            render(&TopResponse { seconds: 60, services: vec![], partial: None }, true)
+                .contains("(no requests yet)")
+        );
+    }
+}

@@ -1,0 +1,8 @@
+//! The commands that manage agents, alerts, tags and access.
+
+pub(crate) mod agent;
+pub(crate) mod alert;
+pub(crate) mod audit;
+pub(crate) mod cert;
+pub(crate) mod tag;
+pub(crate) mod token;

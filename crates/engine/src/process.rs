@@ -1,0 +1,107 @@
+//! The embedded ClickHouse process, run by the hidden `store-engine` subcommand.
+//!
+//! It serves ClickHouse from a shared library until its standard input closes. The node holds the other end
+//! of that pipe, so the engine always exits when its node stops or dies. The node's supervisor writes the
+//! configuration, chooses ports, users and limits, and restarts the engine after a crash.
+
+mod failed_writes;
+mod front;
+mod library;
+pub mod opening;
+pub mod sandbox;
+
+use std::{
+    fs::{File, TryLockError},
+    io::Read,
+    path::PathBuf,
+    time::Duration,
+};
+
+use anyhow::Context;
+
+/// Exit code if another engine is using the directory. That engine may be about to exit, so the supervisor
+/// retries.
+pub const DIRECTORY_IN_USE: u8 = 75;
+
+/// Time for the engine to close its tables after the node exits, before the process is aborted. The data is
+/// safe either way.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Arguments from the supervisor, which has written `config.xml` and `users.xml` to the data directory.
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Path to libchdb.so
+    #[arg(long)]
+    pub library: PathBuf,
+    /// Directory for the configuration, lock file and tables.
+    #[arg(long)]
+    pub data: PathBuf,
+    #[arg(long)]
+    pub http_port: u16,
+    /// Port for queries from other regions.
+    #[arg(long)]
+    pub native_port: Option<u16>,
+    /// A port that the engine may connect to, because it leads to another region.
+    #[arg(long = "tunnel-port")]
+    pub tunnel_ports: Vec<u16>,
+}
+
+/// Runs the engine until standard input closes. Returns the exit code.
+pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
+    let Arguments { library, data, http_port, native_port, tunnel_ports } = arguments;
+    let lock_path = data.join("engine.lock");
+    let lock = File::create(&lock_path).with_context(|| format!("failed to open {}", lock_path.display()))?;
+    match lock.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Ok(DIRECTORY_IN_USE),
+        Err(TryLockError::Error(error)) => {
+            return Err(error).with_context(|| format!("failed to lock {}", lock_path.display()));
+        }
+    }
+    // The engine waits for EOF on standard input itself. This thread also waits, and aborts the process if
+    // the engine hangs.
+    std::thread::Builder::new()
+        .name("lifeline".to_owned())
+        .spawn(exit_with_node)
+        .context("failed to spawn the watchdog thread")?;
+    let start = data.join("start.sql");
+    // HTTP comes last, because it signals that the engine is ready.
+    let native = if native_port.is_some() { "SYSTEM START LISTEN TCP; " } else { "" };
+    std::fs::write(&start, format!("{native}SYSTEM START LISTEN HTTP"))
+        .and_then(|()| std::fs::create_dir_all(data.join("log")))
+        .with_context(|| format!("failed to write to {}", data.display()))?;
+    let mut engine_arguments = vec![
+        "metaflow-engine".to_owned(),
+        // Set here, because the engine's default would override the configuration file.
+        "--log-level=warning".to_owned(),
+        format!("--config-file={}", data.join("config.xml").display()),
+        format!("--path={}", data.join("data").display()),
+        "--listen_host=127.0.0.1".to_owned(),
+        format!("--http_port={http_port}"),
+    ];
+    engine_arguments.extend(native_port.map(|port| format!("--tcp_port={port}")));
+    // The engine serves while it waits for the end of the second file.
+    engine_arguments
+        .extend(["--queries-file", &start.to_string_lossy(), "/proc/self/fd/0"].map(str::to_owned));
+    failed_writes::enable();
+    let library = library::load(&library)?;
+    front::start(&data, http_port, native_port)
+        .with_context(|| format!("failed to listen on port {http_port}"))?;
+    if sandbox::is_supported() {
+        let ports: Vec<u16> = native_port.into_iter().chain([http_port]).collect();
+        sandbox::enter(&data, &ports, &tunnel_ports).context("failed to sandbox the engine")?;
+    }
+    library::serve(library, &engine_arguments)?;
+    drop(lock);
+    Ok(0)
+}
+
+fn exit_with_node() {
+    let mut byte = [0];
+    // The node never writes anything, so this loop ends when the node exits.
+    while std::io::stdin().read(&mut byte).is_ok_and(|length| length > 0) {}
+    let (_never, closed) = std::sync::mpsc::sync_channel::<()>(0);
+    if closed.recv_timeout(SHUTDOWN_TIMEOUT).is_err() {
+        std::process::abort();
+    }
+}

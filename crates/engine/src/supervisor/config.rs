@@ -1,0 +1,285 @@
+//! The engine's configuration files: limits, log, and its users.
+//!
+//! The engine logs in to itself as `default` from 127.0.0.1, so that user can have neither a password nor a
+//! narrower network. It is kept off the socket instead: connections reach a listener only from other
+//! addresses and with a password (the engine's `front`), and the only HTTP query handler matches
+//! requests that name one of our two users. The writer manages MetaFlow's databases, and the reader runs
+//! users' queries. What grants cannot forbid is left to the sandbox of the engine's process.
+
+use std::{
+    fs::Permissions,
+    io::Write as _,
+    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    path::Path,
+};
+
+use ring::digest::{SHA256, digest};
+
+use super::{Config, Passwords, Shards, start::log_path};
+use crate::regions::{self, PEERS_MACRO, REGION_MACRO};
+
+/// The ClickHouse user that the node connects as.
+pub const USER: &str = "metaflow";
+/// Name of the read-only user that runs users' queries.
+pub const QUERY_USER: &str = "metaflow_query";
+
+/// What the node's user may do in MetaFlow's databases.
+const WRITER_GRANTS: &str = "SELECT, INSERT, ALTER TABLE, CREATE DATABASE, CREATE TABLE, CREATE VIEW, \
+    CREATE DICTIONARY, DROP TABLE, DROP VIEW, DROP DICTIONARY, TRUNCATE, OPTIMIZE, dictGet";
+
+/// Half of the engine's limit, so that abandoned queries that are still ending cannot block inserts.
+const QUERIES_MAX: u32 = 50;
+
+/// Settings that no user may change: they enable CORS, or name a file or URL that needs no grant.
+const FIXED_SETTINGS: &[&str] = &[
+    "add_http_cors_header",
+    "format_avro_schema_registry_url",
+    "format_schema",
+    "format_schema_source",
+    "format_template_resultset",
+    "format_template_row",
+    "input_format_record_errors_file_path",
+    "output_format_schema",
+];
+
+/// By default, each table polls for work and the memory usage is read many times per second, which takes 1%
+/// of a core. Inserts start merges without waiting for a poll, and streaming queries are not used.
+const IDLE_POLLING: &str = "<memory_worker_period_ms>500</memory_worker_period_ms>
+<background_processing_pool_thread_sleep_seconds_if_nothing_to_do>1\
+</background_processing_pool_thread_sleep_seconds_if_nothing_to_do>
+<background_streaming_processing_pool_thread_sleep_seconds_if_nothing_to_do>600\
+</background_streaming_processing_pool_thread_sleep_seconds_if_nothing_to_do>
+<background_streaming_processing_pool_task_sleep_seconds_when_no_work_min>600\
+</background_streaming_processing_pool_task_sleep_seconds_when_no_work_min>
+<background_streaming_processing_pool_task_sleep_seconds_when_no_work_max>600\
+</background_streaming_processing_pool_task_sleep_seconds_when_no_work_max>";
+
+/// The engine's resource limits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Limits {
+    pub memory_bytes: u64,
+    /// Concurrent merges.
+    pub merges: u32,
+    /// Threads per query.
+    pub query_threads: u32,
+    /// Enables `system.query_log`.
+    pub query_log: bool,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        // Two merges and two threads keep a laptop usable; 2 GiB is four times the engine's measured usage
+        // under load.
+        Self { memory_bytes: 2 << 30, merges: 2, query_threads: 2, query_log: false }
+    }
+}
+
+/// Databases that the node's user owns.
+fn databases() -> Vec<&'static str> {
+    let mut databases: Vec<_> = metaflow_schema::TABLES.iter().map(|table| table.database).collect();
+    databases.sort_unstable();
+    databases.dedup();
+    databases
+}
+
+pub(super) fn write(config: &Config, passwords: &Passwords, native_port: Option<u16>) -> std::io::Result<()> {
+    let Config { dir, limits, shards, .. } = config;
+    let shards = shards.as_ref().zip(native_port);
+    let clusters = shards.map(|(shards, port)| clusters(shards, port, &passwords.reader)).unwrap_or_default();
+    // The engine would create its files readable by other users.
+    for directory in ["data", "log"].map(|name| dir.join(name)) {
+        std::fs::create_dir_all(&directory)?;
+        std::fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
+    }
+    write_private(&dir.join("config.xml"), &server(dir, limits, &clusters))?;
+    write_private(&dir.join("users.xml"), &users(limits, passwords, shards.is_some()))
+}
+
+/// Writes a file that only its owner can read.
+pub(super) fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    std::fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?
+        .write_all(text.as_bytes())
+}
+
+/// One ClickHouse cluster for each set of regions that a query can read: this region with any others, or one
+/// other region alone. All stores have the same reader password, which gives the engine's users nothing new.
+fn clusters(Shards { region, ports }: &Shards, native_port: u16, password: &str) -> String {
+    let others: Vec<(&str, u16)> = ports.iter().map(|(name, port)| (name.as_str(), *port)).collect();
+    let password = escape(password);
+    let cluster = |shards: Vec<(&str, u16)>| {
+        let name = regions::cluster_name(shards.iter().map(|(name, _)| *name));
+        let shards = joined(shards, |(_, port)| {
+            format!(
+                "<shard><replica><host>127.0.0.1</host><port>{port}</port><compression>true</compression>\
+                 <user>{QUERY_USER}</user><password>{password}</password></replica></shard>"
+            )
+        });
+        format!("<{name}>{shards}</{name}>\n")
+    };
+    let with_own = joined(1..1_u32 << others.len(), |set| {
+        let chosen = others.iter().enumerate().filter(|(at, _)| set >> at & 1 == 1).map(|(_, other)| *other);
+        cluster([(region.as_str(), native_port)].into_iter().chain(chosen).collect())
+    });
+    let alone = joined(&others, |other| cluster(vec![*other]));
+    let names = joined(ports.keys(), |name| format!("{name} "));
+    // The empty list of hosts forbids `remote()`, so that only these clusters can be read.
+    format!(
+        "<macros><{REGION_MACRO}>{region}</{REGION_MACRO}><{PEERS_MACRO}>{names}</{PEERS_MACRO}></macros>
+<remote_url_allow_hosts/>
+<remote_servers>{with_own}{alone}</remote_servers>"
+    )
+}
+
+fn server(dir: &Path, limits: &Limits, clusters: &str) -> String {
+    let Limits { memory_bytes, merges, query_threads: _, query_log } = limits;
+    let log = escape(&log_path(dir).to_string_lossy());
+    let users = escape(&dir.join("users.xml").to_string_lossy());
+    let query_log = if *query_log {
+        "<query_log><database>system</database><table>query_log</table><ttl>event_date + INTERVAL 3 \
+         DAY</ttl></query_log>"
+    } else {
+        ""
+    };
+    // The caches are a tenth of the engine's defaults, which are made for servers; the pools likewise. The
+    // port is shared with its reservation (`port.rs`). Damaged parts never prevent a start: they are
+    // detached, and the node reports them. All parts are synced, because only that reveals a failed write
+    // (the engine's `failed_writes`).
+    format!(
+        "<clickhouse>
+<users_config>{users}</users_config>
+<logger><level>warning</level><log>{log}</log><size>10M</size><count>3</count></logger>
+<listen_reuse_port>1</listen_reuse_port>
+<http_options_response/>
+<http_handlers>
+<rule><url>/ping</url><methods>GET</methods><handler><type>ping</type></handler></rule>
+<rule>
+<methods>POST</methods>
+<headers><X-ClickHouse-User>regex:{USER}|{QUERY_USER}</X-ClickHouse-User></headers>
+<handler><type>dynamic_query_handler</type></handler>
+</rule>
+</http_handlers>
+<max_server_memory_usage>{memory_bytes}</max_server_memory_usage>
+<mark_cache_size>67108864</mark_cache_size>
+<uncompressed_cache_size>0</uncompressed_cache_size>
+<background_pool_size>{merges}</background_pool_size>
+<background_schedule_pool_size>4</background_schedule_pool_size>
+{IDLE_POLLING}
+<max_thread_pool_size>1000</max_thread_pool_size>
+<max_concurrent_queries>100</max_concurrent_queries>
+<shutdown_wait_unfinished>1</shutdown_wait_unfinished>
+<merge_tree>
+<fsync_after_insert>1</fsync_after_insert>
+<min_rows_to_fsync_after_merge>1</min_rows_to_fsync_after_merge>
+<max_suspicious_broken_parts>1000000</max_suspicious_broken_parts>
+<max_suspicious_broken_parts_bytes>1000000000000000</max_suspicious_broken_parts_bytes>
+<number_of_free_entries_in_pool_to_lower_max_size_of_merge>1</number_of_free_entries_in_pool_to_lower_max_size_of_merge>
+<number_of_free_entries_in_pool_to_execute_mutation>1</number_of_free_entries_in_pool_to_execute_mutation>
+<number_of_free_entries_in_pool_to_execute_optimize_entire_partition>1</number_of_free_entries_in_pool_to_execute_optimize_entire_partition>
+</merge_tree>
+{query_log}
+{clusters}
+</clickhouse>
+"
+    )
+}
+
+fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
+    let remote = if is_shard { "<query>GRANT READ ON REMOTE</query>" } else { "" };
+    let grant =
+        |rights| joined(databases(), |database| format!("<query>GRANT {rights} ON {database}.*</query>"));
+    let (write, read) = (grant(WRITER_GRANTS), grant("SELECT, dictGet"));
+    let fixed = joined(FIXED_SETTINGS, |setting| format!("<{setting}><readonly/></{setting}>"));
+    // Only hashes, because the engine can read this file, and so can its users.
+    let [writer, reader] =
+        [&passwords.writer, &passwords.reader].map(|text| hex(digest(&SHA256, text.as_bytes()).as_ref()));
+    format!(
+        "<clickhouse>
+<profiles>
+<default><log_queries>0</log_queries></default>
+<node><log_queries>{}</log_queries><max_threads>{}</max_threads><constraints>{fixed}</constraints></node>
+<query>
+<profile>node</profile>
+<readonly>2</readonly>
+<max_concurrent_queries_for_user>{QUERIES_MAX}</max_concurrent_queries_for_user>
+</query>
+</profiles>
+<quotas><default/></quotas>
+<users>
+<default>
+<password></password>
+<networks><ip>127.0.0.1</ip></networks>
+<profile>default</profile>
+<grants><query>GRANT SYSTEM LISTEN ON *.*</query></grants>
+</default>
+<{USER}>
+<password_sha256_hex>{writer}</password_sha256_hex>
+<networks><ip>127.0.0.0/8</ip></networks>
+<profile>node</profile>
+<grants>
+{write}
+<query>GRANT SELECT ON system.*</query>
+<query>GRANT KILL QUERY ON *.*</query>
+<query>GRANT TABLE ENGINE ON MergeTree</query>
+<query>GRANT TABLE ENGINE ON ReplacingMergeTree</query>
+<query>GRANT SYSTEM MERGES, SYSTEM FLUSH LOGS ON *.*</query>
+</grants>
+</{USER}>
+<{QUERY_USER}>
+<password_sha256_hex>{reader}</password_sha256_hex>
+<networks><ip>127.0.0.0/8</ip></networks>
+<profile>query</profile>
+<grants>{read}{remote}</grants>
+</{QUERY_USER}>
+</users>
+</clickhouse>
+",
+        u8::from(limits.query_log),
+        limits.query_threads,
+    )
+}
+
+fn joined<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
+    items.into_iter().map(text).collect()
+}
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    joined(bytes, |byte| format!("{byte:02x}"))
+}
+
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_private_even_if_they_already_existed() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("users.xml"), "old").unwrap();
+        let config = Config::new("".into(), "".into(), dir.path().to_owned());
+        write(&config, &Passwords { writer: "secret".to_owned(), reader: "secret".to_owned() }, None)
+            .unwrap();
+        for name in ["config.xml", "users.xml", "data", "log"] {
+            let mode = std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode();
+            assert_eq!(mode & 0o077, 0, "{name}");
+        }
+        let users = std::fs::read_to_string(dir.path().join("users.xml")).unwrap();
+        assert!(users.contains("2bb80d537b1da3e38bd30361aa855686") && !users.contains("secret"), "{users}");
+    }
+
+    #[test]
+    fn paths_cannot_change_the_configuration() {
+        let text = server(Path::new("/a</log>&"), &Limits::default(), "");
+        assert!(text.contains("<log>/a&lt;/log&gt;&amp;/log/engine.log</log>"));
+    }
+}

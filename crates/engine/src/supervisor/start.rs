@@ -1,0 +1,234 @@
+//! Starts the embedded engine once: picks ports, writes the password and configuration, spawns the process
+//! and waits for it to respond.
+
+use std::{
+    fs::File,
+    io::Read,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    process::{Child, ChildStdin, Command},
+    time::Instant,
+};
+
+use super::damage;
+use super::{Config, Passwords, config, port::Ports};
+use crate::{Credentials, Error, Servers, process::DIRECTORY_IN_USE};
+
+/// Random bytes in a password.
+const PASSWORD_BYTES: usize = 16;
+/// The environment variables that the engine inherits. Its users can read its environment.
+const INHERITED: [&str; 2] = ["LD_LIBRARY_PATH", "TZ"];
+/// The engine responds 0.2-0.5 s after it starts.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Retry interval while waiting for an exiting engine to release the directory.
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) struct Started {
+    pub(super) child: Child,
+    /// The engine exits when this is dropped. Kept outside the child, because waiting on a child closes its
+    /// stdin.
+    pub(super) lifeline: Option<ChildStdin>,
+    pub(super) servers: Servers,
+}
+
+pub(super) fn log_path(dir: &Path) -> PathBuf {
+    dir.join("log/engine.log")
+}
+
+fn output_path(dir: &Path) -> PathBuf {
+    dir.join("engine.out")
+}
+
+/// Starts the engine and waits for its first response. First waits for any previous engine in the directory
+/// to exit.
+pub(super) async fn start(config: &Config, passwords: &Passwords, ports: &Ports) -> Result<Started, Error> {
+    let deadline = Instant::now() + config.startup_timeout;
+    loop {
+        match attempt(config, passwords, ports, deadline).await? {
+            Some(started) => return Ok(started),
+            None if Instant::now() + LOCK_RETRY_INTERVAL >= deadline => {
+                return Err(Error(format!(
+                    "another engine is using {} and did not exit within {:?}: stop the other node, or give \
+                     this one a different directory",
+                    config.dir.display(),
+                    config.startup_timeout
+                )));
+            }
+            None => tokio::time::sleep(LOCK_RETRY_INTERVAL).await,
+        }
+    }
+}
+
+/// Returns `None` if another engine is using the directory.
+async fn attempt(
+    config: &Config,
+    passwords: &Passwords,
+    ports: &Ports,
+    deadline: Instant,
+) -> Result<Option<Started>, Error> {
+    let Config { executable, library, dir, startup_timeout, .. } = config;
+    let setup = |what: &str, error: std::io::Error| {
+        Error(format!("failed to {what} of the embedded engine in {}: {error}", dir.display()))
+    };
+    // Check the lock before writing any files, so that a running engine's password is not overwritten.
+    if dir_is_in_use(dir).map_err(|error| setup("open the lock", error))? {
+        return Ok(None);
+    }
+    let (http_port, native_port) = (ports.http.number, ports.native.as_ref().map(|port| port.number));
+    config::write(config, passwords, native_port).map_err(|error| setup("write the configuration", error))?;
+    let tunnels = config.shards.iter().flat_map(|shards| shards.ports.values());
+    let output = File::create(output_path(dir)).map_err(|error| setup("open the output file", error))?;
+    let errors = output.try_clone().map_err(|error| setup("open the output file", error))?;
+    let mut child = Command::new(executable)
+        .arg("store-engine")
+        .arg("--library")
+        .arg(library)
+        .arg("--data")
+        .arg(dir)
+        .args(["--http-port", &http_port.to_string()])
+        .args(native_port.map(|port| format!("--native-port={port}")))
+        .args(tunnels.map(|port| format!("--tunnel-port={port}")))
+        .env_clear()
+        .envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))))
+        .stdin(Stdio::piped())
+        .stdout(output)
+        .stderr(errors)
+        // Keep Ctrl-C away from the engine: the node needs it until the last row is stored.
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|error| setup(&format!("start the process {}", executable.display()), error))?;
+    let lifeline = child.stdin.take();
+    while Instant::now() < deadline {
+        if let Some(status) = child.try_wait().map_err(|error| setup("wait for the process", error))? {
+            if status.code() == Some(DIRECTORY_IN_USE.into()) {
+                return Ok(None);
+            }
+            let output = last_lines(&output_path(dir));
+            let advice = damage::explain_definition(&dir.join("data"), &output);
+            let advice = advice.map(|advice| format!("{advice}; ")).unwrap_or_default();
+            return Err(Error(format!(
+                "{advice}the embedded engine ended at its start ({status}): {output}"
+            )));
+        }
+        if is_ready(http_port).await {
+            return Ok(Some(Started { child, lifeline, servers: servers(http_port, passwords) }));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Err(Error(format!(
+        "the embedded engine did not respond within {startup_timeout:?}: see {}",
+        log_path(dir).display()
+    )))
+}
+
+fn servers(http_port: u16, passwords: &Passwords) -> Servers {
+    Servers {
+        urls: vec![format!("http://127.0.0.1:{http_port}")],
+        user: config::USER.to_owned(),
+        password: passwords.writer.clone(),
+        reader: Some(Credentials { user: config::QUERY_USER.to_owned(), password: passwords.reader.clone() }),
+        cluster: None,
+        compress: false,
+    }
+}
+
+fn dir_is_in_use(dir: &Path) -> std::io::Result<bool> {
+    match File::create(dir.join("engine.lock"))?.try_lock() {
+        Ok(()) => Ok(false),
+        Err(std::fs::TryLockError::WouldBlock) => Ok(true),
+        Err(std::fs::TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// Keeps a password in `file`: the one in `given`, or else one of 128 random bits. A damaged password is
+/// replaced: no data depends on it.
+pub(super) fn password(file: &Path, given: Option<&Path>) -> Result<String, Error> {
+    let kept = match given {
+        Some(given) => {
+            let password = read_given(given)?;
+            config::write_private(file, &format!("{password}\n")).map(|()| password)
+        }
+        None => read_or_create(file),
+    };
+    kept.map_err(|error| {
+        Error(format!(
+            "failed to keep a password for the engine in {}: {error}; fix the file or delete it, which loses \
+             no data",
+            file.display()
+        ))
+    })
+}
+
+fn read_given(file: &Path) -> Result<String, Error> {
+    let failed = |reason| Error(format!("failed to read a password from {}: {reason}", file.display()));
+    let bytes = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
+    parse_password(&bytes).ok_or_else(|| {
+        let length = 2 * PASSWORD_BYTES;
+        failed(format!("it needs at least {length} characters and no spaces: use `openssl rand -hex 32`"))
+    })
+}
+
+fn parse_password(bytes: &[u8]) -> Option<String> {
+    let password = bytes.trim_ascii();
+    let is_valid = password.len() >= 2 * PASSWORD_BYTES && password.iter().all(u8::is_ascii_graphic);
+    is_valid.then(|| String::from_utf8_lossy(password).into_owned())
+}
+
+fn read_or_create(file: &Path) -> std::io::Result<String> {
+    match std::fs::read(file) {
+        Ok(bytes) => {
+            if let Some(password) = parse_password(&bytes) {
+                return Ok(password);
+            }
+            tracing::warn!(
+                file = %file.display(),
+                "replacing a damaged engine password; no data is lost, but other nodes that read this file \
+                 must be restarted"
+            );
+        }
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+        Err(_) => {}
+    }
+    let mut random = [0; PASSWORD_BYTES];
+    File::open("/dev/urandom")?.read_exact(&mut random)?;
+    let password = config::hex(&random);
+    config::write_private(file, &format!("{password}\n"))?;
+    Ok(password)
+}
+
+/// Whether the engine reports that it is ready.
+async fn is_ready(port: u16) -> bool {
+    let request = async {
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
+        stream.write_all(b"GET /ping HTTP/1.0\r\n\r\n").await?;
+        let mut response = [0; 512];
+        let mut length = 0;
+        while length < response.len() {
+            match stream.read(&mut response[length..]).await? {
+                0 => break,
+                more => length += more,
+            }
+        }
+        std::io::Result::Ok(
+            response[..length].starts_with(b"HTTP/1.") && response[..length].ends_with(b"Ok.\n"),
+        )
+    };
+    tokio::time::timeout(Duration::from_secs(1), request)
+        .await
+        .is_ok_and(|response| response.unwrap_or(false))
+}
+
+fn last_lines(path: &Path) -> String {
+    let text = std::fs::read(path).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let lines: Vec<_> =
+        text.lines().filter(|line| !line.is_empty() && !line.starts_with("Logging ")).collect();
+    lines[lines.len().saturating_sub(3)..].join(" / ")
+}

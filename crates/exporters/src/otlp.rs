@@ -1,0 +1,218 @@
+//! Encodes samples and log records for OTLP. Tags become resource attributes, unless the data carries an
+//! attribute of that name, which then takes their place.
+
+use std::collections::BTreeMap;
+
+use metaflow_actors::store::StoredSeries;
+use metaflow_schema::native_histogram::{Bucket, NativeHistogram};
+use metaflow_schema::{ColumnData, Rows, enums::LogLevel, tables::telemetry::STALE_MARKER_BITS};
+use ring::digest::{SHA256, digest};
+
+use crate::{protobuf::Message, resolve::EncodedSeries, tags::Tag};
+
+pub(super) const TRACE_ID_BYTES: usize = 16;
+pub(super) const SPAN_ID_BYTES: usize = 8;
+const CUMULATIVE: i64 = 2;
+const NO_RECORDED_VALUE: i64 = 1;
+/// OTLP also lists the empty buckets between others. SDKs use 160 by default.
+const BUCKETS_MAX: u32 = 16_384;
+
+pub(super) type Attributes<'a> = BTreeMap<&'a str, &'a str>;
+
+/// The metrics, log records or spans of a request, by resource. All three requests have the same structure.
+#[derive(Debug, Default)]
+pub(super) struct Request {
+    resources: BTreeMap<Message, Message>,
+    pub(super) bytes: usize,
+}
+
+impl Request {
+    pub(super) fn add(&mut self, resource: &Message, item: &Message) {
+        self.bytes += item.0.len();
+        match self.resources.get_mut(resource) {
+            Some(items) => items.bytes(2, &item.0),
+            None => {
+                self.bytes += resource.0.len();
+                self.resources.insert(resource.clone(), Message::build(|items| items.bytes(2, &item.0)));
+            }
+        }
+    }
+
+    pub(super) fn finish(self) -> Message {
+        let mut request = Message::default();
+        for (resource, items) in self.resources {
+            request.nested(1, |out| {
+                out.bytes(1, resource.0);
+                out.bytes(2, items.0);
+            });
+        }
+        request
+    }
+}
+
+/// One row of a block, read by column name. A missing column has default values.
+#[derive(Clone, Copy)]
+pub(super) struct Row<'a>(pub(super) &'a Rows, pub(super) usize);
+
+impl<'a> Row<'a> {
+    pub(super) fn number(self, column: &str) -> i64 {
+        self.0.column(column).map_or(0, |cells| cells.number(self.1))
+    }
+
+    pub(super) fn text(self, column: &str) -> &'a str {
+        if let Some(ColumnData::Text(texts)) = self.0.column(column) { texts.text(self.1) } else { "" }
+    }
+
+    pub(super) fn map(self, column: &str) -> Attributes<'a> {
+        let Some(ColumnData::Map(offsets, parts)) = self.0.column(column) else { return Attributes::new() };
+        offsets.range(self.1).map(|at| (parts[0].text(at), parts[1].text(at))).collect()
+    }
+}
+
+pub(super) fn series(series: &StoredSeries, tags: &[Tag<'_>]) -> EncodedSeries {
+    let own = series.labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let sender = Some(("sender", series.sender.as_str())).filter(|(_, sender)| !sender.is_empty());
+    let mut labels: Attributes<'_> = sender.into_iter().chain(own).collect();
+    EncodedSeries {
+        resource: resource(tags, &mut labels),
+        histogram_labels: Message::build(|out| attributes(out, 1, labels.clone())),
+        labels: Message::build(|out| attributes(out, 7, labels)),
+        metric: Message::build(|out| {
+            out.bytes(1, &series.metric);
+            out.bytes(2, &series.help);
+        }),
+        // Receivers would add the suffix to other counters, which renames them.
+        is_counter: series.metric_type == "counter" && series.metric.ends_with("_total"),
+    }
+}
+
+/// A `Metric` with one data point.
+pub(super) fn sample(series: &EncodedSeries, time_ms: i64, value: f64) -> Message {
+    let point = |out: &mut Message| {
+        out.extend(&series.labels);
+        out.fixed(3, time_ms.cast_unsigned().saturating_mul(1_000_000));
+        out.fixed(4, value.to_bits());
+        if value.to_bits() == STALE_MARKER_BITS {
+            out.varint(8, NO_RECORDED_VALUE);
+        }
+    };
+    let mut metric = series.metric.clone();
+    metric.nested(if series.is_counter { 7 } else { 5 }, |data| {
+        data.nested(1, point);
+        if series.is_counter {
+            data.varint(2, CUMULATIVE);
+            data.varint(3, true.into());
+        }
+    });
+    metric
+}
+
+/// Whether an `ExponentialHistogram` can represent it.
+pub(super) fn is_exponential(it: &NativeHistogram) -> bool {
+    let fits = |buckets: &[Bucket]| {
+        let range = buckets.first().zip(buckets.last());
+        range.is_none_or(|(first, last)| last.0.abs_diff(first.0) < BUCKETS_MAX)
+            && buckets.iter().all(|(_, count)| count.fract() == 0.0)
+    };
+    !it.is_custom() && !it.is_gauge && fits(&it.positive) && fits(&it.negative)
+}
+
+/// A `Metric` with one data point, for a histogram that [`is_exponential`].
+pub(super) fn histogram(series: &EncodedSeries, time_ms: i64, it: &NativeHistogram) -> Message {
+    let point = |out: &mut Message| {
+        out.extend(&series.histogram_labels);
+        out.fixed(3, time_ms.cast_unsigned().saturating_mul(1_000_000));
+        out.fixed(4, it.count as u64);
+        out.fixed(5, it.sum.to_bits());
+        out.zigzag(6, it.schema.into());
+        out.fixed(7, it.zero_count as u64);
+        for (field, buckets) in [(8, &it.positive), (9, &it.negative)] {
+            let Some(&(first, _)) = buckets.first() else { continue };
+            let (mut counts, mut previous) = (Vec::new(), first);
+            for &(index, count) in buckets {
+                counts.extend((1..index.abs_diff(previous)).map(|_| 0));
+                prost::encoding::encode_varint(count as u64, &mut counts);
+                previous = index;
+            }
+            out.nested(field, |side| {
+                // An index names the upper bound in Prometheus, and the lower one in OTLP.
+                side.zigzag(1, i64::from(first) - 1);
+                side.bytes(2, counts);
+            });
+        }
+        out.fixed(14, it.zero_threshold.to_bits());
+    };
+    let mut metric = series.metric.clone();
+    metric.nested(10, |data| {
+        data.nested(1, point);
+        data.varint(2, CUMULATIVE);
+    });
+    metric
+}
+
+/// The `Resource` and the `LogRecord` of a row.
+pub(super) fn log(row: Row<'_>, tags: &[Tag<'_>]) -> (Message, Message) {
+    let mut own = row.map("labels");
+    own.extend(row.map("attributes"));
+    let resource = resource(tags, &mut own);
+    let level = LogLevel::from_number(row.number("level") as u8).filter(|level| *level != LogLevel::Unknown);
+    let record = Message::build(|out| {
+        out.fixed(1, row.number("time").cast_unsigned());
+        out.varint(2, row.number("severity"));
+        out.bytes(3, own.remove("severity_text").unwrap_or_else(|| level.map_or("", LogLevel::name)));
+        out.nested(5, |body| body.bytes(1, row.text("body")));
+        attributes(out, 6, own);
+        out.bytes(9, id(row.text("trace_id"), TRACE_ID_BYTES));
+        out.bytes(10, id(row.text("span_id"), SPAN_ID_BYTES));
+        out.fixed(11, nanos(row.number("observed_time")));
+    });
+    (resource, record)
+}
+
+/// A `Resource` with the tags. Moves attributes with the name of a tag there.
+pub(super) fn resource(tags: &[Tag<'_>], own: &mut Attributes<'_>) -> Message {
+    let pairs = tags.iter().map(|tag| (&*tag.attribute, own.remove(&*tag.attribute).unwrap_or(tag.value)));
+    Message::build(|out| attributes(out, 1, pairs))
+}
+
+/// Appends `KeyValue` fields with string values.
+pub(super) fn attributes<'a>(
+    out: &mut Message,
+    field: u32,
+    all: impl IntoIterator<Item = (&'a str, &'a str)>,
+) {
+    for (key, value) in all {
+        out.nested(field, |pair| {
+            pair.bytes(1, key);
+            pair.nested(2, |any| any.bytes(1, value));
+        });
+    }
+}
+
+pub(super) fn nanos(micros: i64) -> u64 {
+    micros.cast_unsigned().saturating_mul(1_000)
+}
+
+/// A trace or span ID of the required length. One that is not hexadecimal, as in SkyWalking, is hashed.
+pub(super) fn id(text: &str, bytes: usize) -> Vec<u8> {
+    let is_hex = text.len() <= 2 * bytes && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    match u128::from_str_radix(text, 16) {
+        _ if text.is_empty() => Vec::new(),
+        Ok(number) if is_hex => number.to_be_bytes()[TRACE_ID_BYTES - bytes..].to_vec(),
+        _ => digest(&SHA256, text.as_bytes()).as_ref()[..bytes].to_vec(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_id_gets_the_length_that_otlp_requires() {
+        assert_eq!(id("00f067aa0ba902b7", SPAN_ID_BYTES), [0, 0xf0, 0x67, 0xaa, 0x0b, 0xa9, 2, 0xb7]);
+        assert_eq!(id("1ff", TRACE_ID_BYTES), 0x1ff_u128.to_be_bytes());
+        assert!(id("", SPAN_ID_BYTES).is_empty());
+        let hashed = ["a.1.16", "a.1.17", "+1", "100f067aa0ba902b7"].map(|text| id(text, SPAN_ID_BYTES));
+        assert!(hashed.iter().all(|id| id.len() == SPAN_ID_BYTES) && hashed[0] != hashed[1]);
+    }
+}

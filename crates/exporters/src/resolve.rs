@@ -1,0 +1,163 @@
+//! Looks up the names of tags and the labels of series in ClickHouse, and caches them.
+//!
+//! Only ClickHouse has all of them: a node learns resources' names lazily, and a series' row may have passed
+//! through another node or an earlier run. While ClickHouse is down, rows therefore wait in the queue.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use metaflow_actors::runtime::backoff::Backoff;
+use metaflow_actors::store::{Error, Store, StoredSeries};
+use metaflow_actors::writer::BeforeInsert;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    Status,
+    protobuf::Message,
+    tags::{self, Key, Names, Tag, TagIds},
+};
+
+/// IDs per statement, whose text is limited to 256 KiB.
+const IDS_MAX: usize = 4_000;
+/// How long names are cached, and how many.
+const NAMES_TTL: Duration = Duration::from_secs(60);
+const NAMES_MAX: usize = 50_000;
+/// How long a series is cached. Its row changes at most once an hour.
+const SERIES_TTL: Duration = Duration::from_secs(600);
+/// Memory for cached series: about 200,000 typical ones.
+const SERIES_BYTES_MAX: usize = 96 << 20;
+/// How long a sample waits for its series' row, which the writer usually stores within a second.
+const SERIES_TIMEOUT: Duration = Duration::from_secs(30);
+const SERIES_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The fields that all samples of a series share, encoded for one protocol.
+#[derive(Debug, Default)]
+pub(super) struct EncodedSeries {
+    pub(super) labels: Message,
+    /// Only for OTLP, like the fields below.
+    pub(super) resource: Message,
+    pub(super) metric: Message,
+    /// The labels again, under the field number that they have in an exponential histogram.
+    pub(super) histogram_labels: Message,
+    pub(super) is_counter: bool,
+}
+
+pub(super) type EncodeSeries = fn(&StoredSeries, &[Tag<'_>]) -> EncodedSeries;
+
+#[derive(Debug)]
+pub(super) struct CachedSeries {
+    pub(super) encoded: EncodedSeries,
+    /// The time of the latest sample that was sent.
+    pub(super) sent_ms: i64,
+    fetched: Instant,
+}
+
+pub(super) struct Resolver {
+    store: Store,
+    flush_names: BeforeInsert,
+    status: Arc<Status>,
+    pub(super) names: Names,
+    names_since: Instant,
+    pub(super) series: HashMap<u64, CachedSeries>,
+    series_bytes: usize,
+    /// When a lookup last failed. The writer, too, needs time to catch up after an outage.
+    failed: Option<Instant>,
+}
+
+impl Resolver {
+    pub(super) fn new(store: Store, flush_names: BeforeInsert, status: Arc<Status>) -> Self {
+        let (names, series, names_since) = (Names::new(), HashMap::new(), Instant::now());
+        Self { store, flush_names, status, names, names_since, series, series_bytes: 0, failed: None }
+    }
+
+    /// Makes `names` contain these keys. One that is not stored gets an empty name.
+    pub(super) async fn load_names(&mut self, keys: impl IntoIterator<Item = Key>) {
+        if self.names_since.elapsed() >= NAMES_TTL || self.names.len() >= NAMES_MAX {
+            (self.names, self.names_since) = (Names::new(), Instant::now());
+        }
+        let is_missing = |key: &Key| key.1 != 0 && !self.names.contains_key(key);
+        let missing = Vec::from_iter(keys.into_iter().filter(is_missing).collect::<HashSet<_>>());
+        let (store, flush_names) = (self.store.clone(), Arc::clone(&self.flush_names));
+        let found = self.look_up(&missing, async |keys| {
+            flush_names().await.map_err(Error::Unknown)?;
+            store.tag_values(keys).await
+        });
+        let found = found.await;
+        self.names.extend(missing.into_iter().map(|key| (key, Arc::default())));
+        self.names.extend(found.into_iter().map(|(key, value)| (key, Arc::new(value))));
+    }
+
+    /// Makes `series` contain those of these series that are stored in time. Their samples start at the Unix
+    /// second `first`, and were queued at `since`.
+    pub(super) async fn load_series(
+        &mut self,
+        ids: &[u64],
+        first: u32,
+        since: Instant,
+        encode: EncodeSeries,
+    ) {
+        if self.series_bytes >= SERIES_BYTES_MAX {
+            (self.series, self.series_bytes) = (HashMap::new(), 0);
+        }
+        let (store, columns) = (self.store.clone(), tags::columns(""));
+        let columns: Vec<&str> = columns.iter().map(String::as_str).collect();
+        let is_stale = |id: &u64| self.series.get(id).is_none_or(|it| it.fetched.elapsed() >= SERIES_TTL);
+        let mut missing: Vec<u64> = ids.iter().copied().filter(is_stale).collect();
+        while !missing.is_empty() {
+            let found = self.look_up(&missing, async |ids| store.series(ids, first, &columns).await).await;
+            let tag_ids = |series: &StoredSeries| TagIds::new(series.ids.iter().copied());
+            self.load_names(found.iter().flat_map(|series| tag_ids(series).keys())).await;
+            for series in found {
+                self.cache(series.id, encode(&series, &tag_ids(&series).resolve(&self.names)));
+            }
+            missing.retain(|id| !self.series.contains_key(id));
+            if missing.is_empty() || self.failed.map_or(since, |it| it.max(since)).elapsed() >= SERIES_TIMEOUT
+            {
+                break;
+            }
+            sleep(SERIES_RETRY_INTERVAL).await;
+        }
+    }
+
+    fn cache(&mut self, id: u64, encoded: EncodedSeries) {
+        let bytes = |it: &EncodedSeries| {
+            let parts =
+                [&it.labels, &it.resource, &it.metric, &it.histogram_labels].map(|part| part.0.capacity());
+            size_of::<CachedSeries>() + parts.iter().sum::<usize>()
+        };
+        let before = self.series.remove(&id);
+        self.series_bytes += bytes(&encoded);
+        self.series_bytes -= before.as_ref().map_or(0, |it| bytes(&it.encoded));
+        let sent_ms = before.map_or(0, |it| it.sent_ms);
+        self.series.insert(id, CachedSeries { encoded, sent_ms, fetched: Instant::now() });
+    }
+
+    /// Runs a lookup for all IDs, in as many statements and attempts as it takes.
+    async fn look_up<I, T>(
+        &mut self,
+        mut ids: &[I],
+        query: impl AsyncFn(&[I]) -> Result<Vec<T>, Error>,
+    ) -> Vec<T> {
+        let (mut found, mut count, mut backoff) = (Vec::new(), IDS_MAX, Backoff::default());
+        while !ids.is_empty() {
+            let (some, rest) = ids.split_at(count.min(ids.len()));
+            match query(some).await {
+                Ok(more) => {
+                    found.extend(more);
+                    ids = rest;
+                    self.status.finish(0);
+                }
+                Err(Error::TooLarge(_)) if some.len() > 1 => count = some.len() / 2,
+                Err(error) => {
+                    self.status.retry(&format!("failed to look up tags: {error}"));
+                    sleep(backoff.next_delay()).await;
+                    self.failed = Some(Instant::now());
+                }
+            }
+        }
+        found
+    }
+}

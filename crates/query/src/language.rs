@@ -1,0 +1,32 @@
+//! What PromQL, LogQL and TraceQL share: tokens, label matchers, request parameters and the backend.
+
+mod backend;
+pub mod duration;
+mod labels;
+mod parameters;
+mod scanner;
+pub mod tags;
+
+pub use backend::{Backend, Each, SampleRow, text, unexpected_row};
+pub use labels::{Labels, Matcher, NAME, Pattern, anchored};
+pub use parameters::{Parameters, unescape_name};
+pub use scanner::{DEPTH_MAX, Scanner};
+
+/// Times are limited to three million years around 1970, so that adding durations cannot overflow.
+pub const TIME_MS_MAX: i64 = 100_000_000_000_000_000;
+
+/// Why a query failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The query or a parameter is malformed.
+    #[error("{0}")]
+    Invalid(String),
+    /// The query is valid, but not for this data.
+    #[error("{0}")]
+    Execution(String),
+    #[error("{0}; select fewer series, narrow the time range or increase the step")]
+    TooLarge(String),
+    /// The source failed or canceled the query. It keeps the reason.
+    #[error("the query was interrupted")]
+    Interrupted,
+}

@@ -1,0 +1,216 @@
+//! Label sets, and the matchers that select them.
+
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use regex_lite::{Regex, RegexBuilder};
+use serde::{Serialize, Serializer};
+
+/// The label that holds the metric name.
+pub const NAME: &str = "__name__";
+
+/// Maximum size of a compiled regular expression. Matching takes time in proportion to it.
+const REGEX_BYTES_MAX: usize = 256 << 10;
+
+/// Label names and values, sorted by name. An empty value is the same as no label.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct Labels {
+    /// All names and values. One string takes a third of the memory of one per name and value.
+    text: Box<str>,
+    /// The length of each name and value.
+    lengths: Box<[(usize, usize)]>,
+}
+
+/// A condition on one label.
+#[derive(Debug, Clone)]
+pub struct Matcher {
+    pub name: String,
+    /// The value or regular expression as written.
+    pub text: String,
+    pub pattern: Pattern,
+    pub is_negated: bool,
+}
+
+#[derive(Debug, Clone)]
+pub enum Pattern {
+    Equal,
+    /// A regular expression that only lists values, as multi-value dashboard variables do.
+    OneOf(BTreeSet<String>),
+    Regex(Regex),
+}
+
+impl Labels {
+    /// The label's value, which is empty if there is no such label.
+    pub fn get(&self, name: &str) -> &str {
+        self.iter().find(|(own, _)| *own == name).map_or("", |(_, value)| value)
+    }
+
+    pub fn set(&mut self, name: &str, value: &str) {
+        if self.get(name) != value {
+            let before = self.iter().take_while(|(own, _)| *own < name);
+            let after = self.iter().skip_while(|(own, _)| *own <= name);
+            *self = Self::from_sorted(before.chain([(name, value)]).chain(after));
+        }
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.lengths.iter().scan(&*self.text, |rest, (name, value)| {
+            let (pair, after) = rest.split_at(name + value);
+            *rest = after;
+            Some(pair.split_at(*name))
+        })
+    }
+
+    /// The labels whose names satisfy `keep`.
+    pub fn filtered(&self, keep: impl Fn(&str) -> bool) -> Self {
+        Self::from_sorted(self.iter().filter(|(name, _)| keep(name)))
+    }
+
+    /// The approximate heap size, including the allocator's overhead.
+    pub fn bytes(&self) -> usize {
+        32 + self.text.len() + size_of_val(&*self.lengths)
+    }
+
+    fn from_sorted<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+        let (mut text, mut lengths) = (String::new(), vec![]);
+        for (name, value) in pairs.filter(|(_, value)| !value.is_empty()) {
+            text.extend([name, value]);
+            lengths.push((name.len(), value.len()));
+        }
+        Self { text: text.into(), lengths: lengths.into() }
+    }
+}
+
+/// The last value of a name wins.
+impl<'a> FromIterator<(&'a str, &'a str)> for Labels {
+    fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(pairs: I) -> Self {
+        let mut sorted = BTreeMap::new();
+        sorted.extend(pairs);
+        Self::from_sorted(sorted.into_iter())
+    }
+}
+
+impl Ord for Labels {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.iter().cmp(other.iter())
+    }
+}
+
+impl PartialOrd for Labels {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl fmt::Display for Labels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pairs: Vec<_> = self.iter().map(|(name, value)| format!("{name}={value:?}")).collect();
+        write!(f, "{{{}}}", pairs.join(", "))
+    }
+}
+
+impl Serialize for Labels {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.iter())
+    }
+}
+
+impl Matcher {
+    /// `operator` is one of `=`, `!=`, `=~` and `!~`. Fails on an invalid regular expression.
+    pub fn new(name: String, operator: &str, text: String) -> Result<Self, String> {
+        let matcher =
+            if operator.ends_with('~') { Self::regex(name, text)? } else { Self::equal(name, text) };
+        Ok(Self { is_negated: operator.starts_with('!'), ..matcher })
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The only value that it accepts, if it is an equality.
+    pub fn value(&self) -> Option<&str> {
+        (matches!(self.pattern, Pattern::Equal) && !self.is_negated).then_some(&self.text)
+    }
+
+    pub fn matches(&self, labels: &Labels) -> bool {
+        self.accepts(labels.get(&self.name))
+    }
+
+    pub fn equal(name: String, text: String) -> Self {
+        Self { name, text, pattern: Pattern::Equal, is_negated: false }
+    }
+
+    pub fn regex(name: String, text: String) -> Result<Self, String> {
+        let pattern = match alternatives(&text) {
+            Some(values) => Pattern::OneOf(values),
+            None => Pattern::Regex(anchored(&text)?),
+        };
+        Ok(Self { name, text, pattern, is_negated: false })
+    }
+
+    pub fn accepts(&self, value: &str) -> bool {
+        let is_match = match &self.pattern {
+            Pattern::Equal => self.text == value,
+            Pattern::OneOf(values) => values.contains(value),
+            Pattern::Regex(_) if self.text == ".*" => true,
+            Pattern::Regex(_) if self.text == ".+" => !value.is_empty(),
+            Pattern::Regex(regex) => regex.is_match(value),
+        };
+        is_match != self.is_negated
+    }
+}
+
+/// Compiles a regular expression that must match a whole value, in which `.` also matches a line break.
+pub fn anchored(pattern: &str) -> Result<Regex, String> {
+    let compile = |pattern: &str| RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
+    // On its own first, or `a)|(b` would escape the anchors.
+    compile(pattern)
+        .and_then(|_| compile(&format!("^(?s:{pattern})$")))
+        .map_err(|error| format!("invalid regular expression: {error}"))
+}
+
+/// The values of a pattern such as `a|b\.c` or `(a|b)`. `None` if it uses any other syntax.
+fn alternatives(pattern: &str) -> Option<BTreeSet<String>> {
+    let inner = pattern.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')).unwrap_or(pattern);
+    let (mut values, mut value, mut letters) = (BTreeSet::new(), String::new(), inner.chars());
+    while let Some(letter) = letters.next() {
+        match letter {
+            '|' => drop(values.insert(std::mem::take(&mut value))),
+            '\\' => value.push(letters.next().filter(char::is_ascii_punctuation)?),
+            '.' | '*' | '+' | '?' | '(' | ')' | '[' | ']' | '{' | '}' | '^' | '$' => return None,
+            _ => value.push(letter),
+        }
+    }
+    values.insert(value);
+    Some(values)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_whole_values() {
+        for (pattern, value, expected) in [
+            ("a|b", "b", true),
+            ("a|b", "ab", false),
+            (r"(a\.b|)", "", true),
+            (r"(a\.b|)", "axb", false),
+            ("(a)|(b)", "b", true),
+            ("a.|b", "a\n", true),
+            ("a.|b", "xb", false),
+            (r"\d+", "12", true),
+            ("(?i)ab", "AB", true),
+            (".+", "", false),
+        ] {
+            let matcher = Matcher::regex(String::new(), pattern.to_owned()).unwrap();
+            assert_eq!(matcher.accepts(value), expected, "{pattern} {value:?}");
+        }
+        for pattern in ["a)|(b", r"(a\)", "((a{100}){100}){100}"] {
+            assert!(Matcher::regex(String::new(), pattern.to_owned()).is_err(), "{pattern}");
+        }
+    }
+}

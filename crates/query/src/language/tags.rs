@@ -1,0 +1,102 @@
+//! The labels that AutoTagging provides, and conditions that push matchers down.
+
+use crate::selection::{Expr, Operator, Predicate};
+
+use super::{Error, Matcher, Pattern};
+
+/// Tags that are labels of the same name.
+const TAGS: [&str; 16] = [
+    "auto_instance",
+    "az",
+    "chost",
+    "container",
+    "host",
+    "hypervisor",
+    "pod",
+    "pod_cluster",
+    "pod_group",
+    "pod_node",
+    "pod_ns",
+    "pod_service",
+    "process",
+    "region",
+    "subnet",
+    "vpc",
+];
+/// The label of the `auto_service` tag.
+const SERVICE: &str = "service";
+/// Prefixes of custom tags.
+const PREFIXES: [&str; 4] = ["tag.", "cloud.tag.", "k8s.label.", "k8s.annotation."];
+
+/// Maximum number of labels that are read as separate columns. Each may cost a dictionary lookup.
+const COLUMNS_MAX: usize = 32;
+
+/// The labels of all tags that are not custom.
+pub fn labels() -> impl Iterator<Item = &'static str> {
+    TAGS.into_iter().chain([SERVICE])
+}
+
+/// The tag that provides a label.
+pub fn of(label: &str) -> Option<&str> {
+    let is_custom = PREFIXES.iter().any(|prefix| label.strip_prefix(prefix).is_some_and(|it| !it.is_empty()));
+    if label == SERVICE {
+        Some("auto_service")
+    } else {
+        (is_custom || TAGS.contains(&label)).then_some(label)
+    }
+}
+
+/// Fails if a query needs too many columns for its labels.
+pub fn check_count(columns: usize) -> Result<(), Error> {
+    if columns > COLUMNS_MAX {
+        return Err(Error::Invalid(format!("the query names more than {COLUMNS_MAX} tags or labels")));
+    }
+    Ok(())
+}
+
+/// A condition on `value` that holds for every value that `matcher` accepts, if there is a useful one.
+///
+/// Regular expressions stay out of ClickHouse, whose dialect differs. Negations do too, because comparisons
+/// of tags are looser than those of labels: a resource also equals its name without a disambiguating suffix.
+pub fn narrow(matcher: &Matcher, value: Expr) -> Option<Predicate> {
+    match &matcher.pattern {
+        _ if matcher.accepts("") => None,
+        _ if matcher.is_negated => Some(Predicate::Exists(value)),
+        Pattern::Equal => Some(value.equals(&matcher.text)),
+        Pattern::OneOf(values) => Some(value.is_in(values)),
+        Pattern::Regex(_) => Some(match prefix(&matcher.text) {
+            "" => Predicate::Exists(value),
+            prefix => value.compare(Operator::Like, format!("{prefix}%")),
+        }),
+    }
+}
+
+/// A string that every match of a regular expression starts with.
+fn prefix(pattern: &str) -> &str {
+    /// Longer prefixes are no more selective.
+    const BYTES_MAX: usize = 100;
+    let rest = pattern.trim_start_matches(|it: char| it.is_ascii_alphanumeric() || "_-:/".contains(it));
+    let length = (pattern.len() - rest.len()).saturating_sub(rest.starts_with(['?', '*', '{']).into());
+    // A quantifier after a flag group, as in `ab(?i)*`, also repeats the last character.
+    if pattern.contains('|') || rest.starts_with("(?") { "" } else { &pattern[..length.min(BYTES_MAX)] }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_is_part_of_every_match() {
+        for (pattern, expected) in [
+            ("node_.*", "node_"),
+            ("https?://.+", "http"),
+            ("ab{0}c", "a"),
+            ("ab+", "ab"),
+            ("web-.*|db", ""),
+            ("(?i)web.*", ""),
+            ("ä.*", ""),
+        ] {
+            assert_eq!(prefix(pattern), expected, "{pattern}");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The Tempo HTTP API under `/tempo`. `metaflow_traceql` implements searches, and they run like PromQL.
+//!
+//! Grafana takes any status but 200 for a failure, so partial results are marked in their body and a header.
+
+use axum::{
+    Router,
+    extract::{Path, Query, RawQuery, State},
+    http::{HeaderMap, StatusCode, header},
+    response::{IntoResponse as _, Response},
+    routing::get,
+};
+use metaflow_actors::querier::trace::{Seed, TimeSpan, Trace};
+use metaflow_query::language::{Error, Parameters};
+use metaflow_traceql::{
+    api::{Request, time_range},
+    ids::{self, Location},
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    otlp::{self, TraceResponse, Traces},
+    prometheus::{Blocking, evaluate, json, refused_as_text},
+};
+use crate::api::http::{Services, api, v1::trace};
+use crate::clock;
+
+const TRUNCATED: &str = "the trace exceeds the limits of trace assembly";
+
+pub(crate) fn routes() -> Router<Services> {
+    Router::new()
+        .route("/tempo/api/echo", get(async || "echo"))
+        .route("/tempo/api/{*endpoint}", get(serve))
+        .route("/api/traces/{id}", get(by_trace_id))
+}
+
+async fn serve(
+    State(services): State<Services>,
+    Path(endpoint): Path<String>,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+) -> Response {
+    let parameters = Parameters::parse(b"", &query.unwrap_or_default());
+    let unversioned = endpoint.strip_prefix("v2/");
+    if let Some(id) = unversioned.unwrap_or(&endpoint).strip_prefix("traces/") {
+        return by_id(&services, id.to_owned(), parameters, unversioned.is_some(), &headers).await;
+    }
+    let work = move |backend: &Blocking| {
+        Request { parameters: &parameters, backend, now_seconds: clock::seconds() }.handle(&endpoint)
+    };
+    match api::with_querier_or(&services, refused_as_text, |it| evaluate(&services, it, None, work)).await {
+        Ok((result, partial)) => {
+            api::name_missing_regions(json(StatusCode::OK, result.into_body(partial.is_some())), partial)
+        }
+        Err(response) => response,
+    }
+}
+
+async fn by_id(
+    services: &Services,
+    id: String,
+    parameters: Parameters,
+    is_v2: bool,
+    headers: &HeaderMap,
+) -> Response {
+    let work = move |backend: &Blocking| Some(find(backend, &id, &parameters));
+    let found = api::with_querier_or(services, refused_as_text, |it| evaluate(services, it, None, work));
+    let (found, partial) = match found.await {
+        Ok(found) => found,
+        Err(response) => return response,
+    };
+    let missing = partial.as_ref().map(|partial| partial.message.clone());
+    let Some((traces, is_truncated)) = found else {
+        let text = ["trace not found".to_owned()].into_iter().chain(missing).collect::<Vec<_>>().join("; ");
+        return (StatusCode::NOT_FOUND, text).into_response();
+    };
+    if !is_v2 {
+        return api::mark_partial(encode(headers, &traces), partial);
+    }
+    let response = TraceResponse::new(traces, missing.or_else(|| is_truncated.then(|| TRUNCATED.to_owned())));
+    api::name_missing_regions(encode(headers, &response), partial)
+}
+
+/// The trace, and whether it is truncated.
+fn find(backend: &Blocking, id: &str, parameters: &Parameters) -> Result<Option<(Traces, bool)>, Error> {
+    let Some(Location { seed, first, last }) = ids::locate(backend, id, time_range(parameters)?)? else {
+        return Ok(None);
+    };
+    let trace = assemble(backend, &seed, TimeSpan { from: first, to: last })?;
+    let id = ids::parse(id).filter(|_| !trace.spans.is_empty());
+    Ok(id.map(|id| (Traces::new(id, &trace), trace.truncated)))
+}
+
+fn assemble(backend: &Blocking, seed: &str, span: TimeSpan) -> Result<Trace, Error> {
+    backend.call(async |querier| querier.trace(&Seed::parse(seed)?, span, clock::seconds()).await)
+}
+
+impl metaflow_traceql::Backend for Blocking {
+    fn assemble(&self, row_id: &str) -> Result<Vec<(String, Option<usize>)>, Error> {
+        // A row ID has its own time.
+        let spans = assemble(self, row_id, TimeSpan { from: 0, to: 0 })?.spans;
+        Ok(spans.iter().map(|span| (span.row.id().to_string(), span.parent.map(|(at, _)| at))).collect())
+    }
+}
+
+#[derive(Debug, Deserialize)]
+struct Range {
+    start: Option<u64>,
+    end: Option<u64>,
+}
+
+/// Returns a trace in the format that the client accepts. Grafana's data source requests protobuf.
+async fn by_trace_id(
+    State(services): State<Services>,
+    Path(id): Path<String>,
+    Query(Range { start, end }): Query<Range>,
+    headers: HeaderMap,
+) -> Response {
+    let ((seed, trace), partial) = match trace::find(&services, &id, start, end).await {
+        Ok(found) => found,
+        Err(response) => return response,
+    };
+    if trace.spans.is_empty() {
+        let advice = partial.as_ref().map_or("set start and end in Unix seconds", |partial| &partial.message);
+        let text = format!("no trace {id} found in that time range; {advice}");
+        return api::failure(StatusCode::NOT_FOUND, "NOT_FOUND", &text);
+    }
+    let traces = Traces::new(otlp::trace_id(&seed), &trace);
+    api::mark_partial(encode(&headers, &traces), partial)
+}
+
+/// Responds with protobuf or JSON.
+fn encode(headers: &HeaderMap, message: &(impl prost::Message + Serialize)) -> Response {
+    match accepts_protobuf(headers) {
+        true => ([(header::CONTENT_TYPE, otlp::PROTOBUF)], message.encode_to_vec()).into_response(),
+        false => api::json(StatusCode::OK, message),
+    }
+}
+
+/// Whether `Accept` lists protobuf, and not after JSON.
+fn accepts_protobuf(headers: &HeaderMap) -> bool {
+    let named = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let mut types = named.flat_map(|value| value.split(',')).map(|value| {
+        let name = value.split(';').next().unwrap_or_default();
+        name.trim().to_ascii_lowercase()
+    });
+    types
+        .find(|name| name == otlp::PROTOBUF || name == "application/json")
+        .is_some_and(|name| name == otlp::PROTOBUF)
+}

@@ -1,0 +1,15 @@
+//! MetaFlow's own endpoints under `/v1`, whose types are in `metaflow_api`.
+
+pub(crate) mod admin;
+pub(crate) mod alerts;
+pub(crate) mod cluster;
+pub(crate) mod diagnosis;
+pub(crate) mod fleet;
+pub(crate) mod inspect;
+pub(crate) mod member;
+pub(crate) mod observe;
+pub(crate) mod overview;
+pub(crate) mod profile;
+pub(crate) mod tags;
+pub(crate) mod top;
+pub(crate) mod trace;

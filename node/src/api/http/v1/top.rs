@@ -1,0 +1,40 @@
+//! The endpoint behind `metaflow top`: recent statistics of the active services.
+
+use axum::{
+    Router,
+    extract::{Query, State, rejection::QueryRejection},
+    http::StatusCode,
+    response::Response,
+    routing::get,
+};
+use metaflow_api::endpoints as v1;
+use metaflow_api::query::{TopRequest, TopResponse};
+
+use crate::api::http::{Services, api};
+use crate::clock;
+
+pub(crate) fn routes() -> Router<Services> {
+    Router::new().route(v1::TOP.path, get(top))
+}
+
+async fn top(
+    State(services): State<Services>,
+    request: Result<Query<TopRequest>, QueryRejection>,
+) -> Response {
+    let seconds = match request {
+        Ok(Query(TopRequest { seconds })) if (1..=TopRequest::SECONDS_MAX).contains(&seconds) => seconds,
+        _ => {
+            services.metrics.refused_request();
+            let text =
+                format!("the parameter seconds must be an integer from 1 to {}", TopRequest::SECONDS_MAX);
+            return api::failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", &text);
+        }
+    };
+    let top = api::with_querier(&services, |querier| async move {
+        Box::pin(querier.top(seconds, clock::seconds())).await
+    });
+    match top.await {
+        Ok((services, partial)) => api::json(StatusCode::OK, &TopResponse { seconds, services, partial }),
+        Err(response) => response,
+    }
+}
