@@ -8,9 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Tls, port_of};
 
-/// Default address of a Consul agent on the local host.
-pub const LOCAL_CONSUL: &str = "127.0.0.1:8500";
-
 const ENV_ALLOWLIST: [&str; 8] =
     ["APP_ENV", "ENV", "ENVIRONMENT", "LOG_LEVEL", "NODE_ENV", "OTEL_SERVICE_NAME", "STAGE", "VERSION"];
 
@@ -35,7 +32,6 @@ pub struct Sources {
     /// `eu-central-1`.
     pub aws_regions: Vec<String>,
     /// Consul servers or agents, each as `host:port`. Append e.g. `/dc2` to query another datacenter.
-    /// [`LOCAL_CONSUL`] is only queried if Consul is running there.
     pub consul: Vec<String>,
     /// File with the Consul token, if one is required.
     pub consul_token_file: Option<PathBuf>,
@@ -98,7 +94,7 @@ impl Default for Sources {
             cluster_name: "kubernetes".to_owned(),
             files: Vec::new(),
             aws_regions: Vec::new(),
-            consul: vec![LOCAL_CONSUL.to_owned()],
+            consul: Vec::new(),
             consul_token_file: None,
             zookeeper: Vec::new(),
             zookeeper_login_file: None,

@@ -28,7 +28,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
-pub use discovery::{LOCAL_CONSUL, Registry, Sources};
+pub use discovery::{Registry, Sources};
 pub use ebpf::{Ebpf, Enabled};
 pub use floor::Refused;
 pub use intake::{FileFormat, LogFiles, Logs, Metrics, Receivers};

@@ -4,8 +4,6 @@
 use std::{
     collections::BTreeMap,
     convert::Infallible,
-    fs::File,
-    io::{BufRead as _, BufReader},
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
@@ -25,8 +23,8 @@ const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(60);
 /// services change.
 const REFRESH_PAUSE_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(60);
-/// Number of services fetched concurrently.
-const MAX_CONCURRENT_REQUESTS: usize = 8;
+/// Number of services fetched concurrently. Each may buffer a response of the maximum size.
+const MAX_CONCURRENT_REQUESTS: usize = 4;
 /// Consul's own service, which is present in every catalog.
 const CONSUL_SERVICE: &str = "consul";
 const NO_PERMISSION: &str =
@@ -79,31 +77,6 @@ struct Proxy {
     /// Set if the instance is a sidecar proxy.
     #[serde(default)]
     destination_service_name: String,
-}
-
-/// Whether Consul is listening on this host at [`config::LOCAL_CONSUL`]. Does not connect to find out:
-/// another program might own the port, and a failed connection would show up as an error in the host's own
-/// metrics.
-pub(super) fn is_on_this_host() -> bool {
-    let is_served = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].into_iter().any(|table| {
-        // Listening sockets come first, and the rest of the table can be huge.
-        let lines = File::open(table).into_iter().flat_map(|table| BufReader::new(table).lines());
-        let mut sockets = lines.map_while(Result::ok).skip(1).take_while(|socket| socket.contains(" 0A "));
-        sockets.any(|socket| is_consul_port(&socket))
-    });
-    let is_consul = |name: String| name.trim_end() == "consul";
-    // Unlike some other files in /proc/PID, `comm` takes no lock with which a process could block the reader.
-    let mut processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    is_served
-        && processes.any(|process| std::fs::read_to_string(process.path().join("comm")).is_ok_and(is_consul))
-}
-
-/// Checks a line of `/proc/net/tcp`, where address and port are hexadecimal: `0: 0100007F:2134`.
-fn is_consul_port(socket: &str) -> bool {
-    let place = socket.split_whitespace().nth(1).and_then(|place| place.split_once(':'));
-    place.is_some_and(|(address, port)| {
-        port == "2134" && (address == "0100007F" || address.bytes().all(|digit| digit == b'0'))
-    })
 }
 
 /// Connects to Consul. `setting` lists servers or agents of one cluster as `host:port,host:port`, optionally

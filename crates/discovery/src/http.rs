@@ -9,7 +9,12 @@ use reqwest::{Client, RequestBuilder, StatusCode, header::HeaderMap};
 use serde::de::DeserializeOwned;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// For AWS, whose pages of 1,000 machines are the largest responses.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// Enough for one service with 10,000 instances in Consul, which has no pages.
+const REGISTRY_BYTES_MAX: usize = 16 << 20;
+/// A value of four bytes takes about 60 once it is decoded, so the size alone does not bound the memory.
+const REGISTRY_VALUES_MAX: usize = 500_000;
 
 /// The interchangeable servers of one registry.
 pub(super) struct Servers {
@@ -64,7 +69,7 @@ impl Servers {
         };
         let mut failed = None;
         for server in &self.servers {
-            match read(request(&client, server)).await.and_then(parse) {
+            match read_up_to(request(&client, server), REGISTRY_BYTES_MAX).await.and_then(parse) {
                 Ok(response) => return Ok(response),
                 Err(error) => failed = Some(error.context(format!("failed to query {server}"))),
             }
@@ -77,6 +82,9 @@ fn parse<T: DeserializeOwned>(response: BufferedResponse) -> anyhow::Result<(Hea
     let BufferedResponse { status, headers, body } = response;
     let start = || String::from_utf8_lossy(&body[..body.len().min(200)]).trim().to_owned();
     ensure!(status.is_success(), "server returned {status}: {}", start());
+    // Every value follows one of these bytes. Counting those inside strings too errs on the safe side.
+    let values = body.iter().filter(|byte| b",[{".contains(byte)).count();
+    ensure!(values <= REGISTRY_VALUES_MAX, "the response has more than {REGISTRY_VALUES_MAX} values");
     let response = serde_json::from_slice(&body);
     Ok((headers, response.with_context(|| format!("unexpected response: {}", start()))?))
 }
@@ -89,11 +97,15 @@ pub(super) struct BufferedResponse {
 
 /// Sends a request and reads the response, up to a size limit. A request without a timeout gets the default.
 pub(super) async fn read(request: RequestBuilder) -> anyhow::Result<BufferedResponse> {
+    read_up_to(request, RESPONSE_BYTES_MAX).await
+}
+
+async fn read_up_to(request: RequestBuilder, bytes_max: usize) -> anyhow::Result<BufferedResponse> {
     let (client, request) = request.build_split();
     let mut request = request.map_err(http::Error::from)?;
     request.timeout_mut().get_or_insert(RESPONSE_TIMEOUT);
     let mut response = client.execute(request).await.map_err(http::Error::from)?;
-    let body = http::read_body(&mut response, RESPONSE_BYTES_MAX).await?;
+    let body = http::read_body(&mut response, bytes_max).await?;
     Ok(BufferedResponse { status: response.status(), headers: std::mem::take(response.headers_mut()), body })
 }
 

@@ -47,8 +47,6 @@ use metaflow_agent_config as config;
 
 /// How long the first connection to a node waits for providers to respond, so that its Hello can list them.
 const INITIAL_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often to check for a local Consul, which may start after the agent.
-const CONSUL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Exponential backoff bounds for finding or querying a failing provider.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -138,7 +136,7 @@ impl DiscoveryProviders {
         if let Some(hypervisor) = hypervisor {
             later.spawn(search.clone().wait_for_machines(hypervisor));
         }
-        search.find_registries(config, &mut searches, &mut later);
+        search.find_registries(config, &mut searches);
         Self { found, metrics, searches, _later: later }
     }
 
@@ -185,20 +183,13 @@ struct Search {
 }
 
 impl Search {
-    fn find_registries(self, config: &config::Sources, searches: &mut JoinSet<()>, later: &mut JoinSet<()>) {
+    fn find_registries(self, config: &config::Sources, searches: &mut JoinSet<()>) {
         let config = Arc::new(config.clone());
         let start = || (self.clone(), Arc::clone(&config));
         for setting in config.consul.clone() {
             let (search, config) = start();
-            let may_be_missing = setting == config::LOCAL_CONSUL && !consul::is_on_this_host();
-            let tasks = if may_be_missing { &mut *later } else { &mut *searches };
-            tasks.spawn(async move {
-                while may_be_missing && !consul::is_on_this_host() {
-                    tokio::time::sleep(CONSUL_CHECK_INTERVAL).await;
-                }
-                let what = format!("consul {setting}");
-                search.run(what, async move || consul::find(&setting, &config).await).await;
-            });
+            let what = format!("consul {setting}");
+            searches.spawn(search.run(what, async move || consul::find(&setting, &config).await));
         }
         for setting in config.nacos.clone() {
             let (search, config) = start();

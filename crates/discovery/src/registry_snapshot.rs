@@ -18,6 +18,11 @@ const INSTANCES_MAX: usize = 100_000;
 /// Nodes accept at most this many addresses per resource. Further instances go into another resource with the
 /// same name.
 const ADDRESSES_MAX: usize = 250;
+/// Memory for all attributes of a registry, and for those of one service, which its resources repeat.
+const ATTRIBUTE_BYTES_MAX: usize = 32 << 20;
+const SERVICE_ATTRIBUTE_BYTES_MAX: usize = 128 << 10;
+/// The memory that an attribute takes beyond its text, which is mostly the set of its values.
+const ATTRIBUTE_OVERHEAD_BYTES: usize = 400;
 /// IP protocol number of TCP.
 const TCP: u32 = 6;
 
@@ -43,6 +48,8 @@ pub(super) struct RegistrySnapshot {
     on_named_hosts: BTreeSet<(String, String, u16)>,
     instances: usize,
     dropped: usize,
+    attribute_bytes: usize,
+    dropped_attributes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -50,6 +57,7 @@ struct Service {
     instances: BTreeSet<SocketAddr>,
     /// Each attribute has a set of values, because instances may differ.
     attributes: BTreeMap<String, BTreeSet<String>>,
+    attribute_bytes: usize,
 }
 
 impl RegistrySnapshot {
@@ -84,9 +92,21 @@ impl RegistrySnapshot {
 
     /// Adds an attribute reported by an instance.
     pub(super) fn add_attribute(&mut self, service: &str, name: &str, value: &str) {
-        if let Some(service) = self.services.get_mut(service) {
-            service.attributes.entry(name.to_owned()).or_default().insert(value.to_owned());
+        let Some(service) = self.services.get_mut(service) else { return };
+        let bytes = match service.attributes.get(name) {
+            Some(values) if values.contains(value) => return,
+            Some(_) => value.len() + 2 * size_of::<String>(),
+            None => name.len() + value.len() + ATTRIBUTE_OVERHEAD_BYTES,
+        };
+        if self.attribute_bytes + bytes > ATTRIBUTE_BYTES_MAX
+            || service.attribute_bytes + bytes > SERVICE_ATTRIBUTE_BYTES_MAX
+        {
+            self.dropped_attributes += 1;
+            return;
         }
+        self.attribute_bytes += bytes;
+        service.attribute_bytes += bytes;
+        service.attributes.entry(name.to_owned()).or_default().insert(value.to_owned());
     }
 
     /// Adds a Dubbo provider from the percent-encoded URL that it registers per interface:
@@ -112,12 +132,15 @@ impl RegistrySnapshot {
         if self.dropped > 0 {
             report.fail(&format!("more than {INSTANCES_MAX} instances: {} were dropped", self.dropped));
         }
+        if self.dropped_attributes > 0 {
+            report.fail(&format!("too many tags and metadata: {} were dropped", self.dropped_attributes));
+        }
         report.snapshot(self.resources(source)).await
     }
 
     pub(super) fn resources(self, source: &str) -> Vec<Resource> {
         let mut resources = Vec::new();
-        for (name, Service { instances, attributes }) in self.services {
+        for (name, Service { instances, attributes, attribute_bytes: _ }) in self.services {
             let join = |values: BTreeSet<String>| values.into_iter().collect::<Vec<_>>().join(", ");
             let attributes: HashMap<_, _> =
                 attributes.into_iter().map(|(name, values)| (name, join(values))).collect();
@@ -160,6 +183,19 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
+
+    #[test]
+    fn a_service_with_endless_tags_leaves_room_for_those_of_others() {
+        let mut registered = RegistrySnapshot::default();
+        registered.add("flood", "10.0.0.7", 80);
+        registered.add("web", "10.0.0.8", 80);
+        (0..40_000).for_each(|tag| registered.add_attribute("flood", "tags", &format!("{tag:1000}")));
+        registered.add_attribute("web", "tags", "v1");
+        assert!(registered.dropped_attributes > 0);
+        let resources = registered.resources("consul");
+        assert!(resources[0].attributes["tags"].len() <= SERVICE_ATTRIBUTE_BYTES_MAX);
+        assert_eq!(resources[1].attributes["tags"], "v1");
+    }
 
     #[test]
     fn instances_become_service_addresses() {

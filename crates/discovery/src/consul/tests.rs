@@ -81,15 +81,17 @@ async fn services_are_read_with_a_token_and_reported_on_change() {
     assert!(error.contains("403"), "{error}");
 }
 
+/// Any local user can listen on Consul's port.
 #[test]
-fn local_consul_is_detected_by_its_listening_socket() {
-    let check = |place: &str, expected| {
-        let socket = format!("   3: {place} 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 77");
-        assert_eq!(is_consul_port(&socket), expected, "{place}");
-    };
-    check("0100007F:2134", true);
-    check("00000000:2134", true);
-    check("00000000000000000000000000000000:2134", true);
-    check("0100007F:2135", false);
-    check("0500000A:2134", false);
+fn no_consul_is_queried_by_default() {
+    assert!(config::Sources::default().consul.is_empty());
+}
+
+#[tokio::test]
+async fn a_response_of_many_tiny_values_is_refused_before_it_is_decoded() {
+    let tags = r#""a","#.repeat(1 << 20);
+    let response = format!(r#"[{{"Datacenter":"dc1","ServicePort":1,"ServiceTags":[{tags}"a"]}}]"#);
+    let (address, _serving) = serve_strings(move |_, _| Ok(response.clone())).await;
+    let error = format!("{:#}", find(&address, &config::Sources::default()).await.err().unwrap());
+    assert!(error.contains("more than 500000 values"), "{error}");
 }
