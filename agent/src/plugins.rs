@@ -223,6 +223,23 @@ mod tests {
     }
 
     #[test]
+    fn only_bundled_protocols_run_without_the_hosts_consent() {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../plugins/modules");
+        let sum = |name| checksum(&fs::read(directory.join(format!("{name}.wasm"))).unwrap());
+        let names = ["example", "brpc", "openwire", "sofarpc", "someip", "tars", "zmtp"];
+        let modules = names.map(|name| format!("{name}@{}", sum(name)));
+        let remote = config::RemoteConfig::parse(&format!("plugins.modules = {modules:?}")).unwrap();
+        let check = |host: &str, expected: &[String]| {
+            let (config, _) = remote.over(&Config::parse(host).unwrap()).unwrap();
+            assert_eq!(config.plugins.modules, expected, "{host}");
+        };
+        check("", &modules[1..]);
+        check("plugins.allow_remote = []", &[]);
+        check("plugins.allow_remote = ['any']", &modules);
+        check(&format!("plugins.allow_remote = ['{}']", sum("example")), &modules[..1]);
+    }
+
+    #[test]
     fn an_invalid_local_module_is_an_error() {
         let config = config::Plugins { files: vec!["/dev/zero".into()], ..Default::default() };
         let error = Plugins::local(&config).err().unwrap().to_string();

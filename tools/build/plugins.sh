@@ -21,6 +21,8 @@ cmd_plugins() {
         cargo build --release --quiet && cargo clippy --release --quiet -- -D warnings) ||
         fail "the plugins" "see the compiler output above"
     install -m 644 "$target"/wasm32-unknown-unknown/release/*.wasm "$PLUGIN_MODULES"
+    # Agents accept these from nodes by default. The example is left out because it reads HTTP bodies.
+    (cd "$PLUGIN_MODULES" && sha256sum -- *.wasm | grep -v example.wasm >bundled.sha256)
     plugin_sources_hash >"$PLUGIN_MODULES/sources.sha256"
     say "plugins: $(cat "$PLUGIN_MODULES"/*.wasm | wc -c) bytes in ${PLUGIN_MODULES#"$ROOT"/}"
 }

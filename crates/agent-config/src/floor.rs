@@ -29,7 +29,7 @@ enum Rule {
     /// Only headers that the host lists in the same setting or in `session.remote_headers`. Any other header
     /// might carry credentials, regardless of its name.
     Headers,
-    /// Only if the host sets `plugins.allow_remote`. This is the one way for a node to see more.
+    /// Only the modules in `plugins.allow_remote`. This is the one way for a node to see more.
     Plugins,
 }
 
@@ -163,7 +163,7 @@ fn limit(rule: Rule, host: &Config, own: &Value, wanted: &Value) -> (Value, bool
     match rule {
         Rule::Local => either(false),
         Rule::Free => either(true),
-        Rule::Plugins => either(host.plugins.allow_remote),
+        Rule::Plugins => subset(&|module| module.as_str().is_some_and(|module| host.plugins.allows(module))),
         Rule::OnlyTo(value) => either(wanted.to_string() == value),
         Rule::AtMost => either(amounts.is_some_and(|(own, wanted)| wanted <= own)),
         Rule::AtMostOrUnlimited => {

@@ -6,7 +6,6 @@ use crate::{RemoteConfig, changes};
 const HOST: &str = r#"
 capture = { interfaces = ["eth0", "eth1"] }
 ebpf = { enabled = "off", tls = false, only_ports = [80], excluded_processes = ["vault"] }
-plugins = { allow_remote = false }
 profile = { on_cpu = false, excluded_processes = ["vault"] }
 session = { redact_patterns = ["acct-\\d+"], attribute_headers = ["x-plan"] }
 "#;
