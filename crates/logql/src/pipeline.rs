@@ -7,17 +7,13 @@ pub(crate) mod parsers;
 pub(crate) mod pattern;
 pub(crate) mod template;
 
-use metaflow_query::language::Matcher;
-use regex_lite::{Regex, RegexBuilder};
+use metaflow_query::language::{Matcher, Regex, SearchGuard};
 
 use crate::units::Unit;
 use entry::{ERROR, ERROR_DETAILS, Entry, Origin};
 use parsers::Parser;
 use pattern::Pattern;
 use template::Template;
-
-/// Maximum size of a compiled regular expression. Matching takes time in proportion to it.
-const REGEX_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(crate) enum Stage {
@@ -69,36 +65,34 @@ pub(crate) struct Target {
     pub(crate) matcher: Option<Matcher>,
 }
 
-pub(crate) fn compile_regex(pattern: &str) -> Result<Regex, String> {
-    let regex = RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
-    regex.map_err(|error| format!("invalid regular expression: {error}"))
-}
-
 impl Stage {
     /// Returns whether the entry passes.
-    pub(crate) fn apply(&self, entry: &mut Entry) -> bool {
+    pub(crate) fn apply(&self, entry: &mut Entry, guard: &SearchGuard<'_>) -> bool {
         match self {
-            Self::Line(filter) => return filter.accepts(&entry.line),
-            Self::Filter(filter) => return filter.accepts(entry),
+            Self::Line(filter) => return filter.accepts(&entry.line, guard),
+            Self::Filter(filter) => return filter.accepts(entry, guard),
             Self::Unwrap(name, _) if entry.get(name).is_empty() => return false,
             Self::Unwrap(name, unit) => match unit.parse(entry.get(name)) {
                 Some(value) => entry.value = value,
                 None => entry.fail("SampleExtractionErr", &not_a(*unit, entry.get(name))),
             },
-            Self::Parse(parser) => parser.apply(entry),
-            Self::LineFormat(template) => match template.render(entry) {
+            Self::Parse(parser) => parser.apply(entry, guard),
+            Self::LineFormat(template) => match template.render(entry, guard) {
                 Ok(line) => entry.line = line,
                 Err(problem) => entry.fail("TemplateFormatErr", &problem),
             },
-            Self::LabelFormat(formats) => formats.iter().for_each(|(name, format)| format.apply(name, entry)),
+            Self::LabelFormat(formats) => {
+                formats.iter().for_each(|(name, format)| format.apply(name, entry, guard))
+            }
             Self::Drop(targets) => {
-                entry.retain(|name, value| !targets.iter().any(|target| target.matches(name, value)));
+                entry.retain(|name, value| !targets.iter().any(|target| target.matches(name, value, guard)));
                 if entry.get(ERROR).is_empty() {
                     entry.remove(ERROR_DETAILS);
                 }
             }
             Self::Keep(targets) => entry.retain(|name, value| {
-                [ERROR, ERROR_DETAILS].contains(&name) || targets.iter().any(|it| it.matches(name, value))
+                [ERROR, ERROR_DETAILS].contains(&name)
+                    || targets.iter().any(|it| it.matches(name, value, guard))
             }),
             Self::Decolorize => entry.line = decolorize(&entry.line),
         }
@@ -127,10 +121,10 @@ impl Stage {
 }
 
 impl LineFilter {
-    fn accepts(&self, line: &str) -> bool {
+    fn accepts(&self, line: &str, guard: &SearchGuard<'_>) -> bool {
         let is_found = self.needles.iter().any(|needle| match needle {
             Needle::Text(text) => line.contains(text),
-            Needle::Regex(regex) => regex.is_match(line),
+            Needle::Regex(regex) => regex.is_match(line, guard),
             Needle::Pattern(pattern) => pattern.is_match(line),
         });
         is_found != self.is_negated
@@ -138,11 +132,11 @@ impl LineFilter {
 }
 
 impl LabelFilter {
-    fn accepts(&self, entry: &mut Entry) -> bool {
+    fn accepts(&self, entry: &mut Entry, guard: &SearchGuard<'_>) -> bool {
         match self {
-            Self::All(terms) => terms.iter().all(|term| term.accepts(entry)),
-            Self::Any(terms) => terms.iter().any(|term| term.accepts(entry)),
-            Self::Text(matcher) => matcher.accepts(entry.get(matcher.name())),
+            Self::All(terms) => terms.iter().all(|term| term.accepts(entry, guard)),
+            Self::Any(terms) => terms.iter().any(|term| term.accepts(entry, guard)),
+            Self::Text(matcher) => matcher.matches(entry.get(matcher.name()), guard),
             Self::Number { name, .. } if entry.get(name).is_empty() => false,
             Self::Number { name, operator, unit, value } => {
                 let Some(own) = unit.parse(entry.get(name)) else {
@@ -171,12 +165,13 @@ impl LabelFilter {
 }
 
 impl Format {
-    fn apply(&self, name: &str, entry: &mut Entry) {
+    fn apply(&self, name: &str, entry: &mut Entry, guard: &SearchGuard<'_>) {
         let value = match self {
             Self::Rename(source) => entry.remove(source),
-            Self::Template(template) => {
-                template.render(entry).inspect_err(|problem| entry.fail("TemplateFormatErr", problem)).ok()
-            }
+            Self::Template(template) => template
+                .render(entry, guard)
+                .inspect_err(|problem| entry.fail("TemplateFormatErr", problem))
+                .ok(),
         };
         if let Some(value) = value {
             entry.set(name, value, Origin::Parsed);
@@ -192,8 +187,8 @@ impl Format {
 }
 
 impl Target {
-    fn matches(&self, name: &str, value: &str) -> bool {
-        self.name == name && self.matcher.as_ref().is_none_or(|matcher| matcher.accepts(value))
+    fn matches(&self, name: &str, value: &str, guard: &SearchGuard<'_>) -> bool {
+        self.name == name && self.matcher.as_ref().is_none_or(|matcher| matcher.matches(value, guard))
     }
 }
 

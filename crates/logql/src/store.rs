@@ -8,7 +8,7 @@ mod conditions;
 
 use std::{collections::BTreeSet, ops::Range};
 
-use metaflow_query::language::{Backend, Error, text, unexpected_row};
+use metaflow_query::language::{Backend, Error, SearchGuard, text, unexpected_row};
 use metaflow_query::{
     ROWS_MAX, Selection,
     selection::{Aggregate, Expr, ExprKind, Operator, Predicate, TimeRange, field},
@@ -138,7 +138,7 @@ impl<'a> Reader<'a> {
                 (edge_us, rows) = (time_ns / 1_000, rows + 1);
                 if wants_more
                     && self.range_ns.contains(&time_ns)
-                    && let Some(mut entry) = columns.decode(self.query, &mut cells)?
+                    && let Some(mut entry) = columns.decode(self.query, self.backend, &mut cells)?
                 {
                     (entry.time_ns, entry.line) = (time_ns, line);
                     wants_more = !self.passes(&mut entry)? || each(entry, arrival)?;
@@ -178,7 +178,7 @@ impl<'a> Reader<'a> {
                 return Err(Error::TooLarge(format!("a selector has {rows} groups of lines or more")));
             }
             let mut cells = row.into_iter();
-            if let Some(mut entry) = columns.decode(self.query, &mut cells)?
+            if let Some(mut entry) = columns.decode(self.query, self.backend, &mut cells)?
                 && self.passes(&mut entry)?
             {
                 each(entry, cells.collect())?;
@@ -199,7 +199,7 @@ impl<'a> Reader<'a> {
     fn passes(&self, entry: &mut Entry) -> Result<bool, Error> {
         for stage in &self.stages {
             self.backend.check_canceled()?;
-            if !stage.apply(entry) {
+            if !SearchGuard::run(|| self.backend.check_canceled(), |guard| stage.apply(entry, guard))? {
                 return Ok(false);
             }
         }

@@ -3,11 +3,11 @@
 pub(crate) mod metric;
 
 use metaflow_query::QUERY_BYTES_MAX;
-use metaflow_query::language::{Error, Matcher, Scanner};
+use metaflow_query::language::{Error, Matcher, Regex, Scanner};
 
 use crate::{
     pipeline::{
-        Format, LabelFilter, LineFilter, Needle, Stage, Target, compile_regex,
+        Format, LabelFilter, LineFilter, Needle, Stage, Target,
         parsers::{self, Parser as LineParser},
         pattern::Pattern,
         template::Template,
@@ -106,7 +106,7 @@ impl Parser<'_> {
             self.reject_ip()?;
             needles.push(self.compiled(|text| match operator {
                 "|=" | "!=" => Ok(Needle::Text(text)),
-                "|~" | "!~" => compile_regex(&text).map(Needle::Regex),
+                "|~" | "!~" => Regex::new(&text).map(Needle::Regex),
                 _ => Pattern::filter(&text).map(Needle::Pattern),
             })?);
         }
@@ -145,8 +145,7 @@ impl Parser<'_> {
             }
             "pattern" => LineParser::Pattern(self.compiled(|text| Pattern::parser(&text))?),
             "regexp" => LineParser::Regex(self.compiled(|text| {
-                let regex =
-                    Some(compile_regex(&text)?).filter(|it| it.capture_names().any(|it| it.is_some()));
+                let regex = Some(Regex::new(&text)?).filter(|it| it.capture_names().any(|it| it.is_some()));
                 regex.ok_or_else(|| "the expression needs a named group, such as (?P<name>.*)".to_owned())
             })?),
             _ => LineParser::Unpack,

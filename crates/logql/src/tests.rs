@@ -1,7 +1,7 @@
 //! The language without a store. The node's tests cover what is pushed down.
 
 use metaflow_promql::Steps;
-use metaflow_query::language::Error;
+use metaflow_query::language::{Error, SearchGuard};
 
 use crate::{
     pipeline::entry::{ERROR, ERROR_DETAILS, Entry, Origin},
@@ -13,7 +13,9 @@ fn run(pipeline: &str, line: &str) -> Option<Entry> {
     let mut entry = Entry::default();
     line.clone_into(&mut entry.line);
     entry.set("source", "logcli".to_owned(), Origin::Stream);
-    query.stages.iter().all(|stage| stage.apply(&mut entry)).then_some(entry)
+    SearchGuard::run(|| Ok(()), |guard| query.stages.iter().all(|stage| stage.apply(&mut entry, guard)))
+        .unwrap()
+        .then_some(entry)
 }
 
 fn parse(text: &str) -> Result<(), Error> {

@@ -4,12 +4,14 @@ mod backend;
 pub mod duration;
 mod labels;
 mod parameters;
+mod regex;
 mod scanner;
 pub mod tags;
 
 pub use backend::{Backend, Each, SampleRow, text, unexpected_row};
-pub use labels::{Labels, Matcher, NAME, Pattern, anchored};
+pub use labels::{Labels, Matcher, NAME, Pattern};
 pub use parameters::{Parameters, unescape_name};
+pub use regex::{Captures, Regex, SearchGuard};
 pub use scanner::{DEPTH_MAX, Scanner};
 
 /// Times are limited to three million years around 1970, so that adding durations cannot overflow.

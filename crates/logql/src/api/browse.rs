@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_promql::{Steps, api::Reply};
-use metaflow_query::language::{Error, Labels, tags, unexpected_row};
+use metaflow_query::language::{Error, Labels, SearchGuard, tags, unexpected_row};
 use metaflow_query::selection::{Aggregate, Expr, field};
 use serde::Serialize;
 use serde_json::Value;
@@ -163,7 +163,7 @@ impl Request<'_> {
                 true => ("json", Parser::Json(vec![])),
                 false => ("logfmt", Parser::Logfmt { keys: vec![], is_strict: false }),
             };
-            parser.apply(&mut entry);
+            SearchGuard::run(|| self.backend.check_canceled(), |guard| parser.apply(&mut entry, guard))?;
             memory.charge(entry.bytes())?;
             for (label, value, origin) in entry.iter() {
                 if matches!(origin, Origin::Metadata | Origin::Parsed)

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use regex_lite::Regex;
+use metaflow_query::language::{Regex, SearchGuard};
 use serde_json::value::RawValue;
 
 use super::{
@@ -63,7 +63,7 @@ pub(crate) fn json_path(text: &str) -> Result<Vec<Step>, String> {
 }
 
 impl Parser {
-    pub(crate) fn apply(&self, entry: &mut Entry) {
+    pub(crate) fn apply(&self, entry: &mut Entry, guard: &SearchGuard<'_>) {
         let line = std::mem::take(&mut entry.line);
         let mut unpacked = None;
         match self {
@@ -84,7 +84,7 @@ impl Parser {
             }
             Self::Pattern(pattern) => pattern.capture(&line, |name, it| entry.add(name, it, Origin::Parsed)),
             Self::Regex(regex) => {
-                let captures = regex.captures(&line);
+                let captures = regex.captures(&line, guard);
                 for (name, value) in regex.capture_names().zip(captures.iter().flat_map(|all| all.iter())) {
                     if let Some((name, value)) = name.zip(value) {
                         entry.add(name, value.as_str(), Origin::Parsed);

@@ -5,10 +5,9 @@ mod functions;
 
 use std::collections::BTreeSet;
 
-use metaflow_query::language::Scanner;
-use regex_lite::Regex;
+use metaflow_query::language::{Regex, Scanner, SearchGuard};
 
-use super::{compile_regex, entry::Entry};
+use super::entry::Entry;
 use functions::{Function, Value, check_length};
 
 /// Maximum nesting of `if`, parentheses and pipes, which are parsed and rendered recursively.
@@ -60,19 +59,24 @@ impl Template {
         self.labels.iter().map(String::as_str)
     }
 
-    pub(crate) fn render(&self, entry: &Entry) -> Result<String, String> {
+    pub(crate) fn render(&self, entry: &Entry, guard: &SearchGuard<'_>) -> Result<String, String> {
         let mut text = String::new();
-        render(&self.nodes, entry, &mut text).map(|()| text)
+        render(&self.nodes, entry, guard, &mut text).map(|()| text)
     }
 }
 
-fn render(nodes: &[Node], entry: &Entry, out: &mut String) -> Result<(), String> {
+fn render(nodes: &[Node], entry: &Entry, guard: &SearchGuard<'_>, out: &mut String) -> Result<(), String> {
     for node in nodes {
         match node {
             Node::Text(text) => out.push_str(text),
-            Node::Print(term) => out.push_str(&term.evaluate(entry)?.text()),
+            Node::Print(term) => out.push_str(&term.evaluate(entry, guard)?.text()),
             Node::If(condition, then, otherwise) => {
-                render(if condition.evaluate(entry)?.is_true() { then } else { otherwise }, entry, out)?;
+                render(
+                    if condition.evaluate(entry, guard)?.is_true() { then } else { otherwise },
+                    entry,
+                    guard,
+                    out,
+                )?;
             }
         }
         check_length(out.len())?;
@@ -81,14 +85,14 @@ fn render(nodes: &[Node], entry: &Entry, out: &mut String) -> Result<(), String>
 }
 
 impl Term {
-    fn evaluate(&self, entry: &Entry) -> Result<Value, String> {
+    fn evaluate(&self, entry: &Entry, guard: &SearchGuard<'_>) -> Result<Value, String> {
         match self {
             Self::Constant(value) => Ok(value.clone()),
             Self::Label(name) => Ok(entry.get(name).into()),
             Self::Call(function, regex, terms) => {
                 let arguments =
-                    terms.iter().map(|term| term.evaluate(entry)).collect::<Result<Vec<_>, _>>()?;
-                function.call(&arguments, regex.as_ref(), entry)
+                    terms.iter().map(|term| term.evaluate(entry, guard)).collect::<Result<Vec<_>, _>>()?;
+                function.call(&arguments, regex.as_ref(), entry, guard)
             }
         }
     }
@@ -223,7 +227,7 @@ impl<'a> Parser<'a> {
             _ if !function.takes_regex() => None,
             Some(Term::Constant(Value::Text(pattern))) if self.template.regexes < REGEXES_MAX => {
                 self.template.regexes += 1;
-                Some(compile_regex(pattern)?)
+                Some(Regex::new(pattern)?)
             }
             _ => return Err(format!("use at most {REGEXES_MAX} regular expressions, and only as strings")),
         };

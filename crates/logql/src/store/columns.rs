@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use metaflow_query::language::{Error, tags, text, unexpected_row};
+use metaflow_query::language::{Backend, Error, SearchGuard, tags, text, unexpected_row};
 use metaflow_query::selection::{Expr, field};
 use serde_json::Value;
 
@@ -130,6 +130,7 @@ impl Columns {
     pub(super) fn decode(
         &self,
         query: &LogQuery,
+        backend: &dyn Backend,
         cells: &mut impl Iterator<Item = Value>,
     ) -> Result<Option<Entry>, Error> {
         let mut entry = Entry::default();
@@ -138,7 +139,10 @@ impl Columns {
             roles.try_for_each(|role| role.apply(text(cells.next()?), entry)).ok_or_else(unexpected_row)
         };
         read(&self.stream, &mut entry)?;
-        if !query.matchers.iter().all(|matcher| matcher.accepts(entry.get(matcher.name()))) {
+        let is_selected = |guard: &SearchGuard<'_>| {
+            query.matchers.iter().all(|matcher| matcher.matches(entry.get(matcher.name()), guard))
+        };
+        if !SearchGuard::run(|| backend.check_canceled(), is_selected)? {
             return Ok(None);
         }
         read(&self.others, &mut entry).map(|()| Some(entry))

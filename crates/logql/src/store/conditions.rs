@@ -42,9 +42,9 @@ pub(super) fn on_line(filter: &LineFilter) -> Option<Predicate> {
             }
             // In ClickHouse, a dot matches a line break by default.
             Needle::Regex(regex) if regex.as_str().contains('.') => {
-                (Operator::Match, format!("(?-s){regex}"))
+                (Operator::Match, format!("(?-s){}", regex.as_str()))
             }
-            Needle::Regex(regex) => (Operator::Match, regex.to_string()),
+            Needle::Regex(regex) => (Operator::Match, regex.as_str().to_owned()),
             Needle::Pattern(_) => return None,
         };
         (pattern.len() <= PATTERN_BYTES_MAX).then(|| field("body").compare(operator, pattern))

@@ -1,6 +1,6 @@
 //! `label_replace` and `label_join`. Their `arguments` are the strings after the vector.
 
-use metaflow_query::language::{Error, Labels, NAME, anchored};
+use metaflow_query::language::{Error, Labels, NAME, Regex, SearchGuard};
 
 use super::{
     Context,
@@ -14,12 +14,13 @@ pub(super) fn replace(
     arguments: &[Expr],
 ) -> Result<Vec<Track>, Error> {
     let [target, template, source, pattern] = [0, 1, 2, 3].map(|at| arguments[at].text());
-    let regex = anchored(pattern).map_err(Error::Execution)?;
+    let regex = Regex::anchored(pattern).map_err(Error::Execution)?;
     let references = template.matches('$').count();
     relabel(ctx, tracks, target, |labels| {
         let input = labels.get(source);
-        ctx.source.check_canceled()?;
-        let Some(captures) = regex.captures(input) else { return Ok(None) };
+        let captures =
+            SearchGuard::run(|| ctx.source.check_canceled(), |guard| regex.captures(input, guard))?;
+        let Some(captures) = captures else { return Ok(None) };
         let bytes_max = template.len() + references * input.len();
         build(ctx, bytes_max, |value| captures.expand(template, value))
     })

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use metaflow_query::language::{Each, Error, Labels, Matcher, NAME, tags, text, unexpected_row};
+use metaflow_query::language::{Each, Error, Labels, Matcher, NAME, SearchGuard, tags, text, unexpected_row};
 use metaflow_query::{
     Selection,
     selection::{Expr, ExprKind, Step, TimeRange},
@@ -71,7 +71,7 @@ pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>
             let values: Vec<String> = cells.by_ref().take(scan.columns.len()).map(text).collect();
             if values != current {
                 let values = std::mem::replace(&mut current, values);
-                scan.emit(&values, &std::mem::take(&mut buckets), grid, each)?;
+                scan.emit(store, &values, &std::mem::take(&mut buckets), grid, each)?;
             }
             let start = cells.next().and_then(|cell| cell.as_i64());
             // A latency is null in a bucket without measurements.
@@ -81,7 +81,7 @@ pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>
             buckets.push(start.zip(amounts).ok_or_else(unexpected_row)?);
             Ok(())
         })?;
-        scan.emit(&current, &buckets, grid, each)?;
+        scan.emit(store, &current, &buckets, grid, each)?;
     }
     Ok(())
 }
@@ -99,7 +99,7 @@ pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Label
         let mut found = |values: &[String]| {
             let suggested = family.shape.labels().filter(|_| search.wanted == Wanted::Names);
             let suggested: Labels = suggested.map(|name| (name, "?")).collect();
-            scan.series(values)
+            scan.series(store, values)?
                 .iter()
                 .try_for_each(|(_, it)| each(suggested.iter().chain(it.iter()).collect()))
         };
@@ -138,7 +138,7 @@ impl<'a> Scan<'a> {
         tags::check_count(columns.len())?;
         let mut outputs = family.outputs();
         for matcher in matchers.iter().filter(|it| columns.iter().all(|(label, _)| *label != it.name)) {
-            outputs.retain(|output| matcher.matches(&output.labels));
+            outputs.retain(|output| matcher.accepts(output.labels.get(&matcher.name)));
         }
         Ok((!outputs.is_empty()).then_some(Self { table: family.shape.table, matchers, columns, outputs }))
     }
@@ -171,20 +171,28 @@ impl<'a> Scan<'a> {
     }
 
     /// The matching series for one row's label values, with the index of their output.
-    pub(super) fn series(&self, values: &[String]) -> Vec<(usize, Labels)> {
+    pub(super) fn series(&self, store: Store<'_>, values: &[String]) -> Result<Vec<(usize, Labels)>, Error> {
         let pairs = || self.columns.iter().zip(values).map(|((label, _), value)| (*label, value.as_str()));
         let all = self.outputs.iter().map(move |output| pairs().chain(output.labels.iter()).collect());
-        all.enumerate().filter(|(_, labels)| self.matchers.iter().all(|it| it.matches(labels))).collect()
+        SearchGuard::run(
+            || store.backend.check_canceled(),
+            |guard| {
+                let matches =
+                    |labels: &Labels| self.matchers.iter().all(|it| it.matches(labels.get(&it.name), guard));
+                all.enumerate().filter(|(_, labels)| matches(labels)).collect()
+            },
+        )
     }
 
     fn emit(
         &self,
+        store: Store<'_>,
         values: &[String],
         buckets: &Buckets,
         grid: Grid,
         each: Each<'_, Series>,
     ) -> Result<(), Error> {
-        for (output, labels) in self.series(values).into_iter().filter(|_| !buckets.is_empty()) {
+        for (output, labels) in self.series(store, values)?.into_iter().filter(|_| !buckets.is_empty()) {
             let mut series = Series { labels, is_exact: true, ..Series::default() };
             let (mut time, mut total, mut buckets) = (grid.from, 0.0, buckets.iter().peekable());
             series.push(time * 1_000, total);

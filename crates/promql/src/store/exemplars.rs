@@ -95,7 +95,7 @@ fn slow_requests(
         let (keys, [start, latency_us]) = split(row, key_count)?;
         let start = start.as_i64().ok_or_else(unexpected_row)?;
         let latency_us = latency_us.as_f64().unwrap_or(0.0) as u64;
-        if latency_us > *slowest.get(&start).unwrap_or(&0) && !scan.series(&keys).is_empty() {
+        if latency_us > *slowest.get(&start).unwrap_or(&0) && !scan.series(store, &keys)?.is_empty() {
             slowest.insert(start, latency_us);
         }
         Ok(())
@@ -118,7 +118,7 @@ fn slow_requests(
     store.rows(candidates, &mut |row| {
         let (keys, [time, end_us, trace_id, row_id]) = split(row, key_count)?;
         let (time, end_us) = time.as_i64().zip(end_us.as_i64()).ok_or_else(unexpected_row)?;
-        let series = scan.series(&keys);
+        let series = scan.series(store, &keys)?;
         let Some(latency_us) =
             (!series.is_empty()).then(|| slowest.remove(&(time / width * width))).flatten()
         else {

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use metaflow_query::language::{Each, Error, Labels, NAME, tags, text, unexpected_row};
+use metaflow_query::language::{Each, Error, Labels, Matcher, NAME, SearchGuard, tags, text, unexpected_row};
 use metaflow_query::{
     Selection,
     selection::{Aggregate, Expr, field},
@@ -171,11 +171,22 @@ pub(super) fn find(store: Store<'_>, search: &Search<'_>) -> Result<Vec<(Labels,
         store.backend.check_canceled()?;
         let is_free = |name: &str| !carried.contains(&(labels.get(NAME).to_owned(), name.to_owned()));
         let labels: Labels = tags.iter().filter(|(name, _)| is_free(name)).chain(labels.iter()).collect();
-        if search.matchers.iter().all(|matcher| matcher.matches(&labels)) {
+        if matches_all(store, search.matchers, &labels)? {
             found.push((labels, id));
         }
     }
     Ok(found)
+}
+
+fn matches_all<'m>(
+    store: Store<'_>,
+    matchers: impl IntoIterator<Item = &'m Matcher>,
+    labels: &Labels,
+) -> Result<bool, Error> {
+    SearchGuard::run(
+        || store.backend.check_canceled(),
+        |guard| matchers.into_iter().all(|matcher| matcher.matches(labels.get(&matcher.name), guard)),
+    )
 }
 
 fn candidates(store: Store<'_>, search: &Search<'_>) -> Result<Vec<Candidate>, Error> {
@@ -204,7 +215,7 @@ fn candidates(store: Store<'_>, search: &Search<'_>) -> Result<Vec<Candidate>, E
     let (mut candidates, mut bytes) = (vec![], 0);
     store.rows(selection, &mut |row| {
         let candidate = decode(row, &own, &tagged, search.wanted).ok_or_else(unexpected_row)?;
-        if matchers.iter().all(|matcher| matcher.matches(&candidate.labels)) {
+        if matches_all(store, matchers.iter().copied(), &candidate.labels)? {
             bytes += size_of::<Candidate>() + candidate.labels.bytes() + candidate.tags.bytes();
             candidates.push(candidate);
         }

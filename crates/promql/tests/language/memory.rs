@@ -32,7 +32,8 @@ impl Source for Memory {
         fetch: &Fetch<'_>,
         each: &mut dyn FnMut(Series) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let is_selected = |labels: &Labels| fetch.matchers.iter().all(|matcher| matcher.matches(labels));
+        let is_selected =
+            |labels: &Labels| fetch.matchers.iter().all(|matcher| matcher.accepts(labels.get(&matcher.name)));
         if self.unsupported.iter().any(is_selected) {
             self.has_read_unsupported.set(true);
         }

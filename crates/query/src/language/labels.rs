@@ -6,14 +6,12 @@ use std::{
     fmt,
 };
 
-use regex_lite::{Regex, RegexBuilder};
 use serde::{Serialize, Serializer};
+
+use super::{Regex, SearchGuard};
 
 /// The label that holds the metric name.
 pub const NAME: &str = "__name__";
-
-/// Maximum size of a compiled regular expression. Matching takes time in proportion to it.
-const REGEX_BYTES_MAX: usize = 256 << 10;
 
 /// Label names and values, sorted by name. An empty value is the same as no label.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -135,8 +133,10 @@ impl Matcher {
         (matches!(self.pattern, Pattern::Equal) && !self.is_negated).then_some(&self.text)
     }
 
-    pub fn matches(&self, labels: &Labels) -> bool {
-        self.accepts(labels.get(&self.name))
+    /// Checks a value of any length.
+    pub fn matches(&self, value: &str, guard: &SearchGuard<'_>) -> bool {
+        let is_refused = matches!(&self.pattern, Pattern::Regex(regex) if !guard.admits(regex, value));
+        !is_refused && self.accepts(value)
     }
 
     pub fn equal(name: String, text: String) -> Self {
@@ -146,30 +146,22 @@ impl Matcher {
     pub fn regex(name: String, text: String) -> Result<Self, String> {
         let pattern = match alternatives(&text) {
             Some(values) => Pattern::OneOf(values),
-            None => Pattern::Regex(anchored(&text)?),
+            None => Pattern::Regex(Regex::anchored(&text)?),
         };
         Ok(Self { name, text, pattern, is_negated: false })
     }
 
+    /// Checks a value that is known to be short, such as a name.
     pub fn accepts(&self, value: &str) -> bool {
         let is_match = match &self.pattern {
             Pattern::Equal => self.text == value,
             Pattern::OneOf(values) => values.contains(value),
             Pattern::Regex(_) if self.text == ".*" => true,
             Pattern::Regex(_) if self.text == ".+" => !value.is_empty(),
-            Pattern::Regex(regex) => regex.is_match(value),
+            Pattern::Regex(regex) => regex.searcher().is_match(value),
         };
         is_match != self.is_negated
     }
-}
-
-/// Compiles a regular expression that must match a whole value, in which `.` also matches a line break.
-pub fn anchored(pattern: &str) -> Result<Regex, String> {
-    let compile = |pattern: &str| RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build();
-    // On its own first, or `a)|(b` would escape the anchors.
-    compile(pattern)
-        .and_then(|_| compile(&format!("^(?s:{pattern})$")))
-        .map_err(|error| format!("invalid regular expression: {error}"))
 }
 
 /// The values of a pattern such as `a|b\.c` or `(a|b)`. `None` if it uses any other syntax.

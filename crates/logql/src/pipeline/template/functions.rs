@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
-use regex_lite::{Captures, Regex};
+use metaflow_query::language::{Captures, Regex, SearchGuard};
 
 use crate::{pipeline::entry::Entry, units::Unit};
 
@@ -109,7 +109,13 @@ impl Function {
         self.name.starts_with("regex") || self.name == "count"
     }
 
-    pub(super) fn call(self, all: &[Value], regex: Option<&Regex>, entry: &Entry) -> Result<Value, String> {
+    pub(super) fn call(
+        self,
+        all: &[Value],
+        regex: Option<&Regex>,
+        entry: &Entry,
+        guard: &SearchGuard<'_>,
+    ) -> Result<Value, String> {
         let name = self.name;
         let (Some(first), Some(last)) = (all.first(), all.last()) else {
             return Ok(if name == "__line__" {
@@ -119,9 +125,9 @@ impl Function {
             });
         };
         let value = match (name, regex) {
-            ("count", Some(regex)) => Value::Integer(matches(regex, &last.text())?.len() as i64),
+            ("count", Some(regex)) => Value::Integer(matches(regex, &last.text(), guard)?.len() as i64),
             (_, Some(regex)) => {
-                replace_matches(regex, &all[1].text(), &last.text(), name.ends_with("Literal"))?
+                replace_matches(regex, &all[1].text(), &last.text(), name.ends_with("Literal"), guard)?
             }
             ("default", _) => if last.is_true() { last } else { first }.clone(),
             ("and", _) => all.iter().find(|value| !value.is_true()).unwrap_or(last).clone(),
@@ -234,14 +240,20 @@ fn capitalize(word: &str) -> String {
     word.chars().take(1).flat_map(char::to_uppercase).chain(word.chars().skip(1)).collect()
 }
 
-fn matches<'a>(regex: &Regex, text: &'a str) -> Result<Vec<Captures<'a>>, String> {
-    let all: Vec<_> = regex.captures_iter(text).take(MATCHES_MAX + 1).collect();
+fn matches<'a>(regex: &Regex, text: &'a str, guard: &SearchGuard<'_>) -> Result<Vec<Captures<'a>>, String> {
+    let all = regex.all_captures(text, MATCHES_MAX + 1, guard);
     if all.len() > MATCHES_MAX { Err(format!("more than {MATCHES_MAX} matches")) } else { Ok(all) }
 }
 
-fn replace_matches(regex: &Regex, text: &str, new: &str, is_literal: bool) -> Result<Value, String> {
+fn replace_matches(
+    regex: &Regex,
+    text: &str,
+    new: &str,
+    is_literal: bool,
+    guard: &SearchGuard<'_>,
+) -> Result<Value, String> {
     let (mut out, mut end, references) = (String::new(), 0, new.matches('$').count());
-    for captures in matches(regex, text)? {
+    for captures in matches(regex, text, guard)? {
         let Some(whole) = captures.get(0) else { continue };
         check_length(out.len().saturating_add(references.saturating_mul(whole.len())))?;
         out.push_str(&text[end..whole.start()]);
