@@ -81,42 +81,13 @@ struct Database {
 
 impl Database {
     fn start(watch: &mut Watch) -> Self {
-        let programs =
-            std::fs::read_dir("/usr/lib/postgresql").unwrap().next().unwrap().unwrap().path().join("bin");
-        let dir = tempfile::tempdir().unwrap();
-        let data = dir.path().join("data");
-        std::fs::create_dir(&data).unwrap();
+        let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
         std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
-        // PostgreSQL refuses to run as root.
-        let run = |arguments: &[&str]| {
-            let mut command = Command::new("setpriv");
-            command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).args(arguments);
-            command.current_dir("/");
-            command
-        };
-        let data = data.to_str().unwrap();
-        assert!(Command::new("chown").args(["postgres:postgres", data]).status().unwrap().success());
-        let program = |name: &str| programs.join(name).to_str().unwrap().to_owned();
-        let made = run(&[&program("initdb"), "-D", data, "--auth=trust", "--no-sync", "-U", "postgres"])
-            .output()
-            .unwrap();
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-        let port = free_port();
-        let mut server = run(&[
-            &program("postgres"),
-            "-D",
-            data,
-            "-h",
-            "127.0.0.1",
-            "-p",
-            &port.to_string(),
-            "-k",
-            data,
-            "-F",
-        ]);
-        let server = TestProcess::start(&mut server);
+        let server = TestProcess::start(
+            Command::new("run-postgres").arg(dir.path().join("postgresql")).arg(port.to_string()),
+        );
         let ready = || {
-            let mut command = Command::new(program("pg_isready"));
+            let mut command = Command::new("pg_isready");
             command.args(["-q", "-h", "127.0.0.1", "-p", &port.to_string()]);
             command
         };

@@ -265,13 +265,14 @@ fn nginx(dir: &Path, port: u16) -> Result<std::process::Command> {
         "daemon off; master_process off; pid {0}/pid; error_log {0}/error; events {{ worker_connections \
          1024; }}\n\
          http {{ access_log off; sendfile on; keepalive_requests 1000000000; client_body_temp_path \
-         {0}/body;\n\
+         {0}/body; proxy_temp_path {0}/body; fastcgi_temp_path {0}/body; uwsgi_temp_path {0}/body;\n\
+         scgi_temp_path {0}/body;\n\
          server {{ listen 127.0.0.1:{port}; root {0}; location = / {{ return 200 \"fine\"; }} }} }}\n",
         dir.display()
     );
     let path = dir.join("nginx.conf");
     fs::write(&path, configuration)?;
-    let mut command = std::process::Command::new("/usr/sbin/nginx");
+    let mut command = std::process::Command::new("nginx");
     command.arg("-e").arg(dir.join("error")).arg("-c").arg(path);
     Ok(command)
 }
@@ -304,7 +305,7 @@ fn mariadb(dir: &Path, port: u16) -> Result<std::process::Command> {
         .output()
         .context("failed to start mariadb-install-db")?;
     ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let mut command = std::process::Command::new("/usr/sbin/mariadbd");
+    let mut command = std::process::Command::new("mariadbd");
     command.args(["--no-defaults", "--user=root", "--bind-address=127.0.0.1", "--skip-name-resolve"]);
     command.arg(format!("--datadir={}", data.display()));
     command.arg(format!("--port={port}"));

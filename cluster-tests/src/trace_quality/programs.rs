@@ -250,7 +250,7 @@ impl Chain {
         );
         let file = self.dir.join("nginx.conf");
         std::fs::write(&file, text)?;
-        let mut command = Command::new("/usr/sbin/nginx");
+        let mut command = Command::new("nginx");
         command.arg("-p").arg(&self.dir).arg("-c").arg(&file);
         self.start(&mut command, port)?;
         if self.tls.is_some() {
@@ -270,7 +270,7 @@ impl Chain {
         );
         let file = self.dir.join("haproxy.cfg");
         std::fs::write(&file, text)?;
-        self.start(Command::new("/usr/sbin/haproxy").arg("-db").arg("-f").arg(&file), port)?;
+        self.start(Command::new("haproxy").arg("-db").arg("-f").arg(&file), port)?;
         self.add(port, caller, 1);
         Ok(())
     }

@@ -52,14 +52,7 @@ fn programs(dir: &Path) -> Result<(u16, Vec<Running>)> {
         Running::start(
             dir,
             "nginx.log",
-            Command::new("/usr/sbin/nginx").args([
-                "-p",
-                &path(""),
-                "-e",
-                "stderr",
-                "-c",
-                &path("nginx.conf"),
-            ]),
+            Command::new("nginx").args(["-p", &path(""), "-e", "stderr", "-c", &path("nginx.conf")]),
         )?,
     ];
     Ok((port, started))
