@@ -322,6 +322,7 @@ async fn cross_site_requests_are_rejected() {
     let query = "/v1/query/?sql=SHOW%20TABLES";
     let drain = "/v1/cluster/members/n1/drain?dry_run=true";
     let json = ("content-type", "application/json");
+    let link = [("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate")];
     for (method, path, head, status, part) in [
         ("GET", query, &[][..], 200, "l7_flow_log"),
         ("GET", query, &[("host", "metaflow.example")], 200, "l7_flow_log"),
@@ -335,6 +336,10 @@ async fn cross_site_requests_are_rejected() {
             403,
             "cross-site request",
         ),
+        ("GET", query, &link, 403, "Open it"),
+        ("GET", "/prometheus/api/v1/query?query=1", &link, 403, "Open it"),
+        ("GET", "/console?sql=SELECT%201", &link, 403, "Open it"),
+        ("GET", "/v1/", &link, 200, "/v1/query"),
         ("POST", drain, &[], 415, "Content-Type: application/json"),
         ("POST", drain, &[("content-type", "text/plain")], 415, "Content-Type: application/json"),
         ("POST", drain, &[json, ("origin", "http://evil.example")], 403, "cross-site request"),

@@ -12,7 +12,7 @@ use std::{
 use axum::{
     Router,
     extract::Request,
-    http::{HeaderMap, StatusCode, header},
+    http::{HeaderMap, StatusCode, Uri, header},
     response::{Html, IntoResponse, Response},
     routing::get,
 };
@@ -29,11 +29,14 @@ const PAGES: &[&str] = &[
     "alerts", "console", "cluster",
 ];
 
+/// The pages that run the query in their URL.
+const QUERY_PAGES: &[&str] = &["console", "explore"];
+
 const DOCUMENT: &str = "/index.html";
 const ENDPOINTS: &str = "/v1/";
 
-const CSP: &str = "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'; \
-                      object-src 'none'";
+pub(super) const CSP: &str =
+    "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'; object-src 'none'";
 
 /// The document's ETag, so that browsers only reload it when it changes.
 static DOCUMENT_ETAG: LazyLock<String> = LazyLock::new(|| {
@@ -62,8 +65,16 @@ pub(super) fn is_embedded() -> bool {
 
 /// Whether a path belongs to the UI, which needs no authorization.
 pub(super) fn is_public(path: &str) -> bool {
-    let first = path.trim_start_matches('/').split('/').next().unwrap_or_default();
-    path == "/" || path == ENDPOINTS || PAGES.contains(&first) || find(path).is_some()
+    path == "/" || path == ENDPOINTS || PAGES.contains(&first_segment(path)) || find(path).is_some()
+}
+
+/// Whether a URL opens the UI without running a query of its author's choice.
+pub(super) fn is_safe_to_open(uri: &Uri) -> bool {
+    is_public(uri.path()) && (uri.query().is_none() || !QUERY_PAGES.contains(&first_segment(uri.path())))
+}
+
+fn first_segment(path: &str) -> &str {
+    path.trim_start_matches('/').split('/').next().unwrap_or_default()
 }
 
 fn find(address: &str) -> Option<&'static [u8]> {

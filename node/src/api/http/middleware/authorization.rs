@@ -12,7 +12,7 @@ use axum::{
     extract::{Request, State},
     http::{HeaderValue, Method, StatusCode, header},
     middleware::Next,
-    response::Response,
+    response::{Html, IntoResponse as _, Response},
 };
 use metaflow_api::admin::Scope;
 use metaflow_api::endpoints as v1;
@@ -21,7 +21,7 @@ use super::{
     cross_site::{self, AllowedHosts},
     proxy_login, receivers,
 };
-use crate::api::http::{Services, api};
+use crate::api::http::{Services, api, ui};
 use crate::api::receivers::{SenderAddress, credentials};
 use crate::auth::tokens::{AuthError, Grant, SharedTokens};
 use crate::config::ProxyLogin;
@@ -60,6 +60,7 @@ impl Authorizer {
     fn check(&self, request: &Request) -> Result<Access, Denied> {
         let headers = request.headers();
         self.allowed_hosts.check(headers).map_err(Denied::Site)?;
+        cross_site::check_link(headers, request.uri()).map_err(Denied::Site)?;
         let Some(scope) = required_scope(request.method(), request.uri().path()) else {
             return Ok(Access::Open);
         };
@@ -190,7 +191,7 @@ impl Denied {
     fn name(&self) -> &'static str {
         match self {
             Self::Site(cross_site::CrossSiteError::Host(_)) => "host",
-            Self::Site(cross_site::CrossSiteError::Origin(_)) => "origin",
+            Self::Site(cross_site::CrossSiteError::Origin(_) | cross_site::CrossSiteError::Link) => "origin",
             Self::Site(cross_site::CrossSiteError::ContentType) => "content_type",
             Self::Token(refusal, _) => refusal.name(),
             Self::NotAdmin => AuthError::Scope.name(),
@@ -201,6 +202,12 @@ impl Denied {
         match self {
             Self::Site(refusal @ cross_site::CrossSiteError::ContentType) => {
                 api::failure(StatusCode::UNSUPPORTED_MEDIA_TYPE, "INVALID_PARAMETERS", &refusal.to_string())
+            }
+            Self::Site(cross_site::CrossSiteError::Link) => {
+                // The policy forbids frames, in which another site could trick the user into the click.
+                let headers =
+                    [(header::CONTENT_SECURITY_POLICY, ui::CSP), (header::CACHE_CONTROL, "no-store")];
+                (StatusCode::FORBIDDEN, headers, Html(cross_site::CONFIRMATION_PAGE)).into_response()
             }
             Self::Site(refusal) => api::failure(StatusCode::FORBIDDEN, "FORBIDDEN", &refusal.to_string()),
             Self::Token(refusal, scope) => token_error_response(*refusal, *scope),

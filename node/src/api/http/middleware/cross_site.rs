@@ -1,20 +1,28 @@
 //! Protects against cross-site requests made through a user's browser.
 //!
 //! Any web page can send requests to any address that the browser can reach, including 127.0.0.1, where a
-//! node requires no token. Three rules prevent abuse on all routes:
+//! node requires no token. Four rules prevent abuse on all routes:
 //!
 //! * `Host` must name this node. Otherwise a page could point its own domain at 127.0.0.1 and read the
 //!   responses as same-origin (DNS rebinding).
 //! * If the browser reports the request's origin (`Origin`, `Sec-Fetch-Site`), it must be this node.
+//! * Another site may link to the UI's pages. Any other link takes a click, because it may carry a query.
 //! * Mutating requests must have a JSON content type. Browsers only send those cross-site after a CORS
 //!   preflight, which the node never approves.
 
 use axum::http::{
-    HeaderMap, HeaderValue,
+    HeaderMap, HeaderValue, Uri,
     header::{CONTENT_TYPE, HOST, ORIGIN},
     uri::Authority,
 };
 use metaflow_tls::Server;
+
+use crate::api::http::ui;
+
+/// The response to [`CrossSiteError::Link`]. Its own link requests the same URL, but from this origin.
+pub(super) const CONFIRMATION_PAGE: &str = "<!doctype html><meta name=color-scheme content='light dark'>\
+    <title>MetaFlow</title><p>This link comes from another site, and may run a query.\
+    <p><a href=''>Open it</a>";
 
 /// The host names that a node accepts.
 #[derive(Debug, Clone, Default)]
@@ -44,6 +52,8 @@ pub(crate) enum CrossSiteError {
          'Content-Type: application/json')"
     )]
     ContentType,
+    #[error("a link from another site must be confirmed")]
+    Link,
 }
 
 impl AllowedHosts {
@@ -88,7 +98,15 @@ pub(crate) fn check_mutation(headers: &HeaderMap) -> Result<(), CrossSiteError> 
     if kind.eq_ignore_ascii_case("application/json") { Ok(()) } else { Err(CrossSiteError::ContentType) }
 }
 
-/// Image and script requests have no `Origin`. Following a link from another site to the UI is allowed.
+/// Checks a navigation, which any page can start without the user.
+pub(super) fn check_link(headers: &HeaderMap, uri: &Uri) -> Result<(), CrossSiteError> {
+    let is_foreign = matches!(headers.get("sec-fetch-site").map(text), Some("cross-site" | "same-site"));
+    // A request with an origin has been checked against the allowed ones.
+    let is_link = is_foreign && !headers.contains_key(ORIGIN);
+    if is_link && !ui::is_safe_to_open(uri) { Err(CrossSiteError::Link) } else { Ok(()) }
+}
+
+/// Image and script requests have no `Origin`. Navigation is left to [`check_link`].
 fn check_fetch(headers: &HeaderMap) -> Result<(), CrossSiteError> {
     let get = |name: &str| headers.get(name).map(text).unwrap_or_default();
     let site = get("sec-fetch-site");
