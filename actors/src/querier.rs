@@ -3,7 +3,8 @@
 //! Role: compiles a query, runs it on ClickHouse under limits, and streams the result. Input: one query per
 //! call. Output: columns and typed rows. Limits: fixed numbers of queries run and wait, and further ones are
 //! rejected; each query's rows, bytes, time and memory are limited. On failure: the error distinguishes
-//! client from server faults, and nothing is retried. A query is canceled when its caller goes away.
+//! client from server faults, and nothing is retried. A query is canceled when its caller goes away, and
+//! keeps its slot until ClickHouse has ended it. Alerting rules have slots of their own.
 //!
 //! A few queries at a time are compiled on blocking threads. Rows are decoded in the caller's task; the actor
 //! only schedules statements.
@@ -12,14 +13,13 @@ mod diagnosis;
 pub mod flame;
 mod id_cache;
 mod rows;
+mod scheduler;
 #[cfg(test)]
 mod tests;
 pub mod top;
 pub mod trace;
 
 use std::{
-    collections::VecDeque,
-    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -31,12 +31,11 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use metaflow_query::{Compiled, IdSet, Ids, Limits, Regexes, Request, Selection, Statement};
 use metaflow_schema::retention::Retention;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::de::DeserializeOwned;
 use tokio::{
     sync::{Semaphore, mpsc},
-    task::{JoinSet, spawn_blocking},
-    time::{Instant, sleep_until},
+    task::spawn_blocking,
+    time::Instant,
 };
 
 use crate::runtime::supervisor::{Mailbox, Supervisor};
@@ -61,11 +60,21 @@ const RESULT_BUFFER_BYTES: usize = 1 << 20;
 /// Extra time beyond the query timeout for ClickHouse to stop on its own before the call is abandoned.
 const GRACE: Duration = Duration::from_secs(2);
 
+/// Slots for alerting rules, in addition to the configured ones.
+pub const RULE_QUERIES_MAX: usize = 4;
+
+/// Whose slots a query takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Workload {
+    Interactive,
+    Rules,
+}
+
 pub enum Msg {
     /// Runs a statement, or queues it.
     Run(Query),
     /// A statement has finished.
-    Finished,
+    Finished(Workload),
 }
 
 /// A statement to run. It is canceled when the result receiver is dropped.
@@ -74,6 +83,7 @@ pub struct Query {
     settings: Vec<(&'static str, String)>,
     chunks: mpsc::Sender<Chunk>,
     deadline: Instant,
+    workload: Workload,
     missing: MissingRegions,
 }
 
@@ -87,6 +97,16 @@ pub trait QueryBackend: Send + Sync + 'static {
         settings: &'a [(&'static str, String)],
         missing: &'a MissingRegions,
     ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send;
+
+    /// A unique value for [`store::MARK_SETTING`].
+    fn new_mark(&self) -> String {
+        String::new()
+    }
+
+    /// Returns once the canceled query with this mark has stopped working.
+    fn wait_for_canceled(&self, _mark: &str) -> impl Future<Output = ()> + Send {
+        async {}
+    }
 
     /// Whether statements read several regions.
     fn is_multi_region(&self) -> bool {
@@ -108,6 +128,14 @@ pub enum BackendError {
 }
 
 impl QueryBackend for Store {
+    fn new_mark(&self) -> String {
+        self.query_id()
+    }
+
+    async fn wait_for_canceled(&self, mark: &str) {
+        Self::wait_for_canceled(self, mark).await;
+    }
+
     fn is_multi_region(&self) -> bool {
         Self::is_multi_region(self)
     }
@@ -154,7 +182,7 @@ pub enum Error {
     Refused(#[from] metaflow_query::Error),
     #[error("too many queries: {running} running and {waiting} queued; try again later")]
     Busy { running: usize, waiting: usize },
-    #[error("the query timed out after {0:?}: ClickHouse is overloaded, or the query reads too much")]
+    #[error("the query timed out after {0:?}: it is too expensive, or the node or ClickHouse is overloaded")]
     TimedOut(Duration),
     #[error("the query exceeds a resource limit: {0}; narrow its time range or set a LIMIT")]
     TooLarge(String),
@@ -178,10 +206,11 @@ pub struct Querier<S> {
     compiling: Arc<Semaphore>,
     /// IDs, with the regions that their lookup lacked.
     id_cache: Arc<IdCache<(Ids, MissingRegions)>>,
+    workload: Workload,
     missing: MissingRegions,
 }
 
-/// Current query counts.
+/// Current counts of interactive queries.
 #[derive(Debug, Default)]
 struct Load {
     running: AtomicUsize,
@@ -197,6 +226,7 @@ impl<S> Clone for Querier<S> {
             load: Arc::clone(&self.load),
             compiling: Arc::clone(&self.compiling),
             id_cache: Arc::clone(&self.id_cache),
+            workload: self.workload,
             missing: self.missing.clone(),
         }
     }
@@ -211,6 +241,7 @@ impl<S: QueryBackend> Querier<S> {
             load: Arc::default(),
             compiling: Arc::new(Semaphore::new(COMPILING_MAX)),
             id_cache: Arc::default(),
+            workload: Workload::Interactive,
             missing: MissingRegions::default(),
         };
         // After a restart, pending callers get an error and retry.
@@ -221,6 +252,17 @@ impl<S: QueryBackend> Querier<S> {
     /// A handle whose queries record the regions that their results lack in `missing`.
     pub fn recording(&self, missing: &MissingRegions) -> Self {
         Self { missing: missing.clone(), ..self.clone() }
+    }
+
+    /// A handle for one evaluation of a rule, which never waits for interactive queries: neither for their
+    /// slots, nor for their compilation or their lookups of IDs.
+    pub fn for_rule(&self) -> Self {
+        let compiling = Arc::new(Semaphore::new(1));
+        Self { workload: Workload::Rules, compiling, id_cache: Arc::default(), ..self.clone() }
+    }
+
+    pub fn workload(&self) -> Workload {
+        self.workload
     }
 
     /// The actor's mailbox, for stopping it or injecting a failure in tests.
@@ -352,8 +394,9 @@ impl<S: QueryBackend> Querier<S> {
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         // The timeout includes queueing and reading time, so a slow reader cannot hold a slot forever.
         let deadline = Instant::now() + self.config.timeout + GRACE;
-        let missing = self.missing.clone();
-        if !self.mailbox.send(Msg::Run(Query { sql, settings, chunks: sender, deadline, missing })) {
+        let (missing, workload) = (self.missing.clone(), self.workload);
+        if !self.mailbox.send(Msg::Run(Query { sql, settings, chunks: sender, deadline, workload, missing }))
+        {
             return Err(Error::Unavailable("the node is not ready for queries: try again".to_owned()));
         }
         Ok(Body { chunks, deadline, timeout: self.config.timeout })
@@ -406,106 +449,4 @@ impl<S: QueryBackend> Querier<S> {
 /// The compilation context for selections, which name their table and use Unix time.
 fn request_at(now_seconds: u32) -> Request<'static> {
     Request { database: None, now_seconds, timezone: None, is_multi_region: false }
-}
-
-/// The actor's state.
-#[derive(Default)]
-pub struct State {
-    running: usize,
-    /// The running queries, which are aborted with the actor.
-    tasks: JoinSet<()>,
-    waiting: VecDeque<Query>,
-}
-
-/// Notifies the actor on drop that a statement has finished, for whatever reason.
-struct FinishGuard(ActorRef<Msg>);
-
-impl Drop for FinishGuard {
-    fn drop(&mut self) {
-        // If the actor is gone, there is no count to update.
-        drop(self.0.cast(Msg::Finished));
-    }
-}
-
-#[ractor::async_trait]
-impl<S: QueryBackend> Actor for Querier<S> {
-    type Msg = Msg;
-    type State = State;
-    type Arguments = ();
-
-    async fn pre_start(&self, _: ActorRef<Msg>, (): ()) -> Result<State, ActorProcessingErr> {
-        Ok(State::default())
-    }
-
-    async fn handle(
-        &self,
-        myself: ActorRef<Msg>,
-        msg: Msg,
-        state: &mut State,
-    ) -> Result<(), ActorProcessingErr> {
-        match msg {
-            Msg::Run(query) => state.waiting.push_back(query),
-            Msg::Finished => state.running -= 1,
-        }
-        state.dispatch(self, &myself);
-        Ok(())
-    }
-}
-
-impl State {
-    /// Starts queued queries while there is capacity, and rejects those that overflow the queue.
-    fn dispatch<S: QueryBackend>(&mut self, querier: &Querier<S>, myself: &ActorRef<Msg>) {
-        let Config { running_max, waiting_max, .. } = querier.config;
-        while self.tasks.try_join_next().is_some() {}
-        self.waiting.retain(|query| !query.chunks.is_closed());
-        while self.running < running_max
-            && let Some(query) = self.waiting.pop_front()
-        {
-            self.running += 1;
-            let (querier, running) = (querier.clone(), FinishGuard(myself.clone()));
-            self.tasks.spawn(async move {
-                querier.execute(query).await;
-                drop(running);
-            });
-        }
-        while self.waiting.len() > waiting_max
-            && let Some(query) = self.waiting.pop_back()
-        {
-            // Ignore send errors: the caller may have gone away.
-            drop(query.chunks.try_send(Err(Error::Busy { running: running_max, waiting: waiting_max })));
-        }
-        querier.load.running.store(self.running, Relaxed);
-        querier.load.waiting.store(self.waiting.len(), Relaxed);
-    }
-}
-
-impl<S: QueryBackend> Querier<S> {
-    async fn execute(&self, query: Query) {
-        let run = async {
-            let end = self.forward(&query).await.map(|()| None);
-            // Ignore send errors: the caller may have gone away.
-            drop(query.chunks.send(end).await);
-        };
-        tokio::select! {
-            () = run => {}
-            () = query.chunks.closed() => {}
-            () = sleep_until(query.deadline) => {}
-        }
-    }
-
-    /// Sends the response body to the caller, as fast as the caller reads it.
-    async fn forward(&self, Query { sql, settings, chunks, missing, .. }: &Query) -> Result<(), Error> {
-        let mut body = pin!(self.source.select(sql, settings, missing));
-        let mut bytes = 0;
-        while let Some(chunk) = body.try_next().await.map_err(|error| self.map_error(error))? {
-            bytes += chunk.len();
-            if bytes > RESULT_BYTES_MAX {
-                return Err(self.map_error(BackendError::TooLarge(RESULT_BYTES_MAX)));
-            }
-            if chunks.send(Ok(Some(chunk))).await.is_err() {
-                break;
-            }
-        }
-        Ok(())
-    }
 }

@@ -5,6 +5,7 @@
 //! retry (`writer`), and what to query (`querier`).
 
 mod backup;
+mod canceled;
 mod client;
 mod damage;
 mod fence;
@@ -36,6 +37,7 @@ use crate::runtime::rows::BatchId;
 use client::Client;
 
 pub use backup::{BackupTable, Import};
+pub(crate) use canceled::MARK_SETTING;
 pub use damage::BrokenParts;
 pub use fence::{FenceCondition, FencingToken};
 pub use lookup::{StoredSeries, TagValue};
@@ -114,6 +116,8 @@ struct Shared {
     /// Distinguishes this process's queries from those of the node's other incarnations.
     incarnation: u64,
     queries: AtomicU64,
+    /// When a canceled query was last found to be overdue.
+    last_overdue: watch::Sender<Option<tokio::time::Instant>>,
     /// The embedded engine's PID.
     process: Option<watch::Receiver<Option<u32>>>,
     start: std::sync::Mutex<Option<i64>>,
@@ -146,6 +150,7 @@ impl Store {
                 // rows.
                 incarnation: std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), node_id),
                 queries: AtomicU64::new(0),
+                last_overdue: watch::Sender::default(),
                 process,
                 start: std::sync::Mutex::new(None),
                 topology: watch::Sender::default(),

@@ -89,6 +89,14 @@ async fn an_unread_result_holds_its_slot_until_it_is_dropped_or_times_out() {
 }
 
 #[tokio::test]
+async fn rules_run_while_readers_hold_every_slot() {
+    let querier = querier(Some(Ok(BODY))).await;
+    let mut unread = querier.query::<Value>(SQL, &NOW).await.unwrap();
+    assert_eq!(querier.for_rule().all_rows(SQL).await.unwrap().len(), 3);
+    assert_eq!(unread.collect().await.unwrap().len(), 3, "the rule did not wait for this one's timeout");
+}
+
+#[tokio::test]
 async fn a_result_is_an_error_if_the_actor_fails_partway() {
     let querier = querier(Some(Ok(BODY))).await;
     let mut rows = querier.query::<Value>(SQL, &NOW).await.unwrap();
@@ -229,7 +237,7 @@ async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
     assert!(matches!(response, Err(Error::Unavailable(_))), "{response:?}");
     let again = async {
         while querier.all_rows("SHOW TABLES").await.is_err() {}
-        while !querier.mailbox().send(Msg::Finished) {
+        while !querier.mailbox().send(Msg::Finished(Workload::Interactive)) {
             tokio::task::yield_now().await;
         }
     };

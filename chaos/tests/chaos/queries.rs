@@ -54,6 +54,27 @@ async fn excess_query_is_rejected_and_disconnect_frees_its_slot() -> Result<()> 
     node.terminate().await
 }
 
+/// ClickHouse cannot interrupt this function call, which takes minutes.
+#[tokio::test(flavor = "multi_thread")]
+async fn uninterruptible_query_keeps_its_slot_until_the_engine_is_restarted() -> Result<()> {
+    const ENDLESS: &str =
+        "WITH leftPad('', 999999, 'a') AS a SELECT positionCaseInsensitive(concat(a, a), concat(a, 'b'))";
+    let dir = tempfile::tempdir()?;
+    let mut node =
+        Node::start_with(dir.path(), "[query]\nrunning_max = 1\nwaiting_max = 0\ntimeout = '5s'").await?;
+    let engine = node.engine();
+    let (_, response) = node.query_raw("flow_log", ENDLESS).await?;
+    ensure!(response.to_string().contains("timed out"), "{response}");
+    let (_, response) = node.query_raw("flow_log", SQL).await?;
+    ensure!(response.to_string().contains("too many queries: 1 running"), "{response}");
+
+    wait_for("queries to work again", 4 * TEST_TIMEOUT, async || node.sql("flow_log", SQL).await).await?;
+    ensure!(node.engine() != engine, "the engine still runs the query");
+    let report = node.get("/v1/doctor").await?;
+    ensure!(report.to_string().contains("overdue queries"), "{report}");
+    node.terminate().await
+}
+
 /// When a client disconnects, ClickHouse must cancel its query.
 #[tokio::test(flavor = "multi_thread")]
 async fn query_is_canceled_when_its_client_disconnects() -> Result<()> {

@@ -9,6 +9,7 @@ mod cardinality;
 mod exporters;
 mod host;
 mod network;
+mod queries;
 mod retention;
 mod rules;
 mod senders;
@@ -51,6 +52,7 @@ pub(super) async fn run_checks(
         checks.extend(store::regions(&membership.view().borrow(), &store.topology()));
         checks.extend(store::state(&pipeline.ingester, dictionary));
         checks.push(store::lag(&pipeline.ingester, config.ingest.lag_max).await);
+        checks.extend(queries::overdue(store));
         checks.extend(retention::checks(&pipeline.maintenance.status(), clock::seconds()));
         checks.extend(pipeline.exporters.iter().map(|status| exporters::check(status, clock::seconds())));
         checks.push(cardinality::limits(dictionary, controller).await);

@@ -13,7 +13,7 @@ use axum::{
     routing::get,
 };
 use metaflow_actors::{
-    querier::{self, Querier},
+    querier::{self, Querier, Workload},
     store::Store,
 };
 use metaflow_promql::api::{error_body, handle};
@@ -35,7 +35,10 @@ const EVALUATING_MAX: usize = 4;
 
 /// Limits the number of concurrent evaluations.
 #[derive(Clone)]
-pub(crate) struct Evaluators(Arc<Semaphore>);
+pub(crate) struct Evaluators {
+    interactive: Arc<Semaphore>,
+    rules: Arc<Semaphore>,
+}
 
 /// Why a request failed.
 pub(crate) enum Failure {
@@ -55,7 +58,10 @@ pub(crate) struct Blocking {
 
 impl Default for Evaluators {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(EVALUATING_MAX)))
+        Self {
+            interactive: Arc::new(Semaphore::new(EVALUATING_MAX)),
+            rules: Arc::new(Semaphore::new(querier::RULE_QUERIES_MAX)),
+        }
     }
 }
 
@@ -113,7 +119,11 @@ pub(crate) async fn evaluate<T: Send + 'static>(
     // A disconnect drops this future.
     let _cancel_on_drop = canceled.clone().drop_guard();
     let work = async {
-        let permit = Arc::clone(&services.evaluators.0).acquire_owned().await;
+        let evaluators = match querier.workload() {
+            Workload::Interactive => &services.evaluators.interactive,
+            Workload::Rules => &services.evaluators.rules,
+        };
+        let permit = Arc::clone(evaluators).acquire_owned().await;
         let thread = spawn_blocking(move || {
             // Held here, because the thread outlives a canceled request until it notices.
             let _permit = permit;

@@ -175,7 +175,9 @@ fn summarize_plugins(groups: &Groups, agents: &[Agent]) -> Vec<PluginSummary> {
             summary.agents += 1;
             let problem = match agent.plugin_problems.get(name) {
                 _ if agent.config_state == "waiting" => "waiting for the configuration",
-                _ if agent.config_error.contains("plugins.modules") => "plugins.allow_remote is false",
+                _ if agent.config_error.contains("plugins.modules") => {
+                    "plugins.allow_remote refuses a module"
+                }
                 Some(problem) => problem,
                 None => {
                     summary.running += 1;

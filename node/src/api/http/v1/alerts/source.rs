@@ -1,4 +1,4 @@
-//! Runs the queries of alerting rules, with the limits of users' queries.
+//! Runs the queries of alerting rules, with the limits of users' queries but in slots of their own.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ struct Finding {
 impl Source for Services {
     async fn promql(&self, query: &str, time: u32) -> Result<Samples, String> {
         let missing = MissingRegions::default();
-        let (querier, query) = (self.querier.require()?.recording(&missing), query.to_owned());
+        let (querier, query) = (self.querier.require()?.for_rule().recording(&missing), query.to_owned());
         let work = move |backend: &Blocking| {
             let now_ms = i64::from(clock::seconds()) * 1_000;
             let result = metaflow_promql::api::instant(&query, i64::from(time) * 1_000, backend, now_ms);
@@ -47,7 +47,7 @@ impl Source for Services {
 
     async fn sql(&self, query: &str, time: u32) -> Result<Samples, String> {
         let missing = MissingRegions::default();
-        let querier = self.querier.require()?.recording(&missing);
+        let querier = self.querier.require()?.for_rule().recording(&missing);
         let request = metaflow_query::Request {
             database: None,
             now_seconds: time,

@@ -1,0 +1,69 @@
+//! Waits for canceled queries to end.
+//!
+//! ClickHouse checks for cancellation and timeouts only between function calls, and one call on long strings
+//! can take minutes. Such a query must keep its slot, or a client could start any number of them.
+
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Store;
+
+/// The setting that marks a query. Unlike a query ID, it may be repeated when the query is retried.
+pub(crate) const MARK_SETTING: &str = "log_comment";
+
+/// Lets a request that was still in transit show up as running.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Ordinary queries notice their cancellation after one block, which takes milliseconds.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(20);
+/// For how long an overdue query is reported after it has ended.
+const REPORT_DURATION: Duration = Duration::from_secs(600);
+
+impl Store {
+    /// Returns once the canceled query with this mark has ended, or ClickHouse cannot be reached. If the
+    /// query is overdue in embedded ClickHouse, that is restarted, which loses no rows.
+    pub(crate) async fn wait_for_canceled(&self, mark: &str) {
+        let sql = format!("SELECT 1 FROM system.processes WHERE Settings['{MARK_SETTING}'] = '{mark}'");
+        let (deadline, mut interval) = (Instant::now() + CANCEL_TIMEOUT, POLL_INTERVAL_MIN);
+        let (engine, mut was_seen, mut is_overdue) = (self.engine_process(), false, false);
+        loop {
+            sleep(interval).await;
+            interval = (2 * interval).min(POLL_INTERVAL_MAX);
+            match timeout(POLL_TIMEOUT, self.rows(&sql)).await {
+                Ok(Ok(rows)) if !rows.is_empty() => was_seen = true,
+                // The query itself may be what overloads ClickHouse.
+                Err(_) | Ok(Err(super::Error::Transient { .. })) if was_seen => {}
+                _ => return,
+            }
+            if Instant::now() >= deadline {
+                self.shared.last_overdue.send_replace(Some(Instant::now()));
+                if !std::mem::replace(&mut is_overdue, true) {
+                    tracing::warn!(mark, "ClickHouse is still running a query that was canceled");
+                    self.restart_engine(engine);
+                }
+            }
+        }
+    }
+
+    /// Whether a query has outlived its cancellation in the last ten minutes.
+    pub fn had_overdue_query(&self) -> bool {
+        self.shared.last_overdue.borrow().is_some_and(|last| last.elapsed() < REPORT_DURATION)
+    }
+
+    fn engine_process(&self) -> Option<Pid> {
+        let pid = (*self.shared.process.as_ref()?.borrow())?;
+        Pid::from_raw(pid.try_into().ok()?)
+    }
+
+    /// Kills embedded ClickHouse if it is still this process. Its supervisor starts another.
+    fn restart_engine(&self, engine: Option<Pid>) {
+        let Some(pid) = engine.filter(|_| engine == self.engine_process()) else { return };
+        match kill_process(pid, Signal::KILL) {
+            Ok(()) => tracing::warn!("restarting embedded ClickHouse to end an overdue query"),
+            Err(error) => tracing::error!(%error, "failed to restart embedded ClickHouse"),
+        }
+    }
+}
