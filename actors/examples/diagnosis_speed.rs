@@ -1,6 +1,6 @@
 //! Measures a diagnosis of 2,000 services.
 //!
-//! Run by `./dev bench`; needs the embedded engine and the `store_engine` example in the same directory.
+//! Run by `./dev bench`; needs the embedded engine and the `metaflow` binary of the same cargo profile.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ const NOW: u32 = 2_208_988_800;
 #[tokio::main]
 async fn main() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let program = std::env::current_exe()?.with_file_name("store_engine");
+    let program = metaflow_testkit::binary("metaflow");
     ensure!(program.is_file(), "{} is missing: build the examples first", program.display());
     let engine = Engine::start(Config::new(program, find_library(None)?, dir.path().to_owned())).await?;
     let store = Store::embedded(&engine, 1);

@@ -6,7 +6,7 @@
 //!
 //! For each encoding, prints the embedded engine's CPU time for inserts and merges, the size on disk, and the
 //! CPU time to filter and group by a stored tag and by a label. Run by `./dev bench`; needs the embedded
-//! engine and the `store_engine` example in the same directory. The tables are in `flow_tag` because the
+//! engine and the `metaflow` binary of the same cargo profile. The tables are in `flow_tag` because the
 //! ClickHouse user may only write to MetaFlow's databases.
 
 use std::{fmt::Write as _, process::ExitCode, time::Duration};
@@ -72,7 +72,7 @@ struct Bench {
 #[tokio::main]
 async fn main() -> Result<ExitCode> {
     let dir = tempfile::tempdir()?;
-    let program = std::env::current_exe()?.with_file_name("store_engine");
+    let program = metaflow_testkit::binary("metaflow");
     ensure!(program.is_file(), "{} is missing: build the examples first", program.display());
     let engine = Engine::start(Config::new(program, find_library(None)?, dir.path().to_owned())).await?;
     let servers = engine.servers().borrow().clone();

@@ -1,11 +1,6 @@
 //! Shared test helpers: an embedded engine, numbered batches, and row counts of stored batches.
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
@@ -13,7 +8,7 @@ use metaflow_actors::store::Store;
 use metaflow_engine::supervisor::{Config, Engine, Limits, find_library};
 use metaflow_query::{Compiled, Request, Statement, compile};
 use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
-use metaflow_testkit::eventually;
+use metaflow_testkit::{binary, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc;
 
@@ -23,21 +18,12 @@ pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// 2040-01-01 00:00 UTC, so that no table's TTL has expired.
 pub(crate) const NEW_YEAR: u32 = 2_208_988_800;
 
-/// Path of the `store_engine` example, which is built along with the tests.
-pub(crate) fn executable() -> PathBuf {
-    let tests = std::env::current_exe().unwrap();
-    let dir = tests.parent().and_then(Path::parent).unwrap();
-    let path = dir.join("examples/store_engine");
-    assert!(path.is_file(), "{} is missing: build with --examples", path.display());
-    path
-}
-
 pub(crate) fn config(dir: &Path) -> Config {
     let limits = Limits { memory_bytes: 1 << 30, ..Limits::default() };
     Config {
         limits,
         startup_timeout: TEST_TIMEOUT,
-        ..Config::new(executable(), find_library(None).unwrap(), dir.to_owned())
+        ..Config::new(binary("metaflow"), find_library(None).unwrap(), dir.to_owned())
     }
 }
 

@@ -65,7 +65,6 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
             "crates/api/src/",
             "crates/cli/src/",
             "crates/engine/src/process.rs",
-            "actors/examples/",
             "agent/src/main.rs",
             "chaos/src/",
         ],
