@@ -44,7 +44,8 @@ cmd_bench() {
 build_examples() {
     cmd_build
     cmd_engine
-    cargo build --release --locked --workspace --examples || fail "the build" "see the compiler output above"
+    cargo build --release --locked --workspace --bins --examples ||
+        fail "the build" "see the compiler output above"
 }
 
 # Simulates a cluster with seeded faults. The tests run 500 seeds; run 10,000 before merging a change to

@@ -2,7 +2,8 @@
 # Builds and runs the Rust tests, whose profiles are in .config/nextest.toml. Sourced by ./dev.
 
 # Selecting fewer packages would change the features of their dependencies, and rebuild them.
-TEST_TARGETS=(--locked --workspace)
+# `--tests` leaves out the examples, which are benchmarks and tools.
+TEST_TARGETS=(--locked --workspace --tests)
 
 export METAFLOW_CORPUS=${METAFLOW_CORPUS:-$ROOT/../shared/corpus}
 
