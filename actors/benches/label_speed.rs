@@ -136,8 +136,8 @@ fn cloud(dictionary: &Dictionary, snapshot: &Snapshot) -> anyhow::Result<Snapsho
         let own = (kind, dictionary.id(kind, &key)?);
         let around = if kind == Kind::Service { &[][..] } else { &around };
         let ids = std::iter::once(own).chain(around.iter().copied()).collect();
-        let places = AddressMatcher::parse(&place).into_iter().collect();
-        resources.push(((kind, key.into()), Some(ResourceTags { ids, places, since: 0, until: 0 })));
+        let matchers = AddressMatcher::parse(&place).into_iter().collect();
+        resources.push(((kind, key.into()), Some(ResourceTags { ids, matchers, since: 0, until: 0 })));
     }
     Ok(snapshot.with_resources(resources))
 }

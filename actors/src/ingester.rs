@@ -173,15 +173,15 @@ impl Actor for Ingester {
 
     async fn pre_start(&self, _: ActorRef<Msg>, (): ()) -> Result<State, ActorProcessingErr> {
         let (wal, metrics) = (self.wal.clone(), Arc::clone(&self.metrics));
-        let (mut core, left) = spawn_blocking(move || Core::load(wal, metrics)).await??;
-        if !left.is_empty() {
-            tracing::info!(batches = left.len(), "replaying the WAL");
+        let (mut core, recovered) = spawn_blocking(move || Core::load(wal, metrics)).await??;
+        if !recovered.is_empty() {
+            tracing::info!(batches = recovered.len(), "replaying the WAL");
         }
         // If the budget shrank since the last run, replay the excess batches without a permit.
-        let places = (left.len() * TRACKING_BYTES).min(self.memory.intake.capacity());
-        core.place(self.memory.intake.try_acquire(places).unwrap_or_default());
+        let tracking_bytes = (recovered.len() * TRACKING_BYTES).min(self.memory.intake.capacity());
+        core.track_recovered(self.memory.intake.try_acquire(tracking_bytes).unwrap_or_default());
         core.limit_batches_per_agent(self.memory.intake.capacity() / TRACKING_BYTES / 2);
-        Ok(State { core, waiting: self.backlog(left), is_writing: false, is_reading: false })
+        Ok(State { core, waiting: self.backlog(recovered), is_writing: false, is_reading: false })
     }
 
     async fn post_start(&self, myself: ActorRef<Msg>, state: &mut State) -> Result<(), ActorProcessingErr> {
@@ -234,13 +234,13 @@ impl State {
             tokio::spawn(write(ingester.wal.clone(), group, myself.clone()));
         }
         while !self.is_reading
-            && let Some(left) = self.waiting.pop()
+            && let Some(entry) = self.waiting.pop()
         {
             // A component that was presumed failed may have stored the batch in the meantime.
-            if self.core.is_maybe_duplicate(left.id()).is_some() {
+            if self.core.is_maybe_duplicate(entry.id()).is_some() {
                 self.is_reading = true;
                 let budget = ingester.memory.pipeline.clone();
-                tokio::spawn(read(ingester.wal.clone(), left, budget, myself.clone()));
+                tokio::spawn(read(ingester.wal.clone(), entry, budget, myself.clone()));
             }
         }
         ingester.metrics.waiting.store(self.waiting.len() as u64 + u64::from(self.is_reading), Relaxed);
@@ -257,7 +257,7 @@ impl State {
             match capacity {
                 // This releases the intake permit.
                 Some(permit) => self.forward(ingester, Accepted { permit, ..entry.into() }),
-                None => self.waiting.push(entry.left(), bytes),
+                None => self.waiting.push(entry.reference(), bytes),
             }
         }
     }
@@ -312,10 +312,10 @@ async fn write(wal: Wal, group: Group, ingester: ActorRef<Msg>) {
 }
 
 /// Reads a batch from the WAL and waits for memory for its rows.
-async fn read(wal: Wal, left: EntryRef, budget: Budget, ingester: ActorRef<Msg>) {
+async fn read(wal: Wal, entry: EntryRef, budget: Budget, ingester: ActorRef<Msg>) {
     let batch = loop {
         let log = wal.clone();
-        match spawn_blocking(move || log.read(left)).await {
+        match spawn_blocking(move || log.read(entry)).await {
             Ok(Ok(batch)) => break batch,
             Ok(Err(error)) => {
                 tracing::error!(%error, "failed to read a WAL entry, retrying");
@@ -331,5 +331,5 @@ async fn read(wal: Wal, left: EntryRef, budget: Budget, ingester: ActorRef<Msg>)
         Some(batch) => budget.acquire(cost(batch)).await,
         None => Permit::default(),
     };
-    drop(ingester.cast(Msg::Read { id: left.id(), batch, permit }));
+    drop(ingester.cast(Msg::Read { id: entry.id(), batch, permit }));
 }

@@ -72,17 +72,17 @@ fn with_sessions(bencher: Bencher, workload: &str) {
     track(bencher, workload, true);
 }
 
-fn track(bencher: Bencher, workload: &str, sessions: bool) {
-    let mut table = FlowTable::new(Config { sessions, ..Config::default() });
+fn track(bencher: Bencher, workload: &str, is_parsing_enabled: bool) {
+    let mut table = FlowTable::new(Config { is_parsing_enabled, ..Config::default() });
     let mut output = Output::default();
     replay(bencher, workload, |frame| {
         if let Ok(packet) = decode(frame) {
             table.packet(&packet, &mut output);
         }
-        if output.seconds.len() + output.logs.len() + output.sessions.len() > 4_096 {
+        if output.seconds.len() + output.logs.len() + output.records.len() > 4_096 {
             output.seconds.clear();
             output.logs.clear();
-            output.sessions.clear();
+            output.records.clear();
         }
     });
 }

@@ -81,7 +81,7 @@ pub struct Chunk {
 pub struct Counters {
     /// Flow log rows.
     pub flows: u64,
-    pub sessions: u64,
+    pub records: u64,
     /// Updates that went to a less detailed row because their interval had too many keys.
     pub collapsed: u64,
     /// Strings truncated to their column's limit.
@@ -161,15 +161,15 @@ impl Emitter {
     pub fn accept(&mut self, input: &mut Input, now: u64, host: &dyn HostInfo) {
         let hops = self.sidecars.classify(input, now, host);
         // Handle requests and logs first, because a flow's final report evicts its cached state.
-        for (mut info, mut session) in input.sessions.drain(..) {
+        for (mut info, mut record) in input.records.drain(..) {
             let host = self.translate(&mut info, now, host);
             let peers = self.peer_cache.peers(&info, now, &host);
             if peers.is_own(&host) {
                 self.counters.own += 1;
                 continue;
             }
-            host.add_dialed_address(&mut session.texts);
-            self.request((peers, info, session, Origin::Packets), now);
+            host.add_dialed_address(&mut record.texts);
+            self.request((peers, info, record, Origin::Packets), now);
         }
         for (call, hop) in input.calls.drain(..).map(|call| (call, Hop::NONE)).chain(hops) {
             self.accept_call(call, hop, now, host);
@@ -207,8 +207,8 @@ impl Emitter {
 
     fn accept_call(&mut self, call: ProcessRequest, hop: Hop, now: u64, host: &dyn HostInfo) {
         let ProcessRequest { threads, coroutines, correlation_ids: traces, source, .. } = call;
-        let ProcessRequest { mut info, point, client_pid, server_pid, mut session, counted, .. } = call;
-        row_peers::nat::translate_docker_resolver(&mut info.endpoints, session.protocol);
+        let ProcessRequest { mut info, point, client_pid, server_pid, mut record, counted, .. } = call;
+        row_peers::nat::translate_docker_resolver(&mut info.endpoints, record.protocol);
         let host = self.translate(&mut info, now, host);
         let peers = hop.apply(RowPeers::of_process(&info, point, [client_pid, server_pid], &host));
         let origin = Origin::Process { threads, coroutines, traces, source };
@@ -216,10 +216,10 @@ impl Emitter {
             self.counters.own += 1;
             return;
         }
-        host.add_dialed_address(&mut session.texts);
+        host.add_dialed_address(&mut record.texts);
         match counted {
-            None => self.request((peers, info, session, origin), now),
-            Some(exchanges) => self.counted(&peers, &info, session, origin, &exchanges, now),
+            None => self.request((peers, info, record, origin), now),
+            Some(exchanges) => self.counted(&peers, &info, record, origin, &exchanges, now),
         }
     }
 
@@ -273,87 +273,87 @@ impl Emitter {
             return self.pending(&request, now);
         }
         self.process_due_lookups(request.2.end_time, now);
-        if let Some((peers, flow, session, origin)) = self.lookups.classify(request) {
-            self.session(&peers, &flow, session, origin, now);
+        if let Some((peers, flow, record, origin)) = self.lookups.classify(request) {
+            self.add_record(&peers, &flow, record, origin, now);
         }
     }
 
     /// Counts a request that is still waiting for its response.
-    fn pending(&mut self, (peers, flow, session, _): &HeldRequest, now: u64) {
+    fn pending(&mut self, (peers, flow, record, _): &HeldRequest, now: u64) {
         self.seen_servers.record(peers, now);
         let is_first = !flow.is_tunnel_copy
             && peers.hop != SidecarHop::Internal
-            && self.deduplicator.is_first_pending(peers.point, &flow.endpoints, session, now);
+            && self.deduplicator.is_first_pending(peers.point, &flow.endpoints, record, now);
         let decision = if is_first { Decision::Count } else { Decision::Duplicate };
-        self.count(peers, session, ApplicationValue::pending(), decision);
+        self.count(peers, record, ApplicationValue::pending(), decision);
     }
 
     /// Processes the held DNS lookups that are due at this traffic time.
     fn process_due_lookups(&mut self, time: u64, now: u64) {
-        while let Some((peers, flow, session, origin)) = self.lookups.due(time) {
-            self.session(&peers, &flow, session, origin, now);
+        while let Some((peers, flow, record, origin)) = self.lookups.due(time) {
+            self.add_record(&peers, &flow, record, origin, now);
         }
     }
 
     /// Writes a request log row and adds the request to the metrics.
-    fn session(
+    fn add_record(
         &mut self,
         peers: &RowPeers,
         flow: &FlowInfo,
-        session: BoxedRequestRecord,
+        record: BoxedRequestRecord,
         origin: Origin,
         now: u64,
     ) {
-        self.counters.sessions += 1;
-        let value = ApplicationValue::from_session(&session);
-        let part = match session.l7_type {
+        self.counters.records += 1;
+        let value = ApplicationValue::from_record(&record);
+        let part = match record.l7_type {
             L7Type::Response => Part::Response,
-            L7Type::Request if session.has_failed() => Part::Failed(session.sequence()),
-            L7Type::Request | L7Type::Session => Part::Request(session.sequence()),
+            L7Type::Request if record.has_failed() => Part::Failed(record.sequence()),
+            L7Type::Request | L7Type::Session => Part::Request(record.sequence()),
         };
-        let mut decision = self.deduplicate(peers, flow, session.l7_type == L7Type::Session, part, now);
+        let mut decision = self.deduplicate(peers, flow, record.l7_type == L7Type::Session, part, now);
         let FlowEndpoints { client_port, server_port, .. } = flow.endpoints;
-        let rank = events::rank(client_port, server_port, session.sequence());
-        let sampled_out = self.limit.admit(now, rank, peers, &session);
+        let rank = events::rank(client_port, server_port, record.sequence());
+        let sampled_out = self.limit.admit(now, rank, peers, &record);
         if let Some(sampled_out) = sampled_out {
             let row =
-                self.log((peers, flow, &session, origin), sampled_out, decision == Decision::Duplicate, now);
+                self.log((peers, flow, &record, origin), sampled_out, decision == Decision::Duplicate, now);
             if let Decision::Defer(deferred) = &mut decision {
                 deferred.row = Some(row);
             }
         }
-        self.count(peers, &session, value, decision);
+        self.count(peers, &record, value, decision);
         if sampled_out.is_none() {
             self.leave_out(SampledOut {
                 requests: 1,
                 since: now,
                 peers: *peers,
                 flow: *flow,
-                session,
+                record,
                 origin,
             });
         }
     }
 
-    /// Counts requests that have no log rows; `session` represents all of them.
+    /// Counts requests that have no log rows; `record` represents all of them.
     fn counted(
         &mut self,
         peers: &RowPeers,
         flow: &FlowInfo,
-        session: BoxedRequestRecord,
+        record: BoxedRequestRecord,
         origin: Origin,
         exchanges: &RequestSums,
         now: u64,
     ) {
         let requests = exchanges.requests;
-        self.counters.sessions += u64::from(requests);
-        self.lookups.found(peers, &session);
+        self.counters.records += u64::from(requests);
+        self.lookups.found(peers, &record);
         let value = ApplicationValue::from_exchanges(exchanges);
-        let part = if requests > 0 { Part::Request(session.sequence()) } else { Part::Response };
+        let part = if requests > 0 { Part::Request(record.sequence()) } else { Part::Response };
         let decision = self.deduplicate(peers, flow, exchanges.responses > 0, part, now);
-        self.count(peers, &session, value, decision);
+        self.count(peers, &record, value, decision);
         if requests > 0 {
-            self.leave_out(SampledOut { requests, since: now, peers: *peers, flow: *flow, session, origin });
+            self.leave_out(SampledOut { requests, since: now, peers: *peers, flow: *flow, record, origin });
         }
     }
 
@@ -365,17 +365,17 @@ impl Emitter {
     /// Writes a request log row that also represents `sampled_out` sampled-out requests.
     fn log(
         &mut self,
-        (peers, flow, session, origin): (&RowPeers, &FlowInfo, &RequestRecord, Origin),
+        (peers, flow, record, origin): (&RowPeers, &FlowInfo, &RequestRecord, Origin),
         sampled_out: u32,
         is_duplicate: bool,
         now: u64,
     ) -> Row {
         let Self { request_log: log, config, counters, .. } = self;
-        logs::push_session(&mut log.open, peers, flow, session, origin, now, &mut counters.truncated);
+        logs::push_record(&mut log.open, peers, flow, record, origin, now, &mut counters.truncated);
         set_row!(log.open.columns, {
             sampled_out: sampled_out,
             duplicate: is_duplicate || peers.hop == SidecarHop::Internal,
-            request_class: probes::classify(&config.requests, session, 1) as u32,
+            request_class: probes::classify(&config.requests, record, 1) as u32,
         });
         let row = log.last_row();
         if log.open.is_full(config) {
@@ -411,22 +411,22 @@ impl Emitter {
     fn count(
         &mut self,
         peers: &RowPeers,
-        session: &RequestRecord,
+        record: &RequestRecord,
         value: ApplicationValue,
         decision: Decision,
     ) {
         if decision == Decision::Duplicate {
             return;
         }
-        let class = probes::classify(&self.config.requests, session, value.request);
+        let class = probes::classify(&self.config.requests, record, value.request);
         let key = ApplicationKey {
             peers: *peers,
             class,
-            protocol: session.protocol,
-            domain: self.intern(session.texts.request_domain()),
-            endpoint: self.intern(session.texts.endpoint()),
+            protocol: record.protocol,
+            domain: self.intern(record.texts.request_domain()),
+            endpoint: self.intern(record.texts.endpoint()),
         };
-        let count = Count { second: second_of(session.end_time), key, value };
+        let count = Count { second: second_of(record.end_time), key, value };
         match decision {
             Decision::Defer(deferred) => self.deduplicator.defer(deferred, count),
             Decision::Count | Decision::Duplicate => count.add_to(&mut self.application, &self.config),
@@ -479,11 +479,11 @@ impl Emitter {
             Resolved::Duplicate(row) => row.into_iter().for_each(|row| request_log.mark_duplicate(row)),
         });
         for sampled_out in self.limit.overdue(now) {
-            let SampledOut { requests, since, peers, flow, session, origin } = sampled_out;
+            let SampledOut { requests, since, peers, flow, record, origin } = sampled_out;
             let is_elsewhere =
                 !peers.is_process_observation() && !self.interfaces.counts(&flow, false, since);
             let is_duplicate = is_elsewhere || !self.deduplicator.is_best(peers.point, &flow.endpoints);
-            self.log((&peers, &flow, &session, origin), requests - 1, is_duplicate, since);
+            self.log((&peers, &flow, &record, origin), requests - 1, is_duplicate, since);
         }
     }
 

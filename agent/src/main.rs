@@ -4,7 +4,7 @@ use std::{io::Write as _, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use metaflow_agent::config::{Config, Log, LogFormat};
+use metaflow_agent::config::{Config, LogFormat, Logging};
 use metaflow_agent::delivery::spool::prepare_data_dir;
 use metaflow_agent::runtime::{self, Replay, Status, capabilities, heap, scheduling};
 use metaflow_agent::watchdog::Watchdog;
@@ -127,7 +127,7 @@ fn start(cli: Cli) -> anyhow::Result<()> {
     if let Some(Command::Capabilities) = command {
         return capabilities::print(&mut terminal::Stdout, &config);
     }
-    init_logging(&config.log)?;
+    init_logging(&config.logging)?;
     metaflow_protocols::Registry::configured(&config.protocols)?.install()?;
     let data_dir = matches!(command, None | Some(Command::Run)).then(|| config.data_dir.clone());
     if let Some(path) = &data_dir {
@@ -147,7 +147,7 @@ fn start(cli: Cli) -> anyhow::Result<()> {
 
 /// Fails if startup or connecting would fail on a setting or a file. Needs no privileges.
 fn check_config(config: &Config) -> anyhow::Result<()> {
-    init_logging(&config.log)?;
+    init_logging(&config.logging)?;
     metaflow_protocols::Registry::configured(&config.protocols)?.install()?;
     runtime::check_files(config)
 }
@@ -218,14 +218,14 @@ fn report(status: &Status, as_json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn init_logging(log: &Log) -> anyhow::Result<()> {
+fn init_logging(logging: &Logging) -> anyhow::Result<()> {
     let filter = match std::env::var("RUST_LOG") {
         Ok(filter) => EnvFilter::try_new(filter).context("RUST_LOG is not a valid log filter")?,
-        Err(_) => EnvFilter::try_new(&log.filter).context("log.filter is not a valid log filter")?,
+        Err(_) => EnvFilter::try_new(&logging.filter).context("logging.filter is not a valid log filter")?,
     };
     let builder =
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| terminal::Log).with_ansi(false);
-    let result = match log.format {
+    let result = match logging.format {
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().try_init(),
     };

@@ -230,12 +230,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = Config { data_dir: directory.path().to_owned(), ..Config::default() };
         let mut control = Control::open(file.clone());
-        control.apply(3, "enabled = false\nsession.redact = false");
+        control.apply(3, "enabled = false\nredaction.enabled = false");
         for control in [&control, &Control::open(file.clone())] {
             assert_eq!(**control.running().borrow(), Config { enabled: false, ..file.clone() });
             let ConfigStatus { version, problem, is_limited, .. } = control.status();
             assert_eq!((*version, *is_limited), (3, true));
-            assert_eq!(problem, "not allowed by the host's agent.toml: session.redact");
+            assert_eq!(problem, "not allowed by the host's agent.toml: redaction.enabled");
         }
         control.apply(4, "");
         assert_eq!(control.status(), &ConfigStatus { version: 4, ..ConfigStatus::default() });

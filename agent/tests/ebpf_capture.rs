@@ -79,7 +79,7 @@ fn ipv6_addresses_are_captured_as_root() {
     for call in watch.calls_until(port, 10) {
         let FlowEndpoints { client_ip, server_ip, .. } = call.info.endpoints;
         assert!(client_ip == Ipv6Addr::LOCALHOST && server_ip == Ipv6Addr::LOCALHOST, "{call:#?}");
-        assert!(call.session.response_code == 204 && call.session.req_tcp_seq != 0, "{call:#?}");
+        assert!(call.record.response_code == 204 && call.record.req_tcp_seq != 0, "{call:#?}");
     }
 }
 
@@ -157,12 +157,12 @@ fn outgoing_requests_are_linked_to_the_threads_incoming_request_as_root() {
     for call in &served {
         assert_eq!(call.correlation_ids[0], call.correlation_ids[1]);
         assert!(
-            traces.insert(call.correlation_ids[0], call.session.texts.request_resource()).is_none(),
+            traces.insert(call.correlation_ids[0], call.record.texts.request_resource()).is_none(),
             "a number of its own"
         );
     }
     for call in &outgoing {
-        let path = call.session.texts.request_resource();
+        let path = call.record.texts.request_resource();
         assert_eq!(traces[&call.correlation_ids[0]], &path[..path.len() - 1]);
     }
 }
@@ -184,7 +184,7 @@ fn redis_is_captured_on_both_sides_as_root() {
     watch.run(cli().args(["-r", "50", "INCR", "seen"]));
     let count = |watch: &Watch, point| {
         let calls = watch.calls_to(port).into_iter();
-        calls.filter(|call| call.point == point && call.session.texts.request_type() == "INCR").count()
+        calls.filter(|call| call.point == point && call.record.texts.request_type() == "INCR").count()
     };
     let both = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess];
     watch.until(|watch| both.iter().all(|point| count(watch, *point) == 50));

@@ -112,7 +112,7 @@ fn fail(error: &anyhow::Error) -> u8 {
 fn run_node(arguments: NodeArguments) -> anyhow::Result<()> {
     allocator::use_one_arena();
     let config = config::load(arguments.config.as_deref(), arguments.data_dir)?;
-    crate::monitoring::logging::init(&config.log);
+    crate::monitoring::logging::init(&config.logging);
     if arguments.check_config {
         let checked = runtime()?.block_on(server::check_files(&config));
         checked.with_context(|| config::invalid(arguments.config.as_deref()))?;
@@ -122,7 +122,7 @@ fn run_node(arguments: NodeArguments) -> anyhow::Result<()> {
 }
 
 fn run_store(arguments: store::Arguments) -> anyhow::Result<()> {
-    crate::monitoring::logging::init(&config::Log::default());
+    crate::monitoring::logging::init(&config::Logging::default());
     runtime()?.block_on(store::run(arguments))
 }
 

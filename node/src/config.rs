@@ -53,7 +53,7 @@ pub struct Config {
     pub shutdown_timeout: Duration,
     /// Allow unencrypted, unauthenticated sockets on non-loopback addresses.
     pub insecure: bool,
-    pub log: Log,
+    pub logging: Logging,
     pub tls: Tls,
     pub cluster: Cluster,
     pub grpc: Grpc,
@@ -73,7 +73,7 @@ pub struct Config {
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Log {
+pub struct Logging {
     pub format: LogFormat,
     pub level: LogLevel,
 }
@@ -237,7 +237,7 @@ impl Default for Config {
             data_dir: PathBuf::from("/var/lib/metaflow"),
             shutdown_timeout: Duration::from_secs(30),
             insecure: false,
-            log: Log::default(),
+            logging: Logging::default(),
             tls: Tls::default(),
             cluster: Cluster::default(),
             grpc: Grpc::default(),
@@ -256,7 +256,7 @@ impl Default for Config {
     }
 }
 
-impl Default for Log {
+impl Default for Logging {
     fn default() -> Self {
         Self { format: LogFormat::Text, level: LogLevel::Info }
     }
@@ -367,7 +367,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         data_dir,
         shutdown_timeout,
         insecure,
-        log: _,
+        logging: _,
         tls: _,
         cluster,
         grpc,

@@ -81,22 +81,27 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let stop_http = CancellationToken::new();
     let services = wiring.http.clone();
     let scheme = if http_tls.is_some() { "https" } else { "http" };
-    let door = ListenerSettings {
+    let listener_settings = ListenerSettings {
         listener: Listener::Http,
         tls: http_tls,
         connections_max: config.http.connections_max.get(),
         metrics: wiring.http.metrics.connections(),
     };
     let routes = http::local_routes(services.clone());
-    let http = tokio::spawn(http::serve(http_listener, http::router(services), door, stop_http.clone()));
-    let door = ListenerSettings {
+    let http = tokio::spawn(http::serve(
+        http_listener,
+        http::router(services),
+        listener_settings,
+        stop_http.clone(),
+    ));
+    let listener_settings = ListenerSettings {
         listener: Listener::Grpc,
         tls: grpc_tls,
         connections_max: open_files::connections(config.grpc.connections_max.get(), files),
         metrics: wiring.http.metrics.connections(),
     };
     let tokens = credentials::agent_tokens(&config, tokens);
-    let server = start::GrpcServer { listener: grpc_listener, door, routes, tokens, secret };
+    let server = start::GrpcServer { listener: grpc_listener, listener_settings, routes, tokens, secret };
     let starting = start::start(&config, &dir, &wiring, &membership, server);
     let started = tokio::select! {
         started = starting => started,

@@ -475,9 +475,9 @@ fn shorten_errors(failing: &mut wire::FailingSources) {
 
 /// A host's region, zone and virtual machine.
 fn parent_resources(wire::Hello { region, zone, machine, .. }: wire::Hello) -> Vec<wire::ResourceKey> {
-    let places = [(Kind::Region, region), (Kind::Az, zone)].into_iter().filter(|(_, key)| !key.is_empty());
-    let places = places.map(|(kind, key)| wire::ResourceKey { kind: kind as u32, key });
-    places.chain(machine.and_then(|machine| machine.key)).collect()
+    let locations = [(Kind::Region, region), (Kind::Az, zone)].into_iter().filter(|(_, key)| !key.is_empty());
+    let locations = locations.map(|(kind, key)| wire::ResourceKey { kind: kind as u32, key });
+    locations.chain(machine.and_then(|machine| machine.key)).collect()
 }
 
 fn summary(agent_id: u32, agent: &Agent, now: Instant) -> AgentSummary {

@@ -48,15 +48,15 @@ fn service_from_wire(ip: &[u8], port: u32, ip_protocol: u32) -> Option<ServerAdd
 fn forwarding_from_wire(forwarding: &wire::Forwarding) -> Option<Forwarding> {
     let wire::Forwarding { asked_ip, asked_port, ip, port, ip_protocol } = forwarding;
     Some(Forwarding {
-        asked: service_from_wire(asked_ip, *asked_port, *ip_protocol)?,
+        dialed: service_from_wire(asked_ip, *asked_port, *ip_protocol)?,
         server: service_from_wire(ip, *port, *ip_protocol)?,
     })
 }
 
-fn forwarding_to_wire(Forwarding { asked, server }: &Forwarding) -> wire::Forwarding {
+fn forwarding_to_wire(Forwarding { dialed, server }: &Forwarding) -> wire::Forwarding {
     wire::Forwarding {
-        asked_ip: asked.ip.to_vec(),
-        asked_port: asked.port.into(),
+        asked_ip: dialed.ip.to_vec(),
+        asked_port: dialed.port.into(),
         ip: server.ip.to_vec(),
         port: server.port.into(),
         ip_protocol: server.ip_protocol.into(),

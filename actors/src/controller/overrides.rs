@@ -23,14 +23,14 @@ impl Core {
 }
 
 fn services(overrides: &Overrides, dictionary: &Dictionary) -> Result<NamedServices, dictionary::Error> {
-    let (mut processes, mut places) = (HashMap::new(), Vec::new());
+    let (mut processes, mut matchers) = (HashMap::new(), Vec::new());
     for (name, service) in &overrides.services {
         let service_id = dictionary.id(Kind::Service, name)?;
         for process in &service.processes {
             processes.insert(dictionary.id(Kind::Process, process)?, service_id);
         }
         let known = service.addresses.iter().filter_map(|address| AddressMatcher::parse(address));
-        places.extend(known.map(|place| (place, service_id)));
+        matchers.extend(known.map(|matcher| (matcher, service_id)));
     }
-    Ok(NamedServices::new(processes, places))
+    Ok(NamedServices::new(processes, matchers))
 }

@@ -105,7 +105,7 @@ impl Core {
                     return None;
                 }
                 self.resources.cache_name(key.0, &key.1, &resource.name);
-                Some(ResourceTags { ids, places: addresses.into(), since, until })
+                Some(ResourceTags { ids, matchers: addresses.into(), since, until })
             });
             changed.push(((key.0, Arc::from(key.1)), tags));
         }

@@ -32,7 +32,7 @@ impl Backlog {
     pub(super) fn new(share: usize, waiting: impl IntoIterator<Item = EntryRef>) -> Self {
         let (queues, forwarded, held) = Default::default();
         let mut backlog = Self { share, queues, len: 0, last: 0, forwarded, held };
-        waiting.into_iter().for_each(|left| backlog.push(left, 0));
+        waiting.into_iter().for_each(|entry| backlog.push(entry, 0));
         backlog
     }
 
@@ -46,8 +46,8 @@ impl Backlog {
         !self.queues.contains_key(&agent_id) && self.fits(agent_id, bytes)
     }
 
-    pub(super) fn push(&mut self, left: EntryRef, bytes: usize) {
-        self.queues.entry(left.id().agent_id).or_default().push_back((left, bytes));
+    pub(super) fn push(&mut self, entry: EntryRef, bytes: usize) {
+        self.queues.entry(entry.id().agent_id).or_default().push_back((entry, bytes));
         self.len += 1;
     }
 
@@ -58,12 +58,12 @@ impl Backlog {
             queue.front().is_some_and(|(_, bytes)| self.fits(**agent_id, *bytes))
         })?;
         let queue = self.queues.get_mut(&agent_id)?;
-        let (left, _) = queue.pop_front()?;
+        let (entry, _) = queue.pop_front()?;
         if queue.is_empty() {
             self.queues.remove(&agent_id);
         }
         (self.last, self.len) = (agent_id, self.len - 1);
-        Some(left)
+        Some(entry)
     }
 
     pub(super) fn forwarded(&mut self, id: BatchId, bytes: usize) {

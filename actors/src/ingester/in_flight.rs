@@ -57,7 +57,7 @@ struct TrackedBatch {
     /// When it arrived, or when the ingester started if it was recovered from the WAL.
     since: Instant,
     /// The memory permit for this entry.
-    place: Permit,
+    tracking_permit: Permit,
 }
 
 /// One agent's WAL usage.
@@ -78,17 +78,17 @@ pub(super) struct InFlight {
 
 impl InFlight {
     /// Starts with the batches that a previous run left in the WAL, which may already be stored.
-    pub(super) fn new(left: &[EntryRef], now: Instant) -> Self {
+    pub(super) fn new(recovered: &[EntryRef], now: Instant) -> Self {
         let known = |entry: &EntryRef| TrackedBatch {
             entry: *entry,
             is_logged: true,
             maybe_duplicate: true,
             replies: Vec::new(),
             since: now,
-            place: Permit::default(),
+            tracking_permit: Permit::default(),
         };
         let mut in_flight = Self::default();
-        left.iter().for_each(|entry| in_flight.insert(known(entry)));
+        recovered.iter().for_each(|entry| in_flight.insert(known(entry)));
         in_flight
     }
 
@@ -106,9 +106,9 @@ impl InFlight {
     }
 
     /// Splits a permit among the tracked batches.
-    pub(super) fn place(&mut self, mut places: Permit) {
+    pub(super) fn track_recovered(&mut self, mut permit: Permit) {
         for known in self.batches.values_mut() {
-            known.place = places.split(TRACKING_BYTES);
+            known.tracking_permit = permit.split(TRACKING_BYTES);
         }
     }
 
@@ -143,7 +143,7 @@ impl InFlight {
                 known.entry
             })
             .collect();
-        all.sort_unstable_by_key(|left| left.key);
+        all.sort_unstable_by_key(|entry| entry.key);
         all.into()
     }
 
@@ -172,7 +172,7 @@ impl InFlight {
         &mut self,
         entry: EntryRef,
         maybe_duplicate: bool,
-        place: Permit,
+        tracking_permit: Permit,
         reply: AckSender,
         now: Instant,
     ) {
@@ -182,7 +182,7 @@ impl InFlight {
             maybe_duplicate,
             replies: vec![reply],
             since: now,
-            place,
+            tracking_permit,
         };
         self.insert(known);
     }

@@ -53,9 +53,12 @@ impl Core {
 
     /// Like [`Core::open`], for a WAL handle that is already shared.
     pub(super) fn load(wal: Wal, metrics: Arc<Metrics>) -> Result<(Self, Vec<EntryRef>), local_state::Error> {
-        let left = wal.load()?;
-        let in_flight = InFlight::new(&left, Instant::now());
-        Ok((Self { in_flight, throttled: Vec::new(), batches_per_agent_max: usize::MAX, wal, metrics }, left))
+        let recovered = wal.load()?;
+        let in_flight = InFlight::new(&recovered, Instant::now());
+        Ok((
+            Self { in_flight, throttled: Vec::new(), batches_per_agent_max: usize::MAX, wal, metrics },
+            recovered,
+        ))
     }
 
     pub fn wal(&self) -> &Wal {
@@ -63,8 +66,8 @@ impl Core {
     }
 
     /// Splits a permit among the batches left by a previous run.
-    pub(super) fn place(&mut self, places: Permit) {
-        self.in_flight.place(places);
+    pub(super) fn track_recovered(&mut self, permit: Permit) {
+        self.in_flight.track_recovered(permit);
     }
 
     /// Each batch in the WAL takes memory that all agents share, however small the batch is.
@@ -110,9 +113,13 @@ impl Core {
 
     /// Reads a batch left by a previous run. Returns `None` if it is corrupt, in which case it is lost.
     /// Blocks.
-    pub fn left(&mut self, left: EntryRef, permit: Permit) -> Result<Option<Accepted>, local_state::Error> {
-        let id = left.key.id();
-        let Some(batch) = self.wal.read(left)? else {
+    pub fn recover(
+        &mut self,
+        entry: EntryRef,
+        permit: Permit,
+    ) -> Result<Option<Accepted>, local_state::Error> {
+        let id = entry.key.id();
+        let Some(batch) = self.wal.read(entry)? else {
             self.drop_corrupt(id);
             return Ok(None);
         };
@@ -149,9 +156,15 @@ impl Core {
             Decision::Accept => {
                 self.metrics.accepted(u64::from(batch.rows), batch.payload.len() as u64);
                 let key = self.wal.key(id);
-                let place = permit.split(TRACKING_BYTES);
+                let tracking_permit = permit.split(TRACKING_BYTES);
                 let maybe_duplicate = batch.resent;
-                self.in_flight.accept(EntryRef { key, bytes }, maybe_duplicate, place, reply, Instant::now());
+                self.in_flight.accept(
+                    EntryRef { key, bytes },
+                    maybe_duplicate,
+                    tracking_permit,
+                    reply,
+                    Instant::now(),
+                );
                 self.wal.append(Entry { key, batch, maybe_duplicate, permit });
             }
         }

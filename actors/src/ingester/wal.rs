@@ -67,7 +67,7 @@ pub(crate) struct Entry {
 
 impl Entry {
     /// A reference to this entry, without its batch.
-    pub(crate) fn left(&self) -> EntryRef {
+    pub(crate) fn reference(&self) -> EntryRef {
         EntryRef { key: self.key, bytes: Wal::cost(&self.batch) }
     }
 }
@@ -178,11 +178,11 @@ impl Wal {
         let _writing = writing.lock().unwrap_or_else(PoisonError::into_inner);
         generations.fetch_add(1, Relaxed);
         *self.queue() = Queue::default();
-        let mut left = Vec::new();
+        let mut entries = Vec::new();
         let mut corrupt = Changes::default();
         disk.scan(ColumnFamily::Wal, b"", |key, value| {
             match Key::decode(key) {
-                Some(key) => left.push(EntryRef { key, bytes: value.len() as u64 + ENTRY_OVERHEAD_BYTES }),
+                Some(key) => entries.push(EntryRef { key, bytes: value.len() as u64 + ENTRY_OVERHEAD_BYTES }),
                 None => corrupt.delete(ColumnFamily::Wal, key),
             }
             true
@@ -192,10 +192,10 @@ impl Wal {
             tracing::error!("some WAL entries have a corrupt key: their rows are lost");
             disk.write(corrupt, Durability::Written)?;
         }
-        metrics.bytes.store(left.iter().map(|left| left.bytes).sum(), Relaxed);
-        metrics.batches.store(left.len() as u64, Relaxed);
-        next.fetch_max(left.last().map_or(0, |left| left.key.order + 1), Relaxed);
-        Ok(left)
+        metrics.bytes.store(entries.iter().map(|entry| entry.bytes).sum(), Relaxed);
+        metrics.batches.store(entries.len() as u64, Relaxed);
+        next.fetch_max(entries.last().map_or(0, |entry| entry.key.order + 1), Relaxed);
+        Ok(entries)
     }
 
     /// Remaining capacity in bytes; 0 while the disk is failing or nearly full.
@@ -252,17 +252,17 @@ impl Wal {
     }
 
     /// Queues the removal of an entry.
-    pub(crate) fn remove(&self, left: EntryRef) {
-        self.shared.metrics.bytes.fetch_sub(left.bytes, Relaxed);
+    pub(crate) fn remove(&self, entry: EntryRef) {
+        self.shared.metrics.bytes.fetch_sub(entry.bytes, Relaxed);
         if self.shared.metrics.batches.fetch_sub(1, Relaxed) == 1 {
             self.shared.emptied.notify_waiters();
         }
-        self.queue().changes.delete(ColumnFamily::Wal, left.key.encode());
+        self.queue().changes.delete(ColumnFamily::Wal, entry.key.encode());
     }
 
     /// Reads an entry; `None` if it is corrupt. Blocks on disk I/O.
-    pub(crate) fn read(&self, left: EntryRef) -> Result<Option<wire::Batch>, Error> {
-        let value = self.shared.disk.get(ColumnFamily::Wal, &left.key.encode())?;
+    pub(crate) fn read(&self, entry: EntryRef) -> Result<Option<wire::Batch>, Error> {
+        let value = self.shared.disk.get(ColumnFamily::Wal, &entry.key.encode())?;
         Ok(value.and_then(|value| wire::Batch::decode(value.as_slice()).ok()))
     }
 
@@ -287,18 +287,18 @@ impl Wal {
     }
 
     /// Makes one attempt to write a group. On success, all of it is on disk. Blocks.
-    pub(crate) fn write(&self, take_group: &Group) -> Result<(), WriteError> {
+    pub(crate) fn write(&self, group: &Group) -> Result<(), WriteError> {
         let _writing = self.shared.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        if take_group.generation != self.shared.generations.load(Relaxed) {
+        if group.generation != self.shared.generations.load(Relaxed) {
             return Err(WriteError::Stale);
         }
-        let written = self.shared.disk.apply(&take_group.changes, take_group.durability());
+        let written = self.shared.disk.apply(&group.changes, group.durability());
         match &written {
             Ok(()) => {
                 if self.shared.failing.swap(false, Relaxed) {
                     tracing::info!("the WAL is writable again");
                 }
-                self.shared.metrics.syncs.fetch_add(u64::from(!take_group.entries.is_empty()), Relaxed);
+                self.shared.metrics.syncs.fetch_add(u64::from(!group.entries.is_empty()), Relaxed);
             }
             Err(error) => self.failed(error),
         }

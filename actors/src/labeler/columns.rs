@@ -221,38 +221,39 @@ impl BatchColumns {
         const UNSEEN: u32 = u32::MAX;
         let mut wanted: Vec<(Kind, &str)> = Vec::new();
         // For each column: its indexes, and each string's position in `wanted`.
-        let mut places = Vec::with_capacity(columns.len());
+        let mut positions = Vec::with_capacity(columns.len());
         for column in columns {
             let Role::Dictionary(kind) = column.role else { continue };
             let Numbers(indexes) =
                 self.indexes(&column.name, column.field.unwrap_or_default(), self.columns.strings.len())?;
             let strings = if indexes.is_empty() { 0 } else { self.columns.strings.len().max(1) };
-            let mut place = vec![UNSEEN; strings];
+            let mut position = vec![UNSEEN; strings];
             for index in indexes {
-                if place[*index as usize] == UNSEEN {
+                if position[*index as usize] == UNSEEN {
                     // Cannot overflow: a batch has fewer strings than bytes, and its size is bounded.
-                    place[*index as usize] = u32::try_from(wanted.len()).unwrap_or(UNSEEN);
+                    position[*index as usize] = u32::try_from(wanted.len()).unwrap_or(UNSEEN);
                     wanted.push((kind, self.string(*index)));
                 }
             }
-            places.push((indexes, place));
+            positions.push((indexes, position));
         }
         let service = self.services();
-        let uses = places.iter().flat_map(|(indexes, place)| {
+        let uses = positions.iter().flat_map(|(indexes, position)| {
             indexes
                 .iter()
                 .enumerate()
-                .map(move |(row, index)| (place[*index as usize] as usize, service(row)))
+                .map(move |(row, index)| (position[*index as usize] as usize, service(row)))
         });
         let ids = names.ids_in_rows(&wanted, uses).map_err(Error::IdResolver)?;
-        let of_column = |(indexes, place): (&[u64], Vec<u32>)| {
+        let of_column = |(indexes, position): (&[u64], Vec<u32>)| {
             if indexes.is_empty() {
                 return vec![0; self.rows];
             }
-            let ids: Vec<u32> = place.iter().map(|at| ids.get(*at as usize).copied().unwrap_or(0)).collect();
+            let ids: Vec<u32> =
+                position.iter().map(|at| ids.get(*at as usize).copied().unwrap_or(0)).collect();
             indexes.iter().map(|index| ids[*index as usize]).collect()
         };
-        Ok(places.into_iter().map(of_column).collect())
+        Ok(positions.into_iter().map(of_column).collect())
     }
 }
 

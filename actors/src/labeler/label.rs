@@ -164,6 +164,6 @@ impl<N: IdResolver> Input<'_, N> {
             return sides::resolve_origins(&origins, table, batch, filled);
         }
         let mut finder = TagResolver::new(snapshot, agent_id, second).with_remote(remote);
-        table.ends.iter().try_for_each(|(end, _)| sides::resolve(&mut finder, batch, *end, filled))
+        table.sides.iter().try_for_each(|(side, _)| sides::resolve(&mut finder, batch, *side, filled))
     }
 }

@@ -12,27 +12,28 @@ pub struct NamedServices {
     /// Keyed by process name ID.
     processes: HashMap<u32, u32>,
     /// Most specific first.
-    places: Vec<(AddressMatcher, u32)>,
+    matchers: Vec<(AddressMatcher, u32)>,
 }
 
 impl NamedServices {
-    pub fn new(processes: HashMap<u32, u32>, mut places: Vec<(AddressMatcher, u32)>) -> Self {
-        places.sort_by_key(|(place, _)| std::cmp::Reverse((place.port != 0, place.prefix_length)));
-        Self { processes, places }
+    pub fn new(processes: HashMap<u32, u32>, mut matchers: Vec<(AddressMatcher, u32)>) -> Self {
+        matchers.sort_by_key(|(matcher, _)| std::cmp::Reverse((matcher.port != 0, matcher.prefix_length)));
+        Self { processes, matchers }
     }
 
     /// Adds the service to a peer's tags, if one matches.
-    pub(super) fn apply(&self, end: &Peer, tags: Tags) -> Tags {
+    pub(super) fn apply(&self, peer: &Peer, tags: Tags) -> Tags {
         // Ignore the client's port, which is ephemeral.
-        let port = if end.is_server { end.server.port } else { 0 };
-        let is_at = |place: &AddressMatcher| {
-            (place.port == 0 || place.port == port)
-                && (place.ip_protocol == 0 || place.ip_protocol == end.server.ip_protocol)
-                && is_within(&end.ip, &place.ip, place.prefix_length)
+        let port = if peer.is_server { peer.server.port } else { 0 };
+        let is_at = |matcher: &AddressMatcher| {
+            (matcher.port == 0 || matcher.port == port)
+                && (matcher.ip_protocol == 0 || matcher.ip_protocol == peer.server.ip_protocol)
+                && is_within(&peer.ip, &matcher.ip, matcher.prefix_length)
         };
         let by_process = self.processes.get(&tags.process_id).filter(|_| tags.process_id != 0);
-        let by_place = || self.places.iter().find(|(place, _)| is_at(place)).map(|(_, service)| service);
-        match by_process.or_else(by_place) {
+        let by_address =
+            || self.matchers.iter().find(|(matcher, _)| is_at(matcher)).map(|(_, service)| service);
+        match by_process.or_else(by_address) {
             Some(&service_id) => Tags {
                 service_id,
                 auto_service_type: Kind::Service as u8,
@@ -50,14 +51,14 @@ mod tests {
 
     #[test]
     fn process_wins_over_port_and_port_over_longest_prefix() {
-        let place = |text: &str| AddressMatcher::parse(text).unwrap();
-        let places = ["10.0.0.0/8", "10.0.0.9", "10.0.0.0/8:5432", ":6379"];
-        let places = places.iter().zip(1..).map(|(text, id)| (place(text), id)).collect();
-        let services = NamedServices::new([(7, 9)].into_iter().collect(), places);
+        let matcher = |text: &str| AddressMatcher::parse(text).unwrap();
+        let matchers = ["10.0.0.0/8", "10.0.0.9", "10.0.0.0/8:5432", ":6379"];
+        let matchers = matchers.iter().zip(1..).map(|(text, id)| (matcher(text), id)).collect();
+        let services = NamedServices::new([(7, 9)].into_iter().collect(), matchers);
         let named = |process_id, ip: &str, port, is_server| {
             let server = ServerAddress { port, ip_protocol: 6, ..ServerAddress::default() };
-            let end = Peer { ip: place(ip).ip, pid: 0, is_server, server };
-            let tags = services.apply(&end, Tags { process_id, ..Tags::default() });
+            let peer = Peer { ip: matcher(ip).ip, pid: 0, is_server, server };
+            let tags = services.apply(&peer, Tags { process_id, ..Tags::default() });
             assert_eq!(tags.auto_service_id, tags.service_id);
             tags.service_id
         };

@@ -30,7 +30,7 @@ const PODS_SAMPLED: usize = 16;
 pub struct ResourceTags {
     /// Its own ID, followed by those of its parents.
     pub ids: Box<[(Kind, u32)]>,
-    pub places: Box<[AddressMatcher]>,
+    pub matchers: Box<[AddressMatcher]>,
     /// Start time, in Unix seconds.
     pub since: u32,
     /// End time; 0 while the resource is live.
@@ -106,22 +106,22 @@ impl Resources {
             None => part.remove(&key),
         };
         if let Some(before) = before {
-            for place in &before.places {
-                let part = self.by_address.shard_mut(place);
-                if let Some(all) = part.get_mut(place) {
+            for matcher in &before.matchers {
+                let part = self.by_address.shard_mut(matcher);
+                if let Some(all) = part.get_mut(matcher) {
                     all.retain(|one| !Arc::ptr_eq(one, &before));
                     if all.is_empty() {
-                        part.remove(place);
+                        part.remove(matcher);
                     }
                 }
             }
         }
         let Some(resource) = resource else { return };
-        for place in &resource.places {
-            let all = self.by_address.shard_mut(place).entry(*place).or_default();
+        for matcher in &resource.matchers {
+            let all = self.by_address.shard_mut(matcher).entry(*matcher).or_default();
             all.insert(all.partition_point(|one| one.since <= resource.since), Arc::clone(&resource));
-            if !self.prefix_lengths.contains(&place.prefix_length) {
-                self.prefix_lengths.push(place.prefix_length);
+            if !self.prefix_lengths.contains(&matcher.prefix_length) {
+                self.prefix_lengths.push(matcher.prefix_length);
                 self.prefix_lengths.sort_unstable_by_key(|length| std::cmp::Reverse(*length));
             }
         }
@@ -187,7 +187,7 @@ impl Resources {
         let lengths = self.prefix_lengths.iter().filter(|length| **length != 0);
         let networks = lengths.map(|length| AddressMatcher { prefix_length: *length, ..address }.network());
         let all: Vec<&Holders> =
-            ports.chain(networks).filter_map(|place| self.by_address.get(&place)).collect();
+            ports.chain(networks).filter_map(|matcher| self.by_address.get(&matcher)).collect();
         let cluster_id = select_scope(&all, Kind::PodCluster, from.cluster_id, second);
         let vpc_id = select_scope(&all, Kind::Vpc, from.vpc_id, second);
         let mut reached: Vec<&ResourceTags> = Vec::new();

@@ -53,7 +53,7 @@ pub(super) fn last_second(table: &Table, filled: &[ColumnData]) -> u32 {
 pub(super) fn resolve(
     finder: &mut TagResolver<'_>,
     batch: &BatchColumns,
-    end: tags::RowSide,
+    side: tags::RowSide,
     out: &mut Vec<ColumnData>,
 ) -> Result<(), Malformed> {
     let addresses = batch.ips()?;
@@ -61,15 +61,15 @@ pub(super) fn resolve(
     let find_end = |key: &Key| {
         let Key { address: own, pid, server, port, ip_protocol, dialed } = *key;
         let server = ServerAddress { ip: address(server), port, ip_protocol };
-        let is_server = end == tags::RowSide::Server;
+        let is_server = side == tags::RowSide::Server;
         let dialed = ServerAddress { ip: address(dialed.0), port: dialed.1, ip_protocol };
         finder.find_dialed(&Peer { ip: address(own), pid, is_server, server }, &dialed)
     };
     // The casts below are lossless: all values are within their limits.
-    match end {
+    match side {
         tags::RowSide::Client | tags::RowSide::Server => {
             let servers = batch.indexes("server_ip", SERVER_IP, addresses.len())?;
-            let (ips, pids) = if end == tags::RowSide::Client {
+            let (ips, pids) = if side == tags::RowSide::Client {
                 (batch.indexes("client_ip", CLIENT_IP, addresses.len())?, ("client_pid", CLIENT_PID))
             } else {
                 (batch.indexes("server_ip", SERVER_IP, addresses.len())?, ("server_pid", SERVER_PID))
@@ -81,7 +81,7 @@ pub(super) fn resolve(
             let dialed_ports = batch.numbers("dialed_port", DIALED_PORT, u16::MAX.into())?;
             let dialed = |row| (dialed_ips.at(row) as u32, dialed_ports.at(row) as u16);
             let key = |row| Key {
-                dialed: if end == tags::RowSide::Server { dialed(row) } else { (0, 0) },
+                dialed: if side == tags::RowSide::Server { dialed(row) } else { (0, 0) },
                 address: ips.at(row) as u32,
                 pid: pids.at(row) as u32,
                 server: servers.at(row) as u32,
@@ -96,8 +96,8 @@ pub(super) fn resolve(
             let ip = ip_cell(Ipv4Addr::LOCALHOST.into());
             let keys = (0..batch.rows).map(|row| Key { pid: pids.at(row) as u32, ..Key::default() });
             let find_process = |key: &Key| {
-                let end = Peer { ip, pid: key.pid, is_server: false, server: ServerAddress::default() };
-                let tags = finder.find(&end);
+                let side = Peer { ip, pid: key.pid, is_server: false, server: ServerAddress::default() };
+                let tags = finder.find(&side);
                 // Keep the PID even if the process exited before the agent reported it.
                 Tags { pid: key.pid, ..tags }
             };
@@ -126,9 +126,9 @@ pub(super) fn resolve_origins(
     let clients = batch.indexes("client_ip", CLIENT_IP, addresses.len())?;
     let servers = batch.indexes("server_ip", SERVER_IP, addresses.len())?;
     let ports = batch.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
-    for (end, _) in table.ends {
+    for (side, _) in table.sides {
         // The address index and port, if this side is not the source.
-        let peer = |row| match (end, ObservationPoint::from_number(points.at(row) as u8)) {
+        let peer = |row| match (side, ObservationPoint::from_number(points.at(row) as u8)) {
             (tags::RowSide::Client, Some(ObservationPoint::ServerApp)) => Some((clients.at(row), 0)),
             (tags::RowSide::Server, Some(ObservationPoint::ClientApp)) => {
                 Some((servers.at(row), ports.at(row)))

@@ -106,7 +106,7 @@ pub struct SeenServer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Forwarding {
     /// The address that clients use.
-    pub asked: ServerAddress,
+    pub dialed: ServerAddress,
     pub server: ServerAddress,
 }
 
@@ -246,13 +246,13 @@ impl AgentView {
     }
 
     /// One of the backends that the host forwards a port to.
-    pub(super) fn dnat_target(&self, asked: &ServerAddress) -> Option<&ServerAddress> {
-        self.forwardings.iter().find(|known| known.asked == *asked).map(|known| &known.server)
+    pub(super) fn dnat_target(&self, dialed: &ServerAddress) -> Option<&ServerAddress> {
+        self.forwardings.iter().find(|known| known.dialed == *dialed).map(|known| &known.server)
     }
 
     /// The addresses that the host forwards ports of `ip` to.
     pub(super) fn dnat_targets(&self, ip: [u8; 16]) -> impl Iterator<Item = [u8; 16]> {
-        self.forwardings.iter().filter(move |known| known.asked.ip == ip).map(|known| known.server.ip)
+        self.forwardings.iter().filter(move |known| known.dialed.ip == ip).map(|known| known.server.ip)
     }
 
     /// The addresses that processes with this name listen on, as seen from other hosts.

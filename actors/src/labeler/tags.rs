@@ -74,7 +74,7 @@ pub(super) struct TagResolver<'a> {
     /// The rows' Unix time. A PID or address may have been reused since.
     second: u32,
     /// Cache keyed by address, and for servers also by port.
-    places: HashMap<ServerAddress, Rc<AddressMatch<'a>>>,
+    matches: HashMap<ServerAddress, Rc<AddressMatch<'a>>>,
     /// Cache of the tags shared by all peers on a host.
     hosts: HashMap<*const AgentView, Tags>,
     /// Cache of registered services, by host and process name.
@@ -96,8 +96,8 @@ impl<'a> TagResolver<'a> {
 
     fn from_view(snapshot: &'a Snapshot, agent: Option<&'a AgentView>, second: u32) -> Self {
         let network = agent.map_or_else(Network::default, |agent| snapshot.resources().network_of(agent));
-        let (places, hosts, services) = (HashMap::new(), HashMap::new(), HashMap::new());
-        Self { snapshot, remote: None, agent, network, second, places, hosts, services }
+        let (matches, hosts, services) = (HashMap::new(), HashMap::new(), HashMap::new());
+        Self { snapshot, remote: None, agent, network, second, matches, hosts, services }
     }
 
     pub(super) fn with_remote(self, remote: &'a RemoteHosts) -> Self {
@@ -111,42 +111,42 @@ impl<'a> TagResolver<'a> {
     }
 
     /// Resolves the tags for one side of a row.
-    pub(super) fn find(&mut self, end: &Peer) -> Tags {
-        self.find_dialed(end, &ServerAddress::default())
+    pub(super) fn find(&mut self, peer: &Peer) -> Tags {
+        self.find_dialed(peer, &ServerAddress::default())
     }
 
     /// Like [`Self::find`], for a server whose client connected to `dialed`, unless that has port 0. Several
     /// Kubernetes services may select a pod, so the one that was addressed replaces the pod's default.
-    pub(super) fn find_dialed(&mut self, end: &Peer, dialed: &ServerAddress) -> Tags {
-        let mut tags = self.resolve_base_tags(end);
-        if end.is_server && tags.pod_id != 0 {
-            let server = if dialed.port == 0 { end.server } else { *dialed };
-            let addressed = self.match_address(&Peer { ip: server.ip, server, ..*end });
+    pub(super) fn find_dialed(&mut self, peer: &Peer, dialed: &ServerAddress) -> Tags {
+        let mut tags = self.resolve_base_tags(peer);
+        if peer.is_server && tags.pod_id != 0 {
+            let server = if dialed.port == 0 { peer.server } else { *dialed };
+            let addressed = self.match_address(&Peer { ip: server.ip, server, ..*peer });
             if let Some(service) = addressed.resources.first().filter(|it| it.own().0 == Kind::PodService) {
                 tags.pod_service_id = service.id_of(Kind::PodService);
                 tags.pod_ingress_id = service.id_of(Kind::PodIngress);
             }
         }
-        self.snapshot.services().apply(end, choose_auto_tags(tags))
+        self.snapshot.services().apply(peer, choose_auto_tags(tags))
     }
 
-    fn resolve_base_tags(&mut self, end: &Peer) -> Tags {
-        let match_address = self.match_address(end);
-        let AddressMatch { resources: reached, host } = &*match_address;
+    fn resolve_base_tags(&mut self, peer: &Peer) -> Tags {
+        let matched = self.match_address(peer);
+        let AddressMatch { resources: reached, host } = &*matched;
         if let Some(agent) = self.agent
-            && let Some(process) = agent.process_at(end.pid, self.second)
+            && let Some(process) = agent.process_at(peer.pid, self.second)
         {
-            return self.process_tags(end, agent, process, reached, TagSource::Process);
+            return self.process_tags(peer, agent, process, reached, TagSource::Process);
         }
         let Some(host) = host else {
-            return with_resources(address_tags(end, self.agent, !reached.is_empty()), reached, |_| true);
+            return with_resources(address_tags(peer, self.agent, !reached.is_empty()), reached, |_| true);
         };
-        match process_at(host, end, self.snapshot.resources(), reached, self.second) {
-            Some((process, source)) => self.process_tags(end, host, process, reached, source),
+        match process_at(host, peer, self.snapshot.resources(), reached, self.second) {
+            Some((process, source)) => self.process_tags(peer, host, process, reached, source),
             None => {
-                let tags = with_resources(self.host_tags(end, host), reached, |_| true);
+                let tags = with_resources(self.host_tags(peer, host), reached, |_| true);
                 // There may be several backends, so only use the tags that they have in common.
-                match self.dnat_backend(host, end, reached) {
+                match self.dnat_backend(host, peer, reached) {
                     Some(&ProcessTags { process_id, unit_id, .. }) => Tags { process_id, unit_id, ..tags },
                     None => tags,
                 }
@@ -159,44 +159,44 @@ impl<'a> TagResolver<'a> {
     fn dnat_backend(
         &self,
         host: &AgentView,
-        end: &Peer,
+        peer: &Peer,
         reached: &[&ResourceTags],
     ) -> Option<&'a ProcessTags> {
-        if !end.is_server || !reached.iter().all(|resource| is_machine(resource.own().0)) {
+        if !peer.is_server || !reached.iter().all(|resource| is_machine(resource.own().0)) {
             return None;
         }
-        let server = host.dnat_target(&end.server)?;
+        let server = host.dnat_target(&peer.server)?;
         self.owner(&server.ip)?.listener(server, self.second)
     }
 
-    fn match_address(&mut self, end: &Peer) -> Rc<AddressMatch<'a>> {
+    fn match_address(&mut self, peer: &Peer) -> Rc<AddressMatch<'a>> {
         // Ignore the client's port, which is ephemeral.
-        let asked = if end.is_server { end.server } else { ServerAddress::default() };
-        let place = ServerAddress { ip: end.ip, ..asked };
-        if let Some(known) = self.places.get(&place) {
+        let dialed = if peer.is_server { peer.server } else { ServerAddress::default() };
+        let address = ServerAddress { ip: peer.ip, ..dialed };
+        if let Some(known) = self.matches.get(&address) {
             return Rc::clone(known);
         }
-        let resolve_base_tags = Rc::new(self.look_up(&place));
-        self.places.insert(place, Rc::clone(&resolve_base_tags));
-        resolve_base_tags
+        let matched = Rc::new(self.look_up(&address));
+        self.matches.insert(address, Rc::clone(&matched));
+        matched
     }
 
-    fn look_up(&self, place: &ServerAddress) -> AddressMatch<'a> {
-        if is_loopback(&place.ip) {
+    fn look_up(&self, address: &ServerAddress) -> AddressMatch<'a> {
+        if is_loopback(&address.ip) {
             return AddressMatch { resources: Vec::new(), host: self.agent };
         }
         let all = self.snapshot.resources();
-        let resources = all.resources_at(self.network, place, self.second);
+        let resources = all.resources_at(self.network, address, self.second);
         let is_own = |host: &AgentView| self.agent.is_some_and(|agent| std::ptr::eq(agent, host));
         // Another cluster or VPC may use the same addresses.
         let network = Network::of(&resources);
-        let host = self.owner(&place.ip);
+        let host = self.owner(&address.ip);
         let host = host.filter(|host| is_own(host) || network.is_compatible(all.network_of(host)));
         AddressMatch { resources, host }
     }
 
-    fn host_tags(&mut self, end: &Peer, view: &AgentView) -> Tags {
-        let of_all_ends = || {
+    fn host_tags(&mut self, peer: &Peer, view: &AgentView) -> Tags {
+        let host_tags = || {
             let HostTags { host_id, vpc_id, region_id, az_id, chost_id } = view.host();
             let tags = Tags {
                 region_id,
@@ -215,13 +215,13 @@ impl<'a> TagResolver<'a> {
             let machine = self.snapshot.resources().machine(view, self.second);
             machine.into_iter().rev().fold(tags, with_resource)
         };
-        let tags = *self.hosts.entry(std::ptr::from_ref(view)).or_insert_with(of_all_ends);
-        Tags { ip: end.ip, subnet_id: view.subnet(&end.ip).unwrap_or(0), ..tags }
+        let tags = *self.hosts.entry(std::ptr::from_ref(view)).or_insert_with(host_tags);
+        Tags { ip: peer.ip, subnet_id: view.subnet(&peer.ip).unwrap_or(0), ..tags }
     }
 
     fn process_tags(
         &mut self,
-        end: &Peer,
+        peer: &Peer,
         view: &AgentView,
         process: &ProcessTags,
         reached: &[&ResourceTags],
@@ -229,7 +229,7 @@ impl<'a> TagResolver<'a> {
     ) -> Tags {
         let ProcessTags { pid, process_id, unit_id, container_id, pod, started: _ } = process;
         let (pid, process_id, unit_id, container_id) = (*pid, *process_id, *unit_id, *container_id);
-        let tags = Tags { process_id, pid, container_id, unit_id, ..self.host_tags(end, view) };
+        let tags = Tags { process_id, pid, container_id, unit_id, ..self.host_tags(peer, view) };
         let tags = match pod {
             Some(pod) => {
                 let resources = self.snapshot.resources();
@@ -271,19 +271,19 @@ impl<'a> TagResolver<'a> {
 /// Infers a peer's process on `host` from the server address.
 fn process_at<'a>(
     host: &'a AgentView,
-    end: &Peer,
+    peer: &Peer,
     resources: &Resources,
     reached: &[&ResourceTags],
     second: u32,
 ) -> Option<(&'a ProcessTags, TagSource)> {
-    let (process, source) = if end.is_server {
+    let (process, source) = if peer.is_server {
         // A service address is served elsewhere, not by a listener on this host.
         if reached.first().is_some_and(|resource| !is_machine(resource.own().0)) {
             return None;
         }
-        (host.listener(&ServerAddress { ip: end.ip, ..end.server }, second)?, TagSource::Listener)
+        (host.listener(&ServerAddress { ip: peer.ip, ..peer.server }, second)?, TagSource::Listener)
     } else {
-        (host.process(host.seen(&end.server)?.client_pid)?, TagSource::Caller)
+        (host.process(host.seen(&peer.server)?.client_pid)?, TagSource::Caller)
     };
     // The address belonged to another pod at the row's time.
     let pod = process.pod.as_ref().and_then(|pod| resources.pod(&pod.uid));
@@ -299,11 +299,11 @@ fn is_machine(kind: Kind) -> bool {
 }
 
 /// Tags for an address that belongs to no known host.
-fn address_tags(end: &Peer, agent: Option<&AgentView>, is_known: bool) -> Tags {
+fn address_tags(peer: &Peer, agent: Option<&AgentView>, is_known: bool) -> Tags {
     let vpc_id = agent.map_or(0, |agent| agent.host().vpc_id);
-    let subnet_id = agent.and_then(|agent| agent.subnet(&end.ip));
-    let plain = Tags { ip: end.ip, tag_source: TagSource::None as u8, ..Tags::default() };
-    if subnet_id.is_none() && !is_known && !is_private(&end.ip) {
+    let subnet_id = agent.and_then(|agent| agent.subnet(&peer.ip));
+    let plain = Tags { ip: peer.ip, tag_source: TagSource::None as u8, ..Tags::default() };
+    if subnet_id.is_none() && !is_known && !is_private(&peer.ip) {
         return Tags { l3_epc_id: INTERNET_EPC, ..plain };
     }
     Tags {

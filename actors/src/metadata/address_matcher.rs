@@ -57,8 +57,8 @@ impl AddressMatcher {
     }
 
     /// Converts from an agent's message; `None` if invalid. A port on 0.0.0.0 means that port on every node.
-    pub(crate) fn from_wire(place: &wire::Place) -> Option<Self> {
-        let wire::Place { ip, port, ip_protocol, prefix_length } = place;
+    pub(crate) fn from_wire(matcher: &wire::Place) -> Option<Self> {
+        let wire::Place { ip, port, ip_protocol, prefix_length } = matcher;
         let (bits, shorter) = if ip.len() == 4 { (32, 96) } else { (BITS, 0) };
         let length = u8::try_from(*prefix_length).ok().filter(|length| *length <= bits)?;
         let port = u16::try_from(*port).ok()?;
@@ -111,15 +111,18 @@ mod tests {
     #[test]
     fn parses_addresses_networks_and_ports() {
         let check = |text: &str, expected: Option<(&str, u8, u16, u8)>| {
-            let place = AddressMatcher::parse(text);
+            let matcher = AddressMatcher::parse(text);
             let expected = expected.map(|(ip, prefix_length, port, ip_protocol)| AddressMatcher {
                 ip: ip.parse::<Ipv6Addr>().unwrap().octets(),
                 prefix_length,
                 port,
                 ip_protocol,
             });
-            assert_eq!(place, expected, "{text}");
-            assert!(place.is_none_or(|place| place.to_string() == text), "{text} is shown in another way");
+            assert_eq!(matcher, expected, "{text}");
+            assert!(
+                matcher.is_none_or(|matcher| matcher.to_string() == text),
+                "{text} is shown in another way"
+            );
         };
         check("10.0.0.9", Some(("::ffff:10.0.0.9", 128, 0, 0)));
         check("10.0.0.9:5432", Some(("::ffff:10.0.0.9", 128, 5432, 0)));
@@ -139,10 +142,10 @@ mod tests {
     #[test]
     fn wire_input_is_validated() {
         let check = |ip: &[u8], prefix_length, port, ip_protocol, expected: Option<&str>| {
-            let place =
+            let matcher =
                 AddressMatcher::from_wire(&wire::Place { ip: ip.to_vec(), port, ip_protocol, prefix_length });
-            assert_eq!(place.and_then(|place| AddressMatcher::from_wire(&place.to_wire())), place);
-            assert_eq!(place.map(|place| place.to_string()).as_deref(), expected);
+            assert_eq!(matcher.and_then(|matcher| AddressMatcher::from_wire(&matcher.to_wire())), matcher);
+            assert_eq!(matcher.map(|matcher| matcher.to_string()).as_deref(), expected);
         };
         check(&[10, 0, 0, 9], 0, 0, 0, Some("10.0.0.9"));
         check(&[10, 0, 0, 9], 8, 0, 0, Some("10.0.0.0/8"));

@@ -64,7 +64,7 @@ impl FlameGraph {
             ..Self::default()
         };
         let mut functions: HashMap<String, usize> = HashMap::new();
-        let mut places: HashMap<(usize, usize), usize> = HashMap::new();
+        let mut positions: HashMap<(usize, usize), usize> = HashMap::new();
         for (folded, time) in stacks {
             let mut at = 0;
             flame.nodes[0].total += time;
@@ -78,12 +78,12 @@ impl FlameGraph {
                     }
                 };
                 let next = flame.nodes.len();
-                let place = *places.entry((at, function)).or_insert(next);
-                if place == next {
+                let position = *positions.entry((at, function)).or_insert(next);
+                if position == next {
                     flame.nodes.push(Node { function, parent: Some(at), self_time: 0, total: 0 });
                 }
-                flame.nodes[place].total += time;
-                at = place;
+                flame.nodes[position].total += time;
+                at = position;
             }
             flame.nodes[at].self_time += time;
         }

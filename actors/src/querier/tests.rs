@@ -220,7 +220,7 @@ async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
 
     running.abort();
     until("the second runs", &|| querier.source.queries.lock().unwrap().len() == 2).await;
-    until("nobody waits", &|| querier.waiting() == 0).await;
+    until("the queue is empty", &|| querier.waiting() == 0).await;
 }
 
 #[tokio::test]

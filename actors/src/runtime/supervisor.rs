@@ -331,7 +331,7 @@ mod tests {
         let supervisor = Supervisor::start().await.unwrap();
         let (starts, again) = (Arc::new(AtomicU64::new(0)), Arc::new(tokio::sync::Notify::new()));
         let (mailbox, reported) = (Mailbox::default(), Arc::clone(&again));
-        assert_eq!(mailbox.call(|reply| reply).await, None, "nobody is there yet");
+        assert_eq!(mailbox.call(|reply| reply).await, None, "the actor has not started");
         let counter = Counter(Arc::clone(&starts));
         supervisor.start_actor("counter", counter, &mailbox, move || reported.notify_one()).await.unwrap();
         for failures in 1..=3 {

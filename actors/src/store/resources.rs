@@ -151,7 +151,7 @@ fn row(resource: &Resource, version: u64) -> String {
         attributes.iter().map(|(name, value)| format!("{}:{}", quoted(name), quoted(value))).collect();
     let parents: Vec<String> =
         parents.iter().map(|(kind, key)| format!("{}:{}", *kind as u8, quoted(key))).collect();
-    let addresses: Vec<String> = addresses.iter().map(|place| format!("'{place}'")).collect();
+    let addresses: Vec<String> = addresses.iter().map(|matcher| format!("'{matcher}'")).collect();
     format!(
         "({},{key},{name},{disambiguator},{detail},{{{}}},{source},{{{}}},[{}],{since},{until},{version})",
         *kind as u8,

@@ -56,8 +56,8 @@ impl Metrics {
         self.tables[index].rows_rejected.fetch_add(rows as u64, Relaxed);
     }
 
-    pub(super) fn looked_up(&self, index: usize, asked: usize, found: usize) {
-        self.tables[index].batches_looked_up.fetch_add(asked as u64, Relaxed);
+    pub(super) fn looked_up(&self, index: usize, requested: usize, found: usize) {
+        self.tables[index].batches_looked_up.fetch_add(requested as u64, Relaxed);
         self.tables[index].batches_found_stored.fetch_add(found as u64, Relaxed);
     }
 

@@ -70,7 +70,7 @@ static ALL_TYPES: Table = Table {
     partition: Partition::Hour,
     order_by: &["time"],
     parts: &[(COLUMNS, 0)],
-    ends: &[],
+    sides: &[],
     ..DEVICE
 };
 layout!(AllTypes = ALL_TYPES);

@@ -275,18 +275,18 @@ impl Deduplicator {
         &mut self,
         point: ObservationPoint,
         endpoints: &FlowEndpoints,
-        session: &RequestRecord,
+        record: &RequestRecord,
         now: u64,
     ) -> bool {
-        if let Some(time) = self.abandoned.get_mut(&(Side::new(point, endpoints), session.sequence())) {
+        if let Some(time) = self.abandoned.get_mut(&(Side::new(point, endpoints), record.sequence())) {
             // The client is gone. The server may keep reporting the request while it hangs.
             *time = now;
             return false;
         }
-        if std::mem::replace(&mut self.pending_at, session.end_time) != session.end_time {
+        if std::mem::replace(&mut self.pending_at, record.end_time) != record.end_time {
             self.pending = FxHashSet::default();
         }
-        let request = (Side::new(point, endpoints), session.sequence(), session.request_id);
+        let request = (Side::new(point, endpoints), record.sequence(), record.request_id);
         !self.pending.contains(&request)
             && (self.pending.len() >= REQUESTS_MAX || self.pending.insert(request))
     }

@@ -44,8 +44,8 @@ struct Client {
 }
 
 impl Client {
-    fn new(ends: &RowPeers) -> Self {
-        let RowPeers { client_ip: ip, client_pid, point, .. } = *ends;
+    fn new(peers: &RowPeers) -> Self {
+        let RowPeers { client_ip: ip, client_pid, point, .. } = *peers;
         let is_certain = point == ObservationPoint::ClientProcess;
         Self { ip, pid: if is_certain { client_pid } else { 0 }, point }
     }
@@ -62,36 +62,36 @@ pub(super) struct DnsRetryTracker {
 
 impl DnsRetryTracker {
     /// Records a response.
-    pub(super) fn found(&mut self, ends: &RowPeers, session: &RequestRecord) {
-        if session.protocol != L7Protocol::Dns || session.l7_type != L7Type::Session {
+    pub(super) fn found(&mut self, peers: &RowPeers, record: &RequestRecord) {
+        if record.protocol != L7Protocol::Dns || record.l7_type != L7Type::Session {
             return;
         }
-        let client = Client::new(ends);
+        let client = Client::new(peers);
         // A response without an address only names the zone's authority.
-        let result = session.texts.response_result();
+        let result = record.texts.response_result();
         let has_found = !result.is_empty() && !result.starts_with("SOA=");
-        for name in [Some(question(session)), has_found.then(|| first_label(session))].into_iter().flatten() {
+        for name in [Some(question(record)), has_found.then(|| first_label(record))].into_iter().flatten() {
             if self.found.len() < NAMES_MAX || self.found.contains_key(&(client, name)) {
-                self.found.insert((client, name), (session.end_time, question(session)));
+                self.found.insert((client, name), (record.end_time, question(record)));
             }
         }
     }
 
     /// Classifies a request. Returns it unless it has to be held back.
     pub(super) fn classify(&mut self, mut request: HeldRequest) -> Option<HeldRequest> {
-        let (ends, _, session, _) = &mut request;
-        if session.protocol != L7Protocol::Dns {
+        let (peers, _, record, _) = &mut request;
+        if record.protocol != L7Protocol::Dns {
             return Some(request);
         }
-        match session.status {
-            ResponseStatus::Normal => self.found(ends, session),
+        match record.status {
+            ResponseStatus::Normal => self.found(peers, record),
             ResponseStatus::Timeout => {
-                let answered = self.found.get(&(Client::new(ends), question(session)));
-                if answered.is_some_and(|(time, _)| *time >= session.start_time) {
-                    session.status = ResponseStatus::Unknown;
+                let answered = self.found.get(&(Client::new(peers), question(record)));
+                if answered.is_some_and(|(time, _)| *time >= record.start_time) {
+                    record.status = ResponseStatus::Unknown;
                 }
             }
-            _ if is_miss(session) && self.misses.len() < WAITING_MAX => {
+            _ if is_miss(record) && self.misses.len() < WAITING_MAX => {
                 self.misses.push_back(request);
                 return None;
             }
@@ -106,19 +106,19 @@ impl DnsRetryTracker {
         if now.abs_diff(self.purged) >= TTL_US && !self.found.is_empty() {
             self.purged = now;
             // Held requests may still need these entries, even if they are all due.
-            let oldest = self.misses.front().map_or(now, |(_, _, session, _)| session.start_time);
+            let oldest = self.misses.front().map_or(now, |(_, _, record, _)| record.start_time);
             self.found.retain(|_, (time, _)| time.saturating_add(TTL_US) > oldest.min(now));
         }
-        let is_due = |(_, _, session, _): &mut HeldRequest| session.end_time.saturating_add(WAIT_US) <= now;
+        let is_due = |(_, _, record, _): &mut HeldRequest| record.end_time.saturating_add(WAIT_US) <= now;
         let mut request = self.misses.pop_front_if(is_due)?;
-        let (ends, _, session, _) = &mut request;
-        let found = self.found.get(&(Client::new(ends), first_label(session)));
-        let is_search = |(time, asked): &(u64, u64)| {
-            time.saturating_add(CONCURRENT_QUERY_US) >= session.start_time && *asked != question(session)
+        let (peers, _, record, _) = &mut request;
+        let found = self.found.get(&(Client::new(peers), first_label(record)));
+        let is_search = |(time, earlier): &(u64, u64)| {
+            time.saturating_add(CONCURRENT_QUERY_US) >= record.start_time && *earlier != question(record)
         };
         if found.is_some_and(is_search) {
-            session.status = ResponseStatus::Normal;
-            session.texts.set(Text::Exception, "");
+            record.status = ResponseStatus::Normal;
+            record.texts.set(Text::Exception, "");
         }
         Some(request)
     }
@@ -129,17 +129,17 @@ impl DnsRetryTracker {
 }
 
 /// Whether this is a failed lookup that a resolver may retry in another search domain.
-fn is_miss(session: &RequestRecord) -> bool {
-    matches!(session.status, ResponseStatus::ClientError | ResponseStatus::ServerError)
-        && MISSES.contains(&session.response_code)
-        && session.texts.request_type() != "PTR"
+fn is_miss(record: &RequestRecord) -> bool {
+    matches!(record.status, ResponseStatus::ClientError | ResponseStatus::ServerError)
+        && MISSES.contains(&record.response_code)
+        && record.texts.request_type() != "PTR"
 }
 
-fn first_label(session: &RequestRecord) -> u64 {
-    let name = session.texts.request_resource();
+fn first_label(record: &RequestRecord) -> u64 {
+    let name = record.texts.request_resource();
     FxBuildHasher.hash_one(name.split('.').next())
 }
 
-fn question(session: &RequestRecord) -> u64 {
-    FxBuildHasher.hash_one((session.texts.request_resource(), session.texts.request_type()))
+fn question(record: &RequestRecord) -> u64 {
+    FxBuildHasher.hash_one((record.texts.request_resource(), record.texts.request_type()))
 }

@@ -14,7 +14,7 @@ pub struct Input {
     /// From packets; see [`flow::Output`].
     pub seconds: Vec<FlowReport>,
     pub logs: Vec<FlowReport>,
-    pub sessions: Vec<(FlowInfo, BoxedRequestRecord)>,
+    pub records: Vec<(FlowInfo, BoxedRequestRecord)>,
     /// Requests observed in processes.
     pub calls: Vec<ProcessRequest>,
     /// Stack samples.
@@ -28,10 +28,10 @@ pub struct Input {
 
 impl Input {
     pub fn rows(&self) -> usize {
-        let Self { seconds, logs, sessions, calls, stacks, files, lifecycle_events, devices } = self;
+        let Self { seconds, logs, records, calls, stacks, files, lifecycle_events, devices } = self;
         seconds.len()
             + logs.len()
-            + sessions.len()
+            + records.len()
             + calls.len()
             + stacks.len()
             + files.len()
@@ -41,7 +41,7 @@ impl Input {
 }
 
 impl From<flow::Output> for Input {
-    fn from(flow::Output { seconds, logs, sessions }: flow::Output) -> Self {
-        Self { seconds, logs, sessions, ..Self::default() }
+    fn from(flow::Output { seconds, logs, records }: flow::Output) -> Self {
+        Self { seconds, logs, records, ..Self::default() }
     }
 }

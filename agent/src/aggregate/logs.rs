@@ -113,11 +113,11 @@ impl Origin {
     }
 }
 
-pub(super) fn push_session(
+pub(super) fn push_record(
     builder: &mut Builder<Requests>,
     peers: &RowPeers,
     flow: &FlowInfo,
-    session: &RequestRecord,
+    record: &RequestRecord,
     origin: Origin,
     now: u64,
     truncated: &mut u64,
@@ -144,7 +144,7 @@ pub(super) fn push_session(
         req_tcp_seq,
         resp_tcp_seq,
         is_pending: _,
-    } = session;
+    } = record;
     let mut text = |value, bytes_max| shortened(value, bytes_max, truncated);
     set_row!(builder.columns, {
         client_port: flow.endpoints.client_port, interface_index: peers.interface_index,

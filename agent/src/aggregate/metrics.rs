@@ -165,8 +165,8 @@ pub(super) struct ApplicationValue {
 }
 
 impl ApplicationValue {
-    pub(super) fn from_session(session: &RequestRecord) -> Self {
-        let is = |status: ResponseStatus| u32::from(session.status == status);
+    pub(super) fn from_record(record: &RequestRecord) -> Self {
+        let is = |status: ResponseStatus| u32::from(record.status == status);
         let single = |duration: Option<u64>| {
             duration.map_or_else(LatencyStats::default, |duration| LatencyStats {
                 sum: duration,
@@ -174,18 +174,18 @@ impl ApplicationValue {
                 max: u32::try_from(duration).unwrap_or(u32::MAX),
             })
         };
-        let rrt = single(session.response_duration);
+        let rrt = single(record.response_duration);
         Self {
-            request: (session.l7_type != L7Type::Response).into(),
-            response: (session.l7_type != L7Type::Request).into(),
+            request: (record.l7_type != L7Type::Response).into(),
+            response: (record.l7_type != L7Type::Request).into(),
             client_error: is(ResponseStatus::ClientError),
             server_error: is(ResponseStatus::ServerError),
             timeout: is(ResponseStatus::Timeout),
             pending: 0,
-            checksum: hash(session.sequence().wrapping_add(session.request_id as u32)),
+            checksum: hash(record.sequence().wrapping_add(record.request_id as u32)),
             rrt_histogram: histogram(&rrt),
             rrt,
-            ttlb: single(session.time_to_last_byte()),
+            ttlb: single(record.time_to_last_byte()),
         }
     }
 

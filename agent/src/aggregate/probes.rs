@@ -6,10 +6,10 @@ use metaflow_schema::{enums::RequestClass, probes};
 
 use crate::config::Requests;
 
-/// The class of `requests` requests that `session` represents. Of several, only one was parsed, and a
+/// The class of `requests` requests that `record` represents. Of several, only one was parsed, and a
 /// connection from a proxy may carry all kinds.
-pub(super) fn classify(config: &Requests, session: &RequestRecord, requests: u32) -> RequestClass {
-    let (texts, target) = (&session.texts, session.texts.request_resource());
+pub(super) fn classify(config: &Requests, record: &RequestRecord, requests: u32) -> RequestClass {
+    let (texts, target) = (&record.texts, record.texts.request_resource());
     if requests > 1 || !target.starts_with('/') {
         return RequestClass::Regular;
     }

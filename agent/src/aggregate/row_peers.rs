@@ -53,27 +53,28 @@ impl RowPeers {
         [client_pid, server_pid]: [u32; 2],
         host: &FlowHost<'_>,
     ) -> Self {
-        let ends = &flow.endpoints;
+        let endpoints = &flow.endpoints;
         let mut peers = Self {
-            client_ip: ends.client_ip,
-            server_ip: ends.server_ip,
-            server_port: ends.server_port,
+            client_ip: endpoints.client_ip,
+            server_ip: endpoints.server_ip,
+            server_port: endpoints.server_port,
             client_pid,
             server_pid,
-            ip_protocol: ends.ip_protocol,
+            ip_protocol: endpoints.ip_protocol,
             point,
             interface_index: flow.interface_index,
-            links: host.links(ends),
+            links: host.links(endpoints),
             tunnel: None,
             dialed: host.dialed(),
             hop: SidecarHop::None,
         };
-        if ends.ip_protocol == Transport::Unix.ip_protocol() {
+        if endpoints.ip_protocol == Transport::Unix.ip_protocol() {
             (peers.client_ip, peers.server_ip) = (UNIX_SOCKET_IP, UNIX_SOCKET_IP);
-            let ends = FlowEndpoints { client_ip: UNIX_SOCKET_IP, server_ip: UNIX_SOCKET_IP, ..*ends };
-            peers.links = [Link::new(&ends), Link::default()];
+            let endpoints =
+                FlowEndpoints { client_ip: UNIX_SOCKET_IP, server_ip: UNIX_SOCKET_IP, ..*endpoints };
+            peers.links = [Link::new(&endpoints), Link::default()];
         } else if client_pid == 0 || server_pid == 0 {
-            let (client, server) = host.pids(ends);
+            let (client, server) = host.pids(endpoints);
             peers.client_pid = if client_pid == 0 { client } else { client_pid };
             peers.server_pid = if server_pid == 0 { server } else { server_pid };
         }
@@ -157,17 +158,17 @@ impl PeerCache {
             }
             return entry.peers;
         }
-        let ends = &flow.endpoints;
+        let endpoints = &flow.endpoints;
         let mut peers = RowPeers {
-            client_ip: ends.client_ip,
-            server_ip: ends.server_ip,
-            server_port: ends.server_port,
+            client_ip: endpoints.client_ip,
+            server_ip: endpoints.server_ip,
+            server_port: endpoints.server_port,
             client_pid: 0,
             server_pid: 0,
-            ip_protocol: ends.ip_protocol,
-            point: host.observation_point(ends),
+            ip_protocol: endpoints.ip_protocol,
+            point: host.observation_point(endpoints),
             interface_index: flow.interface_index,
-            links: host.links(ends),
+            links: host.links(endpoints),
             tunnel: flow.tunnel.map(|tunnel| (tunnel.kind, tunnel.id)),
             dialed: host.dialed(),
             hop: SidecarHop::None,
@@ -210,10 +211,10 @@ impl PeerCache {
 }
 
 fn is_same(peers: &RowPeers, flow: &FlowInfo) -> bool {
-    let ends = &flow.endpoints;
-    peers.server_port == ends.server_port
-        && peers.server_ip == ends.server_ip
-        && peers.client_ip == ends.client_ip
+    let endpoints = &flow.endpoints;
+    peers.server_port == endpoints.server_port
+        && peers.server_ip == endpoints.server_ip
+        && peers.client_ip == endpoints.client_ip
 }
 
 fn resolve(peers: &mut RowPeers, flow: &FlowInfo, host: &dyn HostInfo) {

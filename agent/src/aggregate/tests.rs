@@ -44,7 +44,12 @@ fn flow(flow_id: u64, client: u8, port: u16) -> FlowInfo {
     }
 }
 
-fn session(time: u64, endpoint: &str, status: ResponseStatus, duration: Option<u64>) -> BoxedRequestRecord {
+fn request_record(
+    time: u64,
+    endpoint: &str,
+    status: ResponseStatus,
+    duration: Option<u64>,
+) -> BoxedRequestRecord {
     let texts = Texts::from_bytes([
         (Text::RequestType, b"GET"),
         (Text::RequestDomain, b"shop"),
@@ -77,7 +82,7 @@ fn session(time: u64, endpoint: &str, status: ResponseStatus, duration: Option<u
 fn call_of(
     info: FlowInfo,
     point: ObservationPoint,
-    session: BoxedRequestRecord,
+    record: BoxedRequestRecord,
     counted: Option<RequestSums>,
 ) -> ProcessRequest {
     ProcessRequest {
@@ -91,7 +96,7 @@ fn call_of(
         inferred_correlation_id: 0,
         source: SyscallTraceSource::None,
         is_encrypted: false,
-        session,
+        record,
         counted,
     }
 }
@@ -165,7 +170,7 @@ const METRICS: [&str; 2] = ["_map.1s", "_map.1m"];
 proptest! {
     #[test]
     fn nothing_is_lost_or_counted_twice_in_any_table(
-        sessions in prop::collection::vec(
+        records in prop::collection::vec(
             (0u8..4, 0u64..200, 0usize..30, prop::option::of(0u64..5_000_000)),
             0..60,
         ),
@@ -174,10 +179,10 @@ proptest! {
         rows in 1u32..10,
     ) {
         let mut input = Input::default();
-        for (client, second, endpoint, duration) in &sessions {
+        for (client, second, endpoint, duration) in &records {
             let time = BEGIN + second * 1_000_000;
-            let made = session(time, &format!("/{endpoint}"), ResponseStatus::Normal, *duration);
-            input.sessions.push((flow(1, *client, 80), made));
+            let made = request_record(time, &format!("/{endpoint}"), ResponseStatus::Normal, *duration);
+            input.records.push((flow(1, *client, 80), made));
         }
         for (id, second, bytes) in &seconds {
             let flow = flow(*id, u8::try_from(*id).unwrap(), 80);
@@ -188,19 +193,19 @@ proptest! {
         let (chunks, counters) = run(config, &mut input);
         let totals = totals(&chunks);
 
-        let durations: u64 = sessions.iter().filter_map(|(.., duration)| *duration).sum();
-        let slowest = sessions.iter().filter_map(|(.., duration)| *duration).max().unwrap_or(0);
+        let durations: u64 = records.iter().filter_map(|(.., duration)| *duration).sum();
+        let slowest = records.iter().filter_map(|(.., duration)| *duration).max().unwrap_or(0);
         let bytes: u64 = seconds.iter().map(|(.., bytes)| bytes).sum();
         let greatest = seconds.iter().map(|(.., bytes)| *bytes).max().unwrap_or(0);
         for chunk in &chunks {
             prop_assert!(chunk.rows <= rows);
         }
-        if !sessions.is_empty() {
+        if !records.is_empty() {
             let log = totals["l7_flow_log"];
-            prop_assert_eq!((log.0, log.2), (sessions.len() as u64, durations));
+            prop_assert_eq!((log.0, log.2), (records.len() as u64, durations));
             for table in METRICS {
                 let table = totals[format!("application{table}").as_str()];
-                prop_assert_eq!((table.1, table.2, table.3), (sessions.len() as u64, durations, slowest));
+                prop_assert_eq!((table.1, table.2, table.3), (records.len() as u64, durations, slowest));
             }
         }
         if !seconds.is_empty() {
@@ -221,7 +226,7 @@ proptest! {
                 prop_assert_eq!(totals["network_map.1m"].2, minutes.len() as u64);
             }
         }
-        prop_assert_eq!(counters.sessions, sessions.len() as u64);
+        prop_assert_eq!(counters.records, records.len() as u64);
     }
 }
 
@@ -229,8 +234,8 @@ proptest! {
 fn an_interval_waits_for_late_data_and_later_rows_still_go_out() {
     let mut emitter = Emitter::new(Config { batch_age: Duration::ZERO, ..Config::default() });
     let send = |emitter: &mut Emitter, offset: u64, now: u64| {
-        let made = session(BEGIN + offset, "/", ResponseStatus::Normal, Some(100));
-        let mut input = Input { sessions: vec![(flow(1, 1, 80), made)], ..Default::default() };
+        let made = request_record(BEGIN + offset, "/", ResponseStatus::Normal, Some(100));
+        let mut input = Input { records: vec![(flow(1, 1, 80), made)], ..Default::default() };
         emitter.accept(&mut input, BEGIN + now, &UnknownHost);
     };
     let rows_1s = |emitter: &mut Emitter, now: u64| {
@@ -255,8 +260,8 @@ fn a_minute_is_written_in_parts_before_it_ends() {
     let mut parts: Vec<(u64, u64, u64)> = vec![];
     for second in minute..minute + 63 {
         let now = second * 1_000_000;
-        let sessions = vec![(flow(1, 1, 80), session(now, "/", ResponseStatus::Normal, Some(1)))];
-        emitter.accept(&mut Input { sessions, ..Default::default() }, now, &UnknownHost);
+        let records = vec![(flow(1, 1, 80), request_record(now, "/", ResponseStatus::Normal, Some(1)))];
+        emitter.accept(&mut Input { records, ..Default::default() }, now, &UnknownHost);
         emitter.tick(now, now);
         emitter.tick(now, now + 1);
         let written: u64 = parts.iter().map(|(.., requests)| requests).sum();
@@ -279,7 +284,7 @@ fn errors_and_timeouts_are_counted_with_their_requests() {
         (ResponseStatus::ServerError, Some(3)),
         (ResponseStatus::Timeout, None),
     ] {
-        input.sessions.push((flow(1, 1, 80), session(BEGIN, "/", status, duration)));
+        input.records.push((flow(1, 1, 80), request_record(BEGIN, "/", status, duration)));
     }
     let (chunks, _) = run(Config::default(), &mut input);
     let chunk = of_table(&chunks, &APPLICATION_MAP_1S);
@@ -295,17 +300,17 @@ fn pending_request_counts_once_a_minute_per_side_and_has_no_row() {
     let mut emitter = Emitter::new(Config { sees_processes: true, ..Config::default() });
     for minute in [0, 1] {
         let now = BEGIN + minute * 60_000_000;
-        let mut pending = session(now, "/", ResponseStatus::Unknown, None);
+        let mut pending = request_record(now, "/", ResponseStatus::Unknown, None);
         pending.is_pending = true;
         let calls =
             [ClientProcess, ServerProcess].map(|point| call_of(flow(2, 1, 80), point, pending.clone(), None));
-        let sessions = vec![(flow(1, 1, 80), pending)];
-        let mut input = Input { sessions, calls: calls.into(), ..Default::default() };
+        let records = vec![(flow(1, 1, 80), pending)];
+        let mut input = Input { records, calls: calls.into(), ..Default::default() };
         emitter.accept(&mut input, now, &UnknownHost);
     }
     emitter.finish(BEGIN + 61_000_000);
     let chunks = emitter.take();
-    assert_eq!(emitter.counters().sessions, 0);
+    assert_eq!(emitter.counters().records, 0);
     assert!(chunks.iter().all(|chunk| chunk.table.family == "application_map"), "{chunks:?}");
     for table in [&APPLICATION_MAP_1S, &APPLICATION_MAP_1M] {
         assert_eq!(column(of_table(&chunks, table), "pending"), [1; 4]);
@@ -319,7 +324,7 @@ fn request_stops_pending_after_client_timeout() {
     let mut emitter = Emitter::new(Config { sees_processes: true, ..Config::default() });
     let mut report = |second: u64, point, status, is_pending| {
         let now = BEGIN + second * 1_000_000;
-        let mut request = session(now, "/", status, None);
+        let mut request = request_record(now, "/", status, None);
         request.is_pending = is_pending;
         let calls = vec![call_of(flow(2, 1, 80), point, request, None)];
         emitter.accept(&mut Input { calls, ..Default::default() }, now, &UnknownHost);
@@ -343,8 +348,8 @@ fn minute_histogram_merges_its_seconds() {
     let mut input = Input::default();
     for at in 0..100 {
         let duration = if at % 50 == 0 { 1_000_000 } else { 20_000 };
-        let made = session(BEGIN + at * 100_000, "/", ResponseStatus::Normal, Some(duration));
-        input.sessions.push((flow(1, 1, 80), made));
+        let made = request_record(BEGIN + at * 100_000, "/", ResponseStatus::Normal, Some(duration));
+        input.records.push((flow(1, 1, 80), made));
     }
     let (chunks, _) = run(Config::default(), &mut input);
     let chunk = of_table(&chunks, &APPLICATION_MAP_1M);
@@ -357,8 +362,8 @@ fn too_many_keys_lose_details_and_not_counts() {
     let mut input = Input::default();
     for endpoint in 0..1_000 {
         let client = u8::try_from(endpoint % 200).unwrap();
-        let made = session(BEGIN, &format!("/{endpoint}"), ResponseStatus::Normal, Some(1));
-        input.sessions.push((flow(1 + endpoint, client, 80), made));
+        let made = request_record(BEGIN, &format!("/{endpoint}"), ResponseStatus::Normal, Some(1));
+        input.records.push((flow(1 + endpoint, client, 80), made));
     }
     let (chunks, counters) = run(Config { interval_keys: 50, ..Config::default() }, &mut input);
     let (rows, requests, ..) = totals(&chunks)["application_map.1s"];
@@ -369,10 +374,10 @@ fn too_many_keys_lose_details_and_not_counts() {
 
 struct Here;
 impl HostInfo for Here {
-    fn observation_point(&self, _ends: &FlowEndpoints) -> ObservationPoint {
+    fn observation_point(&self, _endpoints: &FlowEndpoints) -> ObservationPoint {
         ObservationPoint::Server
     }
-    fn pids(&self, _ends: &FlowEndpoints) -> (u32, u32) {
+    fn pids(&self, _endpoints: &FlowEndpoints) -> (u32, u32) {
         (0, 77)
     }
 }
@@ -395,7 +400,7 @@ fn rows_carry_point_and_process() {
 fn long_strings_are_truncated_marked_and_counted() {
     let mut input = Input::default();
     let endpoint = "ä".repeat(300);
-    input.sessions.push((flow(1, 1, 80), session(BEGIN, &endpoint, ResponseStatus::Normal, Some(1))));
+    input.records.push((flow(1, 1, 80), request_record(BEGIN, &endpoint, ResponseStatus::Normal, Some(1))));
     let (chunks, counters) = run(Config::default(), &mut input);
     let cut = format!("{}\u{2026}", "ä".repeat(126));
     for table in [&L7_FLOW_LOG, &APPLICATION_MAP_1S] {
@@ -408,11 +413,11 @@ fn long_strings_are_truncated_marked_and_counted() {
 fn attributes_column_is_omitted_when_unused() {
     let requests = |attributes: &[&str]| {
         let of = |attributes: &&str| {
-            let mut session = session(BEGIN, "/", ResponseStatus::Normal, Some(1));
-            session.texts.add_attributes(attributes);
-            (flow(1, 1, 80), session)
+            let mut record = request_record(BEGIN, "/", ResponseStatus::Normal, Some(1));
+            record.texts.add_attributes(attributes);
+            (flow(1, 1, 80), record)
         };
-        let mut input = Input { sessions: attributes.iter().map(of).collect(), ..Input::default() };
+        let mut input = Input { records: attributes.iter().map(of).collect(), ..Input::default() };
         let (chunks, _) = run(Config::default(), &mut input);
         let log = of_table(&chunks, &L7_FLOW_LOG);
         let elements = log.columns.elements_of(L7_FLOW_LOG.field("attributes").unwrap());
@@ -428,7 +433,9 @@ fn batches_with_shared_long_strings_stay_within_node_limits() {
     let mut input = Input::default();
     let statement = "x".repeat(4_000);
     for at in 0..2_000 {
-        input.sessions.push((flow(at, 1, 80), session(BEGIN, &statement, ResponseStatus::Normal, Some(1))));
+        input
+            .records
+            .push((flow(at, 1, 80), request_record(BEGIN, &statement, ResponseStatus::Normal, Some(1))));
     }
     let (chunks, _) = run(Config::default(), &mut input);
     let log: Vec<_> = chunks.iter().filter(|chunk| chunk.table.name == L7_FLOW_LOG.name).collect();
@@ -446,11 +453,11 @@ fn batches_with_shared_long_strings_stay_within_node_limits() {
 
 struct OwnServer;
 impl HostInfo for OwnServer {
-    fn observation_point(&self, _ends: &FlowEndpoints) -> ObservationPoint {
+    fn observation_point(&self, _endpoints: &FlowEndpoints) -> ObservationPoint {
         ObservationPoint::Local
     }
-    fn pids(&self, ends: &FlowEndpoints) -> (u32, u32) {
-        (1, u32::from(ends.server_port))
+    fn pids(&self, endpoints: &FlowEndpoints) -> (u32, u32) {
+        (1, u32::from(endpoints.server_port))
     }
     fn is_own(&self, pid: u32) -> bool {
         pid == 8123
@@ -462,14 +469,14 @@ fn traffic_of_metaflow_itself_is_not_reported() {
     let mut input = Input::default();
     for (flow_id, port) in [(1, 8123), (2, 80)] {
         let flow = flow(flow_id, 1, port);
-        input.sessions.push((flow, session(BEGIN, "/", ResponseStatus::Normal, Some(5))));
+        input.records.push((flow, request_record(BEGIN, "/", ResponseStatus::Normal, Some(5))));
         input.logs.push(report(flow, 0, 100, CloseType::Finish));
         input.seconds.push(report(flow, 0, 100, CloseType::Finish));
     }
     let mut emitter = Emitter::new(Config::default());
     emitter.accept(&mut input, BEGIN, &OwnServer);
     let counters = emitter.counters();
-    assert_eq!((counters.own, counters.sessions, counters.flows), (3, 1, 1));
+    assert_eq!((counters.own, counters.records, counters.flows), (3, 1, 1));
     emitter.finish(BEGIN);
     let totals = totals(&emitter.take());
     assert_eq!(totals["application_map.1s"].0, 1);
@@ -542,9 +549,9 @@ fn unix_socket_rows_are_local_with_both_pids_and_the_path() {
         ip_protocol: 0,
     };
     let call = |point| {
-        let mut session = session(BEGIN, "/", ResponseStatus::Normal, Some(100));
-        session.texts.set(Text::SocketPath, "/run/web.sock");
-        call_of(FlowInfo { endpoints, ..flow(1, 1, 80) }, point, session, None)
+        let mut record = request_record(BEGIN, "/", ResponseStatus::Normal, Some(100));
+        record.texts.set(Text::SocketPath, "/run/web.sock");
+        call_of(FlowInfo { endpoints, ..flow(1, 1, 80) }, point, record, None)
     };
     let calls = vec![call(ObservationPoint::ClientProcess), call(ObservationPoint::ServerProcess)];
     let mut input = Input { calls, ..Default::default() };

@@ -47,7 +47,7 @@ pub(super) struct Transfer {
     /// Monotonic nanoseconds.
     pub(super) time: u64,
     pub(super) task: Task,
-    pub(super) way: IoDirection,
+    pub(super) io_direction: IoDirection,
     /// Whether the previous data went in the other direction.
     pub(super) is_turn: bool,
     /// Whether the bytes start a request; `None` unless they come from the client of a multiplexed protocol.
@@ -139,14 +139,14 @@ impl Correlator {
     ) -> Option<Evidence> {
         socket.links.has_coroutines |= transfer.task.coroutine != 0;
         let mut evidence = None;
-        match (socket.is_client, transfer.way) {
+        match (socket.is_client, transfer.io_direction) {
             _ if transfer.is_control => {}
             (false, IoDirection::In) => evidence = self.on_server_read(socket, transfer),
             (false, IoDirection::Out) => self.on_server_write(socket, transfer),
             (true, IoDirection::Out) => self.on_client_write(socket, transfer),
             (true, IoDirection::In) => self.on_client_read(socket, transfer),
         }
-        socket.links.has_sent |= transfer.way == IoDirection::Out;
+        socket.links.has_sent |= transfer.io_direction == IoDirection::Out;
         evidence
     }
 
@@ -248,12 +248,12 @@ impl Correlator {
     /// Handles a change of direction on a connection, after the bytes are parsed.
     #[must_use]
     pub(super) fn on_turn(&mut self, socket: &mut Connection<'_>, transfer: Transfer) -> Option<Evidence> {
-        let Transfer { task, way, .. } = transfer;
+        let Transfer { task, io_direction, .. } = transfer;
         // Distinguishable coroutines need no heuristics.
         if task.coroutine != 0 || socket.protocol == L7Protocol::Unknown {
             return None;
         }
-        let is_request = socket.is_client == (way == IoDirection::Out);
+        let is_request = socket.is_client == (io_direction == IoDirection::Out);
         if !is_request {
             let request_thread = socket.links.request_thread;
             self.threads.clear_request_socket(request_thread, socket.id);
@@ -328,8 +328,8 @@ impl Correlator {
     /// sent a response continues with the `next` request, or 0 if none has arrived. A thread that has read a
     /// response resumes the request that caused it.
     pub(super) fn on_completed(&mut self, transfer: Transfer, next: u64, requests: &[ProcessRequest]) {
-        let Transfer { time, task, way, .. } = transfer;
-        for request in requests.iter().filter(|request| is_over(&request.session)) {
+        let Transfer { time, task, io_direction, .. } = transfer;
+        for request in requests.iter().filter(|request| is_over(&request.record)) {
             if request.point == ObservationPoint::ServerProcess {
                 self.tasks.on_request_done(request.correlation_ids[0]);
             }
@@ -337,14 +337,13 @@ impl Correlator {
             let has_sources = self.tasks.has_sources(task);
             let thread = self.threads.at(task);
             if let Some(event_loop) = self.event_loops.of_process(task.pid) {
-                if request.point == ObservationPoint::ServerProcess
-                    && is_multiplexed(request.session.protocol)
+                if request.point == ObservationPoint::ServerProcess && is_multiplexed(request.record.protocol)
                 {
                     event_loop.on_response_start(correlation_id, thread, time);
                 }
                 event_loop.on_completed(request);
             }
-            match (request.point, way) {
+            match (request.point, io_direction) {
                 (ObservationPoint::ServerProcess, IoDirection::Out)
                     if thread.correlation_id == correlation_id =>
                 {

@@ -65,7 +65,7 @@ pub struct Task {
 /// Bytes that a process sent or received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Data<'a> {
-    pub way: IoDirection,
+    pub io_direction: IoDirection,
     pub task: Task,
     /// Number of bytes transferred.
     pub length: u32,
@@ -90,14 +90,14 @@ pub enum Event<'a> {
     Transfer {
         time: u64,
         socket: u64,
-        ends: SocketEndpoints,
+        endpoints: SocketEndpoints,
         tcp_seq: u32,
         data: Data<'a>,
     },
     UnixTransfer {
         time: u64,
         socket: u64,
-        ends: SocketEndpoints,
+        endpoints: SocketEndpoints,
         end: UnixSocketInfo,
         data: Data<'a>,
     },
@@ -147,7 +147,7 @@ pub enum Event<'a> {
     Opened {
         time: u64,
         socket: u64,
-        ends: SocketEndpoints,
+        endpoints: SocketEndpoints,
         is_client: bool,
     },
     /// A thread started to connect.
@@ -205,7 +205,7 @@ pub enum Event<'a> {
     /// A stream's header fields, which an HTTP/2 library has read or is about to write ([`fields`]).
     Fields {
         task: Task,
-        way: IoDirection,
+        io_direction: IoDirection,
         stream: u32,
         fields: &'a [u8],
     },
@@ -314,18 +314,19 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
     } = header;
     let tcp_seq = header.tcp_seq;
     let task = Task { pid, thread, coroutine };
-    let data = |way| {
+    let data = |io_direction| {
         let payload = rest.get(..captured as usize).ok_or(RecordError::Truncated)?;
-        Ok(Data { way, task, length, payload: &payload[..payload.len().min(length as usize)] })
+        Ok(Data { io_direction, task, length, payload: &payload[..payload.len().min(length as usize)] })
     };
-    let transfer = |way| {
-        let (ends, data) = (ends(&header)?, data(way)?);
-        Ok(match ends.transport {
-            Transport::Unix => Event::UnixTransfer { time, socket, ends, end: unix_end(&header), data },
-            Transport::Tcp | Transport::Udp => Event::Transfer { time, socket, ends, tcp_seq, data },
+    let transfer = |io_direction| {
+        let (endpoints, data) = (endpoints(&header)?, data(io_direction)?);
+        Ok(match endpoints.transport {
+            Transport::Unix => Event::UnixTransfer { time, socket, endpoints, end: unix_end(&header), data },
+            Transport::Tcp | Transport::Udp => Event::Transfer { time, socket, endpoints, tcp_seq, data },
         })
     };
-    let plaintext = |way| Ok(Event::Plaintext { time, entered, session: socket, data: data(way)? });
+    let plaintext =
+        |io_direction| Ok(Event::Plaintext { time, entered, session: socket, data: data(io_direction)? });
     let context = |act| Ok(Event::Context { task, act, context: socket });
     match header.kind {
         kind::SEND => transfer(IoDirection::Out),
@@ -341,7 +342,7 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
         kind::CONTEXT_FREE => context(ContextAction::Frees),
         kind::OPENED => {
             let is_client = header.flags & flag::CLIENT != 0;
-            Ok(Event::Opened { time, socket, ends: ends(&header)?, is_client })
+            Ok(Event::Opened { time, socket, endpoints: endpoints(&header)?, is_client })
         }
         kind::CONNECTING => Ok(Event::Connecting { time, socket, task }),
         kind::CLOSED if header.family == AF_UNIX => Ok(Event::UnixEnded { time, socket }),
@@ -361,9 +362,10 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
         kind::HAND_OVER => Ok(Event::HandOver { task, place: socket, stream: length }),
         kind::TAKE_OVER => Ok(Event::TakeOver { task, place: socket, stream: length }),
         kind::FIELDS_READ | kind::FIELDS_WRITTEN => {
-            let way = if header.kind == kind::FIELDS_READ { IoDirection::In } else { IoDirection::Out };
+            let io_direction =
+                if header.kind == kind::FIELDS_READ { IoDirection::In } else { IoDirection::Out };
             let fields = rest.get(..captured as usize).ok_or(RecordError::Truncated)?;
-            Ok(Event::Fields { task, way, stream: length, fields })
+            Ok(Event::Fields { task, io_direction, stream: length, fields })
         }
         kind::TASK_SPAWN => Ok(Event::TaskAction { task, act: TaskAction::Spawns, other: socket }),
         kind::TASK_WAKE => Ok(Event::TaskAction { task, act: TaskAction::Wakes, other: socket }),
@@ -403,7 +405,7 @@ unsafe trait PlainData: Copy {}
 // SAFETY: all its fields are integers.
 unsafe impl PlainData for Counts {}
 
-fn ends(header: &Header) -> Result<SocketEndpoints, RecordError> {
+fn endpoints(header: &Header) -> Result<SocketEndpoints, RecordError> {
     let Header { family, protocol, local, remote, local_port, remote_port, .. } = *header;
     let address = |bytes: [u8; 16]| match family {
         AF_UNIX => Ok(IpAddr::V6(Ipv6Addr::from(u128::from(number(bytes.first_chunk()))))),
@@ -421,12 +423,12 @@ fn ends(header: &Header) -> Result<SocketEndpoints, RecordError> {
         (_, IPPROTO_UDP) => Transport::Udp,
         _ => return Err(RecordError::UnknownKind),
     };
-    let ends = SocketEndpoints {
+    let endpoints = SocketEndpoints {
         transport,
         local: SocketAddr::new(address(local)?, local_port),
         remote: SocketAddr::new(address(remote)?, remote_port),
     };
-    Ok(ends.within_host())
+    Ok(endpoints.within_host())
 }
 
 /// The integer in one half of an address.
@@ -485,14 +487,14 @@ mod tests {
     #[test]
     fn a_transfer_has_ends_and_payload() {
         let record = bytes(&header(kind::SEND), b"abcdXXXX");
-        let Ok(Event::Transfer { time, socket, ends, tcp_seq, data }) = read(&record) else { panic!() };
+        let Ok(Event::Transfer { time, socket, endpoints, tcp_seq, data }) = read(&record) else { panic!() };
         assert_eq!((time, socket, tcp_seq), (5, 77, 1_000));
         assert_eq!(
-            (ends.local.to_string(), ends.remote.to_string()),
+            (endpoints.local.to_string(), endpoints.remote.to_string()),
             ("127.0.0.1:80".into(), "10.0.0.9:5000".into())
         );
         let task = Task { pid: 1, thread: 2, coroutine: 6 };
-        assert_eq!(data, Data { way: IoDirection::Out, task, length: 10, payload: b"abcd" });
+        assert_eq!(data, Data { io_direction: IoDirection::Out, task, length: 10, payload: b"abcd" });
     }
 
     #[test]
@@ -502,9 +504,9 @@ mod tests {
         header.local = Ipv4Addr::new(127, 0, 0, 1).to_ipv6_mapped().octets();
         header.remote = Ipv6Addr::LOCALHOST.octets();
         let record = bytes(&header, b"abcd");
-        let Ok(Event::Transfer { ends, .. }) = read(&record) else { panic!() };
+        let Ok(Event::Transfer { endpoints, .. }) = read(&record) else { panic!() };
         assert_eq!(
-            (ends.local.to_string(), ends.remote.to_string()),
+            (endpoints.local.to_string(), endpoints.remote.to_string()),
             ("127.0.0.1:80".into(), "[::1]:5000".into())
         );
     }
@@ -523,10 +525,10 @@ mod tests {
         (header.local, header.remote) = (place(0xffff_8881_0000_0040, 77), place(0x30, 0));
         header.local_port = 0;
         let record = bytes(&header, b"abcd");
-        let Ok(Event::UnixTransfer { socket, ends, end, data, .. }) = read(&record) else { panic!() };
-        assert_eq!((socket, ends.transport, data.payload), (77, Transport::Unix, &b"abcd"[..]));
-        assert_eq!(ends.local.ip(), IpAddr::V6(Ipv6Addr::from(0xffff_8881_0000_0040_u128)));
-        assert_eq!(ends.remote.ip(), IpAddr::V6(Ipv6Addr::from(0x30_u128)));
+        let Ok(Event::UnixTransfer { socket, endpoints, end, data, .. }) = read(&record) else { panic!() };
+        assert_eq!((socket, endpoints.transport, data.payload), (77, Transport::Unix, &b"abcd"[..]));
+        assert_eq!(endpoints.local.ip(), IpAddr::V6(Ipv6Addr::from(0xffff_8881_0000_0040_u128)));
+        assert_eq!(endpoints.remote.ip(), IpAddr::V6(Ipv6Addr::from(0x30_u128)));
         assert_eq!(end, UnixSocketInfo { inode: 77, peer_pid: 9, is_client: Some(true) });
         header.kind = kind::CLOSED;
         assert!(matches!(read(&bytes(&header, b"")), Ok(Event::UnixEnded { socket: 77, .. })));
@@ -550,7 +552,9 @@ mod tests {
         let mut header = header(kind::FIELDS_WRITTEN);
         (header.length, header.captured) = (7, payload.len() as u32);
         let record = bytes(&header, &[&payload[..], &[9; 500]].concat());
-        let Ok(Event::Fields { way: IoDirection::Out, stream: 7, fields: bytes, .. }) = read(&record) else {
+        let Ok(Event::Fields { io_direction: IoDirection::Out, stream: 7, fields: bytes, .. }) =
+            read(&record)
+        else {
             panic!()
         };
         let found: Vec<_> = fields(bytes).map(|field| (field.name, field.value, field.length)).collect();

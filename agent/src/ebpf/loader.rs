@@ -191,7 +191,7 @@ pub struct Probes {
     lost: HashMap<MapData, [u64; 2], u32>,
     /// Unix sockets whose path has been reported.
     named: HashMap<MapData, u64, u64>,
-    step: HookMode,
+    hook_mode: HookMode,
     /// Links of the programs that run on every transfer; empty while paused.
     transfers: Vec<Link>,
     uprobes: Option<Uprobes>,
@@ -222,10 +222,12 @@ impl Probes {
             }
         };
         let mut found = None;
-        for step in HookMode::ALL.into_iter().skip_while(|step| *step != settings.first_hook_mode) {
-            let result = Self::load(settings, step, &btf);
+        for hook_mode in
+            HookMode::ALL.into_iter().skip_while(|hook_mode| *hook_mode != settings.first_hook_mode)
+        {
+            let result = Self::load(settings, hook_mode, &btf);
             let problem = result.as_ref().err().cloned();
-            report.push(Capability { name: step.name(), problem, lost: step.lost() });
+            report.push(Capability { name: hook_mode.name(), problem, lost: hook_mode.lost() });
             found = result.ok();
             if found.is_some() {
                 break;
@@ -238,7 +240,7 @@ impl Probes {
             problem: problem.map(|error| error.to_string()),
             lost: "requests over Unix sockets are not observed",
         });
-        let problem = match probes.step {
+        let problem = match probes.hook_mode {
             HookMode::SocketLayer => {
                 trace_btf(&mut probes.ebpf, "uring_submits", "io_uring_submit_req", &btf.library).err()
             }
@@ -262,10 +264,10 @@ impl Probes {
     /// The second value holds the reasons why uprobes fail for TLS libraries, Go, tokio, rustls and Python.
     fn load(
         settings: &Settings,
-        step: HookMode,
+        hook_mode: HookMode,
         btf: &KernelTypes,
     ) -> Result<(Self, [Option<String>; 5]), String> {
-        let by_address = step != HookMode::SocketLayer;
+        let by_address = hook_mode != HookMode::SocketLayer;
         let constants = Types::parse(&btf.bytes)
             .and_then(|types| constants::constants(&types, settings, std::process::id(), by_address))
             .map_err(|error| error.to_string())?;
@@ -281,12 +283,12 @@ impl Probes {
             .map_max_entries("EVENTS", settings.ring_bytes)
             .load(OBJECT)
             .map_err(|error| explain(&error))?;
-        tracepoints::load(&mut ebpf, step, &btf.library)?;
+        tracepoints::load(&mut ebpf, hook_mode, &btf.library)?;
         let (uprobes, problems) = match Uprobes::load(&mut ebpf, settings) {
             Ok((uprobes, problems)) => (Some(uprobes), problems),
             Err(problem) => (None, [(); 5].map(|()| Some(problem.clone()))),
         };
-        let transfers = tracepoints::transfers(&mut ebpf, step)?;
+        let transfers = tracepoints::transfers(&mut ebpf, hook_mode)?;
         set_rules(&mut ebpf)?;
         let probes = Self {
             ring: Ring::open(&mut ebpf)?,
@@ -299,7 +301,7 @@ impl Probes {
             lost: take_map(&mut ebpf, "LOST")?,
             named: take_map(&mut ebpf, "NAMED")?,
             ebpf,
-            step,
+            hook_mode,
             transfers,
             uprobes,
             thread_pools: None,
@@ -310,7 +312,7 @@ impl Probes {
 
     fn attach_threads(&mut self, btf: &Btf, report: &mut Vec<Capability>) {
         let ebpf = &mut self.ebpf;
-        let result = match self.step {
+        let result = match self.hook_mode {
             HookMode::SocketLayer | HookMode::SyscallExit => {
                 trace_btf(ebpf, "thread_exit", "sched_process_exit", btf)
                     .and_then(|()| trace_btf(ebpf, "exec", "sched_process_exec", btf))
@@ -352,8 +354,8 @@ impl Probes {
         }
     }
 
-    pub fn step(&self) -> HookMode {
-        self.step
+    pub fn hook_mode(&self) -> HookMode {
+        self.hook_mode
     }
 
     /// Immediately detaches the programs that run on every transfer. All state is kept.
@@ -368,7 +370,7 @@ impl Probes {
 
     /// Undoes [`pause`](Self::pause). If this fails, the programs must be reloaded.
     pub fn resume(&mut self) -> Result<(), String> {
-        self.transfers = tracepoints::transfers(&mut self.ebpf, self.step)?;
+        self.transfers = tracepoints::transfers(&mut self.ebpf, self.hook_mode)?;
         Ok(())
     }
 

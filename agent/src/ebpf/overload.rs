@@ -39,7 +39,7 @@ pub(super) struct SocketLoad<'a> {
     /// The socket's kernel address.
     pub(super) id: u64,
     pub(super) flow_id: u64,
-    pub(super) ends: &'a SocketEndpoints,
+    pub(super) endpoints: &'a SocketEndpoints,
     pub(super) pid: u32,
     pub(super) protocol: L7Protocol,
     pub(super) is_client: bool,
@@ -54,7 +54,7 @@ pub(super) struct SocketLoad<'a> {
 impl SocketLoad<'_> {
     /// The connection as seen from its server.
     fn server(&self) -> SocketEndpoints {
-        if self.is_client { self.ends.other() } else { *self.ends }
+        if self.is_client { self.endpoints.other() } else { *self.endpoints }
     }
 }
 
@@ -154,7 +154,7 @@ impl Overload {
         self.sampling.on_reported(socket.sampling, records);
         let requests = u32::try_from(records.len()).unwrap_or(u32::MAX);
         self.record_served(socket, requests, |activity| {
-            records.iter().for_each(|record| activity.session(record));
+            records.iter().for_each(|record| activity.add_record(record));
         });
     }
 

@@ -58,8 +58,8 @@ impl<K: Copy + Eq + std::hash::Hash, V: Default> RecentMap<K, V> {
     /// Evicts the entries that were not used since the last call, unless `keep` accepts them.
     pub(super) fn expire(&mut self, keep: impl Fn(&K, &V) -> bool) {
         let idle = std::mem::replace(&mut self.old, std::mem::take(&mut self.young));
-        let room = GENERATION_MAX.saturating_sub(self.old.len());
-        self.old.extend(idle.into_iter().filter(|(key, value)| keep(key, value)).take(room));
+        let capacity = GENERATION_MAX.saturating_sub(self.old.len());
+        self.old.extend(idle.into_iter().filter(|(key, value)| keep(key, value)).take(capacity));
     }
 
     pub(super) fn remove(&mut self, key: &K) -> Option<V> {

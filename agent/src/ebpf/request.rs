@@ -25,7 +25,7 @@ pub struct ProcessRequest {
     pub source: SyscallTraceSource,
     /// Whether the process used TLS for it.
     pub is_encrypted: bool,
-    pub session: BoxedRequestRecord,
+    pub record: BoxedRequestRecord,
     /// Set if this represents many similar requests that the kernel only counted.
     pub counted: Option<RequestSums>,
 }

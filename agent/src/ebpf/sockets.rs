@@ -52,7 +52,7 @@ const COROUTINE_TTL_NS: u64 = 120_000_000_000;
 pub struct Config {
     /// Maximum number of tracked sockets.
     pub sockets_max: usize,
-    pub session: Arc<metaflow_protocols::Config>,
+    pub parser_config: Arc<metaflow_protocols::Config>,
     /// Whether the probes can report plaintext from TLS libraries.
     pub tls: bool,
     /// Correlation IDs start after this value. No other agent may have used IDs from here on.
@@ -90,8 +90,8 @@ struct Key {
 }
 
 impl Key {
-    fn new(socket: u64, ends: &SocketEndpoints) -> Self {
-        Self { socket, peer: (ends.transport == Transport::Udp).then_some(ends.remote) }
+    fn new(socket: u64, endpoints: &SocketEndpoints) -> Self {
+        Self { socket, peer: (endpoints.transport == Transport::Udp).then_some(endpoints.remote) }
     }
 }
 
@@ -132,8 +132,8 @@ impl Sockets {
     }
 
     /// Updates the parsing and redaction settings.
-    pub fn set_session_config(&mut self, session: Arc<metaflow_protocols::Config>) {
-        self.pipeline.set_session_config(session);
+    pub fn set_parser_config(&mut self, parser_config: Arc<metaflow_protocols::Config>) {
+        self.pipeline.set_parser_config(parser_config);
     }
 
     /// Registers a listening port.
@@ -146,14 +146,16 @@ impl Sockets {
         let pipeline = &mut self.pipeline;
         pipeline.latest_ns = pipeline.latest_ns.max(event.time().unwrap_or(0));
         match *event {
-            Event::Transfer { time, socket, ends, tcp_seq: _, data } if ends.transport == Transport::Udp => {
-                self.datagram(time, socket, ends, &data, out);
+            Event::Transfer { time, socket, endpoints, tcp_seq: _, data }
+                if endpoints.transport == Transport::Udp =>
+            {
+                self.datagram(time, socket, endpoints, &data, out);
             }
-            Event::Transfer { time, socket, ends, tcp_seq, data } => {
-                self.transfer(time, Key::new(socket, &ends), ends, tcp_seq, &data, out);
+            Event::Transfer { time, socket, endpoints, tcp_seq, data } => {
+                self.transfer(time, Key::new(socket, &endpoints), endpoints, tcp_seq, &data, out);
             }
-            Event::UnixTransfer { time, socket, ends, end, data } => {
-                self.unix_transfer(time, socket, ends, end, &data, out);
+            Event::UnixTransfer { time, socket, endpoints, end, data } => {
+                self.unix_transfer(time, socket, endpoints, end, &data, out);
             }
             Event::UnixPath { socket, path } => pipeline.unix.named(socket, path),
             Event::UnixEnded { time, socket } => pipeline.unix.ended(time, socket),
@@ -165,16 +167,16 @@ impl Sockets {
             }
             Event::Context { task, act, context } => pipeline.correlator.on_context(task, act, context),
             Event::Buffered { time, session, data } => self.tls.buffered(pipeline, time, session, &data, out),
-            Event::Opened { time, socket, ends, is_client } => {
-                self.lifecycle.on_opened(pipeline, time, socket, ends, is_client, out)
+            Event::Opened { time, socket, endpoints, is_client } => {
+                self.lifecycle.on_opened(pipeline, time, socket, endpoints, is_client, out)
             }
             Event::Connecting { time: _, socket, task } => {
                 pipeline.overload.on_connect(task.pid, &mut pipeline.sockets, &mut pipeline.verdicts);
                 pipeline.correlator.on_connecting(socket, task);
             }
             Event::Closed { time, socket, closed_locally, tcp_seq } => {
-                let way = if closed_locally { IoDirection::Out } else { IoDirection::In };
-                self.lifecycle.close(pipeline, time, socket, way, tcp_seq);
+                let io_direction = if closed_locally { IoDirection::Out } else { IoDirection::In };
+                self.lifecycle.close(pipeline, time, socket, io_direction, tcp_seq);
             }
             Event::Counted { time, socket, counts, error } => {
                 pipeline.counted(time, socket, counts, error, out)
@@ -195,8 +197,8 @@ impl Sockets {
                 let socket = last_connection(&mut self.tls, &mut pipeline.sockets, task);
                 pipeline.correlator.on_take_over(task, place, stream, socket);
             }
-            Event::Fields { task, way, stream, fields } => {
-                self.on_reported_headers(task, way, stream, fields)
+            Event::Fields { task, io_direction, stream, fields } => {
+                self.on_reported_headers(task, io_direction, stream, fields)
             }
             Event::Woke { time, task, other } => self.on_wakeup(time, task, Task { thread: other, ..task }),
             Event::ThreadExit { task } => self.on_thread_exit(task),
@@ -346,25 +348,25 @@ impl Sockets {
         &mut self,
         time: u64,
         socket: u64,
-        mut ends: SocketEndpoints,
+        mut endpoints: SocketEndpoints,
         data: &Data<'_>,
         out: &mut Vec<ProcessRequest>,
     ) {
-        let target = VerdictTarget::new(socket, &ends);
-        if data.way == IoDirection::Out {
-            if let Some(held) = self.datagrams.sent(time, socket, ends.remote, data.payload) {
-                self.transfer(held.time, Key::new(socket, &ends), ends, 0, &held.data(), out);
+        let target = VerdictTarget::new(socket, &endpoints);
+        if data.io_direction == IoDirection::Out {
+            if let Some(held) = self.datagrams.sent(time, socket, endpoints.remote, data.payload) {
+                self.transfer(held.time, Key::new(socket, &endpoints), endpoints, 0, &held.data(), out);
             }
-        } else if ends.remote.port() == 0 {
+        } else if endpoints.remote.port() == 0 {
             let Some(remote) = self.datagrams.received(time, socket, data) else {
                 let is_known = transaction_id(data.payload).is_some();
                 self.datagrams.record(time, target, is_known, &mut self.pipeline.verdicts);
                 return;
             };
-            ends = SocketEndpoints { remote, ..ends }.within_host();
+            endpoints = SocketEndpoints { remote, ..endpoints }.within_host();
         }
-        let key = Key::new(socket, &ends);
-        self.transfer(time, key, ends, 0, data, out);
+        let key = Key::new(socket, &endpoints);
+        self.transfer(time, key, endpoints, 0, data, out);
         let is_known =
             self.pipeline.sockets.get(&key).is_none_or(|socket| socket.protocol() != L7Protocol::Unknown);
         self.datagrams.record(time, target, is_known, &mut self.pipeline.verdicts);
@@ -374,19 +376,20 @@ impl Sockets {
         &mut self,
         time: u64,
         socket: u64,
-        ends: SocketEndpoints,
+        endpoints: SocketEndpoints,
         reported: UnixSocketInfo,
         data: &Data<'_>,
         out: &mut Vec<ProcessRequest>,
     ) {
         let key = Key { socket, peer: None };
-        let Some(ends) = self.lifecycle.admit_unix(&mut self.pipeline, time, socket, ends, reported, out)
+        let Some(endpoints) =
+            self.lifecycle.admit_unix(&mut self.pipeline, time, socket, endpoints, reported, out)
         else {
             return;
         };
-        let number = self.pipeline.unix.count(time, socket, data.way, data.length);
-        let is_client = reported.is_client.unwrap_or(data.way == IoDirection::Out);
-        self.handle_transfer(time, key, ends, number, Some(is_client), data, out);
+        let number = self.pipeline.unix.count(time, socket, data.io_direction, data.length);
+        let is_client = reported.is_client.unwrap_or(data.io_direction == IoDirection::Out);
+        self.handle_transfer(time, key, endpoints, number, Some(is_client), data, out);
         if !self.pipeline.sockets.contains_key(&key) {
             self.pipeline.unix.remove(socket);
         }
@@ -396,22 +399,22 @@ impl Sockets {
         &mut self,
         time: u64,
         key: Key,
-        ends: SocketEndpoints,
+        endpoints: SocketEndpoints,
         tcp_seq: u32,
         data: &Data<'_>,
         out: &mut Vec<ProcessRequest>,
     ) {
         // The peer may reset the connection before this system call returns, and a reset socket has no port.
-        let is_reset = ends.transport == Transport::Tcp && ends.local.port() == 0;
-        let ends = match is_reset.then(|| self.pipeline.sockets.get(&key).map(|known| known.ends)) {
-            None => ends,
+        let is_reset = endpoints.transport == Transport::Tcp && endpoints.local.port() == 0;
+        let endpoints = match is_reset.then(|| self.pipeline.sockets.get(&key).map(|known| known.endpoints)) {
+            None => endpoints,
             Some(Some(known)) => known,
             Some(None) => {
                 self.unattributed += 1;
                 return;
             }
         };
-        self.handle_transfer(time, key, ends, tcp_seq, None, data, out);
+        self.handle_transfer(time, key, endpoints, tcp_seq, None, data, out);
     }
 
     /// `is_client` is whether this side opened the connection, if the kernel knows.
@@ -420,26 +423,26 @@ impl Sockets {
         &mut self,
         time: u64,
         key: Key,
-        ends: SocketEndpoints,
+        endpoints: SocketEndpoints,
         tcp_seq: u32,
         is_client: Option<bool>,
         data: &Data<'_>,
         out: &mut Vec<ProcessRequest>,
     ) {
         let now = self.pipeline.moment(time);
-        let is_out = data.way == IoDirection::Out;
+        let is_out = data.io_direction == IoDirection::Out;
         let transfer = SocketTransfer { time, socket: key.socket, is_out, tcp_seq, length: data.length };
         self.tls.thread(data.task).record(transfer);
-        if !self.lifecycle.admit(&mut self.pipeline, now, key, ends, is_client, data, out) {
+        if !self.lifecycle.admit(&mut self.pipeline, now, key, endpoints, is_client, data, out) {
             return;
         }
         let Some(socket) = self.pipeline.sockets.get_mut(&key) else { return };
         if socket.is_shed {
             return;
         }
-        let header = if socket.last_way.is_none() { proxy_header(data.payload) } else { 0 };
+        let header = if socket.last_direction.is_none() { proxy_header(data.payload) } else { 0 };
         let records = data.payload.get(header..).unwrap_or_default();
-        if !socket.is_tls && socket.last_way.is_none() && metaflow_protocols::is_tls(records) {
+        if !socket.is_tls && socket.last_direction.is_none() && metaflow_protocols::is_tls(records) {
             socket.begin_tls();
             socket.set_verdict(key.socket, self.tls_verdict, &mut self.pipeline.verdicts);
         }
@@ -449,7 +452,7 @@ impl Sockets {
         }
         let Some(socket) = self.pipeline.sockets.get_mut(&key) else { return };
         if socket.is_tls {
-            socket.unseen_tls.transfer(data.way);
+            socket.unseen_tls.transfer(data.io_direction);
             socket.records.on_transfer(tcp_seq, data);
             if is_out {
                 self.tls.send_buffered(&mut self.pipeline, key, data.task, tcp_seq, out);
@@ -458,7 +461,8 @@ impl Sockets {
             }
             return;
         }
-        let is_gap = ends.transport == Transport::Tcp && socket.stream(data.way).is_gap(tcp_seq, data.length);
+        let is_gap = endpoints.transport == Transport::Tcp
+            && socket.stream(data.io_direction).is_gap(tcp_seq, data.length);
         self.gaps += u64::from(is_gap);
         if header > 0 && header == data.length as usize {
             // The connection's own data starts with the next transfer.
@@ -468,16 +472,16 @@ impl Sockets {
     }
 
     /// Forwards header fields that a task has read or is about to write.
-    fn on_reported_headers(&mut self, task: Task, way: IoDirection, stream: u32, fields: &[u8]) {
+    fn on_reported_headers(&mut self, task: Task, io_direction: IoDirection, stream: u32, fields: &[u8]) {
         let Some(socket) =
             last_socket(&mut self.tls, task).and_then(|key| self.pipeline.sockets.get_mut(&key))
         else {
             return;
         };
-        let direction = socket.direction(way);
+        let direction = socket.direction(io_direction);
         if let Some(parser) = &mut socket.parser {
             let fields: Vec<_> = events::fields(fields).collect();
-            parser.on_reported_headers(direction, stream, &fields, way == IoDirection::Out);
+            parser.on_reported_headers(direction, stream, &fields, io_direction == IoDirection::Out);
         }
     }
 

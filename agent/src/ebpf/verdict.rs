@@ -19,9 +19,9 @@ pub struct VerdictTarget {
 
 impl VerdictTarget {
     /// Identifies a socket by its ports. Unix sockets have none, so they match any socket with this ID.
-    pub(super) fn new(socket: u64, ends: &SocketEndpoints) -> Self {
-        let remote_port = if ends.transport == Transport::Tcp { ends.remote.port() } else { 0 };
-        Self { socket, identity: u32::from(ends.local.port()) << 16 | u32::from(remote_port) }
+    pub(super) fn new(socket: u64, endpoints: &SocketEndpoints) -> Self {
+        let remote_port = if endpoints.transport == Transport::Tcp { endpoints.remote.port() } else { 0 };
+        Self { socket, identity: u32::from(endpoints.local.port()) << 16 | u32::from(remote_port) }
     }
 }
 

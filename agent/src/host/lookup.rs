@@ -9,9 +9,9 @@ use crate::endpoints::FlowEndpoints;
 
 /// What the host knows about a flow's endpoints.
 pub trait HostInfo {
-    fn observation_point(&self, ends: &FlowEndpoints) -> ObservationPoint;
+    fn observation_point(&self, endpoints: &FlowEndpoints) -> ObservationPoint;
     /// The PIDs of client and server; 0 if unknown or on another host.
-    fn pids(&self, ends: &FlowEndpoints) -> (u32, u32);
+    fn pids(&self, endpoints: &FlowEndpoints) -> (u32, u32);
     /// Whether the process is part of MetaFlow, whose traffic is not reported.
     fn is_own(&self, _pid: u32) -> bool {
         false
@@ -21,7 +21,7 @@ pub trait HostInfo {
         false
     }
     /// A connection's endpoints as each socket sees them; `None` if the host does not translate them.
-    fn translation(&self, _ends: &FlowEndpoints) -> Option<Translation> {
+    fn translation(&self, _endpoints: &FlowEndpoints) -> Option<Translation> {
         None
     }
     /// The pods that have a sidecar proxy; `None` if there are none.
@@ -42,10 +42,10 @@ pub struct SidecarPods {
 pub struct UnknownHost;
 
 impl HostInfo for UnknownHost {
-    fn observation_point(&self, _ends: &FlowEndpoints) -> ObservationPoint {
+    fn observation_point(&self, _endpoints: &FlowEndpoints) -> ObservationPoint {
         ObservationPoint::Rest
     }
-    fn pids(&self, _ends: &FlowEndpoints) -> (u32, u32) {
+    fn pids(&self, _endpoints: &FlowEndpoints) -> (u32, u32) {
         (0, 0)
     }
 }

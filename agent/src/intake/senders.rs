@@ -46,14 +46,14 @@ impl Senders {
 
     /// The client of a connection, according to the last scan. This covers other network namespaces.
     pub(super) fn scanned(&self, client: SocketAddr, server: SocketAddr) -> Option<Local> {
-        let ends = FlowEndpoints {
+        let endpoints = FlowEndpoints {
             client_ip: client.ip(),
             server_ip: server.ip(),
             client_port: client.port(),
             server_port: server.port(),
             ip_protocol: TCP,
         };
-        let pid = self.host.borrow().pids(&ends).0;
+        let pid = self.host.borrow().pids(&endpoints).0;
         self.describe(pid)
     }
 

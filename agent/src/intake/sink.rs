@@ -14,7 +14,7 @@ use metaflow_intake_server::Refusal;
 use metaflow_protocols::redact;
 
 use crate::clock;
-use crate::config::Session;
+use crate::config::ParserConfig;
 use crate::delivery::{sender::SharedSpool, spool::generation_at};
 use crate::host::inventory::{Identity, machine_id};
 use crate::metrics::{Metrics, ReceiverCounter, reason};
@@ -81,7 +81,9 @@ impl Sink {
         from: Provenance<'_>,
     ) -> Result<(Counts, Rejected), Refusal> {
         let (config, now) = (Arc::clone(&self.settings.borrow()), clock::now());
-        redact_logs(&config.session, &mut batch);
+        if batch.groups.iter().any(|group| !group.logs.is_empty()) {
+            redact_logs(&config.parser(), &mut batch);
+        }
         let arrival =
             Arrival { protocol: from.protocol, sender: from.address, now_ns: now.cast_signed() * 1_000 };
         let Converted { outputs, accepted, rejected } =
@@ -117,13 +119,13 @@ impl Sink {
     }
 }
 
-fn redact_logs(session: &Session, batch: &mut Batch) {
+fn redact_logs(config: &ParserConfig, batch: &mut Batch) {
     for log in batch.groups.iter_mut().flat_map(|group| &mut group.logs) {
-        if let Some(body) = redact::log_text(session, &log.body) {
+        if let Some(body) = redact::log_text(config, &log.body) {
             log.body = body;
         }
         let masked: Vec<_> = (log.attributes.iter())
-            .filter_map(|(name, value)| Some((name, redact::log_attribute(session, name, value)?)))
+            .filter_map(|(name, value)| Some((name, redact::log_attribute(config, name, value)?)))
             .collect();
         if !masked.is_empty() {
             let masked = masked.iter().map(|(name, value)| (*name, value.as_str()));

@@ -5,7 +5,7 @@
 //! toward the current interval, so the reports always add up to the input. The table holds at most
 //! `flows_max` flows; when it is full, the flow closest to its timeout is evicted.
 //!
-//! `packet` decodes the packets, `session` extracts requests from the streams, and `aggregate` sends the
+//! `packet` decodes the packets, `payload` extracts requests from the streams, and `aggregate` sends the
 //! reports.
 
 pub mod report;
@@ -58,8 +58,8 @@ pub struct Config {
     /// Limit on buffered out-of-order payload across all flows.
     pub reorder_bytes_max: usize,
     /// Whether to parse requests from the payload.
-    pub sessions: bool,
-    pub session: Arc<metaflow_protocols::Config>,
+    pub is_parsing_enabled: bool,
+    pub parser_config: Arc<metaflow_protocols::Config>,
 }
 
 impl Default for Config {
@@ -71,8 +71,8 @@ impl Default for Config {
             server_ports: Vec::new(),
             hash_seed: 0,
             reorder_bytes_max: 16 << 20,
-            sessions: true,
-            session: Arc::default(),
+            is_parsing_enabled: true,
+            parser_config: Arc::default(),
         }
     }
 }
@@ -140,9 +140,9 @@ impl FlowTable {
             excluded: PortSet::new(&config.excluded_ports),
             servers: PortSet::new(&config.server_ports),
             shared: SharedParseState {
-                config: Arc::clone(&config.session),
+                config: Arc::clone(&config.parser_config),
                 budget: ReorderBudget::new(config.reorder_bytes_max),
-                sessions: Vec::new(),
+                records: Vec::new(),
                 unparsed: UnparsedTraffic::default(),
                 detected: Default::default(),
             },
@@ -195,17 +195,17 @@ impl FlowTable {
     }
 
     /// Enables or disables request parsing for flows that have not carried payload yet.
-    pub fn set_parsing_enabled(&mut self, sessions: bool) {
-        self.config.sessions = sessions;
+    pub fn set_parsing_enabled(&mut self, is_parsing_enabled: bool) {
+        self.config.is_parsing_enabled = is_parsing_enabled;
     }
 
     /// Updates the request parsing configuration.
-    pub fn set_session_config(&mut self, session: Arc<metaflow_protocols::Config>) {
+    pub fn set_parser_config(&mut self, parser_config: Arc<metaflow_protocols::Config>) {
         let flows = self.slots.iter_mut().filter_map(|slot| slot.flow.as_mut());
         for reader in flows.filter_map(|flow| flow.reader.as_mut()) {
-            reader.set_session_config(&session);
+            reader.set_parser_config(&parser_config);
         }
-        self.shared.config = session;
+        self.shared.config = parser_config;
     }
 
     /// Returns the TCP server ports whose protocol was detected since the last call.
@@ -246,19 +246,19 @@ impl FlowTable {
                 {
                     self.servers.insert(flow.info.endpoints.server_port);
                 }
-                (self.config.sessions || flow.reader.is_some())
+                (self.config.is_parsing_enabled || flow.reader.is_some())
                     && flow.read_tcp_payload(packet, tcp, from_low, &mut self.shared)
             }
             Transport::Udp { .. } => {
                 flow.udp(packet, from_low);
-                (self.config.sessions || flow.reader.is_some())
+                (self.config.is_parsing_enabled || flow.reader.is_some())
                     && flow.read_udp_payload(packet, from_low, &mut self.shared)
             }
         };
         if flow.ignores_payload && flow.reader.is_some() {
             flow.end_payload(&mut self.shared, &mut self.counters);
         }
-        if !self.shared.sessions.is_empty() {
+        if !self.shared.records.is_empty() {
             flow.record(&mut self.shared, output);
         }
         if flow.state != state || conversation_began {

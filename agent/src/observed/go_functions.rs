@@ -120,11 +120,11 @@ impl<'a> FunctionTable<'a> {
             AddressFormat::Absolute => number(self.functions, index * 16).ok(),
             AddressFormat::Relative { start } => start.checked_add(word(self.functions, index * 8)?.into()),
         };
-        let (place, name) = match self.form {
+        let (offset, name) = match self.form {
             AddressFormat::Absolute => (number(self.functions, index * 16 + 8).ok()?, 8),
             AddressFormat::Relative { .. } => (u64::from(word(self.functions, index * 8 + 4)?), 4),
         };
-        let name = word(self.functions, usize::try_from(place).ok()?.checked_add(name)?)?;
+        let name = word(self.functions, usize::try_from(offset).ok()?.checked_add(name)?)?;
         Some((name, address(index)?, address(index + 1)?))
     }
 }

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sparse_file_cannot_ask_for_unlimited_memory() {
+    fn a_sparse_file_cannot_allocate_unlimited_memory() {
         // An extended section count, which makes the section table 64 GiB long.
         let mut bytes = [&b"\x7fELF\x02\x01\x01"[..], &[0; 121]].concat();
         (bytes[40], bytes[58], bytes[62]) = (64, 64, 1);

@@ -74,7 +74,7 @@ fn print_ebpf(out: &mut dyn Write, config: &Config) -> anyhow::Result<()> {
     print_report(out, report)?;
     match probes {
         Some(probes) => {
-            writeln!(out, "eBPF: requests are observed in processes, using {}", probes.step().name())?
+            writeln!(out, "eBPF: requests are observed in processes, using {}", probes.hook_mode().name())?
         }
         None => writeln!(out, "eBPF: no; requests are only observed in packets")?,
     }

@@ -62,7 +62,7 @@ pub(super) struct EbpfThread {
     probes: Option<Probes>,
     settings: Settings,
     config: Ebpf,
-    session: metaflow_protocols::Config,
+    parser_config: metaflow_protocols::Config,
 }
 
 impl EbpfThread {
@@ -98,7 +98,7 @@ impl EbpfThread {
                 None
             }
         };
-        Ok(Some(Self { probes, settings, config: config.ebpf.clone(), session: config.session.clone() }))
+        Ok(Some(Self { probes, settings, config: config.ebpf.clone(), parser_config: config.parser() }))
     }
 
     pub(super) fn spawn(
@@ -110,10 +110,10 @@ impl EbpfThread {
         host_local: Arc<Mutex<LocalConnections>>,
         halt: &Arc<AtomicBool>,
     ) -> anyhow::Result<JoinHandle<()>> {
-        let Self { probes, settings, config, session } = self;
+        let Self { probes, settings, config, parser_config } = self;
         let sockets = Sockets::new(sockets::Config {
             sockets_max: config.sockets_max,
-            session: Arc::new(session.clone()),
+            parser_config: Arc::new(parser_config.clone()),
             tls: config.tls,
             correlation_id_base: std::hash::BuildHasher::hash_one(
                 &std::hash::RandomState::new(),
@@ -124,7 +124,7 @@ impl EbpfThread {
             probes,
             settings,
             config,
-            session,
+            parser_config,
             sockets,
             inventory,
             short_lived,
@@ -162,7 +162,7 @@ struct EbpfWorker {
     probes: Option<Probes>,
     settings: Settings,
     config: Ebpf,
-    session: metaflow_protocols::Config,
+    parser_config: metaflow_protocols::Config,
     sockets: Sockets,
     inventory: watch::Receiver<Arc<Snapshot>>,
     short_lived: Arc<ShortLivedProcesses>,
@@ -274,9 +274,10 @@ impl EbpfWorker {
             return;
         }
         let running = Arc::clone(&self.running.borrow_and_update());
-        if running.session != self.session {
-            self.session = running.session.clone();
-            self.sockets.set_session_config(Arc::new(self.session.clone()));
+        let parser_config = running.parser();
+        if parser_config != self.parser_config {
+            self.parser_config = parser_config;
+            self.sockets.set_parser_config(Arc::new(self.parser_config.clone()));
         }
         let Ebpf { only_ports, only_processes, excluded_processes, .. } = &running.ebpf;
         let config = Ebpf {
@@ -421,7 +422,7 @@ impl EbpfWorker {
 
     /// The other hook modes report every request.
     fn can_sample(&self) -> bool {
-        self.probes.as_ref().is_some_and(|probes| probes.step() == HookMode::SocketLayer)
+        self.probes.as_ref().is_some_and(|probes| probes.hook_mode() == HookMode::SocketLayer)
     }
 
     /// Decides which connections to sample and which busy host-local servers the packet capture can skip.
@@ -581,6 +582,6 @@ fn log_capabilities(probes: Option<&Probes>, report: Vec<Capability>) {
         }
     }
     if let Some(probes) = probes {
-        tracing::info!(step = probes.step().name(), "eBPF: observing requests in processes");
+        tracing::info!(step = probes.hook_mode().name(), "eBPF: observing requests in processes");
     }
 }

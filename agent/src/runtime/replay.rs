@@ -105,7 +105,7 @@ pub fn print_requests(config: &Config, replay: &Replay, out: &mut impl Write) ->
     let halt = &AtomicBool::new(false);
     std::thread::scope(|scope| {
         let reader = scope.spawn(move || replay_all(replay, &mut feed, &ProgressBar::hidden(), halt));
-        let mut requests = chunks.into_iter().flat_map(|chunk| chunk.output.sessions);
+        let mut requests = chunks.into_iter().flat_map(|chunk| chunk.output.records);
         let printed = requests.try_for_each(|(_, record)| match record.is_pending {
             true => Ok(()),
             false => writeln!(out, "{}", describe(&record)),
@@ -144,7 +144,7 @@ fn describe(record: &RequestRecord) -> serde_json::Value {
 fn flow_config(config: &Config) -> flow::Config {
     flow::Config {
         flows_max: config.capture.flows_max,
-        session: Arc::new(config.session.clone()),
+        parser_config: Arc::new(config.parser()),
         ..flow::Config::default()
     }
 }

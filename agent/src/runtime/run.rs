@@ -193,7 +193,7 @@ fn flow_config(config: &Config, server_ports: Vec<u16>) -> flow::Config {
         flows_max: config.capture.flows_max,
         excluded_ports: config.excluded_ports(),
         server_ports,
-        session: Arc::new(config.session.clone()),
+        parser_config: Arc::new(config.parser()),
         hash_seed: std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), clock::now()),
         ..flow::Config::default()
     }

@@ -313,7 +313,7 @@ fn request_counts_match_the_reference_implementation() {
         assert_eq!([l7_request, l7_response, l7_client_error, l7_server_error], counts, "{name}");
         assert_eq!(l7_rrt, delay, "{name}");
         let sessions =
-            run.output.sessions.iter().filter(|(_, session)| session.response_duration.is_some()).count();
+            run.output.records.iter().filter(|(_, session)| session.response_duration.is_some()).count();
         assert_eq!(sessions, delay.count as usize, "{name}");
     }
     let delay = |count, sum, max| LatencyStats { sum, count, max };

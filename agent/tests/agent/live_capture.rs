@@ -51,7 +51,7 @@ fn flows_to(source: &mut LiveSource, table: &mut FlowTable, port: u16) -> Output
             })
             .unwrap();
         let seen = |output: &Output| {
-            output.sessions.iter().any(|(inventory, _)| inventory.endpoints.server_port == port)
+            output.records.iter().any(|(inventory, _)| inventory.endpoints.server_port == port)
         };
         if seen(&output) {
             // Closed flows wait for late packets, so advance the time.

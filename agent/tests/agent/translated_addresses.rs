@@ -96,8 +96,8 @@ impl Drop for Peer {
 fn capture(source: &mut LiveSource) -> Output {
     let (mut table, mut output) = (FlowTable::new(Config::default()), Output::default());
     let deadline = Instant::now() + Duration::from_secs(30);
-    while output.sessions.len() < 2 * REQUESTS {
-        assert!(Instant::now() < deadline, "{} views of {REQUESTS} requests", output.sessions.len());
+    while output.records.len() < 2 * REQUESTS {
+        assert!(Instant::now() < deadline, "{} views of {REQUESTS} requests", output.records.len());
         let mut take = |frame: &metaflow_agent::network::packet::Frame<'_>| {
             if let Ok(packet) = decode(frame) {
                 table.packet(&packet, &mut output);

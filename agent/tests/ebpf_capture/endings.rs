@@ -44,7 +44,7 @@ fn check(program: &str, expected: &[ResponseStatus]) {
         let calls = watch.calls_until(port, 2);
         for point in [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess] {
             let call = calls.iter().find(|call| call.point == point).unwrap();
-            assert_eq!(call.session.status, *expected, "{call:#?}");
+            assert_eq!(call.record.status, *expected, "{call:#?}");
         }
     }
 }
@@ -89,7 +89,7 @@ fn response_to_a_client_that_resets_passes_the_port_filter_as_root() {
     watch.python(RESET_DURING_WRITE, &[&port.to_string()]);
     let calls = watch.calls_until(port, 2);
     let server = calls.iter().find(|call| call.point == ObservationPoint::ServerProcess).unwrap();
-    assert_eq!(server.session.response_code, 200, "{server:#?}");
+    assert_eq!(server.record.response_code, 200, "{server:#?}");
 }
 
 /// A program with its own name in `ps`, whose responses end by closing the connection.
@@ -125,7 +125,7 @@ fn responses_that_end_by_closing_are_reported_once_with_both_filters_as_root() {
     program.send_line("go");
     let calls = watch.calls_until(port, 40);
     let [sent, served] = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess].map(|point| {
-        let sessions = calls.iter().filter(|call| call.point == point).map(|call| &call.session);
+        let sessions = calls.iter().filter(|call| call.point == point).map(|call| &call.record);
         let mut requests: Vec<_> =
             sessions.map(|session| (session.texts.request_resource(), session.req_tcp_seq)).collect();
         requests.sort_unstable();
@@ -135,8 +135,8 @@ fn responses_that_end_by_closing_are_reported_once_with_both_filters_as_root() {
     assert!(served.iter().map(|(path, _)| *path).eq(&paths), "{served:?}");
     assert_eq!(sent, served);
     for call in &calls {
-        assert_eq!((call.session.l7_type, call.session.response_code), (L7Type::Session, 404), "{call:#?}");
+        assert_eq!((call.record.l7_type, call.record.response_code), (L7Type::Session, 404), "{call:#?}");
         // Deduplication needs the sequence number to recognize a request that has counted in packets.
-        assert_ne!(call.session.req_tcp_seq, 0, "{call:#?}");
+        assert_ne!(call.record.req_tcp_seq, 0, "{call:#?}");
     }
 }

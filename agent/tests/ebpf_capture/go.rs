@@ -102,7 +102,7 @@ impl Database {
 
 /// The order ID in a path or SQL statement, such as `3_17`.
 fn order(call: &ProcessRequest) -> Option<String> {
-    let resource = call.session.texts.request_resource();
+    let resource = call.record.texts.request_resource();
     let name = resource
         .strip_prefix("/order/")
         .or_else(|| resource.strip_prefix("/stock/"))
@@ -184,7 +184,7 @@ fn check_shop(program: &Path, is_tls: bool, http2: Option<&str>) {
     watch.run(&mut shop(&["buy", &url, &CUSTOMERS.to_string(), &ORDERS.to_string()]));
     assert_orders_are_linked(&mut watch, port, &[(store_port, 1), (database.port, 3)], CUSTOMERS * ORDERS);
     let queries = orders_at(watch.calls_to(database.port), ObservationPoint::ClientProcess);
-    assert!(queries.iter().all(|call| call.session.protocol == L7Protocol::PostgreSql));
+    assert!(queries.iter().all(|call| call.record.protocol == L7Protocol::PostgreSql));
 }
 
 #[test]
@@ -226,8 +226,8 @@ fn go_tls_requests_are_captured_on_both_sides_as_root() {
         assert_eq!(seen.len(), CUSTOMERS * ORDERS, "{point:?} {calls:#?}");
     }
     for call in &calls {
-        assert_eq!((call.session.response_code, call.session.protocol), (200, L7Protocol::Http1));
-        assert!(call.session.response_duration.is_some());
+        assert_eq!((call.record.response_code, call.record.protocol), (200, L7Protocol::Http1));
+        assert!(call.record.response_duration.is_some());
         assert_eq!(call.server_pid, front.id());
         let twin =
             calls.iter().find(|other| other.point != call.point && order(other) == order(call)).unwrap();
@@ -236,10 +236,10 @@ fn go_tls_requests_are_captured_on_both_sides_as_root() {
         let is_first = !calls.iter().any(|other| {
             other.info.endpoints.client_port == call.info.endpoints.client_port
                 && order(other) != order(call)
-                && other.session.start_time < call.session.start_time
+                && other.record.start_time < call.record.start_time
         });
         if !is_first {
-            assert_eq!(call.session.req_tcp_seq, twin.session.req_tcp_seq, "{call:#?} {twin:#?}");
+            assert_eq!(call.record.req_tcp_seq, twin.record.req_tcp_seq, "{call:#?} {twin:#?}");
         }
     }
 }
@@ -324,11 +324,11 @@ fn check_preexisting_connection(program: &Path) {
     let known = |watch: &Watch| {
         let calls = watch.calls_to(port).into_iter();
         let served = calls.filter(|call| call.point == ObservationPoint::ServerProcess);
-        served.filter(|call| call.session.request_id >= first).collect::<Vec<_>>()
+        served.filter(|call| call.record.request_id >= first).collect::<Vec<_>>()
     };
     watch.until(|watch| known(watch).len() == TIMES - WARM_UP_REQUESTS);
     for call in known(&watch) {
-        let session = &call.session;
+        let session = &call.record;
         let reported =
             (session.texts.request_type(), session.texts.request_resource(), session.response_code);
         assert_eq!(reported, ("GET", "/ready/", 200), "{call:#?}");
@@ -370,13 +370,12 @@ fn queued_requests_in_go_server_keep_their_trace_as_root() {
         let calls = watch.calls_to(port).into_iter();
         calls.filter(|call| call.point == ObservationPoint::ServerProcess).collect::<Vec<_>>()
     };
-    let is_freed = |call: &ProcessRequest| call.session.texts.request_resource() == "/free/";
+    let is_freed = |call: &ProcessRequest| call.record.texts.request_resource() == "/free/";
     // This response may arrive after those for the orders.
     watch.until(|watch| served(watch).iter().any(is_freed));
     let served = served(&watch);
-    let freed = served.iter().find(|call| is_freed(call)).unwrap().session.start_time;
-    let waited =
-        served.iter().filter(|call| order(call).is_some() && call.session.start_time < freed).count();
+    let freed = served.iter().find(|call| is_freed(call)).unwrap().record.start_time;
+    let waited = served.iter().filter(|call| order(call).is_some() && call.record.start_time < freed).count();
     // On a busy machine, a server may be slow to process what it has read.
     assert!(waited > 0, "none of {ORDERS} waited in the server");
 }

@@ -16,7 +16,7 @@ const ENDPOINT: &str = "/grpc.health.v1.Health/Check";
 
 /// Checks a call and returns its number, which is encoded in its trace ID.
 fn number(call: &ProcessRequest) -> usize {
-    let session = &call.session;
+    let session = &call.record;
     let reported = (session.protocol, session.texts.request_type(), session.texts.endpoint());
     assert_eq!(reported, (L7Protocol::Grpc, "Check", ENDPOINT), "{call:#?}");
     assert_eq!(&session.texts.trace_id()[16..], session.texts.span_id());
@@ -88,7 +88,7 @@ fn check_preexisting_connection(is_tls: bool) {
     watch.wait_for_libraries(&client);
     client.send_line("go");
     let expected = BEFORE + WARM_UP_CALLS..BEFORE + AFTER;
-    let of_stream = |call: &ProcessRequest| (call.session.request_id as usize - 1) / 2;
+    let of_stream = |call: &ProcessRequest| (call.record.request_id as usize - 1) / 2;
     let at = |watch: &Watch, point| -> Vec<ProcessRequest> {
         watch.calls_to(port).into_iter().filter(|call| call.point == point).collect()
     };
@@ -103,7 +103,7 @@ fn check_preexisting_connection(is_tls: bool) {
         numbers.sort_unstable();
         assert!(numbers.iter().copied().eq(expected.clone()), "{point:?} {numbers:?}");
         for call in &first {
-            let texts = &call.session.texts;
+            let texts = &call.record.texts;
             let trace = format!("{:032x}", of_stream(call) + 1);
             assert!(["", ENDPOINT].contains(&texts.endpoint()), "{call:#?}");
             assert!(["", trace.as_str()].contains(&texts.trace_id()), "{call:#?}");

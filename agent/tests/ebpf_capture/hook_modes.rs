@@ -59,7 +59,7 @@ fn from_packets(source: &mut LiveSource, port: u16) -> Vec<Row> {
                 }
             })
             .unwrap();
-        let of_port = output.sessions.iter().filter(|(inventory, _)| inventory.endpoints.server_port == port);
+        let of_port = output.records.iter().filter(|(inventory, _)| inventory.endpoints.server_port == port);
         let rows = sorted(of_port.map(|(_, session)| Row::new(session)));
         if rows.len() >= REQUESTS {
             return rows;
@@ -89,7 +89,7 @@ fn check(hook_mode: HookMode) -> Vec<Row> {
     let expected = from_packets(&mut packets, port);
     for point in [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess] {
         let of_point = calls.iter().filter(|call| call.point == point);
-        assert_eq!(sorted(of_point.map(|call| Row::new(&call.session))), expected, "{hook_mode:?} {point:?}");
+        assert_eq!(sorted(of_point.map(|call| Row::new(&call.record))), expected, "{hook_mode:?} {point:?}");
     }
     let has_pids = |call: &ProcessRequest| call.client_pid != 0 && call.client_pid == call.server_pid;
     assert!(calls.iter().all(has_pids), "{hook_mode:?} {calls:#?}");

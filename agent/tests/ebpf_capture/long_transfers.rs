@@ -43,7 +43,7 @@ round_trip(head, b"HTTP/1.1 204 No\r\n\r\n")
 "#;
 
 fn of(calls: &[ProcessRequest], point: ObservationPoint) -> Vec<&ProcessRequest> {
-    let is_whole = |call: &&ProcessRequest| call.point == point && call.session.l7_type == L7Type::Session;
+    let is_whole = |call: &&ProcessRequest| call.point == point && call.record.l7_type == L7Type::Session;
     calls.iter().filter(is_whole).collect()
 }
 
@@ -59,10 +59,10 @@ fn whole_pipeline_and_long_headers_are_captured_as_root() {
         for point in BOTH {
             let commands = of(&commands, point);
             let failed: Vec<usize> = (0..commands.len())
-                .filter(|at| commands[*at].session.status == ResponseStatus::ClientError)
+                .filter(|at| commands[*at].record.status == ResponseStatus::ClientError)
                 .collect();
             assert_eq!((commands.len(), &failed[..]), (1_000, &[700][..]), "{first_hook_mode:?} {point:?}");
-            let trace = of(&heads, point)[0].session.texts.trace_id();
+            let trace = of(&heads, point)[0].record.texts.trace_id();
             assert_eq!(trace, "0af7651916cd43dd8448eb211c80319c", "{first_hook_mode:?} {point:?}");
         }
     }
@@ -100,7 +100,7 @@ fn only_the_start_of_web_pages_is_copied_as_root() {
     let before = watch.copied(port);
     program.send_line("50");
     let calls = watch.calls_until(port, 102);
-    assert!(calls.iter().all(|call| call.session.response_length > 60_000));
+    assert!(calls.iter().all(|call| call.record.response_length > 60_000));
     // The pages total 3 MB, and both sides transfer each in one call or a few.
     let copied = watch.copied(port) - before;
     assert!(copied < 800_000, "{copied} bytes");
@@ -142,11 +142,11 @@ fn long_response_is_truncated_but_its_tail_is_read_as_root() {
         let port: u16 = watch.python(ROWS, &[]).trim().parse().unwrap();
         let calls = watch.calls_until(port, 4);
         for point in BOTH {
-            let attributes = of(&calls, point).into_iter().map(|call| call.session.texts.attributes());
+            let attributes = of(&calls, point).into_iter().map(|call| call.record.texts.attributes());
             let rows: Vec<_> = attributes.flat_map(attributes::pairs).map(|(_, rows)| rows).collect();
             assert_eq!(rows, ["300000", "1"], "{first_hook_mode:?} {point:?} {calls:#?}");
         }
-        assert!(calls.iter().any(|call| call.session.response_length > 30_000_000), "{calls:#?}");
+        assert!(calls.iter().any(|call| call.record.response_length > 30_000_000), "{calls:#?}");
         // A tenth of what both sides transferred.
         let copied = watch.copied(port);
         assert!(copied < 6_000_000, "{first_hook_mode:?}: {copied} bytes");

@@ -189,14 +189,14 @@ fn run(watch: &mut Watch, program: &str, expected: usize) -> (Vec<ProcessRequest
     let words: Vec<u32> = output.split_whitespace().map(|word| word.parse().unwrap()).collect();
     let port = words[0] as u16;
     let calls = watch.calls_until(port, expected);
-    for call in calls.iter().filter(|call| call.session.status == ResponseStatus::Normal) {
-        assert_eq!(call.session.response_code, 200 + number(call), "{call:#?}");
+    for call in calls.iter().filter(|call| call.record.status == ResponseStatus::Normal) {
+        assert_eq!(call.record.response_code, 200 + number(call), "{call:#?}");
     }
     (calls, words[1..].to_vec())
 }
 
 fn number(call: &ProcessRequest) -> i32 {
-    call.session.texts.request_resource().trim_start_matches('/').parse().unwrap()
+    call.record.texts.request_resource().trim_start_matches('/').parse().unwrap()
 }
 
 /// The requests observed on one side, by number. Each must occur only once.
@@ -221,9 +221,9 @@ fn check_socket_handoff(program: &str) {
             let server = pids[if *number < 5 { 1 } else { 2 }];
             assert_eq!(call.server_pid, server, "{step:?} {call:#?}");
             let twin = sent[number];
-            let sequences = |call: &ProcessRequest| (call.session.req_tcp_seq, call.session.resp_tcp_seq);
+            let sequences = |call: &ProcessRequest| (call.record.req_tcp_seq, call.record.resp_tcp_seq);
             assert_eq!(sequences(call), sequences(twin), "{step:?} {call:#?} {twin:#?}");
-            assert_ne!(call.session.req_tcp_seq, 0);
+            assert_ne!(call.record.req_tcp_seq, 0);
         }
     }
 }
@@ -252,9 +252,9 @@ fn killed_process_leaves_a_request_without_response_as_root() {
         let (calls, pids) = run(&mut watch, DIE, 24);
         let sent = at(&calls, ObservationPoint::ClientProcess);
         let served = at(&calls, ObservationPoint::ServerProcess);
-        let of = |calls: &BTreeMap<i32, &ProcessRequest>, number: i32| calls[&number].session.l7_type;
+        let of = |calls: &BTreeMap<i32, &ProcessRequest>, number: i32| calls[&number].record.l7_type;
         assert_eq!((of(&sent, 90), of(&served, 90)), (L7Type::Request, L7Type::Session), "{step:?}");
-        let status = |calls: &BTreeMap<i32, &ProcessRequest>| calls[&91].session.status;
+        let status = |calls: &BTreeMap<i32, &ProcessRequest>| calls[&91].record.status;
         let failed = [ResponseStatus::ServerError; 2];
         assert_eq!([status(&sent), status(&served)], failed, "{step:?} {calls:#?}");
         for number in 0..10 {

@@ -97,22 +97,22 @@ fn assert_all_captured(watch: &mut Watch, port: u16) {
         let mut numbers: Vec<usize> = calls
             .iter()
             .filter(|call| call.point == point)
-            .map(|call| call.session.texts.request_resource().trim_start_matches('/').parse().unwrap())
+            .map(|call| call.record.texts.request_resource().trim_start_matches('/').parse().unwrap())
             .collect();
         numbers.sort_unstable();
         assert!(numbers.iter().copied().eq(0..REQUESTS), "{point:?} {numbers:?}");
     }
     for call in &calls {
-        assert_eq!((call.session.response_code, call.session.protocol), (200, L7Protocol::Http1));
-        assert!(call.session.response_duration.is_some(), "{call:#?}");
+        assert_eq!((call.record.response_code, call.record.protocol), (200, L7Protocol::Http1));
+        assert!(call.record.response_duration.is_some(), "{call:#?}");
         let twin = calls.iter().find(|other| {
             other.point != call.point
-                && other.session.texts.request_resource() == call.session.texts.request_resource()
+                && other.record.texts.request_resource() == call.record.texts.request_resource()
         });
         // The first request may be read along with the end of the handshake, and then has its sequence
         // number.
-        if call.session.texts.request_resource() != "/0" {
-            assert_eq!(call.session.req_tcp_seq, twin.unwrap().session.req_tcp_seq, "{call:#?} {twin:#?}");
+        if call.record.texts.request_resource() != "/0" {
+            assert_eq!(call.record.req_tcp_seq, twin.unwrap().record.req_tcp_seq, "{call:#?} {twin:#?}");
         }
     }
 }

@@ -145,13 +145,13 @@ else:
 fn sums(calls: &[ProcessRequest]) -> [[u32; 4]; 2] {
     let mut sums = [[0; 4]; 2];
     for call in calls {
-        let is = |status| u32::from(call.session.status == status);
+        let is = |status| u32::from(call.record.status == status);
         let (index, more) = match call.counted {
             Some(RequestSums { requests, responses, client_errors, server_errors, .. }) => {
                 (1, [requests, responses, client_errors, server_errors])
             }
             None => {
-                assert_eq!(call.session.l7_type, L7Type::Session, "{call:?}");
+                assert_eq!(call.record.l7_type, L7Type::Session, "{call:?}");
                 (0, [1, 1, is(ResponseStatus::ClientError), is(ResponseStatus::ServerError)])
             }
         };
@@ -188,8 +188,8 @@ fn busy_mysql_connection_is_sampled_but_reports_every_prepare_as_root() {
     let calls = check(MYSQL_PROGRAM, true);
     let mut prepared = 0;
     for call in calls.iter().filter(|call| call.counted.is_none()) {
-        let is_prepared = call.session.texts.request_type() == "COM_STMT_PREPARE";
-        let (_, number) = call.session.texts.request_resource().rsplit_once("thing_").unwrap();
+        let is_prepared = call.record.texts.request_type() == "COM_STMT_PREPARE";
+        let (_, number) = call.record.texts.request_resource().rsplit_once("thing_").unwrap();
         assert_eq!(is_prepared, number.parse::<u32>().unwrap().is_multiple_of(11), "{call:?}");
         prepared += u32::from(is_prepared);
     }
@@ -259,7 +259,7 @@ fn check_each(script: &str, is_server_seen: bool, sent: [u32; 2], error: f64) ->
         assert!(durations.clone().all(|counted| counted.duration_max_ns <= counted.duration_sum_ns));
         assert!(durations.clone().all(|counted| (1_000..1_000_000_000).contains(&counted.duration_max_ns)));
         let reported = calls.iter().filter(|call| call.counted.is_none());
-        reported.map(|call| call.session.texts.request_resource().to_owned()).collect::<BTreeSet<_>>()
+        reported.map(|call| call.record.texts.request_resource().to_owned()).collect::<BTreeSet<_>>()
     });
     let reported: Vec<_> = reported.collect();
     assert!(

@@ -14,7 +14,7 @@ use super::watch::{TestProcess, Watch, hook_modes};
 const BOTH: [ObservationPoint; 2] = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess];
 
 fn complete(calls: &[ProcessRequest], point: ObservationPoint) -> Vec<&ProcessRequest> {
-    calls.iter().filter(|call| call.point == point && call.session.l7_type == L7Type::Session).collect()
+    calls.iter().filter(|call| call.point == point && call.record.l7_type == L7Type::Session).collect()
 }
 
 /// A DNS server on an unconnected socket, queried from several sockets.
@@ -44,7 +44,7 @@ fn check_datagrams(bound: &str, to: &str) {
     watch.until(|watch| seen(watch) == [20, 20]);
     for call in watch.calls_to(port) {
         assert_eq!(
-            (call.info.endpoints.server_ip.to_string(), call.session.protocol),
+            (call.info.endpoints.server_ip.to_string(), call.record.protocol),
             (to.into(), L7Protocol::Dns)
         );
         assert_eq!(call.info.endpoints.client_ip.to_string(), to);
@@ -129,7 +129,7 @@ fn preexisting_connections_are_captured_as_root() {
     let calls = watch.calls_until(port, 20);
     for point in BOTH {
         let mut paths: Vec<_> =
-            complete(&calls, point).iter().map(|call| call.session.texts.request_resource()).collect();
+            complete(&calls, point).iter().map(|call| call.record.texts.request_resource()).collect();
         paths.sort_unstable();
         assert_eq!(paths, ["/0", "/1", "/2", "/3", "/4", "/5", "/6", "/7", "/8", "/9"], "{point:?}");
     }
@@ -205,7 +205,7 @@ fn sendfile_bytes_are_counted_as_root() {
     for point in BOTH {
         let whole = complete(&calls, point);
         assert_eq!(whole.len(), 10, "{point:?}");
-        assert!(whole.iter().all(|call| call.session.response_length > 50_000), "{point:?}");
+        assert!(whole.iter().all(|call| call.record.response_length > 50_000), "{point:?}");
     }
 }
 
@@ -349,10 +349,10 @@ fn the_rest_of_a_long_body_stays_in_the_kernel_as_root() {
     let calls = watch.calls_until(port, 4);
     for point in BOTH {
         let paths: Vec<_> =
-            complete(&calls, point).iter().map(|call| call.session.texts.request_resource()).collect();
+            complete(&calls, point).iter().map(|call| call.record.texts.request_resource()).collect();
         assert_eq!(paths, ["/long", "/short"], "{point:?}");
     }
-    assert!(complete(&calls, ObservationPoint::ServerProcess)[0].session.response_length > 8 << 20);
+    assert!(complete(&calls, ObservationPoint::ServerProcess)[0].record.response_length > 8 << 20);
     // The second part takes at least 127 calls to send, and as many to receive. Copying 2 KiB of each would
     // be half a megabyte.
     let copied = watch.copied(port) - before;

@@ -65,7 +65,7 @@ fn tls_requests_are_captured_on_both_sides_as_root() {
         let mut paths: Vec<_> = calls
             .iter()
             .filter(|call| call.point == point)
-            .map(|call| call.session.texts.request_resource())
+            .map(|call| call.record.texts.request_resource())
             .collect();
         paths.sort_unstable();
         let expected: Vec<_> = (0..10).map(|number| format!("/{number}")).collect();
@@ -73,12 +73,12 @@ fn tls_requests_are_captured_on_both_sides_as_root() {
     }
     for call in &calls {
         assert_eq!(call.server_pid, server.id());
-        assert_eq!((call.session.response_code, call.session.protocol), (200, L7Protocol::Http1));
+        assert_eq!((call.record.response_code, call.record.protocol), (200, L7Protocol::Http1));
         let twin = calls.iter().find(|other| {
             other.point != call.point
-                && other.session.texts.request_resource() == call.session.texts.request_resource()
+                && other.record.texts.request_resource() == call.record.texts.request_resource()
         });
-        assert_eq!(call.session.req_tcp_seq, twin.unwrap().session.req_tcp_seq, "{call:#?}");
+        assert_eq!(call.record.req_tcp_seq, twin.unwrap().record.req_tcp_seq, "{call:#?}");
     }
 }
 
@@ -105,7 +105,7 @@ fn server_with_a_replaced_library_is_read_as_root() {
     watch.until(|watch| {
         watch.calls_to(port).iter().any(|call| {
             call.point == ObservationPoint::ServerProcess
-                && (call.session.texts.request_resource(), call.session.response_code) == ("/old", 200)
+                && (call.record.texts.request_resource(), call.record.response_code) == ("/old", 200)
         })
     });
 }
@@ -154,7 +154,7 @@ fn static_binary_in_chroot_is_probed_and_cleaned_up_as_root() {
     let of_client = calls.iter().filter(|call| {
         call.point == ObservationPoint::ClientProcess
             && call.client_pid == client.id()
-            && call.session.response_code == 200
+            && call.record.response_code == 200
     });
     assert_eq!(of_client.count(), REQUESTS);
     drop(client);
@@ -185,7 +185,7 @@ fn boringssl_requests_are_captured_as_root() {
     let client_calls = calls.iter().filter(|call| {
         call.point == ObservationPoint::ClientProcess
             && call.client_pid == client.id()
-            && call.session.response_code == 200
+            && call.record.response_code == 200
     });
     assert_eq!(client_calls.count(), REQUESTS);
 }
@@ -230,7 +230,7 @@ fn gnutls_requests_are_captured_as_root() {
     let client_calls = calls.iter().filter(|call| {
         call.point == ObservationPoint::ClientProcess
             && call.client_pid == client.id()
-            && call.session.response_code == 200
+            && call.record.response_code == 200
     });
     assert_eq!(client_calls.count(), REQUESTS);
 }
@@ -264,7 +264,7 @@ fn nginx_tls_requests_are_captured_as_root() {
     }
     let calls = watch.calls_until(port, 2 * REQUESTS);
     for call in calls.iter().filter(|call| call.point == ObservationPoint::ServerProcess) {
-        assert_eq!((call.session.response_code, call.session.protocol), (204, L7Protocol::Http1));
+        assert_eq!((call.record.response_code, call.record.protocol), (204, L7Protocol::Http1));
         // The request was served by a worker, not by the master process.
         assert!(call.server_pid != server.id() && call.server_pid != 0);
     }

@@ -69,12 +69,12 @@ fn assert_both_sides_agree(calls: &[ProcessRequest]) {
     let sent = of(calls, ObservationPoint::ClientProcess);
     let served = of(calls, ObservationPoint::ServerProcess);
     assert_eq!((sent.len(), served.len()), (calls.len() / 2, calls.len() / 2));
-    let numbers = |call: &ProcessRequest| (call.session.req_tcp_seq, call.session.resp_tcp_seq);
+    let numbers = |call: &ProcessRequest| (call.record.req_tcp_seq, call.record.resp_tcp_seq);
     let by_numbers: HashMap<_, &ProcessRequest> = served.iter().map(|call| (numbers(call), call)).collect();
     assert_eq!(by_numbers.len(), served.len(), "no two requests have the same numbers");
     for call in &sent {
         let twin = by_numbers[&numbers(call)];
-        assert_eq!(twin.session.texts.request_resource(), call.session.texts.request_resource());
+        assert_eq!(twin.record.texts.request_resource(), call.record.texts.request_resource());
         assert_eq!((twin.client_pid, twin.server_pid), (call.client_pid, call.server_pid));
         assert!(call.client_pid != 0 && call.server_pid != 0, "{call:#?}");
     }
@@ -107,25 +107,25 @@ fn unix_socket_requests_are_captured_on_both_sides_and_linked_as_root() {
     assert_both_sides_agree(&front);
     assert_both_sides_agree(&back);
     assert!(front.iter().all(|call| {
-        let ProcessRequest { session, info, server_pid, .. } = call;
-        (session.protocol, session.response_code, *server_pid) == (L7Protocol::Http1, 200, server.id())
+        let ProcessRequest { record, info, server_pid, .. } = call;
+        (record.protocol, record.response_code, *server_pid) == (L7Protocol::Http1, 200, server.id())
             && info.endpoints.ip_protocol == 0
     }));
     assert!(back.iter().all(|call| {
-        let ProcessRequest { session, client_pid, server_pid, .. } = call;
+        let ProcessRequest { record, client_pid, server_pid, .. } = call;
         let pids = (*client_pid, *server_pid);
-        (session.protocol, session.texts.request_type()) == (L7Protocol::Redis, "INCR")
+        (record.protocol, record.texts.request_type()) == (L7Protocol::Redis, "INCR")
             && pids == (server.id(), store_server.id())
     }));
     // A thread's Redis commands are linked to its request from nginx.
     let served = of(&front, ObservationPoint::ServerProcess);
     let traces: HashMap<_, _> = served
         .iter()
-        .map(|call| (call.session.texts.request_resource()[1..].to_owned(), call.correlation_ids[0]))
+        .map(|call| (call.record.texts.request_resource()[1..].to_owned(), call.correlation_ids[0]))
         .collect();
     assert_eq!(traces.len(), REQUESTS);
     for call in of(&back, ObservationPoint::ClientProcess) {
-        let key = call.session.texts.request_resource().rsplit(' ').next().unwrap();
+        let key = call.record.texts.request_resource().rsplit(' ').next().unwrap();
         assert_eq!(traces.get(key), Some(&call.correlation_ids[0]), "{call:#?}");
     }
     // The requests that nginx sends are linked to those it serves. The first few are ambiguous, so they stay
@@ -135,7 +135,7 @@ fn unix_socket_requests_are_captured_on_both_sides_and_linked_as_root() {
     for call in of(&front, ObservationPoint::ClientProcess) {
         let twin = fronted
             .iter()
-            .find(|other| other.session.texts.request_resource() == call.session.texts.request_resource());
+            .find(|other| other.record.texts.request_resource() == call.record.texts.request_resource());
         if call.correlation_ids[0] != 0 {
             assert_eq!(twin.unwrap().correlation_ids[0], call.correlation_ids[0]);
             linked += 1;
@@ -154,7 +154,7 @@ fn redis_cli_over_unix_socket_is_captured_as_root() {
     watch.run(Command::new("redis-cli").args(["-s", &path, "-r", &TIMES.to_string(), "INCR", "seen"]));
     let increments = |watch: &Watch| -> Vec<ProcessRequest> {
         let calls = watch.calls_through(&path).into_iter();
-        calls.filter(|call| call.session.texts.request_type() == "INCR").collect()
+        calls.filter(|call| call.record.texts.request_type() == "INCR").collect()
     };
     watch.until(|watch| increments(watch).len() >= 2 * TIMES);
     let calls = increments(&watch);
@@ -197,7 +197,7 @@ fn check_pair(first_hook_mode: HookMode) {
     let calls = watch.calls_through(&path);
     assert_eq!(calls.len(), 2 * REQUESTS);
     assert_both_sides_agree(&calls);
-    assert!(calls.iter().all(|call| call.session.response_code == 204));
+    assert!(calls.iter().all(|call| call.record.response_code == 204));
     assert!(watch.losses().unix_datagrams >= datagrams + 2);
 }
 

@@ -70,10 +70,10 @@ impl Watch {
             HookMode::SocketLayer if !has_socket_tracepoints() => HookMode::SyscallExit,
             hook_mode => hook_mode,
         };
-        assert_eq!(probes.step(), expected, "{report:#?}");
+        assert_eq!(probes.hook_mode(), expected, "{report:#?}");
         let config = Config {
             sockets_max: 65_536,
-            session: Arc::default(),
+            parser_config: Arc::default(),
             tls: settings.tls,
             correlation_id_base: 0,
         };
@@ -110,8 +110,8 @@ impl Watch {
                 if let events::Event::Exec { task } = event {
                     executed.push(task.pid);
                 }
-                if let events::Event::Transfer { ends, data, .. } = event {
-                    for port in [ends.local.port(), ends.remote.port()] {
+                if let events::Event::Transfer { endpoints, data, .. } = event {
+                    for port in [endpoints.local.port(), endpoints.remote.port()] {
                         let (events, bytes) = counts.entry(port).or_default();
                         (*events, *bytes) = (*events + 1, *bytes + data.payload.len() as u64);
                     }
@@ -210,7 +210,7 @@ impl Watch {
     }
 
     pub(crate) fn hook_mode(&self) -> HookMode {
-        self.probes.step()
+        self.probes.hook_mode()
     }
 
     pub(crate) fn losses(&self) -> Losses {
@@ -294,7 +294,7 @@ impl Watch {
 
     /// The calls through the Unix socket with this path.
     pub(crate) fn calls_through(&self, path: &str) -> Vec<ProcessRequest> {
-        self.calls.iter().filter(|call| call.session.texts.socket_path() == path).cloned().collect()
+        self.calls.iter().filter(|call| call.record.texts.socket_path() == path).cloned().collect()
     }
 
     /// The calls in which a process is the client or the server.

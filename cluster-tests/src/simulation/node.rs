@@ -287,7 +287,7 @@ impl Running {
         {
             let Some(permit) = self.budget.try_acquire(BUDGET_BYTES / 16) else { return false };
             self.left.pop_front();
-            if let Ok(Some(accepted)) = self.core.left(left, permit) {
+            if let Ok(Some(accepted)) = self.core.recover(left, permit) {
                 self.accepted.push_back(accepted);
             }
         }

@@ -55,10 +55,10 @@ impl Observer {
         });
         ensure!(are_probed, "failed to attach probes to one of {:?}", chain.probed_pids);
         // The requests contain the trace numbers, so they must not be redacted.
-        let session = metaflow_protocols::Config { redact: false, ..metaflow_protocols::Config::default() };
+        let config = metaflow_protocols::Config { redact: false, ..metaflow_protocols::Config::default() };
         let mut sockets = Sockets::new(Config {
             sockets_max: 65_536,
-            session: Arc::new(session),
+            parser_config: Arc::new(config),
             tls: true,
             correlation_id_base: 0,
         });
@@ -78,9 +78,9 @@ impl Observer {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let seen = || {
             let calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
-            let sessions = calls.iter().map(|call| &call.session);
-            let of_traces = sessions
-                .filter(|session| belongs_to_trace(session.l7_type as u8, session.texts.request_resource()));
+            let records = calls.iter().map(|call| &call.record);
+            let of_traces = records
+                .filter(|record| belongs_to_trace(record.l7_type as u8, record.texts.request_resource()));
             of_traces.count()
         };
         while seen() < expected_spans && Instant::now() < deadline {
@@ -139,22 +139,22 @@ fn row(call: ProcessRequest) -> TraceRow {
         coroutines,
         correlation_ids,
         source,
-        session,
+        record,
         counted: _,
         inferred_correlation_id: _,
         is_encrypted: _,
     } = call;
-    let (session, is_client) = (*session, point == ObservationPoint::ClientProcess);
+    let (record, is_client) = (*record, point == ObservationPoint::ClientProcess);
     TraceRow {
-        start_time: session.start_time,
-        end_time: session.end_time,
+        start_time: record.start_time,
+        end_time: record.end_time,
         agent_id: 1,
         flow_id: info.flow_id,
         observation_point: point as u8,
         signal_source: SignalSource::Ebpf as u8,
-        req_tcp_seq: session.req_tcp_seq,
-        resp_tcp_seq: session.resp_tcp_seq,
-        request_id: session.request_id,
+        req_tcp_seq: record.req_tcp_seq,
+        resp_tcp_seq: record.resp_tcp_seq,
+        request_id: record.request_id,
         syscall_trace_id_request: correlation_ids[0],
         syscall_trace_id_response: correlation_ids[1],
         syscall_thread_0: if is_client { threads[0] } else { 0 },
@@ -162,20 +162,20 @@ fn row(call: ProcessRequest) -> TraceRow {
         syscall_coroutine_0: coroutines[0],
         syscall_coroutine_1: coroutines[1],
         syscall_trace_source: source as u8,
-        l7_type: session.l7_type as u8,
-        l7_protocol: session.protocol.name().to_owned(),
+        l7_type: record.l7_type as u8,
+        l7_protocol: record.protocol.name().to_owned(),
         client_port: info.endpoints.client_port,
         server_port: info.endpoints.server_port,
         ip_0: info.endpoints.client_ip.to_string(),
         ip_1: info.endpoints.server_ip.to_string(),
         pid_0: client_pid,
         pid_1: server_pid,
-        trace_id: session.texts.trace_id().to_owned(),
-        span_id: session.texts.span_id().to_owned(),
-        parent_span_id: session.texts.parent_span_id().to_owned(),
-        x_request_id_0: session.texts.x_request_id_request().to_owned(),
-        x_request_id_1: session.texts.x_request_id_response().to_owned(),
-        request_resource: session.texts.request_resource().to_owned(),
+        trace_id: record.texts.trace_id().to_owned(),
+        span_id: record.texts.span_id().to_owned(),
+        parent_span_id: record.texts.parent_span_id().to_owned(),
+        x_request_id_0: record.texts.x_request_id_request().to_owned(),
+        x_request_id_1: record.texts.x_request_id_response().to_owned(),
+        request_resource: record.texts.request_resource().to_owned(),
         ..TraceRow::default()
     }
 }

@@ -172,7 +172,7 @@ fn format_row(row: &TraceRow) -> String {
     let TraceRow { req_tcp_seq, resp_tcp_seq, .. } = row;
     format!(
         "{request_resource} :{server_port} {} {pid_0}>{pid_1} {}+{}us seq {req_tcp_seq} {resp_tcp_seq}",
-        row.observed_at(),
+        row.observed_at().name(),
         start_time % 100_000_000,
         end_time - start_time
     )

@@ -26,7 +26,7 @@ enum Rule {
     Subset,
     /// Like `Subset`, where an empty list means everything.
     Filter,
-    /// Only headers that the host lists in the same setting or in `session.remote_headers`. Any other header
+    /// Only headers that the host lists in the same setting or in `requests.remote_headers`. Any other header
     /// might carry credentials, regardless of its name.
     Headers,
     /// Only the modules in `plugins.allow_remote`. This is the one way for a node to see more.
@@ -55,7 +55,7 @@ const RULES: &[(&str, Rule)] = &[
     ("plugins.allow_remote", Rule::Local),
     ("plugins.modules", Rule::Plugins),
     // The log is the host's record of what nodes changed.
-    ("log", Rule::Local),
+    ("logging", Rule::Local),
     ("enabled", Rule::OnlyTo("false")),
     ("capture.interfaces", Rule::Filter),
     ("capture.excluded_ports", Rule::Extend),
@@ -84,14 +84,14 @@ const RULES: &[(&str, Rule)] = &[
     ("events.file_latency_min", Rule::Free),
     ("metrics.enabled", Rule::OnlyTo("false")),
     ("metrics.interval", Rule::AtLeast),
-    ("session.redact", Rule::OnlyTo("true")),
-    ("session.query_allowlist", Rule::Subset),
-    ("session.redact_patterns", Rule::Extend),
-    ("session.expected_nxdomain_suffixes", Rule::Free),
-    ("session.trace_headers", Rule::Headers),
-    ("session.request_id_headers", Rule::Headers),
-    ("session.attribute_headers", Rule::Headers),
-    ("session.remote_headers", Rule::Local),
+    ("redaction.enabled", Rule::OnlyTo("true")),
+    ("redaction.query_allowlist", Rule::Subset),
+    ("redaction.patterns", Rule::Extend),
+    ("requests.expected_nxdomain_suffixes", Rule::Free),
+    ("requests.trace_headers", Rule::Headers),
+    ("requests.request_id_headers", Rule::Headers),
+    ("requests.attribute_headers", Rule::Headers),
+    ("requests.remote_headers", Rule::Local),
     // These decide how requests count, not what is seen of them.
     ("requests.count_probes", Rule::Free),
     ("requests.probe_paths", Rule::Free),
@@ -182,7 +182,7 @@ fn limit(rule: Rule, host: &Config, own: &Value, wanted: &Value) -> (Value, bool
             narrowed => narrowed,
         },
         Rule::Headers => {
-            let remote = host.session.remote_headers.iter().map(String::as_str);
+            let remote = host.requests.remote_headers.iter().map(String::as_str);
             let allowed: Vec<&str> = own_list.iter().filter_map(Value::as_str).chain(remote).collect();
             let is_allowed = |name: &str| allowed.iter().any(|known| known.eq_ignore_ascii_case(name));
             either(wanted_list.iter().all(|name| name.as_str().is_some_and(is_allowed)))

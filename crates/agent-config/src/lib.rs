@@ -7,12 +7,13 @@ mod discovery;
 mod ebpf;
 mod floor;
 mod intake;
+mod parser;
 mod patterns;
 mod plugins;
 mod profile_and_events;
+mod redaction;
 mod remote;
 mod requests;
-mod session;
 mod size;
 #[cfg(test)]
 mod tests;
@@ -32,12 +33,13 @@ pub use discovery::{Registry, Sources};
 pub use ebpf::{Ebpf, Enabled};
 pub use floor::Refused;
 pub use intake::{FileFormat, LogFiles, Logs, Metrics, Receivers};
+pub use parser::{ParserConfig, is_credential_name};
 pub use patterns::Patterns;
 pub use plugins::Plugins;
 pub use profile_and_events::{Events, Profile};
+pub use redaction::Redaction;
 pub use remote::{Change, HOT, RemoteConfig, RemoteConfigError, TOML_BYTES_MAX, apply_hot, changes};
 pub use requests::Requests;
-pub use session::{Session, is_credential_name};
 pub use size::Size;
 pub use tls::Tls;
 
@@ -79,14 +81,14 @@ pub struct Config {
     pub metrics: Metrics,
     pub receivers: Receivers,
     pub logs: Logs,
-    pub session: Session,
+    pub redaction: Redaction,
     pub requests: Requests,
     pub protocols: Protocols,
     pub plugins: Plugins,
     pub discovery: Sources,
     pub spool: Spool,
     pub limits: ResourceLimits,
-    pub log: Log,
+    pub logging: Logging,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -154,7 +156,7 @@ pub struct ResourceLimits {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Log {
+pub struct Logging {
     pub format: LogFormat,
     /// Log level or filter, e.g. `info` or `metaflow_agent=debug`. The `RUST_LOG` environment variable takes
     /// precedence.
@@ -189,14 +191,14 @@ impl Default for Config {
             metrics: Metrics::default(),
             receivers: Receivers::default(),
             logs: Logs::default(),
-            session: Session::default(),
+            redaction: Redaction::default(),
             requests: Requests::default(),
             protocols: Protocols::default(),
             plugins: Plugins::default(),
             discovery: Sources::default(),
             spool: Spool::default(),
             limits: ResourceLimits::default(),
-            log: Log::default(),
+            logging: Logging::default(),
         }
     }
 }
@@ -232,7 +234,7 @@ impl Default for ResourceLimits {
     }
 }
 
-impl Default for Log {
+impl Default for Logging {
     fn default() -> Self {
         Self { format: LogFormat::Text, filter: "info".to_owned() }
     }
@@ -285,7 +287,7 @@ impl Config {
         ensure!(self.capture.ring.0 >= 1 << 20, "capture.ring must be at least 1 MiB");
         ensure!(self.capture.flows_max > 0, "capture.flows_max must be greater than 0");
         self.ebpf.check()?;
-        self.session.check()?;
+        self.redaction.check()?;
         self.requests.check()?;
         self.plugins.check()?;
         self.profile.check()?;
@@ -306,6 +308,10 @@ impl Config {
         ensure!(self.limits.cpu_percent_max > 0, "limits.cpu_percent_max must be greater than 0");
         ensure!(self.limits.memory_max.0 >= 64 << 20, "limits.memory_max must be at least 64 MiB");
         Ok(())
+    }
+
+    pub fn parser(&self) -> ParserConfig {
+        ParserConfig::new(&self.redaction, &self.requests)
     }
 
     /// All ports whose traffic is ignored: the configured ones plus the nodes' ports.

@@ -11,10 +11,14 @@ use toml::{Table, Value};
 use crate::{Config, Refused, floor};
 
 /// Keys and sections that are hot-reloaded. All others require a restart.
-pub const HOT: [&str; 13] = [
+pub const HOT: [&str; 17] = [
     "enabled",
     "limits",
-    "session",
+    "redaction",
+    "requests.expected_nxdomain_suffixes",
+    "requests.trace_headers",
+    "requests.request_id_headers",
+    "requests.attribute_headers",
     "requests.count_probes",
     "requests.probe_paths",
     "requests.probe_user_agents",
@@ -230,17 +234,17 @@ mod tests {
         };
         check("a = ", &["not valid TOML"]);
         check("servers = []", &["servers", "locally on each host"]);
-        check("[log]\nfilter = \"off\"", &["log.filter", "locally on each host"]);
-        check("session.remote_headers = []", &["session.remote_headers", "locally on each host"]);
+        check("[logging]\nfilter = \"off\"", &["logging.filter", "locally on each host"]);
+        check("requests.remote_headers = []", &["requests.remote_headers", "locally on each host"]);
         // Serde also reads a struct from an array, which names no keys.
-        check("session = [false]", &["session"]);
+        check("redaction = [false]", &["redaction"]);
         check("watch = 1", &["watch", "unknown field", "`limits`"]);
         check("[limits]\ncpu_max = 1", &["limits.cpu_max", "unknown field", "`cpu_percent_max`"]);
         check("[limits]\ncpu_percent_max = \"all\"", &["limits.cpu_percent_max", "u32"]);
         check("[limits]\nmemory_max = \"1 lot\"", &["limits.memory_max", "\"64 MiB\""]);
         check("[limits]\nmemory_max = \"1 MiB\"", &["limits.memory_max", "at least 64 MiB"]);
-        check("[session]\ntrace_headers = [\"a b\"]", &["session.trace_headers", "x-trace-id"]);
-        check("[log]\nformat = \"xml\"", &["log.format", "`text`", "`json`"]);
+        check("[requests]\ntrace_headers = [\"a b\"]", &["requests.trace_headers", "x-trace-id"]);
+        check("[logging]\nformat = \"xml\"", &["logging.format", "`text`", "`json`"]);
         check(&format!("# {}", "x".repeat(TOML_BYTES_MAX)), &["larger"]);
     }
 
@@ -271,14 +275,14 @@ mod tests {
     #[test]
     fn hot_keys_are_applied_and_others_reported_as_pending() {
         let running = Config::default();
-        let text = "enabled = false\n[limits]\ncpu_percent_max = 20\n[session]\nrequest_id_headers = \
+        let text = "enabled = false\n[limits]\ncpu_percent_max = 20\n[requests]\nrequest_id_headers = \
             [\"x-correlation-id\"]\n[capture]\nflows_max = 9\n\
                     [ebpf]\ntls = false\nonly_ports = [80]\nexcluded_processes = [\"curl\"]";
         let wanted = RemoteConfig::parse(text).unwrap().over(&running).unwrap().0;
         let (next, pending) = apply_hot(&running, &wanted);
         assert_eq!((next.enabled, next.limits.cpu_percent_max), (false, 20));
         assert_eq!(next.capture, running.capture);
-        assert_eq!(next.session.request_id_headers, ["x-correlation-id"]);
+        assert_eq!(next.requests.request_id_headers, ["x-correlation-id"]);
         assert_eq!((&next.ebpf.only_ports[..], next.ebpf.tls), (&[80][..], true));
         assert_eq!(next.ebpf.excluded_processes, ["curl"]);
         assert_eq!(pending, ["capture.flows_max", "ebpf.tls"]);

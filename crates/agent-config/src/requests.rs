@@ -1,7 +1,9 @@
-//! The `[requests]` section: which requests count in metrics.
+//! The `[requests]` section: which requests count in metrics, and which of their headers are read.
 
 use anyhow::ensure;
 use serde::{Deserialize, Serialize};
+
+use crate::is_credential_name;
 
 /// Maximum entries per list. Each request is compared with all of them.
 const ENTRIES_MAX: usize = 32;
@@ -12,6 +14,30 @@ const PROBE_PATHS: [&str; 4] = ["/healthz", "/livez", "/readyz", "/grpc.health.v
 const SIDECARS: [&str; 11] = [
     "istio-proxy", "linkerd-proxy", "envoy", "proxy", "sidecar", "ghostunnel", "stunnel", "haproxy",
     "traefik", "caddy", "nginx",
+];
+
+/// Maximum number of names per list. Kept small because each is compared with every request header.
+const HEADERS_MAX: usize = 8;
+/// Maximum length of a header name that the parsers keep.
+const HEADER_BYTES_MAX: usize = 32;
+
+#[rustfmt::skip]
+const REMOTE_HEADERS: [&str; 10] = [
+    "b3", "content-type", "sw8", "traceparent", "uber-trace-id", "x-amzn-trace-id", "x-correlation-id",
+    "x-request-id", "x-tenant", "x-trace-id",
+];
+
+/// Headers that have dedicated columns and are always parsed.
+const HEADERS_WITH_COLUMNS: [&str; 9] = [
+    "b3",
+    "host",
+    "referer",
+    "sw8",
+    "traceparent",
+    "uber-trace-id",
+    "user-agent",
+    "x-forwarded-for",
+    "x-request-id",
 ];
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +52,19 @@ pub struct Requests {
     /// A pod's sidecar proxy is the first of these that names one of its processes, or is part of the name
     /// of one of its containers.
     pub sidecars: Vec<String>,
+    /// NXDOMAIN is not counted as an error for names with these suffixes. Resolvers try each search domain in
+    /// turn.
+    pub expected_nxdomain_suffixes: Vec<String>,
+    /// Trace context headers, in order of preference. If empty: traceparent, sw8, b3 (including X-B3-TraceId
+    /// etc.) and uber-trace-id. For any other header, the whole value is used as the trace ID.
+    pub trace_headers: Vec<String>,
+    /// Request ID headers propagated by proxies, in order of preference. If empty: x-request-id.
+    pub request_id_headers: Vec<String>,
+    /// HTTP headers and gRPC metadata to record as attributes. None by default. Headers that carry secrets
+    /// are rejected.
+    pub attribute_headers: Vec<String>,
+    /// Headers that a node may put into the three lists above.
+    pub remote_headers: Vec<String>,
 }
 
 impl Default for Requests {
@@ -35,13 +74,18 @@ impl Default for Requests {
             probe_paths: PROBE_PATHS.map(str::to_owned).into(),
             probe_user_agents: Vec::new(),
             sidecars: SIDECARS.map(str::to_owned).into(),
+            expected_nxdomain_suffixes: Vec::new(),
+            trace_headers: Vec::new(),
+            request_id_headers: Vec::new(),
+            attribute_headers: Vec::new(),
+            remote_headers: REMOTE_HEADERS.map(str::to_owned).into(),
         }
     }
 }
 
 impl Requests {
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        let Self { count_probes: _, probe_paths, probe_user_agents, sidecars } = self;
+        let Self { probe_paths, probe_user_agents, sidecars, .. } = self;
         for (key, list) in
             [("probe_paths", probe_paths), ("probe_user_agents", probe_user_agents), ("sidecars", sidecars)]
         {
@@ -51,6 +95,52 @@ impl Requests {
         if let Some(path) = probe_paths.iter().find(|path| !path.starts_with('/') || path.contains('?')) {
             anyhow::bail!("requests.probe_paths: {path:?} must start with a slash and have no query");
         }
+        self.check_headers()
+    }
+
+    fn check_headers(&self) -> anyhow::Result<()> {
+        let lists = [
+            ("requests.trace_headers", &self.trace_headers),
+            ("requests.request_id_headers", &self.request_id_headers),
+            ("requests.attribute_headers", &self.attribute_headers),
+        ];
+        for (key, names) in lists {
+            ensure!(names.len() <= HEADERS_MAX, "{key} has more than {HEADERS_MAX} names");
+            for (at, name) in names.iter().enumerate() {
+                ensure!(
+                    (1..=HEADER_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_token),
+                    "{key}: {name:?} must be a header name of 1 to {HEADER_BYTES_MAX} characters, such as \
+                     \"x-trace-id\""
+                );
+                let is_known = |other: &String| other.eq_ignore_ascii_case(name);
+                ensure!(!names[..at].iter().any(is_known), "{key} contains {name:?} twice");
+                ensure!(
+                    !is_credential_name(name.as_bytes()),
+                    "{key}: {name:?} carries secrets, which are never stored"
+                );
+            }
+        }
+        for (at, (key, names)) in lists.iter().enumerate() {
+            for (other_key, others) in &lists[..at] {
+                let is_there = |name: &&String| others.iter().any(|other| other.eq_ignore_ascii_case(name));
+                if let Some(name) = names.iter().find(is_there) {
+                    anyhow::bail!("{name:?} is in both {other_key} and {key}: remove it from one");
+                }
+            }
+        }
+        for name in &self.attribute_headers {
+            let lower = name.to_ascii_lowercase();
+            let has_column = HEADERS_WITH_COLUMNS.contains(&lower.as_str()) || lower.starts_with("x-b3-");
+            ensure!(
+                !has_column,
+                "requests.attribute_headers: {name:?} is already stored in a dedicated column"
+            );
+        }
         Ok(())
     }
+}
+
+/// Whether the byte is valid in a header name (RFC 9110).
+fn is_token(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }

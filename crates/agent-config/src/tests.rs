@@ -75,7 +75,9 @@ fn invalid_values_are_rejected_with_their_key() {
     check("[capture]\nsnaplen = \"65537 B\"", "capture.snaplen");
     check("[capture]\nsnaplen = \"1 lot\"", "size");
     check("[limits]\nmemory_max = \"1 MiB\"", "limits.memory_max");
-    check("[log]\nformat = \"xml\"", "xml");
+    check("[session]", "unknown field `session`, expected one of");
+    check("[log]", "`logging`");
+    check("[logging]\nformat = \"xml\"", "xml");
     check("[discovery]\nzookeeper = [\"nowhere\"]", "discovery.zookeeper: \"nowhere\" is not host:port");
     check("[discovery]\nconsul = [\"a:1,b\"]", "discovery.consul: \"a:1,b\" is not host:port");
     check("[discovery]\nnacos = [\"ftp://a:1\"]", "discovery.nacos: \"ftp://a:1\" is not host:port");
@@ -83,26 +85,26 @@ fn invalid_values_are_rejected_with_their_key() {
     check("[discovery]\nzookeeper = [\"https://a:1\"]", "TLS is not supported");
     check("[discovery.tls]\ncertificate = \"/a\"", "discovery.tls.key");
     check("[discovery]\netcd = [\"a:2379\"]", "use e.g. \"a:2379/services\"");
-    check("[session]\ntrace_headers = [\"trace id\"]", "session.trace_headers: \"trace id\"");
-    check("[session]\ntrace_headers = [\"\"]", "such as \"x-trace-id\"");
-    check(&format!("[session]\nrequest_id_headers = [\"{}\"]", "x".repeat(33)), "1 to 32 characters");
-    check("[session]\nrequest_id_headers = [\"a\", \"b\", \"A\"]", "contains \"A\" twice");
-    check("[session]\ntrace_headers = [\"a\"]\nrequest_id_headers = [\"A\"]", "remove it from one");
-    check(&format!("[session]\ntrace_headers = {:?}", ["a"; 9]), "more than 8");
-    check("[session]\nattribute_headers = [\"a\"]\ntrace_headers = [\"A\"]", "remove it from one");
-    check("[session]\nattribute_headers = [\"User-Agent\"]", "a dedicated column");
-    check("[session]\nattribute_headers = [\"x-b3-sampled\"]", "a dedicated column");
+    check("[requests]\ntrace_headers = [\"trace id\"]", "requests.trace_headers: \"trace id\"");
+    check("[requests]\ntrace_headers = [\"\"]", "such as \"x-trace-id\"");
+    check(&format!("[requests]\nrequest_id_headers = [\"{}\"]", "x".repeat(33)), "1 to 32 characters");
+    check("[requests]\nrequest_id_headers = [\"a\", \"b\", \"A\"]", "contains \"A\" twice");
+    check("[requests]\ntrace_headers = [\"a\"]\nrequest_id_headers = [\"A\"]", "remove it from one");
+    check(&format!("[requests]\ntrace_headers = {:?}", ["a"; 9]), "more than 8");
+    check("[requests]\nattribute_headers = [\"a\"]\ntrace_headers = [\"A\"]", "remove it from one");
+    check("[requests]\nattribute_headers = [\"User-Agent\"]", "a dedicated column");
+    check("[requests]\nattribute_headers = [\"x-b3-sampled\"]", "a dedicated column");
     for name in ["Authorization", "cookie", "Set-Cookie", "x-api-key", "X-Auth-Token", "x-session-id"] {
         for key in ["attribute_headers", "request_id_headers", "trace_headers"] {
-            check(&format!("session.{key} = [\"{name}\"]"), "carries secrets");
+            check(&format!("requests.{key} = [\"{name}\"]"), "carries secrets");
         }
     }
-    check("session.redact_patterns = ['(']", "unclosed group");
-    check("session.redact_patterns = ['a*']", "matches the empty string");
-    check("session.redact_patterns = ['(a{999}){999}']", "size limit");
-    check(&format!("session.redact_patterns = ['{}']", "a".repeat(257)), "longer than 256");
-    check(&format!("session.redact_patterns = {:?}", ["a"; 17]), "more than 16");
-    Config::parse("[session]\nattribute_headers = [\"x-tenant\", \"content-type\"]").unwrap();
+    check("redaction.patterns = ['(']", "unclosed group");
+    check("redaction.patterns = ['a*']", "matches the empty string");
+    check("redaction.patterns = ['(a{999}){999}']", "size limit");
+    check(&format!("redaction.patterns = ['{}']", "a".repeat(257)), "longer than 256");
+    check(&format!("redaction.patterns = {:?}", ["a"; 17]), "more than 16");
+    Config::parse("[requests]\nattribute_headers = [\"x-tenant\", \"content-type\"]").unwrap();
 }
 
 #[test]

@@ -142,8 +142,8 @@ fn parse_any(yaml: &str, now: u32, is_builtin: bool) -> Result<RuleFile, String>
                     file.warnings.push(at(name, format!("skipped the recording rule {}", name.value)));
                 }
                 (name, _) => {
-                    let place = [name, &rule.expr, &rule.sql].into_iter().flatten().next();
-                    return Err(at(place.unwrap_or(&group.name), "a rule needs either alert or record"));
+                    let location = [name, &rule.expr, &rule.sql].into_iter().flatten().next();
+                    return Err(at(location.unwrap_or(&group.name), "a rule needs either alert or record"));
                 }
             }
         }

@@ -115,14 +115,18 @@ impl State {
             true
         });
         // Known alerts keep their places, and the query's order decides among the others.
-        let room =
+        let capacity =
             ALERTS_MAX.saturating_sub(self.alerts.iter().filter(|it| it.resolved_at.is_none()).count());
-        for (labels, value) in results.iter().filter(|(labels, _)| new.contains_key(labels)).take(room) {
+        for (labels, value) in results.iter().filter(|(labels, _)| new.contains_key(labels)).take(capacity) {
             let mut alert = Entry { labels: labels.clone(), active_at: now, ..Entry::default() };
             alert.observe(rule, *value, now);
             self.alerts.push(alert);
         }
-        Ok(Losses { omitted: new.len().saturating_sub(room), restarted, undelivered: self.normalize(now) })
+        Ok(Losses {
+            omitted: new.len().saturating_sub(capacity),
+            restarted,
+            undelivered: self.normalize(now),
+        })
     }
 
     /// Resolves all alerts, for a rule that was removed or disabled.

@@ -150,7 +150,7 @@ pub struct SpanRow {
     pub l7_protocol: String,
     pub request_type: String,
     pub request_resource: String,
-    pub response_status: usize,
+    pub response_status: u8,
     pub response_code: i32,
     /// All other columns.
     #[serde(flatten)]

@@ -104,8 +104,8 @@ impl DiscoveryProvider for Kubernetes {
         let mut events = select_all(objects::watch(&self.client, &self.env_allowlist));
         let mut lists = ListTracker::new(Cluster::new(self.uid.clone(), self.cluster_name.clone()));
         while !lists.pending.is_empty() {
-            let (sort, event) = events.next().await.context("watch stream ended")?;
-            lists.handle_event(sort, event, report);
+            let (object_kind, event) = events.next().await.context("watch stream ended")?;
+            lists.handle_event(object_kind, event, report);
         }
         report.snapshot(lists.cluster.snapshot()).await?;
         let mut report_interval = tokio::time::interval(REPORT_INTERVAL);
@@ -113,8 +113,8 @@ impl DiscoveryProvider for Kubernetes {
         loop {
             tokio::select! {
                 event = events.next() => {
-                    let (sort, event) = event.context("watch stream ended")?;
-                    lists.handle_event(sort, event, report);
+                    let (object_kind, event) = event.context("watch stream ended")?;
+                    lists.handle_event(object_kind, event, report);
                 }
                 _ = report_interval.tick() => {
                     let (resources, gone) = lists.cluster.changes();
@@ -141,7 +141,7 @@ impl ListTracker {
 
     fn handle_event(
         &mut self,
-        sort: ObjectKind,
+        object_kind: ObjectKind,
         event: watcher::Result<watcher::Event<Object>>,
         report: &mut Report,
     ) {
@@ -149,23 +149,23 @@ impl ListTracker {
             Ok(watcher::Event::Apply(object)) => self.cluster.put(object),
             Ok(watcher::Event::Delete(object)) => self.cluster.remove(&object.uid),
             Ok(watcher::Event::Init) => {
-                self.listed.insert(sort, HashSet::new());
+                self.listed.insert(object_kind, HashSet::new());
             }
             Ok(watcher::Event::InitApply(object)) => {
-                self.listed.entry(sort).or_default().insert(object.uid.clone());
+                self.listed.entry(object_kind).or_default().insert(object.uid.clone());
                 self.cluster.put(object);
             }
             Ok(watcher::Event::InitDone) => {
-                let listed = self.listed.remove(&sort).unwrap_or_default();
-                self.cluster.retain_listed(sort, &listed);
-                self.pending.remove(&sort);
+                let listed = self.listed.remove(&object_kind).unwrap_or_default();
+                self.cluster.retain_listed(object_kind, &listed);
+                self.pending.remove(&object_kind);
             }
             Err(error) => {
                 // Pod names are useful even without their ingresses.
-                if is_refused(&error) && !sort.is_required() {
-                    self.pending.remove(&sort);
+                if is_refused(&error) && !object_kind.is_required() {
+                    self.pending.remove(&object_kind);
                 }
-                report.fail(&format!("{sort:?}: {error}"));
+                report.fail(&format!("{object_kind:?}: {error}"));
             }
         }
     }

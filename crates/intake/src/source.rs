@@ -142,8 +142,8 @@ impl<'a> Source<'a> {
         }
         let Origin { sender, host, port: _, pid, container_id, pod_uid, is_direct: _ } = self.origin;
         let host = if self.origin.is_sender() { sender } else { host };
-        let place = [container_id, pod_uid].into_iter().find(|id| !id.is_empty()).unwrap_or(host);
-        if pid == 0 { place.to_owned() } else { format!("{place}/{pid}") }
+        let location = [container_id, pod_uid].into_iter().find(|id| !id.is_empty()).unwrap_or(host);
+        if pid == 0 { location.to_owned() } else { format!("{location}/{pid}") }
     }
 }
 

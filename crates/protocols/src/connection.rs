@@ -424,7 +424,7 @@ impl ActiveParser {
             redact::message(config, message);
             self.pending.message(config, message, out);
         }
-        let has_pair = || out[before..].iter().any(|session| session.l7_type == L7Type::Session);
+        let has_pair = || out[before..].iter().any(|record| record.l7_type == L7Type::Session);
         if !self.is_confirmed && (has_pair() || self.parser.is_confirmed()) {
             (self.is_confirmed, self.suspect_segments) = (true, 0);
         }

@@ -22,7 +22,7 @@ mod texts;
 mod unparsed;
 
 pub use bpf_abi::Rule;
-pub use metaflow_agent_config::Session as Config;
+pub use metaflow_agent_config::ParserConfig as Config;
 use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 
 pub use connection::{ConnectionClose, ConnectionParser, DetectionRetry, ParseLosses, proxy_header};

@@ -109,6 +109,11 @@ enumeration! {
     }
 }
 
+impl L7Protocol {
+    /// The versions of plain HTTP, without the RPC protocols on top of it.
+    pub const HTTP: [Self; 2] = [Self::Http1, Self::Http2];
+}
+
 enumeration! {
     /// Which messages an `l7_flow_log` row describes.
     L7Type {
@@ -137,6 +142,11 @@ enumeration! {
     }
 }
 
+impl ResponseStatus {
+    /// The statuses of failed requests.
+    pub const ERRORS: [Self; 3] = [Self::ClientError, Self::ServerError, Self::Timeout];
+}
+
 enumeration! {
     /// Where on the path between client and server a row was observed.
     ObservationPoint {
@@ -159,6 +169,13 @@ enumeration! {
         /// internal span reported by an application
         App = 8 "app",
     }
+}
+
+impl ObservationPoint {
+    pub const CLIENT_SIDE: [Self; 3] = [Self::Client, Self::ClientProcess, Self::ClientApp];
+    pub const SERVER_SIDE: [Self; 3] = [Self::Server, Self::ServerProcess, Self::ServerApp];
+    /// The points of spans that applications report.
+    pub const REPORTED: [Self; 3] = [Self::ClientApp, Self::ServerApp, Self::App];
 }
 
 enumeration! {

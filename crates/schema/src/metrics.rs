@@ -1,6 +1,9 @@
 //! The counters, latencies and ratios that queries can aggregate, and the columns that they are computed
 //! from.
 
+use std::sync::LazyLock;
+
+use crate::enums::{L7Type, ResponseStatus};
 use crate::histogram::{COUNTS, LATENCIES};
 
 /// How a metric is computed from columns.
@@ -334,24 +337,33 @@ pub(crate) const EXEMPLARS: &[Metric] =
 pub const VALUE_BITS: &str = "reinterpretAsUInt64(value)";
 
 /// Columns that are computed at query time: name, logical table, expression.
-pub const COMPUTED: &[(&str, &str, &str)] = &[
-    ("request", "l7_flow_log", "(l7_type IN (0, 2)) * (1 + toUInt64(sampled_out))"),
-    ("response", "l7_flow_log", "(l7_type IN (1, 2)) * (1 + toUInt64(sampled_out))"),
-    ("client_error", "l7_flow_log", "(response_status = 4) * (1 + toUInt64(sampled_out))"),
-    ("server_error", "l7_flow_log", "(response_status = 3) * (1 + toUInt64(sampled_out))"),
-    ("timeout", "l7_flow_log", "(response_status = 2) * (1 + toUInt64(sampled_out))"),
-    ("success", "l7_flow_log", "(response_status = 0) * (1 + toUInt64(sampled_out))"),
-    (
-        "ttlb",
-        "l7_flow_log",
-        "toUInt64((l7_type = 2 AND response_duration > 0) * \
-         greatest(toUnixTimestamp64Micro(time) - toUnixTimestamp64Micro(start_time), 0))",
-    ),
-    ("success", "application", "toUInt64(greatest(toInt64(response) - client_error - server_error, 0))"),
-    ("success", "application_map", "toUInt64(greatest(toInt64(response) - client_error - server_error, 0))"),
-    ("value_bits", "samples", VALUE_BITS),
-    ("rrt_delays", "application", LATENCIES),
-    ("rrt_counts", "application", COUNTS),
-    ("rrt_delays", "application_map", LATENCIES),
-    ("rrt_counts", "application_map", COUNTS),
-];
+pub static COMPUTED: LazyLock<Vec<(&str, &str, String)>> = LazyLock::new(|| {
+    let [request, response, session] =
+        [L7Type::Request, L7Type::Response, L7Type::Session].map(|it| it as u8);
+    let count = |condition: String| format!("({condition}) * (1 + toUInt64(sampled_out))");
+    let count_status = |status: ResponseStatus| count(format!("response_status = {}", status as u8));
+    let success = "toUInt64(greatest(toInt64(response) - client_error - server_error, 0))";
+    vec![
+        ("request", "l7_flow_log", count(format!("l7_type IN ({request}, {session})"))),
+        ("response", "l7_flow_log", count(format!("l7_type IN ({response}, {session})"))),
+        ("client_error", "l7_flow_log", count_status(ResponseStatus::ClientError)),
+        ("server_error", "l7_flow_log", count_status(ResponseStatus::ServerError)),
+        ("timeout", "l7_flow_log", count_status(ResponseStatus::Timeout)),
+        ("success", "l7_flow_log", count_status(ResponseStatus::Normal)),
+        (
+            "ttlb",
+            "l7_flow_log",
+            format!(
+                "toUInt64((l7_type = {session} AND response_duration > 0) * \
+             greatest(toUnixTimestamp64Micro(time) - toUnixTimestamp64Micro(start_time), 0))"
+            ),
+        ),
+        ("success", "application", success.to_owned()),
+        ("success", "application_map", success.to_owned()),
+        ("rrt_delays", "application", LATENCIES.to_owned()),
+        ("rrt_delays", "application_map", LATENCIES.to_owned()),
+        ("rrt_counts", "application", COUNTS.to_owned()),
+        ("rrt_counts", "application_map", COUNTS.to_owned()),
+        ("value_bits", "samples", VALUE_BITS.to_owned()),
+    ]
+});

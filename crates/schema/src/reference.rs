@@ -71,12 +71,12 @@ fn section(family: &LogicalTable, out: &mut String) {
     for metric in family.metrics {
         row(out, &[&format!("`{}`", metric.name), metric.unit, kind_of(metric.source), metric.doc]);
     }
-    let ends = if family.two_sided {
+    let sides = if family.two_sided {
         "`_0` is the client, `_1` the server."
     } else {
         "They describe the server; the `_1` suffix is optional."
     };
-    line(out, format_args!("\nClient and server tags. {ends}\n"));
+    line(out, format_args!("\nClient and server tags. {sides}\n"));
     tag_rows(
         out,
         family

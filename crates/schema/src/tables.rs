@@ -141,7 +141,7 @@ pub struct Table {
     /// Column lists, which tables can share, each with an offset added to its field numbers.
     pub parts: &'static [(&'static [Declared], Field)],
     /// The tagged sides of a row, each with its column suffix.
-    pub ends: &'static [(RowSide, &'static str)],
+    pub sides: &'static [(RowSide, &'static str)],
     pub indexes: &'static [Index],
     pub projections: &'static [Projection],
     pub metrics: &'static [Metric],
@@ -169,14 +169,14 @@ impl Table {
 
     /// The number of slots; see [`Self::batch_field`].
     pub const fn slots(&self) -> usize {
-        let (mut slots, mut part, mut end) = (0, 0, 0);
+        let (mut slots, mut part, mut side) = (0, 0, 0);
         while part < self.parts.len() {
             slots += self.parts[part].0.len();
             part += 1;
         }
-        while end < self.ends.len() {
-            slots += sides::of(self.ends[end].0).len();
-            end += 1;
+        while side < self.sides.len() {
+            slots += sides::of(self.sides[side].0).len();
+            side += 1;
         }
         slots
     }
@@ -184,7 +184,7 @@ impl Table {
     /// The field in a slot, or `None` if that column is not sent in batches. Slots number the declared
     /// columns, and then the client and server properties (`client_ip`, `server_pid`, `pid`, ...).
     pub const fn batch_field(&self, mut slot: usize) -> Option<BatchField> {
-        let (mut part, mut end) = (0, 0);
+        let (mut part, mut side) = (0, 0);
         while part < self.parts.len() {
             let (columns, first) = self.parts[part];
             if slot < columns.len() {
@@ -199,13 +199,13 @@ impl Table {
             slot -= columns.len();
             part += 1;
         }
-        while end < self.ends.len() {
-            let fields = sides::of(self.ends[end].0);
+        while side < self.sides.len() {
+            let fields = sides::of(self.sides[side].0);
             if slot < fields.len() {
                 return Some(fields[slot]);
             }
             slot -= fields.len();
-            end += 1;
+            side += 1;
         }
         None
     }
@@ -254,7 +254,7 @@ impl Table {
             .parts
             .iter()
             .flat_map(|(part, first)| part.iter().map(|declared| Column::new(declared, "", *first)));
-        own.chain(self.ends.iter().flat_map(|(_, side)| tags::columns(side))).collect()
+        own.chain(self.sides.iter().flat_map(|(_, side)| tags::columns(side))).collect()
     }
 
     /// Whether rows carry their batch's idempotency key. If not, the table itself replaces repeated rows.
@@ -327,7 +327,7 @@ pub static L4_FLOW_LOG: Table = Table {
         TUNNEL,
         TUNNEL_ENDPOINTS,
     ],
-    ends: CLIENT_AND_SERVER,
+    sides: CLIENT_AND_SERVER,
     indexes: &[TIME_INDEX, RELAY_INDEX],
     projections: &[],
     metrics: metrics::L4_FLOW_LOG,
@@ -348,7 +348,7 @@ pub static L7_FLOW_LOG: Table = Table {
     ttl_days: Some(3),
     order_by: LOG_ORDER,
     parts: &[(application::REQUEST, 0), LINK, TUNNEL, TUNNEL_ENDPOINTS],
-    ends: CLIENT_AND_SERVER,
+    sides: CLIENT_AND_SERVER,
     indexes: TRACE_INDEXES,
     projections: TRACE_PROJECTIONS,
     metrics: metrics::L7_FLOW_LOG,
@@ -369,7 +369,7 @@ pub static IN_PROCESS: Table = Table {
     ttl_days: Some(3),
     order_by: &["app_service_id", "profile_event_type", "time"],
     parts: &[(process::STACK, 0)],
-    ends: PROCESS,
+    sides: PROCESS,
     indexes: &[TIME_INDEX],
     projections: &[],
     metrics: metrics::IN_PROCESS,
@@ -390,7 +390,7 @@ pub static FILE_EVENT: Table = Table {
     ttl_days: Some(7),
     order_by: EVENT_ORDER,
     parts: &[(process::FILE, 0)],
-    ends: PROCESS,
+    sides: PROCESS,
     indexes: &[TIME_INDEX],
     projections: &[],
     metrics: metrics::FILE_EVENT,
@@ -411,7 +411,7 @@ pub static PROCESS_EVENT: Table = Table {
     ttl_days: Some(7),
     order_by: EVENT_ORDER,
     parts: &[(process::LIFECYCLE, 0)],
-    ends: PROCESS,
+    sides: PROCESS,
     indexes: &[TIME_INDEX],
     projections: &[],
     metrics: metrics::PROCESS_EVENT,
@@ -432,7 +432,7 @@ pub static DEVICE: Table = Table {
     ttl_days: Some(7),
     order_by: &["host_id", "device", "time"],
     parts: &[(host::DEVICE, 0)],
-    ends: PROCESS,
+    sides: PROCESS,
     indexes: &[TIME_INDEX],
     projections: &[],
     metrics: metrics::DEVICE,
@@ -453,7 +453,7 @@ pub static DICTIONARY: Table = Table {
     ttl_days: None,
     order_by: &["kind", "id"],
     parts: &[(dictionary::NAME, 0)],
-    ends: &[],
+    sides: &[],
     indexes: &[],
     projections: &[],
     metrics: &[],
@@ -475,7 +475,7 @@ const NETWORK_MAP: Table = Table {
     ttl_days: Some(1),
     order_by: &map_order(MINUTE),
     parts: &[(network::INTERVAL, 0), (network::TRAFFIC, 3), (network::PERFORMANCE, 12 << 8), LINK, TUNNEL],
-    ends: CLIENT_AND_SERVER,
+    sides: CLIENT_AND_SERVER,
     indexes: &[TIME_INDEX, RELAY_INDEX, SERVER_INDEX],
     projections: &[],
     metrics: metrics::NETWORK,

@@ -119,6 +119,6 @@ fn gather<T: Copy + PartialEq>(distinct: &[Tags], of_row: &[u32], tag: impl Fn(&
     match values.first() {
         None => Vec::new(),
         Some(first) if values.iter().all(|value| value == first) => vec![*first; of_row.len()],
-        Some(_) => of_row.iter().map(|place| values[*place as usize]).collect(),
+        Some(_) => of_row.iter().map(|position| values[*position as usize]).collect(),
     }
 }

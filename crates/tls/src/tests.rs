@@ -160,8 +160,8 @@ async fn bad_certificates_are_rejected_with_a_reason() {
     // A certificate may outlive its CA.
     let task = expired.client(None).connect("127.0.0.1", 1).await.unwrap_err();
     assert!(chain(&task).ends_with("ca.crt has expired"), "{task}");
-    let asked = ca.server(node(), Some(expired.ca()));
-    let refused = attempt(&asked, &ca.client(agent(&expired, 30))).await;
+    let verifying = ca.server(node(), Some(expired.ca()));
+    let refused = attempt(&verifying, &ca.client(agent(&expired, 30))).await;
     assert!(refused.server.unwrap_err().contains("has expired"));
     assert!(refused.client.is_err());
 }

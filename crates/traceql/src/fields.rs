@@ -5,6 +5,7 @@
 
 use metaflow_query::language::tags;
 use metaflow_query::selection::{Arithmetic, Expr, ExprKind, Literal, Predicate, field};
+use metaflow_schema::enums::{L7Protocol, ObservationPoint, ResponseStatus, SignalSource};
 
 /// The attributes in which the receivers keep the parts of a span that have no column.
 pub mod packed {
@@ -83,7 +84,7 @@ pub(crate) fn span_keys() -> impl Iterator<Item = &'static str> {
 }
 
 pub(crate) fn is_reported() -> Predicate {
-    field("signal_source").equals("otel")
+    field("signal_source").equals(SignalSource::Otel.name())
 }
 
 /// The rows that are searched: of the observations on one side of a request, only the best.
@@ -112,7 +113,9 @@ impl Field {
         } else if let Some(tag) = known(&RESOURCE_TAGS) {
             observed(tag).into_iter().chain([own()]).collect()
         } else if let Some(column) = known(&REQUEST_COLUMNS) {
-            let is_http = key.starts_with("http.").then(|| field("l7_protocol").is_in(["HTTP", "HTTP2"]));
+            let is_http = key
+                .starts_with("http.")
+                .then(|| field("l7_protocol").is_in(L7Protocol::HTTP.map(L7Protocol::name)));
             vec![own(), (Predicate::All(is_http.into_iter().chain([is_observed()]).collect()), field(column))]
         } else {
             everywhere(attribute(key))
@@ -165,16 +168,23 @@ impl Field {
                 )
             }
             "status" => {
-                let has_failed = field("response_status").is_in(["timeout", "server error", "client error"]);
+                let has_failed =
+                    field("response_status").is_in(ResponseStatus::ERRORS.map(ResponseStatus::name));
                 (
                     Kind::Keyword(STATUSES),
                     vec![(has_failed.clone(), text("error")), (has_failed.negated(), text("unset"))],
                 )
             }
             "kind" => {
-                let observed =
-                    [(["c", "c-p"], "client"), (["s", "s-p"], "server"), (["rest", "local"], "internal")];
-                let observed = observed.into_iter().map(|(points, kind)| (observed_at(&points), text(kind)));
+                use ObservationPoint::{Client, ClientProcess, Local, Rest, Server, ServerProcess};
+                let observed = [
+                    ([Client, ClientProcess], "client"),
+                    ([Server, ServerProcess], "server"),
+                    ([Rest, Local], "internal"),
+                ];
+                let observed = observed
+                    .into_iter()
+                    .map(|(points, kind)| (observed_at(&points.map(ObservationPoint::name)), text(kind)));
                 (Kind::Keyword(KINDS), observed.chain([(is_reported(), attribute(packed::KIND))]).collect())
             }
             "statusMessage" => (Kind::Any, everywhere(field("response_exception"))),
@@ -196,7 +206,8 @@ fn is_observed() -> Predicate {
 
 /// A tag of the side that a row belongs to.
 fn sided(tag: &str) -> [(Predicate, Expr); 2] {
-    let is_client = field("observation_point").is_in(["c", "c-p", "c-app"]);
+    let is_client =
+        field("observation_point").is_in(ObservationPoint::CLIENT_SIDE.map(ObservationPoint::name));
     [(is_client.clone(), field(format!("{tag}_0"))), (is_client.negated(), field(format!("{tag}_1")))]
 }
 

@@ -174,11 +174,11 @@ impl<'a> Search<'a> {
             loaded.extend(spans.into_iter().map(|span| (span.row_id.clone(), span)));
         }
         // For each row of the tree, the index of its span, or of its nearest ancestor that is searched.
-        let (mut places, mut spans, mut parents) = (Vec::<Option<usize>>::new(), vec![], vec![]);
+        let (mut positions, mut spans, mut parents) = (Vec::<Option<usize>>::new(), vec![], vec![]);
         for (id, parent) in tree {
-            let parent = parent.and_then(|parent| *places.get(parent)?);
+            let parent = parent.and_then(|parent| *positions.get(parent)?);
             let span = loaded.remove(&id);
-            places.push(span.as_ref().map_or(parent, |_| Some(spans.len())));
+            positions.push(span.as_ref().map_or(parent, |_| Some(spans.len())));
             if let Some(span) = span {
                 self.seen.insert(key(&span));
                 spans.push(span);

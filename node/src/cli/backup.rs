@@ -47,7 +47,7 @@ pub(super) async fn backup(client: &Client, Backup { file, without_rows }: Backu
     }
     let partial = file.with_added_extension("partial");
     let failed = |error| Failure::Usage(format!("failed to write {}: {error}", partial.display()));
-    // An earlier run may have been killed. Creating the file anew never follows a symbolic link.
+    // An earlier run may have been killed. Creating a new file never follows a symbolic link.
     fs::remove_file(&partial).ok();
     let mut out = File::options().write(true).create_new(true).mode(0o600).open(&partial).map_err(failed)?;
     let request = serde_json::to_string(&BackupRequest { without_rows }).expect("a flag serializes to JSON");

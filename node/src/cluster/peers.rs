@@ -170,8 +170,8 @@ impl Peers {
         let count = names.len();
         let is_of_agents = names.iter().any(|name| name.kind == Kind::Agent as u32);
         let within = if is_of_agents { AGENT_ID_TIMEOUT } else { ID_TIMEOUT };
-        let asked = client.name_ids(NameIdsRequest { names });
-        let response = tokio::time::timeout(within.max(self.inner.timeout_min), asked).await;
+        let requested = client.name_ids(NameIdsRequest { names });
+        let response = tokio::time::timeout(within.max(self.inner.timeout_min), requested).await;
         let ids = match response {
             Ok(Ok(response)) => Some(response.into_inner().ids).filter(|ids| ids.len() == count),
             Ok(Err(status)) => {
@@ -282,10 +282,10 @@ impl Owners for Peers {
         let placement = self.placement();
         let addresses: HashMap<NodeId, SocketAddr> = placement.nodes().collect();
         let owners = |partition: PartitionId| placement.owners(partition);
-        let asked = self.backoffs().requests(self.inner.own, names, owners, Instant::now());
-        let requests = asked.into_iter().map(async |(node, mut places)| {
-            places.truncate(NAMES_MAX);
-            let wanted = places.iter().map(|at| {
+        let requested = self.backoffs().requests(self.inner.own, names, owners, Instant::now());
+        let requests = requested.into_iter().map(async |(node, mut positions)| {
+            positions.truncate(NAMES_MAX);
+            let wanted = positions.iter().map(|at| {
                 let (kind, name) = names[*at];
                 Name { kind: kind as u32, name: name.to_owned(), id: 0 }
             });
@@ -293,10 +293,10 @@ impl Owners for Peers {
                 Some(address) => self.name_ids(node, *address, wanted.collect()).await,
                 None => None,
             };
-            (ids.unwrap_or_default(), places)
+            (ids.unwrap_or_default(), positions)
         });
-        for (ids, places) in self.inner.runtime.block_on(futures::future::join_all(requests)) {
-            for (at, id) in places.iter().zip(ids) {
+        for (ids, positions) in self.inner.runtime.block_on(futures::future::join_all(requests)) {
+            for (at, id) in positions.iter().zip(ids) {
                 resolved[*at] = Some(id).filter(|id| *id != 0);
             }
         }

@@ -90,7 +90,7 @@ fn errors_name_the_unknown_or_unsafe_key() {
         ("retention.logs = '12h'", "retention.logs"),
         ("retention.logs = '11y'", "retention.logs"),
         ("retention.minute_metrics = '2y'", "retention.hour_metrics"),
-        ("log.level = 'loud'", "loud"),
+        ("logging.level = 'loud'", "loud"),
         ("store.mode = 'paper'", "paper"),
         ("store.mode = 'embedded'\nstore.urls = []", "urls"),
         ("store.mode = 'server'\nstore.urls = []", "store.urls"),
@@ -172,4 +172,10 @@ fn a_password_is_not_printed() {
     let config =
         parse("store.mode = 'server'\nstore.urls = ['http://a']\nstore.password = 'hunter2'").unwrap();
     assert!(!format!("{config:?}").contains("hunter2"));
+}
+
+#[test]
+fn an_unknown_section_is_reported_with_the_valid_ones() {
+    let error = toml::from_str::<Config>("[log]").unwrap_err().to_string();
+    assert!(error.contains("unknown field `log`") && error.contains("`logging`"), "{error}");
 }

@@ -10,7 +10,7 @@ use std::{
 use metaflow_schema::texts::shortened;
 use tracing_subscriber::{EnvFilter, Layer, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-use crate::config::{Log, LogFormat};
+use crate::config::{LogFormat, Logging};
 
 /// The number of lines kept and their maximum length, 2 MiB at most in total.
 const LINES_MAX: usize = 2_000;
@@ -20,7 +20,7 @@ const LINE_BYTES_MAX: usize = 1_024;
 static RECENT_LINES: RecentLines = RecentLines(Mutex::new(VecDeque::new()));
 
 /// Initializes logging. `RUST_LOG` overrides the configured level, for more detail in a single run.
-pub(crate) fn init(config: &Log) {
+pub(crate) fn init(config: &Logging) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(config.level.filter()));
     let output = match config.format {
         LogFormat::Text => {

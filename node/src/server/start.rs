@@ -52,7 +52,7 @@ pub(super) struct StartedNode {
 /// Inputs for the gRPC server that serves agents and other nodes.
 pub(super) struct GrpcServer {
     pub(super) listener: TcpListener,
-    pub(super) door: ListenerSettings,
+    pub(super) listener_settings: ListenerSettings,
     /// This node's HTTP routes, for requests forwarded by other nodes.
     pub(super) routes: axum::Router,
     /// The tokens that agents must present; see [`grpc::AgentContext`].
@@ -68,7 +68,7 @@ pub(super) async fn start(
     membership: &Membership,
     server: GrpcServer,
 ) -> anyhow::Result<StartedNode> {
-    let GrpcServer { listener, door, routes: http_routes, tokens, secret } = server;
+    let GrpcServer { listener, listener_settings, routes: http_routes, tokens, secret } = server;
     let lifecycle = &wiring.http.lifecycle;
     lifecycle.set_stage("opening the local database");
     let database = dir.database();
@@ -121,7 +121,7 @@ pub(super) async fn start(
         inspector: Some(Arc::clone(&wiring.http.inspector)),
         http_routes,
     };
-    let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, door, secret));
+    let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, listener_settings, secret));
     let watchers =
         [placement, replication, rollouts, alerts].into_iter().chain(regions).chain(token_changes).collect();
     Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })

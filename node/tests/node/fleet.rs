@@ -101,7 +101,7 @@ async fn refusals_and_spool_damage_reach_the_operator_and_escape_sequences_do_no
     let node = Node::start(directory.path()).await;
     let status = Heartbeat {
         config_is_limited: true,
-        config_error: "session.redact \x1b[2J\u{9b}2J\u{202e}".to_owned(),
+        config_error: "redaction.enabled \x1b[2J\u{9b}2J\u{202e}".to_owned(),
         losses: vec![metaflow_wire::Loss { reason: "spool_corrupt".to_owned(), rows: 42 }],
         ..Heartbeat::default()
     };
@@ -109,14 +109,17 @@ async fn refusals_and_spool_damage_reach_the_operator_and_escape_sequences_do_no
     let list = async |format| {
         metaflow(&node, &["ctl", "agent", "list", "--status", "refused", "-o", format]).await.1
     };
-    let listing = async { while !list("json").await.contains("session.redact") {} };
+    let listing = async { while !list("json").await.contains("redaction.enabled") {} };
     tokio::time::timeout(TEST_TIMEOUT, listing).await.expect("the agent is listed as refused");
     for format in ["wide", "csv", "json", "yaml"] {
         let out = list(format).await;
-        assert!(out.contains("session.redact") && !out.contains(['\x1b', '\u{9b}', '\u{202e}']), "{out:?}");
+        assert!(
+            out.contains("redaction.enabled") && !out.contains(['\x1b', '\u{9b}', '\u{202e}']),
+            "{out:?}"
+        );
     }
     let agents: serde_json::Value = serde_json::from_str(&list("json").await).unwrap();
-    assert_eq!(agents[0]["config_error"], "session.redact \x1b[2J\u{9b}2J\u{202e}");
+    assert_eq!(agents[0]["config_error"], "redaction.enabled \x1b[2J\u{9b}2J\u{202e}");
     let (_, out, _) = metaflow(&node, &["doctor"]).await;
     assert!(out.contains("web-1-host lost 42 rows"), "{out}");
     node.terminate().await;

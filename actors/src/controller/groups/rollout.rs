@@ -86,11 +86,11 @@ impl RolloutMonitor {
         // Only agents that run a version count toward its health. One that went silent was running it at an
         // earlier check.
         let mut health = [Health::default(), Health::default()];
-        let (mut refusals, mut asked) = (0_u32, 0_u32);
+        let (mut refusals, mut targeted) = (0_u32, 0_u32);
         let mut rejected = None;
         for sample in samples {
             if sample.is_new {
-                asked += 1;
+                targeted += 1;
                 refusals += u32::from(sample.rejected.is_some());
                 rejected = rejected.or(sample.rejected.as_ref());
             }
@@ -106,9 +106,9 @@ impl RolloutMonitor {
             }
         }
         if let Some(reason) = rejected
-            && f64::from(refusals) * 100.0 >= SIGNIFICANT_PERCENT * f64::from(asked)
+            && f64::from(refusals) * 100.0 >= SIGNIFICANT_PERCENT * f64::from(targeted)
         {
-            return Some(format!("{refusals} of {asked} agents rejected it: {reason}"));
+            return Some(format!("{refusals} of {targeted} agents rejected it: {reason}"));
         }
         let [rest, new] = health;
         if new.agents == 0.0 {

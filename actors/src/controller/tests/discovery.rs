@@ -188,7 +188,7 @@ async fn first_provider_owns_a_resource_until_it_drops_it() {
         (resource.name.clone(), resource.discovery.until == 0)
     };
     // The second provider reports before the first one's row is read back, and again afterward.
-    for second in ["by hand", "by hand, anew"] {
+    for second in ["static", "static, changed"] {
         report(sources[0], &["of the cloud"]).await;
         report(sources[1], &[second]).await;
         store.take(&controller);
@@ -200,13 +200,13 @@ async fn first_provider_owns_a_resource_until_it_drops_it() {
     assert_eq!(name(&store), ("of the cloud".to_owned(), false));
     controller.refresh(true).await.unwrap();
     store.take(&controller);
-    assert_eq!(name(&store), ("by hand, anew".to_owned(), true));
+    assert_eq!(name(&store), ("static, changed".to_owned(), true));
     controller.refresh(true).await.unwrap();
     // A provider cannot end a resource that it does not own.
     report(sources[0], &["of the cloud"]).await;
     report(sources[0], &[]).await;
     store.take(&controller);
-    assert_eq!(name(&store), ("by hand, anew".to_owned(), true));
+    assert_eq!(name(&store), ("static, changed".to_owned(), true));
     controller.mailbox().close().await;
 }
 
@@ -221,33 +221,33 @@ async fn provider_is_assigned_to_lowest_connected_agent() {
         region.deliver();
         controller.refresh(false).await.unwrap();
     };
-    let asked = controller.assignments();
-    let asks = |agent_id| asked.borrow().get(&agent_id).cloned().unwrap_or_default();
+    let assignments = controller.assignments();
+    let assigned = |agent_id| assignments.borrow().get(&agent_id).cloned().unwrap_or_default();
     let plain = connect(&controller, "m0", &[]).await;
     let first = connect(&controller, "m1", &[SOURCE, "aws/1"]).await;
     let second = connect(&controller, "m2", &[SOURCE]).await;
     assert_eq!(
-        (asks(plain), asks(first), asks(second)),
+        (assigned(plain), assigned(first), assigned(second)),
         (vec![], vec!["aws/1".into(), SOURCE.into()], vec![])
     );
 
     // An agent on another node takes precedence over the first agent.
     let lowest = connect(&other, "m3", &[SOURCE]).await;
     sync().await;
-    assert_eq!(asks(first), ["aws/1"]);
+    assert_eq!(assigned(first), ["aws/1"]);
     other.disconnected(lowest, 1);
     sync().await;
-    assert_eq!(asks(first), ["aws/1", SOURCE]);
+    assert_eq!(assigned(first), ["aws/1", SOURCE]);
     connect(&other, "m3", &[SOURCE]).await;
     sync().await;
-    assert_eq!(asks(first), ["aws/1"]);
+    assert_eq!(assigned(first), ["aws/1"]);
     region.down.lock().unwrap().insert(NodeId::new(1).unwrap());
     sync().await;
-    assert_eq!(asks(first), ["aws/1", SOURCE]);
+    assert_eq!(assigned(first), ["aws/1", SOURCE]);
 
     controller.disconnected(first, 1);
-    until("the second agent asks", async || asks(second) == [SOURCE]).await;
-    assert_eq!(asks(first), Vec::<String>::new());
+    until("the second agent runs the provider", async || assigned(second) == [SOURCE]).await;
+    assert_eq!(assigned(first), Vec::<String>::new());
     controller.mailbox().close().await;
 }
 

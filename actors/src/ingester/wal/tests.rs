@@ -32,7 +32,7 @@ fn entries_are_replayed_in_arrival_order_until_removed() {
     assert_eq!(wal.available_bytes(), (1 << 20) - 3 * 1064);
     let group = wal.take_group().unwrap();
     wal.write(&group).unwrap();
-    wal.remove(group.entries[1].left());
+    wal.remove(group.entries[1].reference());
     wal.write(&wal.take_group().unwrap()).unwrap();
     assert!(wal.take_group().is_none());
 

@@ -77,7 +77,7 @@ fn pods_are_found_by_uid_or_address_and_pass_their_workload_on() {
 }
 
 #[test]
-fn the_source_of_a_span_is_the_side_that_its_kind_says() {
+fn the_source_of_a_span_is_the_side_that_its_kind_implies() {
     let numbers = FakeDictionary::default();
     let snapshot = two_hosts(&numbers);
     let (own, database) = ("process:python3 worker.py | web-1 | ", "unit:mariadb | db-1 | ");

@@ -16,14 +16,14 @@ const NOW: u32 = 10_000;
 type Change = (ResourceKey, Option<ResourceTags>);
 
 /// A long-lived resource. Parents are written as `kind:key`.
-fn resource(numbers: &FakeDictionary, key: &str, parents: &[&str], places: &[&str]) -> Change {
+fn resource(numbers: &FakeDictionary, key: &str, parents: &[&str], matchers: &[&str]) -> Change {
     let ids = std::iter::once(&key).chain(parents).map(|key| {
         let (kind, key) = parse(key);
         (kind, numbers.id(kind, key))
     });
-    let places = places.iter().map(|place| AddressMatcher::parse(place).unwrap()).collect();
+    let matchers = matchers.iter().map(|matcher| AddressMatcher::parse(matcher).unwrap()).collect();
     let (kind, key) = parse(key);
-    ((kind, key.into()), Some(ResourceTags { ids: ids.collect(), places, since: 1, until: 0 }))
+    ((kind, key.into()), Some(ResourceTags { ids: ids.collect(), matchers, since: 1, until: 0 }))
 }
 
 fn parse(key: &str) -> (Kind, &str) {
@@ -148,8 +148,8 @@ fn kubernetes_peers_get_service_and_pod_tags() {
 #[test]
 fn request_keeps_the_service_that_it_was_addressed_to() {
     let numbers = FakeDictionary::default();
-    let places = ["10.96.0.11:80/6", ":30081/6"];
-    let admin = resource(&numbers, "pod_service:admin", &["pod_ns:shop", "pod_cluster:c1"], &places);
+    let matchers = ["10.96.0.11:80/6", ":30081/6"];
+    let admin = resource(&numbers, "pod_service:admin", &["pod_ns:shop", "pod_cluster:c1"], &matchers);
     let snapshot = cluster(&numbers).with_resources([admin]);
     let address = |text| {
         let AddressMatcher { ip, port, .. } = AddressMatcher::parse(text).unwrap();
@@ -171,9 +171,9 @@ fn request_keeps_the_service_that_it_was_addressed_to() {
 #[test]
 fn registered_service_tags_otherwise_unknown_peers() {
     let numbers = FakeDictionary::default();
-    let places = ["10.0.0.9:5432/6", "10.0.0.50:8080/6", "10.42.1.7:80/6"];
+    let matchers = ["10.0.0.9:5432/6", "10.0.0.50:8080/6", "10.42.1.7:80/6"];
     let resources = [
-        resource(&numbers, "service:orders", &[], &places),
+        resource(&numbers, "service:orders", &[], &matchers),
         // As written in files: a port without a protocol.
         resource(&numbers, "lb:front", &[], &["203.0.113.9:443"]),
     ];
@@ -387,7 +387,7 @@ fn vpcs_may_have_the_same_addresses() {
         ("chost:i-b4", "vpc:b", "10.0.0.4"),
         ("chost:i-b9", "vpc:b", "10.9.0.9"),
     ];
-    let machines = machines.map(|(key, vpc, place)| resource(&numbers, key, &[vpc], &[place]));
+    let machines = machines.map(|(key, vpc, matcher)| resource(&numbers, key, &[vpc], &[matcher]));
     let snapshot = Snapshot::default()
         .with([
             (1, on("a1", "10.0.0.1", "i-a1")),

@@ -82,7 +82,7 @@ impl Known {
 }
 
 /// A partition's slot in a lazily allocated list.
-fn place(list: &mut Vec<Digest>, partition: PartitionId) -> &mut Digest {
+fn digest_mut(list: &mut Vec<Digest>, partition: PartitionId) -> &mut Digest {
     if list.is_empty() {
         list.resize(PARTITIONS.into(), Digest::default());
     }
@@ -94,14 +94,14 @@ impl Digests {
     pub(super) fn add(&self, kind: Kind, id: u32, name: &Arc<str>, known: Option<u32>) {
         let mut digests = self.lock();
         let partition = partition_of(kind, name);
-        place(&mut digests.all, partition).add(kind, id, name);
-        place(digests.of.entry(id >> COUNTER_BITS).or_default(), partition).add(kind, id, name);
+        digest_mut(&mut digests.all, partition).add(kind, id, name);
+        digest_mut(digests.of.entry(id >> COUNTER_BITS).or_default(), partition).add(kind, id, name);
         let Some(known) = known.filter(|known| *known != id) else { return };
         let Known { aliases, aliased, .. } = &mut *digests;
         let ids = aliased.entry((partition, kind, Arc::clone(name))).or_default();
         for id in [known, id] {
             if ids.insert(id) {
-                place(aliases, partition).add(kind, id, name);
+                digest_mut(aliases, partition).add(kind, id, name);
             }
         }
     }
@@ -110,15 +110,15 @@ impl Digests {
     pub(super) fn remove(&self, kind: Kind, id: u32, name: &Arc<str>) {
         let mut digests = self.lock();
         let partition = partition_of(kind, name);
-        place(&mut digests.all, partition).remove(kind, id, name);
-        place(digests.of.entry(id >> COUNTER_BITS).or_default(), partition).remove(kind, id, name);
+        digest_mut(&mut digests.all, partition).remove(kind, id, name);
+        digest_mut(digests.of.entry(id >> COUNTER_BITS).or_default(), partition).remove(kind, id, name);
         let Known { aliases, aliased, .. } = &mut *digests;
         let key = (partition, kind, Arc::clone(name));
         let Some(ids) = aliased.get_mut(&key).filter(|ids| ids.contains(&id)) else { return };
         // A single remaining ID is no longer an alias.
         let gone = if ids.len() > 2 { BTreeSet::from([id]) } else { std::mem::take(ids) };
         for id in &gone {
-            place(aliases, partition).remove(kind, *id, name);
+            digest_mut(aliases, partition).remove(kind, *id, name);
             ids.remove(id);
         }
         if ids.is_empty() {
@@ -172,31 +172,35 @@ pub fn comparisons(
         }
     }
     let everywhere: Vec<PartitionId> = PartitionId::all().collect();
-    let comparison = |scope, left| Comparison { scope, left, only_learns: false };
+    let comparison = |scope, remaining| Comparison { scope, remaining, only_learns: false };
     let mut comparisons = vec![
         Comparison::settings(),
         comparison(Scope::Records(Reach::Region), Reach::Region.partitions().collect()),
         comparison(Scope::Records(Reach::Partition), both.clone()),
     ];
     if is_first {
-        comparisons.push(Comparison { scope: Scope::Of(own), left: everywhere.clone(), only_learns: true });
+        comparisons.push(Comparison {
+            scope: Scope::Of(own),
+            remaining: everywhere.clone(),
+            only_learns: true,
+        });
     }
     let entries = [(Scope::All, both), (Scope::Of(own), its), (Scope::Aliases, everywhere)];
-    comparisons.extend(entries.map(|(scope, left)| comparison(scope, left)));
+    comparisons.extend(entries.map(|(scope, remaining)| comparison(scope, remaining)));
     comparisons
 }
 
 /// The comparison that a departing node runs with `other`, covering all partitions that `other` now holds.
 pub fn hand_over(other: NodeId, owners: impl Fn(PartitionId) -> Owners) -> Comparison {
-    let left = PartitionId::all().filter(|partition| owners(*partition).holds(other)).collect();
-    Comparison { scope: Scope::All, left, only_learns: false }
+    let remaining = PartitionId::all().filter(|partition| owners(*partition).holds(other)).collect();
+    Comparison { scope: Scope::All, remaining, only_learns: false }
 }
 
 /// Syncs one scope of a set of partitions between two nodes.
 #[derive(Debug)]
 pub struct Comparison {
     scope: Scope,
-    left: Vec<PartitionId>,
+    remaining: Vec<PartitionId>,
     /// Pull only: nothing is sent to the other node.
     only_learns: bool,
 }
@@ -204,14 +208,14 @@ pub struct Comparison {
 impl Comparison {
     /// The only comparison with a node in another region.
     pub fn settings() -> Self {
-        let left = Reach::Cluster.partitions().collect();
-        Self { scope: Scope::Records(Reach::Cluster), left, only_learns: false }
+        let remaining = Reach::Cluster.partitions().collect();
+        Self { scope: Scope::Records(Reach::Cluster), remaining, only_learns: false }
     }
 
     /// The next request; `None` when the comparison is complete.
     pub fn request(&self, dictionary: &Dictionary) -> Option<CompareRequest> {
-        let digests = dictionary.digests(self.scope, &self.left);
-        let digests = self.left.iter().zip(digests).map(|(partition, Digest { entries, hash })| {
+        let digests = dictionary.digests(self.scope, &self.remaining);
+        let digests = self.remaining.iter().zip(digests).map(|(partition, Digest { entries, hash })| {
             PartitionDigest { partition: partition.get().into(), entries, hash }
         });
         // Omit empty digests where most are empty: few partitions have aliases, and many have no IDs
@@ -224,7 +228,7 @@ impl Comparison {
             only_partitions: false,
             records: if let Scope::Records(reach) = self.scope { reach as u32 } else { 0 },
         };
-        (!self.left.is_empty()).then_some(request)
+        (!self.remaining.is_empty()).then_some(request)
     }
 
     /// A cheap request that only finds out which partitions differ. `None` if the comparison is complete or
@@ -238,8 +242,8 @@ impl Comparison {
     pub fn narrow(&mut self, response: &CompareResponse) -> bool {
         let differing: HashSet<PartitionId> =
             response.partitions.iter().filter_map(|number| partition(*number)).collect();
-        self.left.retain(|partition| differing.contains(partition));
-        !self.left.is_empty()
+        self.remaining.retain(|partition| differing.contains(partition));
+        !self.remaining.is_empty()
     }
 
     /// Merges a response, and returns requests that carry what the other node lacks. Blocks on disk I/O.
@@ -250,12 +254,12 @@ impl Comparison {
     ) -> Result<Vec<LearnRequest>, Error> {
         let CompareResponse { partitions, entries, records } = response;
         let some: Vec<PartitionId> = partitions.iter().filter_map(|number| partition(*number)).collect();
-        let before = self.left.len();
-        self.left.retain(|partition| !some.contains(partition));
+        let before = self.remaining.len();
+        self.remaining.retain(|partition| !some.contains(partition));
         // Stop unless there is progress: a peer that returns unrequested partitions would cause an endless
         // loop.
-        if some.is_empty() || self.left.len() == before {
-            self.left.clear();
+        if some.is_empty() || self.remaining.len() == before {
+            self.remaining.clear();
             return Ok(vec![]);
         }
         if let Scope::Records(reach) = self.scope {
@@ -337,9 +341,9 @@ impl Dictionary {
                 theirs[partition.index()] = Some(Digest { entries: *entries, hash: *hash });
             }
         }
-        let told: Vec<_> = PartitionId::all().filter(|at| theirs[at.index()].is_some()).collect();
-        let ours = self.digests(scope, &told);
-        let differing = told.into_iter().zip(ours).filter(|(at, ours)| theirs[at.index()] != Some(*ours));
+        let listed: Vec<_> = PartitionId::all().filter(|at| theirs[at.index()].is_some()).collect();
+        let ours = self.digests(scope, &listed);
+        let differing = listed.into_iter().zip(ours).filter(|(at, ours)| theirs[at.index()] != Some(*ours));
         let differing = differing.map(|(partition, _)| partition);
         if request.only_partitions {
             let partitions = differing.map(|partition| partition.get().into()).collect();

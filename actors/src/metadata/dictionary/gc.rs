@@ -77,21 +77,21 @@ impl Dictionary {
         let ids: HashSet<(Kind, u32)> = gone.iter().map(|(kind, id, _)| (*kind, *id)).collect();
         self.inner.recently_collected.lock().extend(&ids);
         // The remaining ID of a value that had several.
-        let left = |kind: Kind, name: &Arc<str>| {
+        let remaining = |kind: Kind, name: &Arc<str>| {
             let all = self.inner.digests.ids_of(kind, name).into_iter();
             all.filter(|id| !ids.contains(&(kind, *id))).min()
         };
-        let left: Vec<Option<u32>> = gone.iter().map(|(kind, _, name)| left(*kind, name)).collect();
+        let remaining: Vec<Option<u32>> = gone.iter().map(|(kind, _, name)| remaining(*kind, name)).collect();
         let own = u32::from(self.inner.config.node_id.get());
         let mut changes = Changes::default();
-        for ((kind, id, name), left) in gone.iter().zip(&left) {
+        for ((kind, id, name), remaining) in gone.iter().zip(&remaining) {
             changes.delete(ColumnFamily::IdToName, id_key(*kind, *id));
-            match left {
-                Some(left) => {
+            match remaining {
+                Some(remaining) => {
                     changes.put(
                         ColumnFamily::NameToId,
                         name_key(*kind, name),
-                        u64::from(*left).to_be_bytes(),
+                        u64::from(*remaining).to_be_bytes(),
                     );
                 }
                 None => changes.delete(ColumnFamily::NameToId, name_key(*kind, name)),
@@ -104,10 +104,10 @@ impl Dictionary {
             }
         }
         self.inner.disk.write(changes, Durability::Written)?;
-        for ((kind, id, name), left) in gone.iter().zip(left) {
+        for ((kind, id, name), remaining) in gone.iter().zip(remaining) {
             let mut ids = self.inner.shard(*kind).ids.write().unwrap_or_else(PoisonError::into_inner);
-            match left {
-                Some(left) => ids.insert(Arc::clone(name), Canonical::new(left, 0)),
+            match remaining {
+                Some(remaining) => ids.insert(Arc::clone(name), Canonical::new(remaining, 0)),
                 None => ids.remove(name),
             };
             self.inner.digests.remove(*kind, *id, name);
@@ -226,9 +226,9 @@ mod tests {
         let entry = |id| Entry { kind: Kind::Process, id, name: "app".to_owned() };
         let ids = [1, 3, 4].map(|node| node << COUNTER_BITS | 7);
         dictionary.learn(&ids.map(entry), true).unwrap();
-        for (gone, left) in [(ids[0], Some(ids[1])), (ids[1], Some(ids[2])), (ids[2], None)] {
+        for (gone, remaining) in [(ids[0], Some(ids[1])), (ids[1], Some(ids[2])), (ids[2], None)] {
             dictionary.remove_dropped(&[(Kind::Process, gone)]).unwrap();
-            assert_eq!(dictionary.lookup(Kind::Process, "app"), left);
+            assert_eq!(dictionary.lookup(Kind::Process, "app"), remaining);
             assert_eq!(dictionary.resolve(Kind::Process, gone).unwrap(), None);
         }
     }

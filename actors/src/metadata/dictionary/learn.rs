@@ -84,7 +84,7 @@ impl Dictionary {
                 Some(known) if known == *name => {}
                 Some(known) => {
                     learned.conflicts += 1;
-                    error!(kind = kind.name(), id, known, told = name, "an id has two names");
+                    error!(kind = kind.name(), id, known, announced = name, "an id has two names");
                 }
             }
         }
@@ -151,11 +151,11 @@ impl Dictionary {
     ) -> Result<(), Error> {
         let Some(owners) = self.inner.owners.get() else { return Ok(()) };
         let names: Vec<_> = missing.iter().map(|at| (wanted[*at].0, truncated(wanted[*at].1))).collect();
-        let asked: Vec<_> = names.iter().map(|(kind, name)| (*kind, name.as_ref())).collect();
-        let told = owners.request_ids(&asked);
-        let entries: Vec<Entry> = asked
+        let requested: Vec<_> = names.iter().map(|(kind, name)| (*kind, name.as_ref())).collect();
+        let announced = owners.request_ids(&requested);
+        let entries: Vec<Entry> = requested
             .iter()
-            .zip(&told)
+            .zip(&announced)
             .filter_map(|((kind, name), id)| {
                 Some(Entry { kind: *kind, id: (*id)?, name: (*name).to_owned() })
             })

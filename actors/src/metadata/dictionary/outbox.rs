@@ -62,14 +62,14 @@ impl Dictionary {
         let queued =
             std::mem::take(&mut *self.inner.updates.queue.lock().unwrap_or_else(PoisonError::into_inner));
         let are_stored = self.inner.pending.are_stored(queued.iter().map(|(_, kind, id, _)| (*kind, *id)));
-        let mut told: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
+        let mut announced: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
         for ((audience, kind, id, name), is_stored) in queued.into_iter().zip(are_stored) {
             let holders = owners(partition_of(kind, &name));
             let hears =
                 |node: NodeId| audience == Audience::Region || holders.iter().any(|holder| holder == node);
             for node in nodes.iter().copied().filter(|node| hears(*node)) {
                 let entry = Entry { kind, id, name: name.to_string() };
-                told.entry(node).or_default().push(exchange::to_wire((entry, is_stored)));
+                announced.entry(node).or_default().push(exchange::to_wire((entry, is_stored)));
             }
         }
         let requests = |entries: Vec<_>| -> Vec<LearnRequest> {
@@ -77,7 +77,7 @@ impl Dictionary {
             chunks.map(|entries| LearnRequest { entries: entries.to_vec(), ..Default::default() }).collect()
         };
         let mut all: BTreeMap<_, _> =
-            told.into_iter().map(|(node, entries)| (node, requests(entries))).collect();
+            announced.into_iter().map(|(node, entries)| (node, requests(entries))).collect();
         for (node, request) in self.records().take_updates(nodes, owners) {
             all.entry(node).or_default().push(request);
         }
@@ -116,8 +116,8 @@ impl Backoffs {
         let mut requests: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, (kind, name)) in names.iter().enumerate() {
             let holders = owners(partition_of(*kind, name));
-            let asked = holders.iter().find(|node| *node == own || !self.is_backing_off(*node, now));
-            if let Some(node) = asked.filter(|node| *node != own) {
+            let requested = holders.iter().find(|node| *node == own || !self.is_backing_off(*node, now));
+            if let Some(node) = requested.filter(|node| *node != own) {
                 requests.entry(node).or_default().push(at);
             }
         }

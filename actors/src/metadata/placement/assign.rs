@@ -46,8 +46,8 @@ impl<const N: usize> Table<N> {
                 let Some(next) = pool.next_fallback(point, &chosen) else { break };
                 chosen.push(next);
             }
-            for (place, slot) in row.iter_mut().zip(chosen) {
-                *place = pool.members[usize::from(slot)].node_id.get();
+            for (owner, slot) in row.iter_mut().zip(chosen) {
+                *owner = pool.members[usize::from(slot)].node_id.get();
             }
         }
         Self { rows, loads }

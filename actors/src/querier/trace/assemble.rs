@@ -156,10 +156,10 @@ fn merge_client_and_server(rows: &[Row], requests: &mut [Request], alike: &[usiz
     else {
         return;
     };
-    let (asked, served) = (&rows[requests[client].first()], &rows[requests[server].first()]);
-    let is_then = asked.agent_id != served.agent_id
-        || asked.start_time <= served.end_time && served.start_time <= asked.end_time;
-    if is_then && asked.request_id == served.request_id && same_connection(asked, served) {
+    let (outgoing, served) = (&rows[requests[client].first()], &rows[requests[server].first()]);
+    let is_then = outgoing.agent_id != served.agent_id
+        || outgoing.start_time <= served.end_time && served.start_time <= outgoing.end_time;
+    if is_then && outgoing.request_id == served.request_id && same_connection(outgoing, served) {
         let views = std::mem::take(&mut requests[server].rows);
         requests[client].rows.extend(views);
     }
@@ -226,12 +226,12 @@ pub fn trees_with(spans: Vec<Span>, wanted: impl Fn(&Row) -> bool) -> Vec<Span> 
     for (at, span) in spans.iter().enumerate() {
         keep[root[at]] |= wanted(&span.row);
     }
-    let mut places = vec![0; spans.len()];
+    let mut positions = vec![0; spans.len()];
     let mut kept: Vec<Span> = Vec::with_capacity(spans.len());
     for (at, mut span) in spans.into_iter().enumerate() {
         if keep[root[at]] {
-            places[at] = kept.len();
-            span.parent = span.parent.map(|(above, reason)| (places[above], reason));
+            positions[at] = kept.len();
+            span.parent = span.parent.map(|(above, reason)| (positions[above], reason));
             kept.push(span);
         }
     }

@@ -107,8 +107,8 @@ impl<'a> Links<'a> {
     }
 
     fn index_request(&mut self, at: usize, request: &Request) {
-        for place in &request.rows {
-            let row = &self.rows[*place];
+        for position in &request.rows {
+            let row = &self.rows[*position];
             if row.is_server_process() {
                 push(self.by_client_port.entry(row.client_port).or_default(), at);
                 for id in row.syscalls() {

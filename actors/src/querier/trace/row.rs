@@ -254,8 +254,8 @@ impl Row {
         (self.position(), Reverse(duration), self.start_time)
     }
 
-    pub fn observed_at(&self) -> &'static str {
-        ObservationPoint::from_number(self.observation_point).map_or("rest", ObservationPoint::name)
+    pub fn observed_at(&self) -> ObservationPoint {
+        ObservationPoint::from_number(self.observation_point).unwrap_or(ObservationPoint::Rest)
     }
 
     /// Whether the application reported this span itself.

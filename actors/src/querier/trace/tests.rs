@@ -22,7 +22,7 @@ fn row(name: &str, at: At, agent: u32, (start, end): (u64, u64), seq: (u32, u32)
     }
 }
 
-fn ends(row: Row, client: &str, server: &str) -> Row {
+fn peers(row: Row, client: &str, server: &str) -> Row {
     Row { ip_0: client.into(), ip_1: server.into(), ..row }
 }
 
@@ -41,7 +41,7 @@ fn check(rows: &[Row], expected: &[&str]) -> Vec<Span> {
     let line = |span: &Span| {
         let reason = span.parent.map_or(String::new(), |(_, reason)| format!(" {}", reason.name()));
         let Row { request_resource, .. } = &span.row;
-        format!("{}{request_resource} {}{reason}", "  ".repeat(span.depth), span.row.observed_at())
+        format!("{}{request_resource} {}{reason}", "  ".repeat(span.depth), span.row.observed_at().name())
     };
     assert_eq!(spans.iter().map(line).collect::<Vec<_>>(), expected);
     // Row order must not matter.
@@ -84,7 +84,7 @@ fn gateways_are_ordered_whatever_their_clocks() {
 fn a_row_without_a_response_belongs_to_its_connection_only() {
     let of = |name: &str, at, seq, port| Row {
         client_port: port,
-        ..ends(row(name, at, 1, (1, 9), seq), "c", "s")
+        ..peers(row(name, at, 1, (1, 9), seq), "c", "s")
     };
     check(
         &[of("a", At::Client, (7, 9), 1), of("a", At::Server, (7, 0), 1), of("b", At::Client, (7, 0), 2)],
@@ -96,7 +96,7 @@ fn a_row_without_a_response_belongs_to_its_connection_only() {
 fn tls_sides_sharing_one_sequence_number_are_one_request() {
     let of = |name: &str, at, time, seq, port| Row {
         client_port: port,
-        ..ends(row(name, at, 1, time, seq), "c", "s")
+        ..peers(row(name, at, 1, time, seq), "c", "s")
     };
     let client = |seq| of("a", At::ClientProcess, (1, 9), seq, 1);
     let server = |seq| of("a", At::ServerProcess, (2, 8), seq, 1);
@@ -147,39 +147,39 @@ fn system_calls_link_what_a_process_sends_to_what_it_serves() {
 fn heuristic_links_are_labeled_and_yield_to_headers() {
     let guess = |row| Row { syscall_trace_source: SyscallTraceSource::EventLoop as u8, ..row };
     let served = |name: &str, time, id, seq| {
-        guess(syscalls(ends(row(name, At::ServerProcess, 2, time, (seq, seq)), "u", "p"), id, id))
+        guess(syscalls(peers(row(name, At::ServerProcess, 2, time, (seq, seq)), "u", "p"), id, id))
     };
     let sent = |name: &str, time, id, seq| {
-        guess(syscalls(ends(row(name, At::ClientProcess, 2, time, (seq, seq)), "p", "d"), id, id))
+        guess(syscalls(peers(row(name, At::ClientProcess, 2, time, (seq, seq)), "p", "d"), id, id))
     };
     let [one, two] = [served("one", (10, 50), 1, 1), served("two", (11, 51), 2, 2)];
     check(
-        &[one.clone(), two.clone(), sent("asked", (12, 20), 2, 3)],
-        &["one s-p", "two s-p", "  asked c-p event_loop"],
+        &[one.clone(), two.clone(), sent("call", (12, 20), 2, 3)],
+        &["one s-p", "two s-p", "  call c-p event_loop"],
     );
     // The call outlasts the request.
-    check(&[one.clone(), sent("asked", (12, 60), 1, 3)], &["one s-p", "asked c-p"]);
+    check(&[one.clone(), sent("call", (12, 60), 1, 3)], &["one s-p", "call c-p"]);
     // The requests arrived together.
     check(
-        &[one.clone(), served("two", (11, 51), 1, 2), sent("asked", (12, 20), 1, 3)],
-        &["one s-p", "two s-p", "asked c-p"],
+        &[one.clone(), served("two", (11, 51), 1, 2), sent("call", (12, 20), 1, 3)],
+        &["one s-p", "two s-p", "call c-p"],
     );
     let [one, two] = [(one, "a"), (two, "b")].map(|(row, id)| Row { x_request_id_0: id.into(), ..row });
-    let asked = Row { x_request_id_0: "a".into(), ..sent("asked", (12, 20), 2, 3) };
-    check(&[one.clone(), two, asked], &["one s-p", "  asked c-p x_request_id", "two s-p"]);
+    let outgoing = Row { x_request_id_0: "a".into(), ..sent("call", (12, 20), 2, 3) };
+    check(&[one.clone(), two, outgoing], &["one s-p", "  call c-p x_request_id", "two s-p"]);
     check(
-        &[traced(one, "t", "", ""), traced(sent("asked", (12, 20), 1, 3), "other", "", "")],
-        &["one s-p", "asked c-p"],
+        &[traced(one, "t", "", ""), traced(sent("call", (12, 20), 1, 3), "other", "", "")],
+        &["one s-p", "call c-p"],
     );
 }
 
 #[test]
 fn x_request_id_links_through_a_proxy() {
     let front =
-        Row { x_request_id_1: "r".into(), ..ends(row("front", At::Server, 1, (10, 50), (1, 1)), "u", "p") };
+        Row { x_request_id_1: "r".into(), ..peers(row("front", At::Server, 1, (10, 50), (1, 1)), "u", "p") };
     let back = |name: &str, time, ip: &str| Row {
         x_request_id_0: "r".into(),
-        ..ends(row(name, At::Client, 1, time, (time.0 as u32, 2)), ip, "s")
+        ..peers(row(name, At::Client, 1, time, (time.0 as u32, 2)), ip, "s")
     };
     check(
         &[front, back("back", (12, 40), "p"), back("late", (45, 55), "p"), back("alien", (13, 40), "q")],
@@ -190,7 +190,7 @@ fn x_request_id_links_through_a_proxy() {
 #[test]
 fn trace_id_links_adjacent_nested_requests() {
     let of = |name: &str, at, time, seq, from: &str, to: &str| {
-        traced(ends(row(name, at, 1, time, (seq, seq)), from, to), "t", "", "")
+        traced(peers(row(name, at, 1, time, (seq, seq)), from, to), "t", "", "")
     };
     let front = of("front", At::Server, (10, 50), 1, "u", "a");
     let back = of("back", At::Client, (20, 40), 2, "a", "b");
@@ -275,8 +275,8 @@ fn only_wanted_trees_are_kept() {
         row("b", At::Server, 2, (12, 19), (2, 2)),
     ]);
     let kept = trees_with(spans, |row| row.request_resource == "b" && row.agent_id == 2);
-    let places: Vec<_> = kept.iter().map(|span| span.parent.map(|(above, _)| above)).collect();
-    assert_eq!(places, [None, Some(0)]);
+    let positions: Vec<_> = kept.iter().map(|span| span.parent.map(|(above, _)| above)).collect();
+    assert_eq!(positions, [None, Some(0)]);
 }
 
 #[test]

@@ -94,7 +94,7 @@ mod tests {
         assert!(!counts(4, 40_000, IDLE_TTL_US + 1));
         assert!(counts(4, 40_000, 3 * IDLE_TTL_US), "it is no longer seen there");
         let mut interfaces = Interfaces::default();
-        assert!(interfaces.counts(&flow(3, 40_000), false, 0), "nobody sees more");
+        assert!(interfaces.counts(&flow(3, 40_000), false, 0), "no other interface sees more");
         assert!(interfaces.counts(&flow(4, 40_000), true, 0));
         assert!(!interfaces.counts(&flow(3, 40_000), false, 0));
         let translated = FlowInfo { is_post_nat: true, ..flow(4, 40_000) };

@@ -43,9 +43,9 @@ struct Group {
 
 impl Group {
     /// A request's per-client group and its any-client group.
-    fn both(peers: &RowPeers, session: &RequestRecord) -> [Self; 2] {
+    fn both(peers: &RowPeers, record: &RequestRecord) -> [Self; 2] {
         let server = (peers.server_ip, peers.server_port, peers.point, peers.tunnel.is_some());
-        let outcome = (session.l7_type, session.status);
+        let outcome = (record.l7_type, record.status);
         [Some((peers.client_ip, peers.client_pid)), None].map(|client| Self { server, outcome, client })
     }
 }
@@ -58,7 +58,7 @@ pub(in crate::aggregate) struct SampledOut {
     /// The most recent of these requests.
     pub peers: RowPeers,
     pub flow: FlowInfo,
-    pub session: BoxedRequestRecord,
+    pub record: BoxedRequestRecord,
     pub origin: Origin,
 }
 
@@ -102,10 +102,10 @@ impl RowSampler {
         now: u64,
         rank: u32,
         peers: &RowPeers,
-        session: &RequestRecord,
+        record: &RequestRecord,
     ) -> Option<u32> {
         self.admits(now, rank).then(|| {
-            let groups = Group::both(peers, session);
+            let groups = Group::both(peers, record);
             let waiting = groups.iter().filter_map(|group| self.waiting.remove(group));
             waiting.map(|sampled_out| sampled_out.requests).fold(0, u32::saturating_add)
         })
@@ -114,7 +114,7 @@ impl RowSampler {
     /// Records sampled-out requests.
     pub(in crate::aggregate) fn sample_out(&mut self, mut sampled_out: SampledOut) {
         self.sampled_out += u64::from(sampled_out.requests);
-        let [narrow, wide] = Group::both(&sampled_out.peers, &sampled_out.session);
+        let [narrow, wide] = Group::both(&sampled_out.peers, &sampled_out.record);
         let has_capacity =
             self.waiting.len() < (GROUPS_MAX / 2).min((self.rows_max / ROWS_PER_GROUP) as usize);
         let group = if has_capacity || self.waiting.contains_key(&narrow) { narrow } else { wide };
@@ -183,9 +183,9 @@ mod tests {
     fn limit_holds_and_sampling_is_even_once_the_rate_is_known() {
         let mut limit = RowSampler::new(100);
         assert_eq!(kept(&mut limit, &[(1, 1_000)]), [100]);
-        let places: Vec<u64> = (0..1_000).filter(|row| limit.admits(2_000_000, rank(*row))).collect();
-        assert!((60..=100).contains(&places.len()), "{}", places.len());
-        assert!(places.iter().any(|row| *row > 700) && places.iter().any(|row| *row < 300));
+        let positions: Vec<u64> = (0..1_000).filter(|row| limit.admits(2_000_000, rank(*row))).collect();
+        assert!((60..=100).contains(&positions.len()), "{}", positions.len());
+        assert!(positions.iter().any(|row| *row > 700) && positions.iter().any(|row| *row < 300));
         assert_eq!(kept(&mut limit, &[(3, 10), (4, 10)])[1], 10, "the burst is over");
     }
 

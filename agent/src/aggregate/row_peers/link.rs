@@ -17,14 +17,14 @@ pub(in crate::aggregate) struct Link {
 }
 
 impl Link {
-    pub(in crate::aggregate) fn new(ends: &FlowEndpoints) -> Self {
-        let port = u64::from(ends.server_port) << 8 | u64::from(ends.ip_protocol);
-        let client = if ends.client_ip.is_loopback() || ends.server_ip.is_loopback() {
+    pub(in crate::aggregate) fn new(endpoints: &FlowEndpoints) -> Self {
+        let port = u64::from(endpoints.server_port) << 8 | u64::from(endpoints.ip_protocol);
+        let client = if endpoints.client_ip.is_loopback() || endpoints.server_ip.is_loopback() {
             LOOPBACK_CLIENT_KEY
         } else {
-            ((hash(ends.client_ip, 0) >> 32) as u32).max(ANY_CLIENT_KEY + 1)
+            ((hash(endpoints.client_ip, 0) >> 32) as u32).max(ANY_CLIENT_KEY + 1)
         };
-        Self { server: hash(ends.server_ip, port), client }
+        Self { server: hash(endpoints.server_ip, port), client }
     }
 
     /// The link of a server's rows that have no known client, even if they were observed on loopback.

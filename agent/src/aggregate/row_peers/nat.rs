@@ -43,7 +43,7 @@ struct CachedFlow {
 #[derive(Debug, Clone, Copy)]
 struct Translated {
     translation: Translation,
-    ends: FlowEndpoints,
+    endpoints: FlowEndpoints,
     point: ObservationPoint,
     is_client_here: bool,
     is_server_here: bool,
@@ -65,9 +65,9 @@ pub(in crate::aggregate) struct FlowHost<'a> {
 
 /// Rewrites a query to Docker's resolver to the port that the client used. The translation happens in the
 /// container's network namespace, where the host cannot look it up.
-pub(in crate::aggregate) fn translate_docker_resolver(ends: &mut FlowEndpoints, protocol: L7Protocol) {
-    if protocol == L7Protocol::Dns && ends.server_ip == DOCKER_RESOLVER.0 {
-        ends.server_port = DOCKER_RESOLVER.1;
+pub(in crate::aggregate) fn translate_docker_resolver(endpoints: &mut FlowEndpoints, protocol: L7Protocol) {
+    if protocol == L7Protocol::Dns && endpoints.server_ip == DOCKER_RESOLVER.0 {
+        endpoints.server_port = DOCKER_RESOLVER.1;
     }
 }
 
@@ -84,9 +84,9 @@ impl NatCache {
         host: &'a dyn HostInfo,
     ) -> FlowHost<'a> {
         let translated = self.find(flow, now, host);
-        if let Some(Translated { translation, ends, .. }) = translated {
+        if let Some(Translated { translation, endpoints, .. }) = translated {
             flow.is_post_nat = flow.endpoints == translation.at_server;
-            flow.endpoints = ends;
+            flow.endpoints = endpoints;
         }
         FlowHost { host, translated }
     }
@@ -125,8 +125,8 @@ impl Translated {
         use ObservationPoint::{Client, Local, Rest, Server};
         let Translation { at_client, at_server } = translation;
         let is_here = |ip: IpAddr| {
-            let ends = FlowEndpoints { client_ip: ip, server_ip: ip, ..at_client };
-            host.observation_point(&ends) == Local
+            let endpoints = FlowEndpoints { client_ip: ip, server_ip: ip, ..at_client };
+            host.observation_point(&endpoints) == Local
         };
         let is_client_here = is_here(at_client.client_ip);
         let is_server = is_here(at_server.server_ip);
@@ -145,9 +145,9 @@ impl Translated {
             (false, false) => Rest,
         };
         let server = if is_published { at_client } else { at_server };
-        let ends =
+        let endpoints =
             FlowEndpoints { server_ip: server.server_ip, server_port: server.server_port, ..at_client };
-        Self { translation, ends, point, is_client_here, is_server_here: is_server }
+        Self { translation, endpoints, point, is_client_here, is_server_here: is_server }
     }
 }
 
@@ -156,9 +156,9 @@ impl FlowHost<'_> {
     pub(in crate::aggregate) const FOREIGN: Self = Self { host: &UnknownHost, translated: None };
 
     /// The link as other hosts see it, and the link that this host forwards it to if both peers are remote.
-    pub(super) fn links(&self, ends: &FlowEndpoints) -> [Link; 2] {
+    pub(super) fn links(&self, endpoints: &FlowEndpoints) -> [Link; 2] {
         let Some(Translated { translation, is_client_here, is_server_here, .. }) = self.translated else {
-            return [Link::new(ends), Link::default()];
+            return [Link::new(endpoints), Link::default()];
         };
         let [at_client, at_server] = [translation.at_client, translation.at_server].map(|it| Link::new(&it));
         match (is_client_here, is_server_here) {
@@ -170,28 +170,32 @@ impl FlowHost<'_> {
 
     /// The row's server, and the address that a remote client uses for it.
     pub(in crate::aggregate) fn dnat_address(&self) -> Option<(Server, Server)> {
-        let Translated { translation, ends, is_client_here, .. } = self.translated?;
-        let server = |ends: FlowEndpoints| {
-            let FlowEndpoints { server_ip: ip, server_port: port, ip_protocol, .. } = ends;
+        let Translated { translation, endpoints, is_client_here, .. } = self.translated?;
+        let server = |endpoints: FlowEndpoints| {
+            let FlowEndpoints { server_ip: ip, server_port: port, ip_protocol, .. } = endpoints;
             Server { ip, port, ip_protocol }
         };
-        let (real, dialed) = (server(ends), server(translation.at_client));
+        let (real, dialed) = (server(endpoints), server(translation.at_client));
         (!is_client_here && real != dialed).then_some((real, dialed))
     }
 
     /// The address on this host that clients use, and the backend that it is forwarded to.
     pub(in crate::aggregate) fn published(&self) -> Option<(Server, SocketAddr)> {
-        let Translated { translation: Translation { at_server, .. }, ends, .. } = self.translated?;
-        let dialed = Server { ip: ends.server_ip, port: ends.server_port, ip_protocol: ends.ip_protocol };
+        let Translated { translation: Translation { at_server, .. }, endpoints, .. } = self.translated?;
+        let dialed = Server {
+            ip: endpoints.server_ip,
+            port: endpoints.server_port,
+            ip_protocol: endpoints.ip_protocol,
+        };
         let real = SocketAddr::new(at_server.server_ip, at_server.server_port);
         (real != SocketAddr::new(dialed.ip, dialed.port)).then_some((dialed, real))
     }
 
     /// The address and port that the client dialed, if the row has different ones.
     pub(super) fn dialed(&self) -> Option<(IpAddr, u16)> {
-        let Translated { translation: Translation { at_client, .. }, ends, .. } = self.translated?;
+        let Translated { translation: Translation { at_client, .. }, endpoints, .. } = self.translated?;
         Some((at_client.server_ip, at_client.server_port))
-            .filter(|it| *it != (ends.server_ip, ends.server_port))
+            .filter(|it| *it != (endpoints.server_ip, endpoints.server_port))
     }
 
     /// Adds the address that the client dialed, such as a service's, as attributes if the row has a different
@@ -207,13 +211,13 @@ impl FlowHost<'_> {
 }
 
 impl HostInfo for FlowHost<'_> {
-    fn observation_point(&self, ends: &FlowEndpoints) -> ObservationPoint {
-        self.translated.map_or_else(|| self.host.observation_point(ends), |translated| translated.point)
+    fn observation_point(&self, endpoints: &FlowEndpoints) -> ObservationPoint {
+        self.translated.map_or_else(|| self.host.observation_point(endpoints), |translated| translated.point)
     }
 
-    fn pids(&self, ends: &FlowEndpoints) -> (u32, u32) {
+    fn pids(&self, endpoints: &FlowEndpoints) -> (u32, u32) {
         match self.translated {
-            None => self.host.pids(ends),
+            None => self.host.pids(endpoints),
             Some(Translated { translation: Translation { at_client, at_server }, .. }) => {
                 (self.host.pids(&at_client).0, self.host.pids(&at_server).1)
             }
@@ -231,7 +235,7 @@ mod tests {
 
     use super::*;
 
-    fn ends(client: &str, server: &str) -> FlowEndpoints {
+    fn endpoints(client: &str, server: &str) -> FlowEndpoints {
         let [client, server]: [SocketAddr; 2] = [client, server].map(|end| end.parse().unwrap());
         FlowEndpoints {
             client_ip: client.ip(),
@@ -264,12 +268,12 @@ mod tests {
     }
 
     impl HostInfo for Gateway {
-        fn observation_point(&self, ends: &FlowEndpoints) -> ObservationPoint {
+        fn observation_point(&self, endpoints: &FlowEndpoints) -> ObservationPoint {
             let is_here = |ip: IpAddr| {
                 let ip = ip.to_string();
                 ip == "10.0.0.1" || ip.starts_with("172.17.")
             };
-            match (is_here(ends.client_ip), is_here(ends.server_ip)) {
+            match (is_here(endpoints.client_ip), is_here(endpoints.server_ip)) {
                 (true, true) => ObservationPoint::Local,
                 (true, false) => ObservationPoint::Client,
                 (false, true) => ObservationPoint::Server,
@@ -277,17 +281,17 @@ mod tests {
             }
         }
         /// Sockets are found by their own view of the endpoints.
-        fn pids(&self, ends: &FlowEndpoints) -> (u32, u32) {
+        fn pids(&self, endpoints: &FlowEndpoints) -> (u32, u32) {
             let Translation { at_client, at_server } = self.translation;
-            (u32::from(*ends == at_client), 2 * u32::from(*ends == at_server))
+            (u32::from(*endpoints == at_client), 2 * u32::from(*endpoints == at_server))
         }
         fn translates(&self) -> bool {
             true
         }
-        fn translation(&self, ends: &FlowEndpoints) -> Option<Translation> {
+        fn translation(&self, endpoints: &FlowEndpoints) -> Option<Translation> {
             self.lookups.set(self.lookups.get() + 1);
             let Translation { at_client, at_server } = self.translation;
-            [at_client, at_server].contains(ends).then_some(self.translation)
+            [at_client, at_server].contains(endpoints).then_some(self.translation)
         }
     }
 
@@ -295,14 +299,14 @@ mod tests {
     #[track_caller]
     fn check(at_client: [&str; 2], at_server: [&str; 2], expected: [&str; 2], point: ObservationPoint) {
         use ObservationPoint::{Client, Local};
-        let server_asked = at_client[1];
-        let [at_client, at_server] = [at_client, at_server].map(|[client, server]| ends(client, server));
+        let dialed_server = at_client[1];
+        let [at_client, at_server] = [at_client, at_server].map(|[client, server]| endpoints(client, server));
         let host = Gateway { translation: Translation { at_client, at_server }, lookups: Cell::new(0) };
         let mut translations = NatCache::new(10);
         for (flow_id, seen) in [(1, at_client), (2, at_server), (1, at_client), (2, at_server)] {
             let mut flow = flow(flow_id, seen);
             let host = translations.apply(&mut flow, 0, &host);
-            assert_eq!(flow.endpoints, ends(expected[0], expected[1]));
+            assert_eq!(flow.endpoints, endpoints(expected[0], expected[1]));
             assert_eq!(flow.is_post_nat, seen == at_server);
             assert_eq!(host.observation_point(&flow.endpoints), point);
             assert_eq!(host.pids(&flow.endpoints), (1, 2));
@@ -310,7 +314,7 @@ mod tests {
             host.add_dialed_address(&mut texts);
             let dialed: Vec<_> = attributes::pairs(texts.attributes()).map(|(_, value)| value).collect();
             let is_other = at_client.server_ip != flow.endpoints.server_ip;
-            assert_eq!(dialed.join(":"), if is_other { server_asked } else { "" });
+            assert_eq!(dialed.join(":"), if is_other { dialed_server } else { "" });
             // Remote clients only know the address that they dialed.
             let is_client_here = matches!(point, Local | Client);
             assert_eq!(host.dnat_address().is_some(), is_other && !is_client_here);
@@ -355,10 +359,10 @@ mod tests {
 
     #[test]
     fn reused_ports_are_looked_up_again() {
-        let service = ends("172.17.0.2:40000", "10.96.0.9:80");
+        let service = endpoints("172.17.0.2:40000", "10.96.0.9:80");
         let mut translations = NatCache::new(10);
         for (flow_id, server) in [(1, "172.17.0.3:80"), (2, "172.17.0.4:80")] {
-            let at_server = ends("172.17.0.2:40000", server);
+            let at_server = endpoints("172.17.0.2:40000", server);
             let translation = Translation { at_client: service, at_server };
             let host = Gateway { translation, lookups: Cell::new(0) };
             let mut flow = flow(flow_id, service);

@@ -137,7 +137,7 @@ impl ServerObservation {
 mod tests {
     use super::*;
 
-    fn ends(point: ObservationPoint, server: &str, client_pid: u32) -> RowPeers {
+    fn peers(point: ObservationPoint, server: &str, client_pid: u32) -> RowPeers {
         let server: std::net::SocketAddr = server.parse().unwrap();
         RowPeers {
             client_ip: [10, 0, 0, 1].into(),
@@ -165,15 +165,15 @@ mod tests {
             Some(all.into_iter().map(short).collect::<Vec<_>>())
         };
         assert_eq!(reported(&mut servers, 1), None);
-        servers.record(&ends(Client, "10.0.0.2:80", 0), 1);
-        servers.record(&ends(ClientProcess, "10.0.0.2:80", 7), 1);
-        servers.record(&ends(AtServer, "10.0.0.1:6379", 0), 1);
-        servers.record(&ends(Local, "127.0.0.1:53", 9), 1);
+        servers.record(&peers(Client, "10.0.0.2:80", 0), 1);
+        servers.record(&peers(ClientProcess, "10.0.0.2:80", 7), 1);
+        servers.record(&peers(AtServer, "10.0.0.1:6379", 0), 1);
+        servers.record(&peers(Local, "127.0.0.1:53", 9), 1);
         assert_eq!(reported(&mut servers, 1_000_000), Some(vec![(6379, 0), (80, 7)]));
-        servers.record(&ends(ClientProcess, "10.0.0.2:80", 7), 2);
+        servers.record(&peers(ClientProcess, "10.0.0.2:80", 7), 2);
         assert_eq!(reported(&mut servers, 2_000_000), None, "nothing new");
-        servers.record(&ends(ClientProcess, "10.0.0.2:80", 8), 2);
-        servers.record(&ends(ClientProcess, "10.0.0.2:80", 7), IDLE_TTL_US);
+        servers.record(&peers(ClientProcess, "10.0.0.2:80", 8), 2);
+        servers.record(&peers(ClientProcess, "10.0.0.2:80", 7), IDLE_TTL_US);
         assert_eq!(reported(&mut servers, IDLE_TTL_US + 2), Some(vec![(80, MULTIPLE_PIDS)]));
     }
 }

@@ -137,63 +137,64 @@ impl Sidecars {
     }
 
     fn record(&mut self, input: &Input, pods: &SidecarPods) {
-        for (flow, session) in &input.sessions {
-            self.record_packets(&flow.endpoints, session.end_time, pods);
+        for (flow, record) in &input.records {
+            self.record_packets(&flow.endpoints, record.end_time, pods);
             if let Some(pod) = pods.by_address.get(&flow.endpoints.server_ip) {
-                self.record_crossing(*pod, true, session);
+                self.record_crossing(*pod, true, record);
             }
         }
         for report in &input.seconds {
-            let ends = report.info.endpoints;
-            self.record_packets(&ends, report.end_time, pods);
+            let endpoints = report.info.endpoints;
+            self.record_packets(&endpoints, report.end_time, pods);
             if matches!(report.l7_protocol, L7Protocol::Tls | L7Protocol::Unknown)
                 && report.activity.tx.l4_bytes > 0
-                && let Some(pod) = pods.by_address.get(&ends.server_ip)
+                && let Some(pod) = pods.by_address.get(&endpoints.server_ip)
             {
                 let known = self.opaque.entry(*pod);
-                if known.len() < OPAQUE_MAX && !known.iter().any(|it| server(it) == server(&ends)) {
-                    known.push(ends);
+                if known.len() < OPAQUE_MAX && !known.iter().any(|it| server(it) == server(&endpoints)) {
+                    known.push(endpoints);
                 }
             }
         }
         for call in input.calls.iter().filter(|call| !is_inside(&call.info.endpoints)) {
             if let Some(pod) = pods.by_proxy_pid.get(&pids(call)[0]) {
-                self.record_crossing(*pod, call.point == ObservationPoint::ServerProcess, &call.session);
+                self.record_crossing(*pod, call.point == ObservationPoint::ServerProcess, &call.record);
             }
         }
     }
 
-    fn record_packets(&mut self, ends: &FlowEndpoints, time: u64, pods: &SidecarPods) {
-        let is_inbound = pods.by_address.contains_key(&ends.server_ip);
+    fn record_packets(&mut self, endpoints: &FlowEndpoints, time: u64, pods: &SidecarPods) {
+        let is_inbound = pods.by_address.contains_key(&endpoints.server_ip);
         if is_inbound {
-            self.direct.entry(server(ends));
+            self.direct.entry(server(endpoints));
         }
-        if is_inbound || pods.by_address.contains_key(&ends.client_ip) {
-            let latest = self.packets.entry(connection(ends));
-            *latest = (ends.server_port, time.max(latest.1));
+        if is_inbound || pods.by_address.contains_key(&endpoints.client_ip) {
+            let latest = self.packets.entry(connection(endpoints));
+            *latest = (endpoints.server_port, time.max(latest.1));
         }
     }
 
-    fn record_crossing(&mut self, pod: u64, is_inbound: bool, session: &RequestRecord) {
-        for key in request_keys(pod, is_inbound, session) {
+    fn record_crossing(&mut self, pod: u64, is_inbound: bool, record: &RequestRecord) {
+        for key in request_keys(pod, is_inbound, record) {
             let latest = self.crossed.entry(key);
-            *latest = session.end_time.max(*latest);
+            *latest = record.end_time.max(*latest);
         }
     }
 
     fn has_crossed(&self, pod: u64, is_inbound: bool, call: &ProcessRequest) -> bool {
         let is_later = |key| self.crossed.get(&key).is_some_and(|end| *end >= start(call));
-        request_keys(pod, is_inbound, &call.session).any(is_later)
+        request_keys(pod, is_inbound, &call.record).any(is_later)
     }
 
     fn judge(&mut self, pod: u64, call: &mut ProcessRequest, pods: &SidecarPods) -> Verdict {
-        let ends = call.info.endpoints;
+        let endpoints = call.info.endpoints;
         let [is_proxy, is_peer_proxy] = pids(call).map(|pid| pods.by_proxy_pid.contains_key(&pid));
         let is_client = call.point == ObservationPoint::ClientProcess;
         // A proxy's socket may be gone by now, and its address is all that is left.
-        let is_from_proxy = is_peer_proxy || (ends.client_ip.is_loopback() && !ends.server_ip.is_loopback());
+        let is_from_proxy =
+            is_peer_proxy || (endpoints.client_ip.is_loopback() && !endpoints.server_ip.is_loopback());
         let is_forwarded = is_client && !is_proxy && self.has_crossed(pod, false, call);
-        match (is_proxy, is_client, is_inside(&ends)) {
+        match (is_proxy, is_client, is_inside(&endpoints)) {
             (true, _, true) => Verdict::Final(Hop::INTERNAL),
             (true, false, false) => self.restore_port(call),
             (false, false, true) if is_from_proxy => self.inbound(pod, call),
@@ -210,22 +211,22 @@ impl Sidecars {
 
     /// Whether the request crossed the pod's interface. Older packets may belong to an earlier connection.
     fn was_captured(&self, call: &ProcessRequest) -> bool {
-        let ends = &call.info.endpoints;
-        let packets = self.packets.get(&connection(ends));
-        packets.is_some_and(|(port, time)| *port == ends.server_port && *time >= start(call))
+        let endpoints = &call.info.endpoints;
+        let packets = self.packets.get(&connection(endpoints));
+        packets.is_some_and(|(port, time)| *port == endpoints.server_port && *time >= start(call))
     }
 
     /// Gives a request that a sidecar accepted the port that it was sent to.
     fn restore_port(&mut self, call: &mut ProcessRequest) -> Verdict {
-        let (start, ends) = (start(call), &mut call.info.endpoints);
-        let accepted = server(ends);
+        let (start, endpoints) = (start(call), &mut call.info.endpoints);
+        let accepted = server(endpoints);
         let is_redirected = self.redirected.get(&accepted).is_some();
         if !is_redirected && self.direct.get(&accepted).is_some() {
             return Verdict::Final(Hop::NONE);
         }
-        match self.packets.get(&connection(ends)) {
+        match self.packets.get(&connection(endpoints)) {
             Some(&(port, time)) if is_redirected || time >= start => {
-                if std::mem::replace(&mut ends.server_port, port) != port {
+                if std::mem::replace(&mut endpoints.server_port, port) != port {
                     self.redirected.entry(accepted);
                 }
                 Verdict::Final(Hop::NONE)
@@ -249,7 +250,7 @@ impl Sidecars {
 
 /// Requests that the kernel only counted have the time at which it reported them.
 fn start(call: &ProcessRequest) -> u64 {
-    call.session.start_time.saturating_sub(if call.counted.is_some() { HOLD_US } else { 0 })
+    call.record.start_time.saturating_sub(if call.counted.is_some() { HOLD_US } else { 0 })
 }
 
 /// The observing process and its peer.
@@ -260,33 +261,34 @@ fn pids(call: &ProcessRequest) -> [u32; 2] {
 
 /// The pod of the observing process, if it has a sidecar. Addresses also cover short-lived processes.
 fn pod_of(call: &ProcessRequest, pods: &SidecarPods) -> Option<u64> {
-    let (ends, [own, peer]) = (&call.info.endpoints, pids(call));
-    let address = if call.point == ObservationPoint::ClientProcess { ends.client_ip } else { ends.server_ip };
-    let of_peer = || pods.by_proxy_pid.get(&peer).filter(|_| is_inside(ends));
+    let (endpoints, [own, peer]) = (&call.info.endpoints, pids(call));
+    let address =
+        if call.point == ObservationPoint::ClientProcess { endpoints.client_ip } else { endpoints.server_ip };
+    let of_peer = || pods.by_proxy_pid.get(&peer).filter(|_| is_inside(endpoints));
     pods.by_proxy_pid.get(&own).or_else(|| pods.by_address.get(&address)).or_else(of_peer).copied()
 }
 
 /// Whether a connection stays within its pod.
-fn is_inside(ends: &FlowEndpoints) -> bool {
-    ends.ip_protocol == Transport::Unix.ip_protocol()
-        || ends.client_ip.is_loopback()
-        || ends.server_ip.is_loopback()
-        || ends.client_ip == ends.server_ip
+fn is_inside(endpoints: &FlowEndpoints) -> bool {
+    endpoints.ip_protocol == Transport::Unix.ip_protocol()
+        || endpoints.client_ip.is_loopback()
+        || endpoints.server_ip.is_loopback()
+        || endpoints.client_ip == endpoints.server_ip
 }
 
-fn server(ends: &FlowEndpoints) -> SocketAddr {
-    SocketAddr::new(ends.server_ip, ends.server_port)
+fn server(endpoints: &FlowEndpoints) -> SocketAddr {
+    SocketAddr::new(endpoints.server_ip, endpoints.server_port)
 }
 
 /// What a redirect to another port leaves of a connection.
-fn connection(ends: &FlowEndpoints) -> (SocketAddr, IpAddr) {
-    (SocketAddr::new(ends.client_ip, ends.client_port), ends.server_ip)
+fn connection(endpoints: &FlowEndpoints) -> (SocketAddr, IpAddr) {
+    (SocketAddr::new(endpoints.client_ip, endpoints.client_port), endpoints.server_ip)
 }
 
 /// Hashes of a request's endpoint and domain. A proxy may rewrite one of them.
-fn request_keys(pod: u64, is_inbound: bool, session: &RequestRecord) -> impl Iterator<Item = u64> {
-    let domain = Some(session.texts.request_domain()).filter(|domain| !domain.is_empty());
-    let texts = domain.into_iter().chain([session.texts.endpoint()]);
+fn request_keys(pod: u64, is_inbound: bool, record: &RequestRecord) -> impl Iterator<Item = u64> {
+    let domain = Some(record.texts.request_domain()).filter(|domain| !domain.is_empty());
+    let texts = domain.into_iter().chain([record.texts.endpoint()]);
     texts.map(move |text| FxBuildHasher.hash_one((pod, is_inbound, text)))
 }
 

@@ -5,7 +5,7 @@ use super::*;
 /// A DNS query: its name and type, the response time in milliseconds, and the status.
 fn lookup(name: &str, kind: &str, at_ms: u64, status: ResponseStatus) -> BoxedRequestRecord {
     let answered = (status != ResponseStatus::Timeout).then_some(500);
-    let mut lookup = session(BEGIN + at_ms * 1_000, name, status, answered);
+    let mut lookup = request_record(BEGIN + at_ms * 1_000, name, status, answered);
     lookup.protocol = L7Protocol::Dns;
     lookup.response_code = match status {
         ResponseStatus::ClientError => 3,
@@ -28,7 +28,7 @@ fn search_domain_misses_are_not_errors() {
             let mut emitter = Emitter::new(Config::default());
             for (name, kind, at_ms, status) in lookups {
                 let mut input = Input::default();
-                input.sessions.push((flow(*at_ms, 1, 53), lookup(name, kind, *at_ms, *status)));
+                input.records.push((flow(*at_ms, 1, 53), lookup(name, kind, *at_ms, *status)));
                 let now = BEGIN + at_ms * 1_000;
                 emitter.accept(&mut input, now, &UnknownHost);
                 if ticks {

@@ -26,8 +26,8 @@ fn sampled_log_totals_match_the_metrics() {
             endpoints: FlowEndpoints { client_port: u16::try_from(at).unwrap(), ..flow(at, 1, 80).endpoints },
             ..flow(at, 1, if at % 3 == 0 { 443 } else { 80 })
         };
-        let seen = || session(now, "/", ResponseStatus::Normal, Some(100));
-        let mut input = Input { sessions: vec![(flow, seen())], ..Default::default() };
+        let seen = || request_record(now, "/", ResponseStatus::Normal, Some(100));
+        let mut input = Input { records: vec![(flow, seen())], ..Default::default() };
         emitter.accept(&mut input, now, &Here);
         let mut input =
             Input { calls: vec![call_of(flow, ObservationPoint::ServerProcess, seen(), None)], ..input };
@@ -57,12 +57,12 @@ fn kernel_counted_requests_are_in_the_metrics_with_one_row() {
         duration_max_ns: 30_000,
     };
     let call = |counted| {
-        let session = session(BEGIN, "/", ResponseStatus::Normal, Some(100));
-        call_of(flow(1, 1, 80), ObservationPoint::ServerProcess, session, counted)
+        let record = request_record(BEGIN, "/", ResponseStatus::Normal, Some(100));
+        call_of(flow(1, 1, 80), ObservationPoint::ServerProcess, record, counted)
     };
     let mut input = Input { calls: vec![call(None), call(Some(exchanges))], ..Default::default() };
     let (chunks, counters) = run(Config { sees_processes: true, ..Config::default() }, &mut input);
-    assert_eq!((counters.sessions, counters.sampled_out), (91, 90));
+    assert_eq!((counters.records, counters.sampled_out), (91, 90));
     assert_eq!((of_table(&chunks, &L7_FLOW_LOG).rows, requests_of_log(&chunks)), (2, 91));
     let application = of_table(&chunks, &APPLICATION_MAP_1S);
     let columns = ["request", "response", "client_error", "server_error", "rrt_sum", "rrt_count", "rrt_max"];
@@ -77,9 +77,10 @@ fn kernel_counted_requests_are_in_the_metrics_with_one_row() {
 fn row_represents_only_its_own_client_and_outcome() {
     let burst = (0..1_000).map(|_| (1, ResponseStatus::Normal));
     let requests = burst.chain([(2, ResponseStatus::Normal), (1, ResponseStatus::ServerError)]);
-    let sessions = requests
-        .map(|(client, status)| (flow(client.into(), client, 80), session(BEGIN, "/", status, Some(100))));
-    let mut input = Input { sessions: sessions.collect(), ..Input::default() };
+    let records = requests.map(|(client, status)| {
+        (flow(client.into(), client, 80), request_record(BEGIN, "/", status, Some(100)))
+    });
+    let mut input = Input { records: records.collect(), ..Input::default() };
     let (chunks, _) = run(Config { request_rows_max: 100, ..Config::default() }, &mut input);
     let mut last = column(of_table(&chunks, &L7_FLOW_LOG), "sampled_out").split_off(100);
     last.sort_unstable();

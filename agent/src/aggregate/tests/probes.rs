@@ -9,10 +9,10 @@ fn observe(requests: crate::config::Requests) -> (Vec<u64>, u64) {
     let mut input = Input::default();
     let sent = [("/", "kube-probe/1.34"), ("/healthz?full=", "curl"), ("/ping", "uptime/2"), ("/", "curl")];
     for (flow_id, (path, user_agent)) in (1..).zip(sent) {
-        let mut record = session(BEGIN, path, ResponseStatus::Normal, Some(5));
+        let mut record = request_record(BEGIN, path, ResponseStatus::Normal, Some(5));
         record.texts.set(Text::UserAgent, user_agent);
         let flow = flow(flow_id, flow_id as u8, 80);
-        input.sessions.push((flow, record.clone()));
+        input.records.push((flow, record.clone()));
         input.calls.push(call_of(flow, ObservationPoint::ClientProcess, record, None));
     }
     let mut emitter = Emitter::new(Config { requests, sees_processes: true, ..Config::default() });

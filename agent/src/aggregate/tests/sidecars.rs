@@ -32,8 +32,9 @@ const THIRD: [Observation; 2] = [
 fn between(addresses: [&str; 2]) -> FlowInfo {
     let [client, server] = addresses.map(|it| it.parse::<SocketAddr>().unwrap());
     let mut info = flow(client.port().into(), 0, server.port());
-    let ends = &mut info.endpoints;
-    (ends.client_ip, ends.client_port, ends.server_ip) = (client.ip(), client.port(), server.ip());
+    let endpoints = &mut info.endpoints;
+    (endpoints.client_ip, endpoints.client_port, endpoints.server_ip) =
+        (client.ip(), client.port(), server.ip());
     info
 }
 
@@ -58,7 +59,7 @@ fn counted_with(
     let mut emitter = Emitter::new(Config { sees_processes: true, ..Config::default() });
     let mut now = BEGIN;
     for (point, [client_pid, server_pid], addresses) in observations.iter().copied() {
-        let record = session(BEGIN + 10, "/", ResponseStatus::Normal, Some(5));
+        let record = request_record(BEGIN + 10, "/", ResponseStatus::Normal, Some(5));
         let call =
             ProcessRequest { client_pid, server_pid, ..call_of(between(addresses), point, record, None) };
         now += 300_000;
@@ -95,7 +96,7 @@ fn only_the_hop_between_the_pods_counts_in_any_order() {
 }
 
 #[test]
-fn the_applications_hops_stand_in_for_an_unreadable_one() {
+fn the_applications_hops_replace_an_unreadable_one() {
     assert_eq!(
         counted(&[FIRST, THIRD].concat(), WIRE, L7Protocol::Tls),
         ["c-p 81 outbound", "s-p 80 inbound"]

@@ -23,7 +23,7 @@ fn counted(count_tunnels: CountTunnels, flows: &[Capture]) -> Vec<(u64, u64)> {
         let tunnel = tunnel.map(|(id, to)| Tunnel { kind, id, inner_id: id, source, destination: to.into() });
         let info = FlowInfo { interface_index, tunnel, ..flow(flow_id, 1, 80) };
         let mut input = Input {
-            sessions: vec![(info, session(BEGIN, "/", ResponseStatus::Normal, Some(1)))],
+            records: vec![(info, request_record(BEGIN, "/", ResponseStatus::Normal, Some(1)))],
             seconds: vec![report(info, 0, 100, CloseType::Finish)],
             ..Input::default()
         };

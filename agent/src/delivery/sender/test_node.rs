@@ -179,7 +179,7 @@ impl AgentService for Service {
         let mut requests = request.into_inner();
         let (replies, queue) = mpsc::channel(8);
         tokio::spawn(async move {
-            let mut asked_again = false;
+            let mut requested_again = false;
             while let Some(Ok(request)) = requests.next().await {
                 let mut bodies = Vec::new();
                 match request.body {
@@ -220,7 +220,7 @@ impl AgentService for Service {
                     }
                     Some(sync_request::Body::Inventory(inventory)) => {
                         peer.see(|seen| seen.inventory.push(inventory));
-                        if !std::mem::replace(&mut asked_again, true) {
+                        if !std::mem::replace(&mut requested_again, true) {
                             bodies.push(sync_response::Body::ResendInventory(ResendInventory {}));
                         }
                     }

@@ -271,7 +271,7 @@ async fn inventory_is_sent_in_full_then_as_deltas_and_on_request() {
     let peer = TestNode::new(NodeBehavior::Commit);
     let (server, _task) = peer.serve().await;
     let fixture = Fixture::start(vec![server]);
-    until("facts, asked for twice", || peer.see(|seen| seen.inventory.len() == 2)).await;
+    until("the inventory is sent twice", || peer.see(|seen| seen.inventory.len() == 2)).await;
     let processes = [(9, Process { pid: 9, name: "web".into(), ..Default::default() })].into();
     fixture.inventory.send_replace(Arc::new(Snapshot { processes, ..Snapshot::default() }));
     until("change", || peer.see(|seen| seen.inventory.len() == 3)).await;
@@ -337,7 +337,7 @@ fn first_advertised_server_is_preferred_unless_unreachable() {
     let mut servers = Servers::new(vec!["a:1".into(), "b:1".into()]);
     servers.fail(now, false);
     servers.set_advertised("b:1", &[]);
-    assert!(!servers.should_move(after(100)), "the order of the configuration moves nobody");
+    assert!(!servers.should_move(after(100)), "the order of the configuration causes no move");
     servers.set_advertised("b:1", &["c:1".into(), "b:1".into()]);
     assert!(servers.should_move(now));
     servers.at = 0;
@@ -381,13 +381,13 @@ fn agent_on_unadvertised_server_falls_back_to_second_advertised() {
 async fn agent_moves_to_its_assigned_node() {
     let home = TestNode::new(NodeBehavior::Commit);
     let (home_server, _home_task) = home.serve().await;
-    let guide = TestNode::advertising(vec![home_server]);
-    let (guide_server, _placement_task) = guide.serve().await;
-    let fixture = Fixture::start(vec![guide_server]);
+    let seed = TestNode::advertising(vec![home_server]);
+    let (seed_server, _placement_task) = seed.serve().await;
+    let fixture = Fixture::start(vec![seed_server]);
     until("the agent at home", || home.see(|seen| seen.hellos == 1)).await;
     fixture.append(2);
     until("batches at home", || home.see(|seen| seen.batches.len() == 2)).await;
-    assert_eq!(guide.see(|seen| seen.hellos), 1);
+    assert_eq!(seed.see(|seen| seen.hellos), 1);
     fixture.end().await;
 }
 
@@ -416,7 +416,7 @@ fn reconnects_are_spread_over_the_requested_window() {
     assert!(many[9_999] <= Duration::from_millis(3_100));
     assert!(
         pauses(u32::MAX, ConnectionOutcome::Lost)[9_999] < Duration::from_secs(6),
-        "whatever a node asks for"
+        "regardless of the node's request"
     );
     assert!(
         pauses(3_000, ConnectionOutcome::Unreachable)[9_999] <= Duration::from_millis(100),

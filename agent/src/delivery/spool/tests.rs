@@ -306,7 +306,7 @@ fn generations_are_never_reused() {
     drop(spool);
     fs::remove_dir_all(directory.path().join("spool")).unwrap();
     let (mut spool, recovery) = open(&directory);
-    assert_eq!((spool.generation(), recovery.created), (NOW + 1, true), "created anew in the same second");
+    assert_eq!((spool.generation(), recovery.created), (NOW + 1, true), "recreated in the same second");
     spool.next_counter = u32::MAX - 1;
     let last = spool.append(batch(1, 60), NOW).unwrap();
     let next = spool.append(batch(2, 60), NOW).unwrap();

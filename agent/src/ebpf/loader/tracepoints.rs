@@ -14,10 +14,10 @@ use super::{HookMode, explain};
 /// Keeps a program attached. When dropped, the program stays loaded but no longer runs.
 pub(super) type Link = Box<dyn Send>;
 
-/// Loads the programs for `step` and attaches those that run rarely. Features that a kernel may lack are
+/// Loads the programs for `hook_mode` and attaches those that run rarely. Features that a kernel may lack are
 /// tried first to avoid wasted loading.
-pub(super) fn load(ebpf: &mut Ebpf, step: HookMode, btf: &Btf) -> Result<(), String> {
-    match step {
+pub(super) fn load(ebpf: &mut Ebpf, hook_mode: HookMode, btf: &Btf) -> Result<(), String> {
+    match hook_mode {
         HookMode::SocketLayer => {
             load_btf(ebpf, "send_length", "sock_send_length", btf)?;
             load_btf(ebpf, "recv_length", "sock_recv_length", btf)?;
@@ -52,9 +52,9 @@ fn set_tail_call(ebpf: &mut Ebpf, program: &str) -> Result<(), String> {
     next.set(0, &program, 0).map_err(|error| explain(&error))
 }
 
-/// Attaches the programs for `step` that run on every transfer.
-pub(super) fn transfers(ebpf: &mut Ebpf, step: HookMode) -> Result<Vec<Link>, String> {
-    match step {
+/// Attaches the programs for `hook_mode` that run on every transfer.
+pub(super) fn transfers(ebpf: &mut Ebpf, hook_mode: HookMode) -> Result<Vec<Link>, String> {
+    match hook_mode {
         HookMode::SocketLayer => {
             ["send_length", "recv_length"].into_iter().map(|program| link_btf(ebpf, program)).collect()
         }

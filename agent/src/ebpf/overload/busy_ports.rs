@@ -53,16 +53,16 @@ impl BusyPorts {
         requests: u32,
         add: impl FnOnce(&mut Activity),
     ) {
-        let ends = socket.ends;
-        if ends.transport != Transport::Tcp || !is_local(&ends.local, &ends.remote) {
+        let endpoints = socket.endpoints;
+        if endpoints.transport != Transport::Tcp || !is_local(&endpoints.local, &endpoints.remote) {
             return;
         }
-        let count = self.requests.entry(ends.local.port()).or_default();
+        let count = self.requests.entry(endpoints.local.port()).or_default();
         *count = count.saturating_add(requests);
-        if self.ports.contains(&ends.local.port()) {
+        if self.ports.contains(&endpoints.local.port()) {
             let (_, served) = self.served.entry(socket.flow_id).or_insert_with(|| {
                 let served = Served { protocol: socket.protocol, activity: Activity::default() };
-                ([ends.local, ends.remote], served)
+                ([endpoints.local, endpoints.remote], served)
             });
             add(&mut served.activity);
         }

@@ -59,7 +59,7 @@ impl BriefSources {
             self.set(source::plain_text(socket.pid, !socket.is_client), is_brief);
             // Requests are never shortened, because they may have long headers or statements.
             self.set(source::plain_text(socket.pid, socket.is_client), false);
-        } else if socket.ends.transport == Transport::Tcp {
+        } else if socket.endpoints.transport == Transport::Tcp {
             self.set(source::port(socket.server().local.port()), is_brief);
         }
     }

@@ -19,8 +19,8 @@ pub fn merge_calls(calls: &mut Vec<ProcessRequest>, share: u32) {
     let mut kept = 0;
     for at in 0..calls.len() {
         if let Some(sums) = request_counts(&calls[at], share) {
-            let ProcessRequest { info, session, .. } = &calls[at];
-            let alike = (info.flow_id, session.status, bucket(sums.duration_max_ns / 1_000));
+            let ProcessRequest { info, record, .. } = &calls[at];
+            let alike = (info.flow_id, record.status, bucket(sums.duration_max_ns / 1_000));
             let before = last.insert(alike, kept);
             if let Some(before) = before.filter(|before| same_metrics_row(&calls[*before], &calls[at])) {
                 if let Some(sum) = &mut calls[before].counted {
@@ -39,21 +39,21 @@ pub fn merge_calls(calls: &mut Vec<ProcessRequest>, share: u32) {
 
 /// Returns the counts for one request, unless it keeps its row.
 fn request_counts(call: &ProcessRequest, share: u32) -> Option<RequestSums> {
-    let ProcessRequest { info, session, counted, .. } = call;
+    let ProcessRequest { info, record, counted, .. } = call;
     // Whether a provisional error stands is decided later, per request.
-    let is_decided = session.status == ResponseStatus::Normal || !has_provisional_errors(session.protocol);
+    let is_decided = record.status == ResponseStatus::Normal || !has_provisional_errors(record.protocol);
     let is_whole =
-        session.l7_type == L7Type::Session && session.status != ResponseStatus::Timeout && is_decided;
-    let has_row = rank(info.endpoints.client_port, info.endpoints.server_port, session.sequence()) <= share;
+        record.l7_type == L7Type::Session && record.status != ResponseStatus::Timeout && is_decided;
+    let has_row = rank(info.endpoints.client_port, info.endpoints.server_port, record.sequence()) <= share;
     if !is_whole || has_row || counted.is_some() {
         return None;
     }
-    let duration_ns = session.response_duration?.saturating_mul(1_000);
+    let duration_ns = record.response_duration?.saturating_mul(1_000);
     Some(RequestSums {
         requests: 1,
         responses: 1,
-        client_errors: u32::from(session.status == ResponseStatus::ClientError),
-        server_errors: u32::from(session.status == ResponseStatus::ServerError),
+        client_errors: u32::from(record.status == ResponseStatus::ClientError),
+        server_errors: u32::from(record.status == ResponseStatus::ServerError),
         duration_sum_ns: duration_ns,
         duration_max_ns: duration_ns,
     })
@@ -62,10 +62,10 @@ fn request_counts(call: &ProcessRequest, share: u32) -> Option<RequestSums> {
 /// Whether both requests count toward the same metrics row.
 fn same_metrics_row(one: &ProcessRequest, other: &ProcessRequest) -> bool {
     let key = |call: &ProcessRequest| {
-        let ProcessRequest { client_pid, server_pid, session, .. } = call;
-        (*client_pid, *server_pid, session.protocol, session.end_time / 1_000_000)
+        let ProcessRequest { client_pid, server_pid, record, .. } = call;
+        (*client_pid, *server_pid, record.protocol, record.end_time / 1_000_000)
     };
-    let [texts, others] = [&one.session.texts, &other.session.texts];
+    let [texts, others] = [&one.record.texts, &other.record.texts];
     key(one) == key(other)
         && texts.endpoint() == others.endpoint()
         && texts.user_agent() == others.user_agent()

@@ -120,9 +120,9 @@ impl Roles {
                 roles.client_pids.insert(socket.pid);
             } else {
                 roles.serving.insert(socket.pid);
-                roles.servers.insert(*socket.ends);
+                roles.servers.insert(*socket.endpoints);
                 if cpu_bound.contains(socket.pid) {
-                    roles.cpu_bound.insert(*socket.ends, socket.pid);
+                    roles.cpu_bound.insert(*socket.endpoints, socket.pid);
                 }
             }
         }
@@ -183,13 +183,13 @@ impl SocketSampling {
         self.pipeline.client_turns();
     }
 
-    fn reported(&mut self, epoch: u32, sessions: &[BoxedRequestRecord]) {
+    fn reported(&mut self, epoch: u32, records: &[BoxedRequestRecord]) {
         self.begin(epoch);
-        self.long_polls |= sessions.iter().any(|session| session.waiting_duration.is_some());
-        self.reported = self.reported.saturating_add(sessions.len() as u32);
-        self.pipeline.requests = self.pipeline.requests.saturating_add(sessions.len() as u32);
+        self.long_polls |= records.iter().any(|record| record.waiting_duration.is_some());
+        self.reported = self.reported.saturating_add(records.len() as u32);
+        self.pipeline.requests = self.pipeline.requests.saturating_add(records.len() as u32);
         if self.is_on() {
-            self.last = sessions.last().cloned().or_else(|| self.last.take());
+            self.last = records.last().cloned().or_else(|| self.last.take());
         }
     }
 
@@ -347,7 +347,7 @@ impl Sampling {
             let fits = (self.is_overloaded || cpu_bound.contains_key(&socket.server()))
                 && metaflow_protocols::counting(socket.protocol).is_some()
                 && !socket.is_compressed
-                && socket.ends.transport == Transport::Tcp
+                && socket.endpoints.transport == Transport::Tcp
                 && !socket.is_tls
                 && !socket.sampling.long_polls
                 && !socket.is_closed
@@ -361,7 +361,7 @@ impl Sampling {
                 *holder = socket.id;
             }
             if is_client {
-                clients.insert(*socket.ends, socket.id);
+                clients.insert(*socket.endpoints, socket.id);
             }
         }
         let is_sampled = |socket: u64| slots.get(&sampled_slot(socket)) == Some(&socket);
@@ -374,7 +374,7 @@ impl Sampling {
                 let is_pair = if is_client {
                     servers.contains(&socket.server())
                 } else {
-                    clients.get(&socket.ends.other()).is_some_and(|client| is_sampled(*client))
+                    clients.get(&socket.endpoints.other()).is_some_and(|client| is_sampled(*client))
                 };
                 SocketVerdict::Sample { protocol: socket.protocol, is_client, is_pair }
             });
@@ -384,14 +384,14 @@ impl Sampling {
                 if !is_client {
                     self.serving.insert(socket.pid);
                     if is_pair {
-                        self.pairs.insert(*socket.ends, socket.id);
+                        self.pairs.insert(*socket.endpoints, socket.id);
                     }
                 }
             }
             if verdict != socket.sampling.verdict {
                 socket.sampling.verdict = verdict;
                 verdicts.push((
-                    VerdictTarget::new(socket.id, socket.ends),
+                    VerdictTarget::new(socket.id, socket.endpoints),
                     verdict.unwrap_or(SocketVerdict::ReportAll),
                 ));
             }
@@ -445,7 +445,7 @@ impl Sampling {
 fn stop_sampling<'a>(sockets: impl Iterator<Item = SocketLoad<'a>>, verdicts: &mut Verdicts) {
     for socket in sockets {
         if std::mem::take(socket.sampling).is_on() {
-            verdicts.push((VerdictTarget::new(socket.id, socket.ends), SocketVerdict::ReportAll));
+            verdicts.push((VerdictTarget::new(socket.id, socket.endpoints), SocketVerdict::ReportAll));
         }
     }
 }

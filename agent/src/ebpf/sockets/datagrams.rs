@@ -39,7 +39,7 @@ pub(super) struct HeldDatagram {
 
 impl HeldDatagram {
     pub(super) fn data(&self) -> Data<'_> {
-        Data { way: IoDirection::In, task: self.task, length: self.length, payload: &self.payload }
+        Data { io_direction: IoDirection::In, task: self.task, length: self.length, payload: &self.payload }
     }
 }
 
@@ -77,7 +77,7 @@ impl Datagrams {
         if let Some(queries) = remove_unique(&mut entry.queries, fits) {
             return Some(queries.peer);
         }
-        let Data { way: _, task, length, payload } = *data;
+        let Data { io_direction: _, task, length, payload } = *data;
         push(&mut entry.held, HeldDatagram { time, task, length, payload: payload.to_vec(), transaction });
         None
     }
@@ -175,7 +175,7 @@ mod tests {
 
     fn received(datagrams: &mut Datagrams, time: u64, payload: &[u8]) -> Option<SocketAddr> {
         let data = Data {
-            way: IoDirection::In,
+            io_direction: IoDirection::In,
             task: Task { pid: 1, thread: 1, coroutine: 0 },
             length: payload.len() as u32,
             payload,
@@ -218,15 +218,15 @@ mod tests {
     }
 
     fn carry(sockets: &mut Sockets, time: u64, socket: u64, count: u32, payload: &[u8]) -> Verdicts {
-        let ends = SocketEndpoints {
+        let endpoints = SocketEndpoints {
             transport: metaflow_protocols::Transport::Udp,
             local: "10.0.0.2:4000".parse().unwrap(),
             remote: "10.0.0.1:53".parse().unwrap(),
         };
         let task = Task { pid: 1, thread: 1, coroutine: 0 };
         for _ in 0..count {
-            let data = Data { way: IoDirection::Out, task, length: payload.len() as u32, payload };
-            let event = Event::Transfer { time, socket, ends, tcp_seq: 0, data };
+            let data = Data { io_direction: IoDirection::Out, task, length: payload.len() as u32, payload };
+            let event = Event::Transfer { time, socket, endpoints, tcp_seq: 0, data };
             sockets.event(&event, &mut Vec::new());
         }
         sockets.tick(Some(time), &mut Vec::new());
@@ -238,7 +238,7 @@ mod tests {
         const SECOND: u64 = 1_000_000_000;
         let config = Config {
             sockets_max: 100,
-            session: std::sync::Arc::default(),
+            parser_config: std::sync::Arc::default(),
             tls: true,
             correlation_id_base: 0,
         };

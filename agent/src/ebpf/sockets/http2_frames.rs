@@ -84,7 +84,7 @@ mod tests {
         let begins = requests(payload);
         assert_eq!(begins, [13, 38]);
         let task = Task { pid: 1, thread: 1, coroutine: 0 };
-        let data = Data { way: IoDirection::Out, task, length: bytes.len() as u32, payload };
+        let data = Data { io_direction: IoDirection::Out, task, length: bytes.len() as u32, payload };
         let parts: Vec<_> = parts(&data, &begins).collect();
         let shown: Vec<_> = parts.iter().map(|part| (part.offset, part.begins, part.data.length)).collect();
         assert_eq!(shown, [(0, false, 13), (13, true, 25), (38, true, 33)]);
@@ -97,7 +97,12 @@ mod tests {
     fn control_only_requires_complete_control_frames() {
         let task = Task { pid: 1, thread: 1, coroutine: 0 };
         let is_control_only = |payload: &[u8], length: usize| {
-            super::is_control_only(&Data { way: IoDirection::In, task, length: length as u32, payload })
+            super::is_control_only(&Data {
+                io_direction: IoDirection::In,
+                task,
+                length: length as u32,
+                payload,
+            })
         };
         let frames = [frame(8, 0, 4), frame(6, 0, 8), frame(4, 0, 0)].concat();
         assert!(is_control_only(&frames, frames.len()));

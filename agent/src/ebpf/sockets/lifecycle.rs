@@ -55,20 +55,20 @@ impl Lifecycle {
         pipeline: &mut Pipeline,
         time: u64,
         socket: u64,
-        ends: SocketEndpoints,
+        endpoints: SocketEndpoints,
         is_client: bool,
         out: &mut Vec<ProcessRequest>,
     ) {
-        let key = Key::new(socket, &ends);
+        let key = Key::new(socket, &endpoints);
         self.end(pipeline, key, out);
-        self.open(pipeline, key, ends, is_client, pipeline.moment(time));
+        self.open(pipeline, key, endpoints, is_client, pipeline.moment(time));
         let links = pipeline.sockets.get_mut(&key).map(|known| &mut known.links);
         if let Some(pid) = pipeline.correlator.on_opened(socket, links) {
             // The server may respond before the client's first system call is reported as finished.
-            pipeline.owners.insert(ends, pid);
+            pipeline.owners.insert(endpoints, pid);
         }
         if !is_client {
-            self.servers.insert(ends.local.port());
+            self.servers.insert(endpoints.local.port());
         }
     }
 
@@ -80,18 +80,18 @@ impl Lifecycle {
         pipeline: &mut Pipeline,
         now: Moment,
         key: Key,
-        ends: SocketEndpoints,
+        endpoints: SocketEndpoints,
         is_client: Option<bool>,
         data: &Data<'_>,
         out: &mut Vec<ProcessRequest>,
     ) -> bool {
-        let known = pipeline.sockets.get_mut(&key).map(|known| known.ends == ends);
+        let known = pipeline.sockets.get_mut(&key).map(|known| known.endpoints == endpoints);
         if known == Some(false) {
             self.end(pipeline, key, out);
         }
         if known != Some(true) {
-            let is_client = is_client.unwrap_or_else(|| self.is_client(&ends, data.way));
-            if !self.open(pipeline, key, ends, is_client, now) {
+            let is_client = is_client.unwrap_or_else(|| self.is_client(&endpoints, data.io_direction));
+            if !self.open(pipeline, key, endpoints, is_client, now) {
                 self.excess += 1;
                 return false;
             }
@@ -103,7 +103,7 @@ impl Lifecycle {
         socket.last_used_ns = now.monotonic_ns;
         if socket.pid != data.task.pid {
             socket.pid = data.task.pid;
-            pipeline.owners.insert(ends, data.task.pid);
+            pipeline.owners.insert(endpoints, data.task.pid);
             if self.new_socket_pids.len() < NEW_SOCKET_PIDS_MAX && !self.new_socket_pids.contains(&socket.pid)
             {
                 self.new_socket_pids.push(socket.pid);
@@ -118,15 +118,15 @@ impl Lifecycle {
         pipeline: &mut Pipeline,
         time: u64,
         socket: u64,
-        ends: SocketEndpoints,
+        endpoints: SocketEndpoints,
         reported: UnixSocketInfo,
         out: &mut Vec<ProcessRequest>,
     ) -> Option<SocketEndpoints> {
-        if let Some(known) = pipeline.unix.endpoints(socket, &ends, &reported) {
+        if let Some(known) = pipeline.unix.endpoints(socket, &endpoints, &reported) {
             return Some(known);
         }
         self.end(pipeline, Key { socket, peer: None }, out);
-        for gone in pipeline.unix.outdated(socket, &ends).into_iter().flatten() {
+        for gone in pipeline.unix.outdated(socket, &endpoints).into_iter().flatten() {
             self.end(pipeline, Key { socket: gone, peer: None }, out);
         }
         if pipeline.unix.is_full(self.sockets_max) {
@@ -138,8 +138,8 @@ impl Lifecycle {
             self.excess += 1;
             return None;
         }
-        pipeline.unix.begin(socket, ends, reported);
-        Some(ends)
+        pipeline.unix.begin(socket, endpoints, reported);
+        Some(endpoints)
     }
 
     /// Adds a socket. Returns false if the table is full.
@@ -147,7 +147,7 @@ impl Lifecycle {
         &mut self,
         pipeline: &mut Pipeline,
         key: Key,
-        ends: SocketEndpoints,
+        endpoints: SocketEndpoints,
         is_client: bool,
         now: Moment,
     ) -> bool {
@@ -158,7 +158,7 @@ impl Lifecycle {
             return false;
         }
         self.flows += 1;
-        let mut socket = Socket::new(ends, is_client, FLOW_BIT | self.flows, now);
+        let mut socket = Socket::new(endpoints, is_client, FLOW_BIT | self.flows, now);
         socket.inode = pipeline.unix.inode(key.socket);
         // A shed socket stays in the table so that its reporting can be reenabled in the kernel afterward.
         socket.is_shed = pipeline.overload.is_shedding();
@@ -171,11 +171,11 @@ impl Lifecycle {
     }
 
     /// Guesses whether this side is the client when the connection setup was not observed.
-    fn is_client(&self, ends: &SocketEndpoints, way: IoDirection) -> bool {
+    fn is_client(&self, endpoints: &SocketEndpoints, io_direction: IoDirection) -> bool {
         /// Only privileged programs listen below the first port, and Linux's ephemeral range starts at the
         /// second.
         const BOUNDS: [u16; 2] = [1_024, 32_768];
-        let (local, remote) = (ends.local.port(), ends.remote.port());
+        let (local, remote) = (endpoints.local.port(), endpoints.remote.port());
         let serves = [self.servers.contains(&local), self.servers.contains(&remote)];
         if serves[0] != serves[1] {
             return serves[1];
@@ -186,7 +186,7 @@ impl Lifecycle {
             }
         }
         // The side that sends first is most likely the client.
-        way == IoDirection::Out
+        io_direction == IoDirection::Out
     }
 
     pub(super) fn set_shedding(
@@ -215,13 +215,13 @@ impl Lifecycle {
         }
     }
 
-    /// Handles a connection close by the side that sends in direction `way` and whose data ends at `tcp_seq`.
+    /// Handles a connection close by the side that sends in `io_direction` and whose data ends at `tcp_seq`.
     pub(super) fn close(
         &mut self,
         pipeline: &mut Pipeline,
         time: u64,
         socket: u64,
-        way: IoDirection,
+        io_direction: IoDirection,
         tcp_seq: u32,
     ) {
         let key = Key { socket, peer: None };
@@ -230,7 +230,7 @@ impl Lifecycle {
         let Some(known) = pipeline.sockets.get_mut(&key) else { return };
         let until = time.saturating_add(CLOSED_LINGER_NS);
         known.closed_until = Some(until);
-        known.closed_by = Some(ClosedBy { way, time_us, tcp_seq });
+        known.closed_by = Some(ClosedBy { io_direction, time_us, tcp_seq });
         self.closed.push_back((until, key));
     }
 
@@ -248,11 +248,11 @@ impl Lifecycle {
                 self.end(pipeline, key, out);
             }
         }
-        while let Some((socket, time, way)) = pipeline.unix.next_ended(now_ns) {
+        while let Some((socket, time, io_direction)) = pipeline.unix.next_ended(now_ns) {
             let key = Key { socket, peer: None };
             let time_us = pipeline.moment(time).wall_us;
             if let Some(known) = pipeline.sockets.get_mut(&key) {
-                known.closed_by = Some(ClosedBy { way, time_us, tcp_seq: 0 });
+                known.closed_by = Some(ClosedBy { io_direction, time_us, tcp_seq: 0 });
                 pipeline.correlator.on_closed(socket, Some(&known.links));
             }
             self.end(pipeline, key, out);
@@ -278,7 +278,7 @@ impl Lifecycle {
         let now_us = pipeline.moment(now_ns).wall_us;
         let [mut over, mut waiting, mut unseen, mut again] = [const { Vec::new() }; 4];
         for (key, socket) in pipeline.sockets.iter_mut() {
-            let idle_timeout = match socket.ends.transport {
+            let idle_timeout = match socket.endpoints.transport {
                 Transport::Tcp => IDLE_TCP_NS,
                 Transport::Udp => IDLE_UDP_NS,
                 Transport::Unix if socket.awaits_response() => IDLE_TCP_NS,

@@ -33,7 +33,7 @@ pub(super) struct Pipeline {
     pub(super) latest_ns: u64,
     /// Wall clock minus monotonic clock, in microseconds.
     clock_offset_us: i64,
-    session: Arc<metaflow_protocols::Config>,
+    parser_config: Arc<metaflow_protocols::Config>,
     /// Parser output that has not been emitted yet.
     records: Vec<BoxedRequestRecord>,
     /// Unparsed traffic that has not been collected yet.
@@ -51,7 +51,7 @@ impl Pipeline {
             verdicts: Vec::new(),
             latest_ns: 0,
             clock_offset_us: 0,
-            session: config.session,
+            parser_config: config.parser_config,
             records: Vec::new(),
             unparsed: UnparsedTraffic::default(),
         }
@@ -68,10 +68,10 @@ impl Pipeline {
     }
 
     /// Updates the parsing and redaction settings.
-    pub(super) fn set_session_config(&mut self, session: Arc<metaflow_protocols::Config>) {
+    pub(super) fn set_parser_config(&mut self, parser_config: Arc<metaflow_protocols::Config>) {
         let parsers = self.sockets.iter_mut().filter_map(|(_, socket)| socket.parser.as_mut());
-        parsers.for_each(|parser| parser.set_config(&session));
-        self.session = session;
+        parsers.for_each(|parser| parser.set_config(&parser_config));
+        self.parser_config = parser_config;
     }
 
     /// Returns the unparsed traffic since the last call.
@@ -91,20 +91,20 @@ impl Pipeline {
     ) {
         let Some(socket) = self.sockets.get_mut(&key) else { return };
         if socket.parser.is_none() {
-            let transport = socket.ends.transport.for_parsers();
+            let transport = socket.endpoints.transport.for_parsers();
             let port = self.unix.well_known_port(key.socket).unwrap_or_else(|| socket.server_port());
             socket.parser = Some(Box::new(ConnectionParser::with_retry(
                 socket.detection_retry,
                 transport,
                 port,
-                &self.session,
+                &self.parser_config,
             )));
         }
-        let is_request = socket.is_client_now() == (data.way == IoDirection::Out);
+        let is_request = socket.is_client_now() == (data.io_direction == IoDirection::Out);
         let has_streams =
             is_request && (is_multiplexed(socket.protocol()) || http2_frames::is_preface(data.payload));
         let begins = if has_streams { http2_frames::requests(data.payload) } else { Vec::new() };
-        let counts = !socket.is_tls && socket.ends.transport != Transport::Udp;
+        let counts = !socket.is_tls && socket.endpoints.transport != Transport::Udp;
         for part in http2_frames::parts(data, &begins) {
             let tcp_seq = if counts { tcp_seq.wrapping_add(part.offset) } else { tcp_seq };
             let begins = if has_streams { Some(part.begins) } else { None };
@@ -125,35 +125,35 @@ impl Pipeline {
         begins: Option<bool>,
         out: &mut Vec<ProcessRequest>,
     ) {
-        let Data { way, task, length, payload } = *data;
+        let Data { io_direction, task, length, payload } = *data;
         let Some(socket) = self.sockets.get_mut(&key) else { return };
         let is_control = begins == Some(false) && http2_frames::is_control_only(data);
-        let is_turn = !is_control && socket.last_way.replace(way) != Some(way);
-        if is_turn && socket.is_client_now() == (way == IoDirection::Out) {
+        let is_turn = !is_control && socket.last_direction.replace(io_direction) != Some(io_direction);
+        if is_turn && socket.is_client_now() == (io_direction == IoDirection::Out) {
             let is_open = socket.awaits_response();
             self.overload.on_client_turn(&mut socket.sampling, is_open);
         }
-        let transfer = Transfer { time: self.latest_ns, task, way, is_turn, begins, is_control };
+        let transfer = Transfer { time: self.latest_ns, task, io_direction, is_turn, begins, is_control };
         let evidence = self.correlator.on_transfer(&mut socket.connection(key.socket), transfer);
         self.mark_event_loop(evidence);
 
         let Some(socket) = self.sockets.get_mut(&key) else { return };
         let origin = Origin { task, link: socket.links.current(), tcp_seq };
-        let part = PayloadChunk { way, time_us: now.wall_us, payload, length, is_gap, is_turn };
+        let part = PayloadChunk { io_direction, time_us: now.wall_us, payload, length, is_gap, is_turn };
         let protocol = socket.protocol();
         socket.feed(part, origin, &mut self.records);
         if socket.protocol() != protocol {
             self.overload.on_protocol_detected(&socket.load(key.socket));
         }
         let is_over = socket.parser.as_ref().is_some_and(|parser| parser.is_over());
-        let skip = socket.skip(way, tcp_seq.wrapping_add(length));
+        let skip = socket.skip(io_direction, tcp_seq.wrapping_add(length));
         if is_turn && key.peer.is_none() {
             let evidence = self.correlator.on_turn(&mut socket.connection(key.socket), transfer);
             self.mark_event_loop(evidence);
         }
 
         let first = out.len();
-        let next = if way == IoDirection::Out { self.pipelined_request(key) } else { None };
+        let next = if io_direction == IoDirection::Out { self.pipelined_request(key) } else { None };
         self.emit_requests(key, out);
         self.correlator.on_completed(transfer, next.unwrap_or(0), &out[first..]);
         if !is_over && skip.is_none() {
@@ -193,7 +193,7 @@ impl Pipeline {
         let evidence = Correlator::on_records(&mut socket.connection(key.socket), &self.records);
         self.mark_event_loop(evidence);
         let Some(socket) = self.sockets.get(&key) else { return };
-        let peer_pid = self.peer_pid(key, socket.ends);
+        let peer_pid = self.peer_pid(key, socket.endpoints);
         let is_event_loop = self.correlator.is_event_loop(socket.pid);
         for record in self.records.drain(..) {
             let mut request = socket.request(record, peer_pid, is_event_loop);
@@ -219,7 +219,7 @@ impl Pipeline {
         let load = self.sockets.get_mut(&key).map(|known| known.load(socket));
         let sums = self.overload.on_counts(load.as_ref(), counts, error);
         let Some(known) = self.sockets.get_mut(&key) else { return };
-        let server = self.overload.paired_server(&known.ends);
+        let server = self.overload.paired_server(&known.endpoints);
         known.resume_after_gap(&mut self.records);
         self.emit_requests(key, out);
         self.emit_counted(time, key, sums, out);
@@ -240,7 +240,7 @@ impl Pipeline {
         (record.start_time, record.end_time) = (now_us, now_us);
         (record.req_tcp_seq, record.resp_tcp_seq) = (0, 0);
         let Some(socket) = self.sockets.get(&key) else { return };
-        let request = socket.request(record, self.peer_pid(key, socket.ends), false);
+        let request = socket.request(record, self.peer_pid(key, socket.endpoints), false);
         out.push(ProcessRequest { counted: Some(sums), ..request });
     }
 
@@ -264,8 +264,8 @@ impl Pipeline {
             return;
         }
         let Some(socket) = self.sockets.get(&key) else { return };
-        let peer_pid = self.peer_pid(key, socket.ends);
-        out.extend(pending.into_iter().map(|session| socket.request(session, peer_pid, false)));
+        let peer_pid = self.peer_pid(key, socket.endpoints);
+        out.extend(pending.into_iter().map(|record| socket.request(record, peer_pid, false)));
     }
 
     /// Removes a socket and emits its pending requests.
@@ -286,12 +286,12 @@ impl Pipeline {
             if socket.has_verdict || was_named {
                 self.verdicts.push((socket.verdict_target(key.socket), SocketVerdict::Clear));
             }
-            self.owners.remove(&socket.ends);
+            self.owners.remove(&socket.endpoints);
         }
     }
 
     /// The peer process, if it is on this host.
-    fn peer_pid(&self, key: Key, ends: SocketEndpoints) -> u32 {
-        self.owners.get(&ends.other()).copied().unwrap_or_else(|| self.unix.peer_pid(key.socket))
+    fn peer_pid(&self, key: Key, endpoints: SocketEndpoints) -> u32 {
+        self.owners.get(&endpoints.other()).copied().unwrap_or_else(|| self.unix.peer_pid(key.socket))
     }
 }

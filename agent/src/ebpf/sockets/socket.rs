@@ -26,7 +26,7 @@ const SKIP_MAX: u64 = 1 << 30;
 
 /// One process's side of a connection.
 pub(super) struct Socket {
-    pub(super) ends: SocketEndpoints,
+    pub(super) endpoints: SocketEndpoints,
     /// The inode number of a Unix socket whose ID can be reused, otherwise 0.
     pub(super) inode: u64,
     pub(super) flow_id: u64,
@@ -40,7 +40,7 @@ pub(super) struct Socket {
     /// The process that used it last.
     pub(super) pid: u32,
     pub(super) links: SocketLinks,
-    pub(super) last_way: Option<IoDirection>,
+    pub(super) last_direction: Option<IoDirection>,
     /// Whether the connection is encrypted, in which case the streams hold the plaintext.
     pub(super) is_tls: bool,
     /// Whether it was shed because it was opened while the agent exceeded its limits.
@@ -74,16 +74,16 @@ pub(super) struct Socket {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClosedBy {
     /// The direction in which it sends, and the TCP sequence number after its last byte.
-    pub(super) way: IoDirection,
+    pub(super) io_direction: IoDirection,
     pub(super) tcp_seq: u32,
     /// Unix time in microseconds.
     pub(super) time_us: u64,
 }
 
 impl Socket {
-    pub(super) fn new(ends: SocketEndpoints, is_client: bool, flow_id: u64, now: Moment) -> Self {
+    pub(super) fn new(endpoints: SocketEndpoints, is_client: bool, flow_id: u64, now: Moment) -> Self {
         Self {
-            ends,
+            endpoints,
             inode: 0,
             flow_id,
             first_seen: now.wall_us,
@@ -91,7 +91,7 @@ impl Socket {
             is_client,
             pid: 0,
             links: SocketLinks::default(),
-            last_way: None,
+            last_direction: None,
             is_tls: false,
             is_shed: false,
             unseen_tls: UnseenTls::default(),
@@ -130,7 +130,7 @@ impl Socket {
             is_compressed: self.parser.as_ref().is_some_and(|parser| parser.is_compressed()),
             is_closed: self.closed_until.is_some(),
             last_used_ns: self.last_used_ns,
-            ends: &self.ends,
+            endpoints: &self.endpoints,
             sampling: &mut self.sampling,
         }
     }
@@ -149,17 +149,17 @@ impl Socket {
     }
 
     pub(super) fn server_port(&self) -> u16 {
-        if self.is_client { self.ends.remote.port() } else { self.ends.local.port() }
+        if self.is_client { self.endpoints.remote.port() } else { self.endpoints.local.port() }
     }
 
     /// Maps a transfer direction to the parser's direction.
-    pub(super) fn direction(&self, way: IoDirection) -> Direction {
-        let to_server = (way == IoDirection::Out) == self.is_client;
+    pub(super) fn direction(&self, io_direction: IoDirection) -> Direction {
+        let to_server = (io_direction == IoDirection::Out) == self.is_client;
         if to_server { Direction::ToServer } else { Direction::ToClient }
     }
 
-    pub(super) fn stream(&mut self, way: IoDirection) -> &mut Stream {
-        match way {
+    pub(super) fn stream(&mut self, io_direction: IoDirection) -> &mut Stream {
+        match io_direction {
             IoDirection::Out => &mut self.sent,
             IoDirection::In => &mut self.received,
         }
@@ -167,10 +167,10 @@ impl Socket {
 
     /// How the connection was closed, if that was observed.
     pub(super) fn ending(&mut self) -> Option<ConnectionClose> {
-        let ClosedBy { way, tcp_seq, time_us } = self.closed_by?;
+        let ClosedBy { io_direction, tcp_seq, time_us } = self.closed_by?;
         // A TLS library may hold plaintext that its program never read.
-        let is_all_seen = !self.is_tls && self.stream(way).ends_at(tcp_seq);
-        Some(ConnectionClose { by: self.direction(way), time: time_us, is_all_seen })
+        let is_all_seen = !self.is_tls && self.stream(io_direction).ends_at(tcp_seq);
+        Some(ConnectionClose { by: self.direction(io_direction), time: time_us, is_all_seen })
     }
 
     /// Restarts parsing for the plaintext inside TLS, to which earlier state does not apply.
@@ -179,7 +179,7 @@ impl Socket {
         self.parser = None;
         self.sent = Stream::default();
         self.received = Stream::default();
-        self.last_way = None;
+        self.last_direction = None;
     }
 
     /// Restarts protocol detection after it has failed, and reenables kernel reporting.
@@ -194,7 +194,7 @@ impl Socket {
 
     /// Stops copying the payload, because it can yield nothing more.
     pub(super) fn abandon(&mut self, id: u64, now_us: u64, out: &mut Verdicts) {
-        if self.is_abandoned || self.is_tls || self.ends.transport == Transport::Udp {
+        if self.is_abandoned || self.is_tls || self.endpoints.transport == Transport::Udp {
             return;
         }
         self.is_abandoned = true;
@@ -221,9 +221,9 @@ impl Socket {
 
     /// Identifies this socket for a verdict.
     pub(super) fn verdict_target(&self, socket: u64) -> VerdictTarget {
-        match self.ends.transport {
+        match self.endpoints.transport {
             Transport::Unix => VerdictTarget { socket, identity: self.inode as u32 },
-            Transport::Tcp | Transport::Udp => VerdictTarget::new(socket, &self.ends),
+            Transport::Tcp | Transport::Udp => VerdictTarget::new(socket, &self.endpoints),
         }
     }
 
@@ -235,16 +235,16 @@ impl Socket {
 
     /// Returns a verdict that lets the kernel skip the rest of a body, if that is worthwhile. `end` is the
     /// sequence number of the next byte.
-    pub(super) fn skip(&mut self, way: IoDirection, end: u32) -> Option<SocketVerdict> {
-        if self.is_tls || self.ends.transport != Transport::Tcp {
+    pub(super) fn skip(&mut self, io_direction: IoDirection, end: u32) -> Option<SocketVerdict> {
+        if self.is_tls || self.endpoints.transport != Transport::Tcp {
             return None;
         }
-        let direction = self.direction(way);
+        let direction = self.direction(io_direction);
         let ahead = self.parser.as_ref().map_or(0, |parser| parser.skippable_bytes(direction));
         if ahead < SKIP_MIN {
             return None;
         }
-        let skip_until = &mut self.skips[usize::from(way == IoDirection::In)];
+        let skip_until = &mut self.skips[usize::from(io_direction == IoDirection::In)];
         if skip_until.is_some_and(|skip_until| skip_until.wrapping_sub(end).cast_signed() > 0) {
             return None;
         }
@@ -264,24 +264,24 @@ impl Socket {
         &mut self,
         part: PayloadChunk<'_>,
         origin: Origin,
-        sessions: &mut Vec<BoxedRequestRecord>,
+        records: &mut Vec<BoxedRequestRecord>,
     ) {
-        if part.way == IoDirection::In
+        if part.io_direction == IoDirection::In
             && std::mem::take(&mut self.is_header_missing)
             && let Some(counting) = metaflow_protocols::counting(self.protocol())
         {
             let payload = [&*(counting.header)(part.length), part.payload].concat();
             let part = PayloadChunk { payload: &payload, length: part.length + counting.rule.header, ..part };
             let origin = Origin { tcp_seq: origin.tcp_seq.wrapping_sub(counting.rule.header), ..origin };
-            return self.feed(part, origin, sessions);
+            return self.feed(part, origin, records);
         }
-        let PayloadChunk { way, time_us, payload, length, is_gap, is_turn } = part;
-        let counts = !self.is_tls && self.ends.transport != Transport::Udp;
+        let PayloadChunk { io_direction, time_us, payload, length, is_gap, is_turn } = part;
+        let counts = !self.is_tls && self.endpoints.transport != Transport::Udp;
         if is_multiplexed(self.protocol()) {
-            self.stream(way).multiplex();
+            self.stream(io_direction).multiplex();
         }
-        let tcp_seq = self.stream(way).push(length, origin, counts, is_turn);
-        let direction = self.direction(way);
+        let tcp_seq = self.stream(io_direction).push(length, origin, counts, is_turn);
+        let direction = self.direction(io_direction);
         let segment = Segment {
             timestamp: time_us,
             direction,
@@ -292,38 +292,38 @@ impl Socket {
             is_turn,
         };
         if let Some(parser) = &mut self.parser {
-            parser.segment(&segment, sessions);
+            parser.segment(&segment, records);
         }
     }
 
     /// Called when a response is complete. Part of the next request may have arrived already, because the
     /// client did not wait or because its first bytes were reported before the sending system call returned.
     /// If so, returns that request's correlation ID: an existing one or `fresh`.
-    pub(super) fn follow(&mut self, session: &RequestRecord, fresh: u64) -> Option<u64> {
-        let is_whole = session.l7_type == L7Type::Session && is_sequential(session.protocol);
+    pub(super) fn follow(&mut self, record: &RequestRecord, fresh: u64) -> Option<u64> {
+        let is_whole = record.l7_type == L7Type::Session && is_sequential(record.protocol);
         if self.is_client_now() || !is_whole {
             return None;
         }
-        let length = u32::try_from(session.request_length).ok()?;
-        let before = self.received.origin(session.req_tcp_seq)?.link.correlation_id;
-        let next = self.received.follow(session.req_tcp_seq.wrapping_add(length), before, fresh)?;
-        self.last_way = Some(IoDirection::In);
+        let length = u32::try_from(record.request_length).ok()?;
+        let before = self.received.origin(record.req_tcp_seq)?.link.correlation_id;
+        let next = self.received.follow(record.req_tcp_seq.wrapping_add(length), before, fresh)?;
+        self.last_direction = Some(IoDirection::In);
         Some(next)
     }
 
     /// Resumes after requests and responses that the kernel counted without reporting them.
-    pub(super) fn resume_after_gap(&mut self, sessions: &mut Vec<BoxedRequestRecord>) {
+    pub(super) fn resume_after_gap(&mut self, records: &mut Vec<BoxedRequestRecord>) {
         self.sent.reset_expected();
         self.received.reset_expected();
         if let Some(parser) = &mut self.parser {
-            parser.resume_after_gap(sessions);
+            parser.resume_after_gap(records);
         }
     }
 
     /// Annotates a request record with its observation point, processes and threads.
     pub(super) fn request(
         &self,
-        mut session: BoxedRequestRecord,
+        mut record: BoxedRequestRecord,
         peer_pid: u32,
         is_event_loop: bool,
     ) -> ProcessRequest {
@@ -333,11 +333,11 @@ impl Socket {
         let origin = |stream: &Stream, number: u32, is_there: bool| {
             is_there.then(|| stream.origin(number)).flatten().unwrap_or_default()
         };
-        let request = origin(requests, session.req_tcp_seq, session.l7_type != L7Type::Response);
-        let response = origin(responses, session.resp_tcp_seq, session.l7_type != L7Type::Request);
-        session.req_tcp_seq = request.tcp_seq;
-        session.resp_tcp_seq = response.tcp_seq;
-        let SocketEndpoints { transport, local, remote } = self.ends;
+        let request = origin(requests, record.req_tcp_seq, record.l7_type != L7Type::Response);
+        let response = origin(responses, record.resp_tcp_seq, record.l7_type != L7Type::Request);
+        record.req_tcp_seq = request.tcp_seq;
+        record.resp_tcp_seq = response.tcp_seq;
+        let SocketEndpoints { transport, local, remote } = self.endpoints;
         let (client, server) = if is_client { (local, remote) } else { (remote, local) };
         let info = FlowInfo {
             endpoints: FlowEndpoints {
@@ -363,7 +363,7 @@ impl Socket {
             (ObservationPoint::ServerProcess, peer_pid, self.pid)
         };
         let RequestLinks { correlation_ids, inferred_correlation_id, source } =
-            self.links.resolve(&session, request.task, [request.link, response.link], is_event_loop);
+            self.links.resolve(&record, request.task, [request.link, response.link], is_event_loop);
         ProcessRequest {
             info,
             point,
@@ -375,7 +375,7 @@ impl Socket {
             inferred_correlation_id,
             source,
             is_encrypted: self.is_tls,
-            session,
+            record,
             counted: None,
         }
     }
@@ -389,7 +389,7 @@ fn coroutine(Task { pid, thread: _, coroutine }: Task) -> u64 {
 
 /// Bytes to pass to the parser.
 pub(super) struct PayloadChunk<'a> {
-    pub(super) way: IoDirection,
+    pub(super) io_direction: IoDirection,
     pub(super) time_us: u64,
     pub(super) payload: &'a [u8],
     pub(super) length: u32,

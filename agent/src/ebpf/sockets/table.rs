@@ -109,9 +109,9 @@ mod tests {
     #[test]
     fn lookup_is_correct_regardless_of_cached_slot() {
         let address = "127.0.0.1:1".parse().expect("an address");
-        let ends = SocketEndpoints { transport: Transport::Tcp, local: address, remote: address };
+        let endpoints = SocketEndpoints { transport: Transport::Tcp, local: address, remote: address };
         let key = |socket| Key { socket, peer: None };
-        let made = |flow| Socket::new(ends, true, flow, Moment { monotonic_ns: 0, wall_us: 0 });
+        let made = |flow| Socket::new(endpoints, true, flow, Moment { monotonic_ns: 0, wall_us: 0 });
         let mut table = Table::default();
         table.insert(key(1), made(1));
         table.insert(key(2), made(2));

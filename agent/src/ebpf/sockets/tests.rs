@@ -32,7 +32,7 @@ pub(super) struct Host {
     coroutine: u64,
 }
 
-fn ends(local: &str, remote: &str) -> SocketEndpoints {
+fn endpoints(local: &str, remote: &str) -> SocketEndpoints {
     SocketEndpoints {
         transport: Transport::Tcp,
         local: local.parse().unwrap(),
@@ -43,7 +43,7 @@ fn ends(local: &str, remote: &str) -> SocketEndpoints {
 impl Host {
     pub(super) fn new() -> Self {
         let config =
-            Config { sockets_max: 100, session: Arc::default(), tls: true, correlation_id_base: BASE };
+            Config { sockets_max: 100, parser_config: Arc::default(), tls: true, correlation_id_base: BASE };
         let mut sockets = Sockets::new(config);
         sockets.set_clock(1_000_000);
         Self { sockets, now: 5_000_000, calls: Vec::new(), seqs: FxHashMap::default(), coroutine: 0 }
@@ -55,30 +55,30 @@ impl Host {
     }
 
     /// A connection from port `4<n>000` to port `80<n>`: client socket `n`, server socket `n + 100`.
-    fn ends(socket: u64) -> SocketEndpoints {
+    fn endpoints(socket: u64) -> SocketEndpoints {
         let pair = socket % 100;
         let (client, server) = (format!("127.0.0.1:{}", 40_000 + pair), format!("127.0.0.1:{}", 800 + pair));
-        if socket < 100 { ends(&client, &server) } else { ends(&server, &client) }
+        if socket < 100 { endpoints(&client, &server) } else { endpoints(&server, &client) }
     }
 
     fn target(socket: u64) -> VerdictTarget {
-        let SocketEndpoints { local, remote, .. } = Self::ends(socket);
+        let SocketEndpoints { local, remote, .. } = Self::endpoints(socket);
         VerdictTarget { socket, identity: u32::from(local.port()) << 16 | u32::from(remote.port()) }
     }
 
     pub(super) fn open(&mut self, socket: u64) {
-        let (time, ends) = (self.now, Self::ends(socket));
-        self.event(Event::Opened { time, socket, ends, is_client: socket < 100 });
+        let (time, endpoints) = (self.now, Self::endpoints(socket));
+        self.event(Event::Opened { time, socket, endpoints, is_client: socket < 100 });
     }
 
-    pub(super) fn transfer(&mut self, socket: u64, thread: u32, way: IoDirection, payload: &[u8]) {
-        let seq = self.seqs.entry((socket, way)).or_insert(7_000);
+    pub(super) fn transfer(&mut self, socket: u64, thread: u32, io_direction: IoDirection, payload: &[u8]) {
+        let seq = self.seqs.entry((socket, io_direction)).or_insert(7_000);
         let tcp_seq = *seq;
         *seq += payload.len() as u32;
-        let (time, ends) = (self.now, Self::ends(socket));
+        let (time, endpoints) = (self.now, Self::endpoints(socket));
         let task = Task { pid: thread / 10, thread, coroutine: self.coroutine };
-        let data = Data { way, task, length: payload.len() as u32, payload };
-        self.event(Event::Transfer { time, socket, ends, tcp_seq, data });
+        let data = Data { io_direction, task, length: payload.len() as u32, payload };
+        self.event(Event::Transfer { time, socket, endpoints, tcp_seq, data });
     }
 
     pub(super) fn close(&mut self, socket: u64) {
@@ -105,12 +105,12 @@ impl Host {
         &mut self,
         session: u64,
         thread: u32,
-        way: IoDirection,
+        io_direction: IoDirection,
         entered: u64,
         payload: &[u8],
     ) {
         let task = Task { pid: thread / 10, thread, coroutine: self.coroutine };
-        let data = Data { way, task, length: payload.len() as u32, payload };
+        let data = Data { io_direction, task, length: payload.len() as u32, payload };
         let time = self.now;
         self.event(Event::Plaintext { time, entered, session, data });
     }
@@ -140,9 +140,9 @@ fn both_processes_report_the_same_sequence_numbers() {
     for call in [&server, &client] {
         assert_eq!((call.client_pid, call.server_pid), (1, 2));
         assert_eq!(call.info.endpoints.server_port, 801);
-        assert_eq!((call.session.req_tcp_seq, call.session.resp_tcp_seq), (7_000, 7_000));
+        assert_eq!((call.record.req_tcp_seq, call.record.resp_tcp_seq), (7_000, 7_000));
         assert_eq!(
-            (call.session.texts.request_resource(), call.session.status),
+            (call.record.texts.request_resource(), call.record.status),
             ("/a", ResponseStatus::Normal)
         );
     }
@@ -156,18 +156,19 @@ fn both_processes_report_the_same_sequence_numbers() {
 #[test]
 fn the_last_bytes_of_a_connection_that_was_reset_belong_to_it() {
     let mut host = Host::new();
-    let reset = |socket: u64| SocketEndpoints { local: "127.0.0.1:0".parse().unwrap(), ..Host::ends(socket) };
+    let reset =
+        |socket: u64| SocketEndpoints { local: "127.0.0.1:0".parse().unwrap(), ..Host::endpoints(socket) };
     let task = Task { pid: 2, thread: 20, coroutine: 0 };
-    let data = Data { way: IoDirection::Out, task, length: OK.len() as u32, payload: OK };
+    let data = Data { io_direction: IoDirection::Out, task, length: OK.len() as u32, payload: OK };
     host.open(101);
     host.transfer(101, 20, IoDirection::In, GET);
     let time = host.now;
     host.event(Event::Closed { time, socket: 101, closed_locally: false, tcp_seq: 0 });
-    host.event(Event::Transfer { time, socket: 101, ends: reset(101), tcp_seq: 7_000, data });
+    host.event(Event::Transfer { time, socket: 101, endpoints: reset(101), tcp_seq: 7_000, data });
     let call = host.call();
-    assert_eq!((call.info.endpoints.server_port, call.session.l7_type), (801, L7Type::Session));
+    assert_eq!((call.info.endpoints.server_port, call.record.l7_type), (801, L7Type::Session));
     // The endpoints of a new socket that was reset are unknown.
-    host.event(Event::Transfer { time, socket: 102, ends: reset(102), tcp_seq: 7_000, data });
+    host.event(Event::Transfer { time, socket: 102, endpoints: reset(102), tcp_seq: 7_000, data });
     assert_eq!((host.sockets.len(), host.sockets.counters().unattributed), (1, 1));
 }
 
@@ -495,16 +496,16 @@ fn work_moving_between_threads_is_heuristic() {
 fn roles_are_corrected_on_preexisting_connection() {
     let mut host = Host::new();
     // Neither port identifies the server, and the first bytes seen are the response to an earlier request.
-    let ends = ends("127.0.0.1:40001", "127.0.0.1:50001");
-    let mut transfer = |way, tcp_seq, payload: &[u8]| {
+    let endpoints = endpoints("127.0.0.1:40001", "127.0.0.1:50001");
+    let mut transfer = |io_direction, tcp_seq, payload: &[u8]| {
         let task = Task { pid: 1, thread: 10, coroutine: 0 };
-        let data = Data { way, task, length: payload.len() as u32, payload };
-        host.event(Event::Transfer { time: 9_000_000, socket: 1, ends, tcp_seq, data });
+        let data = Data { io_direction, task, length: payload.len() as u32, payload };
+        host.event(Event::Transfer { time: 9_000_000, socket: 1, endpoints, tcp_seq, data });
     };
     transfer(IoDirection::Out, 1, OK);
     transfer(IoDirection::In, 1, GET);
     transfer(IoDirection::Out, 1 + OK.len() as u32, OK);
-    let calls: Vec<_> = host.calls.iter().filter(|call| call.session.l7_type == L7Type::Session).collect();
+    let calls: Vec<_> = host.calls.iter().filter(|call| call.record.l7_type == L7Type::Session).collect();
     assert_eq!(calls.len(), 1);
     assert_eq!(calls[0].point, ObservationPoint::ServerProcess);
     assert_eq!(calls[0].info.endpoints.server_port, 40_001);
@@ -519,7 +520,7 @@ fn gap_invalidates_pending_requests() {
     host.transfer(1, 10, IoDirection::Out, GET);
     host.transfer(1, 10, IoDirection::In, OK);
     assert_eq!(host.sockets.counters().gaps, 1);
-    let answered = host.calls.iter().filter(|call| call.session.response_duration.is_some()).count();
+    let answered = host.calls.iter().filter(|call| call.record.response_duration.is_some()).count();
     assert!(answered <= 1, "{:#?}", host.calls);
 }
 
@@ -537,15 +538,17 @@ fn there_are_never_more_sockets_than_allowed() {
 fn datagram_peers_do_not_crowd_out_connections() {
     let mut host = Host::new();
     for port in 0..200 {
-        let ends =
-            SocketEndpoints { transport: Transport::Udp, ..ends("10.0.0.1:53", &format!("10.0.0.2:{port}")) };
+        let endpoints = SocketEndpoints {
+            transport: Transport::Udp,
+            ..endpoints("10.0.0.1:53", &format!("10.0.0.2:{port}"))
+        };
         let data = Data {
-            way: IoDirection::In,
+            io_direction: IoDirection::In,
             task: Task { pid: 1, thread: 1, coroutine: 0 },
             length: 4,
             payload: b"abcd",
         };
-        host.event(Event::Transfer { time: host.now, socket: 1, ends, tcp_seq: 0, data });
+        host.event(Event::Transfer { time: host.now, socket: 1, endpoints, tcp_seq: 0, data });
     }
     assert_eq!(host.sockets.len(), 25);
     host.sockets.tick(Some(host.now + lifecycle::IDLE_UDP_NS + 1), &mut host.calls);

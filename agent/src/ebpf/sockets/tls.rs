@@ -89,7 +89,7 @@ struct PlaintextChunk {
     key: Option<Key>,
     now: Moment,
     tcp_seq: u32,
-    way: IoDirection,
+    io_direction: IoDirection,
     task: Task,
     length: u32,
     payload: Box<[u8]>,
@@ -97,8 +97,8 @@ struct PlaintextChunk {
 
 impl PlaintextChunk {
     fn data(&self) -> Data<'_> {
-        let Self { way, task, length, ref payload, .. } = *self;
-        Data { way, task, length, payload }
+        let Self { io_direction, task, length, ref payload, .. } = *self;
+        Data { io_direction, task, length, payload }
     }
 }
 
@@ -223,7 +223,7 @@ impl TlsSessions {
         let mut waiting = self.take(session_id);
         for chunk in &mut waiting {
             chunk.key = Some(key);
-            chunk.tcp_seq = if chunk.way == IoDirection::Out { tcp_seq } else { received };
+            chunk.tcp_seq = if chunk.io_direction == IoDirection::Out { tcp_seq } else { received };
         }
         self.flush_plaintext(pipeline, waiting, out);
     }
@@ -243,13 +243,13 @@ impl TlsSessions {
         let last_read = thread.last_read().map(|transfer| transfer.socket);
         // A library may call back into the program, which may then use any socket.
         let is_plausible = |transfer: &SocketTransfer| {
-            let is_same_way = transfer.is_out == (data.way == IoDirection::Out);
+            let is_same_direction = transfer.is_out == (data.io_direction == IoDirection::Out);
             match is_proven {
-                true => is_same_way && get(transfer.socket).is_some_and(|socket| socket.is_tls),
-                false => is_same_way || known != Some(AWAITED),
+                true => is_same_direction && get(transfer.socket).is_some_and(|socket| socket.is_tls),
+                false => is_same_direction || known != Some(AWAITED),
             }
         };
-        if let Some(carrier) = thread.carrier(entered, time, data.way).filter(is_plausible) {
+        if let Some(carrier) = thread.carrier(entered, time, data.io_direction).filter(is_plausible) {
             return get(carrier.socket)
                 .map(|_| (Key { socket: carrier.socket, peer: None }, carrier.tcp_seq));
         }
@@ -257,7 +257,7 @@ impl TlsSessions {
         let is_open = |socket: u64| get(socket).is_some_and(|socket| socket.closed_until.is_none());
         let socket = match known {
             Some(socket) if is_proven || is_open(socket) => socket,
-            _ if known == Some(AWAITED) || data.way == IoDirection::Out => return None,
+            _ if known == Some(AWAITED) || data.io_direction == IoDirection::Out => return None,
             _ => {
                 let is_free = |socket: &u64| {
                     let is_usable = is_open(*socket) || last_read == Some(*socket);
@@ -267,7 +267,7 @@ impl TlsSessions {
                 free.next().filter(|socket| last_read == Some(*socket) && free.next().is_none())?
             }
         };
-        Some((Key { socket, peer: None }, get(socket)?.records.of_call(entered, data.way)))
+        Some((Key { socket, peer: None }, get(socket)?.records.of_call(entered, data.io_direction)))
     }
 
     pub(super) fn on_plaintext(
@@ -280,7 +280,7 @@ impl TlsSessions {
         out: &mut Vec<ProcessRequest>,
     ) {
         // Timestamp sent data at the start of the call, because the peer may respond before the call returns.
-        let now = pipeline.moment(if data.way == IoDirection::Out { entered } else { time });
+        let now = pipeline.moment(if data.io_direction == IoDirection::Out { entered } else { time });
         let session_id = (data.task.pid, session);
         let found = self.find_socket(pipeline, session_id, [entered, time], data);
         let (key, tcp_seq) = (found.map(|(key, _)| key), found.map_or(0, |(_, tcp_seq)| tcp_seq));
@@ -290,15 +290,15 @@ impl TlsSessions {
             self.thread(data.task).plaintext_socket = key.socket;
             self.set_socket(session_id, key.socket);
         }
-        let is_early = data.way == IoDirection::In && self.is_sending(session_id);
+        let is_early = data.io_direction == IoDirection::In && self.is_sending(session_id);
         if key.is_none() || is_early {
-            let Data { way, task, length, payload } = *data;
+            let Data { io_direction, task, length, payload } = *data;
             match self.reserve(session_id, time) {
                 Some(held) => held.waiting.push(PlaintextChunk {
                     key,
                     now,
                     tcp_seq,
-                    way,
+                    io_direction,
                     task,
                     length,
                     payload: payload.into(),
@@ -314,7 +314,7 @@ impl TlsSessions {
         let (before, after): (Vec<_>, Vec<_>) = self
             .take(session_id)
             .into_iter()
-            .partition(|waiting| waiting.key.is_none() || data.way == IoDirection::In);
+            .partition(|waiting| waiting.key.is_none() || data.io_direction == IoDirection::In);
         for waiting in before {
             self.thread(waiting.task).plaintext_socket = key.socket;
             if let Some(socket) = pipeline.sockets.get_mut(&key) {
@@ -376,7 +376,7 @@ impl TlsSessions {
     ) {
         let session_id = (data.task.pid, session);
         let known = self.session_socket(pipeline, session_id);
-        if data.way == IoDirection::Out {
+        if data.io_direction == IoDirection::Out {
             let thread = self.thread(data.task);
             if !thread.sending.contains(&session_id) {
                 if thread.sending.len() >= SENDING_MAX {
@@ -421,14 +421,14 @@ impl TlsSessions {
         data: &Data<'_>,
     ) {
         let now = pipeline.moment(time);
-        let Data { way, task, length, payload } = *data;
+        let Data { io_direction, task, length, payload } = *data;
         match self.reserve(session_id, time) {
             Some(held) => {
                 held.waiting.push(PlaintextChunk {
                     key,
                     now,
                     tcp_seq: 0,
-                    way,
+                    io_direction,
                     task,
                     length,
                     payload: payload.into(),

@@ -31,7 +31,7 @@ const SPREAD: u32 = 0x9e37_79b9;
 
 /// One side of a connection.
 struct UnixSide {
-    ends: SocketEndpoints,
+    endpoints: SocketEndpoints,
     reported: UnixSocketInfo,
     path: Box<str>,
     /// The connection's initial sequence number.
@@ -105,31 +105,32 @@ impl Unix {
     }
 
     /// Adds the socket's path to its request records.
-    pub(super) fn name(&self, socket: u64, sessions: &mut [BoxedRequestRecord]) {
+    pub(super) fn name(&self, socket: u64, records: &mut [BoxedRequestRecord]) {
         let Some(end) = self.known.get(&socket) else { return };
-        for session in sessions {
-            session.texts.set(Text::SocketPath, &end.path);
+        for record in records {
+            record.texts.set(Text::SocketPath, &end.path);
         }
     }
 
     /// Removes a socket and returns whether it was tracked.
     pub(super) fn remove(&mut self, socket: u64) -> bool {
         let Some(end) = self.known.remove(&socket) else { return false };
-        if self.by_address.get(&end.ends) == Some(&socket) {
-            self.by_address.remove(&end.ends);
+        if self.by_address.get(&end.endpoints) == Some(&socket) {
+            self.by_address.remove(&end.endpoints);
         }
         true
     }
 
     /// Counts a transfer's bytes and returns the sequence number of the first.
-    pub(super) fn count(&mut self, time: u64, socket: u64, way: IoDirection, length: u32) -> u32 {
+    pub(super) fn count(&mut self, time: u64, socket: u64, io_direction: IoDirection, length: u32) -> u32 {
         let Some(end) = self.known.get_mut(&socket) else { return 0 };
         (end.used, end.ended) = (time, None);
-        let seen = &mut end.seen[usize::from(way == IoDirection::In)];
+        let seen = &mut end.seen[usize::from(io_direction == IoDirection::In)];
         let before = *seen;
         *seen = before.wrapping_add(length);
         // Both sides agree on which has the lower address, so they number each direction identically.
-        let is_from_lower = (way == IoDirection::Out) == (end.ends.local < end.ends.remote);
+        let is_from_lower =
+            (io_direction == IoDirection::Out) == (end.endpoints.local < end.endpoints.remote);
         let first = if is_from_lower { end.first } else { end.first ^ 1 << 31 };
         // 0 means none.
         first.wrapping_add(before).max(1)
@@ -137,16 +138,16 @@ impl Unix {
 
     /// Returns the sockets that must be gone because their addresses have been reused: one with this socket's
     /// address, and one at the peer's address that was paired with a different socket.
-    pub(super) fn outdated(&self, socket: u64, ends: &SocketEndpoints) -> [Option<u64>; 2] {
-        let own = self.by_address.get(ends).copied().filter(|other| *other != socket);
-        let peer = self.by_address.get(&mirrored(ends)).copied().filter(|other| {
+    pub(super) fn outdated(&self, socket: u64, endpoints: &SocketEndpoints) -> [Option<u64>; 2] {
+        let own = self.by_address.get(endpoints).copied().filter(|other| *other != socket);
+        let peer = self.by_address.get(&mirrored(endpoints)).copied().filter(|other| {
             self.known.get(other).is_some_and(|end| end.peer.is_some_and(|peer| peer != socket))
         });
         [own, peer]
     }
 
-    pub(super) fn begin(&mut self, socket: u64, ends: SocketEndpoints, reported: UnixSocketInfo) {
-        let peer = self.by_address.get(&mirrored(&ends)).copied();
+    pub(super) fn begin(&mut self, socket: u64, endpoints: SocketEndpoints, reported: UnixSocketInfo) {
+        let peer = self.by_address.get(&mirrored(&endpoints)).copied();
         let first = match peer.and_then(|peer| self.known.get_mut(&peer)) {
             Some(other) => {
                 other.peer = Some(socket);
@@ -158,8 +159,8 @@ impl Unix {
             }
         };
         let path = self.names.remove(&socket).unwrap_or_default();
-        let end = UnixSide { ends, reported, path, first, peer, seen: [0; 2], used: 0, ended: None };
-        self.by_address.insert(ends, socket);
+        let end = UnixSide { endpoints, reported, path, first, peer, seen: [0; 2], used: 0, ended: None };
+        self.by_address.insert(endpoints, socket);
         self.known.insert(socket, end);
     }
 
@@ -167,12 +168,12 @@ impl Unix {
     pub(super) fn endpoints(
         &self,
         socket: u64,
-        ends: &SocketEndpoints,
+        endpoints: &SocketEndpoints,
         reported: &UnixSocketInfo,
     ) -> Option<SocketEndpoints> {
         let end = self.known.get(&socket)?;
-        let is_same_peer = end.ends == *ends || ends.remote.ip().is_unspecified();
-        (end.reported.inode == reported.inode && is_same_peer).then_some(end.ends)
+        let is_same_peer = end.endpoints == *endpoints || endpoints.remote.ip().is_unspecified();
+        (end.reported.inode == reported.inode && is_same_peer).then_some(end.endpoints)
     }
 
     pub(super) fn is_full(&self, sockets_max: usize) -> bool {
@@ -201,8 +202,8 @@ impl Unix {
     }
 }
 
-fn mirrored(ends: &SocketEndpoints) -> SocketEndpoints {
-    SocketEndpoints { transport: ends.transport, local: ends.remote, remote: ends.local }
+fn mirrored(endpoints: &SocketEndpoints) -> SocketEndpoints {
+    SocketEndpoints { transport: endpoints.transport, local: endpoints.remote, remote: endpoints.local }
 }
 
 /// Formats a path as programs display it: abstract paths start with `@`.

@@ -518,14 +518,14 @@ mod tests {
         assert!(snapshot.listeners.contains(&own), "{:?}", snapshot.listeners);
         let process = &snapshot.processes[&pid];
         assert!(!process.name.is_empty() && process.start_ticks > 0, "{process:?}");
-        let ends = FlowEndpoints {
+        let endpoints = FlowEndpoints {
             client_ip: client.ip(),
             server_ip: server.ip(),
             client_port: client.port(),
             server_port: server.port(),
             ip_protocol: TCP,
         };
-        assert_eq!(host.pids(&ends), (pid, pid));
+        assert_eq!(host.pids(&endpoints), (pid, pid));
         drop(connection);
     }
 

@@ -95,8 +95,8 @@ impl Host {
 }
 
 impl HostInfo for Host {
-    fn observation_point(&self, ends: &FlowEndpoints) -> ObservationPoint {
-        match (self.is_local(ends.client_ip), self.is_local(ends.server_ip)) {
+    fn observation_point(&self, endpoints: &FlowEndpoints) -> ObservationPoint {
+        match (self.is_local(endpoints.client_ip), self.is_local(endpoints.server_ip)) {
             (true, true) => ObservationPoint::Local,
             (true, false) => ObservationPoint::Client,
             (false, true) => ObservationPoint::Server,
@@ -104,10 +104,10 @@ impl HostInfo for Host {
         }
     }
 
-    fn pids(&self, ends: &FlowEndpoints) -> (u32, u32) {
-        let client = SocketAddr::new(ends.client_ip, ends.client_port);
-        let server = SocketAddr::new(ends.server_ip, ends.server_port);
-        (self.pid(ends.ip_protocol, client, server), self.pid(ends.ip_protocol, server, client))
+    fn pids(&self, endpoints: &FlowEndpoints) -> (u32, u32) {
+        let client = SocketAddr::new(endpoints.client_ip, endpoints.client_port);
+        let server = SocketAddr::new(endpoints.server_ip, endpoints.server_port);
+        (self.pid(endpoints.ip_protocol, client, server), self.pid(endpoints.ip_protocol, server, client))
     }
 
     fn is_own(&self, pid: u32) -> bool {
@@ -128,7 +128,7 @@ mod tests {
         Socket { ip_protocol: 6, local: local.parse().unwrap(), remote, pid }
     }
 
-    fn ends(client: &str, server: &str) -> FlowEndpoints {
+    fn endpoints(client: &str, server: &str) -> FlowEndpoints {
         let (client, server): (SocketAddr, SocketAddr) = (client.parse().unwrap(), server.parse().unwrap());
         FlowEndpoints {
             client_ip: client.ip(),
@@ -153,8 +153,12 @@ mod tests {
             ],
         );
         let check = |client: &str, server: &str, point: ObservationPoint, pids: (u32, u32)| {
-            let ends = ends(client, server);
-            assert_eq!((host.observation_point(&ends), host.pids(&ends)), (point, pids), "{client} {server}");
+            let endpoints = endpoints(client, server);
+            assert_eq!(
+                (host.observation_point(&endpoints), host.pids(&endpoints)),
+                (point, pids),
+                "{client} {server}"
+            );
         };
         check("10.0.0.9:1", "10.0.0.1:80", ObservationPoint::Server, (0, 1));
         check("10.0.0.9:1", "10.0.0.1:81", ObservationPoint::Server, (0, 2));
@@ -170,9 +174,9 @@ mod tests {
         let host =
             Host::new([[10, 0, 0, 1].into()], sockets).with_container_addresses([[172, 17, 0, 2].into()]);
         for (server, pid) in [("172.17.0.2:81", 2), ("172.17.0.2:80", 0), ("10.0.0.1:80", 1)] {
-            let ends = ends("10.0.0.9:1", server);
-            assert_eq!(host.observation_point(&ends), ObservationPoint::Server, "{server}");
-            assert_eq!(host.pids(&ends), (0, pid), "{server}");
+            let endpoints = endpoints("10.0.0.9:1", server);
+            assert_eq!(host.observation_point(&endpoints), ObservationPoint::Server, "{server}");
+            assert_eq!(host.pids(&endpoints), (0, pid), "{server}");
         }
     }
 }

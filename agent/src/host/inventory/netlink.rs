@@ -190,12 +190,12 @@ pub(crate) fn all_tcp_stats(mut each: impl FnMut(TcpSocketStats)) -> io::Result<
 
 /// Calls `each` for the given sockets, which the kernel looks up one by one. Closed ones are skipped.
 pub(crate) fn tcp_stats_for(
-    ends: impl IntoIterator<Item = [SocketAddr; 2]>,
+    endpoints: impl IntoIterator<Item = [SocketAddr; 2]>,
     mut each: impl FnMut(TcpSocketStats),
 ) -> io::Result<()> {
     let netlink = open(Some(netlink::SOCK_DIAG))?;
     let mut buffer = [0; 8 << 10];
-    for [local, remote] in ends {
+    for [local, remote] in endpoints {
         let mut request = message(GET_SOCKETS, &tcp_request(local, remote));
         request[6..8].copy_from_slice(&REQUEST.to_ne_bytes());
         sendto(&netlink, &request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;

@@ -145,16 +145,16 @@ fn to_wire(servers: &SeenServers, interfaces: &[wire::Interface]) -> wire::SeenS
             client_pid: if client_pid == MULTIPLE_PIDS { 0 } else { client_pid },
         }
     };
-    let forwarding = |server: &Server, asked: &Server| wire::Forwarding {
-        asked_ip: octets(asked.ip),
-        asked_port: asked.port.into(),
+    let forwarding = |server: &Server, dialed: &Server| wire::Forwarding {
+        asked_ip: octets(dialed.ip),
+        asked_port: dialed.port.into(),
         ip: octets(server.ip),
         port: server.port.into(),
         ip_protocol: server.ip_protocol.into(),
     };
     let forwardings = servers
         .iter()
-        .flat_map(|(server, seen)| seen.dnat_addresses.iter().map(|asked| forwarding(server, asked)));
+        .flat_map(|(server, seen)| seen.dnat_addresses.iter().map(|dialed| forwarding(server, dialed)));
     let here: BTreeSet<_> = interfaces.iter().flat_map(|one| &one.addresses).map(|one| &one.ip).collect();
     let to_other_hosts = servers.iter().filter_map(|(port, seen)| {
         let real = seen.forwarded_to.filter(|real| !here.contains(&octets(real.ip())))?;

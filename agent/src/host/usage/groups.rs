@@ -62,11 +62,11 @@ impl Groups {
     /// Adds a member. Returns its group, and whether it is the only one. `name` is the label that is set to
     /// [`OTHER`] if the table is full.
     pub(super) fn join(&mut self, labels: Labels, name: &str) -> (Key, bool) {
-        let has_room = self.0.len() < GROUPS_MAX || self.0.contains_key(&labels);
-        let labels = if has_room { labels } else { [(name, OTHER)].into_iter().collect() };
+        let has_capacity = self.0.len() < GROUPS_MAX || self.0.contains_key(&labels);
+        let labels = if has_capacity { labels } else { [(name, OTHER)].into_iter().collect() };
         let entry = self.0.entry(Arc::new(labels));
         let key = Arc::clone(entry.key());
-        let group = entry.and_modify(|group| group.restarts += u64::from(has_room && group.members == 0));
+        let group = entry.and_modify(|group| group.restarts += u64::from(has_capacity && group.members == 0));
         let group = group.or_default();
         (group.members, group.has_joined) = (group.members + 1, true);
         (key, group.members == 1)

@@ -107,8 +107,8 @@ struct Assembler {
 }
 
 impl Assembler {
-    fn label(&mut self, place: Label) {
-        self.labels.push((place, self.steps.len()));
+    fn label(&mut self, label: Label) {
+        self.labels.push((label, self.steps.len()));
     }
 
     fn step(&mut self, code: u16, k: u32) {

@@ -47,8 +47,11 @@ impl LocalConnections {
 
     /// Adds requests for the capture thread to pick up.
     pub fn add(&mut self, served: ServedRequests) {
-        for (ends, more) in served {
-            self.served.entry(ends).and_modify(|known| known.activity.merge(&more.activity)).or_insert(more);
+        for (endpoints, more) in served {
+            self.served
+                .entry(endpoints)
+                .and_modify(|known| known.activity.merge(&more.activity))
+                .or_insert(more);
         }
     }
 }
@@ -193,25 +196,26 @@ impl Counters {
         each: &mut dyn FnMut(&SocketTraffic),
     ) -> io::Result<u64> {
         let Self { ended, known, lost, takes } = self;
-        let served_ends = served.keys().flat_map(|[server, client]| [[*server, *client], [*client, *server]]);
-        let asked: FxHashSet<[SocketAddr; 2]> = known.keys().copied().chain(served_ends).collect();
+        let served_endpoints =
+            served.keys().flat_map(|[server, client]| [[*server, *client], [*client, *server]]);
+        let requested: FxHashSet<[SocketAddr; 2]> = known.keys().copied().chain(served_endpoints).collect();
         let is_dump =
-            !new.is_empty() || takes.is_multiple_of(DUMP_EVERY) || asked.len() > INDIVIDUAL_QUERIES_MAX;
+            !new.is_empty() || takes.is_multiple_of(DUMP_EVERY) || requested.len() > INDIVIDUAL_QUERIES_MAX;
         *takes = takes.wrapping_add(1);
         let mut report = |end: TcpSocketStats, is_closed: bool| {
-            let ends = [end.local, end.remote];
-            let [is_server, is_client] = ends.map(|end| ports.contains(&end.port()));
+            let endpoints = [end.local, end.remote];
+            let [is_server, is_client] = endpoints.map(|end| ports.contains(&end.port()));
             if !(is_server || is_client) || end.remote.port() == 0 || !is_local(&end.local, &end.remote) {
                 return;
             }
-            let before = if is_closed { known.remove(&ends) } else { known.insert(ends, (end, 0)) };
-            if ends.iter().all(|end| new.contains(&end.port()) || !ports.contains(&end.port())) {
+            let before = if is_closed { known.remove(&endpoints) } else { known.insert(endpoints, (end, 0)) };
+            if endpoints.iter().all(|end| new.contains(&end.port()) || !ports.contains(&end.port())) {
                 return;
             }
             let traffic = sent_since(&end, before.map(|(before, _)| before));
-            let served = served.remove(&ends);
+            let served = served.remove(&endpoints);
             if traffic.packets > 0 || served.is_some() || is_closed {
-                let [source, destination] = ends;
+                let [source, destination] = endpoints;
                 let is_server = (is_server != is_client).then_some(is_server);
                 each(&SocketTraffic { source, destination, traffic, is_server, served, is_closed });
             }
@@ -219,13 +223,13 @@ impl Counters {
         if is_dump {
             all_tcp_stats(|end| report(end, false))?;
         } else {
-            tcp_stats_for(asked, |end| report(end, false))?;
+            tcp_stats_for(requested, |end| report(end, false))?;
         }
         ended.read_closed_tcp(|end| report(end, true));
         if is_dump {
-            known.retain(|ends, (_, missed)| {
+            known.retain(|endpoints, (_, missed)| {
                 *missed += 1;
-                *missed <= MISSED_MAX && ends.iter().any(|end| ports.contains(&end.port()))
+                *missed <= MISSED_MAX && endpoints.iter().any(|end| ports.contains(&end.port()))
             });
         }
         let before = std::mem::replace(lost, ended.lost()?);

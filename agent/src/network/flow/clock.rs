@@ -51,7 +51,7 @@ impl FlowTable {
             }
             flow.expire(now_us, &mut self.shared);
             self.timers.schedule(at, flow.next_check(self.now, &self.config.timeouts));
-            if !self.shared.sessions.is_empty() {
+            if !self.shared.records.is_empty() {
                 self.open_second(at, now_us, output);
                 if let Some(flow) = &mut self.slots[at as usize].flow {
                     flow.record(&mut self.shared, output);

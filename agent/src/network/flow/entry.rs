@@ -192,9 +192,10 @@ impl Flow {
     pub(super) fn matches_tunnel(&self, tunnel: &Tunnel, from_low: bool) -> bool {
         match self.tunnels[usize::from(from_low)] {
             0 => self.info.tunnel.is_some_and(|known| {
-                let ends = (tunnel.source, tunnel.destination);
+                let endpoints = (tunnel.source, tunnel.destination);
                 known.id == tunnel.id
-                    || [(known.source, known.destination), (known.destination, known.source)].contains(&ends)
+                    || [(known.source, known.destination), (known.destination, known.source)]
+                        .contains(&endpoints)
             }),
             known => known == tunnel.fingerprint(),
         }

@@ -26,7 +26,7 @@ pub(super) struct SharedParseState {
     pub(super) config: Arc<metaflow_protocols::Config>,
     pub(super) budget: ReorderBudget,
     /// Request records found in the current packet; empty between packets.
-    pub(super) sessions: Vec<BoxedRequestRecord>,
+    pub(super) records: Vec<BoxedRequestRecord>,
     /// Unparsed traffic that has not been collected yet.
     pub(super) unparsed: UnparsedTraffic,
     pub(super) detected: DetectedProtocols,
@@ -52,7 +52,7 @@ impl DetectedProtocols {
 
 /// A flow's two streams and the `ConnectionParser` that parses them.
 pub(super) struct PayloadReader {
-    conversation: ConnectionParser,
+    parser: ConnectionParser,
     client: Stream,
     server: Stream,
     /// Whether the flow's client and server were swapped after parsing began. The `ConnectionParser` keeps
@@ -61,8 +61,8 @@ pub(super) struct PayloadReader {
 }
 
 impl PayloadReader {
-    pub(super) fn set_session_config(&mut self, config: &Arc<metaflow_protocols::Config>) {
-        self.conversation.set_config(config);
+    pub(super) fn set_parser_config(&mut self, config: &Arc<metaflow_protocols::Config>) {
+        self.parser.set_config(config);
     }
 
     /// Whether this is the next expected sequence number.
@@ -111,17 +111,16 @@ impl Flow {
         let began = self.begin_payload(Transport::Tcp, shared);
         let direction = self.direction(from_low);
         let Some(reader) = &mut self.reader else { return false };
-        let PayloadReader { conversation, client, server, roles_swapped } = &mut **reader;
+        let PayloadReader { parser, client, server, roles_swapped } = &mut **reader;
         let (mine, other) = match direction {
             Direction::ToServer => (client, server),
             Direction::ToClient => (server, client),
         };
-        let (budget, sessions) = (&mut shared.budget, &mut shared.sessions);
+        let (budget, records) = (&mut shared.budget, &mut shared.records);
         if tcp.flags & ACK != 0 {
             let answered = parser_direction(direction.opposite(), *roles_swapped);
-            other.acknowledged(tcp.ack, budget, &mut |part| {
-                conversation.segment(&segment(part, answered), sessions)
-            });
+            other
+                .acknowledged(tcp.ack, budget, &mut |part| parser.segment(&segment(part, answered), records));
         }
         if packet.payload_length > 0 {
             let part = PayloadChunk {
@@ -132,7 +131,7 @@ impl Flow {
                 gap: false,
             };
             let direction = parser_direction(direction, *roles_swapped);
-            mine.push(part, budget, &mut |part| conversation.segment(&segment(part, direction), sessions));
+            mine.push(part, budget, &mut |part| parser.segment(&segment(part, direction), records));
         }
         self.has_buffered_payload = mine.is_waiting() || other.is_waiting();
         self.after_payload(&mut shared.detected);
@@ -158,8 +157,8 @@ impl Flow {
         let Packet { timestamp, payload, payload_length, .. } = *packet;
         let part = PayloadChunk { timestamp, seq: 0, payload, length: payload_length, gap: false };
         reader
-            .conversation
-            .segment(&segment(part, parser_direction(direction, reader.roles_swapped)), &mut shared.sessions);
+            .parser
+            .segment(&segment(part, parser_direction(direction, reader.roles_swapped)), &mut shared.records);
         self.after_payload(&mut shared.detected);
         began
     }
@@ -170,31 +169,31 @@ impl Flow {
         let is_silent = now_us.saturating_sub(self.last_seen) >= HALF_CLOSED_TIMEOUT_US;
         match self.ending.filter(|_| is_silent) {
             Some(ending) => {
-                reader.conversation.hang_up(ending.swapped_if(reader.roles_swapped), &mut shared.sessions)
+                reader.parser.hang_up(ending.swapped_if(reader.roles_swapped), &mut shared.records)
             }
             None => {
-                reader.conversation.report_pending(now_us, &mut shared.sessions);
-                reader.conversation.expire(now_us, &mut shared.sessions);
+                reader.parser.report_pending(now_us, &mut shared.records);
+                reader.parser.expire(now_us, &mut shared.records);
             }
         }
     }
 
     /// Whether a request is pending.
     pub(super) fn awaits_response(&self) -> bool {
-        self.reader.as_ref().is_some_and(|reader| reader.conversation.is_open())
+        self.reader.as_ref().is_some_and(|reader| reader.parser.is_open())
     }
 
     /// Finishes parsing when the flow closes.
     pub(super) fn end_payload(&mut self, shared: &mut SharedParseState, counters: &mut Counters) {
         let Some(mut reader) = self.reader.take() else { return };
-        let PayloadReader { conversation, client, server, roles_swapped } = &mut *reader;
-        let (budget, sessions) = (&mut shared.budget, &mut shared.sessions);
+        let PayloadReader { parser, client, server, roles_swapped } = &mut *reader;
+        let (budget, records) = (&mut shared.budget, &mut shared.records);
         for (stream, direction) in [(client, Direction::ToServer), (server, Direction::ToClient)] {
             let direction = parser_direction(direction, *roles_swapped);
-            stream.finish(budget, &mut |part| conversation.segment(&segment(part, direction), sessions));
+            stream.finish(budget, &mut |part| parser.segment(&segment(part, direction), records));
         }
-        conversation.finish(self.ending.map(|ending| ending.swapped_if(*roles_swapped)), sessions);
-        let losses = conversation.take_losses();
+        parser.finish(self.ending.map(|ending| ending.swapped_if(*roles_swapped)), records);
+        let losses = parser.take_losses();
         if self.l7_protocol != L7Protocol::Tls {
             losses.add_to(&mut shared.unparsed, self.l7_protocol);
         }
@@ -213,21 +212,21 @@ impl Flow {
             *stream = Stream::default();
         }
         self.has_buffered_payload = false;
-        reader.conversation.resume_after_gap(&mut shared.sessions);
-        for session in shared.sessions.drain(..) {
-            self.activity.session(&session);
+        reader.parser.resume_after_gap(&mut shared.records);
+        for record in shared.records.drain(..) {
+            self.activity.add_record(&record);
         }
     }
 
     /// Counts the parsed request records and moves them to the output.
     pub(super) fn record(&mut self, shared: &mut SharedParseState, output: &mut Output) {
         let inventory: FlowInfo = self.info;
-        for session in shared.sessions.drain(..) {
-            if matches!(session.protocol, L7Protocol::Grpc | L7Protocol::Triple) {
-                self.l7_protocol = session.protocol;
+        for record in shared.records.drain(..) {
+            if matches!(record.protocol, L7Protocol::Grpc | L7Protocol::Triple) {
+                self.l7_protocol = record.protocol;
             }
-            self.activity.session(&session);
-            output.sessions.push((inventory, session));
+            self.activity.add_record(&record);
+            output.records.push((inventory, record));
         }
     }
 
@@ -241,7 +240,7 @@ impl Flow {
                 .map_or_else(Stream::default, |seq| Stream::starting_at(seq.wrapping_add(1)))
         };
         self.reader = Some(Box::new(PayloadReader {
-            conversation: ConnectionParser::with_retry(
+            parser: ConnectionParser::with_retry(
                 self.detection_retry,
                 transport,
                 self.info.endpoints.server_port,
@@ -258,7 +257,7 @@ impl Flow {
     fn after_payload(&mut self, detected: &mut DetectedProtocols) {
         let Some(reader) = &self.reader else { return };
         let before = self.l7_protocol;
-        let protocol = reader.conversation.protocol();
+        let protocol = reader.parser.protocol();
         // gRPC is known from the first HTTP/2 request on, and TLS from its first record.
         let is_known = matches!(
             (self.l7_protocol, protocol),
@@ -269,8 +268,8 @@ impl Flow {
             self.l7_protocol = protocol;
         }
         let is_new = before != self.l7_protocol;
-        self.ignores_payload = reader.conversation.is_over();
-        if !self.roles_certain && reader.conversation.reversed() != reader.roles_swapped {
+        self.ignores_payload = reader.parser.is_over();
+        if !self.roles_certain && reader.parser.reversed() != reader.roles_swapped {
             self.reverse();
         }
         if is_new && self.info.endpoints.ip_protocol == Transport::Tcp.ip_protocol() {
@@ -281,11 +280,11 @@ impl Flow {
 
 impl Activity {
     /// Counts a request record.
-    pub(crate) fn session(&mut self, session: &RequestRecord) {
-        if session.is_pending {
+    pub(crate) fn add_record(&mut self, record: &RequestRecord) {
+        if record.is_pending {
             return;
         }
-        match session.l7_type {
+        match record.l7_type {
             L7Type::Request => self.l7_request += 1,
             L7Type::Response => self.l7_response += 1,
             L7Type::Session => {
@@ -293,13 +292,13 @@ impl Activity {
                 self.l7_response += 1;
             }
         }
-        match session.status {
+        match record.status {
             ResponseStatus::ClientError => self.l7_client_error += 1,
             ResponseStatus::ServerError => self.l7_server_error += 1,
             ResponseStatus::Timeout => self.l7_timeout += 1,
             ResponseStatus::Normal | ResponseStatus::Unknown => {}
         }
-        if let Some(duration) = session.response_duration {
+        if let Some(duration) = record.response_duration {
             self.l7_rrt.add(duration);
         }
     }

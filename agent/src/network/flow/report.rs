@@ -111,12 +111,12 @@ pub struct Output {
     /// One report per flow when it closes and after each minute in which it was active. Feeds `l4_flow_log`.
     pub logs: Vec<FlowReport>,
     /// Completed requests and their flows.
-    pub sessions: Vec<(FlowInfo, BoxedRequestRecord)>,
+    pub records: Vec<(FlowInfo, BoxedRequestRecord)>,
 }
 
 impl Output {
     pub fn rows(&self) -> usize {
-        let Self { seconds, logs, sessions } = self;
-        seconds.len() + logs.len() + sessions.len()
+        let Self { seconds, logs, records } = self;
+        seconds.len() + logs.len() + records.len()
     }
 }

@@ -220,7 +220,7 @@ mod tests {
             stream.acknowledged(ack.wrapping_sub(5), &mut budget, &mut each);
         } else {
             stream.finish(&mut budget, &mut each);
-            assert_eq!(budget.free, all, "all room is given back");
+            assert_eq!(budget.free, all, "all capacity is released");
         }
         text
     }

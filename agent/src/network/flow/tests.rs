@@ -80,7 +80,7 @@ fn run_with(config: Config, packets: &[Packet<'_>]) -> (Output, Counters) {
         reports.iter().for_each(|report| sum.merge(&report.activity));
         sum
     };
-    assert_eq!(totals(&output.seconds), totals(&output.logs), "seconds and logs tell the same");
+    assert_eq!(totals(&output.seconds), totals(&output.logs), "seconds and logs have equal totals");
     (output, table.counters())
 }
 
@@ -350,10 +350,10 @@ fn requests_are_reported_with_their_flow() {
     let second = with(up(8_990, ACK, 101 + get + 5, 501 + ok, 0), &GET[5..]);
     packets.extend([second, with(request, &GET[..5]), response]);
     let output = run(&packets);
-    assert_eq!(output.sessions.len(), 2, "{:#?}", output.sessions);
-    let (inventory, session) = &output.sessions[0];
-    assert_eq!((inventory.flow_id, session.texts.endpoint()), (output.logs[0].info.flow_id, "/a"));
-    assert_eq!(session.response_duration, Some(700));
+    assert_eq!(output.records.len(), 2, "{:#?}", output.records);
+    let (inventory, record) = &output.records[0];
+    assert_eq!((inventory.flow_id, record.texts.endpoint()), (output.logs[0].info.flow_id, "/a"));
+    assert_eq!(record.response_duration, Some(700));
     let log = output.logs[0];
     assert_eq!((log.activity.l7_request, log.activity.l7_response), (2, 2));
     assert_eq!(log.activity.l7_rrt.count, 2);
@@ -388,9 +388,9 @@ fn protocol_is_detected_after_unrecognized_datagrams() {
     let mut packets: Vec<_> = (0..100).map(|at| datagram(at, at % 2 == 0, &[0xfe; 64])).collect();
     packets.extend([datagram(500_000, true, QUERY), datagram(500_007, false, RESPONSE)]);
     let (output, counters) = run_with(Config::default(), &packets);
-    let sessions: Vec<_> = output.sessions.iter().map(|(_, session)| session).collect();
+    let records: Vec<_> = output.records.iter().map(|(_, record)| record).collect();
     assert_eq!(
-        (sessions.len(), sessions[0].protocol, sessions[0].response_duration),
+        (records.len(), records[0].protocol, records[0].response_duration),
         (1, L7Protocol::Dns, Some(7))
     );
     assert_eq!((output.logs.len(), counters.unrecognized), (1, 0));
@@ -408,12 +408,12 @@ fn request_without_response_times_out() {
         table.packet(packet, &mut output);
     }
     let mut second = 0;
-    let ends = |output: &Output| output.sessions.iter().filter(|(_, session)| !session.is_pending).count();
+    let ends = |output: &Output| output.records.iter().filter(|(_, record)| !record.is_pending).count();
     while ends(&output) == 0 && second < 3_650 {
         second += 1;
         table.tick(START + second * 1_000_000, &mut output);
     }
-    assert_eq!((ends(&output), output.sessions.len()), (1, 61), "until then it is pending at each minute");
+    assert_eq!((ends(&output), output.records.len()), (1, 61), "until then it is pending at each minute");
     assert!(second >= 3_600, "{second}");
     table.finish(&mut output);
     let timeouts: u32 = output.seconds.iter().map(|report| report.activity.l7_timeout).sum();
@@ -536,10 +536,10 @@ fn kernel_counters_add_to_captured_traffic() {
     assert_eq!((activity.tx.retransmissions, activity.rx.retransmissions), (0, 0));
     assert_eq!((activity.art, activity.cit.count), (delay(1_600, 5, 700), 1));
     assert_eq!(
-        output.sessions.len(),
+        output.records.len(),
         2,
         "requests that were only counted have no session: {:#?}",
-        output.sessions
+        output.records
     );
 }
 

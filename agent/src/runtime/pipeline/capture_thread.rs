@@ -113,7 +113,7 @@ impl Feed {
         if settings.has_changed().unwrap_or(false) {
             let config = Arc::clone(&settings.borrow_and_update());
             self.is_disabled = !config.enabled;
-            self.table.set_session_config(Arc::new(config.session.clone()));
+            self.table.set_parser_config(Arc::new(config.parser()));
         }
     }
 
@@ -182,7 +182,7 @@ impl Feed {
         self.report_unparsed();
         self.flushed_at = self.traffic_now;
         // Preallocate based on this chunk's size to avoid repeated growth.
-        let next = Output { sessions: Vec::with_capacity(self.output.sessions.len()), ..Output::default() };
+        let next = Output { records: Vec::with_capacity(self.output.records.len()), ..Output::default() };
         let output = std::mem::replace(&mut self.output, next).into();
         let chunk = OutputChunk { output, traffic_now: self.traffic_now, end };
         let refused = match self.overflow {

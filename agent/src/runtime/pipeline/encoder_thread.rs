@@ -207,7 +207,7 @@ impl BatchEncoder {
         }
         let counters = self.emitter.counters();
         self.metrics.flows.store(counters.flows, Ordering::Relaxed);
-        self.metrics.sessions.store(counters.sessions, Ordering::Relaxed);
+        self.metrics.sessions.store(counters.records, Ordering::Relaxed);
         self.metrics.record_loss(reason::REQUEST_ROWS, counters.sampled_out - self.dropped_request_rows);
         self.dropped_request_rows = counters.sampled_out;
     }
@@ -244,7 +244,7 @@ fn drop_node_traffic(output: &mut Input, nodes: &[SocketAddr]) {
     let is_other = |inventory: &FlowInfo| {
         !nodes.contains(&(inventory.endpoints.server_ip, inventory.endpoints.server_port).into())
     };
-    output.sessions.retain(|(inventory, _)| is_other(inventory));
+    output.records.retain(|(inventory, _)| is_other(inventory));
     output.logs.retain(|report| is_other(&report.info));
     output.seconds.retain(|report| is_other(&report.info));
 }

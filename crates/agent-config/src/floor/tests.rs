@@ -7,7 +7,8 @@ const HOST: &str = r#"
 capture = { interfaces = ["eth0", "eth1"] }
 ebpf = { enabled = "off", tls = false, only_ports = [80], excluded_processes = ["vault"] }
 profile = { on_cpu = false, excluded_processes = ["vault"] }
-session = { redact_patterns = ["acct-\\d+"], attribute_headers = ["x-plan"] }
+redaction = { patterns = ["acct-\\d+"] }
+requests.attribute_headers = ["x-plan"]
 "#;
 
 /// The keys that change with their new values, and the refused keys.
@@ -42,11 +43,11 @@ fn every_setting_has_a_rule() {
 #[test]
 fn a_node_cannot_go_beyond_the_host() {
     for remote in [
-        "session.redact = false",
-        "session.redact_patterns = []",
-        r#"session.request_id_headers = ["x-vault-key"]"#,
-        r#"session.trace_headers = ["traceparent", "x-auth"]"#,
-        r#"session.attribute_headers = ["ocp-apim-subscription-key"]"#,
+        "redaction.enabled = false",
+        "redaction.patterns = []",
+        r#"requests.request_id_headers = ["x-vault-key"]"#,
+        r#"requests.trace_headers = ["traceparent", "x-auth"]"#,
+        r#"requests.attribute_headers = ["ocp-apim-subscription-key"]"#,
         r#"limits.memory_max = "9000 GiB""#,
         "limits.cpu_percent_max = 101",
         "limits.disk_free_min = 0",
@@ -82,8 +83,8 @@ fn a_node_can_tighten() {
         r#"spool.flush_interval = "1s""#,
         r#"capture.interfaces = ["eth1"]"#,
         r#"ebpf.only_processes = ["nginx"]"#,
-        "session.query_allowlist = []",
-        r#"session.attribute_headers = ["X-Plan", "content-type"]"#,
+        "redaction.query_allowlist = []",
+        r#"requests.attribute_headers = ["X-Plan", "content-type"]"#,
         "profile.off_cpu = true",
     ] {
         assert_eq!(apply(remote), (vec![remote.to_owned()], vec![]));
@@ -96,17 +97,17 @@ fn lists_are_combined_and_allowed_settings_apply_beside_refused_ones() {
         r#"
         enabled = false
         ebpf.excluded_processes = ["curl"]
-        session = { redact = false, query_allowlist = ["page", "password"], redact_patterns = ["x"] }
+        redaction = { enabled = false, query_allowlist = ["page", "password"], patterns = ["x"] }
         "#,
     );
     let expected = [
         r#"ebpf.excluded_processes = ["vault", "curl"]"#,
         "enabled = false",
-        r#"session.query_allowlist = ["page"]"#,
-        r#"session.redact_patterns = ['acct-\d+', "x"]"#,
+        r#"redaction.patterns = ['acct-\d+', "x"]"#,
+        r#"redaction.query_allowlist = ["page"]"#,
     ];
     assert_eq!(changed, expected);
-    assert_eq!(refused, ["session.query_allowlist", "session.redact"]);
+    assert_eq!(refused, ["redaction.enabled", "redaction.query_allowlist"]);
 }
 
 #[test]

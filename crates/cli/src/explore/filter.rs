@@ -3,7 +3,7 @@
 //! The UI has the same syntax in `ui/src/shared/filter`. Both are tested with its `filter.cases.json`.
 
 use metaflow_api::live::ObservedRequest;
-use metaflow_schema::enums::LogLevel;
+use metaflow_schema::enums::{LogLevel, ResponseStatus};
 
 use crate::Failure;
 
@@ -31,7 +31,6 @@ const TAGS: [(&str, &str); 20] = [
     ("level", "level_str"),
 ];
 const SIGNS: [&str; 8] = ["!=", "!~", "<=", ">=", "=", "~", "<", ">"];
-const ERROR_STATUSES: [&str; 3] = ["client error", "server error", "timeout"];
 const DURATIONS: [(&str, f64); 7] =
     [("", 1.0), ("us", 1.0), ("µs", 1.0), ("ms", 1e3), ("s", 1e6), ("m", 6e7), ("h", 3.6e9)];
 const SIZES: [(&str, f64); 8] = [
@@ -312,11 +311,12 @@ fn measure(value: &str, units: &[(&str, f64)]) -> Option<String> {
 }
 
 fn statuses(name: &str) -> Result<Vec<&str>, String> {
+    let errors = ResponseStatus::ERRORS.map(ResponseStatus::name);
     match name {
-        "ok" | "normal" => Ok(vec!["normal"]),
-        "error" => Ok(ERROR_STATUSES.to_vec()),
-        _ if name == "unknown" || ERROR_STATUSES.contains(&name) => Ok(vec![name]),
-        _ => Err(format!("expected one of ok, error, {}, unknown", ERROR_STATUSES.join(", "))),
+        "ok" => Ok(vec![ResponseStatus::Normal.name()]),
+        "error" => Ok(errors.to_vec()),
+        _ if ResponseStatus::ALL.iter().any(|status| status.name() == name) => Ok(vec![name]),
+        _ => Err(format!("expected one of ok, error, {}, unknown", errors.join(", "))),
     }
 }
 

@@ -9,6 +9,7 @@ use std::{
 use clap::{Args, ValueEnum};
 use metaflow_api::endpoints as v1;
 use metaflow_api::live::{LiveFilter, Notice, ObservedRequest};
+use metaflow_schema::enums::ResponseStatus;
 
 use super::filter::{Filter, Scope, term};
 use crate::{Client, ConnectionOptions, Failure, client::query_string, output::table::sanitize, print};
@@ -180,7 +181,8 @@ fn format_request(call: &ObservedRequest) -> String {
 fn outcome(call: &ObservedRequest) -> String {
     let ObservedRequest { status, code, exception, duration_us, .. } = call;
     let latency = format!("{:.1}ms", *duration_us as f64 / 1_000.0);
-    let mut words = vec![if status == "normal" { "ok".to_owned() } else { status.clone() }];
+    let mut words =
+        vec![if status == ResponseStatus::Normal.name() { "ok".to_owned() } else { status.clone() }];
     if *code != 0 {
         words.push(code.to_string());
     }
@@ -218,7 +220,7 @@ mod tests {
         assert_eq!((is_new(of_server), is_new(of_client)), (true, false), "it is one request");
         assert!(is_new(r#"{"client":"a:1","server":"b:80","req_tcp_seq":9}"#));
         let unnumbered = r#"{"client":"a:1","server":"b:80"}"#;
-        assert!(is_new(unnumbered) && is_new(unnumbered), "nothing tells that they are one");
+        assert!(is_new(unnumbered) && is_new(unnumbered), "nothing identifies them as duplicates");
         let note = serde_json::from_str(r#"{"dropped":{"node_id":2,"requests":7}}"#).unwrap();
         assert!(format_notice(&note).contains("7 requests of node 2"));
     }

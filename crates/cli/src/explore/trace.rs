@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{SpanRow, TraceRequest, TraceSpan, TraceTree};
-use metaflow_schema::enums::TunnelType;
+use metaflow_schema::enums::{ObservationPoint, ResponseStatus, TunnelType};
 
 use crate::clock;
 use crate::{
@@ -70,21 +70,22 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
 fn requests(trace: &TraceTree<SpanRow>, start: u64) -> String {
     // The level, outermost and innermost observation of each request, and the request of each observation.
     let mut requests: Vec<(usize, &TraceSpan<SpanRow>, &TraceSpan<SpanRow>)> = Vec::new();
-    let mut places: Vec<usize> = Vec::new();
+    let mut positions: Vec<usize> = Vec::new();
     for span in &trace.tracing {
-        let parent = usize::try_from(span.parent_id).ok().and_then(|parent| places.get(parent).copied());
-        if let (Some(place), Some("tcp_seq")) = (parent, span.reason.as_deref()) {
-            requests[place].2 = span;
-            places.push(place);
+        let parent = usize::try_from(span.parent_id).ok().and_then(|parent| positions.get(parent).copied());
+        if let (Some(position), Some("tcp_seq")) = (parent, span.reason.as_deref()) {
+            requests[position].2 = span;
+            positions.push(position);
         } else {
-            places.push(requests.len());
-            requests.push((parent.map_or(0, |place| requests[place].0 + 1), span, span));
+            positions.push(requests.len());
+            requests.push((parent.map_or(0, |position| requests[position].0 + 1), span, span));
         }
     }
     let row = |(level, outer, inner): &(usize, &TraceSpan<SpanRow>, &TraceSpan<SpanRow>)| {
         let server = inner.row.other_columns.get("auto_service_1").and_then(|name| name.as_str());
         // An application's span belongs to the service that reported it, even if that is the client.
-        let service = server.filter(|_| !inner.tap_side.ends_with("app")).unwrap_or(&inner.service_uname);
+        let is_reported = ObservationPoint::REPORTED.iter().any(|point| point.name() == inner.tap_side);
+        let service = server.filter(|_| !is_reported).unwrap_or(&inner.service_uname);
         let is_inferred = matches!(outer.reason.as_deref(), Some("event_loop" | "trace_id"));
         vec![
             time(outer.start_time_us.saturating_sub(start)),
@@ -132,8 +133,7 @@ fn name(
 }
 
 fn status(SpanRow { response_status, response_code: code, .. }: &SpanRow) -> String {
-    let names = ["normal", "", "timeout", "server error", "client error", "unknown"];
-    let status = names.get(*response_status).copied().unwrap_or_default();
+    let status = ResponseStatus::from_number(*response_status).map_or("", ResponseStatus::name);
     if *code == 0 { status.to_owned() } else { format!("{status} {code}") }
 }
 

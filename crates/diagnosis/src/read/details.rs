@@ -29,7 +29,7 @@ const SLICES_MAX: u64 = 2_000;
 const STATEMENTS_MAX: u64 = 10_000;
 const STACKS_MAX: u64 = 3_000;
 /// The service of all public addresses.
-const INTERNET: &str = "internet";
+const INTERNET: &str = metaflow_schema::enums::Kind::Internet.name();
 /// Numbers, and words that contain digits, such as IDs.
 const VARIABLE: &str = "[0-9A-Za-z]*[0-9][0-9A-Za-z]*";
 

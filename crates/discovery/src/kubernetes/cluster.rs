@@ -76,7 +76,7 @@ impl Cluster {
         if has_terminated(&object) && before.is_some_and(|before| !has_terminated(before)) {
             self.terminated.insert(object.uid.clone(), TERMINATED_INTERVALS);
         }
-        if object.sort != ObjectKind::Pod {
+        if object.object_kind != ObjectKind::Pod {
             if let Some(before) = before.cloned() {
                 self.mark_dependents(&before);
             }
@@ -84,23 +84,23 @@ impl Cluster {
             self.names.insert(name_of(&object), object.uid.clone());
         }
         if self.is_complete {
-            self.changed.insert((object.sort, object.uid.clone()), 0);
+            self.changed.insert((object.object_kind, object.uid.clone()), 0);
         }
         self.objects.insert(object.uid.clone(), object);
     }
 
     pub(super) fn remove(&mut self, uid: &str) {
         let Some(object) = self.objects.remove(uid) else { return };
-        self.changed.remove(&(object.sort, object.uid.clone()));
+        self.changed.remove(&(object.object_kind, object.uid.clone()));
         self.terminated.remove(uid);
-        self.gone.push(key(kind(object.sort), uid));
+        self.gone.push(key(kind(object.object_kind), uid));
         if let Some(workload) = self.workloads.remove(uid)
             && workload.synthetic_name.is_some()
             && !self.workloads.values().any(|other| *other == workload)
         {
             self.gone.push(key(Kind::PodGroup, &workload.key));
         }
-        if object.sort != ObjectKind::Pod {
+        if object.object_kind != ObjectKind::Pod {
             // Another object may already have taken the name.
             if self.names.get(&name_of(&object)).is_some_and(|known| known == uid) {
                 self.names.remove(&name_of(&object));
@@ -110,8 +110,8 @@ impl Cluster {
     }
 
     /// Removes the objects of a kind that are no longer listed.
-    pub(super) fn retain_listed(&mut self, sort: ObjectKind, listed: &HashSet<String>) {
-        let ended = |object: &&Object| object.sort == sort && !listed.contains(&object.uid);
+    pub(super) fn retain_listed(&mut self, object_kind: ObjectKind, listed: &HashSet<String>) {
+        let ended = |object: &&Object| object.object_kind == object_kind && !listed.contains(&object.uid);
         let ended: Vec<_> = self.objects.values().filter(ended).map(|object| object.uid.clone()).collect();
         for uid in ended {
             self.remove(&uid);
@@ -122,13 +122,13 @@ impl Cluster {
     pub(super) fn snapshot(&mut self) -> impl Iterator<Item = Resource> {
         self.is_complete = true;
         self.gone.clear();
-        let mut uids: Vec<_> = self.objects.values().map(|it| (it.sort, it.uid.clone())).collect();
+        let mut uids: Vec<_> = self.objects.values().map(|it| (it.object_kind, it.uid.clone())).collect();
         uids.sort_unstable();
         let mut itself = resource(Kind::PodCluster, &self.uid, &self.name);
         itself.detail.clone_from(&self.uid);
-        std::iter::once(itself).chain(uids.into_iter().flat_map(|(sort, uid)| {
+        std::iter::once(itself).chain(uids.into_iter().flat_map(|(object_kind, uid)| {
             self.describe(&uid, false).unwrap_or_else(|| {
-                self.changed.insert((sort, uid), 0);
+                self.changed.insert((object_kind, uid), 0);
                 Vec::new()
             })
         }))
@@ -142,11 +142,11 @@ impl Cluster {
         });
         self.changed.extend(expired.map(|(uid, _)| ((ObjectKind::Pod, uid), 0)));
         let mut resources = Vec::new();
-        for ((sort, uid), waits) in std::mem::take(&mut self.changed) {
+        for ((object_kind, uid), waits) in std::mem::take(&mut self.changed) {
             match self.describe(&uid, waits >= OWNER_WAITS_MAX) {
                 Some(described) => resources.extend(described),
                 None => {
-                    self.changed.insert((sort, uid), waits + 1);
+                    self.changed.insert((object_kind, uid), waits + 1);
                 }
             }
         }
@@ -160,7 +160,7 @@ impl Cluster {
     /// has to wait for its owner.
     fn describe(&mut self, uid: &str, is_late: bool) -> Option<Vec<Resource>> {
         let object = self.objects.get(uid)?;
-        if object.sort == ObjectKind::Pod && !self.workloads.contains_key(uid) {
+        if object.object_kind == ObjectKind::Pod && !self.workloads.contains_key(uid) {
             match self.workload(object) {
                 Some(workload) => {
                     self.workloads.insert(uid.to_owned(), workload);
@@ -186,7 +186,7 @@ impl Cluster {
         }
         let name =
             if let Details::Endpoints { service, .. } = &object.details { service } else { &object.name };
-        let mut resource = resource(kind(object.sort), uid, name);
+        let mut resource = resource(kind(object.object_kind), uid, name);
         resource.detail.clone_from(&object.namespace);
         resource.parents = parents;
         resource.attributes = object.attributes.clone().into_iter().collect();
@@ -212,8 +212,10 @@ impl Cluster {
             Some(_) => return Some(known(&owner.uid)),
             None => owner,
         };
-        match sort(&top.kind) {
-            Some(sort) if sort < ObjectKind::ReplicaSet || self.objects.contains_key(&top.uid) => {
+        match object_kind(&top.kind) {
+            Some(object_kind)
+                if object_kind < ObjectKind::ReplicaSet || self.objects.contains_key(&top.uid) =>
+            {
                 Some(known(&top.uid))
             }
             Some(_) => None,
@@ -223,7 +225,7 @@ impl Cluster {
 
     /// The parents of an object, excluding its workload.
     fn parents_of(&self, object: &Object) -> Vec<ResourceKey> {
-        let mut parents = match object.sort {
+        let mut parents = match object.object_kind {
             ObjectKind::Namespace | ObjectKind::Node => vec![key(Kind::PodCluster, &self.uid)],
             _ => self.namespace_parents(&object.namespace),
         };
@@ -236,7 +238,7 @@ impl Cluster {
             _ => None,
         };
         if let Some(service) = service {
-            if object.sort != ObjectKind::Service {
+            if object.object_kind != ObjectKind::Service {
                 parents.push(key(Kind::PodService, &service.uid));
             }
             parents.extend(self.ingress(service).map(|ingress| key(Kind::PodIngress, &ingress.uid)));
@@ -247,7 +249,7 @@ impl Cluster {
             _ => None,
         };
         if let Some(node) = node {
-            if object.sort == ObjectKind::Pod {
+            if object.object_kind == ObjectKind::Pod {
                 parents.push(key(Kind::PodNode, &node.uid));
             }
             for (kind, label) in [(Kind::Region, REGION_LABEL), (Kind::Az, ZONE_LABEL)] {
@@ -281,14 +283,14 @@ impl Cluster {
             .find(|ingress| routes_to(ingress, service))
     }
 
-    fn find_by_name(&self, sort: ObjectKind, namespace: &str, name: &str) -> Option<&Object> {
-        self.objects.get(self.names.get(&(sort, namespace.to_owned(), name.to_owned()))?)
+    fn find_by_name(&self, object_kind: ObjectKind, namespace: &str, name: &str) -> Option<&Object> {
+        self.objects.get(self.names.get(&(object_kind, namespace.to_owned(), name.to_owned()))?)
     }
 
-    fn list_in_namespace(&self, sort: ObjectKind, namespace: &str) -> impl Iterator<Item = &Object> {
-        let uids = self.names.range((sort, namespace.to_owned(), String::new())..);
+    fn list_in_namespace(&self, object_kind: ObjectKind, namespace: &str) -> impl Iterator<Item = &Object> {
+        let uids = self.names.range((object_kind, namespace.to_owned(), String::new())..);
         let here = uids.take_while(move |((other, other_namespace, _), _)| {
-            *other == sort && other_namespace == namespace
+            *other == object_kind && other_namespace == namespace
         });
         here.filter_map(|(_, uid)| self.objects.get(uid))
     }
@@ -324,7 +326,8 @@ impl Cluster {
 
     /// Marks the objects that depend on this one as changed, since their parents or addresses may differ now.
     fn mark_dependents(&mut self, object: &Object) {
-        let is_parent = !matches!(object.details, Details::None) || object.sort == ObjectKind::Namespace;
+        let is_parent =
+            !matches!(object.details, Details::None) || object.object_kind == ObjectKind::Namespace;
         if !self.is_complete || !is_parent {
             return;
         }
@@ -338,10 +341,10 @@ impl Cluster {
                 Details::Ingress { .. },
                 Details::Service { .. } | Details::Pod { .. } | Details::Endpoints { .. },
             ) => other.namespace == object.namespace,
-            _ => object.sort == ObjectKind::Namespace && other.namespace == object.name,
+            _ => object.object_kind == ObjectKind::Namespace && other.namespace == object.name,
         };
         let dependents =
-            self.objects.values().filter(belongs).map(|other| ((other.sort, other.uid.clone()), 0));
+            self.objects.values().filter(belongs).map(|other| ((other.object_kind, other.uid.clone()), 0));
         self.changed.extend(dependents);
     }
 }
@@ -363,16 +366,16 @@ fn routes_to(ingress: &Object, service: &Object) -> bool {
 
 /// Whether an object is only an intermediate owner between pods and the workload that a user created.
 fn is_intermediate_owner(object: &Object) -> bool {
-    matches!(object.sort, ObjectKind::ReplicaSet | ObjectKind::Job) && object.owner.is_some()
+    matches!(object.object_kind, ObjectKind::ReplicaSet | ObjectKind::Job) && object.owner.is_some()
 }
 
 /// Parses a `kind` string from the API.
-fn sort(kind: &str) -> Option<ObjectKind> {
-    ObjectKind::ALL.into_iter().find(|sort| format!("{sort:?}") == kind)
+fn object_kind(kind: &str) -> Option<ObjectKind> {
+    ObjectKind::ALL.into_iter().find(|object_kind| format!("{object_kind:?}") == kind)
 }
 
-fn kind(sort: ObjectKind) -> Kind {
-    match sort {
+fn kind(object_kind: ObjectKind) -> Kind {
+    match object_kind {
         ObjectKind::Namespace => Kind::PodNs,
         ObjectKind::Node => Kind::PodNode,
         ObjectKind::Ingress => Kind::PodIngress,
@@ -390,7 +393,7 @@ fn kind(sort: ObjectKind) -> Kind {
 }
 
 fn name_of(object: &Object) -> (ObjectKind, String, String) {
-    (object.sort, object.namespace.clone(), object.name.clone())
+    (object.object_kind, object.namespace.clone(), object.name.clone())
 }
 
 fn resource(kind: Kind, uid: &str, name: &str) -> Resource {

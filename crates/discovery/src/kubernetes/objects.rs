@@ -75,7 +75,7 @@ impl ObjectKind {
 /// The fields of an object that the agent keeps.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Object {
-    pub(super) sort: ObjectKind,
+    pub(super) object_kind: ObjectKind,
     /// For a pod, the UID as seen on its host.
     pub(super) uid: String,
     pub(super) name: String,
@@ -160,7 +160,7 @@ pub(super) fn watch(client: &Client, env_allowlist: &[String]) -> Vec<Watch> {
 }
 
 /// Watches objects of API type `T` and deserializes them as `K`.
-fn watch_kind<T, K>(client: &Client, sort: ObjectKind, env_allowlist: &[String]) -> Watch
+fn watch_kind<T, K>(client: &Client, object_kind: ObjectKind, env_allowlist: &[String]) -> Watch
 where
     T: Resource<DynamicType = ()>,
     K: Resource<DynamicType = ApiResource>
@@ -173,31 +173,33 @@ where
 {
     let api: Api<K> = Api::all_with(client.clone(), &ApiResource::erase::<T>(&()));
     let mut wanted = watcher::Config::default().timeout(WATCH_TIMEOUT_SECS);
-    if sort == ObjectKind::EndpointSlice {
+    if object_kind == ObjectKind::EndpointSlice {
         wanted = wanted.labels(MANUAL_ENDPOINTS_SELECTOR);
     }
     let events = watcher(api, wanted).default_backoff();
     let env_allowlist = env_allowlist.to_vec();
-    events.map(move |event| (sort, event.map(|event| read(sort, event, &env_allowlist)))).boxed()
+    events
+        .map(move |event| (object_kind, event.map(|event| read(object_kind, event, &env_allowlist))))
+        .boxed()
 }
 
 fn read<K: Resource + ExtractFields>(
-    sort: ObjectKind,
+    object_kind: ObjectKind,
     event: watcher::Event<K>,
     env: &[String],
 ) -> watcher::Event<Object> {
     match event {
-        watcher::Event::Apply(object) => watcher::Event::Apply(Object::new(sort, object, env)),
-        watcher::Event::Delete(object) => watcher::Event::Delete(Object::new(sort, object, env)),
+        watcher::Event::Apply(object) => watcher::Event::Apply(Object::new(object_kind, object, env)),
+        watcher::Event::Delete(object) => watcher::Event::Delete(Object::new(object_kind, object, env)),
         watcher::Event::Init => watcher::Event::Init,
-        watcher::Event::InitApply(object) => watcher::Event::InitApply(Object::new(sort, object, env)),
+        watcher::Event::InitApply(object) => watcher::Event::InitApply(Object::new(object_kind, object, env)),
         watcher::Event::InitDone => watcher::Event::InitDone,
     }
 }
 
 impl Object {
     pub(super) fn new<K: Resource + ExtractFields>(
-        sort: ObjectKind,
+        object_kind: ObjectKind,
         mut object: K,
         env_allowlist: &[String],
     ) -> Self {
@@ -209,15 +211,15 @@ impl Object {
         let on_host =
             head.annotations.as_ref().and_then(|annotations| annotations.get(MIRROR_POD_ANNOTATION));
         let mut object = Self {
-            sort,
-            uid: on_host.filter(|_| sort == ObjectKind::Pod).unwrap_or(&uid).clone(),
+            object_kind,
+            uid: on_host.filter(|_| object_kind == ObjectKind::Pod).unwrap_or(&uid).clone(),
             name: head.name.unwrap_or_default(),
             namespace: head.namespace.unwrap_or_default(),
             owner: owner.map(|owner| Owner { kind: owner.kind, uid: owner.uid, name: owner.name }),
             attributes: BTreeMap::new(),
             details,
         };
-        if sort == ObjectKind::Pod {
+        if object_kind == ObjectKind::Pod {
             object.attributes.insert("uid".to_owned(), uid);
         }
         object.add("label", head.labels.into_iter().flatten());
@@ -461,19 +463,19 @@ impl ExtractFields for DynamicObject {
 
 /// Builds an object from its API JSON, for tests.
 #[cfg(test)]
-pub(super) fn from_json(sort: ObjectKind, json: serde_json::Value) -> Object {
+pub(super) fn from_json(object_kind: ObjectKind, json: serde_json::Value) -> Object {
     fn read<K: Resource + ExtractFields + DeserializeOwned>(
-        sort: ObjectKind,
+        object_kind: ObjectKind,
         json: serde_json::Value,
     ) -> Object {
-        Object::new(sort, serde_json::from_value::<K>(json).unwrap(), &["LEVEL".to_owned()])
+        Object::new(object_kind, serde_json::from_value::<K>(json).unwrap(), &["LEVEL".to_owned()])
     }
-    match sort {
-        ObjectKind::Node => read::<Node>(sort, json),
-        ObjectKind::Pod => read::<Pod>(sort, json),
-        ObjectKind::Service => read::<Service>(sort, json),
-        ObjectKind::Ingress => read::<Ingress>(sort, json),
-        ObjectKind::EndpointSlice => read::<DynamicObject>(sort, json),
-        _ => read::<MetadataOnly>(sort, json),
+    match object_kind {
+        ObjectKind::Node => read::<Node>(object_kind, json),
+        ObjectKind::Pod => read::<Pod>(object_kind, json),
+        ObjectKind::Service => read::<Service>(object_kind, json),
+        ObjectKind::Ingress => read::<Ingress>(object_kind, json),
+        ObjectKind::EndpointSlice => read::<DynamicObject>(object_kind, json),
+        _ => read::<MetadataOnly>(object_kind, json),
     }
 }

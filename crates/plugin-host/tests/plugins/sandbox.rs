@@ -120,7 +120,8 @@ fn output_is_redacted_and_truncated() {
         (tag::EXCEPTION, b"Denied", b"no such user 'joe'"),
     ]);
     let _installed = Installed::new(vec![load(&module(&source(ENRICHER, &output, "")))]);
-    let config = serde_json::from_str::<Config>(r#"{"redact_patterns": ["acct-\\d+"]}"#).unwrap();
+    let redact_patterns = vec![r"acct-\d+".to_owned()].try_into().unwrap();
+    let config = Config { redact_patterns, ..Config::default() };
     let row = http(&mut Connection::new(Transport::Tcp, 80, config)).remove(0);
     let (row, long) = row.split_once(" long=").unwrap();
     assert!(long.len() <= 256, "{long}");

@@ -92,28 +92,28 @@ pub(super) struct CompactRequest {
 pub(super) struct RequestTemplates(VecDeque<Arc<RequestRecord>>);
 
 impl RequestTemplates {
-    pub(super) fn compact(&mut self, session: &RequestRecord) -> CompactRequest {
+    pub(super) fn compact(&mut self, record: &RequestRecord) -> CompactRequest {
         let is_same = |template: &&Arc<RequestRecord>| {
-            (template.protocol, template.request_id) == (session.protocol, session.request_id)
-                && TEMPLATE_FIELDS.iter().all(|text| template.texts.get(*text) == session.texts.get(*text))
+            (template.protocol, template.request_id) == (record.protocol, record.request_id)
+                && TEMPLATE_FIELDS.iter().all(|text| template.texts.get(*text) == record.texts.get(*text))
         };
         let template = self.0.iter().rfind(is_same).cloned().unwrap_or_else(|| {
             let mut texts = Texts::default();
-            texts.set_from(&session.texts, &TEMPLATE_FIELDS);
-            let template = Arc::new(RequestRecord { texts, ..session.clone() });
+            texts.set_from(&record.texts, &TEMPLATE_FIELDS);
+            let template = Arc::new(RequestRecord { texts, ..record.clone() });
             if self.0.len() >= TEMPLATES_MAX {
                 self.0.pop_front();
             }
             self.0.push_back(Arc::clone(&template));
             template
         });
-        let length = u32::try_from(session.request_length).unwrap_or(u32::MAX);
-        CompactRequest { template, start_time: session.start_time, length, tcp_seq: session.req_tcp_seq }
+        let length = u32::try_from(record.request_length).unwrap_or(u32::MAX);
+        CompactRequest { template, start_time: record.start_time, length, tcp_seq: record.req_tcp_seq }
     }
 }
 
 impl CompactRequest {
-    fn session(&self) -> BoxedRequestRecord {
+    fn record(&self) -> BoxedRequestRecord {
         let Self { template, start_time, length, tcp_seq } = self;
         Box::new(RequestRecord {
             start_time: *start_time,
@@ -127,36 +127,36 @@ impl CompactRequest {
 }
 
 impl OpenRequest {
-    pub(super) fn session(&mut self) -> &mut RequestRecord {
+    pub(super) fn record(&mut self) -> &mut RequestRecord {
         if let StoredRequest::CompactRequest(compact) = &self.request {
-            self.request = StoredRequest::Full(compact.session());
+            self.request = StoredRequest::Full(compact.record());
         }
-        let StoredRequest::Full(session) = &mut self.request else {
+        let StoredRequest::Full(record) = &mut self.request else {
             unreachable!("compact request was just expanded")
         };
-        session
+        record
     }
 
-    pub(super) fn into_session(self) -> BoxedRequestRecord {
-        let mut session = match self.request {
-            StoredRequest::Full(session) => session,
-            StoredRequest::CompactRequest(compact) => compact.session(),
+    pub(super) fn into_record(self) -> BoxedRequestRecord {
+        let mut record = match self.request {
+            StoredRequest::Full(record) => record,
+            StoredRequest::CompactRequest(compact) => compact.record(),
         };
         if let Some(exchange) = self.exchange {
-            exchange.enrich(&mut session);
+            exchange.enrich(&mut record);
         }
-        session
+        record
     }
 
     /// Records when the response arrived.
     pub(super) fn arrived(&mut self, time: u64) {
         let long_poll = self.long_poll;
-        let session = self.session();
-        let duration = Some(time.saturating_sub(session.start_time));
+        let record = self.record();
+        let duration = Some(time.saturating_sub(record.start_time));
         if long_poll {
-            session.waiting_duration = duration;
+            record.waiting_duration = duration;
         } else {
-            session.response_duration = duration;
+            record.response_duration = duration;
         }
     }
 
@@ -172,11 +172,11 @@ impl OpenRequest {
     pub(super) fn close(mut self, status: ResponseStatus) -> BoxedRequestRecord {
         self.doubt_success();
         let is_answered = self.progress != ResponseProgress::Nothing;
-        let mut session = self.into_session();
+        let mut record = self.into_record();
         if !is_answered {
-            session.status = status;
+            record.status = status;
         }
-        session
+        record
     }
 
     /// Builds the record of a request whose connection has closed.
@@ -188,29 +188,29 @@ impl OpenRequest {
             (Direction::ToServer, ResponseProgress::Head) if !self.waited_after_headers(time) => {}
             (Direction::ToServer, _) => {
                 self.time_out(time);
-                self.session().texts.set(Text::Exception, CLIENT_CLOSED);
+                self.record().texts.set(Text::Exception, CLIENT_CLOSED);
             }
             // The close is the server's response, so the request counts as completed.
             (Direction::ToClient, ResponseProgress::Nothing) => {
                 self.ends_at(time);
-                let session = self.session();
-                (session.l7_type, session.status) = (L7Type::Session, ResponseStatus::ServerError);
-                session.texts.set(Text::Exception, SERVER_CLOSED);
+                let record = self.record();
+                (record.l7_type, record.status) = (L7Type::Session, ResponseStatus::ServerError);
+                record.texts.set(Text::Exception, SERVER_CLOSED);
             }
             // The headers were the entire response.
             (Direction::ToClient, _) => {}
         }
-        self.into_session()
+        self.into_record()
     }
 
     /// A gRPC call's status is in its trailers. If those may have been lost, its headers prove no success.
     fn doubt_success(&mut self) {
         if self.is_uncertain
-            && let StoredRequest::Full(session) = &mut self.request
-            && matches!(session.protocol, L7Protocol::Grpc | L7Protocol::Triple)
-            && session.status == ResponseStatus::Normal
+            && let StoredRequest::Full(record) = &mut self.request
+            && matches!(record.protocol, L7Protocol::Grpc | L7Protocol::Triple)
+            && record.status == ResponseStatus::Normal
         {
-            session.status = ResponseStatus::Unknown;
+            record.status = ResponseStatus::Unknown;
         }
     }
 
@@ -219,10 +219,10 @@ impl OpenRequest {
         if self.progress == ResponseProgress::Nothing || self.long_poll || self.is_uncertain {
             return;
         }
-        let session = self.session();
-        if !session.has_failed() {
-            session.status = ResponseStatus::ServerError;
-            session.texts.set(Text::Exception, RESPONSE_TRUNCATED);
+        let record = self.record();
+        if !record.has_failed() {
+            record.status = ResponseStatus::ServerError;
+            record.texts.set(Text::Exception, RESPONSE_TRUNCATED);
         }
     }
 
@@ -237,33 +237,33 @@ impl OpenRequest {
                 _ => false,
             };
         let is_answered = self.progress != ResponseProgress::Nothing;
-        let session = self.session();
-        session.end_time = session.end_time.max(time);
-        let (status, code) = (session.status, session.response_code);
-        session.set_outcome(outcome);
+        let record = self.record();
+        record.end_time = record.end_time.max(time);
+        let (status, code) = (record.status, record.response_code);
+        record.set_outcome(outcome);
         if is_answered {
-            session.response_code = code;
+            record.response_code = code;
         }
         if is_given_up {
             self.time_out(time);
         } else if is_answered && outcome.status == ResponseStatus::Unknown {
-            session.status = status;
+            record.status = status;
         } else if outcome.status == ResponseStatus::Timeout {
-            session.status = ResponseStatus::Unknown;
+            record.status = ResponseStatus::Unknown;
             self.abandon(time);
         }
     }
 
     fn waited_after_headers(&self, time: u64) -> bool {
-        let StoredRequest::Full(session) = &self.request else { return false };
-        time.saturating_sub(session.end_time) >= HEADERS_ONLY_GRACE_US
+        let StoredRequest::Full(record) = &self.request else { return false };
+        time.saturating_sub(record.end_time) >= HEADERS_ONLY_GRACE_US
     }
 
     /// Records that the client waited until `time` without receiving any content.
     fn time_out(&mut self, time: u64) {
         self.ends_at(time);
-        let session = self.session();
-        (session.l7_type, session.status) = (L7Type::Request, ResponseStatus::Timeout);
+        let record = self.record();
+        (record.l7_type, record.status) = (L7Type::Request, ResponseStatus::Timeout);
     }
 
     /// Records that the client no longer needs a response, or that the outcome is unknown.
@@ -276,25 +276,25 @@ impl OpenRequest {
     /// Ends the request's wait at `time`.
     fn ends_at(&mut self, time: u64) {
         self.arrived(time);
-        let session = self.session();
-        session.end_time = session.end_time.max(time);
+        let record = self.record();
+        record.end_time = record.end_time.max(time);
     }
 
     /// Returns a pending record for the request if it was still awaiting its response at `time`.
     pub(super) fn pending(&self, time: u64) -> Option<BoxedRequestRecord> {
         let since = match &self.request {
-            StoredRequest::Full(session) => session.end_time,
+            StoredRequest::Full(record) => record.end_time,
             StoredRequest::CompactRequest(compact) => compact.start_time,
         };
         let threshold = PENDING_AFTER_US + u64::from(self.time_limit_s) * 1_000_000;
         if !self.is_owed() || self.has_more || since.saturating_add(threshold) > time {
             return None;
         }
-        let mut session = match &self.request {
-            StoredRequest::Full(session) => session.clone(),
-            StoredRequest::CompactRequest(compact) => compact.session(),
+        let mut record = match &self.request {
+            StoredRequest::Full(record) => record.clone(),
+            StoredRequest::CompactRequest(compact) => compact.record(),
         };
-        (session.end_time, session.is_pending) = (time, true);
-        Some(session)
+        (record.end_time, record.is_pending) = (time, true);
+        Some(record)
     }
 }

@@ -98,8 +98,8 @@ impl PendingRequests {
             && open.progress == ResponseProgress::Begun
         {
             postpone(open, time);
-            let session = open.session();
-            session.end_time = session.end_time.max(time);
+            let record = open.record();
+            record.end_time = record.end_time.max(time);
         }
     }
 
@@ -201,10 +201,10 @@ impl PendingRequests {
         let id = request.envelope.id;
         let limit = if long_poll { u64::MAX } else { self.timeout_us };
         let due = request.envelope.start_time.saturating_add(limit);
-        let mut session = record_from_request(self.protocol, request);
+        let mut record = record_from_request(self.protocol, request);
         if one_way {
-            session.status = ResponseStatus::Normal;
-            out.push(session);
+            record.status = ResponseStatus::Normal;
+            out.push(record);
             return;
         }
         let has_id = |entry: &Entry| matches!(entry, Entry::Open(open) if open.id == id);
@@ -228,7 +228,7 @@ impl PendingRequests {
         }
         if self.entries.len() >= if by_order { PIPELINE_MAX } else { FULL_REQUESTS_MAX } {
             self.excess = self.excess.saturating_add(1);
-            out.push(session);
+            out.push(record);
             if by_order {
                 self.push_tombstones(1);
             }
@@ -237,9 +237,9 @@ impl PendingRequests {
         self.due = self.due.min(due);
         let exchange = Exchange::new(self.protocol, config);
         let request = if self.entries.len() < FULL_REQUESTS_MAX {
-            StoredRequest::Full(session)
+            StoredRequest::Full(record)
         } else {
-            StoredRequest::CompactRequest(self.templates.compact(&session))
+            StoredRequest::CompactRequest(self.templates.compact(&record))
         };
         let progress = ResponseProgress::Nothing;
         let open = OpenRequest {
@@ -264,8 +264,8 @@ impl PendingRequests {
         for entry in &mut self.entries {
             if let Entry::Open(open) = entry {
                 open.id = 1;
-                let session = open.session();
-                (session.protocol, session.request_id) = (protocol.number, 1);
+                let record = open.record();
+                (record.protocol, record.request_id) = (protocol.number, 1);
             }
         }
     }
@@ -298,7 +298,7 @@ impl PendingRequests {
                     open.due = arrived.saturating_add(RESPONSE_PAUSE_MAX_US);
                 }
                 let due = open.due;
-                respond(open.session(), response);
+                respond(open.record(), response);
                 open.arrived(arrived);
                 self.due = self.due.min(due);
                 if complete {
@@ -340,10 +340,10 @@ impl PendingRequests {
     fn request_more(&mut self, more: &Envelope, has_more: bool) {
         if let Some(open) = self.continued_request(more.id) {
             open.has_more = has_more;
-            let session = open.session();
-            session.request_length = session.request_length.saturating_add(more.length);
-            session.captured_request_byte = add(session.captured_request_byte, more.captured);
-            session.end_time = session.end_time.max(more.end_time);
+            let record = open.record();
+            record.request_length = record.request_length.saturating_add(more.length);
+            record.captured_request_byte = add(record.captured_request_byte, more.captured);
+            record.end_time = record.end_time.max(more.end_time);
         }
     }
 
@@ -360,18 +360,18 @@ impl PendingRequests {
             }
         }
         postpone(open, envelope.end_time);
-        let session = open.session();
-        session.response_length = session.response_length.saturating_add(envelope.length);
-        session.captured_response_byte = add(session.captured_response_byte, envelope.captured);
-        session.end_time = session.end_time.max(envelope.end_time);
+        let record = open.record();
+        record.response_length = record.response_length.saturating_add(envelope.length);
+        record.captured_response_byte = add(record.captured_response_byte, envelope.captured);
+        record.end_time = record.end_time.max(envelope.end_time);
         if let Some(outcome) = failure {
-            session.set_outcome(outcome);
+            record.set_outcome(outcome);
         }
         if !result.is_empty() {
-            session.texts.set(Text::Result, result);
+            record.texts.set(Text::Result, result);
         }
         if !attributes.is_empty() {
-            session.texts.add_attributes(attributes);
+            record.texts.add_attributes(attributes);
         }
         self.due = self.due.min(due);
         if *complete {
@@ -403,7 +403,7 @@ impl PendingRequests {
 
     fn take(&mut self, at: usize, out: &mut Vec<BoxedRequestRecord>) {
         if let Some(Entry::Open(open)) = self.entries.remove(at) {
-            out.push(open.into_session());
+            out.push(open.into_record());
         }
         if self.entries.is_empty() {
             self.entries.shrink_to(PIPELINE_RETAINED_CAPACITY);
@@ -452,7 +452,7 @@ impl RequestRecord {
 /// Keeps waiting for a response of which more has arrived at `time`.
 fn postpone(open: &mut OpenRequest, time: u64) {
     if !open.long_poll {
-        let last = open.session().start_time.saturating_add(RESPONSE_AGE_MAX_US);
+        let last = open.record().start_time.saturating_add(RESPONSE_AGE_MAX_US);
         open.due = open.due.max(time.saturating_add(RESPONSE_PAUSE_MAX_US).min(last));
     }
 }
@@ -493,16 +493,16 @@ fn record_from_request(protocol: L7Protocol, request: &mut Request) -> BoxedRequ
 
 /// Builds the record of a response whose request was not captured.
 fn record_from_response(protocol: L7Protocol, response: &mut Response) -> BoxedRequestRecord {
-    let mut session = record_from_request(protocol, &mut Request::default());
-    session.start_time = response.envelope.start_time;
-    respond(&mut session, response);
+    let mut record = record_from_request(protocol, &mut Request::default());
+    record.start_time = response.envelope.start_time;
+    respond(&mut record, response);
     if !response.implies_request {
-        session.l7_type = L7Type::Response;
+        record.l7_type = L7Type::Response;
     }
-    session
+    record
 }
 
-fn respond(session: &mut RequestRecord, response: &mut Response) {
+fn respond(record: &mut RequestRecord, response: &mut Response) {
     let Response {
         envelope,
         protocol,
@@ -516,25 +516,25 @@ fn respond(session: &mut RequestRecord, response: &mut Response) {
         one_way: _,
         implies_request: _,
     } = response;
-    session.protocol = protocol.unwrap_or(session.protocol);
-    session.l7_type = L7Type::Session;
-    session.end_time = session.end_time.max(envelope.end_time);
-    if session.version.is_empty() {
-        session.version = version;
+    record.protocol = protocol.unwrap_or(record.protocol);
+    record.l7_type = L7Type::Session;
+    record.end_time = record.end_time.max(envelope.end_time);
+    if record.version.is_empty() {
+        record.version = version;
     }
-    session.set_outcome(outcome);
+    record.set_outcome(outcome);
     if !result.is_empty() {
-        session.texts.set(Text::Result, result);
+        record.texts.set(Text::Result, result);
     }
     if !texts.is_empty() {
-        merge_response_strings(&mut session.texts, texts);
+        merge_response_strings(&mut record.texts, texts);
     }
     if *number != 0 {
-        session.request_id = *number;
+        record.request_id = *number;
     }
-    session.response_length = envelope.length;
-    session.captured_response_byte = add(0, envelope.captured);
-    session.resp_tcp_seq = envelope.tcp_seq;
+    record.response_length = envelope.length;
+    record.captured_response_byte = add(0, envelope.captured);
+    record.resp_tcp_seq = envelope.tcp_seq;
 }
 
 /// Copies request details from the response where the request itself lacks them.

@@ -17,14 +17,14 @@ use crate::RequestRecord;
 /// A `ConnectionParser` that tests feed manually. Sequence numbers are derived from the payload lengths.
 pub(crate) struct TestConnection {
     pub(crate) parser: ConnectionParser,
-    pub(crate) sessions: Vec<BoxedRequestRecord>,
+    pub(crate) records: Vec<BoxedRequestRecord>,
     next_seq: [u32; 2],
 }
 
 impl TestConnection {
     pub(crate) fn new(transport: Transport, server_port: u16, config: Config) -> Self {
         let parser = ConnectionParser::new(transport, server_port, &Arc::new(config));
-        TestConnection { parser, sessions: Vec::new(), next_seq: [1000, 5000] }
+        TestConnection { parser, records: Vec::new(), next_seq: [1000, 5000] }
     }
 
     pub(crate) fn tcp(server_port: u16) -> Self {
@@ -52,7 +52,7 @@ impl TestConnection {
         *next = next.wrapping_add(payload_length);
         let segment =
             Segment { timestamp, direction, tcp_seq, payload, payload_length, gap: false, is_turn: false };
-        self.parser.segment(&segment, &mut self.sessions);
+        self.parser.segment(&segment, &mut self.records);
         self
     }
 
@@ -69,40 +69,39 @@ impl TestConnection {
         *next = tcp_seq.wrapping_add(payload_length);
         let segment =
             Segment { timestamp, direction, tcp_seq, payload, payload_length, gap: true, is_turn: false };
-        self.parser.segment(&segment, &mut self.sessions);
+        self.parser.segment(&segment, &mut self.records);
         self
     }
 
     pub(crate) fn finish(&mut self) -> &mut Self {
-        self.parser.finish(None, &mut self.sessions);
+        self.parser.finish(None, &mut self.records);
         self
     }
 
     /// Closes the connection from the side that sends in direction `by`.
     pub(crate) fn ended_by(&mut self, by: Direction, time: u64) -> &mut Self {
-        self.parser.finish(Some(ConnectionClose { by, time, is_all_seen: false }), &mut self.sessions);
+        self.parser.finish(Some(ConnectionClose { by, time, is_all_seen: false }), &mut self.records);
         self
     }
 
     /// Formats each request record so far as `type resource kind status code duration`.
     pub(crate) fn summary(&self) -> Vec<String> {
-        let line = |session: &BoxedRequestRecord| {
-            let RequestRecord { texts, l7_type, status, response_code, .. } = &**session;
+        let line = |record: &BoxedRequestRecord| {
+            let RequestRecord { texts, l7_type, status, response_code, .. } = &**record;
             let (request_type, request_resource) = (texts.request_type(), texts.request_resource());
-            let duration =
-                session.response_duration.map_or_else(|| "-".to_owned(), |value| value.to_string());
+            let duration = record.response_duration.map_or_else(|| "-".to_owned(), |value| value.to_string());
             format!("{request_type} {request_resource} {l7_type:?} {status:?} {response_code} {duration}")
         };
-        self.sessions.iter().map(line).collect()
+        self.records.iter().map(line).collect()
     }
 
     /// Formats the attributes of each request record so far as `key=value key=value`.
     pub(crate) fn attributes(&self) -> Vec<String> {
-        let of = |session: &BoxedRequestRecord| {
-            let pairs = attributes::pairs(session.texts.attributes());
+        let of = |record: &BoxedRequestRecord| {
+            let pairs = attributes::pairs(record.texts.attributes());
             pairs.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>()
         };
-        self.sessions.iter().map(|session| of(session).join(" ")).collect()
+        self.records.iter().map(|record| of(record).join(" ")).collect()
     }
 
     #[track_caller]
@@ -121,9 +120,9 @@ pub(crate) struct DeliberatePanic;
 fn an_unanswered_request_times_out_and_its_late_response_stands_alone() {
     let mut connection = TestConnection::tcp(80);
     connection.client(1_000_000, "GET /a HTTP/1.1\r\n\r\n").client(2_000_000, "GET /b HTTP/1.1\r\n\r\n");
-    connection.parser.expire(3_600_999_999, &mut connection.sessions);
+    connection.parser.expire(3_600_999_999, &mut connection.records);
     connection.check(&[]);
-    connection.parser.expire(3_601_000_000, &mut connection.sessions);
+    connection.parser.expire(3_601_000_000, &mut connection.records);
     connection.check(&["GET /a Request Timeout 0 -"]);
     connection.server(3_601_500_000, OK).server(3_601_600_000, OK).check(&[
         "GET /a Request Timeout 0 -",
@@ -137,7 +136,7 @@ fn slow_request_is_matched_with_its_response() {
     let mut connection = TestConnection::tcp(80);
     connection.client(0, "GET /report HTTP/1.1\r\n\r\n");
     for second in 0..1_800 {
-        connection.parser.expire(second * 1_000_000, &mut connection.sessions);
+        connection.parser.expire(second * 1_000_000, &mut connection.records);
     }
     connection.server(1_800_000_000, OK).check(&["GET /report Session Normal 200 1800000000"]);
 }
@@ -146,8 +145,8 @@ fn slow_request_is_matched_with_its_response() {
 fn pending(connection: &mut TestConnection, second: u64) -> Vec<String> {
     let mut pending = Vec::new();
     connection.parser.report_pending(second * 1_000_000, &mut pending);
-    assert!(pending.iter().all(|session| session.is_pending && session.end_time % 60_000_000 == 0));
-    pending.iter().map(|session| session.texts.request_resource().to_owned()).collect()
+    assert!(pending.iter().all(|record| record.is_pending && record.end_time % 60_000_000 == 0));
+    pending.iter().map(|record| record.texts.request_resource().to_owned()).collect()
 }
 
 #[test]
@@ -156,7 +155,7 @@ fn pending_request_is_reported_every_minute() {
     connection.client(49_000_000, "GET /a HTTP/1.1\r\n\r\n").client(51_000_000, "GET /b HTTP/1.1\r\n\r\n");
     assert!(pending(&mut connection, 59).is_empty());
     assert_eq!(pending(&mut connection, 61), ["/a"], "the other one has waited for 9 s");
-    assert!(pending(&mut connection, 119).is_empty(), "this minute has been told");
+    assert!(pending(&mut connection, 119).is_empty(), "this minute was already reported");
     assert_eq!(pending(&mut connection, 120), ["/a", "/b"]);
     connection.server(121_000_000, OK);
     assert_eq!(pending(&mut connection, 180), ["/b"]);
@@ -199,7 +198,7 @@ fn long_polls_have_no_response_time() {
     const DAY: u64 = 86_400_000_000;
     let mut connection = TestConnection::tcp(80);
     connection.client(0, "GET /v1/kv/a?index=7&wait=60s HTTP/1.1\r\n\r\n");
-    connection.parser.expire(DAY, &mut connection.sessions);
+    connection.parser.expire(DAY, &mut connection.records);
     connection.server(DAY, OK).client(DAY, "GET /v1/kv/a HTTP/1.1\r\n\r\n").server(DAY + 5, OK);
     connection.client(DAY + 7, "GET /b HTTP/1.1\r\nPrefer: wait=10\r\n\r\n").server(DAY + 9, OK);
     connection.check(&[
@@ -207,7 +206,7 @@ fn long_polls_have_no_response_time() {
         "GET /v1/kv/a Session Normal 200 5",
         "GET /b Session Normal 200 -",
     ]);
-    let waited: Vec<_> = connection.sessions.iter().map(|session| session.waiting_duration).collect();
+    let waited: Vec<_> = connection.records.iter().map(|record| record.waiting_duration).collect();
     assert_eq!(waited, [Some(DAY), None, Some(2)]);
 }
 
@@ -215,7 +214,7 @@ fn long_polls_have_no_response_time() {
 fn new_request_abandons_timed_out_ones() {
     let mut connection = TestConnection::tcp(80);
     connection.client(1_000_000, "GET /a HTTP/1.1\r\n\r\n");
-    connection.parser.expire(4_000_000_000, &mut connection.sessions);
+    connection.parser.expire(4_000_000_000, &mut connection.records);
     connection.client(4_001_000_000, "GET /b HTTP/1.1\r\n\r\n").server(4_001_000_007, OK);
     connection.check(&["GET /a Request Timeout 0 -", "GET /b Session Normal 200 7"]);
 }
@@ -230,10 +229,10 @@ fn open_requests_are_bounded_and_the_excess_is_counted() {
     }
     let excess = 66 * MORE - 65_536;
     assert_eq!(connection.parser.take_losses().excess_requests as usize, excess);
-    assert_eq!(connection.sessions.len(), excess);
-    assert!(connection.sessions.iter().all(|session| session.status == ResponseStatus::Unknown));
+    assert_eq!(connection.records.len(), excess);
+    assert!(connection.records.iter().all(|record| record.status == ResponseStatus::Unknown));
     connection.finish();
-    assert_eq!(connection.sessions.len(), 66 * MORE);
+    assert_eq!(connection.records.len(), 66 * MORE);
 }
 
 #[test]
@@ -248,12 +247,12 @@ fn a_batch_of_any_length_has_its_errors_at_the_right_commands() {
         connection
             .server(COMMANDS + command, if command % 7 == 0 { "-WRONGTYPE no number\r\n" } else { "+a\r\n" });
     }
-    assert_eq!(connection.sessions.len() as u64, COMMANDS);
-    for (command, session) in connection.sessions.iter().enumerate() {
+    assert_eq!(connection.records.len() as u64, COMMANDS);
+    for (command, record) in connection.records.iter().enumerate() {
         let is_error = command % 7 == 0;
-        assert_eq!(session.texts.endpoint(), if is_error { "INCR" } else { "LPOP" });
-        assert_eq!(session.status == ResponseStatus::ClientError, is_error, "{command}");
-        assert_eq!((session.response_duration, session.request_length), (Some(COMMANDS), 23));
+        assert_eq!(record.texts.endpoint(), if is_error { "INCR" } else { "LPOP" });
+        assert_eq!(record.status == ResponseStatus::ClientError, is_error, "{command}");
+        assert_eq!((record.response_duration, record.request_length), (Some(COMMANDS), 23));
     }
 }
 
@@ -276,9 +275,9 @@ fn close_before_response_is_attributed_to_the_closing_side() {
         .check(&["GET /a Request Timeout 0 7"]);
     let mut connection = TestConnection::tcp(80);
     connection.client(1, request_bytes).ended_by(ToClient, 8).check(&["GET /a Session ServerError 0 7"]);
-    assert_eq!(connection.sessions[0].end_time, 8);
+    assert_eq!(connection.records[0].end_time, 8);
     assert_eq!(
-        connection.sessions[0].texts.response_exception(),
+        connection.records[0].texts.response_exception(),
         "the server closed the connection without a response"
     );
     // The side that sends requests is the client, regardless of the flow's orientation.
@@ -353,7 +352,7 @@ fn protocol_is_detected_when_capture_starts_mid_body() {
         connection.server(time, [b'x'; 1400]);
     }
     connection.client(200, "GET /a HTTP/1.1\r\n\r\n").server(201, OK).check(&["GET /a Session Normal 200 1"]);
-    assert_eq!(connection.sessions[0].l7_type, L7Type::Session);
+    assert_eq!(connection.records[0].l7_type, L7Type::Session);
 }
 
 #[test]
@@ -366,7 +365,7 @@ fn datagrams_pair_by_id() {
         .client(3, query(3))
         .server(9, reply(3))
         .server(10, reply(1));
-    connection.parser.expire(15_000_003, &mut connection.sessions);
+    connection.parser.expire(15_000_003, &mut connection.records);
     connection.check(&["A d Session Normal 0 6", "A b Session Normal 0 9", "A c Request Timeout 0 -"]);
     connection.server(15_000_004, reply(2));
     assert_eq!(connection.summary()[3], "A c Response Normal 0 -");
@@ -435,7 +434,7 @@ fn proxy_protocol_header_is_skipped() {
             .client(2, [&header, &request_bytes[..]].concat())
             .server(4, OK)
             .check(&["GET /a Session Normal 200 2"]);
-        assert_eq!(connection.sessions[0].req_tcp_seq, 1000 + header.len() as u32);
+        assert_eq!(connection.records[0].req_tcp_seq, 1000 + header.len() as u32);
     }
 }
 

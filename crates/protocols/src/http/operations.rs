@@ -149,7 +149,7 @@ mod tests {
         connection.client(1, format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n\r\n", body.len()));
         connection.client(2, body).server(3, "HTTP/1.1 204 No Content\r\n\r\n");
         assert_eq!(connection.attributes(), [attributes]);
-        let record = &connection.sessions[0];
+        let record = &connection.records[0];
         assert_eq!((record.texts.endpoint(), record.response_duration), (endpoint, Some(2)));
     }
 

@@ -225,7 +225,7 @@ impl Handshake {
 fn server_name(hello: &[u8]) -> Option<String> {
     // Skip the type, length, version and random bytes.
     let mut hello = Reader::at(hello, 38);
-    let (_session, _ciphers, _compressions) =
+    let (_record, _ciphers, _compressions) =
         (hello.prefixed_u8()?, hello.prefixed_u16_be()?, hello.prefixed_u8()?);
     let mut extensions = Reader::new(hello.prefixed_u16_be()?);
     loop {

@@ -140,7 +140,7 @@ mod tests {
         let parts = ["token", "cookie", "bearer", "=", ":", "\"", "\\", " ", "/", "://", "é", ","];
         for number in 0..parts.len().pow(4) {
             let line: String =
-                (0..4).map(|place| parts[number / parts.len().pow(place) % parts.len()]).collect();
+                (0..4).map(|position| parts[number / parts.len().pow(position) % parts.len()]).collect();
             assert!(log_text(&Config::default(), &line).is_none_or(|masked| !masked.contains('\u{fffd}')));
         }
     }

@@ -101,8 +101,8 @@ pub(super) fn card_length(bytes: &[u8]) -> Option<usize> {
         |at: &usize| is_digit(*at) || (matches!(bytes[*at], b' ' | b'-' | b'+') && is_digit(at + 1));
     let length = (0..bytes.len().min(2 * CARD_DIGITS.end())).take_while(is_part).count();
     let digits = || bytes[..length].iter().rev().filter(|byte| byte.is_ascii_digit());
-    let luhn = digits().enumerate().map(|(place, byte)| {
-        let digit = u32::from(byte - b'0') << (place % 2);
+    let luhn = digits().enumerate().map(|(position, byte)| {
+        let digit = u32::from(byte - b'0') << (position % 2);
         if digit > 9 { digit - 9 } else { digit }
     });
     (CARD_DIGITS.contains(&digits().count()) && luhn.sum::<u32>().is_multiple_of(10)).then_some(length)

@@ -82,7 +82,7 @@ fn passwords_in_urls_are_masked_in_any_position() {
     let mut connection = TestConnection::new(Transport::Tcp, 80, Config::default());
     connection.client(0, "GET / HTTP/1.1\r\nHost: joe:pw@h\r\nX-Forwarded-For: token=x\r\n\r\n");
     connection.server(1, "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
-    let texts = &connection.sessions[0].texts;
+    let texts = &connection.records[0].texts;
     assert_eq!((texts.request_domain(), texts.http_proxy_client()), ("h", "?"));
 }
 
@@ -148,7 +148,7 @@ fn headers_of_a_request_are_redacted() {
              Referer: http://a/b?c=d#e\r\n\r\n"
         );
         connection.client(0, head).server(1, "HTTP/1.1 400 Brand pw=x\r\nContent-Length: 0\r\n\r\n");
-        connection.sessions[0].texts.clone()
+        connection.records[0].texts.clone()
     };
     let kept = texts(UUID);
     assert_eq!((kept.request_resource(), kept.endpoint()), ("/u/*/*/x", "/u/*/*/x"));

@@ -30,7 +30,7 @@
 
 use metaflow_schema::{
     TABLES, Table,
-    enums::{Kind, L7Protocol, ObservationPoint, SidecarHop},
+    enums::{Kind, L7Protocol, L7Type, ObservationPoint, ResponseStatus, SidecarHop},
     resent_spans::is_resent,
     tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS, LOOPBACK_CLIENT_KEY},
 };
@@ -73,12 +73,12 @@ pub(crate) struct Counting {
 
 /// What the sides are compared by in one table, as expressions on a row.
 struct Measures {
-    amount: &'static str,
+    amount: String,
     /// Identifies the row's requests in its low 32 bits. Flows are compared by their amounts alone.
     checksum: &'static str,
     /// Attempts that the client gave up on.
-    failures: &'static str,
-    answered: &'static str,
+    failures: String,
+    answered: String,
     /// Whether the row may include other clients' traffic.
     is_sampled: &'static str,
     /// The factor by which amounts must differ. For requests, it keeps a brief gap from replacing the
@@ -96,32 +96,35 @@ impl Side {
 impl Measures {
     fn of(table: &Table) -> Self {
         let requests = Self {
-            amount: "toUInt64(request) + response + pending",
+            amount: "toUInt64(request) + response + pending".to_owned(),
             checksum: "request_checksum",
-            failures: "timeout",
-            answered: "response > 0",
+            failures: "timeout".to_owned(),
+            answered: "response > 0".to_owned(),
             is_sampled: "0",
             tolerance: "1.001",
         };
         let flows = Self {
-            amount: "l4_byte_tx + l4_byte_rx + syn_count + 1",
+            amount: "l4_byte_tx + l4_byte_rx + syn_count + 1".to_owned(),
             checksum: "0",
-            failures: "syn_timeout",
-            answered: "packet_rx > 0",
+            failures: "syn_timeout".to_owned(),
+            answered: "packet_rx > 0".to_owned(),
             is_sampled: "0",
             tolerance: "1.05",
         };
         match table.family {
             "application_map" => requests,
             "l7_flow_log" => Self {
-                amount: "(1 + (l7_type = 2)) * (1 + toUInt64(sampled_out))",
+                amount: format!("(1 + (l7_type = {})) * (1 + toUInt64(sampled_out))", L7Type::Session as u8),
                 checksum: "intHash32(if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq) + request_id)",
-                failures: "(response_status = 2) * (1 + toUInt64(sampled_out))",
-                answered: "l7_type != 0",
+                failures: format!(
+                    "(response_status = {}) * (1 + toUInt64(sampled_out))",
+                    ResponseStatus::Timeout as u8
+                ),
+                answered: format!("l7_type != {}", L7Type::Request as u8),
                 is_sampled: "sampled_out > 0",
                 ..requests
             },
-            "l4_flow_log" => Self { failures: "(syn_count > 0 AND packet_rx = 0)", ..flows },
+            "l4_flow_log" => Self { failures: "(syn_count > 0 AND packet_rx = 0)".to_owned(), ..flows },
             _ => flows,
         }
     }
@@ -300,7 +303,7 @@ impl Query<'_> {
     /// This selects from the table itself, so that each shard aggregates its own rows. The grouping keys fit
     /// into 16 bytes, for which ClickHouse has a faster hash table.
     fn links(&self, prefix: &str, side: &str, filter: &str) -> String {
-        let Measures { amount, checksum, failures, answered, is_sampled, tolerance: _ } = self.measures;
+        let Measures { amount, checksum, failures, answered, is_sampled, tolerance: _ } = &self.measures;
         let (width, second, now) = (self.counting.bucket_seconds, self.second(), self.counting.now);
         let ((start, end), Table { database, name, .. }) = (self.bounds(), self.table);
         // A per-minute row is written after the last second that it covers.
@@ -335,7 +338,7 @@ impl Query<'_> {
     fn range(&self) -> String {
         let ((start, end), second, edge) = (self.bounds(), self.second(), self.edge());
         let from = start.map(|start| {
-            let (late, failures) = (time(start - LATE_SECONDS.max(edge)), self.measures.failures);
+            let (late, failures) = (time(start - LATE_SECONDS.max(edge)), &self.measures.failures);
             format!("time >= {late} AND ({second} >= {} OR {failures} > 0) AND ", start - edge)
         });
         let to = end.map(|end| format!("time < {} AND {second} < {} AND ", time(end + edge), end + edge));

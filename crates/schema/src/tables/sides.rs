@@ -70,7 +70,7 @@ pub(super) const ROLLUP: &[Declared] = columns! {
 };
 
 /// The named fields that describe one side.
-pub(super) const fn of(end: RowSide) -> &'static [BatchField] {
+pub(super) const fn of(side: RowSide) -> &'static [BatchField] {
     const fn address(name: &'static str, field: Field) -> BatchField {
         BatchField { name, field, encoding: Encoding::Address }
     }
@@ -89,7 +89,7 @@ pub(super) const fn of(end: RowSide) -> &'static [BatchField] {
         number("dialed_port", DIALED_PORT),
     ];
     const PROCESS: &[BatchField] = &[number("pid", PID), SOURCE];
-    match end {
+    match side {
         RowSide::Client => CLIENT,
         RowSide::Server => SERVER,
         RowSide::Process => PROCESS,

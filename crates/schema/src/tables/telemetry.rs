@@ -109,7 +109,7 @@ pub static SERIES: Table = Table {
     ttl_days: Some(16),
     order_by: &["metric", "series_id"],
     parts: &[(SERIES_COLUMNS, 0)],
-    ends: PROCESS,
+    sides: PROCESS,
     indexes: &[],
     projections: &[],
     metrics: metrics::ROWS_ONLY,
@@ -131,7 +131,7 @@ pub static SAMPLES: Table = Table {
     // With the hour in the key, reading an hour out of a merged day takes a quarter of the time.
     order_by: &["metric_key", "toStartOfHour(time)", "series_id", "time"],
     parts: &[(SAMPLE_COLUMNS, 0)],
-    ends: &[],
+    sides: &[],
     indexes: &[TIME_INDEX],
     projections: &[],
     metrics: metrics::SAMPLES,
@@ -164,7 +164,7 @@ pub static LOGS: Table = Table {
     ttl_days: Some(7),
     order_by: &["auto_service_type", "auto_service_id", "time"],
     parts: &[(LOG_COLUMNS, 0)],
-    ends: PROCESS,
+    sides: PROCESS,
     indexes: &[
         TIME_INDEX,
         Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },

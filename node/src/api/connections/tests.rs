@@ -47,7 +47,7 @@ async fn stalled_client_releases_its_connection_slot() {
         let mut other = send_get(node, "/small").await;
         let mut response = [0; 15];
         let read = timeout(TEST_TIMEOUT, other.read_exact(&mut response)).await;
-        assert!(read.is_ok(), "nobody else is served while a client does not read {path}");
+        assert!(read.is_ok(), "no other client is served while a client does not read {path}");
         assert_eq!(&response, b"HTTP/1.1 200 OK");
     });
     futures::future::join_all(checks).await;

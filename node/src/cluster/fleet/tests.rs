@@ -145,7 +145,7 @@ async fn changes_replicate_and_converge_after_a_partition() {
     let (events, _) = nodes[0].fleet.events.after(0, Some(events::Kind::Config), 9);
     assert!(events[0].text.contains("default@1") && events.len() == 1, "{events:?}");
     for node in &nodes {
-        assert!(node.group_of("a").contains("enabled = false"), "told before the operator has the answer");
+        assert!(node.group_of("a").contains("enabled = false"), "applied before the response is sent");
     }
     // Partition the nodes. Both sides change the same group, and each creates a group that the other does not
     // have.

@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(crashes(1000), 0);
         assert_eq!(crashes(1010), 1);
         let again = Start { is_process_start: false, ..start(1020) };
-        assert_eq!(next(&file, again).unwrap().1, 1, "gossip that starts anew is no crash");
+        assert_eq!(next(&file, again).unwrap().1, 1, "a gossip restart is not a crash");
         record_leave(&file).unwrap();
         assert_eq!(crashes(1030), 1);
         assert_eq!(crashes(1650), 1, "the first is long ago, and one was added");

@@ -409,31 +409,31 @@ mod tests {
 
     #[tokio::test]
     async fn local_programs_cannot_bypass_authentication_through_the_loopback_socket() {
-        let (mut sender, mut door) = (relay().await, relay().await);
+        let (mut sender, mut receiver) = (relay().await, relay().await);
         let mut local = Codec::open("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        local.send(door.codec.local_addr().unwrap(), syn("forged")).await.unwrap();
-        first_contact(&mut sender, &mut door, "genuine").await;
-        door.admit().await;
-        assert_eq!(door.codec.recv().await.unwrap().envelope, syn("genuine"));
+        local.send(receiver.codec.local_addr().unwrap(), syn("forged")).await.unwrap();
+        first_contact(&mut sender, &mut receiver, "genuine").await;
+        receiver.admit().await;
+        assert_eq!(receiver.codec.recv().await.unwrap().envelope, syn("genuine"));
     }
 
     #[tokio::test]
     async fn datagram_keeps_its_sender_when_polled_late() {
-        let (mut senders, mut door) = ([relay().await, relay().await], relay().await);
+        let (mut senders, mut receiver) = ([relay().await, relay().await], relay().await);
         for sender in &mut senders {
-            first_contact(sender, &mut door, "c").await;
-            door.recv().await.unwrap();
+            first_contact(sender, &mut receiver, "c").await;
+            receiver.recv().await.unwrap();
         }
         let names = ["first", "second"];
         for (sender, name) in senders.iter_mut().zip(names) {
-            sender.send(door.local_addr().unwrap(), syn(name)).await.unwrap();
+            sender.send(receiver.local_addr().unwrap(), syn(name)).await.unwrap();
         }
-        door.admit().await;
+        receiver.admit().await;
         // Simulate the loopback deadline passing before the socket is polled.
-        let (from, _) = door.in_flight.unwrap();
-        door.in_flight = Some((from, Instant::now()));
+        let (from, _) = receiver.in_flight.unwrap();
+        receiver.in_flight = Some((from, Instant::now()));
         for (sender, name) in senders.iter().zip(names) {
-            let received = door.recv().await.unwrap();
+            let received = receiver.recv().await.unwrap();
             assert_eq!((received.from_addr, received.envelope), (sender.local_addr().unwrap(), syn(name)));
         }
     }

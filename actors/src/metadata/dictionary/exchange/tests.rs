@@ -4,12 +4,12 @@ use std::{collections::HashMap, time::Duration};
 
 use super::*;
 use crate::local_state::{Disk, Memory};
-use crate::metadata::dictionary::{Backoffs, Config, Owners as Asked};
+use crate::metadata::dictionary::{Backoffs, Config, Owners as Requested};
 use crate::metadata::placement::{Member, Placement, State, View};
 
 struct Alone;
 
-impl Asked for Alone {
+impl Requested for Alone {
     fn request_ids(&self, names: &[(Kind, &str)]) -> Vec<Option<u32>> {
         vec![None; names.len()]
     }
@@ -147,8 +147,8 @@ fn entry_allocated_during_a_scan_is_not_reported_as_stored() {
 fn entries_stored_by_another_node_are_not_rewritten() {
     for (is_stored, pending) in [(true, 0), (false, 1)] {
         let dictionary = open(2, &Memory::default());
-        let told = Entry { kind: Kind::Endpoint, id: 1 << COUNTER_BITS | 7, name: "/a".to_owned() };
-        dictionary.take(vec![to_wire((told, is_stored))]).unwrap();
+        let announced = Entry { kind: Kind::Endpoint, id: 1 << COUNTER_BITS | 7, name: "/a".to_owned() };
+        dictionary.take(vec![to_wire((announced, is_stored))]).unwrap();
         assert_eq!(dictionary.pending(), pending, "stored: {is_stored}");
     }
 }
@@ -178,9 +178,10 @@ fn comparison_skips_in_flight_entries_and_repairs_lost_ones() {
     push(&nodes, 1, &placement);
     assert_eq!(look(), 1);
     let response = nodes[1].compare(&comparison.request(&nodes[0]).unwrap()).unwrap();
-    let told = comparison.merge_response(&nodes[0], response).unwrap();
-    let told: Vec<_> = told.into_iter().flat_map(|request| request.entries).map(|entry| entry.name).collect();
-    assert_eq!(told, [lost]);
+    let announced = comparison.merge_response(&nodes[0], response).unwrap();
+    let announced: Vec<_> =
+        announced.into_iter().flat_map(|request| request.entries).map(|entry| entry.name).collect();
+    assert_eq!(announced, [lost]);
 }
 
 #[test]
@@ -189,8 +190,8 @@ fn node_with_restored_disk_recovers_its_own_entries() {
     let (name, stranger) = name_of_the_first(&placement);
     let given = nodes[0].id(Kind::Endpoint, &name).unwrap();
     // Only a node that does not hold the value has received it.
-    let told = Entry { kind: Kind::Endpoint, id: given, name: name.clone() };
-    nodes[usize::from(stranger) - 1].learn(&[told], false).unwrap();
+    let announced = Entry { kind: Kind::Endpoint, id: given, name: name.clone() };
+    nodes[usize::from(stranger) - 1].learn(&[announced], false).unwrap();
     nodes[0] = open(1, &Memory::default());
     let owners = |partition| placement.owners("", partition);
     let there = &nodes[usize::from(stranger) - 1];
@@ -211,8 +212,8 @@ fn entry_delayed_by_full_disk_does_not_displace_a_smaller_id() {
     assert!(dictionary.id(Kind::Endpoint, "/a").is_err());
     disk.set_full(false);
     let small = 1 << COUNTER_BITS | 7;
-    let told = Entry { kind: Kind::Endpoint, id: small, name: "/a".to_owned() };
-    dictionary.learn(&[told], true).unwrap();
+    let announced = Entry { kind: Kind::Endpoint, id: small, name: "/a".to_owned() };
+    dictionary.learn(&[announced], true).unwrap();
     // This also persists the entry whose write failed.
     dictionary.id(Kind::Endpoint, "/b").unwrap();
     assert_eq!(dictionary.lookup(Kind::Endpoint, "/a"), Some(small));
@@ -229,18 +230,18 @@ fn requests_go_to_replicas_while_the_owner_is_unresponsive() {
     let now = std::time::Instant::now();
     let names = [(Kind::Endpoint, name.as_str())];
     let mut backoffs = Backoffs::default();
-    let asked = |backoffs: &Backoffs, own| {
+    let requested = |backoffs: &Backoffs, own| {
         let requests = backoffs.requests(own, &names, owners, now);
         requests.keys().copied().collect::<Vec<_>>()
     };
-    assert_eq!(asked(&backoffs, id(stranger)), [id(1)]);
-    assert!(asked(&backoffs, id(1)).is_empty(), "the owner asks nobody");
+    assert_eq!(requested(&backoffs, id(stranger)), [id(1)]);
+    assert!(requested(&backoffs, id(1)).is_empty(), "the owner sends no request");
     backoffs.record(id(1), false, now);
-    assert_eq!(asked(&backoffs, id(stranger)), [replicas[0]]);
-    assert!(asked(&backoffs, replicas[0]).is_empty(), "the first that stands in names it");
+    assert_eq!(requested(&backoffs, id(stranger)), [replicas[0]]);
+    assert!(requested(&backoffs, replicas[0]).is_empty(), "the first that stands in names it");
     replicas.iter().for_each(|replica| backoffs.record(*replica, false, now));
-    assert!(asked(&backoffs, id(stranger)).is_empty(), "labeling continues without peers");
+    assert!(requested(&backoffs, id(stranger)).is_empty(), "labeling continues without peers");
     assert!(!backoffs.is_backing_off(id(1), now + Duration::from_secs(1)));
     backoffs.record(id(1), true, now);
-    assert_eq!(asked(&backoffs, id(stranger)), [id(1)]);
+    assert_eq!(requested(&backoffs, id(stranger)), [id(1)]);
 }

@@ -63,8 +63,8 @@ fn conflicting_entries_never_change_an_ids_value() {
     let dictionary = open(dir.path(), 5);
     let id = dictionary.id(Kind::Host, "a").unwrap();
     let other = entry(Kind::Host, id + 1, "c");
-    let told = [entry(Kind::Host, id, "b"), other.clone(), entry(Kind::Host, id + 1, "d")];
-    let learned = dictionary.learn(&told, false).unwrap();
+    let announced = [entry(Kind::Host, id, "b"), other.clone(), entry(Kind::Host, id + 1, "d")];
+    let learned = dictionary.learn(&announced, false).unwrap();
     assert_eq!(learned, Learned { new: 1, conflicts: 2, malformed: 0 });
     assert_eq!(dictionary.resolve(Kind::Host, id).unwrap().as_deref(), Some("a"));
     assert_eq!(dictionary.lookup(Kind::Host, "b"), None);
@@ -143,15 +143,15 @@ fn ids_come_from_owners_with_local_allocation_as_fallback() {
     let dictionary = open(dir.path(), 5);
     dictionary.set_owners(Arc::new(OneName));
     let own = |id: u32| id >> COUNTER_BITS == 5;
-    let asked = dictionary.id(Kind::Host, "theirs").unwrap();
-    assert_eq!(asked, 9 << COUNTER_BITS | 1);
+    let requested = dictionary.id(Kind::Host, "theirs").unwrap();
+    assert_eq!(requested, 9 << COUNTER_BITS | 1);
     assert!(own(dictionary.id(Kind::Host, "gone").unwrap()));
     assert!(
         own(dictionary.id(Kind::Host, "mistaken").unwrap()),
         "an id that names something else is not taken"
     );
-    assert!(own(dictionary.own_ids(&[(Kind::Host, "asked of us")]).unwrap()[0]));
-    assert!(flushed(&dictionary).contains(&u64::from(asked)), "their row may not be in the store");
+    assert!(own(dictionary.own_ids(&[(Kind::Host, "requested by a peer")]).unwrap()[0]));
+    assert!(flushed(&dictionary).contains(&u64::from(requested)), "their row may not be in the store");
 }
 
 #[test]

@@ -158,7 +158,7 @@ fn allocation_waits_for_a_range_and_keeps_assigned_ids() {
 fn replicated_ids_are_not_reallocated() {
     let register = FakeClaims::default();
     let node = open(&Memory::default(), &register);
-    let reported = [Entry { kind: KIND, id: 7 << 22 | 5, name: "told".to_owned() }];
+    let reported = [Entry { kind: KIND, id: 7 << 22 | 5, name: "announced".to_owned() }];
     node.learn(&reported, false).unwrap();
     let ids = name(&node, &register, 0..10, "a");
     assert!(!ids.contains(&(7 << 22 | 5)), "{ids:?}");
@@ -213,8 +213,8 @@ fn cloned_disks_never_take_the_same_slice() {
         let ids = name(node, &register, 0..5, of);
         assert!(ids.into_iter().all(|id| given.insert(id)), "{of}: an id was given twice");
     };
-    for life in 0..4 {
-        use_ids(&open(&disk), &format!("before {life} "));
+    for incarnation in 0..4 {
+        use_ids(&open(&disk), &format!("before {incarnation} "));
     }
     let copies = [disk.copy(), disk.copy()];
     let nodes = [open(&copies[0]), open(&disk), open(&copies[1])];
@@ -222,15 +222,15 @@ fn cloned_disks_never_take_the_same_slice() {
         use_ids(node, &format!("beside {number} "));
     }
     drop(nodes);
-    for life in 0..20 {
+    for incarnation in 0..20 {
         for (number, disk) in [&disk, &copies[0], &copies[1]].into_iter().enumerate() {
-            use_ids(&open(disk), &format!("after {life} {number} "));
+            use_ids(&open(disk), &format!("after {incarnation} {number} "));
         }
     }
     // Someone else claims the range between the startup claim and the read-back.
-    for life in 0..20 {
+    for incarnation in 0..20 {
         let claimed = register.claims.lock().unwrap().last().unwrap().0;
-        register.late.lock().unwrap().push((claimed, 1_000_000 + life));
-        use_ids(&open(&disk), &format!("late {life} "));
+        register.late.lock().unwrap().push((claimed, 1_000_000 + incarnation));
+        use_ids(&open(&disk), &format!("late {incarnation} "));
     }
 }

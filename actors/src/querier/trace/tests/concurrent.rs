@@ -23,7 +23,7 @@ fn rows_of(trace: u64, seed: u64, headers: bool) -> Vec<Row> {
     let start = 10_000_000 + draw(0, 2_000_000);
     let ahead = [0, 0, 300_000, 0];
     let mut seen =
-        |name: &str, at: At, agent: usize, time: (u64, u64), ends: (&str, &str), pids, calls: (u64, u64)| {
+        |name: &str, at: At, agent: usize, time: (u64, u64), peers: (&str, &str), pids, calls: (u64, u64)| {
             let salt = name.bytes().map(u64::from).sum::<u64>() << 32;
             let (request, response) =
                 (draw(salt | 1, 1 << 32) as u32 | 1, draw(salt | 2, 1 << 32) as u32 | 1);
@@ -37,8 +37,8 @@ fn rows_of(trace: u64, seed: u64, headers: bool) -> Vec<Row> {
                 req_tcp_seq: request,
                 resp_tcp_seq: response,
                 client_port: 1_024 + draw(salt | 4, 60_000) as u16,
-                ip_0: ends.0.to_owned(),
-                ip_1: ends.1.to_owned(),
+                ip_0: peers.0.to_owned(),
+                ip_1: peers.1.to_owned(),
                 pid_0: pids,
                 pid_1: pids,
                 l7_type: L7Type::Session as u8,

@@ -131,8 +131,8 @@ impl Programs {
         let scope =
             process.and_then(NonZeroU32::new).map_or(UProbeScope::AllProcesses, UProbeScope::OneProcess);
         let program: &mut UProbe = find(ebpf, program)?;
-        for place in offsets {
-            let location = UProbeAttachLocation::AbsoluteOffset(*place);
+        for slot in offsets {
+            let location = UProbeAttachLocation::AbsoluteOffset(*slot);
             let point = UProbeAttachPoint { location, cookie };
             let link = program
                 .attach(point, path, scope)
@@ -202,8 +202,8 @@ fn load(object: &Object, name: &str) -> io::Result<Program> {
     load.license = program.license.as_ptr().addr() as u64;
     // The name must be NUL-terminated.
     let [offsets @ .., _] = &mut load.prog_name;
-    for (place, byte) in offsets.iter_mut().zip(name.bytes()) {
-        *place = byte as c_char;
+    for (slot, byte) in offsets.iter_mut().zip(name.bytes()) {
+        *slot = byte as c_char;
     }
     let descriptor = call(bpf_cmd::BPF_PROG_LOAD, &mut request)?;
     Ok(Program { descriptor, at_return: matches!(program.section, ProgramSection::URetProbe { .. }) })

@@ -43,7 +43,7 @@ fn streams_of_a_connection_are_distinguished() {
     host.transfer(101, 20, IoDirection::Out, &ok(3));
     host.transfer(101, 20, IoDirection::Out, &ok(1));
     let (third, first) = (host.call(), host.call());
-    assert_eq!((first.session.request_id, third.session.request_id), (1, 3));
+    assert_eq!((first.record.request_id, third.record.request_id), (1, 3));
     assert_eq!(outgoing, [first.correlation_ids, third.correlation_ids]);
     assert_ne!(first.correlation_ids, third.correlation_ids);
 }
@@ -113,7 +113,7 @@ fn streams_arriving_with_the_handshake_are_distinguished() {
         host.plain(0xa, 20, IoDirection::Out, entered, &ok(stream));
     }
     let (first, third) = (host.call(), host.call());
-    assert_eq!((first.session.request_id, third.session.request_id), (1, 3));
+    assert_eq!((first.record.request_id, third.record.request_id), (1, 3));
     assert_eq!(outgoing, [first.correlation_ids, third.correlation_ids]);
     assert_ne!(first.correlation_ids, third.correlation_ids);
 }
@@ -163,6 +163,6 @@ fn read_while_server_sends_settings(greets_first: bool) {
     host.transfer(101, 20, IoDirection::Out, record);
     host.plain(0xa, 20, IoDirection::Out, entered, &ok(1));
     let (outgoing, served) = (host.call(), host.call());
-    assert_eq!((served.session.request_id, served.session.l7_type), (1, L7Type::Session));
+    assert_eq!((served.record.request_id, served.record.l7_type), (1, L7Type::Session));
     assert_eq!(outgoing.correlation_ids, served.correlation_ids);
 }

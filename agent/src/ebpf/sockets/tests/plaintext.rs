@@ -34,7 +34,7 @@ fn plain_text_belongs_to_the_socket_that_the_library_used() {
     assert_eq!(call.info.endpoints.server_port, 801);
     // The sequence numbers of the record that carried the request, after the hello, and of the response's
     // first record.
-    assert_eq!((call.session.req_tcp_seq, call.session.resp_tcp_seq), (7_010, 7_000));
+    assert_eq!((call.record.req_tcp_seq, call.record.resp_tcp_seq), (7_010, 7_000));
     assert_eq!(host.sockets.counters(), Counters::default());
     host.plain(0xc, 99, IoDirection::In, host.now, OK);
     host.sockets.tick(Some(host.now + 1_000_000_000), &mut host.calls);
@@ -58,16 +58,16 @@ fn response_is_held_until_the_sending_call_returns() {
     host.tick(1);
     host.plain(0xa, 10, IoDirection::Out, entered, GET);
     let call = host.call();
-    assert_eq!((call.session.l7_type, call.threads), (L7Type::Session, [10, 11]));
+    assert_eq!((call.record.l7_type, call.threads), (L7Type::Session, [10, 11]));
     // The request starts when the call starts, however late its return is reported.
-    assert_eq!(call.session.start_time, 1_000_000 + entered / 1_000);
+    assert_eq!(call.record.start_time, 1_000_000 + entered / 1_000);
     // A call that does not return holds back the response only briefly.
     host.event(Event::Sending { time: host.now, task, session: 0xa });
     let entered = host.now;
     host.transfer(1, 11, IoDirection::In, RECORD);
     host.plain(0xa, 11, IoDirection::In, entered, OK);
     host.sockets.tick(Some(host.now + 1_000_000_000), &mut host.calls);
-    assert_eq!(host.call().session.l7_type, L7Type::Response);
+    assert_eq!(host.call().record.l7_type, L7Type::Response);
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn data_arriving_with_the_handshake_waits_for_its_socket() {
     host.transfer(101, 20, IoDirection::Out, RECORD);
     host.plain(0xa, 20, IoDirection::Out, entered, OK);
     let call = host.call();
-    assert_eq!((call.session.l7_type, call.threads), (L7Type::Session, [21, 20]));
+    assert_eq!((call.record.l7_type, call.threads), (L7Type::Session, [21, 20]));
     assert_eq!(host.sockets.counters().unattributed, 0);
 }
 
@@ -103,7 +103,7 @@ fn session_at_a_reused_address_gets_its_own_socket() {
             host.transfer(socket, 20, IoDirection::Out, RECORD);
             let call = host.call();
             assert_eq!(
-                (call.info.endpoints.server_port, call.session.l7_type),
+                (call.info.endpoints.server_port, call.record.l7_type),
                 (800 + socket as u16 % 100, L7Type::Session)
             );
         }
@@ -123,7 +123,7 @@ fn encrypted(content: u8) -> Vec<u8> {
 /// Thread 20 encrypts a record into memory, in a call that began at `entered`.
 fn encrypt(host: &mut Host, session: u64, entered: u64, payload: &[u8]) {
     let task = Task { pid: 2, thread: 20, coroutine: 0 };
-    let data = Data { way: IoDirection::Out, task, length: payload.len() as u32, payload };
+    let data = Data { io_direction: IoDirection::Out, task, length: payload.len() as u32, payload };
     host.event(Event::Ciphertext { entered, session, data });
 }
 
@@ -165,8 +165,8 @@ fn sessions_in_memory_belong_to_the_sockets_that_carry_their_ciphertext() {
         assert_eq!(
             calls.map(|call| (
                 call.info.endpoints.server_port,
-                call.session.protocol,
-                call.session.req_tcp_seq
+                call.record.protocol,
+                call.record.req_tcp_seq
             )),
             [(801, L7Protocol::Http1, sent), (802, L7Protocol::Redis, sent), (803, L7Protocol::Http1, 7_000)]
         );
@@ -215,5 +215,5 @@ fn request_sent_with_the_end_of_the_handshake_has_one_sequence_number() {
     host.plain(101, 20, IoDirection::In, host.now, GET);
     send_in_memory(&mut host, 101, OK, &encrypted(5));
     host.plain(1, 20, IoDirection::In, host.now, OK);
-    assert_eq!([(); 2].map(|()| host.call().session.req_tcp_seq), [7_070; 2]);
+    assert_eq!([(); 2].map(|()| host.call().record.req_tcp_seq), [7_070; 2]);
 }

@@ -47,7 +47,7 @@ fn busy() -> Host {
 #[test]
 fn only_connections_without_dependent_requests_are_sampled() {
     let mut host = busy();
-    assert_eq!(host.sockets.sample(1_000, SECOND), 0, "there is room for all");
+    assert_eq!(host.sockets.sample(1_000, SECOND), 0, "the budget covers all requests");
     let mut host = busy();
     // The other connections use up all rows, leaving a sixteenth for these three.
     let share = (u64::from(host.sockets.sample(160, SECOND)) * 3 * REQUESTS_PER_S as u64) >> 32;
@@ -97,7 +97,7 @@ fn cpu_bound_server_is_sampled_without_overload() {
     assert_eq!(sampled, [(1, sample(true)), (101, sample(false))]);
     let reported = (u64::from(share) * 2 * REQUESTS_PER_S as u64) >> 32;
     assert!((3..=7).contains(&reported), "at most a 128th part of a tenth of a second's rows: {reported}");
-    assert_eq!(host.sockets.overload().rows_share(), None, "what is told has a row");
+    assert_eq!(host.sockets.overload().rows_share(), None, "every reported request has a row");
     let (share, sampled) = look(&mut host, 75);
     assert!(share != 0 && sampled.is_empty(), "sampled, it has some time left");
     // Its clients may pause for less than three seconds.
@@ -246,8 +246,8 @@ fn counted_requests_copy_the_last_one_and_leave_no_gap() {
     let time = host.now;
     let counts = Counts { requests: 70, responses: 70, duration_sum_ns: 7_000, ..Counts::default() };
     host.event(Event::Counted { time, socket: 101, counts, error: [0; 8] });
-    for way in [IoDirection::In, IoDirection::Out] {
-        *host.seqs.get_mut(&(101, way)).unwrap() += 5_000;
+    for io_direction in [IoDirection::In, IoDirection::Out] {
+        *host.seqs.get_mut(&(101, io_direction)).unwrap() += 5_000;
     }
     host.transfer(101, 20, IoDirection::In, GET);
     host.transfer(101, 20, IoDirection::Out, OK);
@@ -255,9 +255,9 @@ fn counted_requests_copy_the_last_one_and_leave_no_gap() {
     assert_eq!((counted.counted, reported.counted), (Some(exchanges), None));
     for call in [&counted, &reported] {
         assert_eq!((call.point, call.server_pid), (ObservationPoint::ServerProcess, 2));
-        assert_eq!(call.session.texts.request_resource(), "/a");
+        assert_eq!(call.record.texts.request_resource(), "/a");
     }
-    assert_eq!((host.sockets.counters().gaps, reported.session.l7_type), (0, L7Type::Session));
+    assert_eq!((host.sockets.counters().gaps, reported.record.l7_type), (0, L7Type::Session));
     // Both reported and counted requests determine whether a connection is still busy.
     let (share, all) = (host.sockets.sample(40, SECOND), 70 + 2 + 2 * REQUESTS_PER_S as u64);
     assert!(share != 0 && all > 40, "{share}");
@@ -281,9 +281,9 @@ fn mysql_prepared_statements_survive_counted_requests() {
     host.transfer(101, 20, IoDirection::Out, &fine);
     let [prepared, counted, executed] = [host.call(), host.call(), host.call()];
     assert_eq!(counted.counted, Some(exchanges));
-    assert_eq!(executed.session.texts.request_type(), "COM_STMT_EXECUTE");
+    assert_eq!(executed.record.texts.request_type(), "COM_STMT_EXECUTE");
     for call in [&prepared, &executed] {
-        assert_eq!(call.session.texts.request_resource(), "SELECT name FROM things WHERE id = ?");
+        assert_eq!(call.record.texts.request_resource(), "SELECT name FROM things WHERE id = ?");
     }
     // The server read the header before the decision to report this command was made.
     let begin = host.seqs[&(101, IoDirection::In)];
@@ -292,7 +292,7 @@ fn mysql_prepared_statements_survive_counted_requests() {
     host.transfer(101, 20, IoDirection::In, &prepare);
     host.transfer(101, 20, IoDirection::Out, &fine);
     let call = host.call();
-    assert_eq!((call.session.texts.request_type(), call.session.req_tcp_seq), ("COM_STMT_PREPARE", begin));
+    assert_eq!((call.record.texts.request_type(), call.record.req_tcp_seq), ("COM_STMT_PREPARE", begin));
     assert_eq!((host.calls.len(), host.sockets.counters().gaps), (0, 0));
 }
 
@@ -307,15 +307,15 @@ fn errors_counted_by_client_are_also_attributed_to_server() {
     let time = host.now;
     let counts = Counts { requests: 70, errors: 2, ..Counts::default() };
     host.event(Event::Counted { time, socket: 1, counts, error: *b"503 Serv" });
-    let [asked, served] = [host.call(), host.call()];
-    assert_eq!((asked.point, asked.counted), (ObservationPoint::ClientProcess, Some(exchanges)));
+    let [outgoing, served] = [host.call(), host.call()];
+    assert_eq!((outgoing.point, outgoing.counted), (ObservationPoint::ClientProcess, Some(exchanges)));
     let errors = RequestSums { server_errors: 2, ..RequestSums::default() };
     assert_eq!((served.point, served.counted), (ObservationPoint::ServerProcess, Some(errors)));
     let counts = Counts { requests: 9, ..Counts::default() };
     host.event(Event::Counted { time, socket: 1, counts, error: [0; 8] });
     assert_eq!((host.call().point, host.calls.len()), (ObservationPoint::ClientProcess, 0));
     host.transfer(101, 20, IoDirection::Out, OK);
-    assert_eq!(host.call().session.l7_type, L7Type::Session);
+    assert_eq!(host.call().record.l7_type, L7Type::Session);
 }
 
 #[test]
@@ -353,7 +353,7 @@ fn pending_request_survives_the_end_of_sampling() {
     host.event(Event::Counted { time, socket: 101, counts: Counts::default(), error: [0; 8] });
     assert!(host.calls.is_empty());
     host.transfer(101, 20, IoDirection::Out, OK);
-    assert_eq!((host.call().session.l7_type, host.calls.len()), (L7Type::Session, 0));
+    assert_eq!((host.call().record.l7_type, host.calls.len()), (L7Type::Session, 0));
 }
 
 #[test]
@@ -401,18 +401,18 @@ fn requests_without_a_row_are_merged_with_similar_ones() {
     host.calls.clear();
     second(&mut host);
     let before = host.calls.clone();
-    let asked = before.len();
+    let outgoing = before.len();
     merge_calls(&mut host.calls, u32::MAX / 10);
     let (rows, sums): (Vec<&ProcessRequest>, Vec<&ProcessRequest>) =
         host.calls.iter().partition(|call| call.counted.is_none());
-    assert!((asked / 20..asked / 5).contains(&rows.len()), "{} of {asked}", rows.len());
-    let ended = |calls: &[&ProcessRequest]| calls.iter().map(|call| call.session.end_time / 1_000_000).max();
+    assert!((outgoing / 20..outgoing / 5).contains(&rows.len()), "{} of {outgoing}", rows.len());
+    let ended = |calls: &[&ProcessRequest]| calls.iter().map(|call| call.record.end_time / 1_000_000).max();
     // Each socket has one entry for each second in which its requests ended.
     assert!(sums.len() <= 6 * 3, "{} until {:?}", sums.len(), ended(&sums));
     let sum = |calls: &[ProcessRequest], flow: u64| -> (u32, u64) {
         let calls = calls.iter().filter(|call| call.info.flow_id == flow);
         calls.fold((0, 0), |(requests, duration), call| {
-            let own = call.session.response_duration.unwrap_or(0) * 1_000;
+            let own = call.record.response_duration.unwrap_or(0) * 1_000;
             let (more, took) =
                 call.counted.map_or((1, own), |counted| (counted.requests, counted.duration_sum_ns));
             (requests + more, duration + took)
@@ -429,7 +429,7 @@ fn slow_requests_are_not_merged_with_fast_ones() {
     host.calls.clear();
     second(&mut host);
     for call in host.calls.iter_mut().step_by(3) {
-        call.session.response_duration = Some(1_000_000);
+        call.record.response_duration = Some(1_000_000);
     }
     merge_calls(&mut host.calls, 0);
     let sums: Vec<_> = host.calls.iter().filter_map(|call| call.counted).collect();
@@ -469,7 +469,7 @@ fn packets_of_busy_host_local_server_are_skipped() {
     assert!(host.sockets.overload().busy_ports(SECOND).is_empty(), "none has 500 requests in a second");
     second(&mut host);
     assert_eq!(host.sockets.overload().busy_ports(SECOND / 4), [805], "the others have half as many");
-    assert_eq!(served(&mut host), 0, "packets have told of them");
+    assert_eq!(served(&mut host), 0, "packet capture reported them");
     second(&mut host);
     assert_eq!(served(&mut host), 2 * REQUESTS_PER_S as u32);
     assert_eq!(host.sockets.overload().busy_ports(SECOND), [805], "it takes more to begin than to go on");

@@ -28,9 +28,9 @@ impl Host {
         self.event(Event::TaskAction { task: task(coroutine), act, other });
     }
 
-    fn transfer_by(&mut self, coroutine: u64, socket: u64, way: IoDirection, payload: &[u8]) {
+    fn transfer_by(&mut self, coroutine: u64, socket: u64, io_direction: IoDirection, payload: &[u8]) {
         self.coroutine = coroutine;
-        self.transfer(socket, 20, way, payload);
+        self.transfer(socket, 20, io_direction, payload);
     }
 
     /// Sets up a gRPC client: items that tasks put into one queue pass through a second queue to the task
@@ -157,7 +157,7 @@ fn canceled_queue_entry_is_not_matched_with_later_request() {
     host.transfer_by(WRITER, 3, IoDirection::In, &ok(1));
     host.transfer_by(1, 101, IoDirection::Out, &ok(3));
     let (given_up, outgoing, served) = (host.call(), host.call(), host.call());
-    assert_eq!((given_up.session.l7_type, served.session.request_id), (L7Type::Request, 3));
+    assert_eq!((given_up.record.l7_type, served.record.request_id), (L7Type::Request, 3));
     assert_eq!(
         (outgoing.correlation_ids, outgoing.source),
         (served.correlation_ids, SyscallTraceSource::Coroutine)

@@ -8,14 +8,14 @@ fn status_of_unanswered_request_depends_on_who_closed() {
     fn check(socket: u64, by_this_end: bool, expected: ResponseStatus) {
         let mut host = Host::new();
         host.open(socket);
-        let way = if socket < 100 { IoDirection::Out } else { IoDirection::In };
-        host.transfer(socket, 10, way, GET);
+        let io_direction = if socket < 100 { IoDirection::Out } else { IoDirection::In };
+        host.transfer(socket, 10, io_direction, GET);
         host.tick(5_000);
         host.end(socket, by_this_end);
         host.tick(1_000);
-        let session = host.call().session;
-        assert_eq!(session.status, expected);
-        assert!(session.response_duration >= Some(5_000_000), "{session:?}");
+        let record = host.call().record;
+        assert_eq!(record.status, expected);
+        assert!(record.response_duration >= Some(5_000_000), "{record:?}");
     }
     // As seen by the client's process, then by the server's.
     check(1, true, ResponseStatus::Timeout);
@@ -38,7 +38,7 @@ fn lost_records_affect_only_their_own_sockets() {
     host.sockets.on_lost_records(&[[2, 0], [0xbeef, 4]]);
     [1, 2, 3, 4].into_iter().for_each(|socket| host.close(socket));
     host.tick(1_000);
-    let statuses = [(); 4].map(|()| host.call().session.status);
+    let statuses = [(); 4].map(|()| host.call().record.status);
     use ResponseStatus::{Timeout, Unknown};
     assert_eq!(statuses, [Timeout, Unknown, Timeout, Unknown]);
 }
@@ -49,8 +49,8 @@ fn protocol_detection_is_retried() {
     host.open(1);
     let strange = |host: &mut Host| {
         for round in 0..20 {
-            let way = if round % 2 == 0 { IoDirection::Out } else { IoDirection::In };
-            host.transfer(1, 10, way, &[0xfe, 0xed, 0, 1, 2, 3, 4, 5, 6, 7]);
+            let io_direction = if round % 2 == 0 { IoDirection::Out } else { IoDirection::In };
+            host.transfer(1, 10, io_direction, &[0xfe, 0xed, 0, 1, 2, 3, 4, 5, 6, 7]);
         }
     };
     strange(&mut host);
@@ -68,5 +68,5 @@ fn protocol_detection_is_retried() {
     assert_eq!(host.sockets.take_verdicts(), [(Host::target(1), SocketVerdict::Clear)]);
     host.transfer(1, 10, IoDirection::Out, GET);
     host.transfer(1, 10, IoDirection::In, OK);
-    assert_eq!(host.call().session.status, ResponseStatus::Normal);
+    assert_eq!(host.call().record.status, ResponseStatus::Normal);
 }

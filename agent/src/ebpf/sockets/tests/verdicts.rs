@@ -7,8 +7,8 @@ fn socket_with_unknown_protocol_is_ignored() {
     let mut host = Host::new();
     host.open(1);
     for round in 0..20 {
-        let way = if round % 2 == 0 { IoDirection::Out } else { IoDirection::In };
-        host.transfer(1, 10, way, &[0xfe, 0xed, 0, 1, 2, 3, 4, 5, 6, 7]);
+        let io_direction = if round % 2 == 0 { IoDirection::Out } else { IoDirection::In };
+        host.transfer(1, 10, io_direction, &[0xfe, 0xed, 0, 1, 2, 3, 4, 5, 6, 7]);
     }
     assert_eq!(host.sockets.take_verdicts(), [(Host::target(1), SocketVerdict::Ignore)]);
     host.close(1);
@@ -28,25 +28,25 @@ fn only_the_rest_of_a_long_body_is_skipped() {
     let skip = SocketVerdict::Skip { sent: Some(end), received: None };
     assert_eq!(host.sockets.take_verdicts(), [(Host::target(101), skip)]);
     // The kernel reports only lengths, which is not a gap.
-    let ends = Host::ends(101);
+    let endpoints = Host::endpoints(101);
     for part in 0..10 {
         let data = Data {
-            way: IoDirection::Out,
+            io_direction: IoDirection::Out,
             task: Task { pid: 2, thread: 20, coroutine: 0 },
             length: 100_000,
             payload: b"",
         };
         let tcp_seq = end - 1_000_000 + part * 100_000;
-        host.event(Event::Transfer { time: host.now, socket: 101, ends, tcp_seq, data });
+        host.event(Event::Transfer { time: host.now, socket: 101, endpoints, tcp_seq, data });
     }
     let call = host.call();
-    assert_eq!(call.session.status, ResponseStatus::Normal);
-    assert_eq!(call.session.response_length, HEAD.len() as u64 + 1_000_000);
-    assert_eq!(host.sockets.take_verdicts(), [], "told once");
+    assert_eq!(call.record.status, ResponseStatus::Normal);
+    assert_eq!(call.record.response_length, HEAD.len() as u64 + 1_000_000);
+    assert_eq!(host.sockets.take_verdicts(), [], "reported once");
     host.seqs.insert((101, IoDirection::Out), end);
     host.transfer(101, 20, IoDirection::In, GET);
     host.transfer(101, 20, IoDirection::Out, OK);
-    assert_eq!(host.call().session.response_length, OK.len() as u64);
+    assert_eq!(host.call().record.response_length, OK.len() as u64);
     assert_eq!(host.sockets.counters().gaps, 0);
     // Short bodies are not worth skipping. After the kernel has lost its verdicts, those that still apply are
     // resent.

@@ -44,7 +44,7 @@ pub(crate) struct RecordPositions {
 
 impl RecordPositions {
     pub(crate) fn on_transfer(&mut self, tcp_seq: u32, data: &Data<'_>) {
-        if data.way == IoDirection::Out {
+        if data.io_direction == IoDirection::Out {
             self.next = tcp_seq.wrapping_add(data.length);
         } else if is_tls(data.payload) {
             // A first request may arrive together with the ChangeCipherSpec and Finished records.
@@ -73,8 +73,8 @@ impl RecordPositions {
     }
 
     /// The sequence number for the plaintext of the library call that began at `entered`.
-    pub(super) fn of_call(&self, entered: u64, way: IoDirection) -> u32 {
-        match way {
+    pub(super) fn of_call(&self, entered: u64, io_direction: IoDirection) -> u32 {
+        match io_direction {
             IoDirection::In => self.received,
             IoDirection::Out if self.call.0 == entered => self.call.1,
             IoDirection::Out => self.next,

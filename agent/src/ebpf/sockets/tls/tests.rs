@@ -28,7 +28,8 @@ struct Host {
 
 impl Host {
     fn new() -> Self {
-        let config = Config { sockets_max: 100, session: Arc::default(), tls: true, correlation_id_base: 0 };
+        let config =
+            Config { sockets_max: 100, parser_config: Arc::default(), tls: true, correlation_id_base: 0 };
         let mut host =
             Self { sockets: Sockets::new(config), now: 1_000, seqs: [100, 200], calls: Vec::new() };
         for socket in [OUTBOUND, INBOUND] {
@@ -38,30 +39,30 @@ impl Host {
         host
     }
 
-    fn transfer(&mut self, socket: u64, way: IoDirection, payload: &[u8]) -> u32 {
+    fn transfer(&mut self, socket: u64, io_direction: IoDirection, payload: &[u8]) -> u32 {
         self.now += 1_000;
         let (local, remote) = ("127.0.0.1:443", format!("127.0.0.1:{}", 40_000 + socket));
         let [local, remote] = [local.parse().unwrap(), remote.parse().unwrap()];
-        let ends = match socket {
+        let endpoints = match socket {
             INBOUND => SocketEndpoints { transport: Transport::Tcp, local, remote },
             _ => SocketEndpoints { transport: Transport::Tcp, local: remote, remote: local },
         };
-        let next = &mut self.seqs[usize::from(way == IoDirection::Out)];
+        let next = &mut self.seqs[usize::from(io_direction == IoDirection::Out)];
         let tcp_seq = *next;
         *next += payload.len() as u32;
-        let data = Data { way, task: TASK, length: payload.len() as u32, payload };
-        let event = Event::Transfer { time: self.now, socket, ends, tcp_seq, data };
+        let data = Data { io_direction, task: TASK, length: payload.len() as u32, payload };
+        let event = Event::Transfer { time: self.now, socket, endpoints, tcp_seq, data };
         self.sockets.event(&event, &mut self.calls);
         tcp_seq
     }
 
-    fn plain(&mut self, session: u64, way: IoDirection, payload: &[u8]) {
-        self.plain_of(TASK, session, way, payload);
+    fn plain(&mut self, session: u64, io_direction: IoDirection, payload: &[u8]) {
+        self.plain_of(TASK, session, io_direction, payload);
     }
 
-    fn plain_of(&mut self, task: Task, session: u64, way: IoDirection, payload: &[u8]) {
+    fn plain_of(&mut self, task: Task, session: u64, io_direction: IoDirection, payload: &[u8]) {
         self.now += 1_000;
-        let data = Data { way, task, length: payload.len() as u32, payload };
+        let data = Data { io_direction, task, length: payload.len() as u32, payload };
         self.sockets.event(&Event::Buffered { time: self.now, session, data }, &mut self.calls);
     }
 }
@@ -70,7 +71,7 @@ impl Host {
 fn plaintext_is_matched_with_preceding_read_and_following_write() {
     let mut host = Host::new();
     for round in 0..2 {
-        let asked = host.transfer(INBOUND, IoDirection::In, RECORD);
+        let outgoing = host.transfer(INBOUND, IoDirection::In, RECORD);
         // Session tickets, written after the end of the handshake that arrived with the request.
         host.transfer(INBOUND, IoDirection::Out, RECORD);
         host.plain(0xa, IoDirection::In, GET);
@@ -84,8 +85,8 @@ fn plaintext_is_matched_with_preceding_read_and_following_write() {
         let answered = host.transfer(INBOUND, IoDirection::Out, RECORD);
         assert_eq!(host.calls.len(), 1);
         let call = host.calls.remove(0);
-        assert_eq!((call.point, call.session.response_code), (ObservationPoint::ServerProcess, 200));
-        assert_eq!((call.session.req_tcp_seq, call.session.resp_tcp_seq), (asked, answered));
+        assert_eq!((call.point, call.record.response_code), (ObservationPoint::ServerProcess, 200));
+        assert_eq!((call.record.req_tcp_seq, call.record.resp_tcp_seq), (outgoing, answered));
     }
 }
 
@@ -103,7 +104,7 @@ fn a_session_that_is_known_stays_with_its_socket() {
         host.transfer(INBOUND, IoDirection::Out, RECORD);
         assert_eq!(host.calls.len(), 1, "in round {round}");
         let call = host.calls.remove(0);
-        assert_eq!((call.point, call.session.response_code), (ObservationPoint::ServerProcess, 200));
+        assert_eq!((call.point, call.record.response_code), (ObservationPoint::ServerProcess, 200));
         assert_eq!(call.info.endpoints.server_port, 443);
     }
 }

@@ -74,8 +74,8 @@ impl ThreadIo {
     /// call's first transfer. For received data, the call may first have done a handshake or read other
     /// records, so it is the last record's header if headers are read separately, and otherwise the first
     /// transfer.
-    pub(super) fn carrier(&self, from: u64, to: u64, way: IoDirection) -> Option<SocketTransfer> {
-        let is_out = way == IoDirection::Out;
+    pub(super) fn carrier(&self, from: u64, to: u64, io_direction: IoDirection) -> Option<SocketTransfer> {
+        let is_out = io_direction == IoDirection::Out;
         let mut fitting = self.between(from, to).filter(|transfer| transfer.is_out == is_out);
         let first = fitting.next();
         let head =
@@ -90,13 +90,13 @@ mod tests {
 
     #[test]
     fn plaintext_is_matched_with_the_last_record_header_read() {
-        let carrier = |lengths: &[(bool, u32)], way| {
+        let carrier = |lengths: &[(bool, u32)], io_direction| {
             let mut thread = ThreadIo::default();
             for (at, (is_out, length)) in lengths.iter().enumerate() {
                 let (time, tcp_seq) = (at as u64, at as u32);
                 thread.record(SocketTransfer { time, socket: 1, is_out: *is_out, tcp_seq, length: *length });
             }
-            thread.carrier(0, 100, way).map(|transfer| transfer.tcp_seq)
+            thread.carrier(0, 100, io_direction).map(|transfer| transfer.tcp_seq)
         };
         // A handshake, followed by the request in two parts.
         let on_read = [

@@ -22,15 +22,15 @@ const PROCESSES_MAX: usize = 64;
 /// Progress of the exchange on an encrypted connection.
 #[derive(Debug, Default)]
 pub(crate) struct UnseenTls {
-    way: Option<IoDirection>,
+    io_direction: Option<IoDirection>,
     turns: u8,
     is_counted: bool,
 }
 
 impl UnseenTls {
     /// Records an encrypted transfer.
-    pub(crate) fn transfer(&mut self, way: IoDirection) {
-        if self.way.replace(way) != Some(way) {
+    pub(crate) fn transfer(&mut self, io_direction: IoDirection) {
+        if self.io_direction.replace(io_direction) != Some(io_direction) {
             self.turns = self.turns.saturating_add(1);
         }
     }
@@ -79,9 +79,9 @@ mod tests {
     fn talk(host: &mut Host, socket: u64, turns: usize) {
         host.open(socket);
         for turn in 0..turns {
-            let way = if turn % 2 == 0 { IoDirection::Out } else { IoDirection::In };
-            host.transfer(socket, 70, way, if turn == 0 { HELLO } else { RECORD });
-            host.transfer(socket, 70, way, RECORD);
+            let io_direction = if turn % 2 == 0 { IoDirection::Out } else { IoDirection::In };
+            host.transfer(socket, 70, io_direction, if turn == 0 { HELLO } else { RECORD });
+            host.transfer(socket, 70, io_direction, RECORD);
         }
     }
 

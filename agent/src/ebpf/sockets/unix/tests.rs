@@ -22,20 +22,27 @@ struct Host {
 
 impl Host {
     fn new(sockets_max: usize) -> Self {
-        let config = Config { sockets_max, session: Arc::default(), tls: true, correlation_id_base: 9 };
+        let config = Config { sockets_max, parser_config: Arc::default(), tls: true, correlation_id_base: 9 };
         Self { sockets: Sockets::new(config), now: 1_000_000, calls: Vec::new() }
     }
 
     /// Sends a transfer on `socket`, given its own kernel address and its peer's. Sockets above 100 are
     /// servers.
-    fn transfer(&mut self, socket: u64, [local, remote]: [u64; 2], way: IoDirection, payload: &[u8]) {
+    fn transfer(
+        &mut self,
+        socket: u64,
+        [local, remote]: [u64; 2],
+        io_direction: IoDirection,
+        payload: &[u8],
+    ) {
         self.now += 1_000;
-        let place = |place: u64| SocketAddr::new(Ipv6Addr::from(u128::from(place)).into(), 0);
-        let ends = SocketEndpoints { transport: Transport::Unix, local: place(local), remote: place(remote) };
+        let endpoint = |endpoint: u64| SocketAddr::new(Ipv6Addr::from(u128::from(endpoint)).into(), 0);
+        let endpoints =
+            SocketEndpoints { transport: Transport::Unix, local: endpoint(local), remote: endpoint(remote) };
         let end = UnixSocketInfo { inode: 0, peer_pid: 7, is_client: Some(socket < 100) };
         let task = Task { pid: socket as u32, thread: socket as u32, coroutine: 0 };
-        let data = Data { way, task, length: payload.len() as u32, payload };
-        let event = Event::UnixTransfer { time: self.now, socket, ends, end, data };
+        let data = Data { io_direction, task, length: payload.len() as u32, payload };
+        let event = Event::UnixTransfer { time: self.now, socket, endpoints, end, data };
         self.sockets.event(&event, &mut self.calls);
     }
 
@@ -66,15 +73,15 @@ fn both_sides_share_unique_sequence_numbers() {
     // The second connection reuses the addresses of the first, whose close was not observed.
     for [client, server] in [[1, 101], [2, 102]] {
         for _ in 0..2 {
-            let [served, asked] = host.exchange(client, server);
+            let [served, outgoing] = host.exchange(client, server);
             assert_eq!(
-                [served.point, asked.point],
+                [served.point, outgoing.point],
                 [ObservationPoint::ServerProcess, ObservationPoint::ClientProcess]
             );
-            for call in [&served, &asked] {
+            for call in [&served, &outgoing] {
                 assert_eq!([call.client_pid, call.server_pid], [client as u32, server as u32]);
                 assert_eq!((call.info.endpoints.ip_protocol, call.info.endpoints.server_port), (0, 0));
-                let numbers = [call.session.req_tcp_seq, call.session.resp_tcp_seq];
+                let numbers = [call.record.req_tcp_seq, call.record.resp_tcp_seq];
                 assert!(numbers.iter().all(|number| *number != 0));
                 assert_ne!(numbers[0], numbers[1], "each direction has numbers of its own");
                 seen.push(numbers);
@@ -95,7 +102,7 @@ fn unobserved_peer_uses_the_pid_from_the_kernel() {
     host.transfer(101, [20, 10], IoDirection::Out, OK);
     let call = &host.calls[0];
     assert_eq!([call.client_pid, call.server_pid], [7, 101]);
-    assert_eq!(call.session.texts.socket_path(), "/run/web.sock");
+    assert_eq!(call.record.texts.socket_path(), "/run/web.sock");
 }
 
 #[test]
@@ -131,7 +138,7 @@ fn unix_sockets_are_capped_and_idle_ones_are_evicted() {
     // A pending request keeps the socket alive through a long idle period.
     host.pass(2 * IDLE_NS);
     host.transfer(6, [6, 106], IoDirection::In, OK);
-    assert_eq!(host.calls.last().map(|call| call.session.status), Some(ResponseStatus::Normal));
+    assert_eq!(host.calls.last().map(|call| call.record.status), Some(ResponseStatus::Normal));
     host.pass(2 * IDLE_NS);
     assert!(host.sockets.is_empty());
 }

@@ -128,10 +128,10 @@ mod tests {
     #[test]
     fn settings_are_read_once_for_all_processes_of_a_container() {
         let owners = OwnerCache(Mutex::default());
-        let asked = Cell::new(0);
+        let lookups = Cell::new(0);
         let find = |id: &str, image: Option<&str>| {
             owners.find(id, || {
-                asked.set(asked.get() + 1);
+                lookups.set(lookups.get() + 1);
                 Some(Container { image: image?.to_owned(), ..Default::default() })
             })
         };
@@ -140,6 +140,6 @@ mod tests {
             assert_eq!(find("a", Some("acme/shop:1")).name.as_deref(), Some("shop"));
             assert_eq!(find("b", Some("python:3")).name, None);
         }
-        assert_eq!(asked.get(), 3);
+        assert_eq!(lookups.get(), 3);
     }
 }

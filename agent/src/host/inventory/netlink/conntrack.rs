@@ -109,12 +109,12 @@ fn connect() -> io::Result<OwnedFd> {
 }
 
 impl HostInfo for NatAwareHost<'_> {
-    fn observation_point(&self, ends: &FlowEndpoints) -> ObservationPoint {
-        self.host.observation_point(ends)
+    fn observation_point(&self, endpoints: &FlowEndpoints) -> ObservationPoint {
+        self.host.observation_point(endpoints)
     }
 
-    fn pids(&self, ends: &FlowEndpoints) -> (u32, u32) {
-        self.host.pids(ends)
+    fn pids(&self, endpoints: &FlowEndpoints) -> (u32, u32) {
+        self.host.pids(endpoints)
     }
 
     fn is_own(&self, pid: u32) -> bool {
@@ -129,34 +129,36 @@ impl HostInfo for NatAwareHost<'_> {
         self.netlink.is_some() || self.load_balancer.is_some()
     }
 
-    fn translation(&self, ends: &FlowEndpoints) -> Option<Translation> {
-        let [client, server] = client_tuple(ends);
-        if ends.ip_protocol == Transport::Unix.ip_protocol() || client.is_ipv4() != server.is_ipv4() {
+    fn translation(&self, endpoints: &FlowEndpoints) -> Option<Translation> {
+        let [client, server] = client_tuple(endpoints);
+        if endpoints.ip_protocol == Transport::Unix.ip_protocol() || client.is_ipv4() != server.is_ipv4() {
             return None;
         }
         // The kernel finds a connection by either of its tuples. A post-NAT observation only matches the
         // reply tuple.
         let there_and_back = [[client, server], [server, client]];
-        let request = |way| query_tuple(self.netlink?, way, ends.ip_protocol).ok().flatten();
-        let tracked = there_and_back.into_iter().find_map(request).and_then(|found| translation(ends, found));
+        let request = |tuple| query_tuple(self.netlink?, tuple, endpoints.ip_protocol).ok().flatten();
+        let tracked =
+            there_and_back.into_iter().find_map(request).and_then(|found| translation(endpoints, found));
         tracked.or_else(|| {
             let mut load_balancer = self.load_balancer?.borrow_mut();
-            let found =
-                there_and_back.into_iter().find_map(|way| load_balancer.tuples(ends.ip_protocol, way))?;
-            translation(ends, found)
+            let found = there_and_back
+                .into_iter()
+                .find_map(|tuple| load_balancer.tuples(endpoints.ip_protocol, tuple))?;
+            translation(endpoints, found)
         })
     }
 }
 
 /// A connection's client and server addresses.
-fn client_tuple(ends: &FlowEndpoints) -> Tuple {
-    let client = SocketAddr::new(ends.client_ip.to_canonical(), ends.client_port);
-    [client, SocketAddr::new(ends.server_ip.to_canonical(), ends.server_port)]
+fn client_tuple(endpoints: &FlowEndpoints) -> Tuple {
+    let client = SocketAddr::new(endpoints.client_ip.to_canonical(), endpoints.client_port);
+    [client, SocketAddr::new(endpoints.server_ip.to_canonical(), endpoints.server_port)]
 }
 
 /// The original and reply tuples of the connection that this tuple belongs to, if there is one.
-fn query_tuple(netlink: &OwnedFd, way: Tuple, ip_protocol: u8) -> io::Result<Option<[Tuple; 2]>> {
-    sendto(netlink, &encode_query(way, ip_protocol), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+fn query_tuple(netlink: &OwnedFd, tuple: Tuple, ip_protocol: u8) -> io::Result<Option<[Tuple; 2]>> {
+    sendto(netlink, &encode_query(tuple, ip_protocol), SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     let mut buffer = [0; 4 << 10];
     // The kernel has already responded by the time the send returns.
     let (_, length) = recv(netlink, &mut buffer, RecvFlags::DONTWAIT)?;
@@ -185,8 +187,8 @@ fn encode_query([source, destination]: Tuple, ip_protocol: u8) -> Vec<u8> {
         attribute(PORTS[1], &destination.port().to_be_bytes()),
     ]
     .concat();
-    let way = [nested(ADDRESSES, &addresses), nested(TRANSPORT, &transport)].concat();
-    let body = [&[family, 0, 0, 0][..], &nested(ORIGINAL, &way)].concat();
+    let tuple = [nested(ADDRESSES, &addresses), nested(TRANSPORT, &transport)].concat();
+    let body = [&[family, 0, 0, 0][..], &nested(ORIGINAL, &tuple)].concat();
     let mut request = message(CT_GET, &body);
     request[6..8].copy_from_slice(&REQUEST.to_ne_bytes());
     request
@@ -208,9 +210,9 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 
 /// Parses the original and reply tuples from a response.
 fn read(body: &[u8]) -> Option<[Tuple; 2]> {
-    let way = |wanted: u16| {
-        let way = find(body.get(NFGENMSG_BYTES..)?, wanted)?;
-        let (addresses, transport) = (find(way, ADDRESSES)?, find(way, TRANSPORT)?);
+    let tuple = |wanted: u16| {
+        let tuple = find(body.get(NFGENMSG_BYTES..)?, wanted)?;
+        let (addresses, transport) = (find(tuple, ADDRESSES)?, find(tuple, TRANSPORT)?);
         let end = |at: usize| {
             let ip = to_ip(find(addresses, V4[at]).or_else(|| find(addresses, V6[at]))?)?;
             let port = u16::from_be_bytes(*find(transport, PORTS[at])?.first_chunk()?);
@@ -218,7 +220,7 @@ fn read(body: &[u8]) -> Option<[Tuple; 2]> {
         };
         Some([end(0)?, end(1)?])
     };
-    Some([way(ORIGINAL)?, way(REPLY)?])
+    Some([tuple(ORIGINAL)?, tuple(REPLY)?])
 }
 
 fn find(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
@@ -228,10 +230,10 @@ fn find(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
 }
 
 /// Derives an observation's NAT mapping from the connection's tuples. `None` if nothing is translated.
-fn translation(ends: &FlowEndpoints, [there, back]: [Tuple; 2]) -> Option<Translation> {
-    let [asks, asked] = there;
+fn translation(endpoints: &FlowEndpoints, [there, back]: [Tuple; 2]) -> Option<Translation> {
+    let [dialer, dialed] = there;
     let [serves, seen] = back;
-    if [asks, asked] == [seen, serves] {
+    if [dialer, dialed] == [seen, serves] {
         return None;
     }
     let of = |[client, server]: Tuple| FlowEndpoints {
@@ -239,15 +241,15 @@ fn translation(ends: &FlowEndpoints, [there, back]: [Tuple; 2]) -> Option<Transl
         server_ip: server.ip(),
         client_port: client.port(),
         server_port: server.port(),
-        ip_protocol: ends.ip_protocol,
+        ip_protocol: endpoints.ip_protocol,
     };
-    let [client, server] = client_tuple(ends);
-    if [[asks, asked], [seen, serves]].contains(&[client, server]) {
-        Some(Translation { at_client: of([asks, asked]), at_server: of([seen, serves]) })
-    } else if [[asks, asked], [seen, serves]].contains(&[server, client]) {
+    let [client, server] = client_tuple(endpoints);
+    if [[dialer, dialed], [seen, serves]].contains(&[client, server]) {
+        Some(Translation { at_client: of([dialer, dialed]), at_server: of([seen, serves]) })
+    } else if [[dialer, dialed], [seen, serves]].contains(&[server, client]) {
         // The observation has client and server swapped. Keep them swapped, since its other values use those
         // directions too.
-        Some(Translation { at_client: of([serves, seen]), at_server: of([asked, asks]) })
+        Some(Translation { at_client: of([serves, seen]), at_server: of([dialed, dialer]) })
     } else {
         None
     }
@@ -257,7 +259,7 @@ fn translation(ends: &FlowEndpoints, [there, back]: [Tuple; 2]) -> Option<Transl
 mod tests {
     use super::*;
 
-    fn ends(client: &str, server: &str) -> FlowEndpoints {
+    fn endpoints(client: &str, server: &str) -> FlowEndpoints {
         let [client, server]: [SocketAddr; 2] = [client, server].map(|end| end.parse().unwrap());
         FlowEndpoints {
             client_ip: client.ip(),
@@ -268,18 +270,18 @@ mod tests {
         }
     }
 
-    fn way(source: &str, destination: &str) -> Tuple {
+    fn tuple(source: &str, destination: &str) -> Tuple {
         [source, destination].map(|end| end.parse().unwrap())
     }
 
     #[test]
     fn response_has_both_tuples_unless_truncated() {
         for [there, back] in [
-            [way("10.0.0.1:40000", "10.96.0.9:80"), way("10.0.0.2:8080", "10.0.0.1:40000")],
-            [way("[fd00::1]:40000", "[fd00::9]:80"), way("[fd00::2]:8080", "[fd00::1]:40000")],
+            [tuple("10.0.0.1:40000", "10.96.0.9:80"), tuple("10.0.0.2:8080", "10.0.0.1:40000")],
+            [tuple("[fd00::1]:40000", "[fd00::9]:80"), tuple("[fd00::2]:8080", "[fd00::1]:40000")],
         ] {
             // Requests and responses encode a tuple in the same way.
-            let described = |way| encode_query(way, 6)[16 + NFGENMSG_BYTES..].to_vec();
+            let described = |tuple| encode_query(tuple, 6)[16 + NFGENMSG_BYTES..].to_vec();
             let (first, mut second) = (described(there), described(back));
             second[2] = REPLY as u8;
             let body = [&[0; NFGENMSG_BYTES][..], &first, &second].concat();
@@ -293,22 +295,22 @@ mod tests {
     #[test]
     fn every_observation_maps_to_the_same_endpoints() {
         // A service on port 80 is backed by port 8080, and the server sees a gateway's address.
-        let known = [way("10.0.0.1:40000", "10.96.0.9:80"), way("10.0.0.2:8080", "10.0.0.254:50000")];
-        let at_client = ends("10.0.0.1:40000", "10.96.0.9:80");
-        let at_server = ends("10.0.0.254:50000", "10.0.0.2:8080");
+        let known = [tuple("10.0.0.1:40000", "10.96.0.9:80"), tuple("10.0.0.2:8080", "10.0.0.254:50000")];
+        let at_client = endpoints("10.0.0.1:40000", "10.96.0.9:80");
+        let at_server = endpoints("10.0.0.254:50000", "10.0.0.2:8080");
         let expected = Some(Translation { at_client, at_server });
         assert_eq!(translation(&at_client, known), expected);
         assert_eq!(translation(&at_server, known), expected);
         // An observation with client and server swapped.
         let turned = Translation {
-            at_client: ends("10.0.0.2:8080", "10.0.0.254:50000"),
-            at_server: ends("10.96.0.9:80", "10.0.0.1:40000"),
+            at_client: endpoints("10.0.0.2:8080", "10.0.0.254:50000"),
+            at_server: endpoints("10.96.0.9:80", "10.0.0.1:40000"),
         };
         assert_eq!(translation(&turned.at_client, known), Some(turned));
         assert_eq!(translation(&turned.at_server, known), Some(turned));
         // A response about another connection, and an untranslated connection.
-        assert_eq!(translation(&ends("10.0.0.1:40001", "10.96.0.9:80"), known), None);
-        let plain = [way("10.0.0.1:40000", "10.0.0.2:80"), way("10.0.0.2:80", "10.0.0.1:40000")];
-        assert_eq!(translation(&ends("10.0.0.1:40000", "10.0.0.2:80"), plain), None);
+        assert_eq!(translation(&endpoints("10.0.0.1:40001", "10.96.0.9:80"), known), None);
+        let plain = [tuple("10.0.0.1:40000", "10.0.0.2:80"), tuple("10.0.0.2:80", "10.0.0.1:40000")];
+        assert_eq!(translation(&endpoints("10.0.0.1:40000", "10.0.0.2:80"), plain), None);
     }
 }

@@ -31,7 +31,7 @@ pub(in crate::host::inventory) struct LoadBalancer {
 #[derive(Debug, Default)]
 struct Services {
     /// The virtual addresses that clients connect to.
-    asked: FxHashSet<SocketAddr>,
+    dialed: FxHashSet<SocketAddr>,
     /// The backends that are reached through NAT.
     servers: FxHashSet<SocketAddr>,
 }
@@ -49,12 +49,12 @@ impl LoadBalancer {
     }
 
     /// A connection's original and reply tuples.
-    pub(in crate::host::inventory) fn tuples(&mut self, ip_protocol: u8, way: Tuple) -> Option<[Tuple; 2]> {
-        let Services { asked, servers } = &self.services;
-        if !asked.contains(&way[1]) && !servers.contains(&way[1]) {
+    pub(in crate::host::inventory) fn tuples(&mut self, ip_protocol: u8, tuple: Tuple) -> Option<[Tuple; 2]> {
+        let Services { dialed, servers } = &self.services;
+        if !dialed.contains(&tuple[1]) && !servers.contains(&tuple[1]) {
             return None;
         }
-        let key = (ip_protocol, way);
+        let key = (ip_protocol, tuple);
         if !self.is_read && !self.connections.contains_key(&key) {
             self.is_read = true;
             self.connections = connections(&read(CONNECTIONS), servers);
@@ -78,14 +78,15 @@ fn services(table: &str) -> Services {
     let mut services = Services::default();
     for line in table.lines() {
         let mut words = line.split_ascii_whitespace();
-        let (kind, place) = (words.next(), words.next().and_then(|place| place.rsplit_once(':')));
-        let Some(place) = place.and_then(|(ip, port)| address(ip.trim_matches(['[', ']']), port)) else {
+        let (kind, endpoint) = (words.next(), words.next().and_then(|endpoint| endpoint.rsplit_once(':')));
+        let Some(endpoint) = endpoint.and_then(|(ip, port)| address(ip.trim_matches(['[', ']']), port))
+        else {
             continue;
         };
         if kind != Some("->") {
-            services.asked.insert(place);
+            services.dialed.insert(endpoint);
         } else if words.next() == Some("Masq") {
-            services.servers.insert(place);
+            services.servers.insert(endpoint);
         }
     }
     services
@@ -103,11 +104,11 @@ fn connections(table: &str, servers: &FxHashSet<SocketAddr>) -> FxHashMap<(u8, T
             _ => continue,
         };
         let mut next = || address(words.next()?, words.next()?);
-        if let (Some(client), Some(asked), Some(server)) = (next(), next(), next())
+        if let (Some(client), Some(dialed), Some(server)) = (next(), next(), next())
             && servers.contains(&server)
         {
-            let tuples = [[client, asked], [server, client]];
-            all.insert((ip_protocol, [client, asked]), tuples);
+            let tuples = [[client, dialed], [server, client]];
+            all.insert((ip_protocol, [client, dialed]), tuples);
             all.insert((ip_protocol, [client, server]), tuples);
         }
     }
@@ -134,22 +135,22 @@ mod tests {
                         -> 0A090203:1F90      Route   1      0          0\n\
                         TCP  [fd00:0000:0000:0000:0000:0000:0000:0001]:0050 rr\n  \
                         -> [fd00:0000:0000:0000:0000:0000:0000:0002]:1F90      Masq    1      0          0\n";
-        let Services { asked, servers } = services(table);
+        let Services { dialed, servers } = services(table);
         let table = "Pro FromIP   FPrt ToIP     TPrt DestIP   DPrt State       Expires PEName PEData\n\
                      TCP 0A090102 9C40 0A600001 0050 0A090202 1F90 ESTABLISHED     899\n\
                      TCP 0A090102 9C41 0A600001 0050 0A090203 1F90 ESTABLISHED     899\n\
                      UDP fd00:0000:0000:0000:0000:0000:0000:0009 9C40 \
                      fd00:0000:0000:0000:0000:0000:0000:0001 0050 \
                      fd00:0000:0000:0000:0000:0000:0000:0002 1F90 UDP 12\nTCP 0A09\n";
-        assert_eq!((asked.len(), servers.len()), (2, 2));
+        assert_eq!((dialed.len(), servers.len()), (2, 2));
         let connections = connections(table, &servers);
-        let way = |from: &str, to: &str| [from, to].map(|end| end.parse::<SocketAddr>().unwrap());
-        let there = way("10.9.1.2:40000", "10.96.0.1:80");
-        let expected = [there, way("10.9.2.2:8080", "10.9.1.2:40000")];
-        for seen in [there, way("10.9.1.2:40000", "10.9.2.2:8080")] {
+        let tuple = |from: &str, to: &str| [from, to].map(|end| end.parse::<SocketAddr>().unwrap());
+        let there = tuple("10.9.1.2:40000", "10.96.0.1:80");
+        let expected = [there, tuple("10.9.2.2:8080", "10.9.1.2:40000")];
+        for seen in [there, tuple("10.9.1.2:40000", "10.9.2.2:8080")] {
             assert_eq!(connections.get(&(6, seen)), Some(&expected));
         }
-        assert!(connections.contains_key(&(17, way("[fd00::9]:40000", "[fd00::2]:8080"))));
+        assert!(connections.contains_key(&(17, tuple("[fd00::9]:40000", "[fd00::2]:8080"))));
         assert_eq!(connections.len(), 4, "the third connection keeps its addresses");
     }
 }

@@ -167,7 +167,7 @@ fn tool(tool: &str, arguments: &[&str], dir: &str) -> Option<Name> {
         },
         // `rails server` becomes `puma 6.4.0 (tcp://0.0.0.0:3000) [shop]` once it has started.
         "rails" | "puma" | "unicorn" | "rackup" | "thin" => match project_name(dir, tool) {
-            Some(place) => Name::Distinctive(place),
+            Some(location) => Name::Distinctive(location),
             None => Name::Generic(tool.to_owned()),
         },
         "php-fpm" => match arguments {
@@ -227,8 +227,8 @@ fn named(what: &str, dir: &str) -> Name {
 
 fn in_project(what: &str, dir: &str) -> Name {
     match project_name(dir, what) {
-        Some(place) if place.starts_with(what) => Name::Distinctive(place),
-        Some(place) => Name::Distinctive(format!("{place}/{what}")),
+        Some(location) if location.starts_with(what) => Name::Distinctive(location),
+        Some(location) => Name::Distinctive(format!("{location}/{what}")),
         None => Name::Generic(what.to_owned()),
     }
 }

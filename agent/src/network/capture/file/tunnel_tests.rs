@@ -24,15 +24,18 @@ fn every_tunnel_yields_its_request_and_id() {
     while source.poll(Duration::ZERO, &mut each).unwrap() != Progress::End {}
     table.finish(&mut output);
     let expected: Vec<_> = include_str!("../../../../testdata/tunnels.txt").lines().collect();
-    assert_eq!((output.sessions.len(), output.logs.len()), (expected.len(), expected.len()));
-    for ((flow, request), line) in output.sessions.iter().zip(expected) {
+    assert_eq!((output.records.len(), output.logs.len()), (expected.len(), expected.len()));
+    for ((flow, request), line) in output.records.iter().zip(expected) {
         let mut words = line.split_whitespace();
         let (name, id, tunnel) = (words.next().unwrap(), words.next().unwrap_or("0"), flow.tunnel.unwrap());
         let id =
             id.strip_prefix("0x").map_or_else(|| id.parse(), |hex| u32::from_str_radix(hex, 16)).unwrap();
         assert_eq!((request.texts.request_resource(), request.response_code, tunnel.id), (name, 204, id));
         assert!(name[1..].starts_with(&tunnel.kind.name().to_lowercase()), "{name}: {tunnel:?}");
-        let ends = format!("{} {}", tunnel.source, tunnel.destination);
-        assert!(["10.1.0.1 10.1.0.2", "fd00:1::1 fd00:1::2"].contains(&ends.as_str()), "{name}: {ends}");
+        let endpoints = format!("{} {}", tunnel.source, tunnel.destination);
+        assert!(
+            ["10.1.0.1 10.1.0.2", "fd00:1::1 fd00:1::2"].contains(&endpoints.as_str()),
+            "{name}: {endpoints}"
+        );
     }
 }

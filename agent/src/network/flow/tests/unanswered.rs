@@ -15,7 +15,7 @@ fn requests_within(seconds: u64, packets: &[Packet<'_>]) -> Vec<(ResponseStatus,
     for second in 0..=seconds {
         table.tick(last + second * 1_000_000, &mut output);
     }
-    output.sessions.iter().map(|(_, session)| (session.status, session.response_duration)).collect()
+    output.records.iter().map(|(_, record)| (record.status, record.response_duration)).collect()
 }
 
 #[test]
@@ -77,10 +77,10 @@ fn a_response_after_many_minutes_finds_its_request() {
     }
     response.timestamp = START + MINUTES * 60_000_000;
     table.packet(&response, &mut output);
-    output.sessions.retain(|(_, session)| !session.is_pending);
-    let [(_, session)] = &output.sessions[..] else { panic!("{:?}", output.sessions) };
-    assert_eq!((session.status, session.response_code), (ResponseStatus::Normal, 200));
-    assert_eq!(session.response_duration, Some(MINUTES * 60_000_000 - 1_000));
+    output.records.retain(|(_, record)| !record.is_pending);
+    let [(_, record)] = &output.records[..] else { panic!("{:?}", output.records) };
+    assert_eq!((record.status, record.response_code), (ResponseStatus::Normal, 200));
+    assert_eq!(record.response_duration, Some(MINUTES * 60_000_000 - 1_000));
 }
 
 #[test]
@@ -96,6 +96,6 @@ fn protocol_detection_is_retried() {
     packets.extend(exchange(1_000_000, seq, ack));
     packets.extend(exchange(12_000_000, seq + get, ack + OK.len() as u32));
     let (output, counters) = run_with(Config::default(), &packets);
-    assert_eq!(output.sessions.len(), 1, "{:?}", output.sessions);
-    assert_eq!((output.sessions[0].1.response_duration, counters.unrecognized), (Some(700), 1));
+    assert_eq!(output.records.len(), 1, "{:?}", output.records);
+    assert_eq!((output.records[0].1.response_duration, counters.unrecognized), (Some(700), 1));
 }

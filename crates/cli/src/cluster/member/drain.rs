@@ -98,11 +98,7 @@ mod tests {
         };
         let reported = "n1: 3 agents would move, 1 batches (9 bytes) would be stored\n";
         let alone = render(&plan(""), true, &[], Format::Table).unwrap();
-        assert_eq!(
-            alone,
-            format!("{reported}note: so\n"),
-            "no empty table, and the risk is told by the refusal"
-        );
+        assert_eq!(alone, format!("{reported}note: so\n"), "no empty table, and the refusal states the risk");
         let to = r#"{"node_id":2,"name":"n2","shards":5,"partitions":6,"copies":7}"#;
         let text = render(&plan(to), true, &["the last".to_owned()], Format::Table).unwrap();
         let table = "TO  SHARDS  PARTITIONS  COPIES\nn2  5       6           7\n";

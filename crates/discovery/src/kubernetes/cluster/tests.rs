@@ -5,19 +5,19 @@ use serde_json::{Value, json};
 use super::{super::objects::from_json, *};
 
 /// Object metadata with the UID `KIND-NAME`.
-fn object_metadata(sort: ObjectKind, name: &str, owner: Option<(&str, &str)>) -> Value {
+fn object_metadata(object_kind: ObjectKind, name: &str, owner: Option<(&str, &str)>) -> Value {
     let namespace =
-        if matches!(sort, ObjectKind::Namespace | ObjectKind::Node) { None } else { Some("shop") };
+        if matches!(object_kind, ObjectKind::Namespace | ObjectKind::Node) { None } else { Some("shop") };
     let owners = owner.map(|(kind, name)| {
         let uid = format!("{kind}-{name}");
         json!([{ "apiVersion": "v1", "kind": kind, "name": name, "uid": uid, "controller": true }])
     });
-    let uid = format!("{sort:?}-{name}");
+    let uid = format!("{object_kind:?}-{name}");
     json!({ "uid": uid, "name": name, "namespace": namespace, "ownerReferences": owners })
 }
 
-fn plain(sort: ObjectKind, name: &str, owner: Option<(&str, &str)>) -> Object {
-    from_json(sort, json!({ "metadata": object_metadata(sort, name, owner) }))
+fn plain(object_kind: ObjectKind, name: &str, owner: Option<(&str, &str)>) -> Object {
+    from_json(object_kind, json!({ "metadata": object_metadata(object_kind, name, owner) }))
 }
 
 fn pod(name: &str, owner: Option<(&str, &str)>, more: Value) -> Object {

@@ -31,8 +31,8 @@ fn is_long(number: usize) -> bool {
     number.is_multiple_of(2)
 }
 
-fn by_code(session: &RequestRecord) -> Option<usize> {
-    usize::try_from(session.response_code).ok()?.checked_sub(400)
+fn by_code(record: &RequestRecord) -> Option<usize> {
+    usize::try_from(record.response_code).ok()?.checked_sub(400)
 }
 
 const HTTP1: ProtocolFixture = ProtocolFixture {
@@ -109,7 +109,7 @@ const REDIS: ProtocolFixture = ProtocolFixture {
             format!("-ERR a{number}\r\n").into_bytes()
         }
     },
-    response_number: |session| session.texts.response_exception().strip_prefix("ERR a")?.parse().ok(),
+    response_number: |record| record.texts.response_exception().strip_prefix("ERR a")?.parse().ok(),
 };
 
 fn packet(sequence: usize, body: &[u8]) -> Vec<u8> {
@@ -161,8 +161,8 @@ const POSTGRESQL: ProtocolFixture = ProtocolFixture {
         let begin = [message(b'1', b""), message(b'2', b"")].concat();
         [begin, row.repeat(size / 111), message(b'C', tag.as_bytes()), message(b'Z', b"I")].concat()
     },
-    response_number: |session| {
-        session.texts.response_result().strip_prefix("SELECT ")?.parse::<usize>().ok()?.checked_sub(400)
+    response_number: |record| {
+        record.texts.response_result().strip_prefix("SELECT ")?.parse::<usize>().ok()?.checked_sub(400)
     },
 };
 
@@ -198,7 +198,7 @@ fn exchange() -> impl Strategy<Value = (usize, usize)> {
 
 struct LossyConnection {
     conversation: ConnectionParser,
-    sessions: Vec<BoxedRequestRecord>,
+    records: Vec<BoxedRequestRecord>,
     next: [u32; 2],
     gap: [bool; 2],
     time: u64,
@@ -235,15 +235,15 @@ impl LossyConnection {
                 gap: std::mem::take(&mut self.gap[side]),
                 is_turn: false,
             };
-            self.conversation.segment(&segment, &mut self.sessions);
+            self.conversation.segment(&segment, &mut self.records);
         }
         is_whole
     }
 }
 
 /// Extracts the number from a request's text.
-fn request_number(session: &RequestRecord) -> Option<usize> {
-    let text = session.texts.request_resource();
+fn request_number(record: &RequestRecord) -> Option<usize> {
+    let text = record.texts.request_resource();
     text.split("id").nth(1)?.split('z').next()?.parse().ok()
 }
 
@@ -254,7 +254,7 @@ fn check(
 ) -> Result<(), TestCaseError> {
     let mut line = LossyConnection {
         conversation: ConnectionParser::new(Transport::Tcp, fixture.port, &Arc::new(Config::default())),
-        sessions: Vec::new(),
+        records: Vec::new(),
         next: [77, u32::MAX - 1_000],
         gap: [false; 2],
         time: 0,
@@ -282,15 +282,15 @@ fn check(
             whole.extend(numbers);
         }
     }
-    line.conversation.finish(None, &mut line.sessions);
+    line.conversation.finish(None, &mut line.records);
     let pairs: Vec<_> = line
-        .sessions
+        .records
         .iter()
-        .filter(|session| session.l7_type == L7Type::Session)
-        .map(|session| (request_number(session), (fixture.response_number)(session)))
+        .filter(|record| record.l7_type == L7Type::Session)
+        .map(|record| (request_number(record), (fixture.response_number)(record)))
         .collect();
-    for (asked, response_number) in &pairs {
-        prop_assert!(asked.is_none() || response_number.is_none() || asked == response_number, "{pairs:?}");
+    for (sent, response_number) in &pairs {
+        prop_assert!(sent.is_none() || response_number.is_none() || sent == response_number, "{pairs:?}");
     }
     for number in whole {
         let is_it = |pair: &&(Option<usize>, Option<usize>)| {

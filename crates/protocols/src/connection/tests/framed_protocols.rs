@@ -286,9 +286,9 @@ fn check_order_on(mut connection: TestConnection, exchange: Exchange, order: [i8
     let time = |step: i8| order.iter().position(|other| *other == step).unwrap() as u64;
     let expected = [1, 2, 3].map(|id| (protocol, id == 2, Some(time(-id) - time(id))));
     let found = |row: &BoxedRequestRecord| (row.protocol, row.has_failed(), row.response_duration);
-    connection.sessions.sort_by_key(|record| record.start_time);
-    assert_eq!(connection.sessions.iter().map(found).collect::<Vec<_>>(), expected, "{order:?}");
-    connection.sessions.iter().map(|record| record.request_id).collect()
+    connection.records.sort_by_key(|record| record.start_time);
+    assert_eq!(connection.records.iter().map(found).collect::<Vec<_>>(), expected, "{order:?}");
+    connection.records.iter().map(|record| record.request_id).collect()
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn a_long_response_is_reported_when_its_last_byte_arrives() {
         for split in [100, response.len()] {
             let mut connection = TestConnection::tcp(OTHER_PORT);
             connection.client(1, &request).server(2, &response[..split]).server(3, &response[split..]);
-            let ends: Vec<_> = connection.sessions.iter().map(|record| record.end_time).collect();
+            let ends: Vec<_> = connection.records.iter().map(|record| record.end_time).collect();
             assert_eq!(ends, [if split == 100 { 3 } else { 2 }]);
         }
     }
@@ -391,7 +391,7 @@ fn dubbo_reads_the_trace_context_from_attachments_and_not_from_arguments() {
         let body = [&b"\x052.0.2\x01S\x011\x01m\0"[..], arguments, attachments].concat();
         let mut connection = TestConnection::tcp(OTHER_PORT);
         connection.client(1, dubbo(0x82, 0, 1, &body)).check(&["m S/m Request Normal 0 -"]);
-        connection.sessions[0].texts.trace_id().to_owned()
+        connection.records[0].texts.trace_id().to_owned()
     };
     assert_eq!([call(b"HZ"), call(b"H\x01k\x91\x02b3\x05bb-bbZ")], ["", "bb"]);
 }
@@ -402,7 +402,7 @@ fn grpc_with_dubbo_headers_is_triple() {
     let request = [&[0, 0, block.len() as u8, 1, 5, 0, 0, 0, 1][..], block].concat();
     let mut connection = TestConnection::tcp(OTHER_PORT);
     connection.client(1, request).server(2, b"\0\0\x10\x01\x05\0\0\0\x01\x88\0\x0bgrpc-status\x010");
-    assert_eq!(connection.check(&["m /a.S/m Session Normal 0 1"]).sessions[0].protocol, L7Protocol::Triple);
+    assert_eq!(connection.check(&["m /a.S/m Session Normal 0 1"]).records[0].protocol, L7Protocol::Triple);
 }
 
 #[test]
@@ -431,7 +431,7 @@ fn amqp_with_confirms() -> TestConnection {
     connection.client(0, amqp(1, 1, b"\0\x14\0\x0a\0")).server(0, amqp(1, 1, b"\0\x14\0\x0b\0\0\0\0"));
     connection.client(1, amqp(1, 1, b"\0\x55\0\x0a\x01"));
     connection.check(&["channel.open  Session Normal 0 0", "confirm.select  Request Normal 0 -"]);
-    connection.sessions.clear();
+    connection.records.clear();
     connection
 }
 
@@ -488,7 +488,7 @@ fn data_in_topic_names_is_masked() {
         ("joe.doe@example.com", "?", "PUB ?"),
     ] {
         let mut connection = TestConnection::tcp(OTHER_PORT);
-        let texts = &connection.client(1, format!("PUB {subject} 0\r\n\r\n")).sessions[0].texts;
+        let texts = &connection.client(1, format!("PUB {subject} 0\r\n\r\n")).records[0].texts;
         assert_eq!((texts.request_resource(), texts.endpoint()), (resource, endpoint));
     }
 }
@@ -542,7 +542,7 @@ fn legacy_mongodb_replies_fail_by_their_flag_or_as_commands() {
         let reply = [&[flags][..], &[0; 19], b"\x0a\0\0\0\x08ok\0\0\0"].concat();
         let mut connection = TestConnection::tcp(OTHER_PORT);
         connection.client(1, mongodb(1, 0, 2004, &query)).server(2, mongodb(9, 1, 1, &reply));
-        connection.sessions[0].status
+        connection.records[0].status
     };
     assert_eq!(status(b"jobs", 0), ResponseStatus::Normal);
     assert_eq!([status(b"jobs", 2), status(b"$cmd", 0)], [ResponseStatus::ClientError; 2]);

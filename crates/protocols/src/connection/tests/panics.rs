@@ -38,10 +38,10 @@ fn parser_panic_stops_its_connection_and_is_counted() {
     }
     let mut other = TestConnection::tcp(80);
     other.client(1, REQUEST).server(2, "HTTP/1.1 204 No Content\r\n\r\n");
-    assert_eq!(other.sessions.len(), 1);
+    assert_eq!(other.records.len(), 1);
 }
 
 #[test]
 fn a_payload_of_nothing_but_proxy_headers_does_not_overflow_the_stack() {
-    assert!(TestConnection::tcp(80).client(1, "PROXY \r\n".repeat(100_000)).sessions.is_empty());
+    assert!(TestConnection::tcp(80).client(1, "PROXY \r\n".repeat(100_000)).records.is_empty());
 }

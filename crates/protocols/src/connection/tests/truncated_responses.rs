@@ -19,9 +19,9 @@ const PARTIAL_RESPONSES: [(u16, &[u8], &[u8]); 7] = [
 fn has_failed((port, request, response): (u16, &[u8], &[u8]), by: Direction, is_all_seen: bool) -> bool {
     let mut connection = TestConnection::tcp(port);
     connection.client(0, request).server(3, response);
-    connection.parser.finish(Some(ConnectionClose { by, time: 5, is_all_seen }), &mut connection.sessions);
-    let [session] = &connection.sessions[..] else { panic!("{:?}", connection.sessions) };
-    session.has_failed()
+    connection.parser.finish(Some(ConnectionClose { by, time: 5, is_all_seen }), &mut connection.records);
+    let [record] = &connection.records[..] else { panic!("{:?}", connection.records) };
+    record.has_failed()
 }
 
 #[test]

@@ -17,11 +17,11 @@ fn headers_alone_are_not_a_response() {
     for head in HEADS {
         let mut connection = TestConnection::tcp(80);
         connection.client(0, GET).server(3, head);
-        connection.parser.expire(59 * SECOND, &mut connection.sessions);
+        connection.parser.expire(59 * SECOND, &mut connection.records);
         assert_eq!(pending(&mut connection, 60), ["/a"], "{head}");
         connection.server(70 * SECOND, "5\r\nabcde");
         assert!(pending(&mut connection, 120).is_empty());
-        connection.parser.expire(121 * SECOND, &mut connection.sessions);
+        connection.parser.expire(121 * SECOND, &mut connection.records);
         connection.check(&["GET /a Session Normal 200 70000000"]);
     }
 }
@@ -33,10 +33,10 @@ fn flowing_body_is_awaited_until_its_last_byte() {
         connection.client(0, GET).server(3, head);
         for (step, part) in (1..).zip(["4\r", "\nab", "cd\r\n"]) {
             connection.server(step * 8 * SECOND, part);
-            connection.parser.expire((step * 8 + 7) * SECOND, &mut connection.sessions);
+            connection.parser.expire((step * 8 + 7) * SECOND, &mut connection.records);
         }
-        connection.parser.expire(60 * SECOND, &mut connection.sessions);
-        assert_eq!(connection.sessions[0].time_to_last_byte(), Some(24 * SECOND), "{head}");
+        connection.parser.expire(60 * SECOND, &mut connection.records);
+        assert_eq!(connection.records[0].time_to_last_byte(), Some(24 * SECOND), "{head}");
     }
 }
 
@@ -61,7 +61,7 @@ fn idle_event_stream_is_not_pending() {
     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n";
     connection.client(0, GET).server(3, head);
     assert!(pending(&mut connection, 60).is_empty());
-    connection.parser.expire(61 * SECOND, &mut connection.sessions);
+    connection.parser.expire(61 * SECOND, &mut connection.records);
     connection.check(&["GET /a Session Normal 200 3"]);
 }
 

@@ -39,7 +39,7 @@ fn check(turns: &[(Direction, &[u8])], expected: &[&str]) {
     }
     whole.finish().check(expected);
     bytes.finish().check(expected);
-    assert_eq!(whole.sessions, bytes.sessions);
+    assert_eq!(whole.records, bytes.records);
     assert_eq!(whole.parser.take_losses(), Default::default());
 }
 
@@ -59,8 +59,8 @@ fn end_of_result_set_is_detected() {
         let select = query("select a from t where b = 'x'");
         let turns =
             [(ToServer, &select[..]), (ToClient, set), (ToServer, &select), (ToClient, &*reply(&[OK]))];
-        let session = "COM_QUERY select a from t where b = ? Session Normal 0 1";
-        check(&turns, &[session, session]);
+        let record = "COM_QUERY select a from t where b = ? Session Normal 0 1";
+        check(&turns, &[record, record]);
     }
 }
 
@@ -71,9 +71,9 @@ fn a_long_batch_has_its_error_at_the_right_statement() {
     connection.client(0, query("insert into t values (1)").repeat(STATEMENTS));
     connection.server(1, reply(&[OK]).repeat(STATEMENTS - 1));
     connection.server(1, reply(&[b"\xff\x26\x04#23000Duplicate entry"]));
-    let (last, others) = connection.sessions.split_last().unwrap();
+    let (last, others) = connection.records.split_last().unwrap();
     assert_eq!((others.len(), last.response_code), (STATEMENTS - 1, 1062));
-    assert!(others.iter().all(|session| session.status == ResponseStatus::Normal));
+    assert!(others.iter().all(|record| record.status == ResponseStatus::Normal));
 }
 
 #[test]
@@ -86,9 +86,9 @@ fn an_error_among_rows_is_an_error() {
         .client(1, &select)
         .server(2, &set)
         .check(&["COM_QUERY select a from t Session ServerError 1317 1"]);
-    assert_eq!(connection.sessions[0].texts.response_exception(), "Query execution was interrupted");
-    assert_eq!(connection.sessions[0].response_length, set.len() as u64);
-    assert_eq!(connection.sessions[0].texts.endpoint(), "SELECT t");
+    assert_eq!(connection.records[0].texts.response_exception(), "Query execution was interrupted");
+    assert_eq!(connection.records[0].response_length, set.len() as u64);
+    assert_eq!(connection.records[0].texts.endpoint(), "SELECT t");
 }
 
 #[test]
@@ -96,15 +96,15 @@ fn errors_have_code_and_redacted_message() {
     let error = reply(&[b"\xff\x26\x04#23000Duplicate entry 'joe@example.com' for key 'mail'"]);
     let mut connection = connection();
     connection.client(1, query("insert into t values (1)")).server(2, &error);
-    let session = &connection.sessions[0];
-    assert_eq!((session.status, session.response_code), (ResponseStatus::ClientError, 1062));
-    assert_eq!(session.texts.response_exception(), "Duplicate entry ?");
+    let record = &connection.records[0];
+    assert_eq!((record.status, record.response_code), (ResponseStatus::ClientError, 1062));
+    assert_eq!(record.texts.response_exception(), "Duplicate entry ?");
     let signal = reply(&[b"\xff\x6c\x06#45000wrong password sesame"]);
     connection.client(3, query("call login()")).server(4, &signal);
-    assert_eq!(connection.sessions[1].texts.response_exception(), "?");
+    assert_eq!(connection.records[1].texts.response_exception(), "?");
     let own_code = reply(&[b"\xff\x89\x13#23000wrong password sesame"]);
     connection.client(5, query("call login()")).server(6, &own_code);
-    assert_eq!(connection.sessions[2].texts.response_exception(), "?");
+    assert_eq!(connection.records[2].texts.response_exception(), "?");
 }
 
 #[test]
@@ -131,8 +131,8 @@ fn prepared_statements_are_resolved_by_id() {
     );
     let mut plain = TestConnection::new(Transport::Tcp, 3306, Config { redact: false, ..Config::default() });
     plain.client(0, &prepare).server(1, &prepared).client(2, &execute).finish();
-    assert_eq!(plain.sessions[1].texts.request_resource(), "secret");
-    assert_eq!((plain.sessions[1].request_id, plain.sessions[1].texts.endpoint()), (7, "SELECT t"));
+    assert_eq!(plain.records[1].texts.request_resource(), "secret");
+    assert_eq!((plain.records[1].request_id, plain.records[1].texts.endpoint()), (7, "SELECT t"));
 }
 
 fn login(capabilities: u32, tail: &[u8]) -> Vec<u8> {
@@ -170,7 +170,7 @@ fn logins_and_databases() {
     for (direction, payload) in turns {
         connection.send(direction, 1, payload, payload.len());
     }
-    let domains: Vec<_> = connection.sessions.iter().map(|session| session.texts.request_domain()).collect();
+    let domains: Vec<_> = connection.records.iter().map(|record| record.texts.request_domain()).collect();
     assert_eq!(domains, ["shop", "shop", "other"]);
 }
 
@@ -233,10 +233,10 @@ fn compressed_statements_and_errors_are_read() {
         .client(3, request)
         .server(4, response)
         .finish();
-    assert_eq!(connection.sessions[1].texts.endpoint(), "SELECT t");
-    let session = &connection.sessions[1];
-    assert_eq!((session.status, session.response_code), (ResponseStatus::ClientError, 1064));
-    assert!(session.texts.response_exception().starts_with("You have an error"));
+    assert_eq!(connection.records[1].texts.endpoint(), "SELECT t");
+    let record = &connection.records[1];
+    assert_eq!((record.status, record.response_code), (ResponseStatus::ClientError, 1064));
+    assert!(record.texts.response_exception().starts_with("You have an error"));
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn zstandard_statements_are_read() {
     let mut connection = connection();
     connection.client(1, framed(0, &query("select 1"))).server(2, framed(1, &reply(&[OK])));
     connection.client(3, request).server(4, framed(1, &reply(&[OK]))).finish();
-    assert_eq!(connection.sessions[1].texts.endpoint(), "SELECT t");
+    assert_eq!(connection.records[1].texts.endpoint(), "SELECT t");
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn execution_sent_with_its_preparation_is_named_in_either_order() {
             connection.send(*direction, time as u64, payload, payload.len());
         }
         connection.finish();
-        let endpoints: Vec<_> = connection.sessions.iter().map(|session| session.texts.endpoint()).collect();
+        let endpoints: Vec<_> = connection.records.iter().map(|record| record.texts.endpoint()).collect();
         assert_eq!(endpoints, ["DELETE t"; 2]);
     }
 }
@@ -274,10 +274,10 @@ fn truncated_statement_keeps_its_captured_part() {
     let mut connection = connection();
     connection.send(ToServer, 1, &statement[..100], statement.len());
     connection.server(2, reply(&[OK])).client(3, query("select 2")).server(4, reply(&[OK]));
-    assert_eq!(connection.sessions.len(), 2, "{:?}", connection.summary());
-    assert_eq!(connection.sessions[0].texts.endpoint(), "SELECT t");
-    assert_eq!(connection.sessions[0].request_length, statement.len() as u64);
-    assert_eq!(connection.sessions[0].captured_request_byte, 100);
+    assert_eq!(connection.records.len(), 2, "{:?}", connection.summary());
+    assert_eq!(connection.records[0].texts.endpoint(), "SELECT t");
+    assert_eq!(connection.records[0].request_length, statement.len() as u64);
+    assert_eq!(connection.records[0].captured_request_byte, 100);
 }
 
 #[test]
@@ -298,14 +298,11 @@ fn trace_context_is_read_from_sql_comment() {
     connection.client(1, query(&format!("select a from t {comment}"))).server(2, reply(&[OK]));
     connection.client(3, prepare).server(4, reply(&[&[0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]]));
     connection.client(5, query("select a from t")).server(6, reply(&[OK])).finish();
-    let traces: Vec<_> = connection
-        .sessions
-        .iter()
-        .map(|session| (session.texts.trace_id(), session.texts.span_id()))
-        .collect();
+    let traces: Vec<_> =
+        connection.records.iter().map(|record| (record.texts.trace_id(), record.texts.span_id())).collect();
     let reported = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
     assert_eq!(traces, [reported, reported, ("", "")]);
-    assert_eq!(connection.sessions[0].texts.request_resource(), "select a from t ");
+    assert_eq!(connection.records[0].texts.request_resource(), "select a from t ");
 }
 
 #[test]
@@ -339,9 +336,9 @@ fn hundreds_of_statements_keep_their_texts() {
     for number in 1..=500 {
         connection.client(3, execute(number)).server(4, reply(&[OK]));
     }
-    assert_eq!(connection.sessions.len(), 1000);
-    for (session, number) in connection.sessions[500..].iter().zip(1..) {
-        assert_eq!(session.texts.request_resource(), format!("select a from t{number}"));
+    assert_eq!(connection.records.len(), 1000);
+    for (record, number) in connection.records[500..].iter().zip(1..) {
+        assert_eq!(record.texts.request_resource(), format!("select a from t{number}"));
     }
     // Prepare and execute together, with the ID that means "the last statement".
     connection.client(5, [packet(0, b"\x16select b from u"), execute(u32::MAX)].concat());
@@ -364,7 +361,7 @@ fn rejected_database_does_not_become_current() {
     ] {
         connection.client(time, request).server(time + 1, response);
     }
-    let used = |at: usize| connection.sessions[at].texts.request_domain();
+    let used = |at: usize| connection.records[at].texts.request_domain();
     assert_eq!([2, 4, 6].map(used), ["shop", "shop", "stock"]);
 }
 
@@ -424,12 +421,12 @@ fn truncated_statement_is_marked() {
     for (seen, length) in [(whole.len(), whole.len()), (2_000, whole.len())] {
         let mut connection = connection();
         connection.send(ToServer, 1, &whole[..seen], length).server(2, reply(&[OK])).finish();
-        let shown = connection.sessions[0].texts.request_resource();
+        let shown = connection.records[0].texts.request_resource();
         assert!(
             shown.starts_with("select a from t where b in (?, ?") && shown.ends_with('\u{2026}'),
             "{shown}"
         );
-        assert_eq!(connection.sessions[0].texts.endpoint(), "SELECT t");
+        assert_eq!(connection.records[0].texts.endpoint(), "SELECT t");
     }
 }
 

@@ -68,7 +68,7 @@ fn check(turns: &[(Direction, Vec<u8>)], expected: &[&str]) -> TestConnection {
     }
     whole.finish().check(expected);
     bytes.finish().check(expected);
-    assert_eq!(whole.sessions, bytes.sessions);
+    assert_eq!(whole.records, bytes.records);
     assert_eq!(whole.parser.take_losses(), Default::default());
     whole
 }
@@ -93,17 +93,14 @@ fn simple_queries_end_when_the_server_is_ready() {
         ],
         &[line, line, line, "QUERY  Session Normal 0 1"],
     );
-    let results: Vec<_> = connection.sessions.iter().map(|session| session.texts.response_result()).collect();
+    let results: Vec<_> = connection.records.iter().map(|record| record.texts.response_result()).collect();
     assert_eq!(results, ["SELECT 1", "SELECT 3000", "SELECT 1, UPDATE 2", ""]);
     let returned = |rows| format!("db.response.returned_rows={rows}");
     let both = format!("{} db.response.affected_rows=2", returned(1));
     assert_eq!(connection.attributes(), [returned(1), returned(3_000), both, String::new()]);
-    assert_eq!(connection.sessions[1].response_length, many.len() as u64);
-    assert_eq!(connection.sessions[1].captured_response_byte as usize, many.len());
-    assert_eq!(
-        (connection.sessions[0].texts.endpoint(), connection.sessions[0].version),
-        ("SELECT t", "3.0")
-    );
+    assert_eq!(connection.records[1].response_length, many.len() as u64);
+    assert_eq!(connection.records[1].captured_response_byte as usize, many.len());
+    assert_eq!((connection.records[0].texts.endpoint(), connection.records[0].version), ("SELECT t", "3.0"));
 }
 
 #[test]
@@ -123,8 +120,7 @@ fn errors_have_state_and_redacted_message() {
             "QUERY select ? Session ClientError 0 1",
         ],
     );
-    let texts: Vec<_> =
-        connection.sessions.iter().map(|session| session.texts.response_exception()).collect();
+    let texts: Vec<_> = connection.records.iter().map(|record| record.texts.response_exception()).collect();
     assert_eq!(
         texts,
         ["42601: syntax error at or near ?", "57014: canceling statement", "42P01: no relation"]
@@ -134,7 +130,7 @@ fn errors_have_state_and_redacted_message() {
         &[(ToServer, query("select 1")), (ToClient, raised)],
         &["QUERY select ? Session ServerError 0 1"],
     );
-    assert_eq!(connection.sessions[0].texts.response_exception(), "P0001: ?");
+    assert_eq!(connection.records[0].texts.response_exception(), "P0001: ?");
 }
 
 #[test]
@@ -171,9 +167,9 @@ fn executions_resolve_their_statement() {
             "TERMINATE  Request Normal 0 -",
         ],
     );
-    let results: Vec<_> = connection.sessions.iter().map(|session| session.texts.response_result()).collect();
+    let results: Vec<_> = connection.records.iter().map(|record| record.texts.response_result()).collect();
     assert_eq!(results, ["", "SELECT 2", "DELETE 7", "", "SELECT 2", ""]);
-    assert!(!format!("{:?}", connection.sessions).contains("secret"));
+    assert!(!format!("{:?}", connection.records).contains("secret"));
 }
 
 #[test]
@@ -212,9 +208,9 @@ fn a_long_batch_has_its_error_at_the_right_statement() {
     let done = [message(b'2', b""), tag("INSERT 0 1")].concat();
     connection.client(0, sync()).server(1, message(b'1', b"")).server(1, done.repeat(STATEMENTS - 1));
     connection.server(1, [message(b'2', b""), error("23505", "duplicate key"), ready()].concat());
-    let (last, others) = connection.sessions.split_last().unwrap();
+    let (last, others) = connection.records.split_last().unwrap();
     assert_eq!((last.response_code, last.texts.endpoint()), (23505, "INSERT t"));
-    assert!(others.len() >= STATEMENTS - 1 && others.iter().all(|session| !session.has_failed()));
+    assert!(others.len() >= STATEMENTS - 1 && others.iter().all(|record| !record.has_failed()));
 }
 
 #[test]
@@ -242,10 +238,10 @@ fn copies_count_their_data() {
         ],
         &["QUERY copy t from stdin Session Normal 0 3", "QUERY copy t to stdout Session Normal 0 1"],
     );
-    let session = &connection.sessions[0];
-    assert_eq!(session.request_length, (copy.len() + data.len()) as u64);
-    assert_eq!(session.captured_request_byte as usize, copy.len() + data.len());
-    assert_eq!((session.texts.response_result(), session.texts.endpoint()), ("COPY 2", "COPY t"));
+    let record = &connection.records[0];
+    assert_eq!(record.request_length, (copy.len() + data.len()) as u64);
+    assert_eq!(record.captured_request_byte as usize, copy.len() + data.len());
+    assert_eq!((record.texts.response_result(), record.texts.endpoint()), ("COPY 2", "COPY t"));
 }
 
 #[test]
@@ -265,9 +261,9 @@ fn logins_passwords_and_encryption() {
         ],
         &["LOGIN Login username: joe db: shop Session Normal 0 3", "QUERY select ? Session Normal 0 1"],
     );
-    assert!(connection.sessions.iter().all(|session| session.texts.request_domain() == "shop"));
-    assert_eq!(connection.sessions[0].texts.user_agent(), "psql");
-    assert!(!format!("{:?}", connection.sessions).contains("secret"));
+    assert!(connection.records.iter().all(|record| record.texts.request_domain() == "shop"));
+    assert_eq!(connection.records[0].texts.user_agent(), "psql");
+    assert!(!format!("{:?}", connection.records).contains("secret"));
     // Nothing is parsed after the switch to encryption.
     let encrypted = [
         (ToServer, start(80_877_103, b"")),
@@ -291,12 +287,9 @@ fn trace_context_is_read_from_sql_comment() {
     connection.client(3, [parse("", &format!("select 2 {comment}")), bind(""), execute(), sync()].concat());
     connection.server(4, [tag("SELECT 1"), ready()].concat()).finish();
     assert!(
-        connection
-            .sessions
-            .iter()
-            .all(|session| session.texts.trace_id() == "0af7651916cd43dd8448eb211c80319c")
+        connection.records.iter().all(|record| record.texts.trace_id() == "0af7651916cd43dd8448eb211c80319c")
     );
-    assert_eq!(connection.sessions.len(), 2);
+    assert_eq!(connection.records.len(), 2);
 }
 
 #[test]
@@ -322,13 +315,13 @@ fn truncated_statement_is_detected_on_any_port() {
     connection.send(ToServer, 1, &statement[..100], statement.len());
     connection.server(2, [tag("SELECT 0"), ready()].concat()).client(3, query("select 2"));
     connection.server(5, [tag("SELECT 1"), ready()].concat());
-    assert_eq!(connection.sessions.len(), 2, "{:?}", connection.summary());
+    assert_eq!(connection.records.len(), 2, "{:?}", connection.summary());
     assert_eq!(
-        (connection.sessions[0].texts.endpoint(), connection.sessions[0].captured_request_byte),
+        (connection.records[0].texts.endpoint(), connection.records[0].captured_request_byte),
         ("SELECT t", 100)
     );
-    assert_eq!(connection.sessions[0].request_length, statement.len() as u64);
-    assert_eq!(connection.sessions[1].response_duration, Some(2));
+    assert_eq!(connection.records[0].request_length, statement.len() as u64);
+    assert_eq!(connection.records[1].response_duration, Some(2));
 }
 
 /// Sends what the agent sees of a long transfer: its length and its last bytes.
@@ -363,7 +356,7 @@ fn outcome_of_long_response_comes_from_its_tail() {
         small,
     ]);
     assert_eq!(connection.attributes()[0], "db.response.returned_rows=5000");
-    let long = &connection.sessions[0];
+    let long = &connection.records[0];
     assert_eq!((long.response_length, long.end_time), (lengths[0] as u64, 9));
 }
 
@@ -418,9 +411,9 @@ fn hundreds_of_statements_keep_their_texts() {
         connection.client(3, [bind(&format!("s{number}")), execute(), sync()].concat());
         connection.server(4, [message(b'2', b""), tag("SELECT 0"), ready()].concat());
     }
-    assert_eq!(connection.sessions.len(), 1000);
-    for (number, session) in connection.sessions[500..].iter().enumerate() {
-        assert_eq!(session.texts.request_resource(), format!("select a from t{number}"));
+    assert_eq!(connection.records.len(), 1000);
+    for (number, record) in connection.records[500..].iter().enumerate() {
+        assert_eq!(record.texts.request_resource(), format!("select a from t{number}"));
     }
 }
 
@@ -457,12 +450,12 @@ fn truncated_statement_is_marked() {
     for whole in [query(&select), parse("", &select)] {
         let mut connection = TestConnection::tcp(5432);
         connection.send(ToServer, 1, &whole[..2_000], whole.len()).server(2, ready()).finish();
-        let shown = connection.sessions[0].texts.request_resource();
+        let shown = connection.records[0].texts.request_resource();
         assert!(
             shown.starts_with("select a from t where b in (?, ?") && shown.ends_with('\u{2026}'),
             "{shown}"
         );
-        assert_eq!(connection.sessions[0].texts.endpoint(), "SELECT t");
+        assert_eq!(connection.records[0].texts.endpoint(), "SELECT t");
     }
 }
 

@@ -36,13 +36,13 @@ fn values_are_redacted() {
     fn check(words: &[&str], redacted: &str) {
         let mut connection = TestConnection::tcp(6379);
         connection.client(1, command(words)).finish();
-        assert_eq!(connection.sessions[0].texts.request_resource(), redacted);
-        assert_eq!(connection.sessions[0].texts.endpoint(), words[0].to_uppercase());
+        assert_eq!(connection.records[0].texts.request_resource(), redacted);
+        assert_eq!(connection.records[0].texts.endpoint(), words[0].to_uppercase());
         let off = Config { redact: false, ..Config::default() };
         let mut connection = TestConnection::new(Transport::Tcp, 6379, off);
         connection.client(1, command(words)).finish();
         let plain = words.join(" ").replacen(words[0], &words[0].to_uppercase(), 1);
-        assert_eq!(connection.sessions[0].texts.request_resource(), plain);
+        assert_eq!(connection.records[0].texts.request_resource(), plain);
     }
     check(&["get", "user:1"], "GET user:1");
     check(&["SET", "k", "secret", "EX", "10"], "SET k ? ? ?");
@@ -90,9 +90,9 @@ fn errors_map_to_status() {
     fn check(reply: &str, status: ResponseStatus, exception: &str) {
         let mut connection = TestConnection::tcp(6379);
         connection.client(1, command(&["GET", "a"])).server(2, reply).finish();
-        let session = &connection.sessions[0];
-        assert_eq!((session.status, session.texts.response_exception()), (status, exception));
-        assert_eq!(session.texts.response_result(), "Error");
+        let record = &connection.records[0];
+        assert_eq!((record.status, record.texts.response_exception()), (status, exception));
+        assert_eq!(record.texts.response_result(), "Error");
     }
     check("-ERR unknown command 'x'\r\n", ResponseStatus::ClientError, "ERR unknown command ?");
     check("-WRONGTYPE bad\r\n", ResponseStatus::ClientError, "WRONGTYPE bad");
@@ -171,13 +171,10 @@ fn sizes_are_those_of_the_messages() {
     let (first, second) = set.split_at(3000);
     connection.client(1, first).client(2, second);
     connection.server(3, "$6000\r\n").server(4, "x".repeat(6002)).finish();
-    let session = &connection.sessions[0];
-    assert_eq!(
-        (session.request_length, session.captured_request_byte as usize),
-        (set.len() as u64, set.len())
-    );
-    assert_eq!((session.response_length, session.captured_response_byte, session.end_time), (6009, 6009, 4));
-    assert_eq!(session.texts.request_resource(), "SET k ?");
+    let record = &connection.records[0];
+    assert_eq!((record.request_length, record.captured_request_byte as usize), (set.len() as u64, set.len()));
+    assert_eq!((record.response_length, record.captured_response_byte, record.end_time), (6009, 6009, 4));
+    assert_eq!(record.texts.request_resource(), "SET k ?");
 }
 
 #[test]
@@ -214,11 +211,11 @@ fn ambiguous_inline_commands_are_decided_by_the_response() {
     let mut memcached = TestConnection::tcp(6379);
     memcached.client(1, "get a\r\n").server(2, "VALUE a 0 1\r\nx\r\nEND\r\n").client(3, "get a\r\n");
     memcached.server(4, "END\r\n").client(5, "set a 0 0 1\r\nx\r\n").server(6, "STORED\r\n").finish();
-    assert_eq!((memcached.parser.protocol(), memcached.sessions.len()), (L7Protocol::Memcached, 3));
+    assert_eq!((memcached.parser.protocol(), memcached.records.len()), (L7Protocol::Memcached, 3));
     let mut nats = TestConnection::tcp(6379);
     nats.server(1, "INFO {\"server_id\":\"a\"}\r\n").client(2, "CONNECT {}\r\nPING\r\n");
     nats.server(3, "PONG\r\n").client(4, "PUB a 1\r\nx\r\n").server(5, "+OK\r\n").finish();
-    assert_eq!((nats.parser.protocol(), nats.sessions.len()), (L7Protocol::Nats, 2));
+    assert_eq!((nats.parser.protocol(), nats.records.len()), (L7Protocol::Nats, 2));
 }
 
 #[test]
@@ -227,9 +224,9 @@ fn blocking_commands_have_no_response_time() {
     fn check(words: &[&str], waits: bool) {
         let mut connection = TestConnection::tcp(6379);
         connection.client(1, command(words)).server(8, "$-1\r\n");
-        let session = &connection.sessions[0];
+        let record = &connection.records[0];
         let expected = if waits { (None, Some(7)) } else { (Some(7), None) };
-        assert_eq!((session.response_duration, session.waiting_duration), expected, "{words:?}");
+        assert_eq!((record.response_duration, record.waiting_duration), expected, "{words:?}");
     }
     check(&["blpop", "jobs", "30"], true);
     check(&["BZPOPMIN", "jobs", "30"], true);
@@ -263,7 +260,7 @@ fn replication_stream_is_not_parsed_as_responses() {
         for time in 3..100 {
             connection.server(time, &changes);
         }
-        assert!(connection.finish().sessions.len() <= 1, "{:?}", connection.summary());
+        assert!(connection.finish().records.len() <= 1, "{:?}", connection.summary());
     }
 }
 

@@ -199,8 +199,8 @@ impl<'a> Headers<'a> {
     }
 
     fn add_trace(&mut self, carrier: Carrier, rank: u8, value: &'a [u8]) {
-        if let Some(place) = self.traces.get_mut(self.trace_count) {
-            *place = (carrier, rank, value);
+        if let Some(slot) = self.traces.get_mut(self.trace_count) {
+            *slot = (carrier, rank, value);
             self.trace_count += 1;
         }
     }

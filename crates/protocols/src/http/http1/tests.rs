@@ -8,16 +8,16 @@ use crate::{Config, Direction, RequestRecord, Transport};
 const GET: &str = "GET /a HTTP/1.1\r\nHost: h\r\n\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc";
 
-fn session(request: &str, response: &str) -> RequestRecord {
+fn record(request: &str, response: &str) -> RequestRecord {
     let mut connection = TestConnection::tcp(80);
     connection.client(1, request).server(2, response).finish();
-    assert_eq!(connection.sessions.len(), 1, "{:?}", connection.sessions);
-    *connection.sessions.remove(0)
+    assert_eq!(connection.records.len(), 1, "{:?}", connection.records);
+    *connection.records.remove(0)
 }
 
 #[test]
 fn headers_become_fields() {
-    let session = session(
+    let record = record(
         "POST /users/42?access_token=abc&x=1 HTTP/1.1\r\nhost: shop.example:8080\r\nUSER-AGENT: curl/8\r\n\
          Referer: http://u:p@r.example/x\r\nX-Forwarded-For: 10.0.0.1 , 10.0.0.2\r\nX-Request-ID: r-1\r\n\
          traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\r\nAuthorization: Basic \
@@ -25,21 +25,21 @@ fn headers_become_fields() {
          Cookie: sid=secret\r\nContent-Length: 5\r\n\r\nhello",
         "HTTP/1.1 503 Service Unavailable\r\nX-Request-Id: r-2\r\nContent-Length: 2\r\n\r\nno",
     );
-    assert_eq!(session.texts.request_type(), "POST");
-    assert_eq!(session.texts.request_resource(), "/users/42?access_token=?&x=?");
-    assert_eq!(session.texts.endpoint(), "/users/*");
-    assert_eq!(session.texts.request_domain(), "shop.example:8080");
-    assert_eq!(session.texts.user_agent(), "curl/8");
-    assert_eq!(session.texts.referer(), "http://*@r.example/x");
-    assert_eq!(session.texts.http_proxy_client(), "10.0.0.1");
-    assert_eq!((session.texts.x_request_id_request(), session.texts.x_request_id_response()), ("r-1", "r-2"));
+    assert_eq!(record.texts.request_type(), "POST");
+    assert_eq!(record.texts.request_resource(), "/users/42?access_token=?&x=?");
+    assert_eq!(record.texts.endpoint(), "/users/*");
+    assert_eq!(record.texts.request_domain(), "shop.example:8080");
+    assert_eq!(record.texts.user_agent(), "curl/8");
+    assert_eq!(record.texts.referer(), "http://*@r.example/x");
+    assert_eq!(record.texts.http_proxy_client(), "10.0.0.1");
+    assert_eq!((record.texts.x_request_id_request(), record.texts.x_request_id_response()), ("r-1", "r-2"));
     assert_eq!(
-        (session.texts.trace_id(), session.texts.span_id()),
+        (record.texts.trace_id(), record.texts.span_id()),
         ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331")
     );
-    assert_eq!((session.status, session.response_code), (ResponseStatus::ServerError, 503));
-    assert_eq!((session.texts.response_exception(), session.version), ("Service Unavailable", "1.1"));
-    assert!(!format!("{session:?}").contains("secret"));
+    assert_eq!((record.status, record.response_code), (ResponseStatus::ServerError, 503));
+    assert_eq!((record.texts.response_exception(), record.version), ("Service Unavailable", "1.1"));
+    assert!(!format!("{record:?}").contains("secret"));
 }
 
 #[test]
@@ -51,9 +51,9 @@ fn only_real_line_breaks_end_a_line() {
             "GET /a HTTP/1.1\r\nA: {pad}\n\u{b}\u{b}Host: no\r\nB:\u{b}Host: no\nHost: \
              h{shift}\r\nUser-Agent: u\r\n\n"
         );
-        let session = session(&request, OK);
-        assert_eq!(session.texts.request_domain(), format!("h{shift}"));
-        assert_eq!((session.texts.user_agent(), session.request_length), ("u", request.len() as u64));
+        let record = record(&request, OK);
+        assert_eq!(record.texts.request_domain(), format!("h{shift}"));
+        assert_eq!((record.texts.user_agent(), record.request_length), ("u", request.len() as u64));
     }
 }
 
@@ -69,9 +69,9 @@ fn configured_headers_replace_the_defaults() {
         let config = Config { trace_headers, request_id_headers, ..Config::default() };
         let mut connection = TestConnection::new(Transport::Tcp, 80, config);
         connection.client(1, request).server(2, response).finish();
-        let session = &connection.sessions[0];
-        let ids = [session.texts.x_request_id_request(), session.texts.x_request_id_response()];
-        assert_eq!([session.texts.trace_id(), ids[0], ids[1]], expected);
+        let record = &connection.records[0];
+        let ids = [record.texts.x_request_id_request(), record.texts.x_request_id_response()];
+        assert_eq!([record.texts.trace_id(), ids[0], ids[1]], expected);
     };
     check(&[], &[], ["aa", "r-1", ""]);
     check(&["x-trace", "uber-trace-id"], &[], ["t-1", "r-1", ""]);
@@ -83,8 +83,8 @@ fn configured_headers_replace_the_defaults() {
 fn status_codes_map_to_status() {
     #[track_caller]
     fn check(line: &str, status: ResponseStatus, exception: &str) {
-        let session = session(GET, &format!("HTTP/1.1 {line}\r\nContent-Length: 0\r\n\r\n"));
-        assert_eq!((session.status, session.texts.response_exception()), (status, exception));
+        let record = record(GET, &format!("HTTP/1.1 {line}\r\nContent-Length: 0\r\n\r\n"));
+        assert_eq!((record.status, record.texts.response_exception()), (status, exception));
     }
     check("200 OK", ResponseStatus::Normal, "");
     check("302 Found", ResponseStatus::Normal, "");
@@ -102,9 +102,9 @@ fn responses_are_matched_with_any_framing() {
         connection
             .server(2, format!("{response}HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n"))
             .finish();
-        let codes: Vec<_> = connection.sessions.iter().map(|session| session.response_code).collect();
+        let codes: Vec<_> = connection.records.iter().map(|record| record.response_code).collect();
         assert_eq!(codes, [response[9..12].parse().unwrap(), 404], "{response}");
-        assert_eq!(connection.sessions[0].response_length, length);
+        assert_eq!(connection.records[0].response_length, length);
     }
     check("GET", OK, 41);
     check("HEAD", "HTTP/1.1 200 OK\r\nContent-Length: 300\r\n\r\n", 40);
@@ -125,7 +125,7 @@ fn interim_responses_are_not_the_response() {
     connection.client(1, "PUT /a HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n");
     connection.server(2, "HTTP/1.1 100 Continue\r\n\r\n").client(3, "abc").server(4, OK);
     connection.check(&["PUT /a Session Normal 200 3"]);
-    assert_eq!(connection.sessions[0].captured_request_byte, 63);
+    assert_eq!(connection.records[0].captured_request_byte, 63);
 }
 
 #[test]
@@ -136,8 +136,8 @@ fn bodies_beyond_what_was_captured_are_skipped() {
     connection.send(Direction::ToClient, 3, b"HTTP/1.1 500 no response\r\n\r\n", 3000);
     connection.after_gap(Direction::ToClient, 4, 1041, OK.as_bytes());
     connection.client(5, GET).server(6, OK);
-    assert_eq!(connection.sessions.len(), 3, "{:?}", connection.summary());
-    assert_eq!((connection.sessions[0].response_length, connection.sessions[0].end_time), (5041, 4));
+    assert_eq!(connection.records.len(), 3, "{:?}", connection.summary());
+    assert_eq!((connection.records[0].response_length, connection.records[0].end_time), (5041, 4));
     assert_eq!(connection.parser.take_losses().resyncs, 0);
     connection.check(&[
         "GET /a Session Normal 200 1",
@@ -157,7 +157,7 @@ fn an_upload_has_its_response_although_most_of_it_was_not_captured() {
     connection.client(7, GET).server(8, OK);
     connection.check(&["PUT /a Session Normal 200 5", "GET /a Session Normal 200 1"]);
     let upload = 47 + chunk.len() + 2 + 100_000 + 10;
-    assert_eq!(connection.sessions[0].request_length, upload as u64);
+    assert_eq!(connection.records[0].request_length, upload as u64);
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn truncated_head_yields_its_start_line() {
     connection.send(Direction::ToServer, 1, b"GET /a HTTP/1.1\r\nHost: h\r\nX-Lo", 400);
     connection.send(Direction::ToClient, 2, b"HTTP/1.1 200 OK\r\nConte", 400);
     connection.finish().check(&["GET /a Session Normal 200 1"]);
-    assert_eq!(connection.sessions[0].texts.request_domain(), "h");
+    assert_eq!(connection.records[0].texts.request_domain(), "h");
 }
 
 #[test]
@@ -175,13 +175,13 @@ fn a_body_until_close_ends_with_the_flow_or_when_it_takes_too_long() {
     let mut connection = TestConnection::tcp(80);
     connection.client(1, GET).server(2, response).server(9, "defgh").check(&[]).finish();
     connection.check(&["GET /a Session Normal 200 1"]);
-    assert_eq!((connection.sessions[0].response_length, connection.sessions[0].end_time), (27, 9));
+    assert_eq!((connection.records[0].response_length, connection.records[0].end_time), (27, 9));
 
     let mut connection = TestConnection::tcp(80);
     connection.client(1, GET).server(2, response);
-    connection.parser.expire(10_000_002, &mut connection.sessions);
+    connection.parser.expire(10_000_002, &mut connection.records);
     connection.check(&["GET /a Session Normal 200 1"]).finish();
-    assert_eq!(connection.sessions.len(), 1);
+    assert_eq!(connection.records.len(), 1);
 }
 
 #[test]
@@ -267,7 +267,7 @@ fn configured_headers_become_attributes() {
     let expected = "http.request.header.x-tenant=acme http.response.header.content-type=text/plain \
                     http.response.header.x-tenant=b";
     assert_eq!(connection.attributes(), [expected, ""]);
-    assert_eq!(connection.sessions[0].texts.x_request_id_request(), "r");
+    assert_eq!(connection.records[0].texts.x_request_id_request(), "r");
 }
 
 #[test]
@@ -275,8 +275,8 @@ fn long_strings_are_marked_as_truncated() {
     let long = |length: usize| "a".repeat(length);
     let head =
         format!("GET /a?page={} HTTP/1.1\r\nUser-Agent: {}\r\nHost: h\r\n\r\n", long(2_000), long(300));
-    let session = session(&head, OK);
-    let texts = &session.texts;
+    let record = record(&head, OK);
+    let texts = &record.texts;
     assert_eq!(texts.request_resource(), format!("/a?page={}\u{2026}", long(1_024 - 11)));
     assert_eq!(texts.user_agent(), format!("{}\u{2026}", long(253)));
     assert_eq!((texts.endpoint(), texts.request_domain()), ("/a", "h"));

@@ -80,7 +80,7 @@ fn check(turns: &[(Direction, Vec<u8>)], expected: &[&str]) -> TestConnection {
     whole.check(expected);
     for size in [1, 2, 3, 5, 7, 9, 10, 13, 40] {
         let chunks = run_exchange(turns, size);
-        assert_eq!(whole.sessions, chunks.sessions, "{size}");
+        assert_eq!(whole.records, chunks.records, "{size}");
     }
     let losses = whole.parser.take_losses();
     assert_eq!(ParseLosses { unpaired: [0; 2], ..losses }, ParseLosses::default());
@@ -110,29 +110,29 @@ fn headers_become_fields() {
         (ToClient, [frame(4, 0, 0, &[]), headers(1, false, &response), data(1, true, b"no")].concat()),
     ];
     let connection = check(&turns, &["POST /users/42?access_token=?&x=? Session ServerError 503 1"]);
-    let session = &connection.sessions[0];
-    assert_eq!((session.protocol, session.version), (L7Protocol::Http2, "2"));
-    assert_eq!((session.texts.endpoint(), session.texts.request_domain()), ("/users/*", "shop.example"));
-    assert_eq!((session.texts.user_agent(), session.texts.referer()), ("curl/8", "http://*@r.example/x"));
-    assert_eq!(session.texts.http_proxy_client(), "10.0.0.1");
-    assert_eq!((session.texts.x_request_id_request(), session.texts.x_request_id_response()), ("r-1", "r-2"));
-    assert_eq!((session.texts.trace_id(), session.texts.span_id()), (&trace[3..35], &trace[36..52]));
-    assert_eq!((session.request_id, session.request_length), (1, request.len() as u64));
-    assert!(!format!("{session:?}").contains("secret"));
+    let record = &connection.records[0];
+    assert_eq!((record.protocol, record.version), (L7Protocol::Http2, "2"));
+    assert_eq!((record.texts.endpoint(), record.texts.request_domain()), ("/users/*", "shop.example"));
+    assert_eq!((record.texts.user_agent(), record.texts.referer()), ("curl/8", "http://*@r.example/x"));
+    assert_eq!(record.texts.http_proxy_client(), "10.0.0.1");
+    assert_eq!((record.texts.x_request_id_request(), record.texts.x_request_id_response()), ("r-1", "r-2"));
+    assert_eq!((record.texts.trace_id(), record.texts.span_id()), (&trace[3..35], &trace[36..52]));
+    assert_eq!((record.request_id, record.request_length), (1, request.len() as u64));
+    assert!(!format!("{record:?}").contains("secret"));
 }
 
 #[test]
 fn redaction_spares_grpc_names_and_long_polls() {
-    let session = |method, path| {
+    let record = |method, path| {
         let request = [start(), headers(1, true, &[(":path", path), (":method", method)])].concat();
         let response = [frame(4, 0, 0, &[]), headers(1, true, &[(":status", "200")])].concat();
         let mut connection = TestConnection::new(Transport::Tcp, 80, Config::default());
         connection.client(0, request).server(1, response);
-        connection.sessions.remove(0)
+        connection.records.remove(0)
     };
     let method = "/acme.v1.S3Svc/GetS3ObjByIdV2";
-    assert_eq!(session("POST", method).texts.request_resource(), method);
-    let poll = session("GET", "/socket.io/?transport=polling");
+    assert_eq!(record("POST", method).texts.request_resource(), method);
+    let poll = record("GET", "/socket.io/?transport=polling");
     assert_eq!(poll.texts.request_resource(), "/socket.io/?transport=?");
     assert!(poll.waiting_duration.is_some());
 }
@@ -156,8 +156,8 @@ fn configured_headers_replace_the_defaults() {
     ];
     connection.client(1, [start(), headers(1, true, &fields)].concat());
     connection.server(2, [frame(4, 0, 0, &[]), headers(1, true, &[(":status", "200")])].concat()).finish();
-    let session = &connection.sessions[0];
-    assert_eq!((session.texts.trace_id(), session.texts.x_request_id_request()), ("t-1", "c-1"));
+    let record = &connection.records[0];
+    assert_eq!((record.texts.trace_id(), record.texts.x_request_id_request()), ("t-1", "c-1"));
 }
 
 #[test]
@@ -174,8 +174,8 @@ fn responses_are_matched_by_stream_id() {
         &turns,
         &["GET /c Session Normal 200 1", "GET /b Session Normal 200 3", "GET /a Session Normal 200 3"],
     );
-    assert_eq!(connection.sessions[2].end_time, 4);
-    assert_eq!(connection.sessions[2].captured_response_byte, 22 + 309 + 9);
+    assert_eq!(connection.records[2].end_time, 4);
+    assert_eq!(connection.records[2].captured_response_byte, 22 + 309 + 9);
 }
 
 #[test]
@@ -204,10 +204,10 @@ fn calls_end_with_the_status_in_their_trailer() {
             "Get /shop.Cart/Get Session ServerError 502 1",
         ],
     );
-    assert_eq!(connection.sessions[1].texts.response_exception(), "no cart ?");
-    assert_eq!(connection.sessions[0].protocol, L7Protocol::Grpc);
+    assert_eq!(connection.records[1].texts.response_exception(), "no cart ?");
+    assert_eq!(connection.records[0].protocol, L7Protocol::Grpc);
     assert_eq!(
-        (connection.sessions[0].texts.endpoint(), connection.sessions[0].texts.request_domain()),
+        (connection.records[0].texts.endpoint(), connection.records[0].texts.request_domain()),
         (path, "shop")
     );
 }
@@ -224,7 +224,7 @@ fn streaming_call_is_one_request() {
         (ToClient, trailers(1, "0", "")),
     ];
     let connection = check(&turns, &["Watch /shop.Feed/Watch Session Normal 0 1"]);
-    assert_eq!(connection.sessions[0].time_to_last_byte(), Some(4));
+    assert_eq!(connection.records[0].time_to_last_byte(), Some(4));
     let upload = [
         (ToServer, [start(), call(1, path), messages(1, false, &[1, 2])].concat()),
         (ToServer, messages(1, true, &[3])),
@@ -276,8 +276,7 @@ fn streams_that_are_reset_or_not_processed_fail() {
             "GET /d Request ServerError 0 -",
         ],
     );
-    let texts: Vec<_> =
-        connection.sessions.iter().map(|session| session.texts.response_exception()).collect();
+    let texts: Vec<_> = connection.records.iter().map(|record| record.texts.response_exception()).collect();
     let expected = [
         "RST_STREAM INTERNAL_ERROR",
         "RST_STREAM CANCEL",
@@ -311,12 +310,11 @@ fn client_cancellation_keeps_the_received_status() {
             "W /s.S/W Session ClientError 0 2",
         ],
     );
-    let texts: Vec<_> =
-        connection.sessions.iter().map(|session| session.texts.response_exception()).collect();
+    let texts: Vec<_> = connection.records.iter().map(|record| record.texts.response_exception()).collect();
     let [enough, wrong] = ["RST_STREAM CANCEL", "RST_STREAM PROTOCOL_ERROR"];
     assert_eq!(texts, [enough, "RST_STREAM NO_ERROR", wrong, enough]);
-    let first = &connection.sessions[0];
-    assert_eq!((first.end_time, first.response_length), (3, (22 + 13) as u64), "what was said of it");
+    let first = &connection.records[0];
+    assert_eq!((first.end_time, first.response_length), (3, (22 + 13) as u64), "the part that was received");
 }
 
 /// Opens far more streams than can be tracked at once, sequentially and without advancing time, so that none
@@ -349,7 +347,7 @@ fn reset_streams_free_their_slots() {
         let stream = 2 * nth + 1;
         let expected = end(connection.client(1, get(stream, "/a")), stream, nth % 4);
         assert_eq!(connection.summary(), [expected], "{stream}");
-        connection.sessions.clear();
+        connection.records.clear();
     }
     let last = 2 * STREAMS + 1;
     connection.client(1, [get(last, "/b"), get(last + 2, "/c"), get(last + 4, "/d")].concat());
@@ -372,14 +370,14 @@ fn excess_streams_free_their_slots_when_reset() {
     }
     let excess = connection.parser.take_losses().excess_requests;
     assert_eq!(
-        (excess as usize, connection.sessions.len()),
+        (excess as usize, connection.records.len()),
         (OPEN as usize - FOLLOWED, OPEN as usize - FOLLOWED)
     );
     for stream in streams(0) {
         connection.client(1, reset(stream, 8));
     }
-    assert_eq!(connection.sessions.len(), OPEN as usize, "each is told once");
-    connection.sessions.clear();
+    assert_eq!(connection.records.len(), OPEN as usize, "each is reported once");
+    connection.records.clear();
     for stream in streams(OPEN).take(FOLLOWED) {
         connection.client(1, get(stream, "/b"));
     }
@@ -387,7 +385,7 @@ fn excess_streams_free_their_slots_when_reset() {
         connection.server(1, headers(stream, true, &[(":status", "200")]));
     }
     assert!(connection.summary().iter().all(|row| row == "GET /b Session Normal 200 0"));
-    assert_eq!(connection.sessions.len(), FOLLOWED);
+    assert_eq!(connection.records.len(), FOLLOWED);
     assert_eq!(connection.parser.take_losses(), Default::default());
 }
 
@@ -422,7 +420,7 @@ fn pushed_responses_are_dropped_and_their_fields_remembered() {
         ),
     ];
     let connection = check(&turns, &["GET /a Session ClientError 404 1"]);
-    assert_eq!(connection.sessions[0].texts.x_request_id_response(), "p-1");
+    assert_eq!(connection.records[0].texts.x_request_id_response(), "p-1");
 }
 
 #[test]
@@ -449,7 +447,7 @@ fn mid_connection_grpc_capture_does_not_assume_success() {
         [(ToServer, frame(1, 0x5, stream, &[0x83, 0x86, 0xbe, 0xbf])), (ToClient, response)]
     };
     let connection = check(&[call(7), call(9)].concat(), &["POST  Session Unknown 0 1"; 2]);
-    assert_eq!(connection.sessions[1].protocol, L7Protocol::Grpc);
+    assert_eq!(connection.records[1].protocol, L7Protocol::Grpc);
 }
 
 #[test]
@@ -499,8 +497,8 @@ fn uncaptured_bytes_are_skipped() {
     connection.send(ToClient, 2, &response[..100], response.len());
     connection.client(3, get(3, "/b")).server(4, headers(3, true, &[(":status", "200")]));
     connection.check(&["GET /a Session Normal 200 1", "GET /b Session Normal 200 1"]);
-    assert_eq!(connection.sessions[0].response_length, response.len() as u64);
-    assert_eq!(connection.sessions[0].captured_response_byte, 100);
+    assert_eq!(connection.records[0].response_length, response.len() as u64);
+    assert_eq!(connection.records[0].captured_response_byte, 100);
     assert_eq!(connection.parser.take_losses(), Default::default());
 }
 
@@ -518,16 +516,16 @@ fn http1_upgrade_request_becomes_the_first_stream() {
         (ToClient, headers(3, true, &[(":status", "200")])),
     ];
     let connection = check(&turns, &["GET /a Session ClientError 404 1", "GET /b Session Normal 200 1"]);
-    let session = &connection.sessions[0];
-    assert_eq!((session.protocol, session.texts.request_domain()), (L7Protocol::Http2, "shop"));
-    assert_eq!((session.l7_type, session.status), (L7Type::Session, ResponseStatus::ClientError));
+    let record = &connection.records[0];
+    assert_eq!((record.protocol, record.texts.request_domain()), (L7Protocol::Http2, "shop"));
+    assert_eq!((record.l7_type, record.status), (L7Type::Session, ResponseStatus::ClientError));
     assert_eq!(connection.parser.protocol(), L7Protocol::Http2);
     // A server that ignores the upgrade continues with HTTP/1.
     let ignored = [
         (ToServer, request.as_bytes().to_vec()),
         (ToClient, b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_vec()),
     ];
-    assert_eq!(check(&ignored, &["GET /a Session Normal 200 1"]).sessions[0].protocol, L7Protocol::Http1);
+    assert_eq!(check(&ignored, &["GET /a Session Normal 200 1"]).records[0].protocol, L7Protocol::Http1);
 }
 
 #[test]
@@ -544,7 +542,7 @@ fn hostile_frames_are_bounded() {
         connection.client(3000, get(2 * stream + 1, "/b"));
     }
     connection.finish();
-    assert!(connection.sessions.len() <= 5001);
+    assert!(connection.records.len() <= 5001);
 }
 
 #[test]

@@ -54,8 +54,8 @@ fn aborted_handshake_is_attributed_to_the_other_side() {
     let check = |turns: &[&[Record<'_>]], expected: &str, exception: &str| {
         let mut connection = handshake(turns);
         connection.finish().check(&[&format!("HANDSHAKE shop.example Session {expected}")]);
-        assert_eq!(connection.sessions[0].texts.response_exception(), exception);
-        assert_eq!(connection.sessions[0].texts.endpoint(), "TLS handshake");
+        assert_eq!(connection.records[0].texts.response_exception(), exception);
+        assert_eq!(connection.records[0].texts.endpoint(), "TLS handshake");
     };
     let unknown = "the client aborted the handshake: unknown CA";
     for server in [TLS_1_2, TLS_1_3] {

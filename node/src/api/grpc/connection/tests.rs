@@ -63,10 +63,10 @@ async fn agents_that_disconnect_while_queued_are_skipped() {
 #[tokio::test]
 async fn stalled_client_releases_its_connection_slot() {
     let cases = [
-        ("says nothing", Vec::new()),
-        ("says half a preface", PREFACE[..12].to_vec()),
+        ("sends nothing", Vec::new()),
+        ("sends half a preface", PREFACE[..12].to_vec()),
         ("does not answer", PREFACE.to_vec()),
-        ("asks and reads nothing", [PREFACE, &PING.repeat(1_000_000)].concat()),
+        ("sends pings and reads nothing", [PREFACE, &PING.repeat(1_000_000)].concat()),
     ];
     let checks = cases.map(async |(what, payload)| {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -86,7 +86,7 @@ async fn stalled_client_releases_its_connection_slot() {
         };
         tokio::select! {
             () = saying => {}
-            is_served = next => assert!(is_served, "a client {what}, and nobody else is served"),
+            is_served = next => assert!(is_served, "a client {what}, and no other client is served"),
         }
     });
     futures::future::join_all(checks).await;
@@ -135,7 +135,7 @@ async fn unread_stream_is_closed_and_browsers_are_rejected() {
 
     let _unread = send_grpc(&mut client, &[]).await;
     let has_ended = timeout(TEST_TIMEOUT, ended.recv()).await;
-    assert_eq!(has_ended, Ok(Some(())), "the stream goes on although nobody reads it");
+    assert_eq!(has_ended, Ok(Some(())), "the stream stays open without a reader");
     // The connection stays usable.
     assert_eq!(send_grpc(&mut client, &[]).await.status(), 200);
 }

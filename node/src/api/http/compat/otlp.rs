@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use metaflow_actors::querier::trace::{Row, Seed, Span, Trace};
+use metaflow_schema::enums::{L7Protocol, ObservationPoint, ResponseStatus};
 use metaflow_traceql::{ids, is_resource_attribute, packed};
 use prost::Message;
 use serde::{Deserialize, Serialize, Serializer};
@@ -13,6 +14,18 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::api::http::v1::trace::{is_client, service};
 
 pub(crate) const PROTOBUF: &str = "application/protobuf";
+
+/// OTLP's `StatusCode`.
+const STATUS_UNSET: i32 = 0;
+const STATUS_ERROR: i32 = 2;
+
+enum SpanKind {
+    Internal = 1,
+    Server = 2,
+    Client = 3,
+    Producer = 4,
+    Consumer = 5,
+}
 
 /// The response of version 2 of the API, which can say that spans are missing.
 #[derive(Clone, PartialEq, Message, Serialize)]
@@ -207,13 +220,12 @@ impl OtlpSpan {
     fn new(span: &Span, mut own: Texts) -> Self {
         let Span { row, start, end, .. } = span;
         let [name, kind, message, events, links] = packed::ALL.map(|key| own.remove(key));
-        let kind = match (kind.as_deref(), row.observed_at()) {
-            (Some("producer"), _) => 4,
-            (Some("consumer"), _) => 5,
-            (_, "c" | "c-p" | "c-app") => 3,
-            (_, "s" | "s-p" | "s-app") => 2,
-            // INTERNAL.
-            _ => 1,
+        let kind = match kind.as_deref() {
+            Some("producer") => SpanKind::Producer,
+            Some("consumer") => SpanKind::Consumer,
+            _ if is_client(row) => SpanKind::Client,
+            _ if ObservationPoint::SERVER_SIDE.contains(&row.observed_at()) => SpanKind::Server,
+            _ => SpanKind::Internal,
         };
         let target = if row.endpoint.is_empty() { &row.request_resource } else { &row.endpoint };
         let mut all = row_attributes(row);
@@ -223,11 +235,11 @@ impl OtlpSpan {
         let unpack = |json: Option<String>| {
             json.into_iter().flat_map(|json| serde_json::from_str::<Vec<Packed>>(&json).unwrap_or_default())
         };
-        // ERROR for timeouts, and for server and client errors.
-        let code = if matches!(row.response_status, 2..=4) { 2 } else { 0 };
+        let is_error = ResponseStatus::ERRORS.iter().any(|status| *status as u8 == row.response_status);
+        let code = if is_error { STATUS_ERROR } else { STATUS_UNSET };
         Self {
             name: name.unwrap_or_else(|| format!("{} {target}", row.request_type).trim().to_owned()),
-            kind,
+            kind: kind as i32,
             start_time_unix_nano: start * 1_000,
             end_time_unix_nano: end * 1_000,
             attributes: all,
@@ -260,7 +272,7 @@ impl From<Packed> for Link {
 
 /// Whether the row is an application's span rather than an observed request.
 fn is_reported(row: &Row) -> bool {
-    row.observed_at().ends_with("app")
+    ObservationPoint::REPORTED.contains(&row.observed_at())
 }
 
 /// The attributes of a row's resource, and its own. The tags have the names that they have as labels, so that
@@ -280,7 +292,7 @@ fn split_attributes(row: &Row) -> (Texts, Texts) {
 
 /// The columns that TraceQL has as attributes.
 fn row_attributes(row: &Row) -> Vec<Attribute> {
-    let point = Attribute::text("metaflow.observation_point", row.observed_at());
+    let point = Attribute::text("metaflow.observation_point", row.observed_at().name());
     let id = Attribute::text("metaflow.row_id", &row.id().to_string());
     if is_reported(row) {
         return vec![point, id];
@@ -295,7 +307,7 @@ fn row_attributes(row: &Row) -> Vec<Attribute> {
         Attribute::number("metaflow.response_code", row.response_code.into()),
         Attribute::text("metaflow.request_resource", &row.request_resource),
     ];
-    if matches!(row.l7_protocol.as_str(), "HTTP" | "HTTP2") {
+    if L7Protocol::HTTP.iter().any(|protocol| protocol.name() == row.l7_protocol) {
         all.push(Attribute::text("http.request.method", &row.request_type));
         all.push(Attribute::number("http.response.status_code", row.response_code.into()));
     }

@@ -104,7 +104,7 @@ async fn report(services: &Services, member: &Member) -> Result<Alerting, String
 /// `reports` are the nodes' own, with their names.
 fn combine(settings: &Settings, reports: &[(String, Alerting)], now: u32) -> Alerting {
     let config = Config::new(settings);
-    let mut room = LISTED_MAX;
+    let mut capacity = LISTED_MAX;
     let rules = config.rules.iter().map(|Configured { id, group, rule, is_enabled }| {
         let all = reports.iter().flat_map(|(node, report)| report.rules.iter().map(move |it| (node, it)));
         let latest = all.filter(|(_, it)| it.id == *id && *is_enabled).max_by_key(|(_, it)| it.evaluated_at);
@@ -122,11 +122,11 @@ fn combine(settings: &Settings, reports: &[(String, Alerting)], now: u32) -> Ale
             state.absorb(serde_json::from_str(&body).unwrap_or_default(), rule, now);
         }
         let mut alerts = state.alerts(rule, &config, now);
-        if alerts.len() > room {
-            status.warnings.push(format!("{} alerts are not listed", alerts.len() - room));
-            alerts.truncate(room);
+        if alerts.len() > capacity {
+            status.warnings.push(format!("{} alerts are not listed", alerts.len() - capacity));
+            alerts.truncate(capacity);
         }
-        room -= alerts.len();
+        capacity -= alerts.len();
         RuleStatus { id: id.clone(), group: group.clone(), rule: rule.clone(), alerts, ..status }
     });
     let receivers = config.routes.iter().map(|route| &route.receiver).map(|receiver| {

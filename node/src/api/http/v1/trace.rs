@@ -12,6 +12,7 @@ use axum::{
 use metaflow_actors::querier::trace::{Row, Seed, Span, TimeSpan, Timing, Trace, timings};
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{Partial, ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
+use metaflow_schema::enums::ObservationPoint;
 
 use crate::api::http::{Services, api};
 use crate::clock;
@@ -98,7 +99,7 @@ fn deepflow_span(id: usize, span: &Span, timing: Timing, children: Vec<usize>) -
         children,
         level: *depth,
         row_id: row.id().to_string(),
-        tap_side: row.observed_at().to_owned(),
+        tap_side: row.observed_at().name().to_owned(),
         start_time_us: *start,
         end_time_us: *end,
         duration: end - start,
@@ -120,5 +121,5 @@ pub(crate) fn service(row: &Row) -> &str {
 }
 
 pub(crate) fn is_client(row: &Row) -> bool {
-    matches!(row.observed_at(), "c" | "c-p" | "c-app")
+    ObservationPoint::CLIENT_SIDE.contains(&row.observed_at())
 }

@@ -26,7 +26,7 @@ struct Tables {
     /// First code of each length.
     first: [u32; END_LENGTH + 1],
     /// Index in `bytes` of the first byte for each code length; the last element marks the end.
-    place: [usize; END_LENGTH + 2],
+    offset: [usize; END_LENGTH + 2],
     /// All bytes, sorted by code length, then by value.
     bytes: Vec<u8>,
 }
@@ -35,14 +35,14 @@ static TABLES: LazyLock<Tables> = LazyLock::new(|| {
     let mut tables = Tables {
         short: [(0, 0); 256],
         first: [0; END_LENGTH + 1],
-        place: [0; END_LENGTH + 2],
+        offset: [0; END_LENGTH + 2],
         bytes: Vec::with_capacity(256),
     };
     let mut code = 0u32;
     for length in 1..=END_LENGTH {
         code <<= 1;
         tables.first[length] = code;
-        tables.place[length] = tables.bytes.len();
+        tables.offset[length] = tables.bytes.len();
         for byte in (0..=255u8).filter(|byte| usize::from(LENGTHS[usize::from(*byte)]) == length) {
             tables.bytes.push(byte);
             if length <= 8 {
@@ -52,7 +52,7 @@ static TABLES: LazyLock<Tables> = LazyLock::new(|| {
             code += 1;
         }
     }
-    tables.place[END_LENGTH + 1] = tables.bytes.len();
+    tables.offset[END_LENGTH + 1] = tables.bytes.len();
     tables
 });
 
@@ -97,8 +97,8 @@ fn long(tables: &Tables, window: u32) -> Option<(u8, u32)> {
     (9..=END_LENGTH).find_map(|length| {
         let code = window >> (32 - length);
         let nth = code.checked_sub(tables.first[length])? as usize;
-        let place = tables.place[length] + nth;
-        (place < tables.place[length + 1]).then(|| (tables.bytes[place], length as u32))
+        let offset = tables.offset[length] + nth;
+        (offset < tables.offset[length + 1]).then(|| (tables.bytes[offset], length as u32))
     })
 }
 
@@ -141,7 +141,7 @@ mod tests {
         assert_eq!(tables.bytes.len(), 256);
         for byte in 0..=255u8 {
             let length = usize::from(LENGTHS[usize::from(byte)]);
-            let range = tables.place[length]..tables.place[length + 1];
+            let range = tables.offset[length]..tables.offset[length + 1];
             let nth = tables.bytes[range].iter().position(|other| *other == byte).unwrap();
             let code = u64::from(tables.first[length]) + nth as u64;
             let bits = (code << (40 - length)) | ((1 << (40 - length)) - 1);

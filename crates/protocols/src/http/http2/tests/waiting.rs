@@ -66,10 +66,10 @@ fn idle_stream_is_not_a_timeout() {
             connection.server(2, metadata.clone());
             assert_eq!(pending(&mut connection, 60), 0);
             connection.client(70 * SECOND, reset(1, 8));
-            assert_ne!(connection.sessions[0].status, ResponseStatus::Timeout);
+            assert_ne!(connection.records[0].status, ResponseStatus::Timeout);
             let mut connection = begun(request_bytes.clone());
             connection.server(2, metadata).ended_by(ToServer, 70 * SECOND);
-            assert_ne!(connection.sessions[0].status, ResponseStatus::Timeout);
+            assert_ne!(connection.records[0].status, ResponseStatus::Timeout);
         }
     }
 }
@@ -87,7 +87,7 @@ fn call_with_uncaptured_trailers_has_an_unknown_status() {
         if is_closed {
             connection.ended_by(ToServer, 6);
         } else {
-            connection.parser.expire(u64::MAX, &mut connection.sessions);
+            connection.parser.expire(u64::MAX, &mut connection.records);
         }
         connection.check(&["Get /shop.Cart/Get Session Unknown 0 2"; 2]);
     }
@@ -100,12 +100,12 @@ fn flowing_stream_is_reported_when_it_ends_or_after_five_minutes() {
         connection.server(2, opens(1));
         for time in (0..=seconds).step_by(5).map(|second| (second * SECOND).max(3)) {
             connection.server(time, messages(1, false, &[7]));
-            connection.parser.expire(time, &mut connection.sessions);
+            connection.parser.expire(time, &mut connection.records);
         }
         connection.server(seconds * SECOND, trailers(1, "15", ""));
-        let call = &connection.sessions[0];
+        let call = &connection.records[0];
         assert_eq!((call.response_code, call.time_to_last_byte().unwrap() / SECOND), expected);
-        let requests = connection.sessions.iter().filter(|call| !call.texts.endpoint().is_empty());
+        let requests = connection.records.iter().filter(|call| !call.texts.endpoint().is_empty());
         assert_eq!(requests.count(), 1);
     }
 }
