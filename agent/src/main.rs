@@ -231,3 +231,15 @@ fn init_logging(logging: &Logging) -> anyhow::Result<()> {
     };
     result.map_err(|error| anyhow::anyhow!("failed to start logging: {error}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+    use metaflow_testkit::reference;
+
+    #[test]
+    fn command_reference_is_current() {
+        let page = reference::commands::render(super::Cli::command(), "");
+        reference::check("reference/metaflow-agent.md", &page);
+    }
+}

@@ -18,18 +18,21 @@ mod status;
 mod vitals;
 mod wal;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use metaflow_actors::controller::Controller;
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
 use metaflow_actors::runtime::memory::Memory;
+use metaflow_actors::runtime::rows::BatchId;
 use metaflow_actors::store::{self, Store};
 use metaflow_actors::{labeler, writer};
-use metaflow_api::cluster::{KnownAgent, Status};
+use metaflow_api::cluster::{KnownAgent, MemberState, Status};
+use metaflow_api::dictionary::{LookupParams, ResolveParams, VerifyParams};
+use metaflow_api::inspect::EventKind;
 use metaflow_api::{NodeResult, PerNode, Unresponsive};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::cluster::agent_sessions::Sessions;
@@ -58,8 +61,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const STORE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for the other nodes' agent lists. A node that hangs must not delay a health check for long.
 const AGENT_LIST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum length of an argument.
-const ARGUMENT_BYTES_MAX: usize = 4_096;
+/// Maximum length of a parameter.
+const PARAMETER_BYTES_MAX: usize = 4_096;
 
 /// The node state that diagnostics inspect. Each report receives only the parts that it reads.
 pub(crate) struct Inspector {
@@ -97,73 +100,41 @@ pub(crate) struct Pipeline {
     pub(crate) exporters: Vec<Arc<metaflow_exporters::Status>>,
 }
 
-/// What a node can report about itself. The names are part of the node-to-node protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// What a node can report about itself. Its JSON form is part of the node-to-node protocol.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Topic {
-    /// Whether an agent is known and connected.
-    Agent,
+    /// Whether the agent with this ID, host name or machine ID is known and connected.
+    Agent(String),
     /// The state of a batch.
-    Batch,
+    Batch {
+        agent_id: u32,
+        seq: u64,
+    },
     /// Number of tag values by kind.
     DictionaryStats,
     /// Digests of all partitions, for comparison between nodes.
     DictionaryDigests,
     /// The IDs of a tag value.
-    DictionaryName,
+    DictionaryName(LookupParams),
     /// The tag value of an ID.
-    DictionaryId,
+    DictionaryId(ResolveParams),
     /// A comparison of the dictionary with ClickHouse.
-    DictionaryStore,
+    DictionaryStore(VerifyParams),
     Doctor,
-    Events,
-    Logs,
+    Events {
+        kind: Option<EventKind>,
+        limit: Option<usize>,
+        after: Option<String>,
+    },
+    Logs {
+        limit: Option<usize>,
+    },
     Metrics,
     Settings,
     /// What alerting rules check.
     Vitals,
     Wal,
-}
-
-impl Topic {
-    const ALL: [Self; 14] = [
-        Self::Agent,
-        Self::Batch,
-        Self::DictionaryStats,
-        Self::DictionaryDigests,
-        Self::DictionaryName,
-        Self::DictionaryId,
-        Self::DictionaryStore,
-        Self::Doctor,
-        Self::Events,
-        Self::Logs,
-        Self::Metrics,
-        Self::Settings,
-        Self::Vitals,
-        Self::Wal,
-    ];
-
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Agent => "agent",
-            Self::Batch => "batch",
-            Self::DictionaryStats => "dictionary_stats",
-            Self::DictionaryDigests => "dictionary_digests",
-            Self::DictionaryName => "dictionary_name",
-            Self::DictionaryId => "dictionary_id",
-            Self::DictionaryStore => "dictionary_store",
-            Self::Doctor => "doctor",
-            Self::Events => "events",
-            Self::Logs => "logs",
-            Self::Metrics => "metrics",
-            Self::Settings => "settings",
-            Self::Vitals => "vitals",
-            Self::Wal => "wal",
-        }
-    }
-
-    pub(crate) fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|topic| topic.name() == name)
-    }
 }
 
 /// Why an inspection request failed.
@@ -185,72 +156,46 @@ impl From<String> for InspectError {
 
 pub(crate) type InspectResult<T> = Result<T, InspectError>;
 
-/// The arguments of a request. Empty values count as missing.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Arguments(BTreeMap<String, String>);
-
-impl Arguments {
-    pub(crate) fn new(arguments: impl IntoIterator<Item = (String, String)>) -> Self {
-        Self(arguments.into_iter().filter(|(_, value)| !value.is_empty()).collect())
+/// Checks the length of a required parameter.
+fn check_length(name: &str, value: &str) -> InspectResult<()> {
+    if (1..=PARAMETER_BYTES_MAX).contains(&value.len()) {
+        return Ok(());
     }
-
-    pub(crate) fn with(mut self, name: &str, value: impl ToString) -> Self {
-        self.0.insert(name.to_owned(), value.to_string());
-        self
-    }
-
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(String::as_str)
-    }
-
-    /// A required string argument.
-    fn text(&self, name: &str) -> Result<&str, InspectError> {
-        let text = self
-            .get(name)
-            .ok_or_else(|| InspectError::Invalid(format!("the parameter {name} is missing")))?;
-        if text.len() > ARGUMENT_BYTES_MAX {
-            return Err(InspectError::Invalid(format!("{name} is longer than {ARGUMENT_BYTES_MAX} bytes")));
-        }
-        Ok(text)
-    }
-
-    /// An optional numeric argument.
-    fn number<T: std::str::FromStr>(&self, name: &str, default: T) -> Result<T, InspectError> {
-        let Some(text) = self.get(name) else { return Ok(default) };
-        text.parse().map_err(|_| InspectError::Invalid(format!("{name} = {text:?} is not a valid number")))
-    }
+    Err(InspectError::Invalid(format!("the parameter {name} must have 1 to {PARAMETER_BYTES_MAX} bytes")))
 }
 
 impl Inspector {
     /// Handles a topic for this node.
-    pub(crate) async fn response(&self, topic: Topic, arguments: &Arguments) -> InspectResult<Value> {
+    pub(crate) async fn response(&self, topic: &Topic) -> InspectResult<Value> {
         let Self { config, cluster, events, metrics, lifecycle: _, has_sandbox, components } = self;
         let running = components.require();
         match topic {
-            Topic::Agent => {
+            Topic::Agent(wanted) => {
                 let Components { controller, sessions, pipeline, .. } = running?;
-                to_json(agent::agent(controller, sessions, &pipeline.labeler, arguments).await?)
+                to_json(agent::agent(controller, sessions, &pipeline.labeler, wanted).await?)
             }
-            Topic::Batch => {
-                let Components { pipeline, store, .. } = running?;
-                to_json(batch::batch(pipeline, store, arguments).await?)
+            Topic::Batch { agent_id, seq } => {
+                let id = BatchId { agent_id: *agent_id, seq: *seq };
+                to_json(batch::batch(&running?.pipeline, None, id).await?)
             }
             Topic::DictionaryStats => to_json(dictionary::stats(&running?.dictionary)),
             Topic::DictionaryDigests => to_json(dictionary_check::digests(&running?.dictionary)),
-            Topic::DictionaryName => to_json(dictionary::name(&running?.dictionary, arguments).await?),
-            Topic::DictionaryId => {
+            Topic::DictionaryName(params) => to_json(dictionary::name(&running?.dictionary, params).await?),
+            Topic::DictionaryId(params) => {
                 let Components { dictionary, store, .. } = running?;
-                to_json(dictionary::id(dictionary, store, arguments).await?)
+                to_json(dictionary::id(dictionary, store, params).await?)
             }
-            Topic::DictionaryStore => {
+            Topic::DictionaryStore(params) => {
                 let Components { dictionary, store, .. } = running?;
-                to_json(dictionary_check::store(dictionary, store, arguments).await?)
+                to_json(dictionary_check::store(dictionary, store, params).await?)
             }
             Topic::Doctor => {
                 to_json(doctor::run_checks(config, &cluster.membership, *has_sandbox, running).await)
             }
-            Topic::Events => to_json(log::events(events, config.node_id, arguments)?),
-            Topic::Logs => to_json(log::lines(arguments)?),
+            Topic::Events { kind, limit, after } => {
+                to_json(log::events(events, config.node_id, *kind, *limit, after.as_deref())?)
+            }
+            Topic::Logs { limit } => to_json(log::lines(*limit)),
             Topic::Metrics => to_json(metrics.encode().map_err(|error| error.to_string())?),
             Topic::Settings => to_json(log::settings(config)),
             Topic::Vitals => to_json(vitals::measure(config, &running?.pipeline).await?),
@@ -319,29 +264,29 @@ fn per_node<T>(responses: Vec<NodeResponse<T>>) -> PerNode<T> {
     PerNode { nodes: nodes.collect() }
 }
 
-/// The responses of all nodes, or of one if the `node` argument is set.
+/// The responses of all nodes, or of one if `node` is set.
 pub(crate) async fn query_cluster<T: DeserializeOwned>(
     inspector: &Inspector,
-    topic: Topic,
-    arguments: &Arguments,
+    topic: &Topic,
+    node: Option<&str>,
 ) -> InspectResult<PerNode<T>> {
-    Ok(per_node(gather(inspector, topic, arguments).await?))
+    Ok(per_node(gather(inspector, topic, node).await?))
 }
 
-/// Queries this node and all others. The result is sorted by node ID.
+/// Queries all nodes, or the one with this name or ID. The result is sorted by node ID.
 async fn gather<T: DeserializeOwned>(
     inspector: &Inspector,
-    topic: Topic,
-    arguments: &Arguments,
+    topic: &Topic,
+    node: Option<&str>,
 ) -> InspectResult<Vec<NodeResponse<T>>> {
     let view = inspector.cluster.view();
-    let wanted = arguments.get("node");
+    let wanted = node.filter(|node| !node.is_empty());
     let is_wanted = |member: &&Member| {
         wanted.is_none_or(|node| member.metadata.name == node || member.node_id.to_string() == node)
     };
     // Nodes that have left are no longer part of the cluster.
     let members: Vec<_> =
-        view.members.iter().filter(is_wanted).filter(|member| member.state_name() != "left").collect();
+        view.members.iter().filter(is_wanted).filter(|member| member.state() != MemberState::Left).collect();
     if members.is_empty() {
         let names: Vec<_> = view.members.iter().map(|member| member.metadata.name.as_str()).collect();
         return Err(InspectError::Invalid(format!(
@@ -352,7 +297,7 @@ async fn gather<T: DeserializeOwned>(
     }
     let requests = members.into_iter().map(async |member| {
         let response = if member.node_id == view.own {
-            let answering = tokio::time::timeout(RESPONSE_TIMEOUT, inspector.response(topic, arguments));
+            let answering = tokio::time::timeout(RESPONSE_TIMEOUT, inspector.response(topic));
             let late = || format!("timed out after {} s", RESPONSE_TIMEOUT.as_secs());
             match answering.await {
                 Ok(Ok(response)) => Ok(response),
@@ -362,7 +307,7 @@ async fn gather<T: DeserializeOwned>(
                 Err(_) => Err(late()),
             }
         } else {
-            query_member(&inspector.cluster, member, topic, arguments).await
+            query_member(&inspector.cluster, member, topic).await
         };
         let response = response.and_then(|json| {
             serde_json::from_value(json).map_err(|error| format!("its response is invalid: {error}"))
@@ -374,18 +319,14 @@ async fn gather<T: DeserializeOwned>(
 }
 
 /// Queries another node.
-async fn query_member(
-    cluster: &ClusterClient,
-    member: &Member,
-    topic: Topic,
-    arguments: &Arguments,
-) -> Result<Value, String> {
+async fn query_member(cluster: &ClusterClient, member: &Member, topic: &Topic) -> Result<Value, String> {
     if !member.live {
         return Err("it is dead or unreachable: no recent heartbeat".to_owned());
     }
     let address = member.metadata.grpc.ok_or("it has not advertised a gRPC address")?;
     let peers = cluster.peers.require()?;
-    peers.inspect(address, topic.name(), &arguments.0, RESPONSE_TIMEOUT).await
+    let topic = serde_json::to_string(topic).map_err(|error| error.to_string())?;
+    peers.inspect(address, topic, RESPONSE_TIMEOUT).await
 }
 
 /// Runs a small query on this node's ClickHouse.
@@ -405,23 +346,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn topics_have_one_name_each() {
-        for topic in Topic::ALL {
-            assert_eq!(Topic::from_name(topic.name()), Some(topic));
-        }
-        assert_eq!(Topic::from_name("shadow"), None);
-    }
-
-    #[test]
-    fn errors_name_missing_or_invalid_arguments() {
-        let arguments =
-            Arguments::new([("a", "1"), ("b", ""), ("c", "x")].map(|(n, v)| (n.to_owned(), v.to_owned())));
-        assert_eq!(arguments.text("a").unwrap(), "1");
-        assert!(arguments.text("b").unwrap_err().to_string().contains("parameter b"));
-        assert_eq!(arguments.number("a", 7_u32).unwrap(), 1);
-        assert_eq!(arguments.number("b", 7_u32).unwrap(), 7);
-        assert!(arguments.number("c", 7_u32).unwrap_err().to_string().contains("c = \"x\""));
-        let long = Arguments::default().with("a", "x".repeat(ARGUMENT_BYTES_MAX + 1));
-        assert!(long.text("a").is_err());
+    fn required_parameters_are_neither_empty_nor_too_long() {
+        assert!(check_length("a", "1").is_ok());
+        assert!(check_length("b", "").unwrap_err().to_string().contains("parameter b"));
+        assert!(check_length("a", &"x".repeat(PARAMETER_BYTES_MAX + 1)).is_err());
     }
 }

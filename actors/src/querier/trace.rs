@@ -17,8 +17,9 @@ mod timing;
 
 use std::collections::{HashMap, HashSet};
 
-pub use assemble::{LinkReason, Span, assemble, trees_with};
+pub use assemble::{Span, assemble, trees_with};
 pub use keys::Span as TimeSpan;
+pub use metaflow_api::query::LinkReason;
 use row::LookupKey;
 pub use row::{Row, RowId};
 pub use timing::{Timing, timings};

@@ -4,16 +4,15 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::agents::MissingNode;
+use crate::names::named_enum;
 
 /// A token, without its secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Token {
     pub name: String,
-    /// `ingest`, `read` or `admin`.
-    pub scopes: Vec<String>,
-    /// `cluster`, or `file` for one in the responding node's tokens file.
-    pub source: String,
+    pub scopes: Vec<Scope>,
+    pub source: TokenSource,
     /// Unix seconds.
     pub created: Option<u32>,
     pub created_by: Option<String>,
@@ -26,8 +25,7 @@ pub struct Token {
 #[serde(deny_unknown_fields)]
 pub struct CreateToken {
     pub name: String,
-    /// `ingest`, `read` or `admin`.
-    pub scopes: Vec<String>,
+    pub scopes: Vec<Scope>,
     /// Without this, the token does not expire.
     pub expires_in_seconds: Option<u32>,
 }
@@ -89,24 +87,25 @@ pub struct BackupRequest {
     pub without_rows: bool,
 }
 
-/// What a token grants access to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum Scope {
-    /// Send data, as agents and third-party senders do.
-    Ingest,
-    /// Run queries and read metrics.
-    Read,
-    /// Full access, including changes.
-    Admin,
+named_enum! {
+    /// What a token grants access to.
+    #[derive(clap::ValueEnum)]
+    Scope {
+        /// Send data, as agents and third-party senders do.
+        Ingest = "ingest",
+        /// Run queries and read metrics.
+        Read = "read",
+        /// Full access, including changes.
+        Admin = "admin",
+    }
 }
 
-impl Scope {
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Ingest => "ingest",
-            Self::Read => "read",
-            Self::Admin => "admin",
-        }
+named_enum! {
+    /// Where a token is kept: in the cluster's settings, or in the responding node's tokens file.
+    #[derive(Default)]
+    TokenSource {
+        #[default]
+        Cluster = "cluster",
+        File = "file",
     }
 }

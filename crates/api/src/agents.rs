@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::names::named_enum;
+
 /// Selects agents. All given fields must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(default, deny_unknown_fields)]
@@ -12,7 +14,8 @@ pub struct AgentFilter {
     /// Includes subgroups.
     pub group: Option<String>,
     pub region: Option<String>,
-    pub status: Option<String>,
+    #[param(inline)]
+    pub status: Option<StatusFilter>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -39,8 +42,7 @@ pub struct Agent {
     pub agent_id: u32,
     pub host: String,
     pub machine_id: String,
-    /// ok, losing, faulty, shedding, stopped, disabled or silent.
-    pub status: String,
+    pub status: AgentStatus,
     pub version: String,
     /// The node that most recently received a message from the agent.
     pub node_id: u16,
@@ -50,8 +52,7 @@ pub struct Agent {
     pub labels: BTreeMap<String, String>,
     /// The agent's desired configuration, e.g. `web@4`.
     pub config: String,
-    /// applied, waiting, refused, or restart if some settings require a restart.
-    pub config_state: String,
+    pub config_state: ConfigState,
     pub config_pending: Vec<String>,
     pub config_error: String,
     /// Why plugins are not running, by name.
@@ -69,8 +70,7 @@ pub struct Agent {
     /// seconds, and its length. `None` on the agent's first run.
     pub gap_end: Option<u32>,
     pub gap_seconds: Option<u32>,
-    /// restart, crash, or empty if there is no gap.
-    pub gap_reason: String,
+    pub gap_reason: GapReason,
     /// Traffic that the agent saw but did not parse.
     pub unparsed: BTreeMap<String, u64>,
     /// Its fault or what it loses, as long as that lasts; otherwise its latest error.
@@ -91,4 +91,75 @@ pub struct MissingNode {
     #[schema(value_type = String)]
     pub address: SocketAddr,
     pub reason: String,
+}
+
+named_enum! {
+    /// The health of an agent (docs/agents.md).
+    #[derive(Default)]
+    AgentStatus {
+        #[default]
+        Ok = "ok",
+        /// It is losing data.
+        Losing = "losing",
+        /// It reports a fault.
+        Faulty = "faulty",
+        /// It captures less, to stay within its limits.
+        Shedding = "shedding",
+        /// It has stopped capturing.
+        Stopped = "stopped",
+        /// An operator has switched it off.
+        Disabled = "disabled",
+        /// No node has had recent contact with it.
+        Silent = "silent",
+    }
+}
+
+named_enum! {
+    /// Whether an agent runs its desired configuration. `restart` means that some settings require one.
+    #[derive(Default)]
+    ConfigState {
+        Applied = "applied",
+        #[default]
+        Waiting = "waiting",
+        Restart = "restart",
+        Refused = "refused",
+    }
+}
+
+named_enum! {
+    /// Why data is missing before an agent's start. Empty if there is no gap.
+    #[derive(Default)]
+    GapReason {
+        #[default]
+        None = "",
+        Restart = "restart",
+        Crash = "crash",
+    }
+}
+
+/// An agent status or a configuration state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged, expecting = "expected an agent status or a configuration state")]
+pub enum StatusFilter {
+    Status(AgentStatus),
+    Config(ConfigState),
+}
+
+impl StatusFilter {
+    pub fn matches(self, agent: &Agent) -> bool {
+        self == Self::Status(agent.status) || self == Self::Config(agent.config_state)
+    }
+}
+
+impl std::str::FromStr for StatusFilter {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let statuses = AgentStatus::ALL.iter().copied().map(Self::Status);
+        let all: Vec<_> = statuses.chain(ConfigState::ALL.iter().copied().map(Self::Config)).collect();
+        crate::names::parse(text, &all, |filter| match filter {
+            Self::Status(status) => status.name(),
+            Self::Config(state) => state.name(),
+        })
+    }
 }

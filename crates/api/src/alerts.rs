@@ -7,6 +7,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::Unresponsive;
 use crate::agents::MissingNode;
+use crate::names::named_enum;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[serde(default)]
@@ -105,15 +106,6 @@ pub struct Alert {
     pub silenced_by: Option<u16>,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum AlertState {
-    Firing,
-    #[default]
-    Pending,
-    Resolved,
-}
-
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Silence {
@@ -125,7 +117,8 @@ pub struct Silence {
     pub comment: String,
 }
 
-/// A destination of notifications. It has no `Debug` output, because its URL is a secret.
+/// A destination of notifications.
+// It has no `Debug` output, because its URL is a secret.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 #[schema(as = AlertReceiver)]
@@ -210,12 +203,12 @@ pub struct ChangeResponse {
     pub missing: Vec<MissingNode>,
 }
 
-impl AlertState {
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Firing => "firing",
-            Self::Pending => "pending",
-            Self::Resolved => "resolved",
-        }
+named_enum! {
+    #[derive(Default)]
+    AlertState {
+        Firing = "firing",
+        #[default]
+        Pending = "pending",
+        Resolved = "resolved",
     }
 }

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::names::named_enum;
+
 /// Summary of the node's status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
@@ -27,7 +29,7 @@ pub struct Status {
     pub counts: Counts,
 }
 
-/// Totals since the node started. KnownAgent values are totals since each agent started.
+/// Totals since the node started. Agent values are totals since each agent started.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Counts {
@@ -79,8 +81,7 @@ pub struct Members {
 pub struct MemberReport {
     pub node_id: u16,
     pub name: String,
-    /// `starting`, `ready`, `draining`, `drained`, `left` or `dead`.
-    pub state: String,
+    pub state: MemberState,
     pub zone: String,
     pub region: String,
     pub weight: u8,
@@ -220,7 +221,7 @@ pub struct Overview {
 pub struct NodeSummary {
     pub node_id: u16,
     pub name: String,
-    pub state: String,
+    pub state: MemberState,
     pub zone: String,
     pub region: String,
     pub weight: u8,
@@ -233,4 +234,18 @@ pub struct NodeSummary {
     pub skew_ms: Option<i64>,
     /// The node's own status, or `None` if it did not respond.
     pub status: Option<Status>,
+}
+
+named_enum! {
+    /// The state of a node. One that has gone silent is `left` if it was drained, and `dead` otherwise.
+    #[derive(Default)]
+    MemberState {
+        #[default]
+        Starting = "starting",
+        Ready = "ready",
+        Draining = "draining",
+        Drained = "drained",
+        Dead = "dead",
+        Left = "left",
+    }
 }

@@ -107,15 +107,16 @@ pub enum Cause {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
 pub struct ServiceHealth {
     pub service: String,
+    #[serde(default)]
+    #[schema(required)]
     pub state: State,
     /// When the state began, in Unix seconds. Absent if the service is healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<u32>,
     /// The figures behind the state. Empty if the service is healthy.
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
 }
 

@@ -1,9 +1,11 @@
 //! Tag values and their IDs.
 
+use metaflow_schema::enums::Kind;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::Unresponsive;
+use crate::names::by_name;
 
 /// Number of examples listed per kind of finding. The rest are only counted.
 const LISTED_MAX: usize = 10;
@@ -21,7 +23,7 @@ pub struct DictionaryStats {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct KindStats {
-    pub kind: String,
+    pub kind: TagKind,
     pub names: usize,
     pub aliases: u64,
     pub highest_id: u32,
@@ -33,8 +35,7 @@ pub struct KindStats {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 pub struct LookupParams {
-    /// Tag kind, such as `process` or `host`.
-    pub kind: String,
+    pub kind: TagKind,
     /// The full value as stored.
     pub name: String,
 }
@@ -42,7 +43,7 @@ pub struct LookupParams {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Lookup {
-    pub kind: String,
+    pub kind: TagKind,
     pub name: String,
     pub partition: u16,
     pub owner: Option<String>,
@@ -74,15 +75,14 @@ pub struct TagId {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 pub struct ResolveParams {
-    /// Tag kind, such as `process` or `host`.
-    pub kind: String,
+    pub kind: TagKind,
     pub id: u32,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Resolution {
-    pub kind: String,
+    pub kind: TagKind,
     pub id: u32,
     /// The node that allocated the ID.
     pub assigned_by: Option<String>,
@@ -162,6 +162,11 @@ pub struct Comparison {
     pub missing: Findings,
     /// Entries from other nodes, or from before this node lost its disk. These are not errors.
     pub unknown_locally: u64,
+}
+
+by_name! {
+    /// What a tag value names, such as a process or a host.
+    TagKind(Kind), default: Ip
 }
 
 impl Findings {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::agents::MissingNode;
+use crate::names::named_enum;
 
 /// The root group. It always exists and contains the agents that no other group matches.
 pub const ROOT: &str = "default";
@@ -27,7 +28,7 @@ pub struct GroupSummary {
     pub is_off: bool,
     pub current: u64,
     pub rollout: Option<Rollout>,
-    /// The number of agents in the group and its subgroups, followed by counts per configuration state.
+    /// The number of agents in the group and its subgroups, which the other counts divide by state.
     pub agents: usize,
     pub applied: usize,
     pub waiting: usize,
@@ -154,6 +155,7 @@ pub enum Change {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = SwitchScope)]
 pub enum Scope {
     All,
     Group(String),
@@ -188,8 +190,7 @@ pub struct PluginsResponse {
 #[serde(default)]
 pub struct PluginSummary {
     pub name: String,
-    /// protocol or enricher.
-    pub kind: String,
+    pub kind: PluginKind,
     pub group: String,
     pub bytes: usize,
     /// The module's SHA-256 checksum.
@@ -199,6 +200,16 @@ pub struct PluginSummary {
     pub running: usize,
     /// Why one of the others does not.
     pub problem: String,
+}
+
+named_enum! {
+    /// Whether a plugin parses a protocol or adds to parsed requests.
+    #[derive(Default)]
+    PluginKind {
+        #[default]
+        Protocol = "protocol",
+        Enricher = "enricher",
+    }
 }
 
 impl Share {

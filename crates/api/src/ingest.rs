@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::Unresponsive;
+use crate::names::named_enum;
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct WalStatus {
-    /// `open`, `full`, `disk nearly full` or `failing`.
-    pub state: String,
+    pub state: WalState,
     pub batches: u64,
     pub bytes: u64,
     pub bytes_max: u64,
@@ -69,8 +69,7 @@ pub struct NodeBatch {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct BatchState {
-    /// `unknown`, `logging`, `logged`, `labeling`, `collecting`, `inserting` or `refused`.
-    pub state: String,
+    pub state: BatchStage,
     pub age_seconds: Option<f64>,
     /// Why the batch was rejected.
     pub reason: Option<String>,
@@ -106,4 +105,34 @@ pub struct RowsOutOfRange {
     pub future: u64,
     /// When the last one was rejected, in Unix seconds.
     pub last_seconds: u32,
+}
+
+named_enum! {
+    /// Whether the write-ahead log accepts batches, or why not.
+    #[derive(Default)]
+    WalState {
+        #[default]
+        Open = "open",
+        Full = "full",
+        DiskNearlyFull = "disk nearly full",
+        Failing = "failing",
+    }
+}
+
+named_enum! {
+    /// How far a node has processed a batch.
+    #[derive(Default)]
+    BatchStage {
+        #[default]
+        Unknown = "unknown",
+        /// Being written to the WAL.
+        Logging = "logging",
+        /// Waiting to be labeled.
+        Logged = "logged",
+        Labeling = "labeling",
+        /// Waiting to be inserted together with other batches.
+        Collecting = "collecting",
+        Inserting = "inserting",
+        Refused = "refused",
+    }
 }

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::names::named_enum;
+
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 pub struct NodeFilter {
     /// Only this node, by name or ID.
@@ -14,7 +16,7 @@ pub struct EventFilter {
     /// Only this node, by name or ID.
     pub node: Option<String>,
     /// Only events of this kind.
-    pub kind: Option<String>,
+    pub kind: Option<EventKind>,
     /// Maximum number of events per node.
     pub limit: Option<usize>,
     /// A cursor with each node's `next` from the previous response, such as `1:17,2:55`.
@@ -100,58 +102,27 @@ pub enum Health {
     Fail,
 }
 
-/// The topic of an event.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum EventKind {
-    /// This node started or is stopping.
-    #[default]
-    Node,
-    /// Another node joined, died or changed state.
-    Member,
-    /// A node is being drained.
-    Drain,
-    /// A connection, request or batch was rejected.
-    Refusal,
-    Store,
-    Wal,
-    /// Agents connected or disconnected.
-    Agent,
-    /// Agent configuration changed.
-    Config,
-    /// Tag values and their IDs.
-    Dictionary,
-}
-
-impl EventKind {
-    pub const ALL: [Self; 9] = [
-        Self::Node,
-        Self::Member,
-        Self::Drain,
-        Self::Refusal,
-        Self::Store,
-        Self::Wal,
-        Self::Agent,
-        Self::Config,
-        Self::Dictionary,
-    ];
-
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Node => "node",
-            Self::Member => "member",
-            Self::Drain => "drain",
-            Self::Refusal => "refusal",
-            Self::Store => "store",
-            Self::Wal => "wal",
-            Self::Agent => "agent",
-            Self::Config => "config",
-            Self::Dictionary => "dictionary",
-        }
-    }
-
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name)
+named_enum! {
+    /// The topic of an event.
+    #[derive(Default)]
+    EventKind {
+        /// This node started or is stopping.
+        #[default]
+        Node = "node",
+        /// Another node joined, died or changed state.
+        Member = "member",
+        /// A node is being drained.
+        Drain = "drain",
+        /// A connection, request or batch was rejected.
+        Refusal = "refusal",
+        Store = "store",
+        Wal = "wal",
+        /// Agents connected or disconnected.
+        Agent = "agent",
+        /// Agent configuration changed.
+        Config = "config",
+        /// Tag values and their IDs.
+        Dictionary = "dictionary",
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! [`endpoints`] ties each path to its parameters and response, and [`openapi()`] is derived from that list.
 //! Missing response fields take their default, so that adjacent releases can read each other's responses.
+//! An unknown enum value is an error, so add one a release before nodes send it to each other.
 //! This crate has no server or client.
 
 pub mod admin;
@@ -15,6 +16,7 @@ pub mod groups;
 pub mod ingest;
 pub mod inspect;
 pub mod live;
+mod names;
 mod openapi;
 pub mod placement;
 pub mod query;
@@ -25,6 +27,8 @@ use std::marker::PhantomData;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
+
+use crate::names::named_enum;
 
 pub use openapi::openapi;
 
@@ -75,8 +79,7 @@ pub enum NoContent {}
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "UPPERCASE")]
 pub struct ErrorResponse {
-    /// A code that matches the HTTP status, such as `INVALID_PARAMETERS`.
-    pub opt_status: String,
+    pub opt_status: OptStatus,
     pub description: String,
 }
 
@@ -107,6 +110,22 @@ pub struct NodeResult<T> {
     pub response: Option<T>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+}
+
+named_enum! {
+    /// The outcome of a request. It matches the HTTP status.
+    #[derive(Default)]
+    OptStatus {
+        Success = "SUCCESS",
+        InvalidParameters = "INVALID_PARAMETERS",
+        Unauthorized = "UNAUTHORIZED",
+        Forbidden = "FORBIDDEN",
+        NotFound = "NOT_FOUND",
+        /// The change would put data or availability at risk.
+        Unsafe = "UNSAFE",
+        #[default]
+        ServerError = "SERVER_ERROR",
+    }
 }
 
 impl<T> PerNode<T> {

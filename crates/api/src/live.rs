@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use metaflow_schema::enums::ResponseStatus;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
+
+use crate::names::by_name;
 
 /// Selects requests. All given conditions must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
@@ -58,7 +61,7 @@ pub struct ObservedRequest {
     pub request_domain: String,
     pub endpoint: String,
     pub resource: String,
-    pub status: String,
+    pub status: RequestStatus,
     pub code: i32,
     pub exception: String,
     pub duration_us: u64,
@@ -67,4 +70,9 @@ pub struct ObservedRequest {
     /// Together with the addresses, these identify a request across all its observations.
     pub req_tcp_seq: u32,
     pub request_id: u64,
+}
+
+by_name! {
+    /// The outcome of an observed request.
+    RequestStatus(ResponseStatus), default: Unknown
 }

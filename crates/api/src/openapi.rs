@@ -27,7 +27,6 @@ pub fn openapi() -> OpenApi {
     endpoints::describe(&mut document);
     let components = ComponentsBuilder::new()
         .schemas_from_iter(document.schemas)
-        .schema_from::<ErrorResponse>()
         .security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
     let mut openapi = OpenApi::new(Info::new("MetaFlow", env!("CARGO_PKG_VERSION")), document.paths);
     openapi.components = Some(components.build());
@@ -49,8 +48,7 @@ impl<P: IntoParams> Input for P {
 
 impl<T: ToSchema> Input for Body<T> {
     fn describe(operation: OperationBuilder, schemas: &mut Schemas) -> OperationBuilder {
-        T::schemas(schemas);
-        let body = RequestBodyBuilder::new().content(JSON, Content::new(Some(T::schema())));
+        let body = RequestBodyBuilder::new().content(JSON, Content::new(Some(schema::<T>(schemas))));
         operation.request_body(Some(body.required(Some(Required::True)).build()))
     }
 }
@@ -62,15 +60,13 @@ pub(crate) trait Output {
 
 impl<R: ToSchema> Output for R {
     fn describe(schemas: &mut Schemas) -> Response {
-        R::schemas(schemas);
-        response("Success", JSON, R::schema())
+        response("Success", JSON, schema::<R>(schemas))
     }
 }
 
 impl<T: ToSchema> Output for Lines<T> {
     fn describe(schemas: &mut Schemas) -> Response {
-        T::schemas(schemas);
-        response("One value per line", "application/x-ndjson", T::schema())
+        response("One value per line", "application/x-ndjson", schema::<T>(schemas))
     }
 }
 
@@ -94,7 +90,7 @@ impl Output for NoContent {
 
 impl Document {
     pub(crate) fn add<P: Input, R: Output>(&mut self, endpoint: &Endpoint<P, R>, name: &str, summary: &str) {
-        let failure = response("Failure", JSON, Ref::from_schema_name(ErrorResponse::name()).into());
+        let failure = response("Failure", JSON, schema::<ErrorResponse>(&mut self.schemas));
         let mut operation = P::describe(OperationBuilder::new(), &mut self.schemas)
             .operation_id(Some(name.to_lowercase()))
             .summary(Some(summary.trim()))
@@ -116,6 +112,16 @@ impl Document {
         };
         self.paths.add_path_operation(endpoint.path, vec![method], operation);
     }
+}
+
+/// Registers a type and refers to it. A generic type is inlined, because all its instances have one name.
+fn schema<T: ToSchema>(schemas: &mut Schemas) -> RefOr<Schema> {
+    T::schemas(schemas);
+    if std::any::type_name::<T>().contains('<') {
+        return T::schema();
+    }
+    schemas.push((T::name().into_owned(), T::schema()));
+    Ref::from_schema_name(T::name()).into()
 }
 
 fn response(description: &str, content_type: &str, schema: RefOr<Schema>) -> Response {
@@ -149,7 +155,7 @@ mod tests {
     #[test]
     fn request_bodies_and_streams_are_described() {
         let paths = &serde_json::to_value(openapi()).unwrap()["paths"];
-        assert!(paths["/v1/agent-groups"]["post"]["requestBody"].to_string().contains("dry_run"));
+        assert!(paths["/v1/agent-groups"]["post"]["requestBody"].to_string().contains("ChangeRequest"));
         assert!(paths["/v1/observe"]["get"]["responses"]["2XX"].to_string().contains("x-ndjson"));
         let trace = paths["/v1/stats/querier/L7FlowTracing"]["post"]["responses"].to_string();
         assert!(trace.contains("selftime") && trace.contains("request_resource"), "{trace}");

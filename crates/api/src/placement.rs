@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::Unresponsive;
+use crate::names::named_enum;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 pub struct ShardParams {
@@ -36,8 +37,7 @@ pub struct ShardCandidate {
     pub name: String,
     pub zone: String,
     pub region: String,
-    /// `primary`, `fallback`, `last resort`, or why the node is skipped.
-    pub verdict: String,
+    pub verdict: ShardVerdict,
     pub reason: String,
     /// Number of shards for which it is the primary, and the limit.
     pub shards: Option<u16>,
@@ -89,7 +89,7 @@ pub struct NodeLoad {
     pub region: String,
     pub zone: String,
     pub weight: u8,
-    pub state: String,
+    pub state: PlacementState,
     /// Number of shards in its region for which it is the primary.
     pub shards: u16,
     /// Maximum number of shards that it may have.
@@ -118,4 +118,34 @@ pub struct Moves {
     pub partitions: u16,
     /// Approximate number of agents that would move.
     pub agents: u64,
+}
+
+named_enum! {
+    /// A node's role for a shard, or why the node is skipped.
+    #[derive(Default)]
+    ShardVerdict {
+        Primary = "primary",
+        Fallback = "fallback",
+        LastResort = "last resort",
+        Full = "full",
+        ZoneUsed = "zone used",
+        #[default]
+        NotNeeded = "not needed",
+        NotReady = "not ready",
+        HeldBack = "held back",
+        OtherRegion = "other region",
+    }
+}
+
+named_enum! {
+    /// The state of a live node. One that is `held back` has not been ready for long enough to get load.
+    #[derive(Default)]
+    PlacementState {
+        #[default]
+        Starting = "starting",
+        HeldBack = "held back",
+        Ready = "ready",
+        Draining = "draining",
+        Drained = "drained",
+    }
 }

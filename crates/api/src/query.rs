@@ -6,8 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::openapi::ObjectBuilder;
+use utoipa::openapi::schema::{ArrayBuilder, ArrayItems, Object, ObjectBuilder, Schema, Type};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
+
+use crate::OptStatus;
+use crate::names::named_enum;
 
 /// A SQL query.
 #[derive(Debug, Default, Serialize, Deserialize, IntoParams, ToSchema)]
@@ -20,12 +23,12 @@ pub struct QueryRequest {
     pub timezone: String,
 }
 
-/// A successful query. `R` is a row: an array with one value per column.
+/// A successful query. Each row is an array with one value per column.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct QueryResponse<R> {
     /// Always `SUCCESS`.
     #[serde(rename = "OPT_STATUS")]
-    pub opt_status: String,
+    pub opt_status: OptStatus,
     /// Notes on how to interpret the result.
     #[serde(rename = "DESCRIPTION")]
     pub description: String,
@@ -62,10 +65,10 @@ pub struct ResultRow(pub Vec<Value>);
 pub struct ColumnSchema {
     /// 0 for a tag, 1 for a metric.
     pub r#type: u8,
-    pub label_type: String,
+    pub label_type: LabelType,
     pub value_type: String,
     pub unit: String,
-    /// Always empty. Another system's clients expect this field.
+    /// Always empty. DeepFlow's clients expect this field.
     pub pre_as: String,
 }
 
@@ -73,7 +76,7 @@ pub struct ColumnSchema {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "UPPERCASE")]
 pub struct Success<T> {
-    pub opt_status: String,
+    pub opt_status: OptStatus,
     pub description: String,
     #[schema(inline)]
     pub data: T,
@@ -94,11 +97,11 @@ pub struct TraceRequest {
     pub time_end: Option<u64>,
 }
 
-/// A span tree. `R` holds the columns of a span's row. `rounds` and `truncated` are our extensions.
+/// A span tree. Times are in microseconds. `rounds` and `truncated` extend DeepFlow's format.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct TraceTree<R> {
     pub services: Vec<ServiceTime>,
-    /// Each span follows its parent.
+    /// Each span follows its parent, and includes the columns of its row in `l7_flow_log`.
     #[schema(inline)]
     pub tracing: Vec<TraceSpan<R>>,
     /// Number of lookup rounds that found new rows.
@@ -117,7 +120,7 @@ pub struct ServiceTime {
     pub duration_ratio: String,
 }
 
-/// Times are in microseconds. `reason` and `gap` are our extensions.
+/// Times are in microseconds. `reason` and `gap` extend DeepFlow's format.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TraceSpan<R> {
     /// The span's index in the tree.
@@ -125,7 +128,7 @@ pub struct TraceSpan<R> {
     /// -1 for a root.
     pub parent_id: i64,
     /// How the span was linked to its parent.
-    pub reason: Option<String>,
+    pub reason: Option<LinkReason>,
     #[serde(rename = "childs")]
     pub children: Vec<usize>,
     pub level: usize,
@@ -162,6 +165,7 @@ pub struct SpanRow {
 pub struct ProfileRequest {
     /// The name of a process or service, or empty for all processes.
     pub app_service: String,
+    /// `on-cpu` or `off-cpu`.
     pub profile_event_type: String,
     /// An additional SQL condition on tags.
     pub tag_filter: String,
@@ -172,21 +176,22 @@ pub struct ProfileRequest {
     pub time_end: Option<u64>,
 }
 
-/// A call tree. Times are in microseconds. `truncated` and `hints` are our extensions.
+/// A call tree. Times are in microseconds. `truncated` and `hints` extend DeepFlow's format.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Profile {
     pub functions: Vec<String>,
     pub function_types: Vec<String>,
     /// Self time and total time of each function.
-    #[schema(schema_with = integer_table)]
+    #[schema(schema_with = integer_table::<2>)]
     pub function_values: Table<(u64, u64)>,
     /// Function index, parent node (-1 for the root), self time and total time. Parents come first.
-    #[schema(schema_with = integer_table)]
+    #[schema(schema_with = integer_table::<4>)]
     pub node_values: Table<(usize, i64, u64, u64)>,
     /// Whether stacks were dropped because of the limit.
     pub truncated: bool,
     /// How to get names for code that has none. Backticks enclose commands and settings.
     #[serde(default)]
+    #[schema(required)]
     pub hints: Vec<String>,
 }
 
@@ -196,17 +201,21 @@ pub struct Table<R> {
     pub values: Vec<R>,
 }
 
-/// The schema of a [`Table`] whose rows are tuples of integers.
-fn integer_table() -> ObjectBuilder {
+/// The schema of a [`Table`] whose rows are tuples of `N` integers.
+fn integer_table<const N: usize>() -> ObjectBuilder {
+    let integer = Schema::Object(Object::with_type(Type::Integer));
+    let row = ArrayBuilder::new().items(ArrayItems::False).prefix_items(vec![integer; N]);
     ObjectBuilder::new()
         .property("columns", Vec::<String>::schema())
-        .property("values", Vec::<Vec<i64>>::schema())
+        .property("values", ArrayBuilder::new().items(row))
+        .required("columns")
+        .required("values")
 }
 
 #[derive(Debug, Serialize, Deserialize, IntoParams)]
 #[serde(default)]
 pub struct TopRequest {
-    /// The time window.
+    /// The time window, up to 3,600. Default: 60.
     pub seconds: u32,
 }
 
@@ -237,9 +246,44 @@ pub struct ServiceStats {
     pub is_unparsed: bool,
 }
 
+named_enum! {
+    /// Why a span is the child of another.
+    LinkReason {
+        /// The same request, observed closer to its client.
+        TcpSequence = "tcp_seq",
+        /// The process sent it while handling the parent, according to the syscall correlation IDs.
+        SystemCall = "syscall",
+        /// A heuristic for threads that multiplex requests: the parent is what the thread read last, and
+        /// contains the child in time.
+        EventLoop = "event_loop",
+        /// The sender gave the other span's ID as its parent.
+        ParentSpanId = "parent_span_id",
+        /// Both have the same span ID.
+        SpanId = "span_id",
+        /// An application's server span began during this request, on the same connection.
+        Connection = "connection",
+        /// A proxy put the same X-Request-ID in both.
+        XRequestId = "x_request_id",
+        /// Same trace ID, the parent's server is the child's client, and the parent contains the child in
+        /// time.
+        TraceId = "trace_id",
+    }
+}
+
+named_enum! {
+    /// The role of a result column.
+    #[derive(Default)]
+    LabelType {
+        #[default]
+        Tag = "tag",
+        Time = "time",
+        Metric = "metric",
+    }
+}
+
 impl<T> Success<T> {
     pub fn new(data: T, partial: Option<Partial>) -> Self {
-        Self { opt_status: "SUCCESS".to_owned(), description: String::new(), data, partial }
+        Self { opt_status: OptStatus::Success, description: String::new(), data, partial }
     }
 }
 

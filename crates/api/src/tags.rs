@@ -46,6 +46,7 @@ pub enum Change {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
+#[schema(as = TagChangeResponse)]
 pub struct ChangeResponse {
     /// Nodes that will receive the change later.
     pub missing: Vec<MissingNode>,

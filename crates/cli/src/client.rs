@@ -5,7 +5,7 @@ pub(crate) mod node_responses;
 
 use std::{ops::ControlFlow, path::PathBuf, time::Duration};
 
-use metaflow_api::{Endpoint, query::Partial, query_pairs};
+use metaflow_api::{Endpoint, OptStatus, query::Partial, query_pairs};
 use metaflow_tls::{ClientFiles, HTTP_1, http};
 use reqwest::{
     Method, Response, StatusCode, Url,
@@ -84,7 +84,7 @@ pub(crate) struct Marked<'a, T> {
 #[derive(Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 struct Envelope {
-    opt_status: String,
+    opt_status: OptStatus,
     description: String,
     #[serde(rename = "result")]
     result: Option<QueryResult>,
@@ -158,7 +158,7 @@ impl Client {
             ))
         })?;
         match envelope.result {
-            Some(response) if envelope.opt_status == "SUCCESS" => {
+            Some(response) if envelope.opt_status == OptStatus::Success => {
                 warn_if_partial(envelope.partial.as_ref());
                 // The description starts with the same warning.
                 let warning = envelope.partial.as_ref().map_or("", |partial| &partial.message);

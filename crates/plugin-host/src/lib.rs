@@ -115,9 +115,9 @@ impl Sandbox {
         &self.name
     }
 
-    /// `protocol` or `enricher`.
-    pub fn kind(&self) -> &'static str {
-        if self.is_protocol { "protocol" } else { "enricher" }
+    /// Whether it parses a protocol. Otherwise it is an enricher.
+    pub fn is_protocol(&self) -> bool {
+        self.is_protocol
     }
 
     /// Runs a call and appends its output. After an error, the module's memory may be inconsistent.

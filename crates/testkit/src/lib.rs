@@ -13,6 +13,7 @@ mod poll;
 mod port;
 mod process;
 mod random;
+pub mod reference;
 mod replay;
 pub mod rerun;
 mod store;

@@ -20,7 +20,7 @@ const HANDWRITTEN: [&str; 11] =
     [".rs", ".md", ".sh", ".toml", ".py", ".c", ".service", ".ts", ".svelte", ".css", "dev"];
 
 /// Files that are generated or must not change.
-const GENERATED: [&str; 3] = ["docs/reference.md", "golden/", "fixtures/"];
+const GENERATED: [&str; 5] = ["docs/reference.md", "docs/reference/", "openapi.d.ts", "golden/", "fixtures/"];
 
 /// Crates for external systems, the directories that may use them, and whether use is limited to one file.
 const IMPORTS: &[(&str, &[&str], bool)] = &[
@@ -61,6 +61,8 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
     (
         "clap",
         &[
+            "crates/testkit/src/reference/",
+            "node/tests/node/docs.rs",
             "node/src/",
             "crates/api/src/",
             "crates/cli/src/",

@@ -5,7 +5,7 @@ use metaflow_alerts::rules::Check;
 use metaflow_alerts::state::{Coverage, Samples};
 
 use crate::cluster::fleet::Fleet;
-use crate::inspect::{self, Arguments, Inspector, Topic, Vitals};
+use crate::inspect::{self, Inspector, Topic, Vitals};
 
 /// A disk is almost full below a tenth of its size, but a large one can go further.
 const FREE_DIVISOR: u64 = 10;
@@ -22,7 +22,7 @@ pub(super) async fn measure(
     if check == Check::AgentSilent {
         return silent_agents(fleet).await;
     }
-    let nodes = inspect::query_cluster::<Vitals>(inspector, Topic::Vitals, &Arguments::default()).await;
+    let nodes = inspect::query_cluster::<Vitals>(inspector, &Topic::Vitals, None).await;
     let nodes = nodes.map_err(|error| error.to_string())?;
     let values = nodes.responses().flat_map(|(name, vitals)| judge(check, name, vitals, now)).collect();
     let missing: Vec<_> = nodes.unresponsive().into_iter().map(|node| node.name).collect();

@@ -19,7 +19,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use futures::{Stream, StreamExt as _};
 use metaflow_actors::metadata::records::settings::SettingsMap;
-use metaflow_api::admin::{self, Scope};
+use metaflow_api::admin::{self, Scope, TokenSource};
 use metaflow_tls::{Error, Reloading};
 use serde::Deserialize;
 use tokio::sync::watch;
@@ -110,8 +110,8 @@ impl SharedTokens {
         let all = sources.file.tokens.iter().chain(sources.cluster.iter().flat_map(|it| &it.tokens));
         let describe = |Token { name, scopes, digest: _, is_expired, stored }: &Token| admin::Token {
             name: name.clone(),
-            scopes: scopes.iter().map(|scope| scope.name().to_owned()).collect(),
-            source: if stored.is_some() { "cluster" } else { "file" }.to_owned(),
+            scopes: scopes.clone(),
+            source: if stored.is_some() { TokenSource::Cluster } else { TokenSource::File },
             created: stored.as_ref().map(|it| it.created),
             created_by: stored.as_ref().map(|it| it.created_by.clone()),
             expires: stored.as_ref().and_then(|it| it.expires),

@@ -11,6 +11,7 @@ use clap_complete::{Generator as _, Shell};
 #[derive(Debug, Args)]
 pub(super) struct Completion {
     #[arg(value_enum)]
+    /// The shell to generate the script for.
     shell: Shell,
 }
 

@@ -13,7 +13,7 @@ use std::{
 use metaflow_actors::labeler::tap::{self, Observer};
 use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::resources::Resources;
-use metaflow_api::live::{LiveFilter, ObservedRequest};
+use metaflow_api::live::{LiveFilter, ObservedRequest, RequestStatus};
 use metaflow_schema::enums::{Kind, L7Protocol, ObservationPoint, ResponseStatus};
 use metaflow_wire::{Call, ObserveRequest, ObserveResponse};
 use tokio::sync::mpsc;
@@ -322,9 +322,7 @@ pub(crate) fn observed_request(node: NodeId, call: Call) -> ObservedRequest {
         request_domain: call.request_domain,
         endpoint: call.endpoint,
         resource: call.resource,
-        status: ResponseStatus::from_number(number(call.status))
-            .map_or("", |status| status.name())
-            .to_owned(),
+        status: ResponseStatus::from_number(number(call.status)).map(RequestStatus).unwrap_or_default(),
         code: call.code,
         exception: call.exception,
         duration_us: call.duration_us,

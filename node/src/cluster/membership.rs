@@ -39,6 +39,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use metaflow_api::cluster::MemberState;
 use tokio::{
     net::UdpSocket,
     runtime::{self, Runtime},
@@ -244,10 +245,10 @@ impl Membership {
     /// Gossip and membership metrics.
     pub(crate) fn readings(&self, out: &mut Vec<Reading>) {
         let view = Arc::clone(&self.shared.view.borrow());
-        for state_name in ["starting", "ready", "draining", "drained", "dead", "left"] {
-            let number = view.members.iter().filter(|member| member.state_name() == state_name).count();
+        for &state in MemberState::ALL {
+            let number = view.members.iter().filter(|member| member.state() == state).count();
             let reading = Reading::gauge("cluster_members", "Members by state", number as f64);
-            out.push(reading.label("state", state_name));
+            out.push(reading.label("state", state.name()));
         }
         let help = "Node IDs in use by two running nodes";
         out.push(Reading::gauge("cluster_duplicate_node_ids", help, view.duplicates.len() as f64));

@@ -11,7 +11,7 @@ mod replication;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{HashMap, HashSet},
     net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
@@ -188,15 +188,11 @@ impl Peers {
     pub(crate) async fn inspect(
         &self,
         address: SocketAddr,
-        topic: &str,
-        arguments: &BTreeMap<String, String>,
+        topic_json: String,
         within: Duration,
     ) -> Result<Value, String> {
         let mut client = self.client(address).ok_or("its address cannot be used")?;
-        let request = InspectRequest {
-            topic: topic.to_owned(),
-            arguments: arguments.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
-        };
+        let request = InspectRequest { topic: topic_json };
         let response = match tokio::time::timeout(within, client.inspect(request)).await {
             Ok(Ok(response)) => response.into_inner().json,
             Ok(Err(status)) if status.code() == Code::Unimplemented => {

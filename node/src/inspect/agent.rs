@@ -7,7 +7,7 @@ use metaflow_actors::labeler;
 use metaflow_api::ingest::{AgentRecord, RowsOutOfRange};
 use metaflow_wire::host_machine_id;
 
-use super::{Arguments, InspectError, InspectResult, NodeResponse};
+use super::{InspectError, InspectResult, NodeResponse, check_length};
 use crate::cluster::agent_sessions::Sessions;
 
 /// Maximum number of agents listed per name. Several hosts may share a name.
@@ -21,9 +21,9 @@ pub(super) async fn agent(
     controller: &Controller,
     sessions: &Sessions,
     labeler: &labeler::Counters,
-    arguments: &Arguments,
+    wanted: &str,
 ) -> InspectResult<Vec<AgentRecord>> {
-    let wanted = arguments.text("agent")?;
+    check_length("agent", wanted)?;
     let agents = controller.agents().await.map_err(|error| InspectError::Unavailable(error.to_string()))?;
     let id = wanted.parse::<u32>().ok();
     let found = agents.into_iter().filter(|agent| {

@@ -8,9 +8,9 @@ use metaflow_actors::metadata::placement::view::WEIGHT_MAX;
 use metaflow_actors::metadata::placement::{
     Load, Member, PARTITIONS, PartitionId, Placement, SHARDS, ShardId, State, View,
 };
-use metaflow_api::placement::{Balance, Distribution, Moves, NodeLoad};
+use metaflow_api::placement::{Balance, BalanceParams, Distribution, Moves, NodeLoad, PlacementState};
 
-use super::{Arguments, InspectError, InspectResult};
+use super::{InspectError, InspectResult};
 use crate::cluster::membership;
 
 /// The change to simulate.
@@ -30,8 +30,8 @@ enum Change {
 /// The current distribution and the one after a simulated change. The `without` argument removes nodes (by
 /// name or ID). `with` adds a node of that weight in the given `zone` and `region`, which default to those of
 /// the serving node.
-pub(crate) async fn balance(view: Arc<membership::View>, arguments: &Arguments) -> InspectResult<Balance> {
-    let change = change(&view, arguments)?;
+pub(crate) async fn balance(view: Arc<membership::View>, params: BalanceParams) -> InspectResult<Balance> {
+    let change = change(&view, params)?;
     let work = move || {
         let now = view.placement();
         let placement = Placement::new(&now);
@@ -49,13 +49,13 @@ pub(crate) async fn balance(view: Arc<membership::View>, arguments: &Arguments) 
     tokio::task::spawn_blocking(work).await.map_err(|error| InspectError::Unavailable(error.to_string()))
 }
 
-fn change(view: &membership::View, arguments: &Arguments) -> Result<Change, InspectError> {
-    let (without, with) = (arguments.get("without"), arguments.get("with"));
+fn change(view: &membership::View, params: BalanceParams) -> Result<Change, InspectError> {
+    let BalanceParams { without, with, region, zone } = params;
+    let [without, region] = [without, region].map(|text| text.filter(|text| !text.is_empty()));
     match (without, with) {
         (Some(_), Some(_)) => Err(InspectError::Invalid("use either without or with, not both".to_owned())),
         (None, None) => Ok(Change::None),
-        (None, Some(_)) => {
-            let weight: u8 = arguments.number("with", 1)?;
+        (None, Some(weight)) => {
             if !(1..=WEIGHT_MAX).contains(&weight) {
                 return Err(InspectError::Invalid(format!(
                     "with = {weight}: the weight must be 1 to {WEIGHT_MAX}"
@@ -64,8 +64,8 @@ fn change(view: &membership::View, arguments: &Arguments) -> Result<Change, Insp
             let own_region = || view.member(view.own).map_or("", |own| &own.metadata.region);
             Ok(Change::With {
                 weight,
-                region: arguments.get("region").unwrap_or_else(own_region).to_owned(),
-                zone: arguments.get("zone").unwrap_or_default().to_owned(),
+                region: region.as_deref().unwrap_or_else(own_region).to_owned(),
+                zone: zone.unwrap_or_default(),
             })
         }
         (Some(names), None) => {
@@ -130,10 +130,12 @@ fn spread(view: &membership::View, placed: &View, placement: &Placement) -> Dist
                 region: member.region.clone(),
                 zone: member.zone.clone(),
                 weight: member.weight,
-                state: if is_working || member.state != State::Ready {
-                    member.state.name().to_owned()
-                } else {
-                    "held back".to_owned()
+                state: match member.state {
+                    State::Starting => PlacementState::Starting,
+                    State::Ready if is_working => PlacementState::Ready,
+                    State::Ready => PlacementState::HeldBack,
+                    State::Draining => PlacementState::Draining,
+                    State::Drained => PlacementState::Drained,
                 },
                 shards: load.map_or(0, |load| load.first),
                 bound: load.map_or(0, |load| load.capacity),
@@ -240,14 +242,10 @@ mod tests {
         membership::View { cluster: String::new(), own: 1, members, duplicates: vec![] }
     }
 
-    fn simulate(
-        weights: &[u8],
-        arguments: &[(&str, &str)],
-    ) -> Result<(Distribution, Distribution, Moves), InspectError> {
+    fn simulate(weights: &[u8], query: &str) -> Result<(Distribution, Distribution, Moves), InspectError> {
         let view = view(weights);
-        let arguments =
-            arguments.iter().fold(Arguments::default(), |all, (name, value)| all.with(name, value));
-        let change = change(&view, &arguments)?;
+        let params = axum::extract::Query::try_from_uri(&format!("/?{query}").parse().unwrap()).unwrap().0;
+        let change = change(&view, params)?;
         let now = view.placement();
         let then = changed(&now, &change);
         let (placement, next) = (Placement::new(&now), Placement::new(&then));
@@ -258,7 +256,7 @@ mod tests {
 
     #[test]
     fn shares_follow_weights_and_sum_up() {
-        let (now, ..) = simulate(&[1, 2, 1], &[]).unwrap();
+        let (now, ..) = simulate(&[1, 2, 1], "").unwrap();
         let shares: f64 = now.nodes.iter().map(|node| node.share).sum();
         assert!((shares - 1.0).abs() < 1e-9);
         assert_eq!(now.nodes[1].expected_share, 0.5);
@@ -270,15 +268,15 @@ mod tests {
 
     #[test]
     fn leave_and_join_are_simulated() {
-        let (now, then, moves) = simulate(&[1; 4], &[("without", "n2")]).unwrap();
+        let (now, then, moves) = simulate(&[1; 4], "without=n2").unwrap();
         assert_eq!((now.nodes.len(), then.nodes.len()), (4, 3));
         assert!(moves.shards >= u64::from(now.nodes[1].shards), "{moves:?}");
         assert_eq!((moves.share_min, moves.shards_of), (0.25, u64::from(SHARDS)));
         assert!(moves.share < 1.3 * 0.25, "{moves:?}");
-        let (_, then, moves) = simulate(&[1; 3], &[("with", "1")]).unwrap();
+        let (_, then, moves) = simulate(&[1; 3], "with=1").unwrap();
         assert_eq!((then.nodes[3].name.as_str(), moves.share_min), ("(new)", 0.25));
         assert!(moves.share < 1.3 * 0.25 && moves.agents > 3 && moves.partitions > 0, "{moves:?}");
-        let (_, _, elsewhere) = simulate(&[1; 3], &[("with", "1"), ("region", "elsewhere")]).unwrap();
+        let (_, _, elsewhere) = simulate(&[1; 3], "with=1&region=elsewhere").unwrap();
         assert_eq!((elsewhere.shards, elsewhere.agents), (0, 0), "agents stay in their region");
     }
 
@@ -297,20 +295,16 @@ mod tests {
 
     #[test]
     fn invalid_simulations_are_rejected() {
-        for (arguments, part) in [
-            (&[("without", "n9")][..], "n9"),
-            (&[("with", "17")], "1 to 16"),
-            (&[("with", "x")], "not a valid number"),
-            (&[("with", "1"), ("without", "n1")], "not both"),
-        ] {
-            let error = simulate(&[1, 1], arguments).unwrap_err().to_string();
+        for (query, part) in [("without=n9", "n9"), ("with=17", "1 to 16"), ("with=1&without=n1", "not both")]
+        {
+            let error = simulate(&[1, 1], query).unwrap_err().to_string();
             assert!(error.contains(part), "{error}");
         }
     }
 
     #[test]
     fn empty_cluster_does_not_divide_by_zero() {
-        let (now, then, moves) = simulate(&[1], &[("without", "1")]).unwrap();
+        let (now, then, moves) = simulate(&[1], "without=1").unwrap();
         assert_eq!((now.nodes[0].share, then.nodes.len(), moves.share), (1.0, 0, 1.0));
         assert_eq!(then.shards_max_to_mean, 0.0);
     }

@@ -6,22 +6,16 @@ use metaflow_actors::ingester::BatchStatus;
 use metaflow_actors::runtime::batch_stages::Stage;
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_actors::store::Store;
-use metaflow_api::ingest::{AgentRecord, BatchState, BatchTrace, NodeBatch};
+use metaflow_api::ingest::{AgentRecord, BatchParams, BatchStage, BatchState, BatchTrace, NodeBatch};
 use metaflow_schema::{TABLES, Table};
 
 use super::{
-    Arguments, Components, InspectError, InspectResult, Inspector, Pipeline, Topic, agent, gather,
-    query_store, responded, unresponsive_nodes,
+    Components, InspectError, InspectResult, Inspector, Pipeline, Topic, agent, gather, query_store,
+    responded, unresponsive_nodes,
 };
 
-/// Parses the `agent` and `seq` arguments. `seq` is a number, or `GENERATION:COUNTER` in the agent's spool.
-fn batch_id(arguments: &Arguments) -> Result<BatchId, InspectError> {
-    arguments.text("agent")?;
-    Ok(BatchId { agent_id: arguments.number("agent", 0)?, seq: seq(arguments)? })
-}
-
-fn seq(arguments: &Arguments) -> Result<u64, InspectError> {
-    let text = arguments.text("seq")?;
+/// Parses a number, or `GENERATION:COUNTER` in the agent's spool.
+fn parse_seq(text: &str) -> Result<u64, InspectError> {
     let seq = match text.split_once(':') {
         Some((generation, counter)) => generation
             .parse()
@@ -37,19 +31,18 @@ fn seq(arguments: &Arguments) -> Result<u64, InspectError> {
     })
 }
 
-/// This node's view of a batch. ClickHouse is only queried if the `store` argument is set.
+/// This node's view of a batch. ClickHouse is only queried if `store` is set.
 pub(super) async fn batch(
     pipeline: &Pipeline,
-    store: &Store,
-    arguments: &Arguments,
+    store: Option<&Store>,
+    id: BatchId,
 ) -> InspectResult<BatchState> {
-    let id = batch_id(arguments)?;
     let found = pipeline.ingester.find(id).await.ok_or_else(|| "the node is stopping".to_owned())?;
     let (state, age, reason) = match found {
-        BatchStatus::Unknown => ("unknown", None, None),
-        BatchStatus::Logging(age) => ("logging", Some(age), None),
+        BatchStatus::Unknown => (BatchStage::Unknown, None, None),
+        BatchStatus::Logging(age) => (BatchStage::Logging, Some(age), None),
         BatchStatus::Logged(age) => (stage(pipeline, id), Some(age), None),
-        BatchStatus::Rejected(reason) => ("refused", None, Some(reason)),
+        BatchStatus::Rejected(reason) => (BatchStage::Refused, None, Some(reason)),
     };
     let table = pipeline.writer.stages.stage(id).and_then(|stage| match stage {
         Stage::Labeling => None,
@@ -57,7 +50,7 @@ pub(super) async fn batch(
             Some(format!("{}.{}", table.database, table.name))
         }
     });
-    let (stored, store_error) = if arguments.get("store").is_some() {
+    let (stored, store_error) = if let Some(store) = store {
         match stored(store, id).await {
             Ok(stored) => (stored, None),
             Err(error) => (BTreeMap::new(), Some(error)),
@@ -66,7 +59,7 @@ pub(super) async fn batch(
         (BTreeMap::new(), None)
     };
     Ok(BatchState {
-        state: state.to_owned(),
+        state,
         age_seconds: age.map(|age| age.as_secs_f64()),
         reason,
         table,
@@ -76,13 +69,13 @@ pub(super) async fn batch(
 }
 
 /// The processing stage of a batch that is in the WAL.
-fn stage(pipeline: &Pipeline, id: BatchId) -> &'static str {
+fn stage(pipeline: &Pipeline, id: BatchId) -> BatchStage {
     // Check the writer first, because the labeler may still list the batch.
     match pipeline.writer.stages.stage(id).or_else(|| pipeline.labeler.stages.stage(id)) {
-        None => "logged",
-        Some(Stage::Labeling) => "labeling",
-        Some(Stage::Collecting(_)) => "collecting",
-        Some(Stage::Inserting(_)) => "inserting",
+        None => BatchStage::Logged,
+        Some(Stage::Labeling) => BatchStage::Labeling,
+        Some(Stage::Collecting(_)) => BatchStage::Collecting,
+        Some(Stage::Inserting(_)) => BatchStage::Inserting,
     }
 }
 
@@ -112,18 +105,18 @@ fn count_sql(table: &Table, BatchId { agent_id, seq }: BatchId) -> String {
 }
 
 /// Queries every node for the batch. The agent may be given by ID, host name or machine ID.
-pub(crate) async fn trace(inspector: &Inspector, arguments: &Arguments) -> InspectResult<BatchTrace> {
-    let seq = seq(arguments)?;
-    let wanted = arguments.text("agent")?;
-    let agents = gather(inspector, Topic::Agent, &Arguments::default().with("agent", wanted)).await?;
+pub(crate) async fn trace(inspector: &Inspector, params: BatchParams) -> InspectResult<BatchTrace> {
+    let seq = parse_seq(&params.seq)?;
+    let wanted = &params.agent;
+    let agents = gather(inspector, &Topic::Agent(wanted.clone()), None).await?;
     let id = BatchId { agent_id: agent::resolve_agent_id(wanted, &agents)?, seq };
-    let arguments = &arguments.clone().with("agent", id.agent_id);
-    let mut responses = gather::<BatchState>(inspector, Topic::Batch, arguments).await?;
+    let topic = Topic::Batch { agent_id: id.agent_id, seq };
+    let mut responses = gather::<BatchState>(inspector, &topic, None).await?;
     // All nodes share one store, so only one needs to query it.
     let own = responses.iter_mut().find(|response| response.node_id == inspector.cluster.own_id());
     if let Some(own) = own {
         let Components { pipeline, store, .. } = inspector.components.require()?;
-        let state = batch(pipeline, store, &arguments.clone().with("store", "yes")).await;
+        let state = batch(pipeline, Some(store), id).await;
         own.response = state.map_err(|failure| failure.to_string());
     }
     let agent = latest(&agents);
@@ -152,7 +145,7 @@ fn latest(responses: &[agent::AgentResponse]) -> Option<AgentRecord> {
 
 /// A one-sentence summary of where the batch is.
 fn conclusion(nodes: &[NodeBatch], agent: Option<&AgentRecord>, silent: usize) -> String {
-    let in_state = |state: &str| nodes.iter().find(|node| node.batch.state == state);
+    let in_state = |state: BatchStage| nodes.iter().find(|node| node.batch.state == state);
     let age = |node: &NodeBatch| format!("{:.1} s", node.batch.age_seconds.unwrap_or(0.0));
     let table = |node: &NodeBatch| node.batch.table.as_deref().unwrap_or("its table").to_owned();
     let stored = nodes.iter().find_map(|node| {
@@ -161,31 +154,38 @@ fn conclusion(nodes: &[NodeBatch], agent: Option<&AgentRecord>, silent: usize) -
         Some(tables.join(", "))
     });
     if let Some(stored) = stored {
-        let again = ["inserting", "collecting", "labeling", "logged", "logging"]
-            .iter()
-            .find_map(|state| in_state(state));
+        let again = [
+            BatchStage::Inserting,
+            BatchStage::Collecting,
+            BatchStage::Labeling,
+            BatchStage::Logged,
+            BatchStage::Logging,
+        ]
+        .into_iter()
+        .find_map(in_state);
         let again = again.map_or_else(String::new, |node| {
             format!("; {} also has it in its WAL and will not insert it again", node.name)
         });
         return format!("stored: {stored}{again}");
     }
-    for (state, what) in
-        [("inserting", "being inserted into"), ("collecting", "labeled and waiting to be batched for")]
-    {
+    for (state, what) in [
+        (BatchStage::Inserting, "being inserted into"),
+        (BatchStage::Collecting, "labeled and waiting to be batched for"),
+    ] {
         if let Some(node) = in_state(state) {
             return format!("in the WAL of {} for {}, {what} {}", node.name, age(node), table(node));
         }
     }
     for (state, what) in [
-        ("labeling", "being labeled"),
-        ("logged", "waiting to be labeled"),
-        ("logging", "being written to disk"),
+        (BatchStage::Labeling, "being labeled"),
+        (BatchStage::Logged, "waiting to be labeled"),
+        (BatchStage::Logging, "being written to disk"),
     ] {
         if let Some(node) = in_state(state) {
             return format!("in the WAL of {} for {}, {what}", node.name, age(node));
         }
     }
-    if let Some(node) = in_state("refused") {
+    if let Some(node) = in_state(BatchStage::Refused) {
         let reason = node.batch.reason.as_deref().unwrap_or_default();
         return format!("rejected by {} and lost: {reason}", node.name);
     }
@@ -223,13 +223,11 @@ mod tests {
 
     #[test]
     fn seq_parses_as_number_or_generation_and_counter() {
-        let of = |seq: &str| batch_id(&Arguments::default().with("agent", 7).with("seq", seq));
-        assert_eq!(of("4294967298").unwrap(), BatchId { agent_id: 7, seq: (1 << 32) + 2 });
-        assert_eq!(of("1:2").unwrap(), of("4294967298").unwrap());
+        assert_eq!(parse_seq("4294967298").unwrap(), (1 << 32) + 2);
+        assert_eq!(parse_seq("1:2").unwrap(), parse_seq("4294967298").unwrap());
         for wrong in ["x", "1:", "1:x", "-1", "99999999999:1"] {
-            assert!(of(wrong).unwrap_err().to_string().contains("GENERATION:COUNTER"), "{wrong}");
+            assert!(parse_seq(wrong).unwrap_err().to_string().contains("GENERATION:COUNTER"), "{wrong}");
         }
-        assert!(batch_id(&Arguments::default().with("seq", 1)).unwrap_err().to_string().contains("agent"));
     }
 
     #[test]

@@ -4,13 +4,14 @@ use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::placement::partition_of;
 use metaflow_actors::store::Store;
 use metaflow_api::dictionary::{
-    DictionaryStats, KindStats, Lookup, NodeLookup, NodeResolution, Resolution, TagId,
+    DictionaryStats, KindStats, Lookup, LookupParams, NodeLookup, NodeResolution, Resolution, ResolveParams,
+    TagId, TagKind,
 };
-use metaflow_schema::{enums::Kind, tables::DICTIONARY};
+use metaflow_schema::tables::DICTIONARY;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Arguments, InspectError, InspectResult, Inspector, Topic, gather, query_store, responded,
+    InspectError, InspectResult, Inspector, Topic, check_length, gather, query_store, responded,
     unresponsive_nodes,
 };
 
@@ -26,22 +27,13 @@ pub(super) struct IdState {
     store_error: Option<String>,
 }
 
-pub(super) fn kind(arguments: &Arguments) -> Result<Kind, InspectError> {
-    let name = arguments.text("kind")?;
-    let by_number = || name.parse().ok().and_then(Kind::from_number);
-    Kind::ALL.iter().copied().find(|kind| kind.name() == name).or_else(by_number).ok_or_else(|| {
-        let names: Vec<_> = Kind::ALL.iter().map(|kind| kind.name()).collect();
-        InspectError::Invalid(format!("unknown tag kind {name:?}; the kinds are {}", names.join(", ")))
-    })
-}
-
 /// Number of tag values by kind.
 pub(super) fn stats(dictionary: &Dictionary) -> DictionaryStats {
     let kinds = dictionary
         .stats()
         .into_iter()
         .map(|stats| KindStats {
-            kind: stats.kind.name().to_owned(),
+            kind: TagKind(stats.kind),
             names: stats.names,
             aliases: stats.aliases,
             highest_id: stats.highest_id,
@@ -54,8 +46,8 @@ pub(super) fn stats(dictionary: &Dictionary) -> DictionaryStats {
 }
 
 /// This node's IDs for a tag value, the canonical one first.
-pub(super) async fn name(dictionary: &Dictionary, arguments: &Arguments) -> InspectResult<Vec<TagId>> {
-    let (kind, name) = (kind(arguments)?, arguments.text("name")?.to_owned());
+pub(super) async fn name(dictionary: &Dictionary, params: &LookupParams) -> InspectResult<Vec<TagId>> {
+    let (kind, name) = (params.kind.0, params.name.clone());
     let dictionary = dictionary.clone();
     let ids = blocking(move || dictionary.ids_of(kind, &name).map_err(|error| error.to_string())).await?;
     let ids = ids
@@ -69,9 +61,9 @@ pub(super) async fn name(dictionary: &Dictionary, arguments: &Arguments) -> Insp
 pub(super) async fn id(
     dictionary: &Dictionary,
     store: &Store,
-    arguments: &Arguments,
+    params: &ResolveParams,
 ) -> InspectResult<IdState> {
-    let (kind, id) = (kind(arguments)?, arguments.number("id", 0_u32)?);
+    let (kind, id) = (params.kind.0, params.id);
     let resolver = dictionary.clone();
     let name = blocking(move || resolver.resolve(kind, id).map_err(|error| error.to_string())).await?;
     let canonical = name.as_ref().and_then(|name| dictionary.lookup(kind, name));
@@ -90,8 +82,9 @@ pub(super) async fn id(
 }
 
 /// A tag value's partition, the nodes that hold it, and each node's IDs for it.
-pub(crate) async fn lookup(inspector: &Inspector, arguments: &Arguments) -> InspectResult<Lookup> {
-    let (kind, name) = (kind(arguments)?, arguments.text("name")?);
+pub(crate) async fn lookup(inspector: &Inspector, params: LookupParams) -> InspectResult<Lookup> {
+    let (kind, name) = (params.kind.0, params.name.as_str());
+    check_length("name", name)?;
     let partition = Dictionary::partition(kind, name);
     let snapshot = inspector.cluster.peers.require()?.placement();
     let owners = snapshot.placement().map(|placement| placement.owners(snapshot.region(), partition));
@@ -102,7 +95,7 @@ pub(crate) async fn lookup(inspector: &Inspector, arguments: &Arguments) -> Insp
         .flat_map(|owners| owners.replicas())
         .map(|node| inspector.cluster.node_name(node))
         .collect();
-    let responses = gather::<Vec<TagId>>(inspector, Topic::DictionaryName, arguments).await?;
+    let responses = gather::<Vec<TagId>>(inspector, &Topic::DictionaryName(params.clone()), None).await?;
     let nodes: Vec<NodeLookup> = responded(&responses)
         .map(|(node_id, name, ids)| {
             let holds = NodeId::new(node_id)
@@ -112,7 +105,7 @@ pub(crate) async fn lookup(inspector: &Inspector, arguments: &Arguments) -> Insp
         .collect();
     let canonical = nodes.iter().filter_map(|node| Some(node.ids.first()?.id)).min();
     Ok(Lookup {
-        kind: kind.name().to_owned(),
+        kind: TagKind(kind),
         name: name.to_owned(),
         partition: partition.get(),
         owner: owner.map(|owner| inspector.cluster.node_name(owner)),
@@ -124,11 +117,9 @@ pub(crate) async fn lookup(inspector: &Inspector, arguments: &Arguments) -> Insp
 }
 
 /// The node that allocated an ID, and its tag value on every node and in ClickHouse.
-pub(crate) async fn resolve(inspector: &Inspector, arguments: &Arguments) -> InspectResult<Resolution> {
-    let kind = kind(arguments)?;
-    arguments.text("id")?;
-    let id = arguments.number("id", 0_u32)?;
-    let responses = gather::<IdState>(inspector, Topic::DictionaryId, arguments).await?;
+pub(crate) async fn resolve(inspector: &Inspector, params: ResolveParams) -> InspectResult<Resolution> {
+    let (kind, id) = (params.kind.0, params.id);
+    let responses = gather::<IdState>(inspector, &Topic::DictionaryId(params), None).await?;
     let mut names: Vec<String> = Vec::new();
     let mut nodes = Vec::new();
     for (node_id, name, state) in responded(&responses) {
@@ -148,7 +139,7 @@ pub(crate) async fn resolve(inspector: &Inspector, arguments: &Arguments) -> Ins
     }
     let partition = names.first().map(|name| partition_of(kind, name).get());
     Ok(Resolution {
-        kind: kind.name().to_owned(),
+        kind: TagKind(kind),
         id,
         assigned_by: NodeId::of(id).map(|node| inspector.cluster.node_name(node)),
         names,
@@ -186,13 +177,5 @@ mod tests {
         for wrong in ["6", "zz", "ff", "é"] {
             assert_eq!(from_hex(wrong), None, "{wrong}");
         }
-    }
-
-    #[test]
-    fn kinds_are_found_by_name_and_number() {
-        let find = |text: &str| kind(&Arguments::default().with("kind", text));
-        assert_eq!(find("process").unwrap(), Kind::Process);
-        assert_eq!(find("16").unwrap(), Kind::Agent);
-        assert!(find("colour").unwrap_err().to_string().contains("pod_ns"));
     }
 }

@@ -14,7 +14,9 @@ use std::collections::{BTreeMap, HashMap};
 use metaflow_actors::metadata::dictionary::{Dictionary, Digest, NodeId};
 use metaflow_actors::metadata::placement::{PARTITIONS, PartitionId};
 use metaflow_actors::store::Store;
-use metaflow_api::dictionary::{Comparison, Findings, NodeVerification, StoreVerification, Verification};
+use metaflow_api::dictionary::{
+    Comparison, Findings, NodeVerification, StoreVerification, Verification, VerifyParams,
+};
 use metaflow_schema::{
     Role, TABLES, Table,
     enums::Kind,
@@ -22,7 +24,7 @@ use metaflow_schema::{
 };
 
 use super::{
-    Arguments, InspectError, InspectResult, Inspector, Topic,
+    InspectError, InspectResult, Inspector, Topic,
     dictionary::{blocking, from_hex},
     gather, responded, unresponsive_nodes,
 };
@@ -87,9 +89,9 @@ fn compare_page(
 pub(super) async fn store(
     dictionary: &Dictionary,
     store: &Store,
-    arguments: &Arguments,
+    params: &VerifyParams,
 ) -> InspectResult<StoreVerification> {
-    let hours = arguments.number("hours", HOURS_DEFAULT)?;
+    let hours = params.hours.unwrap_or(HOURS_DEFAULT);
     if !(1..=HOURS_MAX).contains(&hours) {
         return Err(InspectError::Invalid(format!("hours = {hours}: must be 1 to {HOURS_MAX}")));
     }
@@ -198,9 +200,9 @@ fn unresolved_sql(table: &Table, hours: u32) -> Option<String> {
 }
 
 /// Compares all nodes with each other and with ClickHouse.
-pub(crate) async fn verify(inspector: &Inspector, arguments: &Arguments) -> InspectResult<Verification> {
-    let digests = gather::<Digests>(inspector, Topic::DictionaryDigests, &Arguments::default()).await?;
-    let stores = gather::<StoreVerification>(inspector, Topic::DictionaryStore, arguments).await?;
+pub(crate) async fn verify(inspector: &Inspector, params: VerifyParams) -> InspectResult<Verification> {
+    let digests = gather::<Digests>(inspector, &Topic::DictionaryDigests, None).await?;
+    let stores = gather::<StoreVerification>(inspector, &Topic::DictionaryStore(params), None).await?;
     let placement = inspector.cluster.peers.require()?.placement();
     let known = responded(&digests).map(|(node_id, _, digests)| (node_id, digests.clone())).collect();
     let differing = differing(&placement, &known, |node| inspector.cluster.node_name(node));

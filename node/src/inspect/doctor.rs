@@ -18,9 +18,9 @@ mod store;
 mod timestamps;
 
 use metaflow_api::PerNode;
-use metaflow_api::inspect::{Check, DoctorReport, Health};
+use metaflow_api::inspect::{Check, DoctorReport, Health, NodeFilter};
 
-use super::{Arguments, Components, InspectResult, Inspector, Topic, gather, per_node};
+use super::{Components, InspectResult, Inspector, Topic, gather, per_node};
 use crate::clock;
 use crate::cluster::membership::Membership;
 use crate::config::Config;
@@ -72,9 +72,9 @@ pub(super) async fn run_checks(
 /// Runs the checks on every node. A missing response is a failed check.
 pub(crate) async fn check_cluster(
     inspector: &Inspector,
-    arguments: &Arguments,
+    NodeFilter { node }: NodeFilter,
 ) -> InspectResult<PerNode<DoctorReport>> {
-    let mut responses = gather(inspector, Topic::Doctor, arguments).await?;
+    let mut responses = gather(inspector, &Topic::Doctor, node.as_deref()).await?;
     for response in &mut responses {
         if let Err(reason) = &response.response {
             response.response =

@@ -1,8 +1,8 @@
 //! Recent events, recent log output and the node's settings.
 
-use metaflow_api::inspect::{EventPage, LogLines, Settings};
+use metaflow_api::inspect::{EventKind, EventPage, LogLines, Settings};
 
-use super::{Arguments, InspectError, InspectResult};
+use super::{InspectError, InspectResult};
 use crate::config::Config;
 use crate::monitoring::{events, logging};
 
@@ -12,16 +12,15 @@ const LINES_MAX: usize = 2_000;
 
 /// The most recent events. `after` is a cursor: the previous response's `next`, with an event number for each
 /// node, such as `1:17,2:55`.
-pub(super) fn events(recent: &events::Events, own: u16, arguments: &Arguments) -> InspectResult<EventPage> {
-    let kind = match arguments.get("kind") {
-        None => None,
-        Some(name) => Some(events::Kind::from_name(name).ok_or_else(|| {
-            let names: Vec<_> = events::Kind::ALL.iter().map(|kind| kind.name()).collect();
-            InspectError::Invalid(format!("unknown event kind {name:?}; the kinds are {}", names.join(", ")))
-        })?),
-    };
-    let events_max = arguments.number("limit", EVENTS_MAX)?.min(EVENTS_MAX);
-    let after = arguments.get("after").map_or(Ok(0), |after| parse_cursor(after, own))?;
+pub(super) fn events(
+    recent: &events::Events,
+    own: u16,
+    kind: Option<EventKind>,
+    limit: Option<usize>,
+    after: Option<&str>,
+) -> InspectResult<EventPage> {
+    let events_max = limit.unwrap_or(EVENTS_MAX).min(EVENTS_MAX);
+    let after = after.filter(|after| !after.is_empty()).map_or(Ok(0), |after| parse_cursor(after, own))?;
     let (events, next) = recent.after(after, kind, events_max);
     Ok(EventPage { events, next })
 }
@@ -41,9 +40,9 @@ fn parse_cursor(text: &str, own: u16) -> Result<u64, InspectError> {
 }
 
 /// The most recent lines of log output.
-pub(super) fn lines(arguments: &Arguments) -> InspectResult<LogLines> {
-    let lines_max = arguments.number("limit", LINES_MAX)?.min(LINES_MAX);
-    Ok(LogLines { lines: logging::recent_lines(lines_max) })
+pub(super) fn lines(limit: Option<usize>) -> LogLines {
+    let lines_max = limit.unwrap_or(LINES_MAX).min(LINES_MAX);
+    LogLines { lines: logging::recent_lines(lines_max) }
 }
 
 /// The node's settings without secrets. Passwords appear as `(hidden)`, and keys and tokens only by file

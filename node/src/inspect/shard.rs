@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use metaflow_actors::metadata::placement::view::State;
 use metaflow_actors::metadata::placement::{Candidate, Load, Placement, ShardId, Verdict, shard_of};
-use metaflow_api::placement::{ShardCandidate, ShardExplanation};
+use metaflow_api::placement::{ShardCandidate, ShardExplanation, ShardParams, ShardVerdict};
 
-use super::{Arguments, InspectError, InspectResult, Inspector, Topic, agent, gather, unresponsive_nodes};
+use super::{InspectError, InspectResult, Inspector, Topic, agent, gather, unresponsive_nodes};
 use crate::cluster::membership::{Member, View};
 
 /// What all nodes know about an agent.
@@ -24,9 +24,9 @@ struct AgentInfo {
 }
 
 /// Explains the placement of an agent, given by ID, host name or machine ID.
-pub(crate) async fn explain(inspector: &Inspector, arguments: &Arguments) -> InspectResult<ShardExplanation> {
-    let wanted = arguments.text("agent")?.to_owned();
-    let responses = gather(inspector, Topic::Agent, &Arguments::default().with("agent", &wanted)).await?;
+pub(crate) async fn explain(inspector: &Inspector, params: ShardParams) -> InspectResult<ShardExplanation> {
+    let wanted = params.agent;
+    let responses = gather(inspector, &Topic::Agent(wanted.clone()), None).await?;
     let subject = subject(&wanted, &responses)?;
     let snapshot = inspector.cluster.peers.require()?.placement();
     let view = inspector.cluster.view();
@@ -86,7 +86,7 @@ fn candidates(
             name: name(view, id),
             zone: member.map(|member| member.metadata.zone.clone()).unwrap_or_default(),
             region: member.map(|member| member.metadata.region.clone()).unwrap_or_default(),
-            verdict: verdict_name(candidate.verdict).to_owned(),
+            verdict: shard_verdict(candidate.verdict),
             reason: verdict_reason(candidate.verdict, load, member),
             shards: load.map(|load| load.first),
             bound: load.map(|load| load.capacity),
@@ -105,17 +105,17 @@ fn candidates(
     placement.explain(region, shard).candidates.iter().map(row).collect()
 }
 
-fn verdict_name(verdict: Verdict) -> &'static str {
+fn shard_verdict(verdict: Verdict) -> ShardVerdict {
     match verdict {
-        Verdict::Primary => "primary",
-        Verdict::Fallback => "fallback",
-        Verdict::LastResort => "last resort",
-        Verdict::Full => "full",
-        Verdict::ZoneUsed => "zone used",
-        Verdict::NotNeeded => "not needed",
-        Verdict::NotReady(_) => "not ready",
-        Verdict::HeldBack => "held back",
-        Verdict::OtherRegion => "other region",
+        Verdict::Primary => ShardVerdict::Primary,
+        Verdict::Fallback => ShardVerdict::Fallback,
+        Verdict::LastResort => ShardVerdict::LastResort,
+        Verdict::Full => ShardVerdict::Full,
+        Verdict::ZoneUsed => ShardVerdict::ZoneUsed,
+        Verdict::NotNeeded => ShardVerdict::NotNeeded,
+        Verdict::NotReady(_) => ShardVerdict::NotReady,
+        Verdict::HeldBack => ShardVerdict::HeldBack,
+        Verdict::OtherRegion => ShardVerdict::OtherRegion,
     }
 }
 
@@ -145,7 +145,7 @@ fn verdict_reason(verdict: Verdict, load: Option<&Load>, member: Option<&Member>
 
 /// A one-sentence summary of whether the agent is connected to the right node.
 fn conclusion(candidates: &[ShardCandidate], subject: &AgentInfo, view: &View) -> String {
-    let primary = candidates.iter().find(|candidate| candidate.verdict == "primary");
+    let primary = candidates.iter().find(|candidate| candidate.verdict == ShardVerdict::Primary);
     let current = candidates.iter().find(|candidate| candidate.connected_seconds.is_some());
     let is_at = |node: &str| format!("it is connected to {node}");
     match (primary, current) {
@@ -215,10 +215,10 @@ mod tests {
     #[test]
     fn conclusion_compares_actual_and_assigned_node() {
         let view = View { cluster: String::new(), own: 1, members: vec![], duplicates: vec![] };
-        let candidate = |node_id: u16, verdict: &str, connected: Option<u64>| ShardCandidate {
+        let candidate = |node_id: u16, verdict, connected: Option<u64>| ShardCandidate {
             node_id,
             name: format!("n{node_id}"),
-            verdict: verdict.to_owned(),
+            verdict,
             connected_seconds: connected,
             ..ShardCandidate::default()
         };
@@ -227,15 +227,15 @@ mod tests {
             let text = conclusion(candidates, subject, &view);
             assert!(text.contains(part), "{text}");
         };
-        check(&[candidate(1, "primary", Some(1))], &known, "n1, where it belongs");
+        check(&[candidate(1, ShardVerdict::Primary, Some(1))], &known, "n1, where it belongs");
         check(
-            &[candidate(1, "primary", None), candidate(2, "fallback", Some(1))],
+            &[candidate(1, ShardVerdict::Primary, None), candidate(2, ShardVerdict::Fallback, Some(1))],
             &known,
             "redirected to n1",
         );
-        check(&[candidate(1, "primary", None)], &known, "last seen 3 s ago by node 1");
-        check(&[candidate(1, "primary", None)], &AgentInfo::default(), "no node knows");
-        check(&[candidate(1, "not ready", None)], &known, "no node is ready");
+        check(&[candidate(1, ShardVerdict::Primary, None)], &known, "last seen 3 s ago by node 1");
+        check(&[candidate(1, ShardVerdict::Primary, None)], &AgentInfo::default(), "no node knows");
+        check(&[candidate(1, ShardVerdict::NotReady, None)], &known, "no node is ready");
         check(&[], &known, "no node is ready");
     }
 }

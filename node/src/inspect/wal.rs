@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use metaflow_api::ingest::WalStatus;
+use metaflow_api::ingest::{WalState, WalStatus};
 
 use super::Pipeline;
 
@@ -12,13 +12,13 @@ pub(super) async fn status(pipeline: &Pipeline) -> WalStatus {
     let oldest = pipeline.ingester.oldest_age().await;
     let counters = pipeline.ingester.metrics();
     let state = match () {
-        () if wal.is_failing() => "failing",
-        () if wal.is_disk_nearly_full() => "disk nearly full",
-        () if wal.available_bytes() == 0 => "full",
-        () => "open",
+        () if wal.is_failing() => WalState::Failing,
+        () if wal.is_disk_nearly_full() => WalState::DiskNearlyFull,
+        () if wal.available_bytes() == 0 => WalState::Full,
+        () => WalState::Open,
     };
     WalStatus {
-        state: state.to_owned(),
+        state,
         batches: metrics.batches.load(Relaxed),
         bytes: metrics.bytes.load(Relaxed),
         bytes_max: wal.bytes_max(),

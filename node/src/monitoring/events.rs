@@ -99,13 +99,4 @@ mod tests {
         assert_eq!(all[0].subject.chars().count(), TEXT_CHARS_MAX + 3);
         assert_eq!(all[0].text, "short");
     }
-
-    #[test]
-    fn every_kind_is_found_by_its_name() {
-        for kind in Kind::ALL {
-            assert_eq!(Kind::from_name(kind.name()), Some(kind));
-            assert_eq!(serde_json::to_string(&kind).unwrap(), format!("\"{}\"", kind.name()));
-        }
-        assert_eq!(Kind::from_name("x"), None);
-    }
 }

@@ -14,6 +14,7 @@ use std::{
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::{Dictionary, KindStats};
 use metaflow_actors::store::Store;
+use metaflow_api::cluster::MemberState;
 
 use crate::cluster::agent_sessions::{AgentSample, Churn, Sessions};
 use crate::cluster::membership::{Membership, View};
@@ -37,7 +38,7 @@ pub(super) struct Watched {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Snapshot {
     /// Each other node's name and state, by ID.
-    pub(super) members: BTreeMap<u16, (String, &'static str)>,
+    pub(super) members: BTreeMap<u16, (String, MemberState)>,
     /// Node IDs in use by two running nodes.
     pub(super) duplicates: Vec<u16>,
     /// Whether ClickHouse responds, or `None` if it has not been started yet.
@@ -125,19 +126,19 @@ impl ChangeDetector {
 }
 
 fn members(last: &Snapshot, snapshot: &Snapshot, add: &mut impl FnMut(Kind, &str, String)) {
-    for (id, (name, state_name)) in &snapshot.members {
+    for (id, (name, state)) in &snapshot.members {
         let text = match last.members.get(id) {
-            None => format!("node {id} joined: {state_name}"),
-            Some((_, before)) if before != state_name => {
-                format!("node {id} changed from {before} to {state_name}")
+            None => format!("node {id} joined: {state}"),
+            Some((_, before)) if before != state => {
+                format!("node {id} changed from {before} to {state}")
             }
             Some(_) => continue,
         };
         add(Kind::Member, name, text);
     }
-    for (id, (name, state_name)) in &last.members {
+    for (id, (name, state)) in &last.members {
         if !snapshot.members.contains_key(id) {
-            add(Kind::Member, name, format!("node {id}, which was {state_name}, is no longer a member"));
+            add(Kind::Member, name, format!("node {id}, which was {state}, is no longer a member"));
         }
     }
     for id in snapshot.duplicates.iter().filter(|id| !last.duplicates.contains(id)) {
@@ -161,7 +162,7 @@ impl Snapshot {
         let others = view.members.iter().filter(|member| member.node_id != view.own);
         Self {
             members: others
-                .map(|member| (member.node_id, (member.metadata.name.clone(), member.state_name())))
+                .map(|member| (member.node_id, (member.metadata.name.clone(), member.state())))
                 .collect(),
             duplicates: view.duplicates.iter().map(|duplicate| duplicate.node_id).collect(),
             ..Self::default()
@@ -219,8 +220,8 @@ mod tests {
             .collect()
     }
 
-    fn with_member(state_name: &'static str) -> Snapshot {
-        Snapshot { members: [(2, ("n2".to_owned(), state_name))].into(), ..Snapshot::default() }
+    fn with_member(state: MemberState) -> Snapshot {
+        Snapshot { members: [(2, ("n2".to_owned(), state))].into(), ..Snapshot::default() }
     }
 
     #[test]
@@ -229,11 +230,15 @@ mod tests {
         let now = Instant::now();
         let mut step = |snapshot: Snapshot| texts(detector.step(now, snapshot));
         assert!(step(Snapshot::default()).is_empty());
-        assert_eq!(step(with_member("ready")), ["member n2: node 2 joined: ready"]);
-        assert!(step(with_member("ready")).is_empty());
-        assert_eq!(step(with_member("dead")), ["member n2: node 2 changed from ready to dead"]);
+        assert_eq!(step(with_member(MemberState::Ready)), ["member n2: node 2 joined: ready"]);
+        assert!(step(with_member(MemberState::Ready)).is_empty());
+        assert_eq!(step(with_member(MemberState::Dead)), ["member n2: node 2 changed from ready to dead"]);
         assert_eq!(
-            step(Snapshot { duplicates: vec![2], store_responds: Some(false), ..with_member("dead") }),
+            step(Snapshot {
+                duplicates: vec![2],
+                store_responds: Some(false),
+                ..with_member(MemberState::Dead)
+            }),
             ["member node 2: two running nodes use this ID", "store store: is not responding yet"]
         );
         let full = Snapshot { store_responds: Some(true), wal: WalState::Full, ..Snapshot::default() };

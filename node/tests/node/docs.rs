@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use clap::CommandFactory as _;
 use metaflow_node::cli::Cli;
+use metaflow_testkit::reference;
 
 use crate::{secure::run, test_node::program};
 
@@ -102,4 +104,36 @@ async fn production_guide_creates_everything_that_its_configurations_need() {
     for path in [ca, certificate, key].into_iter().flatten() {
         assert!(etc.join(path.strip_prefix("/etc/metaflow").unwrap()).exists(), "{}", path.display());
     }
+}
+
+#[test]
+fn settings_references_are_current() {
+    for (title, program) in [("Node settings", "node"), ("Agent settings", "agent")] {
+        let file = format!("{program}.toml");
+        let sample = std::fs::read_to_string(docs().join("../deploy").join(&file)).unwrap();
+        let page = reference::settings::render(title, &file, &sample);
+        reference::check(&format!("reference/{program}-settings.md"), &page);
+    }
+}
+
+#[test]
+fn command_reference_is_current() {
+    let exit_codes = "\
+## Exit codes
+
+* 0: success
+* 1: invalid usage or configuration, or the command failed
+* 2: the node is unreachable
+* 3: the node responded, but something is missing, unhealthy or incomplete
+* 4: refused as unsafe";
+    reference::check("reference/metaflow.md", &reference::commands::render(Cli::command(), exit_codes));
+}
+
+#[test]
+fn http_references_are_current() {
+    let openapi = metaflow_api::openapi();
+    reference::check("reference/openapi.json", &(openapi.to_pretty_json().unwrap() + "\n"));
+    let document = serde_json::to_value(openapi).unwrap();
+    let page = reference::http::render(include_str!("docs/http_introduction.txt"), &document);
+    reference::check("reference/http-api.md", &page);
 }

@@ -187,7 +187,7 @@ async fn check_commands(node: &Node, agent_id: u32, dir: &Path) {
         (&["agent", "show", &agent, "-o", "json"], 0, "\"node\": \"n1\""),
         (&["doctor", "--node", "n1"], 0, "disk sync"),
         (&["events", "--kind", "agent"], 0, "connected"),
-        (&["events", "--kind", "noise"], 1, "kinds are"),
+        (&["events", "--kind", "noise"], 1, "one of node, member"),
         (&["debug", "bundle", "--file", &bundle], 0, "bundle.tar.gz"),
         (&["debug", "bundle", "--file", &bundle], 1, "failed to write"),
     ] {
@@ -346,7 +346,8 @@ async fn check_invalid_requests(node: &Node) {
         ("/v1/ingest/trace?agent=1&seq=x", "GENERATION:COUNTER"),
         ("/v1/dictionary/lookup?kind=colour&name=x", "pod_ns"),
         ("/v1/wal?node=n7", "the nodes are n1, n2"),
-        ("/v1/events?kind=noise", "kinds are"),
+        ("/v1/events?kind=noise", "one of `node`, `member`"),
+        ("/v1/balance?with=x", "with: invalid digit"),
     ] {
         let response = node.page(path).await;
         assert_eq!(response.status, 400, "{path}");

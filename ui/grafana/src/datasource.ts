@@ -15,16 +15,13 @@ import {
 import { getBackendSrv, getTemplateSrv } from "@grafana/runtime";
 import { catchError, defer, forkJoin, lastValueFrom, map, type Observable, of } from "rxjs";
 
+import type { ResponseOf } from "../../src/shared/api/types";
 import * as frames from "./frames";
 import { type Context, interpolate, interpolateVariables, seconds } from "./interpolate";
 import { type Complete, conditions, isVariable, type Query, statement, withDefaults } from "./query";
 import * as trees from "./trees";
 
-interface Envelope {
-  /** Notes, separated by semicolons. */
-  DESCRIPTION: string;
-  partial?: { message: string };
-}
+type Envelope = Pick<ResponseOf<"query">, "DESCRIPTION" | "partial">;
 
 /** The node's limit for a query without LIMIT. */
 const ROWS_DEFAULT = 10_000;

@@ -2,11 +2,9 @@
 
 import { createDataFrame, type DataFrame, DataFrameType, type Field, FieldType } from "@grafana/data";
 
-export interface Result {
-  columns: string[];
-  values: unknown[][];
-  schemas: { label_type: string; value_type: string; unit: string }[];
-}
+import type { ResponseOf } from "../../src/shared/api/types";
+
+export type Result = ResponseOf<"query">["result"];
 
 /** A result as fields, and which of them are metrics rather than tags. */
 export type Column = Field & { isMetric: boolean };

@@ -2,30 +2,11 @@
 
 import { createDataFrame, type DataFrame, FieldType } from "@grafana/data";
 
-export interface Trace {
-  tracing: Span[];
-  truncated: boolean;
-}
+import type { ResponseOf } from "../../src/shared/api/types";
 
-type Span = Record<string, unknown> & {
-  id: number;
-  /** -1 for a root. */
-  parent_id: number;
-  start_time_us: number;
-  duration: number;
-  service_uname: string;
-  tap_side: string;
-  response_status: number;
-  /** JSON, or empty. */
-  attribute: string;
-};
-
-export interface Profile {
-  functions: string[];
-  /** Function index, parent index, self time and total time in microseconds. */
-  node_values: { values: [number, number, number, number][] };
-  truncated: boolean;
-}
+export type Trace = ResponseOf<"trace">["DATA"];
+type Span = Trace["tracing"][number];
+export type Profile = ResponseOf<"profile">["DATA"];
 
 /** Span attributes, and the columns that provide them. */
 const ATTRIBUTES = {
@@ -53,7 +34,7 @@ export function trace({ tracing: spans }: Trace, id: string): DataFrame {
   const attributes = (span: Span) =>
     Object.entries(ATTRIBUTES)
       .map(([key, column]) => [key, span[column] ?? ""])
-      .concat(Object.entries(JSON.parse(span.attribute || "{}")))
+      .concat(Object.entries(JSON.parse(`${span.attribute || "{}"}`)))
       .flatMap(([key, value]) => (value === "" ? [] : { key, value }));
   const kind = ({ tap_side: side }: Span) => ({ c: "client", s: "server" })[side[0]!] ?? "internal";
   const { string, number, other } = FieldType;

@@ -3,6 +3,7 @@
   import type { Snippet } from "svelte";
 
   import { ApiError, post } from "../shared/api/client";
+  import type { Schema } from "../shared/api/types";
   import { clock } from "../shared/state/clock.svelte";
 
   interface Props {
@@ -10,7 +11,7 @@
     name: string;
     title: string;
     /** Builds the request from the values of the form's fields. */
-    change: (field: (name: string) => string) => Record<string, unknown>;
+    change: (field: (name: string) => string) => Schema["AlertChange"];
     /** Whether to show the response instead of closing. */
     showsResult?: boolean;
     children?: Snippet;
@@ -30,7 +31,7 @@
     [failure, isLoading] = ["", true];
     try {
       const body = change((field) => `${form.get(field) ?? ""}`);
-      const { summary, warnings } = await post<{ summary: string[]; warnings: string[] }>("/v1/alerts", body);
+      const { summary, warnings } = await post<Schema["AlertChangeResponse"]>("/v1/alerts", body);
       if (showsResult) result = [...summary, ...warnings.map((text) => `warning: ${text}`)];
       else dialog?.close();
       clock.refresh();

@@ -49,7 +49,10 @@
       title="Add or replace a receiver"
       change={(field) => ({
         set_receiver: {
-          ...Object.fromEntries(["name", "kind", "url", "matchers"].map((name) => [name, field(name)])),
+          name: field("name"),
+          kind: field("kind") === "alertmanager" ? "alertmanager" : "webhook",
+          url: field("url"),
+          matchers: field("matchers"),
           plaintext: field("plaintext") === "yes",
         },
       })}

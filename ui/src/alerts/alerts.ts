@@ -1,46 +1,16 @@
 /** Alerting rules, alerts, silences and receivers, as /v1/alerts returns them. Times are in Unix seconds. */
 
 import { get } from "../shared/api/client";
+import type { Schema } from "../shared/api/types";
 
 type Labels = Record<string, string>;
 
-export interface Alert {
-  state: "firing" | "pending" | "resolved";
-  labels: Labels;
-  annotations: Labels;
-  value: string;
-  active_at: number;
-  fired_at: number | null;
-  resolved_at: number | null;
-  silenced_by: number | null;
-}
-
-export interface Rule {
-  id: string;
-  group: string;
-  name: string;
-  language: "promql" | "sql" | "check";
-  query: string;
-  interval_seconds: number;
-  for_seconds: number;
-  health: "unknown" | "ok" | "failing" | "disabled";
-  error: string;
-  warnings: string[];
-  node: string;
-  evaluated_at: number | null;
-  evaluation_ms: number;
-  alerts: Alert[];
-}
-
-export interface Alerting {
-  rules: Rule[];
-  silences: { id: number; matchers: string; ends_at: number; comment: string }[];
-  receivers: { name: string; kind: string; matchers: string; attempted_at: number | null; error: string }[];
-  notes: string[];
-}
+export type Alert = Schema["Alert"];
+export type Rule = Schema["RuleStatus"];
+export type Alerting = Schema["Alerting"] & { notes: string[] };
 
 export async function alerting(signal: AbortSignal): Promise<Alerting> {
-  const body = await get<Alerting & { missing: { name: string }[] }>("/v1/alerts", signal);
+  const body = await get<Schema["Alerting"]>("/v1/alerts", signal);
   return { ...body, notes: body.missing.map(({ name }) => `node ${name} did not report on its rules`) };
 }
 

@@ -2,6 +2,7 @@
 <script lang="ts">
   import { get } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
+  import type { ResponseOf } from "../shared/api/types";
   import Empty from "../shared/page/Empty.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
@@ -9,19 +10,17 @@
 
   let { name }: { name: string } = $props();
 
-  interface ApiResponse<T> {
-    nodes: { response?: T; error?: string }[];
-  }
-  const request = <T,>(path: string, signal: AbortSignal) =>
-    get<ApiResponse<T>>(`${path}node=${encodeURIComponent(name)}`, signal).then(({ nodes }) => nodes[0]);
-
-  const log = createResource((signal) => request<{ lines: string[] }>("/v1/logs?limit=200&", signal));
-  const settings = createResource((signal) => request<{ configuration: string }>("/v1/settings?", signal), {
-    live: false,
-  });
+  const filter = $derived(`node=${encodeURIComponent(name)}`);
+  const log = createResource(
+    async (signal) => (await get<ResponseOf<"logs">>(`/v1/logs?limit=200&${filter}`, signal)).nodes[0],
+  );
+  const settings = createResource(
+    async (signal) => (await get<ResponseOf<"settings">>(`/v1/settings?${filter}`, signal)).nodes[0],
+    { live: false },
+  );
 </script>
 
-{#snippet silent(reason?: string)}
+{#snippet silent(reason?: string | null)}
   <Empty title="{name} did not respond"><p>{reason}</p></Empty>
 {/snippet}
 

@@ -24,12 +24,12 @@ test("findings are deduplicated across nodes and sorted by severity", () => {
       {
         node_id: 1,
         name: "n1",
-        response: { checks: [check("ok", "clock", "right"), check("warn", "files", "41")] },
+        response: { health: "warn", checks: [check("ok", "clock", "right"), check("warn", "files", "41")] },
       },
       {
         node_id: 2,
         name: "n2",
-        response: { checks: [check("warn", "files", "40"), check("fail", "disk", "full")] },
+        response: { health: "fail", checks: [check("warn", "files", "40"), check("fail", "disk", "full")] },
       },
       { node_id: 3, name: "n3" },
     ],

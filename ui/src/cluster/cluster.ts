@@ -2,126 +2,18 @@
 
 import { get, ApiError } from "../shared/api/client";
 import type { State } from "../shared/api/conditions";
+import type { ResponseOf, Schema } from "../shared/api/types";
 
-export interface ClusterNode {
-  node_id: number;
-  name: string;
-  /** For example ready, starting, draining or dead. */
-  state: string;
-  zone: string;
-  region: string;
-  version: string;
-  agents: number;
-  agents_expected: number | null;
-  wal_bytes: number;
-  store_lag_ms: number;
-  /** Self-reported statistics; null if the node did not respond. */
-  status: {
-    rows_accepted: number;
-    rows_refused: number;
-    rows_lost_by_agents: number;
-    memory_used_bytes: number;
-    memory_budget_bytes: number;
-    uptime_seconds: number;
-  } | null;
-}
+export type ClusterNode = Schema["NodeSummary"];
+export type Overview = Schema["Overview"];
+export type Agent = Schema["AgentWithNode"];
+export type Missing = Schema["MissingNode"];
+export type Agents = Schema["AgentsResponse"];
+export type Group = Schema["GroupSummary"];
+export type GroupDetail = Schema["GroupDetail"];
+export type Finding = Schema["Check"] & { nodes: string[] };
 
-export interface Overview {
-  cluster: string;
-  nodes_ready: number;
-  agents: number;
-  problems: string[];
-  nodes: ClusterNode[];
-}
-
-export interface Agent {
-  agent_id: number;
-  host: string;
-  machine_id: string;
-  /** ok, losing, faulty, shedding, stopped, disabled or silent. */
-  status: string;
-  version: string;
-  node: string;
-  group: string;
-  region: string;
-  zone: string;
-  labels: Record<string, string>;
-  /** For example "web@4". */
-  config: string;
-  /** applied, waiting, restart or refused. */
-  config_state: string;
-  config_pending: string[];
-  config_error: string;
-  silent_seconds: number | null;
-  cpu_percent: number;
-  memory_bytes: number;
-  spool_bytes: number;
-  lost_rows: number;
-  losses: Record<string, number>;
-  last_error: string;
-  processes: number;
-  listeners: number;
-  kernel: string;
-  architecture: string;
-}
-
-export interface Missing {
-  node_id: number;
-  reason: string;
-}
-
-export interface Agents {
-  agents: Agent[];
-  /** Nodes that did not respond. Their agents may be missing from the list. */
-  missing: Missing[];
-  warnings: string[];
-}
-
-export interface Group {
-  name: string;
-  parent: string;
-  matches: { hostname: string[]; region: string[]; zone: string[]; labels: Record<string, string> };
-  is_off: boolean;
-  current: number;
-  /** `share` is in basis points. */
-  rollout: { version: number; share: number; at: number; stopped: string | null } | null;
-  agents: number;
-  applied: number;
-  waiting: number;
-  restart: number;
-  refused: number;
-  silent: number;
-}
-
-export interface GroupDetail extends Group {
-  versions: { number: number; settings: string; at: number; note: string }[];
-  /** Effective configuration as TOML, including settings inherited from parent groups. */
-  effective: string;
-}
-
-/** Per-node responses to a cluster-wide request. */
-interface PerNode<T> {
-  nodes: { node_id: number; name: string; response?: T }[];
-}
-
-interface Check {
-  check: string;
-  health: "ok" | "warn" | "fail";
-  found: string;
-  advice: string;
-}
-
-export interface Finding extends Check {
-  nodes: string[];
-}
-
-export interface Event {
-  time_ms: number;
-  node: string;
-  kind: string;
-  subject: string;
-  text: string;
-}
+export type Event = Schema["Event"] & { node: string };
 
 export const overview = (signal: AbortSignal) => get<Overview>("/v1/cluster/status", signal);
 
@@ -172,12 +64,12 @@ export const matchesAgent = ({ host, agent_id, machine_id }: Agent, text: string
   machine_id.startsWith(`${text}~`);
 
 export const findings = async (signal: AbortSignal) =>
-  merged(await get<PerNode<{ checks: Check[] }>>("/v1/doctor", signal));
+  merged(await get<ResponseOf<"doctor">>("/v1/doctor", signal));
 
 const ORDER = { fail: 0, warn: 1, ok: 2 };
 
 /** Deduplicates findings across nodes and sorts them by severity. */
-export function merged({ nodes }: PerNode<{ checks: Check[] }>): Finding[] {
+export function merged({ nodes }: ResponseOf<"doctor">): Finding[] {
   const known = new Map<string, Finding>();
   for (const { name, response } of nodes) {
     for (const check of response?.checks ?? []) {
@@ -194,11 +86,11 @@ export function merged({ nodes }: PerNode<{ checks: Check[] }>): Finding[] {
 
 export async function events(kind: string, signal: AbortSignal): Promise<Event[]> {
   const query = new URLSearchParams({ limit: "200", ...(kind && { kind }) });
-  return latest(await get<PerNode<{ events: Omit<Event, "node">[] }>>(`/v1/events?${query}`, signal));
+  return latest(await get<ResponseOf<"events">>(`/v1/events?${query}`, signal));
 }
 
 /** Merges events from all nodes, newest first. */
-export function latest({ nodes }: PerNode<{ events: Omit<Event, "node">[] }>): Event[] {
+export function latest({ nodes }: ResponseOf<"events">): Event[] {
   const all = nodes.flatMap(({ name, response }) =>
     (response?.events ?? []).map((event) => ({ ...event, node: name })),
   );
@@ -206,7 +98,7 @@ export function latest({ nodes }: PerNode<{ events: Omit<Event, "node">[] }>): E
 }
 
 /** Maps a status to the state of its health indicator. */
-export function stateOf(status: string): State {
+export function stateOf(status: Schema["MemberState" | "AgentStatus" | "ConfigState"]): State {
   if (["ready", "ok", "applied"].includes(status)) return "fine";
   return ["dead", "silent", "refused"].includes(status) ? "failing" : "errors";
 }

@@ -1,18 +1,13 @@
 /** Whether recent data is missing because agents are silent or nodes are behind. */
 
 import { get } from "../shared/api/client";
+import type { Schema } from "../shared/api/types";
 import { longDuration } from "../shared/format";
 import { LISTED_MAX, type Agents } from "./cluster";
 
 /** Nodes normally store rows within a few seconds. */
 const LAG_SECONDS_MAX = 15;
 const NAMED_MAX = 3;
-
-interface Member {
-  state: string;
-  agents: number;
-  store_lag_ms: number;
-}
 
 export interface Staleness {
   text: string;
@@ -22,7 +17,7 @@ export interface Staleness {
 
 export async function staleness(seconds: number, signal: AbortSignal): Promise<Staleness[]> {
   const [{ members }, { agents }] = await Promise.all([
-    get<{ members: Member[] }>("/v1/cluster/members", signal),
+    get<Schema["Members"]>("/v1/cluster/members", signal),
     get<Agents>("/v1/cluster/agents?status=silent", signal),
   ]);
   const nodes = members.filter(({ state }) => state !== "dead");

@@ -2,22 +2,14 @@
 
 import { ApiError, post } from "../shared/api/client";
 import type { Value } from "../shared/api/rows";
+import type { ResponseOf } from "../shared/api/types";
 import { queryError, type QueryError } from "./editor/completion";
-import type { Column, Result } from "./result/result";
+import type { Result } from "./result/result";
 
 export interface RunOutcome {
   result?: Result;
   queryError?: QueryError;
   seconds: number;
-}
-
-interface ApiResponse {
-  DESCRIPTION: string;
-  result: {
-    columns: string[];
-    values: Value[][];
-    schemas: { label_type: Column["kind"]; unit: string }[];
-  };
 }
 
 export const timezone = () => Intl.DateTimeFormat().resolvedOptions().timeZone;
@@ -26,7 +18,7 @@ export async function run(sql: string, signal: AbortSignal): Promise<RunOutcome>
   const started = performance.now();
   const seconds = () => (performance.now() - started) / 1000;
   try {
-    const { DESCRIPTION: notes, result } = await post<ApiResponse>(
+    const { DESCRIPTION: notes, result } = await post<ResponseOf<"query">>(
       "/v1/query/",
       { sql, timezone: timezone() },
       signal,
@@ -36,7 +28,7 @@ export async function run(sql: string, signal: AbortSignal): Promise<RunOutcome>
       return { name, kind, unit };
     });
     return {
-      result: { columns, rows: result.values, notes: notes ? notes.split("; ") : [] },
+      result: { columns, rows: result.values as Value[][], notes: notes ? notes.split("; ") : [] },
       seconds: seconds(),
     };
   } catch (error) {

@@ -1,6 +1,7 @@
 /** Profiling queries. stacks.ts turns the results into flame graphs and tables. */
 
 import { post } from "../shared/api/client";
+import type { ResponseOf } from "../shared/api/types";
 import { quoted } from "../shared/filter/filter";
 import { bucketSeconds, where } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
@@ -55,16 +56,6 @@ export function seriesStatement(selector: ProfileSelector, time: Time): string {
 FROM in_process ${where(time, "", event, ...conditions(selector))} GROUP BY t ORDER BY t`;
 }
 
-interface ProfileResponse {
-  DATA: {
-    functions: string[];
-    function_values: { values: [number, number][] };
-    node_values: { values: [number, number, number, number][] };
-    truncated: boolean;
-    hints: string[];
-  };
-}
-
 export async function tree(
   selector: ProfileSelector,
   { from, to }: Range,
@@ -76,7 +67,7 @@ export async function tree(
     time_start: Math.floor(from),
     time_end: Math.ceil(to),
   };
-  const { DATA: data } = await post<ProfileResponse>("/v1/profile/ProfileTracing", body, signal);
+  const { DATA: data } = await post<ResponseOf<"profile">>("/v1/profile/ProfileTracing", body, signal);
   const name = selector.name === ALL ? "all processes" : selector.name;
   return {
     functions: [name, ...data.functions.slice(1)],

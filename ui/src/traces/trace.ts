@@ -1,6 +1,7 @@
 /** Trace queries, and the merging of each request's observations into a span. */
 
 import { number, text, type Row } from "../shared/api/rows";
+import type { ResponseOf } from "../shared/api/types";
 
 /** Signal source: application instrumentation, the kernel (eBPF), or a network interface. */
 export type Kind = "application" | "system" | "network";
@@ -47,9 +48,7 @@ export interface Trace {
 
 /** Trace endpoint and its response. */
 export const PATH = "/v1/stats/querier/L7FlowTracing";
-export interface QueryResult {
-  DATA: { tracing: Row[]; truncated: boolean };
-}
+export type QueryResult = ResponseOf<"trace">;
 
 /** Looks up a trace by its ID or by the ID of any of its rows. A row ID includes its own timestamp. */
 export const traceRequest = (id: string, { from, to }: { from: number; to: number }) => ({
@@ -59,7 +58,7 @@ export const traceRequest = (id: string, { from, to }: { from: number; to: numbe
 });
 
 export const trace = ({ DATA }: QueryResult): Trace => ({
-  hops: DATA.tracing.map(hop),
+  hops: DATA.tracing.map((span) => hop(span as Row)),
   isTruncated: DATA.truncated,
 });
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use metaflow_api::groups::PluginKind;
 use metaflow_plugin_host::{PLUGINS_MAX, Sandbox, checksum};
 use serde::{Deserialize, Serialize};
 
@@ -23,14 +24,14 @@ pub(super) type GroupPlugins = BTreeMap<String, Plugin>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plugin {
     /// `protocol` or `enricher`.
-    pub kind: String,
+    pub kind: PluginKind,
     pub checksum: String,
     pub module: Vec<u8>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
-    kind: String,
+    kind: PluginKind,
     checksum: String,
     /// In Base64.
     module: String,
@@ -49,7 +50,8 @@ pub(super) fn add(groups: &Groups, group: &str, module: &str) -> Result<Plan, Gr
     find(groups, group)?;
     let Ok(bytes) = STANDARD.decode(module) else { return invalid("the module is not in Base64") };
     let sandbox = Sandbox::load(&bytes).map_err(|error| GroupError::Invalid(error.to_string()))?;
-    let (name, kind) = (sandbox.name(), sandbox.kind());
+    let name = sandbox.name();
+    let kind = if sandbox.is_protocol() { PluginKind::Protocol } else { PluginKind::Enricher };
     let is_new = !groups.plugins.get(group).is_some_and(|own| own.contains_key(name));
     if is_new && groups.all_plugins().count() >= TOTAL_MAX {
         return invalid(format!("the limit of {TOTAL_MAX} plugins in all groups has been reached"));
@@ -60,7 +62,7 @@ pub(super) fn add(groups: &Groups, group: &str, module: &str) -> Result<Plan, Gr
             return invalid(format!("the agents of {below} already have {PLUGINS_MAX} plugins"));
         }
     }
-    let stored = Stored { kind: kind.to_owned(), checksum: checksum(&bytes), module: module.to_owned() };
+    let stored = Stored { kind, checksum: checksum(&bytes), module: module.to_owned() };
     let body = serde_json::to_string(&stored).map_err(|error| GroupError::Invalid(error.to_string()))?;
     let verb = if is_new { "add" } else { "replace" };
     Ok(Plan {

@@ -5,11 +5,12 @@
 
 use std::collections::{HashMap, HashSet};
 
+use metaflow_api::query::LinkReason;
 use metaflow_query::selection::{Operator, Predicate, Selection, field};
 use metaflow_schema::enums::{Kind, ObservationPoint};
 
 use super::{
-    assemble::{LinkReason, Request, Span},
+    assemble::{Request, Span},
     keys,
     link::TOLERANCE_US,
     row::Row,

@@ -6,44 +6,9 @@
 
 use std::collections::{HashMap, HashSet};
 
+use metaflow_api::query::LinkReason;
+
 use super::{application, clock::ClockOffsets, link::Links, row::Row};
-
-/// Why a span is the child of another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LinkReason {
-    /// The same request, observed closer to its client.
-    TcpSequence,
-    /// The process sent it while handling the parent, according to the syscall correlation IDs.
-    SystemCall,
-    /// A heuristic for threads that multiplex requests: the parent is what the thread read last, and contains
-    /// the child in time.
-    EventLoop,
-    /// The sender gave the other span's ID as its parent.
-    ParentSpanId,
-    /// Both have the same span ID.
-    SpanId,
-    /// An application's server span began during this request, on the same connection.
-    Connection,
-    /// A proxy put the same X-Request-ID in both.
-    XRequestId,
-    /// Same trace ID, the parent's server is the child's client, and the parent contains the child in time.
-    TraceId,
-}
-
-impl LinkReason {
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::TcpSequence => "tcp_seq",
-            Self::SystemCall => "syscall",
-            Self::EventLoop => "event_loop",
-            Self::ParentSpanId => "parent_span_id",
-            Self::SpanId => "span_id",
-            Self::Connection => "connection",
-            Self::XRequestId => "x_request_id",
-            Self::TraceId => "trace_id",
-        }
-    }
-}
 
 /// A row and its position in the trace.
 #[derive(Debug, Clone, PartialEq, Eq)]

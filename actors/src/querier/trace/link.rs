@@ -2,14 +2,10 @@
 
 use std::collections::HashMap;
 
+use metaflow_api::query::LinkReason;
 use metaflow_schema::enums::L7Type;
 
-use super::{
-    application,
-    assemble::{LinkReason, Request},
-    clock::ClockOffsets,
-    row::Row,
-};
+use super::{application, assemble::Request, clock::ClockOffsets, row::Row};
 
 /// Maximum candidates for a weak link. With more concurrent siblings, timing cannot tell them apart.
 const CANDIDATES_MAX: usize = 4_096;

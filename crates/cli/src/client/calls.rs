@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn names_are_encoded_and_unset_filters_omitted() {
-        let filter = AgentFilter { group: Some("a b&c".into()), region: None, status: Some("ok".into()) };
+        let filter = AgentFilter { group: Some("a b&c".into()), region: None, status: "ok".parse().ok() };
         assert_eq!(query_string(&filter), "?group=a+b%26c&status=ok");
         assert_eq!(encoded("é/..").unwrap(), "%C3%A9%2F..");
         assert!(encoded("").is_err());

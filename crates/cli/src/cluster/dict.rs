@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use metaflow_api::PerNode;
 use metaflow_api::dictionary::{
-    DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
+    DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, TagKind, Verification, VerifyParams,
 };
 use metaflow_api::endpoints as v1;
 use metaflow_api::inspect::NodeFilter;
@@ -52,7 +52,7 @@ pub enum DictCommand {
     /// Show a tag value's IDs, its partition and the nodes that hold it.
     Lookup {
         /// Tag kind, e.g. process, host or endpoint. An unknown kind lists all kinds.
-        kind: String,
+        kind: TagKind,
         /// The full value as stored. Case-sensitive.
         name: String,
         #[command(flatten)]
@@ -60,7 +60,9 @@ pub enum DictCommand {
     },
     /// Show the tag value of an ID on each node and in ClickHouse.
     Resolve {
-        kind: String,
+        /// Tag kind, e.g. process, host or endpoint.
+        kind: TagKind,
+        /// The ID to resolve.
         id: u32,
         #[command(flatten)]
         view: View,

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use metaflow_api::PerNode;
 use metaflow_api::endpoints as v1;
-use metaflow_api::inspect::{EventFilter, EventPage};
+use metaflow_api::inspect::{EventFilter, EventKind, EventPage};
 use serde_json::Value;
 
 use crate::{
@@ -35,7 +35,7 @@ pub struct Arguments {
     follow: bool,
     /// Only events of this kind: node, member, drain, refusal, store, wal, agent, config, dictionary.
     #[arg(long)]
-    kind: Option<String>,
+    kind: Option<EventKind>,
     /// Only events recorded by this node, by name or ID.
     #[arg(long)]
     node: Option<String>,

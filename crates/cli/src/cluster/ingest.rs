@@ -84,7 +84,7 @@ mod tests {
     fn conclusion_precedes_per_node_details() {
         let response = json!({
             "agent_id": 7, "generation": 1, "counter": 2, "conclusion": "stored: 7 rows", "is_stored": true,
-            "nodes": [{ "name": "n1", "state": "committed", "stored": { "flow_log.l7_flow_log": 7 } }],
+            "nodes": [{ "name": "n1", "state": "unknown", "stored": { "flow_log.l7_flow_log": 7 } }],
             "unresponsive": [],
         });
         let Rendered { text, problem } = render(&typed(&response), Format::Table).unwrap();

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use metaflow_api::PerNode;
 use metaflow_api::endpoints as v1;
-use metaflow_api::ingest::WalStatus;
+use metaflow_api::ingest::{WalState, WalStatus};
 use metaflow_api::inspect::NodeFilter;
 
 use crate::{
@@ -54,8 +54,8 @@ fn render(response: &PerNode<WalStatus>, format: Format) -> Result<Rendered, Fai
     let rows: Vec<_> = response.responses().map(|(node, wal)| row(wal, [("node", node)])).collect();
     let closed: Vec<String> = response
         .responses()
-        .filter(|(_, wal)| wal.state != "open")
-        .map(|(node, wal)| format!("the WAL of {node} is {:?}", wal.state))
+        .filter(|(_, wal)| wal.state != WalState::Open)
+        .map(|(node, wal)| format!("the WAL of {node} is {:?}", wal.state.name()))
         .collect();
     let problem = unresponsive_nodes(&response.unresponsive())
         .into_iter()

@@ -350,7 +350,7 @@ fn live_values(column: &str, request: &ObservedRequest) -> Vec<String> {
         "request_domain" => request.request_domain.clone(),
         "endpoint" => request.endpoint.clone(),
         "request_resource" => request.resource.clone(),
-        "response_status_str" => request.status.clone(),
+        "response_status_str" => request.status.to_string(),
         "response_code" => request.code.to_string(),
         "response_exception" => request.exception.clone(),
         "response_duration" => request.duration_us.to_string(),

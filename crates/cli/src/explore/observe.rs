@@ -182,7 +182,7 @@ fn outcome(call: &ObservedRequest) -> String {
     let ObservedRequest { status, code, exception, duration_us, .. } = call;
     let latency = format!("{:.1}ms", *duration_us as f64 / 1_000.0);
     let mut words =
-        vec![if status == ResponseStatus::Normal.name() { "ok".to_owned() } else { status.clone() }];
+        vec![if status.0 == ResponseStatus::Normal { "ok".to_owned() } else { status.to_string() }];
     if *code != 0 {
         words.push(code.to_string());
     }

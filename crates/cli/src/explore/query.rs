@@ -3,7 +3,7 @@
 use std::{env, fs};
 
 use clap::Args;
-use metaflow_api::query::{ColumnSchema, Partial, QueryRequest};
+use metaflow_api::query::{ColumnSchema, LabelType, Partial, QueryRequest};
 use metaflow_query::{ResultColumn, format_time};
 use serde::Serialize;
 use serde_json::Value;
@@ -69,8 +69,8 @@ pub(crate) async fn run_with_note(
 fn readable(value: &Value, schema: &ColumnSchema, timezone: &str) -> Option<String> {
     let number = value.as_f64()?;
     let time = |micros: f64| format_time(micros.round() as i64, Some(timezone));
-    match (schema.label_type.as_str(), schema.unit.as_str()) {
-        ("time", _) | (_, ResultColumn::UNIX_SECONDS) => time(number * 1e6),
+    match (schema.label_type, schema.unit.as_str()) {
+        (LabelType::Time, _) | (_, ResultColumn::UNIX_SECONDS) => time(number * 1e6),
         (_, ResultColumn::UNIX_MICROS) => time(number),
         (_, "us") if number >= 0.0 => Some(format_latency(Some(number))),
         _ => None,
@@ -157,7 +157,7 @@ mod tests {
             ("metric", "us", 90_000_000.0, Some("90.00s")),
             ("metric", "requests", 5.0, None),
         ] {
-            let (label_type, unit) = (label_type.to_owned(), unit.to_owned());
+            let (label_type, unit) = (label_type.parse().unwrap(), unit.to_owned());
             let schema = ColumnSchema { label_type, unit, ..ColumnSchema::default() };
             assert_eq!(readable(&value.into(), &schema, "Europe/Berlin").as_deref(), expected, "{value}");
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use metaflow_api::endpoints as v1;
-use metaflow_api::query::{SpanRow, TraceRequest, TraceSpan, TraceTree};
+use metaflow_api::query::{LinkReason, SpanRow, TraceRequest, TraceSpan, TraceTree};
 use metaflow_schema::enums::{ObservationPoint, ResponseStatus, TunnelType};
 
 use crate::clock;
@@ -73,7 +73,7 @@ fn requests(trace: &TraceTree<SpanRow>, start: u64) -> String {
     let mut positions: Vec<usize> = Vec::new();
     for span in &trace.tracing {
         let parent = usize::try_from(span.parent_id).ok().and_then(|parent| positions.get(parent).copied());
-        if let (Some(position), Some("tcp_seq")) = (parent, span.reason.as_deref()) {
+        if let (Some(position), Some(LinkReason::TcpSequence)) = (parent, span.reason) {
             requests[position].2 = span;
             positions.push(position);
         } else {
@@ -86,7 +86,7 @@ fn requests(trace: &TraceTree<SpanRow>, start: u64) -> String {
         // An application's span belongs to the service that reported it, even if that is the client.
         let is_reported = ObservationPoint::REPORTED.iter().any(|point| point.name() == inner.tap_side);
         let service = server.filter(|_| !is_reported).unwrap_or(&inner.service_uname);
-        let is_inferred = matches!(outer.reason.as_deref(), Some("event_loop" | "trace_id"));
+        let is_inferred = matches!(outer.reason, Some(LinkReason::EventLoop | LinkReason::TraceId));
         vec![
             time(outer.start_time_us.saturating_sub(start)),
             time(outer.duration),
@@ -146,7 +146,7 @@ fn cells(span: &TraceSpan<SpanRow>, start: u64, wide: bool) -> Vec<String> {
         format!("{}{}", "  ".repeat(span.level), name(&span.row)),
         point(span, wide),
         span.service_uname.clone(),
-        span.reason.clone().unwrap_or_default(),
+        span.reason.map_or("", LinkReason::name).to_owned(),
         status(&span.row),
     ];
     if wide {
@@ -189,7 +189,7 @@ mod tests {
         let span = |parent_id, reason: &str, service: &str, duration| TraceSpan {
             parent_id,
             duration,
-            reason: Some(reason.to_owned()),
+            reason: reason.parse().ok(),
             row: SpanRow {
                 request_resource: "/a".into(),
                 other_columns: [("auto_service_1".to_owned(), service.into())].into(),
@@ -218,7 +218,7 @@ start  duration  self  service            status  request
 
     #[test]
     fn tree_shows_durations_and_links() {
-        let span = |level, name: &str, start, duration, reason: Option<&str>| TraceSpan {
+        let span = |level, name: &str, start, duration, reason| TraceSpan {
             level,
             start_time_us: start,
             end_time_us: start + duration,
@@ -227,7 +227,7 @@ start  duration  self  service            status  request
             gap: 1_500,
             tap_side: "s".into(),
             service_uname: "shop".into(),
-            reason: reason.map(str::to_owned),
+            reason,
             row: SpanRow {
                 l7_protocol: "HTTP".into(),
                 request_type: "GET".into(),
@@ -240,7 +240,7 @@ start  duration  self  service            status  request
         };
         let tracing = vec![
             span(0, "/a", 5_000_000, 2_000_000, None),
-            span(1, "GET b", 5_000_999, 1_000, Some("syscall")),
+            span(1, "GET b", 5_000_999, 1_000, Some(LinkReason::SystemCall)),
         ];
         let expected = "\
 start duration self gap span point service link status

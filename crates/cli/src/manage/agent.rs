@@ -5,7 +5,7 @@ mod groups;
 pub(crate) mod plugin;
 
 use clap::Subcommand;
-use metaflow_api::agents::{AgentFilter, AgentsResponse, MissingNode};
+use metaflow_api::agents::{AgentFilter, AgentsResponse, MissingNode, StatusFilter};
 use metaflow_api::endpoints as v1;
 
 use crate::{
@@ -47,12 +47,13 @@ pub enum AgentCommand {
         /// Only agents in this group and its subgroups.
         #[arg(long)]
         group: Option<String>,
+        /// Only agents in this region.
         #[arg(long)]
         region: Option<String>,
         /// Only agents with this status: ok, losing, faulty, shedding, stopped, disabled, silent; or with
         /// this state of their configuration: applied, waiting, restart, refused.
         #[arg(long)]
-        status: Option<String>,
+        status: Option<StatusFilter>,
         #[command(flatten)]
         view: View,
     },

@@ -81,11 +81,20 @@ pub enum RuleCommand {
         dry_run: DryRun,
     },
     /// Remove a group of rules. Its alerts are resolved.
-    Remove { group: String },
+    Remove {
+        /// Rule group name.
+        group: String,
+    },
     /// Switch a built-in rule off.
-    Disable { name: String },
+    Disable {
+        /// Rule name.
+        name: String,
+    },
     /// Switch a built-in rule on again.
-    Enable { name: String },
+    Enable {
+        /// Rule name.
+        name: String,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -104,7 +113,10 @@ pub enum SilenceCommand {
         comment: Option<String>,
     },
     /// End a silence.
-    Remove { id: u16 },
+    Remove {
+        /// Silence ID.
+        id: u16,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -113,10 +125,12 @@ pub enum ReceiverCommand {
     List(View),
     /// Create or replace a receiver.
     Set {
+        /// Receiver name.
         name: String,
         /// Its URL, or - to read it from standard input, which keeps it out of the shell's history.
         #[arg(value_name = "URL")]
         destination: String,
+        /// The API that the receiver implements.
         #[arg(long, value_enum, default_value = "webhook")]
         kind: Kind,
         /// Only the alerts that this PromQL selector matches, e.g. 'severity="critical"'.
@@ -127,9 +141,15 @@ pub enum ReceiverCommand {
         plaintext: bool,
     },
     /// Send a test notification.
-    Test { name: String },
+    Test {
+        /// Receiver name.
+        name: String,
+    },
     /// Remove a receiver.
-    Remove { name: String },
+    Remove {
+        /// Receiver name.
+        name: String,
+    },
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]

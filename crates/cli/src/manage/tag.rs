@@ -36,6 +36,7 @@ pub enum TagCommand {
     /// Define a service by addresses, ports or processes. Future requests to and from them are attributed to
     /// it.
     Service {
+        /// Service name.
         name: String,
         /// E.g. 10.0.0.9, 10.0.0.9:5432, 10.0.0.0/8 or :5432. Can be repeated.
         #[arg(long)]
@@ -45,7 +46,10 @@ pub enum TagCommand {
         process: Vec<String>,
     },
     /// Remove a static service. Existing data keeps the service name.
-    RemoveService { name: String },
+    RemoveService {
+        /// Service name.
+        name: String,
+    },
 }
 
 pub(crate) async fn run(client: &Client, action: TagCommand) -> Result<(), Failure> {

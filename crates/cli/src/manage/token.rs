@@ -52,7 +52,10 @@ pub enum TokenCommand {
         view: View,
     },
     /// Revoke a token on all nodes, and close its connections.
-    Revoke { name: String },
+    Revoke {
+        /// Token name.
+        name: String,
+    },
 }
 
 pub(crate) async fn run(
@@ -65,8 +68,7 @@ pub(crate) async fn run(
             print_local_result(create_in_file(&file, &name, &scope).map(|token| token + "\n"))
         }
         TokenCommand::Create { name, scope, expires_in, file: None } => {
-            let scopes = scope.iter().map(|scope| scope.name().to_owned()).collect();
-            let request = CreateToken { name, scopes, expires_in_seconds: expires_in };
+            let request = CreateToken { name, scopes: scope, expires_in_seconds: expires_in };
             let created = Client::new(access)?.post(&v1::CREATE_TOKEN, &request).await?;
             if let Some(nodes) = describe(&created.missing) {
                 print_error(&format_args!("{nodes} did not respond and will receive the token later"));

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use crate::api::http;
 use crate::auth::cluster_secret::FromNode;
-use crate::inspect::{Arguments, InspectError, Inspector, Topic};
+use crate::inspect::{InspectError, Inspector, Topic};
 
 /// The node service for other nodes.
 pub(crate) struct PeerService {
@@ -62,15 +62,14 @@ impl NodeService for PeerService {
 
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
         FromNode::require(&request)?;
-        let InspectRequest { topic, arguments } = request.into_inner();
+        let InspectRequest { topic } = request.into_inner();
         let inspector = self
             .inspector
             .as_ref()
             .ok_or_else(|| Status::unavailable("this node does not support inspection"))?;
-        let topic =
-            Topic::from_name(&topic).ok_or_else(|| Status::unimplemented("unknown inspection topic"))?;
-        let arguments = Arguments::new(arguments);
-        let response = inspector.response(topic, &arguments).await.map_err(|failure| match failure {
+        let topic: Topic =
+            serde_json::from_str(&topic).map_err(|_| Status::unimplemented("unknown inspection topic"))?;
+        let response = inspector.response(&topic).await.map_err(|failure| match failure {
             InspectError::Invalid(reason) => Status::invalid_argument(reason),
             InspectError::Unavailable(reason) => Status::unavailable(reason),
         })?;

@@ -19,8 +19,8 @@ use metaflow_actors::{
     querier::{self, Querier, Rows},
     store::{Store, regions::MissingRegions},
 };
-use metaflow_api::ErrorResponse;
-use metaflow_api::query::{ColumnSchema, Partial, QueryRequest, QueryResponse, ResultSet};
+use metaflow_api::query::{ColumnSchema, LabelType, Partial, QueryRequest, QueryResponse, ResultSet};
+use metaflow_api::{ErrorResponse, OptStatus};
 use metaflow_query::ColumnKind;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -47,7 +47,7 @@ pub(super) async fn query_post(State(services): State<Services>, request: Reques
             services.metrics.refused_request();
             return failure(
                 StatusCode::REQUEST_TIMEOUT,
-                "INVALID_PARAMETERS",
+                OptStatus::InvalidParameters,
                 "timed out reading the request body",
             );
         }
@@ -57,7 +57,7 @@ pub(super) async fn query_post(State(services): State<Services>, request: Reques
 
 /// Parses the request body as a form or a JSON object.
 async fn read(request: Request) -> std::result::Result<QueryRequest, Response> {
-    let refuse = |text: &str| failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", text);
+    let refuse = |text: &str| failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, text);
     let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     if content_type.is_some_and(|value| value.starts_with("application/json")) {
         let body = Bytes::from_request(request, &()).await.map_err(too_large)?;
@@ -75,13 +75,17 @@ async fn read(request: Request) -> std::result::Result<QueryRequest, Response> {
 }
 
 fn too_large(rejection: BytesRejection) -> Response {
-    failure(rejection.status(), "INVALID_PARAMETERS", "the body is too large or was truncated")
+    failure(rejection.status(), OptStatus::InvalidParameters, "the body is too large or was truncated")
 }
 
 async fn response(services: &Services, params: QueryRequest) -> Response {
     if params.sql.trim().is_empty() {
         services.metrics.refused_request();
-        return failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", "the parameter sql is missing");
+        return failure(
+            StatusCode::BAD_REQUEST,
+            OptStatus::InvalidParameters,
+            "the parameter sql is missing",
+        );
     }
     let request = metaflow_query::Request {
         database: Some(params.db.as_str()).filter(|name| !name.is_empty()),
@@ -93,7 +97,7 @@ async fn response(services: &Services, params: QueryRequest) -> Response {
         Ok(((result, notes), partial)) => {
             // Clients that do not know `partial` may still show the description.
             let notes: Vec<_> = partial.iter().map(|partial| partial.message.clone()).chain(notes).collect();
-            let (opt_status, description) = ("SUCCESS".to_owned(), notes.join("; "));
+            let (opt_status, description) = (OptStatus::Success, notes.join("; "));
             json(StatusCode::OK, &QueryResponse { opt_status, description, result, partial })
         }
         Err(response) => response,
@@ -117,7 +121,7 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
 ) -> Result<(T, Option<Partial>), Response> {
     let started = Instant::now();
     let Some((querier, components)) = services.querier.get().zip(services.inspector.components.get()) else {
-        return Err(failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting"));
+        return Err(failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting"));
     };
     let missing = MissingRegions::default();
     let (outcome, result) = match Box::pin(query(querier.recording(&missing))).await {
@@ -166,11 +170,10 @@ async fn result_set(
         .map(|column| ColumnSchema {
             r#type: u8::from(column.kind == ColumnKind::Metric),
             label_type: match column.kind {
-                ColumnKind::Tag => "tag",
-                ColumnKind::Time => "time",
-                ColumnKind::Metric => "metric",
-            }
-            .to_owned(),
+                ColumnKind::Tag => LabelType::Tag,
+                ColumnKind::Time => LabelType::Time,
+                ColumnKind::Metric => LabelType::Metric,
+            },
             value_type: column.value_type.to_string(),
             unit: column.unit.to_string(),
             pre_as: String::new(),
@@ -185,19 +188,21 @@ fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
 }
 
 /// An error's outcome, HTTP status and `OPT_STATUS`. Logs the error if it is not the client's fault.
-pub(super) fn classify(error: &querier::Error) -> (QueryOutcome, StatusCode, &'static str) {
+pub(super) fn classify(error: &querier::Error) -> (QueryOutcome, StatusCode, OptStatus) {
     use querier::Error;
     let (outcome, status, name) = match error {
         Error::Refused(_) | Error::InvalidTraceSeed(_) => {
-            (QueryOutcome::Refused, StatusCode::BAD_REQUEST, "INVALID_PARAMETERS")
+            (QueryOutcome::Refused, StatusCode::BAD_REQUEST, OptStatus::InvalidParameters)
         }
         Error::TooLarge(_) => {
-            (QueryOutcome::TooLarge, StatusCode::UNPROCESSABLE_ENTITY, "INVALID_PARAMETERS")
+            (QueryOutcome::TooLarge, StatusCode::UNPROCESSABLE_ENTITY, OptStatus::InvalidParameters)
         }
-        Error::Busy { .. } => (QueryOutcome::Busy, StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR"),
-        Error::TimedOut(_) => (QueryOutcome::TimedOut, StatusCode::GATEWAY_TIMEOUT, "SERVER_ERROR"),
-        Error::Unavailable(_) => (QueryOutcome::Failed, StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR"),
-        Error::Store(_) => (QueryOutcome::Failed, StatusCode::INTERNAL_SERVER_ERROR, "SERVER_ERROR"),
+        Error::Busy { .. } => (QueryOutcome::Busy, StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError),
+        Error::TimedOut(_) => (QueryOutcome::TimedOut, StatusCode::GATEWAY_TIMEOUT, OptStatus::ServerError),
+        Error::Unavailable(_) => {
+            (QueryOutcome::Failed, StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError)
+        }
+        Error::Store(_) => (QueryOutcome::Failed, StatusCode::INTERNAL_SERVER_ERROR, OptStatus::ServerError),
     };
     if outcome == QueryOutcome::Failed {
         tracing::warn!(%error, "query failed");
@@ -205,8 +210,8 @@ pub(super) fn classify(error: &querier::Error) -> (QueryOutcome, StatusCode, &'s
     (outcome, status, name)
 }
 
-pub(super) fn failure(status: StatusCode, name: &'static str, description: &str) -> Response {
-    json(status, &ErrorResponse { opt_status: name.to_owned(), description: description.to_owned() })
+pub(super) fn failure(status: StatusCode, opt_status: OptStatus, description: &str) -> Response {
+    json(status, &ErrorResponse { opt_status, description: description.to_owned() })
 }
 
 pub(super) fn json(status: StatusCode, value: &impl Serialize) -> Response {
@@ -222,7 +227,7 @@ pub(super) fn json(status: StatusCode, value: &impl Serialize) -> Response {
 pub(super) async fn agents(State(inspector): State<Arc<Inspector>>) -> Response {
     match inspector.agents().await {
         Ok(agents) => json(StatusCode::OK, &agents),
-        Err(reason) => failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", &reason),
+        Err(reason) => failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, &reason),
     }
 }
 

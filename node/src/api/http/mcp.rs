@@ -15,6 +15,7 @@ use axum::{
     response::Response,
     routing::post,
 };
+use metaflow_api::OptStatus;
 use rmcp::model::{
     CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock, Implementation, ListToolsResult,
     PaginatedRequestParams, ServerCapabilities, ServerConfig,
@@ -43,7 +44,7 @@ async fn serve(State(services): State<Services>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let Ok(Ok(body)) = tokio::time::timeout(RECEIVE_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await else {
         let text = "the body is too large, or did not arrive in time";
-        return api::failure(StatusCode::PAYLOAD_TOO_LARGE, "INVALID_PARAMETERS", text);
+        return api::failure(StatusCode::PAYLOAD_TOO_LARGE, OptStatus::InvalidParameters, text);
     };
     // Authorization has checked the host and the origin.
     let config = StreamableHttpServerConfig::default()

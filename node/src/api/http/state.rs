@@ -8,6 +8,7 @@ use axum::{
     response::Response,
 };
 use metaflow_actors::{querier::Querier, store::Store};
+use metaflow_api::OptStatus;
 
 use super::{Authorizer, Evaluators, Tails, api::failure};
 use crate::alerts::Alerts;
@@ -58,7 +59,8 @@ impl FromRequestParts<Services> for Fleet {
     type Rejection = Response;
 
     async fn from_request_parts(_: &mut Parts, services: &Services) -> Result<Self, Response> {
-        let starting = || failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting");
+        let starting =
+            || failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting");
         services.fleet.get().cloned().ok_or_else(starting)
     }
 }

@@ -57,9 +57,7 @@ pub(crate) fn plan_create(
     let CreateToken { name, scopes, expires_in_seconds } = request;
     let invalid = |text: &str| TokenError::Invalid(text.to_owned());
     check_name(name).map_err(|error| invalid(&error.to_string()))?;
-    let all = [Scope::Ingest, Scope::Read, Scope::Admin];
-    let is_known = |name: &String| all.iter().any(|scope| scope.name() == name);
-    if scopes.is_empty() || !scopes.iter().all(is_known) {
+    if scopes.is_empty() {
         return Err(invalid("a token needs one or more of the scopes ingest, read and admin"));
     }
     if *expires_in_seconds == Some(0) {
@@ -79,7 +77,7 @@ pub(crate) fn plan_create(
     }
     let stored = Stored {
         sha256: Digest::of(token.as_bytes()).to_hex(),
-        scopes: all.into_iter().filter(|scope| scopes.iter().any(|name| name == scope.name())).collect(),
+        scopes: Scope::ALL.iter().copied().filter(|scope| scopes.contains(scope)).collect(),
         created: now,
         created_by: who.to_owned(),
         expires: expires_in_seconds.map(|seconds| now.saturating_add(seconds)),
@@ -106,7 +104,7 @@ mod tests {
     fn token_lasts_until_its_expiry_and_only_then_frees_its_name() {
         let mut kept = SettingsMap::from([("tags/a".to_owned(), "{}".to_owned())]);
         let request =
-            CreateToken { name: "ci".into(), scopes: vec!["read".into()], expires_in_seconds: Some(10) };
+            CreateToken { name: "ci".into(), scopes: vec![Scope::Read], expires_in_seconds: Some(10) };
         let writes = plan_create(&kept, &request, "mf_secret", "token:root", 100).unwrap();
         assert!(!format!("{writes:?}").contains("secret"));
         settings::apply(&mut kept, writes);
@@ -118,10 +116,10 @@ mod tests {
         assert_eq!(check(110, Scope::Read), Err(AuthError::Expired));
         assert!(plan_create(&kept, &request, "mf_2", "", 109).is_err());
         assert!(plan_create(&kept, &request, "mf_2", "", 110).is_ok());
+        assert!(serde_json::from_str::<CreateToken>(r#"{"name":"a","scopes":["read","all"]}"#).is_err());
         for wrong in [
             CreateToken { name: "a/b".into(), ..request.clone() },
             CreateToken { scopes: vec![], ..request.clone() },
-            CreateToken { scopes: vec!["read".into(), "all".into()], ..request.clone() },
             CreateToken { expires_in_seconds: Some(0), ..request },
         ] {
             assert!(plan_create(&kept, &wrong, "mf_2", "", 110).is_err(), "{wrong:?}");

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use metaflow_actors::controller::AgentSummary;
 use metaflow_actors::controller::groups::{AgentIdentity, Groups};
 use metaflow_actors::metadata::dictionary::NodeId;
-use metaflow_api::agents::Agent;
+use metaflow_api::agents::{Agent, AgentStatus, ConfigState, GapReason};
 use metaflow_wire::{
     AgentState, FailingSources, Heartbeat, Hello, Loss, Unread, describe_unparsed, host_machine_id,
 };
@@ -23,28 +23,28 @@ fn from_wire(node: NodeId, state: AgentState, groups: &Groups) -> Agent {
     let wanted = groups.desired_config(&identity);
     let is_silent = state.silent_ms.is_none_or(|silent| silent >= SILENT_AFTER_MS);
     let status = match heartbeat.shedding {
-        _ if is_silent => "silent",
-        SHEDDING_STOPPED.. if wanted.is_off => "disabled",
-        SHEDDING_STOPPED.. => "stopped",
-        1.. => "shedding",
-        0 if !heartbeat.fault.is_empty() => "faulty",
-        0 if !heartbeat.losing.is_empty() => "losing",
-        0 => "ok",
+        _ if is_silent => AgentStatus::Silent,
+        SHEDDING_STOPPED.. if wanted.is_off => AgentStatus::Disabled,
+        SHEDDING_STOPPED.. => AgentStatus::Stopped,
+        1.. => AgentStatus::Shedding,
+        0 if !heartbeat.fault.is_empty() => AgentStatus::Faulty,
+        0 if !heartbeat.losing.is_empty() => AgentStatus::Losing,
+        0 => AgentStatus::Ok,
     };
     let is_applied = heartbeat.config_version == wanted.config.version;
     let config_state =
         match (is_applied, heartbeat.config_error.is_empty(), heartbeat.config_pending.is_empty()) {
-            (true, _, _) if heartbeat.config_is_limited => "refused",
-            (true, _, true) => "applied",
-            (true, _, false) => "restart",
-            (false, false, _) => "refused",
-            (false, true, _) => "waiting",
+            (true, _, _) if heartbeat.config_is_limited => ConfigState::Refused,
+            (true, _, true) => ConfigState::Applied,
+            (true, _, false) => ConfigState::Restart,
+            (false, false, _) => ConfigState::Refused,
+            (false, true, _) => ConfigState::Waiting,
         };
     Agent {
         agent_id: state.agent_id,
         host: hello.hostname,
         machine_id: hello.machine_id,
-        status: status.to_owned(),
+        status,
         version: hello.agent_version,
         node_id: node.get(),
         group: wanted.group.to_string(),
@@ -52,7 +52,7 @@ fn from_wire(node: NodeId, state: AgentState, groups: &Groups) -> Agent {
         zone: hello.zone,
         labels: identity.labels,
         config: wanted.version,
-        config_state: config_state.to_owned(),
+        config_state,
         config_pending: heartbeat.config_pending,
         config_error: heartbeat.config_error,
         plugin_problems: heartbeat.plugin_problems.into_iter().collect(),
@@ -65,7 +65,9 @@ fn from_wire(node: NodeId, state: AgentState, groups: &Groups) -> Agent {
         losses: heartbeat.losses.into_iter().map(|loss| (loss.reason, loss.rows)).collect(),
         gap_end: heartbeat.gap.map(|gap| gap.end),
         gap_seconds: heartbeat.gap.map(|gap| gap.seconds),
-        gap_reason: heartbeat.gap.map_or("", |gap| if gap.is_crash { "crash" } else { "restart" }).to_owned(),
+        gap_reason: heartbeat
+            .gap
+            .map_or(GapReason::None, |gap| if gap.is_crash { GapReason::Crash } else { GapReason::Restart }),
         unparsed: heartbeat.unread.iter().map(|unread| (describe_unparsed(unread), unread.count)).collect(),
         last_error: [heartbeat.fault, heartbeat.losing]
             .into_iter()

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use metaflow_api::agents::AgentStatus;
 use metaflow_wire::host_machine_id;
 
 use super::Agent;
@@ -28,7 +29,9 @@ pub(crate) fn clones(agents: &[Agent]) -> Vec<String> {
     }
     hosts
         .into_iter()
-        .filter(|(_, hosts)| hosts.len() > 1 && hosts.values().any(|agent| agent.status != "silent"))
+        .filter(|(_, hosts)| {
+            hosts.len() > 1 && hosts.values().any(|agent| agent.status != AgentStatus::Silent)
+        })
         .map(|(machine_id, hosts)| {
             let mut hosts: Vec<&Agent> = hosts.into_values().collect();
             hosts.sort_unstable_by_key(|agent| agent.agent_id);

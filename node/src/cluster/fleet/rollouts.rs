@@ -6,6 +6,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use metaflow_actors::controller::groups::{Change, RolloutMonitor, Sample, Verdict};
+use metaflow_api::agents::{AgentStatus, ConfigState};
 
 use super::{Agent, Fleet};
 use crate::clock;
@@ -65,9 +66,10 @@ fn samples(agents: &[Agent], group: &str, version: u64, is_within: impl Fn(&Agen
         .map(|agent| {
             // An agent disabled by an operator or by the new version itself drops everything, which does not
             // indicate a problem.
-            let is_off = agent.status == "disabled";
-            let is_applied = !is_off && matches!(agent.config_state.as_str(), "applied" | "restart");
-            let rejected = (agent.config_state == "refused").then(|| agent.config_error.clone());
+            let is_off = agent.status == AgentStatus::Disabled;
+            let is_applied =
+                !is_off && matches!(agent.config_state, ConfigState::Applied | ConfigState::Restart);
+            let rejected = (agent.config_state == ConfigState::Refused).then(|| agent.config_error.clone());
             Sample {
                 agent_id: agent.agent_id,
                 is_new: agent.rollouts.iter().any(|trial| trial.0 == group && trial.1 == version),

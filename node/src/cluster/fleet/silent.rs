@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use metaflow_actors::controller::groups::Groups;
+use metaflow_api::agents::AgentStatus;
 use metaflow_wire::host_machine_id;
 
 use super::{Agent, ClusterAgents, agent::identity, format_hosts};
@@ -16,7 +17,7 @@ impl ClusterAgents {
     /// The silent agents. Replays and disabled agents are not expected to keep reporting.
     pub(crate) fn silent(&self, groups: &Groups) -> Vec<&Agent> {
         let (mut silent, reporting): (Vec<&Agent>, Vec<&Agent>) =
-            self.agents.iter().partition(|agent| agent.status == "silent");
+            self.agents.iter().partition(|agent| agent.status == AgentStatus::Silent);
         // A reinstalled agent has a new ID.
         let machines: HashSet<_> = reporting.iter().map(|agent| host_machine_id(&agent.machine_id)).collect();
         silent.retain(|agent| {

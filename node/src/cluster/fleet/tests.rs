@@ -9,6 +9,7 @@ use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::Config;
 use metaflow_actors::runtime::rows::{BatchId, Rows};
 use metaflow_actors::runtime::supervisor::Supervisor;
+use metaflow_api::agents::{AgentStatus, ConfigState};
 use metaflow_api::groups::ROOT;
 use metaflow_api::live::LiveFilter;
 use metaflow_schema::{enums::Kind, tables::L7_FLOW_LOG};
@@ -210,7 +211,12 @@ async fn any_node_lists_all_agents_and_reports_unresponsive_nodes() {
     let gathered = nodes[0].fleet.agents().await.unwrap();
     let seen: Vec<_> = gathered.agents.iter().map(|agent| (agent.agent_id, agent.node_id)).collect();
     assert_eq!(seen, BTreeMap::from([(first, 2), (second, 2)]).into_iter().collect::<Vec<_>>());
-    assert!(gathered.agents.iter().all(|agent| agent.status == "ok" && agent.config_state == "applied"));
+    assert!(
+        gathered
+            .agents
+            .iter()
+            .all(|agent| agent.status == AgentStatus::Ok && agent.config_state == ConfigState::Applied)
+    );
 
     // A dry run reports the affected agents and changes nothing.
     let off = Change::Switch { on: false, scope: Scope::Agent("machine-2".to_owned()) };
@@ -219,10 +225,10 @@ async fn any_node_lists_all_agents_and_reports_unresponsive_nodes() {
     assert!(!nodes[1].group_of("machine-2").contains("enabled"));
     assert_eq!(nodes[0].fleet.change(off, false).await.unwrap().agents, 1);
     let agents = nodes[1].fleet.agents().await.unwrap().agents;
-    let states: Vec<_> =
-        agents.iter().map(|agent| (agent.machine_id.as_str(), agent.config_state.as_str())).collect();
+    let states: Vec<_> = agents.iter().map(|agent| (agent.machine_id.as_str(), agent.config_state)).collect();
     assert!(
-        states.contains(&("machine-2", "waiting")) && states.contains(&("machine-1", "applied")),
+        states.contains(&("machine-2", ConfigState::Waiting))
+            && states.contains(&("machine-1", ConfigState::Applied)),
         "{states:?}"
     );
 

@@ -14,6 +14,7 @@ use std::{
 
 use anyhow::Context as _;
 use metaflow_actors::runtime::backoff::Backoff;
+use metaflow_api::cluster::MemberState;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
@@ -291,13 +292,14 @@ impl Shared {
 /// Logs membership changes.
 fn log_changes(before: &View, after: &View) {
     for member in after.members.iter().filter(|member| member.node_id != after.own) {
-        let was = before.member(member.node_id).map(super::Member::state_name);
-        let (node_id, address, state_name) = (member.node_id, member.gossip, member.state_name());
-        match (was, state_name) {
-            (Some(was), state_name) if was == state_name => {}
-            (_, "dead") => tracing::warn!(node_id, %address, was, "member is dead"),
-            (_, state_name) => {
-                tracing::info!(node_id, %address, was, now = state_name, "member changed state")
+        let previous = before.member(member.node_id).map(super::Member::state);
+        let (node_id, address, state) = (member.node_id, member.gossip, member.state());
+        let was = previous.map(MemberState::name);
+        match (previous, state) {
+            (Some(previous), state) if previous == state => {}
+            (_, MemberState::Dead) => tracing::warn!(node_id, %address, was, "member is dead"),
+            (_, state) => {
+                tracing::info!(node_id, %address, was, now = state.name(), "member changed state")
             }
         }
     }

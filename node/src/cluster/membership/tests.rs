@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use metaflow_api::cluster::MemberState;
 use metaflow_testkit::until;
 use tempfile::TempDir;
 use tokio::{
@@ -52,7 +53,7 @@ async fn cluster(directory: &TempDir, size: u16) -> Vec<Membership> {
         members.push(member);
     }
     everyone(&members, |view| {
-        view.live().filter(|member| member.state_name() == "ready").count() == usize::from(size)
+        view.live().filter(|member| member.state() == MemberState::Ready).count() == usize::from(size)
     })
     .await;
     members
@@ -115,8 +116,8 @@ impl Drop for Clock {
     }
 }
 
-fn state_name(view: &View, node_id: u16) -> &'static str {
-    view.member(node_id).map_or("unknown", Member::state_name)
+fn state(view: &View, node_id: u16) -> Option<MemberState> {
+    view.member(node_id).map(Member::state)
 }
 
 /// A member's gossip identity.
@@ -136,7 +137,7 @@ async fn cluster_forms_grows_and_detects_a_failure() {
 
     let fourth = join(&directory, 4, &members).await;
     members.push(fourth);
-    everyone(&members, |view| view.live().count() == 4 && state_name(view, 4) == "ready").await;
+    everyone(&members, |view| view.live().count() == 4 && state(view, 4) == Some(MemberState::Ready)).await;
     let view = Arc::clone(&members[0].view().borrow());
     assert_eq!(view.member(4).unwrap().metadata.zone, "z4");
     // By now, the failure detector has sampled their heartbeat intervals.
@@ -145,7 +146,7 @@ async fn cluster_forms_grows_and_detects_a_failure() {
 
     let clock = Clock::start();
     drop(members.pop());
-    everyone(&members, |view| state_name(view, 4) == "dead").await;
+    everyone(&members, |view| state(view, 4) == Some(MemberState::Dead)).await;
     eprintln!("a death was noticed by all in {:?}", clock.elapsed());
     assert!(clock.elapsed() < Duration::from_secs(3));
     assert!(members.iter().all(|member| member.view().borrow().live().count() == 3));
@@ -174,23 +175,23 @@ async fn a_node_that_leaves_is_never_dead() {
     let mut members = cluster(&directory, 3).await;
     let last = members.pop().unwrap();
     last.set_state(State::Draining);
-    everyone(&members, |view| state_name(view, 3) == "draining").await;
+    everyone(&members, |view| state(view, 3) == Some(MemberState::Draining)).await;
     let flaps: Vec<u32> =
         members.iter().map(|member| member.view().borrow().member(3).unwrap().flaps).collect();
     let leaving = tokio::spawn(async move { last.leave().await });
     for (member, flaps) in members.iter().zip(flaps) {
         let mut words = vec![];
         let view = view_when(member, |view| {
-            words.push(state_name(view, 3));
-            state_name(view, 3) == "left"
+            words.push(state(view, 3));
+            state(view, 3) == Some(MemberState::Left)
         })
         .await;
-        assert!(!words.contains(&"dead"), "{words:?}");
+        assert!(!words.contains(&Some(MemberState::Dead)), "{words:?}");
         assert_eq!(view.member(3).unwrap().flaps, flaps);
     }
     leaving.await.unwrap();
     let again = join(&directory, 3, &members).await;
-    everyone(&members, |view| state_name(view, 3) == "ready").await;
+    everyone(&members, |view| state(view, 3) == Some(MemberState::Ready)).await;
     assert_eq!(again.crashes(), 0);
 }
 
@@ -212,7 +213,7 @@ async fn a_node_comes_back_with_a_higher_generation() {
     let again = again.expect("the port is free again");
     again.set_state(State::Ready);
     let view = view_when(&members[0], |view| {
-        state_name(view, 2) == "ready" && view.member(2).unwrap().generation > before
+        state(view, 2) == Some(MemberState::Ready) && view.member(2).unwrap().generation > before
     })
     .await;
     assert!(view.member(2).unwrap().flaps >= 1);
@@ -259,10 +260,13 @@ async fn unresolvable_seed_does_not_block_joining() {
 async fn standalone_node_opens_no_socket_and_sees_itself() {
     let directory = tempfile::tempdir().unwrap();
     let alone = Membership::start(config(directory.path(), 9, &[]), Transport::Standalone).await.unwrap();
-    assert_eq!(state_name(&alone.view().borrow(), 9), "starting");
+    assert_eq!(state(&alone.view().borrow(), 9), Some(MemberState::Starting));
     alone.set_state(State::Ready);
     let view = Arc::clone(&alone.view().borrow());
-    assert_eq!((state_name(&view, 9), view.members.len(), view.own_id_is_shared()), ("ready", 1, false));
+    assert_eq!(
+        (state(&view, 9), view.members.len(), view.own_id_is_shared()),
+        (Some(MemberState::Ready), 1, false)
+    );
     assert!(view.member(9).unwrap().ready_since.is_some());
     assert!(lock(&alone.task).is_none());
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);

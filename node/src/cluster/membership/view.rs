@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Instant};
 use metaflow_actors::metadata::dictionary::NodeId;
 use metaflow_actors::metadata::placement;
 use metaflow_actors::metadata::placement::view::held_back_for;
-use metaflow_api::cluster::{Duplicate, MemberReport, Members};
+use metaflow_api::cluster::{Duplicate, MemberReport, MemberState, Members};
 
 use super::{NodeMetadata, State};
 
@@ -96,18 +96,20 @@ impl View {
 
     /// The members whose heartbeats have stopped arriving, although they did not leave.
     pub(crate) fn dead(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|member| member.state_name() == "dead")
+        self.members.iter().filter(|member| member.state() == MemberState::Dead)
     }
 }
 
 impl Member {
-    /// The member's state for display. A member that is not live is `left` if it was drained, and `dead`
-    /// otherwise.
-    pub(crate) fn state_name(&self) -> &'static str {
+    /// The state that the member advertises, combined with its liveness.
+    pub(crate) fn state(&self) -> MemberState {
         match (self.live, self.metadata.state) {
-            (true, state) => state.name(),
-            (false, State::Drained) => "left",
-            (false, _) => "dead",
+            (true, State::Starting) => MemberState::Starting,
+            (true, State::Ready) => MemberState::Ready,
+            (true, State::Draining) => MemberState::Draining,
+            (true, State::Drained) => MemberState::Drained,
+            (false, State::Drained) => MemberState::Left,
+            (false, _) => MemberState::Dead,
         }
     }
 
@@ -156,7 +158,7 @@ impl Member {
         MemberReport {
             node_id: *node_id,
             name: name.clone(),
-            state: self.state_name().to_owned(),
+            state: self.state(),
             zone: zone.clone(),
             region: region.clone(),
             weight: *weight,

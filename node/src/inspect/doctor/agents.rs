@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use metaflow_actors::controller::{AgentSummary, Assignee, Controller, ProviderState};
-use metaflow_api::agents::Agent;
+use metaflow_api::agents::{Agent, AgentStatus, GapReason};
 
 use super::{Check, rules};
 use crate::clock;
@@ -27,7 +27,7 @@ fn plugins(agents: &[Agent]) -> impl Iterator<Item = Check> {
     /// Agents choose the names, so there could be any number.
     const WARNINGS_MAX: usize = 32;
     let mut failing: BTreeMap<&str, (Vec<String>, &str)> = BTreeMap::new();
-    for agent in agents.iter().filter(|agent| agent.status != "silent") {
+    for agent in agents.iter().filter(|agent| agent.status != AgentStatus::Silent) {
         for (name, problem) in &agent.plugin_problems {
             failing.entry(name).or_insert((Vec::new(), problem)).0.push(agent.host.clone());
         }
@@ -45,14 +45,14 @@ fn plugins(agents: &[Agent]) -> impl Iterator<Item = Check> {
 /// Gaps that ended in the last hour. Orderly restarts are routine, so only crashes are a warning.
 fn gaps(agents: &[Agent], now: u32) -> Check {
     const NAME: &str = "data gaps";
-    let describe = |reason: &str| {
+    let describe = |reason: GapReason| {
         let is_recent = |agent: &&Agent| agent.gap_end.is_some_and(|end| now.saturating_sub(end) < 3_600);
         let recent = || agents.iter().filter(is_recent).filter(|agent| agent.gap_reason == reason);
         let longest = recent().filter_map(|agent| agent.gap_seconds).max()?;
         let hosts: Vec<String> = recent().map(|agent| agent.host.clone()).collect();
         Some(format!("{}: up to {longest} s after an agent {reason}", format_hosts(&hosts)))
     };
-    match (describe("crash"), describe("restart")) {
+    match (describe(GapReason::Crash), describe(GapReason::Restart)) {
         (None, None) => Check::ok(NAME, "no agent restarted in the last hour"),
         (None, Some(restarts)) => Check::ok(NAME, restarts),
         (Some(crashes), restarts) => Check::warn(

@@ -7,13 +7,13 @@
   import ResourceView from "../../shared/page/ResourceView.svelte";
   import { preferences } from "../../shared/state/preferences.svelte";
   import { view } from "../../shared/state/view.svelte";
-  import { rules, type GroupDetail, type Missing } from "../cluster";
+  import { rules, type GroupDetail } from "../cluster";
   import GroupChange from "./GroupChange.svelte";
   import MissingNodes from "./MissingNodes.svelte";
 
   let { name }: { name: string } = $props();
   const found = createResource((signal) =>
-    get<GroupDetail & { missing: Missing[] }>(`/v1/agent-groups/${encodeURIComponent(name)}`, signal),
+    get<GroupDetail>(`/v1/agent-groups/${encodeURIComponent(name)}`, signal),
   );
   const time = (seconds: number) => dateTime(seconds, preferences.zone);
 </script>

@@ -2,18 +2,17 @@
 <script lang="ts">
   import { get } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
+  import type { Schema } from "../../shared/api/types";
   import type { Column } from "../../shared/controls/table";
   import Table from "../../shared/controls/Table.svelte";
   import { percent } from "../../shared/format";
   import Panel from "../../shared/page/Panel.svelte";
   import ResourceView from "../../shared/page/ResourceView.svelte";
   import { view } from "../../shared/state/view.svelte";
-  import { inTree, rules, type Group, type Missing } from "../cluster";
+  import { inTree, rules, type Group } from "../cluster";
   import MissingNodes from "./MissingNodes.svelte";
 
-  const found = createResource((signal) =>
-    get<{ groups: Group[]; missing: Missing[] }>("/v1/agent-groups", signal),
-  );
+  const found = createResource((signal) => get<Schema["GroupsResponse"]>("/v1/agent-groups", signal));
 
   type Counted = "agents" | "applied" | "waiting" | "restart" | "refused" | "silent";
   const COUNTS: [Counted, string, string][] = [

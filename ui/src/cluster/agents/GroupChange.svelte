@@ -1,22 +1,17 @@
 <!-- Button that changes an agent group after a dry run and confirmation. -->
 <script lang="ts">
   import { ApiError, post } from "../../shared/api/client";
+  import type { Schema } from "../../shared/api/types";
   import { clock } from "../../shared/state/clock.svelte";
 
   interface Props {
     name: string;
-    /** Change in the format that /v1/agent-groups accepts. */
-    change: Record<string, unknown>;
+    change: Schema["GroupChange"];
   }
   let { name, change }: Props = $props();
 
-  interface ChangePlan {
-    summary: string[];
-    agents: number;
-  }
-
   let dialog: HTMLDialogElement;
-  let plan = $state.raw<ChangePlan>();
+  let plan = $state.raw<Schema["ChangeResult"]>();
   let failure = $state("");
   let isLoading = $state(false);
 
@@ -24,7 +19,7 @@
     failure = "";
     isLoading = true;
     try {
-      plan = await post<ChangePlan>("/v1/agent-groups", { change, dry_run: isDryRun });
+      plan = await post<Schema["ChangeResult"]>("/v1/agent-groups", { change, dry_run: isDryRun });
       if (!isDryRun) {
         dialog.close();
         clock.refresh();

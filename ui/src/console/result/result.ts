@@ -1,10 +1,11 @@
 /** Converts console query results to charts, CSV and curl commands. */
 
 import type { Value } from "../../shared/api/rows";
+import type { Schema } from "../../shared/api/types";
 
 export interface Column {
   name: string;
-  kind: "tag" | "time" | "metric";
+  kind: Schema["LabelType"];
   unit: string;
 }
 

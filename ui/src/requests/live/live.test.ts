@@ -3,7 +3,7 @@ import { expect, test } from "vitest";
 import cases from "../../shared/filter/filter.cases.json";
 import { liveFilter, liveRequest, liveStatement, type Call } from "./live";
 
-const call: Call = cases.request;
+const call = cases.request as Call;
 
 test.each(cases.live as [string, boolean][])("a live request passes the filter %o: %s", (filter, expected) =>
   expect(liveFilter(filter).fits(call)).toBe(expected),

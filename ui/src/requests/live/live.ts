@@ -1,38 +1,12 @@
 /** Parsing and client-side filtering of the live request stream. */
 
+import type { Schema } from "../../shared/api/types";
 import { compile, holds, type Condition } from "../../shared/filter/filter";
 import type { Request } from "../requests";
 
-/** A request line from /v1/observe. */
-export interface Call {
-  /** End of the request, in Unix microseconds. */
-  time: number;
-  from: string;
-  to: string;
-  /** Addresses with ports. */
-  client: string;
-  server: string;
-  protocol: string;
-  request_type: string;
-  request_domain: string;
-  endpoint: string;
-  resource: string;
-  status: string;
-  code: number;
-  exception: string;
-  duration_us: number;
-  trace_id: string;
-  req_tcp_seq: number;
-  request_id: number;
-}
+export type Call = Schema["ObservedRequest"];
 
 /** A control line in the stream. */
-export interface Note {
-  dropped?: { node_id: number; requests: number };
-  missing?: { node_id: number; address: string; reason: string };
-  alive?: object;
-}
-
 const port = (address: string) => address.slice(address.lastIndexOf(":") + 1);
 const ip = (address: string) => address.slice(0, address.lastIndexOf(":")).replace(/^\[|\]$/g, "");
 

@@ -4,8 +4,9 @@ import { untrack } from "svelte";
 
 import { ApiError, open } from "../../shared/api/client";
 import { token } from "../../shared/api/token.svelte";
+import type { Schema } from "../../shared/api/types";
 import type { Request } from "../requests";
-import { identity, liveFilter, liveRequest, type Call, type Note } from "./live";
+import { identity, liveFilter, liveRequest, type Call } from "./live";
 
 const ROWS_MAX = 2_000;
 /** Number of recent requests to remember (a few seconds' worth) for deduplicating observations. */
@@ -27,12 +28,15 @@ export class Tail {
 
   /** Handles one line of the stream. */
   #take(line: string, fits: (call: Call) => boolean) {
-    const { dropped, missing, alive, ...rest } = JSON.parse(line) as Partial<Call> & Note;
-    if (dropped) this.note = `${dropped.requests} requests arrived too fast to display. Narrow the filter.`;
-    if (missing)
-      this.note = `Node ${missing.node_id} (${missing.address}) is unavailable: ${missing.reason}.`;
-    if (dropped || missing || alive) return;
-    const call = rest as Call;
+    const parsed = JSON.parse(line) as Schema["LiveLine"];
+    if ("dropped" in parsed) {
+      this.note = `${parsed.dropped.requests} requests arrived too fast to display. Narrow the filter.`;
+    } else if ("missing" in parsed) {
+      const { node_id, address, reason } = parsed.missing;
+      this.note = `Node ${node_id} (${address}) is unavailable: ${reason}.`;
+    }
+    if (!("time" in parsed)) return;
+    const call: Call = parsed;
     const key = identity(call);
     if (!fits(call) || (key && this.#known.has(key))) return;
     if (key) this.#known.add(key);

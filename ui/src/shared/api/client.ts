@@ -7,6 +7,7 @@ import { clock } from "../state/clock.svelte";
 import { partial } from "./partial.svelte";
 import type { QueryResult, Value } from "./rows";
 import { token } from "./token.svelte";
+import type { ResponseOf, Schema } from "./types";
 
 /** A failed API request. */
 export class ApiError extends Error {
@@ -27,13 +28,11 @@ const TIMEOUT_MS = 70_000;
 export async function query(sql: string, signal?: AbortSignal): Promise<QueryResult> {
   const timezone = Intl.DateTimeFormat().resolvedOptions().timeZone;
   const body = new URLSearchParams({ sql, timezone });
-  const response = (await request("/v1/query/", { method: "POST", body, signal })) as {
-    DESCRIPTION: string;
-    result: { columns: string[]; values: Value[][] };
-    partial?: { message: string };
-  };
+  const response = (await request("/v1/query/", { method: "POST", body, signal })) as ResponseOf<"query">;
   const { columns, values } = response.result;
-  const rows = values.map((row) => Object.fromEntries(columns.map((name, at) => [name, row[at] ?? null])));
+  const rows = values.map((row) =>
+    Object.fromEntries(columns.map((name, at) => [name, (row[at] ?? null) as Value])),
+  );
   // The banner shows that a result is partial.
   const notes = response.DESCRIPTION.split("; ").filter((note) => note && note !== response.partial?.message);
   return { columns, rows, notes };
@@ -94,7 +93,7 @@ const ADVICE: Record<number, string> = {
 
 function errorMessage(text: string): string {
   try {
-    const { DESCRIPTION, error } = JSON.parse(text) as { DESCRIPTION?: string; error?: string };
+    const { DESCRIPTION, error } = JSON.parse(text) as Partial<Schema["ErrorResponse"]> & { error?: string };
     return DESCRIPTION ?? error ?? "";
   } catch {
     return text.length < 300 ? text.trim() : "";

@@ -1,9 +1,11 @@
 /** The conditions that a diagnosis gives to services, and how they are shown. */
 
+import type { Schema } from "./types";
+
 /** What a health indicator shows. */
 export type State = "failing" | "errors" | "fine";
 
-export type Condition = "down" | "failing" | "slow" | "no_data" | "healthy";
+export type Condition = Schema["State"];
 
 /** The worst first. `light` is the indicator's color. */
 export const CONDITIONS: Record<Condition, { name: string; light: State | "unknown"; about: string }> = {

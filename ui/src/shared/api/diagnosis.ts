@@ -7,28 +7,11 @@ import type { Time } from "../state/url";
 import { get, query } from "./client";
 import type { Condition } from "./conditions";
 import type { Row } from "./rows";
+import type { Schema } from "./types";
 
-export interface Finding {
-  summary: string;
-  service: string;
-  state: Condition;
-  affected: string[];
-  evidence: { text: string; link: string }[];
-}
-
-export interface Diagnosis {
-  time: number;
-  findings: Finding[];
-  /** The worst first. */
-  services: { service: string; state: Condition; reason?: string }[];
-  notes: string[];
-}
-
-export interface Change {
-  time: number;
-  kind: "out_of_memory" | "crash" | "signal" | "deployment" | "restart";
-  text: string;
-}
+export type Finding = Schema["Finding"];
+export type Diagnosis = Schema["Diagnosis"];
+export type Change = Schema["ServiceChange"];
 
 /** The node remembers a dead service for this long. */
 const REMEMBERED_SECONDS = 86_400;
@@ -87,7 +70,7 @@ export function changes(service: string, time: Time, now: number, version: strin
     });
     latest = {
       key,
-      changes: get<{ changes: Change[] }>(`/v1/changes?${parameters}`).then((it) => it.changes),
+      changes: get<Schema["ServiceChanges"]>(`/v1/changes?${parameters}`).then((it) => it.changes),
     };
   }
   return latest.changes;

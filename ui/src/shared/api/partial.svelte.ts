@@ -1,12 +1,14 @@
 /** Whether the current page shows results that lack some regions. */
 
+import type { Schema } from "./types";
+
 class Partial {
   /** The node's description of the last partial result; empty if there was none. */
   message = $state("");
 
   /** Records a response. A complete one changes nothing, because other panels may still show partial data. */
   record(response: unknown) {
-    const message = (response as { partial?: { message: string } } | null)?.partial?.message;
+    const message = (response as { partial?: Schema["Partial"] } | null)?.partial?.message;
     if (message) this.message = message;
   }
 

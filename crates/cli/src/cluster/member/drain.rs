@@ -1,6 +1,6 @@
 //! `metaflow ctl member drain`: moves a node's agents and rows elsewhere, then stops it.
 
-use metaflow_api::cluster::{DrainPlan, Load, MemberOptions};
+use metaflow_api::cluster::{DrainPlan, Load, MemberOptions, MemberState};
 use metaflow_api::endpoints as v1;
 
 use super::{Drain, segment, show};
@@ -43,12 +43,12 @@ pub(super) async fn run(client: &Client, arguments: Drain) -> Result<(), Failure
 async fn poll_progress(client: &Client, node: &str) -> Result<Progress, Failure> {
     let member = show(client, node).await?;
     let (Load { agents, wal_bytes, .. }, state) = (member.load, member.state);
-    match state.as_str() {
-        "drained" | "left" if wal_bytes == 0 => Ok(Progress::Done),
-        "left" => Err(Failure::Degraded(format!(
+    match state {
+        MemberState::Drained | MemberState::Left if wal_bytes == 0 => Ok(Progress::Done),
+        MemberState::Left => Err(Failure::Degraded(format!(
             "{node} stopped with {wal_bytes} unstored bytes in its WAL: restart it to store them"
         ))),
-        "dead" => Err(Failure::Degraded(format!("{node} died before the drain finished"))),
+        MemberState::Dead => Err(Failure::Degraded(format!("{node} died before the drain finished"))),
         _ => Ok(Progress::Unfinished(format!(
             "it is {state}, with {agents} agents and {wal_bytes} bytes in its WAL"
         ))),

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, io::Read as _, path::PathBuf};
 
 use clap::{Args, Subcommand};
+use metaflow_api::agents::ConfigState;
 use metaflow_api::endpoints as v1;
 use metaflow_api::groups::ROOT;
 use metaflow_api::groups::{Change, ChangeRequest, ChangeResult, MatchRules, Scope, Share};
@@ -18,6 +19,7 @@ use crate::{
 pub enum ConfigCommand {
     /// Set a group's configuration, for all its agents or as a gradual rollout.
     Set {
+        /// Agent group name.
         group: String,
         /// File with the settings to change, in agent.toml format (`-` for standard input).
         #[arg(short, long, value_name = "FILE")]
@@ -36,6 +38,7 @@ pub enum ConfigCommand {
     },
     /// Extend the current rollout to all agents, or to a larger percentage.
     Promote {
+        /// Agent group name.
         group: String,
         /// Percentage of agents. Default: all.
         #[arg(long, value_name = "PERCENT")]
@@ -47,6 +50,7 @@ pub enum ConfigCommand {
     },
     /// Abort the current rollout, or revert to the previous version if there is none.
     Rollback {
+        /// Agent group name.
         group: String,
         /// Version to revert to. 0 removes all of the group's settings.
         #[arg(long, value_name = "VERSION")]
@@ -58,6 +62,7 @@ pub enum ConfigCommand {
     },
     /// Show a group's settings, recent versions and the state of its agents.
     Show {
+        /// Agent group name.
         group: String,
         #[command(flatten)]
         view: View,
@@ -73,14 +78,18 @@ pub enum GroupCommand {
     },
     /// Create a group, or change its parent and rules. An agent belongs to the group if it matches all rules.
     Set {
+        /// Agent group name.
         name: String,
+        /// The group to inherit settings from.
         #[arg(long, default_value = ROOT)]
         parent: String,
         /// Host name pattern, e.g. `web-*`. Can be repeated.
         #[arg(long, value_name = "PATTERN")]
         hostname: Vec<String>,
+        /// Match agents in this region. Can be repeated.
         #[arg(long)]
         region: Vec<String>,
+        /// Match agents in this zone. Can be repeated.
         #[arg(long)]
         zone: Vec<String>,
         /// A label from agent.toml. Agents must have all the given labels.
@@ -91,6 +100,7 @@ pub enum GroupCommand {
     },
     /// Delete a group. Its agents are reassigned according to the remaining rules.
     Delete {
+        /// Agent group name.
         name: String,
         #[command(flatten)]
         dry_run: DryRun,
@@ -193,7 +203,7 @@ pub(super) async fn switch(client: &Client, arguments: Switch, on: bool) -> Resu
         Some(agent) => {
             wait.until("the change", async || {
                 let agents = super::find(client, agent).await?.agents;
-                Ok(if agents.iter().all(|found| found.agent.config_state != "waiting") {
+                Ok(if agents.iter().all(|found| found.agent.config_state != ConfigState::Waiting) {
                     Progress::Done
                 } else {
                     Progress::Unfinished(format!("{agent} has not applied the change yet"))

@@ -34,6 +34,7 @@ pub enum PluginCommand {
     Add {
         /// A WebAssembly module.
         file: PathBuf,
+        /// Agent group name.
         #[arg(long, default_value = ROOT)]
         group: String,
         #[command(flatten)]
@@ -48,7 +49,9 @@ pub enum PluginCommand {
     },
     /// Remove a plugin from a group.
     Remove {
+        /// Plugin name.
         name: String,
+        /// Agent group name.
         #[arg(long, default_value = ROOT)]
         group: String,
         #[command(flatten)]

@@ -10,6 +10,7 @@ use axum::{
     routing::get,
 };
 use metaflow_actors::querier::trace::{Seed, TimeSpan, Trace};
+use metaflow_api::OptStatus;
 use metaflow_query::language::{Error, Parameters};
 use metaflow_traceql::{
     api::{Request, time_range},
@@ -122,7 +123,7 @@ async fn by_trace_id(
     if trace.spans.is_empty() {
         let advice = partial.as_ref().map_or("set start and end in Unix seconds", |partial| &partial.message);
         let text = format!("no trace {id} found in that time range; {advice}");
-        return api::failure(StatusCode::NOT_FOUND, "NOT_FOUND", &text);
+        return api::failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &text);
     }
     let traces = Traces::new(otlp::trace_id(&seed), &trace);
     api::mark_partial(encode(&headers, &traces), partial)

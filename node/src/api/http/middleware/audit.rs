@@ -10,8 +10,8 @@ use axum::{
     middleware::Next,
     response::Response,
 };
-use metaflow_api::MEMBER_HEADER;
 use metaflow_api::admin::AuditEntry;
+use metaflow_api::{MEMBER_HEADER, OptStatus};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
@@ -37,7 +37,7 @@ pub(crate) async fn record(State(services): State<Services>, request: Request, n
     if !is_routed || !authorization::is_change(request.method(), request.uri().path()) {
         return next.run(request).await;
     }
-    let unavailable = |text: &str| failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", text);
+    let unavailable = |text: &str| failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, text);
     let records = match services.fleet.require() {
         Ok(fleet) => fleet.dictionary.records().clone(),
         Err(starting) => return unavailable(&starting),
@@ -45,7 +45,7 @@ pub(crate) async fn record(State(services): State<Services>, request: Request, n
     let (parts, body) = request.into_parts();
     let Ok(Ok(body)) = tokio::time::timeout(RECEIVE_TIMEOUT, to_bytes(body, REQUEST_BYTES_MAX)).await else {
         let text = "the body is too large, or was not sent in time";
-        return failure(StatusCode::PAYLOAD_TOO_LARGE, "INVALID_PARAMETERS", text);
+        return failure(StatusCode::PAYLOAD_TOO_LARGE, OptStatus::InvalidParameters, text);
     };
     let mut entry = describe(&parts, &body, services.cluster.own_id());
     let (appending, encoded) = (records.clone(), encode(&entry));

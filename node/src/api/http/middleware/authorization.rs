@@ -14,6 +14,7 @@ use axum::{
     middleware::Next,
     response::{Html, IntoResponse as _, Response},
 };
+use metaflow_api::OptStatus;
 use metaflow_api::admin::Scope;
 use metaflow_api::endpoints as v1;
 
@@ -200,20 +201,24 @@ impl Denied {
 
     fn to_response(&self) -> Response {
         match self {
-            Self::Site(refusal @ cross_site::CrossSiteError::ContentType) => {
-                api::failure(StatusCode::UNSUPPORTED_MEDIA_TYPE, "INVALID_PARAMETERS", &refusal.to_string())
-            }
+            Self::Site(refusal @ cross_site::CrossSiteError::ContentType) => api::failure(
+                StatusCode::UNSUPPORTED_MEDIA_TYPE,
+                OptStatus::InvalidParameters,
+                &refusal.to_string(),
+            ),
             Self::Site(cross_site::CrossSiteError::Link) => {
                 // The policy forbids frames, in which another site could trick the user into the click.
                 let headers =
                     [(header::CONTENT_SECURITY_POLICY, ui::CSP), (header::CACHE_CONTROL, "no-store")];
                 (StatusCode::FORBIDDEN, headers, Html(cross_site::CONFIRMATION_PAGE)).into_response()
             }
-            Self::Site(refusal) => api::failure(StatusCode::FORBIDDEN, "FORBIDDEN", &refusal.to_string()),
+            Self::Site(refusal) => {
+                api::failure(StatusCode::FORBIDDEN, OptStatus::Forbidden, &refusal.to_string())
+            }
             Self::Token(refusal, scope) => token_error_response(*refusal, *scope),
             Self::NotAdmin => {
                 let text = "this requires a user in proxy_login.admin_users or proxy_login.admin_groups";
-                api::failure(StatusCode::FORBIDDEN, "FORBIDDEN", text)
+                api::failure(StatusCode::FORBIDDEN, OptStatus::Forbidden, text)
             }
         }
     }
@@ -224,7 +229,7 @@ fn token_error_response(refusal: AuthError, scope: Scope) -> Response {
     let (status, name, text) = match refusal {
         AuthError::NoToken => (
             StatusCode::UNAUTHORIZED,
-            "UNAUTHORIZED",
+            OptStatus::Unauthorized,
             format!(
                 "a token with the scope {scope} is required: send Authorization: Bearer TOKEN (metaflow ctl: \
                  METAFLOW_TOKEN or --token)"
@@ -232,17 +237,21 @@ fn token_error_response(refusal: AuthError, scope: Scope) -> Response {
         ),
         AuthError::UnknownToken => (
             StatusCode::UNAUTHORIZED,
-            "UNAUTHORIZED",
+            OptStatus::Unauthorized,
             format!("the token is unknown; one with the scope {scope} is required"),
         ),
-        AuthError::Expired => (StatusCode::UNAUTHORIZED, "UNAUTHORIZED", "the token has expired".to_owned()),
+        AuthError::Expired => {
+            (StatusCode::UNAUTHORIZED, OptStatus::Unauthorized, "the token has expired".to_owned())
+        }
         // Senders drop their data on status 401, but retry on this one.
         AuthError::Starting => {
-            (StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting".to_owned())
+            (StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting".to_owned())
         }
-        AuthError::Scope => {
-            (StatusCode::FORBIDDEN, "FORBIDDEN", format!("the token does not have the scope {scope}"))
-        }
+        AuthError::Scope => (
+            StatusCode::FORBIDDEN,
+            OptStatus::Forbidden,
+            format!("the token does not have the scope {scope}"),
+        ),
     };
     let mut response = api::failure(status, name, &text);
     if status == StatusCode::UNAUTHORIZED {

@@ -14,7 +14,7 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use metaflow_api::MEMBER_HEADER;
+use metaflow_api::{MEMBER_HEADER, OptStatus};
 use metaflow_wire::{ForwardRequest, ForwardResponse, MESSAGE_BYTES_MAX};
 use tower_service::Service as _;
 
@@ -84,7 +84,7 @@ pub(crate) async fn forward_request(
     let address =
         member.metadata.grpc.ok_or_else(|| format!("node {name} has not advertised a gRPC address"))?;
     if !member.live {
-        return Err(format!("node {name} is {}", member.state_name()));
+        return Err(format!("node {name} is {}", member.state()));
     }
     let response = peers.forward(address, request, timeout).await;
     response.map(Forwarded).map_err(|reason| format!("node {name} ({address}) did not respond: {reason}"))
@@ -131,6 +131,6 @@ pub(crate) async fn handle_forwarded(
 }
 
 fn error_response(status: StatusCode, description: &str) -> Response {
-    let name = if status.is_client_error() { "INVALID_PARAMETERS" } else { "SERVER_ERROR" };
+    let name = if status.is_client_error() { OptStatus::InvalidParameters } else { OptStatus::ServerError };
     api::failure(status, name, description)
 }

@@ -19,6 +19,7 @@ use axum::{
 };
 use hyper::body::{Frame, SizeHint};
 use metaflow_actors::runtime::memory::{Budget, Permit};
+use metaflow_api::OptStatus;
 
 use crate::api::http::api;
 
@@ -42,7 +43,7 @@ pub(crate) async fn limit_memory(State(budget): State<Budget>, request: Request,
         }
         None => api::failure(
             StatusCode::SERVICE_UNAVAILABLE,
-            "SERVER_ERROR",
+            OptStatus::ServerError,
             "out of memory for responses because other clients have not read theirs yet: retry shortly, or \
              request less data",
         ),

@@ -12,6 +12,7 @@ use axum::{
 };
 use futures::StreamExt as _;
 use metaflow_actors::metadata::records::settings::{SettingsMap, Write};
+use metaflow_api::OptStatus;
 use metaflow_api::admin::{
     AuditEntry, AuditFilter, BackupRequest, CreateToken, CreatedToken, RevokeToken, RevokedToken,
 };
@@ -98,7 +99,7 @@ async fn change(
     let written =
         written.map_err(|error| server_error(&error.to_string()))?.map_err(|error| match error {
             TokenError::Invalid(text) => invalid(&text),
-            TokenError::Unknown(_) => failure(StatusCode::NOT_FOUND, "NOT_FOUND", &error.to_string()),
+            TokenError::Unknown(_) => failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &error.to_string()),
             TokenError::Settings(_) => server_error(&error.to_string()),
         })?;
     let mut missing = fleet.peers.broadcast(written).await;
@@ -137,13 +138,13 @@ async fn backup(
 }
 
 fn rejected(rejection: JsonRejection) -> Response {
-    failure(rejection.status(), "INVALID_PARAMETERS", &rejection.body_text())
+    failure(rejection.status(), OptStatus::InvalidParameters, &rejection.body_text())
 }
 
 fn invalid(text: &str) -> Response {
-    failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", text)
+    failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, text)
 }
 
 fn server_error(text: &str) -> Response {
-    failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", text)
+    failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, text)
 }

@@ -23,7 +23,7 @@ use metaflow_api::alerts::{
     Alert, AlertState, Alerting, AlertsRequest, Change, ChangeResponse, ReceiverStatus, RuleHealth,
     RuleStatus,
 };
-use metaflow_api::{Unresponsive, endpoints as v1};
+use metaflow_api::{OptStatus, Unresponsive, endpoints as v1};
 use metaflow_wire::ForwardRequest;
 
 use crate::alerts;
@@ -67,7 +67,7 @@ async fn show(
     }
     match gather(&services, &fleet).await {
         Ok(alerting) => json(StatusCode::OK, &alerting),
-        Err(error) => failure(StatusCode::INTERNAL_SERVER_ERROR, "SERVER_ERROR", &error),
+        Err(error) => failure(StatusCode::INTERNAL_SERVER_ERROR, OptStatus::ServerError, &error),
     }
 }
 
@@ -152,14 +152,16 @@ async fn change(
     let result = match request {
         Ok(Json(Change::TestReceiver { name })) => test_receiver(&services, &fleet, &name).await,
         Ok(Json(change)) => apply(&fleet, change).await,
-        Err(rejection) => return failure(rejection.status(), "INVALID_PARAMETERS", &rejection.body_text()),
+        Err(rejection) => {
+            return failure(rejection.status(), OptStatus::InvalidParameters, &rejection.body_text());
+        }
     };
     match result {
         Ok(response) => json(StatusCode::OK, &response),
         Err(error @ (ChangeError::Invalid(_) | ChangeError::Settings(SettingsError::TooLarge(_)))) => {
-            failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", &error.to_string())
+            failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, &error.to_string())
         }
-        Err(error) => failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", &error.to_string()),
+        Err(error) => failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, &error.to_string()),
     }
 }
 

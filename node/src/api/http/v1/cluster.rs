@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::{extract::State, http::StatusCode, response::Response};
 use futures::future::join_all;
-use metaflow_api::cluster::{PingResult, Reachability};
+use metaflow_api::cluster::{MemberState, PingResult, Reachability};
 use metaflow_api::endpoints::REACHABILITY;
 use metaflow_wire::ForwardRequest;
 use serde::Deserialize;
@@ -27,7 +27,7 @@ pub(crate) async fn reachability(State(cluster): State<ClusterClient>) -> Respon
     let rows = view
         .members
         .iter()
-        .filter(|member| member.state_name() != "left")
+        .filter(|member| member.state() != MemberState::Left)
         .map(|member| row(&cluster, member));
     json(StatusCode::OK, &join_all(rows).await)
 }
@@ -50,7 +50,8 @@ async fn row(cluster: &ClusterClient, member: &Member) -> Reachability {
 async fn local_row(cluster: &ClusterClient) -> Reachability {
     let view = cluster.view();
     let own = cluster.own_id();
-    let others = view.members.iter().filter(|member| member.node_id != own && member.state_name() != "left");
+    let others =
+        view.members.iter().filter(|member| member.node_id != own && member.state() != MemberState::Left);
     let reaches = join_all(others.map(async |member| {
         let reached = reach(cluster, member).await;
         let (milliseconds, error) = match reached {

@@ -7,6 +7,7 @@ use axum::{
     response::Response,
     routing::get,
 };
+use metaflow_api::OptStatus;
 use metaflow_api::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChanges};
 use metaflow_api::endpoints as v1;
 
@@ -55,5 +56,5 @@ async fn changes(
 
 fn refuse(services: &Services, text: &str) -> Response {
     services.metrics.refused_request();
-    api::failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", text)
+    api::failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, text)
 }

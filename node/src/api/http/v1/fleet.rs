@@ -10,7 +10,8 @@ use axum::{
     routing::{get, post},
 };
 use metaflow_actors::controller::groups::{Group, GroupError, Groups};
-use metaflow_api::agents::{Agent, AgentFilter, AgentWithNode, AgentsResponse};
+use metaflow_api::OptStatus;
+use metaflow_api::agents::{Agent, AgentFilter, AgentStatus, AgentWithNode, AgentsResponse, ConfigState};
 use metaflow_api::endpoints as v1;
 use metaflow_api::groups::{
     ChangeRequest, GroupDetail, GroupSummary, GroupsResponse, PluginSummary, PluginsResponse,
@@ -48,23 +49,21 @@ async fn gather(fleet: &Fleet) -> Result<crate::cluster::fleet::ClusterAgents, R
     fleet
         .agents()
         .await
-        .map_err(|status| failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", status.message()))
+        .map_err(|status| failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, status.message()))
 }
 
 async fn agents(fleet: Fleet, State(cluster): State<ClusterClient>, filter: Query<AgentFilter>) -> Response {
     let groups = fleet.registry.groups();
     let AgentFilter { group, region, status } = filter.0;
     if let Some(name) = group.as_deref().filter(|name| groups.group(name).is_none()) {
-        return failure(StatusCode::NOT_FOUND, "NOT_FOUND", &format!("unknown group {name:?}"));
+        return failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &format!("unknown group {name:?}"));
     }
     match gather(&fleet).await {
         Ok(gathered) => {
             let is_selected = |agent: &Agent| {
                 group.as_deref().is_none_or(|group| groups.is_within(&agent.group, group))
                     && region.as_deref().is_none_or(|region| agent.region == region)
-                    && status
-                        .as_deref()
-                        .is_none_or(|status| agent.status == status || agent.config_state == status)
+                    && status.is_none_or(|status| status.matches(agent))
             };
             let clones = clones(&gathered.agents).into_iter();
             let warnings = clones.map(|clones| format!("{clones}: {CLONES_ADVICE}")).collect();
@@ -84,7 +83,7 @@ async fn agent(fleet: Fleet, State(cluster): State<ClusterClient>, Path(name): P
             );
             if agents.is_empty() {
                 let text = format!("no node knows an agent with the ID, machine ID or host name {name:?}");
-                return failure(StatusCode::NOT_FOUND, "NOT_FOUND", &text);
+                return failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &text);
             }
             json(StatusCode::OK, &AgentsResponse { agents, missing: gathered.missing, warnings: vec![] })
         }
@@ -95,8 +94,11 @@ async fn agent(fleet: Fleet, State(cluster): State<ClusterClient>, Path(name): P
 fn summarize(fleet: &Fleet, name: &str, group: &Group, agents: &[Agent]) -> GroupSummary {
     let groups = fleet.registry.groups();
     let members: Vec<&Agent> = agents.iter().filter(|agent| groups.is_within(&agent.group, name)).collect();
-    let alive = |state: &str| {
-        members.iter().filter(|agent| agent.status != "silent" && agent.config_state == state).count()
+    let alive = |state: ConfigState| {
+        members
+            .iter()
+            .filter(|agent| agent.status != AgentStatus::Silent && agent.config_state == state)
+            .count()
     };
     let Group { parent: _, matches, versions: _, current, rollout, is_off } = group.clone();
     GroupSummary {
@@ -107,11 +109,11 @@ fn summarize(fleet: &Fleet, name: &str, group: &Group, agents: &[Agent]) -> Grou
         current,
         rollout,
         agents: members.len(),
-        applied: alive("applied"),
-        waiting: alive("waiting"),
-        restart: alive("restart"),
-        refused: alive("refused"),
-        silent: members.iter().filter(|agent| agent.status == "silent").count(),
+        applied: alive(ConfigState::Applied),
+        waiting: alive(ConfigState::Waiting),
+        restart: alive(ConfigState::Restart),
+        refused: alive(ConfigState::Refused),
+        silent: members.iter().filter(|agent| agent.status == AgentStatus::Silent).count(),
     }
 }
 
@@ -130,7 +132,7 @@ async fn groups(fleet: Fleet) -> Response {
 async fn group(fleet: Fleet, Path(name): Path<String>) -> Response {
     let groups = fleet.registry.groups();
     let Some(group) = groups.group(&name) else {
-        return failure(StatusCode::NOT_FOUND, "NOT_FOUND", &format!("unknown group {name:?}"));
+        return failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &format!("unknown group {name:?}"));
     };
     match gather(&fleet).await {
         Ok(gathered) => {
@@ -161,7 +163,7 @@ fn summarize_plugins(groups: &Groups, agents: &[Agent]) -> Vec<PluginSummary> {
     for (group, name, plugin) in groups.all_plugins() {
         let summary = PluginSummary {
             name: name.to_owned(),
-            kind: plugin.kind.clone(),
+            kind: plugin.kind,
             group: group.to_owned(),
             bytes: plugin.module.len(),
             checksum: plugin.checksum.clone(),
@@ -169,12 +171,12 @@ fn summarize_plugins(groups: &Groups, agents: &[Agent]) -> Vec<PluginSummary> {
         };
         summaries.insert((name, group), summary);
     }
-    for agent in agents.iter().filter(|agent| agent.status != "silent") {
+    for agent in agents.iter().filter(|agent| agent.status != AgentStatus::Silent) {
         for (name, (group, _)) in groups.plugins_of(&agent.group) {
             let Some(summary) = summaries.get_mut(&(name, group)) else { continue };
             summary.agents += 1;
             let problem = match agent.plugin_problems.get(name) {
-                _ if agent.config_state == "waiting" => "waiting for the configuration",
+                _ if agent.config_state == ConfigState::Waiting => "waiting for the configuration",
                 _ if agent.config_error.contains("plugins.modules") => {
                     "plugins.allow_remote refuses a module"
                 }
@@ -193,18 +195,20 @@ fn summarize_plugins(groups: &Groups, agents: &[Agent]) -> Vec<PluginSummary> {
 async fn change(fleet: Fleet, request: Result<axum::Json<ChangeRequest>, JsonRejection>) -> Response {
     let ChangeRequest { change, dry_run } = match request {
         Ok(request) => request.0,
-        Err(rejection) => return failure(rejection.status(), "INVALID_PARAMETERS", &rejection.body_text()),
+        Err(rejection) => {
+            return failure(rejection.status(), OptStatus::InvalidParameters, &rejection.body_text());
+        }
     };
     match fleet.change(change, dry_run).await {
         Ok(changed) => json(StatusCode::OK, &changed),
         Err(refusal) => {
             let (status, name) = match &refusal {
                 GroupError::Invalid(_) | GroupError::Settings(_) => {
-                    (StatusCode::BAD_REQUEST, "INVALID_PARAMETERS")
+                    (StatusCode::BAD_REQUEST, OptStatus::InvalidParameters)
                 }
-                GroupError::Unknown(_) => (StatusCode::NOT_FOUND, "NOT_FOUND"),
-                GroupError::Unsafe(_) => (StatusCode::CONFLICT, "UNSAFE"),
-                GroupError::Documents(_) => (StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR"),
+                GroupError::Unknown(_) => (StatusCode::NOT_FOUND, OptStatus::NotFound),
+                GroupError::Unsafe(_) => (StatusCode::CONFLICT, OptStatus::Unsafe),
+                GroupError::Documents(_) => (StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError),
             };
             failure(status, name, &refusal.to_string())
         }

@@ -13,6 +13,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures::future::join_all;
+use metaflow_api::OptStatus;
 use metaflow_api::cluster::{MemberOptions, Removed};
 use metaflow_wire::ForwardRequest;
 
@@ -55,12 +56,12 @@ pub(crate) async fn drain(
         return json(StatusCode::OK, &drain::plan_for_departed(&member));
     }
     if !member.live {
-        let (name, word) = (&member.metadata.name, member.state_name());
+        let (name, state) = (&member.metadata.name, member.state());
         let text = format!(
-            "node {name} is {word} and cannot be drained: its WAL is stored when it restarts; if it is gone \
+            "node {name} is {state} and cannot be drained: its WAL is stored when it restarts; if it is gone \
              for good, run `metaflow ctl member remove {name}`"
         );
-        return failure(StatusCode::CONFLICT, "UNSAFE", &text);
+        return failure(StatusCode::CONFLICT, OptStatus::Unsafe, &text);
     }
     let MemberOptions { dry_run, force } = options;
     let request = ForwardRequest {
@@ -70,7 +71,7 @@ pub(crate) async fn drain(
     };
     match forward_request(&cluster, &member, request, RESPONSE_TIMEOUT).await {
         Ok(response) => response.into_response(),
-        Err(reason) => failure(StatusCode::BAD_GATEWAY, "SERVER_ERROR", &reason),
+        Err(reason) => failure(StatusCode::BAD_GATEWAY, OptStatus::ServerError, &reason),
     }
 }
 
@@ -80,14 +81,14 @@ async fn drain_self(
     MemberOptions { dry_run, force }: MemberOptions,
 ) -> Response {
     let Some(standing) = inspector.drain_status().await else {
-        return failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", "the node is starting");
+        return failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting");
     };
     let view = inspector.cluster.view();
     let name = view.member(view.own).map(|own| own.metadata.name.clone()).unwrap_or_default();
     let plan = match tokio::task::spawn_blocking(move || drain::plan(&view, standing)).await {
         Ok(plan) => plan,
         Err(error) => {
-            return failure(StatusCode::INTERNAL_SERVER_ERROR, "SERVER_ERROR", &error.to_string());
+            return failure(StatusCode::INTERNAL_SERVER_ERROR, OptStatus::ServerError, &error.to_string());
         }
     };
     if dry_run {
@@ -96,7 +97,7 @@ async fn drain_self(
     if !plan.risks.is_empty() && !force {
         let risks = plan.risks.join("; ");
         let text = format!("draining {name} is not safe: {risks}; use --force to proceed anyway");
-        return failure(StatusCode::CONFLICT, "UNSAFE", &text);
+        return failure(StatusCode::CONFLICT, OptStatus::Unsafe, &text);
     }
     lifecycle.request_drain();
     json(StatusCode::ACCEPTED, &plan)
@@ -114,10 +115,10 @@ pub(crate) async fn remove(
     };
     let name = &member.metadata.name;
     if member.live {
-        let word = member.state_name();
+        let state = member.state();
         let text =
-            format!("node {name} is {word}, not dead; drain it with `metaflow ctl member drain {name}`");
-        return failure(StatusCode::CONFLICT, "UNSAFE", &text);
+            format!("node {name} is {state}, not dead; drain it with `metaflow ctl member drain {name}`");
+        return failure(StatusCode::CONFLICT, OptStatus::Unsafe, &text);
     }
     let view = cluster.view();
     let own = cluster.own_id();

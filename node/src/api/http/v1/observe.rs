@@ -10,6 +10,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
+use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::live::{LiveFilter, LiveLine, Notice};
 use tokio::sync::mpsc;
@@ -32,9 +33,9 @@ async fn observe(fleet: Fleet, filter: Query<LiveFilter>) -> Response {
             (content_type, Body::from_stream(lines(parts))).into_response()
         }
         Err(status) if status.code() == tonic::Code::InvalidArgument => {
-            failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", status.message())
+            failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, status.message())
         }
-        Err(status) => failure(StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR", status.message()),
+        Err(status) => failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, status.message()),
     }
 }
 

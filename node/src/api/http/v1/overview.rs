@@ -10,13 +10,13 @@ use axum::{extract::State, http::StatusCode, response::Response};
 use futures::future::join_all;
 use metaflow_actors::metadata::dictionary::NodeId;
 use metaflow_actors::store::PING_TIMEOUT;
-use metaflow_api::cluster::{NodeSummary, Overview, Status};
+use metaflow_api::cluster::{MemberState, NodeSummary, Overview, Status};
 use metaflow_api::endpoints::STATUS;
 
 use super::cluster::get_from_member;
 use crate::api::http::api::json;
 use crate::cluster::client::ClusterClient;
-use crate::cluster::membership::{Member, State as Life, View};
+use crate::cluster::membership::{Member, View};
 use crate::cluster::placement::PlacementSnapshot;
 use crate::inspect::Inspector;
 
@@ -66,7 +66,7 @@ pub(crate) async fn overview(
     let overview = Overview {
         cluster: view.cluster.clone(),
         node_id: view.own,
-        nodes_ready: nodes.iter().filter(|node| node.state == Life::Ready.name()).count(),
+        nodes_ready: nodes.iter().filter(|node| node.state == MemberState::Ready).count(),
         agents: nodes.iter().map(|node| node.agents).sum(),
         max_over_mean: max_over_mean(&nodes),
         problems: problems.into_iter().map(|(problem, by)| format_problem(problem, &by)).collect(),
@@ -96,7 +96,7 @@ fn node(member: &Member, own: Option<Status>) -> NodeSummary {
     NodeSummary {
         node_id: member.node_id,
         name: metadata.name.clone(),
-        state: member.state_name().to_owned(),
+        state: member.state(),
         zone: metadata.zone.clone(),
         region: metadata.region.clone(),
         weight: metadata.weight,
@@ -132,7 +132,7 @@ fn fill_expected_agents(nodes: &mut [NodeSummary], view: &View, placement: &Plac
 }
 
 fn max_over_mean(nodes: &[NodeSummary]) -> Option<f64> {
-    let ready = || nodes.iter().filter(|node| node.state == Life::Ready.name());
+    let ready = || nodes.iter().filter(|node| node.state == MemberState::Ready);
     let agents: u64 = ready().map(|node| node.agents).sum();
     let weight: f64 = ready().map(|node| f64::from(node.weight)).sum();
     let mean = agents as f64 / weight;
@@ -144,16 +144,20 @@ fn max_over_mean(nodes: &[NodeSummary]) -> Option<f64> {
 mod tests {
     use super::*;
 
-    fn node(node_id: u16, state: &'static str, weight: u8, agents: u64) -> NodeSummary {
-        NodeSummary { node_id, state: state.to_owned(), weight, agents, ..NodeSummary::default() }
+    fn node(node_id: u16, state: MemberState, weight: u8, agents: u64) -> NodeSummary {
+        NodeSummary { node_id, state, weight, agents, ..NodeSummary::default() }
     }
 
     #[test]
     fn max_over_mean_is_weighted() {
-        let nodes = [node(1, "ready", 1, 120), node(2, "ready", 2, 180), node(3, "draining", 1, 1000)];
+        let nodes = [
+            node(1, MemberState::Ready, 1, 120),
+            node(2, MemberState::Ready, 2, 180),
+            node(3, MemberState::Draining, 1, 1000),
+        ];
         assert_eq!(max_over_mean(&nodes), Some(1.2));
         assert_eq!(max_over_mean(&nodes[2..]), None);
-        assert_eq!(max_over_mean(&[node(1, "ready", 1, 0)]), None);
+        assert_eq!(max_over_mean(&[node(1, MemberState::Ready, 1, 0)]), None);
     }
 
     #[test]

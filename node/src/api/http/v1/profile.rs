@@ -10,6 +10,7 @@ use axum::{
     routing::{get, post},
 };
 use metaflow_actors::querier::flame::{FlameGraph, FlameQuery, FunctionTime};
+use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{Partial, Profile, ProfileRequest, Success, Table};
 
@@ -37,7 +38,7 @@ async fn tracing(
                  \"off-cpu\"}}, with time_start and time_end in seconds: {}",
                 rejection.body_text()
             );
-            return api::failure(rejection.status(), "INVALID_PARAMETERS", &text);
+            return api::failure(rejection.status(), OptStatus::InvalidParameters, &text);
         }
     };
     match find(&services, request).await {

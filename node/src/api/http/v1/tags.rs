@@ -8,6 +8,7 @@ use axum::{
     routing::{get, post},
 };
 use metaflow_actors::metadata::overrides::{self, OverrideError};
+use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::tags::{Change, ChangeResponse};
 
@@ -28,15 +29,17 @@ async fn all(fleet: Fleet) -> Response {
 async fn change(fleet: Fleet, request: Result<axum::Json<Change>, JsonRejection>) -> Response {
     let change = match request {
         Ok(request) => request.0,
-        Err(rejection) => return failure(rejection.status(), "INVALID_PARAMETERS", &rejection.body_text()),
+        Err(rejection) => {
+            return failure(rejection.status(), OptStatus::InvalidParameters, &rejection.body_text());
+        }
     };
     match fleet.change_overrides(change).await {
         Ok(missing) => json(StatusCode::OK, &ChangeResponse { missing }),
         Err(refusal) => {
             let (status, name) = match &refusal {
-                OverrideError::Invalid(_) => (StatusCode::BAD_REQUEST, "INVALID_PARAMETERS"),
-                OverrideError::Unknown(_) => (StatusCode::NOT_FOUND, "NOT_FOUND"),
-                OverrideError::Documents(_) => (StatusCode::SERVICE_UNAVAILABLE, "SERVER_ERROR"),
+                OverrideError::Invalid(_) => (StatusCode::BAD_REQUEST, OptStatus::InvalidParameters),
+                OverrideError::Unknown(_) => (StatusCode::NOT_FOUND, OptStatus::NotFound),
+                OverrideError::Documents(_) => (StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError),
             };
             failure(status, name, &refusal.to_string())
         }

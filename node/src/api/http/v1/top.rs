@@ -7,6 +7,7 @@ use axum::{
     response::Response,
     routing::get,
 };
+use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{TopRequest, TopResponse};
 
@@ -27,7 +28,7 @@ async fn top(
             services.metrics.refused_request();
             let text =
                 format!("the parameter seconds must be an integer from 1 to {}", TopRequest::SECONDS_MAX);
-            return api::failure(StatusCode::BAD_REQUEST, "INVALID_PARAMETERS", &text);
+            return api::failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, &text);
         }
     };
     let top = api::with_querier(&services, |querier| async move {

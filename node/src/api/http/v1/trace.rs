@@ -10,6 +10,7 @@ use axum::{
     routing::post,
 };
 use metaflow_actors::querier::trace::{Row, Seed, Span, TimeSpan, Timing, Trace, timings};
+use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{Partial, ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
 use metaflow_schema::enums::ObservationPoint;
@@ -37,7 +38,7 @@ async fn flow_tracing(
                  in seconds: {}",
                 rejection.body_text()
             );
-            return api::failure(rejection.status(), "INVALID_PARAMETERS", &text);
+            return api::failure(rejection.status(), OptStatus::InvalidParameters, &text);
         }
     };
     let id = if id.is_empty() { &trace_id } else { &id };
@@ -95,7 +96,7 @@ fn deepflow_span(id: usize, span: &Span, timing: Timing, children: Vec<usize>) -
     TraceSpan {
         id,
         parent_id: parent.map_or(-1, |(parent, _)| parent as i64),
-        reason: parent.map(|(_, reason)| reason.name().to_owned()),
+        reason: parent.map(|(_, reason)| reason),
         children,
         level: *depth,
         row_id: row.id().to_string(),

@@ -1,5 +1,7 @@
 //! Tests for member tracking, with synthetic observations and times.
 
+use metaflow_api::cluster::MemberState;
+
 use super::*;
 
 fn identity(node: &str, generation: u64) -> Identity {
@@ -51,9 +53,9 @@ fn ready_since_starts_when_observed_and_resets_on_interruption() {
     assert_eq!(scenario.second(5.0, &[seen(7, 3, true, State::Ready, 7)]).ready_since, at(1));
     // The node is considered dead, then returns as the same incarnation.
     let dead = scenario.second(6.0, &[seen(7, 3, false, State::Ready, 7)]);
-    assert_eq!((dead.live, dead.state_name(), dead.ready_since, dead.flaps), (false, "dead", None, 1));
+    assert_eq!((dead.live, dead.state(), dead.ready_since, dead.flaps), (false, MemberState::Dead, None, 1));
     let back = scenario.second(7.0, &[seen(7, 4, true, State::Ready, 7)]);
-    assert_eq!((back.state_name(), back.ready_since, back.flaps), ("ready", at(7), 1));
+    assert_eq!((back.state(), back.ready_since, back.flaps), (MemberState::Ready, at(7), 1));
     assert_eq!(scenario.second(8.0, &[seen(7, 5, true, State::Draining, 7)]).ready_since, None);
 }
 
@@ -94,7 +96,7 @@ fn gossip_restart_keeps_members() {
     assert_eq!(scenario.second(1.0, &[seen(7, 6, true, State::Ready, 7)]), first);
     // After the deadline, a missing member counts as dead.
     let dead = scenario.second(2.0, &[]);
-    assert_eq!((dead.state_name(), dead.flaps, &*dead.metadata.name), ("dead", 1, "n2"));
+    assert_eq!((dead.state(), dead.flaps, &*dead.metadata.name), (MemberState::Dead, 1, "n2"));
 }
 
 #[test]
@@ -111,11 +113,11 @@ fn left_nodes_expire_sooner_than_dead_ones() {
     let mut scenario = Scenario::new();
     scenario.at(0.0, &[seen(7, 1, true, State::Drained, 7)]);
     let left = scenario.second(1.0, &[seen(7, 1, false, State::Drained, 7)]);
-    assert_eq!((left.state_name(), left.flaps), ("left", 0));
+    assert_eq!((left.state(), left.flaps), (MemberState::Left, 0));
     assert!(scenario.at(120.0, &[]).members.is_empty());
 
     scenario.at(200.0, &[seen(8, 1, true, State::Ready, 8)]);
-    assert_eq!(scenario.second(3000.0, &[]).state_name(), "dead");
+    assert_eq!(scenario.second(3000.0, &[]).state(), MemberState::Dead);
     assert!(scenario.at(6700.0, &[]).members.is_empty());
 }
 
