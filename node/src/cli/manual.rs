@@ -10,8 +10,8 @@ use clap_complete::{Generator as _, Shell};
 /// Print a shell completion script.
 #[derive(Debug, Args)]
 pub(super) struct Completion {
-    #[arg(value_enum)]
     /// The shell to generate the script for.
+    #[arg(value_enum)]
     shell: Shell,
 }
 
