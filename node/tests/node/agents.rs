@@ -24,7 +24,8 @@ async fn rows_are_queryable_by_name_and_survive_a_restart() {
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
     assert_ne!(agent_id, 0);
     let batch = seq(1, 1);
-    sender.send(requests(agent_id, batch, 7, now())).await.unwrap();
+    let original = requests(agent_id, batch, 7, now());
+    sender.send(original.clone()).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.received, batch)).await;
     let ack = acks_until(&mut acks, |ack| covers(&ack.committed, batch)).await;
     assert!(ack.credit_bytes > 0);
@@ -41,7 +42,7 @@ async fn rows_are_queryable_by_name_and_survive_a_restart() {
     assert_eq!(node.metric("metaflow_wal_batches").await, 0.0);
 
     // A resent batch is recognized and stored only once.
-    let mut again = requests(agent_id, batch, 7, now());
+    let mut again = original;
     again.resent = true;
     sender.send(again).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, batch)).await;
