@@ -202,9 +202,10 @@ async fn any_node_lists_all_agents_and_reports_unresponsive_nodes() {
     let first = nodes[0].agent("machine-1", 0, 0).await;
     let second = nodes[1].agent("machine-2", 0, 0).await;
     // The agent has moved. Both nodes know it, and the one with the most recent contact wins.
-    until("a moment later", async || {
+    // The nodes report at different moments, so the contacts must be further apart than a call takes.
+    until("the first contact to age", async || {
         let silent = nodes[0].fleet.local_agents().await.unwrap()[0].silent_ms;
-        silent.is_some_and(|silent| silent > 5)
+        silent.is_some_and(|silent| silent > 500)
     })
     .await;
     nodes[1].agent("machine-1", first, 0).await;
