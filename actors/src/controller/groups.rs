@@ -118,6 +118,13 @@ impl Groups {
         self.groups.iter()
     }
 
+    /// The groups whose current settings this release rejects and therefore ignores, with the reason.
+    pub fn ignored(&self) -> impl Iterator<Item = (&String, String)> {
+        self.iter().filter_map(|(name, group)| {
+            Some((name, RemoteConfig::parse(&group.version(group.current)?.settings).err()?.to_string()))
+        })
+    }
+
     pub fn assigned(&self, machine_id: &str) -> Option<&Assignment> {
         self.assigned.get(machine_id)
     }

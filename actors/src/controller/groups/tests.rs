@@ -262,3 +262,16 @@ fn plugins_are_inherited_replaced_and_deleted_with_their_group() {
     assert!(rig.refused(&remove).ends_with("existing plugins: none"));
     assert_eq!(rig.wanted(&who("web-1")).config.version, 0);
 }
+
+#[test]
+fn stored_settings_that_this_release_rejects_are_reported() {
+    let rig = Fixture::new();
+    rig.set("default", "redaction.patterns = ['secret']", None);
+    let groups = rig.registry.groups();
+    assert_eq!(groups.ignored().count(), 0);
+    let mut group = Group::clone(groups.group("default").unwrap());
+    group.versions.last_mut().unwrap().settings = "session.redact_patterns = ['secret']".to_owned();
+    let groups = Groups { groups: [("default".to_owned(), Arc::new(group))].into(), ..Groups::default() };
+    let (name, reason) = groups.ignored().next().unwrap();
+    assert!(name == "default" && reason.contains("session"), "{reason}");
+}

@@ -18,6 +18,10 @@ pub(super) async fn fleet(fleet: &Fleet, has_dead_nodes: bool) -> Vec<Check> {
         rules::machine_ids(&clones(&gathered.agents)),
         gaps(&gathered.agents, clock::seconds()),
     ];
+    checks.extend(fleet.registry.groups().ignored().map(|(group, reason)| {
+        let found = format!("all settings of the group {group} are ignored, including redaction: {reason}");
+        Check::warn("agent groups", found, "another release has stored them; correct them and set them again")
+    }));
     checks.extend(plugins(&gathered.agents));
     checks
 }
