@@ -351,14 +351,14 @@ impl Core {
     /// Registers a group of agents in a single write.
     fn hello(
         &mut self,
-        greetings: Vec<Result<ResolvedHello, AgentRejection>>,
+        resolved_hellos: Vec<Result<ResolvedHello, AgentRejection>>,
         now: Instant,
     ) -> Result<Vec<Result<Admission, AgentRejection>>, Error> {
         let mut changes = local_state::Changes::default();
-        let mut responses = Vec::with_capacity(greetings.len());
-        for greeting in greetings {
-            responses.push(match greeting {
-                Ok(greeting) => self.admit(greeting, now, &mut changes)?,
+        let mut responses = Vec::with_capacity(resolved_hellos.len());
+        for resolved in resolved_hellos {
+            responses.push(match resolved {
+                Ok(resolved) => self.admit(resolved, now, &mut changes)?,
                 Err(refusal) => Err(refusal),
             });
         }
@@ -372,23 +372,23 @@ impl Core {
 
     fn admit(
         &mut self,
-        greeting: ResolvedHello,
+        resolved: ResolvedHello,
         now: Instant,
         changes: &mut local_state::Changes,
     ) -> Result<Result<Admission, AgentRejection>, Error> {
-        let agent_id = greeting.agent_id;
+        let agent_id = resolved.agent_id;
         let (agent_protocol_version, agent_id_unknown) =
-            (greeting.hello.protocol_version, greeting.has_unknown_id);
+            (resolved.hello.protocol_version, resolved.has_unknown_id);
         let forgotten = match self.agents.reserve(agent_id, self.config.agents_max, now) {
             Ok(forgotten) => forgotten,
             Err(refusal) => return Ok(Err(refusal)),
         };
-        persist::put_hello(&self.disk, &greeting, forgotten, changes)?;
-        self.sources.add_agent(agent_id, greeting.hello.sources.clone());
+        persist::put_hello(&self.disk, &resolved, forgotten, changes)?;
+        self.sources.add_agent(agent_id, resolved.hello.sources.clone());
         // The node that assigned an agent its ID has already described the host.
-        let is_unknown = greeting.hello.agent_id != agent_id
-            && self.resources.name(Kind::Host, &greeting.hello.machine_id).is_none();
-        self.agents.connected(greeting, now);
+        let is_unknown = resolved.hello.agent_id != agent_id
+            && self.resources.name(Kind::Host, &resolved.hello.machine_id).is_none();
+        self.agents.connected(resolved, now);
         if is_unknown {
             self.describe(agent_id);
         }

@@ -81,7 +81,7 @@ struct Process {
     limiter: Task<()>,
     encoder: Option<JoinHandle<()>>,
     queue: Option<SyncSender<OutputChunk>>,
-    hurry: Arc<AtomicBool>,
+    no_wait: Arc<AtomicBool>,
     oom_kills: Arc<OomKills>,
 }
 
@@ -143,7 +143,7 @@ impl Process {
             spool.clone(),
             stop.clone(),
         ));
-        let hurry = Arc::new(AtomicBool::new(false));
+        let no_wait = Arc::new(AtomicBool::new(false));
         let (queue, chunks) = sync_channel(CHUNK_QUEUE_CAPACITY);
         let settings = Settings {
             emit: start.emit,
@@ -156,7 +156,7 @@ impl Process {
         };
         let encoder =
             BatchEncoder::new(settings, spool.clone(), start.host, start.seen_servers, Arc::clone(&metrics));
-        let encoder = spawn_encoder_thread(encoder, chunks, Arc::clone(&hurry))?;
+        let encoder = spawn_encoder_thread(encoder, chunks, Arc::clone(&no_wait))?;
         Ok(Self {
             config,
             metrics,
@@ -169,7 +169,7 @@ impl Process {
             limiter: guard,
             encoder: Some(encoder),
             queue: Some(queue),
-            hurry,
+            no_wait,
             oom_kills: Arc::default(),
         })
     }
@@ -254,13 +254,13 @@ fn open_spool(config: &Config) -> anyhow::Result<(Spool, spool::Recovery)> {
 fn spawn_encoder_thread(
     encoder: BatchEncoder,
     chunks: Receiver<OutputChunk>,
-    hurry: Arc<AtomicBool>,
+    no_wait: Arc<AtomicBool>,
 ) -> anyhow::Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name("seal".to_owned())
         .spawn(move || {
             let _watched = watchdog::watch("sealing");
-            encoder.run(&chunks, &hurry);
+            encoder.run(&chunks, &no_wait);
         })
         .context("failed to start the encoder thread")
 }

@@ -101,7 +101,7 @@ impl ResolvedHello {
         let other = dictionary.lookup(Kind::Agent, OTHER);
         let (hosts, machines) = ids.split_at(known.len());
         let mut named = hosts.iter().zip(machines).zip(&known);
-        let greetings = hellos.into_iter().map(|hello| {
+        let resolved_hellos = hellos.into_iter().map(|hello| {
             let hello = match hello {
                 Ok(hello) => hello,
                 Err(refusal) => return Ok(Err(refusal)),
@@ -119,7 +119,7 @@ impl ResolvedHello {
                 && dictionary.resolve(Kind::Agent, hello.agent_id)?.is_none();
             Ok(Ok(Self { agent_id, host_id: *host_id, has_unknown_id, hello }))
         });
-        greetings.collect()
+        resolved_hellos.collect()
     }
 }
 
@@ -237,8 +237,8 @@ pub(super) struct Agents {
 
 impl Agents {
     /// Adds an agent loaded from disk.
-    pub(super) fn restore(&mut self, greeting: ResolvedHello, inventory: Inventory) {
-        let ResolvedHello { agent_id, host_id, has_unknown_id: _, hello } = greeting;
+    pub(super) fn restore(&mut self, resolved: ResolvedHello, inventory: Inventory) {
+        let ResolvedHello { agent_id, host_id, has_unknown_id: _, hello } = resolved;
         self.changed.insert(agent_id);
         let hello = hello.encode_to_vec().into();
         let heartbeat = wire::Heartbeat::default();
@@ -281,13 +281,13 @@ impl Agents {
     }
 
     /// Records that an agent connected.
-    pub(super) fn connected(&mut self, greeting: ResolvedHello, now: Instant) {
-        let agent_id = greeting.agent_id;
+    pub(super) fn connected(&mut self, resolved: ResolvedHello, now: Instant) {
+        let agent_id = resolved.agent_id;
         match self.agents.get_mut(&agent_id) {
             Some(agent) => {
-                (agent.host_id, agent.hello) = (greeting.host_id, greeting.hello.encode_to_vec().into())
+                (agent.host_id, agent.hello) = (resolved.host_id, resolved.hello.encode_to_vec().into())
             }
-            None => self.restore(greeting, Inventory::default()),
+            None => self.restore(resolved, Inventory::default()),
         }
         self.changed.insert(agent_id);
         let Some(agent) = self.agents.get_mut(&agent_id) else { return };

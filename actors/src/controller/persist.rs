@@ -20,7 +20,7 @@ const HELLO: u8 = b'h';
 /// Adds the changes that store an agent's Hello and delete the agent evicted for it.
 pub(super) fn put_hello(
     disk: &Disk,
-    greeting: &ResolvedHello,
+    resolved: &ResolvedHello,
     evicted: Option<u32>,
     changes: &mut Changes,
 ) -> Result<(), Error> {
@@ -28,8 +28,8 @@ pub(super) fn put_hello(
         delete_inventory(disk, evicted, changes)?;
         changes.delete(ColumnFamily::Inventory, key(evicted, HELLO, &[]));
     }
-    let value = [&greeting.host_id.to_be_bytes()[..], &greeting.hello.encode_to_vec()].concat();
-    changes.put(ColumnFamily::Inventory, key(greeting.agent_id, HELLO, &[]), value);
+    let value = [&resolved.host_id.to_be_bytes()[..], &resolved.hello.encode_to_vec()].concat();
+    changes.put(ColumnFamily::Inventory, key(resolved.agent_id, HELLO, &[]), value);
     Ok(())
 }
 
@@ -87,7 +87,7 @@ pub(super) fn changes_for(agent_id: u32, inventory: &Inventory, edits: &[Edit]) 
 /// A partially loaded agent.
 #[derive(Default)]
 struct PartialAgent {
-    greeting: Option<ResolvedHello>,
+    resolved: Option<ResolvedHello>,
     processes: Vec<wire::Process>,
     earlier: Vec<wire::Process>,
     listeners: Vec<Listener>,
@@ -118,10 +118,10 @@ pub(super) fn load(disk: &Disk, agents_max: usize) -> Result<Agents, Error> {
 }
 
 fn finish(agents: &mut Agents, read: Option<(u32, PartialAgent)>) {
-    if let Some((_, PartialAgent { greeting: Some(greeting), processes, earlier, listeners, addresses })) =
+    if let Some((_, PartialAgent { resolved: Some(resolved), processes, earlier, listeners, addresses })) =
         read
     {
-        agents.restore(greeting, Inventory::restored(processes, earlier, listeners, addresses));
+        agents.restore(resolved, Inventory::restored(processes, earlier, listeners, addresses));
     }
 }
 
@@ -133,7 +133,7 @@ impl PartialAgent {
                 let (host_id, hello) = value.split_first_chunk()?;
                 let hello = wire::Hello::decode(hello).ok()?;
                 let host_id = u32::from_be_bytes(*host_id);
-                self.greeting = Some(ResolvedHello { agent_id, host_id, has_unknown_id: false, hello });
+                self.resolved = Some(ResolvedHello { agent_id, host_id, has_unknown_id: false, hello });
             }
             b'a' => {
                 for wire::Address { ip, prefix_length } in wire::Interface::decode(value).ok()?.addresses {

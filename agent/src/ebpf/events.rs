@@ -192,14 +192,14 @@ pub enum Event<'a> {
     /// whose HEADERS frame it just read, or 0.
     HandOver {
         task: Task,
-        place: u64,
+        object: u64,
         stream: u32,
     },
     /// A coroutine picks up the work handed off at an address. `stream` is the HTTP/2 stream that it writes
     /// to next, or 0.
     TakeOver {
         task: Task,
-        place: u64,
+        object: u64,
         stream: u32,
     },
     /// A stream's header fields, which an HTTP/2 library has read or is about to write ([`fields`]).
@@ -359,8 +359,8 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
         kind::NAMED => Ok(Event::UnixPath { socket, path: data(IoDirection::In)?.payload }),
         kind::TLS_SENDING => Ok(Event::Sending { time, task, session: socket }),
         kind::SPAWN => Ok(Event::Spawn { task, child: socket }),
-        kind::HAND_OVER => Ok(Event::HandOver { task, place: socket, stream: length }),
-        kind::TAKE_OVER => Ok(Event::TakeOver { task, place: socket, stream: length }),
+        kind::HAND_OVER => Ok(Event::HandOver { task, object: socket, stream: length }),
+        kind::TAKE_OVER => Ok(Event::TakeOver { task, object: socket, stream: length }),
         kind::FIELDS_READ | kind::FIELDS_WRITTEN => {
             let io_direction =
                 if header.kind == kind::FIELDS_READ { IoDirection::In } else { IoDirection::Out };
@@ -516,13 +516,13 @@ mod tests {
         let mut header = header(kind::SEND);
         (header.family, header.protocol) = (AF_UNIX, 0);
         (header.peer_pid, header.flags) = (9, flag::CLIENT);
-        let place = |first: u64, second: u64| {
+        let address = |first: u64, second: u64| {
             let mut bytes = [0; 16];
             bytes[..8].copy_from_slice(&first.to_ne_bytes());
             bytes[8..].copy_from_slice(&second.to_ne_bytes());
             bytes
         };
-        (header.local, header.remote) = (place(0xffff_8881_0000_0040, 77), place(0x30, 0));
+        (header.local, header.remote) = (address(0xffff_8881_0000_0040, 77), address(0x30, 0));
         header.local_port = 0;
         let record = bytes(&header, b"abcd");
         let Ok(Event::UnixTransfer { socket, endpoints, end, data, .. }) = read(&record) else { panic!() };

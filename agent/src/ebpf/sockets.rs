@@ -189,13 +189,13 @@ impl Sockets {
             Event::Sending { time, task, session } => self.tls.sending(time, session, task),
             Event::Spawn { task, child } => pipeline.correlator.on_spawn(task, child),
             Event::TaskAction { task, act, other } => pipeline.correlator.on_task_action(task, act, other),
-            Event::HandOver { task, place, stream } => {
+            Event::HandOver { task, object, stream } => {
                 let socket = last_connection(&mut self.tls, &mut pipeline.sockets, task);
-                pipeline.correlator.on_hand_over(task, place, stream, socket);
+                pipeline.correlator.on_hand_over(task, object, stream, socket);
             }
-            Event::TakeOver { task, place, stream } => {
+            Event::TakeOver { task, object, stream } => {
                 let socket = last_connection(&mut self.tls, &mut pipeline.sockets, task);
-                pipeline.correlator.on_take_over(task, place, stream, socket);
+                pipeline.correlator.on_take_over(task, object, stream, socket);
             }
             Event::Fields { task, io_direction, stream, fields } => {
                 self.on_reported_headers(task, io_direction, stream, fields)

@@ -79,7 +79,7 @@ pub async fn replay(
     let read = read_files(&process, &replay, &progress, &stop).await?;
     progress.set_message("waiting for batches to be committed");
     if stop.is_cancelled() {
-        process.hurry.store(true, Ordering::Relaxed);
+        process.no_wait.store(true, Ordering::Relaxed);
     }
     process.flush_to_disk().await?;
     let is_committed = process.drain(replay.timeout, true, &stop).await;
@@ -187,7 +187,7 @@ async fn read_files(
         () = stop.cancelled() => {}
     }
     halt.store(true, Ordering::Relaxed);
-    process.hurry.store(true, Ordering::Relaxed);
+    process.no_wait.store(true, Ordering::Relaxed);
     reading.await
 }
 

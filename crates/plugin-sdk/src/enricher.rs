@@ -32,7 +32,7 @@ pub struct Exchange<'a> {
 
 impl<'a> Exchange<'a> {
     /// Looks up a header, ignoring case. Headers with credentials are never available. In HTTP/2 and gRPC,
-    /// only those in `session.attribute_headers` are.
+    /// only those in `requests.attribute_headers` are.
     pub fn request_header(&self, name: &str) -> Option<&'a [u8]> {
         self.header(tag::REQUEST_HEADER, name)
     }

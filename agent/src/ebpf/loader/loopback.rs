@@ -78,7 +78,7 @@ impl LoopbackCapture for Loopback {
     fn skip_ports(&mut self, ports: &[u16]) -> Result<(), String> {
         let mut all = [0; BUSY_PORTS_MAX];
         // The list is zero-terminated.
-        all.iter_mut().take(BUSY_PORTS_MAX - 1).zip(ports).for_each(|(place, port)| *place = *port);
+        all.iter_mut().take(BUSY_PORTS_MAX - 1).zip(ports).for_each(|(slot, port)| *slot = *port);
         self.busy_ports.set(0, all, 0).map_err(|error| explain(&error))
     }
 
@@ -95,9 +95,9 @@ impl LoopbackCapture for Loopback {
         self.link = None;
         if listens {
             let program = &mut self.program;
-            let place = TcAttachOptions::TcxOrder(LinkOrder::default());
+            let order = TcAttachOptions::TcxOrder(LinkOrder::default());
             let link = program
-                .attach_with_options(INTERFACE, TcAttachType::Ingress, place)
+                .attach_with_options(INTERFACE, TcAttachType::Ingress, order)
                 .and_then(|id| program.take_link(id))
                 .map_err(|error| explain(&error))?;
             self.link = Some(Box::new(link));

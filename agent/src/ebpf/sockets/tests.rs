@@ -246,13 +246,13 @@ fn coroutines_inherit_ids_on_spawn_and_handover() {
     }
     // A coroutine that writes on behalf of others inherits the requests that they hand over. Without a
     // handover, its request is unlinked.
-    for (from, place, expected) in
+    for (from, object, expected) in
         [(Some(11), 0xa, 1), (Some(12), 0xa, 2), (Some(13), 0xa, 0), (None, 0xb, 0)]
     {
         if let Some(from) = from {
-            host.event(Event::HandOver { task: task(from), place, stream: 0 });
+            host.event(Event::HandOver { task: task(from), object, stream: 0 });
         }
-        host.event(Event::TakeOver { task: task(9), place, stream: 0 });
+        host.event(Event::TakeOver { task: task(9), object, stream: 0 });
         host.coroutine = 9;
         host.transfer(3, 20, IoDirection::Out, GET);
         host.coroutine = 8;
@@ -275,8 +275,8 @@ fn only_the_first_call_of_a_goroutine_that_a_handler_spawned_is_certain() {
         let sources = [111, 11, 11, 1, 1].map(|caller| {
             host.coroutine = caller;
             if hands_over {
-                host.event(Event::HandOver { task: task(caller), place: 0xa, stream: 0 });
-                host.event(Event::TakeOver { task: task(9), place: 0xa, stream: 0 });
+                host.event(Event::HandOver { task: task(caller), object: 0xa, stream: 0 });
+                host.event(Event::TakeOver { task: task(9), object: 0xa, stream: 0 });
                 host.coroutine = 9;
             }
             host.transfer(3, 20, IoDirection::Out, GET);

@@ -92,9 +92,9 @@ impl BatchEncoder {
         }
     }
 
-    /// Runs until the queue is closed, then encodes and persists the remaining rows. Once `hurry` is set, it
+    /// Runs until the queue is closed, then encodes and persists the remaining rows. Once `no_wait` is set, it
     /// stops waiting for space in the spool.
-    pub fn run(mut self, queue: &Receiver<OutputChunk>, hurry: &AtomicBool) {
+    pub fn run(mut self, queue: &Receiver<OutputChunk>, no_wait: &AtomicBool) {
         loop {
             let has_batches = self.spool.lock().stats().waiting_batches > 0;
             let output_chunk = watchdog::idle(|| {
@@ -113,7 +113,7 @@ impl BatchEncoder {
             if self.flushed.elapsed() >= self.settings.flush_interval {
                 self.flush();
                 self.save_checkpoint(self.emitter.complete_until(self.traffic_now), false);
-                self.wait_for_spool_space(hurry);
+                self.wait_for_spool_space(no_wait);
             }
         }
         let host = Arc::clone(&self.host.borrow());
@@ -230,9 +230,9 @@ impl BatchEncoder {
         }
     }
 
-    fn wait_for_spool_space(&mut self, hurry: &AtomicBool) {
+    fn wait_for_spool_space(&mut self, no_wait: &AtomicBool) {
         let Some(limit) = self.settings.spool_bytes_wait else { return };
-        while self.spool.lock().stats().disk_bytes > limit && !hurry.load(Ordering::Relaxed) {
+        while self.spool.lock().stats().disk_bytes > limit && !no_wait.load(Ordering::Relaxed) {
             watchdog::idle(|| std::thread::park_timeout(SPACE_POLL_INTERVAL));
         }
     }

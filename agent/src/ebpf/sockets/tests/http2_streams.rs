@@ -26,10 +26,10 @@ fn streams_of_a_connection_are_distinguished() {
     host.transfer(101, 20, IoDirection::In, PREFACE);
     host.transfer(101, 20, IoDirection::In, &[get(1), get(3)].concat());
     for stream in [1, 3] {
-        host.event(Event::HandOver { task: task(1), place: stream, stream: stream as u32 });
+        host.event(Event::HandOver { task: task(1), object: stream, stream: stream as u32 });
     }
     for stream in [3, 1] {
-        host.event(Event::TakeOver { task: task(2), place: stream, stream: 0 });
+        host.event(Event::TakeOver { task: task(2), object: stream, stream: 0 });
         host.event(Event::Spawn { task: task(2), child: 10 + stream });
     }
     let mut outgoing = Vec::new();
@@ -59,8 +59,8 @@ fn streams_written_together_keep_their_own_certainty() {
     host.transfer(101, 20, IoDirection::In, GET);
     host.event(Event::Spawn { task: task(1), child: 11 });
     for (caller, stream) in [(11, 1), (11, 3), (1, 5)] {
-        host.event(Event::HandOver { task: task(caller), place: 0xa, stream: 0 });
-        host.event(Event::TakeOver { task: task(9), place: 0xa, stream });
+        host.event(Event::HandOver { task: task(caller), object: 0xa, stream: 0 });
+        host.event(Event::TakeOver { task: task(9), object: 0xa, stream });
     }
     host.coroutine = 9;
     host.transfer(3, 20, IoDirection::Out, &[get(1), get(3), get(5)].concat());
@@ -98,8 +98,8 @@ fn streams_arriving_with_the_handshake_are_distinguished() {
     host.plain(0xa, 20, IoDirection::In, host.now(), &[PREFACE, &get(1), &get(3)].concat());
     let mut outgoing = Vec::new();
     for stream in [1, 3_u8] {
-        host.event(Event::HandOver { task: task(1), place: stream.into(), stream: stream.into() });
-        host.event(Event::TakeOver { task: task(2), place: stream.into(), stream: 0 });
+        host.event(Event::HandOver { task: task(1), object: stream.into(), stream: stream.into() });
+        host.event(Event::TakeOver { task: task(2), object: stream.into(), stream: 0 });
         host.event(Event::Spawn { task: task(2), child: 10 + u64::from(stream) });
         host.coroutine = 10 + u64::from(stream);
         host.transfer(3, 20, IoDirection::Out, GET);
@@ -149,8 +149,8 @@ fn read_while_server_sends_settings(greets_first: bool) {
     host.coroutine = 1;
     host.plain(0xa, 20, IoDirection::In, host.now(), &[0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 9]);
     host.plain(0xa, 20, IoDirection::In, host.now(), &get(1));
-    host.event(Event::HandOver { task: task(1), place: 1, stream: 1 });
-    host.event(Event::TakeOver { task: task(2), place: 1, stream: 0 });
+    host.event(Event::HandOver { task: task(1), object: 1, stream: 1 });
+    host.event(Event::TakeOver { task: task(2), object: 1, stream: 0 });
     host.event(Event::Spawn { task: task(2), child: 11 });
     host.coroutine = 4;
     host.transfer(101, 20, IoDirection::Out, record);
