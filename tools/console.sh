@@ -70,6 +70,14 @@ describe_processor() {
 
 is_root() { [ "$(id -u)" = 0 ]; }
 
+# can_run_as_root STEP: for steps whose scripts need root throughout. Only `./dev test all` goes on without.
+can_run_as_root() {
+    is_root && return
+    [ -n "${IS_TEST_ALL:-}" ] || fail "$1 needs root" "run it as root, preferably in a virtual machine"
+    skip "$1" "it needs root"
+    return 1
+}
+
 # require_root PURPOSE: prompts for sudo's password now, and keeps sudo's ticket valid until ./dev exits, so
 # that no prompt follows a long build.
 require_root() {

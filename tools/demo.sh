@@ -233,7 +233,7 @@ demo_directory() {
     DEMO=$(mktemp -d "$CACHE/demo.XXXXXX")
     mkdir -p "$DEMO/log"
     trap demo_stop EXIT
-    trap 'echo; say "stopping"; exit 0' INT
+    trap 'echo; say "stopping"; exit 130' INT
     trap 'exit 143' TERM HUP
 }
 
@@ -298,6 +298,7 @@ cmd_demo() {
         show_once
         ! grep -m3 '" 500 ' "$SHOP_DIR/log/nginx.log" || fail "the shop returns errors without an incident"
     else
+        trap 'echo; say "stopping"; exit 0' INT
         show_refreshed "$seconds"
     fi
     say "stopping"

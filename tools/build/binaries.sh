@@ -34,7 +34,8 @@ cmd_env() {
 # given.
 cmd_clean() {
     rm -rf "$CARGO_TARGET_DIR" "$CACHE/log" "$CACHE/ui"
-    rm -rf "$CACHE"/{demo.,bare-}* 2>/dev/null || as_root rm -rf --one-file-system "$CACHE"/{demo.,bare-}*
+    rm -rf --one-file-system "$CACHE"/{demo.,bare-}* 2>/dev/null ||
+        as_root rm -rf --one-file-system "$CACHE"/{demo.,bare-}*
     if [ "${1:-}" = --all ]; then rm -rf "$CACHE" "$ROOT"/ui/{,grafana/}node_modules; fi
     say "removed the build output${1:+ and all downloads}; packages that apt has installed remain"
 }

@@ -74,6 +74,7 @@ build_bpf() {
 # Rebuilds the eBPF programs and writes the object and its source hash to the tree.
 cmd_bpf() {
     mkdir -p "$CACHE"
+    setup_packages "${BUILD_PACKAGES[@]}"
     setup_rust
     setup_bpf || fail "the eBPF programs cannot be built here" "see the output above"
     mkdir -p "$(dirname "$BPF_OBJECT")"

@@ -12,6 +12,7 @@ plugin_sources_hash() {
 # Lints and rebuilds the plugins, and writes the modules and their source hash to the tree.
 cmd_plugins() {
     mkdir -p "$CACHE"
+    setup_packages "${BUILD_PACKAGES[@]}"
     setup_rust
     setup_rust_src || fail "the plugins cannot be built here" "see the output above"
     local target=$CARGO_TARGET_DIR/plugins flags

@@ -69,8 +69,8 @@ service_starts() {
 
 cmd_ansible() {
     local before new=99.0.0
-    setup_packages ansible-core openssh-client
     hosts_begin ansible
+    setup_packages ansible-core openssh-client
     test_packages deb
     start_inventory
     playbook install --extra-vars "metaflow_version=$(workspace_version)" || demo_fail "the playbook" install

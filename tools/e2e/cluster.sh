@@ -3,7 +3,9 @@
 # as children of ./dev. Sourced by ./dev; `start` and `alive` are defined in demo.sh.
 
 KUBERNETES_VERSION=1.34.3
-CLUSTER_PACKAGES=(containerd runc containernetworking-plugins nftables conntrack busybox-static openssl)
+CLUSTER_PACKAGES=(
+    iproute2 containerd runc containernetworking-plugins nftables conntrack busybox-static openssl
+)
 # Pod and service CIDRs.
 POD_NETWORK=10.88.0.0/16
 SERVICE_NETWORK=10.96.0.0/16

@@ -178,7 +178,7 @@ cmd_field() {
     for name in "${names[@]}"; do
         [ -r "$FIELD/$name.sh" ] || fail "unknown test case '$name'" "$field_usage"
     done
-    is_root || { skip field "it needs root" && return; }
+    can_run_as_root field || return 0
     setup_build "${FIELD_PACKAGES[@]}"
     setup_test_programs
     for name in "${!names[@]}"; do prepare_case "${names[name]}" || unset 'names[name]'; done

@@ -65,7 +65,8 @@ traffic_redis() {
 
 # The tests check exact ratios, so they use this regular traffic instead of the demo shop.
 check_grafana() (
-    setup_servers nginx
+    require_root "to run the agent"
+    setup_servers nginx redis
     setup_packages chromium
     demo_open
     traffic_http

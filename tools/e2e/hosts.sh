@@ -8,11 +8,12 @@ declare -A HOST_PIDS=()
 
 # hosts_begin STEP: creates the network, or exits if test hosts cannot run here.
 hosts_begin() {
-    if [ "$(id -u)" != 0 ] || [ "$(uname -m)" != x86_64 ]; then
-        skip "$1" "it needs root on x86_64"
+    can_run_as_root "$1" || exit 0
+    if [ "$(uname -m)" != x86_64 ]; then
+        skip "$1" "it needs x86_64"
         exit 0
     fi
-    setup_packages debootstrap debian-archive-keyring systemd-container iproute2
+    setup_packages debootstrap debian-archive-keyring systemd-container iproute2 procps
     DEMO=$(mktemp -d /var/tmp/metaflow.XXXXXX)
     NETWORK=${DEMO##*/}
     HOSTS_CGROUP=$(findmnt --noheadings --first-only --types cgroup2 --output TARGET)/$NETWORK

@@ -256,7 +256,7 @@ cmd_kubernetes() {
     for part in "$@"; do
         [[ $part =~ ^(shop|pods)$ ]] || fail "unknown part '$part'" "$kubernetes_usage"
     done
-    is_root || { skip kubernetes "it needs root" && return; }
+    can_run_as_root kubernetes || return 0
     SHOP=$ROOT/cluster-tests/kubernetes
     cluster_setup
     build_quickly

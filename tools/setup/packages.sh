@@ -70,6 +70,7 @@ setup_packages() {
 
 # unpack_packages DIRECTORY NAME...: downloads and extracts packages, without running their scripts.
 unpack_packages() (
+    update_package_index
     downloads=$(mktemp -d)
     trap 'rm -rf "$downloads"' EXIT
     mkdir -p "$1" && cd "$downloads" && apt-get download "${@:2}" || return

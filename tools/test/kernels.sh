@@ -70,6 +70,7 @@ fetch_kernel() {
 # setup_kernels VERSION...: prints the reason and fails if kernels cannot be tested.
 setup_kernels() {
     local problem version
+    [ -n "$(kernel_sources bookworm)" ] || update_package_index
     problem=$(kernels_problem)
     if [ -n "$problem" ]; then
         skip kernels "$problem"

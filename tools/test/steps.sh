@@ -144,7 +144,7 @@ cmd_test() {
     local steps=() allowed_skips=() is_strict=0 keep_times=0 step skipped
     while [ $# -gt 0 ]; do
         case $1 in
-            all) steps+=("${ALL_STEPS[@]}") ;;
+            all) steps+=("${ALL_STEPS[@]}") IS_TEST_ALL=1 ;;
             --list) printf '%s\n' "${ALL_STEPS[@]}" && return ;;
             --strict) is_strict=1 ;;
             --allow-skip) allowed_skips+=("${2:?$test_usage}") && shift ;;
@@ -157,6 +157,7 @@ cmd_test() {
         shift
     done
     cd "$ROOT"
+    trap 'exit 130' INT
     check_runtime_platform
     require_root "to install system packages (./dev setup --list), and to run the tests, which load eBPF"
     mkdir -p "$CACHE/log"

@@ -8,6 +8,7 @@ PEERS=$CACHE/peers
 # Downloads and unpacks these packages, and those of their dependencies that are not installed.
 unpack_with_dependencies() {
     local planned
+    update_package_index
     planned=$(planned_packages "$@") || return
     # shellcheck disable=SC2086 # a list of names
     unpack_packages "$PEERS/root" "$@" $planned
