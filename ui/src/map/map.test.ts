@@ -95,3 +95,9 @@ test("a slow service is marked although it has no errors", () => {
     { name: "postgres", state: "errors", role: "slow" },
   ]);
 });
+
+test("a link cannot put SQL into the grouping", () => {
+  expect(groupByKey("k8s.label.app.kubernetes.io/part-of")).toBeDefined();
+  expect(groupByKey("host_0` AS client, 1 AS server -- .")).toBeUndefined();
+  expect(groupByKey("cloud.tag.x\\")).toBeUndefined();
+});

@@ -25,10 +25,13 @@ export interface Group {
   name: string;
 }
 
+/** The key comes from the URL and becomes a quoted identifier, so it must not be able to end the quotes. */
+const ATTRIBUTE = /^\w+\.[^`\\]+$/;
+
 /** Resolves a grouping: one of GROUPS, or an attribute such as `k8s.label.team`. */
 export const groupByKey = (key: string): Group | undefined =>
   GROUPS.find((group) => group.key === key) ??
-  (key.includes(".") ? { key, tag: key, name: `Values of ${key}` } : undefined);
+  (ATTRIBUTE.test(key) ? { key, tag: key, name: `Values of ${key}` } : undefined);
 
 /** Label for rows without a value, such as hosts without an agent or services outside any namespace. */
 export const UNNAMED = "(none)";
