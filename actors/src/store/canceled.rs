@@ -14,9 +14,11 @@ use super::Store;
 pub(crate) const MARK_SETTING: &str = "log_comment";
 
 /// Lets a request that was still in transit show up as running.
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(30);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A query that this many polls have not found is taken to have ended.
+const UNSEEN_POLLS_MAX: u64 = 3;
 /// Ordinary queries notice their cancellation after one block, which takes milliseconds.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(20);
 /// For how long an overdue query is reported after it has ended.
@@ -29,13 +31,15 @@ impl Store {
         let sql = format!("SELECT 1 FROM system.processes WHERE Settings['{MARK_SETTING}'] = '{mark}'");
         let (deadline, mut interval) = (Instant::now() + CANCEL_TIMEOUT, POLL_INTERVAL_MIN);
         let (engine, mut was_seen, mut is_overdue) = (self.engine_process(), false, false);
-        loop {
+        for attempt in 1_u64.. {
             sleep(interval).await;
             interval = (2 * interval).min(POLL_INTERVAL_MAX);
             match timeout(POLL_TIMEOUT, self.rows(&sql)).await {
                 Ok(Ok(rows)) if !rows.is_empty() => was_seen = true,
                 // The query itself may be what overloads ClickHouse.
                 Err(_) | Ok(Err(super::Error::Transient { .. })) if was_seen => {}
+                // The query may not have been parsed yet, or one poll may have failed.
+                _ if !was_seen && attempt < UNSEEN_POLLS_MAX => continue,
                 _ => return,
             }
             if Instant::now() >= deadline {

@@ -8,7 +8,7 @@ mod rows;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use metaflow_query::language::Error;
+use metaflow_query::language::{Error, SearchGuard};
 use metaflow_query::selection::{Operator, Predicate, field};
 
 use crate::{
@@ -149,7 +149,10 @@ impl<'a> Search<'a> {
         let Some(trace) = trace else { return Ok(()) };
         self.backend.check_canceled()?;
         self.outcome.inspected += 1;
-        let members = self.query.root.evaluate(&trace);
+        let members = SearchGuard::run(
+            || self.backend.check_canceled(),
+            |guard| self.query.root.evaluate(&trace, guard),
+        )?;
         if members.contains(&true) {
             self.found += 1;
             (self.each)(&trace, trace.select(&members).collect())?;

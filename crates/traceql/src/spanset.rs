@@ -1,6 +1,6 @@
 //! The meaning of a query: which spans of a trace it selects, and which rows can lead to such a trace.
 
-use metaflow_query::language::Matcher;
+use metaflow_query::language::{Matcher, SearchGuard};
 use metaflow_query::selection::Predicate;
 
 #[derive(Debug)]
@@ -122,17 +122,17 @@ impl Spanset {
         }
     }
 
-    pub(crate) fn evaluate(&self, trace: &Trace) -> Members {
+    pub(crate) fn evaluate(&self, trace: &Trace, guard: &SearchGuard<'_>) -> Members {
         match self {
-            Self::Filter(condition) => condition.evaluate(trace),
+            Self::Filter(condition) => condition.evaluate(trace, guard),
             Self::Having(input, aggregate, threshold) => {
-                let members = input.evaluate(trace);
+                let members = input.evaluate(trace, guard);
                 let value = aggregate.apply(trace.select(&members));
                 let is_kept = value.is_some_and(|value| threshold.accepts(value));
                 members.into_iter().map(|is_member| is_member && is_kept).collect()
             }
             Self::Combine(left, how, right) => {
-                let (left, right) = (left.evaluate(trace), right.evaluate(trace));
+                let (left, right) = (left.evaluate(trace, guard), right.evaluate(trace, guard));
                 match *how {
                     Combination::Both if !left.contains(&true) => left,
                     Combination::Both if !right.contains(&true) => right,
@@ -175,21 +175,21 @@ impl Condition {
         }
     }
 
-    fn evaluate(&self, trace: &Trace) -> Members {
+    fn evaluate(&self, trace: &Trace, guard: &SearchGuard<'_>) -> Members {
         let all = |truth| vec![truth; trace.spans.len()];
         match self {
             Self::Constant(truth) => all(*truth),
             Self::Span(index) => trace.spans.iter().map(|span| span.passes[*index]).collect(),
             Self::TraceDuration(threshold) => all(threshold.accepts(trace.duration_us as f64 * 1e3)),
-            Self::RootName(matcher) => all(matcher.accepts(&trace.root().name)),
-            Self::RootService(matcher) => all(matcher.accepts(&trace.root().service)),
+            Self::RootName(matcher) => all(matcher.matches(&trace.root().name, guard)),
+            Self::RootService(matcher) => all(matcher.matches(&trace.root().service, guard)),
             Self::ParentNumber(threshold) => {
                 let number = |at| if at == trace.root { -1.0 } else { 1.0 };
                 (0..trace.spans.len()).map(|at| threshold.accepts(number(at))).collect()
             }
-            Self::And(both) => intersection(&both[0].evaluate(trace), &both[1].evaluate(trace)),
-            Self::Or(both) => union(&both[0].evaluate(trace), &both[1].evaluate(trace)),
-            Self::Not(inner) => complement(inner.evaluate(trace)),
+            Self::And(both) => intersection(&both[0].evaluate(trace, guard), &both[1].evaluate(trace, guard)),
+            Self::Or(both) => union(&both[0].evaluate(trace, guard), &both[1].evaluate(trace, guard)),
+            Self::Not(inner) => complement(inner.evaluate(trace, guard)),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The language without a store. The node's tests cover the fields and the search.
 
+use metaflow_query::language::SearchGuard;
+
 use crate::{
     spanset::{Span, Trace},
     syntax::Query,
@@ -19,7 +21,8 @@ fn select(text: &str, parents: &[Option<usize>]) -> String {
     };
     let trace =
         Trace::new((1..).zip('a'..).take(parents.len()).map(span).collect(), parents.to_vec()).unwrap();
-    trace.select(&query.root.evaluate(&trace)).map(|span| span.name.as_str()).collect()
+    let members = SearchGuard::run(|| Ok(()), |guard| query.root.evaluate(&trace, guard)).unwrap();
+    trace.select(&members).map(|span| span.name.as_str()).collect()
 }
 
 #[test]
