@@ -1,7 +1,7 @@
 //! The harness that the fuzz targets of all receivers share.
 //!
-//! An input has the format of the recordings in `crates/intake-formats/testdata/requests`: the path, the content
-//! type and the content encoding on one line each, and then the body.
+//! An input has the format of the recordings in `crates/intake-formats/testdata/requests`: the path, the
+//! content type and the content encoding on one line each, and then the body.
 
 use metaflow_intake_formats::{Batch, Call, Limits, Protocol, Request};
 
