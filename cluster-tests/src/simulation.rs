@@ -431,19 +431,17 @@ fn address(node: usize) -> String {
     format!("node-{node}:20035")
 }
 
-/// Computes a placement, cached across seeds because it depends only on the members. `check_placement`
-/// occasionally recomputes one with the members in a different order.
-fn slot(view: &placement::View) -> Arc<Placement> {
+/// Computes a placement, cached across seeds. The order of the members is part of the key, so that
+/// `check_placement` compares two separate computations.
+fn cached_placement(members: Vec<placement::Member>) -> Arc<Placement> {
     static CACHE: OnceLock<Mutex<BTreeMap<Vec<placement::Member>, Arc<Placement>>>> = OnceLock::new();
-    let mut members = view.members.clone();
-    members.sort();
-    let mut known = lock(CACHE.get_or_init(Mutex::default));
-    if let Some(known) = known.get(&members) {
-        return Arc::clone(known);
+    let cache = CACHE.get_or_init(Mutex::default);
+    if let Some(cached) = lock(cache).get(&members) {
+        return Arc::clone(cached);
     }
-    let placed = Arc::new(Placement::new(&placement::View { members: members.clone() }));
-    known.insert(members, Arc::clone(&placed));
-    placed
+    let placement = Arc::new(Placement::new(&placement::View { members: members.clone() }));
+    lock(cache).insert(members, Arc::clone(&placement));
+    placement
 }
 
 /// The recorded seeds in the tests depend on this mapping.

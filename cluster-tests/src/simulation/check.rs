@@ -18,7 +18,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_actors::metadata::placement::{Placement, View};
 use metaflow_schema::enums::Kind;
 
 use super::{
@@ -181,8 +180,8 @@ impl World {
         let Some(member) = net.members.values().next() else { return Ok(()) };
         let Some(placement) = &member.placement else { return Ok(()) };
         let members = self.nodes.iter().filter(|slot| slot.running.is_some()).rev().map(Self::member);
-        let again = Placement::new(&View { members: members.collect() });
-        if again == **placement {
+        let again = super::cached_placement(members.collect());
+        if again == *placement {
             Ok(())
         } else {
             Err("I7: the same view produced two different placements".to_owned())

@@ -1,9 +1,9 @@
 //! The faults that the simulation injects, and how they are repaired.
 
-use metaflow_actors::metadata::placement::{Member, State, View};
+use metaflow_actors::metadata::placement::{Member, State};
 
 use super::{
-    AGENTS, CHAOS_MS, Event, Mutation, RECOVERY_TIMEOUT_MS, REGIONS, World, slot,
+    AGENTS, CHAOS_MS, Event, Mutation, RECOVERY_TIMEOUT_MS, REGIONS, World, cached_placement,
     store::{Store, lock},
 };
 
@@ -387,7 +387,7 @@ impl World {
         members.sort();
         members.dedup_by_key(|member| member.node_id);
         let nodes = members.iter().map(|member| member.node_id).collect();
-        let placement = (members.len() > 1).then(|| slot(&View { members }));
+        let placement = (members.len() > 1).then(|| cached_placement(members));
         let mut net = lock(&self.net);
         let Some(member) = net.members.get_mut(&node) else { return };
         member.nodes = nodes;
