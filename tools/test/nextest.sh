@@ -50,7 +50,7 @@ exclude() {
 # Excludes the tests that need third-party data or servers, unless those are provided.
 exclude_missing_inputs() {
     [ -d "$METAFLOW_CORPUS" ] ||
-        exclude corpus 'test(corpus) | binary(~corpus)' "METAFLOW_CORPUS has no third-party captures"
+        exclude corpus 'test(corpus)' "METAFLOW_CORPUS has no third-party captures"
     [ -n "${METAFLOW_TEST_CLICKHOUSE:-}" ] ||
         exclude replicated-clickhouse 'test(replicated_clickhouse)' "METAFLOW_TEST_CLICKHOUSE is not set"
     [ -n "${METAFLOW_TEST_PROMETHEUS:-}" ] ||
