@@ -92,7 +92,7 @@ impl BatchEncoder {
         }
     }
 
-    /// Runs until the queue is closed, then encodes and persists the remaining rows. Once `no_wait` is set, it
+    /// Runs until the queue is closed, then encodes and persists the remaining rows. With `no_wait`, it
     /// stops waiting for space in the spool.
     pub fn run(mut self, queue: &Receiver<OutputChunk>, no_wait: &AtomicBool) {
         loop {
