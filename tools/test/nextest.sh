@@ -6,6 +6,8 @@
 TEST_TARGETS=(--locked --workspace --tests)
 
 export METAFLOW_CORPUS=${METAFLOW_CORPUS:-$ROOT/../shared/corpus}
+# With its progress bar, nextest prints no results at all on a dumb terminal.
+[ "${TERM:-dumb}" != dumb ] || export NEXTEST_SHOW_PROGRESS=counter
 
 # Builds the binaries along with the tests, because the integration tests start them.
 build_tests() {
