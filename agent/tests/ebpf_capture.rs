@@ -16,8 +16,6 @@ mod hook_modes;
 mod long_transfers;
 #[path = "ebpf_capture/programs.rs"]
 mod programs;
-#[path = "ebpf_capture/roots.rs"]
-mod roots;
 #[path = "ebpf_capture/rust.rs"]
 mod rust;
 #[path = "ebpf_capture/sampled.rs"]

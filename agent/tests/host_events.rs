@@ -4,8 +4,6 @@
 
 #[path = "host_events/languages.rs"]
 mod languages;
-#[path = "ebpf_capture/roots.rs"]
-mod roots;
 #[path = "host_events/watch.rs"]
 mod watch;
 
@@ -101,8 +99,7 @@ os.pread(descriptor, 3000, 0)
 #[test]
 fn file_events_have_path_size_and_latency_and_skip_fast_calls_as_root() {
     let dir = tempfile::tempdir_in("/var/tmp").unwrap();
-    let directory = roots::host_path(dir.path());
-    let directory = directory.to_str().unwrap();
+    let directory = dir.path().to_str().unwrap();
     let path = dir.path().join("data.bin");
     let run = |witness: &mut EventCollector| {
         let mut program = Command::new("/usr/bin/python3").args(["-c", FILES]).arg(&path).spawn().unwrap();

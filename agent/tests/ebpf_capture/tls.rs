@@ -8,7 +8,6 @@ use metaflow_agent::ebpf::loader::Settings;
 use metaflow_schema::enums::{L7Protocol, ObservationPoint};
 use metaflow_testkit::free_port;
 
-use super::roots::host_path;
 use super::watch::{TestProcess, Watch, has_uprobe_multi};
 
 pub(crate) const TLS: &str = r#"
@@ -132,7 +131,6 @@ fn static_binary_in_chroot_is_probed_and_cleaned_up_as_root() {
     let (_dir, [certificate, key]) = certificate();
     // A static program needs nothing else in its root directory.
     let root = build(&["-static"]);
-    let host_root = host_path(root.path());
     let mut watch = Watch::start(Settings::default());
     let mut server = watch.serve(TLS, &[&certificate, &key, "0"]);
     let port = server.line().parse::<u16>().unwrap();
@@ -145,7 +143,7 @@ fn static_binary_in_chroot_is_probed_and_cleaned_up_as_root() {
     // Two pairs of functions and the handshake, each probed at entry and return, and the output of
     // ciphertext. The entry probes of the pairs share one program.
     let descriptors = if has_uprobe_multi() { 8 } else { 11 };
-    assert_eq!(watch.probes_below(&host_root), [11, descriptors]);
+    assert_eq!(watch.probes_below(root.path()), [11, descriptors]);
     let others = watch.other_descriptors();
     // Remove the binary while it is running, as an upgrade would.
     std::fs::remove_file(root.path().join("client")).unwrap();
@@ -158,7 +156,7 @@ fn static_binary_in_chroot_is_probed_and_cleaned_up_as_root() {
     });
     assert_eq!(of_client.count(), REQUESTS);
     drop(client);
-    watch.until(|watch| watch.probes_below(&host_root) == [0; 2] && watch.other_descriptors() == others);
+    watch.until(|watch| watch.probes_below(root.path()) == [0; 2] && watch.other_descriptors() == others);
 }
 
 /// BoringSSL, as Debian packages it for the Android tools.
