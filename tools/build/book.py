@@ -45,6 +45,8 @@ def stage(root, source):
     (source / summary.name).write_text(LINK.sub(lambda it: f"[{it[1]}]({resolve(summary, it[2])})", text))
     for page in pages:
         text = (root / page).read_text()
+        # mdBook would take a path parameter at the end of a heading for the heading's attributes.
+        text = re.sub(r"(?m)^(#+ .*/\{\w+)\}$", r"\1&#125;", text)
         for image in IMAGE.findall(text):
             copy(resolve(page, image))
         (source / page).parent.mkdir(parents=True, exist_ok=True)

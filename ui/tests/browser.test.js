@@ -644,3 +644,13 @@ for (const colorScheme of ["light", "dark"]) {
     }
   });
 }
+
+test("a query in a link from another site runs only after a click", async () => {
+  const other = "http://other.test/";
+  const body = `<script>location = "${url}/console?sql=SHOW+TABLES"</script>`;
+  await page.route(other, (route) => route.fulfill({ contentType: "text/html", body }));
+  await page.goto(other, { waitUntil: "commit" });
+  await page.getByRole("link", { name: "Open it" }).click();
+  await page.getByRole("cell", { name: "l7_flow_log", exact: true }).first().waitFor();
+  browserErrors = browserErrors.filter((text) => text !== other && !/40[34]/.test(text));
+});
