@@ -40,7 +40,8 @@ jobs:
         uses: actions/checkout@v4
         with:
           repository: prometheus/prometheus
-          ref: v3.14.0
+          # After 3.14.0, which has eight cases fewer than the test requires.
+          ref: d15adb9ad7e5d9fbde3a9a8f30200593a5a14d86
           path: prometheus
           sparse-checkout: promql/promqltest/testdata
           persist-credentials: false
