@@ -12,6 +12,7 @@
 mod diagnosis;
 pub mod flame;
 mod id_cache;
+mod planning;
 mod rows;
 mod scheduler;
 #[cfg(test)]
@@ -29,7 +30,10 @@ use std::{
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
-use metaflow_query::{Compiled, IdSet, Ids, Limits, Regexes, Request, Selection, Statement};
+use metaflow_query::{
+    Compiled, IdSet, Ids, Limits, Regexes, Request, Selection, Statement,
+    rollup::{Freshness, Progress},
+};
 use metaflow_schema::retention::Retention;
 use serde::de::DeserializeOwned;
 use tokio::{
@@ -112,6 +116,16 @@ pub trait QueryBackend: Send + Sync + 'static {
     fn is_multi_region(&self) -> bool {
         false
     }
+
+    /// How far the rollups reach; see [`Store::rollup_progress`].
+    fn rollup_progress(&self) -> impl Future<Output = Option<Progress>> + Send {
+        async { None }
+    }
+
+    /// The last result of [`Self::rollup_progress`].
+    fn known_rollup_progress(&self) -> Option<Progress> {
+        None
+    }
 }
 
 /// Why the backend returned no result.
@@ -138,6 +152,14 @@ impl QueryBackend for Store {
 
     fn is_multi_region(&self) -> bool {
         Self::is_multi_region(self)
+    }
+
+    async fn rollup_progress(&self) -> Option<Progress> {
+        Self::rollup_progress(self).await
+    }
+
+    fn known_rollup_progress(&self) -> Option<Progress> {
+        Self::known_rollup_progress(self)
     }
 
     fn select<'a>(
@@ -208,6 +230,9 @@ pub struct Querier<S> {
     id_cache: Arc<IdCache<(Ids, MissingRegions)>>,
     workload: Workload,
     missing: MissingRegions,
+    /// What the results since [`Querier::recording`] are subject to.
+    freshness: Arc<std::sync::Mutex<Freshness>>,
+    started: Instant,
 }
 
 /// Current counts of interactive queries.
@@ -228,6 +253,8 @@ impl<S> Clone for Querier<S> {
             id_cache: Arc::clone(&self.id_cache),
             workload: self.workload,
             missing: self.missing.clone(),
+            freshness: Arc::clone(&self.freshness),
+            started: self.started,
         }
     }
 }
@@ -243,15 +270,18 @@ impl<S: QueryBackend> Querier<S> {
             id_cache: Arc::default(),
             workload: Workload::Interactive,
             missing: MissingRegions::default(),
+            freshness: Arc::default(),
+            started: Instant::now(),
         };
         // After a restart, pending callers get an error and retry.
         supervisor.start_actor("querier", querier.clone(), &querier.mailbox, || ()).await?;
         Ok(querier)
     }
 
-    /// A handle whose queries record the regions that their results lack in `missing`.
+    /// A handle whose queries record the regions that their results lack in `missing`, and their
+    /// [`Self::freshness`].
     pub fn recording(&self, missing: &MissingRegions) -> Self {
-        Self { missing: missing.clone(), ..self.clone() }
+        Self { missing: missing.clone(), freshness: Arc::default(), ..self.clone() }
     }
 
     /// A handle for one evaluation of a rule, which never waits for interactive queries: neither for their
@@ -292,13 +322,13 @@ impl<S: QueryBackend> Querier<S> {
         request: &Request<'_>,
     ) -> Result<Rows<R>, Error> {
         let Request { database, now_seconds, timezone, is_multi_region: _ } = *request;
-        let (is_multi_region, retention) = (self.source.is_multi_region(), self.config.retention);
+        let is_multi_region = self.source.is_multi_region();
         let (sql, database, timezone) =
             (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
-        let compiled = self.compile(move || {
+        let compiled = self.plan(move |store| {
             let (database, timezone) = (database.as_deref(), timezone.as_deref());
             let request = Request { database, now_seconds, timezone, is_multi_region };
-            metaflow_query::compile_with(&sql, &request, retention)
+            metaflow_query::compile_with(&sql, &request, store)
         });
         match compiled.await? {
             Compiled::Select(statement) => self.run(statement).await,
@@ -322,8 +352,7 @@ impl<S: QueryBackend> Querier<S> {
         now_seconds: u32,
     ) -> Result<Rows<R>, Error> {
         let request = Request { is_multi_region: self.source.is_multi_region(), ..request_at(now_seconds) };
-        let retention = self.config.retention;
-        self.run(self.compile(move || selection.compile_with(&request, retention)).await?).await
+        self.run(self.plan(move |store| selection.compile_with(&request, store)).await?).await
     }
 
     /// Runs a selection and collects its rows.
@@ -353,7 +382,8 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     async fn run<R: DeserializeOwned>(&self, statement: Statement) -> Result<Rows<R>, Error> {
-        let Statement { mut sql, columns, limits, notes, regexes, id_sets } = statement;
+        let Statement { mut sql, columns, limits, notes, regexes, id_sets, reads: _, freshness } = statement;
+        self.record_freshness(freshness);
         self.validate(&regexes, &limits).await?;
         for set in &id_sets {
             let found = self.id_cache.get(set, Instant::now(), self.look_up_ids(set)).await?;

@@ -45,7 +45,7 @@ pub use metaflow_engine::{Credentials, Servers};
 pub use migrate::Migration;
 pub use ranges::IdRanges;
 pub use retention::{AppliedRetention, SETTING_DAYS};
-pub use rollup::RollupProgress;
+pub use rollup::{RollupJob, RollupRound};
 pub use space::{Shortage, StoredPartition};
 
 /// How long [`Store::ping`] waits.
@@ -122,6 +122,7 @@ struct Shared {
     process: Option<watch::Receiver<Option<u32>>>,
     start: std::sync::Mutex<Option<i64>>,
     topology: watch::Sender<regions::Topology>,
+    rollups: rollup::CachedProgress,
 }
 
 impl Store {
@@ -154,6 +155,7 @@ impl Store {
                 process,
                 start: std::sync::Mutex::new(None),
                 topology: watch::Sender::default(),
+                rollups: rollup::CachedProgress::default(),
             }),
         }
     }

@@ -23,7 +23,7 @@ actual() {
             awk -F, 'NR > 1 && $6 != "local" && $7 != "curl" { print $6, $7, $8 }' |
             sed -E 's/^(c-p nginx) (syscall|event_loop|span_id)$/\1/'
     done
-    for table in application.1s application.1m l7_flow_log; do
+    for table in application.1s application.1m requests; do
         query "SELECT auto_service_1, Sum(request) FROM $table WHERE time > now() - 7200
             AND endpoint LIKE '/order/%' AND auto_service_1 REGEXP 'front|cart' GROUP BY 1 ORDER BY 1" | xargs
     done

@@ -17,7 +17,7 @@ END
 
 actual() {
     query "SELECT Sum(request), Sum(error) FROM application WHERE server_port = 28071"
-    query "SELECT Sum(request), Sum(error) FROM l7_flow_log WHERE server_port = 28071 AND ip_0 = '127.0.0.1'"
+    query "SELECT Sum(request), Sum(error) FROM requests WHERE server_port = 28071 AND ip_0 = '127.0.0.1'"
 }
 
 expected() { printf '20,20\n20,20\n'; }

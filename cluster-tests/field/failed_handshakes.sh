@@ -12,7 +12,7 @@ traffic() {
 }
 
 actual() {
-    query "SELECT request_domain, Enum(response_status), response_exception, Count(row) FROM l7_flow_log
+    query "SELECT request_domain, Enum(response_status), response_exception, Count(row) FROM requests
         WHERE server_port = 28060 AND Enum(l7_protocol) = 'TLS'
         GROUP BY request_domain, response_status, response_exception"
 }

@@ -45,7 +45,7 @@ END
 
 actual() {
     local table
-    for table in application l7_flow_log; do
+    for table in application requests; do
         query "SELECT endpoint, Sum(request), Sum(response), Sum(error), Avg(ttlb) - Avg(rrt) FROM $table
             WHERE server_port = 28232 GROUP BY endpoint ORDER BY endpoint"
     done | awk -F, -v OFS=, '{ $5 = $5 > 1300000 && $5 < 3000000 ? "1.5 s" : $5; print }'

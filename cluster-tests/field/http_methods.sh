@@ -10,7 +10,7 @@ traffic() {
 }
 
 actual() {
-    query "SELECT request_type, Count(row) FROM l7_flow_log WHERE server_port = 28014
+    query "SELECT request_type, Count(row) FROM requests WHERE server_port = 28014
         AND Enum(response_status) = 'normal' GROUP BY request_type ORDER BY request_type"
 }
 

@@ -23,7 +23,7 @@ traffic() {
 
 actual() {
     query "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28032"
-    query "SELECT Enum(response_status), attribute.db.response.returned_rows, Count(row) FROM l7_flow_log
+    query "SELECT Enum(response_status), attribute.db.response.returned_rows, Count(row) FROM requests
         WHERE server_port = $POSTGRES AND request_resource LIKE '% * FROM dumped'
         GROUP BY 1, 2"
 }

@@ -24,10 +24,10 @@ END
 }
 
 actual() {
-    query "SELECT Enum(response_status), Count(row) FROM l7_flow_log WHERE server_port = $MARIADB
+    query "SELECT Enum(response_status), Count(row) FROM requests WHERE server_port = $MARIADB
         AND request_resource LIKE '%_result%' GROUP BY response_status
         ORDER BY response_status"
-    query "SELECT attribute.db.response.returned_rows, Count(row) FROM l7_flow_log
+    query "SELECT attribute.db.response.returned_rows, Count(row) FROM requests
         WHERE server_port = $MARIADB
         AND request_resource LIKE '%large_result%' AND response_length > 36000 GROUP BY 1"
 }

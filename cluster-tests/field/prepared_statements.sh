@@ -17,9 +17,9 @@ END
 }
 
 actual() {
-    query "SELECT Count(row) FROM l7_flow_log WHERE server_port = $POSTGRES
+    query "SELECT Count(row) FROM requests WHERE server_port = $POSTGRES
         AND request_type = 'EXECUTE' AND request_resource LIKE '%prepared_%'"
-    query "SELECT Count(row) FROM l7_flow_log WHERE server_port = $POSTGRES
+    query "SELECT Count(row) FROM requests WHERE server_port = $POSTGRES
         AND request_resource = '' AND request_type = 'EXECUTE'"
 }
 

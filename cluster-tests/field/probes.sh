@@ -11,9 +11,9 @@ traffic() {
 
 actual() {
     query "SELECT Sum(request), Sum(error) FROM application WHERE server_port = 28461"
-    query "SELECT Enum(request_class), Sum(request) FROM l7_flow_log WHERE server_port = 28461
+    query "SELECT Enum(request_class), Sum(request) FROM requests WHERE server_port = 28461
         GROUP BY 1" | sort
-    query "SELECT Sum(request) FROM l7_flow_log WHERE server_port = 28461 AND request_class = 'scrape'"
+    query "SELECT Sum(request) FROM requests WHERE server_port = 28461 AND request_class = 'scrape'"
 }
 
 expected() { printf '%s\n' 10,10 probe,25 regular,10 scrape,8 8; }

@@ -22,7 +22,7 @@ prepare() { [ -w /proc/sys/kernel/ns_last_pid ] || skip_case "it needs to choose
 actual() {
     query "SELECT server_port, process_0, Sum(request) FROM application_map
         WHERE server_port IN (28462, 28463, 28464) GROUP BY 1, 2 ORDER BY 1"
-    query "SELECT process_0, Sum(request) FROM l7_flow_log WHERE server_port IN (28462, 28463, 28464)
+    query "SELECT process_0, Sum(request) FROM requests WHERE server_port IN (28462, 28463, 28464)
         GROUP BY 1"
 }
 

@@ -49,7 +49,7 @@ results() {
 actual() {
     results stored
     local table
-    for table in application.1s application.1m l7_flow_log; do
+    for table in application.1s application.1m requests; do
         query "SELECT auto_service_1, Sum(request), Sum(server_error) FROM $table
             WHERE time > now() - 7200 AND auto_service_1 LIKE '%-py-1' GROUP BY 1 ORDER BY 1" | xargs
     done

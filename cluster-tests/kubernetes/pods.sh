@@ -133,7 +133,7 @@ services() {
 case_sidecars_make_one_edge() {
     edges 8081,15001,15006
     services 8081,15001,15006
-    query "SELECT pod_group_0, pod_group_1, Sum(request) FROM l7_flow_log
+    query "SELECT pod_group_0, pod_group_1, Sum(request) FROM requests
         WHERE server_port IN (8081, 15001, 15006) GROUP BY 1, 2"
     printf '%s\n' = caller,callee,20,0 callee,20,0 caller,callee,20
 }
@@ -153,7 +153,7 @@ case_unreadable_sidecars_make_one_edge() {
 
 case_probes_are_only_logged() {
     services 8083
-    query "SELECT Enum(request_class), endpoint FROM l7_flow_log WHERE server_port = 8083 GROUP BY 1, 2" |
+    query "SELECT Enum(request_class), endpoint FROM requests WHERE server_port = 8083 GROUP BY 1, 2" |
         sort
     printf '%s\n' = quiet,10,10 probe,/cgi-bin/call regular,/missing
 }
@@ -161,7 +161,7 @@ case_probes_are_only_logged() {
 case_jobs_host_networks_and_services_have_their_names() {
     edges 8084,28085
     services 8084
-    query "SELECT process_0, Sum(request) FROM l7_flow_log WHERE server_port = 8084 GROUP BY 1"
+    query "SELECT process_0, Sum(request) FROM requests WHERE server_port = 8084 GROUP BY 1"
     printf '%s\n' = edge,store,6,0 nightly,store,30,0 talker,admin,5,0 talker,edge,4,0 talker,store,7,0 \
         admin,5,0 store,43,0 wget,48
 }

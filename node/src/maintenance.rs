@@ -1,7 +1,9 @@
-//! Background work on the store: applies the retention, computes the hourly rollups, and drops partitions
+//! Background work on the store: applies the retention, computes the rollups, and drops partitions
 //! when the disk is nearly full.
 //!
 //! Every node does all of it. The steps are idempotent (see `metaflow_actors::store`), so there is no leader.
+
+mod rollups;
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use metaflow_actors::store::{AppliedRetention, Error, RollupProgress, Store, StoredPartition};
+use metaflow_actors::store::{AppliedRetention, Error, Store, StoredPartition};
 use tokio::time::{Instant, sleep};
 
 use crate::monitoring::metrics::Reading;
@@ -17,7 +19,7 @@ use crate::{clock, config};
 
 /// Interval between checks of the free space. The default reserve lasts that long at 200 MB/s.
 const SPACE_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between rollups, and between checks of the other nodes' retention.
+/// Interval between checks of the other nodes' retention.
 const TABLES_INTERVAL: Duration = Duration::from_secs(300);
 const TABLES_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Uptime after which a node that has not started is taken to be absent, rather than late.
@@ -40,6 +42,7 @@ pub(crate) struct Status {
     pub(crate) dropped: BTreeMap<&'static str, Dropped>,
     /// The space that dropping partitions cannot free.
     pub(crate) missing_bytes: u64,
+    minutes_computed: u64,
     hours_computed: u64,
     /// The steps whose last attempt failed.
     pub(crate) errors: BTreeMap<Step, String>,
@@ -69,7 +72,7 @@ impl Maintenance {
         this
     }
 
-    /// Runs until aborted.
+    /// Applies the retention and frees space until aborted.
     pub(crate) async fn run(self) {
         let space = async {
             if self.config.keep_free.0 == 0 {
@@ -81,11 +84,9 @@ impl Maintenance {
             }
         };
         let tables = async {
-            let (started, mut progress) = (Instant::now(), RollupProgress::default());
+            let started = Instant::now();
             loop {
-                let hours = self.store.roll_up(&mut progress).await;
-                self.record(Step::Rollup, hours.map(|hours| self.lock().hours_computed += hours as u64));
-                let has_failed = !self.lock().errors.is_empty();
+                let has_failed = self.lock().errors.contains_key(&Step::Retention);
                 sleep(if has_failed { TABLES_RETRY_INTERVAL } else { TABLES_INTERVAL }).await;
                 self.apply_retention(started.elapsed() >= ABSENCE_UPTIME).await;
             }
@@ -108,6 +109,7 @@ impl Maintenance {
             let help = "Rows dropped before they expired, because the disk was nearly full";
             out.push(Reading::counter("retention_dropped_rows", help, dropped.rows).label("table", *table));
         }
+        out.push(Reading::counter("rollup_minutes", "Minutes of metrics rolled up", status.minutes_computed));
         out.push(Reading::counter("rollup_hours", "Hours of metrics rolled up", status.hours_computed));
     }
 

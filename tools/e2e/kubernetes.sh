@@ -100,7 +100,7 @@ in_node() {
 
 # names_pods_since POD TIME: that node has the shop's requests, with the pod's name.
 names_pods_since() {
-    in_node "$1" query "SELECT pod_1 FROM l7_flow_log WHERE server_port = 8080 AND time > $2 GROUP BY 1" |
+    in_node "$1" query "SELECT pod_1 FROM requests WHERE server_port = 8080 AND time > $2 GROUP BY 1" |
         grep -q stock-0
 }
 
@@ -156,7 +156,7 @@ check_agent_restart() {
 
 # The map since a given time: its edges, each called pod, and the address that the buyer dials.
 map_since() {
-    local requests="FROM l7_flow_log WHERE server_port = 8080 AND time > $1"
+    local requests="FROM requests WHERE server_port = 8080 AND time > $1"
     query "SELECT auto_service_0, auto_service_1 $requests GROUP BY 1, 2" | sort
     query "SELECT pod_ns_1, pod_group_1, pod_service_1, auto_instance_1 $requests GROUP BY 1, 2, 3, 4" | sort
     query "SELECT attribute.server.address $requests AND auto_service_0 = 'buyer'
@@ -205,7 +205,7 @@ expect() {
 
 # check_tags SINCE: labels, annotations and variables of pods are tags of both ends.
 check_tags() {
-    local requests="FROM l7_flow_log WHERE server_port = 8080 AND time > $1"
+    local requests="FROM requests WHERE server_port = 8080 AND time > $1"
     expect "SELECT k8s.label.app_0, k8s.label.app_1 $requests GROUP BY 1, 2" \
         buyer,front catalog,stock front,catalog front,pay
     expect "SELECT service.name_1, k8s.annotation.owner_1, k8s.env.STAGE_1 $requests

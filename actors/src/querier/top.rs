@@ -54,7 +54,7 @@ fn selections(seconds: u32, now: u32) -> [Selection; 5] {
     let pending = Expr::from(Aggregate::Max("pending".into()));
     [
         by_service("application_map.1s", window).select(["request", "error", "timeout"].map(sum)),
-        by_service("l7_flow_log", window).select([0.5, 0.95].map(latency)),
+        by_service("requests", window).select([0.5, 0.95].map(latency)),
         by_service("application_map.1s", window).group_by([field("auto_service_0")]).select([sum("request")]),
         by_service("application_map.1s", latest(seconds.max(PENDING_SECONDS)))
             .select([pending.clone()])

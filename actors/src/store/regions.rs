@@ -65,6 +65,11 @@ impl MissingRegions {
 }
 
 impl Topology {
+    /// The other regions that respond.
+    pub(super) fn reachable(&self) -> Vec<String> {
+        self.peers.keys().filter(|region| self.is_reachable(region)).cloned().collect()
+    }
+
     fn is_reachable(&self, region: &str) -> bool {
         self.peers.get(region).is_some_and(Result::is_ok)
     }
@@ -202,6 +207,17 @@ impl Store {
         stream::once(self.start_query(sql, settings, missing)).try_flatten()
     }
 
+    /// A function that makes a subquery read the reachable regions. The others are added to `missing`. The
+    /// statement needs [`distributed_settings`], and fails if one of its regions does not respond.
+    pub(super) fn across_regions(&self, missing: &MissingRegions) -> impl Fn(&str) -> String + Sync + use<> {
+        let topology = self.topology();
+        missing.extend(topology.peers.keys().filter(|region| !topology.is_reachable(region)).cloned());
+        let others = topology.reachable();
+        let regions = others.iter().map(String::as_str).chain(topology.region.as_deref());
+        let cluster = (!others.is_empty()).then(|| cluster_name(regions));
+        move |sql| cluster.as_ref().map_or_else(|| sql.to_owned(), |cluster| distributed(sql, cluster))
+    }
+
     async fn start_query(
         &self,
         sql: &str,
@@ -220,7 +236,7 @@ impl Store {
                 return Ok(self.query_stream(sql, settings).boxed());
             }
             let sql = distributed(sql, &cluster_name(included.iter().copied().chain(own.as_deref())));
-            let settings = [settings, &owned(&DISTRIBUTED_SETTINGS), &owned(&CONNECTION_SETTINGS)].concat();
+            let settings = [settings, &distributed_settings()].concat();
             let mut body = self.query_stream(&sql, &settings).boxed();
             let has_lost = |topology: &Topology| !included.iter().all(|region| topology.is_reachable(region));
             let first = tokio::select! {
@@ -241,6 +257,10 @@ impl Store {
             }
         }
     }
+}
+
+pub(super) fn distributed_settings() -> Vec<(&'static str, String)> {
+    [owned(&DISTRIBUTED_SETTINGS), owned(&CONNECTION_SETTINGS)].concat()
 }
 
 fn owned(settings: &[(&'static str, &str)]) -> Vec<(&'static str, String)> {

@@ -1,170 +1,188 @@
-//! Keeps the hourly metric tables up to date.
+//! The rollup job: chooses the side that counts in each closed minute, and adds up its rows.
 //!
-//! An hour is computed again whenever its per-minute rows have become more, however late they arrive. A day's
-//! partition is assembled in a temporary table and then replaces the old one atomically, so neither a crash
-//! nor two nodes that work at once can count a row twice. A materialized view could: its insert does not
-//! succeed or fail together with that of its source.
+//! Everything it writes is a function of the stored rows, and its only state is in the store, so any node can
+//! run it at any time. Each run writes a new *generation* of some windows, and then publishes it in the
+//! manifest. Readers take a window's highest generation, which is the run that started last: a crash leaves
+//! nothing half visible, and a paused node cannot replace a newer result.
+//!
+//! `schedule` finds the minutes whose rows have become more, `minutes` and `hours` compute them, and
+//! `progress` tells the planner how far they reach.
 
-use std::{collections::HashMap, time::Duration};
+mod hours;
+mod minutes;
+mod progress;
+mod schedule;
 
-use metaflow_schema::rollup::{ROLLUPS, Rollup, SOURCE_ROWS};
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    time::Duration,
+};
 
-use super::{Error, Store, number, row};
+use metaflow_query::rollup::{Progress, table_name};
+use metaflow_schema::{Table, tables::rollup::PROGRESS};
+use tokio::time::Instant;
 
+use super::{Error, Store, client, number, regions::MissingRegions, row};
+pub(super) use progress::CachedProgress;
+use schedule::Scope;
+
+const MINUTE: u32 = 60;
 const HOUR: u32 = 3_600;
-const DAY: u32 = 86_400;
-/// Agents have usually delivered an hour's rows this long after its end.
-const SETTLE_SECONDS: u32 = 120;
-/// An hour in progress is computed only up to this many rows, because it will be computed again.
-const UNFINISHED_ROWS_MAX: u64 = 100_000;
+/// Agents and nodes have usually stored a minute's rows this long after its end. Later ones only cost another
+/// computation.
+const CLOSE_DELAY_SECONDS: u32 = 12;
+/// After this long, a round reports its progress, and leaves the rest of a backlog to the next one.
+const ROUND_DURATION_MAX: Duration = Duration::from_secs(20);
+/// The least time between searches of all partitions for late rows. Recent minutes are checked in every round.
+const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(15);
+/// Searching for late rows takes at most one part in this many of the time.
+const SEARCH_PAUSE_FACTOR: u32 = 100;
 /// Limit on one statement.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The start of the temporary tables' names.
-const STAGING: &str = "rollup_";
-/// Two replacements of a partition that overlap in time can both keep their rows. All nodes use this query ID
-/// for them, because ClickHouse runs only one statement with an ID at a time.
-const REPLACE_QUERY_ID: &str = "metaflow-rollup-replace";
-/// ClickHouse's error QUERY_WITH_SAME_ID_IS_ALREADY_RUNNING.
-const SAME_QUERY_ID: u32 = 216;
-/// A temporary table of this age was abandoned. Should its node still be working, it only fails.
-const ABANDONED_SECONDS: u32 = 3_600;
-/// Beyond this much memory, ClickHouse aggregates on disk.
+/// Beyond this much memory, ClickHouse aggregates and sorts on disk.
 const MEMORY_BYTES: u64 = 256 << 20;
+/// A generation is a time in milliseconds, followed by this many random bits that tell nodes apart.
+const RANDOM_BITS: u32 = 20;
 
-/// The number of per-minute rows with which each table and day was last found to be up to date.
-#[derive(Debug, Default)]
-pub struct RollupProgress(HashMap<(&'static str, u32), u64>);
+/// The rollup job of one node.
+#[derive(Debug)]
+pub struct RollupJob {
+    store: Store,
+    next_sweep: Instant,
+}
+
+/// What one round did.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RollupRound {
+    pub minutes: usize,
+    pub hours: usize,
+    pub progress: Progress,
+    /// Whether it left work for the next round.
+    pub has_backlog: bool,
+    /// How long to wait before looking for late rows again.
+    pub pause: Duration,
+}
+
+impl RollupJob {
+    pub fn new(store: Store) -> Self {
+        Self { store, next_sweep: Instant::now() }
+    }
+
+    /// The end of the last minute that can be computed at a time of the store's clock, and the seconds until
+    /// the next one can.
+    pub fn closed_until(now_seconds: u32) -> (u32, u32) {
+        let settled = now_seconds.saturating_sub(CLOSE_DELAY_SECONDS);
+        (settled / MINUTE * MINUTE, MINUTE - settled % MINUTE)
+    }
+
+    /// Computes the minutes before `until` that have new rows in this region, and the hours that they are in.
+    pub async fn run(&mut self, until: u32) -> Result<RollupRound, Error> {
+        let (store, started) = (&self.store, Instant::now());
+        let (version, known) = store.next_generation().await?;
+        let is_sweep = started >= self.next_sweep || known.is_none_or(|it| it.stale != (0, 0));
+        let reached = known.unwrap_or_default();
+        let scope = if is_sweep { Scope::All } else { Scope::Since(reached.minutes_until) };
+        let mut due = schedule::due_minutes(store, until, scope).await?;
+        let search_pause = started.elapsed() * SEARCH_PAUSE_FACTOR;
+        if is_sweep {
+            self.next_sweep = Instant::now() + search_pause.max(SWEEP_INTERVAL_MIN);
+        }
+        // The pause follows the cost of checking recent minutes, which a sweep does not show.
+        let pause = if is_sweep { Duration::ZERO } else { search_pause };
+        let mut round = RollupRound { pause, ..RollupRound::default() };
+        let deadline = Instant::now() + ROUND_DURATION_MAX;
+        while Instant::now() < deadline
+            && let Some(batch) = due.take_batch()
+        {
+            round.minutes += minutes::compute(store, &batch, until).await?;
+        }
+        let minutes_until = due.first_missing().unwrap_or(until);
+        let mut hours_until = reached.hours_until;
+        if round.minutes > 0 || minutes_until != reached.minutes_until {
+            (round.hours, hours_until) = hours::compute(store, minutes_until).await?;
+        }
+        round.progress = Progress { minutes_until, hours_until, stale: due.stale() };
+        round.has_backlog = !due.is_empty();
+        if known != Some(round.progress) {
+            store.record_progress(version, &round.progress).await?;
+        }
+        Ok(round)
+    }
+}
 
 impl Store {
-    /// Computes the hours that have changed in this shard, and returns their number. Does nothing while
-    /// another node is at work.
-    pub async fn roll_up(&self, progress: &mut RollupProgress) -> Result<usize, Error> {
-        let (now, mut days) = (self.seconds().await?, HashMap::new());
-        for (_, partition) in self.partitions().await? {
-            *days.entry((partition.table.name, partition.start)).or_insert(0) += partition.rows;
-        }
-        progress.0.retain(|day, rows| days.get(day) == Some(rows));
-        let mut computed = 0;
-        for rollup in &ROLLUPS {
-            for (&key @ (_, day), &rows) in days.iter().filter(|((name, _), _)| *name == rollup.source.name) {
-                if progress.0.contains_key(&key) {
-                    continue;
-                }
-                let changed = self.changed_hours(rollup, day).await?;
-                let is_due = |(hour, rows): &&(u32, u64)| {
-                    hour.saturating_add(HOUR + SETTLE_SECONDS) <= now || *rows <= UNFINISHED_ROWS_MAX
-                };
-                let hours: Vec<u32> = changed.iter().filter(is_due).map(|(hour, _)| *hour).collect();
-                if !hours.is_empty() {
-                    if self.is_another_node_at_work(rollup).await? {
-                        return Ok(computed);
-                    }
-                    self.replace_day(rollup, day, &hours).await?;
-                    computed += hours.len();
-                }
-                // Otherwise the next round checks the result, which a slower node may have replaced.
-                if changed.is_empty() {
-                    progress.0.insert(key, rows);
-                }
-            }
-        }
-        Ok(computed)
-    }
-
-    /// The hours that have more per-minute rows than were added up, with that number. Fewer mean that some
-    /// have expired or been dropped, which must not change the rollup.
-    async fn changed_hours(&self, rollup: &Rollup, day: u32) -> Result<Vec<(u32, u64)>, Error> {
-        let (source, target) = (self.local_name(rollup.source), self.local_name(rollup.target));
-        let (hour, range) = ("toUnixTimestamp(toStartOfHour(time)) AS hour", between(day, DAY));
+    /// A generation above those of all earlier runs, even if the store's clock went back, and this region's
+    /// progress.
+    async fn next_generation(&self) -> Result<(u64, Option<Progress>), Error> {
         let sql = format!(
-            "SELECT hour, sum(stored) FROM (\
-             SELECT {hour}, count() AS stored, 0 AS added FROM {source} WHERE {range} GROUP BY hour \
-             UNION ALL SELECT {hour}, 0, sum({SOURCE_ROWS}) FROM {target} WHERE {range} GROUP BY hour) \
-             GROUP BY hour HAVING sum(stored) > sum(added)"
+            "SELECT toUnixTimestamp64Milli(now64()), max(version), {} FROM {}",
+            progress::LATEST,
+            table_name(&PROGRESS)
         );
-        let parse = |found| row(found).and_then(|[hour, rows]| Ok((number(&hour)?, number(&rows)?)));
-        self.rows(&sql).await?.into_iter().map(parse).collect()
+        let [now, version, progress @ ..] = row::<6>(self.rows(&sql).await?.pop().unwrap_or_default())?;
+        let version: u64 = number(&version)?;
+        let millis = number::<u64>(&now)?.max((version >> RANDOM_BITS) + 1);
+        let random = RandomState::new().hash_one(millis) >> (64 - RANDOM_BITS);
+        Ok((millis << RANDOM_BITS | random, (version > 0).then(|| progress::parse(&progress)).transpose()?))
     }
 
-    /// Also removes the temporary tables that were abandoned.
-    async fn is_another_node_at_work(&self, rollup: &Rollup) -> Result<bool, Error> {
-        let (database, own) = (rollup.target.database, staging_name(&self.shared.prefix));
-        let sql = format!(
-            "SELECT name, startsWith(name, '{own}') OR metadata_modification_time < now() - \
-             {ABANDONED_SECONDS} FROM system.tables WHERE database = '{database}' \
-             AND match(name, '^{STAGING}metaflow_[0-9a-f_]+$')"
-        );
-        let mut is_at_work = false;
-        for found in self.rows(&sql).await? {
-            let [name, is_abandoned] = row(found)?;
-            if is_abandoned == "1" {
-                self.run(&format!("DROP TABLE IF EXISTS {database}.{name} SYNC")).await?;
-            } else {
-                is_at_work = true;
-            }
+    /// Runs a query over all reachable regions.
+    async fn rows_of_regions(&self, sql: &str, missing: &MissingRegions) -> Result<Vec<Vec<String>>, Error> {
+        let settings = limits();
+        let body =
+            client::concat(self.query_regions(sql, &settings, missing), super::INTERNAL_RESPONSE_BYTES_MAX);
+        let body = tokio::time::timeout(STATEMENT_TIMEOUT, body).await.map_err(|_| timed_out())??;
+        let cells = |line: &str| line.split('\t').map(str::to_owned).collect();
+        Ok(String::from_utf8_lossy(&body).lines().map(cells).collect())
+    }
+
+    /// Runs an `INSERT` that selects its rows.
+    async fn insert_selected(&self, sql: &str) -> Result<(), Error> {
+        let mut settings = limits();
+        settings.extend(INSERT_SETTINGS.map(|(name, value)| (name, value.to_owned())));
+        settings.push(("query_id", self.query_id()));
+        if self.is_multi_region() {
+            settings.extend(super::regions::distributed_settings());
         }
-        Ok(is_at_work)
-    }
-
-    async fn replace_day(&self, rollup: &Rollup, day: u32, hours: &[u32]) -> Result<(), Error> {
-        let (source, target) = (self.local_name(rollup.source), self.local_name(rollup.target));
-        // The same keys and TTL, but no replication.
-        let definitions = self.definitions().await?;
-        let definition = definitions.iter().find(|(name, _)| *name == target);
-        let layout = definition.and_then(|(_, engine)| Some(engine.split_once(" PARTITION BY ")?.1));
-        let layout = layout.ok_or_else(|| Error::Setup(format!("the table {target} is missing")))?;
-        // With a new name each time, no statement can find the table of an earlier attempt, or an empty one.
-        let staging = format!("{}.{}", rollup.target.database, staging_name(&self.query_id()));
-        let listed: Vec<_> = hours.iter().map(u32::to_string).collect();
-        let mut statements = vec![
-            format!("CREATE TABLE {staging} AS {target} ENGINE = MergeTree PARTITION BY {layout}"),
-            format!(
-                "INSERT INTO {staging} SELECT * FROM {target} WHERE {} AND toUnixTimestamp(time) NOT IN ({})",
-                between(day, DAY),
-                listed.join(", ")
-            ),
-        ];
-        statements.extend(hours.iter().map(|hour| rollup.insert(&staging, &source, &between(*hour, HOUR))));
-        let work = async {
-            for statement in statements {
-                self.run(&statement).await?;
-            }
-            let replace = format!("ALTER TABLE {target} REPLACE PARTITION ID '{day}' FROM {staging}");
-            match self.run_as(REPLACE_QUERY_ID.to_owned(), &replace).await {
-                // Another node is replacing a partition. The next round checks what is left to do.
-                Err(
-                    Error::Transient { code: SAME_QUERY_ID, .. } | Error::Refused { code: SAME_QUERY_ID, .. },
-                ) => Ok(()),
-                result => result,
-            }
-        };
-        work.await.and(self.run(&format!("DROP TABLE IF EXISTS {staging} SYNC")).await)
-    }
-
-    async fn run(&self, sql: &str) -> Result<(), Error> {
-        self.run_as(self.query_id(), sql).await
-    }
-
-    async fn run_as(&self, query_id: String, sql: &str) -> Result<(), Error> {
-        let settings = [
-            ("query_id", query_id),
-            ("async_insert", "0".to_owned()),
-            ("max_execution_time", STATEMENT_TIMEOUT.as_secs().to_string()),
-            ("max_bytes_before_external_group_by", MEMORY_BYTES.to_string()),
-            ("min_insert_block_size_bytes", (MEMORY_BYTES / 4).to_string()),
-            ("max_table_size_to_drop", "0".to_owned()),
-            // An error after the response has started would be mistaken for success.
-            ("wait_end_of_query", "1".to_owned()),
-        ];
         self.shared.client.execute_within(sql, &settings, STATEMENT_TIMEOUT).await
     }
+
+    /// Inserts tab-separated lines with all columns of a table.
+    async fn insert_lines(&self, table: &Table, lines: String) -> Result<(), Error> {
+        if lines.is_empty() {
+            return Ok(());
+        }
+        let columns: Vec<_> = table.columns().iter().map(|column| column.name.as_str()).collect();
+        let sql =
+            format!("INSERT INTO {} ({}) FORMAT TabSeparated", self.local_name(table), columns.join(", "));
+        let client = &self.shared.client;
+        let mut upload = client.upload(sql, &INSERT_SETTINGS);
+        upload.send(client, lines.into()).await?;
+        upload.finish(client).await
+    }
 }
 
-fn staging_name(query_id: &str) -> String {
-    format!("{STAGING}{}", query_id.replace('-', "_"))
+/// No insert is repeated, because a retry is a new generation.
+const INSERT_SETTINGS: [(&str, &str); 4] = [
+    ("async_insert", "0"),
+    ("insert_deduplicate", "0"),
+    ("min_insert_block_size_bytes", "67108864"),
+    // An error after the response has started would be mistaken for success.
+    ("wait_end_of_query", "1"),
+];
+
+fn limits() -> Vec<(&'static str, String)> {
+    vec![
+        ("max_execution_time", STATEMENT_TIMEOUT.as_secs().to_string()),
+        ("max_bytes_before_external_group_by", MEMORY_BYTES.to_string()),
+        ("max_bytes_before_external_sort", MEMORY_BYTES.to_string()),
+        ("wait_end_of_query", "1".to_owned()),
+        // Otherwise ClickHouse buffers every result in a file.
+        ("buffer_size", (1 << 20).to_string()),
+        ("output_format_parallel_formatting", "0".to_owned()),
+    ]
 }
 
-fn between(start: u32, seconds: u32) -> String {
-    let last = start.saturating_add(seconds - 1);
-    format!("time BETWEEN toDateTime({start}, 'UTC') AND toDateTime({last}, 'UTC')")
+fn timed_out() -> Error {
+    Error::Unknown(format!("timed out after {STATEMENT_TIMEOUT:?}"))
 }

@@ -112,7 +112,7 @@ fn choose(mut partitions: Vec<StoredPartition>, needed: u64, now: u32, retention
 
 #[cfg(test)]
 mod tests {
-    use metaflow_schema::tables::{APPLICATION_MAP_1H, L7_FLOW_LOG, LOGS, SAMPLES, SERIES};
+    use metaflow_schema::tables::{L7_FLOW_LOG, LOGS, SAMPLES, SERIES, rollup::APPLICATION_1H};
 
     use super::*;
 
@@ -122,14 +122,14 @@ mod tests {
         let partition =
             |table, hours: u32, rows| StoredPartition { table, start: NOW - hours * 3_600, rows, bytes: 10 };
         let all = vec![
-            partition(&APPLICATION_MAP_1H, 100 * 24, 1),
+            partition(&APPLICATION_1H, 100 * 24, 1),
             partition(&SERIES, 7 * 24, 1),
             partition(&SAMPLES, 7 * 24, 1),
             partition(&L7_FLOW_LOG, 48, 1),
             partition(&L7_FLOW_LOG, 49, 0),
             partition(&LOGS, 1, 1),
         ];
-        let order = ["l7_flow_log", "samples", "series", "application_map.1h"];
+        let order = ["l7_flow_log", "samples", "series", "application.1h"];
         for (needed, dropped, missing) in [(10, 0, 0), (11, 1, 0), (40, 3, 0), (70, 4, 20)] {
             let shortage = choose(all.clone(), needed, NOW, Retention::default());
             let names: Vec<_> = shortage.partitions.iter().map(|it| it.table.name).collect();

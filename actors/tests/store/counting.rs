@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use metaflow_actors::store::{RollupProgress, Store};
+use metaflow_actors::store::Store;
 use metaflow_schema::enums::ObservationPoint::{self, Client, ClientProcess, Rest, Server, ServerProcess};
 use metaflow_schema::enums::{Kind, L7Protocol};
 use proptest::{
@@ -12,7 +12,7 @@ use proptest::{
     test_runner::TestRunner,
 };
 
-use crate::kit::{self, NEW_YEAR, query_result};
+use crate::kit::{self, NEW_YEAR, query_result, roll_up};
 
 /// The start of an hour, well before the time of the queries.
 const START: u32 = NEW_YEAR - 7_200;
@@ -214,13 +214,13 @@ async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
                 .to_owned(),
             "ARRAY JOIN range(if(sampled = 1, 1, n)) AS each",
         ),
-        ("flow_log.l4_flow_log", "l4_byte_tx, packet_rx, syn_count", format!("toDateTime(s), {bytes}"), ""),
     ] {
         // Only the request log is sampled. Other tables merge clients under ANY_CLIENT_KEY.
         let client = if each.is_empty() { " if(sampled = 1, 1, client_key)" } else { " client_key" };
         let selected = shared.replace(" client_key", client);
-        let select = format!("SELECT {values}, {selected} FROM flow_log.observed {each}");
-        store.rows(&format!("INSERT INTO {table} (time, {columns}, {shared}) {select}")).await.unwrap();
+        let select = format!("SELECT {values}, {selected}, server_port FROM flow_log.observed {each}");
+        let insert = format!("INSERT INTO {table} (time, {columns}, {shared}, auto_service_id_1) {select}");
+        store.rows(&insert).await.unwrap();
     }
 }
 
@@ -231,26 +231,31 @@ async fn every_table_counts_each_request_once() {
     let cases = [cases(), timing_cases()].concat();
     let servers: Vec<_> = (1..).zip(&cases).map(|(port, (_, rows, _))| (port, rows.clone())).collect();
     insert(&store, &servers).await;
-    let requests = ["application_map.1s", "application_map.1m", "l7_flow_log"].map(|it| (it, "Sum(request)"));
-    let flows = ["network_map.1s", "network_map.1m", "l4_flow_log"].map(|it| (it, "Sum(l4_byte) / 1000"));
+    roll_up(&store, NEW_YEAR).await;
+    let requests = ["application_map.1s", "application_map.1m", "requests"].map(|it| (it, "Sum(request)"));
+    let flows = ["network_map.1s", "network_map.1m"].map(|it| (it, "Sum(l4_byte) / 1000"));
     let mut wrong = vec![];
     for (table, sum) in requests.into_iter().chain(flows) {
-        // In short, medium and long buckets; for services and for edges.
         let short = format!("time >= {START} AND time < {}", START + 600);
-        for condition in [short.clone(), format!("time >= {START}"), "1 = 1".to_owned()] {
-            let is_short = condition == short;
-            for condition in [format!("{condition} AND pid_0 >= 0"), condition] {
-                let query = format!("SELECT server_port, {sum} FROM {table} WHERE {condition} GROUP BY 1");
+        for range in [&short, "1 = 1"] {
+            // By service, instance and edge; and from raw rows, for services and for edges.
+            let rollups = ["1 = 1", "server_port > 0", "auto_service_id_0 = 0"].map(|it| (it, false));
+            for (condition, is_raw) in
+                rollups.into_iter().chain([("server_key > 0", true), ("pid_0 >= 0", true)])
+            {
+                let query = format!(
+                    "SELECT auto_service_id_1, {sum} FROM {table} WHERE {range} AND {condition} GROUP BY 1"
+                );
                 let rows = query_result(&store, &query).await;
                 for (port, (name, observations, sent)) in (1..).zip(&cases) {
                     let row = rows.iter().find(|row| row[0] == port.to_string());
                     let counted: u32 = row.map_or(0, |row| row[1].parse().unwrap());
                     // Flows may differ by 5% before the other side fills in, and have no late responses.
                     let is_flows = sum != "Sum(request)";
-                    // Only the shorter buckets separate two gaps in the same minute.
-                    let has_gap = ROLLING_RESTARTS.contains(name) && (!is_short || table.ends_with("1m"));
+                    // The parts of raw minutes are too long to separate two gaps in the same minute.
+                    let has_gap = ROLLING_RESTARTS.contains(name) && is_raw && table.ends_with("1m");
                     let least = if is_flows || has_gap { sent - sent / 20 } else { *sent };
-                    if is_short && observations.iter().any(|one| one.second >= 600) {
+                    if range == short && observations.iter().any(|one| one.second >= 600) {
                         continue;
                     }
                     // Flows have no checksum, so steady traffic hides the second that is in flight.
@@ -263,18 +268,42 @@ async fn every_table_counts_each_request_once() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+    engine.stop().await;
+}
 
-    // Over a long range, the rollups count exactly as the minutes do.
-    store.roll_up(&mut RollupProgress::default()).await.unwrap();
-    for (table, sum) in [("application_map", "Sum(request), Avg(rrt)"), ("network_map", "Sum(l4_byte)")] {
-        for condition in ["1 = 1".to_owned(), "pid_0 >= 0".to_owned(), format!("time < {}", START + 3_600)] {
-            let query =
-                |of| format!("SELECT server_port, {sum} FROM {table}.{of} WHERE {condition} GROUP BY 1");
-            let hours = query_result(&store, &query("1h")).await;
-            assert!(hours.len() > 20, "{}", query("1h"));
-            assert_eq!(hours, query_result(&store, &query("1m")).await, "{}", query("1h"));
+/// As in production, the job sees each minute end before the next one has rows.
+#[tokio::test]
+async fn open_minutes_count_nothing_twice_and_become_exact() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let cases = [cases(), timing_cases()].concat();
+    let mut wrong = vec![];
+    for minute in 0..7 {
+        // Up to the middle of an open minute.
+        let arrived = |one: &&Observation| (minute * 60..minute * 60 + 60).contains(&(one.second + 30));
+        let rows = |(port, (_, all, _)): (u64, &(_, Vec<Observation>, _))| {
+            (port, all.iter().filter(arrived).copied().collect())
+        };
+        insert(&store, &(1..).zip(&cases).map(rows).collect::<Vec<_>>()).await;
+        roll_up(&store, START + minute * 60).await;
+        for condition in ["1 = 1", "auto_service_id_0 = 0", "pid_0 >= 0"] {
+            let query = format!(
+                "SELECT auto_service_id_1, Sum(request) FROM application_map.1s WHERE time >= {START} AND \
+                 time < {} AND {condition} GROUP BY 1",
+                START + minute * 60 + 60,
+            );
+            let rows = query_result(&store, &query).await;
+            for (port, (name, observations, sent)) in (1..).zip(&cases) {
+                let row = rows.iter().find(|row| row[0] == port.to_string());
+                let counted: u32 = row.map_or(0, |row| row[1].parse().unwrap());
+                let is_complete = minute == 6 && observations.iter().all(|one| one.second < 360);
+                if counted > *sent || is_complete && counted < *sent {
+                    wrong.push(format!("{name}: {counted} of {sent} after minute {minute} in {query}"));
+                }
+            }
         }
     }
+    assert!(wrong.is_empty(), "{wrong:#?}");
     engine.stop().await;
 }
 
@@ -310,8 +339,9 @@ async fn no_request_counts_twice_whatever_the_delays_and_gaps() {
     let links: Vec<_> =
         (1..=100).map(|port| (port, random_link().new_tree(&mut runner).unwrap().current())).collect();
     insert(&store, &links.iter().map(|(port, (rows, _))| (*port, rows.clone())).collect::<Vec<_>>()).await;
+    roll_up(&store, NEW_YEAR).await;
     let mut wrong = vec![];
-    for table in ["application_map.1s", "application_map.1m", "l7_flow_log"] {
+    for table in ["application_map.1s", "application_map.1m", "requests"] {
         for rest in [format!("time < {}", START + 600), "pid_0 >= 0".to_owned()] {
             let query = format!(
                 "SELECT server_port, endpoint_id, Sum(request) FROM {table} WHERE time >= {START} AND {rest} \
@@ -357,12 +387,13 @@ async fn services_use_the_servers_figures_and_edges_the_clients() {
         &[(1, both), (2, restarts.concat()), (3, hung), (4, boundary), (5, with_handshakes), (6, chronic)],
     )
     .await;
+    roll_up(&store, NEW_YEAR).await;
     let split = format!("time >= {}", START + 60);
-    for table in ["application_map.1s", "application_map.1m", "l7_flow_log"] {
+    for table in ["application_map.1s", "application_map.1m", "requests"] {
         for (columns, port, rest, expected) in [
             ("Sum(request), Avg(rrt)", 1, "", "7 1000"),
             ("pid_0, Sum(request), Avg(rrt)", 1, "GROUP BY pid_0", "77 7 3000"),
-            ("Sum(request)", 1, "AND agent_id > 0", "14"),
+            ("Sum(request)", 1, "AND agent_id > 0", if table == "requests" { "7" } else { "14" }),
             // Conditions apply to the rows that count, and do not make the other side fill in.
             ("Sum(request)", 1, "AND pid_0 = 0", "0"),
             ("Sum(request)", 1, "AND rrt > 2000", "0"),
@@ -419,6 +450,7 @@ async fn rows_that_arrive_after_a_partition_replace_the_other_sides() {
         (steady(Server, 90..120), "1200 1000"),
     ] {
         insert(&store, &[(1, rows)]).await;
+        roll_up(&store, NEW_YEAR).await;
         assert_eq!(query_result(&store, &query).await.concat().join(" "), expected);
     }
     engine.stop().await;
@@ -458,7 +490,8 @@ async fn server_spans_count_only_where_no_agent_observes_the_service() {
         store.rows(&format!("INSERT INTO {table} ({columns}, {amount}) VALUES {rows}")).await.unwrap();
     }
     let expected = cases.iter().enumerate().filter(|(_, case)| case.5).map(|(port, _)| port.to_string());
-    for table in ["application_map.1s", "l7_flow_log"] {
+    for (table, until) in [("application_map.1s", 0), ("requests", 0), ("application_map.1s", NEW_YEAR)] {
+        roll_up(&store, until).await;
         let range = format!("time >= {START} AND time < {}", START + 600);
         let query = format!(
             "SELECT server_port FROM {table} WHERE {range} GROUP BY 1 HAVING Sum(request) = 1 ORDER BY 1"
@@ -504,6 +537,7 @@ async fn hops_inside_pods_count_only_for_what_the_hop_between_them_lacks() {
     let insert =
         format!("INSERT INTO flow_metrics.`application_map.1s` ({columns}) VALUES {}", values.join(","));
     store.rows(&insert).await.unwrap();
+    roll_up(&store, NEW_YEAR).await;
     for (at, condition) in ["time > 0", "pid_0 >= 0"].into_iter().enumerate() {
         let query = format!(
             "SELECT server_port, Sum(request) FROM application_map.1s WHERE {condition} GROUP BY 1 ORDER BY 1"

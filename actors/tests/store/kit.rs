@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{RollupJob, RollupRound, Store};
 use metaflow_engine::supervisor::{Config, Engine, Limits, find_library};
-use metaflow_query::{Compiled, Request, Statement, compile};
+use metaflow_query::{Compiled, Request, Statement, StoreState, compile_with};
 use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
 use metaflow_testkit::{binary, eventually};
 use rustix::process::{Pid, Signal, kill_process};
@@ -82,10 +82,21 @@ pub(crate) async fn rows_per_batch(store: &Store, table: &Table) -> BTreeMap<u64
     rows.iter().map(|row| (row[0].parse().unwrap(), row[1].parse().unwrap())).collect()
 }
 
+/// Computes all minutes before `until`, and returns the last round.
+pub(crate) async fn roll_up(store: &Store, until: u32) -> RollupRound {
+    loop {
+        let round = RollupJob::new(store.clone()).run(until).await.unwrap();
+        if !round.has_backlog {
+            return round;
+        }
+    }
+}
+
 /// Compiles and runs a user query, and returns the sorted rows.
 pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>> {
     let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: false };
-    let sql = match compile(query, &request).unwrap_or_else(|error| panic!("{query}: {error}")) {
+    let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
+    let sql = match compile_with(query, &request, state).unwrap_or_else(|error| panic!("{query}: {error}")) {
         Compiled::Select(Statement { sql, .. })
         | Compiled::Catalog { more: Some(Statement { sql, .. }), .. } => sql,
         Compiled::Catalog { .. } => panic!("{query} does not read the store"),

@@ -22,5 +22,6 @@ mod ranges;
 mod refusals;
 mod resources;
 mod retention;
+mod rollups;
 mod sql;
 mod types;

@@ -137,6 +137,19 @@ async fn a_peer_gets_its_own_name_or_keeps_its_address() {
             assert_eq!(shown.join(" "), *expected, "{name}: {query}");
         }
     }
+    // The rollups store the names that a query of raw rows finds.
+    kit::roll_up(&store, NEW_YEAR).await;
+    for keys in ["auto_service_0, region_0, auto_service_1", "server_port, auto_service_1, host_1"] {
+        let query = |raw| {
+            format!(
+                "SELECT {keys}, Sum(request) FROM application_map.1s WHERE time >= {START}{raw} GROUP BY {keys}"
+            )
+        };
+        assert_eq!(
+            query_result(&store, &query("")).await,
+            query_result(&store, &query(" AND server_key > 0")).await
+        );
+    }
     engine.stop().await;
 }
 
@@ -175,7 +188,10 @@ async fn named_rows_are_grouped_filtered_and_counted_with_the_others() {
     let two_clients = [across_regions(10), vec![by_client(11, (3, 1)), by_server(11, BACKEND)]].concat();
     insert(&store, &[across_regions(10), resolved.collect(), reused, two_clients]).await;
     let edges = "region_0, auto_service_0, region_1, auto_service_1, Sum(request)";
-    for table in ["application_map.1s", "application_map.1m", "l7_flow_log"] {
+    // While the minutes are open, and when they are closed.
+    let tables = ["application_map.1s", "application_map.1m", "requests"];
+    for (table, until) in [START, NEW_YEAR].into_iter().flat_map(|until| tables.map(|it| (it, until))) {
+        kit::roll_up(&store, until).await;
         for (columns, rest, expected) in [
             (
                 edges,
@@ -201,6 +217,11 @@ async fn named_rows_are_grouped_filtered_and_counted_with_the_others() {
                 "10.1.0.1 a 2, frontend a 4",
             ),
         ] {
+            let table = if rest.contains("observation_point") {
+                table.replace("requests", "l7_flow_log")
+            } else {
+                table.to_owned()
+            };
             let query = format!("SELECT {columns} FROM {table} WHERE time >= {START} {rest}");
             let rows: Vec<_> = query_result(&store, &query).await.iter().map(|row| row.join(" ")).collect();
             assert_eq!(rows.join(", "), expected, "{query}");

@@ -3,7 +3,8 @@
 use metaflow_actors::store::Store;
 use metaflow_engine::supervisor::{Config, Engine, Shards};
 use metaflow_query::{
-    Compiled, DISTRIBUTED_SETTINGS, Error, Request, Statement, Value, compile, distributed,
+    Compiled, DISTRIBUTED_SETTINGS, Error, Request, Statement, StoreState, Value, compile, compile_with,
+    distributed, rollup::Progress,
 };
 
 use crate::kit::{self, NEW_YEAR};
@@ -18,7 +19,9 @@ const REQUEST: Request<'static> = Request {
 };
 
 fn statement(query: &str, is_multi_region: bool) -> Statement {
-    match compile(query, &Request { is_multi_region, ..REQUEST }) {
+    let rollups = Some(Progress { minutes_until: NEW_YEAR, hours_until: NEW_YEAR - 3_600, stale: (0, 0) });
+    let store = StoreState { rollups, ..StoreState::default() };
+    match compile_with(query, &Request { is_multi_region, ..REQUEST }, store) {
         Ok(Compiled::Select(statement)) => statement,
         other => panic!("{query}: {other:?}"),
     }
@@ -36,6 +39,7 @@ async fn check_cases(store: &Store, cluster: Option<&str>, more: &[(&'static str
     for insert in ROWS.split_terminator(";\n") {
         store.rows(insert).await.unwrap();
     }
+    kit::roll_up(store, NEW_YEAR).await;
     let mut failures = vec![];
     for case in CASES.trim_end().split("\n\n").filter(|case| !case.starts_with('#')) {
         let mut parts = case.split("\n=> ");

@@ -27,7 +27,7 @@ use crate::{
     test_cluster::TestCluster,
 };
 
-const REQUEST_LOG: &str = "flow_log.l7_flow_log";
+const REQUEST_LOG: &str = "flow_log.requests";
 const EDGE_TABLES: [&str; 3] =
     [REQUEST_LOG, "flow_metrics.application_map.1s", "flow_metrics.application_map.1m"];
 const SERVICE_TABLES: [&str; 2] = ["flow_metrics.application.1s", "flow_metrics.application.1m"];
@@ -73,7 +73,8 @@ impl Judge<'_> {
         self.check_request_log(node).await?;
         let gaps = self.gaps(node).await?;
         for table in EDGE_TABLES {
-            self.check_names(node, table).await?;
+            let observations = if table == REQUEST_LOG { "flow_log.l7_flow_log" } else { table };
+            self.check_names(node, observations).await?;
             let edge = |it: &Request| format!("{} {}", host_name(it.client), host_name(it.server));
             self.check_counts(node, table, "host_0, host_1", &gaps, edge).await?;
         }

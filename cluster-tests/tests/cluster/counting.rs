@@ -185,7 +185,7 @@ fn a_request_through_a_third_host_is_one_request_as_root() -> Result<()> {
             format!("{client_ip} {server_ip} 80 40"),
         ];
         let lines: Vec<&str> = expected.iter().map(String::as_str).collect();
-        for table in ["application_map.1s", "flow_log.l7_flow_log"] {
+        for table in ["application_map.1s", "flow_log.requests"] {
             fleet.expect(&format!("{requests} {table} {groups}"), &lines).await?;
         }
         let services = "SELECT auto_service_1, Sum(request) FROM application_map.1s GROUP BY 1";
@@ -215,7 +215,7 @@ fn first_requests_to_new_servers_count_once_in_the_request_log_as_root() -> Resu
         // Wait until both agents have sent all their rows.
         let each = "SELECT agent, Sum(request) FROM flow_log.l7_flow_log GROUP BY agent ORDER BY agent";
         fleet.expect(each, &["m-ha 20", "m-hc 20"]).await?;
-        let sql = "SELECT Sum(request) AS requests FROM flow_log.l7_flow_log";
+        let sql = "SELECT Sum(request) AS requests FROM flow_log.requests";
         fleet.expect(sql, &["20"]).await
     })
 }
@@ -228,7 +228,7 @@ fn first_requests_of_a_new_container_count_once_in_every_table_as_root() -> Resu
         fleet.hosts[0].add_container()?;
         fleet.hosts[0].forward((Ipv4Addr::new(10, 96, 0, 1), 80), (fleet.network.address("hc"), 80))?;
         fleet.hosts[0].run(&format!("{CONTAINER} {CURL} --rate 10/s 'http://10.96.0.1/[1-30]'"))?;
-        for table in ["flow_log.l7_flow_log", "application_map.1s", "application_map.1m"] {
+        for table in ["flow_log.requests", "application_map.1s", "application_map.1m"] {
             let each =
                 format!("SELECT agent, Sum(request) FROM {table} WHERE agent LIKE 'm-hc%' GROUP BY agent");
             fleet.expect(&each, &["m-hc 30"]).await?;
@@ -261,7 +261,7 @@ fn requests_during_agent_restarts_count_and_the_gaps_are_reported_as_root() -> R
             fleet.expect(sql, &gaps.iter().map(String::as_str).collect::<Vec<_>>()).await?;
         }
         let edge = format!("{} {sent}", fleet.network.address("ha"));
-        for table in ["flow_log.l7_flow_log", "application_map.1s", "application_map.1m"] {
+        for table in ["flow_log.requests", "application_map.1s", "application_map.1m"] {
             fleet.expect(&format!("SELECT ip_0, Sum(request) FROM {table} GROUP BY ip_0"), &[&edge]).await?;
         }
         Ok(())

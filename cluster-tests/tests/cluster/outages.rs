@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use crate::counting::{CURL, run};
 
-const SERVICES: &str = "SELECT host_0, auto_service_1, Sum(request) FROM flow_log.l7_flow_log \
+const SERVICES: &str = "SELECT host_0, auto_service_1, Sum(request) FROM flow_log.requests \
     GROUP BY 1, 2 ORDER BY 2";
 const AGENTS: &str = "SELECT agent, Sum(request) FROM flow_log.l7_flow_log GROUP BY agent ORDER BY agent";
 

@@ -61,7 +61,7 @@ async fn check_counts(fleet: &Fleet, sent: &str) -> Result<()> {
     let each = "SELECT agent, Enum(observation_point), tunnel_id, Sum(request) FROM application_map.1s \
                 WHERE endpoint LIKE '/counted%' GROUP BY 1, 2, 3 ORDER BY 1";
     fleet.expect(each, &["m-ha c 0 20", "m-hb rest 42 20", "m-hc s 0 20"]).await?;
-    for table in ["application_map.1s", "flow_log.l7_flow_log"] {
+    for table in ["application_map.1s", "flow_log.requests"] {
         let sql = format!(
             "SELECT auto_service_1, Sum(request) FROM {table} WHERE endpoint LIKE '/counted%' GROUP BY 1"
         );

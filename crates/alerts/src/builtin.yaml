@@ -5,18 +5,18 @@ groups:
     interval: 30s
     rules:
       # A closed port soon loses its service's name, so that comes from the responses it once sent. Naming
-      # observation_point skips the choice between the client's and the server's rows, which reads them twice.
+      # observation_point includes the rows of both sides at once, before their minute has closed.
       # Every host has its own loopback addresses.
       - alert: ServiceDown
         sql: |
           SELECT service, max(attempts) AS value
-          FROM (SELECT ip, server_port, if(ip IN ('127.0.0.0/8', '::1'), agent_id, 0) AS scope,
+          FROM (SELECT ip, server_port, if(ip IN ('127.0.0.0/8', '::1'), host_id, 0) AS scope,
                        Sum(syn_count) AS attempts
                 FROM network.1s WHERE time > now() - 45 AND observation_point >= 0
                 GROUP BY ip, server_port, scope HAVING attempts >= 3 AND Sum(synack_count) = 0) refused
-          JOIN (SELECT ip, server_port, if(ip IN ('127.0.0.0/8', '::1'), agent_id, 0) AS scope,
+          JOIN (SELECT ip, server_port, if(ip IN ('127.0.0.0/8', '::1'), host_id, 0) AS scope,
                        auto_service AS service
-                FROM application.1m WHERE time > now() - 21600 AND observation_point >= 0 AND response > 0
+                FROM application.1m WHERE time > now() - 21600
                 GROUP BY ip, server_port, scope, service HAVING Sum(response) >= 10
                 ORDER BY max(time) DESC LIMIT 1 BY ip, server_port, scope) served
             USING (ip, server_port, scope)

@@ -63,16 +63,18 @@ impl<'a, S: Source> Reader<'a, S> {
         truncated.iter().map(|what| format!("there were too many {what} to read them all")).collect()
     }
 
-    /// Coarse figures of all services. The per-minute table is a tenth of the size, but lags.
+    /// Coarse figures of all services. The past comes from the rollups. The present has the rows of both sides,
+    /// so that a client's timeouts show before their minute has closed.
     pub(crate) async fn outlines(&self) -> Result<BTreeMap<String, Outline>, S::Error> {
         let recent_start = self.end.saturating_sub(RECENT_SECONDS);
         // A peer can only be named by its own rows, so naming would add nothing but cost.
-        let by_service =
-            |table, range| requests(table, range).group_by([field("auto_service_1")]).stored_tags();
+        let by_service = |rows: Selection| rows.group_by([field("auto_service_1")]).stored_tags();
         let last_minute = (self.end / 60 * 60).saturating_sub(61);
         let earlier = between(self.history_start().min(last_minute), last_minute);
-        let history = by_service("application_map.1m", earlier).step(step(SURVEY_STEP_SECONDS));
-        let recent = by_service("application_map.1s", self.since(recent_start.min(last_minute + 1)));
+        let history = Selection::new("application_map.1m").range(earlier).select(METRICS.map(sum));
+        let history = by_service(history).step(step(SURVEY_STEP_SECONDS));
+        let recent =
+            by_service(requests("application_map.1s", self.since(recent_start.min(last_minute + 1))));
         let is_recent = Expr::from(field("time").compare(Operator::GreaterEqual, recent_start));
         let (recent, history) = try_join!(
             self.all::<Keyed<(String, u8)>>("services", recent.group_by([is_recent]).limit(SERIES_ROWS_MAX)),

@@ -7,12 +7,14 @@ use std::collections::BTreeMap;
 use crate::health::{ADDED_MICROS_MIN, CHRONIC_RATIO};
 use crate::series::{Counts, quantile};
 
-/// This many services are always examined, so small systems do not depend on the survey.
-const EXAMINED_MIN: usize = 50;
+/// A system with up to this many services is examined whole, and does not depend on the survey.
+const SMALL_SYSTEM_SERVICES: usize = 50;
+/// In a larger one, this many are examined even if none is suspect.
+const EXAMINED_MIN: usize = 5;
 pub(crate) const EXAMINED_MAX: usize = 300;
 const SUSPICION_MIN: f64 = 1.5;
 
-/// One service's requests, with the observations of both sides added up.
+/// One service's requests. Recent ones may count for both sides, so only their ratios are comparable.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outline {
     pub(crate) recent: Counts,
@@ -32,7 +34,9 @@ pub(crate) fn suspects(outlines: &BTreeMap<String, Outline>, wanted: impl Fn(&st
     let score = |name, outline: &Outline| if wanted(name) { f64::INFINITY } else { outline.suspicion() };
     let mut ranked: Vec<_> = outlines.iter().map(|(name, it)| (score(name, it), name.as_str())).collect();
     ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
-    ranked.truncate(ranked.partition_point(|(score, _)| *score >= SUSPICION_MIN).max(EXAMINED_MIN));
+    if ranked.len() > SMALL_SYSTEM_SERVICES {
+        ranked.truncate(ranked.partition_point(|(score, _)| *score >= SUSPICION_MIN).max(EXAMINED_MIN));
+    }
     let mut examined: Vec<_> = ranked.into_iter().map(|(_, name)| name).collect();
     let left_out = examined.split_off(examined.len().min(EXAMINED_MAX));
     Suspects { examined, left_out }

@@ -10,7 +10,8 @@
 --> SHOW TABLES
 -- name | database | datasources | description
 -- l4_flow_log | flow_log | l4_flow_log | Flows: one row per flow per minute, and one when it closes
--- l7_flow_log | flow_log | l7_flow_log | Requests: one row per request and its response
+-- l7_flow_log | flow_log | l7_flow_log | Request log: one row per observation of a request and its response
+-- requests | flow_log | requests | Requests: one row per request, from the observation that counts
 -- network | flow_metrics | network.1s,network.1m,network.1h | Network metrics by service
 -- network_map | flow_metrics | network_map.1s,network_map.1m,network_map.1h | Network metrics by client and service
 -- application | flow_metrics | application.1s,application.1m,application.1h | Request metrics by service

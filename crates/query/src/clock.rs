@@ -9,9 +9,8 @@ use jiff::{
     civil::{DateTime, date},
     tz::{TimeZone, TimeZoneDatabase},
 };
-use metaflow_schema::retention::Retention;
 
-use crate::{Error, Request, error::clip, selection::Literal};
+use crate::{Error, Request, StoreState, error::clip, selection::Literal};
 
 /// Numbers below this are Unix seconds. The threshold is the year 5138 in seconds and March 1973 in
 /// milliseconds, so no realistic timestamp is ambiguous.
@@ -21,7 +20,7 @@ const SECONDS_END: u128 = 100_000_000_000;
 pub(crate) struct Clock {
     pub(crate) now_seconds: u32,
     /// How far back the tables reach.
-    pub(crate) retention: Retention,
+    pub(crate) store: StoreState,
     /// Applies to strings without an explicit offset.
     zone: TimeZone,
     /// Whether any timestamp depended on `zone`. If so, the zone is reported to the client.
@@ -37,12 +36,12 @@ impl Clock {
                     .hint("the timezone parameter must be an IANA name, e.g. Europe/Berlin")
             })?,
         };
-        let (now_seconds, retention) = (request.now_seconds, Retention::default());
-        Ok(Self { now_seconds, retention, zone, zone_used: Cell::new(false) })
+        let (now_seconds, store) = (request.now_seconds, StoreState::default());
+        Ok(Self { now_seconds, store, zone, zone_used: Cell::new(false) })
     }
 
-    pub(crate) fn with_retention(self, retention: Retention) -> Self {
-        Self { retention, ..self }
+    pub(crate) fn with_store(self, store: StoreState) -> Self {
+        Self { store, ..self }
     }
 
     /// The time zone, if any timestamp in the query depended on it.
@@ -58,6 +57,13 @@ impl Clock {
 
     pub(crate) fn is_utc(&self) -> bool {
         matches!(self.zone.iana_name(), None | Some("UTC" | "Etc/UTC"))
+    }
+
+    /// Whether local days start with an hour of UTC, now and half a year ago.
+    pub(crate) fn has_whole_hour_offset(&self) -> bool {
+        let now = i64::from(self.now_seconds);
+        let moments = [now, now - 182 * 86_400].map(Timestamp::from_second);
+        moments.into_iter().flatten().all(|moment| self.zone.to_offset(moment).seconds() % 3_600 == 0)
     }
 
     /// Converts `literal` to microseconds since the Unix epoch.

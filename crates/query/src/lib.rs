@@ -20,8 +20,11 @@ pub mod language;
 mod plan;
 mod relation;
 mod render;
+pub mod rollup;
 pub mod selection;
 mod sql;
+
+use metaflow_schema::retention::Retention;
 
 use clock::Clock;
 pub use error::{Error, Position};
@@ -51,6 +54,14 @@ pub struct Request<'a> {
     pub is_multi_region: bool,
 }
 
+/// What the store holds, which decides the tables that a query reads.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct StoreState {
+    pub retention: Retention,
+    /// `None` until the rollup job has run. Queries then read raw rows.
+    pub rollups: Option<rollup::Progress>,
+}
+
 /// A compiled SQL query.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Compiled {
@@ -77,6 +88,10 @@ pub struct Statement {
     pub regexes: Regexes,
     /// Subqueries that the caller may replace with cached results.
     pub id_sets: Vec<IdSet>,
+    /// Which rollups and raw tables counted rows come from, for `EXPLAIN`.
+    pub reads: Vec<String>,
+    /// Set if the statement depends on [`StoreState::rollups`].
+    pub freshness: Option<rollup::Freshness>,
 }
 
 /// A column of a query result.
@@ -132,7 +147,16 @@ impl Limits {
 impl Statement {
     fn new(sql: String, columns: Vec<ResultColumn>, rows: u64) -> Self {
         let limits = Limits { rows, execution_seconds: 30, memory_bytes: 4 << 30, readonly: true };
-        Self { sql, columns, limits, notes: vec![], regexes: Regexes::default(), id_sets: vec![] }
+        Self {
+            sql,
+            columns,
+            limits,
+            notes: vec![],
+            regexes: Regexes::default(),
+            id_sets: vec![],
+            reads: vec![],
+            freshness: None,
+        }
     }
 
     /// Reports the time zone if the statement depends on it.

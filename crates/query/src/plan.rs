@@ -16,6 +16,7 @@ mod derived;
 mod filter;
 pub(crate) mod listing;
 mod metric;
+mod parts;
 mod peers;
 pub(crate) mod query;
 pub(crate) mod range;
@@ -23,7 +24,7 @@ mod row;
 mod tag;
 mod value;
 
-use metaflow_schema::{Table, catalog::LogicalTable, metrics::Metric, retention::Retention};
+use metaflow_schema::{Table, catalog::LogicalTable, metrics::Metric, rollup::Rollup};
 
 use budget::Budget;
 use filter::Subjects as _;
@@ -31,7 +32,7 @@ use range::Range;
 pub(crate) use value::is_text;
 
 use crate::{
-    ColumnKind, Error, Position, ROWS_MAX, Request, ResultColumn, Statement,
+    ColumnKind, Error, Position, ROWS_MAX, Request, ResultColumn, Statement, StoreState,
     clock::Clock,
     render::{
         Registry, Sql,
@@ -46,6 +47,8 @@ struct Planner<'a> {
     selection: &'a Selection,
     family: &'static LogicalTable,
     table: &'static Table,
+    /// Whether the query names the table with its interval.
+    is_interval_named: bool,
     range: Range,
     bucket_micros: Option<u64>,
     clock: &'a Clock,
@@ -56,6 +59,7 @@ struct Planner<'a> {
     /// The side whose rows count, or `None` if all do.
     preferred: Option<Side>,
     is_multi_region: bool,
+    needs: parts::Needs,
     /// The result columns planned so far.
     outputs: Vec<Output>,
 }
@@ -63,12 +67,12 @@ struct Planner<'a> {
 impl Selection {
     /// Checks the selection against the catalog and renders it as a ClickHouse statement.
     pub fn compile(&self, request: &Request<'_>) -> Result<Statement, Error> {
-        self.compile_with(request, Retention::default())
+        self.compile_with(request, StoreState::default())
     }
 
-    /// Like [`Self::compile`], for tables with this retention instead of the default.
-    pub fn compile_with(&self, request: &Request<'_>, retention: Retention) -> Result<Statement, Error> {
-        let clock = Clock::new(request)?.with_retention(retention);
+    /// Like [`Self::compile`], for a store in this state.
+    pub fn compile_with(&self, request: &Request<'_>, store: StoreState) -> Result<Statement, Error> {
+        let clock = Clock::new(request)?.with_store(store);
         compile(self, request, &clock).map(|statement| statement.with_zone_note(&clock))
     }
 }
@@ -116,34 +120,49 @@ fn plan(
     let filters: Vec<&Predicate> = in_range.iter().chain(&selection.filter).collect();
     let range = range::bounds(filters.iter().copied(), clock);
     let width = selection.step.map(bucket::width_micros).transpose()?;
-    let table = source.table(range, width, clock);
-    let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
-    let plan_for = |preferred| {
-        let budget = statement_budget.clone();
-        let planner = Planner {
-            selection,
-            family: source.family,
-            table,
-            range,
-            bucket_micros,
-            clock,
-            budget: &budget,
-            registry: Registry::default(),
-            grouped: selection.is_grouped(),
-            preferred,
-            is_multi_region: request.is_multi_region,
-            outputs: vec![],
+    let plan_table = |table: &'static Table| {
+        let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
+        let plan_for = |preferred| {
+            let budget = statement_budget.clone();
+            let planner = Planner {
+                selection,
+                family: source.family,
+                table,
+                is_interval_named: source.table.is_some(),
+                range,
+                bucket_micros,
+                clock,
+                budget: &budget,
+                registry: Registry::default(),
+                grouped: selection.is_grouped(),
+                preferred,
+                is_multi_region: request.is_multi_region,
+                needs: parts::Needs::default(),
+                outputs: vec![],
+            };
+            planner.plan(&filters).map(|(plan, note)| (plan, budget, note))
         };
-        planner.plan(&filters).map(|plan| (plan, budget))
+        // The side depends on the columns that the query uses, which are only known after planning.
+        let (mut plan, mut budget, mut note) = plan_for(None)?;
+        if let Some(side) = counting::preferred_side(source.family, &plan, is_aggregated) {
+            (plan, budget, note) = plan_for(Some(side))?;
+        }
+        let notes = [widened.flatten(), source.note(range, width.is_some(), table), note];
+        Ok::<_, Error>((plan, budget, notes.into_iter().flatten().collect::<Vec<_>>()))
     };
-    // The side depends on the columns that the query uses, which are only known after planning.
-    let (mut plan, mut budget) = plan_for(None)?;
-    if let Some(side) = counting::preferred_side(&plan, is_aggregated) {
-        (plan, budget) = plan_for(Some(side))?;
+    let (mut plan, mut budget, mut notes) = plan_table(source.table(range, width, clock))?;
+    if plan.table.is_rollup() && plan.registry.parts.is_empty() {
+        const REASON: &str = "hourly rows only have totals by service, edge, endpoint and instance";
+        if source.table.is_some() {
+            let hint = format!("use {}.1m for this query", source.family.name);
+            return Err(Error::at(selection.table.position, REASON).hint(hint));
+        }
+        (plan, budget, notes) = plan_table(source.written_table(range, width, clock))?;
+        let days = clock.store.retention.table_days(plan.table).unwrap_or(0);
+        notes.push(format!("only the last {days} days are included, because {REASON}"));
     }
-    plan.registry.merges_spans = counting::counts_spans(&plan, is_aggregated);
+    plan.registry.merges_spans = counting::counts_spans(&plan, is_aggregated) && !source.family.is_requests;
     *statement_budget = budget;
-    let notes = widened.flatten().into_iter().chain(source.note(range, width.is_some(), table)).collect();
     Ok((plan, notes))
 }
 
@@ -154,7 +173,8 @@ pub(crate) fn star_metrics(family: &LogicalTable) -> impl Iterator<Item = &'stat
 }
 
 impl<'a> Planner<'a> {
-    fn plan(mut self, filters: &[&Predicate]) -> Result<Plan, Error> {
+    /// Also returns a note for the client, if there is one.
+    fn plan(mut self, filters: &[&Predicate]) -> Result<(Plan, Option<String>), Error> {
         let Selection { distinct, series_limit, limit, offset, .. } = *self.selection;
         let conditions =
             filters.iter().map(|filter| self.scope().condition(filter)).collect::<Result<Vec<_>, _>>()?;
@@ -175,10 +195,9 @@ impl<'a> Planner<'a> {
         let order = (self.selection.order_by.iter().filter(|order| !order.value.is_literal()))
             .map(|order| self.ordering(order, group.as_deref(), must_be_selected))
             .collect::<Result<_, _>>()?;
-        let filter = self.name_peers(filter);
-        let filter = self.count_once(filter);
-        let Self { table, registry, outputs, .. } = self;
-        Ok(Plan {
+        let filter = self.read_rows(filters, filter)?;
+        let Self { family, table, registry, outputs, needs, .. } = self;
+        let plan = Plan {
             distinct,
             table,
             registry,
@@ -191,7 +210,30 @@ impl<'a> Planner<'a> {
             order,
             limit,
             offset,
-        })
+        };
+        let note = counting::log_note(family, &plan).filter(|_| needs.has_total);
+        Ok((plan, note))
+    }
+
+    /// Decides where the rows come from, and returns the filter for the planned table if that is read.
+    fn read_rows(&mut self, filters: &[&Predicate], filter: Option<Sql>) -> Result<Option<Sql>, Error> {
+        if self.preferred.is_some() && Rollup::of(self.table).is_some() {
+            let mut terms = vec![];
+            filters.iter().for_each(|filter| range::other_terms(filter, self.clock, &mut terms));
+            // These are compiled for the second time, and must not be charged twice.
+            let budget = self.budget.uncharged();
+            let mut scope = filter::Scope { budget: &budget, ..self.scope() };
+            let terms = terms.into_iter().map(|term| scope.condition(term)).collect::<Result<Vec<_>, _>>()?;
+            if self.read_rollups(&terms) {
+                return Ok(None);
+            }
+        }
+        if self.table.is_rollup() {
+            return Ok(filter);
+        }
+        let (filter, peers) = self.name_peers(self.table, self.range, filter);
+        self.registry.peers = peers;
+        Ok(self.count_once(self.table, self.range.rows(self.table.interval.unwrap_or(1).into()), filter))
     }
 
     /// The name resolution context for row filters.

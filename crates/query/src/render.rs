@@ -8,6 +8,7 @@ pub(crate) mod derived;
 pub(crate) mod distributed;
 pub(crate) mod listing;
 mod lookups;
+pub(crate) mod parts;
 pub(crate) mod peers;
 mod regexes;
 pub(crate) mod select;
@@ -105,6 +106,10 @@ pub(crate) struct Registry {
     pub(crate) aggregates: Vec<Aggregate>,
     lookups: Vec<Lookup>,
     pub(crate) peers: Option<peers::Peers>,
+    /// The tables whose union is read instead of the planned one.
+    pub(crate) parts: Vec<parts::Part>,
+    /// The columns and computed values that [`Self::parts`] supply.
+    pub(crate) inputs: Vec<Sql>,
     /// Whether a span that was stored several times is read once.
     pub(crate) merges_spans: bool,
     /// A row filter applied to aggregates registered from now on. `None` means all rows.
@@ -112,6 +117,11 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
+    /// For expressions on rows whose peers are named.
+    pub(crate) fn of_peers(peers: Option<peers::Peers>) -> Self {
+        Self { peers, ..Self::default() }
+    }
+
     pub(crate) fn key(&mut self, expression: Sql) -> Sql {
         Sql::Key(position(&mut self.keys, expression))
     }
@@ -355,6 +365,9 @@ impl<'a> Writer<'a> {
         if self.out.len() > SQL_BYTES_MAX {
             return;
         }
+        if let Some(input) = self.registry.inputs.iter().position(|input| input == sql) {
+            return self.alias('i', input);
+        }
         match sql {
             Sql::Column(name) => self.column(name),
             Sql::Variable(name) => self.raw(name),
@@ -500,7 +513,7 @@ impl<'a> Writer<'a> {
 }
 
 /// Renders an expression on the stored columns.
-fn text(sql: &Sql) -> String {
+pub(crate) fn text(sql: &Sql) -> String {
     let registry = Registry::default();
     let mut writer = Writer::new(&registry, Layer::Rows);
     writer.sql(sql);

@@ -13,11 +13,10 @@ mod statement;
 mod syntax;
 mod tokens;
 
-use metaflow_schema::retention::Retention;
 use sqlparser::tokenizer::{Location, Span};
 
 use crate::{
-    Compiled, Error, Limits, Position, ROWS_DEFAULT, Request, ResultColumn, Value,
+    Compiled, Error, Limits, Position, ROWS_DEFAULT, Request, ResultColumn, StoreState, Value,
     clock::Clock,
     plan::{query::Composer, range},
     render::derived,
@@ -26,14 +25,14 @@ use crate::{
 use lower::Context;
 use statement::{Explain, Statement};
 
-/// Compiles one SQL statement, for tables with the default retention.
+/// Compiles one SQL statement, for a store with the default retention and no rollups.
 pub fn compile(sql: &str, request: &Request<'_>) -> Result<Compiled, Error> {
-    compile_with(sql, request, Retention::default())
+    compile_with(sql, request, StoreState::default())
 }
 
-/// Like [`compile`], for tables with this retention.
-pub fn compile_with(sql: &str, request: &Request<'_>, retention: Retention) -> Result<Compiled, Error> {
-    compile_statement(sql, request, retention).map_err(|error| suggest_quoting(sql, error))
+/// Like [`compile`], for a store in this state.
+pub fn compile_with(sql: &str, request: &Request<'_>, store: StoreState) -> Result<Compiled, Error> {
+    compile_statement(sql, request, store).map_err(|error| suggest_quoting(sql, error))
 }
 
 impl Selection {
@@ -46,8 +45,8 @@ impl Selection {
     }
 }
 
-fn compile_statement(sql: &str, request: &Request<'_>, retention: Retention) -> Result<Compiled, Error> {
-    let clock = Clock::new(request)?.with_retention(retention);
+fn compile_statement(sql: &str, request: &Request<'_>, store: StoreState) -> Result<Compiled, Error> {
+    let clock = Clock::new(request)?.with_store(store);
     let compiled = match statement::parse(sql)? {
         Statement::Query { query, explain, series_limits } => {
             let composer = Composer::new(request, &clock);
@@ -72,7 +71,8 @@ fn explained(statement: crate::Statement, explain: Option<Explain>) -> Compiled 
         Some(Explain::Plan) => {
             let (sql, limits) =
                 (derived::explain(&statement.sql), Limits { rows: ROWS_DEFAULT, ..statement.limits });
-            Compiled::Select(crate::Statement { sql, columns, limits, ..statement })
+            let notes = [&statement.reads[..], &statement.notes].concat();
+            Compiled::Select(crate::Statement { sql, columns, limits, notes, ..statement })
         }
     }
 }

@@ -10,7 +10,8 @@ use crate::{
     column::{Column, Role, Type},
     enums::{EnumValue, Kind},
     metrics::Metric,
-    tables::{SAMPLES, SERIES, TABLES, Table},
+    rollup::Rollup,
+    tables::{L7_FLOW_LOG, SAMPLES, SERIES, TABLES, Table, rollup},
 };
 
 /// A set of physical tables that queries address by one name.
@@ -24,6 +25,8 @@ pub struct LogicalTable {
     pub tables: Vec<&'static Table>,
     /// Whether rows have both client and server tags, rather than server tags only.
     pub two_sided: bool,
+    /// Whether it has only the observation that counts for each request, rather than all that are stored.
+    pub is_requests: bool,
     pub tags: Vec<Tag>,
     pub metrics: &'static [Metric],
     /// Columns that metrics can be computed from.
@@ -177,11 +180,14 @@ pub const METRIC_ALIASES: &[(&str, &str)] = &[
     ("日志总量", "log_count"),
 ];
 
+/// The relation with one row per request.
+pub const REQUESTS: &str = "requests";
+
 /// All logical tables in the order of [`TABLES`], excluding the dictionary.
 pub fn logical_tables() -> &'static [LogicalTable] {
     static FAMILIES: LazyLock<Vec<LogicalTable>> = LazyLock::new(|| {
         let mut families: Vec<LogicalTable> = Vec::new();
-        for table in TABLES.iter().filter(|table| table.database != "flow_tag") {
+        for table in TABLES.iter().filter(|table| !["flow_tag", rollup::DATABASE].contains(&table.database)) {
             let server_only = table.server_only_view.map(|(name, doc)| (name, doc, true));
             let doc = table
                 .doc
@@ -193,6 +199,16 @@ pub fn logical_tables() -> &'static [LogicalTable] {
                     None => families.push(LogicalTable::new(table, name, doc, server_only)),
                 }
             }
+            if std::ptr::eq(*table, &L7_FLOW_LOG) {
+                let doc = "Requests: one row per request, from the observation that counts";
+                families.push(LogicalTable {
+                    is_requests: true,
+                    ..LogicalTable::new(table, REQUESTS, doc, false)
+                });
+            }
+        }
+        for family in &mut families {
+            family.tables.extend(Rollup::of(family.tables[0]).map(|rollup| rollup.hours));
         }
         families
     });
@@ -232,7 +248,8 @@ impl LogicalTable {
         let metric_columns = columns.iter().filter(|column| column.side.is_empty());
         let metric_columns = metric_columns.map(|column| column.name.clone()).collect();
         let (database, metrics) = (table.database, table.metrics);
-        Self { name, database, doc, tables: vec![table], two_sided, tags, metrics, metric_columns, by_name }
+        let (tables, is_requests) = (vec![table], false);
+        Self { name, database, doc, tables, two_sided, is_requests, tags, metrics, metric_columns, by_name }
     }
 
     /// Finds a tag by name or alias, with or without a side suffix.

@@ -26,24 +26,6 @@ pub(crate) const LATENCIES: &str = "if(rrt_histogram = '', [exp2(round(8 * log2(
 pub(crate) const COUNTS: &str = "if(rrt_histogram = '', [toUInt64(rrt_count)], \
      arrayMap(n -> intDiv(toUInt64OrZero(n), 100), splitByChar(',', rrt_histogram)))";
 
-/// SQL for the histogram of the rows of a group that meet a condition.
-pub(crate) fn merged(condition: &str) -> String {
-    let last = BUCKETS - 1;
-    let of_average = format!(
-        "rrt_count * {BUCKETS} + toUInt64(least({last}, {BUCKETS_PER_DOUBLING} * \
-         log2(greatest(rrt_sum / greatest(rrt_count, 1) / {FIRST_MICROS}, 1))))"
-    );
-    let entries = format!(
-        "arrayFilter(n -> n >= {BUCKETS}, if(rrt_histogram = '', [{of_average}], \
-         arrayMap(n -> toUInt64OrZero(n), splitByChar(',', rrt_histogram))))"
-    );
-    let sums = format!(
-        "sumMapIf(arrayMap(n -> n % {BUCKETS}, {entries}), arrayMap(n -> intDiv(n, {BUCKETS}), {entries}), \
-         {condition})"
-    );
-    format!("arrayStringConcat(arrayMap((at, n) -> toString(n * {BUCKETS} + at), {sums}.1, {sums}.2), ',')")
-}
-
 /// Request counts by latency.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Histogram {

@@ -336,7 +336,7 @@ pub(crate) const EXEMPLARS: &[Metric] =
 /// The expression of the metric `value_bits`.
 pub const VALUE_BITS: &str = "reinterpretAsUInt64(value)";
 
-/// Columns that are computed at query time: name, logical table, expression.
+/// Columns that are computed at query time: name, [`Table::family`](crate::Table::family), expression.
 pub static COMPUTED: LazyLock<Vec<(&str, &str, String)>> = LazyLock::new(|| {
     let [request, response, session] =
         [L7Type::Request, L7Type::Response, L7Type::Session].map(|it| it as u8);
@@ -358,11 +358,8 @@ pub static COMPUTED: LazyLock<Vec<(&str, &str, String)>> = LazyLock::new(|| {
              greatest(toUnixTimestamp64Micro(time) - toUnixTimestamp64Micro(start_time), 0))"
             ),
         ),
-        ("success", "application", success.to_owned()),
         ("success", "application_map", success.to_owned()),
-        ("rrt_delays", "application", LATENCIES.to_owned()),
         ("rrt_delays", "application_map", LATENCIES.to_owned()),
-        ("rrt_counts", "application", COUNTS.to_owned()),
         ("rrt_counts", "application_map", COUNTS.to_owned()),
         ("value_bits", "samples", VALUE_BITS.to_owned()),
     ]

@@ -170,18 +170,19 @@ fn columns(out: &mut String) {
              client column (`_0`).\n"
         ),
     );
-    let mut seen: Vec<&str> = vec![];
+    let mut seen = vec![];
     for table in TABLES {
-        if seen.contains(&table.family) {
+        if seen.contains(&(table.database, table.family)) {
             continue;
         }
-        seen.push(table.family);
+        seen.push((table.database, table.family));
         table_columns(table, out);
     }
 }
 
 fn table_columns(table: &Table, out: &mut String) {
-    line(out, format_args!("### {}.{}\n", table.database, table.family));
+    let name = table.name.split_once('.').map_or(table.name, |(name, _)| name);
+    line(out, format_args!("### {}.{name}\n", table.database));
     row(out, &["column", "type", "codec", "role", "description"]);
     row(out, &["---"; 5]);
     for column in table.columns().iter().filter(|column| column.side != "_0") {

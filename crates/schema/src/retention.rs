@@ -1,8 +1,9 @@
 //! How long each signal is kept. Operators set that by signal; a table's `ttl_days` is its default.
 
 use crate::tables::{
-    APPLICATION_MAP_1H, APPLICATION_MAP_1M, APPLICATION_MAP_1S, DEVICE, IN_PROCESS, L4_FLOW_LOG, L7_FLOW_LOG,
-    LOGS, PROCESS_EVENT, SAMPLES, Table,
+    APPLICATION_MAP_1M, APPLICATION_MAP_1S, DEVICE, IN_PROCESS, L4_FLOW_LOG, L7_FLOW_LOG, LOGS,
+    PROCESS_EVENT, SAMPLES, Table,
+    rollup::{APPLICATION_1H, DEPARTURES, MANIFEST},
 };
 
 /// Ten years, which keeps expiry times far from the end of ClickHouse's `DateTime`.
@@ -45,8 +46,8 @@ impl Signal {
             ("flow_log", "l7_flow_log", _) => Self::Requests,
             ("flow_log", ..) => Self::Flows,
             ("flow_metrics", _, Some(1)) => Self::SecondMetrics,
-            ("flow_metrics", _, Some(60)) => Self::MinuteMetrics,
-            ("flow_metrics", ..) => Self::HourMetrics,
+            ("flow_metrics" | "rollup", _, Some(60)) | ("rollup", "departures", _) => Self::MinuteMetrics,
+            ("rollup", _, Some(_)) | ("rollup", "manifest", _) => Self::HourMetrics,
             ("profile", ..) => Self::Profiles,
             ("event", ..) => Self::Events,
             ("host", ..) => Self::Devices,
@@ -71,7 +72,7 @@ impl Signal {
             Self::Flows => ("flows", &L4_FLOW_LOG),
             Self::SecondMetrics => ("second_metrics", &APPLICATION_MAP_1S),
             Self::MinuteMetrics => ("minute_metrics", &APPLICATION_MAP_1M),
-            Self::HourMetrics => ("hour_metrics", &APPLICATION_MAP_1H),
+            Self::HourMetrics => ("hour_metrics", &APPLICATION_1H),
             Self::Profiles => ("profiles", &IN_PROCESS),
             Self::Events => ("events", &PROCESS_EVENT),
             Self::Devices => ("devices", &DEVICE),
@@ -105,7 +106,11 @@ impl Retention {
     /// as series outlive their samples, does so with any setting.
     pub fn table_days(&self, table: &Table) -> Option<u32> {
         let signal = Signal::of(table)?;
-        Some(self.days(signal) + table.ttl_days?.saturating_sub(signal.default_days()))
+        let days = self.days(signal) + table.ttl_days?.saturating_sub(signal.default_days());
+        // Rows of these signals cannot be counted without their departures and manifest.
+        let counted = [Signal::Requests, Signal::SecondMetrics, Signal::MinuteMetrics];
+        let is_bookkeeping = [&DEPARTURES, &MANIFEST].into_iter().any(|it| std::ptr::eq(it, table));
+        Some(counted.into_iter().filter(|_| is_bookkeeping).map(|it| self.days(it)).fold(days, u32::max))
     }
 
     /// The earliest Unix second that a table keeps at `now`.
@@ -130,5 +135,11 @@ mod tests {
     fn a_setting_changes_only_its_signal_and_series_outlive_samples() {
         let retention = Retention::default().with(Signal::Samples, 90);
         assert_eq!([&SAMPLES, &SERIES, &LOGS].map(|it| retention.table_days(it).unwrap()), [90, 91, 7]);
+    }
+
+    #[test]
+    fn departures_outlive_the_rows_that_they_apply_to() {
+        let retention = Retention::default().with(Signal::Requests, 60).with(Signal::HourMetrics, 40);
+        assert_eq!([&DEPARTURES, &MANIFEST].map(|it| retention.table_days(it).unwrap()), [60, 60]);
     }
 }

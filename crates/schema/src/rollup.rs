@@ -1,71 +1,136 @@
-//! The hourly metric tables, and the statement that computes their rows from the per-minute tables.
+//! The rollups: which tables they are computed from, and which keys each level has.
 //!
-//! A rollup only adds up rows that differ in nothing but their time. It keeps both sides' observations with
-//! their keys and checksums, so queries choose between the sides as they do in any other table. Choosing here
-//! would be wrong for a request whose sides are stored in different regions.
+//! A rollup row adds up the observations that count (see `docs/design/counting.md`) in a minute or an hour.
+//! All levels of one resolution share a table, whose columns have the names of the raw table's, so that one
+//! expression works on both.
 
 use crate::{
     column::{Column, Role, Type},
-    enums::ObservationPoint,
-    histogram,
-    resent_spans::is_resent,
-    tables::{APPLICATION_MAP_1H, APPLICATION_MAP_1M, NETWORK_MAP_1H, NETWORK_MAP_1M, Table},
+    tables::{
+        APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG, NETWORK_MAP_1M, NETWORK_MAP_1S, Table,
+        rollup::{APPLICATION_1H, APPLICATION_1M, NETWORK_1H, NETWORK_1M},
+    },
 };
 
-/// The column with the number of per-minute rows that a row adds up. It shows whether an hour is up to date.
-pub const SOURCE_ROWS: &str = "source_rows";
-
-/// A table and the table that it is computed from.
-#[derive(Debug, Clone, Copy)]
-pub struct Rollup {
-    pub source: &'static Table,
-    pub target: &'static Table,
-}
+/// The tables for which the job chooses sides, in the order of a manifest row's `inputs`.
+pub static COUNTED_TABLES: [&Table; 5] =
+    [&APPLICATION_MAP_1S, &APPLICATION_MAP_1M, &NETWORK_MAP_1S, &NETWORK_MAP_1M, &L7_FLOW_LOG];
 
 pub static ROLLUPS: [Rollup; 2] = [
-    Rollup { source: &NETWORK_MAP_1M, target: &NETWORK_MAP_1H },
-    Rollup { source: &APPLICATION_MAP_1M, target: &APPLICATION_MAP_1H },
+    Rollup {
+        raw_seconds: &APPLICATION_MAP_1S,
+        raw_minutes: &APPLICATION_MAP_1M,
+        minutes: &APPLICATION_1M,
+        hours: &APPLICATION_1H,
+        levels: &[Level::Service, Level::Edge, Level::Endpoint, Level::Instance],
+    },
+    Rollup {
+        raw_seconds: &NETWORK_MAP_1S,
+        raw_minutes: &NETWORK_MAP_1M,
+        minutes: &NETWORK_1M,
+        hours: &NETWORK_1H,
+        levels: &[Level::Service, Level::Edge, Level::Instance],
+    },
 ];
 
+/// The keys of every level.
+const SHARED_KEYS: [&str; 4] = ["time", "protocol", "l7_protocol", "request_class"];
+/// The tags that a service's instances mostly share, so that they add few rows.
+const SERVICE_TAGS: [&str; 10] = [
+    "auto_service_type",
+    "auto_service_id",
+    "region_id",
+    "l3_epc_id",
+    "pod_cluster_id",
+    "pod_ns_id",
+    "pod_group_id",
+    "pod_service_id",
+    "service_id",
+    "unit_id",
+];
+
+/// The raw tables of one kind of metrics, and their rollups.
+#[derive(Debug)]
+pub struct Rollup {
+    pub raw_seconds: &'static Table,
+    pub raw_minutes: &'static Table,
+    pub minutes: &'static Table,
+    pub hours: &'static Table,
+    /// Those with the fewest rows first.
+    pub levels: &'static [Level],
+}
+
+/// What rollup rows are grouped by. The numbers are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Level {
+    Service = 1,
+    /// The client's service and the server's. Only this level prefers the client's observations.
+    Edge = 2,
+    Endpoint = 3,
+    /// All tags of the server, and its port.
+    Instance = 4,
+}
+
 impl Rollup {
-    /// A statement that adds up the rows of `from` that meet a condition, and inserts them into `into`.
-    pub fn insert(&self, into: &str, from: &str, condition: &str) -> String {
-        let (mut names, mut values, mut keys) = (vec![], vec![], vec![]);
-        for column in self.target.columns() {
-            let value = aggregate(column).unwrap_or_else(|| {
-                let is_time = column.role == Role::Time;
-                let key = if is_time { "toStartOfHour(time)" } else { &column.name };
-                keys.push(key);
-                key.to_owned()
-            });
-            names.push(column.name.as_str());
-            values.push(value);
-        }
-        let (names, values, keys) = (names.join(", "), values.join(", "), keys.join(", "));
-        // Resent spans add nothing, but their rows are among the source rows.
-        let counts = if self.source.field("request_checksum").is_some() {
-            let is_resent = is_resent(from, condition, "request_checksum");
-            format!("NOT (observation_point = {} AND {is_resent})", ObservationPoint::ServerApp as u8)
-        } else {
-            "1".to_owned()
-        };
-        format!(
-            "INSERT INTO {into} ({names}) WITH {counts} AS counts \
-             SELECT {values} FROM {from} WHERE {condition} GROUP BY {keys}"
-        )
+    /// The rollup that a raw table or a rollup table belongs to.
+    pub fn of(table: &Table) -> Option<&'static Self> {
+        ROLLUPS.iter().find(|rollup| rollup.minutes.family == table.family)
     }
 }
 
-/// How a column's values are combined, or `None` if rows are grouped by it.
-fn aggregate(Column { name, role, cells, .. }: &Column) -> Option<String> {
-    Some(match (name.as_str(), role, cells) {
-        (SOURCE_ROWS, ..) => "count()".to_owned(),
-        ("batch_seq" | "start_second", ..) => "toUInt8(0)".to_owned(),
-        ("request_checksum", ..) => format!("toUInt32(sum({name}))"),
-        ("rrt_histogram", ..) => histogram::merged("counts"),
-        (_, Role::Amount, _) if name.ends_with("_max") => format!("max({name})"),
-        (_, Role::Amount, Type::U32) => format!("least(sumIf({name}, counts), {})", u32::MAX),
-        (_, Role::Amount, _) => format!("sumIf({name}, counts)"),
-        _ => return None,
-    })
+impl Level {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Service => "service",
+            Self::Edge => "edge",
+            Self::Endpoint => "endpoint",
+            Self::Instance => "instance",
+        }
+    }
+
+    /// Whether all rows of this level have the column's value.
+    pub fn has_key(self, column: &Column) -> bool {
+        let name = column.name.strip_suffix(column.side).unwrap_or_default();
+        match (self, column.side) {
+            (Self::Endpoint, "") if matches!(name, "endpoint_id" | "request_domain_id") => true,
+            (Self::Instance, "") if name == "server_port" => true,
+            (_, "") => SHARED_KEYS.contains(&name),
+            (Self::Instance, "_1") => true,
+            _ => self.has_side(column) && SERVICE_TAGS.contains(&name),
+        }
+    }
+
+    /// Whether the column is an address that this level has where it serves as a service's name.
+    pub fn has_address(self, column: &Column) -> bool {
+        column.role == Role::Address && self.has_side(column)
+    }
+
+    fn has_side(self, column: &Column) -> bool {
+        column.side == "_1" || self == Self::Edge
+    }
+}
+
+/// Whether rollup rows are grouped by a raw table's column, at some level.
+pub fn is_key(column: &Column) -> bool {
+    let levels = [Level::Edge, Level::Endpoint, Level::Instance];
+    levels.into_iter().any(|level| level.has_key(column) || level.has_address(column))
+}
+
+/// A declared column as a rollup table stores it, if it does.
+pub(crate) fn stored(column: Column) -> Option<Column> {
+    let column = Column { field: None, ..column };
+    match (column.role, column.cells) {
+        // Arrays take the place of the histogram's text.
+        (Role::Amount, Type::Text) => None,
+        // An hour of a service overflows 32 bits.
+        (Role::Amount, Type::U32) if !column.name.ends_with("_max") => {
+            Some(Column { cells: Type::U64, ..column })
+        }
+        (Role::Amount, _) => Some(column),
+        _ => {
+            let is_own =
+                matches!(&*column.name, "level" | "generation" | "side" | "first_time" | "last_time");
+            (is_own || is_key(&column)).then_some(column)
+        }
+    }
 }

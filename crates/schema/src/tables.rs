@@ -8,6 +8,7 @@ mod dictionary;
 mod host;
 mod network;
 pub mod process;
+pub mod rollup;
 pub mod sides;
 pub mod telemetry;
 #[cfg(test)]
@@ -80,7 +81,7 @@ pub struct Projection {
 /// Most queries cover a few minutes. ClickHouse does not apply their range to the period in a sort key.
 const TIME_INDEX: Index = Index { name: "by_time", column: "time", kind: "minmax" };
 
-/// Aggregations read the rows of forwarded connections whatever their service. Most blocks have none.
+/// Counting reads the rows of forwarded connections whatever their service. Most blocks have none.
 const RELAY_INDEX: Index = Index { name: "by_relay", column: "relay_server_key", kind: "minmax" };
 
 /// Unresolved peers are named after the rows of the same server, which are stored under another service.
@@ -254,7 +255,13 @@ impl Table {
             .parts
             .iter()
             .flat_map(|(part, first)| part.iter().map(|declared| Column::new(declared, "", *first)));
-        own.chain(self.sides.iter().flat_map(|(_, side)| tags::columns(side))).collect()
+        let all = own.chain(self.sides.iter().flat_map(|(_, side)| tags::columns(side)));
+        if self.is_rollup() { all.filter_map(crate::rollup::stored).collect() } else { all.collect() }
+    }
+
+    /// Whether the table holds the metrics that the rollup job has added up.
+    pub fn is_rollup(&self) -> bool {
+        self.database == rollup::DATABASE && self.interval.is_some()
     }
 
     /// Whether rows carry their batch's idempotency key. If not, the table itself replaces repeated rows.
@@ -300,7 +307,6 @@ const fn map_order(period: &'static str) -> [&'static str; 10] {
 }
 const MINUTE: &str = "toStartOfMinute(time)";
 const MAP_ORDER_1M: &[&str] = &map_order("toStartOfFifteenMinutes(time)");
-const MAP_ORDER_1H: &[&str] = &map_order("toStartOfDay(time)");
 const LOG_ORDER: &[&str] =
     &["auto_service_type_1", "auto_service_id_1", "l7_protocol", MINUTE, "server_key", "client_key", "time"];
 const EVENT_ORDER: &[&str] = &["auto_service_type", "auto_service_id", "time"];
@@ -340,7 +346,7 @@ pub static L7_FLOW_LOG: Table = Table {
     family: "l7_flow_log",
     server_only_view: None,
     interval: None,
-    doc: "Requests: one row per request and its response.",
+    doc: "Request log: one row per observation of a request and its response.",
     number: 2,
     engine: Engine::MergeTree,
     replication: Replication::InShard,
@@ -519,25 +525,8 @@ pub static APPLICATION_MAP_1M: Table = per_minute(
     "Request metrics by client and service, per minute.",
 );
 
-/// The hourly variant of a metric table, retained for a year. Nodes compute its rows ([`crate::rollup`]).
-const fn per_hour(table: Table, name: &'static str, doc: &'static str) -> Table {
-    let (interval, ttl_days) = (Some(3_600), Some(365));
-    let (partition, order_by) = (Partition::Day, MAP_ORDER_1H);
-    Table { name, doc, number: 0, interval, partition, ttl_days, order_by, ..table }
-}
-
-/// Hourly rollups of the metric tables.
-pub static NETWORK_MAP_1H: Table = Table {
-    parts: &[NETWORK_MAP.parts[0], NETWORK_MAP.parts[1], NETWORK_MAP.parts[2], LINK, (sides::ROLLUP, 0)],
-    ..per_hour(NETWORK_MAP, "network_map.1h", "Network metrics by client and service, per hour.")
-};
-pub static APPLICATION_MAP_1H: Table = Table {
-    parts: &[APPLICATION_MAP.parts[0], LINK, (sides::ROLLUP, 0)],
-    ..per_hour(APPLICATION_MAP, "application_map.1h", "Request metrics by client and service, per hour.")
-};
-
-/// All tables.
-pub static TABLES: [&Table; 17] = [
+/// All tables. A backup copies them in this order, so a table that publishes rows precedes them.
+pub static TABLES: [&Table; 22] = [
     &L4_FLOW_LOG,
     &L7_FLOW_LOG,
     &NETWORK_MAP_1S,
@@ -553,6 +542,11 @@ pub static TABLES: [&Table; 17] = [
     &EXEMPLARS,
     &LOGS,
     &DICTIONARY,
-    &NETWORK_MAP_1H,
-    &APPLICATION_MAP_1H,
+    &rollup::PROGRESS,
+    &rollup::MANIFEST,
+    &rollup::DEPARTURES,
+    &rollup::NETWORK_1M,
+    &rollup::NETWORK_1H,
+    &rollup::APPLICATION_1M,
+    &rollup::APPLICATION_1H,
 ];

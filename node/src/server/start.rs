@@ -5,6 +5,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use anyhow::Context as _;
 use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::NodeId;
+use metaflow_actors::metadata::placement::shard_of;
 use metaflow_actors::querier::{self, Querier};
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::store::{self, Credentials, Servers, Store};
@@ -114,7 +115,7 @@ pub(super) async fn start(
     let querier = Querier::start(&pipeline.supervisor, store.clone(), querier_config(config));
     let querier = querier.await.context("failed to start the querier")?;
     wiring.connect(&pipeline, &agents, &fleet, querier, store, memory.total);
-    let alerts = wiring.run_alerts(&fleet);
+    let (alerts, rollups) = (wiring.run_alerts(&fleet), run_rollups(&pipeline, own, peers.clone()));
     let (sessions, streams) = (agents.sessions.clone(), Arc::clone(&agents.streams));
     let nodes = grpc::nodes::PeerService {
         dictionary: pipeline.dictionary.clone(),
@@ -122,9 +123,22 @@ pub(super) async fn start(
         http_routes,
     };
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, listener_settings, secret));
-    let watchers =
-        [placement, replication, rollouts, alerts].into_iter().chain(regions).chain(token_changes).collect();
+    let watchers = [placement, replication, rollouts, alerts, rollups]
+        .into_iter()
+        .chain(regions)
+        .chain(token_changes)
+        .collect();
     Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })
+}
+
+/// Spreads the minutes over the nodes of this region.
+fn run_rollups(pipeline: &Pipeline, own: NodeId, peers: Peers) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(pipeline.maintenance.clone().roll_up(move |until| {
+        let snapshot = peers.placement();
+        let owner =
+            snapshot.placement().map(|it| it.servers(snapshot.region(), shard_of(until / 60)).primary());
+        owner.is_none_or(|owner| owner == Some(own))
+    }))
 }
 
 fn build_receivers(

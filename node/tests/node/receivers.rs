@@ -199,7 +199,7 @@ async fn check_spans(node: &Node, host: &str) {
     node.expect_rows(sql, json!([["redis-server", "7", 3]])).await;
     node.expect_rows("SELECT Count(row) FROM l7_flow_log WHERE signal_source = 'otel'", json!([[3]])).await;
     // The agent's request is to another service, so the server span counts, once.
-    node.expect_rows("SELECT Sum(request) FROM l7_flow_log", json!([[2]])).await;
+    node.expect_rows("SELECT Sum(request) FROM requests", json!([[2]])).await;
     for table in ["application.1s", "application.1m"] {
         let sql = format!(
             "SELECT endpoint, Sum(request), Avg(rrt) FROM {table} WHERE auto_service = 'redis-server' \
@@ -236,7 +236,7 @@ async fn spans_that_are_resent_after_a_restart_count_once() {
     for id in [1, 2] {
         assert_eq!(node.push("/v1/traces", request(id)).await.0, 200);
     }
-    for table in ["application.1s", "application.1m", "l7_flow_log"] {
+    for table in ["application.1s", "application.1m", "requests"] {
         let stored = format!("SELECT Count(row) FROM {table} WHERE observation_point > 0 AND agent_id > 0");
         node.expect_rows(&stored, json!([[3]])).await;
         node.expect_rows(&format!("SELECT Sum(request) FROM {table}"), json!([[2]])).await;

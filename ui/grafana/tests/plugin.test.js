@@ -157,7 +157,7 @@ test("the editor completes tables, metrics, tags and values, and shows its SQL",
   await pick("Values", "500", "50");
   await pick("Group by", "endpoint");
   const expected = `SELECT auto_service, endpoint, Percentile(rrt, 0.95), Sum(server_error)
-FROM l7_flow_log
+FROM requests
 WHERE $__timeFilter
   AND auto_service_1 IN ('nginx')
   AND response_code IN ('500')

@@ -15,13 +15,13 @@ const BUCKETS = 60;
 export const failuresStatement = (time: Time, filter: string) =>
   `SELECT auto_service_1 AS server, request_type, endpoint, response_status_str AS status,
   response_code AS code, any(response_exception) AS message, Sum(request) AS failed, max(time) AS last
-FROM l7_flow_log ${whereIn("requests", time, filter, ERRORS)}
+FROM requests ${whereIn("requests", time, filter, ERRORS)}
 GROUP BY server, request_type, endpoint, status, code ORDER BY failed DESC LIMIT ${GROUPS_MAX}`;
 
 export const failureSeriesStatement = (time: Time, filter: string) =>
   `SELECT time(time, ${bucketSeconds(time, BUCKETS)}, 1, 0) AS t, Sum(server_error) AS server_errors,
   Sum(timeout) AS timeouts, Sum(client_error) AS client_errors
-FROM l7_flow_log ${whereIn("requests", time, filter, ERRORS)} GROUP BY t ORDER BY t`;
+FROM requests ${whereIn("requests", time, filter, ERRORS)} GROUP BY t ORDER BY t`;
 
 /** A table with exceptions, and SQL for their parts. */
 interface Source {

@@ -40,15 +40,6 @@ FROM values(
     ('2039-10-28 21:30:00', 86400, 20), ('2039-10-29 22:30:00', 80000, 90), ('2039-10-30 22:30:00', 100000, 30))
 ARRAY JOIN [3, 4] AS point;
 
--- Their rollup, which serves ranges that start before the retention of minutes.
-INSERT INTO flow_metrics.`application_map.1h` (
-    time, observation_point, auto_service_type_1, auto_service_id_1, server_key, client_key, request, response,
-    rrt_sum, rrt_count, rrt_max)
-SELECT
-    toStartOfHour(time), observation_point, auto_service_type_1, auto_service_id_1, server_key, client_key,
-    request, response, rrt_sum, rrt_count, rrt_max
-FROM flow_metrics.`application_map.1m`;
-
 -- A target that is up, then down, then gone. The second sample was sent twice, and the last is a stale marker.
 INSERT INTO telemetry.series (time, metric_key, series_id, metric) VALUES ('2039-12-31 23:00:00', 1, 1, 'up');
 

@@ -13,10 +13,6 @@ use crate::{Client, Failure, arguments::View};
 const COLUMNS: &str = "start_time, auto_service_0 AS client, auto_service_1 AS server, \
                        request_type AS method, endpoint, response_status_str AS status, \
                        response_code AS code, response_duration AS duration, _id AS id";
-/// The columns that all observations of a request share.
-const REQUEST: &str = "client_port, server_port, req_tcp_seq, request_id";
-/// Application spans would repeat observed requests, except server spans from hosts without an agent.
-const NOT_SPAN: &str = "(signal_source != 'otel' OR (observation_point = 's-app' AND host_id_1 = 0))";
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -42,11 +38,9 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     let filter = Filter::parse(&filter, Scope::Requests)?;
     terms.extend(filter.sql());
     let order = if slowest { "duration" } else { "start_time" };
-    let sql = format!(
-        "SELECT {COLUMNS} FROM l7_flow_log WHERE {} AND {NOT_SPAN} ORDER BY {order} DESC \
-         LIMIT 1 BY {REQUEST} LIMIT {limit}",
-        terms.join(" AND ")
-    );
+    let filter_sql = terms.join(" AND ");
+    let sql =
+        format!("SELECT {COLUMNS} FROM requests WHERE {filter_sql} ORDER BY {order} DESC LIMIT {limit}");
     let arguments = query::Arguments { sql, db: None, timezone: None, view };
     query::run_with_note(client, arguments, Some(empty_note(&filter, since))).await.map_err(without_position)
 }

@@ -80,19 +80,18 @@ impl<S: Source> Reader<'_, S> {
         if failing.is_empty() {
             return Ok(vec![]);
         }
-        let served = |table, seconds| {
-            let selection = Selection::new(table)
+        let served = |selection: Selection, seconds| {
+            let selection = selection
                 .range(self.since(self.end.saturating_sub(seconds)))
                 .filter(is_among(failing.keys()))
-                .filter(observed_by_agents())
                 .group_by(["ip_1", "server_port", "host_id_1", "auto_service_1"].map(field))
                 .select([sum("response"), Aggregate::Max("time".into())])
                 .stored_tags();
             self.source.select::<Served>(selection)
         };
         let (minutes, hours) = try_join!(
-            served("application_map.1m", MINUTES_SECONDS),
-            served("application_map.1h", HOURS_SECONDS)
+            served(Selection::new("application_map.1m").filter(observed_by_agents()), MINUTES_SECONDS),
+            served(Selection::new("application_map.1h"), HOURS_SECONDS)
         )?;
         let outage = |(at, (mut stored_as, is_refused)): (Address, (Vec<String>, bool))| {
             let Served { service, last, .. } = owner(&minutes, &at).or_else(|| owner(&hours, &at))?;

@@ -224,7 +224,7 @@ fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
 <networks><ip>127.0.0.0/8</ip></networks>
 <profile>node</profile>
 <grants>
-{write}
+{write}{remote}
 <query>GRANT SELECT ON system.*</query>
 <query>GRANT KILL QUERY ON *.*</query>
 <query>GRANT TABLE ENGINE ON MergeTree</query>

@@ -109,8 +109,7 @@ pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Label
             _ if scan.columns.is_empty() => found(&[])?,
             _ => {
                 let range = seconds(search.start_ms - MINUTE * 1_000, search.end_ms);
-                let selection =
-                    Selection { distinct: true, ..scan.selection("1m", range).select(scan.keys()) };
+                let selection = scan.selection("1m", range).group_by(scan.keys());
                 store.rows(selection, &mut |row| found(&row.into_iter().map(text).collect::<Vec<_>>()))?;
             }
         }

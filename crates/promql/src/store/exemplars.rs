@@ -21,7 +21,7 @@ const BATCH_SERIES_MAX: usize = 1_000;
 const INTERVALS: i64 = 60;
 /// In seconds. Whole days would be aligned to a time zone.
 const WIDTH_MAX: i64 = 43_200;
-const REQUEST_LOG: &str = "l7_flow_log";
+const REQUEST_LOG: &str = "requests";
 
 /// An observation, and the series that it belongs to.
 pub(crate) struct Exemplar {

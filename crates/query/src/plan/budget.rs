@@ -10,6 +10,7 @@ use std::cell::{Cell, RefCell};
 use crate::{
     Error, IdSet, Position, Regexes, ResultColumn, Statement,
     render::{SQL_BYTES_MAX, Sql, compiled_size, with_constants},
+    rollup::Freshness,
 };
 
 /// Nodes that one statement may copy: about 6 MB. A statement that fits [`SQL_BYTES_MAX`] needs fewer.
@@ -29,9 +30,16 @@ pub(crate) struct Budget {
     regexes: RefCell<Regexes>,
     constants: RefCell<Vec<String>>,
     id_sets: RefCell<Vec<IdSet>>,
+    reads: RefCell<Vec<String>>,
+    freshness: RefCell<Option<Freshness>>,
 }
 
 impl Budget {
+    /// A copy with the same constants and nothing charged.
+    pub(crate) fn uncharged(&self) -> Self {
+        Self { constants: self.constants.clone(), ..Self::default() }
+    }
+
     /// Charges one copy of `sql`. `cause` is the part of the query that needs it.
     pub(crate) fn charge(&self, sql: &Sql, cause: Position) -> Result<(), Error> {
         self.nodes.set(self.nodes.get().saturating_add(sql.weight()));
@@ -73,6 +81,12 @@ impl Budget {
         Sql::Constant(self.constant(subquery))
     }
 
+    /// Records where counted rows come from.
+    pub(crate) fn record_read(&self, read: String, freshness: Freshness) {
+        self.reads.borrow_mut().push(read);
+        self.freshness.borrow_mut().get_or_insert_default().merge(freshness);
+    }
+
     /// Rejects a statement, or a part of one, that is too long for ClickHouse.
     pub(crate) fn check_length(sql: &str) -> Result<(), Error> {
         if sql.len() <= SQL_BYTES_MAX {
@@ -92,6 +106,7 @@ impl Budget {
         let sql = with_constants(&self.constants.borrow(), sql);
         Self::check_length(&sql)?;
         let (regexes, id_sets) = (self.regexes.take(), self.id_sets.take());
-        Ok(Statement { regexes, id_sets, ..Statement::new(sql, columns, rows) })
+        let (reads, freshness) = (self.reads.take(), self.freshness.take());
+        Ok(Statement { regexes, id_sets, reads, freshness, ..Statement::new(sql, columns, rows) })
     }
 }

@@ -1,23 +1,30 @@
 //! Decides whose figures a query reports: the client's or the server's.
 //!
-//! Both sides of a request store rows. An aggregation that refers to a client tag is about edges and prefers
-//! the client's rows; any other is about services and prefers the server's. `render::counting` has the rule
-//! for when another side fills in.
+//! Both sides of a request store rows. An aggregation of metrics that refers to a client tag is about edges
+//! and prefers the client's rows; any other is about services and prefers the server's. So does the relation
+//! `requests`. In the logs themselves, a row is a row.
 
-use metaflow_schema::{Table, catalog::TagValue, enums::SignalSource, metrics::Source};
+use metaflow_schema::{
+    Table,
+    catalog::{LogicalTable, TagValue},
+    enums::SignalSource,
+    metrics::Source,
+    rollup::Rollup,
+};
 
-use super::{Planner, filter::Subjects as _, metric::TableMetric, range::Range, tag};
+use super::{Planner, filter::Subjects as _, metric::TableMetric, range::END, tag};
 use crate::{
-    Error,
+    Error, format_time,
     render::{
         Aggregate, Sql,
-        counting::{Counting, Side},
+        counting::{Counting, Generations, Seconds, Side},
         select::{Output, Plan},
     },
+    rollup::{Freshness, Progress},
     selection::{Aggregate as Function, Predicate},
 };
 
-/// Columns that identify the observation point. A query that refers to one gets all observations.
+/// Columns that identify the observation point. A query of metrics that refers to one gets all observations.
 const OBSERVATION_COLUMNS: [&str; 12] = [
     "duplicate",
     "sidecar_hop",
@@ -36,26 +43,37 @@ const OBSERVATION_COLUMNS: [&str; 12] = [
 /// that the primary key applies. Other conditions must not: sides disagree about clients, status and latency.
 const SERVER_COLUMNS: [&str; 5] =
     ["auto_service_type_1", "auto_service_id_1", "ip_1", "server_port", "protocol"];
-/// The lengths in seconds of the buckets in which sides are compared.
-const BUCKET_SECONDS: [i64; 5] = [5, 20, 60, 600, 3_600];
-/// Per-minute rows are written in parts of up to this length. A shorter bucket could consist of only the two
-/// seconds at the end of a minute, which a slow request can skip.
-const MINUTE_PART_SECONDS: i64 = 20;
-/// A query uses the shortest buckets of which its range has at most this many, to bound time and memory.
-const BUCKETS_MAX: i64 = 120;
+/// Over a longer range, it pays to find out first which servers' departures a query needs.
+const UNNARROWED_SECONDS_MAX: i64 = 3_600;
 
 /// The side that a plan prefers, or `None` if it is about all observations. `is_aggregated` means that an
 /// outer query aggregates its rows.
-pub(super) fn preferred_side(plan: &Plan, is_aggregated: bool) -> Option<Side> {
-    let used = used_columns(plan);
+pub(super) fn preferred_side(family: &LogicalTable, plan: &Plan, is_aggregated: bool) -> Option<Side> {
+    let is_aggregated = plan.group.is_some() || is_aggregated;
+    // The columns that a list shows must not change which rows it has.
+    let used =
+        if is_aggregated { used_columns(plan) } else { plan.filter.iter().flat_map(columns).collect() };
     let is_client_tag =
-        |name: &&str| plan.table.columns().iter().any(|it| it.side == "_0" && it.name == *name);
-    // Most spans do not count as requests, so a filter for them would otherwise leave nothing.
-    let counts_once = (plan.group.is_some() || is_aggregated)
-        && !selects_spans(plan)
-        && is_observed_twice(plan.table)
-        && !used.iter().any(|name| OBSERVATION_COLUMNS.contains(name));
+        |name: &&str| family.tables[0].columns().iter().any(|it| it.side == "_0" && it.name == *name);
+    let counts_once =
+        family.is_requests || is_aggregated && Rollup::of(plan.table).is_some() && !names_observations(plan);
     counts_once.then(|| if used.iter().any(is_client_tag) { Side::Client } else { Side::Server })
+}
+
+/// A note for a total over a log, which is a common way to count everything twice.
+pub(super) fn log_note(family: &LogicalTable, plan: &Plan) -> Option<String> {
+    let counted = match family.name {
+        "l7_flow_log" => "requests",
+        "l4_flow_log" => "network_map",
+        _ => return None,
+    };
+    (!names_observations(plan) && !selects_spans(plan)).then(|| {
+        format!("{} has a row for each side that observed the traffic; {counted} counts it once", family.name)
+    })
+}
+
+fn names_observations(plan: &Plan) -> bool {
+    used_columns(plan).iter().any(|name| OBSERVATION_COLUMNS.contains(name))
 }
 
 /// Whether a plan aggregates spans, which senders may have resent to another node. One that refers to the
@@ -88,10 +106,6 @@ fn selects_spans(plan: &Plan) -> bool {
     plan.filter.as_ref().map(Sql::terms).unwrap_or_default().contains(&&is_span)
 }
 
-fn is_observed_twice(table: &Table) -> bool {
-    table.field("server_key").is_some()
-}
-
 pub(super) fn columns(sql: &Sql) -> Vec<&'static str> {
     let mut names = vec![];
     sql.walk(&mut |part| {
@@ -117,22 +131,57 @@ pub(super) fn server_conditions(filter: &Sql, found: &mut Vec<Sql>) {
 }
 
 impl Planner<'_> {
-    /// Adds the condition that selects one side's rows.
-    pub(super) fn count_once(&self, filter: Option<Sql>) -> Option<Sql> {
+    /// Adds the condition that selects one side's rows in a range of a raw table.
+    pub(super) fn count_once(&self, table: &Table, range: Seconds, filter: Option<Sql>) -> Option<Sql> {
         let Some(preferred) = self.preferred else { return filter };
+        self.record_read(&format!("{}.{}", table.database, table.name), &range);
         let mut servers = vec![];
         filter.iter().for_each(|filter| server_conditions(filter, &mut servers));
-        let (Range { lower, upper }, now) = (self.range, self.clock.now_seconds);
-        let end = upper.unwrap_or_else(|| now.into());
-        let width_min = match self.table.interval {
-            Some(60) => MINUTE_PART_SECONDS,
-            interval => interval.unwrap_or(0).into(),
+        let (progress, now) = (self.clock.store.rollups.unwrap_or_default(), self.clock.now_seconds);
+        let closed_until = i64::from(progress.minutes_until);
+        let is_selective = |filter: &Sql| columns(filter).iter().any(|name| *name != "time");
+        let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
+        let counting = Counting {
+            table: table.number,
+            preferred,
+            servers,
+            narrowing: filter.clone().filter(|filter| is_long && is_selective(filter)),
+            continues: range.end.min(now.into()) - closed_until <= Progress::LAG_SECONDS_MAX.into(),
+            range,
+            closed_until,
+            generations: self.generations(),
         };
-        let fits = |width: &i64| *width >= width_min && end - lower.unwrap_or(0) <= width * BUCKETS_MAX;
-        let bucket_seconds = BUCKET_SECONDS.into_iter().find(fits).unwrap_or(3_600);
-        let counting =
-            Counting { table: self.table.name, preferred, servers, bucket_seconds, lower, upper, now };
         Some(Sql::all(filter.into_iter().chain([Sql::Counts(Box::new(counting))]).collect()))
+    }
+
+    pub(super) fn generations(&self) -> Generations {
+        Generations::Published { is_multi_region: self.is_multi_region }
+    }
+
+    /// Records that counted rows are read from `source`, and what that makes the result subject to.
+    pub(super) fn record_read(&self, source: &str, range: &Seconds) {
+        let Progress { minutes_until, stale, .. } = self.clock.store.rollups.unwrap_or_default();
+        let time = |second: i64| format_time(second * 1_000_000, None).unwrap_or_default();
+        let open = (range.end > minutes_until.into()).then(|| range.start.max(minutes_until.into()));
+        let is_behind =
+            self.clock.store.rollups.is_some_and(|it| it.lag_seconds(self.clock.now_seconds).is_some());
+        let behind = open.filter(|_| is_behind).map(|since| {
+            format!(
+                "the rollups are behind: since {} UTC, counts come from raw rows and may be too low",
+                time(since)
+            )
+        });
+        let stale = (range.start < stale.1.into() && range.end > stale.0.into()).then(|| {
+            let [from, to] = [stale.0, stale.1].map(|second| time(second.into()));
+            format!(
+                "the rollups are behind: rows that arrived late for {from} to {to} UTC are not counted yet"
+            )
+        });
+        let provisional_since = open.and_then(|since| u32::try_from(since).ok());
+        let from = (range.start > 0).then(|| format!(" from {}", time(range.start)));
+        let to = (range.end < END).then(|| format!(" until {}", time(range.end)));
+        let read = format!("reads {source}{}{}", from.unwrap_or_default(), to.unwrap_or_default());
+        self.budget.record_read(read, Freshness { provisional_since, lag: behind.or(stale) });
     }
 
     /// Plans an aggregate. The sides' latencies differ by the network's, so a statistic of a latency uses the
@@ -144,15 +193,21 @@ impl Planner<'_> {
         plan: impl Fn(&mut Self) -> Result<Output, Error>,
     ) -> Result<Output, Error> {
         let filter = filter.map(|filter| self.scope().condition(filter)).transpose()?;
-        self.registry.condition.clone_from(&filter);
-        let mut output = plan(self)?;
-        if let Some((preferred, has_latency)) = self.preferred.zip(self.has_latency(function)) {
-            self.registry.condition = Some(Sql::all(filter.into_iter().chain([preferred.rows()]).collect()));
+        self.require(function);
+        self.needs.conditions.extend(filter.clone());
+        let output = if let Some((preferred, has_latency)) = self.preferred.zip(self.has_latency(function)) {
+            let of_rows = |rows: Sql| Some(Sql::all(filter.iter().cloned().chain([rows]).collect()));
+            self.registry.condition = of_rows(Sql::Not(Box::new(preferred.rows())));
+            let others = plan(self)?;
+            self.registry.condition = of_rows(preferred.rows());
             let arguments = vec![has_latency];
             let rows = Aggregate { function: "count", combinators: "If", parameters: vec![], arguments };
             let has_rows = Sql::Infix(">", vec![self.registry.aggregate(rows), Sql::Integer(0)]);
-            output.sql = Sql::Call("if", vec![has_rows, plan(self)?.sql, output.sql]);
-        }
+            Output { sql: Sql::Call("if", vec![has_rows, plan(self)?.sql, others.sql.clone()]), ..others }
+        } else {
+            self.registry.condition = filter;
+            plan(self)?
+        };
         self.registry.condition = None;
         Ok(output)
     }

@@ -229,7 +229,7 @@ fn stored(family: &'static LogicalTable, name: &str) -> Sql {
 }
 
 fn computed(family: &'static LogicalTable, name: &str) -> Option<Sql> {
-    let found = COMPUTED.iter().find(|(computed, of, _)| *computed == name && *of == family.name);
+    let found = COMPUTED.iter().find(|(computed, of, _)| *computed == name && *of == family.tables[0].family);
     found.map(|(_, _, expression)| Sql::Computed(expression))
 }
 

@@ -7,7 +7,7 @@ use metaflow_schema::{Column, Table};
 use super::{
     Planner,
     counting::{columns, server_conditions},
-    range,
+    range::{self, Range},
 };
 use crate::render::{
     Sql,
@@ -16,58 +16,69 @@ use crate::render::{
 
 /// Links have an entry per minute in ranges up to this many seconds, and per hour otherwise.
 const MINUTES_RANGE_MAX: i64 = 3_600;
+/// Links are read from per-second rows in ranges up to this many seconds.
+const SECONDS_RANGE_MAX: i64 = 180;
 /// ClickHouse copies the subquery for each tag, so its work is quadratic and exceeds its limits at about 50.
 /// A listing with more tags than this, such as `SELECT *`, names only the service and the instance.
 const LISTED_TAGS_MAX: usize = 32;
 const DAY: i64 = 86_400;
 
 impl Planner<'_> {
-    /// Makes the tag columns that the query uses include the tags of peers that were stored as addresses.
-    pub(super) fn name_peers(&mut self, filter: Option<Sql>) -> Option<Sql> {
+    /// Makes the tag columns that the query uses include the tags of peers that were stored as addresses, in
+    /// a range of a table's rows.
+    pub(super) fn name_peers(
+        &self,
+        table: &'static Table,
+        range: Range,
+        filter: Option<Sql>,
+    ) -> (Option<Sql>, Option<Peers>) {
         let arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-        let mut columns = peer_tags(self.table, self.registry.keys.iter().chain(arguments).chain(&filter));
+        let mut columns = peer_tags(table, self.registry.keys.iter().chain(arguments).chain(&filter));
         if !self.grouped && columns.len() > LISTED_TAGS_MAX {
-            let filtered = peer_tags(self.table, &filter);
+            let filtered = peer_tags(table, &filter);
             let is_kept = |name: &str| name.starts_with("auto_") || filtered.iter().any(|it| it.name == name);
             columns.retain(|column| is_kept(&column.name));
         }
         let is_needed = !columns.is_empty() && !self.selection.stored_tags;
-        let Some(table) = self.evidence_table().filter(|_| is_needed) else { return filter };
+        let Some(source) = self.evidence_table(table).filter(|_| is_needed) else { return (filter, None) };
         let now = i64::from(self.clock.now_seconds);
         // Rows expire with their partition, up to a day late.
-        let oldest = self.clock.retention.first_second(self.table, now - DAY);
-        let (lower, upper) = (self.range.lower.unwrap_or(oldest), self.range.upper);
-        let evidence = Evidence { table, lower, upper, servers: self.servers(filter.as_ref(), &columns) };
-        // An hourly row counts as its first minute, which already makes one entry per hour.
-        let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX && table.interval != Some(3_600);
+        let oldest = self.clock.store.retention.first_second(table, now - DAY);
+        let (lower, upper) = (range.lower.unwrap_or(oldest), range.upper);
+        // The per-minute rows of closed minutes are complete, and fewer.
+        let closed = self.clock.store.rollups.map(|progress| i64::from(progress.minutes_until));
+        let is_worthwhile = |until: &i64| upper.unwrap_or(now).min(*until) - lower > SECONDS_RANGE_MAX;
+        let minutes_until = closed.filter(is_worthwhile).filter(|_| source.interval == Some(1));
+        let servers = servers(table, filter.as_ref(), &columns);
+        let evidence = Evidence { table: source, minutes_until, lower, upper, servers };
+        let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
         let mut peers = Peers { arrays: vec![], columns, is_hourly };
         peers.define(&evidence, self.is_multi_region, |subquery| self.budget.constant(subquery));
-        self.registry.peers = Some(peers);
         let mut terms = vec![];
-        filter.iter().for_each(|filter| key_conditions(self.table, filter, &mut terms));
-        filter.map(|filter| Sql::all(terms.into_iter().chain([filter]).collect()))
+        filter.iter().for_each(|filter| key_conditions(table, filter, &mut terms));
+        (filter.map(|filter| Sql::all(terms.into_iter().chain([filter]).collect())), Some(peers))
     }
 
     /// Logs are larger than their metrics and may be sampled, so their peers are looked up in the metrics.
-    fn evidence_table(&self) -> Option<&'static Table> {
-        let metrics = match self.table.family {
+    fn evidence_table(&self, table: &'static Table) -> Option<&'static Table> {
+        let metrics = match table.family {
             "l7_flow_log" => "application_map",
             "l4_flow_log" => "network_map",
-            _ => return self.table.field("server_key").map(|_| self.table),
+            _ => return table.field("server_key").map(|_| table),
         };
         range::resolve(metrics).map(|source| source.written_table(self.range, None, self.clock))
     }
+}
 
-    /// Selects the servers whose links matter, by primary key where possible. A row can only be named as a
-    /// service if that service's own rows have its server.
-    fn servers(&self, filter: Option<&Sql>, used: &[&Column]) -> Sql {
-        let mut conditions = vec![];
-        filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));
-        if peer_tags(self.table, &conditions).is_empty() {
-            conditions.push(any_unresolved(used));
-        }
-        Sql::all(conditions)
+/// Selects the servers whose links matter, by primary key where possible. A row can only be named as a service
+/// if that service's own rows have its server.
+fn servers(table: &Table, filter: Option<&Sql>, used: &[&Column]) -> Sql {
+    let mut conditions = vec![];
+    filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));
+    if peer_tags(table, &conditions).is_empty() {
+        conditions.push(any_unresolved(used));
     }
+    Sql::all(conditions)
 }
 
 /// The tag columns in these expressions that a peer's own rows can supply.

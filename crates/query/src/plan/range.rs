@@ -10,6 +10,7 @@ use crate::{
     Error, Request,
     clock::Clock,
     error::{clip, nearest},
+    render::counting::Seconds,
     selection::{Expr, ExprKind, Literal, Name, Operator, Predicate, Relation, TimeRange, field},
 };
 
@@ -17,6 +18,8 @@ use crate::{
 /// per-minute table.
 const SECONDS_TABLE_AGE_MAX: i64 = 3_600;
 const DAY: i64 = 86_400;
+/// The end of a range without an upper bound.
+pub(super) const END: i64 = u32::MAX as i64;
 
 /// An inclusive range of whole seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -51,6 +54,23 @@ pub(crate) fn bounds<'a>(filters: impl IntoIterator<Item = &'a Predicate>, clock
     range
 }
 
+/// Collects the top-level `AND` terms that say more than [`bounds`] has extracted.
+pub(super) fn other_terms<'a>(predicate: &'a Predicate, clock: &Clock, found: &mut Vec<&'a Predicate>) {
+    let is_bound = |Relation { operator, values }: &Relation| {
+        let mut range = Range::default();
+        if let [Expr { kind: ExprKind::Literal(literal), .. }] = values.as_slice() {
+            range.narrow(*operator, literal, clock);
+        }
+        range != Range::default()
+    };
+    match predicate {
+        Predicate::All(terms) => terms.iter().for_each(|term| other_terms(term, clock, found)),
+        Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations)
+            if name == "time" && relations.iter().all(is_bound) => {}
+        _ => found.push(predicate),
+    }
+}
+
 /// Rounds a timestamp in microseconds up and down to whole seconds.
 pub(crate) fn seconds(micros: i64) -> (i64, i64) {
     // Seconds are stored in 32 bits, so larger bounds can be clamped.
@@ -79,6 +99,13 @@ impl Range {
         }
     }
 
+    /// The seconds that the rows in the range cover, each `interval` seconds long.
+    pub(super) fn rows(&self, interval: i64) -> Seconds {
+        let floor = |second: i64| second.div_euclid(interval) * interval;
+        floor(self.lower.unwrap_or(0) + interval - 1)
+            ..self.upper.map_or(END, |it| END.min(floor(it) + interval))
+    }
+
     /// Seconds covered so far by the rows in the range, each `interval` seconds long. `None` without a lower
     /// bound.
     pub(crate) fn covered(&self, interval: u32, now: u32) -> Option<i64> {
@@ -95,7 +122,7 @@ impl Range {
 pub(crate) struct Source {
     pub(crate) family: &'static LogicalTable,
     /// Set if the name includes an interval.
-    table: Option<&'static Table>,
+    pub(super) table: Option<&'static Table>,
 }
 
 /// Resolves a table name.
@@ -144,11 +171,9 @@ impl Source {
     /// A note for queries without a time range: per-minute rows are written in parts of up to 20 seconds.
     pub(crate) fn note(&self, range: Range, has_buckets: bool, table: &Table) -> Option<String> {
         if self.table.is_none() && table.interval == Some(3_600) {
-            return Some(format!(
-                "the range starts before the retention of per-minute rows, so {} is used: rows cover whole \
-                 hours, and the last hour may be missing",
-                table.name
-            ));
+            let note =
+                "the range starts before the retention of per-minute rows, so it is rounded to whole hours";
+            return Some(note.to_owned());
         }
         let is_chosen = self.table.is_none() && table.interval == Some(60);
         (is_chosen && !has_buckets && range == Range::default()).then(|| {
@@ -161,7 +186,7 @@ impl Source {
     pub(crate) fn table(&self, range: Range, bucket_micros: Option<u64>, clock: &Clock) -> &'static Table {
         let (table, now) = (self.written_table(range, bucket_micros, clock), i64::from(clock.now_seconds));
         // A partition is kept until its last row expires.
-        let first = clock.retention.first_second(table, now).div_euclid(DAY) * DAY;
+        let first = clock.store.retention.first_second(table, now).div_euclid(DAY) * DAY;
         let is_lost = range.lower.is_some_and(|it| (now - i64::from(DAYS_MAX) * DAY..first).contains(&it));
         let hours = self.family.tables.iter().copied().find(|table| table.interval == Some(3_600));
         hours.filter(|_| is_lost && self.table.is_none()).unwrap_or(table)
@@ -183,7 +208,7 @@ impl Source {
         let (Some(seconds), Some(minutes)) = (of(1), of(60)) else { return self.family.tables[0] };
         let age_max = match bucket_micros {
             Some(micros) if micros % 60_000_000 == 0 => return minutes,
-            Some(_) => i64::from(clock.retention.table_days(seconds).unwrap_or(u32::MAX)) * DAY,
+            Some(_) => i64::from(clock.store.retention.table_days(seconds).unwrap_or(u32::MAX)) * DAY,
             None => SECONDS_TABLE_AGE_MAX,
         };
         let has_all = range.lower.is_some_and(|lower| lower >= i64::from(clock.now_seconds) - age_max);
@@ -233,10 +258,10 @@ mod tests {
             ("l7_flow_log", None, Some(60), "l7_flow_log"),
             // Beyond the retention of minutes.
             ("application", Some(100_000 - 30 * DAY), Some(3_600), "application_map.1m"),
-            ("application", Some(100_000 - 31 * DAY), Some(60), "application_map.1h"),
+            ("application", Some(100_000 - 31 * DAY), Some(60), "application.1h"),
             ("application", Some(100_000 - 4_000 * DAY), None, "application_map.1m"),
             ("application.1m", Some(100_000 - 31 * DAY), None, "application_map.1m"),
-            ("network.1h", Some(99_999), None, "network_map.1h"),
+            ("network.1h", Some(99_999), None, "network.1h"),
             ("l7_flow_log", Some(100_000 - 31 * DAY), None, "l7_flow_log"),
         ] {
             assert_eq!(table_of(text, None, lower, bucket), expected, "{text} {lower:?} {bucket:?}");

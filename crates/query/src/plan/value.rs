@@ -155,7 +155,7 @@ impl Planner<'_> {
     }
 
     /// The start of a row's bucket.
-    fn bucket_key(&self) -> Option<Sql> {
+    pub(super) fn bucket_key(&self) -> Option<Sql> {
         if let Some(days) = bucket::local_days(self.bucket_micros?, self.clock) {
             return Some(bucket::start_of_days(Sql::Column("time"), days, self.clock));
         }

@@ -8,7 +8,7 @@
 use metaflow_schema::TABLES;
 
 /// The settings that a [`distributed`] statement needs.
-pub const DISTRIBUTED_SETTINGS: [(&str, &str); 4] = [
+pub const DISTRIBUTED_SETTINGS: [(&str, &str); 5] = [
     // Evaluate subqueries once and send their results to the regions.
     ("prefer_global_in_and_join", "1"),
     ("distributed_product_mode", "global"),
@@ -16,6 +16,8 @@ pub const DISTRIBUTED_SETTINGS: [(&str, &str); 4] = [
     ("skip_unavailable_shards", "0"),
     // The text grows here, and again when ClickHouse formats it for the regions.
     ("max_query_size", "4194304"),
+    // Each level of subqueries counts, and the condition that counts a request once has three.
+    ("max_distributed_depth", "32"),
 ];
 
 /// Rewrites a statement from this crate to read the ClickHouse cluster with this name.

@@ -15,10 +15,11 @@
 use metaflow_schema::{
     Column, Table,
     enums::{Kind, ObservationPoint},
+    rollup::Rollup,
     tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS},
 };
 
-use super::{Layer, Registry, Sql, Writer, text};
+use super::{Sql, counting::name, text};
 
 /// The suffixes of the client's and the server's columns.
 const SIDES: [&str; 2] = ["_0", "_1"];
@@ -26,6 +27,10 @@ const SIDES: [&str; 2] = ["_0", "_1"];
 const TYPED_TAGS: [&str; 3] = ["auto_service", "auto_instance", "l3_device"];
 /// A peer is named if its own rows in one minute have at most this many host IDs.
 const HOST_IDS_MAX: u8 = 2;
+/// A row's minute.
+const MINUTE: &str = "intDiv(toUnixTimestamp(time), 60)";
+/// What [`named_links`] has for a tag without a value. Tags have at most 32 bits.
+pub(crate) const UNKNOWN_TAG: u64 = 1 << 32;
 
 /// What a statement looks up about unresolved peers.
 #[derive(Debug)]
@@ -41,6 +46,8 @@ pub(crate) struct Peers {
 /// The rows that peers' tags are taken from.
 pub(crate) struct Evidence {
     pub(crate) table: &'static Table,
+    /// If set, the per-minute table is read instead of the per-second one before this second.
+    pub(crate) minutes_until: Option<i64>,
     /// The query's inclusive time range.
     pub(crate) lower: i64,
     pub(crate) upper: Option<i64>,
@@ -73,34 +80,10 @@ impl Peers {
         let (mut arrays, mut aggregates) = (vec![], vec![]);
         for (at, (side, value, is_agreed)) in values.into_iter().enumerate() {
             arrays.push(format!("groupArrayIf(link, k{at}), groupArrayIf(a{at}, k{at})"));
-            let (needed, own) = (text(&is_unresolved(side)), is_own(side));
-            aggregates.push(format!("{value} AS a{at}, max{needed} AND max({own}) AND {is_agreed} AS k{at}"));
+            aggregates.push(format!("{value} AS a{at}, {} AND {is_agreed} AS k{at}", can_be_named(side)));
         }
-        let [one_client, one_server] = SIDES.map(|side| {
-            let id = format!("host_id{side}");
-            let host = aliases.map_or_else(|| id.clone(), |it| format!("transform({id}, {it}.1, {it}.2)"));
-            format!("minIf({host}, {id} != 0) = maxIf({host}, {id} != 0)")
-        });
-        let registry = Registry::default();
-        let mut table = Writer::new(&registry, Layer::Rows);
-        table.table(evidence.table);
-        // Two hosts may stamp one request on different sides of a minute boundary.
-        let skew = if evidence.table.interval == Some(3_600) { 0 } else { BOUNDARY_SECONDS };
-        let minutes = ["-", "+"]
-            .map(|sign| format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {skew}, 60))"));
-        format!(
-            "SELECT ({}) FROM (SELECT {} AS link, {} FROM {table} ARRAY JOIN arrayDistinct([{}]) AS minute \
-             WHERE {range} AND client_key > {ANY_CLIENT_KEY} \
-             AND server_key IN (SELECT server_key FROM {table} WHERE {range} AND {}) \
-             GROUP BY link HAVING {one_client} AND {one_server})",
-            arrays.join(", "),
-            self.link("minute"),
-            aggregates.join(", "),
-            minutes.join(", "),
-            text(&evidence.servers),
-            table = table.out,
-            range = evidence.range(),
-        )
+        let links = evidence.links(&self.link("minute"), &aggregates.join(", "), aliases);
+        format!("SELECT ({}) FROM ({links})", arrays.join(", "))
     }
 
     /// Defines the subquery as a constant. Across regions, which have many unresolved links, so is each of
@@ -124,13 +107,11 @@ impl Peers {
 
     /// The key of a row's link and time.
     fn link(&self, minute: &str) -> String {
-        let time = if self.is_hourly { format!("intDiv({minute}, 60)") } else { minute.to_owned() };
-        format!("cityHash64(server_key, client_key, {time})")
+        if self.is_hourly { link(&format!("intDiv({minute}, 60)")) } else { link(minute) }
     }
 
     /// The expression that replaces a column, if it is one of [`Self::columns`].
     pub(super) fn column(&self, name: &str) -> Option<String> {
-        const MINUTE: &str = "intDiv(toUnixTimestamp(time), 60)";
         let at = self.columns.iter().position(|column| column.name == name)?;
         let (side, arrays, link) = (self.columns[at].side, &self.arrays, self.link(MINUTE));
         let look_up = |at: usize, default: &str| {
@@ -152,10 +133,83 @@ impl Peers {
     }
 }
 
+/// A query for each `link` with a peer to name, and an array `named` with the values of these tags.
+pub(crate) fn named_links(evidence: &Evidence, columns: &[&Column], is_multi_region: bool) -> String {
+    let value = |column: &&Column| {
+        let (side, value, is_agreed) = agreed_tag(column);
+        format!("if({} AND {is_agreed}, {value}, {UNKNOWN_TAG})", can_be_named(side))
+    };
+    let named = format!("[{}] AS named", columns.iter().map(value).collect::<Vec<_>>().join(", "));
+    let aliases = is_multi_region.then(|| format!("({})", host_aliases()));
+    let links = evidence.links(&link("minute"), &named, aliases.as_deref());
+    format!("{links} AND arrayMin(named) != {UNKNOWN_TAG}")
+}
+
+/// A query that returns a row if [`named_links`] may.
+pub(crate) fn any_to_name(evidence: &Evidence) -> String {
+    let condition = SIDES.map(can_be_named).join(" OR ");
+    format!("SELECT 1 {} GROUP BY {} HAVING {condition} LIMIT 1", evidence.rows(), link("minute"))
+}
+
+/// The `link` of [`named_links`] that a row belongs to.
+pub(crate) fn row_link() -> String {
+    link(MINUTE)
+}
+
+fn link(time: &str) -> String {
+    format!("cityHash64(server_key, client_key, {time})")
+}
+
+/// The condition that a link has both rows in which a side is unresolved and rows from that side's host.
+fn can_be_named(side: &str) -> String {
+    format!("max{} AND max({})", text(&is_unresolved(side)), is_own(side))
+}
+
 impl Evidence {
+    /// A query for aggregates of each unambiguous `link`. It ends with a `HAVING` clause.
+    fn links(&self, link: &str, aggregates: &str, aliases: Option<&str>) -> String {
+        let [one_client, one_server] = SIDES.map(|side| {
+            let id = format!("host_id{side}");
+            let host = aliases.map_or_else(|| id.clone(), |it| format!("transform({id}, {it}.1, {it}.2)"));
+            format!("minIf({host}, {id} != 0) = maxIf({host}, {id} != 0)")
+        });
+        let rows = self.rows();
+        format!(
+            "SELECT {link} AS link, {aggregates} {rows} GROUP BY link HAVING {one_client} AND {one_server}"
+        )
+    }
+
+    /// The clauses that select the rows of the relevant servers, each with its `minute`.
+    fn rows(&self) -> String {
+        // Two hosts may stamp one request on different sides of a minute boundary.
+        let minutes = ["-", "+"].map(|sign| {
+            format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {BOUNDARY_SECONDS}, 60))")
+        });
+        format!(
+            "FROM {table} ARRAY JOIN arrayDistinct([{}]) AS minute WHERE {range} AND client_key > \
+             {ANY_CLIENT_KEY} AND server_key IN (SELECT server_key FROM {table} WHERE {range} AND {})",
+            minutes.join(", "),
+            text(&self.servers),
+            table = self.source(),
+            range = self.range(),
+        )
+    }
+
+    fn source(&self) -> String {
+        let Some((until, rollup)) = self.minutes_until.zip(Rollup::of(self.table)) else {
+            return name(self.table);
+        };
+        let [minutes, seconds] =
+            [(rollup.raw_minutes, "<"), (rollup.raw_seconds, ">=")].map(|(table, operator)| {
+                format!("SELECT * FROM {} WHERE time {operator} toDateTime({until}, 'UTC')", name(table))
+            });
+        format!("({minutes} UNION ALL {seconds})")
+    }
+
     /// The condition for the query's minutes and the rows next to them.
     fn range(&self) -> String {
-        let margin = i64::from(BOUNDARY_SECONDS.max(self.table.interval.unwrap_or(0)));
+        let has_minutes = self.minutes_until.is_some() || self.table.interval == Some(60);
+        let margin = i64::from(if has_minutes { 60 } else { BOUNDARY_SECONDS });
         let time = |second: i64| format!("toDateTime({}, 'UTC')", second.clamp(0, u32::MAX.into()));
         let to = self.upper.map(|upper| format!(" AND time < {}", time((upper / 60 + 1) * 60 + margin)));
         format!("time >= {}{}", time(self.lower / 60 * 60 - margin), to.unwrap_or_default())

@@ -183,26 +183,22 @@ fn series_limited<'a>(plan: &'a Plan, limit: u64, groups: Writer<'a>) -> Writer<
             out.alias('c', *tag);
         }
     };
+    // Window functions, so that the groups are computed only once.
     out.raw("SELECT ");
     out.output_aliases(plan);
-    out.from(&groups);
-    out.raw(" WHERE (");
+    out.raw(" FROM (SELECT *, dense_rank() OVER (ORDER BY peak DESC, ");
     names(&mut out);
-    out.raw(") IN (SELECT ");
-    names(&mut out);
-    out.from(&groups);
-    out.raw(" GROUP BY ");
-    names(&mut out);
-    out.raw(" ORDER BY ");
-    if let Some(metric) = plan.outputs.iter().position(|output| output.kind == ColumnKind::Metric) {
-        out.raw("max(");
-        out.alias('c', metric);
-        out.raw(") DESC, ");
+    out.raw(") AS place FROM (SELECT *, max(");
+    match plan.outputs.iter().position(|output| output.kind == ColumnKind::Metric) {
+        Some(metric) => out.alias('c', metric),
+        None => out.raw("0"),
     }
+    out.raw(") OVER (PARTITION BY ");
     names(&mut out);
-    out.raw(" LIMIT ");
+    out.raw(") AS peak");
+    out.from(&groups);
+    out.raw(")) WHERE place <= ");
     out.number(limit);
-    out.raw(")");
     out
 }
 
@@ -310,6 +306,9 @@ impl Writer<'_> {
     }
 
     pub(super) fn rows(&mut self, table: &'static Table, filter: Option<&Sql>) {
+        if !self.registry.parts.is_empty() {
+            return self.parts();
+        }
         if self.series_rows(table, filter) {
             return;
         }
@@ -319,7 +318,7 @@ impl Writer<'_> {
         self.filtered_table(table, filter);
     }
 
-    fn filtered_table(&mut self, table: &'static Table, filter: Option<&Sql>) {
+    pub(super) fn filtered_table(&mut self, table: &'static Table, filter: Option<&Sql>) {
         self.raw(" FROM ");
         self.table(table);
         if let Some(filter) = filter {

@@ -5,7 +5,7 @@
 
 use std::{fmt::Write as _, fs, path::Path};
 
-use metaflow_query::{Compiled, Request, Statement, Value, compile};
+use metaflow_query::{Compiled, Request, Statement, StoreState, Value, compile_with, rollup::Progress};
 
 #[test]
 fn output_matches_golden_files() {
@@ -32,11 +32,14 @@ fn output_matches_golden_files() {
     assert!(stale.is_empty(), "UPDATE_GOLDEN=1 accepts: {stale:#?}");
 }
 
-/// Leaves out the long subquery that compares sides, which `counting.sql` covers.
+/// Leaves out the subqueries that choose sides, which `counting.sql` covers.
 fn abridged(text: &str) -> String {
-    let mut parts = text.split("period -> ");
-    let first = parts.next().unwrap().to_owned();
-    parts.fold(first, |out, part| out + "..." + part.split_once("OR split > 0)").unwrap().1)
+    let open = shorten(text, "(SELECT server + arrayJoin(clients)", |_| "(... open links)".to_owned());
+    let departures = shorten(&open, "(SELECT server + client", |_| "(... departures)".to_owned());
+    let spans = shorten(&departures, "(SELECT auto_service_type_1, auto_service_id_1, minute", |_| {
+        "(... observed services)".to_owned()
+    });
+    shorten(&spans, "(SELECT batch.1", |_| "(... resent)".to_owned())
 }
 
 /// Shortens the SQL that names unresolved peers, which `peers.sql` covers.
@@ -73,12 +76,17 @@ fn regenerate(golden: &str) -> String {
             timezone: Some("Europe/Berlin"),
             is_multi_region: false,
         };
-        match compile(line, &request) {
-            Ok(Compiled::Select(Statement { sql, columns, limits, notes, .. })) => {
+        let rollups =
+            Some(Progress { minutes_until: 1_699_999_980, hours_until: 1_699_999_200, stale: (0, 0) });
+        match compile_with(line, &request, StoreState { rollups, ..StoreState::default() }) {
+            Ok(Compiled::Select(Statement { sql, columns, limits, notes, reads, .. })) => {
                 for column in columns {
                     writeln!(out, "-- {:?} {} [{}]", column.kind, column.name, column.unit).unwrap();
                 }
                 writeln!(out, "-- at most {} rows", limits.rows).unwrap();
+                for read in reads {
+                    writeln!(out, "-- {read}").unwrap();
+                }
                 for note in notes {
                     writeln!(out, "-- note: {note}").unwrap();
                 }

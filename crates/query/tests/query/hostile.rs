@@ -149,17 +149,15 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          any anyIf uniqIf uniqExactIf topKIf sumMappedArrays sumIf sumMappedArraysIf maxOrNullIf minOrNullIf \
          avgOrNullIf stddevPopOrNullIf argMaxOrNullIf quantileExactOrNullIf quantileTDigestWeightedOrNullIf \
          histogramIf quantileExactWeightedArrayOrNullIf least arraySum splitByChar toUInt64OrZero exp2 log2 \
-         ids shown attributes ALL BETWEEN CURRENT FOLLOWING OVER PARTITION PRECEDING RANGE ROW UNBOUNDED \
-         WINDOW arrayJoin ARRAY minute groupArray groupArrayIf arrayDistinct cityHash64 minIf maxIf empty \
-         bitTest bitShiftLeft groupBitOrIf uniqUpToIf groupArrayArray sumForEach arrayFold arraySort \
-         arrayCumSum arrayDifference arrayEnumerateUniq arrayReverse arrayPushFront arrayPopBack sumResample \
-         groupBitOr bitCount intHash32 CAST toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f server client \
-         bucket bucket_side side sides best pool winner link whole late timeouts nearby failures answered \
-         sampled forwarded is_relayed relayed abandoned amount amounts margin settled with_margins totals \
-         checksum step balances first last matched change it row rows keys span spans span_keys \
+         ids shown attributes ALL OVER PARTITION arrayJoin ARRAY minute groupArray groupArrayIf \
+         arrayDistinct cityHash64 minIf maxIf empty bitTest bitShiftLeft groupBitOrIf uniqUpToIf arraySort \
+         groupBitOr bitAnd range intHash32 CAST toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f link sides \
+         sampled relayed continued clients seen chosen link_sides link_relayed link_continued is_merged \
+         first spans toStartOfMinute toStartOfHour topKWeighted BETWEEN CURRENT FOLLOWING PRECEDING RANGE \
+         ROW UNBOUNDED dense_rank peak place \
          LEFT INNER CROSS FULL SEMI ANTI QUALIFY ROWS NULLS FIRST INTERSECT EXCEPT REPLACE materialize \
          toUInt16 toIPv6OrDefault fromUnixTimestamp64Micro toIntervalDay k v \
-         USING toDate day reinterpretAsUInt64 hasAny observed reported batch arrayPopFront";
+         USING toDate day reinterpretAsUInt64 batch arrayPopFront";
     let Ok(Compiled::Catalog { rows, .. }) = compile("SHOW FUNCTIONS", &REQUEST) else { panic!("no list") };
     let functions = rows.iter().filter_map(|row| match &row[0] {
         Value::Text(name) => Some(name.as_str()),
@@ -183,7 +181,7 @@ fn assert_no_injection(sql: &str) {
     let bare = without_literals(sql);
     for word in bare.split(|letter: char| !(letter.is_alphanumeric() || letter == '_')) {
         let number = word
-            .trim_start_matches(['k', 'a', 'c', 's', 't', 'x', 'n'])
+            .trim_start_matches(['k', 'a', 'c', 's', 't', 'x', 'n', 'i'])
             .chars()
             .all(|letter| letter.is_ascii_digit());
         let float = word.chars().next().is_none_or(|letter| letter.is_ascii_digit());
@@ -426,9 +424,9 @@ fn long_lists_and_chains_are_accepted() {
     let text = format!("SELECT Count(row) FROM l7_flow_log WHERE pod_0 IN ({})", list.join(","));
     assert!(compiled(&text).unwrap().contains("'pod-2999'"));
     let chain: Vec<String> = (0..300).map(|number| format!("server_port = {number}")).collect();
-    let sql = compiled(&format!("SELECT Count(row) FROM l7_flow_log WHERE {}", chain.join(" OR "))).unwrap();
-    // Conditions on servers also apply to the subqueries that compare sides, spans and resent batches.
-    assert_eq!(sql.matches(" OR (server_port = ").count(), 4 * 299);
+    let sql = compiled(&format!("SELECT Count(row) FROM requests WHERE {}", chain.join(" OR "))).unwrap();
+    // Conditions on servers also apply to the subqueries for open links, spans and resent batches.
+    assert_eq!(sql.matches(" OR (server_port = ").count(), 5 * 299);
 }
 
 /// A sum of `count` terms in balanced brackets, which is shallow however long it is.

@@ -63,12 +63,6 @@ pub(super) const TUNNEL_ENDPOINTS: &[Declared] = columns! {
     33 => tunnel_ip_1: Ip Plain;
 };
 
-/// What the hourly tables have in addition.
-pub(super) const ROLLUP: &[Declared] = columns! {
-    /// number of per-minute rows that the row adds up
-    _ => source_rows: U64 Amount;
-};
-
 /// The named fields that describe one side.
 pub(super) const fn of(side: RowSide) -> &'static [BatchField] {
     const fn address(name: &'static str, field: Field) -> BatchField {

@@ -93,12 +93,19 @@ async fn response(services: &Services, params: QueryRequest) -> Response {
         timezone: Some(params.timezone.as_str()).filter(|name| !name.is_empty()),
         is_multi_region: false,
     };
-    match with_querier(services, |querier| result_set(querier, &params.sql, &request)).await {
-        Ok(((result, notes), partial)) => {
+    let run = async |querier: Querier<Store>| {
+        let result = result_set(querier.clone(), &params.sql, &request).await?;
+        Ok((result, querier.freshness().provisional_since))
+    };
+    match with_querier(services, run).await {
+        Ok((((result, notes), provisional_since), partial)) => {
             // Clients that do not know `partial` may still show the description.
             let notes: Vec<_> = partial.iter().map(|partial| partial.message.clone()).chain(notes).collect();
             let (opt_status, description) = (OptStatus::Success, notes.join("; "));
-            json(StatusCode::OK, &QueryResponse { opt_status, description, result, partial })
+            json(
+                StatusCode::OK,
+                &QueryResponse { opt_status, description, result, partial, provisional_since },
+            )
         }
         Err(response) => response,
     }
@@ -124,10 +131,12 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
         return Err(failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting"));
     };
     let missing = MissingRegions::default();
-    let (outcome, result) = match Box::pin(query(querier.recording(&missing))).await {
+    let querier = querier.recording(&missing);
+    let (outcome, result) = match Box::pin(query(querier.clone())).await {
         Ok(value) => {
             let (view, topology) = (services.cluster.view(), components.store.topology());
-            (QueryOutcome::Answered, Ok((value, stores::partial(&view, &topology, missing.names()))))
+            let partial = stores::partial(&view, &topology, missing.names());
+            (QueryOutcome::Answered, Ok((value, with_lag(partial, querier.freshness().lag))))
         }
         Err(error) => {
             let (outcome, response) = refused(&error);
@@ -136,6 +145,17 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
     };
     services.metrics.query(outcome, started.elapsed());
     result
+}
+
+/// Counts may be too low while the rollups are behind, which every API reports as a partial result.
+fn with_lag(partial: Option<Partial>, lag: Option<String>) -> Option<Partial> {
+    match (partial, lag) {
+        (partial, None) => partial,
+        (None, Some(message)) => Some(Partial { missing_regions: vec![], message }),
+        (Some(partial), Some(lag)) => {
+            Some(Partial { message: format!("{}; {lag}", partial.message), ..partial })
+        }
+    }
 }
 
 /// Marks a response whose format has no field for it as partial: with status 206, as Tempo does.

@@ -15,7 +15,8 @@ pub(super) fn checks(status: &Status, now_seconds: u32) -> Vec<Check> {
     for (step, error) in &status.errors {
         let what = match step {
             Step::Retention => "apply the retention",
-            Step::Rollup => "compute the hourly rollups",
+            // It has a check of its own.
+            Step::Rollup => continue,
             Step::Space => "check or free the disk space of ClickHouse",
         };
         let advice = "check that store.user owns MetaFlow's databases and may read system.*";

@@ -29,8 +29,8 @@ test("a second click adds nothing", () => expect(withTerm(withTerm("a", "b=c"), 
 test.each([
   ["host=a domain=b", "application"],
   ["client=a", "application_map"],
-  ["code>=500", "l7_flow_log"],
-  ["duration>1s client=a", "l7_flow_log"],
+  ["code>=500", "requests"],
+  ["duration>1s client=a", "requests"],
 ])("%s reads %s", (filter, table) => expect(source("application", filter)).toBe(table));
 
 test.each([

@@ -28,7 +28,7 @@ const needsRequestLog = (filter: string) => columns(filter).some((column) => PER
 
 /** The given table of request metrics, or a more detailed one if the filter needs it. */
 export function source(table: string, filter: string): string {
-  if (needsRequestLog(filter)) return "l7_flow_log";
+  if (needsRequestLog(filter)) return "requests";
   const hasClient = columns(filter).some((column) => /_0`?$/.test(column));
   return hasClient ? table.replace(/\bapplication\b/, "application_map") : table;
 }

@@ -133,4 +133,4 @@ PARTITION BY toStartOfHour(time)
 ORDER BY (auto_service_type_1, auto_service_id_1, l7_protocol, toStartOfMinute(time), server_key, client_key, time)
 TTL toDateTime(time) + INTERVAL 3 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
-COMMENT 'Requests: one row per request and its response.';
+COMMENT 'Request log: one row per observation of a request and its response.';

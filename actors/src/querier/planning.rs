@@ -1,0 +1,63 @@
+//! Compiles queries for the current state of the rollups, and collects what that makes their results subject
+//! to.
+
+use std::sync::{Arc, PoisonError};
+
+use metaflow_query::{
+    Compiled, Statement, StoreState,
+    rollup::{Freshness, Progress},
+};
+
+use super::{Error, Querier, QueryBackend};
+
+/// The result of a compilation.
+pub(super) trait Planned: Send + 'static {
+    /// Whether it depends on [`StoreState::rollups`].
+    fn reads_rollups(&self) -> bool;
+}
+
+impl Planned for Statement {
+    fn reads_rollups(&self) -> bool {
+        self.freshness.is_some()
+    }
+}
+
+impl Planned for Compiled {
+    fn reads_rollups(&self) -> bool {
+        matches!(self, Self::Select(statement) if statement.reads_rollups())
+    }
+}
+
+impl<S: QueryBackend> Querier<S> {
+    /// What the results of this handle's queries are subject to.
+    pub fn freshness(&self) -> Freshness {
+        self.freshness.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn record_freshness(&self, freshness: Option<Freshness>) {
+        self.freshness.lock().unwrap_or_else(PoisonError::into_inner).merge(freshness.unwrap_or_default());
+    }
+
+    /// Most queries count no requests, so the store is asked for its progress only once that is known to matter.
+    pub(super) async fn plan<T: Planned>(
+        &self,
+        compile: impl Fn(StoreState) -> Result<T, metaflow_query::Error> + Send + Sync + 'static,
+    ) -> Result<T, Error> {
+        let compile = Arc::new(compile);
+        let compile_for = |progress: Option<Progress>| {
+            // A job that has not run yet is late only after the usual time.
+            let is_overdue = self.started.elapsed().as_secs() > Progress::LAG_SECONDS_MAX.into();
+            let rollups = progress.or_else(|| is_overdue.then(Progress::default));
+            let (compile, store) =
+                (Arc::clone(&compile), StoreState { retention: self.config.retention, rollups });
+            self.compile(move || compile(store))
+        };
+        let known = self.source.known_rollup_progress();
+        let planned = compile_for(known).await?;
+        if !planned.reads_rollups() {
+            return Ok(planned);
+        }
+        let current = self.source.rollup_progress().await;
+        if current == known { Ok(planned) } else { compile_for(current).await }
+    }
+}

@@ -1,0 +1,197 @@
+//! Computes and publishes a batch of minutes.
+//!
+//! New rows can change the sides of the minutes around them, so those are compared again, too, and are
+//! rewritten if their departures differ.
+
+use std::{collections::BTreeMap, ops::Range, pin::pin};
+
+use futures::TryStreamExt as _;
+use metaflow_query::rollup::{
+    Sources, add_up_minutes, has_peers_to_name,
+    observations::{self, Comparison, Observation},
+    sides::{APART_SECONDS, Chooser, Departure},
+    table_name, within,
+};
+use metaflow_schema::{
+    Table,
+    rollup::{COUNTED_TABLES, ROLLUPS, Rollup},
+    tables::rollup::{DEPARTURES, MANIFEST},
+};
+
+use super::{
+    Error, MINUTE, MissingRegions, STATEMENT_TIMEOUT, Store, limits, number, row,
+    schedule::{self, Inputs, Published},
+    timed_out,
+};
+
+/// Per-second rows fill gaps more exactly, so they are added up unless they lack more than this share.
+const SECONDS_MISSING_MAX: f64 = 0.01;
+
+/// What the store has of one minute.
+#[derive(Debug, Default)]
+struct Minute {
+    inputs: Inputs,
+    /// See [`observations::volume`].
+    volumes: Inputs,
+    /// With the number of their table.
+    departures: Vec<(u32, Departure)>,
+}
+
+/// Returns the number of minutes that were published. Those from `until` on are still open.
+pub(super) async fn compute(store: &Store, batch: &Range<u32>, until: u32) -> Result<usize, Error> {
+    let widened = |range: &Range<u32>| {
+        range.start.saturating_sub(APART_SECONDS)..range.end.saturating_add(APART_SECONDS).min(until)
+    };
+    // Taken before anything is read, so that a higher generation has seen at least as much.
+    let (generation, _) = store.next_generation().await?;
+    let (revised, missing) = (widened(batch), MissingRegions::default());
+    let mut minutes = stored_minutes(store, &revised, &missing).await?;
+    for (at, table) in COUNTED_TABLES.into_iter().enumerate() {
+        if minutes.values().any(|minute| minute.inputs[at] > 0) {
+            let departures = departures(store, table, widened(&revised), &missing);
+            for departure in
+                tokio::time::timeout(STATEMENT_TIMEOUT, departures).await.map_err(|_| timed_out())??
+            {
+                if let Some(minute) = minutes.get_mut(&departure.minute()) {
+                    minute.departures.push((table.number, departure));
+                }
+            }
+        }
+    }
+    let published = schedule::published(store, &revised).await?;
+    minutes.retain(|start, minute| published.get(start).is_none_or(|known| minute.replaces(known)));
+    let departures = minutes.values().flat_map(|minute| &minute.departures);
+    store.insert_lines(&DEPARTURES, departures.map(|it| departure_line(it, generation)).collect()).await?;
+    for rollup in &ROLLUPS {
+        for (table, range) in sources(rollup, &minutes) {
+            let names_peers =
+                !store.rows_of_regions(&has_peers_to_name(table, &range), &missing).await?.is_empty();
+            let (across_regions, is_multi_region) = (store.across_regions(&missing), store.is_multi_region());
+            let sources = Sources { table, range, across_regions: &across_regions, is_multi_region };
+            let target = store.local_name(rollup.minutes);
+            store
+                .insert_selected(&add_up_minutes(rollup, &target, &sources, generation, names_peers))
+                .await?;
+        }
+    }
+    let is_partial = u8::from(!missing.names().is_empty());
+    let line = |(start, minute): (&u32, &Minute)| {
+        format!("{start}\t{MINUTE}\t{generation}\t{:?}\t{}\t{is_partial}\n", minute.inputs, minute.digest())
+    };
+    store.insert_lines(&MANIFEST, minutes.iter().map(line).collect()).await?;
+    Ok(minutes.len())
+}
+
+impl Minute {
+    fn digest(&self) -> u64 {
+        let digests =
+            self.departures.iter().map(|(table, it)| it.digest().wrapping_mul(u64::from(2 * table + 1)));
+        digests.fold(0, u64::wrapping_add)
+    }
+
+    /// Whether the result would differ from the published one, for another reason than lost sources.
+    fn replaces(&self, published: &Published) -> bool {
+        let has_shrunk = |table| self.inputs[index(table)] < published.inputs[index(table)];
+        let is_gone = |table| has_shrunk(table) || published.inputs[index(table)] == 0;
+        let has_lost = |Rollup { raw_seconds, raw_minutes, .. }: &Rollup| {
+            [raw_seconds, raw_minutes].into_iter().any(|it| has_shrunk(it))
+                && [raw_seconds, raw_minutes].into_iter().all(|it| is_gone(it))
+        };
+        let has_grown = self.inputs.iter().zip(published.inputs).any(|(now, then)| *now > then);
+        let is_intact = !COUNTED_TABLES.into_iter().any(has_shrunk);
+        !ROLLUPS.iter().any(has_lost) && (has_grown || is_intact && self.digest() != published.digest)
+    }
+
+    /// The raw table to add up, if there are rows.
+    fn source(&self, rollup: &Rollup) -> Option<&'static Table> {
+        let [seconds, minutes] = [rollup.raw_seconds, rollup.raw_minutes].map(index);
+        let is_complete =
+            self.volumes[seconds] as f64 >= self.volumes[minutes] as f64 * (1.0 - SECONDS_MISSING_MAX);
+        let table =
+            if self.inputs[seconds] > 0 && is_complete { rollup.raw_seconds } else { rollup.raw_minutes };
+        Some(table).filter(|table| self.inputs[index(table)] > 0)
+    }
+}
+
+fn index(table: &Table) -> usize {
+    COUNTED_TABLES.iter().position(|it| it.number == table.number).expect("rollups read counted tables")
+}
+
+/// Joins the minutes into ranges with one source. A range may include other minutes, whose rows of this
+/// generation are never published.
+fn sources(rollup: &Rollup, minutes: &BTreeMap<u32, Minute>) -> Vec<(&'static Table, Range<u32>)> {
+    let mut ranges = Vec::<(&Table, Range<u32>)>::new();
+    for (&start, minute) in minutes {
+        let Some(table) = minute.source(rollup) else { continue };
+        match ranges.last_mut() {
+            Some((known, range)) if known.number == table.number => range.end = start + MINUTE,
+            _ => ranges.push((table, start..start + MINUTE)),
+        }
+    }
+    ranges
+}
+
+/// The minutes of a range that have rows in any region.
+async fn stored_minutes(
+    store: &Store,
+    range: &Range<u32>,
+    missing: &MissingRegions,
+) -> Result<BTreeMap<u32, Minute>, Error> {
+    let counts = COUNTED_TABLES.map(|table| {
+        format!(
+            "SELECT {} AS source, toUInt32(toStartOfMinute(time)) AS minute, count(), sum({}) FROM {} WHERE {} \
+             GROUP BY minute",
+            index(table),
+            observations::volume(table),
+            table_name(table),
+            within(range),
+        )
+    });
+    let mut minutes = BTreeMap::<u32, Minute>::new();
+    for cells in store.rows_of_regions(&counts.join(" UNION ALL "), missing).await? {
+        let [table, start, rows, volume] = row(cells)?;
+        let (at, minute) = (number::<usize>(&table)?, minutes.entry(number(&start)?).or_default());
+        if let Some((input, total)) = minute.inputs.get_mut(at).zip(minute.volumes.get_mut(at)) {
+            (*input, *total) = (number(&rows)?, number(&volume)?);
+        }
+    }
+    Ok(minutes)
+}
+
+/// Compares the sides in all regions. Only one server's observations are in memory at a time.
+async fn departures(
+    store: &Store,
+    table: &'static Table,
+    range: Range<u32>,
+    missing: &MissingRegions,
+) -> Result<Vec<Departure>, Error> {
+    let (sql, settings) = (format!("{} FORMAT RowBinary", observations::select(table, &range)), limits());
+    let chooser = Chooser { comparison: Comparison::of(table), range };
+    let mut body = pin!(store.query_regions(&sql, &settings, missing));
+    let (mut buffer, mut of_server, mut departures) = (vec![], Vec::<Observation>::new(), vec![]);
+    while let Some(chunk) = body.try_next().await? {
+        buffer.extend_from_slice(&chunk);
+        let (rows, rest) = buffer.as_chunks::<{ Observation::BYTES }>();
+        for observation in rows.iter().map(Observation::decode) {
+            if of_server.first().is_some_and(|first| first.server != observation.server) {
+                chooser.choose(&of_server, &mut departures);
+                of_server.clear();
+                tokio::task::yield_now().await;
+            }
+            of_server.push(observation);
+        }
+        buffer = rest.to_vec();
+    }
+    if !buffer.is_empty() {
+        return Err(Error::Unknown("the observations end in the middle of a row".to_owned()));
+    }
+    chooser.choose(&of_server, &mut departures);
+    Ok(departures)
+}
+
+fn departure_line((table, departure): &(u32, Departure), generation: u64) -> String {
+    let Departure { server, client, preferred, winner, ref seconds, is_idle: _ } = *departure;
+    let (minute, preferred, winner) = (departure.minute(), preferred as u8, winner as u8);
+    let (first, last) = (seconds.start - minute, seconds.end - 1 - minute);
+    format!("{minute}\t{generation}\t{table}\t{preferred}\t{winner}\t{server}\t{client}\t{first}\t{last}\n")
+}

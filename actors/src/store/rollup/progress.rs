@@ -1,0 +1,118 @@
+//! How far the rollups of all reachable regions can be trusted.
+//!
+//! Each region adds up its own rows, by sides that it chooses from the rows of all regions. Two regions that
+//! saw different rows, as during a partition, may both have counted a request. Until they have computed such
+//! a minute again, queries read raw rows from it on.
+
+use std::{sync::PoisonError, time::Duration};
+
+use metaflow_query::rollup::{Progress, table_name};
+use metaflow_schema::tables::rollup::{MANIFEST, PROGRESS};
+use tokio::time::Instant;
+
+use super::{Error, HOUR, MINUTE, MissingRegions, RANDOM_BITS, Store, number, row};
+
+/// The fields of the latest row.
+pub(super) const LATEST: &str = "argMax(minutes_until, version), argMax(hours_until, version), \
+     argMax(stale_from, version), argMax(stale_until, version)";
+/// Lets the queries of one page share a lookup. An older value only makes them read more raw rows.
+const TTL: Duration = Duration::from_secs(1);
+/// Enough to find out that a region is unreachable.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Regions notice each other's late rows well within this time. Later differences come from their retention.
+const CATCH_UP_SECONDS: u32 = 900;
+/// Regions are not compared in older minutes, which one of them may no longer be able to compute.
+const PARTIAL_AGE_SECONDS_MAX: u32 = 7 * 86_400;
+
+/// The last result of [`Store::rollup_progress`].
+#[derive(Debug, Default)]
+pub(in crate::store) struct CachedProgress {
+    last: std::sync::Mutex<Option<Progress>>,
+    /// When it was read, and from which other regions. Concurrent callers wait for this lock.
+    read: tokio::sync::Mutex<Option<(Instant, Vec<String>)>>,
+}
+
+impl Store {
+    /// The last known progress, without a request.
+    pub fn known_rollup_progress(&self) -> Option<Progress> {
+        *self.shared.rollups.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How far the rollups reach, or `None` if the job has never run in one of the regions. If the store does
+    /// not respond, so that the query will fail too, this is the last known value.
+    pub async fn rollup_progress(&self) -> Option<Progress> {
+        let refresh = async {
+            let mut read = self.shared.rollups.read.lock().await;
+            let regions = self.topology().reachable();
+            if read.as_ref().is_none_or(|(time, known)| time.elapsed() >= TTL || *known != regions) {
+                let progress = self.read_progress().await.ok()?;
+                *self.shared.rollups.last.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+                *read = Some((Instant::now(), regions));
+            }
+            Some(())
+        };
+        let is_current = tokio::time::timeout(TIMEOUT, refresh).await.ok().flatten().is_some();
+        // Regions that have just met again may disagree.
+        self.known_rollup_progress().filter(|_| is_current || !self.is_multi_region())
+    }
+
+    pub(super) async fn record_progress(&self, version: u64, progress: &Progress) -> Result<(), Error> {
+        let Progress { minutes_until, hours_until, stale: (from, until) } = progress;
+        self.insert_lines(
+            &PROGRESS,
+            format!("0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\n"),
+        )
+        .await?;
+        *self.shared.rollups.read.lock().await = None;
+        Ok(())
+    }
+
+    async fn read_progress(&self) -> Result<Option<Progress>, Error> {
+        let (missing, by_region) =
+            (MissingRegions::default(), if self.is_multi_region() { "shardNum()" } else { "id" });
+        let sql = format!("SELECT {LATEST} FROM {} GROUP BY {by_region}", table_name(&PROGRESS));
+        let rows = self.rows_of_regions(&sql, &missing).await?;
+        let regions = 1 + self.topology().peers.len().saturating_sub(missing.names().len());
+        if rows.len() < regions {
+            return Ok(None);
+        }
+        let all = rows.into_iter().map(|cells| parse(&row(cells)?)).collect::<Result<Vec<_>, _>>()?;
+        let least = |of: fn(&Progress) -> u32| all.iter().map(of).min().unwrap_or(0);
+        let mut minutes_until = least(|it| it.minutes_until);
+        if regions > 1 {
+            minutes_until =
+                self.first_disagreement(regions).await?.map_or(minutes_until, |it| it.min(minutes_until));
+        }
+        let stale = all.iter().map(|it| it.stale).filter(|it| *it != (0, 0));
+        Ok(Some(Progress {
+            minutes_until,
+            hours_until: least(|it| it.hours_until).min(minutes_until / HOUR * HOUR),
+            stale: stale.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1))).unwrap_or_default(),
+        }))
+    }
+
+    /// The first minute that the regions have computed from different rows, and will compute again.
+    async fn first_disagreement(&self, regions: usize) -> Result<Option<u32>, Error> {
+        let manifest = format!("FROM {} WHERE width = {MINUTE}", table_name(&MANIFEST));
+        let is_recent = format!(
+            "bitShiftRight(generation, {RANDOM_BITS}) > (toUInt64(now()) - {CATCH_UP_SECONDS}) * 1000"
+        );
+        let is_suspect = format!("({is_recent} OR is_partial AND time > now() - {PARTIAL_AGE_SECONDS_MAX})");
+        let sql = format!(
+            "SELECT toUInt32(time) FROM (SELECT time, argMax(inputs, generation) AS latest, \
+             argMax({is_suspect}, generation) AS is_suspect {manifest} AND time IN (SELECT time {manifest} AND \
+             {is_suspect}) GROUP BY time, shardNum()) GROUP BY time \
+             HAVING max(is_suspect) AND (uniqExact(latest) > 1 OR count() < {regions}) ORDER BY time LIMIT 1"
+        );
+        let rows = self.rows_of_regions(&sql, &MissingRegions::default()).await?;
+        rows.into_iter().next().map(|cells| row(cells).and_then(|[minute]| number(&minute))).transpose()
+    }
+}
+
+pub(super) fn parse([minutes, hours, from, until]: &[String; 4]) -> Result<Progress, Error> {
+    Ok(Progress {
+        minutes_until: number(minutes)?,
+        hours_until: number(hours)?,
+        stale: (number(from)?, number(until)?),
+    })
+}

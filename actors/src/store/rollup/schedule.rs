@@ -1,0 +1,218 @@
+//! Finds the minutes to compute, by comparing the tables' row counts with those in the manifest.
+//!
+//! Only more rows make a minute due. Fewer mean that some have expired, or that a region is unreachable,
+//! which must not change its result.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use metaflow_query::rollup::{table_name, within};
+use metaflow_schema::{Partition, rollup::COUNTED_TABLES, tables::rollup::MANIFEST};
+
+use super::{Error, HOUR, MINUTE, MissingRegions, Store, number, row};
+
+/// Most late rows are at most this old.
+const RECENT_SECONDS: u32 = 300;
+/// A batch spans at most this long.
+const BATCH_SECONDS_MAX: u32 = 3_000;
+/// It takes more minutes only while it has fewer rows, which take ClickHouse some seconds.
+const BATCH_ROWS_MAX: u64 = 20_000_000;
+/// Over a shorter distance, the rows that two batches compare would overlap.
+const BATCH_GAP_SECONDS_MAX: u32 = 600;
+
+/// The number of rows in each of [`COUNTED_TABLES`].
+pub(super) type Inputs = [u64; COUNTED_TABLES.len()];
+
+/// Which minutes are searched.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Scope {
+    All,
+    /// Those from shortly before this second.
+    Since(u32),
+}
+
+/// The latest manifest row of a minute.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Published {
+    pub(super) inputs: Inputs,
+    pub(super) digest: u64,
+}
+
+/// The minutes to compute, each with its number of rows.
+#[derive(Debug, Default)]
+pub(super) struct DueMinutes {
+    /// Never computed. They go first, because queries read raw rows from the earliest of them on.
+    missing: BTreeMap<u32, u64>,
+    /// Computed before some of their rows arrived.
+    stale: BTreeMap<u32, u64>,
+}
+
+impl DueMinutes {
+    pub(super) fn is_empty(&self) -> bool {
+        self.missing.is_empty() && self.stale.is_empty()
+    }
+
+    pub(super) fn first_missing(&self) -> Option<u32> {
+        self.missing.keys().next().copied()
+    }
+
+    pub(super) fn stale(&self) -> (u32, u32) {
+        let ends = self.stale.keys().next().zip(self.stale.keys().next_back());
+        ends.map_or((0, 0), |(first, last)| (*first, last + MINUTE))
+    }
+
+    /// Removes the most urgent minute and those that follow it closely, and returns their range.
+    pub(super) fn take_batch(&mut self) -> Option<Range<u32>> {
+        let first = self.first_missing().or_else(|| self.stale.keys().next().copied())?;
+        // The minutes before it are compared anyway.
+        let start =
+            self.stale.range(first.saturating_sub(2 * MINUTE)..first).next().map_or(first, |(it, _)| *it);
+        let (mut end, mut rows) = (start, 0);
+        let mut candidates: BTreeMap<u32, u64> = BTreeMap::new();
+        for minutes in [&self.missing, &self.stale] {
+            candidates.extend(minutes.range(start..start.saturating_add(BATCH_SECONDS_MAX)));
+        }
+        for (minute, more) in candidates {
+            if minute > first && (minute > end + BATCH_GAP_SECONDS_MAX || rows + more > BATCH_ROWS_MAX) {
+                break;
+            }
+            (end, rows) = (minute + MINUTE, rows + more);
+            self.missing.remove(&minute);
+            self.stale.remove(&minute);
+        }
+        Some(start..end)
+    }
+}
+
+pub(super) async fn due_minutes(store: &Store, until: u32, scope: Scope) -> Result<DueMinutes, Error> {
+    let ranges = match scope {
+        Scope::All => grown_partitions(store, until).await?,
+        Scope::Since(second) => {
+            let recent = second.min(until).saturating_sub(RECENT_SECONDS)..until;
+            COUNTED_TABLES.map(|_| vec![recent.clone()])
+        }
+    };
+    let counts = COUNTED_TABLES.iter().zip(&ranges).enumerate().filter(|(_, (_, ranges))| !ranges.is_empty());
+    let counts: Vec<_> = counts
+        .map(|(at, (table, ranges))| {
+            let ranges: Vec<_> = ranges.iter().map(within).collect();
+            format!(
+                "SELECT {at} AS source, toUInt32(toStartOfMinute(time)) AS minute, count() FROM {} WHERE {} \
+                 GROUP BY minute",
+                table_name(table),
+                ranges.join(" OR "),
+            )
+        })
+        .collect();
+    let mut due = DueMinutes::default();
+    if counts.is_empty() {
+        return Ok(due);
+    }
+    let stored = counted_rows(store, &counts.join(" UNION ALL ")).await?;
+    let Some((first, _)) = stored.first_key_value() else { return Ok(due) };
+    let published = published(store, &(*first..until)).await?;
+    for (minute, inputs) in stored {
+        let minutes = match published.get(&minute) {
+            None => &mut due.missing,
+            Some(known) if inputs.iter().zip(known.inputs).any(|(now, then)| *now > then) => &mut due.stale,
+            Some(_) => continue,
+        };
+        minutes.insert(minute, inputs.iter().sum());
+    }
+    Ok(due)
+}
+
+/// This region's latest generation of each minute in a range.
+pub(super) async fn published(store: &Store, range: &Range<u32>) -> Result<BTreeMap<u32, Published>, Error> {
+    let sql = format!(
+        "SELECT toUInt32(time), argMax(inputs, generation), argMax(digest, generation) FROM {} \
+         WHERE width = {MINUTE} AND {} GROUP BY time",
+        table_name(&MANIFEST),
+        within(range),
+    );
+    let parse = |cells| {
+        let [minute, inputs, digest] = row(cells)?;
+        Ok((number(&minute)?, Published { inputs: parse_inputs(&inputs)?, digest: number(&digest)? }))
+    };
+    store.rows(&sql).await?.into_iter().map(parse).collect()
+}
+
+/// For each table, the partitions with more rows than were computed. Their totals come from metadata.
+async fn grown_partitions(
+    store: &Store,
+    until: u32,
+) -> Result<[Vec<Range<u32>>; COUNTED_TABLES.len()], Error> {
+    let partitions = COUNTED_TABLES.map(|table| match table.partition {
+        Partition::Hour => ("toStartOfHour(time)", HOUR),
+        Partition::Day | Partition::None => ("toStartOfDay(time)", 24 * HOUR),
+    });
+    let counts = COUNTED_TABLES.iter().zip(partitions).enumerate().map(|(at, (table, (start, _)))| {
+        format!(
+            "SELECT {at} AS source, toUInt32({start}), count() FROM {} GROUP BY {start}",
+            table_name(table)
+        )
+    });
+    let stored = counted_rows(store, &counts.collect::<Vec<_>>().join(" UNION ALL ")).await?;
+    let mut grown = COUNTED_TABLES.map(|_| Vec::<Range<u32>>::new());
+    let Some((first, _)) = stored.first_key_value() else { return Ok(grown) };
+    let sql = format!(
+        "SELECT toUInt32(toStartOfHour(time)) AS hour, sumForEach(latest) FROM (SELECT time, \
+         argMax(inputs, generation) AS latest FROM {} WHERE width = {MINUTE} AND {} GROUP BY time) GROUP BY hour",
+        table_name(&MANIFEST),
+        within(&(*first..u32::MAX)),
+    );
+    let parse = |cells| row(cells).and_then(|[hour, inputs]| Ok((number(&hour)?, parse_inputs(&inputs)?)));
+    let computed: BTreeMap<u32, Inputs> =
+        store.rows(&sql).await?.into_iter().map(parse).collect::<Result<_, _>>()?;
+    for (&start, rows) in stored.range(..until) {
+        for (at, (ranges, (_, length))) in grown.iter_mut().zip(partitions).enumerate() {
+            let partition = start..start.saturating_add(length);
+            if rows[at] > computed.range(partition.clone()).map(|(_, inputs)| inputs[at]).sum() {
+                match ranges.last_mut() {
+                    Some(last) if last.end == start => last.end = partition.end.min(until),
+                    _ => ranges.push(start..partition.end.min(until)),
+                }
+            }
+        }
+    }
+    Ok(grown)
+}
+
+/// Runs a query for rows of a table's index, a time and a count, over all regions.
+async fn counted_rows(store: &Store, sql: &str) -> Result<BTreeMap<u32, Inputs>, Error> {
+    let mut counts = BTreeMap::<u32, Inputs>::new();
+    for cells in store.rows_of_regions(sql, &MissingRegions::default()).await? {
+        let [table, time, rows] = row(cells)?;
+        if let Some(count) = counts.entry(number(&time)?).or_default().get_mut(number::<usize>(&table)?) {
+            *count += number::<u64>(&rows)?;
+        }
+    }
+    Ok(counts)
+}
+
+fn parse_inputs(array: &str) -> Result<Inputs, Error> {
+    let mut inputs = Inputs::default();
+    for (input, cell) in inputs.iter_mut().zip(array.trim_matches(['[', ']']).split(',')) {
+        *input = number(cell)?;
+    }
+    Ok(inputs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The batches for these minutes, each of which has `rows` rows.
+    fn batches(missing: &[u32], stale: &[u32], rows: u64) -> Vec<Range<u32>> {
+        let minutes = |all: &[u32]| all.iter().map(|minute| (minute * MINUTE, rows)).collect();
+        let mut due = DueMinutes { missing: minutes(missing), stale: minutes(stale) };
+        std::iter::from_fn(|| due.take_batch()).map(|it| it.start / MINUTE..it.end / MINUTE).collect()
+    }
+
+    #[test]
+    fn new_minutes_go_before_late_rows_and_batches_are_bounded() {
+        assert_eq!(batches(&[100], &[5, 7, 99], 1), [99..101, 5..8]);
+        assert_eq!(batches(&(0..70).collect::<Vec<_>>(), &[], 1), [0..50, 50..70]);
+        assert_eq!(batches(&[0, 1, 2], &[], BATCH_ROWS_MAX / 2), [0..2, 2..3]);
+        assert_eq!(batches(&[0, 1], &[], BATCH_ROWS_MAX * 2), [0..1, 1..2]);
+    }
+}

@@ -1,0 +1,182 @@
+//! Rollups give the answers of the raw rows, take in late rows, and outlive their sources.
+
+use metaflow_actors::store::{RollupJob, Store};
+use metaflow_query::{Compiled, Request, Statement, StoreState, compile_with, rollup::Progress};
+
+use crate::kit::{self, NEW_YEAR, query_result, roll_up};
+
+/// Three hours of traffic end ten minutes before the queries.
+const START: u32 = NEW_YEAR - 11_400;
+const UNTIL: u32 = NEW_YEAR - 900;
+
+async fn cell(store: &Store, sql: &str) -> String {
+    store.rows(sql).await.unwrap_or_else(|error| panic!("{sql}: {error}")).concat().join(" ")
+}
+
+/// Twelve links to four services, with a request every seven seconds. One server is an address without an
+/// agent, and one client is on the internet.
+async fn insert_traffic(store: &Store) {
+    let names = "SELECT arrayJoin([10, 11, 42]) AS kind, number + 1, concat(toString(kind), '-', toString(number)), 0";
+    cell(store, &format!("INSERT INTO flow_tag.dictionary {names} FROM numbers(12)")).await;
+    let shared = "time, start_second, observation_point, server_key, client_key, server_port, l7_protocol, ip_1, \
+                  auto_service_type_1, auto_service_id_1, pod_id_1, auto_service_type_0, auto_service_id_0";
+    let requests = "endpoint_id, request, response, server_error, rrt_sum, rrt_count, rrt_max, rrt_histogram, \
+                    request_checksum";
+    let latency = "1 + link % 2, 1, 1, noise % 9 = 0, 1000 + noise % 999 - point, 1, 1000 + noise % 999 - point, \
+                   if(noise % 5 = 0, '', toString(131 + noise % 4)), noise";
+    let flows = "byte_tx, l4_byte_tx, packet_rx, rtt_sum, rtt_count, rtt_max";
+    let bytes = "noise % 999, noise % 999, 1, noise % 99, 1, noise % 99";
+    for (table, columns, values) in [("application_map", requests, latency), ("network_map", flows, bytes)] {
+        for (interval, time) in [("1s", "second, 0"), ("1m", "second - second % 60, second % 60")] {
+            let sql = format!(
+                "INSERT INTO flow_metrics.`{table}.{interval}` ({shared}, {columns}) WITH number % 12 AS link, \
+                 {START} + intDiv(number, 12) * 7 AS second, intHash32(number) AS noise, link % 6 AS pod \
+                 SELECT {time}, point, intHash64(pod), 2 + link, 80, 20 + (link = 3 AND noise % 2 = 0), \
+                 toIPv6(concat('10.0.0.', toString(pod))), if(pod = 5, 255, 10), (pod != 5) * (1 + pod % 3), \
+                 (pod != 5) * (1 + pod), if(link = 0, 254, 10), (link > 0) * (1 + intDiv(link, 4)), \
+                 {values} \
+                 FROM numbers({}) ARRAY JOIN [3, 4] AS point WHERE if(point = 4, pod != 5, link != 0)",
+                12 * 10_800 / 7,
+            );
+            cell(store, &sql).await;
+        }
+    }
+}
+
+fn compiled(query: &str, rollups: Option<Progress>) -> Statement {
+    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: false };
+    match compile_with(query, &request, StoreState { rollups, ..StoreState::default() }) {
+        Ok(Compiled::Select(statement)) => statement,
+        other => panic!("{query}: {other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn every_level_gives_the_answer_of_the_raw_rows() {
+    const FIGURES: &str = "Sum(request), Sum(error), round(Avg(rrt), 3), Max(rrt), Percentile(rrt, 0.95), \
+                           round(Avg(error_ratio), 6), min(time), max(time), TopK(l7_protocol, 2)";
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert_traffic(&store).await;
+    let progress = roll_up(&store, UNTIL).await.progress;
+    assert_eq!(progress, Progress { minutes_until: UNTIL, hours_until: NEW_YEAR - 3_600, stale: (0, 0) });
+    // With seconds at both ends; up to the open minutes; and over whole hours.
+    let short = format!("time > {} AND time <= {}", NEW_YEAR - 2_000, NEW_YEAR - 1_111);
+    let (open, long) = (format!("time > {}", NEW_YEAR - 1_511), format!("time > {}", START + 100));
+    for (keys, figures, table, filter, level) in [
+        ("auto_service", FIGURES, "application", "1 = 1", "service"),
+        ("time(time, 3600)", FIGURES, "application", "auto_service IN ('10-1', '10.0.0.5')", "service"),
+        (
+            "time(time, 120)",
+            "Sum(request), Max(request), Apdex(rrt, 1200)",
+            "application",
+            "1 = 1",
+            "service",
+        ),
+        ("auto_service_0, auto_service_1", FIGURES, "application_map", "1 = 1", "edge"),
+        ("endpoint", FIGURES, "application", "auto_service = '10-1'", "endpoint"),
+        ("pod, ip, server_port", FIGURES, "application", "1 = 1", "instance"),
+        ("auto_service", "Uniq(pod), Avg(request)", "application", "1 = 1", "instance"),
+        ("auto_service", "Sum(byte), round(Avg(rtt), 3), Max(rtt)", "network", "1 = 1", "service"),
+        ("auto_service_0", "Sum(byte)", "network_map", "auto_service_1 LIKE '10%'", "edge"),
+    ] {
+        for range in [&short, &open, &long] {
+            let query = |more| {
+                format!(
+                    "SELECT {keys}, {figures} FROM {table} WHERE {range} AND {filter}{more} GROUP BY {keys}"
+                )
+            };
+            let (rolled, raw) = (query(""), query(" AND server_key >= 0"));
+            let reads = compiled(&rolled, Some(progress)).reads.join("\n");
+            let has_hours = range == &long && !keys.contains("120");
+            assert!(reads.contains(&format!(".1m by {level}")), "{rolled}: {reads}");
+            assert_eq!(reads.contains(".1h by"), has_hours, "{rolled}: {reads}");
+            assert!(!compiled(&raw, Some(progress)).reads.join("\n").contains("rollup"), "{raw}");
+            let rows = query_result(&store, &rolled).await;
+            assert!(!rows.is_empty(), "{rolled}");
+            assert_eq!(rows, query_result(&store, &raw).await, "{rolled}");
+        }
+    }
+    // No request is missing, whether or not the job keeps up.
+    let all = "SELECT Sum(request) FROM application";
+    assert_eq!(query_result(&store, all).await, [["18514"]]);
+    let behind = compiled(all, Some(Progress { minutes_until: START + 600, ..Progress::default() }));
+    assert_eq!(cell(&store, &behind.sql).await, "18514");
+    assert!(behind.freshness.unwrap().lag.unwrap().contains("behind"));
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn resent_spans_count_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // The sender, the batch and the checksum. Only the first two rows are known to have the same spans.
+    let span = metaflow_schema::enums::ObservationPoint::ServerApp as u8;
+    let rows = ["1, 1, 7", "2, 1, 7", "2, 2, 8", "2, 3, 0", "2, 4, 0"];
+    let rows = rows.map(|row| format!("({START}, {span}, 5, 5, '535', {row})")).join(", ");
+    let columns =
+        "time, observation_point, request, rrt_count, rrt_histogram, agent_id, batch_seq, request_checksum";
+    cell(&store, &format!("INSERT INTO flow_metrics.`application_map.1m` ({columns}) VALUES {rows}")).await;
+    roll_up(&store, UNTIL).await;
+    let rows = "SELECT request, rrt_counts FROM rollup.`application.1h` WHERE level = 1";
+    assert_eq!(cell(&store, rows).await, "20 [20]");
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn late_rows_correct_their_window_and_rollups_outlive_their_source() {
+    const START: u32 = NEW_YEAR - 40 * 86_400;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let insert = async |values: &str| {
+        let columns = "time, observation_point, request";
+        cell(&store, &format!("INSERT INTO flow_metrics.`application_map.1m` ({columns}) {values}")).await;
+    };
+    let hours = async || {
+        let query = format!(
+            "SELECT time(time, 3600), Sum(request) FROM application WHERE time > {} GROUP BY 1",
+            START - 86_400
+        );
+        query_result(&store, &query).await.iter().map(|row| row[1].clone()).collect::<Vec<_>>()
+    };
+    let work = async |store: &Store| {
+        let round = RollupJob::new(store.clone()).run(UNTIL).await.unwrap();
+        (round.minutes, round.hours)
+    };
+    // Three hours around midnight.
+    insert(&format!(
+        "SELECT {START} - 3600 + number * 60, 2, 100 FROM (SELECT arrayJoin(range(180)) AS number)"
+    ))
+    .await;
+    roll_up(&store, UNTIL).await;
+    assert_eq!(hours().await, ["6000"; 3]);
+    assert_eq!(work(&store).await, (0, 0));
+
+    // A late row changes one minute and one hour, even if two nodes notice it at once.
+    let late = format!("VALUES ({START}, 2, 7)");
+    insert(&late).await;
+    let other = Store::embedded(&engine, 2);
+    let both = tokio::join!(work(&store), work(&other));
+    assert!(matches!(both.0.0 + both.1.0, 1 | 2), "{both:?}");
+    assert_eq!(hours().await, ["6000", "6007", "6000"]);
+
+    // A node that dies before it publishes leaves rows that nobody reads. One that was paused publishes an
+    // older generation.
+    for table in ["application.1h", "manifest"] {
+        let (generation, value) =
+            if table == "manifest" { ("1", "digest") } else { ("generation + 1", "request") };
+        let copy =
+            format!("SELECT * REPLACE ({generation} AS generation, 1 AS {value}) FROM rollup.`{table}`");
+        cell(&store, &format!("INSERT INTO rollup.`{table}` {copy}")).await;
+    }
+    assert_eq!(hours().await, ["6000", "6007", "6000"]);
+
+    cell(&store, "TRUNCATE TABLE flow_metrics.`application_map.1m`").await;
+    insert(&late).await;
+    assert_eq!(work(&store).await, (0, 0));
+    assert_eq!(hours().await, ["6000", "6007", "6000"]);
+    let expiry = "SELECT DISTINCT intDiv(toUInt32(delete_ttl_info_max) - toUInt32(max_time), 86400) \
+                  FROM system.parts WHERE active AND rows > 0 AND table = 'application.1h'";
+    assert_eq!(cell(&store, expiry).await, "365");
+    engine.stop().await;
+}

@@ -1,0 +1,267 @@
+//! Chooses the rollup that serves a query, and divides the time range among its tables and the raw rows.
+//!
+//! The planned table only defines what the query means: to which interval its range is rounded, and what a
+//! sample is. Coarser rows are read wherever they give the same result.
+
+use metaflow_schema::{
+    Column, Role, Table,
+    enums::Kind,
+    metrics::{COMPUTED, Source},
+    rollup::{Level, Rollup},
+};
+
+use super::{Planner, counting::columns, range::END, tag};
+use crate::{
+    render::{
+        Registry, Sql,
+        counting::{Seconds, Side, within},
+        parts::Part,
+    },
+    selection::Aggregate as Function,
+};
+
+const MINUTE: i64 = 60;
+const HOUR: i64 = 3_600;
+
+/// What a query's aggregates need from the rows.
+#[derive(Debug, Default)]
+pub(super) struct Needs {
+    /// The longest interval of rows that still gives their result, if there is one. 0 means raw rows.
+    pub(super) interval_max: Option<i64>,
+    /// The conditions of aggregates such as `sumIf`.
+    pub(super) conditions: Vec<Sql>,
+    /// Whether a counter is added up.
+    pub(super) has_total: bool,
+}
+
+impl Planner<'_> {
+    /// Records what an aggregate needs.
+    pub(super) fn require(&mut self, function: &Function) {
+        use Function as F;
+        let name = match function {
+            F::Distinct { tags, .. } | F::TopK { tags, .. } | F::Any(tags) => {
+                let Some(time) = tags.iter().find(|tag| tag.text == "time") else { return };
+                time
+            }
+            F::Count | F::Keys(_) => return self.needs.interval_max = Some(0),
+            F::Sum(name) | F::Avg(name) | F::Mean(name) | F::Max(name) | F::Min(name) | F::Stddev(name) => {
+                name
+            }
+            F::Spread(name) | F::RelativeSpread(name) | F::Last(name) => name,
+            F::Quantile { metric, .. } | F::Apdex { metric, .. } => metric,
+            F::CountUpTo { metric, .. } | F::Histogram { metric, .. } => metric,
+        };
+        let source = self.family.metric(&name.text).map(|metric| metric.source);
+        let interval = match (function, source) {
+            (F::Sum(_) | F::Avg(_), Some(Source::Counter(_))) => return self.needs.has_total = true,
+            (F::Sum(_) | F::Avg(_), Some(Source::Latency { .. } | Source::Ratio { .. })) => return,
+            (F::Max(_), Some(Source::Latency { .. } | Source::SingleLatency { .. })) => return,
+            (F::Max(_) | F::Min(_), None) => return,
+            // Only this latency has a histogram.
+            (
+                F::Quantile { .. } | F::Apdex { .. } | F::CountUpTo { .. },
+                Some(Source::Latency { prefix: "rrt" }),
+            ) => return,
+            // It is sampled once per minute, in any table.
+            (F::Max(_), Some(Source::Counter(["pending"]))) => self.unit().max(MINUTE),
+            (_, Some(Source::Counter(_) | Source::Ratio { .. })) => self.unit(),
+            _ => 0,
+        };
+        self.needs.interval_max = Some(self.needs.interval_max.map_or(interval, |it| it.min(interval)));
+    }
+
+    /// Makes the plan read rollups, if they serve any of its range. `filter` lacks the range's bounds.
+    pub(super) fn read_rollups(&mut self, filter: &[Sql]) -> bool {
+        let Some(rollup) = Rollup::of(self.table).filter(|_| self.grouped) else { return false };
+        let Some(level) = rollup.levels.iter().copied().find(|level| self.fits(*level, filter)) else {
+            return false;
+        };
+        let (interval_max, range) = (self.interval_max(filter), self.range.rows(self.unit()));
+        let progress = self.clock.store.rollups.unwrap_or_default();
+        let minutes = whole(&range, MINUTE, progress.minutes_until);
+        // Hourly rows only exist as rollups.
+        if interval_max < MINUTE || minutes.is_empty() && !self.table.is_rollup() {
+            return false;
+        }
+        let hours = whole(&minutes, HOUR, if interval_max < HOUR { 0 } else { progress.hours_until });
+        self.weigh_rows();
+        let mut parts = vec![];
+        if !hours.is_empty() {
+            parts.push(self.rollup_part(rollup.hours, level, std::slice::from_ref(&hours), filter));
+        }
+        let around_hours = around(&minutes, &hours);
+        if !around_hours.is_empty() {
+            parts.push(self.rollup_part(rollup.minutes, level, &around_hours, filter));
+        }
+        let mut raw = around(&range, &minutes);
+        if parts.is_empty() && raw.is_empty() {
+            raw.push(range);
+        }
+        parts.extend(raw.into_iter().map(|range| self.raw_part(rollup, range, filter)));
+        self.registry.parts = parts;
+        true
+    }
+
+    /// The interval of the planned table.
+    fn unit(&self) -> i64 {
+        self.table.interval.unwrap_or(1).into()
+    }
+
+    /// Whether a level has the side and all tags that the query uses.
+    fn fits(&self, level: Level, filter: &[Sql]) -> bool {
+        let column =
+            |name: &str| Rollup::of(self.table)?.raw_seconds.columns().iter().find(|it| it.name == name);
+        let has_all = |sql: &Sql, may_measure: bool| {
+            let mut is_computed = false;
+            sql.walk(&mut |part| is_computed |= matches!(part, Sql::Computed(_)));
+            (may_measure || !is_computed)
+                && columns(sql).into_iter().all(|name| {
+                    column(name).is_some_and(|column| {
+                        may_measure && column.role == Role::Amount
+                            || level.has_key(column)
+                            || level.has_address(column) && is_service_address(sql, column)
+                    })
+                })
+        };
+        let mut arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+        self.preferred == Some(if level == Level::Edge { Side::Client } else { Side::Server })
+            && self
+                .registry
+                .keys
+                .iter()
+                .chain(filter)
+                .chain(&self.needs.conditions)
+                .all(|it| has_all(it, false))
+            && arguments.all(|argument| has_all(argument, true))
+    }
+
+    /// The longest interval of rows that the query's aggregates and its uses of `time` allow.
+    fn interval_max(&self, filter: &[Sql]) -> i64 {
+        let bucket = self.bucket_key();
+        let uses_time = |sql: &&Sql| columns(sql).contains(&"time");
+        let keys = self.registry.keys.iter().filter(|key| Some(*key) != bucket.as_ref());
+        let has_time = keys.chain(filter).chain(&self.needs.conditions).any(|it| uses_time(&it));
+        let step = self.bucket_micros.map(|micros| {
+            let is_local = super::bucket::local_days(micros, self.clock).is_some();
+            let divides = |seconds: &i64| micros.is_multiple_of(seconds.unsigned_abs() * 1_000_000);
+            // Some time zones are not a whole number of hours from UTC.
+            let widest = if is_local && !self.clock.has_whole_hour_offset() { MINUTE } else { HOUR };
+            [widest, MINUTE].into_iter().find(divides).unwrap_or(1).max(self.unit())
+        });
+        [self.needs.interval_max, step, has_time.then(|| self.unit())]
+            .into_iter()
+            .flatten()
+            .fold(HOUR, i64::min)
+    }
+
+    /// Adapts the aggregates that depend on the raw rows' number or times, and lists what the parts supply.
+    fn weigh_rows(&mut self) {
+        let second = |column| Sql::Call("toUnixTimestamp", vec![Sql::Column(column)]);
+        for aggregate in &mut self.registry.aggregates {
+            match (aggregate.function, aggregate.arguments.first_mut()) {
+                ("min", Some(value)) if *value == second("time") => *value = second("first_time"),
+                ("max", Some(value)) if *value == second("time") => *value = second("last_time"),
+                ("topK", _) => {
+                    aggregate.function = "topKWeighted";
+                    aggregate.arguments.insert(1, Sql::Column("source_rows"));
+                }
+                _ => {}
+            }
+        }
+        // A part selects at least one column.
+        let mut inputs = vec![Sql::Column("time")];
+        let arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+        for sql in self.registry.keys.iter().chain(arguments) {
+            sql.walk(&mut |part| {
+                if matches!(part, Sql::Column(_) | Sql::Computed(_) | Sql::Side) && !inputs.contains(part) {
+                    inputs.push(part.clone());
+                }
+            });
+        }
+        self.registry.inputs = inputs;
+    }
+
+    fn rollup_part(&self, table: &'static Table, level: Level, ranges: &[Seconds], filter: &[Sql]) -> Part {
+        let stored = |expression: &str| {
+            let (name, ..) = COMPUTED.iter().find(|(.., computed)| computed == expression)?;
+            table.columns().iter().any(|column| column.name == *name).then_some(Sql::Column(name))
+        };
+        let value = |input: &Sql| match input {
+            Sql::Column("time" | "first_time" | "last_time") => self.rounded(input.clone()),
+            Sql::Computed(expression) => stored(expression).unwrap_or_else(|| input.clone()),
+            Sql::Side => Sql::Column("side"),
+            _ => input.clone(),
+        };
+        let all = ranges[0].start..ranges[ranges.len() - 1].end;
+        let mut conditions = vec![
+            Sql::Column("level").equals(Sql::Integer(level as i128)),
+            Sql::any(ranges.iter().map(|range| Sql::Rendered(format!("({})", within(range)))).collect()),
+        ];
+        conditions.extend_from_slice(filter);
+        conditions.push(Sql::Rendered(self.generations().condition(table.interval.unwrap_or(0), &all)));
+        for range in ranges {
+            self.record_read(&format!("{}.{} by {}", table.database, table.name, level.name()), range);
+        }
+        let values = self.registry.inputs.iter().map(value).collect();
+        Part { table, registry: Registry::default(), values, filter: Sql::all(conditions) }
+    }
+
+    fn raw_part(&self, rollup: &Rollup, range: Seconds, filter: &[Sql]) -> Part {
+        // Per-second rows arrive sooner, but there are more of them.
+        let is_recent = range.start >= i64::from(self.clock.now_seconds) - HOUR && !self.is_interval_named;
+        let table = if self.unit() == 1 || is_recent { rollup.raw_seconds } else { rollup.raw_minutes };
+        let value = |input: &Sql| match input {
+            Sql::Column("time" | "first_time" | "last_time") => self.rounded(Sql::Column("time")),
+            Sql::Column("source_rows") => Sql::Call("toUInt64", vec![Sql::Integer(1)]),
+            _ => input.clone(),
+        };
+        let conditions = [Sql::Rendered(within(&range))].into_iter().chain(filter.iter().cloned());
+        let bounds =
+            super::range::Range { lower: Some(range.start), upper: (range.end < END).then(|| range.end - 1) };
+        let (filter, peers) = self.name_peers(table, bounds, Some(Sql::all(conditions.collect())));
+        let filter = Sql::all(self.count_once(table, range, filter).into_iter().collect());
+        let values = self.registry.inputs.iter().map(value).collect();
+        Part { table, registry: Registry::of_peers(peers), values, filter }
+    }
+
+    /// A row's time as the planned table has it.
+    fn rounded(&self, time: Sql) -> Sql {
+        match self.unit() {
+            MINUTE => Sql::Call("toStartOfMinute", vec![time]),
+            HOUR => Sql::Call("toStartOfHour", vec![time]),
+            _ => time,
+        }
+    }
+}
+
+/// The whole intervals in a range that end by `until`.
+fn whole(range: &Seconds, interval: i64, until: u32) -> Seconds {
+    let floor = |second: i64| second.div_euclid(interval) * interval;
+    floor(range.start + interval - 1)..floor(range.end.min(until.into()))
+}
+
+/// What remains of a range before and after a part of it.
+fn around(range: &Seconds, part: &Seconds) -> Vec<Seconds> {
+    let rest = if part.is_empty() {
+        vec![range.clone()]
+    } else {
+        vec![range.start..part.start, part.end..range.end]
+    };
+    rest.into_iter().filter(|range| !range.is_empty()).collect()
+}
+
+/// Whether an expression uses an address only in rows in which it is the service's name.
+fn is_service_address(sql: &Sql, address: &Column) -> bool {
+    let kind = if address.side == "_0" { "auto_service_type_0" } else { "auto_service_type_1" };
+    let is_address = tag::is_kind(Sql::Column(kind), Kind::Ip);
+    let uses = |sql: &Sql| columns(sql).into_iter().filter(|name| *name == address.name).count();
+    let mut guarded = 0;
+    sql.walk(&mut |part| match part {
+        Sql::Call("if", operands) | Sql::Infix("AND", operands) if operands.first() == Some(&is_address) => {
+            // A guard within this one would count the same use again.
+            guarded += operands.get(1).filter(|it| !columns(it).contains(&kind)).map_or(0, uses);
+        }
+        _ => {}
+    });
+    guarded == uses(sql)
+}

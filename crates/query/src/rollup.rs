@@ -1,0 +1,64 @@
+//! The pure parts of the rollup job: its statements, and its choice of the side that counts.
+//!
+//! `docs/design/counting.md` describes the whole, and `actors::store::rollup` runs it.
+
+mod add_up;
+pub mod observations;
+pub mod sides;
+
+use std::ops::Range;
+
+pub use crate::render::counting::Side;
+use crate::render::counting::{self, Seconds};
+pub use add_up::{Sources, add_up_hours, add_up_minutes, has_peers_to_name};
+
+/// How far the rollups reach, in Unix seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// All minutes before this are computed.
+    pub minutes_until: u32,
+    /// All hours before this are computed.
+    pub hours_until: u32,
+    /// The start and the end of the minutes whose late rows the job has not caught up with. Both are 0 if
+    /// there are none.
+    pub stale: (u32, u32),
+}
+
+/// What a statement's counts are subject to.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Freshness {
+    /// From this Unix second on, the sides are not yet chosen: counts may be too low, but never too high.
+    pub provisional_since: Option<u32>,
+    /// A warning, if the rollups are behind in the statement's range.
+    pub lag: Option<String>,
+}
+
+impl Progress {
+    /// A minute is normally computed within 20 seconds of its end. This leaves time for another node to take
+    /// over.
+    pub const LAG_SECONDS_MAX: u32 = 300;
+
+    /// How far behind the rollups are at `now`, if that is more than normal.
+    pub fn lag_seconds(&self, now: u32) -> Option<u32> {
+        Some(now.saturating_sub(self.minutes_until)).filter(|lag| *lag > Self::LAG_SECONDS_MAX)
+    }
+}
+
+impl Freshness {
+    /// Adds what another statement for the same response is subject to.
+    pub fn merge(&mut self, other: Self) {
+        self.provisional_since = self.provisional_since.into_iter().chain(other.provisional_since).min();
+        self.lag = self.lag.take().or(other.lag);
+    }
+}
+
+/// The condition that `time` is in a range of Unix seconds.
+pub fn within(range: &Range<u32>) -> String {
+    counting::within(&seconds(range))
+}
+
+pub use counting::name as table_name;
+
+fn seconds(range: &Range<u32>) -> Seconds {
+    range.start.into()..range.end.into()
+}

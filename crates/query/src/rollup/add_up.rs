@@ -1,0 +1,274 @@
+//! The statements that write rollup rows: minutes from the raw rows that count, and hours from minutes.
+
+use std::ops::Range;
+
+use metaflow_schema::{
+    Column, Role, Table,
+    enums::{Kind, ObservationPoint},
+    metrics::COMPUTED,
+    rollup::{self, Level, Rollup},
+};
+
+use super::{Side, seconds};
+use crate::render::{
+    Sql,
+    counting::{self, Counting, Generations, name, within},
+    peers::{self, Evidence, UNKNOWN_TAG, is_peer_tag},
+    text,
+};
+
+/// The raw rows that a statement adds up.
+pub struct Sources<'a> {
+    /// The per-second or the per-minute table.
+    pub table: &'static Table,
+    /// Whole minutes.
+    pub range: Range<u32>,
+    /// Makes a subquery read all regions. Each region adds up only its own rows.
+    pub across_regions: &'a (dyn Fn(&str) -> String + Sync),
+    pub is_multi_region: bool,
+}
+
+/// One side's levels of a rollup.
+struct Branch<'a> {
+    rollup: &'a Rollup,
+    sources: &'a Sources<'a>,
+    preferred: Side,
+    levels: Vec<Level>,
+    generation: u64,
+    names_peers: bool,
+}
+
+/// A statement that returns a row if a peer that was stored as an address has its own rows. Few do.
+pub fn has_peers_to_name(table: &'static Table, range: &Range<u32>) -> String {
+    peers::any_to_name(&evidence(table, range))
+}
+
+/// A statement that inserts the rows of all levels into `target`. The generation's departures must be stored.
+pub fn add_up_minutes(
+    rollup: &Rollup,
+    target: &str,
+    sources: &Sources<'_>,
+    generation: u64,
+    names_peers: bool,
+) -> String {
+    let branches = [Side::Server, Side::Client].map(|preferred| {
+        let is_own = |level: &Level| (*level == Level::Edge) == (preferred == Side::Client);
+        let levels = rollup.levels.iter().copied().filter(is_own).collect();
+        Branch { rollup, sources, preferred, levels, generation, names_peers }.select()
+    });
+    format!("INSERT INTO {target} ({}) {}", names(rollup.minutes), branches.join(" UNION ALL "))
+}
+
+/// A statement that inserts the sums of the published minutes of whole hours into `target`.
+pub fn add_up_hours(rollup: &Rollup, target: &str, hours: &Range<u32>, generation: u64) -> String {
+    let (mut values, mut keys) = (vec![], vec![]);
+    for column in rollup.hours.columns() {
+        values.push(match (column.name.as_str(), column.role) {
+            ("generation", _) => generation.to_string(),
+            ("rrt_delays", _) => "sumMap(rrt_delays, rrt_counts).1".to_owned(),
+            ("rrt_counts", _) => "sumMap(rrt_delays, rrt_counts).2".to_owned(),
+            (name @ ("first_time" | "last_time"), _) | (name, Role::Amount) => {
+                format!("{}({name})", merge(name))
+            }
+            (name, _) => {
+                let key = if name == "time" { "toStartOfHour(time)" } else { name };
+                keys.push(key);
+                key.to_owned()
+            }
+        });
+    }
+    let hours = seconds(hours);
+    format!(
+        "INSERT INTO {target} ({}) SELECT {} FROM {} WHERE {} AND {} GROUP BY {}",
+        names(rollup.hours),
+        values.join(", "),
+        name(rollup.minutes),
+        within(&hours),
+        Generations::Published { is_multi_region: false }.condition(60, &hours),
+        keys.join(", "),
+    )
+}
+
+impl Branch<'_> {
+    /// The outer query names peers, and repeats each group of the inner one for every level.
+    fn select(&self) -> String {
+        let (mut values, mut keys) = (vec![], vec![]);
+        for (at, column) in self.rollup.minutes.columns().iter().enumerate() {
+            let name = column.name.as_str();
+            let value = match (name, column.role) {
+                ("generation", _) => format!("toUInt64({})", self.generation),
+                ("rrt_delays", _) => "sumMap(histogram.1, histogram.2).1".to_owned(),
+                ("rrt_counts", _) => "sumMap(histogram.1, histogram.2).2".to_owned(),
+                ("first_time" | "last_time", _) | (_, Role::Amount) => format!("{}(a{at})", merge(name)),
+                _ if rollup::is_key(column) && !self.is_key(column) => empty(column).to_owned(),
+                _ => {
+                    keys.push(format!("c{at}"));
+                    self.key(at, column)
+                }
+            };
+            values.push(format!("{value} AS c{at}"));
+        }
+        let levels: Vec<_> = self.levels.iter().map(|level| (*level as u8).to_string()).collect();
+        let join = self.names_peers.then(|| {
+            let Sources { table, ref range, across_regions, is_multi_region } = *self.sources;
+            let named = peers::named_links(&evidence(table, range), &self.peer_tags(), is_multi_region);
+            format!(" LEFT ANY JOIN ({}) AS peers USING (link)", across_regions(&named))
+        });
+        format!(
+            "SELECT {} FROM ({}) AS observed{} ARRAY JOIN [{}] AS row_level GROUP BY {}",
+            values.join(", "),
+            self.groups(),
+            join.unwrap_or_default(),
+            levels.join(", "),
+            keys.join(", "),
+        )
+    }
+
+    /// Adds up the rows that count by all keys of the levels, and by link where a peer may get a name.
+    fn groups(&self) -> String {
+        let Sources { table, ref range, across_regions, .. } = *self.sources;
+        let (mut values, mut keys) = (vec![], vec![]);
+        let mut group_by = |value: String, alias: String| {
+            keys.push(alias.clone());
+            format!("{value} AS {alias}")
+        };
+        for (at, column) in self.rollup.minutes.columns().iter().enumerate() {
+            let (name, alias) = (column.name.as_str(), format!("k{at}"));
+            values.push(match (name, column.role) {
+                ("time", _) => group_by("toStartOfMinute(time)".to_owned(), alias),
+                ("side", _) => group_by(counting::side(), alias),
+                ("source_rows", _) => format!("count() AS a{at}"),
+                ("first_time" | "last_time", _) => format!("{}(time) AS a{at}", merge(name)),
+                ("rrt_delays", _) => {
+                    format!(
+                        "sumMapIf({}, {}, rrt_count > 0) AS histogram",
+                        computed(name),
+                        computed("rrt_counts")
+                    )
+                }
+                ("rrt_counts", _) => continue,
+                (_, Role::Amount) => format!("{}({name}) AS a{at}", merge(name)),
+                // Clients on the internet would otherwise be a group each.
+                ("ip_0", _) if self.is_key(column) => {
+                    group_by(if_address("auto_service_type_0", name), alias)
+                }
+                _ if self.is_key(column) => group_by(name.to_owned(), alias),
+                _ => continue,
+            });
+        }
+        if self.names_peers {
+            // A host between two others cannot tell which network their addresses belong to.
+            let rest = ObservationPoint::Rest as u8;
+            for side in ["_0", "_1"] {
+                let applies =
+                    format!("({} AND observation_point != {rest})", text(&peers::is_unresolved(side)));
+                values.push(group_by(applies, format!("unnamed{side}")));
+            }
+            values.push(group_by(
+                format!("if(unnamed_0 OR unnamed_1, {}, 0)", peers::row_link()),
+                "link".into(),
+            ));
+        }
+        let counts = Counting {
+            table: table.number,
+            preferred: self.preferred,
+            servers: vec![],
+            narrowing: None,
+            range: seconds(range),
+            closed_until: range.end.into(),
+            continues: false,
+            generations: Generations::Only(self.generation),
+        };
+        format!(
+            "SELECT {} FROM {} WHERE {} AND {} GROUP BY {}",
+            values.join(", "),
+            name(table),
+            within(&counts.range),
+            across_regions(&text(&Sql::Counts(Box::new(counts.clone())))),
+            keys.join(", "),
+        )
+    }
+
+    fn is_key(&self, column: &Column) -> bool {
+        self.levels.iter().any(|level| level.has_key(column) || level.has_address(column))
+    }
+
+    fn peer_tags(&self) -> Vec<&'static Column> {
+        self.rollup.minutes.columns().iter().filter(|it| self.is_key(it) && is_peer_tag(it)).collect()
+    }
+
+    /// A key's value at the level `row_level`.
+    fn key(&self, at: usize, column: &Column) -> String {
+        match column.name.as_str() {
+            "level" => return "row_level".to_owned(),
+            "side" => return format!("k{at}"),
+            _ => {}
+        }
+        let mut value = self.named(at, column);
+        let levels = self.levels.iter().filter(|level| level.has_key(column));
+        let levels: Vec<_> = levels.map(|level| format!("row_level = {}", *level as u8)).collect();
+        let mut otherwise = empty(column).to_owned();
+        if column.role == Role::Address {
+            let kind = format!("auto_service_type{}", column.side);
+            let kind = self.rollup.minutes.columns().iter().enumerate().find(|(_, it)| it.name == kind);
+            otherwise = kind.map_or(otherwise, |(at, kind)| if_address(&self.named(at, kind), &value));
+        }
+        if levels.is_empty() {
+            value = otherwise;
+        } else if levels.len() < self.levels.len() {
+            value = format!("if({}, {value}, {otherwise})", levels.join(" OR "));
+        }
+        value
+    }
+
+    /// A key of the inner query, or the peer's own value for it.
+    fn named(&self, at: usize, column: &Column) -> String {
+        match self.peer_tags().iter().position(|it| it.name == column.name).filter(|_| self.names_peers) {
+            Some(tag) => format!(
+                "if(unnamed{} AND notEmpty(named) AND named[{1}] != {UNKNOWN_TAG}, named[{1}], k{at})",
+                column.side,
+                tag + 1
+            ),
+            None => format!("k{at}"),
+        }
+    }
+}
+
+fn evidence(table: &'static Table, range: &Range<u32>) -> Evidence {
+    let servers = Sql::any(["_0", "_1"].map(peers::is_unresolved).into());
+    Evidence {
+        table,
+        minutes_until: None,
+        lower: range.start.into(),
+        upper: Some(i64::from(range.end) - 1),
+        servers,
+    }
+}
+
+fn names(table: &Table) -> String {
+    table.columns().iter().map(|column| column.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+/// The function that combines a column's values.
+fn merge(name: &str) -> &'static str {
+    match name {
+        "first_time" => "min",
+        _ if name == "last_time" || name.ends_with("_max") => "max",
+        _ => "sum",
+    }
+}
+
+fn computed(name: &str) -> &'static str {
+    let found = COMPUTED.iter().find(|(computed, ..)| *computed == name);
+    found.map(|(.., expression)| expression.as_str()).expect("the histogram's arrays are computed columns")
+}
+
+/// The value of a key at a level that lacks it.
+fn empty(column: &Column) -> &'static str {
+    if column.role == Role::Address { "toIPv6('::')" } else { "0" }
+}
+
+/// The address where it is the service's name.
+fn if_address(kind: &str, address: &str) -> String {
+    format!("if({kind} = {}, {address}, toIPv6('::'))", Kind::Ip as u8)
+}

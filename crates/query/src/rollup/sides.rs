@@ -1,0 +1,281 @@
+//! Chooses the side that counts, for each link and second.
+//!
+//! A link's timeline is cut into spans, and in each span one side counts: the preferred one, unless another
+//! side observed more. The choice depends only on the stored rows, so it corrects itself when late rows arrive.
+//!
+//! Hosts stamp one request at different times, so a cut between the two would count it twice or not at all.
+//! The timeline is therefore cut only around spans that no request can leave:
+//!
+//! * *Matched*: both sides observed the same requests. The running difference between the sides' checksums
+//!   has the same value before and after such a span, whatever the latency and clock skew.
+//! * *One-sided*: no other side has a row within [`APART_SECONDS`].
+//!
+//! If both sides have a gap and no such span separates the gaps, the shorter one stays unfilled. A request
+//! can only leave a matched span if its stamps are more than [`MATCHED_SECONDS_MIN`] apart and a gap overlaps
+//! them.
+//!
+//! * A server may finish a request minutes after its client gave up. Around timeouts that only the client
+//!   saw, the client is preferred and the timeline is not cut.
+//! * NAT that no agent sees changes the client address. A server's clients that only one side knows are
+//!   therefore compared as one pool, as are all its clients if a row merges several.
+//! * A host that forwards a connection is between its client and server. It also acts as the preferred client
+//!   of the link that it forwards to, so that the rows of that link do not count again.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    ops::Range,
+};
+
+use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
+
+use super::{
+    Side,
+    observations::{Comparison, Observation},
+};
+
+/// How long after a client's timeout the server may still report the request.
+pub(super) const LATE_SECONDS: u32 = 600;
+/// How far apart two sides may otherwise stamp one request, due to clock skew and delayed or lost responses.
+pub const APART_SECONDS: u32 = 120;
+/// A shorter matched span does not separate its neighbors.
+const MATCHED_SECONDS_MIN: u32 = 5;
+const SIDES: [Side; 3] = [Side::Client, Side::Server, Side::Between];
+
+/// Seconds of one minute in which a side other than the preferred one counts for a link.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Departure {
+    pub server: u64,
+    pub client: u32,
+    pub preferred: Side,
+    pub winner: Side,
+    /// Unix seconds.
+    pub seconds: Range<u32>,
+    /// The link has no rows in this minute. It only tells the open minutes which side continues, which may be
+    /// the preferred one.
+    pub is_idle: bool,
+}
+
+/// What all sides observed of a pool in one bucket.
+#[derive(Debug, Clone, Copy, Default)]
+struct Bucket {
+    second: u32,
+    /// By [`Side`].
+    amounts: [u64; 3],
+    /// 0 if the preferred side and the rest agree.
+    difference: u64,
+    /// The client's failures, less the server's.
+    abandoned: i64,
+    is_relayed: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SpanKind {
+    Undecided,
+    Matched,
+    OneSided(Side),
+}
+
+/// Compares the sides in a range of whole minutes.
+#[derive(Debug, Clone)]
+pub struct Chooser {
+    pub comparison: Comparison,
+    /// Observations outside it may have no counterpart among those that were read.
+    pub range: Range<u32>,
+}
+
+impl Departure {
+    /// The start of its minute.
+    pub fn minute(&self) -> u32 {
+        self.seconds.start / 60 * 60
+    }
+
+    /// A hash that is the same on all nodes and in all releases. Those of a minute are added up.
+    pub fn digest(&self) -> u64 {
+        let sides = (self.preferred as u64) << 8 | self.winner as u64;
+        let fields =
+            [self.server, self.client.into(), sides, self.seconds.start.into(), self.seconds.end.into()];
+        let mix = |hash: u64, field: u64| (hash ^ field).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
+        if self.is_idle { 0 } else { fields.into_iter().fold(1, mix) }
+    }
+}
+
+impl Chooser {
+    /// Appends the departures of one server, given all its observations.
+    pub fn choose(&self, observations: &[Observation], out: &mut Vec<Departure>) {
+        for preferred in [Side::Client, Side::Server] {
+            let is_eligible = |it: &&Observation| {
+                if preferred == Side::Client { it.is_for_edges } else { it.is_for_services }
+            };
+            for pool in pools(observations.iter().filter(is_eligible)) {
+                // Most servers that get here have clients without an agent, or no agent themselves.
+                if pool.iter().any(|it| it.side != preferred || it.is_relayed || it.failures > 0) {
+                    self.choose_for_pool(&pool, preferred, out);
+                }
+            }
+        }
+    }
+
+    fn choose_for_pool(&self, pool: &[&Observation], preferred: Side, out: &mut Vec<Departure>) {
+        let buckets = buckets(pool, preferred);
+        let spans = self.winners(&buckets, preferred);
+        let minutes: BTreeSet<_> = pool.iter().map(|it| (it.client, it.second / 60 * 60)).collect();
+        let mut depart = |client, winner, seconds: Range<u32>, is_idle| {
+            if (winner != preferred || is_idle) && !seconds.is_empty() && self.range.contains(&seconds.start)
+            {
+                out.push(Departure { server: pool[0].server, client, preferred, winner, seconds, is_idle });
+            }
+        };
+        for &(client, minute) in &minutes {
+            let first = spans.partition_point(|(seconds, _)| seconds.end <= minute);
+            for (seconds, winner) in spans[first..].iter().take_while(|(it, _)| it.start < minute + 60) {
+                depart(client, *winner, seconds.start.max(minute)..seconds.end.min(minute + 60), false);
+            }
+        }
+        // The server may yet report requests that its client has given up on.
+        let last = self.range.end.saturating_sub(60);
+        let is_late = |it: &Bucket| it.abandoned > 0 && it.second + LATE_SECONDS >= self.range.end;
+        if let Some((_, winner)) = spans.last().filter(|_| buckets.iter().any(is_late)) {
+            let clients: BTreeSet<_> = minutes.iter().map(|(client, _)| *client).collect();
+            for client in clients.into_iter().filter(|client| !minutes.contains(&(*client, last))) {
+                depart(client, *winner, last..self.range.end, true);
+            }
+        }
+    }
+
+    /// The side that counts in each stretch of time. Stretches cover whole minutes where they can, because
+    /// those are cheaper to look up.
+    fn winners(&self, buckets: &[Bucket], preferred: Side) -> Vec<(Range<u32>, Side)> {
+        let (kinds, mut spans) = (self.kinds(buckets), Vec::<(Range<u32>, Side)>::new());
+        let mut rest = buckets;
+        for run in kinds.chunk_by(|left, right| left == right) {
+            let span;
+            (span, rest) = rest.split_at(run.len());
+            let (start, winner) = (span[0].second, self.winner(span, preferred));
+            let end = span[span.len() - 1].second.saturating_add(self.comparison.bucket_seconds);
+            let end =
+                end.div_ceil(60).saturating_mul(60).min(rest.first().map_or(u32::MAX, |next| next.second));
+            match spans.last_mut() {
+                Some((seconds, side)) if *side == winner => seconds.end = end,
+                last => {
+                    let start = (start / 60 * 60).max(last.map_or(0, |(seconds, _)| seconds.end));
+                    spans.push((start..end, winner));
+                }
+            }
+        }
+        spans
+    }
+
+    fn kinds(&self, buckets: &[Bucket]) -> Vec<SpanKind> {
+        let seconds_where = |holds: &dyn Fn(&Bucket) -> bool| -> Vec<u32> {
+            buckets.iter().filter(|it| holds(it)).map(|it| it.second).collect()
+        };
+        let abandoned = seconds_where(&|it| it.abandoned > 0);
+        let observed = SIDES.map(|side| seconds_where(&|it| it.amounts[index(side)] > 0));
+        let has_around = |seconds: &[u32], second: u32, before: u32| {
+            let first = seconds.partition_point(|it| *it < second.saturating_sub(before));
+            seconds.get(first).is_some_and(|it| *it <= second.saturating_add(APART_SECONDS))
+        };
+        let kind = |(bucket, is_matched): (&Bucket, bool)| {
+            let is_near = |side: &Side| has_around(&observed[index(*side)], bucket.second, APART_SECONDS);
+            let mut nearby = SIDES.into_iter().filter(is_near);
+            match (nearby.next(), nearby.next()) {
+                _ if has_around(&abandoned, bucket.second, LATE_SECONDS) => SpanKind::Undecided,
+                _ if is_matched => SpanKind::Matched,
+                (Some(side), None) => SpanKind::OneSided(side),
+                _ => SpanKind::Undecided,
+            }
+        };
+        buckets.iter().zip(self.matched(buckets)).map(kind).collect()
+    }
+
+    /// Which buckets lie between the first and the last occurrence of a running difference.
+    fn matched(&self, buckets: &[Bucket]) -> Vec<bool> {
+        let mut balances = vec![0_u64];
+        balances.extend(buckets.iter().scan(0_u64, |balance, bucket| {
+            *balance = balance.wrapping_add(bucket.difference);
+            Some(*balance)
+        }));
+        let last: HashMap<u64, usize> = balances.iter().enumerate().map(|(at, it)| (*it, at)).collect();
+        let mut until = 0;
+        let is_matched = |at: usize| {
+            until = until.max(last[&balances[at]]);
+            at < until
+        };
+        let mut matched: Vec<bool> = (0..buckets.len()).map(is_matched).collect();
+        let mut start = 0_usize;
+        for run in matched.chunk_by_mut(|left, right| left == right) {
+            let before = start.checked_sub(1).map(|at| buckets[at].second + self.comparison.bucket_seconds);
+            start += run.len();
+            if before
+                .zip(buckets.get(start))
+                .is_some_and(|(end, next)| next.second - end < MATCHED_SECONDS_MIN)
+            {
+                run.fill(false);
+            }
+        }
+        matched
+    }
+
+    fn winner(&self, span: &[Bucket], preferred: Side) -> Side {
+        let total = |side: Side, with_margins: bool| {
+            let buckets = span.iter().filter(|it| with_margins || self.range.contains(&it.second));
+            buckets.map(|it| it.amounts[index(side)] as f64).sum::<f64>()
+        };
+        let abandoned: f64 = span.iter().map(|it| it.abandoned.max(0) as f64).sum();
+        let first =
+            if abandoned > 0.0 || span.iter().any(|it| it.is_relayed) { Side::Client } else { preferred };
+        SIDES.into_iter().fold(first, |best, side| {
+            // A late request adds itself and its response.
+            let late = if side == Side::Client { 0.0 } else { 2.0 * abandoned };
+            // With its margins, a side has all that another one stamped within the range.
+            let enough = total(best, true);
+            let has_more = total(side, false) > enough * self.comparison.tolerance + late;
+            if has_more || enough == 0.0 && total(side, true) > 0.0 { side } else { best }
+        })
+    }
+}
+
+const fn index(side: Side) -> usize {
+    side as usize - 1
+}
+
+/// Groups a server's observations into those that are compared with each other. A client that both sides know
+/// is a pool of its own, as is one that never reached the server.
+fn pools<'a>(observations: impl Iterator<Item = &'a Observation>) -> Vec<Vec<&'a Observation>> {
+    let (mut links, mut is_merged) = (BTreeMap::<u32, Vec<&Observation>>::new(), false);
+    for observation in observations {
+        is_merged |= observation.is_sampled || observation.client == ANY_CLIENT_KEY;
+        links.entry(observation.client).or_default().push(observation);
+    }
+    let (mut pools, mut shared) = (vec![], vec![]);
+    for link in links.into_values() {
+        let has = |holds: fn(&Observation) -> bool| link.iter().any(|it| holds(it));
+        let is_known = has(|it| it.side == Side::Client) && has(|it| it.side == Side::Server);
+        let is_unanswered = has(|it| it.failures > 0) && !has(|it| it.is_answered);
+        if has(|it| it.is_relayed) || !is_merged && (is_known || is_unanswered) {
+            pools.push(link);
+        } else {
+            shared.extend(link);
+        }
+    }
+    pools.push(shared);
+    pools
+}
+
+/// A pool's buckets in order.
+fn buckets(pool: &[&Observation], preferred: Side) -> Vec<Bucket> {
+    let mut buckets = BTreeMap::<u32, Bucket>::new();
+    for &&Observation { second, side, amount, checksum, failures, is_relayed, .. } in pool {
+        let bucket = buckets.entry(second).or_insert_with(|| Bucket { second, ..Bucket::default() });
+        let requests = amount.wrapping_add(u64::from(checksum) << 32);
+        let requests = if side == preferred { requests } else { requests.wrapping_neg() };
+        bucket.difference = bucket.difference.wrapping_add(requests);
+        bucket.amounts[index(side)] = bucket.amounts[index(side)].saturating_add(amount);
+        bucket.abandoned += i64::from(failures) * [1, -1, 0][index(side)];
+        bucket.is_relayed |= is_relayed;
+    }
+    buckets.into_values().collect()
+}

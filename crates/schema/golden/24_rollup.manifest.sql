@@ -1,0 +1,15 @@
+CREATE TABLE IF NOT EXISTS rollup.`manifest`
+(
+    `time` DateTime('UTC') COMMENT 'start of the window' CODEC(DoubleDelta, LZ4),
+    `width` UInt32 COMMENT 'length of the window in seconds' CODEC(T64, ZSTD(1)),
+    `generation` UInt64 COMMENT 'run of the job that computed the window; the highest one counts' CODEC(ZSTD(1)),
+    `inputs` Array(UInt64) COMMENT 'for a minute, the number of rows that each counted table had in it, in all regions that responded' CODEC(ZSTD(1)),
+    `digest` UInt64 COMMENT 'for a minute, a hash of its departures; for an hour, the sum of its minutes\' generations' CODEC(ZSTD(1)),
+    `is_partial` UInt8 COMMENT '1 if a region did not respond' CODEC(T64, LZ4)
+)
+ENGINE = MergeTree
+PARTITION BY toStartOfDay(time)
+ORDER BY (width, time)
+TTL toDateTime(time) + INTERVAL 365 DAY
+SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
+COMMENT 'The generations of each window that are complete, and their inputs.';

@@ -1,0 +1,179 @@
+//! The tables that the rollup job writes. [`crate::rollup`] describes their rows.
+
+use super::{APPLICATION_MAP, Engine, NETWORK_MAP, Partition, Replication, TIME_INDEX, Table};
+use super::{application, network};
+use crate::column::{Declared, columns};
+
+/// The database of all these tables.
+pub const DATABASE: &str = "rollup";
+
+/// What all rollup rows have in addition to the keys and amounts of their source.
+const ROW: &[Declared] = columns! {
+    /// 1 by service, 2 by edge, 3 by endpoint, 4 by instance; keys that a level lacks are 0
+    _ => level: U8 Plain;
+    /// run of the job that wrote the row; only those in the manifest count
+    _ => generation: U64 Plain, "ZSTD(1)";
+    /// who observed the traffic: 1 the client, 2 the server, 3 a host between them
+    _ => side: U8 Plain;
+    /// number of raw rows that the row adds up
+    _ => source_rows: U64 Amount;
+    /// time of the earliest raw row
+    _ => first_time: Seconds Plain;
+    /// time of the latest raw row
+    _ => last_time: Seconds Plain;
+};
+
+const HISTOGRAM: &[Declared] = columns! {
+    /// response latencies in microseconds: the midpoints of the histogram's buckets
+    _ => rrt_delays: F64Array Amount, "ZSTD(1)";
+    /// number of responses with each of these latencies
+    _ => rrt_counts: U64Array Amount, "ZSTD(1)";
+};
+
+const DEPARTURE: &[Declared] = columns! {
+    /// start of the minute
+    _ => time: Seconds Time;
+    /// run of the job that wrote the row; only those in the manifest count
+    _ => generation: U64 Plain, "ZSTD(1)";
+    /// number of the table whose rows are meant
+    _ => source: U8 Plain;
+    /// side that usually counts: 1 the client for edges, 2 the server for services
+    _ => preferred: U8 Plain;
+    /// side that counts instead
+    _ => winner: U8 Plain;
+    /// the link's server_key, made distinct for loopback addresses and TLS handshakes
+    _ => server: U64 Plain, "ZSTD(1)";
+    /// the link's client_key
+    _ => client: U32 Plain, "ZSTD(1)";
+    /// first second of the minute that the row applies to
+    _ => first_second: U8 Plain;
+    /// last second of the minute that the row applies to
+    _ => last_second: U8 Plain;
+};
+
+const PUBLICATION: &[Declared] = columns! {
+    /// start of the window
+    _ => time: Seconds Time;
+    /// length of the window in seconds
+    _ => width: U32 Plain;
+    /// run of the job that computed the window; the highest one counts
+    _ => generation: U64 Plain, "ZSTD(1)";
+    /// for a minute, the number of rows that each counted table had in it, in all regions that responded
+    _ => inputs: U64Array Plain;
+    /// for a minute, a hash of its departures; for an hour, the sum of its minutes' generations
+    _ => digest: U64 Plain, "ZSTD(1)";
+    /// 1 if a region did not respond
+    _ => is_partial: U8 Plain;
+};
+
+const WATERMARKS: &[Declared] = columns! {
+    /// always 0, so that each row replaces the previous one
+    _ => id: U8 Plain;
+    /// generation of the run that wrote the row
+    _ => version: U64 Plain, "ZSTD(1)";
+    /// all minutes before this Unix second are computed
+    _ => minutes_until: U32 Plain;
+    /// all hours before this Unix second are computed
+    _ => hours_until: U32 Plain;
+    /// start of the first minute that has late rows which are not yet included, or 0
+    _ => stale_from: U32 Plain;
+    /// end of the last such minute, or 0
+    _ => stale_until: U32 Plain;
+};
+
+/// Fleet-wide queries select a level and a time range, and a service's page also a service.
+const fn order(period: &'static str) -> [&'static str; 5] {
+    ["level", period, "auto_service_type_1", "auto_service_id_1", "time"]
+}
+
+const NETWORK_MINUTES: Table = Table {
+    database: DATABASE,
+    name: "network.1m",
+    server_only_view: None,
+    interval: Some(60),
+    doc: "Network metrics by service, edge and instance, per minute.",
+    number: 0,
+    partition: Partition::Day,
+    ttl_days: Some(30),
+    order_by: &order("toStartOfHour(time)"),
+    parts: &[(network::INTERVAL, 0), (network::TRAFFIC, 0), (network::PERFORMANCE, 0), (ROW, 0)],
+    indexes: &[TIME_INDEX],
+    ..NETWORK_MAP
+};
+const APPLICATION_MINUTES: Table = Table {
+    name: "application.1m",
+    family: APPLICATION_MAP.family,
+    doc: "Request metrics by service, edge, endpoint and instance, per minute.",
+    parts: &[(application::INTERVAL, 0), (HISTOGRAM, 0), (ROW, 0)],
+    metrics: APPLICATION_MAP.metrics,
+    ..NETWORK_MINUTES
+};
+const HOUR_ORDER: &[&str] = &order("toStartOfDay(time)");
+
+const fn per_hour(minutes: Table, name: &'static str, doc: &'static str) -> Table {
+    Table { name, doc, interval: Some(3_600), ttl_days: Some(365), order_by: HOUR_ORDER, ..minutes }
+}
+
+pub static NETWORK_1M: Table = NETWORK_MINUTES;
+pub static NETWORK_1H: Table =
+    per_hour(NETWORK_MINUTES, "network.1h", "Network metrics by service, edge and instance, per hour.");
+pub static APPLICATION_1M: Table = APPLICATION_MINUTES;
+pub static APPLICATION_1H: Table = per_hour(
+    APPLICATION_MINUTES,
+    "application.1h",
+    "Request metrics by service, edge, endpoint and instance, per hour.",
+);
+
+const BOOKKEEPING: Table = Table {
+    database: DATABASE,
+    name: "",
+    family: "",
+    server_only_view: None,
+    interval: None,
+    doc: "",
+    number: 0,
+    engine: Engine::MergeTree,
+    replication: Replication::InShard,
+    partition: Partition::Day,
+    ttl_days: None,
+    order_by: &[],
+    parts: &[],
+    sides: &[],
+    indexes: &[],
+    projections: &[],
+    metrics: &[],
+};
+
+/// Where a side other than the preferred one counts.
+pub static DEPARTURES: Table = Table {
+    name: "departures",
+    family: "departures",
+    doc: "Links and seconds in which a side other than the preferred one counts.",
+    ttl_days: Some(30),
+    order_by: &["source", "preferred", "time", "server"],
+    parts: &[(DEPARTURE, 0)],
+    ..BOOKKEEPING
+};
+
+/// Publishes generations. It is written last, so that readers never see half a window.
+pub static MANIFEST: Table = Table {
+    name: "manifest",
+    family: "manifest",
+    doc: "The generations of each window that are complete, and their inputs.",
+    ttl_days: Some(365),
+    order_by: &["width", "time"],
+    parts: &[(PUBLICATION, 0)],
+    ..BOOKKEEPING
+};
+
+/// How far the rollups reach.
+pub static PROGRESS: Table = Table {
+    name: "progress",
+    family: "progress",
+    doc: "How far the rollups reach. The row with the highest version counts.",
+    engine: Engine::VersionedReplacingMergeTree,
+    partition: Partition::None,
+    order_by: &["id"],
+    parts: &[(WATERMARKS, 0)],
+    ..BOOKKEEPING
+};
