@@ -20,7 +20,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// looked up.
 const INSERT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Inserts fail, and are retried, while the disk has less free space.
-const INSERT_FREE_BYTES_MIN: u64 = 16 << 20;
+pub(super) const INSERT_FREE_BYTES_MIN: &str = "16777216";
 /// ClickHouse closes connections after 3 s of idle time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A restore may have to wait for merges.
@@ -119,7 +119,7 @@ impl Client {
             .with_setting("max_insert_threads", "1")
             .with_setting("max_partitions_per_insert_block", "1")
             // Dropping a partition needs some space too.
-            .with_setting("min_free_disk_bytes_to_perform_insert", INSERT_FREE_BYTES_MIN.to_string())
+            .with_setting("min_free_disk_bytes_to_perform_insert", INSERT_FREE_BYTES_MIN)
             // An error after the response has started would be mistaken for success.
             .with_setting("wait_end_of_query", "1")
             .with_timeouts(Some(SEND_TIMEOUT), Some(INSERT_TIMEOUT));

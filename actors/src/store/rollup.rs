@@ -6,12 +6,13 @@
 //! nothing half visible, and a paused node cannot replace a newer result.
 //!
 //! `schedule` finds the minutes whose rows have become more, `minutes` and `hours` compute them, and
-//! `progress` tells the planner how far they reach.
+//! `progress` tells the planner how far they reach. `superseded` deletes old generations.
 
 mod hours;
 mod minutes;
 mod progress;
 mod schedule;
+mod superseded;
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -106,6 +107,9 @@ impl RollupJob {
         if known != Some(round.progress) {
             store.record_progress(version, &round.progress).await?;
         }
+        if hours_until != reached.hours_until {
+            superseded::delete(store, hours_until).await?;
+        }
         Ok(round)
     }
 }
@@ -163,7 +167,8 @@ impl Store {
 }
 
 /// No insert is repeated, because a retry is a new generation.
-const INSERT_SETTINGS: [(&str, &str); 4] = [
+const INSERT_SETTINGS: [(&str, &str); 5] = [
+    ("min_free_disk_bytes_to_perform_insert", client::INSERT_FREE_BYTES_MIN),
     ("async_insert", "0"),
     ("insert_deduplicate", "0"),
     ("min_insert_block_size_bytes", "67108864"),

@@ -2,6 +2,7 @@
 
 use metaflow_actors::store::{RollupJob, Store};
 use metaflow_query::{Compiled, Request, Statement, StoreState, compile_with, rollup::Progress};
+use metaflow_testkit::until;
 
 use crate::kit::{self, NEW_YEAR, query_result, roll_up};
 
@@ -103,6 +104,25 @@ async fn every_level_gives_the_answer_of_the_raw_rows() {
     let behind = compiled(all, Some(Progress { minutes_until: START + 600, ..Progress::default() }));
     assert_eq!(cell(&store, &behind.sql).await, "18514");
     assert!(behind.freshness.unwrap().lag.unwrap().contains("behind"));
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn replaced_generations_are_deleted() {
+    const DAY: u32 = NEW_YEAR - 2 * 86_400;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // Generations from long ago: the first minute has two, and the second one and an unpublished successor.
+    let rows = format!("({DAY}, 1), ({DAY}, 2), ({DAY} + 60, 1), ({DAY} + 60, 2)");
+    cell(&store, &format!("INSERT INTO rollup.`application.1m` (time, generation) VALUES {rows}")).await;
+    let rows = format!("({DAY}, 60, 1, 0), ({DAY}, 60, 2, 0), ({DAY} + 60, 60, 1, 0), ({DAY}, 3600, 3, 3)");
+    cell(&store, &format!("INSERT INTO rollup.manifest (time, width, generation, digest) VALUES {rows}"))
+        .await;
+    roll_up(&store, UNTIL).await;
+    for (table, expected) in [("`application.1m`", "2 1 2"), ("manifest", "2 3 1")] {
+        let sql = format!("SELECT generation FROM rollup.{table} ORDER BY time, generation");
+        until(&sql, async || cell(&store, &sql).await == expected).await;
+    }
     engine.stop().await;
 }
 

@@ -15,7 +15,8 @@ use serde_json::Value;
 pub(crate) const SERVERS: &str = "servers";
 pub(crate) const HOSTS: [&str; 3] = ["ha", "hb", "hc"];
 pub(crate) const CURL: &str = "curl -fsS --retry 10 --retry-connrefused";
-const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// An agent's gap is filled only when its minute has closed.
+const TEST_TIMEOUT: Duration = Duration::from_secs(135);
 
 pub(crate) struct Fleet {
     pub(crate) network: Network,
@@ -264,6 +265,47 @@ fn requests_during_agent_restarts_count_and_the_gaps_are_reported_as_root() -> R
         for table in ["flow_log.requests", "application_map.1s", "application_map.1m"] {
             fleet.expect(&format!("SELECT ip_0, Sum(request) FROM {table} GROUP BY ip_0"), &[&edge]).await?;
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn list_chart_and_csv_agree_with_nginx_through_a_rolling_restart_as_root() -> Result<()> {
+    run_with_nodes(1, HOSTS, async |mut fleet| {
+        fleet.hosts[2].start_nginx("", 80)?;
+        let server = fleet.network.address("hc");
+        let send = |name: &str, count| format!("{CURL} --rate 5/s 'http://{server}/{name}/[1-{count}]'");
+        fleet.hosts[0].run(&send("first", 10))?;
+        // Each agent misses two seconds, and both observe the requests in between.
+        for host in [0, 2] {
+            fleet.hosts[host].run("kill $agent; wait $agent")?;
+            fleet.hosts[0].run(&send(&format!("gap-{host}"), 10))?;
+            fleet.hosts[host].start_agent(&format!("m-{}", HOSTS[host]), &fleet.cluster.servers(), "")?;
+            fleet.wait_for_agents().await?;
+            fleet.hosts[0].run(&send(&format!("after-{host}"), 40))?;
+        }
+        let log = fleet.hosts[2].run("cut -d' ' -f7 access.log | tr '\\n' ' '")?;
+        let mut logged: Vec<&str> = log.split_whitespace().collect();
+        logged.sort_unstable();
+        ensure!(logged.len() == 110, "{log}");
+
+        let recent = "WHERE time > now() - 600";
+        let list = format!("SELECT request_resource FROM flow_log.requests {recent} ORDER BY 1");
+        fleet.expect(&list, &logged).await?;
+        for keys in ["auto_service_1", "auto_service_0"] {
+            let chart = format!(
+                "SELECT time(time, 60), {keys}, Sum(request) AS n FROM application_map {recent} GROUP BY 1, 2"
+            );
+            fleet.expect(&format!("SELECT sum(n) FROM ({chart})"), &["110"]).await?;
+        }
+        let mut command = tokio::process::Command::new(metaflow_testkit::binary("metaflow"));
+        command.args(["requests", "-n", "1000", "-o", "csv", "--url", &fleet.cluster.nodes[0].http_url()]);
+        let csv = String::from_utf8(command.output().await?.stdout)?;
+        let mut lines = csv.lines().map(|line| line.split(',').collect::<Vec<_>>());
+        let other = lines.next().and_then(|names| names.iter().position(|name| *name == "other_status"));
+        let seen_twice: Vec<_> = lines.map(|cells| other.is_some_and(|at| cells[at] == "normal")).collect();
+        ensure!(seen_twice.len() == 110, "{csv}");
+        ensure!((80..=90).contains(&seen_twice.iter().filter(|it| **it).count()), "{csv}");
         Ok(())
     })
 }

@@ -103,6 +103,7 @@ fn compile(selection: &Selection, request: &Request<'_>, clock: &Clock) -> Resul
 pub(crate) fn has_field(family: &'static LogicalTable, name: &str) -> bool {
     matches!(tag::find(family, name, Position::NONE), Ok(Some(_)))
         || family.metric(name).is_some()
+        || family.is_requests && [value::OTHER_DURATION, value::OTHER_STATUS].contains(&name)
         || matches!(attribute::find(family, name, Position::NONE), Ok(Some(_)))
 }
 
@@ -194,7 +195,8 @@ impl<'a> Planner<'a> {
         // ClickHouse would take a constant for the position of a column.
         let order = (self.selection.order_by.iter().filter(|order| !order.value.is_literal()))
             .map(|order| self.ordering(order, group.as_deref(), must_be_selected))
-            .collect::<Result<_, _>>()?;
+            .collect::<Result<Vec<_>, _>>()?;
+        self.check_order(&order)?;
         let filter = self.read_rows(filters, filter)?;
         let Self { family, table, registry, outputs, needs, .. } = self;
         let plan = Plan {
@@ -213,6 +215,18 @@ impl<'a> Planner<'a> {
         };
         let note = counting::log_note(family, &plan).filter(|_| needs.has_total);
         Ok((plan, note))
+    }
+
+    /// The other side is looked up for the rows within the limit, so the order must be known before that.
+    fn check_order(&self, order: &[Ordering]) -> Result<(), Error> {
+        let mut orders = self.selection.order_by.iter().filter(|order| !order.value.is_literal()).zip(order);
+        match orders.find(|(_, order)| order.looked_up).filter(|_| self.registry.other_side.is_some()) {
+            Some((order, _)) => {
+                Err(Error::at(order.value.position, "a list with the other side cannot be sorted by this")
+                    .hint("sort by a column of the listed row, such as start_time or response_duration"))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Decides where the rows come from, and returns the filter for the planned table if that is read.

@@ -8,6 +8,7 @@ pub(crate) mod derived;
 pub(crate) mod distributed;
 pub(crate) mod listing;
 mod lookups;
+pub(crate) mod other_side;
 pub(crate) mod parts;
 pub(crate) mod peers;
 mod regexes;
@@ -110,6 +111,8 @@ pub(crate) struct Registry {
     pub(crate) parts: Vec<parts::Part>,
     /// The columns and computed values that [`Self::parts`] supply.
     pub(crate) inputs: Vec<Sql>,
+    /// Set if a listing shows the other side of its requests.
+    pub(crate) other_side: Option<other_side::OtherSide>,
     /// Whether a span that was stored several times is read once.
     pub(crate) merges_spans: bool,
     /// A row filter applied to aggregates registered from now on. `None` means all rows.
@@ -124,6 +127,11 @@ impl Registry {
 
     pub(crate) fn key(&mut self, expression: Sql) -> Sql {
         Sql::Key(position(&mut self.keys, expression))
+    }
+
+    /// Registers the keys that show the other side of listed requests.
+    pub(crate) fn other_side(&mut self) -> other_side::OtherSide {
+        *self.other_side.insert(other_side::OtherSide::new(|key| position(&mut self.keys, key)))
     }
 
     /// Registers a lookup of a resource's name or attribute. `kind` and `id` must be keys or constants.

@@ -130,7 +130,7 @@ impl Host {
     pub fn start_nginx_at(&mut self, namespace: &str, ports: &[u16]) -> Result<()> {
         let listen: String = ports.iter().map(|port| format!("listen {port}; ")).collect();
         let text = format!(
-            "pid nginx.pid; daemon off; error_log stderr; events {{}}\nhttp {{ access_log off; \
+            "pid nginx.pid; daemon off; error_log stderr; events {{}}\nhttp {{ access_log access.log; \
              client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; scgi_temp_path tmp; \
              uwsgi_temp_path tmp; keepalive_timeout 1h; client_header_timeout 1h; \
              server {{ {listen}location / {{ return 200 fine; }} }} }}\n"

@@ -147,9 +147,13 @@ async fn check_builtin_queries(node: &Node) {
     let alerting = node.page("/v1/alerts").await.body;
     for (name, service) in [("HighErrorRatio", 2), ("LatencyRegression", 3), ("ServiceDown", 4)] {
         let rule = alerting["rules"].as_array().unwrap().iter().find(|rule| rule["name"] == name).unwrap();
-        let response = node.sql("", rule["query"].as_str().unwrap()).await;
-        let services: Vec<_> = response.rows().into_iter().map(|mut row| row.remove(0)).collect();
-        assert_eq!(services, [format!("10.0.0.{service}")], "{name}: {}", response.description());
+        // The past minutes have to be rolled up first.
+        eventually(name, async || {
+            let response = node.sql("", rule["query"].as_str().unwrap()).await;
+            let services: Vec<_> = response.rows().into_iter().map(|mut row| row.remove(0)).collect();
+            if services == [format!("10.0.0.{service}")] { Ok(()) } else { Err(response.body) }
+        })
+        .await;
     }
 }
 

@@ -134,6 +134,8 @@ async fn check_computed(node: &Node, start: u64) {
         sender.send(batch).await.unwrap();
         acks_until(&mut acks, |ack| covers(&ack.committed, seq)).await;
     }
+    // The rows are late for their minutes, which are computed again.
+    node.expect_rows("SELECT Sum(request) FROM application", json!([[120]])).await;
     for (query, expected) in [
         (r#"increase(metaflow_requests_total{protocol="HTTP"}[5m])"#, "120"),
         (r#"increase(metaflow_requests_total{endpoint=~"/ca.*"}[6h])"#, "100"),
@@ -178,6 +180,7 @@ async fn check_handshakes(node: &Node, start: u64) {
     let seq = batch.seq;
     sender.send(batch).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq)).await;
+    node.expect_rows("SELECT Sum(rtt) FROM network.1s", json!([[1_000]])).await;
     for (part, range, expected) in [("count", "5m", "3"), ("sum", "5m", "0.001"), ("count", "1m", "0")] {
         let query = format!("sum(increase(metaflow_network_handshake_seconds_{part}[{range}]))");
         assert_eq!(instant(node, &query, start + 120).await, json!([[{}, expected]]), "{query}");

@@ -1,5 +1,7 @@
 //! Two regions, each with a real store and a node, connected over TLS by links that the tests can break.
 
+mod rollups;
+
 use std::{
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -271,7 +273,7 @@ async fn any_node_queries_both_regions_and_reports_partial_results() {
         let by_name = format!("{COUNT} AND endpoint IN ('/cart', '/pay')");
         query_until(&eu, &by_name, true).await;
         state.send_replace(LinkState::Up);
-        assert_eq!(complete(&eu, &by_name).await, json!([[if is_refusing { 4 } else { 5 }]]));
+        assert_eq!(complete(&eu, &by_name).await, json!([[if is_refusing { 6 } else { 7 }]]));
     }
 
     us_store.kill().await.unwrap();
@@ -286,11 +288,13 @@ async fn any_node_queries_both_regions_and_reports_partial_results() {
 }
 
 async fn check_complete(node: &Node) {
-    let from = "FROM l7_flow_log WHERE time > now() - 3600";
+    let from = "FROM requests WHERE time > now() - 3600";
+    let count = format!("SELECT Count(row) {from}");
     for (sql, expected) in [
-        (COUNT.to_owned(), json!([[4]])),
-        (format!("{COUNT} AND auto_service_0 != 'x' AND auto_service_1 != 'x'"), json!([[4]])),
-        (format!("{COUNT} AND endpoint = '/cart'"), json!([[3]])),
+        (COUNT.to_owned(), json!([[6]])),
+        (format!("{count} AND auto_service_0 != 'x' AND auto_service_1 != 'x'"), json!([[4]])),
+        (format!("{count} AND endpoint = '/cart'"), json!([[3]])),
+        (count, json!([[4]])),
         (
             format!("SELECT endpoint, Count(row) {from} GROUP BY 1 ORDER BY 1"),
             json!([["/cart", 3], ["/pay", 1]]),
@@ -306,6 +310,8 @@ async fn check_complete(node: &Node) {
         ),
         (format!("SELECT endpoint {from} AND endpoint LIKE '/p%'"), json!([["/pay"]])),
     ] {
+        // The rows may be late for their minute, which is then computed again.
+        node.expect_rows(&sql, expected.clone()).await;
         assert_eq!(complete(node, &sql).await, expected, "{sql}");
     }
     let values = query_until(node, "SHOW TAG endpoint VALUES FROM l7_flow_log", false).await.rows();
@@ -322,37 +328,16 @@ async fn check_complete(node: &Node) {
 
 /// Checks an edge of which each region stored its own side, and only the address of the other.
 async fn check_peer_names(files: &Files, stores: [&Store; 2], ports: [u16; 2], node: &Node, second: u64) {
-    let ca = metaflow_tls::ClientFiles { ca: files.0.path().join("ca.crt"), identity: None };
-    let http = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap().http().unwrap();
-    let (process, ip) = (Kind::Process as u8, Kind::Ip as u8);
-    for (own, (name, point)) in [("frontend", CLIENT), ("backend", SERVER)].into_iter().enumerate() {
-        let settings = stores[own].settings.lines().find_map(|line| line.strip_prefix("password_file = "));
-        let password = std::fs::read_to_string(settings.unwrap().trim_matches('"')).unwrap();
-        let (id, other) = (own + 1, 1 - own);
-        for sql in [
-            format!("INSERT INTO flow_tag.dictionary VALUES ({process}, {id}, '{name}', 0)"),
-            format!(
-                "INSERT INTO flow_metrics.`application_map.1s` (time, request, server_key, client_key, \
-                 observation_point, auto_service_type_{own}, auto_service_id_{own}, \
-                 auto_service_type_{other}, endpoint_id) \
-                 VALUES ({second}, 3, 1, 5, {point}, {process}, {id}, {ip}, 4242)"
-            ),
-        ] {
-            let request = http.post(format!("https://127.0.0.1:{}", ports[own])).body(sql);
-            let request =
-                request.header("X-ClickHouse-User", "metaflow").header("X-ClickHouse-Key", password.trim());
-            assert_eq!(request.send().await.unwrap().text().await.unwrap(), "");
-        }
-    }
+    rollups::insert_edge(files, stores, ports, second, 4242).await;
     let edges = "SELECT auto_service_0, auto_service_1, Sum(request) FROM application_map.1s WHERE";
     for filter in ["time > now() - 600", "time > now() - 7200 AND auto_service_1 = 'backend'"] {
         let sql = format!("{edges} {filter} GROUP BY 1, 2");
-        assert_eq!(complete(node, &sql).await, json!([["frontend", "backend", 3]]), "{sql}");
+        node.expect_rows(&sql, json!([["frontend", "backend", 3]])).await;
     }
     // These rows bypassed the dictionary, which has no name for their endpoint.
     let verification = node.page("/v1/dictionary/verify").await.body;
     let unresolved = &verification["nodes"][0]["store"]["unresolved"]["examples"];
-    assert_eq!(unresolved, &json!(["flow_metrics.application_map.1s: endpoint 4242"]), "{verification}");
+    assert_eq!(unresolved[0], "flow_metrics.application_map.1s: endpoint 4242", "{verification}");
 }
 
 async fn check_partial(node: &Node) {

@@ -38,6 +38,11 @@
     if (!isHeld) held = undefined;
     else held ??= requests;
   });
+  // Rows of the previous order must not stay under the new heading.
+  $effect(() => {
+    void order;
+    isAiming = false;
+  });
   const shown = $derived(held ?? requests);
   const fresh = $derived.by(() => {
     if (!held || held === requests) return 0;
@@ -70,6 +75,8 @@
   const hasResults = $derived(protocol === "DNS" && shown.some(({ result }) => result));
   const hasSizes = $derived(protocol?.startsWith("HTTP") && shown.some(({ size }) => size));
 
+  const hasOthers = $derived(shown.some(({ other }) => other));
+
   const domainName = $derived(protocol?.startsWith("HTTP") ? "Domain" : "Database");
   const widths = $derived(
     [
@@ -82,12 +89,14 @@
       "minmax(96px, 1fr)",
       hasSizes ? "76px" : "",
       "84px",
+      hasOthers ? "104px" : "",
     ].join(" "),
   );
 
   const direction = (key: string) =>
     order === key ? "ascending" : order === `-${key}` ? "descending" : undefined;
   const milliseconds = (micros: number) => `${Math.floor(micros / 1000) % 1000}`.padStart(3, "0");
+  const differs = ({ status, other }: Request) => other && other.status !== status;
   const isBad = ({ status }: Request) => status === "server error" || status === "timeout";
 </script>
 
@@ -134,6 +143,13 @@
       <span role="columnheader" class="roomy">Status</span>
       {#if hasSizes}{@render column("size", "Size", "number roomy")}{/if}
       {@render column("duration", "Duration", "number")}
+      {#if hasOthers}<span
+          role="columnheader"
+          class="number roomy"
+          title="As the client observed it, or as the server did if the filter names a client"
+        >
+          Other side
+        </span>{/if}
     {/snippet}
     {#snippet row(one)}
       <span role="cell" class="quiet">
@@ -172,6 +188,13 @@
       </span>
       {#if hasSizes}<span role="cell" class="number roomy quiet">{bytes(one.size)}</span>{/if}
       <span role="cell" class={["number", { bad: isBad(one) }]}>{duration(one.duration)}</span>
+      {#if hasOthers}
+        <span role="cell" class={["number roomy", differs(one) ? "warn" : "quiet"]} title={one.other?.status}>
+          {differs(one)
+            ? one.other?.status.replace("normal", "ok")
+            : one.other && duration(one.other.duration)}
+        </span>
+      {/if}
     {/snippet}
   </VirtualList>
 </div>

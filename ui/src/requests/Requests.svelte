@@ -37,7 +37,7 @@
   });
   const list = createResource(async (signal) => {
     const data = await query(listSql, signal);
-    return { ...data, requests: api.requests(data.rows), isTruncated: data.rows.length === api.ROWS_MAX };
+    return { ...data, requests: data.rows.map(api.request), isTruncated: data.rows.length === api.ROWS_MAX };
   });
   const live = tail(() => (isLive ? view.filter : undefined));
   const ignored = $derived(isLive ? liveFilter(view.filter).ignored : []);

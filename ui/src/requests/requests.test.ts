@@ -1,13 +1,11 @@
 import { expect, test } from "vitest";
 
-import type { Row } from "../shared/api/rows";
 import {
   boxConditions,
   boxText,
   differences,
   heat,
   parseBox,
-  requests,
   requestTitle,
   slowest,
   dimensions,
@@ -26,25 +24,6 @@ test.each(["", "x", "-_-", "1-2", "1-2_a-b", "1-2_errors'"])("%o is not a valid 
   expect(parseBox(text)).toBeUndefined(),
 );
 
-const view = (point: number, sequence: number, more: Row = {}): Row => ({
-  _id: `${point}-${sequence}`,
-  observation_point: point,
-  client_port: 40_000,
-  req_tcp_seq: sequence,
-  request_id: 0,
-  start_time: 5_000_000,
-  ...more,
-});
-
-test("a request observed at three points is listed once, from the server process", () => {
-  const found = requests([view(5, 1), view(3, 2), view(4, 1), view(3, 1), view(5, 2)]);
-  expect(found.map(({ id }) => id)).toEqual(["4-1", "3-2"]);
-});
-
-test("the same key much later is a different request", () => {
-  expect(requests([view(4, 1), view(4, 1, { start_time: 9_000_000 })])).toHaveLength(2);
-});
-
 test("the title does not repeat a statement's verb", () => {
   expect(requestTitle({ type: "SELECT", resource: "select 1" })).toBe("select 1");
   expect(requestTitle({ type: "A", resource: "accounts.shop" })).toBe("A accounts.shop");
@@ -52,10 +31,11 @@ test("the title does not repeat a statement's verb", () => {
 });
 
 test("the heat map trims empty rows and finds the slowest requests", () => {
-  // b8 covers 562 µs to 1 ms; b12 covers 5.62 ms to 10 ms.
   const map = heat([
-    { t: 0, b8: 90, b12: 4, errors: 1 },
-    { t: 10, b8: 6, b12: 0, errors: 0 },
+    { t: 0, bound: 562, requests: 90, errors: 1 },
+    { t: 0, bound: 5_623, requests: 4, errors: 0 },
+    { t: 10, bound: 562, requests: 6, errors: 0 },
+    { t: 10, bound: 0, requests: 2, errors: 2 },
   ]);
   expect(map.edges.map((edge) => edge)).toEqual([562, 1000, 1778, 3162, 5623, 10_000]);
   expect(map.counts).toEqual([

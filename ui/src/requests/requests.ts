@@ -1,4 +1,4 @@
-/** Request log queries, and deduplication of requests seen at several observation points. */
+/** Queries of the relation `requests`, and processing of their results. */
 
 import { number, text, type Row } from "../shared/api/rows";
 import { ERROR_STATUSES, quoted } from "../shared/filter/filter";
@@ -16,13 +16,11 @@ export interface Box {
   onlyErrors?: boolean;
 }
 
-/** Row limit of the list, which is polled. A request has up to three rows: client, network and server. */
-export const ROWS_MAX = 1_000;
+/** Row limit of the list, which is polled. */
+export const ROWS_MAX = 500;
 const TIME_BUCKETS = 90;
 const VALUES_MAX = 200;
 
-/** Columns shared by all observations of a request. */
-const REQUEST = "client_port, req_tcp_seq, request_id";
 export const ERRORS = `response_status_str IN (${ERROR_STATUSES.map(quoted).join(", ")})`;
 
 /** Heat map bucket bounds in microseconds: four per decade, from 10 µs to three minutes. */
@@ -54,17 +52,14 @@ export function boxConditions({ from, to, least, most, onlyErrors }: Box): strin
   ].filter(Boolean);
 }
 
-/** Latency histogram over time. `b0` counts requests below the first bound. */
-export function heatStatement(time: Time, filter: string): string {
-  const rows = [0, ...EDGES].map((least, at) => {
-    const most = EDGES[at] ? ` AND response_duration < ${EDGES[at]}` : "";
-    return `  uniqIf(${REQUEST}, response_duration >= ${Math.max(least, 1)}${most}) AS b${at}`;
-  });
-  return `SELECT time(time, ${bucketSeconds(time, TIME_BUCKETS)}, 1, 0) AS t,
-${rows.join(",\n")},
-  uniqIf(${REQUEST}, ${ERRORS}) AS errors
-FROM l7_flow_log ${whereIn("requests", time, filter)} GROUP BY t ORDER BY t`;
-}
+/** Lower bounds of the heat map's rows. A duration of 0 means that there was no response. */
+const LIMITS = [1, ...EDGES];
+
+/** Requests by time and latency. */
+export const heatStatement = (time: Time, filter: string) =>
+  `SELECT time(time, ${bucketSeconds(time, TIME_BUCKETS)}, 1, 0) AS t,
+  roundDown(response_duration, [0, ${LIMITS.join(", ")}]) AS bound, count() AS requests, countIf(${ERRORS}) AS errors
+FROM requests ${whereIn("requests", time, filter)} GROUP BY t, bound ORDER BY t`;
 
 export interface Heat {
   /** Column start times in Unix seconds, and the column width. */
@@ -79,19 +74,24 @@ export interface Heat {
 
 /** Builds the heat map, trimming empty rows at the top and bottom. */
 export function heat(rows: Row[]): Heat {
-  const limits = [1, ...EDGES, 10 * EDGES.at(-1)!];
-  const used = limits.slice(1).map((_, at) => rows.some((row) => number(row, `b${at}`) > 0));
+  const limits = [...LIMITS, 10 * EDGES.at(-1)!];
+  const used = LIMITS.map((limit) => rows.some((row) => row.bound === limit && number(row, "requests") > 0));
   const first = Math.max(used.indexOf(true), 0);
   const last = Math.max(used.lastIndexOf(true), Math.min(first + 3, used.length - 1));
-  const times = rows.map((row) => number(row, "t"));
+  const byTime = Map.groupBy(rows, (row) => number(row, "t"));
+  const [times, columns] = [[...byTime.keys()], [...byTime.values()]];
+  const sum = (rows: Row[], name: string) => rows.reduce((sum, row) => sum + number(row, name), 0);
+  const count = (column: Row[], limit: number) =>
+    sum(
+      column.filter((row) => row.bound === limit),
+      "requests",
+    );
   return {
     times,
     width: times.length > 1 ? times[1]! - times[0]! : 60,
     edges: limits.slice(first, last + 2),
-    counts: rows.map((row) =>
-      Array.from({ length: last + 1 - first }, (_, at) => number(row, `b${first + at}`)),
-    ),
-    errors: rows.map((row) => number(row, "errors")),
+    counts: columns.map((column) => LIMITS.slice(first, last + 1).map((limit) => count(column, limit))),
+    errors: columns.map((column) => sum(column, "errors")),
   };
 }
 
@@ -116,17 +116,14 @@ export const ORDERS: Record<string, string> = {
   size: "response_length",
 };
 
-/** Application spans would repeat observed requests, except server spans from hosts without an agent. */
-const NOT_SPAN = "(signal_source != 'otel' OR (observation_point = 's-app' AND host_id_1 = 0))";
-
 export function listStatement(time: Time, filter: string, box: Box | undefined, order: string): string {
   const column = ORDERS[order.replace("-", "")] ?? "start_time";
   return `SELECT _id, start_time, auto_service_0 AS client, auto_service_1 AS server, host_1 AS host,
   l7_protocol_str AS protocol, request_type, request_domain, endpoint, request_resource,
   response_status_str AS status, response_code AS code, response_duration AS duration,
   response_length AS size, response_exception AS exception, response_result AS result,
-  client_port, req_tcp_seq, request_id, observation_point
-FROM l7_flow_log ${whereIn("requests", time, filter, NOT_SPAN, ...(box ? boxConditions(box) : []))}
+  other_duration, other_status
+FROM requests ${whereIn("requests", time, filter, ...(box ? boxConditions(box) : []))}
 ORDER BY ${column} ${order.startsWith("-") || !order ? "DESC" : "ASC"} LIMIT ${ROWS_MAX}`;
 }
 
@@ -152,9 +149,11 @@ export interface Request {
   size: number | null;
   exception: string;
   result: string;
+  /** How the other side observed the request, if it did. */
+  other?: { duration: number | null; status: string };
 }
 
-function request(row: Row): Request {
+export function request(row: Row): Request {
   const [type, resource] = [text(row, "request_type"), text(row, "request_resource")];
   return {
     id: text(row, "_id"),
@@ -173,29 +172,10 @@ function request(row: Row): Request {
     size: number(row, "size") || null,
     exception: text(row, "exception"),
     result: text(row, "result"),
+    other: row.other_status
+      ? { duration: number(row, "other_duration") || null, status: text(row, "other_status") }
+      : undefined,
   };
-}
-
-/** Preferred observation points: server process, then client process, then packet capture. */
-const POINTS = [4, 3];
-const rank = (row: Row) => POINTS.indexOf(number(row, "observation_point")) >>> 0;
-/** Maximum difference between the start times of one request's observations. */
-const OBSERVATION_WINDOW_US = 1_000_000;
-
-/** Deduplicates observations into requests, preserving row order. */
-export function requests(rows: Row[]): Request[] {
-  const best: Row[] = [];
-  const places = new Map<string, number>();
-  for (const row of rows) {
-    const key = [row.client_port, row.req_tcp_seq, row.request_id].join();
-    const place = places.get(key);
-    const known = place === undefined ? undefined : best[place];
-    const isSame =
-      known && Math.abs(number(known, "start_time") - number(row, "start_time")) < OBSERVATION_WINDOW_US;
-    if (!isSame) places.set(key, best.push(row) - 1);
-    else if (rank(row) < rank(known)) best[place!] = row;
-  }
-  return best.map(request);
 }
 
 /** Display title of a request. SQL statements already start with their verb. */
@@ -226,9 +206,8 @@ export const dimensions = ({ onlyErrors }: Box) =>
   DIMENSIONS.filter(({ tag }) => !onlyErrors || tag !== "status");
 
 export const dimensionStatement = ({ column }: Dimension, time: Time, filter: string, box: Box) =>
-  `SELECT ${column} AS value, uniqIf(${REQUEST}, ${boxConditions(box).join(" AND ")}) AS selected,
-  uniq(${REQUEST}) AS every
-FROM l7_flow_log ${whereIn("requests", time, filter)}
+  `SELECT ${column} AS value, countIf(${boxConditions(box).join(" AND ")}) AS selected, count() AS every
+FROM requests ${whereIn("requests", time, filter)}
 GROUP BY value ORDER BY selected DESC LIMIT ${VALUES_MAX}`;
 
 export interface Difference {

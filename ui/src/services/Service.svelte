@@ -36,21 +36,18 @@
   const health = $derived(diagnosis.data?.services.find((it) => it.service === name));
 
   /** Inbound requests, or outbound requests for a pure client. */
-  const byTime = (of: "timeSeries" | "latency") =>
-    createResource(async (signal) => {
-      const { served, sent } = sql;
-      const range = clock.settled(view.time);
-      const data = await query(served[of], signal);
-      const isServer = data.rows.some((row) => number(row, "requests") > 0);
-      const shown = isServer ? data : await query(sent[of], signal);
-      return {
-        ...withRatesByTime(shown, range),
-        sql: (isServer ? served : sent)[of],
-        direction: isServer ? "" : "outbound",
-      };
-    });
-  const timeSeries = byTime("timeSeries");
-  const latency = byTime("latency");
+  const timeSeries = createResource(async (signal) => {
+    const { served, sent } = sql;
+    const range = clock.settled(view.time);
+    const data = await query(served, signal);
+    const isServer = data.rows.some((row) => number(row, "requests") > 0);
+    const shown = isServer ? data : await query(sent, signal);
+    return {
+      ...withRatesByTime(shown, range),
+      sql: isServer ? served : sent,
+      direction: isServer ? "" : "outbound",
+    };
+  });
   const figures = (sql: () => string) =>
     createResource(async (signal) => {
       const range = clock.settled(view.time);
@@ -147,10 +144,10 @@
     </Panel>
     <Panel
       title="Latency"
-      about="{latency.data?.direction ?? ''} {latencyAccuracy(view.time)}"
-      sql={latency.data?.sql}
+      about="{timeSeries.data?.direction ?? ''} {latencyAccuracy(view.filter)}"
+      sql={timeSeries.data?.sql}
     >
-      <ResourceView of={latency}>
+      <ResourceView of={timeSeries}>
         {#snippet children({ rows })}
           <Chart
             label="Latency"

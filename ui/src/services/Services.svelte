@@ -22,15 +22,15 @@
   const NOTHING: QueryResult = { columns: [], rows: [], notes: [] };
   const found = createResource<Service[]>(async (signal, early) => {
     const range = clock.settled(view.time);
-    const [figures, latency, timeSeries, callers] = statements(view.time, view.filter).map((sql) =>
-      query(sql, signal),
+    const [figures, timeSeries, callers, instances] = statements(view.time, view.filter).map((sql) =>
+      sql ? query(sql, signal) : Promise.resolve(NOTHING),
     );
-    // The latency query is the slowest, so render the rows without waiting for it.
+    // Render the rows without waiting for their details.
     void figures!.then(
       (data) => early(services([data, NOTHING, NOTHING, NOTHING], range)),
       () => {},
     );
-    return services(await Promise.all([figures!, latency!, timeSeries!, callers!]), range);
+    return services(await Promise.all([figures!, timeSeries!, callers!, instances!]), range);
   });
 
   const diagnosis = createResource(async (signal) => {
@@ -84,14 +84,14 @@
       key: "p50",
       name: "p50",
       class: "number roomy",
-      title: `Median latency ${latencyAccuracy(view.time)}`,
+      title: `Median latency ${latencyAccuracy(view.filter)}`,
       by: (row) => steady(row.p50),
     },
     {
       key: "p95",
       name: "p95",
       class: "number",
-      title: `95th percentile latency ${latencyAccuracy(view.time)}`,
+      title: `95th percentile latency ${latencyAccuracy(view.filter)}`,
       by: (row) => steady(row.p95),
     },
     { key: "callers", name: "Callers", class: "roomy", by: (row) => -row.callersCount },

@@ -2,10 +2,18 @@
 
 import { number, text, known, type Row } from "../shared/api/rows";
 import { quoted, term } from "../shared/filter/filter";
-import { bucketSeconds, ERRORS, pendingIn, REQUESTS, source, where } from "../shared/filter/statement";
+import {
+  bucketSeconds,
+  ERRORS,
+  fleetBucketSeconds,
+  pendingIn,
+  REQUESTS,
+  source,
+  where,
+} from "../shared/filter/statement";
 import { amount, bytes, duration, percent } from "../shared/format";
 import type { Time } from "../shared/state/url";
-import { latencyTable, PERCENTILES } from "./services";
+import { PERCENTILES } from "./services";
 
 const POINTS = 120;
 const ROWS_MAX = 200;
@@ -14,38 +22,26 @@ const PENDING_INTERVAL = 60;
 
 const P99 = "Percentile(rrt, 0.99) AS p99";
 
-/** Time series queries for requests and latency, for either the client or the server side. */
-function timeSeriesQueries(
-  where: string,
-  filter: string,
-  table: string,
-  bucket: number,
-): { timeSeries: string; latency: string } {
-  return {
-    timeSeries: `SELECT time(time, ${bucket}, 1, 0) AS t, Sum(request) AS requests,
-  Sum(client_error) AS client_errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts
-FROM ${source("application_map", filter)} ${where} GROUP BY t ORDER BY t`,
-    latency: `SELECT time(time, ${bucket}, 1, null) AS t, Sum(request) AS requests, ${PERCENTILES},
-  ${P99}
-FROM ${source(table, filter)} ${where} GROUP BY t ORDER BY t`,
-  };
-}
+/** Requests and latency over time, for either the client or the server side. */
+const timeSeriesStatement = (where: string, filter: string, bucket: number) =>
+  `SELECT time(time, ${bucket}, 1, null) AS t, Sum(request) AS requests, Sum(client_error) AS client_errors,
+  Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, ${PERCENTILES}, ${P99}
+FROM ${source("application_map", filter)} ${where} GROUP BY t ORDER BY t`;
 
 export function statements(name: string, time: Time, filter: string) {
   const own = (tag: string) => where(time, filter, `${tag} = ${quoted(name)}`);
   const figures = `${REQUESTS}, ${ERRORS},
-  ${pendingIn(filter)} AS waiting, ${PERCENTILES}, ${P99}`;
+  ${pendingIn(time, filter)} AS waiting, ${PERCENTILES}, ${P99}`;
   const [byServer, byPair] = [source("application", filter), source("application_map", filter)];
   const busiest = `HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${ROWS_MAX}`;
-  // One-minute buckets would be read from the minute table, which lags by up to 20 seconds.
-  const soon = "last" in time && time.last <= 3_600 ? "`application.1s`" : "application";
-  const [table, bucket] = [latencyTable(time), bucketSeconds(time, POINTS)];
+  const bucket = bucketSeconds(time, POINTS);
+  const pendingBucket = Math.max(bucket, PENDING_INTERVAL);
   return {
-    served: timeSeriesQueries(own("auto_service_1"), filter, table, bucket),
-    sent: timeSeriesQueries(own("auto_service_0"), filter, table, bucket),
-    pending: `SELECT time(time, ${Math.max(bucket, PENDING_INTERVAL)}, 1, 0) AS t,
-  ${pendingIn(filter)} AS waiting
-FROM ${source(soon, filter)} ${own("auto_service_1")} GROUP BY t ORDER BY t`,
+    served: timeSeriesStatement(own("auto_service_1"), filter, bucket),
+    // A client's raw rows are spread over all its servers.
+    sent: timeSeriesStatement(own("auto_service_0"), filter, fleetBucketSeconds(time, POINTS)),
+    pending: `SELECT time(time, ${pendingBucket}, 1, 0) AS t, ${pendingIn(time, filter, pendingBucket)} AS waiting
+FROM ${byServer} ${own("auto_service_1")} GROUP BY t ORDER BY t`,
     callers: `SELECT auto_service_0 AS caller, ${figures}
 FROM ${byPair} ${own("auto_service_1")} GROUP BY caller ${busiest}`,
     callees: `SELECT auto_service_1 AS callee, ${figures}

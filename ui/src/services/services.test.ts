@@ -6,19 +6,20 @@ import { services, stateOf } from "./services";
 const answer = (rows: Row[]) => ({ columns: [], rows, notes: [] });
 
 test("joins a service's totals, latency and time series", () => {
-  const figures = { auto_service: "shop", kind: "process", protocols: "HTTP,gRPC", instances: 2, first: 0 };
+  const figures = { auto_service: "shop", kind: "process", protocols: "HTTP,gRPC", first: 0, p50: 7, p95: 9 };
   const [shop] = services(
     [
       answer([{ ...figures, requests: 1_000, errors: 20, server_errors: 10, timeouts: 10, waiting: 1 }]),
-      answer([{ auto_service_1: "shop", p50: 7, p95: 9 }]),
       answer([0, 10, 20].map((t) => ({ t, auto_service: "shop", requests: t }))),
       answer([{ auto_service_1: "shop", callers: "web,cron", callers_count: 5 }]),
+      answer([{ auto_service: "shop", instances: 2 }]),
     ],
     { from: 0, to: 100 },
   );
   expect(shop).toMatchObject({
     name: "shop",
     protocols: "HTTP, gRPC",
+    instances: 2,
     rate: 10,
     errors: 0.03,
     state: "errors",

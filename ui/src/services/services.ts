@@ -3,8 +3,9 @@
 import type { State } from "../shared/api/conditions";
 import { known, number, text, type QueryResult, type Row } from "../shared/api/rows";
 import {
-  bucketSeconds,
-  pendingIn,
+  fleetBucketSeconds,
+  latest,
+  needsRequestLog,
   REQUESTS,
   seconds,
   source,
@@ -19,6 +20,7 @@ export interface Service {
   /** For example "process", "pod_service" or "ip". */
   kind: string;
   protocols: string;
+  /** Those with requests in the last hour of the range. */
   instances: number;
   /** Requests per second. */
   rate: number;
@@ -41,37 +43,36 @@ const SERVICES_MAX = 5_000;
 /** Maximum number of services with a sparkline. */
 const SPARKLINES_MAX = 300;
 const BUCKETS = 30;
-const EXACT_SECONDS_MAX = 3_600;
-
-/**
- * Source table for latency percentiles. The request log is exact but too large for long ranges, which use the
- * per-minute histograms instead (accurate to within 9 %).
- */
-export const latencyTable = (time: Time) =>
-  seconds(time) <= EXACT_SECONDS_MAX ? "l7_flow_log" : "application_map";
 
 export const PERCENTILES = "Percentile(rrt, 0.5) AS p50, Percentile(rrt, 0.95) AS p95";
 
-/** Error margin of the percentiles; empty if they are exact. */
-export const latencyAccuracy = (time: Time) => (seconds(time) <= EXACT_SECONDS_MAX ? "" : "(± 9 %)");
+/** Error margin of the percentiles: that of the histograms, or none if the filter needs single requests. */
+export const latencyAccuracy = (filter: string) => (needsRequestLog(filter) ? "" : "(± 9 %)");
 
+const INSTANCES = "Uniq(auto_instance) AS instances";
+
+/** The last statement is empty if the first one can count the instances. */
 export function statements(time: Time, filter: string): [string, string, string, string] {
+  const byServer = source("application", filter);
+  const isShort = seconds(latest(time)) === seconds(time);
+  const waiting = needsRequestLog(filter) ? "0 * Sum(request)" : "Sum(pending)";
   return [
     `SELECT auto_service, Enum(auto_service_type) AS kind, TopK(l7_protocol_str, 3) AS protocols,
-  Uniq(auto_instance) AS instances, ${REQUESTS}, Sum(error) AS errors,
-  Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, ${pendingIn(filter)} AS waiting
-FROM ${source("application", filter)} ${where(time, filter)}
+  ${REQUESTS}, Sum(error) AS errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts,
+  ${waiting} AS waiting, ${PERCENTILES}${isShort ? `, ${INSTANCES}` : ""}
+FROM ${byServer} ${where(time, filter)}
 GROUP BY auto_service, kind HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${SERVICES_MAX}`,
-    `SELECT auto_service_1, ${PERCENTILES}
-FROM ${source(latencyTable(time), filter)} ${where(time, filter)}
-GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`,
-    `SELECT time(time, ${bucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service, Sum(request) AS requests
-FROM ${source("application", filter)} ${where(time, filter)}
+    `SELECT time(time, ${fleetBucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service, Sum(request) AS requests
+FROM ${byServer} ${where(time, filter)}
 GROUP BY t, auto_service ORDER BY t SLIMIT ${SPARKLINES_MAX}`,
     // A separate query, because one with client tags reports the clients' latencies.
     `SELECT auto_service_1, TopK(auto_service_0, 3) AS callers, Uniq(auto_service_0) AS callers_count
 FROM ${source("application_map", filter)} ${where(time, filter)}
 GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`,
+    isShort
+      ? ""
+      : `SELECT auto_service, ${INSTANCES} FROM ${byServer} ${where(latest(time), filter)}
+GROUP BY auto_service LIMIT ${SERVICES_MAX}`,
   ];
 }
 
@@ -87,14 +88,13 @@ export function services(
   range: { from: number; to: number },
 ): Service[] {
   const figures = withRates(answers[0], range);
-  const latencyOf = new Map(answers[1].rows.map((row) => [row.auto_service_1, row]));
-  const callersOf = new Map(answers[3].rows.map((row) => [row.auto_service_1, row]));
+  const instancesOf = new Map(answers[3].rows.map((row) => [row.auto_service, row]));
+  const callersOf = new Map(answers[2].rows.map((row) => [row.auto_service_1, row]));
   const seriesOf = Map.groupBy(
-    sinceFirst(withRatesByTime(answers[2], range).rows),
+    sinceFirst(withRatesByTime(answers[1], range).rows),
     (row) => row.auto_service,
   );
   return figures.rows.map((row) => {
-    const delay = latencyOf.get(row.auto_service ?? null);
     const callers = callersOf.get(row.auto_service ?? null);
     const share = (value: number) => value / Math.max(number(row, "requests"), 1);
     const errors = share(number(row, "errors") + number(row, "timeouts"));
@@ -103,14 +103,14 @@ export function services(
       name: text(row, "auto_service"),
       kind: text(row, "kind"),
       protocols: text(row, "protocols").replaceAll(",", ", "),
-      instances: number(row, "instances"),
+      instances: number(instancesOf.get(row.auto_service ?? null) ?? row, "instances"),
       rate: number(row, "rate"),
       errors,
       serverErrors,
       state: stateOf(errors, serverErrors),
       hasPending: number(row, "waiting") > 0,
-      p50: known(delay, "p50"),
-      p95: known(delay, "p95"),
+      p50: known(row, "p50"),
+      p95: known(row, "p95"),
       callers: text(callers, "callers").split(",").filter(Boolean),
       callersCount: number(callers, "callers_count"),
       timeSeries: (seriesOf.get(row.auto_service ?? null) ?? []).map((point) => number(point, "rate")),

@@ -12,7 +12,8 @@ use crate::{Client, Failure, arguments::View};
 
 const COLUMNS: &str = "start_time, auto_service_0 AS client, auto_service_1 AS server, \
                        request_type AS method, endpoint, response_status_str AS status, \
-                       response_code AS code, response_duration AS duration, _id AS id";
+                       response_code AS code, response_duration AS duration, other_duration, \
+                       other_status, _id AS id";
 
 #[derive(Debug, Args)]
 pub struct Arguments {

@@ -1,6 +1,6 @@
 //! Compiles value expressions: tags, time buckets, per-row metrics and arithmetic.
 
-use metaflow_schema::catalog::TagValue;
+use metaflow_schema::{catalog::TagValue, enums::ResponseStatus};
 
 use super::{
     Planner,
@@ -11,11 +11,15 @@ use super::{
     tag::{self, Sides},
 };
 use crate::{
-    ColumnKind, Error, Position,
+    ColumnKind, Error, Position, ROWS_DEFAULT,
     error::clip,
     render::{Sql, select::Output},
     selection::{Arithmetic, Expr, ExprKind, Literal, Name, Scalar},
 };
+
+/// The columns of `requests` that come from another row.
+pub(super) const OTHER_DURATION: &str = "other_duration";
+pub(super) const OTHER_STATUS: &str = "other_status";
 
 impl Planner<'_> {
     pub(super) fn value(&mut self, expr: &Expr) -> Result<Output, Error> {
@@ -83,6 +87,9 @@ impl Planner<'_> {
         if let Some(attribute) = attribute::find(self.family, name, at)? {
             return Ok(self.attribute(&attribute));
         }
+        if self.family.is_requests && [OTHER_DURATION, OTHER_STATUS].contains(&name) {
+            return self.other_side(name, at);
+        }
         let metric = self.family.metric(name).ok_or_else(|| tag::unknown(self.family, name, at))?;
         if self.grouped {
             return Err(Error::at(at, format!("metric {} requires an aggregate function", metric.name))
@@ -90,6 +97,23 @@ impl Planner<'_> {
         }
         let value = metric::row_value(metric, self.family);
         Ok(Output::metric(self.registry.key(value), metric.unit))
+    }
+
+    /// What the side that does not count has observed of a listed request.
+    fn other_side(&mut self, name: &str, at: Position) -> Result<Output, Error> {
+        if self.grouped || self.selection.distinct || self.selection.limit > ROWS_DEFAULT {
+            let message = format!("{name} can only be selected in a list of up to {ROWS_DEFAULT} requests");
+            return Err(Error::at(at, message).hint("l7_flow_log has the rows of all sides"));
+        }
+        let other = self.registry.other_side();
+        let output = if name == OTHER_DURATION {
+            Output::metric(Sql::Call("nullIf", vec![Sql::Key(other.duration), Sql::Integer(0)]), "us")
+        } else {
+            let is_missing = Sql::Infix("<", vec![Sql::Key(other.status), Sql::Integer(0)]);
+            let status = tag::enum_name(Sql::Key(other.status), ResponseStatus::VALUES);
+            Output::tag(Sql::Call("if", vec![is_missing, Sql::text(""), status]))
+        };
+        Ok(Output { looked_up: true, ..output })
     }
 
     fn tag(&mut self, sides: Sides) -> Output {

@@ -164,6 +164,9 @@ fn listed(plan: &Plan) -> Writer<'_> {
         inner.order(plan, false);
         inner.limit(plan.limit, plan.offset);
     }
+    if let Some(other_side) = plan.registry.other_side {
+        inner = other_side.fill(&inner);
+    }
     let mut out = Writer::new(&plan.registry, Layer::Outer);
     out.outputs(plan);
     out.named_groups(&inner);

@@ -2318,7 +2318,7 @@ export interface components {
             /** @default [] */
             problems: string[];
         };
-        /** @description Marks a result that lacks the data of some stores. Complete results do not have it. */
+        /** @description Marks a result that lacks the data of some stores, or whose rollups are behind. Complete results do not have it. */
         Partial: {
             /** @description A sentence for the user. */
             message: string;
@@ -4502,6 +4502,12 @@ export interface operations {
                         /** @description Always `SUCCESS`. */
                         OPT_STATUS: components["schemas"]["OptStatus"];
                         partial?: components["schemas"]["Partial"] | null;
+                        /**
+                         * Format: int32
+                         * @description The Unix second from which request and flow counts are provisional: until their minute has closed, they
+                         *     may miss what only one side observed, but they include nothing twice.
+                         */
+                        provisional_since?: number | null;
                         result: {
                             columns: string[];
                             schemas: components["schemas"]["ColumnSchema"][];
@@ -4546,6 +4552,12 @@ export interface operations {
                         /** @description Always `SUCCESS`. */
                         OPT_STATUS: components["schemas"]["OptStatus"];
                         partial?: components["schemas"]["Partial"] | null;
+                        /**
+                         * Format: int32
+                         * @description The Unix second from which request and flow counts are provisional: until their minute has closed, they
+                         *     may miss what only one side observed, but they include nothing twice.
+                         */
+                        provisional_since?: number | null;
                         result: {
                             columns: string[];
                             schemas: components["schemas"]["ColumnSchema"][];

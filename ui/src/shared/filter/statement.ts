@@ -1,7 +1,7 @@
 /** SQL fragments shared by all pages. See docs/sql.md for the language. */
 
 import type { QueryResult } from "../api/rows";
-import type { Time } from "../state/url";
+import { startUnit, type Time } from "../state/url";
 import { compile, conditions, type Scope } from "./filter";
 
 /** Builds a `WHERE` clause from the time range, the user's filter and extra conditions. */
@@ -12,10 +12,26 @@ export const where = (time: Time, filter = "", ...more: string[]) =>
 export function whereIn(scope: Scope, time: Time, filter: string, ...more: string[]): string {
   const range =
     "last" in time
-      ? [`time > now() - ${time.last}`]
+      ? [since(time.last)]
       : [`time >= ${Math.floor(time.from)}`, `time <= ${Math.ceil(time.to)}`];
   return `WHERE ${[...range, ...conditions(filter, scope), ...more].join(" AND ")}`;
 }
+
+function since(last: number): string {
+  const unit = startUnit(last);
+  if (unit === 1) return `time > now() - ${last}`;
+  return unit === 60
+    ? `time >= toStartOfMinute(now() - ${last})`
+    : `time >= toStartOfHour(now() - ${last}, 'UTC')`;
+}
+
+const LATEST_SECONDS = 3_600;
+
+/** The end of a range, for what describes the present, such as instances that come and go. */
+export const latest = (time: Time): Time =>
+  "last" in time
+    ? { last: Math.min(time.last, LATEST_SECONDS) }
+    : { from: Math.max(time.from, time.to - LATEST_SECONDS), to: time.to };
 
 /** Columns that the metrics tables lack. */
 const PER_REQUEST =
@@ -24,7 +40,7 @@ const PER_REQUEST =
 const columns = (filter: string) =>
   compile(filter, "services").conditions.flatMap(({ any }) => any.map(({ column }) => column));
 
-const needsRequestLog = (filter: string) => columns(filter).some((column) => PER_REQUEST.test(column));
+export const needsRequestLog = (filter: string) => columns(filter).some((column) => PER_REQUEST.test(column));
 
 /** The given table of request metrics, or a more detailed one if the filter needs it. */
 export function source(table: string, filter: string): string {
@@ -33,8 +49,17 @@ export function source(table: string, filter: string): string {
   return hasClient ? table.replace(/\bapplication\b/, "application_map") : table;
 }
 
-/** Peak number of pending requests in a `source`. The request log has only requests that ended. */
-export const pendingIn = (filter: string) => (needsRequestLog(filter) ? "0 * Sum(request)" : "Max(pending)");
+/** Peaks need every minute's rows, which longer ranges have too many of. */
+const PEAK_SECONDS_MAX = 86_400;
+
+/**
+ * The peak number of pending requests in a `source`, or in long ranges their average over `width` seconds,
+ * rounded up. The request log has only requests that ended.
+ */
+export function pendingIn(time: Time, filter: string, width = seconds(time)): string {
+  if (needsRequestLog(filter)) return "0 * Sum(request)";
+  return seconds(time) <= PEAK_SECONDS_MAX ? "Max(pending)" : `ceil(Sum(pending) / ${Math.ceil(width / 60)})`;
+}
 
 /** Requests that failed for any reason. Every page that shows "Errors" means these. */
 export const ERRORS =
@@ -49,6 +74,10 @@ export function bucketSeconds(time: Time, points: number): number {
   const least = seconds(time) / points;
   return WIDTHS.find((width) => width >= least) ?? 86_400;
 }
+
+/** Like `bucketSeconds`, for a chart of many services, which needs the rollups and so whole minutes. */
+export const fleetBucketSeconds = (time: Time, points: number) =>
+  Math.max(bucketSeconds(time, points), startUnit(seconds(time)) === 1 ? 1 : 60);
 
 /** Columns needed to compute rates. */
 export const REQUESTS = "Sum(request) AS requests, min(time) AS first";

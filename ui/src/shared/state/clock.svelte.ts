@@ -1,6 +1,6 @@
 /** Auto-refresh timer and server clock offset. */
 
-import type { Time } from "./url";
+import { startUnit, type Time } from "./url";
 import { view } from "./view.svelte";
 
 /** Ranges up to an hour change visibly within seconds. */
@@ -64,7 +64,8 @@ class Clock {
   range(time: Time): { from: number; to: number } {
     if (!("last" in time)) return time;
     const to = this.now();
-    return { from: to - time.last, to };
+    const unit = startUnit(time.last);
+    return { from: unit === 1 ? to - time.last : Math.floor((to - time.last) / unit) * unit, to };
   }
 }
 

@@ -61,3 +61,8 @@ export function changed(
 /** URL parameters for the time range that extends `seconds` to either side of a time in Unix microseconds. */
 export const around = (micros: number, seconds: number, until = micros) =>
   timeParameters({ from: Math.floor(micros / 1e6 - seconds), to: Math.ceil(until / 1e6 + seconds) });
+
+/**
+ * A range of the `last` seconds starts at a multiple of this, so that whole rows of the rollups serve it.
+ */
+export const startUnit = (last: number) => (last < 900 ? 1 : last < 86_400 ? 60 : 3_600);

@@ -67,7 +67,7 @@ pub(super) const TOOLS: &[Tool] = &[
     Tool {
         name: "schema",
         description: "Lists the SQL tables, or the tags and metrics of one.",
-        arguments: &[("table", "A table, such as application or l7_flow_log")],
+        arguments: &[("table", "A table, such as application or requests")],
         required: 0,
         request: |it| match it.text("table") {
             table if table.is_empty() => sql("SHOW TABLES".to_owned()),

@@ -1,0 +1,43 @@
+//! Deletes the generations that newer ones have replaced, which would otherwise be stored and scanned until
+//! they expire.
+
+use metaflow_query::rollup::table_name;
+use metaflow_schema::{
+    rollup::ROLLUPS,
+    tables::rollup::{DEPARTURES, MANIFEST},
+};
+
+use super::{Error, HOUR, MINUTE, RANDOM_BITS, Store, row};
+
+/// A deletion rewrites a day's partition, which pays only if this share of its minutes was computed again.
+const SUPERSEDED_SHARE_MIN: f64 = 0.1;
+
+/// Cleans up the oldest day before `until` that needs it.
+pub(super) async fn delete(store: &Store, until: u32) -> Result<(), Error> {
+    // No query still reads a generation that was replaced an hour ago.
+    let sql = format!(
+        "SELECT toUInt32(toStartOfDay(time)) AS day, groupArrayIf(toUInt32(time), width = {MINUTE}), \
+         groupArrayIf(latest, width = {MINUTE}), groupArrayIf(toUInt32(time), width = {HOUR}), \
+         groupArrayIf(latest, width = {HOUR}) FROM (SELECT time, width, count() AS generations, \
+         max(generation) AS latest FROM {} WHERE time < toStartOfDay(toDateTime({until}, 'UTC')) \
+         GROUP BY time, width) GROUP BY day HAVING avg(generations) > 1 + {SUPERSEDED_SHARE_MIN} AND \
+         bitShiftRight(max(latest), {RANDOM_BITS}) < (toUInt64(now()) - {HOUR}) * 1000 ORDER BY day LIMIT 1",
+        table_name(&MANIFEST),
+    );
+    let Some(cells) = store.rows(&sql).await?.pop() else { return Ok(()) };
+    let [day, minutes, of_minutes, hours, of_hours] = row(cells)?;
+    let [old_minute, old_hour] = [(minutes, of_minutes), (hours, of_hours)].map(|(windows, latest)| {
+        format!("generation < transform(toUInt32(time), CAST({windows} AS Array(UInt32)), CAST({latest} AS Array(UInt64)), toUInt64(0))")
+    });
+    let old_window = format!("if(width = {MINUTE}, {old_minute}, {old_hour})");
+    let rollups = ROLLUPS.iter().flat_map(|it| [(it.minutes, &old_minute), (it.hours, &old_hour)]);
+    // The manifest goes last, because it shows that the day is still to be done.
+    for (table, condition) in rollups.chain([(&DEPARTURES, &old_minute), (&MANIFEST, &old_window)]) {
+        let sql = format!(
+            "ALTER TABLE {} DELETE IN PARTITION ID '{day}' WHERE {condition}",
+            store.local_name(table)
+        );
+        store.shared.client.execute(&sql, &[]).await?;
+    }
+    Ok(())
+}

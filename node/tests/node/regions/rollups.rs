@@ -1,0 +1,81 @@
+//! Rollups of a link whose sides are stored in different regions.
+
+use super::*;
+
+/// Stores three requests in each region, by one side and with only the address of the other.
+pub(super) async fn insert_edge(
+    files: &Files,
+    stores: [&Store; 2],
+    ports: [u16; 2],
+    second: u64,
+    endpoint: u32,
+) {
+    let ca = metaflow_tls::ClientFiles { ca: files.0.path().join("ca.crt"), identity: None };
+    let http = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap().http().unwrap();
+    let (process, ip) = (Kind::Process as u8, Kind::Ip as u8);
+    for (own, (name, point)) in [("frontend", CLIENT), ("backend", SERVER)].into_iter().enumerate() {
+        let settings = stores[own].settings.lines().find_map(|line| line.strip_prefix("password_file = "));
+        let password = std::fs::read_to_string(settings.unwrap().trim_matches('"')).unwrap();
+        let (id, other) = (own + 1, 1 - own);
+        for sql in [
+            format!("INSERT INTO flow_tag.dictionary VALUES ({process}, {id}, '{name}', 0)"),
+            format!(
+                "INSERT INTO flow_metrics.`application_map.1s` (time, request, server_key, client_key, \
+                 observation_point, auto_service_type_{own}, auto_service_id_{own}, \
+                 auto_service_type_{other}, endpoint_id) \
+                 VALUES ({second}, 3, 1, 5, {point}, {process}, {id}, {ip}, {endpoint})"
+            ),
+        ] {
+            let request = http.post(format!("https://127.0.0.1:{}", ports[own])).body(sql);
+            let request =
+                request.header("X-ClickHouse-User", "metaflow").header("X-ClickHouse-Key", password.trim());
+            assert_eq!(request.send().await.unwrap().text().await.unwrap(), "");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_both_regions_counted_during_a_partition_counts_once_after_it() {
+    let (files, state) = (Files::new().await, watch::Sender::new(LinkState::Up));
+    let ports = [free_port(), free_port()];
+    let (eu_store, us_store) = tokio::join!(
+        files.store(0, [ports[0], link(ports[1], &state).await], QUERY_PASSWORD),
+        files.store(1, [link(ports[0], &state).await, ports[1]], QUERY_PASSWORD)
+    );
+    let [eu, us] = files.nodes([("eu", &eu_store.settings), ("us", &us_store.settings)]).await;
+    let minute = now() / 60 * 60 - 120;
+    let range = format!("WHERE time >= {minute} AND time < {}", minute + 60);
+    let total = format!("SELECT Sum(request) FROM application {range}");
+    let reads_rollups = async |node: &Node, sql: &str| {
+        eventually("the rollups to serve the query", async || {
+            let plan = node.sql("", &format!("EXPLAIN {sql}")).await.description();
+            if plan.contains("reads rollup.application.1m") { Ok(()) } else { Err(plan) }
+        })
+        .await;
+    };
+
+    state.send_replace(LinkState::Refusing);
+    for node in [&eu, &us] {
+        query_until(node, &total, true).await;
+    }
+    insert_edge(&files, [&eu_store, &us_store], ports, minute + 10, 0).await;
+    for node in [&eu, &us] {
+        reads_rollups(node, &total).await;
+        node.expect_rows(&total, json!([[3]])).await;
+    }
+
+    state.send_replace(LinkState::Up);
+    eventually("both regions to agree", async || {
+        let response = eu.sql("", &total).await;
+        assert_eq!(response.rows(), [[json!(3)]], "{response:?}");
+        let is_settled = ["partial", "provisional_since"].iter().all(|field| response.body[field].is_null());
+        if is_settled { Ok(()) } else { Err(response.body) }
+    })
+    .await;
+    let edges = format!(
+        "SELECT auto_service_0, auto_service_1, Sum(request) FROM application_map {range} GROUP BY 1, 2"
+    );
+    reads_rollups(&us, &edges).await;
+    assert_eq!(complete(&us, &edges).await, json!([["frontend", "backend", 3]]));
+    assert!(eu.check("rollups").await.contains("all closed minutes"));
+}
