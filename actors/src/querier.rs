@@ -12,6 +12,7 @@
 mod diagnosis;
 pub mod flame;
 mod id_cache;
+mod numbers;
 mod planning;
 mod rows;
 mod scheduler;
@@ -45,6 +46,7 @@ use tokio::{
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::store::{self, Store, regions::MissingRegions};
 use id_cache::IdCache;
+pub use numbers::Numbers;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
 
@@ -420,7 +422,11 @@ impl<S: QueryBackend> Querier<S> {
 
     /// Hands a statement to the actor.
     fn submit(&self, sql: &str, limits: &Limits) -> Result<Body, Error> {
-        let (sql, settings) = (format!("{sql} FORMAT {}", rows::FORMAT), self.settings(limits));
+        self.submit_as(sql, limits, rows::FORMAT)
+    }
+
+    fn submit_as(&self, sql: &str, limits: &Limits, format: &str) -> Result<Body, Error> {
+        let (sql, settings) = (format!("{sql} FORMAT {format}"), self.settings(limits));
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         // The timeout includes queueing and reading time, so a slow reader cannot hold a slot forever.
         let deadline = Instant::now() + self.config.timeout + GRACE;

@@ -1,7 +1,9 @@
 //! The evaluator. Each expression is evaluated once for all steps, so labels are handled once per series.
 //!
-//! Raw samples are reduced to one value per step as each series arrives. The metric name is dropped at the
-//! end rather than by the function that invalidates it, as with Prometheus' `promql-delayed-name-removal`.
+//! Series stream from a selector through functions of one series into an aggregation, so only operations that
+//! relate series to each other, such as vector matching, hold their whole input. The metric name is dropped
+//! at the end rather than by the function that invalidates it, as with Prometheus'
+//! `promql-delayed-name-removal`.
 
 mod aggregate;
 mod binary;
@@ -10,6 +12,7 @@ pub(crate) mod distribution;
 mod histogram;
 pub(crate) mod math;
 mod native;
+mod reduce;
 mod relabel;
 mod select;
 mod vector;
@@ -20,10 +23,10 @@ use std::{
     collections::BTreeSet,
 };
 
-use metaflow_query::language::{Error, Labels, NAME};
+use metaflow_query::language::{Each, Error, Labels, NAME};
 
 use crate::{
-    Query, Series, Source, Steps,
+    Needed, Query, Series, Source, Steps,
     syntax::{Expr, Kind, Node},
 };
 use vector::{Track, Values};
@@ -112,20 +115,60 @@ impl Context<'_> {
         })
     }
 
-    /// Evaluates an instant vector, or a scalar as one series without labels.
-    fn vector(&self, expr: &Expr, steps: Steps) -> Result<Vec<Track>, Error> {
-        let before = self.bytes.get();
-        let mut tracks = match &expr.node {
-            Node::Number(number) => self.generate(steps, |_| Some(*number)),
-            Node::Selector(matchers, shift) => select::instant(self, matchers, *shift, steps, native::point),
-            Node::Negate(inner) => self.negate(self.vector(inner, steps)?),
-            Node::Binary(binary) => binary::evaluate(self, binary, steps),
-            Node::Aggregation(aggregation) => aggregate::evaluate(self, aggregation, steps),
-            Node::Call(function, arguments) => call::evaluate(self, *function, arguments, steps),
+    /// Evaluates an instant vector, or a scalar as one series without labels, and passes on the series that
+    /// have a value. `each` must reserve the memory of what it keeps.
+    fn stream(&self, expr: &Expr, steps: Steps, needed: Needed, each: Each<'_, Track>) -> Result<(), Error> {
+        match &expr.node {
+            Node::Number(number) => self.emit(each, || self.generate(steps, |_| Some(*number))),
+            Node::Selector(matchers, shift) => {
+                select::instant(self, matchers, *shift, steps, needed, native::point, each)
+            }
+            Node::Negate(inner) => {
+                self.stream(inner, steps, needed, &mut |track| self.emit(each, || self.negate(track)))
+            }
+            Node::Binary(binary) => binary::evaluate(self, binary, steps, needed, each),
+            Node::Aggregation(all) => self.emit(each, || aggregate::evaluate(self, all, steps)),
+            Node::Call(function, arguments) => {
+                call::evaluate(self, *function, arguments, steps, needed, each)
+            }
             Node::Text(_) | Node::Range(_) => Err(Error::Execution("expected an instant vector".to_owned())),
-        }?;
+        }
+    }
+
+    /// Like [`Self::stream`], but returns all series.
+    fn vector(&self, expr: &Expr, steps: Steps) -> Result<Vec<Track>, Error> {
+        self.collect(|each| self.stream(expr, steps, Needed::All, each))
+    }
+
+    fn collect(
+        &self,
+        stream: impl FnOnce(Each<'_, Track>) -> Result<(), Error>,
+    ) -> Result<Vec<Track>, Error> {
+        self.scoped(|| {
+            let mut tracks = vec![];
+            stream(&mut |track| self.reserve(track.bytes()).map(|()| tracks.push(track)))?;
+            Ok(tracks)
+        })
+    }
+
+    /// Passes on the series that `build` returns.
+    fn emit(
+        &self,
+        each: Each<'_, Track>,
+        build: impl FnOnce() -> Result<Vec<Track>, Error>,
+    ) -> Result<(), Error> {
+        for track in self.scoped(build)? {
+            self.release(track.bytes());
+            each(track)?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the series that have a value, and releases all other memory that `build` reserved.
+    fn scoped(&self, build: impl FnOnce() -> Result<Vec<Track>, Error>) -> Result<Vec<Track>, Error> {
+        let before = self.bytes.get();
+        let mut tracks = build()?;
         tracks.retain(|track| track.values.iter().next().is_some());
-        // The operands have been freed.
         self.bytes.set(before);
         self.reserve(tracks.iter().map(Track::bytes).sum())?;
         Ok(tracks)
@@ -157,13 +200,11 @@ impl Context<'_> {
         Ok(tracks)
     }
 
-    fn negate(&self, mut tracks: Vec<Track>) -> Result<Vec<Track>, Error> {
-        let histograms: Vec<_> = tracks.iter_mut().map(|track| track.values.take_histograms()).collect();
-        let mut tracks = self.map(tracks, |_, value| Some(-value))?;
-        for (track, histograms) in tracks.iter_mut().zip(histograms) {
-            for (step, histogram) in histograms {
-                track.values.put(self, step, Some(native::scaled(&histogram, true, |count| -count)))?;
-            }
+    fn negate(&self, mut track: Track) -> Result<Vec<Track>, Error> {
+        let histograms = track.values.take_histograms();
+        let mut tracks = self.map(vec![track], |_, value| Some(-value))?;
+        for (step, histogram) in histograms {
+            tracks[0].values.put(self, step, Some(native::scaled(&histogram, true, |count| -count)))?;
         }
         Ok(tracks)
     }

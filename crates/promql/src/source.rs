@@ -25,6 +25,7 @@ pub trait Source {
 #[derive(Debug, Clone, Copy)]
 pub struct Fetch<'a> {
     pub matchers: &'a [Matcher],
+    pub needed: Needed,
     /// Exclusive.
     pub start_ms: i64,
     /// Inclusive.
@@ -38,6 +39,15 @@ pub struct Fetch<'a> {
     /// The time from which computed counters must count to be comparable across the query's selectors. `None`
     /// if only their increase over each range is used.
     pub origin_ms: Option<i64>,
+}
+
+/// The labels that the series of a fetch must have. A source may always provide more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Needed {
+    All,
+    /// The metric name and [`Fetch::named_labels`], because the series are about to be aggregated. Those that
+    /// agree in them must still be passed separately.
+    Named,
 }
 
 /// A series and its samples.

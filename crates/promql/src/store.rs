@@ -68,12 +68,14 @@ impl Source for Store<'_> {
 
 impl Store<'_> {
     pub(crate) fn search(self, search: &Search<'_>, each: Each<'_, Labels>) -> Result<(), Error> {
-        let found = ingested::find(self, search)?;
-        if search.wanted == Wanted::Names && !found.is_empty() {
-            // Query editors offer only the labels that are listed.
-            each(tags::labels().map(|name| (name, "?")).collect())?;
-        }
-        found.into_iter().try_for_each(|(labels, _)| each(labels))?;
+        let mut lists_tags = search.wanted == Wanted::Names;
+        ingested::search(self, search, &mut |labels| {
+            if std::mem::take(&mut lists_tags) {
+                // Query editors offer only the labels that are listed.
+                each(tags::labels().map(|name| (name, "?")).collect())?;
+            }
+            each(labels)
+        })?;
         computed::search(self, search, each)
     }
 

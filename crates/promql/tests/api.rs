@@ -129,32 +129,63 @@ fn the_manual_lists_every_metric_and_its_queries_compile() {
     backend.query(&format!(r#"sum by ({}) ({{__name__=~".+"}})"#, labels.trim_end_matches(']')), NOW);
 }
 
-#[test]
-fn tags_fill_in_only_for_metrics_without_such_a_label() {
-    // The metric, the tag `container`, the sender, the ID and the labels.
-    let series = vec![
-        json!(["cpu", "exporter", "", 7001, r#"{"container":"web"}"#]),
-        json!(["cpu", "exporter", "", 7002, ""]),
-        json!(["up", "exporter", "host-1", 7003, r#"{"job":"a"}"#]),
-    ];
-    let samples = [7001, 7002, 7003].map(|id| sample(id, 0, 1.0)).into();
-    let expected = json!([
-        [{ "__name__": "cpu", "container": "web" }, "1"],
-        [{ "__name__": "up", "container": "exporter", "job": "a", "sender": "host-1" }, "1"],
-    ]);
-    let backend = Scripted { series, samples, ..Scripted::default() };
-    assert_eq!(backend.query(r#"{__name__=~"cpu|up", container!=""}"#, NOW), expected);
+/// A row of `series`: the metric, the ID, the metric's key, the sender and the labels.
+fn series(id: u64, labels: &Value) -> Value {
+    json!(["m", id, 1, "", labels.to_string()])
 }
 
 #[test]
-fn samples_are_read_in_pages_and_resent_ones_count_once() {
-    let series = [7001, 7002].map(|id| json!(["m", "", id, format!(r#"{{"id":"{id}"}}"#)])).into();
-    let dense = |id, count: i64| (0..count).rev().map(move |ms_ago| sample(id, ms_ago, 1.0));
-    let samples = dense(7001, 799_990).chain(dense(7002, 20).flat_map(|row| [row, row])).collect();
+fn matchers_narrow_the_statement_for_series() {
+    let pod = "arrayElement(labels, 'pod')";
+    for (matcher, expected) in [
+        (r#"pod="x""#, format!("(({pod} = 'x') OR (NOT ({pod} != '') AND (pod_id IN ")),
+        (r#"pod!="x""#, format!("NOT ({pod} = 'x')")),
+        (r#"pod!~"x|y""#, format!("NOT ({pod} IN ('x', 'y'))")),
+        (r#"service="x""#, "(auto_service_type, auto_service_id) IN ".to_owned()),
+        (r#"sender="x""#, "(sender = 'x')".to_owned()),
+        (r#"code=~".*5..""#, r"match(arrayElement(labels, 'code'), '^(\x3Fs:.*5..)$')".to_owned()),
+        (r#"job="""#, "(arrayElement(labels, 'job') = '')".to_owned()),
+    ] {
+        let backend = Scripted::default();
+        backend.query(&format!("m{{{matcher}}}"), NOW);
+        let statements = backend.statements.borrow();
+        assert!(statements[0].contains(&expected), "{matcher}: {}", statements[0]);
+    }
+}
+
+#[test]
+fn the_largest_selectors_still_compile() {
+    let list = (0..12_000).map(|it| format!("{it:04x}")).collect::<Vec<_>>().join("|");
+    let regexes = [r#"sender=~"(a[0-9]{99}.*){3}""#; 128].join(",");
+    for matchers in [format!(r#"service=~"{list}""#), format!(r#"sender=~"{list}""#), regexes] {
+        assert_eq!(Scripted::default().query(&format!("m{{{matchers}}}"), NOW), json!([]));
+    }
+    let metrics =
+        (0..5_000).map(|it| json!([format!("m{it}"), u64::MAX - it, u64::from(u32::MAX) - it, "", ""]));
+    let backend = Scripted { series: metrics.collect(), ..Scripted::default() };
+    assert_eq!(backend.query(r#"{__name__=~"m[0-9]+"}"#, NOW), json!([]));
+}
+
+#[test]
+fn a_label_that_was_sent_needs_no_lookup_of_tags() {
+    // An aggregation reads only the labels that the query names.
+    let (series, samples) = (vec![json!(["m", 7001, 1, "", "x"])], vec![sample(7001, 0, 1.0)]);
+    let backend = Scripted { series, samples, ..Scripted::default() };
+    assert_eq!(backend.query(r#"sum by (pod) (m{pod="x"})"#, NOW), json!([[{ "pod": "x" }, "1"]]));
+    let statements = backend.statements.borrow();
+    assert!(statements.len() == 2 && !statements[1].contains("`series`"), "{statements:?}");
+}
+
+#[test]
+fn dense_series_are_read_in_smaller_batches_and_resent_samples_count_once() {
+    let series = [7001, 7002].map(|id| series(id, &json!({ "id": id.to_string() }))).into();
+    // In descending order of time.
+    let dense = |id, count: i64| (0..count).map(move |ms_ago| sample(id, ms_ago, 1.0));
+    let samples = dense(7001, 999_990).chain(dense(7002, 20)).chain(dense(7002, 20)).collect();
     let mut backend = Scripted { series, samples, ..Scripted::default() };
-    let expected = json!([[{ "id": "7001" }, "799990"], [{ "id": "7002" }, "20"]]);
+    let expected = json!([[{ "id": "7001" }, "999990"], [{ "id": "7002" }, "20"]]);
     assert_eq!(backend.query("count_over_time(m[1h])", NOW), expected);
-    assert_eq!(backend.statements.borrow().len(), 3);
+    assert_eq!(backend.statements.borrow().len(), 4);
     backend.samples.iter_mut().for_each(|row| row.0 = 7001);
     assert!(matches!(backend.get("query", &[("query", "m")]), Err(Error::TooLarge(_))));
 }

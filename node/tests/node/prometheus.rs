@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::agents::now;
 use crate::profile::batch;
-use crate::receivers::{local_agent, remote_write};
+use crate::receivers::{encode_series, local_agent, remote_write, write_encoded};
 use crate::test_node::{Node, acks_until, covers};
 
 /// Posts a form, as Grafana does.
@@ -47,6 +47,73 @@ async fn promql_covers_ingested_samples_and_the_agents_metrics() {
     check_exemplars(&node, start).await;
     check_failures(&node).await;
     node.terminate().await;
+}
+
+#[tokio::test]
+async fn selectors_are_exact_whatever_is_pushed_down() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let (host, time) = (rustix::system::uname().nodename().to_string_lossy().into_owned(), now());
+    let (one, redis) = (1.0_f64.to_bits(), ("instance", "localhost:6379"));
+    // Only the row of the earlier day gets a service.
+    assert_eq!(remote_write(&node, &[("__name__", "moved"), redis], &[(time, one)]).await, 204);
+    node.expect_rows("SELECT Count(row) FROM series", json!([[1]])).await;
+    let _agent = local_agent(&node, &host).await;
+    assert_eq!(remote_write(&node, &[("__name__", "moved"), redis], &[(time - 86_400, one)]).await, 204);
+    let mut message = vec![];
+    for labels in [
+        &[("__name__", "cpu"), redis, ("job", "a"), ("service", "web")][..],
+        &[("__name__", "cpu"), redis, ("job", "a")],
+        &[("__name__", "cpu"), redis, ("job", "b")],
+        &[("__name__", "up"), redis, ("job", "a")],
+    ] {
+        message.extend(encode_series(labels, &[(time, one)]));
+    }
+    // More than one page of series.
+    for id in 0..21_000 {
+        let (pod, code) = (format!("web-{}", id / 3), ["200", "404", "503"][id % 3]);
+        message.extend(encode_series(
+            &[("__name__", "huge"), ("code", code), redis, ("pod", &pod)],
+            &[(time, one)],
+        ));
+    }
+    assert_eq!(write_encoded(&node, &message).await, 204);
+    node.expect_rows("SELECT Count(row) FROM samples", json!([[21_006]])).await;
+    check_selectors(&node, &host, time).await;
+    node.terminate().await;
+}
+
+async fn check_selectors(node: &Node, host: &str, time: u64) {
+    for (selector, expected) in [
+        (r#"{__name__=~"cpu|huge|up"}"#, 21_004),
+        (r#"huge{pod="web-42"}"#, 3),
+        (r#"huge{pod=~"web-[0-9]{2}", code!~"2..|4.+"}"#, 90),
+        (r#"huge{pod=~"web-1|web-2", code=~"(?i)5.*"}"#, 2),
+        (r#"huge{pod=""}"#, 0),
+        (r#"huge{service="redis-server", code!="x"}"#, 21_000),
+        // The label that one series of a metric has hides the tag of the others.
+        (r#"cpu{service="redis-server"}"#, 0),
+        (r#"cpu{service=""}"#, 2),
+        (r#"cpu{service!="web"}"#, 2),
+        (r#"{__name__=~"cpu|up", service!=""}"#, 2),
+        (r#"{__name__=~"cpu|up", service=~"redis.*"}"#, 1),
+        // Unless another matcher excludes that series.
+        (r#"cpu{service="redis-server", job="b"}"#, 1),
+        (r#"cpu{service="redis-server", job!~"(?i)A"}"#, 1),
+        (r#"up{service!="redis-server"}"#, 0),
+        (&format!(r#"up{{sender="{host}"}}"#), 1),
+        (r#"up{sender=""}"#, 0),
+        (r#"last_over_time(moved{service="redis-server"}[2d])"#, 0),
+        (r#"last_over_time(moved{service=""}[2d])"#, 1),
+    ] {
+        // Directly below an aggregation, only the labels that the query names are read.
+        for query in [format!("count({selector})"), format!("count(sort({selector}))")] {
+            let count = instant(node, &format!("{query} or vector(0)"), time).await;
+            assert_eq!(count, json!([[{}, expected.to_string()]]), "{query}");
+        }
+    }
+    let selector = [("match[]", r#"{__name__=~"cpu|huge|up", service="redis-server"}"#)];
+    assert_eq!(data(node, "label/__name__/values", &selector).await, json!(["huge", "up"]));
 }
 
 async fn check_histograms(node: &Node, start: u64) {

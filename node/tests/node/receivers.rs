@@ -30,17 +30,25 @@ fn field(number: u32, content: impl AsRef<[u8]>) -> Vec<u8> {
 
 /// Sends one series by remote write, with samples as Unix seconds and the bits of their values.
 pub(crate) async fn remote_write(node: &Node, labels: &[(&str, &str)], samples: &[(u64, u64)]) -> u16 {
+    write_encoded(node, &encode_series(labels, samples)).await
+}
+
+/// A remote write request with one series. Several can be concatenated.
+pub(crate) fn encode_series(labels: &[(&str, &str)], samples: &[(u64, u64)]) -> Vec<u8> {
     let labels = labels.iter().map(|(name, value)| field(1, [field(1, name), field(2, value)].concat()));
     let samples = samples.iter().map(|(second, bits)| {
         let mut sample = [&[9][..], &bits.to_le_bytes()].concat();
         prost::encoding::uint64::encode(2, &(second * 1_000), &mut sample);
         field(2, sample)
     });
-    let message = field(1, labels.chain(samples).collect::<Vec<_>>().concat());
+    field(1, labels.chain(samples).collect::<Vec<_>>().concat())
+}
+
+pub(crate) async fn write_encoded(node: &Node, message: &[u8]) -> u16 {
     // A Snappy block with one literal.
     let mut body = Vec::new();
     prost::encoding::encode_varint(message.len() as u64, &mut body);
-    body.extend([&[61 << 2][..], &(message.len() as u16 - 1).to_le_bytes(), &message].concat());
+    body.extend([&[63 << 2][..], &(message.len() as u32 - 1).to_le_bytes(), message].concat());
     let request = node.http.post(format!("{}/api/v1/write", node.url)).header("content-encoding", "snappy");
     request
         .header("content-type", "application/x-protobuf")

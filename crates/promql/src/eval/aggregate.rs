@@ -2,74 +2,57 @@
 
 use std::collections::{HashMap, hash_map::Entry};
 
-use metaflow_query::language::Error;
+use metaflow_query::language::{Each, Error};
 
 use super::{
     Context, math, native,
+    reduce::Groups,
     vector::{self, Track},
 };
 use crate::{
-    Steps,
+    Needed, Steps,
     syntax::{Aggregation, Aggregator, Grouping, function::Reducer},
 };
+
+/// Series that `topk` collects before it first discards the losers.
+const RANKED_MIN: usize = 64;
 
 pub(super) fn evaluate(ctx: &Context<'_>, all: &Aggregation, steps: Steps) -> Result<Vec<Track>, Error> {
     let Aggregation { aggregator, grouping, parameter, input } = all;
     let numbers = || parameter.as_ref().map_or_else(|| Ok(vec![]), |it| ctx.scalar(it, steps));
-    let mut tracks = ctx.vector(input, steps)?;
     let takes_histograms =
         matches!(aggregator, Aggregator::Reduce(Reducer::Sum | Reducer::Avg | Reducer::Count | Reducer::One));
-    if !takes_histograms && vector::keep_floats(&mut tracks) {
-        ctx.inform(native::IGNORED);
-    }
-    match *aggregator {
-        Aggregator::Reduce(reducer) => reduce(ctx, tracks, grouping, reducer, &numbers()?, steps),
-        Aggregator::Top { is_descending } => top(ctx, tracks, grouping, is_descending, &numbers()?),
-        Aggregator::CountValues => {
-            count_values(ctx, tracks, grouping, parameter.as_ref().map_or("", |it| it.text()), steps)
-        }
-    }
-}
-
-fn reduce(
-    ctx: &Context<'_>,
-    tracks: Vec<Track>,
-    grouping: &Grouping,
-    reducer: Reducer,
-    levels: &[f64],
-    steps: Steps,
-) -> Result<Vec<Track>, Error> {
-    ctx.check_quantiles(levels);
-    let (mut results, mut values) = (vec![], vec![]);
-    for (labels, members) in vector::group(ctx, tracks, |track| grouping.key(&track.labels))? {
-        let mut result = ctx.track(labels, members.iter().any(|track| track.drops_name), steps)?;
-        let adds_histograms = matches!(reducer, Reducer::Sum | Reducer::Avg)
-            && members.iter().any(|track| track.values.may_have_histograms());
-        for step in 0..steps.count() {
-            ctx.work(members.len())?;
-            values.clear();
-            values.extend(members.iter().filter_map(|track| track.values.get(step)));
-            if adds_histograms {
-                let all: Vec<_> =
-                    members.iter().filter_map(|it| Some(&**it.values.histogram(step)?)).collect();
-                if !all.is_empty() {
-                    result.values.put(ctx, step, native::reduce(ctx, reducer, &all, values.len())?)?;
-                    continue;
-                }
+    let needed = match (aggregator, grouping) {
+        (Aggregator::Reduce(_) | Aggregator::CountValues, Grouping::Only(_)) => Needed::Named,
+        _ => Needed::All,
+    };
+    let input = |each: Each<'_, Track>| {
+        ctx.stream(input, steps, needed, &mut |mut track| {
+            if !takes_histograms && !track.values.take_histograms().is_empty() {
+                ctx.inform(native::IGNORED);
             }
-            let level = levels.get(step).copied().unwrap_or_default();
-            result.values.set(step, (!values.is_empty()).then(|| math::reduce(reducer, &values, level)));
+            each(track)
+        })
+    };
+    match *aggregator {
+        Aggregator::Reduce(reducer) => {
+            let (levels, mut groups) = (numbers()?, Groups::new(reducer, steps));
+            ctx.check_quantiles(&levels);
+            input(&mut |track| groups.add(ctx, grouping.key(&track.labels), track))?;
+            groups.finish(ctx, &levels)
         }
-        ctx.release(members.iter().map(Track::bytes).sum());
-        results.push(result);
+        Aggregator::Top { is_descending } => top(ctx, input, grouping, is_descending, &numbers()?),
+        Aggregator::CountValues => {
+            let label = parameter.as_ref().map_or("", |it| it.text());
+            count_values(ctx, ctx.collect(input)?, grouping, label, steps)
+        }
     }
-    Ok(results)
 }
 
 /// Keeps the first `counts[step]` values of each group, and orders its series by the first step.
 fn top(
     ctx: &Context<'_>,
-    tracks: Vec<Track>,
+    input: impl FnOnce(Each<'_, Track>) -> Result<(), Error>,
     grouping: &Grouping,
     is_descending: bool,
     counts: &[f64],
@@ -77,8 +60,36 @@ fn top(
     if counts.iter().any(|count| count.is_nan()) {
         return Err(Error::Execution("the parameter of topk or bottomk is NaN".to_owned()));
     }
-    let (mut results, mut ranked) = (vec![], vec![]);
-    for (_, mut members) in vector::group(ctx, tracks, |track| grouping.key(&track.labels))? {
+    let rank = |tracks: Vec<Track>| {
+        ctx.release(tracks.iter().map(Track::bytes).sum());
+        ctx.scoped(|| keep_first(ctx, tracks, grouping, is_descending, counts))
+    };
+    let (mut tracks, mut ranked_at) = (vec![], RANKED_MIN);
+    input(&mut |track| {
+        ctx.reserve(track.bytes())?;
+        tracks.push(track);
+        if tracks.len() >= ranked_at {
+            tracks = rank(std::mem::take(&mut tracks))?;
+            // Doubling keeps the total work proportional to the input.
+            ranked_at = RANKED_MIN.max(2 * tracks.len());
+        }
+        Ok(())
+    })?;
+    let mut groups = vector::group(ctx, rank(tracks)?, |track| grouping.key(&track.labels))?;
+    groups.iter_mut().for_each(|(_, members)| sort(members, is_descending));
+    Ok(groups.into_iter().flat_map(|(_, members)| members).collect())
+}
+
+/// Removes all but the first `counts[step]` values of each group. The earlier series wins a tie.
+fn keep_first(
+    ctx: &Context<'_>,
+    mut tracks: Vec<Track>,
+    grouping: &Grouping,
+    is_descending: bool,
+    counts: &[f64],
+) -> Result<Vec<Track>, Error> {
+    let mut ranked = vec![];
+    for (_, mut members) in vector::group(ctx, &mut tracks, |track| grouping.key(&track.labels))? {
         for (step, count) in counts.iter().enumerate() {
             ctx.work(members.len())?;
             ranked.clear();
@@ -86,10 +97,8 @@ fn top(
             ranked.sort_by(|(_, left), (_, right)| math::rank(*left, *right, is_descending));
             ranked.iter().skip(*count as usize).for_each(|(at, _)| members[*at].values.set(step, None));
         }
-        sort(&mut members, is_descending);
-        results.extend(members);
     }
-    Ok(results)
+    Ok(tracks)
 }
 
 /// Sorts series by their value at the first step.

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
-use metaflow_query::language::{Error, Labels, NAME};
+use metaflow_query::language::{Each, Error, Labels, NAME};
 
 use super::{
     Context, native,
     vector::{self, Point, Track},
 };
 use crate::{
-    Steps,
+    Needed, Steps,
     syntax::{Binary, Grouping, Kind, Operator, Side},
 };
 
@@ -20,11 +20,26 @@ struct MatchGroup {
     right: Vec<Track>,
 }
 
-pub(super) fn evaluate(ctx: &Context<'_>, binary: &Binary, steps: Steps) -> Result<Vec<Track>, Error> {
+pub(super) fn evaluate(
+    ctx: &Context<'_>,
+    binary: &Binary,
+    steps: Steps,
+    needed: Needed,
+    each: Each<'_, Track>,
+) -> Result<(), Error> {
+    let (vector, scalar) = match (binary.left.kind, binary.right.kind) {
+        (_, Kind::Scalar) => (&binary.left, &binary.right),
+        (Kind::Scalar, _) => (&binary.right, &binary.left),
+        _ => return ctx.emit(each, || of_vectors(ctx, binary, steps)),
+    };
+    let numbers = ctx.scalar(scalar, steps)?;
+    ctx.stream(vector, steps, needed, &mut |track| {
+        ctx.emit(each, || with_scalar(ctx, binary, track, &numbers))
+    })
+}
+
+fn of_vectors(ctx: &Context<'_>, binary: &Binary, steps: Steps) -> Result<Vec<Track>, Error> {
     let Binary { left, right, operator, modifiers: _ } = binary;
-    if left.kind == Kind::Scalar || right.kind == Kind::Scalar {
-        return with_scalar(ctx, binary, steps);
-    }
     let (left, right) = (ctx.vector(left, steps)?, ctx.vector(right, steps)?);
     let tracks = match operator {
         Operator::And => filter(ctx, binary, left, &right, true, steps)?,
@@ -82,26 +97,26 @@ fn key(binary: &Binary, track: &Track) -> Labels {
     }
 }
 
-fn with_scalar(ctx: &Context<'_>, binary: &Binary, steps: Steps) -> Result<Vec<Track>, Error> {
+fn with_scalar(
+    ctx: &Context<'_>,
+    binary: &Binary,
+    mut track: Track,
+    numbers: &[f64],
+) -> Result<Vec<Track>, Error> {
     let is_right = binary.right.kind == Kind::Scalar;
-    let (vector, scalar) =
-        if is_right { (&binary.left, &binary.right) } else { (&binary.right, &binary.left) };
-    let (mut tracks, numbers) = (ctx.vector(vector, steps)?, ctx.scalar(scalar, steps)?);
-    for track in &mut tracks {
-        ctx.work(steps.count())?;
-        track.drops_name |= changes_values(binary);
-        let histograms = track.values.take_histograms();
-        track.values.update(|step, value| {
-            let (left, right) = if is_right { (value, numbers[step]) } else { (numbers[step], value) };
-            apply(binary, left, right, value)
-        });
-        for (step, histogram) in histograms {
-            let (value, number) = (&Point::Histogram(histogram), &Point::Float(numbers[step]));
-            let (left, right) = if is_right { (value, number) } else { (number, value) };
-            track.values.put(ctx, step, apply_to_points(ctx, binary, left, right, value))?;
-        }
+    ctx.work(numbers.len())?;
+    track.drops_name |= changes_values(binary);
+    let histograms = track.values.take_histograms();
+    track.values.update(|step, value| {
+        let (left, right) = if is_right { (value, numbers[step]) } else { (numbers[step], value) };
+        apply(binary, left, right, value)
+    });
+    for (step, histogram) in histograms {
+        let (value, number) = (&Point::Histogram(histogram), &Point::Float(numbers[step]));
+        let (left, right) = if is_right { (value, number) } else { (number, value) };
+        track.values.put(ctx, step, apply_to_points(ctx, binary, left, right, value))?;
     }
-    Ok(tracks)
+    Ok(vec![track])
 }
 
 /// Keeps the values of `tracks` for which the existence of a match in `others` equals `if_matched`.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
-use metaflow_query::language::{Error, Labels, NAME, Pattern};
+use metaflow_query::language::{Each, Error, Labels, NAME, Pattern};
 use metaflow_schema::native_histogram::NativeHistogram;
 
 use super::{
@@ -12,7 +12,7 @@ use super::{
     window::seconds,
 };
 use crate::{
-    Series, Steps,
+    Needed, Series, Steps,
     syntax::{
         Expr, Kind, Node, RangeInput,
         function::{Function, Reducer, Window},
@@ -24,27 +24,86 @@ pub(super) fn evaluate(
     function: Function,
     arguments: &[Expr],
     steps: Steps,
-) -> Result<Vec<Track>, Error> {
+    needed: Needed,
+    each: Each<'_, Track>,
+) -> Result<(), Error> {
     let mut numbers = vec![];
     for argument in arguments.iter().filter(|argument| argument.kind == Kind::Scalar) {
         numbers.push(ctx.scalar(argument, steps)?);
     }
-    let now = |step| Some(seconds(steps.time_ms(step)));
-    let input = arguments.iter().find(|argument| matches!(argument.kind, Kind::Vector | Kind::Matrix));
-    let mut tracks = match (function, input.map(|input| &input.node)) {
-        (Function::Pi, _) => return ctx.generate(steps, |_| Some(std::f64::consts::PI)),
-        (Function::Vector, _) => return ctx.generate(steps, |step| Some(numbers[0][step])),
-        (Function::Timestamp, Some(Node::Selector(matchers, shift))) => {
-            let time = |series: &Series, at: usize| Point::Float(seconds(series.times_ms[at]));
-            let tracks = select::instant(ctx, matchers, *shift, steps, time)?;
-            return ctx.map(tracks, |_, time| Some(time));
-        }
-        (Function::Window(window), Some(Node::Range(range))) => {
-            select::windows(ctx, range, window, numbers.first().map_or(&[], Vec::as_slice), steps)?
-        }
-        (_, Some(Node::Range(range))) => select::windows(ctx, range, Window::Last, &[], steps)?,
-        _ => input.map_or_else(|| ctx.generate(steps, now), |input| ctx.vector(input, steps))?,
+    let needed = if is_per_series(function) { needed } else { Needed::All };
+    let input = |each: Each<'_, Track>| stream_input(ctx, function, arguments, &numbers, steps, needed, each);
+    let apply = |tracks| apply(ctx, function, arguments, &numbers, tracks, steps);
+    if is_per_series(function) {
+        input(&mut |track| ctx.emit(each, || apply(vec![track])))
+    } else {
+        ctx.emit(each, || apply(ctx.collect(input)?))
+    }
+}
+
+/// Whether each series of the result depends on only one series of the input.
+fn is_per_series(function: Function) -> bool {
+    matches!(
+        function,
+        Function::Window(_)
+            | Function::Map(_)
+            | Function::Date(_)
+            | Function::Clamp
+            | Function::ClampMax
+            | Function::ClampMin
+            | Function::NativeHistogram(_)
+            | Function::Round
+            | Function::Timestamp
+    )
+}
+
+/// Evaluates the vector argument, which defaults to the evaluation time. A range is reduced to one value per
+/// step.
+fn stream_input(
+    ctx: &Context<'_>,
+    function: Function,
+    arguments: &[Expr],
+    numbers: &[Vec<f64>],
+    steps: Steps,
+    needed: Needed,
+    each: Each<'_, Track>,
+) -> Result<(), Error> {
+    let Some(input) = arguments.iter().find(|it| matches!(it.kind, Kind::Vector | Kind::Matrix)) else {
+        let value = |step: usize| match function {
+            Function::Pi => std::f64::consts::PI,
+            Function::Vector => numbers[0][step],
+            _ => seconds(steps.time_ms(step)),
+        };
+        return ctx.emit(each, || ctx.generate(steps, |step| Some(value(step))));
     };
+    match (function, &input.node) {
+        (Function::Timestamp, Node::Selector(matchers, shift)) => {
+            let time = |series: &Series, at: usize| Point::Float(seconds(series.times_ms[at]));
+            select::instant(ctx, matchers, *shift, steps, needed, time, each)
+        }
+        (Function::Window(window), Node::Range(range)) => select::windows(
+            ctx,
+            range,
+            window,
+            numbers.first().map_or(&[], Vec::as_slice),
+            steps,
+            needed,
+            each,
+        ),
+        (_, Node::Range(range)) => select::windows(ctx, range, Window::Last, &[], steps, needed, each),
+        _ => ctx.stream(input, steps, needed, each),
+    }
+}
+
+/// Applies a function to the floats and native histograms of its input. `numbers` holds the scalar arguments.
+fn apply(
+    ctx: &Context<'_>,
+    function: Function,
+    arguments: &[Expr],
+    numbers: &[Vec<f64>],
+    mut tracks: Vec<Track>,
+    steps: Steps,
+) -> Result<Vec<Track>, Error> {
     let mut results = match function {
         Function::NativeHistogram(statistic) => {
             return of_histograms(ctx, &mut tracks, steps, |_, it| distribution::statistic(it, statistic));
@@ -63,16 +122,16 @@ pub(super) fn evaluate(
         | Function::Round
         | Function::Scalar
         | Function::Sort { .. } => {
-            vector::keep_floats(&mut tracks);
+            tracks.iter_mut().for_each(|track| drop(track.values.take_histograms()));
             vec![]
         }
         _ => vec![],
     };
     if results.is_empty() {
-        return transform(ctx, function, arguments, &numbers, tracks, steps);
+        return transform(ctx, function, arguments, numbers, tracks, steps);
     }
     tracks.retain(|track| track.values.iter().next().is_some());
-    results.extend(transform(ctx, function, arguments, &numbers, tracks, steps)?);
+    results.extend(transform(ctx, function, arguments, numbers, tracks, steps)?);
     for (labels, mut pair) in vector::group(ctx, &mut results, |track| track.labels.clone())? {
         let [native, classic] = &mut pair[..] else { continue };
         for step in 0..steps.count() {
@@ -115,8 +174,7 @@ fn of_histograms(
     Ok(results)
 }
 
-/// Applies a function to its vector argument, which defaults to the evaluation time. `numbers` holds the
-/// scalar arguments.
+/// The part of [`apply`] that is not specific to native histograms.
 fn transform(
     ctx: &Context<'_>,
     function: Function,
@@ -126,7 +184,7 @@ fn transform(
     steps: Steps,
 ) -> Result<Vec<Track>, Error> {
     match function {
-        Function::Window(Window::Reduce(Reducer::Quantile)) if !tracks.is_empty() => {
+        Function::Window(Window::Reduce(Reducer::Quantile)) => {
             ctx.check_quantiles(&numbers[0]);
             Ok(tracks)
         }
@@ -134,6 +192,9 @@ fn transform(
         Function::Map(apply) => ctx.map(tracks, |_, value| Some(apply(value))),
         Function::Date(part) => {
             ctx.map(tracks, |_, it| Some(date(it).map_or(f64::NAN, |it| part(it).into())))
+        }
+        Function::Timestamp if matches!(arguments[0].node, Node::Selector(..)) => {
+            ctx.map(tracks, |_, time| Some(time))
         }
         Function::Timestamp => ctx.map(tracks, |step, _| Some(seconds(steps.time_ms(step)))),
         Function::Clamp => ctx.map(tracks, |step, value| clamp(value, numbers[0][step], numbers[1][step])),

@@ -4,6 +4,9 @@ use std::cmp::Ordering;
 
 use crate::syntax::function::Reducer;
 
+/// Values that are divided by 2^64 keep their precision, and their sum cannot overflow.
+const OVERFLOW_SCALE: f64 = (1_u128 << 64) as f64;
+
 /// A Kahan-Neumaier sum.
 #[derive(Default, Clone, Copy)]
 struct Sum {
@@ -12,20 +15,24 @@ struct Sum {
     low: f64,
 }
 
+/// The state of a reducer that has seen some values. A quantile has none: it needs all of them.
+#[derive(Default, Clone, Copy)]
+pub(super) struct Running {
+    pub(super) count: usize,
+    /// The sum, the extreme, or the mean for a variance.
+    value: Sum,
+    /// The scaled sum for an average, or the squared distances from the mean for a variance.
+    other: Sum,
+}
+
 /// Reduces at least one value. `parameter` is the level of a quantile.
 pub(super) fn reduce(reducer: Reducer, values: &[f64], parameter: f64) -> f64 {
-    let all = values.iter().copied();
-    match reducer {
-        Reducer::Avg => mean(values),
-        Reducer::Count => values.len() as f64,
-        Reducer::Max => all.fold(f64::NAN, f64::max),
-        Reducer::Min => all.fold(f64::NAN, f64::min),
-        Reducer::One => 1.0,
-        Reducer::Quantile => invalid_quantile(parameter).unwrap_or_else(|| quantile(values, parameter)),
-        Reducer::Stddev => variance(values).sqrt(),
-        Reducer::Stdvar => variance(values),
-        Reducer::Sum => sum(all),
+    if reducer == Reducer::Quantile {
+        return invalid_quantile(parameter).unwrap_or_else(|| quantile(values, parameter));
     }
+    let mut running = Running::default();
+    values.iter().for_each(|value| running.add(reducer, *value));
+    running.result(reducer)
 }
 
 pub(super) fn sum(values: impl Iterator<Item = f64>) -> f64 {
@@ -52,24 +59,6 @@ pub(crate) fn format(value: f64) -> String {
     }
 }
 
-fn mean(values: &[f64]) -> f64 {
-    let count = values.len() as f64;
-    let Sum { high, low } = values.iter().copied().fold(Sum::default(), Sum::plus);
-    // Dividing first is less precise, but cannot overflow.
-    if high.is_finite() { high / count + low / count } else { sum(values.iter().map(|value| value / count)) }
-}
-
-/// Welford's algorithm.
-fn variance(values: &[f64]) -> f64 {
-    let (mut mean, mut squares) = (Sum::default(), Sum::default());
-    for (seen, value) in values.iter().enumerate() {
-        let distance = value - mean.total();
-        mean = mean.plus(distance / (seen + 1) as f64);
-        squares = squares.plus(distance * (value - mean.total()));
-    }
-    squares.total() / values.len() as f64
-}
-
 fn quantile(values: &[f64], level: f64) -> f64 {
     let mut sorted = values.to_vec();
     // Ascending, with NaN first.
@@ -77,6 +66,44 @@ fn quantile(values: &[f64], level: f64) -> f64 {
     let position = level * (sorted.len() - 1) as f64;
     let (below, weight) = (position as usize, position.fract());
     sorted[below] * (1.0 - weight) + sorted[(below + 1).min(sorted.len() - 1)] * weight
+}
+
+impl Running {
+    pub(super) fn add(&mut self, reducer: Reducer, value: f64) {
+        self.count += 1;
+        match reducer {
+            Reducer::Count | Reducer::One | Reducer::Quantile => {}
+            Reducer::Max | Reducer::Min if self.count == 1 => self.value.high = value,
+            Reducer::Max => self.value.high = self.value.high.max(value),
+            Reducer::Min => self.value.high = self.value.high.min(value),
+            Reducer::Sum => self.value = self.value.plus(value),
+            Reducer::Avg => {
+                (self.value, self.other) = (self.value.plus(value), self.other.plus(value / OVERFLOW_SCALE));
+            }
+            // Welford's algorithm.
+            Reducer::Stddev | Reducer::Stdvar => {
+                let distance = value - self.value.total();
+                self.value = self.value.plus(distance / self.count as f64);
+                self.other = self.other.plus(distance * (value - self.value.total()));
+            }
+        }
+    }
+
+    /// The result for at least one value.
+    pub(super) fn result(&self, reducer: Reducer) -> f64 {
+        let (count, Sum { high, low }) = (self.count as f64, self.value);
+        match reducer {
+            Reducer::Avg if high.is_finite() => high / count + low / count,
+            Reducer::Avg => self.other.total() / count * OVERFLOW_SCALE,
+            Reducer::Count => count,
+            Reducer::Max | Reducer::Min => high,
+            Reducer::One => 1.0,
+            Reducer::Quantile => f64::NAN,
+            Reducer::Stddev => (self.other.total() / count).sqrt(),
+            Reducer::Stdvar => self.other.total() / count,
+            Reducer::Sum => self.value.total(),
+        }
+    }
 }
 
 impl Sum {

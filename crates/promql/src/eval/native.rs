@@ -6,7 +6,8 @@ use metaflow_query::language::Error;
 use metaflow_schema::native_histogram::NativeHistogram;
 
 use super::{
-    Context, math,
+    Context,
+    math::Running,
     vector::Point,
     window::{Samples, seconds},
 };
@@ -24,6 +25,56 @@ pub(super) struct Mixed<'a> {
     function: Window,
     /// For each sample, whether it is a counter reset. Empty if the function does not need that.
     resets: Vec<bool>,
+}
+
+/// The sum or average of some histograms.
+#[derive(Default)]
+pub(super) struct Total {
+    /// `None` before the first histogram, and after one that could not be added.
+    buckets: Option<NativeHistogram>,
+    counts: Running,
+    sums: Running,
+}
+
+impl Total {
+    pub(super) fn add(
+        &mut self,
+        ctx: &Context<'_>,
+        reducer: Reducer,
+        histogram: &NativeHistogram,
+    ) -> Result<(), Error> {
+        ctx.work(self.size() + histogram.size())?;
+        self.buckets = match &self.buckets {
+            Some(buckets) => plus(ctx, buckets, histogram, 1.0),
+            None => (self.counts.count == 0).then(|| histogram.clone()),
+        };
+        self.counts.add(reducer, histogram.count);
+        self.sums.add(reducer, histogram.sum);
+        Ok(())
+    }
+
+    /// The result for `points` values, which must all have been histograms.
+    pub(super) fn result(self, ctx: &Context<'_>, reducer: Reducer, points: usize) -> Option<Point> {
+        if self.counts.count != points {
+            ctx.warn(MIXED);
+            return None;
+        }
+        let mut result = self.buckets?;
+        if reducer == Reducer::Avg {
+            result.map(|count| count / points as f64);
+        }
+        (result.count, result.sum) = (self.counts.result(reducer), self.sums.result(reducer));
+        Some(result.into())
+    }
+
+    /// The approximate memory use.
+    pub(super) fn bytes(&self) -> usize {
+        if self.counts.count == 0 { 0 } else { 2 * size_of::<Self>() + 16 * self.size() }
+    }
+
+    fn size(&self) -> usize {
+        self.buckets.as_ref().map_or(0, NativeHistogram::size)
+    }
 }
 
 impl<'a> Mixed<'a> {
@@ -64,7 +115,9 @@ impl<'a> Mixed<'a> {
                 count(points().zip(points().skip(1)).filter(|(old, new)| !is_same(old, new)).count())
             }
             Window::Reduce(reducer @ (Reducer::Sum | Reducer::Avg)) => {
-                reduce(ctx, reducer, &histograms, range.len())?
+                let mut total = Total::default();
+                histograms.iter().try_for_each(|histogram| total.add(ctx, reducer, histogram))?;
+                total.result(ctx, reducer, range.len())
             }
             Window::Rate | Window::Increase | Window::Delta | Window::Irate | Window::Idelta => {
                 if histograms.len() < range.len() {
@@ -139,31 +192,6 @@ fn plus(
         ctx.inform("native histograms with different custom buckets were reduced to their common bounds");
     }
     left.plus(right, factor)
-}
-
-/// The sum or average of `points` values, which must all be among `histograms`.
-pub(super) fn reduce(
-    ctx: &Context<'_>,
-    reducer: Reducer,
-    histograms: &[&NativeHistogram],
-    points: usize,
-) -> Result<Option<Point>, Error> {
-    let Some((first, rest)) = histograms.split_first().filter(|_| histograms.len() == points) else {
-        ctx.warn(MIXED);
-        return Ok(None);
-    };
-    let mut sum = (*first).clone();
-    for histogram in rest {
-        ctx.work(sum.size() + histogram.size())?;
-        let Some(more) = plus(ctx, &sum, histogram, 1.0) else { return Ok(None) };
-        sum = more;
-    }
-    if reducer == Reducer::Avg {
-        sum.map(|count| count / points as f64);
-    }
-    let (counts, sums): (Vec<f64>, Vec<f64>) = histograms.iter().map(|it| (it.count, it.sum)).unzip();
-    [sum.count, sum.sum] = [counts, sums].map(|values| math::reduce(reducer, &values, 0.0));
-    Ok(Some(sum.into()))
 }
 
 /// Applies a binary operator of which at least one operand is a histogram. A comparison returns 1 or 0.

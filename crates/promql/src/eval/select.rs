@@ -1,6 +1,6 @@
 //! Selectors and subqueries: fetches series and finds the samples that each step sees.
 
-use metaflow_query::language::{Error, Matcher};
+use metaflow_query::language::{Each, Error, Matcher};
 
 use super::{
     Context,
@@ -9,7 +9,7 @@ use super::{
     window::Samples,
 };
 use crate::{
-    Fetch, STALE_BITS, Series, Steps,
+    Fetch, Needed, STALE_BITS, Series, Steps,
     syntax::{
         Expr, Node, Range, RangeInput, Shift,
         function::{Function, Window},
@@ -27,10 +27,11 @@ pub(super) fn instant(
     matchers: &[Matcher],
     shift: Shift,
     steps: Steps,
+    needed: Needed,
     pick: impl Fn(&Series, usize) -> Point,
-) -> Result<Vec<Track>, Error> {
-    let mut tracks = vec![];
-    ctx.source.select(&fetch(ctx, matchers, shift, LOOKBACK_MS, steps), &mut |mut series| {
+    each: Each<'_, Track>,
+) -> Result<(), Error> {
+    let sample = |mut series: Series| {
         let (mut track, mut end) = (ctx.track(std::mem::take(&mut series.labels), false, steps)?, 0);
         let Series { times_ms, values, .. } = &series;
         for step in 0..steps.count() {
@@ -43,10 +44,10 @@ pub(super) fn instant(
                 track.values.put(ctx, step, Some(pick(&series, last)))?;
             }
         }
-        tracks.push(track);
-        Ok(())
-    })?;
-    Ok(tracks)
+        Ok(vec![track])
+    };
+    let fetch = fetch(ctx, matchers, shift, LOOKBACK_MS, steps, needed);
+    ctx.source.select(&fetch, &mut |series| ctx.emit(each, || sample(series)))
 }
 
 /// Applies a function to the samples in each step's range. `parameters` is empty or has a value per step.
@@ -56,10 +57,11 @@ pub(super) fn windows(
     function: Window,
     parameters: &[f64],
     steps: Steps,
-) -> Result<Vec<Track>, Error> {
+    needed: Needed,
+    each: Each<'_, Track>,
+) -> Result<(), Error> {
     let keeps_name = matches!(function, Window::First | Window::Last);
-    let mut tracks = vec![];
-    let mut each = |mut series: Series, drops_name: bool| {
+    let apply = |mut series: Series, drops_name: bool| {
         series.retain(|_, value| value.to_bits() != STALE_BITS);
         let mut track = ctx.track(std::mem::take(&mut series.labels), drops_name || !keeps_name, steps)?;
         let mixed =
@@ -88,26 +90,23 @@ pub(super) fn windows(
                 Some(mixed) => track.values.put(ctx, step, mixed.apply(ctx, first, &samples, on_floats)?)?,
             }
         }
-        tracks.push(track);
-        Ok(())
+        Ok(vec![track])
     };
     match &range.input {
         RangeInput::Selector(matchers) => {
-            let mut fetch = fetch(ctx, matchers, range.shift, range.range_ms, steps);
+            let mut fetch = fetch(ctx, matchers, range.shift, range.range_ms, steps, needed);
             fetch.origin_ms = fetch.origin_ms.filter(|_| !is_increase(function));
-            ctx.source.select(&fetch, &mut |series| each(series, false))?;
+            ctx.source.select(&fetch, &mut |series| ctx.emit(each, || apply(series, false)))
         }
         RangeInput::Subquery { inner, step_ms } => {
-            let (inputs, inner_steps) = subquery(ctx, range, inner, *step_ms, steps)?;
-            for input in inputs {
-                ctx.release(input.bytes());
+            let Some(inner_steps) = subquery_steps(range, *step_ms, steps)? else { return Ok(()) };
+            ctx.stream(inner, inner_steps, needed, &mut |input| {
                 ctx.work(input.values.len())?;
                 let drops_name = input.drops_name;
-                each(input.into_series(inner_steps), drops_name)?;
-            }
+                ctx.emit(each, || apply(input.into_series(inner_steps), drops_name))
+            })
         }
     }
-    Ok(tracks)
 }
 
 /// Evaluates a range vector that is the result of an instant query.
@@ -115,11 +114,11 @@ pub(super) fn matrix(ctx: &Context<'_>, range: &Range, steps: Steps) -> Result<V
     let matchers = match &range.input {
         RangeInput::Selector(matchers) => matchers,
         RangeInput::Subquery { inner, step_ms } => {
-            let (tracks, inner_steps) = subquery(ctx, range, inner, *step_ms, steps)?;
-            return ctx.to_matrix(ctx.drop_names(tracks)?, inner_steps);
+            let Some(inner_steps) = subquery_steps(range, *step_ms, steps)? else { return Ok(vec![]) };
+            return ctx.to_matrix(ctx.drop_names(ctx.vector(inner, inner_steps)?)?, inner_steps);
         }
     };
-    let (fetch, mut matrix) = (fetch(ctx, matchers, range.shift, range.range_ms, steps), vec![]);
+    let (fetch, mut matrix) = (fetch(ctx, matchers, range.shift, range.range_ms, steps, Needed::All), vec![]);
     ctx.source.select(&fetch, &mut |mut series| {
         let in_range = fetch.start_ms + 1..=fetch.end_ms;
         series.retain(|time_ms, value| in_range.contains(&time_ms) && value.to_bits() != STALE_BITS);
@@ -162,6 +161,7 @@ fn fetch<'a>(
     shift: Shift,
     range_ms: i64,
     steps: Steps,
+    needed: Needed,
 ) -> Fetch<'a> {
     let (first_ms, end_ms) = (shift.apply(steps.start_ms), shift.apply(steps.last_ms()));
     Fetch {
@@ -169,26 +169,21 @@ fn fetch<'a>(
         start_ms: first_ms - range_ms,
         end_ms,
         named_labels: &ctx.query.named_labels,
+        needed,
         step_ms: (first_ms < end_ms).then_some(steps.step_ms),
         range_ms,
         origin_ms: Some(ctx.origin_ms.min(first_ms - range_ms)),
     }
 }
 
-/// Evaluates `inner` at the multiples of `step_ms` that the ranges of all `steps` span.
-fn subquery(
-    ctx: &Context<'_>,
-    range: &Range,
-    inner: &Expr,
-    step_ms: i64,
-    steps: Steps,
-) -> Result<(Vec<Track>, Steps), Error> {
+/// The multiples of `step_ms` that the ranges of all `steps` span, if there are any.
+fn subquery_steps(range: &Range, step_ms: i64, steps: Steps) -> Result<Option<Steps>, Error> {
     let after_ms = range.shift.apply(steps.start_ms) - range.range_ms;
     let start_ms = (after_ms.div_euclid(step_ms) + 1) * step_ms;
     let steps = Steps { start_ms, end_ms: range.shift.apply(steps.last_ms()), step_ms };
     match steps.count() {
-        0 => Ok((vec![], steps)),
-        1..=SUBQUERY_STEPS_MAX => Ok((ctx.vector(inner, steps)?, steps)),
+        0 => Ok(None),
+        1..=SUBQUERY_STEPS_MAX => Ok(Some(steps)),
         _ => Err(Error::TooLarge(format!("a subquery has more than {SUBQUERY_STEPS_MAX} steps"))),
     }
 }

@@ -140,11 +140,6 @@ impl Values {
     }
 }
 
-/// Removes all histograms, and returns whether there were any.
-pub(super) fn keep_floats(tracks: &mut [Track]) -> bool {
-    tracks.iter_mut().map(|track| track.values.take_histograms().len()).sum::<usize>() > 0
-}
-
 /// Groups items by key, in the order of their first appearance.
 pub(super) fn group<T>(
     ctx: &Context<'_>,

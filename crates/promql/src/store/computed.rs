@@ -258,6 +258,7 @@ mod tests {
     fn grid(first: i64, last: i64, step: Option<i64>, range: i64, is_increase: bool) -> Option<Grid> {
         let start_ms = (NOW - first - range) * 1_000;
         let fetch = Fetch {
+            needed: crate::Needed::All,
             matchers: &[],
             start_ms,
             end_ms: (NOW - last) * 1_000,

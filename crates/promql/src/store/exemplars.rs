@@ -14,6 +14,7 @@ use metaflow_query::{
 use serde_json::Value;
 
 use super::{Search, Store, computed::Scan, families::FAMILIES, ingested, seconds};
+use crate::Needed;
 
 /// Maximum series per statement, whose IDs and metric names must fit into its text.
 const BATCH_SERIES_MAX: usize = 1_000;
@@ -33,7 +34,7 @@ pub(crate) struct Exemplar {
 
 impl Store<'_> {
     pub(crate) fn exemplars(self, search: &Search<'_>, each: Each<'_, Exemplar>) -> Result<(), Error> {
-        stored(self, search, each)?;
+        ingested::find(self, search, Needed::All, &mut |page| stored(self, search, page, each))?;
         for family in FAMILIES.iter().filter(|family| family.is_request_latency()) {
             if let Some(scan) = Scan::new(family, search.matchers, search.named_labels, true)? {
                 slow_requests(self, search, &scan, each)?;
@@ -43,9 +44,13 @@ impl Store<'_> {
     }
 }
 
-fn stored(store: Store<'_>, search: &Search<'_>, each: Each<'_, Exemplar>) -> Result<(), Error> {
-    let all: BTreeMap<u64, Labels> =
-        ingested::find(store, search)?.into_iter().map(|(it, id)| (id, it)).collect();
+fn stored(
+    store: Store<'_>,
+    search: &Search<'_>,
+    page: Vec<ingested::Found>,
+    each: Each<'_, Exemplar>,
+) -> Result<(), Error> {
+    let all: BTreeMap<u64, Labels> = page.into_iter().map(|series| (series.id, series.labels)).collect();
     for batch in Vec::from_iter(&all).chunks(BATCH_SERIES_MAX) {
         let metrics = BTreeSet::from_iter(batch.iter().map(|(_, series)| series.get(NAME)));
         let selection = Selection::new("exemplars")

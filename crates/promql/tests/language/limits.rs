@@ -1,6 +1,6 @@
 //! Malformed, oversized and canceled queries end with an error that explains why.
 
-use metaflow_promql::{Query, Steps};
+use metaflow_promql::{Query, Steps, Value};
 use metaflow_query::language::{Error, NAME};
 
 use crate::memory::{Memory, Point};
@@ -71,7 +71,7 @@ fn deep_queries_are_refused_before_the_stack_overflows() {
 
 #[test]
 fn memory_and_steps_are_limited() {
-    check("count_over_time(m[1h:1s])", "the query needs more than 1 MiB");
+    check("m[1h:1s]", "the query needs more than 1 MiB");
     check("count_over_time(vector(1)[290y:1ms])", "a subquery has more than 1000000 steps");
     let doubled = format!("{}m{}", "label_join(".repeat(60), r#","id","","id","id")"#.repeat(60));
     check(&doubled, "the query needs more than 1 MiB");
@@ -82,8 +82,36 @@ fn memory_and_steps_are_limited() {
 #[test]
 fn only_live_results_count_against_the_memory_limit() {
     // Each term needs over half of the limit.
-    let query = ["sum(m)"; 10].join("+");
+    let query = ["quantile(0.5, m)"; 10].join("+");
     assert_eq!(error(&query, Steps::range(0, 800, 1).unwrap(), &memory()), None);
+}
+
+#[test]
+fn aggregations_do_not_hold_their_input() {
+    // Counters that rise by their ID every second.
+    let series = |id: u32| {
+        let labels = [(NAME, "m"), ("id", &id.to_string()), ("odd", &(id % 2).to_string())];
+        let samples =
+            [0, 60, 120].map(|second| (i64::from(second) * 1_000, Point::Float((id * second).into())));
+        (labels.into_iter().collect(), samples.into())
+    };
+    let memory = Memory { series: (0..2_000).map(series).collect(), ..Memory::default() };
+    let steps = Steps::range(61_000, 120_000, 1_000).unwrap();
+    assert!(matches!(error("irate(m[5m])", steps, &memory), Some(Error::TooLarge(_))));
+    for (query, expected) in [
+        ("sum by (odd) (irate(m[5m]))", &[999_000.0, 1_000_000.0][..]),
+        ("count(m)", &[2_000.0]),
+        ("avg(abs(-irate(m[5m])) * 2)", &[1_999.0]),
+        ("max(max_over_time(m[1m:10s]))", &[239_880.0]),
+        ("min(m > 0)", &[120.0]),
+        ("round(stdvar(irate(m[5m])), 0.25)", &[333_333.25]),
+        ("topk by (odd) (2, irate(m[5m]))", &[1_996.0, 1_997.0, 1_998.0, 1_999.0]),
+    ] {
+        let result = Query::parse(query, steps).unwrap().evaluate(&memory, BYTES_MAX);
+        let Value::Matrix(matrix) = result.unwrap().value else { panic!("{query}") };
+        assert_eq!(Vec::from_iter(matrix.iter().map(|it| it.values[59])), expected, "{query}");
+    }
+    assert!(matches!(error("sum by (id) (m)", steps, &memory), Some(Error::TooLarge(_))));
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use metaflow_promql::{Fetch, Series, Source};
-use metaflow_query::language::{Error, Labels};
+use metaflow_promql::{Fetch, Needed, Series, Source};
+use metaflow_query::language::{Error, Labels, NAME};
 use metaflow_schema::native_histogram::NativeHistogram;
 
 #[derive(Debug, Clone)]
@@ -38,7 +38,9 @@ impl Source for Memory {
             self.has_read_unsupported.set(true);
         }
         for (labels, samples) in self.series.iter().filter(|(labels, _)| is_selected(labels)) {
-            let mut series = Series { labels: labels.clone(), ..Series::default() };
+            let is_needed =
+                |name: &str| fetch.needed == Needed::All || name == NAME || fetch.named_labels.contains(name);
+            let mut series = Series { labels: labels.filtered(is_needed), ..Series::default() };
             for (time_ms, value) in samples.range(fetch.start_ms + 1..=fetch.end_ms) {
                 match value {
                     Point::Float(value) => series.push(*time_ms, *value),

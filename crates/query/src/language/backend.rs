@@ -16,7 +16,7 @@ pub type SampleRow = (u64, i64, u64);
 pub trait Backend {
     fn rows(&self, selection: Selection, each: Each<'_, Vec<Value>>) -> Result<(), Error>;
 
-    /// Like `rows`, without an allocation per row.
+    /// Like `rows`, but in a binary format and without an allocation per row.
     fn samples(&self, selection: Selection, each: Each<'_, SampleRow>) -> Result<(), Error>;
 
     /// Fails once the query is canceled. Long computations call it regularly.

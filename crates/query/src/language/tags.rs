@@ -1,8 +1,11 @@
 //! The labels that AutoTagging provides, and conditions that push matchers down.
 
+use std::sync::LazyLock;
+
+use crate::render::compiled_size;
 use crate::selection::{Expr, Operator, Predicate};
 
-use super::{Error, Matcher, Pattern};
+use super::{Error, Matcher, Pattern, Regex};
 
 /// Tags that are labels of the same name.
 const TAGS: [&str; 16] = [
@@ -31,6 +34,10 @@ const PREFIXES: [&str; 4] = ["tag.", "cloud.tag.", "k8s.label.", "k8s.annotation
 /// Maximum number of labels that are read as separate columns. Each may cost a dictionary lookup.
 const COLUMNS_MAX: usize = 32;
 
+/// Limits of a regular expression that is pushed down. A statement's budget has room for 32 of them.
+const REGEX_BYTES_MAX: usize = 1_000;
+const REGEX_SIZE_MAX: usize = 6_000;
+
 /// The labels of all tags that are not custom.
 pub fn labels() -> impl Iterator<Item = &'static str> {
     TAGS.into_iter().chain([SERVICE])
@@ -56,8 +63,8 @@ pub fn check_count(columns: usize) -> Result<(), Error> {
 
 /// A condition on `value` that holds for every value that `matcher` accepts, if there is a useful one.
 ///
-/// Regular expressions stay out of ClickHouse, whose dialect differs. Negations do too, because comparisons
-/// of tags are looser than those of labels: a resource also equals its name without a disambiguating suffix.
+/// Unlike [`exact`], it also suits tags, whose comparisons are looser than those of labels: a resource also
+/// equals its name without a disambiguating suffix.
 pub fn narrow(matcher: &Matcher, value: Expr) -> Option<Predicate> {
     match &matcher.pattern {
         _ if matcher.accepts("") => None,
@@ -69,6 +76,42 @@ pub fn narrow(matcher: &Matcher, value: Expr) -> Option<Predicate> {
             prefix => value.compare(Operator::Like, format!("{prefix}%")),
         }),
     }
+}
+
+/// A condition on a string that holds if and only if `matcher` accepts it, unless ClickHouse might interpret
+/// its regular expression differently.
+pub fn exact(matcher: &Matcher, value: Expr) -> Option<Predicate> {
+    let condition = match (&matcher.pattern, matcher.text.as_str()) {
+        (Pattern::Equal, text) => value.equals(text),
+        (Pattern::OneOf(values), _) => value.is_in(values),
+        (Pattern::Regex(_), ".*") => Predicate::constant(true),
+        (Pattern::Regex(_), ".+") => Predicate::Exists(value),
+        (Pattern::Regex(regex), text) => {
+            if text.len() > REGEX_BYTES_MAX
+                || !is_portable(text)
+                || compiled_size(regex.as_str()) > REGEX_SIZE_MAX
+            {
+                return None;
+            }
+            // The prefix lets ClickHouse use a primary key, and is faster to compare.
+            let starts = value.clone().compare(Operator::Like, format!("{}%", prefix(text)));
+            Predicate::All(vec![starts, value.compare(Operator::Match, regex.as_str())])
+        }
+    };
+    Some(if matcher.is_negated { condition.negated() } else { condition })
+}
+
+/// Whether a valid regular expression has only syntax that means the same in RE2. Flags, `\s`, word
+/// boundaries, set operations in classes and stacked quantifiers do not.
+fn is_portable(pattern: &str) -> bool {
+    const LITERAL: &str = r"[\w !#%&,./:;<=>@~-]|\\[dw.+*?()|\[\]{}^$/\\-]";
+    const CLASS: &str = r"\[\^?(?:[a-z]-[a-z]|[A-Z]-[A-Z]|\d-\d|[\w./]|\\[dw.])+-?\]";
+    const QUANTIFIER: &str = r"[*+?]|\{[1-9]\d?(?:,(?:[1-9]\d?)?)?\}";
+    static GRAMMAR: LazyLock<Regex> = LazyLock::new(|| {
+        let token = format!(r"(?:{LITERAL}|{CLASS}|\))(?:{QUANTIFIER})?|\((?:\?:)?|[|^$]");
+        Regex::anchored(&format!("(?:{token})*")).expect("the grammar is valid")
+    });
+    GRAMMAR.searcher().is_match(pattern)
 }
 
 /// A string that every match of a regular expression starts with.
@@ -84,6 +127,17 @@ fn prefix(pattern: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_syntax_that_both_engines_share_is_portable() {
+        for pattern in ["5..", r"^(?:web|db)-[a-z0-9_-]{5,}\.\d+$", "/api/(v1|v2)?[^/]*", "a|"] {
+            assert!(is_portable(pattern), "{pattern}");
+        }
+        for pattern in ["(?i)k", r"\s", r"\<a", "a**", "a{01}", "[a&&b]", "[a--b]", "[[:alpha:]]", "^*", "ä"]
+        {
+            assert!(!is_portable(pattern), "{pattern}");
+        }
+    }
 
     #[test]
     fn a_prefix_is_part_of_every_match() {

@@ -4,7 +4,8 @@
 //! joined to their series of the same day, which has their labels and tags. Conditions on series are
 //! evaluated first, so that samples are read by primary key.
 //!
-//! Stale markers and resent samples are hidden unless the statement uses `value_bits`.
+//! Stale markers and resent samples are hidden unless the statement uses `value_bits`. Such a statement
+//! reads `series` only if it needs a column from there.
 
 use metaflow_schema::{
     Table,
@@ -15,6 +16,8 @@ use metaflow_schema::{
 use super::{Sql, Writer};
 
 const DAY: i128 = 86_400;
+/// Shorter lists of IDs are cheap in any form.
+const PACKED_IDS_MIN: usize = 100;
 
 /// A filter's top-level `AND` terms, by where they apply.
 #[derive(Default)]
@@ -36,7 +39,7 @@ impl Terms {
             } else if contains(term, is_about_sample) {
                 terms.rest.push(term.clone());
             } else {
-                terms.series.push(term.clone());
+                terms.series.push(packed_ids(term).unwrap_or_else(|| term.clone()));
             }
         }
         terms
@@ -54,7 +57,8 @@ impl Writer<'_> {
         if std::ptr::eq(table, &SERIES) {
             self.raw(" FROM (SELECT *");
             self.matching_series(&series);
-            self.raw(" ORDER BY time DESC LIMIT 1 BY series_id)");
+            // In the order of the primary key, ClickHouse need not hold all rows, and can stop at a limit.
+            self.raw(" ORDER BY metric, series_id, time DESC LIMIT 1 BY series_id)");
         } else {
             self.samples(&Sql::all(range), &series, &rest);
         }
@@ -80,9 +84,15 @@ impl Writer<'_> {
             self.raw(" AND ");
         }
         self.sql(range);
-        self.raw(" AND (metric_key, series_id) IN (SELECT metric_key, series_id");
-        self.matching_series(series);
-        self.raw(")) AS g");
+        self.raw(" AND ");
+        if is_raw && !contains(series, is_series_column) {
+            self.sql(series);
+        } else {
+            self.raw("(metric_key, series_id) IN (SELECT metric_key, series_id");
+            self.matching_series(series);
+            self.raw(")");
+        }
+        self.raw(") AS g");
         if !is_raw || uses(is_series_column) {
             self.raw(" INNER JOIN (SELECT * EXCEPT (time, metric_key), toDate(time) AS day");
             self.matching_series(series);
@@ -111,6 +121,22 @@ fn whole_days(term: &Sql) -> Option<Sql> {
     let midnight = if *operator == "<" { second + DAY - 1 } else { *second } / DAY * DAY;
     let bound = Sql::Call(function, [&[Sql::Integer(midnight.min(u32::MAX.into()))], rest].concat());
     Some(Sql::Infix(operator, vec![Sql::Column("time"), bound]))
+}
+
+/// If the term is a long list of series IDs, the same with one string literal. ClickHouse analyzes that in a
+/// third of the time.
+fn packed_ids(term: &Sql) -> Option<Sql> {
+    let Sql::In(subject, list) = term else { return None };
+    if **subject != Sql::Column("series_id") || list.len() < PACKED_IDS_MIN {
+        return None;
+    }
+    let id = |item: &Sql| match item {
+        Sql::Integer(id) => u64::try_from(*id).ok().map(|id| id.to_string()),
+        _ => None,
+    };
+    let ids = list.iter().map(id).collect::<Option<Vec<_>>>()?.join(",");
+    let array = Sql::Call("CAST", vec![Sql::Text(format!("[{ids}]")), Sql::text("Array(UInt64)")]);
+    Some(Sql::Infix("IN", vec![Sql::Column("series_id"), array]))
 }
 
 fn is_about_sample(part: &Sql) -> bool {

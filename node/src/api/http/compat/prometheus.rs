@@ -19,7 +19,6 @@ use metaflow_actors::{
 use metaflow_promql::api::{error_body, handle};
 use metaflow_query::Selection;
 use metaflow_query::language::{Backend, Each, Error, Parameters, SampleRow};
-use serde::de::DeserializeOwned;
 use tokio::{runtime::Handle, sync::Semaphore, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -185,35 +184,42 @@ impl Blocking {
         call: impl AsyncFnOnce(&Querier<Store>) -> Result<T, querier::Error>,
     ) -> Result<T, Error> {
         let result = self.runtime.block_on(self.canceled.run_until_cancelled(call(&self.querier)));
-        result.ok_or(Error::Interrupted)?.map_err(|error| {
-            self.error.set(Some(error));
-            Error::Interrupted
-        })
+        result.ok_or(Error::Interrupted)?.map_err(|error| self.interrupt(error))
     }
 
-    fn select<R: DeserializeOwned>(&self, selection: Selection, each: Each<'_, R>) -> Result<(), Error> {
-        let interrupt = |error| {
-            self.error.set(Some(error));
-            Error::Interrupted
-        };
-        let read = async {
-            let mut rows = self.querier.select::<R>(selection, clock::seconds()).await.map_err(interrupt)?;
-            while let Some(row) = rows.next().await.map_err(interrupt)? {
-                each(row)?;
-            }
-            Ok(())
-        };
+    fn interrupt(&self, error: querier::Error) -> Error {
+        self.error.set(Some(error));
+        Error::Interrupted
+    }
+
+    fn block_on(&self, read: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
         self.runtime.block_on(self.canceled.run_until_cancelled(read)).unwrap_or(Err(Error::Interrupted))
     }
 }
 
 impl Backend for Blocking {
     fn rows(&self, selection: Selection, each: Each<'_, Vec<serde_json::Value>>) -> Result<(), Error> {
-        self.select(selection, each)
+        let interrupt = |error| self.interrupt(error);
+        self.block_on(async {
+            let mut rows = self.querier.select(selection, clock::seconds()).await.map_err(interrupt)?;
+            while let Some(row) = rows.next().await.map_err(interrupt)? {
+                each(row)?;
+            }
+            Ok(())
+        })
     }
 
     fn samples(&self, selection: Selection, each: Each<'_, SampleRow>) -> Result<(), Error> {
-        self.select(selection, each)
+        let interrupt = |error| self.interrupt(error);
+        self.block_on(async {
+            let mut blocks =
+                self.querier.select_numbers(selection, clock::seconds()).await.map_err(interrupt)?;
+            while let Some(rows) = blocks.next().await.map_err(interrupt)? {
+                rows.into_iter()
+                    .try_for_each(|[id, time_us, bits]| each((id, time_us.cast_signed(), bits)))?;
+            }
+            Ok(())
+        })
     }
 
     fn check_canceled(&self) -> Result<(), Error> {

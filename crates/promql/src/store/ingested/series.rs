@@ -1,0 +1,306 @@
+//! Finds the series that a selector matches, and gives them their tags.
+//!
+//! A tag becomes a label only if the query names it and the metric has no label of that name: on no series
+//! that the matchers on other sent labels allow. Otherwise `container!=""` would select series whose exporter
+//! happens to run in a container.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use metaflow_query::language::{Each, Error, Labels, Matcher, NAME, SearchGuard, tags, text, unexpected_row};
+use metaflow_query::{
+    Selection,
+    selection::{Aggregate, Operator, Predicate, field},
+};
+use serde_json::Value;
+
+use super::selector::{SENDER, Selector, column};
+use crate::Needed;
+use crate::store::{Search, Store, Wanted, seconds};
+
+/// Series per statement. With up to 3 KB of labels each, they fit the querier's limit of 64 MiB.
+const PAGE_SERIES: usize = 20_000;
+/// Maximum series whose IDs and metric keys fit into the text of one statement.
+pub(super) const BATCH_SERIES_MAX: usize = 5_000;
+/// Memory for the label combinations of a search for names or values.
+const GROUP_BYTES_MAX: usize = 64 << 20;
+
+/// A series without its samples.
+pub(in crate::store) struct Found {
+    pub(in crate::store) labels: Labels,
+    pub(in crate::store) id: u64,
+    pub(super) metric_key: u64,
+}
+
+struct Finder<'a> {
+    store: Store<'a>,
+    search: &'a Search<'a>,
+    selector: Selector<'a>,
+    /// By metric, a bit for each of the selector's tags that was sent as a label.
+    sent: HashMap<String, u64>,
+    /// Whether `sent` covers all series that the selector's own matchers allow.
+    is_sent_complete: bool,
+}
+
+/// Passes on the matching series in pages, ordered by metric and ID. No statement is running meanwhile.
+pub(in crate::store) fn find(
+    store: Store<'_>,
+    search: &Search<'_>,
+    needed: Needed,
+    each: Each<'_, Vec<Found>>,
+) -> Result<(), Error> {
+    let (mut finder, mut after) = (Finder::new(store, search)?, None);
+    // A few labels are much cheaper to read and decode than all of them.
+    let names = (needed == Needed::Named).then(|| finder.names().ok()).flatten();
+    loop {
+        let is_first = after.is_none();
+        let (mut page, next) = finder.page(names.as_deref(), after)?;
+        finder.learn_sent(page.iter().map(|series| &series.labels), is_first && next.is_none())?;
+        let mut untagged: Vec<_> = page.iter_mut().filter(|it| finder.lacks_tags(&it.labels)).collect();
+        untagged.chunks_mut(BATCH_SERIES_MAX).try_for_each(|batch| finder.add_tags(batch))?;
+        let mut matching = Vec::with_capacity(page.len());
+        for series in page {
+            matching.extend(finder.matches(search.matchers, &series.labels)?.then_some(series));
+        }
+        each(matching)?;
+        if next.is_none() {
+            return Ok(());
+        }
+        after = next;
+    }
+}
+
+/// Passes on the labels that a search wants.
+pub(in crate::store) fn search(
+    store: Store<'_>,
+    search: &Search<'_>,
+    each: Each<'_, Labels>,
+) -> Result<(), Error> {
+    if search.wanted == Wanted::Series {
+        return find(store, search, Needed::All, &mut |page| {
+            page.into_iter().try_for_each(|series| each(series.labels))
+        });
+    }
+    let mut finder = Finder::new(store, search)?;
+    let groups = finder.groups()?;
+    finder.learn_sent(groups.iter().map(|(labels, _)| labels), true)?;
+    for (labels, tags) in groups {
+        let labels = finder.with_tags(&labels, &tags);
+        if finder.matches(search.matchers, &labels)? {
+            each(labels)?;
+        }
+    }
+    Ok(())
+}
+
+impl<'a> Finder<'a> {
+    fn new(store: Store<'a>, search: &'a Search<'a>) -> Result<Self, Error> {
+        let selector = Selector::new(search)?;
+        Ok(Self { store, search, is_sent_complete: selector.tags.is_empty(), selector, sent: HashMap::new() })
+    }
+
+    /// The labels that the query names, other than the metric name. Fails if they are too many for columns.
+    fn names(&self) -> Result<Vec<&'a str>, Error> {
+        let named = self.search.named_labels.iter().map(String::as_str);
+        let names = Vec::from_iter(named.filter(|name| !matches!(*name, "" | NAME)));
+        tags::check_count(names.len()).map(|()| names)
+    }
+
+    /// The next candidates, with these labels or all, and the condition for the page after them, if there may
+    /// be one.
+    fn page(
+        &self,
+        names: Option<&[&str]>,
+        after: Option<Predicate>,
+    ) -> Result<(Vec<Found>, Option<Predicate>), Error> {
+        let selection = (after.into_iter().fold(self.selector.candidates.clone(), Selection::filter))
+            .select(["metric", "series_id", "metric_key", SENDER].map(field))
+            .select(names.into_iter().flatten().map(|name| column(name)))
+            .select(names.is_none().then(|| field("label")))
+            .order_by(field("metric"))
+            .order_by(field("series_id"))
+            .limit(PAGE_SERIES as u64);
+        let (mut page, mut count, mut next) = (vec![], 0, None);
+        self.store.backend.rows(selection, &mut |row| {
+            let series = decode(&row, names).ok_or_else(unexpected_row)?;
+            count += 1;
+            next = (count == PAGE_SERIES).then(|| follows(&series));
+            page.extend(self.is_allowed(&series.labels)?.then_some(series));
+            Ok(())
+        })?;
+        Ok((page, next))
+    }
+
+    /// The distinct combinations of the named labels among the candidates, each with the values of the tags.
+    fn groups(&self) -> Result<Vec<(Labels, Vec<String>)>, Error> {
+        let names = [self.names()?, vec![NAME]].concat();
+        let tags = self.selector.tags.iter().map(|(_, tag)| tag.clone());
+        let keys = names.iter().map(|name| column(name)).chain([field(SENDER)]).chain(tags);
+        let wants_names = self.search.wanted == Wanted::Names;
+        let selection = (self.selector.candidates.clone().group_by(keys))
+            .select(wants_names.then(|| Aggregate::Keys("label".into())));
+        let (mut groups, mut bytes) = (vec![], 0);
+        self.store.rows(selection, &mut |mut row| {
+            let others = if wants_names { row.pop() } else { Some(Value::Array(vec![])) };
+            let others: Vec<String> =
+                others.and_then(|it| serde_json::from_value(it).ok()).ok_or_else(unexpected_row)?;
+            let cells: Vec<String> = row.into_iter().map(text).collect();
+            let Some((values, [sender, tags @ ..])) = cells.split_at_checked(names.len()) else {
+                return Err(unexpected_row());
+            };
+            let others = others.iter().map(|name| (name.as_str(), "?"));
+            let mut labels: Labels =
+                others.chain(names.iter().copied().zip(values.iter().map(String::as_str))).collect();
+            if labels.get(SENDER).is_empty() {
+                labels.set(SENDER, sender);
+            }
+            if self.is_allowed(&labels)? {
+                bytes += size_of::<(Labels, Vec<String>)>() + labels.bytes();
+                bytes += tags.iter().map(|tag| size_of::<String>() + tag.len()).sum::<usize>();
+                groups.push((labels, tags.to_vec()));
+            }
+            if bytes > GROUP_BYTES_MAX {
+                return Err(Error::TooLarge(format!("a search covers over {} label sets", groups.len())));
+            }
+            Ok(())
+        })?;
+        Ok(groups)
+    }
+
+    /// Finds out which tags were sent as labels for the metrics of these candidates. `is_all` says that there
+    /// are no other candidates. It takes a statement only if they themselves leave that open.
+    fn learn_sent<'l>(
+        &mut self,
+        mut candidates: impl Iterator<Item = &'l Labels> + Clone,
+        is_all: bool,
+    ) -> Result<(), Error> {
+        if self.is_sent_complete {
+            return Ok(());
+        }
+        self.sent.clear();
+        for labels in candidates.clone() {
+            let bits = bits(self.selector.tags.iter().map(|(name, _)| !labels.get(name).is_empty()));
+            *self.sent.entry(labels.get(NAME).to_owned()).or_default() |= bits;
+        }
+        self.is_sent_complete = is_all && self.selector.own_matchers.len() == self.search.matchers.len();
+        if !self.is_sent_complete && candidates.any(|labels| self.lacks_tags(labels)) {
+            (self.sent, self.is_sent_complete) = (self.read_sent()?, true);
+        }
+        Ok(())
+    }
+
+    fn read_sent(&self) -> Result<HashMap<String, u64>, Error> {
+        let Selector { tags, inexact_matchers, allowed, .. } = &self.selector;
+        let names = BTreeSet::from_iter(inexact_matchers.iter().map(|it| it.name()).chain([NAME]));
+        let has_labels = || tags.iter().map(|(name, _)| Predicate::Exists(column(name)));
+        let selection = (allowed.clone().filter(Predicate::Any(has_labels().collect())))
+            .group_by(names.iter().map(|name| column(name)))
+            .select(has_labels().map(|has_label| Aggregate::Count.filter(has_label)));
+        let mut sent = HashMap::new();
+        self.store.rows(selection, &mut |row| {
+            let mut cells = row.into_iter();
+            let values: Vec<String> = cells.by_ref().take(names.len()).map(text).collect();
+            let labels: Labels = names.iter().copied().zip(values.iter().map(String::as_str)).collect();
+            if self.matches(inexact_matchers.iter().copied(), &labels)? {
+                let bits = bits(cells.map(|count| count.as_u64() != Some(0)));
+                *sent.entry(labels.get(NAME).to_owned()).or_default() |= bits;
+            }
+            Ok(())
+        })?;
+        Ok(sent)
+    }
+
+    /// For each of the selector's tags, whether it becomes a label of this series.
+    fn uses_tags(&self, labels: &Labels) -> impl Iterator<Item = bool> + use<> {
+        let sent = self.sent.get(labels.get(NAME)).copied().unwrap_or(0);
+        (0..self.selector.tags.len()).map(move |at| (sent >> at) & 1 == 0)
+    }
+
+    fn lacks_tags(&self, labels: &Labels) -> bool {
+        self.uses_tags(labels).any(|is_used| is_used)
+    }
+
+    fn with_tags(&self, labels: &Labels, values: &[String]) -> Labels {
+        let tags = self.selector.tags.iter().zip(values).zip(self.uses_tags(labels));
+        let tags =
+            tags.filter(|(_, is_used)| *is_used).map(|(((name, _), value), _)| (*name, value.as_str()));
+        tags.chain(labels.iter()).collect()
+    }
+
+    /// Reads the tags by ID. With the conditions on tags, a series could get those of an earlier row.
+    fn add_tags(&self, batch: &mut [&mut Found]) -> Result<(), Error> {
+        let (Some(first), Some(last)) = (batch.first(), batch.last()) else { return Ok(()) };
+        let selection = Selection::new("series")
+            .range(seconds(self.search.start_ms, self.search.end_ms))
+            .filter(field("metric").compare(Operator::GreaterEqual, first.labels.get(NAME)))
+            .filter(field("metric").compare(Operator::LessEqual, last.labels.get(NAME)))
+            .filter(field("series_id").is_in(batch.iter().map(|series| series.id)))
+            .select([field("series_id")])
+            .select(self.selector.tags.iter().map(|(_, tag)| tag.clone()));
+        let mut by_id: HashMap<_, _> = batch.iter_mut().map(|it| (it.id, &mut it.labels)).collect();
+        self.store.rows(selection, &mut |row| {
+            let mut cells = row.into_iter();
+            let labels =
+                cells.next().and_then(|id| by_id.get_mut(&id.as_u64()?)).ok_or_else(unexpected_row)?;
+            **labels = self.with_tags(labels, &Vec::from_iter(cells.map(text)));
+            Ok(())
+        })
+    }
+
+    fn is_allowed(&self, labels: &Labels) -> Result<bool, Error> {
+        self.matches(self.selector.own_matchers.iter().copied(), labels)
+    }
+
+    fn matches<'m>(
+        &self,
+        matchers: impl IntoIterator<Item = &'m Matcher>,
+        labels: &Labels,
+    ) -> Result<bool, Error> {
+        self.store.backend.check_canceled()?;
+        SearchGuard::run(
+            || self.store.backend.check_canceled(),
+            |guard| matchers.into_iter().all(|matcher| matcher.matches(labels.get(&matcher.name), guard)),
+        )
+    }
+}
+
+fn decode(row: &[Value], names: Option<&[&str]>) -> Option<Found> {
+    let ([metric, id, metric_key, sender], rest) = row.split_first_chunk()?;
+    let (metric, sender) = (metric.as_str()?, sender.as_str()?);
+    let labels = if let Some(names) = names {
+        let sent = names.iter().copied().zip(rest.iter().map(|value| value.as_str().unwrap_or_default()));
+        all_labels(metric, sender, sent.filter(|(_, value)| !value.is_empty()))
+    } else {
+        let json = Some(rest.first()?.as_str()?).filter(|json| !json.is_empty()).unwrap_or("{}");
+        // Borrowing saves two allocations per label, but fails on escapes.
+        if let Ok(sent) = serde_json::from_str::<BTreeMap<&str, &str>>(json) {
+            all_labels(metric, sender, sent.into_iter())
+        } else {
+            let sent: BTreeMap<String, String> = serde_json::from_str(json).ok()?;
+            all_labels(metric, sender, sent.iter().map(|(name, value)| (name.as_str(), value.as_str())))
+        }
+    };
+    Some(Found { labels, id: id.as_u64()?, metric_key: metric_key.as_u64()? })
+}
+
+fn all_labels<'a>(
+    metric: &'a str,
+    sender: &'a str,
+    sent: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Labels {
+    [(SENDER, sender)].into_iter().chain(sent).chain([(NAME, metric)]).collect()
+}
+
+/// The condition that a row comes after this series in the order of the table's primary key.
+fn follows(series: &Found) -> Predicate {
+    let metric = |operator| field("metric").compare(operator, series.labels.get(NAME));
+    let has_greater_id = field("series_id").compare(Operator::Greater, series.id);
+    Predicate::Any(vec![
+        metric(Operator::Greater),
+        Predicate::All(vec![metric(Operator::Equal), has_greater_id]),
+    ])
+}
+
+/// A bit for each flag. [`tags::check_count`] ensures that they fit.
+fn bits(flags: impl Iterator<Item = bool>) -> u64 {
+    flags.zip(0..u64::BITS).map(|(flag, at)| u64::from(flag) << at).sum()
+}
