@@ -222,6 +222,20 @@ async fn check_telemetry(nodes: [&Node; 2], second: u64) {
     assert!(found["traces"].as_array().unwrap().iter().any(|trace| trace["traceID"] == TRACE_ID), "{found}");
 }
 
+/// Each region has one sample of every series.
+async fn check_promql(nodes: [&Node; 2], second: u64) {
+    for (at, node) in (1..).zip(nodes) {
+        let line = |id| format!("stock,pod=web-{id} items={at} {}\n", second + at);
+        assert_eq!(node.push("/write?precision=s", (0..150).map(line).collect::<String>()).await.0, 204);
+    }
+    nodes[0].expect_rows("SELECT Count(row) FROM samples WHERE metric = 'stock_items'", json!([[300]])).await;
+    for (matchers, expected) in [("", "450"), (r#"pod="web-7""#, "3"), (r#"pod=~"web-.",az="""#, "30")] {
+        let query = format!("sum(sum_over_time(stock_items{{{matchers}}}[1h]))");
+        let body = nodes[1].page(&format!("/prometheus/api/v1/query?query={query}")).await.body;
+        assert_eq!(body["data"]["result"][0]["value"][1], expected, "{query}: {body}");
+    }
+}
+
 async fn post(node: &Node, path: &str, body: Value) -> Value {
     node.http.post(format!("{}{path}", node.url)).json(&body).send().await.unwrap().json().await.unwrap()
 }
@@ -253,6 +267,7 @@ async fn any_node_queries_both_regions_and_reports_partial_results() {
         check_complete(node).await;
     }
     check_telemetry([&eu, &us], second).await;
+    check_promql([&eu, &us], second).await;
     check_store_access(&files, &eu_store, ports[0]).await;
     check_peer_names(&files, [&eu_store, &us_store], ports, &eu, second).await;
 
