@@ -42,6 +42,8 @@ const SEARCH_PAUSE_FACTOR: u32 = 100;
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Beyond this much memory, ClickHouse aggregates and sorts on disk.
 const MEMORY_BYTES: u64 = 256 << 20;
+/// An older minute that was computed without a region is computed again only if that region has rows in it.
+const PARTIAL_AGE_SECONDS_MAX: u32 = 7 * 86_400;
 /// A generation is a time in milliseconds, followed by this many random bits that tell nodes apart.
 const RANDOM_BITS: u32 = 20;
 

@@ -292,6 +292,7 @@ async fn check_exemplars(node: &Node, start: u64) {
     let seq = batch.seq;
     sender.send(batch).await.unwrap();
     acks_until(&mut acks, |ack| covers(&ack.committed, seq)).await;
+    node.expect_rows("SELECT Count(row) FROM requests", json!([[4]])).await;
     for (matcher, expected) in [
         ("", json!([["0.0005", "0.0003", start + 61], ["1.0", "0.9", start + 3]])),
         (r#"endpoint!~"/p.*""#, json!([["0.0005", "0.0003", start + 61], ["0.0025", "0.002", start + 2]])),

@@ -59,7 +59,7 @@ pub(super) async fn compute(store: &Store, batch: &Range<u32>, until: u32) -> Re
         }
     }
     let published = schedule::published(store, &revised).await?;
-    minutes.retain(|start, minute| published.get(start).is_none_or(|known| minute.replaces(known)));
+    minutes.retain(|start, minute| published.get(start).is_none_or(|known| minute.replaces(known, missing.names().len())));
     let departures = minutes.values().flat_map(|minute| &minute.departures);
     store.insert_lines(&DEPARTURES, departures.map(|it| departure_line(it, generation)).collect()).await?;
     for rollup in &ROLLUPS {
@@ -74,9 +74,9 @@ pub(super) async fn compute(store: &Store, batch: &Range<u32>, until: u32) -> Re
                 .await?;
         }
     }
-    let is_partial = u8::from(!missing.names().is_empty());
+    let missing = missing.names().len();
     let line = |(start, minute): (&u32, &Minute)| {
-        format!("{start}\t{MINUTE}\t{generation}\t{:?}\t{}\t{is_partial}\n", minute.inputs, minute.digest())
+        format!("{start}\t{MINUTE}\t{generation}\t{:?}\t{}\t{missing}\n", minute.inputs, minute.digest())
     };
     store.insert_lines(&MANIFEST, minutes.iter().map(line).collect()).await?;
     Ok(minutes.len())
@@ -90,7 +90,7 @@ impl Minute {
     }
 
     /// Whether the result would differ from the published one, for another reason than lost sources.
-    fn replaces(&self, published: &Published) -> bool {
+    fn replaces(&self, published: &Published, missing_regions: usize) -> bool {
         let has_shrunk = |table| self.inputs[index(table)] < published.inputs[index(table)];
         let is_gone = |table| has_shrunk(table) || published.inputs[index(table)] == 0;
         let has_lost = |Rollup { raw_seconds, raw_minutes, .. }: &Rollup| {
@@ -98,6 +98,7 @@ impl Minute {
                 && [raw_seconds, raw_minutes].into_iter().all(|it| is_gone(it))
         };
         let has_grown = self.inputs.iter().zip(published.inputs).any(|(now, then)| *now > then);
+        let has_grown = has_grown || missing_regions < published.missing_regions;
         let is_intact = !COUNTED_TABLES.into_iter().any(has_shrunk);
         !ROLLUPS.iter().any(has_lost) && (has_grown || is_intact && self.digest() != published.digest)
     }

@@ -10,7 +10,7 @@ use metaflow_query::rollup::{Progress, table_name};
 use metaflow_schema::tables::rollup::{MANIFEST, PROGRESS};
 use tokio::time::Instant;
 
-use super::{Error, HOUR, MINUTE, MissingRegions, RANDOM_BITS, Store, number, row};
+use super::{Error, HOUR, MINUTE, MissingRegions, PARTIAL_AGE_SECONDS_MAX, RANDOM_BITS, Store, number, row};
 
 /// The fields of the latest row.
 pub(super) const LATEST: &str = "argMax(minutes_until, version), argMax(hours_until, version), \
@@ -21,8 +21,6 @@ const TTL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Regions notice each other's late rows well within this time. Later differences come from their retention.
 const CATCH_UP_SECONDS: u32 = 900;
-/// Regions are not compared in older minutes, which one of them may no longer be able to compute.
-const PARTIAL_AGE_SECONDS_MAX: u32 = 7 * 86_400;
 
 /// The last result of [`Store::rollup_progress`].
 #[derive(Debug, Default)]
@@ -97,12 +95,15 @@ impl Store {
         let is_recent = format!(
             "bitShiftRight(generation, {RANDOM_BITS}) > (toUInt64(now()) - {CATCH_UP_SECONDS}) * 1000"
         );
-        let is_suspect = format!("({is_recent} OR is_partial AND time > now() - {PARTIAL_AGE_SECONDS_MAX})");
+        let missing = (1 + self.topology().peers.len()).saturating_sub(regions);
+        let is_partial = format!("(missing_regions > {missing} AND time > now() - {PARTIAL_AGE_SECONDS_MAX})");
         let sql = format!(
             "SELECT toUInt32(time) FROM (SELECT time, argMax(inputs, generation) AS latest, \
-             argMax({is_suspect}, generation) AS is_suspect {manifest} AND time IN (SELECT time {manifest} AND \
-             {is_suspect}) GROUP BY time, shardNum()) GROUP BY time \
-             HAVING max(is_suspect) AND (uniqExact(latest) > 1 OR count() < {regions}) ORDER BY time LIMIT 1"
+             argMax({is_partial}, generation) AS is_partial, max({is_recent}) AS is_recent {manifest} \
+             AND time IN (SELECT time {manifest} AND \
+             ({is_recent} OR {is_partial})) GROUP BY time, shardNum()) GROUP BY time \
+             HAVING max(is_partial) OR max(is_recent) AND (uniqExact(latest) > 1 OR count() < {regions}) \
+             ORDER BY time LIMIT 1"
         );
         let rows = self.rows_of_regions(&sql, &MissingRegions::default()).await?;
         rows.into_iter().next().map(|cells| row(cells).and_then(|[minute]| number(&minute))).transpose()

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, ops::Range};
 use metaflow_query::rollup::{table_name, within};
 use metaflow_schema::{Partition, rollup::COUNTED_TABLES, tables::rollup::MANIFEST};
 
-use super::{Error, HOUR, MINUTE, MissingRegions, Store, number, row};
+use super::{Error, HOUR, MINUTE, MissingRegions, PARTIAL_AGE_SECONDS_MAX, Store, number, row};
 
 /// Most late rows are at most this old.
 const RECENT_SECONDS: u32 = 300;
@@ -35,6 +35,7 @@ pub(super) enum Scope {
 pub(super) struct Published {
     pub(super) inputs: Inputs,
     pub(super) digest: u64,
+    pub(super) missing_regions: usize,
 }
 
 /// The minutes to compute, each with its number of rows.
@@ -104,6 +105,9 @@ pub(super) async fn due_minutes(store: &Store, until: u32, scope: Scope) -> Resu
         })
         .collect();
     let mut due = DueMinutes::default();
+    if store.is_multi_region() {
+        due.stale = partial_minutes(store, until).await?;
+    }
     if counts.is_empty() {
         return Ok(due);
     }
@@ -121,17 +125,32 @@ pub(super) async fn due_minutes(store: &Store, until: u32, scope: Scope) -> Resu
     Ok(due)
 }
 
+/// The minutes that were computed without a region that now responds.
+async fn partial_minutes(store: &Store, until: u32) -> Result<BTreeMap<u32, u64>, Error> {
+    let topology = store.topology();
+    let sql = format!(
+        "SELECT toUInt32(time), arraySum(argMax(inputs, generation)) FROM {} WHERE width = {MINUTE} AND {} \
+         GROUP BY time HAVING argMax(missing_regions, generation) > {}",
+        table_name(&MANIFEST),
+        within(&(until.saturating_sub(PARTIAL_AGE_SECONDS_MAX)..until)),
+        topology.peers.len() - topology.reachable().len(),
+    );
+    let parse = |cells| row(cells).and_then(|[minute, rows]| Ok((number(&minute)?, number(&rows)?)));
+    store.rows(&sql).await?.into_iter().map(parse).collect()
+}
+
 /// This region's latest generation of each minute in a range.
 pub(super) async fn published(store: &Store, range: &Range<u32>) -> Result<BTreeMap<u32, Published>, Error> {
     let sql = format!(
-        "SELECT toUInt32(time), argMax(inputs, generation), argMax(digest, generation) FROM {} \
-         WHERE width = {MINUTE} AND {} GROUP BY time",
+        "SELECT toUInt32(time), argMax(inputs, generation), argMax(digest, generation), \
+         argMax(missing_regions, generation) FROM {} WHERE width = {MINUTE} AND {} GROUP BY time",
         table_name(&MANIFEST),
         within(range),
     );
     let parse = |cells| {
-        let [minute, inputs, digest] = row(cells)?;
-        Ok((number(&minute)?, Published { inputs: parse_inputs(&inputs)?, digest: number(&digest)? }))
+        let [minute, inputs, digest, missing] = row(cells)?;
+        let (inputs, digest, missing_regions) = (parse_inputs(&inputs)?, number(&digest)?, number(&missing)?);
+        Ok((number(&minute)?, Published { inputs, digest, missing_regions }))
     };
     store.rows(&sql).await?.into_iter().map(parse).collect()
 }

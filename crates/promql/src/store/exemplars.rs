@@ -11,6 +11,7 @@ use metaflow_query::{
     Selection,
     selection::{Aggregate, Operator, Predicate, Step, field},
 };
+use metaflow_schema::catalog::REQUESTS;
 use serde_json::Value;
 
 use super::{Search, Store, computed::Scan, families::FAMILIES, ingested, seconds};
@@ -22,7 +23,7 @@ const BATCH_SERIES_MAX: usize = 1_000;
 const INTERVALS: i64 = 60;
 /// In seconds. Whole days would be aligned to a time zone.
 const WIDTH_MAX: i64 = 43_200;
-const REQUEST_LOG: &str = "requests";
+const REQUEST_LOG: &str = "l7_flow_log";
 
 /// An observation, and the series that it belongs to.
 pub(crate) struct Exemplar {
@@ -90,11 +91,11 @@ fn slow_requests(
         return Ok(());
     }
     let width = ((end_ms - start_ms) / 1_000 / INTERVALS + 1).min(WIDTH_MAX);
-    let requests = || scan.filter(Selection::new(REQUEST_LOG).range(seconds(start_ms, end_ms)));
+    let rows = |table| scan.filter(Selection::new(table).range(seconds(start_ms, end_ms)));
     let key_count = scan.keys().count();
 
     let step = Step { width: Duration::from_secs(width.unsigned_abs()), fill: None };
-    let maxima = requests().group_by(scan.keys()).step(step).select([Aggregate::Max("rrt".into())]);
+    let maxima = rows(REQUESTS).group_by(scan.keys()).step(step).select([Aggregate::Max("rrt".into())]);
     let mut slowest = BTreeMap::<i64, u64>::new();
     store.rows(maxima, &mut |row| {
         let (keys, [start, latency_us]) = split(row, key_count)?;
@@ -116,7 +117,8 @@ fn slow_requests(
             field("rrt").equals(*latency_us),
         ])
     });
-    let candidates = requests()
+    // The latency picks the observation, whichever side counts.
+    let candidates = rows(REQUEST_LOG)
         .filter(Predicate::Any(is_slowest.collect()))
         .select(scan.keys())
         .select(["time", "end_time", "trace_id", "_id"].map(field));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use metaflow_query::language::{DEPTH_MAX, Error, Pattern, Scanner};
+use metaflow_query::language::{DEPTH_MAX, Error, Matcher, Pattern, Scanner};
 
 use super::{
     Aggregation, Aggregator, Binary, Dialect, Expr, Grouping, Kind, Modifiers, Node, Operator, Query, Shift,
@@ -110,7 +110,10 @@ impl Parser<'_> {
 
     fn selector(&mut self, metric: Option<&str>) -> Result<Expr, Error> {
         let matchers = selector::matchers(&mut self.scanner, metric)?;
-        self.named_labels.extend(matchers.iter().map(|matcher| matcher.name.clone()));
+        // Dashboards send this for "All". Splitting series by such a tag would only make them expensive.
+        let selects =
+            |it: &&Matcher| !matches!(it.pattern, Pattern::Regex(_)) || it.is_negated || it.text != ".*";
+        self.named_labels.extend(matchers.iter().filter(selects).map(|matcher| matcher.name.clone()));
         self.regexes += matchers.iter().filter(|it| matches!(it.pattern, Pattern::Regex(_))).count();
         if self.regexes > REGEXES_MAX {
             return Err(self.scanner.error(format!("more than {REGEXES_MAX} regular expressions")));

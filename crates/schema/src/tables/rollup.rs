@@ -62,8 +62,8 @@ const PUBLICATION: &[Declared] = columns! {
     _ => inputs: U64Array Plain;
     /// for a minute, a hash of its departures; for an hour, the sum of its minutes' generations
     _ => digest: U64 Plain, "ZSTD(1)";
-    /// 1 if a region did not respond
-    _ => is_partial: U8 Plain;
+    /// number of regions that did not respond
+    _ => missing_regions: U8 Plain;
 };
 
 const WATERMARKS: &[Declared] = columns! {

@@ -48,7 +48,7 @@ async fn a_request_that_both_regions_counted_during_a_partition_counts_once_afte
     let total = format!("SELECT Sum(request) FROM application {range}");
     let reads_rollups = async |node: &Node, sql: &str| {
         eventually("the rollups to serve the query", async || {
-            let plan = node.sql("", &format!("EXPLAIN {sql}")).await.description();
+            let plan = node.sql("", &format!("EXPLAIN {sql}")).await.description().to_owned();
             if plan.contains("reads rollup.application.1m") { Ok(()) } else { Err(plan) }
         })
         .await;
