@@ -14,9 +14,9 @@ use tokio::{sync::OnceCell, time::Instant};
 
 /// How long a filter can miss a rename, or another resource with the same name.
 pub(super) const TTL: Duration = Duration::from_secs(2);
-/// With the limits on keys and on [`metaflow_query::Ids`], the cache takes at most 8 MiB.
+/// With the limits on keys and on [`metaflow_query::Ids`], the cache takes at most 12 MiB.
 const ENTRIES_MAX: usize = 1_024;
-const KEY_BYTES_MAX: usize = 4_096;
+const KEY_BYTES_MAX: usize = 8_192;
 
 /// When a lookup started, and its result.
 type Entries<T> = HashMap<IdSet, (Instant, Arc<OnceCell<Option<T>>>)>;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use metaflow_schema::{Table, ddl::IDS, tables::SERIES};
+use metaflow_schema::{Table, names, tables::SERIES};
 
 use super::{Error, Store, number, row};
 
@@ -34,8 +34,8 @@ impl Store {
     pub async fn tag_values(&self, ids: &[(u8, u32)]) -> Result<Vec<((u8, u32), TagValue)>, Error> {
         let pairs: Vec<_> = ids.iter().map(|(kind, id)| format!("({kind},{id})")).collect();
         let sql = format!(
-            "SELECT kind, id, name, toJSONString(attributes) FROM {IDS} WHERE (kind, id) IN ({})",
-            pairs.join(",")
+            "SELECT kind, id, name, toJSONString(attributes) FROM ({})",
+            names::of_ids(&format!("(kind, id) IN ({})", pairs.join(",")))
         );
         let parse = |found| {
             let [kind, id, name, attributes] = row(found)?;

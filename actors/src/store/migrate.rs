@@ -9,7 +9,10 @@
 
 use std::collections::HashMap;
 
-use metaflow_schema::{TABLES, Table, ddl, tables::L7_FLOW_LOG};
+use metaflow_schema::{
+    TABLES, Table, ddl,
+    tables::{Engine, Index, L7_FLOW_LOG, Projection},
+};
 
 use super::{Credentials, Error, client::Client, quoted};
 
@@ -20,6 +23,15 @@ pub struct Migration {
     pub added: Vec<String>,
     /// Descriptions of the columns whose type does not match the catalog.
     pub mismatched: Vec<String>,
+}
+
+/// A table with the indexes and projections that it should have.
+struct Indexed<'a> {
+    database: &'a str,
+    name: &'a str,
+    indexes: &'a [Index],
+    projections: &'a [Projection],
+    replaces_rows: bool,
 }
 
 pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
@@ -36,12 +48,23 @@ pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
     for table in TABLES {
         let name = ddl::insert_target(table, cluster);
         migrate_columns(client, cluster, (table, &name), &mut migration).await?;
-        migrate_indexes(client, cluster, (table, &name)).await?;
+        let Table { database, indexes, projections, engine, .. } = *table;
+        let replaces_rows = engine != Engine::MergeTree;
+        let indexed = Indexed { database, name: &name, indexes, projections, replaces_rows };
+        migrate_indexes(client, cluster, indexed).await?;
         if name != table.name {
             // The distributed table has the same columns, so any differences were already reported.
             migrate_columns(client, cluster, (table, table.name), &mut Migration::default()).await?;
         }
     }
+    let (database, name) = ddl::RESOURCES.split_once('.').expect("the name is qualified");
+    let projections = &[ddl::RESOURCES_PROJECTION];
+    migrate_indexes(
+        client,
+        cluster,
+        Indexed { database, name, indexes: &[], projections, replaces_rows: true },
+    )
+    .await?;
     Ok(migration)
 }
 
@@ -120,33 +143,50 @@ async fn migrate_columns(
     Ok(())
 }
 
+/// Adds a table's missing indexes and projections, and drops its retired indexes. ClickHouse updates the
+/// existing parts in the background.
 async fn migrate_indexes(
     client: &Client,
     cluster: Option<&str>,
-    (table, name): (&Table, &str),
+    Indexed { database, name, indexes, projections, replaces_rows }: Indexed<'_>,
 ) -> Result<(), Error> {
-    let (database, on) = (table.database, ddl::on_cluster(cluster));
     let sql = format!(
         "SELECT create_table_query FROM system.tables WHERE database = '{database}' AND name = '{name}'"
     );
     let definition = client.rows(&sql, super::INTERNAL_RESPONSE_BYTES_MAX).await?.concat().concat();
-    let indexes = table.indexes.iter().map(|index| ("INDEX", index.name, ddl::declare_index(index)));
-    let projections = table.projections.iter().map(|it| ("PROJECTION", it.name, ddl::declare_projection(it)));
+    let has = |kind: &str, identifier: &str| definition.contains(&format!(" {kind} {identifier} "));
+    // An ALTER costs about 25 ms of CPU even if it changes nothing. In a cluster, other servers may still
+    // lack what this one has.
+    let mut changes = vec![];
+    if replaces_rows && !projections.is_empty() && !definition.contains(ddl::PROJECTION_SETTING) {
+        changes.push(format!("MODIFY SETTING {}", ddl::PROJECTION_SETTING));
+    }
+    let indexes = indexes.iter().map(|index| ("INDEX", index.name, ddl::declare_index(index)));
+    let projections = projections.iter().map(|it| ("PROJECTION", it.name, ddl::declare_projection(it)));
     for (kind, identifier, declared) in indexes.chain(projections) {
-        // An ALTER costs about 25 ms of CPU even if it changes nothing. In a cluster, other servers may still
-        // lack what this one has.
-        if cluster.is_none() && definition.contains(&format!(" {kind} {identifier} ")) {
-            continue;
+        let add = format!("ADD {}", declared.replacen(kind, &format!("{kind} IF NOT EXISTS"), 1));
+        if !has(kind, identifier) {
+            changes.push(format!("{add}, MATERIALIZE {kind} {identifier}"));
+        } else if cluster.is_some() {
+            changes.push(add);
         }
-        let declared = declared.replacen(kind, &format!("{kind} IF NOT EXISTS"), 1);
-        let sql = format!("ALTER TABLE {database}.`{name}`{on} ADD {declared}");
-        client.execute(&sql, &ddl_timeout_settings(cluster)).await?;
+    }
+    for (table, index) in ddl::RETIRED_INDEXES {
+        if name.trim_end_matches("_local") == *table && has("INDEX", index) {
+            changes.push(format!("DROP INDEX IF EXISTS {index}"));
+        }
+    }
+    let mut settings = ddl_timeout_settings(cluster);
+    settings.push(("alter_sync", "0".to_owned()));
+    for change in changes {
+        let sql = format!("ALTER TABLE {database}.`{name}`{} {change}", ddl::on_cluster(cluster));
+        client.execute(&sql, &settings).await?;
     }
     Ok(())
 }
 
 /// Views are always replaced, since another release may have defined them differently. So is the dictionary,
-/// which reads the view as its own user (`default` unless specified), whose password may have changed.
+/// which reads the tables as its own user (`default` unless specified), whose password may have changed.
 fn with_credentials(statement: &str, user: &str, password: &str) -> String {
     let named = format!("SOURCE(CLICKHOUSE(USER {} PASSWORD {} ", quoted(user), quoted(password));
     statement

@@ -12,6 +12,7 @@ mod crash;
 mod diagnosis;
 mod fairness;
 mod fence;
+mod indexes;
 mod insert;
 mod kit;
 mod path;

@@ -2,13 +2,13 @@
 -- Tag pod_1 []
 -- Metric count() []
 -- at most 10 rows
-WITH (... peers) AS s0 SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT named(pod_id_1) AS k0, count() AS a0 FROM flow_log.`l7_flow_log` GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 ORDER BY c1 DESC LIMIT 10;
+WITH (... peers) AS s0 SELECT n0 AS c0, sum(a0) AS c1 FROM (WITH (SELECT groupArray(tuple(k0, a0)) FROM (SELECT named(pod_id_1) AS k0, count() AS a0 FROM flow_log.`l7_flow_log` GROUP BY k0)) AS all_groups, (SELECT (groupArray(((kind * 4294967296) + id)), groupArray(shown)) FROM (... names where (kind, id) IN (SELECT arrayJoin([(11, tupleElement(one_group, 1))]) FROM (SELECT arrayJoin(all_groups) AS one_group)))) AS all_names SELECT tupleElement(one_group, 1) AS k0, tupleElement(one_group, 2) AS a0, transform(((11 * 4294967296) + k0), tupleElement(all_names, 1), tupleElement(all_names, 2), '') AS n0 FROM (SELECT arrayJoin(all_groups) AS one_group)) GROUP BY c0 ORDER BY c1 DESC LIMIT 10;
 
 --> SELECT endpoint, response_duration FROM l7_flow_log ORDER BY 2 DESC, 1 LIMIT 10
 -- Tag endpoint []
 -- Metric response_duration [us]
 -- at most 10 rows
-SELECT n0 AS c0, k1 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, name FROM flow_tag.dictionary WHERE kind = 42) AS n RIGHT ANY JOIN (SELECT endpoint_id AS k0, response_duration AS k1 FROM flow_log.`l7_flow_log`) AS g ON n.id = g.k0) ORDER BY c1 DESC, c0 LIMIT 10;
+SELECT n0 AS c0, k1 AS c1 FROM (WITH (SELECT groupArray(tuple(k0, k1)) FROM (SELECT endpoint_id AS k0, response_duration AS k1 FROM flow_log.`l7_flow_log`)) AS all_groups, (SELECT (groupArray(((kind * 4294967296) + id)), groupArray(shown)) FROM (SELECT kind, id, name AS shown FROM flow_tag.dictionary WHERE (kind, id) IN (SELECT arrayJoin([(42, tupleElement(one_group, 1))]) FROM (SELECT arrayJoin(all_groups) AS one_group)))) AS all_names SELECT tupleElement(one_group, 1) AS k0, tupleElement(one_group, 2) AS k1, transform(((42 * 4294967296) + k0), tupleElement(all_names, 1), tupleElement(all_names, 2), '') AS n0 FROM (SELECT arrayJoin(all_groups) AS one_group)) ORDER BY c1 DESC, c0 LIMIT 10;
 
 --> SELECT pod_1, count() FROM l7_flow_log GROUP BY pod_1 ORDER BY 3
 -- refused: column position 3 is out of range (line 1, column 64); positions range from 1 to 2
@@ -16,7 +16,7 @@ SELECT n0 AS c0, k1 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, 
 --> SELECT count() FROM l7_flow_log WHERE request_resource LIKE '%*%' AND pod_1 LIKE 'my_web*'
 -- Metric count() []
 -- at most 10000 rows
-WITH (... peers) AS s0 SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE (like(request_resource, '%*%') AND (named(pod_id_1) IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND (like(name, 'my_web%') OR like(shown, 'my_web%')))) OR ((named(pod_id_1) = 0) AND like('', 'my_web%')))) LIMIT 10000;
+WITH (... peers) AS s0 SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE (like(request_resource, '%*%') AND (named(pod_id_1) IN (SELECT id FROM flow_tag.dictionary WHERE ((kind = 11) AND (kind, name) IN (... names where (kind = 11) AND like(name, 'my_web%')))) OR ((named(pod_id_1) = 0) AND like('', 'my_web%')))) LIMIT 10000;
 
 --> SELECT count() FROM l7_flow_log WHERE request_resource LIKE '100\%%' AND endpoint LIKE 'a\_b%' AND trace_id LIKE '\**'
 -- Metric count() []
@@ -26,7 +26,7 @@ SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE (like(request_resource, '
 --> SELECT count() FROM l7_flow_log WHERE request_resource REGEXP '^\d+\.x$' AND pod_1 NOT ILIKE 'web%'
 -- Metric count() []
 -- at most 10000 rows
-WITH (... peers) AS s0 SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE (match(request_resource, '^\\d+\\.x$') AND NOT (named(pod_id_1) IN (SELECT id FROM flow_tag.ids WHERE ((kind = 11) AND (ilike(name, 'web%') OR ilike(shown, 'web%')))) OR ((named(pod_id_1) = 0) AND ilike('', 'web%')))) LIMIT 10000;
+WITH (... peers) AS s0 SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE (match(request_resource, '^\\d+\\.x$') AND NOT (named(pod_id_1) IN (SELECT id FROM flow_tag.dictionary WHERE ((kind = 11) AND (kind, name) IN (... names where (kind = 11) AND ilike(name, 'web%')))) OR ((named(pod_id_1) = 0) AND ilike('', 'web%')))) LIMIT 10000;
 
 --> SELECT count(), count(*), count(1), count(DISTINCT pod_1) FROM l7_flow_log
 -- Metric count() []
@@ -40,7 +40,7 @@ WITH (... peers) AS s0 SELECT count() AS c0, count() AS c1, count() AS c2, uniqE
 -- Tag pod_1 []
 -- Tag response_code []
 -- at most 10 rows
-WITH (... peers) AS s0 SELECT DISTINCT n0 AS c0, k1 AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT DISTINCT named(pod_id_1) AS k0, response_code AS k1 FROM flow_log.`l7_flow_log`) AS g ON n.id = g.k0) ORDER BY c0 LIMIT 10;
+WITH (... peers) AS s0 SELECT DISTINCT n0 AS c0, k1 AS c1 FROM (WITH (SELECT groupArray(tuple(k0, k1)) FROM (SELECT DISTINCT named(pod_id_1) AS k0, response_code AS k1 FROM flow_log.`l7_flow_log`)) AS all_groups, (SELECT (groupArray(((kind * 4294967296) + id)), groupArray(shown)) FROM (... names where (kind, id) IN (SELECT arrayJoin([(11, tupleElement(one_group, 1))]) FROM (SELECT arrayJoin(all_groups) AS one_group)))) AS all_names SELECT tupleElement(one_group, 1) AS k0, tupleElement(one_group, 2) AS k1, transform(((11 * 4294967296) + k0), tupleElement(all_names, 1), tupleElement(all_names, 2), '') AS n0 FROM (SELECT arrayJoin(all_groups) AS one_group)) ORDER BY c0 LIMIT 10;
 
 --> SELECT DISTINCT response_code FROM l7_flow_log ORDER BY 1
 -- Tag response_code []
@@ -54,13 +54,13 @@ SELECT DISTINCT response_code AS c0 FROM flow_log.`l7_flow_log` ORDER BY c0 LIMI
 -- Tag pod_1 []
 -- Metric c []
 -- at most 10000 rows
-WITH (... peers) AS s0 SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT named(pod_id_1) AS k0, count() AS a0 FROM flow_log.`l7_flow_log` GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 HAVING (like(n0, 'web%') OR (sum(a0) > 10)) LIMIT 10000;
+WITH (... peers) AS s0 SELECT n0 AS c0, sum(a0) AS c1 FROM (WITH (SELECT groupArray(tuple(k0, a0)) FROM (SELECT named(pod_id_1) AS k0, count() AS a0 FROM flow_log.`l7_flow_log` GROUP BY k0)) AS all_groups, (SELECT (groupArray(((kind * 4294967296) + id)), groupArray(shown)) FROM (... names where (kind, id) IN (SELECT arrayJoin([(11, tupleElement(one_group, 1))]) FROM (SELECT arrayJoin(all_groups) AS one_group)))) AS all_names SELECT tupleElement(one_group, 1) AS k0, tupleElement(one_group, 2) AS a0, transform(((11 * 4294967296) + k0), tupleElement(all_names, 1), tupleElement(all_names, 2), '') AS n0 FROM (SELECT arrayJoin(all_groups) AS one_group)) GROUP BY c0 HAVING (like(n0, 'web%') OR (sum(a0) > 10)) LIMIT 10000;
 
 --> SELECT pod_id_1, count() FROM l7_flow_log GROUP BY pod_id_1 HAVING pod_1 IN ('a', 'b') AND pod_id_1 > 7
 -- Tag pod_id_1 []
 -- Metric count() []
 -- at most 10000 rows
-WITH (... peers) AS s0 SELECT k0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT named(pod_id_1) AS k0, count() AS a0 FROM flow_log.`l7_flow_log` GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0, n0 HAVING (n0 IN ('a', 'b') AND (k0 > 7)) LIMIT 10000;
+WITH (... peers) AS s0 SELECT k0 AS c0, sum(a0) AS c1 FROM (WITH (SELECT groupArray(tuple(k0, a0)) FROM (SELECT named(pod_id_1) AS k0, count() AS a0 FROM flow_log.`l7_flow_log` GROUP BY k0)) AS all_groups, (SELECT (groupArray(((kind * 4294967296) + id)), groupArray(shown)) FROM (... names where (kind, id) IN (SELECT arrayJoin([(11, tupleElement(one_group, 1))]) FROM (SELECT arrayJoin(all_groups) AS one_group)))) AS all_names SELECT tupleElement(one_group, 1) AS k0, tupleElement(one_group, 2) AS a0, transform(((11 * 4294967296) + k0), tupleElement(all_names, 1), tupleElement(all_names, 2), '') AS n0 FROM (SELECT arrayJoin(all_groups) AS one_group)) GROUP BY c0, n0 HAVING (n0 IN ('a', 'b') AND (k0 > 7)) LIMIT 10000;
 
 --> SELECT ip_1, Enum(response_status) AS s, count() FROM l7_flow_log GROUP BY ip_1, s HAVING ip_1 = '10.0.0.0/8' AND s != 'normal'
 -- Tag ip_1 []
@@ -76,7 +76,7 @@ SELECT if((startsWith(toString(ip_1), '::ffff:') AND isIPv4String(substring(toSt
 -- Tag my pod []
 -- Metric count() []
 -- at most 10000 rows
-WITH (... peers) AS s0 SELECT n0 AS c0, sum(a0) AS c1 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind = 11) AS n RIGHT ANY JOIN (SELECT named(pod_id_1) AS k0, count() AS a0 FROM flow_log.`l7_flow_log` GROUP BY k0) AS g ON n.id = g.k0) GROUP BY c0 HAVING (n0 = 'web') LIMIT 10000;
+WITH (... peers) AS s0 SELECT n0 AS c0, sum(a0) AS c1 FROM (WITH (SELECT groupArray(tuple(k0, a0)) FROM (SELECT named(pod_id_1) AS k0, count() AS a0 FROM flow_log.`l7_flow_log` GROUP BY k0)) AS all_groups, (SELECT (groupArray(((kind * 4294967296) + id)), groupArray(shown)) FROM (... names where (kind, id) IN (SELECT arrayJoin([(11, tupleElement(one_group, 1))]) FROM (SELECT arrayJoin(all_groups) AS one_group)))) AS all_names SELECT tupleElement(one_group, 1) AS k0, tupleElement(one_group, 2) AS a0, transform(((11 * 4294967296) + k0), tupleElement(all_names, 1), tupleElement(all_names, 2), '') AS n0 FROM (SELECT arrayJoin(all_groups) AS one_group)) GROUP BY c0 HAVING (n0 = 'web') LIMIT 10000;
 
 --> SELECT count() FROM l7_flow_log WHERE pod_0 = "pod_1"
 -- Metric count() []
@@ -87,7 +87,7 @@ WITH (... peers) AS s0 SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE (t
 -- Metric share []
 -- Metric avgIf(rrt, pod_1 = 'a') [us]
 -- at most 10000 rows
-WITH (SELECT groupArray(id) FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a')))) AS s0, (... peers) AS s1 SELECT (countIf((response_code >= 500)) / nullIf(count(), 0)) AS c0, (sumIf(response_duration, (named(pod_id_1) IN arrayDistinct(s0))) / nullIf(countIf(((response_duration > 0) AND (named(pod_id_1) IN arrayDistinct(s0)))), 0)) AS c1 FROM flow_log.`l7_flow_log` LIMIT 10000;
+WITH (SELECT groupArray(id) FROM flow_tag.dictionary WHERE ((kind = 11) AND (kind, name) IN (... names where (kind = 11) AND (name = 'a')))) AS s0, (... peers) AS s1 SELECT (countIf((response_code >= 500)) / nullIf(count(), 0)) AS c0, (sumIf(response_duration, (named(pod_id_1) IN arrayDistinct(s0))) / nullIf(countIf(((response_duration > 0) AND (named(pod_id_1) IN arrayDistinct(s0)))), 0)) AS c1 FROM flow_log.`l7_flow_log` LIMIT 10000;
 
 --> SELECT auto_service, sumIf(request, pod = 'a'), maxIf(request, pod = 'a') FROM application GROUP BY ALL
 -- Tag auto_service []
@@ -97,7 +97,7 @@ WITH (SELECT groupArray(id) FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a
 -- reads rollup.application.1m by instance until 2023-11-14 22:13:00
 -- reads flow_metrics.application_map.1s from 2023-11-14 22:13:00
 -- note: the last 20 seconds may be missing; add time > now() - 3600 to get the latest data
-WITH (SELECT groupArray(id) FROM flow_tag.ids WHERE ((kind = 11) AND ((name = 'a') OR (shown = 'a')))) AS s0, (... peers) AS s1 SELECT multiIf((k0 = 255), if((startsWith(toString(k2), '::ffff:') AND isIPv4String(substring(toString(k2), 8))), substring(toString(k2), 8), toString(k2)), (k0 = 254), 'internet', n0) AS c0, sum(a0) AS c1, arrayReduce('maxOrNull', tupleElement(sumMappedArraysIfMerge(a1), 2)) AS c2 FROM (SELECT g.*, n.name AS n0 FROM (SELECT kind, id, shown AS name FROM flow_tag.ids WHERE kind < 40) AS n RIGHT ANY JOIN (SELECT i1 AS k0, i2 AS k1, if((i1 = 255), i3, toIPv6('::')) AS k2, sumIf(i4, (i5 IN arrayDistinct(s0))) AS a0, sumMappedArraysIfState([intDiv(toUnixTimestamp(i0), 60)], [i4], (i5 IN arrayDistinct(s0))) AS a1 FROM (SELECT toStartOfMinute(time) AS i0, auto_service_type_1 AS i1, auto_service_id_1 AS i2, ip_1 AS i3, request AS i4, pod_id_1 AS i5 FROM rollup.`application.1m` WHERE ((level = 4) AND (time >= toDateTime(0, 'UTC') AND time < toDateTime(1699999980, 'UTC')) AND (time, generation) IN (SELECT time, max(generation) FROM rollup.`manifest` WHERE width = 60 AND time >= toDateTime(0, 'UTC') AND time < toDateTime(1699999980, 'UTC') GROUP BY time)) UNION ALL SELECT toStartOfMinute(time) AS i0, named(auto_service_type_1) AS i1, named(auto_service_id_1) AS i2, ip_1 AS i3, request AS i4, named(pod_id_1) AS i5 FROM flow_metrics.`application_map.1s` WHERE (time >= toDateTime(1699999980, 'UTC') AND time < toDateTime(4294967295, 'UTC') AND ((observation_point < 6 AND (sidecar_hop < 3 OR pod_cluster_id_1 = 0) AND (if(sidecar_hop = 2, 3, multiIf(observation_point = 0 OR relay_server_key != 0, 3, observation_point IN (1, 3), 1, 2)) = 2) != (server_key + (client_key = 0) * 8 * agent_id + (l7_protocol = 121) * 4 + client_key * 0x9e3779b97f4a7c15 + if(sidecar_hop = 2, 3, multiIf(observation_point = 0 OR relay_server_key != 0, 3, observation_point IN (1, 3), 1, 2)) IN (... open links))) OR observation_point = 7 AND (auto_service_type_1 != 21 OR host_id_1 = 0) AND (auto_service_type_1, auto_service_id_1, intDiv(toInt64(time), 60)) NOT IN (... observed services) AND NOT (agent_id, batch_seq) IN (... resent)))) GROUP BY k0, k1, k2) AS g ON n.kind = g.k0 AND n.id = g.k1) GROUP BY c0 LIMIT 10000;
+WITH (SELECT groupArray(id) FROM flow_tag.dictionary WHERE ((kind = 11) AND (kind, name) IN (... names where (kind = 11) AND (name = 'a')))) AS s0, (... peers) AS s1 SELECT multiIf((k0 = 255), if((startsWith(toString(k2), '::ffff:') AND isIPv4String(substring(toString(k2), 8))), substring(toString(k2), 8), toString(k2)), (k0 = 254), 'internet', n0) AS c0, sum(a0) AS c1, arrayReduce('maxOrNull', tupleElement(sumMappedArraysIfMerge(a1), 2)) AS c2 FROM (WITH (SELECT groupArray(tuple(k0, k1, k2, a0, a1)) FROM (SELECT i1 AS k0, i2 AS k1, if((i1 = 255), i3, toIPv6('::')) AS k2, sumIf(i4, (i5 IN arrayDistinct(s0))) AS a0, sumMappedArraysIfState([intDiv(toUnixTimestamp(i0), 60)], [i4], (i5 IN arrayDistinct(s0))) AS a1 FROM (SELECT toStartOfMinute(time) AS i0, auto_service_type_1 AS i1, auto_service_id_1 AS i2, ip_1 AS i3, request AS i4, pod_id_1 AS i5 FROM rollup.`application.1m` WHERE ((level = 4) AND (time >= toDateTime(0, 'UTC') AND time < toDateTime(1699999980, 'UTC')) AND (time, generation) IN (SELECT time, max(generation) FROM rollup.`manifest` WHERE width = 60 AND time >= toDateTime(0, 'UTC') AND time < toDateTime(1699999980, 'UTC') GROUP BY time)) UNION ALL SELECT toStartOfMinute(time) AS i0, named(auto_service_type_1) AS i1, named(auto_service_id_1) AS i2, ip_1 AS i3, request AS i4, named(pod_id_1) AS i5 FROM flow_metrics.`application_map.1s` WHERE (time >= toDateTime(1699999980, 'UTC') AND time < toDateTime(4294967295, 'UTC') AND ((observation_point < 6 AND (sidecar_hop < 3 OR pod_cluster_id_1 = 0) AND (if(sidecar_hop = 2, 3, multiIf(observation_point = 0 OR relay_server_key != 0, 3, observation_point IN (1, 3), 1, 2)) = 2) != (server_key + (client_key = 0) * 8 * agent_id + (l7_protocol = 121) * 4 + client_key * 0x9e3779b97f4a7c15 + if(sidecar_hop = 2, 3, multiIf(observation_point = 0 OR relay_server_key != 0, 3, observation_point IN (1, 3), 1, 2)) IN (... open links))) OR observation_point = 7 AND (auto_service_type_1 != 21 OR host_id_1 = 0) AND (auto_service_type_1, auto_service_id_1, intDiv(toInt64(time), 60)) NOT IN (... observed services) AND NOT (agent_id, batch_seq) IN (... resent)))) GROUP BY k0, k1, k2)) AS all_groups, (SELECT (groupArray(((kind * 4294967296) + id)), groupArray(shown)) FROM (... names where (kind, id) IN (SELECT arrayJoin([(tupleElement(one_group, 1), tupleElement(one_group, 2))]) FROM (SELECT arrayJoin(all_groups) AS one_group)))) AS all_names SELECT tupleElement(one_group, 1) AS k0, tupleElement(one_group, 2) AS k1, tupleElement(one_group, 3) AS k2, tupleElement(one_group, 4) AS a0, tupleElement(one_group, 5) AS a1, transform(((k0 * 4294967296) + k1), tupleElement(all_names, 1), tupleElement(all_names, 2), '') AS n0 FROM (SELECT arrayJoin(all_groups) AS one_group)) GROUP BY c0 LIMIT 10000;
 
 --> SELECT quantile(0.9)(rrt), median(rrt), topK(3)(pod_1), round(avg(rrt), 2) FROM l7_flow_log
 -- Metric quantile(0.9)(rrt) [us]

@@ -17,10 +17,12 @@ mod series;
 
 use std::fmt::Write as _;
 
-use metaflow_schema::Table;
+use metaflow_schema::{Table, names::DICTIONARY};
 
 use lookups::Lookup;
-pub(crate) use lookups::{attribute_text, id_set, json_text, names, source_of};
+pub(crate) use lookups::{
+    attribute_text, has_name, id_set, json_text, names, possible_kinds, source_of, typed_kinds,
+};
 pub use regexes::Regexes;
 pub(crate) use regexes::compiled_size;
 
@@ -56,12 +58,10 @@ pub(crate) enum Sql {
     Infix(&'static str, Vec<Sql>),
     Not(Box<Sql>),
     In(Box<Sql>, Vec<Sql>),
-    /// `subject IN (SELECT ... FROM source WHERE condition)`, over IDs or (kind, ID) pairs.
+    /// `subject IN (SELECT ... FROM flow_tag.dictionary WHERE condition)`, over IDs or (kind, ID) pairs.
     InDictionary {
         subject: Box<Sql>,
         pairs: bool,
-        /// See [`source_of`].
-        source: &'static str,
         condition: Box<Sql>,
     },
     /// An attribute of the resource identified by `kind` and `id`, evaluated per row.
@@ -106,6 +106,8 @@ pub(crate) struct Registry {
     pub(crate) keys: Vec<Sql>,
     pub(crate) aggregates: Vec<Aggregate>,
     lookups: Vec<Lookup>,
+    /// Whether lookups yield their IDs, for `EXPLAIN`. Looking them up would run the query and hide its plan.
+    pub(crate) omits_names: bool,
     pub(crate) peers: Option<peers::Peers>,
     /// The tables whose union is read instead of the planned one.
     pub(crate) parts: Vec<parts::Part>,
@@ -415,10 +417,10 @@ impl<'a> Writer<'a> {
                 self.sql(subject);
                 self.bracketed(" IN (", list, ")");
             }
-            Sql::InDictionary { subject, pairs, source, condition } => {
+            Sql::InDictionary { subject, pairs, condition } => {
                 self.sql(subject);
                 self.raw(if *pairs { " IN (SELECT kind, id FROM " } else { " IN (SELECT id FROM " });
-                self.raw(source);
+                self.raw(DICTIONARY);
                 self.raw(" WHERE ");
                 self.sql(condition);
                 self.raw(")");

@@ -49,7 +49,7 @@ fn compile_statement(sql: &str, request: &Request<'_>, store: StoreState) -> Res
     let clock = Clock::new(request)?.with_store(store);
     let compiled = match statement::parse(sql)? {
         Statement::Query { query, explain, series_limits } => {
-            let composer = Composer::new(request, &clock);
+            let composer = Composer::new(request, &clock, matches!(explain, Some(Explain::Plan)));
             let (query, rows) = Context::new(request, &clock).statement(&query, &composer, &series_limits)?;
             explained(composer.statement(query, rows)?, explain)
         }

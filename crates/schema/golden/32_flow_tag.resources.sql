@@ -12,8 +12,10 @@ CREATE TABLE IF NOT EXISTS flow_tag.resources
     `since` DateTime('UTC'),
     `until` DateTime('UTC'),
     `version` UInt64,
-    INDEX version `version` TYPE minmax GRANULARITY 1
+    INDEX version `version` TYPE minmax GRANULARITY 1,
+    PROJECTION by_name (SELECT kind, name, key ORDER BY kind, name)
 )
 ENGINE = ReplacingMergeTree(version)
 ORDER BY (kind, key)
+SETTINGS index_granularity = 256, min_compress_block_size = 4096, deduplicate_merge_projection_mode = 'rebuild'
 COMMENT 'Current name and attributes of hosts, containers and other resources';

@@ -6,19 +6,34 @@
 
 use crate::{
     column::Column,
-    tables::{Engine, Index, Partition, Projection, Replication, TABLES, Table},
+    names,
+    tables::{DICTIONARY, Engine, Index, Partition, Projection, Replication, TABLES, Table},
 };
 
 /// How many `insert_deduplication_token` values a table remembers. At 50 inserts per second, a retried insert
 /// is recognized for 200 s.
 pub const DEDUPLICATION_WINDOW: u32 = 10_000;
 
-/// `flow_tag.names`, the dictionary that queries use with `dictGet`. The DIRECT layout reads the view on
+/// `flow_tag.names`, the dictionary that queries use with `dictGet`. The DIRECT layout reads the tables on
 /// every lookup, so names are never stale and use no memory.
-const NAMES_DICTIONARY: &str = "\n(\n    `kind` UInt8,\n    `id` UInt64,\n    `name` String,\n    \
-    `shown` String\n)\n\
-    PRIMARY KEY kind, id\nSOURCE(CLICKHOUSE(HOST '127.0.0.1' DB 'flow_tag' TABLE 'ids'))\n\
-    LAYOUT(COMPLEX_KEY_DIRECT())";
+fn names_dictionary() -> String {
+    let query = format!("SELECT kind, id, name, shown FROM ({})", names::of_ids("{condition}"));
+    format!(
+        "\n(\n    `kind` UInt8,\n    `id` UInt64,\n    `name` String,\n    `shown` String\n)\n\
+         PRIMARY KEY kind, id\nSOURCE(CLICKHOUSE(HOST '127.0.0.1' DB 'flow_tag' QUERY '{}'))\n\
+         LAYOUT(COMPLEX_KEY_DIRECT())",
+        query.replace('\'', "\\'")
+    )
+}
+
+/// Settings of the tables that are read by scattered keys. Each key costs one granule, and the compressed
+/// block that contains it.
+const LOOKUP_SETTINGS: &str = "index_granularity = 256, min_compress_block_size = 4096";
+/// Lets a table whose merges replace rows have projections.
+pub const PROJECTION_SETTING: &str = "deduplicate_merge_projection_mode = 'rebuild'";
+
+/// Indexes that earlier versions created and nothing uses, by table.
+pub const RETIRED_INDEXES: &[(&str, &str)] = &[("logs", "by_text")];
 
 /// The current name and attributes of each resource, by the key that the dictionary stores as its name. A new
 /// row replaces the previous one. Rows with the same name and `apart` are displayed as one resource, such as
@@ -29,6 +44,7 @@ const NAMES_DICTIONARY: &str = "\n(\n    `kind` UInt8,\n    `id` UInt64,\n    `n
 /// its addresses: `10.0.0.7`, `10.0.0.0/8`, `10.96.0.1:443/6` (port and IP protocol). `until` is the Unix
 /// epoch while the resource exists.
 pub const RESOURCES: &str = "flow_tag.resources";
+/// The index lets queries skip rows that have not changed recently.
 const RESOURCES_COLUMNS: &str = "
 (
     `kind` UInt8,
@@ -43,13 +59,10 @@ const RESOURCES_COLUMNS: &str = "
     `since` DateTime('UTC'),
     `until` DateTime('UTC'),
     `version` UInt64,
-    INDEX version `version` TYPE minmax GRANULARITY 1
-)
-";
-/// Every node polls for changes each second. The index lets that query skip rows that have not changed
-/// recently.
-const RESOURCES_ORDER: &str =
-    "\nORDER BY (kind, key)\nCOMMENT 'Current name and attributes of hosts, containers and other resources'";
+    INDEX version `version` TYPE minmax GRANULARITY 1";
+/// Finds resources by name.
+pub const RESOURCES_PROJECTION: Projection =
+    Projection { name: "by_name", columns: &["kind", "name", "key"], order_by: "kind, name" };
 
 /// Names shared by several resources. They are displayed with `detail` in parentheses, or with `apart` if the
 /// details are equal too. Nodes record them when names change, because finding them in every query would be
@@ -60,23 +73,9 @@ const SHARED_NAMES_COLUMNS: &str =
 const SHARED_NAMES_ORDER: &str =
     "\nORDER BY (kind, name)\nCOMMENT 'Names shared by several hosts, containers or other resources'";
 
-/// The view that maps each ID to its current name, display name and attributes.
+/// The view that maps each ID to its current name, display name and attributes. It reads all resources of a
+/// kind, so queries for particular IDs or names use [`names`].
 pub const IDS: &str = "flow_tag.ids";
-const IDS_QUERY: &str = "
-AS SELECT d.kind AS kind, d.id AS id, if(r.name = '', d.key, r.name) AS name,
-    if(r.name = '', d.key, r.shown) AS shown, r.attributes AS attributes
-FROM
-(
-    SELECT kind, id, name AS key FROM flow_tag.dictionary
-) AS d LEFT ANY JOIN
-(
-    SELECT kind, key, name, attributes, multiIf(
-        (kind, name) IN (SELECT kind, name FROM flow_tag.shared_names FINAL WHERE resources > details),
-        concat(name, ' (', apart, ')'),
-        (kind, name) IN (SELECT kind, name FROM flow_tag.shared_names FINAL WHERE resources > 1),
-        concat(name, ' (', detail, ')'), name) AS shown
-    FROM flow_tag.resources FINAL
-) AS r ON r.kind = d.kind AND r.key = d.key";
 
 /// A statement that records the shared names among rows changed since `version`, and rechecks those that were
 /// shared before.
@@ -134,7 +133,10 @@ pub fn statements(cluster: Option<&str>) -> Vec<String> {
     ));
     let resources = engine(Engine::VersionedReplacingMergeTree, RESOURCES, cluster, Replication::Everywhere);
     statements.push(format!(
-        "CREATE TABLE IF NOT EXISTS {RESOURCES}{on}{RESOURCES_COLUMNS}{resources}{RESOURCES_ORDER}"
+        "CREATE TABLE IF NOT EXISTS {RESOURCES}{on}{RESOURCES_COLUMNS},\n    {}\n)\n{resources}\n\
+         ORDER BY (kind, key)\nSETTINGS {LOOKUP_SETTINGS}, {PROJECTION_SETTING}\n\
+         COMMENT 'Current name and attributes of hosts, containers and other resources'",
+        declare_projection(&RESOURCES_PROJECTION)
     ));
     let shared = engine(Engine::ReplacingMergeTree, SHARED_NAMES, cluster, Replication::Everywhere);
     statements.push(format!(
@@ -144,8 +146,8 @@ pub fn statements(cluster: Option<&str>) -> Vec<String> {
     statements.push(format!(
         "CREATE TABLE IF NOT EXISTS {RETENTION}{on}{RETENTION_COLUMNS}{retention}{RETENTION_ORDER}"
     ));
-    statements.push(format!("CREATE VIEW IF NOT EXISTS {IDS}{on}{IDS_QUERY}"));
-    statements.push(format!("CREATE DICTIONARY IF NOT EXISTS flow_tag.names{on}{NAMES_DICTIONARY}"));
+    statements.push(format!("CREATE VIEW IF NOT EXISTS {IDS}{on}\nAS {}", names::of_all_ids()));
+    statements.push(format!("CREATE DICTIONARY IF NOT EXISTS flow_tag.names{on}{}", names_dictionary()));
     statements.extend(TABLES.iter().filter_map(|table| create_distributed_table(table, cluster?)));
     statements
 }
@@ -206,8 +208,9 @@ pub fn declare_column(column: &Column) -> String {
 }
 
 /// An index definition for `CREATE TABLE` and `ALTER TABLE ... ADD`.
-pub fn declare_index(Index { name, column, kind }: &Index) -> String {
-    format!("INDEX {name} `{column}` TYPE {kind} GRANULARITY 1")
+pub fn declare_index(index @ Index { name, column, kind }: &Index) -> String {
+    let expression = if index.is_text() { format!("lower(`{column}`)") } else { format!("`{column}`") };
+    format!("INDEX {name} {expression} TYPE {kind} GRANULARITY 1")
 }
 
 /// A projection definition for `CREATE TABLE` and `ALTER TABLE ... ADD`.
@@ -238,11 +241,16 @@ pub fn create_table(table: &Table, cluster: Option<&str>) -> String {
         Partition::Day => "\nPARTITION BY toStartOfDay(time)",
         Partition::None => "",
     };
+    let layout = if std::ptr::eq(table, &DICTIONARY) {
+        format!("{LOOKUP_SETTINGS}, {PROJECTION_SETTING}")
+    } else {
+        "index_granularity = 8192".to_owned()
+    };
     let ttl = table.ttl_days.map(|days| format!("\n{}", ttl(days))).unwrap_or_default();
     format!(
         "CREATE TABLE IF NOT EXISTS {}.`{}`{}\n(\n{}\n)\n{engine}{partition}\nORDER BY ({}){ttl}\n\
          SETTINGS {window}_deduplication_window = {DEDUPLICATION_WINDOW}, ttl_only_drop_parts = 1, \
-         index_granularity = 8192, {FSYNC_SETTINGS}\nCOMMENT '{}'",
+         {layout}, {FSYNC_SETTINGS}\nCOMMENT '{}'",
         table.database,
         insert_target(table, cluster),
         on_cluster(cluster),

@@ -13,6 +13,7 @@ pub mod enums;
 pub mod epochs;
 pub mod histogram;
 pub mod metrics;
+pub mod names;
 pub mod native_histogram;
 pub mod origin;
 pub mod probes;

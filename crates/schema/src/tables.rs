@@ -69,6 +69,13 @@ pub struct Index {
     pub kind: &'static str,
 }
 
+impl Index {
+    /// Whether it has n-grams. These are taken from `lower(column)`, so that searches can ignore case.
+    pub fn is_text(&self) -> bool {
+        self.kind.starts_with("ngrambf")
+    }
+}
+
 /// A ClickHouse projection: a copy of some columns in a different sort order. Queries that need only these
 /// columns read it instead of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -461,7 +468,7 @@ pub static DICTIONARY: Table = Table {
     parts: &[(dictionary::NAME, 0)],
     sides: &[],
     indexes: &[],
-    projections: &[],
+    projections: &[Projection { name: "by_name", columns: &["kind", "name", "id"], order_by: "kind, name" }],
     metrics: &[],
 };
 

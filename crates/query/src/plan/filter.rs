@@ -4,6 +4,7 @@
 
 mod compare;
 mod having;
+mod text_index;
 
 use metaflow_schema::catalog::{LogicalTable, Tag};
 

@@ -71,7 +71,7 @@ impl TagValues<'_> {
             let (name, of_kind) = (Sql::Column("name"), tag::is_kind(Sql::Column("kind"), kind));
             if let Some(condition) = self.value_condition(&name, of_kind, budget)? {
                 let columns = [Sql::Column("id"), name];
-                return Ok(listing::dictionary_values(source_of(Some(kind)), columns, &condition, self.page));
+                return Ok(listing::dictionary_values(source_of(kind), columns, &condition, self.page));
             }
         }
         let (table, condition) = self.rows(budget)?;

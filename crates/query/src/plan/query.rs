@@ -35,6 +35,8 @@ pub(crate) struct Composer<'a> {
     clock: &'a Clock,
     budget: RefCell<Budget>,
     notes: RefCell<Vec<String>>,
+    /// Whether the statement is only explained.
+    is_explained: bool,
 }
 
 /// What a query's consumer does with its result.
@@ -46,8 +48,8 @@ struct Usage<'a> {
 }
 
 impl<'a> Composer<'a> {
-    pub(crate) fn new(request: &'a Request<'a>, clock: &'a Clock) -> Self {
-        Self { request, clock, budget: RefCell::default(), notes: RefCell::default() }
+    pub(crate) fn new(request: &'a Request<'a>, clock: &'a Clock, is_explained: bool) -> Self {
+        Self { request, clock, budget: RefCell::default(), notes: RefCell::default(), is_explained }
     }
 
     pub(crate) fn note(&self, note: String) {
@@ -104,8 +106,9 @@ impl<'a> Composer<'a> {
             usage.drop_unused(&mut selection.columns, is_plain);
         }
         let mut budget = self.budget.borrow_mut();
-        let (plan, notes) =
+        let (mut plan, notes) =
             super::plan(&selection, self.request, self.clock, &mut budget, usage.is_aggregated)?;
+        plan.registry.omits_names = self.is_explained;
         notes.into_iter().for_each(|note| self.note(note));
         Ok(Subquery { sql: select::statement(&plan), columns: aliased(&plan.outputs, 0), first_alias: 0 })
     }

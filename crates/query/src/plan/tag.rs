@@ -2,13 +2,13 @@
 
 use metaflow_schema::{
     catalog::{LogicalTable, Lookup, ROW_ID, Tag, TagValue},
-    enums::{EnumValue, Kind, RESOURCE_KINDS_END},
+    enums::{EnumValue, Kind},
 };
 
 use crate::{
     Error, Position,
     error::{clip, nearest},
-    render::{Registry, Sql, json_text},
+    render::{Registry, Sql, json_text, possible_kinds},
 };
 
 /// A resolved tag name: a single tag, or its client and server variants.
@@ -124,10 +124,7 @@ pub(crate) fn displayed_in_row(value: &'static TagValue) -> Sql {
 
 /// The display name of an ID in each row.
 pub(crate) fn name_in_row(kind: Sql, id: Sql) -> Sql {
-    let is_kind = match kind {
-        Sql::Integer(_) => Sql::Column("kind").equals(kind.clone()),
-        _ => Sql::Infix("<", vec![Sql::Column("kind"), Sql::Integer(RESOURCE_KINDS_END.into())]),
-    };
+    let is_kind = possible_kinds(&kind);
     let [kind, id, is_kind, value] = [kind, id, is_kind, Sql::Column("shown")].map(Box::new);
     Sql::AttributeOfRow { kind, id, is_kind, value }
 }

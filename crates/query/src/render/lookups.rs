@@ -1,15 +1,13 @@
-//! Resolves IDs to names and attributes: where they are stored in ClickHouse, and how they are joined to
+//! Resolves IDs to names and attributes: where they are stored in ClickHouse, and how they are added to
 //! groups.
 
 use metaflow_schema::{
     ddl::{IDS, RESOURCES},
     enums::{Kind, RESOURCE_KINDS_END},
+    names::{self, DICTIONARY},
 };
 
-use super::{Layer, Registry, Sql, Writer, text};
-
-/// The table of immutable tag values.
-const DICTIONARY: &str = "flow_tag.dictionary";
+use super::{Registry, Sql, Writer, position, text};
 
 /// A lookup of an ID's name or attribute.
 #[derive(Debug, Clone, PartialEq)]
@@ -20,17 +18,50 @@ pub(crate) struct Lookup {
     pub(super) attribute: Option<String>,
 }
 
-/// The table or view with the names of a kind. `None` means all resource kinds.
-pub(crate) fn source_of(kind: Option<Kind>) -> &'static str {
+/// The table or view with all names of a kind.
+pub(crate) fn source_of(kind: Kind) -> &'static str {
     // Reading the table directly is several times faster than the view.
-    if kind.is_none_or(Kind::has_keys) { IDS } else { DICTIONARY }
+    if kind.has_keys() { IDS } else { DICTIONARY }
 }
 
-fn source(kind: &Sql) -> &'static str {
-    match kind {
-        Sql::Integer(number) => source_of(u8::try_from(*number).ok().and_then(Kind::from_number)),
-        _ => source_of(None),
+impl Lookup {
+    /// Whether the result may be in [`RESOURCES`].
+    fn has_keys(&self) -> bool {
+        let Sql::Integer(number) = self.kind else { return true };
+        u8::try_from(number).ok().and_then(Kind::from_number).is_none_or(Kind::has_keys)
     }
+
+    /// The result, as an expression on [`IDS`].
+    fn value(&self) -> Sql {
+        // The display name disambiguates resources that share a name.
+        self.attribute.as_deref().map_or(Sql::Column("shown"), attribute_text)
+    }
+}
+
+/// A condition on `kind` for the kinds that `kind` may evaluate to.
+pub(crate) fn possible_kinds(kind: &Sql) -> Sql {
+    match kind {
+        Sql::Integer(_) => Sql::Column("kind").equals(kind.clone()),
+        _ => typed_kinds(),
+    }
+}
+
+/// A condition on `kind` for the kinds of tags such as `auto_service`. Containers, which outnumber all other
+/// resources, are not among them.
+pub(crate) fn typed_kinds() -> Sql {
+    let end = Sql::Infix("<", vec![Sql::Column("kind"), Sql::Integer(RESOURCE_KINDS_END.into())]);
+    Sql::all(vec![end, Sql::Column("kind").not_equals(Sql::Integer(Kind::Container as i128))])
+}
+
+/// A condition that a dictionary row's resource has a matching name or display name; see [`names::keys`].
+pub(crate) fn has_name(on_kind: Sql, on_name: &Sql, candidates: &Sql) -> Sql {
+    let keys = names::keys(&text(&on_kind), &text(on_name), &text(candidates));
+    Sql::all(vec![on_kind, Sql::Rendered(format!("(kind, name) IN ({keys})"))])
+}
+
+/// A kind and an ID, which has 32 bits, as one number.
+fn packed(kind: &Sql, id: &Sql) -> Sql {
+    Sql::Infix("+", vec![Sql::Infix("*", vec![kind.clone(), Sql::Integer(1 << 32)]), id.clone()])
 }
 
 /// An attribute's value in [`IDS`] or [`RESOURCES`], or an empty string if it is missing. A bare prefix such
@@ -59,100 +90,127 @@ pub(crate) fn json_text(attributes: Sql) -> Sql {
     call("transform", vec![json, nothing, empty])
 }
 
-/// A query for one array of the IDs, or (kind, ID) pairs, that satisfy a condition.
-pub(crate) fn id_set(pairs: bool, source: &'static str, condition: &Sql) -> String {
+/// A query for one array of the IDs, or (kind, ID) pairs, whose dictionary rows satisfy a condition.
+pub(crate) fn id_set(pairs: bool, condition: &Sql) -> String {
     let element = if pairs { "(kind, id)" } else { "id" };
-    format!("SELECT groupArray({element}) FROM {source} WHERE {}", text(condition))
+    format!("SELECT groupArray({element}) FROM {DICTIONARY} WHERE {}", text(condition))
 }
 
 /// A statement that returns the kind, ID and name for these (kind, ID) pairs.
 pub(crate) fn names(ids: &[(u8, u64)]) -> String {
-    let registry = Registry::default();
-    let mut writer = Writer::new(&registry, Layer::Rows);
-    writer.raw("SELECT kind, id, shown FROM ");
-    writer.raw(IDS);
-    writer.raw(" WHERE ");
     let pair = |(kind, id): &(u8, u64)| {
         Sql::Tuple(vec![Sql::Integer(i128::from(*kind)), Sql::Integer(i128::from(*id))])
     };
     let subject = Sql::Tuple(vec![Sql::Column("kind"), Sql::Column("id")]);
-    writer.sql(&Sql::In(Box::new(subject), ids.iter().map(pair).collect()));
-    writer.out
+    let condition = Sql::In(Box::new(subject), ids.iter().map(pair).collect());
+    format!("SELECT kind, id, shown FROM ({})", names::of_ids(&text(&condition)))
 }
 
 impl Writer<'_> {
-    /// Writes `FROM` a subquery of groups, with their lookups joined as `n0`, `n1` and so on.
+    /// Writes `FROM` a subquery of groups, with the results of their lookups as `n0`, `n1` and so on. The
+    /// groups' columns are the keys and the partial aggregates in the registry.
     ///
-    /// Each lookup is a join that keeps the groups in memory and streams the names of the kind past them.
-    /// `dictGet` on a dictionary that reads the table costs 30-150 us per group (measured: 16 s for 200,000
-    /// groups, against 1 s for the join), and in-memory layouts are stale between reloads.
+    /// The groups are collected in a scalar subquery, so that their IDs are known when the names are read,
+    /// and one read by primary key serves all lookups. A join would scan the names of the whole kind,
+    /// ClickHouse analyzes a materialized CTE again for each reference, and `dictGet` runs a query per block.
     pub(super) fn named_groups(&mut self, groups: &Writer<'_>) {
-        let registry = self.registry;
-        self.raw(" FROM ");
-        for (at, lookup) in registry.lookups.iter().enumerate().rev() {
-            self.raw("(SELECT g.*, n.name AS ");
-            self.alias('n', at);
-            self.raw(" FROM ");
-            self.lookup_subquery(lookup);
-            self.raw(" AS n RIGHT ANY JOIN ");
+        let Registry { keys, aggregates, lookups, omits_names, .. } = self.registry;
+        if *omits_names || lookups.is_empty() {
+            return self.with_lookups(groups, |lookup| Sql::Call("toString", vec![lookup.id.clone()]));
         }
-        self.raw("(");
+        let aliases = |prefix, count| (0..count).map(move |at| format!("{prefix}{at}"));
+        let columns: Vec<_> = aliases('k', keys.len()).chain(aliases('a', aggregates.len())).collect();
+        self.raw(" FROM (WITH (SELECT groupArray(tuple(");
+        self.out.push_str(&columns.join(", "));
+        self.raw(")) FROM (");
         self.out.push_str(&groups.out);
-        self.raw(")");
-        for lookup in &registry.lookups {
-            self.raw(" AS g ON ");
-            if let Sql::Key(kind) = lookup.kind {
-                self.raw("n.kind = g.");
-                self.alias('k', kind);
-                self.raw(" AND ");
-            }
-            self.raw("n.id = g.");
-            if let Sql::Key(id) = lookup.id {
-                self.alias('k', id);
-            }
-            self.raw(")");
+        self.raw(")) AS all_groups, (");
+        let values = self.names_of_groups();
+        self.raw(") AS all_names SELECT ");
+        for (at, column) in columns.iter().enumerate() {
+            self.sql(&Sql::Variable("one_group").element(at as i128 + 1));
+            self.raw(" AS ");
+            self.out.push_str(column);
+            self.raw(", ");
         }
+        for (at, lookup) in lookups.iter().enumerate() {
+            let array = |at: usize| Sql::Variable("all_names").element(at as i128 + 1);
+            let value = values.iter().position(|value| *value == lookup.value()).unwrap_or_default();
+            let arguments = vec![packed(&lookup.kind, &lookup.id), array(0), array(value + 1), Sql::text("")];
+            self.raw(if at > 0 { ", " } else { "" });
+            self.sql(&Sql::Call("transform", arguments));
+            self.raw(" AS ");
+            self.alias('n', at);
+        }
+        self.raw(" FROM (SELECT arrayJoin(all_groups) AS one_group))");
     }
 
-    /// Writes a subquery for the name or attribute of every ID of a kind.
-    fn lookup_subquery(&mut self, Lookup { kind, id: _, attribute }: &Lookup) {
-        let source = source(kind);
-        self.raw("(SELECT kind, id, ");
-        match attribute {
-            Some(attribute) => {
-                self.sql(&attribute_text(attribute));
-                self.raw(" AS name");
-            }
-            // The display name disambiguates resources that share a name.
-            None => self.raw(if source == IDS { "shown AS name" } else { "name" }),
+    /// Like [`Self::named_groups`], for any number of rows. They are streamed, and ClickHouse can apply an
+    /// outer query's filter to them, but all names of their kinds are read.
+    pub(super) fn named_rows(&mut self, rows: &Writer<'_>) {
+        if self.registry.omits_names {
+            return self.named_groups(rows);
         }
-        self.raw(" FROM ");
-        self.raw(source);
-        self.raw(" WHERE kind ");
-        match kind {
-            Sql::Integer(kind) => {
-                self.raw("= ");
-                self.number(kind);
-            }
-            _ => {
-                self.raw("< ");
-                self.number(RESOURCE_KINDS_END);
-            }
+        self.with_lookups(rows, |lookup| {
+            let parts =
+                [lookup.kind.clone(), lookup.id.clone(), possible_kinds(&lookup.kind), lookup.value()];
+            let [kind, id, is_kind, value] = parts.map(Box::new);
+            Sql::AttributeOfRow { kind, id, is_kind, value }
+        });
+    }
+
+    fn with_lookups(&mut self, rows: &Writer<'_>, result: impl Fn(&Lookup) -> Sql) {
+        self.raw(" FROM (SELECT *");
+        for (at, lookup) in self.registry.lookups.iter().enumerate() {
+            self.raw(", ");
+            self.sql(&result(lookup));
+            self.raw(" AS ");
+            self.alias('n', at);
         }
+        self.raw(" FROM (");
+        self.out.push_str(&rows.out);
+        self.raw("))");
+    }
+
+    /// Writes a query for a tuple of arrays: the [`packed`] IDs in `all_groups`, and each of the returned
+    /// values for them.
+    fn names_of_groups(&mut self) -> Vec<Sql> {
+        let lookups = &self.registry.lookups;
+        let of_group = |part: &Sql| match part {
+            Sql::Key(at) => Sql::Variable("one_group").element(*at as i128 + 1),
+            constant => constant.clone(),
+        };
+        let (mut pairs, mut values) = (vec![], vec![]);
+        for lookup in lookups {
+            position(&mut pairs, Sql::Tuple(vec![of_group(&lookup.kind), of_group(&lookup.id)]));
+            position(&mut values, lookup.value());
+        }
+        let condition = format!(
+            "(kind, id) IN (SELECT arrayJoin({}) FROM (SELECT arrayJoin(all_groups) AS one_group))",
+            text(&Sql::Array(pairs))
+        );
+        let arrays = [packed(&Sql::Column("kind"), &Sql::Column("id"))].into_iter().chain(values.clone());
+        self.raw("SELECT ");
+        let arrays = arrays.map(|value| Sql::Call("groupArray", vec![value]));
+        self.out.push_str(&text(&Sql::Tuple(arrays.collect())));
+        self.raw(" FROM (");
+        self.out.push_str(&if lookups.iter().any(Lookup::has_keys) {
+            names::of_ids(&condition)
+        } else {
+            format!("SELECT kind, id, name AS shown FROM {DICTIONARY} WHERE {condition}")
+        });
         self.raw(")");
+        values
     }
 
     /// Writes a per-row attribute lookup. ClickHouse evaluates the subquery once, although it appears twice,
-    /// and finds each row's value by hash. IDs have 32 bits, so kind and ID are packed into one key.
+    /// and finds each row's value by hash.
     pub(super) fn attribute_of_row(&mut self, kind: &Sql, id: &Sql, is_kind: &Sql, value: &Sql) {
-        let number = |kind: &Sql, id: &Sql| {
-            Sql::Infix("+", vec![Sql::Infix("*", vec![kind.clone(), Sql::Integer(1 << 32)]), id.clone()])
-        };
         self.raw("transform(");
-        self.sql(&number(kind, id));
+        self.sql(&packed(kind, id));
         for element in [1, 2] {
             self.raw(", tupleElement((SELECT tuple(groupArray(k), groupArray(v)) FROM (SELECT ");
-            self.sql(&number(&Sql::Column("kind"), &Sql::Column("id")));
+            self.sql(&packed(&Sql::Column("kind"), &Sql::Column("id")));
             self.raw(" AS k, ");
             self.sql(value);
             self.raw(" AS v FROM ");

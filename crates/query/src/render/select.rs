@@ -169,7 +169,11 @@ fn listed(plan: &Plan) -> Writer<'_> {
     }
     let mut out = Writer::new(&plan.registry, Layer::Outer);
     out.outputs(plan);
-    out.named_groups(&inner);
+    if plan.limit == UNLIMITED && !plan.distinct {
+        out.named_rows(&inner);
+    } else {
+        out.named_groups(&inner);
+    }
     out
 }
 

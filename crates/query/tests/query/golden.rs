@@ -19,6 +19,7 @@ fn output_matches_golden_files() {
         let fresh = regenerate(&golden);
         let fresh = if file.ends_with("peers.sql") { fresh } else { without_peers(&fresh) };
         let fresh = if file.ends_with("counting.sql") { fresh } else { abridged(&fresh) };
+        let fresh = if file.ends_with("lookups.sql") { fresh } else { without_lookups(&fresh) };
         if golden == fresh {
             continue;
         }
@@ -46,6 +47,15 @@ fn abridged(text: &str) -> String {
 fn without_peers(text: &str) -> String {
     let subqueries = shorten(text, "(SELECT (groupArrayIf(", |_| "(... peers)".to_owned());
     shorten(&subqueries, "if(empty(s", |call| format!("named({})", call.split(", ").nth(1).unwrap()))
+}
+
+/// Shortens the SQL that translates between names and IDs, which `lookups.sql` covers.
+fn without_lookups(text: &str) -> String {
+    let condition = |query: &str| {
+        let condition = query.split_once(" WHERE ").unwrap().1.split_once(") SELECT ").unwrap().0;
+        format!("(... names where {condition})")
+    };
+    shorten(&shorten(text, "(WITH own AS ", condition), "(WITH entries AS ", condition)
 }
 
 /// Replaces each expression that starts with `start`, up to the end of its first parenthesis.

@@ -157,7 +157,9 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          ROW UNBOUNDED dense_rank peak place \
          LEFT INNER CROSS FULL SEMI ANTI QUALIFY ROWS NULLS FIRST INTERSECT EXCEPT REPLACE materialize \
          toUInt16 toIPv6OrDefault fromUnixTimestamp64Micro toIntervalDay k v \
-         USING toDate day reinterpretAsUInt64 batch arrayPopFront";
+         USING toDate day reinterpretAsUInt64 batch arrayPopFront \
+         all_groups all_names one_group entries own resources shared_names FINAL key apart detail details \
+         version r arrayExists indexHint";
     let Ok(Compiled::Catalog { rows, .. }) = compile("SHOW FUNCTIONS", &REQUEST) else { panic!("no list") };
     let functions = rows.iter().filter_map(|row| match &row[0] {
         Value::Text(name) => Some(name.as_str()),

@@ -169,7 +169,7 @@ pub static LOGS: Table = Table {
         TIME_INDEX,
         Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
         // N-grams also find parts of words. An inverted index would be twice as large as the logs.
-        Index { name: "by_text", column: "body", kind: "ngrambf_v1(4, 32768, 2, 0)" },
+        Index { name: "by_lowercase_text", column: "body", kind: "ngrambf_v1(4, 32768, 2, 0)" },
     ],
     projections: &[],
     metrics: metrics::ROWS_ONLY,

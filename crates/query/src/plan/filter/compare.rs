@@ -6,15 +6,18 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use metaflow_schema::{
     catalog::TagValue,
-    enums::{EnumValue, Kind, RESOURCE_KINDS_END},
+    enums::{EnumValue, Kind},
+    names,
+    tables::LOGS,
 };
 
+use super::text_index;
 use crate::{
     Error, Position,
     clock::Clock,
     error::clip,
     plan::{attribute::Owner, budget::Budget, range::seconds, tag},
-    render::{Sql, attribute_text, id_set, source_of},
+    render::{Sql, attribute_text, has_name, id_set, typed_kinds},
     selection::{Expr, ExprKind, Literal, Operator, Relation},
 };
 
@@ -238,35 +241,48 @@ impl<'a> Comparison<'a> {
     }
 
     fn on_name(&self, column: &'static str, kind: Kind) -> Result<Sql, Error> {
-        let source = source_of(Some(kind));
-        let condition =
-            Sql::all(vec![tag::is_kind(Sql::Column("kind"), kind), self.on_dictionary_name(source)?]);
-        let named = self.in_dictionary(Sql::Column(column), source, condition);
+        let on_kind = tag::is_kind(Sql::Column("kind"), kind);
+        let condition = if kind.has_keys() {
+            self.on_resource_name(on_kind)?
+        } else {
+            Sql::all(vec![on_kind, self.on_text(Sql::Column("name"))?])
+        };
+        let named = self.in_dictionary(Sql::Column(column), condition);
         // ID 0 means unset. Its name is the empty string, which is not in the dictionary.
         self.or_empty(named, Sql::Column(column).equals(Sql::Integer(0)))
     }
 
     /// Whether an ID, or a (kind, ID) pair, is among those that satisfy a condition.
-    fn in_dictionary(&self, subject: Sql, source: &'static str, condition: Sql) -> Sql {
+    fn in_dictionary(&self, subject: Sql, condition: Sql) -> Sql {
         let pairs = matches!(subject, Sql::Tuple(_));
         // A pattern may match millions of IDs, which are too many for an array.
         if self.operator != Operator::Equal {
             let (subject, condition) = (Box::new(subject), Box::new(condition));
-            return Sql::InDictionary { subject, pairs, source, condition };
+            return Sql::InDictionary { subject, pairs, condition };
         }
-        let ids = self.budget.id_set(id_set(pairs, source, &condition));
+        let ids = self.budget.id_set(id_set(pairs, &condition));
         // Without a function around it, ClickHouse would read the subquery as a table of arrays.
         Sql::Infix("IN", vec![subject, Sql::Call("arrayDistinct", vec![ids])])
     }
 
-    /// Compares the names in a dictionary table. If several resources share a name, the plain name matches
-    /// all of them and the display name, such as `localhost (10.0.0.5)`, matches one.
-    fn on_dictionary_name(&self, source: &'static str) -> Result<Sql, Error> {
-        let by_name = self.on_text(Sql::Column("name"))?;
-        if source == source_of(None) {
-            return Ok(Sql::any(vec![by_name, self.on_text(Sql::Column("shown"))?]));
+    /// Compares the names of the resources in dictionary rows. If several resources share a name, the plain
+    /// name matches all of them and the display name, such as `localhost (10.0.0.5)`, matches one.
+    fn on_resource_name(&self, on_kind: Sql) -> Result<Sql, Error> {
+        let on_name = self.on_text(Sql::Column("name"))?;
+        if self.operator != Operator::Equal {
+            let candidates = Sql::any(vec![on_name.clone(), Sql::Rendered(names::may_be_shared())]);
+            return Ok(has_name(on_kind, &on_name, &candidates));
         }
-        Ok(by_name)
+        let mut plain = vec![];
+        for (shown, (_, at)) in self.plain_strings().iter().zip(&self.values) {
+            for name in names::plain_names(shown).map(Sql::text) {
+                self.budget.charge(&name, *at)?;
+                plain.push(name);
+            }
+        }
+        let candidates =
+            if plain.is_empty() { Sql::any(plain) } else { Sql::In(Box::new(Sql::Column("name")), plain) };
+        Ok(has_name(on_kind, &on_name, &candidates))
     }
 
     /// Compares a string that may hold a number. Ordering comparisons with a number are numeric.
@@ -293,12 +309,8 @@ impl<'a> Comparison<'a> {
         id: &'static str,
         address: &'static str,
     ) -> Result<Sql, Error> {
-        let source = source_of(None);
-        let end = Sql::Integer(i128::from(RESOURCE_KINDS_END));
-        let condition =
-            Sql::all(vec![Sql::Infix("<", vec![Sql::Column("kind"), end]), self.on_dictionary_name(source)?]);
         let subject = Sql::Tuple(vec![Sql::Column(kind), Sql::Column(id)]);
-        let mut conditions = vec![self.in_dictionary(subject, source, condition)];
+        let mut conditions = vec![self.in_dictionary(subject, self.on_resource_name(typed_kinds())?)];
         let by_address = match self.operator {
             Operator::Equal => {
                 let addresses: Vec<_> = self
@@ -353,6 +365,7 @@ impl<'a> Comparison<'a> {
     }
 
     fn patterns(&self, subject: &Sql) -> Result<Sql, Error> {
+        let has_index = LOGS.indexes.iter().any(|it| it.is_text() && *subject == Sql::Column(it.column));
         let mut conditions = Vec::with_capacity(self.values.len());
         for (text, (_, at)) in self.plain_strings().into_iter().zip(&self.values) {
             if text.len() > PATTERN_BYTES_MAX {
@@ -369,7 +382,12 @@ impl<'a> Comparison<'a> {
                 }
             };
             self.budget.charge(subject, *at)?;
-            conditions.push(Sql::Call(function, vec![subject.clone(), Sql::Text(pattern)]));
+            let condition = Sql::Call(function, vec![subject.clone(), Sql::text(&pattern)]);
+            conditions.push(if has_index {
+                text_index::indexed(subject, self.operator, &pattern, condition)
+            } else {
+                condition
+            });
         }
         Ok(Sql::any(conditions))
     }

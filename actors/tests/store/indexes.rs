@@ -1,0 +1,178 @@
+//! Name lookups and log searches on the real engine: what they return, how many rows they read, and how an
+//! older store gets their indexes.
+
+use metaflow_actors::store::Store;
+use metaflow_query::{Compiled, Request, compile, compile_names};
+use metaflow_testkit::until;
+
+use crate::kit::{self, NEW_YEAR};
+
+const PODS: u32 = 100_000;
+const LINES: u32 = 100_000;
+
+fn statement(query: &str) -> String {
+    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: false };
+    match compile(query, &request) {
+        Ok(Compiled::Select(statement)) => statement.sql,
+        other => panic!("{query}: {other:?}"),
+    }
+}
+
+/// Runs a statement and returns its sorted rows, and the rows that it read with all its subqueries.
+async fn run(store: &Store, sql: &str) -> (Vec<String>, u64) {
+    let selected = async || {
+        let sql = "SELECT sum(value) FROM system.events WHERE event = 'SelectedRows'";
+        store.rows(sql).await.unwrap()[0][0].parse::<u64>().unwrap()
+    };
+    let before = selected().await;
+    let settings = [("use_query_condition_cache", "0".to_owned())];
+    let body = store.query(&format!("{sql} FORMAT TSVRaw"), &settings, 1 << 20).await;
+    let text = String::from_utf8(body.unwrap_or_else(|error| panic!("{sql}: {error}"))).unwrap();
+    let mut rows: Vec<_> = text.lines().map(|line| line.replace('\t', " | ")).collect();
+    rows.sort();
+    (rows, selected().await - before)
+}
+
+async fn execute(store: &Store, statements: &[&str]) {
+    for sql in statements {
+        store.rows(sql).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
+    }
+}
+
+/// Many pods that are gone, and one request to each of a few services and pods.
+async fn insert_churn(store: &Store) {
+    let key = "hex(sipHash128(number))";
+    let resources = "INSERT INTO flow_tag.resources (kind, key, name, apart, detail, attributes, version)";
+    let statements = [
+        &*format!("INSERT INTO flow_tag.dictionary SELECT 11, number, {key}, 0 FROM numbers(1, {PODS})"),
+        &format!(
+            "{resources} SELECT 11, {key}, concat('pod-', toString(number)), '', '', \
+             map('label.app', 'shop'), 1 FROM numbers(1, {PODS})"
+        ),
+        "INSERT INTO flow_tag.dictionary VALUES (10, 1, 'a', 0), (10, 2, 'b', 0), (10, 3, 'c', 0), \
+         (10, 4, 'keyless', 0), (13, 5, 'nginx', 0)",
+        &format!(
+            "{resources} VALUES (10, 'a', 'web (v2)', 'x', 'eu', {{}}, 1), \
+             (10, 'b', 'web (v2)', 'y', 'us', {{}}, 1), (10, 'c', 'old', '', '', {{}}, 1)"
+        ),
+        &format!("{resources} VALUES (10, 'c', 'new', '', '', {{}}, 2)"),
+        &format!(
+            "INSERT INTO flow_log.l7_flow_log (time, observation_point, l7_type, flow_id, \
+             auto_service_type_1, auto_service_id_1, pod_id_1) SELECT toDateTime({NEW_YEAR} - 60), 4, 2, \
+             number, [10, 10, 10, 10, 13, 11][number], number, 1000 * number FROM numbers(1, 6)"
+        ),
+    ];
+    execute(store, &statements).await;
+    store.update_shared_names(0).await.unwrap();
+}
+
+/// A few lines that stand out, each in another block.
+async fn insert_logs(store: &Store) {
+    let sql = format!(
+        r"INSERT INTO telemetry.logs (time, body) SELECT toDateTime({NEW_YEAR} - 1000) + number / 100,
+        transform(number, [7, 20007, 40007, 60007, 80007], ['java.lang.OutOfMemoryError',
+            'ÉCHEC de Connexion', '数据库连接失败', 'C:\\Temp\\100%_full', 'BROKEN PIPE'],
+            'request completed') FROM numbers({LINES})"
+    );
+    store.rows(&sql).await.unwrap();
+}
+
+#[tokio::test]
+async fn name_lookups_do_not_read_the_pods_that_ever_existed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert_churn(&store).await;
+    let check = async |sql: &str, expected: &[&str]| {
+        let (rows, read) = run(&store, sql).await;
+        assert_eq!(rows, expected, "{sql}");
+        assert!(read < u64::from(PODS) / 10, "{read} rows were read by {sql}");
+    };
+    for (filter, expected) in [
+        ("auto_service_1 = 'web (v2)'", &["1", "2"][..]),
+        ("auto_service_1 = 'web (v2) (us)'", &["2"]),
+        ("auto_service_1 IN ('new', 'keyless', 'nginx', 'pod-6')", &["3", "4", "5", "6"]),
+        // An earlier name, a key, and a qualifier that is not displayed.
+        ("auto_service_1 IN ('old', 'c', 'web (v2) (y)', 'web')", &[]),
+        ("pod_1 = 'pod-3000'", &["3"]),
+    ] {
+        check(&statement(&format!("SELECT flow_id FROM l7_flow_log WHERE {filter}")), expected).await;
+    }
+    let services = ["keyless", "new", "nginx", "pod-6", "web (v2) (eu)", "web (v2) (us)"];
+    for (query, expected) in [
+        ("SELECT auto_service_1 FROM l7_flow_log", &services[..]),
+        ("SELECT auto_service_1 FROM l7_flow_log GROUP BY 1", &services),
+        ("SELECT pod_1, pod_1.label.app FROM l7_flow_log WHERE flow_id = 2", &["pod-2000 | shop"]),
+        ("SELECT Any(auto_service_1) FROM l7_flow_log WHERE flow_id = 3", &["new"]),
+        ("SELECT auto_service_1 FROM l7_flow_log WHERE flow_id = 99", &[]),
+    ] {
+        check(&statement(query), expected).await;
+    }
+    check(&compile_names(&[(10, 2), (11, 7)]).sql, &["10 | 2 | web (v2) (us)", "11 | 7 | pod-7"]).await;
+
+    let pattern = statement("SELECT flow_id FROM l7_flow_log WHERE auto_service_1 ILIKE '%(EU)'");
+    assert_eq!(run(&store, &pattern).await.0, ["1"]);
+    let (plan, _) = run(&store, &statement("EXPLAIN SELECT pod_1 FROM l7_flow_log GROUP BY 1")).await;
+    assert!(plan.iter().any(|line| line.contains("flow_log.l7_flow_log")), "{plan:?}");
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn log_searches_skip_blocks_and_miss_no_line() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert_logs(&store).await;
+    for (filter, lines) in [
+        ("body ILIKE '%outofMEMORY%'", 1),
+        ("body LIKE '%OutOfMemory%'", 1),
+        ("body LIKE '%outofmemory%'", 0),
+        ("body ILIKE '%échec DE conn%'", 1),
+        ("body ILIKE '%èchec de conn%'", 0),
+        ("body LIKE '%ÉCHEC%'", 1),
+        ("body ILIKE '%连接失败%'", 1),
+        (r"body ILIKE '%c:\\\\temp\\\\100\\%\\_f%'", 1),
+        (r"body LIKE '%C:\\Temp%'", 1),
+        ("body LIKE '%Memory%' OR body ILIKE '%broken%'", 2),
+        (r"body REGEXP 'lang\\.Out.*Errors?'", 1),
+        ("body REGEXP '(?i)échec de|n (pipe|link)'", 2),
+        ("body REGEXP '(Fatal)?Memory'", 1),
+    ] {
+        let (rows, read) = run(&store, &statement(&format!("SELECT body FROM logs WHERE {filter}"))).await;
+        assert_eq!(rows.len(), lines, "{filter}");
+        // No index helps where a branch has no four letters that are certain.
+        let is_indexed = !filter.contains("link");
+        assert!(read < u64::from(LINES) / 3 || !is_indexed, "{read} rows were read for {filter}");
+        let others = statement(&format!("SELECT count() FROM logs WHERE NOT ({filter})"));
+        assert_eq!(run(&store, &others).await.0, [(LINES as usize - lines).to_string()], "NOT {filter}");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn an_older_store_gets_the_indexes_for_its_existing_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let older = [
+        "ALTER TABLE telemetry.logs DROP INDEX by_lowercase_text",
+        "ALTER TABLE telemetry.logs ADD INDEX by_text body TYPE ngrambf_v1(4, 32768, 2, 0) GRANULARITY 1",
+        "ALTER TABLE flow_tag.dictionary DROP PROJECTION by_name",
+        "ALTER TABLE flow_tag.dictionary RESET SETTING deduplicate_merge_projection_mode",
+        "ALTER TABLE flow_tag.resources DROP PROJECTION by_name",
+        "ALTER TABLE flow_tag.resources RESET SETTING deduplicate_merge_projection_mode",
+    ];
+    execute(&store, &older).await;
+    insert_churn(&store).await;
+    insert_logs(&store).await;
+    store.migrate().await.unwrap();
+    let pending = "SELECT 1 FROM system.mutations WHERE NOT is_done";
+    until("the parts to be updated", async || store.rows(pending).await.unwrap().is_empty()).await;
+    for query in [
+        "SELECT body FROM logs WHERE body ILIKE '%outofmemory%'",
+        "SELECT flow_id FROM l7_flow_log WHERE pod_1 = 'pod-3000'",
+    ] {
+        let (rows, read) = run(&store, &statement(query)).await;
+        assert!(rows.len() == 1 && read < 20_000, "{query}: {rows:?} after {read} rows");
+    }
+    let retired = store.rows("SELECT table FROM system.data_skipping_indices WHERE name = 'by_text'").await;
+    assert!(retired.unwrap().is_empty());
+    engine.stop().await;
+}
