@@ -4,7 +4,8 @@
 //! call. Output: columns and typed rows. Limits: fixed numbers of queries run and wait, and further ones are
 //! rejected; each query's rows, bytes, time and memory are limited. On failure: the error distinguishes
 //! client from server faults, and nothing is retried. A query is canceled when its caller goes away, and
-//! keeps its slot until ClickHouse has ended it. Alerting rules have slots of their own.
+//! keeps its slot until ClickHouse has ended it. Alerting rules have slots of their own. Identical concurrent
+//! queries share one execution (`sharing`).
 //!
 //! A few queries at a time are compiled on blocking threads. Rows are decoded in the caller's task; the actor
 //! only schedules statements.
@@ -16,6 +17,7 @@ mod numbers;
 mod planning;
 mod rows;
 mod scheduler;
+mod sharing;
 #[cfg(test)]
 mod tests;
 pub mod top;
@@ -43,6 +45,7 @@ use tokio::{
     time::Instant,
 };
 
+use crate::runtime::demand::Demand;
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::store::{self, Store, regions::MissingRegions};
 use id_cache::IdCache;
@@ -131,7 +134,7 @@ pub trait QueryBackend: Send + Sync + 'static {
 }
 
 /// Why the backend returned no result.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum BackendError {
     /// The backend is currently unreachable.
     #[error("ClickHouse is unreachable: {0}")]
@@ -194,7 +197,8 @@ pub struct Config {
     pub running_max: usize,
     pub waiting_max: usize,
     pub timeout: Duration,
-    pub memory_bytes: u64,
+    /// `None` leaves the limit to the store's own settings.
+    pub memory_bytes: Option<u64>,
     /// Decides which resolution serves an old time range.
     pub retention: Retention,
 }
@@ -227,6 +231,7 @@ pub struct Querier<S> {
     source: Arc<S>,
     config: Config,
     load: Arc<Load>,
+    demand: Demand,
     compiling: Arc<Semaphore>,
     /// IDs, with the regions that their lookup lacked.
     id_cache: Arc<IdCache<(Ids, MissingRegions)>>,
@@ -251,6 +256,7 @@ impl<S> Clone for Querier<S> {
             source: Arc::clone(&self.source),
             config: self.config.clone(),
             load: Arc::clone(&self.load),
+            demand: self.demand.clone(),
             compiling: Arc::clone(&self.compiling),
             id_cache: Arc::clone(&self.id_cache),
             workload: self.workload,
@@ -268,6 +274,7 @@ impl<S: QueryBackend> Querier<S> {
             source: Arc::new(source),
             config,
             load: Arc::default(),
+            demand: Demand::default(),
             compiling: Arc::new(Semaphore::new(COMPILING_MAX)),
             id_cache: Arc::default(),
             workload: Workload::Interactive,
@@ -278,6 +285,11 @@ impl<S: QueryBackend> Querier<S> {
         // After a restart, pending callers get an error and retry.
         supervisor.start_actor("querier", querier.clone(), &querier.mailbox, || ()).await?;
         Ok(querier)
+    }
+
+    /// A handle whose interactive queries have the writer insert what it buffers, for the next ones to see.
+    pub fn with_demand(self, demand: Demand) -> Self {
+        Self { demand, ..self }
     }
 
     /// A handle whose queries record the regions that their results lack in `missing`, and their
@@ -431,6 +443,9 @@ impl<S: QueryBackend> Querier<S> {
         // The timeout includes queueing and reading time, so a slow reader cannot hold a slot forever.
         let deadline = Instant::now() + self.config.timeout + GRACE;
         let (missing, workload) = (self.missing.clone(), self.workload);
+        if workload == Workload::Interactive {
+            self.demand.request();
+        }
         if !self.mailbox.send(Msg::Run(Query { sql, settings, chunks: sender, deadline, workload, missing }))
         {
             return Err(Error::Unavailable("the node is not ready for queries: try again".to_owned()));
@@ -439,15 +454,10 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     fn settings(&self, limits: &Limits) -> Vec<(&'static str, String)> {
-        let seconds = u32::try_from(self.config.timeout.as_secs()).unwrap_or(u32::MAX).max(1);
-        let limits = Limits {
-            rows: limits.rows,
-            execution_seconds: limits.execution_seconds.min(seconds),
-            memory_bytes: limits.memory_bytes.min(self.config.memory_bytes),
-            readonly: limits.readonly,
-        };
         let mut settings = limits.settings().to_vec();
+        settings.extend(self.config.memory_bytes.map(|bytes| ("max_memory_usage", bytes.to_string())));
         settings.extend([
+            ("max_execution_time", self.config.timeout.as_secs_f64().to_string()),
             ("max_result_bytes", RESULT_BYTES_MAX.to_string()),
             // An error in the middle of a result must not look like a truncated result.
             ("wait_end_of_query", "1".to_owned()),

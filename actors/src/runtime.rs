@@ -2,6 +2,7 @@
 
 pub mod backoff;
 pub mod batch_stages;
+pub mod demand;
 pub mod memory;
 pub mod rows;
 pub mod supervisor;

@@ -11,16 +11,18 @@ mod batcher;
 mod block;
 mod insert;
 pub mod metrics;
+mod pace;
 pub mod sinks;
 mod store_access;
 
 use std::{future::Future, panic::AssertUnwindSafe, pin::Pin, sync::Arc, time::Duration};
 
 use futures::FutureExt as _;
-use metaflow_schema::{TABLES, Table};
+use metaflow_schema::{TABLES, Table, rows::BUFFER_SECONDS};
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use crate::runtime::backoff::Backoff;
+use crate::runtime::demand::Demand;
 use crate::runtime::rows::{Labeled, Outcome, Report};
 use crate::store::Store;
 use batcher::Batcher;
@@ -36,8 +38,11 @@ pub struct Config {
     pub rows_max: usize,
     /// Maximum in-memory size of a block.
     pub bytes_max: usize,
-    /// Maximum time that a row is buffered.
+    /// How long a block that is not full collects rows.
+    pub age_min: Duration,
+    /// Maximum time that a row is buffered. Small blocks get this old if they come steadily.
     pub age_max: Duration,
+    pub demand: Demand,
     /// Queue capacity per table, in batches. Must be at least what the memory budget admits, or the labeler
     /// blocks.
     pub queue_max: usize,
@@ -50,7 +55,9 @@ impl Default for Config {
         Self {
             rows_max: 65_536,
             bytes_max: 64 << 20,
-            age_max: Duration::from_secs(1),
+            age_min: Duration::from_secs(1),
+            age_max: Duration::from_secs(BUFFER_SECONDS.into()),
+            demand: Demand::default(),
             queue_max: 65_536,
             is_shared: false,
         }

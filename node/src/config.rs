@@ -15,12 +15,14 @@ use std::{
     collections::BTreeMap,
     fs,
     net::{Ipv4Addr, SocketAddr},
-    num::NonZeroUsize,
+    num::{NonZeroU32, NonZeroUsize},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context as _, bail, ensure};
+use metaflow_api::QUERY_TIMEOUT_MAX;
+use metaflow_engine::supervisor::Limits;
 use metaflow_exporters::config::{Exporter, Sinks};
 use serde::Deserialize;
 
@@ -132,8 +134,8 @@ pub struct Query {
     /// Query timeout.
     #[serde(with = "humantime_serde")]
     pub timeout: Duration,
-    /// Memory that ClickHouse may use per query.
-    pub memory: Size,
+    /// Memory that ClickHouse may use per query. If unset, the store's own limit applies.
+    pub memory: Option<Size>,
 }
 
 /// Which rows are accepted, and how soon they should be stored.
@@ -182,6 +184,12 @@ pub enum Store {
         /// user's cache.
         #[serde(default)]
         library: Option<PathBuf>,
+        /// Its memory limit. Default: half of the machine's memory.
+        #[serde(default)]
+        memory: Option<Size>,
+        /// Threads per query. Default: the number of CPUs.
+        #[serde(default)]
+        threads: Option<NonZeroU32>,
     },
     /// ClickHouse servers shared by all nodes in the cluster.
     Server {
@@ -251,7 +259,7 @@ impl Default for Config {
             sinks: Sinks::default(),
             exporters: BTreeMap::new(),
             wal: Wal::default(),
-            store: Store::Embedded { library: None },
+            store: Store::Embedded { library: None, memory: None, threads: None },
         }
     }
 }
@@ -304,12 +312,7 @@ impl Default for Http {
 
 impl Default for Query {
     fn default() -> Self {
-        Self {
-            running_max: non_zero(8),
-            waiting_max: 64,
-            timeout: Duration::from_secs(30),
-            memory: Size(4 * GIB),
-        }
+        Self { running_max: non_zero(8), waiting_max: 64, timeout: Duration::from_secs(30), memory: None }
     }
 }
 
@@ -406,9 +409,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
     proxy_login.check(http.tokens_file.is_some())?;
     cluster.check()?;
     tls::check(config)?;
-    let seconds = query.timeout.as_secs();
-    ensure!((1..=3600).contains(&seconds), "query.timeout must be 1s to 1h");
-    ensure!(query.memory.0 >= 16 * MIB, "query.memory must be at least 16MiB for any query to run");
+    check_query(query, store)?;
     memory.check()?;
     ensure!(
         ingest.future_max.as_secs() >= 60,
@@ -427,6 +428,30 @@ fn check(config: &Config) -> anyhow::Result<()> {
          or remove cluster.seeds"
     );
     check_store(store, *insecure)
+}
+
+fn check_query(query: &Query, store: &Store) -> anyhow::Result<()> {
+    let timeouts = Duration::from_secs(1)..=QUERY_TIMEOUT_MAX;
+    ensure!(timeouts.contains(&query.timeout), "query.timeout must be 1s to 1h");
+    ensure!(
+        query.memory.is_none_or(|memory| memory.0 >= 16 * MIB),
+        "query.memory must be at least 16MiB for any query to run"
+    );
+    let Store::Embedded { library: _, memory, threads } = store else { return Ok(()) };
+    let engine_bytes = engine_limits(*memory, *threads).memory_bytes;
+    ensure!(engine_bytes >= Limits::MEMORY_BYTES_MIN, "store.memory must be at least 512MiB");
+    ensure!(
+        query.memory.is_none_or(|memory| memory.0 <= engine_bytes),
+        "query.memory exceeds the {} MiB of embedded ClickHouse: lower it, or raise store.memory",
+        engine_bytes / MIB
+    );
+    Ok(())
+}
+
+/// The embedded engine's limits, given `store.memory` and `store.threads`.
+pub(crate) fn engine_limits(memory: Option<Size>, threads: Option<NonZeroU32>) -> Limits {
+    let Limits { memory_bytes, query_threads, .. } = Limits::default();
+    Limits::new(memory.map_or(memory_bytes, |size| size.0), threads.map_or(query_threads, NonZeroU32::get))
 }
 
 fn is_host_name(name: &str) -> bool {

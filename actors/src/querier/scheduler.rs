@@ -1,13 +1,19 @@
 //! The querier's actor, which gives each statement a slot for as long as ClickHouse works on it.
 
-use std::{collections::VecDeque, pin::pin, sync::atomic::Ordering::Relaxed};
+use std::{
+    collections::VecDeque,
+    pin::pin,
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
+};
 
-use futures::TryStreamExt as _;
+use bytes::Bytes;
+use futures::StreamExt as _;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::{task::JoinSet, time::sleep_until};
+use tokio::task::JoinSet;
 
 use super::{
     BackendError, Error, Msg, Querier, Query, QueryBackend, RESULT_BYTES_MAX, RULE_QUERIES_MAX, Workload,
+    sharing::Execution,
 };
 use crate::store;
 
@@ -24,7 +30,9 @@ struct Slots {
     running: usize,
     /// The running queries, which are aborted with the actor.
     tasks: JoinSet<()>,
-    waiting: VecDeque<Query>,
+    waiting: VecDeque<Arc<Execution>>,
+    /// The running and queued statements, for identical queries to join.
+    executions: Vec<Weak<Execution>>,
 }
 
 /// Notifies the actor on drop that a statement has finished, for whatever reason.
@@ -54,7 +62,7 @@ impl<S: QueryBackend> Actor for Querier<S> {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         match msg {
-            Msg::Run(query) => state.slots(query.workload).waiting.push_back(query),
+            Msg::Run(query) => state.slots(query.workload).admit(query),
             Msg::Finished(workload) => state.slots(workload).running -= 1,
         }
         state.dispatch(self, &myself);
@@ -79,6 +87,16 @@ impl State {
 }
 
 impl Slots {
+    /// Queues a query, unless it can share the execution of another.
+    fn admit(&mut self, query: Query) {
+        self.executions.retain(|execution| execution.strong_count() > 0);
+        if !self.executions.iter().filter_map(Weak::upgrade).any(|execution| execution.join(&query)) {
+            let execution = Arc::new(Execution::new(query));
+            self.executions.push(Arc::downgrade(&execution));
+            self.waiting.push_back(execution);
+        }
+    }
+
     /// Starts queued queries while there is capacity, and rejects those that overflow the queue.
     fn dispatch<S: QueryBackend>(
         &mut self,
@@ -88,7 +106,7 @@ impl Slots {
     ) {
         let waiting_max = querier.config.waiting_max;
         while self.tasks.try_join_next().is_some() {}
-        self.waiting.retain(|query| !query.chunks.is_closed());
+        self.waiting.retain(|query| query.has_readers());
         while self.running < running_max
             && let Some(query) = self.waiting.pop_front()
         {
@@ -102,49 +120,36 @@ impl Slots {
         while self.waiting.len() > waiting_max
             && let Some(query) = self.waiting.pop_back()
         {
-            // Ignore send errors: the caller may have gone away.
-            drop(query.chunks.try_send(Err(Error::Busy { running: running_max, waiting: waiting_max })));
+            query.reject(|| Error::Busy { running: running_max, waiting: waiting_max });
         }
     }
 }
 
 impl<S: QueryBackend> Querier<S> {
-    async fn execute(&self, mut query: Query) {
+    async fn execute(&self, execution: Arc<Execution>) {
         let (mark, mut has_responded) = (self.source.new_mark(), false);
-        query.settings.push((store::MARK_SETTING, mark.clone()));
+        let mut settings = execution.settings.clone();
+        settings.push((store::MARK_SETTING, mark.clone()));
         let run = async {
-            let end = self.forward(&query, &mut has_responded).await.map(|()| None);
+            let mut bytes = 0;
+            let limited = |chunk: Result<Bytes, BackendError>| {
+                bytes += chunk.as_ref().map_or(0, Bytes::len);
+                if bytes > RESULT_BYTES_MAX { Err(BackendError::TooLarge(RESULT_BYTES_MAX)) } else { chunk }
+            };
+            let body = self.source.select(&execution.sql, &settings, &execution.missing);
+            let mut body = pin!(body.map(limited).peekable());
+            body.as_mut().peek().await;
             has_responded = true;
-            // Ignore send errors: the caller may have gone away.
-            drop(query.chunks.send(end).await);
+            execution.deliver(body, |error| self.map_error(error)).await;
         };
         tokio::select! {
             () = run => {}
-            () = query.chunks.closed() => {}
-            () = sleep_until(query.deadline) => {}
+            () = execution.abandoned() => {}
         }
-        drop(query);
+        drop(execution);
         // With `wait_end_of_query`, ClickHouse responds only once it is done.
         if !has_responded {
             self.source.wait_for_canceled(&mark).await;
         }
-    }
-
-    /// Sends the response body to the caller, as fast as the caller reads it.
-    async fn forward(&self, query: &Query, has_responded: &mut bool) -> Result<(), Error> {
-        let Query { sql, settings, chunks, missing, .. } = query;
-        let mut body = pin!(self.source.select(sql, settings, missing));
-        let mut bytes = 0;
-        while let Some(chunk) = body.try_next().await.map_err(|error| self.map_error(error))? {
-            *has_responded = true;
-            bytes += chunk.len();
-            if bytes > RESULT_BYTES_MAX {
-                return Err(self.map_error(BackendError::TooLarge(RESULT_BYTES_MAX)));
-            }
-            if chunks.send(Ok(Some(chunk))).await.is_err() {
-                break;
-            }
-        }
-        Ok(())
     }
 }

@@ -15,6 +15,8 @@ type RecordedQuery = (String, Vec<(&'static str, String)>);
 struct FakeBackend {
     response: Option<Result<&'static [u8], u32>>,
     queries: Mutex<Vec<RecordedQuery>>,
+    /// Responses wait while a test holds this for writing.
+    gate: tokio::sync::RwLock<()>,
 }
 
 impl QueryBackend for FakeBackend {
@@ -22,16 +24,22 @@ impl QueryBackend for FakeBackend {
         &'a self,
         sql: &'a str,
         settings: &'a [(&'static str, String)],
-        _: &'a MissingRegions,
+        missing: &'a MissingRegions,
     ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send {
         self.queries.lock().unwrap().push((sql.to_owned(), settings.to_vec()));
-        match self.response {
+        missing.extend(["us".to_owned()]);
+        let body = match self.response {
             Some(Ok(body)) => stream::iter(body.chunks(3)).map(|chunk| Ok(Bytes::from_static(chunk))).boxed(),
             Some(Err(code)) => {
                 stream::iter([Err(BackendError::Refused { code, message: format!("code {code}") })]).boxed()
             }
             None => stream::pending().boxed(),
-        }
+        };
+        stream::once(async {
+            drop(self.gate.read().await);
+            body
+        })
+        .flatten()
     }
 }
 
@@ -53,11 +61,77 @@ async fn querier(response: Option<Result<&'static [u8], u32>>) -> Querier<FakeBa
         running_max: 1,
         waiting_max: 1,
         timeout: Duration::from_secs(5),
-        memory_bytes: 1 << 30,
+        memory_bytes: Some(1 << 30),
         retention: Retention::default(),
     };
     let supervisor = Supervisor::start().await.unwrap();
-    Querier::start(&supervisor, FakeBackend { response, queries: Mutex::default() }, config).await.unwrap()
+    Querier::start(&supervisor, FakeBackend { response, ..FakeBackend::default() }, config).await.unwrap()
+}
+
+async fn until(what: &str, condition: &dyn Fn() -> bool) {
+    let waiting = async {
+        while !condition() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), waiting).await.expect(what);
+}
+
+/// The limits of a statement that tests submit directly, which puts it in the mailbox at once.
+const LIMITS: Limits = Limits { rows: 10, readonly: true };
+
+async fn read(mut body: Body) -> Result<Vec<u8>, Error> {
+    let mut bytes = vec![];
+    while let Some(chunk) = body.next().await? {
+        bytes.extend(chunk);
+    }
+    Ok(bytes)
+}
+
+#[tokio::test]
+async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
+    let querier = querier(Some(Ok(BODY))).await;
+    let executions = || querier.source.queries.lock().unwrap().len();
+    let gate = querier.source.gate.write().await;
+    let missing = MissingRegions::default();
+    let [first, unread] = [(); 2].map(|()| querier.submit("a", &LIMITS).unwrap());
+    let last = querier.recording(&missing).submit("a", &LIMITS).unwrap();
+    let rule = querier.for_rule().submit("a", &LIMITS).unwrap();
+    let other = querier.submit("a", &Limits { rows: 1, ..LIMITS }).unwrap();
+    until("the rule runs apart, and other limits wait", &|| executions() == 2 && querier.waiting() == 1)
+        .await;
+    drop((first, other, gate));
+    assert_eq!(read(last).await.unwrap(), BODY, "a reader that stalls delays no other");
+    assert_eq!(missing.names(), ["us".to_owned()].into());
+    assert_eq!(querier.running(), 1, "the buffered result holds its slot");
+    let late = querier.submit("a", &LIMITS).unwrap();
+    for body in [unread, rule, late] {
+        assert_eq!(read(body).await.unwrap(), BODY);
+    }
+    assert_eq!(executions(), 3, "a result that has begun is not shared");
+}
+
+#[tokio::test]
+async fn all_readers_get_the_error_and_the_last_one_cancels() {
+    let failing = querier(Some(Err(241))).await;
+    for body in [(); 2].map(|()| failing.submit("a", &LIMITS).unwrap()) {
+        assert!(matches!(read(body).await, Err(Error::TooLarge(_))));
+    }
+    let hanging = querier(None).await;
+    let bodies = [(); 2].map(|()| hanging.submit("a", &LIMITS).unwrap());
+    until("it runs", &|| hanging.running() == 1).await;
+    drop(bodies);
+    until("it is canceled", &|| hanging.running() == 0).await;
+}
+
+#[tokio::test]
+async fn only_interactive_queries_end_the_buffering_of_rows() {
+    let demand = Demand::default();
+    let (querier, writer) = (querier(Some(Ok(BODY))).await.with_demand(demand.clone()), demand.subscribe());
+    querier.for_rule().all_rows(SQL).await.unwrap();
+    assert!(!writer.has_changed().unwrap());
+    querier.all_rows(SQL).await.unwrap();
+    assert!(writer.has_changed().unwrap());
 }
 
 #[tokio::test]
@@ -125,15 +199,16 @@ async fn queries_share_the_lookup_of_a_name() {
 
 #[tokio::test]
 async fn every_statement_runs_under_limits() {
-    let querier = querier(Some(Ok(BODY))).await;
+    let mut querier = querier(Some(Ok(BODY))).await;
+    (querier.config.timeout, querier.config.memory_bytes) = (Duration::from_secs(200), Some(8 << 30));
     querier.all_rows(SQL).await.unwrap();
     let queries = querier.source.queries.lock().unwrap();
     let (sql, settings) = &queries[0];
     assert!(sql.ends_with(rows::FORMAT) && !sql.contains("Sum(request)"), "{sql}");
     let get = |name| settings.iter().find(|setting| setting.0 == name).map(|setting| setting.1.as_str());
     assert_eq!(get("readonly"), Some("2"));
-    assert_eq!(get("max_execution_time"), Some("5"));
-    assert_eq!(get("max_memory_usage"), Some("1073741824"));
+    assert_eq!(get("max_execution_time"), Some("200"));
+    assert_eq!(get("max_memory_usage"), Some("8589934592"));
     assert!(get("max_result_rows").is_some() && get("max_result_bytes").is_some());
 }
 
@@ -198,21 +273,13 @@ async fn backend_errors_are_classified() {
 #[tokio::test]
 async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
     let querier = querier(None).await;
-    let request = || {
+    let request = |limit: u32| {
         let querier = querier.clone();
-        tokio::spawn(async move { querier.all_rows(SQL).await })
+        tokio::spawn(async move { querier.all_rows(&format!("{SQL} LIMIT {limit}")).await })
     };
-    let until = async |what: &str, condition: &dyn Fn() -> bool| {
-        let waiting = async {
-            while !condition() {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), waiting).await.expect(what);
-    };
-    let running = request();
+    let running = request(1);
     until("one runs", &|| querier.running() == 1).await;
-    let _waiting = request();
+    let _waiting = request(2);
     until("one waits", &|| querier.waiting() == 1).await;
     let error = querier.all_rows(SQL).await.unwrap_err();
     assert!(matches!(error, Error::Busy { running: 1, waiting: 1 }), "{error}");

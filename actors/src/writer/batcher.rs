@@ -16,6 +16,7 @@ use super::{
     block::{self, Block},
     insert::Inserter,
     outcome,
+    pace::Pace,
 };
 use crate::runtime::batch_stages::Stage;
 use crate::runtime::memory::Permit;
@@ -33,6 +34,9 @@ pub(super) struct Batcher<S> {
     next_serial: u64,
     rows_waiting: usize,
     turns: Turns,
+    pace: Pace,
+    /// The memory of the permits in `pending`.
+    held_bytes: usize,
     pending: HashMap<BatchId, PendingBatch>,
 }
 
@@ -79,6 +83,8 @@ struct PendingBatch {
 impl<S: StoreAccess> Batcher<S> {
     pub(super) fn new(config: Config, inserter: Inserter<S>, report: Report) -> Self {
         Self {
+            pace: Pace::new(&config),
+            held_bytes: 0,
             config,
             inserter,
             report,
@@ -92,6 +98,9 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     pub(super) async fn run(mut self, queue: &mut mpsc::Receiver<Labeled>) {
+        let mut demand = self.config.demand.subscribe();
+        // The node may be draining already.
+        demand.mark_changed();
         loop {
             for _ in 0..queue.len() {
                 let Ok(labeled) = queue.try_recv() else { break };
@@ -102,11 +111,12 @@ impl<S: StoreAccess> Batcher<S> {
                 self.flush(serial).await;
                 continue;
             }
-            let oldest = self.open.values().map(|open| open.since + self.config.age_max).min();
+            let oldest = self.open.values().map(|open| self.pace.due(open.since, self.held_bytes)).min();
             let time = &self.inserter.store;
             tokio::select! {
                 // Poll in a fixed order so that runs are deterministic. Due blocks were handled above.
                 biased;
+                Ok(()) = demand.changed() => self.pace.demanded(time.instant(), *demand.borrow_and_update()),
                 received = queue.recv() => match received {
                     Some(labeled) => self.add(labeled),
                     None => break,
@@ -132,6 +142,7 @@ impl<S: StoreAccess> Batcher<S> {
             return;
         }
         self.inserter.metrics.stages.enter(id, Stage::Collecting(self.inserter.table));
+        self.held_bytes += permit.bytes();
         self.pending.insert(id, PendingBatch { blocks: blocks.len(), failure: None, permit });
         for block in blocks {
             self.collect(id, maybe_duplicate && self.inserter.is_shared, block);
@@ -163,7 +174,7 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     fn is_due(&self, open: &OpenBlock, now: Instant) -> bool {
-        is_full(&open.block, &self.config) || now.saturating_duration_since(open.since) >= self.config.age_max
+        is_full(&open.block, &self.config) || now >= self.pace.due(open.since, self.held_bytes)
     }
 
     /// The block with the earliest turn among those that match `is_wanted`.
@@ -177,6 +188,7 @@ impl<S: StoreAccess> Batcher<S> {
             return;
         };
         self.turns.advance(turn);
+        self.pace.inserted(self.inserter.store.instant());
         self.collecting.retain(|_, collecting| *collecting != serial);
         for chunk in &block.chunks {
             self.inserter.metrics.stages.enter(chunk.id, Stage::Inserting(self.inserter.table));
@@ -199,6 +211,7 @@ impl<S: StoreAccess> Batcher<S> {
         {
             self.inserter.metrics.stages.leave(id);
             // Release the permit before reporting, so that the memory is available to whoever reacts.
+            self.held_bytes -= permit.bytes();
             drop(permit);
             (self.report)(outcome((id, failure.map_or(Ok(()), Err))));
         }

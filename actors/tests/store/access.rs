@@ -178,3 +178,15 @@ async fn queries_run_as_a_user_that_only_reads_the_tables() {
     }
     engine.stop().await;
 }
+
+#[tokio::test]
+async fn queries_get_half_of_the_memory_unless_they_ask_for_more() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::start(kit::config(dir.path())).await.unwrap();
+    let store = Store::embedded(&engine, 1);
+    let sql = "SELECT getSetting('max_memory_usage') / 1048576";
+    assert_eq!(store.query(sql, &[], 100).await.unwrap(), b"512\n");
+    let raised = [("max_memory_usage", (900_u64 << 20).to_string())];
+    assert_eq!(store.query(sql, &raised, 100).await.unwrap(), b"900\n");
+    engine.stop().await;
+}

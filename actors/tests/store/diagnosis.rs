@@ -18,8 +18,13 @@ async fn two_incidents_among_many_services_are_explained() {
         store.rows(insert).await.unwrap();
     }
     let retention = Retention::default();
-    let config =
-        Config { running_max: 8, waiting_max: 64, timeout: TEST_TIMEOUT, memory_bytes: 1 << 30, retention };
+    let config = Config {
+        running_max: 8,
+        waiting_max: 64,
+        timeout: TEST_TIMEOUT,
+        memory_bytes: Some(1 << 30),
+        retention,
+    };
     let supervisor = Supervisor::start().await.unwrap();
     let querier = Querier::start(&supervisor, store, config).await.unwrap();
     let diagnose = async |request| querier.diagnose(&request, NEW_YEAR).await.unwrap();

@@ -19,7 +19,7 @@ pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const NEW_YEAR: u32 = 2_208_988_800;
 
 pub(crate) fn config(dir: &Path) -> Config {
-    let limits = Limits { memory_bytes: 1 << 30, ..Limits::default() };
+    let limits = Limits::new(1 << 30, 2);
     Config {
         limits,
         startup_timeout: TEST_TIMEOUT,

@@ -7,6 +7,7 @@
 
 mod access;
 mod attributes;
+mod buffering;
 mod counting;
 mod crash;
 mod diagnosis;

@@ -46,7 +46,8 @@ async fn rejected_batch_does_not_affect_others_in_its_block() {
     forbid_long_strings(&store).await;
     let (report, mut outcomes) = kit::reports();
     // All batches go into one block.
-    let config = Config { age_max: Duration::from_secs(3600), ..Config::default() };
+    let hour = Duration::from_secs(3600);
+    let config = Config { age_min: hour, age_max: hour, ..Config::default() };
     let writer = Writer::start(store.clone(), config, noop_before_insert(), report, || ()).await;
     let metrics = std::sync::Arc::clone(writer.handle().metrics());
     let budget = Budget::new(64 << 20);

@@ -36,7 +36,7 @@ use crate::runtime::pipeline::{Feed, Overflow, capture};
 use crate::{aggregate, clock, watchdog};
 
 /// How long the sender may keep running after capture ends. Anything left stays in the spool.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(metaflow_schema::rows::BUFFER_SECONDS as u64 + 2);
 /// How often the host inventory is collected and the status file is written.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How often free memory is returned to the system. Pages that are needed again cost a fault each.

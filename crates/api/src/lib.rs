@@ -22,7 +22,7 @@ pub mod placement;
 pub mod query;
 pub mod tags;
 
-use std::marker::PhantomData;
+use std::{marker::PhantomData, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -34,6 +34,26 @@ pub use openapi::openapi;
 
 /// The request header that names, by ID or name, the node to which a request is forwarded.
 pub const MEMBER_HEADER: &str = "metaflow-node";
+
+/// The longest `query.timeout` that a node accepts.
+pub const QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
+
+/// How long a client waits for the response to a path. Queries are ended by the node's own timeout.
+pub fn response_timeout(path: &str) -> Duration {
+    const TIMEOUT: Duration = Duration::from_secs(120);
+    const QUERY_PREFIXES: &[&str] = &[
+        "/v1/query",
+        "/v1/stats/",
+        "/v1/profile/",
+        "/v1/top",
+        "/v1/diagnosis",
+        "/v1/changes",
+        "/api/",
+        "/loki/",
+    ];
+    let runs_queries = QUERY_PREFIXES.iter().any(|prefix| path.starts_with(prefix));
+    if runs_queries { QUERY_TIMEOUT_MAX + TIMEOUT } else { TIMEOUT }
+}
 
 /// An operation. `P` is its query parameters or a [`Body`]; `R` is its JSON response, [`Lines`], [`Text`] or
 /// [`NoContent`].

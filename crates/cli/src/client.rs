@@ -16,8 +16,6 @@ use serde_json::Value;
 
 use crate::Failure;
 
-/// Longer than the longest query timeout that a node allows.
-const TIMEOUT: Duration = Duration::from_secs(120);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size. Nodes send less, but something else may be listening on the address.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
@@ -239,7 +237,9 @@ impl Client {
             let mut response = self.open(method, path, body).await?;
             Ok((response.status(), http::read_body(&mut response, RESPONSE_BYTES_MAX).await?))
         };
-        let result = tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or(Err(http::Error::Timeout));
+        let result = tokio::time::timeout(metaflow_api::response_timeout(path), exchange)
+            .await
+            .unwrap_or(Err(http::Error::Timeout));
         result.map_err(|error| self.unreachable(&error))
     }
 
@@ -276,9 +276,13 @@ impl Client {
     ) -> Result<(), Failure> {
         let timed_out = |_| self.unreachable(&http::Error::Timeout);
         let opening = self.open_stream(Method::POST, path, body);
-        let mut response = tokio::time::timeout(TIMEOUT, opening).await.map_err(timed_out)??;
+        let mut response = tokio::time::timeout(metaflow_api::response_timeout(path), opening)
+            .await
+            .map_err(timed_out)??;
         loop {
-            let part = tokio::time::timeout(TIMEOUT, response.chunk()).await.map_err(timed_out)?;
+            let part = tokio::time::timeout(metaflow_api::response_timeout(path), response.chunk())
+                .await
+                .map_err(timed_out)?;
             let Some(part) = part.map_err(|error| self.unreachable(&error.into()))? else { return Ok(()) };
             take(&part)?;
         }

@@ -37,7 +37,7 @@ use series::{Side, Window};
 use text::Zone;
 
 /// Rows reach the store this much later than their requests end.
-const DELAY_SECONDS: u32 = 3;
+const DELAY_SECONDS: u32 = metaflow_schema::rows::BUFFER_SECONDS + 2;
 /// How often calls are read for services that turned out to matter only after their callers were read.
 const DEPTH_MAX: usize = 4;
 /// Each possible root cause takes about ten queries.

@@ -1,6 +1,7 @@
 //! Embedded ClickHouse (the engine): the child [`process`] that loads the library, and the [`supervisor`]
 //! that configures and restarts it. The client is `metaflow_actors::store`.
 
+pub mod machine;
 pub mod process;
 pub mod regions;
 pub mod supervisor;

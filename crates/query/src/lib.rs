@@ -119,34 +119,30 @@ pub enum Value {
     Text(String),
 }
 
-/// Limits that ClickHouse must enforce on a statement.
+/// Limits that ClickHouse must enforce on a statement. Those on time and memory are the caller's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of result rows. The statement's own `LIMIT` never exceeds it.
     pub rows: u64,
-    pub execution_seconds: u32,
-    pub memory_bytes: u64,
     /// Whether the statement is read-only.
     pub readonly: bool,
 }
 
 impl Limits {
     /// The limits as ClickHouse settings.
-    pub fn settings(&self) -> [(&'static str, String); 5] {
+    pub fn settings(&self) -> [(&'static str, String); 3] {
         [
             // With `readonly = 1`, ClickHouse would reject the other settings in this list.
             ("readonly", if self.readonly { "2" } else { "0" }.to_owned()),
             ("max_result_rows", self.rows.to_string()),
             ("result_overflow_mode", "throw".to_owned()),
-            ("max_execution_time", self.execution_seconds.to_string()),
-            ("max_memory_usage", self.memory_bytes.to_string()),
         ]
     }
 }
 
 impl Statement {
     fn new(sql: String, columns: Vec<ResultColumn>, rows: u64) -> Self {
-        let limits = Limits { rows, execution_seconds: 30, memory_bytes: 4 << 30, readonly: true };
+        let limits = Limits { rows, readonly: true };
         Self {
             sql,
             columns,
@@ -201,8 +197,7 @@ pub fn format_time(micros: i64, timezone: Option<&str>) -> Option<String> {
     Some(clock.zoned(micros)?.strftime(format).to_string())
 }
 
-/// Builds a statement that returns the kind, ID and name for each of `ids`. Useful for resolving many columns
-/// at once, since each name that a statement joins itself costs ClickHouse as much as this whole lookup.
+/// Builds a statement that returns the kind, ID and name for each of `ids`.
 pub fn compile_names(ids: &[(u8, u64)]) -> Statement {
     // A name may appear twice until parts are merged, so the result can have more rows than `ids`.
     Statement::new(render::names(ids), ResultColumn::tags(&["kind", "id", "name"]), ROWS_MAX)

@@ -6,6 +6,9 @@ use crate::{
     texts::{write_text, write_varint},
 };
 
+/// How long a node may buffer rows before it inserts them. Readers of recent rows must allow for it.
+pub const BUFFER_SECONDS: u32 = 5;
+
 /// Rows of a table. All the table's columns are present and have the same length.
 #[derive(Debug, Clone)]
 pub struct Rows {

@@ -11,7 +11,10 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use metaflow_actors::store::regions;
-use metaflow_engine::supervisor;
+use metaflow_engine::{
+    machine,
+    supervisor::{self, Limits},
+};
 use metaflow_tls::{ClientFiles, HTTP_1, Identity, ServerFiles};
 use reqwest::Url;
 
@@ -52,12 +55,12 @@ pub(crate) struct Arguments {
     /// A region and its store, e.g. eu=https://10.1.0.5:8443. List all regions, the same on every store.
     #[arg(long = "shard", value_name = "REGION=URL", requires = "region")]
     shards: Vec<String>,
-    /// Memory limit of ClickHouse.
-    #[arg(long, value_name = "SIZE", default_value_t = Size(supervisor::Limits::default().memory_bytes))]
-    memory: Size,
-    /// Threads per query, and concurrent merges.
-    #[arg(long, value_name = "N", default_value = "2")]
-    threads: NonZeroU32,
+    /// Memory limit of ClickHouse. Default: 80% of the machine's or container's memory, at least 1 GiB.
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<Size>,
+    /// Threads per query, and concurrent merges (2 to 16). Default: the machine's or container's CPUs.
+    #[arg(long, value_name = "N")]
+    threads: Option<NonZeroU32>,
     /// Path to the embedded engine, libchdb.so. By default, located in the same way as a node's
     /// store.library.
     #[arg(long, value_name = "FILE")]
@@ -84,15 +87,10 @@ impl Arguments {
         let library = supervisor::find_library(self.library.as_deref())?;
         let program = std::env::current_exe().context("failed to locate the current executable")?;
         let dir = absolute(&self.data).with_context(|| format!("--data {}", self.data.display()))?;
-        ensure!(self.memory.0 >= 512 << 20, "--memory must be at least 512MiB");
-        let (memory_bytes, threads) = (self.memory.0, self.threads.get());
+        let memory_bytes = self.memory.map_or_else(|| Limits::memory_share(80), |size| size.0);
+        ensure!(memory_bytes >= Limits::MEMORY_BYTES_MIN, "--memory must be at least 512MiB");
         Ok(supervisor::Config {
-            limits: supervisor::Limits {
-                memory_bytes,
-                merges: threads.max(supervisor::Limits::default().merges),
-                query_threads: threads,
-                query_log: false,
-            },
+            limits: Limits::new(memory_bytes, self.threads.map_or_else(machine::cpus, NonZeroU32::get)),
             password_file: self.password_file.clone(),
             query_password_file: self.query_password_file.clone(),
             ..supervisor::Config::new(program, library, dir)

@@ -95,9 +95,7 @@ fn split(total: u64, decoders: u64) -> Split {
 }
 
 fn default_budget() -> u64 {
-    let info = rustix::system::sysinfo();
-    let memory = (info.totalram as u64).saturating_mul(u64::from(info.mem_unit));
-    (memory / 4).clamp(BUDGET_MIN, GIB)
+    (metaflow_engine::machine::memory_bytes() / 4).clamp(BUDGET_MIN, GIB)
 }
 
 #[cfg(test)]

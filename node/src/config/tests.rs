@@ -84,6 +84,8 @@ fn errors_name_the_unknown_or_unsafe_key() {
         ("tls.client_ca = '/a'", "tls.client_ca"),
         ("query.timeout = '0s'", "query.timeout"),
         ("query.memory = '1MiB'", "query.memory"),
+        ("query.memory = '2GiB'\nstore = { mode = 'embedded', memory = '1GiB' }", "raise store.memory"),
+        ("store = { mode = 'embedded', memory = '100MiB' }", "store.memory"),
         ("memory.budget = '1MiB'", "memory.budget"),
         ("wal.size_max = '1 banana'", "size_max"),
         ("retention.log = '1d'", "retention.log,"),

@@ -10,7 +10,7 @@ use crate::config::{Config, Store};
 pub(crate) async fn check_files(config: &Config) -> anyhow::Result<()> {
     Credentials::load(config)?;
     match &config.store {
-        Store::Embedded { library } => {
+        Store::Embedded { library, .. } => {
             supervisor::find_library(library.as_deref()).context("store.library")?;
         }
         Store::Server { password_file, query_password_file, .. } => {

@@ -12,6 +12,7 @@ use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::{self, Dictionary, IdSource, Name, NodeId};
 use metaflow_actors::metadata::overrides::{self, Overrides};
 use metaflow_actors::metadata::records::settings::SettingsMap;
+use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::runtime::rows::Accepted;
 use metaflow_actors::runtime::supervisor::{Mailbox, Supervisor};
@@ -54,6 +55,7 @@ pub(super) struct Pipeline {
     pub(super) tap: Arc<Tap>,
     pub(super) registry: Registry,
     pub(super) writer: Arc<writer::Metrics>,
+    pub(super) demand: Demand,
     pub(super) ingester: Ingester,
     pub(super) maintenance: Maintenance,
     pub(super) exporters: Exporters,
@@ -94,6 +96,7 @@ impl Pipeline {
         let before_insert = before_insert(dictionary.clone(), store.clone());
         let (exporters, routes) = Exporters::start(&config.exporters, &config.sinks, &store, &before_insert)?;
         let writer = writer::Config { is_shared, ..writer::Config::default() };
+        let demand = writer.demand.clone();
         let id_ranges = store.id_ranges(node_id);
         let resources = resources::copy_to_store(controller.resources().clone(), store.clone());
         // Must run before any row is labeled.
@@ -132,6 +135,7 @@ impl Pipeline {
             tap: labeler.tap(),
             registry,
             writer: Arc::clone(writer_tasks.handle().metrics()),
+            demand,
             ingester,
             maintenance,
             exporters,

@@ -113,7 +113,7 @@ pub(super) async fn start(
         tokens,
     };
     let querier = Querier::start(&pipeline.supervisor, store.clone(), querier_config(config));
-    let querier = querier.await.context("failed to start the querier")?;
+    let querier = querier.await.context("failed to start the querier")?.with_demand(pipeline.demand.clone());
     wiring.connect(&pipeline, &agents, &fleet, querier, store, memory.total);
     let (alerts, rollups) = (wiring.run_alerts(&fleet), run_rollups(&pipeline, own, peers.clone()));
     let (sessions, streams) = (agents.sessions.clone(), Arc::clone(&agents.streams));
@@ -175,7 +175,7 @@ fn querier_config(config: &Config) -> querier::Config {
         running_max: running_max.get(),
         waiting_max: *waiting_max,
         timeout: *timeout,
-        memory_bytes: memory.0,
+        memory_bytes: memory.map(|size| size.0),
         retention: config.retention.days,
     }
 }
@@ -185,10 +185,12 @@ pub(super) async fn open_store(
     dir: &DataDir,
 ) -> anyhow::Result<(Option<supervisor::Engine>, Store)> {
     match &config.store {
-        config::Store::Embedded { library } => {
+        config::Store::Embedded { library, memory, threads } => {
             let library = supervisor::find_library(library.as_deref())?;
             let program = std::env::current_exe().context("failed to locate the current executable")?;
-            let engine = supervisor::Config::new(program, library, dir.engine());
+            let limits = config::engine_limits(*memory, *threads);
+            let engine =
+                supervisor::Config { limits, ..supervisor::Config::new(program, library, dir.engine()) };
             let engine =
                 supervisor::Engine::start(engine).await.context("failed to start the embedded engine")?;
             super::warn_without_sandbox();
@@ -274,6 +276,7 @@ impl StartedNode {
 
     /// Hands the agents and then the dictionary over to other nodes. Each step takes at most `timeout`.
     pub(super) async fn hand_over(&self, membership: &Membership, timeout: Duration) {
+        self.pipeline.demand.drain();
         let (sessions, streams) = (&self.sessions, &self.streams);
         drain::wait_for_agents_to_leave(|| sessions.count().max(streams.open()), membership, timeout).await;
         if tokio::time::timeout(timeout, self.peers.hand_over(&self.pipeline.dictionary)).await.is_err() {

@@ -29,7 +29,7 @@ const HEADER: [&str; 8] = ["SERVICE", "PROTOCOL", "REQ/S", "ERRORS", "PENDING", 
 /// Number of rows that fit on a typical terminal. A table that is printed once is complete.
 const ROWS_MAX: usize = 40;
 /// Nodes normally store rows within this time.
-const LAG_SECONDS_MAX: u64 = 5;
+const LAG_SECONDS_MAX: u64 = 10;
 /// Number of callers listed by name. The rest are only counted.
 const CALLERS_NAMED: usize = 3;
 

@@ -16,6 +16,7 @@ use std::{
 use ring::digest::{SHA256, digest};
 
 use super::{Config, Passwords, Shards, start::log_path};
+use crate::machine;
 use crate::regions::{self, PEERS_MACRO, REGION_MACRO};
 
 /// The ClickHouse user that the node connects as.
@@ -66,11 +67,25 @@ pub struct Limits {
     pub query_log: bool,
 }
 
+impl Limits {
+    /// The lowest memory limit with which the engine works.
+    pub const MEMORY_BYTES_MIN: u64 = 512 << 20;
+
+    pub fn new(memory_bytes: u64, threads: u32) -> Self {
+        // One long merge must not hold up all others. Beyond ClickHouse's own default, disks are the limit.
+        Self { memory_bytes, merges: threads.clamp(2, 16), query_threads: threads, query_log: false }
+    }
+
+    /// This percentage of the machine's memory, but at least twice the engine's measured usage under load.
+    pub fn memory_share(percent: u64) -> u64 {
+        (machine::memory_bytes() / 100 * percent).max(1 << 30)
+    }
+}
+
 impl Default for Limits {
+    /// For an engine that shares its machine with the node and other programs.
     fn default() -> Self {
-        // Two merges and two threads keep a laptop usable; 2 GiB is four times the engine's measured usage
-        // under load.
-        Self { memory_bytes: 2 << 30, merges: 2, query_threads: 2, query_log: false }
+        Self::new(Self::memory_share(50), machine::cpus())
     }
 }
 
@@ -84,6 +99,14 @@ fn databases() -> Vec<&'static str> {
 
 pub(super) fn write(config: &Config, passwords: &Passwords, native_port: Option<u16>) -> std::io::Result<()> {
     let Config { dir, limits, shards, .. } = config;
+    let usable_bytes = machine::memory_bytes() / 10 * 9;
+    if limits.memory_bytes > usable_bytes {
+        tracing::warn!(
+            limit_bytes = limits.memory_bytes,
+            usable_bytes,
+            "ClickHouse lowers its memory limit to 90% of the machine's or container's memory"
+        );
+    }
     let shards = shards.as_ref().zip(native_port);
     let clusters = shards.map(|(shards, port)| clusters(shards, port, &passwords.reader)).unwrap_or_default();
     // The engine would create its files readable by other users.
@@ -139,7 +162,9 @@ fn clusters(Shards { region, ports }: &Shards, native_port: u16, password: &str)
 }
 
 fn server(dir: &Path, limits: &Limits, clusters: &str) -> String {
-    let Limits { memory_bytes, merges, query_threads: _, query_log } = limits;
+    let Limits { memory_bytes, merges, query_threads, query_log } = limits;
+    let mark_cache_bytes = memory_bytes / 32;
+    let threads_max = query_threads.saturating_mul(QUERIES_MAX).max(1_000);
     let log = escape(&log_path(dir).to_string_lossy());
     let users = escape(&dir.join("users.xml").to_string_lossy());
     let query_log = if *query_log {
@@ -148,7 +173,7 @@ fn server(dir: &Path, limits: &Limits, clusters: &str) -> String {
     } else {
         ""
     };
-    // The caches are a tenth of the engine's defaults, which are made for servers; the pools likewise. The
+    // The caches and pools follow the limits, because the engine's defaults are made for large servers. The
     // port is shared with its reservation (`port.rs`). Damaged parts never prevent a start: they are
     // detached, and the node reports them. All parts are synced, because only that reveals a failed write
     // (the engine's `failed_writes`).
@@ -167,12 +192,12 @@ fn server(dir: &Path, limits: &Limits, clusters: &str) -> String {
 </rule>
 </http_handlers>
 <max_server_memory_usage>{memory_bytes}</max_server_memory_usage>
-<mark_cache_size>67108864</mark_cache_size>
+<mark_cache_size>{mark_cache_bytes}</mark_cache_size>
 <uncompressed_cache_size>0</uncompressed_cache_size>
 <background_pool_size>{merges}</background_pool_size>
 <background_schedule_pool_size>4</background_schedule_pool_size>
 {IDLE_POLLING}
-<max_thread_pool_size>1000</max_thread_pool_size>
+<max_thread_pool_size>{threads_max}</max_thread_pool_size>
 <max_concurrent_queries>100</max_concurrent_queries>
 <shutdown_wait_unfinished>1</shutdown_wait_unfinished>
 <merge_tree>
@@ -208,6 +233,7 @@ fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
 <query>
 <profile>node</profile>
 <readonly>2</readonly>
+<max_memory_usage>{}</max_memory_usage>
 <max_concurrent_queries_for_user>{QUERIES_MAX}</max_concurrent_queries_for_user>
 </query>
 </profiles>
@@ -243,6 +269,8 @@ fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
 ",
         u8::from(limits.query_log),
         limits.query_threads,
+        // Leaves room for inserts and merges. A node's `query.memory` replaces it.
+        limits.memory_bytes / 2,
     )
 }
 

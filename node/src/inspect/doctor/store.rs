@@ -24,7 +24,7 @@ pub(super) async fn store(
 ) -> Vec<Check> {
     let mut checks = Vec::new();
     let advice = match config {
-        config::Store::Embedded { library } => {
+        config::Store::Embedded { library, .. } => {
             checks.push(engine(library.as_deref()));
             checks.push(sandbox(has_sandbox));
             "embedded ClickHouse restarts automatically; if it does not, read its log under data_dir/store"

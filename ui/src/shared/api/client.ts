@@ -21,8 +21,10 @@ export class ApiError extends Error {
   }
 }
 
-/** Slightly longer than the node's own one-minute timeout. */
 const TIMEOUT_MS = 70_000;
+/** The node ends queries after its `query.timeout`, which may be an hour. */
+const QUERY_TIMEOUT_MS = 3_600_000 + TIMEOUT_MS;
+const QUERY_PATH = /^\/(v1\/(query|stats|profile|top|diagnosis|changes)|api|loki)\b/;
 
 /** Runs an SQL query (see docs/sql.md). Time literals are interpreted in the browser's time zone. */
 export async function query(sql: string, signal?: AbortSignal): Promise<QueryResult> {
@@ -64,7 +66,7 @@ export async function open(path: string, options: RequestInit = {}): Promise<Res
 }
 
 async function request(path: string, options: RequestInit): Promise<unknown> {
-  const timeout = AbortSignal.timeout(TIMEOUT_MS);
+  const timeout = AbortSignal.timeout(QUERY_PATH.test(path) ? QUERY_TIMEOUT_MS : TIMEOUT_MS);
   const signal = options.signal ? AbortSignal.any([options.signal, timeout]) : timeout;
   try {
     const body: unknown = await (await open(path, { ...options, signal })).json();

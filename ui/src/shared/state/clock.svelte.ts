@@ -6,7 +6,8 @@ import { view } from "./view.svelte";
 /** Ranges up to an hour change visibly within seconds. */
 const refreshSeconds = (time: Time) => ("last" in time && time.last <= 3_600 ? 10 : 60);
 
-const DELAY_SECONDS = 4;
+/** Rows reach the store this much later than their requests end: nodes buffer them for up to 5 s. */
+const DELAY_SECONDS = 8;
 
 class Clock {
   /** Incremented on each auto-refresh; resources that read it refetch. */

@@ -14,7 +14,7 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use metaflow_api::{MEMBER_HEADER, OptStatus};
+use metaflow_api::{MEMBER_HEADER, OptStatus, response_timeout};
 use metaflow_wire::{ForwardRequest, ForwardResponse, MESSAGE_BYTES_MAX};
 use tower_service::Service as _;
 
@@ -22,8 +22,6 @@ use crate::api::http::{BODY_BYTES_MAX, api};
 use crate::cluster::client::ClusterClient;
 use crate::cluster::membership::Member;
 
-/// Longer than the maximum query timeout.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Message overhead in addition to the body.
 const ENVELOPE_BYTES: usize = 4096;
 
@@ -53,7 +51,7 @@ pub(crate) async fn to_member(
         content_type: content_type.unwrap_or_default().to_owned(),
         body: body.into(),
     };
-    match forward_request(&cluster, &member, request, FORWARD_TIMEOUT).await {
+    match forward_request(&cluster, &member, request, response_timeout(parts.uri.path())).await {
         Ok(response) => response.into_response(),
         Err(reason) => error_response(StatusCode::BAD_GATEWAY, &reason),
     }

@@ -1,0 +1,153 @@
+//! Lets identical concurrent queries share one execution, such as those of a dashboard on several screens.
+//!
+//! A query can join until ClickHouse responds, which it does only once the statement is done. No result is
+//! cached beyond that. The execution is canceled when its last reader has gone or timed out.
+
+use std::{
+    pin::pin,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, future::join_all, stream};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
+
+use super::{BackendError, Error, Query, Workload, rows::Chunk};
+use crate::store::regions::MissingRegions;
+
+/// Queries that join take no place in the queue, so they need a limit of their own.
+const READERS_MAX: usize = 64;
+
+/// A queued or running statement, and the callers that wait for its result.
+pub(super) struct Execution {
+    pub(super) sql: String,
+    pub(super) settings: Vec<(&'static str, String)>,
+    pub(super) workload: Workload,
+    /// The regions that the result lacks.
+    pub(super) missing: MissingRegions,
+    audience: Mutex<Audience>,
+}
+
+struct Audience {
+    readers: Vec<Reader>,
+    /// Until when queries may join, so that a stream of them cannot keep a hung statement alive.
+    open_until: Option<Instant>,
+}
+
+#[derive(Clone)]
+struct Reader {
+    chunks: mpsc::Sender<Chunk>,
+    deadline: Instant,
+    missing: MissingRegions,
+}
+
+impl Execution {
+    pub(super) fn new(Query { sql, settings, chunks, deadline, workload, missing }: Query) -> Self {
+        let audience =
+            Audience { readers: vec![Reader { chunks, deadline, missing }], open_until: Some(deadline) };
+        Self { sql, settings, workload, missing: MissingRegions::default(), audience: Mutex::new(audience) }
+    }
+
+    /// Adds the query's caller to the readers if the query is the same and can still get the whole result.
+    pub(super) fn join(&self, query: &Query) -> bool {
+        let Query { sql, settings, chunks, deadline, workload, missing } = query;
+        if (*workload, sql, settings) != (self.workload, &self.sql, &self.settings) {
+            return false;
+        }
+        let mut audience = self.audience();
+        let is_open = audience.open_until.is_some_and(|until| Instant::now() < until);
+        let joins = is_open && audience.readers.len() < READERS_MAX;
+        if joins {
+            let (chunks, missing) = (chunks.clone(), missing.clone());
+            audience.readers.push(Reader { chunks, deadline: *deadline, missing });
+        }
+        joins
+    }
+
+    pub(super) fn has_readers(&self) -> bool {
+        !self.audience().readers.is_empty()
+    }
+
+    /// Returns once all readers have gone or timed out.
+    pub(super) async fn abandoned(&self) {
+        loop {
+            let Some(reader) = self.audience().readers.first().cloned() else { return };
+            tokio::select! {
+                () = reader.chunks.closed() => {}
+                () = sleep_until(reader.deadline) => {}
+            }
+        }
+    }
+
+    /// Sends an error to the readers of a statement that has not started.
+    pub(super) fn reject(&self, error: impl Fn() -> Error) {
+        for reader in self.close() {
+            // Ignore send errors: the caller may have gone away.
+            drop(reader.chunks.try_send(Err(error())));
+        }
+    }
+
+    /// Sends a response that has begun to all readers, as fast as each reads it.
+    pub(super) async fn deliver(
+        &self,
+        body: impl Stream<Item = Result<Bytes, BackendError>>,
+        map_error: impl Fn(BackendError) -> Error,
+    ) {
+        let readers = self.close();
+        readers.iter().for_each(|reader| reader.missing.extend(self.missing.names()));
+        if let [reader] = readers.as_slice() {
+            return reader.send(body, &map_error).await;
+        }
+        // One copy is kept, so that a slow reader does not delay the others. The slot is held meanwhile,
+        // which bounds the total.
+        let (mut body, mut chunks) = (pin!(body), vec![]);
+        while !matches!(chunks.last(), Some(Err(_)))
+            && let Some(chunk) = body.next().await
+        {
+            chunks.push(chunk);
+        }
+        let mut sends = Vec::with_capacity(readers.len());
+        for reader in &readers {
+            sends.push(reader.send(stream::iter(chunks.iter().cloned()), &map_error));
+        }
+        join_all(sends).await;
+    }
+
+    /// Admits no more readers, and returns the current ones.
+    fn close(&self) -> Vec<Reader> {
+        let mut audience = self.audience();
+        audience.open_until = None;
+        audience.readers.clone()
+    }
+
+    /// The audience, without the readers that have gone or timed out.
+    fn audience(&self) -> MutexGuard<'_, Audience> {
+        let (mut audience, now) =
+            (self.audience.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        audience.readers.retain(|reader| !reader.chunks.is_closed() && now < reader.deadline);
+        if audience.readers.is_empty() {
+            audience.open_until = None;
+        }
+        audience
+    }
+}
+
+impl Reader {
+    async fn send(
+        &self,
+        body: impl Stream<Item = Result<Bytes, BackendError>>,
+        map_error: &impl Fn(BackendError) -> Error,
+    ) {
+        let mut body = pin!(body);
+        loop {
+            let chunk = body.next().await.transpose().map_err(map_error);
+            let is_last = !matches!(chunk, Ok(Some(_)));
+            if self.chunks.send(chunk).await.is_err() || is_last {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Decides how long a table's small blocks are buffered.
+//!
+//! An insert and its merges cost about the same CPU time and disk writes for one row as for a thousand, so a
+//! steady trickle is inserted once per `age_max`. That is a rate limit with a burst, which keeps occasional
+//! rows and a node's first rows prompt.
+
+use std::time::{Duration, Instant};
+
+use super::Config;
+
+/// Inserts that may follow each other before the rate limit applies.
+const BURST: u32 = 20;
+/// Batches that hold this much memory are worth an insert. Buffering more would throttle an agent that is
+/// catching up, because it may hold only a share of the budget.
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
+/// While the node drains, agents wait for their acknowledgments before they leave.
+const DRAINING_AGE: Duration = Duration::from_millis(250);
+
+#[derive(Debug)]
+pub(super) struct Pace {
+    age_min: Duration,
+    age_max: Duration,
+    /// When the whole burst is available again.
+    refilled: Option<Instant>,
+    /// When somebody last asked for the buffered rows.
+    requested: Option<Instant>,
+    is_draining: bool,
+}
+
+impl Pace {
+    pub(super) fn new(config: &Config) -> Self {
+        let Config { age_min, age_max, .. } = *config;
+        Self { age_min, age_max, refilled: None, requested: None, is_draining: false }
+    }
+
+    /// When a block that was opened at `since` is due, if the table's batches hold `held_bytes`.
+    pub(super) fn due(&self, since: Instant, held_bytes: usize) -> Instant {
+        let is_awaited = self.requested.is_some_and(|requested| requested >= since);
+        let age = if self.is_draining {
+            DRAINING_AGE
+        } else if is_awaited || held_bytes >= BUFFERED_BYTES_MAX {
+            self.age_min
+        } else {
+            let debt = self.refilled.map_or(Duration::ZERO, |it| it.saturating_duration_since(since));
+            debt.saturating_sub(self.age_max * (BURST - 1)).max(self.age_min)
+        };
+        since + age.min(self.age_max)
+    }
+
+    pub(super) fn inserted(&mut self, now: Instant) {
+        let refilled = self.refilled.unwrap_or(now).max(now) + self.age_max;
+        self.refilled = Some(refilled.min(now + self.age_max * BURST));
+    }
+
+    pub(super) fn demanded(&mut self, now: Instant, is_draining: bool) {
+        (self.requested, self.is_draining) = (Some(now), is_draining);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds for which each of 100 consecutive blocks is buffered. `opened` runs as each one opens.
+    fn ages(held_bytes: usize, opened: impl Fn(&mut Pace, Instant)) -> Vec<f64> {
+        let (mut pace, mut now) = (Pace::new(&Config::default()), Instant::now());
+        let age = |_| {
+            let since = now;
+            opened(&mut pace, since);
+            now = pace.due(since, held_bytes);
+            pace.inserted(now);
+            (now - since).as_secs_f64()
+        };
+        (0..100).map(age).collect()
+    }
+
+    #[test]
+    fn only_a_steady_trickle_that_nobody_waits_for_is_buffered() {
+        let trickle = ages(4_096, |_, _| {});
+        assert_eq!((&trickle[..20], &trickle[30..]), (&[1.0; 20][..], &[5.0; 70][..]));
+        assert_eq!(ages(BUFFERED_BYTES_MAX, |_, _| {}), [1.0; 100]);
+        assert_eq!(ages(4_096, |pace, now| pace.demanded(now, false)), [1.0; 100]);
+        assert_eq!(ages(4_096, |pace, now| pace.demanded(now, true)), [0.25; 100]);
+    }
+}

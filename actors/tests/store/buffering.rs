@@ -1,0 +1,37 @@
+//! The writer buffers a steady trickle of rows until somebody waits for them.
+
+use std::time::Duration;
+
+use metaflow_actors::runtime::{memory::Budget, rows::Outcome};
+use metaflow_actors::writer::{Config, Writer, noop_before_insert};
+use tokio::time::timeout;
+
+use crate::kit::{self, NEW_YEAR, TEST_TIMEOUT};
+
+#[tokio::test]
+async fn buffered_rows_are_inserted_on_demand() {
+    /// More than the burst that is inserted without buffering.
+    const BATCHES: u64 = 22;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let (report, mut outcomes) = kit::reports();
+    let config = Config { age_min: Duration::ZERO, age_max: Duration::from_secs(3_600), ..Config::default() };
+    let demand = config.demand.clone();
+    let writer = Writer::start(store, config, noop_before_insert(), report, || ()).await;
+    let budget = Budget::new(64 << 20);
+    let write = async |seq| writer.handle().write(kit::labeled(&budget, seq, &[NEW_YEAR], false).await).await;
+    let mut commit = async |within| timeout(within, outcomes.recv()).await.ok().flatten();
+    for seq in 0..BATCHES {
+        write(seq).await.unwrap();
+        if seq >= 20 {
+            assert!(commit(Duration::from_millis(300)).await.is_none(), "batch {seq} was not buffered");
+            demand.request();
+        }
+        assert!(matches!(commit(TEST_TIMEOUT).await, Some(Outcome::Committed(id)) if id.seq == seq));
+    }
+    demand.drain();
+    write(BATCHES).await.unwrap();
+    assert!(matches!(commit(TEST_TIMEOUT).await, Some(Outcome::Committed(_))));
+    writer.stop().await;
+    engine.stop().await;
+}
