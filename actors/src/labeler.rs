@@ -20,6 +20,7 @@ mod label;
 mod named_services;
 mod remote_hosts;
 mod resources;
+mod services;
 mod shared_map;
 mod sides;
 mod snapshot;
@@ -47,17 +48,19 @@ use tokio::{
 };
 use tracing::{error, warn};
 
-use crate::labeler::tap::Tap;
+use crate::labeler::{services::Services, tap::Tap};
 use crate::metadata::dictionary::{self, Dictionary};
+use crate::metadata::resources::Resources;
 use crate::runtime::batch_stages::{Stage, StageTracker};
 use crate::runtime::rows::{Accepted, BatchId, Labeled, Outcome, Report, Rows};
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::writer;
 pub(crate) use addresses::{identifies_host, name_address};
 pub use label::{Error, Input, Malformed};
-pub use named_services::NamedServices;
+pub use named_services::{Definition, NamedServices};
 pub use remote_hosts::{HostLookup, RemoteHost, RemoteHosts};
 pub use resources::{ResourceKey, ResourceTags};
+pub use services::{ByName, Context, Identify};
 pub use snapshot::{
     AgentView, Forwarding, HostTags, ListenSocket, PodRef, ProcessTags, SeenServer, ServerAddress, Snapshot,
     Subnet,
@@ -118,6 +121,7 @@ pub struct Counters {
 pub struct Labeler {
     config: Config,
     dictionary: Dictionary,
+    services: Arc<Services>,
     snapshot: SharedSnapshot,
     /// `None` on a standalone node.
     hosts: Option<Arc<dyn HostLookup>>,
@@ -132,12 +136,14 @@ impl Labeler {
     pub fn new(
         config: Config,
         dictionary: Dictionary,
+        resources: Resources,
         snapshot: SharedSnapshot,
         writer: writer::Handle,
         report: Report,
     ) -> Self {
         let (counters, tap) = (Arc::default(), Arc::default());
-        Self { config, dictionary, snapshot, hosts: None, writer, report, counters, tap }
+        let services = Arc::new(Services::new(resources));
+        Self { config, dictionary, services, snapshot, hosts: None, writer, report, counters, tap }
     }
 
     /// Also labels peers whose agents are connected to other nodes.
@@ -273,12 +279,15 @@ impl Labeler {
         batch: &metaflow_wire::Batch,
     ) -> Result<(Rows, timestamps::OutOfRange), Error<dictionary::Error>> {
         let snapshot = self.snapshot.load_full();
-        let names = self.dictionary.for_rows(id.agent_id, (self.config.clock)() / 60);
+        let now = (self.config.clock)();
+        let names = self.dictionary.for_rows(id.agent_id, now / 60);
+        let mut services = self.services.for_batch(&self.dictionary, &names, &snapshot, now);
         let input = Input { snapshot: &snapshot, names: &names, id };
-        let rows = input.label_with(batch, |addresses| match &self.hosts {
+        let rows = input.label_with(batch, &mut services, |addresses| match &self.hosts {
             Some(hosts) => RemoteHosts::find(&**hosts, &snapshot, id.agent_id, addresses),
             None => Ok(RemoteHosts::default()),
         })?;
+        services.finish().map_err(Error::IdResolver)?;
         let Config { clock, retention, future_max, workers: _ } = &self.config;
         let (rows, refused) = timestamps::in_range(rows, clock(), retention, *future_max);
         if self.tap.is_open() {

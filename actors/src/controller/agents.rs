@@ -11,7 +11,7 @@ use metaflow_wire as wire;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::{Publication, hosts::AddressBudget, inventory::Inventory, view};
+use super::{Publication, hosts::AddressBudget, inventory::Inventory, metadata::environment, view};
 use crate::labeler::{AgentView, HostTags};
 use crate::metadata::dictionary::{self, Dictionary, Entry, OTHER};
 use crate::metadata::records::{Record, Records};
@@ -419,6 +419,7 @@ impl Agents {
             name: std::mem::take(&mut hello.hostname),
             is_connected: agent.is_connected,
             inventory: Some(agent.inventory.externally_visible()),
+            environment: environment(&hello).to_owned(),
             parents: parent_resources(hello),
         };
         // A disconnect may be noticed late, and must not override the agent's next node.
@@ -451,7 +452,9 @@ impl Agents {
         let mut hello = wire::Hello::decode(&*agent.hello).unwrap_or_default();
         let identity = std::mem::take(&mut hello.machine_id);
         let name = std::mem::take(&mut hello.hostname);
-        let view = view::build(&agent.inventory, host, parent_resources(hello), dictionary)?.named(&name);
+        let environment = environment(&hello).to_owned();
+        let view = view::build(&agent.inventory, host, parent_resources(hello), dictionary)?;
+        let view = view.named(&name).in_environment(&environment);
         Ok(Some(view.on_machine(&identity).with_connection(agent.is_connected)))
     }
 

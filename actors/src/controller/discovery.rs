@@ -15,12 +15,15 @@ use std::{
     sync::Arc,
 };
 
-use metaflow_schema::enums::Kind;
+use metaflow_schema::{
+    enums::Kind,
+    service::{self, ENVIRONMENT, NAMESPACE, Qualifiers},
+};
 use metaflow_wire as wire;
 use prost::Message as _;
 use tokio::sync::watch;
 
-use super::{Core, Error, stored_resources::StoredResources};
+use super::{Core, Error, metadata, stored_resources::StoredResources};
 use crate::metadata::address_matcher::AddressMatcher;
 use crate::metadata::records::{Record, Topic};
 use crate::metadata::resources::{DiscoveryInfo, Key, Resource};
@@ -92,7 +95,9 @@ pub(super) struct ResourceUpdates {
 impl Core {
     /// Accepts resources that one of this node's agents got from a provider.
     pub(super) fn apply_resources(&mut self, agent_id: u32, resources: wire::Resources) -> Result<(), Error> {
-        let updates = self.sources.take(agent_id, resources, &self.stored, (self.config.clock)());
+        let hello = self.agents.hello_and_inventory(agent_id).map(|(hello, _)| hello).unwrap_or_default();
+        let (environment, now) = (metadata::environment(&hello), (self.config.clock)());
+        let updates = self.sources.take(agent_id, resources, environment, &self.stored, now);
         self.resources.count_dropped(updates.rejected);
         self.publish_resources(updates.reported, updates.ended)
     }
@@ -207,6 +212,7 @@ impl Providers {
         &mut self,
         agent_id: u32,
         resources: wire::Resources,
+        environment: &str,
         known: &StoredResources,
         now: u32,
     ) -> ResourceUpdates {
@@ -225,6 +231,7 @@ impl Providers {
                 updates.rejected += 1;
                 continue;
             };
+            identify_service(&mut resource, environment);
             let key = (resource.kind, resource.key.clone());
             if list.reported.len() >= RESOURCES_MAX && !list.reported.contains_key(&key) {
                 updates.rejected += 1;
@@ -312,8 +319,6 @@ pub(super) fn parse_resource(resource: wire::Resource, source: &str) -> Option<R
     let disambiguator = match parents.get(&Kind::PodCluster) {
         Some(cluster) if detail.is_empty() => cluster.clone(),
         Some(cluster) => format!("{cluster}/{detail}"),
-        // Several registries can list the same service.
-        None if kind == Kind::Service => name.clone(),
         None => key.clone(),
     };
     let discovery = DiscoveryInfo { source: source.to_owned(), parents, addresses, since: 0, until: 0 };
@@ -326,6 +331,25 @@ pub(super) fn parse_resource(resource: wire::Resource, source: &str) -> Option<R
         attributes: attributes.into_iter().collect(),
         discovery,
     })
+}
+
+/// Gives a discovered service its qualifiers. `environment` is that of the agent that reported it.
+fn identify_service(resource: &mut Resource, environment: &str) {
+    if !service::KINDS.contains(&resource.kind) {
+        return;
+    }
+    let is_in_cluster = resource.discovery.parents.contains_key(&Kind::PodCluster);
+    let [own_environment, own_namespace] =
+        [ENVIRONMENT, NAMESPACE].map(|name| resource.attributes.get(name).cloned().unwrap_or_default());
+    let namespace = if is_in_cluster { resource.detail.clone() } else { String::new() };
+    let qualifiers = Qualifiers { environment, namespace: &namespace }
+        .or(Qualifiers { environment: &own_environment, namespace: &own_namespace });
+    // Without an environment, the cluster keeps services apart. Several registries can list the same service.
+    if !is_in_cluster || !qualifiers.environment.is_empty() {
+        resource.disambiguator = qualifiers.disambiguator();
+    }
+    resource.detail = qualifiers.detail();
+    resource.attributes.extend(qualifiers.attributes());
 }
 
 /// Parses a key. Rejects hosts, containers and processes, which agents report themselves.

@@ -175,6 +175,7 @@ impl HostDirectory {
             let host_id = self.dictionary.id(Kind::Host, &host.machine_id)?;
             let tags = HostTags { host_id, vpc_id, ..HostTags::default() };
             let view = view::build(&inventory, tags, host.parents, &self.dictionary)?.named(&host.name);
+            let view = view.in_environment(&host.environment);
             Ok(Arc::new(view.on_machine(&host.machine_id).with_connection(host.is_connected)))
         };
         hosts.into_iter().map(|host| host.map(build).transpose()).collect()

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use metaflow_schema::enums::Kind;
+use metaflow_schema::{enums::Kind, service::ENVIRONMENT};
 use metaflow_wire as wire;
 
 use super::inventory::Inventory;
@@ -14,6 +14,7 @@ const CONTAINERS_MAX: usize = 4_096;
 
 /// A host resource. Hosts with the same name are distinguished by machine ID, and by address for display.
 pub(super) fn host(hello: wire::Hello, inventory: &Inventory, overrides: &Overrides) -> Resource {
+    let environment = environment(&hello).to_owned();
     let wire::Hello { machine_id, hostname, kernel_release, architecture, os, region, zone, labels, .. } =
         hello;
     let ip = address(inventory).map(|ip| ip.to_string()).unwrap_or_default();
@@ -24,6 +25,8 @@ pub(super) fn host(hello: wire::Hello, inventory: &Inventory, overrides: &Overri
         ("arch", architecture),
         ("region", region),
         ("zone", zone),
+        // The host stands in for the service if the process is unknown.
+        (ENVIRONMENT, environment),
         ("ip", ip.clone()),
     ];
     let known = known.into_iter().map(|(name, value)| (name.to_owned(), value));
@@ -39,6 +42,11 @@ pub(super) fn host(hello: wire::Hello, inventory: &Inventory, overrides: &Overri
         attributes,
         discovery: DiscoveryInfo::default(),
     }
+}
+
+/// The environment of the services on an agent's host, and of those that it discovers; empty if unknown.
+pub(super) fn environment(hello: &wire::Hello) -> &str {
+    hello.labels.get(ENVIRONMENT).map_or("", String::as_str)
 }
 
 /// Container resources. Containers with the same name are distinguished by host, so one that is recreated on

@@ -6,7 +6,7 @@ use foldhash::{HashMap, HashMapExt as _};
 use metaflow_schema::enums::Kind;
 
 use super::{Core, Error};
-use crate::labeler::NamedServices;
+use crate::labeler::{Definition, NamedServices};
 use crate::metadata::address_matcher::AddressMatcher;
 use crate::metadata::dictionary::{self, Dictionary};
 use crate::metadata::overrides::Overrides;
@@ -23,14 +23,18 @@ impl Core {
 }
 
 fn services(overrides: &Overrides, dictionary: &Dictionary) -> Result<NamedServices, dictionary::Error> {
-    let (mut processes, mut matchers) = (HashMap::new(), Vec::new());
+    let (mut processes, mut matchers, mut definitions) = (HashMap::new(), Vec::new(), HashMap::new());
     for (name, service) in &overrides.services {
         let service_id = dictionary.id(Kind::Service, name)?;
+        let [name, environment, namespace] =
+            [service.name.as_ref().or(Some(name)), service.environment.as_ref(), service.namespace.as_ref()]
+                .map(|part| part.cloned().unwrap_or_default());
+        definitions.insert(service_id, Definition { name, environment, namespace });
         for process in &service.processes {
             processes.insert(dictionary.id(Kind::Process, process)?, service_id);
         }
         let known = service.addresses.iter().filter_map(|address| AddressMatcher::parse(address));
         matchers.extend(known.map(|matcher| (matcher, service_id)));
     }
-    Ok(NamedServices::new(processes, matchers))
+    Ok(NamedServices::new(processes, matchers, definitions))
 }

@@ -160,7 +160,11 @@ fn tag_with_lookup(
     };
     let batch = wire::encode_batch(agent_id, 1, &APPLICATION_MAP_1S, 1, &columns);
     let input = Input { snapshot, names, id: BatchId { agent_id, seq: 1 } };
-    let rows = input.label_with(&batch, |ips| RemoteHosts::find(hosts, snapshot, agent_id, ips)).unwrap();
+    let rows = input
+        .label_with(&batch, &mut crate::labeler::ByName, |ips| {
+            RemoteHosts::find(hosts, snapshot, agent_id, ips)
+        })
+        .unwrap();
     u32::try_from(rows.column(tag).unwrap().number(0)).unwrap()
 }
 

@@ -1,12 +1,15 @@
 //! Labels one batch: takes its columns, a snapshot and the dictionary, and returns rows with every column of
 //! their table.
 
-use metaflow_schema::{ColumnData, Role, Rows, Table, enums::Kind, rows::SchemaMismatch};
+use metaflow_schema::{
+    ColumnData, Role, Rows, Table, enums::Kind, rows::SchemaMismatch, service::Qualifiers, tags::Tags,
+};
 use metaflow_wire as wire;
 
 use super::{
     RemoteHosts,
     columns::BatchColumns,
+    services::{ByName, Context, Identify},
     sides,
     snapshot::Snapshot,
     tags::{
@@ -68,13 +71,15 @@ pub struct Input<'a, N> {
 impl<N: IdResolver> Input<'_, N> {
     /// Decodes a batch and fills every column of its table, using only the hosts in the snapshot.
     pub fn label(&self, batch: &wire::Batch) -> Result<Rows, Error<N::Error>> {
-        self.label_with(batch, |_| Ok(RemoteHosts::default()))
+        self.label_with(batch, &mut ByName, |_| Ok(RemoteHosts::default()))
     }
 
-    /// Like [`Self::label`], but also uses the hosts that `lookup` finds at the batch's addresses.
+    /// Like [`Self::label`], but also uses the hosts that `lookup` finds at the batch's addresses, and
+    /// lets `services` tell services with one name apart.
     pub fn label_with(
         &self,
         batch: &wire::Batch,
+        services: &mut dyn Identify,
         lookup: impl FnOnce(&[[u8; 16]]) -> Result<RemoteHosts, N::Error>,
     ) -> Result<Rows, Error<N::Error>> {
         let table = Table::from_number(batch.table).ok_or(Malformed::Table(batch.table))?;
@@ -84,7 +89,7 @@ impl<N: IdResolver> Input<'_, N> {
         let mut addresses = columns.ips()?;
         addresses.extend(columns.origins().flat_map(|origin| origin::host_keys(&origin)));
         let remote = lookup(&addresses).map_err(Error::IdResolver)?;
-        self.fill(table, columns, &remote)
+        self.fill(table, columns, &remote, services)
     }
 
     /// Fills every column of a table. The caller must have bounded `rows`.
@@ -94,7 +99,12 @@ impl<N: IdResolver> Input<'_, N> {
         rows: usize,
         columns: wire::Columns,
     ) -> Result<Rows, Error<N::Error>> {
-        self.fill(table, BatchColumns::new(rows, columns, wire::TEXT_BYTES_MAX)?, &RemoteHosts::default())
+        self.fill(
+            table,
+            BatchColumns::new(rows, columns, wire::TEXT_BYTES_MAX)?,
+            &RemoteHosts::default(),
+            &mut ByName,
+        )
     }
 
     fn fill(
@@ -102,6 +112,7 @@ impl<N: IdResolver> Input<'_, N> {
         table: &'static Table,
         batch: BatchColumns,
         remote: &RemoteHosts,
+        services: &mut dyn Identify,
     ) -> Result<Rows, Error<N::Error>> {
         let BatchId { agent_id, seq } = self.id;
         if !self.names.may_exist(Kind::Agent, agent_id) {
@@ -136,7 +147,7 @@ impl<N: IdResolver> Input<'_, N> {
                 },
             });
         }
-        self.append_tags(table, &batch, remote, &mut filled)?;
+        self.append_tags(table, &batch, remote, services, &mut filled)?;
         let rows = Rows::new(table, filled).map_err(Malformed::SchemaMismatch)?;
         // Adjacent rows are usually in the same partition, so deduplicate before sorting.
         let mut partitions: Vec<u32> = rows.partitions().collect();
@@ -154,16 +165,26 @@ impl<N: IdResolver> Input<'_, N> {
         table: &Table,
         batch: &BatchColumns,
         remote: &RemoteHosts,
+        services: &mut dyn Identify,
         filled: &mut Vec<ColumnData>,
     ) -> Result<(), Malformed> {
         let (snapshot, agent_id, second) =
             (self.snapshot, self.id.agent_id, sides::last_second(table, filled));
+        let elsewhere = remote.environments();
+        let identify = &mut |tags: Tags, reported: Qualifiers<'_>| {
+            let environment = elsewhere.get(&tags.host_id).copied();
+            let environment = environment.unwrap_or_else(|| snapshot.environment(tags.host_id));
+            services.identify(tags, Context { environment, reported })
+        };
         if batch.has_origins() {
             let container_id = &|id: &str| self.names.existing_id(Kind::Container, id);
             let origins = OriginResolver { snapshot, remote, agent_id, second, container_id };
-            return sides::resolve_origins(&origins, table, batch, filled);
+            return sides::resolve_origins(&origins, identify, table, batch, filled);
         }
         let mut finder = TagResolver::new(snapshot, agent_id, second).with_remote(remote);
-        table.sides.iter().try_for_each(|(side, _)| sides::resolve(&mut finder, batch, *side, filled))
+        table
+            .sides
+            .iter()
+            .try_for_each(|(side, _)| sides::resolve(&mut finder, identify, batch, *side, filled))
     }
 }

@@ -13,12 +13,30 @@ pub struct NamedServices {
     processes: HashMap<u32, u32>,
     /// Most specific first.
     matchers: Vec<(AddressMatcher, u32)>,
+    /// Keyed by service ID.
+    definitions: HashMap<u32, Definition>,
+}
+
+/// The identity that an operator gave to a service. An empty qualifier comes from the other sources.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Definition {
+    pub name: String,
+    pub environment: String,
+    pub namespace: String,
 }
 
 impl NamedServices {
-    pub fn new(processes: HashMap<u32, u32>, mut matchers: Vec<(AddressMatcher, u32)>) -> Self {
+    pub fn new(
+        processes: HashMap<u32, u32>,
+        mut matchers: Vec<(AddressMatcher, u32)>,
+        definitions: HashMap<u32, Definition>,
+    ) -> Self {
         matchers.sort_by_key(|(matcher, _)| std::cmp::Reverse((matcher.port != 0, matcher.prefix_length)));
-        Self { processes, matchers }
+        Self { processes, matchers, definitions }
+    }
+
+    pub(super) fn definition(&self, service_id: u32) -> Option<&Definition> {
+        self.definitions.get(&service_id)
     }
 
     /// Adds the service to a peer's tags, if one matches.
@@ -54,7 +72,7 @@ mod tests {
         let matcher = |text: &str| AddressMatcher::parse(text).unwrap();
         let matchers = ["10.0.0.0/8", "10.0.0.9", "10.0.0.0/8:5432", ":6379"];
         let matchers = matchers.iter().zip(1..).map(|(text, id)| (matcher(text), id)).collect();
-        let services = NamedServices::new([(7, 9)].into_iter().collect(), matchers);
+        let services = NamedServices::new([(7, 9)].into_iter().collect(), matchers, HashMap::default());
         let named = |process_id, ip: &str, port, is_server| {
             let server = ServerAddress { port, ip_protocol: 6, ..ServerAddress::default() };
             let peer = Peer { ip: matcher(ip).ip, pid: 0, is_server, server };

@@ -62,6 +62,12 @@ impl RemoteHosts {
         self.0.get(ip).is_some_and(Vec::is_empty)
     }
 
+    /// The environments of the hosts that have one, by host ID.
+    pub(super) fn environments(&self) -> HashMap<u32, &str> {
+        let hosts = self.0.values().flatten();
+        hosts.filter_map(|(_, host)| Some((host.host().host_id, host.environment.as_deref()?))).collect()
+    }
+
     pub(super) fn at(&self, ip: &[u8; 16]) -> &[RemoteHost] {
         self.0.get(ip).map_or(&[], Vec::as_slice)
     }

@@ -8,6 +8,7 @@ use metaflow_schema::{
     ColumnData, Role, Table,
     address::ip_cell,
     enums::{Kind, ObservationPoint},
+    service::Qualifiers,
     tables::sides::{
         CLIENT_IP, CLIENT_PID, DIALED_IP, DIALED_PORT, OBSERVATION_POINT, PID, PROTOCOL, SERVER_IP,
         SERVER_PID, SERVER_PORT,
@@ -21,6 +22,9 @@ use super::{
     snapshot::ServerAddress,
     tags::{Peer, TagResolver, origin::OriginResolver},
 };
+
+/// Completes the identity of a peer's service, given what its own telemetry says.
+type Complete<'a> = dyn FnMut(Tags, Qualifiers<'_>) -> Tags + 'a;
 
 /// Identifies a peer by the batch's own indexes and numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -52,6 +56,7 @@ pub(super) fn last_second(table: &Table, filled: &[ColumnData]) -> u32 {
 /// Appends the tag columns for one side of the rows.
 pub(super) fn resolve(
     finder: &mut TagResolver<'_>,
+    identify: &mut Complete<'_>,
     batch: &BatchColumns,
     side: tags::RowSide,
     out: &mut Vec<ColumnData>,
@@ -63,7 +68,8 @@ pub(super) fn resolve(
         let server = ServerAddress { ip: address(server), port, ip_protocol };
         let is_server = side == tags::RowSide::Server;
         let dialed = ServerAddress { ip: address(dialed.0), port: dialed.1, ip_protocol };
-        finder.find_dialed(&Peer { ip: address(own), pid, is_server, server }, &dialed)
+        let tags = finder.find_dialed(&Peer { ip: address(own), pid, is_server, server }, &dialed);
+        identify(tags, Qualifiers::default())
     };
     // The casts below are lossless: all values are within their limits.
     match side {
@@ -97,7 +103,7 @@ pub(super) fn resolve(
             let keys = (0..batch.rows).map(|row| Key { pid: pids.at(row) as u32, ..Key::default() });
             let find_process = |key: &Key| {
                 let side = Peer { ip, pid: key.pid, is_server: false, server: ServerAddress::default() };
-                let tags = finder.find(&side);
+                let tags = identify(finder.find(&side), Qualifiers::default());
                 // Keep the PID even if the process exited before the agent reported it.
                 Tags { pid: key.pid, ..tags }
             };
@@ -111,6 +117,7 @@ pub(super) fn resolve(
 /// server, depending on its kind; an internal span is both.
 pub(super) fn resolve_origins(
     finder: &OriginResolver<'_>,
+    identify: &mut Complete<'_>,
     table: &Table,
     batch: &BatchColumns,
     out: &mut Vec<ColumnData>,
@@ -137,11 +144,14 @@ pub(super) fn resolve_origins(
         };
         let keys = (0..batch.rows).map(|row| (origins.at(row), services.number(row) as u32, peer(row)));
         let find = |&(origin, service, peer): &(u64, u32, Option<(u64, u64)>)| match peer {
-            None => finder.source(&batch.origin(origin), service),
+            None => {
+                let origin = batch.origin(origin);
+                identify(finder.source(&origin, service), origin.qualifiers)
+            }
             Some((at, port)) => {
                 let server = ServerAddress { ip: address(at), port: port as u16, ip_protocol: 6 };
                 let peer = Peer { ip: server.ip, pid: 0, is_server: port != 0, server };
-                finder.peer(&batch.origin(origin), &peer)
+                identify(finder.peer(&batch.origin(origin), &peer), Qualifiers::default())
             }
         };
         expand(keys, find, out);

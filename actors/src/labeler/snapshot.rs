@@ -118,6 +118,8 @@ const START_TOLERANCE: u32 = 2;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AgentView {
     pub(super) is_connected: bool,
+    /// The environment of the host's services.
+    pub(super) environment: Option<Arc<str>>,
     /// Hash of the machine ID; 0 if unknown.
     machine: u64,
     seen_servers: HashMap<ServerAddress, SeenServer>,
@@ -176,6 +178,11 @@ impl AgentView {
     /// Sets the host name, by which third-party telemetry can refer to the host.
     pub fn named(self, host_name: &str) -> Self {
         Self { name: name_address(host_name), ..self }
+    }
+
+    /// Sets the environment of the host's services, unless it is empty.
+    pub fn in_environment(self, environment: &str) -> Self {
+        Self { environment: (!environment.is_empty()).then(|| environment.into()), ..self }
     }
 
     /// Sets whether the agent is connected to a node.
@@ -328,6 +335,8 @@ pub struct Snapshot {
     agents: SharedMap<u32, Arc<AgentView>>,
     /// Keyed by VPC and address.
     owners: Owners,
+    /// Keyed by host ID.
+    environments: SharedMap<u32, Arc<str>>,
     /// An empty view in the agents' VPC, from which the rows of a node are resolved.
     outside: Arc<AgentView>,
     services: Arc<NamedServices>,
@@ -361,15 +370,27 @@ impl Snapshot {
     /// Returns a copy with these agents updated, or removed if `None`. Each agent may appear only once.
     pub fn with<K: Into<Option<Arc<AgentView>>>>(&self, changed: impl IntoIterator<Item = (u32, K)>) -> Self {
         let (mut agents, mut owners) = (self.agents.clone(), self.owners.clone());
+        let mut environments = self.environments.clone();
         let (mut is_exact, mut vpc_id) = (true, self.outside.host.vpc_id);
         for (agent_id, known) in changed {
             let (known, part) = (known.into(), agents.shard_mut(&agent_id));
             vpc_id = known.as_ref().map_or(vpc_id, |known| known.host.vpc_id);
             let after = known.as_deref().map(AgentView::reachable).unwrap_or_default();
+            let environment = |view: &AgentView| Some((view.host.host_id, view.environment.clone()?));
+            let current = known.as_deref().and_then(environment);
             let before = match known {
                 Some(known) => part.insert(agent_id, known),
                 None => part.remove(&agent_id),
             };
+            let previous = before.as_deref().and_then(environment);
+            if previous != current {
+                if let Some((host_id, _)) = previous {
+                    environments.shard_mut(&host_id).remove(&host_id);
+                }
+                if let Some((host_id, name)) = current {
+                    environments.shard_mut(&host_id).insert(host_id, name);
+                }
+            }
             let before = before.as_deref().map(AgentView::reachable).unwrap_or_default();
             if before != after {
                 is_exact &= before.iter().all(|address| remove_owner(&mut owners, agent_id, address));
@@ -381,7 +402,12 @@ impl Snapshot {
         }
         let (services, resources) = (Arc::clone(&self.services), self.resources.clone());
         let outside = AgentView { host: HostTags { vpc_id, ..HostTags::default() }, ..AgentView::default() };
-        Self { agents, owners, outside: Arc::new(outside), services, resources }
+        Self { agents, owners, environments, outside: Arc::new(outside), services, resources }
+    }
+
+    /// The environment of a host's services; empty if unknown.
+    pub(super) fn environment(&self, host_id: u32) -> &str {
+        self.environments.get(&host_id).map_or("", AsRef::as_ref)
     }
 
     /// The view from which a producer's addresses are resolved: its own, if it is an agent.

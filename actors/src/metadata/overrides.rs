@@ -73,6 +73,13 @@ pub fn plan(kept: &SettingsMap, change: &Change) -> Result<Vec<Write>, OverrideE
         }
         Change::Service { name, service } => {
             validate_string(name, "service name")?;
+            for (part, what) in [
+                (&service.name, "service name"),
+                (&service.environment, "environment"),
+                (&service.namespace, "namespace"),
+            ] {
+                part.iter().try_for_each(|part| validate_string(part, what))?;
+            }
             validate_count(service.addresses.len() + service.processes.len(), "addresses and processes")?;
             if service.addresses.is_empty() && service.processes.is_empty() {
                 return Err(OverrideError::Invalid("a service needs an address or a process".to_owned()));
@@ -140,7 +147,7 @@ mod tests {
 
     fn service(name: &str, addresses: &[&str]) -> Change {
         let addresses = addresses.iter().map(ToString::to_string).collect();
-        Change::Service { name: name.to_owned(), service: Service { addresses, processes: vec![] } }
+        Change::Service { name: name.to_owned(), service: Service { addresses, ..Service::default() } }
     }
 
     #[test]

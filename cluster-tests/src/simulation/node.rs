@@ -304,7 +304,9 @@ impl Running {
         let hosts = HostDirectory { dictionary, resources, vpc: "default".to_owned() };
         let snapshot = &self.snapshot;
         let input = Input { snapshot, names: &self.dictionary, id };
-        input.label_with(batch, |addresses| RemoteHosts::find(&hosts, snapshot, id.agent_id, addresses))
+        input.label_with(batch, &mut metaflow_actors::labeler::ByName, |addresses| {
+            RemoteHosts::find(&hosts, snapshot, id.agent_id, addresses)
+        })
     }
 
     /// Labels one batch. Returns false if it must be retried.

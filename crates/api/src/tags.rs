@@ -15,6 +15,15 @@ pub struct Service {
     pub addresses: Vec<String>,
     /// Process names.
     pub processes: Vec<String>,
+    /// The service's name, if it is not that of the definition. Definitions may share it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Replaces the environment of its hosts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub environment: Option<String>,
+    /// Replaces the namespace of its pods.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
 }
 
 /// All overrides.

@@ -1,7 +1,7 @@
 //! Works out where telemetry comes from, by its resource attributes or else by its labels.
 
 use metaflow_intake_formats::{Labels, Protocol};
-use metaflow_schema::origin::Origin;
+use metaflow_schema::{origin::Origin, service::Qualifiers};
 
 use crate::Conversion;
 
@@ -85,7 +85,7 @@ impl<'a> Source<'a> {
     /// as the result of a rule, is about no host.
     fn scraped(sender: &'a str, labels: &'a Labels) -> Self {
         let (host, port) = split_port(first(labels, &["instance"]));
-        let origin = Origin { host, port, ..Origin::default() };
+        let origin = Origin { host, port, qualifiers: qualifiers_in(labels), ..Origin::default() };
         let is_local = !host.is_empty() && origin.is_sender();
         let origin = Origin { sender: if is_local { sender } else { "" }, ..origin };
         Self { origin, subject: None, service: first(labels, &["job"]), is_labeled: !is_local }
@@ -101,6 +101,7 @@ impl<'a> Source<'a> {
             container_id: first(labels, &["container_id"]),
             pod_uid: first(labels, &["k8s_pod_uid", "pod_uid"]),
             is_direct: false,
+            qualifiers: qualifiers_in(labels),
         };
         let service = first(labels, &["service_name", "service", "job"]);
         Self { origin, subject: None, service: named(service), is_labeled: !origin.is_sender() }
@@ -125,6 +126,10 @@ impl<'a> Source<'a> {
             container_id: first(resource, &["container.id"]),
             pod_uid: first(resource, &["k8s.pod.uid"]),
             is_direct: false,
+            qualifiers: Qualifiers {
+                environment: first(resource, &["deployment.environment.name", "deployment.environment"]),
+                namespace: first(resource, &["k8s.namespace.name", "service.namespace"]),
+            },
         };
         let service = named(first(resource, &["service.name"]));
         Self { origin, subject: None, service, is_labeled: !instance.is_empty() && !is_local }
@@ -132,7 +137,7 @@ impl<'a> Source<'a> {
 
     /// The value of the batch field `origin`.
     pub(crate) fn origin(&self) -> String {
-        self.subject.unwrap_or(self.origin).encode()
+        Origin { qualifiers: self.origin.qualifiers, ..self.subject.unwrap_or(self.origin) }.encode()
     }
 
     /// What a series needs in addition to its labels, so that the samples of two sources are never mixed.
@@ -140,7 +145,8 @@ impl<'a> Source<'a> {
         if self.is_labeled {
             return String::new();
         }
-        let Origin { sender, host, port: _, pid, container_id, pod_uid, is_direct: _ } = self.origin;
+        let Origin { sender, host, port: _, pid, container_id, pod_uid, is_direct: _, qualifiers: _ } =
+            self.origin;
         let host = if self.origin.is_sender() { sender } else { host };
         let location = [container_id, pod_uid].into_iter().find(|id| !id.is_empty()).unwrap_or(host);
         if pid == 0 { location.to_owned() } else { format!("{location}/{pid}") }
@@ -150,6 +156,14 @@ impl<'a> Source<'a> {
 /// The value of the first of these labels that is set, or an empty string.
 pub(crate) fn first<'a>(labels: &'a Labels, names: &[&str]) -> &'a str {
     names.iter().find_map(|name| labels.get(name).filter(|value| !value.is_empty())).unwrap_or("")
+}
+
+/// The service's environment and namespace, under the names that collectors give to those attributes.
+fn qualifiers_in(labels: &Labels) -> Qualifiers<'_> {
+    Qualifiers {
+        environment: first(labels, &["deployment_environment_name", "deployment_environment"]),
+        namespace: first(labels, &["k8s_namespace_name", "namespace", "service_namespace"]),
+    }
 }
 
 /// Splits `web:80` or `[::1]:80`. The port is 0 if there is none.

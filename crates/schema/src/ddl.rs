@@ -6,7 +6,7 @@
 
 use crate::{
     column::Column,
-    names,
+    names, service,
     tables::{DICTIONARY, Engine, Index, Partition, Projection, Replication, TABLES, Table},
 };
 
@@ -79,14 +79,22 @@ pub const IDS: &str = "flow_tag.ids";
 
 /// A statement that records the shared names among rows changed since `version`, and rechecks those that were
 /// shared before.
+///
+/// Services share their names across [`service::KINDS`], and those with the same qualifiers are one. Only two
+/// discovered services can differ beyond that, by their cluster: one that names itself does not know its own.
 pub fn record_shared_names(version: u64) -> String {
+    let services = service::KINDS.map(|kind| (kind as u8).to_string()).join(", ");
+    let kinds = format!("if(kind IN ({services}), [{services}], [kind])");
+    // The slash tells an environment from a namespace of the same name.
+    let qualifiers = "detail, endsWith(apart, '/')";
     format!(
-        "INSERT INTO {SHARED_NAMES} \
-         SELECT kind, name, uniqExact(apart) AS resources, uniqExact(detail) AS details \
-         FROM {RESOURCES} FINAL \
-         WHERE (kind, name) IN (SELECT kind, name FROM {RESOURCES} WHERE version >= {version}) \
-         OR (kind, name) IN (SELECT kind, name FROM {SHARED_NAMES}) GROUP BY kind, name \
-         HAVING resources > 1 OR (kind, name) IN (SELECT kind, name FROM {SHARED_NAMES})"
+        "INSERT INTO {SHARED_NAMES} SELECT arrayJoin(kinds), name, resources, details FROM (\
+         SELECT {kinds} AS kinds, name, if(length(kinds) = 1, uniqExact(apart), toUInt64(uniqExact({qualifiers}) \
+         + uniqExactIf(apart, source != '') - uniqExactIf({qualifiers}, source != ''))) AS resources, \
+         uniqExact(detail) AS details FROM {RESOURCES} FINAL \
+         WHERE (kind, name) IN (SELECT arrayJoin({kinds}), name FROM {RESOURCES} WHERE version >= {version}) \
+         OR (kind, name) IN (SELECT kind, name FROM {SHARED_NAMES}) GROUP BY kinds, name \
+         HAVING resources > 1 OR (kinds[1], name) IN (SELECT kind, name FROM {SHARED_NAMES}))"
     )
 }
 

@@ -22,6 +22,7 @@ pub mod resent_spans;
 pub mod retention;
 pub mod rollup;
 pub mod rows;
+pub mod service;
 pub mod tables;
 pub mod tags;
 pub mod texts;

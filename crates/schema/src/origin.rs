@@ -1,6 +1,8 @@
 //! What third-party telemetry says about its source. Batches carry this as one string per row, from which the
 //! labeler resolves the row's tags; it is not stored.
 
+use crate::service::Qualifiers;
+
 /// Separates the fields.
 const SEPARATOR: char = '\n';
 /// Longer values, like those with a separator, cannot name anything and are left out.
@@ -21,25 +23,33 @@ pub struct Origin<'a> {
     pub pod_uid: &'a str,
     /// Whether the source sent the data itself, so that `sender` applies if `host` is unknown.
     pub is_direct: bool,
+    /// The environment and namespace of its service.
+    pub qualifiers: Qualifiers<'a>,
 }
 
 impl<'a> Origin<'a> {
     /// The value of the batch field `origin`. It is never empty.
     pub fn encode(&self) -> String {
-        let Self { sender, host, port, pid, container_id, pod_uid, is_direct } = *self;
+        let Self { sender, host, port, pid, container_id, pod_uid, is_direct, qualifiers } = *self;
+        let Qualifiers { environment, namespace } = qualifiers;
         let valid = |text: &str| text.len() <= VALUE_BYTES_MAX && !text.contains(SEPARATOR);
-        let [sender, host, container_id, pod_uid] =
-            [sender, host, container_id, pod_uid].map(|text| if valid(text) { text } else { "" });
-        format!("{sender}\n{host}\n{port}\n{pid}\n{container_id}\n{pod_uid}\n{}", u8::from(is_direct))
+        let [sender, host, container_id, pod_uid, environment, namespace] =
+            [sender, host, container_id, pod_uid, environment, namespace]
+                .map(|text| if valid(text) { text } else { "" });
+        let direct = u8::from(is_direct);
+        format!(
+            "{sender}\n{host}\n{port}\n{pid}\n{container_id}\n{pod_uid}\n{direct}\n{environment}\n{namespace}"
+        )
     }
 
     /// The inverse of [`Self::encode`]. Later releases may append fields.
     pub fn decode(text: &'a str) -> Self {
         let mut fields = text.split(SEPARATOR);
-        let [sender, host, port, pid, container_id, pod_uid, direct] =
-            [(); 7].map(|()| fields.next().unwrap_or(""));
+        let [sender, host, port, pid, container_id, pod_uid, direct, environment, namespace] =
+            [(); 9].map(|()| fields.next().unwrap_or(""));
         let (port, pid) = (port.parse().unwrap_or(0), pid.parse().unwrap_or(0));
-        Self { sender, host, port, pid, container_id, pod_uid, is_direct: direct == "1" }
+        let qualifiers = Qualifiers { environment, namespace };
+        Self { sender, host, port, pid, container_id, pod_uid, is_direct: direct == "1", qualifiers }
     }
 
     /// Whether the source is on the sender's host: it names either loopback, or no host or pod at all.
@@ -66,6 +76,7 @@ mod tests {
             container_id: "c",
             pod_uid: "p",
             is_direct: true,
+            qualifiers: Qualifiers { environment: "prod", namespace: "shop" },
         };
         assert_eq!(Origin::decode(&origin.encode()), origin);
         let hostile = Origin { host: "a\n1\n2", ..origin };

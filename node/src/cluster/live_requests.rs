@@ -15,6 +15,7 @@ use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::resources::Resources;
 use metaflow_api::live::{LiveFilter, ObservedRequest, RequestStatus};
 use metaflow_schema::enums::{Kind, L7Protocol, ObservationPoint, ResponseStatus};
+use metaflow_schema::service;
 use metaflow_wire::{Call, ObserveRequest, ObserveResponse};
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -255,6 +256,7 @@ impl NameResolver {
         // For resources such as hosts, the dictionary holds a key and the name is mutable.
         let known = if kind.has_keys() { self.resources.name(kind, &key) } else { None };
         let name = known.unwrap_or(key);
+        let name = if service::KINDS.contains(&kind) { service::name_in(&name).to_owned() } else { name };
         if self.known.len() >= NAMES_MAX {
             self.known.clear();
         }

@@ -115,6 +115,7 @@ impl Pipeline {
         let mut labeler = Labeler::new(
             labeler_config(config),
             dictionary.clone(),
+            controller.hosts().resources.clone(),
             controller.snapshot(),
             writer_tasks.handle().with_routes(routes),
             ingester.report(),

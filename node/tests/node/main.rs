@@ -29,6 +29,7 @@ mod receivers;
 mod regions;
 mod retention;
 mod secure;
+mod services;
 mod sources;
 mod tempo;
 mod test_node;

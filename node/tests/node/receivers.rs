@@ -85,7 +85,7 @@ fn resource_logs(body: &str) -> Vec<u8> {
     field(2, field(2, field(5, field(1, body))))
 }
 
-fn attributes(pairs: &[(&str, &str)]) -> Value {
+pub(crate) fn attributes(pairs: &[(&str, &str)]) -> Value {
     pairs.iter().map(|(key, value)| json!({ "key": key, "value": { "stringValue": value } })).collect()
 }
 

@@ -159,7 +159,7 @@ async fn same_service_in_two_registries_is_shown_as_one() {
     // Resources that share a name are displayed with their disambiguator.
     let shown =
         store.rows.values().map(|(_, service)| (service.name.as_str(), service.disambiguator.as_str()));
-    assert_eq!(shown.collect::<Vec<_>>(), [("shop", "shop"); 2]);
+    assert_eq!(shown.collect::<Vec<_>>(), [("shop", "none"); 2]);
     controller.refresh(true).await.unwrap();
     until("a snapshot", async || {
         service(&controller.snapshot().load(), &names, agent_id).as_deref() == Some("zookeeper/1/shop")

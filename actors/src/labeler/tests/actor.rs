@@ -33,6 +33,7 @@ async fn valid_batches_are_labeled_and_malformed_ones_rejected() {
     let labeler = Labeler::new(
         super::super::Config { workers: 2, ..super::super::Config::new(|| 0, std::time::Duration::ZERO) },
         dictionary.clone(),
+        crate::metadata::resources::Resources::default(),
         SharedSnapshot::default(),
         writer::Handle::to(&output),
         Arc::new(move |outcome| outcomes.try_send(outcome).unwrap()),

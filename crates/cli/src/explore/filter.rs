@@ -8,12 +8,13 @@ use metaflow_schema::enums::{LogLevel, ResponseStatus};
 use crate::Failure;
 
 /// Aliases for frequently used tags.
-const TAGS: [(&str, &str); 20] = [
+const TAGS: [(&str, &str); 21] = [
     ("service", "auto_service"),
     ("client", "auto_service_0"),
     ("server", "auto_service_1"),
     ("instance", "auto_instance"),
-    ("namespace", "pod_ns"),
+    ("environment", "auto_environment"),
+    ("namespace", "auto_namespace"),
     ("cluster", "pod_cluster"),
     ("workload", "pod_group"),
     ("zone", "az"),

@@ -44,6 +44,15 @@ pub enum TagCommand {
         /// Process name as shown in query results. Can be repeated.
         #[arg(long)]
         process: Vec<String>,
+        /// The service's environment, instead of that of its hosts.
+        #[arg(long)]
+        environment: Option<String>,
+        /// The service's namespace, instead of that of its pods.
+        #[arg(long)]
+        namespace: Option<String>,
+        /// The name in query results, instead of NAME. Several definitions may share it.
+        #[arg(long = "as", value_name = "SERVICE")]
+        shown: Option<String>,
     },
     /// Remove a static service. Existing data keeps the service name.
     RemoveService {
@@ -66,8 +75,10 @@ pub(crate) async fn run(client: &Client, action: TagCommand) -> Result<(), Failu
                 .await;
         }
         TagCommand::Host { host, tags } => Change::Host { name: host, tags: tags.into_iter().collect() },
-        TagCommand::Service { name, address, process } => {
-            Change::Service { name, service: Service { addresses: address, processes: process } }
+        TagCommand::Service { name, address, process, environment, namespace, shown } => {
+            let service =
+                Service { addresses: address, processes: process, name: shown, environment, namespace };
+            Change::Service { name, service }
         }
         TagCommand::RemoveService { name } => Change::RemoveService { name },
     };
@@ -96,9 +107,13 @@ fn rows(Overrides { hosts, services }: Overrides) -> Vec<Object> {
         tags.iter().map(|(name, value)| format!("{name}={value}")).collect()
     };
     let hosts = hosts.iter().map(|(name, tags)| row("host", name, pairs(tags).join(" ")));
-    let services = services.iter().map(|(name, Service { addresses, processes })| {
-        row("service", name, addresses.iter().chain(processes).cloned().collect::<Vec<_>>().join(" "))
-    });
+    let services =
+        services.iter().map(|(key, Service { addresses, processes, name, environment, namespace })| {
+            let identity = [("as", name), ("environment", environment), ("namespace", namespace)].into_iter();
+            let identity = identity.filter_map(|(part, value)| Some(format!("{part}={}", value.as_ref()?)));
+            let parts = addresses.iter().chain(processes).cloned().chain(identity);
+            row("service", key, parts.collect::<Vec<_>>().join(" "))
+        });
     hosts.chain(services).collect()
 }
 

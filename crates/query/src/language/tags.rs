@@ -26,6 +26,8 @@ const TAGS: [&str; 16] = [
     "subnet",
     "vpc",
 ];
+/// The qualifiers of the service. Like custom tags, they are labels only where a query names them.
+const QUALIFIERS: [&str; 2] = ["auto_environment", "auto_namespace"];
 /// The label of the `auto_service` tag.
 const SERVICE: &str = "service";
 /// Prefixes of custom tags.
@@ -49,7 +51,7 @@ pub fn of(label: &str) -> Option<&str> {
     if label == SERVICE {
         Some("auto_service")
     } else {
-        (is_custom || TAGS.contains(&label)).then_some(label)
+        (is_custom || TAGS.contains(&label) || QUALIFIERS.contains(&label)).then_some(label)
     }
 }
 

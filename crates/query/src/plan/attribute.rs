@@ -3,6 +3,7 @@
 use metaflow_schema::{
     catalog::{LogicalTable, TAG_ALIASES, TagValue},
     enums::Kind,
+    service::{self, ENVIRONMENT, NAMESPACE},
 };
 
 use super::tag::{self, Sides};
@@ -33,9 +34,14 @@ pub(crate) const SHORTHANDS: &[Shorthand] = &[
     Shorthand { attribute: "tag.", prefix: "cloud.", tags: &["chost", "lb", "natgw"] },
 ];
 
-/// OpenTelemetry attribute names, with the owning tag.
-const ALIASES: &[(&str, &str, &str)] =
-    &[("k8s.container.name", "container", "label.io.kubernetes.container.name")];
+/// Attributes with a name of their own, or one from OpenTelemetry, with the owning tag.
+const ALIASES: &[(&str, &str, &str)] = &[
+    ("auto_environment", "auto_service", ENVIRONMENT),
+    ("auto_namespace", "auto_service", NAMESPACE),
+    ("deployment.environment.name", "auto_service", ENVIRONMENT),
+    ("service.namespace", "auto_service", NAMESPACE),
+    ("k8s.container.name", "container", "label.io.kubernetes.container.name"),
+];
 
 #[derive(Debug, Clone)]
 pub(crate) enum Attribute {
@@ -53,9 +59,14 @@ pub(crate) struct OfResource {
     pub(crate) owners: Vec<Owner>,
 }
 
-/// The candidate resources on one side of a row, by kind and column. The first one that is set is used.
-#[derive(Debug, Clone)]
-pub(crate) struct Owner(Vec<(Kind, &'static str)>);
+/// The resource on one side of a row that has the attribute.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Owner {
+    /// The candidates, by kind and ID column. The first one that is set is used.
+    candidates: Vec<(Kind, &'static str)>,
+    /// The column that says which candidate applies, if they share their ID column.
+    kind_column: Option<&'static str>,
+}
 
 /// Resolves an attribute name, or returns `None` if it is not one. The side suffix may follow the tag or, as
 /// with other tags, the whole name: `host_0.os`, `host.os_0`.
@@ -137,10 +148,17 @@ fn resolve(
             Some(Sides::Either(client, server)) => vec![client, server],
             None => continue,
         };
-        owners.resize_with(found.len(), || Owner(vec![]));
+        owners.resize_with(found.len(), Owner::default);
         for (owner, tag) in owners.iter_mut().zip(found) {
             match &tag.value {
-                TagValue::Name { kind, column } if kind.has_keys() => owner.0.push((*kind, column)),
+                TagValue::Name { kind, column } if kind.has_keys() => owner.candidates.push((*kind, column)),
+                TagValue::TypedName { kind, id, host: None, .. }
+                    if [ENVIRONMENT, NAMESPACE].contains(&name) =>
+                {
+                    let kinds = service::KINDS.into_iter().chain([Kind::Host]);
+                    owner.candidates.extend(kinds.map(|kind| (kind, id.as_str())));
+                    owner.kind_column = Some(kind);
+                }
                 _ => return Ok(None),
             }
         }
@@ -165,7 +183,7 @@ impl OfResource {
 impl Owner {
     /// The kind of the effective resource. A constant if it is the same for all rows.
     pub(crate) fn kind(&self) -> Sql {
-        self.first(|kind, _| number(kind))
+        self.kind_column.map_or_else(|| self.first(|kind, _| number(kind)), Sql::Column)
     }
 
     /// The ID of the effective resource, or 0 if the row has none.
@@ -194,7 +212,7 @@ impl Owner {
 
     /// A condition that a dictionary row has one of these resource kinds.
     pub(crate) fn is_kind(&self) -> Sql {
-        match self.0.as_slice() {
+        match self.candidates.as_slice() {
             [(kind, _)] => tag::is_kind(Sql::Column("kind"), *kind),
             several => Sql::In(
                 Box::new(Sql::Column("kind")),
@@ -204,8 +222,8 @@ impl Owner {
     }
 
     fn first(&self, part: impl Fn(Kind, &'static str) -> Sql) -> Sql {
-        let Some(((kind, column), before)) = self.0.split_last() else { return Sql::Integer(0) };
-        if before.is_empty() {
+        let Some(((kind, column), before)) = self.candidates.split_last() else { return Sql::Integer(0) };
+        if before.is_empty() || self.kind_column.is_some() {
             return part(*kind, column);
         }
         let choices = before.iter().flat_map(|(kind, column)| [is_set(column), part(*kind, column)]);

@@ -5,6 +5,7 @@ use metaflow_schema::{
     catalog::{LogicalTable, Tag, TagValue},
     ddl::RESOURCES,
     enums::{EnumValue, Kind},
+    service,
 };
 
 use super::{
@@ -68,7 +69,12 @@ impl TagValues<'_> {
     fn of_tag(&self, sides: Sides, budget: &Budget) -> Result<String, Error> {
         let tag = sides.displayed();
         if let TagValue::Name { kind, .. } = tag.value {
-            let (name, of_kind) = (Sql::Column("name"), tag::is_kind(Sql::Column("kind"), kind));
+            let (name, mut of_kind) = (Sql::Column("name"), tag::is_kind(Sql::Column("kind"), kind));
+            if service::KINDS.contains(&kind) && !kind.has_keys() {
+                // Qualified keys are values of `auto_service` only.
+                let separator = Sql::Call("position", vec![name.clone(), Sql::text(service::SEPARATOR)]);
+                of_kind = Sql::all(vec![of_kind, separator.equals(Sql::Integer(0))]);
+            }
             if let Some(condition) = self.value_condition(&name, of_kind, budget)? {
                 let columns = [Sql::Column("id"), name];
                 return Ok(listing::dictionary_values(source_of(kind), columns, &condition, self.page));

@@ -2618,6 +2618,21 @@ export interface components {
              */
             addresses: string[];
             /**
+             * @description Replaces the environment of its hosts.
+             * @default null
+             */
+            environment: string | null;
+            /**
+             * @description The service's name, if it is not that of the definition. Definitions may share it.
+             * @default null
+             */
+            name: string | null;
+            /**
+             * @description Replaces the namespace of its pods.
+             * @default null
+             */
+            namespace: string | null;
+            /**
              * @description Process names.
              * @default []
              */

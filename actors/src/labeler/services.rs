@@ -1,0 +1,166 @@
+//! Gives a service the ID of its full identity: environment, namespace and name.
+//!
+//! [`super::tags`] finds the name. Each other part comes from the first of: the operator's definition of the
+//! service, the agent on its host, its pod, and what third-party telemetry says about itself. The last
+//! applies only if the telemetry also named the service, because spans must stay with the requests that an
+//! agent observes for the same process. Discovered services have their identity from the controller.
+//!
+//! Every service that rows refer to is reported as a resource, so that a name counts as ambiguous only if
+//! it is in use twice: most process names never name a service.
+
+use std::sync::{Mutex, PoisonError};
+
+use foldhash::{HashMap, HashSet};
+use metaflow_schema::{enums::Kind, service::Qualifiers, tags::Tags};
+
+use super::{Snapshot, named_services::Definition};
+use crate::metadata::dictionary::{self, Dictionary, OTHER};
+use crate::metadata::ids::IdResolver;
+use crate::metadata::resources::{DiscoveryInfo, Resource, Resources};
+
+/// Bounds the memory for remembering reports. Forgetting them only causes them to be repeated.
+const REPORTED_MAX: usize = 100_000;
+
+/// What is known about a service apart from its tags.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct Context<'a> {
+    /// From the agent on its host.
+    pub environment: &'a str,
+    /// From its own telemetry.
+    pub reported: Qualifiers<'a>,
+}
+
+/// The last step of labeling one side of a row.
+pub trait Identify {
+    fn identify(&mut self, tags: Tags, context: Context<'_>) -> Tags;
+}
+
+/// Leaves services identified by their name alone.
+pub struct ByName;
+
+impl Identify for ByName {
+    fn identify(&mut self, tags: Tags, _: Context<'_>) -> Tags {
+        tags
+    }
+}
+
+/// The state that batches share.
+#[derive(Debug)]
+pub(super) struct Services {
+    resources: Resources,
+    /// The services reported in this hour. Repeating reports makes up for those that were dropped.
+    reported: Mutex<(u32, HashSet<(Kind, u32)>)>,
+}
+
+/// Identifies the services in one batch.
+pub(super) struct BatchServices<'a, N> {
+    services: &'a Services,
+    dictionary: &'a Dictionary,
+    /// The same dictionary, within the sender's limits.
+    names: &'a N,
+    snapshot: &'a Snapshot,
+    hour: u32,
+    /// Results by kind, ID, namespace ID and the other qualifiers' key, which is usually empty.
+    known: HashMap<(Kind, u32, u32, String), u32>,
+    error: Option<dictionary::Error>,
+}
+
+impl Services {
+    pub(super) fn new(resources: Resources) -> Self {
+        Self { resources, reported: Mutex::default() }
+    }
+
+    pub(super) fn for_batch<'a, N>(
+        &'a self,
+        dictionary: &'a Dictionary,
+        names: &'a N,
+        snapshot: &'a Snapshot,
+        now: u32,
+    ) -> BatchServices<'a, N> {
+        let (hour, known) = (now / 3_600, HashMap::default());
+        BatchServices { services: self, dictionary, names, snapshot, hour, known, error: None }
+    }
+
+    /// Whether the service has yet to be reported in this hour.
+    fn is_due(&self, service: (Kind, u32), hour: u32) -> bool {
+        let (last_hour, reported) = &mut *self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        if std::mem::replace(last_hour, hour) != hour || reported.len() >= REPORTED_MAX {
+            reported.clear();
+        }
+        reported.insert(service)
+    }
+}
+
+impl<N: IdResolver<Error = dictionary::Error>> BatchServices<'_, N> {
+    /// Fails if some service could not be identified, in which case the batch must be labeled again.
+    pub(super) fn finish(self) -> Result<(), dictionary::Error> {
+        self.error.map_or(Ok(()), Err)
+    }
+
+    fn id(&self, kind: Kind, tags: &Tags, outer: Qualifiers<'_>) -> Result<u32, dictionary::Error> {
+        let (id, resources) = (tags.auto_service_id, &self.services.resources);
+        let (name, own) = match self.snapshot.services().definition(id).filter(|_| kind == Kind::Service) {
+            Some(Definition { name, environment, namespace }) => {
+                (Some(name.clone()), Qualifiers { environment, namespace })
+            }
+            // It is from a service registry.
+            None if kind == Kind::Service => return Ok(id),
+            None => (self.dictionary.resolve(kind, id)?, Qualifiers::default()),
+        };
+        let Some(name) = name else { return Ok(id) };
+        let pod_namespace = match tags.pod_ns_id {
+            0 => None,
+            id => self.dictionary.resolve(Kind::PodNs, id)?.and_then(|key| resources.name(Kind::PodNs, &key)),
+        };
+        let of_pod = Qualifiers { environment: "", namespace: pod_namespace.as_deref().unwrap_or("") };
+        let qualifiers = own.or(of_pod).or(outer);
+        let key = qualifiers.key(&name);
+        let id = match kind {
+            // Senders choose these qualifiers freely.
+            Kind::AppService => self.names.ids(&[(kind, &key)])?.first().copied().unwrap_or(id),
+            _ => self.dictionary.id(kind, &key)?,
+        };
+        // A pod's process names the service only until the pod is discovered, which makes no name ambiguous.
+        let is_transient = qualifiers.is_empty() && kind != Kind::Service && tags.pod_id != 0;
+        if !is_transient && self.services.is_due((kind, id), self.hour) {
+            // The dictionary may have shortened the key, or refused it.
+            if let Some(key) = self.dictionary.resolve(kind, id)?.filter(|key| key != OTHER) {
+                resources.report(Resource {
+                    kind,
+                    key,
+                    name,
+                    disambiguator: qualifiers.disambiguator(),
+                    detail: qualifiers.detail(),
+                    attributes: qualifiers.attributes().collect(),
+                    discovery: DiscoveryInfo::default(),
+                });
+            }
+        }
+        Ok(id)
+    }
+}
+
+impl<N: IdResolver<Error = dictionary::Error>> Identify for BatchServices<'_, N> {
+    fn identify(&mut self, tags: Tags, Context { environment, reported }: Context<'_>) -> Tags {
+        let of_host = Qualifiers { environment, namespace: "" };
+        let (kind, outer) = match Kind::from_number(tags.auto_service_type) {
+            Some(Kind::AppService) => (Kind::AppService, of_host.or(reported)),
+            Some(kind @ (Kind::Process | Kind::Unit | Kind::Service)) => (kind, of_host),
+            _ => return tags,
+        };
+        let key = (kind, tags.auto_service_id, tags.pod_ns_id, outer.key(""));
+        let id = match self.known.get(&key).map_or_else(|| self.id(kind, &tags, outer), |id| Ok(*id)) {
+            Ok(id) => id,
+            Err(error) => {
+                self.error = Some(error);
+                return tags;
+            }
+        };
+        self.known.insert(key, id);
+        // The instance would otherwise be displayed as the namesake without an environment.
+        let is_instance =
+            (tags.auto_instance_type, tags.auto_instance_id) == (kind as u8, tags.auto_service_id);
+        let auto_instance_id = if is_instance { id } else { tags.auto_instance_id };
+        Tags { auto_service_id: id, auto_instance_id, ..tags }
+    }
+}

@@ -1,0 +1,188 @@
+//! Services with one name stay apart by environment and namespace, whatever named them.
+
+use metaflow_schema::enums::Kind;
+use metaflow_testkit::{eventually, until};
+use metaflow_wire::{
+    Address, Batch, Hello, IngestAck, Interface, InventoryUpdate, Listener, PROTOCOL_VERSION, Place, Process,
+    Resource, ResourceKey, Resources, SyncRequest, SyncResponse, seq, sync_request::Body, sync_response,
+};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
+use tonic::Streaming;
+
+use crate::agents::now;
+use crate::receivers::attributes;
+use crate::test_node::{Node, acks_until, covers, requests};
+
+const SOURCE: &str = "kubernetes/c1";
+/// The server's address in [`requests`].
+const SERVER: [u8; 4] = [10, 0, 0, 2];
+
+struct Agent {
+    sender: mpsc::Sender<Batch>,
+    acks: Streaming<IngestAck>,
+    id: u32,
+    batches: u32,
+    _responses: Streaming<SyncResponse>,
+}
+
+impl Agent {
+    async fn connect(node: &Node, host: &str, environment: &str, report: Body) -> Self {
+        let hello = Hello {
+            protocol_version: PROTOCOL_VERSION,
+            key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
+            machine_id: host.to_owned(),
+            hostname: host.to_owned(),
+            labels: [("environment".to_owned(), environment.to_owned())].into(),
+            sources: vec![SOURCE.to_owned()],
+            ..Hello::default()
+        };
+        let messages = [Body::Hello(hello), report].map(|body| SyncRequest { body: Some(body) });
+        let mut client = node.agent().await;
+        let messages = tokio_stream::iter(messages).chain(tokio_stream::pending());
+        let mut responses = client.sync(messages).await.unwrap().into_inner();
+        let Some(sync_response::Body::Welcome(welcome)) = responses.message().await.unwrap().unwrap().body
+        else {
+            panic!("the first response is not a welcome");
+        };
+        let (sender, batches) = mpsc::channel(1);
+        let acks = client.ingest(ReceiverStream::new(batches)).await.unwrap().into_inner();
+        Self { sender, acks, id: welcome.agent_id, batches: 0, _responses: responses }
+    }
+
+    async fn observe_request(&mut self) {
+        self.batches += 1;
+        let seq = seq(1, self.batches.into());
+        self.sender.send(requests(self.id, seq, 1, now())).await.unwrap();
+        acks_until(&mut self.acks, |ack| covers(&ack.committed, seq)).await;
+    }
+}
+
+/// A host on which the process `api` is the server.
+fn inventory() -> Body {
+    let addresses = vec![Address { ip: SERVER.to_vec(), prefix_length: 24 }];
+    Body::Inventory(InventoryUpdate {
+        version: 1,
+        full: true,
+        processes: vec![Process { pid: 7, name: "api".to_owned(), ..Process::default() }],
+        listeners: vec![Listener { ip: SERVER.to_vec(), port: 80, ip_protocol: 6, pid: 7 }],
+        interfaces: vec![Interface { addresses, ..Interface::default() }],
+        ..InventoryUpdate::default()
+    })
+}
+
+/// Sends requests until they are attributed to these services, since inventory and overrides take a moment.
+async fn expect_servers(node: &Node, agents: &mut [Agent], condition: &str, expected: Value) {
+    let sql = format!("SELECT auto_service_1 FROM l7_flow_log WHERE {condition} GROUP BY 1 ORDER BY 1");
+    eventually(&format!("{sql} to return {expected}"), async || {
+        for agent in &mut *agents {
+            agent.observe_request().await;
+        }
+        let rows = Value::from(node.sql("", &sql).await.rows().concat());
+        if rows == expected { Ok(()) } else { Err(rows) }
+    })
+    .await;
+}
+
+/// Sends server spans of the service `api`.
+async fn send_spans(node: &Node, count: u8, resource: &[(&str, &str)]) {
+    let second = now() - 30;
+    let span = |number: u8| {
+        json!({
+            "traceId": format!("{count:032x}"), "spanId": format!("{:016x}", number + 1), "name": "serve",
+            "kind": 2, "startTimeUnixNano": format!("{second}000000000"),
+            "endTimeUnixNano": format!("{second}001000000"),
+        })
+    };
+    let resource = [&[("service.name", "api"), ("host.name", "elsewhere")], resource].concat();
+    let scopes = json!([{ "spans": (0..count).map(span).collect::<Value>() }]);
+    let spans = json!([{ "resource": { "attributes": attributes(&resource) }, "scopeSpans": scopes }]);
+    assert_eq!(node.push("/v1/traces", json!({ "resourceSpans": spans })).await.0, 200);
+}
+
+#[tokio::test]
+async fn processes_and_defined_services_are_qualified_by_their_hosts_environment() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let mut agents = vec![];
+    for host in ["web-1", "web-2"] {
+        agents.push(Agent::connect(&node, host, "prod", inventory()).await);
+    }
+    let is_api = "process_1 = 'api'";
+    expect_servers(&node, &mut agents, is_api, json!(["api"])).await;
+    expect_servers(&node, &mut agents, "auto_service = 'api' AND auto_environment = 'prod'", json!(["api"]))
+        .await;
+    agents.push(Agent::connect(&node, "web-3", "staging", inventory()).await);
+    agents.push(Agent::connect(&node, "web-4", "", inventory()).await);
+    expect_servers(&node, &mut agents, is_api, json!(["api (none)", "api (prod)", "api (staging)"])).await;
+    let hosts = "SELECT host_1, auto_instance_1 FROM l7_flow_log WHERE auto_service = 'api (prod)' \
+                 GROUP BY 1, 2 ORDER BY 1";
+    node.expect_rows(hosts, json!([["web-1", "api (prod)"], ["web-2", "api (prod)"]])).await;
+    assert_eq!(node.sql("", "SHOW TAG process VALUES FROM l7_flow_log").await.rows().len(), 1);
+
+    let define = ["tag", "service", "billing-api", "--as", "billing", "--process", "api"];
+    assert_eq!(node.ctl(&[&define[..], &["--namespace", "shop"]].concat()).await.0, Some(0));
+    let expected = json!(["billing (prod/shop)", "billing (shop)", "billing (staging/shop)"]);
+    expect_servers(&node, &mut agents, "service.namespace = 'shop'", expected).await;
+    assert_eq!(node.ctl(&[&define[..], &["--environment", "test"]].concat()).await.0, Some(0));
+    expect_servers(&node, &mut agents, "auto_environment_1 = 'test'", json!(["billing (test)"])).await;
+}
+
+#[tokio::test]
+async fn services_from_sdks_and_kubernetes_are_one_only_if_all_parts_are_equal() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let key = |kind: Kind, key: &str| ResourceKey { kind: kind as u32, key: key.to_owned() };
+    let service = Resource {
+        key: Some(key(Kind::PodService, "s1")),
+        name: "api".to_owned(),
+        detail: "shop".to_owned(),
+        parents: vec![key(Kind::PodCluster, "c1")],
+        places: vec![Place { ip: SERVER.to_vec(), port: 80, ip_protocol: 6, prefix_length: 0 }],
+        ..Resource::default()
+    };
+    let source = SOURCE.to_owned();
+    let listing = Resources { source, resources: vec![service], gone: vec![], begins: true, ends: true };
+    let mut agent = Agent::connect(&node, "node-1", "prod", Body::Resources(listing)).await;
+    until("the node to read the service", async || {
+        let metrics = node.http.get(format!("{}/metrics", node.url)).send().await.unwrap();
+        metrics.text().await.unwrap().contains("metaflow_resources{source=\"kubernetes/c1\"} 1")
+    })
+    .await;
+    agent.observe_request().await;
+    let (prod, shop) = (("deployment.environment.name", "prod"), ("service.namespace", "shop"));
+    send_spans(&node, 2, &[prod, shop]).await;
+    let all = "SELECT auto_service, auto_environment, auto_namespace, Sum(request) FROM l7_flow_log \
+               GROUP BY 1, 2, 3 ORDER BY 1";
+    node.expect_rows(all, json!([["api", "prod", "shop", 3]])).await;
+
+    send_spans(&node, 4, &[("deployment.environment", "staging"), shop]).await;
+    send_spans(&node, 5, &[prod, ("k8s.namespace.name", "blog")]).await;
+    let expected = json!([
+        ["api (prod/blog)", "prod", "blog", 5],
+        ["api (prod/shop)", "prod", "shop", 3],
+        ["api (staging/shop)", "staging", "shop", 4],
+    ]);
+    node.expect_rows(all, expected).await;
+    let count = |condition: &str| format!("SELECT Sum(request) FROM application WHERE {condition}");
+    for (condition, expected) in [
+        ("auto_service = 'api'", 11),
+        ("auto_service = 'api (prod/blog)'", 5),
+        ("auto_namespace = 'shop'", 6),
+        ("auto_environment != 'prod'", 4),
+    ] {
+        node.expect_rows(&count(condition), json!([[expected]])).await;
+    }
+    let values = "SHOW TAG auto_environment VALUES FROM application";
+    node.expect_rows(values, json!([["prod", "prod"], ["staging", "staging"]])).await;
+
+    // The increase is extrapolated over the last seconds.
+    let query = r#"round(sum by (service) (increase(metaflow_requests_total{auto_namespace="shop"}[10m])))"#;
+    let response = node.page(&format!("/prometheus/api/v1/query?query={query}")).await.body;
+    let series = response["data"]["result"].as_array().unwrap_or_else(|| panic!("{response}"));
+    let mut series: Vec<_> =
+        series.iter().map(|it| format!("{} {}", it["metric"]["service"], it["value"][1])).collect();
+    series.sort();
+    assert_eq!(series, [r#""api (prod/shop)" "2""#, r#""api (staging/shop)" "4""#]);
+}
