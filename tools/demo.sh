@@ -5,7 +5,9 @@
 
 INCIDENTS=(lock bad-instance cpu crash oom packet-loss bad-deployment)
 demo_usage="usage: ./dev demo [--once] [--seconds N] [--incident NAME]
-  --incident  switches on one of: ${INCIDENTS[*]} none"
+       ./dev demo --fleet [reference | small | tiny]
+  --incident  switches on one of: ${INCIDENTS[*]} none
+  --fleet     generates the data of 5,000, 500 or 50 pods instead of running an agent and the shop"
 
 SHOP_PYTHON=$CACHE/shop
 PROGRAMS=$CARGO_TARGET_DIR/debug
@@ -269,7 +271,16 @@ start_incident_later() {
         "$HEALTHY_SECONDS" "$1" "$INCIDENT_FILE"
 }
 
+# The example starts its own store and node, and stops them and deletes their data on Ctrl-C.
+demo_fleet() {
+    build_quickly
+    (cd "$ROOT" && cargo build --locked --workspace --example fleet_speed) ||
+        fail "the build" "see the compiler output above"
+    TMPDIR=$CACHE exec "$PROGRAMS/examples/fleet_speed" --serve "$@"
+}
+
 cmd_demo() {
+    if [ "${1:-}" = --fleet ]; then demo_fleet "${@:2}"; fi
     local once=0 seconds=0 incident=""
     while [ $# -gt 0 ]; do
         case $1 in

@@ -4,6 +4,7 @@
 //! `metaflow-testkit` starts the processes, and `metaflow-chaos` injects faults.
 
 pub mod fixture;
+pub mod fleet;
 pub mod ledger;
 pub mod simulation;
 pub mod store_proxy;

@@ -24,6 +24,7 @@ cmd_bench() {
         fi
         say "$name"
         if [ "$name" = traces_comparison ]; then setup_test_programs; fi
+        if [ "$name" = fleet_speed ]; then in_ui true; fi
         if [ "$name" = capture_speed ]; then
             setup_test_programs
             setup_packages wrk sysbench python3-flask python3-waitress

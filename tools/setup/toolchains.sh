@@ -145,6 +145,7 @@ setup_tests() {
     setup_test_programs
     setup_tools
     setup_go "${TEST_GO_VERSIONS[@]}"
+    in_ui true
     cmd_engine
 }
 

@@ -6,6 +6,7 @@ mod alerts;
 mod corpus;
 mod counting;
 mod encrypted;
+mod fleet;
 mod host_data;
 mod hosts;
 mod names;

@@ -61,6 +61,10 @@ pub(crate) struct Arguments {
     /// Threads per query, and concurrent merges (2 to 16). Default: the machine's or container's CPUs.
     #[arg(long, value_name = "N")]
     threads: Option<NonZeroU32>,
+    /// Record every query and its cost in system.query_log, for benchmarks. The engine cannot reopen that
+    /// table, so this only works with a new data directory.
+    #[arg(long, hide = true)]
+    query_log: bool,
     /// Path to the embedded engine, libchdb.so. By default, located in the same way as a node's
     /// store.library.
     #[arg(long, value_name = "FILE")]
@@ -89,8 +93,9 @@ impl Arguments {
         let dir = absolute(&self.data).with_context(|| format!("--data {}", self.data.display()))?;
         let memory_bytes = self.memory.map_or_else(|| Limits::memory_share(80), |size| size.0);
         ensure!(memory_bytes >= Limits::MEMORY_BYTES_MIN, "--memory must be at least 512MiB");
+        let threads = self.threads.map_or_else(machine::cpus, NonZeroU32::get);
         Ok(supervisor::Config {
-            limits: Limits::new(memory_bytes, self.threads.map_or_else(machine::cpus, NonZeroU32::get)),
+            limits: Limits { query_log: self.query_log, ..Limits::new(memory_bytes, threads) },
             password_file: self.password_file.clone(),
             query_password_file: self.query_password_file.clone(),
             ..supervisor::Config::new(program, library, dir)

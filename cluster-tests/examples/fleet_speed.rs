@@ -1,0 +1,107 @@
+//! Measures the UI's pages, the dashboards and the built-in alerts on a generated fleet, during ingestion.
+//!
+//! Arguments: the size (`reference`, which is the default, `small` or `tiny`), and a part of the names of the
+//! pages to load. With `--serve`, it only runs the fleet until Ctrl-C, for `./dev demo --fleet`.
+// bench: fleet.txt
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the results are the output")]
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use metaflow_cluster_tests::fleet::{
+    Fleet, Size,
+    pages::{self, Cost, Loader},
+};
+
+const RANGES: [(&str, u32); 3] = [("15m", 900), ("24h", 86_400), ("30d", 30 * 86_400)];
+/// Two runs of the jobs and rules with the longest interval.
+const BACKGROUND_PERIOD: Duration = Duration::from_secs(120);
+const ROUNDS: usize = 3;
+/// A page that costs more is loaded once.
+const REPEATED_CPU_MAX: Duration = Duration::from_secs(5);
+/// The UI's refresh interval. A load that follows sooner could be served from the node's caches.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let (flags, words): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word == "--serve");
+    let size = Size::from_name(words.first().map_or("reference", String::as_str))
+        .context("usage: fleet_speed [--serve] [reference | small | tiny] [PAGE]")?;
+    let dir = tempfile::tempdir()?;
+    let run = async {
+        let started = Instant::now();
+        let progress = |step: &str| eprintln!("{:4} s: generating {step}", started.elapsed().as_secs());
+        let fleet = Fleet::start(dir.path(), size, progress).await?;
+        println!(
+            "{} services, {} pods, {} hosts, {} links: generated in {} s, {} MB",
+            size.services,
+            size.pods(),
+            size.hosts,
+            size.links(),
+            started.elapsed().as_secs(),
+            fleet.store_bytes().await? / 1_000_000
+        );
+        if flags.is_empty() {
+            return fleet.while_ingesting(measure(&fleet, words.get(1).map_or("", String::as_str))).await;
+        }
+        println!("Open {} in a browser. Ctrl-C stops the demo.", fleet.node.http_url());
+        fleet.while_ingesting(std::future::pending()).await
+    };
+    tokio::select! {
+        result = Box::pin(run) => result,
+        signal = tokio::signal::ctrl_c() => Ok(signal?),
+    }
+}
+
+async fn measure(fleet: &Fleet, wanted: &str) -> Result<()> {
+    if wanted.is_empty() {
+        println!("\nWithout users, in percent of one core:");
+        let costs = pages::background(fleet, BACKGROUND_PERIOD).await?;
+        for (name, cost) in ["built-in alerts", "rollups, other jobs and the node"].into_iter().zip(costs) {
+            let share = 100.0 * cost.cpu().div_duration_f64(cost.elapsed);
+            println!("{name:34} {share:5.1} %, peak {} MiB", cost.peak_bytes >> 20);
+        }
+    }
+    let mut loader = Loader::start(fleet).await?;
+    let pages = loader.pages.iter().filter(|page| page.contains(wanted));
+    // A rule's query has its own range.
+    let ranges = |page: &str| if page.starts_with("alert/") { &[("", 0)][..] } else { &RANGES[..] };
+    let mut results: Vec<_> =
+        pages.flat_map(|page| ranges(page).iter().map(|range| (page.clone(), range, vec![]))).collect();
+    for _ in 0..ROUNDS {
+        let pause = tokio::time::sleep(RELOAD_INTERVAL);
+        for (page, (range, seconds), loads) in &mut results {
+            if loads.first().is_none_or(|(cost, _): &(Cost, _)| cost.cpu() < REPEATED_CPU_MAX) {
+                let (cost, error) = loader.load(page, *seconds).await?;
+                eprintln!(
+                    "{page} {range}: {:.2} s {}",
+                    cost.cpu().as_secs_f64(),
+                    error.as_deref().unwrap_or("")
+                );
+                loads.push((cost, error));
+            }
+        }
+        pause.await;
+    }
+    println!("\nThe median of up to {ROUNDS} loads. Times are in seconds, and the peak is one statement's.");
+    println!(
+        "{:29} {:>7} {:>7} {:>7} {:>7} statements   rows read peak MiB",
+        "", "CPU", "node", "store", "wall"
+    );
+    for (page, (range, _), mut loads) in results {
+        loads.sort_by_key(|(cost, _)| cost.cpu());
+        let (cost, _) = &loads[loads.len() / 2];
+        let Cost { node_cpu, store_cpu, elapsed, statements, rows_read, peak_bytes } = cost;
+        let [cpu, node, store, wall] =
+            [cost.cpu(), *node_cpu, *store_cpu, *elapsed].map(|it| it.as_secs_f64());
+        println!(
+            "{page:25} {range:3} {cpu:7.2} {node:7.2} {store:7.2} {wall:7.2} \
+             {statements:10} {rows_read:11} {:8}",
+            peak_bytes >> 20
+        );
+        if let Some(error) = loads.iter().find_map(|(_, error)| error.as_ref()) {
+            println!("  failed: {error}");
+        }
+    }
+    Ok(())
+}

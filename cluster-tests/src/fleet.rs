@@ -1,0 +1,185 @@
+//! A generated fleet: a store that is filled by `INSERT ... SELECT`, and a real node in front of it.
+//!
+//! Agents and ingestion are left out, because they would need the machine for themselves. What remains is
+//! what the cost of queries depends on: `names` after months of pod churn, a `history` of rollups, and
+//! `traffic` and `telemetry` that continue in real time. [`pages`] loads the UI's pages and the
+//! dashboards, and measures them.
+
+mod history;
+mod names;
+pub mod pages;
+mod sql;
+mod telemetry;
+mod traffic;
+
+use std::{convert::Infallible, ops::Range, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use metaflow_query::rollup::table_name;
+use metaflow_schema::tables::rollup::PROGRESS;
+use metaflow_testkit::{Node, Store, tail, wait_for};
+use tokio::time::Instant;
+
+use history::PATTERN_SECONDS;
+pub use sql::Client;
+
+/// Raw rows are generated for this long before the start.
+pub const RAW_SECONDS: u32 = 900;
+/// A node under load inserts about this often.
+const INSERT_INTERVAL: Duration = Duration::from_secs(5);
+/// Agents send a second's rows after it has ended.
+const DELAY_SECONDS: u32 = 2;
+/// Bounds the memory of an insert. A link has a row per second and table, so this is a minute of the
+/// reference fleet.
+const CHUNK_ROWS: u32 = 1_200_000;
+/// Rows and rollups that are further behind have not caught up.
+const BEHIND_SECONDS_MAX: u32 = 30;
+const ROLLUP_TIMEOUT: Duration = Duration::from_secs(900);
+const STORE_BYTES_MAX: u64 = 10_000_000_000;
+
+/// The dimensions of a fleet. Each service has four client services, so each pod has four links.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Size {
+    pub services: u32,
+    pub pods_per_service: u32,
+    pub hosts: u32,
+    pub log_lines_per_second: u32,
+}
+
+impl Size {
+    /// 5,000 pods, 20,000 links, and four million log lines per hour.
+    pub const REFERENCE: Self =
+        Self { services: 500, pods_per_service: 10, hosts: 600, log_lines_per_second: 1_111 };
+    /// The same services and edges with a tenth of the pods.
+    pub const SMALL: Self = Self { services: 500, pods_per_service: 1, hosts: 60, log_lines_per_second: 111 };
+    pub const TINY: Self = Self { services: 25, pods_per_service: 2, hosts: 6, log_lines_per_second: 11 };
+
+    pub fn from_name(name: &str) -> Option<Self> {
+        let all = [("reference", Self::REFERENCE), ("small", Self::SMALL), ("tiny", Self::TINY)];
+        all.into_iter().find(|(known, _)| *known == name).map(|(_, size)| size)
+    }
+
+    pub fn pods(self) -> u32 {
+        self.services * self.pods_per_service
+    }
+
+    pub fn links(self) -> u32 {
+        self.pods() * traffic::CLIENTS_PER_SERVICE
+    }
+}
+
+/// A running fleet. Dropping this kills its node and its store.
+pub struct Fleet {
+    pub node: Node,
+    pub client: Client,
+    size: Size,
+    /// The Unix second of the first raw row, which starts a minute.
+    pub first_second: u32,
+    /// The end of the rows that [`Self::start`] generated.
+    pub filled_until: u32,
+    _store: Store,
+}
+
+impl Fleet {
+    /// Generates a fleet up to now, and starts its node. `progress` receives the name of each step.
+    pub async fn start(dir: &Path, size: Size, progress: impl Fn(&str)) -> Result<Self> {
+        let store = Store::start_with(dir, "--listen 127.0.0.1:0 --query-log").await?;
+        let client = Client::new(&store.settings, &dir.join("store/password"))?;
+        // The node creates the tables. Its jobs must not run on rows that are still being generated.
+        let mut node = Node::start_with(&dir.join("node"), &store.settings).await?;
+        node.terminate().await?;
+
+        progress("names");
+        let now = client.now().await?;
+        client.execute_all(names::statements(size, now)).await?;
+        progress("logs and samples");
+        let first_second = (now - RAW_SECONDS) / 60 * 60;
+        client.execute_all(telemetry::history(size, first_second)).await?;
+        progress("30 days of rollups");
+        let filled_until = first_second + PATTERN_SECONDS;
+        let mut fleet = Self { node, client, size, first_second, filled_until, _store: store };
+        fleet.fill(first_second..filled_until).await?;
+        fleet.age_rollups().await?;
+        progress("requests and flows");
+        // The clock has moved on after each pass.
+        while fleet.client.now().await? > fleet.filled_until + BEHIND_SECONDS_MAX {
+            fleet.filled_until = fleet.fill_from(fleet.filled_until).await?;
+        }
+        progress("their rollups");
+        fleet.node.restart().await?;
+        fleet.wait_for_rollups().await?;
+        Ok(fleet)
+    }
+
+    /// Lets the node's job compute the first minutes, and repeats them.
+    async fn age_rollups(&mut self) -> Result<()> {
+        self.node.restart().await?;
+        let sql = history::published_seconds(self.first_second);
+        wait_for("the first rollups", ROLLUP_TIMEOUT, async || {
+            let [seconds] = self.client.numbers(&sql).await?;
+            ensure!(seconds == u64::from(PATTERN_SECONDS), "{seconds} s are published");
+            Ok(())
+        })
+        .await?;
+        self.node.terminate().await?;
+        self.client.execute_all(history::statements(self.size, self.first_second)).await?;
+        // The job has taken the minutes without rows for complete.
+        self.client.execute(&format!("TRUNCATE TABLE {}", table_name(&PROGRESS))).await.map(drop)
+    }
+
+    /// Continues the rows until the job has worked off its backlog.
+    async fn wait_for_rollups(&mut self) -> Result<()> {
+        let deadline = Instant::now() + ROLLUP_TIMEOUT;
+        let sql = format!("SELECT argMax(minutes_until, version) FROM {}", table_name(&PROGRESS));
+        loop {
+            self.filled_until = self.fill_from(self.filled_until).await?;
+            let [until] = self.client.numbers(&sql).await?;
+            if until + 60 + u64::from(BEHIND_SECONDS_MAX) >= self.filled_until.into() {
+                return Ok(());
+            }
+            ensure!(Instant::now() < deadline, "the rollups have not caught up:\n{}", tail(&self.node.log()));
+            tokio::time::sleep(INSERT_INTERVAL).await;
+        }
+    }
+
+    /// Continues the rows in real time, until that fails or the store is full.
+    pub async fn ingest(&self) -> Result<Infallible> {
+        let (mut filled_until, mut ticks) = (self.filled_until, tokio::time::interval(INSERT_INTERVAL));
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            filled_until = self.fill_from(filled_until).await?;
+            let bytes = self.store_bytes().await?;
+            ensure!(bytes < STORE_BYTES_MAX, "the store has reached {} GB", bytes / 1_000_000_000);
+        }
+    }
+
+    /// Runs `work` during [`Self::ingest`].
+    pub async fn while_ingesting<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            Err(error) = self.ingest() => Err(error).context("failed to continue the fleet's rows"),
+            result = work => result,
+        }
+    }
+
+    pub async fn store_bytes(&self) -> Result<u64> {
+        let [bytes] = self.client.numbers("SELECT sum(bytes_on_disk) FROM system.parts WHERE active").await?;
+        Ok(bytes)
+    }
+
+    /// Generates the rows from a second up to the present, and returns their end.
+    async fn fill_from(&self, first: u32) -> Result<u32> {
+        let end = (self.client.now().await? - DELAY_SECONDS).max(first);
+        self.fill(first..end).await.map(|()| end)
+    }
+
+    async fn fill(&self, all: Range<u32>) -> Result<()> {
+        let step = CHUNK_ROWS / self.size.links();
+        for from in all.clone().step_by(step as usize) {
+            let seconds = from..all.end.min(from + step);
+            self.client.execute_all(traffic::statements(self.size, self.first_second, &seconds)).await?;
+            self.client.execute_all(telemetry::statements(self.size, &seconds)).await?;
+        }
+        Ok(())
+    }
+}

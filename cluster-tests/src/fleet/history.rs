@@ -1,0 +1,86 @@
+//! Ages the rollups by repeating what the job has computed for the fleet's first minutes.
+//!
+//! Hours reach back 30 days, and minutes one day: a month of them would take the reference fleet 700 million
+//! rows. A query that needs older minutes therefore reads less here than on a real fleet.
+
+use metaflow_query::rollup::{add_up_hours, table_name};
+use metaflow_schema::{
+    Table,
+    rollup::{COUNTED_TABLES, ROLLUPS},
+    tables::rollup::MANIFEST,
+};
+
+use super::{Size, names::CONTAINERS_PER_POD, sql::Insert};
+
+/// The length of the pattern that is repeated. It ends before an agent's gap.
+pub(super) const PATTERN_SECONDS: u32 = 240;
+const HOUR: u32 = 3_600;
+const DAY: u32 = 24 * HOUR;
+const DAYS: u32 = 30;
+/// Lower than those of the job, which adds up an hour again only if its minutes' generations have changed.
+const GENERATION: u64 = 1;
+
+/// A query for the number of seconds of the pattern that the job has published.
+pub(super) fn published_seconds(first_second: u32) -> String {
+    format!(
+        "SELECT 60 * uniqExact(time) FROM {} WHERE width = 60 AND time < {}",
+        table_name(&MANIFEST),
+        first_second + PATTERN_SECONDS
+    )
+}
+
+/// The statements that fill the time before the pattern, which starts at `first_second`.
+pub(super) fn statements(size: Size, first_second: u32) -> Vec<String> {
+    let manifest = table_name(&MANIFEST);
+    let hours_until = first_second / HOUR * HOUR;
+    let (minutes_since, hours_since) = (hours_until - DAY - HOUR, hours_until - DAYS * DAY);
+    let publish = |width: u32, since: u32, until: u32, digest: u64| {
+        format!(
+            "INSERT INTO {manifest} (time, width, generation, digest, inputs) \
+             SELECT {since} + number * {width}, {width}, {GENERATION}, {digest}, {:?} FROM numbers({})",
+            [0; COUNTED_TABLES.len()],
+            (until - since) / width
+        )
+    };
+    let pattern = format!(
+        "(time, generation) IN (SELECT time, max(generation) FROM {manifest} WHERE width = 60 AND \
+         time >= {first_second} AND time < {} GROUP BY time)",
+        first_second + PATTERN_SECONDS
+    );
+    let mut statements = vec![publish(60, minutes_since, first_second, 0)];
+    for rollup in &ROLLUPS {
+        let copies = (first_second - minutes_since).div_ceil(PATTERN_SECONDS);
+        let shifts = format!("SELECT (number + 1) * {PATTERN_SECONDS} AS shift FROM numbers({copies})");
+        let minutes = repeat(size, first_second, rollup.minutes, &pattern, &shifts);
+        statements.push(format!("{minutes} WHERE time - shift >= {minutes_since}"));
+
+        let last = hours_until - HOUR..hours_until;
+        statements.push(add_up_hours(rollup, &table_name(rollup.hours), &last, GENERATION));
+        let shifts = format!("SELECT number * {HOUR} AS shift FROM numbers(1, {})", DAYS * 24 - 1);
+        statements.push(repeat(size, first_second, rollup.hours, &format!("time = {}", last.start), &shifts));
+    }
+    statements.push(publish(HOUR, hours_since, hours_until, 60 * GENERATION));
+    statements
+}
+
+/// Copies the rows that meet a condition into the past, by each number of seconds in `shifts`, with the pods
+/// of that day.
+fn repeat(size: Size, first_second: u32, table: &Table, condition: &str, shifts: &str) -> String {
+    let earlier = |id: &str, pods: u32| format!("{id} + (pod_id_1 != 0) * age * {pods}");
+    let insert = table.columns().iter().fold(Insert::default(), |insert, column| {
+        let value = match column.name.as_str() {
+            "generation" => GENERATION.to_string(),
+            name @ ("time" | "first_time" | "last_time") => format!("{name} - shift"),
+            name @ ("pod_id_1" | "auto_instance_id_1") => earlier(name, size.pods()),
+            name @ "container_id_1" => earlier(name, size.pods() * CONTAINERS_PER_POD),
+            name => name.to_owned(),
+        };
+        insert.set(&column.name, value)
+    });
+    let name = table_name(table);
+    insert.into_sql(
+        &name,
+        &format!("intDiv({first_second} + shift - toUInt32(time), {DAY}) AS age"),
+        &format!("({shifts}) AS shifts CROSS JOIN (SELECT * FROM {name} WHERE {condition}) AS pattern"),
+    )
+}

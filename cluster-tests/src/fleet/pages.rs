@@ -1,0 +1,143 @@
+//! Loads pages from a fleet's node, and measures what that costs.
+//!
+//! `ui/tests/load-pages.js` sends the requests, with the UI's own code. The store's figures come from its
+//! query log, so they leave out the generator's inserts and all merges.
+
+use std::{path::Path, process::Stdio, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use metaflow_agent::runtime::limiter::cpu_time;
+use metaflow_testkit::binary;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
+    process::{Child, ChildStdin, ChildStdout, Command},
+};
+
+use super::{Fleet, names, sql::COMMENT};
+
+/// The statements of users and of alerting rules, as opposed to those of the node's own jobs. The rollup job
+/// also reads as this user, but with its own timeout.
+const IS_QUERY: &str = "(user = 'metaflow_query' AND Settings['max_execution_time'] != '600')";
+
+/// Sends the requests of pages. Dropping this kills its process.
+pub struct Loader<'a> {
+    fleet: &'a Fleet,
+    /// The UI's pages and the dashboards, which have a time range, and the alerting rules as `alert/NAME`.
+    pub pages: Vec<String>,
+    input: ChildStdin,
+    output: Lines<BufReader<ChildStdout>>,
+    _process: Child,
+}
+
+/// What the node and the store have spent on something.
+#[derive(Debug, Clone, Default)]
+pub struct Cost {
+    pub node_cpu: Duration,
+    pub store_cpu: Duration,
+    pub elapsed: Duration,
+    pub statements: u64,
+    pub rows_read: u64,
+    /// Of the statement that needed the most.
+    pub peak_bytes: u64,
+}
+
+/// A point in time, with the node's CPU time until then.
+struct Mark {
+    micros: u64,
+    node_cpu: Duration,
+}
+
+impl Cost {
+    pub fn cpu(&self) -> Duration {
+        self.node_cpu + self.store_cpu
+    }
+}
+
+impl<'a> Loader<'a> {
+    /// Also disables the alerting rules with queries, which would otherwise add to the cost of pages.
+    pub async fn start(fleet: &'a Fleet) -> Result<Self> {
+        // Only even seconds have traces.
+        let second = (fleet.filled_until - 10) / 2 * 2;
+        let recent = format!("WHERE time >= {second} AND time < {second} + 1");
+        let subjects = format!(
+            "SELECT {}, (SELECT max(trace_id) FROM flow_log.l7_flow_log {recent}), \
+             (SELECT max(extract(body, 'request_id=(.*)')) FROM telemetry.logs {recent})",
+            names::service_name("7"),
+        );
+        let subjects = fleet.client.execute(&subjects).await?;
+        let mut process =
+            Command::new(std::env::var_os("METAFLOW_TEST_NODE").unwrap_or_else(|| "node".into()))
+                .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../ui"))
+                .args(["tests/load-pages.js", &fleet.node.http_url()])
+                .args(subjects.split('\t'))
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .kill_on_drop(true)
+                .spawn()
+                .context("failed to start Node.js")?;
+        let (input, output) = process.stdin.take().zip(process.stdout.take()).context("no pipes")?;
+        let mut output = BufReader::new(output).lines();
+        let pages =
+            output.next_line().await?.context("the loader has failed; `./dev ui true` installs it")?;
+        let pages: Vec<String> = pages.split(' ').map(str::to_owned).collect();
+        for rule in pages.iter().filter_map(|page| page.strip_prefix("alert/")) {
+            let mut disable = Command::new(binary("metaflow"));
+            disable
+                .args(["ctl", "alert", "rule", "disable", rule])
+                .env("METAFLOW_URL", fleet.node.http_url());
+            let result = disable.output().await?;
+            ensure!(result.status.success(), "failed to disable {rule}: {result:?}");
+        }
+        Ok(Self { fleet, pages, input, output, _process: process })
+    }
+
+    /// Loads a page for the last `seconds`. The second result is the first error that the page would show.
+    pub async fn load(&mut self, page: &str, seconds: u32) -> Result<(Cost, Option<String>)> {
+        let start = Mark::now(self.fleet).await?;
+        self.input.write_all(format!("{page} {seconds}\n").as_bytes()).await?;
+        let error = self.output.next_line().await?.context("the loader has exited")?;
+        let end = Mark::now(self.fleet).await?;
+        Ok((start.cost_until(&end, self.fleet, IS_QUERY).await?, Some(error).filter(|text| !text.is_empty())))
+    }
+}
+
+/// Waits for a period without users. Returns the cost of the alerting rules and that of the node's jobs, such
+/// as rollups. The node's own CPU time counts for the jobs.
+pub async fn background(fleet: &Fleet, period: Duration) -> Result<[Cost; 2]> {
+    let start = Mark::now(fleet).await?;
+    tokio::time::sleep(period).await;
+    let end = Mark::now(fleet).await?;
+    let alerts = Cost { node_cpu: Duration::ZERO, ..start.cost_until(&end, fleet, IS_QUERY).await? };
+    let is_job = format!("NOT {IS_QUERY} AND log_comment != '{COMMENT}'");
+    Ok([alerts, start.cost_until(&end, fleet, &is_job).await?])
+}
+
+impl Mark {
+    async fn now(fleet: &Fleet) -> Result<Self> {
+        let [micros] = fleet.client.numbers("SELECT toUnixTimestamp64Micro(now64(6))").await?;
+        let pid = fleet.node.pid().context("the node is not running")?.as_raw_nonzero().get();
+        let node_cpu = cpu_time(pid.unsigned_abs()).context("failed to read the node's CPU time")?;
+        Ok(Self { micros, node_cpu })
+    }
+
+    /// The cost of the statements that meet a condition, started in between, and have ended.
+    async fn cost_until(&self, end: &Self, fleet: &Fleet, condition: &str) -> Result<Cost> {
+        fleet.client.execute("SYSTEM FLUSH LOGS").await?;
+        let sql = format!(
+            "SELECT sum(ProfileEvents['UserTimeMicroseconds'] + ProfileEvents['SystemTimeMicroseconds']), \
+             count(), sum(read_rows), max(memory_usage) FROM system.query_log \
+             WHERE type != 'QueryStart' AND {condition} \
+             AND toUnixTimestamp64Micro(query_start_time_microseconds) BETWEEN {} AND {}",
+            self.micros, end.micros
+        );
+        let [micros, statements, rows_read, peak_bytes] = fleet.client.numbers(&sql).await?;
+        Ok(Cost {
+            node_cpu: end.node_cpu.saturating_sub(self.node_cpu),
+            store_cpu: Duration::from_micros(micros),
+            elapsed: Duration::from_micros(end.micros.saturating_sub(self.micros)),
+            statements,
+            rows_read,
+            peak_bytes,
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! The fleet's logs, and the samples that a service's page charts.
+
+use std::ops::Range;
+
+use metaflow_schema::enums::{Kind, LogLevel};
+
+use super::{RAW_SECONDS, Size, names, sql::Insert};
+
+const DAY: u32 = 86_400;
+/// With the rows of the last minutes, an hour of logs and a day of samples.
+const LOG_SECONDS: u32 = 3_600 - RAW_SECONDS;
+const SAMPLE_SECONDS: u32 = DAY - RAW_SECONDS;
+/// The agent's default.
+const SAMPLE_INTERVAL: u32 = 30;
+
+/// Series `k` of pod `p`: CPU time in two modes, and memory.
+const SERIES_PER_POD: u32 = 3;
+const SERIES: &str = "if(k = 2, 'process_memory_usage_bytes', 'process_cpu_time_seconds_total') AS name, \
+    toUInt32(cityHash64(name)) AS name_key, intHash64(3 * p + k) AS id";
+
+/// Half of the lines have a unique request ID, and one in 100,000 is an error.
+const BODY: &str = "multiIf(is_error, concat('java.lang.OutOfMemoryError: Java heap space in worker-', \
+    toString(q % 64)), number % 2 = 0, \
+    concat('level=info msg=\"request completed\" method=GET path=/items/', \
+    toString(q % 1000000), ' status=200 duration_ms=', toString(q % 997), ' request_id=', \
+    lower(hex(sipHash128(number)))), is_warning, \
+    concat('level=warn msg=\"upstream timeout, retrying\" peer=10.0.', \
+    toString(q % 251), '.7:8080'), \
+    concat('level=info msg=\"cache lookup finished\" component=session-store ', \
+    'hit=true user=u', toString(q % 200000), ' bytes=', toString(q % 4001)))";
+
+/// The statements for the time before a Unix second.
+pub(super) fn history(size: Size, until: u32) -> Vec<String> {
+    let first = until - SAMPLE_SECONDS;
+    let mut statements = vec![logs(size, &(until - LOG_SECONDS..until)), series(size, first)];
+    statements.extend(samples(size, &(first..until)));
+    statements
+}
+
+/// The statements for these Unix seconds.
+pub(super) fn statements(size: Size, seconds: &Range<u32>) -> Vec<String> {
+    [logs(size, seconds)].into_iter().chain(samples(size, seconds)).collect()
+}
+
+fn logs(size: Size, seconds: &Range<u32>) -> String {
+    let rate = u64::from(size.log_lines_per_second);
+    let aliases = format!(
+        "intHash64(number) AS r, 1 + r % {} AS p, intDiv(r, 100000) AS q, {} AS s, \
+         number % 100000 = 77 AS is_error, number % 2 = 1 AND q % 50 = 0 AS is_warning, \
+         fromUnixTimestamp64Micro(toInt64(intDiv(number * 1000000, {rate}))) AS at",
+        size.pods(),
+        names::service_of(size, "p"),
+    );
+    let [error, warn, info] = [LogLevel::Error, LogLevel::Warn, LogLevel::Info].map(|level| level as u8);
+    let source = format!("numbers({}, {})", u64::from(seconds.start) * rate, seconds.len() as u64 * rate);
+    names::tags(Insert::default(), size, "", "p", "1", Kind::Ip)
+        .set_all([("time", "at"), ("observed_time", "at"), ("stream_id", "intHash64(s)"), ("body", BODY)])
+        .set_all([("batch_seq", "toUnixTimestamp(at)"), ("position", "number % 1000")])
+        .set("agent_id", names::host_of(size, "p"))
+        .set("labels", format!("map('job', 'pods', 'app', {})", names::service_name("s")))
+        .set("level", format!("multiIf(is_error, {error}, is_warning, {warn}, {info})"))
+        .into_sql("telemetry.logs", &aliases, &source)
+}
+
+/// The rows of all series for the day of a Unix second.
+fn series(size: Size, second: u32) -> String {
+    let labels = format!(
+        "mapFilter((key, value) -> value != '', map('cpu_mode', ['user', 'system', ''][1 + k], \
+         'instance', concat('host-', toString({})), 'job', 'metaflow-agent', 'container_id', toString(p)))",
+        names::host_of(size, "p")
+    );
+    let aliases =
+        format!("1 + intDiv(number, {SERIES_PER_POD}) AS p, number % {SERIES_PER_POD} AS k, {SERIES}");
+    names::tags(Insert::default(), size, "", "p", "1", Kind::Ip)
+        .set_all([("metric_key", "name_key"), ("series_id", "id"), ("metric", "name"), ("labels", &labels)])
+        .set("metric_type", "if(k = 2, 'gauge', 'counter')")
+        .set("time", format!("toDateTime({second})"))
+        .into_sql("telemetry.series", &aliases, &format!("numbers({})", size.pods() * SERIES_PER_POD))
+}
+
+/// The samples in these seconds, after the series of a day that starts in them.
+fn samples(size: Size, seconds: &Range<u32>) -> Vec<String> {
+    let midnight = seconds.start.next_multiple_of(DAY);
+    let mut statements: Vec<_> =
+        seconds.contains(&midnight).then(|| series(size, midnight)).into_iter().collect();
+    let ticks = seconds.start.div_ceil(SAMPLE_INTERVAL)..seconds.end.div_ceil(SAMPLE_INTERVAL);
+    if ticks.is_empty() {
+        return statements;
+    }
+    let (first, count) = (ticks.start, ticks.len() as u64);
+    let aliases = format!(
+        "1 + intDiv(number, {count} * {SERIES_PER_POD}) AS p, \
+         intDiv(number, {count}) % {SERIES_PER_POD} AS k, \
+         {first} + number % {count} AS tick, intHash64(id + tick) AS r, {SERIES}"
+    );
+    // A counter's noise is less than its step.
+    let value = "if(k = 2, 4096 * (50000 + id % 50000 + r % 500), (tick * (100 + id % 500) + r % 90) / 100)";
+    let insert = Insert::default()
+        .set_all([("metric_key", "name_key"), ("series_id", "id"), ("value", value)])
+        .set("time", format!("toDateTime(tick * {SAMPLE_INTERVAL})"));
+    let source = format!("numbers({})", count * u64::from(size.pods() * SERIES_PER_POD));
+    statements.push(insert.into_sql("telemetry.samples", &aliases, &source));
+    statements
+}

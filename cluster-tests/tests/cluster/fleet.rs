@@ -1,0 +1,81 @@
+//! The rows that each page reads on a small generated fleet, which unlike its CPU time do not depend on the
+//! machine.
+
+use anyhow::{Context as _, Result, ensure};
+use metaflow_cluster_tests::fleet::{Fleet, Size, pages::Loader};
+
+const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
+
+/// The most rows that a page may read, in thousands, whatever its range. That is about twice what was
+/// measured, because it depends on the merges and on the length of the open minute.
+const ROWS_MAX: [(&str, u64); 13] = [
+    ("services", 10_000),
+    ("map", 6_000),
+    ("service", 10_000),
+    ("requests", 2_000),
+    ("log-search", 600),
+    ("trace", 300),
+    ("grafana/metaflow", 100),
+    ("grafana/network", 9_000),
+    ("grafana/service", 20_000),
+    ("grafana/services", 9_000),
+    ("alert/ServiceDown", 1_500),
+    ("alert/HighErrorRatio", 2_000),
+    ("alert/LatencyRegression", 1_500),
+];
+
+#[tokio::test]
+async fn pages_read_a_bounded_number_of_rows() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let fleet = Fleet::start(dir.path(), Size::TINY, |_| ()).await?;
+    check_fixture(&fleet).await?;
+    fleet.while_ingesting(Box::pin(check_pages(&fleet))).await
+}
+
+/// The bounds mean little unless the node counts the generated rows as it would count real ones.
+async fn check_fixture(fleet: &Fleet) -> Result<()> {
+    let (from, to) = (fleet.first_second, fleet.first_second + 600);
+    let range = format!("time >= {from} AND time < {to}");
+    for (table, amounts) in [
+        ("application_map", "sum(request), sum(rrt_sum), toUInt32(sum(request_checksum))"),
+        ("network_map", "sum(byte_rx), sum(new_flow), sum(packet_tx)"),
+    ] {
+        let sums = async |interval| {
+            let sql = format!("SELECT {amounts} FROM flow_metrics.`{table}.{interval}` WHERE {range}");
+            fleet.client.numbers::<3>(&sql).await
+        };
+        assert_eq!(sums("1s").await?, sums("1m").await?, "{table}");
+    }
+    let distinct = format!("SELECT uniqExact(flow_id, req_tcp_seq) FROM flow_log.l7_flow_log WHERE {range}");
+    let [requests] = fleet.client.numbers(&distinct).await?;
+    let sent = u64::from(Size::TINY.links()) * 300;
+    assert!((sent * 95 / 100..=sent).contains(&requests), "{requests} of {sent} requests were observed");
+    for table in ["application", "application_map"] {
+        let counted =
+            fleet.node.number("", &format!("SELECT Sum(request) FROM {table} WHERE {range}")).await?;
+        assert_eq!(counted as u64, requests, "{table}");
+    }
+    Ok(())
+}
+
+async fn check_pages(fleet: &Fleet) -> Result<()> {
+    let mut loader = Loader::start(fleet).await?;
+    let (mut failures, mut total) = (Vec::new(), 0);
+    for page in loader.pages.clone() {
+        let (_, bound) =
+            ROWS_MAX.iter().find(|(known, _)| *known == page).context(format!("{page} has no bound"))?;
+        // Dashboards take long, and rules have their own range.
+        for seconds in if page.contains('/') { &RANGES[2..] } else { &RANGES[..] } {
+            let (cost, error) = loader.load(&page, *seconds).await?;
+            let result = format!("{page}, {seconds} s: {} rows of at most {}", cost.rows_read, bound * 1_000);
+            println!("{result}");
+            total += cost.rows_read;
+            if error.is_some() || cost.rows_read > bound * 1_000 {
+                failures.push(format!("{result} {}", error.unwrap_or_default()));
+            }
+        }
+    }
+    ensure!(total > 0, "the query log has none of the pages' statements");
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}

@@ -1,0 +1,51 @@
+/**
+ * Sends the requests of pages to a node, without a browser, for `fleet` in cluster-tests.
+ *
+ *     node tests/load-pages.js URL SERVICE TRACE_ID LOG_TEXT
+ *
+ * Prints the names of the pages. Then reads lines of `PAGE SECONDS`, and answers each with a line that is
+ * empty or has the first error.
+ */
+
+import { createInterface } from "node:readline";
+
+import { runnerImport } from "vite";
+
+const [url, service, traceId, logText] = process.argv.slice(2);
+
+/** Replaces the modules with the browser's state, which need a document. */
+const STATE = `export const clock = { sync() {} }, token = { header: {} }, partial = { record() {} },
+  preferences = { zone: "utc" };`;
+const withoutState = {
+  name: "without-state",
+  enforce: "pre",
+  load: (id) => (id.endsWith(".svelte.ts") ? STATE : undefined),
+};
+
+// A page may hide a failure, or leave a request running after one, so all requests are tracked here.
+let requests = [];
+const send = globalThis.fetch;
+globalThis.fetch = (path, options) => {
+  const response = send(url + path, options);
+  const check = async (it) => {
+    const text = await it.clone().text();
+    if (!it.ok) throw new Error(`${path.split("?")[0]}: ${it.status} ${text}`);
+  };
+  requests.push(response.then(check).catch((error) => error));
+  return response;
+};
+
+const { module } = await runnerImport("./tests/pages.ts", { plugins: [withoutState] });
+const pages = await module.pages({ service, traceId, logText });
+console.log(Object.keys(pages).join(" "));
+
+for await (const line of createInterface({ input: process.stdin })) {
+  const [name, seconds] = line.split(" ");
+  requests = [];
+  const own = await pages[name]({ last: Number(seconds) }).then(
+    () => undefined,
+    (error) => error,
+  );
+  const error = (await Promise.all(requests)).find(Boolean) ?? own;
+  console.log(`${error ?? ""}`.replace(/\s+/g, " ").slice(0, 300));
+}

@@ -1,0 +1,159 @@
+/**
+ * What each page, dashboard and alerting rule sends when it loads; see load-pages.js.
+ *
+ * The requests come from the functions that the pages call, from deploy/grafana, and from the node's rules.
+ * Only the list of calls per page is repeated here: when a page gets another, add it.
+ */
+
+import { readdirSync, readFileSync } from "node:fs";
+
+import { staleness } from "../src/cluster/staleness";
+import { processCharts } from "../src/hosts/usage";
+import * as logs from "../src/logs/logs";
+import * as map from "../src/map/map";
+import * as requests from "../src/requests/requests";
+import * as service from "../src/services/service";
+import * as services from "../src/services/services";
+import { tagsStatement } from "../src/services/tags";
+import { get, post, query } from "../src/shared/api/client";
+import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/diagnosis";
+import { call, matrix } from "../src/shared/api/prometheus";
+import type { Schema } from "../src/shared/api/types";
+import { term } from "../src/shared/filter/filter";
+import * as trace from "../src/traces/trace";
+
+interface Time {
+  last: number;
+}
+type Page = (time: Time) => Promise<unknown>;
+
+/** What the pages about one thing look at. */
+interface Subjects {
+  service: string;
+  traceId: string;
+  logText: string;
+}
+
+interface Dashboard {
+  templating: { list: { name: string; type: string; query: string; allValue?: string }[] };
+  panels: {
+    datasource: { type: string };
+    maxDataPoints?: number;
+    targets: { expr?: string; query?: string; instant?: boolean; exemplar?: boolean; limit?: number }[];
+  }[];
+}
+
+const DASHBOARDS = "../deploy/grafana/dashboards";
+/** Grafana's defaults: a point per pixel of a panel, and the data source's scrape interval. */
+const PANEL_POINTS = 1_000;
+const SCRAPE_SECONDS = 15;
+const STEPS = [15, 30, 60, 120, 300, 600, 900, 1_800, 3_600, 7_200, 10_800, 21_600, 43_200, 86_400];
+
+const { signal } = new AbortController();
+const now = () => Math.floor(Date.now() / 1_000);
+const rangeOf = ({ last }: Time) => ({ from: now() - last, to: now() });
+const queries = (...statements: string[]) => statements.map((sql) => query(sql));
+
+/** Fails if a page that should show something is empty. */
+async function filled<T>(result: Promise<T>, items: (result: T) => unknown[]): Promise<T> {
+  if (!items(await result).length) throw new Error("the page is empty");
+  return result;
+}
+const withRows = (sql: string) => filled(query(sql), ({ rows }) => rows);
+
+function uiPages({ service: name, traceId, logText }: Subjects): Record<string, (time: Time) => unknown[]> {
+  return {
+    services: (time) => [
+      ...services.statements(time, "").map(withRows),
+      diagnose(time, signal).then((it) => formerCalls(it, ["down", "no_data"], "", signal)),
+    ],
+    map: (time) => [
+      healthForMap(time, "", signal),
+      query(map.ATTRIBUTES),
+      query(map.countStatement(time, "")).then(({ rows }) =>
+        withRows(map.callsStatement(map.defaultGroup(rows[0]), time, "")),
+      ),
+    ],
+    service: (time) => {
+      const { served, sent: _, ...tables } = service.statements(name, time, "");
+      const charts = processCharts({ service: name }, "host, pod, process, systemd_unit", rangeOf(time));
+      return [
+        ...queries(...Object.values(served), ...Object.values(tables)),
+        withRows(tagsStatement(name, "_1", time, "")),
+        withRows(logs.listStatement({ time, filter: term("service", name) }, 10)),
+        ...charts.map(({ query }) => matrix(query, rangeOf(time), signal, { stepMin: 30 })),
+        diagnose(time, signal, name),
+        changes(name, time, now(), `${Date.now()}`),
+      ];
+    },
+    requests: (time) =>
+      [requests.heatStatement(time, ""), requests.listStatement(time, "", undefined, "-time")].map(withRows),
+    "log-search": (time) => {
+      const selection = { time, filter: logText };
+      return [
+        ...queries(logs.volumeStatement(selection), logs.servicesStatement(selection)),
+        withRows(logs.listStatement(selection)),
+      ];
+    },
+    trace: (time) => {
+      const found = post<trace.QueryResult>(trace.PATH, trace.traceRequest(traceId, rangeOf(time)));
+      return [filled(found, (it) => trace.trace(it).hops)];
+    },
+  };
+}
+
+/** The queries of a dashboard's variables and panels. Grafana itself writes those of its service graph. */
+function dashboard({ templating, panels }: Dashboard, name: string, time: Time): unknown[] {
+  const { from, to } = rangeOf(time);
+  const range = { start: `${from}`, end: `${to}` };
+  const variables = templating.list.flatMap(({ type, query }) => {
+    const [, selector, label] = (type === "query" && /^label_values\((.+), (\w+)\)$/.exec(query)) || [];
+    return selector ? call(`label/${label}/values`, { "match[]": selector, ...range }) : [];
+  });
+  const targets = panels.flatMap(({ datasource: { type }, maxDataPoints = PANEL_POINTS, targets }) => {
+    const step = STEPS.find((step) => time.last / step <= maxDataPoints) ?? STEPS.at(-1)!;
+    const values: Record<string, string> = {
+      ...Object.fromEntries(templating.list.map((it) => [it.name, it.allValue ?? name])),
+      __range: `${time.last}s`,
+      __interval: `${step}s`,
+      __rate_interval: `${Math.max(step + SCRAPE_SECONDS, 4 * SCRAPE_SECONDS)}s`,
+    };
+    const aligned = { start: `${from - (from % step)}`, end: `${to - (to % step)}`, step: `${step}` };
+    return targets.flatMap(({ expr, query: traceql, instant, exemplar, limit = 1_000 }): unknown[] => {
+      const query = (expr ?? traceql)?.replace(/\$\{?(\w+)\}?/g, (_, variable: string) => values[variable]!);
+      if (!query) return [];
+      const search = (more: object) => new URLSearchParams({ ...range, limit: `${limit}`, ...more });
+      if (type === "tempo") return [get(`/tempo/api/search?${search({ q: query })}`)];
+      if (type === "loki") return [get(`/loki/api/v1/query_range?${search({ query })}`)];
+      if (instant) return [call("query", { query, time: range.end })];
+      return [
+        call("query_range", { query, ...aligned }),
+        exemplar && call("query_exemplars", { query, ...range }),
+      ];
+    });
+  });
+  return [...variables, ...targets];
+}
+
+/** Waits for all requests, also after one has failed. */
+async function settled(all: unknown[]): Promise<void> {
+  await Promise.allSettled(all);
+  await Promise.all(all);
+}
+
+export async function pages(subjects: Subjects): Promise<Record<string, Page>> {
+  const all: Record<string, Page> = {};
+  for (const [name, load] of Object.entries(uiPages(subjects))) {
+    all[name] = (time) => settled([staleness(time.last, signal), ...load(time)]);
+  }
+  for (const file of readdirSync(DASHBOARDS).sort()) {
+    const parsed = JSON.parse(readFileSync(`${DASHBOARDS}/${file}`, "utf8")) as Dashboard;
+    all[`grafana/${file.replace(".json", "")}`] = (time) =>
+      settled(dashboard(parsed, subjects.service, time));
+  }
+  for (const { name, language, query: text } of (await get<Schema["Alerting"]>("/v1/alerts")).rules) {
+    if (language === "sql") all[`alert/${name}`] = () => query(text);
+    if (language === "promql") all[`alert/${name}`] = () => call("query", { query: text });
+  }
+  return all;
+}
