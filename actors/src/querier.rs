@@ -127,6 +127,11 @@ pub trait QueryBackend: Send + Sync + 'static {
         async { None }
     }
 
+    /// The other regions that statements would read now.
+    fn reachable_regions(&self) -> Vec<String> {
+        vec![]
+    }
+
     /// The last result of [`Self::rollup_progress`].
     fn known_rollup_progress(&self) -> Option<Progress> {
         None
@@ -157,6 +162,10 @@ impl QueryBackend for Store {
 
     fn is_multi_region(&self) -> bool {
         Self::is_multi_region(self)
+    }
+
+    fn reachable_regions(&self) -> Vec<String> {
+        self.topology().reachable()
     }
 
     async fn rollup_progress(&self) -> Option<Progress> {
@@ -339,12 +348,16 @@ impl<S: QueryBackend> Querier<S> {
         let is_multi_region = self.source.is_multi_region();
         let (sql, database, timezone) =
             (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
-        let compiled = self.plan(move |store| {
+        self.plan_and_run(move |store| {
             let (database, timezone) = (database.as_deref(), timezone.as_deref());
             let request = Request { database, now_seconds, timezone, is_multi_region };
             metaflow_query::compile_with(&sql, &request, store)
-        });
-        match compiled.await? {
+        })
+        .await
+    }
+
+    async fn run_compiled<R: DeserializeOwned>(&self, compiled: Compiled) -> Result<Rows<R>, Error> {
+        match compiled {
             Compiled::Select(statement) => self.run(statement).await,
             Compiled::Catalog { columns, rows, more: None } => Ok(Rows::from_catalog(columns, &rows, None)),
             Compiled::Catalog { columns, rows, more: Some(more) } => match self.run(more).await {
@@ -366,7 +379,7 @@ impl<S: QueryBackend> Querier<S> {
         now_seconds: u32,
     ) -> Result<Rows<R>, Error> {
         let request = Request { is_multi_region: self.source.is_multi_region(), ..request_at(now_seconds) };
-        self.run(self.plan(move |store| selection.compile_with(&request, store)).await?).await
+        self.plan_and_run(move |store| selection.compile_with(&request, store).map(Compiled::Select)).await
     }
 
     /// Runs a selection and collects its rows.

@@ -7,8 +7,11 @@ use metaflow_query::{
     Compiled, Statement, StoreState,
     rollup::{Freshness, Progress},
 };
+use serde::de::DeserializeOwned;
 
-use super::{Error, Querier, QueryBackend};
+use super::{Error, Querier, QueryBackend, Rows};
+
+const ATTEMPTS_MAX: usize = 3;
 
 /// The result of a compilation.
 pub(super) trait Planned: Send + 'static {
@@ -38,7 +41,27 @@ impl<S: QueryBackend> Querier<S> {
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner).merge(freshness.unwrap_or_default());
     }
 
-    /// Most queries count no requests, so the store is asked for its progress only once that is known to matter.
+    /// Regions that were cut off may have counted the same requests. If one returns between planning and
+    /// execution, the plan did not allow for that, and the query is repeated.
+    pub(super) async fn plan_and_run<R: DeserializeOwned>(
+        &self,
+        compile: impl Fn(StoreState) -> Result<Compiled, metaflow_query::Error> + Send + Sync + 'static,
+    ) -> Result<Rows<R>, Error> {
+        let compile = Arc::new(compile);
+        for _ in 0..ATTEMPTS_MAX {
+            let (regions, compile) = (self.source.reachable_regions(), Arc::clone(&compile));
+            let compiled = self.plan(move |store| compile(store)).await?;
+            let reads_rollups = compiled.reads_rollups();
+            let rows = self.run_compiled(compiled).await?;
+            if !reads_rollups || self.source.reachable_regions().iter().all(|it| regions.contains(it)) {
+                return Ok(rows);
+            }
+        }
+        Err(Error::Unavailable("the links between regions keep failing and recovering: try again".to_owned()))
+    }
+
+    /// Most queries count no requests, so the store is asked for its progress only once that is known to
+    /// matter.
     pub(super) async fn plan<T: Planned>(
         &self,
         compile: impl Fn(StoreState) -> Result<T, metaflow_query::Error> + Send + Sync + 'static,

@@ -66,7 +66,7 @@ impl MissingRegions {
 
 impl Topology {
     /// The other regions that respond.
-    pub(super) fn reachable(&self) -> Vec<String> {
+    pub(crate) fn reachable(&self) -> Vec<String> {
         self.peers.keys().filter(|region| self.is_reachable(region)).cloned().collect()
     }
 

@@ -34,7 +34,8 @@ const HOUR: u32 = 3_600;
 const CLOSE_DELAY_SECONDS: u32 = 12;
 /// After this long, a round reports its progress, and leaves the rest of a backlog to the next one.
 const ROUND_DURATION_MAX: Duration = Duration::from_secs(20);
-/// The least time between searches of all partitions for late rows. Recent minutes are checked in every round.
+/// The least time between searches of all partitions for late rows. Recent minutes are checked in every
+/// round.
 const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(15);
 /// Searching for late rows takes at most one part in this many of the time.
 const SEARCH_PAUSE_FACTOR: u32 = 100;

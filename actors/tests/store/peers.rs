@@ -142,7 +142,8 @@ async fn a_peer_gets_its_own_name_or_keeps_its_address() {
     for keys in ["auto_service_0, region_0, auto_service_1", "server_port, auto_service_1, host_1"] {
         let query = |raw| {
             format!(
-                "SELECT {keys}, Sum(request) FROM application_map.1s WHERE time >= {START}{raw} GROUP BY {keys}"
+                "SELECT {keys}, Sum(request) FROM application_map.1s WHERE time >= {START}{raw} GROUP BY \
+                 {keys}"
             )
         };
         assert_eq!(

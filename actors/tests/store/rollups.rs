@@ -30,9 +30,9 @@ async fn insert_traffic(store: &Store) {
     for (table, columns, values) in [("application_map", requests, latency), ("network_map", flows, bytes)] {
         for (interval, time) in [("1s", "second, 0"), ("1m", "second - second % 60, second % 60")] {
             let sql = format!(
-                "INSERT INTO flow_metrics.`{table}.{interval}` ({shared}, {columns}) WITH number % 12 AS link, \
-                 {START} + intDiv(number, 12) * 7 AS second, intHash32(number) AS noise, link % 6 AS pod \
-                 SELECT {time}, point, intHash64(pod), 2 + link, 80, 20 + (link = 3 AND noise % 2 = 0), \
+                "INSERT INTO flow_metrics.`{table}.{interval}` ({shared}, {columns}) WITH number % 12 AS \
+                 link, {START} + intDiv(number, 12) * 7 AS second, intHash32(number) AS noise, link % 6 AS \
+                 pod SELECT {time}, point, intHash64(pod), 2 + link, 80, 20 + (link = 3 AND noise % 2 = 0), \
                  toIPv6(concat('10.0.0.', toString(pod))), if(pod = 5, 255, 10), (pod != 5) * (1 + pod % 3), \
                  (pod != 5) * (1 + pod), if(link = 0, 254, 10), (link > 0) * (1 + intDiv(link, 4)), \
                  {values} \

@@ -36,13 +36,14 @@ pub struct QueryResponse<R> {
     pub result: ResultSet<R>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partial: Option<Partial>,
-    /// The Unix second from which request and flow counts are provisional: until their minute has closed, they
-    /// may miss what only one side observed, but they include nothing twice.
+    /// The Unix second from which request and flow counts are provisional: until their minute has closed,
+    /// they may miss what only one side observed, but they include nothing twice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provisional_since: Option<u32>,
 }
 
-/// Marks a result that lacks the data of some stores, or whose rollups are behind. Complete results do not have it.
+/// Marks a result that lacks the data of some stores, or whose rollups are behind. Complete results do not
+/// have it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Partial {
     /// The regions whose data is missing, wholly or in part. Empty if they have no names.

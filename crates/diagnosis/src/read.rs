@@ -63,8 +63,8 @@ impl<'a, S: Source> Reader<'a, S> {
         truncated.iter().map(|what| format!("there were too many {what} to read them all")).collect()
     }
 
-    /// Coarse figures of all services. The past comes from the rollups. The present has the rows of both sides,
-    /// so that a client's timeouts show before their minute has closed.
+    /// Coarse figures of all services. The past comes from the rollups. The present has the rows of both
+    /// sides, so that a client's timeouts show before their minute has closed.
     pub(crate) async fn outlines(&self) -> Result<BTreeMap<String, Outline>, S::Error> {
         let recent_start = self.end.saturating_sub(RECENT_SECONDS);
         // A peer can only be named by its own rows, so naming would add nothing but cost.

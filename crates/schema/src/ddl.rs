@@ -89,9 +89,9 @@ pub fn record_shared_names(version: u64) -> String {
     let qualifiers = "detail, endsWith(apart, '/')";
     format!(
         "INSERT INTO {SHARED_NAMES} SELECT arrayJoin(kinds), name, resources, details FROM (\
-         SELECT {kinds} AS kinds, name, if(length(kinds) = 1, uniqExact(apart), toUInt64(uniqExact({qualifiers}) \
-         + uniqExactIf(apart, source != '') - uniqExactIf({qualifiers}, source != ''))) AS resources, \
-         uniqExact(detail) AS details FROM {RESOURCES} FINAL \
+         SELECT {kinds} AS kinds, name, if(length(kinds) = 1, uniqExact(apart), \
+         toUInt64(uniqExact({qualifiers}) + uniqExactIf(apart, source != '') - uniqExactIf({qualifiers}, \
+         source != ''))) AS resources, uniqExact(detail) AS details FROM {RESOURCES} FINAL \
          WHERE (kind, name) IN (SELECT arrayJoin({kinds}), name FROM {RESOURCES} WHERE version >= {version}) \
          OR (kind, name) IN (SELECT kind, name FROM {SHARED_NAMES}) GROUP BY kinds, name \
          HAVING resources > 1 OR (kinds[1], name) IN (SELECT kind, name FROM {SHARED_NAMES}))"

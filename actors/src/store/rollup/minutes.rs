@@ -59,7 +59,9 @@ pub(super) async fn compute(store: &Store, batch: &Range<u32>, until: u32) -> Re
         }
     }
     let published = schedule::published(store, &revised).await?;
-    minutes.retain(|start, minute| published.get(start).is_none_or(|known| minute.replaces(known, missing.names().len())));
+    minutes.retain(|start, minute| {
+        published.get(start).is_none_or(|known| minute.replaces(known, missing.names().len()))
+    });
     let departures = minutes.values().flat_map(|minute| &minute.departures);
     store.insert_lines(&DEPARTURES, departures.map(|it| departure_line(it, generation)).collect()).await?;
     for rollup in &ROLLUPS {
@@ -140,8 +142,8 @@ async fn stored_minutes(
 ) -> Result<BTreeMap<u32, Minute>, Error> {
     let counts = COUNTED_TABLES.map(|table| {
         format!(
-            "SELECT {} AS source, toUInt32(toStartOfMinute(time)) AS minute, count(), sum({}) FROM {} WHERE {} \
-             GROUP BY minute",
+            "SELECT {} AS source, toUInt32(toStartOfMinute(time)) AS minute, count(), sum({}) FROM {} WHERE \
+             {} GROUP BY minute",
             index(table),
             observations::volume(table),
             table_name(table),

@@ -96,7 +96,8 @@ impl Store {
             "bitShiftRight(generation, {RANDOM_BITS}) > (toUInt64(now()) - {CATCH_UP_SECONDS}) * 1000"
         );
         let missing = (1 + self.topology().peers.len()).saturating_sub(regions);
-        let is_partial = format!("(missing_regions > {missing} AND time > now() - {PARTIAL_AGE_SECONDS_MAX})");
+        let is_partial =
+            format!("(missing_regions > {missing} AND time > now() - {PARTIAL_AGE_SECONDS_MAX})");
         let sql = format!(
             "SELECT toUInt32(time) FROM (SELECT time, argMax(inputs, generation) AS latest, \
              argMax({is_partial}, generation) AS is_partial, max({is_recent}) AS is_recent {manifest} \

@@ -175,7 +175,8 @@ async fn grown_partitions(
     let Some((first, _)) = stored.first_key_value() else { return Ok(grown) };
     let sql = format!(
         "SELECT toUInt32(toStartOfHour(time)) AS hour, sumForEach(latest) FROM (SELECT time, \
-         argMax(inputs, generation) AS latest FROM {} WHERE width = {MINUTE} AND {} GROUP BY time) GROUP BY hour",
+         argMax(inputs, generation) AS latest FROM {} WHERE width = {MINUTE} AND {} GROUP BY time) GROUP BY \
+         hour",
         table_name(&MANIFEST),
         within(&(*first..u32::MAX)),
     );

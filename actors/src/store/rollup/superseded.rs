@@ -27,7 +27,10 @@ pub(super) async fn delete(store: &Store, until: u32) -> Result<(), Error> {
     let Some(cells) = store.rows(&sql).await?.pop() else { return Ok(()) };
     let [day, minutes, of_minutes, hours, of_hours] = row(cells)?;
     let [old_minute, old_hour] = [(minutes, of_minutes), (hours, of_hours)].map(|(windows, latest)| {
-        format!("generation < transform(toUInt32(time), CAST({windows} AS Array(UInt32)), CAST({latest} AS Array(UInt64)), toUInt64(0))")
+        format!(
+            "generation < transform(toUInt32(time), CAST({windows} AS Array(UInt32)), CAST({latest} AS \
+                 Array(UInt64)), toUInt64(0))"
+        )
     });
     let old_window = format!("if(width = {MINUTE}, {old_minute}, {old_hour})");
     let rollups = ROLLUPS.iter().flat_map(|it| [(it.minutes, &old_minute), (it.hours, &old_hour)]);

@@ -70,8 +70,8 @@ impl Planner<'_> {
     }
 }
 
-/// Selects the servers whose links matter, by primary key where possible. A row can only be named as a service
-/// if that service's own rows have its server.
+/// Selects the servers whose links matter, by primary key where possible. A row can only be named as a
+/// service if that service's own rows have its server.
 fn servers(table: &Table, filter: Option<&Sql>, used: &[&Column]) -> Sql {
     let mut conditions = vec![];
     filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));

@@ -1,7 +1,7 @@
 //! The condition that a raw row is the observation that counts.
 //!
-//! Rows are matched by link: the client's address and the server (see `server_key`). The preferred side's rows
-//! count, except where the rollup job has recorded a departure ([`crate::rollup::sides`]).
+//! Rows are matched by link: the client's address and the server (see `server_key`). The preferred side's
+//! rows count, except where the rollup job has recorded a departure ([`crate::rollup::sides`]).
 //!
 //! Minutes that the job has not reached get one side per link for all their rows, which may miss a gap but
 //! counts nothing twice. It is the side with which the last computed minute ended, or else the only one that
@@ -247,7 +247,8 @@ impl Query<'_> {
         format!("{} AND {}", self.links.is_observation(), self.links.is_eligible(self.counting.preferred))
     }
 
-    /// Two keys for each minute or second in which the preferred side does not count: its own and the winner's.
+    /// Two keys for each minute or second in which the preferred side does not count: its own and the
+    /// winner's.
     fn departures(&self) -> String {
         let Counting { ref range, closed_until, .. } = *self.counting;
         let link = link_key("server", "client");
@@ -289,8 +290,8 @@ impl Query<'_> {
         let sides = |prefix: &str, side: &str, filter: &str| {
             format!(
                 "SELECT {} AS server, {prefix}client_key AS client, groupBitOr([1, 2, 4][{side}]) AS sides, \
-                 max(relay_server_key != 0) AS relayed, max({is_sampled}) AS sampled, toUInt8(0) AS continued \
-                 FROM {} WHERE {around} AND {} AND {filter} GROUP BY server, client",
+                 max(relay_server_key != 0) AS relayed, max({is_sampled}) AS sampled, toUInt8(0) AS \
+                 continued FROM {} WHERE {around} AND {} AND {filter} GROUP BY server, client",
                 self.links.server(prefix),
                 self.table,
                 self.competes(),
@@ -311,8 +312,8 @@ impl Query<'_> {
             sources.join(" UNION ALL "),
         );
         format!(
-            "SELECT {} + arrayJoin([{preferred}, chosen]) FROM (SELECT server, groupArray(client) AS clients, \
-             groupBitOr(link_sides) AS seen, multiIf(max(link_continued) > 0, max(link_continued), \
+            "SELECT {} + arrayJoin([{preferred}, chosen]) FROM (SELECT server, groupArray(client) AS \
+             clients, groupBitOr(link_sides) AS seen, multiIf(max(link_continued) > 0, max(link_continued), \
              bitAnd(seen, {preferred}) > 0 AND NOT max(link_relayed), {preferred}, bitAnd(seen, 1) > 0, 1, \
              bitAnd(seen, 2) > 0, 2, 3) AS chosen FROM ({links}) GROUP BY server, \
              if(link_relayed OR bitAnd(link_sides, 3) = 3 AND NOT is_merged, client, {ANY_CLIENT_KEY})) \
@@ -333,7 +334,8 @@ impl Query<'_> {
         format!(
             "observation_point = {SERVER_SPAN} AND (auto_service_type_1 != {} OR host_id_1 = 0) AND \
              ({service}, {minute}) NOT IN (SELECT {service}, minute + arrayJoin([-1, 0, 1]) FROM (\
-             SELECT DISTINCT {service}, {minute} AS minute FROM {table} WHERE {rows} AND {} AND ({service}) IN (\
+             SELECT DISTINCT {service}, {minute} AS minute FROM {table} WHERE {rows} AND {} AND ({service}) \
+             IN (\
              SELECT {service} FROM {table} WHERE {rows} AND observation_point = {SERVER_SPAN}))) AND NOT {}",
             Kind::AppService as u8,
             is_from_agent(),

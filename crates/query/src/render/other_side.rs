@@ -42,7 +42,8 @@ impl OtherSide {
         }
     }
 
-    /// Wraps a query for the listing's keys into one in which [`Self::duration`] and [`Self::status`] are set.
+    /// Wraps a query for the listing's keys into one in which [`Self::duration`] and [`Self::status`] are
+    /// set.
     pub(super) fn fill<'a>(self, rows: &Writer<'a>) -> Writer<'a> {
         let aliases: Vec<_> = (0..rows.registry.keys.len()).map(|at| format!("k{at}")).collect();
         let cell = |at: usize| format!("listed_row.{}", at + 1);
@@ -62,9 +63,9 @@ impl OtherSide {
         out.out = format!(
             "WITH (SELECT groupArray(tuple({})) FROM ({})) AS listed_rows, (SELECT (groupArray({key}), \
              groupArray(response_duration), groupArray(toInt16(response_status))) FROM {} \
-             WHERE time >= (SELECT toDateTime(greatest(min({second}), {EARLIER_SECONDS}) - {EARLIER_SECONDS}) {each}) \
-             AND time <= (SELECT toDateTime(max({second}) + {LATER_SECONDS}) {each}) AND duplicate = 0 \
-             AND {key} IN (SELECT {} {each})) AS others SELECT {} {each}",
+             WHERE time >= (SELECT toDateTime(greatest(min({second}), {EARLIER_SECONDS}) - \
+             {EARLIER_SECONDS}) {each}) AND time <= (SELECT toDateTime(max({second}) + {LATER_SECONDS}) \
+             {each}) AND duplicate = 0 AND {key} IN (SELECT {} {each})) AS others SELECT {} {each}",
             aliases.join(", "),
             rows.out,
             name(&L7_FLOW_LOG),

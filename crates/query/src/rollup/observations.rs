@@ -173,7 +173,8 @@ pub fn select(table: &'static Table, range: &Range<u32>) -> String {
          NOT ({agree})))) FROM (SELECT {link} AS link, any({}) AS of_server, \
          sumResample(1, 4, 1)({amount} + bitShiftLeft({checksum}, 32), {side}) AS totals, \
          sum(toInt64({failures}) * [1, -1, 0][{side}]) AS abandoned, \
-         max(relay_server_key != 0 OR {purposes} != 3) AS is_special {rows} GROUP BY link) GROUP BY of_server",
+         max(relay_server_key != 0 OR {purposes} != 3) AS is_special {rows} GROUP BY link) GROUP BY \
+         of_server",
         links.server(""),
     );
     let width = Comparison::of(table).bucket_seconds;
@@ -181,8 +182,8 @@ pub fn select(table: &'static Table, range: &Range<u32>) -> String {
         format!(
             "SELECT {} AS server, {prefix}client_key AS client, \
              toUInt32(intDiv({second}, {width}) * {width}) AS bucket, toUInt64(sum({amount})) AS total, \
-             toUInt32(sum({checksum})) AS hash, toUInt32(sum({failures})) AS failed, toUInt8({side}) AS side, \
-             toUInt8({purposes}) AS purposes, \
+             toUInt32(sum({checksum})) AS hash, toUInt32(sum({failures})) AS failed, toUInt8({side}) AS \
+             side, toUInt8({purposes}) AS purposes, \
              4 * max({answered}) + 8 * max({is_sampled}) + 16 * max(relay_server_key != 0) AS flags \
              {rows} AND {filter} GROUP BY server, client, bucket, side, purposes",
             links.server(prefix),

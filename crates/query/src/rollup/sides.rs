@@ -1,7 +1,8 @@
 //! Chooses the side that counts, for each link and second.
 //!
 //! A link's timeline is cut into spans, and in each span one side counts: the preferred one, unless another
-//! side observed more. The choice depends only on the stored rows, so it corrects itself when late rows arrive.
+//! side observed more. The choice depends only on the stored rows, so it corrects itself when late rows
+//! arrive.
 //!
 //! Hosts stamp one request at different times, so a cut between the two would count it twice or not at all.
 //! The timeline is therefore cut only around spans that no request can leave:
