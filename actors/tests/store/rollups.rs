@@ -17,13 +17,14 @@ async fn cell(store: &Store, sql: &str) -> String {
 /// Twelve links to four services, with a request every seven seconds. One server is an address without an
 /// agent, and one client is on the internet.
 async fn insert_traffic(store: &Store) {
-    let names = "SELECT arrayJoin([10, 11, 42]) AS kind, number + 1, concat(toString(kind), '-', toString(number)), 0";
+    let names = "SELECT arrayJoin([10, 11, 42]) AS kind, number + 1, concat(kind, '-', number), 0";
     cell(store, &format!("INSERT INTO flow_tag.dictionary {names} FROM numbers(12)")).await;
-    let shared = "time, start_second, observation_point, server_key, client_key, server_port, l7_protocol, ip_1, \
-                  auto_service_type_1, auto_service_id_1, pod_id_1, auto_service_type_0, auto_service_id_0";
-    let requests = "endpoint_id, request, response, server_error, rrt_sum, rrt_count, rrt_max, rrt_histogram, \
-                    request_checksum";
-    let latency = "1 + link % 2, 1, 1, noise % 9 = 0, 1000 + noise % 999 - point, 1, 1000 + noise % 999 - point, \
+    let shared = "time, start_second, observation_point, server_key, client_key, server_port, l7_protocol, \
+                  ip_1, auto_service_type_1, auto_service_id_1, pod_id_1, auto_service_type_0, \
+                  auto_service_id_0";
+    let requests = "endpoint_id, request, response, server_error, rrt_sum, rrt_count, rrt_max, \
+                    rrt_histogram, request_checksum";
+    let latency = "1 + link % 2, 1, 1, noise % 9 = 0, 1000 + noise % 999 - point AS micros, 1, micros, \
                    if(noise % 5 = 0, '', toString(131 + noise % 4)), noise";
     let flows = "byte_tx, l4_byte_tx, packet_rx, rtt_sum, rtt_count, rtt_max";
     let bytes = "noise % 999, noise % 999, 1, noise % 99, 1, noise % 99";

@@ -58,7 +58,8 @@ const LIMITS = [1, ...EDGES];
 /** Requests by time and latency. */
 export const heatStatement = (time: Time, filter: string) =>
   `SELECT time(time, ${bucketSeconds(time, TIME_BUCKETS)}, 1, 0) AS t,
-  roundDown(response_duration, [0, ${LIMITS.join(", ")}]) AS bound, count() AS requests, countIf(${ERRORS}) AS errors
+  roundDown(response_duration, [0, ${LIMITS.join(", ")}]) AS bound, count() AS requests,
+  countIf(${ERRORS}) AS errors
 FROM requests ${whereIn("requests", time, filter)} GROUP BY t, bound ORDER BY t`;
 
 export interface Heat {

@@ -40,7 +40,8 @@ export function statements(name: string, time: Time, filter: string) {
     served: timeSeriesStatement(own("auto_service_1"), filter, bucket),
     // A client's raw rows are spread over all its servers.
     sent: timeSeriesStatement(own("auto_service_0"), filter, fleetBucketSeconds(time, POINTS)),
-    pending: `SELECT time(time, ${pendingBucket}, 1, 0) AS t, ${pendingIn(time, filter, pendingBucket)} AS waiting
+    pending: `SELECT time(time, ${pendingBucket}, 1, 0) AS t,
+  ${pendingIn(time, filter, pendingBucket)} AS waiting
 FROM ${byServer} ${own("auto_service_1")} GROUP BY t ORDER BY t`,
     callers: `SELECT auto_service_0 AS caller, ${figures}
 FROM ${byPair} ${own("auto_service_1")} GROUP BY caller ${busiest}`,

@@ -62,7 +62,8 @@ export function statements(time: Time, filter: string): [string, string, string,
   ${waiting} AS waiting, ${PERCENTILES}${isShort ? `, ${INSTANCES}` : ""}
 FROM ${byServer} ${where(time, filter)}
 GROUP BY auto_service, kind HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${SERVICES_MAX}`,
-    `SELECT time(time, ${fleetBucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service, Sum(request) AS requests
+    `SELECT time(time, ${fleetBucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service,
+  Sum(request) AS requests
 FROM ${byServer} ${where(time, filter)}
 GROUP BY t, auto_service ORDER BY t SLIMIT ${SPARKLINES_MAX}`,
     // A separate query, because one with client tags reports the clients' latencies.

@@ -39,7 +39,8 @@ export interface Tag {
 export function tagsStatement(name: string, end: "_0" | "_1", time: Time, filter: string): string {
   const columns = [...TAGS, ...LABELS].map(({ tag }) => `\`${tag}${end}\` AS \`${tag}\``);
   return `SELECT ${columns.join(", ")}, Sum(request) AS requests
-FROM ${source("application_map", filter)} ${where(latest(time), filter, `auto_service${end} = ${quoted(name)}`)}
+FROM ${source("application_map", filter)}
+${where(latest(time), filter, `auto_service${end} = ${quoted(name)}`)}
 GROUP BY ALL ORDER BY requests DESC LIMIT ${ROWS_MAX}`;
 }
 
