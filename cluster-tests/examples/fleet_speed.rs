@@ -12,10 +12,12 @@ use metaflow_cluster_tests::fleet::{
     Fleet, Size,
     pages::{self, Cost, Loader},
 };
+use metaflow_testkit::wait_for;
 
 const RANGES: [(&str, u32); 3] = [("15m", 900), ("24h", 86_400), ("30d", 30 * 86_400)];
 /// Two runs of the jobs and rules with the longest interval.
 const BACKGROUND_PERIOD: Duration = Duration::from_secs(120);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(30);
 const ROUNDS: usize = 3;
 /// A page that costs more is loaded once.
 const REPEATED_CPU_MAX: Duration = Duration::from_secs(5);
@@ -47,10 +49,13 @@ async fn main() -> Result<()> {
         println!("Open {} in a browser. Ctrl-C stops the demo.", fleet.node.http_url());
         fleet.while_ingesting(std::future::pending()).await
     };
-    tokio::select! {
+    let result = tokio::select! {
         result = Box::pin(run) => result,
         signal = tokio::signal::ctrl_c() => Ok(signal?),
-    }
+    };
+    // The engine outlives its store by a moment, and may still create files.
+    let remove = async || std::fs::remove_dir_all(dir.path()).context("failed to delete the data");
+    result.and(wait_for("the data to be deleted", REMOVE_TIMEOUT, remove).await)
 }
 
 async fn measure(fleet: &Fleet, wanted: &str) -> Result<()> {

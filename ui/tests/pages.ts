@@ -64,7 +64,7 @@ const withRows = (sql: string) => filled(query(sql), ({ rows }) => rows);
 function uiPages({ service: name, traceId, logText }: Subjects): Record<string, (time: Time) => unknown[]> {
   return {
     services: (time) => [
-      ...services.statements(time, "").map(withRows),
+      ...services.statements(time, "").filter(Boolean).map(withRows),
       diagnose(time, signal).then((it) => formerCalls(it, ["down", "no_data"], "", signal)),
     ],
     map: (time) => [
@@ -75,10 +75,10 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
       ),
     ],
     service: (time) => {
-      const { served, sent: _, ...tables } = service.statements(name, time, "");
+      const { sent: _, ...statements } = service.statements(name, time, "");
       const charts = processCharts({ service: name }, "host, pod, process, systemd_unit", rangeOf(time));
       return [
-        ...queries(...Object.values(served), ...Object.values(tables)),
+        ...queries(...Object.values(statements)),
         withRows(tagsStatement(name, "_1", time, "")),
         withRows(logs.listStatement({ time, filter: term("service", name) }, 10)),
         ...charts.map(({ query }) => matrix(query, rangeOf(time), signal, { stepMin: 30 })),

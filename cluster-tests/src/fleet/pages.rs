@@ -58,7 +58,8 @@ impl<'a> Loader<'a> {
     pub async fn start(fleet: &'a Fleet) -> Result<Self> {
         // Only even seconds have traces.
         let second = (fleet.filled_until - 10) / 2 * 2;
-        let recent = format!("WHERE time >= {second} AND time < {second} + 1");
+        // With whole seconds as bounds, ClickHouse would skip a part that starts within the last one.
+        let recent = format!("WHERE toUnixTimestamp(time) = {second}");
         let subjects = format!(
             "SELECT {}, (SELECT max(trace_id) FROM flow_log.l7_flow_log {recent}), \
              (SELECT max(extract(body, 'request_id=(.*)')) FROM telemetry.logs {recent})",

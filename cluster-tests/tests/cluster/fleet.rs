@@ -9,16 +9,16 @@ const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 /// The most rows that a page may read, in thousands, whatever its range. That is about twice what was
 /// measured, because it depends on the merges and on the length of the open minute.
 const ROWS_MAX: [(&str, u64); 13] = [
-    ("services", 10_000),
-    ("map", 6_000),
-    ("service", 10_000),
-    ("requests", 2_000),
-    ("log-search", 600),
+    ("services", 7_500),
+    ("map", 5_000),
+    ("service", 9_000),
+    ("requests", 3_500),
+    ("log-search", 100),
     ("trace", 300),
     ("grafana/metaflow", 100),
-    ("grafana/network", 9_000),
-    ("grafana/service", 20_000),
-    ("grafana/services", 9_000),
+    ("grafana/network", 6_000),
+    ("grafana/service", 12_000),
+    ("grafana/services", 6_000),
     ("alert/ServiceDown", 1_500),
     ("alert/HighErrorRatio", 2_000),
     ("alert/LatencyRegression", 1_500),
@@ -46,7 +46,9 @@ async fn check_fixture(fleet: &Fleet) -> Result<()> {
         };
         assert_eq!(sums("1s").await?, sums("1m").await?, "{table}");
     }
-    let distinct = format!("SELECT uniqExact(flow_id, req_tcp_seq) FROM flow_log.l7_flow_log WHERE {range}");
+    let distinct = format!(
+        "SELECT uniqExact(flow_id, req_tcp_seq) FROM flow_log.l7_flow_log WHERE toUnixTimestamp(time) < {to}"
+    );
     let [requests] = fleet.client.numbers(&distinct).await?;
     let sent = u64::from(Size::TINY.links()) * 300;
     assert!((sent * 95 / 100..=sent).contains(&requests), "{requests} of {sent} requests were observed");
