@@ -39,7 +39,14 @@ interface Dashboard {
   panels: {
     datasource: { type: string };
     maxDataPoints?: number;
-    targets: { expr?: string; query?: string; instant?: boolean; exemplar?: boolean; limit?: number }[];
+    targets: {
+      expr?: string;
+      query?: string;
+      instant?: boolean;
+      exemplar?: boolean;
+      limit?: number;
+      interval?: "1m";
+    }[];
   }[];
 }
 
@@ -111,12 +118,14 @@ function dashboard({ templating, panels }: Dashboard, name: string, time: Time):
     return selector ? call(`label/${label}/values`, { "match[]": selector, ...range }) : [];
   });
   const targets = panels.flatMap(({ datasource: { type }, maxDataPoints = PANEL_POINTS, targets }) => {
-    const step = STEPS.find((step) => time.last / step <= maxDataPoints) ?? STEPS.at(-1)!;
+    // A query's minimum step takes the place of the scrape interval.
+    const scrape = targets[0]?.interval ? 60 : SCRAPE_SECONDS;
+    const step = STEPS.find((step) => step >= scrape && time.last / step <= maxDataPoints) ?? STEPS.at(-1)!;
     const values: Record<string, string> = {
       ...Object.fromEntries(templating.list.map((it) => [it.name, it.allValue ?? name])),
       __range: `${time.last}s`,
       __interval: `${step}s`,
-      __rate_interval: `${Math.max(step + SCRAPE_SECONDS, 4 * SCRAPE_SECONDS)}s`,
+      __rate_interval: `${Math.max(step + scrape, 4 * scrape)}s`,
     };
     const aligned = { start: `${from - (from % step)}`, end: `${to - (to % step)}`, step: `${step}` };
     return targets.flatMap(({ expr, query: traceql, instant, exemplar, limit = 1_000 }): unknown[] => {

@@ -128,6 +128,17 @@ async fn replaced_generations_are_deleted() {
 }
 
 #[tokio::test]
+async fn a_request_in_the_last_second_of_a_closed_minute_counts() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let row = format!("(time, observation_point) VALUES (toDateTime64({}.5, 6), 3)", UNTIL - 1);
+    cell(&store, &format!("INSERT INTO flow_log.l7_flow_log {row}")).await;
+    roll_up(&store, UNTIL).await;
+    assert_eq!(query_result(&store, "SELECT count() FROM requests").await, [["1"]]);
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn resent_spans_count_once() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;

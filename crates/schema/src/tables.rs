@@ -91,12 +91,19 @@ const TIME_INDEX: Index = Index { name: "by_time", column: "time", kind: "minmax
 /// Counting reads the rows of forwarded connections whatever their service. Most blocks have none.
 const RELAY_INDEX: Index = Index { name: "by_relay", column: "relay_server_key", kind: "minmax" };
 
+/// Counting looks for application spans, whose observation points are the highest. Most blocks have none.
+const SPAN_INDEX: Index = Index { name: "by_point", column: "observation_point", kind: "minmax" };
+
 /// Unresolved peers are named after the rows of the same server, which are stored under another service.
 const SERVER_INDEX: Index = Index { name: "by_server", column: "server_key", kind: "bloom_filter(0.001)" };
 
-/// Traces are looked up by ID and time. The sort key helps with neither, because it starts with the service.
-const TRACE_INDEXES: &[Index] =
-    &[TIME_INDEX, Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" }, RELAY_INDEX];
+/// Traces are looked up by ID and time. The sort key only narrows the time to some minutes.
+const TRACE_INDEXES: &[Index] = &[
+    TIME_INDEX,
+    Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
+    RELAY_INDEX,
+    SPAN_INDEX,
+];
 
 /// The columns used to find a trace's rows, sorted by time. A skip index does not help, because hundreds of
 /// values are looked up at once and every block contains some of them. With 6 million rows in an hour, a
@@ -143,8 +150,9 @@ pub struct Table {
     pub partition: Partition,
     /// The default retention; see [`crate::retention`].
     pub ttl_days: Option<u32>,
-    /// Sort key. It starts with the service, which most queries filter by. Sorting by instance (`server_key`,
-    /// `client_key`) makes all tags compress well, and a short period before that keeps time ranges cheap.
+    /// Sort key. Most queries filter by service, and sorting by instance (`server_key`, `client_key`) makes
+    /// all tags compress well. Tables whose latest minutes are read for the whole fleet, by the rollup job
+    /// and by every page, start with a short period: a merged part would otherwise be read whole.
     pub order_by: &'static [&'static str],
     /// Column lists, which tables can share, each with an offset added to its field numbers.
     pub parts: &'static [(&'static [Declared], Field)],
@@ -300,12 +308,12 @@ const PROCESS: &[(RowSide, &str)] = &[(RowSide::Process, "")];
 
 const fn map_order(period: &'static str) -> [&'static str; 10] {
     [
+        period,
         "auto_service_type_1",
         "auto_service_id_1",
         "auto_service_type_0",
         "auto_service_id_0",
         "l7_protocol",
-        period,
         "server_key",
         "client_key",
         "observation_point",
@@ -314,8 +322,17 @@ const fn map_order(period: &'static str) -> [&'static str; 10] {
 }
 const MINUTE: &str = "toStartOfMinute(time)";
 const MAP_ORDER_1M: &[&str] = &map_order("toStartOfFifteenMinutes(time)");
-const LOG_ORDER: &[&str] =
+const FLOW_ORDER: &[&str] =
     &["auto_service_type_1", "auto_service_id_1", "l7_protocol", MINUTE, "server_key", "client_key", "time"];
+const REQUEST_ORDER: &[&str] = &[
+    "toStartOfFiveMinutes(time)",
+    "auto_service_type_1",
+    "auto_service_id_1",
+    "l7_protocol",
+    "server_key",
+    "client_key",
+    "time",
+];
 const EVENT_ORDER: &[&str] = &["auto_service_type", "auto_service_id", "time"];
 
 /// The flow log.
@@ -331,7 +348,7 @@ pub static L4_FLOW_LOG: Table = Table {
     replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(3),
-    order_by: LOG_ORDER,
+    order_by: FLOW_ORDER,
     parts: &[
         (network::FLOW, 0),
         (network::TRAFFIC, 17),
@@ -359,7 +376,7 @@ pub static L7_FLOW_LOG: Table = Table {
     replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(3),
-    order_by: LOG_ORDER,
+    order_by: REQUEST_ORDER,
     parts: &[(application::REQUEST, 0), LINK, TUNNEL, TUNNEL_ENDPOINTS],
     sides: CLIENT_AND_SERVER,
     indexes: TRACE_INDEXES,
@@ -500,6 +517,7 @@ const APPLICATION_MAP: Table = Table {
     doc: "Request metrics by client and service, per second.",
     number: 9,
     parts: &[(application::INTERVAL, 0), LINK, TUNNEL],
+    indexes: &[TIME_INDEX, RELAY_INDEX, SERVER_INDEX, SPAN_INDEX],
     metrics: metrics::APPLICATION,
     ..NETWORK_MAP
 };

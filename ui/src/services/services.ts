@@ -10,6 +10,7 @@ import {
   seconds,
   source,
   where,
+  whereClosed,
   withRates,
   withRatesByTime,
 } from "../shared/filter/statement";
@@ -64,7 +65,7 @@ FROM ${byServer} ${where(time, filter)}
 GROUP BY auto_service, kind HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${SERVICES_MAX}`,
     `SELECT time(time, ${fleetBucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service,
   Sum(request) AS requests
-FROM ${byServer} ${where(time, filter)}
+FROM ${byServer} ${whereClosed(time, filter)}
 GROUP BY t, auto_service ORDER BY t SLIMIT ${SPARKLINES_MAX}`,
     // A separate query, because one with client tags reports the clients' latencies.
     `SELECT auto_service_1, TopK(auto_service_0, 3) AS callers, Uniq(auto_service_0) AS callers_count

@@ -182,7 +182,8 @@ pub fn name(Table { database, name, .. }: &Table) -> String {
 /// The condition that `time` is in a range.
 pub(crate) fn within(range: &Seconds) -> String {
     let [start, end] = [range.start, range.end].map(|second| second.clamp(0, u32::MAX.into()));
-    format!("time >= toDateTime({start}, 'UTC') AND time < toDateTime({end}, 'UTC')")
+    // With a `DateTime` as the end, ClickHouse skips a log's parts that start within the last second.
+    format!("time >= toDateTime({start}, 'UTC') AND time < toDateTime64({end}, 0, 'UTC')")
 }
 
 /// The whole minutes that a range touches.

@@ -23,11 +23,12 @@ const ROW: &[Declared] = columns! {
     _ => last_time: Seconds Plain;
 };
 
+/// Decompressing these takes most of a long query's time, and three times as long with ZSTD.
 const HISTOGRAM: &[Declared] = columns! {
     /// response latencies in microseconds: the midpoints of the histogram's buckets
-    _ => rrt_delays: F64Array Amount, "ZSTD(1)";
+    _ => rrt_delays: F64Array Amount, "LZ4";
     /// number of responses with each of these latencies
-    _ => rrt_counts: U64Array Amount, "ZSTD(1)";
+    _ => rrt_counts: U64Array Amount, "T64, LZ4";
 };
 
 const DEPARTURE: &[Declared] = columns! {

@@ -4,9 +4,19 @@ import type { QueryResult } from "../api/rows";
 import { startUnit, type Time } from "../state/url";
 import { compile, conditions, type Scope } from "./filter";
 
-/** Builds a `WHERE` clause from the time range, the user's filter and extra conditions. */
+/** The minutes before this are in the rollups, so a query that ends here reads no raw rows. */
+const CLOSED = "time < toStartOfMinute(now() - 20)";
+
+/**
+ * Builds a `WHERE` clause from the time range, the user's filter and extra conditions. Ranges of a day or more
+ * leave out the open minute, which would cost more than all the rest.
+ */
 export const where = (time: Time, filter = "", ...more: string[]) =>
-  whereIn("services", time, filter, ...more);
+  whereIn("services", time, filter, ...more, ...("last" in time && time.last >= 86_400 ? [CLOSED] : []));
+
+/** Like `where`, for an overview that can do without the open minute unless the range is short. */
+export const whereClosed = (time: Time, filter: string) =>
+  "last" in time && time.last >= 900 ? whereIn("services", time, filter, CLOSED) : where(time, filter);
 
 /** Like `where`, for lists of requests or log records, in which free text searches more. */
 export function whereIn(scope: Scope, time: Time, filter: string, ...more: string[]): string {
