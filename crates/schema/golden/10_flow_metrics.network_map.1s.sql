@@ -123,7 +123,7 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`network_map.1s`
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)
-ORDER BY (auto_service_type_1, auto_service_id_1, auto_service_type_0, auto_service_id_0, l7_protocol, toStartOfMinute(time), server_key, client_key, observation_point, time)
+ORDER BY (toStartOfMinute(time), auto_service_type_1, auto_service_id_1, auto_service_type_0, auto_service_id_0, l7_protocol, server_key, client_key, observation_point, time)
 TTL toDateTime(time) + INTERVAL 1 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Network metrics by client and service, per second.';

@@ -97,11 +97,12 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`application_map.1s`
     `tag_source_1` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1)),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
     INDEX by_relay `relay_server_key` TYPE minmax GRANULARITY 1,
-    INDEX by_server `server_key` TYPE bloom_filter(0.001) GRANULARITY 1
+    INDEX by_server `server_key` TYPE bloom_filter(0.001) GRANULARITY 1,
+    INDEX by_point `observation_point` TYPE minmax GRANULARITY 1
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)
-ORDER BY (auto_service_type_1, auto_service_id_1, auto_service_type_0, auto_service_id_0, l7_protocol, toStartOfMinute(time), server_key, client_key, observation_point, time)
+ORDER BY (toStartOfMinute(time), auto_service_type_1, auto_service_id_1, auto_service_type_0, auto_service_id_0, l7_protocol, server_key, client_key, observation_point, time)
 TTL toDateTime(time) + INTERVAL 1 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Request metrics by client and service, per second.';

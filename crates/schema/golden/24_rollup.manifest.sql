@@ -5,7 +5,7 @@ CREATE TABLE IF NOT EXISTS rollup.`manifest`
     `generation` UInt64 COMMENT 'run of the job that computed the window; the highest one counts' CODEC(ZSTD(1)),
     `inputs` Array(UInt64) COMMENT 'for a minute, the number of rows that each counted table had in it, in all regions that responded' CODEC(ZSTD(1)),
     `digest` UInt64 COMMENT 'for a minute, a hash of its departures; for an hour, the sum of its minutes\' generations' CODEC(ZSTD(1)),
-    `is_partial` UInt8 COMMENT '1 if a region did not respond' CODEC(T64, LZ4)
+    `missing_regions` UInt8 COMMENT 'number of regions that did not respond' CODEC(T64, LZ4)
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfDay(time)

@@ -2318,7 +2318,10 @@ export interface components {
             /** @default [] */
             problems: string[];
         };
-        /** @description Marks a result that lacks the data of some stores, or whose rollups are behind. Complete results do not have it. */
+        /**
+         * @description Marks a result that lacks the data of some stores, or whose rollups are behind. Complete results do not
+         *     have it.
+         */
         Partial: {
             /** @description A sentence for the user. */
             message: string;
@@ -4519,8 +4522,8 @@ export interface operations {
                         partial?: components["schemas"]["Partial"] | null;
                         /**
                          * Format: int32
-                         * @description The Unix second from which request and flow counts are provisional: until their minute has closed, they
-                         *     may miss what only one side observed, but they include nothing twice.
+                         * @description The Unix second from which request and flow counts are provisional: until their minute has closed,
+                         *     they may miss what only one side observed, but they include nothing twice.
                          */
                         provisional_since?: number | null;
                         result: {
@@ -4569,8 +4572,8 @@ export interface operations {
                         partial?: components["schemas"]["Partial"] | null;
                         /**
                          * Format: int32
-                         * @description The Unix second from which request and flow counts are provisional: until their minute has closed, they
-                         *     may miss what only one side observed, but they include nothing twice.
+                         * @description The Unix second from which request and flow counts are provisional: until their minute has closed,
+                         *     they may miss what only one side observed, but they include nothing twice.
                          */
                         provisional_since?: number | null;
                         result: {

@@ -8,8 +8,8 @@ import { compile, conditions, type Scope } from "./filter";
 const CLOSED = "time < toStartOfMinute(now() - 20)";
 
 /**
- * Builds a `WHERE` clause from the time range, the user's filter and extra conditions. Ranges of a day or more
- * leave out the open minute, which would cost more than all the rest.
+ * Builds a `WHERE` clause from the time range, the user's filter and extra conditions. Ranges of a day or
+ * more leave out the open minute, which would cost more than all the rest.
  */
 export const where = (time: Time, filter = "", ...more: string[]) =>
   whereIn("services", time, filter, ...more, ...("last" in time && time.last >= 86_400 ? [CLOSED] : []));
