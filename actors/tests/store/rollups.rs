@@ -212,3 +212,37 @@ async fn late_rows_correct_their_window_and_rollups_outlive_their_source() {
     assert_eq!(cell(&store, expiry).await, "365");
     engine.stop().await;
 }
+
+#[tokio::test]
+async fn an_hour_keeps_its_rows_once_its_minutes_are_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let insert = async |values: String| {
+        let table = "flow_metrics.`application_map.1m` (time, observation_point, request)";
+        cell(&store, &format!("INSERT INTO {table} {values}")).await;
+        roll_up(&store, UNTIL).await;
+        query_result(&store, "SELECT Sum(request) FROM `application.1h`").await
+    };
+    let hour = START / 3_600 * 3_600;
+    assert_eq!(insert(format!("SELECT {hour} + number * 60, 2, 100 FROM numbers(60)")).await, [["6000"]]);
+    cell(&store, "TRUNCATE TABLE rollup.`application.1m`").await;
+    for minute in [5, 40] {
+        assert_eq!(insert(format!("VALUES ({hour} + {minute} * 60, 2, 7)")).await, [["6000"]]);
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_small_agent_without_seconds_is_not_left_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let large = format!("({START}, 2, 1, 100000)");
+    for (interval, rows) in [("1s", large.clone()), ("1m", format!("{large}, ({START}, 2, 2, 1)"))] {
+        let table = format!("flow_metrics.`application_map.{interval}`");
+        let columns = "time, observation_point, server_key, request";
+        cell(&store, &format!("INSERT INTO {table} ({columns}) VALUES {rows}")).await;
+    }
+    roll_up(&store, UNTIL).await;
+    assert_eq!(query_result(&store, "SELECT Sum(request) FROM application").await, [["100001"]]);
+    engine.stop().await;
+}

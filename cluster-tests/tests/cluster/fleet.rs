@@ -70,7 +70,6 @@ async fn check_pages(fleet: &Fleet) -> Result<()> {
         for seconds in if page.contains('/') { &RANGES[2..] } else { &RANGES[..] } {
             let (cost, error) = loader.load(&page, *seconds).await?;
             let result = format!("{page}, {seconds} s: {} rows of at most {}", cost.rows_read, bound * 1_000);
-            println!("{result}");
             total += cost.rows_read;
             if error.is_some() || cost.rows_read > bound * 1_000 {
                 failures.push(format!("{result} {}", error.unwrap_or_default()));

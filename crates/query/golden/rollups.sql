@@ -53,3 +53,17 @@ WITH (SELECT groupArray(id) FROM flow_tag.dictionary WHERE ((kind = 11) AND (kin
 -- at most 10000 rows
 -- note: l7_flow_log has a row for each side that observed the traffic; requests counts it once
 SELECT sum(((l7_type IN (0, 2)) * (1 + toUInt64(sampled_out)))) AS c0 FROM flow_log.`l7_flow_log` WHERE (time >= toDateTime(1699999941, 'UTC')) LIMIT 10000;
+
+--> SELECT Max(pending) FROM application WHERE time >= 1690000000 AND time < 1699920000
+-- Metric Max(pending) [requests]
+-- at most 10000 rows
+-- reads rollup.application.1m by service from 2023-07-22 04:27:00 until 2023-11-14 00:00:00
+-- note: only the last 30 days are included, because hourly rows only have totals by service, edge, endpoint and instance
+SELECT arrayReduce('maxOrNull', tupleElement(sumMappedArrays([intDiv(toUnixTimestamp(i0), 60)], [i1]), 2)) AS c0 FROM (SELECT toStartOfMinute(time) AS i0, pending AS i1 FROM rollup.`application.1m` WHERE ((level = 1) AND (time >= toDateTime(1690000020, 'UTC') AND time < toDateTime64(1699920000, 0, 'UTC')) AND (time, generation) IN (SELECT time, max(generation) FROM rollup.`manifest` WHERE width = 60 AND time >= toDateTime(1690000020, 'UTC') AND time < toDateTime64(1699920000, 0, 'UTC') GROUP BY time))) LIMIT 10000;
+
+--> SELECT Sum(request) FROM application WHERE time < 1690000000
+-- Metric Sum(request) [requests]
+-- at most 10000 rows
+-- reads rollup.application.1h by service until 2023-07-22 05:00:00
+-- note: the range starts before the retention of per-minute rows, so it is rounded to whole hours
+SELECT sum(i1) AS c0 FROM (SELECT toStartOfHour(time) AS i0, request AS i1 FROM rollup.`application.1h` WHERE ((level = 1) AND (time >= toDateTime(0, 'UTC') AND time < toDateTime64(1690002000, 0, 'UTC')) AND (time, generation) IN (SELECT time, max(generation) FROM rollup.`manifest` WHERE width = 3600 AND time >= toDateTime(0, 'UTC') AND time < toDateTime64(1690002000, 0, 'UTC') GROUP BY time))) LIMIT 10000;

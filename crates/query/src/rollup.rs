@@ -10,7 +10,7 @@ use std::ops::Range;
 
 pub use crate::render::counting::Side;
 use crate::render::counting::{self, Seconds};
-pub use add_up::{Sources, add_up_hours, add_up_minutes, has_peers_to_name};
+pub use add_up::{Sources, add_up_hours, add_up_minutes, copy_hours, has_peers_to_name, minutes_with_rows};
 
 /// How far the rollups reach, in Unix seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -36,9 +36,17 @@ fn mistakes_in_sinks_and_exporters_are_named() {
     }
 }
 
+/// Each configuration is refused with an error that contains the text next to it.
+fn assert_refused(cases: &[(&str, &str)]) {
+    for (text, name) in cases {
+        let error = parse(text).and_then(|config| check(&config)).unwrap_err();
+        assert!(format!("{error:#}").contains(name), "{text}: {error:#}");
+    }
+}
+
 #[test]
 fn errors_name_the_unknown_or_unsafe_key() {
-    let cases = [
+    assert_refused(&[
         ("node_id = 0", "node_id"),
         ("node_id = 1024", "node_id"),
         ("node_idd = 1", "node_idd"),
@@ -82,6 +90,12 @@ fn errors_name_the_unknown_or_unsafe_key() {
         ("tls.certificate = '/a'", "tls.key"),
         ("tls.key = '/a'\ninsecure = true", "tls.key"),
         ("tls.client_ca = '/a'", "tls.client_ca"),
+    ]);
+}
+
+#[test]
+fn errors_name_the_invalid_limit_or_store_key() {
+    assert_refused(&[
         ("query.timeout = '0s'", "query.timeout"),
         ("query.memory = '1MiB'", "query.memory"),
         ("query.memory = '2GiB'\nstore = { mode = 'embedded', memory = '1GiB' }", "raise store.memory"),
@@ -105,11 +119,7 @@ fn errors_name_the_unknown_or_unsafe_key() {
             "[store]\nmode = 'server'\nurls = ['http://[::1]:1']\npassword = 'x'\npassword_file = '/x'",
             "password_file",
         ),
-    ];
-    for (text, name) in cases {
-        let error = parse(text).and_then(|config| check(&config)).unwrap_err();
-        assert!(format!("{error:#}").contains(name), "{text}: {error:#}");
-    }
+    ]);
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl Agent {
 
     async fn observe_request(&mut self) {
         self.batches += 1;
-        let seq = seq(1, self.batches.into());
+        let seq = seq(1, self.batches);
         self.sender.send(requests(self.id, seq, 1, now())).await.unwrap();
         acks_until(&mut self.acks, |ack| covers(&ack.committed, seq)).await;
     }

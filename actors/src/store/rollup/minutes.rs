@@ -9,7 +9,7 @@ use futures::TryStreamExt as _;
 use metaflow_query::rollup::{
     Sources, add_up_minutes, has_peers_to_name,
     observations::{self, Comparison, Observation},
-    sides::{APART_SECONDS, Chooser, Departure},
+    sides::{APART_SECONDS, Chooser, Departure, LATE_SECONDS},
     table_name, within,
 };
 use metaflow_schema::{
@@ -23,9 +23,6 @@ use super::{
     schedule::{self, Inputs, Published},
     timed_out,
 };
-
-/// Per-second rows fill gaps more exactly, so they are added up unless they lack more than this share.
-const SECONDS_MISSING_MAX: f64 = 0.01;
 
 /// What the store has of one minute.
 #[derive(Debug, Default)]
@@ -44,7 +41,9 @@ pub(super) async fn compute(store: &Store, batch: &Range<u32>, until: u32) -> Re
     };
     // Taken before anything is read, so that a higher generation has seen at least as much.
     let (generation, _) = store.next_generation().await?;
-    let (revised, missing) = (widened(batch), MissingRegions::default());
+    // A client's timeout also decides the side of the minutes in which the server may yet respond.
+    let revised = widened(batch).start..batch.end.saturating_add(LATE_SECONDS).min(until);
+    let missing = MissingRegions::default();
     let mut minutes = stored_minutes(store, &revised, &missing).await?;
     for (at, table) in COUNTED_TABLES.into_iter().enumerate() {
         if minutes.values().any(|minute| minute.inputs[at] > 0) {
@@ -108,8 +107,8 @@ impl Minute {
     /// The raw table to add up, if there are rows.
     fn source(&self, rollup: &Rollup) -> Option<&'static Table> {
         let [seconds, minutes] = [rollup.raw_seconds, rollup.raw_minutes].map(index);
-        let is_complete =
-            self.volumes[seconds] as f64 >= self.volumes[minutes] as f64 * (1.0 - SECONDS_MISSING_MAX);
+        // Per-second rows fill gaps more exactly, but an agent that was away for long only has the others.
+        let is_complete = self.volumes[seconds] >= self.volumes[minutes];
         let table =
             if self.inputs[seconds] > 0 && is_complete { rollup.raw_seconds } else { rollup.raw_minutes };
         Some(table).filter(|table| self.inputs[index(table)] > 0)

@@ -3,6 +3,7 @@
 
 use metaflow_query::rollup::table_name;
 use metaflow_schema::{
+    ddl,
     rollup::ROLLUPS,
     tables::rollup::{DEPARTURES, MANIFEST},
 };
@@ -34,10 +35,11 @@ pub(super) async fn delete(store: &Store, until: u32) -> Result<(), Error> {
     });
     let old_window = format!("if(width = {MINUTE}, {old_minute}, {old_hour})");
     let rollups = ROLLUPS.iter().flat_map(|it| [(it.minutes, &old_minute), (it.hours, &old_hour)]);
+    let on_cluster = ddl::on_cluster(store.shared.client.cluster().as_deref());
     // The manifest goes last, because it shows that the day is still to be done.
     for (table, condition) in rollups.chain([(&DEPARTURES, &old_minute), (&MANIFEST, &old_window)]) {
         let sql = format!(
-            "ALTER TABLE {} DELETE IN PARTITION ID '{day}' WHERE {condition}",
+            "ALTER TABLE {}{on_cluster} DELETE IN PARTITION ID '{day}' WHERE {condition}",
             store.local_name(table)
         );
         store.shared.client.execute(&sql, &[]).await?;

@@ -10,7 +10,12 @@ use metaflow_schema::{
     rollup::{Level, Rollup},
 };
 
-use super::{Planner, counting::columns, range::END, tag};
+use super::{
+    Planner,
+    counting::columns,
+    range::{END, first_stored},
+    tag,
+};
 use crate::{
     render::{
         Registry, Sql,
@@ -63,7 +68,7 @@ impl Planner<'_> {
                 Some(Source::Latency { prefix: "rrt" }),
             ) => return,
             // It is sampled once per minute, in any table.
-            (F::Max(_), Some(Source::Counter(["pending"]))) => self.unit().max(MINUTE),
+            (F::Max(_), Some(Source::Counter(["pending"]))) => MINUTE,
             (_, Some(Source::Counter(_) | Source::Ratio { .. })) => self.unit(),
             _ => 0,
         };
@@ -76,11 +81,15 @@ impl Planner<'_> {
         let Some(level) = rollup.levels.iter().copied().find(|level| self.fits(*level, filter)) else {
             return false;
         };
-        let (interval_max, range) = (self.interval_max(filter), self.range.rows(self.unit()));
+        let (interval_max, mut range) = (self.interval_max(filter), self.range.rows(self.unit()));
+        // Otherwise the time that such a query covers would depend on which rollups can serve its columns.
+        if self.range.start(self.clock).is_none() && !self.table.is_rollup() {
+            range.start = first_stored(self.table, self.clock).min(range.end).max(range.start);
+        }
         let progress = self.clock.store.rollups.unwrap_or_default();
         let minutes = whole(&range, MINUTE, progress.minutes_until);
         // Hourly rows only exist as rollups.
-        if interval_max < MINUTE || minutes.is_empty() && !self.table.is_rollup() {
+        if interval_max < self.unit().max(MINUTE) || minutes.is_empty() && !self.table.is_rollup() {
             return false;
         }
         let hours = whole(&minutes, HOUR, if interval_max < HOUR { 0 } else { progress.hours_until });

@@ -80,7 +80,17 @@ pub(crate) fn seconds(micros: i64) -> (i64, i64) {
     (clamp(ceil), clamp(floor))
 }
 
+/// The first second that a table may still have. A partition is kept until its last row expires.
+pub(super) fn first_stored(table: &Table, clock: &Clock) -> i64 {
+    clock.store.retention.first_second(table, clock.now_seconds.into()).div_euclid(DAY) * DAY
+}
+
 impl Range {
+    /// The lower bound. One beyond any retention, as in `time > 0`, counts as none.
+    pub(super) fn start(self, clock: &Clock) -> Option<i64> {
+        self.lower.filter(|it| *it >= i64::from(clock.now_seconds) - i64::from(DAYS_MAX) * DAY)
+    }
+
     fn narrow(&mut self, operator: Operator, literal: &Literal, clock: &Clock) {
         let Some((ceil, floor)) = clock.micros(literal).map(seconds) else { return };
         let (lower, upper) = match operator {
@@ -182,12 +192,10 @@ impl Source {
     }
 
     /// Picks the table to read: the [`Self::written_table`], or its hourly rollup if it has lost the start of
-    /// the range. A start beyond any retention, as in `time > 0`, counts as none.
+    /// the range, or all of it.
     pub(crate) fn table(&self, range: Range, bucket_micros: Option<u64>, clock: &Clock) -> &'static Table {
-        let (table, now) = (self.written_table(range, bucket_micros, clock), i64::from(clock.now_seconds));
-        // A partition is kept until its last row expires.
-        let first = clock.store.retention.first_second(table, now).div_euclid(DAY) * DAY;
-        let is_lost = range.lower.is_some_and(|it| (now - i64::from(DAYS_MAX) * DAY..first).contains(&it));
+        let table = self.written_table(range, bucket_micros, clock);
+        let is_lost = range.start(clock).or(range.upper).is_some_and(|it| it < first_stored(table, clock));
         let hours = self.family.tables.iter().copied().find(|table| table.interval == Some(3_600));
         hours.filter(|_| is_lost && self.table.is_none()).unwrap_or(table)
     }

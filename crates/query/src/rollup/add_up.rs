@@ -89,6 +89,29 @@ pub fn add_up_hours(rollup: &Rollup, target: &str, hours: &Range<u32>, generatio
     )
 }
 
+/// A statement that inserts the published rows of whole hours into `target` again, as a new generation.
+pub fn copy_hours(rollup: &Rollup, target: &str, hours: &Range<u32>, generation: u64) -> String {
+    let (names, hours) = (names(rollup.hours), seconds(hours));
+    format!(
+        "INSERT INTO {target} ({names}) SELECT * REPLACE ({generation} AS generation) FROM (SELECT {names} \
+         FROM {} WHERE {} AND {})",
+        name(rollup.hours),
+        within(&hours),
+        Generations::Published { is_multi_region: false }.condition(3_600, &hours),
+    )
+}
+
+/// A statement for one number, with a bit for each minute of an hour that has published rows.
+pub fn minutes_with_rows(rollup: &Rollup, hour: &Range<u32>) -> String {
+    let hour = seconds(hour);
+    format!(
+        "SELECT groupBitOr(bitShiftLeft(toUInt64(1), toMinute(time))) FROM {} WHERE {} AND {}",
+        name(rollup.minutes),
+        within(&hour),
+        Generations::Published { is_multi_region: false }.condition(60, &hour),
+    )
+}
+
 impl Branch<'_> {
     /// The outer query names peers, and repeats each group of the inner one for every level.
     fn select(&self) -> String {

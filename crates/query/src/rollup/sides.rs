@@ -38,7 +38,7 @@ use super::{
 };
 
 /// How long after a client's timeout the server may still report the request.
-pub(super) const LATE_SECONDS: u32 = 600;
+pub const LATE_SECONDS: u32 = 600;
 /// How far apart two sides may otherwise stamp one request, due to clock skew and delayed or lost responses.
 pub const APART_SECONDS: u32 = 120;
 /// A shorter matched span does not separate its neighbors.

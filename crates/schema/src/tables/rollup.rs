@@ -59,7 +59,7 @@ const PUBLICATION: &[Declared] = columns! {
     _ => width: U32 Plain;
     /// run of the job that computed the window; the highest one counts
     _ => generation: U64 Plain, "ZSTD(1)";
-    /// for a minute, the number of rows that each counted table had in it, in all regions that responded
+    /// for a minute, the rows of each counted table in all regions; for an hour, each rollup's minutes (bits)
     _ => inputs: U64Array Plain;
     /// for a minute, a hash of its departures; for an hour, the sum of its minutes' generations
     _ => digest: U64 Plain, "ZSTD(1)";

@@ -65,10 +65,10 @@ fn required_texts(regex: &str, like: &impl Fn(String) -> Sql) -> Option<Sql> {
             Ast::Alternation(alternation) => pending.extend(&alternation.asts),
             Ast::Concat(concat) => pending.extend(&concat.asts),
             // RE2 has no nested classes, so it would end this one elsewhere.
-            Ast::ClassBracketed(class) => {
-                if regex[class.span.start.offset + 1..class.span.end.offset].contains('[') {
-                    return None;
-                }
+            Ast::ClassBracketed(class)
+                if regex[class.span.start.offset + 1..class.span.end.offset].contains('[') =>
+            {
+                return None;
             }
             _ => {}
         }

@@ -41,8 +41,9 @@ impl Source for Services {
             let result = metaflow_promql::api::instant(&query, i64::from(time) * 1_000, backend, now_ms);
             Some(result.and_then(samples))
         };
-        let samples = evaluate(self, querier, None, work).await.map_err(|failure| classify(&failure).3)?;
-        Ok(with_coverage(samples, &missing))
+        let samples =
+            evaluate(self, querier.clone(), None, work).await.map_err(|failure| classify(&failure).3)?;
+        Ok(with_coverage(samples, &missing, querier.freshness().lag))
     }
 
     async fn sql(&self, query: &str, time: u32) -> Result<Samples, String> {
@@ -68,7 +69,7 @@ impl Source for Services {
                 return Err(too_many());
             }
         }
-        Ok(with_coverage(samples, &missing))
+        Ok(with_coverage(samples, &missing, querier.freshness().lag))
     }
 
     async fn diagnoses(&self) -> Result<BTreeMap<String, String>, String> {
@@ -115,11 +116,15 @@ fn text(cell: Value) -> String {
     }
 }
 
-fn with_coverage(mut samples: Samples, missing: &MissingRegions) -> Samples {
+fn with_coverage(mut samples: Samples, missing: &MissingRegions, lag: Option<String>) -> Samples {
     let regions = Vec::from_iter(missing.names());
     if !regions.is_empty() {
         samples.coverage = Coverage::Partial;
         samples.warnings.push(format!("no alert resolves while regions are missing: {}", regions.join(", ")));
+    }
+    if let Some(lag) = lag {
+        samples.coverage = Coverage::Partial;
+        samples.warnings.push(format!("no alert resolves while counts may be too low: {lag}"));
     }
     samples
 }
