@@ -233,16 +233,17 @@ async fn named_rows_are_grouped_filtered_and_counted_with_the_others() {
 
 #[tokio::test]
 async fn service_and_time_filters_skip_other_rows() {
-    const ROWS: u64 = 400_000;
+    const ROWS: u64 = 2_400_000;
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     store_names(&store).await;
     insert(&store, &[across_regions(10)]).await;
-    // One service with many instances, for 2,000 seconds.
+    // One service with many instances, for 20 minutes. Rows are sorted by service within each minute.
     let other = format!(
         "INSERT INTO flow_metrics.`application_map.1s` \
          (time, request, auto_service_type_1, auto_service_id_1, server_key, client_key) \
-         SELECT {START} + intDiv(number, 200), 1, {}, 4, 100 + number % 200, 5 FROM numbers({ROWS})",
+         SELECT {START} + intDiv(number, 2000), 1, {}, 4, 100 + number % 200, 5 FROM numbers({ROWS}) \
+         SETTINGS min_insert_block_size_rows = 240000",
         Kind::Process as u8
     );
     store.rows(&other).await.unwrap();

@@ -37,7 +37,8 @@ async fn excess_query_is_rejected_and_disconnect_frees_its_slot() -> Result<()> 
     node.signal_engine(Signal::STOP)?;
     let gone = spawn_query(&node, SQL);
     running(&node, 1.0).await?;
-    let (status, response) = node.query_raw("flow_log", SQL).await?;
+    // The same query would share the running one's execution.
+    let (status, response) = node.query_raw("flow_log", "SELECT Count(row) FROM l4_flow_log").await?;
     let reason = response["DESCRIPTION"].as_str().unwrap_or_default();
     ensure!(
         status == 503 && reason.contains("too many queries: 1 running and 0 queued"),

@@ -230,8 +230,10 @@ fn first_requests_of_a_new_container_count_once_in_every_table_as_root() -> Resu
         fleet.hosts[0].forward((Ipv4Addr::new(10, 96, 0, 1), 80), (fleet.network.address("hc"), 80))?;
         fleet.hosts[0].run(&format!("{CONTAINER} {CURL} --rate 10/s 'http://10.96.0.1/[1-30]'"))?;
         for table in ["flow_log.requests", "application_map.1s", "application_map.1m"] {
+            // The server's own observations, which need not be the ones that count.
+            let raw = table.replace("requests", "l7_flow_log");
             let each =
-                format!("SELECT agent, Sum(request) FROM {table} WHERE agent LIKE 'm-hc%' GROUP BY agent");
+                format!("SELECT agent, Sum(request) FROM {raw} WHERE agent LIKE 'm-hc%' GROUP BY agent");
             fleet.expect(&each, &["m-hc 30"]).await?;
             fleet.expect(&format!("SELECT Sum(request) FROM {table}"), &["30"]).await?;
             let edges = format!("SELECT ip_0, Sum(request) FROM {table} GROUP BY ip_0");

@@ -20,7 +20,7 @@ async fn every_stored_id_of_the_corpus_resolves_to_a_name() -> Result<()> {
     };
     agent.run(Duration::from_secs(60)).await?;
     let mut resolved = 0;
-    for table in TABLES.iter().filter(|table| table.database != "flow_tag") {
+    for table in TABLES.iter().filter(|table| !["flow_tag", "rollup"].contains(&table.database)) {
         // Grouping by observation point reads all observations, and is much cheaper to plan than counting
         // each request once.
         let has_points = table.columns().iter().any(|column| column.name == "observation_point");

@@ -244,8 +244,12 @@ async fn spans_that_are_resent_after_a_restart_count_once() {
     for id in [1, 2] {
         assert_eq!(node.push("/v1/traces", request(id)).await.0, 200);
     }
-    for table in ["application.1s", "application.1m", "requests"] {
-        let stored = format!("SELECT Count(row) FROM {table} WHERE observation_point > 0 AND agent_id > 0");
+    for (raw, table) in [
+        ("application.1s", "application.1s"),
+        ("application.1m", "application.1m"),
+        ("l7_flow_log", "requests"),
+    ] {
+        let stored = format!("SELECT Count(row) FROM {raw} WHERE observation_point > 0 AND agent_id > 0");
         node.expect_rows(&stored, json!([[3]])).await;
         node.expect_rows(&format!("SELECT Sum(request) FROM {table}"), json!([[2]])).await;
     }

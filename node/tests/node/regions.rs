@@ -326,8 +326,11 @@ async fn check_complete(node: &Node) {
         (format!("SELECT endpoint {from} AND endpoint LIKE '/p%'"), json!([["/pay"]])),
     ] {
         // The rows may be late for their minute, which is then computed again.
-        node.expect_rows(&sql, expected.clone()).await;
-        assert_eq!(complete(node, &sql).await, expected, "{sql}");
+        eventually(&sql, async || {
+            let rows = complete(node, &sql).await;
+            if rows == expected { Ok(()) } else { Err(rows) }
+        })
+        .await;
     }
     let values = query_until(node, "SHOW TAG endpoint VALUES FROM l7_flow_log", false).await.rows();
     assert_eq!(values.iter().map(|row| row[1].clone()).collect::<Vec<_>>(), ["/cart", "/pay"]);

@@ -81,18 +81,19 @@ impl Planner<'_> {
         let Some(level) = rollup.levels.iter().copied().find(|level| self.fits(*level, filter)) else {
             return false;
         };
-        let (interval_max, mut range) = (self.interval_max(filter), self.range.rows(self.unit()));
-        // Otherwise the time that such a query covers would depend on which rollups can serve its columns.
-        if self.range.start(self.clock).is_none() && !self.table.is_rollup() {
-            range.start = first_stored(self.table, self.clock).min(range.end).max(range.start);
-        }
+        let (interval_max, range) = (self.interval_max(filter), self.range.rows(self.unit()));
         let progress = self.clock.store.rollups.unwrap_or_default();
         let minutes = whole(&range, MINUTE, progress.minutes_until);
         // Hourly rows only exist as rollups.
         if interval_max < self.unit().max(MINUTE) || minutes.is_empty() && !self.table.is_rollup() {
             return false;
         }
-        let hours = whole(&minutes, HOUR, if interval_max < HOUR { 0 } else { progress.hours_until });
+        // Hours outlive minutes. The time that a query without a start covers must not depend on its columns.
+        let mut kept = minutes.clone();
+        if self.range.start(self.clock).is_none() && !self.table.is_rollup() {
+            kept.start = kept.start.max(first_stored(rollup.minutes, self.clock));
+        }
+        let hours = whole(&kept, HOUR, if interval_max < HOUR { 0 } else { progress.hours_until });
         self.weigh_rows();
         let mut parts = vec![];
         if !hours.is_empty() {
