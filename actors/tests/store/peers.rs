@@ -239,14 +239,16 @@ async fn service_and_time_filters_skip_other_rows() {
     store_names(&store).await;
     insert(&store, &[across_regions(10)]).await;
     // One service with many instances, for 20 minutes. Rows are sorted by service within each minute.
-    let other = format!(
-        "INSERT INTO flow_metrics.`application_map.1s` \
-         (time, request, auto_service_type_1, auto_service_id_1, server_key, client_key) \
-         SELECT {START} + intDiv(number, 2000), 1, {}, 4, 100 + number % 200, 5 FROM numbers({ROWS}) \
-         SETTINGS min_insert_block_size_rows = 240000",
-        Kind::Process as u8
-    );
-    store.rows(&other).await.unwrap();
+    for first in (0..ROWS).step_by(240_000) {
+        let other = format!(
+            "INSERT INTO flow_metrics.`application_map.1s` \
+             (time, request, auto_service_type_1, auto_service_id_1, server_key, client_key) \
+             SELECT {START} + intDiv(number, 2000), 1, {}, 4, 100 + number % 200, 5 \
+             FROM numbers({first}, 240000)",
+            Kind::Process as u8
+        );
+        store.rows(&other).await.unwrap();
+    }
     let minute = format!("time >= {} AND time < {}", START + 600, START + 660);
     for filter in [format!("time >= {START} AND auto_service_1 = 'backend'"), minute] {
         let query = format!(
