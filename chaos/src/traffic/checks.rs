@@ -28,6 +28,7 @@ use crate::{
 };
 
 const REQUEST_LOG: &str = "flow_log.requests";
+const OBSERVATIONS: &str = "flow_log.l7_flow_log";
 const EDGE_TABLES: [&str; 3] =
     [REQUEST_LOG, "flow_metrics.application_map.1s", "flow_metrics.application_map.1m"];
 const SERVICE_TABLES: [&str; 2] = ["flow_metrics.application.1s", "flow_metrics.application.1m"];
@@ -73,7 +74,7 @@ impl Judge<'_> {
         self.check_request_log(node).await?;
         let gaps = self.gaps(node).await?;
         for table in EDGE_TABLES {
-            let observations = if table == REQUEST_LOG { "flow_log.l7_flow_log" } else { table };
+            let observations = if table == REQUEST_LOG { OBSERVATIONS } else { table };
             self.check_names(node, observations).await?;
             let edge = |it: &Request| format!("{} {}", host_name(it.client), host_name(it.server));
             self.check_counts(node, table, "host_0, host_1", &gaps, edge).await?;
@@ -176,10 +177,10 @@ pub(crate) async fn check_region_alone(cluster: &TestCluster<'_>, region: usize,
 
 /// Checks I16.
 pub(super) async fn check_affinity(cluster: &TestCluster<'_>, observer: &Observer) -> Result<()> {
-    let sql = format!("SELECT agent, agent_id, Count(row) FROM {REQUEST_LOG} GROUP BY agent, agent_id");
+    let sql = format!("SELECT agent, agent_id, Count(row) FROM {OBSERVATIONS} GROUP BY agent, agent_id");
     let agents = observer.rows(0, &sql).await?;
     for (region, store) in cluster.stores.iter().enumerate().filter(|_| cluster.stores.len() > 1) {
-        let stored = store.sql(format!("SELECT DISTINCT agent_id FROM {REQUEST_LOG}")).await?;
+        let stored = store.sql(format!("SELECT DISTINCT agent_id FROM {OBSERVATIONS}")).await?;
         for host in (0..REGIONS.len()).filter(|host| !has_failover(*host)) {
             let prefix = format!("m-{}~", host_name(host));
             let is_here = agents.iter().any(|row| row[0].starts_with(&prefix) && stored.contains(&row[1]));
