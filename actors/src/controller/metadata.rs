@@ -25,7 +25,7 @@ pub(super) fn host(hello: wire::Hello, inventory: &Inventory, overrides: &Overri
         ("arch", architecture),
         ("region", region),
         ("zone", zone),
-        // The host stands in for the service if the process is unknown.
+        // Falls back to the host if the process is unknown.
         (ENVIRONMENT, environment),
         ("ip", ip.clone()),
     ];

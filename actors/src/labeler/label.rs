@@ -75,7 +75,7 @@ impl<N: IdResolver> Input<'_, N> {
     }
 
     /// Like [`Self::label`], but also uses the hosts that `lookup` finds at the batch's addresses, and
-    /// lets `services` tell services with one name apart.
+    /// lets `services` distinguish services with the same name.
     pub fn label_with(
         &self,
         batch: &wire::Batch,

@@ -6,7 +6,7 @@
 //! nothing half visible, and a paused node cannot replace a newer result.
 //!
 //! `schedule` finds the minutes whose rows have become more, `minutes` and `hours` compute them, and
-//! `progress` tells the planner how far they reach. `superseded` deletes old generations.
+//! `progress` records their watermark for the planner. `superseded` deletes old generations.
 
 mod hours;
 mod minutes;
