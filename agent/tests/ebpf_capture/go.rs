@@ -115,9 +115,20 @@ fn orders_at(calls: Vec<ProcessRequest>, point: ObservationPoint) -> Vec<Process
 }
 
 /// Checks that every order is linked to all of its own requests and to no others.
-fn assert_orders_are_linked(watch: &mut Watch, front: u16, backends: &[(u16, usize)], orders: usize) {
-    let served = |watch: &Watch| orders_at(watch.calls_to(front), ObservationPoint::ServerProcess);
-    let outgoing = |watch: &Watch, port| orders_at(watch.calls_to(port), ObservationPoint::ClientProcess);
+fn assert_orders_are_linked(
+    watch: &mut Watch,
+    (front, front_port): (&TestProcess, u16),
+    backends: &[(u16, usize)],
+    orders: usize,
+) {
+    // The probes also see the shops of concurrent tests, which may have had the same ports before.
+    let own = |watch: &Watch, port, point| {
+        let mut calls = orders_at(watch.calls_of(front.id()), point);
+        calls.retain(|call| call.info.endpoints.server_port == port);
+        calls
+    };
+    let served = |watch: &Watch| own(watch, front_port, ObservationPoint::ServerProcess);
+    let outgoing = |watch: &Watch, port| own(watch, port, ObservationPoint::ClientProcess);
     watch.until(|watch| {
         served(watch).len() >= orders
             && backends.iter().all(|(port, each)| outgoing(watch, *port).len() >= each * orders)
@@ -139,7 +150,8 @@ fn assert_orders_are_linked(watch: &mut Watch, front: u16, backends: &[(u16, usi
     assert_eq!(numbers.len(), orders, "each order has a number of its own");
     for (port, each) in backends {
         let calls = outgoing(watch, *port);
-        assert_eq!(calls.len(), each * orders);
+        let first_order: Vec<_> = calls.iter().filter(|call| order(call) == order(&calls[0])).collect();
+        assert_eq!(calls.len(), each * orders, "{first_order:#?}");
         let wrong: Vec<&ProcessRequest> = calls
             .iter()
             .filter(|call| traces.get(&order(call).unwrap()) != Some(&call.correlation_ids[0]))
@@ -182,7 +194,12 @@ fn check_shop(program: &Path, is_tls: bool, http2: Option<&str>) {
     watch.wait_for_libraries(&front);
     let url = format!("{}://127.0.0.1:{port}", if is_tls { "https" } else { "http" });
     watch.run(&mut shop(&["buy", &url, &CUSTOMERS.to_string(), &ORDERS.to_string()]));
-    assert_orders_are_linked(&mut watch, port, &[(store_port, 1), (database.port, 3)], CUSTOMERS * ORDERS);
+    assert_orders_are_linked(
+        &mut watch,
+        (&front, port),
+        &[(store_port, 1), (database.port, 3)],
+        CUSTOMERS * ORDERS,
+    );
     let queries = orders_at(watch.calls_to(database.port), ObservationPoint::ClientProcess);
     assert!(queries.iter().all(|call| call.record.protocol == L7Protocol::PostgreSql));
 }
@@ -365,7 +382,7 @@ fn queued_requests_in_go_server_keep_their_trace_as_root() {
     assert_eq!(crowd.line(), "sent");
     watch.until(|_| is_drained(port));
     crowd.send_line("free");
-    assert_orders_are_linked(&mut watch, port, &[(store_port, 1)], ORDERS);
+    assert_orders_are_linked(&mut watch, (&front, port), &[(store_port, 1)], ORDERS);
     let served = |watch: &Watch| {
         let calls = watch.calls_to(port).into_iter();
         calls.filter(|call| call.point == ObservationPoint::ServerProcess).collect::<Vec<_>>()

@@ -333,14 +333,18 @@ mod tests {
 
     #[test]
     fn leftovers_of_a_killed_run_are_removed_as_root() -> Result<()> {
-        // No process 1 has start time 0, since none starts before boot.
-        let left = format!("{PREFIX}-1-0-0-left");
+        // Concurrent tests remove leftovers too, so the run must live until its namespace is set up.
+        let mut killed = Command::new("cat").stdin(Stdio::piped()).spawn()?;
+        let started = start_time(killed.id()).context("no start time")?;
+        let left = format!("{PREFIX}-{}-{started}-0-left", killed.id());
         run("ip", &["netns", "add", &left])?;
         let mut sleeper = Command::new("ip").args(["netns", "exec", &left, "sleep", "600"]).spawn()?;
         let pid = sleeper.id().to_string();
         while !run_for_output("ip", &["netns", "pids", &left])?.split_whitespace().any(|found| found == pid) {
             std::thread::yield_now();
         }
+        killed.kill()?;
+        killed.wait()?;
         drop(Network::create(&[])?);
         ensure!(!sleeper.wait()?.success(), "its process was ended");
         ensure!(!Path::new("/run/netns").join(left).exists(), "its name is gone");
