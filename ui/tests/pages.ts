@@ -11,7 +11,7 @@ import { staleness } from "../src/cluster/staleness";
 import { processCharts } from "../src/hosts/usage";
 import * as logs from "../src/logs/logs";
 import * as map from "../src/map/map";
-import * as requests from "../src/requests/requests";
+import { loadHeat, loadList } from "../src/requests/load";
 import * as service from "../src/services/service";
 import * as services from "../src/services/services";
 import { tagsStatement } from "../src/services/tags";
@@ -93,8 +93,10 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
         changes(name, time, now(), `${Date.now()}`),
       ];
     },
-    requests: (time) =>
-      [requests.heatStatement(time, ""), requests.listStatement(time, "", undefined, "-time")].map(withRows),
+    requests: (time) => [
+      filled(loadHeat(query, time, ""), ({ heat }) => heat.counts.flat().filter(Boolean)),
+      filled(loadList(query, rangeOf(time), time, "", undefined, "-time"), ({ rows }) => rows),
+    ],
     "log-search": (time) => {
       const selection = { time, filter: logText };
       return [

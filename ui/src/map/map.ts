@@ -4,7 +4,7 @@ import { stateOf } from "../services/services";
 import { CONDITIONS, type State } from "../shared/api/conditions";
 import type { Diagnosis } from "../shared/api/diagnosis";
 import { known, number, text, type QueryResult, type Row } from "../shared/api/rows";
-import { latest, REQUESTS, source, where } from "../shared/filter/statement";
+import { REQUESTS, source, where, whereLatest } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
 
 /** Available groupings, finest first. Groupings without data are not offered. */
@@ -82,7 +82,7 @@ export interface Graph {
 
 export const countStatement = (time: Time, filter: string) =>
   `SELECT ${GROUPS.map(({ key, tag }) => `Uniq(${tag}) AS ${key}`).join(", ")}
-FROM ${source("application", filter)} ${where(latest(time), filter)}`;
+FROM ${source("application", filter)} ${whereLatest(time, filter)}`;
 
 /** The finest grouping that yields several boxes and still fits on a screen. */
 export function defaultGroup(counts: Row | undefined): Group {

@@ -21,6 +21,7 @@
   import HeatMap from "./HeatMap.svelte";
   import { liveFilter } from "./live/live";
   import { tail } from "./live/tail.svelte";
+  import { loadHeat, loadList } from "./load";
   import RequestList from "./RequestList.svelte";
   import * as api from "./requests";
 
@@ -29,14 +30,14 @@
   const box = $derived(api.parseBox(boxText));
   const order = $derived(view.get("sort") || "-time");
 
-  const heatSql = $derived(api.heatStatement(view.time, view.filter));
   const listSql = $derived(api.listStatement(view.time, view.filter, box, order));
   const heat = createResource(async (signal) => {
     const range = clock.range(view.time);
-    return { range, heat: api.heat((await query(heatSql, signal)).rows) };
+    return { range, ...(await loadHeat((sql) => query(sql, signal), view.time, view.filter)) };
   });
   const list = createResource(async (signal) => {
-    const data = await query(listSql, signal);
+    const { time, filter } = view;
+    const data = await loadList((sql) => query(sql, signal), clock.range(time), time, filter, box, order);
     return { ...data, requests: data.rows.map(api.request), isTruncated: data.rows.length === api.ROWS_MAX };
   });
   const live = tail(() => (isLive ? view.filter : undefined));
@@ -82,7 +83,11 @@
 <Heading title="Requests" />
 
 <div class={["top", { beside: box }]}>
-  <Panel title="Latency" about="drag to select" sql={heatSql}>
+  <Panel
+    title="Latency"
+    about="{heat.data?.isEstimated ? '± 9 %, without probes; ' : ''}drag to select"
+    sql={heat.data?.sql}
+  >
     <ResourceView of={heat}>
       {#snippet children({ heat, range })}
         <HeatMap {heat} {range} {box} select={(next) => view.set(boxed(next))} />

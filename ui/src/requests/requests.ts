@@ -18,7 +18,7 @@ export interface Box {
 
 /** Row limit of the list, which is polled. */
 export const ROWS_MAX = 500;
-const TIME_BUCKETS = 90;
+export const TIME_BUCKETS = 90;
 const VALUES_MAX = 200;
 
 export const ERRORS = `response_status_str IN (${ERROR_STATUSES.map(quoted).join(", ")})`;
@@ -53,7 +53,7 @@ export function boxConditions({ from, to, least, most, onlyErrors }: Box): strin
 }
 
 /** Lower bounds of the heat map's rows. A duration of 0 means that there was no response. */
-const LIMITS = [1, ...EDGES];
+export const LIMITS = [1, ...EDGES];
 
 /** Requests by time and latency. */
 export const heatStatement = (time: Time, filter: string) =>
@@ -117,14 +117,20 @@ export const ORDERS: Record<string, string> = {
   size: "response_length",
 };
 
-export function listStatement(time: Time, filter: string, box: Box | undefined, order: string): string {
+export function listStatement(
+  time: Time,
+  filter: string,
+  box: Box | undefined,
+  order: string,
+  ...more: string[]
+): string {
   const column = ORDERS[order.replace("-", "")] ?? "start_time";
   return `SELECT _id, start_time, auto_service_0 AS client, auto_service_1 AS server, host_1 AS host,
   l7_protocol_str AS protocol, request_type, request_domain, endpoint, request_resource,
   response_status_str AS status, response_code AS code, response_duration AS duration,
   response_length AS size, response_exception AS exception, response_result AS result,
   other_duration, other_status
-FROM requests ${whereIn("requests", time, filter, ...(box ? boxConditions(box) : []))}
+FROM requests ${whereIn("requests", time, filter, ...(box ? boxConditions(box) : []), ...more)}
 ORDER BY ${column} ${order.startsWith("-") || !order ? "DESC" : "ASC"} LIMIT ${ROWS_MAX}`;
 }
 

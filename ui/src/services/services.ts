@@ -11,6 +11,7 @@ import {
   source,
   where,
   whereClosed,
+  whereLatest,
   withRates,
   withRatesByTime,
 } from "../shared/filter/statement";
@@ -73,7 +74,7 @@ FROM ${source("application_map", filter)} ${where(time, filter)}
 GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`,
     isShort
       ? ""
-      : `SELECT auto_service, ${INSTANCES} FROM ${byServer} ${where(latest(time), filter)}
+      : `SELECT auto_service, ${INSTANCES} FROM ${byServer} ${whereLatest(time, filter)}
 GROUP BY auto_service LIMIT ${SERVICES_MAX}`,
   ];
 }

@@ -2,7 +2,7 @@
 
 import { text, type Row } from "../shared/api/rows";
 import { quoted, term } from "../shared/filter/filter";
-import { latest, source, where } from "../shared/filter/statement";
+import { source, whereLatest } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
 
 const TAGS = [
@@ -40,7 +40,7 @@ export function tagsStatement(name: string, end: "_0" | "_1", time: Time, filter
   const columns = [...TAGS, ...LABELS].map(({ tag }) => `\`${tag}${end}\` AS \`${tag}\``);
   return `SELECT ${columns.join(", ")}, Sum(request) AS requests
 FROM ${source("application_map", filter)}
-${where(latest(time), filter, `auto_service${end} = ${quoted(name)}`)}
+${whereLatest(time, filter, `auto_service${end} = ${quoted(name)}`)}
 GROUP BY ALL ORDER BY requests DESC LIMIT ${ROWS_MAX}`;
 }
 

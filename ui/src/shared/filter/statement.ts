@@ -12,7 +12,9 @@ const CLOSED = "time < toStartOfMinute(now() - 20)";
  * more leave out the open minute, which would cost more than all the rest.
  */
 export const where = (time: Time, filter = "", ...more: string[]) =>
-  whereIn("services", time, filter, ...more, ...("last" in time && time.last >= 86_400 ? [CLOSED] : []));
+  whereIn("services", time, filter, ...more, ...closedIfLong(time));
+
+const closedIfLong = (time: Time) => ("last" in time && time.last >= 86_400 ? [CLOSED] : []);
 
 /** Like `where`, for an overview that can do without the open minute unless the range is short. */
 export const whereClosed = (time: Time, filter: string) =>
@@ -43,14 +45,19 @@ export const latest = (time: Time): Time =>
     ? { last: Math.min(time.last, LATEST_SECONDS) }
     : { from: Math.max(time.from, time.to - LATEST_SECONDS), to: time.to };
 
+/** Like `where`, for the `latest` part of the range. */
+export const whereLatest = (time: Time, filter: string, ...more: string[]) =>
+  where(latest(time), filter, ...more, ...closedIfLong(time));
+
 /** Columns that the metrics tables lack. */
 const PER_REQUEST =
   /^`?(response_|request_(?!domain)|attribute|trace_id|span_id|x_request_id|client_port|user_agent|version)/;
 
-const columns = (filter: string) =>
-  compile(filter, "services").conditions.flatMap(({ any }) => any.map(({ column }) => column));
+const columns = (filter: string, scope: Scope = "services") =>
+  compile(filter, scope).conditions.flatMap(({ any }) => any.map(({ column }) => column));
 
-export const needsRequestLog = (filter: string) => columns(filter).some((column) => PER_REQUEST.test(column));
+export const needsRequestLog = (filter: string, scope?: Scope) =>
+  columns(filter, scope).some((column) => PER_REQUEST.test(column));
 
 /** The given table of request metrics, or a more detailed one if the filter needs it. */
 export function source(table: string, filter: string): string {
