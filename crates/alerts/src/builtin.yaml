@@ -12,7 +12,8 @@ groups:
           SELECT service, max(attempts) AS value
           FROM (SELECT ip, server_port, if(ip IN ('127.0.0.0/8', '::1'), host_id, 0) AS scope,
                        Sum(syn_count) AS attempts
-                FROM network.1s WHERE time > now() - 45 AND observation_point >= 0
+                FROM network.1s
+                WHERE time > now() - 45 AND observation_point >= 0 AND syn_count + synack_count > 0
                 GROUP BY ip, server_port, scope HAVING attempts >= 3 AND Sum(synack_count) = 0) refused
           JOIN (SELECT ip, server_port, if(ip IN ('127.0.0.0/8', '::1'), host_id, 0) AS scope,
                        auto_service AS service
@@ -64,8 +65,8 @@ groups:
       - alert: HighErrorRatio
         sql: |
           SELECT auto_service AS service, (Sum(server_error) + Sum(timeout)) / Sum(request) AS value
-          FROM application WHERE time > now() - 60 AND auto_service != '' GROUP BY service
-          HAVING value > 0.05 AND Sum(server_error) + Sum(timeout) >= 5
+          FROM application WHERE time > now() - 60 GROUP BY service
+          HAVING value > 0.05 AND Sum(server_error) + Sum(timeout) >= 5 AND service != ''
           ORDER BY value DESC
         for: 2m
         keep_firing_for: 1m
@@ -79,10 +80,11 @@ groups:
           FROM (SELECT auto_service AS service, Percentile(rrt, 0.95) AS recent FROM application
                 WHERE time > now() - 90 GROUP BY service HAVING Sum(response) >= 20) r
           JOIN (SELECT service, median(p95) AS usual
-                FROM (SELECT time(time, 60) AS minute, auto_service AS service, Percentile(rrt, 0.95) AS p95
+                FROM (SELECT time(time, 300) AS period, auto_service AS service, Percentile(rrt, 0.95) AS p95,
+                             UniqExact(time) AS minutes
                       FROM application.1m WHERE time > now() - 3900 AND time < now() - 300
-                      GROUP BY minute, service HAVING p95 > 0)
-                GROUP BY service HAVING count() >= 10) u USING (service)
+                      GROUP BY period, service HAVING p95 > 0)
+                GROUP BY service HAVING sum(minutes) >= 10) u USING (service)
           WHERE recent > 3 * usual AND recent > usual + 100000 AND service != ''
           ORDER BY value DESC
         for: 3m

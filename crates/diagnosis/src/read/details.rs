@@ -108,7 +108,8 @@ impl<S: Source> Reader<'_, S> {
         let served =
             |table| Selection::new(table).range(range).filter(field("auto_service_1").equals(service));
         let versions = |selection: Selection, tag: &str| {
-            let selection = (selection.filter(Predicate::Exists(field(tag))).group_by([field(tag)]))
+            let selection = selection
+                .group_by([field(tag)])
                 .step(step(width))
                 .select([Aggregate::Min("time".into()), sum("request")]);
             self.all::<Sighting>("versions", selection.stored_tags().limit(SIGHTINGS_MAX))
@@ -122,6 +123,11 @@ impl<S: Source> Reader<'_, S> {
             versions(observed(), "container.image_1"),
             versions(served("l7_flow_log").filter(is_span), "attribute.service.version"),
         )?;
+        // As a filter, this would read the attributes of every container that ever existed.
+        let sightings = [images, reported].map(|mut all| {
+            all.retain(|sighting| !sighting.version.is_empty());
+            all
+        });
         let is_kind = |kind: &str| field("event_type").equals(kind);
         // A unit or container also runs helpers. Its server is the program that requests go to.
         let servers = || processes.iter().map(|(name,)| name.as_str()).filter(|name| !name.is_empty());
@@ -147,7 +153,7 @@ impl<S: Source> Reader<'_, S> {
             .limit(EVENTS_MAX);
         let mut events: Vec<Event> = self.all("process events", events).await?;
         events.reverse();
-        Ok(changes::changes(&events, &[images, reported]))
+        Ok(changes::changes(&events, &sightings))
     }
 
     async fn rows_if<R: DeserializeOwned + Send>(

@@ -67,6 +67,13 @@ impl<S: Source> Reader<'_, S> {
         let failed = difference(attempted(), accepted());
         let selection = self
             .handshakes(self.end.saturating_sub(RECENT_SECONDS))
+            // Other rows change no figure that is used here, and are nearly all.
+            .filter(Predicate::Any(vec![
+                difference(field("syn_count"), field("synack_count")).equals(0).negated(),
+                field("retrans_syn").compare(Operator::Greater, 0),
+                field("retrans_synack").compare(Operator::Greater, 0),
+                field("server_reset").compare(Operator::Greater, 0),
+            ]))
             .group_by([field("auto_service_1")])
             .having(failed.clone().compare(Operator::GreaterEqual, 2))
             .order_by_descending(failed)
