@@ -21,8 +21,8 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(30);
 const ROUNDS: usize = 3;
 /// A page that costs more is loaded once.
 const REPEATED_CPU_MAX: Duration = Duration::from_secs(5);
-/// The UI's refresh interval. A load that follows sooner could be served from the node's caches.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// A load that follows another sooner could be served from the node's caches.
+const PAUSE: Duration = Duration::from_secs(2);
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -74,9 +74,9 @@ async fn measure(fleet: &Fleet, wanted: &str) -> Result<()> {
     let mut results: Vec<_> =
         pages.flat_map(|page| ranges(page).iter().map(|range| (page.clone(), range, vec![]))).collect();
     for _ in 0..ROUNDS {
-        let pause = tokio::time::sleep(RELOAD_INTERVAL);
         for (page, (range, seconds), loads) in &mut results {
             if loads.first().is_none_or(|(cost, _): &(Cost, _)| cost.cpu() < REPEATED_CPU_MAX) {
+                tokio::time::sleep(PAUSE).await;
                 let (cost, error) = loader.load(page, *seconds).await?;
                 eprintln!(
                     "{page} {range}: {:.2} s {}",
@@ -86,7 +86,6 @@ async fn measure(fleet: &Fleet, wanted: &str) -> Result<()> {
                 loads.push((cost, error));
             }
         }
-        pause.await;
     }
     println!("\nThe median of up to {ROUNDS} loads. Times are in seconds, and the peak is one statement's.");
     println!(

@@ -124,10 +124,11 @@ impl Mark {
     /// The cost of the statements that meet a condition, started in between, and have ended.
     async fn cost_until(&self, end: &Self, fleet: &Fleet, condition: &str) -> Result<Cost> {
         fleet.client.execute("SYSTEM FLUSH LOGS").await?;
+        // The query of a dictionary runs on the threads of its statement, and reports their time once more.
         let sql = format!(
             "SELECT sum(ProfileEvents['UserTimeMicroseconds'] + ProfileEvents['SystemTimeMicroseconds']), \
              count(), sum(read_rows), max(memory_usage) FROM system.query_log \
-             WHERE type != 'QueryStart' AND {condition} \
+             WHERE type != 'QueryStart' AND NOT is_internal AND {condition} \
              AND toUnixTimestamp64Micro(query_start_time_microseconds) BETWEEN {} AND {}",
             self.micros, end.micros
         );
