@@ -12,9 +12,10 @@
 
 mod diagnosis;
 pub mod flame;
-mod id_cache;
+mod lookup_cache;
 mod numbers;
 mod planning;
+mod preflights;
 mod rows;
 mod scheduler;
 mod sharing;
@@ -48,7 +49,7 @@ use tokio::{
 use crate::runtime::demand::Demand;
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::store::{self, Store, regions::MissingRegions};
-use id_cache::IdCache;
+use lookup_cache::LookupCache;
 pub use numbers::Numbers;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
@@ -242,8 +243,10 @@ pub struct Querier<S> {
     load: Arc<Load>,
     demand: Demand,
     compiling: Arc<Semaphore>,
-    /// IDs, with the regions that their lookup lacked.
-    id_cache: Arc<IdCache<(Ids, MissingRegions)>>,
+    /// IDs, with the regions that their lookup lacked. They take at most 12 MiB.
+    id_cache: Arc<LookupCache<(Ids, MissingRegions), 1_024>>,
+    /// By [`Workload`].
+    preflight_caches: Arc<[preflights::Cache; 2]>,
     workload: Workload,
     missing: MissingRegions,
     /// What the results since [`Querier::recording`] are subject to.
@@ -268,6 +271,7 @@ impl<S> Clone for Querier<S> {
             demand: self.demand.clone(),
             compiling: Arc::clone(&self.compiling),
             id_cache: Arc::clone(&self.id_cache),
+            preflight_caches: Arc::clone(&self.preflight_caches),
             workload: self.workload,
             missing: self.missing.clone(),
             freshness: Arc::clone(&self.freshness),
@@ -286,6 +290,7 @@ impl<S: QueryBackend> Querier<S> {
             demand: Demand::default(),
             compiling: Arc::new(Semaphore::new(COMPILING_MAX)),
             id_cache: Arc::default(),
+            preflight_caches: Arc::default(),
             workload: Workload::Interactive,
             missing: MissingRegions::default(),
             freshness: Arc::default(),
@@ -308,7 +313,7 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     /// A handle for one evaluation of a rule, which never waits for interactive queries: neither for their
-    /// slots, nor for their compilation or their lookups of IDs.
+    /// slots, nor for their compilation or their lookups.
     pub fn for_rule(&self) -> Self {
         let compiling = Arc::new(Semaphore::new(1));
         Self { workload: Workload::Rules, compiling, id_cache: Arc::default(), ..self.clone() }
@@ -409,11 +414,21 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     async fn run<R: DeserializeOwned>(&self, statement: Statement) -> Result<Rows<R>, Error> {
-        let Statement { mut sql, columns, limits, notes, regexes, id_sets, reads: _, freshness } = statement;
+        let Statement {
+            mut sql,
+            columns,
+            limits,
+            notes,
+            regexes,
+            id_sets,
+            preflights: _,
+            reads: _,
+            freshness,
+        } = statement;
         self.record_freshness(freshness);
         self.validate(&regexes, &limits).await?;
         for set in &id_sets {
-            let found = self.id_cache.get(set, Instant::now(), self.look_up_ids(set)).await?;
+            let found = self.id_cache.get(set.sql(), Instant::now(), self.look_up_ids(set)).await?;
             if let Some((ids, missing)) = found {
                 self.missing.extend(missing.names());
                 set.inline(&ids, &mut sql);

@@ -1,4 +1,5 @@
-//! Caches the IDs of the names in filters, so that the queries of one page or dashboard share a lookup.
+//! Caches what is looked up before a statement runs, so that the queries of all pages and dashboards share
+//! it: the IDs of the names in filters, and the results of preflights.
 //!
 //! Entries expire instead of being invalidated, because any node may add or rename a resource. A filter that
 //! matches no ID is not cached, so a new name works at once unless it is in a list with known ones.
@@ -9,51 +10,52 @@ use std::{
     time::Duration,
 };
 
-use metaflow_query::IdSet;
 use tokio::{sync::OnceCell, time::Instant};
 
-/// How long a filter can miss a rename, or another resource with the same name.
+/// How long a filter can miss a rename, and the open minutes a new link with only one side.
 pub(super) const TTL: Duration = Duration::from_secs(2);
-/// With the limits on keys and on [`metaflow_query::Ids`], the cache takes at most 12 MiB.
-const ENTRIES_MAX: usize = 1_024;
 const KEY_BYTES_MAX: usize = 8_192;
 
 /// When a lookup started, and its result.
-type Entries<T> = HashMap<IdSet, (Instant, Arc<OnceCell<Option<T>>>)>;
+type Entries<T> = HashMap<String, (Instant, Arc<OnceCell<Option<T>>>)>;
 
 #[derive(Debug)]
-pub(super) struct IdCache<T>(Mutex<Entries<T>>);
+pub(super) struct LookupCache<T, const ENTRIES_MAX: usize>(Mutex<Entries<T>>);
 
-impl<T> Default for IdCache<T> {
+impl<T, const ENTRIES_MAX: usize> Default for LookupCache<T, ENTRIES_MAX> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<T: Clone> IdCache<T> {
-    /// The cached IDs, or else the result of `look_up`, which concurrent callers share. `None` if the
-    /// statement has to look them up itself.
+impl<T: Clone, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
+    /// The cached result of a query, or else that of `look_up`, which concurrent callers share. `None` if the
+    /// statement has to look it up itself.
     pub(super) async fn get<E>(
         &self,
-        set: &IdSet,
+        sql: &str,
         now: Instant,
         look_up: impl Future<Output = Result<Option<T>, E>>,
     ) -> Result<Option<T>, E> {
-        let Some(cell) = self.entry(set, now) else { return Ok(None) };
-        let ids = cell.get_or_try_init(|| look_up).await?.clone();
-        if ids.is_none() {
-            self.entries().remove(set);
+        let Some(cell) = self.entry(sql, now) else { return Ok(None) };
+        let result = cell.get_or_try_init(|| look_up).await?.clone();
+        if result.is_none() {
+            self.remove(sql);
         }
-        Ok(ids)
+        Ok(result)
     }
 
-    fn entry(&self, set: &IdSet, now: Instant) -> Option<Arc<OnceCell<Option<T>>>> {
+    pub(super) fn remove(&self, sql: &str) {
+        self.entries().remove(sql);
+    }
+
+    fn entry(&self, sql: &str, now: Instant) -> Option<Arc<OnceCell<Option<T>>>> {
         let mut entries = self.entries();
         entries.retain(|_, (started, _)| now < *started + TTL);
-        if set.bytes() > KEY_BYTES_MAX || entries.len() >= ENTRIES_MAX && !entries.contains_key(set) {
+        if sql.len() > KEY_BYTES_MAX || entries.len() >= ENTRIES_MAX && !entries.contains_key(sql) {
             return None;
         }
-        Some(Arc::clone(&entries.entry(set.clone()).or_insert_with(|| (now, Arc::default())).1))
+        Some(Arc::clone(&entries.entry(sql.to_owned()).or_insert_with(|| (now, Arc::default())).1))
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries<T>> {
@@ -68,12 +70,19 @@ mod tests {
 
     use super::*;
 
+    const ENTRIES_MAX: usize = 8;
+
     /// The result for the name `number`, if a lookup would return `text`.
-    async fn get(cache: &IdCache<Ids>, number: usize, now: Instant, text: &str) -> Option<Ids> {
+    async fn get(
+        cache: &LookupCache<Ids, ENTRIES_MAX>,
+        number: usize,
+        now: Instant,
+        text: &str,
+    ) -> Option<Ids> {
         let filter = field("pod_1").equals(number.to_string().as_str());
         let selection = Selection::new("l7_flow_log").filter(filter).select([field("time")]).stored_tags();
         let sets = selection.compile(&crate::querier::request_at(0)).unwrap().id_sets;
-        cache.get(&sets[0], now, async { Ok::<_, ()>(ids(text)) }).await.unwrap()
+        cache.get(sets[0].sql(), now, async { Ok::<_, ()>(ids(text)) }).await.unwrap()
     }
 
     fn ids(text: &str) -> Option<Ids> {
@@ -82,7 +91,7 @@ mod tests {
 
     #[tokio::test]
     async fn new_names_show_at_once_and_changes_after_the_ttl() {
-        let (cache, start) = (IdCache::default(), Instant::now());
+        let (cache, start) = (LookupCache::default(), Instant::now());
         assert_eq!(get(&cache, 0, start, "[]").await, None);
         assert_eq!(get(&cache, 0, start, "[1]").await, ids("[1]"));
         assert_eq!(get(&cache, 0, start + TTL / 2, "[1,2]").await, ids("[1]"));
@@ -91,7 +100,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_full_cache_leaves_lookups_to_the_statement() {
-        let (cache, start) = (IdCache::default(), Instant::now());
+        let (cache, start) = (LookupCache::default(), Instant::now());
         for number in 0..=ENTRIES_MAX {
             assert_eq!(get(&cache, number, start, "[1]").await.is_some(), number < ENTRIES_MAX);
         }

@@ -4,7 +4,7 @@
 use std::sync::{Arc, PoisonError};
 
 use metaflow_query::{
-    Compiled, Statement, StoreState,
+    Compiled, Preflight, PreflightResults, Statement, StoreState,
     rollup::{Freshness, Progress},
 };
 use serde::de::DeserializeOwned;
@@ -17,17 +17,30 @@ const ATTEMPTS_MAX: usize = 3;
 pub(super) trait Planned: Send + 'static {
     /// Whether it depends on [`StoreState::rollups`].
     fn reads_rollups(&self) -> bool;
+
+    fn preflights(&self) -> &[Preflight];
 }
 
 impl Planned for Statement {
     fn reads_rollups(&self) -> bool {
         self.freshness.is_some()
     }
+
+    fn preflights(&self) -> &[Preflight] {
+        &self.preflights
+    }
 }
 
 impl Planned for Compiled {
     fn reads_rollups(&self) -> bool {
         matches!(self, Self::Select(statement) if statement.reads_rollups())
+    }
+
+    fn preflights(&self) -> &[Preflight] {
+        match self {
+            Self::Select(statement) => statement.preflights(),
+            Self::Catalog { .. } => &[],
+        }
     }
 }
 
@@ -67,20 +80,28 @@ impl<S: QueryBackend> Querier<S> {
         compile: impl Fn(StoreState) -> Result<T, metaflow_query::Error> + Send + Sync + 'static,
     ) -> Result<T, Error> {
         let compile = Arc::new(compile);
-        let compile_for = |progress: Option<Progress>| {
+        let compile_for = |progress: Option<Progress>, preflights| {
             // A job that has not run yet is late only after the usual time.
             let is_overdue = self.started.elapsed().as_secs() > Progress::LAG_SECONDS_MAX.into();
             let rollups = progress.or_else(|| is_overdue.then(Progress::default));
             let (compile, store) =
-                (Arc::clone(&compile), StoreState { retention: self.config.retention, rollups });
+                (Arc::clone(&compile), StoreState { retention: self.config.retention, rollups, preflights });
             self.compile(move || compile(store))
         };
         let known = self.source.known_rollup_progress();
-        let planned = compile_for(known).await?;
-        if !planned.reads_rollups() {
+        let mut planned = compile_for(known, PreflightResults::new()).await?;
+        let current = if planned.reads_rollups() { self.source.rollup_progress().await } else { known };
+        if current != known {
+            planned = compile_for(current, PreflightResults::new()).await?;
+        }
+        let results = self.run_preflights(planned.preflights()).await?;
+        if results.is_empty() {
             return Ok(planned);
         }
-        let current = self.source.rollup_progress().await;
-        if current == known { Ok(planned) } else { compile_for(current).await }
+        match compile_for(current, results).await {
+            // The results have made the statement too long.
+            Err(Error::Refused(_)) => Ok(planned),
+            result => result,
+        }
     }
 }

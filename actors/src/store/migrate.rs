@@ -58,7 +58,7 @@ pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
         }
     }
     let (database, name) = ddl::RESOURCES.split_once('.').expect("the name is qualified");
-    let projections = &[ddl::RESOURCES_PROJECTION];
+    let projections = &ddl::RESOURCES_PROJECTIONS;
     migrate_indexes(
         client,
         cluster,

@@ -5,11 +5,11 @@
 //! manifest. Readers take a window's highest generation, which is the run that started last: a crash leaves
 //! nothing half visible, and a paused node cannot replace a newer result.
 //!
-//! `schedule` finds the minutes whose rows have become more, `minutes` and `hours` compute them, and
+//! `schedule` finds the minutes whose rows have become more, `minutes` and `periods` compute them, and
 //! `progress` records their watermark for the planner. `superseded` deletes old generations.
 
-mod hours;
 mod minutes;
+mod periods;
 mod progress;
 mod schedule;
 mod superseded;
@@ -103,7 +103,7 @@ impl RollupJob {
         let minutes_until = due.first_missing().unwrap_or(until);
         let mut hours_until = reached.hours_until;
         if round.minutes > 0 || minutes_until != reached.minutes_until {
-            (round.hours, hours_until) = hours::compute(store, minutes_until).await?;
+            (round.hours, hours_until) = periods::compute(store, minutes_until).await?;
         }
         round.progress = Progress { minutes_until, hours_until, stale: due.stale() };
         round.has_backlog = !due.is_empty();

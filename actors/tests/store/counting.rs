@@ -12,7 +12,7 @@ use proptest::{
     test_runner::TestRunner,
 };
 
-use crate::kit::{self, NEW_YEAR, query_result, roll_up};
+use crate::kit::{self, NEW_YEAR, planned, query_result, roll_up};
 
 /// The start of an hour, well before the time of the queries.
 const START: u32 = NEW_YEAR - 7_200;
@@ -292,7 +292,13 @@ async fn open_minutes_count_nothing_twice_and_become_exact() {
                  time < {} AND {condition} GROUP BY 1",
                 START + minute * 60 + 60,
             );
+            // Long after the last closed minute, the statement chooses the sides itself.
             let rows = query_result(&store, &query).await;
+            let shared = planned(&store, &query, START + minute * 60 + 30).await;
+            assert!(!shared.contains("chosen"), "{shared}");
+            let mut same = store.rows(&shared).await.unwrap();
+            same.sort();
+            assert_eq!(rows, same, "after minute {minute} in {query}");
             for (port, (name, observations, sent)) in (1..).zip(&cases) {
                 let row = rows.iter().find(|row| row[0] == port.to_string());
                 let counted: u32 = row.map_or(0, |row| row[1].parse().unwrap());
@@ -304,6 +310,35 @@ async fn open_minutes_count_nothing_twice_and_become_exact() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+    engine.stop().await;
+}
+
+/// The querier caches the sides of the open minutes, while the other side's rows keep arriving.
+#[tokio::test]
+async fn rows_that_arrive_after_a_preflight_count_nothing_twice() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    roll_up(&store, START).await;
+    let from = |client, one| Observation { client, ..one };
+    let (client, translated) = (observed(Client, 10, 7), from(6, observed(Server, 10, 7)));
+    let neighbor = [Client, Server].map(|point| from(9, observed(point, 10, 2)));
+    let early = [vec![client], vec![translated], [&[client], &neighbor[..]].concat(), vec![client]];
+    let late = [translated, client, translated, observed(Server, 10, 7)].map(|one| vec![one]);
+    insert(&store, &(1..).zip(early).collect::<Vec<_>>()).await;
+    let mut statements = vec![];
+    for table in ["application_map.1s", "requests"] {
+        for condition in ["1 = 1", "pid_0 >= 0"] {
+            let query = format!(
+                "SELECT Sum(request) FROM {table} WHERE time >= {START} AND {condition} GROUP BY server_port \
+                 ORDER BY server_port"
+            );
+            statements.push(planned(&store, &query, START + 30).await);
+        }
+    }
+    insert(&store, &(1..).zip(late).collect::<Vec<_>>()).await;
+    for sql in statements {
+        assert_eq!(store.rows(&sql).await.unwrap().concat(), ["7", "7", "9", "7"], "{sql}");
+    }
     engine.stop().await;
 }
 

@@ -94,14 +94,25 @@ pub(crate) async fn roll_up(store: &Store, until: u32) -> RollupRound {
 
 /// Compiles and runs a user query, and returns the sorted rows.
 pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>> {
-    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: false };
-    let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
-    let sql = match compile_with(query, &request, state).unwrap_or_else(|error| panic!("{query}: {error}")) {
-        Compiled::Select(Statement { sql, .. })
-        | Compiled::Catalog { more: Some(Statement { sql, .. }), .. } => sql,
-        Compiled::Catalog { .. } => panic!("{query} does not read the store"),
-    };
+    let sql = planned(store, query, NEW_YEAR).await;
     let mut rows = store.rows(&sql).await.unwrap_or_else(|error| panic!("{query}: {error}"));
     rows.sort();
     rows
+}
+
+/// The statement that the querier would run for a query at this time, after its preflights.
+pub(crate) async fn planned(store: &Store, query: &str, now_seconds: u32) -> String {
+    let request = Request { database: None, now_seconds, timezone: None, is_multi_region: false };
+    let compile = |state| -> Statement {
+        match compile_with(query, &request, state).unwrap_or_else(|error| panic!("{query}: {error}")) {
+            Compiled::Select(statement) | Compiled::Catalog { more: Some(statement), .. } => statement,
+            Compiled::Catalog { .. } => panic!("{query} does not read the store"),
+        }
+    };
+    let mut state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
+    for preflight in compile(state.clone()).preflights {
+        let rows = store.rows(preflight.sql()).await.unwrap_or_else(|error| panic!("{query}: {error}"));
+        state.preflights.insert(preflight, rows[0][1].as_str().into());
+    }
+    compile(state).sql
 }

@@ -117,10 +117,11 @@ async fn replaced_generations_are_deleted() {
     let rows = format!("({DAY}, 1), ({DAY}, 2), ({DAY} + 60, 1), ({DAY} + 60, 2)");
     cell(&store, &format!("INSERT INTO rollup.`application.1m` (time, generation) VALUES {rows}")).await;
     let rows = format!("({DAY}, 60, 1, 0), ({DAY}, 60, 2, 0), ({DAY} + 60, 60, 1, 0), ({DAY}, 3600, 3, 3)");
+    let rows = format!("{rows}, ({DAY}, 86400, 4, 0), ({DAY}, 86400, 5, 3)");
     cell(&store, &format!("INSERT INTO rollup.manifest (time, width, generation, digest) VALUES {rows}"))
         .await;
     roll_up(&store, UNTIL).await;
-    for (table, expected) in [("`application.1m`", "2 1 2"), ("manifest", "2 3 1")] {
+    for (table, expected) in [("`application.1m`", "2 1 2"), ("manifest", "2 3 5 1")] {
         let sql = format!("SELECT generation FROM rollup.{table} ORDER BY time, generation");
         until(&sql, async || cell(&store, &sql).await == expected).await;
     }
@@ -210,6 +211,30 @@ async fn late_rows_correct_their_window_and_rollups_outlive_their_source() {
     let expiry = "SELECT DISTINCT intDiv(toUInt32(delete_ttl_info_max) - toUInt32(max_time), 86400) \
                   FROM system.parts WHERE active AND rows > 0 AND table = 'application.1h'";
     assert_eq!(cell(&store, expiry).await, "365");
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn long_ranges_read_days_which_take_in_late_rows() {
+    const MIDNIGHT: u32 = NEW_YEAR - 5 * 86_400;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let insert = async |values: String| {
+        let table = "flow_metrics.`application_map.1m` (time, observation_point, request)";
+        cell(&store, &format!("INSERT INTO {table} {values}")).await;
+        Some(roll_up(&store, UNTIL).await.progress)
+    };
+    // The minutes on both sides of two midnights.
+    let progress = insert(format!("SELECT {MIDNIGHT} + arrayJoin([-60, 0, 86340, 86400]), 2, 100")).await;
+    let range =
+        format!("FROM application WHERE time >= {} AND time < {}", MIDNIGHT - 3_600, MIDNIGHT + 86_460);
+    let query = |step| format!("SELECT Sum(request) {range} GROUP BY time(time, {step})");
+    for (step, has_days, expected) in [(86_400, true, "100 100 200"), (43_200, false, "100 100 100 100")] {
+        assert_eq!(compiled(&query(step), progress).reads.concat().contains(".1d by"), has_days);
+        assert_eq!(query_result(&store, &query(step)).await.concat().join(" "), expected);
+    }
+    insert(format!("VALUES ({MIDNIGHT} + 7200, 2, 7)")).await;
+    assert_eq!(query_result(&store, &query(86_400)).await.concat(), ["100", "100", "207"]);
     engine.stop().await;
 }
 

@@ -3,10 +3,10 @@
 //! Hours reach back 30 days, and minutes one day: a month of them would take the reference fleet 700 million
 //! rows. A query that needs older minutes therefore reads less here than on a real fleet.
 
-use metaflow_query::rollup::{add_up_hours, table_name};
+use metaflow_query::rollup::{add_up_period, table_name};
 use metaflow_schema::{
     Table,
-    rollup::{COUNTED_TABLES, ROLLUPS},
+    rollup::{COUNTED_TABLES, Period, ROLLUPS},
     tables::rollup::MANIFEST,
 };
 
@@ -33,7 +33,7 @@ pub(super) fn published_seconds(first_second: u32) -> String {
 pub(super) fn statements(size: Size, first_second: u32) -> Vec<String> {
     let manifest = table_name(&MANIFEST);
     let hours_until = first_second / HOUR * HOUR;
-    let (minutes_since, hours_since) = (hours_until - DAY - HOUR, hours_until - DAYS * DAY);
+    let (minutes_since, since) = (hours_until - DAY - HOUR, (first_second / DAY - DAYS) * DAY);
     let publish = |width: u32, since: u32, until: u32, digest: u64| {
         format!(
             "INSERT INTO {manifest} (time, width, generation, digest, inputs) \
@@ -53,13 +53,19 @@ pub(super) fn statements(size: Size, first_second: u32) -> Vec<String> {
         let shifts = format!("SELECT (number + 1) * {PATTERN_SECONDS} AS shift FROM numbers({copies})");
         let minutes = repeat(size, first_second, rollup.minutes, &pattern, &shifts);
         statements.push(format!("{minutes} WHERE time - shift >= {minutes_since}"));
-
-        let last = hours_until - HOUR..hours_until;
-        statements.push(add_up_hours(rollup, &table_name(rollup.hours), &last, GENERATION));
-        let shifts = format!("SELECT number * {HOUR} AS shift FROM numbers(1, {})", DAYS * 24 - 1);
-        statements.push(repeat(size, first_second, rollup.hours, &format!("time = {}", last.start), &shifts));
     }
-    statements.push(publish(HOUR, hours_since, hours_until, 60 * GENERATION));
+    for period in [Period::Hour, Period::Day] {
+        let width = period.seconds();
+        let last = first_second / width * width - width;
+        let shifts = format!("SELECT number * {width} AS shift FROM numbers(1, {})", (last - since) / width);
+        for rollup in &ROLLUPS {
+            let table = period.table(rollup);
+            statements.push(add_up_period(rollup, period, last, &table_name(table), GENERATION));
+            statements.push(repeat(size, first_second, table, &format!("time = {last}"), &shifts));
+        }
+        let digest = u64::from(width / period.source_seconds()) * GENERATION;
+        statements.push(publish(width, since, last + width, digest));
+    }
     statements
 }
 

@@ -20,9 +20,9 @@ impl IdSet {
         Statement::new(sql, ResultColumn::tags(&["ids"]), 1)
     }
 
-    /// The length of the subquery.
-    pub fn bytes(&self) -> usize {
-        self.0.len()
+    /// Identifies the subquery.
+    pub fn sql(&self) -> &str {
+        &self.0
     }
 
     /// Replaces the subquery with its result in the text of its statement.

@@ -18,6 +18,7 @@ mod functions;
 mod id_set;
 pub mod language;
 mod plan;
+mod preflight;
 mod relation;
 mod render;
 pub mod rollup;
@@ -29,6 +30,7 @@ use metaflow_schema::retention::Retention;
 use clock::Clock;
 pub use error::{Error, Position};
 pub use id_set::{IdSet, Ids};
+pub use preflight::{Preflight, PreflightResults};
 pub use render::Regexes;
 pub use render::distributed::{DISTRIBUTED_SETTINGS, distributed};
 pub use selection::Selection;
@@ -55,11 +57,12 @@ pub struct Request<'a> {
 }
 
 /// What the store holds, which decides the tables that a query reads.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoreState {
     pub retention: Retention,
     /// `None` until the rollup job has run. Queries then read raw rows.
     pub rollups: Option<rollup::Progress>,
+    pub preflights: PreflightResults,
 }
 
 /// A compiled SQL query.
@@ -88,6 +91,8 @@ pub struct Statement {
     pub regexes: Regexes,
     /// Subqueries that the caller may replace with cached results.
     pub id_sets: Vec<IdSet>,
+    /// Queries whose results, in [`StoreState::preflights`], would make the statement cheaper.
+    pub preflights: Vec<Preflight>,
     /// Which rollups and raw tables counted rows come from, for `EXPLAIN`.
     pub reads: Vec<String>,
     /// Set if the statement depends on [`StoreState::rollups`].
@@ -150,6 +155,7 @@ impl Statement {
             notes: vec![],
             regexes: Regexes::default(),
             id_sets: vec![],
+            preflights: vec![],
             reads: vec![],
             freshness: None,
         }

@@ -245,9 +245,10 @@ impl<'a> Planner<'a> {
         if self.table.is_rollup() {
             return Ok(filter);
         }
-        let (filter, peers) = self.name_peers(self.table, self.range, filter);
+        let seconds = self.range.rows(self.table.interval.unwrap_or(1).into());
+        let (filter, peers) = self.raw_rows(self.table, (self.range, seconds), filter);
         self.registry.peers = peers;
-        Ok(self.count_once(self.table, self.range.rows(self.table.interval.unwrap_or(1).into()), filter))
+        Ok(filter)
     }
 
     /// The name resolution context for row filters.

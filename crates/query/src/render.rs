@@ -143,7 +143,23 @@ impl Registry {
         Sql::Lookup(Box::new(lookup))
     }
 
-    pub(crate) fn aggregate(&mut self, mut aggregate: Aggregate) -> Sql {
+    pub(crate) fn aggregate(&mut self, aggregate: Aggregate) -> Sql {
+        let aggregate = self.filtered(aggregate);
+        Sql::Aggregate(position(&mut self.aggregates, aggregate))
+    }
+
+    /// Registers one level of a function such as `quantiles`. All levels of the same values share a state.
+    pub(crate) fn quantile(&mut self, aggregate: Aggregate, level: f64) -> Sql {
+        let aggregate = self.filtered(aggregate);
+        let is_same =
+            |it: &Aggregate| it.function == aggregate.function && it.arguments == aggregate.arguments;
+        let known = self.aggregates.iter().position(is_same);
+        let at = known.unwrap_or_else(|| position(&mut self.aggregates, aggregate));
+        let level = position(&mut self.aggregates[at].parameters, Sql::Float(level));
+        Sql::Call("arrayElement", vec![Sql::Aggregate(at), Sql::Integer(level as i128 + 1)])
+    }
+
+    fn filtered(&self, mut aggregate: Aggregate) -> Aggregate {
         if let Some(condition) = self.condition.clone() {
             // If the aggregate already has a condition, it is the last argument.
             let own = if aggregate.combinators.is_empty() { None } else { aggregate.arguments.pop() };
@@ -152,7 +168,7 @@ impl Registry {
             }
             aggregate.arguments.push(Sql::all(own.into_iter().chain([condition]).collect()));
         }
-        Sql::Aggregate(position(&mut self.aggregates, aggregate))
+        aggregate
     }
 }
 
@@ -531,9 +547,12 @@ pub(crate) fn text(sql: &Sql) -> String {
 }
 
 /// Defines the subqueries that [`Sql::Constant`] refers to. ClickHouse would otherwise analyze each copy.
-pub(crate) fn with_constants(subqueries: &[String], statement: String) -> String {
+pub(crate) fn with_constants<'a>(
+    subqueries: impl Iterator<Item = (usize, &'a String)>,
+    statement: String,
+) -> String {
     let define = |(at, subquery)| format!("({subquery}) AS s{at}");
-    let definitions: Vec<_> = subqueries.iter().enumerate().map(define).collect();
+    let definitions: Vec<_> = subqueries.map(define).collect();
     if definitions.is_empty() { statement } else { format!("WITH {} {statement}", definitions.join(", ")) }
 }
 

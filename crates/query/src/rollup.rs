@@ -10,14 +10,14 @@ use std::ops::Range;
 
 pub use crate::render::counting::Side;
 use crate::render::counting::{self, Seconds};
-pub use add_up::{Sources, add_up_hours, add_up_minutes, copy_hours, has_peers_to_name, minutes_with_rows};
+pub use add_up::{Sources, add_up_minutes, add_up_period, copy_period, has_peers_to_name, sources_with_rows};
 
 /// How far the rollups reach, in Unix seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Progress {
     /// All minutes before this are computed.
     pub minutes_until: u32,
-    /// All hours before this are computed.
+    /// All hours and whole days before this are computed.
     pub hours_until: u32,
     /// The start and the end of the minutes whose late rows the job has not caught up with. Both are 0 if
     /// there are none.

@@ -29,6 +29,8 @@ fn names_dictionary() -> String {
 /// Settings of the tables that are read by scattered keys. Each key costs one granule, and the compressed
 /// block that contains it.
 const LOOKUP_SETTINGS: &str = "index_granularity = 256, min_compress_block_size = 4096";
+/// A service's page needs a few rows from each hour or day, and each of those costs a granule.
+const ROLLUP_SETTINGS: &str = "index_granularity = 1024, min_compress_block_size = 8192";
 /// Lets a table whose merges replace rows have projections.
 pub const PROJECTION_SETTING: &str = "deduplicate_merge_projection_mode = 'rebuild'";
 
@@ -60,9 +62,13 @@ const RESOURCES_COLUMNS: &str = "
     `until` DateTime('UTC'),
     `version` UInt64,
     INDEX version `version` TYPE minmax GRANULARITY 1";
-/// Finds resources by name.
-pub const RESOURCES_PROJECTION: Projection =
-    Projection { name: "by_name", columns: &["kind", "name", "key"], order_by: "kind, name" };
+/// They find resources by name, and list the names of attributes.
+pub const RESOURCES_PROJECTIONS: [Projection; 2] = [
+    Projection { name: "by_name", columns: &["kind", "name", "key"], order_by: "kind, name" },
+    Projection { name: "attribute_names", columns: &["kind", ATTRIBUTE_NAMES], order_by: "" },
+];
+/// With a bare `mapKeys`, ClickHouse would read the map's subcolumn instead of the projection.
+pub const ATTRIBUTE_NAMES: &str = "mapKeys(mapSort(attributes))";
 
 /// Names shared by several resources. They are displayed with `detail` in parentheses, or with `apart` if the
 /// details are equal too. Nodes record them when names change, because finding them in every query would be
@@ -144,7 +150,7 @@ pub fn statements(cluster: Option<&str>) -> Vec<String> {
         "CREATE TABLE IF NOT EXISTS {RESOURCES}{on}{RESOURCES_COLUMNS},\n    {}\n)\n{resources}\n\
          ORDER BY (kind, key)\nSETTINGS {LOOKUP_SETTINGS}, {PROJECTION_SETTING}\n\
          COMMENT 'Current name and attributes of hosts, containers and other resources'",
-        declare_projection(&RESOURCES_PROJECTION)
+        RESOURCES_PROJECTIONS.each_ref().map(declare_projection).join(",\n    ")
     ));
     let shared = engine(Engine::ReplacingMergeTree, SHARED_NAMES, cluster, Replication::Everywhere);
     statements.push(format!(
@@ -223,7 +229,10 @@ pub fn declare_index(index @ Index { name, column, kind }: &Index) -> String {
 
 /// A projection definition for `CREATE TABLE` and `ALTER TABLE ... ADD`.
 pub fn declare_projection(Projection { name, columns, order_by }: &Projection) -> String {
-    format!("PROJECTION {name} (SELECT {} ORDER BY {order_by})", columns.join(", "))
+    let columns = columns.join(", ");
+    let clause =
+        if order_by.is_empty() { format!("GROUP BY {columns}") } else { format!("ORDER BY {order_by}") };
+    format!("PROJECTION {name} (SELECT {columns} {clause})")
 }
 
 /// The TTL clause for `CREATE TABLE` and `ALTER TABLE ... MODIFY`.
@@ -249,7 +258,9 @@ pub fn create_table(table: &Table, cluster: Option<&str>) -> String {
         Partition::Day => "\nPARTITION BY toStartOfDay(time)",
         Partition::None => "",
     };
-    let layout = if std::ptr::eq(table, &DICTIONARY) {
+    let layout = if table.is_rollup() {
+        ROLLUP_SETTINGS.to_owned()
+    } else if std::ptr::eq(table, &DICTIONARY) {
         format!("{LOOKUP_SETTINGS}, {PROJECTION_SETTING}")
     } else {
         "index_granularity = 8192".to_owned()

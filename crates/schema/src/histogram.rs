@@ -20,11 +20,11 @@ const BUCKETS_PER_DOUBLING: f64 = 4.0;
 ///
 /// If a row has no histogram, its average represents all its requests. The average is
 /// rounded to 5%, because ClickHouse keeps every distinct latency in memory.
-pub(crate) const LATENCIES: &str = "if(rrt_histogram = '', [exp2(round(8 * log2(rrt_sum / rrt_count)) / 8)], \
-     arrayMap(n -> 4 * exp2((toUInt64OrZero(n) % 100 + 0.5) / 4), splitByChar(',', rrt_histogram)))";
-/// SQL for the request count of each latency.
-pub(crate) const COUNTS: &str = "if(rrt_histogram = '', [toUInt64(rrt_count)], \
-     arrayMap(n -> intDiv(toUInt64OrZero(n), 100), splitByChar(',', rrt_histogram)))";
+pub(crate) const LATENCIES: &str = "arrayMap(n -> if(n = 0, exp2(round(8 * log2(rrt_sum / rrt_count)) / 8), \
+     4 * exp2((n % 100 + 0.5) / 4)), arrayMap(n -> toUInt64OrZero(n), splitByChar(',', rrt_histogram)))";
+/// SQL for the request count of each latency. ClickHouse parses the string once for both expressions.
+pub(crate) const COUNTS: &str = "arrayMap(n -> if(n = 0, rrt_count, intDiv(n, 100)), \
+     arrayMap(n -> toUInt64OrZero(n), splitByChar(',', rrt_histogram)))";
 
 /// Request counts by latency.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

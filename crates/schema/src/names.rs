@@ -12,12 +12,13 @@ pub const DICTIONARY: &str = "flow_tag.dictionary";
 /// A query for the `kind`, `id`, `name`, `shown` and `attributes` of the dictionary rows that satisfy a
 /// condition. `shown` is the display name. An ID may be returned twice until parts are merged.
 pub fn of_ids(condition: &str) -> String {
-    // `FINAL` would take twice as long, and would not compare the rows of several regions.
+    // `FINAL` would take twice as long, and would not compare the rows of several regions. Finding out
+    // that the projections do not help would take as long as the lookup.
     format!(
         "WITH entries AS (SELECT kind, id, name AS key FROM {DICTIONARY} WHERE {condition}) {COLUMNS} \
          FROM entries AS d LEFT ANY JOIN (SELECT kind, key, name, attributes, {} AS shown FROM {RESOURCES} \
          WHERE (kind, key) IN (SELECT kind, key FROM entries) ORDER BY version DESC LIMIT 1 BY kind, key) \
-         AS r ON r.kind = d.kind AND r.key = d.key",
+         AS r ON r.kind = d.kind AND r.key = d.key SETTINGS optimize_use_projections = 0",
         display_name()
     )
 }

@@ -1,6 +1,6 @@
 //! The rollups: which tables they are computed from, and which keys each level has.
 //!
-//! A rollup row adds up the observations that count (see `docs/design/counting.md`) in a minute or an hour.
+//! A rollup row adds up the observations that count (see `docs/design/counting.md`) in a minute, hour or day.
 //! All levels of one resolution share a table, whose columns have the names of the raw table's, so that one
 //! expression works on both.
 
@@ -8,7 +8,7 @@ use crate::{
     column::{Column, Role, Type},
     tables::{
         APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG, NETWORK_MAP_1M, NETWORK_MAP_1S, Table,
-        rollup::{APPLICATION_1H, APPLICATION_1M, NETWORK_1H, NETWORK_1M},
+        rollup::{APPLICATION_1D, APPLICATION_1H, APPLICATION_1M, NETWORK_1D, NETWORK_1H, NETWORK_1M},
     },
 };
 
@@ -22,6 +22,7 @@ pub static ROLLUPS: [Rollup; 2] = [
         raw_minutes: &APPLICATION_MAP_1M,
         minutes: &APPLICATION_1M,
         hours: &APPLICATION_1H,
+        days: &APPLICATION_1D,
         levels: &[Level::Service, Level::Edge, Level::Endpoint, Level::Instance],
     },
     Rollup {
@@ -29,6 +30,7 @@ pub static ROLLUPS: [Rollup; 2] = [
         raw_minutes: &NETWORK_MAP_1M,
         minutes: &NETWORK_1M,
         hours: &NETWORK_1H,
+        days: &NETWORK_1D,
         levels: &[Level::Service, Level::Edge, Level::Instance],
     },
 ];
@@ -56,6 +58,7 @@ pub struct Rollup {
     pub raw_minutes: &'static Table,
     pub minutes: &'static Table,
     pub hours: &'static Table,
+    pub days: &'static Table,
     /// Those with the fewest rows first.
     pub levels: &'static [Level],
 }
@@ -69,6 +72,49 @@ pub enum Level {
     Endpoint = 3,
     /// All tags of the server, and its port.
     Instance = 4,
+}
+
+/// A window that is the sum of shorter ones, its *sources*. Days are those of UTC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Period {
+    Hour,
+    Day,
+}
+
+impl Period {
+    pub const fn seconds(self) -> u32 {
+        match self {
+            Self::Hour => 3_600,
+            Self::Day => 86_400,
+        }
+    }
+
+    pub const fn source_seconds(self) -> u32 {
+        match self {
+            Self::Hour => 60,
+            Self::Day => 3_600,
+        }
+    }
+
+    pub const fn table(self, rollup: &Rollup) -> &'static Table {
+        match self {
+            Self::Hour => rollup.hours,
+            Self::Day => rollup.days,
+        }
+    }
+
+    pub const fn source(self, rollup: &Rollup) -> &'static Table {
+        match self {
+            Self::Hour => rollup.minutes,
+            Self::Day => rollup.hours,
+        }
+    }
+
+    /// An expression for the bit that stands for a source's `time` in the manifest.
+    pub fn source_bit(self) -> String {
+        let (width, source) = (self.seconds(), self.source_seconds());
+        format!("bitShiftLeft(toUInt64(1), intDiv(toUInt32(time) % {width}, {source}))")
+    }
 }
 
 impl Rollup {

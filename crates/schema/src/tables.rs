@@ -82,6 +82,7 @@ impl Index {
 pub struct Projection {
     pub name: &'static str,
     pub columns: &'static [&'static str],
+    /// If this is empty, the projection has the columns' distinct values.
     pub order_by: &'static str,
 }
 
@@ -551,7 +552,7 @@ pub static APPLICATION_MAP_1M: Table = per_minute(
 );
 
 /// All tables. A backup copies them in this order, so a table that publishes rows precedes them.
-pub static TABLES: [&Table; 22] = [
+pub static TABLES: [&Table; 24] = [
     &L4_FLOW_LOG,
     &L7_FLOW_LOG,
     &NETWORK_MAP_1S,
@@ -572,6 +573,8 @@ pub static TABLES: [&Table; 22] = [
     &rollup::DEPARTURES,
     &rollup::NETWORK_1M,
     &rollup::NETWORK_1H,
+    &rollup::NETWORK_1D,
     &rollup::APPLICATION_1M,
     &rollup::APPLICATION_1H,
+    &rollup::APPLICATION_1D,
 ];

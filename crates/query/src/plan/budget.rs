@@ -5,10 +5,13 @@
 //! per statement, so time and memory are bounded however the expansions nest. References that are expanded
 //! during rendering are bounded by [`SQL_BYTES_MAX`].
 
-use std::cell::{Cell, RefCell};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+};
 
 use crate::{
-    Error, IdSet, Position, Regexes, ResultColumn, Statement,
+    Error, IdSet, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
     render::{SQL_BYTES_MAX, Sql, compiled_size, with_constants},
     rollup::Freshness,
 };
@@ -20,6 +23,8 @@ const NODES_MAX: usize = 100_000;
 const REGEX_SIZE_MAX: usize = 200_000;
 /// ID sets that a caller may look up separately, each with a statement of its own.
 const ID_SETS_MAX: usize = 8;
+/// The same for preflights. Each range of raw rows has up to three.
+const PREFLIGHTS_MAX: usize = 12;
 const HINT: &str = "use fewer aliases, shorter lists or smaller expressions, or split the query";
 
 /// What the statement being compiled has used so far.
@@ -30,6 +35,7 @@ pub(crate) struct Budget {
     regexes: RefCell<Regexes>,
     constants: RefCell<Vec<String>>,
     id_sets: RefCell<Vec<IdSet>>,
+    preflights: RefCell<Vec<Preflight>>,
     reads: RefCell<Vec<String>>,
     freshness: RefCell<Option<Freshness>>,
 }
@@ -81,6 +87,27 @@ impl Budget {
         Sql::Constant(self.constant(subquery))
     }
 
+    /// The result of a preflight, or `None` after recording that the statement could use it. `filter` is
+    /// the part of `sql` that may refer to ID sets.
+    pub(crate) fn preflight<'a>(&self, store: &'a StoreState, sql: String, filter: &Sql) -> Option<&'a str> {
+        // Until the job has run, no two statements have the same open minutes.
+        store.rollups?;
+        let (constants, mut used) = (self.constants.borrow(), BTreeMap::new());
+        filter.walk(&mut |part| {
+            if let Sql::Constant(at) = part {
+                used.extend(constants.get(*at).map(|subquery| (*at, subquery)));
+            }
+        });
+        let mut id_sets = self.id_sets.borrow().clone();
+        id_sets.retain(|set| used.values().any(|subquery| **subquery == set.0));
+        let preflight = Preflight { sql: with_constants(used.into_iter(), sql), id_sets };
+        let (result, mut wanted) = (store.preflights.get(&preflight), self.preflights.borrow_mut());
+        if result.is_none() && wanted.len() < PREFLIGHTS_MAX && !wanted.contains(&preflight) {
+            wanted.push(preflight);
+        }
+        result.map(|text| &**text)
+    }
+
     /// Records where counted rows come from.
     pub(crate) fn record_read(&self, read: String, freshness: Freshness) {
         self.reads.borrow_mut().push(read);
@@ -103,10 +130,11 @@ impl Budget {
         columns: Vec<ResultColumn>,
         rows: u64,
     ) -> Result<Statement, Error> {
-        let sql = with_constants(&self.constants.borrow(), sql);
+        let sql = with_constants(self.constants.borrow().iter().enumerate(), sql);
         Self::check_length(&sql)?;
         let (regexes, id_sets) = (self.regexes.take(), self.id_sets.take());
         let (reads, freshness) = (self.reads.take(), self.freshness.take());
-        Ok(Statement { regexes, id_sets, reads, freshness, ..Statement::new(sql, columns, rows) })
+        let preflights = self.preflights.take();
+        Ok(Statement { regexes, id_sets, preflights, reads, freshness, ..Statement::new(sql, columns, rows) })
     }
 }

@@ -12,13 +12,26 @@ use metaflow_schema::{
     rollup::Rollup,
 };
 
-use super::{Planner, filter::Subjects as _, metric::TableMetric, range::END, tag};
+use super::{
+    Planner,
+    filter::Subjects as _,
+    metric::TableMetric,
+    peers::possible_servers,
+    range::{END, Range},
+    tag,
+};
 use crate::{
     Error, format_time,
     render::{
         Aggregate, Sql,
-        counting::{Counting, Generations, Seconds, Side},
+        counting::{
+            Counting, Generations, Links, Seconds, Side,
+            open::{OpenMinutes, OpenSides},
+            spans_preflight,
+        },
+        peers::Peers,
         select::{Output, Plan},
+        text,
     },
     rollup::{Freshness, Progress},
     selection::{Aggregate as Function, Predicate},
@@ -131,8 +144,27 @@ pub(super) fn server_conditions(filter: &Sql, found: &mut Vec<Sql>) {
 }
 
 impl Planner<'_> {
-    /// Adds the condition that selects one side's rows in a range of a raw table.
-    pub(super) fn count_once(&self, table: &Table, range: Seconds, filter: Option<Sql>) -> Option<Sql> {
+    /// Completes a filter on a range of a raw table, so that peers are named and only the rows that count
+    /// remain. `bounds` is the same range before it was rounded to the table's interval.
+    pub(super) fn raw_rows(
+        &self,
+        table: &'static Table,
+        (bounds, range): (Range, Seconds),
+        filter: Option<Sql>,
+    ) -> (Option<Sql>, Option<Peers>) {
+        let candidates = possible_servers(table, filter.as_ref());
+        let (filter, peers) = self.name_peers(table, bounds, filter);
+        (self.count_once(table, range, filter, &candidates), peers)
+    }
+
+    /// Adds the condition that selects one side's rows. Preflights read the rows that satisfy `candidates`.
+    fn count_once(
+        &self,
+        table: &'static Table,
+        range: Seconds,
+        filter: Option<Sql>,
+        candidates: &Sql,
+    ) -> Option<Sql> {
         let Some(preferred) = self.preferred else { return filter };
         self.record_read(&format!("{}.{}", table.database, table.name), &range);
         let mut servers = vec![];
@@ -141,7 +173,17 @@ impl Planner<'_> {
         let closed_until = i64::from(progress.minutes_until);
         let is_selective = |filter: &Sql| columns(filter).iter().any(|name| *name != "time");
         let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
+        let (links, rendered) = (Links(table), text(candidates));
+        let preflight = |sql| self.budget.preflight(&self.clock.store, sql, candidates);
+        let may_have_spans =
+            links.has_requests() && preflight(spans_preflight(table, &range, &rendered)) != Some("0");
+        // All open minutes, whatever the range, so that statements share the preflight.
+        let continued = Some((closed_until, self.generations()));
+        let open = OpenMinutes { links, range: closed_until..END, servers: &rendered, continued };
+        let open = Some(open).filter(|_| range.end > closed_until && progress.lag_seconds(now).is_none());
         let counting = Counting {
+            open_sides: open.and_then(|open| OpenSides::parse(preflight(open.preflight())?, preferred)),
+            may_have_spans,
             table: table.number,
             preferred,
             servers,

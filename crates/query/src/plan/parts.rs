@@ -27,6 +27,7 @@ use crate::{
 
 const MINUTE: i64 = 60;
 const HOUR: i64 = 3_600;
+const DAY: i64 = 86_400;
 
 /// What a query's aggregates need from the rows.
 #[derive(Debug, Default)]
@@ -94,14 +95,14 @@ impl Planner<'_> {
             kept.start = kept.start.max(first_stored(rollup.minutes, self.clock));
         }
         let hours = whole(&kept, HOUR, if interval_max < HOUR { 0 } else { progress.hours_until });
+        // A day expires before its last hours.
+        let unexpired = hours.start.max(first_stored(rollup.days, self.clock) + DAY)..hours.end;
+        let days = whole(&unexpired, DAY, if interval_max < DAY { 0 } else { progress.hours_until });
         self.weigh_rows();
-        let mut parts = vec![];
-        if !hours.is_empty() {
-            parts.push(self.rollup_part(rollup.hours, level, std::slice::from_ref(&hours), filter));
-        }
-        let around_hours = around(&minutes, &hours);
-        if !around_hours.is_empty() {
-            parts.push(self.rollup_part(rollup.minutes, level, &around_hours, filter));
+        let (mut parts, mut coarser) = (vec![], &(0..0));
+        for (table, range) in [(rollup.days, &days), (rollup.hours, &hours), (rollup.minutes, &minutes)] {
+            let rest = around(range, std::mem::replace(&mut coarser, range));
+            parts.extend((!rest.is_empty()).then(|| self.rollup_part(table, level, &rest, filter)));
         }
         let mut raw = around(&range, &minutes);
         if parts.is_empty() && raw.is_empty() {
@@ -155,13 +156,17 @@ impl Planner<'_> {
             let is_local = super::bucket::local_days(micros, self.clock).is_some();
             let divides = |seconds: &i64| micros.is_multiple_of(seconds.unsigned_abs() * 1_000_000);
             // Some time zones are not a whole number of hours from UTC.
-            let widest = if is_local && !self.clock.has_whole_hour_offset() { MINUTE } else { HOUR };
-            [widest, MINUTE].into_iter().find(divides).unwrap_or(1).max(self.unit())
+            let widest = match (is_local, self.clock.has_whole_hour_offset()) {
+                (false, _) => DAY,
+                (true, true) => HOUR,
+                (true, false) => MINUTE,
+            };
+            [widest, widest.min(HOUR), MINUTE].into_iter().find(divides).unwrap_or(1).max(self.unit())
         });
         [self.needs.interval_max, step, has_time.then(|| self.unit())]
             .into_iter()
             .flatten()
-            .fold(HOUR, i64::min)
+            .fold(DAY, i64::min)
     }
 
     /// Adapts the aggregates that depend on the raw rows' number or times, and lists what the parts supply.
@@ -228,8 +233,8 @@ impl Planner<'_> {
         let conditions = [Sql::Rendered(within(&range))].into_iter().chain(filter.iter().cloned());
         let bounds =
             super::range::Range { lower: Some(range.start), upper: (range.end < END).then(|| range.end - 1) };
-        let (filter, peers) = self.name_peers(table, bounds, Some(Sql::all(conditions.collect())));
-        let filter = Sql::all(self.count_once(table, range, filter).into_iter().collect());
+        let (filter, peers) = self.raw_rows(table, (bounds, range), Some(Sql::all(conditions.collect())));
+        let filter = Sql::all(filter.into_iter().collect());
         let values = self.registry.inputs.iter().map(value).collect();
         Part { table, registry: Registry::of_peers(peers), values, filter }
     }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::render::{
     Sql,
-    peers::{Evidence, Peers, is_peer_tag, is_unresolved},
+    peers::{Evidence, Peers, SIDES, is_peer_tag, is_unresolved},
 };
 
 /// Links have an entry per minute in ranges up to this many seconds, and per hour otherwise.
@@ -49,9 +49,22 @@ impl Planner<'_> {
         let closed = self.clock.store.rollups.map(|progress| i64::from(progress.minutes_until));
         let is_worthwhile = |until: &i64| upper.unwrap_or(now).min(*until) - lower > SECONDS_RANGE_MAX;
         let minutes_until = closed.filter(is_worthwhile).filter(|_| source.interval == Some(1));
-        let servers = servers(table, filter.as_ref(), &columns);
-        let evidence = Evidence { table: source, minutes_until, lower, upper, servers };
+        let evidence = |sides: &[&str]| {
+            let servers = servers(table, filter.as_ref(), sides);
+            Evidence { table: source, minutes_until, lower, upper, servers }
+        };
         let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
+        // A long range, or several regions, nearly always have a peer to name.
+        if !is_hourly && !self.is_multi_region {
+            let both = evidence(&SIDES);
+            if let Some(sides) = self.budget.preflight(&self.clock.store, both.preflight(), &both.servers) {
+                columns.retain(|column| sides.contains(column.side));
+            }
+        }
+        if columns.is_empty() {
+            return (filter, None);
+        }
+        let evidence = evidence(&sides_of(&columns));
         let mut peers = Peers { arrays: vec![], columns, is_hourly };
         peers.define(&evidence, self.is_multi_region, |subquery| self.budget.constant(subquery));
         let mut terms = vec![];
@@ -72,11 +85,11 @@ impl Planner<'_> {
 
 /// Selects the servers whose links matter, by primary key where possible. A row can only be named as a
 /// service if that service's own rows have its server.
-fn servers(table: &Table, filter: Option<&Sql>, used: &[&Column]) -> Sql {
+fn servers(table: &Table, filter: Option<&Sql>, sides: &[&str]) -> Sql {
     let mut conditions = vec![];
     filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));
     if peer_tags(table, &conditions).is_empty() {
-        conditions.push(any_unresolved(used));
+        conditions.push(any_unresolved(sides));
     }
     Sql::all(conditions)
 }
@@ -87,11 +100,24 @@ fn peer_tags<'a>(table: &Table, expressions: impl IntoIterator<Item = &'a Sql>) 
     table.columns().iter().filter(|it| is_peer_tag(it) && used.contains(&it.name.as_str())).collect()
 }
 
-/// The condition that a side with one of these columns is unresolved.
-fn any_unresolved(tags: &[&Column]) -> Sql {
-    let mut sides: Vec<_> = tags.iter().map(|column| column.side).collect();
-    sides.dedup();
-    Sql::any(sides.into_iter().map(is_unresolved).collect())
+fn sides_of(tags: &[&Column]) -> Vec<&'static str> {
+    SIDES.into_iter().filter(|side| tags.iter().any(|column| column.side == *side)).collect()
+}
+
+/// The condition that one of these sides is unresolved.
+fn any_unresolved(sides: &[&str]) -> Sql {
+    Sql::any(sides.iter().copied().map(is_unresolved).collect())
+}
+
+/// A condition on stored tags for the servers that a filter may select, once their rows are named.
+pub(super) fn possible_servers(table: &Table, filter: Option<&Sql>) -> Sql {
+    let mut conditions = vec![];
+    filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));
+    let widened = |condition: Sql| {
+        let unresolved = sides_of(&peer_tags(table, [&condition])).into_iter().map(is_unresolved);
+        Sql::any([condition].into_iter().chain(unresolved).collect())
+    };
+    Sql::all(conditions.into_iter().map(widened).collect())
 }
 
 /// For each top-level `AND` term on the sort key, collects a weaker one on the stored columns: the row
@@ -102,6 +128,6 @@ fn key_conditions(table: &Table, filter: &Sql, found: &mut Vec<Sql>) {
     }
     let tags = peer_tags(table, [filter]);
     if !tags.is_empty() && tags.iter().all(|column| table.order_by.contains(&column.name.as_str())) {
-        found.push(Sql::any(vec![Sql::Stored(Box::new(filter.clone())), any_unresolved(&tags)]));
+        found.push(Sql::any(vec![Sql::Stored(Box::new(filter.clone())), any_unresolved(&sides_of(&tags))]));
     }
 }

@@ -2,10 +2,7 @@
 //!
 //! Rows are matched by link: the client's address and the server (see `server_key`). The preferred side's
 //! rows count, except where the rollup job has recorded a departure ([`crate::rollup::sides`]).
-//!
-//! Minutes that the job has not reached get one side per link for all their rows, which may miss a gap but
-//! counts nothing twice. It is the side with which the last computed minute ended, or else the only one that
-//! has rows.
+//! [`open`] has the rule for the minutes that the job has not reached.
 //!
 //! * Where a sidecar's traffic is unreadable, the hops inside its pod stand in. The one from the client has
 //!   the link of a Kubernetes service, which no other row has, so it counts only for edges. The one to the
@@ -14,6 +11,8 @@
 //!   in the same minute or the adjacent ones. A service that is known only by the name in its spans never
 //!   counts on a host with an agent, because that agent has the same requests under the name of a process.
 
+pub(crate) mod open;
+
 use metaflow_schema::{
     Table,
     enums::{Kind, L7Protocol, ObservationPoint, SidecarHop},
@@ -21,14 +20,13 @@ use metaflow_schema::{
     rollup::COUNTED_TABLES,
     tables::{
         rollup::{DEPARTURES, MANIFEST},
-        sides::{ANY_CLIENT_KEY, LOOPBACK_CLIENT_KEY},
+        sides::LOOPBACK_CLIENT_KEY,
     },
 };
 
 use super::{Sql, Writer};
+use open::{OpenMinutes, OpenSides};
 
-/// How far around the open minutes a row of the preferred side keeps the others from counting.
-const LOOKAROUND_SECONDS: i64 = 60;
 const SERVER_SPAN: u8 = ObservationPoint::ServerApp as u8;
 /// Identifies a request in the request log, on all sides.
 pub(crate) const REQUEST_HASH: &str =
@@ -71,6 +69,10 @@ pub(crate) struct Counting {
     /// Whether the last closed minute is recent enough for its sides to continue.
     pub(crate) continues: bool,
     pub(crate) generations: Generations,
+    /// Set if a preflight has chosen the sides of the open minutes.
+    pub(crate) open_sides: Option<OpenSides>,
+    /// Unset if a preflight has found no server span.
+    pub(crate) may_have_spans: bool,
 }
 
 /// Expressions on the rows of a counted table.
@@ -136,6 +138,11 @@ impl Links {
         if self.0.field("duplicate").is_some() { "duplicate = 0".to_owned() } else { is_from_agent() }
     }
 
+    /// The sum of the preferred sides for which a row is eligible.
+    pub(crate) fn purposes(self) -> String {
+        format!("{} + 2 * {}", self.is_eligible(Side::Client), self.is_eligible(Side::Server))
+    }
+
     /// Leaves out the hops inside pods that do not count where this side is preferred.
     pub(crate) fn is_eligible(self, preferred: Side) -> String {
         use SidecarHop::{Inbound, Outbound, Passthrough};
@@ -191,6 +198,16 @@ pub(crate) fn minutes(range: &Seconds) -> Seconds {
     range.start.div_euclid(60) * 60..(range.end + 59).div_euclid(60) * 60
 }
 
+/// A preflight whose result is 0 if these servers have no spans in the minutes of a range.
+pub(crate) fn spans_preflight(table: &Table, range: &Seconds, servers: &str) -> String {
+    format!(
+        "SELECT count(), toString(count()) FROM (SELECT 1 FROM {} WHERE {} AND observation_point = \
+         {SERVER_SPAN} AND {servers} LIMIT 1)",
+        name(table),
+        within(&minutes(range)),
+    )
+}
+
 impl Writer<'_> {
     pub(super) fn counts(&mut self, counting: &Counting) {
         let Some(table) = COUNTED_TABLES.into_iter().find(|it| it.number == counting.table) else { return };
@@ -221,23 +238,31 @@ struct Query<'a> {
 
 impl Query<'_> {
     fn condition(&self) -> String {
-        let Counting { preferred, ref range, closed_until, .. } = *self.counting;
-        let (side, second) = (self.links.side(), self.links.second());
-        let link = link_key(&self.links.server(""), "client_key");
-        let recorded = || {
+        let Counting { preferred, ref range, closed_until, continues, generations, .. } = *self.counting;
+        let (links, side, second) = (self.links, self.links.side(), self.links.second());
+        let link = link_key(&links.server(""), "client_key");
+        let unless = |has_departed: String| format!("({side} = {}) != ({has_departed})", preferred as u8);
+        let closed = || {
             let keys = [format!("intDiv({second}, 60)"), second.to_owned()].map(|it| time_key(&link, &it));
             let departures = self.departures();
-            keys.map(|key| format!("{key} + {side} IN ({departures})")).join(" OR ")
+            unless(keys.map(|key| format!("{key} + {side} IN ({departures})")).join(" OR "))
         };
-        let provisional = || format!("{link} + {side} IN ({})", self.open_links());
-        let has_departed = match (range.start < closed_until, range.end > closed_until) {
-            (_, false) => recorded(),
-            (false, true) => provisional(),
-            (true, true) => format!("if({second} < {closed_until}, {}, {})", recorded(), provisional()),
+        let open = || match &self.counting.open_sides {
+            Some(sides) => format!("{side} = {}", sides.winner(links, preferred)),
+            None => {
+                let range = range.start.max(closed_until)..range.end;
+                let continued = continues.then_some((closed_until, generations));
+                let minutes = OpenMinutes { links, range, servers: &self.servers, continued };
+                unless(format!("{link} + {side} IN ({})", minutes.departures(preferred)))
+            }
         };
-        let observed =
-            format!("({} AND ({side} = {}) != ({has_departed}))", self.competes(), preferred as u8);
-        if self.links.has_requests() {
+        let wins = match (range.start < closed_until, range.end > closed_until) {
+            (_, false) => closed(),
+            (false, true) => open(),
+            (true, true) => format!("if({second} < {closed_until}, {}, {})", closed(), open()),
+        };
+        let observed = format!("({} AND {wins})", self.competes());
+        if links.has_requests() && self.counting.may_have_spans {
             format!("({observed} OR {})", self.unobserved_spans())
         } else {
             observed
@@ -251,75 +276,21 @@ impl Query<'_> {
     /// Two keys for each minute or second in which the preferred side does not count: its own and the
     /// winner's.
     fn departures(&self) -> String {
-        let Counting { ref range, closed_until, .. } = *self.counting;
+        let Counting { table, preferred, ref range, closed_until, generations, .. } = *self.counting;
         let link = link_key("server", "client");
         let narrowing = self.narrowing.as_ref().map(|filter| {
             format!(" AND server IN (SELECT {} FROM {} WHERE {filter})", self.links.server(""), self.table)
         });
         format!(
-            "SELECT {} + arrayJoin([preferred, winner]) {} AND winner != preferred{}",
+            "SELECT {} + arrayJoin([preferred, winner]) {} AND preferred = {} AND winner != preferred{}",
             time_key(
                 &link,
                 "arrayJoin(if(last_second - first_second = 59, [intDiv(toUInt64(time), 60)], \
                  range(toUInt64(time) + first_second, toUInt64(time) + last_second + 1)))"
             ),
-            self.recorded(&minutes(&(range.start..range.end.min(closed_until)))),
-            narrowing.unwrap_or_default(),
-        )
-    }
-
-    /// The clauses that select the departures of these minutes.
-    fn recorded(&self, minutes: &Seconds) -> String {
-        let Counting { table, preferred, generations, .. } = *self.counting;
-        format!(
-            "FROM {} WHERE source = {table} AND preferred = {} AND {} AND {}",
-            name(&DEPARTURES),
+            recorded(table, generations, &minutes(&(range.start..range.end.min(closed_until)))),
             preferred as u8,
-            within(minutes),
-            generations.condition(60, minutes),
-        )
-    }
-
-    /// Like [`Self::departures`], with two keys per link for all open minutes. Links are pooled as in
-    /// [`crate::rollup::sides`].
-    fn open_links(&self) -> String {
-        let Counting { preferred, ref range, closed_until, continues, .. } = *self.counting;
-        let (preferred, start) = (preferred as u8, range.start.max(closed_until));
-        let around = start - LOOKAROUND_SECONDS..range.end + LOOKAROUND_SECONDS;
-        let around = within(&if self.links.0.interval == Some(60) { minutes(&around) } else { around });
-        let is_sampled = if self.links.0.interval.is_none() { "sampled_out > 0" } else { "0" };
-        let sides = |prefix: &str, side: &str, filter: &str| {
-            format!(
-                "SELECT {} AS server, {prefix}client_key AS client, groupBitOr([1, 2, 4][{side}]) AS sides, \
-                 max(relay_server_key != 0) AS relayed, max({is_sampled}) AS sampled, toUInt8(0) AS \
-                 continued FROM {} WHERE {around} AND {} AND {filter} GROUP BY server, client",
-                self.links.server(prefix),
-                self.table,
-                self.competes(),
-            )
-        };
-        // A host that forwards a connection acts as the client of the link that it forwards to.
-        let mut sources =
-            vec![sides("", &self.links.side(), &self.servers), sides("relay_", "1", "relay_server_key != 0")];
-        if continues {
-            let last = self.recorded(&(closed_until - 60..closed_until));
-            sources.push(format!("SELECT server, client, 0, 0, 0, winner {last} AND last_second = 59"));
-        }
-        let links = format!(
-            "SELECT server, client, groupBitOr(sides) AS link_sides, max(relayed) AS link_relayed, \
-             max(continued) AS link_continued, \
-             max(max(sampled) OR client = {ANY_CLIENT_KEY}) OVER (PARTITION BY server) AS is_merged \
-             FROM ({}) GROUP BY server, client",
-            sources.join(" UNION ALL "),
-        );
-        format!(
-            "SELECT {} + arrayJoin([{preferred}, chosen]) FROM (SELECT server, groupArray(client) AS \
-             clients, groupBitOr(link_sides) AS seen, multiIf(max(link_continued) > 0, max(link_continued), \
-             bitAnd(seen, {preferred}) > 0 AND NOT max(link_relayed), {preferred}, bitAnd(seen, 1) > 0, 1, \
-             bitAnd(seen, 2) > 0, 2, 3) AS chosen FROM ({links}) GROUP BY server, \
-             if(link_relayed OR bitAnd(link_sides, 3) = 3 AND NOT is_merged, client, {ANY_CLIENT_KEY})) \
-             WHERE chosen != {preferred}",
-            link_key("server", "arrayJoin(clients)"),
+            narrowing.unwrap_or_default(),
         )
     }
 
@@ -343,6 +314,12 @@ impl Query<'_> {
             is_resent(table, &rows, checksum),
         )
     }
+}
+
+/// The clauses that select a table's departures in these minutes.
+fn recorded(table: u32, generations: Generations, minutes: &Seconds) -> String {
+    let published = generations.condition(60, minutes);
+    format!("FROM {} WHERE source = {table} AND {} AND {published}", name(&DEPARTURES), within(minutes))
 }
 
 fn is_from_agent() -> String {

@@ -1,6 +1,9 @@
 //! Renders the statements that list tag values and attribute names.
 
-use metaflow_schema::{Table, ddl::RESOURCES};
+use metaflow_schema::{
+    Table,
+    ddl::{ATTRIBUTE_NAMES, RESOURCES},
+};
 
 use super::{Layer, Registry, Sql, Writer};
 
@@ -120,11 +123,14 @@ pub(crate) fn resource_attributes(name: &Sql, kinds: Vec<Sql>, two_sided: bool) 
     } else {
         " AS name, name AS client, name AS server"
     });
-    out.raw(", 'end' AS category FROM (SELECT kind, arrayJoin(mapKeys(attributes)) AS attribute FROM ");
+    out.raw(", 'end' AS category FROM (SELECT kind, arrayJoin(names) AS attribute FROM (SELECT kind, ");
+    out.raw(ATTRIBUTE_NAMES);
+    out.raw(" AS names FROM ");
     out.raw(RESOURCES);
-    out.raw(" FINAL WHERE ");
+    // `FINAL` would read every resource that ever existed. A removed name is listed until parts are merged.
+    out.raw(" WHERE ");
     out.sql(&Sql::In(Box::new(Sql::Column("kind")), kinds));
-    out.raw(")");
+    out.raw(" GROUP BY kind, names))");
     out.out
 }
 

@@ -22,11 +22,14 @@ use metaflow_schema::{
 use super::{Sql, counting::name, text};
 
 /// The suffixes of the client's and the server's columns.
-const SIDES: [&str; 2] = ["_0", "_1"];
+pub(crate) const SIDES: [&str; 2] = ["_0", "_1"];
 /// Tags whose ID only has a meaning together with their kind.
 const TYPED_TAGS: [&str; 3] = ["auto_service", "auto_instance", "l3_device"];
 /// A peer is named if its own rows in one minute have at most this many host IDs.
 const HOST_IDS_MAX: u8 = 2;
+/// The columns that select servers and show whether their peers can be named.
+const LINK_COLUMNS: &str = "time, start_second, server_key, client_key, observation_point, \
+    auto_service_type_0, auto_service_type_1, auto_service_id_1, ip_1, server_port, protocol";
 /// A row's minute.
 const MINUTE: &str = "intDiv(toUnixTimestamp(time), 60)";
 /// What [`named_links`] has for a tag without a value. Tags have at most 32 bits.
@@ -148,7 +151,7 @@ pub(crate) fn named_links(evidence: &Evidence, columns: &[&Column], is_multi_reg
 /// A query that returns a row if [`named_links`] may.
 pub(crate) fn any_to_name(evidence: &Evidence) -> String {
     let condition = SIDES.map(can_be_named).join(" OR ");
-    format!("SELECT 1 {} GROUP BY {} HAVING {condition} LIMIT 1", evidence.rows(), link("minute"))
+    format!("SELECT 1 {} GROUP BY {} HAVING {condition} LIMIT 1", evidence.rows(LINK_COLUMNS), link("minute"))
 }
 
 /// The `link` of [`named_links`] that a row belongs to.
@@ -166,6 +169,19 @@ fn can_be_named(side: &str) -> String {
 }
 
 impl Evidence {
+    /// A preflight whose result has the suffixes of the sides with a peer to name.
+    pub(crate) fn preflight(&self) -> String {
+        let [client, server] = SIDES.map(can_be_named);
+        format!(
+            "SELECT sum(link_rows), concat(if(max(client), '{}', ''), if(max(server), '{}', '')) FROM (\
+             SELECT count() AS link_rows, {client} AS client, {server} AS server {} GROUP BY {})",
+            SIDES[0],
+            SIDES[1],
+            self.rows(LINK_COLUMNS),
+            link("minute"),
+        )
+    }
+
     /// A query for aggregates of each unambiguous `link`. It ends with a `HAVING` clause.
     fn links(&self, link: &str, aggregates: &str, aliases: Option<&str>) -> String {
         let [one_client, one_server] = SIDES.map(|side| {
@@ -173,14 +189,14 @@ impl Evidence {
             let host = aliases.map_or_else(|| id.clone(), |it| format!("transform({id}, {it}.1, {it}.2)"));
             format!("minIf({host}, {id} != 0) = maxIf({host}, {id} != 0)")
         });
-        let rows = self.rows();
+        let rows = self.rows("*");
         format!(
             "SELECT {link} AS link, {aggregates} {rows} GROUP BY link HAVING {one_client} AND {one_server}"
         )
     }
 
     /// The clauses that select the rows of the relevant servers, each with its `minute`.
-    fn rows(&self) -> String {
+    fn rows(&self, columns: &str) -> String {
         // Two hosts may stamp one request on different sides of a minute boundary.
         let minutes = ["-", "+"].map(|sign| {
             format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {BOUNDARY_SECONDS}, 60))")
@@ -190,18 +206,21 @@ impl Evidence {
              {ANY_CLIENT_KEY} AND server_key IN (SELECT server_key FROM {table} WHERE {range} AND {})",
             minutes.join(", "),
             text(&self.servers),
-            table = self.source(),
+            table = self.source(columns),
             range = self.range(),
         )
     }
 
-    fn source(&self) -> String {
+    fn source(&self, columns: &str) -> String {
         let Some((until, rollup)) = self.minutes_until.zip(Rollup::of(self.table)) else {
             return name(self.table);
         };
         let [minutes, seconds] =
             [(rollup.raw_minutes, "<"), (rollup.raw_seconds, ">=")].map(|(table, operator)| {
-                format!("SELECT * FROM {} WHERE time {operator} toDateTime({until}, 'UTC')", name(table))
+                format!(
+                    "SELECT {columns} FROM {} WHERE time {operator} toDateTime({until}, 'UTC')",
+                    name(table)
+                )
             });
         format!("({minutes} UNION ALL {seconds})")
     }

@@ -1,4 +1,4 @@
-//! The statements that write rollup rows: minutes from the raw rows that count, and hours from minutes.
+//! The statements that write rollup rows: minutes from the raw rows that count, and their sums.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use metaflow_schema::{
     Column, Role, Table,
     enums::{Kind, ObservationPoint},
     metrics::COMPUTED,
-    rollup::{self, Level, Rollup},
+    rollup::{self, Level, Period, Rollup},
 };
 
 use super::{Side, seconds};
@@ -59,11 +59,12 @@ pub fn add_up_minutes(
     format!("INSERT INTO {target} ({}) {}", names(rollup.minutes), branches.join(" UNION ALL "))
 }
 
-/// A statement that inserts the sums of the published minutes of whole hours into `target`.
-pub fn add_up_hours(rollup: &Rollup, target: &str, hours: &Range<u32>, generation: u64) -> String {
+/// A statement that inserts the sums of the published sources of the period from `start` into `target`.
+pub fn add_up_period(rollup: &Rollup, period: Period, start: u32, target: &str, generation: u64) -> String {
     let (mut values, mut keys) = (vec![], vec![]);
-    for column in rollup.hours.columns() {
+    for column in period.table(rollup).columns() {
         values.push(match (column.name.as_str(), column.role) {
+            ("time", _) => format!("toDateTime({start}, 'UTC')"),
             ("generation", _) => generation.to_string(),
             ("rrt_delays", _) => "sumMap(rrt_delays, rrt_counts).1".to_owned(),
             ("rrt_counts", _) => "sumMap(rrt_delays, rrt_counts).2".to_owned(),
@@ -71,45 +72,39 @@ pub fn add_up_hours(rollup: &Rollup, target: &str, hours: &Range<u32>, generatio
                 format!("{}({name})", merge(name))
             }
             (name, _) => {
-                let key = if name == "time" { "toStartOfHour(time)" } else { name };
-                keys.push(key);
-                key.to_owned()
+                keys.push(name);
+                name.to_owned()
             }
         });
     }
-    let hours = seconds(hours);
     format!(
-        "INSERT INTO {target} ({}) SELECT {} FROM {} WHERE {} AND {} GROUP BY {}",
-        names(rollup.hours),
+        "INSERT INTO {target} ({}) SELECT {} {} GROUP BY {}",
+        names(period.table(rollup)),
         values.join(", "),
-        name(rollup.minutes),
-        within(&hours),
-        Generations::Published { is_multi_region: false }.condition(60, &hours),
+        published(period.source(rollup), period, start),
         keys.join(", "),
     )
 }
 
-/// A statement that inserts the published rows of whole hours into `target` again, as a new generation.
-pub fn copy_hours(rollup: &Rollup, target: &str, hours: &Range<u32>, generation: u64) -> String {
-    let (names, hours) = (names(rollup.hours), seconds(hours));
+/// A statement that inserts the published rows of a period into `target` again, as a new generation.
+pub fn copy_period(rollup: &Rollup, period: Period, start: u32, target: &str, generation: u64) -> String {
+    let (names, rows) = (names(period.table(rollup)), published(period.table(rollup), period, start));
     format!(
         "INSERT INTO {target} ({names}) SELECT * REPLACE ({generation} AS generation) FROM (SELECT {names} \
-         FROM {} WHERE {} AND {})",
-        name(rollup.hours),
-        within(&hours),
-        Generations::Published { is_multi_region: false }.condition(3_600, &hours),
+         {rows})"
     )
 }
 
-/// A statement for one number, with a bit for each minute of an hour that has published rows.
-pub fn minutes_with_rows(rollup: &Rollup, hour: &Range<u32>) -> String {
-    let hour = seconds(hour);
-    format!(
-        "SELECT groupBitOr(bitShiftLeft(toUInt64(1), toMinute(time))) FROM {} WHERE {} AND {}",
-        name(rollup.minutes),
-        within(&hour),
-        Generations::Published { is_multi_region: false }.condition(60, &hour),
-    )
+/// A statement for one number, with a bit for each minute of an hour, or hour of a day, that has rows.
+pub fn sources_with_rows(rollup: &Rollup, period: Period, start: u32) -> String {
+    format!("SELECT groupBitOr({}) {}", period.source_bit(), published(period.source(rollup), period, start))
+}
+
+/// The clauses that select a rollup table's published rows in the period from `start`.
+fn published(table: &Table, period: Period, start: u32) -> String {
+    let (range, width) = (seconds(&(start..start + period.seconds())), table.interval.unwrap_or(0));
+    let is_published = Generations::Published { is_multi_region: false }.condition(width, &range);
+    format!("FROM {} WHERE {} AND {is_published}", name(table), within(&range))
 }
 
 impl Branch<'_> {
@@ -200,6 +195,8 @@ impl Branch<'_> {
             range: seconds(range),
             closed_until: range.end.into(),
             continues: false,
+            open_sides: None,
+            may_have_spans: true,
             generations: Generations::Only(self.generation),
         };
         format!(

@@ -160,7 +160,7 @@ pub fn select(table: &'static Table, range: &Range<u32>) -> String {
     );
     let amount = format!("if({second} < {first}, {failures}, {amount})");
     let checksum = format!("({second} >= {first}) * toUInt64({checksum})");
-    let purposes = format!("{} + 2 * {}", links.is_eligible(Side::Client), links.is_eligible(Side::Server));
+    let purposes = links.purposes();
     let link = link_key(&links.server(""), "client_key");
     let agree = if links.has_requests() {
         "totals[1] = totals[2] AND (totals[3] = 0 OR totals[3] = totals[1])".to_owned()

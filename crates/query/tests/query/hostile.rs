@@ -148,7 +148,7 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          arrayFilter arrayReduce arrayElement arrayStringConcat negate toNullable sum count countIf max min \
          any anyIf uniqIf uniqExactIf topKIf sumMappedArrays sumIf sumMappedArraysIf maxOrNullIf minOrNullIf \
          avgOrNullIf stddevPopOrNullIf argMaxOrNullIf quantileExactOrNullIf quantileTDigestWeightedOrNullIf \
-         histogramIf quantileExactWeightedArrayOrNullIf least arraySum splitByChar toUInt64OrZero exp2 log2 \
+         histogramIf quantilesExactWeightedArrayIf least arraySum splitByChar toUInt64OrZero exp2 log2 \
          ids shown attributes ALL OVER PARTITION arrayJoin ARRAY minute groupArray groupArrayIf \
          arrayDistinct cityHash64 minIf maxIf empty bitTest bitShiftLeft groupBitOrIf uniqUpToIf arraySort \
          groupBitOr bitAnd range intHash32 CAST toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f link sides \
@@ -159,7 +159,8 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          toUInt16 toIPv6OrDefault fromUnixTimestamp64Micro toIntervalDay k v \
          USING toDate day reinterpretAsUInt64 batch arrayPopFront \
          all_groups all_names one_group entries own resources shared_names FINAL key apart detail details \
-         version r arrayExists indexHint";
+         version r arrayExists indexHint preference purposes pool pool_rows link_rows side_rows \
+         mapSort names SETTINGS optimize_use_projections";
     let Ok(Compiled::Catalog { rows, .. }) = compile("SHOW FUNCTIONS", &REQUEST) else { panic!("no list") };
     let functions = rows.iter().filter_map(|row| match &row[0] {
         Value::Text(name) => Some(name.as_str()),

@@ -59,9 +59,9 @@ const PUBLICATION: &[Declared] = columns! {
     _ => width: U32 Plain;
     /// run of the job that computed the window; the highest one counts
     _ => generation: U64 Plain, "ZSTD(1)";
-    /// for a minute, the rows of each counted table in all regions; for an hour, each rollup's minutes (bits)
+    /// for a minute, the rows of each counted table in all regions; otherwise, each rollup's sources (bits)
     _ => inputs: U64Array Plain;
-    /// for a minute, a hash of its departures; for an hour, the sum of its minutes' generations
+    /// for a minute, a hash of its departures; otherwise, the sum of its sources' generations
     _ => digest: U64 Plain, "ZSTD(1)";
     /// number of regions that did not respond
     _ => missing_regions: U8 Plain;
@@ -123,6 +123,18 @@ pub static APPLICATION_1H: Table = per_hour(
     APPLICATION_MINUTES,
     "application.1h",
     "Request metrics by service, edge, endpoint and instance, per hour.",
+);
+
+const fn per_day(minutes: Table, name: &'static str, doc: &'static str) -> Table {
+    Table { interval: Some(86_400), ..per_hour(minutes, name, doc) }
+}
+
+pub static NETWORK_1D: Table =
+    per_day(NETWORK_MINUTES, "network.1d", "Network metrics by service, edge and instance, per day.");
+pub static APPLICATION_1D: Table = per_day(
+    APPLICATION_MINUTES,
+    "application.1d",
+    "Request metrics by service, edge, endpoint and instance, per day.",
 );
 
 const BOOKKEEPING: Table = Table {

@@ -16,21 +16,22 @@ use crate::{
 
 impl Planner<'_> {
     pub(super) fn percentile(&mut self, metric: TableMetric, level: f64) -> Sql {
-        let parameters = vec![Sql::Float(level)];
-        let Some(Histogram { latencies, counts, all }) = metric.histogram() else {
+        let histogram = metric.histogram().and_then(|it| Some((it, metric.maximum(&mut self.registry)?)));
+        let Some((Histogram { latencies, counts, all }, maximum)) = histogram else {
             let weighted = matches!(metric.metric.source, Source::Latency { .. });
             let quantile = if weighted { "quantileTDigestWeighted" } else { "quantileExact" };
-            return self.sampled(quantile, "quantileExact", parameters, metric);
+            return self.sampled(quantile, "quantileExact", vec![Sql::Float(level)], metric);
         };
-        let quantile = self.registry.aggregate(Aggregate {
-            function: "quantileExactWeighted",
-            combinators: "ArrayOrNullIf",
-            parameters,
+        let quantiles = Aggregate {
+            function: "quantilesExactWeighted",
+            combinators: "ArrayIf",
+            parameters: vec![],
             arguments: vec![latencies, counts, positive(all)],
-        });
-        // A bucket's midpoint may exceed the slowest request.
-        let maximum = metric.maximum(&mut self.registry);
-        Sql::Call("least", [quantile].into_iter().chain(maximum).collect())
+        };
+        let quantile = self.registry.quantile(quantiles, level);
+        // A bucket's midpoint may exceed the slowest request. Without any request, the maximum is null.
+        let is_below = Sql::Infix("<", vec![quantile.clone(), maximum.clone()]);
+        Sql::Call("if", vec![is_below, quantile, Sql::Call("toFloat64", vec![maximum])])
     }
 
     pub(super) fn count_up_to(

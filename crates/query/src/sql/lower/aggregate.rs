@@ -59,6 +59,7 @@ pub(in crate::sql) const FUNCTIONS: &[Function] = &[
         arguments: "latency, threshold",
         doc: "Apdex score: share of satisfied requests, from 0 to 1",
     },
+    Function { name: "CountUpTo", arguments: "latency, limit", doc: "number of responses up to the limit" },
     Function { name: "Last", arguments: "metric", doc: "latest sample" },
     Function {
         name: "Histogram",
@@ -150,8 +151,10 @@ impl Lowerer<'_> {
             _ => {}
         }
         // `Percentile(rrt, 0.9)` is `quantile(0.9)(rrt)`.
-        let has_last =
-            matches!(name, "percentile" | "quantile" | "quantileexact" | "apdex" | "histogram" | "topk");
+        let has_last = matches!(
+            name,
+            "percentile" | "quantile" | "quantileexact" | "apdex" | "countupto" | "histogram" | "topk"
+        );
         if has_last && parameters.is_empty() && arguments.len() > 1 {
             parameters.extend(arguments.pop());
         }
@@ -277,6 +280,9 @@ impl Parts {
                     numbers.iter().map(|it| call(quantile(metric, *it))).collect(),
                     at,
                 ));
+            }
+            ("countupto", [metric], [limit]) => {
+                Aggregate::CountUpTo { metric: metric.clone(), limit: *limit }
             }
             ("apdex", [metric], [threshold]) => {
                 Aggregate::Apdex { metric: metric.clone(), threshold: *threshold }

@@ -13,7 +13,8 @@ CREATE TABLE IF NOT EXISTS flow_tag.resources
     `until` DateTime('UTC'),
     `version` UInt64,
     INDEX version `version` TYPE minmax GRANULARITY 1,
-    PROJECTION by_name (SELECT kind, name, key ORDER BY kind, name)
+    PROJECTION by_name (SELECT kind, name, key ORDER BY kind, name),
+    PROJECTION attribute_names (SELECT kind, mapKeys(mapSort(attributes)) GROUP BY kind, mapKeys(mapSort(attributes)))
 )
 ENGINE = ReplacingMergeTree(version)
 ORDER BY (kind, key)

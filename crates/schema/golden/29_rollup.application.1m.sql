@@ -1,4 +1,4 @@
-CREATE TABLE IF NOT EXISTS rollup.`application.1h`
+CREATE TABLE IF NOT EXISTS rollup.`application.1m`
 (
     `time` DateTime('UTC') COMMENT 'start of the interval' CODEC(DoubleDelta, LZ4),
     `protocol` UInt8 COMMENT 'IANA protocol number; 0 for Unix sockets' CODEC(T64, LZ4),
@@ -73,7 +73,7 @@ CREATE TABLE IF NOT EXISTS rollup.`application.1h`
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfDay(time)
-ORDER BY (level, toStartOfDay(time), auto_service_type_1, auto_service_id_1, time)
-TTL toDateTime(time) + INTERVAL 365 DAY
-SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
-COMMENT 'Request metrics by service, edge, endpoint and instance, per hour.';
+ORDER BY (level, toStartOfHour(time), auto_service_type_1, auto_service_id_1, time)
+TTL toDateTime(time) + INTERVAL 30 DAY
+SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 1024, min_compress_block_size = 8192, fsync_after_insert = 1, fsync_part_directory = 1
+COMMENT 'Request metrics by service, edge, endpoint and instance, per minute.';

@@ -1,0 +1,59 @@
+//! Runs the preflights of statements (see [`Preflight`]), and shares their results among all readers.
+
+use std::sync::Arc;
+
+use metaflow_query::{Preflight, PreflightResults};
+use tokio::time::{Instant, timeout};
+
+use super::{Error, Querier, QueryBackend, lookup_cache::LookupCache};
+use crate::store::regions::MissingRegions;
+
+/// A preflight on fewer rows is cheap, so only concurrent queries share it, and new rows count at once.
+const CACHED_ROWS_MIN: u64 = 20_000;
+
+/// Takes at most 25 MiB.
+pub(super) type Cache = LookupCache<Outcome, 128>;
+
+#[derive(Debug, Clone)]
+pub(super) struct Outcome {
+    rows: u64,
+    result: Arc<str>,
+    missing: MissingRegions,
+}
+
+impl<S: QueryBackend> Querier<S> {
+    /// They run one after another, so that a query never takes more than one slot.
+    pub(super) async fn run_preflights(&self, preflights: &[Preflight]) -> Result<PreflightResults, Error> {
+        let cache = &self.preflight_caches[self.workload as usize];
+        let run_all = async {
+            let mut results = PreflightResults::new();
+            for preflight in preflights {
+                let run = self.run_preflight(preflight);
+                let outcome = cache.get(preflight.sql(), Instant::now(), run).await?;
+                let Some(Outcome { rows, result, missing }) = outcome else { continue };
+                if rows < CACHED_ROWS_MIN {
+                    cache.remove(preflight.sql());
+                }
+                self.missing.extend(missing.names());
+                results.insert(preflight.clone(), result);
+            }
+            Ok(results)
+        };
+        let limit = self.config.timeout;
+        timeout(limit, Box::pin(run_all)).await.map_err(|_| Error::TimedOut(limit))?
+    }
+
+    async fn run_preflight(&self, preflight: &Preflight) -> Result<Option<Outcome>, Error> {
+        let missing = MissingRegions::default();
+        let querier = self.recording(&missing);
+        match async { querier.run::<(u64, String)>(preflight.statement()).await?.collect().await }.await {
+            Ok(mut all) => Ok(all.pop().map(|(rows, text)| Outcome { rows, result: text.into(), missing })),
+            // The statement has the same filter, and its error also says where in the query the fault is.
+            Err(error @ (Error::Store(_) | Error::Refused(_) | Error::TooLarge(_))) => {
+                tracing::debug!(%error, "a preflight failed, so its statement runs without it");
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Queries that run before a statement is planned, so that it need not contain them.
+//!
+//! A statement on raw rows has subqueries for the sides of the open minutes, for peers to name and for
+//! applications' spans. They cost more than the rest of it, and are the same for all statements of a page. So
+//! a statement lists them as *preflights*. A caller that runs those and compiles it again gets a statement
+//! with their results instead. Both statements are complete, and an old result never counts a request twice.
+
+use std::{collections::HashMap, sync::Arc};
+
+use crate::{IdSet, ResultColumn, Statement};
+
+/// Longer results are cut off, and not used. This is enough for the sides of 8,000 servers and links.
+pub(crate) const RESULT_BYTES_MAX: usize = 192 << 10;
+
+/// A query for one row: the number of rows that it has aggregated, and its result as a string.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Preflight {
+    pub(crate) sql: String,
+    pub(crate) id_sets: Vec<IdSet>,
+}
+
+/// The results of the preflights that have run.
+pub type PreflightResults = HashMap<Preflight, Arc<str>>;
+
+impl Preflight {
+    pub fn statement(&self) -> Statement {
+        let statement = Statement::new(self.sql.clone(), ResultColumn::tags(&["rows", "result"]), 1);
+        Statement { id_sets: self.id_sets.clone(), ..statement }
+    }
+
+    /// Identifies the query.
+    pub fn sql(&self) -> &str {
+        &self.sql
+    }
+}
