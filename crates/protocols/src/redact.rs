@@ -212,11 +212,19 @@ struct Edit<'a> {
     out: Vec<u8>,
     /// End of the last replaced part.
     done: usize,
+    /// Judges a segment of a path, given what precedes it in the URL.
+    is_secret_segment: fn(&[u8], &[u8]) -> bool,
 }
 
 impl<'a> Edit<'a> {
     fn new(config: &'a Config, bytes: &'a [u8]) -> Self {
-        Self { config, bytes, out: Vec::new(), done: 0 }
+        Self {
+            config,
+            bytes,
+            out: Vec::new(),
+            done: 0,
+            is_secret_segment: |_, segment| is_secret(segment, Ids::Mask),
+        }
     }
 
     fn replace(&mut self, range: Range<usize>, mark: &str) {
@@ -267,7 +275,7 @@ impl<'a> Edit<'a> {
             } else if bytes[name_end..segment_end].starts_with(b"=") {
                 self.parameters(at..segment_end, b';', MARK);
             } else {
-                if is_secret(&bytes[at..name_end], Ids::Mask) {
+                if (self.is_secret_segment)(&bytes[start..at], &bytes[at..name_end]) {
                     self.replace(at..name_end, MARK);
                 }
                 self.parameters(name_end + 1..segment_end, b';', MARK);

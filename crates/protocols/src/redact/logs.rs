@@ -1,16 +1,25 @@
-//! Redacts log records. Unlike a header or key, a log line is useless without its quotations and fields, so
-//! only what looks secret is masked: the values of fields named like credentials, and what `shape` finds.
+//! Redacts log records and spans. Unlike a header or key, a log line is useless without its quotations, fields
+//! and identifiers, so only what looks secret is masked: the values of `fields` named like credentials, and
+//! what `shape` finds that is not an identifier.
 
-use metaflow_agent_config::is_credential_name;
+mod fields;
 
 use super::{Config, Edit, Ids, REDACTED, is_secret, patterns, shape};
+
+/// Longer numbers are 64-bit IDs far more often than cards.
+const CARD_DIGITS_MAX: usize = 16;
+/// After these, an identifier in a path is what grants access.
+const SECRET_PATHS: [&str; 10] =
+    ["activat", "confirm", "hook", "invit", "key", "login", "reset", "session", "token", "verif"];
+/// How much of a path before a segment is searched for them.
+const CONTEXT_BYTES: usize = 64;
 
 /// Redacts a log line. Returns `None` if it has nothing to mask.
 pub fn log_text(config: &Config, text: &str) -> Option<String> {
     if !config.redact {
         return None;
     }
-    let mut edit = Edit::new(config, text.as_bytes());
+    let mut edit = Edit { is_secret_segment, ..Edit::new(config, text.as_bytes()) };
     edit.log();
     let masked = edit.finish();
     let masked = patterns(config, masked.as_deref().unwrap_or(text.as_bytes())).or(masked)?;
@@ -19,7 +28,8 @@ pub fn log_text(config: &Config, text: &str) -> Option<String> {
 
 /// Like [`log_text`], for the value of an attribute.
 pub fn log_attribute(config: &Config, name: &str, value: &str) -> Option<String> {
-    let is_credential = config.redact && !value.is_empty() && is_credential_name(name.as_bytes());
+    let is_credential =
+        config.redact && !value.is_empty() && fields::is_credential(name.as_bytes(), value.as_bytes());
     if is_credential { Some(REDACTED.to_owned()) } else { log_text(config, value) }
 }
 
@@ -47,47 +57,54 @@ impl Edit<'_> {
             let card = shape::card_length(&bytes[at..]).filter(|length| *length > word.len());
             if let Some(length) = card.filter(|_| is_grouped(&bytes[at..])) {
                 self.replace(at..at + length, REDACTED);
-            } else if is_secret(word, Ids::Keep) {
+            } else if is_secret_word(word) {
                 self.replace(at..end, REDACTED);
             }
-            at = self.credential(at, end).max(end + 1);
+            let value = if word.is_empty() { None } else { self.credential(at..end) };
+            let value = value.unwrap_or(end..end);
+            // A color code would otherwise become the start of the next word.
+            let next = self.skip(value.end, |_| false);
+            at = next.max(end + 1);
+            // In JSON, the mark for an array or object needs quotes.
+            let is_nested = rest.starts_with(b"\":") && matches!(bytes.get(value.start), Some(b'[' | b'{'));
+            let needs_quotes = is_nested && bytes[value.start - 1] != b'"';
+            self.replace(value, if needs_quotes { "\"?\"" } else { REDACTED });
         }
     }
+}
 
-    /// Masks the value after the word at `start..end` if the word announces a secret. Returns where it ends.
-    fn credential(&mut self, start: usize, end: usize) -> usize {
-        let (bytes, word) = (self.bytes, &self.bytes[start..end]);
-        if word.is_empty() {
-            return end;
-        }
-        // A name may be quoted, and its quotes escaped.
-        let separator = self.find(end..bytes.len().min(end + 3), |byte| !ends_value(byte));
-        let value = match bytes.get(separator) {
-            Some(b'=' | b':') if is_credential_name(word) => separator + 1,
-            _ if bytes.get(end) == Some(&b' ') && word.eq_ignore_ascii_case(b"bearer") => end + 1,
-            _ => return end,
-        };
-        let mut value = self.find(value..bytes.len(), |byte| !b" \\>".contains(&byte));
-        let value_end = match bytes.get(value) {
-            Some(&quote) if is_quote(quote) => {
-                let is_escaped = bytes[value - 1] == b'\\';
-                value += 1;
-                let is_end = |at: &usize| bytes[*at] == quote && (bytes[at - 1] == b'\\') == is_escaped;
-                (value..bytes.len()).find(is_end).map_or(bytes.len(), |at| at - usize::from(is_escaped))
-            }
-            // These headers have several words: `Authorization: Basic ...`.
-            _ if [&b"authorization"[..], b"cookie"].iter().any(|name| ends_with(word, name)) => {
-                self.find(value..bytes.len(), |byte| byte == b'\n' || is_quote(byte))
-            }
-            _ => {
-                let end = self.find(value..bytes.len(), |byte| byte.is_ascii_whitespace() || is_quote(byte));
-                // Keeps the punctuation of a list or of JSON.
-                end - bytes[value..end].iter().rev().take_while(|byte| b",;})]".contains(byte)).count()
-            }
-        };
-        self.replace(value..value_end, REDACTED);
-        value_end
+/// Like [`is_secret`], except for the identifiers by which people search logs.
+fn is_secret_word(word: &[u8]) -> bool {
+    let word = word.strip_suffix(b".").unwrap_or(word);
+    if !is_secret(word, Ids::Keep) {
+        return false;
     }
+    // Letters and a number, as in `blk_5165786360127153975`, pass a card's checksum one time in ten.
+    let number = word.rsplit(|byte| matches!(byte, b'_' | b'.')).next().unwrap_or_default();
+    let is_card = number.len() <= CARD_DIGITS_MAX && shape::card_length(number) == Some(number.len());
+    let is_numbered =
+        number.iter().all(u8::is_ascii_digit) && !is_secret(&word[..word.len() - number.len()], Ids::Keep);
+    is_card || !(is_numbered || is_host_name(word))
+}
+
+fn is_host_name(word: &[u8]) -> bool {
+    let is_plain = word.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'));
+    let mut labels = word.rsplit(|byte| *byte == b'.');
+    is_plain
+        && labels.next().is_some_and(|last| last.iter().all(u8::is_ascii_lowercase))
+        && labels.count() >= 2
+}
+
+fn is_secret_segment(before: &[u8], segment: &[u8]) -> bool {
+    let context = &before[before.len().saturating_sub(CONTEXT_BYTES)..];
+    let follows =
+        |word: &&str| context.windows(word.len()).any(|it| it.eq_ignore_ascii_case(word.as_bytes()));
+    // Hexadecimal IDs and UUIDs are kept. Shorter tokens than in a line's text are not.
+    let is_id = |run: &[u8]| run.iter().all(u8::is_ascii_hexdigit) || run.iter().all(u8::is_ascii_lowercase);
+    is_secret(segment, Ids::Mask)
+        && (is_secret_word(segment)
+            || !segment.split(|byte| !byte.is_ascii_alphanumeric()).all(is_id)
+            || SECRET_PATHS.iter().any(follows))
 }
 
 /// Whether the digits start like a printed card number. Other runs of numbers, such as a date and a time,
@@ -95,10 +112,6 @@ impl Edit<'_> {
 fn is_grouped(bytes: &[u8]) -> bool {
     let is_separator = |at: usize| bytes.get(at).is_some_and(|byte| !byte.is_ascii_digit());
     (0..9).all(|at| is_separator(at) == (at == 4))
-}
-
-fn ends_with(word: &[u8], suffix: &[u8]) -> bool {
-    word.len().checked_sub(suffix.len()).is_some_and(|at| word[at..].eq_ignore_ascii_case(suffix))
 }
 
 #[cfg(test)]
@@ -136,8 +149,53 @@ mod tests {
     }
 
     #[test]
+    fn credentials_are_masked_in_every_notation() {
+        for (line, expected) in [
+            (r#"{"Authorization":["Basic S"],"n":1}"#, r#"{"Authorization":"?","n":1}"#),
+            (r#"{"Cookie":["a=]","sid=S"]}"#, r#"{"Cookie":"?"}"#),
+            (r#"{"secret":{"value":"S"},"n":1}"#, r#"{"secret":"?","n":1}"#),
+            ("map[Authorization:[Basic S] Accept:[*]]", "map[Authorization:? Accept:[*]]"),
+            ("{'password': b'S S'}", "{'password': b'?'}"),
+            (r#"password: Some("S S"), n: 1"#, "password: ?, n: 1"),
+            ("password=S(S)S n=1", "password=? n=1"),
+            ("user[password]=S", "user[password]=?"),
+            (
+                "<password>S S</password> <a:Secret>S</a:Secret> n",
+                "<password>?</password> <a:Secret>?</a:Secret> n",
+            ),
+            ("\x1b[36mpass\x1b[0m=\x1b[1;2mS\x1b[0m", "\x1b[36mpass\x1b[0m=\x1b[1;2m?\x1b[0m"),
+            (r"\u001b[36mpass\u001b[0m=S", r"\u001b[36mpass\u001b[0m=?"),
+            ("pass=S DB_PASS=S dbPass=S bypass=1", "pass=? DB_PASS=? dbPass=? bypass=1"),
+            ("private_key=S accessKey=S cache_key=1", "private_key=? accessKey=? cache_key=1"),
+            ("run --password S --no-password -v", "run --password ? --no-password -v"),
+            ("dial u:S!S@tcp(db:3306)/x", "dial u:?@tcp(db:3306)/x"),
+            ("sessionid=9f8a7c6b5d paid by 4111111111111111.", "sessionid=? paid by ?"),
+            ("saved card_4111111111111111", "saved ?"),
+            ("GET /reset/54fadb412c4e40cdbaed9335e4c35a9e", "GET /reset/*"),
+            ("GET /s/Xk3fQ9zLm2Vb7RtYw1Pq", "GET /s/*"),
+        ] {
+            assert_eq!(log_text(&Config::default(), line).as_deref(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn identifiers_are_kept() {
+        for line in [
+            "stored blk_4000000000000000006 and 4000000000000000006",
+            "GET /v2/0af7651916cd43dd8448eb211c80319c/servers/3f2b8c1e-9d4a-4e6f-b1c7-5a0e8d2f7b93",
+            "closed sessionid: 0x1f3a0557806b0042 after input_tokens=120",
+            "connected to d1x7k2q9w4zt5b.cloudfront.net:443",
+        ] {
+            assert_eq!(log_text(&Config::default(), line), None, "{line}");
+        }
+    }
+
+    #[test]
     fn any_arrangement_of_delimiters_is_handled() {
-        let parts = ["token", "cookie", "bearer", "=", ":", "\"", "\\", " ", "/", "://", "é", ","];
+        let parts = [
+            "token", "cookie", "bearer", "=", ":", "\"", "\\", " ", "/", "://", "é", ",", "[", "<", ">",
+            "\x1b[m",
+        ];
         for number in 0..parts.len().pow(4) {
             let line: String =
                 (0..4).map(|position| parts[number / parts.len().pow(position) % parts.len()]).collect();

@@ -1,0 +1,162 @@
+//! Finds the values of credential fields in the notations that programs log: `name=value`, JSON, XML,
+//! command lines, and the debug output of their languages.
+
+use std::ops::Range;
+
+use metaflow_agent_config::is_credential_name;
+
+use super::{Edit, ends_value, is_quote};
+
+/// Too short or too common to count anywhere in a name: `DB_PASS` is a credential, and `bypass` is not.
+const LAST_WORDS: [&str; 4] = ["pass", "pw", "cvv", "cvc"];
+/// What makes a name that ends in `key` a credential's.
+const KEY_KINDS: [&str; 8] =
+    ["access", "account", "auth", "encryption", "license", "master", "private", "signing"];
+/// Bounds each search ahead, which keeps the time for a line linear.
+const LOOKAHEAD_BYTES: usize = 128;
+/// The digits of a 64-bit number, which is too short to be a session's secret.
+const NUMBER_DIGITS_MAX: usize = 20;
+
+/// Whether a field's value must be masked.
+pub(super) fn is_credential(name: &[u8], value: &[u8]) -> bool {
+    let is_counted =
+        ["session", "sessionid", "session_id", "tokens", "count"].iter().any(|it| ends_with(name, it));
+    names_credential(name) && !(is_counted && is_number(value))
+}
+
+fn names_credential(name: &[u8]) -> bool {
+    let is_last_word = |word: &&str| {
+        without_suffix(name, word).is_some_and(|start| {
+            let is_camel_case =
+                |last: &u8| last.is_ascii_lowercase() && name[start.len()].is_ascii_uppercase();
+            start.last().is_none_or(|last| !last.is_ascii_alphabetic() || is_camel_case(last))
+        })
+    };
+    let is_key = without_suffix(name, "key").is_some_and(|start| {
+        let kind = match start {
+            [kind @ .., b'_' | b'-' | b'.'] | kind => kind,
+        };
+        KEY_KINDS.iter().any(|it| ends_with(kind, it))
+    });
+    is_credential_name(name) || is_key || LAST_WORDS.iter().any(is_last_word)
+}
+
+fn is_number(value: &[u8]) -> bool {
+    let is_digits = match value.strip_prefix(b"0x") {
+        Some(digits) => digits.iter().all(u8::is_ascii_hexdigit),
+        None => value.iter().all(|byte| byte.is_ascii_digit() || *byte == b'_'),
+    };
+    is_digits && value.len() <= NUMBER_DIGITS_MAX
+}
+
+fn without_suffix<'a>(word: &'a [u8], suffix: &str) -> Option<&'a [u8]> {
+    let (start, end) = word.split_at(word.len().checked_sub(suffix.len())?);
+    end.eq_ignore_ascii_case(suffix.as_bytes()).then_some(start)
+}
+
+fn ends_with(word: &[u8], suffix: &str) -> bool {
+    without_suffix(word, suffix).is_some()
+}
+
+impl Edit<'_> {
+    /// The secret that follows the word in this range, if the word announces one.
+    pub(super) fn credential(&self, Range { start, end }: Range<usize>) -> Option<Range<usize>> {
+        let (bytes, name) = (self.bytes, &self.bytes[start..end]);
+        // A name may be in brackets or in quotes, which may be escaped.
+        let separator = self.skip(end, |byte| ends_value(byte) || byte == b']');
+        let is_spaced = bytes.get(end) == Some(&b' ');
+        let value = match *bytes.get(separator)? {
+            _ if is_spaced && name.eq_ignore_ascii_case(b"bearer") => return Some(self.value(name, end)),
+            b'=' | b':' if names_credential(name) => self.value(name, separator + 1),
+            b':' => return self.password_of_dsn(separator + 1),
+            b'>' if self.is_start_tag(start) && names_credential(name) => {
+                separator + 1..self.find(separator..bytes.len(), |byte| byte == b'<')
+            }
+            b'-' => return None,
+            _ if is_spaced && name.starts_with(b"-") && names_credential(name) => self.value(name, end),
+            _ => return None,
+        };
+        is_credential(name, &bytes[value.clone()]).then_some(value)
+    }
+
+    /// The position after the color codes and the bytes that `is_skipped` accepts.
+    pub(super) fn skip(&self, mut at: usize, is_skipped: impl Fn(u8) -> bool) -> usize {
+        loop {
+            let rest = &self.bytes[at..];
+            // JSON escapes the control character.
+            let code = [&b"\x1b["[..], br"\u001b["].iter().find_map(|start| {
+                let end = self
+                    .find(at + rest.starts_with(start).then_some(start.len())?..self.bytes.len(), |byte| {
+                        !byte.is_ascii_digit() && byte != b';'
+                    });
+                (self.bytes.get(end) == Some(&b'm')).then_some(end + 1)
+            });
+            match code {
+                Some(end) => at = end,
+                None if rest.first().is_some_and(|byte| is_skipped(*byte)) => at += 1,
+                None => return at,
+            }
+        }
+    }
+
+    /// Whether the name at `start` opens an XML element, possibly after a namespace.
+    fn is_start_tag(&self, start: usize) -> bool {
+        let mut before = self.bytes[..start].iter().rev().take(LOOKAHEAD_BYTES);
+        before.find(|byte| !byte.is_ascii_alphanumeric() && **byte != b':') == Some(&b'<')
+    }
+
+    /// The password in `user:password@tcp(host)/database`, which has no scheme to mark it as a URL.
+    fn password_of_dsn(&self, start: usize) -> Option<Range<usize>> {
+        let end = self.find(start..self.bytes.len().min(start + LOOKAHEAD_BYTES), ends_value);
+        let is_end =
+            |at: &usize| [&b"@tcp("[..], b"@unix("].iter().any(|it| self.bytes[*at..].starts_with(it));
+        Some(start..(start..end).filter(|at| self.bytes[*at] == b'@').find(is_end)?)
+    }
+
+    fn value(&self, name: &[u8], from: usize) -> Range<usize> {
+        let (bytes, start) = (self.bytes, self.skip(from, |byte| b" \t\\>".contains(&byte)));
+        // The name of a type may come first: `b'x'`, `Some("x")`.
+        let opening = self.find(start..bytes.len(), |byte| !byte.is_ascii_alphabetic());
+        let end = match (&bytes[start..opening], bytes.get(opening)) {
+            (b"" | b"b" | b"u", Some(&quote)) if is_quote(quote) => {
+                return opening + 1..self.closing_quote(opening).start;
+            }
+            (_, Some(b'(' | b'[' | b'{')) => self.find(self.closing_bracket(opening)..bytes.len(), |byte| {
+                ends_value(byte) || b",;)]}".contains(&byte)
+            }),
+            // These headers have several words: `Authorization: Basic ...`.
+            _ if ends_with(name, "authorization") || ends_with(name, "cookie") => {
+                self.find(start..bytes.len(), |byte| byte == b'\n' || is_quote(byte))
+            }
+            _ => {
+                let is_end = |byte: u8| byte.is_ascii_whitespace() || is_quote(byte) || byte == 0x1b;
+                let end = self.find(start..bytes.len(), is_end);
+                // Keeps the punctuation of a list or of JSON.
+                end - bytes[start..end].iter().rev().take_while(|byte| b",;})]".contains(byte)).count()
+            }
+        };
+        start..end
+    }
+
+    /// The quote that matches the one at `opening`, with its backslash if they are escaped.
+    fn closing_quote(&self, opening: usize) -> Range<usize> {
+        let bytes = self.bytes;
+        let is_escaped = |at: usize| bytes[at - 1] == b'\\';
+        let is_end = |at: &usize| bytes[*at] == bytes[opening] && is_escaped(*at) == is_escaped(opening);
+        let found = (opening + 1..bytes.len()).find(is_end);
+        found.map_or(bytes.len()..bytes.len(), |at| at - usize::from(is_escaped(at))..at + 1)
+    }
+
+    /// The position after the bracket that matches the one at `at`.
+    fn closing_bracket(&self, mut at: usize) -> usize {
+        let mut depth = 0_usize;
+        while let Some(&byte) = self.bytes.get(at) {
+            at = if is_quote(byte) { self.closing_quote(at).end } else { at + 1 };
+            depth = depth + usize::from(b"([{".contains(&byte)) - usize::from(b")]}".contains(&byte));
+            if depth == 0 {
+                break;
+            }
+        }
+        at
+    }
+}
