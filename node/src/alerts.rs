@@ -81,6 +81,13 @@ impl Alerts {
         Alerting { rules, receivers: self.deliveries.report(), ..Alerting::default() }
     }
 
+    /// The names of the rules whose last evaluation failed.
+    pub(crate) fn failing_rules(&self) -> BTreeSet<String> {
+        let evaluations = lock(&self.evaluations);
+        let failing = evaluations.values().filter(|(status, _)| status.health == RuleHealth::Failing);
+        failing.map(|(status, _)| status.rule.name.clone()).collect()
+    }
+
     pub(crate) fn readings(&self, readings: &mut Vec<Reading>) {
         let evaluations = lock(&self.evaluations);
         let failing = evaluations.values().filter(|(status, _)| status.health == RuleHealth::Failing).count();

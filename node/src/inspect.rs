@@ -18,7 +18,7 @@ mod status;
 mod vitals;
 mod wal;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use metaflow_actors::controller::Controller;
@@ -74,6 +74,8 @@ pub(crate) struct Inspector {
     /// Whether the kernel can confine the embedded engine.
     pub(crate) has_sandbox: bool,
     pub(crate) components: Deferred<Components>,
+    /// Returns [`Vitals::failing_rules`].
+    pub(crate) failing_rules: Box<dyn Fn() -> BTreeSet<String> + Send + Sync>,
 }
 
 /// The inspected components that only exist after startup.
@@ -198,7 +200,9 @@ impl Inspector {
             Topic::Logs { limit } => to_json(log::lines(*limit)),
             Topic::Metrics => to_json(metrics.encode().map_err(|error| error.to_string())?),
             Topic::Settings => to_json(log::settings(config)),
-            Topic::Vitals => to_json(vitals::measure(config, &running?.pipeline).await?),
+            Topic::Vitals => {
+                to_json(vitals::measure(config, &running?.pipeline, (self.failing_rules)()).await?)
+            }
             Topic::Wal => to_json(wal::status(&running?.pipeline).await),
         }
     }

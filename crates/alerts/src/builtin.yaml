@@ -58,6 +58,13 @@ groups:
         annotations:
           summary: "{{ $labels.certificate }} of {{ $labels.node }} expires in {{ $value }} days"
 
+      - alert: RuleFailing
+        check: rule_failing
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The rule {{ $labels.rule }} cannot be evaluated on {{ $labels.node }}, so it cannot fire"
+
   # These queries cost more.
   - name: builtin-requests
     interval: 1m

@@ -46,6 +46,7 @@ pub enum Check {
     IngestionLag,
     DiskAlmostFull,
     CertificateExpiring,
+    RuleFailing,
 }
 
 type Text = Spanned<String>;
@@ -85,11 +86,12 @@ struct RuleSyntax {
 }
 
 impl Check {
-    const NAMES: [(&str, Self); 4] = [
+    const NAMES: [(&str, Self); 5] = [
         ("agent_silent", Self::AgentSilent),
         ("ingestion_lag", Self::IngestionLag),
         ("disk_almost_full", Self::DiskAlmostFull),
         ("certificate_expiring", Self::CertificateExpiring),
+        ("rule_failing", Self::RuleFailing),
     ];
 
     pub fn parse(name: &str) -> Result<Self, String> {

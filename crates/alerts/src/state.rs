@@ -25,6 +25,8 @@ pub const ALERTS_MAX: usize = 100;
 const ENTRIES_MAX: usize = 120;
 /// The size of an alert's labels as JSON.
 const LABEL_BYTES_MAX: usize = 1_500;
+/// What is kept of each value if the labels are larger.
+const SHORT_VALUE_BYTES: usize = 100;
 /// After a longer time without an evaluation, nothing is known about pending alerts. Prometheus has the same
 /// tolerance.
 const OUTAGE_SECONDS_MAX: u32 = 3_600;
@@ -67,6 +69,8 @@ pub struct State {
 pub struct Losses {
     /// Results beyond [`ALERTS_MAX`].
     pub omitted: usize,
+    /// Results whose labels are too large, or the same as those of an earlier one.
+    pub invalid: usize,
     /// Pending alerts whose `for` starts again after an outage.
     pub restarted: usize,
     /// Resolved alerts that a receiver will never hear of.
@@ -124,6 +128,7 @@ impl State {
         }
         Ok(Losses {
             omitted: new.len().saturating_sub(capacity),
+            invalid: samples.values.len() - results.len(),
             restarted,
             undelivered: self.normalize(now),
         })
@@ -147,7 +152,7 @@ impl State {
             std::mem::swap(self, &mut other);
         }
         self.alerts.append(&mut other.alerts);
-        Losses { omitted: 0, restarted, undelivered: self.normalize(now) }
+        Losses { omitted: 0, invalid: 0, restarted, undelivered: self.normalize(now) }
     }
 
     /// Adds the receivers that must hear of each firing alert, and forgets those that no longer exist.
@@ -309,24 +314,32 @@ impl Coverage {
     }
 }
 
-/// Turns the labels of results into those of alerts.
+/// Turns the labels of results into those of alerts. Senders choose label values, so no single result may
+/// fail the rule: it is left out if it repeats another's labels, or if they cannot be shortened enough.
 fn label(rule: &Rule, values: &[(Labels, f64)]) -> Result<Vec<(Labels, f64)>, String> {
     if rule.limit > 0 && values.len() > rule.limit as usize {
         return Err(format!("{} results exceed the group's limit of {}", values.len(), rule.limit));
     }
-    let labeled = values.iter().map(|(own, value)| {
+    let mut seen = BTreeSet::new();
+    let labeled = values.iter().filter_map(|(own, value)| {
         let mut labels = own.clone();
         labels.extend(rule.labels.iter().map(|(name, it)| (name.clone(), template::expand(it, own, *value))));
         labels.insert(ALERT_NAME.to_owned(), rule.name.clone());
         labels.retain(|name, value| !value.is_empty() && name != metaflow_query::language::NAME);
-        if serde_json::to_vec(&labels).is_ok_and(|json| json.len() <= LABEL_BYTES_MAX) {
-            return Ok((labels, *value));
-        }
-        Err(format!("the labels of a result exceed {LABEL_BYTES_MAX} bytes; aggregate or shorten them"))
+        Some((shortened(labels).filter(|labels| seen.insert(labels.clone()))?, *value))
     });
-    let labeled: Vec<_> = labeled.collect::<Result<_, _>>()?;
-    if labeled.iter().map(|(labels, _)| labels).collect::<BTreeSet<_>>().len() < labeled.len() {
-        return Err("several results have the same labels".to_owned());
+    Ok(labeled.collect())
+}
+
+fn shortened(mut labels: Labels) -> Option<Labels> {
+    let fits = |labels: &Labels| serde_json::to_vec(labels).is_ok_and(|json| json.len() <= LABEL_BYTES_MAX);
+    if fits(&labels) {
+        return Some(labels);
     }
-    Ok(labeled)
+    for (_, value) in
+        labels.iter_mut().filter(|(name, it)| *name != ALERT_NAME && it.len() > SHORT_VALUE_BYTES)
+    {
+        *value = format!("{}...", &value[..value.floor_char_boundary(SHORT_VALUE_BYTES)]);
+    }
+    Some(labels).filter(fits)
 }

@@ -53,6 +53,9 @@ fn judge(check: Check, node: &str, vitals: &Vitals, now: u32) -> Vec<(Labels, f6
             let is_short = free < FREE_BYTES_ENOUGH.min(total / FREE_DIVISOR);
             Vec::from_iter(is_short.then(|| (labels(&[("node", node)]), free as f64)))
         }
+        Check::RuleFailing => {
+            vitals.failing_rules.iter().map(|rule| (labels(&[("node", node), ("rule", rule)]), 1.0)).collect()
+        }
         Check::CertificateExpiring => {
             let expiring = vitals.certificates.iter().filter_map(|(name, end)| {
                 let days = end.saturating_sub(now.into()) / 86_400;

@@ -99,6 +99,7 @@ impl<S: Source> Runner<S> {
         let evaluation_ms = u32::try_from(started.elapsed().as_millis()).unwrap_or(u32::MAX);
         let mut status = RuleStatus {
             id: self.id.clone(),
+            rule: Rule { name: self.rule.name.clone(), ..Rule::default() },
             evaluated_at: Some(now),
             evaluation_ms,
             ..RuleStatus::default()
@@ -111,6 +112,12 @@ impl<S: Source> Runner<S> {
                 if self.omitted > 0 {
                     let omitted = self.omitted;
                     status.warnings.push(format!("{omitted} results beyond {ALERTS_MAX} are left out"));
+                }
+                if let invalid @ 1.. = losses.invalid {
+                    status.warnings.push(format!(
+                        "{invalid} results are left out, because their labels repeat or are too large; \
+                         aggregate them"
+                    ));
                 }
                 self.report(losses);
             }
@@ -170,7 +177,7 @@ impl<S: Source> Runner<S> {
         }
     }
 
-    fn report(&self, Losses { omitted: _, restarted, undelivered }: Losses) {
+    fn report(&self, Losses { omitted: _, invalid: _, restarted, undelivered }: Losses) {
         let rule = &self.rule.name;
         if restarted > 0 {
             let text = format!("{restarted} pending alerts start over: no evaluation for more than an hour");

@@ -1,5 +1,7 @@
 //! The measurements of a node that alerting rules check. Unlike `doctor`'s, they are cheap and need no store.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::Pipeline;
@@ -14,9 +16,15 @@ pub(crate) struct Vitals {
     pub(crate) disk_bytes: (u64, u64),
     /// The setting that names each certificate, and its expiry in Unix seconds.
     pub(crate) certificates: Vec<(String, u64)>,
+    /// The names of the rules whose last evaluation on this node failed.
+    pub(crate) failing_rules: BTreeSet<String>,
 }
 
-pub(super) async fn measure(config: &Config, pipeline: &Pipeline) -> Result<Vitals, String> {
+pub(super) async fn measure(
+    config: &Config,
+    pipeline: &Pipeline,
+    failing_rules: BTreeSet<String>,
+) -> Result<Vitals, String> {
     let lag = pipeline.ingester.oldest_age().await.filter(|lag| *lag > config.ingest.lag_max);
     let (data_dir, tls) = (config.data_dir.clone(), config.tls.clone());
     let read = move || {
@@ -36,6 +44,7 @@ pub(super) async fn measure(config: &Config, pipeline: &Pipeline) -> Result<Vita
                 disk.f_blocks.saturating_mul(disk.f_frsize),
             ),
             certificates: named.filter_map(|(name, end)| Some((name.to_owned(), end?))).collect(),
+            failing_rules,
         })
     };
     tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?

@@ -40,7 +40,9 @@ impl Wiring {
         let alerts = Arc::new(Alerts::default());
         let metrics = Arc::new(Metrics::new(with_alerts(readings, Arc::clone(&alerts))));
         let cluster = ClusterClient { membership: Arc::clone(membership), peers: Deferred::new(&lifecycle) };
+        let evaluated = Arc::clone(&alerts);
         let inspector = Arc::new(Inspector {
+            failing_rules: Box::new(move || evaluated.failing_rules()),
             config: config.clone(),
             cluster: cluster.clone(),
             events: events.clone(),

@@ -31,6 +31,9 @@ groups:
         sql: SELECT 'x' AS room, Count(row) AS value FROM samples WHERE time > now() - 600 HAVING value > 0
       - alert: Broken
         expr: vector(1) + on() (vector(1) or label_replace(vector(2), "b", "1", "", ""))
+      - alert: Watching
+        check: rule_failing
+        for: 1h
 "#;
 
 #[tokio::test]
@@ -79,7 +82,7 @@ async fn check_life_cycle(node: &Node, dir: &Path) {
     ctl(node, &["receiver", "set", "hook", "http://far/s3cret"], 1, "unencrypted").await;
     ctl(node, &["receiver", "set", "hook", &url], 0, "set the receiver hook").await;
     ctl(node, &["silence", "add", "room='x'"], 0, "added the silence").await;
-    ctl(node, &apply, 0, "group test with 3 rules: created").await;
+    ctl(node, &apply, 0, "group test with 4 rules: created").await;
 
     assert_eq!(node.push("/write", "heat,room=a,instance=10.0.0.1:80 degrees=60").await.0, 204);
     let link = "<https://ui.example/alerts|Hot>: a has 60 degrees (instance=10.0.0.1:80, room=a)";
@@ -88,7 +91,8 @@ async fn check_life_cycle(node: &Node, dir: &Path) {
     let rules = eventually("the rules to be evaluated", async || {
         let mut body = node.page("/prometheus/api/v1/rules").await.body;
         let rules = body["data"]["groups"][2]["rules"].take();
-        if rules[1]["state"] == "firing" && rules[2]["health"] == "err" { Ok(rules) } else { Err(rules) }
+        let is_reported = rules[2]["health"] == "err" && rules[3]["alerts"][0]["labels"]["rule"] == "Broken";
+        if rules[1]["state"] == "firing" && is_reported { Ok(rules) } else { Err(rules) }
     })
     .await;
     assert_eq!(

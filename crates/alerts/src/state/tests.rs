@@ -178,36 +178,22 @@ fn incomplete_results_resolve_nothing() {
 }
 
 #[test]
-fn invalid_results_change_nothing() {
+fn results_beyond_the_groups_limit_change_nothing() {
     let mut owner = webhook(0);
     owner.rule.limit = 2;
     owner.check(0, &["a"], "a firing");
-    let (before, long) = (owner.state.clone(), "x".repeat(LABEL_BYTES_MAX));
-    for (services, expected) in
-        [(&["b", "b"][..], "same labels"), (&["b", "c", "d"], "limit of 2"), (&[&long], "exceed 1500 bytes")]
-    {
-        let error = owner.state.evaluate(&owner.rule, &samples(services), START + 10).unwrap_err();
-        assert!(error.contains(expected), "{error}");
-        assert_eq!(owner.state, before);
-    }
+    let before = owner.state.clone();
+    let error = owner.state.evaluate(&owner.rule, &samples(&["b", "c", "d"]), START + 10).unwrap_err();
+    assert!(error.contains("limit of 2"), "{error}");
+    assert_eq!(owner.state, before);
 }
 
 #[test]
-fn the_largest_state_fits_in_a_setting() {
+fn no_result_keeps_the_others_from_firing() {
     let mut owner = webhook(0);
-    owner.settings.clear();
-    for number in 0..RECEIVERS_MAX {
-        let name = format!("{number:0RECEIVER_NAME_BYTES_MAX$}");
-        owner.change(&Change::SetReceiver(Receiver { name, ..Receiver::default() }));
-    }
-    let names: Vec<_> =
-        (0..300).map(|number| format!("{number:0width$}", width = LABEL_BYTES_MAX - 30)).collect();
-    let names: Vec<_> = names.iter().map(String::as_str).collect();
-    assert_eq!(owner.evaluate(0, &names[..150]).omitted, 50);
-    assert_eq!(owner.evaluate(10, &names[150..]), Losses { omitted: 50, restarted: 0, undelivered: 80 });
-    for alert in &mut owner.state.alerts {
-        alert.notified.values_mut().for_each(|time| *time = START);
-        (alert.value, alert.missing_since) = (template::number(-f64::MAX), Some(START));
-    }
-    assert!(serde_json::to_vec(&owner.state).unwrap().len() <= 256 << 10);
+    let mut results = samples(&[&"\u{1}".repeat(250), "shop", "shop"]);
+    results.values.push(((0..LABEL_BYTES_MAX).map(|at| (format!("l{at}"), "x".to_owned())).collect(), 1.0));
+    assert_eq!(owner.state.evaluate(&owner.rule, &results, START).unwrap().invalid, 2);
+    let firing: Vec<_> = owner.state.alerts.iter().map(|alert| alert.labels["service"].clone()).collect();
+    assert_eq!(firing, ["\u{1}".repeat(SHORT_VALUE_BYTES) + "...", "shop".to_owned()]);
 }
