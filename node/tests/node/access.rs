@@ -5,7 +5,7 @@ use std::path::Path;
 use metaflow_api::admin::AuditEntry;
 use metaflow_testkit::{Store, free_port, until};
 use serde_json::json;
-use tokio::process::Command;
+use tokio::{io::AsyncWriteExt as _, net::TcpStream, process::Command};
 
 use crate::{docs::block, secure::token, test_node::Node};
 
@@ -46,6 +46,34 @@ async fn member(dir: &Path, store: &Store, node_id: usize, ports: [u16; 2]) -> N
 }
 
 #[tokio::test]
+async fn a_client_that_hangs_up_is_in_the_log_output() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let body = r#"{"remove_service":{"name":"billing"}}"#;
+    let request = format!(
+        "POST /v1/tags HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
+         Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    until("some requests to get through", async || {
+        let mut stream = TcpStream::connect(node.url.trim_start_matches("http://")).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        drop(stream);
+        audit(&node, "").await.len() >= 5
+    })
+    .await;
+    until("each entry to have its status and its lines", async || {
+        let (entries, log) = (audit(&node, "").await, std::fs::read_to_string(node.process.log()).unwrap());
+        let is_logged = |line| log.matches(line).count() == entries.len();
+        !entries.iter().any(|it| it.ends_with(" 0"))
+            && is_logged("audit: started")
+            && is_logged("audit: finished")
+    })
+    .await;
+    node.terminate().await;
+}
+
+#[tokio::test]
 async fn tokens_and_the_audit_log_are_shared_by_all_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let root = token(&dir.path().join("tokens.toml"), "root", "admin").await;
@@ -58,6 +86,8 @@ async fn tokens_and_the_audit_log_are_shared_by_all_nodes() {
 
     let reader = create(&two, &ada, "--name grafana --scope read").await;
     until("the token on node 1", async || status(&one, "/v1/status", &reader).await == 200).await;
+    let forwarded = one.http.get(format!("{}/health/live", one.url)).header("metaflow-node", "x").send();
+    assert_eq!(forwarded.await.unwrap().status(), 401);
     for path in ["/v1/tokens", "/v1/audit"] {
         assert_eq!(status(&one, path, &reader).await, 403);
     }

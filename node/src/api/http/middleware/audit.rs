@@ -1,7 +1,7 @@
 //! Middleware that records every administrative change in the audit log, whatever its route.
 //!
-//! The entry is durable before the handler runs, so no change is made without one. The response's status is
-//! added afterward. Requests that fail authorization are only counted, because anyone could send them.
+//! The entry is durable and logged before the handler runs, so no change is made without one. The response's
+//! status is added afterward. Requests that fail authorization are only counted: anyone could send them.
 
 use axum::{
     body::{Body, to_bytes},
@@ -10,6 +10,7 @@ use axum::{
     middleware::Next,
     response::Response,
 };
+use metaflow_actors::metadata::records::Records;
 use metaflow_api::admin::AuditEntry;
 use metaflow_api::{MEMBER_HEADER, OptStatus};
 use serde_json::Value;
@@ -47,20 +48,32 @@ pub(crate) async fn record(State(services): State<Services>, request: Request, n
         let text = "the body is too large, or was not sent in time";
         return failure(StatusCode::PAYLOAD_TOO_LARGE, OptStatus::InvalidParameters, text);
     };
-    let mut entry = describe(&parts, &body, services.cluster.own_id());
+    let entry = describe(&parts, &body, services.cluster.own_id());
+    // The server drops this future when the client hangs up, but a change that has begun goes on.
+    let change =
+        tokio::spawn(audited(records, entry, next.run(Request::from_parts(parts, Body::from(body)))));
+    let result = change.await.unwrap_or_else(|error| Err(format!("the request failed: {error}")));
+    result.unwrap_or_else(|error| unavailable(&error))
+}
+
+async fn audited(
+    records: Records,
+    mut entry: AuditEntry,
+    handler: impl Future<Output = Response>,
+) -> Result<Response, String> {
     let (appending, encoded) = (records.clone(), encode(&entry));
-    let record = match write(move || appending.append_audit(encoded)).await {
-        Ok(record) => record,
-        Err(error) => return unavailable(&format!("nothing was changed: {error}")),
-    };
-    let response = next.run(Request::from_parts(parts, Body::from(body))).await;
-    let status = response.status().as_u16();
-    entry.status = Some(status);
+    let record = write(move || appending.append_audit(encoded)).await;
+    let record = record.map_err(|error| format!("nothing was changed: {error}"))?;
     // Not the body, because the read scope gives access to the log output.
-    tracing::info!(who = entry.who, address = entry.address, request = entry.request, status, "audit");
+    let AuditEntry { who, address, request, .. } = &entry;
+    tracing::info!(who, address, request, "audit: started");
+    let response = handler.await;
+    let status = response.status().as_u16();
+    tracing::info!(who, address, request, status, "audit: finished");
+    entry.status = Some(status);
     // The change has been made, and its entry only lacks the status.
     write(move || records.amend_audit(record, encode(&entry))).await.ok();
-    response
+    Ok(response)
 }
 
 async fn write<T: Send + 'static>(
@@ -115,12 +128,21 @@ fn mask(value: &mut Value) {
             }
         }
         Value::Array(values) => values.iter_mut().for_each(mask),
+        Value::String(text) if text.len() > STRING_BYTES_MAX => *text = digest(text),
         // The path of a webhook's URL is often its credential.
-        Value::String(text) if text.len() > STRING_BYTES_MAX || text.contains("://") => {
-            *text = format!("({} bytes, SHA-256 {})", text.len(), Digest::of(text.as_bytes()).to_hex());
+        Value::String(text) => {
+            let hidden = |word: &str| match word.trim_end() {
+                url if url.contains("://") => digest(url) + &word[url.len()..],
+                _ => word.to_owned(),
+            };
+            *text = text.split_inclusive(char::is_whitespace).map(hidden).collect();
         }
         _ => {}
     }
+}
+
+fn digest(text: &str) -> String {
+    format!("({} bytes, SHA-256 {})", text.len(), Digest::of(text.as_bytes()).to_hex())
 }
 
 fn shortened(text: &str, bytes_max: usize) -> String {
@@ -143,6 +165,7 @@ mod tests {
         check(r#"["https://a/x"]"#, r#"["(11 bytes, SHA-256 "#);
         check(&format!("{:?}", "x".repeat(2_000)), "\"(2000 bytes, SHA-256 ");
         check(&format!("{:?}", ["é"; 2_000]), "[\"é\",");
+        check(r#""enabled = false # https://a/x""#, r#""enabled = false # (11 bytes, SHA-256 "#);
         check("password=x", "(10 bytes that are not JSON)");
         check(&"[".repeat(100_000), "(100000 bytes that");
     }

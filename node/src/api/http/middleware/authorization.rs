@@ -14,9 +14,9 @@ use axum::{
     middleware::Next,
     response::{Html, IntoResponse as _, Response},
 };
-use metaflow_api::OptStatus;
 use metaflow_api::admin::Scope;
 use metaflow_api::endpoints as v1;
+use metaflow_api::{MEMBER_HEADER, OptStatus};
 
 use super::{
     cross_site::{self, AllowedHosts},
@@ -62,7 +62,9 @@ impl Authorizer {
         let headers = request.headers();
         self.allowed_hosts.check(headers).map_err(Denied::Site)?;
         cross_site::check_link(headers, request.uri()).map_err(Denied::Site)?;
-        let Some(scope) = required_scope(request.method(), request.uri().path()) else {
+        // Forwarding reveals the names of the nodes, even on a public route.
+        let forwarding = headers.contains_key(MEMBER_HEADER).then_some(Scope::Read);
+        let Some(scope) = required_scope(request.method(), request.uri().path()).or(forwarding) else {
             return Ok(Access::Open);
         };
         let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);

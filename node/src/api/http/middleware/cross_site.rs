@@ -44,7 +44,7 @@ pub(crate) enum CrossSiteError {
     Host(String),
     #[error(
         "cross-site request from {0} rejected; if that is a reverse proxy in front of this node, add its \
-         name to http.allowed_hosts in the node's configuration"
+         name to http.allowed_hosts in the node's configuration, and have it pass on the Host header"
     )]
     Origin(String),
     #[error(
@@ -75,8 +75,10 @@ impl AllowedHosts {
         let Some(origin) = headers.get(ORIGIN).map(text) else { return check_fetch(headers) };
         let is_own = site_of(origin).is_some_and(|(scheme, site)| {
             let requested = host.and_then(|host| host.parse().ok());
+            // Another port of a configured name may be another application.
             requested.is_some_and(|host| is_same(scheme, &site, &host))
-                || host_of(site.as_str()).is_some_and(|name| is_among(&self.configured, &name))
+                || site.port().is_none()
+                    && host_of(site.as_str()).is_some_and(|name| is_among(&self.configured, &name))
         });
         if is_own { Ok(()) } else { Err(CrossSiteError::Origin(origin.to_owned())) }
     }
@@ -204,6 +206,7 @@ mod tests {
             "http://127.0.0.1:3000",
             "http://127.0.0.1",
             "http://localhost:20416",
+            "https://metaflow.example:8888",
             "null",
             "",
         ] {
