@@ -7,7 +7,7 @@
 use crate::{
     column::Column,
     names, service,
-    tables::{DICTIONARY, Engine, Index, Partition, Projection, Replication, TABLES, Table},
+    tables::{DICTIONARY, Engine, Index, Partition, Projection, Replication, SERIES, TABLES, Table},
 };
 
 /// How many `insert_deduplication_token` values a table remembers. At 50 inserts per second, a retried insert
@@ -223,7 +223,12 @@ pub fn declare_column(column: &Column) -> String {
 
 /// An index definition for `CREATE TABLE` and `ALTER TABLE ... ADD`.
 pub fn declare_index(index @ Index { name, column, kind }: &Index) -> String {
-    let expression = if index.is_text() { format!("lower(`{column}`)") } else { format!("`{column}`") };
+    let expression = match *column {
+        _ if index.is_text() => format!("lower(`{column}`)"),
+        // An index on a map itself would have its keys.
+        "labels" => format!("mapValues(`{column}`)"),
+        _ => format!("`{column}`"),
+    };
     format!("INDEX {name} {expression} TYPE {kind} GRANULARITY 1")
 }
 
@@ -262,6 +267,8 @@ pub fn create_table(table: &Table, cluster: Option<&str>) -> String {
         ROLLUP_SETTINGS.to_owned()
     } else if std::ptr::eq(table, &DICTIONARY) {
         format!("{LOOKUP_SETTINGS}, {PROJECTION_SETTING}")
+    } else if std::ptr::eq(table, &SERIES) {
+        LOOKUP_SETTINGS.to_owned()
     } else {
         "index_granularity = 8192".to_owned()
     };

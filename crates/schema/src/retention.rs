@@ -21,7 +21,7 @@ pub enum Signal {
     Profiles,
     Events,
     Devices,
-    /// Third-party metrics, with their series and exemplars.
+    /// Third-party metrics, with their series, exemplars and summaries.
     Samples,
     Logs,
 }
@@ -52,7 +52,7 @@ impl Signal {
             ("event", ..) => Self::Events,
             ("host", ..) => Self::Devices,
             ("telemetry", "logs", _) => Self::Logs,
-            ("telemetry", ..) => Self::Samples,
+            ("telemetry", ..) | ("rollup", "summaries", _) => Self::Samples,
             _ => return None,
         })
     }

@@ -10,6 +10,7 @@ mod network;
 pub mod process;
 pub mod rollup;
 pub mod sides;
+pub mod summaries;
 pub mod telemetry;
 #[cfg(test)]
 mod tests;
@@ -552,7 +553,7 @@ pub static APPLICATION_MAP_1M: Table = per_minute(
 );
 
 /// All tables. A backup copies them in this order, so a table that publishes rows precedes them.
-pub static TABLES: [&Table; 24] = [
+pub static TABLES: [&Table; 26] = [
     &L4_FLOW_LOG,
     &L7_FLOW_LOG,
     &NETWORK_MAP_1S,
@@ -577,4 +578,6 @@ pub static TABLES: [&Table; 24] = [
     &rollup::APPLICATION_1M,
     &rollup::APPLICATION_1H,
     &rollup::APPLICATION_1D,
+    &summaries::DAYS,
+    &summaries::SUMMARIES,
 ];

@@ -110,7 +110,7 @@ pub static SERIES: Table = Table {
     order_by: &["metric", "series_id"],
     parts: &[(SERIES_COLUMNS, 0)],
     sides: PROCESS,
-    indexes: &[],
+    indexes: &[Index { name: "by_label", column: "labels", kind: "bloom_filter(0.001)" }],
     projections: &[],
     metrics: metrics::ROWS_ONLY,
 };
