@@ -10,10 +10,10 @@
 //! A few queries at a time are compiled on blocking threads. Rows are decoded in the caller's task; the actor
 //! only schedules statements.
 
+mod blocks;
 mod diagnosis;
 pub mod flame;
 mod lookup_cache;
-mod numbers;
 mod planning;
 mod preflights;
 mod rows;
@@ -49,8 +49,8 @@ use tokio::{
 use crate::runtime::demand::Demand;
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::store::{self, Store, regions::MissingRegions};
+pub use blocks::Blocks;
 use lookup_cache::LookupCache;
-pub use numbers::Numbers;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
 
@@ -353,12 +353,12 @@ impl<S: QueryBackend> Querier<S> {
         let is_multi_region = self.source.is_multi_region();
         let (sql, database, timezone) =
             (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
-        self.plan_and_run(move |store| {
+        let compile = move |store| {
             let (database, timezone) = (database.as_deref(), timezone.as_deref());
             let request = Request { database, now_seconds, timezone, is_multi_region };
             metaflow_query::compile_with(&sql, &request, store)
-        })
-        .await
+        };
+        self.plan_and_run(compile, |compiled| self.run_compiled(compiled)).await
     }
 
     async fn run_compiled<R: DeserializeOwned>(&self, compiled: Compiled) -> Result<Rows<R>, Error> {
@@ -384,7 +384,7 @@ impl<S: QueryBackend> Querier<S> {
         now_seconds: u32,
     ) -> Result<Rows<R>, Error> {
         let request = Request { is_multi_region: self.source.is_multi_region(), ..request_at(now_seconds) };
-        self.plan_and_run(move |store| selection.compile_with(&request, store).map(Compiled::Select)).await
+        self.plan_and_run(move |store| selection.compile_with(&request, store), |it| self.run(it)).await
     }
 
     /// Runs a selection and collects its rows.
@@ -414,17 +414,13 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     async fn run<R: DeserializeOwned>(&self, statement: Statement) -> Result<Rows<R>, Error> {
-        let Statement {
-            mut sql,
-            columns,
-            limits,
-            notes,
-            regexes,
-            id_sets,
-            preflights: _,
-            reads: _,
-            freshness,
-        } = statement;
+        let (columns, notes) = (statement.columns.clone(), statement.notes.clone());
+        Rows::open(columns, notes, self.run_as(statement, rows::FORMAT).await?).await
+    }
+
+    async fn run_as(&self, statement: Statement, format: &str) -> Result<Body, Error> {
+        let Statement { mut sql, columns: _, limits, notes: _, regexes, id_sets, preflights: _, reads: _, freshness } =
+            statement;
         self.record_freshness(freshness);
         self.validate(&regexes, &limits).await?;
         for set in &id_sets {
@@ -434,7 +430,7 @@ impl<S: QueryBackend> Querier<S> {
                 set.inline(&ids, &mut sql);
             }
         }
-        Rows::open(columns, notes, self.submit(&sql, &limits)?).await
+        self.submit_as(&sql, &limits, format)
     }
 
     async fn look_up_ids(&self, set: &IdSet) -> Result<Option<(Ids, MissingRegions)>, Error> {

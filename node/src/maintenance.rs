@@ -4,6 +4,7 @@
 //! Every node does all of it. The steps are idempotent (see `metaflow_actors::store`), so there is no leader.
 
 mod rollups;
+mod summaries;
 
 use std::{
     collections::BTreeMap,
@@ -53,6 +54,7 @@ pub(crate) enum Step {
     Retention,
     Rollup,
     Space,
+    Summaries,
 }
 
 /// The partitions of a table that were dropped before they expired.

@@ -7,9 +7,8 @@ use metaflow_query::{
     Compiled, Preflight, PreflightResults, Statement, StoreState,
     rollup::{Freshness, Progress},
 };
-use serde::de::DeserializeOwned;
 
-use super::{Error, Querier, QueryBackend, Rows};
+use super::{Error, Querier, QueryBackend};
 
 const ATTEMPTS_MAX: usize = 3;
 
@@ -56,16 +55,17 @@ impl<S: QueryBackend> Querier<S> {
 
     /// Regions that were cut off may have counted the same requests. If one returns between planning and
     /// execution, the plan did not allow for that, and the query is repeated.
-    pub(super) async fn plan_and_run<R: DeserializeOwned>(
+    pub(super) async fn plan_and_run<T: Planned, R, F: Future<Output = Result<R, Error>>>(
         &self,
-        compile: impl Fn(StoreState) -> Result<Compiled, metaflow_query::Error> + Send + Sync + 'static,
-    ) -> Result<Rows<R>, Error> {
+        compile: impl Fn(StoreState) -> Result<T, metaflow_query::Error> + Send + Sync + 'static,
+        run: impl Fn(T) -> F,
+    ) -> Result<R, Error> {
         let compile = Arc::new(compile);
         for _ in 0..ATTEMPTS_MAX {
             let (regions, compile) = (self.source.reachable_regions(), Arc::clone(&compile));
             let compiled = self.plan(move |store| compile(store)).await?;
             let reads_rollups = compiled.reads_rollups();
-            let rows = self.run_compiled(compiled).await?;
+            let rows = run(compiled).await?;
             if !reads_rollups || self.source.reachable_regions().iter().all(|it| regions.contains(it)) {
                 return Ok(rows);
             }

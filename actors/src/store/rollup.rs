@@ -12,6 +12,7 @@ mod minutes;
 mod periods;
 mod progress;
 mod schedule;
+mod summaries;
 mod superseded;
 
 use std::{

@@ -176,3 +176,20 @@ async fn an_older_store_gets_the_indexes_for_its_existing_rows() {
     assert!(retired.unwrap().is_empty());
     engine.stop().await;
 }
+
+#[tokio::test]
+async fn series_are_found_by_label_without_reading_their_whole_metric() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let insert = format!(
+        "INSERT INTO telemetry.series (time, metric, series_id, labels) SELECT toDateTime({NEW_YEAR}), 'm', \
+         intHash64(number), map('pod', concat('web-', toString(number % 10000))) FROM numbers(50000)"
+    );
+    execute(&store, &[&insert]).await;
+    for (condition, count) in [("= 'web-7'", 5), ("IN ('web-7', 'web-8')", 10)] {
+        let query = format!("SELECT series_id FROM series WHERE metric = 'm' AND label.pod {condition}");
+        let (rows, read) = run(&store, &statement(&query)).await;
+        assert!(rows.len() == count && read < 5_000, "{condition}: {rows:?} from {read} rows");
+    }
+    engine.stop().await;
+}

@@ -26,4 +26,5 @@ mod resources;
 mod retention;
 mod rollups;
 mod sql;
+mod summaries;
 mod types;

@@ -2,7 +2,11 @@
 
 use std::ops::Range;
 
-use metaflow_schema::enums::{Kind, LogLevel};
+use metaflow_query::{rollup::table_name, summaries};
+use metaflow_schema::{
+    enums::{Kind, LogLevel},
+    tables::{SAMPLES, summaries::SUMMARIES},
+};
 
 use super::{RAW_SECONDS, Size, names, sql::Insert};
 
@@ -34,6 +38,11 @@ pub(super) fn history(size: Size, until: u32) -> Vec<String> {
     let first = until - SAMPLE_SECONDS;
     let mut statements = vec![logs(size, &(until - LOG_SECONDS..until)), series(size, first)];
     statements.extend(samples(size, &(first..until)));
+    // The node would otherwise do this daily work while its background cost is measured.
+    statements.extend((first / 3_600..until / DAY * 24).map(i64::from).map(|hour| {
+        let hour_ms = hour * 3_600_000..(hour + 1) * 3_600_000;
+        summaries::insert(&table_name(&SAMPLES), &table_name(&SUMMARIES), &hour_ms)
+    }));
     statements
 }
 

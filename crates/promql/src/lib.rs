@@ -18,5 +18,5 @@ mod store;
 mod syntax;
 
 pub use eval::{Evaluation, Notes, Value};
-pub use source::{Fetch, Needed, STALE_BITS, Series, Source};
+pub use source::{Fetch, Needed, Run, STALE_BITS, Series, Source};
 pub use syntax::{Dialect, Query, Steps};

@@ -5,6 +5,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use metaflow_query::language::{Error, Labels, Matcher};
 use metaflow_schema::native_histogram::NativeHistogram;
 
+use crate::syntax::function::Window;
+
 /// The NaN with which a sender marks the end of a series.
 pub const STALE_BITS: u64 = metaflow_schema::tables::telemetry::STALE_MARKER_BITS;
 
@@ -21,7 +23,8 @@ pub trait Source {
     fn check_canceled(&self) -> Result<(), Error>;
 }
 
-/// The samples that one selector needs. The fields after `end_ms` are for sources that compute series.
+/// The samples that one selector needs. The fields after `end_ms` are for sources that compute or
+/// summarize samples.
 #[derive(Debug, Clone, Copy)]
 pub struct Fetch<'a> {
     pub matchers: &'a [Matcher],
@@ -39,6 +42,8 @@ pub struct Fetch<'a> {
     /// The time from which computed counters must count to be comparable across the query's selectors. `None`
     /// if only their increase over each range is used.
     pub origin_ms: Option<i64>,
+    /// What is applied to each range, or `None` if the samples themselves are the result.
+    pub(crate) function: Option<Window>,
 }
 
 /// The labels that the series of a fetch must have. A source may always provide more.
@@ -48,6 +53,21 @@ pub enum Needed {
     /// The metric name and [`Fetch::named_labels`], because the series are about to be aggregated. Those that
     /// agree in them must still be passed separately.
     Named,
+    /// Like `Named`, but the increases of the series are about to be added up. So those that agree in these
+    /// labels may be passed as their sum, if they [are exact](Series::is_exact).
+    Summed,
+}
+
+/// The consecutive samples that one point of a [`Series`] stands for. The point has the time of the last.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Run {
+    pub(crate) count: usize,
+    /// If there are several, what a counter has lost in resets since the previous point.
+    pub(crate) resets: f64,
+}
+
+impl Run {
+    pub(crate) const SINGLE: Self = Self { count: 1, resets: 0.0 };
 }
 
 /// A series and its samples.
@@ -63,6 +83,9 @@ pub struct Series {
     /// Whether this is a counter that was computed from complete event counts, and has a sample at or before
     /// the start of the fetch. Its increase is then measured instead of extrapolated.
     pub is_exact: bool,
+    /// One per time if the series comes from summaries, and otherwise empty. Such a series has no histograms,
+    /// and serves only the function that it was fetched for.
+    pub runs: Vec<Run>,
 }
 
 impl Series {
@@ -89,11 +112,15 @@ impl Series {
         for at in 0..self.values.len() {
             if keep(self.times_ms[at], self.values[at]) {
                 (self.times_ms[kept], self.values[kept]) = (self.times_ms[at], self.values[at]);
+                if !self.runs.is_empty() {
+                    self.runs[kept] = self.runs[at];
+                }
                 kept += 1;
             }
         }
         self.times_ms.truncate(kept);
         self.values.truncate(kept);
+        self.runs.truncate(kept);
     }
 
     /// The approximate memory use.

@@ -10,8 +10,8 @@ mod ingested;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_query::language::{Backend, Each, Error, Labels, Matcher, tags};
-use metaflow_query::{Selection, selection::TimeRange};
+use metaflow_query::language::{Backend, Block, Each, Error, Labels, Matcher, Read, tags};
+use metaflow_query::{ROWS_MAX, Selection, selection::TimeRange};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -88,17 +88,27 @@ impl Store<'_> {
         Ok(all)
     }
 
+    fn blocks(self, selection: Selection, each: Each<'_, Block>) -> Result<(), Error> {
+        self.backend.blocks(Read::Selection(selection.into()), each)
+    }
+
     /// Runs a selection, and fails rather than truncating its result.
     fn rows(self, selection: Selection, each: Each<'_, Vec<Value>>) -> Result<(), Error> {
         let mut count = 0;
-        self.backend.rows(selection.limit(metaflow_query::ROWS_MAX), &mut |row| {
+        self.backend.rows(selection.limit(ROWS_MAX), &mut |row| {
             count += 1;
-            if count == metaflow_query::ROWS_MAX {
-                return Err(Error::TooLarge(format!("a selector reads {count} rows or more")));
-            }
+            check_rows(count)?;
             self.backend.check_canceled().and_then(|()| each(row))
         })
     }
+}
+
+/// Fails if a result with this many rows may be truncated.
+fn check_rows(count: usize) -> Result<(), Error> {
+    if count as u64 >= ROWS_MAX {
+        return Err(Error::TooLarge(format!("a selector reads {ROWS_MAX} rows or more")));
+    }
+    Ok(())
 }
 
 /// The seconds that contain these times, as far as tables can store them.

@@ -5,12 +5,15 @@
 use std::cell::RefCell;
 
 use metaflow_promql::api::handle;
-use metaflow_query::language::{Backend, Each, Error, Parameters, SampleRow};
+use metaflow_query::language::{Backend, Block, Column, Each, Error, Parameters, Read};
 use metaflow_query::{Request, Selection};
 use serde_json::{Value, json};
 
 const NOW: u32 = 1_700_000_040;
 const MANUAL: &str = include_str!("../../../docs/promql.md");
+
+/// A series ID, Unix microseconds and the bits of a value.
+type SampleRow = [i64; 3];
 
 #[derive(Default)]
 struct Scripted {
@@ -56,11 +59,20 @@ impl Backend for Scripted {
         rows.iter().try_for_each(|row| each(row.as_array().unwrap().clone()))
     }
 
-    fn samples(&self, selection: Selection, each: Each<'_, SampleRow>) -> Result<(), Error> {
+    fn blocks(&self, read: Read, each: Each<'_, Block>) -> Result<(), Error> {
+        let Read::Selection(selection) = read else { return Ok(()) };
+        if selection.table.text != "samples" {
+            let column = |cell: Value| match cell {
+                Value::String(text) => Column::Texts(vec![text]),
+                number => Column::Integers(vec![number.as_u64().unwrap().cast_signed()]),
+            };
+            return self.rows(*selection, &mut |row| each(row.into_iter().map(column).collect()));
+        }
         let sql = self.compile(&selection);
-        let series = self.samples.chunk_by(|left, right| left.0 == right.0);
-        let selected = series.filter(|rows| sql.contains(&rows[0].0.to_string()));
-        selected.flatten().take(selection.limit as usize).try_for_each(|row| each(*row))
+        let series = self.samples.chunk_by(|left, right| left[0] == right[0]);
+        let selected = series.filter(|rows| sql.contains(&rows[0][0].to_string()));
+        let rows = Vec::from_iter(selected.flatten().take(selection.limit as usize));
+        each((0..3).map(|at| Column::Integers(rows.iter().map(|row| row[at]).collect())).collect())
     }
 
     fn check_canceled(&self) -> Result<(), Error> {
@@ -68,8 +80,8 @@ impl Backend for Scripted {
     }
 }
 
-fn sample(id: u64, ms_ago: i64, value: f64) -> SampleRow {
-    (id, (i64::from(NOW) * 1_000 - ms_ago) * 1_000, value.to_bits())
+fn sample(id: i64, ms_ago: i64, value: f64) -> SampleRow {
+    [id, (i64::from(NOW) * 1_000 - ms_ago) * 1_000, value.to_bits().cast_signed()]
 }
 
 #[test]
@@ -149,7 +161,7 @@ fn matchers_narrow_the_statement_for_series() {
         let backend = Scripted::default();
         backend.query(&format!("m{{{matcher}}}"), NOW);
         let statements = backend.statements.borrow();
-        assert!(statements[0].contains(&expected), "{matcher}: {}", statements[0]);
+        assert!(statements.last().unwrap().contains(&expected), "{matcher}: {statements:?}");
     }
 }
 
@@ -174,6 +186,7 @@ fn a_label_that_was_sent_needs_no_lookup_of_tags() {
     assert_eq!(backend.query(r#"sum by (pod) (m{pod="x"})"#, NOW), json!([[{ "pod": "x" }, "1"]]));
     let statements = backend.statements.borrow();
     assert!(statements.len() == 2 && !statements[1].contains("`series`"), "{statements:?}");
+    assert!(!statements[0].contains("flow_tag"), "{statements:?}");
 }
 
 #[test]
@@ -186,7 +199,7 @@ fn dense_series_are_read_in_smaller_batches_and_resent_samples_count_once() {
     let expected = json!([[{ "id": "7001" }, "999990"], [{ "id": "7002" }, "20"]]);
     assert_eq!(backend.query("count_over_time(m[1h])", NOW), expected);
     assert_eq!(backend.statements.borrow().len(), 4);
-    backend.samples.iter_mut().for_each(|row| row.0 = 7001);
+    backend.samples.iter_mut().for_each(|row| row[0] = 7001);
     assert!(matches!(backend.get("query", &[("query", "m")]), Err(Error::TooLarge(_))));
 }
 
@@ -201,4 +214,19 @@ fn computed_counters_are_exact_and_share_their_origin() {
     // Only 290 seconds have arrived.
     check("round(29 * rate(metaflow_requests_total[5m]), 0.001)", NOW, "9");
     check("metaflow_requests_total - metaflow_requests_total offset 3m", NOW - 10, "30");
+}
+
+#[test]
+fn a_sum_of_rates_reads_one_row_per_step_and_reports_its_rounding() {
+    let hour = NOW / 3_600 * 3_600;
+    let metrics =
+        [(3, 36_000), (2, 3_600), (1, 7_200)].map(|(ago, count)| json!([hour - ago * 3_600, count]));
+    let backend = Scripted { metrics: metrics.into(), ..Scripted::default() };
+    let (start, end) = ((hour - 3_600).to_string(), hour.to_string());
+    let query = "round(sum(rate(metaflow_requests_total[61m])), 0.001)";
+    let body =
+        backend.get("query_range", &[("query", query), ("start", &start), ("end", &end), ("step", "1h")]);
+    let body: Value = serde_json::from_str(&body.unwrap()).unwrap();
+    assert_eq!(body["data"]["result"][0]["values"][1], json!([hour, "2"]), "{body}");
+    assert!(body["infos"][0].as_str().unwrap().contains("rounded"), "{body}");
 }

@@ -8,7 +8,7 @@ mod regex;
 mod scanner;
 pub mod tags;
 
-pub use backend::{Backend, Each, SampleRow, text, unexpected_row};
+pub use backend::{Backend, Block, Column, Each, Read, text, unexpected_row};
 pub use labels::{Labels, Matcher, NAME, Pattern};
 pub use parameters::{Parameters, unescape_name};
 pub use regex::{Captures, Regex, SearchGuard};

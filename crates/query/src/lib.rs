@@ -24,6 +24,7 @@ mod render;
 pub mod rollup;
 pub mod selection;
 mod sql;
+pub mod summaries;
 
 use metaflow_schema::retention::Retention;
 

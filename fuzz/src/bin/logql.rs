@@ -7,7 +7,7 @@ use std::cell::Cell;
 
 use metaflow_logql::api::Request;
 use metaflow_query::Selection;
-use metaflow_query::language::{Backend, Each, Error, Parameters, SampleRow};
+use metaflow_query::language::{Backend, Block, Each, Error, Parameters, Read};
 use serde_json::Value;
 
 const NOW: u32 = 1_700_000_000;
@@ -34,7 +34,7 @@ impl Backend for Fixture<'_> {
         each(row)
     }
 
-    fn samples(&self, _: Selection, _: Each<'_, SampleRow>) -> Result<(), Error> {
+    fn blocks(&self, _: Read, _: Each<'_, Block>) -> Result<(), Error> {
         Ok(())
     }
 

@@ -25,7 +25,7 @@ impl Source for Fixture {
         ["0.5", "+Inf", "x", "native"].into_iter().try_for_each(|le| {
             let labels = [(NAME, "m"), ("job", "ä"), ("le", le)].into_iter().collect();
             let (times_ms, values) = (times_ms.clone(), values.clone());
-            let mut series = Series { labels, times_ms, values, is_exact: le == "x", histograms: vec![] };
+            let mut series = Series { labels, times_ms, values, is_exact: le == "x", ..Series::default() };
             for (at, text) in HISTOGRAMS.into_iter().enumerate().filter(|_| le == "native") {
                 series.set_histogram(at, NativeHistogram::parse(text).expect("the text is valid").into());
             }

@@ -4,7 +4,7 @@
 #![no_main]
 
 use metaflow_query::Selection;
-use metaflow_query::language::{self, Each, Error, Parameters, SampleRow};
+use metaflow_query::language::{self, Block, Each, Error, Parameters, Read};
 use metaflow_traceql::{Backend, api::Request};
 use serde_json::Value;
 
@@ -28,7 +28,7 @@ impl language::Backend for Fixture {
         })
     }
 
-    fn samples(&self, _: Selection, _: Each<'_, SampleRow>) -> Result<(), Error> {
+    fn blocks(&self, _: Read, _: Each<'_, Block>) -> Result<(), Error> {
         Ok(())
     }
 

@@ -133,12 +133,16 @@ pub(super) async fn start(
 
 /// Spreads the minutes over the nodes of this region.
 fn run_rollups(pipeline: &Pipeline, own: NodeId, peers: Peers) -> tokio::task::JoinHandle<()> {
-    tokio::spawn(pipeline.maintenance.clone().roll_up(move |until| {
+    let maintenance = pipeline.maintenance.clone();
+    let owns = move |until: u32| {
         let snapshot = peers.placement();
         let owner =
             snapshot.placement().map(|it| it.servers(snapshot.region(), shard_of(until / 60)).primary());
         owner.is_none_or(|owner| owner == Some(own))
-    }))
+    };
+    tokio::spawn(async move {
+        tokio::join!(maintenance.clone().roll_up(&owns), maintenance.summarize(&owns));
+    })
 }
 
 fn build_receivers(

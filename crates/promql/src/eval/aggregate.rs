@@ -7,6 +7,7 @@ use metaflow_query::language::{Each, Error};
 use super::{
     Context, math, native,
     reduce::Groups,
+    select,
     vector::{self, Track},
 };
 use crate::{
@@ -23,6 +24,9 @@ pub(super) fn evaluate(ctx: &Context<'_>, all: &Aggregation, steps: Steps) -> Re
     let takes_histograms =
         matches!(aggregator, Aggregator::Reduce(Reducer::Sum | Reducer::Avg | Reducer::Count | Reducer::One));
     let needed = match (aggregator, grouping) {
+        (Aggregator::Reduce(Reducer::Sum), Grouping::Only(_)) if select::is_increase_of_selector(input) => {
+            Needed::Summed
+        }
         (Aggregator::Reduce(_) | Aggregator::CountValues, Grouping::Only(_)) => Needed::Named,
         _ => Needed::All,
     };

@@ -1,6 +1,9 @@
 //! Selectors and subqueries: fetches series and finds the samples that each step sees.
 
-use metaflow_query::language::{Each, Error, Matcher};
+use metaflow_query::{
+    language::{Each, Error, Matcher},
+    summaries,
+};
 
 use super::{
     Context,
@@ -46,8 +49,12 @@ pub(super) fn instant(
         }
         Ok(vec![track])
     };
-    let fetch = fetch(ctx, matchers, shift, LOOKBACK_MS, steps, needed);
-    ctx.source.select(&fetch, &mut |series| ctx.emit(each, || sample(series)))
+    let mut fetch = fetch(ctx, matchers, shift, LOOKBACK_MS, steps, needed);
+    fetch.function = Some(Window::Last);
+    ctx.source.select(&fetch, &mut |series| {
+        report_summaries(ctx, &series, &fetch);
+        ctx.emit(each, || sample(series))
+    })
 }
 
 /// Applies a function to the samples in each step's range. `parameters` is empty or has a value per step.
@@ -66,7 +73,7 @@ pub(super) fn windows(
         let mut track = ctx.track(std::mem::take(&mut series.labels), drops_name || !keeps_name, steps)?;
         let mixed =
             (!series.histograms.is_empty()).then(|| Mixed::new(ctx, &series, function)).transpose()?;
-        let (mut first, mut end) = (0, 0);
+        let (mut first, mut end, mut is_rounded) = (0, 0, false);
         for step in 0..steps.count() {
             let end_ms = range.shift.apply(steps.time_ms(step));
             first = advance(&series.times_ms, first, end_ms - range.range_ms);
@@ -75,11 +82,14 @@ pub(super) fn windows(
                 continue;
             }
             ctx.work(end - first)?;
-            let before = first.checked_sub(1).filter(|_| series.is_exact);
+            let start_ms = end_ms - range.range_ms;
+            let baseline = baseline(&series, first, end, start_ms);
+            is_rounded |= baseline.is_some_and(|(time_ms, _)| (time_ms - start_ms).abs() >= 1_000);
             let samples = Samples {
                 times_ms: &series.times_ms[first..end],
                 values: &series.values[first..end],
-                baseline: before.map(|at| (series.times_ms[at], series.values[at])),
+                runs: series.runs.get(first..end).unwrap_or_default(),
+                baseline,
                 end_ms,
                 range_ms: range.range_ms,
             };
@@ -90,13 +100,20 @@ pub(super) fn windows(
                 Some(mixed) => track.values.put(ctx, step, mixed.apply(ctx, first, &samples, on_floats)?)?,
             }
         }
+        if is_rounded && is_increase(function) {
+            ctx.inform("the agents' metrics were measured over ranges that are rounded to whole intervals");
+        }
         Ok(vec![track])
     };
     match &range.input {
         RangeInput::Selector(matchers) => {
             let mut fetch = fetch(ctx, matchers, range.shift, range.range_ms, steps, needed);
             fetch.origin_ms = fetch.origin_ms.filter(|_| !is_increase(function));
-            ctx.source.select(&fetch, &mut |series| ctx.emit(each, || apply(series, false)))
+            fetch.function = Some(function);
+            ctx.source.select(&fetch, &mut |series| {
+                report_summaries(ctx, &series, &fetch);
+                ctx.emit(each, || apply(series, false))
+            })
         }
         RangeInput::Subquery { inner, step_ms } => {
             let Some(inner_steps) = subquery_steps(range, *step_ms, steps)? else { return Ok(()) };
@@ -142,12 +159,34 @@ pub(super) fn origin_ms(expr: &Expr, start_ms: i64) -> i64 {
                 RangeInput::Subquery { inner, .. } => origin_ms(inner, start_ms),
             }
         }
-        Node::Call(Function::Window(function), arguments)
-            if is_increase(*function) && arguments[0].node.children().is_empty() =>
-        {
-            i64::MAX
-        }
+        _ if is_increase_of_selector(expr) => i64::MAX,
         node => node.children().into_iter().map(|child| origin_ms(child, start_ms)).min().unwrap_or(i64::MAX),
+    }
+}
+
+/// Whether this is `rate` or `increase` of a selector.
+pub(super) fn is_increase_of_selector(expr: &Expr) -> bool {
+    matches!(&expr.node, Node::Call(Function::Window(function), arguments)
+        if is_increase(*function) && arguments[0].node.children().is_empty())
+}
+
+/// See [`Samples::baseline`]. The range has the samples from `first` to before `end`.
+fn baseline(series: &Series, first: usize, end: usize, start_ms: i64) -> Option<(i64, f64)> {
+    if !series.is_exact || first == 0 {
+        return None;
+    }
+    let is_first_nearer = series.times_ms[first] - start_ms < start_ms - series.times_ms[first - 1];
+    let at = if is_first_nearer && first + 1 < end { first } else { first - 1 };
+    Some((series.times_ms[at], series.values[at]))
+}
+
+fn report_summaries(ctx: &Context<'_>, series: &Series, fetch: &Fetch<'_>) {
+    if series.runs.is_empty() {
+        return;
+    }
+    ctx.inform("past days were read from five-minute summaries");
+    if fetch.step_ms.is_some() && fetch.range_ms % summaries::INTERVAL_MS != 0 {
+        ctx.inform("the part of each range beyond a multiple of five minutes may be extrapolated");
     }
 }
 
@@ -173,6 +212,7 @@ fn fetch<'a>(
         step_ms: (first_ms < end_ms).then_some(steps.step_ms),
         range_ms,
         origin_ms: Some(ctx.origin_ms.min(first_ms - range_ms)),
+        function: None,
     }
 }
 

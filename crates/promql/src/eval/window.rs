@@ -1,7 +1,10 @@
 //! Functions of the samples in one range, such as `rate`.
 
 use super::math;
-use crate::syntax::function::Window;
+use crate::{
+    Run,
+    syntax::function::{Reducer, Window},
+};
 
 /// A gap at the edge of a range that exceeds the sample interval by this factor is taken as the start or end
 /// of the series.
@@ -11,7 +14,9 @@ const GAP_FACTOR: f64 = 1.1;
 pub(super) struct Samples<'a> {
     pub(super) times_ms: &'a [i64],
     pub(super) values: &'a [f64],
-    /// The last sample before the range, if the series [is exact](crate::Series::is_exact).
+    /// See [`crate::Series::runs`].
+    pub(super) runs: &'a [Run],
+    /// The sample nearest to the start of the range, if the series [is exact](crate::Series::is_exact).
     pub(super) baseline: Option<(i64, f64)>,
     pub(super) end_ms: i64,
     pub(super) range_ms: i64,
@@ -22,6 +27,11 @@ impl Samples<'_> {
     pub(super) fn apply(&self, function: Window, parameter: f64, time_ms: i64) -> Option<f64> {
         let pairs = || self.values.windows(2).map(|pair| (pair[0], pair[1]));
         match function {
+            Window::Reduce(Reducer::Count) => Some(self.count_from(0) as f64),
+            Window::Reduce(Reducer::Avg) if !self.runs.is_empty() => {
+                let sums = math::reduce(Reducer::Avg, self.values, parameter);
+                Some(sums / (self.count_from(0) as f64 / self.values.len() as f64))
+            }
             Window::Reduce(reducer) => Some(math::reduce(reducer, self.values, parameter)),
             Window::First => self.values.first().copied(),
             Window::Last => self.values.last().copied(),
@@ -44,6 +54,14 @@ impl Samples<'_> {
         }
     }
 
+    /// The number of samples that the points from this one on stand for.
+    fn count_from(&self, first: usize) -> usize {
+        match self.runs {
+            [] => self.values.len() - first,
+            runs => runs[first..].iter().map(|run| run.count).sum(),
+        }
+    }
+
     /// The change over the whole range, divided by `divisor`.
     fn change(&self, is_counter: bool, divisor: f64) -> Option<f64> {
         let intervals = self.values.len() - 1;
@@ -57,8 +75,13 @@ impl Samples<'_> {
         }
         let mut change = last - first;
         if is_counter {
-            let resets = self.values.windows(2).filter(|pair| pair[1] < pair[0]);
-            change = resets.fold(change, |change, pair| change + pair[0]);
+            for at in 1..self.values.len() {
+                if !self.runs.is_empty() && self.runs[at].count > 1 {
+                    change += self.runs[at].resets;
+                } else if self.values[at] < self.values[at - 1] {
+                    change += self.values[at - 1];
+                }
+            }
         }
         Some(change * (self.coverage(is_counter, first, change) / divisor))
     }
@@ -68,9 +91,13 @@ impl Samples<'_> {
         let intervals = self.times_ms.len() - 1;
         let (first_ms, last_ms) = (self.times_ms[0], self.times_ms[intervals]);
         let sampled = seconds(last_ms - first_ms);
-        let interval = sampled / intervals as f64;
+        let interval = sampled / self.count_from(1) as f64;
         let extension = |gap: f64| if gap >= interval * GAP_FACTOR { interval / 2.0 } else { gap };
-        let mut before = extension(seconds(first_ms - (self.end_ms - self.range_ms)));
+        let mut before = seconds(first_ms - (self.end_ms - self.range_ms));
+        // If the range starts within a run, what looks like a gap has samples.
+        if self.runs.first().is_none_or(|run| run.count == 1) {
+            before = extension(before);
+        }
         if is_counter && change > 0.0 && first >= 0.0 {
             // A counter cannot have been negative.
             before = before.min(sampled * (first / change));

@@ -5,9 +5,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use metaflow_query::language::{Each, Error, Labels, Matcher, NAME, SearchGuard, tags, text, unexpected_row};
+use metaflow_query::language::{
+    Column, Each, Error, Labels, Matcher, NAME, SearchGuard, tags, text, unexpected_row,
+};
 use metaflow_query::{
-    Selection,
+    ROWS_MAX, Selection,
     selection::{Expr, ExprKind, Step, TimeRange},
 };
 use metaflow_schema::{
@@ -16,17 +18,22 @@ use metaflow_schema::{
 };
 
 use super::{
-    Search, Store, Wanted,
+    Search, Store, Wanted, check_rows,
     families::{FAMILIES, Family, Output},
     seconds,
 };
-use crate::{Fetch, Series};
+use crate::{Fetch, Needed, Series, syntax::function::Window};
 
 const MINUTE: i64 = 60;
 const HOUR: i64 = 3_600;
 const DAY: i64 = 86_400;
 /// The possible distances between samples, in seconds.
-const WIDTHS: [i64; 12] = [DAY, 21_600, 3_600, 1_800, 600, 300, 120, MINUTE, 30, 15, 5, 1];
+const WIDTHS: [i64; 17] =
+    [DAY, 43_200, 21_600, 10_800, 7_200, HOUR, 1_800, 1_200, 900, 600, 300, 120, MINUTE, 30, 15, 5, 1];
+/// The distance between samples if only those at the two ends are needed.
+const WIDTH_OF_ENDS: i64 = 360 * DAY;
+/// The start of a rate's range may move by one part in this many, if that lets it read coarser rows.
+const ROUNDING_DIVISOR: i64 = 10;
 /// How long rows may take to arrive. Counting an incomplete interval would show as a drop in every rate.
 const SECOND_ROWS_DELAY: i64 = 10;
 const MINUTE_ROWS_DELAY: i64 = 30;
@@ -55,33 +62,23 @@ struct Grid {
     interval: &'static str,
 }
 
-/// The rows of one combination of labels: each bucket's start, and its amount for every output.
-type Buckets = Vec<(i64, Vec<f64>)>;
+/// The rows of one combination of labels.
+struct Buckets {
+    starts: Vec<i64>,
+    /// For each output, the amount in each bucket.
+    amounts: Vec<Vec<f64>>,
+}
 
 pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
     let Some(grid) = Grid::new(fetch, store.now_ms / 1_000, store.backend.retention()) else { return Ok(()) };
+    // Grouping by client also decides whose observations count.
+    let is_needed = |label: &str| fetch.needed != Needed::Summed || label == "client";
     for family in &FAMILIES {
-        let Some(scan) = Scan::new(family, fetch.matchers, fetch.named_labels, true)? else { continue };
+        let Some(scan) = Scan::new(family, fetch.matchers, fetch.named_labels, is_needed)? else { continue };
         if (grid.to - grid.from) / grid.width > SAMPLES_MAX {
             return Err(Error::TooLarge(format!("a series would have more than {SAMPLES_MAX} samples")));
         }
-        let (mut current, mut buckets) = (vec![], Buckets::new());
-        store.rows(scan.samples(grid), &mut |row| {
-            let mut cells = row.into_iter();
-            let values: Vec<String> = cells.by_ref().take(scan.columns.len()).map(text).collect();
-            if values != current {
-                let values = std::mem::replace(&mut current, values);
-                scan.emit(store, &values, &std::mem::take(&mut buckets), grid, each)?;
-            }
-            let start = cells.next().and_then(|cell| cell.as_i64());
-            // A latency is null in a bucket without measurements.
-            let amounts = cells.map(|cell| if cell.is_null() { Some(0.0) } else { cell.as_f64() });
-            let amounts: Option<Vec<f64>> = amounts.collect();
-            let amounts = amounts.filter(|amounts| amounts.len() == scan.outputs.len());
-            buckets.push(start.zip(amounts).ok_or_else(unexpected_row)?);
-            Ok(())
-        })?;
-        scan.emit(store, &current, &buckets, grid, each)?;
+        scan.read(store, grid, each)?;
     }
     Ok(())
 }
@@ -89,7 +86,7 @@ pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>
 pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Labels>) -> Result<(), Error> {
     let is_series = search.wanted == Wanted::Series;
     for family in &FAMILIES {
-        let Some(scan) = Scan::new(family, search.matchers, search.named_labels, is_series)? else {
+        let Some(scan) = Scan::new(family, search.matchers, search.named_labels, |_| is_series)? else {
             continue;
         };
         let has_label = |name| {
@@ -118,18 +115,19 @@ pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Label
 }
 
 impl<'a> Scan<'a> {
-    /// `None` if no series of the family can match.
+    /// `None` if no series of the family can match. `is_needed` selects among the labels that all series
+    /// have.
     pub(super) fn new(
         family: &Family,
         matchers: &'a [Matcher],
         named_labels: &'a BTreeSet<String>,
-        has_default_labels: bool,
+        is_needed: impl Fn(&str) -> bool,
     ) -> Result<Option<Self>, Error> {
         if !family.has_name(|name| matchers.iter().all(|it| it.name != NAME || it.accepts(name))) {
             return Ok(None);
         }
         let mut labels: BTreeSet<&str> = named_labels.iter().map(String::as_str).collect();
-        for label in family.shape.default_labels().filter(|_| has_default_labels) {
+        for label in family.shape.default_labels().filter(|label| is_needed(label)) {
             labels.insert(label);
         }
         let columns: Vec<_> =
@@ -165,7 +163,8 @@ impl<'a> Scan<'a> {
             .selection(grid.interval, seconds(grid.from * 1_000, (grid.to - 1) * 1_000))
             .group_by(self.keys())
             .step(Step { width: Duration::from_secs(grid.width.unsigned_abs()), fill: None })
-            .select(self.outputs.iter().map(|output| output.value.clone()));
+            .select(self.outputs.iter().map(|output| output.value.clone()))
+            .limit(ROWS_MAX);
         (0..=self.columns.len()).map(ExprKind::Column).fold(selection, Selection::order_by)
     }
 
@@ -183,6 +182,35 @@ impl<'a> Scan<'a> {
         )
     }
 
+    fn read(&self, store: Store<'_>, grid: Grid, each: Each<'_, Series>) -> Result<(), Error> {
+        let empty = || Buckets { starts: vec![], amounts: vec![vec![]; self.outputs.len()] };
+        let (mut current, mut buckets, mut count) = (vec![String::new(); self.columns.len()], empty(), 0);
+        store.blocks(self.samples(grid), &mut |mut block| {
+            if block.len() != self.columns.len() + 1 + self.outputs.len() {
+                return Err(unexpected_row());
+            }
+            let amounts = block.drain(self.columns.len() + 1..).map(Column::into_floats);
+            let amounts = amounts.collect::<Result<Vec<_>, _>>()?;
+            let keys =
+                block[..self.columns.len()].iter().map(Column::texts).collect::<Result<Vec<_>, _>>()?;
+            let (starts, mut first) = (block[self.columns.len()].integers()?, 0);
+            count += starts.len();
+            check_rows(count)?;
+            loop {
+                let differs = |row: &usize| keys.iter().zip(&current).any(|(key, it)| key[*row] != *it);
+                let end = (first..starts.len()).find(differs).unwrap_or(starts.len());
+                buckets.starts.extend(&starts[first..end]);
+                buckets.amounts.iter_mut().zip(&amounts).for_each(|(all, new)| all.extend(&new[first..end]));
+                if end == starts.len() {
+                    return Ok(());
+                }
+                self.emit(store, &current, &buckets, grid, each)?;
+                (current, buckets, first) = (keys.iter().map(|key| key[end].clone()).collect(), empty(), end);
+            }
+        })?;
+        self.emit(store, &current, &buckets, grid, each)
+    }
+
     fn emit(
         &self,
         store: Store<'_>,
@@ -191,18 +219,30 @@ impl<'a> Scan<'a> {
         grid: Grid,
         each: Each<'_, Series>,
     ) -> Result<(), Error> {
-        for (output, labels) in self.series(store, values)?.into_iter().filter(|_| !buckets.is_empty()) {
-            let mut series = Series { labels, is_exact: true, ..Series::default() };
-            let (mut time, mut total, mut buckets) = (grid.from, 0.0, buckets.iter().peekable());
-            series.push(time * 1_000, total);
-            while time < grid.to {
-                time = (floor(time, grid.width) + grid.width).min(grid.to);
-                while let Some((_, amounts)) = buckets.next_if(|(start, _)| *start < time) {
-                    total += amounts[output].max(0.0);
+        if buckets.starts.is_empty() {
+            return Ok(());
+        }
+        // Each sample's time, and the number of buckets that it includes.
+        let (mut time, mut times_ms, mut ends) = (grid.from, vec![grid.from * 1_000], vec![0]);
+        let mut end = 0;
+        while time < grid.to {
+            time = (floor(time, grid.width) + grid.width).min(grid.to);
+            end += buckets.starts[end..].iter().take_while(|start| **start < time).count();
+            times_ms.push(time * 1_000);
+            ends.push(end);
+        }
+        for (output, labels) in self.series(store, values)? {
+            let (amounts, divisor) = (buckets.amounts[output].as_slice(), self.outputs[output].divisor);
+            let (mut total, mut added) = (0.0, 0);
+            let value = |end: &usize| {
+                while added < *end {
+                    total += amounts[added].max(0.0);
+                    added += 1;
                 }
-                series.push(time * 1_000, total / self.outputs[output].divisor);
-            }
-            each(series)?;
+                total / divisor
+            };
+            let (times_ms, values) = (times_ms.clone(), ends.iter().map(value).collect());
+            each(Series { labels, times_ms, values, is_exact: true, ..Series::default() })?;
         }
         Ok(())
     }
@@ -214,18 +254,24 @@ impl Grid {
         let [start, end, range] =
             [fetch.start_ms, fetch.end_ms, fetch.range_ms].map(|ms| ms.div_euclid(1_000));
         let step = fetch.step_ms.map(|ms| ms / 1_000);
+        let slack = if fetch.function == Some(Window::Rate) { range / ROUNDING_DIVISOR } else { 0 };
         let from = fetch.origin_ms.map_or(start, |ms| floor(ms.div_euclid(1_000), MINUTE)).max(0);
-        let width_max = match (fetch.origin_ms, step) {
-            // One increase needs only the two ends.
-            (None, None) => DAY,
-            (None, Some(step)) => step.min(range),
-            (Some(_), step) => step.unwrap_or(range).min(range / 4),
+        // Part of a minute would have to be read from raw rows.
+        let from = if slack >= MINUTE { floor(from, MINUTE) } else { from };
+        // Grafana's `$__rate_interval` is a little more than the step.
+        let is_aligned = |width: i64| {
+            step.is_none_or(|step| end % width == 0 && step % width == 0 && range % width <= slack)
         };
-        // If the ends of the ranges fall between samples, closer samples keep the shift small.
-        let is_aligned =
-            |width: i64| step.is_none_or(|step| [start, step, range].iter().all(|it| it % width == 0));
-        let fits = |width: &i64| *width <= if is_aligned(*width) { width_max } else { width_max / 4 };
-        let width = WIDTHS.into_iter().find(fits).unwrap_or(1);
+        let widest = |width_max: i64| {
+            // If the ends of the ranges fall between samples, closer samples keep the shift small.
+            let fits = |width: &i64| *width <= if is_aligned(*width) { width_max } else { width_max / 4 };
+            WIDTHS.into_iter().find(fits).unwrap_or(1)
+        };
+        let width = match (fetch.origin_ms, step) {
+            (None, None) => WIDTH_OF_ENDS,
+            (None, Some(step)) => widest(step.min(range)),
+            (Some(_), step) => widest(step.unwrap_or(range).min(range / 4)),
+        };
         // The margin is for partitions that expire while the query runs.
         let has_seconds = from >= retention.first_second(&APPLICATION_MAP_1S, now) + MINUTE;
         // A partition is kept until its last row expires.
@@ -258,7 +304,7 @@ mod tests {
     fn grid(first: i64, last: i64, step: Option<i64>, range: i64, is_increase: bool) -> Option<Grid> {
         let start_ms = (NOW - first - range) * 1_000;
         let fetch = Fetch {
-            needed: crate::Needed::All,
+            needed: Needed::All,
             matchers: &[],
             start_ms,
             end_ms: (NOW - last) * 1_000,
@@ -266,6 +312,7 @@ mod tests {
             step_ms: step.map(|step| step * 1_000),
             range_ms: range * 1_000,
             origin_ms: (!is_increase).then_some(start_ms),
+            function: Some(if is_increase { Window::Rate } else { Window::Last }),
         };
         Grid::new(&fetch, NOW, Retention::default()).map(|grid| Grid {
             from: NOW - grid.from,
@@ -277,10 +324,15 @@ mod tests {
     #[test]
     fn the_grid_is_as_coarse_as_the_query_allows() {
         let expected = |from, to, width, interval| Some(Grid { from, to, width, interval });
-        assert_eq!(grid(0, 0, None, 300, true), expected(300, 10, DAY, "1s"));
-        assert_eq!(grid(7, 7, None, 21_600, true), expected(21_660, 60, DAY, "1m"));
+        assert_eq!(grid(0, 0, None, 300, true), expected(300, 10, WIDTH_OF_ENDS, "1s"));
+        assert_eq!(grid(7, 7, None, 21_600, true), expected(21_660, 60, WIDTH_OF_ENDS, "1m"));
         assert_eq!(grid(3_600, 0, Some(15), 60, true), expected(3_660, 10, 15, "1s"));
         assert_eq!(grid(21_600, 0, Some(300), 600, true), expected(22_200, 60, 300, "1m"));
+        // Long ranges are rounded so that rollups can serve them, and short ones are not.
+        assert_eq!(grid(7, 7, None, 900, true), expected(960, 10, WIDTH_OF_ENDS, "1s"));
+        assert_eq!(grid(7, 7, None, 300, true), expected(307, 10, WIDTH_OF_ENDS, "1s"));
+        assert_eq!(grid(DAY, 0, Some(HOUR), 3_615, true), expected(DAY + 3_660, 60, HOUR, "1m"));
+        assert_eq!(grid(DAY, 0, Some(300), 360, true), expected(DAY + 360, 60, 60, "1m"));
         // Steps that are not aligned to any width.
         assert_eq!(grid(3_607, 7, Some(60), 60, true), expected(3_667, 10, 15, "1s"));
         // The per-second rows have expired.

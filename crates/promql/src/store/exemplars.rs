@@ -37,7 +37,7 @@ impl Store<'_> {
     pub(crate) fn exemplars(self, search: &Search<'_>, each: Each<'_, Exemplar>) -> Result<(), Error> {
         ingested::find(self, search, Needed::All, &mut |page| stored(self, search, page, each))?;
         for family in FAMILIES.iter().filter(|family| family.is_request_latency()) {
-            if let Some(scan) = Scan::new(family, search.matchers, search.named_labels, true)? {
+            if let Some(scan) = Scan::new(family, search.matchers, search.named_labels, |_| true)? {
                 slow_requests(self, search, &scan, each)?;
             }
         }

@@ -1,11 +1,13 @@
 //! Series from third parties, in the tables `series` and `samples`.
 //!
 //! `series` finds the series of a selector in pages, and `samples` reads each page in batches. So memory does
-//! not grow with the number of series.
+//! not grow with the number of series. For long ranges, `summaries` replace the samples of past days.
 
+mod batch;
 mod samples;
 mod selector;
 mod series;
+mod summaries;
 
 use metaflow_query::language::{Each, Error, text, unexpected_row};
 use metaflow_query::{Selection, selection::field};
@@ -22,8 +24,16 @@ const METADATA_AGE_MS: i64 = 86_400_000;
 pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
     let Fetch { matchers, start_ms, end_ms, named_labels, needed, .. } = *fetch;
     let search = Search { matchers, start_ms, end_ms, named_labels, wanted: Wanted::Series };
-    let mut reader = samples::Reader::new(store, start_ms, end_ms);
-    find(store, &search, needed, &mut |page| reader.read(page, each))
+    let mut reader = None;
+    find(store, &search, needed, &mut |page| match &mut reader {
+        _ if page.is_empty() => Ok(()),
+        // Planning takes a statement, which a selector without series does not need.
+        None => {
+            let plan = summaries::Plan::new(store, fetch)?;
+            reader.insert(samples::Reader::new(store, start_ms + 1..end_ms + 1, plan)).read(page, each)
+        }
+        Some(reader) => reader.read(page, each),
+    })
 }
 
 /// The descriptions that senders gave recently, by metric family.

@@ -5,18 +5,21 @@
 //! and a batch of series that reaches it is read again in smaller ones.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Arc,
 };
 
 use metaflow_query::language::{Each, Error, text, unexpected_row};
-use metaflow_query::{ROWS_MAX, Selection, selection::field};
+use metaflow_query::{ROWS_MAX, Selection, selection::field, summaries};
 use metaflow_schema::{native_histogram::NativeHistogram, tables::telemetry::HISTOGRAM_MARKER_BITS};
 use serde_json::Value;
 
+use super::batch::{Batch, BySeries};
 use super::series::{BATCH_SERIES_MAX, Found};
-use crate::Series;
+use super::summaries::Plan;
 use crate::store::{Store, seconds};
+use crate::{Run, Series};
 
 /// The samples for which a batch is sized. The rest of the row limit is a margin for uneven series.
 const BATCH_SAMPLES: usize = ROWS_MAX as usize / 5 * 4;
@@ -33,27 +36,27 @@ type Points = Vec<(i64, f64)>;
 
 pub(super) struct Reader<'a> {
     store: Store<'a>,
-    /// Exclusive.
-    start_ms: i64,
-    /// Inclusive.
-    end_ms: i64,
+    range_ms: Range<i64>,
+    plan: Option<Plan>,
     /// The number of series in the next batch.
     batch_series: usize,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(store: Store<'a>, start_ms: i64, end_ms: i64) -> Self {
-        let samples = usize::try_from((end_ms - start_ms) / INTERVAL_MS).unwrap_or(usize::MAX);
-        let batch_series = (BATCH_SAMPLES / samples.max(1)).clamp(1, BATCH_SERIES_MAX);
-        Self { store, start_ms, end_ms, batch_series }
+    pub(super) fn new(store: Store<'a>, range_ms: Range<i64>, plan: Option<Plan>) -> Self {
+        let summarized_ms = plan.as_ref().map_or(0, |plan| plan.range_ms.end - plan.range_ms.start);
+        let samples = (range_ms.end - range_ms.start - summarized_ms) / INTERVAL_MS;
+        let rows = usize::try_from(samples.max(summarized_ms / summaries::INTERVAL_MS)).unwrap_or(usize::MAX);
+        Self { store, range_ms, plan, batch_series: (BATCH_SAMPLES / rows.max(1)).clamp(1, BATCH_SERIES_MAX) }
     }
 
     /// Passes on the series that have samples.
     pub(super) fn read(&mut self, mut page: Vec<Found>, each: Each<'_, Series>) -> Result<(), Error> {
-        let mut rest = page.as_mut_slice();
+        let (mut rest, mut unsummarized) = (page.as_mut_slice(), vec![]);
         while !rest.is_empty() {
             let count = self.batch_series.min(rest.len());
-            let Some(points) = self.points(&rest[..count])? else {
+            let Batch { series, rows } = self.batch(&rest[..count])?;
+            if rows as u64 >= ROWS_MAX {
                 if count == 1 {
                     return Err(Error::TooLarge(format!(
                         "a series has {ROWS_MAX} samples or more in the range"
@@ -61,54 +64,64 @@ impl<'a> Reader<'a> {
                 }
                 self.batch_series = count.div_ceil(RESIZE_FACTOR);
                 continue;
-            };
-            let samples_per_series = points.iter().map(Vec::len).sum::<usize>().div_ceil(count).max(1);
+            }
             let series_max = BATCH_SERIES_MAX.min(self.batch_series * RESIZE_FACTOR);
-            self.batch_series = (BATCH_SAMPLES / samples_per_series).clamp(1, series_max);
+            self.batch_series = (BATCH_SAMPLES / rows.div_ceil(count).max(1)).clamp(1, series_max);
             let batch;
             (batch, rest) = rest.split_at_mut(count);
             let mut with_histograms = vec![];
-            for (found, points) in batch.iter_mut().zip(points) {
-                let series = Series { labels: std::mem::take(&mut found.labels), ..self.sorted(points) };
-                if series.values.iter().any(|value| value.to_bits() == HISTOGRAM_MARKER_BITS) {
-                    with_histograms.push((&*found, series));
-                } else if !series.values.is_empty() {
-                    each(series)?;
+            for (found, series) in batch.iter_mut().zip(series) {
+                let labels = std::mem::take(&mut found.labels);
+                match series {
+                    None => unsummarized.push(Found { labels, ..*found }),
+                    Some(series) if series.values.is_empty() => {}
+                    Some(series) if has_histograms(&series) => {
+                        with_histograms.push((&*found, Series { labels, ..series }));
+                    }
+                    Some(series) => each(Series { labels, ..series })?,
                 }
             }
             self.read_histograms(with_histograms, each)?;
         }
-        Ok(())
+        if unsummarized.is_empty() {
+            return Ok(());
+        }
+        Self::new(self.store, self.range_ms.clone(), None).read(unsummarized, each)
     }
 
-    /// The stored samples of each series, or `None` if they are too many for one statement.
-    fn points(&self, batch: &[Found]) -> Result<Option<Vec<Points>>, Error> {
-        let positions: HashMap<u64, usize> = batch.iter().enumerate().map(|(at, it)| (it.id, at)).collect();
-        let (mut points, mut at, mut count) = (vec![Points::new(); batch.len()], 0, 0);
-        self.store.backend.samples(self.selection(batch.iter()).limit(ROWS_MAX), &mut |(
-            id,
-            time_us,
-            bits,
-        )| {
-            if id != batch[at].id {
-                at = *positions.get(&id).ok_or_else(unexpected_row)?;
+    /// A series is `None` if summaries cannot serve it.
+    fn batch(&self, batch: &[Found]) -> Result<Batch<Option<Series>>, Error> {
+        let Some(plan) = &self.plan else {
+            let Batch { series, rows } = self.samples(batch, &self.range_ms)?;
+            return Ok(Batch { series: series.into_iter().map(Some).collect(), rows });
+        };
+        let before = self.samples(batch, &(self.range_ms.start..plan.range_ms.start))?;
+        let summarized = plan.read(self.store, batch)?;
+        let after = self.samples(batch, &(plan.range_ms.end..self.range_ms.end))?;
+        let join = |((mut all, summarized), after): ((Series, Option<Series>), Series)| {
+            let summarized = summarized.filter(|_| !has_histograms(&all) && !has_histograms(&after))?;
+            if !summarized.runs.is_empty() {
+                let singles = |series: &Series| vec![Run::SINGLE; series.values.len()];
+                all.runs = [singles(&all), summarized.runs, singles(&after)].concat();
             }
-            points[at].push((time_us / 1_000, f64::from_bits(bits)));
-            count += 1;
-            Ok(())
-        })?;
-        Ok((count < ROWS_MAX).then_some(points))
+            all.times_ms = [all.times_ms, summarized.times_ms, after.times_ms].concat();
+            all.values = [all.values, summarized.values, after.values].concat();
+            Some(all)
+        };
+        let series = before.series.into_iter().zip(summarized.series).zip(after.series).map(join).collect();
+        Ok(Batch { series, rows: before.rows.max(summarized.rows).max(after.rows) })
     }
 
-    /// A series of the samples in the range, without labels.
-    fn sorted(&self, mut points: Points) -> Series {
-        points.retain(|(time_ms, _)| self.start_ms < *time_ms && *time_ms <= self.end_ms);
-        // Unlike the unstable sort, this one merges the runs that are already sorted.
-        points.sort_by_key(|(time_ms, _)| *time_ms);
-        // A resent sample has the time of its predecessor.
-        points.dedup_by_key(|(time_ms, _)| *time_ms);
-        let (times_ms, values) = points.into_iter().unzip();
-        Series { times_ms, values, ..Series::default() }
+    fn samples(&self, batch: &[Found], range_ms: &Range<i64>) -> Result<Batch<Series>, Error> {
+        let mut points = BySeries::new(batch);
+        if !range_ms.is_empty() {
+            self.store.blocks(selection(batch.iter(), range_ms).limit(ROWS_MAX), &mut |block| {
+                let [ids, times_us, bits] = block.as_slice() else { return Err(unexpected_row()) };
+                let (times_us, bits) = (times_us.integers()?, bits.integers()?);
+                points.add(ids, |row| (times_us[row] / 1_000, f64::from_bits(bits[row].cast_unsigned())))
+            })?;
+        }
+        Ok(points.finish(|points| sorted(points, range_ms)))
     }
 
     /// Replaces the markers in these series by their native histograms, and passes the series on.
@@ -121,7 +134,7 @@ impl<'a> Reader<'a> {
                 count += series.values.len();
                 page.insert(found.id, (found, series));
             }
-            let selection = self.selection(page.values().map(|(found, _)| *found));
+            let selection = selection(page.values().map(|(found, _)| *found), &self.range_ms);
             self.store.rows(selection.select([field("native_histogram")]), &mut |row| {
                 let [id, time_us, _, cell] = <[Value; 4]>::try_from(row).map_err(|_| unexpected_row())?;
                 let (id, time_us) = id.as_u64().zip(time_us.as_i64()).ok_or_else(unexpected_row)?;
@@ -138,14 +151,28 @@ impl<'a> Reader<'a> {
         }
         Ok(())
     }
+}
 
-    /// Selects the columns of a [`SampleRow`](metaflow_query::language::SampleRow) for these series.
-    fn selection<'f>(&self, batch: impl Iterator<Item = &'f Found> + Clone) -> Selection {
-        let metric_keys = BTreeSet::from_iter(batch.clone().map(|series| series.metric_key));
-        Selection::new("samples")
-            .range(seconds(self.start_ms, self.end_ms))
-            .filter(field("metric_key").is_in(metric_keys))
-            .filter(field("series_id").is_in(batch.map(|series| series.id)))
-            .select(["series_id", "end_time", "value_bits"].map(field))
-    }
+fn has_histograms(series: &Series) -> bool {
+    series.values.iter().any(|value| value.to_bits() == HISTOGRAM_MARKER_BITS)
+}
+
+/// A series of the samples in the range.
+fn sorted(mut points: Points, range_ms: &Range<i64>) -> Series {
+    // Unlike the unstable sort, this one merges the runs that are already sorted.
+    points.sort_by_key(|(time_ms, _)| *time_ms);
+    // A resent sample has the time of its predecessor.
+    points.dedup_by_key(|(time_ms, _)| *time_ms);
+    let [first, end] = [range_ms.start, range_ms.end].map(|ms| points.partition_point(|it| it.0 < ms));
+    let (times_ms, values) = points[first..end].iter().copied().unzip();
+    Series { times_ms, values, ..Series::default() }
+}
+
+fn selection<'f>(batch: impl Iterator<Item = &'f Found> + Clone, range_ms: &Range<i64>) -> Selection {
+    let metric_keys = BTreeSet::from_iter(batch.clone().map(|series| series.metric_key));
+    Selection::new("samples")
+        .range(seconds(range_ms.start, range_ms.end - 1))
+        .filter(field("metric_key").is_in(metric_keys))
+        .filter(field("series_id").is_in(batch.map(|series| series.id)))
+        .select(["series_id", "end_time", "value_bits"].map(field))
 }

@@ -1,12 +1,12 @@
 //! Lowers the matchers of a selector to conditions on the table `series`.
 
-use metaflow_query::language::{Error, Matcher, NAME, tags};
+use metaflow_query::language::{Error, Matcher, NAME, Pattern, tags};
 use metaflow_query::{
     Selection,
     selection::{Expr, Predicate, field},
 };
 
-use crate::store::{Search, seconds};
+use crate::store::{Search, families::FAMILIES, seconds};
 
 /// The label, and column, that separates series whose own labels do not identify their source.
 pub(super) const SENDER: &str = "sender";
@@ -27,6 +27,9 @@ pub(super) struct Selector<'a> {
     pub(super) allowed: Selection,
     /// At least the series that all matchers select.
     pub(super) candidates: Selection,
+    /// The candidates that were sent with the labels that tags could also provide. The label index finds
+    /// them, and no tag is looked up. If there are any, no other series matches, because sent labels win.
+    pub(super) labeled: Option<Selection>,
 }
 
 impl<'a> Selector<'a> {
@@ -36,6 +39,7 @@ impl<'a> Selector<'a> {
         tags::check_count(tags.len())?;
         let mut allowed = Selection::new("series").range(seconds(search.start_ms, search.end_ms));
         let (mut own_matchers, mut inexact_matchers, mut conditions) = (vec![], vec![], vec![]);
+        let (mut on_labels, mut others) = (vec![], vec![]);
         for (at, matcher) in search.matchers.iter().enumerate() {
             let label = column(&matcher.name);
             let is_pushed = at < MATCHERS_MAX && !matcher.name.is_empty();
@@ -54,10 +58,26 @@ impl<'a> Selector<'a> {
             let is_narrowed = is_pushed && matcher.text.len() <= TAG_MATCHER_BYTES_MAX;
             let on_fallback = is_narrowed.then(|| tags::narrow(matcher, fallback)).flatten();
             let without_label = [Predicate::Exists(label).negated()].into_iter().chain(on_fallback).collect();
-            conditions.extend(on_label.map(|it| Predicate::Any(vec![it, Predicate::All(without_label)])));
+            let Some(on_label) = on_label else { continue };
+            let condition = Predicate::Any(vec![on_label.clone(), Predicate::All(without_label)]);
+            if matcher.name == SENDER || matcher.accepts("") {
+                others.push(condition);
+            } else {
+                on_labels.push(on_label);
+                conditions.push(condition);
+            }
         }
-        let candidates = conditions.into_iter().fold(allowed.clone(), Selection::filter);
-        Ok(Self { tags, own_matchers, inexact_matchers, allowed, candidates })
+        let with = |terms: Vec<Predicate>| {
+            terms.into_iter().chain(others.iter().cloned()).fold(allowed.clone(), Selection::filter)
+        };
+        // Sent labels win per metric. One that is computed rarely has any ingested series.
+        let is_one_metric = search.matchers.iter().any(|it| {
+            let is_equality = it.name == NAME && matches!(it.pattern, Pattern::Equal) && !it.is_negated;
+            is_equality && !FAMILIES.iter().any(|family| family.has_name(|name| name == it.text))
+        });
+        let labeled = (is_one_metric && !on_labels.is_empty()).then(|| with(on_labels));
+        let candidates = with(conditions);
+        Ok(Self { tags, own_matchers, inexact_matchers, allowed, candidates, labeled })
     }
 }
 

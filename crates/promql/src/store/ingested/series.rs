@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use metaflow_query::language::{Each, Error, Labels, Matcher, NAME, SearchGuard, tags, text, unexpected_row};
+use metaflow_query::language::{
+    Column, Each, Error, Labels, Matcher, NAME, SearchGuard, tags, text, unexpected_row,
+};
 use metaflow_query::{
     Selection,
     selection::{Aggregate, Operator, Predicate, field},
@@ -31,6 +33,9 @@ pub(in crate::store) struct Found {
     pub(super) metric_key: u64,
 }
 
+/// Some candidates, and the condition for those after them, if there may be any.
+type Page = (Vec<Found>, Option<Predicate>);
+
 struct Finder<'a> {
     store: Store<'a>,
     search: &'a Search<'a>,
@@ -50,10 +55,13 @@ pub(in crate::store) fn find(
 ) -> Result<(), Error> {
     let (mut finder, mut after) = (Finder::new(store, search)?, None);
     // A few labels are much cheaper to read and decode than all of them.
-    let names = (needed == Needed::Named).then(|| finder.names().ok()).flatten();
+    let names = (needed != Needed::All).then(|| finder.names().ok()).flatten();
     loop {
         let is_first = after.is_none();
-        let (mut page, next) = finder.page(names.as_deref(), after)?;
+        let (mut page, next) = match after {
+            None => finder.first_page(names.as_deref())?,
+            Some(after) => finder.page(finder.selector.candidates.clone().filter(after), names.as_deref())?,
+        };
         finder.learn_sent(page.iter().map(|series| &series.labels), is_first && next.is_none())?;
         let mut untagged: Vec<_> = page.iter_mut().filter(|it| finder.lacks_tags(&it.labels)).collect();
         untagged.chunks_mut(BATCH_SERIES_MAX).try_for_each(|batch| finder.add_tags(batch))?;
@@ -105,14 +113,20 @@ impl<'a> Finder<'a> {
         tags::check_count(names.len()).map(|()| names)
     }
 
-    /// The next candidates, with these labels or all, and the condition for the page after them, if there may
-    /// be one.
-    fn page(
-        &self,
-        names: Option<&[&str]>,
-        after: Option<Predicate>,
-    ) -> Result<(Vec<Found>, Option<Predicate>), Error> {
-        let selection = (after.into_iter().fold(self.selector.candidates.clone(), Selection::filter))
+    fn first_page(&mut self, names: Option<&[&str]>) -> Result<Page, Error> {
+        if let Some(labeled) = self.selector.labeled.take() {
+            let (page, next) = self.page(labeled.clone(), names)?;
+            if !page.is_empty() {
+                self.selector.candidates = labeled;
+                return Ok((page, next));
+            }
+        }
+        self.page(self.selector.candidates.clone(), names)
+    }
+
+    /// The first of these candidates, with these labels or all.
+    fn page(&self, candidates: Selection, names: Option<&[&str]>) -> Result<Page, Error> {
+        let selection = candidates
             .select(["metric", "series_id", "metric_key", SENDER].map(field))
             .select(names.into_iter().flatten().map(|name| column(name)))
             .select(names.is_none().then(|| field("label")))
@@ -120,11 +134,20 @@ impl<'a> Finder<'a> {
             .order_by(field("series_id"))
             .limit(PAGE_SERIES as u64);
         let (mut page, mut count, mut next) = (vec![], 0, None);
-        self.store.backend.rows(selection, &mut |row| {
-            let series = decode(&row, names).ok_or_else(unexpected_row)?;
-            count += 1;
-            next = (count == PAGE_SERIES).then(|| follows(&series));
-            page.extend(self.is_allowed(&series.labels)?.then_some(series));
+        self.store.blocks(selection, &mut |block| {
+            let ([metrics, ids, keys, senders], rest) =
+                block.split_first_chunk().ok_or_else(unexpected_row)?;
+            let (metrics, keys, senders) = (metrics.texts()?, keys.integers()?, senders.texts()?);
+            let rest = rest.iter().map(Column::texts).collect::<Result<Vec<_>, _>>()?;
+            for (row, id) in ids.integers()?.iter().enumerate() {
+                let values = rest.iter().map(|column| column[row].as_str());
+                let labels =
+                    decode(&metrics[row], &senders[row], values, names).ok_or_else(unexpected_row)?;
+                let series = Found { labels, id: id.cast_unsigned(), metric_key: keys[row].cast_unsigned() };
+                count += 1;
+                next = (count == PAGE_SERIES).then(|| follows(&series));
+                page.extend(self.is_allowed(&series.labels)?.then_some(series));
+            }
             Ok(())
         })?;
         Ok((page, next))
@@ -263,14 +286,18 @@ impl<'a> Finder<'a> {
     }
 }
 
-fn decode(row: &[Value], names: Option<&[&str]>) -> Option<Found> {
-    let ([metric, id, metric_key, sender], rest) = row.split_first_chunk()?;
-    let (metric, sender) = (metric.as_str()?, sender.as_str()?);
-    let labels = if let Some(names) = names {
-        let sent = names.iter().copied().zip(rest.iter().map(|value| value.as_str().unwrap_or_default()));
+/// `values` has those of the labels in `names`, or else one JSON object.
+fn decode<'a>(
+    metric: &'a str,
+    sender: &'a str,
+    mut values: impl Iterator<Item = &'a str>,
+    names: Option<&[&'a str]>,
+) -> Option<Labels> {
+    Some(if let Some(names) = names {
+        let sent = names.iter().copied().zip(values);
         all_labels(metric, sender, sent.filter(|(_, value)| !value.is_empty()))
     } else {
-        let json = Some(rest.first()?.as_str()?).filter(|json| !json.is_empty()).unwrap_or("{}");
+        let json = Some(values.next()?).filter(|json| !json.is_empty()).unwrap_or("{}");
         // Borrowing saves two allocations per label, but fails on escapes.
         if let Ok(sent) = serde_json::from_str::<BTreeMap<&str, &str>>(json) {
             all_labels(metric, sender, sent.into_iter())
@@ -278,8 +305,7 @@ fn decode(row: &[Value], names: Option<&[&str]>) -> Option<Found> {
             let sent: BTreeMap<String, String> = serde_json::from_str(json).ok()?;
             all_labels(metric, sender, sent.iter().map(|(name, value)| (name.as_str(), value.as_str())))
         }
-    };
-    Some(Found { labels, id: id.as_u64()?, metric_key: metric_key.as_u64()? })
+    })
 }
 
 fn all_labels<'a>(

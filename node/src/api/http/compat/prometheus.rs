@@ -18,7 +18,7 @@ use metaflow_actors::{
 };
 use metaflow_promql::api::{error_body, handle};
 use metaflow_query::Selection;
-use metaflow_query::language::{Backend, Each, Error, Parameters, SampleRow};
+use metaflow_query::language::{Backend, Block, Each, Error, Parameters, Read};
 use tokio::{runtime::Handle, sync::Semaphore, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -209,14 +209,12 @@ impl Backend for Blocking {
         })
     }
 
-    fn samples(&self, selection: Selection, each: Each<'_, SampleRow>) -> Result<(), Error> {
+    fn blocks(&self, read: Read, each: Each<'_, Block>) -> Result<(), Error> {
         let interrupt = |error| self.interrupt(error);
         self.block_on(async {
-            let mut blocks =
-                self.querier.select_numbers(selection, clock::seconds()).await.map_err(interrupt)?;
-            while let Some(rows) = blocks.next().await.map_err(interrupt)? {
-                rows.into_iter()
-                    .try_for_each(|[id, time_us, bits]| each((id, time_us.cast_signed(), bits)))?;
+            let mut blocks = self.querier.read_blocks(read, clock::seconds()).await.map_err(interrupt)?;
+            while let Some(block) = blocks.next().await.map_err(interrupt)? {
+                each(block)?;
             }
             Ok(())
         })
