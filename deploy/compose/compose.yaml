@@ -114,8 +114,8 @@ configs:
 
       [store]
       mode = "server"
-      # Both nodes prefer the same replica, which avoids duplicates while it is up.
-      urls = ["http://clickhouse1:8123", "http://clickhouse2:8123"]
+      # Both nodes use the same replica. The other is a standby.
+      urls = ["http://clickhouse1:8123"]
       cluster = "metaflow"
       user = "metaflow"
       password = "${STORE_PASSWORD:?create .env as docs/install.md describes}"

@@ -198,8 +198,7 @@ pub enum Store {
         /// CA certificates (PEM) used to verify the servers. Required for https URLs.
         #[serde(default)]
         ca: Option<PathBuf>,
-        /// Name of the servers' ClickHouse cluster. If set, tables are replicated and distributed across its
-        /// shards.
+        /// Name of the servers' ClickHouse cluster. If set, tables are replicated across its one shard.
         #[serde(default)]
         cluster: Option<String>,
         #[serde(default = "default_user")]
@@ -492,6 +491,11 @@ fn check_store(store: &Store, insecure: bool) -> anyhow::Result<()> {
         cluster.as_ref().is_none_or(is_name),
         "store.cluster = {cluster:?}: must contain only letters, digits, _ and -, and match the name in \
          ClickHouse's <remote_servers>"
+    );
+    ensure!(
+        cluster.is_none() || urls.len() == 1,
+        "store.urls: with store.cluster, give all nodes the same single replica: one that lags would return \
+         too few rows without a warning"
     );
     ensure!(!user.is_empty(), "store.user must not be empty");
     ensure!(

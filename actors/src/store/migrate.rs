@@ -38,6 +38,7 @@ pub(super) async fn migrate(client: &Client) -> Result<Migration, Error> {
     let Credentials { user, password } = client.reader();
     let cluster = client.cluster();
     let cluster = cluster.as_deref();
+    check_shards(client, cluster).await?;
     check_layout(client, cluster).await?;
     for statement in ddl::statements(cluster) {
         client
@@ -78,6 +79,20 @@ pub(super) fn ddl_timeout_settings(cluster: Option<&str>) -> Vec<(&'static str, 
         ("distributed_ddl_task_timeout", "2".to_owned()),
         ("distributed_ddl_output_mode", "null_status_on_timeout".to_owned()),
     ]
+}
+
+/// Rejects a ClickHouse cluster with several shards, on which statements with subqueries fail.
+async fn check_shards(client: &Client, cluster: Option<&str>) -> Result<(), Error> {
+    let Some(cluster) = cluster else { return Ok(()) };
+    let sql =
+        format!("SELECT DISTINCT shard_num FROM system.clusters WHERE cluster = {}", super::quoted(cluster));
+    match client.rows(&sql, super::INTERNAL_RESPONSE_BYTES_MAX).await?.len() {
+        0 | 1 => Ok(()),
+        shards => Err(Error::Setup(format!(
+            "store.cluster = {cluster:?} has {shards} shards, but only one is supported: name a cluster with \
+             one shard, or shard with `metaflow store --shard` (docs/regions.md)"
+        ))),
+    }
 }
 
 /// Rejects single-server tables in cluster mode and vice versa, since nodes would write to one table and read

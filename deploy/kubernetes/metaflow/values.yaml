@@ -26,7 +26,7 @@ store:
   secret: ""
   user: metaflow
   queryUser: metaflow_query
-  # The servers' cluster name, if they replicate or shard.
+  # The servers' cluster name, if they replicate. Then urls must have exactly one replica.
   cluster: ""
 
 node:
