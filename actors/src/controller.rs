@@ -401,6 +401,7 @@ impl Core {
             // The controller does not know the agent's placement.
             servers: Vec::new(),
             foreign_servers: Vec::new(),
+            store_shard: 0,
             region: String::new(),
             node_version: self.config.node_version.clone(),
             // The controller does not know the cluster secret.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use metaflow_schema::{Table, names, tables::SERIES};
 
-use super::{Error, Store, number, row};
+use super::{Error, Store, number, regions::MissingRegions, row};
 
 /// Series with larger labels are not returned. Other back ends refuse far smaller ones.
 const LABELS_BYTES_MAX: usize = 32 << 10;
@@ -41,7 +41,13 @@ impl Store {
             let [kind, id, name, attributes] = row(found)?;
             Ok(((number(&kind)?, number(&id)?), TagValue { name, attributes: json(&attributes)? }))
         };
-        self.rows(&sql).await?.into_iter().map(parse).collect()
+        let missing = MissingRegions::default();
+        let rows = self.rows(&self.across_own_region(&sql, &missing)).await?;
+        let found: BTreeMap<_, _> = rows.into_iter().map(parse).collect::<Result<_, Error>>()?;
+        if !ids.iter().all(|id| found.contains_key(id)) {
+            missing.ensure_empty()?;
+        }
+        Ok(found.into_iter().collect())
     }
 
     /// Those of these series that have a row on or after the day of `since`, in Unix seconds.
@@ -66,6 +72,7 @@ impl Store {
             let (id, labels, ids) = (number(&id)?, json(&labels)?, json(&ids)?);
             Ok(StoredSeries { id, metric, labels, sender, metric_type, help, ids })
         };
+        let sql = self.across_own_region(&sql, &MissingRegions::default());
         self.rows(&sql).await?.into_iter().map(parse).collect()
     }
 }

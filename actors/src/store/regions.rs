@@ -1,9 +1,9 @@
-//! Queries across regions, each of which has its own store.
+//! Queries across shards. Each region's store has one or more.
 //!
-//! A node talks only to its region's store, which lists the other regions and connects to them. The node
-//! probes them through it. A query reads exactly the regions that are believed reachable, and fails if any of
-//! them does not respond; it is then repeated without that region. So the regions that a result lacks are
-//! always known, whatever the probes say.
+//! A node talks only to its own shard, which lists the others and connects to them. The node probes them
+//! through it. A query names exactly the shards that are believed reachable, and fails if any of them does
+//! not respond; it is then repeated without that shard. So the shards that a result lacks are always known,
+//! whatever the probes say.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,14 +17,16 @@ use futures::{
     future::join_all,
     stream::{self, BoxStream},
 };
-use metaflow_engine::regions::{PEERS_MACRO, REGION_MACRO, cluster_name};
+use metaflow_engine::regions::{PEERS_MACRO, SHARD_MACRO, servers};
 use metaflow_query::{DISTRIBUTED_SETTINGS, distributed};
 use metaflow_schema::{Table, ddl::ID_RANGES, tables::L7_FLOW_LOG};
 
 use super::{Error, INTERNAL_RESPONSE_BYTES_MAX, PING_TIMEOUT, Store};
 
-/// A store defines a ClickHouse cluster for every set of the other regions, so their number is limited.
-pub const REGIONS_MAX: usize = 10;
+pub use metaflow_engine::regions::Shard;
+
+/// The rollups' manifest counts missing shards in one byte.
+pub const SHARDS_MAX: usize = 256;
 
 /// Allows for a new connection, which takes five round trips. Queries wait this long for a broken link.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,20 +39,20 @@ const CONNECTION_SETTINGS: [(&str, &str); 3] = [
     ("handshake_timeout_ms", "5000"),
 ];
 
-/// What a node knows about its store and those of the other regions.
+/// What a node knows about its shard and the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Topology {
     /// Identifies the data in this node's store. Empty until it has been read.
     pub id: String,
-    /// The store's region, if it is the shard of one.
-    pub region: Option<String>,
-    /// The other regions, each with its store's ID or the reason why it is unreachable.
-    pub peers: BTreeMap<String, Result<String, String>>,
+    /// The shard that this node writes to, unless its store stands alone.
+    pub own: Option<Shard>,
+    /// The other shards of all regions, each with its store's ID or the reason why it is unreachable.
+    pub peers: BTreeMap<Shard, Result<String, String>>,
     /// This node's own store rejects the query user's credentials, so queries fail and `peers` is stale.
     pub is_reader_rejected: bool,
 }
 
-/// Collects the regions that queries left out. Clones share the set.
+/// Collects the names of the shards that queries left out. Clones share the set.
 #[derive(Debug, Clone, Default)]
 pub struct MissingRegions(Arc<Mutex<BTreeSet<String>>>);
 
@@ -59,28 +61,65 @@ impl MissingRegions {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    pub(super) fn ensure_empty(&self) -> Result<(), Error> {
+        self.names().first().map_or(Ok(()), |it| Err(Error::Unknown(format!("shard {it} is unreachable"))))
+    }
+
     pub(crate) fn extend(&self, names: impl IntoIterator<Item = String>) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(names);
     }
 }
 
 impl Topology {
-    /// The other regions that respond.
-    pub(crate) fn reachable(&self) -> Vec<String> {
-        self.peers.keys().filter(|region| self.is_reachable(region)).cloned().collect()
+    /// All shards, starting with this node's.
+    pub fn shards(&self) -> impl Iterator<Item = &Shard> {
+        self.own.iter().chain(self.peers.keys())
     }
 
-    fn is_reachable(&self, region: &str) -> bool {
-        self.peers.get(region).is_some_and(Result::is_ok)
+    /// The number of this node's shard in its region.
+    pub fn shard_number(&self) -> u32 {
+        self.own.as_ref().map_or(0, |own| own.number)
+    }
+
+    /// The other shards of this node's region.
+    pub fn siblings(&self) -> impl Iterator<Item = &Shard> {
+        self.peers.keys().filter(|shard| self.own.as_ref().is_some_and(|own| own.region == shard.region))
+    }
+
+    /// The names of the other shards that respond.
+    pub(crate) fn reachable(&self) -> Vec<String> {
+        self.peers.keys().filter(|shard| self.is_reachable(shard)).map(Shard::to_string).collect()
+    }
+
+    /// Those of these shards that respond. The others are added to `missing`.
+    pub(super) fn choose<'a>(
+        &self,
+        shards: impl IntoIterator<Item = &'a Shard>,
+        missing: &MissingRegions,
+    ) -> Vec<&'a Shard> {
+        let (chosen, others): (Vec<_>, Vec<_>) = shards.into_iter().partition(|it| self.is_reachable(it));
+        missing.extend(others.into_iter().map(Shard::to_string));
+        chosen
+    }
+
+    pub fn is_reachable(&self, shard: &Shard) -> bool {
+        self.peers.get(shard).is_some_and(Result::is_ok)
+    }
+
+    /// A function that makes a statement read these shards in addition to this node's.
+    fn rewriter(&self, others: &[&Shard]) -> impl Fn(&str) -> String + Sync + use<> {
+        let servers = (!others.is_empty()).then(|| servers(self.own.iter().chain(others.iter().copied())));
+        move |sql| servers.as_ref().map_or_else(|| sql.to_owned(), |servers| distributed(sql, servers))
     }
 }
 
-/// Whether a region's name can be part of a [`cluster_name`].
-pub fn is_name(name: &str) -> bool {
-    let is_word = |word: &str| {
-        !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-    };
-    name.split('-').all(is_word)
+fn parse_shards(names: &str) -> impl Iterator<Item = Shard> {
+    names.split_whitespace().filter_map(|name| name.parse().ok())
+}
+
+/// A table function that runs a query on another shard.
+fn on_shard(shard: &Shard, sql: &str) -> String {
+    format!("remote({}, database = view({sql}))", servers([shard]))
 }
 
 /// The `FROM` clause for a table's `uuid`, which ClickHouse picks at random and which identifies a store.
@@ -94,33 +133,34 @@ impl Store {
         self.shared.topology.borrow().clone()
     }
 
-    /// Whether queries read several regions, each with its own IDs.
+    /// Whether queries read several shards, each with its own part of the IDs.
     pub fn is_multi_region(&self) -> bool {
         !self.shared.topology.borrow().peers.is_empty()
     }
 
-    /// Reads the store's ID and regions, and checks the query user's credentials. The tables must exist.
+    /// Reads the store's ID and shards, and checks the query user's credentials. The tables must exist.
     pub async fn read_topology(&self) -> Result<(), Error> {
+        // The replicas of a table have the same UUID, but not the same rows at the same time.
+        let id = if self.shared.client.cluster().is_some() { "serverUUID()" } else { "uuid" };
         let sql = format!(
-            "SELECT macro, substitution FROM system.macros WHERE macro IN ('{REGION_MACRO}', \
-             '{PEERS_MACRO}') UNION ALL SELECT 'id', toString(uuid) {}",
+            "SELECT macro, substitution FROM system.macros WHERE macro IN ('{SHARD_MACRO}', \
+             '{PEERS_MACRO}') UNION ALL SELECT 'id', toString({id}) {}",
             identity_source()
         );
         let rows = self.rows(&sql).await?;
         let is_reader_rejected = self.ping_as_reader().await.is_err_and(|error| is_login_failure(&error));
         let value =
             |key: &str| rows.iter().find(|row| row.first().is_some_and(|it| it == key))?.get(1).cloned();
-        // A server that joins a ClickHouse cluster later creates its tables with other UUIDs.
-        let cluster = self.shared.client.cluster().map(|name| format!("cluster:{name}"));
         self.shared.topology.send_modify(|topology| {
             let mut known = std::mem::take(&mut topology.peers);
-            for name in value(PEERS_MACRO).unwrap_or_default().split_whitespace().filter(|it| is_name(it)) {
-                let state = known.remove(name).unwrap_or_else(|| Err("it has not responded yet".to_owned()));
-                topology.peers.insert(name.to_owned(), state);
+            for shard in parse_shards(&value(PEERS_MACRO).unwrap_or_default()) {
+                let state =
+                    known.remove(&shard).unwrap_or_else(|| Err("it has not responded yet".to_owned()));
+                topology.peers.insert(shard, state);
             }
             topology.is_reader_rejected = is_reader_rejected;
-            topology.id = cluster.or_else(|| value("id")).unwrap_or_default();
-            topology.region = value(REGION_MACRO).filter(|name| is_name(name));
+            topology.id = value("id").unwrap_or_default();
+            topology.own = value(SHARD_MACRO).and_then(|name| name.parse().ok());
         });
         Ok(())
     }
@@ -132,71 +172,78 @@ impl Store {
         response.map_err(|_| Error::Unknown("timed out".to_owned()))?.map(drop)
     }
 
-    /// Checks which of the other regions are reachable.
-    pub async fn probe_regions(&self) {
-        join_all(self.topology().peers.keys().map(|region| self.probe(region))).await;
+    /// Checks which of the other shards are reachable.
+    pub async fn probe_shards(&self) {
+        join_all(self.topology().peers.keys().map(|shard| self.probe(shard))).await;
     }
 
-    async fn probe(&self, region: &str) {
-        let state = tokio::time::timeout(PROBE_TIMEOUT, self.peer_id(region)).await;
+    async fn probe(&self, shard: &Shard) {
+        let state = tokio::time::timeout(PROBE_TIMEOUT, self.peer_id(shard)).await;
         let state = state.unwrap_or_else(|_| Err(format!("no response within {PROBE_TIMEOUT:?}")));
         // The failure of this node's own store says nothing about the others.
         if state.is_err() && self.ping_as_reader().await.is_err() {
             return;
         }
         self.shared.topology.send_modify(|topology| {
-            let Some(known) = topology.peers.get_mut(region) else { return };
+            let Some(known) = topology.peers.get_mut(shard) else { return };
             match (&*known, &state) {
-                (Ok(_), Err(reason)) => tracing::warn!(region, reason, "a region is unreachable"),
-                (Err(_), Ok(_)) => tracing::info!(region, "a region is reachable"),
+                (Ok(_), Err(reason)) => tracing::warn!(%shard, reason, "a shard is unreachable"),
+                (Err(_), Ok(_)) => tracing::info!(%shard, "a shard is reachable"),
                 _ => {}
             }
             *known = state;
         });
     }
 
-    async fn peer_id(&self, region: &str) -> Result<String, String> {
-        let sql = format!(
-            "SELECT name, uuid FROM cluster('{}', view(SELECT getMacro('{REGION_MACRO}') AS name, uuid \
-             FROM (SELECT uuid {})))",
-            cluster_name([region]),
+    async fn peer_id(&self, shard: &Shard) -> Result<String, String> {
+        let identity = format!(
+            "SELECT getMacro('{SHARD_MACRO}') AS name, uuid, getMacro('{PEERS_MACRO}') AS peers \
+             FROM (SELECT uuid {})",
             identity_source()
         );
+        let sql = format!("SELECT name, uuid, peers FROM {}", on_shard(shard, &identity));
         let mut settings = owned(&CONNECTION_SETTINGS);
         settings.push(("receive_timeout", PROBE_TIMEOUT.as_secs().to_string()));
         let body = self.query(&sql, &settings, INTERNAL_RESPONSE_BYTES_MAX).await;
-        match String::from_utf8_lossy(&body.map_err(|error| cause(&error))?).trim_end().split_once('\t') {
-            Some((name, id)) if name == region => Ok(id.to_owned()),
-            Some((name, _)) => Err(format!("its URL leads to the store of region {name}")),
-            None => Err("its store has no tables yet, because no node has connected to it".to_owned()),
+        let body = String::from_utf8_lossy(&body.map_err(|error| cause(&error))?).into_owned();
+        let [name, id, peers] = body.split('\t').collect::<Vec<_>>()[..] else {
+            return Err("its store has no tables yet, because no node has connected to it".to_owned());
+        };
+        if name != shard.to_string() {
+            return Err(format!("its URL leads to the store of {name}"));
         }
+        // Its rollups would lack that shard's rows without being marked as partial.
+        let (topology, listed) = (self.topology(), BTreeSet::from_iter(parse_shards(peers)));
+        let is_unknown = |it: &&Shard| it.region == shard.region && *it != shard && !listed.contains(it);
+        let unknown = topology.shards().find(is_unknown);
+        unknown.map_or_else(|| Ok(id.to_owned()), |it| Err(format!("its --shard list lacks {it}")))
     }
 
-    /// Another region whose store has ID ranges of this node ID, if this node's own store has none. Regions
-    /// claim ranges in their own stores, so a new node with that ID would allocate the same IDs again. Fails
-    /// if none was found and a region did not respond.
-    pub async fn region_using(&self, node_id: u16) -> Result<Option<String>, Error> {
+    /// Another shard that has ID ranges of this node ID, if this node's own has none. Nodes claim ranges in
+    /// their own shards, so a new node with that ID would allocate the same IDs again. Fails if none was
+    /// found and a shard did not respond.
+    pub async fn shard_using(&self, node_id: u16) -> Result<Option<Shard>, Error> {
         let claims = format!("SELECT node FROM {ID_RANGES} WHERE node = {node_id} LIMIT 1");
         if !self.is_multi_region() || !self.rows(&claims).await?.is_empty() {
             return Ok(None);
         }
         let settings = owned(&CONNECTION_SETTINGS);
         let (claims, settings) = (&claims, &settings);
-        let lookups = self.topology().peers.into_keys().map(|region| async move {
-            let sql = format!("SELECT node FROM cluster('{}', view({claims}))", cluster_name([&*region]));
+        let lookups = self.topology().peers.into_keys().map(|shard| async move {
+            let sql = format!("SELECT node FROM {}", on_shard(&shard, claims));
             let query = self.query(&sql, settings, INTERNAL_RESPONSE_BYTES_MAX);
             let rows = tokio::time::timeout(CLAIMS_TIMEOUT, query).await;
-            let rows = rows.map_err(|_| Error::Unknown(format!("region {region} timed out")))??;
-            Ok((!rows.is_empty()).then_some(region))
+            let rows = rows.map_err(|_| Error::Unknown(format!("shard {shard} timed out")))??;
+            Ok((!rows.is_empty()).then_some(shard))
         });
-        let results: Vec<Result<Option<String>, Error>> = join_all(lookups).await;
+        let results: Vec<Result<Option<Shard>, Error>> = join_all(lookups).await;
         match results.iter().flatten().flatten().next() {
-            Some(region) => Ok(Some(region.clone())),
+            Some(shard) => Ok(Some(shard.clone())),
             None => results.into_iter().find(Result::is_err).unwrap_or(Ok(None)),
         }
     }
 
-    /// Like [`Self::query_stream`], but over all reachable regions, and adds the others to `missing`. The
+    /// Like [`Self::query_stream`], but over all reachable shards, and adds the others to `missing`. The
     /// statement must come from `metaflow_query`, and must send no data before it has finished.
     pub fn query_regions<'a>(
         &'a self,
@@ -207,15 +254,24 @@ impl Store {
         stream::once(self.start_query(sql, settings, missing)).try_flatten()
     }
 
-    /// A function that makes a subquery read the reachable regions. The others are added to `missing`. The
-    /// statement needs [`distributed_settings`], and fails if one of its regions does not respond.
+    /// A function that makes a subquery read all reachable shards. The others are added to `missing`. The
+    /// statement needs [`distributed_settings`], and fails if one of its shards does not respond.
     pub(super) fn across_regions(&self, missing: &MissingRegions) -> impl Fn(&str) -> String + Sync + use<> {
         let topology = self.topology();
-        missing.extend(topology.peers.keys().filter(|region| !topology.is_reachable(region)).cloned());
-        let others = topology.reachable();
-        let regions = others.iter().map(String::as_str).chain(topology.region.as_deref());
-        let cluster = (!others.is_empty()).then(|| cluster_name(regions));
-        move |sql| cluster.as_ref().map_or_else(|| sql.to_owned(), |cluster| distributed(sql, cluster))
+        topology.rewriter(&topology.choose(topology.peers.keys(), missing))
+    }
+
+    /// Like [`Self::across_regions`], for the shards of this region.
+    pub(super) fn across_own_region(&self, sql: &str, missing: &MissingRegions) -> String {
+        let topology = self.topology();
+        topology.rewriter(&topology.choose(topology.siblings(), missing))(sql)
+    }
+
+    /// Makes a query read every shard of this region, which together have its dictionary.
+    pub fn across_whole_region(&self, sql: &str) -> Result<String, Error> {
+        let missing = MissingRegions::default();
+        let sql = self.across_own_region(sql, &missing);
+        missing.ensure_empty().map(|()| sql)
     }
 
     async fn start_query(
@@ -225,20 +281,18 @@ impl Store {
         missing: &MissingRegions,
     ) -> Result<BoxStream<'_, Result<Bytes, Error>>, Error> {
         let mut updates = self.shared.topology.subscribe();
-        let Topology { id: _, region: own, peers, is_reader_rejected: _ } = self.topology();
-        let mut included: Vec<&str> = peers.keys().map(String::as_str).collect();
+        let topology = self.topology();
+        let mut included: Vec<&Shard> = topology.peers.keys().collect();
         let mut has_retried = false;
         loop {
-            included.retain(|region| updates.borrow().is_reachable(region));
-            let left_out = peers.keys().filter(|region| !included.contains(&region.as_str())).cloned();
-            missing.extend(left_out);
+            included = updates.borrow().choose(included, missing);
             if included.is_empty() {
                 return Ok(self.query_stream(sql, settings).boxed());
             }
-            let sql = distributed(sql, &cluster_name(included.iter().copied().chain(own.as_deref())));
+            let sql = topology.rewriter(&included)(sql);
             let settings = [settings, &distributed_settings()].concat();
             let mut body = self.query_stream(&sql, &settings).boxed();
-            let has_lost = |topology: &Topology| !included.iter().all(|region| topology.is_reachable(region));
+            let has_lost = |topology: &Topology| !included.iter().all(|shard| topology.is_reachable(shard));
             let first = tokio::select! {
                 first = body.try_next() => first,
                 () = updates.wait_for(has_lost).map(drop) => continue,
@@ -247,7 +301,7 @@ impl Store {
                 Ok(first) => return Ok(stream::iter(first.map(Ok)).chain(body).boxed()),
                 Err(error) => error,
             };
-            join_all(included.iter().map(|region| self.probe(region))).await;
+            join_all(included.iter().map(|shard| self.probe(shard))).await;
             if !has_lost(&updates.borrow()) {
                 // The link may have recovered already.
                 if has_retried || !is_connection_failure(&error) {

@@ -2,13 +2,18 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use metaflow_engine::regions::servers;
+use metaflow_query::distributed;
 use metaflow_schema::{
     ddl::{self, RESOURCES},
     enums::Kind,
     epochs,
 };
 
-use super::{Error, Store, quoted};
+use super::{
+    Error, Store, number, quoted,
+    regions::{Shard, distributed_settings},
+};
 use crate::metadata::resources::{DiscoveryInfo, Key, Resource};
 
 /// The columns in the order of [`row`], with the version last.
@@ -77,6 +82,23 @@ impl Store {
         self.shared.client.execute(&sql, &settings).await
     }
 
+    /// Copies the resources from version `since` on that another shard of this region has and this one lacks.
+    /// Returns their lowest version, if there were any.
+    pub async fn copy_resources(&self, from: &Shard, since: u64) -> Result<Option<u64>, Error> {
+        let (theirs, identity) = (distributed(RESOURCES, &servers([from])), "cityHash64(kind, key, version)");
+        let lacking = format!(
+            "FROM {theirs} WHERE version >= {since} AND {identity} GLOBAL NOT IN \
+             (SELECT {identity} FROM {RESOURCES} WHERE version >= {since})"
+        );
+        let lowest = self.rows(&format!("SELECT version {lacking} ORDER BY version LIMIT 1")).await?;
+        let Some(lowest) = lowest.concat().pop() else { return Ok(None) };
+        let mut settings = distributed_settings();
+        settings.push(("async_insert", "0".to_owned()));
+        let sql = format!("INSERT INTO {RESOURCES} ({COLUMNS}) SELECT {COLUMNS} {lacking}");
+        self.shared.client.execute(&sql, &settings).await?;
+        number(&lowest).map(Some)
+    }
+
     /// Records which names are shared by several resources, for those stored with this version or later.
     pub async fn update_shared_names(&self, version: u64) -> Result<(), Error> {
         let settings = [("async_insert", "0".to_owned())];
@@ -90,7 +112,7 @@ impl Store {
         seconds.ok_or_else(|| Error::Unknown("ClickHouse did not return its current time".to_owned()))
     }
 
-    /// Which of these IDs are no longer in the dictionary table.
+    /// Which of these IDs are no longer in the dictionary table of any shard of this region.
     pub async fn dropped_ids(&self, ids: &[(Kind, u32)]) -> Result<Vec<(Kind, u32)>, Error> {
         if ids.is_empty() {
             return Ok(Vec::new());
@@ -98,6 +120,7 @@ impl Store {
         let pairs: Vec<String> = ids.iter().map(|(kind, id)| format!("({},{id})", *kind as u8)).collect();
         let sql =
             format!("SELECT kind, id FROM flow_tag.dictionary WHERE (kind, id) IN ({})", pairs.join(","));
+        let sql = self.across_whole_region(&sql)?;
         let there: HashSet<Vec<String>> = self.rows(&sql).await?.into_iter().collect();
         let is_gone =
             |(kind, id): &&(Kind, u32)| !there.contains(&vec![(*kind as u8).to_string(), id.to_string()]);
@@ -114,6 +137,7 @@ impl Store {
             self.delete(dictionary, &over).await?;
         }
         let passing = epochs::collectable_kinds();
+        let dictionary = self.across_whole_region(dictionary)?;
         let ended = format!(
             "SELECT kind, hex(key) FROM {RESOURCES} FINAL WHERE kind IN ({passing}) AND version < {version} \
              AND (kind, key) NOT IN (SELECT kind, name FROM {dictionary} WHERE kind IN ({passing})) \

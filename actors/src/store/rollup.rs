@@ -1,9 +1,10 @@
 //! The rollup job: chooses the side that counts in each closed minute, and adds up its rows.
 //!
-//! Everything it writes is a function of the stored rows, and its only state is in the store, so any node can
-//! run it at any time. Each run writes a new *generation* of some windows, and then publishes it in the
-//! manifest. Readers take a window's highest generation, which is the run that started last: a crash leaves
-//! nothing half visible, and a paused node cannot replace a newer result.
+//! Everything it writes is a function of the stored rows, and its only state is in the store, so any node of
+//! a region's first shard can run it at any time. It reads all shards, and writes to that one. Each run
+//! writes a new *generation* of some windows, and then publishes it in the manifest. Readers take a window's
+//! highest generation, which is the run that started last: a crash leaves nothing half visible, and a paused
+//! node cannot replace a newer result.
 //!
 //! `schedule` finds the minutes whose rows have become more, `minutes` and `periods` compute them, and
 //! `progress` records their watermark for the planner. `superseded` deletes old generations.
@@ -44,10 +45,12 @@ const SEARCH_PAUSE_FACTOR: u32 = 100;
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Beyond this much memory, ClickHouse aggregates and sorts on disk.
 const MEMORY_BYTES: u64 = 256 << 20;
-/// An older minute that was computed without a region is computed again only if that region has rows in it.
+/// An older minute that was computed without a shard is computed again only if that shard has rows in it.
 const PARTIAL_AGE_SECONDS_MAX: u32 = 7 * 86_400;
 /// A generation is a time in milliseconds, followed by this many random bits that tell nodes apart.
 const RANDOM_BITS: u32 = 20;
+/// Orders a minute's manifest rows. A generation has a second one after [`schedule::settle`].
+const RECENCY: &str = "(generation, -missing_regions)";
 
 /// The rollup job of one node.
 #[derive(Debug)]
@@ -84,10 +87,14 @@ impl RollupJob {
     pub async fn run(&mut self, until: u32) -> Result<RollupRound, Error> {
         let (store, started) = (&self.store, Instant::now());
         let (version, known) = store.next_generation().await?;
-        let is_sweep = started >= self.next_sweep || known.is_none_or(|it| it.stale != (0, 0));
+        let (topology, missing) = (store.topology(), MissingRegions::default());
+        topology.choose(topology.siblings(), &missing);
+        let lacks_sibling = || topology.siblings().any(|it| missing.names().contains(&it.to_string()));
+        let is_sweep =
+            started >= self.next_sweep || known.is_none_or(|it| it.stale != (0, 0) && !lacks_sibling());
         let reached = known.unwrap_or_default();
         let scope = if is_sweep { Scope::All } else { Scope::Since(reached.minutes_until) };
-        let mut due = schedule::due_minutes(store, until, scope).await?;
+        let mut due = schedule::due_minutes(store, until, scope, &missing).await?;
         let search_pause = started.elapsed() * SEARCH_PAUSE_FACTOR;
         if is_sweep {
             self.next_sweep = Instant::now() + search_pause.max(SWEEP_INTERVAL_MIN);
@@ -99,14 +106,22 @@ impl RollupJob {
         while Instant::now() < deadline
             && let Some(batch) = due.take_batch()
         {
-            round.minutes += minutes::compute(store, &batch, until).await?;
+            round.minutes += minutes::compute(store, &batch, until, &missing).await?;
+            schedule::settle(store, &due, &batch, &missing).await?;
         }
         let minutes_until = due.first_missing().unwrap_or(until);
         let mut hours_until = reached.hours_until;
         if round.minutes > 0 || minutes_until != reached.minutes_until {
             (round.hours, hours_until) = periods::compute(store, minutes_until).await?;
         }
-        round.progress = Progress { minutes_until, hours_until, stale: due.stale() };
+        let mut stale = due.stale();
+        if lacks_sibling() {
+            // It may have rows for any minute, even one without a manifest row that could be marked as
+            // partial. Queries that reach it warn until a sweep has included it.
+            let starts = [stale, reached.stale].into_iter().filter(|it| *it != (0, 0)).map(|it| it.0);
+            stale = (starts.fold(until.saturating_sub(PARTIAL_AGE_SECONDS_MAX), u32::min), until);
+        }
+        round.progress = Progress { minutes_until, hours_until, stale };
         round.has_backlog = !due.is_empty();
         if known != Some(round.progress) {
             store.record_progress(version, &round.progress).await?;
@@ -134,7 +149,7 @@ impl Store {
         Ok((millis << RANDOM_BITS | random, (version > 0).then(|| progress::parse(&progress)).transpose()?))
     }
 
-    /// Runs a query over all reachable regions.
+    /// Runs a query over all reachable shards.
     async fn rows_of_regions(&self, sql: &str, missing: &MissingRegions) -> Result<Vec<Vec<String>>, Error> {
         let settings = limits();
         let body =

@@ -1,6 +1,7 @@
 //! Full SQL on the real engine: results are those worked out by hand, and filters still skip rows.
 
 use metaflow_actors::store::Store;
+use metaflow_engine::regions;
 use metaflow_engine::supervisor::{Config, Engine, Shards};
 use metaflow_query::{
     Compiled, DISTRIBUTED_SETTINGS, Error, Request, Statement, StoreState, Value, compile, compile_with,
@@ -34,8 +35,8 @@ async fn run(store: &Store, sql: &str, settings: &[(&'static str, String)]) -> R
     Ok(text.lines().map(|line| line.replace('\t', " | ")).collect())
 }
 
-/// Checks all cases, either on the local tables or through this cluster.
-async fn check_cases(store: &Store, cluster: Option<&str>, more: &[(&'static str, &str)]) {
+/// Checks all cases, either on the local tables or on these servers.
+async fn check_cases(store: &Store, servers: Option<&str>, more: &[(&'static str, &str)]) {
     for insert in ROWS.split_terminator(";\n") {
         store.rows(insert).await.unwrap();
     }
@@ -44,8 +45,8 @@ async fn check_cases(store: &Store, cluster: Option<&str>, more: &[(&'static str
     for case in CASES.trim_end().split("\n\n").filter(|case| !case.starts_with('#')) {
         let mut parts = case.split("\n=> ");
         let query = parts.next().unwrap();
-        let Statement { sql, limits, .. } = statement(query, cluster.is_some());
-        let sql = cluster.map(|cluster| distributed(&sql, cluster)).unwrap_or(sql);
+        let Statement { sql, limits, .. } = statement(query, servers.is_some());
+        let sql = servers.map(|servers| distributed(&sql, servers)).unwrap_or(sql);
         let more = more.iter().map(|(name, value)| (*name, (*value).to_owned()));
         let settings: Vec<_> = limits.settings().into_iter().chain(more).collect();
         let rows = run(store, &sql, &settings).await;
@@ -84,13 +85,15 @@ async fn queries_return_the_expected_rows() {
 #[tokio::test]
 async fn distributed_queries_return_the_same_rows() {
     let dir = tempfile::tempdir().unwrap();
-    let shards = Shards { region: "eu".to_owned(), ports: [("us".to_owned(), 1)].into() };
+    let [own, other] = ["eu", "us"].map(|name| name.parse().unwrap());
+    let servers = regions::servers([&own, &other]);
+    let shards = Shards { own, ports: [(other, 1)].into() };
     let engine = Engine::start(Config { shards: Some(shards), ..kit::config(dir.path()) }).await.unwrap();
     let store = Store::embedded(&engine, 1);
     store.migrate().await.unwrap();
     let settings = DISTRIBUTED_SETTINGS.into_iter().filter(|(name, _)| *name != "skip_unavailable_shards");
     let settings: Vec<_> = settings.chain([("skip_unavailable_shards", "1")]).collect();
-    check_cases(&store, Some("regions--eu--us"), &settings).await;
+    check_cases(&store, Some(&servers), &settings).await;
     engine.stop().await;
 }
 

@@ -7,6 +7,7 @@
 mod failed_writes;
 mod front;
 mod library;
+mod network;
 pub mod opening;
 pub mod sandbox;
 
@@ -18,6 +19,8 @@ use std::{
 };
 
 use anyhow::Context;
+
+use crate::regions::{self, Shard};
 
 /// Exit code if another engine is using the directory. That engine may be about to exit, so the supervisor
 /// retries.
@@ -38,17 +41,19 @@ pub struct Arguments {
     pub data: PathBuf,
     #[arg(long)]
     pub http_port: u16,
-    /// Port for queries from other regions.
-    #[arg(long)]
+    /// Port for queries from other shards.
+    #[arg(long, requires = "shard")]
     pub native_port: Option<u16>,
-    /// A port that the engine may connect to, because it leads to another region.
-    #[arg(long = "tunnel-port")]
-    pub tunnel_ports: Vec<u16>,
+    #[arg(long)]
+    pub shard: Option<Shard>,
+    /// Another shard, and the loopback port that leads to it.
+    #[arg(long = "tunnel-port", value_name = "SHARD=PORT", value_parser = parse_tunnel)]
+    pub tunnels: Vec<(Shard, u16)>,
 }
 
 /// Runs the engine until standard input closes. Returns the exit code.
 pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
-    let Arguments { library, data, http_port, native_port, tunnel_ports } = arguments;
+    let Arguments { library, data, http_port, native_port, shard, tunnels } = arguments;
     let lock_path = data.join("engine.lock");
     let lock = File::create(&lock_path).with_context(|| format!("failed to open {}", lock_path.display()))?;
     match lock.try_lock() {
@@ -67,7 +72,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
     let start = data.join("start.sql");
     // HTTP comes last, because it signals that the engine is ready.
     let native = if native_port.is_some() { "SYSTEM START LISTEN TCP; " } else { "" };
-    std::fs::write(&start, format!("{native}SYSTEM START LISTEN HTTP"))
+    std::fs::write(&start, format!("{}{native}SYSTEM START LISTEN HTTP", keep_connections(&tunnels)))
         .and_then(|()| std::fs::create_dir_all(data.join("log")))
         .with_context(|| format!("failed to write to {}", data.display()))?;
     let mut engine_arguments = vec![
@@ -87,13 +92,35 @@ pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
     let library = library::load(&library)?;
     front::start(&data, http_port, native_port)
         .with_context(|| format!("failed to listen on port {http_port}"))?;
+    let ports: Vec<u16> = native_port.into_iter().chain([http_port]).collect();
+    if let Some(shard) = &shard {
+        network::restrict(shard, &tunnels, &ports)?;
+    }
     if sandbox::is_supported() {
-        let ports: Vec<u16> = native_port.into_iter().chain([http_port]).collect();
+        let tunnel_ports: Vec<u16> = tunnels.iter().map(|(_, port)| *port).collect();
         sandbox::enter(&data, &ports, &tunnel_ports).context("failed to sandbox the engine")?;
     }
     library::serve(library, &engine_arguments)?;
     drop(lock);
     Ok(0)
+}
+
+fn parse_tunnel(text: &str) -> Result<(Shard, u16), &'static str> {
+    let (shard, port) = text.split_once('=').ok_or("expected SHARD=PORT")?;
+    Ok((shard.parse()?, port.parse().map_err(|_| "invalid port")?))
+}
+
+/// ClickHouse pools the connections to a server only while a table refers to it. Without this one, every
+/// statement would begin with TLS handshakes.
+fn keep_connections(tunnels: &[(Shard, u16)]) -> String {
+    if tunnels.is_empty() {
+        return String::new();
+    }
+    format!(
+        "CREATE TEMPORARY TABLE connections (dummy UInt8) \
+         ENGINE = Remote({}, database = 'system', table = 'one'); ",
+        regions::servers(tunnels.iter().map(|(shard, _)| shard))
+    )
 }
 
 fn exit_with_node() {

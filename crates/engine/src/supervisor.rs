@@ -25,6 +25,7 @@ use tokio::{
     time::Instant,
 };
 
+use crate::regions::Shard;
 use crate::{Error, Servers};
 pub use config::{Limits, QUERY_USER, USER};
 use port::Ports;
@@ -61,12 +62,12 @@ pub struct Config {
     pub startup_timeout: Duration,
 }
 
-/// Makes the engine the shard of one region.
+/// Makes the engine one of several shards.
 #[derive(Debug, Clone)]
 pub struct Shards {
-    pub region: String,
-    /// The other regions, each with the loopback port that leads to its store.
-    pub ports: BTreeMap<String, u16>,
+    pub own: Shard,
+    /// The other shards of all regions, each with the loopback port that leads to it.
+    pub ports: BTreeMap<Shard, u16>,
 }
 
 impl Config {

@@ -125,6 +125,7 @@ const UNSAFE: &[&str] = &[
     "crates/engine/src/process/failed_writes.rs",
     "crates/engine/src/process/front.rs",
     "crates/engine/src/process/library.rs",
+    "crates/engine/src/process/network.rs",
     "node/src/cluster/membership/loopback.rs",
 ];
 

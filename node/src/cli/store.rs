@@ -1,4 +1,4 @@
-//! `metaflow store`: runs the ClickHouse server of a cluster, or of one of its regions.
+//! `metaflow store`: runs the ClickHouse server of a cluster, or of one of its shards.
 //!
 //! It is the same embedded engine that a single node runs, so it has no replication.
 
@@ -9,8 +9,8 @@ use std::{
     path::{PathBuf, absolute},
 };
 
-use anyhow::{Context as _, ensure};
-use metaflow_actors::store::regions;
+use anyhow::{Context as _, anyhow, ensure};
+use metaflow_actors::store::regions::{SHARDS_MAX, Shard};
 use metaflow_engine::{
     machine,
     supervisor::{self, Limits},
@@ -27,7 +27,7 @@ pub(crate) struct Arguments {
     /// Data directory. Created if missing.
     #[arg(long, value_name = "DIR", default_value = "metaflow-store")]
     data: PathBuf,
-    /// Address for nodes and other regions' stores. TLS is required unless it is a loopback address.
+    /// Address for nodes and other shards. TLS is required unless it is a loopback address.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8123")]
     listen: SocketAddr,
     /// This store's certificate (PEM). It is reloaded when it changes.
@@ -36,7 +36,7 @@ pub(crate) struct Arguments {
     /// Private key of the certificate.
     #[arg(long, value_name = "FILE", requires = "certificate")]
     key: Option<PathBuf>,
-    /// CA certificates (PEM) used to verify other regions' stores.
+    /// CA certificates (PEM) used to verify other shards.
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Allow plaintext connections to and from other machines.
@@ -45,15 +45,19 @@ pub(crate) struct Arguments {
     /// File with the password of the user that writes. Default: generated in DIR/password.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// File with the password of the read-only user, the same in all regions. Default: generated in
+    /// File with the password of the read-only user, the same on all shards. Default: generated in
     /// DIR/query-password.
     #[arg(long, value_name = "FILE")]
     query_password_file: Option<PathBuf>,
     /// The region whose data this store holds, as in cluster.region of its nodes.
     #[arg(long, value_name = "NAME", requires = "shards")]
     region: Option<String>,
-    /// A region and its store, e.g. eu=https://10.1.0.5:8443. List all regions, the same on every store.
-    #[arg(long = "shard", value_name = "REGION=URL", requires = "region")]
+    /// Which of the region's shards this store is. The first is 0.
+    #[arg(long, value_name = "N", default_value_t = 0, requires = "region")]
+    shard_number: u32,
+    /// A shard and its store: eu=https://10.1.0.5:8443 for a region's first, eu/1=URL for the next. List all
+    /// shards of all regions, the same on every store.
+    #[arg(long = "shard", value_name = "SHARD=URL", requires = "region")]
     shards: Vec<String>,
     /// Memory limit of ClickHouse. Default: 80% of the machine's or container's memory, at least 1 GiB.
     #[arg(long, value_name = "SIZE")]
@@ -74,10 +78,10 @@ pub(crate) struct Arguments {
 /// Runs the server until it receives a signal.
 pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
-    let (tls, regions) = (arguments.tls()?, arguments.regions()?);
+    let (tls, shards) = (arguments.tls()?, arguments.shards()?);
     let engine = arguments.engine()?;
     let server = tokio::select! {
-        server = Server::start(Config { engine, listen: arguments.listen, tls, regions }) => server?,
+        server = Server::start(Config { engine, listen: arguments.listen, tls, shards }) => server?,
         _ = signals.next() => return Ok(()),
     };
     metaflow_cli::print(&arguments.node_settings(server.address)?)?;
@@ -116,39 +120,42 @@ impl Arguments {
         metaflow_tls::Server::load(files, HTTP_1).context("invalid --certificate or --key").map(Some)
     }
 
-    fn regions(&self) -> anyhow::Result<Option<(String, BTreeMap<String, Peer>)>> {
-        let Some(own) = &self.region else { return Ok(None) };
+    fn own_shard(&self) -> Option<Shard> {
+        self.region.clone().map(|region| Shard { region, number: self.shard_number })
+    }
+
+    fn shards(&self) -> anyhow::Result<Option<(Shard, BTreeMap<Shard, Peer>)>> {
+        let Some(own) = self.own_shard() else { return Ok(None) };
         let (mut peers, mut urls) = (BTreeMap::new(), BTreeMap::new());
-        ensure!(
-            self.shards.len() <= regions::REGIONS_MAX,
-            "--shard: at most {} regions are supported",
-            regions::REGIONS_MAX
-        );
+        ensure!(self.shards.len() <= SHARDS_MAX, "--shard: at most {SHARDS_MAX} shards are supported");
         for shard in &self.shards {
             let (name, url) = shard.split_once('=').with_context(|| {
-                format!("--shard {shard}: expected REGION=URL, such as eu=https://10.1.0.5:8443")
+                format!("--shard {shard}: expected SHARD=URL, such as eu=https://10.1.0.5:8443")
             })?;
-            ensure!(
-                regions::is_name(name),
-                "--shard {shard}: a region's name consists of letters, digits and _, joined by single -"
-            );
+            let name: Shard = name.parse().map_err(|error| anyhow!("--shard {shard}: {error}"))?;
             let url: Url = url.parse().with_context(|| format!("--shard {shard}: invalid URL"))?;
             ensure!(
                 !urls.values().any(|other| *other == url),
-                "--shard {shard}: each region needs its own store"
+                "--shard {shard}: each shard needs its own store"
             );
             if name != own {
-                peers.insert(name.to_owned(), self.peer(&url).with_context(|| format!("--shard {shard}"))?);
+                peers.insert(name.clone(), self.peer(&url).with_context(|| format!("--shard {shard}"))?);
             }
-            ensure!(urls.insert(name, url).is_none(), "--shard {shard}: the region is listed twice");
+            ensure!(urls.insert(name, url).is_none(), "--shard {shard}: the shard is listed twice");
         }
-        ensure!(urls.contains_key(own.as_str()), "--region {own} is not among the regions in --shard");
+        ensure!(urls.contains_key(&own), "this store, {own}, is not among the shards in --shard");
+        for shard @ Shard { region, .. } in urls.keys() {
+            ensure!(
+                urls.contains_key(&Shard { region: region.clone(), number: 0 }),
+                "--shard {shard}: also list the region's first shard, as {region}=URL"
+            );
+        }
         ensure!(
             self.query_password_file.is_some(),
-            "--shard requires --query-password-file, with the same password in all regions \
+            "--shard requires --query-password-file, with the same password on all shards \
              (`openssl rand -hex 32` makes one)"
         );
-        Ok(Some((own.clone(), peers)))
+        Ok(Some((own, peers)))
     }
 
     fn peer(&self, url: &Url) -> anyhow::Result<Peer> {
@@ -171,7 +178,7 @@ impl Arguments {
     fn node_settings(&self, address: SocketAddr) -> anyhow::Result<String> {
         let path = |given: &Option<PathBuf>, default: PathBuf| absolute(given.clone().unwrap_or(default));
         let mut shards = self.shards.iter().filter_map(|shard| shard.split_once('='));
-        let listed = shards.find(|(name, _)| Some(*name) == self.region.as_deref());
+        let listed = shards.find(|(name, _)| name.parse().ok() == self.own_shard());
         let scheme = if self.certificate.is_some() { "https" } else { "http" };
         let url = listed.map_or_else(|| format!("{scheme}://{address}"), |(_, url)| url.to_owned());
         let ca = match self.certificate {
@@ -205,7 +212,7 @@ mod tests {
     fn check(line: &str) -> Result<(), String> {
         let words = ["store"].into_iter().chain(line.split_whitespace());
         let arguments = Command::try_parse_from(words).map_err(|error| error.to_string())?.arguments;
-        arguments.tls().and_then(|_| arguments.regions()).map(drop).map_err(|error| format!("{error:#}"))
+        arguments.tls().and_then(|_| arguments.shards()).map(drop).map_err(|error| format!("{error:#}"))
     }
 
     #[test]
@@ -221,6 +228,10 @@ mod tests {
             (format!("{eu} --shard us=http://[::1]:1"), "its own store"),
             (format!("{eu} --shard eu=http://[::1]:2"), "twice"),
             (format!("{eu} --shard u's=http://[::1]:2"), "letters"),
+            (format!("{eu} --shard eu/0=http://[::1]:2"), "twice"),
+            (format!("{eu} --shard eu/b=http://[::1]:2"), "number"),
+            (format!("{eu} --shard us/1=http://[::1]:2"), "first shard"),
+            (format!("{eu} --shard-number 1"), "eu/1, is not among"),
         ] {
             let error = check(&line).unwrap_err();
             assert!(error.contains(expected), "{line}: {error}");

@@ -181,9 +181,9 @@ impl Membership {
     }
 
     /// Advertises the ID of the store that this node writes to.
-    pub(crate) fn set_store(&self, id: String) {
+    pub(crate) fn set_store(&self, id: String, shard: u32) {
         if self.shared.metadata.borrow().store != id {
-            self.update_metadata(|metadata| metadata.store = id);
+            self.update_metadata(|metadata| (metadata.store, metadata.store_shard) = (id, shard));
         }
     }
 

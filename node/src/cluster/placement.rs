@@ -5,13 +5,14 @@
 //! standalone node does not redirect its agents.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::SocketAddr,
     sync::Arc,
 };
 
 use metaflow_actors::metadata::dictionary::{Dictionary, NodeId};
 use metaflow_actors::metadata::placement::{self, Owners, PartitionId, Placement, shard_of};
+use metaflow_actors::store::regions::Shard;
 use metaflow_wire::{ForeignServer, Servers};
 use tokio::{sync::watch, task::JoinHandle};
 
@@ -28,6 +29,10 @@ pub(crate) struct PlacementSnapshot {
     region: String,
     /// The nodes in other regions.
     foreign: BTreeSet<NodeId>,
+    /// The number of the store shard that this node writes to.
+    store_shard: u32,
+    /// The ready nodes of each store shard, sorted by ID.
+    writers: BTreeMap<Shard, Vec<NodeId>>,
 }
 
 /// A subscription to the current placement.
@@ -48,7 +53,14 @@ impl PlacementSnapshot {
         let members = nodes.iter().map(|(node, _)| member(*node)).collect();
         let grpc = nodes.iter().copied().collect();
         let placement = placement::View { members };
-        PlacementInputs { placement, grpc, region: String::new(), own_id_is_shared: false }.snapshot()
+        PlacementInputs {
+            placement,
+            grpc,
+            region: String::new(),
+            store_shards: HashMap::new(),
+            own_id_is_shared: false,
+        }
+        .snapshot(0)
     }
 }
 
@@ -66,15 +78,21 @@ impl PlacementSnapshot {
             let servers = placement.servers(other, shard);
             servers.primary().into_iter().chain(servers.fallbacks().take(1))
         });
-        for node in placement.servers(home, shard).iter().chain(elsewhere) {
-            let (Some(address), Some(region)) = (self.grpc.get(&node), placement.region_of(node)) else {
-                continue;
-            };
+        let (own, others): (Vec<_>, Vec<_>) =
+            placement.servers(home, shard).iter().partition(|node| placement.region_of(*node) == Some(home));
+        lists.servers.extend(own.iter().filter_map(|node| Some(self.grpc.get(node)?.to_string())));
+        // Likewise for each store shard, also at home, because a batch is resent only to its shard.
+        let is_sharded = self.writers.keys().any(|it| !it.is_first());
+        let writers = self.writers.values().filter(|_| is_sharded);
+        let writers =
+            writers.flat_map(|nodes| [0, 1].map(|next| nodes[(shard.index() + next) % nodes.len()]));
+        for node in others.into_iter().chain(elsewhere).chain(writers) {
+            let store = self.writers.iter().find(|(_, nodes)| nodes.contains(&node));
+            let (Some(address), Some((store, _))) = (self.grpc.get(&node), store) else { continue };
             let address = address.to_string();
-            if region == home {
-                lists.servers.push(address);
-            } else if lists.foreign_servers.iter().all(|known| known.address != address) {
-                lists.foreign_servers.push(ForeignServer { address, region: region.to_owned() });
+            if lists.foreign_servers.iter().all(|known| known.address != address) {
+                let Shard { region, number: store_shard } = store.clone();
+                lists.foreign_servers.push(ForeignServer { address, region, store_shard });
             }
         }
         lists
@@ -106,6 +124,16 @@ impl PlacementSnapshot {
         &self.region
     }
 
+    pub(crate) fn store_shard(&self) -> u32 {
+        self.store_shard
+    }
+
+    /// The node that runs a periodic job on this node's store shard. Its nodes take turns.
+    pub(crate) fn job_owner(&self, turn: u32) -> Option<NodeId> {
+        let nodes = self.writers.get(&Shard { region: self.region.clone(), number: self.store_shard })?;
+        Some(nodes[turn as usize % nodes.len()])
+    }
+
     /// The IDs and addresses of all nodes with a gRPC address.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
         let mut nodes: Vec<_> = self.grpc.iter().map(|(node, address)| (*node, *address)).collect();
@@ -134,6 +162,7 @@ struct PlacementInputs {
     placement: placement::View,
     grpc: HashMap<NodeId, SocketAddr>,
     region: String,
+    store_shards: HashMap<u16, u32>,
     own_id_is_shared: bool,
 }
 
@@ -145,26 +174,35 @@ impl PlacementInputs {
             .collect();
         let region = view.member(view.own).map(|own| own.metadata.region.clone()).unwrap_or_default();
         let own_id_is_shared = view.own_id_is_shared();
-        Self { placement: view.placement(), grpc, region, own_id_is_shared }
+        let store_shards = view.live().map(|it| (it.node_id, it.metadata.store_shard)).collect();
+        Self { placement: view.placement(), grpc, region, store_shards, own_id_is_shared }
     }
 
-    fn snapshot(self) -> PlacementSnapshot {
-        let Self { placement, grpc, region, own_id_is_shared: _ } = self;
+    fn snapshot(self, store_shard: u32) -> PlacementSnapshot {
+        let Self { placement, grpc, region, store_shards, own_id_is_shared: _ } = self;
+        let mut writers = BTreeMap::<Shard, Vec<NodeId>>::new();
+        for member in placement.members.iter().filter(|it| it.state == placement::State::Ready) {
+            let number = store_shards.get(&member.node_id.get()).copied().unwrap_or(0);
+            writers.entry(Shard { region: member.region.clone(), number }).or_default().push(member.node_id);
+        }
+        writers.values_mut().for_each(|nodes| nodes.sort_unstable());
         let foreign = placement.members.iter().filter(|member| member.region != region);
         let foreign = foreign.map(|member| member.node_id).collect();
         let placement = (placement.members.len() > 1).then(|| Placement::new(&placement));
-        PlacementSnapshot { placement, grpc, region, foreign }
+        PlacementSnapshot { placement, grpc, region, foreign, store_shard, writers }
     }
 }
 
 /// Tracks the view until membership ends or the task is aborted.
 pub(crate) fn follow(
     mut views: watch::Receiver<Arc<View>>,
+    store_shard: u32,
     dictionary: Dictionary,
 ) -> (PlacementWatch, JoinHandle<()>) {
-    // Agents rely on the region from their first connection on.
+    // Agents rely on the region and the store shard from their first connection on.
     let region = PlacementInputs::of(&views.borrow()).region;
-    let (sender, placements) = watch::channel(Arc::new(PlacementSnapshot { region, ..Default::default() }));
+    let (sender, placements) =
+        watch::channel(Arc::new(PlacementSnapshot { region, store_shard, ..Default::default() }));
     let task = tokio::spawn(async move {
         let mut known = None;
         loop {
@@ -172,7 +210,7 @@ pub(crate) fn follow(
             if known.as_ref() != Some(&inputs) {
                 dictionary.suspend(inputs.own_id_is_shared);
                 known = Some(inputs.clone());
-                match tokio::task::spawn_blocking(|| inputs.snapshot()).await {
+                match tokio::task::spawn_blocking(move || inputs.snapshot(store_shard)).await {
                     Ok(snapshot) => {
                         sender.send_replace(Arc::new(snapshot));
                     }
@@ -210,9 +248,10 @@ mod tests {
             placement: placement::View { members: members.collect() },
             grpc: (1..9).map(|number| (node(number), SocketAddr::from(([10, 0, 0, 1], number)))).collect(),
             region: regions[0].to_owned(),
+            store_shards: HashMap::new(),
             own_id_is_shared: false,
         };
-        let Servers { servers, foreign_servers } = inputs.snapshot().servers(7, region);
+        let Servers { servers, foreign_servers } = inputs.snapshot(0).servers(7, region);
         let numbers = |addresses: Vec<String>| {
             let mut numbers: Vec<_> =
                 addresses.iter().map(|it| it.parse::<SocketAddr>().unwrap().port()).collect();

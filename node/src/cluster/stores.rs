@@ -1,9 +1,9 @@
-//! Finds the data that this node's queries cannot see: that of unreachable regions, and that of nodes whose
+//! Finds the data that this node's queries cannot see: that of unreachable shards, and that of nodes whose
 //! store is neither this node's nor one of its shards. Nodes gossip their store's ID for this.
 
 use std::collections::BTreeSet;
 
-use metaflow_actors::store::regions::Topology;
+use metaflow_actors::store::regions::{Shard, Topology};
 use metaflow_api::query::Partial;
 
 use super::membership::{Member, View};
@@ -16,7 +16,7 @@ pub(crate) struct Gap {
 
 /// The current gaps, for `status` and `doctor`.
 pub(crate) fn gaps(view: &View, topology: &Topology) -> Vec<Gap> {
-    // The other regions are probed as the query user, so nothing is known about them.
+    // The other shards are probed as the query user, so nothing is known about them.
     if topology.is_reader_rejected {
         return vec![Gap {
             problem: "queries fail: this node's store rejects store.query_user or its password".to_owned(),
@@ -24,29 +24,29 @@ pub(crate) fn gaps(view: &View, topology: &Topology) -> Vec<Gap> {
                  for `metaflow store`, the password is the one in its --query-password-file",
         }];
     }
-    let unreachable = topology.peers.iter().filter_map(|(region, state)| {
+    let unreachable = topology.peers.iter().filter_map(|(shard, state)| {
         let reason = state.as_ref().err()?;
         Some(Gap {
-            problem: format!("queries are partial: the store of region {region} is unreachable: {reason}"),
-            advice: "check that store, its URL in --shard of this region's store, and the link between the \
+            problem: format!("queries are partial: {}: {reason}", describe_unreachable(topology, shard)),
+            advice: "check that store, its URL in --shard of this node's store, and the link between the \
                  two; results are complete again as soon as it responds",
         })
     });
     let unrelated = describe(&unrelated(view, topology)).map(|found| Gap {
         problem: format!("queries are partial: {found}"),
-        advice: "point all nodes of a region at the same store, and start the stores of different regions \
-             with --region and the same --shard list (docs/regions.md); remove retired nodes with metaflow \
-             ctl member remove",
+        advice: "point all nodes at the same server, or start their stores with --region and the same \
+             --shard list (docs/regions.md); remove retired nodes with metaflow ctl member remove",
     });
     unreachable.chain(unrelated).collect()
 }
 
-/// Describes a result that was computed without the regions in `unreachable`. `None` if it is complete.
-pub(crate) fn partial(view: &View, topology: &Topology, unreachable: BTreeSet<String>) -> Option<Partial> {
+/// Describes a result that was computed without the shards in `unreachable`. `None` if it is complete.
+pub(crate) fn partial(view: &View, topology: &Topology, unreachable: &BTreeSet<String>) -> Option<Partial> {
     let members = unrelated(view, topology);
-    let reasons = unreachable.iter().map(|region| format!("the store of region {region} is unreachable"));
+    let unreachable: Vec<Shard> = unreachable.iter().filter_map(|name| name.parse().ok()).collect();
+    let reasons = unreachable.iter().map(|shard| describe_unreachable(topology, shard));
     let reasons: Vec<_> = reasons.chain(describe(&members)).collect();
-    let mut regions = unreachable;
+    let mut regions: BTreeSet<_> = unreachable.into_iter().map(|shard| shard.region).collect();
     regions
         .extend(members.iter().map(|member| member.metadata.region.clone()).filter(|name| !name.is_empty()));
     (!reasons.is_empty()).then(|| Partial {
@@ -61,11 +61,20 @@ fn unrelated<'a>(view: &'a View, topology: &Topology) -> Vec<&'a Member> {
     let is_unrelated = |member: &&Member| {
         let store = &member.metadata.store;
         let is_known = *store == topology.id || topology.peers.values().flatten().any(|id| id == store);
-        // An unreachable region is reported as such, and its store's ID is unknown.
-        let is_unreachable = topology.peers.get(&member.metadata.region).is_some_and(Result::is_err);
+        let shard = Shard { region: member.metadata.region.clone(), number: member.metadata.store_shard };
+        // An unreachable shard is reported as such, and its store's ID is unknown.
+        let is_unreachable = topology.peers.get(&shard).is_some_and(Result::is_err);
         !(member.node_id == view.own || store.is_empty() || is_known || is_unreachable)
     };
     view.live().chain(view.dead()).filter(is_unrelated).collect()
+}
+
+fn describe_unreachable(topology: &Topology, Shard { region, number }: &Shard) -> String {
+    if topology.shards().any(|other| other.region == *region && !other.is_first()) {
+        format!("shard {number} of region {region} is unreachable")
+    } else {
+        format!("the store of region {region} is unreachable")
+    }
 }
 
 fn describe(members: &[&Member]) -> Option<String> {
@@ -93,10 +102,9 @@ mod tests {
             skew_ms: None,
         };
         let view = View { cluster: String::new(), own: 1, members: vec![member], duplicates: vec![] };
-        let peers = [("us".to_owned(), us.map(str::to_owned).map_err(str::to_owned))].into();
-        let topology =
-            Topology { id: "a".to_owned(), region: Some("eu".to_owned()), peers, ..Topology::default() };
-        partial(&view, &topology, BTreeSet::new()).map(|partial| partial.missing_regions)
+        let peers = [("us".parse().unwrap(), us.map(str::to_owned).map_err(str::to_owned))].into();
+        let topology = Topology { id: "a".to_owned(), own: "eu".parse().ok(), peers, ..Topology::default() };
+        partial(&view, &topology, &BTreeSet::new()).map(|partial| partial.missing_regions)
     }
 
     #[test]

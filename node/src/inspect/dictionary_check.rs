@@ -136,7 +136,7 @@ async fn rows(store: &Store, after: (u8, u32), upto: (u8, u32)) -> Result<Stored
              GROUP BY kind, id ORDER BY kind, id LIMIT {PAGE_ENTRIES}",
             DICTIONARY.database, DICTIONARY.name, after.0, after.1, upto.0, upto.1
         );
-        let rows = store.rows(&sql).await.map_err(|error| InspectError::Unavailable(error.to_string()))?;
+        let rows = read_region(store, &sql).await?;
         for row in &rows {
             let parsed = match row.as_slice() {
                 [kind, id, first, last] => kind.parse().ok().zip(id.parse().ok()).zip(
@@ -156,12 +156,17 @@ async fn rows(store: &Store, after: (u8, u32), upto: (u8, u32)) -> Result<Stored
     }
 }
 
+async fn read_region(store: &Store, sql: &str) -> Result<Vec<Vec<String>>, InspectError> {
+    let rows = async { store.rows(&store.across_whole_region(sql)?).await };
+    rows.await.map_err(|error| InspectError::Unavailable(error.to_string()))
+}
+
 /// IDs in recent rows that are missing from the stored dictionary.
 async fn unresolved(store: &Store, hours: u32) -> Result<Findings, InspectError> {
     let mut found = Findings::default();
     for table in TABLES.iter().filter(|table| table.partition != Partition::None) {
         let Some(sql) = unresolved_sql(table, hours) else { continue };
-        let rows = store.rows(&sql).await.map_err(|error| InspectError::Unavailable(error.to_string()))?;
+        let rows = read_region(store, &sql).await?;
         for row in rows {
             let kind = row.first().and_then(|kind| kind.parse().ok()).and_then(Kind::from_number);
             let kind = kind.map_or("?", Kind::name);

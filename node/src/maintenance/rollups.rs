@@ -1,5 +1,5 @@
-//! Runs the rollup job. Placement gives each minute to one node of the region. That only saves work: several
-//! nodes may run the job at once, and any node does when the owner has not.
+//! Runs the rollup job. Each minute goes to one node of the region's first shard. That only saves work:
+//! several of them may run the job at once, and any does when the owner has not.
 
 use std::time::Duration;
 
@@ -18,6 +18,9 @@ const TAKEOVER_SECONDS: u32 = 120;
 impl Maintenance {
     /// Runs until aborted. `owns` says whether this node is to compute the minute that ends at a Unix second.
     pub(crate) async fn roll_up(self, owns: impl Fn(u32) -> bool) {
+        if self.store.topology().shard_number() > 0 {
+            return;
+        }
         let mut job = RollupJob::new(self.store.clone());
         loop {
             let round = self.round(&mut job, &owns).await;

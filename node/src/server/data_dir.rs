@@ -15,7 +15,7 @@ const RESTORE_MARKER: &str = "restore-incomplete";
 /// A locked data directory. The lock is released on drop.
 #[derive(Debug)]
 pub(super) struct DataDir {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     /// The kernel releases this lock however the process exits.
     _lock: File,
 }
@@ -86,6 +86,21 @@ impl DataDir {
     pub(super) fn engine(&self) -> PathBuf {
         self.path.join("store")
     }
+}
+
+/// The number of the shard that a node's or store's directory belongs to. The first call records `number`.
+pub(super) fn pin_shard(directory: &Path, number: u32) -> anyhow::Result<u32> {
+    let (path, temporary) = (directory.join("shard-number"), directory.join("shard-number.new"));
+    let pin = || {
+        if !path.try_exists()? {
+            fs::write(&temporary, number.to_string())?;
+            File::open(&temporary)?.sync_all()?;
+            fs::rename(&temporary, &path)?;
+            File::open(directory)?.sync_all()?;
+        }
+        anyhow::Ok(fs::read_to_string(&path)?.trim().parse()?)
+    };
+    pin().with_context(|| format!("failed to access {}", path.display()))
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! Background tasks for resources such as hosts and pods: copying their names and attributes to ClickHouse
 //! for queries, and loading changed records into the controller.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use metaflow_actors::controller::{Assignee, Controller};
 use metaflow_actors::metadata::resources::Resources;
-use metaflow_actors::store::{self, Store};
+use metaflow_actors::store::{self, Store, regions::Shard};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::clock;
@@ -17,6 +17,13 @@ const INSERT_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Finding shared names scans all resources, so a node pauses for this multiple of the time that it took.
 const SHARED_NAMES_PAUSE_FACTOR: u32 = 20;
+
+/// The least time between two comparisons with the region's other shards.
+const COPY_INTERVAL_MIN: Duration = Duration::from_secs(3);
+/// Each one overlaps the last by this much, for slow inserts and the clocks of other nodes.
+const COPY_OVERLAP_MS: u64 = 60_000;
+/// Once in this time, it covers resources of any age.
+const FULL_COPY_INTERVAL_MS: u64 = 3_600_000;
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 const REFRESHES_PER_MINUTE: u32 = 120;
@@ -70,6 +77,38 @@ async fn store_all(resources: &Resources, store: &Store) -> Result<(), store::Er
             resources.requeue_ended(ended);
             return Err(error);
         }
+    }
+}
+
+/// Gives this node's shard the resources of the whole region, until aborted. Filters on attributes and the
+/// search for shared names run within each shard, so each needs the latest version of every resource.
+pub(super) async fn copy_from_shards(store: Store) {
+    // When the last successful comparison with each shard began.
+    let mut compared = BTreeMap::<Shard, u64>::new();
+    let mut unchecked: Option<u64> = None;
+    loop {
+        let topology = store.topology();
+        for shard in topology.siblings().filter(|shard| topology.is_reachable(shard)) {
+            let now = clock::milliseconds();
+            // Epochs begin on the hour, and a full copy during their garbage collection would undo it.
+            let period = |ms: u64| (ms + FULL_COPY_INTERVAL_MS / 4) / FULL_COPY_INTERVAL_MS;
+            let last = compared.get(shard).filter(|last| period(**last) == period(now));
+            match store.copy_resources(shard, last.map_or(0, |it| it.saturating_sub(COPY_OVERLAP_MS))).await {
+                Ok(lowest) => {
+                    compared.insert(shard.clone(), now);
+                    unchecked = unchecked.into_iter().chain(lowest).min();
+                }
+                Err(error) => tracing::warn!(%shard, %error, "failed to copy resource names, retrying"),
+            }
+        }
+        let start = Instant::now();
+        if let Some(version) = unchecked {
+            match store.update_shared_names(version).await {
+                Ok(()) => unchecked = None,
+                Err(error) => tracing::warn!(%error, "failed to record shared names, retrying"),
+            }
+        }
+        sleep(COPY_INTERVAL_MIN.max(start.elapsed() * SHARED_NAMES_PAUSE_FACTOR)).await;
     }
 }
 

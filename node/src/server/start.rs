@@ -5,7 +5,6 @@ use std::{path::Path, sync::Arc, time::Duration};
 use anyhow::Context as _;
 use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::NodeId;
-use metaflow_actors::metadata::placement::shard_of;
 use metaflow_actors::querier::{self, Querier};
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::store::{self, Credentials, Servers, Store};
@@ -80,7 +79,7 @@ pub(super) async fn start(
     let (engine, store) = open_store(config, dir).await?;
     lifecycle.set_stage("creating ClickHouse tables");
     create_tables(config, lifecycle, &store).await?;
-    let regions = regions::follow(config, &store, &wiring.http.cluster.membership).await?;
+    let regions = regions::follow(config, dir, &store, &wiring.http.cluster.membership).await?;
     lifecycle.set_stage("opening the dictionary and WAL");
     let rows = Memory::new(memory.rows);
     let pipeline = Pipeline::start(config, disk.clone(), store.clone(), rows.clone()).await?;
@@ -88,7 +87,8 @@ pub(super) async fn start(
     let settings = pipeline.dictionary.records().settings();
     let token_changes = wiring.http.guard.tokens().map(|tokens| tokio::spawn(tokens.follow(settings)));
     let stop = ShutdownPhases::default();
-    let (guides, placement) = placement::follow(membership.view(), pipeline.dictionary.clone());
+    let (guides, placement) =
+        placement::follow(membership.view(), store.topology().shard_number(), pipeline.dictionary.clone());
     let own = NodeId::new(config.node_id).context("node_id is out of range")?;
     let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?);
     pipeline.dictionary.set_owners(Arc::new(peers.clone()));
@@ -131,17 +131,12 @@ pub(super) async fn start(
     Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })
 }
 
-/// Spreads the minutes over the nodes of this region.
 fn run_rollups(pipeline: &Pipeline, own: NodeId, peers: Peers) -> tokio::task::JoinHandle<()> {
     let maintenance = pipeline.maintenance.clone();
-    let owns = move |until: u32| {
-        let snapshot = peers.placement();
-        let owner =
-            snapshot.placement().map(|it| it.servers(snapshot.region(), shard_of(until / 60)).primary());
-        owner.is_none_or(|owner| owner == Some(own))
-    };
+    let owns = move |turn| peers.placement().job_owner(turn).is_none_or(|owner| owner == own);
     tokio::spawn(async move {
-        tokio::join!(maintenance.clone().roll_up(&owns), maintenance.summarize(&owns));
+        let rollups = maintenance.clone().roll_up(|until| owns(until / 60));
+        tokio::join!(rollups, maintenance.summarize(|hour| owns(hour / 3_600)));
     })
 }
 

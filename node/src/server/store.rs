@@ -1,15 +1,19 @@
 //! The standalone store (`metaflow store`): embedded ClickHouse behind a network listener.
 //!
 //! The engine stays on loopback and in its sandbox. This process holds the TLS key and relays connections
-//! (`relay`): from nodes and other regions' stores to the engine, and from the engine to those stores.
+//! (`relay`): from nodes and other shards to the engine, and from the engine to those shards.
 
 mod relay;
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{
+    collections::BTreeMap, fs::DirBuilder, net::SocketAddr, os::unix::fs::DirBuilderExt as _, path::Path,
+    sync::Arc,
+};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use metaflow_engine::{
     process::opening::Passwords,
+    regions::Shard,
     supervisor::{self, Engine, Shards},
 };
 use tokio::task::JoinSet;
@@ -21,8 +25,8 @@ pub(crate) struct Config {
     pub(crate) engine: supervisor::Config,
     pub(crate) listen: SocketAddr,
     pub(crate) tls: Option<metaflow_tls::Server>,
-    /// This store's region, and the stores of the other regions.
-    pub(crate) regions: Option<(String, BTreeMap<String, Peer>)>,
+    /// This store's shard, and the other shards of all regions.
+    pub(crate) shards: Option<(Shard, BTreeMap<Shard, Peer>)>,
 }
 
 /// A running store.
@@ -33,19 +37,21 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    pub(crate) async fn start(Config { mut engine, listen, tls, regions }: Config) -> anyhow::Result<Self> {
+    pub(crate) async fn start(Config { mut engine, listen, tls, shards }: Config) -> anyhow::Result<Self> {
         super::open_files::raise_limit();
         let listener = super::listen(listen).with_context(|| format!("failed to listen on {listen}"))?;
         let address = listener.local_addr()?;
         let mut tunnels = vec![];
-        if let Some((region, peers)) = regions {
+        let number = shards.as_ref().map_or(0, |(own, _)| own.number);
+        check_shard_number(&engine.dir, number)?;
+        if let Some((own, peers)) = shards {
             let mut ports = BTreeMap::new();
             for (name, peer) in peers {
                 let tunnel = super::listen(([127, 0, 0, 1], 0).into()).context("failed to open a tunnel")?;
                 ports.insert(name, tunnel.local_addr()?.port());
                 tunnels.push((tunnel, peer));
             }
-            engine.shards = Some(Shards { region, ports });
+            engine.shards = Some(Shards { own, ports });
         }
         let directory = engine.dir.clone();
         let engine = Engine::start(engine).await.context("failed to start the store")?;
@@ -62,4 +68,19 @@ impl Server {
     pub(crate) async fn stop(self) {
         self.engine.stop().await;
     }
+}
+
+/// Agents resend batches by a shard's number, and a second shard with rollups would double the counts.
+fn check_shard_number(directory: &Path, number: u32) -> anyhow::Result<()> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+    created.with_context(|| format!("failed to create --data {}", directory.display()))?;
+    // Data without a number is from an engine that was its region's only one.
+    let pinned =
+        super::data_dir::pin_shard(directory, if directory.join("data").exists() { 0 } else { number })?;
+    ensure!(
+        pinned == number,
+        "--data {} has the rows of shard {pinned}: pass --shard-number {pinned}, or use an empty directory",
+        directory.display()
+    );
+    Ok(())
 }

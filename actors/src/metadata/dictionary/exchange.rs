@@ -370,7 +370,7 @@ impl Dictionary {
     ///
     /// Blocks on disk I/O.
     pub fn take(&self, entries: Vec<DictionaryEntry>) -> Result<Learned, Error> {
-        // A region has one store, so entries that another node has written need not be written again.
+        // Names are read from all shards, so entries that another node has written need no second copy.
         let (stored, fresh): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.is_stored);
         let mut learned = Learned::default();
         for (entries, is_stored) in [(stored, true), (fresh, false)] {

@@ -35,7 +35,12 @@ struct Minute {
 }
 
 /// Returns the number of minutes that were published. Those from `until` on are still open.
-pub(super) async fn compute(store: &Store, batch: &Range<u32>, until: u32) -> Result<usize, Error> {
+pub(super) async fn compute(
+    store: &Store,
+    batch: &Range<u32>,
+    until: u32,
+    missing: &MissingRegions,
+) -> Result<usize, Error> {
     let widened = |range: &Range<u32>| {
         range.start.saturating_sub(APART_SECONDS)..range.end.saturating_add(APART_SECONDS).min(until)
     };
@@ -43,11 +48,10 @@ pub(super) async fn compute(store: &Store, batch: &Range<u32>, until: u32) -> Re
     let (generation, _) = store.next_generation().await?;
     // A client's timeout also decides the side of the minutes in which the server may yet respond.
     let revised = widened(batch).start..batch.end.saturating_add(LATE_SECONDS).min(until);
-    let missing = MissingRegions::default();
-    let mut minutes = stored_minutes(store, &revised, &missing).await?;
+    let mut minutes = stored_minutes(store, &revised, missing).await?;
     for (at, table) in COUNTED_TABLES.into_iter().enumerate() {
         if minutes.values().any(|minute| minute.inputs[at] > 0) {
-            let departures = departures(store, table, widened(&revised), &missing);
+            let departures = departures(store, table, widened(&revised), missing);
             for departure in
                 tokio::time::timeout(STATEMENT_TIMEOUT, departures).await.map_err(|_| timed_out())??
             {
@@ -66,13 +70,12 @@ pub(super) async fn compute(store: &Store, batch: &Range<u32>, until: u32) -> Re
     for rollup in &ROLLUPS {
         for (table, range) in sources(rollup, &minutes) {
             let names_peers =
-                !store.rows_of_regions(&has_peers_to_name(table, &range), &missing).await?.is_empty();
-            let (across_regions, is_multi_region) = (store.across_regions(&missing), store.is_multi_region());
+                !store.rows_of_regions(&has_peers_to_name(table, &range), missing).await?.is_empty();
+            let (across_regions, is_multi_region) = (store.across_regions(missing), store.is_multi_region());
             let sources = Sources { table, range, across_regions: &across_regions, is_multi_region };
             let target = store.local_name(rollup.minutes);
-            store
-                .insert_selected(&add_up_minutes(rollup, &target, &sources, generation, names_peers))
-                .await?;
+            let sql = add_up_minutes(rollup, &target, &sources, generation, names_peers);
+            store.insert_selected(&store.across_own_region(&sql, missing)).await?;
         }
     }
     let missing = missing.names().len();

@@ -2,7 +2,8 @@
 //!
 //! Each region adds up its own rows, by sides that it chooses from the rows of all regions. Two regions that
 //! saw different rows, as during a partition, may both have counted a request. Until they have computed such
-//! a minute again, queries read raw rows from it on.
+//! a minute again, queries read raw rows from it on. They do the same for a minute that was computed without
+//! a shard that they reach.
 
 use std::{sync::PoisonError, time::Duration};
 
@@ -10,7 +11,9 @@ use metaflow_query::rollup::{Progress, table_name};
 use metaflow_schema::tables::rollup::{MANIFEST, PROGRESS};
 use tokio::time::Instant;
 
-use super::{Error, HOUR, MINUTE, MissingRegions, PARTIAL_AGE_SECONDS_MAX, RANDOM_BITS, Store, number, row};
+use super::{
+    Error, HOUR, MINUTE, MissingRegions, PARTIAL_AGE_SECONDS_MAX, RANDOM_BITS, RECENCY, Store, number, row,
+};
 
 /// The fields of the latest row.
 pub(super) const LATEST: &str = "argMax(minutes_until, version), argMax(hours_until, version), \
@@ -26,7 +29,7 @@ const CATCH_UP_SECONDS: u32 = 900;
 #[derive(Debug, Default)]
 pub(in crate::store) struct CachedProgress {
     last: std::sync::Mutex<Option<Progress>>,
-    /// When it was read, and from which other regions. Concurrent callers wait for this lock.
+    /// When it was read, and from which other shards. Concurrent callers wait for this lock.
     read: tokio::sync::Mutex<Option<(Instant, Vec<String>)>>,
 }
 
@@ -70,16 +73,19 @@ impl Store {
             (MissingRegions::default(), if self.is_multi_region() { "shardNum()" } else { "id" });
         let sql = format!("SELECT {LATEST} FROM {} GROUP BY {by_region}", table_name(&PROGRESS));
         let rows = self.rows_of_regions(&sql, &missing).await?;
-        let regions = 1 + self.topology().peers.len().saturating_sub(missing.names().len());
+        let (topology, missing) = (self.topology(), missing.names());
+        let with_rollups = topology.shards().filter(|it| it.is_first() && !missing.contains(&it.to_string()));
+        // Without any, the raw rows of the other shards are all there is to read.
+        let regions = with_rollups.count().max(1);
         if rows.len() < regions {
             return Ok(None);
         }
         let all = rows.into_iter().map(|cells| parse(&row(cells)?)).collect::<Result<Vec<_>, _>>()?;
         let least = |of: fn(&Progress) -> u32| all.iter().map(of).min().unwrap_or(0);
         let mut minutes_until = least(|it| it.minutes_until);
-        if regions > 1 {
-            minutes_until =
-                self.first_disagreement(regions).await?.map_or(minutes_until, |it| it.min(minutes_until));
+        if missing.len() < topology.peers.len() {
+            let first = self.first_disagreement(regions, missing.len()).await?;
+            minutes_until = first.map_or(minutes_until, |it| it.min(minutes_until));
         }
         let stale = all.iter().map(|it| it.stale).filter(|it| *it != (0, 0));
         Ok(Some(Progress {
@@ -89,18 +95,18 @@ impl Store {
         }))
     }
 
-    /// The first minute that the regions have computed from different rows, and will compute again.
-    async fn first_disagreement(&self, regions: usize) -> Result<Option<u32>, Error> {
+    /// The first minute that will be computed again, because the regions saw different rows or more than
+    /// `missing` shards did not respond.
+    async fn first_disagreement(&self, regions: usize, missing: usize) -> Result<Option<u32>, Error> {
         let manifest = format!("FROM {} WHERE width = {MINUTE}", table_name(&MANIFEST));
         let is_recent = format!(
             "bitShiftRight(generation, {RANDOM_BITS}) > (toUInt64(now()) - {CATCH_UP_SECONDS}) * 1000"
         );
-        let missing = (1 + self.topology().peers.len()).saturating_sub(regions);
         let is_partial =
             format!("(missing_regions > {missing} AND time > now() - {PARTIAL_AGE_SECONDS_MAX})");
         let sql = format!(
             "SELECT toUInt32(time) FROM (SELECT time, argMax(inputs, generation) AS latest, \
-             argMax({is_partial}, generation) AS is_partial, max({is_recent}) AS is_recent {manifest} \
+             argMax({is_partial}, {RECENCY}) AS is_partial, max({is_recent}) AS is_recent {manifest} \
              AND time IN (SELECT time {manifest} AND \
              ({is_recent} OR {is_partial})) GROUP BY time, shardNum()) GROUP BY time \
              HAVING max(is_partial) OR max(is_recent) AND (uniqExact(latest) > 1 OR count() < {regions}) \

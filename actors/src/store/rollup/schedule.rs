@@ -1,6 +1,6 @@
 //! Finds the minutes to compute, by comparing the tables' row counts with those in the manifest.
 //!
-//! Only more rows make a minute due. Fewer mean that some have expired, or that a region is unreachable,
+//! Only more rows make a minute due. Fewer mean that some have expired, or that a shard is unreachable,
 //! which must not change its result.
 
 use std::{collections::BTreeMap, ops::Range};
@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, ops::Range};
 use metaflow_query::rollup::{table_name, within};
 use metaflow_schema::{Partition, rollup::COUNTED_TABLES, tables::rollup::MANIFEST};
 
-use super::{Error, HOUR, MINUTE, MissingRegions, PARTIAL_AGE_SECONDS_MAX, Store, number, row};
+use super::{Error, HOUR, MINUTE, MissingRegions, PARTIAL_AGE_SECONDS_MAX, RECENCY, Store, number, row};
 
 /// Most late rows are at most this old.
 const RECENT_SECONDS: u32 = 300;
@@ -33,6 +33,7 @@ pub(super) enum Scope {
 /// The latest manifest row of a minute.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Published {
+    generation: u64,
     pub(super) inputs: Inputs,
     pub(super) digest: u64,
     pub(super) missing_regions: usize,
@@ -45,6 +46,8 @@ pub(super) struct DueMinutes {
     missing: BTreeMap<u32, u64>,
     /// Computed before some of their rows arrived.
     stale: BTreeMap<u32, u64>,
+    /// The generations of the stale minutes that were computed without a shard that now responds.
+    partial: BTreeMap<u32, u64>,
 }
 
 impl DueMinutes {
@@ -84,9 +87,14 @@ impl DueMinutes {
     }
 }
 
-pub(super) async fn due_minutes(store: &Store, until: u32, scope: Scope) -> Result<DueMinutes, Error> {
+pub(super) async fn due_minutes(
+    store: &Store,
+    until: u32,
+    scope: Scope,
+    missing: &MissingRegions,
+) -> Result<DueMinutes, Error> {
     let ranges = match scope {
-        Scope::All => grown_partitions(store, until).await?,
+        Scope::All => grown_partitions(store, until, missing).await?,
         Scope::Since(second) => {
             let recent = second.min(until).saturating_sub(RECENT_SECONDS)..until;
             COUNTED_TABLES.map(|_| vec![recent.clone()])
@@ -106,12 +114,15 @@ pub(super) async fn due_minutes(store: &Store, until: u32, scope: Scope) -> Resu
         .collect();
     let mut due = DueMinutes::default();
     if store.is_multi_region() {
-        due.stale = partial_minutes(store, until).await?;
+        for (minute, rows, generation) in partial_minutes(store, until).await? {
+            due.stale.insert(minute, rows);
+            due.partial.insert(minute, generation);
+        }
     }
     if counts.is_empty() {
         return Ok(due);
     }
-    let stored = counted_rows(store, &counts.join(" UNION ALL ")).await?;
+    let stored = counted_rows(store, &counts.join(" UNION ALL "), missing).await?;
     let Some((first, _)) = stored.first_key_value() else { return Ok(due) };
     let published = published(store, &(*first..until)).await?;
     for (minute, inputs) in stored {
@@ -125,32 +136,60 @@ pub(super) async fn due_minutes(store: &Store, until: u32, scope: Scope) -> Resu
     Ok(due)
 }
 
-/// The minutes that were computed without a region that now responds.
-async fn partial_minutes(store: &Store, until: u32) -> Result<BTreeMap<u32, u64>, Error> {
+/// Accepts the partial minutes of a batch that has just been computed, if their raw rows are gone. Otherwise
+/// they would stay due, and keep queries from reading the rollups of all later minutes.
+pub(super) async fn settle(
+    store: &Store,
+    due: &DueMinutes,
+    batch: &Range<u32>,
+    missing: &MissingRegions,
+) -> Result<(), Error> {
+    if due.partial.range(batch.clone()).next().is_none() {
+        return Ok(());
+    }
+    let (missing, mut lines) = (missing.names().len(), String::new());
+    for (minute, Published { generation, inputs, digest, missing_regions }) in published(store, batch).await?
+    {
+        if due.partial.get(&minute) == Some(&generation) && missing_regions > missing {
+            tracing::warn!(minute, "keeping rollups that were computed without a shard: raw rows are gone");
+            lines += &format!("{minute}\t{MINUTE}\t{generation}\t{inputs:?}\t{digest}\t{missing}\n");
+        }
+    }
+    store.insert_lines(&MANIFEST, lines).await
+}
+
+/// The minutes that were computed without a shard that now responds, with their rows and generation.
+async fn partial_minutes(store: &Store, until: u32) -> Result<Vec<(u32, u64, u64)>, Error> {
     let topology = store.topology();
     let sql = format!(
-        "SELECT toUInt32(time), arraySum(argMax(inputs, generation)) FROM {} WHERE width = {MINUTE} AND {} \
-         GROUP BY time HAVING argMax(missing_regions, generation) > {}",
+        "SELECT toUInt32(time), arraySum(argMax(inputs, generation)), max(generation) FROM {} \
+         WHERE width = {MINUTE} AND {} GROUP BY time HAVING argMax(missing_regions, {RECENCY}) > {}",
         table_name(&MANIFEST),
         within(&(until.saturating_sub(PARTIAL_AGE_SECONDS_MAX)..until)),
         topology.peers.len() - topology.reachable().len(),
     );
-    let parse = |cells| row(cells).and_then(|[minute, rows]| Ok((number(&minute)?, number(&rows)?)));
+    let parse = |cells| {
+        let [minute, rows, generation] = row(cells)?;
+        Ok((number(&minute)?, number(&rows)?, number(&generation)?))
+    };
     store.rows(&sql).await?.into_iter().map(parse).collect()
 }
 
 /// This region's latest generation of each minute in a range.
 pub(super) async fn published(store: &Store, range: &Range<u32>) -> Result<BTreeMap<u32, Published>, Error> {
     let sql = format!(
-        "SELECT toUInt32(time), argMax(inputs, generation), argMax(digest, generation), \
-         argMax(missing_regions, generation) FROM {} WHERE width = {MINUTE} AND {} GROUP BY time",
+        "SELECT toUInt32(time), max(generation), argMax(inputs, generation), argMax(digest, generation), \
+         argMax(missing_regions, {RECENCY}) FROM {} WHERE width = {MINUTE} AND {} GROUP BY time",
         table_name(&MANIFEST),
         within(range),
     );
     let parse = |cells| {
-        let [minute, inputs, digest, missing] = row(cells)?;
+        let [minute, generation, inputs, digest, missing] = row(cells)?;
         let (inputs, digest, missing_regions) = (parse_inputs(&inputs)?, number(&digest)?, number(&missing)?);
-        Ok((number(&minute)?, Published { inputs, digest, missing_regions }))
+        Ok((
+            number(&minute)?,
+            Published { generation: number(&generation)?, inputs, digest, missing_regions },
+        ))
     };
     store.rows(&sql).await?.into_iter().map(parse).collect()
 }
@@ -159,6 +198,7 @@ pub(super) async fn published(store: &Store, range: &Range<u32>) -> Result<BTree
 async fn grown_partitions(
     store: &Store,
     until: u32,
+    missing: &MissingRegions,
 ) -> Result<[Vec<Range<u32>>; COUNTED_TABLES.len()], Error> {
     let partitions = COUNTED_TABLES.map(|table| match table.partition {
         Partition::Hour => ("toStartOfHour(time)", HOUR),
@@ -170,7 +210,7 @@ async fn grown_partitions(
             table_name(table)
         )
     });
-    let stored = counted_rows(store, &counts.collect::<Vec<_>>().join(" UNION ALL ")).await?;
+    let stored = counted_rows(store, &counts.collect::<Vec<_>>().join(" UNION ALL "), missing).await?;
     let mut grown = COUNTED_TABLES.map(|_| Vec::<Range<u32>>::new());
     let Some((first, _)) = stored.first_key_value() else { return Ok(grown) };
     let sql = format!(
@@ -197,10 +237,14 @@ async fn grown_partitions(
     Ok(grown)
 }
 
-/// Runs a query for rows of a table's index, a time and a count, over all regions.
-async fn counted_rows(store: &Store, sql: &str) -> Result<BTreeMap<u32, Inputs>, Error> {
+/// Runs a query for rows of a table's index, a time and a count, over all shards.
+async fn counted_rows(
+    store: &Store,
+    sql: &str,
+    missing: &MissingRegions,
+) -> Result<BTreeMap<u32, Inputs>, Error> {
     let mut counts = BTreeMap::<u32, Inputs>::new();
-    for cells in store.rows_of_regions(sql, &MissingRegions::default()).await? {
+    for cells in store.rows_of_regions(sql, missing).await? {
         let [table, time, rows] = row(cells)?;
         if let Some(count) = counts.entry(number(&time)?).or_default().get_mut(number::<usize>(&table)?) {
             *count += number::<u64>(&rows)?;
@@ -224,7 +268,8 @@ mod tests {
     /// The batches for these minutes, each of which has `rows` rows.
     fn batches(missing: &[u32], stale: &[u32], rows: u64) -> Vec<Range<u32>> {
         let minutes = |all: &[u32]| all.iter().map(|minute| (minute * MINUTE, rows)).collect();
-        let mut due = DueMinutes { missing: minutes(missing), stale: minutes(stale) };
+        let mut due =
+            DueMinutes { missing: minutes(missing), stale: minutes(stale), ..DueMinutes::default() };
         std::iter::from_fn(|| due.take_batch()).map(|it| it.start / MINUTE..it.end / MINUTE).collect()
     }
 

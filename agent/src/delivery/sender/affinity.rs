@@ -15,8 +15,8 @@ use crate::delivery::spool::{Destination, Spool};
 pub(super) struct Affinity {
     home: String,
     pub(super) destination: Destination,
-    /// The other regions that batches are waiting for.
-    awaited: BTreeSet<String>,
+    /// The other store shards that batches are waiting for, by region and number.
+    awaited: BTreeSet<(String, u32)>,
     /// Why the agent is not in its region, for operators.
     pub(super) problem: Option<String>,
 }
@@ -36,10 +36,11 @@ impl Affinity {
         }
         spool.set_home_region(&home)?;
         // A node without a region serves all agents.
-        let destination = Destination { is_foreign: !region.is_empty() && region != home, region };
-        let awaited = spool.awaited_regions(&destination);
+        let is_foreign = !region.is_empty() && region != home;
+        let destination = Destination { region, shard: welcome.store_shard, is_foreign };
+        let awaited = spool.awaited_shards(&destination);
         if !awaited.is_empty() {
-            tracing::info!(regions = ?awaited, "batches are waiting for other regions");
+            tracing::info!(shards = ?awaited, "batches are waiting for other store shards");
         }
         Ok(Self { home, destination, awaited, problem: None })
     }
@@ -52,13 +53,13 @@ impl Affinity {
         servers: &mut Servers,
         config: &Config,
     ) {
-        let addresses = |is_wanted: &dyn Fn(&String) -> bool| {
-            foreign.iter().filter(|it| is_wanted(&it.region)).map(|it| it.address.clone()).collect()
+        let addresses = |is_wanted: &dyn Fn(&ForeignServer) -> bool| {
+            foreign.iter().filter(|it| is_wanted(it)).map(|it| it.address.clone()).collect()
         };
         servers.set_foreign(ForeignServers {
             includes_current: self.destination.is_foreign,
-            failover: addresses(&|_| config.region_failover),
-            awaited: addresses(&|region| self.awaited.contains(region)),
+            failover: addresses(&|it| config.region_failover && it.region != self.home),
+            awaited: addresses(&|it| self.awaited.contains(&(it.region.clone(), it.store_shard))),
         });
         servers.set_advertised(current, own);
         let problem = (self.destination.is_foreign && own.is_empty()).then(|| self.describe(foreign, config));

@@ -20,14 +20,15 @@ struct Region {
 
 impl Region {
     async fn start(name: &str, behavior: NodeBehavior) -> Self {
-        let node = TestNode::in_region(name, behavior);
+        let (name, shard) = name.split_once('/').unwrap_or((name, "0"));
+        let node = TestNode::in_region(name, shard.parse().unwrap(), behavior);
         let (server, task) = node.serve().await;
         Self { node, server, _task: task }
     }
 
     /// Sets the nodes that this one reports as ready, in `eu` and in `us`, to an agent in `eu`.
     fn advertise(&self, eu: Option<&Self>, us: &Self) {
-        let foreign = ForeignServer { address: us.server.clone(), region: "us".to_owned() };
+        let foreign = ForeignServer { address: us.server.clone(), region: "us".to_owned(), store_shard: 0 };
         *self.node.servers.lock().unwrap() = (Vec::from_iter(eu.map(|eu| eu.server.clone())), vec![foreign]);
     }
 
@@ -138,6 +139,33 @@ async fn with_failover_each_batch_is_resent_only_to_its_first_region() {
     let third = agent.append();
     until("the third commit", || agent.spool.lock().is_empty()).await;
     assert_eq!((eu.batches(), us.batches()), (vec![first, first, third], vec![second, second]));
+}
+
+#[tokio::test]
+async fn a_batch_is_resent_only_to_its_first_shard_and_new_ones_do_not_follow_it() {
+    let primary = Region::start("eu", NodeBehavior::Commit).await;
+    let other = Region::start("eu/1", NodeBehavior::ReceiveOnly).await;
+    let directory = TempDir::new().unwrap();
+    let agent = Agent::start(&directory, "eu", false, &other);
+    let first = agent.append();
+    until("the first batch", || !other.batches().is_empty()).await;
+    agent.kill().await;
+
+    let servers = vec![primary.server.clone(), other.server.clone()];
+    let writer = |(store_shard, address)| ForeignServer { address, region: "eu".to_owned(), store_shard };
+    for shard in [&primary, &other] {
+        *shard.node.servers.lock().unwrap() =
+            (servers.clone(), (0..).zip(servers.clone()).map(writer).collect());
+    }
+    let agent = Agent::start(&directory, "eu", false, &primary);
+    until("the visit", || other.batches().len() == 2).await;
+    let second = agent.append();
+    let heartbeats = || other.node.see(|seen| seen.heartbeats.len());
+    let before = heartbeats();
+    until("heartbeats", || heartbeats() >= before + 3).await;
+    agent.spool.lock().commit(first, first);
+    until("the second commit", || agent.spool.lock().is_empty()).await;
+    assert_eq!((primary.batches(), other.batches()), (vec![second], vec![first, first]));
 }
 
 #[test]

@@ -6,7 +6,7 @@
 //! dead server among many costs no more than one attempt.
 //!
 //! An agent that is connected to another region keeps trying the servers that may be in its own. One that is
-//! in its own region briefly visits the regions that its batches are waiting for.
+//! in its own region briefly visits the store shards that its batches are waiting for.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,13 +30,13 @@ pub enum ConnectionOutcome {
     WelcomeTimedOut,
 }
 
-/// The servers outside the agent's region.
+/// The servers outside the agent's region, or its node's store shard.
 #[derive(Debug, Default)]
 pub(super) struct ForeignServers {
     pub includes_current: bool,
     /// The servers to use when none in the agent's region is reachable. Empty without `region_failover`.
     pub failover: Vec<String>,
-    /// Servers in the regions that batches are waiting for.
+    /// Servers of the store shards that batches are waiting for.
     pub awaited: Vec<String>,
 }
 
@@ -54,6 +54,8 @@ pub struct Servers {
     known_foreign: BTreeSet<String>,
     /// The last node reported that the agent's region has no ready node.
     is_region_down: bool,
+    /// The current server was chosen only because batches are waiting for its shard.
+    pub(super) is_visit: bool,
     /// Unreachable servers, each with the end of its cooldown and its failure count.
     cooldowns: BTreeMap<String, (Instant, u32)>,
     /// Failed attempts since the last Welcome.
@@ -109,6 +111,7 @@ impl Servers {
             foreign: ForeignServers::default(),
             known_foreign: BTreeSet::new(),
             is_region_down: false,
+            is_visit: false,
             cooldowns: BTreeMap::new(),
             failures: 0,
             late: 0,
@@ -169,14 +172,17 @@ impl Servers {
 
     /// Chooses the next server and returns the delay before connecting.
     pub fn next(&mut self, ended: ConnectionOutcome, now: Instant, config: &Config, random: u64) -> Duration {
+        let was_visit = std::mem::take(&mut self.is_visit);
         match ended {
             ConnectionOutcome::Reassigned => {
                 let next = self.preferred_server(now).cloned();
-                if self.foreign.includes_current {
+                self.is_visit = !self.foreign.includes_current
+                    && next.as_ref().is_some_and(|next| !self.better_servers().contains(next));
+                if self.foreign.includes_current || was_visit {
                     // Its batches may still be uncommitted, and new ones need their turn.
                     self.fail(now, false);
                 } else if let Some(current) = self.list.get(self.at)
-                    && next.as_ref().is_some_and(|next| self.foreign.awaited.contains(next))
+                    && self.is_visit
                 {
                     // The agent will be back soon.
                     self.cooldowns.remove(current);
@@ -247,8 +253,12 @@ impl Servers {
             let is_assigned = self.list.get(self.at).is_some_and(|current| failover.contains(current));
             return own.chain(failover.iter().filter(|_| !is_assigned)).find(is_available);
         }
-        let wanted = if self.at < self.advertised { self.at.min(1) } else { self.advertised };
-        self.list[..wanted].iter().chain(awaited).find(is_available)
+        self.better_servers().iter().chain(awaited).find(is_available)
+    }
+
+    /// The advertised servers that are a reason to leave the current one.
+    fn better_servers(&self) -> &[String] {
+        &self.list[..if self.at < self.advertised { self.at.min(1) } else { self.advertised }]
     }
 
     /// Advances to the next server after a failure, wrapping around. `was_connected` is whether the failed

@@ -49,6 +49,8 @@ pub struct Session {
     move_at: Option<Instant>,
     destination: Destination,
     region_failover: bool,
+    /// The agent came to resend batches. New ones could get stuck in this node's shard, too.
+    is_visit: bool,
 }
 
 impl Session {
@@ -62,6 +64,7 @@ impl Session {
             move_at: None,
             destination: Destination::default(),
             region_failover: false,
+            is_visit: false,
         }
     }
 
@@ -98,17 +101,22 @@ impl Session {
     /// Schedules a move if the agent is assigned to another node.
     pub fn plan_move(&mut self, servers: &Servers, now: Instant, config: &Config, random: u64) {
         let spread = u64::try_from(config.move_jitter.as_micros()).unwrap_or(u64::MAX).max(1);
+        self.is_visit = servers.is_visit;
         self.move_at = servers.should_move(now).then(|| now + Duration::from_micros(random % spread));
     }
 
     /// Whether to move now: the scheduled time has come, and all batches sent on this connection are
-    /// committed or the wait has timed out. In another region, the agent waits for all batches that were ever
-    /// sent there, because it would have to come back for them.
+    /// committed or the wait has timed out. On a visit or in another region, the agent waits for all batches
+    /// that were ever sent there, because it would have to come back for them.
     pub fn is_ready_to_move(&self, spool: &Spool, now: Instant) -> bool {
         let Some(since) = self.move_at.filter(|moment| *moment <= now) else { return false };
-        let is_open = |(seq, _)| self.destination.is_foreign || Some(seq) <= self.window.cursor;
+        let is_open = |(seq, _)| self.is_away() || Some(seq) <= self.window.cursor;
         !spool.next_for(&self.destination, false, None).is_some_and(is_open)
             || now.saturating_duration_since(since) >= COMMIT_TIMEOUT
+    }
+
+    fn is_away(&self) -> bool {
+        self.is_visit || self.destination.is_foreign
     }
 
     /// Returns an error if the connection has timed out.
@@ -122,15 +130,15 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the next batch to send, or `None` if the spool has none for this region, the credit is
+    /// Returns the next batch to send, or `None` if the spool has none for this shard, the credit is
     /// exhausted, or the agent is about to move.
     pub fn next_batch(&mut self, spool: &mut Spool, now: Instant) -> io::Result<Option<Batch>> {
-        let is_foreign = self.destination.is_foreign;
-        if !is_foreign && self.move_at.is_some_and(|moment| moment <= now) {
+        if !self.is_away() && self.move_at.is_some_and(|moment| moment <= now) {
             return Ok(None);
         }
-        // A planned move means that the agent's own region may be reachable.
-        let include_unsent = !is_foreign || (self.region_failover && self.move_at.is_none());
+        let may_store = !self.destination.is_foreign || self.region_failover;
+        // A planned move means that the agent's own node may be reachable.
+        let include_unsent = !self.is_away() || (may_store && self.move_at.is_none());
         loop {
             let next = spool.next_for(&self.destination, include_unsent, self.window.cursor);
             let Some((seq, bytes)) = next else { return Ok(None) };

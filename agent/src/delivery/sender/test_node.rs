@@ -63,6 +63,7 @@ pub(crate) struct TestNode {
     /// The lists for the next Welcome.
     pub(crate) servers: Mutex<(Vec<String>, Vec<ForeignServer>)>,
     region: String,
+    store_shard: u32,
     /// The heartbeat interval that the node requests.
     next_ms: u32,
 }
@@ -84,6 +85,7 @@ impl TestNode {
             changed: Notify::new(),
             servers: Mutex::default(),
             region: String::new(),
+            store_shard: 0,
             next_ms: 0,
         })
     }
@@ -100,8 +102,12 @@ impl TestNode {
         Arc::new(Self { servers: Mutex::new((servers, vec![])), ..Arc::into_inner(peer).unwrap() })
     }
 
-    pub(crate) fn in_region(region: &str, behavior: NodeBehavior) -> Arc<Self> {
-        Arc::new(Self { region: region.to_owned(), ..Arc::into_inner(Self::new(behavior)).unwrap() })
+    pub(crate) fn in_region(region: &str, store_shard: u32, behavior: NodeBehavior) -> Arc<Self> {
+        Arc::new(Self {
+            region: region.to_owned(),
+            store_shard,
+            ..Arc::into_inner(Self::new(behavior)).unwrap()
+        })
     }
 
     /// A node with many agents, which requests less frequent heartbeats.
@@ -112,7 +118,14 @@ impl TestNode {
 
     fn welcome(&self) -> Welcome {
         let (servers, foreign_servers) = self.servers.lock().unwrap().clone();
-        Welcome { agent_id: 5, servers, foreign_servers, region: self.region.clone(), ..Default::default() }
+        Welcome {
+            agent_id: 5,
+            servers,
+            foreign_servers,
+            region: self.region.clone(),
+            store_shard: self.store_shard,
+            ..Default::default()
+        }
     }
 
     fn behavior(&self) -> NodeBehavior {

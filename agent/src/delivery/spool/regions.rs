@@ -1,9 +1,8 @@
-//! Records the agent's home region, and the region to which each batch was first sent. Each region has its
-//! own ClickHouse and detects duplicates only there, so a batch that may be stored is resent to no other
-//! region.
+//! Records the agent's home region, and the region and store shard to which each batch was first sent. Each
+//! shard detects only its own duplicates, so a batch that may be stored is resent to no other.
 //!
 //! Batches are first sent in sequence order, so the record is a list of ranges that changes only when the
-//! agent changes regions. The last range is open: after a restart, all of its batches count as sent.
+//! agent changes shards. The last range is open: after a restart, all of its batches count as sent.
 
 use std::{
     collections::BTreeSet,
@@ -20,27 +19,34 @@ const FILE: &str = "regions";
 /// batches that were already committed.
 const RECENT_RANGES: usize = 256;
 
-/// The region of the node that the agent is connected to. The default is a cluster without regions.
+/// Where the connected node stores its rows. The default is a cluster without regions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Destination {
     pub region: String,
+    /// The number of the store shard in that region.
+    pub shard: u32,
     /// Whether this is not the agent's home region.
     pub is_foreign: bool,
 }
 
 impl Destination {
-    /// Whether batches that were sent to `region` may be resent here. An unnamed region is the home region
-    /// from before, or after, the cluster had names for its regions.
-    fn includes(&self, region: &str) -> bool {
-        region == self.region || self.region.is_empty() || (region.is_empty() && !self.is_foreign)
+    /// Whether the batches of a range may be resent here. An unnamed region is the home region from before,
+    /// or after, the cluster had names for its regions.
+    fn includes(&self, SentRange(_, region, shard): &SentRange) -> bool {
+        *shard == self.shard
+            && (*region == self.region || self.region.is_empty() || (region.is_empty() && !self.is_foreign))
     }
 }
+
+/// The first sequence number of a range, its region and its shard.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct SentRange(u64, String, #[serde(default)] u32);
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Record {
     home: String,
-    /// The first sequence number and the region of each range, in ascending order.
-    ranges: Vec<(u64, String)>,
+    /// In ascending order.
+    ranges: Vec<SentRange>,
 }
 
 #[derive(Debug, Default)]
@@ -59,8 +65,8 @@ impl Regions {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Record::default(),
             read => serde_json::from_slice(&read?).unwrap_or_else(|error| {
                 let path = path.display();
-                tracing::error!(%path, %error, "damaged file: spooled batches stay in this region");
-                Record { home: String::new(), ranges: vec![(0, String::new())] }
+                tracing::error!(%path, %error, "damaged file: spooled batches go to the first shard");
+                Record { home: String::new(), ranges: vec![SentRange::default()] }
             }),
         };
         Ok(Self { last_sent: last_seq.filter(|_| !record.ranges.is_empty()), path, record })
@@ -72,13 +78,14 @@ impl Regions {
         Ok(())
     }
 
-    /// The region to which a batch may have been sent, and the last batch of its range.
-    fn range_of(&self, seq: u64) -> Option<(&str, u64)> {
+    /// The range of a batch that may have been sent, and the last batch of that range.
+    fn range_of(&self, seq: u64) -> Option<(&SentRange, u64)> {
         let last_sent = self.last_sent.filter(|last| seq <= *last)?;
         let ranges = &self.record.ranges;
-        let at = ranges.partition_point(|(first, _)| *first <= seq).saturating_sub(1);
-        let last = ranges.get(at + 1).map_or(last_sent, |(next, _)| next.saturating_sub(1).min(last_sent));
-        Some((&ranges.get(at)?.1, last.max(seq)))
+        let at = ranges.partition_point(|SentRange(first, ..)| *first <= seq).saturating_sub(1);
+        let last =
+            ranges.get(at + 1).map_or(last_sent, |SentRange(next, ..)| next.saturating_sub(1).min(last_sent));
+        Some((ranges.get(at)?, last.max(seq)))
     }
 }
 
@@ -95,7 +102,7 @@ impl Spool {
         self.regions.store(Record { home: region.to_owned(), ..self.regions.record.clone() })
     }
 
-    /// Like [`Spool::next_after`], but skips the batches that were sent to other regions. Batches that were
+    /// Like [`Spool::next_after`], but skips the batches that were sent to other shards. Batches that were
     /// never sent are only returned with `include_unsent`.
     pub fn next_for(
         &self,
@@ -107,45 +114,49 @@ impl Spool {
             let (seq, bytes) = self.next_after(after)?;
             match self.regions.range_of(seq) {
                 None => return include_unsent.then_some((seq, bytes)),
-                Some((region, _)) if destination.includes(region) => return Some((seq, bytes)),
+                Some((range, _)) if destination.includes(range) => return Some((seq, bytes)),
                 Some((_, last)) => after = Some(last),
             }
         }
     }
 
-    /// Ties a batch to a region, unless it has one. Call this before sending it, in sequence order.
+    /// Ties a batch to a shard, unless it has one. Call this before sending it, in sequence order.
     pub fn pin(&mut self, seq: u64, destination: &Destination) -> io::Result<()> {
         if self.regions.range_of(seq).is_some() {
             return Ok(());
         }
         let Record { home, ranges } = &self.regions.record;
-        if ranges.last().is_none_or(|(first, region)| *first > seq || *region != destination.region) {
+        let is_continued = |SentRange(first, region, shard): &SentRange| {
+            *first <= seq && *region == destination.region && *shard == destination.shard
+        };
+        if !ranges.last().is_some_and(is_continued) {
+            let new = SentRange(seq, destination.region.clone(), destination.shard);
             let is_needed = |at: usize| {
                 let next_batch = self.next_after(ranges[at].0.checked_sub(1));
                 at + RECENT_RANGES >= ranges.len()
                     || next_batch.is_some_and(|(seq, _)| seq < ranges[at + 1].0)
             };
             let kept = (0..ranges.len()).filter(|at| ranges[*at].0 < seq && is_needed(*at));
-            let ranges =
-                kept.map(|at| ranges[at].clone()).chain([(seq, destination.region.clone())]).collect();
+            let ranges = kept.map(|at| ranges[at].clone()).chain([new]).collect();
             self.regions.store(Record { home: home.clone(), ranges })?;
         }
         self.regions.last_sent = Some(seq);
         Ok(())
     }
 
-    /// The other regions that batches are waiting for.
-    pub fn awaited_regions(&self, destination: &Destination) -> BTreeSet<String> {
-        let (mut regions, mut after) = (BTreeSet::new(), None);
-        while let Some((region, last)) =
+    /// The other shards that batches are waiting for, by region and number.
+    pub fn awaited_shards(&self, destination: &Destination) -> BTreeSet<(String, u32)> {
+        let (mut shards, mut after) = (BTreeSet::new(), None);
+        while let Some((range @ SentRange(_, region, shard), last)) =
             self.next_after(after).and_then(|(seq, _)| self.regions.range_of(seq))
         {
-            if !destination.includes(region) {
-                regions.insert(region.to_owned());
+            if !destination.includes(range) {
+                let region = if region.is_empty() { self.home_region() } else { region };
+                shards.insert((region.to_owned(), *shard));
             }
             after = Some(last);
         }
-        regions
+        shards
     }
 }
 
@@ -169,7 +180,7 @@ mod tests {
 
     /// Sends all that a region may get, for an agent in `eu`.
     fn send(spool: &mut Spool, region: &str) -> Vec<u64> {
-        let destination = Destination { region: region.to_owned(), is_foreign: region == "us" };
+        let destination = Destination { region: region.to_owned(), shard: 0, is_foreign: region == "us" };
         let mut sent = Vec::new();
         while let Some((seq, _)) = spool.next_for(&destination, true, sent.last().copied()) {
             spool.pin(seq, &destination).unwrap();
@@ -193,8 +204,8 @@ mod tests {
         let fourth = append(&mut spool);
         assert_eq!(send(&mut spool, "us"), [second, fourth]);
         assert_eq!(send(&mut spool, "eu"), [first, third]);
-        let home = Destination { region: "eu".to_owned(), is_foreign: false };
-        assert_eq!(spool.awaited_regions(&home), ["us".to_owned()].into());
+        let home = Destination { region: "eu".to_owned(), shard: 0, is_foreign: false };
+        assert_eq!(spool.awaited_shards(&home), [("us".to_owned(), 0)].into());
     }
 
     #[test]

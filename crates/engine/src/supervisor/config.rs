@@ -17,7 +17,7 @@ use ring::digest::{SHA256, digest};
 
 use super::{Config, Passwords, Shards, start::log_path};
 use crate::machine;
-use crate::regions::{self, PEERS_MACRO, REGION_MACRO};
+use crate::regions::{COLLECTION, PEERS_MACRO, SHARD_MACRO};
 
 /// The ClickHouse user that the node connects as.
 pub const USER: &str = "metaflow";
@@ -97,7 +97,7 @@ fn databases() -> Vec<&'static str> {
     databases
 }
 
-pub(super) fn write(config: &Config, passwords: &Passwords, native_port: Option<u16>) -> std::io::Result<()> {
+pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<()> {
     let Config { dir, limits, shards, .. } = config;
     let usable_bytes = machine::memory_bytes() / 10 * 9;
     if limits.memory_bytes > usable_bytes {
@@ -107,14 +107,13 @@ pub(super) fn write(config: &Config, passwords: &Passwords, native_port: Option<
             "ClickHouse lowers its memory limit to 90% of the machine's or container's memory"
         );
     }
-    let shards = shards.as_ref().zip(native_port);
-    let clusters = shards.map(|(shards, port)| clusters(shards, port, &passwords.reader)).unwrap_or_default();
+    let topology = shards.as_ref().map(|shards| topology(shards, &passwords.reader)).unwrap_or_default();
     // The engine would create its files readable by other users.
     for directory in ["data", "log"].map(|name| dir.join(name)) {
         std::fs::create_dir_all(&directory)?;
         std::fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
     }
-    write_private(&dir.join("config.xml"), &server(dir, limits, &clusters))?;
+    write_private(&dir.join("config.xml"), &server(dir, limits, &topology))?;
     write_private(&dir.join("users.xml"), &users(limits, passwords, shards.is_some()))
 }
 
@@ -132,36 +131,18 @@ pub(super) fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
         .write_all(text.as_bytes())
 }
 
-/// One ClickHouse cluster for each set of regions that a query can read: this region with any others, or one
-/// other region alone. All stores have the same reader password, which gives the engine's users nothing new.
-fn clusters(Shards { region, ports }: &Shards, native_port: u16, password: &str) -> String {
-    let others: Vec<(&str, u16)> = ports.iter().map(|(name, port)| (name.as_str(), *port)).collect();
-    let password = escape(password);
-    let cluster = |shards: Vec<(&str, u16)>| {
-        let name = regions::cluster_name(shards.iter().map(|(name, _)| *name));
-        let shards = joined(shards, |(_, port)| {
-            format!(
-                "<shard><replica><host>127.0.0.1</host><port>{port}</port><compression>true</compression>\
-                 <user>{QUERY_USER}</user><password>{password}</password></replica></shard>"
-            )
-        });
-        format!("<{name}>{shards}</{name}>\n")
-    };
-    let with_own = joined(1..1_u32 << others.len(), |set| {
-        let chosen = others.iter().enumerate().filter(|(at, _)| set >> at & 1 == 1).map(|(_, other)| *other);
-        cluster([(region.as_str(), native_port)].into_iter().chain(chosen).collect())
-    });
-    let alone = joined(&others, |other| cluster(vec![*other]));
-    let names = joined(ports.keys(), |name| format!("{name} "));
-    // The empty list of hosts forbids `remote()`, so that only these clusters can be read.
+/// All stores have the same reader password, which gives the engine's users nothing new.
+fn topology(Shards { own, ports }: &Shards, password: &str) -> String {
+    let (peers, password) = (joined(ports.keys(), |shard| format!("{shard} ")), escape(password));
     format!(
-        "<macros><{REGION_MACRO}>{region}</{REGION_MACRO}><{PEERS_MACRO}>{names}</{PEERS_MACRO}></macros>
-<remote_url_allow_hosts/>
-<remote_servers>{with_own}{alone}</remote_servers>"
+        "<macros><{SHARD_MACRO}>{own}</{SHARD_MACRO}><{PEERS_MACRO}>{peers}</{PEERS_MACRO}></macros>
+<named_collections><{COLLECTION}>
+<user overridable='false'>{QUERY_USER}</user><password overridable='false'>{password}</password>
+</{COLLECTION}></named_collections>"
     )
 }
 
-fn server(dir: &Path, limits: &Limits, clusters: &str) -> String {
+fn server(dir: &Path, limits: &Limits, topology: &str) -> String {
     let Limits { memory_bytes, merges, query_threads, query_log } = limits;
     let mark_cache_bytes = memory_bytes / 32;
     let threads_max = query_threads.saturating_mul(QUERIES_MAX).max(1_000);
@@ -210,14 +191,21 @@ fn server(dir: &Path, limits: &Limits, clusters: &str) -> String {
 <number_of_free_entries_in_pool_to_execute_optimize_entire_partition>1</number_of_free_entries_in_pool_to_execute_optimize_entire_partition>
 </merge_tree>
 {query_log}
-{clusters}
+{topology}
 </clickhouse>
 "
     )
 }
 
 fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
-    let remote = if is_shard { "<query>GRANT READ ON REMOTE</query>" } else { "" };
+    // What `remote()` needs, and the table that keeps its connections. The engine's `network` limits both.
+    let [remote, pool] = [("READ", ""), ("READ, WRITE", "ARBITRARY ")].map(|(access, kind)| {
+        let grants = format!(
+            "<query>GRANT {access} ON REMOTE</query><query>GRANT CREATE {kind}TEMPORARY TABLE ON *.*</query>\
+             <query>GRANT NAMED COLLECTION ON {COLLECTION}</query>"
+        );
+        if is_shard { grants } else { String::new() }
+    });
     let grant =
         |rights| joined(databases(), |database| format!("<query>GRANT {rights} ON {database}.*</query>"));
     let (write, read) = (grant(WRITER_GRANTS), grant("SELECT, dictGet"));
@@ -243,7 +231,7 @@ fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
 <password></password>
 <networks><ip>127.0.0.1</ip></networks>
 <profile>default</profile>
-<grants><query>GRANT SYSTEM LISTEN ON *.*</query></grants>
+<grants><query>GRANT SYSTEM LISTEN ON *.*</query>{pool}</grants>
 </default>
 <{USER}>
 <password_sha256_hex>{writer}</password_sha256_hex>
@@ -295,8 +283,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("users.xml"), "old").unwrap();
         let config = Config::new("".into(), "".into(), dir.path().to_owned());
-        write(&config, &Passwords { writer: "secret".to_owned(), reader: "secret".to_owned() }, None)
-            .unwrap();
+        write(&config, &Passwords { writer: "secret".to_owned(), reader: "secret".to_owned() }).unwrap();
         for name in ["config.xml", "users.xml", "data", "log"] {
             let mode = std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{name}");

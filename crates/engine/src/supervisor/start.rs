@@ -81,8 +81,8 @@ async fn attempt(
         return Ok(None);
     }
     let (http_port, native_port) = (ports.http.number, ports.native.as_ref().map(|port| port.number));
-    config::write(config, passwords, native_port).map_err(|error| setup("write the configuration", error))?;
-    let tunnels = config.shards.iter().flat_map(|shards| shards.ports.values());
+    config::write(config, passwords).map_err(|error| setup("write the configuration", error))?;
+    let tunnels = config.shards.iter().flat_map(|shards| &shards.ports);
     let output = File::create(output_path(dir)).map_err(|error| setup("open the output file", error))?;
     let errors = output.try_clone().map_err(|error| setup("open the output file", error))?;
     let mut child = Command::new(executable)
@@ -93,7 +93,8 @@ async fn attempt(
         .arg(dir)
         .args(["--http-port", &http_port.to_string()])
         .args(native_port.map(|port| format!("--native-port={port}")))
-        .args(tunnels.map(|port| format!("--tunnel-port={port}")))
+        .args(config.shards.iter().map(|shards| format!("--shard={}", shards.own)))
+        .args(tunnels.map(|(shard, port)| format!("--tunnel-port={shard}={port}")))
         .env_clear()
         .envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))))
         .stdin(Stdio::piped())

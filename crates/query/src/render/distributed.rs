@@ -1,32 +1,43 @@
-//! Turns a statement for one store into one that reads the stores of several regions.
+//! Turns a statement for one server into one that reads several shards, of one region or of many.
 //!
 //! Each table, including those with names and those in subqueries, becomes a temporary `Distributed` table
-//! over the regions. Filters and partial aggregation then run in each region, while ID sets, the choice
+//! over the shards. Filters and partial aggregation then run in each shard, while ID sets, the choice
 //! between client and server rows, and names are computed over all of them. This works on the rendered text,
-//! so that a statement can be retried with fewer regions, and so that no renderer can forget it.
+//! so that a statement can be retried with fewer shards, and so that no renderer can forget it.
 
 use metaflow_schema::TABLES;
 
 /// The settings that a [`distributed`] statement needs.
-pub const DISTRIBUTED_SETTINGS: [(&str, &str); 5] = [
-    // Evaluate subqueries once and send their results to the regions.
-    ("prefer_global_in_and_join", "1"),
-    ("distributed_product_mode", "global"),
+pub const DISTRIBUTED_SETTINGS: [(&str, &str); 3] = [
     // Otherwise the result would be partial without anyone knowing.
     ("skip_unavailable_shards", "0"),
-    // The text grows here, and again when ClickHouse formats it for the regions.
+    // The text grows here, and again when ClickHouse formats it for the shards.
     ("max_query_size", "4194304"),
     // Each level of subqueries counts, and the condition that counts a request once has three.
     ("max_distributed_depth", "32"),
 ];
 
-/// Rewrites a statement from this crate to read the ClickHouse cluster with this name.
-pub fn distributed(sql: &str, cluster: &str) -> String {
+/// Rewrites a statement from this crate to read `servers`, the leading arguments of the table function
+/// `remote`. The target of an `INSERT`, and parts that were rewritten before, stay as they are.
+pub fn distributed(sql: &str, servers: &str) -> String {
     let (mut out, mut rest) = (String::with_capacity(2 * sql.len()), sql);
     while !rest.is_empty() {
-        if let Some((database, name, after)) = table(rest) {
-            out.push_str(&format!("cluster('{cluster}', '{database}', '{name}')"));
+        if let Some((database, name, after)) = table(rest).filter(|_| !out.ends_with("INSERT INTO ")) {
+            out.push_str(&format!("remote({servers}, database = '{database}', table = '{name}')"));
             rest = after;
+        } else if let Some((operator, subquery)) = set_operator(rest) {
+            // Otherwise every shard runs the subquery on every shard, at each level of nesting. The settings
+            // that imply `GLOBAL` do not apply to table functions.
+            if !out.ends_with("GLOBAL ") {
+                out.push_str("GLOBAL ");
+            }
+            out.push_str(operator);
+            rest = subquery;
+            // The rows are held in memory and sent to each shard before they become a set.
+            if let Some(columns) = subquery.strip_prefix("SELECT ").filter(|it| allows_distinct(it)) {
+                out.push_str("SELECT DISTINCT ");
+                rest = columns;
+            }
         } else {
             let (token, after) = rest.split_at(token_length(rest));
             out.push_str(token);
@@ -34,6 +45,30 @@ pub fn distributed(sql: &str, cluster: &str) -> String {
         }
     }
     out
+}
+
+/// The `IN (` or `NOT IN (` at the start of `text`, and what follows it, if that is a subquery.
+fn set_operator(text: &str) -> Option<(&'static str, &str)> {
+    let found = ["IN (", "NOT IN ("].into_iter().find_map(|it| Some((it, text.strip_prefix(it)?)));
+    found.filter(|(_, rest)| {
+        ["SELECT ", "WITH "].iter().any(|it| rest.trim_start_matches('(').starts_with(it))
+    })
+}
+
+/// Whether `DISTINCT` can be added without changing the set, given what follows a subquery's `SELECT`.
+fn allows_distinct(mut rest: &str) -> bool {
+    let mut depth = 0_usize;
+    loop {
+        let (token, after) = rest.split_at(token_length(rest));
+        match (token, depth) {
+            ("", _) | (")", 0) => return true,
+            ("DISTINCT" | "LIMIT" | "OFFSET" | "EXCEPT", 0) => return false,
+            ("(", _) => depth += 1,
+            (")", _) => depth -= 1,
+            _ => {}
+        }
+        rest = after;
+    }
 }
 
 /// The database and table at the start of `text`, and what follows them.
@@ -78,9 +113,27 @@ mod tests {
             "WHERE x IN (SELECT id FROM flow_tag.resources FINAL)"
         );
         let expected = sql
-            .replace("flow_metrics.`network_map.1s`", "cluster('c', 'flow_metrics', 'network_map.1s')")
-            .replace("flow_tag.resources", "cluster('c', 'flow_tag', 'resources')");
+            .replace(
+                "flow_metrics.`network_map.1s`",
+                "remote(c, database = 'flow_metrics', table = 'network_map.1s')",
+            )
+            .replace("flow_tag.resources", "remote(c, database = 'flow_tag', table = 'resources')")
+            .replace("IN (SELECT", "GLOBAL IN (SELECT DISTINCT");
         assert_eq!(distributed(sql, "c"), expected);
+        let insert = format!("INSERT INTO flow_tag.resources {expected}");
+        assert_eq!(distributed(&insert, "other"), insert);
+    }
+
+    #[test]
+    fn subqueries_run_once_and_keep_their_sets() {
+        for (sql, expected) in [
+            ("x NOT IN (SELECT f(y)) LIMIT 1", "x GLOBAL NOT IN (SELECT DISTINCT f(y)) LIMIT 1"),
+            ("x IN (SELECT ')' LIMIT 2)", "x GLOBAL IN (SELECT ')' LIMIT 2)"),
+            ("JOIN (SELECT x IN (1))", "JOIN (SELECT x IN (1))"),
+        ] {
+            assert_eq!(distributed(sql, "c"), expected);
+            assert_eq!(distributed(expected, "c"), expected);
+        }
     }
 
     #[test]

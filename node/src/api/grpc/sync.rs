@@ -232,6 +232,7 @@ async fn handle_hello(
     Servers { servers: welcome.servers, foreign_servers: welcome.foreign_servers } =
         placement.servers(agent_id, region);
     placement.region().clone_into(&mut welcome.region);
+    welcome.store_shard = placement.store_shard();
     let connection = Connection { controller: agents.controller.clone(), agent_id, number };
     Ok((connection, VecDeque::from([Body::Welcome(welcome)])))
 }

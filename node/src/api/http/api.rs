@@ -135,7 +135,7 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
     let (outcome, result) = match Box::pin(query(querier.clone())).await {
         Ok(value) => {
             let (view, topology) = (services.cluster.view(), components.store.topology());
-            let partial = stores::partial(&view, &topology, missing.names());
+            let partial = stores::partial(&view, &topology, &missing.names());
             (QueryOutcome::Answered, Ok((value, with_lag(partial, querier.freshness().lag))))
         }
         Err(error) => {

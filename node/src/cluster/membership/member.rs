@@ -47,6 +47,8 @@ pub struct NodeMetadata {
     pub region: String,
     /// The ID of the store that it writes to. Empty while that is unknown.
     pub store: String,
+    /// That store's number among the shards of its region.
+    pub store_shard: u32,
     /// Share of the load relative to other nodes.
     pub weight: u8,
     pub grpc: Option<SocketAddr>,
@@ -73,6 +75,7 @@ impl Default for NodeMetadata {
             zone: String::new(),
             region: String::new(),
             store: String::new(),
+            store_shard: 0,
             weight: 1,
             grpc: None,
             http: None,
@@ -89,11 +92,12 @@ impl Default for NodeMetadata {
 
 /// The keys in the order of `key_values`. They double as the metric labels for malformed values. Gossip
 /// requires each to start with an ASCII letter.
-pub(super) const KEYS: [&str; 16] = [
+pub(super) const KEYS: [&str; 17] = [
     "name",
     "zone",
     "region",
     "store",
+    "store_shard",
     "weight",
     "grpc",
     "http",
@@ -142,6 +146,7 @@ impl NodeMetadata {
             zone,
             region,
             store,
+            store_shard,
             weight,
             grpc,
             http,
@@ -159,6 +164,7 @@ impl NodeMetadata {
             zone.clone(),
             region.clone(),
             store.clone(),
+            store_shard.to_string(),
             weight.to_string(),
             address(grpc),
             address(http),
@@ -197,6 +203,7 @@ impl NodeMetadata {
             "zone" => self.zone = label(value)?,
             "region" => self.region = label(value)?,
             "store" => self.store = label(value)?,
+            "store_shard" => self.store_shard = value.parse().ok()?,
             "version" => self.version = label(value)?,
             "weight" => self.weight = value.parse().ok().filter(|weight| WEIGHTS.contains(weight))?,
             "grpc" => self.grpc = address(value)?,
@@ -243,7 +250,8 @@ mod tests {
             name: "n7".to_owned(),
             zone: "fra-1".to_owned(),
             region: "eu".to_owned(),
-            store: "cluster:main".to_owned(),
+            store: "9f1c".to_owned(),
+            store_shard: 2,
             weight: 12,
             grpc: Some("10.0.0.7:20035".parse().unwrap()),
             http: Some("[fd00::7]:20416".parse().unwrap()),

@@ -144,6 +144,7 @@ impl Member {
             zone,
             region,
             store: _,
+            store_shard: _,
             weight,
             grpc,
             http,

@@ -6,7 +6,7 @@ use super::Check;
 
 const NAME: &str = "rollups";
 const ADVICE: &str = "queries read raw rows meanwhile, and say so; if the lag does not shrink, check that \
-                      each region has a running node, and give ClickHouse more CPU";
+                      each region's first shard has a running node, and give ClickHouse more CPU";
 
 /// `error` is why this node's last round failed.
 pub(super) fn check(progress: Option<Progress>, error: Option<&str>, now_seconds: u32) -> Check {

@@ -83,14 +83,16 @@ pub(super) async fn store(
 }
 
 /// Checks that this node's queries see the rows of all nodes.
-pub(super) fn regions(view: &View, topology: &Topology) -> Vec<Check> {
-    const NAME: &str = "regions";
+pub(super) fn shards(view: &View, topology: &Topology) -> Vec<Check> {
+    const NAME: &str = "shards";
     let gaps = stores::gaps(view, topology);
-    if gaps.is_empty() && !topology.peers.is_empty() {
-        return vec![Check::ok(
-            NAME,
-            format!("the stores of all {} regions respond", topology.peers.len() + 1),
-        )];
+    if gaps.is_empty()
+        && !topology.peers.is_empty()
+        && let Some(own) = &topology.own
+    {
+        let others: Vec<_> = topology.peers.keys().map(ToString::to_string).collect();
+        let found = format!("this node writes to {own}, and also reads {}", others.join(", "));
+        return vec![Check::ok(NAME, found)];
     }
     let name = if topology.is_reader_rejected { "query user" } else { NAME };
     gaps.into_iter().map(|gap| Check::fail(name, gap.problem, gap.advice)).collect()

@@ -1,7 +1,7 @@
 //! Relays a standalone store's connections, adding and removing TLS.
 //!
 //! The engine's `front` decides who reaches ClickHouse. Passwords are checked here too, so that connections
-//! without one can be evicted and never cause a connection to another region.
+//! without one can be evicted and never cause a connection to another shard.
 
 use std::{
     io,
@@ -26,10 +26,10 @@ use crate::monitoring::metrics::{Connections, Listener};
 /// ClickHouse serves as many connections, each with a thread.
 const CONNECTIONS_MAX: usize = 1_024;
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
-/// For the TCP and TLS handshakes with another region. Shorter than a node waits for its probe, so that the
+/// For the TCP and TLS handshakes with another shard. Shorter than a node waits for its probe, so that the
 /// node gets the reason.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A connection to another region is closed after this long without an acknowledgment, which ends the queries
+/// A connection to another shard is closed after this long without an acknowledgment, which ends the queries
 /// that wait for it.
 const LINK_TIMEOUT: Duration = Duration::from_secs(8);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// ClickHouse's error code.
 const NETWORK_ERROR: u32 = 210;
 
-/// The store of another region.
+/// The store of another shard.
 pub(crate) struct Peer {
     host: String,
     port: u16,
@@ -66,7 +66,7 @@ pub(super) async fn to_engine(
     .await;
 }
 
-/// Relays the engine's connections to another region's store, until the task is aborted.
+/// Relays the engine's connections to another shard, until the task is aborted.
 pub(super) async fn to_peer(listener: TcpListener, passwords: Passwords, peer: Arc<Peer>) {
     serve(listener, None, passwords, move |mut client, opening| {
         let peer = Arc::clone(&peer);
@@ -135,8 +135,8 @@ impl Peer {
             .map_err(|error| format!("failed to connect to {}:{}: {error:#}", self.host, self.port));
         let earlier = std::mem::replace(&mut *failure(), connected.as_ref().err().cloned());
         match (&connected, earlier) {
-            (Err(error), None) => tracing::warn!(error, "another region's store is unreachable"),
-            (Ok(_), Some(_)) => tracing::info!(host = self.host, "another region's store is reachable again"),
+            (Err(error), None) => tracing::warn!(error, "another shard is unreachable"),
+            (Ok(_), Some(_)) => tracing::info!(host = self.host, "another shard is reachable again"),
             _ => {}
         }
         connected
