@@ -1,6 +1,7 @@
 //! Two regions, each with a real store and a node, connected over TLS by links that the tests can break.
 
 mod rollups;
+mod shards;
 mod summaries;
 
 use std::{
@@ -120,18 +121,33 @@ impl Files {
 
     /// Starts the store of a region. It listens on its own entry of `ports`, and connects to the other.
     async fn store(&self, own: usize, ports: [u16; 2], query_password: &str) -> Store {
-        let (region, base) = (REGIONS[own], self.0.path().display());
-        let password = self.write(&format!("{region}.password"), query_password);
+        self.shard(REGIONS, own, ports, query_password).await
+    }
+
+    async fn shard(&self, names: [&str; 2], own: usize, ports: [u16; 2], query_password: &str) -> Store {
+        let ((region, number), base) =
+            (names[own].split_once('/').unwrap_or((names[own], "0")), self.0.path().display());
+        let password = self.write(&format!("{own}.password"), query_password);
+        let [one, other] = [0, 1].map(|at| format!("--shard {}=https://127.0.0.1:{}", names[at], ports[at]));
         let arguments = format!(
             "--listen 127.0.0.1:{} --certificate {base}/store.crt --key {base}/store.key --ca {base}/ca.crt \
-             --query-password-file {} --region {region} --shard eu=https://127.0.0.1:{} \
-             --shard us=https://127.0.0.1:{}",
+             --query-password-file {} --region {region} --shard-number {number} {one} {other}",
             ports[own],
             password.display(),
-            ports[0],
-            ports[1]
         );
-        Store::start_with(&self.directory(region), &arguments).await.unwrap()
+        Store::start_with(&self.directory(&format!("s{own}")), &arguments).await.unwrap()
+    }
+
+    /// Runs a statement in a store, as the user that writes.
+    async fn execute(&self, store: &Store, port: u16, sql: &str) -> String {
+        let ca = metaflow_tls::ClientFiles { ca: self.0.path().join("ca.crt"), identity: None };
+        let http = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap().http().unwrap();
+        let file = store.settings.lines().find_map(|line| line.strip_prefix("password_file = "));
+        let password = std::fs::read_to_string(file.unwrap().trim_matches('"')).unwrap();
+        let request = http.post(format!("https://127.0.0.1:{port}")).body(sql.to_owned());
+        let request =
+            request.header("X-ClickHouse-User", "metaflow").header("X-ClickHouse-Key", password.trim());
+        request.send().await.unwrap().text().await.unwrap()
     }
 
     /// Starts two nodes of one cluster, each with a region and the section for its store.
@@ -187,6 +203,13 @@ async fn ingest(node: &Node, machine: &str, second: u64, rows: &[(u64, u64, &str
         batches.send(batch).await.unwrap();
         acks_until(&mut acks, |ack| covers(&ack.committed, number)).await;
     }
+}
+
+/// Two requests go from one node's agent to the other's, and each has one whose client is not observed.
+async fn ingest_crossing(nodes: [&Node; 2], second: u64) {
+    let crossing = |point| [(point, 7, "/cart", TRACE_ID), (point, 7, "/cart", "")];
+    ingest(nodes[0], "berlin", second, &[&crossing(CLIENT)[..], &[(SERVER, 8, "/cart", "")]].concat()).await;
+    ingest(nodes[1], "boston", second, &[&crossing(SERVER)[..], &[(SERVER, 9, "/pay", "")]].concat()).await;
 }
 
 /// Repeats a query until its result is complete, or until it is partial.
@@ -259,13 +282,11 @@ async fn any_node_queries_both_regions_and_reports_partial_results() {
         files.store(1, us_ports, QUERY_PASSWORD)
     );
     let [eu, us] = files.nodes([("eu", &eu_store.settings), ("us", &us_store.settings)]).await;
-    // Two requests go from eu to us, and each region has one whose client is not observed.
     let second = now() / 60 * 60 - 30;
-    let crossing = |point| [(point, 7, "/cart", TRACE_ID), (point, 7, "/cart", "")];
-    ingest(&eu, "berlin", second, &[&crossing(CLIENT)[..], &[(SERVER, 8, "/cart", "")]].concat()).await;
-    ingest(&us, "boston", second, &[&crossing(SERVER)[..], &[(SERVER, 9, "/pay", "")]].concat()).await;
+    ingest_crossing([&eu, &us], second).await;
     for node in [&eu, &us] {
         check_complete(node).await;
+        assert_eq!(node.page("/v1/top?seconds=600").await.status, 200);
     }
     check_telemetry([&eu, &us], second).await;
     check_promql([&eu, &us], second).await;
@@ -296,7 +317,7 @@ async fn any_node_queries_both_regions_and_reports_partial_results() {
     assert_eq!(eu.sql("", COUNT).await.body["partial"]["missing_regions"], json!(["us"]));
     let _us_store = files.store(1, us_ports, "another-password-that-is-long-enough").await;
     eventually("doctor to report the password", async || {
-        let check = eu.check("regions").await;
+        let check = eu.check("shards").await;
         if check.contains("different --query-password-file") { Ok(()) } else { Err(check) }
     })
     .await;
@@ -342,7 +363,6 @@ async fn check_complete(node: &Node) {
     spans.sort();
     assert_eq!(spans, [r#""c-p" "/cart""#, r#""s-p" "/cart""#], "{trace}");
     assert_eq!(profile(node).await["DATA"]["node_values"]["values"][0][3], 8_000_000);
-    assert_eq!(node.page("/v1/top?seconds=600").await.status, 200);
 }
 
 /// Checks an edge of which each region stored its own side, and only the address of the other.
@@ -410,17 +430,26 @@ async fn check_store_access(files: &Files, store: &Store, port: u16) {
     assert!(
         run("https", QUERY_PASSWORD, "TRUNCATE TABLE flow_log.l7_flow_log").await.contains("ACCESS_DENIED")
     );
-    let remote = "SELECT * FROM remote('127.0.0.2:9000', system.one)";
-    assert!(run("https", QUERY_PASSWORD, remote).await.contains("ACCESS_DENIED"));
+    let remote = |host: &str| {
+        format!("SELECT 7 FROM remote(shards, addresses_expr = '{host}', database = view(SELECT 1))")
+    };
+    assert_eq!(run("https", QUERY_PASSWORD, &remote("us.0.shard")).await, "7\n");
+    for sql in [format!("EXPLAIN QUERY TREE {}", remote("us.0.shard")), remote("example.org")] {
+        let response = run("https", QUERY_PASSWORD, &sql).await;
+        assert!(!response.contains("password-of-all-regions"), "{response}");
+    }
 
     // A local user must not reach the native port, where `default` has no password.
     let arguments =
         std::fs::read_to_string(format!("/proc/{}/cmdline", store.engine().unwrap().as_raw_nonzero()))
             .unwrap();
     let options = arguments.split('\0').filter_map(|argument| argument.split_once("-port="));
-    let ports: Vec<_> = options.map(|(_, port)| port).collect();
+    let ports: Vec<_> = options.map(|(_, port)| port.trim_start_matches("us=")).collect();
     assert_eq!(ports.len(), 2, "the native port and one tunnel");
     for port in ports {
+        // Landlock allows a tunnel's port on any host.
+        let refused = run("https", QUERY_PASSWORD, &remote(&format!("127.0.0.2:{port}"))).await;
+        assert!(refused.contains("Permission denied"), "{refused}");
         let (mut stream, mut response) =
             (TcpStream::connect(format!("127.0.0.1:{port}")).await.unwrap(), vec![]);
         let hello = stream.write_all(b"\0\x02ch\x1a\x07\xb9\xa9\x03\0\x07default\0").await;
@@ -532,9 +561,9 @@ async fn nodes_with_unrelated_stores_are_reported() {
 }
 
 /// `METAFLOW_TEST_CLICKHOUSE` names a directory with `1.toml` and `2.toml`: the `[store]` sections of two
-/// nodes, which should use different servers of a ClickHouse cluster that holds no other MetaFlow data.
+/// nodes, which should use the same replica of a ClickHouse cluster that holds no other MetaFlow data.
 #[tokio::test]
-async fn replicated_clickhouse_counts_rows_from_two_servers_once() {
+async fn replicated_clickhouse_counts_rows_from_two_nodes_once() {
     let directory = std::env::var("METAFLOW_TEST_CLICKHOUSE").expect("see docs/regions.md for this variable");
     let stores = ["1.toml", "2.toml"].map(|name| std::fs::read_to_string(Path::new(&directory).join(name)));
     let [one, two] = stores.map(|section| section.unwrap() + "\n");
@@ -548,7 +577,6 @@ async fn replicated_clickhouse_counts_rows_from_two_servers_once() {
     }
     let filter = format!("FROM l7_flow_log WHERE time > now() - 3600 AND endpoint = '{endpoint}'");
     for node in &nodes {
-        // Replication is asynchronous.
         let observations = format!("SELECT observation_point, Count(row) {filter} GROUP BY 1 ORDER BY 1");
         let expected = json!([[CLIENT, 3], [SERVER, 3]]);
         until("both observations", async || complete(node, &observations).await == expected).await;

@@ -10,12 +10,8 @@ pub(super) async fn insert_edge(
     second: u64,
     endpoint: u32,
 ) {
-    let ca = metaflow_tls::ClientFiles { ca: files.0.path().join("ca.crt"), identity: None };
-    let http = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap().http().unwrap();
     let (process, ip) = (Kind::Process as u8, Kind::Ip as u8);
     for (own, (name, point)) in [("frontend", CLIENT), ("backend", SERVER)].into_iter().enumerate() {
-        let settings = stores[own].settings.lines().find_map(|line| line.strip_prefix("password_file = "));
-        let password = std::fs::read_to_string(settings.unwrap().trim_matches('"')).unwrap();
         let (id, other) = (own + 1, 1 - own);
         for sql in [
             format!("INSERT INTO flow_tag.dictionary VALUES ({process}, {id}, '{name}', 0)"),
@@ -26,10 +22,7 @@ pub(super) async fn insert_edge(
                  VALUES ({second}, 3, 1, 5, {point}, {process}, {id}, {ip}, {endpoint})"
             ),
         ] {
-            let request = http.post(format!("https://127.0.0.1:{}", ports[own])).body(sql);
-            let request =
-                request.header("X-ClickHouse-User", "metaflow").header("X-ClickHouse-Key", password.trim());
-            assert_eq!(request.send().await.unwrap().text().await.unwrap(), "");
+            assert_eq!(files.execute(stores[own], ports[own], &sql).await, "");
         }
     }
 }

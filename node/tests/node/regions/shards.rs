@@ -1,0 +1,197 @@
+//! One region with two shards, each with a node. Clients' rows are in the first, and servers' in the second.
+
+use metaflow_testkit::StoreServer;
+use metaflow_wire::Welcome;
+
+use super::*;
+
+const SHARDS: [&str; 2] = ["eu", "eu/1"];
+const BOTH: &[usize] = &[0, 1];
+
+struct Region {
+    nodes: [Node; 2],
+    stores: [Store; 2],
+    ports: [u16; 2],
+    /// From the first shard to the second. The other direction stays up.
+    link: watch::Sender<LinkState>,
+    files: Files,
+}
+
+impl Region {
+    async fn start() -> Self {
+        let (files, state) = (Files::new().await, watch::Sender::new(LinkState::Up));
+        let ports = [free_port(), free_port()];
+        let (first, second) = tokio::join!(
+            files.shard(SHARDS, 0, [ports[0], link(ports[1], &state).await], QUERY_PASSWORD),
+            files.shard(SHARDS, 1, ports, QUERY_PASSWORD)
+        );
+        let nodes = files.nodes([("eu", &first.settings), ("eu", &second.settings)]).await;
+        Self { nodes, stores: [first, second], ports, link: state, files }
+    }
+
+    async fn execute(&self, shard: usize, sql: &str) -> String {
+        self.files.execute(&self.stores[shard], self.ports[shard], sql).await
+    }
+
+    /// Stores what these sides observed of some requests from `frontend` to `backend`. Returns their number.
+    async fn observe(&self, sides: &[usize], second: u64, requests: u64) -> u64 {
+        for &side in sides {
+            let (process, point) = (Kind::Process as u8, [CLIENT, SERVER][side]);
+            let sql = format!(
+                "INSERT INTO flow_metrics.`application_map.1s` (time, request, request_checksum, server_key, \
+                 client_key, observation_point, auto_service_type_0, auto_service_id_0, auto_service_type_1, \
+                 auto_service_id_1) VALUES ({second}, {requests}, {second}, 1, 5, {point}, {process}, 1, \
+                 {process}, 2)"
+            );
+            assert_eq!(self.execute(side, &sql).await, "");
+        }
+        requests
+    }
+
+    /// A job searches old minutes when it starts. Later searches can be minutes apart on a busy machine.
+    async fn restart_job(&mut self) {
+        self.nodes[0].process.kill().await.unwrap();
+        self.nodes[0].process.restart().await.unwrap();
+    }
+
+    /// Waits until both nodes count these requests by service and by edge, reading only `source`.
+    async fn expect_counts(&self, range: &str, source: &str, requests: u64) {
+        let by_edge = format!(
+            "SELECT auto_service_0, auto_service_1, Sum(request) FROM application_map {range} GROUP BY 1, 2"
+        );
+        let cases = [
+            (by_service(range), json!([["backend", requests]])),
+            (by_edge, json!([["frontend", "backend", requests]])),
+        ];
+        for node in &self.nodes {
+            for (sql, expected) in &cases {
+                eventually(&format!("{sql} to return {expected} from {source}"), async || {
+                    let plan = node.sql("", &format!("EXPLAIN {sql}")).await.description().to_owned();
+                    let rows = complete(node, sql).await;
+                    let is_planned = plan.contains(source) && plan.matches("reads ").count() == 1;
+                    if is_planned && rows == *expected { Ok(()) } else { Err(json!([plan, rows])) }
+                })
+                .await;
+            }
+        }
+    }
+}
+
+fn by_service(range: &str) -> String {
+    format!("SELECT auto_service, Sum(request) FROM application {range} GROUP BY 1")
+}
+
+#[tokio::test]
+async fn requests_count_once_when_their_sides_are_in_different_shards() {
+    const ROLLUPS: &str = "rollup.application.1m";
+    let mut region = Region::start().await;
+    let start = now() / 60 * 60 - 1_800;
+    let closed = format!("WHERE time >= {start} AND time < {}", start + 1_500);
+    let total = by_service(&closed);
+    // Each side of these three requests has only its own name, and each shard only that name's ID.
+    rollups::insert_edge(&region.files, region.stores.each_ref(), region.ports, start + 190, 0).await;
+    let mut ledger = 3;
+    for (sides, second, requests) in [(BOTH, 400, 4), (&[0], 600, 8), (&[1], 800, 16)] {
+        ledger += region.observe(sides, start + second, requests).await;
+    }
+    region.restart_job().await;
+    region.expect_counts(&closed, ROLLUPS, ledger).await;
+
+    // The next minute stays open for long enough.
+    let open = now() / 60 * 60 + 60;
+    let requests = region.observe(BOTH, open, 5).await;
+    region
+        .expect_counts(&format!("WHERE time >= {open} AND time < {}", open + 60), "flow_metrics", requests)
+        .await;
+
+    // The job loses the second shard. Meanwhile, late rows arrive for minutes with and without rollups.
+    region.link.send_replace(LinkState::Refusing);
+    let partial = query_until(&region.nodes[0], &total, true).await.body["partial"].clone();
+    assert_eq!(partial["missing_regions"], json!(["eu"]));
+    assert!(partial.to_string().contains("shard 1 of region eu is unreachable"), "{partial}");
+    query_until(&region.nodes[1], &total, true).await;
+    for (sides, second, requests) in
+        [(&[1][..], 1_000, 32), (BOTH, 1_200, 64), (BOTH, 410, 128), (&[0], 10, 256)]
+    {
+        ledger += region.observe(sides, start + second, requests).await;
+    }
+    region.restart_job().await;
+    // One of the partial minutes can never be computed again, which must not hold back the others.
+    let marks = format!("SELECT max(missing_regions) FROM rollup.manifest WHERE time = {start}");
+    until("a partial minute", async || region.execute(0, &marks).await == "1\n").await;
+    let delete = format!(
+        "ALTER TABLE flow_metrics.`application_map.1s` DELETE WHERE time < {} SETTINGS mutations_sync = 1",
+        start + 60
+    );
+    assert_eq!(region.execute(0, &delete).await, "");
+    region.link.send_replace(LinkState::Up);
+    for node in &region.nodes {
+        assert_eq!(complete(node, &total).await, json!([["backend", ledger]]), "the first complete result");
+    }
+    region.expect_counts(&closed, ROLLUPS, ledger).await;
+    assert_eq!(region.execute(1, "SELECT count() FROM rollup.`application.1m`").await, "0\n");
+
+    // Without the shard that has the rollups, the servers' raw rows remain.
+    let Region { nodes, stores: [first, _second], ports, files, .. } = region;
+    first.kill().await.unwrap();
+    let response = nodes[1].sql("", &total).await;
+    assert!(response.body["partial"].to_string().contains("shard 0 of region eu"), "{response:?}");
+    nodes[1].expect_rows(&total, json!([["backend", ledger - 8 - 256]])).await;
+    let _first = files.shard(SHARDS, 0, ports, QUERY_PASSWORD).await;
+    assert_eq!(complete(&nodes[1], &total).await, json!([["backend", ledger]]));
+}
+
+#[tokio::test]
+async fn every_signal_and_name_is_read_from_both_shards() {
+    let region = Region::start().await;
+    let (nodes, second) = (region.nodes.each_ref(), now() / 60 * 60 - 30);
+    ingest_crossing(nodes, second).await;
+    check_complete(nodes[1]).await;
+    check_telemetry(nodes, second).await;
+    check_promql(nodes, second).await;
+    let check = nodes[1].check("shards").await;
+    assert!(check.contains("writes to eu/1, and also reads eu"), "{check}");
+    eventually("the dictionary to be consistent", async || {
+        let verification = nodes[0].page("/v1/dictionary/verify").await.body;
+        if verification["is_consistent"] == true { Ok(()) } else { Err(verification) }
+    })
+    .await;
+
+    // A pod's ID and its old name are in one shard, and its new name is in the other.
+    let pod = Kind::Pod as u8;
+    region.execute(0, &format!("INSERT INTO flow_tag.dictionary VALUES ({pod}, 1, 'uid', 0)")).await;
+    for (shard, name) in ["old", "new"].into_iter().enumerate() {
+        let row = format!("({pod}, 'uid', '{name}', {})", now() * 1_000 + shard as u64);
+        region
+            .execute(
+                shard,
+                &format!("INSERT INTO flow_tag.resources (kind, key, name, version) VALUES {row}"),
+            )
+            .await;
+    }
+    nodes[0].expect_rows("SHOW TAG pod VALUES FROM l7_flow_log", json!([[1, "new"]])).await;
+
+    // Agents learn where their batches go, and where to resend those of each shard.
+    let welcome = nodes[1].welcome("paris", &Welcome::default()).await;
+    let shards: Vec<_> = welcome.foreign_servers.iter().map(|it| it.store_shard).collect();
+    assert_eq!((welcome.store_shard, shards), (1, vec![0, 1]));
+
+    let Region { nodes: [node, _], stores, files, .. } = region;
+    node.terminate().await;
+    let errors = startup_errors(&files.directory("n1"), &in_region(&stores[1], "eu")).await;
+    assert!(errors.contains("WAL and IDs belong to shard 0"), "{errors}");
+}
+
+#[tokio::test]
+async fn a_clickhouse_cluster_with_two_shards_is_refused() {
+    let files = Files::new().await;
+    let mut server = StoreServer::configure(&files.directory("server")).unwrap();
+    let config = std::fs::read_to_string(files.directory("server").join("config.xml")).unwrap();
+    let shards = "<shard><replica><host>127.0.0.2</host><port>1</port></replica></shard>".repeat(2);
+    let cluster = format!("<clickhouse><remote_servers><main>{shards}</main></remote_servers>");
+    files.write("server/config.xml", &config.replace("<clickhouse>", &cluster));
+    server.start().await.unwrap();
+    let settings = format!("{}cluster = \"main\"\n", server.node_configuration());
+    let errors = startup_errors(&files.directory("node"), &settings).await;
+    assert!(errors.contains("has 2 shards, but only one is supported"), "{errors}");
+}
