@@ -270,5 +270,5 @@ measure_rate(
     list(logs()),
 )
 measure_rate(
-    "spans", SPANS, "l7_flow_log WHERE signal_source = 'otel'", 20_000, "/v1/traces", PROTOBUF, list(spans())
+    "spans", SPANS, "spans", 20_000, "/v1/traces", PROTOBUF, list(spans())
 )

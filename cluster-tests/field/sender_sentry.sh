@@ -13,7 +13,7 @@ stored() {
     query "SELECT app_service, Count(row), Uniq(attribute.exception.message),
         Uniq(attribute.sentry.fingerprint)
         FROM logs WHERE app_service LIKE 'sentry-__-$1' AND level = 'error' GROUP BY 1 ORDER BY 1"
-    query "SELECT app_service, Count(row) FROM l7_flow_log WHERE app_service LIKE 'sentry-__-$1'
+    query "SELECT app_service, Count(row) FROM spans WHERE app_service LIKE 'sentry-__-$1'
         AND trace_id IN (SELECT trace_id FROM logs WHERE app_service LIKE 'sentry-__-$1')
         GROUP BY 1 ORDER BY 1"
 }

@@ -19,9 +19,9 @@ send() {
 is_delivered() { [ "$(stored "$1")" = "$(sent "$1")" ]; }
 
 stored() {
-    local spans="FROM l7_flow_log WHERE app_service LIKE 'sky-__-$1'"
-    query "SELECT app_service, Enum(observation_point), Count(row), Sum(server_error) $spans
-        GROUP BY 1, 2 ORDER BY 1, 2"
+    local spans="FROM spans WHERE app_service LIKE 'sky-__-$1'"
+    query "SELECT app_service, Enum(observation_point), Count(row), countIf(response_status = 'server error')
+        $spans GROUP BY 1, 2 ORDER BY 1, 2"
     query "SELECT Uniq(trace_id) $spans"
     query "SELECT Count(row), Uniq(body), Uniq(trace_id) FROM logs
         WHERE app_service = 'sky-py-$1' AND body LIKE 'order %' AND level = 'warn'"

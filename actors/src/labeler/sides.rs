@@ -13,6 +13,7 @@ use metaflow_schema::{
         CLIENT_IP, CLIENT_PID, DIALED_IP, DIALED_PORT, OBSERVATION_POINT, PID, PROTOCOL, SERVER_IP,
         SERVER_PID, SERVER_PORT,
     },
+    tables::spans::PEER_IP,
     tags::{self, Tags},
 };
 
@@ -113,8 +114,8 @@ pub(super) fn resolve(
     Ok(())
 }
 
-/// Appends the tag columns of rows from third-party telemetry. The source of a span is its client or its
-/// server, depending on its kind; an internal span is both.
+/// Appends the tag columns of rows from third-party telemetry. They describe the source, except for the
+/// client of a row that is derived from server spans. Also fills in the peer's service on spans.
 pub(super) fn resolve_origins(
     finder: &OriginResolver<'_>,
     identify: &mut Complete<'_>,
@@ -131,39 +132,53 @@ pub(super) fn resolve_origins(
         };
     let points = batch.numbers("observation_point", OBSERVATION_POINT, u8::MAX.into())?;
     let clients = batch.indexes("client_ip", CLIENT_IP, addresses.len())?;
-    let servers = batch.indexes("server_ip", SERVER_IP, addresses.len())?;
     let ports = batch.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
+    let mut find = |&(origin, service, peer): &(u64, u32, Option<(u64, u64)>)| match peer {
+        None => {
+            let origin = batch.origin(origin);
+            identify(finder.source(&origin, service), origin.qualifiers)
+        }
+        Some((at, port)) => {
+            let server = ServerAddress { ip: address(at), port: port as u16, ip_protocol: 6 };
+            let peer = Peer { ip: server.ip, pid: 0, is_server: port != 0, server };
+            identify(finder.peer(&batch.origin(origin), &peer), Qualifiers::default())
+        }
+    };
+    let is_at = |row, point: ObservationPoint| points.at(row) == point as u64;
     for (side, _) in table.sides {
         // The address index and port, if this side is not the source.
-        let peer = |row| match (side, ObservationPoint::from_number(points.at(row) as u8)) {
-            (tags::RowSide::Client, Some(ObservationPoint::ServerApp)) => Some((clients.at(row), 0)),
-            (tags::RowSide::Server, Some(ObservationPoint::ClientApp)) => {
-                Some((servers.at(row), ports.at(row)))
-            }
-            _ => None,
-        };
+        let is_peer = |row| *side == tags::RowSide::Client && is_at(row, ObservationPoint::ServerApp);
+        let peer = |row| is_peer(row).then(|| (clients.at(row), 0));
         let keys = (0..batch.rows).map(|row| (origins.at(row), services.number(row) as u32, peer(row)));
-        let find = |&(origin, service, peer): &(u64, u32, Option<(u64, u64)>)| match peer {
-            None => {
-                let origin = batch.origin(origin);
-                identify(finder.source(&origin, service), origin.qualifiers)
-            }
-            Some((at, port)) => {
-                let server = ServerAddress { ip: address(at), port: port as u16, ip_protocol: 6 };
-                let peer = Peer { ip: server.ip, pid: 0, is_server: port != 0, server };
-                identify(finder.peer(&batch.origin(origin), &peer), Qualifiers::default())
-            }
-        };
-        expand(keys, find, out);
+        expand(keys, &mut find, out);
+    }
+    let position = |name| table.columns().iter().position(|column| column.name == name);
+    if let Some((kinds, ids)) = position("peer_service_type").zip(position("peer_service_id")) {
+        let peers = batch.indexes("peer_ip", PEER_IP, addresses.len())?;
+        let port = |row| if is_at(row, ObservationPoint::ClientApp) { ports.at(row) } else { 0 };
+        let keys = (0..batch.rows).map(|row| (origins.at(row), 0, Some((peers.at(row), port(row)))));
+        let (distinct, of_row) = find_distinct(keys, find);
+        let tags = || of_row.iter().map(|at| &distinct[*at as usize]);
+        out[kinds] = ColumnData::U8(tags().map(|tags| tags.auto_service_type).collect());
+        out[ids] = ColumnData::U32(tags().map(|tags| tags.auto_service_id).collect());
     }
     Ok(())
 }
 
 fn expand<K: Copy + Eq + std::hash::Hash>(
     keys: impl ExactSizeIterator<Item = K>,
-    mut find: impl FnMut(&K) -> Tags,
+    find: impl FnMut(&K) -> Tags,
     out: &mut Vec<ColumnData>,
 ) {
+    let (distinct, of_row) = find_distinct(keys, find);
+    Tags::spread(&distinct, &of_row, out);
+}
+
+/// The tags of the distinct keys, and each row's index into them.
+fn find_distinct<K: Copy + Eq + std::hash::Hash>(
+    keys: impl ExactSizeIterator<Item = K>,
+    mut find: impl FnMut(&K) -> Tags,
+) -> (Vec<Tags>, Vec<u32>) {
     let mut known: HashMap<K, u32> = HashMap::new();
     let mut distinct: Vec<Tags> = Vec::new();
     let mut of_row: Vec<u32> = Vec::with_capacity(keys.len());
@@ -180,5 +195,5 @@ fn expand<K: Copy + Eq + std::hash::Hash>(
         last = Some((key, index));
         of_row.push(index);
     }
-    Tags::spread(&distinct, &of_row, out);
+    (distinct, of_row)
 }

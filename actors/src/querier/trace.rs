@@ -3,6 +3,9 @@
 //! Over several rounds, looks up rows that share keys with the rows found so far, then passes them to the
 //! assembly, which does no I/O. Rounds, rows and the time window are bounded. Rows that turn out to be
 //! unconnected to the seed are dropped.
+//!
+//! Application spans come from `spans`. The request log's row for a server span only serves to find its trace
+//! by a connection, and stands in for the span while that is not stored.
 
 mod application;
 mod assemble;
@@ -11,6 +14,7 @@ mod keys;
 mod link;
 mod names;
 mod row;
+mod stored_span;
 #[cfg(test)]
 mod tests;
 mod timing;
@@ -22,10 +26,11 @@ pub use keys::Span as TimeSpan;
 pub use metaflow_api::query::LinkReason;
 use row::LookupKey;
 pub use row::{Row, RowId};
+pub use stored_span::StoredSpan;
 pub use timing::{Timing, timings};
 
 use futures::future::try_join_all;
-use metaflow_query::Selection;
+use metaflow_query::selection::{Predicate, Selection, field};
 
 use super::{Error, Querier, QueryBackend};
 use keys::{Keys, ROWS_MAX};
@@ -82,20 +87,34 @@ impl<S: QueryBackend> Querier<S> {
     /// Finds the trace for a row or trace ID, among rows that ended within `span`. Empty if there is none.
     pub async fn trace(&self, seed: &Seed, span: TimeSpan, now_seconds: u32) -> Result<Trace, Error> {
         let mut found = RowSet::default();
-        let first = match seed {
-            Seed::TraceId(id) => Keys::of_trace(id).selections(span),
+        let (mut known, mut rounds, mut bridges) = (Keys::default(), 0, 0);
+        match seed {
+            Seed::TraceId(id) => {
+                let keys = Keys::of_trace(id);
+                self.look_up_keys(&keys, span, now_seconds, &mut found).await?;
+                let around = TimeSpan::around(&found.rows);
+                if span.from <= around.from && around.to <= span.to {
+                    known = keys;
+                }
+            }
             Seed::Row(id) => {
                 let from = id.start_time / 1_000_000;
-                vec![keys::lookup(id.predicate(), TimeSpan { from, to: from + ROW_SECONDS_MAX })]
+                let span = TimeSpan { from, to: from + ROW_SECONDS_MAX };
+                if let Some(key) = id.span_key() {
+                    self.look_up_spans(field("span_key").equals(key), span, now_seconds, &mut found).await?;
+                }
+                self.look_up(vec![keys::lookup(id.predicate(), span)], now_seconds, &mut found, |_| true)
+                    .await?;
             }
-        };
-        self.look_up(first, now_seconds, &mut found, |_| true).await?;
-        let (mut known, mut rounds, mut bridges) = (Keys::default(), 0, 0);
+        }
         let mut rows = loop {
             rounds += self.follow_keys(&mut found, &mut known, now_seconds).await?;
             let mut whole = RowSet::default();
+            let (spans, requests): (Vec<_>, Vec<_>) =
+                found.rows.iter().cloned().partition(Row::is_stored_span);
+            whole.add(spans, |_| true);
             let is_found = |row: &Row| found.seen.contains(&(row.lookup_key(), 0));
-            self.look_up(keys::full_rows(&found.rows), now_seconds, &mut whole, is_found).await?;
+            self.look_up(keys::full_rows(&requests), now_seconds, &mut whole, is_found).await?;
             // The other requests on these connections stay, because they can make a link ambiguous.
             let (count, selections) = (whole.rows.len(), application::counterparts(&whole.rows));
             self.look_up(selections, now_seconds, &mut whole, |_| true).await?;
@@ -112,7 +131,8 @@ impl<S: QueryBackend> Querier<S> {
         self.resolve_names(&mut rows).await?;
         let spans = trees_with(assemble(rows), |row| match seed {
             Seed::TraceId(id) => row.trace_id == *id,
-            Seed::Row(id) => row.id() == *id,
+            // Of the copies of a resent span, another one may have been kept.
+            Seed::Row(id) => row.id() == *id || row.is_app_span() && id.span_key() == Some(row.span_key()),
         });
         Ok(Trace { spans, rounds, truncated: found.truncated })
     }
@@ -128,8 +148,7 @@ impl<S: QueryBackend> Querier<S> {
                 let mut keys = Keys::default();
                 found.rows.iter().for_each(|row| keys.add(row));
                 let keys = part(keys).without(known);
-                let selections = keys.selections(TimeSpan::around(&found.rows));
-                self.look_up(selections, now, found, |row| keys.matches(row)).await?;
+                self.look_up_keys(&keys, TimeSpan::around(&found.rows), now, found).await?;
                 known.merge(keys);
             }
             grew = found.rows.len() > before;
@@ -148,6 +167,31 @@ impl<S: QueryBackend> Querier<S> {
             }
         }
         names::fill(rows, &found);
+        Ok(())
+    }
+
+    async fn look_up_keys(
+        &self,
+        keys: &Keys,
+        span: TimeSpan,
+        now: u32,
+        found: &mut RowSet,
+    ) -> Result<(), Error> {
+        for predicate in keys.trace_predicates() {
+            self.look_up_spans(predicate, span, now, found).await?;
+        }
+        self.look_up(keys.selections(span), now, found, |row| keys.matches(row)).await
+    }
+
+    async fn look_up_spans(
+        &self,
+        predicate: Predicate,
+        span: TimeSpan,
+        now: u32,
+        found: &mut RowSet,
+    ) -> Result<(), Error> {
+        let spans = self.select_all(stored_span::select(predicate, span), now).await?;
+        found.add(spans.into_iter().map(StoredSpan::into_row).collect(), |_| true);
         Ok(())
     }
 
@@ -182,9 +226,11 @@ impl RowSet {
     fn add(&mut self, rows: Vec<Row>, wanted: impl Fn(&Row) -> bool) {
         self.truncated |= rows.len() >= ROWS_MAX;
         for row in rows.into_iter().filter(|row| wanted(row)) {
-            if self.seen.len() >= ROWS_MAX {
+            if self.rows.len() >= ROWS_MAX {
                 self.truncated = true;
             } else if self.seen.insert((row.lookup_key(), row.span_key())) {
+                // A span takes the place of the row that was derived from it.
+                self.seen.extend(row.is_stored_span().then(|| (row.lookup_key(), 0)));
                 self.rows.push(row);
             }
         }

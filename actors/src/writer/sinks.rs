@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use metaflow_schema::{
-    Rows,
+    Rows, Table,
     enums::SignalSource,
-    tables::{L7_FLOW_LOG, LOGS, SAMPLES},
+    tables::{L7_FLOW_LOG, LOGS, SAMPLES, SPANS},
 };
 
 /// The kinds of rows for which sinks can be chosen.
@@ -41,13 +41,14 @@ pub struct Route {
 
 impl Signal {
     fn of(rows: &Rows) -> Option<Self> {
-        let is = |table| std::ptr::eq(rows.table(), table);
+        let is = |table: &Table| std::ptr::eq(rows.table(), table);
         if is(&L7_FLOW_LOG) {
-            // A batch has either spans or observed requests.
+            // A batch has either observed requests or rows that are derived from spans.
             let source = rows.column("signal_source").filter(|it| !it.is_empty())?.number(0);
             return Some(if source == SignalSource::Otel as i64 { Self::Spans } else { Self::Requests });
         }
-        is(&SAMPLES).then_some(Self::Metrics).or_else(|| is(&LOGS).then_some(Self::Logs))
+        let signals = [(&SAMPLES, Self::Metrics), (&LOGS, Self::Logs), (&SPANS, Self::Spans)];
+        signals.into_iter().find(|(table, _)| is(table)).map(|(_, signal)| signal)
     }
 }
 
@@ -55,6 +56,9 @@ impl Signal {
 pub(super) fn distribute(routes: &[Route], rows: Rows) -> Rows {
     let signal = if routes.is_empty() { None } else { Signal::of(&rows) };
     let Some(route) = routes.iter().find(|route| Some(route.signal) == signal) else { return rows };
-    route.sinks.iter().for_each(|sink| sink.offer(route.signal, &rows));
+    // Derived rows are stored if their spans are, but only the spans are exported.
+    if route.signal != Signal::Spans || std::ptr::eq(rows.table(), &SPANS) {
+        route.sinks.iter().for_each(|sink| sink.offer(route.signal, &rows));
+    }
     if route.is_stored { rows } else { rows.select(&[]) }
 }

@@ -4,14 +4,12 @@
 use std::collections::BTreeMap;
 
 use metaflow_actors::store::StoredSeries;
+use metaflow_otlp::{ids, reported::Columns};
 use metaflow_schema::native_histogram::{Bucket, NativeHistogram};
 use metaflow_schema::{ColumnData, Rows, enums::LogLevel, tables::telemetry::STALE_MARKER_BITS};
-use ring::digest::{SHA256, digest};
 
 use crate::{protobuf::Message, resolve::EncodedSeries, tags::Tag};
 
-pub(super) const TRACE_ID_BYTES: usize = 16;
-pub(super) const SPAN_ID_BYTES: usize = 8;
 const CUMULATIVE: i64 = 2;
 const NO_RECORDED_VALUE: i64 = 1;
 /// OTLP also lists the empty buckets between others. SDKs use 160 by default.
@@ -19,7 +17,7 @@ const BUCKETS_MAX: u32 = 16_384;
 
 pub(super) type Attributes<'a> = BTreeMap<&'a str, &'a str>;
 
-/// The metrics, log records or spans of a request, by resource. All three requests have the same structure.
+/// The metrics or log records of a request, by resource. Both requests have the same structure.
 #[derive(Debug, Default)]
 pub(super) struct Request {
     resources: BTreeMap<Message, Message>,
@@ -50,20 +48,20 @@ impl Request {
     }
 }
 
-/// One row of a block, read by column name. A missing column has default values.
+/// One row of a block.
 #[derive(Clone, Copy)]
 pub(super) struct Row<'a>(pub(super) &'a Rows, pub(super) usize);
 
-impl<'a> Row<'a> {
-    pub(super) fn number(self, column: &str) -> i64 {
+impl Columns for Row<'_> {
+    fn number(&self, column: &str) -> i64 {
         self.0.column(column).map_or(0, |cells| cells.number(self.1))
     }
 
-    pub(super) fn text(self, column: &str) -> &'a str {
+    fn text(&self, column: &str) -> &str {
         if let Some(ColumnData::Text(texts)) = self.0.column(column) { texts.text(self.1) } else { "" }
     }
 
-    pub(super) fn map(self, column: &str) -> Attributes<'a> {
+    fn map(&self, column: &str) -> Attributes<'_> {
         let Some(ColumnData::Map(offsets, parts)) = self.0.column(column) else { return Attributes::new() };
         offsets.range(self.1).map(|at| (parts[0].text(at), parts[1].text(at))).collect()
     }
@@ -162,25 +160,21 @@ pub(super) fn log(row: Row<'_>, tags: &[Tag<'_>]) -> (Message, Message) {
         out.bytes(3, own.remove("severity_text").unwrap_or_else(|| level.map_or("", LogLevel::name)));
         out.nested(5, |body| body.bytes(1, row.text("body")));
         attributes(out, 6, own);
-        out.bytes(9, id(row.text("trace_id"), TRACE_ID_BYTES));
-        out.bytes(10, id(row.text("span_id"), SPAN_ID_BYTES));
+        out.bytes(9, ids::trace_bytes(row.text("trace_id")));
+        out.bytes(10, ids::span_bytes(row.text("span_id")));
         out.fixed(11, nanos(row.number("observed_time")));
     });
     (resource, record)
 }
 
 /// A `Resource` with the tags. Moves attributes with the name of a tag there.
-pub(super) fn resource(tags: &[Tag<'_>], own: &mut Attributes<'_>) -> Message {
+fn resource(tags: &[Tag<'_>], own: &mut Attributes<'_>) -> Message {
     let pairs = tags.iter().map(|tag| (&*tag.attribute, own.remove(&*tag.attribute).unwrap_or(tag.value)));
     Message::build(|out| attributes(out, 1, pairs))
 }
 
 /// Appends `KeyValue` fields with string values.
-pub(super) fn attributes<'a>(
-    out: &mut Message,
-    field: u32,
-    all: impl IntoIterator<Item = (&'a str, &'a str)>,
-) {
+fn attributes<'a>(out: &mut Message, field: u32, all: impl IntoIterator<Item = (&'a str, &'a str)>) {
     for (key, value) in all {
         out.nested(field, |pair| {
             pair.bytes(1, key);
@@ -189,30 +183,6 @@ pub(super) fn attributes<'a>(
     }
 }
 
-pub(super) fn nanos(micros: i64) -> u64 {
+fn nanos(micros: i64) -> u64 {
     micros.cast_unsigned().saturating_mul(1_000)
-}
-
-/// A trace or span ID of the required length. One that is not hexadecimal, as in SkyWalking, is hashed.
-pub(super) fn id(text: &str, bytes: usize) -> Vec<u8> {
-    let is_hex = text.len() <= 2 * bytes && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    match u128::from_str_radix(text, 16) {
-        _ if text.is_empty() => Vec::new(),
-        Ok(number) if is_hex => number.to_be_bytes()[TRACE_ID_BYTES - bytes..].to_vec(),
-        _ => digest(&SHA256, text.as_bytes()).as_ref()[..bytes].to_vec(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_id_gets_the_length_that_otlp_requires() {
-        assert_eq!(id("00f067aa0ba902b7", SPAN_ID_BYTES), [0, 0xf0, 0x67, 0xaa, 0x0b, 0xa9, 2, 0xb7]);
-        assert_eq!(id("1ff", TRACE_ID_BYTES), 0x1ff_u128.to_be_bytes());
-        assert!(id("", SPAN_ID_BYTES).is_empty());
-        let hashed = ["a.1.16", "a.1.17", "+1", "100f067aa0ba902b7"].map(|text| id(text, SPAN_ID_BYTES));
-        assert!(hashed.iter().all(|id| id.len() == SPAN_ID_BYTES) && hashed[0] != hashed[1]);
-    }
 }

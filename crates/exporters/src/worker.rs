@@ -3,8 +3,13 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use metaflow_actors::writer::sinks::Signal;
+use metaflow_otlp::{
+    TracesBuilder,
+    reported::{self, Columns as _},
+};
 use metaflow_schema::native_histogram::NativeHistogram;
 use metaflow_schema::{ColumnData, Rows, tables::telemetry::HISTOGRAM_MARKER_BITS};
+use prost::Message as _;
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::clock;
@@ -165,9 +170,9 @@ impl Worker {
     }
 
     async fn export_rows(&mut self, signal: Signal, rows: &Rows) {
-        let sides = if signal == Signal::Logs { ["", ""] } else { ["_0", "_1"] };
-        let [clients, servers] = sides.map(|side| tags::of_rows(rows, side));
         let is_request = signal == Signal::Requests;
+        let sides = if is_request { ["_0", "_1"] } else { ["", ""] };
+        let [clients, servers] = sides.map(|side| tags::of_rows(rows, side));
         // Each row with its own tags and its peer's service. A request counts once for each side.
         let chosen: Vec<_> = (0..rows.len())
             .map(|at| Row(rows, at))
@@ -187,21 +192,26 @@ impl Worker {
         self.resolver.load_names(keys.chain(chosen.iter().flat_map(|(_, own, _)| own.keys()))).await;
 
         let (names, mut resolved) = (&self.resolver.names, HashMap::new());
-        let (mut request, mut count) = (otlp::Request::default(), 0);
+        let (mut logs, mut traces, mut count) = (otlp::Request::default(), TracesBuilder::default(), 0);
         for (at, &(row, own, peer)) in chosen.iter().enumerate() {
             let tags = resolved.entry(own).or_insert_with(|| own.resolve(names));
-            let (resource, item) = match signal {
-                Signal::Requests => spans::request(row, tags, peer, names),
-                Signal::Spans => spans::application(row, tags),
-                Signal::Logs | Signal::Metrics => otlp::log(row, tags),
-            };
-            request.add(&resource, &item);
+            if signal == Signal::Logs {
+                let (resource, record) = otlp::log(row, tags);
+                logs.add(&resource, &record);
+            } else {
+                let mut entry =
+                    if is_request { spans::request(row, peer, names) } else { reported::entry(&row) };
+                tags.iter().for_each(|tag| entry.tag_resource(&tag.attribute, tag.value));
+                traces.add(entry);
+            }
             count += 1;
-            if request.bytes >= REQUEST_BYTES || at + 1 == chosen.len() {
+            if logs.bytes + traces.bytes() >= REQUEST_BYTES || at + 1 == chosen.len() {
                 resolved.clear();
-                self.client
-                    .send(signal, &std::mem::take(&mut request).finish(), std::mem::take(&mut count))
-                    .await;
+                let request = match signal {
+                    Signal::Logs => std::mem::take(&mut logs).finish(),
+                    _ => Message(std::mem::take(&mut traces).finish().encode_to_vec()),
+                };
+                self.client.send(signal, &request, std::mem::take(&mut count)).await;
             }
         }
     }

@@ -22,6 +22,6 @@ pub use grpc::Call;
 pub use http::{Protocol, Request, Response, Signal, SkyWalkingMethod};
 pub use limits::Limits;
 pub use model::{
-    Batch, Bucket, Counts, Event, Exemplar, Group, Histogram, Labels, Link, LogRecord, Metadata, MetricType,
-    STALE_NAN_BITS, Sample, Series, Span, SpanKind, Status,
+    Attributes, Batch, Bucket, Counts, Event, Exemplar, Group, Histogram, Labels, Link, LogRecord, Metadata,
+    MetricType, ResourceDetails, STALE_NAN_BITS, Sample, Scope, Series, Span, SpanKind, Status,
 };

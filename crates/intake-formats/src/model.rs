@@ -7,7 +7,7 @@ mod spans;
 
 pub use labels::Labels;
 pub use metrics::{Bucket, Exemplar, Histogram, Metadata, MetricType, STALE_NAN_BITS, Sample, Series};
-pub use spans::{Event, Link, Span, SpanKind, Status};
+pub use spans::{Attributes, Event, Link, ResourceDetails, Scope, Span, SpanKind, Status};
 
 use crate::Rejected;
 
@@ -29,6 +29,8 @@ pub struct Group {
     /// Empty for remote write, Influx and Loki, which have no resources: there, the labels of each series
     /// (`job`, `instance`, `host`) or of the stream identify the source.
     pub resource: Labels,
+    /// Only set for OTLP's spans.
+    pub resource_details: ResourceDetails,
     /// The same series can occur more than once in a batch.
     pub series: Vec<Series>,
     /// The stream labels of `logs`, with names that are valid in LogQL. Always has `service_name` if there

@@ -128,7 +128,8 @@ impl Intake {
             lock(&self.instances).complete(arrival.sender, &mut groups);
         }
         let copied = groups.iter().map(|it| {
-            (it.resource.bytes() + it.stream.bytes()).saturating_mul(it.logs.len() + it.spans.len())
+            let bytes = it.resource.bytes() + it.resource_details.bytes() + it.stream.bytes();
+            bytes.saturating_mul(it.logs.len() + it.spans.len())
         });
         if copied.fold(0, usize::saturating_add) > COPIED_BYTES_MAX {
             return Err(Error::TooLarge { what: "decoded request", limit: COPIED_BYTES_MAX });

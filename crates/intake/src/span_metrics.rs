@@ -14,8 +14,7 @@ use metaflow_wire::{Layout, layout, set_row};
 use crate::{
     Conversion, Output,
     batches::Batches,
-    lock,
-    spans::{Request, TCP},
+    spans::{Request, TCP, receipt_key},
 };
 
 /// Upper bound on a row's strings: names, the origin and the latency histogram.
@@ -84,12 +83,9 @@ impl<L: Layout> Aggregation<L> {
     }
 
     fn add(&mut self, conversion: &Conversion<'_>, key: u64, span: &Span, request: &Request<'_>) {
-        // Each table's batch is confirmed on its own, so a retry must fill in only the missing ones.
-        let (key, second) = (key.wrapping_add(L::TABLE.number.into()), span.end_ns.div_euclid(1_000_000_000));
-        if !conversion.time_range(L::TABLE).contains(&second) || lock(&conversion.intake.spans).contains(key)
-        {
-            return;
-        }
+        let second = span.end_ns.div_euclid(1_000_000_000);
+        let is_in_range = conversion.time_range(L::TABLE).contains(&second);
+        let Some(key) = receipt_key::<L>(conversion, key).filter(|_| is_in_range) else { return };
         let interval = L::TABLE.interval.unwrap_or(1);
         let row = Key {
             // The cast is lossless: seconds that are in range have 32 bits.

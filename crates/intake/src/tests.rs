@@ -3,7 +3,7 @@
 use metaflow_intake_formats::{
     Bucket, Group, Histogram, LogRecord, Metadata, Sample, Series, Signal, SkyWalkingMethod, Span, SpanKind,
 };
-use metaflow_schema::tables::{L7_FLOW_LOG, LOGS, SAMPLES};
+use metaflow_schema::tables::{LOGS, SAMPLES, SPANS};
 use metaflow_wire::{BATCH_BYTES_MAX, decode_batch, text_bytes_max};
 
 use super::*;
@@ -187,8 +187,9 @@ fn a_retried_server_span_is_added_only_to_the_tables_that_lack_it() {
     };
     let mut first = send();
     first.outputs.pop();
-    assert_eq!(store(&intake, first), [("l7_flow_log", 2), ("application_map.1s", 1)]);
-    assert_eq!(store(&intake, send()), [("application_map.1m", 1)]);
+    first.outputs.remove(1);
+    assert_eq!(store(&intake, first), [("spans", 2), ("application_map.1s", 1)]);
+    assert_eq!(store(&intake, send()), [("l7_flow_log", 1), ("application_map.1m", 1)]);
     assert_eq!(store(&intake, send()), []);
 }
 
@@ -200,7 +201,7 @@ fn skywalking_spans_get_the_process_that_their_instance_reported() {
         let spans = vec![Span { end_ns: NOW * 1_000_000_000, ..Span::default() }];
         let batch = one_group(Group { resource: resource.copied().collect(), spans, ..Group::default() });
         let converted = convert(&intake, Protocol::SkyWalking(SkyWalkingMethod::Segment), sender, NOW, batch);
-        metaflow_schema::origin::Origin::decode(&texts(&converted, &L7_FLOW_LOG, "origin")[0]).pid
+        metaflow_schema::origin::Origin::decode(&texts(&converted, &SPANS, "origin")[0]).pid
     };
     assert_eq!(send("10.0.0.1", &[]), 0);
     assert_eq!(send("10.0.0.1", &[("host.name", "web"), ("process.pid", "7")]), 7);
@@ -238,8 +239,8 @@ fn a_span_is_stored_again_only_if_the_first_attempt_failed() {
         converted
     };
     drop(send(&["a"]));
-    assert_eq!(store(&intake, send(&["a", "b"])), [("l7_flow_log", 2)]);
-    assert_eq!(store(&intake, send(&["a", "b", "c"])), [("l7_flow_log", 1)]);
+    assert_eq!(store(&intake, send(&["a", "b"])), [("spans", 2)]);
+    assert_eq!(store(&intake, send(&["a", "b", "c"])), [("spans", 1)]);
 }
 
 /// The labeler would reject such a batch after the sender was told that it is stored.

@@ -24,6 +24,7 @@
 -- samples | telemetry | samples | Samples of third-party metrics
 -- exemplars | telemetry | exemplars | Exemplars of third-party metrics
 -- logs | telemetry | logs | Log records and errors from applications
+-- spans | telemetry | spans | Spans from applications, as they were sent
 
 --> SHOW TAG pod VALUES FROM application
 -- Tag value []

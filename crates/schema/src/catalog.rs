@@ -329,7 +329,7 @@ fn push_tags(column: &Column, table: &Table, tags: &mut Vec<Tag>) {
             Type::Map | Type::LowCardinalityMap => {
                 push(stem.strip_suffix('s').unwrap_or(stem), TagValue::Map { column: own() });
             }
-            Type::Micros => push(stem, TagValue::Micros { column: own() }),
+            Type::Micros | Type::Nanos => push(stem, TagValue::Micros { column: own() }),
             Type::Ip => push(stem, TagValue::Address { column: own() }),
             Type::U8
             | Type::U16
@@ -345,7 +345,7 @@ fn push_tags(column: &Column, table: &Table, tags: &mut Vec<Tag>) {
                 }
             }
             // The query language has no such values.
-            Type::Millis | Type::Nanos => {}
+            Type::Millis => {}
             Type::U64Array | Type::I64Array | Type::F64Array | Type::TextArray => {}
         },
         Role::Address => push(stem, TagValue::Address { column: own() }),
@@ -359,7 +359,8 @@ fn push_tags(column: &Column, table: &Table, tags: &mut Vec<Tag>) {
         }
         Role::TypedDictionary => {
             let base = stem.strip_suffix("_id").unwrap_or(stem);
-            let (kind, address) = (format!("{base}_type{side}"), format!("ip{side}"));
+            let owner = if base.starts_with("peer_") { "peer_" } else { "" };
+            let (kind, address) = (format!("{base}_type{side}"), format!("{owner}ip{side}"));
             let host = (base == "auto_instance").then(|| format!("host_id{side}"));
             push(base, TagValue::TypedName { kind, id: own(), address, host });
             push(stem, TagValue::Number { column: own() });

@@ -403,6 +403,36 @@ enumeration! {
 }
 
 enumeration! {
+    /// The kind of a span, numbered as in OTLP and named as in TraceQL.
+    SpanKind {
+        /// not given
+        Unspecified = 0 "unspecified",
+        /// an operation within a process
+        Internal = 1 "internal",
+        /// handles a request
+        Server = 2 "server",
+        /// sends a request
+        Client = 3 "client",
+        /// sends a message
+        Producer = 4 "producer",
+        /// handles a message
+        Consumer = 5 "consumer",
+    }
+}
+
+enumeration! {
+    /// The status of a span, numbered as in OTLP and named as in TraceQL.
+    SpanStatus {
+        /// not given
+        Unset = 0 "unset",
+        /// marked as successful
+        Ok = 1 "ok",
+        /// failed
+        Error = 2 "error",
+    }
+}
+
+enumeration! {
     /// The level of a log record. Each covers four of OpenTelemetry's severity numbers.
     LogLevel {
         /// the sender gave none

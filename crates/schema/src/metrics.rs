@@ -318,6 +318,16 @@ pub(crate) const DEVICE: &[Metric] = &[
 
 pub(crate) const ROWS_ONLY: &[Metric] = &[LOG_COUNT];
 
+pub(crate) const SPANS: &[Metric] = &[
+    Metric {
+        name: "duration",
+        unit: "us",
+        doc: "duration of the span, rounded up",
+        source: Source::SingleLatency { column: "duration" },
+    },
+    LOG_COUNT,
+];
+
 pub(crate) const SAMPLES: &[Metric] = &[
     quotient("value", "", &["value"], &[], "value of the sample"),
     quotient(
@@ -361,6 +371,7 @@ pub static COMPUTED: LazyLock<Vec<(&str, &str, String)>> = LazyLock::new(|| {
         ("success", "application_map", success.to_owned()),
         ("rrt_delays", "application_map", LATENCIES.to_owned()),
         ("rrt_counts", "application_map", COUNTS.to_owned()),
+        ("duration", "spans", "intDiv(duration_ns + 999, 1000)".to_owned()),
         ("value_bits", "samples", VALUE_BITS.to_owned()),
     ]
 });

@@ -12,7 +12,7 @@ pub const DAYS_MAX: u32 = 3_650;
 /// A group of tables with one retention setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
-    /// The request log, including application spans.
+    /// The request log and application spans, which expire together because traces consist of both.
     Requests,
     Flows,
     SecondMetrics,
@@ -43,7 +43,7 @@ impl Signal {
     /// The signal of a table, or `None` if its rows never expire.
     pub fn of(table: &Table) -> Option<Self> {
         Some(match (table.database, table.family, table.interval) {
-            ("flow_log", "l7_flow_log", _) => Self::Requests,
+            ("flow_log", "l7_flow_log", _) | ("telemetry", "spans", _) => Self::Requests,
             ("flow_log", ..) => Self::Flows,
             ("flow_metrics", _, Some(1)) => Self::SecondMetrics,
             ("flow_metrics" | "rollup", _, Some(60)) | ("rollup", "departures", _) => Self::MinuteMetrics,

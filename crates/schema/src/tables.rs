@@ -10,6 +10,7 @@ mod network;
 pub mod process;
 pub mod rollup;
 pub mod sides;
+pub mod spans;
 pub mod summaries;
 pub mod telemetry;
 #[cfg(test)]
@@ -22,6 +23,7 @@ use crate::{
     metrics::{self, Metric},
     tags::{self, RowSide},
 };
+pub use spans::SPANS;
 pub use telemetry::{EXEMPLARS, LOGS, SAMPLES, SERIES};
 
 /// The time span of a partition. Retention is enforced by dropping whole partitions.
@@ -103,6 +105,8 @@ const SERVER_INDEX: Index = Index { name: "by_server", column: "server_key", kin
 const TRACE_INDEXES: &[Index] = &[
     TIME_INDEX,
     Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
+    // The calls that a service makes are stored under the services that it calls.
+    Index { name: "by_client_service", column: "auto_service_id_0", kind: "bloom_filter(0.001)" },
     RELAY_INDEX,
     SPAN_INDEX,
 ];
@@ -553,7 +557,7 @@ pub static APPLICATION_MAP_1M: Table = per_minute(
 );
 
 /// All tables. A backup copies them in this order, so a table that publishes rows precedes them.
-pub static TABLES: [&Table; 26] = [
+pub static TABLES: [&Table; 27] = [
     &L4_FLOW_LOG,
     &L7_FLOW_LOG,
     &NETWORK_MAP_1S,
@@ -568,6 +572,7 @@ pub static TABLES: [&Table; 26] = [
     &SAMPLES,
     &EXEMPLARS,
     &LOGS,
+    &SPANS,
     &DICTIONARY,
     &rollup::PROGRESS,
     &rollup::MANIFEST,

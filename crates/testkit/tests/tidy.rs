@@ -79,6 +79,7 @@ const PURE: &[&str] = &[
     "crates/alerts/src/",
     "crates/intake/src/",
     "crates/logql/src/",
+    "crates/otlp/src/",
     "crates/plugin-sdk/src/",
     "crates/plugin-host/src/",
     "crates/promql/src/",

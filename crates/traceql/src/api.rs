@@ -2,14 +2,15 @@
 
 mod tags;
 
+use metaflow_otlp::ids;
 use metaflow_query::language::{Error, Parameters};
 use metaflow_query::selection::TimeRange;
+use metaflow_schema::tables;
 use serde::Serialize;
 
 use crate::{
     Backend,
     fields::{Field, Kind},
-    ids,
     search::{Outcome, Search},
     spanset::{Span, Trace},
     syntax::Query,
@@ -141,6 +142,10 @@ impl Request<'_> {
         let query = Query::parse(self.parameters.get("q").unwrap_or("{}"))?;
         let (limit, spans_max) = (self.count("limit", TRACES)?, self.count("spss", SPANS)?);
         let (first, last) = self.seconds()?;
+        // Rows expire with their partition, so some are a little older than the retention.
+        let oldest =
+            self.backend.retention().first_second(&tables::SPANS, i64::from(self.now_seconds) - 86_400);
+        let first = first.max(oldest.max(0).cast_unsigned());
         let (mut traces, mut bytes) = (vec![], 0);
         let mut each = |trace: &Trace, mut spans: Vec<&Span>| {
             let matched = spans.len();
@@ -218,10 +223,13 @@ impl SpanSummary {
             value: Text::StringValue(value.clone()),
         };
         Self {
-            span_id: format!("{:016x}", ids::span(span.is_reported.then_some(&span.span_id), &span.row_id)),
+            span_id: format!(
+                "{:016x}",
+                ids::span(if span.is_reported { &span.span_id } else { &span.row_id })
+            ),
             name: span.name.clone(),
-            start_time_unix_nano: nanoseconds(span.start_us),
-            duration_nanos: nanoseconds(span.end_us.saturating_sub(span.start_us)),
+            start_time_unix_nano: span.start_ns.to_string(),
+            duration_nanos: span.duration_ns.to_string(),
             attributes: shown.map(attribute).collect(),
         }
     }

@@ -1,21 +1,16 @@
-//! TraceQL's intrinsics and attributes as columns of the request log.
+//! TraceQL's intrinsics and attributes as columns of `spans` and of the request log.
 //!
-//! A row is a span that an application reported or a request that an agent observed, and belongs to either
-//! the client or the server. So a field has one source for each kind of row.
+//! An attribute may be in several scopes, so a field has a list of sources in each view.
 
+use metaflow_otlp::observed;
 use metaflow_query::language::tags;
 use metaflow_query::selection::{Arithmetic, Expr, ExprKind, Literal, Predicate, field};
-use metaflow_schema::enums::{L7Protocol, ObservationPoint, ResponseStatus, SignalSource};
+use metaflow_schema::enums::{L7Protocol, SpanKind};
 
-/// The attributes in which the receivers keep the parts of a span that have no column.
-pub mod packed {
-    pub const NAME: &str = "span.name";
-    pub const KIND: &str = "span.kind";
-    pub const STATUS_MESSAGE: &str = "span.status_message";
-    pub const EVENTS: &str = "span.events";
-    pub const LINKS: &str = "span.links";
-    pub const ALL: [&str; 5] = [NAME, KIND, STATUS_MESSAGE, EVENTS, LINKS];
-}
+use crate::view::{Test, View, text};
+
+/// The arguments of [`observed::name`].
+pub(crate) const NAME_PARTS: [&str; 4] = ["request_type", "endpoint", "request_resource", "l7_protocol_str"];
 
 pub(crate) const STATUSES: &[&str] = &["error", "ok", "unset"];
 pub(crate) const KINDS: &[&str] = &["client", "consumer", "internal", "producer", "server", "unspecified"];
@@ -29,20 +24,26 @@ const RESOURCE_TAGS: [(&str, &str); 6] = [
     ("k8s.node.name", "pod_node"),
     ("k8s.pod.name", "pod"),
 ];
-/// The span attributes that observed requests have as columns. Those with `http.` apply only to HTTP.
-const REQUEST_COLUMNS: [(&str, &str); 10] = [
+/// The span attributes that observed requests have as columns. `http.` and `url.` apply only to HTTP.
+const REQUEST_COLUMNS: [(&str, &str); 15] = [
     ("client.address", "ip_0"),
     ("http.method", "request_type"),
     ("http.request.method", "request_type"),
     ("http.response.status_code", "response_code"),
     ("http.status_code", "response_code"),
+    ("metaflow.endpoint", "endpoint"),
+    ("metaflow.request_domain", "request_domain"),
     ("metaflow.request_resource", "request_resource"),
+    ("metaflow.request_type", "request_type"),
     ("metaflow.response_code", "response_code"),
+    ("metaflow.sampled_out", "sampled_out"),
     ("network.protocol.name", "l7_protocol_str"),
     ("server.address", "ip_1"),
     ("server.port", "server_port"),
+    ("url.path", "request_resource"),
 ];
 const SERVICE_NAME: &str = "service.name";
+const PEER_SERVICE: &str = "peer.service";
 const OBSERVATION_POINT: &str = "metaflow.observation_point";
 
 /// A property of a span.
@@ -51,9 +52,12 @@ pub(crate) struct Field {
     /// The name without its scope.
     pub(crate) key: String,
     pub(crate) kind: Kind,
-    /// Disjoint sets of rows, and their values. Other rows lack the field.
-    sources: Vec<(Predicate, Expr)>,
+    /// For each of [`View::ALL`].
+    sources: [Sources; View::ALL.len()],
 }
+
+/// Disjoint sets of rows, and their values. Other rows lack the field.
+type Sources = Vec<(Predicate, Expr)>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -66,13 +70,6 @@ pub(crate) enum Kind {
     Keyword(&'static [&'static str]),
 }
 
-/// Whether an attribute describes the resource. The table keeps both scopes in one map.
-pub fn is_resource_attribute(key: &str) -> bool {
-    let namespaces =
-        ["cloud", "container", "deployment", "host", "k8s", "os", "process", "service", "telemetry"];
-    key.split_once('.').is_some_and(|(namespace, _)| namespaces.contains(&namespace))
-}
-
 /// The resource attributes that every span may have.
 pub(crate) fn resource_keys() -> impl Iterator<Item = &'static str> {
     RESOURCE_TAGS.into_iter().map(|(key, _)| key).chain([SERVICE_NAME]).chain(tags::labels())
@@ -80,16 +77,7 @@ pub(crate) fn resource_keys() -> impl Iterator<Item = &'static str> {
 
 /// The span attributes that every span may have.
 pub(crate) fn span_keys() -> impl Iterator<Item = &'static str> {
-    REQUEST_COLUMNS.into_iter().map(|(key, _)| key).chain([OBSERVATION_POINT])
-}
-
-pub(crate) fn is_reported() -> Predicate {
-    field("signal_source").equals(SignalSource::Otel.name())
-}
-
-/// The rows that are searched: of the observations on one side of a request, only the best.
-pub(crate) fn is_searched() -> Predicate {
-    Predicate::Any(vec![field("duplicate").equals(0), is_reported()])
+    REQUEST_COLUMNS.into_iter().map(|(key, _)| key).chain([OBSERVATION_POINT, PEER_SERVICE])
 }
 
 impl Field {
@@ -100,125 +88,123 @@ impl Field {
             Some(_) => return None,
             None => return Self::intrinsic(name),
         };
-        let known = |table: &[(&str, &'static str)]| table.iter().find(|it| it.0 == key).map(|it| it.1);
-        let own = || (is_reported(), attribute(key));
-        let observed =
-            |tag| sided(tag).map(|(side, value)| (Predicate::All(vec![is_observed(), side]), value));
-        let sources = if let Some(tag) = tags::of(key).filter(|_| scope != "span") {
-            sided(tag).into()
-        } else if key == SERVICE_NAME {
-            observed("auto_service").into_iter().chain([(is_reported(), field("app_service"))]).collect()
-        } else if key == OBSERVATION_POINT {
-            everywhere(field("observation_point_str"))
-        } else if let Some(tag) = known(&RESOURCE_TAGS) {
-            observed(tag).into_iter().chain([own()]).collect()
-        } else if let Some(column) = known(&REQUEST_COLUMNS) {
-            let is_http = key
-                .starts_with("http.")
-                .then(|| field("l7_protocol").is_in(L7Protocol::HTTP.map(L7Protocol::name)));
-            vec![own(), (Predicate::All(is_http.into_iter().chain([is_observed()]).collect()), field(column))]
-        } else {
-            everywhere(attribute(key))
-        };
+        let sources = View::ALL.map(|view| match view {
+            _ if key == OBSERVATION_POINT => column("observation_point_str"),
+            View::Spans => of_spans(scope, key),
+            View::Clients => of_requests(scope, key, [0, 1]),
+            View::Servers => of_requests(scope, key, [1, 0]),
+        });
         Some(Self { key: key.to_owned(), kind: Kind::Any, sources })
     }
 
     pub(crate) fn service() -> Self {
-        Self::find(&format!(".{SERVICE_NAME}")).expect("it has a scope")
+        Self::find(&format!("resource.{SERVICE_NAME}")).expect("it has a scope")
     }
 
     pub(crate) fn name() -> Self {
-        let endpoint = field("endpoint");
-        let target = [Expr::call("empty", [endpoint.clone()]), field("request_resource"), endpoint];
-        let name = Expr::call("concat", [field("request_type"), text(" "), Expr::call("if", target)]);
-        let sources =
-            vec![(is_reported(), attribute(packed::NAME)), (is_observed(), Expr::call("trimBoth", [name]))];
-        Self { key: "name".to_owned(), kind: Kind::Name, sources }
+        let or =
+            |first: Expr, second| Expr::call("if", [Expr::call("empty", [first.clone()]), second, first]);
+        let [operation, endpoint, resource, protocol] = NAME_PARTS.map(field);
+        let is_named =
+            Predicate::Any([&operation, &endpoint, &resource].map(|it| Predicate::Exists(it.clone())).into());
+        let name = Expr::call("concat", [operation, text(" "), or(endpoint, resource)]);
+        let requests =
+            vec![(is_named.clone(), Expr::call("trimBoth", [name])), (is_named.negated(), protocol)];
+        Self {
+            key: "name".to_owned(),
+            kind: Kind::Name,
+            sources: [column("span_name"), requests.clone(), requests],
+        }
+    }
+
+    pub(crate) fn sources(&self, view: View) -> &[(Predicate, Expr)] {
+        &self.sources[view as usize]
     }
 
     /// The condition that a row has this field, with a value that passes the test.
-    pub(crate) fn satisfies(&self, test: impl Fn(Expr) -> Predicate) -> Predicate {
-        let of_source = |(rows, value): &(Predicate, Expr)| {
-            Predicate::All(vec![rows.clone(), Predicate::Exists(value.clone()), test(value.clone())])
-        };
-        Predicate::Any(self.sources.iter().map(of_source).collect())
-    }
-
-    /// The value as a string, which is empty if a row lacks it.
-    pub(crate) fn value(&self) -> Expr {
-        let branches = self.sources.iter().flat_map(|(rows, value)| {
-            let has_value = Predicate::All(vec![rows.clone(), Predicate::Exists(value.clone())]);
-            [has_value.into(), Expr::call("toString", [value.clone()])]
-        });
-        Expr::call("multiIf", branches.chain([text("")]))
+    pub(crate) fn satisfies(&self, test: impl Fn(Expr) -> Predicate) -> Test {
+        View::ALL.map(|view| {
+            let of_source =
+                |(rows, value): &(Predicate, Expr)| Predicate::All(vec![rows.clone(), test(value.clone())]);
+            Predicate::Any(self.sources(view).iter().map(of_source).collect())
+        })
     }
 
     fn intrinsic(name: &str) -> Option<Self> {
         let key = name.strip_prefix("span:").unwrap_or(name);
-        let observed_at = |points: &[&str]| field("observation_point").is_in(points.iter().copied());
+        let everywhere = |value| vec![(Predicate::constant(true), value)];
+        let only_spans = |name| [column(name), vec![], vec![]];
+        let by_kind = |name, of_kind: &dyn Fn(SpanKind) -> Sources| {
+            [column(name), of_kind(SpanKind::Client), of_kind(SpanKind::Server)]
+        };
+        let status = |kind| {
+            let fails = field("response_status").is_in(observed::errors(kind).iter().map(|it| it.name()));
+            vec![(fails.clone(), text("error")), (fails.negated(), text("unset"))]
+        };
         let (kind, sources) = match key {
             "name" => return Some(Self::name()),
-            "duration" => {
-                let apply =
-                    |left, operator, right| ExprKind::Arithmetic(Box::new(left), operator, Box::new(right));
-                let micros = apply(field("end_time"), Arithmetic::Subtract, field("start_time")).into();
-                (
-                    Kind::Duration,
-                    everywhere(apply(micros, Arithmetic::Multiply, Literal::from(1_000).into()).into()),
-                )
-            }
-            "status" => {
-                let has_failed =
-                    field("response_status").is_in(ResponseStatus::ERRORS.map(ResponseStatus::name));
-                (
-                    Kind::Keyword(STATUSES),
-                    vec![(has_failed.clone(), text("error")), (has_failed.negated(), text("unset"))],
-                )
-            }
-            "kind" => {
-                use ObservationPoint::{Client, ClientProcess, Local, Rest, Server, ServerProcess};
-                let observed = [
-                    ([Client, ClientProcess], "client"),
-                    ([Server, ServerProcess], "server"),
-                    ([Rest, Local], "internal"),
-                ];
-                let observed = observed
-                    .into_iter()
-                    .map(|(points, kind)| (observed_at(&points.map(ObservationPoint::name)), text(kind)));
-                (Kind::Keyword(KINDS), observed.chain([(is_reported(), attribute(packed::KIND))]).collect())
-            }
-            "statusMessage" => (Kind::Any, everywhere(field("response_exception"))),
-            "id" if name == "span:id" => (Kind::Any, vec![(is_reported(), field("span_id"))]),
-            "parentID" if name == "span:parentID" => {
-                (Kind::Any, vec![(is_reported(), field("parent_span_id"))])
-            }
-            "trace:id" => (Kind::Any, everywhere(field("trace_id"))),
-            "instrumentation:name" => (Kind::Any, everywhere(attribute("otel.scope.name"))),
+            "duration" => (Kind::Duration, View::ALL.map(duration_ns).map(everywhere)),
+            "status" => (Kind::Keyword(STATUSES), by_kind("status_code_str", &status)),
+            "kind" => (Kind::Keyword(KINDS), by_kind("span_kind_str", &|kind| everywhere(text(kind.name())))),
+            "statusMessage" => (Kind::Any, by_kind("status_message", &|_| column("response_exception"))),
+            "id" if name == "span:id" => (Kind::Any, only_spans("span_id")),
+            "parentID" if name == "span:parentID" => (Kind::Any, only_spans("parent_span_id")),
+            "trace:id" => (Kind::Any, View::ALL.map(|_| column("trace_id"))),
+            "instrumentation:name" => (Kind::Any, only_spans("scope_name")),
             _ => return None,
         };
         Some(Self { key: key.to_owned(), kind, sources })
     }
 }
 
-fn is_observed() -> Predicate {
-    is_reported().negated()
+pub(crate) fn duration_ns(view: View) -> Expr {
+    if view == View::Spans {
+        return field("duration_ns");
+    }
+    let apply =
+        |left, operator, right| ExprKind::Arithmetic(Box::new(left), operator, Box::new(right)).into();
+    let micros = apply(field("end_time"), Arithmetic::Subtract, field("start_time"));
+    apply(micros, Arithmetic::Multiply, Literal::from(1_000).into())
 }
 
-/// A tag of the side that a row belongs to.
-fn sided(tag: &str) -> [(Predicate, Expr); 2] {
-    let is_client =
-        field("observation_point").is_in(ObservationPoint::CLIENT_SIDE.map(ObservationPoint::name));
-    [(is_client.clone(), field(format!("{tag}_0"))), (is_client.negated(), field(format!("{tag}_1")))]
+/// As in Tempo, the span's own attribute precedes the resource's. A tag applies only if neither was sent.
+fn of_spans(scope: &str, key: &str) -> Sources {
+    let mut names = Vec::from_iter((scope != "resource").then(|| format!("attribute.{key}")));
+    if scope != "span" {
+        // This column has an index.
+        names.push(if key == SERVICE_NAME { "app_service".to_owned() } else { format!("resource.{key}") });
+        names.extend(tags::of(key).map(str::to_owned));
+    }
+    let source = |(at, name): (usize, &String)| {
+        let earlier = names[..at].iter().map(|name| Predicate::Exists(field(name)).negated());
+        source(earlier, name)
+    };
+    names.iter().enumerate().map(source).collect()
 }
 
-fn everywhere(value: Expr) -> Vec<(Predicate, Expr)> {
-    vec![(Predicate::constant(true), value)]
+/// `own` and `peer` are the suffixes of the two sides' tags.
+fn of_requests(scope: &str, key: &str, [own, peer]: [u8; 2]) -> Sources {
+    let known = |names: &[(&str, &'static str)]| names.iter().find(|it| it.0 == key).map(|it| it.1);
+    let tag = if key == SERVICE_NAME { Some("auto_service") } else { known(&RESOURCE_TAGS) };
+    if let Some(tag) = tag.or_else(|| tags::of(key)).filter(|_| scope != "span") {
+        column(&format!("{tag}_{own}"))
+    } else if scope == "resource" {
+        vec![]
+    } else if key == PEER_SERVICE {
+        column(&format!("auto_service_{peer}"))
+    } else if let Some(name) = known(&REQUEST_COLUMNS) {
+        let is_http = || field("l7_protocol").is_in(L7Protocol::HTTP.map(L7Protocol::name));
+        vec![source((key.starts_with("http.") || key.starts_with("url.")).then(is_http), name)]
+    } else {
+        column(&format!("attribute.{key}"))
+    }
 }
 
-fn attribute(key: &str) -> Expr {
-    field(format!("attribute.{key}"))
+/// A column, in the rows that have it and meet the conditions.
+fn source(conditions: impl IntoIterator<Item = Predicate>, name: &str) -> (Predicate, Expr) {
+    (Predicate::All(conditions.into_iter().chain([Predicate::Exists(field(name))]).collect()), field(name))
 }
 
-fn text(text: &str) -> Expr {
-    Literal::from(text).into()
+fn column(name: &str) -> Sources {
+    vec![source([], name)]
 }

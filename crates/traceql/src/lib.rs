@@ -1,4 +1,4 @@
-//! TraceQL and the Tempo HTTP API, over the request log.
+//! TraceQL and the Tempo HTTP API, over application spans and observed requests.
 //!
 //! ```text
 //! request --api--> text --syntax--> Query --search--> Selection --> Backend
@@ -12,19 +12,16 @@
 
 pub mod api;
 mod fields;
-pub mod ids;
+pub mod locate;
 mod search;
 mod spanset;
 mod syntax;
+mod view;
 
 use metaflow_query::language::{self, Error};
 
 #[cfg(test)]
 mod tests;
-
-pub use fields::{is_resource_attribute, packed};
-
-const TABLE: &str = "l7_flow_log";
 
 /// Runs selections and assembles traces.
 pub trait Backend: language::Backend {

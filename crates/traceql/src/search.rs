@@ -8,19 +8,26 @@ mod rows;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use metaflow_otlp::ids;
 use metaflow_query::language::{Error, SearchGuard};
 use metaflow_query::selection::{Operator, Predicate, field};
 
 use crate::{
-    Backend, ids,
+    Backend,
     spanset::{Span, Trace},
     syntax::Query,
+    view::View,
 };
 use rows::Rows;
 
-/// The first statement covers this time. Most searches end there, and need not sort the whole range.
-const WINDOW_US_FIRST: u64 = 900_000_000;
-const PAGE_ROWS: usize = 2_000;
+/// The first statements cover at least this time. Most searches end there, and need not read the whole range.
+const WINDOW_US_FIRST: u64 = 60_000_000;
+/// Sort keys start with this period, so reading a part of one costs as much as reading all of it.
+const PERIOD_US: u64 = 300_000_000;
+/// Each candidate may be in another block, so pages start with a few rows for each trace that is wanted.
+const PAGE_ROWS_PER_TRACE: usize = 4;
+const PAGE_ROWS_MIN: usize = 50;
+const PAGE_ROWS_MAX: usize = 2_000;
 /// Limits on the work of one search, which then returns what it has found.
 const CANDIDATES_MAX: usize = 50_000;
 const ASSEMBLED_MAX: usize = 50;
@@ -62,35 +69,47 @@ impl<'a> Search<'a> {
 
     /// Searches the spans that ended between these Unix microseconds.
     pub(crate) fn run(mut self, first_us: u64, mut last_us: u64) -> Result<Outcome, Error> {
-        let filter = self.query.root.candidates(&self.query.tests);
+        let filter = self.query.candidates();
         let (mut window_us, mut candidates) = (WINDOW_US_FIRST, 0);
+        let mut page_rows = (self.limit * PAGE_ROWS_PER_TRACE).clamp(PAGE_ROWS_MIN, PAGE_ROWS_MAX);
+        let mut pending = vec![];
         while !self.is_over() && first_us <= last_us {
             if candidates >= CANDIDATES_MAX {
                 self.outcome.is_cut_short = true;
                 break;
             }
-            let from_us = first_us.max(last_us.saturating_sub(window_us));
+            let from_us = first_us.max(last_us.saturating_sub(window_us) / PERIOD_US * PERIOD_US);
             let bounds = [(Operator::GreaterEqual, from_us), (Operator::LessEqual, last_us)];
             let bounds = bounds.map(|(operator, time)| field("end_time").compare(operator, time));
-            let filter = Predicate::All(bounds.into_iter().chain([filter.clone()]).collect());
-            let page = self.rows.latest(filter, from_us, last_us, PAGE_ROWS)?;
+            let filter =
+                filter.clone().map(|it| Predicate::All(bounds.iter().cloned().chain([it]).collect()));
+            let page = self.rows.latest(filter, from_us, last_us, page_rows)?;
             candidates += page.len();
-            self.inspect_page(&page)?;
-            let next_us = match page.get(PAGE_ROWS - 1) {
-                Some(last) if last.end_us < last_us => Some(last.end_us),
+            let cut_us = page.get(page_rows - 1).map(|last| last.end_us);
+            // Loading traces takes statements of its own, so it waits until that may end the search.
+            pending.extend(page);
+            if cut_us.is_some() || self.found + pending.len() >= self.limit {
+                self.inspect_page(&std::mem::take(&mut pending))?;
+            }
+            let next_us = match cut_us {
+                Some(end_us) if end_us < last_us || page_rows < PAGE_ROWS_MAX => Some(end_us),
                 // A whole page has the same time, and the rest of that time is skipped.
                 Some(_) => {
                     self.outcome.is_cut_short |= !self.is_over();
                     last_us.checked_sub(1)
                 }
                 None => {
-                    window_us = window_us.saturating_mul(8);
+                    window_us = (last_us - from_us).saturating_mul(8);
                     from_us.checked_sub(1)
                 }
             };
             let Some(next_us) = next_us else { break };
             last_us = next_us;
+            if cut_us.is_some() {
+                page_rows = (8 * page_rows).min(PAGE_ROWS_MAX);
+            }
         }
+        self.inspect_page(&pending)?;
         Ok(self.outcome)
     }
 
@@ -129,7 +148,7 @@ impl<'a> Search<'a> {
         let Some((first_us, last_us)) = ends().min().zip(ends().max()) else { return Ok(traces) };
         let filter = field("trace_id").is_in(candidates.iter().map(|span| &span.trace_id));
         let spans = self.rows.latest(
-            filter,
+            View::ALL.map(|_| filter.clone()),
             first_us.saturating_sub(MARGIN_US),
             last_us + MARGIN_US,
             BATCH_ROWS_MAX,
@@ -168,12 +187,16 @@ impl<'a> Search<'a> {
         }
         let tree = self.backend.assemble(row_id)?;
         let starts =
-            Vec::from_iter(tree.iter().filter_map(|(id, _)| ids::start_us(id)).collect::<BTreeSet<_>>());
+            Vec::from_iter(tree.iter().filter_map(|(id, _)| ids::row_start_us(id)).collect::<BTreeSet<_>>());
         let mut loaded = HashMap::new();
-        for starts in starts.chunks(PAGE_ROWS) {
+        for starts in starts.chunks(PAGE_ROWS_MAX) {
             let filter = field("start_time").is_in(starts.iter().copied());
-            let spans =
-                self.rows.latest(filter, starts[0], starts[starts.len() - 1] + MARGIN_US, BATCH_ROWS_MAX)?;
+            let spans = self.rows.latest(
+                View::ALL.map(|_| filter.clone()),
+                starts[0],
+                starts[starts.len() - 1] + MARGIN_US,
+                BATCH_ROWS_MAX,
+            )?;
             loaded.extend(spans.into_iter().map(|span| (span.row_id.clone(), span)));
         }
         // For each row of the tree, the index of its span, or of its nearest ancestor that is searched.
@@ -194,7 +217,7 @@ impl<'a> Search<'a> {
 
 /// What the rows of one result have in common.
 fn key(span: &Span) -> String {
-    match span.request {
+    match span.identity {
         _ if !span.trace_id.is_empty() => span.trace_id.clone(),
         (0, 0) => span.row_id.clone(),
         (request, response) => format!("{request} {response}"),
@@ -203,7 +226,10 @@ fn key(span: &Span) -> String {
 
 /// Links rows by their span IDs. An observed request has the ID of the span that sent it.
 fn link(mut spans: Vec<Span>) -> Option<Trace> {
-    spans.sort_by_key(|span| span.start_us);
+    spans.sort_by_key(|span| span.start_ns);
+    // A resent span may be stored twice.
+    let mut distinct = HashSet::new();
+    spans.retain(|span| !span.is_reported || distinct.insert(span.identity));
     let reported = spans.iter().enumerate().filter(|(_, span)| span.is_reported);
     let by_id: HashMap<&str, usize> = reported.map(|(at, span)| (span.span_id.as_str(), at)).collect();
     let parent = |span: &Span| {

@@ -63,7 +63,7 @@ pub(crate) struct Threshold {
     pub(crate) value: f64,
 }
 
-/// A row of the request log.
+/// A row of any view.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Span {
     pub(crate) row_id: String,
@@ -72,8 +72,10 @@ pub(crate) struct Span {
     pub(crate) parent_span_id: String,
     pub(crate) start_us: u64,
     pub(crate) end_us: u64,
-    /// The TCP sequence numbers, which all observations of a request share.
-    pub(crate) request: (u64, u64),
+    pub(crate) start_ns: u64,
+    pub(crate) duration_ns: u64,
+    /// What all observations of a request share, its TCP sequence numbers, or all copies of a resent span.
+    pub(crate) identity: (u64, u64),
     /// Whether it is an application's span rather than an observed request.
     pub(crate) is_reported: bool,
     pub(crate) service: String,

@@ -9,6 +9,7 @@ use metaflow_query::{
 use crate::{
     fields::{Field, Kind},
     spanset::{Aggregate, Combination, Condition, Relation, Spanset, Threshold},
+    view::{Test, View},
 };
 
 /// Maximum number of comparisons, operators and stages. Most become a column, and the number also bounds the
@@ -30,19 +31,25 @@ const UNITS_NS: [(&str, f64); 7] =
 pub(crate) struct Query {
     pub(crate) root: Spanset,
     /// The comparisons that [`Condition::Span`] refers to.
-    pub(crate) tests: Vec<Predicate>,
+    pub(crate) tests: Vec<Test>,
     /// The fields that the query names, which results show.
     pub(crate) fields: Vec<Field>,
 }
 
 struct Parser<'a> {
     scanner: Scanner<'a>,
-    tests: Vec<Predicate>,
+    tests: Vec<Test>,
     fields: Vec<Field>,
     parts: usize,
 }
 
 impl Query {
+    /// A condition that at least one row of every matching trace satisfies.
+    pub(crate) fn candidates(&self) -> Test {
+        let tests = |view: View| Vec::from_iter(self.tests.iter().map(|test| test[view as usize].clone()));
+        View::ALL.map(|view| self.root.candidates(&tests(view)))
+    }
+
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         if text.len() > QUERY_BYTES_MAX {
             return Err(Error::Invalid(format!("the query is longer than {QUERY_BYTES_MAX} bytes")));
@@ -186,7 +193,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Consumes what follows a field. A span that lacks the field passes no comparison but `= nil`.
-    fn comparison(&mut self, subject: &Field) -> Result<Predicate, Error> {
+    fn comparison(&mut self, subject: &Field) -> Result<Test, Error> {
         let Some(symbol) = self.eat_any(OPERATORS) else {
             return match self.scanner.peek() {
                 Some('&' | '|' | ')' | '}') if subject.kind == Kind::Any => {
@@ -198,7 +205,7 @@ impl<'a> Parser<'a> {
         let (at, is_equality) = (self.scanner, ["=", "!="].contains(&symbol));
         if is_equality && self.scanner.eat("nil") {
             let exists = subject.satisfies(|_| Predicate::constant(true));
-            return Ok(if symbol == "=" { exists.negated() } else { exists });
+            return Ok(if symbol == "=" { exists.map(Predicate::negated) } else { exists });
         }
         let (operator, literal) = match (symbol, self.literal(subject.kind)?) {
             ("=" | "!=", literal) => (Operator::Equal, literal),
@@ -221,7 +228,8 @@ impl<'a> Parser<'a> {
         });
         // Grafana's service graph links to spans by PromQL's `span_name`, which is the endpoint.
         let is_name = subject.kind == Kind::Name && symbol == "=" && literal != Literal::from("");
-        Ok(if is_name { Predicate::Any(vec![test, field("endpoint").equals(literal)]) } else { test })
+        let or_endpoint = |test| Predicate::Any(vec![test, field("endpoint").equals(literal.clone())]);
+        Ok(if is_name { test.map(or_endpoint) } else { test })
     }
 
     fn literal(&mut self, kind: Kind) -> Result<Literal, Error> {
@@ -231,8 +239,7 @@ impl<'a> Parser<'a> {
                 let word = words.iter().find(|word| self.scanner.eat(word));
                 let word =
                     word.ok_or_else(|| at.expected(&format!("one of {}, without quotes", words.join(", "))))?;
-                // The table does not tell these two apart.
-                Ok(if *word == "ok" { "unset" } else { word }.into())
+                Ok((*word).into())
             }
             Kind::Duration => self.number().map(Literal::Float),
             Kind::Any | Kind::Name => {

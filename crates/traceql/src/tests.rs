@@ -1,11 +1,50 @@
 //! The language without a store. The node's tests cover the fields and the search.
 
-use metaflow_query::language::SearchGuard;
+use std::cell::RefCell;
+
+use metaflow_query::Selection;
+use metaflow_query::language::{self, Each, Error, Parameters, SampleRow, SearchGuard};
+use metaflow_schema::ddl::IDS;
 
 use crate::{
+    Backend,
+    api::Request,
     spanset::{Span, Trace},
     syntax::Query,
 };
+
+const NOW: u32 = 1_800_000_000;
+
+/// An empty store that records its statements.
+#[derive(Default)]
+struct Recorder(RefCell<Vec<String>>);
+
+impl language::Backend for Recorder {
+    fn rows(&self, selection: Selection, _: Each<'_, Vec<serde_json::Value>>) -> Result<(), Error> {
+        let request = metaflow_query::Request {
+            database: None,
+            now_seconds: NOW,
+            timezone: None,
+            is_multi_region: false,
+        };
+        self.0.borrow_mut().push(selection.compile(&request).unwrap().sql);
+        Ok(())
+    }
+
+    fn samples(&self, _: Selection, _: Each<'_, SampleRow>) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn check_canceled(&self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl Backend for Recorder {
+    fn assemble(&self, _: &str) -> Result<Vec<(String, Option<usize>)>, Error> {
+        Ok(vec![])
+    }
+}
 
 /// The names of the selected spans. A field such as `.a` is true for the span of that name.
 fn select(text: &str, parents: &[Option<usize>]) -> String {
@@ -81,4 +120,19 @@ fn the_manuals_queries_parse() {
     let queries: Vec<_> = blocks.flat_map(|block| block.lines().take_while(|line| *line != "```")).collect();
     assert!(queries.len() > 5);
     queries.into_iter().for_each(|query| assert_eq!(Query::parse(query).err(), None, "{query}"));
+}
+
+/// With months of pod churn, those take gigabytes.
+#[test]
+fn searches_and_tag_values_do_not_load_all_names() {
+    let parameters =
+        Parameters::parse(b"", r#"start=0&q={resource.service.name="cart"}|select(resource.pod)"#);
+    for endpoint in ["search", "v2/search/tag/resource.service.name/values"] {
+        let backend = Recorder::default();
+        let request = Request { parameters: &parameters, backend: &backend, now_seconds: NOW };
+        assert!(request.handle(endpoint).unwrap().is_ok());
+        let statements = backend.0.take();
+        assert!((1..=15).contains(&statements.len()), "{} statements", statements.len());
+        assert_eq!(statements.iter().find(|sql| sql.contains(IDS)), None);
+    }
 }

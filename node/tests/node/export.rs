@@ -86,18 +86,18 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
     let sql = "SELECT app_service, attribute.host.name, severity, trace_id FROM logs WHERE body = 'oom'";
     other.expect_rows(sql, json!([["redis-server", host, 17, TRACE_ID]])).await;
     let sql = format!(
-        "SELECT app_service, span_id, endpoint, response_duration, response_exception, attribute.span.events \
-         FROM l7_flow_log WHERE trace_id = '{TRACE_ID}'"
+        "SELECT app_service, span_id, span_name, duration, status_message, events \
+         FROM spans WHERE trace_id = '{TRACE_ID}'"
     );
     let events = json!([{ "name": "retry", "time_ns": 5, "attributes": {} }]).to_string();
     other
         .expect_rows(&sql, json!([["redis-server", "00f067aa0ba902b7", "evict", 2_000, "full", events]]))
         .await;
-    let sql = "SELECT attribute.span.name, attribute.span.kind, response_duration FROM l7_flow_log \
-               WHERE response_code = 200";
+    let sql = "SELECT span_name, span_kind_str, duration FROM spans WHERE response_code = 200";
     other.expect_rows(sql, json!([["GET /cart", "server", 500]])).await;
     // Spans have only the exporter as their sink.
     node.expect_rows("SELECT endpoint FROM l7_flow_log", json!([["/cart"]])).await;
+    node.expect_rows("SELECT span_name FROM spans", json!([])).await;
 
     let values = vec![json!([format!("{second}000000000"), "x".repeat(100_000)]); 7];
     for _ in 0..3 {

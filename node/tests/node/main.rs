@@ -31,5 +31,6 @@ mod retention;
 mod secure;
 mod services;
 mod sources;
+mod spans;
 mod tempo;
 mod test_node;

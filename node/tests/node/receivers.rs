@@ -202,10 +202,10 @@ async fn check_spans(node: &Node, host: &str) {
     for _ in 0..2 {
         assert_eq!(node.push("/v1/traces", json!({ "resourceSpans": spans })).await.0, 200);
     }
-    let sql = "SELECT auto_service, attribute.cartId, Count(row) FROM l7_flow_log WHERE app_service = 'cart' \
+    let sql = "SELECT auto_service, attribute.cartId, Count(row) FROM spans WHERE app_service = 'cart' \
                GROUP BY auto_service, attribute.cartId";
     node.expect_rows(sql, json!([["redis-server", "7", 3]])).await;
-    node.expect_rows("SELECT Count(row) FROM l7_flow_log WHERE signal_source = 'otel'", json!([[3]])).await;
+    node.expect_rows("SELECT endpoint FROM requests WHERE attribute.cartId = 7", json!([["serve"]])).await;
     // The agent's request is to another service, so the server span counts, once.
     node.expect_rows("SELECT Sum(request) FROM requests", json!([[2]])).await;
     for table in ["application.1s", "application.1m"] {
@@ -253,6 +253,12 @@ async fn spans_that_are_resent_after_a_restart_count_once() {
         node.expect_rows(&stored, json!([[3]])).await;
         node.expect_rows(&format!("SELECT Sum(request) FROM {table}"), json!([[2]])).await;
     }
+    let sql = "SELECT Count(row), Uniq(span_key) FROM spans WHERE app_service = 'cart'";
+    node.expect_rows(sql, json!([[3, 2]])).await;
+    let found = node.page("/tempo/api/search").await.body;
+    assert_eq!(found["traces"][0]["spanSets"][0]["matched"], 2, "{found}");
+    let trace = node.page(&format!("/tempo/api/traces/{TRACE_ID}")).await.body;
+    assert_eq!(trace.to_string().matches("\"spanId\"").count(), 2, "{trace}");
 }
 
 async fn check_logs(node: &Node) {

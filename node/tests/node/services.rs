@@ -19,16 +19,16 @@ const SOURCE: &str = "kubernetes/c1";
 /// The server's address in [`requests`].
 const SERVER: [u8; 4] = [10, 0, 0, 2];
 
-struct Agent {
-    sender: mpsc::Sender<Batch>,
+pub(crate) struct Agent {
+    pub(crate) sender: mpsc::Sender<Batch>,
     acks: Streaming<IngestAck>,
-    id: u32,
+    pub(crate) id: u32,
     batches: u32,
     _responses: Streaming<SyncResponse>,
 }
 
 impl Agent {
-    async fn connect(node: &Node, host: &str, environment: &str, report: Body) -> Self {
+    pub(crate) async fn connect(node: &Node, host: &str, environment: &str, report: Body) -> Self {
         let hello = Hello {
             protocol_version: PROTOCOL_VERSION,
             key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
@@ -60,7 +60,7 @@ impl Agent {
 }
 
 /// A host on which the process `api` is the server.
-fn inventory() -> Body {
+pub(crate) fn inventory() -> Body {
     let addresses = vec![Address { ip: SERVER.to_vec(), prefix_length: 24 }];
     Body::Inventory(InventoryUpdate {
         version: 1,

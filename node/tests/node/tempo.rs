@@ -78,7 +78,8 @@ async fn traceql_finds_application_spans_and_observed_requests() {
     let client = Client { node: &node, second: now() - 2 * 86_400 };
     send_spans(&client, &host).await;
     send_requests(&client).await;
-    node.expect_rows("SELECT Count(row) FROM l7_flow_log WHERE duplicate >= 0", json!([[7]])).await;
+    node.expect_rows("SELECT Count(row) FROM l7_flow_log WHERE duplicate >= 0", json!([[6]])).await;
+    node.expect_rows("SELECT Count(row) FROM spans", json!([[2]])).await;
     check_search(&client, &host).await;
     check_traces(&client).await;
     check_tags(&client).await;
@@ -92,7 +93,7 @@ async fn send_spans(&Client { node, second }: &Client<'_>, host: &str) {
         {
             "traceId": TRACE_ID, "spanId": "00000000000000a1", "name": "checkout", "kind": 2,
             "startTimeUnixNano": time(0), "endTimeUnixNano": time(300),
-            "attributes": attributes(&[("items", "12")]),
+            "attributes": attributes(&[("items", "12"), ("Env", "test"), ("http.status_code", "404")]),
         },
         {
             "traceId": TRACE_ID, "spanId": CLIENT_SPAN, "parentSpanId": "00000000000000a1", "name": "charge",
@@ -100,7 +101,8 @@ async fn send_spans(&Client { node, second }: &Client<'_>, host: &str) {
             "events": [{ "name": "retry", "timeUnixNano": time(50) }],
         },
     ]);
-    let resource = attributes(&[("service.name", "cart"), ("host.name", host), ("process.pid", "77")]);
+    let resource =
+        attributes(&[("service.name", "cart"), ("host.name", host), ("process.pid", "77"), ("Env", "prod")]);
     let spans = json!([{ "resource": { "attributes": resource }, "scopeSpans": [{ "spans": spans }] }]);
     assert_eq!(node.push("/v1/traces", json!({ "resourceSpans": spans })).await.0, 200);
 }
@@ -152,9 +154,13 @@ async fn check_search(client: &Client<'_>, host: &str) {
         ("{ status = error && kind = client }", &["GET /stock: GET /stock", "checkout: charge"]),
         (r#"{ .http.response.status_code >= 500 && .network.protocol.name = "HTTP" }"#, &[stock]),
         (r#"{ name = "/idle" || name = "GET /pay" }"#, &["GET /idle: GET /idle", "checkout: GET /pay"]),
-        (r#"{ name = "checkout" } >> { status = ok }"#, &["checkout: GET /pay"]),
+        (r#"{ name = "checkout" } >> { status = unset }"#, &["checkout: GET /pay"]),
         (r#"{ name = "GET /home" } >> { status = error && kind = server }"#, &["GET /home: GET /stock"]),
         ("{ nestedSetParent < 0 && traceDuration > 50ms }", &["GET /home: GET /home", "checkout: checkout"]),
+        (r#"{ resource.Env = "prod" && span.Env = "test" }"#, &["checkout: checkout"]),
+        (r#"{ .Env = "prod" }"#, &["checkout: charge"]),
+        (r#"{ resource.Env = "test" || span.Env = "prod" || .env != nil || status = ok }"#, &[]),
+        ("{ span.http.status_code = 404 && status = unset }", &["checkout: checkout"]),
         ("{} | count() < 2", &["GET /idle: GET /idle"]),
     ] {
         assert_eq!(client.search(query).await, expected, "{query}");
@@ -224,6 +230,7 @@ async fn check_tags(client: &Client<'_>) {
         let body = client.get(&format!("v2/search/tag/{tag}/values"), &[("q", query)]).await;
         assert_eq!(body, json!({ "tagValues": values }), "{tag}");
     }
-    let query = "{} | select(.pod_ns, .k8s.pod.name, .client.address, statusMessage, span:id, trace:id)";
+    let query = "{} | select(.pod_ns, .k8s.pod.name, .client.address, .peer.service, .url.path, duration, \
+                 .k8s.label.app, .metaflow.sampled_out, statusMessage, span:id, trace:id)";
     assert_eq!(client.search(query).await.len(), 4);
 }

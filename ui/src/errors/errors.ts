@@ -4,9 +4,10 @@ import { masked } from "../logs/logs";
 import { ERRORS } from "../requests/requests";
 import { query } from "../shared/api/client";
 import { number, text, type Row } from "../shared/api/rows";
-import { quoted } from "../shared/filter/filter";
+import { conditions, quoted } from "../shared/filter/filter";
 import { bucketSeconds, whereIn } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
+import { spanConditions } from "./spanFilter";
 
 const GROUPS_MAX = 100;
 const OCCURRENCES_MAX = 20;
@@ -26,10 +27,8 @@ FROM requests ${whereIn("requests", time, filter, ERRORS)} GROUP BY t ORDER BY t
 /** A table with exceptions, and SQL for their parts. */
 interface Source {
   table: string;
-  scope: "logs" | "requests";
+  filter: (filter: string) => string[];
   condition: string;
-  service: string;
-  host: string;
   type: string;
   message: string;
   stack: string;
@@ -48,16 +47,14 @@ const lastMatch = (pattern: string) => `extractAll(body, ${quoted(pattern)})[-1]
 
 const inEvent = (name: string) =>
   `JSONExtractString(arrayFirst(event -> JSONExtractString(event, 'name') = 'exception',
-  JSONExtractArrayRaw(${attribute("span.events")})), 'attributes', 'exception.${name}')`;
+  JSONExtractArrayRaw(events)), 'attributes', 'exception.${name}')`;
 
 const SOURCES: Source[] = [
   {
     table: "logs",
-    scope: "logs",
+    filter: (filter) => conditions(filter, "logs"),
     condition: `(exist(${attribute("exception.type")}) OR exist(${attribute("exception.stacktrace")})
   OR body REGEXP ${PRINTED})`,
-    service: "auto_service",
-    host: "host",
     type: either(attribute("exception.type"), lastMatch(HEADLINE)),
     message: either(
       attribute("exception.message"),
@@ -68,12 +65,9 @@ const SOURCES: Source[] = [
     count: "Count(row)",
   },
   {
-    table: "l7_flow_log",
-    scope: "requests",
-    condition: `signal_source = 'otel' AND ${attribute("span.events")} LIKE '%"exception.%'`,
-    // A client span belongs to the client.
-    service: "if(observation_point = 6, auto_service_0, auto_service_1)",
-    host: "if(observation_point = 6, host_0, host_1)",
+    table: "spans",
+    filter: spanConditions,
+    condition: `events LIKE '%"exception.%'`,
     type: inEvent("type"),
     message: inEvent("message"),
     stack: inEvent("stacktrace"),
@@ -84,11 +78,11 @@ const SOURCES: Source[] = [
 ];
 
 /** Identifies a group: by Sentry's fingerprint, or else by the type and the message without its numbers. */
-const groupKey = ({ table, service, type, message, fingerprint }: Source) =>
-  `concat('${table}:', ${service}, ':', ${either(fingerprint, `concat(${type}, ':', ${masked(message)})`)})`;
+const groupKey = ({ table, type, message, fingerprint }: Source) =>
+  `concat('${table}:', auto_service, ':', ${either(fingerprint, `concat(${type}, ':', ${masked(message)})`)})`;
 
 const from = (source: Source, time: Time, filter: string, ...more: string[]) =>
-  `FROM ${source.table} ${whereIn(source.scope, time, filter, source.condition, ...more)}`;
+  `FROM ${source.table} ${whereIn("requests", time, "", ...source.filter(filter), source.condition, ...more)}`;
 
 export interface ExceptionGroup {
   key: string;
@@ -115,7 +109,7 @@ export async function exceptions(
     `SELECT group_key, any(origin) AS service, any(kind) AS type, argMax(said, last) AS message,
   sum(found) AS occurrences, min(first) AS earliest, max(last) AS latest, groupArray(t) AS buckets,
   groupArray(found) AS counts
-FROM (SELECT ${groupKey(source)} AS group_key, time(time, ${width}) AS t, any(${source.service}) AS origin,
+FROM (SELECT ${groupKey(source)} AS group_key, time(time, ${width}) AS t, any(auto_service) AS origin,
   any(${source.type}) AS kind, any(substring(${source.message}, 1, 300)) AS said, ${source.count} AS found,
   min(time) AS first, max(time) AS last ${from(source, time, filter)} GROUP BY group_key, t)
 GROUP BY group_key ORDER BY occurrences DESC LIMIT ${GROUPS_MAX}`;
@@ -155,7 +149,7 @@ function group(row: Row, times: number[], width: number): ExceptionGroup {
 /** The latest exceptions of a group. */
 export function occurrencesStatement(key: string, time: Time, filter: string): string {
   const source = SOURCES.find(({ table }) => key.startsWith(`${table}:`)) ?? SOURCES[0]!;
-  return `SELECT end_time, trace_id, ${source.host} AS machine, ${source.message} AS message,
+  return `SELECT end_time, trace_id, host AS machine, ${source.message} AS message,
   ${source.stack} AS stack
 ${from(source, time, filter, `${groupKey(source)} = ${quoted(key)}`)}
 ORDER BY end_time DESC LIMIT ${OCCURRENCES_MAX}`;

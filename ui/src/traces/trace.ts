@@ -233,7 +233,13 @@ export function extrasStatement(observation: Observation): string {
 /** Query for columns of an observation that the trace does not include. */
 export function rowStatement({ row }: Observation, columns: string[]): string {
   const seconds = Math.floor(number(row, "start_time") / 1e6);
-  return `SELECT ${columns.join(", ")}
-FROM l7_flow_log WHERE time >= ${seconds} AND time <= ${Math.ceil(number(row, "end_time") / 1e6)}
-  AND _id = '${text(row, "_id")}' LIMIT 1`;
+  const range = `time >= ${seconds} AND time <= ${Math.ceil(number(row, "end_time") / 1e6)}`;
+  const [id, point] = [text(row, "_id"), text(row, "tap_side")];
+  if (point !== "c-app" && point !== "app") {
+    return `SELECT ${columns.join(", ")} FROM l7_flow_log WHERE ${range} AND _id = '${id}' LIMIT 1`;
+  }
+  // Only server spans are also in the request log. Others have their own tags; an internal one is both sides.
+  const own = columns.filter((name) => (point === "app" ? /_[01]$/ : /_0$/).test(name));
+  return `SELECT ${own.map((name) => `${name.slice(0, -2)} AS ${name}`).join(", ")}
+FROM spans WHERE ${range} AND span_key = ${id.split("-")[2]} LIMIT 1`;
 }

@@ -1,6 +1,10 @@
 //! Tests of tagging third-party telemetry, which a node produces.
 
-use metaflow_schema::{enums::ObservationPoint, origin::Origin, tables::LOGS};
+use metaflow_schema::{
+    enums::ObservationPoint,
+    origin::Origin,
+    tables::{LOGS, SPANS},
+};
 use metaflow_wire::{BatchBuilder, layout, set_row};
 
 use super::*;
@@ -8,7 +12,8 @@ use super::*;
 const NODE: BatchId = BatchId { agent_id: 5, seq: 1 };
 
 layout!(Logs = LOGS);
-layout!(Spans = L7_FLOW_LOG);
+layout!(Spans = SPANS);
+layout!(Requests = L7_FLOW_LOG);
 
 /// One side of the only row, as `service | host | container`.
 fn side(numbers: &FakeDictionary, rows: &Rows, suffix: &str) -> String {
@@ -77,25 +82,27 @@ fn pods_are_found_by_uid_or_address_and_pass_their_workload_on() {
 }
 
 #[test]
-fn the_source_of_a_span_is_the_side_that_its_kind_implies() {
+fn a_span_has_the_tags_of_its_source_and_the_service_of_its_peer() {
     let numbers = FakeDictionary::default();
-    let snapshot = two_hosts(&numbers);
-    let (own, database) = ("process:python3 worker.py | web-1 | ", "unit:mariadb | db-1 | ");
-    for (point, expected) in [
-        (ObservationPoint::ClientApp, [own, database]),
-        (ObservationPoint::ServerApp, [" |  | ", own]),
-        (ObservationPoint::App, [own, own]),
-    ] {
-        let mut builder = BatchBuilder::<Spans>::default();
-        builder.begin_row();
-        set_row!(builder, {
-            origin: Origin { host: "web-1", pid: 12, ..Origin::default() }.encode(),
-            observation_point: point as u8,
-            server_ip: IpAddr::from([10, 1, 0, 9]),
-            server_port: 3306_u16,
-        });
-        let input = Input { snapshot: &snapshot, names: &numbers, id: NODE };
-        let rows = input.label_columns(&L7_FLOW_LOG, 1, builder.finish()).unwrap();
-        assert_eq!(["_0", "_1"].map(|suffix| side(&numbers, &rows, suffix)), expected, "{point:?}");
-    }
+    let input = Input { snapshot: &two_hosts(&numbers), names: &numbers, id: NODE };
+    let origin = Origin { host: "web-1", pid: 12, ..Origin::default() }.encode();
+    let own = "process:python3 worker.py | web-1 | ";
+    let mut span = BatchBuilder::<Spans>::default();
+    span.begin_row();
+    set_row!(span, {
+        origin: origin.as_str(),
+        observation_point: ObservationPoint::ClientApp as u8,
+        peer_ip: IpAddr::from([10, 1, 0, 9]),
+        server_port: 3306_u16,
+    });
+    let rows = input.label_columns(&SPANS, 1, span.finish()).unwrap();
+    assert_eq!(side(&numbers, &rows, ""), own);
+    let [kind, id] = ["peer_service_type", "peer_service_id"].map(|it| rows.column(it).unwrap().number(0));
+    assert_eq!(numbers.name(Kind::from_number(kind as u8).unwrap(), id as u32), "mariadb");
+
+    let mut request = BatchBuilder::<Requests>::default();
+    request.begin_row();
+    set_row!(request, { origin: origin, observation_point: ObservationPoint::ServerApp as u8 });
+    let rows = input.label_columns(&L7_FLOW_LOG, 1, request.finish()).unwrap();
+    assert_eq!(["_0", "_1"].map(|suffix| side(&numbers, &rows, suffix)), [" |  | ", own]);
 }

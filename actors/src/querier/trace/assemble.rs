@@ -46,6 +46,8 @@ pub fn assemble(mut rows: Vec<Row>) -> Vec<Span> {
     rows.dedup_by_key(|row| row.id());
     // A span that was resent to another node has another row ID.
     let mut spans = HashSet::new();
+    let stored: HashSet<u64> = rows.iter().filter(|row| row.is_stored_span()).map(Row::span_key).collect();
+    rows.retain(|row| row.is_stored_span() || !row.is_app_span() || !stored.contains(&row.span_key()));
     rows.retain(|row| row.span_key() == 0 || spans.insert(row.span_key()));
     let requests = requests(&rows);
     let clocks = ClockOffsets::estimate(&rows, &requests);

@@ -99,15 +99,17 @@ impl Keys {
             || row.x_request_ids().any(|id| x_requests.contains(id))
     }
 
+    /// Conditions on the trace IDs, in chunks.
+    pub(super) fn trace_predicates(&self) -> Vec<Predicate> {
+        ids(&self.traces).chunks(VALUES_MAX).map(|ids| field("trace_id").is_in(ids.iter().cloned())).collect()
+    }
+
     /// Builds selections, in chunks, that match any value in any of its columns. Trace IDs get their own
     /// selections, which read one column beyond the projection so that the table's index is used.
     pub(super) fn selections(&self, span: Span) -> Vec<Selection> {
-        let Self { traces, syscalls, requests, responses, x_requests } = self;
-        let ids =
-            |ids: &BTreeSet<String>| ids.iter().filter(|id| is_id(id)).map(Literal::from).collect::<Vec<_>>();
-        let mut selections: Vec<Selection> = (ids(traces).chunks(VALUES_MAX))
-            .map(|ids| select(LOOKUP_COLUMNS + 1, field("trace_id").is_in(ids.iter().cloned()), span))
-            .collect();
+        let Self { traces: _, syscalls, requests, responses, x_requests } = self;
+        let mut selections: Vec<Selection> =
+            self.trace_predicates().into_iter().map(|it| select(LOOKUP_COLUMNS + 1, it, span)).collect();
         let mut parts: [(&[&str], Vec<Literal>); 4] = [
             (
                 &["syscall_trace_id_request", "syscall_trace_id_response"],
@@ -133,6 +135,10 @@ impl Keys {
         }
         selections
     }
+}
+
+fn ids(texts: &BTreeSet<String>) -> Vec<Literal> {
+    texts.iter().filter(|id| is_id(id)).map(Literal::from).collect()
 }
 
 /// Selects the shared columns of the rows that match `predicate` and ended in `span`. Selecting no others

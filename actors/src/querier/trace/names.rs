@@ -32,7 +32,12 @@ pub(super) fn fill(rows: &mut [Row], names: &HashMap<NameId, String>) {
         row.auto_instance_1 = typed(instance_1, &row.ip_1);
         row.auto_service_0 = typed(service_0, &row.ip_0);
         row.auto_service_1 = typed(service_1, &row.ip_1);
-        [row.agent, row.request_type, row.request_domain, row.endpoint] = plain(row).map(name);
+        let [agent, request @ ..] = plain(row).map(name);
+        row.agent = agent;
+        // A span has these as text.
+        if row.stored.is_none() {
+            [row.request_type, row.request_domain, row.endpoint] = request;
+        }
     }
     name_peers(rows);
 }

@@ -1,18 +1,23 @@
 //! The request log row used for trace assembly. One list defines both the selected columns and the struct.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, sync::Arc};
 
 use metaflow_query::selection::{Expr, Predicate, field};
 use metaflow_schema::enums::{ObservationPoint, SignalSource, SyscallTraceSource};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::StoredSpan;
+
 macro_rules! row {
     ($( $(#[$meta:meta])* $field:ident: $type:ty = $column:expr, )+ ; $( $name:ident, )+) => {
-        /// One row of `l7_flow_log`.
+        /// One row of `l7_flow_log`, or a span in that form.
         #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
         pub struct Row {
             $( $(#[$meta])* pub $field: $type, )+
             $( #[serde(skip_deserializing)] pub $name: String, )+
+            /// The span that this row stands for.
+            #[serde(skip)]
+            pub stored: Option<Arc<StoredSpan>>,
         }
 
         /// The columns to select for a row, excluding resolved tag values.
@@ -118,6 +123,8 @@ row! {
     host_id_0: u32 = field("host_id_0"),
     #[serde(default, skip_serializing)]
     host_id_1: u32 = field("host_id_1"),
+    #[serde(default, skip_serializing)]
+    sampled_out: u32 = field("sampled_out"),
     // Resolved tag values; see `names`.
     ;
     request_type,
@@ -165,6 +172,12 @@ impl RowId {
             request_id: next()?.parse().ok()?,
         };
         parts.next().is_none().then_some(id)
+    }
+
+    /// The key of the application span that this refers to, if it does.
+    pub(super) fn span_key(&self) -> Option<u64> {
+        let is_span = ObservationPoint::REPORTED.iter().any(|point| *point as u8 == self.observation_point);
+        is_span.then_some(self.flow_id)
     }
 
     /// A condition that matches this row and almost no others, using only columns in the projection.
@@ -261,6 +274,10 @@ impl Row {
     /// Whether the application reported this span itself.
     pub(super) fn is_app_span(&self) -> bool {
         self.signal_source == SignalSource::Otel as u8
+    }
+
+    pub(super) fn is_stored_span(&self) -> bool {
+        self.stored.is_some()
     }
 
     pub(super) fn is_client_span(&self) -> bool {

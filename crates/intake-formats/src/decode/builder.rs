@@ -9,7 +9,10 @@ use std::collections::BTreeMap;
 use super::field::Field;
 use super::protobuf::Packing;
 use super::{Fault, Result, names};
-use crate::{Batch, Group, Labels, Limits, LogRecord, Metadata, MetricType, Reason, Sample, Series, Span};
+use crate::{
+    Batch, Group, Labels, Limits, LogRecord, Metadata, MetricType, Reason, ResourceDetails, Sample, Series,
+    Span,
+};
 
 /// Labels or attributes that are still being read.
 pub(crate) type Pairs<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
@@ -268,6 +271,11 @@ impl<'a> Builder<'a> {
         }
         self.batch.groups.push(group);
         self.charge(size_of::<Group>())
+    }
+
+    /// Completes the current group's resource with details that are already charged.
+    pub(crate) fn describe_resource(&mut self, details: ResourceDetails) {
+        self.group.resource_details = details;
     }
 
     /// Like `start_group`, but continues the current group if it has the same resource.

@@ -1,13 +1,14 @@
-//! OTLP, as protobuf or JSON. This file walks resources and scopes and decodes logs and spans.
+//! OTLP, as protobuf or JSON. This file walks resources and scopes and decodes logs.
 
 mod metrics;
 mod naming;
+mod spans;
 mod values;
 
 use crate::decode::builder::Builder;
 use crate::decode::field::Field;
 use crate::decode::{Result, names};
-use crate::{Event, Link, LogRecord, Signal, Span, SpanKind, Status};
+use crate::{LogRecord, Signal};
 use values::{SPAN_ID_BYTES, TRACE_ID_BYTES, attributes, id, pairs};
 
 /// The keys of a request's three levels.
@@ -26,6 +27,9 @@ pub(crate) fn decode(builder: &mut Builder<'_>, body: Field<'_>, signal: Signal)
         return Err(resources.malformed("missing; the request has another signal than its path"));
     }
     resources.each(|entry| {
+        if signal == Signal::Traces {
+            return spans::decode(builder, entry);
+        }
         let [resource, scopes] = entry.fields([(1, "resource"), (2, scopes)])?;
         let resource = attributes(builder, resource.field(1, "attributes")?)?;
         builder.start_group(resource.clone())?;
@@ -35,8 +39,7 @@ pub(crate) fn decode(builder: &mut Builder<'_>, body: Field<'_>, signal: Signal)
         scopes.each(|entry| {
             let [scope, items] = entry.fields([(1, "scope"), (2, items)])?;
             let scope = scope.field(1, "name")?.text()?;
-            let decode = if signal == Signal::Logs { log } else { span };
-            items.each(|item| builder.item(1, |builder| decode(builder, item, &scope)))
+            items.each(|item| builder.item(1, |builder| log(builder, item, &scope)))
         })
     })
 }
@@ -92,75 +95,4 @@ fn severity_number(field: Field<'_>) -> Result<u8> {
         },
         _ => names::severity(name),
     })
-}
-
-fn span(builder: &mut Builder<'_>, span: Field<'_>, scope: &str) -> Result<()> {
-    let [trace_id, span_id, parent, name, kind, start, end, attributes, events, links, status] = span
-        .fields([
-            (1, "traceId"),
-            (2, "spanId"),
-            (4, "parentSpanId"),
-            (5, "name"),
-            (6, "kind"),
-            (7, "startTimeUnixNano"),
-            (8, "endTimeUnixNano"),
-            (9, "attributes"),
-            (11, "events"),
-            (13, "links"),
-            (15, "status"),
-        ])?;
-    let [message, code] = status.fields([(2, "message"), (3, "code")])?;
-    let mut pairs = pairs(builder, attributes)?;
-    if !scope.is_empty() {
-        pairs.push(("otel.scope.name".into(), scope.into()));
-    }
-    let span = Span {
-        trace_id: id(trace_id, TRACE_ID_BYTES)?,
-        span_id: id(span_id, SPAN_ID_BYTES)?,
-        parent_span_id: id(parent, SPAN_ID_BYTES)?,
-        name: name.string()?,
-        kind: match kind.variant(&["UNSPECIFIED", "INTERNAL", "SERVER", "CLIENT", "PRODUCER", "CONSUMER"])? {
-            1 => SpanKind::Internal,
-            2 => SpanKind::Server,
-            3 => SpanKind::Client,
-            4 => SpanKind::Producer,
-            5 => SpanKind::Consumer,
-            _ => SpanKind::Unspecified,
-        },
-        start_ns: start.int()?,
-        end_ns: end.int()?,
-        status: match code.variant(&["UNSET", "OK", "ERROR"])? {
-            1 => Status::Ok,
-            2 => Status::Error,
-            _ => Status::Unset,
-        },
-        status_message: message.string()?,
-        attributes: builder.attributes(pairs)?,
-        events: span_events(builder, events)?,
-        links: span_links(builder, links)?,
-    };
-    builder.add_span(span)
-}
-
-fn span_events(builder: &mut Builder<'_>, list: Field<'_>) -> Result<Vec<Event>> {
-    let mut events = Vec::new();
-    list.each(|event| {
-        let [time, name, list] = event.fields([(1, "timeUnixNano"), (2, "name"), (3, "attributes")])?;
-        let attributes = attributes(builder, list)?;
-        let event = Event { time_ns: time.int()?, name: builder.string(name)?, attributes };
-        builder.push(&mut events, event)
-    })?;
-    Ok(events)
-}
-
-fn span_links(builder: &mut Builder<'_>, list: Field<'_>) -> Result<Vec<Link>> {
-    let mut links = Vec::new();
-    list.each(|link| {
-        let [trace_id, span_id, list] = link.fields([(1, "traceId"), (2, "spanId"), (4, "attributes")])?;
-        let (trace_id, span_id) = (id(trace_id, TRACE_ID_BYTES)?, id(span_id, SPAN_ID_BYTES)?);
-        builder.charge(trace_id.len() + span_id.len())?;
-        let link = Link { trace_id, span_id, attributes: attributes(builder, list)? };
-        builder.push(&mut links, link)
-    })?;
-    Ok(links)
 }

@@ -6,7 +6,7 @@ mod metrics;
 use crate::decode::builder::{Builder, Pairs};
 use crate::decode::field::Field;
 use crate::decode::{Fault, Result, names};
-use crate::{Event, Labels, Link, LogRecord, Sample, SkyWalkingMethod, Span, SpanKind, Status};
+use crate::{Event, Link, LogRecord, Sample, SkyWalkingMethod, Span, SpanKind, Status};
 
 /// What a message may leave out if an earlier one of its stream had it.
 #[derive(Clone, Debug, Default)]
@@ -182,10 +182,9 @@ fn span(builder: &mut Builder<'_>, message: Field<'_>, trace_id: &str, segment_i
         start_ns: nanoseconds(start)?,
         end_ns: nanoseconds(end)?,
         status: if is_error.bool()? { Status::Error } else { Status::Unset },
-        status_message: String::new(),
-        attributes: builder.attributes(pairs)?,
+        attributes: builder.attributes(pairs)?.into(),
         events: events(builder, logs)?,
-        links: Vec::new(),
+        ..Span::default()
     };
     refs.each(|reference| follow(builder, &mut span, reference))?;
     builder.add_span(span)
@@ -201,7 +200,7 @@ fn follow(builder: &mut Builder<'_>, span: &mut Span, reference: Field<'_>) -> R
         span.parent_span_id = span_id;
         return Ok(());
     }
-    builder.push(&mut span.links, Link { trace_id, span_id, attributes: Labels::default() })
+    builder.push(&mut span.links, Link { trace_id, span_id, ..Link::default() })
 }
 
 fn events(builder: &mut Builder<'_>, logs: Field<'_>) -> Result<Vec<Event>> {
@@ -212,7 +211,7 @@ fn events(builder: &mut Builder<'_>, logs: Field<'_>) -> Result<Vec<Event>> {
         let attributes = builder.attributes(pairs)?;
         let name = attributes.get("event").unwrap_or("log").to_owned();
         builder.charge(name.len())?;
-        builder.push(&mut events, Event { time_ns: nanoseconds(time)?, name, attributes })
+        builder.push(&mut events, Event { time_ns: nanoseconds(time)?, name, attributes: attributes.into() })
     })?;
     Ok(events)
 }

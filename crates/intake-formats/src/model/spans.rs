@@ -1,5 +1,7 @@
 //! Spans in the OpenTelemetry data model.
 
+use std::sync::Arc;
+
 use crate::Labels;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -18,11 +20,44 @@ pub struct Span {
     pub end_ns: i64,
     pub status: Status,
     pub status_message: String,
-    /// As sent, plus `otel.scope.name`. SkyWalking's and Sentry's well-known fields get OpenTelemetry's
-    /// names, such as `http.request.method`, `http.response.status_code`, `url.full` and `server.address`.
-    pub attributes: Labels,
+    /// SkyWalking's and Sentry's well-known fields get OpenTelemetry's names, such as `http.request.method`,
+    /// `http.response.status_code`, `url.full` and `server.address`.
+    pub attributes: Attributes,
     pub events: Vec<Event>,
     pub links: Vec<Link>,
+    pub trace_state: String,
+    pub flags: u32,
+    /// By the sender.
+    pub dropped_events: u32,
+    pub dropped_links: u32,
+    pub scope: Arc<Scope>,
+}
+
+/// Attribute values as text, with what it takes to restore them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Attributes {
+    pub values: Labels,
+    /// The type of each value that is not a string, as the table `spans` describes it.
+    pub types: Labels,
+    /// How many attributes the sender dropped.
+    pub dropped: u32,
+}
+
+/// What a resource has besides the values of its [`Attributes`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ResourceDetails {
+    pub types: Labels,
+    pub dropped: u32,
+    pub schema_url: String,
+}
+
+/// An instrumentation scope.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Scope {
+    pub name: String,
+    pub version: String,
+    pub attributes: Attributes,
+    pub schema_url: String,
 }
 
 /// Numbered as in OTLP.
@@ -50,12 +85,41 @@ pub enum Status {
 pub struct Event {
     pub time_ns: i64,
     pub name: String,
-    pub attributes: Labels,
+    pub attributes: Attributes,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Link {
     pub trace_id: String,
     pub span_id: String,
-    pub attributes: Labels,
+    pub trace_state: String,
+    pub flags: u32,
+    pub attributes: Attributes,
+}
+
+impl Attributes {
+    /// The heap memory in use.
+    pub fn bytes(&self) -> usize {
+        self.values.bytes() + self.types.bytes()
+    }
+}
+
+impl From<Labels> for Attributes {
+    fn from(values: Labels) -> Self {
+        Self { values, ..Self::default() }
+    }
+}
+
+impl ResourceDetails {
+    /// The heap memory in use.
+    pub fn bytes(&self) -> usize {
+        self.types.bytes() + self.schema_url.len()
+    }
+}
+
+impl Scope {
+    /// The heap memory in use.
+    pub fn bytes(&self) -> usize {
+        self.name.len() + self.version.len() + self.attributes.bytes() + self.schema_url.len()
+    }
 }

@@ -30,7 +30,7 @@ fn otlp_json_takes_numbers_as_strings_and_enums_by_name() {
     assert_eq!((&*span.trace_id, &*span.span_id), ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"));
     assert_eq!((span.start_ns, span.end_ns), (NOW_NS + 1, NOW_NS + 2));
     assert_eq!(
-        (span.kind, span.status, &*labels(&span.attributes)),
+        (span.kind, span.status, &*labels(&span.attributes.values)),
         (SpanKind::Client, Status::Error, "code=200")
     );
     assert_eq!(

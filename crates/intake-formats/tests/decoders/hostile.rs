@@ -64,7 +64,7 @@ fn small_requests_cannot_make_large_batches() {
         otlp("/v1/metrics", &field(2, [field(1, "m"), field(9, field(1, point))].concat())),
         otlp("/v1/logs", &field(2, "").repeat(100_000)),
         otlp("/v1/logs", &[named_scope.clone(), field(2, "").repeat(1000)].concat()),
-        // These spans are rejected, but only after their scope was copied.
+        // These spans are rejected, but only after their scope was charged.
         otlp("/v1/traces", &[named_scope, field(2, "").repeat(1000)].concat()),
         Sent::new("/write", "", format!("m,a={long} v=1{}", ",v=1".repeat(1000))),
         Sent::new(

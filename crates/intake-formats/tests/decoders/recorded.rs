@@ -119,16 +119,18 @@ fn opentelemetry_python_spans_and_logs() {
             (SpanKind::Server, Status::Error, "out of stock")
         );
         assert_eq!(
-            labels(&root.attributes),
-            r#"http.response.status_code=500,items=["a","b"],otel.scope.name=cart,ratio=0.5,retry=true"#
+            labels(&root.attributes.values),
+            r#"http.response.status_code=500,items=["a","b"],ratio=0.5,retry=true"#
         );
+        let types = "http.response.status_code=int,items=array,ratio=double,retry=bool";
+        assert_eq!((&*labels(&root.attributes.types), &*root.scope.name), (types, "cart"));
         assert_eq!((root.trace_id.len(), root.span_id.len(), &*root.parent_span_id), (32, 16, ""));
         assert_eq!((&child.trace_id, &child.parent_span_id), (&root.trace_id, &root.span_id));
         let start = 10_i64.pow(18);
         assert_eq!((child.kind, child.start_ns, child.end_ns), (SpanKind::Client, start, start + 5));
         let event = &child.events[0];
         assert_eq!(
-            (event.time_ns, &*event.name, &*labels(&event.attributes)),
+            (event.time_ns, &*event.name, &*labels(&event.attributes.values)),
             (start + 1, "retry", "attempt=2")
         );
         assert_eq!(child.links[0].span_id, root.span_id);
@@ -158,7 +160,7 @@ fn opentelemetry_node() {
     );
     let (span, start) = (span(&batch, "GET /"), 10_i64.pow(18));
     assert_eq!((span.kind, span.start_ns, span.end_ns), (SpanKind::Server, start + 1, start + 7));
-    assert_eq!(span.attributes.get("http.response.status_code"), Some("200"));
+    assert_eq!(span.attributes.values.get("http.response.status_code"), Some("200"));
     let (_, log) = log(&batch, "cut \u{fffd}");
     assert_eq!((log.time_ns, log.severity), (start + 3, 17));
 }
@@ -202,7 +204,7 @@ fn sentry_python() {
         (SpanKind::Server, SpanKind::Client, &root.span_id)
     );
     assert!(root.start_ns < child.start_ns && child.end_ns < root.end_ns);
-    assert_eq!(child.attributes.get("rows"), Some("3"));
+    assert_eq!(child.attributes.values.get("rows"), Some("3"));
 
     let [tea, milk, warning, message] =
         ["ValueError: out of stock: tea", "ValueError: out of stock: milk", "low stock", "restocked"].map(
@@ -237,7 +239,7 @@ fn sentry_node() {
         (child.kind, child.status, &child.parent_span_id),
         (SpanKind::Client, Status::Error, &root.span_id)
     );
-    assert_eq!(child.attributes.get("http.response.status_code"), Some("503"));
+    assert_eq!(child.attributes.values.get("http.response.status_code"), Some("503"));
     let (group, error) = log(&batch, "TypeError: no cart");
     assert_eq!((group.stream.get("service_name"), &error.span_id), (Some("web"), &root.span_id));
 }
@@ -255,11 +257,11 @@ fn skywalking_spans_and_logs() {
         let (entry, exit) = (span(&batch, "/cart"), span(&batch, "SELECT"));
         assert_eq!((&*entry.trace_id, &*entry.parent_span_id), ("trace1", "segment1-3"));
         assert_eq!((entry.kind, entry.status), (SpanKind::Server, Status::Error));
-        assert_eq!(entry.attributes.get("http.request.method"), Some("GET"));
-        assert_eq!(entry.attributes.get("http.response.status_code"), Some("500"));
+        assert_eq!(entry.attributes.values.get("http.request.method"), Some("GET"));
+        assert_eq!(entry.attributes.values.get("http.response.status_code"), Some("500"));
         assert_eq!((exit.kind, &exit.parent_span_id), (SpanKind::Client, &entry.span_id));
         assert_eq!(
-            labels(&exit.attributes),
+            labels(&exit.attributes.values),
             "server.address=db,server.port=5432,skywalking.component_id=7010,skywalking.layer=Database"
         );
         let (_, log) = log(&batch, "low stock");

@@ -94,7 +94,7 @@ fn names_observations(plan: &Plan) -> bool {
 pub(super) fn counts_spans(plan: &Plan, is_aggregated: bool) -> bool {
     let used = used_columns(plan);
     (plan.group.is_some() || is_aggregated)
-        && plan.table.field("parent_span_id").is_some()
+        && plan.table.family == "l7_flow_log"
         && (selects_spans(plan) || used.contains(&"app_service_id"))
         && !used.iter().any(|name| ["agent_id", "batch_seq"].contains(name))
 }

@@ -37,6 +37,9 @@ pub(crate) fn find(
         Lookup::One(tag) => Ok(Some(Sides::One(tag))),
         Lookup::Either(client, server) => Ok(Some(Sides::Either(client, server))),
         Lookup::Unknown => Ok(None),
+        Lookup::ClientOfOneSided if family.tables[0].server_only_view.is_none() => {
+            Err(unknown(family, name, position))
+        }
         Lookup::ClientOfOneSided => {
             let message = format!("{} has no {}: it only describes the server side", family.name, clip(name));
             Err(Error::at(position, message).hint(format!("{}_map has both sides", family.name)))

@@ -1,4 +1,4 @@
-//! The tables for third-party metrics and logs. Spans are rows of the request log.
+//! The tables for third-party metrics and logs.
 
 use super::{Engine, Index, PROCESS, Partition, Replication, TIME_INDEX, Table};
 use crate::{

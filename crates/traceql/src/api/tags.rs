@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use metaflow_query::language::{Error, text, unexpected_row};
 use metaflow_query::{
     Selection,
-    selection::{Aggregate, Predicate, TimeRange},
+    selection::{Aggregate, TimeRange},
 };
 use serde::Serialize;
 
 use super::{Request, Response, json};
 use crate::{
-    TABLE,
-    fields::{self, Field, Kind, is_resource_attribute, packed},
+    fields::{self, Field, Kind},
     spanset::Spanset,
     syntax::Query,
+    view::View,
 };
 
 /// The default and maximum number of names in a scope, or of values.
@@ -41,13 +41,10 @@ impl Request<'_> {
     pub(super) fn tag_names(&self, is_scoped: bool) -> Result<Response, Error> {
         let mut resource: BTreeSet<String> = fields::resource_keys().map(str::to_owned).collect();
         let mut span: BTreeSet<String> = fields::span_keys().map(str::to_owned).collect();
-        self.backend.rows(self.spans()?.select([Aggregate::Keys("attribute".into())]), &mut |row| {
-            let (keys,): (Vec<String>,) = serde_json::from_value(row.into()).map_err(|_| unexpected_row())?;
-            for key in keys.into_iter().filter(|key| !packed::ALL.contains(&key.as_str())) {
-                if is_resource_attribute(&key) { &mut resource } else { &mut span }.insert(key);
-            }
-            Ok(())
-        })?;
+        resource.extend(self.keys(View::Spans, "resource")?);
+        for view in View::ALL {
+            span.extend(self.keys(view, "attribute")?);
+        }
         let (wanted, limit) =
             (self.parameters.get("scope").filter(|it| *it != "none"), self.count("limit", ITEMS)?);
         let scopes = [
@@ -80,16 +77,7 @@ impl Request<'_> {
         match subject.kind {
             Kind::Keyword(words) => values.extend(words.iter().map(|word| (*word).to_owned())),
             Kind::Duration => {}
-            Kind::Any | Kind::Name => {
-                let selection = (self.spans()?.filter(subject.satisfies(|_| Predicate::constant(true))))
-                    .group_by([subject.value()])
-                    .order_by_descending(Aggregate::Count)
-                    .limit(self.count("limit", ITEMS)? as u64);
-                self.backend.rows(selection, &mut |row| {
-                    values.extend(row.into_iter().map(text).filter(|value| !value.is_empty()));
-                    Ok(())
-                })?;
-            }
+            Kind::Any | Kind::Name => values = self.frequent_values(&subject)?,
         }
         if !is_typed {
             return Ok(json(&BTreeMap::from([("tagValues", values)])));
@@ -106,13 +94,40 @@ impl Request<'_> {
         Ok(json(&BTreeMap::from([("tagValues", values)])))
     }
 
+    fn keys(&self, view: View, map: &str) -> Result<Vec<String>, Error> {
+        let mut keys = vec![];
+        self.backend.rows(self.spans(view)?.select([Aggregate::Keys(map.into())]), &mut |row| {
+            (keys,) = serde_json::from_value(row.into()).map_err(|_| unexpected_row())?;
+            Ok(())
+        })?;
+        Ok(keys)
+    }
+
+    fn frequent_values(&self, subject: &Field) -> Result<BTreeSet<String>, Error> {
+        let (limit, mut counts) = (self.count("limit", ITEMS)?, BTreeMap::<String, u64>::new());
+        for view in View::ALL {
+            for (rows, value) in subject.sources(view).iter().cloned() {
+                let selection = self.spans(view)?.filter(rows).group_by([value]).select([Aggregate::Count]);
+                let selection = selection.order_by_descending(Aggregate::Count).limit(limit as u64);
+                self.backend.rows(selection, &mut |row| {
+                    let (value, count): (_, u64) =
+                        serde_json::from_value(row.into()).map_err(|_| unexpected_row())?;
+                    *counts.entry(text(value)).or_default() += count;
+                    Ok(())
+                })?;
+            }
+        }
+        let mut counts = Vec::from_iter(counts.into_iter().filter(|(value, _)| !value.is_empty()));
+        counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+        Ok(counts.into_iter().take(limit).map(|(value, _)| value).collect())
+    }
+
     /// The spans in the time range. `q` narrows them if it is one spanset. Editors also send incomplete ones.
-    fn spans(&self) -> Result<Selection, Error> {
+    fn spans(&self, view: View) -> Result<Selection, Error> {
         let (first, last) = self.seconds()?;
         let query = self.parameters.get("q").and_then(|text| Query::parse(text).ok());
-        let filter =
-            query.filter(|it| matches!(it.root, Spanset::Filter(_))).map(|it| it.root.candidates(&it.tests));
-        let selection = Selection::new(TABLE).stored_tags().range(TimeRange::between(first, last));
-        Ok(filter.into_iter().fold(selection.filter(fields::is_searched()), Selection::filter))
+        let query = query.filter(|it| matches!(it.root, Spanset::Filter(_)));
+        let filter = query.map(|it| it.candidates()[view as usize].clone());
+        Ok(filter.into_iter().fold(view.searched().range(TimeRange::between(first, last)), Selection::filter))
     }
 }

@@ -197,14 +197,14 @@ function levels(operator: string, name: string): string[] {
 }
 
 /** WHERE conditions for a filter; empty if the filter is empty. */
-export function conditions(filter: string, scope: Scope = "services"): string[] {
+export function conditions(filter: string, scope: Scope = "services", render = toSql): string[] {
   return compile(filter, scope).conditions.map(({ any, isNegated }) => {
-    const sql = any.map(toSql).join(" OR ");
+    const sql = any.map(render).join(" OR ");
     return isNegated ? `NOT (${sql})` : any.length > 1 ? `(${sql})` : sql;
   });
 }
 
-function toSql({ column, operator, value }: Comparison): string {
+export function toSql({ column, operator, value }: Comparison): string {
   const like = (before: string, after: string) =>
     `${column} ILIKE ${quoted(before + value.replace(/[\\%_]/g, "\\$&") + after)}`;
   if (operator === "contains") return like("%", "%");

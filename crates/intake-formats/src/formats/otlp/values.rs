@@ -1,16 +1,19 @@
 //! OTLP's attribute values and IDs, as text. Arrays and maps become JSON, and bytes become base64.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-use crate::Labels;
 use crate::decode::builder::{Builder, Pairs};
 use crate::decode::field::Field;
 use crate::decode::{Fault, Result};
+use crate::{Attributes, Labels};
 
 pub(super) const TRACE_ID_BYTES: usize = 16;
 pub(super) const SPAN_ID_BYTES: usize = 8;
+
+const STRING: &str = "string";
+const DOUBLE: &str = "double";
 
 pub(super) fn attributes(builder: &mut Builder<'_>, list: Field<'_>) -> Result<Labels> {
     let pairs = pairs(builder, list)?;
@@ -27,15 +30,43 @@ pub(super) fn pairs<'a>(builder: &mut Builder<'_>, list: Field<'a>) -> Result<Pa
     Ok(pairs)
 }
 
+/// Like [`attributes`], with the types and the count in `dropped`.
+pub(super) fn typed_attributes(
+    builder: &mut Builder<'_>,
+    list: Field<'_>,
+    dropped: Field<'_>,
+) -> Result<Attributes> {
+    let (mut pairs, mut types) = (Vec::new(), BTreeMap::new());
+    list.each(|pair| {
+        let [key, value] = pair.fields([(1, "key"), (2, "value")])?;
+        let (key, (value, kind)) = (key.text()?, typed_text(builder, value)?);
+        // The last value of a repeated key wins.
+        if kind == STRING {
+            types.remove(&key);
+        } else {
+            types.insert(key.clone(), kind);
+        }
+        builder.pair(&mut pairs, key, value)
+    })?;
+    let types = builder.attributes(types.into_iter().collect())?;
+    Ok(Attributes { values: builder.attributes(pairs)?, types, dropped: dropped.int()? as u32 })
+}
+
 pub(super) fn text<'a>(builder: &mut Builder<'_>, value: Field<'a>) -> Result<Cow<'a, str>> {
+    Ok(typed_text(builder, value)?.0)
+}
+
+/// A value and its type.
+fn typed_text<'a>(builder: &mut Builder<'_>, value: Field<'a>) -> Result<(Cow<'a, str>, Cow<'static, str>)> {
     Ok(match read(value)? {
-        Any::Empty => Cow::Borrowed(""),
-        Any::Text(text) => text,
-        Any::Literal(text) => Cow::Owned(text),
+        Any::Empty => ("".into(), "empty".into()),
+        Any::Text(text, kind) => (text, kind.into()),
+        Any::Literal(text, kind) => (text.into(), kind.into()),
         nested @ (Any::Array(_) | Any::Map(_)) => {
-            let mut json = String::new();
-            write_json(builder, &mut json, nested, 1)?;
-            Cow::Owned(json)
+            let kind = if matches!(nested, Any::Map(_)) { "map" } else { "array" };
+            let mut json = Json { text: String::new(), kind: kind.to_owned(), position: 0 };
+            json.write(builder, nested, 1)?;
+            (json.text.into(), json.kind.into())
         }
     })
 }
@@ -66,11 +97,12 @@ fn hex(bytes: &[u8]) -> String {
     digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }
 
+/// A value. Scalars have the name of their type.
 enum Any<'a> {
     Empty,
-    Text(Cow<'a, str>),
+    Text(Cow<'a, str>, &'static str),
     /// Valid JSON without quotes.
-    Literal(String),
+    Literal(String, &'static str),
     Array(Field<'a>),
     Map(Field<'a>),
 }
@@ -86,66 +118,90 @@ fn read(value: Field<'_>) -> Result<Any<'_>> {
         (7, "bytesValue"),
     ])?;
     Ok(if string.is_present() {
-        Any::Text(string.text()?)
+        Any::Text(string.text()?, STRING)
     } else if boolean.is_present() {
-        Any::Literal(boolean.bool()?.to_string())
+        Any::Literal(boolean.bool()?.to_string(), "bool")
     } else if int.is_present() {
-        Any::Literal(int.int()?.to_string())
+        Any::Literal(int.int()?.to_string(), "int")
     } else if double.is_present() {
         match double.float()? {
-            float if !float.is_finite() => Any::Text(float.to_string().into()),
+            float if !float.is_finite() => Any::Text(float.to_string().into(), DOUBLE),
             // Without an exponent, a number could take hundreds of digits.
             float if float != 0.0 && !(1e-9..1e21).contains(&float.abs()) => {
-                Any::Literal(format!("{float:e}"))
+                Any::Literal(format!("{float:e}"), DOUBLE)
             }
-            float => Any::Literal(float.to_string()),
+            float => Any::Literal(float.to_string(), DOUBLE),
         }
     } else if array.is_present() {
         Any::Array(array.field(1, "values")?)
     } else if map.is_present() {
         Any::Map(map.field(1, "values")?)
     } else if bytes.source().is_some() {
-        Any::Text(bytes.text()?)
+        Any::Text(bytes.text()?, "bytes")
     } else if bytes.is_present() {
-        Any::Text(BASE64_STANDARD.encode(bytes.bytes()?).into())
+        Any::Text(BASE64_STANDARD.encode(bytes.bytes()?).into(), "bytes")
     } else {
         Any::Empty
     })
 }
 
-fn write_json(builder: &mut Builder<'_>, json: &mut String, value: Any<'_>, depth: usize) -> Result<()> {
-    // Covers the punctuation.
-    builder.charge(5)?;
-    let (list, is_map) = match value {
-        Any::Empty => return write_json(builder, json, Any::Literal("null".to_owned()), depth),
-        Any::Literal(literal) => {
-            json.push_str(&literal);
-            return builder.charge(literal.len());
+/// An array or map that is being written.
+struct Json {
+    text: String,
+    /// Its type, followed by those of the nested values that `text` does not show.
+    kind: String,
+    /// Of the current value, in document order.
+    position: usize,
+}
+
+impl Json {
+    fn write(&mut self, builder: &mut Builder<'_>, value: Any<'_>, depth: usize) -> Result<()> {
+        // Covers the punctuation.
+        builder.charge(5)?;
+        let (list, is_map) = match value {
+            Any::Empty => return self.write(builder, Any::Literal("null".to_owned(), "empty"), depth),
+            Any::Literal(literal, kind) => {
+                if kind == DOUBLE && literal.parse::<i64>().is_ok() {
+                    self.note_type(builder, kind)?;
+                }
+                self.text.push_str(&literal);
+                return builder.charge(literal.len());
+            }
+            Any::Text(text, kind) => {
+                if kind != STRING {
+                    self.note_type(builder, kind)?;
+                }
+                // An escape sequence takes up to six bytes.
+                builder.charge(text.len() + 5 * text.bytes().filter(|byte| *byte < b' ').count())?;
+                self.text.push_str(&serde_json::to_string(&text).expect("a string can be serialized"));
+                return Ok(());
+            }
+            Any::Array(list) => (list, false),
+            Any::Map(list) => (list, true),
+        };
+        if depth > builder.limits.nesting_max {
+            return Err(Fault::invalid("value", format!("more than {} levels", builder.limits.nesting_max)));
         }
-        Any::Text(text) => {
-            // An escape sequence takes up to six bytes.
-            builder.charge(text.len() + 5 * text.bytes().filter(|byte| *byte < b' ').count())?;
-            json.push_str(&serde_json::to_string(&text).expect("a string can be serialized"));
-            return Ok(());
-        }
-        Any::Array(list) => (list, false),
-        Any::Map(list) => (list, true),
-    };
-    if depth > builder.limits.nesting_max {
-        return Err(Fault::invalid("value", format!("more than {} levels", builder.limits.nesting_max)));
+        self.text.push(if is_map { '{' } else { '[' });
+        let mut separator = "";
+        list.each(|mut element| {
+            self.text.push_str(std::mem::replace(&mut separator, ","));
+            if is_map {
+                let [key, value] = element.fields([(1, "key"), (2, "value")])?;
+                self.write(builder, Any::Text(key.text()?, STRING), depth)?;
+                self.text.push(':');
+                element = value;
+            }
+            self.position += 1;
+            self.write(builder, read(element)?, depth + 1)
+        })?;
+        self.text.push(if is_map { '}' } else { ']' });
+        Ok(())
     }
-    json.push(if is_map { '{' } else { '[' });
-    let mut separator = "";
-    list.each(|mut element| {
-        json.push_str(std::mem::replace(&mut separator, ","));
-        if is_map {
-            let [key, value] = element.fields([(1, "key"), (2, "value")])?;
-            write_json(builder, json, Any::Text(key.text()?), depth)?;
-            json.push(':');
-            element = value;
-        }
-        write_json(builder, json, read(element)?, depth + 1)
-    })?;
-    json.push(if is_map { '}' } else { ']' });
-    Ok(())
+
+    fn note_type(&mut self, builder: &mut Builder<'_>, kind: &str) -> Result<()> {
+        let note = format!(" {}:{kind}", self.position);
+        self.kind.push_str(&note);
+        builder.charge(note.len())
+    }
 }

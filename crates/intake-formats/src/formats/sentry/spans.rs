@@ -103,9 +103,9 @@ fn read<'a>(
         end_ns: time_ns(end.or(time))?,
         status,
         status_message,
-        attributes,
-        events: Vec::new(),
+        attributes: attributes.into(),
         links,
+        ..Span::default()
     })
 }
 

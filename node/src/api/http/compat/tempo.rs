@@ -11,10 +11,11 @@ use axum::{
 };
 use metaflow_actors::querier::trace::{Seed, TimeSpan, Trace};
 use metaflow_api::OptStatus;
+use metaflow_otlp::ids;
 use metaflow_query::language::{Error, Parameters};
 use metaflow_traceql::{
     api::{Request, time_range},
-    ids::{self, Location},
+    locate::{Location, locate},
 };
 use serde::{Deserialize, Serialize};
 
@@ -83,7 +84,7 @@ async fn by_id(
 
 /// The trace, and whether it is truncated.
 fn find(backend: &Blocking, id: &str, parameters: &Parameters) -> Result<Option<(Traces, bool)>, Error> {
-    let Some(Location { seed, first, last }) = ids::locate(backend, id, time_range(parameters)?)? else {
+    let Some(Location { seed, first, last }) = locate(backend, id, time_range(parameters)?)? else {
         return Ok(None);
     };
     let trace = assemble(backend, &seed, TimeSpan { from: first, to: last })?;

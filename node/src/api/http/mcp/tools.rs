@@ -79,7 +79,8 @@ pub(super) const TOOLS: &[Tool] = &[
         name: "sql",
         description: "Runs a ClickHouse-style SELECT. Always restrict time and use LIMIT. Tags ending in _0 \
             describe the client, and in _1 the server. Latencies are in microseconds. The table \
-            requests lists each request once, and l7_flow_log once per observation. Example: SELECT \
+            requests lists each request once, and l7_flow_log once per observation; spans has the spans \
+            that applications sent. Example: SELECT \
             auto_service, Sum(request), Sum(server_error), Percentile(rrt, 0.95) FROM application WHERE time \
             > now() - 300 GROUP BY auto_service LIMIT 20",
         arguments: &[("query", "The statement")],

@@ -1,0 +1,145 @@
+//! The table of third-party spans: each span as it was sent, in OpenTelemetry's model, and beside it the
+//! request that it describes.
+//!
+//! Attribute values are text, so that queries compare them like all others: bytes are base64, and arrays and
+//! maps are JSON. A second map has the type of each value that is not a string: `bool`, `int`, `double`,
+//! `bytes`, `empty`, `array` or `map`. The last two are followed by the nested values whose type JSON does
+//! not show, numbered in document order: `["a",1,"AA=="]` may be an `array 2:double 3:bytes`.
+
+use super::{
+    Engine, Index, PROCESS, Partition, Replication, TIME_INDEX, Table,
+    sides::{OBSERVATION_POINT, SERVER_PORT},
+};
+use crate::{
+    column::{Declared, Field, columns},
+    enums::{Kind, L7Protocol, ObservationPoint, ResponseStatus, SpanKind, SpanStatus, VALUES_OF_KIND},
+    metrics,
+};
+
+/// The address from which the labeler resolves `peer_service`.
+pub const PEER_IP: Field = 50;
+
+const SENT: &[Declared] = columns! {
+    /// end of the span
+    2 => time: Nanos Time;
+    /// start of the span
+    3 => start_time: Nanos Plain;
+    /// trace ID
+    4 => trace_id: Text Plain;
+    /// span ID
+    5 => span_id: Text Plain;
+    /// parent span ID; empty for a root span
+    6 => parent_span_id: Text Plain;
+    /// W3C trace state
+    7 => trace_state: Text Plain;
+    /// OTLP span flags, whose lowest byte has the W3C trace flags
+    8 => flags: U32 Plain;
+    /// span name
+    9 => span_name: Text Plain;
+    /// span kind
+    10 => span_kind: U8 Enum(SpanKind::VALUES);
+    /// span status
+    11 => status_code: U8 Enum(SpanStatus::VALUES);
+    /// description of the status
+    12 => status_message: Text Plain;
+    /// span attributes
+    13 => attributes: LowCardinalityMap Plain;
+    /// types of the span attributes that are not strings
+    14 => attribute_types: LowCardinalityMap Plain;
+    /// span attributes that the sender dropped
+    15 => dropped_attributes: U32 Plain;
+    /// JSON array of events: name, time_ns, attributes, types and dropped_attributes
+    16 => events: Text Plain;
+    /// events that the sender dropped
+    17 => dropped_events: U32 Plain;
+    /// JSON array of links: trace_id, span_id, trace_state, flags, attributes, types and dropped_attributes
+    18 => links: Text Plain;
+    /// links that the sender dropped
+    19 => dropped_links: U32 Plain;
+    /// resource attributes
+    20 => resource: LowCardinalityMap Plain;
+    /// types of the resource attributes that are not strings
+    21 => resource_types: LowCardinalityMap Plain;
+    /// resource attributes that the sender dropped
+    22 => resource_dropped_attributes: U32 Plain;
+    /// schema URL of the resource
+    23 => resource_schema_url: LowCardinality Plain;
+    /// name of the instrumentation scope
+    24 => scope_name: LowCardinality Plain;
+    /// version of the instrumentation scope
+    25 => scope_version: LowCardinality Plain;
+    /// scope attributes
+    26 => scope: LowCardinalityMap Plain;
+    /// types of the scope attributes that are not strings
+    27 => scope_types: LowCardinalityMap Plain;
+    /// scope attributes that the sender dropped
+    28 => scope_dropped_attributes: U32 Plain;
+    /// schema URL of the scope
+    29 => scope_schema_url: LowCardinality Plain;
+};
+
+/// Columns that the request log also has are named as they are there.
+const DERIVED: &[Declared] = columns! {
+    /// node or agent that received the span
+    _ => agent_id: U32 Dictionary(Kind::Agent);
+    /// sequence number of the row's batch
+    _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
+    /// hash of the trace ID, span ID and kind, which the copies of a resent span share
+    40 => span_key: U64 Plain, "NONE";
+    /// duration in nanoseconds
+    41 => duration_ns: U64 Plain;
+    /// service name given by the sender
+    42 => app_service_id: U32 Dictionary(Kind::AppService);
+    /// c-app for client and producer spans, s-app for server and consumer spans, otherwise app
+    OBSERVATION_POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
+    /// application protocol
+    43 => l7_protocol: U8 Enum(L7Protocol::VALUES);
+    /// outcome of the request, from the span status and the HTTP status
+    44 => response_status: U8 Enum(ResponseStatus::VALUES);
+    /// HTTP or gRPC status
+    45 => response_code: I32 Plain;
+    /// method or database operation
+    46 => request_type: LowCardinality Plain;
+    /// host or database
+    47 => request_domain: Text Plain;
+    /// route, or else the span name
+    48 => endpoint: Text Plain;
+    /// request target or statement, or else the span name
+    49 => request_resource: Text Plain;
+    /// address of the other side of the request
+    PEER_IP => peer_ip: Ip Plain;
+    /// kind of the service at that address
+    _ => peer_service_type: U8 Enum(VALUES_OF_KIND);
+    /// service at the other side of the request
+    _ => peer_service_id: U32 TypedDictionary;
+    /// client port
+    51 => client_port: U16 Plain;
+    /// server port
+    SERVER_PORT => server_port: U16 Plain;
+};
+
+/// Spans, with the tags of the process that reported them.
+pub static SPANS: Table = Table {
+    database: "telemetry",
+    name: "spans",
+    family: "spans",
+    server_only_view: None,
+    interval: None,
+    doc: "Spans from applications, as they were sent.",
+    number: 24,
+    engine: Engine::MergeTree,
+    replication: Replication::InShard,
+    partition: Partition::Hour,
+    ttl_days: Some(3),
+    order_by: &["toStartOfFiveMinutes(time)", "auto_service_type", "auto_service_id", "time"],
+    parts: &[(SENT, 0), (DERIVED, 0)],
+    sides: PROCESS,
+    indexes: &[
+        TIME_INDEX,
+        // A search looks up a hundred traces at once, and their false positives add up.
+        Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.001)" },
+        Index { name: "by_app_service", column: "app_service_id", kind: "bloom_filter(0.001)" },
+    ],
+    projections: &[],
+    metrics: metrics::SPANS,
+};
