@@ -419,8 +419,17 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     async fn run_as(&self, statement: Statement, format: &str) -> Result<Body, Error> {
-        let Statement { mut sql, columns: _, limits, notes: _, regexes, id_sets, preflights: _, reads: _, freshness } =
-            statement;
+        let Statement {
+            mut sql,
+            columns: _,
+            limits,
+            notes: _,
+            regexes,
+            id_sets,
+            preflights: _,
+            reads: _,
+            freshness,
+        } = statement;
         self.record_freshness(freshness);
         self.validate(&regexes, &limits).await?;
         for set in &id_sets {
