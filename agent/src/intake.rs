@@ -6,6 +6,7 @@
 mod listen;
 mod logs;
 mod receivers;
+mod redaction;
 mod senders;
 mod sink;
 

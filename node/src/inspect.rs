@@ -169,7 +169,8 @@ fn check_length(name: &str, value: &str) -> InspectResult<()> {
 impl Inspector {
     /// Handles a topic for this node.
     pub(crate) async fn response(&self, topic: &Topic) -> InspectResult<Value> {
-        let Self { config, cluster, events, metrics, lifecycle: _, has_sandbox, components } = self;
+        let Self { config, cluster, events, metrics, lifecycle: _, has_sandbox, components, failing_rules } =
+            self;
         let running = components.require();
         match topic {
             Topic::Agent(wanted) => {
@@ -200,9 +201,7 @@ impl Inspector {
             Topic::Logs { limit } => to_json(log::lines(*limit)),
             Topic::Metrics => to_json(metrics.encode().map_err(|error| error.to_string())?),
             Topic::Settings => to_json(log::settings(config)),
-            Topic::Vitals => {
-                to_json(vitals::measure(config, &running?.pipeline, (self.failing_rules)()).await?)
-            }
+            Topic::Vitals => to_json(vitals::measure(config, &running?.pipeline, failing_rules()).await?),
             Topic::Wal => to_json(wal::status(&running?.pipeline).await),
         }
     }

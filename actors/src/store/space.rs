@@ -99,7 +99,9 @@ fn choose(mut partitions: Vec<StoredPartition>, needed: u64, now: u32, retention
     partitions.retain(|it| it.rows > 0 && age(it) >= KEPT_SECONDS);
     partitions.sort_by_key(|it| {
         let days = retention.table_days(it.table).unwrap_or(1).max(1);
-        (std::cmp::Reverse((u64::from(age(it)) << 16) / u64::from(days)), it.table.name)
+        // Of two resolutions that expire together, the coarser one is smaller and answers more queries.
+        let stem = it.table.name.split('.').next();
+        (std::cmp::Reverse((u64::from(age(it)) << 16) / u64::from(days)), stem, it.table.interval)
     });
     let mut missing_bytes = needed.saturating_sub(deleting);
     partitions.retain(|it| {

@@ -56,6 +56,7 @@ fn compiled(query: &str, rollups: Option<Progress>) -> Statement {
 #[tokio::test]
 async fn every_level_gives_the_answer_of_the_raw_rows() {
     const FIGURES: &str = "Sum(request), Sum(error), round(Avg(rrt), 3), Max(rrt), Percentile(rrt, 0.95), \
+                           Percentile(rrt, 0.1), \
                            round(Avg(error_ratio), 6), min(time), max(time), TopK(l7_protocol, 2)";
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
@@ -70,7 +71,7 @@ async fn every_level_gives_the_answer_of_the_raw_rows() {
         ("time(time, 3600)", FIGURES, "application", "auto_service IN ('10-1', '10.0.0.5')", "service"),
         (
             "time(time, 120)",
-            "Sum(request), Max(request), Apdex(rrt, 1200)",
+            "Sum(request), Max(request), Apdex(rrt, 1200), UniqExact(time), CountUpTo(rrt, 1200)",
             "application",
             "1 = 1",
             "service",

@@ -9,12 +9,11 @@ use std::{
 };
 
 use metaflow_intake::{Arrival, Converted, Intake, Output, SenderProcess};
-use metaflow_intake_formats::{Batch, Counts, Labels, Protocol, Rejected};
+use metaflow_intake_formats::{Batch, Counts, Protocol, Rejected};
 use metaflow_intake_server::Refusal;
-use metaflow_protocols::redact;
 
+use super::redaction::redact;
 use crate::clock;
-use crate::config::ParserConfig;
 use crate::delivery::{sender::SharedSpool, spool::generation_at};
 use crate::host::inventory::{Identity, machine_id};
 use crate::metrics::{Metrics, ReceiverCounter, reason};
@@ -81,8 +80,8 @@ impl Sink {
         from: Provenance<'_>,
     ) -> Result<(Counts, Rejected), Refusal> {
         let (config, now) = (Arc::clone(&self.settings.borrow()), clock::now());
-        if batch.groups.iter().any(|group| !group.logs.is_empty()) {
-            redact_logs(&config.parser(), &mut batch);
+        if batch.groups.iter().any(|group| !group.logs.is_empty() || !group.spans.is_empty()) {
+            redact(&config.parser(), &mut batch);
         }
         let arrival =
             Arrival { protocol: from.protocol, sender: from.address, now_ns: now.cast_signed() * 1_000 };
@@ -115,22 +114,6 @@ impl Sink {
             let Provenance { input, name, .. } = from;
             tracing::warn!(input, sender = name, %rejected, "telemetry was rejected");
             self.metrics.record_error(&format!("{input} from {name}: {rejected}"));
-        }
-    }
-}
-
-fn redact_logs(config: &ParserConfig, batch: &mut Batch) {
-    for log in batch.groups.iter_mut().flat_map(|group| &mut group.logs) {
-        if let Some(body) = redact::log_text(config, &log.body) {
-            log.body = body;
-        }
-        let masked: Vec<_> = (log.attributes.iter())
-            .filter_map(|(name, value)| Some((name, redact::log_attribute(config, name, value)?)))
-            .collect();
-        if !masked.is_empty() {
-            let masked = masked.iter().map(|(name, value)| (*name, value.as_str()));
-            let attributes: Labels = log.attributes.iter().chain(masked).collect();
-            log.attributes = attributes;
         }
     }
 }

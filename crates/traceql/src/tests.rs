@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use metaflow_query::Selection;
-use metaflow_query::language::{self, Each, Error, Parameters, SampleRow, SearchGuard};
+use metaflow_query::language::{self, Block, Each, Error, Parameters, Read, SearchGuard};
 use metaflow_schema::ddl::IDS;
 
 use crate::{
@@ -31,7 +31,7 @@ impl language::Backend for Recorder {
         Ok(())
     }
 
-    fn samples(&self, _: Selection, _: Each<'_, SampleRow>) -> Result<(), Error> {
+    fn blocks(&self, _: Read, _: Each<'_, Block>) -> Result<(), Error> {
         Ok(())
     }
 

@@ -72,6 +72,7 @@ impl<S: Source> Runner<S> {
             }
             Some(_) => {}
             None => {
+                lock(&self.ctx.alerts.evaluations).remove(&self.id);
                 self.absorb(clock::seconds());
                 let losses = self.state.end(clock::seconds());
                 self.report(losses);

@@ -78,11 +78,15 @@ const SOURCES: Source[] = [
 ];
 
 /** Identifies a group: by Sentry's fingerprint, or else by the type and the message without its numbers. */
-const groupKey = ({ table, type, message, fingerprint }: Source) =>
-  `concat('${table}:', auto_service, ':', ${either(fingerprint, `concat(${type}, ':', ${masked(message)})`)})`;
+function groupKey({ table, type, message, fingerprint }: Source): string {
+  const likeness = either(fingerprint, `concat(${type}, ':', ${masked(message)})`);
+  return `concat('${table}:', auto_service, ':', ${likeness})`;
+}
 
-const from = (source: Source, time: Time, filter: string, ...more: string[]) =>
-  `FROM ${source.table} ${whereIn("requests", time, "", ...source.filter(filter), source.condition, ...more)}`;
+function from(source: Source, time: Time, filter: string, ...more: string[]): string {
+  const all = [...source.filter(filter), source.condition, ...more];
+  return `FROM ${source.table} ${whereIn("requests", time, "", ...all)}`;
+}
 
 export interface ExceptionGroup {
   key: string;

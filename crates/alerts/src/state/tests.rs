@@ -197,3 +197,26 @@ fn no_result_keeps_the_others_from_firing() {
     let firing: Vec<_> = owner.state.alerts.iter().map(|alert| alert.labels["service"].clone()).collect();
     assert_eq!(firing, ["\u{1}".repeat(SHORT_VALUE_BYTES) + "...", "shop".to_owned()]);
 }
+
+#[test]
+fn the_largest_state_fits_in_a_setting() {
+    let mut owner = webhook(0);
+    owner.settings.clear();
+    for number in 0..RECEIVERS_MAX {
+        let name = format!("{number:0RECEIVER_NAME_BYTES_MAX$}");
+        owner.change(&Change::SetReceiver(Receiver { name, ..Receiver::default() }));
+    }
+    let names: Vec<_> =
+        (0..300).map(|number| format!("{number:0width$}", width = LABEL_BYTES_MAX - 30)).collect();
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    assert_eq!(owner.evaluate(0, &names[..150]).omitted, 50);
+    assert_eq!(
+        owner.evaluate(10, &names[150..]),
+        Losses { omitted: 50, restarted: 0, undelivered: 80, invalid: 0 }
+    );
+    for alert in &mut owner.state.alerts {
+        alert.notified.values_mut().for_each(|time| *time = START);
+        (alert.value, alert.missing_since) = (template::number(-f64::MAX), Some(START));
+    }
+    assert!(serde_json::to_vec(&owner.state).unwrap().len() <= 256 << 10);
+}

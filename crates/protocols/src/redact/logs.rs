@@ -4,13 +4,17 @@
 
 mod fields;
 
+use metaflow_agent_config::is_credential_name;
+
 use super::{Config, Edit, Ids, REDACTED, is_secret, patterns, shape};
 
 /// Longer numbers are 64-bit IDs far more often than cards.
 const CARD_DIGITS_MAX: usize = 16;
-/// After these, an identifier in a path is what grants access.
-const SECRET_PATHS: [&str; 10] =
-    ["activat", "confirm", "hook", "invit", "key", "login", "reset", "session", "token", "verif"];
+/// After these and the names of credentials, an identifier in a path is what grants access.
+const SECRET_PATHS: [&str; 9] =
+    ["activat", "auth", "confirm", "hook", "invit", "key", "login", "reset", "verif"];
+/// Longer runs of letters in a path are not taken for words.
+const WORD_BYTES_MAX: usize = 12;
 /// How much of a path before a segment is searched for them.
 const CONTEXT_BYTES: usize = 64;
 
@@ -43,11 +47,13 @@ fn ends_value(byte: u8) -> bool {
 
 impl Edit<'_> {
     fn log(&mut self) {
-        let (bytes, mut at) = (self.bytes, 0);
+        let (bytes, mut at, mut is_colored) = (self.bytes, 0, false);
         while at < bytes.len() {
             let end = self.find(at..bytes.len(), |byte| !shape::is_word(byte));
             let (word, rest) = (&bytes[at..end], &bytes[end..]);
-            let is_path = word.is_empty() && rest.starts_with(b"/") && (at == 0 || ends_value(bytes[at - 1]));
+            let is_path = word.is_empty()
+                && rest.starts_with(b"/")
+                && (at == 0 || is_colored || ends_value(bytes[at - 1]));
             if is_path || rest.starts_with(b"://") {
                 let url_end = self.find(end..bytes.len(), ends_value);
                 self.url(at..url_end);
@@ -64,7 +70,7 @@ impl Edit<'_> {
             let value = value.unwrap_or(end..end);
             // A color code would otherwise become the start of the next word.
             let next = self.skip(value.end, |_| false);
-            at = next.max(end + 1);
+            (at, is_colored) = (next.max(end + 1), next > value.end);
             // In JSON, the mark for an array or object needs quotes.
             let is_nested = rest.starts_with(b"\":") && matches!(bytes.get(value.start), Some(b'[' | b'{'));
             let needs_quotes = is_nested && bytes[value.start - 1] != b'"';
@@ -100,10 +106,14 @@ fn is_secret_segment(before: &[u8], segment: &[u8]) -> bool {
     let follows =
         |word: &&str| context.windows(word.len()).any(|it| it.eq_ignore_ascii_case(word.as_bytes()));
     // Hexadecimal IDs and UUIDs are kept. Shorter tokens than in a line's text are not.
-    let is_id = |run: &[u8]| run.iter().all(u8::is_ascii_hexdigit) || run.iter().all(u8::is_ascii_lowercase);
+    let is_id = |run: &[u8]| {
+        run.iter().all(u8::is_ascii_hexdigit)
+            || run.len() <= WORD_BYTES_MAX && run.iter().all(u8::is_ascii_lowercase)
+    };
     is_secret(segment, Ids::Mask)
         && (is_secret_word(segment)
             || !segment.split(|byte| !byte.is_ascii_alphanumeric()).all(is_id)
+            || is_credential_name(context)
             || SECRET_PATHS.iter().any(follows))
 }
 
@@ -171,6 +181,13 @@ mod tests {
             ("dial u:S!S@tcp(db:3306)/x", "dial u:?@tcp(db:3306)/x"),
             ("sessionid=9f8a7c6b5d paid by 4111111111111111.", "sessionid=? paid by ?"),
             ("saved card_4111111111111111", "saved ?"),
+            ("Cookie: cart[1]=x; sid=S", "Cookie: ?"),
+            ("password=a(b)c,S secret_account=123456", "password=? secret_account=?"),
+            ("--token Bearer S --no-password token: S", "--token ? --no-password ?"),
+            ("\x1b[32m/login?code=S \x1b[1mBearer\x1b[0m S", "\x1b[32m/login?code=? \x1b[1mBearer\x1b[0m ?"),
+            (r#"<Password a="b"><![CDATA[S]]></Password>"#, r#"<Password a="b">?</Password>"#),
+            (r#"["--token", "S"] root:S@/db"#, r#"["--token", "?"] root:?@/db"#),
+            ("/secret/54fadb412c4e40cdbaed9335e4c35a9e /s/qzxkvjwpmtrbnghdlcfs", "/secret/* /s/*"),
             ("GET /reset/54fadb412c4e40cdbaed9335e4c35a9e", "GET /reset/*"),
             ("GET /s/Xk3fQ9zLm2Vb7RtYw1Pq", "GET /s/*"),
         ] {
@@ -184,6 +201,7 @@ mod tests {
             "stored blk_4000000000000000006 and 4000000000000000006",
             "GET /v2/0af7651916cd43dd8448eb211c80319c/servers/3f2b8c1e-9d4a-4e6f-b1c7-5a0e8d2f7b93",
             "closed sessionid: 0x1f3a0557806b0042 after input_tokens=120",
+            "--- PASS: TestLogin",
             "connected to d1x7k2q9w4zt5b.cloudfront.net:443",
         ] {
             assert_eq!(log_text(&Config::default(), line), None, "{line}");

@@ -70,7 +70,7 @@ impl Planner<'_> {
             ) => return,
             // It is sampled once per minute, in any table.
             (F::Max(_), Some(Source::Counter(["pending"]))) => MINUTE,
-            (_, Some(Source::Counter(_) | Source::Ratio { .. })) => self.unit(),
+            (F::Distinct { .. }, None) | (_, Some(Source::Counter(_) | Source::Ratio { .. })) => self.unit(),
             _ => 0,
         };
         self.needs.interval_max = Some(self.needs.interval_max.map_or(interval, |it| it.min(interval)));

@@ -19,8 +19,9 @@ const NUMBER_DIGITS_MAX: usize = 20;
 
 /// Whether a field's value must be masked.
 pub(super) fn is_credential(name: &[u8], value: &[u8]) -> bool {
-    let is_counted =
-        ["session", "sessionid", "session_id", "tokens", "count"].iter().any(|it| ends_with(name, it));
+    let is_counted = ["session", "sessionid", "session_id", "tokens", "_count", ".count"]
+        .iter()
+        .any(|it| ends_with(name, it));
     names_credential(name) && !(is_counted && is_number(value))
 }
 
@@ -64,19 +65,41 @@ impl Edit<'_> {
         let (bytes, name) = (self.bytes, &self.bytes[start..end]);
         // A name may be in brackets or in quotes, which may be escaped.
         let separator = self.skip(end, |byte| ends_value(byte) || byte == b']');
-        let is_spaced = bytes.get(end) == Some(&b' ');
+        let is_spaced = bytes.get(self.skip(end, |_| false)) == Some(&b' ');
+        let is_flag = || name.starts_with(b"-") && names_credential(name);
         let value = match *bytes.get(separator)? {
             _ if is_spaced && name.eq_ignore_ascii_case(b"bearer") => return Some(self.value(name, end)),
+            // The verdict of a test.
+            b':' if name == b"PASS" => return None,
             b'=' | b':' if names_credential(name) => self.value(name, separator + 1),
             b':' => return self.password_of_dsn(separator + 1),
-            b'>' if self.is_start_tag(start) && names_credential(name) => {
-                separator + 1..self.find(separator..bytes.len(), |byte| byte == b'<')
-            }
+            _ if self.is_start_tag(start) && names_credential(name) => self.element_text(end)?,
+            // The next element of a list of quoted arguments.
+            b',' if !is_spaced && separator > end && is_flag() => self.value(name, separator + 1),
             b'-' => return None,
-            _ if is_spaced && name.starts_with(b"-") && names_credential(name) => self.value(name, end),
+            _ if is_spaced && is_flag() => self.value(name, end),
             _ => return None,
         };
-        is_credential(name, &bytes[value.clone()]).then_some(value)
+        is_credential(name, &bytes[value.clone()]).then(|| self.with_announced(value))
+    }
+
+    /// Extends a value that itself announces a secret, as in `token: Bearer x` or `--no-password token: x`.
+    fn with_announced(&self, value: Range<usize>) -> Range<usize> {
+        let word = &self.bytes[value.clone()];
+        let is_scheme = ["bearer", "basic"].iter().any(|it| word.eq_ignore_ascii_case(it.as_bytes()));
+        let is_name = matches!(word, [name @ .., b':' | b'='] if names_credential(name));
+        let continues = is_name || is_scheme && self.bytes.get(value.end) == Some(&b' ');
+        if continues { value.start..self.value(word, value.end).end } else { value }
+    }
+
+    /// The text of the XML element whose name ends at `from`.
+    fn element_text(&self, from: usize) -> Option<Range<usize>> {
+        let bytes = self.bytes;
+        let start = 1 + self.find(from..bytes.len().min(from + 2 * LOOKAHEAD_BYTES), |byte| byte == b'>');
+        if bytes.get(start - 1) != Some(&b'>') || bytes[start - 2] == b'/' {
+            return None;
+        }
+        Some(start..(start..bytes.len()).find(|at| bytes[*at..].starts_with(b"</")).unwrap_or(bytes.len()))
     }
 
     /// The position after the color codes and the bytes that `is_skipped` accepts.
@@ -108,8 +131,9 @@ impl Edit<'_> {
     /// The password in `user:password@tcp(host)/database`, which has no scheme to mark it as a URL.
     fn password_of_dsn(&self, start: usize) -> Option<Range<usize>> {
         let end = self.find(start..self.bytes.len().min(start + LOOKAHEAD_BYTES), ends_value);
-        let is_end =
-            |at: &usize| [&b"@tcp("[..], b"@unix("].iter().any(|it| self.bytes[*at..].starts_with(it));
+        let is_end = |at: &usize| {
+            [&b"@tcp("[..], b"@unix(", b"@(", b"@/"].iter().any(|it| self.bytes[*at..].starts_with(it))
+        };
         Some(start..(start..end).filter(|at| self.bytes[*at] == b'@').find(is_end)?)
     }
 
@@ -121,21 +145,24 @@ impl Edit<'_> {
             (b"" | b"b" | b"u", Some(&quote)) if is_quote(quote) => {
                 return opening + 1..self.closing_quote(opening).start;
             }
-            (_, Some(b'(' | b'[' | b'{')) => self.find(self.closing_bracket(opening)..bytes.len(), |byte| {
-                ends_value(byte) || b",;)]}".contains(&byte)
-            }),
+            (b"", Some(b'[' | b'{')) => self.end_of_word(self.closing_bracket(opening)),
             // These headers have several words: `Authorization: Basic ...`.
             _ if ends_with(name, "authorization") || ends_with(name, "cookie") => {
-                self.find(start..bytes.len(), |byte| byte == b'\n' || is_quote(byte))
+                let from =
+                    if bytes.get(opening) == Some(&b'(') { self.closing_bracket(opening) } else { start };
+                self.find(from..bytes.len(), |byte| byte == b'\n' || is_quote(byte))
             }
-            _ => {
-                let is_end = |byte: u8| byte.is_ascii_whitespace() || is_quote(byte) || byte == 0x1b;
-                let end = self.find(start..bytes.len(), is_end);
-                // Keeps the punctuation of a list or of JSON.
-                end - bytes[start..end].iter().rev().take_while(|byte| b",;})]".contains(byte)).count()
-            }
+            (_, Some(b'(' | b'[' | b'{')) => self.end_of_word(self.closing_bracket(opening)),
+            _ => self.end_of_word(start),
         };
         start..end
+    }
+
+    /// The end of an unquoted value, without the punctuation of a list or of JSON.
+    fn end_of_word(&self, from: usize) -> usize {
+        let is_end = |byte: u8| byte.is_ascii_whitespace() || is_quote(byte) || byte == 0x1b;
+        let end = self.find(from..self.bytes.len(), is_end);
+        end - self.bytes[from..end].iter().rev().take_while(|byte| b",;})]".contains(byte)).count()
     }
 
     /// The quote that matches the one at `opening`, with its backslash if they are escaped.

@@ -134,6 +134,8 @@ mod tests {
         let row =
             Row { request_type: "GET".into(), endpoint: "/a".into(), server_port: 80, ..Row::default() };
         let row = Row { attribute: r#"{"http.request.header.x-tenant":"acme"}"#.into(), ..row };
+        // Its agent's clock is 4 us behind.
+        let row = Row { start_time: 1, end_time: 3, ..row };
         let span = |parent| Span { row: row.clone(), parent, depth: 0, start: 5, end: 7 };
         let spans = vec![span(None), span(Some((0, LinkReason::EventLoop)))];
         let seed = Seed::TraceId("0af7651916cd43dd8448eb211c80319c".into());
