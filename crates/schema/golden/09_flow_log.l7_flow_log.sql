@@ -125,6 +125,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `tag_source_1` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1)),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.01) GRANULARITY 1,
+    INDEX by_client_service `auto_service_id_0` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_relay `relay_server_key` TYPE minmax GRANULARITY 1,
     INDEX by_point `observation_point` TYPE minmax GRANULARITY 1,
     PROJECTION trace_keys (SELECT start_time, time, agent_id, observation_point, req_tcp_seq, resp_tcp_seq, syscall_trace_id_request, syscall_trace_id_response, trace_id, x_request_id_0, x_request_id_1, auto_service_type_1, auto_service_id_1, l7_protocol ORDER BY time)

@@ -40,11 +40,12 @@ CREATE TABLE IF NOT EXISTS telemetry.`series`
     `auto_instance_id` UInt32 COMMENT 'first known of: pod, process, node, device, internet, address' CODEC(ZSTD(1)),
     `auto_service_type` UInt8 COMMENT 'service kind' CODEC(ZSTD(1)),
     `auto_service_id` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(ZSTD(1)),
-    `tag_source` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1))
+    `tag_source` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1)),
+    INDEX by_label mapValues(`labels`) TYPE bloom_filter(0.001) GRANULARITY 1
 )
 ENGINE = ReplacingMergeTree
 PARTITION BY toStartOfDay(time)
 ORDER BY (metric, series_id)
 TTL toDateTime(time) + INTERVAL 16 DAY
-SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
+SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 256, min_compress_block_size = 4096, fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Series of third-party metrics, with their labels and tags.';
