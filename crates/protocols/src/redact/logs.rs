@@ -1,6 +1,6 @@
-//! Redacts log records and spans. Unlike a header or key, a log line is useless without its quotations, fields
-//! and identifiers, so only what looks secret is masked: the values of `fields` named like credentials, and
-//! what `shape` finds that is not an identifier.
+//! Redacts log records and spans. Unlike a header or key, a log line is useless without its quotations,
+//! fields and identifiers, so only what looks secret is masked: the values of `fields` named like
+//! credentials, and what `shape` finds that is not an identifier.
 
 mod fields;
 

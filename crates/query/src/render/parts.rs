@@ -1,4 +1,4 @@
-//! Reads a time range from several tables: whole days, hours and minutes from rollups, the rest from raw rows.
+//! Reads a time range's whole days, hours and minutes from rollups, and the rest from raw rows.
 
 use metaflow_schema::Table;
 
