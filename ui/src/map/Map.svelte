@@ -3,7 +3,7 @@
   import { query } from "../shared/api/client";
   import { healthForMap } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
-  import { withRates } from "../shared/filter/statement";
+  import { queryRequests, withRates } from "../shared/filter/statement";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
@@ -32,7 +32,9 @@
     const pending = healthForMap(time, filter, signal);
     const counts = (await query(countStatement(time, filter), signal)).rows[0];
     const group = wanted ?? defaultGroup(counts);
-    const data = await query(callsStatement(group, time, filter), signal);
+    const run = (sql: string) => query(sql, signal);
+    const calls = callsStatement(group, time, filter);
+    const data = await (filter ? queryRequests(run, calls, time, range) : run(calls));
     const health = group.key === "service" ? await pending : undefined;
     return {
       group,

@@ -12,7 +12,7 @@
   import Chart from "../shared/charts/Chart.svelte";
   import Health from "../shared/controls/Health.svelte";
   import { term, withTerm } from "../shared/filter/filter";
-  import { withRates, withRatesByTime } from "../shared/filter/statement";
+  import { queryRequests, withRates, withRatesByTime } from "../shared/filter/statement";
   import { amount, duration, percent } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
@@ -51,7 +51,7 @@
   const figures = (sql: () => string) =>
     createResource(async (signal) => {
       const range = clock.settled(view.time);
-      return withRates(await query(sql(), signal), range);
+      return withRates(await queryRequests((it) => query(it, signal), sql(), view.time, range), range);
     });
   const pending = createResource((signal) => query(sql.pending, signal));
   const callers = figures(() => sql.callers);

@@ -9,6 +9,7 @@
   import Health from "../shared/controls/Health.svelte";
   import type { Column } from "../shared/controls/table";
   import Table from "../shared/controls/Table.svelte";
+  import { queryRequests } from "../shared/filter/statement";
   import { amount, duration, percent } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
@@ -22,15 +23,16 @@
   const NOTHING: QueryResult = { columns: [], rows: [], notes: [] };
   const found = createResource<Service[]>(async (signal, early) => {
     const range = clock.settled(view.time);
-    const [figures, timeSeries, callers, instances] = statements(view.time, view.filter).map((sql) =>
-      sql ? query(sql, signal) : Promise.resolve(NOTHING),
-    );
+    const run = (sql: string) => (sql ? query(sql, signal) : Promise.resolve(NOTHING));
+    const [totals, ...details] = statements(view.time, view.filter);
+    const figures = view.filter ? queryRequests(run, totals, view.time, range) : run(totals);
+    const [timeSeries, callers, instances] = details.map(run);
     // Render the rows without waiting for their details.
-    void figures!.then(
+    void figures.then(
       (data) => early(services([data, NOTHING, NOTHING, NOTHING], range)),
       () => {},
     );
-    return services(await Promise.all([figures!, timeSeries!, callers!, instances!]), range);
+    return services(await Promise.all([figures, timeSeries!, callers!, instances!]), range);
   });
 
   const diagnosis = createResource(async (signal) => {

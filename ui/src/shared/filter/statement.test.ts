@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import { bucketSeconds, where, withRates, withRatesByTime } from "./statement";
+import { bucketSeconds, queryRequests, where, withRates, withRatesByTime } from "./statement";
 
 test("WHERE combines the time range, the filter and extra conditions", () => {
   expect(where({ last: 300 }, "host=a", "x = 1")).toBe("WHERE time > now() - 300 AND host = 'a' AND x = 1");
@@ -28,6 +28,18 @@ test("a rate's window starts at the first request but is at least a minute", () 
   expect(rate(0)).toBe(1.2);
   expect(rate(880)).toBe(10);
   expect(rate(999)).toBe(20);
+});
+
+test("a service that starts late has the same rate alone as among others", async () => {
+  const range = { from: 0, to: 1000 };
+  const late = { requests: 900, first: 910 };
+  const query = async (sql: string) => {
+    const rows = sql === "alone" ? [late] : [late, { requests: 1, first: 100 }];
+    return { columns: [], rows, notes: [] };
+  };
+  for (const sql of ["alone", "among others"]) {
+    expect(withRates(await queryRequests(query, sql, range, range), range).rows[0]?.rate).toBe(1);
+  }
 });
 
 test("partial buckets are prorated", () => {

@@ -107,13 +107,35 @@ interface Range {
 /** Minimum window for a rate, so that a single request does not produce a spike. */
 const RATE_SECONDS_MIN = 60;
 
+/** A start this far into a range changes rates too little to be worth a query. */
+const LATE_START_SHARE = 0.01;
+
+const firstOf = ({ rows }: QueryResult) =>
+  rows.reduce((least, row) => Math.min(least, Number(row.first)), Infinity);
+
+/**
+ * Runs a statement that selects `REQUESTS`, and moves `first` back to the first request of any service.
+ * Otherwise, the rate of a service that started late would depend on what else the result has.
+ */
+export async function queryRequests(
+  query: (sql: string) => Promise<QueryResult>,
+  sql: string,
+  time: Time,
+  { from, to }: Range,
+): Promise<QueryResult> {
+  const answer = await query(sql);
+  if (answer.rows.length === 0 || firstOf(answer) - from <= (to - from) * LATE_START_SHARE) return answer;
+  const all = await query(`SELECT ${REQUESTS} FROM application ${where(time)} HAVING requests > 0`);
+  const first = Math.min(firstOf(answer), firstOf(all));
+  return { ...answer, rows: answer.rows.map((row) => ({ ...row, first })) };
+}
+
 /**
  * Adds `rate`, the per-second rate of the column `of`. Agents may have started partway through the range, so
  * the window begins at the first row.
  */
 export function withRates(answer: QueryResult, { from, to }: Range, of = "requests"): QueryResult {
-  const first = answer.rows.reduce((least, row) => Math.min(least, Number(row.first)), Infinity);
-  const covered = Math.min(Math.max(to - Math.max(from, first), RATE_SECONDS_MIN), to - from);
+  const covered = Math.min(Math.max(to - Math.max(from, firstOf(answer)), RATE_SECONDS_MIN), to - from);
   return { ...answer, rows: answer.rows.map((row) => ({ ...row, rate: Number(row[of]) / covered })) };
 }
 
