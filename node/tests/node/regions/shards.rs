@@ -85,7 +85,8 @@ fn by_service(range: &str) -> String {
 async fn requests_count_once_when_their_sides_are_in_different_shards() {
     const ROLLUPS: &str = "rollup.application.1m";
     let mut region = Region::start().await;
-    let start = now() / 60 * 60 - 1_800;
+    // The job finds late rows by the totals of hourly partitions. The first minute has one to itself.
+    let start = (now() - 1_800) / 3_600 * 3_600 - 60;
     let closed = format!("WHERE time >= {start} AND time < {}", start + 1_500);
     let total = by_service(&closed);
     // Each side of these three requests has only its own name, and each shard only that name's ID.
@@ -111,14 +112,20 @@ async fn requests_count_once_when_their_sides_are_in_different_shards() {
     assert!(partial.to_string().contains("shard 1 of region eu is unreachable"), "{partial}");
     query_until(&region.nodes[1], &total, true).await;
     for (sides, second, requests) in
-        [(&[1][..], 1_000, 32), (BOTH, 1_200, 64), (BOTH, 410, 128), (&[0], 10, 256)]
+        [(&[1][..], 1_000, 32), (BOTH, 410, 128), (&[0], 10, 256)]
     {
         ledger += region.observe(sides, start + second, requests).await;
+    }
+    // More rows than went missing with the shard, so that the job notices them during the outage.
+    for second in 1_200..1_204 {
+        ledger += region.observe(BOTH, start + second, 16).await;
     }
     region.restart_job().await;
     // One of the partial minutes can never be computed again, which must not hold back the others.
     let marks = format!("SELECT max(missing_regions) FROM rollup.manifest WHERE time = {start}");
     until("a partial minute", async || region.execute(0, &marks).await == "1\n").await;
+    let is_stale = "SELECT argMax(stale_until, version) > 0 FROM rollup.progress";
+    until("the end of the round", async || region.execute(0, is_stale).await == "1\n").await;
     let delete = format!(
         "ALTER TABLE flow_metrics.`application_map.1s` DELETE WHERE time < {} SETTINGS mutations_sync = 1",
         start + 60
