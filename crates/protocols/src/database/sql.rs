@@ -3,8 +3,11 @@
 //! This is a single pass over the bytes without a grammar, because statements can be hostile, truncated and
 //! in many dialects.
 
+mod procedure_call;
+
 use std::{borrow::Cow, ops::Range};
 
+use self::procedure_call::CallState;
 use crate::parser::text::{ELLIPSIS, normalized, percent_decoded};
 use crate::parser::trace::Trace;
 use crate::{Config, Text, Texts};
@@ -122,6 +125,7 @@ pub(crate) fn redact(statement: &str, dialect: Dialect) -> String {
     let mut previous = (Token::Blank, &bytes[..0]);
     // Length of the output after the first string that has a backslash before a quote.
     let mut certain = None;
+    let mut call = CallState::BatchStart;
     while at < bytes.len() {
         let (mut token, mut end) = token(bytes, at, dialect);
         if let Some(certain) = certain
@@ -135,6 +139,9 @@ pub(crate) fn redact(statement: &str, dialect: Dialect) -> String {
             // A password in the wrong quotes is a syntax error, but still a password.
             Token::Quoted if previous.1.eq_ignore_ascii_case(b"PASSWORD") => token = Token::Text,
             _ => {}
+        }
+        if dialect == Dialect::TransactSql && call.advance(token, &bytes[at..end]) {
+            token = Token::Text;
         }
         if !matches!(token, Token::Blank | Token::Comment) && bytes[at] != b'=' {
             previous = (token, &bytes[at..end]);

@@ -132,3 +132,17 @@ fn double_quotes_in_transact_sql_are_strings_unless_they_must_be_names() {
     assert_eq!(redacted(names), names);
     assert_eq!(endpoint(names, Dialect::TransactSql), "SELECT t");
 }
+
+#[test]
+fn unquoted_arguments_of_procedures_are_strings() {
+    for (statement, expected) in [
+        ("EXEC sp_addlogin joe, Hunter2z", "EXEC sp_addlogin ?, ?"),
+        ("set_password N'joe', -1, [Hunter 2]", "set_password N?, -?, ?"),
+        ("exec @r = db..[p] @a = @b OUT, NULL, @c = x", "exec @r = db..[p] @a = @b OUT, NULL, @c = ?"),
+        ("EXEC p x SELECT a, b FROM t EXEC q y", "EXEC p ? SELECT a, b FROM t EXEC q ?"),
+        ("EXEC p IF a = b SELECT c", "EXEC p IF a = b SELECT c"),
+        ("GRANT EXECUTE ON p TO a, b", "GRANT EXECUTE ON p TO a, b"),
+    ] {
+        assert_eq!(redact(statement, Dialect::TransactSql), expected);
+    }
+}
