@@ -120,8 +120,12 @@ impl Client {
                 decoded.and_then(|it| it.partial_success).unwrap_or_default();
             return Ok(Attempt::Done(usize::try_from(rejected).unwrap_or(rows).min(rows), message));
         }
-        let cause =
-            format!("{status}: {}", String::from_utf8_lossy(&body).replace(char::is_control, " ").trim());
+        // Readers see the cause. A 400 is about the data, while other responses may repeat the URL or token.
+        let cause = if status == reqwest::StatusCode::BAD_REQUEST {
+            format!("{status}: {}", String::from_utf8_lossy(&body).replace(char::is_control, " ").trim())
+        } else {
+            status.to_string()
+        };
         if !is_retryable(*protocol, status.as_u16()) {
             return Ok(Attempt::Done(rows, cause));
         }

@@ -1,6 +1,6 @@
 //! The sinks of each signal, and the exporters among them.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use anyhow::{Context as _, ensure};
 use metaflow_actors::writer::sinks::Signal;
@@ -23,7 +23,7 @@ pub struct Sinks {
 }
 
 /// Another back end.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Exporter {
     pub protocol: ExportProtocol,
@@ -38,6 +38,23 @@ pub struct Exporter {
     /// Memory for rows that wait to be sent.
     #[serde(default = "default_queue_size")]
     pub queue_size: Size,
+}
+
+/// Readers see this among the node's settings, and some services put their key in the URL's path or query.
+impl fmt::Debug for Exporter {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { protocol, url, ca, token_file, user, queue_size } = self;
+        let origin = url.parse().map(|url: reqwest::Url| url.origin().ascii_serialization());
+        formatter
+            .debug_struct("Exporter")
+            .field("protocol", protocol)
+            .field("url", &format!("{}/(hidden)", origin.unwrap_or_default()))
+            .field("ca", ca)
+            .field("token_file", token_file)
+            .field("user", user)
+            .field("queue_size", queue_size)
+            .finish()
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]

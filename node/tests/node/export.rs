@@ -119,4 +119,6 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
         "{check}"
     );
     assert!(check.contains("prometheus has sent 3 rows and dropped 0"), "{check}");
+    let settings = node.page("/v1/settings").await.body.to_string();
+    assert!(settings.contains(&format!(":{dead}/")) && !settings.contains("/api/v1/write"), "{settings}");
 }
