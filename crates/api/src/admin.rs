@@ -91,12 +91,42 @@ named_enum! {
     /// What a token grants access to.
     #[derive(clap::ValueEnum)]
     Scope {
-        /// Send data, as agents and third-party senders do.
+        /// Enroll as an agent, receive its settings and send its data.
+        Agent = "agent",
+        /// Send data with any third-party protocol.
         Ingest = "ingest",
+        /// Send only InfluxDB's line protocol.
+        IngestInflux = "ingest-influx",
+        /// Send only Loki's push requests.
+        IngestLoki = "ingest-loki",
+        /// Send only OTLP.
+        IngestOtlp = "ingest-otlp",
+        /// Send only Prometheus remote write.
+        IngestPrometheus = "ingest-prometheus",
+        /// Send only Sentry's envelopes.
+        IngestSentry = "ingest-sentry",
+        /// Send only SkyWalking's data.
+        IngestSkywalking = "ingest-skywalking",
         /// Run queries and read metrics.
         Read = "read",
         /// Full access, including changes.
         Admin = "admin",
+    }
+}
+
+impl Scope {
+    /// Whether a token with this scope may do what requires `other`.
+    pub fn includes(self, other: Self) -> bool {
+        let parent = match other {
+            Self::Agent | Self::Ingest | Self::Read | Self::Admin => Self::Admin,
+            Self::IngestInflux
+            | Self::IngestLoki
+            | Self::IngestOtlp
+            | Self::IngestPrometheus
+            | Self::IngestSentry
+            | Self::IngestSkywalking => Self::Ingest,
+        };
+        [other, parent, Self::Admin].contains(&self)
     }
 }
 

@@ -66,7 +66,7 @@ pub(crate) struct AgentContext {
     pub(crate) proofs: Proofs,
     pub(crate) plugin_pacer: PluginPacer,
     pub(crate) receivers: Arc<Receivers>,
-    /// Agents must present a token with the `ingest` scope. If `None`, any client that can connect is
+    /// Agents must present a token with the `agent` scope. If `None`, any client that can connect is
     /// accepted.
     pub(crate) tokens: Option<SharedTokens>,
 }
@@ -171,16 +171,16 @@ impl AgentContext {
         }
         let Some(tokens) = &self.tokens else { return Ok(None) };
         let presented = request.metadata().get("authorization").map(|value| value.as_encoded_bytes());
-        tokens.authorize(presented, Scope::Ingest).map(Some).map_err(|refusal| {
+        tokens.authorize(presented, Scope::Agent).map(Some).map_err(|refusal| {
             self.metrics.reject(refusal.name());
             let what = match refusal {
                 AuthError::NoToken => "the agent sent no token",
                 AuthError::UnknownToken | AuthError::Starting => "the agent's token is unknown",
                 AuthError::Expired => "the agent's token has expired",
-                AuthError::Scope => "the agent's token does not have the scope ingest",
+                AuthError::Scope => "the agent's token does not have the scope agent",
             };
             Status::unauthenticated(format!(
-                "{what}: create one with `metaflow ctl token create --scope ingest`, save it to a file, and \
+                "{what}: create one with `metaflow ctl token create --scope agent`, save it to a file, and \
                  set token_file in the agent's configuration"
             ))
         })

@@ -267,11 +267,7 @@ impl Tokens {
         if *is_expired {
             return Err(AuthError::Expired);
         }
-        if scopes.contains(&scope) || scopes.contains(&Scope::Admin) {
-            Ok(name)
-        } else {
-            Err(AuthError::Scope)
-        }
+        if scopes.iter().any(|granted| granted.includes(scope)) { Ok(name) } else { Err(AuthError::Scope) }
     }
 }
 

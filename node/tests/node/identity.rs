@@ -238,15 +238,15 @@ async fn a_clone_gets_a_new_id_and_the_original_keeps_its_own_across_reconnects_
 async fn revoking_a_token_ends_its_streams_and_no_others() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("tokens.toml");
-    let kept = token(&file, "kept", "ingest").await;
+    let kept = token(&file, "kept", "agent").await;
     let without = std::fs::read(&file).unwrap();
-    let (ingest, read) = (token(&file, "agents", "ingest").await, token(&file, "reader", "read").await);
+    let (revoked, read) = (token(&file, "agents", "agent").await, token(&file, "reader", "read").await);
     let settings = format!("http.tokens_file = {file:?}\ngrpc.connections_max = 2");
     let node = Node::start_with(directory.path(), &settings).await;
     let bystander = Agent::connect(&node, hello("web-1", 1, 1), &kept).await.unwrap();
-    let mut agent = Agent::connect(&node, hello("web-2", 2, 2), &ingest).await.unwrap();
+    let mut agent = Agent::connect(&node, hello("web-2", 2, 2), &revoked).await.unwrap();
     let (batches, queue) = mpsc::channel(1);
-    let acks = agent.client.ingest(authorized(ReceiverStream::new(queue), &ingest)).await;
+    let acks = agent.client.ingest(authorized(ReceiverStream::new(queue), &revoked)).await;
     let mut acks = acks.unwrap().into_inner();
     let observe = node.http.get(format!("{}/v1/observe", node.url)).bearer_auth(&read).send();
     let observed = observe.await.unwrap().error_for_status().unwrap();

@@ -355,6 +355,7 @@ async fn senders_need_the_ingest_scope_and_retry_while_the_node_starts() {
     let dir = tempfile::tempdir().unwrap();
     let tokens = dir.path().join("tokens.toml");
     let (ingest, read) = (token(&tokens, "sender", "ingest").await, token(&tokens, "reader", "read").await);
+    let otlp = token(&tokens, "browser", "ingest-otlp").await;
     let store = Store::start(dir.path()).await.unwrap();
     store.signal_engine(Signal::STOP).unwrap();
     let node =
@@ -377,4 +378,9 @@ async fn senders_need_the_ingest_scope_and_retry_while_the_node_starts() {
     let metrics = metrics.text().await.unwrap();
     let counted = "metaflow_receiver_refused_requests_total{protocol=\"influx\",reason=\"scope\"} 1";
     assert!(metrics.contains(counted), "{metrics}");
+
+    assert_eq!(call(&node, OTLP_LOGS, &otlp, vec![resource_logs("a")]).await, Ok(vec![]));
+    assert_eq!(write(&otlp).await.status(), 403, "the token is limited to another protocol");
+    let forwarded = node.http.post(format!("{}/v1/logs", node.url)).header("metaflow-node", "unknown");
+    assert_eq!(forwarded.bearer_auth(&otlp).send().await.unwrap().status(), 403);
 }

@@ -268,19 +268,21 @@ async fn standalone_node_rejects_node_to_node_calls() {
     }
 }
 
-/// If a node has tokens and requires no client certificate, an agent must present a token with the ingest
-/// scope.
+/// If a node has tokens and requires no client certificate, an agent must present a token with the agent
+/// scope. A sender's token may be public, as in a Sentry DSN.
 #[tokio::test]
-async fn agent_needs_an_ingest_token_if_tokens_are_configured() {
+async fn agent_needs_an_agent_token_if_tokens_are_configured() {
     let dir = tempfile::tempdir().unwrap();
     let tokens = dir.path().join("tokens.toml");
-    let (ingest, read) = (token(&tokens, "agents", "ingest").await, token(&tokens, "reader", "read").await);
+    let agent = token(&tokens, "agents", "agent").await;
+    let (ingest, read) = (token(&tokens, "sender", "ingest").await, token(&tokens, "reader", "read").await);
     let node = Node::start_with(dir.path(), &format!("http.tokens_file = {tokens:?}\n")).await;
     for (token, part) in [
         (None, Some("sent no token")),
         (Some("mf_wrong"), Some("token is unknown")),
-        (Some(read.as_str()), Some("does not have the scope ingest")),
-        (Some(ingest.as_str()), None),
+        (Some(read.as_str()), Some("does not have the scope agent")),
+        (Some(ingest.as_str()), Some("does not have the scope agent")),
+        (Some(agent.as_str()), None),
     ] {
         let channel = Endpoint::new(node.grpc.clone()).unwrap().connect().await.unwrap();
         let shown = move |mut request: tonic::Request<()>| {

@@ -34,8 +34,8 @@ pub enum TokenCommand {
         /// Name of the token's owner, as shown in the audit log.
         #[arg(long)]
         name: String,
-        /// The token's scope. Can be repeated. Agents need ingest and dashboards need read; admin includes
-        /// all scopes.
+        /// The token's scope. Can be repeated. Agents need agent, other senders ingest, and dashboards read;
+        /// admin includes all scopes.
         #[arg(long, value_enum, required = true)]
         scope: Vec<Scope>,
         /// Lifetime, such as 90d. By default, the token does not expire.

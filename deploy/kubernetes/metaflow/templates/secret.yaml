@@ -21,6 +21,6 @@ stringData:
 
     [[token]]
     name = "agents"
-    scopes = ["ingest"]
+    scopes = ["agent"]
     sha256 = "{{ get $keys "agent-token" | sha256sum }}"
 {{- end }}

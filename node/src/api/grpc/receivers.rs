@@ -9,7 +9,6 @@ use axum::{
     response::Response,
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
-use metaflow_api::admin::Scope;
 use metaflow_intake_formats::Call;
 use metaflow_intake_server::grpc;
 use tonic::Status;
@@ -44,9 +43,10 @@ fn authorize(
     let chunks = body.into_data_stream().map_err(|error| Status::cancelled(error.to_string()));
     let Some(tokens) = &context.tokens else { return Ok(chunks.boxed()) };
     let presented = credentials::bearer(call.protocol(), headers, "");
-    let grant = tokens.authorize(presented.as_deref(), Scope::Ingest).map_err(|error| {
+    let scope = credentials::scope(call.protocol());
+    let grant = tokens.authorize(presented.as_deref(), scope).map_err(|error| {
         context.receivers.metrics.refused(call.protocol(), error.name());
-        Status::unauthenticated("a token with the scope ingest is required")
+        Status::unauthenticated(format!("a token with the scope ingest or {scope} is required"))
     })?;
     Ok(grant.limit(chunks, || Status::unauthenticated("the token was revoked")).boxed())
 }

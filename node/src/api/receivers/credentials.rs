@@ -2,7 +2,20 @@
 
 use axum::http::{HeaderMap, header::AUTHORIZATION};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use metaflow_api::admin::Scope;
 use metaflow_intake_formats::Protocol;
+
+/// The narrowest scope that may send with a protocol.
+pub(in crate::api) fn scope(protocol: Protocol) -> Scope {
+    match protocol {
+        Protocol::RemoteWrite => Scope::IngestPrometheus,
+        Protocol::Otlp(_) => Scope::IngestOtlp,
+        Protocol::Influx => Scope::IngestInflux,
+        Protocol::Loki => Scope::IngestLoki,
+        Protocol::Sentry => Scope::IngestSentry,
+        Protocol::SkyWalking(_) => Scope::IngestSkywalking,
+    }
+}
 
 /// The request's token as the value of an `Authorization: Bearer` header.
 pub(in crate::api) fn bearer(protocol: Protocol, headers: &HeaderMap, query: &str) -> Option<Vec<u8>> {

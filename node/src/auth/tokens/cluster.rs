@@ -58,7 +58,7 @@ pub(crate) fn plan_create(
     let invalid = |text: &str| TokenError::Invalid(text.to_owned());
     check_name(name).map_err(|error| invalid(&error.to_string()))?;
     if scopes.is_empty() {
-        return Err(invalid("a token needs one or more of the scopes ingest, read and admin"));
+        return Err(invalid("a token needs one or more scopes, such as agent, ingest, read or admin"));
     }
     if *expires_in_seconds == Some(0) {
         return Err(invalid("a token must last for at least one second"));

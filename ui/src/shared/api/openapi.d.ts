@@ -2612,7 +2612,7 @@ export interface components {
          * @description What a token grants access to.
          * @enum {string}
          */
-        Scope: "ingest" | "read" | "admin";
+        Scope: "agent" | "ingest" | "ingest-influx" | "ingest-loki" | "ingest-otlp" | "ingest-prometheus" | "ingest-sentry" | "ingest-skywalking" | "read" | "admin";
         /** @description A service definition. A client or server belongs to the service if it matches any entry. */
         Service: {
             /**

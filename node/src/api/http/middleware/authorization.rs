@@ -62,10 +62,13 @@ impl Authorizer {
         let headers = request.headers();
         self.allowed_hosts.check(headers).map_err(Denied::Site)?;
         cross_site::check_link(headers, request.uri()).map_err(Denied::Site)?;
-        // Forwarding reveals the names of the nodes, even on a public route.
-        let forwarding = headers.contains_key(MEMBER_HEADER).then_some(Scope::Read);
-        let Some(scope) = required_scope(request.method(), request.uri().path()).or(forwarding) else {
-            return Ok(Access::Open);
+        // Forwarding reveals the names of the nodes, which neither the public nor a sender may read.
+        let is_forwarded = headers.contains_key(MEMBER_HEADER);
+        let scope = match required_scope(request.method(), request.uri().path()) {
+            None if is_forwarded => Scope::Read,
+            None => return Ok(Access::Open),
+            Some(scope) if is_forwarded && Scope::Ingest.includes(scope) => Scope::Admin,
+            Some(scope) => scope,
         };
         let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
         let query = request.uri().query().unwrap_or_default();
@@ -89,7 +92,8 @@ impl Authorizer {
 
     /// `None` unless the proxy names a user. Senders of telemetry always need a token.
     fn check_user(&self, request: &Request, scope: Scope) -> Option<Result<Access, Denied>> {
-        let SenderAddress(peer) = request.extensions().get().filter(|_| scope != Scope::Ingest)?;
+        let is_sender = receivers::protocol(request.method(), request.uri().path()).is_some();
+        let SenderAddress(peer) = request.extensions().get().filter(|_| !is_sender)?;
         let user = proxy_login::user(&self.proxy, *peer, request.headers())?;
         let is_allowed = user.is_admin || scope == Scope::Read;
         Some(if is_allowed { Ok(Access::User(user.name.to_owned())) } else { Err(Denied::NotAdmin) })
@@ -130,8 +134,8 @@ pub(crate) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
     {
         return None;
     }
-    if receivers::protocol(method, path).is_some() {
-        return Some(Scope::Ingest);
+    if let Some(protocol) = receivers::protocol(method, path) {
+        return Some(credentials::scope(protocol));
     }
     if ADMIN_READS.iter().any(|prefix| path.starts_with(prefix)) {
         return Some(Scope::Admin);
@@ -282,7 +286,7 @@ mod tests {
             (Method::POST, "/prometheus/api/v1/query_range", Some(Scope::Read)),
             (Method::DELETE, "/prometheus/api/v1/series", Some(Scope::Admin)),
             (Method::POST, "/loki/api/v1/query_range", Some(Scope::Read)),
-            (Method::POST, "/loki/api/v1/push", Some(Scope::Ingest)),
+            (Method::POST, "/loki/api/v1/push", Some(Scope::IngestLoki)),
             (Method::HEAD, "/v1/status", Some(Scope::Read)),
             (Method::GET, "/healthy", Some(Scope::Read)),
             (Method::GET, "//health/live", Some(Scope::Read)),
@@ -296,9 +300,9 @@ mod tests {
             (Method::HEAD, "/v1/audit", Some(Scope::Admin)),
             (Method::POST, "/v1/backup", Some(Scope::Admin)),
             (Method::GET, "/v1/observe", Some(Scope::Read)),
-            (Method::POST, "/v1/logs", Some(Scope::Ingest)),
+            (Method::POST, "/v1/logs", Some(Scope::IngestOtlp)),
             (Method::GET, "/v1/logs", Some(Scope::Read)),
-            (Method::POST, "/api/7/envelope/", Some(Scope::Ingest)),
+            (Method::POST, "/api/7/envelope/", Some(Scope::IngestSentry)),
             (Method::PUT, "/v1/query", Some(Scope::Admin)),
             (Method::DELETE, "/metrics", Some(Scope::Admin)),
             (Method::OPTIONS, "/v1/query", Some(Scope::Admin)),
