@@ -48,7 +48,7 @@ use tokio::{
 
 use crate::runtime::demand::Demand;
 use crate::runtime::supervisor::{Mailbox, Supervisor};
-use crate::store::{self, Store, regions::MissingRegions};
+use crate::store::{self, Store, regions::MissingShards};
 pub use blocks::Blocks;
 use lookup_cache::LookupCache;
 use rows::{Body, Chunk};
@@ -94,7 +94,7 @@ pub struct Query {
     chunks: mpsc::Sender<Chunk>,
     deadline: Instant,
     workload: Workload,
-    missing: MissingRegions,
+    missing: MissingShards,
 }
 
 /// A backend that runs read-only statements.
@@ -105,7 +105,7 @@ pub trait QueryBackend: Send + Sync + 'static {
         &'a self,
         sql: &'a str,
         settings: &'a [(&'static str, String)],
-        missing: &'a MissingRegions,
+        missing: &'a MissingShards,
     ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send;
 
     /// A unique value for [`store::MARK_SETTING`].
@@ -119,7 +119,7 @@ pub trait QueryBackend: Send + Sync + 'static {
     }
 
     /// Whether statements read several regions.
-    fn is_multi_region(&self) -> bool {
+    fn is_distributed(&self) -> bool {
         false
     }
 
@@ -129,7 +129,7 @@ pub trait QueryBackend: Send + Sync + 'static {
     }
 
     /// The other regions that statements would read now.
-    fn reachable_regions(&self) -> Vec<String> {
+    fn reachable_shards(&self) -> Vec<String> {
         vec![]
     }
 
@@ -161,11 +161,11 @@ impl QueryBackend for Store {
         Self::wait_for_canceled(self, mark).await;
     }
 
-    fn is_multi_region(&self) -> bool {
-        Self::is_multi_region(self)
+    fn is_distributed(&self) -> bool {
+        Self::is_distributed(self)
     }
 
-    fn reachable_regions(&self) -> Vec<String> {
+    fn reachable_shards(&self) -> Vec<String> {
         self.topology().reachable()
     }
 
@@ -181,9 +181,9 @@ impl QueryBackend for Store {
         &'a self,
         sql: &'a str,
         settings: &'a [(&'static str, String)],
-        missing: &'a MissingRegions,
+        missing: &'a MissingShards,
     ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send {
-        self.query_regions(sql, settings, missing).map_err(|error| match error {
+        self.query_shards(sql, settings, missing).map_err(|error| match error {
             store::Error::Transient { code, message } | store::Error::Refused { code, message } => {
                 BackendError::Refused { code, message }
             }
@@ -244,11 +244,11 @@ pub struct Querier<S> {
     demand: Demand,
     compiling: Arc<Semaphore>,
     /// IDs, with the regions that their lookup lacked. They take at most 12 MiB.
-    id_cache: Arc<LookupCache<(Ids, MissingRegions), 1_024>>,
+    id_cache: Arc<LookupCache<(Ids, MissingShards), 1_024>>,
     /// By [`Workload`].
     preflight_caches: Arc<[preflights::Cache; 2]>,
     workload: Workload,
-    missing: MissingRegions,
+    missing: MissingShards,
     /// What the results since [`Querier::recording`] are subject to.
     freshness: Arc<std::sync::Mutex<Freshness>>,
     started: Instant,
@@ -292,7 +292,7 @@ impl<S: QueryBackend> Querier<S> {
             id_cache: Arc::default(),
             preflight_caches: Arc::default(),
             workload: Workload::Interactive,
-            missing: MissingRegions::default(),
+            missing: MissingShards::default(),
             freshness: Arc::default(),
             started: Instant::now(),
         };
@@ -308,7 +308,7 @@ impl<S: QueryBackend> Querier<S> {
 
     /// A handle whose queries record the regions that their results lack in `missing`, and their
     /// [`Self::freshness`].
-    pub fn recording(&self, missing: &MissingRegions) -> Self {
+    pub fn recording(&self, missing: &MissingShards) -> Self {
         Self { missing: missing.clone(), freshness: Arc::default(), ..self.clone() }
     }
 
@@ -343,19 +343,19 @@ impl<S: QueryBackend> Querier<S> {
         self.load.waiting.load(Relaxed)
     }
 
-    /// Runs a SQL query. The backend determines `is_multi_region`.
+    /// Runs a SQL query. The backend determines `is_distributed`.
     pub async fn query<R: DeserializeOwned>(
         &self,
         sql: &str,
         request: &Request<'_>,
     ) -> Result<Rows<R>, Error> {
-        let Request { database, now_seconds, timezone, is_multi_region: _ } = *request;
-        let is_multi_region = self.source.is_multi_region();
+        let Request { database, now_seconds, timezone, is_distributed: _ } = *request;
+        let is_distributed = self.source.is_distributed();
         let (sql, database, timezone) =
             (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
         let compile = move |store| {
             let (database, timezone) = (database.as_deref(), timezone.as_deref());
-            let request = Request { database, now_seconds, timezone, is_multi_region };
+            let request = Request { database, now_seconds, timezone, is_distributed };
             metaflow_query::compile_with(&sql, &request, store)
         };
         self.plan_and_run(compile, |compiled| self.run_compiled(compiled)).await
@@ -383,7 +383,7 @@ impl<S: QueryBackend> Querier<S> {
         selection: Selection,
         now_seconds: u32,
     ) -> Result<Rows<R>, Error> {
-        let request = Request { is_multi_region: self.source.is_multi_region(), ..request_at(now_seconds) };
+        let request = Request { is_distributed: self.source.is_distributed(), ..request_at(now_seconds) };
         self.plan_and_run(move |store| selection.compile_with(&request, store), |it| self.run(it)).await
     }
 
@@ -442,9 +442,9 @@ impl<S: QueryBackend> Querier<S> {
         self.submit_as(&sql, &limits, format)
     }
 
-    async fn look_up_ids(&self, set: &IdSet) -> Result<Option<(Ids, MissingRegions)>, Error> {
+    async fn look_up_ids(&self, set: &IdSet) -> Result<Option<(Ids, MissingShards)>, Error> {
         let Statement { sql, columns, limits, .. } = set.lookup();
-        let missing = MissingRegions::default();
+        let missing = MissingShards::default();
         let body = self.recording(&missing).submit(&sql, &limits)?;
         let mut rows = Rows::<(String,)>::open(columns, vec![], body).await?;
         Ok(rows.collect().await?.pop().and_then(|(text,)| Ids::parse(text)).map(|ids| (ids, missing)))
@@ -527,5 +527,5 @@ impl<S: QueryBackend> Querier<S> {
 
 /// The compilation context for selections, which name their table and use Unix time.
 fn request_at(now_seconds: u32) -> Request<'static> {
-    Request { database: None, now_seconds, timezone: None, is_multi_region: false }
+    Request { database: None, now_seconds, timezone: None, is_distributed: false }
 }

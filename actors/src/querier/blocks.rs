@@ -23,7 +23,7 @@ pub struct Blocks {
 impl<S: QueryBackend> Querier<S> {
     /// Like [`Self::select`], for results that have only numbers and strings.
     pub async fn read_blocks(&self, read: Read, now_seconds: u32) -> Result<Blocks, Error> {
-        let request = Request { is_multi_region: self.source.is_multi_region(), ..request_at(now_seconds) };
+        let request = Request { is_distributed: self.source.is_distributed(), ..request_at(now_seconds) };
         match read {
             Read::Statement(statement) => self.open_blocks(*statement).await,
             Read::Selection(selection) => {

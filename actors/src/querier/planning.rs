@@ -62,11 +62,11 @@ impl<S: QueryBackend> Querier<S> {
     ) -> Result<R, Error> {
         let compile = Arc::new(compile);
         for _ in 0..ATTEMPTS_MAX {
-            let (regions, compile) = (self.source.reachable_regions(), Arc::clone(&compile));
+            let (regions, compile) = (self.source.reachable_shards(), Arc::clone(&compile));
             let compiled = self.plan(move |store| compile(store)).await?;
             let reads_rollups = compiled.reads_rollups();
             let rows = run(compiled).await?;
-            if !reads_rollups || self.source.reachable_regions().iter().all(|it| regions.contains(it)) {
+            if !reads_rollups || self.source.reachable_shards().iter().all(|it| regions.contains(it)) {
                 return Ok(rows);
             }
         }

@@ -6,7 +6,7 @@ use metaflow_query::{Preflight, PreflightResults};
 use tokio::time::{Instant, timeout};
 
 use super::{Error, Querier, QueryBackend, lookup_cache::LookupCache};
-use crate::store::regions::MissingRegions;
+use crate::store::regions::MissingShards;
 
 /// A preflight on fewer rows is cheap, so only concurrent queries share it, and new rows count at once.
 const CACHED_ROWS_MIN: u64 = 20_000;
@@ -18,7 +18,7 @@ pub(super) type Cache = LookupCache<Outcome, 128>;
 pub(super) struct Outcome {
     rows: u64,
     result: Arc<str>,
-    missing: MissingRegions,
+    missing: MissingShards,
 }
 
 impl<S: QueryBackend> Querier<S> {
@@ -44,7 +44,7 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     async fn run_preflight(&self, preflight: &Preflight) -> Result<Option<Outcome>, Error> {
-        let missing = MissingRegions::default();
+        let missing = MissingShards::default();
         let querier = self.recording(&missing);
         match async { querier.run::<(u64, String)>(preflight.statement()).await?.collect().await }.await {
             Ok(mut all) => Ok(all.pop().map(|(rows, text)| Outcome { rows, result: text.into(), missing })),

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{BackendError, Error, Query, Workload, rows::Chunk};
-use crate::store::regions::MissingRegions;
+use crate::store::regions::MissingShards;
 
 /// Queries that join take no place in the queue, so they need a limit of their own.
 const READERS_MAX: usize = 64;
@@ -27,7 +27,7 @@ pub(super) struct Execution {
     pub(super) settings: Vec<(&'static str, String)>,
     pub(super) workload: Workload,
     /// The regions that the result lacks.
-    pub(super) missing: MissingRegions,
+    pub(super) missing: MissingShards,
     audience: Mutex<Audience>,
 }
 
@@ -41,14 +41,14 @@ struct Audience {
 struct Reader {
     chunks: mpsc::Sender<Chunk>,
     deadline: Instant,
-    missing: MissingRegions,
+    missing: MissingShards,
 }
 
 impl Execution {
     pub(super) fn new(Query { sql, settings, chunks, deadline, workload, missing }: Query) -> Self {
         let audience =
             Audience { readers: vec![Reader { chunks, deadline, missing }], open_until: Some(deadline) };
-        Self { sql, settings, workload, missing: MissingRegions::default(), audience: Mutex::new(audience) }
+        Self { sql, settings, workload, missing: MissingShards::default(), audience: Mutex::new(audience) }
     }
 
     /// Adds the query's caller to the readers if the query is the same and can still get the whole result.

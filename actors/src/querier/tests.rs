@@ -24,7 +24,7 @@ impl QueryBackend for FakeBackend {
         &'a self,
         sql: &'a str,
         settings: &'a [(&'static str, String)],
-        missing: &'a MissingRegions,
+        missing: &'a MissingShards,
     ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send {
         self.queries.lock().unwrap().push((sql.to_owned(), settings.to_vec()));
         missing.extend(["us".to_owned()]);
@@ -50,7 +50,7 @@ impl Querier<FakeBackend> {
 }
 
 const NOW: Request<'static> =
-    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false };
+    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
 const SQL: &str =
     "SELECT auto_service_1, Sum(request) AS requests FROM application_map GROUP BY auto_service_1";
 const BODY: &[u8] = b"[\"c0\", \"c1\"]\n[\"String\", \"UInt64\"]\n\
@@ -93,7 +93,7 @@ async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
     let querier = querier(Some(Ok(BODY))).await;
     let executions = || querier.source.queries.lock().unwrap().len();
     let gate = querier.source.gate.write().await;
-    let missing = MissingRegions::default();
+    let missing = MissingShards::default();
     let [first, unread] = [(); 2].map(|()| querier.submit("a", &LIMITS).unwrap());
     let last = querier.recording(&missing).submit("a", &LIMITS).unwrap();
     let rule = querier.for_rule().submit("a", &LIMITS).unwrap();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use metaflow_schema::{Table, names, tables::SERIES};
 
-use super::{Error, Store, number, regions::MissingRegions, row};
+use super::{Error, Store, number, regions::MissingShards, row};
 
 /// Series with larger labels are not returned. Other back ends refuse far smaller ones.
 const LABELS_BYTES_MAX: usize = 32 << 10;
@@ -41,7 +41,7 @@ impl Store {
             let [kind, id, name, attributes] = row(found)?;
             Ok(((number(&kind)?, number(&id)?), TagValue { name, attributes: json(&attributes)? }))
         };
-        let missing = MissingRegions::default();
+        let missing = MissingShards::default();
         let rows = self.rows(&self.across_own_region(&sql, &missing)).await?;
         let found: BTreeMap<_, _> = rows.into_iter().map(parse).collect::<Result<_, Error>>()?;
         if !ids.iter().all(|id| found.contains_key(id)) {
@@ -72,7 +72,7 @@ impl Store {
             let (id, labels, ids) = (number(&id)?, json(&labels)?, json(&ids)?);
             Ok(StoredSeries { id, metric, labels, sender, metric_type, help, ids })
         };
-        let sql = self.across_own_region(&sql, &MissingRegions::default());
+        let sql = self.across_own_region(&sql, &MissingShards::default());
         self.rows(&sql).await?.into_iter().map(parse).collect()
     }
 }

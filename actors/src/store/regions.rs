@@ -54,9 +54,9 @@ pub struct Topology {
 
 /// Collects the names of the shards that queries left out. Clones share the set.
 #[derive(Debug, Clone, Default)]
-pub struct MissingRegions(Arc<Mutex<BTreeSet<String>>>);
+pub struct MissingShards(Arc<Mutex<BTreeSet<String>>>);
 
-impl MissingRegions {
+impl MissingShards {
     pub fn names(&self) -> BTreeSet<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -95,7 +95,7 @@ impl Topology {
     pub(super) fn choose<'a>(
         &self,
         shards: impl IntoIterator<Item = &'a Shard>,
-        missing: &MissingRegions,
+        missing: &MissingShards,
     ) -> Vec<&'a Shard> {
         let (chosen, others): (Vec<_>, Vec<_>) = shards.into_iter().partition(|it| self.is_reachable(it));
         missing.extend(others.into_iter().map(Shard::to_string));
@@ -134,7 +134,7 @@ impl Store {
     }
 
     /// Whether queries read several shards, each with its own part of the IDs.
-    pub fn is_multi_region(&self) -> bool {
+    pub fn is_distributed(&self) -> bool {
         !self.shared.topology.borrow().peers.is_empty()
     }
 
@@ -224,7 +224,7 @@ impl Store {
     /// found and a shard did not respond.
     pub async fn shard_using(&self, node_id: u16) -> Result<Option<Shard>, Error> {
         let claims = format!("SELECT node FROM {ID_RANGES} WHERE node = {node_id} LIMIT 1");
-        if !self.is_multi_region() || !self.rows(&claims).await?.is_empty() {
+        if !self.is_distributed() || !self.rows(&claims).await?.is_empty() {
             return Ok(None);
         }
         let settings = owned(&CONNECTION_SETTINGS);
@@ -245,31 +245,31 @@ impl Store {
 
     /// Like [`Self::query_stream`], but over all reachable shards, and adds the others to `missing`. The
     /// statement must come from `metaflow_query`, and must send no data before it has finished.
-    pub fn query_regions<'a>(
+    pub fn query_shards<'a>(
         &'a self,
         sql: &'a str,
         settings: &'a [(&'static str, String)],
-        missing: &'a MissingRegions,
+        missing: &'a MissingShards,
     ) -> impl Stream<Item = Result<Bytes, Error>> + Send + 'a {
         stream::once(self.start_query(sql, settings, missing)).try_flatten()
     }
 
     /// A function that makes a subquery read all reachable shards. The others are added to `missing`. The
     /// statement needs [`distributed_settings`], and fails if one of its shards does not respond.
-    pub(super) fn across_regions(&self, missing: &MissingRegions) -> impl Fn(&str) -> String + Sync + use<> {
+    pub(super) fn across_shards(&self, missing: &MissingShards) -> impl Fn(&str) -> String + Sync + use<> {
         let topology = self.topology();
         topology.rewriter(&topology.choose(topology.peers.keys(), missing))
     }
 
-    /// Like [`Self::across_regions`], for the shards of this region.
-    pub(super) fn across_own_region(&self, sql: &str, missing: &MissingRegions) -> String {
+    /// Like [`Self::across_shards`], for the shards of this region.
+    pub(super) fn across_own_region(&self, sql: &str, missing: &MissingShards) -> String {
         let topology = self.topology();
         topology.rewriter(&topology.choose(topology.siblings(), missing))(sql)
     }
 
     /// Makes a query read every shard of this region, which together have its dictionary.
     pub fn across_whole_region(&self, sql: &str) -> Result<String, Error> {
-        let missing = MissingRegions::default();
+        let missing = MissingShards::default();
         let sql = self.across_own_region(sql, &missing);
         missing.ensure_empty().map(|()| sql)
     }
@@ -278,7 +278,7 @@ impl Store {
         &self,
         sql: &str,
         settings: &[(&'static str, String)],
-        missing: &MissingRegions,
+        missing: &MissingShards,
     ) -> Result<BoxStream<'_, Result<Bytes, Error>>, Error> {
         let mut updates = self.shared.topology.subscribe();
         let topology = self.topology();

@@ -25,7 +25,7 @@ use metaflow_query::rollup::{Progress, table_name};
 use metaflow_schema::{Table, tables::rollup::PROGRESS};
 use tokio::time::Instant;
 
-use super::{Error, Store, client, number, regions::MissingRegions, row};
+use super::{Error, Store, client, number, regions::MissingShards, row};
 pub(super) use progress::CachedProgress;
 use schedule::Scope;
 
@@ -87,7 +87,7 @@ impl RollupJob {
     pub async fn run(&mut self, until: u32) -> Result<RollupRound, Error> {
         let (store, started) = (&self.store, Instant::now());
         let (version, known) = store.next_generation().await?;
-        let (topology, missing) = (store.topology(), MissingRegions::default());
+        let (topology, missing) = (store.topology(), MissingShards::default());
         topology.choose(topology.siblings(), &missing);
         let lacks_sibling = || topology.siblings().any(|it| missing.names().contains(&it.to_string()));
         let is_sweep =
@@ -150,10 +150,10 @@ impl Store {
     }
 
     /// Runs a query over all reachable shards.
-    async fn rows_of_regions(&self, sql: &str, missing: &MissingRegions) -> Result<Vec<Vec<String>>, Error> {
+    async fn rows_of_shards(&self, sql: &str, missing: &MissingShards) -> Result<Vec<Vec<String>>, Error> {
         let settings = limits();
         let body =
-            client::concat(self.query_regions(sql, &settings, missing), super::INTERNAL_RESPONSE_BYTES_MAX);
+            client::concat(self.query_shards(sql, &settings, missing), super::INTERNAL_RESPONSE_BYTES_MAX);
         let body = tokio::time::timeout(STATEMENT_TIMEOUT, body).await.map_err(|_| timed_out())??;
         let cells = |line: &str| line.split('\t').map(str::to_owned).collect();
         Ok(String::from_utf8_lossy(&body).lines().map(cells).collect())
@@ -164,7 +164,7 @@ impl Store {
         let mut settings = limits();
         settings.extend(INSERT_SETTINGS.map(|(name, value)| (name, value.to_owned())));
         settings.push(("query_id", self.query_id()));
-        if self.is_multi_region() {
+        if self.is_distributed() {
             settings.extend(super::regions::distributed_settings());
         }
         self.shared.client.execute_within(sql, &settings, STATEMENT_TIMEOUT).await

@@ -11,7 +11,7 @@ const PODS: u32 = 100_000;
 const LINES: u32 = 100_000;
 
 fn statement(query: &str) -> String {
-    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: false };
+    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed: false };
     match compile(query, &request) {
         Ok(Compiled::Select(statement)) => statement.sql,
         other => panic!("{query}: {other:?}"),

@@ -102,7 +102,7 @@ pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>>
 
 /// The statement that the querier would run for a query at this time, after its preflights.
 pub(crate) async fn planned(store: &Store, query: &str, now_seconds: u32) -> String {
-    let request = Request { database: None, now_seconds, timezone: None, is_multi_region: false };
+    let request = Request { database: None, now_seconds, timezone: None, is_distributed: false };
     let compile = |state| -> Statement {
         match compile_with(query, &request, state).unwrap_or_else(|error| panic!("{query}: {error}")) {
             Compiled::Select(statement) | Compiled::Catalog { more: Some(statement), .. } => statement,

@@ -37,7 +37,7 @@ fn by_server(second: u32, server: Peer) -> Seen {
     Seen { point: ServerProcess, second, client_key: 5, client: UNRESOLVED, server }
 }
 
-fn across_regions(second: u32) -> Vec<Seen> {
+fn across_shards(second: u32) -> Vec<Seen> {
     vec![by_client(second, FRONTEND), by_server(second, BACKEND)]
 }
 
@@ -83,10 +83,10 @@ async fn insert(store: &Store, servers: &[Vec<Seen>]) {
 /// A name, the observations, and the servers that are shown for the clients' rows, in order of time.
 fn cases() -> Vec<(&'static str, Vec<Seen>, &'static str)> {
     let from = |client_key, one| Seen { client_key, ..one };
-    let and = |more: &[Seen]| [&across_regions(10), more].concat();
+    let and = |more: &[Seen]| [&across_shards(10), more].concat();
     let (client, database) = (by_client(10, FRONTEND), (4, 3));
     vec![
-        ("another region", across_regions(10), "backend"),
+        ("another region", across_shards(10), "backend"),
         (
             "only one node failed",
             vec![client, Seen { client: FRONTEND, ..by_server(10, BACKEND) }],
@@ -164,14 +164,14 @@ async fn a_host_that_failed_over_is_one_host_with_two_sets_of_ids() {
     let ids = format!("({process}, 11, 'frontend', 0), ({host}, 11, 'a', 0), ({host}, 12, 'c', 0)");
     store.rows(&format!("INSERT INTO flow_tag.dictionary VALUES {ids}")).await.unwrap();
     let with = |more: &[Peer]| {
-        across_regions(10).into_iter().chain(more.iter().map(|client| by_client(20, *client))).collect()
+        across_shards(10).into_iter().chain(more.iter().map(|client| by_client(20, *client))).collect()
     };
     insert(&store, &[with(&[visitor]), with(&[other_host]), with(&[visitor, other_program])]).await;
     let query = format!(
         "SELECT server_port, auto_service_0 FROM l7_flow_log WHERE time >= {START} \
          AND observation_point = 's-p' ORDER BY server_port"
     );
-    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: true };
+    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed: true };
     let Ok(Compiled::Select(statement)) = compile(&query, &request) else { panic!("{query}") };
     let rows = store.rows(&statement.sql).await.unwrap();
     assert_eq!(rows, [["1", "frontend"], ["2", "10.1.0.1"], ["3", "10.1.0.1"]]);
@@ -183,11 +183,10 @@ async fn named_rows_are_grouped_filtered_and_counted_with_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     store_names(&store).await;
-    let resolved =
-        across_regions(10).into_iter().map(|one| Seen { client: FRONTEND, server: BACKEND, ..one });
-    let reused = [across_regions(10), vec![by_client(130, FRONTEND), by_server(130, (4, 1))]].concat();
-    let two_clients = [across_regions(10), vec![by_client(11, (3, 1)), by_server(11, BACKEND)]].concat();
-    insert(&store, &[across_regions(10), resolved.collect(), reused, two_clients]).await;
+    let resolved = across_shards(10).into_iter().map(|one| Seen { client: FRONTEND, server: BACKEND, ..one });
+    let reused = [across_shards(10), vec![by_client(130, FRONTEND), by_server(130, (4, 1))]].concat();
+    let two_clients = [across_shards(10), vec![by_client(11, (3, 1)), by_server(11, BACKEND)]].concat();
+    insert(&store, &[across_shards(10), resolved.collect(), reused, two_clients]).await;
     let edges = "region_0, auto_service_0, region_1, auto_service_1, Sum(request)";
     // While the minutes are open, and when they are closed.
     let tables = ["application_map.1s", "application_map.1m", "requests"];
@@ -237,7 +236,7 @@ async fn service_and_time_filters_skip_other_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     store_names(&store).await;
-    insert(&store, &[across_regions(10)]).await;
+    insert(&store, &[across_shards(10)]).await;
     // One service with many instances, for 20 minutes. Rows are sorted by service within each minute.
     for first in (0..ROWS).step_by(240_000) {
         let other = format!(
@@ -256,7 +255,7 @@ async fn service_and_time_filters_skip_other_rows() {
                              GROUP BY 1, 2"
         );
         let request =
-            Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: false };
+            Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed: false };
         let Ok(Compiled::Select(statement)) = compile(&query, &request) else { panic!("{query}") };
         let mut limited = format!("{} SETTINGS max_rows_to_read = {}", statement.sql, ROWS / 5);
         let rows = store.rows(&limited).await.unwrap();

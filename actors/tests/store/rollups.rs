@@ -46,7 +46,7 @@ async fn insert_traffic(store: &Store) {
 }
 
 fn compiled(query: &str, rollups: Option<Progress>) -> Statement {
-    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_multi_region: false };
+    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed: false };
     match compile_with(query, &request, StoreState { rollups, ..StoreState::default() }) {
         Ok(Compiled::Select(statement)) => statement,
         other => panic!("{query}: {other:?}"),

@@ -12,17 +12,13 @@ use crate::kit::{self, NEW_YEAR};
 
 const ROWS: &str = include_str!("sql/rows.sql");
 const CASES: &str = include_str!("sql/cases.txt");
-const REQUEST: Request<'static> = Request {
-    database: None,
-    now_seconds: NEW_YEAR,
-    timezone: Some("Europe/Berlin"),
-    is_multi_region: false,
-};
+const REQUEST: Request<'static> =
+    Request { database: None, now_seconds: NEW_YEAR, timezone: Some("Europe/Berlin"), is_distributed: false };
 
-fn statement(query: &str, is_multi_region: bool) -> Statement {
+fn statement(query: &str, is_distributed: bool) -> Statement {
     let rollups = Some(Progress { minutes_until: NEW_YEAR, hours_until: NEW_YEAR - 3_600, stale: (0, 0) });
     let store = StoreState { rollups, ..StoreState::default() };
-    match compile_with(query, &Request { is_multi_region, ..REQUEST }, store) {
+    match compile_with(query, &Request { is_distributed, ..REQUEST }, store) {
         Ok(Compiled::Select(statement)) => statement,
         other => panic!("{query}: {other:?}"),
     }

@@ -224,7 +224,7 @@ fn check_promql(text: &str, recorded: &[&str], now: u32) -> Result<(), String> {
 }
 
 fn check_sql(text: &str, now: u32) -> Result<(), String> {
-    let request = Request { database: None, now_seconds: now, timezone: None, is_multi_region: false };
+    let request = Request { database: None, now_seconds: now, timezone: None, is_distributed: false };
     let compiled = metaflow_query::compile(text, &request).map_err(|error| error.to_string())?;
     let Compiled::Select(statement) = compiled else { return Err("expected a SELECT".to_owned()) };
     let (values, labels): (Vec<_>, Vec<_>) = statement.columns.iter().partition(|it| it.name == VALUE_COLUMN);

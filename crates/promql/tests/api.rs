@@ -26,7 +26,7 @@ struct Scripted {
 
 impl Scripted {
     fn compile(&self, selection: &Selection) -> String {
-        let request = Request { database: None, now_seconds: NOW, timezone: None, is_multi_region: false };
+        let request = Request { database: None, now_seconds: NOW, timezone: None, is_distributed: false };
         let sql = selection.compile(&request).unwrap().sql;
         self.statements.borrow_mut().push(sql.clone());
         sql

@@ -36,7 +36,7 @@ fn translate(bencher: Bencher) {
         None => STATEMENTS.to_owned(),
     };
     let request =
-        Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false };
+        Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
     let mut statements = text.lines().filter(|line| !line.trim().is_empty()).cycle();
     bencher
         .counter(1_u32)

@@ -14,7 +14,7 @@ fn main() -> std::io::Result<()> {
         database: None,
         now_seconds: arguments.first().and_then(|now| now.parse().ok()).unwrap_or(1_700_000_000),
         timezone: arguments.get(1).map(String::as_str),
-        is_multi_region: arguments.get(2).is_some_and(|word| word == "regions"),
+        is_distributed: arguments.get(2).is_some_and(|word| word == "regions"),
     };
     let mut out = String::new();
     for line in text.lines().filter(|line| !line.trim().is_empty()) {

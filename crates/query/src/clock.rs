@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     fn clock(timezone: Option<&str>) -> Clock {
-        Clock::new(&Request { database: None, now_seconds: 1_700_000_000, timezone, is_multi_region: false })
+        Clock::new(&Request { database: None, now_seconds: 1_700_000_000, timezone, is_distributed: false })
             .unwrap()
     }
 
@@ -182,7 +182,7 @@ mod tests {
             database: None,
             now_seconds: 0,
             timezone: Some("Europe/Nowhere"),
-            is_multi_region: false,
+            is_distributed: false,
         };
         assert!(Clock::new(&request).is_err());
     }

@@ -53,8 +53,8 @@ pub struct Request<'a> {
     pub now_seconds: u32,
     /// IANA time zone (e.g. `Europe/Berlin`) for dates without an offset. `None` means UTC.
     pub timezone: Option<&'a str>,
-    /// Whether the statement may be [`distributed`] over regions, in each of which a name has another ID.
-    pub is_multi_region: bool,
+    /// Whether the statement may be [`distributed`] over shards, in each of which a name has another ID.
+    pub is_distributed: bool,
 }
 
 /// What the store holds, which decides the tables that a query reads.
@@ -190,7 +190,7 @@ pub fn is_timezone(name: &str) -> bool {
             database: None,
             now_seconds: 0,
             timezone: Some(name),
-            is_multi_region: false,
+            is_distributed: false,
         })
         .is_ok()
 }
@@ -199,7 +199,7 @@ pub fn is_timezone(name: &str) -> bool {
 /// Returns `None` if the zone is unknown or the time out of range.
 pub fn format_time(micros: i64, timezone: Option<&str>) -> Option<String> {
     let clock =
-        Clock::new(&Request { database: None, now_seconds: 0, timezone, is_multi_region: false }).ok()?;
+        Clock::new(&Request { database: None, now_seconds: 0, timezone, is_distributed: false }).ok()?;
     let format = if micros % 1_000_000 == 0 { "%F %T" } else { "%F %T%.6f" };
     Some(clock.zoned(micros)?.strftime(format).to_string())
 }

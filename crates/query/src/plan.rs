@@ -58,7 +58,7 @@ struct Planner<'a> {
     grouped: bool,
     /// The side whose rows count, or `None` if all do.
     preferred: Option<Side>,
-    is_multi_region: bool,
+    is_distributed: bool,
     needs: parts::Needs,
     /// The result columns planned so far.
     outputs: Vec<Output>,
@@ -137,7 +137,7 @@ fn plan(
                 registry: Registry::default(),
                 grouped: selection.is_grouped(),
                 preferred,
-                is_multi_region: request.is_multi_region,
+                is_distributed: request.is_distributed,
                 needs: parts::Needs::default(),
                 outputs: vec![],
             };

@@ -34,7 +34,7 @@ use crate::ROWS_DEFAULT;
 ///     .order_by_descending(requests)
 ///     .limit(10);
 /// let request =
-///     Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false };
+///     Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
 /// assert_eq!(busiest.compile(&request)?.columns.len(), 2);
 /// # Ok::<(), metaflow_query::Error>(())
 /// ```

@@ -25,7 +25,7 @@ impl language::Backend for Recorder {
             database: None,
             now_seconds: NOW,
             timezone: None,
-            is_multi_region: false,
+            is_distributed: false,
         };
         self.0.borrow_mut().push(selection.compile(&request).unwrap().sql);
         Ok(())

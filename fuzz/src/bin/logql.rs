@@ -21,7 +21,7 @@ impl Backend for Fixture<'_> {
             database: None,
             now_seconds: NOW,
             timezone: None,
-            is_multi_region: false,
+            is_distributed: false,
         };
         selection.compile(&request).map_err(|_| Error::Interrupted)?;
         self.check_canceled()?;

@@ -9,7 +9,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         database: None,
         now_seconds: 1_700_000_000,
         timezone: Some("Europe/Berlin"),
-        is_multi_region: false,
+        is_distributed: false,
     };
     if let Err(error) = compile(&String::from_utf8_lossy(input), &request) {
         assert!(!error.to_string().is_empty());

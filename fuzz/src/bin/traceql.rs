@@ -18,7 +18,7 @@ impl language::Backend for Fixture {
             database: None,
             now_seconds: NOW,
             timezone: None,
-            is_multi_region: false,
+            is_distributed: false,
         };
         selection.compile(&request).map_err(|_| Error::Interrupted)?;
         [("1", "2", 1), ("2", "1", 0), ("3", "1", 1)].into_iter().try_for_each(|(id, parent, number)| {

@@ -19,7 +19,7 @@ use metaflow_schema::{
 };
 
 use super::{
-    Error, MINUTE, MissingRegions, STATEMENT_TIMEOUT, Store, limits, number, row,
+    Error, MINUTE, MissingShards, STATEMENT_TIMEOUT, Store, limits, number, row,
     schedule::{self, Inputs, Published},
     timed_out,
 };
@@ -39,7 +39,7 @@ pub(super) async fn compute(
     store: &Store,
     batch: &Range<u32>,
     until: u32,
-    missing: &MissingRegions,
+    missing: &MissingShards,
 ) -> Result<usize, Error> {
     let widened = |range: &Range<u32>| {
         range.start.saturating_sub(APART_SECONDS)..range.end.saturating_add(APART_SECONDS).min(until)
@@ -70,9 +70,9 @@ pub(super) async fn compute(
     for rollup in &ROLLUPS {
         for (table, range) in sources(rollup, &minutes) {
             let names_peers =
-                !store.rows_of_regions(&has_peers_to_name(table, &range), missing).await?.is_empty();
-            let (across_regions, is_multi_region) = (store.across_regions(missing), store.is_multi_region());
-            let sources = Sources { table, range, across_regions: &across_regions, is_multi_region };
+                !store.rows_of_shards(&has_peers_to_name(table, &range), missing).await?.is_empty();
+            let (across_shards, is_distributed) = (store.across_shards(missing), store.is_distributed());
+            let sources = Sources { table, range, across_shards: &across_shards, is_distributed };
             let target = store.local_name(rollup.minutes);
             let sql = add_up_minutes(rollup, &target, &sources, generation, names_peers);
             store.insert_selected(&store.across_own_region(&sql, missing)).await?;
@@ -140,7 +140,7 @@ fn sources(rollup: &Rollup, minutes: &BTreeMap<u32, Minute>) -> Vec<(&'static Ta
 async fn stored_minutes(
     store: &Store,
     range: &Range<u32>,
-    missing: &MissingRegions,
+    missing: &MissingShards,
 ) -> Result<BTreeMap<u32, Minute>, Error> {
     let counts = COUNTED_TABLES.map(|table| {
         format!(
@@ -153,7 +153,7 @@ async fn stored_minutes(
         )
     });
     let mut minutes = BTreeMap::<u32, Minute>::new();
-    for cells in store.rows_of_regions(&counts.join(" UNION ALL "), missing).await? {
+    for cells in store.rows_of_shards(&counts.join(" UNION ALL "), missing).await? {
         let [table, start, rows, volume] = row(cells)?;
         let (at, minute) = (number::<usize>(&table)?, minutes.entry(number(&start)?).or_default());
         if let Some((input, total)) = minute.inputs.get_mut(at).zip(minute.volumes.get_mut(at)) {
@@ -168,11 +168,11 @@ async fn departures(
     store: &Store,
     table: &'static Table,
     range: Range<u32>,
-    missing: &MissingRegions,
+    missing: &MissingShards,
 ) -> Result<Vec<Departure>, Error> {
     let (sql, settings) = (format!("{} FORMAT RowBinary", observations::select(table, &range)), limits());
     let chooser = Chooser { comparison: Comparison::of(table), range };
-    let mut body = pin!(store.query_regions(&sql, &settings, missing));
+    let mut body = pin!(store.query_shards(&sql, &settings, missing));
     let (mut buffer, mut of_server, mut departures) = (vec![], Vec::<Observation>::new(), vec![]);
     while let Some(chunk) = body.try_next().await? {
         buffer.extend_from_slice(&chunk);

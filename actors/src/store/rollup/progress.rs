@@ -12,7 +12,7 @@ use metaflow_schema::tables::rollup::{MANIFEST, PROGRESS};
 use tokio::time::Instant;
 
 use super::{
-    Error, HOUR, MINUTE, MissingRegions, PARTIAL_AGE_SECONDS_MAX, RANDOM_BITS, RECENCY, Store, number, row,
+    Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, RANDOM_BITS, RECENCY, Store, number, row,
 };
 
 /// The fields of the latest row.
@@ -54,7 +54,7 @@ impl Store {
         };
         let is_current = tokio::time::timeout(TIMEOUT, refresh).await.ok().flatten().is_some();
         // Regions that have just met again may disagree.
-        self.known_rollup_progress().filter(|_| is_current || !self.is_multi_region())
+        self.known_rollup_progress().filter(|_| is_current || !self.is_distributed())
     }
 
     pub(super) async fn record_progress(&self, version: u64, progress: &Progress) -> Result<(), Error> {
@@ -70,9 +70,9 @@ impl Store {
 
     async fn read_progress(&self) -> Result<Option<Progress>, Error> {
         let (missing, by_region) =
-            (MissingRegions::default(), if self.is_multi_region() { "shardNum()" } else { "id" });
+            (MissingShards::default(), if self.is_distributed() { "shardNum()" } else { "id" });
         let sql = format!("SELECT {LATEST} FROM {} GROUP BY {by_region}", table_name(&PROGRESS));
-        let rows = self.rows_of_regions(&sql, &missing).await?;
+        let rows = self.rows_of_shards(&sql, &missing).await?;
         let (topology, missing) = (self.topology(), missing.names());
         let with_rollups = topology.shards().filter(|it| it.is_first() && !missing.contains(&it.to_string()));
         // Without any, the raw rows of the other shards are all there is to read.
@@ -112,7 +112,7 @@ impl Store {
              HAVING max(is_partial) OR max(is_recent) AND (uniqExact(latest) > 1 OR count() < {regions}) \
              ORDER BY time LIMIT 1"
         );
-        let rows = self.rows_of_regions(&sql, &MissingRegions::default()).await?;
+        let rows = self.rows_of_shards(&sql, &MissingShards::default()).await?;
         rows.into_iter().next().map(|cells| row(cells).and_then(|[minute]| number(&minute))).transpose()
     }
 }

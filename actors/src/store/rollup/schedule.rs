@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, ops::Range};
 use metaflow_query::rollup::{table_name, within};
 use metaflow_schema::{Partition, rollup::COUNTED_TABLES, tables::rollup::MANIFEST};
 
-use super::{Error, HOUR, MINUTE, MissingRegions, PARTIAL_AGE_SECONDS_MAX, RECENCY, Store, number, row};
+use super::{Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, RECENCY, Store, number, row};
 
 /// Most late rows are at most this old.
 const RECENT_SECONDS: u32 = 300;
@@ -91,7 +91,7 @@ pub(super) async fn due_minutes(
     store: &Store,
     until: u32,
     scope: Scope,
-    missing: &MissingRegions,
+    missing: &MissingShards,
 ) -> Result<DueMinutes, Error> {
     let ranges = match scope {
         Scope::All => grown_partitions(store, until, missing).await?,
@@ -113,7 +113,7 @@ pub(super) async fn due_minutes(
         })
         .collect();
     let mut due = DueMinutes::default();
-    if store.is_multi_region() {
+    if store.is_distributed() {
         for (minute, rows, generation) in partial_minutes(store, until).await? {
             due.stale.insert(minute, rows);
             due.partial.insert(minute, generation);
@@ -142,7 +142,7 @@ pub(super) async fn settle(
     store: &Store,
     due: &DueMinutes,
     batch: &Range<u32>,
-    missing: &MissingRegions,
+    missing: &MissingShards,
 ) -> Result<(), Error> {
     if due.partial.range(batch.clone()).next().is_none() {
         return Ok(());
@@ -198,7 +198,7 @@ pub(super) async fn published(store: &Store, range: &Range<u32>) -> Result<BTree
 async fn grown_partitions(
     store: &Store,
     until: u32,
-    missing: &MissingRegions,
+    missing: &MissingShards,
 ) -> Result<[Vec<Range<u32>>; COUNTED_TABLES.len()], Error> {
     let partitions = COUNTED_TABLES.map(|table| match table.partition {
         Partition::Hour => ("toStartOfHour(time)", HOUR),
@@ -241,10 +241,10 @@ async fn grown_partitions(
 async fn counted_rows(
     store: &Store,
     sql: &str,
-    missing: &MissingRegions,
+    missing: &MissingShards,
 ) -> Result<BTreeMap<u32, Inputs>, Error> {
     let mut counts = BTreeMap::<u32, Inputs>::new();
-    for cells in store.rows_of_regions(sql, missing).await? {
+    for cells in store.rows_of_shards(sql, missing).await? {
         let [table, time, rows] = row(cells)?;
         if let Some(count) = counts.entry(number(&time)?).or_default().get_mut(number::<usize>(&table)?) {
             *count += number::<u64>(&rows)?;

@@ -165,7 +165,7 @@ impl Planner<'_> {
             }));
         }
         let value = &self.tag_argument(name)?.displayed().value;
-        let is_named = self.is_multi_region && tag::is_looked_up(value);
+        let is_named = self.is_distributed && tag::is_looked_up(value);
         Ok(if is_named { Dimension::Named(value) } else { Dimension::Tag(value) })
     }
 

@@ -197,7 +197,7 @@ impl Planner<'_> {
     }
 
     pub(super) fn generations(&self) -> Generations {
-        Generations::Published { is_multi_region: self.is_multi_region }
+        Generations::Published { is_distributed: self.is_distributed }
     }
 
     /// Records that counted rows are read from `source`, and what that makes the result subject to.

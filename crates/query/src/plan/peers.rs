@@ -55,7 +55,7 @@ impl Planner<'_> {
         };
         let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
         // A long range, or several regions, nearly always have a peer to name.
-        if !is_hourly && !self.is_multi_region {
+        if !is_hourly && !self.is_distributed {
             let both = evidence(&SIDES);
             if let Some(sides) = self.budget.preflight(&self.clock.store, both.preflight(), &both.servers) {
                 columns.retain(|column| sides.contains(column.side));
@@ -66,7 +66,7 @@ impl Planner<'_> {
         }
         let evidence = evidence(&sides_of(&columns));
         let mut peers = Peers { arrays: vec![], columns, is_hourly };
-        peers.define(&evidence, self.is_multi_region, |subquery| self.budget.constant(subquery));
+        peers.define(&evidence, self.is_distributed, |subquery| self.budget.constant(subquery));
         let mut terms = vec![];
         filter.iter().for_each(|filter| key_conditions(table, filter, &mut terms));
         (filter.map(|filter| Sql::all(terms.into_iter().chain([filter]).collect())), Some(peers))

@@ -235,7 +235,7 @@ mod tests {
         bucket_seconds: Option<u64>,
     ) -> String {
         let name = Name::from(text);
-        let request = Request { database, now_seconds: 100_000, timezone: None, is_multi_region: false };
+        let request = Request { database, now_seconds: 100_000, timezone: None, is_distributed: false };
         match source(&name, &request) {
             Ok(source) => {
                 let (range, clock) = (Range { lower, upper: None }, Clock::new(&request).unwrap());

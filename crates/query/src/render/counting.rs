@@ -45,7 +45,7 @@ pub enum Side {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Generations {
     /// The latest of each window in the manifest. Each region publishes its own.
-    Published { is_multi_region: bool },
+    Published { is_distributed: bool },
     /// The one that the job is writing.
     Only(u64),
 }
@@ -91,12 +91,12 @@ impl Generations {
     pub(crate) fn condition(self, width: u32, range: &Seconds) -> String {
         match self {
             Self::Only(generation) => format!("generation = {generation}"),
-            Self::Published { is_multi_region } => format!(
+            Self::Published { is_distributed } => format!(
                 "(time, generation) IN (SELECT time, max(generation) FROM {} WHERE width = {width} AND {} \
                  GROUP BY time{})",
                 name(&MANIFEST),
                 within(range),
-                if is_multi_region { ", shardNum()" } else { "" },
+                if is_distributed { ", shardNum()" } else { "" },
             ),
         }
     }

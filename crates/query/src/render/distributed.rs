@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn no_statement_reads_only_the_local_region() {
         let request =
-            Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: true };
+            Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: true };
         for query in [
             "SELECT TopK(pod_1, 3), Any(auto_service_1), Uniq(auto_instance_0) FROM l7_flow_log",
             "SELECT pod_1, Sum(request) FROM application_map WHERE endpoint = '/' GROUP BY pod_1",

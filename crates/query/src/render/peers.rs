@@ -95,15 +95,15 @@ impl Peers {
     pub(crate) fn define(
         &mut self,
         evidence: &Evidence,
-        is_multi_region: bool,
+        is_distributed: bool,
         constant: impl Fn(String) -> usize,
     ) {
         let define = |subquery| text(&Sql::Constant(constant(subquery)));
-        let aliases = is_multi_region.then(|| define(host_aliases()));
+        let aliases = is_distributed.then(|| define(host_aliases()));
         let tuple = define(self.subquery(evidence, aliases.as_deref()));
         let values = self.columns.len() + if self.is_hourly { SIDES.len() } else { 0 };
         let array = |at| {
-            if is_multi_region { define(format!("SELECT {tuple}.{at}")) } else { format!("{tuple}.{at}") }
+            if is_distributed { define(format!("SELECT {tuple}.{at}")) } else { format!("{tuple}.{at}") }
         };
         self.arrays = (1..=2 * values).map(array).collect();
     }
@@ -137,13 +137,13 @@ impl Peers {
 }
 
 /// A query for each `link` with a peer to name, and an array `named` with the values of these tags.
-pub(crate) fn named_links(evidence: &Evidence, columns: &[&Column], is_multi_region: bool) -> String {
+pub(crate) fn named_links(evidence: &Evidence, columns: &[&Column], is_distributed: bool) -> String {
     let value = |column: &&Column| {
         let (side, value, is_agreed) = agreed_tag(column);
         format!("if({} AND {is_agreed}, {value}, {UNKNOWN_TAG})", can_be_named(side))
     };
     let named = format!("[{}] AS named", columns.iter().map(value).collect::<Vec<_>>().join(", "));
-    let aliases = is_multi_region.then(|| format!("({})", host_aliases()));
+    let aliases = is_distributed.then(|| format!("({})", host_aliases()));
     let links = evidence.links(&link("minute"), &named, aliases.as_deref());
     format!("{links} AND arrayMin(named) != {UNKNOWN_TAG}")
 }

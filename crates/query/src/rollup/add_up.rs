@@ -24,8 +24,8 @@ pub struct Sources<'a> {
     /// Whole minutes.
     pub range: Range<u32>,
     /// Makes a subquery read all regions. Each region adds up only its own rows.
-    pub across_regions: &'a (dyn Fn(&str) -> String + Sync),
-    pub is_multi_region: bool,
+    pub across_shards: &'a (dyn Fn(&str) -> String + Sync),
+    pub is_distributed: bool,
 }
 
 /// One side's levels of a rollup.
@@ -103,7 +103,7 @@ pub fn sources_with_rows(rollup: &Rollup, period: Period, start: u32) -> String 
 /// The clauses that select a rollup table's published rows in the period from `start`.
 fn published(table: &Table, period: Period, start: u32) -> String {
     let (range, width) = (seconds(&(start..start + period.seconds())), table.interval.unwrap_or(0));
-    let is_published = Generations::Published { is_multi_region: false }.condition(width, &range);
+    let is_published = Generations::Published { is_distributed: false }.condition(width, &range);
     format!("FROM {} WHERE {} AND {is_published}", name(table), within(&range))
 }
 
@@ -128,9 +128,9 @@ impl Branch<'_> {
         }
         let levels: Vec<_> = self.levels.iter().map(|level| (*level as u8).to_string()).collect();
         let join = self.names_peers.then(|| {
-            let Sources { table, ref range, across_regions, is_multi_region } = *self.sources;
-            let named = peers::named_links(&evidence(table, range), &self.peer_tags(), is_multi_region);
-            format!(" LEFT ANY JOIN ({}) AS peers USING (link)", across_regions(&named))
+            let Sources { table, ref range, across_shards, is_distributed } = *self.sources;
+            let named = peers::named_links(&evidence(table, range), &self.peer_tags(), is_distributed);
+            format!(" LEFT ANY JOIN ({}) AS peers USING (link)", across_shards(&named))
         });
         format!(
             "SELECT {} FROM ({}) AS observed{} ARRAY JOIN [{}] AS row_level GROUP BY {}",
@@ -144,7 +144,7 @@ impl Branch<'_> {
 
     /// Adds up the rows that count by all keys of the levels, and by link where a peer may get a name.
     fn groups(&self) -> String {
-        let Sources { table, ref range, across_regions, .. } = *self.sources;
+        let Sources { table, ref range, across_shards, .. } = *self.sources;
         let (mut values, mut keys) = (vec![], vec![]);
         let mut group_by = |value: String, alias: String| {
             keys.push(alias.clone());
@@ -204,7 +204,7 @@ impl Branch<'_> {
             values.join(", "),
             name(table),
             within(&counts.range),
-            across_regions(&text(&Sql::Counts(Box::new(counts.clone())))),
+            across_shards(&text(&Sql::Counts(Box::new(counts.clone())))),
             keys.join(", "),
         )
     }

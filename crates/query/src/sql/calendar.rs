@@ -87,7 +87,7 @@ impl Clock {
                     database: None,
                     now_seconds: self.now_seconds,
                     timezone: Some(zone),
-                    is_multi_region: false,
+                    is_distributed: false,
                 };
                 let there = Self::new(&request).ok().filter(|_| !zone.is_empty())?;
                 there.function(name, std::slice::from_ref(moment))

@@ -49,7 +49,7 @@ fn corpus_statements_compile_or_fail_as_expected() {
         let expected = REJECTED.iter().find(|(chunk, ..)| statement.contains(chunk));
         let result = compile(
             &statement,
-            &Request { database: None, now_seconds: 1_705_370_600, timezone: None, is_multi_region: false },
+            &Request { database: None, now_seconds: 1_705_370_600, timezone: None, is_distributed: false },
         );
         match (expected, result) {
             (None, Ok(_)) => {}

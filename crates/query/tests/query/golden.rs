@@ -84,7 +84,7 @@ fn regenerate(golden: &str) -> String {
             database: None,
             now_seconds: 1_700_000_000,
             timezone: Some("Europe/Berlin"),
-            is_multi_region: false,
+            is_distributed: false,
         };
         let rollups =
             Some(Progress { minutes_until: 1_699_999_980, hours_until: 1_699_999_200, stale: (0, 0) });

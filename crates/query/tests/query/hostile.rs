@@ -7,7 +7,7 @@ use metaflow_schema::TABLES;
 use proptest::prelude::*;
 
 const REQUEST: Request<'static> =
-    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false };
+    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
 
 /// Real statements used as mutation seeds.
 const SEEDS: &[&str] = &[
@@ -300,7 +300,7 @@ fn excessive_nesting_is_rejected() {
     for text in nested {
         let result = compile(
             &text,
-            &Request { database: None, now_seconds: 0, timezone: None, is_multi_region: false },
+            &Request { database: None, now_seconds: 0, timezone: None, is_distributed: false },
         );
         assert!(result.is_err(), "{}", &text[..60]);
     }
@@ -462,7 +462,7 @@ fn expansions_that_multiply_are_refused() {
     for text in selects.iter().map(|select| format!("SELECT {select}")).chain([show]) {
         let result = compile(
             &text,
-            &Request { database: None, now_seconds: 0, timezone: None, is_multi_region: false },
+            &Request { database: None, now_seconds: 0, timezone: None, is_distributed: false },
         );
         let message = result.err().map(|error| error.message).unwrap_or_default();
         assert!(message.contains("too complex"), "{}: {message}", &text[..60]);

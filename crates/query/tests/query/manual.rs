@@ -7,7 +7,7 @@ const PROFILING: &str = include_str!("../../../../docs/profiling.md");
 
 fn compiled(statement: &str) -> Compiled {
     let request =
-        Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false };
+        Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
     compile(statement, &request).unwrap_or_else(|error| panic!("{statement}\n{error}"))
 }
 

@@ -10,7 +10,7 @@ use metaflow_query::{
 };
 
 const REQUEST: Request<'static> =
-    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_multi_region: false };
+    Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
 
 fn check(selection: &Selection, sql: &str) {
     let Compiled::Select(expected) = compile(sql, &REQUEST).unwrap() else { panic!("{sql}") };

@@ -17,7 +17,7 @@ use axum::{
 };
 use metaflow_actors::{
     querier::{self, Querier, Rows},
-    store::{Store, regions::MissingRegions},
+    store::{Store, regions::MissingShards},
 };
 use metaflow_api::query::{ColumnSchema, LabelType, Partial, QueryRequest, QueryResponse, ResultSet};
 use metaflow_api::{ErrorResponse, OptStatus};
@@ -91,7 +91,7 @@ async fn response(services: &Services, params: QueryRequest) -> Response {
         database: Some(params.db.as_str()).filter(|name| !name.is_empty()),
         now_seconds: clock::seconds(),
         timezone: Some(params.timezone.as_str()).filter(|name| !name.is_empty()),
-        is_multi_region: false,
+        is_distributed: false,
     };
     let run = async |querier: Querier<Store>| {
         let result = result_set(querier.clone(), &params.sql, &request).await?;
@@ -130,7 +130,7 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
     let Some((querier, components)) = services.querier.get().zip(services.inspector.components.get()) else {
         return Err(failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting"));
     };
-    let missing = MissingRegions::default();
+    let missing = MissingShards::default();
     let querier = querier.recording(&missing);
     let (outcome, result) = match Box::pin(query(querier.clone())).await {
         Ok(value) => {

@@ -111,9 +111,7 @@ async fn requests_count_once_when_their_sides_are_in_different_shards() {
     assert_eq!(partial["missing_regions"], json!(["eu"]));
     assert!(partial.to_string().contains("shard 1 of region eu is unreachable"), "{partial}");
     query_until(&region.nodes[1], &total, true).await;
-    for (sides, second, requests) in
-        [(&[1][..], 1_000, 32), (BOTH, 410, 128), (&[0], 10, 256)]
-    {
+    for (sides, second, requests) in [(&[1][..], 1_000, 32), (BOTH, 410, 128), (&[0], 10, 256)] {
         ledger += region.observe(sides, start + second, requests).await;
     }
     // More rows than went missing with the shard, so that the job notices them during the outage.

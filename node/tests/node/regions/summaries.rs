@@ -91,7 +91,8 @@ impl Fixture {
 fn connect(files: &Files, region: usize, port: u16) -> store::Store {
     let ca = metaflow_tls::ClientFiles { ca: files.0.path().join("ca.crt"), identity: None };
     let tls = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap();
-    let password = std::fs::read_to_string(files.directory(&format!("s{region}")).join("store/password")).unwrap();
+    let password =
+        std::fs::read_to_string(files.directory(&format!("s{region}")).join("store/password")).unwrap();
     let (urls, user, password) =
         (vec![format!("https://127.0.0.1:{port}")], "metaflow".into(), password.trim().into());
     let servers = Servers { urls, user, password, reader: None, cluster: None, compress: false };

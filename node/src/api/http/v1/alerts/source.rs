@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use metaflow_actors::store::regions::MissingRegions;
+use metaflow_actors::store::regions::MissingShards;
 use metaflow_alerts::rules::VALUE_COLUMN;
 use metaflow_alerts::state::{Coverage, Samples};
 use metaflow_promql::{Evaluation, Value as Promql};
@@ -34,7 +34,7 @@ struct Finding {
 
 impl Source for Services {
     async fn promql(&self, query: &str, time: u32) -> Result<Samples, String> {
-        let missing = MissingRegions::default();
+        let missing = MissingShards::default();
         let (querier, query) = (self.querier.require()?.for_rule().recording(&missing), query.to_owned());
         let work = move |backend: &Blocking| {
             let now_ms = i64::from(clock::seconds()) * 1_000;
@@ -47,13 +47,13 @@ impl Source for Services {
     }
 
     async fn sql(&self, query: &str, time: u32) -> Result<Samples, String> {
-        let missing = MissingRegions::default();
+        let missing = MissingShards::default();
         let querier = self.querier.require()?.for_rule().recording(&missing);
         let request = metaflow_query::Request {
             database: None,
             now_seconds: time,
             timezone: None,
-            is_multi_region: false,
+            is_distributed: false,
         };
         let mut rows = querier.query::<Vec<Value>>(query, &request).await.map_err(|it| it.to_string())?;
         let mut samples = Samples::default();
@@ -116,7 +116,7 @@ fn text(cell: Value) -> String {
     }
 }
 
-fn with_coverage(mut samples: Samples, missing: &MissingRegions, lag: Option<String>) -> Samples {
+fn with_coverage(mut samples: Samples, missing: &MissingShards, lag: Option<String>) -> Samples {
     let regions = Vec::from_iter(missing.names());
     if !regions.is_empty() {
         samples.coverage = Coverage::Partial;
