@@ -25,7 +25,7 @@ build_quickly() {
 cmd_env() {
     setup_tests >&2
     local name
-    for name in CARGO_TARGET_DIR {ROCKSDB,SNAPPY}_{LIB_DIR,STATIC} METAFLOW_ENGINE METAFLOW_UI PATH; do
+    for name in CARGO_TARGET_DIR {ROCKSDB,SNAPPY}_{LIB_DIR,STATIC} METAFLOW_{ENGINE,UI,TEST_NODE} PATH; do
         [ -z "${!name:-}" ] || printf 'export %s=%q\n' "$name" "${!name}"
     done
 }
