@@ -134,7 +134,8 @@ class Server:
         self.url, self.directory, self.prefix = f"http://{address}", directory, ""
         if name == "MetaFlow":
             limits = (
-                f"receivers = {{series_max = {2 * ACTIVE_SERIES}, sender_series_max = {2 * ACTIVE_SERIES}}}"
+                f"receivers = {{sender_rate_max = '100GiB', series_max = {2 * ACTIVE_SERIES}, "
+                f"sender_series_max = {2 * ACTIVE_SERIES}}}"
             )
             listeners = f'http.listen = "{address}"\ngrpc.listen = "{free_address()}"'
             (directory / "config").write_text(f'data_dir = "{directory}/data"\n{listeners}\n{limits}\n')

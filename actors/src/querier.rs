@@ -1,15 +1,16 @@
 //! The querier: runs SQL queries and selections.
 //!
 //! Role: compiles a query, runs it on ClickHouse under limits, and streams the result. Input: one query per
-//! call. Output: columns and typed rows. Limits: fixed numbers of queries run and wait, and further ones are
-//! rejected; each query's rows, bytes, time and memory are limited. On failure: the error distinguishes
-//! client from server faults, and nothing is retried. A query is canceled when its caller goes away, and
-//! keeps its slot until ClickHouse has ended it. Alerting rules have slots of their own. Identical concurrent
-//! queries share one execution (`sharing`).
+//! call. Output: columns and typed rows. Limits: fixed numbers of queries run and wait, shared fairly among
+//! principals (`admission`); each query's rows, bytes, time and memory are limited. On failure: the error
+//! distinguishes client from server faults. A query is canceled when its caller goes away, and keeps its slot
+//! until ClickHouse has ended it. Rules have slots of their own. Identical concurrent queries share one
+//! execution (`sharing`).
 //!
 //! A few queries at a time are compiled on blocking threads. Rows are decoded in the caller's task; the actor
 //! only schedules statements.
 
+mod admission;
 mod blocks;
 mod diagnosis;
 pub mod flame;
@@ -24,13 +25,7 @@ mod tests;
 pub mod top;
 pub mod trace;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
@@ -38,17 +33,16 @@ use metaflow_query::{
     Compiled, IdSet, Ids, Limits, Regexes, Request, Selection, Statement,
     rollup::{Freshness, Progress},
 };
+use metaflow_quota::Principal;
 use metaflow_schema::retention::Retention;
 use serde::de::DeserializeOwned;
-use tokio::{
-    sync::{Semaphore, mpsc},
-    task::spawn_blocking,
-    time::Instant,
-};
+use tokio::{sync::mpsc, task::spawn_blocking, time::Instant};
 
 use crate::runtime::demand::Demand;
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::store::{self, Store, regions::MissingShards};
+use admission::Admission;
+pub use admission::Ticket;
 pub use blocks::Blocks;
 use lookup_cache::LookupCache;
 use rows::{Body, Chunk};
@@ -75,7 +69,7 @@ pub const RULE_QUERIES_MAX: usize = 4;
 
 /// Whose slots a query takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Workload {
+enum Workload {
     Interactive,
     Rules,
 }
@@ -83,8 +77,6 @@ pub enum Workload {
 pub enum Msg {
     /// Runs a statement, or queues it.
     Run(Query),
-    /// A statement has finished.
-    Finished(Workload),
 }
 
 /// A statement to run. It is canceled when the result receiver is dropped.
@@ -94,6 +86,7 @@ pub struct Query {
     chunks: mpsc::Sender<Chunk>,
     deadline: Instant,
     workload: Workload,
+    ticket: Arc<Ticket>,
     missing: MissingShards,
 }
 
@@ -113,9 +106,19 @@ pub trait QueryBackend: Send + Sync + 'static {
         String::new()
     }
 
-    /// Returns once the canceled query with this mark has stopped working.
-    fn wait_for_canceled(&self, _mark: &str) -> impl Future<Output = ()> + Send {
+    /// Returns once the canceled query with this mark has stopped working. Calls `on_overdue` if that takes
+    /// too long.
+    fn wait_for_canceled(
+        &self,
+        _mark: &str,
+        _on_overdue: impl Fn() + Send,
+    ) -> impl Future<Output = ()> + Send {
         async {}
+    }
+
+    /// Whether the backend was just restarted to end an overdue query.
+    fn is_restarting(&self) -> bool {
+        false
     }
 
     /// Whether statements read several regions.
@@ -157,8 +160,12 @@ impl QueryBackend for Store {
         self.query_id()
     }
 
-    async fn wait_for_canceled(&self, mark: &str) {
-        Self::wait_for_canceled(self, mark).await;
+    async fn wait_for_canceled(&self, mark: &str, on_overdue: impl Fn() + Send) {
+        Self::wait_for_canceled(self, mark, on_overdue).await;
+    }
+
+    fn is_restarting(&self) -> bool {
+        Self::is_restarting(self)
     }
 
     fn is_distributed(&self) -> bool {
@@ -194,8 +201,8 @@ impl QueryBackend for Store {
             store::Error::Setup(message) | store::Error::Unknown(message) => {
                 BackendError::Unavailable(message)
             }
-            // Only inserts can be fenced.
-            store::Error::Fenced(message) => BackendError::Refused { code: 0, message },
+            // In a query, this is the code of `throwIf`.
+            store::Error::Fenced(message) => BackendError::Refused { code: 395, message },
             store::Error::TooLarge(bytes) => BackendError::TooLarge(bytes),
         })
     }
@@ -220,6 +227,10 @@ pub enum Error {
     Refused(#[from] metaflow_query::Error),
     #[error("too many queries: {running} running and {waiting} queued; try again later")]
     Busy { running: usize, waiting: usize },
+    #[error("{principal} sent a query that ClickHouse could not cancel, and may query again in {seconds} s")]
+    Suspended { principal: Principal, seconds: u64 },
+    #[error("the query was killed")]
+    Killed,
     #[error("the query timed out after {0:?}: it is too expensive, or the node or ClickHouse is overloaded")]
     TimedOut(Duration),
     #[error("the query exceeds a resource limit: {0}; narrow its time range or set a LIMIT")]
@@ -240,12 +251,12 @@ pub struct Querier<S> {
     mailbox: Mailbox<Msg>,
     source: Arc<S>,
     config: Config,
-    load: Arc<Load>,
+    admission: Arc<Admission>,
+    ticket: Arc<Ticket>,
     demand: Demand,
-    compiling: Arc<Semaphore>,
     /// IDs, with the regions that their lookup lacked. They take at most 12 MiB.
     id_cache: Arc<LookupCache<(Ids, MissingShards), 1_024>>,
-    /// By [`Workload`].
+    /// By [`Workload`], so that readers cannot fill that of the rules.
     preflight_caches: Arc<[preflights::Cache; 2]>,
     workload: Workload,
     missing: MissingShards,
@@ -254,22 +265,15 @@ pub struct Querier<S> {
     started: Instant,
 }
 
-/// Current counts of interactive queries.
-#[derive(Debug, Default)]
-struct Load {
-    running: AtomicUsize,
-    waiting: AtomicUsize,
-}
-
 impl<S> Clone for Querier<S> {
     fn clone(&self) -> Self {
         Self {
             mailbox: self.mailbox.clone(),
             source: Arc::clone(&self.source),
             config: self.config.clone(),
-            load: Arc::clone(&self.load),
+            admission: Arc::clone(&self.admission),
+            ticket: Arc::clone(&self.ticket),
             demand: self.demand.clone(),
-            compiling: Arc::clone(&self.compiling),
             id_cache: Arc::clone(&self.id_cache),
             preflight_caches: Arc::clone(&self.preflight_caches),
             workload: self.workload,
@@ -285,10 +289,10 @@ impl<S: QueryBackend> Querier<S> {
         let querier = Self {
             mailbox: Mailbox::default(),
             source: Arc::new(source),
+            admission: Arc::new(Admission::new(&config)),
+            ticket: Ticket::new(0, Principal::system()),
             config,
-            load: Arc::default(),
             demand: Demand::default(),
-            compiling: Arc::new(Semaphore::new(COMPILING_MAX)),
             id_cache: Arc::default(),
             preflight_caches: Arc::default(),
             workload: Workload::Interactive,
@@ -312,17 +316,6 @@ impl<S: QueryBackend> Querier<S> {
         Self { missing: missing.clone(), freshness: Arc::default(), ..self.clone() }
     }
 
-    /// A handle for one evaluation of a rule, which never waits for interactive queries: neither for their
-    /// slots, nor for their compilation or their lookups.
-    pub fn for_rule(&self) -> Self {
-        let compiling = Arc::new(Semaphore::new(1));
-        Self { workload: Workload::Rules, compiling, id_cache: Arc::default(), ..self.clone() }
-    }
-
-    pub fn workload(&self) -> Workload {
-        self.workload
-    }
-
     /// The actor's mailbox, for stopping it or injecting a failure in tests.
     pub fn mailbox(&self) -> &Mailbox<Msg> {
         &self.mailbox
@@ -333,22 +326,13 @@ impl<S: QueryBackend> Querier<S> {
         self.config.retention
     }
 
-    /// Number of running queries.
-    pub fn running(&self) -> usize {
-        self.load.running.load(Relaxed)
-    }
-
-    /// Number of queued queries.
-    pub fn waiting(&self) -> usize {
-        self.load.waiting.load(Relaxed)
-    }
-
     /// Runs a SQL query. The backend determines `is_distributed`.
     pub async fn query<R: DeserializeOwned>(
         &self,
         sql: &str,
         request: &Request<'_>,
     ) -> Result<Rows<R>, Error> {
+        self.ticket.set_text(sql);
         let Request { database, now_seconds, timezone, is_distributed: _ } = *request;
         let is_distributed = self.source.is_distributed();
         let (sql, database, timezone) =
@@ -401,10 +385,9 @@ impl<S: QueryBackend> Querier<S> {
         &self,
         work: impl FnOnce() -> Result<T, metaflow_query::Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let permit = tokio::time::timeout(self.config.timeout, Arc::clone(&self.compiling).acquire_owned());
-        let Ok(Ok(permit)) = permit.await else {
-            return Err(Error::Busy { running: self.running(), waiting: self.waiting() });
-        };
+        let pool = &self.pools().compilers;
+        let permit = tokio::time::timeout(self.config.timeout, self.acquire(pool)).await;
+        let permit = permit.map_err(|_| admission::busy(pool))??;
         let compiled = spawn_blocking(move || {
             // Held here, because the thread keeps working when the caller disconnects.
             let _permit = permit;
@@ -479,11 +462,12 @@ impl<S: QueryBackend> Querier<S> {
         if workload == Workload::Interactive {
             self.demand.request();
         }
-        if !self.mailbox.send(Msg::Run(Query { sql, settings, chunks: sender, deadline, workload, missing }))
-        {
+        let query =
+            Query { sql, settings, chunks: sender, deadline, workload, ticket: self.ticket(), missing };
+        if !self.mailbox.send(Msg::Run(query)) {
             return Err(Error::Unavailable("the node is not ready for queries: try again".to_owned()));
         }
-        Ok(Body { chunks, deadline, timeout: self.config.timeout })
+        Ok(Body { chunks, deadline, timeout: self.config.timeout, killed: self.ticket.killed.clone() })
     }
 
     fn settings(&self, limits: &Limits) -> Vec<(&'static str, String)> {
@@ -501,6 +485,16 @@ impl<S: QueryBackend> Querier<S> {
             ("output_format_json_quote_64bit_integers", "0".to_owned()),
             ("output_format_json_quote_denormals", "0".to_owned()),
         ]);
+        if self.workload == Workload::Rules {
+            // When memory runs out, ClickHouse stops the largest query that these do not exempt. Readers on
+            // many nodes could also reach their user's limit on queries.
+            let exemptions = [
+                "memory_overcommit_ratio_denominator",
+                "memory_overcommit_ratio_denominator_for_user",
+                "max_concurrent_queries_for_user",
+            ];
+            settings.extend(exemptions.map(|name| (name, "0".to_owned())));
+        }
         settings
     }
 

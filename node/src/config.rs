@@ -4,6 +4,7 @@
 //! at startup with an error that names the key.
 
 mod cluster;
+mod login;
 mod memory;
 mod proxy;
 mod retention;
@@ -30,6 +31,8 @@ pub use cluster::Cluster;
 #[cfg(test)]
 pub(crate) use cluster::LABEL_BYTES_MAX;
 pub(crate) use cluster::{WEIGHTS, is_label};
+pub(crate) use login::is_protected;
+pub use login::{Oidc, Roles};
 pub use memory::Memory;
 pub use metaflow_agent_config::Size;
 pub use proxy::ProxyLogin;
@@ -60,7 +63,9 @@ pub struct Config {
     pub cluster: Cluster,
     pub grpc: Grpc,
     pub http: Http,
+    pub oidc: Oidc,
     pub proxy_login: ProxyLogin,
+    pub roles: Roles,
     pub query: Query,
     pub memory: Memory,
     pub ingest: Ingest,
@@ -117,8 +122,10 @@ pub struct Http {
     /// Host names under which this node is reached through DNS or a reverse proxy. Requests for other names
     /// are rejected to prevent DNS rebinding.
     pub allowed_hosts: Vec<String>,
-    /// The URL at which users open the UI, for the links in notifications.
+    /// The URL at which users open the UI, for the links in notifications and for OpenID Connect.
     pub public_url: Option<String>,
+    #[serde(with = "humantime_serde")]
+    pub session_lifetime: Duration,
     /// Maximum concurrent connections. At the limit, a new connection replaces the longest-idle one.
     pub connections_max: NonZeroUsize,
 }
@@ -129,7 +136,7 @@ pub struct Http {
 pub struct Query {
     /// Maximum number of concurrent queries.
     pub running_max: NonZeroUsize,
-    /// Maximum number of queued queries. Additional ones are rejected with status 503.
+    /// Maximum number of queued queries. Additional ones are rejected with status 429.
     pub waiting_max: usize,
     /// Query timeout.
     #[serde(with = "humantime_serde")]
@@ -157,8 +164,10 @@ pub struct Ingest {
 pub struct Receivers {
     /// Maximum series with a sample in the last 20 minutes.
     pub series_max: usize,
-    /// Maximum active series that one IP address has introduced.
+    /// Maximum active series that one principal has introduced.
     pub sender_series_max: usize,
+    /// Decoded bytes per second that one principal may send.
+    pub sender_rate_max: Size,
     /// Requests that are decoded at a time.
     pub decoders: NonZeroUsize,
 }
@@ -249,7 +258,9 @@ impl Default for Config {
             cluster: Cluster::default(),
             grpc: Grpc::default(),
             http: Http::default(),
+            oidc: Oidc::default(),
             proxy_login: ProxyLogin::default(),
+            roles: Roles::default(),
             query: Query::default(),
             memory: Memory::default(),
             ingest: Ingest::default(),
@@ -304,6 +315,7 @@ impl Default for Http {
             tokens_file: None,
             allowed_hosts: vec![],
             public_url: None,
+            session_lifetime: Duration::from_secs(12 * 3_600),
             connections_max: non_zero(512),
         }
     }
@@ -323,7 +335,12 @@ impl Default for Ingest {
 
 impl Default for Receivers {
     fn default() -> Self {
-        Self { series_max: 2_000_000, sender_series_max: 1_000_000, decoders: non_zero(2) }
+        Self {
+            series_max: 2_000_000,
+            sender_series_max: 1_000_000,
+            sender_rate_max: Size(16 * MIB),
+            decoders: non_zero(2),
+        }
     }
 }
 
@@ -374,7 +391,9 @@ fn check(config: &Config) -> anyhow::Result<()> {
         cluster,
         grpc,
         http,
+        oidc: _,
         proxy_login,
+        roles: _,
         query,
         memory,
         ingest,
@@ -406,6 +425,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         |url: &str| url.parse::<reqwest::Url>().is_ok_and(|url| url.scheme().starts_with("http"));
     ensure!(http.public_url.as_deref().is_none_or(is_web_url), "http.public_url must be an http(s):// URL");
     proxy_login.check(http.tokens_file.is_some())?;
+    login::check(config)?;
     cluster.check()?;
     tls::check(config)?;
     check_query(query, store)?;
@@ -415,6 +435,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         "ingest.future_max is below 1m: current rows could be refused"
     );
     ensure!(receivers.decoders.get() <= 1_024, "receivers.decoders must be 1 to 1024");
+    ensure!(receivers.sender_rate_max.0 >= 1_024, "receivers.sender_rate_max must be at least 1KiB");
     for name in exporters.keys() {
         ensure!(is_label(name), "exporters.{name}: choose another name");
     }
@@ -437,12 +458,13 @@ fn check_query(query: &Query, store: &Store) -> anyhow::Result<()> {
         "query.memory must be at least 16MiB for any query to run"
     );
     let Store::Embedded { library: _, memory, threads } = store else { return Ok(()) };
-    let engine_bytes = engine_limits(*memory, *threads).memory_bytes;
-    ensure!(engine_bytes >= Limits::MEMORY_BYTES_MIN, "store.memory must be at least 512MiB");
+    let engine = engine_limits(*memory, *threads);
+    ensure!(engine.memory_bytes >= Limits::MEMORY_BYTES_MIN, "store.memory must be at least 512MiB");
     ensure!(
-        query.memory.is_none_or(|memory| memory.0 <= engine_bytes),
-        "query.memory exceeds the {} MiB of embedded ClickHouse: lower it, or raise store.memory",
-        engine_bytes / MIB
+        query.memory.is_none_or(|memory| memory.0 <= engine.readers_memory_bytes()),
+        "query.memory exceeds the {} MiB that embedded ClickHouse has for queries: lower it, or raise \
+         store.memory",
+        engine.readers_memory_bytes() / MIB
     );
     Ok(())
 }

@@ -13,6 +13,7 @@ mod dictionary;
 mod dictionary_check;
 mod doctor;
 mod log;
+mod queries;
 mod shard;
 mod status;
 mod vitals;
@@ -24,6 +25,7 @@ use futures::future::join_all;
 use metaflow_actors::controller::Controller;
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
+use metaflow_actors::querier::Querier;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_actors::store::{self, Store};
@@ -45,13 +47,13 @@ use crate::lifecycle::{Deferred, Lifecycle};
 use crate::maintenance::Maintenance;
 use crate::monitoring::events::Events;
 use crate::monitoring::metrics::Metrics;
-use crate::monitoring::receivers::ReceiverMetrics;
 
 pub(crate) use balance::balance;
 pub(crate) use batch::trace;
 pub(crate) use dictionary::{lookup, resolve};
 pub(crate) use dictionary_check::verify;
 pub(crate) use doctor::{NO_SANDBOX, NO_SANDBOX_ADVICE, check_cluster};
+pub(crate) use queries::kill;
 pub(crate) use shard::explain;
 pub(crate) use vitals::Vitals;
 
@@ -86,7 +88,7 @@ pub(crate) struct Components {
     pub(crate) pipeline: Pipeline,
     pub(crate) fleet: Fleet,
     pub(crate) intake: Arc<metaflow_intake::Intake>,
-    pub(crate) receivers: ReceiverMetrics,
+    pub(crate) querier: Querier<Store>,
     pub(crate) sessions: Sessions,
     /// Returns the number of open ingest streams.
     pub(crate) open_streams: Box<dyn Fn() -> u64 + Send + Sync>,
@@ -133,6 +135,9 @@ pub(crate) enum Topic {
         limit: Option<usize>,
     },
     Metrics,
+    Queries,
+    /// Kills the query with this number, and reports it.
+    KillQuery(u64),
     Settings,
     /// What alerting rules check.
     Vitals,
@@ -193,13 +198,15 @@ impl Inspector {
                 to_json(dictionary_check::store(dictionary, store, params).await?)
             }
             Topic::Doctor => {
-                to_json(doctor::run_checks(config, &cluster.membership, *has_sandbox, running).await)
+                to_json(doctor::run_checks(config, &cluster.membership, *has_sandbox, metrics, running).await)
             }
             Topic::Events { kind, limit, after } => {
                 to_json(log::events(events, config.node_id, *kind, *limit, after.as_deref())?)
             }
             Topic::Logs { limit } => to_json(log::lines(*limit)),
             Topic::Metrics => to_json(metrics.encode().map_err(|error| error.to_string())?),
+            Topic::Queries => to_json(queries::list(config.node_id, running?)),
+            Topic::KillQuery(id) => to_json(queries::kill_local(config.node_id, running?, *id)),
             Topic::Settings => to_json(log::settings(config)),
             Topic::Vitals => to_json(vitals::measure(config, &running?.pipeline, failing_rules()).await?),
             Topic::Wal => to_json(wal::status(&running?.pipeline).await),

@@ -4,4 +4,5 @@ pub(crate) mod agent_totals;
 pub(crate) mod events;
 pub(crate) mod logging;
 pub(crate) mod metrics;
+pub(crate) mod offenses;
 pub(crate) mod receivers;

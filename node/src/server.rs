@@ -37,7 +37,6 @@ use tokio_util::sync::CancellationToken;
 use crate::api::connections::ListenerSettings;
 use crate::api::http;
 use crate::auth::cluster_secret::Secret;
-use crate::auth::tokens::SharedTokens;
 use crate::cluster::membership::{self, Membership, NodeMetadata, State, Transport};
 use crate::config::Config;
 use crate::inspect::{NO_SANDBOX, NO_SANDBOX_ADVICE};
@@ -67,14 +66,15 @@ const BACKLOG: u32 = 16_384;
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let files = open_files::raise_limit();
-    let Credentials { http: http_tls, grpc: grpc_tls, tokens, secret } = Credentials::load(&config)?;
+    let credentials = Credentials::load(&config)?;
     let dir = DataDir::acquire(&config.data_dir)?;
+    let guard = credentials.authorizer(&config, &dir)?;
+    let Credentials { http: http_tls, grpc: grpc_tls, tokens, secret, oidc: _ } = credentials;
     let http_listener = bind("http.listen", config.http.listen)?;
     let grpc_listener = bind("grpc.listen", config.grpc.listen)?;
     let (http_address, grpc_address) = (http_listener.local_addr()?, grpc_listener.local_addr()?);
 
     let membership = Arc::new(join(&config, &dir, secret.clone(), grpc_address, http_address).await?);
-    let guard = guard(&config, tokens.clone(), http_tls.clone());
     let wiring = Wiring::new(&config, &membership, guard, grpc_tls.clone());
     wiring.record_event("starting");
     let watching = wiring.watch_changes();
@@ -102,9 +102,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     };
     let tokens = credentials::agent_tokens(&config, tokens);
     let server = start::GrpcServer { listener: grpc_listener, listener_settings, routes, tokens, secret };
-    let starting = start::start(&config, &dir, &wiring, &membership, server);
     let started = tokio::select! {
-        started = starting => started,
+        started = start::start(&config, &dir, &wiring, &membership, server) => started,
         signal = signals.next() => {
             tracing::info!(signal, "node stopped during startup");
             membership.leave().await;
@@ -136,17 +135,6 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     }
     tracing::info!("stopped");
     Ok(())
-}
-
-/// Builds the HTTP authorizer.
-fn guard(
-    config: &Config,
-    tokens: Option<SharedTokens>,
-    tls: Option<metaflow_tls::Server>,
-) -> http::Authorizer {
-    let own_name = config.cluster.display_name(config.node_id);
-    let hosts = http::AllowedHosts::new(config.http.allowed_hosts.clone(), own_name, tls);
-    http::Authorizer::new(tokens, hosts, config.proxy_login.clone())
 }
 
 fn log_ready(config: &Config, scheme: &str, http: SocketAddr, grpc: SocketAddr) {

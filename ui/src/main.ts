@@ -2,5 +2,6 @@ import { mount } from "svelte";
 
 import "./shared/style.css";
 import App from "./app/App.svelte";
+import { followLoginLink } from "./app/login";
 
-mount(App, { target: document.body });
+void followLoginLink().then(() => mount(App, { target: document.body }));

@@ -9,13 +9,14 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
-import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, afterEach, before, beforeEach, test } from "node:test";
 
 import AxeBuilder from "@axe-core/playwright";
 import { chromium } from "playwright-core";
+
+import { freePorts, waitFor } from "./support.js";
 
 const url = process.env.METAFLOW_URL ?? "http://127.0.0.1:20416";
 const program = process.env.METAFLOW_PROGRAM ?? "metaflow";
@@ -83,22 +84,6 @@ async function trace() {
 async function allPages() {
   const host = await firstValue("SELECT host FROM samples WHERE metric = 'system_uptime_seconds' LIMIT 1");
   return [...PAGES, `hosts/${encodeURIComponent(host)}?process=nginx`, await trace()];
-}
-
-async function freePorts(count) {
-  const servers = Array.from({ length: count }, () => createServer().listen(0, "127.0.0.1"));
-  await Promise.all(servers.map((server) => once(server, "listening")));
-  const ports = servers.map((server) => server.address().port);
-  await Promise.all(servers.map((server) => new Promise((closed) => server.close(closed))));
-  return ports;
-}
-
-async function waitFor(condition, seconds = 60) {
-  for (const end = Date.now() + seconds * 1_000; Date.now() < end;) {
-    if (await condition().catch(() => false)) return;
-    await new Promise((resolve) => setTimeout(resolve, 100));
-  }
-  throw new Error(`timed out after ${seconds} s: ${condition}`);
 }
 
 const link = (name) => page.getByRole("link", { name, exact: true });
@@ -564,24 +549,6 @@ test("an invalid filter shows an error", async () => {
   await page.goto(`${url}/services?filter=nonsense%3D1`);
   await page.getByRole("alert").getByText("nonsense").waitFor();
   browserErrors = browserErrors.filter((text) => !text.includes("400"));
-});
-
-test("prompts for a token and keeps it across reloads", async () => {
-  const refusal = { OPT_STATUS: "UNAUTHORIZED", DESCRIPTION: "this needs a token", result: null };
-  await page.route("**/v1/query/", async (route) => {
-    const isKnown = (await route.request().headerValue("authorization")) === "Bearer secret";
-    await (isKnown ? route.continue() : route.fulfill({ status: 401, json: refusal }));
-  });
-  await page.goto(url);
-  for (const token of ["wrong", "secret"]) {
-    await page.getByLabel("Token", { exact: true }).fill(token);
-    await page.getByRole("button", { name: "Continue" }).click();
-    if (token === "wrong") await page.getByText("The token was rejected").waitFor();
-  }
-  await link("nginx").first().waitFor();
-  await page.reload();
-  await link("nginx").first().waitFor();
-  browserErrors = browserErrors.filter((text) => !text.includes("401"));
 });
 
 test("the page is revalidated by ETag and assets are immutable", async () => {

@@ -14,7 +14,7 @@ import { runnerImport } from "vite";
 const [url, service, traceId, logText] = process.argv.slice(2);
 
 /** Replaces the modules with the browser's state, which need a document. */
-const STATE = `export const clock = { sync() {} }, token = { header: {} }, partial = { record() {} },
+const STATE = `export const clock = { sync() {} }, session = {}, partial = { record() {} },
   preferences = { zone: "utc" };`;
 const withoutState = {
   name: "without-state",

@@ -149,7 +149,9 @@ mod tests {
         for chunk in bytes.chunks(3).map(|it| Some(it.to_vec().into())).chain([None]) {
             sender.try_send(Ok(chunk)).unwrap();
         }
-        Blocks::new(Body { chunks, deadline: Instant::now() + timeout, timeout }).next().await
+        Blocks::new(Body { chunks, deadline: Instant::now() + timeout, timeout, killed: Default::default() })
+            .next()
+            .await
     }
 
     #[tokio::test]

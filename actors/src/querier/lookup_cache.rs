@@ -6,18 +6,18 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
-use tokio::{sync::OnceCell, time::Instant};
+use tokio::time::Instant;
 
 /// How long a filter can miss a rename, and the open minutes a new link with only one side.
 pub(super) const TTL: Duration = Duration::from_secs(2);
 const KEY_BYTES_MAX: usize = 8_192;
 
 /// When a lookup started, and its result.
-type Entries<T> = HashMap<String, (Instant, Arc<OnceCell<Option<T>>>)>;
+type Entries<T> = HashMap<String, (Instant, Arc<OnceLock<Option<T>>>)>;
 
 #[derive(Debug)]
 pub(super) struct LookupCache<T, const ENTRIES_MAX: usize>(Mutex<Entries<T>>);
@@ -29,8 +29,8 @@ impl<T, const ENTRIES_MAX: usize> Default for LookupCache<T, ENTRIES_MAX> {
 }
 
 impl<T: Clone, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
-    /// The cached result of a query, or else that of `look_up`, which concurrent callers share. `None` if the
-    /// statement has to look it up itself.
+    /// The cached result of a query, or else that of `look_up`. `None` if the statement has to look it up
+    /// itself.
     pub(super) async fn get<E>(
         &self,
         sql: &str,
@@ -38,7 +38,11 @@ impl<T: Clone, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
         look_up: impl Future<Output = Result<Option<T>, E>>,
     ) -> Result<Option<T>, E> {
         let Some(cell) = self.entry(sql, now) else { return Ok(None) };
-        let result = cell.get_or_try_init(|| look_up).await?.clone();
+        // Another caller's lookup may be stuck in that caller's queue. Once it runs, the two share it.
+        let result = match cell.get() {
+            Some(result) => result.clone(),
+            None => look_up.await.map(|result| cell.get_or_init(|| result).clone())?,
+        };
         if result.is_none() {
             self.remove(sql);
         }
@@ -49,7 +53,7 @@ impl<T: Clone, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
         self.entries().remove(sql);
     }
 
-    fn entry(&self, sql: &str, now: Instant) -> Option<Arc<OnceCell<Option<T>>>> {
+    fn entry(&self, sql: &str, now: Instant) -> Option<Arc<OnceLock<Option<T>>>> {
         let mut entries = self.entries();
         entries.retain(|_, (started, _)| now < *started + TTL);
         if sql.len() > KEY_BYTES_MAX || entries.len() >= ENTRIES_MAX && !entries.contains_key(sql) {

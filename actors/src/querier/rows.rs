@@ -11,6 +11,7 @@ use tokio::{
     sync::mpsc,
     time::{Duration, Instant, timeout_at},
 };
+use tokio_util::sync::CancellationToken;
 
 use super::Error;
 
@@ -49,6 +50,7 @@ pub(super) struct Body {
     pub(super) deadline: Instant,
     /// The configured timeout, for the error message.
     pub(super) timeout: Duration,
+    pub(super) killed: CancellationToken,
 }
 
 /// Splits a body into lines.
@@ -113,7 +115,8 @@ impl<R: DeserializeOwned> Rows<R> {
 
 impl Body {
     pub(super) async fn next(&mut self) -> Chunk {
-        match timeout_at(self.deadline, self.chunks.recv()).await {
+        let received = self.killed.run_until_cancelled(timeout_at(self.deadline, self.chunks.recv()));
+        match received.await.ok_or(Error::Killed)? {
             Ok(Some(chunk)) => chunk,
             Ok(None) if Instant::now() < self.deadline => Err(Error::Unavailable(
                 "the querier failed (see the node's log output): try again".to_owned(),

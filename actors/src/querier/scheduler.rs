@@ -1,9 +1,9 @@
 //! The querier's actor, which gives each statement a slot for as long as ClickHouse works on it.
 
 use std::{
-    collections::VecDeque,
     pin::pin,
-    sync::{Arc, Weak, atomic::Ordering::Relaxed},
+    sync::{Arc, Weak},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -12,37 +12,20 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::JoinSet;
 
 use super::{
-    BackendError, Error, Msg, Querier, Query, QueryBackend, RESULT_BYTES_MAX, RULE_QUERIES_MAX, Workload,
-    sharing::Execution,
+    BackendError, Msg, Querier, Query, QueryBackend, RESULT_BYTES_MAX, admission::busy, sharing::Execution,
 };
 use crate::store;
 
-/// The actor's state.
+/// How often a statement is retried while the node restarts ClickHouse.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The running and queued statements.
 #[derive(Default)]
 pub struct State {
-    interactive: Slots,
-    rules: Slots,
-}
-
-/// The queries of one workload.
-#[derive(Default)]
-struct Slots {
-    running: usize,
-    /// The running queries, which are aborted with the actor.
+    /// They are aborted with the actor.
     tasks: JoinSet<()>,
-    waiting: VecDeque<Arc<Execution>>,
-    /// The running and queued statements, for identical queries to join.
+    /// For identical queries to join.
     executions: Vec<Weak<Execution>>,
-}
-
-/// Notifies the actor on drop that a statement has finished, for whatever reason.
-struct FinishGuard(ActorRef<Msg>, Workload);
-
-impl Drop for FinishGuard {
-    fn drop(&mut self) {
-        // If the actor is gone, there is no count to update.
-        drop(self.0.cast(Msg::Finished(self.1)));
-    }
 }
 
 #[ractor::async_trait]
@@ -55,82 +38,55 @@ impl<S: QueryBackend> Actor for Querier<S> {
         Ok(State::default())
     }
 
-    async fn handle(
-        &self,
-        myself: ActorRef<Msg>,
-        msg: Msg,
-        state: &mut State,
-    ) -> Result<(), ActorProcessingErr> {
+    async fn handle(&self, _: ActorRef<Msg>, msg: Msg, state: &mut State) -> Result<(), ActorProcessingErr> {
         match msg {
-            Msg::Run(query) => state.slots(query.workload).admit(query),
-            Msg::Finished(workload) => state.slots(workload).running -= 1,
+            Msg::Run(query) => state.schedule(self, query),
         }
-        state.dispatch(self, &myself);
         Ok(())
     }
 }
 
 impl State {
-    fn slots(&mut self, workload: Workload) -> &mut Slots {
-        match workload {
-            Workload::Interactive => &mut self.interactive,
-            Workload::Rules => &mut self.rules,
-        }
-    }
-
-    fn dispatch<S: QueryBackend>(&mut self, querier: &Querier<S>, myself: &ActorRef<Msg>) {
-        self.rules.dispatch(RULE_QUERIES_MAX, querier, myself);
-        self.interactive.dispatch(querier.config.running_max, querier, myself);
-        querier.load.running.store(self.interactive.running, Relaxed);
-        querier.load.waiting.store(self.interactive.waiting.len(), Relaxed);
-    }
-}
-
-impl Slots {
     /// Queues a query, unless it can share the execution of another.
-    fn admit(&mut self, query: Query) {
+    fn schedule<S: QueryBackend>(&mut self, querier: &Querier<S>, query: Query) {
+        while self.tasks.try_join_next().is_some() {}
         self.executions.retain(|execution| execution.strong_count() > 0);
         if !self.executions.iter().filter_map(Weak::upgrade).any(|execution| execution.join(&query)) {
+            let querier =
+                Querier { workload: query.workload, ticket: Arc::clone(&query.ticket), ..querier.clone() };
             let execution = Arc::new(Execution::new(query));
             self.executions.push(Arc::downgrade(&execution));
-            self.waiting.push_back(execution);
-        }
-    }
-
-    /// Starts queued queries while there is capacity, and rejects those that overflow the queue.
-    fn dispatch<S: QueryBackend>(
-        &mut self,
-        running_max: usize,
-        querier: &Querier<S>,
-        myself: &ActorRef<Msg>,
-    ) {
-        let waiting_max = querier.config.waiting_max;
-        while self.tasks.try_join_next().is_some() {}
-        self.waiting.retain(|query| query.has_readers());
-        while self.running < running_max
-            && let Some(query) = self.waiting.pop_front()
-        {
-            self.running += 1;
-            let (querier, running) = (querier.clone(), FinishGuard(myself.clone(), query.workload));
-            self.tasks.spawn(async move {
-                querier.execute(query).await;
-                drop(running);
-            });
-        }
-        while self.waiting.len() > waiting_max
-            && let Some(query) = self.waiting.pop_back()
-        {
-            query.reject(|| Error::Busy { running: running_max, waiting: waiting_max });
+            self.tasks.spawn(querier.execute(execution));
         }
     }
 }
 
 impl<S: QueryBackend> Querier<S> {
-    async fn execute(&self, execution: Arc<Execution>) {
+    async fn execute(self, execution: Arc<Execution>) {
+        let (pool, principal) = (&self.pools().statements, &self.ticket.principal);
+        let slot = tokio::select! {
+            biased;
+            () = execution.abandoned() => return,
+            slot = pool.acquire(principal) => slot,
+        };
+        let Some(_slot) = slot else { return execution.reject(|| busy(pool)) };
+        execution.start();
         let (mark, mut has_responded) = (self.source.new_mark(), false);
+        tokio::select! {
+            () = self.respond(&execution, &mark, &mut has_responded) => {}
+            () = execution.abandoned() => {}
+        }
+        drop(execution);
+        // With `wait_end_of_query`, ClickHouse responds only once it is done.
+        if !has_responded {
+            self.source.wait_for_canceled(&mark, || self.suspend(principal)).await;
+        }
+    }
+
+    async fn respond(&self, execution: &Execution, mark: &str, has_responded: &mut bool) {
         let mut settings = execution.settings.clone();
-        settings.push((store::MARK_SETTING, mark.clone()));
-        let run = async {
+        settings.push((store::MARK_SETTING, mark.to_owned()));
+        loop {
             let mut bytes = 0;
             let limited = |chunk: Result<Bytes, BackendError>| {
                 bytes += chunk.as_ref().map_or(0, Bytes::len);
@@ -138,18 +94,13 @@ impl<S: QueryBackend> Querier<S> {
             };
             let body = self.source.select(&execution.sql, &settings, &execution.missing);
             let mut body = pin!(body.map(limited).peekable());
-            body.as_mut().peek().await;
-            has_responded = true;
-            execution.deliver(body, |error| self.map_error(error)).await;
-        };
-        tokio::select! {
-            () = run => {}
-            () = execution.abandoned() => {}
-        }
-        drop(execution);
-        // With `wait_end_of_query`, ClickHouse responds only once it is done.
-        if !has_responded {
-            self.source.wait_for_canceled(&mark).await;
+            let is_unavailable =
+                matches!(body.as_mut().peek().await, Some(Err(BackendError::Unavailable(_))));
+            if !(is_unavailable && self.source.is_restarting()) {
+                *has_responded = true;
+                return execution.deliver(body, |error| self.map_error(error)).await;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }

@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, future::join_all, stream};
+use metaflow_quota::Principal;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
@@ -25,7 +26,7 @@ const READERS_MAX: usize = 64;
 pub(super) struct Execution {
     pub(super) sql: String,
     pub(super) settings: Vec<(&'static str, String)>,
-    pub(super) workload: Workload,
+    workload: Workload,
     /// The regions that the result lacks.
     pub(super) missing: MissingShards,
     audience: Mutex<Audience>,
@@ -33,6 +34,8 @@ pub(super) struct Execution {
 
 struct Audience {
     readers: Vec<Reader>,
+    /// In whose queue the statement waits. Others do not join it there, since theirs may be shorter.
+    queued_for: Option<Principal>,
     /// Until when queries may join, so that a stream of them cannot keep a hung statement alive.
     open_until: Option<Instant>,
 }
@@ -45,21 +48,26 @@ struct Reader {
 }
 
 impl Execution {
-    pub(super) fn new(Query { sql, settings, chunks, deadline, workload, missing }: Query) -> Self {
-        let audience =
-            Audience { readers: vec![Reader { chunks, deadline, missing }], open_until: Some(deadline) };
+    pub(super) fn new(Query { sql, settings, chunks, deadline, workload, ticket, missing }: Query) -> Self {
+        let audience = Audience {
+            readers: vec![Reader { chunks, deadline, missing }],
+            queued_for: Some(ticket.principal.clone()),
+            open_until: Some(deadline),
+        };
         Self { sql, settings, workload, missing: MissingShards::default(), audience: Mutex::new(audience) }
     }
 
     /// Adds the query's caller to the readers if the query is the same and can still get the whole result.
     pub(super) fn join(&self, query: &Query) -> bool {
-        let Query { sql, settings, chunks, deadline, workload, missing } = query;
+        let Query { sql, settings, chunks, deadline, workload, ticket, missing } = query;
         if (*workload, sql, settings) != (self.workload, &self.sql, &self.settings) {
             return false;
         }
         let mut audience = self.audience();
         let is_open = audience.open_until.is_some_and(|until| Instant::now() < until);
-        let joins = is_open && audience.readers.len() < READERS_MAX;
+        let joins = is_open
+            && audience.queued_for.as_ref().is_none_or(|it| *it == ticket.principal)
+            && audience.readers.len() < READERS_MAX;
         if joins {
             let (chunks, missing) = (chunks.clone(), missing.clone());
             audience.readers.push(Reader { chunks, deadline: *deadline, missing });
@@ -67,8 +75,8 @@ impl Execution {
         joins
     }
 
-    pub(super) fn has_readers(&self) -> bool {
-        !self.audience().readers.is_empty()
+    pub(super) fn start(&self) {
+        self.audience().queued_for = None;
     }
 
     /// Returns once all readers have gone or timed out.

@@ -112,6 +112,21 @@ async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
 }
 
 #[tokio::test]
+async fn a_statement_does_not_wait_in_the_queue_of_another_principal() {
+    let mut querier = querier(Some(Ok(BODY))).await;
+    querier.config.running_max = 2;
+    let backend = FakeBackend { response: Some(Ok(BODY)), ..FakeBackend::default() };
+    let querier = Querier::start(&Supervisor::start().await.unwrap(), backend, querier.config).await.unwrap();
+    let [greedy, modest] = ["greedy", "modest"].map(|name| querier.admit(Principal::token(name), ""));
+    let [_unread, queued] = ["a", "b"].map(|sql| greedy.submit(sql, &LIMITS).unwrap());
+    until("one waits", &|| querier.waiting() == 1).await;
+    assert_eq!(read(modest.submit("b", &LIMITS).unwrap()).await.unwrap(), BODY);
+    assert_eq!(querier.waiting(), 1);
+    greedy.ticket().kill();
+    assert!(matches!(read(queued).await, Err(Error::Killed)));
+}
+
+#[tokio::test]
 async fn all_readers_get_the_error_and_the_last_one_cancels() {
     let failing = querier(Some(Err(241))).await;
     for body in [(); 2].map(|()| failing.submit("a", &LIMITS).unwrap()) {
@@ -304,7 +319,7 @@ async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
     assert!(matches!(response, Err(Error::Unavailable(_))), "{response:?}");
     let again = async {
         while querier.all_rows("SHOW TABLES").await.is_err() {}
-        while !querier.mailbox().send(Msg::Finished(Workload::Interactive)) {
+        while querier.submit("a", &LIMITS).is_err() {
             tokio::task::yield_now().await;
         }
     };
@@ -315,7 +330,7 @@ async fn running_query_fails_with_the_actor_and_the_next_succeeds() {
 async fn compilation_waits_for_a_permit_and_gives_up_after_the_timeout() {
     let mut querier = querier(None).await;
     querier.config.timeout = Duration::from_millis(20);
-    let permits = querier.compiling.acquire_many(COMPILING_MAX as u32).await.unwrap();
+    let permits = querier.pools().compilers.try_acquire(&Principal::system(), COMPILING_MAX).unwrap();
     let rejected = querier.all_rows("SHOW TABLES").await;
     assert!(matches!(rejected, Err(Error::Busy { .. })), "{rejected:?}");
     drop(permits);

@@ -21,13 +21,15 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const UNSEEN_POLLS_MAX: u64 = 3;
 /// Ordinary queries notice their cancellation after one block, which takes milliseconds.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time that embedded ClickHouse may need to start again.
+const RESTART_DURATION: Duration = Duration::from_secs(30);
 /// For how long an overdue query is reported after it has ended.
 const REPORT_DURATION: Duration = Duration::from_secs(600);
 
 impl Store {
     /// Returns once the canceled query with this mark has ended, or ClickHouse cannot be reached. If the
     /// query is overdue in embedded ClickHouse, that is restarted, which loses no rows.
-    pub(crate) async fn wait_for_canceled(&self, mark: &str) {
+    pub(crate) async fn wait_for_canceled(&self, mark: &str, on_overdue: impl Fn()) {
         let sql = format!("SELECT 1 FROM system.processes WHERE Settings['{MARK_SETTING}'] = '{mark}'");
         let (deadline, mut interval) = (Instant::now() + CANCEL_TIMEOUT, POLL_INTERVAL_MIN);
         let (engine, mut was_seen, mut is_overdue) = (self.engine_process(), false, false);
@@ -46,6 +48,7 @@ impl Store {
                 self.shared.last_overdue.send_replace(Some(Instant::now()));
                 if !std::mem::replace(&mut is_overdue, true) {
                     tracing::warn!(mark, "ClickHouse is still running a query that was canceled");
+                    on_overdue();
                     self.restart_engine(engine);
                 }
             }
@@ -55,6 +58,11 @@ impl Store {
     /// Whether a query has outlived its cancellation in the last ten minutes.
     pub fn had_overdue_query(&self) -> bool {
         self.shared.last_overdue.borrow().is_some_and(|last| last.elapsed() < REPORT_DURATION)
+    }
+
+    pub(crate) fn is_restarting(&self) -> bool {
+        let is_recent = |last: Instant| last.elapsed() < RESTART_DURATION;
+        self.shared.process.is_some() && self.shared.last_overdue.borrow().is_some_and(is_recent)
     }
 
     fn engine_process(&self) -> Option<Pid> {

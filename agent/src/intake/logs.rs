@@ -106,8 +106,12 @@ impl Context {
             let batch = || Batch { groups: groups.to_vec(), ..Batch::default() };
             match watchdog::catch_panic(|| self.sink.check().and_then(|()| self.sink.store(batch(), from))) {
                 Some(Ok(_)) => break,
-                Some(Err(Refusal::Unavailable(_))) if self.stop.is_cancelled() => return false,
-                Some(Err(Refusal::Unavailable(_))) => self.pause(POLL_INTERVAL),
+                Some(Err(Refusal::Unavailable(_) | Refusal::OverQuota { .. }))
+                    if self.stop.is_cancelled() =>
+                {
+                    return false;
+                }
+                Some(Err(Refusal::Unavailable(_) | Refusal::OverQuota { .. })) => self.pause(POLL_INTERVAL),
                 // Retrying would block the input forever.
                 Some(Err(Refusal::Invalid(_))) | None => {
                     self.count_lost(groups.iter().map(|group| group.logs.len() as u64).sum());

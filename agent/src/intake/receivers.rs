@@ -5,8 +5,7 @@
 
 use std::{
     convert::Infallible,
-    hash::BuildHasher as _,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     pin::pin,
     sync::Arc,
     time::Duration,
@@ -19,12 +18,9 @@ use hyper_util::{
     server::conn::auto,
 };
 use metaflow_intake_formats::{Batch, Call, Counts, Error, Limits, Protocol, Rejected};
-use metaflow_intake_server::{Backend, Buffer, Refusal, Response, grpc, http};
-use tokio::{
-    net::TcpStream,
-    sync::{OnceCell, OwnedSemaphorePermit, Semaphore},
-    time::timeout,
-};
+use metaflow_intake_server::{Backend, Refusal, Response, grpc, http};
+use metaflow_quota::{Lease, Pool, Principal};
+use tokio::{net::TcpStream, sync::OnceCell, time::timeout};
 use tokio_stream::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -38,8 +34,8 @@ use crate::{clock, watchdog};
 
 /// Time from a complete request to its response. Most senders give up after 10 to 30 seconds.
 const STORE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Memory for request bodies: two of the largest.
-const BODIES_BYTES: usize = 32 << 20;
+/// Memory for request bodies: the half that one program can hold fits the largest.
+const BODIES_BYTES: usize = 33 << 20;
 /// What a connection may buffer besides that.
 const CONNECTION_BYTES: u32 = 128 << 10;
 const STREAMS_MAX: u32 = 16;
@@ -56,8 +52,8 @@ struct Server {
     senders: Senders,
     forwarders: Vec<String>,
     limits: Limits,
-    bodies: Arc<Semaphore>,
-    decoder: Arc<Semaphore>,
+    bodies: Pool,
+    decoder: Pool,
     stop: CancellationToken,
 }
 
@@ -75,8 +71,9 @@ pub(crate) fn serve(config: &Receivers, sink: Arc<Sink>, senders: Senders, stop:
         senders,
         forwarders: config.forwarders.clone(),
         limits: Limits::default(),
-        bodies: Arc::new(Semaphore::new(BODIES_BYTES)),
-        decoder: Arc::new(Semaphore::new(1)),
+        bodies: Pool::new(BODIES_BYTES),
+        // The limits on connections and streams bound the queue.
+        decoder: Pool::new(1).with_queue(usize::MAX),
         stop: stop.clone(),
     });
     for &address in &config.listen {
@@ -118,17 +115,25 @@ impl Server {
         if request.headers().contains_key(header::ORIGIN) {
             plain(403, "requests from web pages are refused\n")
         } else if let Some(protocol) = http::protocol(request.method(), path) {
-            http::serve(&self, protocol, connection, request).await
+            http::serve(&self, protocol, (self.principal(&connection).await, connection), request).await
         } else if let Some(call) = Call::for_path(path) {
             let (head, body) = request.into_parts();
             let chunks = body.into_data_stream().map(canceled);
-            grpc::serve(&self, call, connection, &head.headers, chunks, &self.stop).await
+            let sender = (self.principal(&connection).await, connection);
+            grpc::serve(&self, call, sender, &head.headers, chunks, &self.stop).await
         } else if path == http::INFLUX_PING {
             plain(204, "")
         } else {
             // gRPC clients take this for `UNIMPLEMENTED`.
             plain(404, "no receiver has this method and path\n")
         }
+    }
+
+    /// A local program by its name, and any other sender by its address.
+    async fn principal(&self, connection: &Connection) -> Principal {
+        let local = self.sender(connection).await;
+        local
+            .map_or_else(|| Principal::address(connection.client.ip()), |local| Principal::named(&local.name))
     }
 
     async fn sender(&self, connection: &Connection) -> Option<Local> {
@@ -151,46 +156,32 @@ impl Server {
         let name = local.map_or_else(|| address.to_string(), |local| local.name.clone());
         let is_forwarder = self.forwarders.iter().any(|prefix| name.starts_with(prefix));
         let process = local.filter(|_| !is_forwarder).map(|local| &local.process);
-        // Series are limited per address, so each program on loopback gets one of its own.
-        let [a, b, c, ..] = rustc_hash::FxBuildHasher.hash_one(&name).to_be_bytes();
-        let address = if address.is_loopback() { Ipv4Addr::new(127, a, b, c).into() } else { address };
         self.sink.store(batch, Provenance { input: protocol.name(), name: &name, protocol, address, process })
     }
 }
 
 impl Backend for Server {
-    type Sender = Arc<Connection>;
-    type Permit = Option<OwnedSemaphorePermit>;
+    type Sender = (Principal, Arc<Connection>);
 
     fn limits(&self) -> &Limits {
         &self.limits
     }
 
-    fn append(&self, buffer: &mut Buffer<Self::Permit>, chunk: &[u8]) -> Result<(), Refusal> {
-        let bytes = u32::try_from(chunk.len()).map_err(|_| OVERLOADED)?;
-        let more = Arc::clone(&self.bodies).try_acquire_many_owned(bytes).map_err(|_| OVERLOADED)?;
-        match &mut buffer.permit {
-            Some(permit) => permit.merge(more),
-            None => buffer.permit = Some(more),
-        }
-        buffer.bytes.extend_from_slice(chunk);
-        Ok(())
-    }
-
-    fn split(permit: &mut Self::Permit, bytes: usize) -> Self::Permit {
-        permit.as_mut()?.split(bytes)
+    fn reserve(&self, (principal, _): &Self::Sender, bytes: usize) -> Result<Lease, Refusal> {
+        let refusal = || Refusal::OverQuota { principal: principal.clone(), resource: "memory for requests" };
+        self.bodies.try_acquire(principal, bytes).ok_or_else(refusal)
     }
 
     async fn store(
         self: &Arc<Self>,
         protocol: Protocol,
-        connection: Arc<Connection>,
+        (principal, connection): Self::Sender,
         decode: impl FnOnce(i64, &Limits) -> Result<Batch, Error> + Send + 'static,
     ) -> Result<(Counts, Rejected), Refusal> {
         let work = async {
             self.sink.check()?;
             let local = self.sender(&connection).await;
-            let decoder = Arc::clone(&self.decoder).acquire_owned().await.map_err(|_| FAILED)?;
+            let decoder = self.decoder.acquire(&principal).await.ok_or(OVERLOADED)?;
             if self.stop.is_cancelled() {
                 return Err(Refusal::Unavailable("the agent is stopping"));
             }

@@ -11,6 +11,7 @@ use std::{
 use metaflow_intake::{Arrival, Converted, Intake, Output, SenderProcess};
 use metaflow_intake_formats::{Batch, Counts, Protocol, Rejected};
 use metaflow_intake_server::Refusal;
+use metaflow_quota::Principal;
 
 use super::redaction::redact;
 use crate::clock;
@@ -86,7 +87,7 @@ impl Sink {
         let arrival =
             Arrival { protocol: from.protocol, sender: from.address, now_ns: now.cast_signed() * 1_000 };
         let Converted { outputs, accepted, rejected } =
-            self.intake.convert_from(batch, arrival, from.process)?;
+            self.intake.convert_from(batch, arrival, &Principal::named(from.name), from.process)?;
         let (batches, receipts): (Vec<_>, Vec<_>) =
             outputs.into_iter().map(|Output { batch, receipt }| (batch, receipt)).unzip();
         let batches = batches.into_iter().inspect(|batch| self.metrics.add_batch(batch));

@@ -41,7 +41,7 @@ async fn excess_query_is_rejected_and_disconnect_frees_its_slot() -> Result<()> 
     let (status, response) = node.query_raw("flow_log", "SELECT Count(row) FROM l4_flow_log").await?;
     let reason = response["DESCRIPTION"].as_str().unwrap_or_default();
     ensure!(
-        status == 503 && reason.contains("too many queries: 1 running and 0 queued"),
+        status == 429 && reason.contains("too many queries: 1 running and 0 queued"),
         "{status} {response}"
     );
     ensure!(node.metric("metaflow_queries_total{outcome=\"Busy\"}").await? == 1.0, "it is counted");
@@ -57,22 +57,30 @@ async fn excess_query_is_rejected_and_disconnect_frees_its_slot() -> Result<()> 
 
 /// ClickHouse cannot interrupt this function call, which takes minutes.
 #[tokio::test(flavor = "multi_thread")]
-async fn uninterruptible_query_keeps_its_slot_until_the_engine_is_restarted() -> Result<()> {
-    const ENDLESS: &str =
-        "WITH leftPad('', 999999, 'a') AS a SELECT positionCaseInsensitive(concat(a, a), concat(a, 'b'))";
+async fn uninterruptible_query_is_ended_by_a_restart_and_only_its_client_is_refused() -> Result<()> {
+    const ENDLESS: &str = "WITH leftPad('', 1000, 'a') AS a SELECT positionCaseInsensitive(\
+                           replaceAll(replaceAll(left(a, 200), 'a', a), 'a', a), concat(a, 'b'))";
     let dir = tempfile::tempdir()?;
-    let mut node =
-        Node::start_with(dir.path(), "[query]\nrunning_max = 1\nwaiting_max = 0\ntimeout = '5s'").await?;
+    let mut node = Node::start_with(dir.path(), "[query]\nrunning_max = 2\nwaiting_max = 0").await?;
     let engine = node.engine();
-    let (_, response) = node.query_raw("flow_log", ENDLESS).await?;
-    ensure!(response.to_string().contains("timed out"), "{response}");
-    let (_, response) = node.query_raw("flow_log", SQL).await?;
-    ensure!(response.to_string().contains("too many queries: 1 running"), "{response}");
+    let hostile = node.http_builder()?.local_address(Some([127, 0, 0, 66].into())).build()?;
+    let send = |sql| hostile.post(format!("{}/v1/query/", node.http_url())).form(&[("sql", sql)]);
+    let abandoned = send(ENDLESS).timeout(Duration::from_secs(8)).send().await;
+    ensure!(abandoned.is_err(), "{abandoned:?}");
+    let response = send(SQL).send().await?.text().await?;
+    ensure!(response.contains("too many queries: 1 running"), "{response}");
 
-    wait_for("queries to work again", 4 * TEST_TIMEOUT, async || node.sql("flow_log", SQL).await).await?;
-    ensure!(node.engine() != engine, "the engine still runs the query");
+    let restarted = async {
+        while node.engine().is_none_or(|current| Some(current) == engine) {
+            node.sql("flow_log", SQL).await.context("another client's query failed")?;
+        }
+        node.sql("flow_log", SQL).await
+    };
+    tokio::time::timeout(4 * TEST_TIMEOUT, restarted).await.context("the engine still runs the query")??;
+    let response = send(SQL).send().await?.text().await?;
+    ensure!(response.contains("may query again in"), "{response}");
     let report = node.get("/v1/doctor").await?;
-    ensure!(report.to_string().contains("overdue queries"), "{report}");
+    ensure!(report.to_string().contains("127.0.0.66 is suspended"), "{report}");
     node.terminate().await
 }
 

@@ -1,4 +1,4 @@
-//! Tokens, the audit log and backups. All of these need the `admin` scope, even to read.
+//! Tokens, the audit log, running queries and backups. All of these need the `admin` scope, even to read.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -47,8 +47,8 @@ pub struct RevokeToken {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-pub struct RevokedToken {
-    /// Nodes that accept the token until they are in contact again.
+pub struct Revoked {
+    /// Nodes that accept the token or session until they are in contact again.
     pub missing: Vec<MissingNode>,
 }
 
@@ -64,7 +64,7 @@ pub struct AuditFilter {
 pub struct AuditEntry {
     /// Unix milliseconds.
     pub time_ms: u64,
-    /// `token:NAME`, `user:NAME` for a login through a proxy, or `anonymous` on a node without tokens.
+    /// `token:NAME`, `user:NAME`, or `anonymous` on a node without tokens.
     pub who: String,
     /// The client's IP address.
     pub address: String,
@@ -85,6 +85,27 @@ pub struct AuditEntry {
 pub struct BackupRequest {
     /// Include only the settings and tag values.
     pub without_rows: bool,
+}
+
+/// A query that runs or waits, in any language.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct RunningQuery {
+    /// The node's ID and a number, such as `1-42`.
+    pub id: String,
+    /// `token:NAME`, `user:NAME`, an address, or `system` for rules.
+    pub who: String,
+    pub elapsed_ms: u64,
+    /// It has been killed, but its work has not ended yet.
+    pub is_killed: bool,
+    /// The first 2 KiB of its text, or else its request's method and path.
+    pub query: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KillQuery {
+    pub id: String,
 }
 
 named_enum! {
@@ -109,6 +130,8 @@ named_enum! {
         IngestSkywalking = "ingest-skywalking",
         /// Run queries and read metrics.
         Read = "read",
+        /// Read, and change alerting rules and silences.
+        Edit = "edit",
         /// Full access, including changes.
         Admin = "admin",
     }
@@ -118,7 +141,8 @@ impl Scope {
     /// Whether a token with this scope may do what requires `other`.
     pub fn includes(self, other: Self) -> bool {
         let parent = match other {
-            Self::Agent | Self::Ingest | Self::Read | Self::Admin => Self::Admin,
+            Self::Agent | Self::Ingest | Self::Edit | Self::Admin => Self::Admin,
+            Self::Read => Self::Edit,
             Self::IngestInflux
             | Self::IngestLoki
             | Self::IngestOtlp

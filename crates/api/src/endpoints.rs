@@ -5,7 +5,8 @@ use std::marker::PhantomData;
 use serde_json::Value;
 
 use crate::admin::{
-    AuditEntry, AuditFilter, BackupRequest, CreateToken, CreatedToken, RevokeToken, RevokedToken, Token,
+    AuditEntry, AuditFilter, BackupRequest, CreateToken, CreatedToken, KillQuery, RevokeToken, Revoked,
+    RunningQuery, Token,
 };
 use crate::agents::{AgentFilter, AgentsResponse};
 use crate::alerts::{self, Alerting, AlertsRequest};
@@ -26,6 +27,7 @@ use crate::query::{
     Profile, ProfileRequest, QueryRequest, QueryResponse, ResultRow, SpanRow, Success, TopRequest,
     TopResponse, TraceRequest, TraceTree,
 };
+use crate::session::{Login, LoginLink, RevokeSessions, SessionStatus};
 use crate::tags::{self, Overrides};
 use crate::{Archive, Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
 
@@ -90,7 +92,21 @@ endpoints! {
     /// Creates a token that all nodes accept.
     CREATE_TOKEN: Post "/v1/tokens", Body<CreateToken> => CreatedToken;
     /// Revokes a token on all nodes.
-    REVOKE_TOKEN: Post "/v1/tokens/revoke", Body<RevokeToken> => RevokedToken;
+    REVOKE_TOKEN: Post "/v1/tokens/revoke", Body<RevokeToken> => Revoked;
+    /// Who the client is, and how it can log in. Needs no credentials.
+    SESSION: Get "/v1/session", NoParams => SessionStatus;
+    /// Exchanges a token or a login link for a session cookie.
+    LOGIN: Post "/v1/session", Body<Login> => NoContent;
+    /// Creates a link that logs a browser in with the request's token.
+    LOGIN_LINK: Post "/v1/session/link", NoParams => LoginLink;
+    /// Ends all sessions of the cookie's user or token, on all nodes.
+    LOGOUT: Post "/v1/session/logout", NoParams => Revoked;
+    /// Ends all sessions of any user or token, on all nodes.
+    REVOKE_SESSIONS: Post "/v1/session/revoke", Body<RevokeSessions> => Revoked;
+    /// Each node's running and queued queries, oldest first.
+    RUNNING_QUERIES: Get "/v1/queries", NodeFilter => PerNode<Vec<RunningQuery>>;
+    /// Kills a query on any node.
+    KILL_QUERY: Post "/v1/queries/kill", Body<KillQuery> => RunningQuery;
     /// The administrative changes made through any node, oldest first.
     AUDIT: Get "/v1/audit", AuditFilter => Vec<AuditEntry>;
     /// Streams a backup of this node and its store. A failure is reported inside the archive.

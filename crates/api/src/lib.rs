@@ -20,6 +20,7 @@ mod names;
 mod openapi;
 pub mod placement;
 pub mod query;
+pub mod session;
 pub mod tags;
 
 use std::{marker::PhantomData, time::Duration};

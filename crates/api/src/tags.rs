@@ -35,7 +35,7 @@ pub struct Overrides {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[schema(as = TagChange)]
 pub enum Change {
     /// Sets tags on a host. Tags without a value are removed.

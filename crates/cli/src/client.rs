@@ -22,6 +22,11 @@ const RESPONSE_BYTES_MAX: usize = 1 << 30;
 /// Maximum line length in a streamed response.
 const LINE_BYTES_MAX: usize = 4 << 20;
 
+/// The token that the node's package creates, which only root can read.
+const INSTALLED_TOKEN: &str = "/etc/metaflow/admin.token";
+/// Any local user can listen on another address, so that token goes only here.
+const INSTALLED_NODE: (&str, Option<u16>) = ("127.0.0.1", Some(20416));
+
 /// Help heading that separates these options from the subcommand's own.
 const HEADING: &str = "Connection";
 
@@ -33,7 +38,7 @@ pub struct ConnectionOptions {
     #[arg(default_value = "http://127.0.0.1:20416")]
     url: String,
     /// Token for a node that has a tokens file. Prefer the environment variable, because other users can see
-    /// command-line arguments.
+    /// command-line arguments. For 127.0.0.1:20416, the default is in /etc/metaflow/admin.token.
     #[arg(long, global = true, help_heading = HEADING, env = "METAFLOW_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// Forward the request to this node, by ID or name.
@@ -50,7 +55,7 @@ pub struct ConnectionOptions {
 /// A client for a node's HTTP API.
 #[derive(Debug)]
 pub struct Client {
-    base: String,
+    pub(crate) base: String,
     tls: Option<metaflow_tls::Client>,
     token: Option<HeaderValue>,
     member: Option<HeaderValue>,
@@ -129,7 +134,9 @@ impl Client {
                 "refusing to send the token to {base} without TLS; use https:// or pass --insecure"
             )));
         }
-        let token = token.as_ref().map(|token| {
+        let is_installed = (host, parsed.port()) == INSTALLED_NODE;
+        let installed = || is_installed.then(|| std::fs::read_to_string(INSTALLED_TOKEN).ok())?;
+        let token = token.clone().or_else(installed).map(|token| {
             let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
                 .map_err(|_| Failure::Usage("the token contains invalid characters".to_owned()))?;
             value.set_sensitive(true);
@@ -350,6 +357,7 @@ pub(crate) fn query_string(params: &impl Serialize) -> String {
 fn failure(status: StatusCode, description: String) -> Failure {
     match status {
         StatusCode::CONFLICT => Failure::Unsafe(description),
+        StatusCode::TOO_MANY_REQUESTS => Failure::Degraded(description),
         _ if status.is_client_error() => Failure::Usage(description),
         _ => Failure::Degraded(description),
     }

@@ -23,7 +23,7 @@ use client::QueryResult;
 pub use client::{Client, ConnectionOptions};
 use cluster::{balance, debug, dict, doctor, events, ingest, member, shard, status, wal};
 use explore::{diagnose, logs, observe, profile, query, requests, top, trace};
-use manage::{agent, alert, audit, cert, tag, token};
+use manage::{agent, alert, audit, cert, queries, session, tag, token};
 pub use output::table::aligned;
 
 /// Invalid usage or configuration, or the command failed.
@@ -59,6 +59,8 @@ pub enum ClientCommand {
     Observe(observe::Arguments),
     /// Check every node, its machine and its store, and suggest fixes.
     Doctor(WithConnection<doctor::Arguments>),
+    /// Print a link that opens the UI and logs in with your token. It works for ten minutes.
+    Login(ConnectionOptions),
 }
 
 /// A command's own arguments together with the connection options.
@@ -80,6 +82,7 @@ impl ClientCommand {
             Self::Trace(command) => trace::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Logs(command) => logs::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Profile(command) => profile::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Login(access) => session::print_link(&Client::new(&access)?).await,
             Self::Observe(arguments) => observe::run(arguments).await,
             Self::Doctor(command) => doctor::run(&Client::new(&command.access)?, command.arguments).await,
         }
@@ -150,6 +153,16 @@ pub enum CtlCommand {
         #[command(subcommand)]
         action: cert::CertCommand,
     },
+    /// List or kill the queries in progress.
+    Query {
+        #[command(subcommand)]
+        action: queries::QueryCommand,
+    },
+    /// Log a user out.
+    Session {
+        #[command(subcommand)]
+        action: session::SessionCommand,
+    },
     /// Show who made administrative changes.
     Audit(audit::Arguments),
     /// Create, list and revoke tokens for users, programs and agents.
@@ -182,6 +195,8 @@ pub async fn run(
         CtlCommand::Debug { action } => debug::run(&client()?, action).await,
         CtlCommand::Cert { action } => cert::run(action),
         CtlCommand::Token { action } => token::run(access, action, create_token).await,
+        CtlCommand::Query { action } => queries::run(&client()?, action).await,
+        CtlCommand::Session { action } => session::run(&client()?, action).await,
         CtlCommand::Audit(arguments) => audit::run(&client()?, arguments).await,
     }
 }

@@ -51,12 +51,13 @@ async fn run<B: Backend>(
     stop: &CancellationToken,
 ) -> Result<Vec<u8>, Status> {
     let protocol = call.protocol();
-    let mut messages = Messages::<_, B> { chunks, buffer: Buffer::default(), is_ended: false };
+    let mut messages =
+        Messages::<_, B> { chunks, sender: sender.clone(), buffer: Buffer::default(), is_ended: false };
     let (call, mut rejected) = (Arc::new(Mutex::new(call)), Rejected::default());
     let refuse = |refusal: Refusal| {
         receivers.refused(protocol, refusal.name());
         match refusal {
-            Refusal::Unavailable(_) => Status::unavailable(refusal.to_string()),
+            Refusal::Unavailable(_) | Refusal::OverQuota { .. } => Status::unavailable(refusal.to_string()),
             // Without retry information, OTLP senders do not retry this.
             Refusal::Invalid(Error::TooLarge { .. }) => Status::resource_exhausted(refusal.to_string()),
             Refusal::Invalid(_) => Status::invalid_argument(refusal.to_string()),
@@ -85,7 +86,8 @@ async fn run<B: Backend>(
 /// The messages of a call.
 struct Messages<S, B: Backend> {
     chunks: S,
-    buffer: Buffer<B::Permit>,
+    sender: B::Sender,
+    buffer: Buffer,
     is_ended: bool,
 }
 
@@ -95,7 +97,7 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin, B: Backend> Messages<S, B>
         &mut self,
         receivers: &B,
         refuse: impl Fn(Refusal) -> Status,
-    ) -> Result<Option<Buffer<B::Permit>>, Status> {
+    ) -> Result<Option<Buffer>, Status> {
         let (mut complete, mut deadline) = (0, None);
         loop {
             let limit = receivers.limits().body_bytes_max;
@@ -132,7 +134,7 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin, B: Backend> Messages<S, B>
             };
             self.is_ended = chunk.is_none();
             match chunk {
-                Some(chunk) => receivers.append(&mut self.buffer, &chunk?).map_err(&refuse)?,
+                Some(chunk) => self.buffer.append(receivers, &self.sender, &chunk?).map_err(&refuse)?,
                 None if complete > 0 => return Ok(Some(self.take(complete))),
                 None if self.buffer.bytes.is_empty() => return Ok(None),
                 None => return Err(Status::internal("the stream ended in the middle of a message")),
@@ -140,9 +142,9 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin, B: Backend> Messages<S, B>
         }
     }
 
-    fn take(&mut self, length: usize) -> Buffer<B::Permit> {
+    fn take(&mut self, length: usize) -> Buffer {
         let bytes = self.buffer.bytes.split_off(length);
-        let rest = Buffer { permit: B::split(&mut self.buffer.permit, bytes.len()), bytes };
+        let rest = Buffer { memory: self.buffer.memory.split(bytes.len()), bytes };
         std::mem::replace(&mut self.buffer, rest)
     }
 }
@@ -154,9 +156,9 @@ fn prefix(bytes: &[u8]) -> Option<(bool, usize)> {
 }
 
 /// Decodes complete messages into one batch.
-fn decode<Permit>(
+fn decode(
     call: &mut Call,
-    group: &Buffer<Permit>,
+    group: &Buffer,
     encoding: &str,
     now_ns: i64,
     limits: &Limits,

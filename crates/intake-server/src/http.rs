@@ -29,12 +29,12 @@ pub async fn serve<B: Backend>(
     let (head, body) = request.into_parts();
     let content_type = text(&head.headers, header::CONTENT_TYPE);
     let stored = async {
-        let buffer = tokio::time::timeout(BODY_TIMEOUT, read(&**backend, body)).await;
+        let buffer = tokio::time::timeout(BODY_TIMEOUT, read(&**backend, &sender, body)).await;
         let buffer = buffer.map_err(|_| Refusal::Unavailable("the body arrived too slowly"))??;
         let (content_type, uri) = (content_type.clone(), head.uri.clone());
         let content_encoding = text(&head.headers, header::CONTENT_ENCODING);
         let decode = move |now_ns, limits: &Limits| {
-            // Moves the permit into the closure along with the bytes.
+            // Moves the lease into the closure along with the bytes.
             let buffer = buffer;
             let request = metaflow_intake_formats::Request {
                 body: &buffer.bytes,
@@ -60,14 +60,15 @@ pub async fn serve<B: Backend>(
 pub fn refuse(protocol: Protocol, headers: &HeaderMap, refusal: &Refusal) -> Response {
     let content_type = text(headers, header::CONTENT_TYPE);
     let refuse = |status| convert(protocol.refuse(&content_type, status, &refusal.to_string()));
-    match refusal {
-        Refusal::Invalid(error) => refuse(error.http_status()),
-        Refusal::Unavailable(_) => {
-            let mut response = refuse(StatusCode::SERVICE_UNAVAILABLE.as_u16());
-            response.headers_mut().insert(header::RETRY_AFTER, RETRY_AFTER_SECONDS.into());
-            response
-        }
-    }
+    let status = match refusal {
+        Refusal::Invalid(error) => return refuse(error.http_status()),
+        // By default, Prometheus drops its samples on status 429.
+        Refusal::OverQuota { .. } if protocol != Protocol::RemoteWrite => StatusCode::TOO_MANY_REQUESTS,
+        Refusal::OverQuota { .. } | Refusal::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    let mut response = refuse(status.as_u16());
+    response.headers_mut().insert(header::RETRY_AFTER, RETRY_AFTER_SECONDS.into());
+    response
 }
 
 /// Converts a protocol's response.
@@ -84,20 +85,24 @@ pub fn convert(
     response
 }
 
-async fn read<B: Backend>(backend: &B, body: impl Body<Data = Bytes>) -> Result<Buffer<B::Permit>, Refusal> {
+async fn read<B: Backend>(
+    backend: &B,
+    sender: &B::Sender,
+    body: impl Body<Data = Bytes>,
+) -> Result<Buffer, Refusal> {
     let limit = backend.limits().body_bytes_max;
     let too_large = || Refusal::Invalid(Error::TooLarge { what: "body", limit });
     if body.size_hint().lower() > limit as u64 {
         return Err(too_large());
     }
-    let (mut body, mut buffer) = (pin!(body), Buffer::<B::Permit>::default());
+    let (mut body, mut buffer) = (pin!(body), Buffer::default());
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|_| Refusal::Unavailable("the body is incomplete"))?;
         let Some(chunk) = frame.data_ref() else { continue };
         if buffer.bytes.len() + chunk.len() > limit {
             return Err(too_large());
         }
-        backend.append(&mut buffer, chunk)?;
+        buffer.append(backend, sender, chunk)?;
     }
     Ok(buffer)
 }

@@ -9,6 +9,7 @@ pub mod http;
 use std::{sync::Arc, time::Duration};
 
 use metaflow_intake_formats::{Batch, Counts, Error, Limits, Protocol, Rejected};
+use metaflow_quota::{Lease, Principal};
 
 /// Time for a sender to complete a body or message that it has begun.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -19,16 +20,12 @@ pub type Response = ::http::Response<tonic::body::Body>;
 pub trait Backend: Send + Sync + 'static {
     /// Who sent a request.
     type Sender: Clone + Send + Sync;
-    /// Memory that is released on drop.
-    type Permit: Default + Send + 'static;
 
     fn limits(&self) -> &Limits;
 
-    /// Appends to a buffer. Does not wait for memory, because two partial bodies could wait for each other.
-    fn append(&self, buffer: &mut Buffer<Self::Permit>, chunk: &[u8]) -> Result<(), Refusal>;
-
-    /// Moves up to `bytes` to a new permit.
-    fn split(permit: &mut Self::Permit, bytes: usize) -> Self::Permit;
+    /// Reserves memory for a part of a body. Does not wait, because two partial bodies could wait for each
+    /// other.
+    fn reserve(&self, sender: &Self::Sender, bytes: usize) -> Result<Lease, Refusal>;
 
     /// Runs `decode` with the current time in nanoseconds, and makes its result durable. Returns what was
     /// stored and what was not.
@@ -51,13 +48,24 @@ pub enum Refusal {
     /// The sender should retry. Some of its items may have been stored.
     #[error("{0}; retry later")]
     Unavailable(&'static str),
+    /// Nothing was stored.
+    #[error("{principal} is at its limit of {resource}; retry later")]
+    OverQuota { principal: Principal, resource: &'static str },
 }
 
-/// Received bytes with their memory permit.
+/// Received bytes with their memory.
 #[derive(Debug, Default)]
-pub struct Buffer<Permit> {
-    pub bytes: Vec<u8>,
-    pub permit: Permit,
+struct Buffer {
+    bytes: Vec<u8>,
+    memory: Lease,
+}
+
+impl Buffer {
+    fn append<B: Backend>(&mut self, backend: &B, sender: &B::Sender, chunk: &[u8]) -> Result<(), Refusal> {
+        self.memory.merge(backend.reserve(sender, chunk.len())?);
+        self.bytes.extend_from_slice(chunk);
+        Ok(())
+    }
 }
 
 impl Refusal {
@@ -66,6 +74,7 @@ impl Refusal {
         match self {
             Self::Invalid(error) => error.reason(),
             Self::Unavailable(_) => "unavailable",
+            Self::OverQuota { .. } => "quota",
         }
     }
 }

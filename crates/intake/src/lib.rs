@@ -25,6 +25,7 @@ use std::{
 };
 
 use metaflow_intake_formats::{Batch, Counts, Error, Labels, Protocol, Reason, Rejected};
+use metaflow_quota::Principal;
 use metaflow_schema::{Table, retention::Retention};
 
 pub use series::SenderUsage;
@@ -41,7 +42,7 @@ pub struct Config {
     pub host_name: String,
     /// Maximum active series.
     pub series_max: usize,
-    /// Maximum active series that one address has introduced.
+    /// Maximum active series that one principal has introduced.
     pub sender_series_max: usize,
     /// Items further ahead of the clock are rejected.
     pub future_seconds_max: u64,
@@ -95,6 +96,7 @@ pub struct Receipt {
 struct Conversion<'a> {
     intake: &'a Intake,
     arrival: Arrival,
+    principal: &'a Principal,
     process: Option<&'a SenderProcess>,
     result: Converted,
 }
@@ -113,14 +115,15 @@ impl Intake {
 
     /// Converts one request. This is CPU-bound.
     pub fn convert(&self, batch: Batch, arrival: Arrival) -> Result<Converted, Error> {
-        self.convert_from(batch, arrival, None)
+        self.convert_from(batch, arrival, &Principal::address(arrival.sender), None)
     }
 
-    /// Like [`Self::convert`], for a request that a known process on this host may have sent.
+    /// Like [`Self::convert`], for a sender that is known by more than its address.
     pub fn convert_from(
         &self,
         batch: Batch,
         arrival: Arrival,
+        principal: &Principal,
         process: Option<&SenderProcess>,
     ) -> Result<Converted, Error> {
         let Batch { mut groups, metadata, rejected } = batch;
@@ -136,7 +139,7 @@ impl Intake {
         }
         let arrival = Arrival { sender: arrival.sender.to_canonical(), ..arrival };
         let result = Converted { rejected, ..Converted::default() };
-        let mut conversion = Conversion { intake: self, arrival, process, result };
+        let mut conversion = Conversion { intake: self, arrival, principal, process, result };
         lock(&self.metadata).extend(metadata);
         metrics::convert(&mut conversion, &groups);
         logs::convert(&mut conversion, &groups);

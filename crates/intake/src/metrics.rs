@@ -121,7 +121,7 @@ fn admit<'a>(
         }
         return None;
     }
-    let (sender, now) = (conversion.arrival.sender, conversion.now_seconds());
+    let (sender, now) = (conversion.principal, conversion.now_seconds());
     let rejected = &mut conversion.result.rejected;
     let items = (samples.len() + histograms.len() + exemplars.len()) as u64;
     let mut discriminator = source.discriminator();

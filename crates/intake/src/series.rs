@@ -5,10 +5,10 @@
 use std::{
     collections::{HashMap, hash_map::Entry},
     hash::{BuildHasher as _, RandomState},
-    net::IpAddr,
 };
 
 use metaflow_intake_formats::{STALE_NAN_BITS, Sample};
+use metaflow_quota::Principal;
 
 /// A series is active for this long after its last sample.
 pub(crate) const ACTIVE_SECONDS: u32 = 20 * 60;
@@ -20,9 +20,9 @@ const EXPIRY_INTERVAL_SECONDS: u32 = 60;
 const IDLE_SENDERS_MAX: usize = 10_000;
 
 /// One sender's share of the active series.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SenderUsage {
-    pub address: IpAddr,
+    pub principal: Principal,
     pub series: usize,
     /// When it was last refused a series, in Unix seconds; 0 if not recently.
     pub refused_at: u32,
@@ -49,7 +49,7 @@ pub(crate) enum Exceeded {
 #[derive(Debug)]
 pub(crate) struct ActiveSeries {
     series: HashMap<u64, State>,
-    /// By a hash of the address, which keeps [`State`] small. Senders that collide share a limit.
+    /// By a hash of the principal, which keeps [`State`] small. Senders that collide share a limit.
     senders: HashMap<u32, SenderUsage>,
     hasher: RandomState,
     totals: HashMap<u64, Total>,
@@ -96,21 +96,31 @@ impl ActiveSeries {
     }
 
     pub(crate) fn senders(&self) -> impl Iterator<Item = SenderUsage> {
-        self.senders.values().copied()
+        self.senders.values().cloned()
     }
 
     /// Marks a series as active, unless it is new and over a limit.
-    pub(crate) fn admit(&mut self, series_id: u64, address: IpAddr, now: u32) -> Result<State, Exceeded> {
+    pub(crate) fn admit(
+        &mut self,
+        series_id: u64,
+        principal: &Principal,
+        now: u32,
+    ) -> Result<State, Exceeded> {
         self.expire(now);
         if let Some(state) = self.series.get_mut(&series_id) {
             state.seen_at = now;
             return Ok(*state);
         }
-        let (sender, is_full) = (self.hasher.hash_one(address) as u32, self.series.len() >= self.series_max);
+        let (sender, is_full) =
+            (self.hasher.hash_one(principal) as u32, self.series.len() >= self.series_max);
         if is_full && self.senders.len() >= IDLE_SENDERS_MAX && !self.senders.contains_key(&sender) {
             return Err(Exceeded::Total(self.series_max));
         }
-        let usage = self.senders.entry(sender).or_insert(SenderUsage { address, series: 0, refused_at: 0 });
+        let usage = self.senders.entry(sender).or_insert_with(|| SenderUsage {
+            principal: principal.clone(),
+            series: 0,
+            refused_at: 0,
+        });
         if usage.series >= self.sender_series_max {
             usage.refused_at = now;
             return Err(Exceeded::Sender(self.sender_series_max));

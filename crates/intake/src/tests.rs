@@ -94,7 +94,10 @@ fn series_limits_spare_other_senders_and_known_series() {
     assert_eq!(send("10.0.0.1", NOW, &["a", "b", "c", "d", "a"]), (3, 2));
     assert_eq!(send("10.0.0.2", NOW, &["e"]), (1, 0));
     let refused: Vec<_> = intake.senders(NOW as u32).into_iter().filter(|it| it.refused_at > 0).collect();
-    assert_eq!(refused, [SenderUsage { address: [10, 0, 0, 1].into(), series: 2, refused_at: NOW as u32 }]);
+    assert_eq!(
+        refused,
+        [SenderUsage { principal: Principal::named("10.0.0.1"), series: 2, refused_at: NOW as u32 }]
+    );
     assert_eq!(send("10.0.0.2", NOW + 600, &["e", "f"]), (1, 1), "the total limit");
     let later = NOW + i64::from(series::ACTIVE_SECONDS);
     assert_eq!(send("10.0.0.1", later, &["c", "d"]), (2, 0));

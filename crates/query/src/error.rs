@@ -25,7 +25,7 @@ pub struct Error {
 /// number of arguments to `substring` or `trim` as a syntax error.
 const ENGINE_CODES: &[u32] = &[
     6, 20, 26, 27, 34, 35, 36, 38, 41, 42, 43, 44, 53, 59, 62, 69, 70, 72, 125, 131, 133, 135, 153, 184, 190,
-    215, 349, 386, 403, 475, 675, 676,
+    215, 349, 386, 395, 403, 475, 675, 676,
 ];
 
 impl Error {

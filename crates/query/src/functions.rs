@@ -95,6 +95,25 @@ pub(crate) const SCALARS: Allowlist = &[
     (Signature::DateDifference, "dateDiff age"),
 ];
 
+/// Functions that search for their second argument in their first, at worst in the product of the lengths.
+const SEARCHES: &str = "position positionCaseInsensitive countSubstrings replace replaceOne replaceAll";
+/// The same, where ClickHouse needs a constant, with the index of that argument.
+const CONSTANT_SEARCHES: [(&str, usize); 5] = [
+    ("splitByString", 0),
+    ("hasToken", 1),
+    ("hasTokenCaseInsensitive", 1),
+    ("substringIndex", 1),
+    ("extractURLParameter", 1),
+];
+
+/// An argument that multiplies the time or the memory of a call, by index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Multiplier {
+    Needle(usize),
+    /// A literal string, or a literal length.
+    Literal(usize),
+}
+
 /// Each also exists with the suffix `If`, and as a window function.
 pub(crate) const AGGREGATES: Allowlist = &[
     (
@@ -125,6 +144,14 @@ impl Function {
     /// Finds a function by its case-insensitive name.
     pub(crate) fn find(list: Allowlist, name: &str) -> Option<Self> {
         Self::all(list).find(|function| function.name.eq_ignore_ascii_case(name))
+    }
+
+    pub(crate) fn multiplier(self) -> Option<Multiplier> {
+        if SEARCHES.split(' ').any(|name| name == self.name) {
+            return Some(Multiplier::Needle(1));
+        }
+        let mut literals = CONSTANT_SEARCHES.into_iter().chain([("leftPad", 1), ("rightPad", 1)]);
+        literals.find(|(name, _)| *name == self.name).map(|(_, index)| Multiplier::Literal(index))
     }
 
     pub(crate) fn all(list: Allowlist) -> impl Iterator<Item = Self> {

@@ -57,6 +57,7 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
         &["bpf/probes/", "crates/protocols/src/lib.rs", "agent/src/ebpf/loader", "agent/src/ebpf/events"],
         false,
     ),
+    ("openidconnect", &["node/src/auth/oidc.rs"], false),
     ("axum", &["node/", "cluster-tests/"], false),
     (
         "clap",

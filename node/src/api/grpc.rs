@@ -176,7 +176,7 @@ impl AgentContext {
             let what = match refusal {
                 AuthError::NoToken => "the agent sent no token",
                 AuthError::UnknownToken | AuthError::Starting => "the agent's token is unknown",
-                AuthError::Expired => "the agent's token has expired",
+                AuthError::Expired | AuthError::SessionEnded => "the agent's token has expired",
                 AuthError::Scope => "the agent's token does not have the scope agent",
             };
             Status::unauthenticated(format!(

@@ -5,11 +5,14 @@
 //! connection's future is dropped.
 
 mod api;
+mod caller;
 mod compat;
 mod connection;
 mod index;
+mod login;
 mod mcp;
 mod middleware;
+mod quotas;
 mod state;
 mod ui;
 mod v1;
@@ -20,11 +23,10 @@ use axum::{
     Router,
     extract::{DefaultBodyLimit, State},
     http::{StatusCode, header},
-    middleware::{from_fn, from_fn_with_state},
+    middleware::from_fn_with_state,
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use metaflow_actors::runtime::memory::Budget;
 use metaflow_api::endpoints;
 
 use crate::inspect::Inspector;
@@ -35,12 +37,11 @@ use v1::{
     admin, alerts, cluster, diagnosis, fleet, inspect, member, observe, overview, profile, tags, top, trace,
 };
 
-pub(crate) use compat::loki::Tails;
-pub(crate) use compat::prometheus::Evaluators;
 pub(crate) use connection::serve;
 pub(crate) use middleware::authorization::Authorizer;
 pub(crate) use middleware::cross_site::AllowedHosts;
 pub(crate) use middleware::forward::handle_forwarded;
+pub(crate) use quotas::Quotas;
 pub(crate) use state::Services;
 
 /// Queries are limited to 64 KiB, and form encoding can triple that.
@@ -56,8 +57,8 @@ pub(crate) fn router(services: Services) -> Router {
         .layer(from_fn_with_state(services.cluster.clone(), forward::to_member))
         .layer(from_fn_with_state(services.clone(), audit::record))
         .layer(from_fn_with_state(services.clone(), receivers::intercept))
-        .layer(from_fn_with_state(Budget::new(response_budget::BYTES_MAX), response_budget::limit_memory))
-        .layer(from_fn(in_progress::protect))
+        .layer(from_fn_with_state(services.quotas.response_bytes.clone(), response_budget::limit_memory))
+        .layer(from_fn_with_state(services.quotas.requests.clone(), in_progress::protect))
         .layer(from_fn_with_state(services, authorization::check))
 }
 
@@ -81,6 +82,7 @@ fn routes() -> Router<Services> {
         .route(endpoints::REACHABILITY.path, get(cluster::local_reachability))
         .route(endpoints::STATUS.path, get(api::status))
         .route(endpoints::OPENAPI.path, get(async || axum::Json(metaflow_api::openapi())))
+        .merge(login::routes())
         .merge(admin::routes())
         .merge(inspect::routes())
         .merge(fleet::routes())

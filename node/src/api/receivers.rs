@@ -1,16 +1,18 @@
 //! Stores the third-party telemetry that the node receives by HTTP and gRPC.
 //!
-//! The node is the producer of these batches, under an agent ID of its own, and submits them to its ingester
-//! like any other. A request succeeds once all its batches are in the WAL. Limits: bodies share one memory
-//! budget, a few requests are decoded at a time, and batches take the ingester's permits. A request that gets
-//! none of these in time is refused with a status on which senders retry.
+//! The node is the producer of these batches, and submits them to its ingester like any other. Each principal
+//! gets an agent ID, and so an agent's share of inserts and new names. A request succeeds once all its batches
+//! are in the WAL. Limits: principals share the memory for bodies and a few decoders, each has a rate limit,
+//! and batches take the ingester's permits. A request over any of these gets a status on which senders retry.
 
 pub(super) mod credentials;
 
 use std::{
-    net::IpAddr,
+    collections::HashMap,
+    net::{IpAddr, Ipv4Addr},
+    num::NonZeroU64,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -18,14 +20,15 @@ use std::{
 
 use metaflow_actors::ingester::{self, AckReceiver, Acks, BatchStatus, Ingester};
 use metaflow_actors::metadata::dictionary::Dictionary;
-use metaflow_actors::runtime::memory::{Budget, Permit};
+use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_intake::{Arrival, Converted, Intake, Output};
 use metaflow_intake_formats::{Batch, Counts, Error, Limits, Protocol, Rejected};
-use metaflow_intake_server::{Backend, Buffer, Refusal};
+use metaflow_intake_server::{Backend, Refusal};
+use metaflow_quota::{Lease, Pool, Principal, RateLimiter};
 use metaflow_schema::enums::Kind;
 use tokio::{
-    sync::{OnceCell, Semaphore},
+    sync::OnceCell,
     task::spawn_blocking,
     time::{Instant, timeout_at},
 };
@@ -40,6 +43,20 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Sequence numbers start at the Unix time in milliseconds, shifted by this. No incarnation of a node can
 /// reach those of the next one, even if the data directory is lost.
 const SEQ_SHIFT: u32 = 20;
+/// Room for every token. Further principals, which can only be addresses, share the node's own ID.
+const AGENT_IDS_MAX: usize = 4_096;
+/// How far a principal may be ahead of its rate limit. Senders flush every few seconds.
+const RATE_BURST: Duration = Duration::from_secs(10);
+/// What the rate limit adds for each row, because even an empty one is stored with its tags.
+const ROW_BYTES: u32 = 32;
+/// Complete requests that may wait for a decoder.
+const WAITING_MAX: usize = 1_024;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Sender {
+    pub(crate) address: IpAddr,
+    pub(crate) principal: Principal,
+}
 
 /// The address that a connection comes from, as a request extension.
 #[derive(Debug, Clone, Copy)]
@@ -49,12 +66,13 @@ pub(crate) struct Receivers {
     pub(crate) intake: Arc<Intake>,
     limits: Limits,
     pub(super) metrics: ReceiverMetrics,
-    bodies: Budget,
-    decoders: Arc<Semaphore>,
+    bodies: Pool,
+    decoders: Pool,
+    rate: RateLimiter,
     pipeline: Pipeline,
     name: String,
-    /// Allocated on first use.
-    agent_id: OnceCell<u32>,
+    /// By name, allocated on first use.
+    agent_ids: Mutex<HashMap<String, Arc<OnceCell<u32>>>>,
     next_seq: AtomicU64,
 }
 
@@ -82,71 +100,71 @@ impl Receivers {
             future_seconds_max: config.ingest.future_max.as_secs(),
         });
         let memory = config.memory_split().receivers;
+        let rate = NonZeroU64::new(config.receivers.sender_rate_max.0).unwrap_or(NonZeroU64::MIN);
         Self {
             intake: Arc::new(intake.with_retention(config.retention.days)),
             limits: memory.limits,
             metrics,
-            bodies: Budget::new(memory.bodies),
-            decoders: Arc::new(Semaphore::new(config.receivers.decoders.get())),
+            bodies: Pool::new(memory.bodies),
+            decoders: Pool::new(config.receivers.decoders.get()).with_queue(WAITING_MAX).work_conserving(),
+            rate: RateLimiter::new(rate, RATE_BURST),
             pipeline,
             name,
-            agent_id: OnceCell::new(),
+            agent_ids: Mutex::default(),
             next_seq: AtomicU64::new(clock::milliseconds() << SEQ_SHIFT),
         }
     }
 }
 
 impl Backend for Receivers {
-    type Sender = IpAddr;
-    type Permit = Permit;
+    type Sender = Sender;
 
     fn limits(&self) -> &Limits {
         &self.limits
-    }
-
-    fn split(permit: &mut Permit, bytes: usize) -> Permit {
-        permit.split(bytes)
     }
 
     fn refused(&self, protocol: Protocol, reason: &'static str) {
         self.metrics.refused(protocol, reason);
     }
 
-    fn append(&self, buffer: &mut Buffer<Permit>, chunk: &[u8]) -> Result<(), Refusal> {
-        let missing = (buffer.bytes.len() + chunk.len()).saturating_sub(buffer.permit.bytes());
-        buffer.permit.merge(self.bodies.try_acquire(missing).ok_or(OVERLOADED)?);
-        buffer.bytes.extend_from_slice(chunk);
-        Ok(())
+    fn reserve(&self, Sender { principal, .. }: &Sender, bytes: usize) -> Result<Lease, Refusal> {
+        self.bodies
+            .try_acquire(principal, bytes)
+            .ok_or_else(|| self.over_quota(principal, "memory for requests"))
     }
 
     async fn store(
         self: &Arc<Self>,
         protocol: Protocol,
-        sender: IpAddr,
+        Sender { address, principal }: Sender,
         decode: impl FnOnce(i64, &Limits) -> Result<Batch, Error> + Send + 'static,
     ) -> Result<(Counts, Rejected), Refusal> {
         if self.pipeline.stop.is_cancelled() {
             return Err(Refusal::Unavailable("the node is stopping"));
         }
         let deadline = Instant::now() + STORE_TIMEOUT;
-        let decoder = timeout_at(deadline, Arc::clone(&self.decoders).acquire_owned()).await;
-        let decoder = decoder.map_err(|_| OVERLOADED)?.map_err(|_| FAILED)?;
+        let decoder = timeout_at(deadline, self.decoders.acquire(&principal)).await;
+        let decoder =
+            decoder.map_err(|_| OVERLOADED)?.ok_or_else(|| self.over_quota(&principal, "decoders"))?;
+        // Only now, because the requests that waited before this one have been charged.
+        self.check_rate(&principal)?;
         let this = Arc::clone(self);
         // If the sender disconnects or times out, its retry must still find out what was stored.
         let work = tokio::spawn(async move {
-            let (intake, limits) = (Arc::clone(&this.intake), this.limits.clone());
+            let (intake, limits, owner) = (Arc::clone(&this.intake), this.limits.clone(), principal.clone());
             let convert = move || {
                 let now_ns = clock::nanoseconds();
-                intake.convert(decode(now_ns, &limits)?, Arrival { protocol, sender, now_ns })
+                let arrival = Arrival { protocol, sender: address, now_ns };
+                intake.convert_from(decode(now_ns, &limits)?, arrival, &owner, None)
             };
             let converted = spawn_blocking(convert).await.map_err(|_| FAILED)?;
             let Converted { outputs, accepted, rejected } =
-                converted.inspect_err(|error| this.metrics.blame(sender, error.reason()))?;
-            rejected.iter().for_each(|(reason, _)| this.metrics.blame(sender, reason.name()));
+                converted.inspect_err(|error| this.metrics.offenses.record(&principal, error.reason()))?;
+            rejected.iter().for_each(|(reason, _)| this.metrics.offenses.record(&principal, reason.name()));
             let mut pending = Vec::with_capacity(outputs.len());
             let submitting = async {
                 for Output { batch, receipt } in outputs {
-                    pending.push((this.submit(batch).await?, receipt));
+                    pending.push((this.submit(&principal, batch).await?, receipt));
                 }
                 Ok(())
             };
@@ -169,9 +187,16 @@ impl Backend for Receivers {
 
 impl Receivers {
     /// Hands a batch to the ingester. Returns its acknowledgments, or `None` if it is durable already.
-    async fn submit(&self, batch: metaflow_wire::Batch) -> Result<Option<AckReceiver>, Refusal> {
+    async fn submit(
+        &self,
+        principal: &Principal,
+        batch: metaflow_wire::Batch,
+    ) -> Result<Option<AckReceiver>, Refusal> {
         let Pipeline { ingester, memory, .. } = &self.pipeline;
-        let id = BatchId { agent_id: self.agent_id().await?, seq: self.next_seq.fetch_add(1, Relaxed) };
+        let bytes = batch.uncompressed_bytes.saturating_add(batch.rows.saturating_mul(ROW_BYTES));
+        self.rate.charge(principal, bytes, Instant::now().into_std());
+        let id =
+            BatchId { agent_id: self.agent_id(principal).await?, seq: self.next_seq.fetch_add(1, Relaxed) };
         let permit = memory.acquire(ingester::intake(batch.payload.len())).await;
         let (reply, acks) = ingester::acks();
         ingester.submit(metaflow_wire::Batch { agent_id: id.agent_id, seq: id.seq, ..batch }, permit, reply);
@@ -189,16 +214,35 @@ impl Receivers {
         }
     }
 
-    async fn agent_id(&self) -> Result<u32, Refusal> {
+    fn over_quota(&self, principal: &Principal, resource: &'static str) -> Refusal {
+        self.metrics.offenses.record(principal, resource);
+        Refusal::OverQuota { principal: principal.clone(), resource }
+    }
+
+    fn check_rate(&self, principal: &Principal) -> Result<(), Refusal> {
+        let checked = self.rate.check(principal, Instant::now().into_std());
+        checked.map_err(|_| self.over_quota(principal, "bytes per second (receivers.sender_rate_max)"))
+    }
+
+    /// The ID of `node-1/token:otel`. Anonymous senders on this host have the node's own, `node-1`.
+    async fn agent_id(&self, principal: &Principal) -> Result<u32, Refusal> {
+        let (name, cell) = {
+            let mut ids = self.agent_ids.lock().unwrap_or_else(PoisonError::into_inner);
+            let name = format!("{}/{principal}", self.name);
+            let has_room = ids.len() < AGENT_IDS_MAX || ids.contains_key(&name);
+            let is_local = *principal == Principal::address(Ipv4Addr::LOCALHOST.into());
+            let name = if has_room && !is_local { name } else { self.name.clone() };
+            (name.clone(), Arc::clone(ids.entry(name).or_default()))
+        };
         let allocate = async || {
-            let (dictionary, name) = (self.pipeline.dictionary.clone(), self.name.clone());
+            let dictionary = self.pipeline.dictionary.clone();
             let id = spawn_blocking(move || dictionary.id(Kind::Agent, &name)).await.map_err(|_| FAILED)?;
             id.map_err(|error| {
-                tracing::warn!(%error, "failed to allocate the node's agent ID");
+                tracing::warn!(%error, "failed to allocate an agent ID for a sender");
                 FAILED
             })
         };
-        self.agent_id.get_or_try_init(allocate).await.copied()
+        cell.get_or_try_init(allocate).await.copied()
     }
 }
 

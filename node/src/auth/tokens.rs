@@ -20,11 +20,14 @@ use anyhow::{Context as _, bail, ensure};
 use futures::{Stream, StreamExt as _};
 use metaflow_actors::metadata::records::settings::SettingsMap;
 use metaflow_api::admin::{self, Scope, TokenSource};
+use metaflow_api::session::Role;
+use metaflow_quota::Principal;
 use metaflow_tls::{Error, Reloading};
 use serde::Deserialize;
 use tokio::sync::watch;
 
 use crate::auth::secrets::{self, Digest};
+use crate::auth::sessions::{self, Logouts, Session, Subject};
 use crate::clock;
 
 /// Maximum tokens per file and per cluster, since every request is compared against all of them.
@@ -47,9 +50,21 @@ struct Sources {
     file: Arc<Tokens>,
     /// `None` until the node has opened its local state.
     cluster: Option<Tokens>,
+    logouts: Logouts,
 }
 
 impl Sources {
+    fn check_session(&self, principal: &Principal, session: &Session) -> Result<(), AuthError> {
+        // The logouts are loaded with the cluster's tokens.
+        self.cluster.as_ref().ok_or(AuthError::Starting)?;
+        let is_logged_out = self.logouts.get(principal).is_some_and(|time_ms| session.started_ms <= *time_ms);
+        if is_logged_out || session.expires <= clock::seconds() {
+            Err(AuthError::SessionEnded)
+        } else {
+            Ok(())
+        }
+    }
+
     /// The name of the token with this digest, if it grants `scope`.
     fn allows(&self, presented: &Digest, scope: Scope) -> Result<&str, AuthError> {
         let cluster =
@@ -65,7 +80,8 @@ impl SharedTokens {
     /// Watches the file in one task, so that open streams need no timers. The task exits when the last clone
     /// is dropped.
     pub(crate) fn watch(file: Reloading<Tokens>) -> Self {
-        let (sender, current) = watch::channel(Sources { file: file.get(), cluster: None });
+        let (sender, current) =
+            watch::channel(Sources { file: file.get(), cluster: None, logouts: Logouts::new() });
         let updates = sender.clone();
         tokio::spawn(async move {
             while tokio::time::timeout(WATCH_INTERVAL, sender.closed()).await.is_err() {
@@ -85,6 +101,7 @@ impl SharedTokens {
         let updates = self.updates.clone();
         let apply = move |settings: &mut watch::Receiver<SettingsMap>| {
             let tokens = cluster::from_settings(&settings.borrow_and_update(), clock::seconds());
+            let logouts = sessions::logouts(&settings.borrow());
             // Every open stream checks its token after a change.
             updates.send_if_modified(|sources| {
                 let is_same = |(old, new): (&Token, &Token)| {
@@ -94,7 +111,7 @@ impl SharedTokens {
                     old.len() != tokens.len() || !old.iter().zip(&tokens).all(is_same)
                 });
                 sources.cluster = Some(Tokens { tokens });
-                is_changed
+                std::mem::replace(&mut sources.logouts, logouts) != sources.logouts || is_changed
             });
         };
         apply(&mut settings);
@@ -127,17 +144,37 @@ impl SharedTokens {
     /// Checks an `Authorization` header for a scope.
     pub(crate) fn authorize(&self, authorization: Option<&[u8]>, scope: Scope) -> Result<Grant, AuthError> {
         let digest = presented(authorization)?;
-        let name = self.current.borrow().allows(&digest, scope)?.to_owned();
-        Ok(Grant { name, tokens: self.current.clone(), digest, scope })
+        let principal = Principal::token(self.current.borrow().allows(&digest, scope)?);
+        Ok(Grant { principal, session: None, tokens: self.current.clone(), digest: Some(digest), scope })
+    }
+
+    /// Checks that a session has not ended, and that its token has a scope. A user's role is left to the caller.
+    pub(crate) fn resume(&self, session: Session, scope: Scope) -> Result<Grant, AuthError> {
+        let sources = self.current.borrow();
+        let (principal, digest) = match &session.subject {
+            Subject::User(user) => (Principal::user(&user.name), None),
+            Subject::Token { sha256 } => {
+                let digest = Digest::from_hex(sha256).ok_or(AuthError::UnknownToken)?;
+                (Principal::token(sources.allows(&digest, scope)?), Some(digest))
+            }
+        };
+        sources.check_session(&principal, &session)?;
+        Ok(Grant { principal, session: Some(session), tokens: self.current.clone(), digest, scope })
+    }
+
+    pub(crate) fn last_logout_ms(&self, principal: &Principal) -> u64 {
+        self.current.borrow().logouts.get(principal).copied().unwrap_or(0)
     }
 }
 
-/// A token that was accepted for a scope.
-#[derive(Debug, Clone)]
+/// A token or a session that was accepted for a scope.
+#[derive(Clone)]
 pub(crate) struct Grant {
-    pub(crate) name: String,
+    pub(crate) principal: Principal,
+    pub(crate) session: Option<Session>,
     tokens: watch::Receiver<Sources>,
-    digest: Digest,
+    /// `None` in a user's session.
+    digest: Option<Digest>,
     scope: Scope,
 }
 
@@ -158,10 +195,30 @@ impl Grant {
         })
     }
 
-    /// Resolves when the token is deleted, expires or loses the scope.
-    pub(crate) async fn revoked(mut self) {
+    /// Resolves when the session ends, or the token is deleted, expires or loses the scope.
+    pub(crate) async fn revoked(self) {
+        let Self { principal, session, mut tokens, digest, scope } = self;
+        let is_revoked = |sources: &Sources| {
+            digest.is_some_and(|digest| sources.allows(&digest, scope).is_err())
+                || session.as_ref().is_some_and(|it| sources.check_session(&principal, it).is_err())
+        };
         // The watcher only ends with the runtime, and then no token is valid either.
-        self.tokens.wait_for(|tokens| tokens.allows(&self.digest, self.scope).is_err()).await.ok();
+        let revoked = async { drop(tokens.wait_for(is_revoked).await) };
+        match session.as_ref().map(|session| session.expires.saturating_sub(clock::seconds())) {
+            Some(left) => tokio::time::timeout(Duration::from_secs(left.into()), revoked).await.unwrap_or(()),
+            None => revoked.await,
+        }
+    }
+
+    /// The highest role whose scope the token has.
+    pub(crate) fn token_role(&self) -> Option<Role> {
+        let (digest, sources) = (self.digest?, self.tokens.borrow());
+        Role::ALL.iter().copied().take_while(|role| sources.allows(&digest, role.scope()).is_ok()).last()
+    }
+
+    /// The subject of a session with this token.
+    pub(crate) fn subject(&self) -> Subject {
+        Subject::Token { sha256: self.digest.map(Digest::to_hex).unwrap_or_default() }
     }
 }
 
@@ -187,6 +244,7 @@ pub(crate) enum AuthError {
     NoToken,
     UnknownToken,
     Expired,
+    SessionEnded,
     /// The token is not in the file, and the cluster's tokens are not loaded yet.
     Starting,
     Scope,
@@ -199,6 +257,7 @@ impl AuthError {
             Self::NoToken => "no_token",
             Self::UnknownToken => "unknown_token",
             Self::Expired => "expired_token",
+            Self::SessionEnded => "session_ended",
             Self::Starting => "starting",
             Self::Scope => "scope",
         }
@@ -321,13 +380,13 @@ pub(crate) fn create(file: &Path, name: &str, scopes: &[Scope]) -> anyhow::Resul
         text.trim_end(),
         names.join(", ")
     );
-    write(file, &text).with_context(|| format!("failed to write {}", file.display()))?;
+    write_private(file, &text).with_context(|| format!("failed to write {}", file.display()))?;
     Ok(token)
 }
 
 /// Replaces the file atomically, since a node may read it at any time. Preserves the owner and permissions of
 /// an existing file.
-fn write(file: &Path, text: &str) -> std::io::Result<()> {
+pub(crate) fn write_private(file: &Path, text: &str) -> std::io::Result<()> {
     let mut name = file.file_name().unwrap_or_default().to_owned();
     name.push(".new");
     let new = file.with_file_name(name);

@@ -17,20 +17,11 @@ pub struct ProxyLogin {
     pub user_header: String,
     /// A header with the user's groups, separated by commas.
     pub groups_header: Option<String>,
-    /// These users and groups have the admin scope. All other users have the read scope.
-    pub admin_users: Vec<String>,
-    pub admin_groups: Vec<String>,
 }
 
 impl Default for ProxyLogin {
     fn default() -> Self {
-        Self {
-            trusted_addresses: vec![],
-            user_header: "X-Forwarded-User".to_owned(),
-            groups_header: None,
-            admin_users: vec![],
-            admin_groups: vec![],
-        }
+        Self { trusted_addresses: vec![], user_header: "X-Forwarded-User".to_owned(), groups_header: None }
     }
 }
 
@@ -43,7 +34,7 @@ impl ProxyLogin {
     }
 
     pub(super) fn check(&self, has_tokens: bool) -> anyhow::Result<()> {
-        let Self { trusted_addresses, user_header, groups_header, admin_users: _, admin_groups } = self;
+        let Self { trusted_addresses, user_header, groups_header } = self;
         for text in trusted_addresses {
             ensure!(
                 network(text).is_some(),
@@ -57,10 +48,6 @@ impl ProxyLogin {
                 "proxy_login.{key} must be the name of an HTTP header"
             );
         }
-        ensure!(
-            admin_groups.is_empty() || groups_header.is_some(),
-            "proxy_login.admin_groups requires proxy_login.groups_header, such as \"X-Forwarded-Groups\""
-        );
         ensure!(
             trusted_addresses.is_empty() || has_tokens,
             "proxy_login.trusted_addresses requires http.tokens_file: without it, clients that bypass the \

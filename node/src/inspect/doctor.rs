@@ -25,6 +25,7 @@ use super::{Components, InspectResult, Inspector, Topic, gather, per_node};
 use crate::clock;
 use crate::cluster::membership::Membership;
 use crate::config::Config;
+use crate::monitoring::metrics::Metrics;
 
 /// Warning for embedded ClickHouse running without its sandbox.
 pub(crate) const NO_SANDBOX: &str = "Landlock is not available, so anyone with a password of the embedded \
@@ -37,6 +38,7 @@ pub(super) async fn run_checks(
     config: &Config,
     membership: &Membership,
     has_sandbox: bool,
+    metrics: &Metrics,
     running: Result<&Components, String>,
 ) -> DoctorReport {
     let mut checks = network::sockets(membership).await;
@@ -48,12 +50,12 @@ pub(super) async fn run_checks(
     checks.extend(
         store::store(&config.store, has_sandbox, running.clone().map(|running| &running.store)).await,
     );
-    if let Ok(Components { controller, dictionary, pipeline, fleet, store, intake, receivers, .. }) = running
-    {
+    if let Ok(Components { controller, dictionary, pipeline, fleet, store, intake, querier, .. }) = running {
         checks.extend(store::shards(&membership.view().borrow(), &store.topology()));
         checks.extend(store::state(&pipeline.ingester, dictionary));
         checks.push(store::lag(&pipeline.ingester, config.ingest.lag_max).await);
-        checks.extend(queries::overdue(store));
+        checks.extend(queries::overdue(store, querier));
+        checks.extend(queries::quotas(&metrics.quotas));
         let maintenance = pipeline.maintenance.status();
         checks.extend(retention::checks(&maintenance, clock::seconds()));
         let error = maintenance.errors.get(&crate::maintenance::Step::Rollup).map(String::as_str);
@@ -62,7 +64,7 @@ pub(super) async fn run_checks(
         checks.push(cardinality::limits(dictionary, controller).await);
         checks.push(timestamps::refused_rows(&pipeline.labeler, controller).await);
         checks.extend(series::limits(intake.senders(clock::seconds())));
-        checks.extend(senders::refused(receivers.offenses(), clock::seconds()));
+        checks.extend(senders::refused(&metrics.receivers().offenses));
         let has_dead_nodes = membership.view().borrow().dead().next().is_some();
         checks.extend(agents::fleet(fleet, has_dead_nodes).await);
         checks.extend(agents::faults(controller).await);

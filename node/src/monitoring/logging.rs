@@ -8,7 +8,9 @@ use std::{
 };
 
 use metaflow_schema::texts::shortened;
-use tracing_subscriber::{EnvFilter, Layer, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
+use tracing_subscriber::{
+    EnvFilter, Layer, filter::filter_fn, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _,
+};
 
 use crate::config::{LogFormat, Logging};
 
@@ -22,6 +24,7 @@ static RECENT_LINES: RecentLines = RecentLines(Mutex::new(VecDeque::new()));
 /// Initializes logging. `RUST_LOG` overrides the configured level, for more detail in a single run.
 pub(crate) fn init(config: &Logging) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(config.level.filter()));
+    let filter = filter.add_directive("audit=info".parse().expect("it is a valid directive"));
     let output = match config.format {
         LogFormat::Text => {
             fmt::layer().with_writer(|| metaflow_terminal::Log).with_ansi(false).with_target(false).boxed()
@@ -31,6 +34,8 @@ pub(crate) fn init(config: &Logging) {
         }
     };
     let kept = fmt::layer().with_writer(|| &RECENT_LINES).with_ansi(false).with_target(false);
+    // Readers can fetch the kept lines, but only administrators the audit log.
+    let kept = kept.with_filter(filter_fn(|event| event.target() != "audit"));
     let started = tracing_subscriber::registry().with(filter).with(output).with(kept).try_init();
     if let Err(error) = started {
         tracing::debug!(%error, "a logger is already installed");

@@ -19,7 +19,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use crate::monitoring::{agent_totals::AgentTotals, receivers::ReceiverMetrics};
+use crate::monitoring::{agent_totals::AgentTotals, offenses::Offenses, receivers::ReceiverMetrics};
 
 /// Bucket bounds for query latency in seconds. Dashboard queries take tens of milliseconds, and the timeout
 /// is tens of seconds.
@@ -142,6 +142,8 @@ pub(crate) struct Metrics {
     connections: Connections,
     ingest: Ingest,
     receivers: ReceiverMetrics,
+    /// The limits that clients of the API have reached.
+    pub(crate) quotas: Offenses,
     refusals: Refusals,
 }
 
@@ -202,6 +204,7 @@ impl Metrics {
             connections,
             ingest,
             receivers,
+            quotas: Offenses::default(),
             refusals,
         }
     }

@@ -1,24 +1,13 @@
 //! Counters for third-party telemetry.
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
-};
-
 use metaflow_intake_formats::{Counts, Protocol, Rejected};
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
 };
 
-use crate::clock;
+use super::offenses::Offenses;
 
-/// Offenses that are remembered. Beyond this, the oldest is forgotten.
-const OFFENSES_MAX: usize = 256;
-
-/// A sender, and a reason for which its data was refused.
-pub(crate) type Offense = (IpAddr, &'static str);
 type Counters = Family<[(&'static str, &'static str); 2], Counter>;
 
 /// Clones share the counts.
@@ -27,8 +16,7 @@ pub(crate) struct ReceiverMetrics {
     accepted: Counters,
     rejected: Counters,
     refused: Counters,
-    /// With the Unix time of the last occurrence. Addresses would be too many for a metric label.
-    offenses: Arc<Mutex<BTreeMap<Offense, u32>>>,
+    pub(crate) offenses: Offenses,
 }
 
 impl ReceiverMetrics {
@@ -65,21 +53,6 @@ impl ReceiverMetrics {
 
     pub(crate) fn refused(&self, protocol: Protocol, reason: &'static str) {
         add(&self.refused, protocol, ("reason", reason), 1);
-    }
-
-    /// Remembers for `doctor` that a sender's data was refused.
-    pub(crate) fn blame(&self, sender: IpAddr, reason: &'static str) {
-        let mut offenses = self.offenses.lock().unwrap_or_else(PoisonError::into_inner);
-        offenses.insert((sender.to_canonical(), reason), clock::seconds());
-        if offenses.len() > OFFENSES_MAX
-            && let Some((&oldest, _)) = offenses.iter().min_by_key(|(_, seconds)| **seconds)
-        {
-            offenses.remove(&oldest);
-        }
-    }
-
-    pub(crate) fn offenses(&self) -> BTreeMap<Offense, u32> {
-        self.offenses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 

@@ -1,13 +1,16 @@
 //! Loads the node's credentials: certificates, tokens and the cluster secret. This runs first, so that an
 //! unusable file aborts startup.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
 use metaflow_tls::Server;
 
+use super::data_dir::DataDir;
+use crate::api::http::{AllowedHosts, Authorizer};
 use crate::auth::cluster_secret::Secret;
-use crate::auth::tokens::{SharedTokens, Tokens};
+use crate::auth::tokens::{SharedTokens, Tokens, write_private};
+use crate::auth::{oidc, secrets};
 use crate::clock;
 use crate::config::{self, Config};
 
@@ -20,6 +23,7 @@ pub(super) struct Credentials {
     pub(super) grpc: Option<Server>,
     pub(super) tokens: Option<SharedTokens>,
     pub(super) secret: Option<Secret>,
+    pub(super) oidc: Option<Arc<oidc::Provider>>,
 }
 
 impl Credentials {
@@ -34,8 +38,35 @@ impl Credentials {
         check_client_credentials(config)?;
         warn_if_exposed(config);
         warn_if_expiring(grpc.as_ref());
-        Ok(Self { http, grpc, tokens, secret })
+        Ok(Self { http, grpc, tokens, secret, oidc: oidc::Provider::load(config)?.map(Arc::new) })
     }
+
+    pub(super) fn authorizer(&self, config: &Config, dir: &DataDir) -> anyhow::Result<Authorizer> {
+        let public_url = config.http.public_url.as_ref().and_then(|url| url.parse::<reqwest::Url>().ok());
+        let mut hosts = config.http.allowed_hosts.clone();
+        hosts.extend(
+            public_url.and_then(|url| url.domain().filter(|it| *it != "localhost").map(str::to_owned)),
+        );
+        let own_name = config.cluster.display_name(config.node_id);
+        Ok(Authorizer {
+            tokens: self.tokens.clone(),
+            allowed_hosts: AllowedHosts::new(hosts, own_name, self.http.clone()),
+            proxy: Arc::new(config.proxy_login.clone()),
+            oidc: self.oidc.clone(),
+            roles: Arc::new(config.roles.clone()),
+            secret: self.secret.clone().map_or_else(|| own_secret(dir), Ok)?,
+        })
+    }
+}
+
+/// The secret of a node that has no cluster secret. It is stored, so that sessions outlast a restart.
+fn own_secret(dir: &DataDir) -> anyhow::Result<Secret> {
+    let file = dir.path.join("session-secret");
+    if !file.exists() {
+        let secret = secrets::generate().context("failed to get random bytes from the system")?;
+        write_private(&file, &secret).with_context(|| format!("failed to write {}", file.display()))?;
+    }
+    Ok(Secret::load(file)?)
 }
 
 /// The tokens that agents must present. None are required if agents use client certificates.

@@ -52,7 +52,6 @@ impl Wiring {
             components: Deferred::new(&lifecycle),
         });
         let (fleet, querier) = (Deferred::new(&lifecycle), Deferred::new(&lifecycle));
-        let evaluators = http::Evaluators::default();
         let (watched, receivers) = (Deferred::new(&lifecycle), Deferred::new(&lifecycle));
         let http = http::Services {
             alerts,
@@ -62,8 +61,7 @@ impl Wiring {
             fleet,
             querier,
             receivers,
-            evaluators,
-            tails: http::Tails::default(),
+            quotas: http::Quotas::new(config.http.connections_max.get(), &metrics.quotas),
             lifecycle,
             metrics,
             guard,
@@ -113,7 +111,7 @@ impl Wiring {
         });
         self.actor_metrics.set(ActorMetrics {
             supervisor: pipeline.supervisor.clone(),
-            querier,
+            querier: querier.clone(),
             intake: Arc::clone(&receivers.intake),
             memory_bytes,
             memory: memory.clone(),
@@ -143,7 +141,7 @@ impl Wiring {
             },
             fleet: fleet.clone(),
             intake: Arc::clone(&receivers.intake),
-            receivers: self.http.metrics.receivers().clone(),
+            querier,
             sessions: sessions.clone(),
             open_streams: Box::new(move || streams.open()),
         });

@@ -1,4 +1,4 @@
-//! Cluster-wide tokens, the audit log, and login through nginx with the documented configuration.
+//! Cluster-wide tokens and sessions, the audit log, and login through nginx with the documented configuration.
 
 use std::path::Path;
 
@@ -46,9 +46,9 @@ async fn member(dir: &Path, store: &Store, node_id: usize, ports: [u16; 2]) -> N
 }
 
 #[tokio::test]
-async fn a_client_that_hangs_up_is_in_the_log_output() {
+async fn a_client_that_hangs_up_or_pads_its_request_is_in_the_log_output() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(dir.path()).await;
+    let node = Node::start_with(dir.path(), "logging.level = 'error'").await;
     let body = r#"{"remove_service":{"name":"billing"}}"#;
     let request = format!(
         "POST /v1/tags HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
@@ -70,6 +70,11 @@ async fn a_client_that_hangs_up_is_in_the_log_output() {
             && is_logged("audit: finished")
     })
     .await;
+    let padded = json!({ "service": { "name": "a".repeat(3_000), "service": { "addresses": [":5432"] } } });
+    node.push(&format!("/v1/tags?{}&force", "a".repeat(300)), padded).await;
+    let log = std::fs::read_to_string(node.process.log()).unwrap();
+    assert!(log.contains("a&force") && log.contains(":5432"), "{log}");
+    assert!(!node.page("/v1/logs").await.body.to_string().contains("audit"), "readers can fetch this");
     node.terminate().await;
 }
 
@@ -123,6 +128,59 @@ async fn tokens_and_the_audit_log_are_shared_by_all_nodes() {
     let one = member(dir.path(), &store, 1, ports).await;
     assert_eq!(audit(&one, &ada).await, expected);
     assert_eq!(status(&one, "/v1/status", &reader).await, 401);
+}
+
+/// The session cookie, or the status.
+async fn log_in(node: &Node, token: &str) -> Result<String, u16> {
+    let request = node.http.post(format!("{}/v1/session", node.url)).json(&json!({ "token": token }));
+    let response = request.send().await.unwrap();
+    let cookie = response.headers().get("set-cookie").ok_or_else(|| response.status().as_u16())?;
+    Ok(cookie.to_str().unwrap().split(';').next().unwrap().to_owned())
+}
+
+#[tokio::test]
+async fn an_editors_session_works_on_every_node_until_the_logout_or_revocation() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = token(&dir.path().join("tokens.toml"), "root", "admin").await;
+    let (store, ports) = (Store::start(dir.path()).await.unwrap(), [free_port(), free_port()]);
+    let (one, two) = (member(dir.path(), &store, 1, ports).await, member(dir.path(), &store, 2, ports).await);
+    let sender = create(&one, &root, "--name dsn --scope ingest-sentry").await;
+    let editor = create(&one, &root, "--name ed --scope edit").await;
+    until("the token on node 2", async || status(&two, "/v1/status", &editor).await == 200).await;
+    assert_eq!([log_in(&one, "mf_wrong").await, log_in(&one, &sender).await], [Err(401), Err(403)]);
+    let cookie = log_in(&one, &editor).await.unwrap();
+    assert_eq!(log_in(&one, cookie.split_once('=').unwrap().1).await, Err(401), "it cannot renew itself");
+
+    let post = |path: &str| two.http.post(format!("{}{path}", two.url)).header("cookie", &cookie);
+    let silence = json!({ "add_silence": { "matchers": "a=\"b\"", "seconds": 60 } });
+    let receiver = json!({ "remove_receiver": { "name": "pager" } });
+    for (request, expected) in [
+        (post("/v1/alerts").json(&silence), 200),
+        (post("/v1/alerts").json(&silence).header("origin", "http://127.0.0.1:1"), 403),
+        (post("/v1/alerts").json(&receiver), 403),
+        (post("/v1/alerts").json(&receiver).header("metaflow-node", "1"), 403),
+        (post("/v1/tags").json(&json!({})), 403),
+        (post("/v1/logs").json(&json!({})), 401),
+        (post("/v1/session/link"), 400),
+    ] {
+        let description = format!("{request:?}");
+        assert_eq!(request.send().await.unwrap().status(), expected, "{description}");
+    }
+    assert!(audit(&two, &root).await.contains(&"token:ed POST /v1/alerts 200".to_owned()));
+
+    let observe = async |cookie: &str| {
+        one.http.get(format!("{}/v1/observe", one.url)).header("cookie", cookie).send().await.unwrap()
+    };
+    let stream = observe(&cookie).await;
+    assert_eq!(post("/v1/session/logout").send().await.unwrap().status(), 200);
+    assert!(!stream.bytes().await.unwrap_err().is_timeout(), "the stream ends with the session");
+    assert_eq!(observe(&cookie).await.status(), 401);
+
+    let (_, link) = ctl(&two, &editor, "login").await;
+    let cookie = log_in(&one, link.trim().split_once("/#login=").unwrap().1).await.unwrap();
+    assert_eq!(observe(&cookie).await.status(), 200);
+    ctl(&two, &root, "token revoke ed").await;
+    until("the session to end", async || observe(&cookie).await.status() == 401).await;
 }
 
 /// Starts nginx with the documented `location`. It connects to the node from 127.0.0.77.

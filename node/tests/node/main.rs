@@ -25,6 +25,7 @@ mod plugins;
 mod profile;
 mod prometheus;
 mod queries;
+mod quotas;
 mod receivers;
 mod regions;
 mod retention;

@@ -1,18 +1,20 @@
-<!-- Application shell: navigation, keyboard shortcuts and the token dialog. -->
+<!-- Application shell: navigation, keyboard shortcuts and the login. -->
 <script lang="ts">
   import { tick } from "svelte";
 
+  import { session } from "../shared/api/session.svelte";
   import { PAGES, pageAt } from "../shared/page/pages";
   import { preferences } from "../shared/state/preferences.svelte";
   import { view } from "../shared/state/view.svelte";
   import Help from "./Help.svelte";
   import { pressed } from "./keys";
   import { followLink } from "./links";
+  import { logOut } from "./login";
+  import LoginDialog from "./LoginDialog.svelte";
   import PartialBanner from "./PartialBanner.svelte";
   import { ROUTES } from "./routes";
   import { restoreScroll } from "./scroll";
   import StaleBanner from "./StaleBanner.svelte";
-  import TokenDialog from "./TokenDialog.svelte";
 
   const page = $derived(pageAt(view.page));
   let help = $state<Help>();
@@ -55,6 +57,11 @@
       </a>
     {/each}
   </nav>
+  {#if session.status?.expires}
+    <button title="Logged in as {session.status.who} ({session.status.role})" onclick={logOut}>
+      Log out
+    </button>
+  {/if}
   <button
     class="icon"
     aria-label="Theme: {preferences.theme}"
@@ -95,7 +102,7 @@
   {/if}
 </main>
 
-<TokenDialog />
+<LoginDialog />
 <Help bind:this={help} />
 
 <style>

@@ -6,7 +6,7 @@
 //! * the row's service is within its hourly limits for the kind ([`LimitScope`]) and the kind is less than
 //!   half full, or
 //! * the same value was seen at least [`RECURRENCE_MINUTES`] minutes ago. Real endpoints recur; a scanner's
-//!   guesses do not.
+//!   guesses do not. These have an hourly limit of their own, since a sender can repeat anything.
 //!
 //! All other values become [`OTHER`]. One-off values can therefore fill at most half of a kind, and a value
 //! in real use gets an ID within minutes, even in the service being scanned.
@@ -50,6 +50,8 @@ pub enum LimitScope {
     /// All services with this port.
     Port(u16),
     Agent,
+    /// The values that exceeded one of the other limits, and then recurred.
+    Recurring,
 }
 
 impl LimitScope {
@@ -63,7 +65,7 @@ impl LimitScope {
         match self {
             Self::Service(_) => 1_000,
             Self::Port(_) => 3_000,
-            Self::Agent => 10_000,
+            Self::Agent | Self::Recurring => 10_000,
         }
     }
 }
@@ -157,6 +159,17 @@ impl Usage {
         }
     }
 
+    /// Charges a recurring value, unless the agent has reached its limit of those.
+    fn admit_recurring(&mut self, agent_id: u32, kind: Kind, minute: u32) -> bool {
+        let counter = self.counters.entry((agent_id, kind, LimitScope::Recurring)).or_default();
+        if counter.used < LimitScope::Recurring.limit() {
+            counter.used += 1;
+            return true;
+        }
+        (counter.rejected, counter.last_rejected_minute) = (counter.rejected + 1, minute);
+        false
+    }
+
     /// Whether a value was first seen long enough ago to count as recurring. Records the first sighting.
     fn is_recurring(&mut self, kind: Kind, name: &str, minute: u32) -> bool {
         self.rejected.resize(REJECTED_SLOTS, 0);
@@ -230,7 +243,9 @@ impl LimitedDictionary<'_> {
                 *capacity -= 1;
                 usage.charge(agent_id, kind, service, 1);
                 charged.push((kind, service));
-            } else if !usage.is_recurring(kind, truncated(name).as_ref(), minute) {
+            } else if !usage.is_recurring(kind, truncated(name).as_ref(), minute)
+                || !usage.admit_recurring(agent_id, kind, minute)
+            {
                 shard.overflowed.fetch_add(1, Ordering::Relaxed);
                 services().for_each(|service| usage.record_rejection(agent_id, kind, service, minute));
                 *name = OTHER;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use clap::Subcommand;
-use metaflow_api::admin::{CreateToken, RevokeToken, Scope, Token};
+use metaflow_api::admin::{CreateToken, RevokeToken, Revoked, Scope, Token};
 use metaflow_api::agents::MissingNode;
 use metaflow_api::{NoParams, endpoints as v1};
 
@@ -84,14 +84,16 @@ pub(crate) async fn run(
             .await
         }
         TokenCommand::Revoke { name } => {
-            let revoked = Client::new(access)?.post(&v1::REVOKE_TOKEN, &RevokeToken { name }).await?;
-            print("revoked\n")?;
-            describe(&revoked.missing).map_or(Ok(()), |nodes| {
-                let text = format!("{nodes} did not respond and may accept the token until back in contact");
-                Err(Failure::Degraded(text))
-            })
+            print_revoked(&Client::new(access)?.post(&v1::REVOKE_TOKEN, &RevokeToken { name }).await?)
         }
     }
+}
+
+pub(super) fn print_revoked(Revoked { missing }: &Revoked) -> Result<(), Failure> {
+    print("revoked\n")?;
+    describe(missing).map_or(Ok(()), |nodes| {
+        Err(Failure::Degraded(format!("{nodes} did not respond and may accept it until back in contact")))
+    })
 }
 
 fn row(token: &Token, format: Format) -> Object {

@@ -71,6 +71,11 @@ impl Limits {
     /// The lowest memory limit with which the engine works.
     pub const MEMORY_BYTES_MIN: u64 = 512 << 20;
 
+    /// What all queries may use together. The rest is reserved for inserts, merges and rollups.
+    pub fn readers_memory_bytes(&self) -> u64 {
+        self.memory_bytes / 3 * 2
+    }
+
     pub fn new(memory_bytes: u64, threads: u32) -> Self {
         // One long merge must not hold up all others. Beyond ClickHouse's own default, disks are the limit.
         Self { memory_bytes, merges: threads.clamp(2, 16), query_threads: threads, query_log: false }
@@ -222,6 +227,7 @@ fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
 <profile>node</profile>
 <readonly>2</readonly>
 <max_memory_usage>{}</max_memory_usage>
+<max_memory_usage_for_user>{}</max_memory_usage_for_user>
 <max_concurrent_queries_for_user>{QUERIES_MAX}</max_concurrent_queries_for_user>
 </query>
 </profiles>
@@ -257,8 +263,9 @@ fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
 ",
         u8::from(limits.query_log),
         limits.query_threads,
-        // Leaves room for inserts and merges. A node's `query.memory` replaces it.
+        // A node's `query.memory` replaces it.
         limits.memory_bytes / 2,
+        limits.readers_memory_bytes(),
     )
 }
 

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     ColumnKind, Error, Position,
     clock::Clock,
-    functions::{Function, SCALARS, Signature},
+    functions::{Function, Multiplier, SCALARS, Signature},
     is_timezone,
     render::{Sql, derived::VARIABLES, select::Output},
     selection::{
@@ -24,6 +24,10 @@ use crate::{
         call::{Call, Callee},
     },
 };
+
+/// The limit of a [`Multiplier`], in bytes. ClickHouse cannot interrupt a call, and searching a megabyte for
+/// this many takes up to a second.
+const MULTIPLIER_MAX: u16 = 1_024;
 
 /// A context in which expressions are evaluated.
 pub(super) trait Values: Subjects {
@@ -253,6 +257,35 @@ pub(super) fn result(function: Function, arguments: &[Output], at: Position) -> 
     })
 }
 
+fn limit_multiplier(
+    function: Function,
+    arguments: &mut [Output],
+    budget: &Budget,
+    at: Position,
+) -> Result<(), Error> {
+    let Some(multiplier @ (Multiplier::Needle(index) | Multiplier::Literal(index))) = function.multiplier()
+    else {
+        return Ok(());
+    };
+    let Some(Output { sql, .. }) = arguments.get_mut(index) else { return Ok(()) };
+    let message = format!("argument {} of {} is limited to {MULTIPLIER_MAX} bytes", index + 1, function.name);
+    match (&*sql, multiplier) {
+        (Sql::Text(text), _) if text.len() <= MULTIPLIER_MAX.into() => {}
+        (Sql::Integer(length), _) if *length <= MULTIPLIER_MAX.into() => {}
+        (Sql::Text(_), _) | (_, Multiplier::Literal(_)) => {
+            return Err(Error::at(at, message).hint("pass a literal within that limit"));
+        }
+        (_, Multiplier::Needle(_)) => {
+            budget.charge(sql, at)?;
+            let length = Sql::Call("length", vec![sql.clone()]);
+            let is_long = Sql::Infix(">", vec![length, Sql::Integer(MULTIPLIER_MAX.into())]);
+            let check = Sql::Call("throwIf", vec![is_long, Sql::text(&message)]);
+            *sql = Sql::Call("if", vec![check, Sql::text(""), sql.clone()]);
+        }
+    }
+    Ok(())
+}
+
 fn scalar(
     function: Function,
     mut arguments: Vec<Output>,
@@ -260,6 +293,7 @@ fn scalar(
     budget: &Budget,
     at: Position,
 ) -> Result<Output, Error> {
+    limit_multiplier(function, &mut arguments, budget, at)?;
     let output = result(function, &arguments, at)?;
     let first_unit = arguments.first().and_then(Output::time_unit);
     let timestamps = match function.signature {

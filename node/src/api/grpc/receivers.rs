@@ -11,20 +11,25 @@ use axum::{
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use metaflow_intake_formats::Call;
 use metaflow_intake_server::grpc;
+use metaflow_quota::Principal;
 use tonic::Status;
 
 use super::{AgentContext, caller::Caller};
-use crate::api::receivers::{SenderAddress, credentials};
+use crate::api::receivers::{Sender, SenderAddress, credentials};
+
+type Chunks = BoxStream<'static, Result<Bytes, Status>>;
 
 /// Serves the calls that no other service has.
 pub(super) async fn serve(context: Arc<AgentContext>, request: Request) -> Response {
     let (head, body) = request.into_parts();
-    let (Some(call), Some(&SenderAddress(sender))) = (Call::for_path(head.uri.path()), head.extensions.get())
+    let (Some(call), Some(&SenderAddress(address))) =
+        (Call::for_path(head.uri.path()), head.extensions.get())
     else {
         return Status::unimplemented("").into_http();
     };
     match authorize(&context, &call, &head.headers, body) {
-        Ok(chunks) => {
+        Ok((token, chunks)) => {
+            let sender = Sender { address, principal: token.unwrap_or_else(|| Principal::address(address)) };
             head.extensions.get().into_iter().for_each(Caller::mark_sender);
             let stop = &context.stop.accepting;
             grpc::serve(&context.receivers, call, sender, &head.headers, chunks, stop).await.map(Body::new)
@@ -33,20 +38,23 @@ pub(super) async fn serve(context: Arc<AgentContext>, request: Request) -> Respo
     }
 }
 
-/// Checks the token, and returns the call's data for as long as the token is valid.
+/// Checks the token, and returns it with the call's data for as long as the token is valid.
 fn authorize(
     context: &AgentContext,
     call: &Call,
     headers: &HeaderMap,
     body: Body,
-) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+) -> Result<(Option<Principal>, Chunks), Status> {
     let chunks = body.into_data_stream().map_err(|error| Status::cancelled(error.to_string()));
-    let Some(tokens) = &context.tokens else { return Ok(chunks.boxed()) };
+    let Some(tokens) = &context.tokens else { return Ok((None, chunks.boxed())) };
     let presented = credentials::bearer(call.protocol(), headers, "");
     let scope = credentials::scope(call.protocol());
     let grant = tokens.authorize(presented.as_deref(), scope).map_err(|error| {
         context.receivers.metrics.refused(call.protocol(), error.name());
         Status::unauthenticated(format!("a token with the scope ingest or {scope} is required"))
     })?;
-    Ok(grant.limit(chunks, || Status::unauthenticated("the token was revoked")).boxed())
+    Ok((
+        Some(grant.principal.clone()),
+        grant.limit(chunks, || Status::unauthenticated("the token was revoked")).boxed(),
+    ))
 }

@@ -25,7 +25,7 @@ use metaflow_query::ColumnKind;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::{RECEIVE_TIMEOUT, Services};
+use super::{RECEIVE_TIMEOUT, Services, caller, quotas};
 use crate::clock;
 use crate::cluster::client::ClusterClient;
 use crate::cluster::stores;
@@ -131,17 +131,20 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
         return Err(failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting"));
     };
     let missing = MissingShards::default();
-    let querier = querier.recording(&missing);
+    let querier = querier.admit(caller::principal(), &caller::description()).recording(&missing);
     let (outcome, result) = match Box::pin(query(querier.clone())).await {
         Ok(value) => {
             let (view, topology) = (services.cluster.view(), components.store.topology());
             let partial = stores::partial(&view, &topology, &missing.names());
             (QueryOutcome::Answered, Ok((value, with_lag(partial, querier.freshness().lag))))
         }
-        Err(error) => {
-            let (outcome, response) = refused(&error);
-            (outcome, Err(response))
-        }
+        Err(error) => match refused(&error) {
+            (QueryOutcome::Busy, response) => {
+                services.metrics.quotas.record(&caller::principal(), "queries");
+                (QueryOutcome::Busy, Err(quotas::retryable(response)))
+            }
+            (outcome, response) => (outcome, Err(response)),
+        },
     };
     services.metrics.query(outcome, started.elapsed());
     result
@@ -211,13 +214,15 @@ fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
 pub(super) fn classify(error: &querier::Error) -> (QueryOutcome, StatusCode, OptStatus) {
     use querier::Error;
     let (outcome, status, name) = match error {
-        Error::Refused(_) | Error::InvalidTraceSeed(_) => {
+        Error::Refused(_) | Error::InvalidTraceSeed(_) | Error::Killed => {
             (QueryOutcome::Refused, StatusCode::BAD_REQUEST, OptStatus::InvalidParameters)
         }
         Error::TooLarge(_) => {
             (QueryOutcome::TooLarge, StatusCode::UNPROCESSABLE_ENTITY, OptStatus::InvalidParameters)
         }
-        Error::Busy { .. } => (QueryOutcome::Busy, StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError),
+        Error::Busy { .. } | Error::Suspended { .. } => {
+            (QueryOutcome::Busy, StatusCode::TOO_MANY_REQUESTS, OptStatus::ServerError)
+        }
         Error::TimedOut(_) => (QueryOutcome::TimedOut, StatusCode::GATEWAY_TIMEOUT, OptStatus::ServerError),
         Error::Unavailable(_) => {
             (QueryOutcome::Failed, StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError)

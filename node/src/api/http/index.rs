@@ -48,6 +48,8 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("/mcp", "read-only tools for assistants: POST messages of the Model Context Protocol"),
     ("/v1/observe", "live requests from the whole cluster, one JSON object per line"),
     ("/v1/tokens", "the cluster's tokens, without their secrets"),
+    ("/v1/session", "who you are logged in as"),
+    ("/v1/queries", "the running and queued queries"),
     ("/v1/audit", "who made administrative changes; <code>limit</code>"),
     ("/v1/cluster/members", "the cluster's nodes, as seen by this node"),
     ("/v1/status", "this node's status"),

@@ -10,7 +10,7 @@ use axum::{
 use metaflow_actors::{querier::Querier, store::Store};
 use metaflow_api::OptStatus;
 
-use super::{Authorizer, Evaluators, Tails, api::failure};
+use super::{Authorizer, Quotas, api::failure};
 use crate::alerts::Alerts;
 use crate::api::receivers::Receivers;
 use crate::backup;
@@ -29,8 +29,7 @@ pub(crate) struct Services {
     pub(crate) fleet: Deferred<Fleet>,
     pub(crate) querier: Deferred<Querier<Store>>,
     pub(crate) receivers: Deferred<Arc<Receivers>>,
-    pub(crate) evaluators: Evaluators,
-    pub(crate) tails: Tails,
+    pub(crate) quotas: Quotas,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) guard: Authorizer,

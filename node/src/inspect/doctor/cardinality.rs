@@ -22,15 +22,26 @@ pub(super) async fn limits(dictionary: &Dictionary, controller: &Controller) -> 
     let agents = controller.agents().await.unwrap_or_default();
     let mut named = Vec::new();
     for &LimitReached { agent_id, scope, kind, rejected } in reached.iter().take(LIMITS_NAMED_MAX) {
-        let host =
-            agents.iter().find(|agent| agent.agent_id == agent_id).map_or("unknown", |agent| &agent.host);
-        let services = describe(scope, agent_id, dictionary, controller).await;
-        named.push(format!("{services}, seen by {host}: {rejected} {} values became {OTHER}", kind.name()));
+        let source = match agents.iter().find(|agent| agent.agent_id == agent_id) {
+            Some(agent) => {
+                format!("{}, seen by {}", describe(scope, agent_id, dictionary, controller).await, agent.host)
+            }
+            None => format!("data sent to {}", producer(agent_id, dictionary.clone()).await),
+        };
+        named.push(format!("{source}: {rejected} {} values became {OTHER}", kind.name()));
     }
     let found = format!("{} limit(s) exceeded: {}", reached.len(), named.join("; "));
     let advice = "look for a scanner, or for IDs in paths, in the request_resource of these services' \
-         requests; values that recur after five minutes get their own name regardless";
+         requests; values that recur after five minutes have a further limit of 10,000 per hour";
     Check::warn(NAME, found, advice)
+}
+
+/// The name of an agent ID that a node uses for one sender.
+async fn producer(agent_id: u32, dictionary: Dictionary) -> String {
+    match tokio::task::spawn_blocking(move || dictionary.resolve(Kind::Agent, agent_id)).await {
+        Ok(Ok(Some(name))) => name,
+        _ => format!("agent {agent_id}"),
+    }
 }
 
 async fn describe(
@@ -40,7 +51,7 @@ async fn describe(
     controller: &Controller,
 ) -> String {
     let service = match scope {
-        LimitScope::Agent => return "all services together".to_owned(),
+        LimitScope::Agent | LimitScope::Recurring => return "all services together".to_owned(),
         LimitScope::Port(port) => return format!("all services on port {port}"),
         LimitScope::Service(service) if service.port == 0 => return "Unix sockets and profiles".to_owned(),
         LimitScope::Service(service) => service,

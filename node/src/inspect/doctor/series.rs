@@ -12,7 +12,7 @@ const SENDERS_NAMED_MAX: usize = 5;
 /// `None` if no sender has series.
 pub(super) fn limits(mut senders: Vec<SenderUsage>) -> Option<Check> {
     senders.sort_by_key(|sender| Reverse(sender.series));
-    let describe = |sender: &SenderUsage| format!("{} ({} series)", sender.address, sender.series);
+    let describe = |sender: &SenderUsage| format!("{} ({} series)", sender.principal, sender.series);
     let total: usize = senders.iter().map(|sender| sender.series).sum();
     let found = format!("{total} in total, most from {}", describe(senders.first()?));
     let refused = senders.iter().filter(|sender| sender.refused_at > 0).take(SENDERS_NAMED_MAX);

@@ -3,7 +3,7 @@
 import { untrack } from "svelte";
 
 import { ApiError, open } from "../../shared/api/client";
-import { token } from "../../shared/api/token.svelte";
+import { session } from "../../shared/api/session.svelte";
 import type { Schema } from "../../shared/api/types";
 import type { Request } from "../requests";
 import { identity, liveFilter, liveRequest, type Call } from "./live";
@@ -76,8 +76,8 @@ export class Tail {
     signal.addEventListener("abort", () => clearInterval(showing));
     while (!signal.aborted) {
       try {
-        // Do not retry while the user is being prompted for a token.
-        if (!token.wanted) await this.#read(filter, signal);
+        // Do not retry while the user is being prompted to log in.
+        if (!session.isLoginRequired) await this.#read(filter, signal);
       } catch (error) {
         if (signal.aborted) return;
         this.failure =

@@ -4,7 +4,7 @@ import { get, query } from "./client";
 import { partial } from "./partial.svelte";
 
 vi.mock("../state/clock.svelte", () => ({ clock: { sync() {} } }));
-vi.mock("./token.svelte", () => ({ token: { header: {} } }));
+vi.mock("./session.svelte", () => ({ session: {} }));
 afterEach(() => void vi.unstubAllGlobals());
 
 const respond = (body: unknown) => vi.stubGlobal("fetch", async () => Response.json(body));

@@ -6,7 +6,7 @@
 import { clock } from "../state/clock.svelte";
 import { partial } from "./partial.svelte";
 import type { QueryResult, Value } from "./rows";
-import { token } from "./token.svelte";
+import { session } from "./session.svelte";
 import type { ResponseOf, Schema } from "./types";
 
 /** A failed API request. */
@@ -51,11 +51,11 @@ export async function post<T>(path: string, value: unknown, signal?: AbortSignal
   return (await request(path, { method: "POST", headers, body: JSON.stringify(value), signal })) as T;
 }
 
-/** Sends an authenticated request and returns the raw response, for streaming. Throws ApiError on failure. */
+/** Sends a request and returns the raw response, for streaming. Throws ApiError on failure. */
 export async function open(path: string, options: RequestInit = {}): Promise<Response> {
   let response;
   try {
-    response = await fetch(path, { ...options, headers: { ...options.headers, ...token.header } });
+    response = await fetch(path, options);
   } catch (error) {
     if (options.signal?.aborted) throw error;
     throw new ApiError("The node is unreachable.", "Check that it is running and that the network is up.");
@@ -81,14 +81,15 @@ async function request(path: string, options: RequestInit): Promise<unknown> {
 async function failure(response: Response): Promise<ApiError> {
   const text = await response.text().catch(() => "");
   const message = errorMessage(text) || `The node returned status ${response.status}.`;
-  if (response.status === 401) token.wanted = message;
+  if (response.status === 401) session.isLoginRequired = true;
   return new ApiError(message, ADVICE[response.status] ?? "", response.status);
 }
 
 const ADVICE: Record<number, string> = {
-  401: "Enter a token.",
+  401: "Log in.",
   403: "Ask the cluster administrator for access.",
   422: "Shorten the time range or narrow the filter.",
+  429: "Retrying automatically.",
   503: "Retrying automatically.",
   504: "The store may be overloaded; see Cluster. If the time range is long, shorten it.",
 };

@@ -534,6 +534,40 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/queries": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Each node's running and queued queries, oldest first. */
+        get: operations["running_queries"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/queries/kill": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Kills a query on any node. */
+        post: operations["kill_query"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/query/": {
         parameters: {
             query?: never;
@@ -563,6 +597,75 @@ export interface paths {
         get: operations["reachability"];
         put?: never;
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/session": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Who the client is, and how it can log in. Needs no credentials. */
+        get: operations["session"];
+        put?: never;
+        /** Exchanges a token or a login link for a session cookie. */
+        post: operations["login"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/session/link": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Creates a link that logs a browser in with the request's token. */
+        post: operations["login_link"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/session/logout": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Ends all sessions of the cookie's user or token, on all nodes. */
+        post: operations["logout"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/session/revoke": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Ends all sessions of any user or token, on all nodes. */
+        post: operations["revoke_sessions"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1723,6 +1826,9 @@ export interface components {
          * @enum {string}
          */
         Health: "ok" | "warn" | "fail";
+        KillQuery: {
+            id: string;
+        };
         KindStats: {
             /**
              * Format: int64
@@ -1787,6 +1893,17 @@ export interface components {
         LogLines: {
             /** @default [] */
             lines: string[];
+        };
+        Login: {
+            /** @description A token that may read, or the code of a login link. */
+            token: string;
+        };
+        LoginLink: {
+            /**
+             * @description To be appended to the UI's URL. It works for ten minutes.
+             * @default
+             */
+            path: string;
         };
         Lookup: {
             /**
@@ -2518,16 +2635,25 @@ export interface components {
         };
         /** @description A decoded row of a query result. */
         ResultRow: unknown[];
+        RevokeSessions: {
+            /** @description `user:NAME` or `token:NAME`. */
+            who: string;
+        };
         RevokeToken: {
             name: string;
         };
-        RevokedToken: {
+        Revoked: {
             /**
-             * @description Nodes that accept the token until they are in contact again.
+             * @description Nodes that accept the token or session until they are in contact again.
              * @default []
              */
             missing: components["schemas"]["MissingNode"][];
         };
+        /**
+         * @description What a person may do. Each role includes those before it.
+         * @enum {string}
+         */
+        Role: "viewer" | "editor" | "admin";
         Rollout: {
             /**
              * Format: int32
@@ -2608,11 +2734,39 @@ export interface components {
              */
             warnings: string[];
         };
+        /** @description A query that runs or waits, in any language. */
+        RunningQuery: {
+            /**
+             * Format: int64
+             * @default 0
+             */
+            elapsed_ms: number;
+            /**
+             * @description The node's ID and a number, such as `1-42`.
+             * @default
+             */
+            id: string;
+            /**
+             * @description It has been killed, but its work has not ended yet.
+             * @default false
+             */
+            is_killed: boolean;
+            /**
+             * @description The first 2 KiB of its text, or else its request's method and path.
+             * @default
+             */
+            query: string;
+            /**
+             * @description `token:NAME`, `user:NAME`, an address, or `system` for rules.
+             * @default
+             */
+            who: string;
+        };
         /**
          * @description What a token grants access to.
          * @enum {string}
          */
-        Scope: "agent" | "ingest" | "ingest-influx" | "ingest-loki" | "ingest-otlp" | "ingest-prometheus" | "ingest-sentry" | "ingest-skywalking" | "read" | "admin";
+        Scope: "agent" | "ingest" | "ingest-influx" | "ingest-loki" | "ingest-otlp" | "ingest-prometheus" | "ingest-sentry" | "ingest-skywalking" | "read" | "edit" | "admin";
         /** @description A service definition. A client or server belongs to the service if it matches any entry. */
         Service: {
             /**
@@ -2715,6 +2869,27 @@ export interface components {
             duration_ratio: string;
             service_uid: string;
             service_uname: string;
+        };
+        /** @description Who the client is, and how it can log in. */
+        SessionStatus: {
+            /**
+             * Format: int32
+             * @description When the session cookie expires, in Unix seconds. Missing without one.
+             * @default null
+             */
+            expires: number | null;
+            /**
+             * @description Where a browser starts to log in through OpenID Connect. The parameter `next` is the page to return to.
+             * @default null
+             */
+            oidc_url: string | null;
+            /** @default null */
+            role: components["schemas"]["Role"] | null;
+            /**
+             * @description `token:NAME` or `user:NAME`. Missing without a login.
+             * @default null
+             */
+            who: string | null;
         };
         /** @description A node's version and configuration, without secrets. */
         Settings: {
@@ -3043,6 +3218,33 @@ export interface components {
             reason: string;
         };
         Value: unknown;
+        Vec: {
+            /**
+             * Format: int64
+             * @default 0
+             */
+            elapsed_ms: number;
+            /**
+             * @description The node's ID and a number, such as `1-42`.
+             * @default
+             */
+            id: string;
+            /**
+             * @description It has been killed, but its work has not ended yet.
+             * @default false
+             */
+            is_killed: boolean;
+            /**
+             * @description The first 2 KiB of its text, or else its request's method and path.
+             * @default
+             */
+            query: string;
+            /**
+             * @description `token:NAME`, `user:NAME`, an address, or `system` for rules.
+             * @default
+             */
+            who: string;
+        }[];
         Verification: {
             /**
              * @description Partitions whose replicas have different entries.
@@ -3457,7 +3659,7 @@ export interface operations {
                          */
                         time_ms: number;
                         /**
-                         * @description `token:NAME`, `user:NAME` for a login through a proxy, or `anonymous` on a node without tokens.
+                         * @description `token:NAME`, `user:NAME`, or `anonymous` on a node without tokens.
                          * @default
                          */
                         who: string;
@@ -4494,6 +4696,105 @@ export interface operations {
             };
         };
     };
+    running_queries: {
+        parameters: {
+            query?: {
+                /** @description Only this node, by name or ID. */
+                node?: string | null;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        nodes: {
+                            error?: string | null;
+                            name: string;
+                            /** Format: int32 */
+                            node_id?: number;
+                            response?: {
+                                /**
+                                 * Format: int64
+                                 * @default 0
+                                 */
+                                elapsed_ms: number;
+                                /**
+                                 * @description The node's ID and a number, such as `1-42`.
+                                 * @default
+                                 */
+                                id: string;
+                                /**
+                                 * @description It has been killed, but its work has not ended yet.
+                                 * @default false
+                                 */
+                                is_killed: boolean;
+                                /**
+                                 * @description The first 2 KiB of its text, or else its request's method and path.
+                                 * @default
+                                 */
+                                query: string;
+                                /**
+                                 * @description `token:NAME`, `user:NAME`, an address, or `system` for rules.
+                                 * @default
+                                 */
+                                who: string;
+                            }[] | null;
+                        }[];
+                    };
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    kill_query: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["KillQuery"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RunningQuery"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
     query_by_url: {
         parameters: {
             query: {
@@ -4611,6 +4912,157 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Reachability"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    session: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["SessionStatus"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    login: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Login"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    login_link: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["LoginLink"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    logout: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Revoked"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    revoke_sessions: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RevokeSessions"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Revoked"];
                 };
             };
             /** @description Failure */
@@ -4990,7 +5442,7 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["RevokedToken"];
+                    "application/json": components["schemas"]["Revoked"];
                 };
             };
             /** @description Failure */

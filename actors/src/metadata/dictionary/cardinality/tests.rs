@@ -40,6 +40,15 @@ fn scanner_exhausts_only_its_own_limit() {
 }
 
 #[test]
+fn repeating_values_does_not_lift_the_limit() {
+    let dictionary = open(1_000_000);
+    for minute in [0, RECURRENCE_MINUTES] {
+        ids_for(&dictionary, 1, minute, &names("/guess/", 15_000));
+    }
+    assert_eq!(dictionary.stats()[0].names, 11_001);
+}
+
+#[test]
 fn recurring_value_gets_an_id_during_a_scan() {
     let dictionary = open(1_000_000);
     let used = names("/shop/", 20);

@@ -14,7 +14,6 @@ use metaflow_logql::api as logql;
 use super::prometheus::{Blocking, evaluate, json, read_parameters, refused_as_text};
 use crate::api::http::{Services, api};
 use crate::clock;
-pub(crate) use tail::Tails;
 
 /// Except for the receiver, all endpoints below these paths are read-only. Clients append `/loki/api/v1` to
 /// their URL, which may also end in `/loki` by analogy with the other APIs.

@@ -2,7 +2,7 @@
 //! blocking thread, connects it to the querier, and stops it on a timeout or disconnect. LogQL and
 //! TraceQL, which build on that crate, run the same way.
 
-use std::{cell::Cell, sync::Arc, time::Duration};
+use std::{cell::Cell, time::Duration};
 
 use axum::{
     Router,
@@ -13,31 +13,21 @@ use axum::{
     routing::get,
 };
 use metaflow_actors::{
-    querier::{self, Querier, Workload},
+    querier::{self, Querier},
     store::Store,
 };
 use metaflow_promql::api::{error_body, handle};
 use metaflow_query::Selection;
 use metaflow_query::language::{Backend, Block, Each, Error, Parameters, Read};
-use tokio::{runtime::Handle, sync::Semaphore, task::spawn_blocking, time::timeout};
+use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::api::http::{RECEIVE_TIMEOUT, Services, api};
+use crate::api::http::{RECEIVE_TIMEOUT, Services, api, caller};
 use crate::clock;
 use crate::monitoring::metrics::QueryOutcome;
 
 /// All endpoints below this path are read-only.
 pub(crate) const PREFIX: &str = "/prometheus/api/v1/";
-
-/// Requests that are evaluated at a time, each on a thread and with its own memory limit. Others wait.
-const EVALUATING_MAX: usize = 4;
-
-/// Limits the number of concurrent evaluations.
-#[derive(Clone)]
-pub(crate) struct Evaluators {
-    interactive: Arc<Semaphore>,
-    rules: Arc<Semaphore>,
-}
 
 /// Why a request failed.
 pub(crate) enum Failure {
@@ -53,15 +43,6 @@ pub(crate) struct Blocking {
     canceled: CancellationToken,
     /// Why the querier interrupted the evaluation.
     error: Cell<Option<querier::Error>>,
-}
-
-impl Default for Evaluators {
-    fn default() -> Self {
-        Self {
-            interactive: Arc::new(Semaphore::new(EVALUATING_MAX)),
-            rules: Arc::new(Semaphore::new(querier::RULE_QUERIES_MAX)),
-        }
-    }
 }
 
 pub(crate) fn routes() -> Router<Services> {
@@ -97,7 +78,15 @@ pub(crate) async fn read_parameters(
 ) -> Result<Parameters, (StatusCode, &'static str)> {
     let query = request.uri().query().unwrap_or_default().to_owned();
     let refusal = match timeout(RECEIVE_TIMEOUT, Bytes::from_request(request, &())).await {
-        Ok(Ok(body)) => return Ok(Parameters::parse(&body, &query)),
+        Ok(Ok(body)) => {
+            let parameters = Parameters::parse(&body, &query);
+            parameters
+                .get("query")
+                .or_else(|| parameters.get("q"))
+                .into_iter()
+                .for_each(caller::set_description);
+            return Ok(parameters);
+        }
         Ok(Err(rejection)) => (rejection.status(), "the body is too large or was truncated"),
         Err(_) => (StatusCode::REQUEST_TIMEOUT, "timed out reading the request body"),
     };
@@ -117,12 +106,9 @@ pub(crate) async fn evaluate<T: Send + 'static>(
     let (runtime, canceled) = (Handle::current(), CancellationToken::new());
     // A disconnect drops this future.
     let _cancel_on_drop = canceled.clone().drop_guard();
+    let ticket = querier.ticket();
     let work = async {
-        let evaluators = match querier.workload() {
-            Workload::Interactive => &services.evaluators.interactive,
-            Workload::Rules => &services.evaluators.rules,
-        };
-        let permit = Arc::clone(evaluators).acquire_owned().await;
+        let permit = querier.evaluator().await?;
         let thread = spawn_blocking(move || {
             // Held here, because the thread outlives a canceled request until it notices.
             let _permit = permit;
@@ -130,15 +116,12 @@ pub(crate) async fn evaluate<T: Send + 'static>(
             let result = serve(&backend).ok_or(Failure::UnknownEndpoint)?;
             result.map_err(|error| backend.error.take().map_or(Failure::Language(error), Failure::Querier))
         });
-        thread.await
+        ticket
+            .until_killed(thread)
+            .await?
+            .map_err(|error| querier::Error::Unavailable(format!("failed to evaluate: {error}")))
     };
-    match timeout(limit, work).await {
-        Ok(Ok(result)) => result,
-        Ok(Err(error)) => {
-            Err(Failure::Querier(querier::Error::Unavailable(format!("failed to evaluate: {error}"))))
-        }
-        Err(_) => Err(Failure::Querier(querier::Error::TimedOut(limit))),
-    }
+    timeout(limit, work).await.unwrap_or(Err(querier::Error::TimedOut(limit))).map_err(Failure::Querier)?
 }
 
 fn refused(failure: &Failure) -> (QueryOutcome, Response) {
@@ -167,6 +150,7 @@ pub(crate) fn classify(failure: &Failure) -> (QueryOutcome, StatusCode, &'static
         (_, QueryOutcome::Refused | QueryOutcome::TooLarge) => {
             (StatusCode::UNPROCESSABLE_ENTITY, "execution")
         }
+        (_, QueryOutcome::Busy) => (StatusCode::TOO_MANY_REQUESTS, "unavailable"),
         (_, QueryOutcome::TimedOut) => (StatusCode::SERVICE_UNAVAILABLE, "timeout"),
         _ => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
     };

@@ -145,6 +145,7 @@ pub(super) const TOOLS: &[Tool] = &[
                 path: v1::TRACE.path.to_owned(),
                 content_type: "application/json".to_owned(),
                 body: serde_json::to_vec(&body).expect("it has only strings and numbers"),
+                ..ForwardRequest::default()
             }
         },
         trim: |body| {

@@ -2,6 +2,7 @@
 //!
 //! The entry is durable and logged before the handler runs, so no change is made without one. The response's
 //! status is added afterward. Requests that fail authorization are only counted: anyone could send them.
+//! Stored entries are shortened, but the log output has the whole request, so that padding hides nothing.
 
 use axum::{
     body::{Body, to_bytes},
@@ -16,16 +17,16 @@ use metaflow_api::{MEMBER_HEADER, OptStatus};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
-use super::authorization::{self, Who};
-use crate::api::http::{RECEIVE_TIMEOUT, Services, api::failure};
+use super::authorization::{self, Identity};
+use crate::api::http::{RECEIVE_TIMEOUT, Services, api::failure, caller};
 use crate::api::receivers::SenderAddress;
 use crate::auth::secrets::Digest;
 use crate::clock;
 
 /// Above the limit of every route.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
-/// Longer strings, such as plugins, are recorded as their size and digest.
-const STRING_BYTES_MAX: usize = 1_024;
+/// It is recorded as its size and digest.
+const PLUGIN_FIELD: &str = "module";
 const BODY_BYTES_MAX: usize = 2_048;
 const PATH_BYTES_MAX: usize = 256;
 /// The values of fields whose names contain one of these are masked.
@@ -48,10 +49,18 @@ pub(crate) async fn record(State(services): State<Services>, request: Request, n
         let text = "the body is too large, or was not sent in time";
         return failure(StatusCode::PAYLOAD_TOO_LARGE, OptStatus::InvalidParameters, text);
     };
-    let entry = describe(&parts, &body, services.cluster.own_id());
+    let masked = masked(&body);
+    let entry = describe(&parts, masked.clone().unwrap_or_else(|reason| reason), services.cluster.own_id());
+    let handler = async move {
+        match masked {
+            Ok(_) => next.run(Request::from_parts(parts, Body::from(body))).await,
+            // A handler may accept more than this parser, because it skips unknown fields.
+            Err(reason) => failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, &reason),
+        }
+    };
     // The server drops this future when the client hangs up, but a change that has begun goes on.
-    let change =
-        tokio::spawn(audited(records, entry, next.run(Request::from_parts(parts, Body::from(body)))));
+    let handler = caller::scope(caller::principal(), caller::description(), handler);
+    let change = tokio::spawn(audited(records, entry, handler));
     let result = change.await.unwrap_or_else(|error| Err(format!("the request failed: {error}")));
     result.unwrap_or_else(|error| unavailable(&error))
 }
@@ -64,12 +73,11 @@ async fn audited(
     let (appending, encoded) = (records.clone(), encode(&entry));
     let record = write(move || appending.append_audit(encoded)).await;
     let record = record.map_err(|error| format!("nothing was changed: {error}"))?;
-    // Not the body, because the read scope gives access to the log output.
-    let AuditEntry { who, address, request, .. } = &entry;
-    tracing::info!(who, address, request, "audit: started");
+    let AuditEntry { who, address, request, body, .. } = &entry;
+    tracing::info!(target: "audit", who, address, request, body, "audit: started");
     let response = handler.await;
     let status = response.status().as_u16();
-    tracing::info!(who, address, request, status, "audit: finished");
+    tracing::info!(target: "audit", who, address, request, status, "audit: finished");
     entry.status = Some(status);
     // The change has been made, and its entry only lacks the status.
     write(move || records.amend_audit(record, encode(&entry))).await.ok();
@@ -85,33 +93,36 @@ async fn write<T: Send + 'static>(
 }
 
 fn encode(entry: &AuditEntry) -> Vec<u8> {
-    serde_json::to_vec(entry).expect("strings and numbers serialize to JSON")
+    let (request, body) = (shortened(&entry.request, PATH_BYTES_MAX), shortened(&entry.body, BODY_BYTES_MAX));
+    serde_json::to_vec(&AuditEntry { request, body, ..entry.clone() })
+        .expect("strings and numbers serialize to JSON")
 }
 
-fn describe(parts: &Parts, body: &[u8], node_id: u16) -> AuditEntry {
-    let (who, address) = (parts.extensions.get::<Who>(), parts.extensions.get::<SenderAddress>());
+fn describe(parts: &Parts, body: String, node_id: u16) -> AuditEntry {
+    let (who, address) = (parts.extensions.get::<Identity>(), parts.extensions.get::<SenderAddress>());
     let member = parts.headers.get(MEMBER_HEADER).map(|name| String::from_utf8_lossy(name.as_bytes()));
     let path = parts.uri.path_and_query().map_or("", |path| path.as_str());
     AuditEntry {
         time_ms: clock::milliseconds(),
-        who: who.map(|who| who.0.clone()).unwrap_or_default(),
+        who: who.map(Identity::who).unwrap_or_default(),
         address: address.map(|address| address.0.to_canonical().to_string()).unwrap_or_default(),
         node_id,
         forwarded_to: member.map(|name| shortened(&name, PATH_BYTES_MAX)),
-        request: shortened(&format!("{} {path}", parts.method), PATH_BYTES_MAX),
-        body: summary(body),
+        request: format!("{} {path}", parts.method),
+        body,
         status: None,
     }
 }
 
-fn summary(body: &[u8]) -> String {
+/// The body without its likely secrets, or why it cannot be recorded.
+fn masked(body: &[u8]) -> Result<String, String> {
     match serde_json::from_slice(body) {
         Ok(mut value) => {
             mask(&mut value);
-            shortened(&value.to_string(), BODY_BYTES_MAX)
+            Ok(value.to_string())
         }
-        Err(_) if body.is_empty() => String::new(),
-        Err(_) => format!("({} bytes that are not JSON)", body.len()),
+        Err(_) if body.is_empty() => Ok(String::new()),
+        Err(error) => Err(format!("the body of {} bytes is not valid JSON: {error}", body.len())),
     }
 }
 
@@ -121,21 +132,26 @@ fn mask(value: &mut Value) {
         Value::Object(fields) => {
             for (name, value) in fields {
                 let name = name.to_ascii_lowercase();
-                if !value.is_null() && SECRET_NAMES.iter().any(|secret| name.contains(secret)) {
-                    *value = "?".into();
+                match value {
+                    Value::Null => {}
+                    Value::String(text) if name == PLUGIN_FIELD => *text = digest(text),
+                    _ if SECRET_NAMES.iter().any(|secret| name.contains(secret)) => *value = "?".into(),
+                    _ => mask(value),
                 }
-                mask(value);
             }
         }
         Value::Array(values) => values.iter_mut().for_each(mask),
-        Value::String(text) if text.len() > STRING_BYTES_MAX => *text = digest(text),
         // The path of a webhook's URL is often its credential.
         Value::String(text) => {
-            let hidden = |word: &str| match word.trim_end() {
-                url if url.contains("://") => digest(url) + &word[url.len()..],
-                _ => word.to_owned(),
+            let ends_url = |it: char| it.is_whitespace() || "\"'".contains(it);
+            let hidden = |word: &str| match word.split_once("://") {
+                Some((before, rest)) => {
+                    let (url, end) = rest.split_at(rest.find(ends_url).unwrap_or(rest.len()));
+                    format!("{before}://({} bytes){end}", url.len())
+                }
+                None => word.to_owned(),
             };
-            *text = text.split_inclusive(char::is_whitespace).map(hidden).collect();
+            *text = text.split_inclusive(ends_url).map(hidden).collect();
         }
         _ => {}
     }
@@ -146,7 +162,7 @@ fn digest(text: &str) -> String {
 }
 
 fn shortened(text: &str, bytes_max: usize) -> String {
-    let ellipsis = if text.len() > bytes_max { "..." } else { "" };
+    let ellipsis = if text.len() > bytes_max { "... (the rest is in the node's log output)" } else { "" };
     format!("{}{ellipsis}", &text[..text.floor_char_boundary(bytes_max)])
 }
 
@@ -155,18 +171,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_are_bounded_and_likely_secrets_masked() {
+    fn likely_secrets_are_masked_and_hide_nothing_else() {
         let check = |body: &str, expected: &str| {
-            let text = summary(body.as_bytes());
-            assert!(text.starts_with(expected) && text.len() <= BODY_BYTES_MAX + 3, "{text}");
+            let text = masked(body.as_bytes()).unwrap_or_else(|reason| reason);
+            assert!(text.starts_with(expected), "{text}");
         };
         check(r#"{"name":"a","routing_Key":"x"}"#, r#"{"name":"a","routing_Key":"?"}"#);
         check(r#"[{"to":{"headers":{"a":"x"}}}]"#, r#"[{"to":{"headers":"?"}}]"#);
-        check(r#"["https://a/x"]"#, r#"["(11 bytes, SHA-256 "#);
-        check(&format!("{:?}", "x".repeat(2_000)), "\"(2000 bytes, SHA-256 ");
-        check(&format!("{:?}", ["é"; 2_000]), "[\"é\",");
-        check(r#""enabled = false # https://a/x""#, r#""enabled = false # (11 bytes, SHA-256 "#);
-        check("password=x", "(10 bytes that are not JSON)");
-        check(&"[".repeat(100_000), "(100000 bytes that");
+        check(r#"{"module":"AGFz"}"#, r#"{"module":"(4 bytes, SHA-256 "#);
+        check(
+            r#""a={b='https://a/x',on=false}#://""#,
+            r#""a={b='https://(3 bytes)',on=false}#://(0 bytes)""#,
+        );
+        check("password=x", "the body of 10 bytes is not valid JSON");
+        check(&"[".repeat(100_000), "the body of 100000 bytes");
     }
 }

@@ -2,109 +2,177 @@
 //!
 //! Every node rejects cross-site requests (`cross_site`). Tokens are required if there is a tokens file; a
 //! node without one listens on loopback or has `insecure = true`. Anything not known to be read-only requires
-//! the broadest scope, so that a new endpoint is never open by mistake. A user who logged in through a
-//! trusted proxy (`proxy_login`) needs no token.
+//! the broadest scope, so that a new endpoint is never open by mistake. People have a session cookie
+//! instead of a token, or are named by a trusted proxy (`proxy_login`).
 
 use std::sync::Arc;
 
 use axum::{
     body::{Body, HttpBody as _},
     extract::{Request, State},
-    http::{HeaderValue, Method, StatusCode, header},
+    http::{HeaderMap, HeaderValue, Method, StatusCode, header},
     middleware::Next,
     response::{Html, IntoResponse as _, Response},
 };
+use cookie::Cookie;
 use metaflow_api::admin::Scope;
 use metaflow_api::endpoints as v1;
+use metaflow_api::session::Role;
 use metaflow_api::{MEMBER_HEADER, OptStatus};
+use metaflow_quota::Principal;
+use serde::de::DeserializeOwned;
 
 use super::{
     cross_site::{self, AllowedHosts},
     proxy_login, receivers,
 };
-use crate::api::http::{Services, api, ui};
+use crate::api::http::{Services, api, caller, ui};
 use crate::api::receivers::{SenderAddress, credentials};
+use crate::auth::cluster_secret::{Purpose, Secret};
+use crate::auth::oidc;
+use crate::auth::sessions::{self, Session, Subject, User};
 use crate::auth::tokens::{AuthError, Grant, SharedTokens};
-use crate::config::ProxyLogin;
+use crate::config::{ProxyLogin, Roles};
+
+pub(crate) const SESSION_COOKIE: &str = "metaflow_session";
 
 /// The state used to authorize requests.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct Authorizer {
     /// `None` if no token is required.
-    tokens: Option<SharedTokens>,
-    allowed_hosts: AllowedHosts,
-    proxy: Arc<ProxyLogin>,
+    pub(crate) tokens: Option<SharedTokens>,
+    pub(crate) allowed_hosts: AllowedHosts,
+    pub(crate) proxy: Arc<ProxyLogin>,
+    pub(crate) oidc: Option<Arc<oidc::Provider>>,
+    pub(crate) roles: Arc<Roles>,
+    /// Signs cookies and links.
+    pub(crate) secret: Secret,
 }
 
-/// Who sent a request, as the audit log names them. A request extension.
-#[derive(Debug, Clone)]
-pub(crate) struct Who(pub(crate) String);
+/// Who sent a request. A request extension, which a forwarded request lacks.
+#[derive(Clone, Default)]
+pub(crate) struct Identity {
+    /// `None` if the route or the node requires no credentials.
+    pub(crate) principal: Option<Principal>,
+    pub(crate) role: Option<Role>,
+    /// What can be revoked while a stream is open.
+    pub(crate) grant: Option<Grant>,
+}
 
-/// How a request was authorized.
-enum Access {
-    /// The route or the node requires no credentials.
-    Open,
-    Token(Grant),
-    /// A user's name, from the proxy.
-    User(String),
+impl Identity {
+    /// The name in the audit log.
+    pub(crate) fn who(&self) -> String {
+        self.principal.as_ref().map_or("anonymous", Principal::as_str).to_owned()
+    }
+
+    fn of_token(grant: Grant) -> Self {
+        Self { principal: Some(grant.principal.clone()), role: grant.token_role(), grant: Some(grant) }
+    }
 }
 
 impl Authorizer {
-    pub(crate) fn new(tokens: Option<SharedTokens>, allowed_hosts: AllowedHosts, proxy: ProxyLogin) -> Self {
-        Self { tokens, allowed_hosts, proxy: Arc::new(proxy) }
-    }
-
     pub(crate) fn tokens(&self) -> Option<&SharedTokens> {
         self.tokens.as_ref()
     }
 
-    fn check(&self, request: &Request) -> Result<Access, Denied> {
+    fn check(&self, request: &Request) -> Result<Identity, Denied> {
         let headers = request.headers();
         self.allowed_hosts.check(headers).map_err(Denied::Site)?;
         cross_site::check_link(headers, request.uri()).map_err(Denied::Site)?;
-        // Forwarding reveals the names of the nodes, which neither the public nor a sender may read.
+        // Forwarding reveals the names of the nodes, which neither the public nor a sender may read. And the
+        // other node does not learn the role, which the handlers for editors check.
         let is_forwarded = headers.contains_key(MEMBER_HEADER);
         let scope = match required_scope(request.method(), request.uri().path()) {
             None if is_forwarded => Scope::Read,
-            None => return Ok(Access::Open),
-            Some(scope) if is_forwarded && Scope::Ingest.includes(scope) => Scope::Admin,
+            None => return Ok(Identity::default()),
+            Some(scope) if is_forwarded && scope != Scope::Read => Scope::Admin,
             Some(scope) => scope,
         };
+        let identity = self.identify(request, scope)?;
+        if is_change(request.method(), request.uri().path()) {
+            cross_site::check_mutation(headers).map_err(Denied::Site)?;
+        }
+        Ok(identity)
+    }
+
+    /// Finds a request's credentials, and checks them for a scope.
+    pub(crate) fn identify(&self, request: &Request, scope: Scope) -> Result<Identity, Denied> {
+        let Some(tokens) = &self.tokens else {
+            return Ok(Identity { role: Some(Role::Admin), ..Identity::default() });
+        };
+        let headers = request.headers();
         let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
         let query = request.uri().query().unwrap_or_default();
         let of_sender = receivers::protocol(request.method(), request.uri().path())
             .and_then(|protocol| credentials::bearer(protocol, headers, query));
         let authorization = of_sender.as_deref().or(authorization);
-        let access = match self.tokens.as_ref().map(|tokens| tokens.authorize(authorization, scope)) {
-            None => Access::Open,
-            Some(Ok(grant)) => Access::Token(grant),
-            // A proxy may pass on the identity provider's token.
-            Some(Err(refusal @ (AuthError::NoToken | AuthError::UnknownToken))) => {
-                self.check_user(request, scope).unwrap_or(Err(Denied::Token(refusal, scope)))?
-            }
-            Some(Err(refusal)) => return Err(Denied::Token(refusal, scope)),
+        let refusal = match tokens.authorize(authorization, scope) {
+            Ok(grant) => return Ok(Identity::of_token(grant)),
+            Err(refusal) => refusal,
         };
-        if is_change(request.method(), request.uri().path()) {
-            cross_site::check_mutation(headers).map_err(Denied::Site)?;
-        }
-        Ok(access)
+        // A proxy may pass on the identity provider's token. Senders of telemetry always need one of ours.
+        let is_person =
+            matches!(refusal, AuthError::NoToken | AuthError::UnknownToken) && !Scope::Ingest.includes(scope);
+        let person = is_person.then(|| self.identify_person(request, tokens, scope)).flatten();
+        person.unwrap_or(Err(Denied::Token(refusal, scope)))
     }
 
-    /// `None` unless the proxy names a user. Senders of telemetry always need a token.
-    fn check_user(&self, request: &Request, scope: Scope) -> Option<Result<Access, Denied>> {
-        let is_sender = receivers::protocol(request.method(), request.uri().path()).is_some();
-        let SenderAddress(peer) = request.extensions().get().filter(|_| !is_sender)?;
-        let user = proxy_login::user(&self.proxy, *peer, request.headers())?;
-        let is_allowed = user.is_admin || scope == Scope::Read;
-        Some(if is_allowed { Ok(Access::User(user.name.to_owned())) } else { Err(Denied::NotAdmin) })
+    /// `None` unless the proxy or a cookie names somebody.
+    fn identify_person(
+        &self,
+        request: &Request,
+        tokens: &SharedTokens,
+        scope: Scope,
+    ) -> Option<Result<Identity, Denied>> {
+        let SenderAddress(peer) = request.extensions().get()?;
+        if let Some(user) = proxy_login::user(&self.proxy, *peer, request.headers()) {
+            return Some(self.check_role(&user, None, scope));
+        }
+        let session: Session = self.signed_cookie(request.headers(), SESSION_COOKIE, Purpose::Session)?;
+        Some(match (tokens.resume(session.clone(), scope), session.subject) {
+            (Ok(grant), Subject::User(user)) => self.check_role(&user, Some(grant), scope),
+            (Ok(grant), Subject::Token { .. }) => Ok(Identity::of_token(grant)),
+            (Err(refusal), _) => Err(Denied::Token(refusal, scope)),
+        })
+    }
+
+    fn check_role(
+        &self,
+        User { name, groups }: &User,
+        grant: Option<Grant>,
+        scope: Scope,
+    ) -> Result<Identity, Denied> {
+        match self.roles.of(name, groups) {
+            Some(role) if role.scope().includes(scope) => {
+                Ok(Identity { principal: Some(Principal::user(name)), role: Some(role), grant })
+            }
+            // Another login may bring other groups.
+            None if grant.is_some() => Err(Denied::Token(AuthError::SessionEnded, scope)),
+            _ => Err(Denied::Role(scope)),
+        }
+    }
+
+    pub(crate) fn signed_cookie<T: DeserializeOwned>(
+        &self,
+        headers: &HeaderMap,
+        name: &str,
+        purpose: Purpose,
+    ) -> Option<T> {
+        // The cookies of other applications on this host may have any bytes.
+        let lines =
+            headers.get_all(header::COOKIE).iter().map(|line| String::from_utf8_lossy(line.as_bytes()));
+        let mut cookies =
+            lines.flat_map(Cookie::split_parse).flatten().filter(|cookie| cookie.name() == name);
+        cookies.find_map(|cookie| sessions::verify(&self.secret, purpose, cookie.value()))
     }
 }
 
 /// Why a request was denied.
-enum Denied {
+pub(crate) enum Denied {
     Site(cross_site::CrossSiteError),
     Token(AuthError, Scope),
-    NotAdmin,
+    /// A user has no role with this scope.
+    Role(Scope),
 }
 
 /// POST endpoints that are read-only.
@@ -117,15 +185,30 @@ const READ_ONLY_POSTS: [&str; 5] = [
 ];
 
 /// Endpoints that only administrators may read.
-const ADMIN_READS: [&str; 2] = [v1::TOKENS.path, v1::AUDIT.path];
+const ADMIN_READS: [&str; 3] = [v1::TOKENS.path, v1::AUDIT.path, v1::RUNNING_QUERIES.path];
+
+/// Paths that need another scope than the general rules give them.
+const EXCEPTIONS: [(Method, &str, Option<Scope>); 7] = [
+    (Method::GET, oidc::START_PATH, None),
+    (Method::GET, oidc::CALLBACK_PATH, None),
+    (Method::GET, v1::SESSION.path, None),
+    (Method::POST, v1::LOGIN.path, None),
+    (Method::POST, v1::LOGIN_LINK.path, Some(Scope::Read)),
+    (Method::POST, v1::LOGOUT.path, Some(Scope::Read)),
+    (Method::POST, v1::CHANGE_ALERTS.path, Some(Scope::Edit)),
+];
 
 /// Whether a request is an administrative change.
 pub(crate) fn is_change(method: &Method, path: &str) -> bool {
-    !matches!(*method, Method::GET | Method::HEAD) && required_scope(method, path) == Some(Scope::Admin)
+    !matches!(*method, Method::GET | Method::HEAD)
+        && matches!(required_scope(method, path), Some(Scope::Edit | Scope::Admin))
 }
 
-/// The scope that a request requires. `None` for health checks and the UI, which contains no data.
+/// The scope that a request requires. `None` for health checks, the login, and the UI, which contains no data.
 pub(crate) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
+    if let Some((.., scope)) = EXCEPTIONS.into_iter().find(|it| (&it.0, it.1) == (method, path)) {
+        return scope;
+    }
     let is_get = matches!(*method, Method::GET | Method::HEAD);
     if is_get
         && (crate::api::http::ui::is_public(path)
@@ -153,36 +236,32 @@ pub(crate) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
 /// Middleware that passes a request on or denies it.
 pub(crate) async fn check(State(services): State<Services>, mut request: Request, next: Next) -> Response {
     let protocol = receivers::protocol(request.method(), request.uri().path());
-    let sender = protocol.zip(request.extensions().get::<SenderAddress>().copied());
-    let response = match services.guard.check(&request) {
-        Ok(Access::Open) => {
-            request.extensions_mut().insert(Who("anonymous".to_owned()));
-            next.run(request).await
-        }
-        Ok(Access::User(name)) => {
-            request.extensions_mut().insert(Who(format!("user:{name}")));
-            next.run(request).await
-        }
-        Ok(Access::Token(grant)) => {
-            request.extensions_mut().insert(Who(format!("token:{}", grant.name)));
-            // For handlers that upgrade the connection, and so have no body to abort.
-            request.extensions_mut().insert(grant.clone());
-            next.run(request).await.map(|body| until_revoked(body, grant))
-        }
+    let address = request
+        .extensions()
+        .get()
+        .map_or_else(Principal::system, |&SenderAddress(it)| Principal::address(it));
+    let identity = match services.guard.check(&request) {
+        Ok(identity) => identity,
         Err(refused) => {
             services.metrics.unauthorized(refused.name());
-            if let Some((protocol, SenderAddress(sender))) = sender {
+            if let Some(protocol) = protocol {
                 services.metrics.receivers().refused(protocol, refused.name());
-                services.metrics.receivers().blame(sender, refused.name());
+                services.metrics.receivers().offenses.record(&address, refused.name());
             }
-            refused.to_response()
+            return refused.to_response();
         }
     };
+    request.extensions_mut().insert(identity.clone());
+    let principal = identity.principal.unwrap_or(address);
+    let response = caller::scope(principal.clone(), caller::describe(&request), next.run(request)).await;
     // A body that is too large never reaches the decoder, which reports all other offenses.
-    if let (Some((_, SenderAddress(sender))), StatusCode::PAYLOAD_TOO_LARGE) = (sender, response.status()) {
-        services.metrics.receivers().blame(sender, "too_large");
+    if protocol.is_some() && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
+        services.metrics.receivers().offenses.record(&principal, "too_large");
     }
-    response
+    match identity.grant {
+        Some(grant) => response.map(|body| until_revoked(body, grant)),
+        None => response,
+    }
 }
 
 /// Aborts a streamed response when its token is revoked. A body of known length is complete already.
@@ -201,7 +280,7 @@ impl Denied {
             Self::Site(cross_site::CrossSiteError::Origin(_) | cross_site::CrossSiteError::Link) => "origin",
             Self::Site(cross_site::CrossSiteError::ContentType) => "content_type",
             Self::Token(refusal, _) => refusal.name(),
-            Self::NotAdmin => AuthError::Scope.name(),
+            Self::Role(_) => AuthError::Scope.name(),
         }
     }
 
@@ -222,15 +301,16 @@ impl Denied {
                 api::failure(StatusCode::FORBIDDEN, OptStatus::Forbidden, &refusal.to_string())
             }
             Self::Token(refusal, scope) => token_error_response(*refusal, *scope),
-            Self::NotAdmin => {
-                let text = "this requires a user in proxy_login.admin_users or proxy_login.admin_groups";
-                api::failure(StatusCode::FORBIDDEN, OptStatus::Forbidden, text)
+            Self::Role(scope) => {
+                let role = Role::ALL.iter().find(|role| role.scope() == *scope).unwrap_or(&Role::Admin);
+                let text = format!("this requires the role {role}: see [roles] in the node's configuration");
+                api::failure(StatusCode::FORBIDDEN, OptStatus::Forbidden, &text)
             }
         }
     }
 }
 
-fn token_error_response(refusal: AuthError, scope: Scope) -> Response {
+pub(crate) fn token_error_response(refusal: AuthError, scope: Scope) -> Response {
     let scope = scope.name();
     let (status, name, text) = match refusal {
         AuthError::NoToken => (
@@ -238,7 +318,7 @@ fn token_error_response(refusal: AuthError, scope: Scope) -> Response {
             OptStatus::Unauthorized,
             format!(
                 "a token with the scope {scope} is required: send Authorization: Bearer TOKEN (metaflow ctl: \
-                 METAFLOW_TOKEN or --token)"
+                 METAFLOW_TOKEN or --token, or sudo where the package is installed)"
             ),
         ),
         AuthError::UnknownToken => (
@@ -248,6 +328,9 @@ fn token_error_response(refusal: AuthError, scope: Scope) -> Response {
         ),
         AuthError::Expired => {
             (StatusCode::UNAUTHORIZED, OptStatus::Unauthorized, "the token has expired".to_owned())
+        }
+        AuthError::SessionEnded => {
+            (StatusCode::UNAUTHORIZED, OptStatus::Unauthorized, "the session or link has expired".to_owned())
         }
         // Senders drop their data on status 401, but retry on this one.
         AuthError::Starting => {
@@ -294,7 +377,9 @@ mod tests {
             (Method::POST, "/v1/anything", Some(Scope::Admin)),
             (Method::POST, "/v1/agent-groups", Some(Scope::Admin)),
             (Method::GET, "/v1/agent-groups", Some(Scope::Read)),
-            (Method::POST, "/v1/alerts", Some(Scope::Admin)),
+            (Method::POST, "/v1/alerts", Some(Scope::Edit)),
+            (Method::GET, "/v1/queries", Some(Scope::Admin)),
+            (Method::POST, "/v1/session/revoke", Some(Scope::Admin)),
             (Method::POST, "/mcp", Some(Scope::Read)),
             (Method::GET, "/v1/tokens", Some(Scope::Admin)),
             (Method::HEAD, "/v1/audit", Some(Scope::Admin)),

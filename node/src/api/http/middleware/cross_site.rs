@@ -18,6 +18,7 @@ use axum::http::{
 use metaflow_tls::Server;
 
 use crate::api::http::ui;
+use crate::auth::oidc;
 
 /// The response to [`CrossSiteError::Link`]. Its own link requests the same URL, but from this origin.
 pub(super) const CONFIRMATION_PAGE: &str = "<!doctype html><meta name=color-scheme content='light dark'>\
@@ -105,7 +106,9 @@ pub(super) fn check_link(headers: &HeaderMap, uri: &Uri) -> Result<(), CrossSite
     let is_foreign = matches!(headers.get("sec-fetch-site").map(text), Some("cross-site" | "same-site"));
     // A request with an origin has been checked against the allowed ones.
     let is_link = is_foreign && !headers.contains_key(ORIGIN);
-    if is_link && !ui::is_safe_to_open(uri) { Err(CrossSiteError::Link) } else { Ok(()) }
+    // A login only redirects, and the browser then reports the page that it leads to as a link too.
+    let is_login = [oidc::START_PATH, oidc::CALLBACK_PATH].contains(&uri.path());
+    if is_link && !is_login && !ui::is_safe_to_open(uri) { Err(CrossSiteError::Link) } else { Ok(()) }
 }
 
 /// Image and script requests have no `Origin`. Navigation is left to [`check_link`].

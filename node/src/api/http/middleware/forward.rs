@@ -15,10 +15,11 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use metaflow_api::{MEMBER_HEADER, OptStatus, response_timeout};
+use metaflow_quota::Principal;
 use metaflow_wire::{ForwardRequest, ForwardResponse, MESSAGE_BYTES_MAX};
 use tower_service::Service as _;
 
-use crate::api::http::{BODY_BYTES_MAX, api};
+use crate::api::http::{BODY_BYTES_MAX, api, caller};
 use crate::cluster::client::ClusterClient;
 use crate::cluster::membership::Member;
 
@@ -50,6 +51,7 @@ pub(crate) async fn to_member(
         path: parts.uri.path_and_query().map_or_else(String::new, ToString::to_string),
         content_type: content_type.unwrap_or_default().to_owned(),
         body: body.into(),
+        principal: caller::principal().to_string(),
     };
     match forward_request(&cluster, &member, request, response_timeout(parts.uri.path())).await {
         Ok(response) => response.into_response(),
@@ -108,13 +110,14 @@ pub(crate) async fn handle_forwarded(
     mut routes: Router,
     request: ForwardRequest,
 ) -> Result<ForwardResponse, String> {
-    let ForwardRequest { method, path, content_type, body } = request;
+    let ForwardRequest { method, path, content_type, body, principal } = request;
+    let principal = if principal.is_empty() { caller::principal() } else { Principal::named(&principal) };
     let mut request = Request::builder().method(method.as_str()).uri(path);
     if !content_type.is_empty() {
         request = request.header(header::CONTENT_TYPE, content_type);
     }
     let request = request.body(Body::from(body)).map_err(|error| error.to_string())?;
-    let Ok(response) = routes.call(request).await;
+    let Ok(response) = caller::scope(principal, caller::describe(&request), routes.call(request)).await;
     let (parts, body) = response.into_parts();
     let limit = MESSAGE_BYTES_MAX - ENVELOPE_BYTES;
     let body: Bytes = to_bytes(body, limit)

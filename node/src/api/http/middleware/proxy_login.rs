@@ -4,26 +4,16 @@ use std::net::IpAddr;
 
 use axum::http::HeaderMap;
 
+use crate::auth::sessions::User;
 use crate::config::ProxyLogin;
 
-/// Longer than any email address.
-const USER_BYTES_MAX: usize = 256;
-
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct User<'a> {
-    pub(crate) name: &'a str,
-    pub(crate) is_admin: bool,
-}
-
 /// `None` unless the request comes from the proxy and names a user.
-pub(crate) fn user<'a>(config: &ProxyLogin, peer: IpAddr, headers: &'a HeaderMap) -> Option<User<'a>> {
-    let name = single(headers, &config.user_header).filter(|name| (1..=USER_BYTES_MAX).contains(&name.len()));
-    let name = name.filter(|_| config.trusts(peer))?;
+pub(crate) fn user(config: &ProxyLogin, peer: IpAddr, headers: &HeaderMap) -> Option<User> {
+    let name =
+        single(headers, &config.user_header).filter(|name| User::is_name(name) && config.trusts(peer))?;
     let groups = config.groups_header.as_ref().and_then(|header| single(headers, header));
-    let mut groups = groups.into_iter().flat_map(|list| list.split(',')).map(str::trim);
-    let is_admin = config.admin_users.iter().any(|admin| admin == name)
-        || groups.any(|group| config.admin_groups.iter().any(|admin| admin == group));
-    Some(User { name, is_admin })
+    let groups = groups.into_iter().flat_map(|list| list.split(',')).map(|group| group.trim().to_owned());
+    Some(User { name: name.to_owned(), groups: groups.collect() })
 }
 
 /// A repeated header means that the proxy has added its own to the client's instead of replacing it.
@@ -36,6 +26,7 @@ fn single<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Roles;
 
     #[test]
     fn only_one_header_from_a_trusted_address_names_a_user() {
@@ -43,16 +34,19 @@ mod tests {
             trusted_addresses: vec!["10.0.0.16/28".into(), "fd00::1".into()],
             user_header: "User".into(),
             groups_header: Some("Groups".into()),
-            admin_users: vec!["root".into()],
-            admin_groups: vec!["sre".into()],
         };
+        let roles = Roles { admin: vec!["user:root".into(), "group:sre".into()], ..Roles::default() };
         let check = |peer: &str, lines: &[(&'static str, &str)], expected: Option<bool>| {
             let mut headers = HeaderMap::new();
             for (name, value) in lines {
                 headers.append(*name, value.parse().unwrap());
             }
             let found = user(&config, peer.parse().unwrap(), &headers);
-            assert_eq!(found.map(|user| user.is_admin), expected, "{peer} {lines:?}");
+            assert_eq!(
+                found.map(|user| roles.of(&user.name, &user.groups).is_some()),
+                expected,
+                "{peer} {lines:?}"
+            );
         };
         for peer in ["10.0.0.16", "10.0.0.31", "::ffff:10.0.0.20", "fd00::1"] {
             check(peer, &[("user", "root")], Some(true));

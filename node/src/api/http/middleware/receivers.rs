@@ -12,8 +12,8 @@ use axum::{
 pub(crate) use metaflow_intake_server::http::{INFLUX_PING, protocol};
 use metaflow_intake_server::{Refusal, http};
 
-use crate::api::http::Services;
-use crate::api::receivers::SenderAddress;
+use crate::api::http::{Services, caller};
+use crate::api::receivers::{Sender, SenderAddress};
 
 /// Middleware that serves the receivers and passes other requests on.
 pub(crate) async fn intercept(State(services): State<Services>, request: Request, next: Next) -> Response {
@@ -21,7 +21,8 @@ pub(crate) async fn intercept(State(services): State<Services>, request: Request
         return next.run(request).await;
     };
     let refusal = match (services.receivers.get(), request.extensions().get().copied()) {
-        (Some(receivers), Some(SenderAddress(sender))) => {
+        (Some(receivers), Some(SenderAddress(address))) => {
+            let sender = Sender { address, principal: caller::principal() };
             return http::serve(receivers, protocol, sender, request).await.map(Body::new);
         }
         (None, _) => Refusal::Unavailable("the node is starting"),

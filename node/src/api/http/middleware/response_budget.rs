@@ -13,40 +13,30 @@ use std::{
 use axum::{
     body::{Body, Bytes, HttpBody},
     extract::{Request, State},
-    http::StatusCode,
     middleware::Next,
-    response::Response,
+    response::{IntoResponse as _, Response},
 };
 use hyper::body::{Frame, SizeHint};
-use metaflow_actors::runtime::memory::{Budget, Permit};
-use metaflow_api::OptStatus;
+use metaflow_quota::Lease;
 
-use crate::api::http::api;
+use crate::api::http::quotas::{Quota, RESPONSE_BYTES_MAX};
 
-/// The total budget, enough for a few of the largest responses.
-pub(crate) const BYTES_MAX: usize = 256 << 20;
 /// The chunk size. Responses up to this size bypass the budget, so that a node with slow clients can still
 /// report its status.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Middleware that reserves memory for a response, or returns 503 if the budget is exhausted.
-pub(crate) async fn limit_memory(State(budget): State<Budget>, request: Request, next: Next) -> Response {
+/// Middleware that reserves memory for a response, or returns 429 if the caller's share is used up.
+pub(crate) async fn limit_memory(State(budget): State<Quota>, request: Request, next: Next) -> Response {
     let response = next.run(request).await;
     let length = response.body().size_hint().exact().unwrap_or(0);
     let length = usize::try_from(length).unwrap_or(usize::MAX);
     if length <= CHUNK_BYTES {
         return response;
     }
-    match budget.try_acquire(length) {
-        Some(permit) => {
-            response.map(|body| Body::new(BudgetedBody { body, rest: Bytes::new(), _permit: permit }))
-        }
-        None => api::failure(
-            StatusCode::SERVICE_UNAVAILABLE,
-            OptStatus::ServerError,
-            "out of memory for responses because other clients have not read theirs yet: retry shortly, or \
-             request less data",
-        ),
+    // Otherwise, no retry of a response beyond the largest share could succeed.
+    match budget.acquire(length.min(RESPONSE_BYTES_MAX / 2)) {
+        Ok(lease) => response.map(|body| Body::new(BudgetedBody { body, rest: Bytes::new(), _lease: lease })),
+        Err(refusal) => refusal.into_response(),
     }
 }
 
@@ -55,7 +45,7 @@ struct BudgetedBody {
     body: Body,
     /// Data that has not been forwarded yet.
     rest: Bytes,
-    _permit: Permit,
+    _lease: Lease,
 }
 
 impl HttpBody for BudgetedBody {
@@ -98,18 +88,18 @@ impl HttpBody for BudgetedBody {
 
 #[cfg(test)]
 mod tests {
-    use axum::{Router, body::to_bytes, middleware, routing::get};
+    use axum::{Router, body::to_bytes, http::StatusCode, middleware, routing::get};
     use tower_service::Service as _;
 
     use super::*;
 
     #[tokio::test]
     async fn unread_responses_hold_the_budget_until_dropped() {
-        let budget = Budget::new(1 << 20);
+        let budget = Quota::new("memory", 2 << 20, Default::default());
         let mut router = Router::new()
             .route("/large", get(|| async { vec![7; 700_000] }))
             .route("/small", get(|| async { "small" }))
-            .layer(middleware::from_fn_with_state(budget.clone(), limit_memory));
+            .layer(middleware::from_fn_with_state(budget, limit_memory));
         let mut send_get = async |path: &str| {
             let request = Request::builder().uri(path).body(Body::empty()).unwrap();
             let Ok(response) = router.call(request).await;
@@ -117,11 +107,10 @@ mod tests {
         };
         let unread = send_get("/large").await;
         assert_eq!(unread.headers()["content-length"], "700000");
-        assert_eq!(send_get("/large").await.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(send_get("/large").await.status(), StatusCode::TOO_MANY_REQUESTS);
         assert_eq!(send_get("/small").await.status(), StatusCode::OK);
         let body = to_bytes(unread.into_body(), usize::MAX).await.unwrap();
         assert!(body.len() == 700_000 && body.iter().all(|byte| *byte == 7));
-        assert_eq!(budget.available(), budget.capacity());
         assert_eq!(send_get("/large").await.status(), StatusCode::OK);
     }
 }

@@ -14,7 +14,7 @@ use futures::StreamExt as _;
 use metaflow_actors::metadata::records::settings::{SettingsMap, Write};
 use metaflow_api::OptStatus;
 use metaflow_api::admin::{
-    AuditEntry, AuditFilter, BackupRequest, CreateToken, CreatedToken, RevokeToken, RevokedToken,
+    AuditEntry, AuditFilter, BackupRequest, CreateToken, CreatedToken, RevokeToken, Revoked,
 };
 use metaflow_api::agents::MissingNode;
 use metaflow_api::endpoints as v1;
@@ -23,7 +23,7 @@ use tokio::task::spawn_blocking;
 use crate::api::http::{
     Services,
     api::{failure, json},
-    middleware::authorization::Who,
+    middleware::authorization::Identity,
 };
 use crate::auth::tokens::{self, SharedTokens, cluster::TokenError};
 use crate::clock;
@@ -47,7 +47,7 @@ async fn list_tokens(State(services): State<Services>, _: Fleet) -> Response {
 async fn create_token(
     State(services): State<Services>,
     fleet: Fleet,
-    who: Option<Extension<Who>>,
+    who: Option<Extension<Identity>>,
     request: Result<Json<CreateToken>, JsonRejection>,
 ) -> Result<Response, Response> {
     let Json(request) = request.map_err(rejected)?;
@@ -65,7 +65,7 @@ async fn create_token(
     }
     let token = tokens::generate().map_err(|error| server_error(&error.to_string()))?;
     // A forwarded request does not say who sent it; the audit log does.
-    let (secret, who) = (token.clone(), who.map(|Extension(Who(who))| who).unwrap_or_default());
+    let (secret, who) = (token.clone(), who.map(|identity| identity.who()).unwrap_or_default());
     let plan = move |kept: &_| tokens::cluster::plan_create(kept, &request, &secret, &who, clock::seconds());
     let missing = change(&services, &fleet, plan).await?;
     Ok(json(StatusCode::OK, &CreatedToken { token, missing }))
@@ -85,11 +85,11 @@ async fn revoke_token(
         planned => planned,
     };
     let missing = change(&services, &fleet, plan).await?;
-    Ok(json(StatusCode::OK, &RevokedToken { missing }))
+    Ok(json(StatusCode::OK, &Revoked { missing }))
 }
 
-/// Changes the tokens on all nodes. Returns those that were not reached.
-async fn change(
+/// Changes the tokens or logouts on all nodes. Returns those that were not reached.
+pub(crate) async fn change(
     services: &Services,
     fleet: &Fleet,
     plan: impl FnOnce(&SettingsMap) -> Result<Vec<Write>, TokenError> + Send + 'static,
@@ -137,11 +137,11 @@ async fn backup(
     Ok(([(header::CONTENT_TYPE, "application/zstd")], body).into_response())
 }
 
-fn rejected(rejection: JsonRejection) -> Response {
+pub(crate) fn rejected(rejection: JsonRejection) -> Response {
     failure(rejection.status(), OptStatus::InvalidParameters, &rejection.body_text())
 }
 
-fn invalid(text: &str) -> Response {
+pub(crate) fn invalid(text: &str) -> Response {
     failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, text)
 }
 

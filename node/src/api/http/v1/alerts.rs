@@ -8,7 +8,7 @@ mod source;
 use std::{collections::BTreeMap, time::Duration};
 
 use axum::{
-    Json, Router,
+    Extension, Json, Router,
     extract::{Query, State, rejection::JsonRejection},
     http::StatusCode,
     response::Response,
@@ -23,10 +23,12 @@ use metaflow_api::alerts::{
     Alert, AlertState, Alerting, AlertsRequest, Change, ChangeResponse, ReceiverStatus, RuleHealth,
     RuleStatus,
 };
+use metaflow_api::session::Role;
 use metaflow_api::{OptStatus, Unresponsive, endpoints as v1};
 use metaflow_wire::ForwardRequest;
 
 use crate::alerts;
+use crate::api::http::middleware::authorization::Identity;
 use crate::api::http::{
     Services,
     api::{failure, json},
@@ -147,9 +149,16 @@ fn combine(settings: &Settings, reports: &[(String, Alerting)], now: u32) -> Ale
 async fn change(
     State(services): State<Services>,
     fleet: Fleet,
+    identity: Option<Extension<Identity>>,
     request: Result<Json<Change>, JsonRejection>,
 ) -> Response {
+    let is_editor = identity.is_some_and(|identity| identity.role != Some(Role::Admin));
     let result = match request {
+        // A receiver makes nodes send requests to any address.
+        Ok(Json(Change::SetReceiver(_) | Change::RemoveReceiver { .. })) if is_editor => {
+            let text = "changing a receiver requires the role or scope admin";
+            return failure(StatusCode::FORBIDDEN, OptStatus::Forbidden, text);
+        }
         Ok(Json(Change::TestReceiver { name })) => test_receiver(&services, &fleet, &name).await,
         Ok(Json(change)) => apply(&fleet, change).await,
         Err(rejection) => {

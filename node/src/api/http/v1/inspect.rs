@@ -3,12 +3,16 @@
 use std::sync::Arc;
 
 use axum::{
-    Router,
-    extract::{Query, State, rejection::QueryRejection},
+    Json, Router,
+    extract::{
+        Query, State,
+        rejection::{JsonRejection, QueryRejection},
+    },
     http::StatusCode,
     response::Response,
-    routing::get,
+    routing::{get, post},
 };
+use metaflow_api::admin::KillQuery;
 use metaflow_api::inspect::{EventFilter, LogFilter, NodeFilter};
 use metaflow_api::{Endpoint, OptStatus, PerNode, endpoints as v1};
 use serde::{Serialize, de::DeserializeOwned};
@@ -38,9 +42,19 @@ pub(crate) fn routes() -> Router<Services> {
         per_node(&v1::METRICS, |NodeFilter { node }| (node, Topic::Metrics)),
         per_node(&v1::SETTINGS, |NodeFilter { node }| (node, Topic::Settings)),
         per_node(&v1::WAL, |NodeFilter { node }| (node, Topic::Wal)),
+        per_node(&v1::RUNNING_QUERIES, |NodeFilter { node }| (node, Topic::Queries)),
+        Router::new().route(v1::KILL_QUERY.path, post(kill_query)),
     ]
     .into_iter()
     .fold(Router::new(), Router::merge)
+}
+
+async fn kill_query(
+    State(node): State<Arc<Inspector>>,
+    request: Result<Json<KillQuery>, JsonRejection>,
+) -> Result<Response, Response> {
+    let Json(request) = request.map_err(super::admin::rejected)?;
+    Ok(api::json(StatusCode::OK, &inspect::kill(&node, request).await.map_err(failure)?))
 }
 
 /// An endpoint that returns each node's own response. `select` returns the node filter and the topic.

@@ -5,7 +5,7 @@ use std::{convert::Infallible, time::Duration};
 use axum::{
     Router,
     body::{Body, Bytes},
-    extract::Query,
+    extract::{Query, State},
     http::{StatusCode, header},
     response::{IntoResponse, Response},
     routing::get,
@@ -13,6 +13,7 @@ use axum::{
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::live::{LiveFilter, LiveLine, Notice};
+use metaflow_quota::Lease;
 use tokio::sync::mpsc;
 
 use crate::api::http::{Services, api::failure};
@@ -26,11 +27,15 @@ pub(crate) fn routes() -> Router<Services> {
     Router::new().route(v1::OBSERVE.path, get(observe))
 }
 
-async fn observe(fleet: Fleet, filter: Query<LiveFilter>) -> Response {
+async fn observe(State(services): State<Services>, fleet: Fleet, filter: Query<LiveFilter>) -> Response {
+    let lease = match services.quotas.live_streams.acquire(1) {
+        Ok(lease) => lease,
+        Err(refusal) => return refusal.into_response(),
+    };
     match fleet.calls(filter.0) {
         Ok(parts) => {
             let content_type = [(header::CONTENT_TYPE, "application/x-ndjson")];
-            (content_type, Body::from_stream(lines(parts))).into_response()
+            (content_type, Body::from_stream(lines(parts, lease))).into_response()
         }
         Err(status) if status.code() == tonic::Code::InvalidArgument => {
             failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, status.message())
@@ -39,8 +44,11 @@ async fn observe(fleet: Fleet, filter: Query<LiveFilter>) -> Response {
     }
 }
 
-fn lines(parts: mpsc::Receiver<LiveUpdate>) -> impl futures::Stream<Item = Result<Bytes, Infallible>> {
-    futures::stream::unfold(parts, async |mut parts| {
+fn lines(
+    parts: mpsc::Receiver<LiveUpdate>,
+    lease: Lease,
+) -> impl futures::Stream<Item = Result<Bytes, Infallible>> {
+    futures::stream::unfold((parts, lease), async |(mut parts, lease)| {
         let mut text = Vec::new();
         match tokio::time::timeout(KEEPALIVE_INTERVAL, parts.recv()).await {
             Err(_) => line(&mut text, &LiveLine::Notice(Notice::Alive {})),
@@ -59,7 +67,7 @@ fn lines(parts: mpsc::Receiver<LiveUpdate>) -> impl futures::Stream<Item = Resul
             }
             Ok(None) => return None,
         }
-        Some((Ok(text.into()), parts))
+        Some((Ok(text.into()), (parts, lease)))
     })
 }
 

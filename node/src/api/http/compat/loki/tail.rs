@@ -1,6 +1,6 @@
 //! Live tailing over a WebSocket. It ends when the client leaves, its token is revoked or a poll fails.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use axum::{
     extract::{Request, State},
@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use metaflow_logql::api::Tail;
 use metaflow_query::language::Parameters;
 use ring::digest;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::time::timeout;
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::protocol::{CloseFrame, Message, Role, WebSocketConfig, frame::coding::CloseCode},
@@ -22,15 +22,14 @@ use tokio_tungstenite::{
 
 use crate::api::connections::WRITE_TIMEOUT;
 use crate::api::http::{
-    Services, api,
+    Services, api, caller,
     compat::prometheus::{Blocking, Failure, classify, evaluate, refused_as_text},
     connection::AfterUpgrade,
+    middleware::authorization::Identity,
 };
 use crate::auth::tokens::Grant;
 use crate::clock;
 
-/// Each tail runs a query or two per poll.
-const TAILS_MAX: usize = 10;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Clients send only control frames, which are far smaller.
 const RECEIVED_BYTES_MAX: usize = 4 << 10;
@@ -38,25 +37,19 @@ const RECEIVED_BYTES_MAX: usize = 4 << 10;
 const HANDSHAKE_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const REASON_BYTES_MAX: usize = 123;
 
-/// Limits the number of open tails.
-#[derive(Clone)]
-pub(crate) struct Tails(Arc<Semaphore>);
-
-impl Default for Tails {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(TAILS_MAX)))
-    }
-}
-
 pub(super) async fn open(State(services): State<Services>, mut request: Request) -> Response {
     let extensions = request.extensions_mut();
-    let (upgrade, grant) = (extensions.remove::<OnUpgrade>(), extensions.remove::<Grant>());
+    let (upgrade, grant) = (
+        extensions.remove::<OnUpgrade>(),
+        extensions.remove::<Identity>().and_then(|identity| identity.grant),
+    );
     let upgrade = upgrade.zip(extensions.remove::<AfterUpgrade>());
     let Some(((upgrade, after_upgrade), accept)) = upgrade.zip(accept_key(request.headers())) else {
         return (StatusCode::BAD_REQUEST, "tail needs a WebSocket connection").into_response();
     };
-    let Ok(permit) = Arc::clone(&services.tails.0).try_acquire_owned() else {
-        return (StatusCode::TOO_MANY_REQUESTS, format!("{TAILS_MAX} tails are open")).into_response();
+    let permit = match services.quotas.tails.acquire(1) {
+        Ok(permit) => permit,
+        Err(refusal) => return refusal.into_response(),
     };
     let parameters = Parameters::parse(b"", request.uri().query().unwrap_or_default());
     let parse = move |_: &Blocking| Some(Tail::new(&parameters, clock::nanoseconds()));
@@ -71,6 +64,7 @@ pub(super) async fn open(State(services): State<Services>, mut request: Request)
             run(TokioIo::new(upgraded), &services, tail, grant).await;
         }
     };
+    let session = caller::scope(caller::principal(), caller::description(), session);
     if after_upgrade.0.try_send(Box::pin(session)).is_err() {
         return (StatusCode::BAD_REQUEST, "the connection has already been upgraded").into_response();
     }

@@ -1,0 +1,176 @@
+//! The one admission point of all query languages: it knows each query in progress and its principal, and
+//! has the pools that they draw on.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Duration,
+};
+
+use metaflow_quota::{Lease, Pool, Principal};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::{COMPILING_MAX, Config, Error, Querier, QueryBackend, RULE_QUERIES_MAX, Workload};
+
+/// Only a restart of ClickHouse ends an overdue statement, so its principal must not be able to repeat it.
+const SUSPENSION: Duration = Duration::from_secs(600);
+/// How much of a query's text is listed.
+const TEXT_BYTES_MAX: usize = 2_048;
+
+/// A query in progress. It is listed for as long as a handle, a thread or a statement works for it.
+#[derive(Debug)]
+pub struct Ticket {
+    pub id: u64,
+    pub principal: Principal,
+    pub started: Instant,
+    text: Mutex<String>,
+    pub(super) killed: CancellationToken,
+}
+
+pub(super) struct Admission {
+    /// By [`Workload`].
+    pub(super) pools: [Pools; 2],
+    registry: Mutex<Registry>,
+}
+
+pub(super) struct Pools {
+    pub(super) compilers: Pool,
+    /// Threads that evaluate PromQL, LogQL or TraceQL, each with its own memory limit.
+    evaluators: Pool,
+    pub(super) statements: Pool,
+}
+
+#[derive(Default)]
+struct Registry {
+    last_id: u64,
+    tickets: Vec<Weak<Ticket>>,
+    suspended_until: BTreeMap<Principal, Instant>,
+}
+
+impl Ticket {
+    pub(super) fn new(id: u64, principal: Principal) -> Arc<Self> {
+        let (text, killed) = Default::default();
+        Arc::new(Self { id, principal, started: Instant::now(), text, killed })
+    }
+
+    pub fn text(&self) -> String {
+        lock(&self.text).clone()
+    }
+
+    pub fn set_text(&self, text: &str) {
+        *lock(&self.text) = text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned();
+    }
+
+    pub fn kill(&self) {
+        self.killed.cancel();
+    }
+
+    pub fn is_killed(&self) -> bool {
+        self.killed.is_cancelled()
+    }
+
+    pub async fn until_killed<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        self.killed.run_until_cancelled(work).await.ok_or(Error::Killed)
+    }
+}
+
+impl Admission {
+    pub(super) fn new(config: &Config) -> Self {
+        // Compilation is brief, and the rule engine limits its own concurrency.
+        let unshared = |capacity| Pool::new(capacity).with_queue(usize::MAX).work_conserving();
+        let shared = || Pool::new(config.running_max).with_queue(config.waiting_max);
+        let interactive =
+            Pools { compilers: unshared(COMPILING_MAX), evaluators: shared(), statements: shared() };
+        let [compilers, evaluators, statements] = [RULE_QUERIES_MAX; 3].map(unshared);
+        Self { pools: [interactive, Pools { compilers, evaluators, statements }], registry: Mutex::default() }
+    }
+
+    /// The registry, without what has ended.
+    fn registry(&self) -> MutexGuard<'_, Registry> {
+        let (mut registry, now) = (lock(&self.registry), Instant::now());
+        registry.tickets.retain(|ticket| ticket.strong_count() > 0);
+        registry.suspended_until.retain(|_, until| *until > now);
+        registry
+    }
+}
+
+impl<S: QueryBackend> Querier<S> {
+    /// A handle for one query, whose work is charged to `principal`.
+    pub fn admit(&self, principal: Principal, text: &str) -> Self {
+        let mut registry = self.admission.registry();
+        registry.last_id += 1;
+        let ticket = Ticket::new(registry.last_id, principal);
+        ticket.set_text(text);
+        registry.tickets.push(Arc::downgrade(&ticket));
+        Self { ticket, ..self.clone() }
+    }
+
+    /// A handle for one evaluation of a rule, which never waits for interactive queries.
+    pub fn for_rule(&self) -> Self {
+        Self { workload: Workload::Rules, ..self.admit(Principal::system(), "a rule") }
+    }
+
+    pub fn ticket(&self) -> Arc<Ticket> {
+        Arc::clone(&self.ticket)
+    }
+
+    /// The queries in progress, oldest first.
+    pub fn tickets(&self) -> Vec<Arc<Ticket>> {
+        self.admission.registry().tickets.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// The principals that may not query, because ClickHouse could not cancel a statement of theirs.
+    pub fn suspended(&self) -> BTreeSet<Principal> {
+        self.admission.registry().suspended_until.keys().cloned().collect()
+    }
+
+    /// Number of running interactive statements.
+    pub fn running(&self) -> usize {
+        self.admission.pools[Workload::Interactive as usize].statements.used()
+    }
+
+    /// Number of queued interactive statements and evaluations.
+    pub fn waiting(&self) -> usize {
+        let Pools { compilers: _, evaluators, statements } =
+            &self.admission.pools[Workload::Interactive as usize];
+        evaluators.waiting() + statements.waiting()
+    }
+
+    /// Waits for the right to evaluate on a thread, which must hold the lease until it ends.
+    pub async fn evaluator(&self) -> Result<Lease, Error> {
+        self.acquire(&self.pools().evaluators).await
+    }
+
+    pub(super) fn pools(&self) -> &Pools {
+        &self.admission.pools[self.workload as usize]
+    }
+
+    pub(super) async fn acquire(&self, pool: &Pool) -> Result<Lease, Error> {
+        let principal = &self.ticket.principal;
+        let until = self.admission.registry().suspended_until.get(principal).copied();
+        if let Some(until) = until {
+            let seconds = until.duration_since(Instant::now()).as_secs() + 1;
+            return Err(Error::Suspended { principal: principal.clone(), seconds });
+        }
+        self.ticket.until_killed(pool.acquire(principal)).await?.ok_or_else(|| busy(pool))
+    }
+
+    /// Kills a principal's queries, and refuses its next ones.
+    pub(super) fn suspend(&self, principal: &Principal) {
+        if *principal == Principal::system() {
+            return;
+        }
+        tracing::warn!(%principal, "suspending the queries of a client");
+        self.admission.registry().suspended_until.insert(principal.clone(), Instant::now() + SUSPENSION);
+        self.tickets().iter().filter(|it| it.principal == *principal).for_each(|ticket| ticket.kill());
+    }
+}
+
+pub(super) fn busy(pool: &Pool) -> Error {
+    Error::Busy { running: pool.used(), waiting: pool.waiting() }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
