@@ -10,7 +10,7 @@ FIRST_MAP_SECONDS_MAX=120
 # install_with FORMAT VERSION: prints the command that installs or upgrades both components.
 install_with() {
     case $1 in
-        deb) echo "apt-get install -qq -y /mnt/metaflow-*_$2_amd64.deb >/dev/null" ;;
+        deb) echo "apt-get install -qq -y /mnt/metaflow-*_$2_amd64.deb" ;;
         # Debian's RPM database knows none of the installed libraries.
         rpm) echo "rpm --upgrade --nodeps /mnt/metaflow-*-$2-1.x86_64.rpm" ;;
         tar) echo "for name in node agent; do
@@ -65,7 +65,7 @@ check_package_case() {
         systemd-run --quiet --unit shop shop s_server -www -accept 8443 -key /root/key -cert /root/crt"
 
     started=$SECONDS
-    assert_on "$host" "the installation failed" "$(install_with "$format" "$3")"
+    assert_on "$host" "the installation failed" "{ $(install_with "$format" "$3"); } >/root/output"
     eventually "$host" $((FIRST_MAP_SECONDS_MAX - SECONDS + started)) "a TLS request" sees_https "$host" /old
     say "$host: a TLS request is on the map $((SECONDS - started)) s after the installation began"
     assert_on "$host" "the services, their users or their files are wrong" "
@@ -77,11 +77,18 @@ check_package_case() {
             [ -s /usr/share/\$file ] || [ -s /usr/local/share/\$file ]
         done"
 
+    assert_on "$host" "the node must require a login, and the installer's link must provide one" "
+        url=http://127.0.0.1:20416/v1
+        if curl -sf \$url/status || runuser -u nobody -- metaflow login 2>/dev/null; then exit 1; fi
+        grep -oP '#login=\K[\w.-]+' /root/output | sed 's/.*/{\"token\":\"&\"}/' |
+            curl -sSf -c /root/cookies --json @- \$url/session
+        curl -sSf -b /root/cookies -o /dev/null \$url/tokens"
+
     assert_on "$host" "an upgrade must restart the services, and keep the configuration and the agent's key" "
         echo 'zone = \"kept\"' >>/etc/metaflow/agent.toml
-        echo 'shutdown_timeout = \"20s\"' >>/etc/metaflow/node.toml
+        echo 'session_lifetime = \"1h\"' >>/etc/metaflow/node.toml
         sha256sum /etc/metaflow/* /var/lib/metaflow-agent/agent-key >/root/before
-        $(install_with "$format" "$4")
+        $(install_with "$format" "$4") >/dev/null
         sha256sum --check --quiet /root/before
         for program in metaflow metaflow-agent; do
             until pid=\$(pgrep -o -x \$program); do ((SECONDS < 300)); sleep 0.1; done
