@@ -5,7 +5,7 @@
 //! its response, which passes the ID to the thread that reads it. This also works for event loops that handle
 //! one event at a time. Once the response is complete, the thread carries no ID. Processes that handle
 //! several requests on one thread are detected (`event_loops`): their requests are linked in the same way,
-//! but the row marks the link as heuristic.
+//! but the row marks the link as heuristic. A thread that blocks for its request keeps it even there.
 //!
 //! This happens here rather than in the kernel because only the parsers know when a response is complete,
 //! which is what separates consecutive requests on a thread. Where coroutines are visible (goroutines, tokio
@@ -206,9 +206,11 @@ impl Correlator {
             thread.responder.on_call(task, socket);
         }
         if let Some(event_loop) = self.event_loops.of_task(task) {
+            let own = thread.own_request().filter(|_| !thread.responder.has_contexts);
             let (responder, is_moving) = (&mut thread.responder, event_loop.is_moving());
-            let chosen =
-                begins.then(|| self.responders.choose(task, responder, is_moving, &mut self.last_id));
+            let chosen = begins.then(|| {
+                own.or_else(|| self.responders.choose(task, responder, is_moving, &mut self.last_id))
+            });
             match chosen.flatten() {
                 Some(correlation_id) => {
                     socket.links.link = Link { correlation_id, is_heuristic: true, is_low_confidence: false };
@@ -245,7 +247,7 @@ impl Correlator {
         }
     }
 
-    /// Handles a change of direction on a connection, after the bytes are parsed.
+    /// Handles the start of a request or response, after the bytes are parsed.
     #[must_use]
     pub(super) fn on_turn(&mut self, socket: &mut Connection<'_>, transfer: Transfer) -> Option<Evidence> {
         let Transfer { task, io_direction, .. } = transfer;
@@ -258,14 +260,23 @@ impl Correlator {
             let request_thread = socket.links.request_thread;
             self.threads.clear_request_socket(request_thread, socket.id);
             let has_moved = request_thread != 0 && request_thread != task.thread;
+            if has_moved {
+                self.threads.at(task).is_shared = true;
+                // A caller may well wait while a client library's thread reads for it.
+                self.threads.at(Task { thread: request_thread, ..task }).is_shared |= !socket.is_client;
+            }
             return has_moved.then_some(Evidence::ThreadChange { pid: task.pid });
         }
         socket.links.request_thread = task.thread;
         if socket.is_client {
             return None;
         }
-        let previous = std::mem::replace(&mut self.threads.at(task).request_socket, socket.id);
-        (previous != 0 && previous != socket.id).then_some(Evidence::Overlap { pid: task.pid })
+        let thread = self.threads.at(task);
+        let previous = std::mem::replace(&mut thread.request_socket, socket.id);
+        let is_overlap = previous != 0 && previous != socket.id;
+        thread.request = socket.links.link.correlation_id;
+        thread.is_shared |= is_overlap || !is_sequential(socket.protocol);
+        is_overlap.then_some(Evidence::Overlap { pid: task.pid })
     }
 
     /// Marks a process as an event loop. `pending` yields the links of the requests that it is serving, and
@@ -336,12 +347,13 @@ impl Correlator {
             let correlation_id = request.inferred_correlation_id;
             let has_sources = self.tasks.has_sources(task);
             let thread = self.threads.at(task);
-            if let Some(event_loop) = self.event_loops.of_process(task.pid) {
-                if request.point == ObservationPoint::ServerProcess && is_multiplexed(request.record.protocol)
-                {
+            if request.point == ObservationPoint::ServerProcess
+                && let Some(event_loop) = self.event_loops.of_process(task.pid)
+            {
+                if is_multiplexed(request.record.protocol) {
                     event_loop.on_response_start(correlation_id, thread, time);
                 }
-                event_loop.on_completed(request);
+                event_loop.on_request_done(correlation_id);
             }
             match (request.point, io_direction) {
                 (ObservationPoint::ServerProcess, IoDirection::Out)
@@ -352,7 +364,9 @@ impl Correlator {
                 (ObservationPoint::ClientProcess, IoDirection::In)
                     if thread.served_socket == 0 && !has_sources =>
                 {
-                    thread.correlation_id = correlation_id;
+                    // A reply for no request must not take the ID from a thread that still has to respond.
+                    let own = thread.own_request().filter(|_| correlation_id == 0);
+                    thread.correlation_id = own.unwrap_or(correlation_id);
                     thread.has_read(correlation_id);
                 }
                 _ => {}

@@ -454,6 +454,9 @@ impl Sockets {
         if socket.is_tls {
             socket.unseen_tls.transfer(data.io_direction);
             socket.records.on_transfer(tcp_seq, data);
+            if !is_out {
+                socket.tails.on_read(tcp_seq);
+            }
             if is_out {
                 self.tls.send_buffered(&mut self.pipeline, key, data.task, tcp_seq, out);
             } else if !socket.has_tls_session {

@@ -92,6 +92,24 @@ fn response_to_a_client_that_resets_passes_the_port_filter_as_root() {
     assert_eq!(server.record.response_code, 200, "{server:#?}");
 }
 
+/// The server reads a request that its client has given up on, and closes the connection.
+const ABANDONED: &str = r#"
+import socket, sys
+server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+with socket.create_connection(server.getsockname()) as client:
+    client.sendall(b"GET /slow HTTP/1.1\r\nHost: lo\r\n\r\n")
+server.accept()[0].recv(1000)
+"#;
+
+#[test]
+fn a_servers_close_passes_the_port_filter_as_root() {
+    let port = free_port();
+    let mut watch = Watch::start(Settings { only_ports: vec![port], ..Settings::default() });
+    watch.python(ABANDONED, &[&port.to_string()]);
+    let calls = watch.calls_until(port, 2);
+    assert!(calls.iter().all(|call| call.record.status == ResponseStatus::Timeout), "{calls:#?}");
+}
+
 /// A program with its own name in `ps`, whose responses end by closing the connection.
 const CLOSING: &str = r#"
 import socket, sys

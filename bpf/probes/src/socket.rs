@@ -260,10 +260,10 @@ fn change(sk: *const u8, before: i32, after: i32) {
         _ => return,
     };
     let Some(socket) = Socket::read::<Probed>(sk) else { return };
-    // A socket has no local port yet when it starts to connect.
-    if !socket.is_connected()
-        || is_excluded(socket.common.local_port, u16::from_be(socket.common.remote_port))
-    {
+    // A socket has no local port yet when it starts to connect, and has released it when it closes. A
+    // server's close must not be filtered by the client's port, or its requests would stay pending.
+    let remote_port = u16::from_be(socket.common.remote_port);
+    if !socket.is_connected() || kind != kind::CLOSED && is_excluded(socket.common.local_port, remote_port) {
         return;
     }
     // The current task is meaningful only on connect. The other transitions happen in whichever context

@@ -88,6 +88,8 @@ const RULES: &[(&str, Rule)] = &[
     ("redaction.query_allowlist", Rule::Subset),
     ("redaction.patterns", Rule::Extend),
     ("requests.expected_nxdomain_suffixes", Rule::Free),
+    ("requests.endpoint_templates", Rule::Free),
+    ("requests.long_polls", Rule::Free),
     ("requests.trace_headers", Rule::Headers),
     ("requests.request_id_headers", Rule::Headers),
     ("requests.attribute_headers", Rule::Headers),

@@ -11,11 +11,13 @@ use toml::{Table, Value};
 use crate::{Config, Refused, floor};
 
 /// Keys and sections that are hot-reloaded. All others require a restart.
-pub const HOT: [&str; 17] = [
+pub const HOT: [&str; 19] = [
     "enabled",
     "limits",
     "redaction",
     "requests.expected_nxdomain_suffixes",
+    "requests.endpoint_templates",
+    "requests.long_polls",
     "requests.trace_headers",
     "requests.request_id_headers",
     "requests.attribute_headers",

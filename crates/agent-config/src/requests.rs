@@ -7,6 +7,9 @@ use crate::is_credential_name;
 
 /// Maximum entries per list. Each request is compared with all of them.
 const ENTRIES_MAX: usize = 32;
+/// Each request is compared with all of them.
+const TEMPLATES_MAX: usize = 256;
+const TEMPLATE_BYTES_MAX: usize = 256;
 
 const PROBE_PATHS: [&str; 4] = ["/healthz", "/livez", "/readyz", "/grpc.health.v1.Health/Check"];
 /// The proxies of service meshes come first, because the application behind one may be a proxy too.
@@ -55,6 +58,10 @@ pub struct Requests {
     /// NXDOMAIN is not counted as an error for names with these suffixes. Resolvers try each search domain in
     /// turn.
     pub expected_nxdomain_suffixes: Vec<String>,
+    /// The first that matches a path or an endpoint becomes the endpoint.
+    pub endpoint_templates: Vec<String>,
+    /// Templates of the requests that wait by design.
+    pub long_polls: Vec<String>,
     /// Trace context headers, in order of preference. If empty: traceparent, sw8, b3 (including X-B3-TraceId
     /// etc.) and uber-trace-id. For any other header, the whole value is used as the trace ID.
     pub trace_headers: Vec<String>,
@@ -75,6 +82,8 @@ impl Default for Requests {
             probe_user_agents: Vec::new(),
             sidecars: SIDECARS.map(str::to_owned).into(),
             expected_nxdomain_suffixes: Vec::new(),
+            endpoint_templates: Vec::new(),
+            long_polls: Vec::new(),
             trace_headers: Vec::new(),
             request_id_headers: Vec::new(),
             attribute_headers: Vec::new(),
@@ -95,7 +104,28 @@ impl Requests {
         if let Some(path) = probe_paths.iter().find(|path| !path.starts_with('/') || path.contains('?')) {
             anyhow::bail!("requests.probe_paths: {path:?} must start with a slash and have no query");
         }
+        self.check_templates()?;
         self.check_headers()
+    }
+
+    fn check_templates(&self) -> anyhow::Result<()> {
+        let is_segment =
+            |segment: &str| matches!(&*segment.matches(['{', '}']).collect::<String>(), "" | "{}");
+        for (key, list) in
+            [("endpoint_templates", &self.endpoint_templates), ("long_polls", &self.long_polls)]
+        {
+            ensure!(list.len() <= TEMPLATES_MAX, "requests.{key} has more than {TEMPLATES_MAX} entries");
+            for template in list {
+                ensure!(
+                    (1..=TEMPLATE_BYTES_MAX).contains(&template.len())
+                        && template.split('/').all(is_segment)
+                        && template.split_once("...}").is_none_or(|(_, rest)| rest.is_empty()),
+                    "requests.{key}: {template:?} must have 1 to {TEMPLATE_BYTES_MAX} bytes, at most one \
+                     {{name}} between two slashes, and {{name...}} only at its end"
+                );
+            }
+        }
+        Ok(())
     }
 
     fn check_headers(&self) -> anyhow::Result<()> {

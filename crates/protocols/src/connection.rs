@@ -3,6 +3,7 @@
 mod detect;
 mod open_request;
 mod pending;
+mod templates;
 
 use std::sync::Arc;
 
@@ -422,6 +423,9 @@ impl ActiveParser {
                 self.suspect_segments = self.suspect_segments.max(1);
             }
             redact::message(config, message);
+            if let Message::Request(request) = message {
+                templates::apply(config, request);
+            }
             self.pending.message(config, message, out);
         }
         let has_pair = || out[before..].iter().any(|record| record.l7_type == L7Type::Session);

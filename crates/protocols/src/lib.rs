@@ -33,7 +33,7 @@ pub use parser::text::percent_decoded;
 pub use parser::{CONNECTION_TIMEOUT_US, Counting, HeaderField};
 pub use registry::{
     Registry, RegistryError, counting, fully_captured_ports, has_provisional_errors, is_multiplexed,
-    is_sequential, rules, skips_response_bodies,
+    is_sequential, is_server_port, rules, skips_response_bodies,
 };
 pub use texts::{Text, Texts};
 pub use unparsed::{UnparsedTraffic, unread};

@@ -325,6 +325,8 @@ pub(crate) struct Response {
     /// Whether only the headers have arrived and none of the requested content. The client is considered
     /// waiting until [`ResponseMore::arrived`] is set.
     pub(crate) is_headers_only: bool,
+    /// Whether the body is a stream of events, whose first may arrive at any time.
+    pub(crate) is_stream: bool,
     /// Whether this is a subsequent message of a stream rather than a response to a request.
     pub(crate) one_way: bool,
     /// Whether it responds to a request that was not captured but must be counted.
@@ -366,6 +368,7 @@ impl Response {
             number: 0,
             complete: true,
             is_headers_only: false,
+            is_stream: false,
             one_way: false,
             implies_request: false,
         }

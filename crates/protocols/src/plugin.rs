@@ -150,6 +150,11 @@ pub(crate) fn has_protocols() -> bool {
     HAS_PROTOCOLS.load(Ordering::Relaxed)
 }
 
+pub(crate) fn has_port(port: u16) -> bool {
+    has_protocols()
+        && installed().iter().flat_map(|plugin| &plugin.framing).any(|it| it.ports.contains(&port))
+}
+
 fn installed() -> Arc<[Arc<Plugin>]> {
     INSTALLED.read().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default()
 }

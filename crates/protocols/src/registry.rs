@@ -267,6 +267,11 @@ pub fn rules() -> impl Iterator<Item = (L7Protocol, Rule)> {
     Registry::installed().protocols().filter_map(|known| Some((known.number, known.counting.as_ref()?.rule)))
 }
 
+/// Whether a protocol or a plugin expects its servers on this port.
+pub fn is_server_port(port: u16) -> bool {
+    Registry::installed().by_port.contains_key(&port) || crate::plugin::has_port(port)
+}
+
 /// The server ports whose packets should be captured in full before anything is detected there.
 pub fn fully_captured_ports() -> impl Iterator<Item = (L7Protocol, u16)> {
     let registry = Registry::installed();

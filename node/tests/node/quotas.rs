@@ -121,7 +121,8 @@ async fn a_sender_leaves_names_series_and_memory_to_others() {
     assert_eq!(it.push(&it.greedy, (0..1_100).map(|number| format!("s{number}")), "a").await.0, 204);
     expect("SELECT count(*) FROM logs", "[[1100]]").await;
     assert_eq!(it.push(&it.modest, ["shop".to_owned()], "b").await.0, 204);
-    expect("SELECT auto_service, agent FROM logs WHERE body = 'b'", r#""shop", "node-1\/token:modest""#).await;
+    expect("SELECT auto_service, agent FROM logs WHERE body = 'b'", r#""shop", "node-1\/token:modest""#)
+        .await;
 
     assert_eq!(send(it.post(&it.greedy, "/write").body("m a=1,b=2")).await.0, 204);
     let elsewhere = it.node.process.http_builder().unwrap().local_address(Some([127, 0, 0, 2].into()));

@@ -19,18 +19,14 @@
 //!   established.
 //! * If several requests and responses were read before anything was written, the process is assumed to act
 //!   on each of them once, in order.
-//! * If work moves between threads, the thread is no guide. The process is then assumed to act on its
-//!   requests in the order in which it read them.
+//! * If work moves between threads, the thread is no guide. An outgoing request is then linked only while
+//!   one request is pending.
 
-use std::collections::VecDeque;
-
-use metaflow_schema::enums::ObservationPoint;
 use rustc_hash::FxHashMap;
 
 use super::links::SocketLinks;
 use super::threads::Thread;
 use crate::ebpf::events::Task;
-use crate::ebpf::request::ProcessRequest;
 
 /// Maximum number of tracked processes.
 const LOOPS_MAX: usize = 16_384;
@@ -106,9 +102,8 @@ pub(super) struct EventLoop {
     open: FxHashMap<u64, bool>,
     /// Recent accuracy of the heuristic: confirmations minus the more heavily weighted contradictions.
     confidence: i16,
-    /// Set once work has been seen to move between threads: the pending requests in the order in which they
-    /// became ready, by having the request or a downstream response read.
-    moving: Option<VecDeque<u64>>,
+    /// Whether work has been seen to move between threads.
+    is_moving: bool,
 }
 
 impl EventLoop {
@@ -116,38 +111,32 @@ impl EventLoop {
     pub(super) fn on_request(&mut self, correlation_id: u64) {
         if self.open.len() >= OPEN_MAX {
             self.open.clear();
-            self.moving.iter_mut().for_each(VecDeque::clear);
         }
         self.open.insert(correlation_id, false);
-        if let Some(ready) = &mut self.moving {
-            ready.push_back(correlation_id);
-        }
     }
 
     /// Records that the process moves work between threads.
     pub(super) fn on_thread_change(&mut self) {
-        self.moving.get_or_insert_default();
+        self.is_moving = true;
     }
 
     pub(super) fn is_moving(&self) -> bool {
-        self.moving.is_some()
+        self.is_moving
     }
 
     /// Records that a request got its response or never will.
     pub(super) fn on_request_done(&mut self, correlation_id: u64) {
         self.open.remove(&correlation_id);
-        if let Some(ready) = &mut self.moving {
-            ready.retain(|known| *known != correlation_id);
-        }
     }
 
     /// Returns the request that a thread continues with when it starts something. Completed requests are
     /// skipped, because each would shift all later ones by one.
     pub(super) fn next(&mut self, thread: &mut Thread) -> u64 {
-        let Self { open, moving, .. } = self;
-        let ready = moving.as_mut().unwrap_or(&mut thread.next);
+        if self.is_moving {
+            return self.open.keys().next().copied().filter(|_| self.open.len() == 1).unwrap_or(0);
+        }
         let next =
-            std::iter::from_fn(|| ready.pop_front()).find(|correlation_id| open.contains_key(correlation_id));
+            std::iter::from_fn(|| thread.next.pop_front()).find(|request| self.open.contains_key(request));
         thread.correlation_id = next.unwrap_or(thread.correlation_id);
         thread.correlation_id
     }
@@ -162,7 +151,8 @@ impl EventLoop {
         let begun_for = if socket.has_sent { 0 } else { std::mem::take(&mut socket.opened_for) };
         thread.correlation_id = if begun_for == 0 { self.next(thread) } else { begun_for };
         socket.link.correlation_id = thread.correlation_id;
-        socket.link.is_low_confidence = self.open.len() > 1 && self.confidence < CONFIDENCE_THRESHOLD;
+        socket.link.is_low_confidence =
+            self.open.len() > 1 && (self.is_moving || self.confidence < CONFIDENCE_THRESHOLD);
         if let Some(has_downstream) = self.open.get_mut(&socket.link.correlation_id) {
             *has_downstream = true;
         }
@@ -171,25 +161,12 @@ impl EventLoop {
     /// Scores the heuristic when a thread starts responding to a request at `time`. If its last read was for
     /// another request, the process does not act immediately on what it reads.
     pub(super) fn on_response_start(&mut self, correlation_id: u64, thread: &Thread, time: u64) {
-        let first = self.moving.as_ref().map(|ready| ready.front().copied().unwrap_or(0));
-        if first.unwrap_or(thread.correlation_id) != correlation_id {
+        if thread.correlation_id != correlation_id {
             self.confidence = CONFIDENCE_MIN.max(self.confidence - CONFIDENCE_THRESHOLD);
         } else if self.open.get(&correlation_id) == Some(&true) {
             let is_prompt = time.saturating_sub(thread.read_at) <= PROMPT_NS;
             let weight = if is_prompt { PROMPT_WEIGHT } else { i16::from(self.open.len() > 1) };
             self.confidence = CONFIDENCE_MAX.min(self.confidence + weight);
-        }
-    }
-
-    /// Handles the completion of an incoming request or of a downstream request that it caused.
-    pub(super) fn on_completed(&mut self, call: &ProcessRequest) {
-        let correlation_id = call.inferred_correlation_id;
-        if call.point == ObservationPoint::ServerProcess {
-            self.on_request_done(correlation_id);
-        } else if let Some(ready) = &mut self.moving
-            && self.open.contains_key(&correlation_id)
-        {
-            ready.push_back(correlation_id);
         }
     }
 }

@@ -58,7 +58,7 @@ pub(super) struct Responder {
     /// Whether it has called another server in this turn, and the job of these calls or 0.
     has_called: bool,
     job: u64,
-    has_contexts: bool,
+    pub(super) has_contexts: bool,
     /// The context of the callback that it runs, or 0 if none.
     context: u64,
     /// The request that this callback has read, and its socket; 0 if none. uvloop reads before it enters the

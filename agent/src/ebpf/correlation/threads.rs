@@ -41,6 +41,10 @@ pub(super) struct Thread {
     pub(super) read_at: u64,
     /// The socket with an incoming request whose response has not started, or 0 if none.
     pub(super) request_socket: u64,
+    /// The correlation ID of that request.
+    pub(super) request: u64,
+    /// Whether it has worked on several requests at once, or shared one with another thread.
+    pub(super) is_shared: bool,
     pub(super) pool: PoolThread,
     pub(super) responder: Responder,
     /// Streams whose connection is not known yet, with their links.
@@ -57,6 +61,11 @@ pub(super) struct Thread {
 }
 
 impl Thread {
+    /// The request that it has to respond to, if it serves each from start to end before the next.
+    pub(super) fn own_request(&self) -> Option<u64> {
+        (self.request_socket != 0 && !self.is_shared).then_some(self.request)
+    }
+
     /// Records a read.
     pub(super) fn on_read(&mut self, time: u64) {
         self.read_at = time;

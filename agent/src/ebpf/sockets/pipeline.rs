@@ -129,9 +129,9 @@ impl Pipeline {
         let Some(socket) = self.sockets.get_mut(&key) else { return };
         let is_control = begins == Some(false) && http2_frames::is_control_only(data);
         let is_turn = !is_control && socket.last_direction.replace(io_direction) != Some(io_direction);
+        let was_open = socket.awaits_response();
         if is_turn && socket.is_client_now() == (io_direction == IoDirection::Out) {
-            let is_open = socket.awaits_response();
-            self.overload.on_client_turn(&mut socket.sampling, is_open);
+            self.overload.on_client_turn(&mut socket.sampling, was_open);
         }
         let transfer = Transfer { time: self.latest_ns, task, io_direction, is_turn, begins, is_control };
         let evidence = self.correlator.on_transfer(&mut socket.connection(key.socket), transfer);
@@ -147,7 +147,12 @@ impl Pipeline {
         }
         let is_over = socket.parser.as_ref().is_some_and(|parser| parser.is_over());
         let skip = socket.skip(io_direction, tcp_seq.wrapping_add(length));
-        if is_turn && key.peer.is_none() {
+        // Only the parser knows whether a server has read a request. PHP-FPM reads the end of one after it
+        // has responded.
+        let is_served = io_direction == IoDirection::In && !socket.is_client_now();
+        let begins_message =
+            if is_served { socket.awaits_response() && (is_turn || !was_open) } else { is_turn };
+        if begins_message && key.peer.is_none() {
             let evidence = self.correlator.on_turn(&mut socket.connection(key.socket), transfer);
             self.mark_event_loop(evidence);
         }

@@ -9,7 +9,7 @@ use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint};
 
 use super::Moment;
 use super::stream::{Origin, Stream};
-use super::tls::{RecordPositions, TlsSessionId, UnseenTls};
+use super::tls::{RecordPositions, Tails, TlsSessionId, UnseenTls};
 use crate::ebpf::correlation::{Connection, RequestLinks, SocketLinks};
 use crate::ebpf::events::{IoDirection, SocketEndpoints, Task};
 use crate::ebpf::overload::{SocketLoad, SocketSampling};
@@ -50,6 +50,7 @@ pub(super) struct Socket {
     pub(super) has_tls_session: bool,
     pub(super) proven_session: Option<TlsSessionId>,
     pub(super) records: RecordPositions,
+    pub(super) tails: Tails,
     pub(super) sampling: SocketSampling,
     /// Whether the next bytes are a request without its header.
     is_header_missing: bool,
@@ -98,6 +99,7 @@ impl Socket {
             has_tls_session: false,
             proven_session: None,
             records: RecordPositions::default(),
+            tails: Tails::default(),
             sampling: SocketSampling::default(),
             is_header_missing: false,
             has_verdict: false,
@@ -168,9 +170,17 @@ impl Socket {
     /// How the connection was closed, if that was observed.
     pub(super) fn ending(&mut self) -> Option<ConnectionClose> {
         let ClosedBy { io_direction, tcp_seq, time_us } = self.closed_by?;
-        // A TLS library may hold plaintext that its program never read.
-        let is_all_seen = !self.is_tls && self.stream(io_direction).ends_at(tcp_seq);
-        Some(ConnectionClose { by: self.direction(io_direction), time: time_us, is_all_seen })
+        let by = self.direction(io_direction);
+        let is_all_seen = if self.is_tls {
+            // Unseen bytes do not matter if they are too few to complete the message.
+            let missing = self.parser.as_ref().map_or(0, |parser| parser.skippable_bytes(by));
+            self.tails
+                .unseen_max(io_direction, tcp_seq)
+                .is_some_and(|bytes| u64::from(bytes) < missing.max(1))
+        } else {
+            self.stream(io_direction).ends_at(tcp_seq)
+        };
+        Some(ConnectionClose { by, time: time_us, is_all_seen })
     }
 
     /// Restarts parsing for the plaintext inside TLS, to which earlier state does not apply.
@@ -276,6 +286,9 @@ impl Socket {
             return self.feed(part, origin, records);
         }
         let PayloadChunk { io_direction, time_us, payload, length, is_gap, is_turn } = part;
+        if self.is_tls {
+            self.tails.on_plaintext(io_direction, origin.tcp_seq, length);
+        }
         let counts = !self.is_tls && self.endpoints.transport != Transport::Udp;
         if is_multiplexed(self.protocol()) {
             self.stream(io_direction).multiplex();

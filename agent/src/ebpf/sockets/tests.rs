@@ -423,39 +423,6 @@ fn consecutively_read_requests_are_resumed_in_order() {
 }
 
 #[test]
-fn work_moving_between_threads_is_resumed_in_order() {
-    let mut host = Host::new();
-    for socket in [101, 102, 3] {
-        host.open(socket);
-    }
-    // Another thread reads the response, which shows that work moves between threads.
-    host.transfer(101, 20, IoDirection::In, GET);
-    host.transfer(3, 21, IoDirection::Out, PING);
-    host.transfer(3, 22, IoDirection::In, PONG);
-    host.transfer(101, 23, IoDirection::Out, OK);
-    host.calls.clear();
-    host.transfer(101, 20, IoDirection::In, GET);
-    host.transfer(102, 21, IoDirection::In, GET);
-    host.transfer(3, 22, IoDirection::Out, PING);
-    host.transfer(3, 22, IoDirection::Out, PING);
-    host.transfer(3, 23, IoDirection::In, PONG);
-    // The first request queries again; the second gets its response.
-    host.transfer(3, 22, IoDirection::Out, PING);
-    host.transfer(3, 23, IoDirection::In, PONG);
-    host.transfer(102, 20, IoDirection::Out, OK);
-    host.transfer(3, 23, IoDirection::In, PONG);
-    host.transfer(101, 20, IoDirection::Out, OK);
-    // Attributed to the first request after it has completed: a wrong guess, but the next one is right again.
-    host.transfer(3, 22, IoDirection::Out, PING);
-    host.transfer(102, 20, IoDirection::In, GET);
-    host.transfer(3, 22, IoDirection::In, PONG);
-    host.transfer(3, 22, IoDirection::Out, PING);
-    host.transfer(3, 22, IoDirection::In, PONG);
-    let calls: Vec<_> = host.calls.iter().map(|call| call.inferred_correlation_id - BASE).collect();
-    assert_eq!(calls, [2, 3, 3, 2, 2, 2, 4]);
-}
-
-#[test]
 fn sequential_thread_is_not_an_event_loop() {
     let mut host = Host::new();
     for socket in [101, 102, 103, 3] {

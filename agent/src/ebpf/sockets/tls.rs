@@ -19,6 +19,7 @@
 //! to it afterward.
 
 mod records;
+mod tail;
 #[cfg(test)]
 mod tests;
 mod thread_io;
@@ -27,6 +28,7 @@ mod unseen;
 use rustc_hash::FxHashMap;
 
 pub(super) use self::records::RecordPositions;
+pub(super) use self::tail::Tails;
 pub(super) use self::thread_io::SocketTransfer;
 use self::thread_io::ThreadIo;
 pub(super) use self::unseen::{ProcessCounts, UnseenTls};

@@ -1,6 +1,7 @@
 //! A flow table entry: the flow's metadata, its current one-second and one-minute intervals, and their
 //! reports.
 
+use metaflow_protocols::is_server_port;
 use metaflow_protocols::{CONNECTION_TIMEOUT_US, ConnectionClose, DetectionRetry, Direction};
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
@@ -87,6 +88,7 @@ pub(super) fn orientation(packet: &Packet<'_>, servers: &PortSet) -> (bool, bool
     let guess = from_client_if(servers.contains(source), servers.contains(destination))
         .or_else(|| from_client_if(source < WELL_KNOWN_END, destination < WELL_KNOWN_END))
         .or_else(|| from_client_if(source < EPHEMERAL_START, destination < EPHEMERAL_START))
+        .or_else(|| from_client_if(is_server_port(source), is_server_port(destination)))
         // The first datagram is most likely a request. A mid-connection packet gives no hint, so assume that
         // the lower port is the server.
         .unwrap_or(!tcp || destination <= source);

@@ -8,8 +8,8 @@ use metaflow_schema::enums::{L7Protocol, L7Type, ResponseStatus};
 
 use super::open_request::{ConnectionClose, OpenRequest, RequestTemplates, ResponseProgress, StoredRequest};
 use crate::parser::{
-    Envelope, Message, Outcome, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Pairing, Protocol, Request,
-    Response, ResponseMore,
+    Envelope, Message, NO_TIME_LIMIT, Outcome, PIPELINE_MAX, PIPELINE_RETAINED_CAPACITY, Pairing, Protocol,
+    Request, Response, ResponseMore,
 };
 use crate::plugin::{Content, Exchange};
 use crate::{BoxedRequestRecord, Config, RequestRecord, Text, Texts};
@@ -293,9 +293,17 @@ impl PendingRequests {
                 let arrived = response.envelope.start_time;
                 open.progress =
                     if response.is_headers_only { ResponseProgress::Head } else { ResponseProgress::Begun };
+                if response.is_stream {
+                    open.time_limit_s = NO_TIME_LIMIT;
+                }
+                // A stream for a POST is being generated, as by a language model. Others may be idle for good.
+                let is_generated = response.is_stream
+                    && response.is_headers_only
+                    && open.record().texts.request_type() == "POST";
                 // A server that hangs after the headers should be reported, unless it is allowed to wait.
                 if !open.is_owed() {
-                    open.due = arrived.saturating_add(RESPONSE_PAUSE_MAX_US);
+                    let patience = if is_generated { RESPONSE_AGE_MAX_US } else { RESPONSE_PAUSE_MAX_US };
+                    open.due = arrived.saturating_add(patience);
                 }
                 let due = open.due;
                 respond(open.record(), response);
@@ -513,6 +521,7 @@ fn respond(record: &mut RequestRecord, response: &mut Response) {
         number,
         complete: _,
         is_headers_only: _,
+        is_stream: _,
         one_way: _,
         implies_request: _,
     } = response;

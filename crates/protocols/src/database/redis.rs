@@ -4,18 +4,19 @@
 //! response to `PSYNC`. Streamed values (`$?`) are not supported.
 
 mod command;
+mod detect;
 mod error;
 
 use std::collections::VecDeque;
 
 use metaflow_schema::enums::{L7Protocol, ResponseStatus};
 
-use self::command::Command;
+use self::command::{Command, ReplyMode};
 use self::error::{classify_error, outcome};
 use crate::parser::stream::{Step, Stream, View};
 use crate::parser::{
-    Context, Counting, DetectionInput, Envelope, Message, Pairing, Parser, Progress, Protocol, Recognition,
-    Request, Response, ResponseMore, text::NAME_MAX, text::text,
+    Context, Counting, Envelope, Message, Pairing, Parser, Progress, Protocol, Request, Response,
+    ResponseMore, text::text,
 };
 use crate::{Config, Direction, Rule, Segment};
 
@@ -31,7 +32,7 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
         supports_pipelining: true,
     }),
     signatures: &[|at, byte| at > 0 || byte == b'*'],
-    recognize: &recognize,
+    recognize: &detect::recognize,
     parser: &|_| Box::new(Redis::default()),
     ..Protocol::TCP
 };
@@ -85,6 +86,7 @@ struct SharedState {
     /// Whether the client is disconnecting, so that the server's response does not matter.
     is_quitting: bool,
     replication: Replication,
+    reply_mode: ReplyMode,
 }
 
 /// Whether the client is a replica, to which the server streams all data changes.
@@ -234,9 +236,9 @@ fn request(
     if have < size {
         *tail = Some(view.captured + have);
     }
-    let mut request = command.finish(view, size, have);
+    let (reply_mode, mut request) = (command.reply_mode, command.finish(view, size, have));
     request.has_more = have < size;
-    shared.sent(&mut request);
+    shared.sent(&mut request, reply_mode);
     out.push(Message::Request(request));
     Step::Take(size)
 }
@@ -255,18 +257,26 @@ fn inline(ctx: &Context<'_>, shared: &mut SharedState, view: View<'_>, out: &mut
         command.argument(ctx.config, &word[..word.len().min(command::ARGUMENT_MAX)], word.len() as u64);
     }
     let size = end as u64 + 1;
-    let mut request = command.finish(view, size, size);
-    shared.sent(&mut request);
+    let (reply_mode, mut request) = (command.reply_mode, command.finish(view, size, size));
+    shared.sent(&mut request, reply_mode);
     out.push(Message::Request(request));
     Step::Take(size)
 }
 
 impl SharedState {
-    fn sent(&mut self, request: &mut Request) {
+    fn sent(&mut self, request: &mut Request, reply_mode: Option<ReplyMode>) {
         let name = request.texts.request_type();
         // A disconnecting client need not wait for the response, and a server that shuts down sends none.
         if matches!(name, "QUIT" | "SHUTDOWN") {
             (self.is_quitting, request.one_way) = (true, true);
+            return;
+        }
+        request.one_way = reply_mode.unwrap_or(self.reply_mode) != ReplyMode::On;
+        self.reply_mode = match (self.reply_mode, reply_mode) {
+            (ReplyMode::Off, None | Some(ReplyMode::Skip)) => ReplyMode::Off,
+            (_, new) => new.unwrap_or_default(),
+        };
+        if request.one_way {
             return;
         }
         let is_subscription = name.ends_with("SUBSCRIBE");
@@ -505,83 +515,6 @@ fn kind(bytes: &[u8]) -> &'static str {
         (b'%', _) => "Map",
         (b'~', _) => "Set",
         _ => "Array",
-    }
-}
-
-/// Recognizes commands on any port. Replies resemble many other protocols, so they are recognized only on
-/// well-known ports.
-fn recognize(probe: &DetectionInput<'_>) -> Recognition {
-    let view = View::of(probe);
-    match probe.bytes.first() {
-        None => Recognition::More,
-        Some(b'*') => match size_line(view) {
-            Line::Incomplete => Recognition::More,
-            Line::Whole(1.., size) => {
-                let rest = View { bytes: &probe.bytes[size..], ..view };
-                first_argument(rest, probe.well_known_port)
-            }
-            Line::Whole(..=0, _) if probe.well_known_port => Recognition::Response,
-            _ => Recognition::No,
-        },
-        Some(b'+' | b'-' | b':' | b'$' | b'_' | b'#' | b',' | b'%' | b'~' | b'>')
-            if probe.well_known_port =>
-        {
-            match element(view) {
-                Ok(_) if !is_text_line(probe.bytes) => Recognition::No,
-                Ok(_) => Recognition::Response,
-                Err(Step::More) => Recognition::More,
-                Err(_) => Recognition::No,
-            }
-        }
-        Some(first) if probe.well_known_port && first.is_ascii_alphabetic() => {
-            let Some(end) = memchr::memchr(b'\n', probe.bytes) else {
-                return if probe.last || probe.bytes.len() > NAME_MAX {
-                    Recognition::No
-                } else {
-                    Recognition::More
-                };
-            };
-            // memcached and NATS clients also send such lines, so the response decides.
-            let word = probe.bytes[..end].split(u8::is_ascii_whitespace).next().unwrap_or_default();
-            if command::is_known(word) { Recognition::More } else { Recognition::No }
-        }
-        Some(_) => Recognition::No,
-    }
-}
-
-/// Whether the first line is printable and ends with CRLF. Lines that NATS servers also send do not count:
-/// `+OK` and quoted errors.
-fn is_text_line(bytes: &[u8]) -> bool {
-    let line = memchr::memchr(b'\n', bytes).and_then(|end| bytes[..end].strip_suffix(b"\r"));
-    line.is_some_and(|line| {
-        let is_ambiguous = line == b"+OK" || line.starts_with(b"-ERR '");
-        let is_text = line.iter().all(|byte| !byte.is_ascii_control()) && str::from_utf8(line).is_ok();
-        is_text && !is_ambiguous
-    })
-}
-
-/// Recognizes the first element of an array: a command name or the first value of a reply.
-fn first_argument(view: View<'_>, well_known_port: bool) -> Recognition {
-    let reply = if well_known_port { Recognition::Response } else { Recognition::No };
-    let incomplete = if view.last { Recognition::No } else { Recognition::More };
-    match view.bytes.first() {
-        None => incomplete,
-        Some(b'$') => match size_line(view) {
-            Line::Incomplete => incomplete,
-            Line::Whole(length @ 1..=32, size) => {
-                let rest = &view.bytes[size..];
-                match rest.get(..length as usize) {
-                    None if view.last => Recognition::No,
-                    None => Recognition::More,
-                    Some(word) if command::is_known(word) => Recognition::Request,
-                    Some(_) => reply,
-                }
-            }
-            Line::Whole(..) => reply,
-            Line::Bad => Recognition::No,
-        },
-        Some(b'*' | b':' | b'+' | b'-' | b'%' | b'~') => reply,
-        Some(_) => Recognition::No,
     }
 }
 

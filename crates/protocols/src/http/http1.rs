@@ -375,7 +375,7 @@ impl State<'_> {
         };
         let (envelope, step) = self.begin(view, size, framing);
         let complete = *self.body == Body::None;
-        *self.awaits_body = !complete && size == view.bytes.len() && !view.last && !headers.streams;
+        *self.awaits_body = !complete && size == view.bytes.len() && !view.last;
         let body = self.tap_body(view, size, framing);
         Content::head(false, &view.bytes[line.size.unwrap_or(size)..size], body, out);
         out.push(head::response(ctx.config, &line, &headers, envelope, complete, *self.awaits_body));

@@ -9,6 +9,11 @@ pub(crate) fn is_long_poll(method: &str, target: &[u8]) -> bool {
     let end = memchr::memchr(b'?', target).unwrap_or(target.len());
     let (path, query) = (&target[..end], target.get(end + 1..).unwrap_or_default());
     if method == "POST" {
+        // The workers of Temporal and Cadence wait for tasks.
+        let is_workflow = path.starts_with(b"/temporal.") || path.starts_with(b"/uber.cadence.");
+        if is_workflow && memchr::memmem::find(path, b"/Poll").is_some() {
+            return true;
+        }
         // The Docker API responds to this when a container exits.
         return path.ends_with(b"/wait") && memchr::memmem::find(path, b"/containers/").is_some();
     }
@@ -74,7 +79,7 @@ fn seconds(value: &[u8]) -> u32 {
     seconds.min(HOUR)
 }
 
-/// Whether an `Accept` header requests an event stream, whose first event may arrive at any time.
+/// Whether an `Accept` header requests an event stream, which makes a long poll of any request but a POST.
 pub(crate) fn is_event_stream(accept: &[u8]) -> bool {
     accept.starts_with(b"text/event-stream")
 }

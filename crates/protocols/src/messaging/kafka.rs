@@ -4,6 +4,7 @@
 mod fields;
 mod names;
 mod response;
+mod topics;
 
 use metaflow_schema::enums::L7Protocol;
 
@@ -14,7 +15,7 @@ use crate::parser::framed::{Codec, Frame, Outstanding, Probe, Scrutiny, frame_if
 use crate::parser::operation::{Operation, key};
 use crate::parser::reader::Reader;
 use crate::parser::stream::Step;
-use crate::parser::text::is_printable;
+use crate::parser::text::{NAME_MAX, is_printable, text};
 use crate::parser::{Message, Outcome, Protocol, Request};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
@@ -36,6 +37,13 @@ const NULL: u16 = u16::MAX;
 struct Kafka {
     /// A response has only a correlation ID, and its layout depends on the request.
     outstanding: Outstanding<Api>,
+    /// The topic of the last fetch that had one. Within a fetch session, requests list only what has changed.
+    fetched: Option<Topic>,
+}
+
+enum Topic {
+    Name(String),
+    Id(String),
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -91,7 +99,7 @@ impl Codec for Kafka {
         let mut operation = Operation::new(config, api_name(api.key));
         let mut flags =
             Request { long_poll: matches!(api.key, JOIN_GROUP | SYNC_GROUP), ..Request::default() };
-        describe(api, reader, &mut operation, &mut flags);
+        describe(api, reader, &mut operation, &mut flags, &mut self.fetched);
         let Request { one_way, long_poll, .. } = flags;
         if !one_way {
             self.outstanding.insert(id, api);
@@ -103,7 +111,13 @@ impl Codec for Kafka {
 }
 
 /// Reads a request from its client ID on, as far as it was captured.
-fn describe(api: Api, reader: Reader<'_>, operation: &mut Operation<'_>, flags: &mut Request) -> Option<()> {
+fn describe(
+    api: Api,
+    reader: Reader<'_>,
+    operation: &mut Operation<'_>,
+    flags: &mut Request,
+    fetched: &mut Option<Topic>,
+) -> Option<()> {
     let Api { key, version } = api;
     // The client ID has the old encoding in all versions.
     let mut fields = Fields { reader, is_compact: false };
@@ -129,7 +143,10 @@ fn describe(api: Api, reader: Reader<'_>, operation: &mut Operation<'_>, flags: 
             fields.skip_if(version >= 3, 4)?;
             fields.skip_if(version >= 4, 1)?;
             fields.skip_if(version >= 7, 8)?;
-            first_topic(&mut fields, version >= 13, operation)
+            if fields.count()? > 0 {
+                *fetched = Topic::read(&mut fields, version >= 13);
+            }
+            fetched.as_ref().map(|topic| topic.describe(operation))
         }
         LIST_OFFSETS => {
             fields.reader.skip(if version >= 2 { 5 } else { 4 })?;
@@ -156,12 +173,23 @@ fn describe(api: Api, reader: Reader<'_>, operation: &mut Operation<'_>, flags: 
 
 fn first_topic(fields: &mut Fields<'_>, is_id: bool, operation: &mut Operation<'_>) -> Option<()> {
     fields.count().filter(|count| *count > 0)?;
-    if is_id {
-        operation.attribute(TOPIC_ID, fields.topic_id()?.as_bytes());
-    } else {
-        operation.target(key::DESTINATION, fields.string()?);
+    Topic::read(fields, is_id).map(|topic| topic.describe(operation))
+}
+
+impl Topic {
+    fn read(fields: &mut Fields<'_>, is_id: bool) -> Option<Self> {
+        Some(if is_id { Self::Id(fields.topic_id()?) } else { Self::Name(text(fields.string()?, NAME_MAX)) })
     }
-    Some(())
+
+    fn describe(&self, operation: &mut Operation<'_>) {
+        match self {
+            Self::Name(name) => operation.target(key::DESTINATION, name.as_bytes()),
+            Self::Id(id) => {
+                operation.attribute(TOPIC_ID, id.as_bytes());
+                operation.target(key::DESTINATION, &topics::name(id));
+            }
+        }
+    }
 }
 
 /// Whether this version uses compact fields, or `None` if the API's messages are not parsed.

@@ -49,6 +49,7 @@ impl Parser for Dns {
             let envelope = Envelope {
                 start_time: segment.timestamp,
                 end_time: segment.timestamp,
+                tcp_seq: segment.tcp_seq,
                 length: u64::from(segment.payload_length),
                 captured: segment.payload.len() as u64,
                 ..Envelope::default()
@@ -228,7 +229,12 @@ fn recognize(probe: &DetectionInput<'_>) -> Recognition {
     let Some(question) = RecordReader::new(bytes, HEADER).question().filter(|_| counts) else {
         return Recognition::No;
     };
-    if !probe.well_known_port && question.name.is_empty() {
+    // NetBIOS has the same format, with names of 32 letters and the types NB and NBSTAT (RFC 1002).
+    let label = question.name.split('.').next().unwrap_or_default();
+    let is_netbios = matches!(question.kind, 32 | 33)
+        && label.len() == 32
+        && label.bytes().all(|byte| matches!(byte.to_ascii_uppercase(), b'A'..=b'P'));
+    if !probe.well_known_port && (question.name.is_empty() || is_netbios) {
         return Recognition::No;
     }
     if header.response { Recognition::Response } else { Recognition::Request }

@@ -232,7 +232,8 @@ impl Stream {
                     if idle > IDLE_STEPS_MAX {
                         return false;
                     }
-                    self.needs_step = count == 0;
+                    // The parser has not seen the end of what is longer than its view.
+                    self.needs_step = count == 0 || count > (joined + added) as u64;
                     self.take(count, joined, rest);
                 }
                 Step::More if !last => {

@@ -288,7 +288,7 @@ fn push_without_numbers(out: &mut String, segment: &str, also_delimited: bool) {
 }
 
 /// The path of a request target in origin form or absolute form.
-fn path_of(target: &[u8]) -> &[u8] {
+pub(crate) fn path_of(target: &[u8]) -> &[u8] {
     let end = memchr::memchr3(b'?', b'#', b';', target).unwrap_or(target.len());
     let target = &target[..end];
     if target.starts_with(b"/") {

@@ -76,3 +76,35 @@ fn task_of_a_connection_is_linked_by_its_response() {
         assert_eq!(links(&mut host, "@r A< @s B< @b +c @a x? @c y? @u x! y! @b B> @a A>"), "A B");
     }
 }
+
+#[test]
+fn work_that_moves_between_threads_is_linked_only_while_one_request_is_pending() {
+    let mut host = server();
+    // Having kept the order many times proves nothing about the next.
+    for _ in 0..20 {
+        links(&mut host, "0 A< B< 1 x? y? 2 x! y! A> B>");
+    }
+    assert_eq!(links(&mut host, "0 A< B< 1 x? y? 2 x! y! B> 1 z? 2 z! A>"), "- - A");
+}
+
+#[test]
+fn a_blocking_thread_keeps_its_request_beside_an_asynchronous_client() {
+    let mut host = server();
+    links(&mut host, "0 A< z? 2 z! 0 A>");
+    assert_eq!(links(&mut host, "0 A< 1 B< 3 z? 2 z! 1 y? y! 0 x? x! A> 1 B>"), "- B A");
+}
+
+#[test]
+fn a_dns_lookup_and_the_call_after_it_belong_to_the_request() {
+    let mut host = server();
+    host.transfer(101, 20, IoDirection::In, GET);
+    let endpoints =
+        SocketEndpoints { transport: Transport::Udp, ..endpoints("127.0.0.1:40000", "127.0.0.1:53") };
+    for (io_direction, flags) in [(IoDirection::Out, 1), (IoDirection::In, 0x81)] {
+        let payload = &[0, 1, flags, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, b'a', 0, 0, 1, 0, 1];
+        let data =
+            Data { io_direction, task: Task { pid: 2, thread: 20, coroutine: 0 }, length: 19, payload };
+        host.event(Event::Transfer { time: host.now, socket: 50, endpoints, tcp_seq: 0, data });
+    }
+    assert_eq!(links(&mut host, "x? x! A>"), "A A");
+}

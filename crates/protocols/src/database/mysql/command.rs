@@ -4,9 +4,11 @@ use metaflow_schema::enums::ResponseStatus;
 
 use super::packet::{Frame, is_greeting};
 use super::reply::ExpectedReply;
+use super::value::without_attributes;
 use crate::Text;
 use crate::database::sql::{self, Dialect};
 use crate::database::statements::{Statement, Statements};
+use crate::parser::operation::Operation;
 use crate::parser::reader::Reader;
 use crate::parser::text::{NAME_MAX, text};
 use crate::parser::{Context, Request};
@@ -114,8 +116,16 @@ impl Commands {
                 self.pending_database = Some(database);
             }
             0x03 => {
-                let statement = frame.text(without_attributes(rest), sql::STATEMENT_MAX);
-                self.statement(ctx, &statement, &mut request);
+                let mut headers = None;
+                let rest = without_attributes(rest, |name, value| {
+                    headers.get_or_insert_with(|| Operation::new(ctx.config, "")).header(name, value);
+                });
+                self.statement(ctx, &frame.text(rest, sql::STATEMENT_MAX), &mut request);
+                if let Some(headers) = headers.filter(|headers| !headers.texts.trace_id().is_empty()) {
+                    request
+                        .texts
+                        .set_from(&headers.texts, &[Text::TraceId, Text::SpanId, Text::ParentSpanId]);
+                }
             }
             0x04 => self.awaited = ExpectedReply::Fields,
             0x09 => self.awaited = ExpectedReply::Text,
@@ -233,21 +243,6 @@ pub(super) fn is_login(frame: &Frame<'_>) -> bool {
         && frame.body.get(9..LOGIN_FIXED).is_some_and(|zeros| zeros.iter().take(19).all(|byte| *byte == 0))
 }
 
-/// Removes query attributes, which some clients send before the statement.
-fn without_attributes(bytes: &[u8]) -> &[u8] {
-    match bytes {
-        // One parameter set without attributes.
-        [0, 1, rest @ ..] => rest,
-        [1..=32, 1, rest @ ..] => {
-            // Attributes have many types, so instead of parsing them, look for the statement's first keyword.
-            let start = (0..rest.len().min(512))
-                .find(|at| sql::begins_with_verb(&rest[*at..]) && rest[..*at].ends_with(&[0]));
-            start.map_or(&[], |start| &rest[start..])
-        }
-        _ => bytes,
-    }
-}
-
 /// Whether a packet is definitely from a client, on any port. `whole` means that nothing follows it.
 pub(super) fn is_client_packet(frame: &Frame<'_>, whole: bool, well_known_port: bool) -> bool {
     if is_login(frame) {
@@ -255,7 +250,7 @@ pub(super) fn is_client_packet(frame: &Frame<'_>, whole: bool, well_known_port: 
     }
     let Some((code, rest)) = frame.body.split_first().filter(|_| frame.sequence == 0) else { return false };
     match code {
-        0x03 | 0x16 => sql::begins_with_verb(without_attributes(rest)),
+        0x03 | 0x16 => sql::begins_with_verb(without_attributes(rest, |_, _| {})),
         0x01 | 0x0e => frame.body_length == 1 && whole,
         0x02 => well_known_port && whole && rest.iter().all(u8::is_ascii_graphic),
         0x17 => {

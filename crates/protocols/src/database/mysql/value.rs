@@ -1,4 +1,4 @@
-//! Formats the parameter values of a prepared statement execution.
+//! Reads the parameters of a prepared statement execution, and the attributes of a query.
 
 use super::packet::integer;
 use crate::parser::reader::Reader;
@@ -40,6 +40,31 @@ pub(super) fn parameters(bytes: &[u8], count: u16) -> String {
     }
     shorten(&mut line, LINE_MAX);
     line
+}
+
+/// Returns the statement of a query, and passes the attributes before it to `each`.
+pub(super) fn without_attributes(bytes: &[u8], each: impl FnMut(&[u8], &[u8])) -> &[u8] {
+    match bytes {
+        // The number of attributes, and one parameter set.
+        [0, 1, rest @ ..] => rest,
+        [count @ 1..=32, 1, rest @ ..] => attributes(rest, usize::from(*count), each).unwrap_or_default(),
+        _ => bytes,
+    }
+}
+
+fn attributes(bytes: &[u8], count: usize, mut each: impl FnMut(&[u8], &[u8])) -> Option<&[u8]> {
+    let (nulls, [1, rest @ ..]) = bytes.split_at_checked(count.div_ceil(8))? else { return None };
+    let (mut reader, mut declared) = (Reader::new(rest), Vec::with_capacity(count));
+    for _ in 0..count {
+        let ([kind, _is_unsigned], size) = (reader.array()?, integer(&mut reader)?);
+        declared.push((kind, reader.bytes(size.try_into().ok()?)?));
+    }
+    for (index, (kind, name)) in declared.into_iter().enumerate() {
+        if nulls[index / 8] & (1 << (index % 8)) == 0 {
+            each(name, value(kind, &mut reader)?.as_bytes());
+        }
+    }
+    Some(reader.rest())
 }
 
 fn value(kind: u8, reader: &mut Reader<'_>) -> Option<String> {

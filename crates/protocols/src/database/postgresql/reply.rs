@@ -118,17 +118,10 @@ impl Replies {
             b'Z' => self.ready(&mut current),
             _ if self.failed => {}
             b'E' => self.fail(failure(config, frame.body), &mut current),
-            b'R' => {
-                // The server may request a password first, at which point health checks disconnect.
-                match self.awaited.front() {
-                    Some(ExpectedReply::Login) if frame.code() != 0 => self.begin(&mut current),
-                    Some(ExpectedReply::Login) => {
-                        self.complete(None, &mut current);
-                        self.awaited.push_front(ExpectedReply::Sync);
-                    }
-                    _ => {}
-                }
-            }
+            // Health checks disconnect when asked for a password. A login ends only at ReadyForQuery, because
+            // the server checks its connection limits and the database after authentication.
+            b'R' if self.awaited.front() == Some(&ExpectedReply::Login) => self.begin(&mut current),
+            b'R' => {}
             b'C' => self.tag(&text(Reader::new(frame.body).c_string(), NAME_MAX), &mut current),
             b'I' => self.tag("", &mut current),
             b's' => self.tag("suspended", &mut current),
@@ -207,13 +200,12 @@ impl Replies {
                     self.awaited.pop_front();
                     break;
                 }
-                (ExpectedReply::Login, _) => break,
                 (_, true) => Some(unknown(ABORTED)),
                 (ExpectedReply::Execute, false) if self.reported.is_none() => Some(unknown("")),
                 _ => None,
             };
             self.complete(outcome, current);
-            if awaited == ExpectedReply::Ready {
+            if matches!(awaited, ExpectedReply::Ready | ExpectedReply::Login) {
                 break;
             }
         }

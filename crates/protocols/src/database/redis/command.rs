@@ -21,6 +21,17 @@ pub(super) struct Command {
     /// Whether the next arguments are options of a command that may block.
     in_options: bool,
     start: (u64, u32, u64, u64),
+    /// What `CLIENT REPLY` sets.
+    pub(super) reply_mode: Option<ReplyMode>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum ReplyMode {
+    #[default]
+    On,
+    Off,
+    /// Off for the next command.
+    Skip,
 }
 
 /// Which arguments are shown because they contain no user data.
@@ -41,6 +52,7 @@ impl Command {
             line: String::new(),
             is_blocking: false,
             in_options: false,
+            reply_mode: None,
             start: (view.timestamp, view.tcp_seq, view.offset, view.captured),
         }
     }
@@ -62,6 +74,14 @@ impl Command {
                     self.line.extend((length > bytes.len() as u64).then_some(ELLIPSIS));
                 }
             }
+        }
+        if self.count > 0 && self.name == "CLIENT" {
+            self.reply_mode = match (self.count, &*name(bytes), self.reply_mode) {
+                (1, "REPLY", _) | (2, "ON", Some(_)) => Some(ReplyMode::On),
+                (2, "OFF", Some(_)) => Some(ReplyMode::Off),
+                (2, "SKIP", Some(_)) => Some(ReplyMode::Skip),
+                _ => None,
+            };
         }
         if self.in_options {
             self.is_blocking |= bytes.eq_ignore_ascii_case(b"BLOCK");

@@ -70,6 +70,7 @@ pub(super) struct Headers<'a> {
     expects_continue: bool,
     /// Whether the client requests a long poll.
     wait: bool,
+    accepts_events: bool,
     /// Whether the body is an event stream, whose first part may arrive at any time.
     pub(super) streams: bool,
     /// The headers selected by the configuration, as attributes.
@@ -91,6 +92,7 @@ impl Default for Headers<'_> {
             upgrade: b"",
             expects_continue: false,
             wait: false,
+            accepts_events: false,
             streams: false,
             attributes: String::new(),
         }
@@ -186,7 +188,7 @@ impl<'a> Headers<'a> {
             // RFC 7240, and the header that Nacos clients send.
             b'p' => self.wait |= value(line, b"prefer").is_some_and(|value| value.starts_with(b"wait=")),
             b'l' => self.wait |= value(line, b"long-pulling-timeout").is_some(),
-            b'a' => self.wait |= value(line, b"accept").is_some_and(is_event_stream),
+            b'a' => self.accepts_events |= value(line, b"accept").is_some_and(is_event_stream),
             b'b' | b's' => self.trace(line),
             _ => {}
         }
@@ -286,7 +288,9 @@ pub(super) fn request(
         envelope,
         version: line.version,
         texts,
-        long_poll: headers.wait || is_long_poll(line.method, line.target),
+        long_poll: headers.wait
+            || headers.accepts_events && line.method != "POST"
+            || is_long_poll(line.method, line.target),
         has_more,
         time_limit_s: time_allowed_s(line.target),
         ..Request::default()
@@ -313,6 +317,7 @@ pub(super) fn response(
         texts,
         complete,
         is_headers_only,
+        is_stream: headers.streams,
         ..Response::new(envelope)
     })
 }

@@ -90,8 +90,7 @@ pub(super) struct Fields {
     pub(super) grpc_status: Option<i32>,
     grpc_message: String,
     request_id_rank: u8,
-    /// Whether the client requests a long poll.
-    long_poll: bool,
+    accepts_events: bool,
     /// Whether the path indicates a long poll, for `[GET, POST]`. Both are kept because the method may follow
     /// the path.
     is_long_poll: [bool; 2],
@@ -184,7 +183,7 @@ impl Fields {
                     mark_truncated(&mut self.grpc_message, TEXT_MAX);
                 }
             }
-            Field::Accept => self.long_poll = is_event_stream(value),
+            Field::Accept => self.accepts_events = is_event_stream(value),
             Field::UserAgent => texts.set_bytes(Text::UserAgent, value, NAME_MAX),
             Field::Referer => {
                 texts.set_bytes(Text::Referer, &redact::url(ctx.config, value, TEXT_MAX), TEXT_MAX);
@@ -225,7 +224,7 @@ impl Fields {
         let mut texts = self.texts;
         texts.set(Text::Attributes, &attributes);
         let resource = texts.request_resource().to_owned();
-        let long_poll = self.long_poll
+        let long_poll = self.accepts_events && texts.request_type() != "POST"
             || matches!((texts.request_type(), self.is_long_poll), ("GET", [true, _]) | ("POST", [_, true]));
         let mut time_limit_s = self.time_limit_s;
         if grpc {
@@ -256,7 +255,6 @@ impl Fields {
 
     pub(super) fn response(self, grpc: bool, envelope: Envelope, complete: bool) -> Response {
         let outcome = self.outcome(grpc, complete);
-        let is_headers_only = !complete && !self.streams;
         let kept = [Text::TraceId, Text::SpanId, Text::ParentSpanId];
         let mut texts = Texts::default();
         if !self.texts.is_empty() {
@@ -271,7 +269,8 @@ impl Fields {
             texts,
             number: envelope.id,
             complete,
-            is_headers_only,
+            is_headers_only: !complete,
+            is_stream: self.streams,
             ..Response::new(envelope)
         }
     }

@@ -2,7 +2,7 @@
 
 use super::fields::{self, Fields};
 use super::names::*;
-use super::{Api, is_compact};
+use super::{Api, is_compact, topics};
 use crate::parser::Outcome;
 use crate::parser::operation::{Operation, key};
 use crate::parser::reader::Reader;
@@ -159,5 +159,31 @@ fn first_topic_of_metadata(version: u16, fields: &mut Fields<'_>) -> Option<u16>
         fields.string()?;
     }
     fields.skip_if(version >= 1, 4)?;
-    if fields.count()? == 0 { Some(0) } else { fields.reader.u16_be() }
+    let count = fields.count()?;
+    if version >= 10 {
+        learn_topics(count, &mut Fields { ..*fields });
+    }
+    if count == 0 { Some(0) } else { fields.reader.u16_be() }
+}
+
+fn learn_topics(count: usize, fields: &mut Fields<'_>) -> Option<()> {
+    for _ in 0..count {
+        let (code, name, id) = (fields.reader.u16_be()?, fields.string()?, fields.topic_id()?);
+        if code == 0 {
+            topics::learn(id, name);
+        }
+        let _is_internal = fields.reader.u8()?;
+        for _partition in 0..fields.count()? {
+            // Error code, index, leader and its epoch; then all, in-sync and offline replicas.
+            fields.reader.skip(14)?;
+            for _ in 0..3 {
+                let replicas = fields.count()?;
+                fields.reader.skip(replicas.checked_mul(4)?)?;
+            }
+            fields.tags()?;
+        }
+        let _authorized_operations = fields.reader.u32_be()?;
+        fields.tags()?;
+    }
+    Some(())
 }
