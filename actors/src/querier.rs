@@ -480,6 +480,8 @@ impl<S: QueryBackend> Querier<S> {
             ("wait_end_of_query", "1".to_owned()),
             // Otherwise ClickHouse buffers every result in a file, which fails on a full disk.
             ("buffer_size", RESULT_BUFFER_BYTES.to_string()),
+            // This parser takes many times the size of its input, which no memory limit counts.
+            ("allow_simdjson", "0".to_owned()),
             // Results are too small to repay the extra threads and copies.
             ("output_format_parallel_formatting", "0".to_owned()),
             ("output_format_json_quote_64bit_integers", "0".to_owned()),

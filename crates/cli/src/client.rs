@@ -1,6 +1,7 @@
 //! The CLI's HTTP client.
 
 mod calls;
+mod installed;
 pub(crate) mod node_responses;
 
 use std::{ops::ControlFlow, path::PathBuf, time::Duration};
@@ -22,11 +23,6 @@ const RESPONSE_BYTES_MAX: usize = 1 << 30;
 /// Maximum line length in a streamed response.
 const LINE_BYTES_MAX: usize = 4 << 20;
 
-/// The token that the node's package creates, which only root can read.
-const INSTALLED_TOKEN: &str = "/etc/metaflow/admin.token";
-/// Any local user can listen on another address, so that token goes only here.
-const INSTALLED_NODE: (&str, Option<u16>) = ("127.0.0.1", Some(20416));
-
 /// Help heading that separates these options from the subcommand's own.
 const HEADING: &str = "Connection";
 
@@ -38,7 +34,7 @@ pub struct ConnectionOptions {
     #[arg(default_value = "http://127.0.0.1:20416")]
     url: String,
     /// Token for a node that has a tokens file. Prefer the environment variable, because other users can see
-    /// command-line arguments. For 127.0.0.1:20416, the default is in /etc/metaflow/admin.token.
+    /// command-line arguments. For the packaged node on this host, the default is in /etc/metaflow/admin.token.
     #[arg(long, global = true, help_heading = HEADING, env = "METAFLOW_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// Forward the request to this node, by ID or name.
@@ -134,9 +130,7 @@ impl Client {
                 "refusing to send the token to {base} without TLS; use https:// or pass --insecure"
             )));
         }
-        let is_installed = (host, parsed.port()) == INSTALLED_NODE;
-        let installed = || is_installed.then(|| std::fs::read_to_string(INSTALLED_TOKEN).ok())?;
-        let token = token.clone().or_else(installed).map(|token| {
+        let token = token.clone().or_else(|| installed::token(&parsed)).map(|token| {
             let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
                 .map_err(|_| Failure::Usage("the token contains invalid characters".to_owned()))?;
             value.set_sensitive(true);

@@ -27,6 +27,7 @@ use metaflow_intake_formats::{Batch, Counts, Error, Limits, Protocol, Rejected};
 use metaflow_intake_server::{Backend, Refusal};
 use metaflow_quota::{Lease, Pool, Principal, RateLimiter};
 use metaflow_schema::enums::Kind;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::{
     sync::OnceCell,
     task::spawn_blocking,
@@ -48,7 +49,9 @@ const AGENT_IDS_MAX: usize = 4_096;
 /// How far a principal may be ahead of its rate limit. Senders flush every few seconds.
 const RATE_BURST: Duration = Duration::from_secs(10);
 /// What the rate limit adds for each row, because even an empty one is stored with its tags.
-const ROW_BYTES: u32 = 32;
+const ROW_BYTES: u64 = 32;
+/// What decoding costs at least, whatever comes of it. By default, a sender so gets half a core.
+const BYTES_PER_CPU_SECOND: f64 = (32 << 20) as f64;
 /// Complete requests that may wait for a decoder.
 const WAITING_MAX: usize = 1_024;
 
@@ -151,11 +154,16 @@ impl Backend for Receivers {
         let this = Arc::clone(self);
         // If the sender disconnects or times out, its retry must still find out what was stored.
         let work = tokio::spawn(async move {
-            let (intake, limits, owner) = (Arc::clone(&this.intake), this.limits.clone(), principal.clone());
+            let (receivers, owner) = (Arc::clone(&this), principal.clone());
             let convert = move || {
-                let now_ns = clock::nanoseconds();
-                let arrival = Arrival { protocol, sender: address, now_ns };
-                intake.convert_from(decode(now_ns, &limits)?, arrival, &owner, None)
+                let (arrival, started) =
+                    (Arrival { protocol, sender: address, now_ns: clock::nanoseconds() }, thread_cpu_time());
+                let batch = decode(arrival.now_ns, &receivers.limits);
+                let converted =
+                    batch.and_then(|batch| receivers.intake.convert_from(batch, arrival, &owner, None));
+                let cost = cost(converted.as_ref().ok(), thread_cpu_time().saturating_sub(started));
+                receivers.rate.charge(&owner, cost, Instant::now().into_std());
+                converted
             };
             let converted = spawn_blocking(convert).await.map_err(|_| FAILED)?;
             let Converted { outputs, accepted, rejected } =
@@ -193,8 +201,6 @@ impl Receivers {
         batch: metaflow_wire::Batch,
     ) -> Result<Option<AckReceiver>, Refusal> {
         let Pipeline { ingester, memory, .. } = &self.pipeline;
-        let bytes = batch.uncompressed_bytes.saturating_add(batch.rows.saturating_mul(ROW_BYTES));
-        self.rate.charge(principal, bytes, Instant::now().into_std());
         let id =
             BatchId { agent_id: self.agent_id(principal).await?, seq: self.next_seq.fetch_add(1, Relaxed) };
         let permit = memory.acquire(ingester::intake(batch.payload.len())).await;
@@ -244,6 +250,18 @@ impl Receivers {
         };
         cell.get_or_try_init(allocate).await.copied()
     }
+}
+
+/// What a request counts toward the rate limit, in bytes.
+fn cost(converted: Option<&Converted>, cpu_time: Duration) -> u32 {
+    let batches = converted.into_iter().flat_map(|it| &it.outputs).map(|output| &output.batch);
+    let stored: u64 =
+        batches.map(|it| u64::from(it.uncompressed_bytes) + u64::from(it.rows) * ROW_BYTES).sum();
+    stored.max((cpu_time.as_secs_f64() * BYTES_PER_CPU_SECOND) as u64).try_into().unwrap_or(u32::MAX)
+}
+
+fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 async fn durable(acks: Option<AckReceiver>) -> Result<(), Refusal> {

@@ -128,8 +128,7 @@ impl Provider {
         let payload = URL_SAFE_NO_PAD.decode(id_token.to_string().split('.').nth(1).unwrap_or_default())?;
         let mut sources = vec![serde_json::from_slice(&payload)?];
         // The standard puts the claims of scopes into the UserInfo response, and some providers only there.
-        let wanted = [&self.config.user_claim, &self.config.groups_claim];
-        if wanted.iter().any(|name| claim(&sources, name).is_none())
+        if (user(&self.config, &sources).is_err() || claim(&sources, &self.config.groups_claim).is_none())
             && let Ok(request) = client.user_info(tokens.access_token().clone(), Some(subject))
         {
             let info: UserInfoClaims<OtherClaims, CoreGenderClaim> =
@@ -187,11 +186,11 @@ fn user(
         format!("the provider sent no usable claim {user_claim:?}: check oidc.scopes and oidc.user_claim")
     })?;
     // At many providers, users can enter any address. Cognito sends Booleans as strings.
-    let is_unverified =
-        |claims: &Value| claims["email_verified"] == false || claims["email_verified"] == "false";
+    let is_verified =
+        |it: &Value| it["email"] == name && (it["email_verified"] == true || it["email_verified"] == "true");
     ensure!(
-        user_claim != "email" || !sources.iter().any(is_unverified),
-        "the provider has not verified {name}"
+        user_claim != "email" || sources.iter().any(is_verified),
+        "the provider has not verified {name}: if it never sends email_verified, set oidc.user_claim"
     );
     let groups = match claim(sources, groups_claim) {
         Some(Value::Array(groups)) => groups.as_slice(),
@@ -220,14 +219,15 @@ mod tests {
     fn users_need_a_verified_name_and_groups_may_be_nested() {
         let check = |groups_claim: &str, claims: Value, expected: Option<&str>| {
             let config = config::Oidc { groups_claim: groups_claim.to_owned(), ..Default::default() };
-            let found = user(&config, &[claims, json!({ "email": "ada@a.example" })]);
+            let found =
+                user(&config, &[claims, json!({ "email": "ada@a.example", "email_verified": "true" })]);
             assert_eq!(found.ok().map(|user| user.groups.join(" ")).as_deref(), expected, "{groups_claim}");
         };
         check("realm.roles", json!({ "realm": { "roles": ["a", 7, "b"] } }), Some("a b"));
         check("https://a.example/group", json!({ "https://a.example/group": "a" }), Some("a"));
         check("groups", json!({}), Some(""));
-        check("groups", json!({ "email_verified": false }), None);
-        check("groups", json!({ "email_verified": "false" }), None);
+        check("groups", json!({ "email": "bob@a.example", "email_verified": false }), None);
+        check("groups", json!({ "email": "bob@a.example" }), None);
         check("groups", json!({ "email": "a\nb" }), None);
     }
 }

@@ -15,7 +15,19 @@ use super::cluster_secret::{Purpose, Secret};
 const KEY_PREFIX: &str = "logout/";
 
 /// The Unix time in milliseconds up to which each principal's sessions have ended.
-pub(super) type Logouts = BTreeMap<Principal, u64>;
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Logouts(BTreeMap<String, u64>);
+
+impl Logouts {
+    pub(super) fn last_ms(&self, principal: &Principal) -> u64 {
+        self.0.get(&key(principal)).copied().unwrap_or(0)
+    }
+}
+
+/// An administrator may not know how the provider capitalizes a name.
+fn key(principal: &Principal) -> String {
+    format!("{KEY_PREFIX}{principal}").to_lowercase()
+}
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Session {
@@ -61,13 +73,13 @@ pub(crate) fn verify<T: DeserializeOwned>(secret: &Secret, purpose: Purpose, tex
 
 pub(super) fn logouts(settings: &SettingsMap) -> Logouts {
     let bodies = settings.range(KEY_PREFIX.to_owned()..);
-    let named = bodies.map_while(|(key, body)| Some((key.strip_prefix(KEY_PREFIX)?, body)));
-    named.filter_map(|(name, body)| Some((Principal::named(name), body.parse().ok()?))).collect()
+    let own = bodies.take_while(|(key, _)| key.starts_with(KEY_PREFIX));
+    Logouts(own.filter_map(|(key, body)| Some((key.clone(), body.parse().ok()?))).collect())
 }
 
 /// The write that ends the sessions that have started until `time_ms`.
 pub(crate) fn plan_logout(settings: &SettingsMap, principal: &Principal, time_ms: u64) -> Write {
-    let key = format!("{KEY_PREFIX}{principal}");
+    let key = key(principal);
     // A node whose clock is behind starts sessions just after the previous logout.
     let previous: u64 = settings.get(&key).and_then(|body| body.parse().ok()).unwrap_or(0);
     (key, Some(time_ms.max(previous + 1).to_string()))

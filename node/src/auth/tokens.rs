@@ -57,7 +57,7 @@ impl Sources {
     fn check_session(&self, principal: &Principal, session: &Session) -> Result<(), AuthError> {
         // The logouts are loaded with the cluster's tokens.
         self.cluster.as_ref().ok_or(AuthError::Starting)?;
-        let is_logged_out = self.logouts.get(principal).is_some_and(|time_ms| session.started_ms <= *time_ms);
+        let is_logged_out = session.started_ms <= self.logouts.last_ms(principal);
         if is_logged_out || session.expires <= clock::seconds() {
             Err(AuthError::SessionEnded)
         } else {
@@ -81,7 +81,7 @@ impl SharedTokens {
     /// is dropped.
     pub(crate) fn watch(file: Reloading<Tokens>) -> Self {
         let (sender, current) =
-            watch::channel(Sources { file: file.get(), cluster: None, logouts: Logouts::new() });
+            watch::channel(Sources { file: file.get(), cluster: None, logouts: Logouts::default() });
         let updates = sender.clone();
         tokio::spawn(async move {
             while tokio::time::timeout(WATCH_INTERVAL, sender.closed()).await.is_err() {
@@ -163,7 +163,7 @@ impl SharedTokens {
     }
 
     pub(crate) fn last_logout_ms(&self, principal: &Principal) -> u64 {
-        self.current.borrow().logouts.get(principal).copied().unwrap_or(0)
+        self.current.borrow().logouts.last_ms(principal)
     }
 }
 

@@ -16,6 +16,8 @@ struct Shared {
     node: Node,
     greedy: String,
     modest: String,
+    /// Sends requests without rows.
+    idle: String,
 }
 
 impl Shared {
@@ -24,6 +26,7 @@ impl Shared {
         let (greedy, modest) =
             (token(&tokens, "greedy", "admin").await, token(&tokens, "modest", "admin").await);
         Self {
+            idle: token(&tokens, "idle", "ingest").await,
             node: Node::start_with(dir, &format!("http.tokens_file = {tokens:?}\n{settings}")).await,
             greedy,
             modest,
@@ -104,7 +107,11 @@ async fn a_reader_leaves_slots_to_others_and_its_queries_can_be_killed() {
         let (status, text) = send(it.sql(&it.greedy, sql)).await;
         assert!(status == 400 && text.contains("limited to 1024 bytes"), "{text}");
     }
-    assert!(send(it.sql(&it.greedy, "SELECT position('abc', lower('C'))")).await.1.contains("[[3]]"));
+    let (_, text) = send(it.sql(&it.greedy, "SELECT position('abc', lower('C')) + JSONLength('[0]')")).await;
+    assert!(text.contains("[[4]]"), "{text}");
+    let (status, text) =
+        send(promql(&it.greedy, &format!("m{{{}}}", r#"a=~"a{7999}","#.repeat(4_000)))).await;
+    assert!(status == 400 && text.contains("too large in total"), "{text}");
 }
 
 #[tokio::test]
@@ -155,4 +162,6 @@ async fn a_sender_over_its_rate_is_told_to_retry_even_if_its_rows_are_empty() {
     assert_eq!(send(it.post(&it.greedy, "/api/v1/write")).await.0, 503, "Prometheus does not retry a 429");
     assert_eq!(it.push(&it.modest, shop(1), "a").await.0, 204);
     it.expect_blamed(&["token:greedy (bytes per second"]).await;
+    let comments = || send(it.post(&it.idle, "/write").body("#\n".repeat(1_000_000)));
+    assert_eq!([comments().await.0, comments().await.0], [204, 429]);
 }

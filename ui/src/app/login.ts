@@ -31,7 +31,10 @@ export async function followLoginLink() {
   const code = new URLSearchParams(location.hash.slice(1)).get("login");
   if (!code) return;
   view.go(location.origin + location.pathname + location.search, { replace: true });
-  await logIn(code);
+  await loadSession();
+  // Any site can link here with a token of its own.
+  const who = session.status?.who;
+  if (!who || confirm(`You are logged in as ${who}. Log in with this link instead?`)) await logIn(code);
 }
 
 export async function logOut() {

@@ -34,6 +34,9 @@ pub fn log_text(config: &Config, text: &str) -> Option<String> {
 pub fn log_attribute(config: &Config, name: &str, value: &str) -> Option<String> {
     let is_credential =
         config.redact && !value.is_empty() && fields::is_credential(name.as_bytes(), value.as_bytes());
+    if name == "url.query" {
+        return log_text(config, &format!("/?{value}")).map(|url| url.trim_start_matches("/?").to_owned());
+    }
     if is_credential { Some(REDACTED.to_owned()) } else { log_text(config, value) }
 }
 
@@ -55,7 +58,7 @@ impl Edit<'_> {
                 && rest.starts_with(b"/")
                 && (at == 0 || is_colored || ends_value(bytes[at - 1]));
             if is_path || rest.starts_with(b"://") {
-                let url_end = self.find(end..bytes.len(), ends_value);
+                let url_end = self.end_of_url(end);
                 self.url(at..url_end);
                 at = url_end;
                 continue;
@@ -156,6 +159,7 @@ mod tests {
             assert_eq!(log_text(&config, line), None, "{line}");
         }
         assert_eq!(log_attribute(&config, "db.password", "x").as_deref(), Some("?"));
+        assert_eq!(log_attribute(&config, "url.query", "code=S&page=2").as_deref(), Some("code=?&page=2"));
     }
 
     #[test]
@@ -168,6 +172,11 @@ mod tests {
             ("{'password': b'S S'}", "{'password': b'?'}"),
             (r#"password: Some("S S"), n: 1"#, "password: ?, n: 1"),
             ("password=S(S)S n=1", "password=? n=1"),
+            ("jdbc:sqlserver://db;user=a;password=S", "jdbc:sqlserver://db;user=a;password=?"),
+            (r#"'Cookie: a="b"; sid=S' n"#, "'Cookie: ?' n"),
+            ("{\"password\":\n \"S\"}", "{\"password\":\n \"?\"}"),
+            ("[('password', 'S'), ('n', 'x')]", "[('password', '?'), ('n', 'x')]"),
+            (r#"{"name":"DB_PASSWORD", "value":"S"}"#, r#"{"name":"DB_PASSWORD", "value":"?"}"#),
             ("user[password]=S", "user[password]=?"),
             (
                 "<password>S S</password> <a:Secret>S</a:Secret> n",

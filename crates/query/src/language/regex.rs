@@ -3,7 +3,10 @@
 //! `regex-lite` limits only the compiled size. A search also takes memory for states × groups and time for
 //! states × bytes, and cannot be interrupted. So both are bounded before it starts.
 
-use std::{borrow::Cow, cell::OnceCell};
+use std::{
+    borrow::Cow,
+    cell::{Cell, OnceCell},
+};
 
 pub use regex_lite::Captures;
 use regex_lite::RegexBuilder;
@@ -23,6 +26,20 @@ const RETAINED_BYTES_MAX: usize = 256 << 10;
 const STEPS_MAX: usize = 1 << 28;
 /// Copying the positions of this many groups is charged as one more step.
 const GROUPS_PER_STEP: usize = 16;
+
+thread_local! {
+    /// What is left of [`Regex::with_budget`].
+    static BUDGET_BYTES: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+/// Restores the previous budget, also after a panic, because threads are reused.
+struct BudgetScope(Option<usize>);
+
+impl Drop for BudgetScope {
+    fn drop(&mut self) {
+        BUDGET_BYTES.set(self.0);
+    }
+}
 
 #[derive(Debug, Clone)]
 pub struct Regex {
@@ -67,6 +84,15 @@ impl SearchGuard<'_> {
 }
 
 impl Regex {
+    /// A budget for 128 label matchers of the largest size.
+    pub const QUERY_BUDGET_BYTES: usize = 256 * COMPILED_BYTES_MAX;
+
+    /// Limits the total size of what `work` compiles, and so its time, in whichever parser or parameter.
+    pub fn with_budget<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+        let _scope = BudgetScope(BUDGET_BYTES.replace(Some(bytes)));
+        work()
+    }
+
     pub fn new(pattern: &str) -> Result<Self, String> {
         // The library reveals the compiled size only by refusing to exceed a limit.
         let mut bytes = COMPILED_BYTES_MIN;
@@ -77,6 +103,10 @@ impl Regex {
                 Err(error) => return Err(format!("invalid regular expression: {error}")),
             }
         };
+        if let Some(left) = BUDGET_BYTES.get() {
+            let error = "the regular expressions are too large in total; use fewer or simpler ones";
+            BUDGET_BYTES.set(Some(left.checked_sub(bytes).ok_or(error)?));
+        }
         let regex = Self { compiled, states: bytes / STATE_BYTES };
         if regex.search_bytes() > SEARCH_BYTES_MAX {
             return Err("the regular expression has too many capture groups; use (?:...) instead".to_owned());

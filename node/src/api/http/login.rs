@@ -29,8 +29,8 @@ use crate::cluster::fleet::Fleet;
 
 /// A link ends up in terminals and in the browser's history.
 const LINK_LIFETIME: Duration = Duration::from_secs(600);
-/// For how long a logout counts toward its quota. Each is a write on every node, and any viewer can make one.
-const LOGOUT_WINDOW: Duration = Duration::from_secs(60);
+/// Every node processes a logout, and any viewer can make one, so it is charged like a large change.
+const LOGOUT_BYTES: usize = 1 << 20;
 
 pub(super) fn routes() -> Router<Services> {
     Router::new()
@@ -67,6 +67,7 @@ async fn log_in(State(services): State<Services>, request: Request) -> Result<Re
         services.metrics.unauthorized(refusal.name());
         token_error_response(refusal, Scope::Read)
     })?;
+    services.quotas.charge_audit(&grant.principal, 0).map_err(IntoResponse::into_response)?;
     let cookie = start_session(&services, &grant.principal, grant.subject(), is_https);
     Ok((StatusCode::NO_CONTENT, [(header::SET_COOKIE, cookie)]).into_response())
 }
@@ -92,11 +93,7 @@ async fn log_out(
     let Some(Grant { principal, session: Some(session), .. }) = identity.and_then(|it| it.0.grant) else {
         return Err(invalid("the request has no session cookie"));
     };
-    let lease = services.quotas.logouts.acquire(1).map_err(IntoResponse::into_response)?;
-    tokio::spawn(async move {
-        tokio::time::sleep(LOGOUT_WINDOW).await;
-        drop(lease);
-    });
+    services.quotas.charge_audit(&principal, LOGOUT_BYTES).map_err(IntoResponse::into_response)?;
     let response = end_sessions(&services, &fleet, principal, session.started_ms).await?;
     let removal = cookie(SESSION_COOKIE, String::new(), Duration::ZERO, false).to_string();
     Ok(([(header::SET_COOKIE, removal)], response).into_response())

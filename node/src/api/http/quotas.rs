@@ -1,12 +1,18 @@
 //! What the clients of the HTTP API share besides the querier and the receivers.
 
+use std::{
+    num::NonZeroU64,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
 use axum::{
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
 use metaflow_actors::labeler::tap;
 use metaflow_api::OptStatus;
-use metaflow_quota::{Lease, Pool, Principal};
+use metaflow_quota::{Lease, Pool, Principal, RateLimiter};
 
 use super::{api, caller};
 use crate::monitoring::offenses::Offenses;
@@ -16,7 +22,10 @@ pub(super) const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Each tail runs a query or two per poll.
 const TAILS_MAX: usize = 20;
 const LOGINS_MAX: usize = 32;
-const LOGOUTS_MAX: usize = 64;
+/// Five small entries a second after a burst of 1,000, which is well below what journald drops by default.
+const AUDIT_ENTRY_BYTES: usize = 32 << 10;
+const AUDIT_BYTES_PER_SECOND: NonZeroU64 = NonZeroU64::new(160 << 10).expect("it is not 0");
+const AUDIT_BURST: Duration = Duration::from_secs(200);
 const RETRY_AFTER_SECONDS: u32 = 5;
 
 #[derive(Clone)]
@@ -26,7 +35,8 @@ pub(crate) struct Quotas {
     pub(super) tails: Quota,
     pub(super) live_streams: Quota,
     pub(super) logins: Quota,
-    pub(super) logouts: Quota,
+    audit: Arc<RateLimiter>,
+    offenses: Offenses,
 }
 
 /// A pool whose refusals `doctor` reports.
@@ -53,8 +63,20 @@ impl Quotas {
             tails: quota("log tails", TAILS_MAX),
             live_streams: quota("streams of live requests", tap::OBSERVERS_MAX),
             logins: quota("concurrent logins", LOGINS_MAX),
-            logouts: quota("logouts per minute", LOGOUTS_MAX),
+            audit: Arc::new(RateLimiter::new(AUDIT_BYTES_PER_SECOND, AUDIT_BURST)),
+            offenses: offenses.clone(),
         }
+    }
+
+    /// Admits a change or a login. A flood of them could hide others from the audit output.
+    pub(super) fn charge_audit(&self, principal: &Principal, bytes: usize) -> Result<(), OverQuota> {
+        let (now, resource) = (Instant::now(), "changes and logins per second");
+        if self.audit.check(principal, now).is_err() {
+            self.offenses.record(principal, resource);
+            return Err(OverQuota { principal: principal.clone(), resource });
+        }
+        self.audit.charge(principal, (AUDIT_ENTRY_BYTES + bytes).try_into().unwrap_or(u32::MAX), now);
+        Ok(())
     }
 }
 

@@ -76,11 +76,55 @@ impl Edit<'_> {
             _ if self.is_start_tag(start) && names_credential(name) => self.element_text(end)?,
             // The next element of a list of quoted arguments.
             b',' if !is_spaced && separator > end && is_flag() => self.value(name, separator + 1),
+            b',' if !is_spaced && separator > end && names_credential(name) => {
+                self.value(name, self.second_of_pair(start, separator + 1)?)
+            }
             b'-' => return None,
             _ if is_spaced && is_flag() => self.value(name, end),
             _ => return None,
         };
         is_credential(name, &bytes[value.clone()]).then(|| self.with_announced(value))
+    }
+
+    /// Where the value starts in `('name', 'x')` or `{"name": "name", "value": "x"}`. A list of names has none.
+    fn second_of_pair(&self, name_start: usize, from: usize) -> Option<usize> {
+        if matches!(self.bytes[..name_start], [.., b'(', _] | [.., b'(', b'b', _]) {
+            return Some(from);
+        }
+        let key = self.skip(from, ends_value);
+        self.bytes.get(key..key + "value".len()).filter(|word| word.eq_ignore_ascii_case(b"value"))?;
+        let colon = self.skip(key + "value".len(), ends_value);
+        (self.bytes.get(colon) == Some(&b':')).then_some(colon + 1)
+    }
+
+    /// The end of a URL, or the start of a credential among its properties, as in JDBC's `;password=x`.
+    pub(super) fn end_of_url(&self, mut at: usize) -> usize {
+        loop {
+            at = self.find(at..self.bytes.len(), |byte| ends_value(byte) || byte == b';');
+            if self.bytes.get(at) != Some(&b';') {
+                return at;
+            }
+            let end = self.find(at + 1..self.bytes.len(), |byte| !byte.is_ascii_alphabetic());
+            if self.bytes.get(end) == Some(&b'=') && names_credential(&self.bytes[at + 1..end]) {
+                return at;
+            }
+            at = end;
+        }
+    }
+
+    /// The end of a header's line, or of the string that it is in. A quote after `=` opens a value instead.
+    fn end_of_header(&self, mut at: usize) -> usize {
+        let bytes = self.bytes;
+        loop {
+            at = self.find(at..bytes.len(), |byte| byte == b'\n' || is_quote(byte));
+            // Base64 may end with `=` too.
+            let opens =
+                matches!(bytes[at..], [b'"', next, ..] if !ends_value(next) && !b",)]}".contains(&next));
+            if !(opens && matches!(bytes[..at], [.., b'='] | [.., b'=', b'\\'])) {
+                return at;
+            }
+            at = self.closing_quote(at).end;
+        }
     }
 
     /// Extends a value that itself announces a secret, as in `token: Bearer x` or `--no-password token: x`.
@@ -139,6 +183,9 @@ impl Edit<'_> {
 
     fn value(&self, name: &[u8], from: usize) -> Range<usize> {
         let (bytes, start) = (self.bytes, self.skip(from, |byte| b" \t\\>".contains(&byte)));
+        // Formatted JSON may have the value on the next line.
+        let next_line = self.skip(start, |byte| byte.is_ascii_whitespace());
+        let start = if bytes.get(next_line).is_some_and(|byte| is_quote(*byte)) { next_line } else { start };
         // The name of a type may come first: `b'x'`, `Some("x")`.
         let opening = self.find(start..bytes.len(), |byte| !byte.is_ascii_alphabetic());
         let end = match (&bytes[start..opening], bytes.get(opening)) {
@@ -150,7 +197,7 @@ impl Edit<'_> {
             _ if ends_with(name, "authorization") || ends_with(name, "cookie") => {
                 let from =
                     if bytes.get(opening) == Some(&b'(') { self.closing_bracket(opening) } else { start };
-                self.find(from..bytes.len(), |byte| byte == b'\n' || is_quote(byte))
+                self.end_of_header(from)
             }
             (_, Some(b'(' | b'[' | b'{')) => self.end_of_word(self.closing_bracket(opening)),
             _ => self.end_of_word(start),

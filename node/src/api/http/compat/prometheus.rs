@@ -18,7 +18,7 @@ use metaflow_actors::{
 };
 use metaflow_promql::api::{error_body, handle};
 use metaflow_query::Selection;
-use metaflow_query::language::{Backend, Block, Each, Error, Parameters, Read};
+use metaflow_query::language::{Backend, Block, Each, Error, Parameters, Read, Regex};
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -113,7 +113,8 @@ pub(crate) async fn evaluate<T: Send + 'static>(
             // Held here, because the thread outlives a canceled request until it notices.
             let _permit = permit;
             let backend = Blocking { querier, runtime, canceled, error: Cell::new(None) };
-            let result = serve(&backend).ok_or(Failure::UnknownEndpoint)?;
+            let result = Regex::with_budget(Regex::QUERY_BUDGET_BYTES, || serve(&backend));
+            let result = result.ok_or(Failure::UnknownEndpoint)?;
             result.map_err(|error| backend.error.take().map_or(Failure::Language(error), Failure::Querier))
         });
         ticket

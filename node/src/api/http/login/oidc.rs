@@ -80,16 +80,18 @@ pub(super) async fn finish(
     let _lease = services.quotas.logins.acquire(1).map_err(IntoResponse::into_response)?;
     let finished = Box::pin(provider.finish(code, challenge)).await;
     let User { name, groups } = finished.map_err(|error| provider_failure(&error))?;
+    let principal = Principal::user(&name);
+    services.quotas.charge_audit(&principal, 0).map_err(IntoResponse::into_response)?;
     let roles = &services.guard.roles;
     if roles.of(&name, &groups).is_none() {
+        tracing::info!(target: "audit", who = %principal, "audit: refused a user without a role");
         let text =
             format!("neither {name} nor the groups {groups:?} are in [roles] of the node's configuration");
         return Err(failure(StatusCode::FORBIDDEN, &text));
     }
     let relevant = roles.groups().filter(|group| groups.iter().any(|own| own == group));
     let user = User { name, groups: relevant.take(GROUPS_MAX).map(str::to_owned).collect() };
-    let session =
-        start_session(&services, &Principal::user(&user.name), Subject::User(user), is_https(provider));
+    let session = start_session(&services, &principal, Subject::User(user), is_https(provider));
     let cookies = [session, attempt_cookie(provider, String::new(), 0)].map(|it| (header::SET_COOKIE, it));
     Ok((AppendHeaders(cookies), Redirect::to(&format!("{}{next}", provider.public_url))).into_response())
 }

@@ -9,7 +9,7 @@ use axum::{
     extract::{MatchedPath, Request, State},
     http::{StatusCode, request::Parts},
     middleware::Next,
-    response::Response,
+    response::{IntoResponse as _, Response},
 };
 use metaflow_actors::metadata::records::Records;
 use metaflow_api::admin::AuditEntry;
@@ -49,6 +49,9 @@ pub(crate) async fn record(State(services): State<Services>, request: Request, n
         let text = "the body is too large, or was not sent in time";
         return failure(StatusCode::PAYLOAD_TOO_LARGE, OptStatus::InvalidParameters, text);
     };
+    if let Err(refusal) = services.quotas.charge_audit(&caller::principal(), body.len()) {
+        return refusal.into_response();
+    }
     let masked = masked(&body);
     let entry = describe(&parts, masked.clone().unwrap_or_else(|reason| reason), services.cluster.own_id());
     let handler = async move {
@@ -141,17 +144,9 @@ fn mask(value: &mut Value) {
             }
         }
         Value::Array(values) => values.iter_mut().for_each(mask),
-        // The path of a webhook's URL is often its credential.
-        Value::String(text) => {
-            let ends_url = |it: char| it.is_whitespace() || "\"'".contains(it);
-            let hidden = |word: &str| match word.split_once("://") {
-                Some((before, rest)) => {
-                    let (url, end) = rest.split_at(rest.find(ends_url).unwrap_or(rest.len()));
-                    format!("{before}://({} bytes){end}", url.len())
-                }
-                None => word.to_owned(),
-            };
-            *text = text.split_inclusive(ends_url).map(hidden).collect();
+        // A webhook's URL in a misspelled field. Within longer texts, masking would let a URL hide the rest.
+        Value::String(text) if text.starts_with("https://") && !text.contains(char::is_whitespace) => {
+            *text = digest(text)
         }
         _ => {}
     }
@@ -179,10 +174,8 @@ mod tests {
         check(r#"{"name":"a","routing_Key":"x"}"#, r#"{"name":"a","routing_Key":"?"}"#);
         check(r#"[{"to":{"headers":{"a":"x"}}}]"#, r#"[{"to":{"headers":"?"}}]"#);
         check(r#"{"module":"AGFz"}"#, r#"{"module":"(4 bytes, SHA-256 "#);
-        check(
-            r#""a={b='https://a/x',on=false}#://""#,
-            r#""a={b='https://(3 bytes)',on=false}#://(0 bytes)""#,
-        );
+        check(r#"["https://a/x"]"#, r#"["(11 bytes, SHA-256 "#);
+        check(r#""a=~'http://x|.+'""#, r#""a=~'http://x|.+'""#);
         check("password=x", "the body of 10 bytes is not valid JSON");
         check(&"[".repeat(100_000), "the body of 100000 bytes");
     }

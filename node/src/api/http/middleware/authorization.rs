@@ -78,7 +78,7 @@ impl Authorizer {
     fn check(&self, request: &Request) -> Result<Identity, Denied> {
         let headers = request.headers();
         self.allowed_hosts.check(headers).map_err(Denied::Site)?;
-        cross_site::check_link(headers, request.uri()).map_err(Denied::Site)?;
+        self.allowed_hosts.check_link(headers, request.uri()).map_err(Denied::Site)?;
         // Forwarding reveals the names of the nodes, which neither the public nor a sender may read. And the
         // other node does not learn the role, which the handlers for editors check.
         let is_forwarded = headers.contains_key(MEMBER_HEADER);

@@ -12,7 +12,7 @@
 
 use axum::http::{
     HeaderMap, HeaderValue, Uri,
-    header::{CONTENT_TYPE, HOST, ORIGIN},
+    header::{AUTHORIZATION, CONTENT_TYPE, HOST, ORIGIN, REFERER, USER_AGENT},
     uri::Authority,
 };
 use metaflow_tls::Server;
@@ -74,14 +74,39 @@ impl AllowedHosts {
             return Err(CrossSiteError::Host(host.to_owned()));
         }
         let Some(origin) = headers.get(ORIGIN).map(text) else { return check_fetch(headers) };
-        let is_own = site_of(origin).is_some_and(|(scheme, site)| {
+        if self.is_own_site(origin, host) { Ok(()) } else { Err(CrossSiteError::Origin(origin.to_owned())) }
+    }
+
+    /// Checks a navigation, which any page can start without the user.
+    pub(super) fn check_link(&self, headers: &HeaderMap, uri: &Uri) -> Result<(), CrossSiteError> {
+        let get = |name| headers.get(name).map(text);
+        let is_foreign = match headers.get("sec-fetch-site").map(text) {
+            Some(site) => matches!(site, "cross-site" | "same-site"),
+            // Browsers send that header only over HTTPS and to loopback. A page can withhold the referrer, but
+            // neither forge it nor add a token.
+            None => {
+                get(USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"))
+                    && !get(AUTHORIZATION).is_some_and(|value| value.starts_with("Bearer mf_"))
+                    && !get(REFERER).is_some_and(|url| self.is_own_site(url, get(HOST)))
+            }
+        };
+        // A request with an origin has been checked against the allowed ones.
+        let is_link = is_foreign && !headers.contains_key(ORIGIN);
+        // A login only redirects, and the browser then reports the page that it leads to as a link too.
+        let is_harmless = [oidc::START_PATH, oidc::CALLBACK_PATH].contains(&uri.path())
+            || uri.path().starts_with("/health/")
+            || ui::is_safe_to_open(uri);
+        if is_link && !is_harmless { Err(CrossSiteError::Link) } else { Ok(()) }
+    }
+
+    fn is_own_site(&self, url: &str, host: Option<&str>) -> bool {
+        site_of(url).is_some_and(|(scheme, site)| {
             let requested = host.and_then(|host| host.parse().ok());
             // Another port of a configured name may be another application.
             requested.is_some_and(|host| is_same(scheme, &site, &host))
                 || site.port().is_none()
                     && host_of(site.as_str()).is_some_and(|name| is_among(&self.configured, &name))
-        });
-        if is_own { Ok(()) } else { Err(CrossSiteError::Origin(origin.to_owned())) }
+        })
     }
 
     /// IP addresses and `localhost` are always safe, because another site cannot use them as its name.
@@ -101,17 +126,7 @@ pub(crate) fn check_mutation(headers: &HeaderMap) -> Result<(), CrossSiteError> 
     if kind.eq_ignore_ascii_case("application/json") { Ok(()) } else { Err(CrossSiteError::ContentType) }
 }
 
-/// Checks a navigation, which any page can start without the user.
-pub(super) fn check_link(headers: &HeaderMap, uri: &Uri) -> Result<(), CrossSiteError> {
-    let is_foreign = matches!(headers.get("sec-fetch-site").map(text), Some("cross-site" | "same-site"));
-    // A request with an origin has been checked against the allowed ones.
-    let is_link = is_foreign && !headers.contains_key(ORIGIN);
-    // A login only redirects, and the browser then reports the page that it leads to as a link too.
-    let is_login = [oidc::START_PATH, oidc::CALLBACK_PATH].contains(&uri.path());
-    if is_link && !is_login && !ui::is_safe_to_open(uri) { Err(CrossSiteError::Link) } else { Ok(()) }
-}
-
-/// Image and script requests have no `Origin`. Navigation is left to [`check_link`].
+/// Image and script requests have no `Origin`. Navigation is left to [`AllowedHosts::check_link`].
 fn check_fetch(headers: &HeaderMap) -> Result<(), CrossSiteError> {
     let get = |name: &str| headers.get(name).map(text).unwrap_or_default();
     let site = get("sec-fetch-site");
@@ -131,10 +146,10 @@ fn host_of(host: &str) -> Option<String> {
     Some(host.host().trim_end_matches('.').to_ascii_lowercase())
 }
 
-/// Splits an origin into its scheme and authority.
+/// Splits an origin or URL into its scheme and authority.
 fn site_of(origin: &str) -> Option<(&str, Authority)> {
     let (scheme, site) = origin.split_once("://")?;
-    Some((scheme, site.parse().ok()?))
+    Some((scheme, site.split('/').next()?.parse().ok()?))
 }
 
 fn is_same(scheme: &str, site: &Authority, host: &Authority) -> bool {
@@ -222,6 +237,24 @@ mod tests {
         check(&[("sec-fetch-site", "none")], true);
         let proxied = [("host", "metaflow.example"), ("origin", "https://metaflow.example")];
         assert_eq!(names.check(&headers(&proxied)), Ok(()));
+    }
+
+    #[test]
+    fn over_plain_http_only_the_referrer_shows_that_a_link_is_the_nodes_own() {
+        for (line, is_allowed) in [
+            (("referer", "http://n1:20416/map"), true),
+            (("authorization", "Bearer mf_1"), true),
+            (("authorization", "Basic dTpw"), false),
+            (("referer", "http://n1:3000/"), false),
+            (("accept", "text/html"), false),
+        ] {
+            let headers = headers(&[("host", "n1:20416"), ("user-agent", "Mozilla/5.0"), line]);
+            let check = |url| AllowedHosts::default().check_link(&headers, &Uri::from_static(url)).is_ok();
+            assert_eq!(
+                ["/console?sql=1", "/v1/query/?sql=1", "/map"].map(check),
+                [is_allowed, is_allowed, true]
+            );
+        }
     }
 
     #[test]
