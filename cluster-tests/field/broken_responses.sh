@@ -5,7 +5,7 @@ traffic() {
     serve 28034
     openssl req -x509 -newkey ed25519 -nodes -subj /CN=broken -keyout broken.key -out broken.crt
     background python3 "$FIELD/server.py" 28436 broken.crt broken.key
-    wait_for_port 28436
+    wait_for_tls_probes 28436
     curl -sk -o /dev/null 'https://127.0.0.1:28436/broken/size={100,5000,3000000}/sent=0.{0,5,9}' || true
     python3 - <<'END'
 import socket, ssl, time
@@ -21,7 +21,8 @@ END
 
 actual() {
     query "SELECT Sum(request), Sum(server_error), Sum(timeout) FROM application WHERE server_port = 28034"
-    query "SELECT Sum(request), Sum(server_error), Sum(timeout) FROM application WHERE server_port = 28436"
+    query "SELECT Sum(request), Sum(server_error), Sum(timeout) FROM application WHERE server_port = 28436
+        AND endpoint != '/first'"
     query "SELECT Sum(request), Sum(error) FROM application_map WHERE server_port = 28436
         AND endpoint LIKE '/unread%'"
 }

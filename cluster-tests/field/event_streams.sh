@@ -13,14 +13,9 @@ require("https").createServer({ key: readFileSync("chat.key"), cert: readFileSyn
 END
     background "$NODE_BIN/node" chat.js
     wait_for_port 28435
-    until_true 60 "the TLS probes" is_probed
+    wait_for_tls_probes 28435
     printf '%s\n' https://127.0.0.1:28435/{whole,broken}{,,} |
         xargs -P6 -n1 curl -sk -d x -H 'Accept: text/event-stream' || true
-}
-
-is_probed() {
-    curl -sk -o /dev/null https://127.0.0.1:28435/first
-    [ "$(query "SELECT Uniq(observation_point) FROM l7_flow_log WHERE server_port = 28435")" = 2 ]
 }
 
 actual() {

@@ -29,7 +29,7 @@ END
     background nginx -p "$PWD/timeouts" -c nginx.conf -e stderr
     background haproxy -db -f timeouts/haproxy.cfg
     wait_for_port 28404 28411 28412
-    curl -sk --http1.1 -o /dev/null https://127.0.0.1:28404/first
+    wait_for_tls_probes 28404
 
     # The servers respond just after the proxies have left or long after, at once or with a late body.
     printf '%s\n' 127.0.0.1:{28411,28412}/wait={1.5,4}/body={0,.1}/{1..5} | xargs -P40 -n1 curl -s -o /dev/null

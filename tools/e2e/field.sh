@@ -85,6 +85,15 @@ is_seen() {
     [[ "$(query "SELECT Sum(request) FROM application.1s WHERE server_port = $1")" == [1-9]* ]]
 }
 
+# wait_for_tls_probes PORT: requests /first until both curl and the server report the plaintext.
+wait_for_tls_probes() { until_true 90 "the TLS probes" is_probed "$1"; }
+
+is_probed() {
+    curl -sk --http1.1 -o /dev/null "https://127.0.0.1:$1/first"
+    [ "$(query "SELECT Uniq(observation_point) FROM l7_flow_log WHERE server_port = $1
+        AND endpoint = '/first'")" = 2 ]
+}
+
 # links PORT [COUNT]: each request for /.../N on this port should have /work/N as its parent. Counts the
 # traces with the right parent, with none, and with a wrong one, among 50 or COUNT. Wrong links that the trace
 # marks as heuristic are counted in a line of their own, "wrong,COUNT,heuristic".
