@@ -197,6 +197,8 @@ mod tests {
             (r"\d+", "12", true),
             ("(?i)ab", "AB", true),
             (".+", "", false),
+            (r"/a{2}/{id}\{\x{41}{,1}", "/aa/{id}{A{,1}", true),
+            (r"\Qa.\E.\Q(", "a.x(", true),
         ] {
             let matcher = Matcher::regex(String::new(), pattern.to_owned()).unwrap();
             assert_eq!(matcher.accepts(value), expected, "{pattern} {value:?}");

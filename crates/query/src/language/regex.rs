@@ -68,6 +68,7 @@ impl SearchGuard<'_> {
 
 impl Regex {
     pub fn new(pattern: &str) -> Result<Self, String> {
+        let pattern = &escape_literals(pattern);
         // The library reveals the compiled size only by refusing to exceed a limit.
         let mut bytes = COMPILED_BYTES_MIN;
         let compiled = loop {
@@ -87,7 +88,7 @@ impl Regex {
     /// An expression that must match a whole value, and in which `.` also matches a line break.
     pub fn anchored(pattern: &str) -> Result<Self, String> {
         // On its own first, or `a)|(b` would escape the anchors.
-        Self::new(pattern).and_then(|_| Self::new(&format!("^(?s:{pattern})$")))
+        Self::new(pattern).and_then(|inner| Self::new(&format!("^(?s:{})$", inner.as_str())))
     }
 
     pub fn as_str(&self) -> &str {
@@ -130,6 +131,34 @@ impl Regex {
     fn search_bytes(&self) -> usize {
         self.states * self.compiled.captures_len() * STATE_BYTES
     }
+}
+
+/// Escapes what only RE2 takes literally: a brace that starts no repetition, and `\Q...\E`.
+fn escape_literals(pattern: &str) -> String {
+    let (mut out, mut letters) = (String::with_capacity(pattern.len()), pattern.chars());
+    let is_digit = |letter: char| letter.is_ascii_digit();
+    while let Some(letter) = letters.next() {
+        let rest = letters.as_str();
+        match letter {
+            '\\' if rest.starts_with('Q') => {
+                let (quoted, after) = rest[1..].split_once(r"\E").unwrap_or_else(|| (&rest[1..], ""));
+                out.push_str(&regex_lite::escape(quoted));
+                letters = after.chars();
+            }
+            '\\' => {
+                let has_braces = ["x{", "p{", "P{"].iter().any(|start| rest.starts_with(start));
+                out.push(letter);
+                out.extend(letters.by_ref().take(1 + usize::from(has_braces)));
+            }
+            '{' => {
+                let after = rest.trim_start_matches(is_digit);
+                let after = after.strip_prefix(',').unwrap_or(after).trim_start_matches(is_digit);
+                out.push_str(if rest.starts_with(is_digit) && after.starts_with('}') { "{" } else { r"\{" });
+            }
+            _ => out.push(letter),
+        }
+    }
+    out
 }
 
 #[cfg(test)]

@@ -123,7 +123,11 @@ fn prefix(pattern: &str) -> &str {
     let rest = pattern.trim_start_matches(|it: char| it.is_ascii_alphanumeric() || "_-:/".contains(it));
     let length = (pattern.len() - rest.len()).saturating_sub(rest.starts_with(['?', '*', '{']).into());
     // A quantifier after a flag group, as in `ab(?i)*`, also repeats the last character.
-    if pattern.contains('|') || rest.starts_with("(?") { "" } else { &pattern[..length.min(BYTES_MAX)] }
+    if pattern.contains('|') || rest.starts_with("(?") || rest.starts_with(r"\Q") {
+        ""
+    } else {
+        &pattern[..length.min(BYTES_MAX)]
+    }
 }
 
 #[cfg(test)]
