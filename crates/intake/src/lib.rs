@@ -7,6 +7,7 @@
 //! does no I/O and reads no clock.
 
 mod batches;
+mod deltas;
 mod histograms;
 mod instances;
 mod logs;
@@ -65,7 +66,7 @@ pub struct Intake {
     metadata: Mutex<metrics::MetadataCache>,
     spans: Mutex<spans::RecentSpans>,
     instances: Mutex<instances::Instances>,
-    histograms: Mutex<histograms::DeltaTotals>,
+    deltas: deltas::Deltas,
 }
 
 /// The result of a conversion.
@@ -87,6 +88,7 @@ pub struct Output {
 /// What a batch contains that need not be stored again.
 #[derive(Debug, Default)]
 pub struct Receipt {
+    deltas: Option<deltas::Unconfirmed>,
     series: Vec<series::Written>,
     spans: Vec<u64>,
 }
@@ -102,8 +104,8 @@ struct Conversion<'a> {
 impl Intake {
     pub fn new(config: Config) -> Self {
         let series = Mutex::new(series::ActiveSeries::new(config.series_max, config.sender_series_max));
-        let (retention, metadata, spans, instances, histograms) = Default::default();
-        Self { config, retention, series, metadata, spans, instances, histograms }
+        let (retention, metadata, spans, instances, deltas) = Default::default();
+        Self { config, retention, series, metadata, spans, instances, deltas }
     }
 
     /// Rejects items that are older than this, instead of the default retention.
@@ -145,7 +147,8 @@ impl Intake {
     }
 
     /// Records that a batch is durable.
-    pub fn confirm(&self, Receipt { series, spans }: Receipt) {
+    pub fn confirm(&self, Receipt { deltas, series, spans }: Receipt) {
+        deltas.into_iter().for_each(deltas::Unconfirmed::confirm);
         lock(&self.series).confirm(&series);
         lock(&self.spans).extend(spans);
     }

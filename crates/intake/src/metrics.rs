@@ -15,6 +15,7 @@ use metaflow_wire::{Map, layout, set_row};
 use crate::{
     Conversion,
     batches::Batches,
+    deltas::{Delta, Unconfirmed},
     fingerprint, histograms, lock, names_and_values,
     series::{Exceeded, State, Written},
     source::{self, Source},
@@ -26,7 +27,7 @@ const HELP_BYTES_MAX: usize = 1_024;
 const NAME_BYTES_MAX: usize = 256;
 /// Upper bound on a series row's strings other than its name and labels.
 const OTHER_BYTES_MAX: usize = 8 << 10;
-/// A delta blocks all earlier ones of its series, so it must not be far ahead of the clock.
+/// A delta delays all earlier ones of its series, so it must not be far ahead of the clock.
 const DELTA_FUTURE_SECONDS_MAX: i64 = 600;
 /// What a series' name may add to that of its metric family.
 const SUFFIXES: [&str; 5] = ["_bucket", "_sum", "_count", "_total", "_created"];
@@ -67,6 +68,10 @@ struct Rows {
     exemplars: Batches<ExemplarRows>,
     /// The series and days that have a row in this request.
     described: HashSet<(u64, u16)>,
+    /// The series and day of the previous sample.
+    last: Option<(u64, u16)>,
+    /// Whether the request's deltas were added before.
+    is_retry: bool,
 }
 
 /// A series that is within the limits.
@@ -83,7 +88,9 @@ struct Admitted<'a> {
 
 pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
     let (series, samples, exemplars) = (Batches::new(), Batches::new(), Batches::new());
-    let mut rows = Rows { series, samples, exemplars, described: HashSet::new() };
+    let attempt = conversion.intake.deltas.begin(conversion.arrival.sender, groups);
+    let is_retry = attempt.as_ref().is_some_and(|attempt| attempt.is_retry);
+    let mut rows = Rows { series, samples, exemplars, described: HashSet::new(), last: None, is_retry };
     let sender = source::sender(conversion);
     for group in groups {
         for series in &group.series {
@@ -100,8 +107,11 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
             }
         }
     }
-    let Rows { series, samples, exemplars, described: _ } = rows;
-    conversion.result.outputs.extend(series.finish().chain(samples.finish()).chain(exemplars.finish()));
+    let Rows { series, samples, exemplars, described: _, last: _, is_retry: _ } = rows;
+    for mut output in series.finish().chain(samples.finish()).chain(exemplars.finish()) {
+        output.receipt.deltas = attempt.clone().map(Unconfirmed::new);
+        conversion.result.outputs.push(output);
+    }
 }
 
 fn admit<'a>(
@@ -110,7 +120,7 @@ fn admit<'a>(
     source: Source<'a>,
     range: &RangeInclusive<i64>,
 ) -> Option<Admitted<'a>> {
-    let Series { name, labels, is_delta, samples, histograms, exemplars } = series;
+    let Series { name, labels, is_delta, interval_ns: _, samples, histograms, exemplars } = series;
     let times = samples.iter().map(|it| it.time_ms).chain(exemplars.iter().map(|it| it.time_ms));
     let seconds =
         times.chain(histograms.iter().map(|it| it.time_ms)).map(|time_ms| time_ms.div_euclid(1_000));
@@ -126,7 +136,7 @@ fn admit<'a>(
     let items = (samples.len() + histograms.len() + exemplars.len()) as u64;
     let mut discriminator = source.discriminator();
     if *is_delta {
-        // Each producer has a sum of its own, and one series must not jump between them.
+        // Each producer has a sum of its own, and PromQL recognizes those that it adds up by the `@`.
         discriminator = format!("{discriminator}@{}", conversion.intake.config.producer);
     }
     let bytes = name.len() + labels.bytes() + source.service.len() + discriminator.len() + OTHER_BYTES_MAX;
@@ -134,7 +144,10 @@ fn admit<'a>(
         rejected.add(Reason::LabelTooLong, items, || format!("the labels of {name} have {bytes} bytes"));
         return None;
     }
-    let series_id = fingerprint([name.as_str(), &discriminator].into_iter().chain(names_and_values(labels)));
+    let started = || conversion.arrival.now_ns.to_string();
+    let incarnation = is_delta.then(|| conversion.intake.deltas.incarnation.get_or_init(started).as_str());
+    let identity = [name.as_str(), &discriminator].into_iter().chain(names_and_values(labels));
+    let series_id = fingerprint(identity.chain(incarnation));
     let admitted = lock(&conversion.intake.series).admit(series_id, sender, now);
     let state = admitted.inspect_err(|exceeded| {
         rejected.add(Reason::TooManySeries, items, || match exceeded {
@@ -155,35 +168,23 @@ impl Rows {
         admitted: &Admitted<'_>,
         range: &RangeInclusive<i64>,
     ) {
-        let &Admitted { series, metric_key, series_id, .. } = admitted;
-        let (intake, name) = (conversion.intake, &series.name);
-        let mut last_day = None;
-        for &sample @ Sample { time_ms, value } in &series.samples {
-            let second = time_ms.div_euclid(1_000);
-            if !conversion.is_within(range, second, name) {
+        let Series { name, is_delta, samples, .. } = admitted.series;
+        for &Sample { time_ms, value } in samples {
+            if !conversion.is_within(range, time_ms.div_euclid(1_000), name) {
                 continue;
             }
-            let value =
-                if series.is_delta { lock(&intake.series).accumulate(series_id, sample) } else { Ok(value) };
-            let value = match value {
-                Ok(value) => value,
-                Err(problem) => {
-                    conversion.reject(Reason::Invalid, || format!("a delta of {name} {problem}"));
-                    continue;
+            if !is_delta {
+                self.add_row(conversion, admitted, time_ms, value, "");
+            } else if value.to_bits() != STALE_NAN_BITS {
+                let delta = self.delta(admitted, time_ms, value);
+                let sums = lock(&conversion.intake.deltas.floats).add(delta, conversion.now_seconds());
+                let reject =
+                    |problem| conversion.reject(Reason::Invalid, || format!("a delta of {name} {problem}"));
+                let Ok(sums) = sums.map_err(reject) else { continue };
+                for (time_ms, sum) in sums.into_iter().filter(|(ms, _)| range.contains(&(ms / 1_000))) {
+                    self.add_row(conversion, admitted, time_ms, sum, "");
                 }
-            };
-            // The cast is lossless: seconds that are in range have 32 bits.
-            let day = (second / 86_400) as u16;
-            if last_day.replace(day) != Some(day) {
-                self.describe(conversion, admitted, day, time_ms);
             }
-            let open = self.samples.begin_row(second, 0);
-            set_row!(open.builder, {
-                metric_key: metric_key,
-                series_id: series_id,
-                time: time_ms.cast_unsigned(),
-                value: value,
-            });
             conversion.result.accepted.samples += 1;
         }
     }
@@ -194,36 +195,63 @@ impl Rows {
         admitted: &Admitted<'_>,
         range: &RangeInclusive<i64>,
     ) {
-        let &Admitted { series, metric_key, series_id, .. } = admitted;
-        for histogram in &series.histograms {
-            let (time_ms, name) = (histogram.time_ms, &series.name);
-            let second = time_ms.div_euclid(1_000);
-            if !conversion.is_within(range, second, name) {
+        let Series { name, is_delta, histograms, .. } = admitted.series;
+        for histogram in histograms {
+            let time_ms = histogram.time_ms;
+            if !conversion.is_within(range, time_ms.div_euclid(1_000), name) {
                 continue;
             }
-            let stored = if histogram.sum.to_bits() == STALE_NAN_BITS {
-                Ok((STALE_NAN_BITS, String::new()))
-            } else {
-                let delta_of = series.is_delta.then_some(series_id);
-                histograms::text(conversion, histogram, delta_of).map(|text| (HISTOGRAM_MARKER_BITS, text))
-            };
-            let (bits, text) = match stored {
-                Ok(stored) => stored,
-                Err(problem) => {
-                    conversion.reject(Reason::Invalid, || format!("a histogram of {name} {problem}"));
-                    continue;
+            if histogram.sum.to_bits() != STALE_NAN_BITS {
+                let stored = histograms::convert(histogram).and_then(|stored| {
+                    if !is_delta {
+                        return Ok(vec![(time_ms, stored)]);
+                    }
+                    let delta = self.delta(admitted, time_ms, stored);
+                    lock(&conversion.intake.deltas.histograms).add(delta, conversion.now_seconds())
+                });
+                let reject = |problem| {
+                    conversion.reject(Reason::Invalid, || format!("a histogram of {name} {problem}"))
+                };
+                let Ok(stored) = stored.map_err(reject) else { continue };
+                for (time_ms, stored) in stored.into_iter().filter(|(ms, _)| range.contains(&(ms / 1_000))) {
+                    let marker = f64::from_bits(HISTOGRAM_MARKER_BITS);
+                    self.add_row(conversion, admitted, time_ms, marker, &stored.to_string());
                 }
-            };
-            self.describe(conversion, admitted, (second / 86_400) as u16, time_ms);
-            let open = self.samples.begin_row(second, text.len());
-            set_row!(open.builder, {
-                metric_key: metric_key,
-                series_id: series_id,
-                time: time_ms.cast_unsigned(),
-                value: f64::from_bits(bits),
-                native_histogram: text.as_str(),
-            });
+            } else if !is_delta {
+                self.add_row(conversion, admitted, time_ms, histogram.sum, "");
+            }
             conversion.result.accepted.histograms += 1;
+        }
+    }
+
+    fn delta<V>(&self, admitted: &Admitted<'_>, end_ms: i64, value: V) -> Delta<V> {
+        let start_ms = admitted.series.interval_ns[0] / 1_000_000;
+        Delta { series_id: admitted.series_id, start_ms, end_ms, value, is_retry: self.is_retry }
+    }
+
+    fn add_row(
+        &mut self,
+        conversion: &Conversion<'_>,
+        admitted: &Admitted<'_>,
+        time_ms: i64,
+        value: f64,
+        histogram: &str,
+    ) {
+        let &Admitted { metric_key, series_id, .. } = admitted;
+        // The cast is lossless: seconds that are in range have 32 bits.
+        let day = (time_ms / 86_400_000) as u16;
+        if self.last.replace((series_id, day)) != Some((series_id, day)) {
+            self.describe(conversion, admitted, day, time_ms);
+        }
+        let open = self.samples.begin_row(time_ms / 1_000, histogram.len());
+        set_row!(open.builder, {
+            metric_key: metric_key,
+            series_id: series_id,
+            time: time_ms.cast_unsigned(),
+            value: value,
+        });
+        if !histogram.is_empty() {
+            set_row!(open.builder, { native_histogram: histogram });
         }
     }
 

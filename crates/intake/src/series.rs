@@ -1,21 +1,18 @@
-//! Tracks the active series, in order to limit their number, to write each one's row only once in a while,
-//! and to accumulate deltas. The state is lost on restart, which costs one more row for each series and
-//! resets the accumulated counters.
+//! Tracks the active series, in order to limit their number and to write each one's row only once in a while.
+//! The state is lost on restart, which costs one more row for each series.
 
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::HashMap,
     hash::{BuildHasher as _, RandomState},
     net::IpAddr,
 };
-
-use metaflow_intake_formats::{STALE_NAN_BITS, Sample};
 
 /// A series is active for this long after its last sample.
 pub(crate) const ACTIVE_SECONDS: u32 = 20 * 60;
 /// A series' row is rewritten after this long, so that its tags catch up with discovery.
 const REFRESH_SECONDS: u32 = 3_600;
 /// Interval between scans for inactive series, each of which takes about 10 ms per million.
-const EXPIRY_INTERVAL_SECONDS: u32 = 60;
+pub(crate) const EXPIRY_INTERVAL_SECONDS: u32 = 60;
 /// Senders without any series are only tracked while there are fewer senders than this.
 const IDLE_SENDERS_MAX: usize = 10_000;
 
@@ -52,7 +49,6 @@ pub(crate) struct ActiveSeries {
     /// By a hash of the address, which keeps [`State`] small. Senders that collide share a limit.
     senders: HashMap<u32, SenderUsage>,
     hasher: RandomState,
-    totals: HashMap<u64, Total>,
     series_max: usize,
     sender_series_max: usize,
     expired_at: u32,
@@ -68,13 +64,6 @@ pub(crate) struct State {
     has_metadata: bool,
 }
 
-/// The sum of a series' deltas.
-#[derive(Debug)]
-struct Total {
-    sum: f64,
-    last: Sample,
-}
-
 impl State {
     /// Whether this row would add nothing to the one that is stored.
     pub(crate) fn covers(&self, row: &Written) -> bool {
@@ -86,9 +75,9 @@ impl State {
 
 impl ActiveSeries {
     pub(crate) fn new(series_max: usize, sender_series_max: usize) -> Self {
-        let (series, senders, totals) = Default::default();
+        let (series, senders) = Default::default();
         let hasher = RandomState::new();
-        Self { series, senders, hasher, totals, series_max, sender_series_max, expired_at: 0 }
+        Self { series, senders, hasher, series_max, sender_series_max, expired_at: 0 }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -133,27 +122,6 @@ impl ActiveSeries {
         }
     }
 
-    /// Adds a delta to an active series and returns the sum. Repeating the last delta returns the same sum,
-    /// so a retry is harmless.
-    pub(crate) fn accumulate(&mut self, series_id: u64, delta: Sample) -> Result<f64, &'static str> {
-        if delta.value.to_bits() == STALE_NAN_BITS {
-            return Ok(delta.value);
-        }
-        if !delta.value.is_finite() {
-            return Err("is not finite");
-        }
-        match self.totals.entry(series_id) {
-            Entry::Vacant(entry) => Ok(entry.insert(Total { sum: delta.value, last: delta }).sum),
-            Entry::Occupied(entry) => {
-                let total = entry.into_mut();
-                if delta.time_ms > total.last.time_ms {
-                    *total = Total { sum: total.sum + delta.value, last: delta };
-                }
-                if total.last == delta { Ok(total.sum) } else { Err("is not after the previous one") }
-            }
-        }
-    }
-
     /// Forgets inactive series, if that is due.
     pub(crate) fn expire(&mut self, now: u32) {
         // Concurrent requests have slightly different times, and the clock may be set back.
@@ -161,7 +129,7 @@ impl ActiveSeries {
             return;
         }
         self.expired_at = now;
-        let Self { series, senders, totals, .. } = self;
+        let Self { series, senders, .. } = self;
         let is_recent = |time: u32| now.abs_diff(time) < ACTIVE_SECONDS;
         series.retain(|_, state| {
             if let Some(usage) = senders.get_mut(&state.sender).filter(|_| !is_recent(state.seen_at)) {
@@ -169,7 +137,6 @@ impl ActiveSeries {
             }
             is_recent(state.seen_at)
         });
-        totals.retain(|series_id, _| series.contains_key(series_id));
         senders.retain(|_, usage| {
             usage.refused_at = if is_recent(usage.refused_at) { usage.refused_at } else { 0 };
             usage.series > 0 || usage.refused_at > 0

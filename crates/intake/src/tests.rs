@@ -135,17 +135,31 @@ fn the_source_is_part_of_a_series_only_if_its_labels_do_not_name_it() {
 }
 
 #[test]
-fn deltas_are_summed_once() {
+fn every_delta_counts_once() {
     let intake = intake();
-    let send = |samples: &[(i64, f64)]| {
-        let batch = metrics([Series { is_delta: true, ..series("hits", &[], samples) }]);
+    // Times are relative to an hour ago: a second and a fraction in, milliseconds out.
+    let send = |second: i64, fraction_ns: i64, value, is_stored| {
+        let (origin, end) = (NOW - 3_600, NOW - 3_600 + second);
+        let interval_ns = [end - 10, end].map(|second| second * 1_000_000_000 + fraction_ns);
+        let batch = metrics([Series { is_delta: true, interval_ns, ..series("hits", &[], &[(end, value)]) }]);
         let converted = convert(&intake, OTLP, "10.0.0.1", NOW, batch);
+        let times = sample_cells(&converted, "time").into_iter().map(|ms| ms as i64 - origin * 1_000);
         let values = sample_cells(&converted, "value").into_iter().map(f64::from_bits);
-        (values.collect::<Vec<_>>(), converted.rejected.total())
+        if is_stored {
+            store(&intake, converted);
+        }
+        Vec::from_iter(times.zip(values))
     };
-    assert_eq!(send(&[(NOW - 30, 2.0), (NOW - 20, 3.0)]), (vec![2.0, 5.0], 0));
-    assert_eq!(send(&[(NOW - 20, 3.0)]), (vec![5.0], 0));
-    assert_eq!(send(&[(NOW - 25, 7.0), (NOW - 10, f64::NAN), (NOW, 1.0)]), (vec![6.0], 2));
+    for is_stored in [false, false, true] {
+        assert_eq!(send(10, 0, 2.0, is_stored), [(0, 0.0), (10_000, 2.0)], "retries after failures");
+    }
+    assert_eq!(send(10, 0, 2.0, true), [(10_001, 4.0)], "a second worker");
+    assert_eq!(send(5, 0, 1.0, true), [(10_002, 5.0)], "a late delta");
+    assert_eq!(send(20, 0, f64::NAN, true), []);
+    assert_eq!(send(20, 0, 1.0, true), [(20_000, 6.0)]);
+    for _ in 0..2 {
+        assert_eq!(send(900, 123_456, 1.0, true), [(890_000, 6.0), (900_000, 7.0)], "a lost response");
+    }
 }
 
 #[test]
@@ -162,13 +176,13 @@ fn delta_histograms_are_summed_once_at_the_lower_resolution() {
             ..Histogram::default()
         };
         let batch = metrics([Series { is_delta: true, histograms: vec![delta], ..series("size", &[], &[]) }]);
-        texts(&convert(&intake, OTLP, "10.0.0.1", NOW, batch), &SAMPLES, "native_histogram").concat()
+        texts(&convert(&intake, OTLP, "10.0.0.1", NOW, batch), &SAMPLES, "native_histogram").pop().unwrap()
     };
     assert_eq!(send(NOW - 20, 1, 4), "1;1.0;3.0;0.0;0.0;4:1.0;;;");
     for _ in 0..2 {
         assert_eq!(send(NOW - 10, 0, 2), "0;2.0;6.0;0.0;0.0;2:2.0;;;");
     }
-    assert_eq!(send(NOW - 15, 0, 2), "");
+    assert_eq!(send(NOW - 15, 0, 2), "0;3.0;9.0;0.0;0.0;2:3.0;;;");
 }
 
 #[test]

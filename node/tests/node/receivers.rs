@@ -176,7 +176,7 @@ async fn check_metrics(node: &Node, host: &str) {
     let metrics = json!([{ "name": "hits", "description": "Hits", "sum": sum }]);
     let request = json!({ "resourceMetrics": [{ "scopeMetrics": [{ "metrics": metrics }] }] });
     assert_eq!(node.push("/v1/metrics", request).await, (200, "{}".to_owned()));
-    let sql = "SELECT metric_type, metric_help, value FROM samples WHERE metric = 'hits_total'";
+    let sql = "SELECT metric_type, metric_help, value FROM samples WHERE metric = 'hits_total' AND value > 0";
     node.expect_rows(sql, json!([["counter", "Hits", 3]])).await;
     node.expect_rows("SELECT value, label.trace_id FROM exemplars", json!([[0.5, TRACE_ID]])).await;
 }

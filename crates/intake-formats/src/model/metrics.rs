@@ -15,6 +15,8 @@ pub struct Series {
     /// Each sample or histogram is the change since the previous one (OTLP's delta temporality), so the
     /// caller must accumulate them.
     pub is_delta: bool,
+    /// The start and end of a delta in Unix nanoseconds, or 0 if the sender gave none.
+    pub interval_ns: [i64; 2],
     /// In the order sent.
     pub samples: Vec<Sample>,
     pub histograms: Vec<Histogram>,

@@ -1,5 +1,5 @@
-//! OTLP metrics as Prometheus series. A histogram's minimum and maximum and a point's start time have no
-//! place there, and are not read.
+//! OTLP metrics as Prometheus series. A histogram's minimum and maximum and a cumulative point's start time
+//! have no place there, and are not read.
 
 use super::naming;
 use super::values::{self, SPAN_ID_BYTES, TRACE_ID_BYTES};
@@ -25,6 +25,7 @@ struct Point<'a> {
     labels: Labels,
     time_ms: i64,
     is_delta: bool,
+    interval_ns: [i64; 2],
     /// Flagged as having no recorded value, which ends its series.
     is_stale: bool,
 }
@@ -110,14 +111,19 @@ fn metric(builder: &mut Builder<'_>, metric: Field<'_>, shared: &Labels) -> Resu
             if name.is_empty() {
                 return Err(Fault::invalid("name", "the metric has no name"));
             }
-            let [attributes, time, flags] =
-                message.fields([(attributes, "attributes"), (3, "timeUnixNano"), (flags, "flags")])?;
+            let [attributes, start, time, flags] = message.fields([
+                (attributes, "attributes"),
+                (2, "startTimeUnixNano"),
+                (3, "timeUnixNano"),
+                (flags, "flags"),
+            ])?;
             let own = values::pairs(builder, attributes)?;
             let own = names::escape_all(own.iter().map(|(name, value)| (&**name, &**value)));
             let labels = builder.labels(&name, shared.iter().chain(own.iter()))?;
             let time_ms = if time.int()? == 0 { builder.now_ms() } else { time.int()? / 1_000_000 };
-            let point =
-                Point { message, name: &name, labels, time_ms, is_delta, is_stale: flags.int()? & 1 != 0 };
+            let interval_ns = if is_delta { [start.int()?, time.int()?] } else { [0; 2] };
+            let is_stale = flags.int()? & 1 != 0;
+            let point = Point { message, name: &name, labels, time_ms, is_delta, interval_ns, is_stale };
             match kind {
                 Kind::Gauge | Kind::Sum => point.number(builder),
                 Kind::Histogram => point.histogram(builder),
@@ -211,6 +217,7 @@ impl Point<'_> {
             is_gauge: false,
         };
         let mut series = builder.new_series(self.name, self.labels.iter())?;
+        series.interval_ns = self.interval_ns;
         (series.is_delta, series.exemplars) = (self.is_delta, self.exemplars(builder, list)?);
         builder.push(&mut series.histograms, histogram)?;
         builder.add_series(series)
@@ -239,6 +246,7 @@ impl Point<'_> {
         let sample = Sample { time_ms: self.time_ms, value: self.or_stale(value) };
         let series =
             builder.add_sample(&[self.name, suffix].concat(), self.labels.iter().chain(label), sample)?;
+        series.interval_ns = self.interval_ns;
         (series.is_delta, series.exemplars) = (self.is_delta, exemplars);
         Ok(())
     }
