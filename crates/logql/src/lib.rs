@@ -12,6 +12,7 @@
 pub mod api;
 mod metric;
 mod pipeline;
+pub mod rules;
 mod store;
 mod syntax;
 

@@ -77,8 +77,7 @@ impl Samples<'_> {
         }
         let (columns, is_unwrapped) = (
             match grouping {
-                // A parser must know every label that is taken.
-                Grouping::Only(names) if reader.stages.iter().any(|it| matches!(it, Stage::Parse(_))) => {
+                Grouping::Only(names) if reader.stages.iter().any(|it| it.reads_all_labels()) => {
                     reader.all_columns(names.iter().map(String::as_str))?
                 }
                 Grouping::Only(names) => reader.named_columns(names.iter().map(String::as_str))?,

@@ -111,6 +111,17 @@ impl Stage {
         }
     }
 
+    /// Whether it needs more labels than its inputs. A parser must know every name that is taken.
+    pub(crate) fn reads_all_labels(&self) -> bool {
+        match self {
+            Self::LineFormat(template) => template.reads_all(),
+            Self::LabelFormat(all) => {
+                all.iter().any(|it| matches!(it, (_, Format::Template(it)) if it.reads_all()))
+            }
+            other => matches!(other, Self::Parse(_)),
+        }
+    }
+
     pub(crate) fn changes_line(&self) -> bool {
         matches!(self, Self::LineFormat(_) | Self::Decolorize | Self::Parse(Parser::Unpack))
     }

@@ -10,7 +10,7 @@ use crate::{
         Format, LabelFilter, LineFilter, Needle, Stage, Target,
         parsers::{self, Parser as LineParser},
         pattern::Pattern,
-        template::Template,
+        template::{DIALECT, Template},
     },
     units::Unit,
 };
@@ -177,8 +177,8 @@ impl Parser<'_> {
     }
 
     fn template(&mut self) -> Result<Template, Error> {
-        let template = self.compiled(|text| Template::parse(&text))?;
-        self.count(template.regexes).map(|()| template)
+        let template = self.compiled(|text| Template::parse(&text, DIALECT))?;
+        self.count(template.regexes()).map(|()| template)
     }
 
     fn target(&mut self) -> Result<Target, Error> {

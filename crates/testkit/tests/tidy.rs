@@ -85,6 +85,7 @@ const PURE: &[&str] = &[
     "crates/promql/src/",
     "crates/query/src/",
     "crates/schema/src/",
+    "crates/template/src/",
     "crates/protocols/src/",
     "crates/intake-formats/src/",
     "crates/traceql/src/",
