@@ -1,26 +1,31 @@
-//! Evaluates the alerting rules that this node owns, and sends their notifications.
+//! Evaluates the rules that this node owns, stores the series that they record, and sends notifications.
 //!
-//! Placement gives each rule one owner in the whole cluster, where a `runner` task works on it. The logic is
-//! in `metaflow_alerts`. Two nodes may own a rule for a moment, or for as long as the network is split; that
-//! repeats notifications, but loses none.
+//! Placement gives each group of rules one owner in the whole cluster, where a `runner` evaluates it while a
+//! `notifier` replicates and sends its alerts. The logic is in `metaflow_alerts`. Two nodes may own a group
+//! for a moment, or for as long as the network is split; that repeats notifications, but loses none.
 
 mod checks;
 mod delivery;
+mod group;
+mod notifier;
+mod queries;
 mod runner;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use metaflow_actors::metadata::placement::{shard_of, string_hash};
 use metaflow_alerts::settings::{self, Config, Settings};
-use metaflow_alerts::{rules, state::Samples};
+use metaflow_alerts::{results::Samples, rules};
 use metaflow_api::alerts::{Alerting, RuleHealth, RuleStatus};
+use metaflow_promql::Series;
+use metaflow_query::language::{Backend, Error};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -38,14 +43,25 @@ const JOIN_DELAY: Duration = Duration::from_secs(5);
 const BUILTIN_DELAY: Duration = Duration::from_secs(60);
 /// Concurrent queries of rules, which leaves most of the querier to users.
 const QUERIES_MAX: usize = 2;
+/// Users' groups that are evaluated at a time. Each holds its prefetched samples meanwhile.
+const GROUPS_MAX: usize = 8;
+/// The alerts and the labels of the recorded series that all rules keep between evaluations.
+const BYTES_MAX: usize = 256 << 20;
 /// Not a valid region name, so placement chooses among the nodes of all regions.
 const ANY_REGION: &str = "*";
 
 /// Runs the queries that rules and notifications need. Errors are shown to users.
 pub(crate) trait Source: Send + Sync + 'static {
-    /// `time` is in Unix seconds.
-    fn promql(&self, query: &str, time: u32) -> impl Future<Output = Result<Samples, String>> + Send;
+    /// Runs `work` on a blocking thread. Also returns the reasons why it may have read incomplete data.
+    fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Backend) -> Result<T, Error> + Send + 'static,
+    ) -> impl Future<Output = Result<(T, Vec<String>), String>> + Send;
 
+    /// Stores samples.
+    fn write(&self, series: Vec<Series>) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// `time` is in Unix seconds.
     fn sql(&self, query: &str, time: u32) -> impl Future<Output = Result<Samples, String>> + Send;
 
     /// The cause of each service's problem, where it is known.
@@ -60,6 +76,8 @@ pub(crate) struct Alerts {
     pub(crate) deliveries: Deliveries,
     /// Resolved notifications that were given up.
     undelivered: AtomicU64,
+    /// Evaluations of groups that were skipped, because earlier ones took too long.
+    missed: AtomicU64,
 }
 
 /// What all runners share.
@@ -70,6 +88,9 @@ struct Context<S> {
     inspector: Arc<Inspector>,
     config: watch::Sender<Arc<Config>>,
     queries: Semaphore,
+    groups: Semaphore,
+    /// How much of [`BYTES_MAX`] is taken.
+    bytes: Arc<AtomicUsize>,
     /// The latest diagnoses and their time.
     diagnoses: tokio::sync::Mutex<(u32, Arc<BTreeMap<String, String>>)>,
 }
@@ -93,10 +114,11 @@ impl Alerts {
         let failing = evaluations.values().filter(|(status, _)| status.health == RuleHealth::Failing).count();
         let firing: usize = evaluations.values().map(|(_, firing)| firing).sum();
         let (sent, failed) = self.deliveries.counts();
-        let dropped = self.undelivered.load(Relaxed);
+        let (dropped, missed) = (self.undelivered.load(Relaxed), self.missed.load(Relaxed));
         readings.extend([
             Reading::gauge("alert_rules", "Rules that this node evaluates", evaluations.len() as f64),
             Reading::gauge("alert_rules_failing", "Rules whose last evaluation failed", failing as f64),
+            Reading::counter("alert_evaluations_missed", "Skipped evaluations of rule groups", missed),
             Reading::gauge("alerts_firing", "Firing alerts of this node's rules", firing as f64),
             Reading::counter("alert_notifications_sent", "Requests that a receiver accepted", sent),
             Reading::counter("alert_notifications_failed", "Requests to receivers that failed", failed),
@@ -105,7 +127,7 @@ impl Alerts {
     }
 }
 
-/// Keeps a runner going for each rule that this node owns, until it is aborted.
+/// Keeps a runner going for each group that this node owns, until it is aborted.
 pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, inspector: Arc<Inspector>) {
     if inspector.config.cluster.is_multi_node() {
         tokio::time::sleep(JOIN_DELAY).await;
@@ -113,15 +135,16 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
     let started = tokio::time::Instant::now();
     let mut settings = fleet.dictionary.records().settings();
     settings.mark_changed();
-    let (config, diagnoses) = Default::default();
-    let queries = Semaphore::new(QUERIES_MAX);
-    let ctx = Arc::new(Context { alerts, source, fleet, inspector, config, queries, diagnoses });
-    let (mut known, mut rule_ids) = (None, BTreeSet::new());
+    let (config, bytes, diagnoses) = Default::default();
+    let (queries, groups) = (Semaphore::new(QUERIES_MAX), Semaphore::new(GROUPS_MAX));
+    let ctx =
+        Arc::new(Context { alerts, source, fleet, inspector, config, queries, groups, bytes, diagnoses });
+    let (mut known, mut group_ids) = (None, BTreeSet::new());
     let mut runners: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
     loop {
         if settings.has_changed().unwrap_or(false) {
-            let (configured, with_state) = split(&settings.borrow_and_update());
-            if known.as_ref() != Some(&configured) {
+            let (configured, with_state) = split(&settings.borrow_and_update(), known.as_ref());
+            if let Some(configured) = configured {
                 let parse = move || (Config::new(&configured), configured);
                 let Ok((config, configured)) = tokio::task::spawn_blocking(parse).await else { return };
                 ctx.alerts.deliveries.retain(&config);
@@ -129,11 +152,11 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
                 known = Some(configured);
             }
             // A rule that is gone still needs its alerts resolved.
-            rule_ids = with_state;
-            rule_ids.extend(ctx.config().rules.iter().filter(|it| it.is_enabled).map(|it| it.id.clone()));
+            group_ids = with_state;
+            group_ids.extend(ctx.config().group_ids().cloned());
         }
         runners.retain(|_, runner| !runner.is_finished());
-        for id in &rule_ids {
+        for id in &group_ids {
             let is_held_back = id.starts_with(rules::BUILTIN) && started.elapsed() < BUILTIN_DELAY;
             if !is_held_back && !runners.contains_key(id) && ctx.owns(id) {
                 let runner = tokio::spawn(runner::run(Arc::clone(&ctx), id.clone()));
@@ -144,11 +167,12 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
     }
 }
 
-/// The settings that configure alerting, and the IDs of the rules that have a state.
-fn split(all: &Settings) -> (Settings, BTreeSet<String>) {
-    let configured = settings::with_prefix(all, settings::CONFIG_KEY);
-    let configured = configured.map(|(key, body)| (key.clone(), body.clone())).collect();
-    (configured, settings::rules_with_state(all).map(str::to_owned).collect())
+/// The settings that configure rules, unless they are `known`, and the IDs of the groups that have a state.
+fn split(all: &Settings, known: Option<&Settings>) -> (Option<Settings>, BTreeSet<String>) {
+    let configured = || settings::with_prefix(all, settings::CONFIG_KEY);
+    let is_new = known.is_none_or(|known| configured().ne(known));
+    let copy = is_new.then(|| configured().map(|(key, body)| (key.clone(), body.clone())).collect());
+    (copy, settings::rules_with_state(all, "").map(|id| settings::group_id(id).to_owned()).collect())
 }
 
 impl<S> Context<S> {
@@ -156,8 +180,8 @@ impl<S> Context<S> {
         Arc::clone(&self.config.borrow())
     }
 
-    fn owns(&self, rule_id: &str) -> bool {
-        let shard = shard_of(string_hash(0, rule_id) as u32);
+    fn owns(&self, group_id: &str) -> bool {
+        let shard = shard_of(string_hash(0, group_id) as u32);
         let snapshot = self.fleet.peers.placement();
         let is_primary = snapshot
             .placement()

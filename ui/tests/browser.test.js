@@ -184,7 +184,7 @@ test("a rule is applied, and its alert is silenced", async () => {
   const rule = (expr) => `groups: [{name: browser, rules: [{alert: Always, expr: "${expr}"}]}]`;
   await page.goto(`${url}/alerts/rules`);
   await page.getByRole("button", { name: "Apply rule file" }).click();
-  await page.getByRole("textbox").fill(rule("vector(1)"));
+  await page.getByRole("textbox", { name: "A rule file" }).fill(rule("vector(1)"));
   await submit("Apply rule file");
   await submit("Close");
   await page.getByRole("link", { name: "Current" }).click();

@@ -83,7 +83,7 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
     ],
     service: (time) => {
       const { sent: _, ...statements } = service.statements(name, time, "");
-      const charts = processCharts({ service: name }, "host, pod, process, systemd_unit", rangeOf(time));
+      const charts = processCharts({ service: name }, ["host", "pod", "process"], rangeOf(time));
       return [
         ...queries(...Object.values(statements)),
         withRows(tagsStatement(name, "_1", time, "")),

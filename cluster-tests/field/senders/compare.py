@@ -20,7 +20,7 @@ QUERIES = [
 
 def rounded(value):
     if isinstance(value, dict):
-        return {key: rounded(item) for key, item in sorted(value.items()) if key not in ["sender", "via"]}
+        return {key: rounded(item) for key, item in sorted(value.items()) if key != "via"}
     if isinstance(value, list):
         return [rounded(item) for item in value]
     try:

@@ -8,8 +8,8 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Enough that some have the same owner as the rule that fires.
-const PENDING_RULES: usize = 12;
+/// They share their group, and so their owner, with the rule that fires.
+const PENDING_RULES: usize = 2;
 
 /// The owner of each rule, and since when its alert has been active.
 type Owners = BTreeMap<String, (Value, Value)>;

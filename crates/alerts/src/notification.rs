@@ -10,8 +10,6 @@ use serde::Serialize;
 
 use crate::{ALERT_NAME, Labels, timestamp};
 
-/// The label that ties an alert to a service's page and diagnosis.
-pub const SERVICE_LABEL: &str = "service";
 /// The number of alerts in a webhook's text.
 pub const LISTED_MAX: usize = 10;
 /// When Alertmanager resolves an alert that no node refreshes. Long enough for a restart or a takeover.
@@ -50,6 +48,11 @@ struct Webhook {
     alerts: Vec<WireAlert>,
 }
 
+/// The service whose page and diagnosis belong to an alert.
+pub fn service(alert: &Alert) -> Option<&String> {
+    ["metaflow_service", "service"].into_iter().find_map(|name| alert.labels.get(name))
+}
+
 impl Notification<'_> {
     /// The request body, as JSON.
     pub fn body(&self, kind: ReceiverKind) -> Vec<u8> {
@@ -75,7 +78,7 @@ impl Notification<'_> {
         WireAlert {
             status: is_webhook.then(|| alert.state.name()),
             labels: alert.labels.iter().map(|(name, value)| (legacy_name(name), value.clone())).collect(),
-            annotations,
+            annotations: annotations.into_iter().map(|(name, text)| (legacy_name(&name), text)).collect(),
             starts_at: timestamp(starts_at),
             // The node that resolved it may have a slower clock than the one that fired it.
             ends_at: alert.resolved_at.or(expiry).map(|end| timestamp(end.max(starts_at))),
@@ -110,12 +113,12 @@ impl Notification<'_> {
     }
 
     fn diagnosis(&self, alert: &Alert) -> Option<&String> {
-        self.diagnoses.get(alert.labels.get(SERVICE_LABEL)?).filter(|_| alert.state == AlertState::Firing)
+        self.diagnoses.get(service(alert)?).filter(|_| alert.state == AlertState::Firing)
     }
 
     /// The service's page from shortly before the alert, or else the list of alerts.
     fn link(&self, alert: &Alert) -> String {
-        let Some(service) = alert.labels.get(SERVICE_LABEL) else {
+        let Some(service) = service(alert) else {
             return format!("{}/alerts", self.base_url);
         };
         let service =

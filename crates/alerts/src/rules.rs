@@ -1,26 +1,31 @@
-//! Parses and validates rule files: Prometheus' format, in which `sql` or `check` may replace `expr`.
+//! Parses and validates rule files: Prometheus' and Loki's format, in which a rule may also have `sql` or
+//! `check`, and Kubernetes' `PrometheusRule` objects.
 
+mod syntax;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::{collections::BTreeSet, sync::LazyLock};
 
-use metaflow_api::alerts::{Language, Rule};
+use metaflow_api::alerts::{Language, Rule, RuleKind};
 use metaflow_promql::{Query, Steps};
-use metaflow_query::{ColumnKind, Compiled, Request};
+use metaflow_query::{ColumnKind, Compiled, Request, language::NAME};
 use serde::{Deserialize, Serialize};
-use serde_saphyr::Spanned;
 
-use crate::{Labels, template};
+use crate::{Labels, SETTING_BYTES_MAX, template, to_json};
+use syntax::{Document, GroupSyntax, RuleSyntax, Templates, Text};
 
 /// The prefix of the names of the built-in groups.
 pub const BUILTIN: &str = "builtin";
 /// The column of a SQL rule that is not a label.
 pub const VALUE_COLUMN: &str = "value";
-/// A group's and a rule's name are part of a setting's key, which has at most 511 bytes.
-const NAME_BYTES_MAX: usize = 128;
+/// The names of a file, a group and an alert are part of a setting's key, which has at most 511 bytes.
+pub const NAME_BYTES_MAX: usize = 150;
+const METRIC_BYTES_MAX: usize = 256;
 /// Labels and annotations of a rule, each.
-const TEMPLATES_MAX: usize = 32;
+const TEMPLATES_MAX: usize = 64;
+/// Samples take some seconds to reach the store, and a recorded value is never corrected.
+const RECORDING_OFFSET_SECONDS_DEFAULT: u32 = 10;
 const INTERVAL_SECONDS_DEFAULT: u32 = 60;
 /// The upper limit of all durations: 30 days.
 const SECONDS_MAX: u32 = 30 * 86_400;
@@ -28,6 +33,7 @@ const SECONDS_MAX: u32 = 30 * 86_400;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Group {
+    pub file: String,
     pub name: String,
     pub rules: Vec<Rule>,
 }
@@ -35,7 +41,9 @@ pub struct Group {
 #[derive(Debug, Default)]
 pub struct RuleFile {
     pub groups: Vec<Group>,
-    /// What has no effect, with its position.
+    /// The file's own name, or those of its objects.
+    pub names: BTreeSet<String>,
+    /// What may not have the intended effect, with its position.
     pub warnings: Vec<String>,
 }
 
@@ -47,42 +55,6 @@ pub enum Check {
     DiskAlmostFull,
     CertificateExpiring,
     RuleFailing,
-}
-
-type Text = Spanned<String>;
-type Templates = Option<BTreeMap<String, Text>>;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct FileSyntax {
-    groups: Vec<GroupSyntax>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct GroupSyntax {
-    name: Text,
-    interval: Option<Text>,
-    query_offset: Option<Text>,
-    #[serde(default)]
-    limit: u32,
-    labels: Templates,
-    #[serde(default)]
-    rules: Vec<RuleSyntax>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RuleSyntax {
-    alert: Option<Text>,
-    record: Option<Text>,
-    expr: Option<Text>,
-    sql: Option<Text>,
-    check: Option<Text>,
-    r#for: Option<Text>,
-    keep_firing_for: Option<Text>,
-    labels: Templates,
-    annotations: Templates,
 }
 
 impl Check {
@@ -105,122 +77,176 @@ impl Check {
 pub fn builtin() -> &'static [Group] {
     static FILE: LazyLock<RuleFile> = LazyLock::new(|| {
         // Any time will do for validation.
-        parse_any(include_str!("builtin.yaml"), 1_700_000_000, true).expect("the tests parse this file")
+        parse_any(include_str!("builtin.yaml"), "", 1_700_000_000, true).expect("the tests parse this file")
     });
     &FILE.groups
 }
 
 /// Parses a user's rule file. An error starts with its position.
-pub fn parse(yaml: &str, now: u32) -> Result<RuleFile, String> {
-    parse_any(yaml, now, false)
+pub fn parse(yaml: &str, name: &str, now: u32) -> Result<RuleFile, String> {
+    parse_any(yaml, name, now, false)
 }
 
-fn parse_any(yaml: &str, now: u32, is_builtin: bool) -> Result<RuleFile, String> {
-    let syntax: FileSyntax = serde_saphyr::from_str(yaml).map_err(|error| {
-        let message = error.without_snippet().to_string();
-        let Some(at) = error.location() else { return message };
-        let position = format!("line {}, column {}", at.line(), at.column());
-        format!("{position}: {}", message.trim_end_matches(&format!(" at {position}")))
-    })?;
-    let rules = syntax.groups.iter().flat_map(|group| &group.rules);
-    let recorded: Vec<&str> = rules.filter_map(|rule| Some(rule.record.as_ref()?.value.as_str())).collect();
-    let mut file = RuleFile::default();
-    for group in &syntax.groups {
-        let name = checked_name(&group.name)?;
-        if name.starts_with(BUILTIN) && !is_builtin {
-            return Err(at(&group.name, format!("group names that start with {BUILTIN:?} are reserved")));
+fn parse_any(yaml: &str, name: &str, now: u32, is_builtin: bool) -> Result<RuleFile, String> {
+    let (mut file, mut seen) = (RuleFile::default(), BTreeSet::new());
+    for Document { object, groups } in syntax::documents(yaml)? {
+        let file_name = object.unwrap_or_else(|| name.to_owned());
+        if !file_name.is_empty() {
+            check_name(&file_name, NAME_BYTES_MAX).map_err(|error| format!("file {file_name:?}: {error}"))?;
         }
-        if file.groups.iter().any(|other| other.name == name) {
-            return Err(at(&group.name, format!("the group {name:?} is defined twice")));
-        }
-        let mut rules = Vec::new();
-        for rule in &group.rules {
-            match (&rule.alert, &rule.record) {
-                (Some(name), None) => {
-                    let query = checked_query(name, rule, &recorded, now)?;
-                    rules.push(alerting_rule(name, query, rule, group, &mut file.warnings)?);
-                }
-                (None, Some(name)) => {
-                    file.warnings.push(at(name, format!("skipped the recording rule {}", name.value)));
-                }
-                (name, _) => {
-                    let location = [name, &rule.expr, &rule.sql].into_iter().flatten().next();
-                    return Err(at(location.unwrap_or(&group.name), "a rule needs either alert or record"));
-                }
+        for group in &groups {
+            let name = group.name.value.clone();
+            check_name(&name, NAME_BYTES_MAX).map_err(|error| at(&group.name, error))?;
+            if name.starts_with(BUILTIN) && !is_builtin {
+                return Err(at(&group.name, format!("group names that start with {BUILTIN:?} are reserved")));
             }
+            if !seen.insert((file_name.clone(), name.clone())) {
+                return Err(at(&group.name, format!("the group {name:?} is defined twice")));
+            }
+            let shared = shared_settings(group)?;
+            let rules =
+                group.rules.iter().flatten().map(|it| rule(it, group, &shared, now, &mut file.warnings));
+            file.groups.push(Group {
+                file: file_name.clone(),
+                name,
+                rules: rules.collect::<Result<_, _>>()?,
+            });
         }
-        file.groups.push(Group { name, rules });
+        file.names.insert(file_name);
     }
     Ok(file)
 }
 
-fn alerting_rule(
-    name: &Text,
-    (language, query): (Language, String),
-    rule: &RuleSyntax,
-    group: &GroupSyntax,
-    warnings: &mut Vec<String>,
-) -> Result<Rule, String> {
-    let mut labels = Labels::new();
-    // Labels decide where an alert goes, so they must not be left unexpanded.
-    for (label, text) in group.labels.iter().chain(&rule.labels).flatten() {
-        template::check(&text.value).map_err(|error| at(text, error))?;
-        labels.insert(checked_label(label).map_err(|error| at(text, error))?, text.value.clone());
-    }
-    let mut annotations = Labels::new();
-    for (label, text) in rule.annotations.iter().flatten() {
-        if let Err(error) = template::check(&text.value) {
-            warnings.push(at(text, format!("{error}; it is shown as written")));
-        }
-        annotations.insert(checked_label(label).map_err(|error| at(text, error))?, text.value.clone());
-    }
-    if labels.len().max(annotations.len()) > TEMPLATES_MAX {
-        return Err(at(name, format!("a rule can have {TEMPLATES_MAX} labels and as many annotations")));
-    }
+/// What all rules of a group have in common.
+fn shared_settings(group: &GroupSyntax) -> Result<Rule, String> {
+    let records = group.rules.iter().flatten().any(|rule| rule.record.is_some());
     Ok(Rule {
-        name: checked_name(name)?,
-        language,
-        query,
         interval_seconds: match seconds(group.interval.as_ref())? {
             0 => INTERVAL_SECONDS_DEFAULT,
             seconds => seconds,
         },
-        offset_seconds: seconds(group.query_offset.as_ref())?,
-        for_seconds: seconds(rule.r#for.as_ref())?,
-        keep_firing_seconds: seconds(rule.keep_firing_for.as_ref())?,
+        offset_seconds: match &group.query_offset {
+            None if records => RECORDING_OFFSET_SECONDS_DEFAULT,
+            offset => seconds(offset.as_ref())?,
+        },
         limit: group.limit,
-        labels,
-        annotations,
+        ..Rule::default()
     })
 }
 
-/// `recorded` are the names of the file's recording rules.
+fn rule(
+    syntax: &RuleSyntax,
+    group: &GroupSyntax,
+    shared: &Rule,
+    now: u32,
+    warnings: &mut Vec<String>,
+) -> Result<Rule, String> {
+    let (kind, name, bytes_max) = match (&syntax.alert, &syntax.record) {
+        (Some(name), None) => (RuleKind::Alerting, name, NAME_BYTES_MAX),
+        (None, Some(name)) => (RuleKind::Recording, name, METRIC_BYTES_MAX),
+        (name, _) => {
+            let location = [name, &syntax.expr, &syntax.sql].into_iter().flatten().next();
+            return Err(at(location.unwrap_or(&group.name), "a rule needs either alert or record"));
+        }
+    };
+    check_name(&name.value, bytes_max).map_err(|error| at(name, error))?;
+    let (language, query) = checked_query(name, syntax, now, warnings)?;
+    let rule = Rule {
+        name: name.value.clone(),
+        kind,
+        language,
+        query,
+        for_seconds: seconds(syntax.r#for.as_ref())?,
+        keep_firing_seconds: seconds(syntax.keep_firing_for.as_ref())?,
+        labels: checked_texts(&[&group.labels, &syntax.labels], kind, warnings)?,
+        annotations: checked_texts(&[&syntax.annotations], kind, warnings)?,
+        ..*shared
+    };
+    let is_for_alerts = rule.for_seconds + rule.keep_firing_seconds > 0 || !rule.annotations.is_empty();
+    let problem = match kind {
+        RuleKind::Recording if is_for_alerts => {
+            "only an alert can have for, keep_firing_for or annotations".to_owned()
+        }
+        RuleKind::Recording if rule.name.contains(['{', '}']) => {
+            "record takes a metric name; add labels with labels".to_owned()
+        }
+        _ if rule.labels.len().max(rule.annotations.len()) > TEMPLATES_MAX => {
+            format!("a rule can have {TEMPLATES_MAX} labels and as many annotations")
+        }
+        _ if to_json(&rule).len() > SETTING_BYTES_MAX => {
+            format!("a rule can have {} KiB", SETTING_BYTES_MAX >> 10)
+        }
+        _ => return Ok(rule),
+    };
+    Err(at(name, problem))
+}
+
+/// Labels or annotations, of which later ones win. A recording rule's are not templates.
+fn checked_texts(all: &[&Templates], kind: RuleKind, warnings: &mut Vec<String>) -> Result<Labels, String> {
+    let mut texts = Labels::new();
+    for (name, text) in all.iter().copied().flatten().flatten() {
+        let value = text.value.clone().unwrap_or_default();
+        if name == NAME || check_name(name, NAME_BYTES_MAX).is_err() {
+            return Err(at(text, format!("{name:?} is not a valid label name")));
+        }
+        if kind == RuleKind::Alerting {
+            template::parse(&value).map_err(|error| at(text, error))?;
+            if value.contains("$externalLabels") || value.contains(".ExternalLabels") {
+                warnings.push(at(text, "external labels are empty; those of a sender are in $labels"));
+            }
+        }
+        texts.insert(name.clone(), value);
+    }
+    Ok(texts)
+}
+
 fn checked_query(
     name: &Text,
     rule: &RuleSyntax,
-    recorded: &[&str],
     now: u32,
+    warnings: &mut Vec<String>,
 ) -> Result<(Language, String), String> {
-    let (language, text, result) = match (&rule.expr, &rule.sql, &rule.check) {
-        (Some(text), None, None) => (Language::Promql, text, check_promql(&text.value, recorded, now)),
-        (None, Some(text), None) => (Language::Sql, text, check_sql(&text.value, now)),
-        (None, None, Some(text)) => (Language::Check, text, Check::parse(&text.value).map(drop)),
-        _ => return Err(at(name, format!("rule {}: expected one of expr, sql and check", name.value))),
+    let about = |text: &Text, message: &str| at(text, format!("rule {}: {message}", name.value));
+    let (language, text) = match [&rule.expr, &rule.promql, &rule.logql, &rule.sql, &rule.check] {
+        [Some(text), None, None, None, None] if is_logql(&text.value, now) => {
+            if check_promql(&text.value, now).is_ok() {
+                warnings.push(about(text, "taken as LogQL; write logql or promql instead of expr to choose"));
+            }
+            (Language::Logql, text)
+        }
+        [Some(text), None, None, None, None] | [None, Some(text), None, None, None] => {
+            (Language::Promql, text)
+        }
+        [None, None, Some(text), None, None] => (Language::Logql, text),
+        [None, None, None, Some(text), None] => (Language::Sql, text),
+        [None, None, None, None, Some(text)] => (Language::Check, text),
+        _ => return Err(about(name, "expected one of expr, promql, logql, sql and check")),
     };
-    result.map_err(|error| at(text, format!("rule {}: {error}", name.value)))?;
-    Ok((language, text.value.trim_end().to_owned()))
+    let result = match language {
+        Language::Promql => check_promql(&text.value, now),
+        Language::Logql => metaflow_logql::rules::check(&text.value).map(drop).map_err(|it| it.to_string()),
+        Language::Sql => check_sql(&text.value, now),
+        Language::Check => Check::parse(&text.value).map(drop),
+    };
+    result.map(|()| (language, text.value.trim_end().to_owned())).map_err(|error| about(text, &error))
 }
 
-fn check_promql(text: &str, recorded: &[&str], now: u32) -> Result<(), String> {
+/// Prometheus' and Loki's files look the same, but a query for metrics names one.
+fn is_logql(text: &str, now: u32) -> bool {
+    let has_pipeline = || text.split('}').skip(1).any(|rest| rest.trim_start().starts_with('|'));
+    match metaflow_logql::rules::check(text) {
+        Ok(reads_logs) => reads_logs && (!text.contains(NAME) || check_promql(text, now).is_err()),
+        // This only decides whose error is shown.
+        Err(_) => has_pipeline() && check_promql(text, now).is_err(),
+    }
+}
+
+fn check_promql(text: &str, now: u32) -> Result<(), String> {
     let query = Query::parse(text, Steps::instant(i64::from(now) * 1_000)).map_err(|it| it.to_string())?;
     if !query.has_samples() {
         return Err("the expression must return an instant vector or a scalar".to_owned());
     }
-    let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && !"_:".contains(letter));
-    match words.find(|word| !word.is_empty() && recorded.contains(word)) {
-        Some(name) => Err(format!("recording rules are not evaluated; replace {name} with its expression")),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 fn check_sql(text: &str, now: u32) -> Result<(), String> {
@@ -239,25 +265,25 @@ fn check_sql(text: &str, now: u32) -> Result<(), String> {
                 column.name
             ));
         }
-        checked_label(&column.name).map_err(|error| format!("{error}; rename the column with AS"))?;
+        check_column(&column.name)?;
     }
     Ok(())
 }
 
-fn checked_name(name: &Text) -> Result<String, String> {
-    if (1..=NAME_BYTES_MAX).contains(&name.value.len()) && !name.value.contains(char::is_control) {
-        return Ok(name.value.clone());
+fn check_name(name: &str, bytes_max: usize) -> Result<(), String> {
+    if (1..=bytes_max).contains(&name.len()) && !name.contains(char::is_control) {
+        return Ok(());
     }
-    Err(at(name, format!("a name must have 1 to {NAME_BYTES_MAX} bytes and no control characters")))
+    Err(format!("a name must have 1 to {bytes_max} bytes and no control characters"))
 }
 
-fn checked_label(name: &str) -> Result<String, String> {
+fn check_column(name: &str) -> Result<(), String> {
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     let starts_well = name.starts_with(|letter: char| !letter.is_ascii_digit());
-    if is_word && starts_well && name != metaflow_query::language::NAME {
-        return Ok(name.to_owned());
+    if is_word && starts_well && name != NAME {
+        return Ok(());
     }
-    Err(format!("{name:?} is not a valid label name"))
+    Err(format!("{name:?} is not a valid label name; rename the column with AS"))
 }
 
 /// Parses a duration, rounded up. A missing one is 0.
@@ -269,6 +295,6 @@ fn seconds(text: Option<&Text>) -> Result<u32, String> {
     seconds.map(|seconds| seconds.ceil() as u32).ok_or_else(invalid)
 }
 
-fn at(text: &Text, message: impl std::fmt::Display) -> String {
+fn at<T>(text: &serde_saphyr::Spanned<T>, message: impl std::fmt::Display) -> String {
     format!("line {}, column {}: {message}", text.referenced.line(), text.referenced.column())
 }

@@ -1,32 +1,35 @@
 //! Rules, silences, receivers and alert states as replicated settings, and the changes that operators make.
 
+mod files;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
-use metaflow_api::alerts::{Change, Receiver, Rule, Silence};
+use metaflow_api::alerts::{Change, Language, Receiver, Rule, Silence};
 use metaflow_query::language::Matcher;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 
-use crate::rules::{self, Group};
-use crate::{Labels, timestamp};
+use crate::rules;
+use crate::{Labels, timestamp, to_json};
 
 /// All settings' bodies, by key.
 pub type Settings = BTreeMap<String, String>;
 
 /// The prefix of the keys that [`Config`] is made of.
 pub const CONFIG_KEY: &str = "alerts/";
+/// Followed by a file, a group and the number of a part of its rules.
 const GROUP_KEY: &str = "alerts/group/";
 const DISABLED_KEY: &str = "alerts/disabled/";
 const SILENCE_KEY: &str = "alerts/silence/";
 const RECEIVER_KEY: &str = "alerts/receiver/";
-/// Followed by a rule's ID, a line break and a node's ID. Each node writes its own, so that two nodes that
-/// both consider themselves a rule's owner cannot overwrite each other's alerts.
+/// Followed by lines with a rule's ID, a node's ID and a part. Each node writes its own, so that two nodes
+/// that both consider themselves a rule's owner cannot overwrite each other's alerts.
 const STATE_KEY: &str = "alert-state/";
 
 /// Rules in all groups, besides the built-in ones.
-const RULES_MAX: usize = 500;
+const RULES_MAX: usize = 10_000;
+const RULE_BYTES_MAX: usize = 32 << 20;
 const SILENCES_MAX: usize = 200;
 /// Silences reuse this many IDs, which bounds their tombstones.
 const SILENCE_IDS: u16 = 10_000;
@@ -41,6 +44,8 @@ const TEXT_BYTES_MAX: usize = 2_048;
 #[derive(Default)]
 pub struct Config {
     pub rules: Vec<Configured>,
+    /// The indexes of the enabled rules, by [`group_id`].
+    groups: BTreeMap<String, Vec<usize>>,
     pub silences: Vec<(Silence, Matchers)>,
     pub routes: Vec<Route>,
 }
@@ -48,6 +53,7 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Configured {
     pub id: String,
+    pub file: String,
     pub group: String,
     pub rule: Rule,
     pub is_enabled: bool,
@@ -74,21 +80,22 @@ pub struct Plan {
 impl Config {
     /// Skips settings that cannot be parsed; a newer release may have written them.
     pub fn new(settings: &Settings) -> Self {
-        let groups: Vec<Group> = read(settings, GROUP_KEY).collect();
-        let mut rules = Vec::new();
-        for group in rules::builtin().iter().chain(&groups) {
-            for (at, rule) in group.rules.iter().enumerate() {
-                // Rules that differ in their thresholds often share a name.
-                let repeat = group.rules[..at].iter().filter(|other| other.name == rule.name).count();
-                let is_disabled = group.name.starts_with(rules::BUILTIN)
-                    && settings.contains_key(&format!("{DISABLED_KEY}{}", rule.name));
-                let id = format!("{}\t{}\t{repeat}", group.name, rule.name);
-                rules.push(Configured {
-                    id,
-                    group: group.name.clone(),
-                    rule: rule.clone(),
-                    is_enabled: !is_disabled,
-                });
+        let (mut rules, mut groups) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        for rules::Group { file, name, rules: own } in
+            rules::builtin().iter().cloned().chain(files::groups(settings))
+        {
+            // Rules that differ in their thresholds often share a name.
+            let mut repeats = BTreeMap::new();
+            for rule in own {
+                let repeat = repeats.entry(rule.name.clone()).and_modify(|count| *count += 1).or_insert(0);
+                let is_enabled = !name.starts_with(rules::BUILTIN)
+                    || !settings.contains_key(&format!("{DISABLED_KEY}{}", rule.name));
+                let lane = if rule.language == Language::Check { "check" } else { "" };
+                let id = format!("{name}\t{file}\t{lane}\t{}\t{repeat}", rule.name);
+                if is_enabled {
+                    groups.entry(group_id(&id).to_owned()).or_default().push(rules.len());
+                }
+                rules.push(Configured { id, file: file.clone(), group: name.clone(), rule, is_enabled });
             }
         }
         let silences = read(settings, SILENCE_KEY)
@@ -96,7 +103,17 @@ impl Config {
         let routes = read(settings, RECEIVER_KEY).filter_map(|receiver: Receiver| {
             Some(Route { matchers: Matchers::parse(&receiver.matchers).ok()?, receiver })
         });
-        Self { rules, silences: silences.collect(), routes: routes.take(RECEIVERS_MAX).collect() }
+        Self { rules, groups, silences: silences.collect(), routes: routes.take(RECEIVERS_MAX).collect() }
+    }
+
+    /// The groups that have enabled rules.
+    pub fn group_ids(&self) -> impl Iterator<Item = &String> {
+        self.groups.keys()
+    }
+
+    /// A group's enabled rules, in the order of their evaluation.
+    pub fn group(&self, id: &str) -> Vec<&Configured> {
+        self.groups.get(id).into_iter().flatten().map(|at| &self.rules[*at]).collect()
     }
 
     /// The ID of a silence that matches these labels.
@@ -142,20 +159,29 @@ pub fn copy(settings: &Settings) -> Settings {
     own.map(|(key, body)| (key.clone(), body.clone())).collect()
 }
 
-/// The key of the state that a node has of a rule.
-pub fn state_key(rule_id: &str, node_id: u16) -> String {
-    format!("{STATE_KEY}{rule_id}\n{node_id}")
+/// The ID of the rules that are evaluated together with this one. The checks of a group are apart from its
+/// queries, because they must not wait for the store.
+pub fn group_id(rule_id: &str) -> &str {
+    rule_id.rsplitn(3, '\t').last().unwrap_or(rule_id)
+}
+
+/// How the keys of a node's state of a rule start.
+pub(crate) fn state_prefix(rule_id: &str, node_id: u16) -> String {
+    format!("{STATE_KEY}{rule_id}\n{node_id}\n")
 }
 
 /// The keys and bodies of all nodes' states of a rule.
-pub fn states(settings: &Settings, rule_id: &str) -> Vec<(String, String)> {
-    let states = with_prefix(settings, &format!("{STATE_KEY}{rule_id}\n"));
-    states.map(|(key, body)| (key.clone(), body.clone())).collect()
+pub fn states<'a>(
+    settings: &'a Settings,
+    rule_id: &str,
+) -> impl Iterator<Item = (&'a String, &'a String)> + use<'a> {
+    with_prefix(settings, &format!("{STATE_KEY}{rule_id}\n"))
 }
 
-/// The IDs of the rules that have a state. They may no longer exist.
-pub fn rules_with_state(settings: &Settings) -> impl Iterator<Item = &str> {
-    with_prefix(settings, STATE_KEY).filter_map(|(key, _)| Some(key[STATE_KEY.len()..].split_once('\n')?.0))
+/// The IDs with this prefix of the rules that have a state. They may repeat, and no longer exist.
+pub fn rules_with_state<'a>(settings: &'a Settings, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    let states = with_prefix(settings, &format!("{STATE_KEY}{prefix}"));
+    states.filter_map(|(key, _)| Some(key[STATE_KEY.len()..].split_once('\n')?.0))
 }
 
 /// Validates a change, except for a receiver's URL. `random` keeps apart the IDs of silences that are added
@@ -168,11 +194,14 @@ pub fn plan(settings: &Settings, change: &Change, now: u32, random: u16) -> Resu
         exists.then_some(plan).ok_or_else(|| format!("there is no {what} {name:?}"))
     };
     match change {
-        Change::ApplyRules { yaml, dry_run } => apply_rules(settings, yaml, *dry_run, now),
-        Change::RemoveGroup { name } if name.starts_with(rules::BUILTIN) => {
+        Change::ApplyRules { yaml, file, dry_run } => {
+            files::apply(settings, rules::parse(yaml, file, now)?, *dry_run)
+        }
+        Change::RemoveGroup { name, file: _ } if name.starts_with(rules::BUILTIN) => {
             Err("built-in rules cannot be removed, but each can be disabled".to_owned())
         }
-        Change::RemoveGroup { name } => remove(GROUP_KEY, "rule group", name),
+        Change::RemoveGroup { name, file } => files::remove(settings, file.as_deref(), Some(name)),
+        Change::RemoveFile { name } => files::remove(settings, Some(name), None),
         Change::EnableBuiltin { name, enabled } => enable(name, *enabled),
         Change::AddSilence { matchers, seconds, comment } => {
             if !(1..=SILENCE_SECONDS_MAX).contains(seconds) {
@@ -193,37 +222,6 @@ impl Plan {
     fn single(key: String, body: Option<String>, summary: String) -> Self {
         Self { writes: vec![(key, body)], summary: vec![summary], warnings: Vec::new() }
     }
-}
-
-fn apply_rules(settings: &Settings, yaml: &str, is_dry_run: bool, now: u32) -> Result<Plan, String> {
-    let file = rules::parse(yaml, now)?;
-    let others =
-        read(settings, GROUP_KEY).filter(|it: &Group| file.groups.iter().all(|new| new.name != it.name));
-    let count = others
-        .map(|group| group.rules.len())
-        .chain(file.groups.iter().map(|it| it.rules.len()))
-        .sum::<usize>();
-    if count > RULES_MAX {
-        return Err(format!("the cluster would have {count} rules; the limit is {RULES_MAX}"));
-    }
-    let mut plan = Plan { warnings: file.warnings, ..Plan::default() };
-    for group in file.groups {
-        let key = format!("{GROUP_KEY}{}", group.name);
-        let body = (!group.rules.is_empty()).then(|| to_json(&group));
-        let effect = match (settings.get(&key), &body) {
-            (old, new) if old == new.as_ref() => "unchanged",
-            (None, _) => "created",
-            (_, None) => "removed",
-            _ => "replaced",
-        };
-        if effect != "unchanged" && !is_dry_run {
-            plan.writes.push((key, body));
-        }
-        let (rules, note) = (group.rules.len(), if is_dry_run { " (dry run)" } else { "" });
-        let noun = if rules == 1 { "rule" } else { "rules" };
-        plan.summary.push(format!("group {} with {rules} {noun}: {effect}{note}", group.name));
-    }
-    Ok(plan)
 }
 
 fn enable(name: &str, is_enabled: bool) -> Result<Plan, String> {
@@ -280,8 +278,4 @@ fn set_receiver(settings: &Settings, receiver: &Receiver) -> Result<Plan, String
 
 fn read<T: DeserializeOwned>(settings: &Settings, prefix: &str) -> impl Iterator<Item = T> {
     with_prefix(settings, prefix).filter_map(|(_, body)| serde_json::from_str(body).ok())
-}
-
-fn to_json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("all maps have strings as keys")
 }

@@ -8,25 +8,29 @@
 //! last did. A node replicates that before it sends anything, so whichever node takes the rule over knows
 //! who is owed a resolved notification. Delivery is at least once.
 
+mod replica;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashMap};
 
 use metaflow_api::alerts::{Alert, AlertState, ReceiverKind, Rule};
+use metaflow_promql::Series;
+use metaflow_query::language::NAME;
 use serde::{Deserialize, Serialize};
 
+use crate::results::{Active, Instance, hash, sample};
 use crate::settings::Config;
-use crate::{ALERT_NAME, Labels, template};
+use crate::{ALERT_METRICS, Labels, to_json};
+pub use replica::{Replica, Update};
 
-/// Pending and firing alerts per rule.
-pub const ALERTS_MAX: usize = 100;
-/// Includes resolved alerts. With the limits on labels and receivers, a state fits in one setting.
-const ENTRIES_MAX: usize = 120;
-/// The size of an alert's labels as JSON.
-const LABEL_BYTES_MAX: usize = 1_500;
-/// What is kept of each value if the labels are larger.
-const SHORT_VALUE_BYTES: usize = 100;
+/// Pending and firing alerts per rule, and how many it may have whatever memory other rules take.
+pub const ALERTS_MAX: usize = 20_000;
+const ALERTS_RESERVED: usize = 100;
+/// The size of an entry as JSON besides its labels and annotations, with all receivers.
+const ENTRY_BYTES: usize = 600;
+/// Alerts in one request to a receiver.
+pub const NOTIFIED_MAX: usize = 500;
 /// After a longer time without an evaluation, nothing is known about pending alerts. Prometheus has the same
 /// tolerance.
 const OUTAGE_SECONDS_MAX: u32 = 3_600;
@@ -37,24 +41,6 @@ const RESOLVED_RETRY_SECONDS: u32 = 86_400;
 const REMINDER_SECONDS: u32 = 4 * 3_600;
 /// How often Alertmanager gets a firing alert, which it would otherwise let expire.
 const REFRESH_SECONDS: u32 = 60;
-
-/// The result of a rule's query.
-#[derive(Debug, Default)]
-pub struct Samples {
-    pub values: Vec<(Labels, f64)>,
-    pub coverage: Coverage,
-    pub warnings: Vec<String>,
-}
-
-/// Which alerts may be missing from a result although their condition holds.
-#[derive(Debug, Default)]
-pub enum Coverage {
-    #[default]
-    Complete,
-    /// Those whose label `node` is one of these.
-    WithoutNodes(Vec<String>),
-    Partial,
-}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -67,10 +53,8 @@ pub struct State {
 /// What a transition gave up, which the caller must report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Losses {
-    /// Results beyond [`ALERTS_MAX`].
+    /// Results beyond [`ALERTS_MAX`] or the available memory.
     pub omitted: usize,
-    /// Results whose labels are too large, or the same as those of an earlier one.
-    pub invalid: usize,
     /// Pending alerts whose `for` starts again after an outage.
     pub restarted: usize,
     /// Resolved alerts that a receiver will never hear of.
@@ -80,7 +64,13 @@ pub struct Losses {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Entry {
+    /// See [`Instance`] for these four.
+    #[serde(skip)]
+    id: u64,
+    #[serde(skip)]
+    bytes: usize,
     labels: Labels,
+    annotations: Labels,
     value: String,
     active_at: u32,
     fired_at: Option<u32>,
@@ -96,20 +86,24 @@ impl State {
         self.alerts.is_empty()
     }
 
-    /// Applies an evaluation. After an error, the state is unchanged.
-    pub fn evaluate(&mut self, rule: &Rule, samples: &Samples, now: u32) -> Result<Losses, String> {
-        let results = label(rule, &samples.values)?;
+    /// An upper bound on its size as JSON.
+    pub fn bytes(&self) -> usize {
+        self.alerts.iter().map(|alert| ENTRY_BYTES + alert.bytes).sum()
+    }
+
+    /// Applies an evaluation. New alerts may take `free_bytes`.
+    pub fn evaluate(&mut self, rule: &Rule, active: Active, mut free_bytes: usize, now: u32) -> Losses {
         let restarted = self.forget_pending_after_outage(rule, now);
         self.evaluated_at = now;
-        let mut new: BTreeMap<&Labels, f64> =
-            results.iter().map(|(labels, value)| (labels, *value)).collect();
+        let order = Vec::from_iter(active.alerts.iter().map(|alert| alert.id));
+        let mut new: HashMap<_, _> = active.alerts.into_iter().map(|alert| (alert.id, alert)).collect();
         self.alerts.retain_mut(|alert| {
             if alert.resolved_at.is_some() {
                 return true;
             }
-            match new.remove(&alert.labels) {
-                Some(value) => alert.observe(rule, value, now),
-                None if samples.coverage.may_lack(&alert.labels) => {}
+            match new.remove(&alert.id) {
+                Some(instance) => alert.observe(rule, instance, now),
+                None if active.coverage.may_lack(&alert.labels) => {}
                 None if alert.fired_at.is_none() => return false,
                 None => {
                     let missing_for = now.saturating_sub(*alert.missing_since.get_or_insert(now));
@@ -119,19 +113,32 @@ impl State {
             true
         });
         // Known alerts keep their places, and the query's order decides among the others.
-        let capacity =
-            ALERTS_MAX.saturating_sub(self.alerts.iter().filter(|it| it.resolved_at.is_none()).count());
-        for (labels, value) in results.iter().filter(|(labels, _)| new.contains_key(labels)).take(capacity) {
-            let mut alert = Entry { labels: labels.clone(), active_at: now, ..Entry::default() };
-            alert.observe(rule, *value, now);
+        let (mut count, mut omitted) = (self.alerts.len() - self.count(AlertState::Resolved), 0);
+        for instance in order.iter().filter_map(|id| new.remove(id)) {
+            free_bytes = free_bytes.saturating_sub(ENTRY_BYTES + instance.bytes);
+            if count >= if free_bytes > 0 { ALERTS_MAX } else { ALERTS_RESERVED } {
+                omitted += 1;
+                continue;
+            }
+            let mut alert = Entry { active_at: now, ..Entry::default() };
+            alert.observe(rule, instance, now);
             self.alerts.push(alert);
+            count += 1;
         }
-        Ok(Losses {
-            omitted: new.len().saturating_sub(capacity),
-            invalid: samples.values.len() - results.len(),
-            restarted,
-            undelivered: self.normalize(now),
-        })
+        Losses { omitted, restarted, undelivered: self.normalize(now) }
+    }
+
+    /// The samples of [`ALERT_METRICS`].
+    pub fn series(&self) -> Vec<Series> {
+        let [states, times] = ALERT_METRICS.map(|name| (NAME, name));
+        let all = self.alerts.iter().filter(|alert| alert.resolved_at.is_none()).flat_map(|alert| {
+            let labels = || alert.labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+            [
+                sample(labels().chain([states, ("alertstate", alert.state().name())]), 1.0),
+                sample(labels().chain([times]), alert.active_at.into()),
+            ]
+        });
+        all.collect()
     }
 
     /// Resolves all alerts, for a rule that was removed or disabled.
@@ -143,23 +150,27 @@ impl State {
         Losses { undelivered: self.normalize(now), ..Losses::default() }
     }
 
-    /// Merges the state that another node, or an earlier run of this one, has left.
-    pub fn absorb(&mut self, mut other: Self, rule: &Rule, now: u32) -> Losses {
-        let restarted =
-            other.forget_pending_after_outage(rule, now) + self.forget_pending_after_outage(rule, now);
-        // The newer values win.
-        if other.evaluated_at > self.evaluated_at {
-            std::mem::swap(self, &mut other);
+    /// Merges the states that other nodes, or an earlier run of this one, have left.
+    pub fn absorb(&mut self, mut others: Vec<Self>, rule: &Rule, now: u32) -> Losses {
+        for alert in others.iter_mut().flat_map(|other| &mut other.alerts) {
+            (alert.id, alert.bytes) =
+                (hash(&alert.labels), to_json(&[&alert.labels, &alert.annotations]).len());
         }
-        self.alerts.append(&mut other.alerts);
-        Losses { omitted: 0, invalid: 0, restarted, undelivered: self.normalize(now) }
+        others.insert(0, std::mem::take(self));
+        // The newer values win.
+        others.sort_by_key(|state| std::cmp::Reverse(state.evaluated_at));
+        let restarted = others.iter_mut().map(|state| state.forget_pending_after_outage(rule, now)).sum();
+        self.evaluated_at = others[0].evaluated_at;
+        self.alerts = others.into_iter().flat_map(|state| state.alerts).collect();
+        Losses { omitted: 0, restarted, undelivered: self.normalize(now) }
     }
 
     /// Adds the receivers that must hear of each firing alert, and forgets those that no longer exist.
     pub fn address(&mut self, config: &Config, now: u32) {
         for alert in &mut self.alerts {
             alert.notified.retain(|name, _| config.routes.iter().any(|route| route.receiver.name == *name));
-            if alert.state() == AlertState::Firing && config.silence_of(&alert.labels, now).is_none() {
+            let is_open = alert.state() == AlertState::Firing && alert.notified.len() < config.routes.len();
+            if is_open && config.silence_of(&alert.labels, now).is_none() {
                 for route in config.routes.iter().filter(|route| route.matchers.accept(&alert.labels)) {
                     alert.notified.entry(route.receiver.name.clone()).or_default();
                 }
@@ -167,7 +178,7 @@ impl State {
         }
     }
 
-    /// The alerts to send to a receiver now.
+    /// The next alerts to send to a receiver.
     pub fn due(&self, name: &str, kind: ReceiverKind, rule: &Rule, config: &Config, now: u32) -> Vec<Alert> {
         let is_due = |alert: &&Entry| {
             let Some(&sent_at) = alert.notified.get(name) else { return false };
@@ -180,13 +191,23 @@ impl State {
                 ReceiverKind::Alertmanager => age >= REFRESH_SECONDS && (sent_at > 0 || is_audible()),
             }
         };
-        self.alerts.iter().filter(is_due).map(|alert| alert.describe(rule, config, now)).collect()
+        self.alerts
+            .iter()
+            .filter(is_due)
+            .take(NOTIFIED_MAX)
+            .map(|alert| alert.describe(rule, config, now))
+            .collect()
     }
 
     /// Records that a receiver has accepted the result of [`Self::due`].
     pub fn delivered(&mut self, name: &str, sent: &[Alert], now: u32) {
+        let sent: HashMap<_, _> = sent.iter().map(|alert| (hash(&alert.labels), alert)).collect();
         for alert in &mut self.alerts {
-            if sent.iter().any(|it| it.state == alert.state() && it.labels == alert.labels) {
+            // It may have resolved, or even fired again, while the request was under way.
+            if sent
+                .get(&alert.id)
+                .is_some_and(|it| it.state == alert.state() && it.fired_at == alert.fired_at)
+            {
                 match alert.resolved_at {
                     Some(_) => alert.notified.remove(name),
                     None => alert.notified.insert(name.to_owned(), now),
@@ -206,18 +227,6 @@ impl State {
         self.alerts.iter().filter(|alert| alert.state() == state).count()
     }
 
-    /// Whether the states differ in more than values and the times of repeated events.
-    pub fn has_changed_since(&self, other: &Self) -> bool {
-        let essence = |state: &Self| -> Vec<Entry> {
-            let entries = state.alerts.iter().map(|alert| {
-                let notified = alert.notified.iter().map(|(name, at)| (name.clone(), u32::from(*at > 0)));
-                Entry { value: String::new(), notified: notified.collect(), ..alert.clone() }
-            });
-            entries.collect()
-        };
-        essence(self) != essence(other)
-    }
-
     fn forget_pending_after_outage(&mut self, rule: &Rule, now: u32) -> usize {
         let before = self.alerts.len();
         if now.saturating_sub(self.evaluated_at) > rule.interval_seconds.saturating_add(OUTAGE_SECONDS_MAX) {
@@ -232,15 +241,18 @@ impl State {
         // What must be kept comes first.
         entries
             .sort_by_key(|alert| (alert.state(), alert.resolved_at.is_some() && alert.notified.is_empty()));
+        let mut places = HashMap::<u64, usize>::new();
         for entry in entries {
             // A pending alert cannot stand in for an earlier one whose resolved notification is due.
             let is_same = |known: &&mut Entry| {
-                known.labels == entry.labels
-                    && (known.state(), entry.state()) != (AlertState::Pending, AlertState::Resolved)
+                (known.state(), entry.state()) != (AlertState::Pending, AlertState::Resolved)
             };
-            match self.alerts.iter_mut().find(is_same) {
+            match places.get(&entry.id).map(|at| &mut self.alerts[*at]).filter(is_same) {
                 Some(known) => known.merge(entry),
-                None => self.alerts.push(entry),
+                None => {
+                    places.insert(entry.id, self.alerts.len());
+                    self.alerts.push(entry);
+                }
             }
         }
         let (mut kept, mut lost) = (0, 0);
@@ -248,7 +260,7 @@ impl State {
             let is_owed = !alert.notified.is_empty();
             let seconds_max = if is_owed { RESOLVED_RETRY_SECONDS } else { RESOLVED_SHOWN_SECONDS };
             let is_current = alert.resolved_at.is_none_or(|at| now.saturating_sub(at) < seconds_max);
-            let is_kept = is_current && kept < ENTRIES_MAX;
+            let is_kept = is_current && kept < 2 * ALERTS_MAX;
             kept += usize::from(is_kept);
             lost += usize::from(!is_kept && is_owed);
             is_kept
@@ -266,8 +278,10 @@ impl Entry {
         }
     }
 
-    fn observe(&mut self, rule: &Rule, value: f64, now: u32) {
-        (self.value, self.missing_since) = (template::number(value), None);
+    fn observe(&mut self, rule: &Rule, instance: Instance, now: u32) {
+        let Instance { id, labels, annotations, value, bytes } = instance;
+        (self.id, self.labels, self.annotations, self.bytes) = (id, labels, annotations, bytes);
+        (self.value, self.missing_since) = (number(value), None);
         if now.saturating_sub(self.active_at) >= rule.for_seconds {
             self.fired_at.get_or_insert(now);
         }
@@ -288,13 +302,13 @@ impl Entry {
     }
 
     fn describe(&self, rule: &Rule, config: &Config, now: u32) -> Alert {
-        let value = self.value.parse().unwrap_or(f64::NAN);
-        let expand =
-            |(name, text): (&String, &String)| (name.clone(), template::expand(text, &self.labels, value));
+        let mut annotations = rule.annotations.clone();
+        annotations.retain(|_, text| !text.contains("{{"));
+        annotations.extend(self.annotations.clone());
         Alert {
             state: self.state(),
             labels: self.labels.clone(),
-            annotations: rule.annotations.iter().map(expand).collect(),
+            annotations,
             value: self.value.clone(),
             active_at: self.active_at,
             fired_at: self.fired_at,
@@ -304,42 +318,11 @@ impl Entry {
     }
 }
 
-impl Coverage {
-    fn may_lack(&self, labels: &Labels) -> bool {
-        match self {
-            Self::Complete => false,
-            Self::WithoutNodes(nodes) => labels.get("node").is_some_and(|node| nodes.contains(node)),
-            Self::Partial => true,
-        }
+/// Formats a number as briefly as possible without rounding it.
+fn number(value: f64) -> String {
+    if (1e-4..1e21).contains(&value.abs()) {
+        value.to_string()
+    } else {
+        metaflow_template::significant(value, None)
     }
-}
-
-/// Turns the labels of results into those of alerts. Senders choose label values, so no single result may
-/// fail the rule: it is left out if it repeats another's labels, or if they cannot be shortened enough.
-fn label(rule: &Rule, values: &[(Labels, f64)]) -> Result<Vec<(Labels, f64)>, String> {
-    if rule.limit > 0 && values.len() > rule.limit as usize {
-        return Err(format!("{} results exceed the group's limit of {}", values.len(), rule.limit));
-    }
-    let mut seen = BTreeSet::new();
-    let labeled = values.iter().filter_map(|(own, value)| {
-        let mut labels = own.clone();
-        labels.extend(rule.labels.iter().map(|(name, it)| (name.clone(), template::expand(it, own, *value))));
-        labels.insert(ALERT_NAME.to_owned(), rule.name.clone());
-        labels.retain(|name, value| !value.is_empty() && name != metaflow_query::language::NAME);
-        Some((shortened(labels).filter(|labels| seen.insert(labels.clone()))?, *value))
-    });
-    Ok(labeled.collect())
-}
-
-fn shortened(mut labels: Labels) -> Option<Labels> {
-    let fits = |labels: &Labels| serde_json::to_vec(labels).is_ok_and(|json| json.len() <= LABEL_BYTES_MAX);
-    if fits(&labels) {
-        return Some(labels);
-    }
-    for (_, value) in
-        labels.iter_mut().filter(|(name, it)| *name != ALERT_NAME && it.len() > SHORT_VALUE_BYTES)
-    {
-        *value = format!("{}...", &value[..value.floor_char_boundary(SHORT_VALUE_BYTES)]);
-    }
-    Some(labels).filter(fits)
 }

@@ -1,148 +1,184 @@
-//! The part of Go's template language that labels and annotations commonly use: `$labels`, `$value`, and
-//! pipelines of formatting functions. There are no conditions, loops, variables or queries.
+//! Prometheus' dialect of templates, for the labels and annotations of alerts.
 
-use crate::Labels;
+use std::{cell::RefCell, collections::HashMap, net::IpAddr};
+
+use metaflow_promql::Series;
+use metaflow_query::language::{Labels, SearchGuard, duration};
+use metaflow_template::{Dialect, Scope, Template, Value, significant, url_escape};
 
 /// Longer results are truncated.
-const TEXT_BYTES_MAX: usize = 2_048;
-/// Maximum precision in `printf`.
-const DIGITS_MAX: usize = 17;
+pub const TEXT_BYTES_MAX: usize = 8 << 10;
+/// Different queries in one evaluation of a rule, and their results together.
+const QUERIES_MAX: usize = 100;
+const QUERY_RESULTS_MAX: usize = 20_000;
+const DIGITS: Option<usize> = Some(4);
+const SMALL: [&str; 8] = ["m", "u", "n", "p", "f", "a", "z", "y"];
 
-#[derive(Clone)]
-enum Value {
-    Number(f64),
-    Text(String),
+const DIALECT: Dialect = Dialect {
+    functions: &[
+        (0, 0, "now externalURL pathPrefix"),
+        (1, 1, "query first value strvalue safeHtml graphLink tableLink stripPort stripDomain parseDuration"),
+        (
+            1,
+            1,
+            "humanize humanize1024 humanizeDuration humanizePercentage humanizeTimestamp toTime toDuration",
+        ),
+        (2, 2, "label sortByLabel"),
+        (0, usize::MAX, "args"),
+    ],
+    variables: &[
+        ("labels", "Labels"),
+        ("value", "Value"),
+        ("externalLabels", "ExternalLabels"),
+        ("externalURL", "ExternalURL"),
+    ],
+};
+
+/// Evaluates PromQL at the time of the rule.
+pub type RunQuery<'a> = &'a dyn Fn(&str) -> Result<Vec<Series>, String>;
+
+/// What the templates of one evaluation share.
+pub struct Environment<'a> {
+    base_url: &'a str,
+    time: u32,
+    run_query: RunQuery<'a>,
+    /// By query, with the number of its results.
+    queries: RefCell<HashMap<String, (Outcome, usize)>>,
 }
 
-/// Expands a template. Unsupported actions stay as they are written.
-pub fn expand(template: &str, labels: &Labels, value: f64) -> String {
-    expand_reporting(template, labels, value).0
+type Outcome = Result<Value, String>;
+
+/// The data of one alert.
+pub struct Alert<'a> {
+    environment: &'a Environment<'a>,
+    labels: Value,
+    value: f64,
 }
 
-/// Fails if a template has an unsupported action.
-pub(crate) fn check(template: &str) -> Result<(), String> {
-    let unsupported = expand_reporting(template, &Labels::new(), 0.0).1;
-    unsupported.map_or(Ok(()), |action| Err(format!("the template action {action} is not supported")))
+pub fn parse(text: &str) -> Result<Template, String> {
+    Template::parse(text, DIALECT)
 }
 
-/// Formats a number as briefly as possible without rounding it.
-pub(crate) fn number(value: f64) -> String {
-    match value.abs() {
-        f64::INFINITY => if value > 0.0 { "+Inf" } else { "-Inf" }.to_owned(),
-        size if size >= 1e21 || (size > 0.0 && size < 1e-4) => format!("{value:e}"),
-        _ => value.to_string(),
+impl<'a> Environment<'a> {
+    pub fn new(base_url: &'a str, time: u32, run_query: RunQuery<'a>) -> Self {
+        Self { base_url, time, run_query, queries: RefCell::default() }
     }
-}
 
-/// Also returns the first unsupported action.
-fn expand_reporting<'a>(mut rest: &'a str, labels: &Labels, value: f64) -> (String, Option<&'a str>) {
-    let (mut text, mut unsupported) = (String::new(), None);
-    while let Some(start) = rest.find("{{").filter(|_| text.len() < TEXT_BYTES_MAX) {
-        let Some(length) = rest[start + 2..].find("}}") else {
-            unsupported.get_or_insert("{{ without }}");
-            break;
+    pub fn alert(&'a self, labels: &Labels, value: f64) -> Alert<'a> {
+        Alert { environment: self, labels: Value::labels(labels.iter()), value }
+    }
+
+    fn query(&self, text: &str) -> Outcome {
+        let mut known = self.queries.borrow_mut();
+        if let Some((outcome, _)) = known.get(text) {
+            return outcome.clone();
+        }
+        if known.len() >= QUERIES_MAX {
+            return Err(format!("the rule's templates have more than {QUERIES_MAX} different queries"));
+        }
+        let capacity = QUERY_RESULTS_MAX - known.values().map(|(_, count)| count).sum::<usize>();
+        let sample = |it: &Series| {
+            Value::map([("Labels", Value::labels(it.labels.iter())), ("Value", Value::Float(it.values[0]))])
         };
-        let (before, action) = (&rest[..start], &rest[start..start + length + 4]);
-        let inner = &action[2..action.len() - 2];
-        rest = &rest[start + action.len()..];
-        text.push_str(if inner.starts_with("- ") { before.trim_end() } else { before });
-        rest = if inner.ends_with(" -") { rest.trim_start() } else { rest };
-        match pipeline(inner.trim_start_matches("- ").trim_end_matches(" -"), labels, value) {
-            Some(result) => text.push_str(&result.into_text()),
-            None => {
-                unsupported.get_or_insert(action);
-                text.push_str(action);
+        let (outcome, count) = match (self.run_query)(text) {
+            Ok(all) if all.len() <= capacity => {
+                (Ok(Value::List(all.iter().map(sample).collect())), all.len())
             }
-        }
+            Ok(_) => (Err(format!("the rule's templates query more than {QUERY_RESULTS_MAX} series")), 0),
+            Err(error) => (Err(error), 0),
+        };
+        known.insert(text.to_owned(), (outcome.clone(), count));
+        outcome
     }
-    text.push_str(rest);
-    text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
-    (text, unsupported)
 }
 
-fn pipeline(action: &str, labels: &Labels, value: f64) -> Option<Value> {
-    let label = |name: &str| Value::Text(labels.get(name).cloned().unwrap_or_default());
-    let operand = |word: &str| match word {
-        "$value" | ".Value" => Some(Value::Number(value)),
-        "$labels" | ".Labels" => {
-            let pairs: Vec<_> = labels.iter().map(|(name, value)| format!("{name}:{value}")).collect();
-            Some(Value::Text(format!("map[{}]", pairs.join(" "))))
+impl Alert<'_> {
+    pub fn expand(&self, template: &Template) -> Result<String, String> {
+        let text = SearchGuard::run(|| Ok(()), |guard| template.render(self, guard));
+        let text = text.map_err(|error| error.to_string())??;
+        Ok(text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned())
+    }
+}
+
+impl Scope for Alert<'_> {
+    fn field(&self, name: &str) -> Outcome {
+        Ok(match name {
+            "Labels" => self.labels.clone(),
+            "Value" => Value::Float(self.value),
+            "ExternalLabels" => Value::labels([]),
+            "ExternalURL" => self.environment.base_url.into(),
+            _ => return Err(format!("there is no field {name:.40}; write a label as $labels.{name:.40}")),
+        })
+    }
+
+    fn all(&self) -> Value {
+        Value::map(DIALECT.variables.iter().filter_map(|(_, name)| Some((*name, self.field(name).ok()?))))
+    }
+
+    fn call(&self, name: &str, arguments: &[Value]) -> Outcome {
+        let Environment { base_url, time, .. } = *self.environment;
+        let label = |sample: &Value, name: &str| sample.field("Labels")?.field(name);
+        Ok(match (name, arguments) {
+            ("now", _) => Value::Float(time.into()),
+            ("externalURL", _) => base_url.into(),
+            ("pathPrefix", _) => {
+                base_url.match_indices('/').nth(2).map_or("", |(at, _)| &base_url[at..]).into()
+            }
+            ("args", _) => Value::map((0..).map(|at| format!("arg{at}")).zip(arguments.iter().cloned())),
+            ("query", [text]) => self.environment.query(&text.text())?,
+            ("first", [Value::List(all)]) => {
+                all.first().ok_or("first() called on vector with no elements")?.clone()
+            }
+            ("sortByLabel", [name, Value::List(all)]) => {
+                let mut all = all.to_vec();
+                all.sort_by_cached_key(|it| label(it, &name.text()).map(|value| value.text().into_owned()));
+                Value::List(all.into())
+            }
+            ("first" | "sortByLabel", _) => return Err(format!("{name} needs the result of a query")),
+            ("value", [sample]) => sample.field("Value")?,
+            ("strvalue", [sample]) => label(sample, "__value__")?,
+            ("label", [name, sample]) => label(sample, &name.text())?,
+            _ => convert(name, &arguments[0])?,
+        })
+    }
+}
+
+fn convert(function: &str, value: &Value) -> Outcome {
+    let text = value.text();
+    let invalid = |what| format!("{function} needs a {what}, not {text:.40}");
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, _)) if host.ends_with(']') || !host.contains(':') => {
+            (host.trim_matches(['[', ']']), &text[host.len()..])
         }
-        _ => match word.strip_prefix("$labels.").or_else(|| word.strip_prefix(".Labels.")) {
-            Some(name) => Some(label(name)),
-            None => unquote(word).map(|text| Value::Text(text.to_owned())),
-        },
+        _ => (&*text, ""),
     };
-    let mut result = None;
-    for command in words(action)?.split(|word| *word == "|") {
-        result = Some(match (command, result) {
-            ([word], None) => operand(word)?,
-            (["index", "$labels" | ".Labels", name], None) => label(unquote(name)?),
-            (["printf", format, word], None) => printf(unquote(format)?, operand(word)?)?,
-            (["printf", format], Some(piped)) => printf(unquote(format)?, piped)?,
-            ([function, word], None) => call(function, operand(word)?)?,
-            ([function], Some(piped)) => call(function, piped)?,
-            _ => return None,
-        });
-    }
-    result
+    Ok(match function {
+        "safeHtml" => value.clone(),
+        "graphLink" | "tableLink" => format!("/explore?query={}", url_escape(&text)).into(),
+        "stripPort" => host.into(),
+        "stripDomain" if host.parse::<IpAddr>().is_ok() => value.clone(),
+        "stripDomain" => [host.split('.').next().unwrap_or(host), port].concat().into(),
+        "parseDuration" => {
+            let (sign, size) = text.strip_prefix('-').map_or((1.0, &*text), |size| (-1.0, size));
+            Value::Float(sign * duration::seconds(size).ok_or_else(|| invalid("duration"))?)
+        }
+        _ => humanize(function, value.number().ok_or_else(|| invalid("number"))?),
+    })
 }
 
-/// Splits an action into strings, pipes and other words.
-fn words(action: &str) -> Option<Vec<&str>> {
-    let (mut words, mut rest) = (Vec::new(), action.trim_start());
-    while let Some(first) = rest.chars().next() {
-        let length = match first {
-            '|' => 1,
-            '"' | '`' => rest[1..].find(first)? + 2,
-            _ => rest.find(|letter: char| letter.is_whitespace() || letter == '|').unwrap_or(rest.len()),
-        };
-        words.push(&rest[..length]);
-        rest = rest[length..].trim_start();
-    }
-    Some(words)
-}
-
-fn unquote(word: &str) -> Option<&str> {
-    let plain = word.strip_prefix('"').and_then(|it| it.strip_suffix('"')).filter(|it| !it.contains('\\'));
-    plain.or_else(|| word.strip_prefix('`')?.strip_suffix('`'))
-}
-
-fn call(function: &str, argument: Value) -> Option<Value> {
-    let number = argument.to_number();
-    Some(Value::Text(match function {
-        "humanize" if number != 0.0 && number.abs() < 1.0 => scaled(number, 0.001, &["m", "u", "n", "p"]),
-        "humanize" => scaled(number, 1_000.0, &["k", "M", "G", "T", "P", "E"]),
-        "humanize1024" => scaled(number, 1_024.0, &["ki", "Mi", "Gi", "Ti", "Pi", "Ei"]),
-        "humanizePercentage" => significant(number * 100.0, 4) + "%",
+fn humanize(function: &str, number: f64) -> Value {
+    let time = || Value::time((number * 1e9) as i64 / 1_000_000 * 1_000_000);
+    Value::from(match function {
+        "humanizePercentage" => significant(number * 100.0, DIGITS) + "%",
+        _ if !number.is_finite() => significant(number, DIGITS),
+        "toTime" => return time(),
+        "toDuration" => return Value::Duration((number * 1e9) as i64),
+        "humanizeTimestamp" => time().text().into_owned(),
         "humanizeDuration" => duration(number),
-        "toUpper" => argument.into_text().to_uppercase(),
-        "toLower" => argument.into_text().to_lowercase(),
-        _ => return None,
-    }))
-}
-
-/// Formats one value with `%s`, `%v`, `%.Nf` or `%.Ng`.
-fn printf(format: &str, argument: Value) -> Option<Value> {
-    let (mut text, mut rest, mut argument) = (String::new(), format, Some(argument));
-    while let Some((before, after)) = rest.split_once('%') {
-        let end = after.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
-        let digits = match &after[..end] {
-            "" => 6,
-            precision => precision.trim_start_matches('0').strip_prefix('.')?.parse().ok()?,
-        };
-        let digits = usize::min(digits, DIGITS_MAX);
-        text.push_str(before);
-        text.push_str(&match after.as_bytes()[end] {
-            b'%' => "%".to_owned(),
-            b's' | b'v' => argument.take()?.into_text(),
-            b'f' => format!("{:.digits$}", argument.take()?.to_number()),
-            b'g' => significant(argument.take()?.to_number(), digits),
-            _ => return None,
-        });
-        rest = &after[end + 1..];
-    }
-    Some(Value::Text(text + rest))
+        "humanize1024" => scaled(number, 1_024.0, &["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"]),
+        _ if number != 0.0 && number.abs() < 1.0 => scaled(number, 0.001, &SMALL),
+        _ => scaled(number, 1_000.0, &["k", "M", "G", "T", "P", "E", "Z", "Y"]),
+    })
 }
 
 /// Divides by `step` until the value is between 1 and the next step, and appends the prefix for that.
@@ -150,24 +186,20 @@ fn scaled(mut value: f64, step: f64, prefixes: &[&str]) -> String {
     let mut chosen = "";
     for prefix in prefixes {
         let is_in_range = if step > 1.0 { value.abs() < step } else { value.abs() >= 1.0 };
-        if is_in_range || !value.is_finite() {
+        if is_in_range {
             break;
         }
         (value, chosen) = (value / step, prefix);
     }
-    significant(value, 4) + chosen
-}
-
-fn significant(value: f64, digits: usize) -> String {
-    number(format!("{value:.*e}", digits.saturating_sub(1)).parse().unwrap_or(value))
+    significant(value, DIGITS) + chosen
 }
 
 fn duration(seconds: f64) -> String {
-    if seconds == 0.0 || !seconds.is_finite() || (1.0..60.0).contains(&seconds.abs()) {
-        return significant(seconds, 4) + "s";
+    if seconds == 0.0 || (1.0..60.0).contains(&seconds.abs()) {
+        return significant(seconds, DIGITS) + "s";
     }
     if seconds.abs() < 1.0 {
-        return scaled(seconds, 0.001, &["m", "u", "n"]) + "s";
+        return scaled(seconds, 0.001, &SMALL) + "s";
     }
     let whole = seconds.abs() as u64;
     let parts = [(whole / 86_400, 'd'), (whole / 3_600 % 24, 'h'), (whole / 60 % 60, 'm'), (whole % 60, 's')];
@@ -176,59 +208,32 @@ fn duration(seconds: f64) -> String {
     format!("{}{}", if seconds < 0.0 { "-" } else { "" }, parts.join(" "))
 }
 
-impl Value {
-    fn to_number(&self) -> f64 {
-        match self {
-            Self::Number(number) => *number,
-            Self::Text(text) => text.parse().unwrap_or(f64::NAN),
-        }
-    }
-
-    fn into_text(self) -> String {
-        match self {
-            Self::Number(value) => number(value),
-            Self::Text(text) => text,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::results::sample;
 
     #[test]
-    fn supported_actions_are_expanded() {
-        let labels = [("job", "api"), ("k8s.app", "{{ $value }}")].map(|(a, b)| (a.into(), b.into())).into();
-        for (template, value, expected) in [
-            ("{{ $labels.job }}: {{$value}}{{ $labels.none }}", 1.5, "api: 1.5"),
+    fn templates_have_the_data_and_functions_of_prometheus() {
+        let labels = Labels::from_iter([("job", "api"), ("k8s.app", "{{ $value }}")]);
+        let run = |query: &str| Ok(vec![sample([("q", query)], 2.0), sample([("q", "a")], 3.0)]);
+        let environment = Environment::new("http://ui/mf", 60, &run);
+        for (text, value, expected) in [
+            ("{{ $labels.job }}: {{$value}}{{ $labels.none }}{{ $externalLabels.a }}", 1.5, "api: 1.5"),
             ("{{ .Labels.job | toUpper }} {{ .Value }}", f64::INFINITY, "API +Inf"),
             ("{{ index $labels \"k8s.app\" }}", 0.0, "{{ $value }}"),
-            ("{{ $labels }}", 0.0, "map[job:api k8s.app:{{ $value }}]"),
-            ("a {{- $value -}} b", 1e-7, "a1e-7b"),
             ("{{ $value | humanize }} {{ humanize1024 $value }}", 1_234_567.0, "1.235M 1.177Mi"),
             ("{{ $value|humanize }} {{ $value | humanizeDuration }}", 0.012_5, "12.5m 12.5ms"),
             ("{{ $value | humanizePercentage }}", 0.123_456, "12.35%"),
             ("{{ $value | humanizeDuration }}", 3_601.5, "1h 0m 1s"),
-            ("{{ printf \"%.2f%% | é\" $value }} {{ $value | printf `%.2g` }}", 12.345_6, "12.35% | é 12"),
+            ("{{ now | humanizeTimestamp }} {{ pathPrefix }}", 0.0, "1970-01-01 00:01:00 +0000 UTC /mf"),
+            ("{{ stripPort `[::1]:80` }} {{ stripDomain `a.b:80` }}", 0.0, "::1 a:80"),
+            ("{{ with query $labels.job }}{{ . | first | label `q` }}{{ end }}", 0.0, "api"),
+            ("{{ range query `z` | sortByLabel `q` }}{{ .Labels.q }}{{ value . }}{{ end }}", 0.0, "a3z2"),
+            ("{{ repeat 9000 `€` }}", 0.0, &"€".repeat(TEXT_BYTES_MAX / 3)),
         ] {
-            assert_eq!(check(template), Ok(()));
-            assert_eq!(expand(template, &labels, value), expected);
+            let actual = environment.alert(&labels, value).expand(&parse(text).unwrap());
+            assert_eq!(actual.as_deref(), Ok(expected), "{text}");
         }
-    }
-
-    #[test]
-    fn unsupported_actions_stay_as_written() {
-        for template in
-            ["{{ if $value }}a{{ end }}", "a {{ $value", "{{}}", "{{ \" }}", "{{ printf `%é` . }}"]
-        {
-            assert!(check(template).is_err(), "{template}");
-            assert_eq!(expand(template, &Labels::new(), 1.0), template);
-        }
-    }
-
-    #[test]
-    fn long_results_are_truncated() {
-        let labels = [("a".to_owned(), "€".repeat(300))].into();
-        assert_eq!(expand(&"{{ $labels.a }}".repeat(1_000), &labels, 0.0), "€".repeat(TEXT_BYTES_MAX / 3));
     }
 }

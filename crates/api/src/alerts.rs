@@ -1,4 +1,4 @@
-//! Alerting rules, their alerts, silences and notification receivers. Times are in Unix seconds.
+//! Rules, their alerts, silences and notification receivers. Times are in Unix seconds.
 
 use std::collections::BTreeMap;
 
@@ -32,6 +32,8 @@ pub struct Alerting {
 pub struct RuleStatus {
     /// Tells rules with the same group and name apart.
     pub id: String,
+    /// The rule file or `PrometheusRule` that has the group. Empty if it had no name.
+    pub file: String,
     pub group: String,
     #[serde(flatten)]
     pub rule: Rule,
@@ -44,6 +46,8 @@ pub struct RuleStatus {
     pub node: String,
     pub evaluated_at: Option<u32>,
     pub evaluation_ms: u32,
+    /// The number of series or rows that the last evaluation returned.
+    pub results: u32,
     pub alerts: Vec<Alert>,
 }
 
@@ -51,7 +55,9 @@ pub struct RuleStatus {
 #[serde(default)]
 #[schema(as = AlertRule)]
 pub struct Rule {
+    /// The name of its alerts, or of the metric that it records.
     pub name: String,
+    pub kind: RuleKind,
     pub language: Language,
     pub query: String,
     pub interval_seconds: u32,
@@ -62,7 +68,7 @@ pub struct Rule {
     pub keep_firing_seconds: u32,
     /// The evaluation fails if it has more results. 0 means no limit.
     pub limit: u32,
-    /// Values are templates.
+    /// In an alerting rule, values are templates.
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
 }
@@ -73,6 +79,7 @@ pub struct Rule {
 pub enum Language {
     #[default]
     Promql,
+    Logql,
     Sql,
     /// The name of a measurement that nodes take of the cluster.
     Check,
@@ -85,6 +92,9 @@ pub enum RuleHealth {
     #[default]
     Unknown,
     Ok,
+    /// It has no results, and reads a metric that has never existed.
+    #[serde(rename = "no_data")]
+    NoData,
     /// The last evaluation failed. The alerts stay as they were.
     Failing,
     Disabled,
@@ -160,10 +170,21 @@ pub enum Change {
     /// Creates or replaces the groups of a rule file.
     ApplyRules {
         yaml: String,
+        /// The file's name. Its groups that `yaml` lacks are removed, unless the name is empty. A
+        /// `PrometheusRule` is a file of its own, named `NAMESPACE/NAME`.
+        #[serde(default)]
+        file: String,
         #[serde(default)]
         dry_run: bool,
     },
     RemoveGroup {
+        name: String,
+        /// Needed if several files have a group of this name.
+        #[serde(default)]
+        file: Option<String>,
+    },
+    /// Removes all groups of a rule file.
+    RemoveFile {
         name: String,
     },
     /// Switches a built-in rule on or off.
@@ -197,7 +218,7 @@ pub enum Change {
 pub struct ChangeResponse {
     /// What was done.
     pub summary: Vec<String>,
-    /// The parts of a rule file that have no effect.
+    /// What may not have the intended effect.
     pub warnings: Vec<String>,
     /// Nodes that will receive the change later.
     pub missing: Vec<MissingNode>,
@@ -210,5 +231,14 @@ named_enum! {
         #[default]
         Pending = "pending",
         Resolved = "resolved",
+    }
+}
+
+named_enum! {
+    #[derive(Default)]
+    RuleKind {
+        #[default]
+        Alerting = "alerting",
+        Recording = "recording",
     }
 }

@@ -17,7 +17,7 @@ use crate::{
 pub use json::{Reply, error_body};
 
 /// Memory for the intermediate results of one query: 16 million points.
-const QUERY_BYTES_MAX: usize = 128 << 20;
+pub(crate) const QUERY_BYTES_MAX: usize = 128 << 20;
 /// Memory for the result of a search.
 const SEARCH_BYTES_MAX: usize = 64 << 20;
 /// How far back a search without `start` looks.
@@ -49,11 +49,6 @@ pub fn handle(
             strings(store, parameters, Wanted::Values(&unescape_name(name)))
         }
     })
-}
-
-/// Evaluates an instant query without encoding its result.
-pub fn instant(text: &str, time_ms: i64, backend: &dyn Backend, now_ms: i64) -> Result<Evaluation, Error> {
-    Query::parse(text, Steps::instant(time_ms))?.evaluate(&Store { backend, now_ms }, QUERY_BYTES_MAX)
 }
 
 fn query(store: Store<'_>, parameters: &Parameters, steps: Steps) -> Result<Reply, Error> {

@@ -13,6 +13,7 @@
 
 pub mod api;
 mod eval;
+pub mod rules;
 mod source;
 mod store;
 mod syntax;

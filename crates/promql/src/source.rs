@@ -10,6 +10,9 @@ use crate::syntax::function::Window;
 /// The NaN with which a sender marks the end of a series.
 pub const STALE_BITS: u64 = metaflow_schema::tables::telemetry::STALE_MARKER_BITS;
 
+/// The label that tells apart the senders of series with the same labels.
+pub(crate) const SENDER: &str = "metaflow_sender";
+
 /// A provider of series.
 pub trait Source {
     /// Passes each matching series to `each`, once. Only one needs to be in memory at a time.
@@ -83,6 +86,9 @@ pub struct Series {
     /// Whether this is a counter that was computed from complete event counts, and has a sample at or before
     /// the start of the fetch. Its increase is then measured instead of extrapolated.
     pub is_exact: bool,
+    /// Whether this is a sum of deltas. Its increase is that of the deltas in a range, so it also has the
+    /// sample before the first of them.
+    pub is_delta: bool,
     /// One per time if the series comes from summaries, and otherwise empty. Such a series has no histograms,
     /// and serves only the function that it was fetched for.
     pub runs: Vec<Run>,
@@ -92,6 +98,18 @@ impl Series {
     pub fn push(&mut self, time_ms: i64, value: f64) {
         self.times_ms.push(time_ms);
         self.values.push(value);
+    }
+
+    /// Appends the samples that are newer than its own.
+    pub(crate) fn append(&mut self, other: &Self) {
+        let first = other.times_ms.partition_point(|time_ms| Some(time_ms) <= self.times_ms.last());
+        for at in first..other.times_ms.len() {
+            self.push(other.times_ms[at], other.values[at]);
+            self.runs.extend((!self.runs.is_empty()).then_some(Run::SINGLE));
+            if let Some(histogram) = other.histogram(at) {
+                self.set_histogram(self.values.len() - 1, Arc::clone(histogram));
+            }
+        }
     }
 
     /// Makes a sample a native histogram.

@@ -3,10 +3,10 @@
 //! Series are either `ingested` from third parties or `computed` from the agents' metric tables. Filters that
 //! are pushed down only narrow the candidates; the matchers always have the last word.
 
-mod computed;
+pub(crate) mod computed;
 mod exemplars;
 mod families;
-mod ingested;
+pub(crate) mod ingested;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +18,9 @@ use serde_json::Value;
 use crate::{Fetch, Series, Source};
 
 pub(crate) use exemplars::Exemplar;
+
+/// Starts the labels that tags provide, which keeps them apart from those that were sent.
+const TAG_PREFIX: &str = "metaflow_";
 
 /// Both kinds of series.
 #[derive(Clone, Copy)]
@@ -72,7 +75,8 @@ impl Store<'_> {
         ingested::search(self, search, &mut |labels| {
             if std::mem::take(&mut lists_tags) {
                 // Query editors offer only the labels that are listed.
-                each(tags::labels().map(|name| (name, "?")).collect())?;
+                let names = Vec::from_iter(tags::labels().map(|name| format!("{TAG_PREFIX}{name}")));
+                each(names.iter().map(|name| (name.as_str(), "?")).collect())?;
             }
             each(labels)
         })?;

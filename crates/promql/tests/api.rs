@@ -137,8 +137,10 @@ fn the_manual_lists_every_metric_and_its_queries_compile() {
         backend.query(query, NOW);
     }
     let labels: Value = serde_json::from_str(&backend.get("labels", &[]).unwrap()).unwrap();
-    let labels = labels["data"].to_string().replace('[', r#""tag.a", "cloud.tag.a", "client_k8s.label.a", "#);
-    backend.query(&format!(r#"sum by ({}) ({{__name__=~".+"}})"#, labels.trim_end_matches(']')), NOW);
+    let custom = ["tag.a", "metaflow_cloud.tag.a", "client_k8s.label.a"].map(Value::from);
+    for label in labels["data"].as_array().unwrap().iter().chain(&custom) {
+        backend.query(&format!(r#"sum by ({label}) ({{__name__=~".+"}})"#), NOW);
+    }
 }
 
 /// A row of `series`: the metric, the ID, the metric's key, the sender and the labels.
@@ -150,11 +152,11 @@ fn series(id: u64, labels: &Value) -> Value {
 fn matchers_narrow_the_statement_for_series() {
     let pod = "arrayElement(labels, 'pod')";
     for (matcher, expected) in [
-        (r#"pod="x""#, format!("(({pod} = 'x') OR (NOT ({pod} != '') AND (pod_id IN ")),
+        (r#"metaflow_pod="x""#, "AND (pod_id IN ".to_owned()),
         (r#"pod!="x""#, format!("NOT ({pod} = 'x')")),
         (r#"pod!~"x|y""#, format!("NOT ({pod} IN ('x', 'y'))")),
-        (r#"service="x""#, "(auto_service_type, auto_service_id) IN ".to_owned()),
-        (r#"sender="x""#, "(sender = 'x')".to_owned()),
+        (r#"metaflow_service="x""#, "(auto_service_type, auto_service_id) IN ".to_owned()),
+        (r#"metaflow_sender="x""#, "(sender = 'x')".to_owned()),
         (r#"code=~".*5..""#, r"match(arrayElement(labels, 'code'), '^(\x3Fs:.*5..)$')".to_owned()),
         (r#"job="""#, "(arrayElement(labels, 'job') = '')".to_owned()),
     ] {
@@ -168,8 +170,10 @@ fn matchers_narrow_the_statement_for_series() {
 #[test]
 fn the_largest_selectors_still_compile() {
     let list = (0..12_000).map(|it| format!("{it:04x}")).collect::<Vec<_>>().join("|");
-    let regexes = [r#"sender=~"(a[0-9]{99}.*){3}""#; 128].join(",");
-    for matchers in [format!(r#"service=~"{list}""#), format!(r#"sender=~"{list}""#), regexes] {
+    let regexes = [r#"metaflow_sender=~"(a[0-9]{99}.*){3}""#; 128].join(",");
+    for matchers in
+        [format!(r#"metaflow_service=~"{list}""#), format!(r#"metaflow_sender=~"{list}""#), regexes]
+    {
         assert_eq!(Scripted::default().query(&format!("m{{{matchers}}}"), NOW), json!([]));
     }
     let metrics =
@@ -181,12 +185,29 @@ fn the_largest_selectors_still_compile() {
 #[test]
 fn a_label_that_was_sent_needs_no_lookup_of_tags() {
     // An aggregation reads only the labels that the query names.
-    let (series, samples) = (vec![json!(["m", 7001, 1, "", "x"])], vec![sample(7001, 0, 1.0)]);
+    let (series, samples) = (vec![json!(["m", 7001, 1, "", "x", ""])], vec![sample(7001, 0, 1.0)]);
     let backend = Scripted { series, samples, ..Scripted::default() };
     assert_eq!(backend.query(r#"sum by (pod) (m{pod="x"})"#, NOW), json!([[{ "pod": "x" }, "1"]]));
     let statements = backend.statements.borrow();
     assert!(statements.len() == 2 && !statements[1].contains("`series`"), "{statements:?}");
     assert!(!statements[0].contains("flow_tag"), "{statements:?}");
+}
+
+#[test]
+fn senders_stay_apart_only_if_they_write_at_the_same_time() {
+    let check = |senders: [&str; 2], seconds_ago: [i64; 4], query, expected: Value| {
+        let series = [7001, 7002].iter().zip(senders).map(|(id, sender)| json!(["m", id, 1, sender, ""]));
+        let points = [(7001, 0.0), (7001, 2.0), (7002, 10.0), (7002, 13.0)].into_iter().zip(seconds_ago);
+        let samples = points.map(|((id, value), ago)| sample(id, ago * 1_000, value)).collect();
+        let backend = Scripted { series: series.collect(), samples, ..Scripted::default() };
+        assert_eq!(backend.query(query, NOW), expected, "{senders:?} {query}");
+    };
+    check(["a", "b"], [40, 30, 20, 10], "m + 0", json!([[{}, "13"]]));
+    let apart = json!([[{ "metaflow_sender": "a" }, "2"], [{ "metaflow_sender": "b" }, "13"]]);
+    check(["a", "b"], [40, 20, 30, 10], "sort(m + 0)", apart);
+    for (query, expected) in [("m + 0", "15"), ("increase(m[1h])", "5"), ("increase(m[15s])", "3")] {
+        check(["a@1", "a@2"], [40, 20, 30, 10], query, json!([[{}, expected]]));
+    }
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The conditions of `check` rules, which are about the cluster itself and need no query.
 
-use metaflow_alerts::Labels;
+use metaflow_alerts::results::{Coverage, Samples, sample};
 use metaflow_alerts::rules::Check;
-use metaflow_alerts::state::{Coverage, Samples};
+use metaflow_promql::Series;
 
 use crate::cluster::fleet::Fleet;
 use crate::inspect::{self, Inspector, Topic, Vitals};
@@ -33,8 +33,8 @@ pub(super) async fn measure(
 async fn silent_agents(fleet: &Fleet) -> Result<Samples, String> {
     let agents = fleet.agents().await.map_err(|status| status.message().to_owned())?;
     let values = agents.silent(&fleet.registry.groups()).into_iter().map(|agent| {
-        let labels = labels(&[("host", &agent.host), ("agent_id", &agent.agent_id.to_string())]);
-        (labels, agent.silent_seconds.unwrap_or(0) as f64)
+        let labels = [("host", agent.host.as_str()), ("agent_id", &agent.agent_id.to_string())];
+        sample(labels, agent.silent_seconds.unwrap_or(0) as f64)
     });
     let warnings = agents.missing.iter().map(|node| format!("node {} did not respond", node.node_id));
     let coverage = if agents.missing.is_empty() { Coverage::Complete } else { Coverage::Partial };
@@ -42,33 +42,29 @@ async fn silent_agents(fleet: &Fleet) -> Result<Samples, String> {
 }
 
 /// What is wrong with one node.
-fn judge(check: Check, node: &str, vitals: &Vitals, now: u32) -> Vec<(Labels, f64)> {
+fn judge(check: Check, node: &str, vitals: &Vitals, now: u32) -> Vec<Series> {
     match check {
         Check::AgentSilent => Vec::new(),
         Check::IngestionLag => {
-            Vec::from_iter(vitals.lag_seconds.map(|seconds| (labels(&[("node", node)]), seconds as f64)))
+            Vec::from_iter(vitals.lag_seconds.map(|seconds| sample([("node", node)], seconds as f64)))
         }
         Check::DiskAlmostFull => {
             let (free, total) = vitals.disk_bytes;
             let is_short = free < FREE_BYTES_ENOUGH.min(total / FREE_DIVISOR);
-            Vec::from_iter(is_short.then(|| (labels(&[("node", node)]), free as f64)))
+            Vec::from_iter(is_short.then(|| sample([("node", node)], free as f64)))
         }
         Check::RuleFailing => {
-            vitals.failing_rules.iter().map(|rule| (labels(&[("node", node), ("rule", rule)]), 1.0)).collect()
+            vitals.failing_rules.iter().map(|rule| sample([("node", node), ("rule", rule)], 1.0)).collect()
         }
         Check::CertificateExpiring => {
             let expiring = vitals.certificates.iter().filter_map(|(name, end)| {
                 let days = end.saturating_sub(now.into()) / 86_400;
                 (days < CERTIFICATE_DAYS_MIN)
-                    .then(|| (labels(&[("node", node), ("certificate", name)]), days as f64))
+                    .then(|| sample([("node", node), ("certificate", name)], days as f64))
             });
             expiring.collect()
         }
     }
-}
-
-fn labels(pairs: &[(&str, &str)]) -> Labels {
-    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
 #[cfg(test)]
@@ -78,7 +74,7 @@ mod tests {
     #[test]
     fn only_measurements_beyond_a_threshold_are_returned() {
         let check = |check, vitals: Vitals| -> Vec<f64> {
-            judge(check, "n1", &vitals, 0).into_iter().map(|(_, value)| value).collect()
+            judge(check, "n1", &vitals, 0).into_iter().map(|series| series.values[0]).collect()
         };
         let disk = |free, total| Vitals { disk_bytes: (free, total), ..Vitals::default() };
         assert_eq!(check(Check::DiskAlmostFull, disk(9, 100)), [9.0]);

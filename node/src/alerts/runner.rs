@@ -1,282 +1,317 @@
-//! The task that works on one rule while this node owns it: evaluate, replicate the state, then notify.
+//! The task that works on one group while this node owns it.
+//!
+//! As in Prometheus, the rules are evaluated in order and for the same time, and each sees what those before
+//! it have recorded. The times follow from the group's ID, so a new owner continues the same series.
 
 use std::{
-    collections::{BTreeMap, HashMap},
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
+    collections::{BTreeSet, HashMap, HashSet},
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
 };
 
-use futures::future::join_all;
-use metaflow_actors::metadata::records::settings::Error;
-use metaflow_actors::runtime::backoff::Backoff;
-use metaflow_alerts::notification::{Notification, SERVICE_LABEL};
-use metaflow_alerts::rules::Check;
-use metaflow_alerts::settings::{self, Config};
-use metaflow_alerts::state::{ALERTS_MAX, Losses, Samples, State};
-use metaflow_api::alerts::{Alert, AlertState, Language, Rule, RuleHealth, RuleStatus};
-use tokio::time::Instant;
+use metaflow_actors::metadata::placement::string_hash;
+use metaflow_alerts::results::{self, Coverage, Samples};
+use metaflow_alerts::settings::{self, Config, Configured};
+use metaflow_alerts::{ALERT_METRICS, rules::BUILTIN};
+use metaflow_api::alerts::{AlertState, Language, Rule, RuleHealth, RuleKind, RuleStatus};
+use metaflow_promql::{Series, rules::GroupData};
+use metaflow_query::language::Labels;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
-use super::{Context, Source, TICK, base_url, checks, lock};
+use super::group::{Group, Memory};
+use super::notifier::Notifier;
+use super::queries::{Queries, blocking};
+use super::{BYTES_MAX, Context, Source, TICK, lock};
 use crate::clock;
-use crate::monitoring::events::Kind;
-
-/// How often a state is replicated if only its values change.
-const SAVE_INTERVAL_SECONDS: u32 = 60;
-/// The longest pause between attempts to notify a receiver.
-const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// A notification waits this long for the diagnosis, which all rules then share for a while.
-const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(5);
-const DIAGNOSIS_SECONDS: u32 = 15;
 
 struct Runner<S> {
-    ctx: Arc<Context<S>>,
-    id: String,
-    /// Outlives the rule's removal, for the last notifications.
-    rule: Rule,
-    state: State,
-    /// When the rule was last evaluated, successfully or not.
-    attempted_at: u32,
-    omitted: usize,
-    /// The state that was last replicated, and when.
-    saved: (State, u32),
-    /// The replicated states that are part of `state`, by key.
-    absorbed: BTreeMap<String, String>,
-    /// By receiver.
-    retries: HashMap<String, (Instant, Backoff)>,
+    group: Arc<Group<S>>,
+    config: Arc<Config>,
+    rules: Arc<[Configured]>,
+    data: Arc<Mutex<GroupData>>,
+    /// The series of each rule's last evaluation, which become stale when the next one lacks them.
+    outputs: HashMap<String, (HashSet<Labels>, Memory)>,
+    /// The time of the last evaluation, and that of its samples.
+    evaluated_at: u32,
+    recorded_ms: i64,
+    /// The samples up to this time are stored.
+    written_ms: i64,
+    write_error: Option<String>,
 }
 
-/// Returns when another node owns the rule, or when the rule is gone and nobody is owed a notification.
+/// Returns when another node owns the group, or when it is gone and nobody is owed a notification.
 pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>, id: String) {
-    let (rule, state, saved, absorbed, retries) = Default::default();
-    let mut runner = Runner { ctx, id, rule, state, attempted_at: 0, omitted: 0, saved, absorbed, retries };
-    while runner.ctx.owns(&runner.id) && runner.step().await {
-        tokio::time::sleep(TICK).await;
-    }
+    let group = Arc::new(Group { ctx, id, rules: Mutex::default(), evaluated: Default::default() });
+    let (config, rules, data, outputs, evaluated_at, recorded_ms, written_ms, write_error) =
+        Default::default();
+    let mut runner = Runner {
+        group: Arc::clone(&group),
+        config,
+        rules,
+        data,
+        outputs,
+        evaluated_at,
+        recorded_ms,
+        written_ms,
+        write_error,
+    };
+    let (mut notifier, done) = (Notifier::new(&group), CancellationToken::new());
+    let evaluate = async {
+        while group.ctx.owns(&group.id) && runner.step().await {
+            sleep(TICK).await;
+        }
+        done.cancel();
+    };
+    let notify = async {
+        while !done.is_cancelled() {
+            timeout(TICK, group.evaluated.notified()).await.ok();
+            notifier.round().await;
+        }
+    };
+    tokio::join!(evaluate, notify);
 }
 
 impl<S> Drop for Runner<S> {
     fn drop(&mut self) {
-        lock(&self.ctx.alerts.evaluations).remove(&self.id);
+        let mut evaluations = lock(&self.group.ctx.alerts.evaluations);
+        self.rules.iter().for_each(|it| drop(evaluations.remove(&it.id)));
     }
 }
 
 impl<S: Source> Runner<S> {
     /// Does what is due. Returns whether there is more to do.
     async fn step(&mut self) -> bool {
-        let config = self.ctx.config();
-        let configured = config.rules.iter().find(|it| it.id == self.id && it.is_enabled).map(|it| &it.rule);
-        match configured {
-            Some(rule) if *rule != self.rule || self.is_due() => {
-                self.rule = rule.clone();
-                self.evaluate().await;
-            }
-            Some(_) => {}
-            None => {
-                lock(&self.ctx.alerts.evaluations).remove(&self.id);
-                self.absorb(clock::seconds());
-                let losses = self.state.end(clock::seconds());
-                self.report(losses);
+        // A series cannot have two samples at one time.
+        if clock::seconds() == self.evaluated_at {
+            return true;
+        }
+        let (has_changed, group) = (self.reconfigure(), Arc::clone(&self.group));
+        let first = self.rules.first().map(|it| &it.rule);
+        let (interval, offset) = first.map_or((1, 0), |it| (it.interval_seconds.max(1), it.offset_seconds));
+        let phase = string_hash(1, &group.id) as u32;
+        let slot = |time: u32| {
+            time.saturating_sub(((u64::from(time) + u64::from(phase)) % u64::from(interval)) as u32)
+        };
+        if !has_changed && slot(clock::seconds()) == slot(self.evaluated_at) {
+            return true;
+        }
+        let waits = !group.id.starts_with(BUILTIN) && first.is_some_and(|it| it.language != Language::Check);
+        let _permit = if waits { group.ctx.groups.acquire().await.ok() } else { None };
+        let now = if has_changed { clock::seconds() } else { slot(clock::seconds()) };
+        let is_on_schedule = !has_changed && first.is_some();
+        // A tick can be a little longer than the shortest interval.
+        let missed =
+            if is_on_schedule { now.saturating_sub(slot(self.evaluated_at) + 2) / interval } else { 0 };
+        group.ctx.alerts.missed.fetch_add(missed.into(), Relaxed);
+        self.evaluated_at = now;
+        self.end_removed();
+        let (rules, data) = (Arc::clone(&self.rules), Arc::clone(&self.data));
+        let queries = Queries { ctx: &group.ctx, data: &data, time: now.saturating_sub(offset) };
+        self.recorded_ms = queries.time_ms();
+        queries.prefetch(&rules).await;
+        for rule in rules.iter() {
+            if group.ctx.owns(&group.id) {
+                self.evaluate(&queries, rule, missed).await;
             }
         }
-        // The query may have taken long enough for a silence to be added.
-        let config = self.ctx.config();
-        self.state.address(&config, clock::seconds());
-        self.save().await;
-        self.notify(&config).await;
-        self.save().await;
-        configured.is_some() || !self.state.is_empty() || !self.absorbed.is_empty()
+        lock(&data).prefetch.release();
+        group.evaluated.notify_one();
+        self.write(interval).await;
+        !rules.is_empty() || !lock(&group.rules).is_empty()
     }
 
-    /// Also true if the clock was set back.
-    fn is_due(&self) -> bool {
-        clock::seconds().abs_diff(self.attempted_at) >= self.rule.interval_seconds
+    /// Returns whether the group's rules have changed.
+    fn reconfigure(&mut self) -> bool {
+        let before = std::mem::replace(&mut self.config, self.group.ctx.config());
+        if Arc::ptr_eq(&before, &self.config) || self.rules.iter().eq(self.config.group(&self.group.id)) {
+            return false;
+        }
+        let new: Arc<[_]> = self.config.group(&self.group.id).into_iter().cloned().collect();
+        let ids: HashSet<_> = new.iter().map(|it| &it.id).collect();
+        for gone in self.rules.iter().filter(|it| !ids.contains(&it.id)) {
+            lock(&self.group.ctx.alerts.evaluations).remove(&gone.id);
+            // Right after their last samples, because another group may continue these series.
+            for labels in self.outputs.remove(&gone.id).into_iter().flat_map(|(series, _)| series) {
+                lock(&self.data).recorded.end(labels, self.recorded_ms + 1);
+            }
+        }
+        self.rules = new;
+        true
     }
 
-    async fn evaluate(&mut self) {
-        let (now, started, result) = self.query().await;
-        self.attempted_at = now;
-        self.absorb(now);
-        let firing_before = self.state.count(AlertState::Firing);
-        let evaluation_ms = u32::try_from(started.elapsed().as_millis()).unwrap_or(u32::MAX);
+    /// Resolves the alerts of rules that no longer exist, and forgets them once that is delivered.
+    fn end_removed(&self) {
+        let (group, now) = (&self.group, self.evaluated_at);
+        let mut ids: BTreeSet<String> = lock(&group.rules).keys().cloned().collect();
+        ids.extend(
+            settings::rules_with_state(&group.ctx.fleet.dictionary.records().settings().borrow(), &group.id)
+                .filter(|id| settings::group_id(id) == group.id)
+                .map(str::to_owned),
+        );
+        for rule in self.rules.iter().filter(|it| it.rule.kind == RuleKind::Alerting) {
+            ids.remove(&rule.id);
+        }
+        for id in ids {
+            let is_done = group.update(&id, None, now, |tracked| {
+                group.report(&tracked.rule.name, tracked.state.end(now));
+                tracked.state.is_empty() && tracked.replica.is_empty()
+            });
+            if is_done {
+                lock(&group.rules).remove(&id);
+            }
+        }
+    }
+
+    async fn evaluate(&mut self, queries: &Queries<'_, S>, configured: &Configured, missed: u32) {
+        let (Configured { id, rule, .. }, started) = (configured, Instant::now());
         let mut status = RuleStatus {
-            id: self.id.clone(),
-            rule: Rule { name: self.rule.name.clone(), ..Rule::default() },
-            evaluated_at: Some(now),
-            evaluation_ms,
+            id: id.clone(),
+            rule: Rule { name: rule.name.clone(), kind: rule.kind, ..Rule::default() },
+            health: RuleHealth::Ok,
+            evaluated_at: Some(self.evaluated_at),
             ..RuleStatus::default()
         };
-        match result
-            .and_then(|samples| Ok((self.state.evaluate(&self.rule, &samples, now)?, samples.warnings)))
-        {
-            Ok((losses, warnings)) => {
-                (status.health, status.warnings, self.omitted) = (RuleHealth::Ok, warnings, losses.omitted);
-                if self.omitted > 0 {
-                    let omitted = self.omitted;
-                    status.warnings.push(format!("{omitted} results beyond {ALERTS_MAX} are left out"));
-                }
-                if let invalid @ 1.. = losses.invalid {
-                    status.warnings.push(format!(
-                        "{invalid} results are left out, because their labels repeat or are too large; \
-                         aggregate them"
-                    ));
-                }
-                self.report(losses);
-            }
-            Err(error) => (status.health, status.error) = (RuleHealth::Failing, error),
+        if let Err(error) = self.apply(queries, configured, &mut status).await {
+            (status.health, status.error) = (RuleHealth::Failing, error);
         }
-        let (rule, firing, error) =
-            (&self.rule.name, self.state.count(AlertState::Firing), status.error.clone());
-        let before = lock(&self.ctx.alerts.evaluations).insert(self.id.clone(), (status, firing));
-        if !error.is_empty() && before.is_none_or(|(before, _)| before.health != RuleHealth::Failing) {
-            tracing::warn!(rule, error, "failed to evaluate an alerting rule");
+        if missed > 0 {
+            status
+                .warnings
+                .push(format!("{missed} evaluations were skipped: the node's rules take too long"));
+        }
+        self.add_write_error(&mut status);
+        status.evaluation_ms = u32::try_from(started.elapsed().as_millis()).unwrap_or(u32::MAX);
+        // The alerts of earlier owners are taken over even if the query fails.
+        let count =
+            || self.group.update(id, Some(rule), self.evaluated_at, |it| it.state.count(AlertState::Firing));
+        let (firing, error) =
+            (if rule.kind == RuleKind::Alerting { count() } else { 0 }, status.error.clone());
+        let before = lock(&queries.ctx.alerts.evaluations).insert(id.clone(), (status, firing));
+        let (before, firing_before) = before.unwrap_or_default();
+        if !error.is_empty() && before.health != RuleHealth::Failing {
+            tracing::warn!(rule = rule.name, error, "failed to evaluate a rule");
         }
         if firing != firing_before {
-            tracing::info!(rule, firing, "the number of firing alerts changed");
+            tracing::info!(rule = rule.name, firing, "the number of firing alerts changed");
         }
     }
 
-    /// Also returns the time at which the query started.
-    async fn query(&self) -> (u32, Instant, Result<Samples, String>) {
-        let Context { source, inspector, fleet, queries, .. } = &*self.ctx;
-        let Rule { language, query, offset_seconds, .. } = &self.rule;
-        // Checks do not wait for queries, because they report that the store is in trouble.
-        let _permit = if *language == Language::Check { None } else { queries.acquire().await.ok() };
-        let (now, started) = (clock::seconds(), Instant::now());
-        let time = now.saturating_sub(*offset_seconds);
-        let result = match language {
-            Language::Promql => source.promql(query, time).await,
-            Language::Sql => source.sql(query, time).await,
-            Language::Check => match Check::parse(query) {
-                Ok(check) => checks::measure(check, inspector, fleet, now).await,
-                Err(error) => Err(error),
-            },
-        };
-        (now, started, result)
-    }
-
-    /// Merges the states that other owners have left.
-    fn absorb(&mut self, now: u32) {
-        let states = settings::states(&self.ctx.fleet.dictionary.records().settings().borrow(), &self.id);
-        // Another owner may have taken this node's state, which must then be written again.
-        let own_key = self.own_key();
-        if states.iter().all(|(key, _)| *key != own_key) {
-            self.saved = Default::default();
+    /// After an error, the rule's alerts and series are unchanged.
+    async fn apply(
+        &mut self,
+        queries: &Queries<'_, S>,
+        configured: &Configured,
+        status: &mut RuleStatus,
+    ) -> Result<(), String> {
+        let Configured { id, rule, .. } = configured;
+        let mut samples = queries.samples(rule).await?;
+        (status.results, status.warnings) =
+            (samples.values.len() as u32, std::mem::take(&mut samples.warnings));
+        let mut unknown = lock(&self.data).unknown_metrics(&rule.query);
+        unknown.retain(|name| !ALERT_METRICS.contains(&name.as_str()));
+        if !unknown.is_empty() {
+            status.health = if samples.values.is_empty() { RuleHealth::NoData } else { RuleHealth::Ok };
+            let names = Vec::from_iter(unknown).join(", ");
+            status.warnings.push(format!("no series of {names:.300} has ever been received or recorded"));
         }
-        for (key, body) in states {
-            if self.absorbed.get(&key) == Some(&body) {
-                continue;
+        let is_complete = samples.coverage == Coverage::Complete || rule.kind == RuleKind::Alerting;
+        let series = match rule.kind {
+            RuleKind::Recording => results::recorded(rule, samples.values)?,
+            RuleKind::Alerting => {
+                self.update_alerts(queries, configured, samples, &mut status.warnings).await?
             }
-            match serde_json::from_str(&body) {
-                Ok(state) => {
-                    let losses = self.state.absorb(state, &self.rule, now);
-                    self.report(losses);
+        };
+        let (previous, memory) =
+            self.outputs.entry(id.clone()).or_insert_with(|| (HashSet::new(), self.group.memory()));
+        let bytes = series.iter().map(|it| size_of::<Series>() + it.labels.bytes()).sum();
+        if rule.kind == RuleKind::Recording && !memory.can_hold(bytes) {
+            return Err(format!("the series and alerts of this node's rules exceed {} MiB", BYTES_MAX >> 20));
+        }
+        memory.set(bytes);
+        let (data, before, time_ms) = (Arc::clone(&self.data), std::mem::take(previous), self.recorded_ms);
+        let ended = if is_complete { before } else { HashSet::new() };
+        let conflicts;
+        (*previous, conflicts) = blocking(move || record(&mut lock(&data), series, ended, time_ms)).await?;
+        if conflicts > 0 && rule.kind == RuleKind::Recording {
+            status
+                .warnings
+                .push(format!("{conflicts} series keep the value of an earlier rule of the group"));
+        }
+        Ok(())
+    }
+
+    /// Returns the samples of the alerts' metrics.
+    async fn update_alerts(
+        &self,
+        queries: &Queries<'_, S>,
+        configured: &Configured,
+        samples: Samples,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<Series>, String> {
+        let mut active = queries.active(&configured.rule, samples).await?;
+        warnings.append(&mut active.warnings);
+        let (group, Configured { id, rule, .. }, now) =
+            (Arc::clone(&self.group), configured.clone(), self.evaluated_at);
+        let update = move || {
+            group.update(&id, Some(&rule), now, |tracked| {
+                let losses = tracked.state.evaluate(&rule, active, tracked.memory.free(), now);
+                group.report(&rule.name, losses);
+                tracked.omitted = losses.omitted;
+                // Imported rules and dashboards that read these metrics expect only their own alerts.
+                (if id.starts_with(BUILTIN) { vec![] } else { tracked.state.series() }, losses.omitted)
+            })
+        };
+        let (series, omitted) = blocking(update).await?;
+        if omitted > 0 {
+            warnings
+                .push(format!("{omitted} results are left out: the rule or its node has too many alerts"));
+        }
+        Ok(series)
+    }
+
+    /// Stores the new samples, and recent ones that failed before.
+    async fn write(&mut self, interval_seconds: u32) {
+        let series = lock(&self.data).recorded.since(self.written_ms.min(self.recorded_ms - 1));
+        lock(&self.data).recorded.expire(self.recorded_ms + i64::from(interval_seconds) * 1_000);
+        let result = self.group.ctx.source.write(series).await;
+        let had_failed = std::mem::replace(&mut self.write_error, result.err()).is_some();
+        match &self.write_error {
+            None => self.written_ms = self.recorded_ms,
+            Some(_) if had_failed => {}
+            Some(error) => {
+                tracing::warn!(group = self.group.id, error, "failed to store the series of rules");
+                let mut evaluations = lock(&self.group.ctx.alerts.evaluations);
+                for rule in self.rules.iter() {
+                    evaluations.entry(rule.id.clone()).and_modify(|(status, _)| self.add_write_error(status));
                 }
-                Err(error) => tracing::warn!(key, %error, "dropping an unreadable alert state"),
-            }
-            self.absorbed.insert(key, body);
-            self.saved.1 = 0;
-        }
-    }
-
-    fn report(&self, Losses { omitted: _, invalid: _, restarted, undelivered }: Losses) {
-        let rule = &self.rule.name;
-        if restarted > 0 {
-            let text = format!("{restarted} pending alerts start over: no evaluation for more than an hour");
-            tracing::warn!(rule, "{text}");
-            self.ctx.fleet.events.record(Kind::Node, format!("rule {rule}"), text);
-        }
-        if undelivered > 0 {
-            tracing::warn!(rule, undelivered, "gave up on the notifications of resolved alerts");
-            self.ctx.alerts.undelivered.fetch_add(undelivered as u64, Relaxed);
-        }
-    }
-
-    /// Replicates the state if it has changed, and retires the absorbed ones. A failure does not hold back
-    /// notifications, which may be about this very disk.
-    async fn save(&mut self) {
-        let now = clock::seconds();
-        let (saved, saved_at) = &self.saved;
-        let is_stale = !self.absorbed.is_empty() && now.abs_diff(*saved_at) >= SAVE_INTERVAL_SECONDS;
-        if !is_stale && !self.state.has_changed_since(saved) {
-            return;
-        }
-        self.saved = (self.state.clone(), now);
-        let body = serde_json::to_string(&self.state).ok().filter(|_| !self.state.is_empty());
-        let (own_key, records) = (self.own_key(), self.ctx.fleet.dictionary.records().clone());
-        let own: BTreeMap<_, _> = body.iter().map(|body| (own_key.clone(), body.clone())).collect();
-        let mut others = self.absorbed.clone();
-        others.remove(&own_key);
-        let write = move || {
-            let mut written = records.update_settings(|_| Ok::<_, Error>(vec![(own_key, body)]))?;
-            for (key, body) in others {
-                written.extend(records.retire_setting(&key, &body)?);
-            }
-            Ok::<_, Error>(written)
-        };
-        match tokio::task::spawn_blocking(write).await {
-            Ok(Ok(written)) => {
-                self.absorbed = own;
-                // Anti-entropy brings it to the nodes that do not respond.
-                self.ctx.fleet.peers.broadcast(written).await;
-            }
-            Ok(Err(error)) => {
-                tracing::error!(rule = self.rule.name, %error, "failed to store an alert state")
-            }
-            Err(error) => tracing::error!(rule = self.rule.name, %error, "failed to store an alert state"),
-        }
-    }
-
-    async fn notify(&mut self, config: &Config) {
-        let now = clock::seconds();
-        self.retries.retain(|name, _| config.routes.iter().any(|route| route.receiver.name == *name));
-        let receivers = config.routes.iter().map(|route| &route.receiver);
-        let due: Vec<_> = receivers
-            .filter(|receiver| self.retries.get(&receiver.name).is_none_or(|(at, _)| *at <= Instant::now()))
-            .map(|it| (it, self.state.due(&it.name, it.kind, &self.rule, config, now)))
-            .filter(|(_, alerts)| !alerts.is_empty())
-            .collect();
-        if due.is_empty() {
-            return;
-        }
-        let is_about_service =
-            |it: &Alert| it.state == AlertState::Firing && it.labels.contains_key(SERVICE_LABEL);
-        let needs_diagnosis = due.iter().any(|(_, alerts)| alerts.iter().any(is_about_service));
-        let diagnoses = &if needs_diagnosis { self.diagnoses().await } else { Arc::default() };
-        let (base_url, omitted) = (&base_url(&self.ctx.inspector), self.omitted);
-        let mut requests = Vec::new();
-        for (receiver, alerts) in &due {
-            let body = Notification { alerts, omitted, diagnoses, base_url, now }.body(receiver.kind);
-            requests.push(self.ctx.alerts.deliveries.send(receiver, body));
-        }
-        let results = join_all(requests).await;
-        for ((receiver, alerts), result) in due.iter().zip(results) {
-            if result.is_ok() {
-                self.state.delivered(&receiver.name, alerts, now);
-                self.retries.remove(&receiver.name);
-            } else {
-                let first = || (Instant::now(), Backoff::new(TICK, RETRY_INTERVAL_MAX));
-                let (at, backoff) = self.retries.entry(receiver.name.clone()).or_insert_with(first);
-                *at = Instant::now() + backoff.next_delay();
             }
         }
     }
 
-    /// Empty if the diagnosis fails or is slow.
-    async fn diagnoses(&self) -> Arc<BTreeMap<String, String>> {
-        let mut cached = self.ctx.diagnoses.lock().await;
-        if clock::seconds().abs_diff(cached.0) >= DIAGNOSIS_SECONDS {
-            let result = tokio::time::timeout(DIAGNOSIS_TIMEOUT, self.ctx.source.diagnoses()).await;
-            let diagnoses =
-                result.unwrap_or_else(|_| Err("it timed out".to_owned())).unwrap_or_else(|error| {
-                    tracing::warn!(error, "sending notifications without a diagnosis");
-                    BTreeMap::new()
-                });
-            *cached = (clock::seconds(), Arc::new(diagnoses));
+    fn add_write_error(&self, status: &mut RuleStatus) {
+        let Some(error) = self.write_error.as_ref().filter(|_| status.results > 0) else { return };
+        let text = format!("failed to store the group's series: {error}");
+        match status.rule.kind {
+            RuleKind::Recording => (status.health, status.error) = (RuleHealth::Failing, text),
+            RuleKind::Alerting => status.warnings.push(text),
         }
-        Arc::clone(&cached.1)
     }
+}
 
-    fn own_key(&self) -> String {
-        settings::state_key(&self.id, self.ctx.fleet.own.get())
+/// Returns the labels of the series, and how many of them already had another value.
+fn record(
+    data: &mut GroupData,
+    all: Vec<Series>,
+    mut previous: HashSet<Labels>,
+    time_ms: i64,
+) -> (HashSet<Labels>, usize) {
+    let (mut current, mut conflicts) = (HashSet::with_capacity(all.len()), 0);
+    for mut series in all {
+        series.times_ms[0] = time_ms;
+        conflicts += usize::from(!data.recorded.add(&series));
+        previous.remove(&series.labels);
+        current.insert(series.labels);
     }
+    previous.into_iter().for_each(|labels| data.recorded.end(labels, time_ms));
+    (current, conflicts)
 }

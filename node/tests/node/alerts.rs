@@ -10,12 +10,13 @@ use std::{
 
 use axum::{Json, Router, http::StatusCode, routing::post};
 use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, NETWORK_MAP_1S};
-use metaflow_testkit::eventually;
+use metaflow_testkit::{eventually, until};
 use metaflow_wire::{Columns, encode_batch, seq};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::agents::now;
+use crate::prometheus::instant;
 use crate::test_node::{Node, TEST_TIMEOUT, acks_until, covers};
 
 const RULES: &str = r#"
@@ -28,7 +29,8 @@ groups:
         for: 1s
         annotations: { summary: "{{ $labels.room }} has {{ $value }} degrees" }
       - alert: Counted
-        sql: SELECT 'x' AS room, Count(row) AS value FROM samples WHERE time > now() - 600 HAVING value > 0
+        sql: |
+          SELECT 'x' AS room, Count(row) AS value FROM samples WHERE metric = 'heat_degrees' HAVING value > 0
       - alert: Broken
         expr: vector(1) + on() (vector(1) or label_replace(vector(2), "b", "1", "", ""))
       - alert: Watching
@@ -36,11 +38,33 @@ groups:
         for: 1h
 "#;
 
+/// It is evaluated only once, so each rule must see the results of those before it at once.
+const RECORDING: &str = r#"
+kind: PrometheusRule
+metadata: { name: chain, namespace: test }
+spec:
+  groups:
+    - name: chain
+      interval: 30d
+      query_offset: 0s
+      rules:
+        - { record: "room:heat", expr: max by (room) (heat_degrees) }
+        - { record: "room:lines", expr: 'sum by (room) (count_over_time({room="a"} |= "smoke" [5m]))' }
+        - { record: "room:rows", sql: "SELECT 'a' AS room, Count(row) AS value FROM logs" }
+        - { record: "room:all", expr: "room:heat + room:lines + room:rows", labels: { unit: c } }
+        - alert: Fire
+          expr: room:all > 0
+          labels: { heat: '{{ with query "room:heat" }}{{ . | first | value }}{{ end }}' }
+        - { record: "room:alerts", expr: 'count by (heat, alertstate) (ALERTS{alertname="Fire"})' }
+        - { alert: Misspelled, expr: heat_celsius > 50 }
+"#;
+
 #[tokio::test]
 async fn rules_notify_receivers_and_assistants_can_read() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start_with(dir.path(), "http.public_url = 'https://ui.example/'\n").await;
     check_life_cycle(&node, dir.path()).await;
+    check_recording(&node, dir.path()).await;
     check_builtin_queries(&node).await;
     check_mcp(&node).await;
     node.terminate().await;
@@ -108,6 +132,32 @@ async fn check_life_cycle(node: &Node, dir: &Path) {
 
     ctl(node, &["rule", "remove", "test"], 0, "removed the rule group test").await;
     expect(&format!("[RESOLVED] {link}")).await;
+}
+
+async fn check_recording(node: &Node, dir: &Path) {
+    ctl(node, &["receiver", "remove", "hook"], 0, "removed").await;
+    let stream =
+        json!({ "stream": { "room": "a" }, "values": [[format!("{}000000000", now() - 5), "smoke"]] });
+    assert_eq!(node.push("/loki/api/v1/push", json!({ "streams": [stream] })).await.0, 204);
+    node.expect_rows("SELECT Count(row) FROM logs", json!([[1]])).await;
+    let file = dir.join("chain.yaml");
+    std::fs::write(&file, RECORDING).unwrap();
+    ctl(node, &["rule", "apply", file.to_str().unwrap()], 0, "group chain with 7 rules: created").await;
+    let expected = json!([
+        [{ "__name__": "room:all", "room": "a", "unit": "c" }, "62"],
+        [{ "__name__": "room:alerts", "alertstate": "firing", "heat": "60" }, "1"],
+    ]);
+    let recorded = async || instant(node, "room:all or room:alerts", now()).await;
+    eventually("the series", async || {
+        Some(recorded().await).filter(|it| *it != expected).map_or(Ok(()), Err)
+    })
+    .await;
+    let rules = node.page("/prometheus/api/v1/rules?type=alert&file[]=test/chain").await.body;
+    let rules = &rules["data"]["groups"][0]["rules"];
+    assert_eq!([&rules[0]["health"], &rules[1]["health"]], ["ok", "nodata"]);
+    ctl(node, &["rule", "list"], 0, "no series of heat_celsius has ever").await;
+    ctl(node, &["rule", "remove", "--file", "test/chain"], 0, "removed the rule group chain").await;
+    until("the series to be stale", async || recorded().await == json!([])).await;
 }
 
 /// A server address, the row's age in seconds, and the values of some columns.

@@ -27,7 +27,7 @@ async fn data(node: &Node, endpoint: &str, form: &[(&str, &str)]) -> Value {
 }
 
 /// The labels and value of each series at `time`.
-async fn instant(node: &Node, query: &str, time: u64) -> Value {
+pub(crate) async fn instant(node: &Node, query: &str, time: u64) -> Value {
     let data = data(node, "query", &[("query", query), ("time", &time.to_string())]).await;
     data["result"].as_array().unwrap().iter().map(|it| json!([it["metric"], it["value"][1]])).collect()
 }
@@ -45,6 +45,7 @@ async fn promql_covers_ingested_samples_and_the_agents_metrics() {
     check_histograms(&node, start).await;
     check_handshakes(&node, start).await;
     check_exemplars(&node, start).await;
+    check_deltas(&node, start).await;
     check_failures(&node).await;
     node.terminate().await;
 }
@@ -90,21 +91,21 @@ async fn check_selectors(node: &Node, host: &str, time: u64) {
         (r#"huge{pod=~"web-[0-9]{2}", code!~"2..|4.+"}"#, 90),
         (r#"huge{pod=~"web-1|web-2", code=~"(?i)5.*"}"#, 2),
         (r#"huge{pod=""}"#, 0),
-        (r#"huge{service="redis-server", code!="x"}"#, 21_000),
-        // The label that one series of a metric has hides the tag of the others.
+        (r#"huge{metaflow_service="redis-server", code!="x"}"#, 21_000),
+        // Without the prefix, a name is only that of a sent label.
         (r#"cpu{service="redis-server"}"#, 0),
         (r#"cpu{service=""}"#, 2),
         (r#"cpu{service!="web"}"#, 2),
-        (r#"{__name__=~"cpu|up", service!=""}"#, 2),
-        (r#"{__name__=~"cpu|up", service=~"redis.*"}"#, 1),
-        // Unless another matcher excludes that series.
-        (r#"cpu{service="redis-server", job="b"}"#, 1),
-        (r#"cpu{service="redis-server", job!~"(?i)A"}"#, 1),
-        (r#"up{service!="redis-server"}"#, 0),
-        (&format!(r#"up{{sender="{host}"}}"#), 1),
-        (r#"up{sender=""}"#, 0),
-        (r#"last_over_time(moved{service="redis-server"}[2d])"#, 0),
-        (r#"last_over_time(moved{service=""}[2d])"#, 1),
+        (r#"{__name__=~"cpu|up", service!=""}"#, 1),
+        (r#"{__name__=~"cpu|up", metaflow_service=~"redis.*"}"#, 4),
+        (r#"up{service="", host="", sender=""}"#, 1),
+        ("sum without (instance, job) (up) == vector(1)", 1),
+        (r#"cpu{metaflow_service="redis-server", job!~"(?i)A"}"#, 1),
+        (r#"up{metaflow_service!="redis-server"}"#, 0),
+        (&format!(r#"up{{metaflow_sender="{host}"}}"#), 1),
+        (r#"up{metaflow_sender=""}"#, 0),
+        (r#"last_over_time(moved{metaflow_service="redis-server"}[2d])"#, 0),
+        (r#"last_over_time(moved{metaflow_service=""}[2d])"#, 1),
     ] {
         // Directly below an aggregation, only the labels that the query names are read.
         for query in [format!("count({selector})"), format!("count(sort({selector}))")] {
@@ -112,8 +113,8 @@ async fn check_selectors(node: &Node, host: &str, time: u64) {
             assert_eq!(count, json!([[{}, expected.to_string()]]), "{query}");
         }
     }
-    let selector = [("match[]", r#"{__name__=~"cpu|huge|up", service="redis-server"}"#)];
-    assert_eq!(data(node, "label/__name__/values", &selector).await, json!(["huge", "up"]));
+    let selector = [("match[]", r#"{__name__=~"cpu|huge|up", metaflow_service="redis-server"}"#)];
+    assert_eq!(data(node, "label/__name__/values", &selector).await, json!(["cpu", "huge", "up"]));
 }
 
 async fn check_histograms(node: &Node, start: u64) {
@@ -132,6 +133,29 @@ async fn check_histograms(node: &Node, start: u64) {
     assert_eq!(data(node, "query", &form).await["result"][0]["histogram"], json!([start + 60, expected]));
 }
 
+/// Two workers share one resource, and a third has its own.
+async fn check_deltas(node: &Node, start: u64) {
+    for (pid, second) in [(1, 0), (1, 0), (2, 5), (1, 400)] {
+        let time = format!("{}000000000", start + second);
+        let data = |point| json!({ "aggregationTemporality": 1, "isMonotonic": true, "dataPoints": [point] });
+        let sum = data(json!({ "timeUnixNano": time, "asInt": 5 }));
+        let histogram = data(json!({ "timeUnixNano": time, "count": 5, "sum": 0, "zeroCount": 5 }));
+        let metrics =
+            json!([{ "name": "jobs", "sum": sum }, { "name": "waits", "exponentialHistogram": histogram }]);
+        let resource = json!({ "attributes": [{ "key": "process.pid", "value": { "intValue": pid } }] });
+        let entry = json!({ "resource": resource, "scopeMetrics": [{ "metrics": metrics }] });
+        assert_eq!(node.push("/v1/metrics", json!({ "resourceMetrics": [entry] })).await, (200, "{}".into()));
+    }
+    for (query, expected) in [
+        ("increase(jobs_total[1h])", "20"),
+        ("increase(jobs_total[30s])", "5"),
+        ("histogram_count(increase(waits[1h]))", "20"),
+    ] {
+        let query = &format!("sum({query})");
+        until(query, async || instant(node, query, start + 410).await == json!([[{}, expected]])).await;
+    }
+}
+
 async fn check_ingested(node: &Node, host: &str, start: u64) {
     let values = [100.0, 130.0, 160.0, 30.0, 60.0].map(f64::to_bits).into_iter().chain([STALE_MARKER_BITS]);
     let samples: Vec<_> = (start..).step_by(15).zip(values).collect();
@@ -143,17 +167,17 @@ async fn check_ingested(node: &Node, host: &str, start: u64) {
     until("the samples", async || instant(node, "hits_total and on () limit", start).await != json!([]))
         .await;
 
-    let own = json!({ "instance": "localhost:6379", "path": "/a\"\\/", "sender": host });
+    let own = json!({ "instance": "localhost:6379", "path": "/a\"\\/" });
     for (query, seconds, expected) in [
         ("count_over_time(hits_total[5m])", 90, json!([[own, "5"]])),
         ("hits_total", 75, json!([])),
         ("sum(limit)", 0, json!([[{}, "NaN"]])),
         (r#"sum({__name__=~"hits_.*", path=~"/a.+", absent=""})"#, 0, json!([[{}, "100"]])),
-        (r#"hits_total{service="nginx"}"#, 0, json!([])),
+        (r#"hits_total{metaflow_service="nginx"}"#, 0, json!([])),
         (
-            r#"sum by (host) (round(rate(hits_total{service="redis-server", "tag.team"=""}[1m]), 0.01))"#,
+            r#"sum by (metaflow_host) (round(rate(hits_total{"metaflow_tag.team"=""}[1m]), 0.01))"#,
             60,
-            json!([[{ "host": host }, "2"]]),
+            json!([[{ "metaflow_host": host }, "2"]]),
         ),
     ] {
         assert_eq!(instant(node, query, start + seconds).await, expected, "{query}");
@@ -167,12 +191,12 @@ async fn check_ingested(node: &Node, host: &str, start: u64) {
 async fn check_searches(node: &Node, host: &str) {
     let hits = [("match[]", "hits_total")];
     let labels: Vec<String> = serde_json::from_value(data(node, "labels", &hits).await).unwrap();
-    for name in ["__name__", "host", "instance", "path", "sender"] {
+    for name in ["__name__", "metaflow_host", "instance", "path"] {
         assert!(labels.iter().any(|label| label == name), "{name} is not in {labels:?}");
     }
-    assert_eq!(data(node, "label/host/values", &hits).await, json!([host]));
+    assert_eq!(data(node, "label/metaflow_host/values", &hits).await, json!([host]));
     assert_eq!(data(node, "series", &hits).await[0]["instance"], "localhost:6379");
-    let of_service = [("match[]", r#"{service="redis-server"}"#)];
+    let of_service = [("match[]", r#"{metaflow_service="redis-server"}"#)];
     assert_eq!(data(node, "label/__name__/values", &of_service).await, json!(["hits_total"]));
     assert!(data(node, "labels", &of_service).await.as_array().unwrap().contains(&json!("path")));
     let names = node.page("/prometheus/api/v1/label/__name__/values?limit=3").await.body;
@@ -233,7 +257,8 @@ async fn check_computed(node: &Node, start: u64) {
     // ClickHouse accepts the statement of every family.
     let mut names = 0;
     for family in data(node, "metadata", &[]).await.as_object().unwrap().keys() {
-        let all = format!(r#"{{__name__=~"{family}.*", "k8s.label.a"="", client_host!="x"}}"#);
+        let all =
+            format!(r#"{{__name__=~"{family}.*", "metaflow_k8s.label.a"="", metaflow_client_host!="x"}}"#);
         let found = instant(node, &format!("count by (__name__) ({all})"), start + 120).await;
         names += found.as_array().unwrap().len();
     }

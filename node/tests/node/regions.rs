@@ -253,7 +253,9 @@ async fn check_promql(nodes: [&Node; 2], second: u64) {
         assert_eq!(node.push("/write?precision=s", (0..150).map(line).collect::<String>()).await.0, 204);
     }
     nodes[0].expect_rows("SELECT Count(row) FROM samples WHERE metric = 'stock_items'", json!([[300]])).await;
-    for (matchers, expected) in [("", "450"), (r#"pod="web-7""#, "3"), (r#"pod=~"web-.",az="""#, "30")] {
+    for (matchers, expected) in
+        [("", "450"), (r#"pod="web-7""#, "3"), (r#"pod=~"web-.",metaflow_az="""#, "30")]
+    {
         let query = format!("sum(sum_over_time(stock_items{{{matchers}}}[1h]))");
         let body = nodes[1].page(&format!("/prometheus/api/v1/query?query={query}")).await.body;
         assert_eq!(body["data"]["result"][0]["value"][1], expected, "{query}: {body}");

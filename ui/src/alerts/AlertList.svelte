@@ -17,13 +17,29 @@
   let shown = $state(100);
   const alerts = $derived(ranked(data.rules));
   const failing = $derived(data.rules.filter(({ health }) => health === "failing"));
+  const blind = $derived(
+    data.rules.filter(({ kind, health }) => kind === "alerting" && health === "no_data"),
+  );
   const unreachable = $derived(data.receivers.filter(({ error }) => error));
   const evaluated = $derived(data.rules.filter(({ health }) => health === "ok").length);
-  const names = (items: { name: string }[]) => items.map(({ name }) => name).join(", ");
+  const names = (items: { name: string }[]) =>
+    items
+      .slice(0, 10)
+      .map(({ name }) => name)
+      .join(", ") + (items.length > 10 ? ` and ${items.length - 10} more` : "");
 </script>
 
 {#if failing.length}
-  <p class="problem">Failed to evaluate <a href={view.link("/alerts/rules")}>{names(failing)}</a>.</p>
+  <p class="problem">
+    Failed to evaluate <a href={view.link("/alerts/rules", { health: "failing" })}>{names(failing)}</a>.
+  </p>
+{/if}
+{#if blind.length}
+  <p class="warn">
+    Metrics have never arrived for <a href={view.link("/alerts/rules", { health: "no_data" })}>
+      {names(blind)}
+    </a>.
+  </p>
 {/if}
 {#if unreachable.length}
   <p class="problem">
@@ -59,7 +75,9 @@
               <p class="labels">
                 {#each Object.entries(labels) as [name, value] (name)}
                   <span>
-                    {name}={#if name === "service"}<a href={serviceLink(value)}>{value}</a>{:else}{value}{/if}
+                    {name}={#if /^(metaflow_)?service$/.test(name)}<a href={serviceLink(value)}>
+                        {value}
+                      </a>{:else}{value}{/if}
                   </span>
                 {/each}
               </p>

@@ -1,4 +1,4 @@
-<!-- The alerting rules by group, with their health, and a form for rule files. -->
+<!-- The rules by file and group, with their health, and a form for rule files. -->
 <script lang="ts">
   import Health from "../shared/controls/Health.svelte";
   import { clockTime, longDuration } from "../shared/format";
@@ -10,8 +10,9 @@
 
   let { rules }: { rules: Rule[] } = $props();
 
+  const PAGE = 300;
   const BUILTIN = "builtin";
-  const LANGUAGES = { promql: "PromQL", sql: "SQL", check: "Check" };
+  const LANGUAGES = { promql: "PromQL", logql: "LogQL", sql: "SQL", check: "Check" };
   const EXAMPLE = `groups:
   - name: shop
     rules:
@@ -19,45 +20,58 @@
         expr: up == 0
         for: 5m`;
 
-  const groupOf = ({ group }: Rule) => (group.startsWith(BUILTIN) ? BUILTIN : group);
+  const groupOf = ({ file, group }: Rule) => (group.startsWith(BUILTIN) ? BUILTIN : `${file}\t${group}`);
   const chosen = $derived(view.get("rule"));
-  const shown = $derived(rules.filter(({ name }) => !chosen || name === chosen));
+  let limit = $state(PAGE);
+  const matching = $derived(
+    rules.filter(
+      ({ name, health }) =>
+        (!chosen || name === chosen) && (!view.get("health") || health === view.get("health")),
+    ),
+  );
+  const shown = $derived(matching.slice(0, limit));
   const groups = $derived([...new Set(shown.map(groupOf))]);
 
-  function status({ health, alerts }: Rule) {
+  function status({ kind, health, results, alerts }: Rule) {
     const count = (state: string) => alerts.filter((alert) => alert.state === state).length;
     if (health === "disabled") return { words: "disabled" } as const;
     if (health === "failing") return { state: "failing", words: "failing" } as const;
     if (count("firing")) return { state: "failing", words: `${count("firing")} firing` } as const;
     if (count("pending")) return { state: "errors", words: `${count("pending")} pending` } as const;
     if (health === "unknown") return { words: "not evaluated yet" } as const;
-    return { state: "fine", words: "no alerts" } as const;
+    if (health === "no_data") return { state: "errors", words: "no data" } as const;
+    return {
+      state: "fine",
+      words: kind === "recording" ? `records ${results} series` : "no alerts",
+    } as const;
   }
 </script>
 
 <div>
-  {#if chosen}
+  {#if chosen || view.get("health")}
     <a href={view.link("/alerts/rules")}>Show all rules</a>
   {:else}
     <ChangeDialog
       name="Apply rule file"
       title="Create or replace groups of rules"
-      change={(field) => ({ apply_rules: { yaml: field("yaml") } })}
+      change={(field) => ({ apply_rules: { yaml: field("yaml"), file: field("file") } })}
       showsResult
     >
       <label>
-        A rule file in Prometheus' format. For SQL, write sql instead of expr.
+        A rule file in Prometheus' or Loki's format, or a PrometheusRule. For SQL, write sql instead of expr.
         <textarea class="code" name="yaml" rows="14" required spellcheck="false" placeholder={EXAMPLE}
         ></textarea>
       </label>
+      <label>Name (optional). It replaces all groups of the file with this name. <input name="file" /></label>
     </ChangeDialog>
   {/if}
 </div>
 
-{#each groups as group (group)}
-  <Panel title={group === BUILTIN ? "Built-in rules" : group}>
+{#each groups as key (key)}
+  {const [file = "", group = BUILTIN] = $derived(key === BUILTIN ? [] : key.split("\t"))}
+  <Panel title={group === BUILTIN ? "Built-in rules" : group} about={file}>
     <ul>
-      {#each shown.filter((rule) => groupOf(rule) === group) as rule (rule.id)}
+      {#each shown.filter((rule) => groupOf(rule) === key) as rule (rule.id)}
         {const { state, words } = $derived(status(rule))}
         {const isOff = $derived(rule.health === "disabled")}
         <li>
@@ -96,12 +110,15 @@
         <ChangeDialog
           name="Remove group"
           title="Remove the group {group} with all its rules"
-          change={() => ({ remove_group: { name: group } })}
+          change={() => ({ remove_group: { name: group, file } })}
         />
       </div>
     {/if}
   </Panel>
 {/each}
+{#if matching.length > limit}
+  <div><button onclick={() => (limit += PAGE)}>Show more of {matching.length} rules</button></div>
+{/if}
 
 <style>
   i {

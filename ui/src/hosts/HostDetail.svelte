@@ -31,7 +31,7 @@
       const own = { ...around, process };
       found.unshift({
         title: `Process ${process}`,
-        charts: [...usage.processCharts(own, "process, systemd_unit", range), usage.processDisk(own, range)],
+        charts: [...usage.processCharts(own, ["process"], range), usage.processDisk(own, range)],
       });
     }
     return found;

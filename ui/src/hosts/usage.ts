@@ -19,20 +19,19 @@ const perSecond: Format = (value) => bytes(value) + (value === null ? "" : "/s")
 
 /** Other senders, such as cAdvisor, have metrics of the same names. */
 const selecting =
-  (labels: Labels) =>
+  (tags: Labels) =>
   (metric: string, ...more: string[]) => {
-    const own = Object.entries({ job: "metaflow-agent", ...labels }).map(([name, value]) =>
-      matcher(name, value),
-    );
-    return `${metric}{${[...own, ...more].join(", ")}}`;
+    const own = Object.entries(tags).map(([name, value]) => matcher(`metaflow_${name}`, value));
+    return `${metric}{${[matcher("job", "metaflow-agent"), ...own, ...more].join(", ")}}`;
   };
 
 /** Gives a query's only series a name for the legend. */
 const named = (name: string, query: string) => `label_replace(${query}, "series", "${name}", "", "")`;
 
-/** CPU and memory of the matching processes, with a line for each value of the labels in `by`. */
-export function processCharts(labels: Labels, by: string, range: Range): UsageChart[] {
-  const of = selecting(labels);
+/** CPU and memory of the matching processes, with a line for each value of the tags in `lines`. */
+export function processCharts(tags: Labels, lines: string[], range: Range): UsageChart[] {
+  const by = [...lines.map((tag) => `metaflow_${tag}`), "systemd_unit"].join(", ");
+  const of = selecting(tags);
   const cpu = rate(of("process_cpu_time_seconds_total"), range);
   return [
     { title: "CPU", about: "percent of one core", query: `sum by (${by}) (${cpu})`, format: percent },
@@ -45,14 +44,14 @@ export function processCharts(labels: Labels, by: string, range: Range): UsageCh
   ];
 }
 
-export function processDisk(labels: Labels, range: Range): UsageChart {
-  const moved = rate(selecting(labels)("process_disk_io_bytes_total"), range);
+export function processDisk(tags: Labels, range: Range): UsageChart {
+  const moved = rate(selecting(tags)("process_disk_io_bytes_total"), range);
   return { title: "Disk I/O", query: `sum by (disk_io_direction) (${moved})`, format: perSecond };
 }
 
 /** Usage of the containers that match, such as those of a pod. */
-export function containerCharts(labels: Labels, range: Range): UsageChart[] {
-  const of = selecting(labels);
+export function containerCharts(tags: Labels, range: Range): UsageChart[] {
+  const of = selecting(tags);
   const each = (query: string) => `sum by (container_name) (${query})`;
   const limit = named("limit", each(of("container_memory_limit_bytes")));
   return [
@@ -141,8 +140,9 @@ const whole = ({ from, to }: Range) => `[${Math.max(Math.round(to - from), 120)}
 /** The latest usage of each host, and its OOM kills in the range. */
 export function hosts(range: Range, signal: AbortSignal) {
   const of = selecting({});
-  const now = (metric: string) => `sum by (host) (${of(metric)})`;
-  const moved = (metric: string, ...more: string[]) => `sum by (host) (irate(${of(metric, ...more)}[5m]))`;
+  const now = (metric: string) => `sum by (metaflow_host) (${of(metric)})`;
+  const moved = (metric: string, ...more: string[]) =>
+    `sum by (metaflow_host) (irate(${of(metric, ...more)}[5m]))`;
   const cpu = (...more: string[]) => moved("system_cpu_time_seconds_total", ...more);
   const queries = {
     cpu: `1 - ${cpu('cpu_mode=~"idle|iowait"')} / ${cpu()}`,
@@ -152,16 +152,16 @@ export function hosts(range: Range, signal: AbortSignal) {
     load: now("system_cpu_load_average_1m"),
     disk: moved("system_disk_io_bytes_total"),
     network: moved("system_network_io_bytes_total"),
-    kills: `sum by (host) (increase(${of("system_oom_kills_total")}${whole(range)}))`,
+    kills: `sum by (metaflow_host) (increase(${of("system_oom_kills_total")}${whole(range)}))`,
     uptime: now("system_uptime_seconds"),
   };
-  return table(queries, "host", range, signal);
+  return table(queries, "metaflow_host", range, signal);
 }
 
 /** The mean CPU and peak memory of a host's processes in the range. */
 export function processes(host: string, range: Range, signal: AbortSignal) {
   const over = (step: string, metric: string) =>
-    `sum by (process) (${step}(${selecting({ host })(metric)}${whole(range)}))`;
+    `sum by (metaflow_process) (${step}(${selecting({ host })(metric)}${whole(range)}))`;
   const queries = {
     cpu: over("rate", "process_cpu_time_seconds_total"),
     memory: over("max_over_time", "process_memory_usage_bytes"),
@@ -169,5 +169,5 @@ export function processes(host: string, range: Range, signal: AbortSignal) {
     restarts: over("increase", "process_restarts_total"),
     kills: over("increase", "process_oom_kills_total"),
   };
-  return table(queries, "process", range, signal);
+  return table(queries, "metaflow_process", range, signal);
 }

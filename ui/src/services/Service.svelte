@@ -64,7 +64,7 @@
   const logsSql = $derived(logs.listStatement({ time: view.time, filter: logFilter }, LOG_LINES));
   const latest = createResource(async (signal) => logs.records((await query(logsSql, signal)).rows));
   const usage = $derived(
-    processCharts({ service: name }, "host, pod, process, systemd_unit", clock.range(view.time)),
+    processCharts({ service: name }, ["host", "pod", "process"], clock.range(view.time)),
   );
 
   const hasPending = $derived(pending.data?.rows.some((row) => number(row, "waiting") > 0));

@@ -8,7 +8,7 @@ const NOW: u32 = 1_700_000_000;
 #[track_caller]
 fn check_error(rule: &str, expected: &str) {
     let yaml = format!("groups:\n- name: g\n  rules:\n  - {}\n", rule.replace('\n', "\n    "));
-    let error = parse(&yaml, NOW).unwrap_err();
+    let error = parse(&yaml, "", NOW).unwrap_err();
     assert!(error.starts_with(expected), "{error}");
 }
 
@@ -38,16 +38,15 @@ groups:
         expr: 1
         labels:
 "#;
-    let RuleFile { groups, warnings } = parse(yaml, NOW).unwrap();
-    let [down, watchdog] = &groups[0].rules[..] else { panic!("{groups:?}") };
+    let RuleFile { groups, warnings, .. } = parse(yaml, "", NOW).unwrap();
+    let [sum, down, watchdog] = &groups[0].rules[..] else { panic!("{groups:?}") };
     assert_eq!((down.query.as_str(), watchdog.query.as_str()), ("up == 0", "1"));
     assert_eq!(
         (down.interval_seconds, down.offset_seconds, down.for_seconds, down.limit),
         (30, 60, 5400, 10)
     );
     assert_eq!((down.labels["team"].as_str(), down.labels["severity"].as_str()), ("infra", "1"));
-    assert_eq!(warnings[0], "line 9, column 17: skipped the recording rule job:up:sum");
-    assert!(warnings[1].starts_with("line 20, column 24: ") && warnings.len() == 2, "{warnings:?}");
+    assert_eq!((sum.kind, sum.labels["team"].as_str(), warnings.len()), (RuleKind::Recording, "infra", 0));
 }
 
 #[test]
@@ -57,9 +56,13 @@ fn errors_have_their_position() {
     check_error("alert: A\nexpr: up\nfor: soon", "line 6, column 10: \"soon\" is not a duration");
     check_error("alert: A\nexpr: up\nfor: 1y", "line 6, column 10: \"1y\" is not a duration");
     check_error("alert: A\nexpr: up\nfore: 1m", "line 6, column 5: unknown field `fore`");
-    check_error("alert: A\nexpr: up\nlabels: {a-b: c}", "line 6, column 19: \"a-b\" is not a valid label");
-    check_error("alert: A\nexpr: up\nlabels: {a: '{{ if }}'}", "line 6, column 17: the template");
-    check_error("alert: A", "line 4, column 12: rule A: expected one of expr, sql and check");
+    check_error(
+        "alert: A\nexpr: up\nlabels: {__name__: c}",
+        "line 6, column 24: \"__name__\" is not a valid label",
+    );
+    check_error("alert: A\nexpr: up\nlabels: {a: '{{ if }}'}", "line 6, column 17: invalid template");
+    check_error("alert: A", "line 4, column 12: rule A: expected one of expr,");
+    check_error("record: a\nexpr: up\nfor: 1m", "line 4, column 13: only an alert can have for");
     check_error("expr: up", "line 4, column 11: a rule needs either alert or record");
     check_error("alert: A\ncheck: x", "line 5, column 12: rule A: unknown check \"x\"");
     check_error("alert: \"a\\tb\"\nexpr: up", "line 4, column 12: a name must have");
@@ -78,20 +81,46 @@ fn sql_rules_need_a_value_and_stable_labels() {
 }
 
 #[test]
-fn an_alert_that_needs_a_recording_rule_is_rejected() {
-    let yaml = "groups: [{name: g, rules: [{alert: A, expr: 'a:b > 1'}, {record: 'a:b', expr: up}]}]";
-    assert!(parse(yaml, NOW).unwrap_err().ends_with("replace a:b with its expression"));
+fn the_language_of_expr_is_recognized() {
+    for (query, language, warnings) in [
+        (r#"expr: 'rate({job="a"} |= "error" [5m])'"#, Language::Logql, 0),
+        (r#"expr: 'rate({job="a"}[5m])'"#, Language::Logql, 1),
+        (r#"promql: 'rate({job="a"}[5m])'"#, Language::Promql, 0),
+        (r#"expr: 'rate({__name__="a"}[5m])'"#, Language::Promql, 0),
+        (r#"expr: 'rate({"a.b"}[5m])'"#, Language::Promql, 0),
+        (r#"expr: 'up{a=~"b{2}|c"}'"#, Language::Promql, 0),
+        ("expr: vector(1)", Language::Promql, 0),
+    ] {
+        let file = parse(&format!("groups: [{{name: g, rules: [{{alert: A, {query}}}]}}]"), "", NOW).unwrap();
+        assert_eq!((file.groups[0].rules[0].language, file.warnings.len()), (language, warnings), "{query}");
+    }
+}
+
+#[test]
+fn each_kubernetes_object_is_a_file() {
+    let yaml = "
+{kind: PrometheusRule, metadata: {name: a, namespace: n}, spec: {groups: [{name: g}]}}
+---
+---
+{kind: Service, metadata: {name: s}, spec: {ports: []}}
+---
+{kind: List, items: [{kind: PrometheusRule, metadata: {name: b}, spec: {groups: [{name: g}]}}]}
+---
+groups: [{name: g, rules: [{alert: A, expr: up, annotations: {runbook-url: null}}]}]";
+    let files = Vec::from_iter(parse(yaml, "own", NOW).unwrap().groups.into_iter().map(|group| group.file));
+    assert_eq!(files, ["n/a", "default/b", "own"]);
+    assert!(parse("group: []", "", NOW).unwrap_err().contains("lacks the field groups"));
 }
 
 #[test]
 fn group_names_are_unique() {
-    assert!(parse("groups: [{name: g}, {name: g}]", NOW).unwrap_err().contains("defined twice"));
-    assert!(parse("groups: [{name: builtin}]", NOW).unwrap_err().contains("reserved"));
+    assert!(parse("groups: [{name: g}, {name: g}]", "", NOW).unwrap_err().contains("defined twice"));
+    assert!(parse("groups: [{name: builtin}]", "", NOW).unwrap_err().contains("reserved"));
 }
 
 #[test]
 fn builtin_rules_are_valid() {
-    let file = parse_any(include_str!("../builtin.yaml"), NOW, true).unwrap();
+    let file = parse_any(include_str!("../builtin.yaml"), "", NOW, true).unwrap();
     assert_eq!(file.warnings, [""; 0]);
     assert_eq!(builtin().iter().map(|group| group.rules.len()).sum::<usize>(), 8);
 }

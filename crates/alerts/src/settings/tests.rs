@@ -15,9 +15,13 @@ fn apply(settings: &mut Settings, change: &Change, now: u32) -> Result<String, S
     Ok(summary.join("; "))
 }
 
-fn group(name: &str, rules: usize, dry_run: bool) -> Change {
+fn group(file: &str, name: &str, rules: usize, dry_run: bool) -> Change {
     let rules = vec!["{alert: A, expr: up}"; rules].join(", ");
-    Change::ApplyRules { yaml: format!("groups: [{{name: {name}, rules: [{rules}]}}]"), dry_run }
+    Change::ApplyRules {
+        yaml: format!("groups: [{{name: {name}, rules: [{rules}]}}]"),
+        file: file.into(),
+        dry_run,
+    }
 }
 
 fn silence(matchers: &str, seconds: u32) -> Change {
@@ -28,17 +32,24 @@ fn silence(matchers: &str, seconds: u32) -> Change {
 fn a_file_replaces_only_its_own_groups() {
     let mut settings = Settings::new();
     for (change, expected) in [
-        (group("a", 1, false), "group a with 1 rule: created"),
-        (group("b", 1, false), "group b with 1 rule: created"),
-        (group("b", 1, false), "group b with 1 rule: unchanged"),
-        (group("b", 2, false), "group b with 2 rules: replaced"),
-        (group("b", 0, true), "group b with 0 rules: removed (dry run)"),
+        (group("", "a", 1, false), "group a with 1 rule: created"),
+        (group("", "b", 1, false), "group b with 1 rule: created"),
+        (group("", "b", 1, false), "group b with 1 rule: unchanged"),
+        (group("", "b", 2, false), "group b with 2 rules: replaced"),
+        (group("", "b", 0, true), "group b with 0 rules: removed (dry run)"),
+        (group("f", "a", 1, false), "group a with 1 rule: created"),
+        (group("f", "b", 5_000, false), "group b with 5000 rules: created; group a with 0 rules: removed"),
     ] {
         assert_eq!(apply(&mut settings, &change, NOW).unwrap(), expected);
     }
-    let ids: Vec<_> = Config::new(&settings).rules.into_iter().map(|rule| rule.id).collect();
-    assert!(ids.ends_with(&["a\tA\t0", "b\tA\t0", "b\tA\t1"].map(str::to_owned)), "{ids:?}");
-    assert!(apply(&mut settings, &group("b", RULES_MAX, false), NOW).unwrap_err().contains("501 rules"));
+    let count = |settings: &Settings| Config::new(settings).rules.iter().filter(|it| it.group == "b").count();
+    assert_eq!(count(&settings), 5_002);
+    assert!(settings.values().all(|body| body.len() <= 256 << 10));
+    assert!(apply(&mut settings, &group("g", "b", 5_000, false), NOW).unwrap_err().contains("10003 rules"));
+    let remove = |file: Option<&str>| Change::RemoveGroup { name: "b".into(), file: file.map(str::to_owned) };
+    assert!(apply(&mut settings, &remove(None), NOW).unwrap_err().ends_with(r#": "", "f""#));
+    apply(&mut settings, &remove(Some("f")), NOW).unwrap();
+    assert_eq!(count(&settings), 2);
 }
 
 #[test]
@@ -80,7 +91,7 @@ fn invalid_changes_are_rejected() {
         (receiver("other"), "the limit of 8 receivers"),
         (receiver("https://example.com"), "a receiver's name must be"),
         (Change::RemoveSilence { id: 9_999 }, "there is no silence"),
-        (Change::RemoveGroup { name: "builtin".into() }, "built-in rules cannot be removed"),
+        (Change::RemoveGroup { name: "builtin".into(), file: None }, "built-in rules cannot be removed"),
         (Change::EnableBuiltin { name: "A".into(), enabled: false }, "\"A\" is not a built-in rule"),
     ] {
         let error = apply(&mut settings, &change, NOW).unwrap_err();

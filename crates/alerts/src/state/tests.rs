@@ -3,7 +3,9 @@
 use metaflow_api::alerts::{Change, Receiver};
 
 use super::*;
+use crate::results::{self, Coverage, LABEL_BYTES_MAX, SHORT_VALUE_BYTES, Samples};
 use crate::settings::{self, RECEIVER_NAME_BYTES_MAX, RECEIVERS_MAX, Settings};
+use crate::template::Environment;
 
 const START: u32 = 1_700_000_000;
 
@@ -16,7 +18,7 @@ struct Owner {
 }
 
 fn samples(services: &[&str]) -> Samples {
-    let values = services.iter().map(|name| ([("service".to_owned(), (*name).to_owned())].into(), 1.0));
+    let values = services.iter().map(|name| sample([("service", *name)], 1.0));
     Samples { values: values.collect(), ..Samples::default() }
 }
 
@@ -37,9 +39,26 @@ impl Owner {
         self.change(&Change::AddSilence { matchers: "service='a'".into(), seconds, comment: String::new() });
     }
 
+    fn active(&self, samples: &Samples) -> Result<Active, String> {
+        results::active(&self.rule, samples, &Environment::new("", START, &|_| Ok(vec![])))
+    }
+
+    /// Replicates the state, and returns the number of writes.
+    fn save(&mut self, replica: &mut Replica) -> usize {
+        let update = replica.plan(&self.state, START);
+        self.settings.retain(|key, _| !update.retired.contains_key(key));
+        for (key, body) in update.writes.clone() {
+            self.settings.remove(&key);
+            self.settings.extend(body.map(|body| (key, body)));
+        }
+        replica.finish(&update, true);
+        update.writes.len()
+    }
+
     /// Evaluates the rule, but delivers nothing.
     fn evaluate(&mut self, time: u32, services: &[&str]) -> Losses {
-        let losses = self.state.evaluate(&self.rule, &samples(services), START + time).unwrap();
+        let active = self.active(&samples(services)).unwrap();
+        let losses = self.state.evaluate(&self.rule, active, usize::MAX, START + time);
         self.state.address(&Config::new(&self.settings), START + time);
         losses
     }
@@ -58,7 +77,7 @@ impl Owner {
     /// Takes over another node's replicated state.
     fn absorb(&mut self, time: u32, other: &Self) -> Losses {
         let state = serde_json::from_str(&serde_json::to_string(&other.state).unwrap()).unwrap();
-        self.state.absorb(state, &self.rule, START + time)
+        self.state.absorb(vec![state], &self.rule, START + time)
     }
 }
 
@@ -95,13 +114,14 @@ fn keep_firing_for_bridges_gaps() {
 fn alertmanager_is_refreshed_even_during_a_silence() {
     let mut owner = Owner::new(0, ReceiverKind::Alertmanager);
     owner.check(0, &["a"], "a firing");
-    let saved = owner.state.clone();
+    let mut replica = Replica::new("A", 1);
+    owner.save(&mut replica);
     owner.silence(1_000);
     owner.check(50, &["a"], "");
     owner.check(60, &["a"], "a firing");
-    assert!(!owner.state.has_changed_since(&saved), "a refresh is not worth replicating");
+    assert_eq!(owner.save(&mut replica), 0, "a refresh is not worth replicating");
     owner.check(70, &[], "a resolved");
-    assert!(owner.state.has_changed_since(&saved));
+    assert_eq!(owner.save(&mut replica), 1);
     owner.check(80, &["a"], "");
 }
 
@@ -172,51 +192,60 @@ fn incomplete_results_resolve_nothing() {
     owner.rule.labels.insert("node".to_owned(), "{{ $labels.service }}".to_owned());
     owner.check(0, &["a", "b"], "a firing, b firing");
     for (coverage, firing) in [(Coverage::Partial, 2), (Coverage::WithoutNodes(vec!["a".to_owned()]), 1)] {
-        owner.state.evaluate(&owner.rule, &Samples { coverage, ..Samples::default() }, START + 10).unwrap();
+        owner.state.evaluate(&owner.rule, Active { coverage, ..Active::default() }, 0, START + 10);
         assert_eq!(owner.state.count(AlertState::Firing), firing);
     }
 }
 
 #[test]
-fn results_beyond_the_groups_limit_change_nothing() {
+fn results_beyond_the_groups_limit_are_an_error() {
     let mut owner = webhook(0);
     owner.rule.limit = 2;
     owner.check(0, &["a"], "a firing");
-    let before = owner.state.clone();
-    let error = owner.state.evaluate(&owner.rule, &samples(&["b", "c", "d"]), START + 10).unwrap_err();
+    let error = owner.active(&samples(&["b", "c", "d"])).unwrap_err();
     assert!(error.contains("limit of 2"), "{error}");
-    assert_eq!(owner.state, before);
 }
 
 #[test]
 fn no_result_keeps_the_others_from_firing() {
     let mut owner = webhook(0);
-    let mut results = samples(&[&"\u{1}".repeat(250), "shop", "shop"]);
-    results.values.push(((0..LABEL_BYTES_MAX).map(|at| (format!("l{at}"), "x".to_owned())).collect(), 1.0));
-    assert_eq!(owner.state.evaluate(&owner.rule, &results, START).unwrap().invalid, 2);
+    let mut results = samples(&[&"\u{1}".repeat(2_500), "shop", "shop"]);
+    results.values.push(sample([("l".repeat(LABEL_BYTES_MAX).as_str(), "x")], 1.0));
+    owner.rule.annotations.insert("a".to_owned(), "{{ humanize $labels.service }}".to_owned());
+    let active = owner.active(&results).unwrap();
+    assert!(
+        active.warnings[0].starts_with("failed to expand") && active.warnings[1].starts_with("2 results")
+    );
+    owner.state.evaluate(&owner.rule, active, 0, START);
     let firing: Vec<_> = owner.state.alerts.iter().map(|alert| alert.labels["service"].clone()).collect();
     assert_eq!(firing, ["\u{1}".repeat(SHORT_VALUE_BYTES) + "...", "shop".to_owned()]);
 }
 
 #[test]
-fn the_largest_state_fits_in_a_setting() {
+fn the_largest_state_is_replicated_in_parts() {
     let mut owner = webhook(0);
     owner.settings.clear();
     for number in 0..RECEIVERS_MAX {
         let name = format!("{number:0RECEIVER_NAME_BYTES_MAX$}");
         owner.change(&Change::SetReceiver(Receiver { name, ..Receiver::default() }));
     }
-    let names: Vec<_> =
-        (0..300).map(|number| format!("{number:0width$}", width = LABEL_BYTES_MAX - 30)).collect();
-    let names: Vec<_> = names.iter().map(String::as_str).collect();
-    assert_eq!(owner.evaluate(0, &names[..150]).omitted, 50);
-    assert_eq!(
-        owner.evaluate(10, &names[150..]),
-        Losses { omitted: 50, restarted: 0, undelivered: 80, invalid: 0 }
-    );
+    let names = Vec::from_iter((0..ALERTS_MAX + 50).map(|number| number.to_string()));
+    assert_eq!(owner.evaluate(0, &Vec::from_iter(names.iter().map(String::as_str))).omitted, 50);
     for alert in &mut owner.state.alerts {
         alert.notified.values_mut().for_each(|time| *time = START);
-        (alert.value, alert.missing_since) = (template::number(-f64::MAX), Some(START));
+        (alert.value, alert.missing_since) = (number(-f64::MAX), Some(START));
     }
-    assert!(serde_json::to_vec(&owner.state).unwrap().len() <= 256 << 10);
+    let [mut first, mut second] = [1, 2].map(|node_id| Replica::new("A", node_id));
+    owner.save(&mut first);
+    assert!(owner.settings.values().all(|body| body.len() <= 256 << 10));
+    owner.state.alerts[0].resolved_at = Some(START);
+    assert_eq!(owner.save(&mut first), 1);
+
+    let parts = second.take_new(&owner.settings).into_iter().map(|body| serde_json::from_str(&body).unwrap());
+    owner.state = State::default();
+    owner.state.absorb(parts.collect(), &owner.rule, START);
+    assert_eq!(owner.state.count(AlertState::Firing), ALERTS_MAX - 1);
+    owner.state = State::default();
+    owner.save(&mut second);
+    assert!(second.is_empty() && settings::states(&owner.settings, "A").next().is_none());
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::{Subcommand, ValueEnum};
-use metaflow_alerts::{ALERT_NAME, timestamp};
+use metaflow_alerts::{ALERT_NAME, rules::NAME_BYTES_MAX, timestamp};
 use metaflow_api::alerts::{
     AlertState, Alerting, AlertsRequest, Change, ChangeResponse, Receiver, ReceiverKind,
 };
@@ -29,12 +29,15 @@ const ALERT_COLUMNS: [Column; 7] = [
     column("VALUE", "value").wide(),
     column("SUMMARY", "summary").whole(),
 ];
-const RULE_COLUMNS: [Column; 9] = [
+const RULE_COLUMNS: [Column; 12] = [
+    column("FILE", "file").wide(),
     column("GROUP", "group"),
     column("RULE", "name"),
+    column("KIND", "kind"),
     column("HEALTH", "health"),
     column("FIRING", "firing"),
     column("PENDING", "pending"),
+    column("RESULTS", "results").wide(),
     column("NODE", "node"),
     column("FOR", "for_seconds").seconds().wide(),
     column("DURATION", "evaluation_ms").milliseconds().wide(),
@@ -58,7 +61,7 @@ const RECEIVER_COLUMNS: [Column; 5] = [
 pub enum AlertCommand {
     /// List the firing, pending and recently resolved alerts.
     List(View),
-    /// Manage alerting rules.
+    /// Manage alerting and recording rules.
     #[command(subcommand)]
     Rule(RuleCommand),
     /// Hold back the notifications of some alerts for a time.
@@ -73,17 +76,25 @@ pub enum AlertCommand {
 pub enum RuleCommand {
     /// List the rules, their health and the nodes that evaluate them.
     List(View),
-    /// Create or replace the groups in a rule file.
+    /// Load rule files, each of which replaces its earlier version.
     Apply {
-        /// A file in Prometheus' format, or - for standard input.
-        file: PathBuf,
+        /// Files in Prometheus' or Loki's format or with PrometheusRule objects, or - for standard input.
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<PathBuf>,
+        /// The name under which the file is kept, instead of its absolute path.
+        #[arg(long)]
+        name: Option<String>,
         #[command(flatten)]
         dry_run: DryRun,
     },
-    /// Remove a group of rules. Its alerts are resolved.
+    /// Remove a group of rules, or all of a file. Their alerts are resolved.
     Remove {
         /// Rule group name.
-        group: String,
+        #[arg(required_unless_present = "file")]
+        group: Option<String>,
+        /// The file's name, as `rule list -o wide` shows it.
+        #[arg(long)]
+        file: Option<String>,
     },
     /// Switch a built-in rule off.
     Disable {
@@ -168,10 +179,13 @@ pub(crate) async fn run(client: &Client, action: AlertCommand) -> Result<(), Fai
         OfReceiver(ReceiverCommand::List(view)) => {
             return show(client, view, &RECEIVER_COLUMNS, receivers).await;
         }
-        Rule(RuleCommand::Apply { file, dry_run }) => {
-            Change::ApplyRules { yaml: read(&file)?, dry_run: dry_run.dry_run }
+        Rule(RuleCommand::Apply { files, name, dry_run }) => {
+            return apply(client, &files, name, dry_run.dry_run).await;
         }
-        Rule(RuleCommand::Remove { group }) => Change::RemoveGroup { name: group },
+        Rule(RuleCommand::Remove { group: Some(name), file }) => Change::RemoveGroup { name, file },
+        Rule(RuleCommand::Remove { group: None, file }) => {
+            Change::RemoveFile { name: file.unwrap_or_default() }
+        }
         Rule(RuleCommand::Disable { name }) => Change::EnableBuiltin { name, enabled: false },
         Rule(RuleCommand::Enable { name }) => Change::EnableBuiltin { name, enabled: true },
         Silence(SilenceCommand::Add { matchers, duration, comment }) => {
@@ -191,7 +205,39 @@ pub(crate) async fn run(client: &Client, action: AlertCommand) -> Result<(), Fai
         OfReceiver(ReceiverCommand::Test { name }) => Change::TestReceiver { name },
         OfReceiver(ReceiverCommand::Remove { name }) => Change::RemoveReceiver { name },
     };
-    let ChangeResponse { summary, warnings, missing } = client.post(&v1::CHANGE_ALERTS, &change).await?;
+    post(client, &change).await
+}
+
+async fn apply(
+    client: &Client,
+    paths: &[PathBuf],
+    name: Option<String>,
+    dry_run: bool,
+) -> Result<(), Failure> {
+    if paths.len() > 1 && name.is_some() {
+        return Err(Failure::Usage("--name is for a single file".to_owned()));
+    }
+    for path in paths {
+        if paths.len() > 1 {
+            print(&format!("{}:\n", path.display()))?;
+        }
+        let file = name.clone().unwrap_or_else(|| file_name(path));
+        post(client, &Change::ApplyRules { yaml: read(path)?, file, dry_run }).await?;
+    }
+    Ok(())
+}
+
+/// Many projects ship an `alerts.yaml`, so the name has as much of the path as fits. Links are not followed,
+/// because their targets change between deployments. A pipe has no name.
+fn file_name(path: &Path) -> String {
+    let is_named = path.is_file() && !path.starts_with("/dev/stdin");
+    let path = std::path::absolute(path).ok().filter(|_| is_named).unwrap_or_default();
+    let name = path.to_string_lossy();
+    name[name.ceil_char_boundary(name.len().saturating_sub(NAME_BYTES_MAX))..].to_owned()
+}
+
+async fn post(client: &Client, change: &Change) -> Result<(), Failure> {
+    let ChangeResponse { summary, warnings, missing } = client.post(&v1::CHANGE_ALERTS, change).await?;
     let warnings = warnings.into_iter().map(|warning| format!("warning: {warning}"));
     let late =
         missing.iter().map(|it| format!("node {} did not respond and will get the change later", it.node_id));

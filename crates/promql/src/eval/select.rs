@@ -1,7 +1,7 @@
 //! Selectors and subqueries: fetches series and finds the samples that each step sees.
 
 use metaflow_query::{
-    language::{Each, Error, Matcher},
+    language::{Each, Error, Matcher, NAME},
     summaries,
 };
 
@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     Fetch, Needed, STALE_BITS, Series, Steps,
+    source::SENDER,
     syntax::{
         Expr, Node, Range, RangeInput, Shift,
         function::{Function, Window},
@@ -52,7 +53,7 @@ pub(super) fn instant(
     let mut fetch = fetch(ctx, matchers, shift, LOOKBACK_MS, steps, needed);
     fetch.function = Some(Window::Last);
     ctx.source.select(&fetch, &mut |series| {
-        report_summaries(ctx, &series, &fetch);
+        report(ctx, &series, &fetch);
         ctx.emit(each, || sample(series))
     })
 }
@@ -85,11 +86,14 @@ pub(super) fn windows(
             let start_ms = end_ms - range.range_ms;
             let baseline = baseline(&series, first, end, start_ms);
             is_rounded |= baseline.is_some_and(|(time_ms, _)| (time_ms - start_ms).abs() >= 1_000);
+            let is_complete = series.is_delta && is_increase(function);
+            let first = first.saturating_sub(is_complete.into());
             let samples = Samples {
                 times_ms: &series.times_ms[first..end],
                 values: &series.values[first..end],
                 runs: series.runs.get(first..end).unwrap_or_default(),
                 baseline,
+                is_complete,
                 end_ms,
                 range_ms: range.range_ms,
             };
@@ -111,7 +115,7 @@ pub(super) fn windows(
             fetch.origin_ms = fetch.origin_ms.filter(|_| !is_increase(function));
             fetch.function = Some(function);
             ctx.source.select(&fetch, &mut |series| {
-                report_summaries(ctx, &series, &fetch);
+                report(ctx, &series, &fetch);
                 ctx.emit(each, || apply(series, false))
             })
         }
@@ -180,7 +184,17 @@ fn baseline(series: &Series, first: usize, end: usize, start_ms: i64) -> Option<
     Some((series.times_ms[at], series.values[at]))
 }
 
-fn report_summaries(ctx: &Context<'_>, series: &Series, fetch: &Fetch<'_>) {
+fn report(ctx: &Context<'_>, series: &Series, fetch: &Fetch<'_>) {
+    if fetch.needed == Needed::All
+        && !fetch.named_labels.contains(SENDER)
+        && !series.labels.get(SENDER).is_empty()
+    {
+        ctx.warn(&format!(
+            "several senders write the same series of {}, so it has the label {SENDER}; give each sender its \
+             own labels",
+            series.labels.get(NAME)
+        ));
+    }
     if series.runs.is_empty() {
         return;
     }

@@ -18,6 +18,8 @@ pub(super) struct Samples<'a> {
     pub(super) runs: &'a [Run],
     /// The sample nearest to the start of the range, if the series [is exact](crate::Series::is_exact).
     pub(super) baseline: Option<(i64, f64)>,
+    /// Whether the samples rise by exactly the deltas in the range.
+    pub(super) is_complete: bool,
     pub(super) end_ms: i64,
     pub(super) range_ms: i64,
 }
@@ -88,6 +90,9 @@ impl Samples<'_> {
 
     /// The factor that extrapolates a change between two or more samples to the whole range.
     pub(super) fn coverage(&self, is_counter: bool, first: f64, change: f64) -> f64 {
+        if self.is_complete {
+            return 1.0;
+        }
         let intervals = self.times_ms.len() - 1;
         let (first_ms, last_ms) = (self.times_ms[0], self.times_ms[intervals]);
         let sampled = seconds(last_ms - first_ms);

@@ -69,7 +69,11 @@ struct Buckets {
     amounts: Vec<Vec<f64>>,
 }
 
-pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
+pub(crate) fn has_metric(name: &str) -> bool {
+    FAMILIES.iter().any(|family| family.has_name(|own| own == name))
+}
+
+pub(crate) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
     let Some(grid) = Grid::new(fetch, store.now_ms / 1_000, store.backend.retention()) else { return Ok(()) };
     // Grouping by client also decides whose observations count.
     let is_needed = |label: &str| fetch.needed != Needed::Summed || label == "client";

@@ -3,7 +3,7 @@
 use metaflow_query::language::{Labels, NAME, tags};
 use metaflow_query::selection::{Aggregate, Arithmetic, Expr, ExprKind, Scalar, field};
 
-use super::Metadata;
+use super::{Metadata, TAG_PREFIX};
 
 /// The upper bounds of latency buckets in seconds, as Prometheus 3 writes them.
 const BOUNDS: [&str; 19] = [
@@ -252,7 +252,8 @@ impl Shape {
 
     /// The labels to suggest, which leaves out the client's tags and custom ones.
     pub(super) fn labels(&self) -> impl Iterator<Item = &'static str> {
-        self.always.iter().chain(self.on_demand).map(|(label, _)| *label).chain(tags::labels())
+        let tags = tags::labels().filter(|label| self.column(label).is_some());
+        self.always.iter().chain(self.on_demand).map(|(label, _)| *label).chain(tags)
     }
 
     /// The tag that provides a label. It is the server's, unless the label starts with `client_`.
@@ -260,6 +261,9 @@ impl Shape {
         if let Some((_, tag)) = self.always.iter().chain(self.on_demand).find(|(name, _)| *name == label) {
             return Some(field(*tag));
         }
+        // Queries of Tempo's metrics were not written with tags in mind.
+        let is_own = !self.constants.contains(&SOURCE);
+        let label = label.strip_prefix(TAG_PREFIX).or_else(|| is_own.then_some(label))?;
         let (label, side) = label.strip_prefix("client_").map_or((label, 1), |label| (label, 0));
         tags::of(label).map(|tag| field(format!("{tag}_{side}")))
     }

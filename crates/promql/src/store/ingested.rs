@@ -2,38 +2,61 @@
 //!
 //! `series` finds the series of a selector in pages, and `samples` reads each page in batches. So memory does
 //! not grow with the number of series. For long ranges, `summaries` replace the samples of past days.
+//! `senders` combines the series that have the same labels.
 
 mod batch;
+mod deltas;
 mod samples;
 mod selector;
+mod senders;
 mod series;
 mod summaries;
 
+use std::collections::HashMap;
+
 use metaflow_query::language::{Each, Error, text, unexpected_row};
-use metaflow_query::{Selection, selection::field};
+use metaflow_query::{
+    Selection,
+    selection::{Aggregate, field},
+};
 use serde_json::Value;
 
 use super::{Metadata, Search, Store, Wanted, seconds};
 use crate::{Fetch, Series};
 
+pub(crate) use selector::tag;
 pub(super) use series::{Found, find, search};
 
 /// How far back metadata is searched.
 const METADATA_AGE_MS: i64 = 86_400_000;
 
-pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
+pub(crate) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
     let Fetch { matchers, start_ms, end_ms, named_labels, needed, .. } = *fetch;
     let search = Search { matchers, start_ms, end_ms, named_labels, wanted: Wanted::Series };
-    let mut reader = None;
-    find(store, &search, needed, &mut |page| match &mut reader {
-        _ if page.is_empty() => Ok(()),
-        // Planning takes a statement, which a selector without series does not need.
-        None => {
-            let plan = summaries::Plan::new(store, fetch)?;
-            reader.insert(samples::Reader::new(store, start_ms + 1..end_ms + 1, plan)).read(page, each)
-        }
-        Some(reader) => reader.read(page, each),
-    })
+    let mut each = |series: Series| if series.values.is_empty() { Ok(()) } else { each(series) };
+    let mut combiner = senders::Combiner::new(store, fetch);
+    find(store, &search, needed, &mut |page| combiner.add(page, &mut each))?;
+    combiner.flush(&mut each)
+}
+
+/// About how many series each of these metrics has had since a time, if any.
+pub(crate) fn count(
+    store: Store<'_>,
+    metrics: &[&str],
+    start_ms: i64,
+) -> Result<HashMap<String, u64>, Error> {
+    let selection = Selection::new("series")
+        .range(seconds(start_ms, store.now_ms))
+        .filter(field("metric").is_in(metrics.iter().copied()))
+        .group_by([field("metric")])
+        .select([Aggregate::Count]);
+    let mut counts = HashMap::new();
+    store.rows(selection, &mut |row| {
+        let [name, count] = <[Value; 2]>::try_from(row).map_err(|_| unexpected_row())?;
+        counts.insert(text(name), count.as_u64().ok_or_else(unexpected_row)?);
+        Ok(())
+    })?;
+    Ok(counts)
 }
 
 /// The descriptions that senders gave recently, by metric family.

@@ -971,10 +971,22 @@ export interface components {
             /** @description Creates or replaces the groups of a rule file. */
             apply_rules: {
                 dry_run?: boolean;
+                /**
+                 * @description The file's name. Its groups that `yaml` lacks are removed, unless the name is empty. A
+                 *     `PrometheusRule` is a file of its own, named `NAMESPACE/NAME`.
+                 */
+                file?: string;
                 yaml: string;
             };
         } | {
             remove_group: {
+                /** @description Needed if several files have a group of this name. */
+                file?: string | null;
+                name: string;
+            };
+        } | {
+            /** @description Removes all groups of a rule file. */
+            remove_file: {
                 name: string;
             };
         } | {
@@ -1020,7 +1032,7 @@ export interface components {
              */
             summary: string[];
             /**
-             * @description The parts of a rule file that have no effect.
+             * @description What may not have the intended effect.
              * @default []
              */
             warnings: string[];
@@ -1068,8 +1080,10 @@ export interface components {
              * @default 0
              */
             keep_firing_seconds: number;
+            /** @default alerting */
+            kind: components["schemas"]["RuleKind"];
             /**
-             * @description Values are templates.
+             * @description In an alerting rule, values are templates.
              * @default {}
              */
             labels: {
@@ -1083,7 +1097,10 @@ export interface components {
              * @default 0
              */
             limit: number;
-            /** @default  */
+            /**
+             * @description The name of its alerts, or of the metric that it records.
+             * @default
+             */
             name: string;
             /**
              * Format: int32
@@ -2567,9 +2584,11 @@ export interface components {
             last_seconds: number;
         };
         /** @enum {string} */
-        RuleHealth: "unknown" | "ok" | "failing" | "disabled";
+        RuleHealth: "unknown" | "ok" | "no_data" | "failing" | "disabled";
         /** @enum {string} */
-        RuleLanguage: "promql" | "sql" | "check";
+        RuleKind: "alerting" | "recording";
+        /** @enum {string} */
+        RuleLanguage: "promql" | "logql" | "sql" | "check";
         RuleStatus: components["schemas"]["AlertRule"] & {
             /** @default [] */
             alerts: components["schemas"]["Alert"][];
@@ -2588,6 +2607,11 @@ export interface components {
              * @default 0
              */
             evaluation_ms: number;
+            /**
+             * @description The rule file or `PrometheusRule` that has the group. Empty if it had no name.
+             * @default
+             */
+            file: string;
             /** @default  */
             group: string;
             /** @default unknown */
@@ -2602,6 +2626,12 @@ export interface components {
              * @default
              */
             node: string;
+            /**
+             * Format: int32
+             * @description The number of series or rows that the last evaluation returned.
+             * @default 0
+             */
+            results: number;
             /**
              * @description Caveats about the last evaluation.
              * @default []

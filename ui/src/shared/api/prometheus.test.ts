@@ -8,7 +8,7 @@ test.each([
   ["up", "", "up"],
   ["a_total", "", "rate(a_total[5m])"],
   ["process_count", "gauge", "process_count"],
-  ["a_bucket", "histogram", "histogram_quantile(0.95, sum by (le, service) (rate(a_bucket[5m])))"],
+  ["a_bucket", "histogram", "histogram_quantile(0.95, sum by (le, metaflow_service) (rate(a_bucket[5m])))"],
   ["a.b", "gauge", '{"a.b"}'],
 ])("%s of type %o is charted as %s", (name, type, query) =>
   expect(firstQuery({ name, type, help: "" })).toBe(query),

@@ -103,12 +103,12 @@ export async function metrics({ from, to }: Range, signal: AbortSignal): Promise
 export function firstQuery({ name, type }: Metric): string {
   const selector = /^[a-z_:][\w:]*$/i.test(name) ? name : `{${JSON.stringify(name)}}`;
   if (name.endsWith("_bucket"))
-    return `histogram_quantile(0.95, sum by (le, service) (rate(${selector}[5m])))`;
+    return `histogram_quantile(0.95, sum by (le, metaflow_service) (rate(${selector}[5m])))`;
   const isCounter = type
     ? type !== "gauge" && (type !== "summary" || /_(sum|count)$/.test(name))
     : /_(total|sum|count)$/.test(name);
   if (type === "histogram" && !/_(sum|count)$/.test(name)) {
-    return `histogram_quantile(0.95, sum by (service) (rate(${selector}[5m])))`;
+    return `histogram_quantile(0.95, sum by (metaflow_service) (rate(${selector}[5m])))`;
   }
   return isCounter ? `rate(${selector}[5m])` : selector;
 }

@@ -50,8 +50,8 @@ impl<'a> Reader<'a> {
         Self { store, range_ms, plan, batch_series: (BATCH_SAMPLES / rows.max(1)).clamp(1, BATCH_SERIES_MAX) }
     }
 
-    /// Passes on the series that have samples.
-    pub(super) fn read(&mut self, mut page: Vec<Found>, each: Each<'_, Series>) -> Result<(), Error> {
+    /// Passes on each series with its ID, even if it has no samples.
+    pub(super) fn read(&mut self, mut page: Vec<Found>, each: Each<'_, (u64, Series)>) -> Result<(), Error> {
         let (mut rest, mut unsummarized) = (page.as_mut_slice(), vec![]);
         while !rest.is_empty() {
             let count = self.batch_series.min(rest.len());
@@ -73,12 +73,11 @@ impl<'a> Reader<'a> {
             for (found, series) in batch.iter_mut().zip(series) {
                 let labels = std::mem::take(&mut found.labels);
                 match series {
-                    None => unsummarized.push(Found { labels, ..*found }),
-                    Some(series) if series.values.is_empty() => {}
+                    None => unsummarized.push(Found { labels, ..found.clone() }),
                     Some(series) if has_histograms(&series) => {
                         with_histograms.push((&*found, Series { labels, ..series }));
                     }
-                    Some(series) => each(Series { labels, ..series })?,
+                    Some(series) => each((found.id, Series { labels, ..series }))?,
                 }
             }
             self.read_histograms(with_histograms, each)?;
@@ -125,7 +124,11 @@ impl<'a> Reader<'a> {
     }
 
     /// Replaces the markers in these series by their native histograms, and passes the series on.
-    fn read_histograms(&self, mut all: Vec<(&Found, Series)>, each: Each<'_, Series>) -> Result<(), Error> {
+    fn read_histograms(
+        &self,
+        mut all: Vec<(&Found, Series)>,
+        each: Each<'_, (u64, Series)>,
+    ) -> Result<(), Error> {
         while !all.is_empty() {
             let (mut page, mut count) = (BTreeMap::new(), 0);
             while count < PAGE_HISTOGRAMS
@@ -147,7 +150,7 @@ impl<'a> Reader<'a> {
                 }
                 Ok(())
             })?;
-            page.into_values().try_for_each(|(_, series)| each(series))?;
+            page.into_values().try_for_each(|(found, series)| each((found.id, series)))?;
         }
         Ok(())
     }

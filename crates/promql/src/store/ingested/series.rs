@@ -1,21 +1,20 @@
 //! Finds the series that a selector matches, and gives them their tags.
 //!
-//! A tag becomes a label only if the query names it and the metric has no label of that name: on no series
-//! that the matchers on other sent labels allow. Otherwise `container!=""` would select series whose exporter
-//! happens to run in a container.
+//! A tag becomes a label only if the query names it, with its prefix. A series' own label of that name, which
+//! a recording rule may have given it, comes first.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 
 use metaflow_query::language::{
     Column, Each, Error, Labels, Matcher, NAME, SearchGuard, tags, text, unexpected_row,
 };
 use metaflow_query::{
     Selection,
-    selection::{Aggregate, Operator, Predicate, field},
+    selection::{Aggregate, Expr, ExprKind, Literal, Operator, Predicate, field},
 };
 use serde_json::Value;
 
-use super::selector::{SENDER, Selector, column};
+use super::selector::{Selector, column};
 use crate::Needed;
 use crate::store::{Search, Store, Wanted, seconds};
 
@@ -27,10 +26,15 @@ pub(super) const BATCH_SERIES_MAX: usize = 5_000;
 const GROUP_BYTES_MAX: usize = 64 << 20;
 
 /// A series without its samples.
+#[derive(Clone)]
 pub(in crate::store) struct Found {
     pub(in crate::store) labels: Labels,
     pub(in crate::store) id: u64,
     pub(super) metric_key: u64,
+    /// Empty if its labels identify its source.
+    pub(super) sender: String,
+    /// If it has a sender and only some labels were read, a hash of all of them.
+    pub(super) labels_hash: u64,
 }
 
 /// Some candidates, and the condition for those after them, if there may be any.
@@ -40,10 +44,6 @@ struct Finder<'a> {
     store: Store<'a>,
     search: &'a Search<'a>,
     selector: Selector<'a>,
-    /// By metric, a bit for each of the selector's tags that was sent as a label.
-    sent: HashMap<String, u64>,
-    /// Whether `sent` covers all series that the selector's own matchers allow.
-    is_sent_complete: bool,
 }
 
 /// Passes on the matching series in pages, ordered by metric and ID. No statement is running meanwhile.
@@ -53,16 +53,12 @@ pub(in crate::store) fn find(
     needed: Needed,
     each: Each<'_, Vec<Found>>,
 ) -> Result<(), Error> {
-    let (mut finder, mut after) = (Finder::new(store, search)?, None);
+    let (finder, mut after) = (Finder::new(store, search)?, None);
     // A few labels are much cheaper to read and decode than all of them.
     let names = (needed != Needed::All).then(|| finder.names().ok()).flatten();
     loop {
-        let is_first = after.is_none();
-        let (mut page, next) = match after {
-            None => finder.first_page(names.as_deref())?,
-            Some(after) => finder.page(finder.selector.candidates.clone().filter(after), names.as_deref())?,
-        };
-        finder.learn_sent(page.iter().map(|series| &series.labels), is_first && next.is_none())?;
+        let candidates = after.into_iter().fold(finder.selector.candidates.clone(), Selection::filter);
+        let (mut page, next) = finder.page(candidates, names.as_deref())?;
         let mut untagged: Vec<_> = page.iter_mut().filter(|it| finder.lacks_tags(&it.labels)).collect();
         untagged.chunks_mut(BATCH_SERIES_MAX).try_for_each(|batch| finder.add_tags(batch))?;
         let mut matching = Vec::with_capacity(page.len());
@@ -88,10 +84,8 @@ pub(in crate::store) fn search(
             page.into_iter().try_for_each(|series| each(series.labels))
         });
     }
-    let mut finder = Finder::new(store, search)?;
-    let groups = finder.groups()?;
-    finder.learn_sent(groups.iter().map(|(labels, _)| labels), true)?;
-    for (labels, tags) in groups {
+    let finder = Finder::new(store, search)?;
+    for (labels, tags) in finder.groups()? {
         let labels = finder.with_tags(&labels, &tags);
         if finder.matches(search.matchers, &labels)? {
             each(labels)?;
@@ -102,8 +96,7 @@ pub(in crate::store) fn search(
 
 impl<'a> Finder<'a> {
     fn new(store: Store<'a>, search: &'a Search<'a>) -> Result<Self, Error> {
-        let selector = Selector::new(search)?;
-        Ok(Self { store, search, is_sent_complete: selector.tags.is_empty(), selector, sent: HashMap::new() })
+        Ok(Self { store, search, selector: Selector::new(search)? })
     }
 
     /// The labels that the query names, other than the metric name. Fails if they are too many for columns.
@@ -113,23 +106,12 @@ impl<'a> Finder<'a> {
         tags::check_count(names.len()).map(|()| names)
     }
 
-    fn first_page(&mut self, names: Option<&[&str]>) -> Result<Page, Error> {
-        if let Some(labeled) = self.selector.labeled.take() {
-            let (page, next) = self.page(labeled.clone(), names)?;
-            if !page.is_empty() {
-                self.selector.candidates = labeled;
-                return Ok((page, next));
-            }
-        }
-        self.page(self.selector.candidates.clone(), names)
-    }
-
     /// The first of these candidates, with these labels or all.
     fn page(&self, candidates: Selection, names: Option<&[&str]>) -> Result<Page, Error> {
         let selection = candidates
-            .select(["metric", "series_id", "metric_key", SENDER].map(field))
+            .select(["metric", "series_id", "metric_key", "sender"].map(field))
             .select(names.into_iter().flatten().map(|name| column(name)))
-            .select(names.is_none().then(|| field("label")))
+            .select([if names.is_some() { labels_hash() } else { field("label") }])
             .order_by(field("metric"))
             .order_by(field("series_id"))
             .limit(PAGE_SERIES as u64);
@@ -141,9 +123,14 @@ impl<'a> Finder<'a> {
             let rest = rest.iter().map(Column::texts).collect::<Result<Vec<_>, _>>()?;
             for (row, id) in ids.integers()?.iter().enumerate() {
                 let values = rest.iter().map(|column| column[row].as_str());
-                let labels =
-                    decode(&metrics[row], &senders[row], values, names).ok_or_else(unexpected_row)?;
-                let series = Found { labels, id: id.cast_unsigned(), metric_key: keys[row].cast_unsigned() };
+                let labels = decode(&metrics[row], values, names).ok_or_else(unexpected_row)?;
+                let series = Found {
+                    labels,
+                    id: id.cast_unsigned(),
+                    metric_key: keys[row].cast_unsigned(),
+                    sender: senders[row].clone(),
+                    labels_hash: rest.last().and_then(|column| column[row].parse().ok()).unwrap_or(0),
+                };
                 count += 1;
                 next = (count == PAGE_SERIES).then(|| follows(&series));
                 page.extend(self.is_allowed(&series.labels)?.then_some(series));
@@ -157,7 +144,7 @@ impl<'a> Finder<'a> {
     fn groups(&self) -> Result<Vec<(Labels, Vec<String>)>, Error> {
         let names = [self.names()?, vec![NAME]].concat();
         let tags = self.selector.tags.iter().map(|(_, tag)| tag.clone());
-        let keys = names.iter().map(|name| column(name)).chain([field(SENDER)]).chain(tags);
+        let keys = names.iter().map(|name| column(name)).chain(tags);
         let wants_names = self.search.wanted == Wanted::Names;
         let selection = (self.selector.candidates.clone().group_by(keys))
             .select(wants_names.then(|| Aggregate::Keys("label".into())));
@@ -167,15 +154,12 @@ impl<'a> Finder<'a> {
             let others: Vec<String> =
                 others.and_then(|it| serde_json::from_value(it).ok()).ok_or_else(unexpected_row)?;
             let cells: Vec<String> = row.into_iter().map(text).collect();
-            let Some((values, [sender, tags @ ..])) = cells.split_at_checked(names.len()) else {
+            let Some((values, tags)) = cells.split_at_checked(names.len()) else {
                 return Err(unexpected_row());
             };
             let others = others.iter().map(|name| (name.as_str(), "?"));
-            let mut labels: Labels =
+            let labels: Labels =
                 others.chain(names.iter().copied().zip(values.iter().map(String::as_str))).collect();
-            if labels.get(SENDER).is_empty() {
-                labels.set(SENDER, sender);
-            }
             if self.is_allowed(&labels)? {
                 bytes += size_of::<(Labels, Vec<String>)>() + labels.bytes();
                 bytes += tags.iter().map(|tag| size_of::<String>() + tag.len()).sum::<usize>();
@@ -189,63 +173,12 @@ impl<'a> Finder<'a> {
         Ok(groups)
     }
 
-    /// Finds out which tags were sent as labels for the metrics of these candidates. `is_all` says that there
-    /// are no other candidates. It takes a statement only if they themselves leave that open.
-    fn learn_sent<'l>(
-        &mut self,
-        mut candidates: impl Iterator<Item = &'l Labels> + Clone,
-        is_all: bool,
-    ) -> Result<(), Error> {
-        if self.is_sent_complete {
-            return Ok(());
-        }
-        self.sent.clear();
-        for labels in candidates.clone() {
-            let bits = bits(self.selector.tags.iter().map(|(name, _)| !labels.get(name).is_empty()));
-            *self.sent.entry(labels.get(NAME).to_owned()).or_default() |= bits;
-        }
-        self.is_sent_complete = is_all && self.selector.own_matchers.len() == self.search.matchers.len();
-        if !self.is_sent_complete && candidates.any(|labels| self.lacks_tags(labels)) {
-            (self.sent, self.is_sent_complete) = (self.read_sent()?, true);
-        }
-        Ok(())
-    }
-
-    fn read_sent(&self) -> Result<HashMap<String, u64>, Error> {
-        let Selector { tags, inexact_matchers, allowed, .. } = &self.selector;
-        let names = BTreeSet::from_iter(inexact_matchers.iter().map(|it| it.name()).chain([NAME]));
-        let has_labels = || tags.iter().map(|(name, _)| Predicate::Exists(column(name)));
-        let selection = (allowed.clone().filter(Predicate::Any(has_labels().collect())))
-            .group_by(names.iter().map(|name| column(name)))
-            .select(has_labels().map(|has_label| Aggregate::Count.filter(has_label)));
-        let mut sent = HashMap::new();
-        self.store.rows(selection, &mut |row| {
-            let mut cells = row.into_iter();
-            let values: Vec<String> = cells.by_ref().take(names.len()).map(text).collect();
-            let labels: Labels = names.iter().copied().zip(values.iter().map(String::as_str)).collect();
-            if self.matches(inexact_matchers.iter().copied(), &labels)? {
-                let bits = bits(cells.map(|count| count.as_u64() != Some(0)));
-                *sent.entry(labels.get(NAME).to_owned()).or_default() |= bits;
-            }
-            Ok(())
-        })?;
-        Ok(sent)
-    }
-
-    /// For each of the selector's tags, whether it becomes a label of this series.
-    fn uses_tags(&self, labels: &Labels) -> impl Iterator<Item = bool> + use<> {
-        let sent = self.sent.get(labels.get(NAME)).copied().unwrap_or(0);
-        (0..self.selector.tags.len()).map(move |at| (sent >> at) & 1 == 0)
-    }
-
     fn lacks_tags(&self, labels: &Labels) -> bool {
-        self.uses_tags(labels).any(|is_used| is_used)
+        self.selector.tags.iter().any(|(name, _)| labels.get(name).is_empty())
     }
 
     fn with_tags(&self, labels: &Labels, values: &[String]) -> Labels {
-        let tags = self.selector.tags.iter().zip(values).zip(self.uses_tags(labels));
-        let tags =
-            tags.filter(|(_, is_used)| *is_used).map(|(((name, _), value), _)| (*name, value.as_str()));
+        let tags = self.selector.tags.iter().zip(values).map(|((name, _), value)| (*name, value.as_str()));
         tags.chain(labels.iter()).collect()
     }
 
@@ -289,31 +222,26 @@ impl<'a> Finder<'a> {
 /// `values` has those of the labels in `names`, or else one JSON object.
 fn decode<'a>(
     metric: &'a str,
-    sender: &'a str,
     mut values: impl Iterator<Item = &'a str>,
     names: Option<&[&'a str]>,
 ) -> Option<Labels> {
     Some(if let Some(names) = names {
         let sent = names.iter().copied().zip(values);
-        all_labels(metric, sender, sent.filter(|(_, value)| !value.is_empty()))
+        all_labels(metric, sent.filter(|(_, value)| !value.is_empty()))
     } else {
         let json = Some(values.next()?).filter(|json| !json.is_empty()).unwrap_or("{}");
         // Borrowing saves two allocations per label, but fails on escapes.
         if let Ok(sent) = serde_json::from_str::<BTreeMap<&str, &str>>(json) {
-            all_labels(metric, sender, sent.into_iter())
+            all_labels(metric, sent.into_iter())
         } else {
             let sent: BTreeMap<String, String> = serde_json::from_str(json).ok()?;
-            all_labels(metric, sender, sent.iter().map(|(name, value)| (name.as_str(), value.as_str())))
+            all_labels(metric, sent.iter().map(|(name, value)| (name.as_str(), value.as_str())))
         }
     })
 }
 
-fn all_labels<'a>(
-    metric: &'a str,
-    sender: &'a str,
-    sent: impl Iterator<Item = (&'a str, &'a str)>,
-) -> Labels {
-    [(SENDER, sender)].into_iter().chain(sent).chain([(NAME, metric)]).collect()
+fn all_labels<'a>(metric: &'a str, sent: impl Iterator<Item = (&'a str, &'a str)>) -> Labels {
+    sent.chain([(NAME, metric)]).collect()
 }
 
 /// The condition that a row comes after this series in the order of the table's primary key.
@@ -326,7 +254,9 @@ fn follows(series: &Found) -> Predicate {
     ])
 }
 
-/// A bit for each flag. [`tags::check_count`] ensures that they fit.
-fn bits(flags: impl Iterator<Item = bool>) -> u64 {
-    flags.zip(0..u64::BITS).map(|(flag, at)| u64::from(flag) << at).sum()
+/// See [`Found::labels_hash`]. It is text, like the labels before it.
+fn labels_hash() -> Expr {
+    let hash = Expr::call("toString", [Expr::call("cityHash64", [field("label")])]);
+    let none = ExprKind::Literal(Literal::Text(String::new())).into();
+    Expr::call("if", [Expr::call("notEmpty", [field("sender")]), hash, none])
 }

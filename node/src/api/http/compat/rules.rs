@@ -1,15 +1,25 @@
-//! Rules and alerts in the format of the Prometheus HTTP API, which Grafana lists. Filters are ignored.
+//! Rules and alerts in the format of the Prometheus HTTP API, which Grafana lists.
 
 use std::collections::BTreeMap;
 
-use axum::{Router, extract::State, http::StatusCode, response::Response, routing::get};
+use axum::{
+    Router,
+    extract::{RawQuery, State},
+    http::StatusCode,
+    response::Response,
+    routing::get,
+};
 use metaflow_alerts::{Labels, timestamp};
-use metaflow_api::alerts::{self, AlertState, RuleHealth, RuleStatus};
+use metaflow_api::alerts::{self, AlertState, RuleHealth, RuleKind, RuleStatus};
 use metaflow_promql::api::{Reply, error_body};
+use metaflow_query::language::Parameters;
 use serde::Serialize;
 
 use super::prometheus::{PREFIX, json};
-use crate::api::http::{Services, v1::alerts::gather};
+use crate::api::http::{
+    Services,
+    v1::alerts::{NOT_LISTED, gather},
+};
 use crate::cluster::fleet::Fleet;
 
 #[derive(Serialize)]
@@ -35,7 +45,7 @@ struct Rule<'a> {
     alerts: Vec<Alert<'a>>,
     health: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
-    last_error: &'a str,
+    last_error: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     last_evaluation: Option<String>,
     evaluation_time: f64,
@@ -55,26 +65,61 @@ pub(crate) fn routes() -> Router<Services> {
     Router::new().route(&format!("{PREFIX}rules"), get(rules)).route(&format!("{PREFIX}alerts"), get(alerts))
 }
 
-async fn rules(State(services): State<Services>, fleet: Fleet) -> Response {
+async fn rules(State(services): State<Services>, fleet: Fleet, RawQuery(query): RawQuery) -> Response {
+    let parameters = Parameters::parse(b"", &query.unwrap_or_default());
+    if parameters.get("match[]").is_some() {
+        return json(
+            StatusCode::BAD_REQUEST,
+            error_body("bad_data", "the parameter match[] is not supported"),
+        );
+    }
+    let allows =
+        |name, value: &str| parameters.get(name).is_none() || parameters.all(name).any(|it| it == value);
+    let is_wanted = |status: &RuleStatus| {
+        allows("type", if status.rule.kind == RuleKind::Alerting { "alert" } else { "record" })
+            && allows("file[]", file(status))
+            && allows("rule_group[]", &status.group)
+            && allows("rule_name[]", &status.rule.name)
+    };
     respond(gather(&services, &fleet).await.and_then(|mut alerting| {
-        alerting.rules.retain(|status| status.health != RuleHealth::Disabled);
-        let groups = alerting.rules.chunk_by(|left, right| left.group == right.group).map(|rules| Group {
-            name: &rules[0].group,
-            file: "metaflow",
-            interval: rules[0].rule.interval_seconds,
-            limit: rules[0].rule.limit,
-            rules: rules.iter().map(rule).collect(),
-        });
-        reply("groups", groups)
+        alerting.rules.retain(|status| status.health != RuleHealth::Disabled && is_wanted(status));
+        let groups = alerting
+            .rules
+            .chunk_by(|left, right| (&left.file, &left.group) == (&right.file, &right.group))
+            .map(|rules| Group {
+                name: &rules[0].group,
+                file: file(&rules[0]),
+                interval: rules[0].rule.interval_seconds,
+                limit: rules[0].rule.limit,
+                rules: rules.iter().map(rule).collect(),
+            });
+        reply("groups", groups, &alerting.rules)
     }))
 }
 
 async fn alerts(State(services): State<Services>, fleet: Fleet) -> Response {
-    respond(gather(&services, &fleet).await.and_then(|it| reply("alerts", it.rules.iter().flat_map(active))))
+    respond(
+        gather(&services, &fleet)
+            .await
+            .and_then(|it| reply("alerts", it.rules.iter().flat_map(active), &it.rules)),
+    )
 }
 
-fn reply(field: &str, items: impl Iterator<Item = impl Serialize>) -> Result<Reply, String> {
-    Reply::new(&BTreeMap::from([(field, items.collect::<Vec<_>>())])).map_err(|error| error.to_string())
+fn reply(
+    field: &str,
+    items: impl Iterator<Item = impl Serialize>,
+    rules: &[RuleStatus],
+) -> Result<Reply, String> {
+    let mut reply =
+        Reply::new(&BTreeMap::from([(field, items.collect::<Vec<_>>())])).map_err(|it| it.to_string())?;
+    if rules.iter().flat_map(|rule| &rule.warnings).any(|warning| warning.ends_with(NOT_LISTED)) {
+        reply.notes.warnings.insert(format!("some {NOT_LISTED}; the metric ALERTS has all"));
+    }
+    Ok(reply)
+}
+
+fn file(status: &RuleStatus) -> &str {
+    if status.file.is_empty() { "metaflow" } else { &status.file }
 }
 
 fn respond(result: Result<Reply, String>) -> Response {
@@ -88,7 +133,7 @@ fn rule(status: &RuleStatus) -> Rule<'_> {
     let alerts::Rule { name, query, for_seconds, keep_firing_seconds, labels, annotations, .. } =
         &status.rule;
     Rule {
-        r#type: "alerting",
+        r#type: status.rule.kind.name(),
         name,
         query,
         duration: *for_seconds,
@@ -100,10 +145,16 @@ fn rule(status: &RuleStatus) -> Rule<'_> {
         alerts: active(status).collect(),
         health: match status.health {
             RuleHealth::Ok => "ok",
+            // Not one of Prometheus' values, but Grafana shows it.
+            RuleHealth::NoData => "nodata",
             RuleHealth::Failing => "err",
             RuleHealth::Unknown | RuleHealth::Disabled => "unknown",
         },
-        last_error: &status.error,
+        last_error: if status.health == RuleHealth::NoData {
+            status.warnings.join("; ")
+        } else {
+            status.error.clone()
+        },
         last_evaluation: status.evaluated_at.map(timestamp),
         evaluation_time: f64::from(status.evaluation_ms) / 1e3,
     }

@@ -58,11 +58,15 @@ pub(super) const TOOLS: &[Tool] = &[
     Tool {
         name: "alerts",
         description: "Lists the alerting rules that have pending, firing or recently resolved alerts, or \
-            that fail to evaluate, and the silences.",
+            that fail or lack their metrics, and the silences.",
         arguments: &[],
         required: 0,
         request: |_| get(v1::ALERTS.path, &[]),
-        trim: |body| retain(&mut body["rules"], |rule| !rule["alerts"][0].is_null() || rule["error"] != ""),
+        trim: |body| {
+            retain(&mut body["rules"], |rule| {
+                !rule["alerts"][0].is_null() || rule["error"] != "" || rule["health"] == "no_data"
+            })
+        },
     },
     Tool {
         name: "schema",
@@ -91,7 +95,8 @@ pub(super) const TOOLS: &[Tool] = &[
     Tool {
         name: "promql",
         description: "Evaluates PromQL at one time or, with since, at 30 steps of a range. Example: sum by \
-            (service) (rate(metaflow_requests_total[5m]))",
+            (service) (rate(metaflow_requests_total[5m])). On metrics that were sent, tags have a prefix, \
+            as in metaflow_service and metaflow_host.",
         arguments: &[("query", "The expression"), ("since", "The length of a range, such as 2h"), TIME],
         required: 1,
         request: |it| match it.text("since").is_empty() {

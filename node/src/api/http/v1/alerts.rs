@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use axum::{
     Json, Router,
-    extract::{Query, State, rejection::JsonRejection},
+    extract::{DefaultBodyLimit, Query, State, rejection::JsonRejection},
     http::StatusCode,
     response::Response,
     routing::{get, post},
@@ -39,7 +39,10 @@ use crate::monitoring::events::Kind;
 /// Timeout for another node's report, which it has in memory.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Alerts in one response.
-const LISTED_MAX: usize = 2_000;
+const LISTED_MAX: usize = 50_000;
+pub(crate) const NOT_LISTED: &str = "alerts are not listed";
+/// A file with thousands of rules.
+const CHANGE_BYTES_MAX: usize = 4 << 20;
 /// How much longer than its interval a rule may go without an evaluation before that is pointed out.
 const OVERDUE_SECONDS: u32 = 120;
 
@@ -54,7 +57,9 @@ enum ChangeError {
 }
 
 pub(crate) fn routes() -> Router<Services> {
-    Router::new().route(v1::ALERTS.path, get(show)).route(v1::CHANGE_ALERTS.path, post(change))
+    Router::new()
+        .route(v1::ALERTS.path, get(show))
+        .route(v1::CHANGE_ALERTS.path, post(change).layer(DefaultBodyLimit::max(CHANGE_BYTES_MAX)))
 }
 
 async fn show(
@@ -105,10 +110,14 @@ async fn report(services: &Services, member: &Member) -> Result<Alerting, String
 fn combine(settings: &Settings, reports: &[(String, Alerting)], now: u32) -> Alerting {
     let config = Config::new(settings);
     let mut capacity = LISTED_MAX;
-    let rules = config.rules.iter().map(|Configured { id, group, rule, is_enabled }| {
-        let all = reports.iter().flat_map(|(node, report)| report.rules.iter().map(move |it| (node, it)));
-        let latest = all.filter(|(_, it)| it.id == *id && *is_enabled).max_by_key(|(_, it)| it.evaluated_at);
-        let mut status = match latest {
+    let mut all = Vec::from_iter(
+        reports.iter().flat_map(|(node, report)| report.rules.iter().map(move |it| (node, it))),
+    );
+    all.sort_by_key(|(_, status)| status.evaluated_at);
+    let mut latest = BTreeMap::new();
+    latest.extend(all.into_iter().map(|(node, status)| (&status.id, (node, status))));
+    let rules = config.rules.iter().map(|Configured { id, file, group, rule, is_enabled }| {
+        let mut status = match latest.remove(id).filter(|_| *is_enabled) {
             Some((node, status)) => RuleStatus { node: node.clone(), ..status.clone() },
             None if *is_enabled => RuleStatus::default(),
             None => RuleStatus { health: RuleHealth::Disabled, ..RuleStatus::default() },
@@ -118,16 +127,22 @@ fn combine(settings: &Settings, reports: &[(String, Alerting)], now: u32) -> Ale
             status.warnings.push("the next evaluation is overdue: the node's rules take too long".to_owned());
         }
         let mut state = state::State::default();
-        for (_, body) in settings::states(settings, id) {
-            state.absorb(serde_json::from_str(&body).unwrap_or_default(), rule, now);
-        }
+        let parts = settings::states(settings, id).filter_map(|(_, body)| serde_json::from_str(body).ok());
+        state.absorb(parts.collect(), rule, now);
         let mut alerts = state.alerts(rule, &config, now);
         if alerts.len() > capacity {
-            status.warnings.push(format!("{} alerts are not listed", alerts.len() - capacity));
+            status.warnings.push(format!("{} {NOT_LISTED}", alerts.len() - capacity));
             alerts.truncate(capacity);
         }
         capacity -= alerts.len();
-        RuleStatus { id: id.clone(), group: group.clone(), rule: rule.clone(), alerts, ..status }
+        RuleStatus {
+            id: id.clone(),
+            file: file.clone(),
+            group: group.clone(),
+            rule: rule.clone(),
+            alerts,
+            ..status
+        }
     });
     let receivers = config.routes.iter().map(|route| &route.receiver).map(|receiver| {
         let attempts = reports.iter().flat_map(|(_, report)| &report.receivers);
@@ -182,7 +197,7 @@ async fn apply(fleet: &Fleet, change: Change) -> Result<ChangeResponse, ChangeEr
     let (Plan { summary, warnings, .. }, written) =
         tokio::task::spawn_blocking(work).await.map_err(panicked)??;
     if !written.is_empty() {
-        fleet.events.record(Kind::Config, "alerts", summary.join("; "));
+        fleet.events.record(Kind::Config, "alerts", format!("{:.1000}", summary.join("; ")));
     }
     Ok(ChangeResponse { summary, warnings, missing: fleet.peers.broadcast(written).await })
 }

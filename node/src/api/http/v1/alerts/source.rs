@@ -1,12 +1,17 @@
-//! Runs the queries of alerting rules, with the limits of users' queries but in slots of their own.
+//! Runs the queries of rules, with the limits of users' queries but in slots of their own, and stores what
+//! they record.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use metaflow_actors::store::regions::MissingShards;
+use metaflow_alerts::results::{Coverage, RESULTS_MAX, Samples, sample};
 use metaflow_alerts::rules::VALUE_COLUMN;
-use metaflow_alerts::state::{Coverage, Samples};
-use metaflow_promql::{Evaluation, Value as Promql};
-use metaflow_query::language::Error;
+use metaflow_intake_formats::{self as formats, Batch, Bucket, Group, Histogram, Protocol, Sample};
+use metaflow_intake_server::Backend as _;
+use metaflow_promql::Series;
+use metaflow_query::language::{Backend, Error, NAME};
+use metaflow_query::{Compiled, ROWS_DEFAULT, Request};
+use metaflow_schema::native_histogram::NativeHistogram;
 use metaflow_wire::ForwardRequest;
 use serde::Deserialize;
 use serde_json::Value;
@@ -14,10 +19,11 @@ use serde_json::Value;
 use crate::alerts::Source;
 use crate::api::http::compat::prometheus::{Blocking, classify, evaluate};
 use crate::api::http::{Services, handle_forwarded, local_routes};
-use crate::clock;
 
-/// A rule with more results fails. It is also the limit of SQL queries without `LIMIT`.
-const RESULTS_MAX: usize = metaflow_query::ROWS_DEFAULT as usize;
+/// The sender of recorded series. It is the same on all nodes, and gives them the tags of none.
+const SENDER: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
+/// Series that are stored at a time, as in a large remote write request.
+const WRITTEN_MAX: usize = 10_000;
 
 /// What notifications need of `/v1/diagnosis`.
 #[derive(Deserialize)]
@@ -33,29 +39,41 @@ struct Finding {
 }
 
 impl Source for Services {
-    async fn promql(&self, query: &str, time: u32) -> Result<Samples, String> {
+    async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Backend) -> Result<T, Error> + Send + 'static,
+    ) -> Result<(T, Vec<String>), String> {
         let missing = MissingShards::default();
-        let (querier, query) = (self.querier.require()?.for_rule().recording(&missing), query.to_owned());
-        let work = move |backend: &Blocking| {
-            let now_ms = i64::from(clock::seconds()) * 1_000;
-            let result = metaflow_promql::api::instant(&query, i64::from(time) * 1_000, backend, now_ms);
-            Some(result.and_then(samples))
-        };
-        let samples =
+        let querier = self.querier.require()?.for_rule().recording(&missing);
+        let work = move |backend: &Blocking| Some(work(backend));
+        let result =
             evaluate(self, querier.clone(), None, work).await.map_err(|failure| classify(&failure).3)?;
-        Ok(with_coverage(samples, &missing, querier.freshness().lag))
+        Ok((result, gaps(&missing, querier.freshness().lag)))
+    }
+
+    async fn write(&self, mut series: Vec<Series>) -> Result<(), String> {
+        let mut result = Ok(());
+        while !series.is_empty() {
+            let some = series.split_off(series.len().saturating_sub(WRITTEN_MAX));
+            let decode = move |_, _: &_| {
+                let group = Group { series: some.iter().map(as_sent).collect(), ..Group::default() };
+                Ok(Batch { groups: vec![group], ..Batch::default() })
+            };
+            let stored = self.receivers.require()?.store(Protocol::RemoteWrite, SENDER.into(), decode).await;
+            let (_, rejected) = stored.map_err(|refusal| refusal.to_string())?;
+            if !rejected.is_empty() {
+                result = Err(rejected.to_string());
+            }
+        }
+        result
     }
 
     async fn sql(&self, query: &str, time: u32) -> Result<Samples, String> {
         let missing = MissingShards::default();
         let querier = self.querier.require()?.for_rule().recording(&missing);
-        let request = metaflow_query::Request {
-            database: None,
-            now_seconds: time,
-            timezone: None,
-            is_distributed: false,
-        };
-        let mut rows = querier.query::<Vec<Value>>(query, &request).await.map_err(|it| it.to_string())?;
+        let request = Request { database: None, now_seconds: time, timezone: None, is_distributed: false };
+        let (query, limit) = without_default_limit(query, &request);
+        let mut rows = querier.query::<Vec<Value>>(&query, &request).await.map_err(|it| it.to_string())?;
         let mut samples = Samples::default();
         while let Some(row) = rows.next().await.map_err(|error| error.to_string())? {
             let mut labels: BTreeMap<_, _> =
@@ -64,12 +82,18 @@ impl Source for Services {
                 null if null.is_empty() => f64::NAN,
                 text => text.parse().map_err(|_| format!("the column {VALUE_COLUMN} is not a number"))?,
             };
-            samples.values.push((labels, value));
-            if samples.values.len() >= RESULTS_MAX {
-                return Err(too_many());
+            samples
+                .values
+                .push(sample(labels.iter().map(|(name, value)| (name.as_str(), value.as_str())), value));
+            if samples.values.len() >= limit {
+                return Err(format!("the query has {limit} results or more; aggregate or filter them"));
             }
         }
-        Ok(with_coverage(samples, &missing, querier.freshness().lag))
+        samples.warnings = gaps(&missing, querier.freshness().lag);
+        if !samples.warnings.is_empty() {
+            samples.coverage = Coverage::Partial;
+        }
+        Ok(samples)
     }
 
     async fn diagnoses(&self) -> Result<BTreeMap<String, String>, String> {
@@ -86,26 +110,45 @@ impl Source for Services {
     }
 }
 
-fn samples(Evaluation { value, notes }: Evaluation) -> Result<Samples, Error> {
-    let values = match value {
-        Promql::Scalar(value) => vec![(Default::default(), value)],
-        Promql::Vector(values) => values,
-        Promql::MixedVector(series) | Promql::Matrix(series) => {
-            series.into_iter().map(|it| (it.labels, it.values.last().copied().unwrap_or(f64::NAN))).collect()
+/// Also returns the number of rows at which a result may be cut off.
+fn without_default_limit(query: &str, request: &Request<'_>) -> (String, usize) {
+    let extended = format!("{}\nLIMIT {}", query.trim_end_matches(';'), RESULTS_MAX + 1);
+    match metaflow_query::compile(&extended, request) {
+        Ok(Compiled::Select(statement)) if statement.limits.rows > ROWS_DEFAULT => {
+            (extended, RESULTS_MAX + 1)
         }
-        Promql::Text(_) => Vec::new(),
-    };
-    if values.len() >= RESULTS_MAX {
-        return Err(Error::Execution(too_many()));
+        // It has a limit of its own.
+        Err(_) if !query.to_ascii_uppercase().contains("UNION") => (query.to_owned(), RESULTS_MAX + 1),
+        _ => (query.to_owned(), ROWS_DEFAULT as usize),
     }
-    let values = values.iter().map(|(labels, value)| {
-        (labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(), *value)
-    });
-    Ok(Samples { values: values.collect(), warnings: Vec::from_iter(notes.warnings), ..Samples::default() })
 }
 
-fn too_many() -> String {
-    format!("the query has {RESULTS_MAX} results or more; it must return only what is wrong")
+fn as_sent(series: &Series) -> formats::Series {
+    let labels = series.labels.iter().filter(|(name, _)| *name != NAME).collect();
+    let mut sent = formats::Series { name: series.labels.get(NAME).to_owned(), labels, ..Default::default() };
+    for (at, (&time_ms, &value)) in series.times_ms.iter().zip(&series.values).enumerate() {
+        let Some(histogram) = series.histogram(at) else {
+            sent.samples.push(Sample { time_ms, value });
+            continue;
+        };
+        let NativeHistogram { schema, count, sum, zero_threshold, zero_count, is_gauge, .. } = **histogram;
+        let [positive, negative] = [&histogram.positive, &histogram.negative]
+            .map(|buckets| buckets.iter().map(|&(index, count)| Bucket { index, count }).collect());
+        let custom_bounds = histogram.custom_bounds.clone();
+        sent.histograms.push(Histogram {
+            time_ms,
+            count,
+            sum,
+            schema,
+            zero_threshold,
+            zero_count,
+            positive,
+            negative,
+            custom_bounds,
+            is_gauge,
+        });
+    }
+    sent
 }
 
 fn text(cell: Value) -> String {
@@ -116,15 +159,10 @@ fn text(cell: Value) -> String {
     }
 }
 
-fn with_coverage(mut samples: Samples, missing: &MissingShards, lag: Option<String>) -> Samples {
+/// Why a result may be incomplete.
+fn gaps(missing: &MissingShards, lag: Option<String>) -> Vec<String> {
     let regions = Vec::from_iter(missing.names());
-    if !regions.is_empty() {
-        samples.coverage = Coverage::Partial;
-        samples.warnings.push(format!("no alert resolves while regions are missing: {}", regions.join(", ")));
-    }
-    if let Some(lag) = lag {
-        samples.coverage = Coverage::Partial;
-        samples.warnings.push(format!("no alert resolves while counts may be too low: {lag}"));
-    }
-    samples
+    let regions = (!regions.is_empty()).then(|| format!("regions are missing: {}", regions.join(", ")));
+    let reasons = regions.into_iter().chain(lag.map(|lag| format!("counts may be too low: {lag}")));
+    reasons.map(|reason| format!("results are partial, and no alert resolves while {reason}")).collect()
 }

@@ -1,0 +1,173 @@
+//! Combines the stored series that have the same labels, and differ only in their sender.
+//!
+//! Sums of deltas are added up. Senders that follow each other, as after a restart, make one series, as in
+//! Prometheus. Only those that write at the same time stay apart, under the label [`SENDER`].
+
+use std::collections::HashMap;
+
+use metaflow_query::language::{Each, Error, NAME};
+
+use super::{deltas::Sum, samples::Reader, series::Found, summaries::Plan};
+use crate::{Fetch, Series, source::SENDER, store::Store, syntax::function::Window};
+
+/// Intake stores a sample less than this long before every delta.
+const DELTA_LOOKBACK_MS: i64 = 62_000;
+/// Memory for the series of one metric, which must all be known before any is read.
+const HELD_BYTES_MAX: usize = 256 << 20;
+
+pub(super) struct Combiner<'a> {
+    store: Store<'a>,
+    fetch: &'a Fetch<'a>,
+    /// Planning takes a statement, which a selector without series does not need.
+    reader: Option<Reader<'a>>,
+    held: Vec<Found>,
+    held_bytes: usize,
+}
+
+/// Series with the same labels, while they are read.
+#[derive(Default)]
+struct Group<'a> {
+    read: usize,
+    /// With their senders.
+    parts: Vec<(&'a str, Series)>,
+    is_concurrent: bool,
+    sum: Sum,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Input {
+    Summaries,
+    Samples,
+    Deltas,
+}
+
+impl<'a> Combiner<'a> {
+    pub(super) fn new(store: Store<'a>, fetch: &'a Fetch<'a>) -> Self {
+        Self { store, fetch, reader: None, held: vec![], held_bytes: 0 }
+    }
+
+    /// Takes the next series, which are ordered by metric.
+    pub(super) fn add(&mut self, mut page: Vec<Found>, each: Each<'_, Series>) -> Result<(), Error> {
+        let Some(last) = self.held.last().filter(|_| !page.is_empty()) else { return self.hold(page) };
+        let same = page.partition_point(|next| next.labels.get(NAME) == last.labels.get(NAME));
+        // Without senders, no series has to wait for the rest of its metric.
+        let rest = page.split_off(if self.held.iter().all(|it| it.sender.is_empty()) { 0 } else { same });
+        self.hold(page)?;
+        if !rest.is_empty() {
+            self.flush(each)?;
+        }
+        self.hold(rest)
+    }
+
+    /// Reads the series that are held.
+    pub(super) fn flush(&mut self, each: Each<'_, Series>) -> Result<(), Error> {
+        let mut all = std::mem::take(&mut self.held);
+        self.held_bytes = 0;
+        if all.iter().all(|series| series.sender.is_empty()) {
+            return self.read(all, Input::Summaries, &mut |(_, series)| each(series));
+        }
+        // Batches are cheapest to read in the order of their IDs, so each group stays where it starts.
+        let (mut starts, has_all_labels) = (HashMap::new(), all.iter().all(|it| it.labels_hash == 0));
+        let places = HashMap::<u64, usize>::from_iter(all.iter().enumerate().map(|(at, it)| {
+            let is_comparable = has_all_labels || it.labels_hash != 0;
+            (
+                it.id,
+                if is_comparable { *starts.entry((it.labels_hash, &it.labels)).or_insert(at) } else { at },
+            )
+        }));
+        all.sort_by_cached_key(|series| places[&series.id]);
+        let groups = all.chunk_by(|left, right| places[&left.id] == places[&right.id]);
+        let (deltas, others): (Vec<_>, Vec<_>) =
+            groups.partition(|group| group.iter().all(|it| it.sender.contains('@')));
+        self.combine(&deltas, Input::Deltas, each)?;
+        self.combine(&others, Input::Summaries, each)
+    }
+
+    fn hold(&mut self, series: Vec<Found>) -> Result<(), Error> {
+        self.held_bytes += series.iter().map(|it| size_of::<Found>() + it.labels.bytes()).sum::<usize>();
+        self.held.extend(series);
+        if self.held_bytes > HELD_BYTES_MAX {
+            return Err(Error::TooLarge(format!(
+                "the labels of a metric exceed {} MiB",
+                HELD_BYTES_MAX >> 20
+            )));
+        }
+        Ok(())
+    }
+
+    fn combine(&mut self, groups: &[&[Found]], input: Input, each: Each<'_, Series>) -> Result<(), Error> {
+        let members =
+            groups.iter().flat_map(|group| group.iter().map(move |it| (it.id, (&*it.sender, *group))));
+        let (members, is_counter) = (HashMap::<_, _>::from_iter(members), self.is_increase());
+        let (mut open, mut summarized) = (HashMap::<u64, Group<'_>>::new(), vec![]);
+        self.read(groups.concat(), input, &mut |(id, series)| {
+            let (sender, all) = members[&id];
+            if all.len() == 1 {
+                return each(Series { is_delta: input == Input::Deltas, ..series });
+            }
+            let mut group = open.remove(&all[0].id).unwrap_or_default();
+            group.read += 1;
+            match input {
+                Input::Deltas => group.sum.add(&series, is_counter)?,
+                Input::Summaries | Input::Samples => group.add(sender, series, each)?,
+            }
+            if group.read < all.len() {
+                open.insert(all[0].id, group);
+            } else if input == Input::Deltas {
+                each(Series { labels: all[0].labels.clone(), ..group.sum.finish()? })?;
+            } else if group.parts.len() > 1 && group.parts.iter().any(|(_, part)| !part.runs.is_empty()) {
+                // Summaries do not know the reset between two senders.
+                summarized.push(all);
+            } else {
+                group.finish(each)?;
+            }
+            Ok(())
+        })?;
+        if summarized.is_empty() { Ok(()) } else { self.combine(&summarized, Input::Samples, each) }
+    }
+
+    fn read(&mut self, all: Vec<Found>, input: Input, each: Each<'_, (u64, Series)>) -> Result<(), Error> {
+        let lookback_ms = if input == Input::Deltas && self.is_increase() { DELTA_LOOKBACK_MS } else { 0 };
+        let Self { store, fetch, .. } = *self;
+        let new = |plan| Reader::new(store, fetch.start_ms + 1 - lookback_ms..fetch.end_ms + 1, plan);
+        match (input, &mut self.reader) {
+            _ if all.is_empty() => Ok(()),
+            (Input::Summaries, Some(reader)) => reader.read(all, each),
+            (Input::Summaries, none) => none.insert(new(Plan::new(store, fetch)?)).read(all, each),
+            (Input::Samples | Input::Deltas, _) => new(None).read(all, each),
+        }
+    }
+
+    fn is_increase(&self) -> bool {
+        matches!(self.fetch.function, Some(Window::Rate | Window::Increase))
+    }
+}
+
+impl<'a> Group<'a> {
+    /// Keeps series only while they do not overlap, so together they are about as large as one.
+    fn add(&mut self, sender: &'a str, new: Series, each: Each<'_, Series>) -> Result<(), Error> {
+        let (Some(first), Some(last)) = (new.times_ms.first(), new.times_ms.last()) else { return Ok(()) };
+        let at = self.parts.partition_point(|(_, part)| part.times_ms.last() < Some(first));
+        self.is_concurrent |= self.parts.get(at).is_some_and(|(_, next)| next.times_ms[0] <= *last);
+        self.parts.insert(at, (sender, new));
+        if self.is_concurrent { self.separate(each) } else { Ok(()) }
+    }
+
+    fn finish(mut self, each: Each<'_, Series>) -> Result<(), Error> {
+        // Single samples do not show whether their senders take turns.
+        if self.parts.len() > 1 && self.parts.iter().all(|(_, part)| part.values.len() == 1) {
+            return self.separate(each);
+        }
+        let mut parts = self.parts.into_iter().map(|(_, part)| part);
+        let mut whole = parts.next().unwrap_or_default();
+        parts.for_each(|part| whole.append(&part));
+        each(whole)
+    }
+
+    fn separate(&mut self, each: Each<'_, Series>) -> Result<(), Error> {
+        self.parts.drain(..).try_for_each(|(sender, mut series)| {
+            series.labels.set(SENDER, sender);
+            each(series)
+        })
+    }
+}

@@ -1,0 +1,108 @@
+//! Runs the queries and templates of one evaluation of a group.
+
+use std::sync::{Arc, Mutex};
+
+use metaflow_alerts::results::{self, Active, Coverage, Samples};
+use metaflow_alerts::template::{Environment, RunQuery};
+use metaflow_alerts::{rules::Check, settings::Configured};
+use metaflow_api::alerts::{Language, Rule};
+use metaflow_promql::Evaluation;
+use metaflow_promql::rules::{GroupData, into_series};
+use metaflow_query::language::{Backend, Error};
+
+use super::{Context, Source, base_url, checks, lock};
+use crate::clock;
+
+pub(super) struct Queries<'a, S> {
+    pub(super) ctx: &'a Context<S>,
+    pub(super) data: &'a Arc<Mutex<GroupData>>,
+    /// In Unix seconds, with the group's offset.
+    pub(super) time: u32,
+}
+
+impl<S: Source> Queries<'_, S> {
+    pub(super) fn time_ms(&self) -> i64 {
+        i64::from(self.time) * 1_000
+    }
+
+    pub(super) async fn prefetch(&self, rules: &[Configured]) {
+        let promql = rules.iter().filter(|it| it.rule.language == Language::Promql);
+        let (texts, time_ms) = (Vec::from_iter(promql.map(|it| it.rule.query.clone())), self.time_ms());
+        if texts.is_empty() {
+            return;
+        }
+        let read =
+            self.read(move |data, backend| data.prefetch.read(&texts, time_ms, backend, now_ms())).await;
+        // Each rule then reads for itself, and reports what is wrong.
+        if !read.is_ok_and(|((), gaps)| gaps.is_empty()) {
+            lock(self.data).prefetch = Default::default();
+        }
+    }
+
+    pub(super) async fn samples(&self, rule: &Rule) -> Result<Samples, String> {
+        let Context { source, inspector, fleet, queries, .. } = self.ctx;
+        let (text, time_ms) = (rule.query.clone(), self.time_ms());
+        let (Evaluation { value, notes }, mut warnings) = match rule.language {
+            Language::Promql => {
+                self.read(move |data, backend| data.evaluate(&text, time_ms, backend, now_ms())).await?
+            }
+            Language::Logql => {
+                self.read(move |_, backend| metaflow_logql::rules::evaluate(&text, time_ms, backend)).await?
+            }
+            Language::Sql => {
+                let _permit = queries.acquire().await;
+                return source.sql(&text, self.time).await;
+            }
+            Language::Check => {
+                return checks::measure(Check::parse(&text)?, inspector, fleet, self.time).await;
+            }
+        };
+        let coverage = if warnings.is_empty() { Coverage::Complete } else { Coverage::Partial };
+        warnings.extend(notes.warnings);
+        Ok(Samples { values: into_series(value, time_ms), coverage, warnings })
+    }
+
+    /// Expands the templates of an alerting rule.
+    pub(super) async fn active(&self, rule: &Rule, samples: Samples) -> Result<Active, String> {
+        let has_queries = !samples.values.is_empty() && results::has_queries(rule);
+        let (rule, url, time, time_ms) =
+            (rule.clone(), base_url(&self.ctx.inspector), self.time, self.time_ms());
+        let expand = Arc::new(move |run: RunQuery<'_>| {
+            results::active(&rule, &samples, &Environment::new(&url, time, run))
+        });
+        let mut failure = String::new();
+        if has_queries {
+            let expand = Arc::clone(&expand);
+            let read = self.read(move |data, backend| {
+                Ok(expand(&|text| {
+                    let result = data.evaluate(text, time_ms, backend, now_ms());
+                    result.map(|it| into_series(it.value, time_ms)).map_err(|error| error.to_string())
+                }))
+            });
+            match read.await {
+                Ok((active, _)) => return active,
+                // An annotation must not keep an alert from firing.
+                Err(error) => failure = error,
+            }
+        }
+        blocking(move || expand(&|_| Err(failure.clone()))).await?
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut GroupData, &dyn Backend) -> Result<T, Error> + Send + 'static,
+    ) -> Result<(T, Vec<String>), String> {
+        let (_permit, data) = (self.ctx.queries.acquire().await, Arc::clone(self.data));
+        self.ctx.source.read(move |backend| work(&mut lock(&data), backend)).await
+    }
+}
+
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, String> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())
+}
+
+fn now_ms() -> i64 {
+    i64::from(clock::seconds()) * 1_000
+}
