@@ -22,8 +22,8 @@ pub fn run(name: &str, input: &[u8]) {
         attributes_max: 32,
         ..Limits::default()
     };
-    let request =
-        Request { body, content_type: &content_type, content_encoding: &encoding, query, now_ns: NOW_NS };
+    let (content_encoding, now_ns) = (&encoding, NOW_NS);
+    let request = Request { body, content_type: &content_type, content_encoding, path, query, now_ns };
     let (protocol, result) = match (Call::for_path(path), Protocol::for_path(path)) {
         (Some(mut call), _) if call.protocol().name() == name => {
             (call.protocol(), call.decode(body, &encoding, NOW_NS, &limits))

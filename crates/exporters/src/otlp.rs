@@ -157,7 +157,8 @@ pub(super) fn log(row: Row<'_>, tags: &[Tag<'_>]) -> (Message, Message) {
     let record = Message::build(|out| {
         out.fixed(1, row.number("time").cast_unsigned());
         out.varint(2, row.number("severity"));
-        out.bytes(3, own.remove("severity_text").unwrap_or_else(|| level.map_or("", LogLevel::name)));
+        let sent = Some(row.text("severity_text")).filter(|text| !text.is_empty());
+        out.bytes(3, sent.unwrap_or_else(|| level.map_or("", LogLevel::name)));
         out.nested(5, |body| body.bytes(1, row.text("body")));
         attributes(out, 6, own);
         out.bytes(9, ids::trace_bytes(row.text("trace_id")));

@@ -5,6 +5,7 @@ pub(crate) mod builder;
 pub(crate) mod compression;
 pub(crate) mod field;
 mod json;
+pub(crate) mod level;
 pub(crate) mod names;
 pub(crate) mod protobuf;
 

@@ -12,6 +12,7 @@ pub use journal::{JOURNAL_FIELDS, journal};
 pub use lines::{End, LineFormat, Lines, WINDOW_BYTES};
 pub use syslog::{SYSLOG_BYTES_MAX, syslog, syslog_frame};
 
+use crate::decode::level;
 use crate::{Group, Labels, LogRecord};
 
 /// Longer messages become several records. A row has room for this even if redaction doubles it.
@@ -57,9 +58,10 @@ fn name(text: &str) -> &str {
 
 /// Appends `template` with `body`, in as many records as that takes.
 fn push(records: &mut Vec<LogRecord>, template: &LogRecord, mut body: &str) {
+    let severity = if template.severity == 0 { level::of_line(body) } else { template.severity };
     while !body.is_empty() {
         let (piece, rest) = body.split_at(body.floor_char_boundary(BODY_BYTES_MAX));
-        records.push(LogRecord { body: piece.to_owned(), ..template.clone() });
+        records.push(LogRecord { body: piece.to_owned(), severity, ..template.clone() });
         body = rest;
     }
 }

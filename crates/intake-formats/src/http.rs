@@ -11,6 +11,8 @@ use crate::{Batch, Counts, Error, Limits, Rejected};
 
 const JSON: &str = "application/json";
 const PROTOBUF: &str = "application/x-protobuf";
+/// What precedes `/v1/SIGNAL` in a collector, in Loki and Mimir, in Prometheus and in VictoriaMetrics.
+const OTLP_PREFIXES: [&str; 5] = ["", "/otlp", "/api/v1/otlp", "/prometheus/api/v1/otlp", "/opentelemetry"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
@@ -51,6 +53,8 @@ pub struct Request<'a> {
     pub body: &'a [u8],
     pub content_type: &'a str,
     pub content_encoding: &'a str,
+    /// Has Sentry's project.
+    pub path: &'a str,
     /// The query string without `?`, which has Influx's `precision`.
     pub query: &'a str,
     /// The time since the Unix epoch, for items that have none.
@@ -66,24 +70,34 @@ pub struct Response {
 }
 
 impl Protocol {
-    /// The protocol whose senders post to `path`.
+    /// The protocol whose senders post to `path`. This includes the paths of other servers, so that a sender
+    /// needs only a new host name.
     pub fn for_path(path: &str) -> Option<Self> {
+        if let Some((prefix, signal)) = path.rsplit_once("/v1/")
+            && OTLP_PREFIXES.contains(&prefix)
+        {
+            return Some(Self::Otlp(match signal {
+                "metrics" => Signal::Metrics,
+                "logs" => Signal::Logs,
+                "traces" => Signal::Traces,
+                _ => return None,
+            }));
+        }
         Some(match path {
-            "/api/v1/write" => Self::RemoteWrite,
-            "/v1/metrics" => Self::Otlp(Signal::Metrics),
-            "/v1/logs" => Self::Otlp(Signal::Logs),
-            "/v1/traces" => Self::Otlp(Signal::Traces),
+            // Prometheus, with and without a prefix; Mimir and Cortex; Thanos.
+            "/api/v1/write" | "/prometheus/api/v1/write" | "/api/v1/push" | "/api/v1/receive" => {
+                Self::RemoteWrite
+            }
             "/write" | "/api/v2/write" => Self::Influx,
-            "/loki/api/v1/push" => Self::Loki,
+            // VictoriaMetrics and Mimir.
+            "/influx/write" | "/influx/api/v2/write" | "/api/v1/push/influx/write" => Self::Influx,
+            "/loki/api/v1/push" | "/loki/loki/api/v1/push" | "/api/prom/push" => Self::Loki,
             "/v3/segment" => Self::SkyWalking(SkyWalkingMethod::Segment),
             "/v3/segments" => Self::SkyWalking(SkyWalkingMethod::Segments),
             "/v3/logs" => Self::SkyWalking(SkyWalkingMethod::Logs),
             "/v3/management/reportProperties" => Self::SkyWalking(SkyWalkingMethod::Properties),
             "/v3/management/keepAlive" => Self::SkyWalking(SkyWalkingMethod::Management),
-            _ => {
-                let project = path.strip_prefix("/api/")?.strip_suffix("/envelope/")?;
-                return (!project.is_empty() && !project.contains('/')).then_some(Self::Sentry);
-            }
+            _ => return sentry::Target::of(path).map(|_| Self::Sentry),
         })
     }
 
@@ -159,7 +173,7 @@ impl Protocol {
     }
 
     fn build(self, builder: &mut Builder<'_>, request: &Request<'_>) -> Result<(), Fault> {
-        let Request { body, content_type, content_encoding, query, now_ns: _ } = *request;
+        let Request { body, content_type, content_encoding, path, query, now_ns: _ } = *request;
         let unsupported = || Fault::unsupported("content type", content_type);
         // These formats are always compressed, so not every sender says so.
         let is_snappy = self == Self::RemoteWrite || self == Self::Loki && !is_json(content_type);
@@ -192,7 +206,7 @@ impl Protocol {
                 let text = builder.utf8(&body)?;
                 loki::decode_json(builder, Field::json(&text))
             }
-            Self::Sentry => sentry::decode(builder, &body),
+            Self::Sentry => sentry::decode(builder, &body, sentry::Target::of(path).unwrap_or_default()),
             Self::SkyWalking(method) => {
                 let text = builder.utf8(&body)?;
                 skywalking::Stream::default().decode(builder, Field::json(&text), method)

@@ -9,7 +9,10 @@ pub use labels::Labels;
 pub use metrics::{Bucket, Exemplar, Histogram, Metadata, MetricType, STALE_NAN_BITS, Sample, Series};
 pub use spans::{Attributes, Event, Link, ResourceDetails, Scope, Span, SpanKind, Status};
 
-use crate::Rejected;
+use crate::{Error, Rejected};
+
+/// As in Loki.
+const TENANT_BYTES_MAX: usize = 150;
 
 /// The content of one request.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -36,6 +39,8 @@ pub struct Group {
     /// The stream labels of `logs`, with names that are valid in LogQL. Always has `service_name` if there
     /// are logs.
     pub stream: Labels,
+    /// The tenant of `logs`, or empty.
+    pub tenant: String,
     /// In the order sent.
     pub logs: Vec<LogRecord>,
     pub spans: Vec<Span>,
@@ -46,8 +51,11 @@ pub struct LogRecord {
     /// Since the Unix epoch; the time of the request if the sender gave none.
     pub time_ns: i64,
     /// OpenTelemetry's severity number: 0 is unknown, 1 trace, 5 debug, 9 info, 13 warn, 17 error, 21 fatal,
-    /// and at most 24.
+    /// and at most 24. It is detected if the sender gave none.
     pub severity: u8,
+    /// OTLP's two fields, as sent.
+    pub severity_number: u8,
+    pub severity_text: String,
     /// A structured body is JSON.
     pub body: String,
     /// Includes Loki's structured metadata.
@@ -68,6 +76,18 @@ pub struct Counts {
 }
 
 impl Batch {
+    /// Assigns the logs to the tenant in a request's `X-Scope-OrgID` header, which may be empty.
+    pub fn with_tenant(mut self, tenant: &str) -> Result<Self, Error> {
+        for group in self.groups.iter_mut().filter(|group| !group.logs.is_empty()) {
+            if tenant.len() > TENANT_BYTES_MAX || tenant.contains('|') {
+                let problem = format!("expected one tenant of at most {TENANT_BYTES_MAX} bytes");
+                return Err(Error::Malformed { field: "X-Scope-OrgID".to_owned(), problem });
+            }
+            tenant.clone_into(&mut group.tenant);
+        }
+        Ok(self)
+    }
+
     pub fn counts(&self) -> Counts {
         let mut counts = Counts::default();
         for group in &self.groups {

@@ -35,8 +35,7 @@ pub async fn serve<B: Backend>(
     chunks: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     stop: &CancellationToken,
 ) -> Response {
-    let encoding = headers.get("grpc-encoding").and_then(|value| value.to_str().ok()).unwrap_or_default();
-    match run(backend, call, sender, encoding, chunks, stop).await {
+    match run(backend, call, sender, headers, chunks, stop).await {
         Ok(message) => respond(&message),
         Err(status) => status.into_http(),
     }
@@ -46,10 +45,11 @@ async fn run<B: Backend>(
     receivers: &Arc<B>,
     call: Call,
     sender: B::Sender,
-    encoding: &str,
+    headers: &HeaderMap,
     chunks: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     stop: &CancellationToken,
 ) -> Result<Vec<u8>, Status> {
+    let encoding = headers.get("grpc-encoding").and_then(|value| value.to_str().ok()).unwrap_or_default();
     let protocol = call.protocol();
     let mut messages = Messages::<_, B> { chunks, buffer: Buffer::default(), is_ended: false };
     let (call, mut rejected) = (Arc::new(Mutex::new(call)), Rejected::default());
@@ -68,6 +68,7 @@ async fn run<B: Backend>(
         stop.run_until_cancelled(messages.next(receivers, &refuse)).await.ok_or_else(stopping)??
     {
         let (call, encoding) = (Arc::clone(&call), encoding.to_owned());
+        let tenant = crate::http::text(headers, crate::TENANT_HEADER);
         let decode = move |now_ns, limits: &Limits| {
             decode(
                 &mut call.lock().unwrap_or_else(PoisonError::into_inner),
@@ -75,7 +76,8 @@ async fn run<B: Backend>(
                 &encoding,
                 now_ns,
                 limits,
-            )
+            )?
+            .with_tenant(&tenant)
         };
         rejected.merge(receivers.store(protocol, sender.clone(), decode).await.map_err(refuse)?.1);
     }

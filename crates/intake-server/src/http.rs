@@ -8,7 +8,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Body;
 use metaflow_intake_formats::{Error, Limits, Protocol};
 
-use crate::{BODY_TIMEOUT, Backend, Buffer, Refusal, Response};
+use crate::{BODY_TIMEOUT, Backend, Buffer, Refusal, Response, TENANT_HEADER};
 
 /// Influx clients check this before they write. Like a health check, it needs no token.
 pub const INFLUX_PING: &str = "/ping";
@@ -33,6 +33,7 @@ pub async fn serve<B: Backend>(
         let buffer = buffer.map_err(|_| Refusal::Unavailable("the body arrived too slowly"))??;
         let (content_type, uri) = (content_type.clone(), head.uri.clone());
         let content_encoding = text(&head.headers, header::CONTENT_ENCODING);
+        let tenant = text(&head.headers, TENANT_HEADER);
         let decode = move |now_ns, limits: &Limits| {
             // Moves the permit into the closure along with the bytes.
             let buffer = buffer;
@@ -40,10 +41,11 @@ pub async fn serve<B: Backend>(
                 body: &buffer.bytes,
                 content_type: &content_type,
                 content_encoding: &content_encoding,
+                path: uri.path(),
                 query: uri.query().unwrap_or_default(),
                 now_ns,
             };
-            protocol.decode(&request, limits)
+            protocol.decode(&request, limits)?.with_tenant(&tenant)
         };
         backend.store(protocol, sender, decode).await
     };
@@ -102,6 +104,6 @@ async fn read<B: Backend>(backend: &B, body: impl Body<Data = Bytes>) -> Result<
     Ok(buffer)
 }
 
-fn text(headers: &HeaderMap, name: HeaderName) -> String {
+pub(crate) fn text(headers: &HeaderMap, name: HeaderName) -> String {
     headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default()
 }

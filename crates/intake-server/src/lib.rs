@@ -13,6 +13,9 @@ use metaflow_intake_formats::{Batch, Counts, Error, Limits, Protocol, Rejected};
 /// Time for a sender to complete a body or message that it has begun.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The header with which Loki's clients name their tenant.
+pub const TENANT_HEADER: ::http::HeaderName = ::http::HeaderName::from_static("x-scope-orgid");
+
 pub type Response = ::http::Response<tonic::body::Body>;
 
 /// Provides memory for requests, and makes them durable.

@@ -60,6 +60,7 @@ pub struct Arrival {
 #[derive(Debug)]
 pub struct Intake {
     config: Config,
+    logs: Mutex<spans::RecentSpans>,
     retention: Retention,
     series: Mutex<series::ActiveSeries>,
     metadata: Mutex<metrics::MetadataCache>,
@@ -87,6 +88,7 @@ pub struct Output {
 /// What a batch contains that need not be stored again.
 #[derive(Debug, Default)]
 pub struct Receipt {
+    logs: Vec<u64>,
     series: Vec<series::Written>,
     spans: Vec<u64>,
 }
@@ -103,7 +105,7 @@ impl Intake {
     pub fn new(config: Config) -> Self {
         let series = Mutex::new(series::ActiveSeries::new(config.series_max, config.sender_series_max));
         let (retention, metadata, spans, instances, histograms) = Default::default();
-        Self { config, retention, series, metadata, spans, instances, histograms }
+        Self { config, logs: Mutex::default(), retention, series, metadata, spans, instances, histograms }
     }
 
     /// Rejects items that are older than this, instead of the default retention.
@@ -145,7 +147,8 @@ impl Intake {
     }
 
     /// Records that a batch is durable.
-    pub fn confirm(&self, Receipt { series, spans }: Receipt) {
+    pub fn confirm(&self, Receipt { logs, series, spans }: Receipt) {
+        lock(&self.logs).extend(logs);
         lock(&self.series).confirm(&series);
         lock(&self.spans).extend(spans);
     }

@@ -52,7 +52,7 @@ impl RecentSpans {
         }
     }
 
-    fn contains(&self, key: u64) -> bool {
+    pub(crate) fn contains(&self, key: u64) -> bool {
         self.current.contains(&key) || self.previous.contains(&key)
     }
 }

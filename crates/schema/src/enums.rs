@@ -435,7 +435,7 @@ enumeration! {
 enumeration! {
     /// The level of a log record. Each covers four of OpenTelemetry's severity numbers.
     LogLevel {
-        /// the sender gave none
+        /// neither sent nor detected
         Unknown = 0 "unknown",
         /// severity 1 to 4
         Trace = 1 "trace",

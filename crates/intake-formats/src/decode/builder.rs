@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::field::Field;
 use super::protobuf::Packing;
-use super::{Fault, Result, names};
+use super::{Fault, Result, level, names};
 use crate::{
     Batch, Group, Labels, Limits, LogRecord, Metadata, MetricType, Reason, ResourceDetails, Sample, Series,
     Span,
@@ -18,22 +18,28 @@ use crate::{
 pub(crate) type Pairs<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
 /// Where Loki looks for the service of a stream, in order.
-const SERVICE_LABELS: [&str; 10] = [
+const SERVICE_LABELS: [&str; 14] = [
     "service_name",
     "service",
     "app",
     "application",
+    "app_name",
+    "name",
     "app_kubernetes_io_name",
     "container",
     "container_name",
+    "k8s_container_name",
     "component",
     "workload",
     "job",
+    "k8s_job_name",
 ];
 
 pub(crate) struct Builder<'a> {
     pub(crate) limits: &'a Limits,
     pub(crate) now_ns: i64,
+    /// The project in the path of a Sentry request, which all its resources have.
+    pub(crate) project: String,
     batch: Batch,
     group: Group,
     metadata: BTreeMap<String, Metadata>,
@@ -51,8 +57,8 @@ impl<'a> Builder<'a> {
         if body.len() > limits.body_bytes_max {
             return Err(Fault::too_large("body", limits.body_bytes_max));
         }
-        let (batch, group, metadata) = Default::default();
-        let mut builder = Self { limits, now_ns, batch, group, metadata, charged_bytes: 0 };
+        let (project, batch, group, metadata) = Default::default();
+        let mut builder = Self { limits, now_ns, project, batch, group, metadata, charged_bytes: 0 };
         decode(&mut builder)?;
         builder.start_group(Labels::default())?;
         Ok(Batch { metadata: builder.metadata.into_values().collect(), ..builder.batch })
@@ -234,11 +240,16 @@ impl<'a> Builder<'a> {
     /// Adds a record whose attributes are already charged.
     pub(crate) fn add_log(&mut self, mut log: LogRecord) -> Result<()> {
         self.charge(size_of::<LogRecord>() + log.body.len() + log.trace_id.len() + log.span_id.len())?;
+        self.charge(log.severity_text.len())?;
         if self.group.stream.is_empty() {
             self.group.stream = self.resource_stream()?;
         }
         if log.time_ns == 0 {
             log.time_ns = self.now_ns;
+        }
+        if log.severity == 0 {
+            let labeled = level::of_labels(&log.attributes).or_else(|| level::of_labels(&self.group.stream));
+            log.severity = labeled.unwrap_or_else(|| level::of_line(&log.body));
         }
         self.group.logs.push(log);
         Ok(())
@@ -306,7 +317,10 @@ impl<'a> Builder<'a> {
         self.stream(resource.iter().filter(|(name, _)| {
             name.starts_with("k8s.") && name.ends_with(".name") && name.matches('.').count() == 2
                 || matches!(*name, "service.name" | "service.namespace" | "service.instance.id")
-                || matches!(*name, "deployment.environment" | "deployment.environment.name")
+                || matches!(
+                    *name,
+                    "deployment.environment" | "deployment.environment.name" | "sentry.project"
+                )
                 || matches!(*name, "cloud.region" | "cloud.availability_zone" | "container.name")
         }))
     }

@@ -54,6 +54,10 @@ impl<'a> Field<'a> {
         self.source().is_some_and(|source| source.starts_with('['))
     }
 
+    pub(crate) fn is_object(&self) -> bool {
+        self.source().is_some_and(|source| source.starts_with('{'))
+    }
+
     /// This field if it is present, and otherwise `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         if self.is_present() { self } else { other }

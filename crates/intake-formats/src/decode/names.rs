@@ -40,14 +40,19 @@ pub(crate) fn bound(value: f64) -> String {
 
 /// OpenTelemetry's severity number for a level name, or 0.
 pub(crate) fn severity(level: &str) -> u8 {
-    const LEVELS: [(u8, &[&str]); 6] = [
-        (1, &["trace", "silly"]),
-        (5, &["debug", "verbose"]),
-        (9, &["info", "information", "informational", "notice"]),
-        (13, &["warn", "warning"]),
-        (17, &["error", "err", "severe"]),
-        (21, &["fatal", "critical", "crit", "alert", "emerg", "emergency", "panic"]),
-    ];
-    let found = LEVELS.iter().find(|(_, names)| names.iter().any(|name| name.eq_ignore_ascii_case(level)));
-    found.map_or(0, |(number, _)| *number)
+    let mut buffer = [0; "informational".len()];
+    let Some(name) = buffer.get_mut(..level.len()) else { return 0 };
+    name.copy_from_slice(level.as_bytes());
+    name.make_ascii_lowercase();
+    match &*name {
+        b"trace" | b"trc" | b"silly" | b"finest" | b"finer" => 1,
+        b"debug" | b"dbg" | b"dbug" | b"verbose" | b"fine" => 5,
+        b"info" | b"inf" | b"information" | b"informational" | b"notice" => 9,
+        b"warn" | b"wrn" | b"warning" => 13,
+        b"error" | b"err" | b"severe" => 17,
+        b"fatal" | b"ftl" | b"alert" | b"emerg" | b"emergency" | b"panic" | b"dpanic" => 21,
+        // A number of its own, because LogQL tells this level from fatal.
+        b"critical" | b"crit" => 22,
+        _ => 0,
+    }
 }

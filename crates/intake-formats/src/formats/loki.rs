@@ -3,17 +3,13 @@
 use crate::LogRecord;
 use crate::decode::builder::{Builder, Pairs};
 use crate::decode::field::Field;
-use crate::decode::{Fault, Result, names};
+use crate::decode::{Fault, Result};
 
 pub(crate) fn decode_protobuf(builder: &mut Builder<'_>, body: Field<'_>) -> Result<()> {
     body.field(1, "streams")?.each(|stream| {
         let [labels, entries] = stream.fields([(1, "labels"), (2, "entries")])?;
         builder.item(entries.count()?, |builder| {
-            let text = labels.text()?;
-            let pairs = parse_labels(builder, &text)?;
-            let labels = builder.attributes(pairs)?;
-            builder.start_stream(&labels)?;
-            let severity = severity(|name| labels.get(name));
+            start_stream(builder, &labels.text()?)?;
             entries.each(|entry| {
                 builder.item(1, |builder| {
                     let [time, line, metadata] =
@@ -21,7 +17,7 @@ pub(crate) fn decode_protobuf(builder: &mut Builder<'_>, body: Field<'_>) -> Res
                     let [seconds, nanos] = time.fields([(1, "seconds"), (2, "nanos")])?;
                     let time_ns = seconds.int()?.saturating_mul(1_000_000_000).saturating_add(nanos.int()?);
                     let metadata = builder.pairs(metadata, "name")?;
-                    add(builder, time_ns, line, metadata, severity)
+                    add(builder, time_ns, line, metadata)
                 })
             })
         })
@@ -36,13 +32,12 @@ pub(crate) fn decode_json(builder: &mut Builder<'_>, body: Field<'_>) -> Result<
     streams.each(|stream| {
         let [labels, values, legacy] = stream.keys(["stream", "values", "entries"])?;
         if legacy.is_present() && !values.is_present() {
-            return Err(legacy.malformed("this is the format of /api/prom/push; send `values`"));
+            return legacy_stream(builder, stream.field(0, "labels")?, legacy);
         }
         builder.item(values.count()?, |builder| {
             let pairs = object(builder, labels)?;
             let labels = builder.attributes(pairs)?;
             builder.start_stream(&labels)?;
-            let severity = severity(|name| labels.get(name));
             values.each(|entry| {
                 builder.item(1, |builder| {
                     let (mut parts, mut length) = ([Field::json("null"); 3], 0);
@@ -58,11 +53,33 @@ pub(crate) fn decode_json(builder: &mut Builder<'_>, body: Field<'_>) -> Result<
                     let time_ns = time_ns
                         .ok_or_else(|| Fault::invalid("values", "expected [nanoseconds, line, metadata]"))?;
                     let metadata = object(builder, metadata)?;
-                    add(builder, time_ns, line, metadata, severity)
+                    add(builder, time_ns, line, metadata)
                 })
             })
         })
     })
+}
+
+/// A stream in the JSON format of `/api/prom/push`.
+fn legacy_stream(builder: &mut Builder<'_>, labels: Field<'_>, entries: Field<'_>) -> Result<()> {
+    builder.item(entries.count()?, |builder| {
+        start_stream(builder, &labels.text()?)?;
+        entries.each(|entry| {
+            builder.item(1, |builder| {
+                let [short, long, line] = entry.keys(["ts", "timestamp", "line"])?;
+                let time = short.or(long).text()?.parse::<jiff::Timestamp>().ok();
+                let time_ns = time.and_then(|time| i64::try_from(time.as_nanosecond()).ok());
+                let time_ns = time_ns.ok_or_else(|| Fault::invalid("ts", "expected an RFC 3339 time"))?;
+                add(builder, time_ns, line, Vec::new())
+            })
+        })
+    })
+}
+
+fn start_stream(builder: &mut Builder<'_>, labels: &str) -> Result<()> {
+    let pairs = parse_labels(builder, labels)?;
+    let labels = builder.attributes(pairs)?;
+    builder.start_stream(&labels)
 }
 
 fn object<'a>(builder: &mut Builder<'_>, object: Field<'a>) -> Result<Pairs<'a>> {
@@ -74,28 +91,17 @@ fn object<'a>(builder: &mut Builder<'_>, object: Field<'a>) -> Result<Pairs<'a>>
     Ok(pairs)
 }
 
-fn add(
-    builder: &mut Builder<'_>,
-    time_ns: i64,
-    line: Field<'_>,
-    metadata: Pairs<'_>,
-    stream_severity: Option<u8>,
-) -> Result<()> {
+fn add(builder: &mut Builder<'_>, time_ns: i64, line: Field<'_>, metadata: Pairs<'_>) -> Result<()> {
     let attributes = builder.attributes(metadata)?;
     let id = |names: [&str; 3]| names.iter().find_map(|name| attributes.get(name)).unwrap_or("").to_owned();
     builder.add_log(LogRecord {
         time_ns,
-        severity: severity(|name| attributes.get(name)).or(stream_severity).unwrap_or(0),
         body: line.string()?,
         trace_id: id(["trace_id", "traceID", "traceId"]),
         span_id: id(["span_id", "spanID", "spanId"]),
         attributes,
+        ..LogRecord::default()
     })
-}
-
-fn severity<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<u8> {
-    let levels = ["level", "severity", "detected_level", "severity_text"].into_iter().filter_map(get);
-    levels.map(names::severity).find(|severity| *severity != 0)
 }
 
 /// Parses `{name="value", ...}`.

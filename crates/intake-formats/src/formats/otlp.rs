@@ -59,20 +59,17 @@ fn log(builder: &mut Builder<'_>, record: Field<'_>, scope: &str) -> Result<()> 
         ])?;
     let mut pairs = pairs(builder, attributes)?;
     let (level, event) = (level.text()?, event.text()?);
-    let severity = match severity_number(number)? {
-        0 => names::severity(&level),
-        number => number,
-    };
-    // The number implies a level's usual names, so only others are kept.
-    let level = if names::severity(&level) == 0 { &*level } else { "" };
-    for (name, value) in [("otel.scope.name", scope), ("event.name", &event), ("severity_text", level)] {
+    let severity_number = severity_number(number)?;
+    for (name, value) in [("otel.scope.name", scope), ("event.name", &event)] {
         if !value.is_empty() {
             pairs.push((name.into(), value.into()));
         }
     }
     let log = LogRecord {
         time_ns: if time.int()? == 0 { observed_time } else { time }.int()?,
-        severity,
+        severity: if severity_number == 0 { names::severity(&level) } else { severity_number },
+        severity_number,
+        severity_text: level.into_owned(),
         body: values::text(builder, body)?.into_owned(),
         attributes: builder.attributes(pairs)?,
         // The specification says to treat a record with invalid IDs as not part of a trace.

@@ -1,19 +1,63 @@
-//! Sentry envelopes. Errors, messages and logs become log records; transactions and spans become spans.
+//! Sentry's protocol. Errors, messages and logs become log records; transactions and spans become spans.
 //!
 //! Sessions and client reports, which SDKs send by themselves and which have no content to look for, are
 //! skipped. Other items, such as attachments and profiles, are rejected as unsupported.
 
 mod events;
 mod spans;
+mod trim;
 
 use std::borrow::Cow;
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+
 use crate::decode::builder::{Builder, Pairs};
+use crate::decode::compression::decompress;
 use crate::decode::field::Field;
 use crate::decode::{Fault, Result, names};
 use crate::{LogRecord, Reason};
 
-pub(crate) fn decode(builder: &mut Builder<'_>, mut rest: &[u8]) -> Result<()> {
+/// Projects are numbers, or UUIDs in some compatible servers.
+const PROJECT_BYTES_MAX: usize = 64;
+
+/// What a request's path says.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Target<'a> {
+    project: &'a str,
+    /// Older SDKs send an event without an envelope.
+    is_bare_event: bool,
+}
+
+impl<'a> Target<'a> {
+    pub(crate) fn of(path: &'a str) -> Option<Self> {
+        let (project, endpoint) = path.strip_prefix("/api/")?.split_once('/')?;
+        let is_bare_event = match endpoint {
+            "envelope" | "envelope/" => false,
+            "store" | "store/" => true,
+            _ => return None,
+        };
+        (1..=PROJECT_BYTES_MAX).contains(&project.len()).then_some(Self { project, is_bare_event })
+    }
+}
+
+pub(crate) fn decode(builder: &mut Builder<'_>, body: &[u8], target: Target<'_>) -> Result<()> {
+    target.project.clone_into(&mut builder.project);
+    if target.is_bare_event { bare_event(builder, body) } else { envelope(builder, body) }
+}
+
+fn bare_event(builder: &mut Builder<'_>, body: &[u8]) -> Result<()> {
+    // The oldest SDKs apply zlib, Base64 or both, without a header that says so.
+    let decoded = body.starts_with(b"e").then(|| STANDARD.decode(body.trim_ascii()).ok()).flatten();
+    builder.charge(decoded.as_ref().map_or(0, Vec::len))?;
+    let body = decoded.as_deref().unwrap_or(body);
+    let body = decompress(body, if body.starts_with(b"x") { "deflate" } else { "" }, builder.limits)?;
+    builder.charge(body.len())?;
+    let text = builder.utf8(&body)?;
+    let is_transaction = Field::json(&text).field(0, "type")?.text()? == "transaction";
+    builder.item(1, |builder| item(builder, if is_transaction { "transaction" } else { "event" }, &body))
+}
+
+fn envelope(builder: &mut Builder<'_>, mut rest: &[u8]) -> Result<()> {
     let header = builder.utf8(take_line(&mut rest))?;
     Field::json(&header).named("envelope header").keys([])?;
     while !rest.is_empty() {
@@ -73,6 +117,7 @@ fn log(builder: &mut Builder<'_>, log: Field<'_>) -> Result<()> {
         attributes,
         trace_id: trace_id.string()?,
         span_id,
+        ..LogRecord::default()
     })
 }
 
@@ -103,8 +148,11 @@ impl<'a> Source<'a> {
     fn select(&self, builder: &mut Builder<'_>) -> Result<()> {
         // By convention, a release is `package@version`.
         let (package, version) = self.release.rsplit_once('@').unwrap_or(("", &self.release));
+        let (project, unnamed) = (builder.project.clone(), format!("sentry-{}", builder.project));
+        let service = [&*self.service, package].into_iter().find(|name| !name.is_empty());
         let pairs = [
-            ("service.name", if self.service.is_empty() { package } else { &self.service }),
+            ("service.name", service.unwrap_or(&unnamed)),
+            ("sentry.project", &project),
             ("service.version", version),
             ("deployment.environment.name", &self.environment),
             ("host.name", &self.host),

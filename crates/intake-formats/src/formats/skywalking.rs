@@ -5,7 +5,7 @@ mod metrics;
 
 use crate::decode::builder::{Builder, Pairs};
 use crate::decode::field::Field;
-use crate::decode::{Fault, Result, names};
+use crate::decode::{Fault, Result};
 use crate::{Event, Link, LogRecord, Sample, SkyWalkingMethod, Span, SpanKind, Status};
 
 /// What a message may leave out if an earlier one of its stream had it.
@@ -127,11 +127,11 @@ impl Stream {
         let attributes = builder.attributes(pairs)?;
         builder.add_log(LogRecord {
             time_ns: nanoseconds(time)?,
-            severity: names::severity(attributes.get("level").unwrap_or("")),
             body: content.field(1, content.name())?.string()?,
             span_id: if trace_id.is_some() { span_id(&segment_id.text()?, number)? } else { String::new() },
             trace_id: trace_id.unwrap_or_default(),
             attributes,
+            ..LogRecord::default()
         })
     }
 }

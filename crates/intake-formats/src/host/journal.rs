@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use serde_json::{Map, Value};
 
 use super::{Host, name};
+use crate::decode::level;
 use crate::{Group, LogRecord};
 
 /// The fields that are read, besides those that every entry has.
@@ -36,9 +37,11 @@ pub fn journal(line: &[u8], host: Host<'_>) -> Option<(Group, String)> {
         ("systemd.unit", name(&unit)),
         ("syslog.identifier", name(&identifier)),
     ];
+    // systemd and Docker give this priority to all that a program prints.
+    let stated = if field("PRIORITY") == "6" { level::stated(&field("MESSAGE")) } else { None };
     let template = LogRecord {
         time_ns,
-        severity: field("PRIORITY").parse().map_or(0, super::severity),
+        severity: stated.unwrap_or_else(|| field("PRIORITY").parse().map_or(0, super::severity)),
         attributes: super::non_empty(&attributes),
         ..LogRecord::default()
     };

@@ -8,14 +8,11 @@ use std::borrow::Cow;
 use serde::Deserialize;
 
 use crate::LogRecord;
-use crate::decode::names;
 
 /// How much of a file to pass at a time. A longer line or record is split.
 pub const WINDOW_BYTES: usize = 256 << 10;
 /// Records per call, since short lines take a hundred times their size.
 const RECORDS_MAX: usize = 4_096;
-/// How far into a record its level is searched for.
-const LEVEL_BYTES_MAX: usize = 160;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LineFormat {
@@ -135,7 +132,6 @@ impl Lines<'_> {
         let body = String::from_utf8_lossy(&text);
         let template = LogRecord {
             time_ns: time_ns.unwrap_or(self.now_ns),
-            severity: level(&body),
             attributes: super::non_empty(&[("log.iostream", stream)]),
             ..LogRecord::default()
         };
@@ -176,27 +172,4 @@ fn stream(name: &[u8]) -> Option<&'static str> {
 
 fn time(text: &str) -> Option<i64> {
     text.parse::<jiff::Timestamp>().ok()?.as_nanosecond().try_into().ok()
-}
-
-/// The severity of the first level name that is in capitals, in brackets or after a word such as `level`.
-fn level(body: &str) -> u8 {
-    let head = &body[..body.floor_char_boundary(LEVEL_BYTES_MAX)];
-    let (mut is_announced, mut is_bracketed) = (false, false);
-    for part in head.split_inclusive(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
-        let word = part.trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
-        let is_marked = is_announced || (is_bracketed && part.ends_with(']'));
-        is_bracketed = part.ends_with('[');
-        if word.len() < 3 {
-            is_announced &= word.is_empty();
-            continue;
-        }
-        if is_marked || word.bytes().all(|byte| byte.is_ascii_uppercase()) {
-            let severity = names::severity(word);
-            if severity != 0 {
-                return severity;
-            }
-        }
-        is_announced = ["level", "lvl", "severity"].contains(&word);
-    }
-    0
 }

@@ -130,10 +130,7 @@ fn requests_that_would_look_empty_are_refused() {
         (Sent::new("/v1/logs", JSON, "{} {}"), "400 invalid body: trailing characters"),
         (Sent::new("/v1/logs", PROTOBUF, [10, 5, 0]), "400 invalid body: not a protobuf message"),
         (Sent::new("/loki/api/v1/push", JSON, "{}"), "400 invalid streams: missing"),
-        (
-            Sent::new("/loki/api/v1/push", JSON, r#"{"streams":[{"entries":[]}]}"#),
-            "400 invalid streams.entries",
-        ),
+        (Sent::new("/api/1/store/", "", ""), "400 invalid body"),
         (Sent::new("/api/1/envelope/", "", "{}\n{\"length\":9}\n"), "400 invalid item header.length"),
         (Sent::new("/write?precision=d", "", "m v=1"), "400 invalid precision"),
     ] {
@@ -225,13 +222,29 @@ fn sentry_reads_past_items_that_it_does_not_store() {
     let body = [others, event("a", "[\"x\"]"), event("b", "[\"x\"]"), event("x", "[\"{{ default }}\"]")];
     let batch = Sent::new("/api/1/envelope/", "", body.concat()).decode();
     assert_eq!(rejected(&batch), [(Reason::Unsupported, 1)]);
-    assert_eq!((&*labels(&batch.groups[0].resource), batch.counts().logs), ("service.name=shop", 3));
+    assert_eq!(
+        (&*labels(&batch.groups[0].resource), batch.counts().logs),
+        ("sentry.project=1,service.name=shop", 3)
+    );
     for log in &batch.groups[0].logs {
-        // The published FNV-1a hash of "x".
+        // The FNV-1a hash of the project, a NUL and "x".
         assert_eq!(
             (log.time_ns, log.attributes.get("sentry.fingerprint")),
-            (NOW_NS, Some("af63f54c86021707"))
+            (NOW_NS, Some("460bff1818a76f24"))
         );
+    }
+}
+
+#[test]
+fn older_clients_are_understood() {
+    let stream = r#"{"labels":"{a=\"b\"}","entries":[{"ts":"2023-11-14T22:13:20Z","line":"WARN x"}]}"#;
+    for (path, body, expected) in [
+        ("/api/prom/push", &*format!(r#"{{"streams":[{stream}]}}"#), ("WARN x", 13)),
+        ("/api/1/store/", "eJyrVspNLS5OTE9VslIqSixLzVPSUcpJLUvNUbIyNqgFAJ+JCeE=", ("raven", 13)),
+        ("/api/1/store", r#"{"sentry.interfaces.Exception":{"type":"E","value":"x"}}"#, ("E: x", 17)),
+    ] {
+        let log = Sent::new(path, JSON, body).decode().groups[0].logs[0].clone();
+        assert_eq!(((&*log.body, log.severity), log.time_ns), (expected, NOW_NS));
     }
 }
 

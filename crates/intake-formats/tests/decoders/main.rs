@@ -58,6 +58,7 @@ impl Sent {
             body: &self.body,
             content_type: &self.content_type,
             content_encoding: &self.encoding,
+            path,
             query,
             now_ns: NOW_NS,
         };

@@ -197,7 +197,8 @@ fn loki_clients() {
 #[test]
 fn sentry_python() {
     let batch = sent_by("sentry_python");
-    let resource = "deployment.environment.name=test,host.name=web-1,service.name=shop,service.version=1.2";
+    let resource = "deployment.environment.name=test,host.name=web-1,sentry.project=1,\
+                    service.name=shop,service.version=1.2";
     let (root, child) = (span(&batch, "GET /cart"), span(&batch, "SELECT"));
     assert_eq!(
         (root.kind, child.kind, &child.parent_span_id),

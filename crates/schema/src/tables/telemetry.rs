@@ -79,9 +79,9 @@ const LOG_COLUMNS: &[Declared] = columns! {
     6 => stream_id: U64 Plain, "ZSTD(1)";
     /// stream labels
     7 => labels: LowCardinalityMap Plain;
-    /// log level
+    /// log level, as sent or detected
     8 => level: U8 Enum(LogLevel::VALUES);
-    /// OpenTelemetry severity number, from 1 (trace) to 24 (fatal); 0 if unknown
+    /// the level on the scale of OpenTelemetry, from 1 (trace) to 24 (fatal); 0 if unknown
     9 => severity: U8 Plain;
     /// the message; JSON if it is structured
     10 => body: Text Plain;
@@ -91,6 +91,12 @@ const LOG_COLUMNS: &[Declared] = columns! {
     12 => trace_id: Text Plain;
     /// span ID
     13 => span_id: Text Plain;
+    /// the tenant that the sender named in X-Scope-OrgID
+    14 => tenant: LowCardinality Plain;
+    /// severity text of an OTLP record, as sent
+    15 => severity_text: LowCardinality Plain;
+    /// severity number of an OTLP record, as sent
+    16 => severity_number: U8 Plain;
 };
 
 /// The labels and tags of each series.

@@ -4,11 +4,11 @@
 
 use std::borrow::Cow;
 
-use super::{Source, add_map, time_ns};
-use crate::LogRecord;
+use super::{Source, add_map, time_ns, trim};
 use crate::decode::builder::Builder;
 use crate::decode::field::Field;
-use crate::decode::{Result, names};
+use crate::decode::{Fault, Result, names};
+use crate::{LogRecord, Reason};
 
 /// An event's chain of exceptions.
 #[derive(Default)]
@@ -33,18 +33,26 @@ pub(super) fn event(builder: &mut Builder<'_>, event: Field<'_>) -> Result<()> {
         "contexts",
         "fingerprint",
     ])?;
+    let [old_exception, old_entry, stack] =
+        event.keys(["sentry.interfaces.Exception", "sentry.interfaces.Message", "stacktrace"])?;
     let mut pairs = Vec::new();
-    add_map(builder, &mut pairs, tags)?;
+    match add_map(builder, &mut pairs, tags) {
+        Ok(()) | Err(Fault::Item { reason: Reason::TooManyAttributes, .. }) => {}
+        Err(fault) => return Err(fault),
+    }
     Source::of_event(event, &pairs)?.select(builder)?;
-    let (template, formatted) = texts(entry.or(message))?;
-    let Exceptions { kind, message, stack_trace, identity } = exceptions(builder, exception)?;
-    let fingerprint = fingerprint(builder, custom, if identity.is_empty() { &template } else { &identity })?;
+    let has_lost_tags = trim::tags(&mut pairs);
+    let (template, formatted) = texts(builder, entry.or(old_entry).or(message))?;
+    let Exceptions { kind, message, stack_trace, identity } =
+        exceptions(builder, exception.or(old_exception), stack)?;
+    let identity = if identity.is_empty() { without_variables(&template) } else { identity };
+    let fingerprint = fingerprint(builder, custom, &identity)?;
     let title = if kind.is_empty() || message.is_empty() {
         format!("{kind}{message}")
     } else {
         format!("{kind}: {message}")
     };
-    let body = if formatted.is_empty() { title } else { formatted.into_owned() };
+    let mut body = if formatted.is_empty() { title.into() } else { formatted };
     let [id, logger, transaction, request, user, extra, breadcrumbs] =
         event.keys(["event_id", "logger", "transaction", "request", "user", "extra", "breadcrumbs"])?;
     for (name, value) in [
@@ -65,35 +73,89 @@ pub(super) fn event(builder: &mut Builder<'_>, event: Field<'_>) -> Result<()> {
             pairs.push((name.into(), value));
         }
     }
+    trim::event(&mut body, &mut pairs, has_lost_tags);
     let [trace_id, span_id] = contexts.field(0, "trace")?.keys(["trace_id", "span_id"])?;
     let log = LogRecord {
         time_ns: time_ns(time)?,
-        severity: names::severity(&if level.is_present() { level.text()? } else { "error".into() }),
-        body,
+        severity: severity(&level.text()?),
+        body: body.into_owned(),
         attributes: builder.attributes(pairs)?,
         trace_id: trace_id.string()?,
         span_id: span_id.string()?,
+        ..LogRecord::default()
     };
     builder.add_log(log)
 }
 
-/// A message before and after its parameters were filled in.
-fn texts(message: Field<'_>) -> Result<(Cow<'_, str>, Cow<'_, str>)> {
-    let is_object = message.source().is_some_and(|source| source.starts_with('{'));
-    let [template, formatted] =
-        if is_object { message.keys(["message", "formatted"])? } else { [message; 2] };
-    Ok((template.or(formatted).text()?, formatted.or(template).text()?))
+/// Raven for Python sends the numbers of that language's levels.
+fn severity(level: &str) -> u8 {
+    names::severity(match level {
+        "10" => "debug",
+        "20" | "log" => "info",
+        "30" => "warning",
+        "40" | "" => "error",
+        "50" => "fatal",
+        name => name,
+    })
 }
 
-fn exceptions<'a>(builder: &mut Builder<'_>, field: Field<'a>) -> Result<Exceptions<'a>> {
+/// A message before and after its parameters were filled in.
+fn texts<'a>(builder: &mut Builder<'_>, message: Field<'a>) -> Result<(Cow<'a, str>, Cow<'a, str>)> {
+    if !message.is_object() {
+        return Ok((message.text()?, message.text()?));
+    }
+    let [template, formatted, parameters] = message.keys(["message", "formatted", "params"])?;
+    let text = template.or(formatted).text()?;
+    if formatted.is_present() || !parameters.is_present() {
+        return Ok((text, formatted.or(template).text()?));
+    }
+    // Older SDKs leave the formatting to the server. Parameters without a place are appended.
+    let (mut filled, mut rest) = (String::new(), &*text);
+    let mut fill = |parameter: Field<'_>| {
+        let (before, gap, after) = split_placeholder(rest).map_or((rest, " ", ""), |it| (it.0, "", it.1));
+        rest = after;
+        append(builder, &mut filled, &[before, gap, &parameter.text()?])
+    };
+    if parameters.is_array() {
+        parameters.each(fill)?
+    } else {
+        fill(parameters)?
+    }
+    filled.push_str(rest);
+    Ok((text, filled.into()))
+}
+
+/// The text around the first `{}`, `%s`, `%.2f` or the like.
+fn split_placeholder(text: &str) -> Option<(&str, &str)> {
+    text.match_indices(['%', '{']).find_map(|(at, sign)| {
+        let after = text[at + 1..].trim_start_matches(|it: char| it.is_ascii_digit() || it == '.');
+        let ends: &[char] = if sign == "%" { &['s', 'd', 'i', 'r', 'f', 'x'] } else { &['}'] };
+        Some((&text[..at], after.strip_prefix(ends)?))
+    })
+}
+
+/// Leaves out what differs between occurrences: email addresses, and words with a digit, such as IDs.
+fn without_variables(message: &str) -> String {
+    let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"_-.+@".contains(letter);
+    let is_variable = |part: &str| part.contains(|letter: char| letter.is_ascii_digit() || letter == '@');
+    let parts = message.split_inclusive(is_separator);
+    parts.map(|it| if is_variable(it) { it.trim_start_matches(|it| !is_separator(it)) } else { it }).collect()
+}
+
+/// Older SDKs send a single exception, and may put its stack beside it.
+fn exceptions<'a>(
+    builder: &mut Builder<'_>,
+    field: Field<'a>,
+    outer_stack: Field<'a>,
+) -> Result<Exceptions<'a>> {
     let list = if field.is_array() { field } else { field.field(0, "values")? };
-    let mut chain = Exceptions::default();
-    list.each(|exception| {
+    let (mut chain, mut outer_stack) = (Exceptions::default(), Some(outer_stack));
+    let mut add = |exception: Field<'a>| {
         let [kind, message, stack] = exception.keys(["type", "value", "stacktrace"])?;
         (chain.kind, chain.message) = (kind.text()?, message.text()?);
         append(builder, &mut chain.stack_trace, &[&chain.kind, ": ", &chain.message, "\n"])?;
         let (mut all, mut own) = (String::new(), String::new());
-        stack.field(0, "frames")?.each(|frame| {
+        outer_stack.take().map_or(stack, |outer| stack.or(outer)).field(0, "frames")?.each(|frame| {
             let [function, module, file, path, line, is_own] =
                 frame.keys(["function", "module", "filename", "abs_path", "lineno", "in_app"])?;
             let (function, location) = (function.text()?, file.or(path).or(module).text()?);
@@ -103,9 +165,15 @@ fn exceptions<'a>(builder: &mut Builder<'_>, field: Field<'a>) -> Result<Excepti
             append(builder, if is_own.bool()? { &mut own } else { &mut all }, &parts)
         })?;
         // Frames of libraries change with their versions, so they count only if there are no others.
-        let detail = [&own, &all, &*chain.message].into_iter().find(|text| !text.is_empty()).unwrap_or("");
-        append(builder, &mut chain.identity, &[&chain.kind, "\n", detail])
-    })?;
+        let frames = [own, all].into_iter().find(|text| !text.is_empty());
+        let detail = frames.unwrap_or_else(|| without_variables(&chain.message));
+        append(builder, &mut chain.identity, &[&chain.kind, "\n", &detail])
+    };
+    if list.is_present() {
+        list.each(add)?;
+    } else if field.keys(["type", "value"])?.iter().any(Field::is_present) {
+        add(field)?;
+    }
     Ok(chain)
 }
 
@@ -115,7 +183,7 @@ fn append(builder: &mut Builder<'_>, text: &mut String, parts: &[&str]) -> Resul
     Ok(())
 }
 
-/// Hashes the event's own fingerprint, in which `{{ default }}` stands for `default`.
+/// Hashes the project and the event's own fingerprint, in which `{{ default }}` stands for `default`.
 fn fingerprint(builder: &mut Builder<'_>, custom: Field<'_>, default: &str) -> Result<String> {
     let mut key = String::new();
     custom.each(|part| {
@@ -125,8 +193,7 @@ fn fingerprint(builder: &mut Builder<'_>, custom: Field<'_>, default: &str) -> R
     })?;
     let key = key.strip_suffix('\0').unwrap_or(default);
     // FNV-1a. The result is stored, so it must not change between releases.
-    let hash = key
-        .bytes()
+    let hash = (builder.project.bytes().chain([0]).chain(key.bytes()))
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
     Ok(format!("{hash:016x}"))
 }
