@@ -12,8 +12,10 @@
 
 mod blocks;
 mod diagnosis;
+mod export;
 pub mod flame;
 mod lookup_cache;
+mod patterns;
 mod planning;
 mod preflights;
 mod rows;
@@ -50,6 +52,7 @@ use crate::runtime::demand::Demand;
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::store::{self, Store, regions::MissingShards};
 pub use blocks::Blocks;
+pub use export::Exported;
 use lookup_cache::LookupCache;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};

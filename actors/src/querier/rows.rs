@@ -102,7 +102,8 @@ impl<R: DeserializeOwned> Rows<R> {
             Some(Value::Integer(_)) => "Int64".to_owned(),
             Some(Value::Text(_)) | None => "String".to_owned(),
         });
-        let line = |row: &Vec<Value>| format!("{}\n", row.iter().map(cell).collect::<serde_json::Value>());
+        let line =
+            |row: &Vec<Value>| format!("{}\n", row.iter().map(Value::to_json).collect::<serde_json::Value>());
         let mut buffer = rows.iter().map(line).collect::<String>().into_bytes();
         let more = more.map(|more| more.lines).unwrap_or_default();
         buffer.extend(&more.buffer[more.start..]);
@@ -156,13 +157,6 @@ fn decode<T: DeserializeOwned>(line: &[u8]) -> Result<T, Error> {
 fn unparsable(line: &[u8], reason: impl std::fmt::Display) -> Error {
     let start = String::from_utf8_lossy(&line[..line.len().min(200)]);
     Error::Store(format!("failed to parse the result ({reason}): {start}"))
-}
-
-fn cell(value: &Value) -> serde_json::Value {
-    match value {
-        Value::Integer(number) => (*number).into(),
-        Value::Text(text) => text.as_str().into(),
-    }
 }
 
 fn typed(columns: Vec<ResultColumn>, types: impl IntoIterator<Item = String>) -> Vec<Column> {

@@ -21,6 +21,7 @@ use crate::ingest::{BatchParams, BatchTrace, WalStatus};
 use crate::inspect::{DoctorReport, EventFilter, EventPage, LogFilter, LogLines, NodeFilter, Settings};
 use crate::live::{LiveFilter, LiveLine};
 use crate::openapi::Document;
+use crate::patterns::{LogPatterns, LogPatternsRequest};
 use crate::placement::{Balance, BalanceParams, ShardExplanation, ShardParams};
 use crate::query::{
     Profile, ProfileRequest, QueryRequest, QueryResponse, ResultRow, SpanRow, Success, TopRequest,
@@ -61,6 +62,8 @@ endpoints! {
     DIAGNOSIS: Get "/v1/diagnosis", DiagnosisRequest => Diagnosis;
     /// Deployments, restarts, signals and OOM kills of services.
     CHANGES: Get "/v1/changes", ChangesRequest => ServiceChanges;
+    /// The patterns of log records.
+    LOG_PATTERNS: Get "/v1/log-patterns", LogPatternsRequest => LogPatterns;
     /// Streams live requests from the whole cluster until the client disconnects.
     OBSERVE: Get "/v1/observe", LiveFilter => Lines<LiveLine>;
     /// All agents in the cluster.

@@ -18,6 +18,7 @@ pub mod inspect;
 pub mod live;
 mod names;
 mod openapi;
+pub mod patterns;
 pub mod placement;
 pub mod query;
 pub mod tags;

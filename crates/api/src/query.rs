@@ -21,6 +21,8 @@ pub struct QueryRequest {
     pub sql: String,
     /// IANA time zone for dates in the query. Empty means UTC.
     pub timezone: String,
+    /// `json`, `csv` or `parquet`. Empty means the one in the `Accept` header, or else JSON.
+    pub format: String,
 }
 
 /// A successful query. Each row is an array with one value per column.

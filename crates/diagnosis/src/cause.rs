@@ -9,6 +9,7 @@ mod lock;
 mod resources;
 
 use metaflow_api::diagnosis::{Cause, State};
+use metaflow_query::patterns::{MORE, PLACEHOLDER};
 use serde::Deserialize;
 
 pub(crate) use breakdown::{Instance, Slice};
@@ -53,10 +54,10 @@ pub(crate) struct ErrorCount {
     pub(crate) count: f64,
 }
 
-/// Log records that differ only in numbers and IDs.
+/// Log records that differ only in their variables.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct LogPattern {
-    /// The start of a record, with `#` for the parts that vary.
+    /// The start of a record, with placeholders for the parts that vary.
     pub(crate) pattern: String,
     pub(crate) before: f64,
     pub(crate) during: f64,
@@ -288,7 +289,8 @@ fn log_pattern(case: &Case) -> Option<Clue> {
     // A stack trace names its exception in the first line or, in Python, in the last.
     let last_line = first.example.trim_end().lines().last().filter(|_| first.example.contains("Traceback ("));
     let text = format!("it has started to log {}", code(last_line.unwrap_or(&first.example)));
-    let constant = first.pattern.split(['#', '\n']).max_by_key(|part| part.len()).unwrap_or_default();
+    let constants = first.pattern.trim_end_matches(MORE).split(PLACEHOLDER);
+    let constant = constants.max_by_key(|part| part.len()).unwrap_or_default();
     let filter =
         format!("{} {}", term("service", case.service), term("body", constant.trim()).replacen('=', "~", 1));
     Some(observation(text, link("logs", "", window, &[("filter", &filter)])))

@@ -8,7 +8,8 @@
 //!
 //! The crate is pure: no clock and no I/O. User input never reaches ClickHouse verbatim: names are resolved
 //! against the catalog and the allowlist of functions, and the statement is rendered from our own AST, in
-//! which all identifiers are ours and user input appears only in escaped literals.
+//! which all identifiers are ours and user input appears only in escaped literals. The one exception is the
+//! column names of an [`Export`], of which every byte is escaped.
 //!
 //! Execution and result decoding are in `actors::querier`.
 
@@ -17,6 +18,7 @@ mod error;
 mod functions;
 mod id_set;
 pub mod language;
+pub mod patterns;
 mod plan;
 mod preflight;
 mod relation;
@@ -35,6 +37,7 @@ pub use preflight::{Preflight, PreflightResults};
 pub use render::Regexes;
 pub use render::distributed::{DISTRIBUTED_SETTINGS, distributed};
 pub use selection::Selection;
+pub use sql::export::{Export, Format};
 pub use sql::{compile, compile_with};
 
 /// Maximum query length. The longest query in a real dashboard is a tenth of this.
@@ -132,6 +135,15 @@ pub struct Limits {
     pub rows: u64,
     /// Whether the statement is read-only.
     pub readonly: bool,
+}
+
+impl Value {
+    pub fn to_json(&self) -> serde_json::Value {
+        match self {
+            Self::Integer(number) => (*number).into(),
+            Self::Text(text) => text.as_str().into(),
+        }
+    }
 }
 
 impl Limits {

@@ -6,6 +6,7 @@
 pub(crate) mod counting;
 pub(crate) mod derived;
 pub(crate) mod distributed;
+pub(crate) mod export;
 pub(crate) mod listing;
 mod lookups;
 pub(crate) mod other_side;

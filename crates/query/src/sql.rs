@@ -6,11 +6,13 @@
 mod calendar;
 mod constant;
 mod deepflow;
+pub(crate) mod export;
 mod lower;
 mod rewrite;
 mod show;
 mod statement;
 mod syntax;
+mod system;
 mod tokens;
 
 use sqlparser::tokenizer::{Location, Span};

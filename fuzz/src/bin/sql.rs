@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use metaflow_query::{Request, compile};
+use metaflow_query::{Export, Format, Request, StoreState, compile};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let request = Request {
@@ -14,4 +14,9 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     if let Err(error) = compile(&String::from_utf8_lossy(input), &request) {
         assert!(!error.to_string().is_empty());
     }
+    let text = String::from_utf8_lossy(input);
+    let (sql, value) = text.split_once('\0').unwrap_or((&text, ""));
+    let (sql, parameters) = (sql.to_owned(), vec![("a".to_owned(), value.to_owned())]);
+    let export = Export { sql, database: None, timezone: None, format: Format::CSV, parameters };
+    drop(export.compile(request.now_seconds, false, StoreState::default()));
 });

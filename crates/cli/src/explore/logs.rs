@@ -176,7 +176,7 @@ async fn fetch(client: &Client, condition: &str, order: &str, limit: usize) -> R
 }
 
 async fn query(client: &Client, sql: String) -> Result<Vec<Vec<Value>>, Failure> {
-    Ok(client.query(&QueryRequest { db: String::new(), sql, timezone: String::new() }).await?.values)
+    Ok(client.query(&QueryRequest { sql, ..QueryRequest::default() }).await?.values)
 }
 
 fn render(records: &[Record], format: Format) -> String {

@@ -42,7 +42,7 @@ pub(crate) async fn run_with_note(
     empty_note: Option<String>,
 ) -> Result<(), Failure> {
     let timezone = timezone.or_else(local_timezone).unwrap_or_default();
-    let request = QueryRequest { db: db.unwrap_or_default(), sql, timezone };
+    let request = QueryRequest { db: db.unwrap_or_default(), sql, timezone, format: String::new() };
     view.run(async |format| {
         let QueryResult { columns, mut values, schemas, note, partial } = client.query(&request).await?;
         if !note.is_empty() {

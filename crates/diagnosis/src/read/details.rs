@@ -4,14 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::try_join;
 use metaflow_api::diagnosis::State;
-use metaflow_query::selection::{Aggregate, Expr, Literal, Operator, Predicate, Selection, TimeRange, field};
+use metaflow_query::patterns;
+use metaflow_query::selection::{Aggregate, Expr, Operator, Predicate, Selection, TimeRange, field};
 use metaflow_schema::enums::{L7Protocol, LogLevel, ObservationPoint, RequestClass, ResponseStatus};
 use serde::de::DeserializeOwned;
 
 use super::{Keyed, Reader, observed_by, observed_by_agents, requests, step, sum};
 use crate::Source;
 use crate::cause::{
-    Details, Host, Instance, Packets, Slice, Statement, TRANSACTION_VERBS, WAIT_MICROS_MIN, WRITE_PATTERN,
+    Details, Host, Instance, LogPattern, Packets, Slice, Statement, TRANSACTION_VERBS, WAIT_MICROS_MIN,
+    WRITE_PATTERN,
 };
 use crate::changes::{self, Change, Event, LIFETIME_MICROS_MIN, Sighting};
 use crate::graph::Node;
@@ -30,8 +32,7 @@ const STATEMENTS_MAX: u64 = 10_000;
 const STACKS_MAX: u64 = 3_000;
 /// The service of all public addresses.
 const INTERNET: &str = metaflow_schema::enums::Kind::Internet.name();
-/// Numbers, and words that contain digits, such as IDs.
-const VARIABLE: &str = "[0-9A-Za-z]*[0-9][0-9A-Za-z]*";
+const LOG_SHAPES_MAX: u64 = 500;
 
 impl<S: Source> Reader<'_, S> {
     pub(crate) async fn details(&self, service: &str, node: &Node) -> Result<Details, S::Error> {
@@ -43,8 +44,7 @@ impl<S: Source> Reader<'_, S> {
         let scope = Scope { service, window, side: node.symptom.side };
         if node.symptom.state == State::Down && !node.is_waiting() {
             // There are no requests to compare.
-            let (changes, log_patterns) =
-                try_join!(Box::pin(changes), self.source.select(scope.log_patterns()))?;
+            let (changes, log_patterns) = try_join!(Box::pin(changes), self.log_patterns(&scope))?;
             return Ok(Details { changes, log_patterns, ..Details::default() });
         }
         let (changes, instances, (endpoints, are_endpoints_truncated), (clients, _), errors, log_patterns) =
@@ -54,7 +54,7 @@ impl<S: Source> Reader<'_, S> {
                 self.slices(&scope, "endpoint"),
                 self.slices(&scope, "auto_service_0"),
                 self.rows_if(signal != Signal::Latency, scope.errors(signal)),
-                self.source.select(scope.log_patterns()),
+                self.log_patterns(&scope),
             )?;
         let domains =
             if service == INTERNET { self.slices(&scope, "request_domain").await?.0 } else { vec![] };
@@ -80,6 +80,20 @@ impl<S: Source> Reader<'_, S> {
             self.hosts(&scope, &details.instances),
         )?;
         Ok(Details { statements, stacks, packets, hosts, ..details })
+    }
+
+    /// The most frequent during the incident first.
+    async fn log_patterns(&self, scope: &Scope<'_>) -> Result<Vec<LogPattern>, S::Error> {
+        let shapes: Vec<LogPattern> = self.source.select(scope.log_shapes()).await?;
+        let mined = patterns::mine(shapes.iter().map(|shape| (shape.pattern.as_str(), shape)));
+        let mut all = Vec::from_iter(mined.into_iter().map(|(pattern, shapes)| LogPattern {
+            pattern,
+            before: shapes.iter().map(|shape| shape.before).sum(),
+            during: shapes.iter().map(|shape| shape.during).sum(),
+            example: shapes[0].example.clone(),
+        }));
+        all.sort_by(|left, right| right.during.total_cmp(&left.during));
+        Ok(all)
     }
 
     /// The latest statements that can reveal a lock, ordered by their start.
@@ -344,20 +358,16 @@ impl Scope<'_> {
     }
 
     /// Warnings and errors, the most frequent during the incident first.
-    fn log_patterns(&self) -> Selection {
-        let text = |text: &str| Expr::from(Literal::from(text));
-        let start =
-            Expr::call("substringUTF8", [field("body"), Literal::from(1).into(), Literal::from(120).into()]);
-        let pattern = Expr::call("replaceRegexpAll", [start, text(VARIABLE), text("#")]);
+    fn log_shapes(&self) -> Selection {
         let is_own = ["auto_service", "app_service"].map(|tag| field(tag).equals(self.service));
         let [before, during] = self.both(&Aggregate::Count);
         self.narrow(Selection::new("logs"))
             .filter(Predicate::Any(is_own.into()))
             .filter(field("level").compare(Operator::GreaterEqual, LogLevel::Warn as u8))
-            .group_by([pattern.clone()])
+            .group_by([patterns::shape()])
             .select([before, during.clone(), Aggregate::Any(vec!["body".into()]).into()])
             .order_by_descending(during)
-            .order_by(pattern)
-            .limit(20)
+            .order_by(patterns::shape())
+            .limit(LOG_SHAPES_MAX)
     }
 }

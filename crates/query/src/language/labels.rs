@@ -13,7 +13,7 @@ use super::{Regex, SearchGuard};
 /// The label that holds the metric name.
 pub const NAME: &str = "__name__";
 
-/// Label names and values, sorted by name. An empty value is the same as no label.
+/// Label names and values, sorted by name. An empty value is the same as no label, except in LogQL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Labels {
     /// All names and values. One string takes a third of the memory of one per name and value.
@@ -41,6 +41,11 @@ pub enum Pattern {
 }
 
 impl Labels {
+    /// Unlike `collect`, this keeps empty values.
+    pub fn verbatim<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+        Self::from_sorted(BTreeMap::from_iter(pairs).into_iter())
+    }
+
     /// The label's value, which is empty if there is no such label.
     pub fn get(&self, name: &str) -> &str {
         self.iter().find(|(own, _)| *own == name).map_or("", |(_, value)| value)
@@ -50,7 +55,8 @@ impl Labels {
         if self.get(name) != value {
             let before = self.iter().take_while(|(own, _)| *own < name);
             let after = self.iter().skip_while(|(own, _)| *own <= name);
-            *self = Self::from_sorted(before.chain([(name, value)]).chain(after));
+            *self =
+                Self::from_sorted(before.chain((!value.is_empty()).then_some((name, value))).chain(after));
         }
     }
 
@@ -74,7 +80,7 @@ impl Labels {
 
     fn from_sorted<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let (mut text, mut lengths) = (String::new(), vec![]);
-        for (name, value) in pairs.filter(|(_, value)| !value.is_empty()) {
+        for (name, value) in pairs {
             text.extend([name, value]);
             lengths.push((name.len(), value.len()));
         }
@@ -87,7 +93,7 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Labels {
     fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(pairs: I) -> Self {
         let mut sorted = BTreeMap::new();
         sorted.extend(pairs);
-        Self::from_sorted(sorted.into_iter())
+        Self::from_sorted(sorted.into_iter().filter(|(_, value)| !value.is_empty()))
     }
 }
 

@@ -19,6 +19,12 @@ impl Parameters {
         )
     }
 
+    /// Adds a parameter that takes precedence, unless it is empty.
+    pub fn with(mut self, name: &str, value: &str) -> Self {
+        self.0.splice(..0, (!value.is_empty()).then(|| (name.to_owned(), value.to_owned())));
+        self
+    }
+
     /// The time limit that the client requested.
     pub fn timeout(&self) -> Result<Option<Duration>, Error> {
         Ok(self.duration("timeout")?.map(|ms| Duration::from_millis(ms.unsigned_abs())))

@@ -4,6 +4,7 @@ use metaflow_schema::{
     catalog::{LogicalTable, TAG_ALIASES, TagValue},
     enums::Kind,
     service::{self, ENVIRONMENT, NAMESPACE},
+    tables::LOGS,
 };
 
 use super::tag::{self, Sides};
@@ -83,8 +84,37 @@ pub(crate) fn find(
         let value = Sql::Call("arrayElement", vec![Sql::Column(column), Sql::Text(key)]);
         return Ok(Some(Attribute::OfRow(value)));
     }
+    if let Some(path) =
+        text.strip_prefix("body.").filter(|path| !path.is_empty() && family.name == LOGS.family)
+    {
+        return Ok(Some(Attribute::OfRow(body_field(path))));
+    }
     let found = find_resource_attribute(family, text, position)?;
     Ok(found.map(Attribute::OfResource))
+}
+
+/// A field of a JSON body, as text. A dot may lead into an object or be part of a key.
+fn body_field(path: &str) -> Sql {
+    /// Each dot doubles the readings, so beyond this many, all dots are read in the same way.
+    const MIXED_DOTS_MAX: usize = 3;
+    let mut readings: Vec<Vec<String>> = vec![path.split('.').map(str::to_owned).collect()];
+    match readings[0].len() - 1 {
+        dots @ ..=MIXED_DOTS_MAX => {
+            for dot in (0..dots).rev() {
+                for mut keys in readings.clone() {
+                    let next = keys.remove(dot + 1);
+                    keys[dot].extend([".", &next]);
+                    readings.push(keys);
+                }
+            }
+        }
+        _ => readings.push(vec![path.to_owned()]),
+    }
+    let values = readings.into_iter().map(|keys| {
+        let arguments = [Sql::Column("body")].into_iter().chain(keys.into_iter().map(Sql::Text));
+        Sql::Call("nullIf", vec![Sql::Call("JSONExtractString", arguments.collect()), Sql::text("")])
+    });
+    Sql::Call("coalesce", values.chain([Sql::text("")]).collect())
 }
 
 /// The maps on a table's rows: the name that precedes their keys (`attribute`, `label`), and the column.

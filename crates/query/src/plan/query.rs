@@ -66,8 +66,13 @@ impl<'a> Composer<'a> {
 
     /// Compiles the outermost query, which returns at most `rows` rows.
     pub(crate) fn statement(&self, query: Query, rows: u64) -> Result<Statement, Error> {
+        self.aliased_statement(query, rows).map(|(statement, _)| statement)
+    }
+
+    /// Also returns the number in the first column's alias.
+    pub(crate) fn aliased_statement(&self, query: Query, rows: u64) -> Result<(Statement, usize), Error> {
         let names: Vec<String> = query.columns().iter().map(|column| column.name.clone()).collect();
-        let Subquery { sql, columns, first_alias: _ } = self.subquery(query)?;
+        let Subquery { sql, columns, first_alias } = self.subquery(query)?;
         let column = |(name, output): (String, Output)| {
             let unit = match output.time_unit() {
                 Some(TimeUnit::Micros) => ResultColumn::UNIX_MICROS.to_owned(),
@@ -79,7 +84,8 @@ impl<'a> Composer<'a> {
             ResultColumn { name, unit, kind: output.kind }
         };
         let columns = names.into_iter().zip(columns).map(column).collect();
-        Ok(Statement { notes: self.notes.take(), ..self.budget.borrow().finish(sql, columns, rows)? })
+        let statement = self.budget.borrow().finish(sql, columns, rows)?;
+        Ok((Statement { notes: self.notes.take(), ..statement }, first_alias))
     }
 
     fn plan(&self, query: Query, usage: Usage<'_>) -> Result<Subquery, Error> {

@@ -53,6 +53,8 @@ pub(super) struct Context<'a> {
     /// `None` if only a condition is lowered, which cannot have subqueries.
     composer: Option<&'a Composer<'a>>,
     series_limits: &'a [(Location, u64)],
+    /// Whether the statement is an [`Export`](crate::Export).
+    is_export: bool,
     nodes: Cell<usize>,
     selects: Cell<usize>,
 }
@@ -90,9 +92,14 @@ impl<'a> Context<'a> {
             clock,
             composer: None,
             series_limits: &[],
+            is_export: false,
             nodes: Cell::new(0),
             selects: Cell::new(0),
         }
+    }
+
+    pub(super) fn for_export(self) -> Self {
+        Self { is_export: true, ..self }
     }
 
     /// Lowers a whole statement, and returns its maximum number of rows.
@@ -112,6 +119,8 @@ impl<'a> Context<'a> {
         };
         let mut query = context.lowerer().query(query)?;
         let rows = match &mut query {
+            // A file has no place for a note that it was cut short, so too many rows are an error.
+            _ if context.is_export => ROWS_MAX,
             Query::Table(selection) => cap(&mut selection.limit),
             Query::Derived(derived) => cap(&mut derived.limit),
             Query::Set(..) => {

@@ -83,7 +83,11 @@ pub(super) enum ShowTarget {
 
 /// Parses one statement.
 pub(super) fn parse(text: &str) -> Result<Statement, Error> {
-    let Rewritten { tokens, series_limits } = read(text)?;
+    parse_tokens(tokenize(text)?)
+}
+
+pub(super) fn parse_tokens(tokens: Vec<TokenWithSpan>) -> Result<Statement, Error> {
+    let Rewritten { tokens, series_limits } = prepare(tokens)?;
     let mut reader = Reader::new(&tokens);
     let statement = if reader.word("show") {
         Statement::Show(Box::new(reader.show()?))
@@ -101,20 +105,23 @@ pub(super) fn parse(text: &str) -> Result<Statement, Error> {
 
 /// Parses one expression.
 pub(super) fn parse_expr(text: &str) -> Result<Expr, Error> {
-    let tokens = read(text)?.tokens;
+    let tokens = prepare(tokenize(text)?)?.tokens;
     let mut reader = Reader::new(&tokens);
     let expr = reader.expr()?;
     reader.end("the end of the condition").map(|()| expr)
 }
 
-/// Tokenizes `text` and applies the size limits.
-fn read(text: &str) -> Result<Rewritten, Error> {
-    let start = Location::new(1, 1);
+pub(super) fn tokenize(text: &str) -> Result<Vec<TokenWithSpan>, Error> {
     if text.len() > QUERY_BYTES_MAX {
         let message = format!("the query is {} bytes long; the limit is {QUERY_BYTES_MAX}", text.len());
-        return Err(Error::at(start, message));
+        return Err(Error::at(Location::new(1, 1), message));
     }
-    let tokens = tokens::read(text)?;
+    tokens::read(text)
+}
+
+/// Limits the number of tokens, and adapts them to the parser.
+fn prepare(tokens: Vec<TokenWithSpan>) -> Result<Rewritten, Error> {
+    let start = Location::new(1, 1);
     if let Some(token) = tokens.iter().filter(|token| is_counted(&token.token)).nth(WORDS_MAX) {
         let message = format!("the query has more than {WORDS_MAX} names and operators");
         return Err(Error::at(token.span, message).hint("use IN with a list of values"));

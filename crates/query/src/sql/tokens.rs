@@ -63,7 +63,7 @@ pub(super) fn read(text: &str) -> Result<Vec<TokenWithSpan>, Error> {
         .map_err(|error| Error::at(error.location, error.message))?;
     for token in &mut tokens {
         match &mut token.token {
-            Token::SingleQuotedString(text) => *text = unescaped(text),
+            Token::SingleQuotedString(text) => *text = unescaped(text, true),
             Token::Word(Word { value, quote_style: Some(quote), .. }) => {
                 *value = value.replace(&format!("{quote}{quote}"), &quote.to_string());
             }
@@ -90,9 +90,9 @@ pub(super) fn unquoted_name_at(text: &str, error: &Error) -> Option<String> {
     is_name.then(|| name.iter().map(|token| token.token.to_string()).collect())
 }
 
-/// Unescapes a single-quoted string. As in ClickHouse, the backslash of an unknown escape is kept, so
+/// Unescapes a string or parameter. As in ClickHouse, the backslash of an unknown escape is kept, so
 /// patterns need no doubling: `'100\%'`, `'\d+'`.
-fn unescaped(text: &str) -> String {
+pub(super) fn unescaped(text: &str, is_quoted: bool) -> String {
     let mut out = String::with_capacity(text.len());
     let mut letters = text.chars();
     while let Some(letter) = letters.next() {
@@ -107,12 +107,12 @@ fn unescaped(text: &str) -> String {
                 Some('t') => out.push('\t'),
                 Some('v') => out.push('\u{b}'),
                 Some('0') => out.push('\0'),
-                Some(plain @ ('\\' | '\'' | '"' | '`' | '/')) => out.push(plain),
+                Some(plain @ ('\\' | '\'' | '"' | '`' | '/' | '\t' | '\n')) => out.push(plain),
                 Some(other) => out.extend(['\\', other]),
                 None => out.push('\\'),
             },
             // A quote inside a string is doubled.
-            '\'' => {
+            '\'' if is_quoted => {
                 let _ = letters.next();
                 out.push('\'');
             }

@@ -15,6 +15,7 @@ use crate::{
     sql::{
         deepflow,
         syntax::{object_name, query_start, unsupported},
+        system,
     },
 };
 
@@ -84,6 +85,12 @@ impl Lowerer<'_> {
                 if let Some((query, definitions)) = self.definitions.query(&name.text) {
                     let query = Lowerer { definitions, ..self }.query(query)?;
                     let input = Input::query(&query, alias.or(Some(name.text)));
+                    return Ok((query, input, at));
+                }
+                if self.context.is_export
+                    && let Some(query) = system::table(&name.text)
+                {
+                    let input = Input::query(&query, alias);
                     return Ok((query, input, at));
                 }
                 if let Some(hours) = deepflow::hours_table(&name.text) {

@@ -21,6 +21,7 @@ use crate::{
         constant::Constant,
         deepflow,
         syntax::{dotted, error_at, identifier, object_name},
+        system,
     },
 };
 
@@ -114,6 +115,12 @@ impl Lowerer<'_> {
             let is_known = Function::find(SCALARS, &name).is_some();
             return Err(if is_known { unsupported_syntax(&call.name, at) } else { unknown(&call.name, at) });
         }
+        if self.context.is_export
+            && call.arguments.is_empty()
+            && let Some(text) = system::function(&name, self.context.request)
+        {
+            return Ok(Term::Constant(Constant::Text(text.to_owned()), at));
+        }
         if let Some(predicate) = self.condition_function(&name, &call.arguments)? {
             return Ok(Callee::Condition(predicate).with(vec![], at).into());
         }
@@ -135,6 +142,15 @@ impl Lowerer<'_> {
         match (name.as_str(), call.arguments.get(2)) {
             ("time", Some(window)) if arguments[2].constant().and_then(Constant::number) != Some(1.0) => {
                 Err(error_at(window, "a window over several buckets is not supported").hint("write 1"))
+            }
+            // An export would show a timestamp as a date.
+            ("tounixtimestamp", _) if self.context.is_export => {
+                Ok(match self.scalar_call(&call.name, arguments, at)? {
+                    Term::Constant(Constant::Timestamp(micros), at) => {
+                        Term::Constant(Constant::Integer((micros / 1_000_000).into()), at)
+                    }
+                    term => term,
+                })
             }
             _ => self.scalar_call(&call.name, arguments, at),
         }

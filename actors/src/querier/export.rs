@@ -1,0 +1,45 @@
+//! Runs statements whose results ClickHouse encodes for other tools.
+
+use metaflow_query::{Export, Format, Preflight, Statement};
+
+use super::{BackendError, Error, Querier, QueryBackend, RESULT_BYTES_MAX, planning::Planned};
+
+/// A complete result.
+#[derive(Debug)]
+pub struct Exported {
+    pub format: Format,
+    pub content: Vec<u8>,
+    /// Caveats that the user needs in order to interpret it.
+    pub notes: Vec<String>,
+}
+
+impl<S: QueryBackend> Querier<S> {
+    pub async fn export(&self, export: Export, now_seconds: u32) -> Result<Exported, Error> {
+        let is_distributed = self.source.is_distributed();
+        let compile = move |store| export.compile(now_seconds, is_distributed, store);
+        self.plan_and_run(compile, |(statement, format)| self.encode(statement, format)).await
+    }
+
+    async fn encode(&self, statement: Statement, format: Format) -> Result<Exported, Error> {
+        let (mut content, notes) = (vec![], statement.notes.clone());
+        let mut body = self.run_as(statement, format.name).await?;
+        while let Some(chunk) = body.next().await? {
+            // A format may be far larger than the data that ClickHouse has measured.
+            if content.len() + chunk.len() > RESULT_BYTES_MAX {
+                return Err(self.map_error(BackendError::TooLarge(RESULT_BYTES_MAX)));
+            }
+            content.extend_from_slice(&chunk);
+        }
+        Ok(Exported { format, content, notes })
+    }
+}
+
+impl Planned for (Statement, Format) {
+    fn reads_rollups(&self) -> bool {
+        self.0.reads_rollups()
+    }
+
+    fn preflights(&self) -> &[Preflight] {
+        self.0.preflights()
+    }
+}
