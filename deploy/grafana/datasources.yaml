@@ -46,6 +46,7 @@ datasources:
         spanEndTimeShift: 2s
         tags:
           - key: service
+            value: metaflow_service
         customQuery: true
         query: "{$${__tags}}"
     secureJsonData:

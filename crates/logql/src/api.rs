@@ -1,12 +1,13 @@
 //! The Loki HTTP API, without HTTP: from an endpoint and its parameters to a JSON body.
 
 mod browse;
+mod patterns;
 mod streams;
 mod tail;
 
 use std::ops::Range;
 
-use metaflow_promql::{Steps, api::Reply};
+use metaflow_promql::{Evaluation, Steps, api::Reply};
 use metaflow_query::language::{Backend, Error, Parameters};
 use serde::Serialize;
 
@@ -17,6 +18,10 @@ use crate::{
     syntax::{LogQuery, metric::MetricQuery},
 };
 pub use tail::{Tail, Update};
+
+/// The parameter with the tenants to read, separated by `|`, as in the header `X-Scope-OrgID`.
+pub const TENANT: &str = "tenant";
+const TENANTS_MAX: usize = 100;
 
 /// The default and maximum number of lines in a response.
 const LINES_DEFAULT: usize = 100;
@@ -64,8 +69,8 @@ impl Request<'_> {
             "index/volume_range" => self.volume(true).map(Response::Wrapped),
             "detected_labels" => self.detected_labels(),
             "detected_fields" => self.detected_fields(),
-            // Grafana requests this on its own, and shows an error if it fails.
-            "patterns" => Reply::new(&[(); 0]).map(Response::Wrapped),
+            "patterns" => self.patterns().map(Response::Wrapped),
+            "drilldown-limits" => Ok(browse::features()),
             "status/buildinfo" => {
                 let revision = concat!("metaflow-", env!("CARGO_PKG_VERSION"));
                 Ok(plain(&BuildInfo { version: LOKI_VERSION, revision }))
@@ -84,13 +89,13 @@ impl Request<'_> {
             return Err(Error::Invalid("a log query needs a time range; use query_range".to_owned()));
         }
         let time_ms = time_ns(self.parameters, "time")?.unwrap_or(self.now_ns) / 1_000_000;
-        Reply::of_query(MetricQuery::parse(text, Steps::instant(time_ms))?.evaluate(self.backend)?, time_ms)
+        Reply::of_query(self.evaluate(text, Steps::instant(time_ms))?, time_ms)
     }
 
     fn range_query(&self) -> Result<Reply, Error> {
         let text = self.parameters.required("query")?;
         if !LogQuery::is_next(text) {
-            return Reply::of_query(MetricQuery::parse(text, self.steps()?)?.evaluate(self.backend)?, 0);
+            return Reply::of_query(self.evaluate(text, self.steps()?)?, 0);
         }
         if self.parameters.get("interval").is_some() {
             return Err(Error::Invalid("the parameter interval is not supported".to_owned()));
@@ -98,10 +103,17 @@ impl Request<'_> {
         let is_backward = self.parameters.parsed("direction", "forward or backward", |text| {
             ["forward", "backward"].iter().position(|it| it.eq_ignore_ascii_case(text)).map(|at| at == 1)
         })?;
-        let (query, limit) = (LogQuery::parse(text)?, count(self.parameters, "limit", LINES_DEFAULT)?);
+        let (query, limit) =
+            (log_query(self.parameters, text)?, count(self.parameters, "limit", LINES_DEFAULT)?);
         let reader = Reader::new(self.backend, &query, self.range_ns()?)?;
         let entries = read_lines(&reader, is_backward.unwrap_or(true), limit, |_| true)?;
         Reply::new(&streams::Data::new(entries, self.categorizes_labels))
+    }
+
+    fn evaluate(&self, text: &str, steps: Steps) -> Result<Evaluation, Error> {
+        let (mut query, tenants) = (MetricQuery::parse(text, steps)?, tenants(self.parameters)?);
+        query.leaves.iter_mut().for_each(|leaf| leaf.query.tenants.clone_from(&tenants));
+        query.evaluate(self.backend)
     }
 
     fn range_ns(&self) -> Result<Range<i64>, Error> {
@@ -118,6 +130,19 @@ impl Request<'_> {
     fn steps(&self) -> Result<Steps, Error> {
         self.steps_ms().and_then(|[start_ms, end_ms, step_ms]| Steps::range(start_ms, end_ms, step_ms))
     }
+}
+
+fn tenants(parameters: &Parameters) -> Result<Vec<String>, Error> {
+    let parse = |text: &str| {
+        (text.split('|').count() <= TENANTS_MAX).then(|| text.split('|').map(str::to_owned).collect())
+    };
+    Ok(parameters
+        .parsed(TENANT, &format!("a list of up to {TENANTS_MAX} tenants"), parse)?
+        .unwrap_or_default())
+}
+
+fn log_query(parameters: &Parameters, text: &str) -> Result<LogQuery, Error> {
+    Ok(LogQuery { tenants: tenants(parameters)?, ..LogQuery::parse(text)? })
 }
 
 /// A number of lines or other results.

@@ -110,7 +110,13 @@ impl Samples<'_> {
     }
 
     fn add(&mut self, entry: &Entry, time_ms: i64, value: f64) -> Result<(), Error> {
-        if !entry.get(ERROR).is_empty() {
+        // A parser's errors can be counted by a grouped query that names them.
+        let names_error = || {
+            matches!(&self.leaf.grouping, Grouping::Only(names) if names.contains(ERROR)
+                || self.leaf.query.stages.iter().any(|stage| stage.inputs().contains(&ERROR)))
+        };
+        let error = entry.get(ERROR);
+        if !(error.is_empty() || error.ends_with("ParserErr") && names_error()) {
             return Err(Error::Execution(format!(
                 "pipeline error {}: {}; skip such lines with | {ERROR}=\"\"",
                 entry.get(ERROR),

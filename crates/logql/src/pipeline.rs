@@ -2,6 +2,7 @@
 //!
 //! A stage that cannot process a line keeps it and sets the label `__error__`, as in Loki.
 
+pub(crate) mod addresses;
 pub(crate) mod entry;
 pub(crate) mod parsers;
 pub(crate) mod pattern;
@@ -10,6 +11,7 @@ pub(crate) mod template;
 use metaflow_query::language::{Matcher, Regex, SearchGuard};
 
 use crate::units::Unit;
+use addresses::Addresses;
 use entry::{ERROR, ERROR_DETAILS, Entry, Origin};
 use parsers::Parser;
 use pattern::Pattern;
@@ -41,6 +43,7 @@ pub(crate) enum Needle {
     Text(String),
     Regex(Regex),
     Pattern(Pattern),
+    Address(Addresses),
 }
 
 #[derive(Debug)]
@@ -49,6 +52,7 @@ pub(crate) enum LabelFilter {
     Any(Vec<Self>),
     Text(Matcher),
     Number { name: String, operator: &'static str, unit: Unit, value: f64 },
+    Address { name: String, addresses: Addresses, is_negated: bool },
 }
 
 /// The source of a label in `label_format`.
@@ -82,7 +86,14 @@ impl Stage {
                 Err(problem) => entry.fail("TemplateFormatErr", &problem),
             },
             Self::LabelFormat(formats) => {
-                formats.iter().for_each(|(name, format)| format.apply(name, entry, guard))
+                // All templates see the labels as the first one does.
+                let mut seen = None;
+                for (at, (name, format)) in formats.iter().enumerate() {
+                    if seen.is_none() && at + 1 < formats.len() && matches!(format, Format::Template(_)) {
+                        seen = Some(entry.clone());
+                    }
+                    format.apply(name, entry, seen.as_ref(), guard);
+                }
             }
             Self::Drop(targets) => {
                 entry.retain(|name, value| !targets.iter().any(|target| target.matches(name, value, guard)));
@@ -126,6 +137,7 @@ impl LineFilter {
             Needle::Text(text) => line.contains(text),
             Needle::Regex(regex) => regex.is_match(line, guard),
             Needle::Pattern(pattern) => pattern.is_match(line),
+            Needle::Address(addresses) => addresses.occur_in(line),
         });
         is_found != self.is_negated
     }
@@ -134,10 +146,20 @@ impl LineFilter {
 impl LabelFilter {
     fn accepts(&self, entry: &mut Entry, guard: &SearchGuard<'_>) -> bool {
         match self {
-            Self::All(terms) => terms.iter().all(|term| term.accepts(entry, guard)),
+            // Every term runs, because each may record an error.
+            Self::All(terms) => terms.iter().filter(|term| !term.accepts(entry, guard)).count() == 0,
             Self::Any(terms) => terms.iter().any(|term| term.accepts(entry, guard)),
             Self::Text(matcher) => matcher.matches(entry.get(matcher.name()), guard),
-            Self::Number { name, .. } if entry.get(name).is_empty() => false,
+            // Only comparisons of strings remove a line with an error, or can read the error.
+            Self::Address { .. } if entry.has(ERROR) => true,
+            Self::Number { name, .. } | Self::Address { name, .. }
+                if !entry.has(name) || [ERROR, ERROR_DETAILS].contains(&name.as_str()) =>
+            {
+                false
+            }
+            Self::Address { name, addresses, is_negated } => {
+                addresses.occur_in(entry.get(name)) != *is_negated
+            }
             Self::Number { name, operator, unit, value } => {
                 let Some(own) = unit.parse(entry.get(name)) else {
                     entry.fail("LabelFilterErr", &not_a(*unit, entry.get(name)));
@@ -159,17 +181,17 @@ impl LabelFilter {
         match self {
             Self::All(terms) | Self::Any(terms) => terms.iter().flat_map(Self::inputs).collect(),
             Self::Text(matcher) => vec![matcher.name()],
-            Self::Number { name, .. } => vec![name],
+            Self::Number { name, .. } | Self::Address { name, .. } => vec![name],
         }
     }
 }
 
 impl Format {
-    fn apply(&self, name: &str, entry: &mut Entry, guard: &SearchGuard<'_>) {
+    fn apply(&self, name: &str, entry: &mut Entry, seen: Option<&Entry>, guard: &SearchGuard<'_>) {
         let value = match self {
             Self::Rename(source) => entry.remove(source),
             Self::Template(template) => template
-                .render(entry, guard)
+                .render(seen.unwrap_or(entry), guard)
                 .inspect_err(|problem| entry.fail("TemplateFormatErr", problem))
                 .ok(),
         };

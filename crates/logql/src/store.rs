@@ -19,7 +19,7 @@ use crate::{
     pipeline::{Stage, entry::Entry},
     syntax::LogQuery,
 };
-pub(crate) use columns::Columns;
+pub(crate) use columns::{Columns, TAG_PREFIX};
 
 /// The last time that the table can store.
 pub(crate) const TIME_NS_MAX: i64 = (u32::MAX as i64 - 1) * 1_000_000_000;
@@ -68,7 +68,8 @@ impl<'a> Reader<'a> {
         range_ns: Range<i64>,
     ) -> Result<Self, Error> {
         let range_ns = range_ns.start.clamp(0, TIME_NS_MAX)..range_ns.end.clamp(0, TIME_NS_MAX);
-        let filters = query.matchers.iter().filter_map(conditions::on_stream).collect();
+        let filters = query.matchers.iter().filter_map(conditions::on_stream);
+        let filters = filters.chain(conditions::on_tenants(&query.tenants)).collect();
         let mut reader = Self { backend, query, range_ns, filters, stages: vec![] };
         let (mut is_line_stored, mut are_labels_stored, mut label_filters) = (true, true, vec![]);
         for stage in &query.stages {

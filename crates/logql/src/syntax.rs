@@ -8,6 +8,7 @@ use metaflow_query::language::{Error, Matcher, Regex, Scanner};
 use crate::{
     pipeline::{
         Format, LabelFilter, LineFilter, Needle, Stage, Target,
+        addresses::Addresses,
         parsers::{self, Parser as LineParser},
         pattern::Pattern,
         template::Template,
@@ -27,6 +28,8 @@ const STAGES: &str =
 pub(crate) struct LogQuery {
     pub(crate) matchers: Vec<Matcher>,
     pub(crate) stages: Vec<Stage>,
+    /// The tenants whose lines it reads. Empty means all.
+    pub(crate) tenants: Vec<String>,
 }
 
 #[derive(Clone, Copy)]
@@ -103,7 +106,12 @@ impl Parser<'_> {
         let mut needles = vec![];
         while needles.is_empty() || self.scanner.eat("or") {
             self.count(1)?;
-            self.reject_ip()?;
+            if operator.ends_with('=')
+                && let Some(addresses) = self.addresses()?
+            {
+                needles.push(Needle::Address(addresses));
+                continue;
+            }
             needles.push(self.compiled(|text| match operator {
                 "|=" | "!=" => Ok(Needle::Text(text)),
                 "|~" | "!~" => Regex::new(&text).map(Needle::Regex),
@@ -137,11 +145,16 @@ impl Parser<'_> {
         Ok(match keyword {
             "json" => LineParser::Json(self.extractions(parsers::json_path)?),
             "logfmt" => {
-                let mut is_strict = false;
+                let (mut is_strict, mut keeps_empty) = (false, false);
                 while let Some(flag) = self.eat_any(["--strict", "--keep-empty"]) {
                     is_strict |= flag == "--strict";
+                    keeps_empty |= flag == "--keep-empty";
                 }
-                LineParser::Logfmt { keys: self.extractions(|key| Ok(key.to_owned()))?, is_strict }
+                LineParser::Logfmt {
+                    keys: self.extractions(|key| Ok(key.to_owned()))?,
+                    is_strict,
+                    keeps_empty,
+                }
             }
             "pattern" => LineParser::Pattern(self.compiled(|text| Pattern::parser(&text))?),
             "regexp" => LineParser::Regex(self.compiled(|text| {
@@ -228,14 +241,22 @@ impl Parser<'_> {
         let name = self.scanner.label().map_err(|_| unknown())?;
         let mut number = *self;
         let operator = number.eat_any(["==", "!=", ">=", "<=", ">", "<", "="]);
-        let is_number = number.scanner.peek().is_some_and(|it| it.is_ascii_digit() || "-+.".contains(it));
+        if matches!(operator, Some("=" | "!="))
+            && let Some(addresses) = number.addresses()?
+        {
+            *self = number;
+            self.count(1)?;
+            return Ok(LabelFilter::Address { name, addresses, is_negated: operator == Some("!=") });
+        }
+        let is_number = number.is_at_number();
         let Some(operator) = operator.filter(|it| is_number || !["=", "!="].contains(it)) else {
             return self.matcher(name)?.map(LabelFilter::Text).ok_or_else(unknown);
         };
         *self = number;
         let text = self.scanner.take_while(|letter| letter.is_alphanumeric() || "-+.".contains(letter));
         let units = [Unit::Number, Unit::Seconds, Unit::Bytes];
-        let Some((unit, value)) = units.into_iter().find_map(|unit| Some((unit, unit.parse(text)?))) else {
+        let Some((unit, value)) = units.into_iter().find_map(|unit| Some((unit, unit.parse_literal(text)?)))
+        else {
             return Err(number.scanner.expected("a number, duration or size without quotes, such as 250ms"));
         };
         self.count(1)?;
@@ -246,15 +267,32 @@ impl Parser<'_> {
     fn matcher(&mut self, name: String) -> Result<Option<Matcher>, Error> {
         let Some(operator) = self.eat_any(["=~", "!~", "!=", "="]) else { return Ok(None) };
         self.count(1)?;
-        self.reject_ip()?;
         self.compiled(|text| Matcher::new(name, operator, text)).map(Some)
     }
 
-    fn reject_ip(&self) -> Result<(), Error> {
-        match { self.scanner }.eat("ip") {
-            true => Err(self.scanner.error("ip() is not supported; use a regular expression")),
-            false => Ok(()),
+    /// Consumes `ip("...")`, if that is next.
+    fn addresses(&mut self) -> Result<Option<Addresses>, Error> {
+        if !self.scanner.eat("ip") {
+            return Ok(None);
         }
+        self.scanner.expect("(")?;
+        let addresses = self.compiled(|text| Addresses::parse(&text))?;
+        self.scanner.expect(")").map(|()| Some(addresses))
+    }
+
+    fn is_at_number(&self) -> bool {
+        self.scanner.peek().is_some_and(|letter| letter.is_ascii_digit() || "-+.".contains(letter))
+    }
+
+    /// Consumes the text of a number, duration or size.
+    fn numeral(&mut self) -> String {
+        let mut part = || {
+            let sign = self.eat_any(["-", "+"]).unwrap_or("");
+            [sign, self.scanner.take_while(|letter| letter.is_alphanumeric() || letter == '.')].concat()
+        };
+        let text = part();
+        let has_exponent = text.ends_with(if text.contains(['x', 'X']) { ['p', 'P'] } else { ['e', 'E'] });
+        if has_exponent { text + &part() } else { text }
     }
 
     /// Consumes a string, and reports at its start why it does not compile.

@@ -54,7 +54,10 @@ fn errors_have_a_position_and_a_suggestion() {
         ("{a=b}", "1:4: parse error: expected a quoted string"),
         ("{a=\"b\"} |~ `(`", "1:12: parse error: invalid regular expression"),
         ("{a=\"b\"} | a > \"1\"", "1:15: parse error: expected a number, duration or size without quotes"),
-        ("{a=\"b\"} | a = ip(\"::1\")", "1:15: parse error: ip() is not supported; use a regular expression"),
+        ("{a=\"b\"} | a = ip(\"::1/129\")", "1:18: parse error: expected an address, a range or a block"),
+        ("rate({}[1m]) by (a)", "1:1: parse error: rate cannot be grouped; write sum by"),
+        ("topk(1.5, rate({}[1m]))", "1:6: parse error: expected a positive integer"),
+        ("-rate({}[1m])", "1:1: parse error: expected a decimal number"),
         ("{a=\"b\"} | pattern `<a><b>`", "1:19: parse error: two captures need text between them"),
         (
             "{a=\"b\"} | line_format `{{msg}}`",

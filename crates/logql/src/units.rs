@@ -11,10 +11,17 @@ pub(crate) enum Unit {
 }
 
 impl Unit {
+    /// Reads a literal in a query.
+    pub(crate) fn parse_literal(self, text: &str) -> Option<f64> {
+        if self == Self::Seconds { seconds(text) } else { self.parse(text) }
+    }
+
+    /// Reads a value in a line.
     pub(crate) fn parse(self, text: &str) -> Option<f64> {
         match self {
-            Self::Number => text.parse().ok(),
-            Self::Seconds => seconds(text),
+            Self::Number => text.parse().ok().or_else(|| hexadecimal(text)),
+            // Only queries have days, weeks and years.
+            Self::Seconds => seconds(text).filter(|_| !text.contains(['d', 'w', 'y'])),
             Self::Bytes => bytes(text),
         }
     }
@@ -26,6 +33,19 @@ impl Unit {
             Self::Bytes => "size",
         }
     }
+}
+
+/// A float such as `0x1.8p3`, which must have its exponent.
+fn hexadecimal(text: &str) -> Option<f64> {
+    let sign = if text.starts_with('-') { -1.0 } else { 1.0 };
+    let digits = text.strip_prefix(['-', '+']).unwrap_or(text).strip_prefix('0')?.strip_prefix(['x', 'X'])?;
+    let (mantissa, exponent) = digits.split_once(['p', 'P'])?;
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let mantissa = u128::from_str_radix(&[whole, fraction].concat(), 16).ok()?;
+    Some(
+        sign * mantissa as f64
+            * (f64::from(exponent.parse::<i16>().ok()?) - 4.0 * fraction.len() as f64).exp2(),
+    )
 }
 
 fn seconds(text: &str) -> Option<f64> {

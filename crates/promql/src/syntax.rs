@@ -164,10 +164,20 @@ impl Query {
 
     /// Parses a query in a language that has PromQL's operators and its own operands.
     pub fn parse_dialect(text: &str, steps: Steps, dialect: Dialect<'_>) -> Result<Self, Error> {
+        Self::parse_as(text, steps, dialect, false)
+    }
+
+    /// Like [`Self::parse_dialect`], with LogQL's operators: a sign is left to the operand, scalars are
+    /// compared without `bool`, and a division by zero gives NaN.
+    pub fn parse_logql(text: &str, steps: Steps, dialect: Dialect<'_>) -> Result<Self, Error> {
+        Self::parse_as(text, steps, dialect, true)
+    }
+
+    fn parse_as(text: &str, steps: Steps, dialect: Dialect<'_>, is_logql: bool) -> Result<Self, Error> {
         if text.len() > QUERY_BYTES_MAX {
             return Err(Error::Invalid(format!("the query is longer than {QUERY_BYTES_MAX} bytes")));
         }
-        let query = parser::parse(text, steps, dialect)?;
+        let query = parser::parse(text, steps, dialect, is_logql)?;
         if !steps.is_instant() && matches!(query.root.kind, Kind::Text | Kind::Matrix) {
             let kind = query.root.kind.name();
             return Err(Error::Invalid(format!(
@@ -204,7 +214,7 @@ impl Steps {
         Err(Error::Invalid(problem))
     }
 
-    pub(crate) fn is_instant(self) -> bool {
+    pub fn is_instant(self) -> bool {
         self.step_ms == 0
     }
 

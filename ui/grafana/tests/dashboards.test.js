@@ -140,8 +140,8 @@ const CHECKS = {
     const { trace } = await get(`v2/traces/${traces[0].traceID}`);
     const link = jsonData.tracesToLogsV2;
     const attributes = trace.resourceSpans.flatMap(({ resource }) => resource.attributes);
-    const { key } = attributes.find((it) => it.key === link.tags[0].key && it.value.stringValue === "nginx");
-    await checkLogs(link.datasourceUid, link.query.replace("${__tags}", `${key}="nginx"`));
+    assert.ok(attributes.some((it) => it.key === link.tags[0].key && it.value.stringValue === "nginx"));
+    await checkLogs(link.datasourceUid, link.query.replace("${__tags}", `${link.tags[0].value}="nginx"`));
   },
 
   loki: (panel, { expr }, fill) => checkLogs(panel.datasource.uid, fill(expr)),

@@ -8,15 +8,15 @@ use metaflow_query::selection::{Aggregate, Expr, field};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{Request, Response, count, plain, read_lines, to_json};
+use super::{LINES_MAX, LOKI_VERSION, Request, Response, count, log_query, plain, read_lines, to_json};
 use crate::{
     Memory,
     pipeline::{
         entry::{ERROR, ERROR_DETAILS, Entry, Origin},
         parsers::Parser,
     },
-    store::{Columns, Reader, total_bytes},
-    syntax::{LogQuery, metric::MetricQuery},
+    store::{Columns, Reader, TAG_PREFIX, total_bytes},
+    syntax::LogQuery,
     units::Unit,
 };
 
@@ -50,6 +50,21 @@ struct DetectedField {
     parsers: Option<BTreeSet<&'static str>>,
 }
 
+#[derive(Serialize)]
+struct Features {
+    limits: Limits,
+    pattern_ingester_enabled: bool,
+    version: &'static str,
+}
+
+#[derive(Serialize)]
+struct Limits {
+    discover_log_levels: bool,
+    discover_service_name: [&'static str; 1],
+    max_entries_limit_per_query: usize,
+    volume_enabled: bool,
+}
+
 #[derive(Default)]
 struct Field {
     values: BTreeSet<String>,
@@ -58,7 +73,7 @@ struct Field {
 
 impl Request<'_> {
     pub(super) fn label_names(&self) -> Result<Reply, Error> {
-        let (query, mut names) = (selector(self.parameters.get("query"))?, Strings::default());
+        let (query, mut names) = (self.selector(self.parameters.get("query"))?, Strings::default());
         let (columns, keys) = (Columns::of_streams(&query, &[], false)?, Aggregate::Keys("label".into()));
         self.groups(&query, &columns, vec![], vec![keys.into()], |_, cells| {
             let (keys,): (Vec<String>,) =
@@ -67,13 +82,13 @@ impl Request<'_> {
         })?;
         if !names.all.is_empty() {
             // Query editors offer only the labels that are listed.
-            tags::labels().try_for_each(|name| names.insert(name))?;
+            tags::labels().try_for_each(|name| names.insert(&format!("{TAG_PREFIX}{name}")))?;
         }
         Reply::new(&names.all)
     }
 
     pub(super) fn label_values(&self, name: &str) -> Result<Reply, Error> {
-        let (query, mut values) = (selector(self.parameters.get("query"))?, Strings::default());
+        let (query, mut values) = (self.selector(self.parameters.get("query"))?, Strings::default());
         let columns = Columns::of_streams(&query, &[name], false)?;
         self.groups(&query, &columns, vec![], vec![], |entry, _| values.insert(entry.get(name)))?;
         Reply::new(&values.all)
@@ -97,7 +112,7 @@ impl Request<'_> {
     }
 
     pub(super) fn stats(&self) -> Result<Response, Error> {
-        let query = selector(Some(self.parameters.required("query")?))?;
+        let query = self.selector(Some(self.parameters.required("query")?))?;
         let (mut stats, mut streams) = (Stats::default(), BTreeSet::new());
         let (columns, totals) =
             (Columns::of_streams(&query, &[], false)?, [Aggregate::Count.into(), total_bytes()]);
@@ -129,7 +144,7 @@ impl Request<'_> {
             false => (Steps::instant(end_ms), (end_ms - start_ms).max(1)),
         };
         let text = format!("topk({limit}, sum by ({labels}) (bytes_over_time({text}\n[{range_ms}ms])))");
-        Reply::of_query(MetricQuery::parse(&text, steps)?.evaluate(self.backend)?, end_ms)
+        Reply::of_query(self.evaluate(&text, steps)?, end_ms)
     }
 
     pub(super) fn detected_fields(&self) -> Result<Response, Error> {
@@ -152,7 +167,7 @@ impl Request<'_> {
 
     /// The structured metadata of the latest lines, and the labels that `json` or else `logfmt` finds.
     fn fields(&self) -> Result<BTreeMap<String, Field>, Error> {
-        let query = LogQuery::parse(self.parameters.required("query")?)?;
+        let query = log_query(self.parameters, self.parameters.required("query")?)?;
         let reader = Reader::new(self.backend, &query, self.range_ns()?)?;
         let (mut fields, mut memory) = (BTreeMap::<String, Field>::new(), Memory::default());
         for mut entry in
@@ -161,12 +176,13 @@ impl Request<'_> {
             self.backend.check_canceled()?;
             let (name, parser) = match entry.line.trim_start().starts_with('{') {
                 true => ("json", Parser::Json(vec![])),
-                false => ("logfmt", Parser::Logfmt { keys: vec![], is_strict: false }),
+                false => ("logfmt", Parser::Logfmt { keys: vec![], is_strict: false, keeps_empty: false }),
             };
             SearchGuard::run(|| self.backend.check_canceled(), |guard| parser.apply(&mut entry, guard))?;
             memory.charge(entry.bytes())?;
             for (label, value, origin) in entry.iter() {
                 if matches!(origin, Origin::Metadata | Origin::Parsed)
+                    && !value.is_empty()
                     && ![ERROR, ERROR_DETAILS].contains(&label)
                 {
                     let field = fields.entry(label.to_owned()).or_default();
@@ -183,7 +199,7 @@ impl Request<'_> {
         let (mut streams, mut memory) = (BTreeSet::new(), Memory::default());
         let everything = selectors.is_empty().then_some(None);
         for text in selectors.into_iter().map(Some).chain(everything) {
-            let query = selector(text)?;
+            let query = self.selector(text)?;
             self.groups(&query, &Columns::of_streams(&query, &[], true)?, vec![], vec![], |entry, _| {
                 let labels = entry.labels(|_, _| true);
                 let bytes = size_of::<Labels>() + labels.bytes();
@@ -191,6 +207,11 @@ impl Request<'_> {
             })?;
         }
         Ok(streams)
+    }
+
+    /// The selector of a log query, without its pipeline. `None` selects everything.
+    fn selector(&self, text: Option<&str>) -> Result<LogQuery, Error> {
+        Ok(LogQuery { stages: vec![], ..log_query(self.parameters, text.unwrap_or("{}"))? })
     }
 
     fn groups(
@@ -219,10 +240,15 @@ impl Strings {
     }
 }
 
-/// The selector of a log query, without its pipeline. `None` selects everything.
-fn selector(text: Option<&str>) -> Result<LogQuery, Error> {
-    let matchers = text.map(LogQuery::parse).transpose()?.unwrap_or_default().matchers;
-    Ok(LogQuery { matchers, stages: vec![] })
+/// The features that Grafana's Logs Drilldown may use.
+pub(super) fn features() -> Response {
+    let limits = Limits {
+        discover_log_levels: true,
+        discover_service_name: ["service_name"],
+        max_entries_limit_per_query: LINES_MAX,
+        volume_enabled: true,
+    };
+    plain(&Features { limits, pattern_ingester_enabled: true, version: LOKI_VERSION })
 }
 
 fn common_type(values: &BTreeSet<String>) -> &'static str {

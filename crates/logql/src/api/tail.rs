@@ -9,7 +9,7 @@ use metaflow_query::language::{Backend, Error, Labels, Parameters};
 use metaflow_query::selection::{Operator, Predicate, field};
 use serde::Serialize;
 
-use super::{LINES_DEFAULT, count, range_ns, read_lines, streams, to_json};
+use super::{LINES_DEFAULT, count, log_query, range_ns, read_lines, streams, to_json};
 use crate::{
     store::{Arrival, Reader},
     syntax::LogQuery,
@@ -52,7 +52,7 @@ struct Dropped {
 impl Tail {
     pub fn new(parameters: &Parameters, now_ns: i64) -> Result<Self, Error> {
         Ok(Self {
-            query: LogQuery::parse(parameters.required("query")?)?,
+            query: log_query(parameters, parameters.required("query")?)?,
             start_ns: range_ns(parameters, now_ns)?.start,
             limit: count(parameters, "limit", LINES_DEFAULT)?,
             known: None,

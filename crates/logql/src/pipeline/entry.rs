@@ -20,7 +20,6 @@ pub(crate) struct Entry {
     pub(crate) line: String,
     /// What `unwrap` found.
     pub(crate) value: f64,
-    /// No value is empty.
     labels: BTreeMap<String, (String, Origin)>,
     /// The size of all labels that were ever set.
     bytes: usize,
@@ -52,12 +51,15 @@ impl Entry {
         self.labels.get(name).map_or("", |(value, _)| value)
     }
 
+    /// Whether there is such a label, even if it is empty.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.labels.contains_key(name)
+    }
+
     pub(crate) fn set(&mut self, name: &str, value: String, origin: Origin) {
         self.bytes = self.bytes.saturating_add(LABEL_BYTES + name.len() + value.len());
         if self.is_full() {
             self.fail("LabelsTooLargeErr", "the labels of this line are too large");
-        } else if value.is_empty() {
-            self.labels.remove(name);
         } else {
             self.labels.insert(name.to_owned(), (value, origin));
         }
@@ -75,8 +77,20 @@ impl Entry {
             Some((_, Origin::Stream | Origin::Metadata)) => format!("{name}{EXTRACTED}").into(),
             _ => name,
         };
-        if !value.is_empty() && !matches!(self.labels.get(&*name), Some((_, Origin::Parsed))) {
+        if !matches!(self.labels.get(&*name), Some((_, Origin::Parsed))) {
             self.set(&name, value.to_owned(), origin);
+        }
+    }
+
+    /// Adds a label that a parser was told to extract. It replaces an earlier parser's, and is empty if the
+    /// line lacks it.
+    pub(crate) fn extract(&mut self, name: &str, value: Option<&str>) {
+        match (self.labels.get(name), value) {
+            (Some(_), None) => {}
+            (Some((_, Origin::Stream | Origin::Metadata)), Some(value)) => {
+                self.set(&format!("{name}{EXTRACTED}"), value.to_owned(), Origin::Parsed);
+            }
+            _ => self.set(name, value.unwrap_or_default().to_owned(), Origin::Parsed),
         }
     }
 
@@ -111,6 +125,6 @@ impl Entry {
 
     pub(crate) fn labels(&self, keep: impl Fn(&str, Origin) -> bool) -> Labels {
         let kept = self.iter().filter(|(name, _, origin)| keep(name, *origin));
-        kept.map(|(name, value, _)| (name, value)).collect()
+        Labels::verbatim(kept.map(|(name, value, _)| (name, value)))
     }
 }

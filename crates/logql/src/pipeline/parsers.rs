@@ -1,12 +1,16 @@
 //! The stages that extract labels from a line.
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::{borrow::Cow, fmt};
 
 use metaflow_query::language::{Regex, SearchGuard};
+use serde::{
+    Deserializer as _,
+    de::{MapAccess, Visitor},
+};
 use serde_json::value::RawValue;
 
 use super::{
-    entry::{Entry, Origin},
+    entry::{Entry, Origin, escape},
     pattern::Pattern,
 };
 
@@ -14,6 +18,7 @@ use super::{
 const JSON_DEPTH_MAX: usize = 32;
 /// The key under which Promtail's `pack` stage puts the original line.
 const PACKED_LINE: &str = "_entry";
+const JSON_ERROR: &str = "JSONParserErr";
 
 #[derive(Debug)]
 pub(crate) enum Parser {
@@ -23,6 +28,7 @@ pub(crate) enum Parser {
     Logfmt {
         keys: Vec<(String, String)>,
         is_strict: bool,
+        keeps_empty: bool,
     },
     Pattern(Pattern),
     Regex(Regex),
@@ -36,7 +42,12 @@ pub(crate) enum Step {
     Index(usize),
 }
 
-type Object<'a> = BTreeMap<String, &'a RawValue>;
+/// The fields of a JSON object in their order, up to its end or to a syntax error.
+#[derive(Default)]
+struct Object<'a> {
+    fields: Vec<(String, &'a RawValue)>,
+    error: Option<serde_json::Error>,
+}
 
 pub(crate) fn json_path(text: &str) -> Result<Vec<Step>, String> {
     let step = |rest: &str| {
@@ -67,16 +78,32 @@ impl Parser {
         let line = std::mem::take(&mut entry.line);
         let mut unpacked = None;
         match self {
-            Self::Json(_) | Self::Unpack => match serde_json::from_str::<Object<'_>>(&line) {
-                Ok(object) => unpacked = self.read_object(&object, entry),
-                Err(error) => entry.fail("JSONParserErr", &format!("{:.100}", error.to_string())),
-            },
-            Self::Logfmt { keys, is_strict } => {
+            Self::Json(paths) if paths.is_empty() => {
+                let object = Object::read(&line);
+                flatten(&object, "", 1, entry);
+                object.report_error(entry);
+            }
+            Self::Json(_) | Self::Unpack if line.is_empty() => {}
+            Self::Json(_) if !line.starts_with(['{', '[', '"']) => {
+                entry.fail(JSON_ERROR, "the line is not JSON")
+            }
+            Self::Json(paths) => {
+                let object = Object::read(&line);
+                for (name, path) in paths {
+                    let text = |value| if value == "null" { "".into() } else { json_text(value) };
+                    entry.extract(name, follow(&object, &line, path).map(text).as_deref());
+                }
+            }
+            Self::Unpack => unpacked = unpack(&Object::read(&line), entry),
+            Self::Logfmt { keys, is_strict, keeps_empty } => {
+                keys.iter().for_each(|(name, _)| entry.extract(name, None));
                 let is_valid = logfmt(&line, *is_strict, |key, value| {
-                    let names = keys.iter().filter(|(_, own)| own == key).map(|(name, _)| name.as_str());
-                    names
-                        .chain(keys.is_empty().then_some(key))
-                        .for_each(|it| entry.add(it, value, Origin::Parsed));
+                    if keys.is_empty() && (*keeps_empty || !value.is_empty()) {
+                        entry.add(key, value, Origin::Parsed);
+                    }
+                    for (name, _) in keys.iter().filter(|(_, own)| own == key || *own == escape(key)) {
+                        entry.extract(name, Some(value));
+                    }
                 });
                 if *is_strict && !is_valid {
                     entry.fail("LogfmtParserErr", "the line is not valid logfmt");
@@ -86,40 +113,63 @@ impl Parser {
             Self::Regex(regex) => {
                 let captures = regex.captures(&line, guard);
                 for (name, value) in regex.capture_names().zip(captures.iter().flat_map(|all| all.iter())) {
-                    if let Some((name, value)) = name.zip(value) {
-                        entry.add(name, value.as_str(), Origin::Parsed);
+                    if let Some(name) = name {
+                        entry.add(name, value.map_or("", |it| it.as_str()), Origin::Parsed);
                     }
                 }
             }
         }
         entry.line = unpacked.unwrap_or(line);
     }
+}
 
-    /// Returns the line that the object wraps, if this parser unpacks.
-    fn read_object(&self, object: &Object<'_>, entry: &mut Entry) -> Option<String> {
-        match self {
-            Self::Json(paths) if paths.is_empty() => flatten(object, "", 1, entry),
-            Self::Json(paths) => {
-                for (name, path) in paths {
-                    let value = follow(object, path).filter(|value| value.get() != "null");
-                    entry.add(name, &value.map(json_text).unwrap_or_default(), Origin::Parsed);
-                }
-            }
-            _ => {
-                let line = json_text(object.get(PACKED_LINE)?).into_owned();
-                for (key, value) in object.iter().filter(|(key, it)| *key != PACKED_LINE && is_string(it)) {
-                    entry.add(key, &json_text(value), Origin::Parsed);
-                }
-                return Some(line);
-            }
-        }
-        None
+impl<'a> Object<'a> {
+    fn read(text: &'a str) -> Self {
+        let mut object = Self::default();
+        object.error = serde_json::Deserializer::from_str(text).deserialize_map(&mut object).err();
+        object
     }
+
+    /// The source text of a key's first value.
+    fn get(&self, key: &str) -> Option<&'a str> {
+        self.fields.iter().find(|(own, _)| own == key).map(|(_, value)| value.get())
+    }
+
+    fn report_error(&self, entry: &mut Entry) {
+        if let Some(error) = &self.error {
+            entry.fail(JSON_ERROR, &format!("{:.100}", error.to_string()));
+        }
+    }
+}
+
+impl<'a> Visitor<'a> for &mut Object<'a> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<(), A::Error> {
+        while let Some(field) = map.next_entry()? {
+            self.fields.push(field);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the line that the object wraps, if any.
+fn unpack(object: &Object<'_>, entry: &mut Entry) -> Option<String> {
+    object.report_error(entry);
+    let line = object.get(PACKED_LINE).filter(|line| is_string(line) && object.error.is_none())?;
+    for (key, value) in object.fields.iter().filter(|(key, it)| key != PACKED_LINE && is_string(it.get())) {
+        entry.add(key, &json_text(value.get()), Origin::Parsed);
+    }
+    Some(json_text(line).into_owned())
 }
 
 /// Adds a label for each string, number and boolean. The keys of nested objects are joined by `_`.
 fn flatten(object: &Object<'_>, prefix: &str, depth: usize, entry: &mut Entry) {
-    for (key, value) in object {
+    for (key, value) in &object.fields {
         if entry.is_full() {
             return;
         }
@@ -127,30 +177,30 @@ fn flatten(object: &Object<'_>, prefix: &str, depth: usize, entry: &mut Entry) {
         match value.get().as_bytes().first() {
             Some(b'[' | b'n') => {}
             Some(b'{') if depth < JSON_DEPTH_MAX => {
-                let inner = serde_json::from_str(value.get()).unwrap_or_default();
-                flatten(&inner, &format!("{}_", name()), depth + 1, entry);
+                flatten(&Object::read(value.get()), &format!("{}_", name()), depth + 1, entry);
             }
-            _ => entry.add(&name(), &json_text(value), Origin::Parsed),
+            _ => entry.add(&name(), &json_text(value.get()), Origin::Parsed),
         }
     }
 }
 
-fn follow<'a>(object: &Object<'a>, path: &[Step]) -> Option<&'a RawValue> {
-    let (Step::Key(first), rest) = path.split_first()? else { return None };
-    rest.iter().try_fold(*object.get(first)?, |value, step| match step {
-        Step::Key(key) => serde_json::from_str::<Object<'a>>(value.get()).ok()?.get(key).copied(),
-        Step::Index(at) => serde_json::from_str::<Vec<&'a RawValue>>(value.get()).ok()?.get(*at).copied(),
+/// `object` is what has been read of `line`.
+fn follow<'a>(object: &Object<'a>, line: &'a str, path: &[Step]) -> Option<&'a str> {
+    path.iter().enumerate().try_fold(line, |value, (depth, step)| match step {
+        Step::Key(key) if depth == 0 => object.get(key),
+        Step::Key(key) => Object::read(value).get(key),
+        Step::Index(at) => Some(serde_json::from_str::<Vec<&'a RawValue>>(value).ok()?.get(*at)?.get()),
     })
 }
 
-fn is_string(value: &RawValue) -> bool {
-    value.get().starts_with('"')
+fn is_string(value: &str) -> bool {
+    value.starts_with('"')
 }
 
 /// The content of a string, and anything else as it was written.
-fn json_text(value: &RawValue) -> Cow<'_, str> {
-    let string = is_string(value).then(|| serde_json::from_str::<String>(value.get()).ok()).flatten();
-    string.map_or_else(|| value.get().into(), Cow::from)
+fn json_text(value: &str) -> Cow<'_, str> {
+    let string = is_string(value).then(|| serde_json::from_str::<String>(value).ok()).flatten();
+    string.map_or_else(|| value.into(), Cow::from)
 }
 
 /// Passes on each pair, and returns whether all were valid. Unless strict, it skips those that are not.

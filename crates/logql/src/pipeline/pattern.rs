@@ -10,6 +10,10 @@ pub(crate) struct Pattern {
 
 const UNNAMED: &str = "_";
 
+pub(crate) fn is_capture_name(name: &str) -> bool {
+    !name.is_empty() && super::entry::escape(name) == name
+}
+
 impl Pattern {
     pub(crate) fn parser(text: &str) -> Result<Self, String> {
         let pattern = Some(Self::parse(text)?).filter(Self::has_names);
@@ -48,9 +52,8 @@ impl Pattern {
     fn parse(text: &str) -> Result<Self, String> {
         let mut parts = text.split('<');
         let mut pattern = Self { prefix: parts.next().unwrap_or_default().to_owned(), holes: vec![] };
-        let is_name = |name: &str| !name.is_empty() && super::entry::escape(name) == name;
         for part in parts {
-            match (part.split_once('>').filter(|(name, _)| is_name(name)), pattern.holes.last_mut()) {
+            match (part.split_once('>').filter(|(name, _)| is_capture_name(name)), pattern.holes.last_mut()) {
                 (Some(_), Some((_, between))) if between.is_empty() => {
                     return Err("two captures need text between them".to_owned());
                 }

@@ -1,7 +1,7 @@
 //! Which columns provide an entry's labels.
 //!
 //! Stream labels are those that were sent. Attributes, the level and the trace context are structured
-//! metadata. A tag is a label only if the query names it and the line has no label of that name.
+//! metadata. A tag is a label only if the query names it, by a name that senders do not use.
 
 use std::{
     borrow::Cow,
@@ -9,7 +9,7 @@ use std::{
 };
 
 use metaflow_query::language::{Backend, Error, SearchGuard, tags, text, unexpected_row};
-use metaflow_query::selection::{Expr, field};
+use metaflow_query::selection::{Expr, Literal, Predicate, field};
 use serde_json::Value;
 
 use crate::{
@@ -18,8 +18,13 @@ use crate::{
 };
 
 /// The structured metadata that has its own columns.
-const DEDICATED: [(&str, &str); 3] =
-    [("detected_level", "level_str"), ("trace_id", "trace_id"), ("span_id", "span_id")];
+const DEDICATED: [&str; 5] = ["detected_level", "severity_number", "severity_text", "span_id", "trace_id"];
+/// Starts the labels that tags provide.
+pub(crate) const TAG_PREFIX: &str = "metaflow_";
+/// The label that tells tenants apart. It appears if a query names it, or reads several of them.
+const TENANT: &str = "__tenant_id__";
+/// The severity that the receivers give to the level name `critical`.
+const CRITICAL: u8 = 22;
 /// The stream label that every line has.
 const SERVICE_NAME: &str = "service_name";
 
@@ -38,8 +43,12 @@ enum Role {
     Fallback(String, Origin),
 }
 
-/// The tag behind a label. Custom tags are also spelled with underscores, as in `k8s_label_team`.
+/// The tag behind a label. Custom tags are also spelled with underscores, as in `metaflow_k8s_label_team`.
 pub(super) fn tag(label: &str) -> Option<Expr> {
+    if label == TENANT {
+        return Some(field("tenant"));
+    }
+    let label = label.strip_prefix(TAG_PREFIX)?;
     let custom = ["tag.", "cloud.tag.", "k8s.label.", "k8s.annotation."].into_iter().find_map(|prefix| {
         let key = label.strip_prefix(&prefix.replace('.', "_")).filter(|key| !key.is_empty())?;
         Some(format!("{prefix}{key}"))
@@ -53,7 +62,7 @@ pub(super) fn stream_label(name: &str) -> Expr {
 
 /// The label that an attribute becomes, unless the name is taken.
 pub(super) fn label_of(key: &str) -> Cow<'_, str> {
-    escape(key.trim())
+    if key == "otel.scope.name" { "scope_name".into() } else { escape(key.trim()) }
 }
 
 /// Whether to search for other spellings of the label among the attributes. That scan is not worth it for the
@@ -78,13 +87,27 @@ fn attribute(key: &str) -> Expr {
 }
 
 fn dedicated(name: &str) -> Option<Expr> {
-    DEDICATED.into_iter().find(|(label, _)| *label == name).map(|(_, column)| field(column))
+    let is_not_otlp = || field("severity_number").equals(0);
+    let choose = |when: Predicate, text: &str, otherwise| {
+        Expr::call("if", [when.into(), Literal::from(text).into(), otherwise])
+    };
+    Some(match name {
+        "detected_level" => choose(
+            Predicate::All(vec![field("severity").equals(CRITICAL), is_not_otlp()]),
+            "critical",
+            field("level_str"),
+        ),
+        "severity_number" => choose(is_not_otlp(), "", Expr::call("toString", [field(name)])),
+        _ => DEDICATED.contains(&name).then(|| field(name))?,
+    })
 }
 
 impl Columns {
     /// The stream labels that the selector or `names` mention, or all that are stored.
     pub(crate) fn of_streams(query: &LogQuery, names: &[&str], wants_all: bool) -> Result<Self, Error> {
-        let names: BTreeSet<&str> = query.matchers.iter().map(|it| it.name()).chain(names.to_vec()).collect();
+        let mut names: BTreeSet<&str> =
+            query.matchers.iter().map(|it| it.name()).chain(names.to_vec()).collect();
+        names.extend((query.tenants.len() > 1).then_some(TENANT));
         let labels = match wants_all {
             true => vec![(Role::Labels, field("label"))],
             false => names.iter().map(|name| (Role::Label((*name).to_owned()), stream_label(name))).collect(),
@@ -98,7 +121,7 @@ impl Columns {
         let tagged = fallbacks(names, tag, Origin::Tag);
         tags::check_count(tagged.len())?;
         let mut others = vec![(Role::Attributes, field("attribute"))];
-        others.extend(fallbacks(&DEDICATED.map(|(name, _)| name).into(), dedicated, Origin::Metadata));
+        others.extend(fallbacks(&DEDICATED.into(), dedicated, Origin::Metadata));
         others.extend(tagged);
         Ok(Self { others, ..Self::of_streams(query, &[], true)? })
     }
@@ -163,8 +186,10 @@ impl Role {
             _ if cell.is_empty() => {}
             Self::Labels => map()?.into_iter().for_each(|(name, it)| entry.set(&name, it, Origin::Stream)),
             Self::Label(name) => entry.set(name, cell, Origin::Stream),
-            Self::Attributes => map()?.iter().for_each(|(key, it)| entry.add(key, it, Origin::Metadata)),
-            Self::Attribute(key) => entry.add(key, &cell, Origin::Metadata),
+            Self::Attributes => {
+                map()?.iter().for_each(|(key, it)| entry.add(&label_of(key), it, Origin::Metadata))
+            }
+            Self::Attribute(key) => entry.add(&label_of(key), &cell, Origin::Metadata),
             Self::Fallback(name, origin) if entry.get(name).is_empty() => entry.set(name, cell, *origin),
             Self::Fallback(..) => {}
         }

@@ -11,6 +11,14 @@ use crate::pipeline::{LabelFilter, LineFilter, Needle};
 /// The longest pattern that a selection accepts.
 const PATTERN_BYTES_MAX: usize = 1_024;
 
+/// Loki without authentication gives all lines this tenant.
+const NO_TENANT: &str = "fake";
+
+pub(super) fn on_tenants(tenants: &[String]) -> Option<Predicate> {
+    let none = tenants.iter().any(|tenant| tenant == NO_TENANT).then_some("");
+    (!tenants.is_empty()).then(|| field("tenant").is_in(tenants.iter().map(String::as_str).chain(none)))
+}
+
 /// A condition that holds for every stream that the matcher accepts, if there is a useful one.
 pub(super) fn on_stream(matcher: &Matcher) -> Option<Predicate> {
     let name = matcher.name();
@@ -28,7 +36,9 @@ pub(super) fn on_labels(filter: &LabelFilter, keys: &BTreeSet<String>) -> Predic
             on_any(it, columns::sources(it.name(), keys).into_iter())
                 .unwrap_or_else(|| Predicate::constant(true))
         }
-        LabelFilter::Text(_) | LabelFilter::Number { .. } => Predicate::constant(true),
+        LabelFilter::Text(_) | LabelFilter::Number { .. } | LabelFilter::Address { .. } => {
+            Predicate::constant(true)
+        }
     }
 }
 
@@ -45,7 +55,7 @@ pub(super) fn on_line(filter: &LineFilter) -> Option<Predicate> {
                 (Operator::Match, format!("(?-s){}", regex.as_str()))
             }
             Needle::Regex(regex) => (Operator::Match, regex.as_str().to_owned()),
-            Needle::Pattern(_) => return None,
+            Needle::Pattern(_) | Needle::Address(_) => return None,
         };
         (pattern.len() <= PATTERN_BYTES_MAX).then(|| field("body").compare(operator, pattern))
     };

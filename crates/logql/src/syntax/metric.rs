@@ -11,8 +11,7 @@ use super::{LogQuery, Parser};
 use crate::{pipeline::Stage, units::Unit};
 
 /// The functions of vectors, which PromQL parses.
-const VECTOR_FUNCTIONS: &str =
-    "sum avg min max count stddev stdvar topk bottomk sort sort_desc vector label_replace";
+const VECTOR_FUNCTIONS: &str = "sum avg min max count stddev stdvar sort sort_desc vector label_replace";
 
 /// Each range aggregation, the PromQL function that computes it, and what it takes from a line.
 const RANGE_FUNCTIONS: [(&str, &str, Input); 15] = [
@@ -32,6 +31,7 @@ const RANGE_FUNCTIONS: [(&str, &str, Input); 15] = [
     ("quantile_over_time", "quantile_over_time", Input::Values),
     ("rate_counter", "rate", Input::Values),
 ];
+const APPROXIMATE: &str = "approx_";
 const SUM: &str = "sum_over_time";
 const ABSENT: &str = "absent_over_time";
 
@@ -73,8 +73,17 @@ enum Input {
 impl MetricQuery {
     pub(crate) fn parse(text: &str, steps: Steps) -> Result<Self, Error> {
         let (mut leaves, mut parts) = (vec![], 0);
-        let query = Query::parse_dialect(text, steps, &mut |scanner| {
+        let query = Query::parse_logql(text, steps, &mut |scanner| {
             let mut parser = Parser { scanner: *scanner, parts };
+            if let Some(number) = parser.number()? {
+                *scanner = parser.scanner;
+                return Ok(Some(format!("{number:e}")));
+            }
+            if parser.is_at_ranking(steps)? {
+                // An exact result is a valid approximation, so PromQL gets to see `topk`.
+                scanner.take_while(|letter| APPROXIMATE.contains(letter.to_ascii_lowercase()));
+                return Ok(None);
+            }
             let Some((leaf, meaning)) = parser.operand(leaves.len())? else { return Ok(None) };
             if leaves.len() == LEAVES_MAX {
                 return Err(scanner.error(format!("more than {LEAVES_MAX} range aggregations")));
@@ -88,6 +97,47 @@ impl MetricQuery {
 }
 
 impl Parser<'_> {
+    /// Consumes a number with its sign, which nothing else can have.
+    fn number(&mut self) -> Result<Option<f64>, Error> {
+        if !self.is_at_number() {
+            return Ok(None);
+        }
+        let at = self.scanner;
+        Unit::Number.parse(&self.numeral()).map(Some).ok_or_else(|| at.expected("a decimal number"))
+    }
+
+    /// Whether `topk` or one of its kin is next. Checks what PromQL would let pass.
+    fn is_at_ranking(mut self, steps: Steps) -> Result<bool, Error> {
+        let at = self.scanner;
+        let Some(name) = self.eat_any(["topk", "bottomk", "approx_topk"]) else { return Ok(false) };
+        let before = self.grouping()?;
+        self.scanner.expect("(")?;
+        let count = self.scanner;
+        if !self.numeral().parse::<u64>().is_ok_and(|count| count > 0) || !self.scanner.eat(",") {
+            return Err(count.expected("a positive integer"));
+        }
+        if name.starts_with(APPROXIMATE) {
+            self.skip_arguments()?;
+            if !steps.is_instant() || before.or(self.grouping()?).is_some() {
+                return Err(at.error("approx_topk is for instant queries without grouping; use topk"));
+            }
+        }
+        Ok(true)
+    }
+
+    /// Consumes the rest of an argument list.
+    fn skip_arguments(&mut self) -> Result<(), Error> {
+        let mut depth = 1;
+        while depth > 0 && self.scanner.peek().is_some() {
+            match self.eat_any(["(", ")"]) {
+                Some(bracket) => depth += if bracket == "(" { 1 } else { -1 },
+                None if self.scanner.string()?.is_some() => {}
+                None => _ = self.scanner.take_while(|letter| !"()\"'`#".contains(letter)),
+            }
+        }
+        Ok(())
+    }
+
     /// Consumes a range aggregation. `None` leaves the operand to PromQL.
     fn operand(&mut self, index: usize) -> Result<Option<(Leaf, String)>, Error> {
         if let Some(found) = self.range_aggregation(index)? {
@@ -150,6 +200,9 @@ impl Parser<'_> {
             return Err(at.error(format!("{name} needs values; add | unwrap and a label before the range")));
         }
         let (mut grouping, mut labels) = (self.grouping()?, vec![]);
+        if grouping.is_some() && [SUM, ABSENT, "rate"].contains(&function) {
+            return Err(at.error(format!("{name} cannot be grouped; write sum by (...) ({name}(...))")));
+        }
         if function == ABSENT {
             grouping = Some(Grouping::Only(BTreeSet::new()));
             let quote = |text: &str| serde_json::Value::from(text).to_string();
@@ -162,11 +215,13 @@ impl Parser<'_> {
             None => Grouping::Except(unwrapped.into_iter().collect()),
         };
         let labels = labels.join(",");
-        let mut meaning =
-            format!("{function}({level}log_{index}{{{labels}}}[{range_ms}ms] offset {offset_ms}ms)");
-        if matches!(name, "rate" | "bytes_rate") {
-            meaning = format!("{meaning} / {range_ms}ms");
-        }
+        let range = format!("log_{index}{{{labels}}}[{range_ms}ms] offset {offset_ms}ms");
+        let meaning = match name {
+            "rate" | "bytes_rate" => format!("{function}({range}) / {range_ms}ms"),
+            // A single value has a rate of 0, rather than none.
+            "rate_counter" => format!("rate({range}) or 0 * count_over_time({range})"),
+            _ => format!("{function}({level}{range})"),
+        };
         let (counts_bytes, is_additive) = (input == Input::Bytes, [SUM, ABSENT].contains(&function));
         Ok(Some((Leaf { query, counts_bytes, is_additive, grouping }, meaning)))
     }
@@ -187,7 +242,7 @@ impl Parser<'_> {
     fn duration_ms(&mut self, min: f64) -> Result<i64, Error> {
         let at = self.scanner;
         let text = self.scanner.take_while(|letter| letter.is_alphanumeric() || "-.".contains(letter));
-        let duration = Unit::Seconds.parse(text).map(|seconds| (seconds * 1e3).round());
+        let duration = Unit::Seconds.parse_literal(text).map(|seconds| (seconds * 1e3).round());
         let duration = duration.filter(|ms| (min..=DURATION_MS_MAX).contains(ms));
         duration.map(|ms| ms as i64).ok_or_else(|| at.expected("a duration such as 5m"))
     }

@@ -245,8 +245,6 @@ fn result_labels(binary: &Binary, many: &Labels, one: &Labels) -> Labels {
         (None, None) => true,
     };
     let is_copied = |name: &str| binary.modifiers.many.as_ref().is_some_and(|(_, it)| it.contains(name));
-    many.iter()
-        .filter(|(name, _)| is_kept(name))
-        .chain(one.iter().filter(|(name, _)| is_copied(name)))
-        .collect()
+    let kept = many.iter().filter(|(name, _)| is_kept(name));
+    Labels::verbatim(kept.chain(one.iter().filter(|(name, _)| is_copied(name))))
 }

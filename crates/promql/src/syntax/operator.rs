@@ -3,6 +3,7 @@
 use metaflow_query::language::Scanner;
 
 use super::{
+    Binary, Kind,
     OnHistograms::{Add, Divide, Equal, Multiply, NotEqual, Nothing, Subtract},
     Operator::{self, And, Arithmetic, Comparison, Or, Unless},
 };
@@ -35,4 +36,14 @@ pub(super) fn eat(scanner: &mut Scanner<'_>, precedence_min: u8) -> Option<(Oper
     let mut candidates = OPERATORS.into_iter().filter(|(_, precedence, _)| *precedence >= precedence_min);
     let (_, precedence, operator) = candidates.find(|(symbol, ..)| scanner.eat(symbol))?;
     Some((operator, POWER.min(precedence + 1)))
+}
+
+pub(super) fn adapt_to_logql(Binary { left, right, operator, modifiers }: &mut Binary) {
+    match operator {
+        Arithmetic(apply, Divide) => {
+            *apply = |left, right| if right == 0.0 { f64::NAN } else { left / right }
+        }
+        Comparison(..) if [left.kind, right.kind] == [Kind::Scalar; 2] => modifiers.returns_bool = true,
+        _ => {}
+    }
 }

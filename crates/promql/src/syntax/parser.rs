@@ -18,13 +18,20 @@ struct Parser<'a> {
     scanner: Scanner<'a>,
     steps: Steps,
     dialect: Dialect<'a>,
+    is_logql: bool,
     named_labels: BTreeSet<String>,
     regexes: usize,
 }
 
-pub(super) fn parse(text: &str, steps: Steps, dialect: Dialect<'_>) -> Result<Query, Error> {
-    let mut parser =
-        Parser { scanner: Scanner::new(text), steps, dialect, named_labels: BTreeSet::new(), regexes: 0 };
+pub(super) fn parse(text: &str, steps: Steps, dialect: Dialect<'_>, is_logql: bool) -> Result<Query, Error> {
+    let mut parser = Parser {
+        scanner: Scanner::new(text),
+        steps,
+        dialect,
+        is_logql,
+        named_labels: BTreeSet::new(),
+        regexes: 0,
+    };
     let root = parser.expression(0)?;
     if parser.scanner.peek().is_some() {
         return Err(parser.scanner.expected("an operator or the end of the query"));
@@ -35,7 +42,8 @@ pub(super) fn parse(text: &str, steps: Steps, dialect: Dialect<'_>) -> Result<Qu
 impl Parser<'_> {
     fn expression(&mut self, precedence_min: u8) -> Result<Expr, Error> {
         self.scanner.enter()?;
-        let mut left = match duration::sign(&mut self.scanner) {
+        let sign = if self.is_logql { None } else { duration::sign(&mut self.scanner) };
+        let mut left = match sign {
             Some(sign) => self.signed(sign)?,
             None => self.operand()?,
         };
@@ -45,7 +53,11 @@ impl Parser<'_> {
                 break;
             };
             let modifiers = self.modifiers()?;
-            let binary = Box::new(Binary { left, right: self.expression(precedence)?, operator, modifiers });
+            let mut binary =
+                Box::new(Binary { left, right: self.expression(precedence)?, operator, modifiers });
+            if self.is_logql {
+                operator::adapt_to_logql(&mut binary);
+            }
             let kind = check(&binary).map_err(|problem| at.error(problem))?;
             left = self.build(Node::Binary(binary), kind)?;
         }
