@@ -45,6 +45,14 @@ jobs:
           path: prometheus
           sparse-checkout: promql/promqltest/testdata
           persist-credentials: false
+      - name: Check out Loki's LogQL test suite
+        uses: actions/checkout@v4
+        with:
+          repository: grafana/loki
+          ref: 65e30f8488e8a5ea2013c6881675f8103a8f6bc7
+          path: loki
+          sparse-checkout: pkg/logql/internal/logqltest/testdata
+          persist-credentials: false
       - name: Free disk space
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - id: cache
@@ -63,6 +71,7 @@ jobs:
           docker run --rm --privileged --pid=host --cgroupns=host --volume /tmp --volume /var/tmp \
             --volume /sys/kernel/tracing:/sys/kernel/tracing --volume /lib/modules:/lib/modules:ro \
             --volume "$PWD/home:/root" --volume "$PWD:/src" --workdir /src/metaflow \
+            --env METAFLOW_TEST_LOKI=/src/loki \
             --env CARGO_INCREMENTAL=0 --env METAFLOW_TEST_PROMETHEUS=/src/prometheus debian:12 \
             ./dev test "$STEP" --strict --allow-skip corpus --allow-skip replicated-clickhouse
       - name: Return the files to the runner

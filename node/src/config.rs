@@ -161,6 +161,8 @@ pub struct Receivers {
     pub sender_series_max: usize,
     /// Requests that are decoded at a time.
     pub decoders: NonZeroUsize,
+    /// The sites whose pages may send with a Sentry SDK, or `*` for all.
+    pub allowed_origins: Vec<String>,
 }
 
 /// The write-ahead log.
@@ -323,7 +325,12 @@ impl Default for Ingest {
 
 impl Default for Receivers {
     fn default() -> Self {
-        Self { series_max: 2_000_000, sender_series_max: 1_000_000, decoders: non_zero(2) }
+        Self {
+            series_max: 2_000_000,
+            sender_series_max: 1_000_000,
+            decoders: non_zero(2),
+            allowed_origins: vec![],
+        }
     }
 }
 
@@ -405,6 +412,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
     let is_web_url =
         |url: &str| url.parse::<reqwest::Url>().is_ok_and(|url| url.scheme().starts_with("http"));
     ensure!(http.public_url.as_deref().is_none_or(is_web_url), "http.public_url must be an http(s):// URL");
+    check_origins(&receivers.allowed_origins)?;
     proxy_login.check(http.tokens_file.is_some())?;
     cluster.check()?;
     tls::check(config)?;
@@ -451,6 +459,16 @@ fn check_query(query: &Query, store: &Store) -> anyhow::Result<()> {
 pub(crate) fn engine_limits(memory: Option<Size>, threads: Option<NonZeroU32>) -> Limits {
     let Limits { memory_bytes, query_threads, .. } = Limits::default();
     Limits::new(memory.map_or(memory_bytes, |size| size.0), threads.map_or(query_threads, NonZeroU32::get))
+}
+
+fn check_origins(origins: &[String]) -> anyhow::Result<()> {
+    for origin in origins.iter().filter(|origin| *origin != "*") {
+        ensure!(
+            origin.split_once("://").is_some_and(|(_, site)| !site.is_empty() && !site.contains(['/', '*'])),
+            "receivers.allowed_origins: {origin:?} must be like https://shop.example, without a path"
+        );
+    }
+    Ok(())
 }
 
 fn is_host_name(name: &str) -> bool {

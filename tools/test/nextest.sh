@@ -57,6 +57,8 @@ exclude_missing_inputs() {
         exclude replicated-clickhouse 'test(replicated_clickhouse)' "METAFLOW_TEST_CLICKHOUSE is not set"
     [ -n "${METAFLOW_TEST_PROMETHEUS:-}" ] ||
         exclude promqltest 'test(promqltest)' "METAFLOW_TEST_PROMETHEUS is not set"
+    [ -n "${METAFLOW_TEST_LOKI:-}" ] ||
+        exclude logqltest 'test(logqltest)' "METAFLOW_TEST_LOKI is not set"
 }
 
 exclude_missing_kernel_features() {

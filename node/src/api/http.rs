@@ -30,7 +30,7 @@ use metaflow_api::endpoints;
 use crate::inspect::Inspector;
 use crate::monitoring::metrics::Metrics;
 use compat::{loki, prometheus, rules, tempo};
-use middleware::{audit, authorization, forward, in_progress, receivers, response_budget};
+use middleware::{audit, authorization, browser_sdks, forward, in_progress, receivers, response_budget};
 use v1::{
     admin, alerts, cluster, diagnosis, fleet, inspect, member, observe, overview, profile, tags, top, trace,
 };
@@ -49,6 +49,8 @@ const BODY_BYTES_MAX: usize = 3 * metaflow_query::QUERY_BYTES_MAX + 4096;
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The query endpoint without its trailing slash.
 const QUERY_ALIAS: &str = "/v1/query";
+/// Where load balancers check Loki, Mimir and Tempo, and where they check Prometheus.
+const READY_ALIASES: [&str; 2] = ["/ready", "/-/ready"];
 
 /// All routes, with authorization.
 pub(crate) fn router(services: Services) -> Router {
@@ -58,7 +60,9 @@ pub(crate) fn router(services: Services) -> Router {
         .layer(from_fn_with_state(services.clone(), receivers::intercept))
         .layer(from_fn_with_state(Budget::new(response_budget::BYTES_MAX), response_budget::limit_memory))
         .layer(from_fn(in_progress::protect))
-        .layer(from_fn_with_state(services, authorization::check))
+        .layer(from_fn_with_state(services.clone(), authorization::check))
+        .layer(from_fn(compat::clickhouse::adapt))
+        .layer(from_fn_with_state(services, browser_sdks::allow))
 }
 
 /// This node's routes without authorization or forwarding.
@@ -92,6 +96,8 @@ fn routes() -> Router<Services> {
         .merge(profile::routes())
         .merge(top::routes())
         .merge(diagnosis::routes())
+        .merge(v1::patterns::routes())
+        .merge(compat::clickhouse::routes())
         .merge(prometheus::routes())
         .merge(rules::routes())
         .merge(loki::routes())
@@ -100,6 +106,8 @@ fn routes() -> Router<Services> {
         .route("/health/live", get(|| async { "alive\n" }))
         .route(receivers::INFLUX_PING, get(|| async { StatusCode::NO_CONTENT }))
         .route("/health/ready", get(ready))
+        .route(READY_ALIASES[0], get(ready))
+        .route(READY_ALIASES[1], get(ready))
         .fallback(not_found)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }

@@ -99,8 +99,8 @@ async fn rows_reach_a_back_end_with_their_tags_while_another_one_is_dead() {
     node.expect_rows("SELECT endpoint FROM l7_flow_log", json!([["/cart"]])).await;
     node.expect_rows("SELECT span_name FROM spans", json!([])).await;
 
-    let values = vec![json!([format!("{second}000000000"), "x".repeat(100_000)]); 7];
-    for _ in 0..3 {
+    for round in 0..3 {
+        let values = vec![json!([format!("{second}00000000{round}"), "x".repeat(100_000)]); 7];
         let push = json!({ "streams": [{ "stream": { "job": "bulk" }, "values": values }] });
         assert_eq!(node.push("/loki/api/v1/push", push).await.0, 204);
     }

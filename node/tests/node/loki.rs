@@ -123,16 +123,19 @@ async fn send(&Client { node, start }: &Client<'_>) {
 }
 
 async fn check_lines(client: &Client<'_>, host: &str) {
-    let by_tags = format!(r#"{{service="redis-server", host="{host}", tag_team=""}}"#);
+    let by_tags =
+        format!(r#"{{metaflow_service="redis-server", metaflow_host="{host}", metaflow_tag_team=""}}"#);
     for (query, expected) in [
         (by_tags.as_str(), &CART[..]),
+        // Tags never stand in for labels that were not sent.
+        (r#"{app="cart", service="", host=""} | process="""#, &CART[..]),
         (r#"{app=~"c.+"} |= "/a" != "200""#, &CART[1..2]),
         (r#"{} |= "'s 100%_\\""#, &CART[3..]),
         (r#"{app="cart"} |= "1_0""#, &[]),
         (r#"{app="cart"} |~ "(?i)DONE\\s" or "/b" !~ "done.next""#, &CART[2..]),
         (
             r#"{app="cart"} | json | status >= 500
-                | line_format "{{.took}} {{.process}}" |= "s r" | took > 1s"#,
+                | line_format "{{.took}} {{.metaflow_process}}" |= "s r" | took > 1s"#,
             &["2s redis-server"],
         ),
         (&format!(r#"{{}} | trace_id="{TRACE_ID}""#), &["a=1"]),
@@ -156,7 +159,9 @@ async fn check_lines(client: &Client<'_>, host: &str) {
         text.contains(r#""resultType":"streams","encodingFlags":["categorize-labels"],"result""#),
         "{text}"
     );
-    let metadata = json!({ "detected_level": "warn", "http_status_code": "402", "trace_id": TRACE_ID });
+    let metadata = json!({
+        "detected_level": "warn", "http_status_code": "402", "severity_number": "13", "trace_id": TRACE_ID,
+    });
     let labels = json!({ "structuredMetadata": metadata, "parsed": { "a": "1" } });
     let line = json!([ns(client.start + 10, 123), "a=1", labels]);
     let expected = json!([{ "stream": { "service_name": "billing" }, "values": [line] }]);
@@ -172,9 +177,14 @@ async fn check_metrics(client: &Client<'_>, host: &str) {
     ]);
     for (query, expected) in [
         ("vector(1)+vector(1)", json!([[{}, "2"]])),
+        ("vector(1) / 0", json!([[{}, "NaN"]])),
+        ("vector(1) * (-2^2 + (2 > 1))", json!([[{}, "5"]])),
         ("sum by (level, detected_level) (count_over_time({} | drop __error__[5m]))", levels),
         (r#"sum(rate({app="stack"} | logfmt | n >= 600 [5m]))"#, json!([[{}, "2"]])),
-        (r#"max by (host) (count_over_time({app="cart"}[5m]))"#, json!([[{ "host": host }, "4"]])),
+        (
+            r#"max by (host, metaflow_host) (count_over_time({app="cart"}[5m]))"#,
+            json!([[{ "metaflow_host": host }, "4"]]),
+        ),
         (
             r#"sum(bytes_over_time({} |= "a=" [5m])) by (http_status_code)"#,
             json!([[{ "http_status_code": "402" }, "3"]]),
@@ -211,9 +221,9 @@ async fn check_browsing(client: &Client<'_>, host: &str) {
     let cart = [("query", r#"{app="cart"}"#)];
     let labels = client.get("labels", &cart).await["data"].take();
     let has = |name| labels.as_array().unwrap().contains(&json!(name));
-    assert!(has("instance") && has("pod") && !has("level"), "{labels}");
+    assert!(has("instance") && has("metaflow_pod") && !has("level"), "{labels}");
     assert_eq!(client.get("label/app/values", &[]).await["data"], json!(["cart", "stack"]));
-    assert_eq!(client.get("label/host/values", &cart).await["data"], json!([host]));
+    assert_eq!(client.get("label/metaflow_host/values", &cart).await["data"], json!([host]));
     let series = client.get("series", &[("match[]", r#"{app="", service_name!=""}"#)]).await;
     assert_eq!(series["data"], json!([{ "service_name": "billing" }]));
     let bytes = CART.concat().len();

@@ -240,8 +240,10 @@ async fn check_telemetry(nodes: [&Node; 2], second: u64) {
         .await;
     nodes[1].expect_rows("SELECT Count(row) FROM logs", json!([[2]])).await;
     let counted =
-        nodes[1].page("/loki/api/v1/query?query=sum(count_over_time({service=\"cart\"}[1h]))").await;
+        nodes[1].page("/loki/api/v1/query?query=sum(count_over_time({metaflow_service=\"cart\"}[1h]))").await;
     assert_eq!(counted.body["data"]["result"][0]["value"][1], "2", "{counted:?}");
+    let sql = "SELECT auto_service, count() FROM logs WHERE auto_service = 'cart' GROUP BY 1";
+    assert_eq!(nodes[1].push("/", sql).await, (200, "cart\t2\n".to_owned()));
     let found = nodes[1].page("/tempo/api/search?q={name=\"/cart\"}").await.body;
     assert!(found["traces"].as_array().unwrap().iter().any(|trace| trace["traceID"] == TRACE_ID), "{found}");
 }
@@ -389,6 +391,9 @@ async fn check_partial(node: &Node) {
         let response = node.http.get(format!("{}{path}", node.url)).send().await.unwrap();
         assert_eq!(response.status(), 206, "{path}");
         assert_eq!(response.headers()["metaflow-missing-regions"], "us");
+    }
+    for (path, status) in [("/", 503), ("/?skip_unavailable_shards=1", 200)] {
+        assert_eq!(node.push(path, "SELECT Sum(request) FROM application").await.0, status, "{path}");
     }
     let lines = node.page("/loki/api/v1/query_range?query={}").await.body;
     let trace = node.page(&format!("/tempo/api/v2/traces/{TRACE_ID}")).await.body;

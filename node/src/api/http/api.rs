@@ -12,16 +12,16 @@ use axum::{
         Form, FromRequest, Query, Request, State,
         rejection::{BytesRejection, FormRejection},
     },
-    http::{HeaderValue, StatusCode, header},
+    http::{HeaderMap, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use metaflow_actors::{
-    querier::{self, Querier, Rows},
+    querier::{self, Exported, Querier, Rows},
     store::{Store, regions::MissingShards},
 };
 use metaflow_api::query::{ColumnSchema, LabelType, Partial, QueryRequest, QueryResponse, ResultSet};
 use metaflow_api::{ErrorResponse, OptStatus};
-use metaflow_query::ColumnKind;
+use metaflow_query::{ColumnKind, Export, Format};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -32,11 +32,16 @@ use crate::cluster::stores;
 use crate::inspect::Inspector;
 use crate::monitoring::metrics::QueryOutcome;
 
-pub(super) async fn query_get(State(services): State<Services>, params: Query<QueryRequest>) -> Response {
-    response(&services, params.0).await
+pub(super) async fn query_get(
+    State(services): State<Services>,
+    headers: HeaderMap,
+    params: Query<QueryRequest>,
+) -> Response {
+    response(&services, params.0, accepted_format(&headers)).await
 }
 
 pub(super) async fn query_post(State(services): State<Services>, request: Request) -> Response {
+    let accepted = accepted_format(request.headers());
     let params = match tokio::time::timeout(RECEIVE_TIMEOUT, read(request)).await {
         Ok(Ok(params)) => params,
         Ok(Err(refused)) => {
@@ -52,7 +57,7 @@ pub(super) async fn query_post(State(services): State<Services>, request: Reques
             );
         }
     };
-    response(&services, params).await
+    response(&services, params, accepted).await
 }
 
 /// Parses the request body as a form or a JSON object.
@@ -78,7 +83,36 @@ fn too_large(rejection: BytesRejection) -> Response {
     failure(rejection.status(), OptStatus::InvalidParameters, "the body is too large or was truncated")
 }
 
-async fn response(services: &Services, params: QueryRequest) -> Response {
+/// The file format that the client lists first.
+fn accepted_format(headers: &HeaderMap) -> Option<Format> {
+    match headers.get(header::ACCEPT)?.to_str().ok()?.split([',', ';']).next()?.trim() {
+        "text/csv" => Some(Format::CSV),
+        "application/vnd.apache.parquet" | "application/x-parquet" => Some(Format::PARQUET),
+        _ => None,
+    }
+}
+
+async fn export(services: &Services, params: QueryRequest, format: Format) -> Response {
+    let [database, timezone] = [params.db, params.timezone].map(|it| Some(it).filter(|it| !it.is_empty()));
+    let export = Export { sql: params.sql, database, timezone, format, parameters: vec![] };
+    let run = async |querier: Querier<Store>| querier.export(export, clock::seconds()).await;
+    match with_querier(services, run).await {
+        Ok((exported, partial)) => file(exported, partial),
+        Err(response) => response,
+    }
+}
+
+/// A response with an exported result, whose notes are headers.
+pub(super) fn file(Exported { format, content, notes }: Exported, partial: Option<Partial>) -> Response {
+    let headers = [(header::CONTENT_TYPE, format.content_type), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    let mut response = (headers, content).into_response();
+    for note in partial.iter().map(|partial| &partial.message).chain(&notes).flat_map(HeaderValue::try_from) {
+        response.headers_mut().append("metaflow-note", note);
+    }
+    mark_partial(response, partial)
+}
+
+async fn response(services: &Services, params: QueryRequest, accepted: Option<Format>) -> Response {
     if params.sql.trim().is_empty() {
         services.metrics.refused_request();
         return failure(
@@ -86,6 +120,19 @@ async fn response(services: &Services, params: QueryRequest) -> Response {
             OptStatus::InvalidParameters,
             "the parameter sql is missing",
         );
+    }
+    let format = match params.format.to_ascii_lowercase().as_str() {
+        "" => accepted,
+        "json" => None,
+        "csv" => Some(Format::CSV),
+        "parquet" => Some(Format::PARQUET),
+        _ => {
+            let text = "the parameter format must be json, csv or parquet";
+            return failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, text);
+        }
+    };
+    if let Some(format) = format {
+        return export(services, params, format).await;
     }
     let request = metaflow_query::Request {
         database: Some(params.db.as_str()).filter(|name| !name.is_empty()),

@@ -1,5 +1,6 @@
-//! The HTTP APIs of Prometheus, Loki and Tempo, for Grafana and other existing clients.
+//! The HTTP APIs of Prometheus, Loki, Tempo and ClickHouse, for Grafana and other existing clients.
 
+pub(crate) mod clickhouse;
 pub(crate) mod loki;
 pub(crate) mod otlp;
 pub(crate) mod prometheus;

@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod authorization;
+pub(crate) mod browser_sdks;
 pub(crate) mod cross_site;
 pub(crate) mod forward;
 pub(crate) mod in_progress;

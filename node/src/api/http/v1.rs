@@ -9,6 +9,7 @@ pub(crate) mod inspect;
 pub(crate) mod member;
 pub(crate) mod observe;
 pub(crate) mod overview;
+pub(crate) mod patterns;
 pub(crate) mod profile;
 pub(crate) mod tags;
 pub(crate) mod top;

@@ -37,7 +37,7 @@ pub(in crate::api) fn bearer(protocol: Protocol, headers: &HeaderMap, query: &st
 }
 
 /// The token in an `Authorization` header. With basic authentication, it is the password.
-fn standard(authorization: &str) -> Option<String> {
+pub(in crate::api) fn standard(authorization: &str) -> Option<String> {
     let (scheme, value) = authorization.split_once(' ')?;
     let token = match scheme.to_ascii_lowercase().as_str() {
         "bearer" | "token" => value.to_owned(),

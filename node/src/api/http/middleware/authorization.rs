@@ -108,7 +108,8 @@ enum Denied {
 }
 
 /// POST endpoints that are read-only.
-const READ_ONLY_POSTS: [&str; 5] = [
+const READ_ONLY_POSTS: [&str; 6] = [
+    crate::api::http::compat::clickhouse::PATH,
     crate::api::http::QUERY_ALIAS,
     v1::QUERY.path,
     v1::TRACE.path,
@@ -130,6 +131,7 @@ pub(crate) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
     if is_get
         && (crate::api::http::ui::is_public(path)
             || path.starts_with("/health/")
+            || crate::api::http::READY_ALIASES.contains(&path)
             || path == receivers::INFLUX_PING)
     {
         return None;

@@ -44,7 +44,8 @@ pub(crate) enum CrossSiteError {
     Host(String),
     #[error(
         "cross-site request from {0} rejected; if that is a reverse proxy in front of this node, add its \
-         name to http.allowed_hosts in the node's configuration, and have it pass on the Host header"
+         name to http.allowed_hosts in the node's configuration, and have it pass on the Host header; \
+         for a Sentry SDK in a browser, add it to receivers.allowed_origins"
     )]
     Origin(String),
     #[error(

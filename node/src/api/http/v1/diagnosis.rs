@@ -54,7 +54,7 @@ async fn changes(
     }
 }
 
-fn refuse(services: &Services, text: &str) -> Response {
+pub(super) fn refuse(services: &Services, text: &str) -> Response {
     services.metrics.refused_request();
     api::failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, text)
 }

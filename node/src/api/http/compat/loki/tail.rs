@@ -11,7 +11,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::{Sink, SinkExt as _, StreamExt as _, future};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use metaflow_logql::api::Tail;
+use metaflow_logql::api::{TENANT, Tail};
 use metaflow_query::language::Parameters;
 use ring::digest;
 use tokio::{sync::Semaphore, time::timeout};
@@ -59,6 +59,7 @@ pub(super) async fn open(State(services): State<Services>, mut request: Request)
         return (StatusCode::TOO_MANY_REQUESTS, format!("{TAILS_MAX} tails are open")).into_response();
     };
     let parameters = Parameters::parse(b"", request.uri().query().unwrap_or_default());
+    let parameters = parameters.with(TENANT, &super::tenant(&request));
     let parse = move |_: &Blocking| Some(Tail::new(&parameters, clock::nanoseconds()));
     let parsed = api::with_querier_or(&services, refused_as_text, |it| evaluate(&services, it, None, parse));
     let tail = match parsed.await {
