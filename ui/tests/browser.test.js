@@ -331,6 +331,30 @@ test("logs are searched, grouped into patterns and followed", async () => {
   await page.getByRole("treegrid").waitFor();
 });
 
+test("paging and surrounding lines miss none of many lines with one time", async () => {
+  const app = `burst${Date.now()}`;
+  const time = `${Date.now() - 5_000}000000`;
+  const values = Array.from({ length: 500 }, (_, at) => [time, `{"line":${at}}`]);
+  const body = JSON.stringify({ streams: [{ stream: { app, host: "elsewhere" }, values }] });
+  const headers = { "Content-Type": "application/json" };
+  assert.ok((await fetch(`${url}/loki/api/v1/push`, { method: "POST", headers, body })).ok);
+  await firstValue(`SELECT count() FROM logs WHERE label.app = '${app}'`);
+  const line = (at) => page.getByRole("button", { name: `{"line":${at}}` });
+  await page.goto(`${url}/logs?filter=label.app=${app}&view=patterns`);
+  await page
+    .getByRole("table", { name: "Patterns" })
+    .getByRole("link", { name: /"line"/ })
+    .click();
+  for (const first of [299, 99]) {
+    await link("Older").click();
+    await line(first).waitFor();
+  }
+  await page.goto(`${url}/logs?filter=label.app=${app} body.line=150`);
+  await line(150).click();
+  await link("Surrounding lines").click();
+  await Promise.all([51, 250].map((at) => line(at).waitFor()));
+});
+
 test("exceptions are grouped, with their stack trace", async () => {
   const frames = [{ filename: "prices.js", function: "convert", lineno: 7, in_app: true }];
   const type = `Currency${Date.now()}Error`;

@@ -1,6 +1,5 @@
 /** Queries for failed requests, and for exceptions in logs and spans. */
 
-import { masked } from "../logs/logs";
 import { ERRORS } from "../requests/requests";
 import { query } from "../shared/api/client";
 import { number, text, type Row } from "../shared/api/rows";
@@ -37,6 +36,9 @@ interface Source {
 }
 
 const attribute = (name: string) => `\`attribute.${name}\``;
+/** The start of a message, in which words with a digit (numbers, IDs, times) are masked. */
+const masked = (message: string) =>
+  `replaceRegexpAll(extract(${message}, '^[^\\\\n]{0,200}'), '[\\\\w.:+-]*\\\\d[\\\\w.:+-]*', '<*>')`;
 const either = (first: string, second: string) => `if(${first} != '', ${first}, ${second})`;
 
 /** Stack traces that programs print: Python's, Go's, and those with `at`, as from Java, .NET and Node.js. */
@@ -62,7 +64,8 @@ const SOURCES: Source[] = [
     ),
     stack: either(attribute("exception.stacktrace"), "body"),
     fingerprint: attribute("sentry.fingerprint"),
-    count: "Count(row)",
+    // An event that was sent again to another node has a second row.
+    count: `countIf(NOT exist(${attribute("sentry.event_id")})) + UniqExact(${attribute("sentry.event_id")})`,
   },
   {
     table: "spans",

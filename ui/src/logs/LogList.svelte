@@ -31,6 +31,7 @@
   }
 
   const moment = $derived(Number(view.get("moment")));
+  const reveal = (line: Element) => line.scrollIntoView({ block: "center" });
   const isFilterable = (tag: string, value: string) => /^[\w./-]+$/.test(tag) && value.length <= 200;
 </script>
 
@@ -40,7 +41,12 @@
 <ol bind:this={list} aria-label="Log records">
   {#each shown as one, at (one.id)}
     {const isOpen = $derived(opened.has(one.id))}
-    <li class={{ open: isOpen, before: one.time < moment && (shown[at - 1]?.time ?? 0) >= moment }}>
+    {const isChosen = $derived(one.id === view.get("line"))}
+    <li
+      class={{ open: isOpen, before: one.time < moment && (shown[at - 1]?.time ?? 0) >= moment }}
+      aria-current={isChosen || undefined}
+      {@attach isChosen && reveal}
+    >
       <div class="line">
         <span class="quiet code" title={dateTime(one.time / 1e6, preferences.zone)}>
           {preciseTime(one.time, preferences.zone)}
@@ -72,7 +78,8 @@
             <a
               href={view.link("/logs", {
                 filter: term("service", one.service),
-                ...around(one.time, 5),
+                ...around(one.time, 300),
+                line: one.id,
                 moment: `${one.time}`,
               })}
             >
@@ -118,6 +125,9 @@
   }
   li {
     border-top: 1px solid var(--line);
+  }
+  li[aria-current] {
+    background: var(--accent-ground);
   }
   li.before {
     border-top: 1.5px dashed var(--text);

@@ -28,8 +28,12 @@
 
   const shown = $derived(view.get("view"));
   const pattern = $derived(view.get("pattern"));
-  /** Unix microseconds up to which records are listed, after paging back. */
-  const until = $derived(shown ? 0 : Math.floor(Number(view.get("until"))) || 0);
+  /** The ID of the last record on the previous page. */
+  const until = $derived(shown ? "" : view.get("until"));
+  /** The ID of the record whose surroundings are listed. Links from other pages know only a time. */
+  const line = $derived(
+    shown || until ? "" : view.get("line") || (view.get("moment") && `${view.get("moment")}-0-0-0`),
+  );
   const selection = $derived({
     time: view.time,
     filter: view.filter,
@@ -45,12 +49,17 @@
       ...selection,
       // The tail's cost must not depend on the page's time range.
       time: shown === "live" ? { last: 300 } : selection.time,
-      more: [...selection.more, ...(until ? [`end_time <= ${until}`] : [])],
+      more: [...selection.more, ...api.relativeTo(until, "<")],
     }),
   );
   let polls = $state(0);
   const list = createResource(async (signal) => {
     void polls;
+    if (line) {
+      const statements = api.surroundingStatements(selection, line);
+      const [newer, older] = await Promise.all(statements.map((sql) => query(sql, signal)));
+      return { sql: statements.join(), records: api.records([...newer!.rows.toReversed(), ...older!.rows]) };
+    }
     const sql = listSql;
     return { sql, records: shown === "patterns" ? [] : api.records((await query(sql, signal)).rows) };
   });
@@ -65,6 +74,8 @@
     view.linkHere({
       view: key,
       until: undefined,
+      line: undefined,
+      moment: undefined,
       ...(key === "live" && !("last" in view.time) && timeParameters({ last: 300 })),
     });
 </script>
@@ -133,15 +144,13 @@
             </p>
           </Empty>
         {/if}
-        {#if !shown && (until || records.length === api.RECORDS_MAX)}
+        {#if !shown && (until || line || records.length === api.RECORDS_MAX)}
           <p class="paging">
-            {#if until}<a class="button" href={viewLink("")}>Latest</a>{/if}
-            {#if records.length === api.RECORDS_MAX}
-              <!-- Records with the last one's time may be left, unless that would repeat this page. -->
-              {const last = $derived(records.at(-1)!.time)}
+            {#if until || line}<a class="button" href={viewLink("")}>Latest</a>{/if}
+            {#if records.length >= api.RECORDS_MAX / (line ? 2 : 1)}
               <a
                 class="button"
-                href={view.linkHere({ until: `${last === until ? last - 1 : last}` })}
+                href={view.linkHere({ until: records.at(-1)!.id })}
                 onclick={() => scrollTo(0, 0)}
               >
                 Older

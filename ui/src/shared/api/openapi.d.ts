@@ -415,6 +415,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/log-patterns": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The patterns of log records. */
+        get: operations["log_patterns"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/logs": {
         parameters: {
             query?: never;
@@ -1788,6 +1805,27 @@ export interface components {
             /** @default [] */
             lines: string[];
         };
+        /** @description Records of one service and level that differ only in their variables. */
+        LogPattern: {
+            /** Format: int64 */
+            count: number;
+            /**
+             * Format: int32
+             * @description Unix seconds.
+             */
+            first_seen: number;
+            level: string;
+            /** @description The first line, with `<_>` for each variable, and `…` at the end if the records go on. */
+            pattern: string;
+            service: string;
+        };
+        LogPatterns: {
+            /** @description What was left out. */
+            notes: string[];
+            partial?: components["schemas"]["Partial"] | null;
+            /** @description The most frequent first. */
+            patterns: components["schemas"]["LogPattern"][];
+        };
         Lookup: {
             /**
              * Format: int32
@@ -2421,6 +2459,11 @@ export interface components {
         QueryRequest: {
             /** @default  */
             db: string;
+            /**
+             * @description `json`, `csv` or `parquet`. Empty means the one in the `Accept` header, or else JSON.
+             * @default
+             */
+            format: string;
             /** @default  */
             sql: string;
             /**
@@ -4211,6 +4254,38 @@ export interface operations {
             };
         };
     };
+    log_patterns: {
+        parameters: {
+            query: {
+                /** @description A SQL condition on the table `logs`, such as `time > now() - 900 AND level = 'error'`. */
+                filter: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["LogPatterns"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
     logs: {
         parameters: {
             query?: {
@@ -4501,6 +4576,8 @@ export interface operations {
                 sql: string;
                 /** @description IANA time zone for dates in the query. Empty means UTC. */
                 timezone?: string;
+                /** @description `json`, `csv` or `parquet`. Empty means the one in the `Accept` header, or else JSON. */
+                format?: string;
             };
             header?: never;
             path?: never;
