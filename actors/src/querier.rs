@@ -13,8 +13,10 @@
 mod admission;
 mod blocks;
 mod diagnosis;
+mod export;
 pub mod flame;
 mod lookup_cache;
+mod patterns;
 mod planning;
 mod preflights;
 mod rows;
@@ -44,6 +46,7 @@ use crate::store::{self, Store, regions::MissingShards};
 use admission::Admission;
 pub use admission::Ticket;
 pub use blocks::Blocks;
+pub use export::Exported;
 use lookup_cache::LookupCache;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};

@@ -170,6 +170,8 @@ pub struct Receivers {
     pub sender_rate_max: Size,
     /// Requests that are decoded at a time.
     pub decoders: NonZeroUsize,
+    /// The sites whose pages may send with a Sentry SDK, or `*` for all.
+    pub allowed_origins: Vec<String>,
 }
 
 /// The write-ahead log.
@@ -340,6 +342,7 @@ impl Default for Receivers {
             sender_series_max: 1_000_000,
             sender_rate_max: Size(16 * MIB),
             decoders: non_zero(2),
+            allowed_origins: vec![],
         }
     }
 }
@@ -424,6 +427,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
     let is_web_url =
         |url: &str| url.parse::<reqwest::Url>().is_ok_and(|url| url.scheme().starts_with("http"));
     ensure!(http.public_url.as_deref().is_none_or(is_web_url), "http.public_url must be an http(s):// URL");
+    check_origins(&receivers.allowed_origins)?;
     proxy_login.check(http.tokens_file.is_some())?;
     login::check(config)?;
     cluster.check()?;
@@ -473,6 +477,16 @@ fn check_query(query: &Query, store: &Store) -> anyhow::Result<()> {
 pub(crate) fn engine_limits(memory: Option<Size>, threads: Option<NonZeroU32>) -> Limits {
     let Limits { memory_bytes, query_threads, .. } = Limits::default();
     Limits::new(memory.map_or(memory_bytes, |size| size.0), threads.map_or(query_threads, NonZeroU32::get))
+}
+
+fn check_origins(origins: &[String]) -> anyhow::Result<()> {
+    for origin in origins.iter().filter(|origin| *origin != "*") {
+        ensure!(
+            origin.split_once("://").is_some_and(|(_, site)| !site.is_empty() && !site.contains(['/', '*'])),
+            "receivers.allowed_origins: {origin:?} must be like https://shop.example, without a path"
+        );
+    }
+    Ok(())
 }
 
 fn is_host_name(name: &str) -> bool {

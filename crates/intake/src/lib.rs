@@ -62,6 +62,7 @@ pub struct Arrival {
 #[derive(Debug)]
 pub struct Intake {
     config: Config,
+    logs: Mutex<spans::RecentSpans>,
     retention: Retention,
     series: Mutex<series::ActiveSeries>,
     metadata: Mutex<metrics::MetadataCache>,
@@ -90,6 +91,7 @@ pub struct Output {
 #[derive(Debug, Default)]
 pub struct Receipt {
     deltas: Option<deltas::Unconfirmed>,
+    logs: Vec<u64>,
     series: Vec<series::Written>,
     spans: Vec<u64>,
 }
@@ -106,8 +108,8 @@ struct Conversion<'a> {
 impl Intake {
     pub fn new(config: Config) -> Self {
         let series = Mutex::new(series::ActiveSeries::new(config.series_max, config.sender_series_max));
-        let (retention, metadata, spans, instances, deltas) = Default::default();
-        Self { config, retention, series, metadata, spans, instances, deltas }
+        let (logs, retention, metadata, spans, instances, deltas) = Default::default();
+        Self { config, logs, retention, series, metadata, spans, instances, deltas }
     }
 
     /// Rejects items that are older than this, instead of the default retention.
@@ -150,8 +152,9 @@ impl Intake {
     }
 
     /// Records that a batch is durable.
-    pub fn confirm(&self, Receipt { deltas, series, spans }: Receipt) {
+    pub fn confirm(&self, Receipt { deltas, logs, series, spans }: Receipt) {
         deltas.into_iter().for_each(deltas::Unconfirmed::confirm);
+        lock(&self.logs).extend(logs);
         lock(&self.series).confirm(&series);
         lock(&self.spans).extend(spans);
     }

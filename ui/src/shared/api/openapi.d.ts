@@ -415,6 +415,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/log-patterns": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The patterns of log records. */
+        get: operations["log_patterns"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/logs": {
         parameters: {
             query?: never;
@@ -2555,6 +2572,11 @@ export interface components {
         QueryRequest: {
             /** @default  */
             db: string;
+            /**
+             * @description `json`, `csv` or `parquet`. Empty means the one in the `Accept` header, or else JSON.
+             * @default
+             */
+            format: string;
             /** @default  */
             sql: string;
             /**
@@ -4443,6 +4465,38 @@ export interface operations {
             };
         };
     };
+    log_patterns: {
+        parameters: {
+            query: {
+                /** @description A SQL condition on the table `logs`, such as `time > now() - 900 AND level = 'error'`. */
+                filter: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["LogPatterns"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
     logs: {
         parameters: {
             query?: {
@@ -4832,6 +4886,8 @@ export interface operations {
                 sql: string;
                 /** @description IANA time zone for dates in the query. Empty means UTC. */
                 timezone?: string;
+                /** @description `json`, `csv` or `parquet`. Empty means the one in the `Accept` header, or else JSON. */
+                format?: string;
             };
             header?: never;
             path?: never;
