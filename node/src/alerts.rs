@@ -26,6 +26,7 @@ use metaflow_alerts::{results::Samples, rules};
 use metaflow_api::alerts::{Alerting, RuleHealth, RuleStatus};
 use metaflow_promql::Series;
 use metaflow_query::language::{Backend, Error};
+use metaflow_quota::Principal;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -41,7 +42,7 @@ const TICK: Duration = Duration::from_secs(1);
 const JOIN_DELAY: Duration = Duration::from_secs(5);
 /// Time for agents to connect and send their backlog, before built-in rules judge what is missing.
 const BUILTIN_DELAY: Duration = Duration::from_secs(60);
-/// Concurrent queries of rules, which leaves most of the querier to users.
+/// Concurrent queries of the built-in rules, and of all others, which leaves most of the querier to users.
 const QUERIES_MAX: usize = 2;
 /// Users' groups that are evaluated at a time. Each holds its prefetched samples meanwhile.
 const GROUPS_MAX: usize = 8;
@@ -55,6 +56,7 @@ pub(crate) trait Source: Send + Sync + 'static {
     /// Runs `work` on a blocking thread. Also returns the reasons why it may have read incomplete data.
     fn read<T: Send + 'static>(
         &self,
+        principal: Principal,
         work: impl FnOnce(&dyn Backend) -> Result<T, Error> + Send + 'static,
     ) -> impl Future<Output = Result<(T, Vec<String>), String>> + Send;
 
@@ -62,7 +64,12 @@ pub(crate) trait Source: Send + Sync + 'static {
     fn write(&self, series: Vec<Series>) -> impl Future<Output = Result<(), String>> + Send;
 
     /// `time` is in Unix seconds.
-    fn sql(&self, query: &str, time: u32) -> impl Future<Output = Result<Samples, String>> + Send;
+    fn sql(
+        &self,
+        principal: Principal,
+        query: &str,
+        time: u32,
+    ) -> impl Future<Output = Result<Samples, String>> + Send;
 
     /// The cause of each service's problem, where it is known.
     fn diagnoses(&self) -> impl Future<Output = Result<BTreeMap<String, String>, String>> + Send;
@@ -87,7 +94,8 @@ struct Context<S> {
     fleet: Fleet,
     inspector: Arc<Inspector>,
     config: watch::Sender<Arc<Config>>,
-    queries: Semaphore,
+    builtin_queries: Semaphore,
+    user_queries: Semaphore,
     groups: Semaphore,
     /// How much of [`BYTES_MAX`] is taken.
     bytes: Arc<AtomicUsize>,
@@ -136,9 +144,19 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
     let mut settings = fleet.dictionary.records().settings();
     settings.mark_changed();
     let (config, bytes, diagnoses) = Default::default();
-    let (queries, groups) = (Semaphore::new(QUERIES_MAX), Semaphore::new(GROUPS_MAX));
-    let ctx =
-        Arc::new(Context { alerts, source, fleet, inspector, config, queries, groups, bytes, diagnoses });
+    let [builtin_queries, user_queries, groups] = [QUERIES_MAX, QUERIES_MAX, GROUPS_MAX].map(Semaphore::new);
+    let ctx = Arc::new(Context {
+        alerts,
+        source,
+        fleet,
+        inspector,
+        config,
+        builtin_queries,
+        user_queries,
+        groups,
+        bytes,
+        diagnoses,
+    });
     let (mut known, mut group_ids) = (None, BTreeSet::new());
     let mut runners: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
     loop {

@@ -107,8 +107,8 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     /// A handle for one evaluation of a rule, which never waits for interactive queries.
-    pub fn for_rule(&self) -> Self {
-        Self { workload: Workload::Rules, ..self.admit(Principal::system(), "a rule") }
+    pub fn for_rule(&self, principal: Principal) -> Self {
+        Self { workload: Workload::Rules, ..self.admit(principal, "a rule") }
     }
 
     pub fn ticket(&self) -> Arc<Ticket> {

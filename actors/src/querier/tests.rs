@@ -96,7 +96,7 @@ async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
     let missing = MissingShards::default();
     let [first, unread] = [(); 2].map(|()| querier.submit("a", &LIMITS).unwrap());
     let last = querier.recording(&missing).submit("a", &LIMITS).unwrap();
-    let rule = querier.for_rule().submit("a", &LIMITS).unwrap();
+    let rule = querier.for_rule(Principal::system()).submit("a", &LIMITS).unwrap();
     let other = querier.submit("a", &Limits { rows: 1, ..LIMITS }).unwrap();
     until("the rule runs apart, and other limits wait", &|| executions() == 2 && querier.waiting() == 1)
         .await;
@@ -143,7 +143,7 @@ async fn all_readers_get_the_error_and_the_last_one_cancels() {
 async fn only_interactive_queries_end_the_buffering_of_rows() {
     let demand = Demand::default();
     let (querier, writer) = (querier(Some(Ok(BODY))).await.with_demand(demand.clone()), demand.subscribe());
-    querier.for_rule().all_rows(SQL).await.unwrap();
+    querier.for_rule(Principal::system()).all_rows(SQL).await.unwrap();
     assert!(!writer.has_changed().unwrap());
     querier.all_rows(SQL).await.unwrap();
     assert!(writer.has_changed().unwrap());
@@ -181,7 +181,7 @@ async fn an_unread_result_holds_its_slot_until_it_is_dropped_or_times_out() {
 async fn rules_run_while_readers_hold_every_slot() {
     let querier = querier(Some(Ok(BODY))).await;
     let mut unread = querier.query::<Value>(SQL, &NOW).await.unwrap();
-    assert_eq!(querier.for_rule().all_rows(SQL).await.unwrap().len(), 3);
+    assert_eq!(querier.for_rule(Principal::system()).all_rows(SQL).await.unwrap().len(), 3);
     assert_eq!(unread.collect().await.unwrap().len(), 3, "the rule did not wait for this one's timeout");
 }
 

@@ -7,7 +7,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use metaflow_api::alerts::{Change, Language, Receiver, Rule, Silence};
-use metaflow_query::language::Matcher;
+use metaflow_query::language::{Matcher, Regex};
 use serde::de::DeserializeOwned;
 
 use crate::rules;
@@ -39,6 +39,8 @@ pub(crate) const RECEIVERS_MAX: usize = 8;
 pub(crate) const RECEIVER_NAME_BYTES_MAX: usize = 32;
 /// Matchers, comments and URLs.
 const TEXT_BYTES_MAX: usize = 2_048;
+/// The compiled matchers of one silence or receiver. Enough for a list of names of the maximum length.
+const MATCHERS_BYTES_MAX: usize = 256 << 10;
 
 /// What operators have configured, and the built-in rules.
 #[derive(Default)]
@@ -136,7 +138,9 @@ impl Matchers {
         };
         let invalid =
             |error| format!("expected matchers such as {{service=\"cart\"}} in {selector}: {error}");
-        metaflow_promql::api::selector(&selector).map(Self).map_err(invalid)
+        Regex::with_budget(MATCHERS_BYTES_MAX, || metaflow_promql::api::selector(&selector))
+            .map(Self)
+            .map_err(invalid)
     }
 
     pub fn accept(&self, labels: &Labels) -> bool {

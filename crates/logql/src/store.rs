@@ -19,7 +19,7 @@ use crate::{
     pipeline::{Stage, entry::Entry},
     syntax::LogQuery,
 };
-pub(crate) use columns::{Columns, TAG_PREFIX};
+pub(crate) use columns::Columns;
 
 /// The last time that the table can store.
 pub(crate) const TIME_NS_MAX: i64 = (u32::MAX as i64 - 1) * 1_000_000_000;

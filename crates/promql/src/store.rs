@@ -10,6 +10,7 @@ pub(crate) mod ingested;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use metaflow_query::language::TAG_PREFIX;
 use metaflow_query::language::{Backend, Block, Each, Error, Labels, Matcher, Read, tags};
 use metaflow_query::{ROWS_MAX, Selection, selection::TimeRange};
 use serde::Serialize;
@@ -18,9 +19,6 @@ use serde_json::Value;
 use crate::{Fetch, Series, Source};
 
 pub(crate) use exemplars::Exemplar;
-
-/// Starts the labels that tags provide, which keeps them apart from those that were sent.
-const TAG_PREFIX: &str = "metaflow_";
 
 /// Both kinds of series.
 #[derive(Clone, Copy)]

@@ -9,7 +9,7 @@ mod scanner;
 pub mod tags;
 
 pub use backend::{Backend, Block, Column, Each, Read, text, unexpected_row};
-pub use labels::{Labels, Matcher, NAME, Pattern};
+pub use labels::{Labels, Matcher, NAME, Pattern, TAG_PREFIX};
 pub use parameters::{Parameters, unescape_name};
 pub use regex::{Captures, Regex, SearchGuard};
 pub use scanner::{DEPTH_MAX, Scanner};

@@ -9,13 +9,20 @@ use metaflow_api::alerts::{Language, Rule};
 use metaflow_promql::Evaluation;
 use metaflow_promql::rules::{GroupData, into_series};
 use metaflow_query::language::{Backend, Error};
+use metaflow_quota::Principal;
+use tokio::sync::SemaphorePermit;
 
 use super::{Context, Source, base_url, checks, lock};
 use crate::clock;
 
+/// The principals of users' rules. With one for each group, an editor could evade a suspension.
+const SQL_RULES: &str = "rules:sql";
+const OTHER_RULES: &str = "rules";
+
 pub(super) struct Queries<'a, S> {
     pub(super) ctx: &'a Context<S>,
     pub(super) data: &'a Arc<Mutex<GroupData>>,
+    pub(super) is_builtin: bool,
     /// In Unix seconds, with the group's offset.
     pub(super) time: u32,
 }
@@ -40,7 +47,7 @@ impl<S: Source> Queries<'_, S> {
     }
 
     pub(super) async fn samples(&self, rule: &Rule) -> Result<Samples, String> {
-        let Context { source, inspector, fleet, queries, .. } = self.ctx;
+        let Context { source, inspector, fleet, .. } = self.ctx;
         let (text, time_ms) = (rule.query.clone(), self.time_ms());
         let (Evaluation { value, notes }, mut warnings) = match rule.language {
             Language::Promql => {
@@ -50,8 +57,8 @@ impl<S: Source> Queries<'_, S> {
                 self.read(move |_, backend| metaflow_logql::rules::evaluate(&text, time_ms, backend)).await?
             }
             Language::Sql => {
-                let _permit = queries.acquire().await;
-                return source.sql(&text, self.time).await;
+                let (principal, _permit) = self.admit(SQL_RULES).await;
+                return source.sql(principal, &text, self.time).await;
             }
             Language::Check => {
                 return checks::measure(Check::parse(&text)?, inspector, fleet, self.time).await;
@@ -92,8 +99,17 @@ impl<S: Source> Queries<'_, S> {
         &self,
         work: impl FnOnce(&mut GroupData, &dyn Backend) -> Result<T, Error> + Send + 'static,
     ) -> Result<(T, Vec<String>), String> {
-        let (_permit, data) = (self.ctx.queries.acquire().await, Arc::clone(self.data));
-        self.ctx.source.read(move |backend| work(&mut lock(&data), backend)).await
+        let ((principal, _permit), data) = (self.admit(OTHER_RULES).await, Arc::clone(self.data));
+        self.ctx.source.read(principal, move |backend| work(&mut lock(&data), backend)).await
+    }
+
+    /// Waits for a slot. Users' rules are charged to `name`, and never delay the built-in ones.
+    async fn admit(&self, name: &str) -> (Principal, Option<SemaphorePermit<'_>>) {
+        if self.is_builtin {
+            (Principal::system(), self.ctx.builtin_queries.acquire().await.ok())
+        } else {
+            (Principal::named(name), self.ctx.user_queries.acquire().await.ok())
+        }
     }
 }
 

@@ -95,7 +95,8 @@ impl<S: Source> Runner<S> {
         if !has_changed && slot(clock::seconds()) == slot(self.evaluated_at) {
             return true;
         }
-        let waits = !group.id.starts_with(BUILTIN) && first.is_some_and(|it| it.language != Language::Check);
+        let is_builtin = group.id.starts_with(BUILTIN);
+        let waits = !is_builtin && first.is_some_and(|it| it.language != Language::Check);
         let _permit = if waits { group.ctx.groups.acquire().await.ok() } else { None };
         let now = if has_changed { clock::seconds() } else { slot(clock::seconds()) };
         let is_on_schedule = !has_changed && first.is_some();
@@ -106,7 +107,7 @@ impl<S: Source> Runner<S> {
         self.evaluated_at = now;
         self.end_removed();
         let (rules, data) = (Arc::clone(&self.rules), Arc::clone(&self.data));
-        let queries = Queries { ctx: &group.ctx, data: &data, time: now.saturating_sub(offset) };
+        let queries = Queries { ctx: &group.ctx, data: &data, is_builtin, time: now.saturating_sub(offset) };
         self.recorded_ms = queries.time_ms();
         queries.prefetch(&rules).await;
         for rule in rules.iter() {

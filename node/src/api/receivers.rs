@@ -226,6 +226,10 @@ impl Receivers {
     }
 
     fn check_rate(&self, principal: &Principal) -> Result<(), Refusal> {
+        // Nothing would retry the samples of a recording rule.
+        if *principal == Principal::system() {
+            return Ok(());
+        }
         let checked = self.rate.check(principal, Instant::now().into_std());
         checked.map_err(|_| self.over_quota(principal, "bytes per second (receivers.sender_rate_max)"))
     }

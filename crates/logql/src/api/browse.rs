@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use metaflow_query::language::TAG_PREFIX;
 use metaflow_promql::{Steps, api::Reply};
 use metaflow_query::language::{Error, Labels, SearchGuard, tags, unexpected_row};
 use metaflow_query::selection::{Aggregate, Expr, field};
@@ -15,7 +16,7 @@ use crate::{
         entry::{ERROR, ERROR_DETAILS, Entry, Origin},
         parsers::Parser,
     },
-    store::{Columns, Reader, TAG_PREFIX, total_bytes},
+    store::{Columns, Reader, total_bytes},
     syntax::LogQuery,
     units::Unit,
 };

@@ -8,6 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
+use metaflow_query::language::TAG_PREFIX;
 use metaflow_query::language::{Backend, Error, SearchGuard, tags, text, unexpected_row};
 use metaflow_query::selection::{Expr, Literal, Predicate, field};
 use serde_json::Value;
@@ -19,8 +20,6 @@ use crate::{
 
 /// The structured metadata that has its own columns.
 const DEDICATED: [&str; 5] = ["detected_level", "severity_number", "severity_text", "span_id", "trace_id"];
-/// Starts the labels that tags provide.
-pub(crate) const TAG_PREFIX: &str = "metaflow_";
 /// The label that tells tenants apart. It appears if a query names it, or reads several of them.
 const TENANT: &str = "__tenant_id__";
 /// The severity that the receivers give to the level name `critical`.

@@ -1,9 +1,10 @@
 //! The metrics that are computed from the agents' tables, and their labels.
 
+use metaflow_query::language::TAG_PREFIX;
 use metaflow_query::language::{Labels, NAME, tags};
 use metaflow_query::selection::{Aggregate, Arithmetic, Expr, ExprKind, Scalar, field};
 
-use super::{Metadata, TAG_PREFIX};
+use super::Metadata;
 
 /// The upper bounds of latency buckets in seconds, as Prometheus 3 writes them.
 const BOUNDS: [&str; 19] = [

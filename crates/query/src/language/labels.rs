@@ -12,6 +12,8 @@ use super::{Regex, SearchGuard};
 
 /// The label that holds the metric name.
 pub const NAME: &str = "__name__";
+/// Starts the labels that tags provide, which keeps them apart from those that were sent.
+pub const TAG_PREFIX: &str = "metaflow_";
 
 /// Label names and values, sorted by name. An empty value is the same as no label, except in LogQL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]

@@ -21,6 +21,8 @@ use crate::monitoring::offenses::Offenses;
 pub(super) const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Each tail runs a query or two per poll.
 const TAILS_MAX: usize = 20;
+/// Each parses all rules, silences and alerts.
+const ALERT_LISTS_MAX: usize = 4;
 const LOGINS_MAX: usize = 32;
 /// Five small entries a second after a burst of 1,000, which is well below what journald drops by default.
 const AUDIT_ENTRY_BYTES: usize = 32 << 10;
@@ -35,6 +37,8 @@ pub(crate) struct Quotas {
     pub(super) tails: Quota,
     pub(super) live_streams: Quota,
     pub(super) logins: Quota,
+    /// Its queue is bounded by `requests`.
+    pub(super) alert_lists: Pool,
     audit: Arc<RateLimiter>,
     offenses: Offenses,
 }
@@ -63,6 +67,7 @@ impl Quotas {
             tails: quota("log tails", TAILS_MAX),
             live_streams: quota("streams of live requests", tap::OBSERVERS_MAX),
             logins: quota("concurrent logins", LOGINS_MAX),
+            alert_lists: Pool::new(ALERT_LISTS_MAX).with_queue(usize::MAX),
             audit: Arc::new(RateLimiter::new(AUDIT_BYTES_PER_SECOND, AUDIT_BURST)),
             offenses: offenses.clone(),
         }

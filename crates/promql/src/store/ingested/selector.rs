@@ -1,5 +1,6 @@
 //! Lowers the matchers of a selector to conditions on the table `series`.
 
+use metaflow_query::language::TAG_PREFIX;
 use metaflow_query::language::{Error, Matcher, NAME, tags};
 use metaflow_query::{
     Selection,
@@ -7,7 +8,7 @@ use metaflow_query::{
 };
 
 use crate::source::SENDER;
-use crate::store::{Search, TAG_PREFIX, seconds};
+use crate::store::{Search, seconds};
 
 /// Further matchers only narrow by their own label, which keeps a statement within the budget for regular
 /// expressions.

@@ -19,7 +19,7 @@ use metaflow_actors::{
 use metaflow_query::{Export, Format, language::Parameters};
 use tokio::time::timeout;
 
-use crate::api::http::{RECEIVE_TIMEOUT, Services, api};
+use crate::api::http::{RECEIVE_TIMEOUT, Services, api, caller};
 use crate::api::receivers::credentials;
 use crate::clock;
 use crate::monitoring::metrics::QueryOutcome;
@@ -72,6 +72,7 @@ async fn serve(State(services): State<Services>, request: Request) -> Response {
             return exception(StatusCode::BAD_REQUEST, BAD_ARGUMENTS, &problem);
         }
     };
+    caller::set_description(&export.sql);
     let run = async |querier: Querier<Store>| querier.export(export, clock::seconds()).await;
     match api::with_querier_or(&services, refused, run).await {
         // Drivers show neither headers nor the status.

@@ -25,6 +25,7 @@ use metaflow_api::alerts::{
 };
 use metaflow_api::session::Role;
 use metaflow_api::{OptStatus, Unresponsive, endpoints as v1};
+use metaflow_query::language::Regex;
 use metaflow_wire::ForwardRequest;
 
 use crate::alerts;
@@ -32,6 +33,7 @@ use crate::api::http::middleware::authorization::Identity;
 use crate::api::http::{
     Services,
     api::{failure, json},
+    caller,
     middleware::forward::forward_request,
 };
 use crate::clock;
@@ -45,6 +47,7 @@ const LISTED_MAX: usize = 50_000;
 pub(crate) const NOT_LISTED: &str = "alerts are not listed";
 /// A file with thousands of rules.
 const CHANGE_BYTES_MAX: usize = 4 << 20;
+const CHANGE_REGEX_BYTES_MAX: usize = 4 * Regex::QUERY_BUDGET_BYTES;
 /// How much longer than its interval a rule may go without an evaluation before that is pointed out.
 const OVERDUE_SECONDS: u32 = 120;
 
@@ -79,6 +82,7 @@ async fn show(
 }
 
 pub(crate) async fn gather(services: &Services, fleet: &Fleet) -> Result<Alerting, String> {
+    let lease = services.quotas.alert_lists.acquire(&caller::principal()).await;
     let view = services.cluster.view();
     let members: Vec<&Member> = view.live().collect();
     let responses = join_all(members.iter().map(|member| report(services, member))).await;
@@ -91,7 +95,10 @@ pub(crate) async fn gather(services: &Services, fleet: &Fleet) -> Result<Alertin
         }
     }
     let settings = settings::copy(&fleet.dictionary.records().settings().borrow());
-    let work = move || Alerting { missing, ..combine(&settings, &reports, clock::seconds()) };
+    let work = move || {
+        let _lease = lease;
+        Alerting { missing, ..combine(&settings, &reports, clock::seconds()) }
+    };
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())
 }
 
@@ -197,7 +204,8 @@ async fn apply(fleet: &Fleet, change: Change) -> Result<ChangeResponse, ChangeEr
     let work = move || {
         let (mut plan, random) = (Plan::default(), (clock::nanoseconds() / 1_000) as u16);
         let written = records.update_settings(|kept| {
-            plan = settings::plan(kept, &change, clock::seconds(), random).map_err(ChangeError::Invalid)?;
+            let validate = || settings::plan(kept, &change, clock::seconds(), random);
+            plan = Regex::with_budget(CHANGE_REGEX_BYTES_MAX, validate).map_err(ChangeError::Invalid)?;
             Ok::<_, ChangeError>(std::mem::take(&mut plan.writes))
         })?;
         Ok::<_, ChangeError>((plan, written))

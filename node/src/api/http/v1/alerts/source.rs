@@ -11,6 +11,7 @@ use metaflow_intake_server::Backend as _;
 use metaflow_promql::Series;
 use metaflow_query::language::{Backend, Error, NAME};
 use metaflow_query::{Compiled, ROWS_DEFAULT, Request};
+use metaflow_quota::Principal;
 use metaflow_schema::native_histogram::NativeHistogram;
 use metaflow_wire::ForwardRequest;
 use serde::Deserialize;
@@ -19,6 +20,7 @@ use serde_json::Value;
 use crate::alerts::Source;
 use crate::api::http::compat::prometheus::{Blocking, classify, evaluate};
 use crate::api::http::{Services, handle_forwarded, local_routes};
+use crate::api::receivers::Sender;
 
 /// The sender of recorded series. It is the same on all nodes, and gives them the tags of none.
 const SENDER: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
@@ -41,10 +43,11 @@ struct Finding {
 impl Source for Services {
     async fn read<T: Send + 'static>(
         &self,
+        principal: Principal,
         work: impl FnOnce(&dyn Backend) -> Result<T, Error> + Send + 'static,
     ) -> Result<(T, Vec<String>), String> {
         let missing = MissingShards::default();
-        let querier = self.querier.require()?.for_rule().recording(&missing);
+        let querier = self.querier.require()?.for_rule(principal).recording(&missing);
         let work = move |backend: &Blocking| Some(work(backend));
         let result =
             evaluate(self, querier.clone(), None, work).await.map_err(|failure| classify(&failure).3)?;
@@ -59,7 +62,8 @@ impl Source for Services {
                 let group = Group { series: some.iter().map(as_sent).collect(), ..Group::default() };
                 Ok(Batch { groups: vec![group], ..Batch::default() })
             };
-            let stored = self.receivers.require()?.store(Protocol::RemoteWrite, SENDER.into(), decode).await;
+            let sender = Sender { address: SENDER.into(), principal: Principal::system() };
+            let stored = self.receivers.require()?.store(Protocol::RemoteWrite, sender, decode).await;
             let (_, rejected) = stored.map_err(|refusal| refusal.to_string())?;
             if !rejected.is_empty() {
                 result = Err(rejected.to_string());
@@ -68,9 +72,9 @@ impl Source for Services {
         result
     }
 
-    async fn sql(&self, query: &str, time: u32) -> Result<Samples, String> {
+    async fn sql(&self, principal: Principal, query: &str, time: u32) -> Result<Samples, String> {
         let missing = MissingShards::default();
-        let querier = self.querier.require()?.for_rule().recording(&missing);
+        let querier = self.querier.require()?.for_rule(principal).recording(&missing);
         let request = Request { database: None, now_seconds: time, timezone: None, is_distributed: false };
         let (query, limit) = without_default_limit(query, &request);
         let mut rows = querier.query::<Vec<Value>>(&query, &request).await.map_err(|it| it.to_string())?;
