@@ -11,7 +11,7 @@ use metaflow_schema::{
     address::ip_cell_from_bytes,
     column::{Field, Offsets},
     enums::Kind,
-    origin::Origin,
+    origin::{Origin, SpanNames},
     tables::sides::{ORIGIN, SERVER_IP, SERVER_PORT},
     texts::StringColumn,
 };
@@ -74,6 +74,10 @@ impl BatchColumns {
 
     pub(super) fn origin(&self, index: u64) -> Origin<'_> {
         Origin::decode(self.string(index))
+    }
+
+    pub(super) fn span_names(&self, index: u64) -> SpanNames<'_> {
+        SpanNames::decode(self.string(index))
     }
 
     /// The distinct origins.

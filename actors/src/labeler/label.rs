@@ -2,7 +2,8 @@
 //! their table.
 
 use metaflow_schema::{
-    ColumnData, Role, Rows, Table, enums::Kind, rows::SchemaMismatch, service::Qualifiers, tags::Tags,
+    ColumnData, Role, Rows, Table, enums::Kind, origin::SpanNames, rows::SchemaMismatch, service::Qualifiers,
+    tags::Tags,
 };
 use metaflow_wire as wire;
 
@@ -171,10 +172,10 @@ impl<N: IdResolver> Input<'_, N> {
         let (snapshot, agent_id, second) =
             (self.snapshot, self.id.agent_id, sides::last_second(table, filled));
         let elsewhere = remote.environments();
-        let identify = &mut |tags: Tags, reported: Qualifiers<'_>| {
+        let identify = &mut |tags: Tags, reported: Qualifiers<'_>, names: SpanNames<'_>| {
             let environment = elsewhere.get(&tags.host_id).copied();
             let environment = environment.unwrap_or_else(|| snapshot.environment(tags.host_id));
-            services.identify(tags, Context { environment, reported })
+            services.identify(tags, Context { environment, reported, names })
         };
         if batch.has_origins() {
             let container_id = &|id: &str| self.names.existing_id(Kind::Container, id);

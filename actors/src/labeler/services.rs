@@ -11,7 +11,7 @@
 use std::sync::{Mutex, PoisonError};
 
 use foldhash::{HashMap, HashSet};
-use metaflow_schema::{enums::Kind, service::Qualifiers, tags::Tags};
+use metaflow_schema::{enums::Kind, origin::SpanNames, service::Qualifiers, tags::Tags};
 
 use super::{Snapshot, named_services::Definition};
 use crate::metadata::dictionary::{self, Dictionary, OTHER};
@@ -28,6 +28,8 @@ pub struct Context<'a> {
     pub environment: &'a str,
     /// From its own telemetry.
     pub reported: Qualifiers<'a>,
+    /// What spans call this side.
+    pub names: SpanNames<'a>,
 }
 
 /// The last step of labeling one side of a row.
@@ -138,29 +140,59 @@ impl<N: IdResolver<Error = dictionary::Error>> BatchServices<'_, N> {
         }
         Ok(id)
     }
-}
 
-impl<N: IdResolver<Error = dictionary::Error>> Identify for BatchServices<'_, N> {
-    fn identify(&mut self, tags: Tags, Context { environment, reported }: Context<'_>) -> Tags {
+    /// Fills in what only spans know.
+    fn named(&mut self, mut tags: Tags, context: Context<'_>) -> Result<Tags, dictionary::Error> {
+        let SpanNames { pod, pod_namespace, instance, peer, is_dependency } = context.names;
+        let names = self.names;
+        let id = |kind, name| names.ids(&[(kind, name)]).map(|ids| ids.first().copied().unwrap_or(0));
+        let is_service = metaflow_schema::service::KINDS.iter().any(|it| *it as u8 == tags.auto_service_type);
+        if !peer.is_empty() && !is_service {
+            (tags.auto_service_type, tags.auto_service_id) =
+                (Kind::AppService as u8, id(Kind::AppService, peer)?);
+            // A guess at the qualifiers of a service that reports its own would make its name ambiguous.
+            if !is_dependency {
+                return Ok(tags);
+            }
+        }
+        let mut tags = self.qualified(tags, context)?;
+        if tags.pod_id == 0 && !pod.is_empty() {
+            (tags.pod_id, tags.pod_ns_id) = (id(Kind::Pod, pod)?, id(Kind::PodNs, pod_namespace)?);
+            (tags.auto_instance_type, tags.auto_instance_id) = (Kind::Pod as u8, tags.pod_id);
+        } else if tags.pod_id == 0 && tags.process_id == 0 && !instance.is_empty() {
+            (tags.auto_instance_type, tags.auto_instance_id) =
+                (Kind::AppInstance as u8, id(Kind::AppInstance, instance)?);
+        }
+        Ok(tags)
+    }
+
+    fn qualified(
+        &mut self,
+        tags: Tags,
+        Context { environment, reported, names: _ }: Context<'_>,
+    ) -> Result<Tags, dictionary::Error> {
         let of_host = Qualifiers { environment, namespace: "" };
         let (kind, outer) = match Kind::from_number(tags.auto_service_type) {
             Some(Kind::AppService) => (Kind::AppService, of_host.or(reported)),
             Some(kind @ (Kind::Process | Kind::Unit | Kind::Service)) => (kind, of_host),
-            _ => return tags,
+            _ => return Ok(tags),
         };
         let key = (kind, tags.auto_service_id, tags.pod_ns_id, outer.key(""));
-        let id = match self.known.get(&key).map_or_else(|| self.id(kind, &tags, outer), |id| Ok(*id)) {
-            Ok(id) => id,
-            Err(error) => {
-                self.error = Some(error);
-                return tags;
-            }
-        };
+        let id = self.known.get(&key).map_or_else(|| self.id(kind, &tags, outer), |id| Ok(*id))?;
         self.known.insert(key, id);
         // The instance would otherwise be displayed as the namesake without an environment.
         let is_instance =
             (tags.auto_instance_type, tags.auto_instance_id) == (kind as u8, tags.auto_service_id);
         let auto_instance_id = if is_instance { id } else { tags.auto_instance_id };
-        Tags { auto_service_id: id, auto_instance_id, ..tags }
+        Ok(Tags { auto_service_id: id, auto_instance_id, ..tags })
+    }
+}
+
+impl<N: IdResolver<Error = dictionary::Error>> Identify for BatchServices<'_, N> {
+    fn identify(&mut self, tags: Tags, context: Context<'_>) -> Tags {
+        self.named(tags, context).unwrap_or_else(|error| {
+            self.error = Some(error);
+            tags
+        })
     }
 }

@@ -8,6 +8,7 @@ use metaflow_schema::{
     ColumnData, Role, Table,
     address::ip_cell,
     enums::{Kind, ObservationPoint},
+    origin::SpanNames,
     service::Qualifiers,
     tables::sides::{
         CLIENT_IP, CLIENT_PID, DIALED_IP, DIALED_PORT, OBSERVATION_POINT, PID, PROTOCOL, SERVER_IP,
@@ -25,7 +26,7 @@ use super::{
 };
 
 /// Completes the identity of a peer's service, given what its own telemetry says.
-type Complete<'a> = dyn FnMut(Tags, Qualifiers<'_>) -> Tags + 'a;
+type Complete<'a> = dyn FnMut(Tags, Qualifiers<'_>, SpanNames<'_>) -> Tags + 'a;
 
 /// Identifies a peer by the batch's own indexes and numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -70,7 +71,7 @@ pub(super) fn resolve(
         let is_server = side == tags::RowSide::Server;
         let dialed = ServerAddress { ip: address(dialed.0), port: dialed.1, ip_protocol };
         let tags = finder.find_dialed(&Peer { ip: address(own), pid, is_server, server }, &dialed);
-        identify(tags, Qualifiers::default())
+        identify(tags, Qualifiers::default(), SpanNames::default())
     };
     // The casts below are lossless: all values are within their limits.
     match side {
@@ -104,7 +105,7 @@ pub(super) fn resolve(
             let keys = (0..batch.rows).map(|row| Key { pid: pids.at(row) as u32, ..Key::default() });
             let find_process = |key: &Key| {
                 let side = Peer { ip, pid: key.pid, is_server: false, server: ServerAddress::default() };
-                let tags = identify(finder.find(&side), Qualifiers::default());
+                let tags = identify(finder.find(&side), Qualifiers::default(), SpanNames::default());
                 // Keep the PID even if the process exited before the agent reported it.
                 Tags { pid: key.pid, ..tags }
             };
@@ -115,7 +116,7 @@ pub(super) fn resolve(
 }
 
 /// Appends the tag columns of rows from third-party telemetry. They describe the source, except for the
-/// client of a row that is derived from server spans. Also fills in the peer's service on spans.
+/// other side of a row that is derived from spans. Also fills in the peer on spans.
 pub(super) fn resolve_origins(
     finder: &OriginResolver<'_>,
     identify: &mut Complete<'_>,
@@ -131,36 +132,51 @@ pub(super) fn resolve_origins(
             None => ColumnData::U32(vec![0; batch.rows]),
         };
     let points = batch.numbers("observation_point", OBSERVATION_POINT, u8::MAX.into())?;
-    let clients = batch.indexes("client_ip", CLIENT_IP, addresses.len())?;
     let ports = batch.numbers("server_port", SERVER_PORT, u16::MAX.into())?;
-    let mut find = |&(origin, service, peer): &(u64, u32, Option<(u64, u64)>)| match peer {
-        None => {
-            let origin = batch.origin(origin);
-            identify(finder.source(&origin, service), origin.qualifiers)
-        }
-        Some((at, port)) => {
-            let server = ServerAddress { ip: address(at), port: port as u16, ip_protocol: 6 };
-            let peer = Peer { ip: server.ip, pid: 0, is_server: port != 0, server };
-            identify(finder.peer(&batch.origin(origin), &peer), Qualifiers::default())
-        }
+    let mut find = |&(origin, service, peer): &(u64, u32, Option<(u64, u64)>)| {
+        let (names, origin) = (batch.span_names(origin), batch.origin(origin));
+        let Some((at, port)) = peer else {
+            return identify(
+                finder.source(&origin, service),
+                origin.qualifiers,
+                SpanNames { peer: "", ..names },
+            );
+        };
+        let server = ServerAddress { ip: address(at), port: port as u16, ip_protocol: 6 };
+        let peer = Peer { ip: server.ip, pid: 0, is_server: port != 0, server };
+        // Namespaces share their databases and queues, but environments do not.
+        let qualifiers = Qualifiers { namespace: "", ..origin.qualifiers };
+        identify(finder.peer(&origin, &peer), qualifiers, SpanNames { pod: "", instance: "", ..names })
     };
-    let is_at = |row, point: ObservationPoint| points.at(row) == point as u64;
+    let is_client = |row| points.at(row) == ObservationPoint::ClientApp as u64;
+    let port = |row| if is_client(row) { ports.at(row) } else { 0 };
     for (side, _) in table.sides {
+        let (reporter, peers) = match side {
+            tags::RowSide::Server => (ObservationPoint::ClientApp, ("server_ip", SERVER_IP)),
+            _ => (ObservationPoint::ServerApp, ("client_ip", CLIENT_IP)),
+        };
+        let peers = batch.indexes(peers.0, peers.1, addresses.len())?;
         // The address index and port, if this side is not the source.
-        let is_peer = |row| *side == tags::RowSide::Client && is_at(row, ObservationPoint::ServerApp);
-        let peer = |row| is_peer(row).then(|| (clients.at(row), 0));
+        let is_peer = |row| *side != tags::RowSide::Process && points.at(row) == reporter as u64;
+        let peer = |row| is_peer(row).then(|| (peers.at(row), port(row)));
         let keys = (0..batch.rows).map(|row| (origins.at(row), services.number(row) as u32, peer(row)));
         expand(keys, &mut find, out);
     }
-    let position = |name| table.columns().iter().position(|column| column.name == name);
-    if let Some((kinds, ids)) = position("peer_service_type").zip(position("peer_service_id")) {
+    if table.field("peer_ip").is_some() {
         let peers = batch.indexes("peer_ip", PEER_IP, addresses.len())?;
-        let port = |row| if is_at(row, ObservationPoint::ClientApp) { ports.at(row) } else { 0 };
         let keys = (0..batch.rows).map(|row| (origins.at(row), 0, Some((peers.at(row), port(row)))));
         let (distinct, of_row) = find_distinct(keys, find);
-        let tags = || of_row.iter().map(|at| &distinct[*at as usize]);
-        out[kinds] = ColumnData::U8(tags().map(|tags| tags.auto_service_type).collect());
-        out[ids] = ColumnData::U32(tags().map(|tags| tags.auto_service_id).collect());
+        for (column, cells) in table.columns().iter().zip(out) {
+            let tags = of_row.iter().map(|at| &distinct[*at as usize]);
+            *cells = match column.name.as_str() {
+                "peer_service_type" => ColumnData::U8(tags.map(|it| it.auto_service_type).collect()),
+                "peer_service_id" => ColumnData::U32(tags.map(|it| it.auto_service_id).collect()),
+                "peer_instance_type" => ColumnData::U8(tags.map(|it| it.auto_instance_type).collect()),
+                "peer_instance_id" => ColumnData::U32(tags.map(|it| it.auto_instance_id).collect()),
+                "peer_host_id" => ColumnData::U32(tags.map(|it| it.host_id).collect()),
+                _ => continue,
+            };
+        }
     }
     Ok(())
 }

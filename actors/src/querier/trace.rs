@@ -4,7 +4,7 @@
 //! assembly, which does no I/O. Rounds, rows and the time window are bounded. Rows that turn out to be
 //! unconnected to the seed are dropped.
 //!
-//! Application spans come from `spans`. The request log's row for a server span only serves to find its trace
+//! Application spans come from `spans`. The request log's row for a span only serves to find its trace
 //! by a connection, and stands in for the span while that is not stored.
 
 mod application;
@@ -12,6 +12,7 @@ mod assemble;
 mod clock;
 mod keys;
 mod link;
+mod locate;
 mod names;
 mod row;
 mod stored_span;
@@ -99,12 +100,17 @@ impl<S: QueryBackend> Querier<S> {
             }
             Seed::Row(id) => {
                 let from = id.start_time / 1_000_000;
-                let span = TimeSpan { from, to: from + ROW_SECONDS_MAX };
-                if let Some(key) = id.span_key() {
-                    self.look_up_spans(field("span_key").equals(key), span, now_seconds, &mut found).await?;
+                for span in [TimeSpan { from, to: from + ROW_SECONDS_MAX }, span] {
+                    if let Some(key) = id.span_key() {
+                        self.look_up_spans(field("span_key").equals(key), span, now_seconds, &mut found)
+                            .await?;
+                    }
+                    self.look_up(vec![keys::lookup(id.predicate(), span)], now_seconds, &mut found, |_| true)
+                        .await?;
+                    if !found.rows.is_empty() {
+                        break;
+                    }
                 }
-                self.look_up(vec![keys::lookup(id.predicate(), span)], now_seconds, &mut found, |_| true)
-                    .await?;
             }
         }
         let mut rows = loop {

@@ -450,7 +450,7 @@ async fn services_use_the_servers_figures_and_edges_the_clients() {
 }
 
 #[tokio::test]
-async fn a_span_that_two_nodes_stored_counts_once() {
+async fn a_span_that_two_nodes_stored_is_two_rows_of_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     // Two spans, one of them resent, and two observed requests on one flow.
@@ -459,10 +459,10 @@ async fn a_span_that_two_nodes_stored_counts_once() {
     let columns = "time, signal_source, app_service_id, agent_id, flow_id";
     store.rows(&format!("INSERT INTO flow_log.l7_flow_log ({columns}) VALUES {rows}")).await.unwrap();
     for (query, expected) in [
-        ("Count(row) FROM l7_flow_log WHERE signal_source = 'otel'", "2"),
-        ("app_service_id, Count(row) FROM l7_flow_log GROUP BY 1", "0 2 1 2"),
-        ("Count(row) FROM l7_flow_log WHERE signal_source = 'otel' GROUP BY auto_service_0", "2"),
-        ("count() FROM (SELECT flow_id FROM l7_flow_log WHERE app_service_id = 1)", "2"),
+        ("Count(row) FROM l7_flow_log WHERE signal_source = 'otel'", "3"),
+        ("app_service_id, Count(row) FROM l7_flow_log GROUP BY 1", "0 2 1 3"),
+        ("Count(row) FROM l7_flow_log WHERE signal_source = 'otel' GROUP BY auto_service_0", "3"),
+        ("count() FROM (SELECT flow_id FROM l7_flow_log WHERE app_service_id = 1)", "3"),
         ("agent_id, Count(row) FROM l7_flow_log WHERE app_service_id = 1 GROUP BY 1", "1 2 2 1"),
     ] {
         assert_eq!(
@@ -499,7 +499,8 @@ async fn server_spans_count_only_where_no_agent_observes_the_service() {
     // The service and its host, an observation, and whether that counts.
     let cases = [
         (named, 1, 0, span, 10, true),
-        (named, 2, 9, span, 10, false),
+        // The host's agent observes nothing on its port.
+        (named, 2, 9, span, 10, true),
         (process, 3, 9, span, 10, true),
         // The agent stamps the request in the minute before the span's, and is gone later.
         (process, 4, 9, ServerProcess, 59, true),

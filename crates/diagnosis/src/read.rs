@@ -212,7 +212,12 @@ fn sum(metric: &str) -> Aggregate {
 /// A selection of [`Keyed`] rows, to which the caller adds the keys.
 fn requests(table: &str, range: TimeRange) -> Selection {
     // Where there is an agent, it has the same requests as the spans, which may be sampled.
-    let is_unobserved = Predicate::Exists(field("host_id_1")).negated();
+    let is_unobserved = Predicate::Any(vec![
+        Predicate::Exists(field("host_id_1")),
+        field("span_role").equals("call"),
+        Predicate::All(vec![observed_by(Side::Client), Predicate::Exists(field("host_id_0"))]),
+    ])
+    .negated();
     Selection::new(table)
         .range(range)
         .filter(Predicate::Any(vec![observed_by_agents(), is_unobserved]))
@@ -225,9 +230,9 @@ fn observed_by_agents() -> Predicate {
 
 /// The rows of one side. An interface between the two counts as the client's.
 fn observed_by(side: Side) -> Predicate {
-    use ObservationPoint::{Client, ClientProcess, Local, Rest, Server, ServerApp, ServerProcess};
+    use ObservationPoint::{Client, ClientApp, ClientProcess, Local, Rest, Server, ServerApp, ServerProcess};
     let points: &[ObservationPoint] = match side {
-        Side::Client => &[Rest, Client, ClientProcess],
+        Side::Client => &[Rest, Client, ClientProcess, ClientApp],
         Side::Server => &[Server, ServerProcess, Local, ServerApp],
     };
     field("observation_point").is_in(points.iter().map(|point| *point as u8))

@@ -3,29 +3,28 @@
 use std::{borrow::Cow, collections::HashMap, sync::Arc};
 
 use metaflow_actors::store::TagValue;
-use metaflow_schema::{ColumnData, Rows, enums::Kind};
+use metaflow_schema::{ColumnData, Rows, catalog::RESOURCE_ATTRIBUTES, enums::Kind};
 
 /// A kind and an ID. The ID 0 stands for no value.
 pub(super) type Key = (u8, u32);
 pub(super) type Names = HashMap<Key, Arc<TagValue>>;
 
-/// Each tag's kind, its label as in PromQL, and its OpenTelemetry attribute. Its column is named after the
-/// label.
-const TAGS: [(Kind, &str, &str); 14] = [
-    (Kind::Az, "az", "cloud.availability_zone"),
-    (Kind::Chost, "chost", "metaflow.chost"),
-    (Kind::Container, "container", "container.name"),
-    (Kind::Host, "host", "host.name"),
-    (Kind::Pod, "pod", "k8s.pod.name"),
-    (Kind::PodCluster, "pod_cluster", "k8s.cluster.name"),
-    (Kind::PodGroup, "pod_group", "metaflow.pod_group"),
-    (Kind::PodNode, "pod_node", "k8s.node.name"),
-    (Kind::PodNs, "pod_ns", "k8s.namespace.name"),
-    (Kind::PodService, "pod_service", "k8s.service.name"),
-    (Kind::Process, "process", "process.executable.name"),
-    (Kind::Region, "region", "cloud.region"),
-    (Kind::Subnet, "subnet", "metaflow.subnet"),
-    (Kind::Vpc, "vpc", "metaflow.vpc"),
+/// Each tag's kind, and its label as in PromQL. Its column is named after the label.
+const TAGS: [(Kind, &str); 14] = [
+    (Kind::Az, "az"),
+    (Kind::Chost, "chost"),
+    (Kind::Container, "container"),
+    (Kind::Host, "host"),
+    (Kind::Pod, "pod"),
+    (Kind::PodCluster, "pod_cluster"),
+    (Kind::PodGroup, "pod_group"),
+    (Kind::PodNode, "pod_node"),
+    (Kind::PodNs, "pod_ns"),
+    (Kind::PodService, "pod_service"),
+    (Kind::Process, "process"),
+    (Kind::Region, "region"),
+    (Kind::Subnet, "subnet"),
+    (Kind::Vpc, "vpc"),
 ];
 /// Custom tags: the kind of their resource, the prefix of its attributes, and what SQL puts before that.
 const CUSTOM: [(Kind, &str, &str); 3] =
@@ -51,7 +50,7 @@ pub(super) struct Tag<'a> {
 pub(super) fn columns(side: &str) -> Vec<String> {
     let service =
         ["app_service_id".to_owned(), format!("auto_service_type{side}"), format!("auto_service_id{side}")];
-    service.into_iter().chain(TAGS.map(|(_, label, _)| format!("{label}_id{side}"))).collect()
+    service.into_iter().chain(TAGS.map(|(_, label)| format!("{label}_id{side}"))).collect()
 }
 
 /// The IDs of one side of each row.
@@ -79,13 +78,13 @@ impl TagIds {
     }
 
     pub(super) fn resolve(self, names: &Names) -> Vec<Tag<'_>> {
-        let declared = TAGS.iter().map(|(_, label, attribute)| (*label, *attribute));
+        let declared = TAGS.iter().map(|(_, label)| (*label, *label));
         let mut tags = Vec::new();
-        for (at, (key, (label, attribute))) in
-            self.keys().zip(declared.chain([("service", "service.name")])).enumerate()
+        for (at, (key, (label, tag))) in
+            self.keys().zip(declared.chain([("service", "auto_service")])).enumerate()
         {
             let Some(TagValue { name, attributes }) = names.get(&key).map(Arc::as_ref) else { continue };
-            tags.push(Tag { label: label.into(), attribute: attribute.into(), value: name });
+            tags.push(Tag { label: label.into(), attribute: attribute(tag), value: name });
             for (_, prefix, before) in
                 CUSTOM.iter().filter(|(kind, ..)| at < TAGS.len() && *kind as u8 == key.0)
             {
@@ -98,5 +97,14 @@ impl TagIds {
         }
         tags.retain(|tag| !tag.value.is_empty());
         tags
+    }
+}
+
+/// OpenTelemetry's name for a tag, if it has exactly one.
+fn attribute(tag: &str) -> Cow<'static, str> {
+    let mut names = RESOURCE_ATTRIBUTES.iter().filter(|(_, known)| *known == tag);
+    match (names.next(), names.next()) {
+        (Some((name, _)), None) => (*name).into(),
+        _ => format!("metaflow.{tag}").into(),
     }
 }

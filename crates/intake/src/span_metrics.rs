@@ -1,147 +1,230 @@
-//! Aggregates server spans into rows of the request metrics, which queries use where no agent observes the
-//! service.
+//! Aggregates spans into rows of `span_metrics`, and into rows of the request metrics, which queries use
+//! where no agent observes those requests.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{borrow::Cow, collections::BTreeMap, net::IpAddr};
 
 use metaflow_intake_formats::Span;
 use metaflow_schema::{
-    enums::{ObservationPoint, ResponseStatus},
+    enums::{RequestClass, ResponseStatus, SpanRole},
     histogram::Histogram,
-    tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S},
+    tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, SPAN_METRICS_1M, SPAN_METRICS_1S},
 };
-use metaflow_wire::{Layout, layout, set_row};
+use metaflow_wire::{BatchBuilder, Layout, layout, set_row};
 
 use crate::{
     Conversion, Output,
     batches::Batches,
-    spans::{Request, TCP, receipt_key},
+    spans::{Origins, Request, TCP, column, receipt_key, set_peer},
 };
 
 /// Upper bound on a row's strings: names, the origin and the latency histogram.
 const ROW_BYTES: usize = 8 << 10;
 
-layout!(SecondRows = APPLICATION_MAP_1S);
-layout!(MinuteRows = APPLICATION_MAP_1M);
+layout!(RequestSeconds = APPLICATION_MAP_1S);
+layout!(RequestMinutes = APPLICATION_MAP_1M);
+layout!(SpanSeconds = SPAN_METRICS_1S);
+layout!(SpanMinutes = SPAN_METRICS_1M);
 
-pub(crate) struct SpanMetrics {
-    seconds: Aggregation<SecondRows>,
-    minutes: Aggregation<MinuteRows>,
+pub(crate) struct SpanMetrics<'a> {
+    request_seconds: Aggregation<RequestSeconds, RequestKey<'a>>,
+    request_minutes: Aggregation<RequestMinutes, RequestKey<'a>>,
+    span_seconds: Aggregation<SpanSeconds, SpanKey<'a>>,
+    span_minutes: Aggregation<SpanMinutes, SpanKey<'a>>,
 }
 
-struct Aggregation<L> {
-    /// The rows of the current source.
-    open: BTreeMap<Key, Totals>,
+struct Aggregation<L, K> {
+    /// The rows of the current source, by their time and key.
+    open: BTreeMap<(u32, K), Totals>,
     batches: Batches<L>,
+    seconds: std::ops::RangeInclusive<i64>,
 }
 
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
-    time: u32,
+/// What the spans of one row have in common.
+trait Key: Ord {
+    /// Sets the columns that only its tables have.
+    fn set<L: Layout>(
+        &self,
+        row: &mut BatchBuilder<L>,
+        totals: &Totals,
+        service: &str,
+        origins: &mut Origins<'_>,
+    );
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct RequestKey<'a> {
+    point: u8,
+    role: u8,
     protocol: u8,
-    client: Option<IpAddr>,
+    peer: Option<IpAddr>,
+    peer_name: Cow<'a, str>,
     server_port: u16,
-    domain: String,
-    endpoint: String,
+    domain: Cow<'a, str>,
+    endpoint: Cow<'a, str>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SpanKey<'a> {
+    kind: u8,
+    status: u8,
+    name: &'a str,
 }
 
 #[derive(Default)]
 struct Totals {
-    /// For the receipt; one for each request.
+    /// For the receipt.
     spans: Vec<u64>,
+    count: u32,
     client_errors: u32,
     server_errors: u32,
     duration_sum_us: u64,
-    duration_max_us: u64,
+    duration_max_us: u32,
     histogram: Histogram,
 }
 
-impl SpanMetrics {
-    pub(crate) fn new() -> Self {
-        Self { seconds: Aggregation::new(), minutes: Aggregation::new() }
+impl<'a> SpanMetrics<'a> {
+    pub(crate) fn new(conversion: &Conversion<'_>) -> Self {
+        Self {
+            request_seconds: Aggregation::new(conversion),
+            request_minutes: Aggregation::new(conversion),
+            span_seconds: Aggregation::new(conversion),
+            span_minutes: Aggregation::new(conversion),
+        }
     }
 
-    /// Counts a span of the current source. `key` identifies it.
-    pub(crate) fn add(&mut self, conversion: &Conversion<'_>, key: u64, span: &Span, request: &Request<'_>) {
-        self.seconds.add(conversion, key, span, request);
-        self.minutes.add(conversion, key, span, request);
+    /// Counts a span of the current source. `id` identifies it.
+    pub(crate) fn add(
+        &mut self,
+        conversion: &Conversion<'_>,
+        id: u64,
+        span: &'a Span,
+        request: &Request<'a>,
+    ) {
+        let key = SpanKey { kind: span.kind as u8, status: span.status as u8, name: &span.name };
+        self.span_seconds.add(conversion, id, span, request.status, key);
+        self.span_minutes.add(conversion, id, span, request.status, key);
+        if request.role == SpanRole::None || request.class != RequestClass::Regular {
+            return;
+        }
+        // Whether a call counts depends on its server's span, so edges read it from `spans`. Its row here
+        // shows queries and the rollup job where to look.
+        let detail =
+            |text: &Cow<'a, str>| if request.role == SpanRole::Call { "".into() } else { text.clone() };
+        let key = RequestKey {
+            point: request.point as u8,
+            role: request.role as u8,
+            protocol: request.protocol as u8,
+            peer: request.peer,
+            peer_name: request.peer_name.clone(),
+            server_port: request.server_port,
+            domain: detail(&request.domain),
+            endpoint: detail(&request.endpoint),
+        };
+        self.request_seconds.add(conversion, id, span, request.status, key.clone());
+        self.request_minutes.add(conversion, id, span, request.status, key);
     }
 
     /// Writes the rows of the spans that were added since the last call.
-    pub(crate) fn end_source(&mut self, service: &str, origin: &str) {
-        self.seconds.write(service, origin);
-        self.minutes.write(service, origin);
+    pub(crate) fn end_source(&mut self, service: &str, origins: &mut Origins<'_>) {
+        self.request_seconds.write(service, origins);
+        self.request_minutes.write(service, origins);
+        self.span_seconds.write(service, origins);
+        self.span_minutes.write(service, origins);
     }
 
     pub(crate) fn finish(self) -> impl Iterator<Item = Output> {
-        self.seconds.batches.finish().chain(self.minutes.batches.finish())
+        (self.request_seconds.batches.finish().chain(self.request_minutes.batches.finish()))
+            .chain(self.span_seconds.batches.finish().chain(self.span_minutes.batches.finish()))
     }
 }
 
-impl<L: Layout> Aggregation<L> {
-    fn new() -> Self {
-        Self { open: BTreeMap::new(), batches: Batches::new() }
+impl<L: Layout, K: Key> Aggregation<L, K> {
+    fn new(conversion: &Conversion<'_>) -> Self {
+        Self { open: BTreeMap::new(), batches: Batches::new(), seconds: conversion.time_range(L::TABLE) }
     }
 
-    fn add(&mut self, conversion: &Conversion<'_>, key: u64, span: &Span, request: &Request<'_>) {
+    fn add(&mut self, conversion: &Conversion<'_>, id: u64, span: &Span, status: ResponseStatus, key: K) {
         let second = span.end_ns.div_euclid(1_000_000_000);
-        let is_in_range = conversion.time_range(L::TABLE).contains(&second);
-        let Some(key) = receipt_key::<L>(conversion, key).filter(|_| is_in_range) else { return };
+        let is_in_range = self.seconds.contains(&second);
+        let Some(id) = receipt_key::<L>(conversion, id).filter(|_| is_in_range) else { return };
         let interval = L::TABLE.interval.unwrap_or(1);
-        let row = Key {
-            // The cast is lossless: seconds that are in range have 32 bits.
-            time: second as u32 / interval * interval,
-            protocol: request.protocol as u8,
-            client: request.peer,
-            server_port: request.server_port,
-            domain: request.domain.to_string(),
-            endpoint: request.endpoint.to_string(),
-        };
-        let totals = self.open.entry(row).or_default();
+        // The cast is lossless: seconds that are in range have 32 bits.
+        let totals = self.open.entry((second as u32 / interval * interval, key)).or_default();
         let duration_us = (span.end_ns / 1_000 - span.start_ns / 1_000).max(0).cast_unsigned();
-        totals.spans.push(key);
-        totals.client_errors += u32::from(request.status == ResponseStatus::ClientError);
-        totals.server_errors += u32::from(request.status == ResponseStatus::ServerError);
+        totals.spans.push(id);
+        totals.count += 1;
+        totals.client_errors += u32::from(status == ResponseStatus::ClientError);
+        totals.server_errors += u32::from(status == ResponseStatus::ServerError);
         totals.duration_sum_us = totals.duration_sum_us.saturating_add(duration_us);
-        totals.duration_max_us = totals.duration_max_us.max(duration_us);
+        totals.duration_max_us = totals.duration_max_us.max(u32::try_from(duration_us).unwrap_or(u32::MAX));
         totals.histogram.add(duration_us, 1);
     }
 
-    fn write(&mut self, service: &str, origin: &str) {
-        for (key, totals) in std::mem::take(&mut self.open) {
-            let Key { time, protocol, client, server_port, domain, endpoint } = key;
-            let Totals { spans, client_errors, server_errors, duration_sum_us, duration_max_us, histogram } =
-                totals;
-            let requests = u32::try_from(spans.len()).unwrap_or(u32::MAX);
-            // Queries recognize resent spans by it.
-            let checksum = spans.iter().fold(0_u32, |sum, key| sum.wrapping_add(*key as u32));
+    fn write(&mut self, service: &str, origins: &mut Origins<'_>) {
+        for ((time, key), totals) in std::mem::take(&mut self.open) {
             let open = self.batches.begin_row(time.into(), ROW_BYTES);
-            open.receipt.spans.extend(spans);
             set_row!(open.builder, {
                 time: time,
-                observation_point: ObservationPoint::ServerApp as u8,
-                origin: origin,
-                reported_service_id: service,
-                protocol: if server_port == 0 { 0 } else { TCP },
-                l7_protocol: protocol,
-                server_port: server_port,
-                request_domain_id: domain.as_str(),
-                endpoint_id: endpoint.as_str(),
-                request: requests,
-                response: requests,
-                request_checksum: checksum,
-                client_error: client_errors,
-                server_error: server_errors,
-                rrt_sum: duration_sum_us,
-                rrt_count: requests,
-                rrt_max: u32::try_from(duration_max_us).unwrap_or(u32::MAX),
-                rrt_histogram: histogram.to_string(),
-                ttlb_sum: duration_sum_us,
-                ttlb_count: requests,
-                ttlb_max: u32::try_from(duration_max_us).unwrap_or(u32::MAX),
+                // Queries recognize resent spans by it.
+                request_checksum: totals.spans.iter().fold(0_u32, |sum, id| sum.wrapping_add(*id as u32)),
+                rrt_sum: totals.duration_sum_us,
+                rrt_count: totals.count,
+                rrt_max: totals.duration_max_us,
+                rrt_histogram: totals.histogram.to_string(),
             });
-            if let Some(ip) = client {
-                set_row!(open.builder, { client_ip: ip });
-            }
+            key.set(&mut open.builder, &totals, service, origins);
+            open.receipt.spans.extend(totals.spans);
         }
+    }
+}
+
+impl Key for RequestKey<'_> {
+    fn set<L: Layout>(
+        &self,
+        row: &mut BatchBuilder<L>,
+        totals: &Totals,
+        service: &str,
+        origins: &mut Origins<'_>,
+    ) {
+        let Self { point, role, protocol, peer, ref peer_name, server_port, ref domain, ref endpoint } =
+            *self;
+        set_row!(row, {
+            observation_point: point,
+            span_role: role,
+            origin: origins.with_peer(peer_name, SpanRole::from_number(role).unwrap_or(SpanRole::None)),
+            reported_service_id: service,
+            protocol: if server_port == 0 { 0 } else { TCP },
+            l7_protocol: protocol,
+            server_port: server_port,
+            request_domain_id: &**domain,
+            endpoint_id: &**endpoint,
+            request: totals.count,
+            response: totals.count,
+            client_error: totals.client_errors,
+            server_error: totals.server_errors,
+            ttlb_sum: totals.duration_sum_us,
+            ttlb_count: totals.count,
+            ttlb_max: totals.duration_max_us,
+        });
+        set_peer(row, point, peer);
+    }
+}
+
+impl Key for SpanKey<'_> {
+    fn set<L: Layout>(
+        &self,
+        row: &mut BatchBuilder<L>,
+        _: &Totals,
+        service: &str,
+        origins: &mut Origins<'_>,
+    ) {
+        set_row!(row, {
+            origin: origins.with_peer("", SpanRole::None),
+            app_service_id: service,
+            service_name: service,
+            span_name: column(self.name),
+            span_kind: self.kind,
+            status_code: self.status,
+        });
     }
 }

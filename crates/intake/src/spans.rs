@@ -1,16 +1,18 @@
 //! Converts spans to rows of `spans`.
 //!
-//! A server span also yields a row of the request log and request metrics (`span_metrics`), which count where
-//! no agent observes its service.
+//! Each is also counted in `span_metrics`. One that serves a request, or calls a database or queue, yields a
+//! row of the request log, too, which counts where no agent observes that request.
 
 mod nested;
 mod request;
 
-use std::{borrow::Cow, collections::HashSet};
+use std::borrow::Cow;
 
+use foldhash::{HashMap, HashSet};
 use metaflow_intake_formats::{Group, Labels, ResourceDetails, Scope, Span};
 use metaflow_schema::{
-    enums::{L7Type, ObservationPoint, RequestClass, SignalSource, SpanKind},
+    enums::{L7Type, ObservationPoint, SignalSource, SpanKind, SpanRole},
+    origin::SpanNames,
     tables::{L7_FLOW_LOG, SPANS},
 };
 use metaflow_wire::{BatchBuilder, Layout, Map, layout, set_row};
@@ -19,15 +21,15 @@ use crate::{
     Conversion,
     batches::Batches,
     fingerprint, lock,
-    source::{self, Source},
+    source::{self, Source, first},
     span_metrics::SpanMetrics,
     with_resource,
 };
-pub(crate) use request::Request;
-use request::{COLUMN_BYTES_MAX, column};
+use request::COLUMN_BYTES_MAX;
+pub(crate) use request::{Request, column};
 
-/// Keys in each of two generations (9 MB each). A span has one for each table that it is added to.
-const RECENT_MAX: usize = 450_000;
+/// Keys in each of two generations (18 MB each). A span has one for each table that it is added to.
+const RECENT_MAX: usize = 900_000;
 /// Upper bound on the strings in the columns that repeat attributes.
 const COLUMNS_BYTES_MAX: usize = 8 * COLUMN_BYTES_MAX;
 pub(crate) const TCP: u8 = 6;
@@ -57,14 +59,48 @@ impl RecentSpans {
     }
 }
 
+/// The values of the batch field `origin` for one resource, which differ in the peer that they name.
+pub(crate) struct Origins<'a> {
+    source: String,
+    names: SpanNames<'a>,
+    /// By peer: services, and then databases and queues.
+    encoded: [HashMap<String, String>; 2],
+}
+
+impl<'a> Origins<'a> {
+    fn new(source: &Source<'_>, resource: &'a Labels) -> Self {
+        let names = SpanNames {
+            pod: first(resource, &["k8s.pod.name"]),
+            pod_namespace: first(resource, &["k8s.namespace.name"]),
+            instance: first(resource, &["service.instance.id", "container.name", "host.name"]),
+            ..SpanNames::default()
+        };
+        Self { source: source.origin(), names, encoded: Default::default() }
+    }
+
+    pub(crate) fn with_peer(&mut self, peer: &str, role: SpanRole) -> &str {
+        let is_dependency = matches!(role, SpanRole::Dependency | SpanRole::Consumer);
+        let known = &mut self.encoded[usize::from(is_dependency)];
+        if !known.contains_key(peer) {
+            known.insert(
+                peer.to_owned(),
+                SpanNames { peer, is_dependency, ..self.names }.encode(&self.source),
+            );
+        }
+        &known[peer]
+    }
+}
+
 pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
     let (mut spans, mut requests) = (Batches::<SpanRows>::new(), Batches::<RequestRows>::new());
-    let mut metrics = SpanMetrics::new();
+    let (mut metrics, mut seen) = (SpanMetrics::new(conversion), HashSet::default());
     let (sender, no_labels) = (source::sender(conversion), Labels::default());
     for group in groups.iter().filter(|group| !group.spans.is_empty()) {
         let source = Source::new(conversion.arrival.protocol, &sender, &group.resource, &no_labels);
-        let (origin, service) = (source.origin(), column(source.service));
-        let shared_bytes = origin.len() + group.resource.bytes() + group.resource_details.bytes();
+        let (mut origins, service) = (Origins::new(&source, &group.resource), column(source.service));
+        let shared_bytes = origins.with_peer("", SpanRole::None).len()
+            + group.resource.bytes()
+            + group.resource_details.bytes();
         for span in &group.spans {
             // Checked first, because JSON can take many times the memory.
             if !conversion.fits(nested::bytes_min(span), "a span") {
@@ -79,28 +115,30 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
             conversion.result.accepted.spans += 1;
             // With B3 propagation, a client and its server share a span ID.
             let key = fingerprint([span.trace_id.as_str(), &span.span_id, kind_name(span)]);
+            if !seen.insert(key) {
+                continue;
+            }
             let request = Request::of(span);
+            let origin = origins.with_peer(&request.peer_name, request.role);
             if let Some(row) = begin_row(conversion, &mut spans, key, second, bytes) {
-                set_row!(row, { span_key: key, app_service_id: &*service, origin: origin.as_str() });
+                set_row!(row, { span_key: key, app_service_id: &*service, origin: origin });
                 set_row!(row, { events: events, links: links });
                 set_sent(row, span);
                 set_source(row, group, &span.scope);
                 set_derived(row, &request);
             }
-            if request.point != ObservationPoint::ServerApp {
+            metrics.add(conversion, key, span, &request);
+            if matches!(request.role, SpanRole::None | SpanRole::Call) {
                 continue;
             }
             if let Some(row) = begin_row(conversion, &mut requests, key, second, bytes) {
-                set_row!(row, { flow_id: key, app_service_id: &*service, origin: origin.as_str() });
+                set_row!(row, { flow_id: key, app_service_id: &*service, origin: origin });
                 // Tells apart the requests on one connection, as sequence numbers do for agents.
                 set_row!(row, { request_id: key as u32 });
                 set_request(row, span, &group.resource, &request);
             }
-            if request.class == RequestClass::Regular {
-                metrics.add(conversion, key, span, &request);
-            }
         }
-        metrics.end_source(&service, &origin);
+        metrics.end_source(&service, &mut origins);
     }
     conversion.result.outputs.extend(spans.finish().chain(requests.finish()).chain(metrics.finish()));
 }
@@ -218,7 +256,15 @@ fn set_request(row: &mut BatchBuilder<RequestRows>, span: &Span, resource: &Labe
         protocol: if request.server_port == 0 { 0 } else { TCP },
         attributes: Map(attributes.map(|(name, value)| (lowercase(name), value))),
     });
-    if let Some(ip) = request.peer {
+    set_peer(row, request.point as u8, request.peer);
+}
+
+/// Sets the address of the side that did not report the span.
+pub(crate) fn set_peer<L: Layout>(row: &mut BatchBuilder<L>, point: u8, peer: Option<std::net::IpAddr>) {
+    let Some(ip) = peer else { return };
+    if point == ObservationPoint::ClientApp as u8 {
+        set_row!(row, { server_ip: ip });
+    } else {
         set_row!(row, { client_ip: ip });
     }
 }
@@ -227,6 +273,7 @@ fn set_request(row: &mut BatchBuilder<RequestRows>, span: &Span, resource: &Labe
 fn set_common<L: Layout>(row: &mut BatchBuilder<L>, request: &Request<'_>) {
     set_row!(row, {
         observation_point: request.point as u8,
+        span_role: request.role as u8,
         l7_protocol: request.protocol as u8,
         response_status: request.status as u8,
         response_code: request.code,

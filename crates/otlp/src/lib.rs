@@ -7,13 +7,13 @@ pub mod ids;
 pub mod messages;
 pub mod observed;
 pub mod reported;
-mod values;
+pub mod values;
 
 use std::collections::BTreeMap;
 
 use prost::Message as _;
 
-use messages::{KeyValue, Resource, ResourceSpans, Scope, ScopeSpans, Span, TracesData};
+use messages::{KeyValue, Resource, ResourceSpans, Scope, ScopeSpans, Span, TracesData, attribute};
 
 /// A span with its resource and scope.
 #[derive(Debug, Default)]
@@ -80,6 +80,6 @@ impl TracesBuilder {
 
 fn add_text(attributes: &mut Vec<KeyValue>, key: &str, value: &str) {
     if !value.is_empty() && attributes.iter().all(|attribute| attribute.key != key) {
-        attributes.push(KeyValue::new(key, messages::Value::String(value.to_owned())));
+        attributes.push(attribute(key, messages::Value::StringValue(value.to_owned())));
     }
 }

@@ -5,7 +5,7 @@ use metaflow_schema::enums::{L7Protocol, ObservationPoint, ResponseStatus, SpanK
 
 use crate::{
     Entry, ids,
-    messages::{KeyValue, Scope, Span, Status, Value},
+    messages::{KeyValue, Scope, Span, Status, Value, attribute},
 };
 
 /// A row of the request log, with its names resolved.
@@ -83,8 +83,8 @@ impl Request<'_> {
     }
 
     fn columns(&self, protocol: L7Protocol) -> Vec<KeyValue> {
-        let text = |text: &str| (!text.is_empty()).then(|| Value::String(text.to_owned()));
-        let number = |number| (number != 0).then_some(Value::Int(number));
+        let text = |text: &str| (!text.is_empty()).then(|| Value::StringValue(text.to_owned()));
+        let number = |number| (number != 0).then_some(Value::IntValue(number));
         let [client, server] = self.addresses.map(|address| text(address).filter(|_| address != "::"));
         let point = ObservationPoint::from_number(self.observation_point).map_or("", ObservationPoint::name);
         let mut all = vec![
@@ -108,6 +108,6 @@ impl Request<'_> {
                 ("http.response.status_code", number(self.response_code)),
             ]);
         }
-        all.into_iter().filter_map(|(key, value)| Some(KeyValue::new(key, value?))).collect()
+        all.into_iter().filter_map(|(key, value)| Some(attribute(key, value?))).collect()
     }
 }

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use crate::{
     Entry, ids,
-    messages::{Event, KeyValue, Link, Resource, Scope, Span, Status},
+    messages::{Event, KeyValue, Link, Resource, Scope, Span, Status, attribute},
     values,
 };
 
@@ -39,8 +39,6 @@ struct Item {
 pub fn entry(row: &impl Columns) -> Entry {
     let (text, count) = (|column| row.text(column).to_owned(), |column| row.number(column) as u32);
     let typed = |values, types| attributes(&row.map(values), &row.map(types));
-    // The column is empty if there are none.
-    let items = |column| serde_json::from_str::<Vec<Item>>(row.text(column)).unwrap_or_default().into_iter();
     let [end, duration] = ["time", "duration_ns"].map(|column| row.number(column).cast_unsigned());
     Entry {
         span: Span {
@@ -54,9 +52,9 @@ pub fn entry(row: &impl Columns) -> Entry {
             end_time_unix_nano: end,
             attributes: typed("attributes", "attribute_types"),
             dropped_attributes_count: count("dropped_attributes"),
-            events: items("events").map(event).collect(),
+            events: events(row.text("events")),
             dropped_events_count: count("dropped_events"),
-            links: items("links").map(link).collect(),
+            links: links(row.text("links")),
             dropped_links_count: count("dropped_links"),
             status: Some(Status { message: text("status_message"), code: row.number("status_code") as i32 }),
             flags: count("flags"),
@@ -64,6 +62,7 @@ pub fn entry(row: &impl Columns) -> Entry {
         resource: Resource {
             attributes: typed("resource", "resource_types"),
             dropped_attributes_count: count("resource_dropped_attributes"),
+            entity_refs: vec![],
         },
         resource_schema_url: text("resource_schema_url"),
         scope: Scope {
@@ -74,6 +73,21 @@ pub fn entry(row: &impl Columns) -> Entry {
         },
         scope_schema_url: text("scope_schema_url"),
     }
+}
+
+/// Decodes the column `events`.
+pub fn events(json: &str) -> Vec<Event> {
+    items(json).map(event).collect()
+}
+
+/// Decodes the column `links`.
+pub fn links(json: &str) -> Vec<Link> {
+    items(json).map(link).collect()
+}
+
+fn items(json: &str) -> impl Iterator<Item = Item> {
+    // The column is empty if there are none.
+    serde_json::from_str::<Vec<Item>>(json).unwrap_or_default().into_iter()
 }
 
 fn event(item: Item) -> Event {
@@ -96,8 +110,9 @@ fn link(item: Item) -> Link {
     }
 }
 
-fn attributes<T: Borrow<str> + Ord>(texts: &BTreeMap<T, T>, types: &BTreeMap<T, T>) -> Vec<KeyValue> {
+/// Combines a map of values with that of their types.
+pub fn attributes<T: Borrow<str> + Ord>(texts: &BTreeMap<T, T>, types: &BTreeMap<T, T>) -> Vec<KeyValue> {
     let pairs = texts.iter().map(|(key, text)| -> (&str, &str) { (key.borrow(), text.borrow()) });
     let kind = |key: &str| types.get(key).map_or("", Borrow::borrow);
-    pairs.map(|(key, text)| KeyValue::new(key, values::restore(text, kind(key)))).collect()
+    pairs.map(|(key, text)| attribute(key, values::restore(text, kind(key)))).collect()
 }

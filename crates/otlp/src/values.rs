@@ -6,13 +6,13 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::messages::{AnyValue, ArrayValue, KeyValue, KeyValueList, Value};
+use crate::messages::{AnyValue, ArrayValue, KeyValueList, Value, attribute};
 
 /// Twice what receivers accept. It bounds the stack for rows that were written in another way.
 const DEPTH_MAX: usize = 32;
 
 /// Text that does not have its type remains a string.
-pub(crate) fn restore(text: &str, kind: &str) -> Option<Value> {
+pub fn restore(text: &str, kind: &str) -> Option<Value> {
     let mut words = kind.split(' ');
     let value = match words.next().unwrap_or_default() {
         "empty" => return None,
@@ -23,15 +23,15 @@ pub(crate) fn restore(text: &str, kind: &str) -> Option<Value> {
         }
         kind => scalar(text, kind),
     };
-    value.or_else(|| Some(Value::String(text.to_owned())))
+    value.or_else(|| Some(Value::StringValue(text.to_owned())))
 }
 
 fn scalar(text: &str, kind: &str) -> Option<Value> {
     match kind {
-        "bool" => text.parse().ok().map(Value::Bool),
-        "int" => text.parse().ok().map(Value::Int),
-        "double" => text.parse().ok().map(Value::Double),
-        "bytes" => BASE64_STANDARD.decode(text).ok().map(Value::Bytes),
+        "bool" => text.parse().ok().map(Value::BoolValue),
+        "int" => text.parse().ok().map(Value::IntValue),
+        "double" => text.parse().ok().map(Value::DoubleValue),
+        "bytes" => BASE64_STANDARD.decode(text).ok().map(Value::BytesValue),
         _ => None,
     }
 }
@@ -52,16 +52,18 @@ impl Nested<'_> {
             b'n' => return Some(AnyValue::default()),
             b'[' => {
                 let elements: Vec<&RawValue> = serde_json::from_str(json).ok()?;
-                Value::Array(ArrayValue { values: elements.into_iter().map(inner).collect::<Option<_>>()? })
+                Value::ArrayValue(ArrayValue {
+                    values: elements.into_iter().map(inner).collect::<Option<_>>()?,
+                })
             }
             b'{' => {
                 let entries = serde_json::Deserializer::from_str(json).deserialize_map(Entries).ok()?;
-                let pairs = entries.into_iter().map(|(key, raw)| Some(KeyValue::new(key, inner(raw)?.value)));
-                Value::Map(KeyValueList { values: pairs.collect::<Option<_>>()? })
+                let pairs = entries.into_iter().map(|(key, raw)| Some(attribute(key, inner(raw)?.value)));
+                Value::KvlistValue(KeyValueList { values: pairs.collect::<Option<_>>()? })
             }
             b'"' => {
                 let text: String = serde_json::from_str(json).ok()?;
-                scalar(&text, noted).unwrap_or(Value::String(text))
+                scalar(&text, noted).unwrap_or(Value::StringValue(text))
             }
             _ => [noted, "bool", "int", "double"].into_iter().find_map(|kind| scalar(json, kind))?,
         };
@@ -93,7 +95,7 @@ mod tests {
         let deep = "[".repeat(20_000) + &"]".repeat(20_000);
         for (text, kind) in [("x", "int"), ("1", "future"), ("[1", "array"), ("", "map 1:"), (&deep, "array")]
         {
-            assert!(restore(text, kind) == Some(Value::String(text.to_owned())), "{text:.9} as {kind}");
+            assert!(restore(text, kind) == Some(Value::StringValue(text.to_owned())), "{text:.9} as {kind}");
         }
     }
 }

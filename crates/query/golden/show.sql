@@ -6,6 +6,7 @@
 -- event
 -- host
 -- telemetry
+-- flow_metrics
 
 --> SHOW TABLES
 -- name | database | datasources | description
@@ -25,6 +26,7 @@
 -- exemplars | telemetry | exemplars | Exemplars of third-party metrics
 -- logs | telemetry | logs | Log records and errors from applications
 -- spans | telemetry | spans | Spans from applications, as they were sent
+-- span_metrics | flow_metrics | span_metrics.1s,span_metrics.1m | Spans by service, name, kind and status
 
 --> SHOW TAG pod VALUES FROM application
 -- Tag value []

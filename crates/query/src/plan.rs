@@ -21,6 +21,7 @@ mod peers;
 pub(crate) mod query;
 pub(crate) mod range;
 mod row;
+mod spans;
 mod tag;
 mod value;
 
@@ -162,7 +163,6 @@ fn plan(
         let days = clock.store.retention.table_days(plan.table).unwrap_or(0);
         notes.push(format!("only the last {days} days are included, because {REASON}"));
     }
-    plan.registry.merges_spans = counting::counts_spans(&plan, is_aggregated) && !source.family.is_requests;
     *statement_budget = budget;
     Ok((plan, notes))
 }
@@ -197,7 +197,9 @@ impl<'a> Planner<'a> {
             .map(|order| self.ordering(order, group.as_deref(), must_be_selected))
             .collect::<Result<Vec<_>, _>>()?;
         self.check_order(&order)?;
+        self.needs.sorts_by_name = order.iter().any(|order| order.looked_up);
         let filter = self.read_rows(filters, filter)?;
+        let span_note = self.finish_spans(filter.as_ref());
         let Self { family, table, registry, outputs, needs, .. } = self;
         let plan = Plan {
             distinct,
@@ -214,7 +216,7 @@ impl<'a> Planner<'a> {
             offset,
         };
         let note = counting::log_note(family, &plan).filter(|_| needs.has_total);
-        Ok((plan, note))
+        Ok((plan, note.or(span_note)))
     }
 
     /// The other side is looked up for the rows within the limit, so the order must be known before that.

@@ -115,8 +115,8 @@ pub(crate) struct Registry {
     pub(crate) inputs: Vec<Sql>,
     /// Set if a listing shows the other side of its requests.
     pub(crate) other_side: Option<other_side::OtherSide>,
-    /// Whether a span that was stored several times is read once.
-    pub(crate) merges_spans: bool,
+    /// Set if a listing shows the clients of server spans.
+    pub(crate) callers: Option<counting::callers::ListedCallers>,
     /// A row filter applied to aggregates registered from now on. `None` means all rows.
     pub(crate) condition: Option<Sql>,
 }

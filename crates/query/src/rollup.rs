@@ -8,8 +8,8 @@ pub mod sides;
 
 use std::ops::Range;
 
-pub use crate::render::counting::Side;
 use crate::render::counting::{self, Seconds};
+pub use crate::render::counting::{Side, spans::Spans};
 pub use add_up::{Sources, add_up_minutes, add_up_period, copy_period, has_peers_to_name, sources_with_rows};
 
 /// How far the rollups reach, in Unix seconds.
@@ -55,6 +55,11 @@ impl Freshness {
 /// The condition that `time` is in a range of Unix seconds.
 pub fn within(range: &Range<u32>) -> String {
     counting::within(&seconds(range))
+}
+
+/// A statement whose second column is for [`Spans::parse`].
+pub fn find_spans(table: &metaflow_schema::Table, range: &Range<u32>) -> String {
+    Spans::preflight(table, &seconds(range), "1")
 }
 
 pub use counting::name as table_name;

@@ -11,7 +11,7 @@ mod predicate;
 use std::time::Duration;
 
 pub use call::Call;
-pub use expr::{Aggregate, Arithmetic, Expr, ExprKind, Literal, Name, Scalar, field};
+pub use expr::{Aggregate, Arithmetic, Expr, ExprKind, Literal, Name, Scalar, field, span_row_id};
 pub use predicate::{Operator, Predicate, Relation};
 
 use crate::ROWS_DEFAULT;
@@ -60,6 +60,8 @@ pub struct Selection {
     pub offset: u64,
     /// Leaves peers that were stored as addresses unnamed, so that only the selected columns are read.
     pub stored_tags: bool,
+    /// Leaves out the rows of `spans` that repeat an earlier request of their sender.
+    pub without_resent: bool,
 }
 
 /// An inclusive range of Unix seconds. `None` leaves that end open.
@@ -113,6 +115,7 @@ impl Selection {
             limit: ROWS_DEFAULT,
             offset: 0,
             stored_tags: false,
+            without_resent: false,
         }
     }
 

@@ -26,6 +26,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `endpoint_id` UInt32 COMMENT 'normalized path, RPC method or statement pattern' CODEC(T64, ZSTD(1)),
     `user_agent_id` UInt32 COMMENT 'user agent' CODEC(T64, ZSTD(1)),
     `app_service_id` UInt32 COMMENT 'service name that an application span was reported under' CODEC(T64, ZSTD(1)),
+    `span_role` UInt8 COMMENT 'what the span describes that the row is derived from' CODEC(T64, LZ4),
     `request_resource` String COMMENT 'request target, statement or command line (redacted)' CODEC(ZSTD(1)),
     `request_id` UInt64 COMMENT 'stream, statement or transaction ID' CODEC(T64, ZSTD(1)),
     `response_code` Int32 COMMENT 'protocol-specific status or error code' CODEC(T64, ZSTD(1)),

@@ -27,6 +27,7 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`application_map.1m`
     `ttlb_count` UInt32 COMMENT 'time to last byte, count' CODEC(T64, ZSTD(1)),
     `ttlb_max` UInt32 COMMENT 'time to last byte, maximum' CODEC(T64, ZSTD(1)),
     `reported_service_id` UInt32 COMMENT 'on rows that are computed from application spans, the service name that those were reported under' CODEC(T64, ZSTD(1)),
+    `span_role` UInt8 COMMENT 'what the span describes that the row is derived from' CODEC(T64, LZ4),
     `server_key` UInt64 COMMENT 'hash of the server\'s address, port and protocol on the wire' CODEC(ZSTD(1)),
     `client_key` UInt32 COMMENT 'hash of the client\'s address on the wire' CODEC(ZSTD(1)),
     `relay_server_key` UInt64 COMMENT 'server_key after NAT, if the observing host forwards the connection to another host' CODEC(ZSTD(1)),

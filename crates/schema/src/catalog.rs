@@ -125,8 +125,8 @@ pub const TABLE_ALIASES: &[(&str, &str)] = &[
     ("event", "process_event"),
 ];
 
-/// DeepFlow and OpenTelemetry aliases for tags, without the side suffix.
-pub const TAG_ALIASES: &[(&str, &str)] = &[
+/// OpenTelemetry's resource attributes and their tags, for SQL, TraceQL and the exporters.
+pub const RESOURCE_ATTRIBUTES: &[(&str, &str)] = &[
     ("host.name", "host"),
     ("container.name", "container"),
     ("service.name", "auto_service"),
@@ -145,6 +145,10 @@ pub const TAG_ALIASES: &[(&str, &str)] = &[
     ("k8s.cronjob.name", "pod_group"),
     ("process.pid", "pid"),
     ("process.executable.name", "process"),
+];
+
+/// DeepFlow's names for tags.
+const DEEPFLOW_TAGS: &[(&str, &str)] = &[
     ("tap_side", "observation_point"),
     ("vtap", "agent"),
     ("vtap_id", "agent_id"),
@@ -165,6 +169,10 @@ pub const TAG_ALIASES: &[(&str, &str)] = &[
     ("resource_gl2_id", "auto_service_id"),
     ("resource_gl2_type", "auto_service_type"),
 ];
+
+/// All aliases for tags, without the side suffix.
+pub static TAG_ALIASES: LazyLock<Vec<(&str, &str)>> =
+    LazyLock::new(|| [RESOURCE_ATTRIBUTES, DEEPFLOW_TAGS].concat());
 
 /// Metric aliases. DeepFlow displays these Chinese names, and its dashboards use them in filters.
 pub const METRIC_ALIASES: &[(&str, &str)] = &[
@@ -258,7 +266,7 @@ impl LogicalTable {
             return Lookup::One(tag);
         }
         let (base, side) = split_side(name);
-        let base = alias(TAG_ALIASES, base);
+        let base = alias(&TAG_ALIASES, base);
         if let Some(tag) = self.exact_tag(&format!("{base}{side}")) {
             return Lookup::One(tag);
         }
@@ -417,7 +425,7 @@ mod tests {
 
     #[test]
     fn alias_targets_exist() {
-        for (alias, name) in TAG_ALIASES {
+        for (alias, name) in &*TAG_ALIASES {
             let known = logical_tables().iter().any(|family| !matches!(family.tag(name), Lookup::Unknown));
             assert!(known, "{alias} leads to {name}");
         }

@@ -337,6 +337,8 @@ enumeration! {
         AppService = 21 "app_service",
         /// machine that runs virtual machines
         Hypervisor = 24 "hypervisor",
+        /// instance named by its own spans
+        AppInstance = 25 "app_instance",
         /// HTTP method, SQL verb, Redis command
         RequestType = 40 "request_type",
         /// host name, database
@@ -365,7 +367,10 @@ impl Kind {
     /// is displayed by its key.
     pub const fn has_keys(self) -> bool {
         (self as u8) < RESOURCE_KINDS_END
-            && !matches!(self, Self::Process | Self::Unit | Self::Agent | Self::AppService)
+            && !matches!(
+                self,
+                Self::Process | Self::Unit | Self::Agent | Self::AppService | Self::AppInstance
+            )
     }
 }
 
@@ -379,6 +384,22 @@ impl Kind {
 
 /// The kinds as values of the `*_type` columns.
 pub const VALUES_OF_KIND: &[EnumValue] = Kind::VALUES;
+
+enumeration! {
+    /// What the span describes that a row is derived from.
+    SpanRole {
+        /// not derived from a span
+        None = 0 "none",
+        /// a request that was served
+        Server = 1 "server",
+        /// a message that was received
+        Consumer = 2 "consumer",
+        /// a call of a service, which may report the same request
+        Call = 3 "call",
+        /// a call of a database or queue
+        Dependency = 4 "dependency",
+    }
+}
 
 enumeration! {
     /// How the tags of a client or server were resolved.

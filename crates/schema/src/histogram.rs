@@ -26,6 +26,14 @@ pub(crate) const LATENCIES: &str = "arrayMap(n -> if(n = 0, exp2(round(8 * log2(
 pub(crate) const COUNTS: &str = "arrayMap(n -> if(n = 0, rrt_count, intDiv(n, 100)), \
      arrayMap(n -> toUInt64OrZero(n), splitByChar(',', rrt_histogram)))";
 
+/// SQL for the histogram of one request.
+pub fn of_one(micros: &str) -> String {
+    format!(
+        "toString(100 + least(99, toUInt32({BUCKETS_PER_DOUBLING} * log2(greatest({micros} / {FIRST_MICROS}, \
+         1)))))"
+    )
+}
+
 /// Request counts by latency.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Histogram {

@@ -18,7 +18,6 @@ pub mod native_histogram;
 pub mod origin;
 pub mod probes;
 pub mod reference;
-pub mod resent_spans;
 pub mod retention;
 pub mod rollup;
 pub mod rows;

@@ -328,6 +328,9 @@ pub(crate) const SPANS: &[Metric] = &[
     LOG_COUNT,
 ];
 
+pub(crate) const SPAN_METRICS: &[Metric] =
+    &[counter("span", "spans", &["rrt_count"], "spans"), delay("rrt", "duration of the spans")];
+
 pub(crate) const SAMPLES: &[Metric] = &[
     quotient("value", "", &["value"], &[], "value of the sample"),
     quotient(
@@ -371,6 +374,8 @@ pub static COMPUTED: LazyLock<Vec<(&str, &str, String)>> = LazyLock::new(|| {
         ("success", "application_map", success.to_owned()),
         ("rrt_delays", "application_map", LATENCIES.to_owned()),
         ("rrt_counts", "application_map", COUNTS.to_owned()),
+        ("rrt_delays", "span_metrics", LATENCIES.to_owned()),
+        ("rrt_counts", "span_metrics", COUNTS.to_owned()),
         ("duration", "spans", "intDiv(duration_ns + 999, 1000)".to_owned()),
         ("value_bits", "samples", VALUE_BITS.to_owned()),
     ]

@@ -5,6 +5,7 @@ use crate::service::Qualifiers;
 
 /// Separates the fields.
 const SEPARATOR: char = '\n';
+const ORIGIN_FIELDS: usize = 9;
 /// Longer values, like those with a separator, cannot name anything and are left out.
 const VALUE_BYTES_MAX: usize = 255;
 
@@ -27,26 +28,55 @@ pub struct Origin<'a> {
     pub qualifiers: Qualifiers<'a>,
 }
 
+/// The names that spans give to what no agent may know. They follow the fields of their [`Origin`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct SpanNames<'a> {
+    pub pod: &'a str,
+    pub pod_namespace: &'a str,
+    pub instance: &'a str,
+    /// The service on the other side of the request.
+    pub peer: &'a str,
+    /// Whether that is a database or queue.
+    pub is_dependency: bool,
+}
+
+impl<'a> SpanNames<'a> {
+    /// Extends an encoded origin.
+    pub fn encode(&self, origin: &str) -> String {
+        let Self { pod, pod_namespace, instance, peer, is_dependency } = *self;
+        let [pod, pod_namespace, instance, peer] = [pod, pod_namespace, instance, peer].map(valid);
+        format!("{origin}\n{pod}\n{pod_namespace}\n{instance}\n{peer}\n{}", u8::from(is_dependency))
+    }
+
+    pub fn decode(origin: &'a str) -> Self {
+        let mut fields = origin.split(SEPARATOR).skip(ORIGIN_FIELDS);
+        let [pod, pod_namespace, instance, peer, dependency] = [(); 5].map(|()| fields.next().unwrap_or(""));
+        Self { pod, pod_namespace, instance, peer, is_dependency: dependency == "1" }
+    }
+}
+
+fn valid(text: &str) -> &str {
+    if text.len() <= VALUE_BYTES_MAX && !text.contains(SEPARATOR) { text } else { "" }
+}
+
 impl<'a> Origin<'a> {
     /// The value of the batch field `origin`. It is never empty.
     pub fn encode(&self) -> String {
         let Self { sender, host, port, pid, container_id, pod_uid, is_direct, qualifiers } = *self;
         let Qualifiers { environment, namespace } = qualifiers;
-        let valid = |text: &str| text.len() <= VALUE_BYTES_MAX && !text.contains(SEPARATOR);
         let [sender, host, container_id, pod_uid, environment, namespace] =
-            [sender, host, container_id, pod_uid, environment, namespace]
-                .map(|text| if valid(text) { text } else { "" });
+            [sender, host, container_id, pod_uid, environment, namespace].map(valid);
         let direct = u8::from(is_direct);
         format!(
             "{sender}\n{host}\n{port}\n{pid}\n{container_id}\n{pod_uid}\n{direct}\n{environment}\n{namespace}"
         )
     }
 
-    /// The inverse of [`Self::encode`]. Later releases may append fields.
+    /// The inverse of [`Self::encode`].
     pub fn decode(text: &'a str) -> Self {
         let mut fields = text.split(SEPARATOR);
         let [sender, host, port, pid, container_id, pod_uid, direct, environment, namespace] =
-            [(); 9].map(|()| fields.next().unwrap_or(""));
+            [(); ORIGIN_FIELDS].map(|()| fields.next().unwrap_or(""));
         let (port, pid) = (port.parse().unwrap_or(0), pid.parse().unwrap_or(0));
         let qualifiers = Qualifiers { environment, namespace };
         Self { sender, host, port, pid, container_id, pod_uid, is_direct: direct == "1", qualifiers }

@@ -129,7 +129,7 @@ fn tag_rows<'a>(out: &mut String, tags: impl Iterator<Item = &'a Tag>) {
             TagValue::Micros { .. } => "Unix microseconds",
             TagValue::Map { .. } => "JSON",
         };
-        row(out, &[&format!("`{}`", tag.base), &aliases(TAG_ALIASES, &tag.base).join(", "), shown, tag.doc]);
+        row(out, &[&format!("`{}`", tag.base), &aliases(&TAG_ALIASES, &tag.base).join(", "), shown, tag.doc]);
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{
     metrics::{self, Metric},
     tags::{self, RowSide},
 };
-pub use spans::SPANS;
+pub use spans::{SPAN_METRICS_1M, SPAN_METRICS_1S, SPANS};
 pub use telemetry::{EXEMPLARS, LOGS, SAMPLES, SERIES};
 
 /// The time span of a partition. Retention is enforced by dropping whole partitions.
@@ -557,7 +557,7 @@ pub static APPLICATION_MAP_1M: Table = per_minute(
 );
 
 /// All tables. A backup copies them in this order, so a table that publishes rows precedes them.
-pub static TABLES: [&Table; 27] = [
+pub static TABLES: [&Table; 29] = [
     &L4_FLOW_LOG,
     &L7_FLOW_LOG,
     &NETWORK_MAP_1S,
@@ -573,6 +573,8 @@ pub static TABLES: [&Table; 27] = [
     &EXEMPLARS,
     &LOGS,
     &SPANS,
+    &SPAN_METRICS_1S,
+    &SPAN_METRICS_1M,
     &DICTIONARY,
     &rollup::PROGRESS,
     &rollup::MANIFEST,

@@ -1,8 +1,11 @@
-//! Tempo's search and tag endpoints, without HTTP: from an endpoint and its parameters to a JSON body.
+//! Tempo's search, metrics and tag endpoints, without HTTP: from their parameters to a JSON body.
 
+mod metrics;
 mod tags;
 
-use metaflow_otlp::ids;
+use std::{collections::HashMap, mem::discriminant};
+
+use metaflow_otlp::{ids, messages::attribute};
 use metaflow_query::language::{Error, Parameters};
 use metaflow_query::selection::TimeRange;
 use metaflow_schema::tables;
@@ -10,10 +13,13 @@ use serde::Serialize;
 
 use crate::{
     Backend,
-    fields::{Field, Kind},
+    expr::Record,
     search::{Outcome, Search},
-    spanset::{Span, Trace},
-    syntax::Query,
+    spanset::Spanset,
+    syntax::{Parsed, parse},
+    trace::{Span, Trace},
+    value::Value,
+    view::View,
 };
 
 /// The default and maximum number of traces in a result, and of spans for each.
@@ -34,6 +40,7 @@ pub struct Request<'a> {
 
 pub enum Response {
     Search(SearchResult),
+    Metrics(metrics::MetricsResult),
     Json(Vec<u8>),
 }
 
@@ -62,13 +69,15 @@ struct TraceSummary {
     root_trace_name: String,
     start_time_unix_nano: String,
     duration_ms: u32,
-    span_sets: [SpanSet; 1],
+    span_sets: Vec<SpanSet>,
 }
 
 #[derive(Serialize)]
 struct SpanSet {
     spans: Vec<SpanSummary>,
     matched: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    attributes: Vec<Attribute>,
 }
 
 #[derive(Serialize)]
@@ -82,17 +91,9 @@ struct SpanSummary {
     attributes: Vec<Attribute>,
 }
 
-#[derive(Serialize)]
 struct Attribute {
     key: String,
-    value: Text,
-}
-
-/// Always a string, because Grafana needs the same type for a key in all spans.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-enum Text {
-    StringValue(String),
+    value: Value,
 }
 
 #[derive(Serialize)]
@@ -123,9 +124,8 @@ impl Request<'_> {
                 let revision = concat!("metaflow-", env!("CARGO_PKG_VERSION"));
                 Ok(json(&BuildInfo { version: TEMPO_VERSION, revision }))
             }
-            "metrics/query" | "metrics/query_range" => Err(Error::Invalid(
-                "TraceQL metrics are not supported; query traces_spanmetrics_* with PromQL".to_owned(),
-            )),
+            "metrics/query" => self.metrics(true).map(Response::Metrics),
+            "metrics/query_range" => self.metrics(false).map(Response::Metrics),
             other => self.tag_values(
                 other.strip_prefix("search/tag/")?.strip_suffix("/values")?,
                 unversioned.is_some(),
@@ -139,7 +139,11 @@ impl Request<'_> {
         {
             return Err(Error::Invalid(format!("the parameter {name} is not supported; use TraceQL in q")));
         }
-        let query = Query::parse(self.parameters.get("q").unwrap_or("{}"))?;
+        let Parsed::Search(query) = parse(self.parameters.get("q").unwrap_or("{}"))? else {
+            return Err(Error::Invalid(
+                "this is a metrics query; send it to /api/metrics/query_range".to_owned(),
+            ));
+        };
         let (limit, spans_max) = (self.count("limit", TRACES)?, self.count("spss", SPANS)?);
         let (first, last) = self.seconds()?;
         // Rows expire with their partition, so some are a little older than the retention.
@@ -147,24 +151,32 @@ impl Request<'_> {
             self.backend.retention().first_second(&tables::SPANS, i64::from(self.now_seconds) - 86_400);
         let first = first.max(oldest.max(0).cast_unsigned());
         let (mut traces, mut bytes) = (vec![], 0);
-        let mut each = |trace: &Trace, mut spans: Vec<&Span>| {
-            let matched = spans.len();
-            spans.truncate(spans_max);
-            let texts = spans.iter().flat_map(|span| span.values.iter().chain([&span.name]));
-            bytes += texts.map(|text| size_of::<Attribute>() + text.len()).sum::<usize>();
-            bytes += spans.len() * query.fields.iter().map(|field| field.key.len()).sum::<usize>();
-            if bytes > BYTES_MAX {
-                return Err(Error::TooLarge(format!("the result exceeds {} MiB", BYTES_MAX >> 20)));
-            }
-            let spans = spans.into_iter().map(|span| SpanSummary::new(span, &query.fields)).collect();
-            traces.push(TraceSummary::new(trace, SpanSet { spans, matched }));
+        let mut each = |trace: &Trace, sets: Vec<Spanset<'_>>| {
+            let summary = |Spanset { members, attributes }| {
+                let spans =
+                    members.iter().take(spans_max).map(|(at, it)| SpanSummary::new(&trace.spans[*at], *it));
+                let attributes = attributes.iter().map(|(key, value)| Attribute::new(key, value)).collect();
+                let set = SpanSet { spans: spans.collect(), matched: members.len(), attributes };
+                let attributes = set.spans.iter().flat_map(|span| &span.attributes).chain(&set.attributes);
+                bytes += attributes
+                    .map(|it| size_of::<Attribute>() + it.key.len() + it.value.bytes())
+                    .sum::<usize>();
+                bytes +=
+                    set.spans.iter().map(|span| size_of::<SpanSummary>() + span.name.len()).sum::<usize>();
+                if bytes > BYTES_MAX {
+                    return Err(Error::TooLarge(format!("the result exceeds {} MiB", BYTES_MAX >> 20)));
+                }
+                Ok(set)
+            };
+            traces.push(TraceSummary::new(trace, sets.into_iter().map(summary).collect::<Result<_, _>>()?));
             Ok(())
         };
-        let search = Search::new(self.backend, &query, limit, &mut each);
+        let search = Search::new(self.backend, &query, &View::ALL, limit, &mut each);
         let Outcome { inspected, is_cut_short } =
             search.run(first * 1_000_000, last * 1_000_000 + 999_999)?;
         let metrics =
             Progress { inspected_traces: inspected, completed_jobs: (!is_cut_short).into(), total_jobs: 1 };
+        unify_types(&mut traces);
         Ok(SearchResult { traces, metrics })
     }
 
@@ -191,13 +203,19 @@ impl Response {
                 result.metrics.total_jobs += u8::from(is_partial);
                 json(&result).into_body(is_partial)
             }
+            Self::Metrics(mut result) => {
+                if is_partial {
+                    result.mark_partial("some regions or shards did not respond");
+                }
+                json(&result).into_body(is_partial)
+            }
             Self::Json(body) => body,
         }
     }
 }
 
 impl TraceSummary {
-    fn new(trace: &Trace, spans: SpanSet) -> Self {
+    fn new(trace: &Trace, span_sets: Vec<SpanSet>) -> Self {
         let root = trace.root();
         Self {
             trace_id: match ids::parse(&root.trace_id) {
@@ -206,22 +224,18 @@ impl TraceSummary {
             },
             root_service_name: root.service.clone(),
             root_trace_name: root.name.clone(),
-            start_time_unix_nano: nanoseconds(trace.start_us),
-            duration_ms: u32::try_from(trace.duration_us / 1_000).unwrap_or(u32::MAX),
-            span_sets: [spans],
+            start_time_unix_nano: trace.start_ns.to_string(),
+            duration_ms: u32::try_from(trace.duration_ns / 1_000_000).unwrap_or(u32::MAX),
+            span_sets,
         }
     }
 }
 
 impl SpanSummary {
-    fn new(span: &Span, fields: &[Field]) -> Self {
-        let shown = fields.iter().zip(&span.values);
-        let shown = shown
-            .filter(|(field, value)| !value.is_empty() && !matches!(field.kind, Kind::Name | Kind::Duration));
-        let attribute = |(field, value): (&Field, &String)| Attribute {
-            key: field.key.clone(),
-            value: Text::StringValue(value.clone()),
-        };
+    fn new(span: &Span, record: Record<'_>) -> Self {
+        let shown = record.fields.iter().enumerate().map(|(at, field)| (&field.key, record.get(at)));
+        let shown =
+            shown.filter(|(key, value)| !key.is_empty() && !matches!(value, Value::Nil | Value::Map(_)));
         Self {
             span_id: format!(
                 "{:016x}",
@@ -230,13 +244,37 @@ impl SpanSummary {
             name: span.name.clone(),
             start_time_unix_nano: span.start_ns.to_string(),
             duration_nanos: span.duration_ns.to_string(),
-            attributes: shown.map(attribute).collect(),
+            attributes: shown.map(|(key, value)| Attribute::new(key, value)).collect(),
         }
     }
 }
 
-fn nanoseconds(micros: u64) -> String {
-    micros.saturating_mul(1_000).to_string()
+impl Attribute {
+    fn new(key: &str, value: &Value) -> Self {
+        Self { key: key.to_owned(), value: value.clone() }
+    }
+}
+
+impl Serialize for Attribute {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        attribute(&self.key, self.value.to_otlp()).serialize(serializer)
+    }
+}
+
+/// Turns the values of a key into strings unless all have the same type, which Grafana's tables need.
+fn unify_types(traces: &mut [TraceSummary]) {
+    let mut by_key = HashMap::<&str, Vec<&mut Value>>::new();
+    for SpanSet { spans, attributes, .. } in traces.iter_mut().flat_map(|trace| &mut trace.span_sets) {
+        for Attribute { key, value } in
+            spans.iter_mut().flat_map(|span| &mut span.attributes).chain(attributes)
+        {
+            by_key.entry(key).or_default().push(value);
+        }
+    }
+    let differ = |pair: &[&mut Value]| discriminant(&pair[0].to_otlp()) != discriminant(&pair[1].to_otlp());
+    for value in by_key.into_values().filter(|values| values.windows(2).any(differ)).flatten() {
+        *value = Value::Text(value.to_string());
+    }
 }
 
 fn json(value: &impl Serialize) -> Response {

@@ -2,28 +2,25 @@
 //!
 //! An attribute may be in several scopes, so a field has a list of sources in each view.
 
+mod source;
+
 use metaflow_otlp::observed;
 use metaflow_query::language::tags;
 use metaflow_query::selection::{Arithmetic, Expr, ExprKind, Literal, Predicate, field};
-use metaflow_schema::enums::{L7Protocol, SpanKind};
+use metaflow_schema::{
+    catalog::RESOURCE_ATTRIBUTES,
+    enums::{L7Protocol, SpanKind},
+};
 
-use crate::view::{Test, View, text};
+use crate::{
+    value::{KINDS, STATUSES, Type},
+    view::{View, text},
+};
+pub(crate) use source::{Format, Item, List, Source};
 
 /// The arguments of [`observed::name`].
 pub(crate) const NAME_PARTS: [&str; 4] = ["request_type", "endpoint", "request_resource", "l7_protocol_str"];
 
-pub(crate) const STATUSES: &[&str] = &["error", "ok", "unset"];
-pub(crate) const KINDS: &[&str] = &["client", "consumer", "internal", "producer", "server", "unspecified"];
-
-/// OpenTelemetry's resource attributes that observed requests have as tags.
-const RESOURCE_TAGS: [(&str, &str); 6] = [
-    ("container.name", "container"),
-    ("host.name", "host"),
-    ("k8s.cluster.name", "pod_cluster"),
-    ("k8s.namespace.name", "pod_ns"),
-    ("k8s.node.name", "pod_node"),
-    ("k8s.pod.name", "pod"),
-];
 /// The span attributes that observed requests have as columns. `http.` and `url.` apply only to HTTP.
 const REQUEST_COLUMNS: [(&str, &str); 15] = [
     ("client.address", "ip_0"),
@@ -46,33 +43,39 @@ const SERVICE_NAME: &str = "service.name";
 const PEER_SERVICE: &str = "peer.service";
 const OBSERVATION_POINT: &str = "metaflow.observation_point";
 
+/// Precedes MetaFlow's tags, so that they never stand in for an attribute that a span lacks.
+const TAG_PREFIX: &str = "metaflow.";
+
 /// A property of a span.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Field {
-    /// The name without its scope.
+    /// The name in the labels of metrics.
+    pub(crate) name: String,
+    /// The name in search results, which lacks the scope. Empty if those do not show the field.
     pub(crate) key: String,
-    pub(crate) kind: Kind,
-    /// For each of [`View::ALL`].
-    sources: [Sources; View::ALL.len()],
+    pub(crate) kind: Type,
+    pub(crate) derived: Option<Derived>,
+    /// For each of [`View::ALL`]. Their rows are disjoint, and other rows lack the field.
+    sources: [Vec<Source>; View::ALL.len()],
 }
 
-/// Disjoint sets of rows, and their values. Other rows lack the field.
-type Sources = Vec<(Predicate, Expr)>;
-
+/// A field that depends on the other spans of the trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// A string, or a number if it is compared with one.
-    Any,
-    Name,
-    /// Nanoseconds.
-    Duration,
-    /// One of these words.
-    Keyword(&'static [&'static str]),
+pub(crate) enum Derived {
+    TraceDuration,
+    RootName,
+    RootService,
+    ChildCount,
+    NestedSetLeft,
+    NestedSetRight,
+    NestedSetParent,
+    IsRoot,
 }
 
 /// The resource attributes that every span may have.
-pub(crate) fn resource_keys() -> impl Iterator<Item = &'static str> {
-    RESOURCE_TAGS.into_iter().map(|(key, _)| key).chain([SERVICE_NAME]).chain(tags::labels())
+pub(crate) fn resource_keys() -> impl Iterator<Item = String> {
+    let tags = tags::labels().map(|label| format!("{TAG_PREFIX}{label}"));
+    RESOURCE_ATTRIBUTES.iter().map(|(key, _)| (*key).to_owned()).chain(tags)
 }
 
 /// The span attributes that every span may have.
@@ -83,18 +86,24 @@ pub(crate) fn span_keys() -> impl Iterator<Item = &'static str> {
 impl Field {
     /// Finds an intrinsic or a scoped attribute.
     pub(crate) fn find(name: &str) -> Option<Self> {
-        let (scope, key) = match name.split_once('.') {
-            Some((scope @ ("" | "span" | "resource"), key)) if !key.is_empty() => (scope, key),
-            Some(_) => return None,
-            None => return Self::intrinsic(name),
+        let Some((scope, key)) = name.split_once('.') else {
+            return Self::intrinsic(name).or_else(|| Self::of_trace(name));
         };
-        let sources = View::ALL.map(|view| match view {
-            _ if key == OBSERVATION_POINT => column("observation_point_str"),
-            View::Spans => of_spans(scope, key),
-            View::Clients => of_requests(scope, key, [0, 1]),
-            View::Servers => of_requests(scope, key, [1, 0]),
-        });
-        Some(Self { key: key.to_owned(), kind: Kind::Any, sources })
+        let items = |list| only_spans(Source::items(list, Item::Attribute(key.to_owned())));
+        let sources = match scope {
+            _ if key.is_empty() => return None,
+            "" | "span" if key == OBSERVATION_POINT => {
+                View::ALL.map(|_| vec![Source::column("observation_point_str", Format::Text)])
+            }
+            "" | "span" | "resource" => {
+                [of_spans(scope, key), of_requests(scope, key, [0, 1]), of_requests(scope, key, [1, 0])]
+            }
+            "instrumentation" => only_spans(Source::attribute("scope", key)),
+            "event" => items(List::Events),
+            "link" => items(List::Links),
+            _ => return None,
+        };
+        Some(Self { key: key.to_owned(), ..Self::hidden(name, Type::Any, sources) })
     }
 
     pub(crate) fn service() -> Self {
@@ -108,52 +117,124 @@ impl Field {
         let is_named =
             Predicate::Any([&operation, &endpoint, &resource].map(|it| Predicate::Exists(it.clone())).into());
         let name = Expr::call("concat", [operation, text(" "), or(endpoint, resource)]);
-        let requests =
-            vec![(is_named.clone(), Expr::call("trimBoth", [name])), (is_named.negated(), protocol)];
-        Self {
-            key: "name".to_owned(),
-            kind: Kind::Name,
-            sources: [column("span_name"), requests.clone(), requests],
-        }
+        let requests = Source::either(is_named, [Expr::call("trimBoth", [name]), protocol], &Format::Text);
+        Self::hidden(
+            "name",
+            Type::Text,
+            [vec![Source::always(field("span_name"), Format::Text)], requests.clone(), requests],
+        )
     }
 
-    pub(crate) fn sources(&self, view: View) -> &[(Predicate, Expr)] {
+    /// The endpoint of an observed request.
+    pub(crate) fn endpoint() -> Self {
+        let requests = || vec![Source::column("endpoint", Format::Text)];
+        Self::hidden("endpoint", Type::Text, [vec![], requests(), requests()])
+    }
+
+    /// An application's span shows by itself whether it is a root.
+    pub(crate) fn is_root() -> Self {
+        let source = Source::always(field("parent_span_id").equals("").into(), Format::Bool);
+        Self { derived: Some(Derived::IsRoot), ..Self::hidden("root", Type::Bool, only_spans(source)) }
+    }
+
+    /// The start in Unix microseconds.
+    pub(crate) fn start() -> Self {
+        Self::hidden(
+            "start",
+            Type::Number,
+            only_spans(Source::always(Expr::call("toInt64", [field("start_time")]), Format::Int)),
+        )
+    }
+
+    /// All attributes of a scope, which are in this map.
+    pub(crate) fn all_of(scope: &str, map: &str) -> Self {
+        Self::hidden(
+            scope,
+            Type::Any,
+            only_spans(Source::always(field(map), Format::Map(field(format!("{map}_type"))))),
+        )
+    }
+
+    pub(crate) fn sources(&self, view: View) -> &[Source] {
         &self.sources[view as usize]
     }
 
-    /// The condition that a row has this field, with a value that passes the test.
-    pub(crate) fn satisfies(&self, test: impl Fn(Expr) -> Predicate) -> Test {
-        View::ALL.map(|view| {
-            let of_source =
-                |(rows, value): &(Predicate, Expr)| Predicate::All(vec![rows.clone(), test(value.clone())]);
-            Predicate::Any(self.sources(view).iter().map(of_source).collect())
-        })
+    pub(crate) fn needs_trace(&self, view: View) -> bool {
+        self.derived.is_some() && self.sources(view).is_empty()
+    }
+
+    /// The list for whose items it has a value each.
+    pub(crate) fn list(&self) -> Option<List> {
+        if let Format::Items(list, _) = self.sources(View::Spans).first()?.format { Some(list) } else { None }
+    }
+
+    fn hidden(name: &str, kind: Type, sources: [Vec<Source>; 3]) -> Self {
+        Self { name: name.to_owned(), key: String::new(), kind, derived: None, sources }
     }
 
     fn intrinsic(name: &str) -> Option<Self> {
-        let key = name.strip_prefix("span:").unwrap_or(name);
-        let everywhere = |value| vec![(Predicate::constant(true), value)];
-        let only_spans = |name| [column(name), vec![], vec![]];
-        let by_kind = |name, of_kind: &dyn Fn(SpanKind) -> Sources| {
-            [column(name), of_kind(SpanKind::Client), of_kind(SpanKind::Server)]
+        let short = name
+            .strip_prefix("span:")
+            .filter(|it| ["name", "duration", "status", "statusMessage", "kind"].contains(it));
+        let name = short.unwrap_or(name);
+        let string = |name| Source::always(field(name), Format::Text);
+        let keyword = |value| Source::always(value, Format::Keyword);
+        let by_kind = |own, of_kind: &dyn Fn(SpanKind) -> Vec<Source>| {
+            [vec![own], of_kind(SpanKind::Client), of_kind(SpanKind::Server)]
         };
         let status = |kind| {
             let fails = field("response_status").is_in(observed::errors(kind).iter().map(|it| it.name()));
-            vec![(fails.clone(), text("error")), (fails.negated(), text("unset"))]
+            Source::either(fails, ["error", "unset"].map(text), &Format::Keyword)
         };
-        let (kind, sources) = match key {
+        let (kind, sources) = match name {
             "name" => return Some(Self::name()),
-            "duration" => (Kind::Duration, View::ALL.map(duration_ns).map(everywhere)),
-            "status" => (Kind::Keyword(STATUSES), by_kind("status_code_str", &status)),
-            "kind" => (Kind::Keyword(KINDS), by_kind("span_kind_str", &|kind| everywhere(text(kind.name())))),
-            "statusMessage" => (Kind::Any, by_kind("status_message", &|_| column("response_exception"))),
-            "id" if name == "span:id" => (Kind::Any, only_spans("span_id")),
-            "parentID" if name == "span:parentID" => (Kind::Any, only_spans("parent_span_id")),
-            "trace:id" => (Kind::Any, View::ALL.map(|_| column("trace_id"))),
-            "instrumentation:name" => (Kind::Any, only_spans("scope_name")),
+            "duration" => {
+                let sources = View::ALL.map(|view| vec![Source::always(duration_ns(view), Format::Duration)]);
+                return Some(Self::hidden(name, Type::Duration, sources));
+            }
+            "status" => (Type::Keyword(STATUSES), by_kind(keyword(field("status_code_str")), &status)),
+            "kind" => (
+                Type::Keyword(KINDS),
+                by_kind(keyword(field("span_kind_str")), &|it| vec![keyword(text(it.name()))]),
+            ),
+            "statusMessage" => {
+                (Type::Text, by_kind(string("status_message"), &|_| vec![string("response_exception")]))
+            }
+            "span:id" => (Type::Text, only_spans(string("span_id"))),
+            "span:parentID" => (Type::Text, only_spans(string("parent_span_id"))),
+            "trace:id" => (Type::Text, View::ALL.map(|_| vec![Source::column("trace_id", Format::Text)])),
+            "instrumentation:name" => (Type::Text, only_spans(string("scope_name"))),
+            "instrumentation:version" => (Type::Text, only_spans(string("scope_version"))),
+            "event:name" => (Type::Text, only_spans(Source::items(List::Events, Item::Name))),
+            "event:timeSinceStart" => (Type::Duration, only_spans(Source::items(List::Events, Item::Time))),
+            "link:traceID" => (Type::Text, only_spans(Source::items(List::Links, Item::TraceId))),
+            "link:spanID" => (Type::Text, only_spans(Source::items(List::Links, Item::SpanId))),
             _ => return None,
         };
-        Some(Self { key: key.to_owned(), kind, sources })
+        Some(Self { key: name.to_owned(), ..Self::hidden(name, kind, sources) })
+    }
+
+    fn of_trace(name: &str) -> Option<Self> {
+        // Results show the first three for the whole trace.
+        let (name, key, kind, derived) = match name {
+            "traceDuration" | "trace:duration" => {
+                ("traceDuration", "", Type::Duration, Derived::TraceDuration)
+            }
+            "rootName" | "trace:rootName" => ("rootName", "", Type::Text, Derived::RootName),
+            "rootServiceName" | "trace:rootService" => {
+                ("rootServiceName", "", Type::Text, Derived::RootService)
+            }
+            "span:childCount" => (name, name, Type::Number, Derived::ChildCount),
+            "nestedSetLeft" => (name, name, Type::Number, Derived::NestedSetLeft),
+            "nestedSetRight" => (name, name, Type::Number, Derived::NestedSetRight),
+            "nestedSetParent" => (name, name, Type::Number, Derived::NestedSetParent),
+            _ => return None,
+        };
+        Some(Self {
+            key: key.to_owned(),
+            derived: Some(derived),
+            ..Self::hidden(name, kind, Default::default())
+        })
     }
 }
 
@@ -161,50 +242,57 @@ pub(crate) fn duration_ns(view: View) -> Expr {
     if view == View::Spans {
         return field("duration_ns");
     }
-    let apply =
-        |left, operator, right| ExprKind::Arithmetic(Box::new(left), operator, Box::new(right)).into();
-    let micros = apply(field("end_time"), Arithmetic::Subtract, field("start_time"));
-    apply(micros, Arithmetic::Multiply, Literal::from(1_000).into())
+    let micros = arithmetic(field("end_time"), Arithmetic::Subtract, field("start_time"));
+    Expr::call("toInt64", [arithmetic(micros, Arithmetic::Multiply, Literal::from(1_000))])
 }
 
-/// As in Tempo, the span's own attribute precedes the resource's. A tag applies only if neither was sent.
-fn of_spans(scope: &str, key: &str) -> Sources {
-    let mut names = Vec::from_iter((scope != "resource").then(|| format!("attribute.{key}")));
-    if scope != "span" {
-        // This column has an index.
-        names.push(if key == SERVICE_NAME { "app_service".to_owned() } else { format!("resource.{key}") });
-        names.extend(tags::of(key).map(str::to_owned));
+pub(crate) fn arithmetic(left: Expr, operator: Arithmetic, right: impl Into<Expr>) -> Expr {
+    ExprKind::Arithmetic(Box::new(left), operator, Box::new(right.into())).into()
+}
+
+fn only_spans(source: Source) -> [Vec<Source>; 3] {
+    [vec![source], vec![], vec![]]
+}
+
+/// As in Tempo, the span's own attribute precedes the resource's.
+fn of_spans(scope: &str, key: &str) -> Vec<Source> {
+    let [own, mut resource] = ["attribute", "resource"].map(|map| Source::attribute(map, key));
+    match (scope, key.strip_prefix(TAG_PREFIX).and_then(tags::of)) {
+        ("span", _) => vec![own],
+        (_, Some(tag)) => vec![Source::column(tag, Format::Observed)],
+        ("resource", None) => vec![resource],
+        (_, None) => {
+            resource.rows = Predicate::All(vec![own.rows.clone().negated(), resource.rows]);
+            vec![own, resource]
+        }
     }
-    let source = |(at, name): (usize, &String)| {
-        let earlier = names[..at].iter().map(|name| Predicate::Exists(field(name)).negated());
-        source(earlier, name)
-    };
-    names.iter().enumerate().map(source).collect()
 }
 
 /// `own` and `peer` are the suffixes of the two sides' tags.
-fn of_requests(scope: &str, key: &str, [own, peer]: [u8; 2]) -> Sources {
+fn of_requests(scope: &str, key: &str, [own, peer]: [u8; 2]) -> Vec<Source> {
     let known = |names: &[(&str, &'static str)]| names.iter().find(|it| it.0 == key).map(|it| it.1);
-    let tag = if key == SERVICE_NAME { Some("auto_service") } else { known(&RESOURCE_TAGS) };
-    if let Some(tag) = tag.or_else(|| tags::of(key)).filter(|_| scope != "span") {
-        column(&format!("{tag}_{own}"))
+    let format = |name| match name {
+        "pid" | "response_code" | "sampled_out" | "server_port" => Format::Int,
+        _ => Format::Observed,
+    };
+    let tag = known(RESOURCE_ATTRIBUTES).or_else(|| tags::of(key.strip_prefix(TAG_PREFIX)?));
+    vec![if let Some(tag) = tag.filter(|_| scope != "span") {
+        Source::column(&format!("{tag}_{own}"), format(tag))
     } else if scope == "resource" {
-        vec![]
+        return vec![];
     } else if key == PEER_SERVICE {
-        column(&format!("auto_service_{peer}"))
+        Source::column(&format!("auto_service_{peer}"), Format::Observed)
     } else if let Some(name) = known(&REQUEST_COLUMNS) {
-        let is_http = || field("l7_protocol").is_in(L7Protocol::HTTP.map(L7Protocol::name));
-        vec![source((key.starts_with("http.") || key.starts_with("url.")).then(is_http), name)]
+        let mut source = Source::column(name, format(name));
+        if key.starts_with("http.") || key.starts_with("url.") {
+            let is_http = field("l7_protocol").is_in(L7Protocol::HTTP.map(L7Protocol::name));
+            source.rows = Predicate::All(vec![is_http, source.rows]);
+        } else if key.ends_with(".address") {
+            // Spans also have host names there, with which SQL does not compare an address.
+            source.value = Expr::call("toString", [source.value]);
+        }
+        source
     } else {
-        column(&format!("attribute.{key}"))
-    }
-}
-
-/// A column, in the rows that have it and meet the conditions.
-fn source(conditions: impl IntoIterator<Item = Predicate>, name: &str) -> (Predicate, Expr) {
-    (Predicate::All(conditions.into_iter().chain([Predicate::Exists(field(name))]).collect()), field(name))
-}
-
-fn column(name: &str) -> Sources {
-    vec![source([], name)]
+        Source::column(&format!("attribute.{key}"), Format::Observed)
+    }]
 }

@@ -6,16 +6,20 @@
 //!                               JSON <--api-- spanset <--'
 //! ```
 //!
-//! ClickHouse finds candidate spans and evaluates each comparison; how spans relate is decided here.
-//! TraceQL's metrics are left out. The crate is pure: no clock and no I/O. It blocks on its backend, which
-//! decides when a query is canceled.
+//! `expr` and `spanset` define what a query means. ClickHouse narrows the rows by the `bounds` of its
+//! conditions, and aggregates them for `metrics`, whose operators run on the PromQL evaluator. The crate is
+//! pure: no clock and no I/O. It blocks on its backend, which decides when a query is canceled.
 
 pub mod api;
+mod bounds;
+mod expr;
 mod fields;
-pub mod locate;
+mod metrics;
 mod search;
 mod spanset;
 mod syntax;
+mod trace;
+mod value;
 mod view;
 
 use metaflow_query::language::{self, Error};

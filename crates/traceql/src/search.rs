@@ -14,8 +14,10 @@ use metaflow_query::selection::{Operator, Predicate, field};
 
 use crate::{
     Backend,
-    spanset::{Span, Trace},
-    syntax::Query,
+    bounds::all,
+    expr::Record,
+    spanset::{Query, Spanset},
+    trace::{Span, Trace},
     view::View,
 };
 use rows::Rows;
@@ -36,15 +38,21 @@ const BATCH_TRACES: usize = 100;
 const BATCH_ROWS_MAX: usize = 50_000;
 /// How far from its candidates the rest of a trace is searched for.
 const MARGIN_US: u64 = 600_000_000;
+/// If the query relates spans, that is the length of its range, but at least this.
+const RELATED_MARGIN_US: u64 = 3_600_000_000;
 
 /// Receives a trace and its matching spans.
-type Each<'a> = &'a mut dyn FnMut(&Trace, Vec<&Span>) -> Result<(), Error>;
+type Each<'a> = &'a mut dyn FnMut(&Trace, Vec<Spanset<'_>>) -> Result<(), Error>;
 
 /// A search in progress.
 pub(crate) struct Search<'a> {
     backend: &'a dyn Backend,
     query: &'a Query,
     rows: Rows<'a>,
+    /// Whether a span's outcome can depend on other spans.
+    needs_trace: bool,
+    /// How far from its candidates the spans of a trace are searched for.
+    span_margin_us: u64,
     limit: usize,
     each: Each<'a>,
     /// The trace IDs, row IDs and requests that have been inspected.
@@ -62,16 +70,39 @@ pub(crate) struct Outcome {
 }
 
 impl<'a> Search<'a> {
-    pub(crate) fn new(backend: &'a dyn Backend, query: &'a Query, limit: usize, each: Each<'a>) -> Self {
-        let (rows, seen, outcome) = (Rows::new(backend, query), HashSet::new(), Outcome::default());
-        Self { backend, query, rows, limit, each, seen, assembled: 0, found: 0, outcome }
+    pub(crate) fn new(
+        backend: &'a dyn Backend,
+        query: &'a Query,
+        views: &'a [View],
+        limit: usize,
+        each: Each<'a>,
+    ) -> Self {
+        let (rows, seen, outcome) = (Rows::new(backend, query, views), HashSet::new(), Outcome::default());
+        let needs_trace = query.condition(View::Servers).is_none();
+        Self {
+            backend,
+            query,
+            rows,
+            needs_trace,
+            span_margin_us: MARGIN_US,
+            limit,
+            each,
+            seen,
+            assembled: 0,
+            found: 0,
+            outcome,
+        }
     }
 
     /// Searches the spans that ended between these Unix microseconds.
     pub(crate) fn run(mut self, first_us: u64, mut last_us: u64) -> Result<Outcome, Error> {
+        if self.needs_trace {
+            self.span_margin_us = last_us.saturating_sub(first_us).max(RELATED_MARGIN_US);
+        }
         let filter = self.query.candidates();
         let (mut window_us, mut candidates) = (WINDOW_US_FIRST, 0);
-        let mut page_rows = (self.limit * PAGE_ROWS_PER_TRACE).clamp(PAGE_ROWS_MIN, PAGE_ROWS_MAX);
+        let mut page_rows =
+            self.limit.saturating_mul(PAGE_ROWS_PER_TRACE).clamp(PAGE_ROWS_MIN, PAGE_ROWS_MAX);
         let mut pending = vec![];
         while !self.is_over() && first_us <= last_us {
             if candidates >= CANDIDATES_MAX {
@@ -81,13 +112,12 @@ impl<'a> Search<'a> {
             let from_us = first_us.max(last_us.saturating_sub(window_us) / PERIOD_US * PERIOD_US);
             let bounds = [(Operator::GreaterEqual, from_us), (Operator::LessEqual, last_us)];
             let bounds = bounds.map(|(operator, time)| field("end_time").compare(operator, time));
-            let filter =
-                filter.clone().map(|it| Predicate::All(bounds.iter().cloned().chain([it]).collect()));
+            let filter = filter.clone().map(|it| all(bounds.iter().cloned().chain([it]).collect()));
             let page = self.rows.latest(filter, from_us, last_us, page_rows)?;
             candidates += page.len();
             let cut_us = page.get(page_rows - 1).map(|last| last.end_us);
             // Loading traces takes statements of its own, so it waits until that may end the search.
-            pending.extend(page);
+            pending.extend(self.passing(page)?);
             if cut_us.is_some() || self.found + pending.len() >= self.limit {
                 self.inspect_page(&std::mem::take(&mut pending))?;
             }
@@ -113,6 +143,20 @@ impl<'a> Search<'a> {
         Ok(self.outcome)
     }
 
+    /// Leaves out the candidates that fail by themselves.
+    fn passing(&self, page: Vec<Span>) -> Result<Vec<Span>, Error> {
+        let Some(condition) = self.query.condition(View::Servers) else { return Ok(page) };
+        let (mut kept, check_canceled) = (vec![], || self.backend.check_canceled());
+        for span in page {
+            check_canceled()?;
+            let record = Record::new(&self.query.fields, &span.values);
+            if SearchGuard::run(check_canceled, |guard| condition.find(record, guard))??.is_some() {
+                kept.push(span);
+            }
+        }
+        Ok(kept)
+    }
+
     fn is_over(&self) -> bool {
         self.found >= self.limit || self.assembled > ASSEMBLED_MAX
     }
@@ -126,7 +170,7 @@ impl<'a> Search<'a> {
         let mut keys = keys.as_slice();
         while !keys.is_empty() && !self.is_over() {
             // Every candidate matches unless the query relates spans.
-            let wanted = if self.query.root.needs_trace() { BATCH_TRACES } else { self.limit - self.found };
+            let wanted = if self.needs_trace { BATCH_TRACES } else { self.limit - self.found };
             let (batch, rest) = keys.split_at(wanted.min(BATCH_TRACES).min(keys.len()));
             let mut traces = self.load(batch.iter().map(|key| groups[key][0]).collect())?;
             for key in batch {
@@ -147,34 +191,36 @@ impl<'a> Search<'a> {
         let ends = || candidates.iter().map(|span| span.end_us);
         let Some((first_us, last_us)) = ends().min().zip(ends().max()) else { return Ok(traces) };
         let filter = field("trace_id").is_in(candidates.iter().map(|span| &span.trace_id));
-        let spans = self.rows.latest(
-            View::ALL.map(|_| filter.clone()),
-            first_us.saturating_sub(MARGIN_US),
-            last_us + MARGIN_US,
-            BATCH_ROWS_MAX,
-        )?;
-        self.outcome.is_cut_short |= spans.len() == BATCH_ROWS_MAX;
-        spans.into_iter().for_each(|span| traces.entry(span.trace_id.clone()).or_default().push(span));
+        // An application's trace may continue hours later, as after a queue.
+        for (is_reported, margin_us) in [(true, self.span_margin_us), (false, MARGIN_US)] {
+            let filter = View::ALL
+                .map(|it| all(vec![Predicate::constant((it == View::Spans) == is_reported), filter.clone()]));
+            let spans = self.rows.latest(
+                filter,
+                first_us.saturating_sub(margin_us),
+                last_us + margin_us,
+                BATCH_ROWS_MAX,
+            )?;
+            self.outcome.is_cut_short |= spans.len() == BATCH_ROWS_MAX;
+            spans.into_iter().for_each(|span| traces.entry(span.trace_id.clone()).or_default().push(span));
+        }
         Ok(traces)
     }
 
     fn inspect(&mut self, spans: Vec<Span>) -> Result<(), Error> {
         let trace = match spans.first() {
-            Some(first) if self.query.root.needs_trace() && !spans.iter().any(|span| span.is_reported) => {
+            Some(first) if self.needs_trace && !spans.iter().any(|span| span.is_reported) => {
                 self.assemble(&first.row_id)?
             }
-            _ => link(spans),
+            _ => link(spans, self.query),
         };
         let Some(trace) = trace else { return Ok(()) };
         self.backend.check_canceled()?;
         self.outcome.inspected += 1;
-        let members = SearchGuard::run(
-            || self.backend.check_canceled(),
-            |guard| self.query.root.evaluate(&trace, guard),
-        )?;
-        if members.contains(&true) {
+        let sets = self.query.evaluate(&trace, &|| self.backend.check_canceled())?;
+        if !sets.is_empty() {
             self.found += 1;
-            (self.each)(&trace, trace.select(&members).collect())?;
+            (self.each)(&trace, sets)?;
         }
         Ok(())
     }
@@ -211,7 +257,7 @@ impl<'a> Search<'a> {
                 parents.push(parent);
             }
         }
-        Ok(Trace::new(spans, parents))
+        Ok(Trace::new(spans, parents, &self.query.fields))
     }
 }
 
@@ -225,7 +271,7 @@ fn key(span: &Span) -> String {
 }
 
 /// Links rows by their span IDs. An observed request has the ID of the span that sent it.
-fn link(mut spans: Vec<Span>) -> Option<Trace> {
+fn link(mut spans: Vec<Span>, query: &Query) -> Option<Trace> {
     spans.sort_by_key(|span| span.start_ns);
     // A resent span may be stored twice.
     let mut distinct = HashSet::new();
@@ -237,5 +283,5 @@ fn link(mut spans: Vec<Span>) -> Option<Trace> {
         sender.or_else(|| by_id.get(span.parent_span_id.as_str())).copied()
     };
     let parents = spans.iter().map(parent).collect();
-    Trace::new(spans, parents)
+    Trace::new(spans, parents, &query.fields)
 }

@@ -3,14 +3,15 @@
 use std::cell::RefCell;
 
 use metaflow_query::Selection;
-use metaflow_query::language::{self, Block, Each, Error, Parameters, Read, SearchGuard};
+use metaflow_query::language::{self, Block, Each, Error, Parameters, Read};
 use metaflow_schema::ddl::IDS;
 
 use crate::{
     Backend,
     api::Request,
-    spanset::{Span, Trace},
-    syntax::Query,
+    syntax::{Parsed, parse},
+    trace::{Span, Trace},
+    value::Value,
 };
 
 const NOW: u32 = 1_800_000_000;
@@ -48,20 +49,22 @@ impl Backend for Recorder {
 
 /// The names of the selected spans. A field such as `.a` is true for the span of that name.
 fn select(text: &str, parents: &[Option<usize>]) -> String {
-    let query = Query::parse(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-    let tested: Vec<_> = text.split('.').skip(1).filter_map(|rest| rest.get(..1)).collect();
+    let Ok(Parsed::Search(query)) = parse(text) else { panic!("{text}: {:?}", parse(text)) };
     let span = |(start_us, name): (u64, char)| Span {
         name: name.into(),
-        start_us,
-        end_us: 2 * start_us,
-        passes: tested.iter().map(|field| field.starts_with(name)).collect(),
-        values: vec![(start_us * 1_000).to_string(); query.fields.len()],
+        start_ns: start_us * 1_000,
+        duration_ns: start_us * 1_000,
+        values: Vec::from_iter(query.fields.iter().map(|field| match field.name.as_str() {
+            "duration" => Value::Duration(start_us.cast_signed() * 1_000),
+            _ => Value::Bool(field.key.starts_with(name)),
+        })),
         ..Span::default()
     };
-    let trace =
-        Trace::new((1..).zip('a'..).take(parents.len()).map(span).collect(), parents.to_vec()).unwrap();
-    let members = SearchGuard::run(|| Ok(()), |guard| query.root.evaluate(&trace, guard)).unwrap();
-    trace.select(&members).map(|span| span.name.as_str()).collect()
+    let spans = (1..).zip('a'..).take(parents.len()).map(span).collect();
+    let trace = Trace::new(spans, parents.to_vec(), &query.fields).unwrap();
+    let sets = query.evaluate(&trace, &|| Ok(())).unwrap().into_iter();
+    Vec::from_iter(sets.map(|set| String::from_iter(set.members.keys().map(|at| &*trace.spans[*at].name))))
+        .join(" ")
 }
 
 #[test]
@@ -71,6 +74,11 @@ fn operators_select_related_spans() {
     for (query, expected) in [
         ("{ .a || .b && !.a }", "b"),
         ("{.a} > {}", "bd"),
+        ("{ duration * 2 - 1us > 2 ^ 2 * 1us && 7 / 2 = 3 }", "cd"),
+        ("by(span:childCount)", "cd b a"),
+        ("by(span:childCount) | count() < 2 | coalesce()", "ab"),
+        ("{ !.b } | {.a} >> {}", "cd"),
+        ("{ nestedSetLeft = 3 && nestedSetRight = 4 && nestedSetParent = 2 }", "c"),
         ("{.a} >> {}", "bcd"),
         ("{.c} < {}", "b"),
         ("{.c} << {}", "ab"),
@@ -99,17 +107,18 @@ fn errors_have_a_position_and_a_suggestion() {
             "1:3: parse error: expected an attribute that starts with span., resource.",
         ),
         ("{\n status = \"error\" }", "2:11: parse error: expected one of error, ok, unset, without quotes"),
-        ("{ duration > soon }", "1:14: parse error: expected a number or a duration such as 250ms"),
-        ("{ .a = .b }", "1:8: parse error: expected a quoted string, a number"),
-        ("{ .a + 1 > 2 }", "1:6: parse error: expected a comparison such as = \"a\"; arithmetic is not"),
+        ("{ duration > 1x }", "1:14: parse error: expected a number or a duration such as 250ms"),
+        ("{ name + 1 > 2 }", "1:3: parse error: expected a number"),
         ("{ .a =~ \"(\" }", "1:9: parse error: invalid regular expression"),
-        ("{} | rate()", "1:6: parse error: expected count, avg, min, max, sum or select; for rates"),
+        ("{} | rate() | topk(0)", "1:20: parse error: expected a positive integer"),
         ("cart", "1:1: parse error: expected a spanset such as"),
-        (&"(".repeat(10_000), "1:101: parse error: more than 100"),
-        (&format!("{{{}", "!".repeat(10_000)), "1:101: parse error: more than 100"),
-        (&"{}>".repeat(10_000), "1:301: parse error: more than 100"),
+        (&"(".repeat(10_000), "1:34: parse error: the expression is more than 32"),
+        (&format!("{{{}", "(".repeat(10_000)), "1:35: parse error: the expression is more"),
+        (&("(".repeat(10_000) + "{}|rate()"), "1:34: parse error: the expression is more"),
+        (&format!("{{{}", "!".repeat(10_000)), "1:35: parse error: the expression is more"),
+        (&"{}>".repeat(10_000), "1:601: parse error: more than 200"),
     ] {
-        let message = Query::parse(query).unwrap_err().to_string();
+        let message = parse(query).unwrap_err().to_string();
         assert!(message.starts_with(expected), "{query:.40}: {message}");
     }
 }
@@ -119,14 +128,28 @@ fn the_manuals_queries_parse() {
     let blocks = include_str!("../../../docs/traceql.md").split("```traceql\n").skip(1);
     let queries: Vec<_> = blocks.flat_map(|block| block.lines().take_while(|line| *line != "```")).collect();
     assert!(queries.len() > 5);
-    queries.into_iter().for_each(|query| assert_eq!(Query::parse(query).err(), None, "{query}"));
+    queries.into_iter().for_each(|query| assert_eq!(parse(query).err(), None, "{query}"));
+}
+
+#[test]
+fn the_longest_queries_fit_into_the_stack() {
+    for query in [
+        format!("{{{}.a}}", ".a||.b%26%26".repeat(98)),
+        format!("{{{}1>1}}", ".a *".repeat(195)),
+        "{}>".repeat(198) + "{}",
+    ] {
+        let parameters = Parameters::parse(b"", &format!("q={query}"));
+        let request = Request { parameters: &parameters, backend: &Recorder::default(), now_seconds: NOW };
+        assert_eq!(request.handle("search").unwrap().err(), None);
+        select(&query.replace("%26", "&"), &[None]);
+    }
 }
 
 /// With months of pod churn, those take gigabytes.
 #[test]
 fn searches_and_tag_values_do_not_load_all_names() {
     let parameters =
-        Parameters::parse(b"", r#"start=0&q={resource.service.name="cart"}|select(resource.pod)"#);
+        Parameters::parse(b"", r#"start=0&q={resource.service.name="cart"}|select(resource.metaflow.pod)"#);
     for endpoint in ["search", "v2/search/tag/resource.service.name/values"] {
         let backend = Recorder::default();
         let request = Request { parameters: &parameters, backend: &backend, now_seconds: NOW };
@@ -135,4 +158,32 @@ fn searches_and_tag_values_do_not_load_all_names() {
         assert!((1..=15).contains(&statements.len()), "{} statements", statements.len());
         assert_eq!(statements.iter().find(|sql| sql.contains(IDS)), None);
     }
+}
+
+/// Needs a checkout of Tempo in `METAFLOW_TEST_TEMPO`. Valid queries must also compile.
+#[test]
+fn tempos_examples_are_accepted_or_refused_as_there() {
+    let checkout = std::env::var("METAFLOW_TEST_TEMPO").expect("METAFLOW_TEST_TEMPO is set");
+    let examples = std::fs::read_to_string(format!("{checkout}/pkg/traceql/test_examples.yaml")).unwrap();
+    let (mut is_valid, mut counts, mut failures) = (false, [0; 2], vec![]);
+    for line in examples.lines() {
+        if line.starts_with(char::is_alphabetic) {
+            is_valid = line == "valid:";
+        }
+        let query: String = match line.strip_prefix("  - ") {
+            Some(quoted) if quoted.starts_with('"') => serde_json::from_str(quoted).unwrap(),
+            Some(quoted) => quoted.split('\'').nth(1).unwrap().to_owned(),
+            None => continue,
+        };
+        let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
+        let parameters = Parameters::parse(b"", &format!("q={encoded}"));
+        let request = Request { parameters: &parameters, backend: &Recorder::default(), now_seconds: NOW };
+        let errors = ["search", "metrics/query_range"].map(|it| request.handle(it).unwrap().err());
+        counts[usize::from(is_valid)] += 1;
+        if errors.contains(&None) != is_valid {
+            failures.push(format!("{query}: {errors:?}"));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(counts[0] >= 150 && counts[1] >= 284, "only {counts:?} examples ran");
 }

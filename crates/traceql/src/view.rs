@@ -3,7 +3,7 @@
 //! The two sides of the request log are apart because a service's rows are found by the sort key on one, and
 //! by an index on the other. ClickHouse uses neither for a disjunction of both.
 
-use metaflow_query::selection::{Expr, Literal, Predicate, Selection, field};
+use metaflow_query::selection::{Expr, Literal, Predicate, Selection, field, span_row_id};
 use metaflow_schema::enums::ObservationPoint;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,13 +42,7 @@ impl View {
 
     /// The ID by which trace assembly knows a row.
     pub(crate) fn row_id(self) -> Expr {
-        if self != Self::Spans {
-            return field("_id");
-        }
-        let parts =
-            ["start_time", "agent_id", "span_key", "observation_point"].map(|it| [field(it), text("-")]);
-        let rest = [text("0-0-"), Expr::call("toUInt32", [field("span_key")])];
-        Expr::call("concat", parts.into_iter().flatten().chain(rest))
+        if self == Self::Spans { span_row_id() } else { field("_id") }
     }
 }
 

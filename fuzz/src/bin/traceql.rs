@@ -47,8 +47,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let query: String = input.iter().map(|byte| format!("%{byte:02x}")).collect();
     let parameters = Parameters::parse(b"limit=1", &format!("q={query}"));
     let request = Request { parameters: &parameters, backend: &Fixture, now_seconds: NOW };
-    for endpoint in ["search".to_owned(), format!("v2/search/tag/{}/values", String::from_utf8_lossy(input))]
-    {
-        assert!(request.handle(&endpoint).is_some());
+    let values = format!("v2/search/tag/{}/values", String::from_utf8_lossy(input));
+    for endpoint in ["search", "metrics/query_range", &values] {
+        assert!(request.handle(endpoint).is_some());
     }
 });

@@ -31,6 +31,7 @@ mod retention;
 mod secure;
 mod services;
 mod sources;
+mod span_graph;
 mod spans;
 mod tempo;
 mod test_node;

@@ -9,7 +9,7 @@ use std::{
 use axum::{Router, body::Bytes, routing::post};
 use metaflow_otlp::messages::{
     AnyValue, ArrayValue, Event, KeyValue, KeyValueList, Link, Resource, ResourceSpans, Scope, ScopeSpans,
-    Span, Status, TracesData, Value,
+    Span, Status, TracesData, Value, attribute,
 };
 use metaflow_schema::tables::L7_FLOW_LOG;
 use metaflow_testkit::until;
@@ -38,21 +38,21 @@ fn text() -> impl Strategy<Value = String> {
 fn value() -> impl Strategy<Value = AnyValue> {
     let edges = vec![0.0, -0.0, 3.0, 1e20, 1e300, f64::NAN, f64::INFINITY, f64::NEG_INFINITY];
     let scalar = prop_oneof![
-        text().prop_map(Value::String),
-        any::<bool>().prop_map(Value::Bool),
-        any::<i64>().prop_map(Value::Int),
-        any::<f64>().prop_map(Value::Double),
-        prop::sample::select(edges).prop_map(Value::Double),
-        vec(any::<u8>(), 0..5).prop_map(Value::Bytes),
+        text().prop_map(Value::StringValue),
+        any::<bool>().prop_map(Value::BoolValue),
+        any::<i64>().prop_map(Value::IntValue),
+        any::<f64>().prop_map(Value::DoubleValue),
+        prop::sample::select(edges).prop_map(Value::DoubleValue),
+        vec(any::<u8>(), 0..5).prop_map(Value::BytesValue),
     ];
     prop::option::weighted(0.9, scalar).prop_map(|value| AnyValue { value }).prop_recursive(
         3,
         8,
         3,
         |inner| {
-            let pair = (text(), inner.clone()).prop_map(|(key, any)| KeyValue::new(key, any.value));
-            let array = vec(inner, 0..4).prop_map(|values| Value::Array(ArrayValue { values }));
-            let map = vec(pair, 0..4).prop_map(|values| Value::Map(KeyValueList { values }));
+            let pair = (text(), inner.clone()).prop_map(|(key, any)| attribute(key, any.value));
+            let array = vec(inner, 0..4).prop_map(|values| Value::ArrayValue(ArrayValue { values }));
+            let map = vec(pair, 0..4).prop_map(|values| Value::KvlistValue(KeyValueList { values }));
             prop_oneof![array, map].prop_map(|value| AnyValue { value: Some(value) })
         },
     )
@@ -92,14 +92,18 @@ impl Generator {
     /// All levels draw from the same few keys.
     fn attributes(&mut self) -> Vec<KeyValue> {
         let pairs = self.draw(btree_map(self.text.clone(), self.value.clone(), 0..5));
-        pairs.into_iter().map(|(key, any)| KeyValue::new(key, any.value)).collect()
+        pairs.into_iter().map(|(key, any)| attribute(key, any.value)).collect()
     }
 
     fn trace(&mut self, number: u8) -> TracesData {
         // A span may be a root, or have a parent that was never sent.
         (self.trace_id, self.span_ids) = (vec![number; 16], vec![vec![], self.id(8)]);
         let resource = |it: &mut Self| ResourceSpans {
-            resource: Some(Resource { attributes: it.attributes(), dropped_attributes_count: it.count() }),
+            resource: Some(Resource {
+                attributes: it.attributes(),
+                dropped_attributes_count: it.count(),
+                entity_refs: vec![],
+            }),
             scope_spans: it.several(1, Self::scope),
             schema_url: it.text(),
         };
@@ -195,7 +199,9 @@ async fn arbitrary_spans_come_back_from_tempo_and_the_exporter_as_they_were_sent
         let trace = generator.trace(number);
         let request = node.http.post(format!("{}/v1/traces", node.url));
         let request = match number % 2 {
-            0 => request.json(&trace),
+            0 => request
+                .header("content-type", "application/json")
+                .body(metaflow_otlp::messages::json(&trace, &trace.resource_spans)),
             _ => request.header("content-type", "application/x-protobuf").body(trace.encode_to_vec()),
         };
         assert_eq!(request.send().await.unwrap().status(), 200);

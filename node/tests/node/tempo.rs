@@ -66,7 +66,8 @@ fn text(value: &Value) -> &str {
 }
 
 fn attributes(pairs: &[(&str, &str)]) -> Value {
-    pairs.iter().map(|(key, value)| json!({ "key": key, "value": { "stringValue": value } })).collect()
+    let kind = |value: &str| if value.parse::<i64>().is_ok() { "intValue" } else { "stringValue" };
+    pairs.iter().map(|(key, value)| json!({ "key": key, "value": { kind(value): value } })).collect()
 }
 
 #[tokio::test]
@@ -83,6 +84,7 @@ async fn traceql_finds_application_spans_and_observed_requests() {
     check_search(&client, &host).await;
     check_traces(&client).await;
     check_tags(&client).await;
+    check_metrics(&client).await;
     node.terminate().await;
 }
 
@@ -137,7 +139,7 @@ async fn send_requests(&Client { node, second }: &Client<'_>) {
 
 async fn check_search(client: &Client<'_>, host: &str) {
     let by_tags =
-        format!(r#"{{ resource.service = "redis-server" && .host = "{host}" && .tag.team = nil }}"#);
+        format!(r#"{{ .metaflow.service = "redis-server" && .metaflow.host = "{host}" && .host = nil }}"#);
     let stock = "GET /stock: GET /stock, GET /stock";
     for (query, expected) in [
         (
@@ -161,6 +163,9 @@ async fn check_search(client: &Client<'_>, host: &str) {
         (r#"{ .Env = "prod" }"#, &["checkout: charge"]),
         (r#"{ resource.Env = "test" || span.Env = "prod" || .env != nil || status = ok }"#, &[]),
         ("{ span.http.status_code = 404 && status = unset }", &["checkout: checkout"]),
+        (r#"{ event:name = "retry" && event:timeSinceStart = 40ms }"#, &["checkout: charge"]),
+        (r#"{ .items = "12" || .server.address = "db" || .server.port = "x" }"#, &[]),
+        ("{ .items * 25ms = duration }", &["checkout: checkout"]),
         ("{} | count() < 2", &["GET /idle: GET /idle"]),
     ] {
         assert_eq!(client.search(query).await, expected, "{query}");
@@ -201,6 +206,11 @@ async fn check_traces(client: &Client<'_>) {
     );
     assert!(is_chain(&spans) && spans[0]["traceId"] == found["traceID"], "{spans:?}");
     assert_eq!(spans[2]["spanId"], found["spanSets"][0]["spans"][0]["spanID"]);
+    // The UI, the CLI and MCP use this endpoint, with their own time range.
+    for id in [text(&found["traceID"]), TRACE_ID] {
+        let (_, body) = client.node.push("/v1/stats/querier/L7FlowTracing", json!({ "_id": id })).await;
+        assert_eq!(items(&body.parse::<Value>().unwrap()["DATA"]["tracing"]).count(), 3, "{id}");
+    }
 
     let get = async |path: &str| {
         let request = client.node.http.get(format!("{}/tempo/api/{path}", client.node.url));
@@ -230,7 +240,27 @@ async fn check_tags(client: &Client<'_>) {
         let body = client.get(&format!("v2/search/tag/{tag}/values"), &[("q", query)]).await;
         assert_eq!(body, json!({ "tagValues": values }), "{tag}");
     }
-    let query = "{} | select(.pod_ns, .k8s.pod.name, .client.address, .peer.service, .url.path, duration, \
-                 .k8s.label.app, .metaflow.sampled_out, statusMessage, span:id, trace:id)";
+    let query = "{} | select(.metaflow.pod_ns, .k8s.pod.name, .client.address, .peer.service, .url.path, \
+                 duration, .metaflow.k8s.label.app, .metaflow.sampled_out, statusMessage, span:id, trace:id)";
     assert_eq!(client.search(query).await.len(), 4);
+}
+
+async fn check_metrics(client: &Client<'_>) {
+    for (query, label, value) in [
+        ("{} | count_over_time()", ("__name__", "count_over_time"), 2.0),
+        ("{ .items > 1 } | sum_over_time(.items) by (span.items)", ("span.items", "12"), 12.0),
+        ("{} | max_over_time(duration) by (name) | bottomk(1)", ("name", "charge"), 0.19),
+        ("({} > {} | rate() by (status)) / ({} | rate())", ("status", "error"), 0.5),
+    ] {
+        let body = client.get("metrics/query", &[("q", query)]).await;
+        assert_eq!(body["series"], json!([{ "labels": attributes(&[label]), "value": value }]), "{query}");
+    }
+    let body = client
+        .get("metrics/query_range", &[("q", "{} | quantile_over_time(duration, 1)"), ("step", "1s")])
+        .await;
+    let sample = |second: u64, value| json!({ "timestampMs": format!("{second}000"), "value": value });
+    assert_eq!(
+        body["series"][0]["samples"],
+        json!([sample(client.second, 0.3), sample(client.second + 1, 0.19)])
+    );
 }

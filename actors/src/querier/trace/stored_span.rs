@@ -84,7 +84,7 @@ impl StoredSpan {
         self.0.get(COLUMNS.iter().position(|column| column.name == name)?)
     }
 
-    /// A server span gets the ID of the row that was derived from it in the request log.
+    /// A span gets the ID of the row that was derived from it in the request log.
     pub(super) fn into_row(self) -> Row {
         let (text, number) = (|column| self.text(column).to_owned(), |column| self.number(column) as u64);
         let protocol = L7Protocol::from_number(number("l7_protocol") as u8).unwrap_or(L7Protocol::Unknown);
@@ -122,13 +122,14 @@ impl StoredSpan {
         };
         (row.ip_0, row.auto_service_type_0, row.auto_service_id_0) = service(row.is_server_span());
         (row.ip_1, row.auto_service_type_1, row.auto_service_id_1) = service(row.is_client_span());
-        let instance = (id("host_id"), id("pid"), id("auto_instance_type") as u8, id("auto_instance_id"));
-        if !row.is_server_span() {
-            (row.host_id_0, row.pid_0, row.auto_instance_type_0, row.auto_instance_id_0) = instance;
-        }
-        if !row.is_client_span() {
-            (row.host_id_1, row.pid_1, row.auto_instance_type_1, row.auto_instance_id_1) = instance;
-        }
+        let instance = |is_peer| match is_peer {
+            true => (id("peer_host_id"), 0, id("peer_instance_type") as u8, id("peer_instance_id")),
+            false => (id("host_id"), id("pid"), id("auto_instance_type") as u8, id("auto_instance_id")),
+        };
+        (row.host_id_0, row.pid_0, row.auto_instance_type_0, row.auto_instance_id_0) =
+            instance(row.is_server_span());
+        (row.host_id_1, row.pid_1, row.auto_instance_type_1, row.auto_instance_id_1) =
+            instance(row.is_client_span());
         Row { stored: Some(Arc::new(self)), ..row }
     }
 

@@ -7,15 +7,20 @@ use std::{collections::BTreeMap, ops::Range, pin::pin};
 
 use futures::TryStreamExt as _;
 use metaflow_query::rollup::{
-    Sources, add_up_minutes, has_peers_to_name,
+    Sources, Spans, add_up_minutes, find_spans, has_peers_to_name,
     observations::{self, Comparison, Observation},
     sides::{APART_SECONDS, Chooser, Departure, LATE_SECONDS},
     table_name, within,
 };
 use metaflow_schema::{
     Table,
+    enums::ObservationPoint,
     rollup::{COUNTED_TABLES, ROLLUPS, Rollup},
-    tables::rollup::{DEPARTURES, MANIFEST},
+    tables::{
+        SPANS,
+        rollup::{DEPARTURES, MANIFEST},
+        sides::BOUNDARY_SECONDS,
+    },
 };
 
 use super::{
@@ -32,6 +37,8 @@ struct Minute {
     volumes: Inputs,
     /// With the number of their table.
     departures: Vec<(u32, Departure)>,
+    /// The spans of the adjacent minutes that may be the callers or servers of this minute's.
+    adjacent_spans: u64,
 }
 
 /// Returns the number of minutes that were published. Those from `until` on are still open.
@@ -61,6 +68,7 @@ pub(super) async fn compute(
             }
         }
     }
+    count_adjacent_spans(store, &revised, missing, &mut minutes).await?;
     let published = schedule::published(store, &revised).await?;
     minutes.retain(|start, minute| {
         published.get(start).is_none_or(|known| minute.replaces(known, missing.names().len()))
@@ -72,7 +80,12 @@ pub(super) async fn compute(
             let names_peers =
                 !store.rows_of_shards(&has_peers_to_name(table, &range), missing).await?.is_empty();
             let (across_shards, is_distributed) = (store.across_shards(missing), store.is_distributed());
-            let sources = Sources { table, range, across_shards: &across_shards, is_distributed };
+            let mut spans = [Spans::None; 2];
+            for (found, source) in spans.iter_mut().zip([table, &SPANS]).filter(|_| has_spans(table)) {
+                let rows = store.rows_of_shards(&find_spans(source, &range), missing).await?;
+                *found = Spans::parse(rows.concat().get(1).map(String::as_str));
+            }
+            let sources = Sources { table, range, across_shards: &across_shards, is_distributed, spans };
             let target = store.local_name(rollup.minutes);
             let sql = add_up_minutes(rollup, &target, &sources, generation, names_peers);
             store.insert_selected(&store.across_own_region(&sql, missing)).await?;
@@ -90,7 +103,7 @@ impl Minute {
     fn digest(&self) -> u64 {
         let digests =
             self.departures.iter().map(|(table, it)| it.digest().wrapping_mul(u64::from(2 * table + 1)));
-        digests.fold(0, u64::wrapping_add)
+        digests.fold(self.adjacent_spans, u64::wrapping_add)
     }
 
     /// Whether the result would differ from the published one, for another reason than lost sources.
@@ -116,6 +129,10 @@ impl Minute {
             if self.inputs[seconds] > 0 && is_complete { rollup.raw_seconds } else { rollup.raw_minutes };
         Some(table).filter(|table| self.inputs[index(table)] > 0)
     }
+}
+
+fn has_spans(table: &Table) -> bool {
+    table.field("span_role").is_some()
 }
 
 fn index(table: &Table) -> usize {
@@ -161,6 +178,31 @@ async fn stored_minutes(
         }
     }
     Ok(minutes)
+}
+
+/// An edge changes when the other span of a call arrives, which may have ended in another minute.
+async fn count_adjacent_spans(
+    store: &Store,
+    range: &Range<u32>,
+    missing: &MissingShards,
+    minutes: &mut BTreeMap<u32, Minute>,
+) -> Result<(), Error> {
+    let sql = format!(
+        "WITH toInt64(toUInt32(toStartOfMinute(time))) AS own SELECT arrayJoin([if(toUnixTimestamp(\
+         start_time) < own + {BOUNDARY_SECONDS}, own - {MINUTE}, 0), if(toUnixTimestamp(time) + \
+         {BOUNDARY_SECONDS} >= own + {MINUTE}, own + {MINUTE}, 0)]) AS minute, count() FROM {} WHERE {} AND \
+         observation_point != {} GROUP BY minute HAVING minute > 0",
+        table_name(&SPANS),
+        within(&(range.start.saturating_sub(MINUTE)..range.end.saturating_add(MINUTE))),
+        ObservationPoint::App as u8,
+    );
+    for cells in store.rows_of_shards(&sql, missing).await? {
+        let [start, spans] = row(cells)?;
+        if let Some(minute) = minutes.get_mut(&number(&start)?) {
+            minute.adjacent_spans = number(&spans)?;
+        }
+    }
+    Ok(())
 }
 
 /// Compares the sides in all regions. Only one server's observations are in memory at a time.

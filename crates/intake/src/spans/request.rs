@@ -5,7 +5,7 @@ use std::{borrow::Cow, net::IpAddr};
 
 use metaflow_intake_formats::{Span, SpanKind, Status};
 use metaflow_schema::{
-    enums::{L7Protocol, ObservationPoint, RequestClass, ResponseStatus},
+    enums::{L7Protocol, ObservationPoint, RequestClass, ResponseStatus, SpanRole},
     probes,
     texts::shortened,
 };
@@ -17,11 +17,14 @@ pub(super) const COLUMN_BYTES_MAX: usize = 1_024;
 
 /// The request that a span describes.
 pub(crate) struct Request<'a> {
-    pub(super) point: ObservationPoint,
+    pub(crate) point: ObservationPoint,
+    pub(crate) role: SpanRole,
+    /// What the span calls the other side.
+    pub(crate) peer_name: Cow<'a, str>,
     pub(super) target: Cow<'a, str>,
     pub(crate) protocol: L7Protocol,
     pub(crate) status: ResponseStatus,
-    pub(super) class: RequestClass,
+    pub(crate) class: RequestClass,
     pub(super) code: i32,
     pub(super) operation: &'a str,
     pub(crate) domain: Cow<'a, str>,
@@ -42,15 +45,6 @@ impl<'a> Request<'a> {
             SpanKind::Internal | SpanKind::Unspecified => ObservationPoint::App,
         };
         let method = get(&["http.request.method", "http.method"]);
-        let protocol = match get(&["rpc.system.name", "rpc.system", "db.system.name", "db.system"]) {
-            "grpc" => L7Protocol::Grpc,
-            "mysql" | "mariadb" => L7Protocol::MySql,
-            "postgresql" => L7Protocol::PostgreSql,
-            "redis" => L7Protocol::Redis,
-            _ if method.is_empty() => L7Protocol::Unknown,
-            _ if get(&["network.protocol.version", "http.flavor"]).starts_with('2') => L7Protocol::Http2,
-            _ => L7Protocol::Http1,
-        };
         let http_code = get(&["http.response.status_code", "http.status_code"]).parse::<i32>().ok();
         let status = match (span.status, http_code) {
             (Status::Ok, _) => ResponseStatus::Normal,
@@ -76,10 +70,13 @@ impl<'a> Request<'a> {
             _ => (None, 0, 0),
         };
         let target = ["url.path", "http.target", "url.full", "http.url", "db.query.text", "db.statement"];
+        let (role, peer_name) = role_and_peer(span, server_port);
         Self {
             point,
+            role,
+            peer_name,
             target: attribute_or_name(span, &target),
-            protocol,
+            protocol: protocol(span, method),
             status,
             class: probes::classify(
                 get(&["user_agent.original", "http.user_agent"]),
@@ -97,10 +94,75 @@ impl<'a> Request<'a> {
     }
 }
 
+fn protocol(span: &Span, method: &str) -> L7Protocol {
+    let get = |names: &[&str]| first(&span.attributes.values, names);
+    match get(&["rpc.system.name", "rpc.system", "db.system.name", "db.system", "messaging.system"]) {
+        "mariadb" => L7Protocol::MySql,
+        "mssql" | "microsoft.sql_server" => L7Protocol::SqlServer,
+        "cassandra" => L7Protocol::Cql,
+        "rabbitmq" => L7Protocol::Amqp,
+        system => match L7Protocol::ALL
+            .iter()
+            .take_while(|_| !system.is_empty())
+            .find(|it| it.name().eq_ignore_ascii_case(system))
+        {
+            Some(protocol) => *protocol,
+            None if method.is_empty() => L7Protocol::Unknown,
+            None if get(&["network.protocol.version", "http.flavor"]).starts_with('2') => L7Protocol::Http2,
+            None => L7Protocol::Http1,
+        },
+    }
+}
+
+/// The name of a database or queue starts with its system, because it is often that of a service, too.
+fn role_and_peer(span: &Span, port: u16) -> (SpanRole, Cow<'_, str>) {
+    let get = |names: &[&str]| first(&span.attributes.values, names);
+    let join = |parts: [&str; 2]| Cow::from(parts.join("/").trim_matches('/').to_owned());
+    let queue = || {
+        let is_temporary =
+            get(&["messaging.destination.temporary", "messaging.destination.anonymous"]) == "true";
+        let name =
+            get(&["messaging.destination.template", "messaging.destination.name", "messaging.destination"]);
+        let parts = [get(&["messaging.system"]), if is_temporary { "" } else { name }];
+        (parts != ["", ""]).then(|| join(parts))
+    };
+    match span.kind {
+        SpanKind::Internal | SpanKind::Unspecified => return (SpanRole::None, "".into()),
+        SpanKind::Server => return (SpanRole::Server, "".into()),
+        SpanKind::Consumer => return (SpanRole::Consumer, queue().unwrap_or_default()),
+        SpanKind::Client | SpanKind::Producer => {}
+    }
+    if let Some(queue) = queue() {
+        return (SpanRole::Dependency, queue);
+    }
+    let host = match get(&["server.address", "net.peer.name"]) {
+        "" => url_host(get(&["url.full", "http.url"])),
+        address if address.parse::<IpAddr>().is_ok() => "",
+        name => name,
+    };
+    let (system, database) = (get(&["db.system.name", "db.system"]), get(&["db.namespace", "db.name"]));
+    let role = if system.is_empty() && database.is_empty() { SpanRole::Call } else { SpanRole::Dependency };
+    let name = match (get(&["peer.service", "service.peer.name"]), role) {
+        ("", SpanRole::Call) if host == "localhost" && port != 0 => format!("{host}:{port}").into(),
+        ("", SpanRole::Call) => host.into(),
+        // Redis numbers its databases.
+        ("", _) if database.bytes().all(|byte| byte.is_ascii_digit()) => join([system, host]),
+        ("", _) => join([if system.is_empty() { "database" } else { system }, database]),
+        (name, _) => name.into(),
+    };
+    (role, name)
+}
+
+/// A URL's host and port, without credentials.
+fn url_host(url: &str) -> &str {
+    let authority = url.split_once("://").and_then(|(_, rest)| rest.split(['/', '?', '#']).next());
+    authority.and_then(|it| it.rsplit('@').next()).unwrap_or("")
+}
+
 fn attribute_or_name<'a>(span: &'a Span, names: &[&str]) -> Cow<'a, str> {
     column(Some(first(&span.attributes.values, names)).filter(|it| !it.is_empty()).unwrap_or(&span.name))
 }
 
-pub(super) fn column(text: &str) -> Cow<'_, str> {
+pub(crate) fn column(text: &str) -> Cow<'_, str> {
     shortened(text, COLUMN_BYTES_MAX)
 }

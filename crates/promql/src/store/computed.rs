@@ -10,16 +10,17 @@ use metaflow_query::language::{
 };
 use metaflow_query::{
     ROWS_MAX, Selection,
-    selection::{Expr, ExprKind, Step, TimeRange},
+    selection::{Expr, ExprKind, Predicate, Step, TimeRange, field},
 };
 use metaflow_schema::{
+    enums::{Kind, SpanKind},
     retention::Retention,
     tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S},
 };
 
 use super::{
     Search, Store, Wanted, check_rows,
-    families::{FAMILIES, Family, Output},
+    families::{FAMILIES, Family, Output, SPAN_METRICS},
     seconds,
 };
 use crate::{Fetch, Needed, Series, syntax::function::Window};
@@ -50,6 +51,8 @@ pub(super) struct Scan<'a> {
     /// The labels that come from rows.
     columns: Vec<(&'a str, Expr)>,
     outputs: Vec<Output>,
+    /// The services that are left out.
+    excluded: Option<Predicate>,
 }
 
 /// The times of samples in Unix seconds: `from`, `to`, and the multiples of `width` between them.
@@ -78,7 +81,8 @@ pub(super) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>
         if (grid.to - grid.from) / grid.width > SAMPLES_MAX {
             return Err(Error::TooLarge(format!("a series would have more than {SAMPLES_MAX} samples")));
         }
-        scan.read(store, grid, each)?;
+        let range = seconds(grid.from * 1_000, grid.to * 1_000);
+        scan.without_reported(store, family, range)?.read(store, grid, each)?;
     }
     Ok(())
 }
@@ -89,6 +93,8 @@ pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Label
         let Some(scan) = Scan::new(family, search.matchers, search.named_labels, |_| is_series)? else {
             continue;
         };
+        let range = seconds(search.start_ms - MINUTE * 1_000, search.end_ms);
+        let scan = if scan.columns.is_empty() { scan } else { scan.without_reported(store, family, range)? };
         let has_label = |name| {
             family.shape.column(name).is_some()
                 || scan.outputs.iter().any(|it| !it.labels.get(name).is_empty())
@@ -105,7 +111,6 @@ pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Label
             // Metric names and constant labels are listed whether or not there is traffic.
             _ if scan.columns.is_empty() => found(&[])?,
             _ => {
-                let range = seconds(search.start_ms - MINUTE * 1_000, search.end_ms);
                 let selection = scan.selection("1m", range).group_by(scan.keys());
                 store.rows(selection, &mut |row| found(&row.into_iter().map(text).collect::<Vec<_>>()))?;
             }
@@ -137,15 +142,47 @@ impl<'a> Scan<'a> {
         for matcher in matchers.iter().filter(|it| columns.iter().all(|(label, _)| *label != it.name)) {
             outputs.retain(|output| matcher.accepts(output.labels.get(&matcher.name)));
         }
-        Ok((!outputs.is_empty()).then_some(Self { table: family.shape.table, matchers, columns, outputs }))
+        Ok((!outputs.is_empty()).then_some(Self {
+            table: family.shape.table,
+            matchers,
+            columns,
+            outputs,
+            excluded: None,
+        }))
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = Expr> {
         self.columns.iter().map(|(_, column)| column.clone())
     }
 
+    /// Leaves out the services whose own spans provide the family's series.
+    fn without_reported(self, store: Store<'_>, family: &Family, range: TimeRange) -> Result<Self, Error> {
+        if !family.stands_in_for_spans() {
+            return Ok(self);
+        }
+        let reporting = Selection::new(format!("{SPAN_METRICS}.1m").as_str())
+            .range(TimeRange { from: range.from.map(|from| from / 60 * 60), ..range })
+            .filter(field("span_kind").is_in([SpanKind::Server as u8, SpanKind::Consumer as u8]))
+            .filter(field("auto_service_type").equals(Kind::AppService as u8).negated())
+            .group_by(["auto_service_type", "auto_service_id"].map(field));
+        let mut ids = std::collections::BTreeMap::<u8, Vec<u32>>::new();
+        store.rows(reporting, &mut |row| {
+            let (kind, id) = serde_json::from_value(row.into()).map_err(|_| unexpected_row())?;
+            ids.entry(kind).or_default().push(id);
+            Ok(())
+        })?;
+        let is_kind = |kind: u8| field("auto_service_type_1").equals(kind);
+        let services = ids
+            .into_iter()
+            .map(|(kind, ids)| Predicate::All(vec![is_kind(kind), field("auto_service_id_1").is_in(ids)]));
+        let excluded = Predicate::Any(services.chain([is_kind(Kind::AppService as u8)]).collect());
+        Ok(Self { excluded: Some(excluded), ..self })
+    }
+
     fn selection(&self, interval: &str, range: TimeRange) -> Selection {
-        self.filter(Selection::new(format!("{}.{interval}", self.table).as_str()).range(range))
+        let interval = if (self.table, interval) == (SPAN_METRICS, "1h") { "1m" } else { interval };
+        let rows = self.filter(Selection::new(format!("{}.{interval}", self.table).as_str()).range(range));
+        self.excluded.clone().map(Predicate::negated).into_iter().fold(rows, Selection::filter)
     }
 
     /// Pushes the matchers down.

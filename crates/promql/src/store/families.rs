@@ -1,7 +1,7 @@
 //! The metrics that are computed from the agents' tables, and their labels.
 
 use metaflow_query::language::{Labels, NAME, tags};
-use metaflow_query::selection::{Aggregate, Arithmetic, Expr, ExprKind, Scalar, field};
+use metaflow_query::selection::{Aggregate, Arithmetic, Expr, ExprKind, Literal, Scalar, field};
 
 use super::Metadata;
 
@@ -72,6 +72,18 @@ const EDGES: Shape = Shape {
     ..REQUESTS
 };
 const SPANS: Shape = Shape {
+    table: SPAN_METRICS,
+    always: &[
+        ("service", "service_name"),
+        ("span_name", "span_name"),
+        ("span_kind", "span_kind_str"),
+        ("status_code", "status_code_str"),
+    ],
+    on_demand: &[],
+    constants: &[SOURCE],
+};
+/// The requests of services that report no server spans.
+const REQUESTS_AS_SPANS: Shape = Shape {
     always: &[("service", "auto_service_1"), ("span_name", "endpoint")],
     constants: &[SOURCE, ("span_kind", "SPAN_KIND_SERVER")],
     ..REQUESTS
@@ -83,9 +95,12 @@ const FLOWS: Shape = Shape {
     constants: &[],
 };
 
+pub(super) const SPAN_METRICS: &str = "span_metrics";
+const CALLS_HELP: &str = "Spans, or the finished requests of a service without server spans.";
+const LATENCY_HELP: &str = "Duration of those spans or requests, in seconds.";
 const FAILED: &[&str] = &["server_error", "timeout"];
 
-pub(super) const FAMILIES: [Family; 16] = [
+pub(super) const FAMILIES: [Family; 18] = [
     Family {
         name: "metaflow_requests_total",
         help: "Requests that a service received.",
@@ -179,8 +194,8 @@ pub(super) const FAMILIES: [Family; 16] = [
     },
     Family {
         name: "traces_spanmetrics_calls_total",
-        help: "Finished requests by endpoint.",
-        shape: &SPANS,
+        help: CALLS_HELP,
+        shape: &REQUESTS_AS_SPANS,
         values: Values::Counters(
             "status_code",
             &[("STATUS_CODE_ERROR", FAILED), ("STATUS_CODE_UNSET", &["response", "-server_error"])],
@@ -188,10 +203,17 @@ pub(super) const FAMILIES: [Family; 16] = [
     },
     Family {
         name: "traces_spanmetrics_latency",
-        help: "Latency of responses by endpoint, in seconds.",
-        shape: &SPANS,
+        help: LATENCY_HELP,
+        shape: &REQUESTS_AS_SPANS,
         values: Values::Latency,
     },
+    Family {
+        name: "traces_spanmetrics_calls_total",
+        help: CALLS_HELP,
+        shape: &SPANS,
+        values: Values::Counter(&["span"]),
+    },
+    Family { name: "traces_spanmetrics_latency", help: LATENCY_HELP, shape: &SPANS, values: Values::Latency },
 ];
 
 pub(super) fn metadata() -> impl Iterator<Item = (String, Metadata)> {
@@ -212,7 +234,12 @@ impl Family {
     }
 
     pub(super) fn is_request_latency(&self) -> bool {
-        matches!(self.values, Values::Latency)
+        matches!(self.values, Values::Latency) && self.shape.table != SPAN_METRICS
+    }
+
+    /// Whether it presents requests as spans.
+    pub(super) fn stands_in_for_spans(&self) -> bool {
+        self.shape.constants == REQUESTS_AS_SPANS.constants
     }
 
     pub(super) fn outputs(&self) -> Vec<Output> {
@@ -258,7 +285,15 @@ impl Shape {
     /// The tag that provides a label. It is the server's, unless the label starts with `client_`.
     pub(super) fn column(&self, label: &str) -> Option<Expr> {
         if let Some((_, tag)) = self.always.iter().chain(self.on_demand).find(|(name, _)| *name == label) {
+            if ["span_kind", "status_code"].contains(&label) {
+                // As in `SPAN_KIND_SERVER`.
+                let name = Expr::call("concat", [Literal::from(format!("{label}_")).into(), field(*tag)]);
+                return Some(Expr::call("upper", [name]));
+            }
             return Some(field(*tag));
+        }
+        if self.table == SPAN_METRICS {
+            return tags::of(label).map(field);
         }
         let (label, side) = label.strip_prefix("client_").map_or((label, 1), |label| (label, 0));
         tags::of(label).map(|tag| field(format!("{tag}_{side}")))

@@ -80,6 +80,9 @@ pub(super) trait Values: Subjects {
             (Callee::Condition(predicate), _) => {
                 Output::metric(Sql::Call("toUInt8", vec![self.condition(predicate)?]), "")
             }
+            (Callee::HasKey, Some(Output { sql: Sql::Call("arrayElement", operands), .. })) => {
+                Output::metric(Sql::Call("mapContains", operands), "")
+            }
             (Callee::Bucket(step), Some(time)) => bucket::of_value(*step, time, self.clock(), at)?,
             (Callee::Mask(bits), Some(address)) => {
                 let sql = tag::masked(address.sql, *bits);

@@ -27,7 +27,7 @@ use crate::{
         counting::{
             Counting, Generations, Links, Seconds, Side,
             open::{OpenMinutes, OpenSides},
-            spans_preflight,
+            spans::Spans,
         },
         peers::Peers,
         select::{Output, Plan},
@@ -38,7 +38,8 @@ use crate::{
 };
 
 /// Columns that identify the observation point. A query of metrics that refers to one gets all observations.
-const OBSERVATION_COLUMNS: [&str; 12] = [
+const OBSERVATION_COLUMNS: [&str; 13] = [
+    "span_role",
     "duplicate",
     "sidecar_hop",
     "observation_point",
@@ -87,16 +88,6 @@ pub(super) fn log_note(family: &LogicalTable, plan: &Plan) -> Option<String> {
 
 fn names_observations(plan: &Plan) -> bool {
     used_columns(plan).iter().any(|name| OBSERVATION_COLUMNS.contains(name))
-}
-
-/// Whether a plan aggregates spans, which senders may have resent to another node. One that refers to the
-/// producer of a row is about what is stored.
-pub(super) fn counts_spans(plan: &Plan, is_aggregated: bool) -> bool {
-    let used = used_columns(plan);
-    (plan.group.is_some() || is_aggregated)
-        && plan.table.family == "l7_flow_log"
-        && (selects_spans(plan) || used.contains(&"app_service_id"))
-        && !used.iter().any(|name| ["agent_id", "batch_seq"].contains(name))
 }
 
 fn used_columns(plan: &Plan) -> Vec<&'static str> {
@@ -165,7 +156,7 @@ impl Planner<'_> {
         filter: Option<Sql>,
         candidates: &Sql,
     ) -> Option<Sql> {
-        let Some(preferred) = self.preferred else { return filter };
+        let Some(preferred) = self.preferred else { return self.without_resent(table, &range, filter) };
         self.record_read(&format!("{}.{}", table.database, table.name), &range);
         let mut servers = vec![];
         filter.iter().for_each(|filter| server_conditions(filter, &mut servers));
@@ -175,15 +166,17 @@ impl Planner<'_> {
         let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
         let (links, rendered) = (Links(table), text(candidates));
         let preflight = |sql| self.budget.preflight(&self.clock.store, sql, candidates);
-        let may_have_spans =
-            links.has_requests() && preflight(spans_preflight(table, &range, &rendered)) != Some("0");
+        let (spans, joined) = self.spans(table, &range, candidates);
+        let has_spans = spans != Spans::None || joined.is_some();
         // All open minutes, whatever the range, so that statements share the preflight.
         let continued = Some((closed_until, self.generations()));
         let open = OpenMinutes { links, range: closed_until..END, servers: &rendered, continued };
         let open = Some(open).filter(|_| range.end > closed_until && progress.lag_seconds(now).is_none());
         let counting = Counting {
             open_sides: open.and_then(|open| OpenSides::parse(preflight(open.preflight())?, preferred)),
-            may_have_spans,
+            spans,
+            joined,
+            has_attribute: self.has_attribute(filter.as_ref()).filter(|_| has_spans),
             table: table.number,
             preferred,
             servers,

@@ -38,6 +38,8 @@ pub(super) struct Needs {
     pub(super) conditions: Vec<Sql>,
     /// Whether a counter is added up.
     pub(super) has_total: bool,
+    /// Whether names are looked up before the limit.
+    pub(super) sorts_by_name: bool,
 }
 
 impl Planner<'_> {

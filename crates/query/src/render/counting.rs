@@ -7,16 +7,15 @@
 //! * Where a sidecar's traffic is unreadable, the hops inside its pod stand in. The one from the client has
 //!   the link of a Kubernetes service, which no other row has, so it counts only for edges. The one to the
 //!   server has no client, so it counts only for services, as a third side of the server's pool.
-//! * Server spans from applications have no link. They count only for a service that no agent has rows about
-//!   in the same minute or the adjacent ones. A service that is known only by the name in its spans never
-//!   counts on a host with an agent, because that agent has the same requests under the name of a process.
+//! * Rows that are derived from [`spans`] have their own rules, and for edges get their [`callers`].
 
+pub(crate) mod callers;
 pub(crate) mod open;
+pub(crate) mod spans;
 
 use metaflow_schema::{
     Table,
-    enums::{Kind, L7Protocol, ObservationPoint, SidecarHop},
-    resent_spans::is_resent,
+    enums::{L7Protocol, ObservationPoint, SidecarHop},
     rollup::COUNTED_TABLES,
     tables::{
         rollup::{DEPARTURES, MANIFEST},
@@ -26,8 +25,8 @@ use metaflow_schema::{
 
 use super::{Sql, Writer};
 use open::{OpenMinutes, OpenSides};
+use spans::{CALL, SpanRows, Spans};
 
-const SERVER_SPAN: u8 = ObservationPoint::ServerApp as u8;
 /// Identifies a request in the request log, on all sides.
 pub(crate) const REQUEST_HASH: &str =
     "intHash32(if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq) + request_id)";
@@ -71,8 +70,13 @@ pub(crate) struct Counting {
     pub(crate) generations: Generations,
     /// Set if a preflight has chosen the sides of the open minutes.
     pub(crate) open_sides: Option<OpenSides>,
-    /// Unset if a preflight has found no server span.
-    pub(crate) may_have_spans: bool,
+    /// The spans that are read from the table itself.
+    pub(crate) spans: Spans,
+    /// Set if spans are read with their callers instead.
+    pub(crate) joined: Option<callers::Joined>,
+    /// The condition that a row has an attribute that the query uses. Spans replace the rows of agents that
+    /// lack it.
+    pub(crate) has_attribute: Option<Sql>,
 }
 
 /// Expressions on the rows of a counted table.
@@ -161,12 +165,12 @@ impl Links {
 
 /// A row's [`Side`] as a number.
 pub(crate) fn side() -> String {
-    use ObservationPoint::{Client, ClientProcess, Rest};
-    let [rest, client, process] = [Rest, Client, ClientProcess].map(|point| point as u8);
+    use ObservationPoint::{Client, ClientApp, ClientProcess, Rest};
+    let [rest, client, process, span] = [Rest, Client, ClientProcess, ClientApp].map(|point| point as u8);
     let between = Side::Between as u8;
     format!(
         "multiIf(observation_point = {rest} OR relay_server_key != 0, {between}, \
-         observation_point IN ({client}, {process}), 1, 2)"
+         observation_point IN ({client}, {process}, {span}), 1, 2)"
     )
 }
 
@@ -198,24 +202,16 @@ pub(crate) fn minutes(range: &Seconds) -> Seconds {
     range.start.div_euclid(60) * 60..(range.end + 59).div_euclid(60) * 60
 }
 
-/// A preflight whose result is 0 if these servers have no spans in the minutes of a range.
-pub(crate) fn spans_preflight(table: &Table, range: &Seconds, servers: &str) -> String {
-    format!(
-        "SELECT count(), toString(count()) FROM (SELECT 1 FROM {} WHERE {} AND observation_point = \
-         {SERVER_SPAN} AND {servers} LIMIT 1)",
-        name(table),
-        within(&minutes(range)),
-    )
-}
-
 impl Writer<'_> {
+    fn rendered(&self, sql: &Sql) -> String {
+        let mut writer = Writer::new(self.registry, self.layer);
+        writer.sql(sql);
+        writer.out
+    }
+
     pub(super) fn counts(&mut self, counting: &Counting) {
         let Some(table) = COUNTED_TABLES.into_iter().find(|it| it.number == counting.table) else { return };
-        let rendered = |sql: &Sql| {
-            let mut writer = Writer::new(self.registry, self.layer);
-            writer.sql(sql);
-            writer.out
-        };
+        let rendered = |sql: &Sql| self.rendered(sql);
         let query = Query {
             counting,
             links: Links(table),
@@ -261,12 +257,24 @@ impl Query<'_> {
             (false, true) => open(),
             (true, true) => format!("if({second} < {closed_until}, {}, {})", closed(), open()),
         };
-        let observed = format!("({} AND {wins})", self.competes());
-        if links.has_requests() && self.counting.may_have_spans {
-            format!("({observed} OR {})", self.unobserved_spans())
-        } else {
-            observed
+        self.with_spans(format!("({} AND {wins})", self.competes()))
+    }
+
+    /// Extends the condition on the agents' rows to those that are derived from spans.
+    fn with_spans(&self, mut observed: String) -> String {
+        let Counting { spans, ref range, ref joined, ref has_attribute, .. } = *self.counting;
+        let (table, servers, has_attribute) = (self.links.0, &self.servers, has_attribute.as_ref());
+        let rows = SpanRows { table, observations: table, range, servers, spans, has_attribute };
+        if let Some(is_replaced) = rows.is_replaced() {
+            observed = format!("({observed} AND NOT {is_replaced})");
         }
+        if spans == Spans::None {
+            return observed;
+        }
+        let range = &(range.start..joined.as_ref().map_or(range.end, |it| it.from));
+        let rows = SpanRows { range, ..rows };
+        let (is_original, stands_in) = (rows.is_original(), rows.stands_in());
+        format!("({observed} OR {} AND span_role != {CALL} AND {is_original} AND {stands_in})", within(range))
     }
 
     fn competes(&self) -> String {
@@ -291,27 +299,6 @@ impl Query<'_> {
             recorded(table, generations, &minutes(&(range.start..range.end.min(closed_until)))),
             preferred as u8,
             narrowing.unwrap_or_default(),
-        )
-    }
-
-    /// The condition that a row is from a server span that stands in for an agent's observation.
-    fn unobserved_spans(&self) -> String {
-        let Self { table, servers, .. } = self;
-        let range = minutes(&self.counting.range);
-        let rows = format!("{} AND {servers}", within(&(range.start - 60..range.end + 60)));
-        let (service, minute) = ("auto_service_type_1, auto_service_id_1", "intDiv(toInt64(time), 60)");
-        let minute =
-            if self.links.0.interval.is_some() { minute } else { "intDiv(toInt64(toDateTime(time)), 60)" };
-        let checksum = if self.links.0.interval.is_some() { "request_checksum" } else { REQUEST_HASH };
-        format!(
-            "observation_point = {SERVER_SPAN} AND (auto_service_type_1 != {} OR host_id_1 = 0) AND \
-             ({service}, {minute}) NOT IN (SELECT {service}, minute + arrayJoin([-1, 0, 1]) FROM (\
-             SELECT DISTINCT {service}, {minute} AS minute FROM {table} WHERE {rows} AND {} AND ({service}) \
-             IN (\
-             SELECT {service} FROM {table} WHERE {rows} AND observation_point = {SERVER_SPAN}))) AND NOT {}",
-            Kind::AppService as u8,
-            is_from_agent(),
-            is_resent(table, &rows, checksum),
         )
     }
 }

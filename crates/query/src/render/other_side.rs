@@ -1,4 +1,4 @@
-//! Adds the other side's duration and status to listed requests.
+//! Adds the other side's duration and status to listed requests, and the callers of spans.
 //!
 //! This is not a join of the table with itself: the list is computed first, and only its requests are looked
 //! up.
@@ -17,6 +17,8 @@ const IS_IDENTIFIED: &str = "(req_tcp_seq != 0 OR resp_tcp_seq != 0 OR request_i
 /// How far apart the sides may stamp a request: a server may finish it long after its client gave up.
 const EARLIER_SECONDS: u32 = 120;
 const LATER_SECONDS: u32 = 600;
+/// Has each `listed_row`.
+pub(super) const EACH: &str = "FROM (SELECT arrayJoin(listed_rows) AS listed_row)";
 
 /// The indexes of the listing's keys that take part.
 #[derive(Debug, Clone, Copy)]
@@ -42,36 +44,45 @@ impl OtherSide {
         }
     }
 
-    /// Wraps a query for the listing's keys into one in which [`Self::duration`] and [`Self::status`] are
-    /// set.
-    pub(super) fn fill<'a>(self, rows: &Writer<'a>) -> Writer<'a> {
-        let aliases: Vec<_> = (0..rows.registry.keys.len()).map(|at| format!("k{at}")).collect();
-        let cell = |at: usize| format!("listed_row.{}", at + 1);
-        let value = |(at, alias): (usize, &String)| {
-            let found =
-                |array| format!("transform({}, others.1, others.{array}, {})", cell(self.wanted), cell(at));
-            let value = match at {
-                _ if at == self.duration => found(2),
-                _ if at == self.status => found(3),
-                _ => cell(at),
-            };
-            format!("{value} AS {alias}")
-        };
-        let each = "FROM (SELECT arrayJoin(listed_rows) AS listed_row)";
+    /// Replaces its two keys among `values`, and returns the definition that they need.
+    fn fill(self, values: &mut [String]) -> String {
+        for (at, array) in [(self.duration, 2), (self.status, 3)] {
+            values[at] = format!("transform({}, others.1, others.{array}, {})", cell(self.wanted), cell(at));
+        }
         let (second, key) = (cell(self.second), format!("{REQUEST} + {}", side()));
-        let mut out = Writer::new(rows.registry, Layer::Rows);
-        out.out = format!(
-            "WITH (SELECT groupArray(tuple({})) FROM ({})) AS listed_rows, (SELECT (groupArray({key}), \
-             groupArray(response_duration), groupArray(toInt16(response_status))) FROM {} \
+        format!(
+            ", (SELECT (groupArray({key}), groupArray(response_duration), \
+             groupArray(toInt16(response_status))) FROM {} \
              WHERE time >= (SELECT toDateTime(greatest(min({second}), {EARLIER_SECONDS}) - \
-             {EARLIER_SECONDS}) {each}) AND time <= (SELECT toDateTime(max({second}) + {LATER_SECONDS}) \
-             {each}) AND duplicate = 0 AND {key} IN (SELECT {} {each})) AS others SELECT {} {each}",
-            aliases.join(", "),
-            rows.out,
+             {EARLIER_SECONDS}) {EACH}) AND time <= (SELECT toDateTime(max({second}) + {LATER_SECONDS}) \
+             {EACH}) AND duplicate = 0 AND {key} IN (SELECT {} {EACH})) AS others",
             name(&L7_FLOW_LOG),
             cell(self.wanted),
-            aliases.iter().enumerate().map(value).collect::<Vec<_>>().join(", "),
-        );
-        out
+        )
     }
+}
+
+/// Wraps a query for a listing's keys into one in which those from other rows are set.
+pub(super) fn fill(rows: Writer<'_>) -> Writer<'_> {
+    let registry = rows.registry;
+    if registry.other_side.is_none() && registry.callers.is_none() {
+        return rows;
+    }
+    let (aliases, mut values): (Vec<_>, Vec<_>) =
+        (0..registry.keys.len()).map(|at| (format!("k{at}"), cell(at))).unzip();
+    let others = registry.other_side.map(|it| it.fill(&mut values)).unwrap_or_default();
+    let join = registry.callers.map(|it| it.fill(&registry.keys, &mut values)).unwrap_or_default();
+    let mut out = Writer::new(registry, Layer::Rows);
+    out.out = format!(
+        "WITH (SELECT groupArray(tuple({})) FROM ({})) AS listed_rows{others} SELECT {} {EACH}{join}",
+        aliases.join(", "),
+        rows.out,
+        Vec::from_iter(values.iter().zip(&aliases).map(|(it, alias)| format!("{it} AS {alias}"))).join(", "),
+    );
+    out
+}
+
+/// A key of a `listed_row`.
+pub(super) fn cell(at: usize) -> String {
+    format!("listed_row.{}", at + 1)
 }

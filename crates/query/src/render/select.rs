@@ -1,6 +1,6 @@
 //! Renders a plan as SQL.
 
-use metaflow_schema::{Table, catalog::TagValue, enums::SignalSource};
+use metaflow_schema::{Table, catalog::TagValue};
 
 use super::{Layer, Registry, Sql, Writer, derived};
 use crate::{ColumnKind, relation::UNLIMITED};
@@ -163,9 +163,7 @@ fn listed(plan: &Plan) -> Writer<'_> {
     if limits_before_lookup(plan) {
         inner.order(plan, false);
         inner.limit(plan.limit, plan.offset);
-    }
-    if let Some(other_side) = plan.registry.other_side {
-        inner = other_side.fill(&inner);
+        inner = super::other_side::fill(inner);
     }
     let mut out = Writer::new(&plan.registry, Layer::Outer);
     out.outputs(plan);
@@ -319,32 +317,19 @@ impl Writer<'_> {
         if self.series_rows(table, filter) {
             return;
         }
-        if self.registry.merges_spans {
-            return self.rows_with_distinct_spans(table, filter);
-        }
         self.filtered_table(table, filter);
     }
 
     pub(super) fn filtered_table(&mut self, table: &'static Table, filter: Option<&Sql>) {
+        if filter.is_some_and(|filter| self.rows_with_callers(table, filter)) {
+            return;
+        }
         self.raw(" FROM ");
         self.table(table);
         if let Some(filter) = filter {
             self.raw(" WHERE ");
             self.sql(filter);
         }
-    }
-
-    /// A span's `flow_id` is a hash of its trace ID, span ID and kind.
-    fn rows_with_distinct_spans(&mut self, table: &'static Table, filter: Option<&Sql>) {
-        let source = |operator| {
-            let operands = vec![Sql::Column("signal_source"), Sql::Integer(SignalSource::Otel as i128)];
-            Sql::all(filter.cloned().into_iter().chain([Sql::Infix(operator, operands)]).collect())
-        };
-        self.raw(" FROM (SELECT *");
-        self.filtered_table(table, Some(&source("!=")));
-        self.raw(" UNION ALL SELECT *");
-        self.filtered_table(table, Some(&source("=")));
-        self.raw(" LIMIT 1 BY flow_id, start_time, span_id)");
     }
 
     fn having(&mut self, plan: &Plan) {

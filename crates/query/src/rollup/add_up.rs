@@ -9,10 +9,10 @@ use metaflow_schema::{
     rollup::{self, Level, Period, Rollup},
 };
 
-use super::{Side, seconds};
+use super::{Side, Spans, seconds};
 use crate::render::{
     Sql,
-    counting::{self, Counting, Generations, name, within},
+    counting::{self, Counting, Generations, callers::Joined, name, within},
     peers::{self, Evidence, UNKNOWN_TAG, is_peer_tag},
     text,
 };
@@ -26,6 +26,8 @@ pub struct Sources<'a> {
     /// Makes a subquery read all regions. Each region adds up only its own rows.
     pub across_shards: &'a (dyn Fn(&str) -> String + Sync),
     pub is_distributed: bool,
+    /// The spans in the table, and those that are stored themselves.
+    pub spans: [Spans; 2],
 }
 
 /// One side's levels of a rollup.
@@ -128,7 +130,7 @@ impl Branch<'_> {
         }
         let levels: Vec<_> = self.levels.iter().map(|level| (*level as u8).to_string()).collect();
         let join = self.names_peers.then(|| {
-            let Sources { table, ref range, across_shards, is_distributed } = *self.sources;
+            let Sources { table, ref range, across_shards, is_distributed, .. } = *self.sources;
             let named = peers::named_links(&evidence(table, range), &self.peer_tags(), is_distributed);
             format!(" LEFT ANY JOIN ({}) AS peers USING (link)", across_shards(&named))
         });
@@ -144,7 +146,6 @@ impl Branch<'_> {
 
     /// Adds up the rows that count by all keys of the levels, and by link where a peer may get a name.
     fn groups(&self) -> String {
-        let Sources { table, ref range, across_shards, .. } = *self.sources;
         let (mut values, mut keys) = (vec![], vec![]);
         let mut group_by = |value: String, alias: String| {
             keys.push(alias.clone());
@@ -187,6 +188,15 @@ impl Branch<'_> {
                 "link".into(),
             ));
         }
+        let values = values.join(", ");
+        format!("SELECT {values} FROM {} GROUP BY {}", self.counted_rows(&values), keys.join(", "))
+    }
+
+    /// What follows `FROM` in a query for these values.
+    fn counted_rows(&self, values: &str) -> String {
+        let Sources { table, ref range, across_shards, spans: [own, stored], .. } = *self.sources;
+        let joined = (self.preferred == Side::Client && ![own, stored].contains(&Spans::None))
+            .then(|| Joined { spans: stored, from: 0, settled_until: range.end.into() });
         let counts = Counting {
             table: table.number,
             preferred: self.preferred,
@@ -196,17 +206,19 @@ impl Branch<'_> {
             closed_until: range.end.into(),
             continues: false,
             open_sides: None,
-            may_have_spans: true,
+            spans: if joined.is_some() { Spans::None } else { own },
+            joined,
+            has_attribute: None,
             generations: Generations::Only(self.generation),
         };
-        format!(
-            "SELECT {} FROM {} WHERE {} AND {} GROUP BY {}",
-            values.join(", "),
-            name(table),
-            within(&counts.range),
-            across_shards(&text(&Sql::Counts(Box::new(counts.clone())))),
-            keys.join(", "),
-        )
+        let condition = across_shards(&text(&Sql::Counts(Box::new(counts.clone()))));
+        let filter = format!("{} AND {condition}", within(&counts.range));
+        match &counts.joined {
+            Some(joined) => {
+                format!("({})", counts.with_callers(table, joined, (values, [&filter, "1"]), across_shards))
+            }
+            None => format!("{} WHERE {filter}", name(table)),
+        }
     }
 
     fn is_key(&self, column: &Column) -> bool {

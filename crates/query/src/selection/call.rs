@@ -26,6 +26,8 @@ pub(crate) enum Callee {
     Bucket(Step),
     /// The first address of the argument's network, which has a prefix of this length.
     Mask(u8),
+    /// Whether a row has the argument, one of its attributes.
+    HasKey,
     /// 1 if the predicate holds, otherwise 0.
     Condition(Predicate),
     /// Binds the variables in this range. The argument is the body.
@@ -166,7 +168,17 @@ impl Expr {
 
     /// The sum of this value over a group's rows.
     pub fn sum(self) -> Self {
-        let function = Function::find(AGGREGATES, "sum").expect("the function is in the allowlist");
+        self.aggregate("sum")
+    }
+
+    /// The condition that a row has this attribute, even if its value is empty.
+    pub fn is_present(self) -> Predicate {
+        Predicate::Holds(Callee::HasKey.with(vec![self], Position::NONE))
+    }
+
+    /// Like [`Self::call`], for an aggregate function of this value.
+    pub fn aggregate(self, function: &'static str) -> Self {
+        let function = Function::find(AGGREGATES, function).expect("the function is in the allowlist");
         let aggregation = Aggregation { function, parameters: vec![], is_conditional: false, window: None };
         Callee::Aggregate(aggregation).with(vec![self], Position::NONE)
     }

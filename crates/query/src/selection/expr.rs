@@ -140,6 +140,14 @@ pub fn field(name: impl Into<String>) -> Expr {
     ExprKind::Field(name.into()).into()
 }
 
+/// The ID by which trace assembly knows a row of `spans`: that of its row in the request log.
+pub fn span_row_id() -> Expr {
+    let text = |text: &str| Expr::from(Literal::from(text));
+    let parts = ["start_time", "agent_id", "span_key", "observation_point"].map(|it| [field(it), text("-")]);
+    let rest = [text("0-0-"), Expr::call("toUInt32", [field("span_key")])];
+    Expr::call("concat", parts.into_iter().flatten().chain(rest))
+}
+
 impl Expr {
     /// The name of this enum tag's value, instead of its number.
     pub fn enum_name(self) -> Self {

@@ -40,6 +40,7 @@ fn abridged(text: &str) -> String {
     let spans = shorten(&departures, "(SELECT auto_service_type_1, auto_service_id_1, minute", |_| {
         "(... observed services)".to_owned()
     });
+    let spans = shorten(&spans, "(SELECT arrayJoin([cityHash64(1,", |_| "(... observed ports)".to_owned());
     shorten(&spans, "(SELECT batch.1", |_| "(... resent)".to_owned())
 }
 

@@ -160,6 +160,8 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          USING toDate day reinterpretAsUInt64 batch arrayPopFront \
          all_groups all_names one_group entries own resources shared_names FINAL key apart detail details \
          version r arrayExists indexHint preference purposes pool pool_rows link_rows side_rows \
+         detailed reported callers caller call parent listed stands_in is_normal is_unobserved mapApply \
+         mapUpdate toStartOfFiveMinutes toDateTime64 listed_row listed_rows CAST \
          mapSort names SETTINGS optimize_use_projections";
     let Ok(Compiled::Catalog { rows, .. }) = compile("SHOW FUNCTIONS", &REQUEST) else { panic!("no list") };
     let functions = rows.iter().filter_map(|row| match &row[0] {
@@ -184,6 +186,8 @@ fn assert_no_injection(sql: &str) {
     let bare = without_literals(sql);
     for word in bare.split(|letter: char| !(letter.is_alphanumeric() || letter == '_')) {
         let number = word
+            .trim_start_matches("own")
+            .trim_start_matches("sent")
             .trim_start_matches(['k', 'a', 'c', 's', 't', 'x', 'n', 'i'])
             .chars()
             .all(|letter| letter.is_ascii_digit());

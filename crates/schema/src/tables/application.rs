@@ -5,7 +5,7 @@ use crate::{
     column::{Declared, columns},
     enums::{
         Kind, L7Protocol, L7Type, ObservationPoint, RequestClass, ResponseStatus, SidecarHop, SignalSource,
-        SyscallTraceSource,
+        SpanRole, SyscallTraceSource,
     },
 };
 
@@ -63,6 +63,8 @@ pub(super) const REQUEST: &[Declared] = columns! {
     23 => user_agent_id: U32 Dictionary(Kind::UserAgent);
     /// service name that an application span was reported under
     60 => app_service_id: U32 Dictionary(Kind::AppService);
+    /// what the span describes that the row is derived from
+    61 => span_role: U8 Enum(SpanRole::VALUES);
     /// request target, statement or command line (redacted)
     14 => request_resource: Text Plain;
     /// stream, statement or transaction ID
@@ -175,4 +177,6 @@ pub(super) const INTERVAL: &[Declared] = columns! {
     19 => ttlb_max: U32 Amount;
     /// on rows that are computed from application spans, the service name that those were reported under
     60 => reported_service_id: U32 Dictionary(Kind::AppService);
+    /// what the span describes that the row is derived from
+    61 => span_role: U8 Enum(SpanRole::VALUES);
 };

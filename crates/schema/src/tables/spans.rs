@@ -1,5 +1,5 @@
-//! The table of third-party spans: each span as it was sent, in OpenTelemetry's model, and beside it the
-//! request that it describes.
+//! The tables of third-party spans: each span as it was sent, in OpenTelemetry's model, and beside it the
+//! request that it describes; and their metrics.
 //!
 //! Attribute values are text, so that queries compare them like all others: bytes are base64, and arrays and
 //! maps are JSON. A second map has the type of each value that is not a string: `bool`, `int`, `double`,
@@ -12,7 +12,9 @@ use super::{
 };
 use crate::{
     column::{Declared, Field, columns},
-    enums::{Kind, L7Protocol, ObservationPoint, ResponseStatus, SpanKind, SpanStatus, VALUES_OF_KIND},
+    enums::{
+        Kind, L7Protocol, ObservationPoint, ResponseStatus, SpanKind, SpanRole, SpanStatus, VALUES_OF_KIND,
+    },
     metrics,
 };
 
@@ -92,6 +94,8 @@ const DERIVED: &[Declared] = columns! {
     42 => app_service_id: U32 Dictionary(Kind::AppService);
     /// c-app for client and producer spans, s-app for server and consumer spans, otherwise app
     OBSERVATION_POINT => observation_point: U8 Enum(ObservationPoint::VALUES);
+    /// what the span describes
+    52 => span_role: U8 Enum(SpanRole::VALUES);
     /// application protocol
     43 => l7_protocol: U8 Enum(L7Protocol::VALUES);
     /// outcome of the request, from the span status and the HTTP status
@@ -112,6 +116,12 @@ const DERIVED: &[Declared] = columns! {
     _ => peer_service_type: U8 Enum(VALUES_OF_KIND);
     /// service at the other side of the request
     _ => peer_service_id: U32 TypedDictionary;
+    /// kind of the instance at that address
+    _ => peer_instance_type: U8 Enum(VALUES_OF_KIND);
+    /// pod, process or device at that address
+    _ => peer_instance_id: U32 TypedDictionary;
+    /// host at that address
+    _ => peer_host_id: U32 Dictionary(Kind::Host);
     /// client port
     51 => client_port: U16 Plain;
     /// server port
@@ -142,4 +152,59 @@ pub static SPANS: Table = Table {
     ],
     projections: &[],
     metrics: metrics::SPANS,
+};
+
+const INTERVAL: &[Declared] = columns! {
+    /// start of the interval in which the spans ended
+    2 => time: Seconds Time;
+    /// node or agent that received the spans
+    _ => agent_id: U32 Dictionary(Kind::Agent);
+    /// sequence number of the row's batch
+    _ => batch_seq: U64 Ledger, "DoubleDelta, LZ4";
+    /// service name given by the sender
+    3 => app_service_id: U32 Dictionary(Kind::AppService);
+    /// the same as text, which is never qualified
+    4 => service_name: Text Plain;
+    /// span name
+    5 => span_name: Text Plain;
+    /// span kind
+    6 => span_kind: U8 Enum(SpanKind::VALUES);
+    /// span status
+    7 => status_code: U8 Enum(SpanStatus::VALUES);
+    /// wrapping sum of the spans' hashes, by which resent ones are recognized
+    8 => request_checksum: U32 Plain;
+    /// duration in microseconds, sum
+    9 => rrt_sum: U64 Amount;
+    /// spans
+    10 => rrt_count: U32 Amount;
+    /// duration, maximum
+    11 => rrt_max: U32 Amount;
+    /// histogram of the durations, as in application_map
+    12 => rrt_histogram: Text Amount;
+};
+
+const METRICS: Table = Table {
+    name: "span_metrics.1s",
+    family: "span_metrics",
+    server_only_view: None,
+    doc: "Spans by service, name, kind and status, per second.",
+    number: 25,
+    order_by: &["toStartOfFifteenMinutes(time)", "service_name", "span_name", "time"],
+    parts: &[(INTERVAL, 0)],
+    sides: PROCESS,
+    indexes: &[TIME_INDEX],
+    metrics: metrics::SPAN_METRICS,
+    ..super::NETWORK_MAP
+};
+
+/// The metrics of all spans, whatever agents observe.
+pub static SPAN_METRICS_1S: Table = METRICS;
+pub static SPAN_METRICS_1M: Table = Table {
+    order_by: METRICS.order_by,
+    ..super::per_minute(
+        METRICS,
+        26,
+        "span_metrics.1m",
+        "Spans by service, name, kind and status, per minute.",
+    )
 };

@@ -2,25 +2,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use metaflow_otlp::reported;
 use metaflow_query::language::{Error, text, unexpected_row};
 use metaflow_query::{
     Selection,
-    selection::{Aggregate, TimeRange},
+    selection::{Aggregate, Predicate, TimeRange, field},
 };
 use serde::Serialize;
 
 use super::{Request, Response, json};
 use crate::{
-    fields::{self, Field, Kind},
-    spanset::Spanset,
-    syntax::Query,
+    fields::{self, Field},
+    syntax::{Parsed, parse},
+    value::{Type, Value},
     view::View,
 };
 
 /// The default and maximum number of names in a scope, or of values.
 const ITEMS: (usize, usize) = (5_000, 100_000);
 
-const INTRINSICS: &str = "duration instrumentation:name kind name rootName rootServiceName span:duration \
+/// The spans whose events and links are searched for names.
+const SAMPLED_SPANS: u64 = 1_000;
+
+const INTRINSICS: &str = "duration event:name event:timeSinceStart instrumentation:name \
+     instrumentation:version kind link:spanID link:traceID name rootName rootServiceName span:duration \
      span:id span:kind span:name span:parentID span:status span:statusMessage status statusMessage \
      trace:duration trace:id trace:rootName trace:rootService traceDuration";
 
@@ -30,7 +35,7 @@ struct Scope {
     tags: Vec<String>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, PartialEq, Eq, PartialOrd, Ord)]
 struct TypedValue {
     r#type: &'static str,
     value: String,
@@ -39,7 +44,7 @@ struct TypedValue {
 impl Request<'_> {
     /// Version 2 of the API lists names by scope.
     pub(super) fn tag_names(&self, is_scoped: bool) -> Result<Response, Error> {
-        let mut resource: BTreeSet<String> = fields::resource_keys().map(str::to_owned).collect();
+        let mut resource: BTreeSet<String> = fields::resource_keys().collect();
         let mut span: BTreeSet<String> = fields::span_keys().map(str::to_owned).collect();
         resource.extend(self.keys(View::Spans, "resource")?);
         for view in View::ALL {
@@ -51,9 +56,13 @@ impl Request<'_> {
             ("resource", resource),
             ("span", span),
             ("intrinsic", INTRINSICS.split(' ').map(str::to_owned).collect()),
+            ("event", self.item_keys("events")?),
+            ("link", self.item_keys("links")?),
+            ("instrumentation", self.keys(View::Spans, "scope")?.into_iter().collect()),
         ];
         let scopes = (scopes.into_iter())
             .filter(|(name, _)| wanted.map_or(is_scoped || *name != "intrinsic", |wanted| wanted == *name))
+            .filter(|(_, tags)| !tags.is_empty())
             .map(|(name, tags)| Scope { name, tags: tags.into_iter().take(limit).collect() });
         Ok(match is_scoped {
             true => json(&BTreeMap::from([("scopes", Vec::from_iter(scopes))])),
@@ -75,22 +84,16 @@ impl Request<'_> {
         let subject = subject.ok_or_else(|| Error::Invalid("the attribute name is empty".to_owned()))?;
         let mut values = BTreeSet::new();
         match subject.kind {
-            Kind::Keyword(words) => values.extend(words.iter().map(|word| (*word).to_owned())),
-            Kind::Duration => {}
-            Kind::Any | Kind::Name => values = self.frequent_values(&subject)?,
+            Type::Keyword(words) => values.extend(words.iter().flat_map(|word| typed(Value::Keyword(word)))),
+            Type::Duration | Type::Number | Type::Bool => {}
+            Type::Any | Type::Text => values = self.frequent_values(&subject)?,
         }
         if !is_typed {
-            return Ok(json(&BTreeMap::from([("tagValues", values)])));
+            return Ok(json(&BTreeMap::from([(
+                "tagValues",
+                BTreeSet::from_iter(values.into_iter().map(|it| it.value)),
+            )])));
         }
-        // Editors quote a value unless it has another type.
-        let is_integer =
-            |value: &String| value.parse::<i64>().is_ok_and(|number| number.to_string() == *value);
-        let r#type = match subject.kind {
-            Kind::Keyword(_) => "keyword",
-            Kind::Any if values.iter().all(is_integer) => "int",
-            _ => "string",
-        };
-        let values: Vec<_> = values.into_iter().map(|value| TypedValue { r#type, value }).collect();
         Ok(json(&BTreeMap::from([("tagValues", values)])))
     }
 
@@ -103,21 +106,41 @@ impl Request<'_> {
         Ok(keys)
     }
 
-    fn frequent_values(&self, subject: &Field) -> Result<BTreeSet<String>, Error> {
-        let (limit, mut counts) = (self.count("limit", ITEMS)?, BTreeMap::<String, u64>::new());
-        for view in View::ALL {
-            for (rows, value) in subject.sources(view).iter().cloned() {
-                let selection = self.spans(view)?.filter(rows).group_by([value]).select([Aggregate::Count]);
-                let selection = selection.order_by_descending(Aggregate::Count).limit(limit as u64);
-                self.backend.rows(selection, &mut |row| {
-                    let (value, count): (_, u64) =
-                        serde_json::from_value(row.into()).map_err(|_| unexpected_row())?;
-                    *counts.entry(text(value)).or_default() += count;
+    /// The attributes in the column `events` or `links`.
+    fn item_keys(&self, column: &str) -> Result<BTreeSet<String>, Error> {
+        let spans = self.spans(View::Spans)?.filter(Predicate::Exists(field(column))).limit(SAMPLED_SPANS);
+        let mut keys = BTreeSet::new();
+        self.backend.rows(spans.select([field(column)]), &mut |row| {
+            // Links have their attributes in the same place.
+            let items = row.into_iter().flat_map(|json| reported::events(&text(json)));
+            keys.extend(items.flat_map(|it| it.attributes).map(|it| it.key).take(ITEMS.1 - keys.len()));
+            Ok(())
+        })?;
+        Ok(keys)
+    }
+
+    fn frequent_values(&self, subject: &Field) -> Result<BTreeSet<TypedValue>, Error> {
+        let (limit, mut counts) = (self.count("limit", ITEMS)?, BTreeMap::<TypedValue, u64>::new());
+        for view in View::ALL.into_iter().filter(|view| !subject.sources(*view).is_empty()) {
+            let rows = Predicate::Any(subject.sources(view).iter().map(|it| it.rows.clone()).collect());
+            let selection =
+                self.spans(view)?.filter(rows).group_by(subject.columns(view)).select([Aggregate::Count]);
+            self.backend.rows(
+                selection.order_by_descending(Aggregate::Count).limit(limit as u64),
+                &mut |row| {
+                    let mut cells = row.into_iter().map(text);
+                    let value = subject.decode(view, &mut cells);
+                    let (value, count) = value
+                        .zip(cells.next().and_then(|it| it.parse::<u64>().ok()))
+                        .ok_or_else(unexpected_row)?;
+                    for value in typed(value).into_iter().take(View::ALL.len() * ITEMS.1 - counts.len()) {
+                        *counts.entry(value).or_default() += count;
+                    }
                     Ok(())
-                })?;
-            }
+                },
+            )?;
         }
-        let mut counts = Vec::from_iter(counts.into_iter().filter(|(value, _)| !value.is_empty()));
+        let mut counts = Vec::from_iter(counts.into_iter().filter(|(it, _)| !it.value.is_empty()));
         counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
         Ok(counts.into_iter().take(limit).map(|(value, _)| value).collect())
     }
@@ -125,9 +148,27 @@ impl Request<'_> {
     /// The spans in the time range. `q` narrows them if it is one spanset. Editors also send incomplete ones.
     fn spans(&self, view: View) -> Result<Selection, Error> {
         let (first, last) = self.seconds()?;
-        let query = self.parameters.get("q").and_then(|text| Query::parse(text).ok());
-        let query = query.filter(|it| matches!(it.root, Spanset::Filter(_)));
-        let filter = query.map(|it| it.candidates()[view as usize].clone());
+        let filter = match self.parameters.get("q").map(parse) {
+            Some(Ok(Parsed::Search(query))) if query.condition(View::Spans).is_some() => {
+                Some(query.candidates()[view as usize].clone())
+            }
+            _ => None,
+        };
         Ok(filter.into_iter().fold(view.searched().range(TimeRange::between(first, last)), Selection::filter))
     }
+}
+
+/// A value, or its elements. Editors quote those of the type `string`.
+fn typed(value: Value) -> Vec<TypedValue> {
+    let r#type = match value {
+        Value::Nil | Value::Map(_) => return vec![],
+        Value::Array(all) | Value::Each(all) => return all.into_iter().flat_map(typed).collect(),
+        Value::Bool(_) => "bool",
+        Value::Int(_) => "int",
+        Value::Float(_) => "float",
+        Value::Duration(_) => "duration",
+        Value::Text(_) | Value::Observed(_) => "string",
+        Value::Keyword(_) => "keyword",
+    };
+    vec![TypedValue { r#type, value: value.to_string() }]
 }

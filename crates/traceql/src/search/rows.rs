@@ -1,7 +1,4 @@
-//! Reads rows as spans, with the outcomes of a query's tests and the values of its fields.
-//!
-//! Each source of a field is its own column. A tag that is selected as it is gets its name after the limit,
-//! whereas one inside an expression would load all names of its kind.
+//! Reads rows as spans, with the values of a query's fields.
 
 use std::cmp::Reverse;
 
@@ -9,27 +6,31 @@ use metaflow_otlp::observed;
 use metaflow_query::language::{Error, text, unexpected_row};
 use metaflow_query::{
     Selection,
-    selection::{Expr, ExprKind, TimeRange, field},
+    selection::{ExprKind, Predicate, TimeRange, field},
 };
-use serde_json::Value;
 
 use crate::{
     Backend,
-    fields::{self, Field, Kind, NAME_PARTS},
-    spanset::Span,
-    syntax::Query,
+    fields::{self, Field, NAME_PARTS},
+    spanset::Query,
+    trace::Span,
+    value::Value,
     view::{Test, View},
 };
+
+/// Limit on the values of the spans that one call returns.
+const BYTES_MAX: usize = 128 << 20;
 
 pub(super) struct Rows<'a> {
     backend: &'a dyn Backend,
     query: &'a Query,
+    views: &'a [View],
     service: Field,
 }
 
 impl<'a> Rows<'a> {
-    pub(super) fn new(backend: &'a dyn Backend, query: &'a Query) -> Self {
-        Self { backend, query, service: Field::service() }
+    pub(super) fn new(backend: &'a dyn Backend, query: &'a Query, views: &'a [View]) -> Self {
+        Self { backend, query, views, service: Field::service() }
     }
 
     /// The last rows that pass the filter and ended around these times.
@@ -41,11 +42,22 @@ impl<'a> Rows<'a> {
         limit: usize,
     ) -> Result<Vec<Span>, Error> {
         let range = TimeRange::between(first_us / 1_000_000, last_us / 1_000_000);
-        let mut spans = vec![];
+        let (mut spans, mut bytes) = (vec![], 0);
         for (view, filter) in View::ALL.into_iter().zip(filter) {
+            if !self.views.contains(&view) || filter == Predicate::constant(false) {
+                continue;
+            }
             let selection = self.selection(view).range(range).filter(filter).limit(limit as u64);
             self.backend.rows(selection, &mut |row| {
-                spans.push(self.decode(view, row).ok_or_else(unexpected_row)?);
+                let span = self.decode(view, row).ok_or_else(unexpected_row)?;
+                bytes += span.name.len() + span.values.iter().map(Value::bytes).sum::<usize>();
+                if bytes > BYTES_MAX {
+                    return Err(Error::Execution(format!(
+                        "the spans' values exceed {} MiB; select fewer attributes",
+                        BYTES_MAX >> 20
+                    )));
+                }
+                spans.push(span);
                 self.backend.check_canceled()
             })?;
         }
@@ -59,18 +71,16 @@ impl<'a> Rows<'a> {
             View::Spans => (["span_key", "start_time"], &["span_name"][..]),
             View::Clients | View::Servers => (["req_tcp_seq", "resp_tcp_seq"], &NAME_PARTS[..]),
         };
-        let shown = [&self.service].into_iter().chain(&self.query.fields).filter(|it| it.kind != Kind::Name);
-        let sources = shown.flat_map(|field| field.sources(view)).cloned();
+        let shown = [&self.service].into_iter().chain(&self.query.fields).filter(|it| it.name != "name");
         (view.searched().select([view.row_id()]))
             .select(["trace_id", "span_id", "parent_span_id"].map(field))
-            .select([ExprKind::Nanos.into(), Expr::call("toInt64", [fields::duration_ns(view)])])
+            .select([ExprKind::Nanos.into(), fields::duration_ns(view)])
             .select(name.iter().copied().chain(identity).map(field))
-            .select(self.query.tests.iter().map(|test| test[view as usize].clone()))
-            .select(sources.flat_map(|(rows, value)| [rows.into(), value]))
+            .select(shown.flat_map(|field| field.columns(view)))
             .order_by_descending(field("end_time"))
     }
 
-    fn decode(&self, view: View, row: Vec<Value>) -> Option<Span> {
+    fn decode(&self, view: View, row: Vec<serde_json::Value>) -> Option<Span> {
         let mut cells = row.into_iter();
         let mut next = || cells.next();
         let [row_id, trace_id, span_id, parent_span_id] = [next()?, next()?, next()?, next()?].map(text);
@@ -83,29 +93,27 @@ impl<'a> Rows<'a> {
             }
         };
         let identity = (next()?.as_u64()?, next()?.as_u64()?);
-        let passes = self.query.tests.iter().map(|_| Some(next()? == 1)).collect::<Option<_>>()?;
-        let mut value = |field: &Field| match field.kind {
-            Kind::Name => Some(name.clone()),
-            _ => field.sources(view).iter().try_fold(String::new(), |found, _| {
-                let (applies, value) = (next()? == 1, next()?);
-                Some(if applies { text(value) } else { found })
-            }),
+        let mut cells = cells.map(text);
+        let mut value = |field: &Field| match field.name.as_str() {
+            "name" => Some(Value::Text(name.clone())),
+            _ => field.decode(view, &mut cells),
         };
         Some(Span {
-            service: value(&self.service)?,
+            service: Some(value(&self.service)?)
+                .filter(|it| *it != Value::Nil)
+                .map(|it| it.to_string())
+                .unwrap_or_default(),
             values: self.query.fields.iter().map(value).collect::<Option<_>>()?,
             row_id,
             trace_id,
             span_id,
             parent_span_id,
-            start_us: start_ns / 1_000,
             end_us: end_ns / 1_000,
             start_ns,
             duration_ns,
             identity,
             is_reported: view == View::Spans,
             name,
-            passes,
         })
     }
 }

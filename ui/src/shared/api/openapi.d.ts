@@ -2997,7 +2997,7 @@ export interface components {
             is_stored: boolean;
         };
         /** @enum {string} */
-        TagKind: "ip" | "internet" | "region" | "az" | "host" | "chost" | "vpc" | "subnet" | "pod_cluster" | "pod_node" | "pod_ns" | "pod_group" | "pod" | "pod_service" | "process" | "container" | "unit" | "agent" | "service" | "pod_ingress" | "lb" | "natgw" | "app_service" | "hypervisor" | "request_type" | "request_domain" | "endpoint" | "version" | "user_agent" | "response_exception" | "interface";
+        TagKind: "ip" | "internet" | "region" | "az" | "host" | "chost" | "vpc" | "subnet" | "pod_cluster" | "pod_node" | "pod_ns" | "pod_group" | "pod" | "pod_service" | "process" | "container" | "unit" | "agent" | "service" | "pod_ingress" | "lb" | "natgw" | "app_service" | "hypervisor" | "app_instance" | "request_type" | "request_domain" | "endpoint" | "version" | "user_agent" | "response_exception" | "interface";
         /**
          * @description Where a token is kept: in the cluster's settings, or in the responding node's tokens file.
          * @enum {string}

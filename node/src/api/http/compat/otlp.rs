@@ -43,6 +43,18 @@ impl TraceResponse {
     }
 }
 
+impl AsRef<[ResourceSpans]> for TraceResponse {
+    fn as_ref(&self) -> &[ResourceSpans] {
+        self.trace.as_ref().map_or(&[], |trace| &trace.resource_spans)
+    }
+}
+
+impl AsRef<[ResourceSpans]> for Traces {
+    fn as_ref(&self) -> &[ResourceSpans] {
+        &self.batches
+    }
+}
+
 impl Traces {
     pub(crate) fn new(trace_id: u128, trace: &Trace) -> Self {
         let (mut traces, mut span_ids, mut taken) = (TracesBuilder::default(), Vec::new(), HashSet::new());

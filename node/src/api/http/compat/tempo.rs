@@ -9,14 +9,14 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::get,
 };
-use metaflow_actors::querier::trace::{Seed, TimeSpan, Trace};
+use metaflow_actors::querier::trace::{Seed, TimeSpan};
 use metaflow_api::OptStatus;
-use metaflow_otlp::ids;
-use metaflow_query::language::{Error, Parameters};
-use metaflow_traceql::{
-    api::{Request, time_range},
-    locate::{Location, locate},
+use metaflow_otlp::{
+    ids,
+    messages::{self, ResourceSpans},
 };
+use metaflow_query::language::{Error, Parameters};
+use metaflow_traceql::api::{Request, time_range};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -84,22 +84,18 @@ async fn by_id(
 
 /// The trace, and whether it is truncated.
 fn find(backend: &Blocking, id: &str, parameters: &Parameters) -> Result<Option<(Traces, bool)>, Error> {
-    let Some(Location { seed, first, last }) = locate(backend, id, time_range(parameters)?)? else {
-        return Ok(None);
-    };
-    let trace = assemble(backend, &seed, TimeSpan { from: first, to: last })?;
-    let id = ids::parse(id).filter(|_| !trace.spans.is_empty());
-    Ok(id.map(|id| (Traces::new(id, &trace), trace.truncated)))
-}
-
-fn assemble(backend: &Blocking, seed: &str, span: TimeSpan) -> Result<Trace, Error> {
-    backend.call(async |querier| querier.trace(&Seed::parse(seed)?, span, clock::seconds()).await)
+    let invalid = || Error::Invalid("a trace ID has 1 to 32 hexadecimal digits".to_owned());
+    let (number, range) = (ids::parse(id).ok_or_else(invalid)?, time_range(parameters)?);
+    let trace = backend.call(async |querier| querier.trace_by_id(id, range, clock::seconds()).await)?;
+    Ok((!trace.spans.is_empty()).then(|| (Traces::new(number, &trace), trace.truncated)))
 }
 
 impl metaflow_traceql::Backend for Blocking {
     fn assemble(&self, row_id: &str) -> Result<Vec<(String, Option<usize>)>, Error> {
         // A row ID has its own time.
-        let spans = assemble(self, row_id, TimeSpan { from: 0, to: 0 })?.spans;
+        let span = TimeSpan { from: 0, to: 0 };
+        let spans =
+            self.call(async |it| it.trace(&Seed::parse(row_id)?, span, clock::seconds()).await)?.spans;
         Ok(spans.iter().map(|span| (span.row.id().to_string(), span.parent.map(|(at, _)| at))).collect())
     }
 }
@@ -131,10 +127,13 @@ async fn by_trace_id(
 }
 
 /// Responds with protobuf or JSON.
-fn encode(headers: &HeaderMap, message: &(impl prost::Message + Serialize)) -> Response {
+fn encode(
+    headers: &HeaderMap,
+    message: &(impl prost::Message + Serialize + AsRef<[ResourceSpans]>),
+) -> Response {
     match accepts_protobuf(headers) {
         true => ([(header::CONTENT_TYPE, otlp::PROTOBUF)], message.encode_to_vec()).into_response(),
-        false => api::json(StatusCode::OK, message),
+        false => json(StatusCode::OK, messages::json(message, message.as_ref()).into_bytes()),
     }
 }
 

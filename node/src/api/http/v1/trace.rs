@@ -13,6 +13,7 @@ use metaflow_actors::querier::trace::{Row, Seed, Span, TimeSpan, Timing, Trace, 
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{Partial, ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
+use metaflow_query::selection::TimeRange;
 use metaflow_schema::enums::ObservationPoint;
 
 use crate::api::http::{Services, api};
@@ -59,7 +60,11 @@ pub(crate) async fn find(
     let from = from.unwrap_or_else(|| to.saturating_sub(LOOK_BACK_SECONDS));
     api::with_querier(services, |querier| async move {
         let seed = Seed::parse(id)?;
-        let trace = querier.trace(&seed, TimeSpan { from, to }, now).await?;
+        let mut trace = querier.trace(&seed, TimeSpan { from, to }, now).await?;
+        // An ID from a search may stand for a row, or be older than the range of the client that opens it.
+        if trace.spans.is_empty() {
+            trace = querier.trace_by_id(id.trim(), TimeRange::default(), now).await?;
+        }
         Ok((seed, trace))
     })
     .await
