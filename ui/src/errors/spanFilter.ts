@@ -11,6 +11,8 @@ const RENAMED = new Map([
 ]);
 const OF_PEER = new Map([
   ["auto_service", "peer_service"],
+  ["auto_instance", "peer_instance"],
+  ["host", "peer_host"],
   ["ip", "peer_ip"],
 ]);
 /** What only agents observe. */

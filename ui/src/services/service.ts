@@ -50,9 +50,10 @@ FROM ${byPair} ${own("auto_service_0")} GROUP BY callee ${busiest}`,
     endpoints: `SELECT endpoint, ${figures}
 FROM ${byServer} ${own("auto_service_1")} GROUP BY endpoint ${busiest}`,
     instances: `SELECT host_1 AS machine, pod_1 AS pod_name, container_1 AS container_name, ip_1 AS address,
-  server_port, ${figures}
+  server_port, Any(auto_instance_1) AS name,
+  if(auto_instance_type_1 = 'app_instance', auto_instance_id_1, 0) AS reported, ${figures}
 FROM ${byServer} ${own("auto_service_1")}
-GROUP BY machine, pod_name, container_name, address, server_port ${busiest}`,
+GROUP BY machine, pod_name, container_name, address, server_port, reported ${busiest}`,
     network: `SELECT Avg(byte) AS bytes, Sum(new_flow) AS connections, Avg(rtt) AS rtt,
   Avg(retrans_ratio) AS retransmitted, Sum(syn_timeout) AS failed, Sum(client_reset) AS client_resets,
   Sum(server_reset) AS server_resets
@@ -74,6 +75,11 @@ export function instance(row: Row): { instance: string; host: string; filter: st
     "address",
     "server_port",
   ].map((name) => text(row, name));
+  // Spans name their instance, and often have no address.
+  const reported = number(row, "reported") ? text(row, "name") : "";
+  if (reported) return { instance: reported, host, filter: term("auto_instance_1", reported) };
+  if (ip === "::" && !host)
+    return { instance: pod || "(unknown)", host, filter: pod ? term("pod_1", pod) : "" };
   const address = port === "0" ? "Unix socket" : ip.includes(":") ? `[${ip}]:${port}` : `${ip}:${port}`;
   const place = pod ? term("pod_1", pod) : host && term("host_1", host);
   return {

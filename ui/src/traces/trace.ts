@@ -238,8 +238,11 @@ export function rowStatement({ row }: Observation, columns: string[]): string {
   if (point !== "c-app" && point !== "app") {
     return `SELECT ${columns.join(", ")} FROM l7_flow_log WHERE ${range} AND _id = '${id}' LIMIT 1`;
   }
-  // Only server spans are also in the request log. Others have their own tags; an internal one is both sides.
+  // These spans have their own tags, and a few of their peer. An internal one is both sides.
   const own = columns.filter((name) => (point === "app" ? /_[01]$/ : /_0$/).test(name));
-  return `SELECT ${own.map((name) => `${name.slice(0, -2)} AS ${name}`).join(", ")}
-FROM spans WHERE ${range} AND span_key = ${id.split("-")[2]} LIMIT 1`;
+  const values = own.map((name) => `${name.slice(0, -2)} AS ${name}`);
+  const rows = `FROM spans WHERE ${range} AND span_key = ${id.split("-")[2]} LIMIT 1`;
+  if (point === "app" || !columns.includes("host_1")) return `SELECT ${values.join(", ")} ${rows}`;
+  return `SELECT *, if(kind = 'pod', peer_instance, '') AS pod_1 FROM (SELECT ${values.join(", ")},
+  peer_host AS host_1, peer_instance, peer_instance_type_str AS kind ${rows})`;
 }
