@@ -45,6 +45,14 @@ jobs:
           path: prometheus
           sparse-checkout: promql/promqltest/testdata
           persist-credentials: false
+      - name: Check out Tempo's example queries
+        uses: actions/checkout@v4
+        with:
+          repository: grafana/tempo
+          ref: ad33aa8fafc41a4ea58519f7b7a88b1aa1383224
+          path: tempo
+          sparse-checkout: pkg/traceql
+          persist-credentials: false
       - name: Free disk space
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - id: cache
@@ -63,6 +71,7 @@ jobs:
           docker run --rm --privileged --pid=host --cgroupns=host --volume /tmp --volume /var/tmp \
             --volume /sys/kernel/tracing:/sys/kernel/tracing --volume /lib/modules:/lib/modules:ro \
             --volume "$PWD/home:/root" --volume "$PWD:/src" --workdir /src/metaflow \
+            --env METAFLOW_TEST_TEMPO=/src/tempo \
             --env CARGO_INCREMENTAL=0 --env METAFLOW_TEST_PROMETHEUS=/src/prometheus debian:12 \
             ./dev test "$STEP" --strict --allow-skip corpus --allow-skip replicated-clickhouse
       - name: Return the files to the runner

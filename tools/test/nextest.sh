@@ -57,6 +57,8 @@ exclude_missing_inputs() {
         exclude replicated-clickhouse 'test(replicated_clickhouse)' "METAFLOW_TEST_CLICKHOUSE is not set"
     [ -n "${METAFLOW_TEST_PROMETHEUS:-}" ] ||
         exclude promqltest 'test(promqltest)' "METAFLOW_TEST_PROMETHEUS is not set"
+    [ -n "${METAFLOW_TEST_TEMPO:-}" ] ||
+        exclude tempos-examples 'test(tempos_examples)' "METAFLOW_TEST_TEMPO is not set"
 }
 
 exclude_missing_kernel_features() {

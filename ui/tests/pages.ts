@@ -104,6 +104,12 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
         withRows(logs.listStatement(selection)),
       ];
     },
+    "trace-search": (time) => {
+      const { from, to } = rangeOf(time);
+      const q = '{ span.tenant = "t7" && span.size > 1000 }';
+      const search = new URLSearchParams({ q, start: `${Math.floor(from)}`, end: `${Math.ceil(to)}` });
+      return [filled(get<{ traces: unknown[] }>(`/tempo/api/search?${search}`), (it) => it.traces)];
+    },
     trace: (time) => {
       const found = post<trace.QueryResult>(trace.PATH, trace.traceRequest(traceId, rangeOf(time)));
       return [filled(found, (it) => trace.trace(it).hops)];

@@ -41,7 +41,7 @@ pub(super) fn statements(size: Size, first_second: u32, seconds: &Range<u32>) ->
     let observations = |seconds: &Range<u32>| observations(size, first_second, seconds);
     let each =
         format!("(WITH {link}, {REQUEST} SELECT l, srv, t AS start, {ONE} FROM {})", observations(seconds));
-    let mut statements = vec![request_log(size, &observations(seconds))];
+    let mut statements = vec![request_log(size, &observations(seconds)), spans(size, &observations(seconds))];
     statements.extend(metrics(size, "1s", &each));
     let parts = part_start(seconds.start)..part_start(seconds.end);
     if !parts.is_empty() {
@@ -129,6 +129,35 @@ fn request_log(size: Size, observations: &str) -> String {
             "flow_log.l7_flow_log",
             &format!("{}, {REQUEST}, t * 1000000 + 200000 + r % 700000 AS ended", link(size)),
             observations,
+        )
+}
+
+/// The spans of the requests with trace headers, without the rows that intake would derive from them.
+fn spans(size: Size, observations: &str) -> String {
+    let service = names::service_name("if(srv, s1, s0)");
+    names::tags(Insert::default(), size, "", "if(srv, p1, p0)", "1", Kind::Ip)
+        .set("observation_point", format!("{} + srv", ObservationPoint::ClientApp as u8))
+        .set("resource", format!("map('service.name', {service})"))
+        .set_all([
+            ("time", "fromUnixTimestamp64Micro(toInt64(ended))"),
+            ("start_time", "fromUnixTimestamp64Micro(toInt64(ended - us))"),
+            ("duration_ns", "1000 * us"),
+            ("agent_id", "agent"),
+            ("batch_seq", "t"),
+            ("trace_id", "lower(hex(sipHash128(t, intDiv(l, 20))))"),
+            ("span_id", "lower(hex(r + srv))"),
+            ("parent_span_id", "if(srv, lower(hex(r)), '')"),
+            ("span_key", "r + srv"),
+            ("span_name", "concat('GET /', toString(path))"),
+            ("span_kind", "3 - srv"),
+            ("status_code", "2 * fails"),
+            ("attributes", "map('tenant', concat('t', toString(r % 97)), 'size', toString(size))"),
+            ("attribute_types", "map('size', 'int')"),
+        ])
+        .into_sql(
+            "telemetry.spans",
+            &format!("{}, {REQUEST}, t * 1000000 + 200000 + r % 700000 AS ended", link(size)),
+            &format!("{observations} AND l % 4 = 0"),
         )
 }
 

@@ -8,13 +8,14 @@ const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is about twice what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 13] = [
+const ROWS_MAX: [(&str, u64); 14] = [
     ("services", 7_500),
     ("map", 5_000),
     ("service", 9_000),
     ("requests", 3_500),
     ("log-search", 100),
     ("trace", 300),
+    ("trace-search", 600),
     ("grafana/metaflow", 100),
     ("grafana/network", 6_000),
     ("grafana/service", 12_000),
