@@ -59,6 +59,8 @@ exclude_missing_inputs() {
         exclude promqltest 'test(promqltest)' "METAFLOW_TEST_PROMETHEUS is not set"
     [ -n "${METAFLOW_TEST_LOKI:-}" ] ||
         exclude logqltest 'test(logqltest)' "METAFLOW_TEST_LOKI is not set"
+    [ -n "${METAFLOW_TEST_TEMPO:-}" ] ||
+        exclude tempos-examples 'test(tempos_examples)' "METAFLOW_TEST_TEMPO is not set"
 }
 
 exclude_missing_kernel_features() {
