@@ -12,6 +12,7 @@ mod histograms;
 mod instances;
 mod logs;
 mod metrics;
+mod recent;
 mod series;
 mod source;
 mod span_metrics;
@@ -62,11 +63,11 @@ pub struct Arrival {
 #[derive(Debug)]
 pub struct Intake {
     config: Config,
-    logs: Mutex<spans::RecentSpans>,
+    logs: Mutex<recent::RecentKeys>,
     retention: Retention,
     series: Mutex<series::ActiveSeries>,
     metadata: Mutex<metrics::MetadataCache>,
-    spans: Mutex<spans::RecentSpans>,
+    spans: Mutex<recent::RecentKeys>,
     instances: Mutex<instances::Instances>,
     deltas: deltas::Deltas,
 }

@@ -28,36 +28,12 @@ use crate::{
 use request::COLUMN_BYTES_MAX;
 pub(crate) use request::{Request, column};
 
-/// Keys in each of two generations (18 MB each). A span has one for each table that it is added to.
-const RECENT_MAX: usize = 900_000;
 /// Upper bound on the strings in the columns that repeat attributes.
 const COLUMNS_BYTES_MAX: usize = 8 * COLUMN_BYTES_MAX;
 pub(crate) const TCP: u8 = 6;
 
 layout!(SpanRows = SPANS);
 layout!(RequestRows = L7_FLOW_LOG);
-
-/// The spans that were stored last, so that a retry does not store them again.
-#[derive(Debug, Default)]
-pub(crate) struct RecentSpans {
-    current: HashSet<u64>,
-    previous: HashSet<u64>,
-}
-
-impl RecentSpans {
-    pub(crate) fn extend(&mut self, keys: Vec<u64>) {
-        for key in keys {
-            if self.current.len() >= RECENT_MAX {
-                self.previous = std::mem::take(&mut self.current);
-            }
-            self.current.insert(key);
-        }
-    }
-
-    pub(crate) fn contains(&self, key: u64) -> bool {
-        self.current.contains(&key) || self.previous.contains(&key)
-    }
-}
 
 /// The values of the batch field `origin` for one resource, which differ in the peer that they name.
 pub(crate) struct Origins<'a> {

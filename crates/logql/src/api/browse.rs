@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_query::language::TAG_PREFIX;
 use metaflow_promql::{Steps, api::Reply};
+use metaflow_query::language::TAG_PREFIX;
 use metaflow_query::language::{Error, Labels, SearchGuard, tags, unexpected_row};
 use metaflow_query::selection::{Aggregate, Expr, field};
 use serde::Serialize;

@@ -1928,6 +1928,27 @@ export interface components {
             /** @default [] */
             lines: string[];
         };
+        /** @description Records of one service and level that differ only in their variables. */
+        LogPattern: {
+            /** Format: int64 */
+            count: number;
+            /**
+             * Format: int32
+             * @description Unix seconds.
+             */
+            first_seen: number;
+            level: string;
+            /** @description The first line, with `<_>` for each variable, and `…` at the end if the records go on. */
+            pattern: string;
+            service: string;
+        };
+        LogPatterns: {
+            /** @description What was left out. */
+            notes: string[];
+            partial?: components["schemas"]["Partial"] | null;
+            /** @description The most frequent first. */
+            patterns: components["schemas"]["LogPattern"][];
+        };
         Login: {
             /** @description A token that may read, or the code of a login link. */
             token: string;
