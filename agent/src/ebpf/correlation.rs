@@ -306,10 +306,13 @@ impl Correlator {
 
     /// Handles a request that arrived before the previous response was complete. Its ID is an existing one or
     /// the result of [`Self::peek_id`].
-    pub(super) fn on_pipelined_request(&mut self, links: &mut SocketLinks, correlation_id: u64) {
-        links.link.correlation_id = correlation_id;
+    pub(super) fn on_pipelined_request(&mut self, socket: &mut Connection<'_>, correlation_id: u64) {
+        socket.links.link.correlation_id = correlation_id;
         if correlation_id == self.peek_id() {
             self.last_id = correlation_id;
+            if let Some(event_loop) = self.event_loops.of_process(socket.pid) {
+                event_loop.on_request(correlation_id);
+            }
         }
     }
 

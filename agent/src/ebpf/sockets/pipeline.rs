@@ -183,7 +183,7 @@ impl Pipeline {
     fn pipelined_request(&mut self, key: Key) -> Option<u64> {
         let (record, socket) = (self.records.last()?, self.sockets.get_mut(&key)?);
         let correlation_id = socket.follow(record, self.correlator.peek_id())?;
-        self.correlator.on_pipelined_request(&mut socket.links, correlation_id);
+        self.correlator.on_pipelined_request(&mut socket.connection(key.socket), correlation_id);
         Some(correlation_id)
     }
 

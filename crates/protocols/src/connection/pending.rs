@@ -296,7 +296,7 @@ impl PendingRequests {
                 if response.is_stream {
                     open.time_limit_s = NO_TIME_LIMIT;
                 }
-                // A stream for a POST is being generated, as by a language model. Others may be idle for good.
+                // A stream for a POST is being generated, as by a language model. Others may stay idle.
                 let is_generated = response.is_stream
                     && response.is_headers_only
                     && open.record().texts.request_type() == "POST";

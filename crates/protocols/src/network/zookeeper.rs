@@ -46,6 +46,9 @@ impl Codec for ZooKeeper {
         let id = reader.i32_be()?;
         let is_valid = if scrutiny == Scrutiny::InSync {
             id >= RESERVED_ID_MIN
+        } else if !from_client && id == CONNECT_ID && !matches!(size, 20 | 21 | 36 | 37) {
+            // Four zero bytes are common, so only the size tells a connect response from other data.
+            false
         } else if !from_client {
             matches!(id, NOTIFICATION_ID | PING_ID) || self.outstanding.contains(id.cast_unsigned())
         } else if id == CONNECT_ID && matches!(size, 28 | 29 | 44 | 45) {

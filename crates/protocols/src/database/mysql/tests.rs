@@ -283,7 +283,7 @@ fn truncated_statement_keeps_its_captured_part() {
 #[test]
 fn query_attributes_are_not_part_of_the_statement() {
     let plain = packet(0, b"\x03\x00\x01select a from t");
-    let one = packet(0, b"\x03\x01\x01\x00\x01\xfe\x00\x01k\x01v\x00select a from t");
+    let one = packet(0, b"\x03\x01\x01\x00\x01\xfe\x00\x01k\x01vselect a from t");
     check(
         &[(ToServer, &plain[..]), (ToClient, &reply(&[OK])), (ToServer, &one), (ToClient, &reply(&[OK]))],
         &["COM_QUERY select a from t Session Normal 0 1", "COM_QUERY select a from t Session Normal 0 1"],

@@ -1,7 +1,7 @@
 //! The names of topic IDs, from `Metadata` responses.
 //!
-//! A client gets them from any broker and uses them with all, so they belong to no connection. IDs are random,
-//! so those of different clusters do not collide.
+//! A client gets them from any broker and uses them with all, so they belong to no connection. IDs are
+//! random, so those of different clusters do not collide.
 
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};

@@ -86,7 +86,8 @@ impl Edit<'_> {
         is_credential(name, &bytes[value.clone()]).then(|| self.with_announced(value))
     }
 
-    /// Where the value starts in `('name', 'x')` or `{"name": "name", "value": "x"}`. A list of names has none.
+    /// Where the value starts in `('name', 'x')` or `{"name": "name", "value": "x"}`.
+    /// A list of names has none.
     fn second_of_pair(&self, name_start: usize, from: usize) -> Option<usize> {
         if matches!(self.bytes[..name_start], [.., b'(', _] | [.., b'(', b'b', _]) {
             return Some(from);
