@@ -5,7 +5,8 @@ traffic() {
     openssl req -x509 -newkey ed25519 -nodes -subj /CN=chat -keyout chat.key -out chat.crt
     cat >chat.js <<'END'
 const { readFileSync } = require("fs");
-require("https").createServer({ key: readFileSync("chat.key"), cert: readFileSync("chat.crt") }, (from, to) => {
+const identity = { key: readFileSync("chat.key"), cert: readFileSync("chat.crt") };
+require("https").createServer(identity, (from, to) => {
   to.writeHead(200, { "Content-Type": "text/event-stream" }).flushHeaders();
   setTimeout(() => to.write("data: a\n\n"), 1000);
   setTimeout(() => (from.url === "/broken" ? to.destroy() : to.end("data: b\n\n")), 3000);

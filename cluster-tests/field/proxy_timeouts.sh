@@ -32,7 +32,8 @@ END
     wait_for_tls_probes 28404
 
     # The servers respond just after the proxies have left or long after, at once or with a late body.
-    printf '%s\n' 127.0.0.1:{28411,28412}/wait={1.5,4}/body={0,.1}/{1..5} | xargs -P40 -n1 curl -s -o /dev/null
+    printf '%s\n' 127.0.0.1:{28411,28412}/wait={1.5,4}/body={0,.1}/{1..5} |
+        xargs -P40 -n1 curl -s -o /dev/null
     kill -STOP "$frozen"
     printf '%s\n' 127.0.0.1:28413/{1..20} | xargs -P20 -n1 curl -s -o /dev/null
     sleep 2

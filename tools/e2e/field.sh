@@ -144,7 +144,8 @@ field_start() {
     field_mariadb
     start_node
     SYSLOG=$(free_port 25514)
-    AGENT_SETTINGS=$(printf '[logs]\nsyslog = ["127.0.0.1:%s"]\n%s' "$SYSLOG" "${AGENT_SETTINGS:-}") start_agent
+    AGENT_SETTINGS=$(printf '[logs]\nsyslog = ["127.0.0.1:%s"]\n%s' "$SYSLOG" "${AGENT_SETTINGS:-}") \
+        start_agent
     wait_for_port "$POSTGRES" "$MARIADB"
     # Wait until the agent captures a request before starting the test traffic.
     serve 28000

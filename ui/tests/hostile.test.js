@@ -15,7 +15,6 @@ import { waitFor } from "./support.js";
 
 const { METAFLOW_URL: url, METAFLOW_SHOP_URL: shop, METAFLOW_SECONDS: seconds } = process.env;
 const [READER, SENDER] = ["127.0.0.66", "127.0.0.67"];
-const end = Date.now() + seconds * 1_000;
 /** How much later than its interval a rule's evaluation may end. */
 const RULE_SLACK_SECONDS = 15;
 
@@ -23,6 +22,13 @@ const numbers = (count) => Array.from({ length: count }, (_, at) => at);
 const sql = (sql) => `/v1/query/?${new URLSearchParams({ sql })}`;
 const promql = (query) => `/prometheus/api/v1/query?${new URLSearchParams({ query })}`;
 const get = async (path) => (await fetch(url + path)).json();
+// A node holds back its built-in rules for its first minute.
+while ((await get("/v1/alerts")).rules.some((rule) => !rule.evaluated_at)) {
+  assert.ok(process.uptime() < 120, "the rules are not evaluated");
+  await sleep(1_000);
+}
+const end = Date.now() + seconds * 1_000;
+const isSecondHalf = () => end - Date.now() < seconds * 500;
 const loki = (services, line) =>
   JSON.stringify({
     streams: services.map((service_name) => ({
@@ -31,13 +37,16 @@ const loki = (services, line) =>
     })),
   });
 
-const JOIN = `WITH t AS (SELECT arrayJoin(splitByChar(',', leftPad('', 999, ','))) AS x, time FROM l7_flow_log)`;
+/** Huge blocks get the reader suspended, which would end its other attacks too early. */
+const many = () => `WITH t AS (
+  SELECT arrayJoin(splitByChar(',', leftPad('', ${isSecondHalf() ? 999 : 9}, ',')))
+  AS x, time FROM l7_flow_log)`;
 /** Each takes a number that keeps it from sharing an execution. */
 const QUERIES = [
   (n) =>
     sql(`WITH leftPad('', 999999, 'a') AS a SELECT positionCaseInsensitive(concat(a, a), concat(a, '${n}'))`),
-  (n) => sql(`${JOIN} SELECT sum(sipHash64(a.time, b.time, ${n})) FROM t a CROSS JOIN t b`),
-  (n) => sql(`${JOIN} SELECT length(groupArray(leftPad(b.x, 999, '${n}'))) FROM t a CROSS JOIN t b`),
+  (n) => sql(`${many()} SELECT sum(sipHash64(a.time, b.time, ${n})) FROM t a CROSS JOIN t b`),
+  (n) => sql(`${many()} SELECT length(groupArray(leftPad(b.x, 999, '${n}'))) FROM t a CROSS JOIN t b`),
   (n) => promql(`m{${numbers(4).map(() => `a=~"${"()".repeat(1_800)}${n}"`)}}`),
   (n) => promql(`max_over_time(quantile_over_time(0.5, vector(time() + ${n})[1d:1s])[1d:1s])`),
   (n) =>
@@ -117,7 +126,7 @@ test("hostile clients harm only themselves", async (t) => {
     }),
     repeat(5_000, async () => {
       for (const { name, error, evaluated_at, interval_seconds } of (await get("/v1/alerts")).rules) {
-        const late = Date.now() / 1_000 - (evaluated_at ?? end / 1_000 - seconds) - interval_seconds;
+        const late = Date.now() / 1_000 - evaluated_at - interval_seconds;
         if (error || late > RULE_SLACK_SECONDS)
           failures.push(`the rule ${name}: ${error || `${late} s late`}`);
       }

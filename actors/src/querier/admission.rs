@@ -82,7 +82,9 @@ impl Admission {
         let shared = || Pool::new(config.running_max).with_queue(config.waiting_max);
         let interactive =
             Pools { compilers: unshared(COMPILING_MAX), evaluators: shared(), statements: shared() };
-        let [compilers, evaluators, statements] = [RULE_QUERIES_MAX; 3].map(unshared);
+        let [compilers, evaluators] = [RULE_QUERIES_MAX; 2].map(unshared);
+        // A statement can outlive its evaluation.
+        let statements = Pool::new(RULE_QUERIES_MAX).with_queue(usize::MAX);
         Self { pools: [interactive, Pools { compilers, evaluators, statements }], registry: Mutex::default() }
     }
 

@@ -21,6 +21,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 const UNSEEN_POLLS_MAX: u64 = 3;
 /// Ordinary queries notice their cancellation after one block, which takes milliseconds.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(20);
+/// A restart affects everybody, and a block of several gigabytes can take a minute on a busy machine.
+const RESTART_DELAY: Duration = Duration::from_secs(70);
 /// The time that embedded ClickHouse may need to start again.
 const RESTART_DURATION: Duration = Duration::from_secs(30);
 /// For how long an overdue query is reported after it has ended.
@@ -28,11 +30,11 @@ const REPORT_DURATION: Duration = Duration::from_secs(600);
 
 impl Store {
     /// Returns once the canceled query with this mark has ended, or ClickHouse cannot be reached. If the
-    /// query is overdue in embedded ClickHouse, that is restarted, which loses no rows.
+    /// query stays overdue in embedded ClickHouse, that is restarted, which loses no rows.
     pub(crate) async fn wait_for_canceled(&self, mark: &str, on_overdue: impl Fn()) {
         let sql = format!("SELECT 1 FROM system.processes WHERE Settings['{MARK_SETTING}'] = '{mark}'");
         let (deadline, mut interval) = (Instant::now() + CANCEL_TIMEOUT, POLL_INTERVAL_MIN);
-        let (engine, mut was_seen, mut is_overdue) = (self.engine_process(), false, false);
+        let (mut engine, mut was_seen, mut is_overdue) = (self.engine_process(), false, false);
         for attempt in 1_u64.. {
             sleep(interval).await;
             interval = (2 * interval).min(POLL_INTERVAL_MAX);
@@ -49,7 +51,9 @@ impl Store {
                 if !std::mem::replace(&mut is_overdue, true) {
                     tracing::warn!(mark, "ClickHouse is still running a query that was canceled");
                     on_overdue();
-                    self.restart_engine(engine);
+                }
+                if deadline.elapsed() >= RESTART_DELAY {
+                    self.restart_engine(engine.take());
                 }
             }
         }

@@ -76,11 +76,31 @@ async fn uninterruptible_query_is_ended_by_a_restart_and_only_its_client_is_refu
         }
         node.sql("flow_log", SQL).await
     };
-    tokio::time::timeout(4 * TEST_TIMEOUT, restarted).await.context("the engine still runs the query")??;
+    tokio::time::timeout(6 * TEST_TIMEOUT, restarted).await.context("the engine still runs the query")??;
     let response = send(SQL).send().await?.text().await?;
     ensure!(response.contains("may query again in"), "{response}");
     let report = node.get("/v1/doctor").await?;
     ensure!(report.to_string().contains("127.0.0.66 is suspended"), "{report}");
+    node.terminate().await
+}
+
+/// The node's own queries are never suspended, so an editor's must not pass for those.
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_of_users_are_a_client_of_their_own() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut node = Node::start(dir.path()).await?;
+    node.signal_engine(Signal::STOP)?;
+    let yaml = "groups: [{name: g, rules: [{alert: A, sql: SELECT count() AS value FROM logs}]}]";
+    let change = serde_json::json!({ "apply_rules": { "yaml": yaml } });
+    let request = node.http_builder()?.build()?.post(format!("{}/v1/alerts", node.http_url()));
+    request.json(&change).send().await?.error_for_status()?;
+    wait_for("the rule to run", TEST_TIMEOUT, async || {
+        let listed = node.get("/v1/queries").await?;
+        ensure!(listed.to_string().contains("rules:sql"), "{listed}");
+        Ok(())
+    })
+    .await?;
+    node.signal_engine(Signal::CONT)?;
     node.terminate().await
 }
 

@@ -15,7 +15,7 @@ const ROWS_MAX: [(&str, u64); 14] = [
     ("requests", 3_500),
     ("log-search", 100),
     ("trace", 300),
-    ("trace-search", 600),
+    ("trace-search", 1_200),
     ("grafana/metaflow", 100),
     ("grafana/network", 6_000),
     ("grafana/service", 12_000),

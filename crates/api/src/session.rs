@@ -16,7 +16,7 @@ pub struct SessionStatus {
     pub role: Option<Role>,
     /// When the session cookie expires, in Unix seconds. Missing without one.
     pub expires: Option<u32>,
-    /// Where a browser starts to log in through OpenID Connect. The parameter `next` is the page to return to.
+    /// Where a browser logs in through OpenID Connect. The parameter `next` is the page to return to.
     pub oidc_url: Option<String>,
 }
 

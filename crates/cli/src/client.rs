@@ -34,7 +34,7 @@ pub struct ConnectionOptions {
     #[arg(default_value = "http://127.0.0.1:20416")]
     url: String,
     /// Token for a node that has a tokens file. Prefer the environment variable, because other users can see
-    /// command-line arguments. For the packaged node on this host, the default is in /etc/metaflow/admin.token.
+    /// command-line arguments. For this host's packaged node, the default is in /etc/metaflow/admin.token.
     #[arg(long, global = true, help_heading = HEADING, env = "METAFLOW_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// Forward the request to this node, by ID or name.

@@ -1,7 +1,7 @@
 //! Stores the third-party telemetry that the node receives by HTTP and gRPC.
 //!
 //! The node is the producer of these batches, and submits them to its ingester like any other. Each principal
-//! gets an agent ID, and so an agent's share of inserts and new names. A request succeeds once all its batches
+//! gets an agent ID, and so an agent's share of inserts and new names. A request succeeds once its batches
 //! are in the WAL. Limits: principals share the memory for bodies and a few decoders, each has a rate limit,
 //! and batches take the ingester's permits. A request over any of these gets a status on which senders retry.
 

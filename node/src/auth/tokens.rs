@@ -148,7 +148,7 @@ impl SharedTokens {
         Ok(Grant { principal, session: None, tokens: self.current.clone(), digest: Some(digest), scope })
     }
 
-    /// Checks that a session has not ended, and that its token has a scope. A user's role is left to the caller.
+    /// Checks that a session has not ended, and that its token has a scope. The caller checks roles.
     pub(crate) fn resume(&self, session: Session, scope: Scope) -> Result<Grant, AuthError> {
         let sources = self.current.borrow();
         let (principal, digest) = match &session.subject {

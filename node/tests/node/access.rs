@@ -1,4 +1,4 @@
-//! Cluster-wide tokens and sessions, the audit log, and login through nginx with the documented configuration.
+//! Cluster-wide tokens and sessions, the audit log, and login through nginx as documented.
 
 use std::path::Path;
 

@@ -86,6 +86,7 @@ fn invalid_changes_are_rejected() {
     for (change, expected) in [
         (silence("a='b'", 60), "the limit of 200 silences"),
         (silence("", 60), "a silence needs matchers"),
+        (silence(&"a=~'(?:a{999}){5}',".repeat(9), 60), "expected matchers such as"),
         (silence("a=b", 60), "expected matchers such as"),
         (silence("a='b'", 0), "a silence must last"),
         (receiver("other"), "the limit of 8 receivers"),

@@ -178,6 +178,8 @@ fn server(dir: &Path, limits: &Limits, topology: &str) -> String {
 </rule>
 </http_handlers>
 <max_server_memory_usage>{memory_bytes}</max_server_memory_usage>
+<!-- Results are buffered on disk, and their limit counts a constant column or a name only once. -->
+<max_temporary_data_on_disk_size>{memory_bytes}</max_temporary_data_on_disk_size>
 <mark_cache_size>{mark_cache_bytes}</mark_cache_size>
 <uncompressed_cache_size>0</uncompressed_cache_size>
 <background_pool_size>{merges}</background_pool_size>

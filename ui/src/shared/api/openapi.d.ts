@@ -2952,7 +2952,7 @@ export interface components {
              */
             expires: number | null;
             /**
-             * @description Where a browser starts to log in through OpenID Connect. The parameter `next` is the page to return to.
+             * @description Where a browser logs in through OpenID Connect. The parameter `next` is the page to return to.
              * @default null
              */
             oidc_url: string | null;

@@ -205,7 +205,7 @@ pub(crate) fn is_change(method: &Method, path: &str) -> bool {
         && matches!(required_scope(method, path), Some(Scope::Edit | Scope::Admin))
 }
 
-/// The scope that a request requires. `None` for health checks, the login, and the UI, which contains no data.
+/// The scope that a request requires. `None` for health checks, the login, and the UI, which has no data.
 pub(crate) fn required_scope(method: &Method, path: &str) -> Option<Scope> {
     if let Some((.., scope)) = EXCEPTIONS.into_iter().find(|it| (&it.0, it.1) == (method, path)) {
         return scope;

@@ -83,8 +83,8 @@ impl AllowedHosts {
         let get = |name| headers.get(name).map(text);
         let is_foreign = match headers.get("sec-fetch-site").map(text) {
             Some(site) => matches!(site, "cross-site" | "same-site"),
-            // Browsers send that header only over HTTPS and to loopback. A page can withhold the referrer, but
-            // neither forge it nor add a token.
+            // Browsers send that header only over HTTPS and to loopback. A page can withhold the referrer,
+            // but neither forge it nor add a token.
             None => {
                 get(USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"))
                     && !get(AUTHORIZATION).is_some_and(|value| value.starts_with("Bearer mf_"))
