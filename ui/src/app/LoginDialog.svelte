@@ -42,7 +42,7 @@
       </p>
     {/if}
     <label>Token <input type="password" autocomplete="off" required bind:value /></label>
-    <button class:main={!oidcUrl}>Log in with the token</button>
+    <button class={{ main: !oidcUrl }}>Log in with the token</button>
   </form>
 </dialog>
 
