@@ -91,7 +91,7 @@ impl Codec for Kafka {
             let id = reader.u32_be()?;
             let mut operation = Operation::new(config, "");
             let read = |api| response::outcome(api, reader, &mut operation);
-            let outcome = self.outstanding.remove(id).and_then(read).unwrap_or(Outcome::UNKNOWN);
+            let outcome = self.outstanding.remove_with_earlier(id).and_then(read).unwrap_or(Outcome::UNKNOWN);
             out.push(operation.response(frame.with_id(id), outcome));
             return Some(());
         }

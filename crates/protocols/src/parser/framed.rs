@@ -131,6 +131,14 @@ impl<T> Outstanding<T> {
         }
         Some(value)
     }
+
+    /// For a server that responds in order. The responses to earlier requests were lost, and other data
+    /// could be mistaken for them.
+    pub(crate) fn remove_with_earlier(&mut self, id: impl Into<u64>) -> Option<T> {
+        let id = id.into();
+        self.0.drain(..self.0.iter().position(|(known, _)| *known == id)?);
+        self.remove(id)
+    }
 }
 
 impl Protocol {
