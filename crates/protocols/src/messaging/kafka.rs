@@ -27,6 +27,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
 
 /// Brokers reject requests of more than 100 MiB by default.
 const SIZE_MAX: u32 = 128 << 20;
+/// Smaller numbers are common within messages, so after a loss only the latest such ID marks a response.
+const DISTINCT_ID_MIN: u32 = 256;
 /// Limits with room for future APIs and versions.
 const KEY_MAX: u8 = 110;
 const VERSION_MAX: u8 = 24;
@@ -37,6 +39,10 @@ const NULL: u16 = u16::MAX;
 struct Kafka {
     /// A response has only a correlation ID, and its layout depends on the request.
     outstanding: Outstanding<Api>,
+    last_id: u32,
+    has_responded: bool,
+    /// A client that names itself does so in every request.
+    has_client_id: bool,
     /// The topic of the last fetch that had one. Within a fetch session, requests list only what has changed.
     fetched: Option<Topic>,
 }
@@ -64,7 +70,9 @@ impl Codec for Kafka {
         }
         if !from_client {
             let id = reader.u32_be()?;
-            return frame_if(scrutiny == Scrutiny::InSync || self.outstanding.contains(id), size + 4);
+            let is_plausible = !self.has_responded || id >= DISTINCT_ID_MIN || id == self.last_id;
+            let is_expected = is_plausible && self.outstanding.contains(id);
+            return frame_if(scrutiny == Scrutiny::InSync || is_expected, size + 4);
         }
         let (key, version) = (reader.u16_be()?, reader.u16_be()?);
         if size < 10 || key > KEY_MAX.into() || version > VERSION_MAX.into() {
@@ -74,6 +82,7 @@ impl Codec for Kafka {
         let is_valid = match (reader.u16_be()?, scrutiny) {
             (_, Scrutiny::InSync) => true,
             (0 | 1 | NULL, Scrutiny::AnyPort) => false,
+            (0 | NULL, _) if self.has_client_id => false,
             // A response with a low correlation ID, no throttle time and no error.
             (0, Scrutiny::KnownPort) if key == PRODUCE && id == 0 => false,
             (NULL, _) => true,
@@ -89,6 +98,7 @@ impl Codec for Kafka {
         let mut reader = Reader::at(frame.bytes, 4);
         if !frame.from_client {
             let id = reader.u32_be()?;
+            self.has_responded = true;
             let mut operation = Operation::new(config, "");
             let read = |api| response::outcome(api, reader, &mut operation);
             let outcome = self.outstanding.remove_with_earlier(id).and_then(read).unwrap_or(Outcome::UNKNOWN);
@@ -96,6 +106,7 @@ impl Codec for Kafka {
             return Some(());
         }
         let (api, id) = (Api { key: reader.u16_be()?, version: reader.u16_be()? }, reader.u32_be()?);
+        self.has_client_id |= !matches!({ reader }.u16_be(), None | Some(0 | NULL));
         let mut operation = Operation::new(config, api_name(api.key));
         let mut flags =
             Request { long_poll: matches!(api.key, JOIN_GROUP | SYNC_GROUP), ..Request::default() };
@@ -103,6 +114,7 @@ impl Codec for Kafka {
         let Request { one_way, long_poll, .. } = flags;
         if !one_way {
             self.outstanding.insert(id, api);
+            self.last_id = id;
         }
         let request = operation.request(frame.with_id(id));
         out.push(Message::Request(Request { one_way, long_poll, number: id.into(), ..request }));
