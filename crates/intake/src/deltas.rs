@@ -33,7 +33,7 @@ const BUCKETS_MAX: usize = 320;
 pub(crate) struct Deltas {
     pub(crate) floats: Mutex<Totals<f64>>,
     pub(crate) histograms: Mutex<Totals<NativeHistogram>>,
-    /// Tells this run's sums from those of earlier ones.
+    /// Distinguishes this process's sums from those before a restart.
     pub(crate) incarnation: OnceLock<String>,
     /// For recent requests by their hash, the failures that have not been retried.
     requests: Mutex<[HashMap<u64, Arc<AtomicU32>>; 2]>,

@@ -51,7 +51,7 @@ pub(crate) fn severity(level: &str) -> u8 {
         b"warn" | b"wrn" | b"warning" => 13,
         b"error" | b"err" | b"severe" => 17,
         b"fatal" | b"ftl" | b"alert" | b"emerg" | b"emergency" | b"panic" | b"dpanic" => 21,
-        // A number of its own, because LogQL tells this level from fatal.
+        // A number of its own, because LogQL distinguishes this level from fatal.
         b"critical" | b"crit" => 22,
         _ => 0,
     }
