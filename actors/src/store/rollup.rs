@@ -41,6 +41,9 @@ const ROUND_DURATION_MAX: Duration = Duration::from_secs(20);
 const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(15);
 /// Searching for late rows takes at most one part in this many of the time.
 const SEARCH_PAUSE_FACTOR: u32 = 100;
+/// A minute with more per-second rows is added up from the per-minute rows wherever they give the same sums.
+/// They are 6 to 12 times fewer, but only date a group's first and last traffic to their part of the minute.
+const SECOND_ROWS_MAX: u64 = 200_000;
 /// Limit on one statement.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Beyond this much memory, ClickHouse aggregates and sorts on disk.
@@ -57,6 +60,7 @@ const RECENCY: &str = "(generation, -missing_regions)";
 pub struct RollupJob {
     store: Store,
     next_sweep: Instant,
+    second_rows_max: u64,
 }
 
 /// What one round did.
@@ -73,7 +77,12 @@ pub struct RollupRound {
 
 impl RollupJob {
     pub fn new(store: Store) -> Self {
-        Self { store, next_sweep: Instant::now() }
+        Self { store, next_sweep: Instant::now(), second_rows_max: SECOND_ROWS_MAX }
+    }
+
+    /// Replaces the number of per-second rows in a minute beyond which per-minute rows are preferred.
+    pub fn with_second_rows_max(self, second_rows_max: u64) -> Self {
+        Self { second_rows_max, ..self }
     }
 
     /// The end of the last minute that can be computed at a time of the store's clock, and the seconds until
@@ -106,7 +115,7 @@ impl RollupJob {
         while Instant::now() < deadline
             && let Some(batch) = due.take_batch()
         {
-            round.minutes += minutes::compute(store, &batch, until, &missing).await?;
+            round.minutes += minutes::compute(self, &batch, until, &missing).await?;
             schedule::settle(store, &due, &batch, &missing).await?;
         }
         let minutes_until = due.first_missing().unwrap_or(until);

@@ -100,6 +100,14 @@ async fn every_level_gives_the_answer_of_the_raw_rows() {
             assert_eq!(rows, query_result(&store, &raw).await, "{rolled}");
         }
     }
+    // Many limits share one merged histogram.
+    let counts: Vec<_> = (0..12).map(|at| format!("CountUpTo(rrt, {})", 800 + 100 * at)).collect();
+    let count = async |counts: &[String]| {
+        query_result(&store, &format!("SELECT {} FROM application WHERE {open}", counts.join(", ")))
+            .await
+            .concat()
+    };
+    assert_eq!(count(&counts).await, [count(&counts[..6]).await, count(&counts[6..]).await].concat());
     // No request is missing, whether or not the job keeps up.
     let all = "SELECT Sum(request) FROM application";
     assert_eq!(query_result(&store, all).await, [["18514"]]);

@@ -10,7 +10,9 @@ use std::ops::Range;
 
 use crate::render::counting::{self, Seconds};
 pub use crate::render::counting::{Side, spans::Spans};
-pub use add_up::{Sources, add_up_minutes, add_up_period, copy_period, has_peers_to_name, sources_with_rows};
+pub use add_up::{
+    Servers, Sources, add_up_minutes, add_up_period, copy_period, has_peers_to_name, sources_with_rows,
+};
 
 /// How far the rollups reach, in Unix seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

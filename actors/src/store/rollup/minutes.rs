@@ -3,11 +3,15 @@
 //! New rows can change the sides of the minutes around them, so those are compared again, too, and are
 //! rewritten if their departures differ.
 
-use std::{collections::BTreeMap, ops::Range, pin::pin};
+use std::{
+    collections::{BTreeMap, HashSet},
+    ops::Range,
+    pin::pin,
+};
 
 use futures::TryStreamExt as _;
 use metaflow_query::rollup::{
-    Sources, Spans, add_up_minutes, find_spans, has_peers_to_name,
+    Servers, Sources, Spans, add_up_minutes, find_spans, has_peers_to_name,
     observations::{self, Comparison, Observation},
     sides::{APART_SECONDS, Chooser, Departure, LATE_SECONDS},
     table_name, within,
@@ -24,7 +28,7 @@ use metaflow_schema::{
 };
 
 use super::{
-    Error, MINUTE, MissingShards, STATEMENT_TIMEOUT, Store, limits, number, row,
+    Error, MINUTE, MissingShards, RollupJob, STATEMENT_TIMEOUT, Store, limits, number, row,
     schedule::{self, Inputs, Published},
     timed_out,
 };
@@ -41,9 +45,18 @@ struct Minute {
     adjacent_spans: u64,
 }
 
+/// The raw rows that a minute is added up from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Seconds,
+    Minutes,
+    /// Per-second rows for the servers with a gap that only they can fill, and per-minute rows for the rest.
+    Mixed,
+}
+
 /// Returns the number of minutes that were published. Those from `until` on are still open.
 pub(super) async fn compute(
-    store: &Store,
+    RollupJob { store, second_rows_max, .. }: &RollupJob,
     batch: &Range<u32>,
     until: u32,
     missing: &MissingShards,
@@ -76,19 +89,8 @@ pub(super) async fn compute(
     let departures = minutes.values().flat_map(|minute| &minute.departures);
     store.insert_lines(&DEPARTURES, departures.map(|it| departure_line(it, generation)).collect()).await?;
     for rollup in &ROLLUPS {
-        for (table, range) in sources(rollup, &minutes) {
-            let names_peers =
-                !store.rows_of_shards(&has_peers_to_name(table, &range), missing).await?.is_empty();
-            let (across_shards, is_distributed) = (store.across_shards(missing), store.is_distributed());
-            let mut spans = [Spans::None; 2];
-            for (found, source) in spans.iter_mut().zip([table, &SPANS]).filter(|_| has_spans(table)) {
-                let rows = store.rows_of_shards(&find_spans(source, &range), missing).await?;
-                *found = Spans::parse(rows.concat().get(1).map(String::as_str));
-            }
-            let sources = Sources { table, range, across_shards: &across_shards, is_distributed, spans };
-            let target = store.local_name(rollup.minutes);
-            let sql = add_up_minutes(rollup, &target, &sources, generation, names_peers);
-            store.insert_selected(&store.across_own_region(&sql, missing)).await?;
+        for (source, range) in sources(rollup, &minutes, *second_rows_max) {
+            add_up(store, rollup, (source, &range), generation, missing).await?;
         }
     }
     let missing = missing.names().len();
@@ -97,6 +99,40 @@ pub(super) async fn compute(
     };
     store.insert_lines(&MANIFEST, minutes.iter().map(line).collect()).await?;
     Ok(minutes.len())
+}
+
+async fn add_up(
+    store: &Store,
+    rollup: &Rollup,
+    (source, range): (Source, &Range<u32>),
+    generation: u64,
+    missing: &MissingShards,
+) -> Result<(), Error> {
+    let Rollup { raw_seconds, raw_minutes, .. } = *rollup;
+    let parts = match source {
+        Source::Seconds => vec![(raw_seconds, Servers::All)],
+        Source::Minutes => vec![(raw_minutes, Servers::All)],
+        Source::Mixed => {
+            vec![(raw_minutes, Servers::WithSameDepartures), (raw_seconds, Servers::WithOtherDepartures)]
+        }
+    };
+    let names_peers = !store.rows_of_shards(&has_peers_to_name(parts[0].0, range), missing).await?.is_empty();
+    for (table, servers) in parts {
+        let mut spans = [Spans::None; 2];
+        // Spans have no departures.
+        if has_spans(table) && servers != Servers::WithOtherDepartures {
+            for (found, source) in spans.iter_mut().zip([table, &SPANS]) {
+                let rows = store.rows_of_shards(&find_spans(source, range), missing).await?;
+                *found = Spans::parse(rows.concat().get(1).map(String::as_str));
+            }
+        }
+        let (across_shards, is_distributed) = (&store.across_shards(missing), store.is_distributed());
+        let sources = Sources { table, range: range.clone(), servers, across_shards, is_distributed, spans };
+        let target = store.local_name(rollup.minutes);
+        let sql = add_up_minutes(rollup, &target, &sources, generation, names_peers);
+        store.insert_selected(&store.across_own_region(&sql, missing)).await?;
+    }
+    Ok(())
 }
 
 impl Minute {
@@ -120,14 +156,24 @@ impl Minute {
         !ROLLUPS.iter().any(has_lost) && (has_grown || is_intact && self.digest() != published.digest)
     }
 
-    /// The raw table to add up, if there are rows.
-    fn source(&self, rollup: &Rollup) -> Option<&'static Table> {
-        let [seconds, minutes] = [rollup.raw_seconds, rollup.raw_minutes].map(index);
-        // Per-second rows fill gaps more exactly, but an agent that was away for long only has the others.
-        let is_complete = self.volumes[seconds] >= self.volumes[minutes];
-        let table =
-            if self.inputs[seconds] > 0 && is_complete { rollup.raw_seconds } else { rollup.raw_minutes };
-        Some(table).filter(|table| self.inputs[index(table)] > 0)
+    /// `None` if there are no rows.
+    fn source(&self, rollup: &Rollup, second_rows_max: u64) -> Option<Source> {
+        let tables = [rollup.raw_seconds, rollup.raw_minutes];
+        let [seconds, minutes] = tables.map(index);
+        // An agent that was away for long only has per-minute rows.
+        if self.inputs[seconds] == 0 || self.volumes[seconds] < self.volumes[minutes] {
+            return (self.inputs[minutes] > 0).then_some(Source::Minutes);
+        }
+        // One that was killed has lost its last ones.
+        let is_complete = self.inputs[minutes] > 0 && self.volumes[seconds] == self.volumes[minutes];
+        if !is_complete || self.inputs[seconds] <= second_rows_max {
+            return Some(Source::Seconds);
+        }
+        let [of_seconds, of_minutes] = tables.map(|table| {
+            let own = self.departures.iter().filter(|(number, _)| *number == table.number);
+            own.map(|(_, it)| it).filter(|it| it.winner != it.preferred).collect::<HashSet<_>>()
+        });
+        Some(if of_seconds == of_minutes { Source::Minutes } else { Source::Mixed })
     }
 }
 
@@ -141,13 +187,17 @@ fn index(table: &Table) -> usize {
 
 /// Joins the minutes into ranges with one source. A range may include other minutes, whose rows of this
 /// generation are never published.
-fn sources(rollup: &Rollup, minutes: &BTreeMap<u32, Minute>) -> Vec<(&'static Table, Range<u32>)> {
-    let mut ranges = Vec::<(&Table, Range<u32>)>::new();
+fn sources(
+    rollup: &Rollup,
+    minutes: &BTreeMap<u32, Minute>,
+    second_rows_max: u64,
+) -> Vec<(Source, Range<u32>)> {
+    let mut ranges = Vec::<(Source, Range<u32>)>::new();
     for (&start, minute) in minutes {
-        let Some(table) = minute.source(rollup) else { continue };
+        let Some(source) = minute.source(rollup, second_rows_max) else { continue };
         match ranges.last_mut() {
-            Some((known, range)) if known.number == table.number => range.end = start + MINUTE,
-            _ => ranges.push((table, start..start + MINUTE)),
+            Some((known, range)) if *known == source => range.end = start + MINUTE,
+            _ => ranges.push((source, start..start + MINUTE)),
         }
     }
     ranges

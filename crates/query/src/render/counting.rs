@@ -32,7 +32,7 @@ pub(crate) const REQUEST_HASH: &str =
     "intHash32(if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq) + request_id)";
 
 /// Where a row was observed. The numbers are stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Side {
     Client = 1,
     /// Includes packets between processes on one host.
@@ -193,6 +193,9 @@ pub fn name(Table { database, name, .. }: &Table) -> String {
 /// The condition that `time` is in a range.
 pub(crate) fn within(range: &Seconds) -> String {
     let [start, end] = [range.start, range.end].map(|second| second.clamp(0, u32::MAX.into()));
+    if end == i64::from(u32::MAX) {
+        return format!("time >= toDateTime({start}, 'UTC')");
+    }
     // With a `DateTime` as the end, ClickHouse skips a log's parts that start within the last second.
     format!("time >= toDateTime({start}, 'UTC') AND time < toDateTime64({end}, 0, 'UTC')")
 }

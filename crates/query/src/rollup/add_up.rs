@@ -7,12 +7,13 @@ use metaflow_schema::{
     enums::{Kind, ObservationPoint},
     metrics::COMPUTED,
     rollup::{self, Level, Period, Rollup},
+    tables::rollup::DEPARTURES,
 };
 
 use super::{Side, Spans, seconds};
 use crate::render::{
     Sql,
-    counting::{self, Counting, Generations, callers::Joined, name, within},
+    counting::{self, Counting, Generations, Links, callers::Joined, name, within},
     peers::{self, Evidence, UNKNOWN_TAG, is_peer_tag},
     text,
 };
@@ -23,11 +24,21 @@ pub struct Sources<'a> {
     pub table: &'static Table,
     /// Whole minutes.
     pub range: Range<u32>,
+    pub servers: Servers,
     /// Makes a subquery read all regions. Each region adds up only its own rows.
     pub across_shards: &'a (dyn Fn(&str) -> String + Sync),
     pub is_distributed: bool,
     /// The spans in the table, and those that are stored themselves.
     pub spans: [Spans; 2],
+}
+
+/// The servers whose rows are added up. Both raw tables give the same sums for a server's minute if they have
+/// the same traffic and the same departures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Servers {
+    All,
+    WithSameDepartures,
+    WithOtherDepartures,
 }
 
 /// One side's levels of a rollup.
@@ -157,7 +168,7 @@ impl Branch<'_> {
                 ("time", _) => group_by("toStartOfMinute(time)".to_owned(), alias),
                 ("side", _) => group_by(counting::side(), alias),
                 ("source_rows", _) => format!("count() AS a{at}"),
-                ("first_time" | "last_time", _) => format!("{}(time) AS a{at}", merge(name)),
+                ("first_time" | "last_time", _) => format!("{}(time + start_second) AS a{at}", merge(name)),
                 ("rrt_delays", _) => {
                     format!(
                         "sumMapIf({}, {}, rrt_count > 0) AS histogram",
@@ -212,13 +223,33 @@ impl Branch<'_> {
             generations: Generations::Only(self.generation),
         };
         let condition = across_shards(&text(&Sql::Counts(Box::new(counts.clone()))));
-        let filter = format!("{} AND {condition}", within(&counts.range));
+        let filter = format!("{} AND {}{condition}", within(&counts.range), across_shards(&self.servers()));
         match &counts.joined {
             Some(joined) => {
                 format!("({})", counts.with_callers(table, joined, (values, [&filter, "1"]), across_shards))
             }
             None => format!("{} WHERE {filter}", name(table)),
         }
+    }
+
+    /// The condition for [`Sources::servers`] followed by `AND`, if one is needed.
+    fn servers(&self) -> String {
+        let operator = match self.sources.servers {
+            Servers::All => return String::new(),
+            Servers::WithSameDepartures => "NOT IN",
+            Servers::WithOtherDepartures => "IN",
+        };
+        format!(
+            "({}, toStartOfMinute(time)) {operator} (SELECT server, time FROM {} \
+             WHERE source IN ({}, {}) AND {} AND generation = {} AND winner != preferred GROUP BY server, \
+             client, preferred, winner, time, first_second, last_second HAVING count() = 1) AND ",
+            Links(self.sources.table).server(""),
+            name(&DEPARTURES),
+            self.rollup.raw_seconds.number,
+            self.rollup.raw_minutes.number,
+            within(&seconds(&self.sources.range)),
+            self.generation,
+        )
     }
 
     fn is_key(&self, column: &Column) -> bool {

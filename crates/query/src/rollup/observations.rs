@@ -53,6 +53,7 @@ struct Measures {
     amount: String,
     checksum: &'static str,
     failures: String,
+    has_failed: String,
     answered: String,
     is_sampled: &'static str,
 }
@@ -110,6 +111,7 @@ impl Measures {
                 amount: "toUInt64(request) + response + pending".to_owned(),
                 checksum: "request_checksum",
                 failures: "timeout".to_owned(),
+                has_failed: "timeout > 0".to_owned(),
                 answered: "response > 0".to_owned(),
                 is_sampled: "0",
             },
@@ -120,6 +122,7 @@ impl Measures {
                     "(response_status = {}) * (1 + toUInt64(sampled_out))",
                     ResponseStatus::Timeout as u8
                 ),
+                has_failed: format!("response_status = {}", ResponseStatus::Timeout as u8),
                 answered: format!("l7_type != {}", L7Type::Request as u8),
                 is_sampled: "sampled_out > 0",
             },
@@ -127,6 +130,7 @@ impl Measures {
                 amount: "l4_byte_tx + l4_byte_rx + syn_count + 1".to_owned(),
                 checksum: "0",
                 failures: "syn_timeout".to_owned(),
+                has_failed: "syn_timeout > 0".to_owned(),
                 answered: "packet_rx > 0".to_owned(),
                 is_sampled: "0",
             },
@@ -148,11 +152,12 @@ pub fn volume(table: &Table) -> &'static str {
 ///
 /// Every subquery aggregates a table directly, so that each shard and region reduces its own rows.
 pub fn select(table: &'static Table, range: &Range<u32>) -> String {
-    let Measures { amount, checksum, failures, answered, is_sampled } = Measures::of(table);
+    let Measures { amount, checksum, failures, has_failed, answered, is_sampled } = Measures::of(table);
     let (links, range, edge) = (Links(table), seconds(range), i64::from(BOUNDARY_SECONDS));
     let (second, side, first) = (links.second(), links.side(), range.start - edge);
+    // Most rows in the range are earlier ones. ClickHouse would read their other columns, too.
     let rows = format!(
-        "FROM {} WHERE {} AND ({second} >= {first} OR {failures} > 0) AND {second} < {} AND {}",
+        "FROM {} PREWHERE {} AND ({second} >= {first} OR {has_failed}) WHERE {second} < {} AND {}",
         name(table),
         within(&minutes(&(range.start - i64::from(LATE_SECONDS)..range.end + edge))),
         range.end + edge,

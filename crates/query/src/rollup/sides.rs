@@ -46,7 +46,7 @@ const MATCHED_SECONDS_MIN: u32 = 5;
 const SIDES: [Side; 3] = [Side::Client, Side::Server, Side::Between];
 
 /// Seconds of one minute in which a side other than the preferred one counts for a link.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Departure {
     pub server: u64,
     pub client: u32,

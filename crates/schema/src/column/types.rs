@@ -130,11 +130,11 @@ impl Type {
     ///
     /// Without T64, high-cardinality IDs and counters take 1.4 times the space. DoubleDelta shrinks
     /// `batch_seq`, which opts into it, by a factor of 30, but does not help with microsecond timestamps.
+    /// It would save a quarter of a byte on seconds, which every query reads, and double the time to do so.
     pub const fn codec(self) -> &'static str {
         match self {
-            Self::U8 | Self::Micros => "T64, LZ4",
+            Self::U8 | Self::Micros | Self::Seconds => "T64, LZ4",
             Self::U16 | Self::U32 | Self::U64 | Self::I32 | Self::I64 => "T64, ZSTD(1)",
-            Self::Seconds => "DoubleDelta, LZ4",
             Self::Millis | Self::Nanos => "Delta, ZSTD(1)",
             Self::F64 | Self::Ip | Self::Text | Self::LowCardinality => "ZSTD(1)",
             Self::U64Array | Self::I64Array | Self::F64Array | Self::TextArray => "ZSTD(1)",

@@ -11,8 +11,11 @@ use crate::{
         value::number,
     },
     render::{Aggregate, Sql, select::Output},
-    selection::Literal,
+    selection::{Aggregate as Function, Column, ExprKind, Literal, Selection},
 };
+
+/// Merging a histogram costs as much as comparing it with this many limits.
+const ROW_LIMITS_MAX: usize = 10;
 
 impl Planner<'_> {
     pub(super) fn percentile(&mut self, metric: TableMetric, level: f64) -> Sql {
@@ -45,9 +48,27 @@ impl Planner<'_> {
         };
         let count = match limit {
             f64::INFINITY => all,
-            _ => row_count_up_to(&latencies, &counts, number(&Literal::Float(limit), position)?),
+            _ if self.has_many_limits() => {
+                let arguments = vec![latencies, counts, positive(all)];
+                let sums = Aggregate { combinators: "If", ..plain("sumMappedArrays", arguments) };
+                let (sums, limit) =
+                    (self.registry.aggregate(sums), number(&Literal::Float(limit), position)?);
+                return Ok(Output::metric(sum_up_to(&sums.clone().element(1), &sums.element(2), limit), ""));
+            }
+            _ => sum_up_to(&latencies, &counts, number(&Literal::Float(limit), position)?),
         };
         Ok(Output::metric(self.registry.aggregate(plain("sum", vec![count])), ""))
+    }
+
+    /// Whether it is cheaper to merge the histograms once than to search each row's for every limit. With
+    /// more keys than the time, a group may have only one row.
+    fn has_many_limits(&self) -> bool {
+        let is_count = |column: &&Column| match &column.value.kind {
+            ExprKind::Aggregate(function, _) => matches!(**function, Function::CountUpTo { .. }),
+            _ => false,
+        };
+        let Selection { columns, group_by, .. } = self.selection;
+        group_by.len() <= 1 && columns.iter().filter(is_count).count() > ROW_LIMITS_MAX
     }
 
     /// The share of requests within the threshold, plus half of those within four times the threshold.
@@ -60,7 +81,7 @@ impl Planner<'_> {
         let limits = [threshold, 4.0 * threshold].map(Sql::Float);
         let counts = match (metric.histogram(), metric.samples(&mut self.registry)) {
             (Some(Histogram { latencies, counts, all }), _) => {
-                let [satisfied, tolerated] = limits.map(|limit| row_count_up_to(&latencies, &counts, limit));
+                let [satisfied, tolerated] = limits.map(|limit| sum_up_to(&latencies, &counts, limit));
                 [satisfied, tolerated, all].map(|count| plain("sum", vec![count]))
             }
             (None, Samples::Rows { value, keep, .. }) => {
@@ -85,8 +106,8 @@ impl Planner<'_> {
     }
 }
 
-/// The number of requests in a row's histogram whose latency does not exceed `limit`.
-fn row_count_up_to(latencies: &Sql, counts: &Sql, limit: Sql) -> Sql {
+/// The number of requests in a histogram whose latency does not exceed `limit`.
+fn sum_up_to(latencies: &Sql, counts: &Sql, limit: Sql) -> Sql {
     let is_below = Sql::Infix("<=", vec![Sql::Variable("d"), limit]);
     let count = Sql::Call("if", vec![is_below, Sql::Variable("n"), Sql::Integer(0)]);
     let each = Sql::Lambda(&["d", "n"], Box::new(count));

@@ -42,9 +42,10 @@ pub(super) struct SpanRows<'a> {
 impl Spans {
     /// A preflight for [`Self::parse`], about these servers in the minutes of a range.
     pub(crate) fn preflight(table: &Table, range: &Seconds, servers: &str) -> String {
+        // ClickHouse would turn `max(1 + x)` into `1 + max(x)`, which is not 0 without rows.
         format!(
-            "SELECT count(), toString(max(1 + ({} != 0))) FROM {} WHERE {} AND observation_point >= \
-             {CLIENT_SPAN} AND {servers}",
+            "SELECT count(), toString((count() > 0) + max({} != 0)) FROM {} WHERE {} AND observation_point \
+             >= {CLIENT_SPAN} AND {servers}",
             if table.sides.len() == 1 { "host_id".to_owned() } else { comparable_host() },
             name(table),
             within(&minutes(range)),
