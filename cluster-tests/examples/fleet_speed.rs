@@ -22,7 +22,7 @@ const ROUNDS: usize = 3;
 /// A page that costs more is loaded once.
 const REPEATED_CPU_MAX: Duration = Duration::from_secs(5);
 /// A load that follows another sooner could be served from the node's caches.
-const PAUSE: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_secs(5);
 
 #[tokio::main]
 async fn main() -> Result<()> {

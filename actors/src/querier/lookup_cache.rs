@@ -12,23 +12,24 @@ use std::{
 
 use tokio::time::Instant;
 
-/// How long a filter can miss a rename, and the open minutes a new link with only one side.
-pub(super) const TTL: Duration = Duration::from_secs(2);
+/// How long a filter can miss a rename.
+pub(super) const ID_TTL: Duration = Duration::from_secs(2);
 const KEY_BYTES_MAX: usize = 8_192;
 
 /// When a lookup started, and its result.
 type Entries<T> = HashMap<String, (Instant, Arc<OnceLock<Option<T>>>)>;
 
 #[derive(Debug)]
-pub(super) struct LookupCache<T, const ENTRIES_MAX: usize>(Mutex<Entries<T>>);
-
-impl<T, const ENTRIES_MAX: usize> Default for LookupCache<T, ENTRIES_MAX> {
-    fn default() -> Self {
-        Self(Mutex::default())
-    }
+pub(super) struct LookupCache<T, const ENTRIES_MAX: usize> {
+    entries: Mutex<Entries<T>>,
+    ttl: Duration,
 }
 
 impl<T: Clone, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
+    pub(super) fn new(ttl: Duration) -> Self {
+        Self { entries: Mutex::default(), ttl }
+    }
+
     /// The cached result of a query, or else that of `look_up`. `None` if the statement has to look it up
     /// itself.
     pub(super) async fn get<E>(
@@ -55,7 +56,7 @@ impl<T: Clone, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
 
     fn entry(&self, sql: &str, now: Instant) -> Option<Arc<OnceLock<Option<T>>>> {
         let mut entries = self.entries();
-        entries.retain(|_, (started, _)| now < *started + TTL);
+        entries.retain(|_, (started, _)| now < *started + self.ttl);
         if sql.len() > KEY_BYTES_MAX || entries.len() >= ENTRIES_MAX && !entries.contains_key(sql) {
             return None;
         }
@@ -63,7 +64,7 @@ impl<T: Clone, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -95,19 +96,19 @@ mod tests {
 
     #[tokio::test]
     async fn new_names_show_at_once_and_changes_after_the_ttl() {
-        let (cache, start) = (LookupCache::default(), Instant::now());
+        let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
         assert_eq!(get(&cache, 0, start, "[]").await, None);
         assert_eq!(get(&cache, 0, start, "[1]").await, ids("[1]"));
-        assert_eq!(get(&cache, 0, start + TTL / 2, "[1,2]").await, ids("[1]"));
-        assert_eq!(get(&cache, 0, start + TTL, "[1,2]").await, ids("[1,2]"));
+        assert_eq!(get(&cache, 0, start + ID_TTL / 2, "[1,2]").await, ids("[1]"));
+        assert_eq!(get(&cache, 0, start + ID_TTL, "[1,2]").await, ids("[1,2]"));
     }
 
     #[tokio::test]
     async fn a_full_cache_leaves_lookups_to_the_statement() {
-        let (cache, start) = (LookupCache::default(), Instant::now());
+        let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
         for number in 0..=ENTRIES_MAX {
             assert_eq!(get(&cache, number, start, "[1]").await.is_some(), number < ENTRIES_MAX);
         }
-        assert!(get(&cache, ENTRIES_MAX, start + TTL, "[1]").await.is_some());
+        assert!(get(&cache, ENTRIES_MAX, start + ID_TTL, "[1]").await.is_some());
     }
 }

@@ -1,6 +1,6 @@
 //! Runs the preflights of statements (see [`Preflight`]), and shares their results among all readers.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use metaflow_query::{Preflight, PreflightResults};
 use tokio::time::{Instant, timeout};
@@ -10,6 +10,9 @@ use crate::store::regions::MissingShards;
 
 /// A preflight on fewer rows is cheap, so only concurrent queries share it, and new rows count at once.
 const CACHED_ROWS_MIN: u64 = 20_000;
+/// How long the open minutes can miss a new link with only one side. Its rows take up to seven seconds to be
+/// stored, and must be visible within fifteen.
+pub(super) const TTL: Duration = Duration::from_secs(5);
 
 /// Takes at most 25 MiB.
 pub(super) type Cache = LookupCache<Outcome, 128>;

@@ -209,7 +209,7 @@ async fn queries_share_the_lookup_of_a_name() {
     let queries = querier.source.queries.lock().unwrap();
     let count = |text: &str| queries.iter().filter(|(sql, _)| sql.contains(text)).count() as u64;
     assert_eq!(count("WITH ([(13,7),(12,9)]) AS s0"), 5);
-    assert!(count("'shop'") <= 1 + start.elapsed().as_secs() / lookup_cache::TTL.as_secs());
+    assert!(count("'shop'") <= 1 + start.elapsed().as_secs() / lookup_cache::ID_TTL.as_secs());
 }
 
 #[tokio::test]

@@ -77,7 +77,7 @@ pub async fn diagnose<S: Source>(
 
     let traffic = Box::pin(reader.traffic(&suspects.examined, &outages)).await?;
     let mut graph = Graph { traffic, ..Graph::default() };
-    if graph.traffic.is_empty() && !outlines.is_empty() {
+    if graph.traffic.is_empty() && !suspects.examined.is_empty() {
         let notes = vec!["the per-second metrics for this time have expired".to_owned()];
         return Ok(Diagnosis { time, notes, ..Diagnosis::default() });
     }

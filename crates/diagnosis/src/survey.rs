@@ -9,8 +9,6 @@ use crate::series::{Counts, quantile};
 
 /// A system with up to this many services is examined whole, and does not depend on the survey.
 const SMALL_SYSTEM_SERVICES: usize = 50;
-/// In a larger one, this many are examined even if none is suspect.
-const EXAMINED_MIN: usize = 5;
 pub(crate) const EXAMINED_MAX: usize = 300;
 const SUSPICION_MIN: f64 = 1.5;
 
@@ -35,7 +33,7 @@ pub(crate) fn suspects(outlines: &BTreeMap<String, Outline>, wanted: impl Fn(&st
     let mut ranked: Vec<_> = outlines.iter().map(|(name, it)| (score(name, it), name.as_str())).collect();
     ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
     if ranked.len() > SMALL_SYSTEM_SERVICES {
-        ranked.truncate(ranked.partition_point(|(score, _)| *score >= SUSPICION_MIN).max(EXAMINED_MIN));
+        ranked.truncate(ranked.partition_point(|(score, _)| *score >= SUSPICION_MIN));
     }
     let mut examined: Vec<_> = ranked.into_iter().map(|(_, name)| name).collect();
     let left_out = examined.split_off(examined.len().min(EXAMINED_MAX));
