@@ -10,8 +10,8 @@ check_platform() {
     system=$(uname -sm)
     case $system in
         "Linux x86_64")
-            grep -qw -m1 sse4_2 /proc/cpuinfo ||
-                fail "this CPU has no SSE 4.2" "the embedded engine needs a CPU of 2009 or later" ;;
+            grep -qw -m1 avx2 /proc/cpuinfo ||
+                fail "this CPU has no AVX2" "the embedded engine needs a CPU of 2013 or later" ;;
         "Linux aarch64") ;;
         *) fail "$system is not supported" "$OTHER_PLATFORMS" ;;
     esac

@@ -110,7 +110,7 @@ compile_rocksdb() {
     grep -v '^util/build_version.cc$' "$crate/rocksdb_lib_sources.txt" | sed 's/.*/#include "&"/' |
         split -n "r/$ROCKSDB_UNITS" -d -a 3 --additional-suffix=.cc - "$crate/rocksdb/together/"
     (cd "$crate/rocksdb" && ls together/*.cc) >"$crate/rocksdb_lib_sources.txt"
-    # Features match Cargo.toml. Hardware checksums are safe: the embedded engine also requires SSE 4.2.
+    # Features match Cargo.toml. Hardware checksums are safe: the embedded engine requires more than SSE 4.2.
     cd "$crate" && CARGO_TARGET_DIR=$1/target CARGO_PROFILE_RELEASE_OPT_LEVEL=2 \
         RUSTFLAGS=$([ "$(uname -m)" != x86_64 ] || echo -Ctarget-feature=+sse4.2) \
         cargo build --release --no-default-features --features lz4,snappy,zlib,zstd,bindgen-runtime &&

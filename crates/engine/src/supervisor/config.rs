@@ -189,6 +189,8 @@ fn server(dir: &Path, limits: &Limits, topology: &str) -> String {
 <max_concurrent_queries>100</max_concurrent_queries>
 <shutdown_wait_unfinished>1</shutdown_wait_unfinished>
 <merge_tree>
+<!-- Statistics of a hundred columns make each merge slower, and no statement of ours faster. -->
+<auto_statistics_types></auto_statistics_types>
 <fsync_after_insert>1</fsync_after_insert>
 <min_rows_to_fsync_after_merge>1</min_rows_to_fsync_after_merge>
 <max_suspicious_broken_parts>1000000</max_suspicious_broken_parts>
@@ -224,7 +226,12 @@ fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
         "<clickhouse>
 <profiles>
 <default><log_queries>0</log_queries></default>
-<node><log_queries>{}</log_queries><max_threads>{}</max_threads><constraints>{fixed}</constraints></node>
+<node><log_queries>{}</log_queries><max_threads>{}</max_threads><constraints>{fixed}</constraints>
+<!-- Compiling an expression takes 100 ms, which is more than most statements need in all. -->
+<compile_expressions>0</compile_expressions>
+<compile_aggregate_expressions>0</compile_aggregate_expressions>
+<compile_sort_description>0</compile_sort_description>
+</node>
 <query>
 <profile>node</profile>
 <readonly>2</readonly>
