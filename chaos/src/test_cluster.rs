@@ -7,10 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use metaflow_cluster_tests::store_proxy::Proxy;
 use metaflow_testkit::{
-    Node, StoreServer, binary,
+    Node, StoreServer, binary, clock,
     network::{Network, SlowLink},
     tail, upgraded_binary,
 };
@@ -172,7 +172,7 @@ impl<'a> TestCluster<'a> {
         self.disks.push(SmallDisk::mount(&dir.join("data/state"), DISK_BYTES)?);
         let mut namespace = self.namespaces.network.namespace(&node_namespace(node));
         self.set_clock(node, 0)?;
-        namespace.environment = clock_environment(&self.clock(node))?;
+        namespace.environment = clock::environment(&self.clock(node))?;
         let configuration = self.configuration(node, self.namespaces.node(node));
         self.nodes.push(Node::configure_in(&dir, u16::try_from(node + 1)?, namespace, &configuration)?);
         if self.plan.mutual_tls {
@@ -234,10 +234,7 @@ impl<'a> TestCluster<'a> {
 
     /// Offsets the wall clock of a node and its embedded engine from the machine's.
     fn set_clock(&self, node: usize, seconds: i64) -> Result<()> {
-        // Rename into place, so that readers never see a partial file.
-        let new = self.dir.join("clock.new");
-        std::fs::write(&new, format!("{seconds:+}\n"))?;
-        Ok(std::fs::rename(new, self.clock(node))?)
+        clock::set_offset(&self.clock(node), seconds)
     }
 
     /// Waits until all nodes are ready.
@@ -457,23 +454,4 @@ fn directions(fault: &Fault, plan: &Plan) -> Vec<(String, String)> {
         }
         _ => vec![],
     }
-}
-
-/// Environment variables that give a process its own wall clock. Linux has only one, so this preloads
-/// Debian's libfaketime, which reads the offset from a file. The monotonic clock, which timeouts use, is
-/// unaffected.
-fn clock_environment(file: &Path) -> Result<Vec<(String, String)>> {
-    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    if !Path::new(&library).exists() {
-        bail!("{library} is missing: install the faketime package (./dev setup)");
-    }
-    Ok([
-        ("LD_PRELOAD", library.as_str()),
-        ("FAKETIME_TIMESTAMP_FILE", &file.display().to_string()),
-        ("FAKETIME_CACHE_DURATION", "1"),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-        ("FAKETIME_DONT_RESET", "1"),
-    ]
-    .map(|(name, value)| (name.to_owned(), value.to_owned()))
-    .to_vec())
 }

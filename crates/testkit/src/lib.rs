@@ -5,6 +5,7 @@
 //! and ports, and is killed when the test ends. This crate links neither the node nor the agent, so their own
 //! tests can use it.
 
+pub mod clock;
 pub mod cluster;
 pub mod hosts;
 pub mod network;
