@@ -52,6 +52,7 @@ use crate::labeler::{services::Services, tap::Tap};
 use crate::metadata::dictionary::{self, Dictionary};
 use crate::metadata::resources::Resources;
 use crate::runtime::batch_stages::{Stage, StageTracker};
+use crate::runtime::remote_clock::RemoteClock;
 use crate::runtime::rows::{Accepted, BatchId, Labeled, Outcome, Report, Rows};
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::writer;
@@ -88,6 +89,8 @@ pub struct Config {
     pub workers: usize,
     /// Seconds since 1970.
     pub clock: fn() -> u32,
+    /// Rows are only refused for their time if this clock agrees, because the node's may be wrong.
+    pub store_clock: RemoteClock,
     /// Rows further ahead of the clock are refused.
     pub future_max: Duration,
     /// Older rows are refused.
@@ -97,7 +100,13 @@ pub struct Config {
 impl Config {
     pub fn new(clock: fn() -> u32, future_max: Duration) -> Self {
         let workers = std::thread::available_parallelism().map_or(2, usize::from);
-        Self { workers, clock, future_max, retention: Retention::default() }
+        Self {
+            workers,
+            clock,
+            store_clock: RemoteClock::default(),
+            future_max,
+            retention: Retention::default(),
+        }
     }
 }
 
@@ -288,8 +297,9 @@ impl Labeler {
             None => Ok(RemoteHosts::default()),
         })?;
         services.finish().map_err(Error::IdResolver)?;
-        let Config { clock, retention, future_max, workers: _ } = &self.config;
-        let (rows, refused) = timestamps::in_range(rows, clock(), retention, *future_max);
+        let Config { clock, store_clock, retention, future_max, workers: _ } = &self.config;
+        let (rows, refused) =
+            timestamps::in_range(rows, clock(), store_clock.seconds(), retention, *future_max);
         if self.tap.is_open() {
             self.tap.publish(id.agent_id, &rows);
         }

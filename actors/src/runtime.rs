@@ -4,5 +4,6 @@ pub mod backoff;
 pub mod batch_stages;
 pub mod demand;
 pub mod memory;
+pub mod remote_clock;
 pub mod rows;
 pub mod supervisor;

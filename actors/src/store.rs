@@ -9,6 +9,7 @@ mod canceled;
 mod client;
 mod damage;
 mod fence;
+mod health;
 mod lookup;
 mod migrate;
 mod ranges;
@@ -40,6 +41,7 @@ pub use backup::{BackupTable, Import};
 pub(crate) use canceled::MARK_SETTING;
 pub use damage::BrokenParts;
 pub use fence::{FenceCondition, FencingToken};
+pub use health::Fingerprint;
 pub use lookup::{StoredSeries, TagValue};
 pub use metaflow_engine::{Credentials, Servers};
 pub use migrate::Migration;
@@ -123,6 +125,7 @@ struct Shared {
     start: std::sync::Mutex<Option<i64>>,
     topology: watch::Sender<regions::Topology>,
     rollups: rollup::CachedProgress,
+    health: health::Health,
 }
 
 impl Store {
@@ -156,6 +159,7 @@ impl Store {
                 start: std::sync::Mutex::new(None),
                 topology: watch::Sender::default(),
                 rollups: rollup::CachedProgress::default(),
+                health: health::Health::default(),
             }),
         }
     }
@@ -269,12 +273,6 @@ impl Store {
         };
         *known = Some(start);
         Ok(start.to_string())
-    }
-
-    /// Whether ClickHouse responds.
-    pub async fn ping(&self) -> bool {
-        let request = self.rows("SELECT 1");
-        tokio::time::timeout(PING_TIMEOUT, request).await.is_ok_and(|response| response.is_ok())
     }
 }
 

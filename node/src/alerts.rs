@@ -31,6 +31,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::fleet::Fleet;
+use crate::cluster::membership::View;
 use crate::inspect::Inspector;
 use crate::monitoring::metrics::Reading;
 
@@ -199,13 +200,23 @@ impl<S> Context<S> {
     }
 
     fn owns(&self, group_id: &str) -> bool {
-        let shard = shard_of(string_hash(0, group_id) as u32);
-        let snapshot = self.fleet.peers.placement();
-        let is_primary = snapshot
-            .placement()
-            .is_none_or(|placement| placement.servers(ANY_REGION, shard).primary() == Some(self.fleet.own));
-        is_primary && !self.inspector.lifecycle.is_stopping()
+        let (hash, snapshot) = (string_hash(0, group_id) as u32, self.fleet.peers.placement());
+        let is_owner = snapshot.placement().is_none_or(|placement| {
+            let primary = placement.servers(ANY_REGION, shard_of(hash)).primary();
+            let view = self.inspector.cluster.view();
+            primary.is_some_and(|primary| owner(&view, primary.get(), hash) == view.own)
+        });
+        is_owner && !self.inspector.lifecycle.is_stopping()
     }
+}
+
+/// The primary node of a group, or a stand-in while the primary has no store to query.
+fn owner(view: &View, primary: u16, hash: u32) -> u16 {
+    if view.member(primary).is_none_or(|member| !member.metadata.store_down) {
+        return primary;
+    }
+    let able: Vec<_> = view.live().filter(|it| it.metadata.eligible && !it.metadata.store_down).collect();
+    (hash as usize).checked_rem(able.len()).map_or(primary, |index| able[index].node_id)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

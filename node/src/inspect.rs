@@ -208,14 +208,14 @@ impl Inspector {
             Topic::Queries => to_json(queries::list(config.node_id, running?)),
             Topic::KillQuery(id) => to_json(queries::kill_local(config.node_id, running?, *id)),
             Topic::Settings => to_json(log::settings(config)),
-            Topic::Vitals => to_json(vitals::measure(config, &running?.pipeline, failing_rules()).await?),
+            Topic::Vitals => to_json(vitals::measure(config, running?, failing_rules()).await?),
             Topic::Wal => to_json(wal::status(&running?.pipeline).await),
         }
     }
 
     /// Why the node is not ready. Empty if it is.
     pub(crate) async fn problems(&self) -> Vec<String> {
-        status::problems(&self.lifecycle, self.components.get()).await
+        status::problems(&self.lifecycle, &self.cluster.view(), self.components.get()).await
     }
 
     pub(crate) async fn status(&self) -> Status {

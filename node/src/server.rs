@@ -16,6 +16,7 @@ mod data_dir;
 mod load;
 pub(crate) mod open_files;
 mod pipeline;
+mod reconcile;
 mod regions;
 mod resources;
 pub(crate) mod restore;

@@ -50,8 +50,15 @@ impl Identify for ByName {
 #[derive(Debug)]
 pub(super) struct Services {
     resources: Resources,
-    /// The services reported in this hour. Repeating reports makes up for those that were dropped.
-    reported: Mutex<(u32, HashSet<(Kind, u32)>)>,
+    reported: Mutex<Reported>,
+}
+
+/// The services reported in one hour and [generation](Resources::generation). Repeating reports makes up for
+/// those that were dropped.
+#[derive(Debug, Default)]
+struct Reported {
+    period: (u32, u64),
+    services: HashSet<(Kind, u32)>,
 }
 
 /// Identifies the services in one batch.
@@ -85,11 +92,13 @@ impl Services {
 
     /// Whether the service has yet to be reported in this hour.
     fn is_due(&self, service: (Kind, u32), hour: u32) -> bool {
-        let (last_hour, reported) = &mut *self.reported.lock().unwrap_or_else(PoisonError::into_inner);
-        if std::mem::replace(last_hour, hour) != hour || reported.len() >= REPORTED_MAX {
-            reported.clear();
+        let now = (hour, self.resources.generation());
+        let Reported { period, services } =
+            &mut *self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        if std::mem::replace(period, now) != now || services.len() >= REPORTED_MAX {
+            services.clear();
         }
-        reported.insert(service)
+        services.insert(service)
     }
 }
 

@@ -78,16 +78,17 @@ impl Counts {
     }
 }
 
-/// Returns the rows that are in range at `now_seconds`, and the count of the others.
+/// Returns the rows that are in range by either clock or between them, and the count of the others.
 pub(super) fn in_range(
     rows: Rows,
     now_seconds: u32,
+    store_seconds: Option<u32>,
     retention: &Retention,
     future_max: Duration,
 ) -> (Rows, OutOfRange) {
-    let now = i64::from(now_seconds);
-    let first = retention.first_second(rows.table(), now);
-    let last = now.saturating_add_unsigned(future_max.as_secs());
+    let (own, other) = (i64::from(now_seconds), i64::from(store_seconds.unwrap_or(now_seconds)));
+    let first = retention.first_second(rows.table(), own.min(other));
+    let last = own.max(other).saturating_add_unsigned(future_max.as_secs());
     let mut refused = OutOfRange { last_seconds: now_seconds, ..OutOfRange::default() };
     for second in rows.seconds() {
         refused.expired += u64::from(second < first);
@@ -117,9 +118,22 @@ mod tests {
         for (table, expired) in [(&NETWORK_MAP_1S, 2), (&NETWORK_MAP_1M, 1)] {
             let rows = Rows::with_columns(table, times.len(), [("time", ColumnData::U32(times.to_vec()))]);
             let (kept, refused) =
-                in_range(rows.unwrap(), NOW, &Retention::default(), Duration::from_secs(600));
+                in_range(rows.unwrap(), NOW, None, &Retention::default(), Duration::from_secs(600));
             assert_eq!(kept.column("time"), Some(&ColumnData::U32(times[expired..5].to_vec())));
             assert_eq!((refused.expired, refused.future), (expired as u64, 2));
+        }
+    }
+
+    #[test]
+    fn one_wrong_clock_refuses_no_current_row() {
+        const NOW: u32 = 1_800_000_000;
+        for wrong in [NOW - 4 * 86_400, NOW + 4 * 86_400] {
+            for (own, store) in [(wrong, NOW), (NOW, wrong)] {
+                let times = ColumnData::U32(vec![0, NOW, u32::MAX]);
+                let rows = Rows::with_columns(&NETWORK_MAP_1S, 3, [("time", times)]).unwrap();
+                let (kept, _) = in_range(rows, own, Some(store), &Retention::default(), Duration::ZERO);
+                assert_eq!(kept.column("time"), Some(&ColumnData::U32(vec![NOW])));
+            }
         }
     }
 }

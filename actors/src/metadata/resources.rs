@@ -73,6 +73,7 @@ pub struct Resources {
 struct Inner {
     known: Mutex<Buffer>,
     updated: Notify,
+    generation: AtomicU64,
     dropped_attributes: AtomicU64,
     dropped_updates: AtomicU64,
 }
@@ -118,6 +119,17 @@ impl Resources {
         known.ended.remove(&key);
         known.waiting.insert(key, resource);
         self.inner.updated.notify_one();
+    }
+
+    /// Starts a new generation, because the store has lost what was reported so far.
+    pub fn forget_reports(&self) {
+        self.lock().reported.values_mut().for_each(|(_, hash)| *hash = 0);
+        self.inner.generation.fetch_add(1, Ordering::Release);
+    }
+
+    /// When this changes, whoever reports only changes must report everything again.
+    pub fn generation(&self) -> u64 {
+        self.inner.generation.load(Ordering::Acquire)
     }
 
     /// Records that a resource ended. It keeps its name and attributes.

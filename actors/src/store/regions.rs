@@ -123,7 +123,7 @@ fn on_shard(shard: &Shard, sql: &str) -> String {
 }
 
 /// The `FROM` clause for a table's `uuid`, which ClickHouse picks at random and which identifies a store.
-fn identity_source() -> String {
+pub(super) fn identity_source() -> String {
     let Table { database, name, .. } = L7_FLOW_LOG;
     format!("FROM system.tables WHERE database = '{database}' AND name = '{name}'")
 }

@@ -98,9 +98,10 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     pub(super) async fn run(mut self, queue: &mut mpsc::Receiver<Labeled>) {
-        let mut demand = self.config.demand.subscribe();
-        // The node may be draining already.
+        let (mut demand, mut senders) = (self.config.demand.subscribe(), self.config.demand.senders());
+        // The node may be draining already, or a sender waiting.
         demand.mark_changed();
+        senders.mark_changed();
         loop {
             for _ in 0..queue.len() {
                 let Ok(labeled) = queue.try_recv() else { break };
@@ -117,6 +118,10 @@ impl<S: StoreAccess> Batcher<S> {
                 // Poll in a fixed order so that runs are deterministic. Due blocks were handled above.
                 biased;
                 Ok(()) = demand.changed() => self.pace.demanded(time.instant(), *demand.borrow_and_update()),
+                Ok(()) = senders.changed() => {
+                    let table = self.inserter.table.number;
+                    self.pace.set_waiting_sender(senders.borrow_and_update().contains_key(&table));
+                }
                 received = queue.recv() => match received {
                     Some(labeled) => self.add(labeled),
                     None => break,

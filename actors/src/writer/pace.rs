@@ -13,8 +13,8 @@ const BURST: u32 = 20;
 /// Batches that hold this much memory are worth an insert. Buffering more would throttle an agent that is
 /// catching up, because it may hold only a share of the budget.
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
-/// While the node drains, agents wait for their acknowledgments before they leave.
-const DRAINING_AGE: Duration = Duration::from_millis(250);
+/// For rows whose acknowledgment holds somebody up: a third-party sender, or the agents of a draining node.
+const URGENT_AGE: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(super) struct Pace {
@@ -25,19 +25,27 @@ pub(super) struct Pace {
     /// When somebody last asked for the buffered rows.
     requested: Option<Instant>,
     is_draining: bool,
+    has_waiting_sender: bool,
 }
 
 impl Pace {
     pub(super) fn new(config: &Config) -> Self {
         let Config { age_min, age_max, .. } = *config;
-        Self { age_min, age_max, refilled: None, requested: None, is_draining: false }
+        Self {
+            age_min,
+            age_max,
+            refilled: None,
+            requested: None,
+            is_draining: false,
+            has_waiting_sender: false,
+        }
     }
 
     /// When a block that was opened at `since` is due, if the table's batches hold `held_bytes`.
     pub(super) fn due(&self, since: Instant, held_bytes: usize) -> Instant {
         let is_awaited = self.requested.is_some_and(|requested| requested >= since);
-        let age = if self.is_draining {
-            DRAINING_AGE
+        let age = if self.is_draining || self.has_waiting_sender {
+            URGENT_AGE
         } else if is_awaited || held_bytes >= BUFFERED_BYTES_MAX {
             self.age_min
         } else {
@@ -50,6 +58,10 @@ impl Pace {
     pub(super) fn inserted(&mut self, now: Instant) {
         let refilled = self.refilled.unwrap_or(now).max(now) + self.age_max;
         self.refilled = Some(refilled.min(now + self.age_max * BURST));
+    }
+
+    pub(super) fn set_waiting_sender(&mut self, has_waiting_sender: bool) {
+        self.has_waiting_sender = has_waiting_sender;
     }
 
     pub(super) fn demanded(&mut self, now: Instant, is_draining: bool) {
@@ -81,5 +93,6 @@ mod tests {
         assert_eq!(ages(BUFFERED_BYTES_MAX, |_, _| {}), [1.0; 100]);
         assert_eq!(ages(4_096, |pace, now| pace.demanded(now, false)), [1.0; 100]);
         assert_eq!(ages(4_096, |pace, now| pace.demanded(now, true)), [0.25; 100]);
+        assert_eq!(ages(4_096, |pace, _| pace.set_waiting_sender(true)), [0.25; 100]);
     }
 }

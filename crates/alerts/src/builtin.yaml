@@ -65,6 +65,23 @@ groups:
         annotations:
           summary: "The rule {{ $labels.rule }} cannot be evaluated on {{ $labels.node }}, so it cannot fire"
 
+  # No query here can hang on the store whose failure is to be reported.
+  - name: builtin-store
+    interval: 10s
+    rules:
+      - alert: StoreDown
+        check: store_down
+        for: 20s
+        labels: { severity: critical }
+        annotations:
+          summary: "The store of {{ $labels.node }} has not responded for {{ $value | humanizeDuration }}"
+
+      - alert: StoreReplaced
+        check: store_replaced
+        labels: { severity: critical }
+        annotations:
+          summary: "A store was replaced and its rows may be lost: see {{ $labels.loss }} in metaflow ctl loss list"
+
   # These queries cost more.
   - name: builtin-requests
     interval: 1m

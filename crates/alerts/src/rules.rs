@@ -55,15 +55,19 @@ pub enum Check {
     DiskAlmostFull,
     CertificateExpiring,
     RuleFailing,
+    StoreDown,
+    StoreReplaced,
 }
 
 impl Check {
-    const NAMES: [(&str, Self); 5] = [
+    const NAMES: [(&str, Self); 7] = [
         ("agent_silent", Self::AgentSilent),
         ("ingestion_lag", Self::IngestionLag),
         ("disk_almost_full", Self::DiskAlmostFull),
         ("certificate_expiring", Self::CertificateExpiring),
         ("rule_failing", Self::RuleFailing),
+        ("store_down", Self::StoreDown),
+        ("store_replaced", Self::StoreReplaced),
     ];
 
     pub fn parse(name: &str) -> Result<Self, String> {

@@ -21,6 +21,7 @@ use crate::groups::{ChangeRequest, ChangeResult, GroupDetail, GroupsResponse, Pl
 use crate::ingest::{BatchParams, BatchTrace, WalStatus};
 use crate::inspect::{DoctorReport, EventFilter, EventPage, LogFilter, LogLines, NodeFilter, Settings};
 use crate::live::{LiveFilter, LiveLine};
+use crate::losses::{AcknowledgeLoss, Loss, LossAcknowledged};
 use crate::openapi::Document;
 use crate::patterns::{LogPatterns, LogPatternsRequest};
 use crate::placement::{Balance, BalanceParams, ShardExplanation, ShardParams};
@@ -140,6 +141,10 @@ endpoints! {
     BALANCE: Get "/v1/balance", BalanceParams => Balance;
     /// Each node's write-ahead log.
     WAL: Get "/v1/wal", NodeFilter => PerNode<WalStatus>;
+    /// The data that the cluster has lost, oldest first.
+    LOSSES: Get "/v1/losses", NoParams => Vec<Loss>;
+    /// Accepts a loss, so that it is no longer reported as a problem.
+    ACKNOWLEDGE_LOSS: Post "/v1/losses/acknowledge", Body<AcknowledgeLoss> => LossAcknowledged;
     /// Where a batch is now.
     BATCH_TRACE: Get "/v1/ingest/trace", BatchParams => BatchTrace;
     /// Tag values by kind and node, and ID range usage.

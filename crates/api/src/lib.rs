@@ -16,6 +16,7 @@ pub mod groups;
 pub mod ingest;
 pub mod inspect;
 pub mod live;
+pub mod losses;
 mod names;
 mod openapi;
 pub mod patterns;

@@ -6,6 +6,7 @@ pub(crate) mod dict;
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod ingest;
+pub(crate) mod loss;
 pub(crate) mod member;
 pub(crate) mod shard;
 pub(crate) mod status;

@@ -160,6 +160,13 @@ impl Intake {
         lock(&self.spans).extend(spans);
     }
 
+    /// Forgets what is stored, because the store has lost it.
+    pub fn forget_stored(&self) {
+        *lock(&self.logs) = recent::RecentKeys::default();
+        *lock(&self.spans) = recent::RecentKeys::default();
+        lock(&self.series).forget_written();
+    }
+
     /// The number of active series.
     pub fn active_series(&self, now_seconds: u32) -> usize {
         let mut series = lock(&self.series);

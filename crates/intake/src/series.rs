@@ -133,6 +133,11 @@ impl ActiveSeries {
         }
     }
 
+    /// Makes every series' row due again.
+    pub(crate) fn forget_written(&mut self) {
+        self.series.values_mut().for_each(|state| state.written_at = 0);
+    }
+
     /// Forgets inactive series, if that is due.
     pub(crate) fn expire(&mut self, now: u32) {
         // Concurrent requests have slightly different times, and the clock may be set back.

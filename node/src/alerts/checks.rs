@@ -2,6 +2,7 @@
 
 use metaflow_alerts::results::{Coverage, Samples, sample};
 use metaflow_alerts::rules::Check;
+use metaflow_api::losses::LossKind;
 use metaflow_promql::Series;
 
 use crate::cluster::fleet::Fleet;
@@ -21,6 +22,11 @@ pub(super) async fn measure(
 ) -> Result<Samples, String> {
     if check == Check::AgentSilent {
         return silent_agents(fleet).await;
+    }
+    if check == Check::StoreReplaced {
+        let losses = fleet.open_losses().filter(|loss| loss.kind == LossKind::Store);
+        let values = losses.map(|loss| sample([("loss", loss.id.as_str())], 1.0)).collect();
+        return Ok(Samples { values, coverage: Coverage::Complete, warnings: Vec::new() });
     }
     let nodes = inspect::query_cluster::<Vitals>(inspector, &Topic::Vitals, None).await;
     let nodes = nodes.map_err(|error| error.to_string())?;
@@ -44,7 +50,10 @@ async fn silent_agents(fleet: &Fleet) -> Result<Samples, String> {
 /// What is wrong with one node.
 fn judge(check: Check, node: &str, vitals: &Vitals, now: u32) -> Vec<Series> {
     match check {
-        Check::AgentSilent => Vec::new(),
+        Check::AgentSilent | Check::StoreReplaced => Vec::new(),
+        Check::StoreDown => {
+            Vec::from_iter(vitals.store_down_seconds.map(|seconds| sample([("node", node)], seconds as f64)))
+        }
         Check::IngestionLag => {
             Vec::from_iter(vitals.lag_seconds.map(|seconds| sample([("node", node)], seconds as f64)))
         }

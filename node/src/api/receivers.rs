@@ -1,10 +1,13 @@
 //! Stores the third-party telemetry that the node receives by HTTP and gRPC.
 //!
 //! The node is the producer of these batches, and submits them to its ingester like any other. Each principal
-//! gets an agent ID, and so an agent's share of inserts and new names. A request succeeds once its batches
-//! are in the WAL. Limits: principals share the memory for bodies and a few decoders, each has a rate limit,
-//! and batches take the ingester's permits. A request over any of these gets a status on which senders retry.
+//! gets an agent ID, and so an agent's share of inserts and new names. On a single node, a request succeeds
+//! once its batches are in the WAL. In a cluster, which must survive the loss of that disk, it succeeds once
+//! they are committed. Limits: principals share the memory for bodies and a few decoders, each has a rate
+//! limit, and batches take the ingester's permits. A request over any of these gets a status on which senders
+//! retry.
 
+mod commits;
 pub(super) mod credentials;
 
 use std::{
@@ -20,8 +23,10 @@ use std::{
 
 use metaflow_actors::ingester::{self, AckReceiver, Acks, BatchStatus, Ingester};
 use metaflow_actors::metadata::dictionary::Dictionary;
+use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::BatchId;
+use metaflow_actors::store::Store;
 use metaflow_intake::{Arrival, Converted, Intake, Output};
 use metaflow_intake_formats::{Batch, Counts, Error, Limits, Protocol, Rejected};
 use metaflow_intake_server::{Backend, Refusal};
@@ -36,8 +41,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
+use crate::cluster::membership::Membership;
 use crate::config::Config;
 use crate::monitoring::receivers::ReceiverMetrics;
+use commits::Commits;
 
 /// Time from a complete request to its response. Most senders give up after 10 to 30 seconds.
 const STORE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -73,6 +80,8 @@ pub(crate) struct Receivers {
     decoders: Pool,
     rate: RateLimiter,
     pipeline: Pipeline,
+    /// `None` on a single node.
+    commits: Option<Commits>,
     name: String,
     /// By name, allocated on first use.
     agent_ids: Mutex<HashMap<String, Arc<OnceCell<u32>>>>,
@@ -85,6 +94,9 @@ pub(crate) struct Pipeline {
     pub(crate) ingester: Ingester,
     /// The budget for batches on their way to the WAL.
     pub(crate) memory: Budget,
+    pub(crate) store: Store,
+    pub(crate) demand: Demand,
+    pub(crate) membership: Arc<Membership>,
     /// Canceled when the node stops accepting rows.
     pub(crate) stop: CancellationToken,
 }
@@ -111,6 +123,10 @@ impl Receivers {
             bodies: Pool::new(memory.bodies),
             decoders: Pool::new(config.receivers.decoders.get()).with_queue(WAITING_MAX).work_conserving(),
             rate: RateLimiter::new(rate, RATE_BURST),
+            commits: config
+                .cluster
+                .is_multi_node()
+                .then(|| Commits::new(pipeline.store.clone(), pipeline.demand.clone())),
             pipeline,
             name,
             agent_ids: Mutex::default(),
@@ -145,6 +161,10 @@ impl Backend for Receivers {
         if self.pipeline.stop.is_cancelled() {
             return Err(Refusal::Unavailable("the node is stopping"));
         }
+        if self.pipeline.membership.is_clock_wrong() {
+            return Err(Refusal::Unavailable("the node's clock is wrong"));
+        }
+        self.commits_for(&principal).map_or(Ok(()), |commits| commits.admit(&principal))?;
         let deadline = Instant::now() + STORE_TIMEOUT;
         let decoder = timeout_at(deadline, self.decoders.acquire(&principal)).await;
         let decoder =
@@ -169,18 +189,23 @@ impl Backend for Receivers {
             let Converted { outputs, accepted, rejected } =
                 converted.inspect_err(|error| this.metrics.offenses.record(&principal, error.reason()))?;
             rejected.iter().for_each(|(reason, _)| this.metrics.offenses.record(&principal, reason.name()));
-            let mut pending = Vec::with_capacity(outputs.len());
+            let (mut pending, commits) = (Vec::with_capacity(outputs.len()), this.commits_for(&principal));
             let submitting = async {
                 for Output { batch, receipt } in outputs {
-                    pending.push((this.submit(&principal, batch).await?, receipt));
+                    let waiting = commits.map(|commits| commits.hasten(batch.table));
+                    pending.push((this.submit(&principal, batch).await?, receipt, waiting));
                 }
                 Ok(())
             };
             let mut result = timeout_at(deadline, submitting).await.unwrap_or(Err(OVERLOADED));
             // From here on, the batches hold permits of their own.
             drop(decoder);
-            for (acks, receipt) in pending {
-                match durable(acks).await {
+            for (submitted, receipt, _waiting) in pending {
+                let stored = match commits {
+                    Some(commits) => commits.watch(&principal, submitted.until(is_committed)).await,
+                    None => submitted.until(is_received).await,
+                };
+                match stored {
                     Ok(()) => this.intake.confirm(receipt),
                     Err(refusal) => result = Err(refusal),
                 }
@@ -194,12 +219,8 @@ impl Backend for Receivers {
 }
 
 impl Receivers {
-    /// Hands a batch to the ingester. Returns its acknowledgments, or `None` if it is durable already.
-    async fn submit(
-        &self,
-        principal: &Principal,
-        batch: metaflow_wire::Batch,
-    ) -> Result<Option<AckReceiver>, Refusal> {
+    /// Hands a batch to the ingester.
+    async fn submit(&self, principal: &Principal, batch: metaflow_wire::Batch) -> Result<Submitted, Refusal> {
         let Pipeline { ingester, memory, .. } = &self.pipeline;
         let id =
             BatchId { agent_id: self.agent_id(principal).await?, seq: self.next_seq.fetch_add(1, Relaxed) };
@@ -207,10 +228,10 @@ impl Receivers {
         let (reply, acks) = ingester::acks();
         ingester.submit(metaflow_wire::Batch { agent_id: id.agent_id, seq: id.seq, ..batch }, permit, reply);
         // The ingester does not acknowledge a batch that it has no room for.
-        match ingester.find(id).await {
-            Some(BatchStatus::Logging(_)) => Ok(Some(acks)),
-            Some(BatchStatus::Logged(_)) => Ok(None),
-            Some(BatchStatus::Unknown) if is_durable(&acks.take()) => Ok(None),
+        let (status, first) = (ingester.find(id).await, acks.take());
+        match status {
+            Some(BatchStatus::Logging(_) | BatchStatus::Logged(_)) => Ok(Submitted { first, acks }),
+            Some(BatchStatus::Unknown) if is_committed(&first) => Ok(Submitted { first, acks }),
             Some(BatchStatus::Unknown) => Err(Refusal::Unavailable("the node's write-ahead log is full")),
             Some(BatchStatus::Rejected(reason)) => {
                 tracing::error!(reason, "a batch of third-party telemetry was rejected");
@@ -218,6 +239,11 @@ impl Receivers {
             }
             None => Err(FAILED),
         }
+    }
+
+    /// `None` if this principal's requests succeed from the WAL. Nothing would retry the samples of a rule.
+    fn commits_for(&self, principal: &Principal) -> Option<&Commits> {
+        self.commits.as_ref().filter(|_| *principal != Principal::system())
     }
 
     fn over_quota(&self, principal: &Principal, resource: &'static str) -> Refusal {
@@ -268,11 +294,34 @@ fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-async fn durable(acks: Option<AckReceiver>) -> Result<(), Refusal> {
-    let Some(mut acks) = acks else { return Ok(()) };
-    if acks.next().await.is_some_and(|acks| is_durable(&acks)) { Ok(()) } else { Err(FAILED) }
+/// A batch that the ingester has taken.
+struct Submitted {
+    /// The acknowledgments that have been read already.
+    first: Acks,
+    acks: AckReceiver,
 }
 
-fn is_durable(acks: &Acks) -> bool {
-    !acks.received.is_empty() && acks.rejected.is_empty()
+impl Submitted {
+    /// Waits for an acknowledgment.
+    async fn until(self, is_wanted: fn(&Acks) -> bool) -> Result<(), Refusal> {
+        let Self { first: mut latest, mut acks } = self;
+        loop {
+            if let Some((_, reason)) = latest.rejected.first() {
+                tracing::error!(reason, "a batch of third-party telemetry was rejected");
+                return Err(FAILED);
+            }
+            if is_wanted(&latest) {
+                return Ok(());
+            }
+            latest = acks.next().await.filter(|acks| !acks.incomplete).ok_or(FAILED)?;
+        }
+    }
+}
+
+fn is_received(acks: &Acks) -> bool {
+    !acks.received.is_empty() || is_committed(acks)
+}
+
+fn is_committed(acks: &Acks) -> bool {
+    !acks.committed.is_empty()
 }

@@ -180,6 +180,26 @@ impl Membership {
         }
     }
 
+    /// Advertises whether this node's store has stopped responding.
+    pub(crate) fn set_store_down(&self, is_down: bool) {
+        if self.shared.metadata.borrow().store_down != is_down {
+            self.update_metadata(|metadata| metadata.store_down = is_down);
+        }
+    }
+
+    /// Advertises whether this node's clock disagrees with the majority. Returns whether that has changed.
+    pub(crate) fn set_clock_wrong(&self, is_wrong: bool) -> bool {
+        let has_changed = self.is_clock_wrong() != is_wrong;
+        if has_changed {
+            self.update_metadata(|metadata| metadata.clock_wrong = is_wrong);
+        }
+        has_changed
+    }
+
+    pub(crate) fn is_clock_wrong(&self) -> bool {
+        self.shared.metadata.borrow().clock_wrong
+    }
+
     /// Advertises the ID of the store that this node writes to.
     pub(crate) fn set_store(&self, id: String, shard: u32) {
         if self.shared.metadata.borrow().store != id {

@@ -52,6 +52,7 @@ pub(super) async fn run_checks(
     );
     if let Ok(Components { controller, dictionary, pipeline, fleet, store, intake, querier, .. }) = running {
         checks.extend(store::shards(&membership.view().borrow(), &store.topology()));
+        checks.extend(fleet.open_losses().map(store::loss));
         checks.extend(store::state(&pipeline.ingester, dictionary));
         checks.push(store::lag(&pipeline.ingester, config.ingest.lag_max).await);
         checks.extend(queries::overdue(store, querier));

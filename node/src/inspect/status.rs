@@ -9,16 +9,24 @@ use metaflow_actors::controller::{AgentSummary, Controller};
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_api::cluster::{Counts, KnownAgent, Status};
+use metaflow_api::losses::LossKind;
 
 use super::{Components, Pipeline};
 use crate::cluster::drain::LocalStatus;
 use crate::cluster::membership::{Member, View};
-use crate::cluster::stores;
+use crate::cluster::{clocks, stores};
 use crate::lifecycle::Lifecycle;
 
 /// Why the node is not ready. Empty if it is.
-pub(super) async fn problems(lifecycle: &Lifecycle, running: Option<&Components>) -> Vec<String> {
+pub(super) async fn problems(
+    lifecycle: &Lifecycle,
+    view: &View,
+    running: Option<&Components>,
+) -> Vec<String> {
     let mut problems = Vec::new();
+    if view.member(view.own).is_some_and(|own| own.metadata.clock_wrong) {
+        problems.push(clocks::WRONG_CLOCK.to_owned());
+    }
     match running {
         None => problems.push(format!("still starting: {}", lifecycle.stage())),
         Some(Components { store, pipeline, .. }) => {
@@ -51,7 +59,7 @@ pub(super) async fn status(
     lag_max: Duration,
     running: Option<&Components>,
 ) -> Status {
-    let mut problems = problems(lifecycle, running).await;
+    let mut problems = problems(lifecycle, view, running).await;
     let counts = match running {
         Some(running) => counts(running).await,
         None => Counts::default(),
@@ -62,6 +70,8 @@ pub(super) async fn status(
     if let Some(running) = running {
         problems.extend(excessive_lag(&running.pipeline.ingester, lag_max).await);
         problems.extend(stores::gaps(view, &running.store.topology()).into_iter().map(|gap| gap.problem));
+        let lost = running.fleet.open_losses().filter(|loss| loss.kind == LossKind::Store);
+        problems.extend(lost.map(|loss| format!("{} (metaflow ctl loss list)", loss.description)));
     }
     problems.extend(dead.iter().map(|member| {
         format!(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::Pipeline;
+use super::Components;
 use crate::config::Config;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -12,6 +12,8 @@ use crate::config::Config;
 pub(crate) struct Vitals {
     /// The age of the oldest batch that is not stored yet, if it exceeds `ingest.lag_max`.
     pub(crate) lag_seconds: Option<u64>,
+    /// For how long the store has not responded.
+    pub(crate) store_down_seconds: Option<u64>,
     /// The free and the total space of the data directory's file system.
     pub(crate) disk_bytes: (u64, u64),
     /// The setting that names each certificate, and its expiry in Unix seconds.
@@ -22,10 +24,11 @@ pub(crate) struct Vitals {
 
 pub(super) async fn measure(
     config: &Config,
-    pipeline: &Pipeline,
+    Components { pipeline, store, .. }: &Components,
     failing_rules: BTreeSet<String>,
 ) -> Result<Vitals, String> {
     let lag = pipeline.ingester.oldest_age().await.filter(|lag| *lag > config.ingest.lag_max);
+    let store_down_seconds = store.down_for().map(|time| time.as_secs());
     let (data_dir, tls) = (config.data_dir.clone(), config.tls.clone());
     let read = move || {
         let disk =
@@ -39,6 +42,7 @@ pub(super) async fn measure(
         let named = ["tls.certificate", "tls.client_ca"].into_iter().zip(expiries);
         Ok(Vitals {
             lag_seconds: lag.map(|lag| lag.as_secs()),
+            store_down_seconds,
             disk_bytes: (
                 disk.f_bavail.saturating_mul(disk.f_frsize),
                 disk.f_blocks.saturating_mul(disk.f_frsize),

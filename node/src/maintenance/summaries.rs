@@ -16,7 +16,9 @@ impl Maintenance {
     /// Runs until aborted. `owns` says whether this node is to work in the hour that starts at a Unix second.
     pub(crate) async fn summarize(self, owns: impl Fn(u32) -> bool) {
         loop {
-            let (now, started, mut was_due) = (clock::seconds(), Instant::now(), Ok(false));
+            // A node whose clock is ahead would summarize a day that has not ended.
+            let now = self.store.clock().seconds().unwrap_or_else(clock::seconds);
+            let (started, mut was_due) = (Instant::now(), Ok(false));
             if owns(now - now % 3_600) {
                 was_due = self.store.summarize_samples(now, self.config.days).await;
             }

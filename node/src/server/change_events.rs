@@ -185,7 +185,7 @@ pub(super) async fn watch(
         let mut snapshot = Snapshot::from_view(&membership.view().borrow());
         snapshot.refused = metrics.refusals().counts();
         if let Some(watched) = watched.get() {
-            watched.observe(&mut snapshot).await;
+            watched.observe(&mut snapshot);
         }
         for DetectedChange { kind, subject, text } in detector.step(Instant::now(), snapshot) {
             events.record(kind, subject, text);
@@ -194,7 +194,7 @@ pub(super) async fn watch(
 }
 
 impl Watched {
-    async fn observe(&self, snapshot: &mut Snapshot) {
+    fn observe(&self, snapshot: &mut Snapshot) {
         let wal = self.ingester.wal();
         snapshot.wal = match () {
             () if wal.is_failing() => WalState::Failing,
@@ -205,7 +205,7 @@ impl Watched {
         let kinds = self.dictionary.stats().into_iter();
         let is_half = |stats: &KindStats| stats.used_fraction() >= 0.5;
         snapshot.half_used = kinds.filter(is_half).map(|stats| stats.kind.name()).collect();
-        snapshot.store_responds = Some(self.store.ping().await);
+        snapshot.store_responds = Some(self.store.down_for().is_none());
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
-    io::{Read as _, Write as _},
+    io::{self, Read as _, Write as _},
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
 };
@@ -82,6 +82,11 @@ impl DataDir {
         self.path.join("gossip-generation")
     }
 
+    /// File that identifies the store that has this node's rows.
+    pub(super) fn store_fingerprint(&self) -> PathBuf {
+        self.path.join("store-fingerprint")
+    }
+
     /// Directory of the embedded engine.
     pub(super) fn engine(&self) -> PathBuf {
         self.path.join("store")
@@ -90,17 +95,23 @@ impl DataDir {
 
 /// The number of the shard that a node's or store's directory belongs to. The first call records `number`.
 pub(super) fn pin_shard(directory: &Path, number: u32) -> anyhow::Result<u32> {
-    let (path, temporary) = (directory.join("shard-number"), directory.join("shard-number.new"));
+    let path = directory.join("shard-number");
     let pin = || {
         if !path.try_exists()? {
-            fs::write(&temporary, number.to_string())?;
-            File::open(&temporary)?.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            File::open(directory)?.sync_all()?;
+            write_atomically(&path, &number.to_string())?;
         }
         anyhow::Ok(fs::read_to_string(&path)?.trim().parse()?)
     };
     pin().with_context(|| format!("failed to access {}", path.display()))
+}
+
+/// Replaces a small file durably. After a crash, it has either the old or the new text.
+pub(super) fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    fs::write(&temporary, text)?;
+    File::open(&temporary)?.sync_all()?;
+    fs::rename(&temporary, path)?;
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 #[cfg(test)]

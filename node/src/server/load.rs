@@ -5,9 +5,12 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::placement::view::is_eligible;
+use metaflow_actors::store::Store;
 use tokio::time::Instant;
 
+use crate::clock;
 use crate::cluster::agent_sessions::Sessions;
+use crate::cluster::clocks;
 use crate::cluster::membership::{Load, Membership, View};
 
 /// Deliberately not a multiple of the gossip interval. Load reports carry a clock reading, which ages until
@@ -19,20 +22,40 @@ const LOAD_TICKS: u64 = 5;
 const SAMPLES_MAX: usize = 60;
 
 /// Publishes load reports until the task is aborted.
-pub(super) async fn report_load(ingester: Ingester, sessions: Sessions, membership: Arc<Membership>) {
+pub(super) async fn report_load(
+    ingester: Ingester,
+    sessions: Sessions,
+    store: Store,
+    membership: Arc<Membership>,
+) {
     let mut lag = LagEstimator::default();
     let mut ticks = tokio::time::interval(TICK);
     for tick in 0_u64.. {
         let now = ticks.tick().await;
         let ready_for = ready_for(&membership.view().borrow(), now);
         let crashes = u32::try_from(membership.crashes()).unwrap_or(u32::MAX);
-        membership.set_eligible(ready_for.is_some_and(|ready_for| is_eligible(ready_for, crashes)));
+        let is_settled = ready_for.is_some_and(|ready_for| is_eligible(ready_for, crashes));
+        let is_on_time = check_clock(&store, &membership);
+        membership.set_eligible(is_settled && is_on_time);
         if tick.is_multiple_of(LOAD_TICKS) {
             let work = Workload::measure(&ingester, &sessions);
             let store_lag_ms = u64::try_from(lag.update(now, work.accepted, work.waiting).as_millis());
             membership.set_load(work.load(store_lag_ms.unwrap_or(u64::MAX)));
         }
     }
+}
+
+/// Advertises and returns whether this node's clock can be trusted.
+fn check_clock(store: &Store, membership: &Membership) -> bool {
+    let store_skew_ms =
+        store.clock().seconds().map(|it| (i64::from(it) - i64::from(clock::seconds())) * 1_000);
+    let error = clocks::error_seconds(&membership.view().borrow(), store_skew_ms);
+    match (membership.set_clock_wrong(error.is_some()), error) {
+        (true, Some(seconds_ahead)) => tracing::error!(seconds_ahead, "{}", clocks::WRONG_CLOCK),
+        (true, None) => tracing::info!("this node's clock agrees with the majority again"),
+        (false, _) => {}
+    }
+    error.is_none()
 }
 
 /// How long this node has been ready.

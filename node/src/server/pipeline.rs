@@ -9,7 +9,7 @@ use metaflow_actors::ingester::{self, Ingester};
 use metaflow_actors::labeler::tap::Tap;
 use metaflow_actors::labeler::{self, Labeler};
 use metaflow_actors::local_state::Disk;
-use metaflow_actors::metadata::dictionary::{self, Dictionary, IdSource, Name, NodeId};
+use metaflow_actors::metadata::dictionary::{self, ClaimStore as _, Dictionary, IdSource, Name, NodeId};
 use metaflow_actors::metadata::overrides::{self, Overrides};
 use metaflow_actors::metadata::records::settings::SettingsMap;
 use metaflow_actors::runtime::demand::Demand;
@@ -59,6 +59,8 @@ pub(super) struct Pipeline {
     pub(super) ingester: Ingester,
     pub(super) maintenance: Maintenance,
     pub(super) exporters: Exporters,
+    /// Whether an earlier run of this node had another data directory.
+    pub(super) has_lost_wal: bool,
     to_labeler: Mailbox<Accepted>,
     writer_tasks: Writer,
     /// Claims new ID ranges before the current ones run out.
@@ -71,16 +73,25 @@ pub(super) struct Pipeline {
 }
 
 impl Pipeline {
-    /// Starts the pipeline. By the time this returns, batches left in the WAL are being replayed.
+    /// Starts the pipeline. By the time this returns, batches left in the WAL are being replayed. Unless the
+    /// store is intact, tag values that it lacks are not taken for garbage.
     pub(super) async fn start(
         config: &Config,
         disk: Disk,
         store: Store,
         memory: Memory,
+        is_store_intact: bool,
     ) -> anyhow::Result<Self> {
         let node_id = NodeId::new(config.node_id).context("node_id is out of range")?;
         let maintenance = Maintenance::new(store.clone(), config.node_id, config.retention.clone()).await;
         let dictionary = open_dictionary(node_id, disk.clone(), &store, config).await?;
+        // The local state may be stale, so collect garbage before syncing it to other nodes.
+        if is_store_intact {
+            collect_garbage(&dictionary, &store, false).await;
+        } else {
+            dictionary.set_epoch(epochs::epoch_of(store.clock().seconds().unwrap_or_else(clock::seconds)));
+        }
+        let has_lost_wal = claim_first_range(&dictionary, &store.id_ranges(node_id), config).await?;
         let registry = Registry::new(dictionary.records().clone());
         let is_shared = config.cluster.is_multi_node();
         let supervisor = Supervisor::start().await?;
@@ -110,10 +121,11 @@ impl Pipeline {
             tokio::spawn(watch_overrides(controller.clone(), settings, overrides)),
             tokio::spawn(run_gc_loop(dictionary.clone(), store.clone())),
         ];
+        let labeler = labeler_config(config, &store);
         let writer_tasks =
             Writer::start(store, writer, before_insert, ingester.report(), again.clone()).await;
         let mut labeler = Labeler::new(
-            labeler_config(config),
+            labeler,
             dictionary.clone(),
             controller.hosts().resources.clone(),
             controller.snapshot(),
@@ -140,6 +152,7 @@ impl Pipeline {
             ingester,
             maintenance,
             exporters,
+            has_lost_wal,
             to_labeler,
             writer_tasks,
             _ranges: ranges,
@@ -178,9 +191,9 @@ fn controller_config(is_shared: bool) -> controller::Config {
     controller::Config { clock: clock::seconds, publishes_hosts: is_shared, ..controller::Config::default() }
 }
 
-fn labeler_config(config: &Config) -> labeler::Config {
+fn labeler_config(config: &Config, store: &Store) -> labeler::Config {
     let defaults = labeler::Config::new(clock::seconds, config.ingest.future_max);
-    labeler::Config { retention: config.retention.days, ..defaults }
+    labeler::Config { retention: config.retention.days, store_clock: store.clock().clone(), ..defaults }
 }
 
 /// Whether ClickHouse is an external server, which may be temporarily unavailable.
@@ -212,18 +225,31 @@ async fn open_dictionary(
         clock: clock::milliseconds,
         ..dictionary::Config::new(node_id)
     };
-    let dictionary = tokio::task::spawn_blocking(move || Dictionary::open(disk, config, &maxima))
-        .await?
-        .context("failed to open the dictionary")?;
-    // The local state may be stale, so collect garbage before syncing it to other nodes.
-    collect_garbage(&dictionary, store, false).await;
-    let register = store.id_ranges(node_id);
+    let opened = tokio::task::spawn_blocking(move || Dictionary::open(disk, config, &maxima));
+    opened.await?.context("failed to open the dictionary")
+}
+
+/// Returns whether this node's ID has held ranges that its disk knows nothing of.
+async fn claim_first_range(
+    dictionary: &Dictionary,
+    register: &store::IdRanges,
+    config: &Config,
+) -> anyhow::Result<bool> {
+    let (is_server, is_new_disk) = (is_server(&config.store), dictionary.last_range().is_none());
+    // Read only once, because a failed attempt can leave a claim behind.
+    let mut had_claims = None;
     loop {
-        match dictionary.claim(&register, random).await.context("failed to claim an ID range in ClickHouse") {
-            Ok(true) => return Ok(dictionary),
+        let claiming = async {
+            if had_claims.is_none() {
+                had_claims = Some(register.highest().await?.is_some());
+            }
+            dictionary.claim(register, random).await
+        };
+        match claiming.await.context("failed to claim an ID range in ClickHouse") {
+            Ok(true) => return Ok(is_new_disk && had_claims == Some(true)),
             Ok(false) => {
                 tracing::warn!(
-                    node_id = node_id.get(),
+                    node_id = config.node_id,
                     "another node is claiming ID ranges with the same node_id"
                 );
             }
@@ -356,7 +382,7 @@ async fn watch_overrides(
     }
 }
 
-fn random() -> u64 {
+pub(super) fn random() -> u64 {
     std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ())
 }
 
@@ -399,7 +425,12 @@ fn before_insert(dictionary: Dictionary, store: Store) -> BeforeInsert {
     })
 }
 
-async fn insert_names(store: Store, names: Vec<Name>, epoch: u32, start: u32) -> Result<(), store::Error> {
+pub(super) async fn insert_names(
+    store: Store,
+    names: Vec<Name>,
+    epoch: u32,
+    start: u32,
+) -> Result<(), store::Error> {
     let rows = dictionary::rows(&names, epoch);
     let rows = rows.map_err(|error| store::Error::Refused { code: 0, message: error.to_string() })?;
     let block = rows.encode_native();

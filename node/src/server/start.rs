@@ -12,6 +12,7 @@ use metaflow_engine::supervisor;
 use tokio::{net::TcpListener, task::JoinHandle};
 
 use super::pipeline::Pipeline;
+use super::reconcile::{KnownStore, Reconciler};
 use super::{DataDir, Wiring, load, regions};
 use crate::api::connections::ListenerSettings;
 use crate::api::grpc::{self, ShutdownPhases};
@@ -39,6 +40,7 @@ pub(super) const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A running node.
 pub(super) struct StartedNode {
     engine: Option<supervisor::Engine>,
+    store: Store,
     pipeline: Pipeline,
     grpc: JoinHandle<()>,
     /// Tasks that watch the cluster view.
@@ -82,7 +84,10 @@ pub(super) async fn start(
     let regions = regions::follow(config, dir, &store, &wiring.http.cluster.membership).await?;
     lifecycle.set_stage("opening the dictionary and WAL");
     let rows = Memory::new(memory.rows);
-    let pipeline = Pipeline::start(config, disk.clone(), store.clone(), rows.clone()).await?;
+    let known = KnownStore::load(config, dir)?;
+    // The ping also reads the store's clock, which the rows in the WAL are checked against.
+    let is_intact = store.ping().await && KnownStore::is_intact(known.as_ref(), &store).await;
+    let pipeline = Pipeline::start(config, disk.clone(), store.clone(), rows.clone(), is_intact).await?;
     wiring.http.backups.set(backup::Source::new(config, disk, store.clone()));
     let settings = pipeline.dictionary.records().settings();
     let token_changes = wiring.http.guard.tokens().map(|tokens| tokio::spawn(tokens.follow(settings)));
@@ -101,7 +106,7 @@ pub(super) async fn start(
         controller: pipeline.controller.clone(),
         dictionary: pipeline.dictionary.clone(),
         ingester: pipeline.ingester.clone(),
-        receivers: build_receivers(config, wiring, &pipeline, &rows, &stop),
+        receivers: build_receivers(config, wiring, &pipeline, &store, &rows, &stop),
         memory: rows,
         metrics: wiring.http.metrics.ingest().clone(),
         stop: stop.clone(),
@@ -114,7 +119,9 @@ pub(super) async fn start(
     };
     let querier = Querier::start(&pipeline.supervisor, store.clone(), querier_config(config));
     let querier = querier.await.context("failed to start the querier")?.with_demand(pipeline.demand.clone());
-    wiring.connect(&pipeline, &agents, &fleet, querier, store, memory.total);
+    let reconciler = Reconciler::new(known, &store, &fleet, &agents.receivers.intake);
+    let reconciling = reconciler.start(config, pipeline.has_lost_wal, &wiring.http.cluster.membership).await;
+    wiring.connect(&pipeline, &agents, &fleet, querier, store.clone(), memory.total);
     let (alerts, rollups) = (wiring.run_alerts(&fleet), run_rollups(&pipeline, own, peers.clone()));
     let (sessions, streams) = (agents.sessions.clone(), Arc::clone(&agents.streams));
     let nodes = grpc::nodes::PeerService {
@@ -123,12 +130,12 @@ pub(super) async fn start(
         http_routes,
     };
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, listener_settings, secret));
-    let watchers = [placement, replication, rollouts, alerts, rollups]
+    let watchers = [placement, replication, rollouts, alerts, rollups, reconciling]
         .into_iter()
         .chain(regions)
         .chain(token_changes)
         .collect();
-    Ok(StartedNode { engine, pipeline, grpc, watchers, stop, peers, sessions, streams })
+    Ok(StartedNode { engine, store, pipeline, grpc, watchers, stop, peers, sessions, streams })
 }
 
 fn run_rollups(pipeline: &Pipeline, own: NodeId, peers: Peers) -> tokio::task::JoinHandle<()> {
@@ -144,6 +151,7 @@ fn build_receivers(
     config: &Config,
     wiring: &Wiring,
     pipeline: &Pipeline,
+    store: &Store,
     memory: &Memory,
     stop: &ShutdownPhases,
 ) -> Arc<Receivers> {
@@ -151,6 +159,9 @@ fn build_receivers(
         dictionary: pipeline.dictionary.clone(),
         ingester: pipeline.ingester.clone(),
         memory: memory.intake.clone(),
+        store: store.clone(),
+        demand: pipeline.demand.clone(),
+        membership: Arc::clone(&wiring.http.cluster.membership),
         stop: stop.accepting.clone(),
     };
     Arc::new(Receivers::new(config, pipeline, wiring.http.metrics.receivers().clone()))
@@ -266,7 +277,8 @@ async fn create_tables(config: &Config, lifecycle: &Lifecycle, store: &Store) ->
 impl StartedNode {
     /// Starts the task that gossips the node's load.
     pub(super) fn report_load(&self, membership: Arc<Membership>) -> JoinHandle<()> {
-        tokio::spawn(load::report_load(self.pipeline.ingester.clone(), self.sessions.clone(), membership))
+        let (ingester, sessions) = (self.pipeline.ingester.clone(), self.sessions.clone());
+        tokio::spawn(load::report_load(ingester, sessions, self.store.clone(), membership))
     }
 
     pub(super) fn workload(&self) -> load::Workload {

@@ -114,7 +114,7 @@ async fn check_life_cycle(node: &Node, dir: &Path) {
     assert_eq!(node.metric("metaflow_alert_notifications_failed_total").await, 1.0);
     let rules = eventually("the rules to be evaluated", async || {
         let mut body = node.page("/prometheus/api/v1/rules").await.body;
-        let rules = body["data"]["groups"][2]["rules"].take();
+        let rules = body["data"]["groups"][3]["rules"].take();
         let is_reported = rules[2]["health"] == "err" && rules[3]["alerts"][0]["labels"]["rule"] == "Broken";
         if rules[1]["state"] == "firing" && is_reported { Ok(rules) } else { Err(rules) }
     })

@@ -20,6 +20,13 @@ async fn store_rows(dir: &Path) {
     node.terminate().await;
 }
 
+fn empty_parts(table: &Path) {
+    let parts = fs::read_dir(table).unwrap().flat_map(|part| fs::read_dir(part.unwrap().path()));
+    for file in parts.flatten().map(|file| file.unwrap().path()).filter(|file| file.is_file()) {
+        fs::write(file, "").unwrap();
+    }
+}
+
 fn log(dir: &Path) -> String {
     fs::read_to_string(dir.join("node.log")).unwrap()
 }
@@ -29,10 +36,7 @@ async fn emptied_parts_fail_the_doctor_until_they_are_deleted() {
     let dir = tempfile::tempdir().unwrap();
     store_rows(dir.path()).await;
     let table = dir.path().join("data/store/data/data/flow_log/l7_flow_log");
-    let parts = fs::read_dir(&table).unwrap().flat_map(|part| fs::read_dir(part.unwrap().path()));
-    for file in parts.flatten().map(|file| file.unwrap().path()).filter(|file| file.is_file()) {
-        fs::write(file, "").unwrap();
-    }
+    empty_parts(&table);
     let node = Node::start(dir.path()).await;
     let check = node.check("store parts").await;
     for part in ["fail", "flow_log.l7_flow_log has 1 damaged part", "UTC", "/detached/broken*"] {
@@ -43,6 +47,17 @@ async fn emptied_parts_fail_the_doctor_until_they_are_deleted() {
         fs::remove_dir_all(part.unwrap().path()).unwrap();
     }
     assert!(node.check("store parts").await.contains("no damaged parts"));
+}
+
+#[tokio::test]
+async fn tag_values_in_damaged_parts_are_written_again() {
+    let dir = tempfile::tempdir().unwrap();
+    store_rows(dir.path()).await;
+    empty_parts(&dir.path().join("data/store/data/data/flow_tag/dictionary"));
+    let node = Node::start(dir.path()).await;
+    node.expect_rows("SELECT Count(row), Any(endpoint) FROM l7_flow_log", serde_json::json!([[7, "/cart"]]))
+        .await;
+    assert_eq!(node.page("/v1/losses").await.body, serde_json::json!([]));
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@ mod damage;
 mod delays;
 mod docs;
 mod export;
+mod failures;
 mod fleet;
 mod health;
 mod http;

@@ -229,6 +229,11 @@ impl Dictionary {
         self.inner.claims.range_needed.notified().await;
     }
 
+    /// The highest range that this disk has held; `None` before its first claim.
+    pub fn last_range(&self) -> Option<u32> {
+        self.inner.claims.above.load(Ordering::Acquire).checked_sub(1)
+    }
+
     /// Claims the ranges currently needed. Returns false on contention. On success the ranges are ready for
     /// use.
     ///

@@ -68,6 +68,8 @@ struct Control {
     /// The discovery providers assigned to all agents, and those last sent to this one.
     assignments: watch::Receiver<ProviderAssignments>,
     sources: Vec<String>,
+    /// The generation of resource reports in which the stream began.
+    resource_generation: u64,
     /// The agents' desired configuration.
     groups: watch::Receiver<Arc<Groups>>,
     /// The configuration version that the agent has or was last sent, so that a rejected one is not sent
@@ -152,7 +154,8 @@ async fn open(
         // A visitor must not run discovery here: nobody would end its resources after it has left.
         hello.sources.clear();
     }
-    let groups = agents.registry.subscribe();
+    let (groups, resource_generation) =
+        (agents.registry.subscribe(), agents.controller.resources().generation());
     let (connection, ready) = handle_hello(&agents, &caller, hello, &region, &placement).await?;
     let agent_id = connection.agent_id;
     drop(admitted.take());
@@ -177,6 +180,7 @@ async fn open(
         placement,
         assignments,
         sources: Vec::new(),
+        resource_generation,
         groups,
         config_version,
         sent_plugin: String::new(),
@@ -269,6 +273,10 @@ impl Control {
 
     async fn handle_message(&mut self, body: Option<sync_request::Body>) -> Result<(), Status> {
         self.last_seen = Instant::now();
+        // On a new stream, the agent describes its host, containers and providers from the start.
+        if self.resource_generation != self.agents.controller.resources().generation() {
+            return Err(Status::unavailable("the store has lost the names of resources: connect again"));
+        }
         match body {
             Some(sync_request::Body::Hello(_)) => {
                 return Err(Status::failed_precondition("duplicate Hello: a stream belongs to one agent"));

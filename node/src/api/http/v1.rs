@@ -6,6 +6,7 @@ pub(crate) mod cluster;
 pub(crate) mod diagnosis;
 pub(crate) mod fleet;
 pub(crate) mod inspect;
+pub(crate) mod losses;
 pub(crate) mod member;
 pub(crate) mod observe;
 pub(crate) mod overview;

@@ -34,6 +34,8 @@ const DEAD_RETENTION: Duration = Duration::from_secs(3600);
 const LEFT_RETENTION: Duration = Duration::from_secs(60);
 /// Number of recent messages, covering a few seconds, from which clock skew is estimated.
 const SKEW_SAMPLES: usize = 8;
+/// A wall clock that gains or loses this much on the monotonic one between two snapshots has been set.
+const CLOCK_STEP_MS_MIN: u64 = 30_000;
 
 /// The part of a member's data that could not be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +84,8 @@ pub(super) struct KnownMembers {
     /// Gossip was restarted or paused and is rediscovering the members. Until this time, missing members are
     /// not considered dead.
     rediscovery_until: Option<Instant>,
+    /// This node's wall clock at the last snapshot.
+    last_clock: Option<(Instant, u64)>,
 }
 
 impl KnownMembers {
@@ -93,6 +97,7 @@ impl KnownMembers {
             nodes: BTreeMap::new(),
             forgotten: BTreeMap::new(),
             rediscovery_until: None,
+            last_clock: None,
         }
     }
 
@@ -131,6 +136,7 @@ impl KnownMembers {
         clock_ms: u64,
         mut unreadable: impl FnMut(Unreadable),
     ) -> View {
+        self.follow_clock(now, clock_ms);
         let mut before = std::mem::take(&mut self.incarnations);
         self.rediscovery_until = self.rediscovery_until.filter(|until| now < *until);
         let is_rediscovering = self.rediscovery_until.is_some();
@@ -176,6 +182,17 @@ impl KnownMembers {
             own: self.own,
             members: self.nodes.values().map(|node| node.member.clone()).collect(),
             duplicates: self.duplicates(),
+        }
+    }
+
+    /// Corrects the earlier skews when this node's clock has been set, which they would otherwise hide.
+    fn follow_clock(&mut self, now: Instant, clock_ms: u64) {
+        let Some((then, then_ms)) = self.last_clock.replace((now, clock_ms)) else { return };
+        let elapsed_ms = now.saturating_duration_since(then).as_millis() as i64;
+        let step = clock_ms.cast_signed().saturating_sub(then_ms.cast_signed()).saturating_sub(elapsed_ms);
+        if step.unsigned_abs() >= CLOCK_STEP_MS_MIN {
+            let skews = self.incarnations.values_mut().flat_map(|start| &mut start.skews_ms);
+            skews.for_each(|skew| *skew = skew.saturating_sub(step));
         }
     }
 

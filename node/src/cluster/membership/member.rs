@@ -57,6 +57,10 @@ pub struct NodeMetadata {
     /// Whether the node has been ready long enough to be assigned load. The node decides this itself, because
     /// the others would disagree on the timing.
     pub eligible: bool,
+    /// Whether its store has not responded for several seconds.
+    pub store_down: bool,
+    /// Whether its clock disagrees with that of the majority.
+    pub clock_wrong: bool,
     /// The process's first generation. A change means that the node has restarted.
     pub start: u64,
     /// The oldest and newest supported wire protocol versions.
@@ -81,6 +85,8 @@ impl Default for NodeMetadata {
             http: None,
             state: State::Starting,
             eligible: false,
+            store_down: false,
+            clock_wrong: false,
             start: 0,
             protocol: (0, 0),
             version: String::new(),
@@ -92,7 +98,7 @@ impl Default for NodeMetadata {
 
 /// The keys in the order of `key_values`. They double as the metric labels for malformed values. Gossip
 /// requires each to start with an ASCII letter.
-pub(super) const KEYS: [&str; 17] = [
+pub(super) const KEYS: [&str; 19] = [
     "name",
     "zone",
     "region",
@@ -103,6 +109,8 @@ pub(super) const KEYS: [&str; 17] = [
     "http",
     "state",
     "eligible",
+    "store_down",
+    "clock_wrong",
     "start",
     "protocol",
     "version",
@@ -152,6 +160,8 @@ impl NodeMetadata {
             http,
             state,
             eligible,
+            store_down,
+            clock_wrong,
             start,
             protocol: (oldest, newest),
             version,
@@ -170,6 +180,8 @@ impl NodeMetadata {
             address(http),
             state.name().to_owned(),
             eligible.to_string(),
+            store_down.to_string(),
+            clock_wrong.to_string(),
             start.to_string(),
             format!("{oldest}-{newest}"),
             version.clone(),
@@ -210,6 +222,8 @@ impl NodeMetadata {
             "http" => self.http = address(value)?,
             "state" => self.state = State::ALL.into_iter().find(|state| state.name() == value)?,
             "eligible" => self.eligible = value.parse().ok()?,
+            "store_down" => self.store_down = value.parse().ok()?,
+            "clock_wrong" => self.clock_wrong = value.parse().ok()?,
             "start" => self.start = value.parse().ok()?,
             "protocol" => {
                 let (oldest, newest) = value.split_once('-')?;
@@ -257,6 +271,8 @@ mod tests {
             http: Some("[fd00::7]:20416".parse().unwrap()),
             state: State::Draining,
             eligible: true,
+            store_down: true,
+            clock_wrong: true,
             start: 12,
             protocol: (1, 2),
             version: "0.2.0".to_owned(),

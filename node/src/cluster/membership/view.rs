@@ -118,6 +118,9 @@ impl Member {
         let Self { live, metadata, ready_since, flaps, .. } = self;
         Some(match (*live, metadata.state) {
             (true, State::Ready) if metadata.eligible => return None,
+            (true, State::Ready) if metadata.clock_wrong => {
+                "its clock disagrees with the majority".to_owned()
+            }
             (true, State::Ready) => match ready_since {
                 Some(since) => format!(
                     "it has been ready for {} s{}: it becomes eligible after {} s",
@@ -150,6 +153,8 @@ impl Member {
             http,
             state: _,
             eligible: _,
+            store_down: _,
+            clock_wrong: _,
             start: _,
             protocol,
             version,

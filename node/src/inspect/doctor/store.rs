@@ -8,6 +8,7 @@ use std::{
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
 use metaflow_actors::store::{Error, Store, regions::Topology};
+use metaflow_api::losses::{Loss, LossKind};
 use metaflow_engine::supervisor;
 use metaflow_schema::{TABLES, ddl};
 
@@ -96,6 +97,18 @@ pub(super) fn shards(view: &View, topology: &Topology) -> Vec<Check> {
     }
     let name = if topology.is_reader_rejected { "query user" } else { NAME };
     gaps.into_iter().map(|gap| Check::fail(name, gap.problem, gap.advice)).collect()
+}
+
+/// Reports a loss that no operator has acknowledged.
+pub(super) fn loss(Loss { id, kind, description, .. }: Loss) -> Check {
+    const NAME: &str = "lost data";
+    let accept = format!("accept the loss with metaflow ctl loss acknowledge {id}");
+    match kind {
+        LossKind::Store => {
+            Check::fail(NAME, description, format!("restore the store from a backup, or {accept}"))
+        }
+        LossKind::Wal => Check::warn(NAME, description, accept),
+    }
 }
 
 async fn broken_parts(store: &Store) -> Vec<Check> {

@@ -449,6 +449,40 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/losses": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The data that the cluster has lost, oldest first. */
+        get: operations["losses"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/losses/acknowledge": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Accepts a loss, so that it is no longer reported as a problem. */
+        post: operations["acknowledge_loss"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/metrics": {
         parameters: {
             query?: never;
@@ -848,6 +882,9 @@ export interface paths {
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
+        AcknowledgeLoss: {
+            id: string;
+        };
         Agent: {
             /**
              * Format: int32
@@ -1984,6 +2021,18 @@ export interface components {
             /** @default [] */
             unresponsive: components["schemas"]["Unresponsive"][];
         };
+        LossAcknowledged: {
+            /**
+             * @description Nodes that report the loss until they are in contact again.
+             * @default []
+             */
+            missing: components["schemas"]["MissingNode"][];
+        };
+        /**
+         * @description What was lost.
+         * @enum {string}
+         */
+        LossKind: "store" | "wal";
         /**
          * @description A group's matching rules. An agent must match one entry of every rule. A group without rules only has
          *     assigned agents.
@@ -4550,6 +4599,78 @@ export interface operations {
                             } | null;
                         }[];
                     };
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    losses: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        description: string;
+                        id: string;
+                        is_acknowledged: boolean;
+                        kind: components["schemas"]["LossKind"];
+                        /**
+                         * Format: int32
+                         * @description When it was noticed, in Unix seconds.
+                         */
+                        time: number;
+                    }[];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    acknowledge_loss: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["AcknowledgeLoss"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["LossAcknowledged"];
                 };
             };
             /** @description Failure */

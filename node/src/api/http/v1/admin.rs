@@ -145,6 +145,6 @@ pub(crate) fn invalid(text: &str) -> Response {
     failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, text)
 }
 
-fn server_error(text: &str) -> Response {
+pub(super) fn server_error(text: &str) -> Response {
     failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, text)
 }

@@ -1,0 +1,300 @@
+//! A cluster of two nodes loses a disk, its store or the right time.
+
+use std::{fs, path::PathBuf, time::Duration};
+
+use metaflow_testkit::{Location, Store, clock, cluster, eventually, free_port, until};
+use metaflow_wire::{
+    Address, Heartbeat, Hello, Interface, InventoryUpdate, PROTOCOL_VERSION, SyncRequest, Welcome,
+    agent_service_client::AgentServiceClient, seq, sync_request::Body, sync_response,
+};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::agents::now;
+use crate::prometheus::instant;
+use crate::test_node::{Node, acks_until, covers, requests};
+
+const DAY: i64 = 86_400;
+
+struct Cluster {
+    nodes: [Node; 2],
+    store: Store,
+    store_port: u16,
+    dir: TempDir,
+}
+
+impl Cluster {
+    /// The second node has a clock of its own.
+    async fn start() -> Self {
+        let (dir, store_port) = (tempfile::tempdir().unwrap(), free_port());
+        let store = start_store(&dir, store_port).await;
+        let nodes = start_nodes(&dir, [(&store, ""), (&store, "")]).await;
+        Self { nodes, store, store_port, dir }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Starts an empty store with the same address and passwords.
+    async fn replace_store(self) -> Self {
+        let engine = self.store.engine().unwrap();
+        self.store.kill().await.unwrap();
+        until("the engine to exit", async || !has_open_files(engine.as_raw_pid())).await;
+        fs::remove_dir_all(self.dir.path().join("store/data")).unwrap();
+        Self { store: start_store(&self.dir, self.store_port).await, ..self }
+    }
+}
+
+fn has_open_files(pid: i32) -> bool {
+    fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|mut files| files.next().is_some())
+}
+
+async fn start_store(dir: &TempDir, port: u16) -> Store {
+    Store::start_with(dir.path(), &format!("--listen 127.0.0.1:{port}")).await.unwrap()
+}
+
+/// Starts n1 and n2, each with a store and a region, and waits until both take work.
+async fn start_nodes(dir: &TempDir, places: [(&Store, &str); 2]) -> [Node; 2] {
+    let (ports, file) = ([free_port(), free_port()], dir.path().join("clock"));
+    clock::set_offset(&file, 0).unwrap();
+    let start = async |own: usize, environment| {
+        let (store, region) = places[own];
+        let table = cluster::table(dir.path(), ports[own], &ports).unwrap();
+        let settings = format!("{}{table}region = {region:?}\n", store.settings);
+        let (path, location) =
+            (dir.path().join(format!("n{}", own + 1)), Location { environment, ..Location::default() });
+        let mut process =
+            metaflow_testkit::Node::configure_in(&path, own as u16 + 1, location, &settings).unwrap();
+        process.restart().await.unwrap();
+        Node::new(process)
+    };
+    let nodes: [Node; 2] =
+        tokio::join!(start(0, Vec::new()), start(1, clock::environment(&file).unwrap())).into();
+    for node in &nodes {
+        expect_members(node, "eligible", json!([true, true])).await;
+    }
+    nodes
+}
+
+async fn expect_members(node: &Node, field: &str, expected: Value) {
+    eventually(&format!("{field} to be {expected}"), async || {
+        let body = node.page("/v1/cluster/members").await.body;
+        let found: Value = body["members"].as_array().unwrap().iter().map(|it| it[field].clone()).collect();
+        if found == expected { Ok(()) } else { Err(body) }
+    })
+    .await;
+}
+
+/// Returns the status.
+async fn push_line(node: &Node, line: &str) -> u16 {
+    let streams = json!({ "streams": [{ "stream": {}, "values": [[format!("{}000000000", now()), line]] }] });
+    node.push("/loki/api/v1/push", streams).await.0
+}
+
+/// Retries as senders do.
+async fn deliver(node: &Node, path: &str, body: &str) {
+    until("the node to accept the request", async || node.push(path, body).await.0 == 204).await;
+}
+
+/// Waits until `doctor` has this verdict on lost data, and returns the loss's ID.
+async fn expect_loss(node: &Node, verdict: &str, text: &str) -> String {
+    let check = eventually("the loss to be reported", async || {
+        let check = node.check("lost data").await;
+        if check.contains(text) { Ok(check) } else { Err(check) }
+    })
+    .await;
+    assert!(check.contains(verdict), "{check}");
+    eventually("this node to list one loss", async || {
+        let losses = node.page("/v1/losses").await.body;
+        match losses.as_array().unwrap().as_slice() {
+            [loss] => Ok(loss["id"].as_str().unwrap().to_owned()),
+            _ => Err(losses),
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn acknowledged_telemetry_survives_the_loss_of_a_disk_which_is_reported() {
+    let mut cluster = Cluster::start().await;
+    let data = cluster.path("n2/data");
+    let [one, two] = &mut cluster.nodes;
+
+    // Whatever it returns for a request that it could not store, it must not be a success.
+    cluster.store.signal_engine(Signal::STOP).unwrap();
+    assert_eq!(push_line(two, "unacknowledged").await, 503);
+    let batches = two.metric("metaflow_wal_batches").await;
+    assert_eq!(push_line(two, "refused").await, 503);
+    assert_eq!(two.metric("metaflow_wal_batches").await, batches, "retries must not pile up");
+    cluster.store.signal_engine(Signal::CONT).unwrap();
+
+    for line in 0..30 {
+        until("the line to be accepted", async || push_line(two, &format!("line {line}")).await == 204).await;
+    }
+    two.process.kill().await.unwrap();
+    fs::remove_dir_all(data).unwrap();
+    let stored = one.sql("", "SELECT UniqExact(body) FROM logs WHERE body LIKE 'line%'").await;
+    assert_eq!(json!(stored.rows()), json!([[30]]), "{stored:?}");
+
+    assert_eq!(one.page("/v1/losses").await.body, json!([]));
+    two.process.restart().await.unwrap();
+    let id = expect_loss(one, "warn", "node n2 returned without its write-ahead log").await;
+    assert_eq!(one.ctl(&["loss", "acknowledge", "wal-9"]).await.0, Some(1));
+    assert_eq!(one.ctl(&["loss", "acknowledge", &id]).await.0, Some(0));
+    two.process.kill().await.unwrap();
+    two.process.restart().await.unwrap();
+    until("the loss to be accepted", async || one.check("lost data").await.is_empty()).await;
+    assert_eq!(two.page("/v1/losses").await.body.as_array().unwrap().len(), 1);
+}
+
+/// Keeps a control stream open as an agent does: on each new one, it starts with a full inventory.
+/// Returns once the node has the first.
+async fn keep_connected(node: &Node, welcome: Welcome) -> AbortOnDropHandle<()> {
+    let (url, Welcome { agent_id, agent_id_proof, .. }) = (node.grpc.clone(), welcome);
+    let hello = Hello {
+        protocol_version: PROTOCOL_VERSION,
+        key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
+        machine_id: "machine-1".to_owned(),
+        hostname: "machine-1-host".to_owned(),
+        agent_id,
+        agent_id_proof,
+        ..Default::default()
+    };
+    let addresses = vec![Address { ip: vec![10, 0, 0, 2], prefix_length: 24 }];
+    let interfaces = vec![Interface { addresses, ..Default::default() }];
+    let inventory = InventoryUpdate { version: 1, full: true, interfaces, ..Default::default() };
+    let (reported, mut is_reported) = watch::channel(false);
+    let task = AbortOnDropHandle::new(tokio::spawn(async move {
+        let mut client = AgentServiceClient::connect(url).await.unwrap();
+        loop {
+            let (sender, messages) = mpsc::channel(4);
+            let send = async |body| sender.send(SyncRequest { body: Some(body) }).await.is_ok();
+            send(Body::Hello(hello.clone())).await;
+            let mut responses = client.sync(ReceiverStream::new(messages)).await.unwrap().into_inner();
+            while let Ok(Some(response)) = responses.message().await {
+                if matches!(response.body, Some(sync_response::Body::Welcome(_))) {
+                    send(Body::Inventory(inventory.clone())).await;
+                }
+                // The node handles a stream's messages in order.
+                if matches!(response.body, Some(sync_response::Body::Heartbeat(_))) {
+                    reported.send_replace(true);
+                }
+                tokio::time::sleep(Duration::from_millis(500)).await;
+                send(Body::Heartbeat(Heartbeat::default())).await;
+            }
+        }
+    }));
+    is_reported.changed().await.unwrap();
+    task
+}
+
+async fn apply_rules(node: &Node, dir: &TempDir, groups: &str) {
+    let file = dir.path().join("rules.yaml");
+    fs::write(&file, format!("groups:\n{groups}")).unwrap();
+    let (code, text) = node.ctl(&["alert", "rule", "apply", file.to_str().unwrap()]).await;
+    assert_eq!(code, Some(0), "{text}");
+}
+
+/// Waits until the rules with this name are as `is_expected` wants them.
+async fn expect_rules(node: &Node, name: &str, is_expected: impl Fn(&[&Value]) -> bool) {
+    eventually(&format!("the state of {name}"), async || {
+        let body = node.page("/v1/alerts").await.body;
+        let rules: Vec<_> =
+            body["rules"].as_array().unwrap().iter().filter(|it| it["name"] == name).collect();
+        if !rules.is_empty() && is_expected(&rules) { Ok(()) } else { Err(json!(rules)) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_empty_store_gets_its_names_back_and_is_reported_until_acknowledged() {
+    const NAMES: &str = "SELECT Count(row), Any(endpoint), Any(host_1) FROM l7_flow_log";
+    let cluster = Cluster::start().await;
+    let [one, two] = &cluster.nodes;
+    let mut agent = one.connect("machine-1", &Welcome::default()).await;
+    let (agent_id, (sender, mut acks)) = (agent.welcome.agent_id, agent.ingest().await);
+    let _control = keep_connected(one, agent.welcome.clone()).await;
+    sender.send(requests(agent_id, seq(1, 1), 7, now())).await.unwrap();
+    deliver(two, "/write", "heat,room=a degrees=1").await;
+    two.expect_rows(NAMES, json!([[7, "/cart", "machine-1-host"]])).await;
+    let rule = "- { name: a, interval: 1s, rules: [{ alert: Replaced, check: store_replaced }] }";
+    apply_rules(one, &cluster.dir, rule).await;
+
+    let mut cluster = cluster.replace_store().await;
+    let [one, two] = &mut cluster.nodes;
+    sender.send(requests(agent_id, seq(1, 2), 3, now())).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 2))).await;
+    let id = expect_loss(two, "fail", "the store was replaced").await;
+    two.expect_rows(NAMES, json!([[3, "/cart", "machine-1-host"]])).await;
+    eventually("the series to be stored again", async || {
+        deliver(two, "/write", "heat,room=a degrees=2").await;
+        let found = instant(one, "sum by (room) (heat_degrees)", now() + 1).await;
+        if found == json!([[{ "room": "a" }, "2"]]) { Ok(()) } else { Err(found) }
+    })
+    .await;
+    expect_rules(one, "Replaced", |rules| rules[0]["alerts"][0]["labels"]["loss"] == id.as_str()).await;
+    let (code, text) = one.ctl(&["dict", "verify"]).await;
+    assert_eq!(code, Some(0), "{text}");
+
+    two.process.kill().await.unwrap();
+    two.process.restart().await.unwrap();
+    let (code, text) = two.ctl(&["status"]).await;
+    assert!(code == Some(3) && text.contains("the store was replaced"), "{text}");
+    assert_eq!(two.ctl(&["loss", "acknowledge", &id]).await.0, Some(0));
+    until("the loss to be accepted", async || !one.ctl(&["status"]).await.1.contains("replaced")).await;
+    expect_rules(one, "Replaced", |rules| rules[0]["results"] == 0 && rules[0]["health"] == "ok").await;
+}
+
+#[tokio::test]
+async fn rules_leave_the_nodes_whose_store_is_down_and_report_it() {
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let (eu, us) = tokio::join!(start_store(&dirs[0], free_port()), start_store(&dirs[1], free_port()));
+    let [one, two] = start_nodes(&dirs[2], [(&eu, "eu"), (&us, "us")]).await;
+    let group = |number| {
+        let rule = "{ alert: Counted, sql: 'SELECT Count(row) + 1 AS value FROM logs' }";
+        format!("- {{ name: g{number}, interval: 5s, rules: [{rule}] }}\n")
+    };
+    apply_rules(&one, &dirs[2], &(0..6).map(group).collect::<String>()).await;
+    let runs_on = |rule: &Value, node: &str| rule["node"] == node && rule["health"] == "ok";
+    expect_rules(&two, "Counted", |rules| rules.iter().any(|rule| runs_on(rule, "n1"))).await;
+
+    eu.signal_engine(Signal::STOP).unwrap();
+    expect_rules(&two, "Counted", |rules| rules.iter().all(|rule| runs_on(rule, "n2"))).await;
+    expect_rules(&two, "StoreDown", |rules| {
+        let alerts = rules[0]["alerts"].as_array().unwrap();
+        let labels = json!({ "alertname": "StoreDown", "node": "n1", "severity": "critical" });
+        alerts.len() == 1 && alerts[0]["state"] == "firing" && alerts[0]["labels"] == labels
+    })
+    .await;
+    eu.signal_engine(Signal::CONT).unwrap();
+    expect_rules(&two, "Counted", |rules| rules.iter().any(|rule| runs_on(rule, "n1"))).await;
+}
+
+#[tokio::test]
+async fn a_node_with_a_wrong_clock_takes_no_work_and_destroys_no_rows() {
+    let cluster = Cluster::start().await;
+    let [one, two] = &cluster.nodes;
+    let (agent_id, sender, mut acks) = two.ingest("machine-1").await;
+    // Beyond the retention of the request log, and beyond `ingest.future_max`.
+    for (number, offset) in [(1, 40 * DAY), (2, -4 * DAY)] {
+        clock::set_offset(&cluster.path("clock"), offset).unwrap();
+        expect_members(one, "eligible_reason", json!([null, "its clock disagrees with the majority"])).await;
+        let (status, text) = two.process.health().await.unwrap();
+        assert!(status == 503 && text.contains("clock"), "{text}");
+        assert_eq!(push_line(two, "retried elsewhere").await, 503);
+        assert_eq!(one.process.health().await.unwrap().0, 200);
+
+        sender.send(requests(agent_id, seq(1, number), 7, now())).await.unwrap();
+        let ack = acks_until(&mut acks, |ack| !ack.committed.is_empty() || !ack.rejected.is_empty()).await;
+        assert!(covers(&ack.committed, seq(1, number)), "{ack:?}");
+
+        clock::set_offset(&cluster.path("clock"), 0).unwrap();
+        expect_members(one, "eligible", json!([true, true])).await;
+    }
+    one.expect_rows("SELECT Count(row) FROM l7_flow_log", json!([[14]])).await;
+}
