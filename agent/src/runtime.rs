@@ -72,6 +72,7 @@ struct Process {
     config: Config,
     metrics: Arc<Metrics>,
     shedding: Arc<Shedding>,
+    brief_sockets: Arc<pipeline::BriefSockets>,
     spool: SharedSpool,
     state: Arc<State>,
     /// Stops the threads that observe the host.
@@ -153,7 +154,9 @@ impl Process {
             running,
             data_dir: start.enforce_limits.then(|| config.data_dir.clone()),
             nodes: state.nodes.subscribe(),
+            brief_sockets: Arc::default(),
         };
+        let brief_sockets = Arc::clone(&settings.brief_sockets);
         let encoder =
             BatchEncoder::new(settings, spool.clone(), start.host, start.seen_servers, Arc::clone(&metrics));
         let encoder = spawn_encoder_thread(encoder, chunks, Arc::clone(&no_wait))?;
@@ -161,6 +164,7 @@ impl Process {
             config,
             metrics,
             shedding,
+            brief_sockets,
             spool,
             state,
             stop,

@@ -100,6 +100,11 @@ impl Correlator {
         self.connecting.insert(socket, Connecting { pid: task.pid, correlation_id });
     }
 
+    /// The process that is opening a connection, if that was observed.
+    pub(super) fn connecting_pid(&self, socket: u64) -> Option<u32> {
+        self.connecting.get(&socket).map(|connecting| connecting.pid)
+    }
+
     /// Handles an established connection; `links` is `None` if it is not tracked. Returns the process that
     /// opened a tracked connection, if that was observed.
     pub(super) fn on_opened(&mut self, socket: u64, links: Option<&mut SocketLinks>) -> Option<u32> {

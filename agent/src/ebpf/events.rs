@@ -164,6 +164,8 @@ pub enum Event<'a> {
         closed_locally: bool,
         /// The sequence number after the last byte that the closing side sent.
         tcp_seq: u32,
+        /// Its endpoints, if it was never established.
+        failed: Option<SocketEndpoints>,
     },
     /// Requests on a sampled connection that were only counted since the last reported one. `error` is the
     /// prefix of error responses.
@@ -348,7 +350,8 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
         kind::CLOSED if header.family == AF_UNIX => Ok(Event::UnixEnded { time, socket }),
         kind::CLOSED => {
             let closed_locally = header.flags & flag::CLOSED_HERE != 0;
-            Ok(Event::Closed { time, socket, closed_locally, tcp_seq: header.tcp_seq })
+            let failed = (header.flags & flag::CLIENT != 0).then(|| endpoints(&header)).transpose()?;
+            Ok(Event::Closed { time, socket, closed_locally, tcp_seq, failed })
         }
         kind::COUNTED => {
             let counts = counts(rest).ok_or(RecordError::Truncated)?;

@@ -407,6 +407,19 @@ impl Probes {
         }
     }
 
+    /// Records that no probe reported the plaintext of a process's TLS connection.
+    pub fn on_unseen_tls(&mut self, pid: u32, now_ms: u64) {
+        if let Some(uprobes) = &mut self.uprobes {
+            uprobes.on_unseen_tls(pid, now_ms);
+        }
+    }
+
+    /// Returns those of these processes that turned out to have no TLS functions that can be probed. For the
+    /// others, the probes were only late.
+    pub fn take_unprobeable(&mut self) -> Vec<u32> {
+        self.uprobes.as_mut().map(Uprobes::take_unprobeable).unwrap_or_default()
+    }
+
     /// Continues the incremental search for executables and libraries to probe. `now_ms` is monotonic.
     pub fn search_libraries(&mut self, now_ms: u64) {
         if let Some(uprobes) = &mut self.uprobes {

@@ -174,7 +174,8 @@ impl Sockets {
                 pipeline.overload.on_connect(task.pid, &mut pipeline.sockets, &mut pipeline.verdicts);
                 pipeline.correlator.on_connecting(socket, task);
             }
-            Event::Closed { time, socket, closed_locally, tcp_seq } => {
+            Event::Closed { time, socket, closed_locally, tcp_seq, failed } => {
+                self.lifecycle.brief_sockets.extend(failed.zip(pipeline.correlator.connecting_pid(socket)));
                 let io_direction = if closed_locally { IoDirection::Out } else { IoDirection::In };
                 self.lifecycle.close(pipeline, time, socket, io_direction, tcp_seq);
             }
@@ -264,6 +265,12 @@ impl Sockets {
     /// Returns the processes that used a new socket since the last call.
     pub fn take_new_socket_pids(&mut self) -> Vec<u32> {
         std::mem::take(&mut self.lifecycle.new_socket_pids)
+    }
+
+    /// Returns the failed connections and the new UDP clients since the last call, with their processes. Most
+    /// are gone before a scan of the host can find them.
+    pub fn take_brief_sockets(&mut self) -> Vec<(SocketEndpoints, u32)> {
+        std::mem::take(&mut self.lifecycle.brief_sockets)
     }
 
     /// Returns the processes for which the kernel should start reporting thread wakeups.

@@ -38,7 +38,7 @@ use crate::metrics::{Metrics, reason};
 use crate::network::capture::LocalConnections;
 use crate::remote_config::ConfigWatch;
 use crate::runtime::limiter::{Shedding, SheddingLevel, cpu_time};
-use crate::runtime::pipeline::{OUTPUT_CHUNK_ROWS, OutputChunk};
+use crate::runtime::pipeline::{BriefSockets, OUTPUT_CHUNK_ROWS, OutputChunk};
 use crate::{clock, watchdog};
 
 /// How often records are read, unless the kernel signals a backlog. Polling more often would evict the traced
@@ -128,6 +128,7 @@ impl EbpfThread {
             sockets,
             inventory,
             short_lived,
+            brief_sockets: Arc::clone(&process.brief_sockets),
             running,
             verdicts: FxHashMap::default(),
             queue: process.queue()?,
@@ -166,6 +167,7 @@ struct EbpfWorker {
     sockets: Sockets,
     inventory: watch::Receiver<Arc<Snapshot>>,
     short_lived: Arc<ShortLivedProcesses>,
+    brief_sockets: Arc<BriefSockets>,
     /// Settings that nodes can change at runtime.
     running: ConfigWatch,
     /// The process verdicts currently installed in the eBPF programs.
@@ -479,18 +481,23 @@ impl EbpfWorker {
     /// Counts unparsed traffic by program, and logs once per program that its TLS cannot be observed.
     fn report_unparsed(&mut self, inventory: &Snapshot) {
         let mut unread = self.sockets.take_unparsed();
+        let name = |pid: u32| inventory.processes.get(&pid).map_or("", |process| process.name.as_str());
         for (pid, transfers) in self.indirect.drain() {
-            let name = inventory.processes.get(&pid).map_or("", |process| process.name.as_str());
-            unread.add("", unread::INDIRECT, name, transfers);
+            unread.add("", unread::INDIRECT, name(pid), transfers);
         }
         for (pid, chunks) in self.sockets.take_unattributed_tls() {
-            let name = inventory.processes.get(&pid).map_or("", |process| process.name.as_str());
-            unread.add(L7Protocol::Tls.name(), unread::UNATTRIBUTED_TLS, name, chunks);
+            unread.add(L7Protocol::Tls.name(), unread::UNATTRIBUTED_TLS, name(pid), chunks);
         }
+        let now_ms = self.now_ms();
+        let Some(probes) = &mut self.probes else { return };
         for (pid, connections) in self.sockets.take_unseen_tls() {
-            let name = inventory.processes.get(&pid).map_or("", |process| process.name.as_str());
-            unread.add(L7Protocol::Tls.name(), unread::UNREADABLE_TLS, name, connections);
-            if self.unseen_tls.len() < UNSEEN_TLS_MAX && self.unseen_tls.insert(name.to_owned()) {
+            unread.add(L7Protocol::Tls.name(), unread::UNREADABLE_TLS, name(pid), connections);
+            if self.unseen_tls.len() < UNSEEN_TLS_MAX && !self.unseen_tls.contains(name(pid)) {
+                probes.on_unseen_tls(pid, now_ms);
+            }
+        }
+        for (pid, name) in probes.take_unprobeable().into_iter().map(|pid| (pid, name(pid))) {
+            if self.unseen_tls.insert(name.to_owned()) {
                 tracing::warn!(
                     pid,
                     name,
@@ -534,13 +541,15 @@ impl EbpfWorker {
         });
     }
 
-    /// Records processes that sent or received requests. They may exit before the next host scan, and the
+    /// Records processes with requests or brief sockets. They may exit before the next host scan, and the
     /// inventory may still have an earlier process with their PID. `from` is the first new request.
-    fn track_short_lived(&self, from: usize) {
+    fn track_short_lived(&mut self, from: usize) {
+        let brief = self.sockets.take_brief_sockets();
+        self.brief_sockets.record(&brief, clock::now());
         let pids = self.requests.iter().skip(from).map(|call| {
             if call.point == ObservationPoint::ClientProcess { call.client_pid } else { call.server_pid }
         });
-        self.short_lived.record_traffic(pids);
+        self.short_lived.record_traffic(pids.chain(brief.iter().map(|(_, pid)| *pid)));
     }
 
     /// Sends all buffered requests, or keeps them if the queue is full.

@@ -6,9 +6,11 @@
 //! encoder thread falls behind, a live packet capture drops chunks and counts their rows (`emit_backlog`),
 //! the eBPF thread leaves records in the ring buffer, and a replay blocks.
 
+mod brief_sockets;
 mod capture_thread;
 mod encoder_thread;
 
+pub use brief_sockets::BriefSockets;
 pub use capture_thread::{Feed, Overflow, capture};
 pub use encoder_thread::{BatchEncoder, Settings};
 

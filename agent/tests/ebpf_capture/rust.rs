@@ -170,7 +170,7 @@ fn a_stripped_program_with_rustls_is_counted_as_unseen_as_root() {
     // curl's TLS library has symbols, so its side is observed.
     let calls = watch.calls_until(port, REQUESTS);
     assert!(calls.iter().all(|call| call.point == ObservationPoint::ClientProcess), "{calls:#?}");
-    watch.until(|watch| watch.unseen_tls().contains(&server.id()));
+    watch.until(|watch| watch.unprobeable.contains(&server.id()));
     assert_eq!(watch.probes_below(dir.path()), [0; 2]);
 }
 

@@ -82,6 +82,24 @@ fn tls_requests_are_captured_on_both_sides_as_root() {
 }
 
 #[test]
+fn a_program_whose_probes_are_late_is_not_called_unprobeable_as_root() {
+    let (dir, [certificate, key]) = certificate();
+    let installed = format!("/usr/lib/{}-linux-gnu/libssl.so.3", std::env::consts::ARCH);
+    std::fs::copy(installed, dir.path().join("libssl.so.3")).unwrap();
+    let mut watch = Watch::start(Settings::default());
+    let mut command = Command::new("/usr/bin/python3");
+    command.args(["-c", TLS, &certificate, &key, "0"]).env("LD_LIBRARY_PATH", dir.path());
+    let mut server = TestProcess::start(&mut command);
+    // Nothing is probed until the next poll.
+    let url = format!("https://localhost:{}/early", server.line());
+    let curl = Command::new("curl").args(["--silent", "--fail", "--cacert", &certificate, &url]).output();
+    assert!(curl.unwrap().status.success());
+    watch.until(|watch| watch.unseen_tls().contains(&server.id()) && watch.is_probed(&server));
+    watch.poll();
+    assert!(!watch.unprobeable.contains(&server.id()));
+}
+
+#[test]
 fn server_with_a_replaced_library_is_read_as_root() {
     let (dir, [certificate, key]) = certificate();
     let installed = format!("/usr/lib/{}-linux-gnu/libssl.so.3", std::env::consts::ARCH);

@@ -60,6 +60,8 @@ pub(crate) struct Watch {
     skipped: HashSet<[u16; 2]>,
     ignored_sockets: usize,
     unseen_tls: Vec<u32>,
+    /// Processes that have no TLS functions to probe.
+    pub(crate) unprobeable: Vec<u32>,
 }
 
 impl Watch {
@@ -88,6 +90,7 @@ impl Watch {
             skipped: HashSet::new(),
             ignored_sockets: 0,
             unseen_tls: Vec::new(),
+            unprobeable: Vec::new(),
         };
         // Probe the libraries of programs that are already running.
         for _ in 0..50 {
@@ -132,7 +135,11 @@ impl Watch {
             sockets.on_lost_records(&probes.take_lost());
         }
         sockets.tick(taken.seen_until, calls);
-        self.unseen_tls.extend(sockets.take_unseen_tls().into_keys());
+        for pid in sockets.take_unseen_tls().into_keys() {
+            probes.on_unseen_tls(pid, now_ms);
+            self.unseen_tls.push(pid);
+        }
+        self.unprobeable.extend(probes.take_unprobeable());
         meanwhile();
         for (source, is_brief) in sockets.overload().take_brief_sources() {
             probes.set_brief(source, is_brief);

@@ -110,7 +110,7 @@ pub mod kind {
 
 pub mod flag {
     /// This side opened or accepted the connection. For Unix sockets, every transfer has the flag if the role
-    /// is known.
+    /// is known. With `CLOSED`, `CLIENT` means that the connection was never established.
     pub const CLIENT: u8 = 1;
     pub const SERVER: u8 = 2;
     /// The peer of a datagram is unknown.
@@ -421,7 +421,9 @@ pub mod constant {
     pub const URING_FILE: usize = 60;
     pub const URING_BUFFER: usize = 61;
     pub const URING_FILE_BUFFER: usize = 62;
-    pub const COUNT: usize = 63;
+    /// Offset of the local port that a socket keeps after releasing it, in network byte order.
+    pub const INET_SOURCE_PORT: usize = 63;
+    pub const COUNT: usize = 64;
 }
 
 /// Indices of the `pt_regs` registers in Go's calling convention, set by the agent: arguments and results,

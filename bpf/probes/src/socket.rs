@@ -255,6 +255,7 @@ fn change(sk: *const u8, before: i32, after: i32) {
         (TCP_CLOSE, TCP_SYN_SENT) => (kind::CONNECTING, flag::CLIENT),
         (TCP_SYN_SENT, TCP_ESTABLISHED) => (kind::OPENED, flag::CLIENT),
         (_, TCP_ESTABLISHED) => (kind::OPENED, flag::SERVER),
+        (TCP_SYN_SENT, TCP_CLOSE) => (kind::CLOSED, flag::CLIENT),
         (_, TCP_CLOSE) if is_closed_here(sk, before) => (kind::CLOSED, flag::CLOSED_HERE),
         (_, TCP_CLOSE) => (kind::CLOSED, 0),
         _ => return,
@@ -290,6 +291,9 @@ fn change(sk: *const u8, before: i32, after: i32) {
             header.socket = key;
             header.tcp_seq = tcp_seq;
             socket.describe(header);
+            if kind == kind::CLOSED {
+                header.local_port = u16::from_be(read(sk, constant(constant::INET_SOURCE_PORT)).unwrap_or(0));
+            }
         },
     );
     if !is_reported {

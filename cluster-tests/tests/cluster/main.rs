@@ -3,6 +3,7 @@
 
 mod agents;
 mod alerts;
+mod brief_sockets;
 mod corpus;
 mod counting;
 mod encrypted;

@@ -14,7 +14,7 @@ const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A process that is killed when the test ends.
-struct Running(Child);
+pub(crate) struct Running(Child);
 
 impl Running {
     fn start(dir: &Path, name: &str, command: &mut Command) -> Result<Self> {
@@ -60,7 +60,7 @@ fn programs(dir: &Path) -> Result<(u16, Vec<Running>)> {
 
 /// Starts the agent and waits until it is observing processes. If another test's agent is using eBPF, this
 /// waits for it to exit.
-async fn agent(dir: &Path, node: &Node) -> Result<Running> {
+pub(crate) async fn agent(dir: &Path, node: &Node) -> Result<Running> {
     let configuration = format!(
         "servers = [\"{}\"]\ndata_dir = \"{}\"\n[ebpf]\nenabled = \"required\"\n",
         node.grpc_address(),

@@ -69,7 +69,7 @@ const COMMON: [(&str, &str, u32); 8] = [
 ];
 
 /// The kernel field for each constant.
-const FIELDS: [(usize, &str, &str); 17] = [
+const FIELDS: [(usize, &str, &str); 18] = [
     (constant::SOCK_V6_ADDRESSES, "sock", "__sk_common.skc_v6_daddr"),
     (constant::SOCK_PROTOCOL, "sock", "sk_protocol"),
     (constant::SOCK_COOKIE, "sock", "__sk_common.skc_cookie"),
@@ -84,6 +84,7 @@ const FIELDS: [(usize, &str, &str); 17] = [
     (constant::SOCKET_SK, "socket", "sk"),
     (constant::SOCK_SOCKET, "sock", "sk_socket"),
     (constant::SOCK_ERROR, "sock", "sk_err"),
+    (constant::INET_SOURCE_PORT, "inet_sock", "inet_sport"),
     (constant::SOCKET_FILE, "socket", "file"),
     (constant::TASK_PID, "task_struct", "pid"),
     (constant::TASK_TGID, "task_struct", "tgid"),

@@ -108,6 +108,8 @@ pub(super) struct Uprobes {
     due: BTreeMap<(u64, u32), ()>,
     listed_ms: Option<u64>,
     files: HashMap<FileKey, FileState>,
+    /// Processes with unobserved TLS, and whether each has been scanned since.
+    unseen_tls: HashMap<u32, bool>,
     /// Number of files being analyzed.
     waiting: usize,
     is_full: bool,
@@ -158,6 +160,7 @@ impl Uprobes {
             due: BTreeMap::new(),
             listed_ms: None,
             files: HashMap::new(),
+            unseen_tls: HashMap::new(),
             waiting: 0,
             is_full: false,
             unseen_go: 0,
@@ -198,9 +201,38 @@ impl Uprobes {
     /// Schedules an immediate scan of a process whose executable was skipped because it had no socket.
     pub(super) fn on_new_socket(&mut self, pid: u32, now_ms: u64) {
         if self.processes.get(&pid).is_some_and(|process| process.program.is_none()) {
-            self.due.retain(|(_, other), ()| *other != pid);
-            self.due.insert((now_ms, pid), ());
+            self.scan_at(pid, now_ms);
         }
+    }
+
+    /// Schedules an immediate scan of a process that may have loaded a TLS library since the last one.
+    pub(super) fn on_unseen_tls(&mut self, pid: u32, now_ms: u64) {
+        if self.processes.contains_key(&pid) && self.has_tls_probes(pid) != Some(true) {
+            self.unseen_tls.entry(pid).or_default();
+            self.scan_at(pid, now_ms);
+        }
+    }
+
+    pub(super) fn take_unprobeable(&mut self) -> Vec<u32> {
+        let scanned = self.unseen_tls.iter().filter(|(_, is_scanned)| **is_scanned);
+        let known: Vec<_> = scanned.filter_map(|(pid, _)| Some((*pid, self.has_tls_probes(*pid)?))).collect();
+        self.unseen_tls.retain(|pid, _| known.iter().all(|(other, _)| other != pid));
+        known.into_iter().filter(|(_, has_probes)| !has_probes).map(|(pid, _)| pid).collect()
+    }
+
+    /// Whether a process runs a file with TLS probes. `None` until all of its files have been analyzed.
+    fn has_tls_probes(&self, pid: u32) -> Option<bool> {
+        let process = self.processes.get(&pid).filter(|process| !process.files.is_empty())?;
+        process.files.iter().try_fold(false, |found, key| match self.files.get(key)? {
+            FileState::Analyzing => None,
+            FileState::Skipped => Some(found),
+            FileState::Probed(file) => Some(found || file.analysis.has_tls),
+        })
+    }
+
+    fn scan_at(&mut self, pid: u32, due_ms: u64) {
+        self.due.retain(|(_, other), ()| *other != pid);
+        self.due.insert((due_ms, pid), ());
     }
 
     /// Whether a process scan is due soon or a file is being analyzed.
@@ -264,6 +296,7 @@ impl Uprobes {
 
     fn untrack(&mut self, pid: u32) {
         self.due.retain(|(_, other), ()| *other != pid);
+        self.unseen_tls.remove(&pid);
         let Some(process) = self.processes.remove(&pid) else { return };
         if process.is_go {
             // If the eBPF programs see process exits, they have already removed the entry.
@@ -308,6 +341,7 @@ impl Uprobes {
             self.analyze(mapped, pid);
         }
         self.add_go_process(pid);
+        self.unseen_tls.entry(pid).and_modify(|is_scanned| *is_scanned = true);
     }
 
     /// Returns the files of a process that are candidates for probing.

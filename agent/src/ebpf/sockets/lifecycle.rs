@@ -37,6 +37,8 @@ pub(super) struct Lifecycle {
     flows: u64,
     /// Processes with a new socket, not yet collected.
     pub(super) new_socket_pids: Vec<u32>,
+    /// Failed connections and new UDP clients with their processes. They are collected after each poll.
+    pub(super) brief_sockets: Vec<(SocketEndpoints, u32)>,
     pub(super) unseen_tls: ProcessCounts,
     /// Events from sockets beyond the tracking limit.
     pub(super) excess: u64,
@@ -104,6 +106,9 @@ impl Lifecycle {
         if socket.pid != data.task.pid {
             socket.pid = data.task.pid;
             pipeline.owners.insert(endpoints, data.task.pid);
+            if key.peer.is_some() && socket.is_client {
+                self.brief_sockets.push((endpoints, socket.pid));
+            }
             if self.new_socket_pids.len() < NEW_SOCKET_PIDS_MAX && !self.new_socket_pids.contains(&socket.pid)
             {
                 self.new_socket_pids.push(socket.pid);

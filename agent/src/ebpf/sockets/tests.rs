@@ -88,7 +88,7 @@ impl Host {
     /// Closes a connection. `closed_locally` is whether this socket's process closed it.
     pub(super) fn end(&mut self, socket: u64, closed_locally: bool) {
         let time = self.now;
-        self.event(Event::Closed { time, socket, closed_locally, tcp_seq: 0 });
+        self.event(Event::Closed { time, socket, closed_locally, tcp_seq: 0, failed: None });
     }
 
     pub(super) fn now(&self) -> u64 {
@@ -163,7 +163,7 @@ fn the_last_bytes_of_a_connection_that_was_reset_belong_to_it() {
     host.open(101);
     host.transfer(101, 20, IoDirection::In, GET);
     let time = host.now;
-    host.event(Event::Closed { time, socket: 101, closed_locally: false, tcp_seq: 0 });
+    host.event(Event::Closed { time, socket: 101, closed_locally: false, tcp_seq: 0, failed: None });
     host.event(Event::Transfer { time, socket: 101, endpoints: reset(101), tcp_seq: 7_000, data });
     let call = host.call();
     assert_eq!((call.info.endpoints.server_port, call.record.l7_type), (801, L7Type::Session));

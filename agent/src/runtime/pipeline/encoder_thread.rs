@@ -17,6 +17,7 @@ use metaflow_wire::{BATCH_BYTES_MAX, COLUMNS_BYTES_MAX, encode_batch};
 use tokio::sync::watch;
 
 use super::OutputChunk;
+use super::brief_sockets::{BriefSockets, HeldReports, Supplemented};
 use crate::aggregate::{self, Chunk, Emitter, Input, second_of};
 use crate::delivery::sender::SharedSpool;
 use crate::delivery::spool::{Checkpoint, generation_at};
@@ -40,6 +41,7 @@ pub struct Settings {
     pub data_dir: Option<PathBuf>,
     /// Addresses of the nodes that the agent connects to.
     pub nodes: watch::Receiver<Vec<SocketAddr>>,
+    pub brief_sockets: Arc<BriefSockets>,
 }
 
 /// How often a blocked replay checks for space in the spool.
@@ -53,6 +55,7 @@ pub struct BatchEncoder {
     host: watch::Receiver<Arc<Host>>,
     /// `None` for a replay, whose connections belong to another host.
     conntrack: Option<Conntrack>,
+    held: HeldReports,
     seen_servers: watch::Sender<SeenServers>,
     metrics: Arc<Metrics>,
     flushed: Instant,
@@ -84,6 +87,7 @@ impl BatchEncoder {
             spool,
             host,
             conntrack,
+            held: HeldReports::default(),
             seen_servers,
             metrics,
             flushed: Instant::now(),
@@ -116,6 +120,8 @@ impl BatchEncoder {
                 self.wait_for_spool_space(no_wait);
             }
         }
+        let held = self.held.take_all();
+        self.accept(held, (self.settings.clock)(), false);
         let host = Arc::clone(&self.host.borrow());
         self.emitter.release_held((self.settings.clock)(), &*host);
         self.emitter.finish((self.settings.clock)());
@@ -172,12 +178,7 @@ impl BatchEncoder {
             self.emitter.set_requests(config.requests.clone());
         }
         drop_node_traffic(&mut output, &self.settings.nodes.borrow());
-        // The host inventory is held for one chunk, a fraction of a millisecond.
-        let host = Arc::clone(&self.host.borrow());
-        match &mut self.conntrack {
-            Some(conntrack) => self.emitter.accept(&mut output, now, &conntrack.wrap(&host)),
-            None => self.emitter.accept(&mut output, now, host.as_ref()),
-        }
+        self.accept(output, now, self.settings.emit.sees_processes && !end);
         if end {
             self.emitter.finish(now);
         } else {
@@ -186,6 +187,21 @@ impl BatchEncoder {
         if let Some(servers) = self.emitter.take_seen_servers(now) {
             self.seen_servers.send_replace(servers.into());
         }
+    }
+
+    /// Passes input to the emitter. With `may_hold`, flows without a process wait for the eBPF thread.
+    fn accept(&mut self, mut input: Input, now: u64, may_hold: bool) {
+        // The host inventory is held for one chunk, a fraction of a millisecond.
+        let host = Arc::clone(&self.host.borrow());
+        let Some(conntrack) = &mut self.conntrack else {
+            return self.emitter.accept(&mut input, now, host.as_ref());
+        };
+        let host = conntrack.wrap(&host);
+        let host = Supplemented(&host, &self.settings.brief_sockets);
+        if may_hold {
+            self.held.exchange(&mut input, now, &host);
+        }
+        self.emitter.accept(&mut input, now, &host);
     }
 
     /// Appends the emitter's finished batches to the spool, which assigns their sequence numbers.
