@@ -10,13 +10,13 @@ use metaflow_schema::enums::L7Protocol;
 
 use self::fields::Fields;
 use self::names::*;
-use crate::Config;
 use crate::parser::framed::{Codec, Frame, Outstanding, Probe, Scrutiny, frame_if};
 use crate::parser::operation::{Operation, key};
 use crate::parser::reader::Reader;
 use crate::parser::stream::Step;
 use crate::parser::text::{NAME_MAX, is_printable, text};
 use crate::parser::{Message, Outcome, Protocol, Request};
+use crate::{Config, Direction, Segment};
 
 pub(crate) static PROTOCOL: Protocol = Protocol {
     signatures: &[|at, byte| {
@@ -27,7 +27,8 @@ pub(crate) static PROTOCOL: Protocol = Protocol {
 
 /// Brokers reject requests of more than 100 MiB by default.
 const SIZE_MAX: u32 = 128 << 20;
-/// Smaller numbers are common within messages, so after a loss only the latest such ID marks a response.
+/// Smaller numbers are common within messages. After a loss, such an ID marks a response only if it is the
+/// latest one, and the response directly follows the client's data.
 const DISTINCT_ID_MIN: u32 = 256;
 /// Limits with room for future APIs and versions.
 const KEY_MAX: u8 = 110;
@@ -40,7 +41,11 @@ struct Kafka {
     /// A response has only a correlation ID, and its layout depends on the request.
     outstanding: Outstanding<Api>,
     last_id: u32,
+    /// Whether the server has sent anything, seen or lost, before the next response.
     has_responded: bool,
+    was_client_last: bool,
+    /// Whether this segment is the server's first since the client's, with nothing lost before it.
+    begins_turn: bool,
     /// A client that names itself does so in every request.
     has_client_id: bool,
     /// The topic of the last fetch that had one. Within a fetch session, requests list only what has changed.
@@ -70,7 +75,8 @@ impl Codec for Kafka {
         }
         if !from_client {
             let id = reader.u32_be()?;
-            let is_plausible = !self.has_responded || id >= DISTINCT_ID_MIN || id == self.last_id;
+            let is_latest = self.begins_turn && id == self.last_id;
+            let is_plausible = !self.has_responded || id >= DISTINCT_ID_MIN || is_latest;
             let is_expected = is_plausible && self.outstanding.contains(id);
             return frame_if(scrutiny == Scrutiny::InSync || is_expected, size + 4);
         }
@@ -92,6 +98,16 @@ impl Codec for Kafka {
             _ => false,
         };
         frame_if(is_valid, size + 4)
+    }
+
+    fn start_segment(&mut self, segment: &Segment<'_>) {
+        let is_client = segment.direction == Direction::ToServer;
+        self.begins_turn = std::mem::replace(&mut self.was_client_last, is_client) && !is_client;
+    }
+
+    fn lose_sync(&mut self, from_client: bool, _: &mut Vec<Message>) {
+        self.has_responded |= !from_client;
+        self.begins_turn = false;
     }
 
     fn frame(&mut self, config: &Config, frame: &Frame<'_>, out: &mut Vec<Message>) -> Option<()> {
