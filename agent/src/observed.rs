@@ -8,7 +8,7 @@
 //! * [`Budget`] limits the total bytes and CPU time that parsing one file takes.
 //! * [`elf`] parses executables and libraries within a budget, and [`go_functions`] Go's function table.
 //! * [`proc`] reads `/proc/PID`, and [`cgroup`] the cgroup of a container.
-//! * [`jvm`] requests a perf map from a JVM.
+//! * [`jvm`] makes a JVM write its perf map or load the Java agent.
 //! * [`logs`] finds log files in directories that other users can write to.
 //! * Calls that a process can block run on a helper thread, with a timeout (`timeout`).
 //!

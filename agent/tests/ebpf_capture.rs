@@ -12,6 +12,8 @@ mod grpc;
 mod guarded;
 #[path = "ebpf_capture/hook_modes.rs"]
 mod hook_modes;
+#[path = "ebpf_capture/java.rs"]
+mod java;
 #[path = "ebpf_capture/long_transfers.rs"]
 mod long_transfers;
 #[path = "ebpf_capture/programs.rs"]

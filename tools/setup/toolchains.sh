@@ -16,7 +16,8 @@ TEST_PACKAGES=(
     faketime iproute2 nftables procps
     # Programs that the tests observe, and their build dependencies.
     android-libboringssl-dev default-jdk-headless dnsmasq-base golang-go golang-github-lib-pq-dev
-    golang-google-grpc-dev libssl-dev nodejs openssl python3-pymysql python3-redis
+    golang-google-grpc-dev libnetty-java libssl-dev libtomcat10-embed-java libtomcat10-java nodejs openssl
+    python3-pymysql python3-redis
 )
 TEST_SERVERS=(nginx redis postgresql haproxy mariadb)
 # Go versions tested in addition to Debian's: the latest and an intermediate one.

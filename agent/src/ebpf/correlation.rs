@@ -11,10 +11,12 @@
 //! which is what separates consecutive requests on a thread. Where coroutines are visible (goroutines, tokio
 //! tasks), they take the place of threads, and a new one inherits its creator's ID. Tokio tasks also pass
 //! requests on through queues (`tokio_tasks`), and threads hand them to pools (`thread_pools`) or to
-//! workers and asyncio tasks that respond themselves (`responders`).
+//! workers and asyncio tasks that respond themselves (`responders`). The Java agent states the request of
+//! each call (`declarations`).
 //!
 //! The [`Correlator`] knows nothing about parsing or the socket table. It sees one [`Connection`] at a time.
 
+mod declarations;
 mod event_loops;
 mod links;
 mod responders;
@@ -26,6 +28,7 @@ use metaflow_protocols::{BoxedRequestRecord, RequestRecord, is_multiplexed, is_s
 use metaflow_schema::enums::{L7Protocol, L7Type, ObservationPoint};
 use rustc_hash::FxHashMap;
 
+pub(super) use self::declarations::Declarations;
 use self::event_loops::EventLoops;
 pub(super) use self::event_loops::Evidence;
 pub(super) use self::links::{Connection, Link, RequestLinks, SocketLinks};
@@ -54,6 +57,8 @@ pub(super) struct Transfer {
     pub(super) begins: Option<bool>,
     /// Whether the bytes only manage the connection and belong to no request.
     pub(super) is_control: bool,
+    /// The link that the runtime has declared for them.
+    pub(super) declared: Option<Link>,
 }
 
 /// A connection being established: its process and the correlation ID that it is for (0 if none).
@@ -206,7 +211,13 @@ impl Correlator {
         let Transfer { time, task, is_turn, begins, .. } = transfer;
         let thread = self.threads.at(task);
         thread.has_written = true;
+        // One write may hold the streams of several requests.
+        let declared = transfer.declared.filter(|_| begins.is_none());
         let begins = begins.unwrap_or_else(|| is_turn || !is_sequential(socket.protocol));
+        if let Some(link) = declared {
+            socket.links.link = if begins { link } else { socket.links.link };
+            return;
+        }
         if begins && task.coroutine == 0 {
             thread.responder.on_call(task, socket);
         }

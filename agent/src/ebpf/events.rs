@@ -3,12 +3,14 @@
 #![expect(unsafe_code, reason = "records are read as the struct that the kernel side wrote")]
 
 pub mod host;
+#[cfg(test)]
+mod tests;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 pub(crate) use bpf_abi::sampled_slot;
 pub use bpf_abi::{Counts, LOST_MAX, rank, source};
-use bpf_abi::{FIELD_NAME, FIELD_VALUE, FieldText, Header, flag, kind};
+use bpf_abi::{FIELD_NAME, FIELD_VALUE, FieldText, Header, flag, java, kind};
 
 use metaflow_protocols::{HeaderField, Transport};
 
@@ -137,6 +139,16 @@ pub enum Event<'a> {
         act: ContextAction,
         context: u64,
     },
+    /// The Java agent states which request a thread's next write is for.
+    Declared {
+        task: Task,
+        declaration: Declaration,
+    },
+    /// The TLS session with the same ID as this socket uses it.
+    Layered {
+        task: Task,
+        socket: u64,
+    },
     /// A thread woke another thread in its process.
     Woke {
         time: u64,
@@ -243,6 +255,8 @@ impl Event<'_> {
             Self::UnixPath { .. }
             | Self::Ciphertext { .. }
             | Self::Context { .. }
+            | Self::Declared { .. }
+            | Self::Layered { .. }
             | Self::Cut { .. }
             | Self::Spawn { .. }
             | Self::HandOver { .. }
@@ -253,6 +267,17 @@ impl Event<'_> {
             | Self::Exec { .. } => None,
         }
     }
+}
+
+/// The content of [`Event::Declared`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Declaration {
+    /// The socket on which the request is pending, or 0 if the write is for no request.
+    pub served_socket: u64,
+    /// Whether the thread got the request from another, or serves several at once.
+    pub is_inherited: bool,
+    /// Whether it applies to the datagrams of a name lookup instead of to one write.
+    pub is_lookup: bool,
 }
 
 /// A tokio task's action, which determines the meaning of `other` in [`Event::TaskAction`].
@@ -342,17 +367,15 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
         kind::CONTEXT_EXIT => context(ContextAction::Leaves),
         kind::CONTEXT_CREATE => context(ContextAction::Creates),
         kind::CONTEXT_FREE => context(ContextAction::Frees),
+        kind::DECLARED => Ok(Event::Declared { task, declaration: declaration(socket, length) }),
+        kind::LAYERED => Ok(Event::Layered { task, socket }),
         kind::OPENED => {
             let is_client = header.flags & flag::CLIENT != 0;
             Ok(Event::Opened { time, socket, endpoints: endpoints(&header)?, is_client })
         }
         kind::CONNECTING => Ok(Event::Connecting { time, socket, task }),
         kind::CLOSED if header.family == AF_UNIX => Ok(Event::UnixEnded { time, socket }),
-        kind::CLOSED => {
-            let closed_locally = header.flags & flag::CLOSED_HERE != 0;
-            let failed = (header.flags & flag::CLIENT != 0).then(|| endpoints(&header)).transpose()?;
-            Ok(Event::Closed { time, socket, closed_locally, tcp_seq, failed })
-        }
+        kind::CLOSED => closed(&header),
         kind::COUNTED => {
             let counts = counts(rest).ok_or(RecordError::Truncated)?;
             let error = rest.get(size_of::<Counts>()..).and_then(<[u8]>::first_chunk);
@@ -379,6 +402,17 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
         kind::EXEC => Ok(Event::Exec { task }),
         _ => Err(RecordError::UnknownKind),
     }
+}
+
+fn closed(header: &Header) -> Result<Event<'static>, RecordError> {
+    let Header { time_ns: time, socket, tcp_seq, flags, .. } = *header;
+    let failed = (flags & flag::CLIENT != 0).then(|| endpoints(header)).transpose()?;
+    Ok(Event::Closed { time, socket, closed_locally: flags & flag::CLOSED_HERE != 0, tcp_seq, failed })
+}
+
+fn declaration(served_socket: u64, flags: u32) -> Declaration {
+    let [is_inherited, is_lookup] = [java::IS_INHERITED, java::IS_LOOKUP].map(|flag| flags & flag != 0);
+    Declaration { served_socket, is_inherited, is_lookup }
 }
 
 /// The PID of a transfer whose bytes cannot be read because it used io_uring or splice.
@@ -445,142 +479,5 @@ fn unix_end(header: &Header) -> UnixSocketInfo {
         inode: number(header.local.last_chunk()),
         peer_pid: header.peer_pid,
         is_client: (is(flag::CLIENT) != is(flag::SERVER)).then_some(is(flag::CLIENT)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn header(kind: u8) -> Header {
-        let mut local = [0; 16];
-        let mut remote = [0; 16];
-        local[..4].copy_from_slice(&[127, 0, 0, 1]);
-        remote[..4].copy_from_slice(&[10, 0, 0, 9]);
-        Header {
-            time_ns: 5,
-            entered_ns: 3,
-            socket: 77,
-            coroutine: 6,
-            length: 10,
-            captured: 4,
-            pid: 1,
-            thread: 2,
-            tcp_seq: 1_000,
-            local_port: 80,
-            remote_port: 5_000,
-            kind,
-            flags: 0,
-            family: AF_INET,
-            protocol: IPPROTO_TCP,
-            peer_pid: 0,
-            local,
-            remote,
-        }
-    }
-
-    fn bytes(header: &Header, payload: &[u8]) -> Vec<u8> {
-        // SAFETY: a header has no padding (its size is asserted), so all its bytes are initialized.
-        let head = unsafe {
-            std::slice::from_raw_parts(std::ptr::from_ref(header).cast::<u8>(), size_of::<Header>())
-        };
-        [head, payload].concat()
-    }
-
-    #[test]
-    fn a_transfer_has_ends_and_payload() {
-        let record = bytes(&header(kind::SEND), b"abcdXXXX");
-        let Ok(Event::Transfer { time, socket, endpoints, tcp_seq, data }) = read(&record) else { panic!() };
-        assert_eq!((time, socket, tcp_seq), (5, 77, 1_000));
-        assert_eq!(
-            (endpoints.local.to_string(), endpoints.remote.to_string()),
-            ("127.0.0.1:80".into(), "10.0.0.9:5000".into())
-        );
-        let task = Task { pid: 1, thread: 2, coroutine: 6 };
-        assert_eq!(data, Data { io_direction: IoDirection::Out, task, length: 10, payload: b"abcd" });
-    }
-
-    #[test]
-    fn mapped_address_becomes_ipv4() {
-        let mut header = header(kind::RECEIVE);
-        header.family = AF_INET6;
-        header.local = Ipv4Addr::new(127, 0, 0, 1).to_ipv6_mapped().octets();
-        header.remote = Ipv6Addr::LOCALHOST.octets();
-        let record = bytes(&header, b"abcd");
-        let Ok(Event::Transfer { endpoints, .. }) = read(&record) else { panic!() };
-        assert_eq!(
-            (endpoints.local.to_string(), endpoints.remote.to_string()),
-            ("127.0.0.1:80".into(), "[::1]:5000".into())
-        );
-    }
-
-    #[test]
-    fn unix_endpoint_is_its_kernel_address() {
-        let mut header = header(kind::SEND);
-        (header.family, header.protocol) = (AF_UNIX, 0);
-        (header.peer_pid, header.flags) = (9, flag::CLIENT);
-        let address = |first: u64, second: u64| {
-            let mut bytes = [0; 16];
-            bytes[..8].copy_from_slice(&first.to_ne_bytes());
-            bytes[8..].copy_from_slice(&second.to_ne_bytes());
-            bytes
-        };
-        (header.local, header.remote) = (address(0xffff_8881_0000_0040, 77), address(0x30, 0));
-        header.local_port = 0;
-        let record = bytes(&header, b"abcd");
-        let Ok(Event::UnixTransfer { socket, endpoints, end, data, .. }) = read(&record) else { panic!() };
-        assert_eq!((socket, endpoints.transport, data.payload), (77, Transport::Unix, &b"abcd"[..]));
-        assert_eq!(endpoints.local.ip(), IpAddr::V6(Ipv6Addr::from(0xffff_8881_0000_0040_u128)));
-        assert_eq!(endpoints.remote.ip(), IpAddr::V6(Ipv6Addr::from(0x30_u128)));
-        assert_eq!(end, UnixSocketInfo { inode: 77, peer_pid: 9, is_client: Some(true) });
-        header.kind = kind::CLOSED;
-        assert!(matches!(read(&bytes(&header, b"")), Ok(Event::UnixEnded { socket: 77, .. })));
-        header.kind = kind::NAMED;
-        assert_eq!(read(&bytes(&header, b"/run")), Ok(Event::UnixPath { socket: 77, path: b"/run" }));
-    }
-
-    #[test]
-    fn header_fields_are_complete_or_missing() {
-        let field = |name: &str, value: &str| {
-            let lengths = [name.len() as u32, value.len() as u32].map(u32::to_ne_bytes).concat();
-            let text = |text: &str, capacity: usize| {
-                let mut bytes = text.as_bytes()[..text.len().min(capacity)].to_vec();
-                bytes.resize(capacity, 0);
-                bytes
-            };
-            [lengths, text(name, FIELD_NAME), text(value, FIELD_VALUE)].concat()
-        };
-        let long = "x".repeat(200);
-        let payload = [field(":path", "/a"), field(&long, ""), field("a", &long), field("", "b")].concat();
-        let mut header = header(kind::FIELDS_WRITTEN);
-        (header.length, header.captured) = (7, payload.len() as u32);
-        let record = bytes(&header, &[&payload[..], &[9; 500]].concat());
-        let Ok(Event::Fields { io_direction: IoDirection::Out, stream: 7, fields: bytes, .. }) =
-            read(&record)
-        else {
-            panic!()
-        };
-        let found: Vec<_> = fields(bytes).map(|field| (field.name, field.value, field.length)).collect();
-        let expected = [
-            (Some(&b":path"[..]), Some(&b"/a"[..]), 7),
-            (None, Some(b""), 200),
-            (Some(b"a"), None, 201),
-            (None, Some(b"b"), 1),
-        ];
-        assert_eq!(found, expected);
-    }
-
-    #[test]
-    fn invalid_records_are_rejected() {
-        let check = |change: &dyn Fn(&mut Header), expected: RecordError| {
-            let mut header = header(kind::SEND);
-            change(&mut header);
-            assert_eq!(read(&bytes(&header, b"abcd")), Err(expected));
-        };
-        check(&|header| header.kind = 99, RecordError::UnknownKind);
-        check(&|header| header.family = 3, RecordError::UnknownKind);
-        check(&|header| header.protocol = 132, RecordError::UnknownKind);
-        check(&|header| header.captured = 5, RecordError::Truncated);
-        assert_eq!(read(&[0; 40]), Err(RecordError::Truncated));
     }
 }

@@ -33,8 +33,8 @@ pub use self::costs::{ProgramCost, RunTimeMeter, VerifierStats, program_costs};
 
 use self::btf::Types;
 use self::capability::{
-    ALL_LOST, GO, GO_FIRST, GO_FIRST_LOST, GO_LOST, IO_URING, IO_URING_LOST, PYTHON, PYTHON_LOST, RUST,
-    RUST_LOST, TLS, TLS_LOST, TOKIO, TOKIO_LOST, explain,
+    ALL_LOST, GO, GO_FIRST, GO_FIRST_LOST, GO_LOST, IO_URING, IO_URING_LOST, JAVA, JAVA_LOST, PYTHON,
+    PYTHON_LOST, RUST, RUST_LOST, TLS, TLS_LOST, TOKIO, TOKIO_LOST, explain,
 };
 pub use self::loopback::Loopback;
 use self::maps::{sum, take_map};
@@ -76,6 +76,8 @@ pub struct Settings {
     pub only_processes: Vec<String>,
     /// The executables of processes with these names are not probed, nor are the libraries in them.
     pub excluded_processes: Vec<String>,
+    /// The Java agent is loaded into JVMs with these names.
+    pub java_agent: Vec<String>,
     /// Whether to probe TLS libraries for plaintext.
     pub tls: bool,
     /// The first mechanism to try.
@@ -92,6 +94,7 @@ impl Default for Settings {
             only_listed: false,
             only_processes: Vec::new(),
             excluded_processes: Vec::new(),
+            java_agent: Vec::new(),
             tls: true,
             first_hook_mode: HookMode::SocketLayer,
         }
@@ -110,6 +113,7 @@ impl Settings {
             only_ports,
             only_processes,
             excluded_processes,
+            java_agent,
         } = config;
         let default = Self::default();
         Self {
@@ -120,6 +124,7 @@ impl Settings {
             only_listed: !only_processes.is_empty(),
             only_processes: only_processes.clone(),
             excluded_processes: excluded_processes.clone(),
+            java_agent: java_agent.clone(),
             tls: *tls,
             first_hook_mode: default.first_hook_mode,
         }
@@ -251,8 +256,14 @@ impl Probes {
         report.push(Capability { name: IO_URING, problem, lost: IO_URING_LOST });
         probes.attach_threads(&btf.library, &mut report);
         probes.load_wakes(&btf.library, &mut report);
-        let inside =
-            [(TLS, TLS_LOST), (GO, GO_LOST), (TOKIO, TOKIO_LOST), (RUST, RUST_LOST), (PYTHON, PYTHON_LOST)];
+        let inside = [
+            (TLS, TLS_LOST),
+            (GO, GO_LOST),
+            (TOKIO, TOKIO_LOST),
+            (RUST, RUST_LOST),
+            (PYTHON, PYTHON_LOST),
+            (JAVA, JAVA_LOST),
+        ];
         for ((name, lost), problem) in inside.into_iter().zip(problems) {
             report.push(Capability { name, problem, lost });
         }
@@ -261,12 +272,12 @@ impl Probes {
         (Some(probes), report)
     }
 
-    /// The second value holds the reasons why uprobes fail for TLS libraries, Go, tokio, rustls and Python.
+    /// The second value holds the reasons why each group of uprobes fails ([`Uprobes::load`]).
     fn load(
         settings: &Settings,
         hook_mode: HookMode,
         btf: &KernelTypes,
-    ) -> Result<(Self, [Option<String>; 5]), String> {
+    ) -> Result<(Self, [Option<String>; 6]), String> {
         let by_address = hook_mode != HookMode::SocketLayer;
         let constants = Types::parse(&btf.bytes)
             .and_then(|types| constants::constants(&types, settings, std::process::id(), by_address))
@@ -286,7 +297,7 @@ impl Probes {
         tracepoints::load(&mut ebpf, hook_mode, &btf.library)?;
         let (uprobes, problems) = match Uprobes::load(&mut ebpf, settings) {
             Ok((uprobes, problems)) => (Some(uprobes), problems),
-            Err(problem) => (None, [(); 5].map(|()| Some(problem.clone()))),
+            Err(problem) => (None, [(); 6].map(|()| Some(problem.clone()))),
         };
         let transfers = tracepoints::transfers(&mut ebpf, hook_mode)?;
         set_rules(&mut ebpf)?;

@@ -166,6 +166,8 @@ impl Sockets {
                 self.tls.on_ciphertext(pipeline, entered, session, &data)
             }
             Event::Context { task, act, context } => pipeline.correlator.on_context(task, act, context),
+            Event::Declared { task, declaration } => pipeline.declare(task, declaration),
+            Event::Layered { task, socket } => self.tls.on_layered(pipeline, task.pid, socket),
             Event::Buffered { time, session, data } => self.tls.buffered(pipeline, time, session, &data, out),
             Event::Opened { time, socket, endpoints, is_client } => {
                 self.lifecycle.on_opened(pipeline, time, socket, endpoints, is_client, out)
@@ -459,6 +461,8 @@ impl Sockets {
         }
         let Some(socket) = self.pipeline.sockets.get_mut(&key) else { return };
         if socket.is_tls {
+            // The plaintext has its own.
+            self.pipeline.declarations.remove(data.task);
             socket.unseen_tls.transfer(data.io_direction);
             socket.records.on_transfer(tcp_seq, data);
             if !is_out {
@@ -502,6 +506,7 @@ impl Sockets {
 
     fn on_thread_exit(&mut self, task: Task) {
         self.tls.remove_thread(task.thread);
+        self.pipeline.declarations.remove(task);
         self.pipeline.correlator.on_thread_exit(task);
         if task.thread == task.pid {
             self.pipeline.overload.on_program_end(task.pid);

@@ -10,7 +10,6 @@ use rustix::{fs::getxattr, io::Errno};
 use super::{proc, resolve::Node};
 
 pub(super) const READ: u32 = 4;
-pub(super) const WRITE: u32 = 2;
 /// For a directory this is the permission to search it.
 pub(super) const EXECUTE: u32 = 1;
 
@@ -34,6 +33,7 @@ pub(super) enum User {
     Superuser,
     Regular {
         uid: u32,
+        /// The primary group is last.
         groups: Vec<u32>,
     },
     /// A set-user-ID or set-group-ID program, or one with mixed IDs. A less privileged user may have chosen
@@ -84,7 +84,7 @@ impl User {
         }
     }
 
-    /// `permission` is [`READ`], [`WRITE`] or [`EXECUTE`].
+    /// `permission` is [`READ`] or [`EXECUTE`].
     pub(super) fn may(&self, permission: u32, node: &Node) -> bool {
         let [owner, group, other] = [6, 3, 0].map(|shift| (node.mode >> shift) & permission != 0);
         match self {

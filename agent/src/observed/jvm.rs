@@ -1,99 +1,258 @@
-//! The client side of HotSpot's attach mechanism, for the one command that writes a perf map.
+//! The client side of HotSpot's attach mechanism, for two commands: writing a perf map and loading an agent.
 //!
 //! This is the only code that writes to an observed process or its directories, and it runs only with
-//! `profile.jvm_attach`. A process can pretend to be a JVM, so the agent creates a file only where that
-//! process could, and sends the command only to the process itself. The response is not read.
+//! `profile.jvm_attach` or `ebpf.java_agent`. A process can pretend to be a JVM, so the agent does all of it as
+//! that process's user, and sends commands only to the process itself. No call waits for the JVM.
 
-use std::{fs, io, os::unix::fs::OpenOptionsExt as _, sync::Arc};
+use std::{
+    fs,
+    io::{self, Read as _, Write as _},
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    sync::Arc,
+};
 
 use rustix::{
     fs::FileType,
     net::sockopt::socket_peercred,
-    process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
+    process::{Gid, Pid, PidfdFlags, Signal, Uid, geteuid, pidfd_open, pidfd_send_signal},
+    thread::{self, CapabilitySet, CapabilitySets},
 };
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::{
     Root,
-    access::{EXECUTE, WRITE},
+    access::User,
     proc,
     resolve::{Node, Resolved},
     run,
 };
 
-/// The protocol version, the operation and its three arguments.
-const COMMAND: &[u8] = b"1\0jcmd\0Compiler.perfmap\0\0\0";
 /// SIGQUIT in the signal masks of `/proc/PID/status`.
 const QUIT_MASK: u64 = 1 << 2;
+/// The name that the Java agent's manifest expects.
+const JAR: &str = "agent.jar";
+/// The whole response to a successful `load`.
+const LOADED: &[u8] = b"0\nreturn code: 0\n";
+/// Enough for the reason of a failure.
+const RESPONSE_BYTES_MAX: usize = 512;
 
-/// The file that makes a JVM treat SIGQUIT as a request to attach. It is removed when this is dropped.
+/// Gets one JVM to listen for commands.
+#[derive(Debug, Default)]
+pub(crate) struct Attach {
+    /// A JVM that refuses to be attached prints a thread dump for each signal, so it gets only one.
+    pub(crate) is_signaled: bool,
+    /// The file that makes a JVM treat SIGQUIT as a request to attach.
+    trigger: Option<Temporary>,
+}
+
+/// A connection to a JVM, for one command.
+pub(crate) struct Jvm {
+    root: Root,
+    socket: Socket,
+}
+
+/// An agent that a JVM is loading.
+pub(crate) struct AgentLoad {
+    socket: Socket,
+    response: Vec<u8>,
+    _directory: Temporary,
+}
+
+/// An entry in a process's `/tmp`: a file, or a directory with [`JAR`]. It is removed when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Trigger {
-    pid: u32,
-    directory: Arc<Node>,
+struct Temporary {
+    root: Root,
+    parent: Arc<Node>,
     name: String,
 }
 
-impl Drop for Trigger {
-    fn drop(&mut self) {
-        let (directory, name) = (Arc::clone(&self.directory), std::mem::take(&mut self.name));
-        // An empty file that remains does no harm.
-        run(self.pid, move || fs::remove_file(format!("{}/{name}", directory.path())).ok()).ok();
+/// Whether a process with these mapped files is HotSpot. OpenJ9 also has a `libjvm.so`, but it answers SIGQUIT
+/// by pausing and writing a dump file.
+pub(crate) fn is_hotspot<'a>(mut names: impl Iterator<Item = &'a str> + Clone) -> bool {
+    names.clone().any(|name| name == "libjvm.so") && !names.any(|name| name.starts_with("libj9vm"))
+}
+
+impl Attach {
+    /// Connects to a JVM. If it does not listen yet, signals it to, and returns `None`.
+    pub(crate) fn connect(&mut self, pid: u32) -> io::Result<Option<Jvm>> {
+        let (root, own_pid) = (Root::of(pid)?, proc::own_pid(pid));
+        if let Some(socket) = as_user(&root, move |root| connect(root, own_pid))? {
+            self.trigger = None;
+            return Ok(Some(Jvm { root, socket }));
+        }
+        if !self.is_signaled {
+            self.start_listener(&root, own_pid)?;
+        }
+        Ok(None)
     }
-}
 
-/// Makes the JVM write `/tmp/perf-PID.map`. Returns false if it does not listen for commands.
-pub(crate) fn request_perf_map(root: &Root, own_pid: u32) -> io::Result<bool> {
-    let root = root.clone();
-    run(root.pid, move || {
-        let Resolved { node, is_reachable } = match root.resolve(format!("/tmp/.java_pid{own_pid}").as_ref())
-        {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            result => result?,
-        };
-        let is_socket = FileType::from_raw_mode(node.mode) == FileType::Socket;
-        if !is_reachable || !is_socket || root.user.uid() != Some(node.uid) {
-            return Err(io::Error::other("its attach socket is not its own"));
-        }
-        let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
-        match socket.connect(&SockAddr::unix(node.path())?) {
-            // An earlier JVM with this PID left the socket behind.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => return Ok(false),
-            result => result?,
-        }
-        if socket_peercred(&socket)?.pid.as_raw_nonzero().get().cast_unsigned() != root.pid {
-            return Err(io::Error::other("another process listens on its attach socket"));
-        }
-        socket.send_with_flags(COMMAND, libc::MSG_NOSIGNAL).map(|_| true)
-    })?
-}
+    pub(crate) fn give_up(&mut self) {
+        self.trigger = None;
+    }
 
-/// Signals the JVM to listen for commands. Returns `None` if the signal could terminate the process: it is
-/// still starting, was started with `-Xrs`, or is another program that embeds a JVM.
-pub(crate) fn start_listener(root: &Root, own_pid: u32) -> io::Result<Option<Trigger>> {
-    let root = root.clone();
-    run(root.pid, move || {
+    /// Does nothing if the signal could terminate the process: it is still starting, was started with `-Xrs`,
+    /// or is another program that embeds a JVM.
+    fn start_listener(&mut self, root: &Root, own_pid: u32) -> io::Result<()> {
         let pid = root.pid;
         // Opened before the checks, so that a process that reuses the PID cannot get the signal.
         let process = Pid::from_raw(pid.cast_signed()).ok_or(io::ErrorKind::NotFound)?;
         let process = pidfd_open(process, PidfdFlags::empty())?;
         let is_java = proc::link(pid, "exe").is_some_and(|program| program.ends_with("java"));
         if !is_java || !proc::text(pid, "status", 64 << 10).is_some_and(|status| handles_quit(&status)) {
-            return Ok(None);
+            return Ok(());
         }
-        let Resolved { node, is_reachable } = root.resolve("/tmp".as_ref())?;
-        if !is_reachable || !root.user.may(WRITE, &node) || !root.user.may(EXECUTE, &node) {
-            return Err(io::Error::other("it may not write to its /tmp"));
+        let trigger = Temporary::new(root, format!(".attach_pid{own_pid}"))?;
+        let path = trigger.path();
+        as_user(root, move |_| {
+            // An agent that was killed may have left the file.
+            fs::remove_file(&path).ok();
+            create(&path)?;
+            Ok(pidfd_send_signal(&process, Signal::QUIT)?)
+        })?;
+        (self.is_signaled, self.trigger) = (true, Some(trigger));
+        Ok(())
+    }
+}
+
+impl Jvm {
+    /// Makes it write `/tmp/perf-PID.map`. The response is not read.
+    pub(crate) fn request_perf_map(self) -> io::Result<()> {
+        self.send(["jcmd", "Compiler.perfmap", "", ""])
+    }
+
+    /// Makes it load a Java agent, whose argument is the private directory that it is in.
+    pub(crate) fn load_agent(self, jar: &'static [u8]) -> io::Result<AgentLoad> {
+        let directory = Temporary::new(&self.root, format!(".metaflow-{:016x}", fastrand::u64(..)))?;
+        let path = directory.path();
+        as_user(&self.root, move |_| {
+            fs::DirBuilder::new().mode(0o700).create(&path)?;
+            create(&format!("{path}/{JAR}"))?.write_all(jar)
+        })?;
+        let name = &directory.name;
+        self.send(["load", "instrument", "false", &format!("/tmp/{name}/{JAR}=/tmp/{name}")])?;
+        Ok(AgentLoad { socket: self.socket, response: Vec::new(), _directory: directory })
+    }
+
+    /// Sends the protocol version, an operation and its three arguments.
+    fn send(&self, command: [&str; 4]) -> io::Result<()> {
+        let message = format!("1\0{}\0", command.join("\0"));
+        self.socket.send_with_flags(message.as_bytes(), libc::MSG_NOSIGNAL).map(drop)
+    }
+}
+
+impl AgentLoad {
+    /// False while the JVM has not responded. Fails if the agent did.
+    pub(crate) fn has_started(&mut self) -> io::Result<bool> {
+        let rest = RESPONSE_BYTES_MAX - self.response.len();
+        match (&self.socket).take(rest as u64).read_to_end(&mut self.response) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
+            Err(error) => Err(error),
+            Ok(_) if self.response == LOADED => Ok(true),
+            Ok(_) => {
+                let response = String::from_utf8_lossy(&self.response);
+                Err(io::Error::other(format!(
+                    "it responded {response:?}, and its output may have the reason"
+                )))
+            }
         }
-        let name = format!(".attach_pid{own_pid}");
-        let path = format!("{}/{name}", node.path());
-        // An agent that was killed may have left the file. Neither call follows links.
-        fs::remove_file(&path).ok();
-        fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
-        let trigger = Trigger { pid, directory: Arc::new(node), name };
-        pidfd_send_signal(&process, Signal::QUIT)?;
-        Ok(Some(trigger))
+    }
+}
+
+impl Temporary {
+    fn new(root: &Root, name: String) -> io::Result<Self> {
+        let copy = root.clone();
+        match run(root.pid, move || copy.resolve("/tmp".as_ref()))?? {
+            Resolved { node, is_reachable: true } => {
+                Ok(Self { root: root.clone(), parent: node.into(), name })
+            }
+            Resolved { .. } => Err(io::Error::other("it may not use its /tmp")),
+        }
+    }
+
+    /// Valid while this exists.
+    fn path(&self) -> String {
+        format!("{}/{}", self.parent.path(), self.name)
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        let (path, parent) = (self.path(), Arc::clone(&self.parent));
+        let remove = move |_: &Root| {
+            let _open = parent;
+            fs::remove_file(&path).or_else(|_| {
+                fs::remove_file(format!("{path}/{JAR}")).ok();
+                fs::remove_dir(&path)
+            })
+        };
+        // A small file that remains does no harm.
+        as_user(&self.root, remove).ok();
+    }
+}
+
+/// Runs `action` on a new thread that has the user and groups of a process, and no capabilities. A JVM accepts
+/// commands only from its own user, and the kernel then checks each access as it would for the JVM.
+fn as_user<T: Send + 'static>(
+    root: &Root,
+    action: impl FnOnce(&Root) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let root = root.clone();
+    run(root.pid, move || {
+        let thread = std::thread::Builder::new().name("attach".to_owned()).spawn(move || {
+            become_user(&root.user)?;
+            action(&root)
+        });
+        thread?.join().map_err(|_| io::Error::other("the attach thread panicked"))?
     })?
+}
+
+/// Changes only this thread's effective IDs, so that the user still cannot signal it.
+fn become_user(user: &User) -> io::Result<()> {
+    let (uid, groups) = match user {
+        User::Superuser => (0, &[0][..]),
+        User::Regular { uid, groups } => (*uid, &groups[..]),
+        User::Unknown => return Err(io::Error::other("it is a set-user-ID program, or its user is unknown")),
+    };
+    let (uid, groups) =
+        (Uid::from_raw(uid), groups.iter().map(|gid| Gid::from_raw(*gid)).collect::<Vec<_>>());
+    if uid != geteuid() {
+        thread::set_thread_groups(&groups)
+            .and_then(|()| thread::set_thread_res_gid(None, groups.last().copied(), None))
+            .and_then(|()| thread::set_thread_res_uid(None, uid, None))
+            .map_err(|_| io::Error::other("acting as its user requires CAP_SETUID and CAP_SETGID"))?;
+    }
+    let none = CapabilitySet::empty();
+    Ok(thread::set_capabilities(
+        None,
+        CapabilitySets { effective: none, permitted: none, inheritable: none },
+    )?)
+}
+
+/// Does not follow a link.
+fn create(path: &str) -> io::Result<fs::File> {
+    fs::File::options().write(true).create_new(true).mode(0o600).open(path)
+}
+
+/// Returns `None` if the JVM does not listen for commands.
+fn connect(root: &Root, own_pid: u32) -> io::Result<Option<Socket>> {
+    let Resolved { node, is_reachable } = match root.resolve(format!("/tmp/.java_pid{own_pid}").as_ref()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        result => result?,
+    };
+    let is_socket = FileType::from_raw_mode(node.mode) == FileType::Socket;
+    if !is_reachable || !is_socket || root.user.uid() != Some(node.uid) {
+        return Err(io::Error::other("its attach socket is not its own"));
+    }
+    let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+    match socket.connect(&SockAddr::unix(node.path())?) {
+        // An earlier JVM with this PID left the socket behind.
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => return Ok(None),
+        result => result?,
+    }
+    if socket_peercred(&socket)?.pid.as_raw_nonzero().get().cast_unsigned() != root.pid {
+        return Err(io::Error::other("another process listens on its attach socket"));
+    }
+    Ok(Some(socket))
 }
 
 fn handles_quit(status: &str) -> bool {

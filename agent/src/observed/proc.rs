@@ -30,6 +30,16 @@ pub(crate) fn has_thread(pid: u32, thread: u32) -> bool {
     fs::exists(format!("/proc/{pid}/task/{thread}")).unwrap_or(false)
 }
 
+/// A process's PID in its own namespace, which runtimes use in file names.
+pub(crate) fn own_pid(pid: u32) -> u32 {
+    text(pid, "status", 64 << 10).as_deref().and_then(innermost_pid).unwrap_or(pid)
+}
+
+fn innermost_pid(status: &str) -> Option<u32> {
+    let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
+    line.split_ascii_whitespace().last()?.parse().ok()
+}
+
 /// The first `bytes_max` bytes of a file.
 pub(crate) fn bytes(pid: u32, name: &'static str, bytes_max: u64) -> Option<Vec<u8>> {
     let read = move || read(File::open(format!("/proc/{pid}/{name}")).ok()?, bytes_max);
@@ -117,4 +127,15 @@ fn read(file: File, bytes_max: u64) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(FIRST_READ_BYTES);
     file.take(bytes_max).read_to_end(&mut bytes).ok()?;
     Some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn innermost_namespace_pid_is_used() {
+        assert_eq!(innermost_pid("Name:\tx\nNSpid:\t4711\t12\t1\n"), Some(1));
+        assert_eq!(innermost_pid("Name:\tx\n"), None);
+    }
 }

@@ -29,16 +29,14 @@ pub(super) enum Compiler {
 
 impl Compiler {
     pub(super) fn of(mappings: &[Mapping]) -> Self {
-        // OpenJ9 also has a `libjvm.so`, but it answers SIGQUIT by pausing and writing a dump file.
-        if mappings.iter().any(|mapping| mapping.file_name().starts_with("libj9vm")) {
-            return Self::Other;
+        let mut names = mappings.iter().map(Mapping::file_name);
+        if jvm::is_hotspot(names.clone()) {
+            Self::Jvm
+        } else if names.any(|name| matches!(name, "node" | "nodejs") || name.starts_with("libnode.so")) {
+            Self::Node
+        } else {
+            Self::Other
         }
-        let known = mappings.iter().find_map(|mapping| match mapping.file_name() {
-            "libjvm.so" => Some(Self::Jvm),
-            name if matches!(name, "node" | "nodejs") || name.starts_with("libnode.so") => Some(Self::Node),
-            _ => None,
-        });
-        known.unwrap_or_default()
     }
 
     /// The frame for code without a name. Nodes choose their hints by these names.
@@ -87,7 +85,7 @@ impl PerfMap {
         let root = Root::of(pid).ok()?;
         // Any user can create this file for another user's process.
         let file =
-            root.open(format!("/tmp/perf-{}.map", own_pid(pid))).ok().filter(|file| root.owns(file))?;
+            root.open(format!("/tmp/perf-{}.map", proc::own_pid(pid))).ok().filter(|file| root.owns(file))?;
         if file.size() == self.file_bytes {
             return None;
         }
@@ -106,9 +104,7 @@ impl PerfMap {
 pub(super) struct JvmAttach {
     next_ms: u64,
     interval_ms: u64,
-    /// A JVM that refuses to be attached prints a thread dump for each signal, so it gets only one.
-    pub(super) is_signaled: bool,
-    trigger: Option<jvm::Trigger>,
+    pub(super) jvm: jvm::Attach,
     is_failure_logged: bool,
 }
 
@@ -119,44 +115,18 @@ impl JvmAttach {
         }
         self.interval_ms = (2 * self.interval_ms).clamp(ATTACH_INTERVAL_FIRST_MS, ATTACH_INTERVAL_MAX_MS);
         self.next_ms = now_ms + self.interval_ms;
-        let own_pid = own_pid(pid);
-        let result = Root::of(pid).and_then(|root| {
-            if jvm::request_perf_map(&root, own_pid)? {
-                self.trigger = None;
-            } else if !self.is_signaled {
-                self.trigger = jvm::start_listener(&root, own_pid)?;
-                self.is_signaled = self.trigger.is_some();
-            } else if self.interval_ms == ATTACH_INTERVAL_MAX_MS {
-                self.trigger = None;
-                return Err(std::io::Error::other("it did not start its attach listener"));
+        let result = self.jvm.connect(pid).and_then(|jvm| match jvm {
+            Some(jvm) => jvm.request_perf_map(),
+            None if self.jvm.is_signaled && self.interval_ms == ATTACH_INTERVAL_MAX_MS => {
+                self.jvm.give_up();
+                Err(std::io::Error::other("it did not start its attach listener"))
             }
-            Ok(())
+            None => Ok(()),
         });
         if let Err(error) = result
             && !std::mem::replace(&mut self.is_failure_logged, true)
         {
             tracing::warn!(%error, pid, "failed to attach to a JVM: its profile lacks method names");
         }
-    }
-}
-
-/// A process's PID in its own namespace, which its compiler uses in file names.
-pub(super) fn own_pid(pid: u32) -> u32 {
-    proc::text(pid, "status", 64 << 10).as_deref().and_then(innermost_pid).unwrap_or(pid)
-}
-
-fn innermost_pid(status: &str) -> Option<u32> {
-    let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
-    line.split_ascii_whitespace().last()?.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn innermost_namespace_pid_is_used() {
-        assert_eq!(innermost_pid("Name:\tx\nNSpid:\t4711\t12\t1\n"), Some(1));
-        assert_eq!(innermost_pid("Name:\tx\n"), None);
     }
 }

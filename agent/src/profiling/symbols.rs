@@ -219,9 +219,9 @@ impl Symbolizer for Symbols {
             let most = if space.read() { REREAD_AFTER_MS } else { REREAD_UNCHANGED_MS };
             space.backoff_ms = (2 * space.backoff_ms).min(most);
         }
-        space.attach.is_signaled |= signaled.contains(&pid);
+        space.attach.jvm.is_signaled |= signaled.contains(&pid);
         let (name, is_final) = space.name(address, files, *now_ms, *may_attach);
-        signaled.extend(space.attach.is_signaled.then_some(pid));
+        signaled.extend(space.attach.jvm.is_signaled.then_some(pid));
         let name: Arc<str> = name.into();
         if is_final && space.names.len() < NAMES_MAX {
             space.names.insert(address, Arc::clone(&name));
@@ -416,7 +416,8 @@ impl Files {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::jit::own_pid, *};
+    use super::*;
+    use crate::observed::proc::own_pid;
 
     #[test]
     fn functions_of_this_process_have_names() {

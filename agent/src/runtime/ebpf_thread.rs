@@ -501,7 +501,8 @@ impl EbpfWorker {
                 tracing::warn!(
                     pid,
                     name,
-                    "cannot observe a program's TLS requests: it has no functions that can be probed"
+                    "cannot observe a program's TLS requests: it has no functions that can be probed (for \
+                     Java, set ebpf.java_agent)"
                 );
             }
         }

@@ -212,6 +212,10 @@ impl Watch {
         self.until(|watch| watch.probes.has_uprobes(process.id()));
     }
 
+    pub(crate) fn has_uprobes(&self, pid: u32) -> bool {
+        self.probes.has_uprobes(pid)
+    }
+
     pub(crate) fn is_probed(&self, process: &TestProcess) -> bool {
         self.probes.has_uprobes(process.id())
     }

@@ -106,6 +106,24 @@ pub mod kind {
     pub const CONTEXT_EXIT: u8 = 35;
     pub const CONTEXT_CREATE: u8 = 36;
     pub const CONTEXT_FREE: u8 = 37;
+    /// The thread's next write is for the request that is pending on the socket in the `socket` field, or for
+    /// none if that is 0. The `length` field holds the flags of [`super::java`].
+    pub const DECLARED: u8 = 38;
+    /// The TLS session with the same ID as the socket in the `socket` field uses that socket.
+    pub const LAYERED: u8 = 39;
+}
+
+/// Arguments of the functions that the Java agent calls (`agent/java/src/Probes.java`). A JVM keeps its agent
+/// when the host's agent is upgraded, so their meaning must not change.
+pub mod java {
+    /// Flags of a declaration: the thread got the request from another, or is about to resolve a host name.
+    pub const IS_INHERITED: u32 = 1;
+    pub const IS_LOOKUP: u32 = 2;
+    /// Flags of TLS data, which is received plaintext by default.
+    pub const SENT: u32 = 1;
+    pub const CIPHERTEXT: u32 = 2;
+    /// The session is identified by the file descriptor of its socket.
+    pub const ON_SOCKET: u32 = 4;
 }
 
 pub mod flag {

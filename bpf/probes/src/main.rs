@@ -19,6 +19,7 @@ mod descriptor;
 mod file;
 mod go;
 mod host;
+mod java;
 mod kernel;
 mod loopback;
 mod maps;

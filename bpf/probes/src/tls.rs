@@ -38,7 +38,7 @@ pub(crate) struct Calls {
 const OUTER_AGE_MAX_NS: u64 = 1_000_000_000;
 
 #[inline(always)]
-fn argument(ctx: &ProbeContext, index: usize) -> u64 {
+pub(crate) fn argument(ctx: &ProbeContext, index: usize) -> u64 {
     read(registers(ctx), constant(constant::FUNCTION_ARGUMENTS + index)).unwrap_or(0)
 }
 
@@ -102,18 +102,9 @@ pub(crate) fn tls_ciphertext(ctx: ProbeContext) -> u32 {
     // SAFETY: the value is copied immediately.
     let Some(call) = unsafe { TLS_CALLS.get(task.thread) }.map(|calls| calls.current) else { return 0 };
     let length = argument(&ctx, 2) as i32;
-    if call.session == 0 || length <= 0 {
-        return 0;
+    if call.session != 0 && length > 0 {
+        Call { buffer: argument(&ctx, 1), ..call }.submit_ciphertext(length as u32, task);
     }
-    let describe = |header: &mut Header| {
-        header.kind = kind::CIPHERTEXT;
-        header.socket = call.session;
-        header.entered_ns = call.entered_ns;
-        header.length = length as u32;
-        header.pid = task.pid;
-        header.thread = task.thread;
-    };
-    submit::<HEAD>(describe, argument(&ctx, 1), (length as u32).min(HEAD as u32));
     0
 }
 
@@ -159,6 +150,20 @@ fn leave(ctx: &RetProbeContext, kind: u8, is_extended: bool) {
 }
 
 impl Call {
+    /// Reports the start of the ciphertext in the call's buffer. `length` must not be 0.
+    #[inline(always)]
+    pub(crate) fn submit_ciphertext(&self, length: u32, task: Task) {
+        let describe = |header: &mut Header| {
+            header.kind = kind::CIPHERTEXT;
+            header.socket = self.session;
+            header.entered_ns = self.entered_ns;
+            header.length = length;
+            header.pid = task.pid;
+            header.thread = task.thread;
+        };
+        submit::<HEAD>(describe, self.buffer, length.min(HEAD as u32));
+    }
+
     /// Reports the data that the call transferred.
     #[inline(always)]
     pub(crate) fn submit(&self, kind: u8, length: u32, task: Task, coroutine: u64) {

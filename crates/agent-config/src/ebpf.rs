@@ -24,6 +24,8 @@ pub struct Ebpf {
     pub only_processes: Vec<String>,
     /// Ignore processes with these names, and do not attach probes to their binaries.
     pub excluded_processes: Vec<String>,
+    /// Load the Java agent into the JVMs with these process names.
+    pub java_agent: Vec<String>,
 }
 
 /// Whether eBPF is used.
@@ -48,6 +50,7 @@ impl Default for Ebpf {
             only_ports: Vec::new(),
             only_processes: Vec::new(),
             excluded_processes: Vec::new(),
+            java_agent: Vec::new(),
         }
     }
 }

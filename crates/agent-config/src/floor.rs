@@ -71,6 +71,8 @@ const RULES: &[(&str, Rule)] = &[
     ("ebpf.only_ports", Rule::Filter),
     ("ebpf.only_processes", Rule::Filter),
     ("ebpf.excluded_processes", Rule::Extend),
+    // A node must not load code into a process.
+    ("ebpf.java_agent", Rule::Local),
     ("profile.on_cpu", Rule::OnlyTo("false")),
     ("profile.off_cpu", Rule::Free),
     ("profile.frequency", Rule::Free),

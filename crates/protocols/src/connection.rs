@@ -144,6 +144,11 @@ impl ConnectionParser {
             if parsing.pending.is_open() || parsing.parser.is_mid_request())
     }
 
+    /// Whether more than one request is awaiting its response.
+    pub fn has_several_open(&self) -> bool {
+        matches!(&self.state, State::Parsing(parsing) if parsing.pending.has_several_open())
+    }
+
     /// Returns the losses since the last call.
     pub fn take_losses(&mut self) -> ParseLosses {
         if let State::Parsing(parsing) = &mut self.state {

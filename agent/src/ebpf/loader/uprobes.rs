@@ -3,6 +3,7 @@
 
 mod binary;
 mod file_leases;
+mod java_agents;
 mod mapped_files;
 mod probed_file;
 mod uprobe_multi;
@@ -19,6 +20,7 @@ use super::{Settings, explain};
 use crate::host::inventory::{self, OWN_PROGRAMS, is_listed};
 use crate::observed::proc;
 use binary::BinaryAnalysis;
+use java_agents::JavaAgents;
 use mapped_files::{FileKey, LoadedBinary};
 use probed_file::{PendingDetach, ProbeLinks, ProbedFile, attach};
 use uprobe_multi::Programs;
@@ -90,11 +92,16 @@ impl ProcessFilter {
         if self.matches_all() {
             return true;
         }
-        let Some(process) = inventory::process(pid) else { return false };
-        let command = crate::observed::proc::text(pid, "comm", 64).unwrap_or_default();
-        let is_in = |names| is_listed(names, &process.name, command.trim_end());
+        let Some(is_in) = name_matcher(pid) else { return false };
         !is_in(&self.excluded) && (self.only.is_empty() || is_in(&self.only))
     }
+}
+
+/// Returns a test of whether a configured list names a process, unless that has exited.
+fn name_matcher(pid: u32) -> Option<impl Fn(&[String]) -> bool> {
+    let process = inventory::process(pid)?;
+    let command = proc::text(pid, "comm", 64).unwrap_or_default();
+    Some(move |names: &[String]| is_listed(names, &process.name, command.trim_end()))
 }
 
 /// All probed files, and the search for new ones.
@@ -103,6 +110,7 @@ pub(super) struct Uprobes {
     workers: WorkerThreads,
     go_processes: KernelMap<MapData, u32, u64>,
     filter: ProcessFilter,
+    java_agents: JavaAgents,
     processes: HashMap<u32, Process>,
     /// When to scan each process next.
     due: BTreeMap<(u64, u32), ()>,
@@ -126,16 +134,18 @@ fn filters_return_probes(release: &str) -> bool {
 
 impl Uprobes {
     /// Loads the programs. Call before taking maps out of `ebpf`. The second value holds the reasons why the
-    /// probes for TLS libraries, Go, tokio, rustls and Python do not work.
-    pub(super) fn load(ebpf: &mut Ebpf, settings: &Settings) -> Result<(Self, [Option<String>; 5]), String> {
+    /// probes for TLS libraries, Go, tokio, rustls, Python and Java do not work.
+    pub(super) fn load(ebpf: &mut Ebpf, settings: &Settings) -> Result<(Self, [Option<String>; 6]), String> {
         let mut programs = Programs::open(ebpf, &binary::PROGRAMS)?;
         let parts = [
             &binary::GO_PROGRAMS[..],
             &binary::TOKIO_PROGRAMS[..],
             &binary::RUST_PROGRAMS[..],
             &binary::PYTHON_PROGRAMS[..],
+            &binary::JAVA_PROGRAMS[..],
         ];
-        let [go, tokio, rust, python] = parts.map(|part| programs.load(ebpf, part).err());
+        let [go, tokio, rust, python, java] = parts.map(|part| programs.load(ebpf, part).err());
+        let java_agents = JavaAgents::new(if java.is_none() { &settings.java_agent } else { &[] });
         let release = rustix::system::uname().release().to_string_lossy().into_owned();
         let problems = if cfg!(target_arch = "x86_64") && filters_return_probes(&release) {
             programs.disable(&binary::PROGRAMS);
@@ -143,9 +153,9 @@ impl Uprobes {
             programs.disable(&binary::PYTHON_PROGRAMS);
             let reason = "return probes crash processes that use seccomp: upgrade to Linux 6.12.14 or 6.14";
             let problem = || Some(reason.to_owned());
-            [problem(), go, tokio, problem(), problem()]
+            [problem(), go, tokio, problem(), problem(), java]
         } else {
-            [None, go, tokio, rust, python]
+            [None, go, tokio, rust, python, java]
         };
         programs.finish_loading();
         let map = ebpf.take_map("GO_PROCESSES").ok_or("map GO_PROCESSES not found in the eBPF object")?;
@@ -156,6 +166,7 @@ impl Uprobes {
             workers: WorkerThreads::start(*tls).map_err(|error| explain(&error))?,
             go_processes: KernelMap::try_from(map).map_err(|error| explain(&error))?,
             filter: ProcessFilter { only: only_processes.clone(), excluded: excluded_processes.clone() },
+            java_agents,
             processes: HashMap::new(),
             due: BTreeMap::new(),
             listed_ms: None,
@@ -297,6 +308,7 @@ impl Uprobes {
     fn untrack(&mut self, pid: u32) {
         self.due.retain(|(_, other), ()| *other != pid);
         self.unseen_tls.remove(&pid);
+        self.java_agents.remove(pid);
         let Some(process) = self.processes.remove(&pid) else { return };
         if process.is_go {
             // If the eBPF programs see process exits, they have already removed the entry.
@@ -323,6 +335,7 @@ impl Uprobes {
         }
         let found = self.files_to_probe(pid);
         let Some(process) = self.processes.get_mut(&pid) else { return };
+        let is_attaching = self.java_agents.step(pid, &found, now_ms);
         let files = found.iter().map(|mapped| mapped.key.clone()).collect();
         let before = std::mem::replace(&mut process.files, files);
         process.program = found.iter().find(|mapped| mapped.is_program).map(|mapped| mapped.key.clone());
@@ -330,6 +343,7 @@ impl Uprobes {
         let age = now_ms.saturating_sub(process.began_ms);
         // Spread later scans over the interval by process ID.
         let due = match RESCAN_AGES_MS.iter().find(|young| **young > age) {
+            _ if is_attaching => now_ms + java_agents::STEP_INTERVAL_MS,
             Some(young) => process.began_ms + young,
             None if process.program.is_none() && age < NO_SOCKET_AGE_MAX_MS => now_ms + NO_SOCKET_RESCAN_MS,
             None => now_ms + RESCAN_INTERVAL_MS + u64::from(pid % 1_000),
@@ -341,7 +355,7 @@ impl Uprobes {
             self.analyze(mapped, pid);
         }
         self.add_go_process(pid);
-        self.unseen_tls.entry(pid).and_modify(|is_scanned| *is_scanned = true);
+        self.unseen_tls.entry(pid).and_modify(|is_scanned| *is_scanned = !is_attaching);
     }
 
     /// Returns the files of a process that are candidates for probing.

@@ -13,8 +13,8 @@ use super::stream::Origin;
 use super::table::Table;
 use super::unix::Unix;
 use super::{Config, Key, Moment, http2_frames};
-use crate::ebpf::correlation::{Correlator, Evidence, Transfer};
-use crate::ebpf::events::{Counts, Data, IoDirection, SocketEndpoints};
+use crate::ebpf::correlation::{Correlator, Declarations, Evidence, Transfer};
+use crate::ebpf::events::{Counts, Data, Declaration, IoDirection, SocketEndpoints, Task};
 use crate::ebpf::overload::Overload;
 use crate::ebpf::request::{ProcessRequest, RequestSums};
 use crate::ebpf::verdict::{SocketVerdict, Verdicts};
@@ -26,6 +26,7 @@ pub(super) struct Pipeline {
     pub(super) owners: FxHashMap<SocketEndpoints, u32>,
     pub(super) unix: Unix,
     pub(super) correlator: Correlator,
+    pub(super) declarations: Declarations,
     pub(super) overload: Overload,
     /// Verdicts that have not been collected yet.
     pub(super) verdicts: Verdicts,
@@ -47,6 +48,7 @@ impl Pipeline {
             owners: FxHashMap::default(),
             unix: Unix::new(config.correlation_id_base),
             correlator: Correlator::new(config.correlation_id_base),
+            declarations: Declarations::default(),
             overload: Overload::default(),
             verdicts: Vec::new(),
             latest_ns: 0,
@@ -77,6 +79,19 @@ impl Pipeline {
     /// Returns the unparsed traffic since the last call.
     pub(super) fn take_unparsed(&mut self) -> UnparsedTraffic {
         std::mem::take(&mut self.unparsed)
+    }
+
+    /// Resolves a declaration to the request that is pending on its socket. If that has several at once, the
+    /// link is left to inference.
+    pub(super) fn declare(&mut self, task: Task, declaration: Declaration) {
+        let socket = self.sockets.get(&Key { socket: declaration.served_socket, peer: None });
+        let socket = socket.filter(|socket| socket.pid == task.pid && !socket.is_client_now());
+        let parser = socket.and_then(|socket| socket.parser.as_ref());
+        if parser.is_some_and(|parser| is_multiplexed(parser.protocol()) || parser.has_several_open()) {
+            return self.declarations.remove(task);
+        }
+        let link = socket.filter(|socket| socket.awaits_response()).map(|socket| socket.links.current());
+        self.declarations.insert(task, declaration, link.unwrap_or_default().correlation_id);
     }
 
     /// Passes bytes to the parser. Multiplexed data is first split where requests start.
@@ -133,7 +148,8 @@ impl Pipeline {
         if is_turn && socket.is_client_now() == (io_direction == IoDirection::Out) {
             self.overload.on_client_turn(&mut socket.sampling, was_open);
         }
-        let transfer = Transfer { time: self.latest_ns, task, io_direction, is_turn, begins, is_control };
+        let (time, declared) = (self.latest_ns, self.declarations.take(task, key.peer.is_some()));
+        let transfer = Transfer { time, task, io_direction, is_turn, begins, is_control, declared };
         let evidence = self.correlator.on_transfer(&mut socket.connection(key.socket), transfer);
         self.mark_event_loop(evidence);
 

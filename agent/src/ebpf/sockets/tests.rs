@@ -1,5 +1,6 @@
 //! Socket tests with synthetic events.
 
+mod declarations;
 mod http2_streams;
 mod plaintext;
 mod responders;

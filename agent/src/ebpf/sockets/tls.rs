@@ -2,7 +2,7 @@
 //!
 //! The evidence is, from strongest to weakest:
 //!
-//! 1. The library call used the socket.
+//! 1. The library call used the socket, or the Java agent named it.
 //! 2. The socket carried the session's ciphertext. This finds the sockets of programs that encrypt into
 //!    memory and do their own I/O (asyncio, Node.js), normally with the session's hello.
 //! 3. Of the TLS sockets that the process has read, only one has no session yet. This applies only to
@@ -203,6 +203,15 @@ impl TlsSessions {
         if let Some(fingerprint) = records::fingerprint(data.payload) {
             *self.unsent.at((data.task.pid, fingerprint)) = session;
         }
+    }
+
+    /// Handles a session that has named its socket, whose ID it shares.
+    pub(super) fn on_layered(&mut self, pipeline: &mut Pipeline, pid: u32, socket: u64) {
+        let key = Key { socket, peer: None };
+        let Some(known) = pipeline.sockets.get_mut(&key) else { return };
+        known.proven_session = Some((pid, socket));
+        mark_tls(pipeline, key);
+        self.set_socket((pid, socket), socket);
     }
 
     /// Handles a socket write that starts with a TLS record, which proves the socket of its session.

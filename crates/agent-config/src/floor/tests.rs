@@ -118,6 +118,12 @@ fn a_node_cannot_stop_delivery_with_the_flush_interval() {
 }
 
 #[test]
+fn a_node_cannot_load_the_java_agent() {
+    let error = RemoteConfig::parse(r#"ebpf.java_agent = ["java"]"#).unwrap_err();
+    assert!(error.to_string().contains("only be set locally"), "{error}");
+}
+
+#[test]
 fn a_node_cannot_open_ports_or_read_files() {
     for remote in ["receivers.enabled = true", "logs.journal = true", r#"logs.files = [{ path = "/etc/*" }]"#]
     {

@@ -107,6 +107,10 @@ impl PendingRequests {
         self.entries.iter().any(|entry| matches!(entry, Entry::Open(_)))
     }
 
+    pub(super) fn has_several_open(&self) -> bool {
+        self.entries.iter().filter(|entry| matches!(entry, Entry::Open(_))).nth(1).is_some()
+    }
+
     /// Reports timed-out requests and responses that do not end.
     pub(super) fn expire(&mut self, now_us: u64, out: &mut Vec<BoxedRequestRecord>) {
         if now_us < self.due {

@@ -1,5 +1,5 @@
 //! Finds probe points in an executable or library: TLS libraries (OpenSSL and compatible ones, Go's, rustls)
-//! and the Go, tokio and Python runtimes.
+//! and the Go, tokio and Python runtimes, and the Java agent's library.
 //!
 //! Only the file is read, never process memory. A misplaced probe would break the program, so anything
 //! uncertain is skipped. `mapped_files` finds the files that processes run, and `uprobes` attaches the
@@ -101,6 +101,9 @@ pub(super) const PROGRAMS: [&str; 8] = [
     HANDSHAKE.1[1],
     CIPHERTEXT.1,
 ];
+/// The functions of the Java agent's library, and their programs.
+const JAVA_FUNCTIONS: [&str; 2] = ["metaflow_java_call", "metaflow_java_tls"];
+pub(super) const JAVA_PROGRAMS: [&str; 2] = ["java_call", "java_tls"];
 pub(super) use go::PROGRAMS as GO_PROGRAMS;
 pub(super) use python::PROGRAMS as PYTHON_PROGRAMS;
 pub(super) use rust::PROGRAMS as RUST_PROGRAMS;
@@ -123,8 +126,10 @@ fn find(elf: &Elf, tls: bool) -> Result<BinaryAnalysis, Error> {
         }
     }
     let [[first, _], [second, _], [third, _], [fourth, _], [fifth, _]] = LIBRARIES;
-    let parts = [rust::LIBRARY, tokio::POLL, python::TYPE, CIPHERTEXT.0, first, second, third, fourth, fifth];
-    let [has_rustls, has_tokio, has_python, in_c @ ..] = elf.symbol_names_contain(parts)?;
+    let (java, ciphertext) = (JAVA_FUNCTIONS[0], CIPHERTEXT.0);
+    let parts =
+        [java, rust::LIBRARY, tokio::POLL, python::TYPE, ciphertext, first, second, third, fourth, fifth];
+    let [has_java, has_rustls, has_tokio, has_python, in_c @ ..] = elf.symbol_names_contain(parts)?;
     if tls && in_c.contains(&true) {
         c_libraries(elf, &mut findings)?;
     }
@@ -137,7 +142,21 @@ fn find(elf: &Elf, tls: bool) -> Result<BinaryAnalysis, Error> {
     if has_python {
         python::find(elf, &mut findings)?;
     }
+    if has_java {
+        java_agent(elf, tls, &mut findings)?;
+    }
     Ok(findings)
+}
+
+fn java_agent(elf: &Elf, tls: bool, findings: &mut BinaryAnalysis) -> Result<(), Error> {
+    let found = elf.functions(&JAVA_FUNCTIONS)?;
+    let [call, plaintext] = [0, 1].map(|at| {
+        let function = found.get(JAVA_FUNCTIONS[at])?;
+        Some(ProbePoint { program: JAVA_PROGRAMS[at], offset: function.offset })
+    });
+    let plaintext = plaintext.filter(|_| tls);
+    findings.has_tls |= plaintext.is_some();
+    findings.add(call.into_iter().chain(plaintext))
 }
 
 fn c_libraries(elf: &Elf, findings: &mut BinaryAnalysis) -> Result<(), Error> {

@@ -32,8 +32,12 @@ pub(super) struct LoadedBinary {
 
 impl LoadedBinary {
     pub(super) fn is_named(&self, names: &[&str]) -> bool {
+        names.contains(&self.name())
+    }
+
+    pub(super) fn name(&self) -> &str {
         let path = self.file.path.strip_suffix(" (deleted)").unwrap_or(&self.file.path);
-        path.rsplit('/').next().is_some_and(|name| names.contains(&name))
+        path.rsplit('/').next().unwrap_or(path)
     }
 }
 
