@@ -168,6 +168,8 @@ def seeds(target):
         return HOST_LOGS[target]
     if target == "capture":
         return capture_files()
+    if target == "hsperfdata":
+        return [(CRATES.parent / "agent/testdata/hsperfdata").read_bytes()]
     if target == "sql":
         return queries()
     if target == "alert_rules":

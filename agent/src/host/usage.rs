@@ -6,6 +6,7 @@
 
 mod cgroup;
 mod groups;
+mod jvm;
 mod series;
 mod system;
 #[cfg(test)]
@@ -19,7 +20,7 @@ use rustc_hash::FxHashMap;
 
 use super::inventory::Snapshot;
 use crate::observed::{self, cgroup::Cgroup, proc};
-use groups::{Counters, Groups, Key, Reading};
+use groups::{AGE_SCANS_MIN, Counters, Groups, Key, Reading};
 pub(crate) use series::Writer;
 
 /// Maximum OOM kills that wait for the next scan.
@@ -57,6 +58,7 @@ struct Member {
     container: Option<Key>,
     /// `None` before the first sample, which only sets the baseline.
     counters: Option<Counters>,
+    jvm: jvm::Candidate,
 }
 
 /// One run of a container.
@@ -142,8 +144,12 @@ impl Usage {
         });
         // After an `exec`, the old groups are left last, so that the container does not seem to restart.
         let before = self.members.remove(&process.pid).inspect(|before| self.leave(before));
-        let counters = before.map_or(baseline, |before| before.counters);
-        let member = Member { process: process.clone(), joined_at: self.scans, group, container, counters };
+        let (counters, jvm) = match before {
+            Some(before) => (before.counters, before.jvm.renamed()),
+            None => (baseline, jvm::Candidate::new(self.has_sampled)),
+        };
+        let member =
+            Member { process: process.clone(), joined_at: self.scans, group, container, counters, jvm };
         self.members.insert(process.pid, member);
     }
 
@@ -175,6 +181,9 @@ impl Usage {
                 let age = self.scans - member.joined_at;
                 self.processes.update(&member.group, |group| {
                     group.add(&member.process, age, &reading, &mut member.counters);
+                    if age >= AGE_SCANS_MIN {
+                        member.jvm.add_to(&mut group.jvms, pid, reading.threads);
+                    }
                 });
             }
         }

@@ -49,6 +49,18 @@ pub(crate) struct MappedFile {
 }
 
 impl MappedFile {
+    /// Parses a line like `7f2c-7f3d r-xp 00001000 fd:01 123456 /usr/lib/libssl.so.3`, and also returns its
+    /// permissions. `None` if it is not a file.
+    pub(crate) fn parse(line: &str) -> Option<(&str, Self)> {
+        let mut fields = line.splitn(6, ' ');
+        let ((start, end), permissions) = (fields.next()?.split_once('-')?, fields.next()?);
+        let (device, inode) = (fields.nth(1)?, fields.next()?);
+        let path = Some(fields.next()?.trim_start()).filter(|path| path.starts_with('/'))?.to_owned();
+        let addresses = u64::from_str_radix(start, 16).ok()?..u64::from_str_radix(end, 16).ok()?;
+        let (device, inode) = (Self::parse_device(device)?, inode.parse().ok()?);
+        Some((permissions, Self { addresses, device, inode, path }))
+    }
+
     /// Parses a device like `fd:01`.
     pub(crate) fn parse_device(text: &str) -> Option<(u32, u32)> {
         let (major, minor) = text.split_once(':')?;

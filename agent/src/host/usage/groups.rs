@@ -5,6 +5,8 @@ use std::{collections::HashMap, sync::Arc};
 use metaflow_intake_formats::Labels;
 use metaflow_wire::Process;
 
+use super::jvm;
+
 /// Maximum groups. The members of any others are added up in one group called [`OTHER`].
 pub(super) const GROUPS_MAX: usize = 1_000;
 pub(super) const OTHER: &str = "(other)";
@@ -44,6 +46,8 @@ pub(super) struct Group {
     pub(super) restarts: u64,
     pub(super) oom_kills: u64,
     pub(super) total: Reading,
+    /// `None` unless it has had a JVM.
+    pub(super) jvms: Option<Box<jvm::Totals>>,
     /// The oldest member at the last sample that had one, whose tags the series get.
     pub(super) leader: Option<Process>,
     /// Whether `leader` was chosen in this sample.
@@ -89,6 +93,9 @@ impl Groups {
                 each(labels, group);
             }
             group.total = Reading { counters: group.total.counters, ..Reading::default() };
+            if let Some(jvms) = &mut group.jvms {
+                jvms.gauges = None;
+            }
             group.has_leader = false;
             group.members > 0 || (group.is_reported && (now - group.active_at).abs() < RETENTION_SECONDS)
         });

@@ -59,6 +59,9 @@ impl Writer {
         ] {
             self.add((name, help), &[], value);
         }
+        if let Some(jvms) = &group.jvms {
+            jvms.write(self);
+        }
     }
 
     pub(super) fn container(&mut self, labels: &Labels, group: &Group) {

@@ -24,11 +24,11 @@ fn scan(processes: &[(u32, &str, &str)]) -> Snapshot {
     }
 }
 
-fn sample(usage: &mut Usage, second: i64) -> Batch {
+pub(super) fn sample(usage: &mut Usage, second: i64) -> Batch {
     usage.sample(&[("host_name", "web-1")].into_iter().collect(), second * 1_000, |_| {})
 }
 
-fn values(batch: &Batch, name: &str) -> Vec<f64> {
+pub(super) fn values(batch: &Batch, name: &str) -> Vec<f64> {
     let series = batch.groups.iter().flat_map(|group| &group.series);
     series.filter(|series| series.name == name).map(|series| series.samples[0].value).collect()
 }

@@ -75,31 +75,14 @@ fn is_ip_socket(socket: &proc::Descriptor) -> bool {
     }
 }
 
-/// Parses lines like `7f2c-7f3d r-xp 00001000 fd:01 123456 /usr/lib/libssl.so.3`.
+/// Finds the files with executable mappings.
 fn parse(text: &str, program: &str) -> Vec<LoadedBinary> {
     let mut found: Vec<LoadedBinary> = Vec::new();
-    for line in text.lines() {
-        let mut fields = line.splitn(6, ' ');
-        let (Some(range), Some(permissions), Some(_), Some(device), Some(inode), Some(path)) =
-            (fields.next(), fields.next(), fields.next(), fields.next(), fields.next(), fields.next())
-        else {
-            continue;
-        };
-        let path = path.trim_start();
-        if permissions.as_bytes().get(2) != Some(&b'x') || !path.starts_with('/') {
-            continue;
-        }
-        let address = |text| u64::from_str_radix(text, 16).ok();
-        let addresses = range.split_once('-').and_then(|(start, end)| Some(address(start)?..address(end)?));
-        let (Some(addresses), Some(device), Ok(inode)) =
-            (addresses, MappedFile::parse_device(device), inode.parse())
-        else {
-            continue;
-        };
-        let key = FileKey { device, inode };
+    let is_executable = |line: &&str| line.split(' ').nth(1).is_some_and(|it| it.contains('x'));
+    for (_, file) in text.lines().filter(is_executable).filter_map(MappedFile::parse) {
+        let key = FileKey { device: file.device, inode: file.inode };
         if found.len() < FILES_MAX && found.iter().all(|mapped| mapped.key != key) {
-            let file = MappedFile { addresses, device, inode, path: path.to_owned() };
-            found.push(LoadedBinary { key, is_program: path == program, file });
+            found.push(LoadedBinary { key, is_program: file.path == program, file });
         }
     }
     found
