@@ -1,12 +1,12 @@
 //! The agent binary: parses the command line, sets up logging and handles shutdown signals.
 
-use std::{io::Write as _, path::PathBuf, process::ExitCode, time::Duration};
+use std::{io::Write as _, net::IpAddr, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use metaflow_agent::config::{Config, LogFormat, Logging};
 use metaflow_agent::delivery::spool::prepare_data_dir;
-use metaflow_agent::runtime::{self, Replay, Status, capabilities, heap, scheduling};
+use metaflow_agent::runtime::{self, Follow, Replay, Status, capabilities, heap, scheduling};
 use metaflow_agent::watchdog::Watchdog;
 use metaflow_terminal as terminal;
 use tokio_util::sync::CancellationToken;
@@ -50,6 +50,15 @@ enum Command {
     Run,
     /// Replay capture files and exit once all data is stored
     Replay(ReplayOptions),
+    /// Follow another host's live capture (pcap or pcapng) on standard input
+    Follow {
+        /// Name of the host that the packets are captured on
+        #[arg(long, value_name = "NAME")]
+        host_name: String,
+        /// IP address of that host; can be repeated
+        #[arg(long, value_name = "IP", required = true)]
+        address: Vec<IpAddr>,
+    },
     /// Show which features work on this host
     Capabilities,
     /// List the resources found by Kubernetes and other discovery providers, as JSON lines
@@ -180,6 +189,11 @@ async fn serve(
                 return runtime::print_requests(&config, &replay, &mut terminal::Stdout);
             }
             runtime::replay(config, replay, stop).await?
+        }
+        Some(Command::Follow { host_name, address }) => {
+            let (data_dir, machine_id) = (options.data_dir, options.machine_id);
+            runtime::follow(config, Follow { host_name, addresses: address, data_dir, machine_id }, stop)
+                .await?
         }
         Some(Command::Discovery { follow }) => {
             let mut out = terminal::Stdout;

@@ -19,6 +19,7 @@ pub mod capabilities;
 mod corpus_tests;
 mod ebpf_thread;
 mod excluded_ports;
+mod follow;
 pub mod heap;
 mod inputs;
 pub mod limiter;
@@ -46,6 +47,7 @@ use metaflow_wire::Hello;
 use tokio::{sync::watch, task::JoinHandle as Task};
 use tokio_util::sync::CancellationToken;
 
+pub use follow::{Follow, follow};
 pub use replay::{Replay, print_requests, replay};
 pub use run::run;
 pub use status::Status;
@@ -89,6 +91,7 @@ struct Process {
 /// Options that differ between live capture and replay.
 struct StartOptions {
     machine_id: String,
+    identity: Identity,
     emit: aggregate::Config,
     /// Set for a replay, which waits for space in the spool instead of dropping rows.
     spool_bytes_wait: Option<u64>,
@@ -114,7 +117,7 @@ impl Process {
         let metrics = Arc::new(Metrics::default());
         let settings = control.running();
         let running = start.enforce_limits.then(|| settings.clone());
-        let hello = hello(&config, &start.machine_id);
+        let hello = hello(&config, &start.machine_id, start.identity);
         let sources = start.machines.map_or_else(DiscoveryProviders::none, |machines| {
             DiscoveryProviders::find_on_host(
                 &config.discovery,
@@ -305,8 +308,8 @@ fn sender_config(config: &Config) -> anyhow::Result<sender::Config> {
     })
 }
 
-fn hello(config: &Config, machine_id: &str) -> Hello {
-    let Identity { hostname, kernel_release, architecture, os } = Identity::read();
+fn hello(config: &Config, machine_id: &str, identity: Identity) -> Hello {
+    let Identity { hostname, kernel_release, architecture, os } = identity;
     Hello {
         protocol_version: metaflow_wire::PROTOCOL_VERSION,
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),

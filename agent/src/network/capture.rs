@@ -1,6 +1,6 @@
-//! Sources of network frames: this host's interfaces, and capture files.
+//! Sources of network frames: this host's interfaces, capture files, and another program's live stream.
 //!
-//! Both implement [`Source`], which is polled: it passes frames to a callback and reports whether more may
+//! All implement [`Source`], which is polled: it passes frames to a callback and reports whether more may
 //! follow. `packet` decodes the frames.
 
 mod block;
@@ -11,6 +11,7 @@ mod kernel_counters;
 mod live;
 mod loopback;
 mod ring;
+mod stream;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,6 +25,7 @@ pub use file::{FileSource, Replay, ReplayAt};
 pub use kernel_counters::{LocalConnections, ServedRequests};
 pub use live::{LiveConfig, LiveSource};
 pub use loopback::LoopbackCapture;
+pub use stream::StreamSource;
 
 /// A source of frames.
 pub trait Source {
@@ -42,6 +44,11 @@ pub trait Source {
 
     /// Reports the protocols detected on these server ports.
     fn set_detected_protocols(&mut self, _servers: &[(u16, L7Protocol)]) {}
+
+    /// The current time on the clock of the frames, if they are live but come from another host.
+    fn time(&self) -> Option<u64> {
+        None
+    }
 
     /// Capture and drop counts since the source was opened.
     fn statistics(&mut self) -> Statistics;

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Process, StartOptions, Status, join, replay_dir};
 use crate::config::Config;
-use crate::host::inventory::{Host, SeenServers, Snapshot, machine_id};
+use crate::host::inventory::{Host, Identity, SeenServers, Snapshot, machine_id};
 use crate::network::capture::{FileSource, Replay as FileReplay, ReplayAt};
 use crate::network::flow;
 use crate::plugins::Plugins;
@@ -64,6 +64,7 @@ pub async fn replay(
     let start = StartOptions {
         seen_servers: watch::channel(SeenServers::default()).0,
         machine_id: machine,
+        identity: Identity::read(),
         emit: aggregate::Config::default(),
         spool_bytes_wait: Some(config.spool.bytes_max.0 / 4 * 3),
         inventory,

@@ -22,8 +22,8 @@ use crate::config::{Config, Enabled};
 use crate::delivery::sender::State;
 use crate::ebpf::loader::Loopback;
 use crate::host::inventory::{
-    self, Collector, Guest, GuestScanner, Host, RecentlyEnded, SeenServers, ShortLivedProcesses, Snapshot,
-    machine_id,
+    self, Collector, Guest, GuestScanner, Host, Identity, RecentlyEnded, SeenServers, ShortLivedProcesses,
+    Snapshot, machine_id,
 };
 use crate::metrics::RecentLosses;
 use crate::network::capture::{LiveConfig, LiveSource};
@@ -66,6 +66,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let (guests, machines) = (watch::Sender::default(), watch::Sender::default());
     let start = StartOptions {
         machine_id: machine_id(&config.machine_id),
+        identity: Identity::read(),
         emit: emit_config(&config, ebpf.is_some()),
         spool_bytes_wait: None,
         inventory: updates.clone(),
@@ -178,7 +179,7 @@ async fn wake_on_updates(
     }
 }
 
-fn emit_config(config: &Config, sees_processes: bool) -> aggregate::Config {
+pub(super) fn emit_config(config: &Config, sees_processes: bool) -> aggregate::Config {
     aggregate::Config {
         sees_processes,
         request_rows_max: config.limits.request_rows_max,
@@ -188,7 +189,7 @@ fn emit_config(config: &Config, sees_processes: bool) -> aggregate::Config {
     }
 }
 
-fn flow_config(config: &Config, server_ports: Vec<u16>) -> flow::Config {
+pub(super) fn flow_config(config: &Config, server_ports: Vec<u16>) -> flow::Config {
     flow::Config {
         flows_max: config.capture.flows_max,
         excluded_ports: config.excluded_ports(),

@@ -8,6 +8,7 @@ mod corpus;
 mod counting;
 mod encrypted;
 mod fleet;
+mod follow;
 mod host_data;
 mod hosts;
 mod names;

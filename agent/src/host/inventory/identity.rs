@@ -3,7 +3,7 @@
 use std::fs;
 
 /// The host details that a node displays.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Identity {
     pub hostname: String,
     pub kernel_release: String,

@@ -286,6 +286,8 @@ pub fn capture(
             let now = clock();
             feed.read_kernel_counters(source, now, false);
             feed.tick(now);
+        } else if let Some(now) = source.time() {
+            feed.tick(now);
         }
         feed.count(source.statistics(), level);
         match progress {
