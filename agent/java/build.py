@@ -42,7 +42,7 @@ with tempfile.TemporaryDirectory() as name:
     files = classes(Path(name))
     files["probes-amd64.so"] = library(Path(name), "x86_64")
     files["probes-aarch64.so"] = library(Path(name), "aarch64")
-files["META-INF/LICENSE-asm"] = Path("/usr/share/doc/libasm-java/copyright").read_bytes()
+files["META-INF/LICENSE-asm"] = (HERE / "LICENSE-asm").read_bytes()
 with zipfile.ZipFile(HERE / "agent.jar", "w") as jar:
     for name, data in [("META-INF/MANIFEST.MF", MANIFEST), *sorted(files.items())]:
         # A `ZipInfo` has a fixed date.

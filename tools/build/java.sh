@@ -5,7 +5,7 @@
 JAVA_AGENT=$ROOT/agent/java
 
 java_sources_hash() {
-    (cd "$JAVA_AGENT" && find src build.py probes.c -type f |
+    (cd "$JAVA_AGENT" && find src LICENSE-asm build.py probes.c -type f |
         LC_ALL=C sort | xargs sha256sum | sha256sum | cut -d' ' -f1)
 }
 

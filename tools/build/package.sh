@@ -94,9 +94,12 @@ stage_agent() {
     local root=$STAGE/agent
     stage_common agent
     install --strip "$BINARIES/metaflow-agent" "$root/usr/bin"
+    install -m644 "$ROOT/deploy/systemd/metaflow-agent-java.conf" "$root/usr/share/metaflow"
     install -m644 "$ROOT/deploy/package/agent.bash" \
         "$root/usr/share/bash-completion/completions/metaflow-agent"
     printf '\nThe eBPF programs in the agent (bpf/ in its source) are licensed under GPL-2.0-only.\n' \
+        >>"$root/usr/share/doc/metaflow-agent/copyright"
+    { printf '\nThe Java agent includes ASM:\n\n' && cat "$JAVA_AGENT/LICENSE-asm"; } \
         >>"$root/usr/share/doc/metaflow-agent/copyright"
     help2man --no-info --name "observe a host's requests and flows" "$root/usr/bin/metaflow-agent" |
         gzip -9n >"$root/usr/share/man/man1/metaflow-agent.1.gz"

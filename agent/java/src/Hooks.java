@@ -169,8 +169,11 @@ public final class Hooks {
 
     public static void afterUnwrap(Object result, Object engine, Object sources, Object outputs) {
         if (isEnabled) try {
-            if (((SSLEngineResult) result).bytesProduced() == 0) return;
-            Tls.afterUnwrap((SSLEngine) engine, (ByteBuffer[]) sources, (ByteBuffer[]) outputs);
+            if (((SSLEngineResult) result).bytesProduced() > 0) {
+                Tls.afterUnwrap((SSLEngine) engine, (ByteBuffer[]) sources, (ByteBuffer[]) outputs);
+            } else if (((SSLEngineResult) result).bytesConsumed() > 0) {
+                Tls.afterHandshakeRecord((SSLEngine) engine);
+            }
         } catch (Throwable error) {
             stop(error);
         }

@@ -73,9 +73,18 @@ final class Tls {
         report(Probes.CIPHERTEXT, session, outputs, context.positions, sources.length);
     }
 
+    /** A server may read a request with the end of the handshake, and decrypt it on another thread. */
+    static void afterHandshakeRecord(SSLEngine engine) throws Exception {
+        Context context = Context.current();
+        if (context.request == null || context.request != context.own || engine.getUseClientMode()) return;
+        Handoffs.bind(ENGINE_CONTEXT.get(engine), context.request);
+    }
+
     static void afterUnwrap(SSLEngine engine, ByteBuffer[] sources, ByteBuffer[] outputs) throws Exception {
-        int[] positions = Context.current().positions;
-        if (positions != null) report(Probes.RECEIVED, session(engine), outputs, positions, sources.length);
+        Context context = Context.current();
+        if (context.request == null) context.request = Handoffs.take(ENGINE_CONTEXT.get(engine));
+        if (context.positions == null) return;
+        report(Probes.RECEIVED, session(engine), outputs, context.positions, sources.length);
     }
 
     private static void report(int what, long session, ByteBuffer[] buffers, int[] positions, int first) {

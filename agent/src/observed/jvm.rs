@@ -1,8 +1,8 @@
 //! The client side of HotSpot's attach mechanism, for two commands: writing a perf map and loading an agent.
 //!
 //! This is the only code that writes to an observed process or its directories, and it runs only with
-//! `profile.jvm_attach` or `ebpf.java_agent`. A process can pretend to be a JVM, so the agent does all of it as
-//! that process's user, and sends commands only to the process itself. No call waits for the JVM.
+//! `profile.jvm_attach` or `ebpf.java_agent`. A process can pretend to be a JVM, so the agent does all of it
+//! as that process's user, and sends commands only to the process itself. No call waits for the JVM.
 
 use std::{
     fs,
@@ -66,8 +66,8 @@ struct Temporary {
     name: String,
 }
 
-/// Whether a process with these mapped files is HotSpot. OpenJ9 also has a `libjvm.so`, but it answers SIGQUIT
-/// by pausing and writing a dump file.
+/// Whether a process with these mapped files is HotSpot. OpenJ9 also has a `libjvm.so`, but it answers
+/// SIGQUIT by pausing and writing a dump file.
 pub(crate) fn is_hotspot<'a>(mut names: impl Iterator<Item = &'a str> + Clone) -> bool {
     names.clone().any(|name| name == "libjvm.so") && !names.any(|name| name.starts_with("libj9vm"))
 }
@@ -190,8 +190,8 @@ impl Drop for Temporary {
     }
 }
 
-/// Runs `action` on a new thread that has the user and groups of a process, and no capabilities. A JVM accepts
-/// commands only from its own user, and the kernel then checks each access as it would for the JVM.
+/// Runs `action` on a new thread that has the user and groups of a process, and no capabilities. A JVM
+/// accepts commands only from its own user, and the kernel then checks each access as it would for the JVM.
 fn as_user<T: Send + 'static>(
     root: &Root,
     action: impl FnOnce(&Root) -> io::Result<T> + Send + 'static,

@@ -35,7 +35,8 @@ pub struct Follow {
     pub machine_id: Option<String>,
 }
 
-/// Returns when the stream ends. The inner error reports a corrupt stream, or batches that were not committed.
+/// Returns when the stream ends. The inner error reports a corrupt stream, or batches that were not
+/// committed.
 pub async fn follow(
     mut config: Config,
     follow: Follow,

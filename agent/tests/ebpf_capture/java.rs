@@ -106,10 +106,16 @@ impl Shop {
         let ids: HashMap<_, _> =
             served.iter().map(|call| (request_name(call), call.correlation_ids)).collect();
         assert_eq!((served.len(), ids.len()), (requests, requests), "{case}");
-        let linked: Vec<_> = calls.iter().filter(|call| call.correlation_ids[0] != 0).collect();
+        let (linked, unlinked): (Vec<_>, Vec<_>) =
+            calls.iter().partition(|call| call.correlation_ids[0] != 0);
+        let unlinked: Vec<_> = unlinked.iter().map(|call| call.record.texts.request_resource()).collect();
         let is_wrong = |call: &ProcessRequest| !ids[request_name(call)].contains(&call.correlation_ids[0]);
         let wrong = linked.iter().filter(|call| is_wrong(call)).count();
-        println!("{case}: {} of {} calls linked, {wrong} wrongly", linked.len(), calls.len());
+        println!(
+            "{case}: {} of {} calls linked, {wrong} wrongly; unlinked: {unlinked:?}",
+            linked.len(),
+            calls.len()
+        );
         assert!(wrong == 0 && 100 * linked.len() >= 95 * calls.len(), "{case}: {}", self.log());
         // A trace joins the two sides of a request by its sequence number.
         let both = watch.calls_of(self.pid);

@@ -1,5 +1,5 @@
-//! Links that a runtime declares. The Java agent follows each request through executors and futures, and names
-//! its socket just before a call is written. That replaces all inference for this call.
+//! Links that a runtime declares. The Java agent follows each request through executors and futures, and
+//! names its socket just before a call is written. That replaces all inference for this call.
 
 use super::links::Link;
 use crate::ebpf::events::{Declaration, Task};

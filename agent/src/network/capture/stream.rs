@@ -1,7 +1,7 @@
 //! Reads frames from a pcap or pcapng stream that another program is still writing.
 //!
-//! A read may block for hours, so a thread does the reading. When the agent falls behind, that thread stops, and
-//! the writer drops and counts the packets.
+//! A read may block for hours, so a thread does the reading. When the agent falls behind, that thread stops,
+//! and the writer drops and counts the packets.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Loads the Java agent (`agent/java`) into the JVMs that the host's configuration names, once each. Its native
-//! library is then probed like any other.
+//! Loads the Java agent (`agent/java`) into the JVMs that the host's configuration names, once each. Its
+//! native library is then probed like any other.
 
 use std::collections::HashMap;
 use std::io;
