@@ -152,6 +152,14 @@ def python_memory():
     yield bytes(memory)
 
 
+def unwinding_rules():
+    """The CIE and FDE of a function at 0x1000 that sets up a frame pointer. The FDE is at 0x2000."""
+    common = bytes.fromhex("14000000 00000000 01 7a5200 01 78 10 01 1b 0c0708 9001 0000")
+    entry = struct.pack("<IIiI", 24, 28, 0x1000 - 0x2008, 0x100)
+    entry += bytes.fromhex("00 41 0e10 8602 43 0d06 000000")
+    yield bytes([len(common)]) + common + entry
+
+
 def requests(sender):
     """Removes gzip, whose checksum would fail almost every mutation."""
     for recording in sorted(CRATES.glob(f"receivers/testdata/requests/{sender}*")):
@@ -168,6 +176,8 @@ def seeds(target):
         return HOST_LOGS[target]
     if target == "capture":
         return capture_files()
+    if target == "eh_frame":
+        return unwinding_rules()
     if target == "hsperfdata":
         return [(CRATES.parent / "agent/testdata/hsperfdata").read_bytes()]
     if target == "sql":

@@ -72,6 +72,7 @@ fn measure(name: &str, profile: Option<ProfileSettings>, events: Option<EventSet
         symbols.tick(u64::try_from(started.elapsed().as_millis()).unwrap());
         for probes in [&mut sampled, &mut watched].into_iter().flatten() {
             samples += probes.poll(&mut |record| match host::read(record).unwrap() {
+                Event::StackCopy(copy) => sums.stack_copy(copy),
                 Event::Stack(stack) => sums.stack(stack, &mut symbols),
                 Event::Wake { time, thread } => sums.wake(thread, time),
                 Event::File(call) => rows += usize::from(host_events.file(call).is_some()),

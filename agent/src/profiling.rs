@@ -14,6 +14,7 @@ mod python;
 mod symbols;
 #[cfg(test)]
 mod tests;
+mod unwind;
 
 use std::{ops::Range, sync::Arc};
 
@@ -21,7 +22,7 @@ use rustc_hash::FxHashMap;
 
 pub use symbols::Symbols;
 
-use crate::ebpf::events::host::{PYTHON_FRAMES, Stack, ThreadState};
+use crate::ebpf::events::host::{PYTHON_FRAMES, Stack, StackCopy, ThreadState};
 
 /// Maximum number of distinct stacks per period.
 const STACKS_MAX: usize = 16_384;
@@ -29,6 +30,8 @@ const STACKS_MAX: usize = 16_384;
 const STACKS_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of concurrently waiting threads.
 const WAITS_MAX: usize = 32_768;
+/// Maximum number of stack copies that wait for their sample. A CPU has one at a time.
+const COPIES_MAX: usize = 256;
 /// Kernel functions with these prefixes run the agent's own eBPF programs, so they are omitted.
 const OWN_FRAMES: [&str; 4] =
     ["[k] bpf_prog_", "[k] bpf_trace_run", "[k] __bpf_trace_", "[k] bpf_trampoline_"];
@@ -44,6 +47,10 @@ pub trait Symbolizer {
     /// Resolves a user-space address. `is_call` is true for a return address.
     fn user(&mut self, pid: u32, space: u64, address: u64, is_call: bool) -> Arc<str>;
     fn kernel(&mut self, address: u64, is_call: bool) -> Arc<str>;
+    /// Returns a sample's user addresses, and whether outer ones are known to be missing.
+    fn unwind(&mut self, stack: &Stack, _copy: &StackCopy) -> (Vec<u64>, bool) {
+        (stack.user.clone(), false)
+    }
     /// Resolves a sample's Python frames. Also called if there are none, to detect new interpreters.
     fn python(&mut self, _pid: u32, _space: u64, _frames: &[u64]) -> Option<PythonStack> {
         None
@@ -97,6 +104,8 @@ pub struct Profile {
     /// Nanoseconds.
     sums: FxHashMap<Key, f64>,
     waits: FxHashMap<u32, Wait>,
+    /// By thread.
+    copies: FxHashMap<u32, StackCopy>,
     /// Samples dropped because a limit was reached.
     excess: u64,
 }
@@ -109,15 +118,28 @@ impl Profile {
             folded_bytes: 0,
             sums: FxHashMap::default(),
             waits: FxHashMap::default(),
+            copies: FxHashMap::default(),
             excess: 0,
         }
     }
 
+    /// Keeps the copy of a stack until its sample, which may have been dropped.
+    pub fn stack_copy(&mut self, copy: StackCopy) {
+        if self.copies.len() >= COPIES_MAX {
+            self.copies.clear();
+        }
+        self.copies.insert(copy.thread, copy);
+    }
+
     /// Adds a sample. Folded stacks are not cached, because a frame's name can improve from one sample to the
     /// next: mappings, files and perf maps are read on demand. `names` caches the names that are final.
-    pub fn stack(&mut self, stack: Stack, names: &mut dyn Symbolizer) {
+    pub fn stack(&mut self, mut stack: Stack, names: &mut dyn Symbolizer) {
         let Stack { time, state, pid, thread, weight, .. } = stack;
-        let Some(key) = self.admit(Key { pid, state, folded: fold(&stack, names).into() }) else {
+        let mut is_cut = false;
+        if let Some(copy) = self.copies.remove(&thread).filter(|copy| copy.time == time) {
+            (stack.user, is_cut) = names.unwind(&stack, &copy);
+        }
+        let Some(key) = self.admit(Key { pid, state, folded: fold(&stack, is_cut, names).into() }) else {
             self.excess += 1;
             return;
         };
@@ -193,8 +215,9 @@ impl Profile {
     }
 }
 
-/// Folds a stack into `[t] thread;outermost;...;innermost;[k] outermost kernel frame;...`.
-fn fold(stack: &Stack, names: &mut dyn Symbolizer) -> String {
+/// Folds a stack into `[t] thread;outermost;...;innermost;[k] outermost kernel frame;...`. `is_cut` is
+/// whether outer user frames are missing.
+fn fold(stack: &Stack, is_cut: bool, names: &mut dyn Symbolizer) -> String {
     let mut frames: Vec<Arc<str>> = Vec::with_capacity(stack.kernel.len() + stack.user.len());
     // Only the innermost address is the instruction pointer. All others are return addresses.
     let kernel = stack.kernel.iter().enumerate().map(|(at, address)| names.kernel(*address, at > 0));
@@ -209,6 +232,7 @@ fn fold(stack: &Stack, names: &mut dyn Symbolizer) -> String {
         }
         frames.push(name);
     }
+    frames.extend(is_cut.then(|| OMITTED.into()));
     if let Some(PythonStack { functions, interpreter }) = names.python(stack.pid, stack.space, &stack.python)
     {
         // The interpreter's own time belongs to the Python function. Only the libraries that it calls remain.

@@ -50,6 +50,28 @@ fn busy_program_is_symbolized_and_timed_as_root() {
     assert!(holds_within(TEST_TIMEOUT, || left() == 0), "programs stay in the kernel");
 }
 
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn stacks_without_frame_pointers_are_whole_as_root() {
+    let dir = tempfile::tempdir().unwrap();
+    let program = dir.path().join("optimized");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host_events/optimized.c");
+    let options = ["-O2", "-fomit-frame-pointer", "-pthread", source, "-o"];
+    assert!(Command::new("cc").args(options).arg(&program).status().unwrap().success());
+    let optimized = Program::start(&program);
+    StackCollector::start(false, true).until(optimized.id(), |rows| micros(rows, ";main;rest;usleep;") > 0);
+    let mut sampled = StackCollector::start(true, false);
+    sampled.ignore_others(optimized.id());
+    // Stacks are not copied while the agent is behind, as when it first reads the files.
+    sampled.until(optimized.id(), |rows| micros(rows, ";compare") > 500_000);
+    let mut rows = sampled.until(optimized.id(), |rows| micros(rows, ";compare") > 1_500_000);
+    rows.retain(|row| row.folded.contains(";compare"));
+    let (sorting, cut) = (micros(&rows, ";serve;sort_orders;"), micros(&rows, ";[...];hoard;compare"));
+    assert!(sorting > 0 && cut > 0 && sorting + cut > micros(&rows, "") * 95 / 100, "{rows:#?}");
+    let is_sorting = |row: &&Row| row.folded.contains("sort_orders");
+    assert!(rows.iter().filter(is_sorting).all(|row| !row.folded.contains("[...]")), "{rows:#?}");
+}
+
 #[test]
 fn sampling_timer_can_be_stopped_and_restarted_as_root() {
     let dir = tempfile::tempdir().unwrap();

@@ -5,10 +5,11 @@
 //! read, because some executables are a gigabyte in size. A malformed file yields no names.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use object::elf::{SHT_DYNSYM, SHT_SYMTAB};
 
-use super::python;
+use super::{python, unwind::table::UnwindTable};
 use crate::observed::{
     Budget, ObservedFile, Root,
     elf::{Elf, Segment},
@@ -33,7 +34,8 @@ pub(super) struct Functions {
     segments: Vec<Segment>,
     symbols: Vec<Symbol>,
     /// The file containing the string table, and the table's offset.
-    names: Option<(ObservedFile, u64)>,
+    names: Option<(Arc<ObservedFile>, u64)>,
+    pub(super) unwind_table: Option<UnwindTable>,
     pub(super) python: Option<python::Build>,
 }
 
@@ -61,7 +63,8 @@ impl Functions {
     pub(super) fn open(file: ObservedFile, root: &Root, budget: &Budget) -> Option<Self> {
         let ParsedElf { segments, mut symbols, mut names_at, is_full, build_id, python } =
             read(&file, budget)?;
-        let mut names = file;
+        let mut names = Arc::new(file);
+        let unwind_table = UnwindTable::open(&names, budget);
         if !is_full
             && let Some(path) = debug_file(&build_id)
             && let Some((debug, full)) =
@@ -72,14 +75,14 @@ impl Functions {
                     Some((file, read))
                 })
         {
-            (names, symbols, names_at) = (debug, full.symbols, full.names_at);
+            (names, symbols, names_at) = (Arc::new(debug), full.symbols, full.names_at);
         }
         symbols.sort_unstable_by_key(|symbol| (symbol.address, std::cmp::Reverse(symbol.size)));
         // One name per function is enough.
         symbols.dedup_by_key(|symbol| symbol.address);
         symbols.shrink_to_fit();
         let names = (!symbols.is_empty()).then_some((names, names_at));
-        Some(Self { segments, symbols, names, python })
+        Some(Self { segments, symbols, names, unwind_table, python })
     }
 
     /// Returns the mangled name of the function at this file offset.
@@ -109,7 +112,8 @@ impl Functions {
 
     /// Memory usage in bytes.
     pub(super) fn bytes(&self) -> usize {
-        size_of_val(self.symbols.as_slice()) + size_of_val(self.segments.as_slice()) + size_of::<Self>()
+        let tables = size_of_val(self.symbols.as_slice()) + size_of_val(self.segments.as_slice());
+        tables + self.unwind_table.as_ref().map_or(0, UnwindTable::bytes) + size_of::<Self>()
     }
 }
 

@@ -19,6 +19,11 @@ pub(super) struct Mapping {
 }
 
 impl Mapping {
+    /// JIT code has no backing file, or one without a real path.
+    pub(super) fn is_anonymous(&self) -> bool {
+        self.inode == 0 || self.path.starts_with("/memfd:") || self.path.starts_with("/dev/zero")
+    }
+
     /// The last component of the path.
     pub(super) fn file_name(&self) -> &str {
         let path = self.path.strip_suffix(" (deleted)").unwrap_or(&self.path);

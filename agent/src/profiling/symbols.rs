@@ -20,9 +20,10 @@ use super::{
     maps::{self, Mapping},
     names::{NAME_OVERHEAD_BYTES, NAMES_MAX, demangled, sanitize},
     python::Interpreter,
+    unwind::{self, cfi::Rule},
 };
 use crate::{
-    ebpf::events::host::python as python_abi,
+    ebpf::events::host::{Stack, StackCopy, python as python_abi},
     observed::{Budget, MappedFile, Root, proc},
     watchdog,
 };
@@ -44,8 +45,10 @@ const GROWTH_BYTES_MAX: usize = 1 << 20;
 /// Maximum file bytes read per tick, which bounds how far the cache can exceed its limits.
 const LOADED_BYTES_MAX: u64 = 64 << 20;
 const FILE_BYTES_MIN: u64 = 128 << 10;
-/// Limits for the per-file function cache.
-const FILES_BYTES_MAX: usize = 16 << 20;
+/// Budget for reading unwinding rules per tick, which is enough for a thousand new addresses.
+const RULE_BYTES_MAX: u64 = 4 << 20;
+/// Limits for the per-file cache of functions and unwinding rules.
+const FILES_BYTES_MAX: usize = 24 << 20;
 const FILES_MAX: usize = 512;
 /// Longer than `NAMES_TTL_MS`, because cached names do not count as a use of their file. A cached file stays
 /// open, so this also frees the disk space of deleted programs.
@@ -102,6 +105,8 @@ struct Files {
     cached: FxHashMap<FileKey, CachedFile>,
     /// Bytes of files that were read since the last tick.
     loaded_bytes: u64,
+    /// What remains of `RULE_BYTES_MAX`.
+    rule_budget: u64,
 }
 
 /// Symbol caches for processes, files and the kernel.
@@ -141,7 +146,7 @@ impl Symbols {
     /// Advances the monotonic clock and evicts stale cache entries.
     pub fn tick(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        self.files.loaded_bytes = 0;
+        (self.files.loaded_bytes, self.files.rule_budget) = (0, RULE_BYTES_MAX);
         self.spaces.retain(|_, space| now_ms < space.used_ms + SPACE_TTL_MS);
         for space in self.spaces.values_mut().filter(|space| now_ms >= space.used_ms + IDLE_NAMES_TTL_MS) {
             (space.names, space.names_bytes) = (FxHashMap::default(), 0);
@@ -232,6 +237,15 @@ impl Symbolizer for Symbols {
         name
     }
 
+    fn unwind(&mut self, stack: &Stack, copy: &StackCopy) -> (Vec<u64>, bool) {
+        self.load_mappings(stack.pid, stack.space);
+        let Self { spaces, files, now_ms, .. } = self;
+        let mappings = spaces.get(&(stack.pid, stack.space)).map_or(&[][..], |space| &space.mappings);
+        unwind::unwind(copy, &stack.user, |address| {
+            files.rule(stack.pid, maps::find(mappings, address)?, address, *now_ms)
+        })
+    }
+
     fn kernel(&mut self, address: u64, is_call: bool) -> Arc<str> {
         let address = address.wrapping_sub(u64::from(is_call));
         if let Some(name) = self.kernel_names.get(&address) {
@@ -317,9 +331,7 @@ impl AddressSpace {
         let Some(mapping) = maps::find(&self.mappings, address) else {
             return (UNKNOWN.to_owned(), false);
         };
-        // JIT code has no backing file, or one without a real path.
-        if mapping.inode == 0 || mapping.path.starts_with("/memfd:") || mapping.path.starts_with("/dev/zero")
-        {
+        if mapping.is_anonymous() {
             if mapping.path.starts_with("[v") {
                 return (mapping.path.clone(), true);
             }
@@ -369,7 +381,7 @@ impl AddressSpace {
 impl Files {
     /// Returns the file that is actually mapped, even if it has since been replaced. Returns `None` if too
     /// much was read since the last tick.
-    fn get(&mut self, pid: u32, mapping: &Mapping, now_ms: u64) -> Option<&CachedFile> {
+    fn get(&mut self, pid: u32, mapping: &Mapping, now_ms: u64) -> Option<&mut CachedFile> {
         let key = (mapping.device.clone(), mapping.inode);
         // One process may have exited or lack access, while another can open the file.
         if self.cached.get(&key).is_none_or(|file| file.unopened_for.is_some_and(|other| other != pid)) {
@@ -384,6 +396,19 @@ impl Files {
         let file = self.cached.get_mut(&key)?;
         file.used_ms = now_ms;
         Some(file)
+    }
+
+    /// The unwinding rule for an address in a mapping.
+    fn rule(&mut self, pid: u32, mapping: &Mapping, address: u64, now_ms: u64) -> Option<Rule> {
+        if mapping.is_anonymous() {
+            return None;
+        }
+        let mut budget = self.rule_budget;
+        let functions = self.get(pid, mapping, now_ms)?.functions.as_mut()?;
+        let linked = functions.address((address - mapping.start).wrapping_add(mapping.offset))?;
+        let rule = functions.unwind_table.as_mut()?.rule(linked, &mut budget);
+        self.rule_budget = budget;
+        rule
     }
 
     /// Returns `None` if the file cannot be opened, and `Some(None)` if it cannot be parsed.

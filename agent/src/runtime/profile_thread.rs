@@ -180,12 +180,13 @@ impl ProfileWorker {
 
     fn wait(&mut self) {
         let reports_processes = self.config.events.processes;
+        let longest = self.stacks.as_ref().map_or(Duration::MAX, |stacks| stacks.probes.poll_interval_max());
         match &mut self.host_events {
             Some(watched) if reports_processes && watched.began.elapsed() >= REFRESH_INTERVAL => {
-                watched.probes.wait(POLL_INTERVAL);
+                watched.probes.wait(POLL_INTERVAL.min(longest));
             }
             // A process has just started, or starts are not reported.
-            _ => std::thread::park_timeout(NEW_PROCESS_POLL_INTERVAL),
+            _ => std::thread::park_timeout(NEW_PROCESS_POLL_INTERVAL.min(longest)),
         }
     }
 
@@ -280,6 +281,7 @@ impl ProfileWorker {
                     names.entry(stack.pid).or_insert_with(|| name(&inventory, stack.pid));
                     profile.stack(stack, symbols);
                 }
+                Ok(Event::StackCopy(copy)) => profile.stack_copy(copy),
                 Ok(Event::Wake { time, thread }) => profile.wake(thread, time),
                 Ok(Event::File(_) | Event::Lifecycle(_)) => {}
                 Err(error) => tracing::trace!(%error, "failed to decode record"),
@@ -301,7 +303,7 @@ impl ProfileWorker {
                     }
                     output.lifecycle_events.extend(host_events.lifecycle_event(event));
                 }
-                Ok(Event::Stack(_) | Event::Wake { .. }) => {}
+                Ok(Event::Stack(_) | Event::StackCopy(_) | Event::Wake { .. }) => {}
                 Err(error) => tracing::trace!(%error, "failed to decode record"),
             });
         }

@@ -53,6 +53,7 @@ impl StackCollector {
             probes.poll(&mut |record| match host::read(record).unwrap() {
                 Event::Stack(stack) if only_pid.is_some_and(|only| only != stack.pid) => {}
                 Event::Stack(stack) => profile.stack(stack, symbols),
+                Event::StackCopy(copy) => profile.stack_copy(copy),
                 Event::Wake { time, thread } => profile.wake(thread, time),
                 other => panic!("{other:?}"),
             });
@@ -69,6 +70,10 @@ impl StackCollector {
     /// Ignores other processes from now on, so that no other JVM on this machine is attached.
     pub(crate) fn attach_to_jvms(&mut self, pid: u32) {
         (self.symbols, self.only_pid) = (Symbols::new(true), Some(pid));
+    }
+
+    pub(crate) fn ignore_others(&mut self, pid: u32) {
+        self.only_pid = Some(pid);
     }
 
     /// Number of samples since the last call.

@@ -5,6 +5,9 @@
 pub const USER_FRAMES: usize = 127;
 pub const KERNEL_FRAMES: usize = 64;
 pub const PYTHON_FRAMES: usize = 128;
+/// How much of a thread's stack is copied for unwinding, and in what steps.
+pub const STACK_BYTES: usize = 16 << 10;
+pub const STACK_CHUNK_BYTES: usize = 1 << 10;
 /// Size of a thread name (`comm`) in bytes.
 pub const NAME: usize = 16;
 /// Maximum size of a path, whose components are NUL-terminated, and of one component. The buffer has space
@@ -30,6 +33,8 @@ pub mod kind {
     pub const EXIT: u32 = 7;
     pub const SIGNAL: u32 = 8;
     pub const OOM: u32 = 9;
+    /// The top of the stack of the thread's next sample. See [`super::StackCopy`].
+    pub const STACK_COPY: u32 = 10;
 }
 
 /// File operations.
@@ -71,6 +76,23 @@ pub struct Sample {
 }
 
 const _: () = assert!(size_of::<Sample>() == 56 + 8 * (KERNEL_FRAMES + USER_FRAMES + PYTHON_FRAMES));
+
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub struct StackCopy {
+    /// The same as in its sample.
+    pub time_ns: u64,
+    pub kind: u32,
+    pub thread: u32,
+    pub stack_pointer: u64,
+    pub frame_pointer: u64,
+    /// The address of the first byte, and the number of bytes that could be read.
+    pub start: u64,
+    pub length: u64,
+    pub bytes: [u8; STACK_BYTES],
+}
+
+const _: () = assert!(size_of::<StackCopy>() == 48 + STACK_BYTES);
 
 /// Where a Python process keeps its stacks, and how their frames are reported.
 pub mod python {
@@ -181,5 +203,7 @@ pub mod constant {
     /// Minimum latency in microseconds for a file call to be reported.
     pub const FILE_LATENCY_US: usize = 27;
     pub const TASK_THREAD_POINTER: usize = 28;
-    pub const COUNT: usize = 29;
+    /// Offset of the frame pointer in `pt_regs`, or 0 if stacks are not copied.
+    pub const FRAME_POINTER: usize = 29;
+    pub const COUNT: usize = 30;
 }

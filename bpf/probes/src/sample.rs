@@ -1,7 +1,8 @@
 //! Samples stacks: on-CPU with a timer on every CPU, and off-CPU when a thread blocks.
 //!
 //! A thread's stack can only be read while it runs. So a wait is reported when it starts, and its end follows
-//! in a second, short record. The kernel's helper unwinds the stack using frame pointers.
+//! in a second, short record. The kernel's helper unwinds the stack using frame pointers. For code without
+//! them, the top of the stack is copied too, and the agent unwinds that.
 
 use core::ffi::c_void;
 
@@ -9,16 +10,19 @@ use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::BPF_F_USER_STACK;
 use aya_ebpf::helpers::generated::{
     bpf_get_current_comm, bpf_get_current_task, bpf_get_prandom_u32, bpf_get_stack, bpf_ktime_get_ns,
+    bpf_probe_read_user,
 };
 use aya_ebpf::macros::{btf_tracepoint, map, perf_event};
 use aya_ebpf::maps::{Array, LruHashMap};
 use aya_ebpf::programs::{BtfTracePointContext, PerfEventContext};
-use bpf_abi::host::{KERNEL_FRAMES, NAME, Sample, USER_FRAMES, Wake, constant, kind};
+use bpf_abi::host::{
+    KERNEL_FRAMES, NAME, STACK_BYTES, STACK_CHUNK_BYTES, Sample, StackCopy, USER_FRAMES, Wake, constant, kind,
+};
 
 use crate::host::host_constant;
 use crate::kernel::read;
-use crate::python;
 use crate::record::{self, Task};
+use crate::{call, maps, python};
 
 /// Threads whose wait was reported and that have not resumed yet.
 #[map]
@@ -29,6 +33,8 @@ static WAITING: LruHashMap<u32, u64> = LruHashMap::with_max_entries(16_384, 0);
 #[map]
 static ODDS: Array<u32> = Array::with_max_entries(1, 0);
 
+/// Functions may keep saved registers this far below the stack pointer.
+const RED_ZONE_BYTES: u64 = 128;
 /// The task will not run again.
 const TASK_DEAD: u32 = 0x80;
 
@@ -81,16 +87,21 @@ fn woke(next: *const u8) {
 /// Reports the current task's stack. Returns false if the buffer is full.
 #[inline(always)]
 fn sample(ctx: *mut c_void, task: Task, kind: u32, odds: u32) -> bool {
+    // SAFETY: no arguments.
+    let (current, time_ns) = unsafe { (bpf_get_current_task() as *const u8, bpf_ktime_get_ns()) };
+    let space = read(current, host_constant(constant::TASK_MM)).unwrap_or(0);
+    // The samples themselves matter more than their outer frames.
+    if host_constant(constant::FRAME_POINTER) != 0 && space != 0 && !record::is_filling() {
+        copy_stack(task.thread, time_ns);
+    }
     let Some(mut entry) = record::reserve::<Sample>() else { return false };
     let sample = entry.as_mut_ptr();
     // SAFETY: the record is ours until it is submitted. The helpers write at most the given sizes, which are
     // those of its fields.
     unsafe {
-        let current = bpf_get_current_task() as *const u8;
-        (*sample).time_ns = bpf_ktime_get_ns();
+        (*sample).time_ns = time_ns;
         (*sample).kind = kind;
         (*sample).thread = task.thread;
-        let space = read(current, host_constant(constant::TASK_MM)).unwrap_or(0);
         (*sample).space = space;
         (*sample).pid = task.pid;
         (*sample).odds = odds;
@@ -102,6 +113,34 @@ fn sample(ctx: *mut c_void, task: Task, kind: u32, odds: u32) -> bool {
     }
     entry.submit(record::wakeup(0));
     true
+}
+
+/// Reports the current task's user registers and the top of its stack.
+#[inline(always)]
+fn copy_stack(thread: u32, time_ns: u64) {
+    let registers = call::current_registers();
+    let stack_pointer: u64 = read(registers, maps::constant(bpf_abi::constant::STACK_POINTER)).unwrap_or(0);
+    let frame_pointer = read(registers, host_constant(constant::FRAME_POINTER)).unwrap_or(0);
+    // Aligned chunks lie within a page, so the first that fails is beyond the stack.
+    let start = stack_pointer.wrapping_sub(RED_ZONE_BYTES) & !(STACK_CHUNK_BYTES as u64 - 1);
+    let Some(mut entry) = record::reserve::<StackCopy>() else { return };
+    let copy = entry.as_mut_ptr();
+    // SAFETY: the record is ours until it is submitted, and each chunk is within it.
+    unsafe {
+        ((*copy).time_ns, (*copy).kind, (*copy).thread) = (time_ns, kind::STACK_COPY, thread);
+        ((*copy).stack_pointer, (*copy).frame_pointer) = (stack_pointer, frame_pointer);
+        ((*copy).start, (*copy).length) = (start, 0);
+        for chunk in 0..STACK_BYTES / STACK_CHUNK_BYTES {
+            let at = chunk * STACK_CHUNK_BYTES;
+            let (to, from) = ((&raw mut (*copy).bytes).cast::<u8>().add(at), start.wrapping_add(at as u64));
+            // The page of the red zone may never have been used.
+            if bpf_probe_read_user(to.cast(), STACK_CHUNK_BYTES as u32, from as *const _) != 0 && chunk > 0 {
+                break;
+            }
+            (*copy).length = (at + STACK_CHUNK_BYTES) as u64;
+        }
+    }
+    entry.submit(record::wakeup(0));
 }
 
 /// Copies stack frames. Returns their size in bytes, or 0 if there are none.

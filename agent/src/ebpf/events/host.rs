@@ -8,7 +8,7 @@ use metaflow_schema::texts::ELLIPSIS;
 
 use super::RecordError;
 
-pub use bpf_abi::host::{PYTHON_FRAMES, python};
+pub use bpf_abi::host::{PYTHON_FRAMES, USER_FRAMES, python};
 
 /// A thread's state when its stack was sampled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -34,6 +34,18 @@ pub struct Stack {
     pub user: Vec<u64>,
     /// Empty unless the agent has registered the process's interpreter.
     pub python: Vec<u64>,
+}
+
+/// The top of a thread's stack, for the sample with the same time that follows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StackCopy {
+    pub time: u64,
+    pub thread: u32,
+    pub stack_pointer: u64,
+    pub frame_pointer: u64,
+    /// The address of the first byte.
+    pub start: u64,
+    pub bytes: Vec<u8>,
 }
 
 /// A file operation.
@@ -93,6 +105,7 @@ pub enum Transition {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
     Stack(Stack),
+    StackCopy(StackCopy),
     /// A thread whose wait was reported resumes.
     Wake {
         time: u64,
@@ -108,6 +121,7 @@ pub fn read(record: &[u8]) -> Result<Event, RecordError> {
     match kind {
         kind::ON_CPU => stack(record, ThreadState::OnCpu),
         kind::OFF_CPU => stack(record, ThreadState::OffCpu),
+        kind::STACK_COPY => stack_copy(record),
         kind::WAKE => Ok(Event::Wake { time, thread }),
         kind::FILE => file(record),
         kind::START..=kind::OOM => event(record),
@@ -119,6 +133,7 @@ pub fn read(record: &[u8]) -> Result<Event, RecordError> {
 trait Plain: Copy {}
 impl Plain for Wake {}
 impl Plain for host::Sample {}
+impl Plain for host::StackCopy {}
 impl Plain for host::FileCall {}
 impl Plain for host::ProcessEvent {}
 
@@ -146,6 +161,21 @@ fn stack(record: &[u8], state: ThreadState) -> Result<Event, RecordError> {
         user: frames(&sample.user, sample.user_bytes),
         python: sample.python.into_iter().take_while(|frame| *frame != 0).collect(),
     }))
+}
+
+fn stack_copy(record: &[u8]) -> Result<Event, RecordError> {
+    let host::StackCopy {
+        time_ns: time,
+        kind: _,
+        thread,
+        stack_pointer,
+        frame_pointer,
+        start,
+        length,
+        bytes,
+    } = structure(record)?;
+    let bytes = bytes.get(..length as usize).ok_or(RecordError::Truncated)?.to_vec();
+    Ok(Event::StackCopy(StackCopy { time, thread, stack_pointer, frame_pointer, start, bytes }))
 }
 
 fn file(record: &[u8]) -> Result<Event, RecordError> {

@@ -5,7 +5,7 @@
 //! can therefore be disabled or unsupported while others work, and a settings change affects only its own
 //! group. Maps that a group does not use are shrunk to the minimum size.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use aya::{
     Btf, Ebpf, EbpfLoader,
@@ -18,7 +18,7 @@ use aya::{
 };
 use bpf_abi::{
     counter,
-    host::{Sample, constant, python},
+    host::{Sample, StackCopy, constant, python},
 };
 
 use super::btf::{Error, Types};
@@ -38,6 +38,9 @@ const PROCESS_EXIT_PROGRAM: &str = "process_exit";
 const RECORDS_MAX: usize = 8_192;
 /// The ring buffer holds this many milliseconds of samples while the agent is busy elsewhere.
 const RING_CAPACITY_MS: u64 = 800;
+/// The same for copies of stacks, which are much larger. A busy host's buffer is polled more often instead.
+const COPIES_CAPACITY_MS: u64 = 200;
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// Which stacks are sampled.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +67,10 @@ pub struct HostProbes {
     /// Links of the sampling program, one per CPU; empty while paused.
     clock: Vec<Link>,
     ring: Ring,
+    ring_bytes: u32,
+    polled_at: Instant,
+    /// How long the records of the last poll would have taken to fill the ring buffer.
+    fill_time: Duration,
     processes: HashMap<MapData, u32, u32>,
     interpreters: HashMap<MapData, u32, python::Interpreter>,
     off_cpu_rate: Array<MapData, u32>,
@@ -78,7 +85,9 @@ impl HostProbes {
         // Off-CPU samples have their own per-second limit.
         let samples =
             cpus * u64::from(frequency) * RING_CAPACITY_MS / 1_000 + if off_cpu { 1_024 } else { 0 };
-        let bytes = (samples * size_of::<Sample>() as u64).clamp(256 << 10, 16 << 20).next_power_of_two();
+        let copies = if copies_stacks() { samples * COPIES_CAPACITY_MS / RING_CAPACITY_MS } else { 0 };
+        let bytes = samples * size_of::<Sample>() as u64 + copies * size_of::<StackCopy>() as u64;
+        let bytes = bytes.clamp(256 << 10, 16 << 20).next_power_of_two();
         let wanted = Settings { only_listed, ..Settings::default() };
         let maps = ["PROCESSES", "WAITING", "INTERPRETERS"];
         let loaded = Self::load(&wanted, u32::try_from(bytes).unwrap_or(1 << 20), 0, &maps);
@@ -162,6 +171,9 @@ impl HostProbes {
         let mut ebpf = loader.load(OBJECT).map_err(|error| explain(&error))?;
         let probes = Self {
             ring: Ring::open(&mut ebpf)?,
+            ring_bytes,
+            polled_at: Instant::now(),
+            fill_time: Duration::MAX,
             processes: take_map(&mut ebpf, "PROCESSES")?,
             interpreters: take_map(&mut ebpf, "INTERPRETERS")?,
             off_cpu_rate: take_map(&mut ebpf, "ODDS")?,
@@ -203,11 +215,21 @@ impl HostProbes {
 
     /// Passes pending records to `each`, up to a limit, and returns their count.
     pub fn poll(&mut self, each: &mut dyn FnMut(&[u8])) -> usize {
-        for taken in 0..RECORDS_MAX {
-            let Some(record) = self.ring.next() else { return taken };
+        let (mut taken, mut bytes) = (0, 1);
+        while taken < RECORDS_MAX
+            && let Some(record) = self.ring.next()
+        {
             each(&record);
+            (taken, bytes) = (taken + 1, bytes + record.len() as u32);
         }
-        RECORDS_MAX
+        let passed = std::mem::replace(&mut self.polled_at, Instant::now()).elapsed();
+        self.fill_time = passed.saturating_mul(self.ring_bytes) / bytes;
+        taken
+    }
+
+    /// When to poll again, so that the ring buffer stays below the half at which stacks are no longer copied.
+    pub fn poll_interval_max(&self) -> Duration {
+        (self.fill_time / 3).max(POLL_INTERVAL_MIN)
     }
 
     /// See [`super::Probes::wait`].
@@ -308,7 +330,15 @@ fn host_constants(types: &Types<'_>, file_latency_us: u32) -> Result<[u32; const
     }
     all[constant::NR_PREAD..][..FILE_CALLS.len()].copy_from_slice(&FILE_CALLS);
     all[constant::FILE_LATENCY_US] = file_latency_us;
+    if copies_stacks() {
+        all[constant::FRAME_POINTER] = types.offset("pt_regs", "bp")?;
+    }
     Ok(all)
+}
+
+/// Programs for AArch64 have frame pointers. Access to a task's registers came with cookies, in Linux 5.15.
+fn copies_stacks() -> bool {
+    cfg!(target_arch = "x86_64") && super::uprobes::has_cookies()
 }
 
 /// The kernel field for each constant. If a field was renamed, the first name that exists is used.
