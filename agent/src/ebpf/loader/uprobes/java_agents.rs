@@ -44,6 +44,8 @@ impl JavaAgents {
         let Some(Some(attempt)) = self.attempts.get_mut(&pid) else { return false };
         match attempt.step(pid, now_ms) {
             Ok(false) => return true,
+            // A busy host can delay a step for longer than a process may block one.
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && !attempt.is_late(now_ms) => return true,
             Ok(true) => tracing::info!(pid, "loaded the Java agent"),
             Err(error) => tracing::warn!(%error, pid, "failed to load the Java agent: see docs/java.md"),
         }
@@ -66,6 +68,10 @@ impl JavaAgents {
 }
 
 impl Attempt {
+    fn is_late(&self, now_ms: u64) -> bool {
+        now_ms > self.began_ms + TIMEOUT_MS
+    }
+
     /// Returns whether the Java agent has started.
     fn step(&mut self, pid: u32, now_ms: u64) -> io::Result<bool> {
         if self.load.is_none() {
@@ -76,7 +82,7 @@ impl Attempt {
         {
             return Ok(true);
         }
-        if now_ms > self.began_ms + TIMEOUT_MS {
+        if self.is_late(now_ms) {
             return Err(io::Error::other("it does not respond to attach requests"));
         }
         Ok(false)
