@@ -152,6 +152,7 @@ impl Stage {
             }
             Self::Having(name, aggregate, how, limit) => {
                 for mut set in input {
+                    set.members = own_spans(set.members, ctx.trace);
                     let value = aggregate.apply(&set.members, ctx.guard);
                     if how.holds(&value, limit) {
                         set.attributes.push((name, value.into()));
@@ -191,7 +192,11 @@ impl Combination {
             Self::Both if left.is_empty() || right.is_empty() => Members::new(),
             Self::Both | Self::Either => left.into_iter().chain(right).collect(),
             Self::Related(how) => related(&left, how, &right, true).collect(),
-            Self::Unrelated(how) => related(&left, how, &right, false).collect(),
+            Self::Unrelated(how) => {
+                let (spans, requests) = right.into_iter().partition(|(at, _)| trace.spans[*at].is_reported);
+                let own = own_spans(left.clone(), trace);
+                related(&own, how, &spans, false).chain(related(&left, how, &requests, false)).collect()
+            }
             Self::Pairs(how) => {
                 related(&left, how, &right, true).chain(related(&right, how.inverse(), &left, true)).collect()
             }
@@ -223,6 +228,15 @@ impl Aggregate {
             Some(_) => Value::Float(result),
         }
     }
+}
+
+/// Leaves out the observed requests among an application's spans, so that adding an agent changes neither a
+/// statistic of those nor what they lack.
+fn own_spans<'a>(mut members: Members<'a>, trace: &Trace) -> Members<'a> {
+    if members.keys().any(|at| trace.spans[*at].is_reported) {
+        members.retain(|at, _| trace.spans[*at].is_reported);
+    }
+    members
 }
 
 fn merged(sets: Vec<Spanset<'_>>) -> Members<'_> {

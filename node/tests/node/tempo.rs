@@ -166,6 +166,9 @@ async fn check_search(client: &Client<'_>, host: &str) {
         (r#"{ event:name = "retry" && event:timeSinceStart = 40ms }"#, &["checkout: charge"]),
         (r#"{ .items = "12" || .server.address = "db" || .server.port = "x" }"#, &[]),
         ("{ .items * 25ms = duration }", &["checkout: checkout"]),
+        // What an agent observes changes neither the size nor the leaves of an application's trace.
+        (r#"{ rootName = "checkout" } | count() = 2"#, &["checkout: checkout, charge"]),
+        (r#"{} !< { name = "charge" }"#, &["checkout: charge"]),
         ("{} | count() < 2", &["GET /idle: GET /idle"]),
     ] {
         assert_eq!(client.search(query).await, expected, "{query}");
