@@ -39,7 +39,7 @@ pub struct Group {
     /// The stream labels of `logs`, with names that are valid in LogQL. Always has `service_name` if there
     /// are logs.
     pub stream: Labels,
-    /// The tenant of `logs`, or empty.
+    /// The tenant of `logs` and `series`, or empty.
     pub tenant: String,
     /// In the order sent.
     pub logs: Vec<LogRecord>,
@@ -76,9 +76,10 @@ pub struct Counts {
 }
 
 impl Batch {
-    /// Assigns the logs to the tenant in a request's `X-Scope-OrgID` header, which may be empty.
+    /// Assigns the logs and series to the tenant in a request's `X-Scope-OrgID` header, which may be empty.
     pub fn with_tenant(mut self, tenant: &str) -> Result<Self, Error> {
-        for group in self.groups.iter_mut().filter(|group| !group.logs.is_empty()) {
+        for group in self.groups.iter_mut().filter(|group| !group.logs.is_empty() || !group.series.is_empty())
+        {
             if tenant.len() > TENANT_BYTES_MAX || tenant.contains('|') {
                 let problem = format!("expected one tenant of at most {TENANT_BYTES_MAX} bytes");
                 return Err(Error::Malformed { field: "X-Scope-OrgID".to_owned(), problem });

@@ -14,7 +14,7 @@ use metaflow_quota::{Lease, Principal};
 /// Time for a sender to complete a body or message that it has begun.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The header with which Loki's clients name their tenant.
+/// The header with which the clients of Loki and Mimir name their tenant.
 pub const TENANT_HEADER: ::http::HeaderName = ::http::HeaderName::from_static("x-scope-orgid");
 
 pub type Response = ::http::Response<tonic::body::Body>;

@@ -14,7 +14,7 @@ use std::{
     },
 };
 
-use metaflow_intake_formats::Group;
+use metaflow_intake_formats::{Group, Series};
 use metaflow_schema::native_histogram::NativeHistogram;
 
 use crate::series::{ACTIVE_SECONDS, EXPIRY_INTERVAL_SECONDS};
@@ -96,14 +96,13 @@ impl Deltas {
             has_deltas = true;
             names_and_values(&group.resource).for_each(|text| text.hash(&mut hasher));
             for series in group.series.iter().filter(|series| series.is_delta) {
-                (sender, &series.name, series.interval_ns).hash(&mut hasher);
+                (sender, &group.tenant, &series.name, series.interval_ns).hash(&mut hasher);
                 names_and_values(&series.labels).for_each(|text| text.hash(&mut hasher));
                 let sums = series.histograms.iter().flat_map(|it| [(it.time_ms, it.count), (0, it.sum)]);
                 for (time_ms, value) in series.samples.iter().map(|it| (it.time_ms, it.value)).chain(sums) {
                     (time_ms, value.to_bits()).hash(&mut hasher);
                 }
-                // A time that has passed through a float is off by up to 256 ns.
-                is_unique |= series.interval_ns.iter().any(|ns| (500..999_500).contains(&(ns % 1_000_000)));
+                is_unique |= has_precise_times(series);
             }
         }
         let key = has_deltas.then(|| hasher.finish())?;
@@ -119,6 +118,12 @@ impl Deltas {
         new.insert(key, Arc::clone(&failures));
         Some(Arc::new(Attempt { is_retry, has_failed: AtomicBool::new(false), failures }))
     }
+}
+
+/// Whether its times are more precise than milliseconds. One that has passed through a float is off by up to
+/// 256 ns.
+pub(crate) fn has_precise_times(series: &Series) -> bool {
+    series.interval_ns.iter().any(|ns| (500..999_500).contains(&(ns % 1_000_000)))
 }
 
 impl Unconfirmed {

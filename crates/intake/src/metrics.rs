@@ -7,7 +7,10 @@ use std::{
 
 use metaflow_intake_formats::{Group, Metadata, MetricType, Reason, STALE_NAN_BITS, Sample, Series};
 use metaflow_schema::{
-    tables::{EXEMPLARS, SAMPLES, SERIES, telemetry::HISTOGRAM_MARKER_BITS},
+    tables::{
+        EXEMPLARS, SAMPLES, SERIES,
+        telemetry::{COARSE_DELTAS, HISTOGRAM_MARKER_BITS, TENANT_LABEL},
+    },
     texts::shorten,
 };
 use metaflow_wire::{Map, layout, set_row};
@@ -15,8 +18,8 @@ use metaflow_wire::{Map, layout, set_row};
 use crate::{
     Conversion,
     batches::Batches,
-    deltas::{Delta, Unconfirmed},
-    fingerprint, histograms, lock, names_and_values,
+    deltas::{Delta, Unconfirmed, has_precise_times},
+    fingerprint, histograms, lock,
     series::{Exceeded, State, Written},
     source::{self, Source},
 };
@@ -77,6 +80,7 @@ struct Rows {
 /// A series that is within the limits.
 struct Admitted<'a> {
     series: &'a Series,
+    tenant: &'a str,
     source: Source<'a>,
     discriminator: String,
     metric_key: u32,
@@ -100,7 +104,7 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
                 range = *range.start()..=last.min(*range.end());
             }
             let source = Source::new(conversion.arrival.protocol, &sender, &group.resource, &series.labels);
-            if let Some(admitted) = admit(conversion, series, source, &range) {
+            if let Some(admitted) = admit(conversion, (series, &group.tenant), source, &range) {
                 rows.add_samples(conversion, &admitted, &range);
                 rows.add_histograms(conversion, &admitted, &range);
                 rows.add_exemplars(conversion, &admitted);
@@ -116,7 +120,7 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
 
 fn admit<'a>(
     conversion: &mut Conversion<'_>,
-    series: &'a Series,
+    (series, tenant): (&'a Series, &'a str),
     source: Source<'a>,
     range: &RangeInclusive<i64>,
 ) -> Option<Admitted<'a>> {
@@ -137,7 +141,8 @@ fn admit<'a>(
     let mut discriminator = source.discriminator();
     if *is_delta {
         // Each producer has a sum of its own, and PromQL recognizes those that it adds up by the `@`.
-        discriminator = format!("{discriminator}@{}", conversion.intake.config.producer);
+        let suffix = if has_precise_times(series) { "" } else { COARSE_DELTAS };
+        discriminator = format!("{discriminator}@{}{suffix}", conversion.intake.config.producer);
     }
     let bytes = name.len() + labels.bytes() + source.service.len() + discriminator.len() + OTHER_BYTES_MAX;
     if bytes > crate::batches::ROW_BYTES_MAX {
@@ -146,7 +151,8 @@ fn admit<'a>(
     }
     let started = || conversion.arrival.now_ns.to_string();
     let incarnation = is_delta.then(|| conversion.intake.deltas.incarnation.get_or_init(started).as_str());
-    let identity = [name.as_str(), &discriminator].into_iter().chain(names_and_values(labels));
+    let labels = stored_labels(series, tenant).flat_map(|(name, value)| [name, value]);
+    let identity = [name.as_str(), &discriminator].into_iter().chain(labels);
     let series_id = fingerprint(identity.chain(incarnation));
     let admitted = lock(&conversion.intake.series).admit(series_id, sender, now);
     let state = admitted.inspect_err(|exceeded| {
@@ -158,7 +164,12 @@ fn admit<'a>(
         });
     });
     let metric_key = fingerprint([name.as_str()]) as u32;
-    Some(Admitted { series, source, discriminator, metric_key, series_id, state: state.ok()?, bytes })
+    Some(Admitted { series, tenant, source, discriminator, metric_key, series_id, state: state.ok()?, bytes })
+}
+
+fn stored_labels<'a>(series: &'a Series, tenant: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let own = series.labels.iter().filter(move |(name, _)| tenant.is_empty() || *name != TENANT_LABEL);
+    (!tenant.is_empty()).then_some((TENANT_LABEL, tenant)).into_iter().chain(own)
 }
 
 impl Rows {
@@ -257,7 +268,8 @@ impl Rows {
 
     /// Adds the series' row for a day, unless it has a recent one.
     fn describe(&mut self, conversion: &Conversion<'_>, admitted: &Admitted<'_>, day: u16, time_ms: i64) {
-        let Admitted { series, source, discriminator, metric_key, series_id, state, bytes } = admitted;
+        let Admitted { series, tenant, source, discriminator, metric_key, series_id, state, bytes } =
+            admitted;
         let cache = lock(&conversion.intake.metadata);
         let metadata = cache.get(&series.name);
         let at = conversion.now_seconds();
@@ -274,7 +286,7 @@ impl Rows {
             metric_key: *metric_key,
             series_id: *series_id,
             metric: series.name.as_str(),
-            labels: Map(series.labels.iter()),
+            labels: Map(stored_labels(series, tenant)),
             sender: discriminator.as_str(),
             app_service_id: source.service,
             metric_type: if kind == MetricType::Unknown { "" } else { kind.name() },

@@ -160,8 +160,10 @@ fn every_delta_counts_once() {
     assert_eq!(send(5, 0, 1.0, true), [(10_002, 5.0)], "a late delta");
     assert_eq!(send(20, 0, f64::NAN, true), []);
     assert_eq!(send(20, 0, 1.0, true), [(20_000, 6.0)]);
+    assert_eq!(send(900, 0, 1.0, true), [(890_000, 6.0), (900_000, 7.0)], "after a pause");
+    // Precise times have a sum of their own.
     for _ in 0..2 {
-        assert_eq!(send(900, 123_456, 1.0, true), [(890_000, 6.0), (900_000, 7.0)], "a lost response");
+        assert_eq!(send(900, 123_456, 1.0, true), [(890_000, 0.0), (900_000, 1.0)], "a lost response");
     }
 }
 

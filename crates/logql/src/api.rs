@@ -19,10 +19,6 @@ use crate::{
 };
 pub use tail::{Tail, Update};
 
-/// The parameter with the tenants to read, separated by `|`, as in the header `X-Scope-OrgID`.
-pub const TENANT: &str = "tenant";
-const TENANTS_MAX: usize = 100;
-
 /// The default and maximum number of lines in a response.
 const LINES_DEFAULT: usize = 100;
 const LINES_MAX: usize = 10_000;
@@ -111,7 +107,7 @@ impl Request<'_> {
     }
 
     fn evaluate(&self, text: &str, steps: Steps) -> Result<Evaluation, Error> {
-        let (mut query, tenants) = (MetricQuery::parse(text, steps)?, tenants(self.parameters)?);
+        let (mut query, tenants) = (MetricQuery::parse(text, steps)?, self.parameters.tenants()?);
         query.leaves.iter_mut().for_each(|leaf| leaf.query.tenants.clone_from(&tenants));
         query.evaluate(self.backend)
     }
@@ -132,17 +128,8 @@ impl Request<'_> {
     }
 }
 
-fn tenants(parameters: &Parameters) -> Result<Vec<String>, Error> {
-    let parse = |text: &str| {
-        (text.split('|').count() <= TENANTS_MAX).then(|| text.split('|').map(str::to_owned).collect())
-    };
-    Ok(parameters
-        .parsed(TENANT, &format!("a list of up to {TENANTS_MAX} tenants"), parse)?
-        .unwrap_or_default())
-}
-
 fn log_query(parameters: &Parameters, text: &str) -> Result<LogQuery, Error> {
-    Ok(LogQuery { tenants: tenants(parameters)?, ..LogQuery::parse(text)? })
+    Ok(LogQuery { tenants: parameters.tenants()?, ..LogQuery::parse(text)? })
 }
 
 /// A number of lines or other results.

@@ -32,7 +32,11 @@ pub fn handle(
     backend: &dyn Backend,
     now_ms: i64,
 ) -> Option<Result<Reply, Error>> {
-    let store = Store { backend, now_ms };
+    let tenants = match parameters.tenants() {
+        Ok(tenants) => tenants,
+        Err(error) => return Some(Err(error)),
+    };
+    let store = Store { backend, now_ms, tenants: &tenants };
     Some(match endpoint {
         "query" => parameters
             .time("time")

@@ -35,7 +35,7 @@ impl GroupData {
         backend: &dyn Backend,
         now_ms: i64,
     ) -> Result<Evaluation, Error> {
-        let source = GroupSource { store: Store { backend, now_ms }, data: self };
+        let source = GroupSource { store: Store { backend, now_ms, tenants: &[] }, data: self };
         Query::parse(text, Steps::instant(time_ms))?.evaluate(&source, QUERY_BYTES_MAX)
     }
 

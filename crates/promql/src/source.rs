@@ -12,6 +12,7 @@ pub const STALE_BITS: u64 = metaflow_schema::tables::telemetry::STALE_MARKER_BIT
 
 /// The label that tells apart the senders of series with the same labels.
 pub(crate) const SENDER: &str = "metaflow_sender";
+pub(crate) use metaflow_schema::tables::telemetry::TENANT_LABEL as TENANT;
 
 /// A provider of series.
 pub trait Source {
@@ -89,6 +90,10 @@ pub struct Series {
     /// Whether this is a sum of deltas. Its increase is that of the deltas in a range, so it also has the
     /// sample before the first of them.
     pub is_delta: bool,
+    /// Whether some of its deltas may be retries of others.
+    pub may_repeat: bool,
+    /// Whether it has its tenant's label only because another tenant has the same series.
+    pub has_namesake: bool,
     /// One per time if the series comes from summaries, and otherwise empty. Such a series has no histograms,
     /// and serves only the function that it was fetched for.
     pub runs: Vec<Run>,

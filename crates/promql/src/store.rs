@@ -25,6 +25,8 @@ pub(crate) use exemplars::Exemplar;
 pub(crate) struct Store<'a> {
     pub(crate) backend: &'a dyn Backend,
     pub(crate) now_ms: i64,
+    /// The tenants whose series it has, in addition to those without one. Empty means all.
+    pub(crate) tenants: &'a [String],
 }
 
 /// A request for labels rather than samples.

@@ -46,6 +46,7 @@ async fn promql_covers_ingested_samples_and_the_agents_metrics() {
     check_handshakes(&node, start).await;
     check_exemplars(&node, start).await;
     check_deltas(&node, start).await;
+    check_tenants(&node, start).await;
     check_failures(&node).await;
     node.terminate().await;
 }
@@ -153,6 +154,33 @@ async fn check_deltas(node: &Node, start: u64) {
     ] {
         let query = &format!("sum({query})");
         until(query, async || instant(node, query, start + 410).await == json!([[{}, expected]])).await;
+    }
+}
+
+/// Two tenants write the same series, and only one of them another.
+async fn check_tenants(node: &Node, time: u64) {
+    for (tenant, line) in [("a", "load,host=h v=1"), ("b", "load,host=h v=2"), ("a", "cap,host=h v=4")] {
+        let request =
+            node.http.post(format!("{}/write?precision=s", node.url)).header("x-scope-orgid", tenant);
+        assert!(request.body(format!("{line} {time}")).send().await.unwrap().status().is_success());
+    }
+    node.expect_rows("SELECT count() FROM samples WHERE metric IN ('load_v', 'cap_v')", json!([[3]])).await;
+    let of = |tenant: &str, value: &str| json!([{ "__tenant_id__": tenant, "host": "h" }, value]);
+    for (tenants, query, expected, warns) in [
+        ("a", "load_v / cap_v", json!([[{ "host": "h" }, "0.25"]]), false),
+        ("b", "sum(load_v) + sum(cap_v or vector(0))", json!([[{}, "2"]]), false),
+        ("a|b", "cap_v + 0", json!([of("a", "4")]), false),
+        ("", "cap_v + 0", json!([[{ "host": "h" }, "4"]]), false),
+        ("", "sort(load_v + 0)", json!([of("a", "1"), of("b", "2")]), true),
+        ("", "load_v{__tenant_id__='b'} + 0", json!([of("b", "2")]), false),
+    ] {
+        let request = node.http.post(format!("{}/prometheus/api/v1/query", node.url));
+        let request =
+            request.header("x-scope-orgid", tenants).form(&[("query", query), ("time", &time.to_string())]);
+        let body: Value = request.send().await.unwrap().json().await.unwrap();
+        let series = body["data"]["result"].as_array().unwrap().iter();
+        let found: Value = series.map(|it| json!([it["metric"], it["value"][1]])).collect();
+        assert_eq!((found, body["warnings"].is_array()), (expected, warns), "{tenants} {query}: {body}");
     }
 }
 

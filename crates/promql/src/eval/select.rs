@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     Fetch, Needed, STALE_BITS, Series, Steps,
-    source::SENDER,
+    source::{SENDER, TENANT},
     syntax::{
         Expr, Node, Range, RangeInput, Shift,
         function::{Function, Window},
@@ -192,6 +192,20 @@ fn report(ctx: &Context<'_>, series: &Series, fetch: &Fetch<'_>) {
         ctx.warn(&format!(
             "several senders write the same series of {}, so it has the label {SENDER}; give each sender its \
              own labels",
+            series.labels.get(NAME)
+        ));
+    }
+    if series.has_namesake {
+        ctx.warn(&format!(
+            "several tenants have the same series of {}, so it has the label {TENANT}; choose one with \
+             X-Scope-OrgID",
+            series.labels.get(NAME)
+        ));
+    }
+    if series.may_repeat {
+        ctx.warn(&format!(
+            "{} has equal deltas that all count, although one may be a retry; use cumulative temporality, or \
+             give each sender its own service.instance.id",
             series.labels.get(NAME)
         ));
     }

@@ -12,7 +12,11 @@ use metaflow_query::language::{Backend, Each, Error, Matcher, NAME, Pattern};
 
 use super::{is_tag, metric};
 use crate::store::{Store, ingested};
-use crate::{Fetch, Needed, Query, Series, Source, Steps, api::QUERY_BYTES_MAX, source::SENDER};
+use crate::{
+    Fetch, Needed, Query, Series, Source, Steps,
+    api::QUERY_BYTES_MAX,
+    source::{SENDER, TENANT},
+};
 
 /// The ranges that are read, longest first.
 const RANGES_MS: [i64; 3] = [21_600_000, 3_600_000, 300_000];
@@ -57,7 +61,8 @@ impl Prefetch {
         backend: &dyn Backend,
         now_ms: i64,
     ) -> Result<(), Error> {
-        let (store, mut known) = (Store { backend, now_ms }, std::mem::take(&mut self.selectors));
+        let (store, mut known) =
+            (Store { backend, now_ms, tenants: &[] }, std::mem::take(&mut self.selectors));
         (self.time_ms, self.series) = (time_ms, HashMap::new());
         let mut ranges = BTreeMap::<String, Vec<i64>>::new();
         for text in queries {
@@ -200,6 +205,7 @@ fn selectors(text: &str, time_ms: i64) -> Vec<Selector> {
 }
 
 fn range_ms(fetch: &Fetch<'_>, time_ms: i64) -> Option<i64> {
-    let is_served = fetch.end_ms <= time_ms && !fetch.named_labels.iter().any(|name| is_tag(name));
+    let is_served =
+        fetch.end_ms <= time_ms && !fetch.named_labels.iter().any(|name| is_tag(name) || name == TENANT);
     is_served.then(|| time_ms - fetch.start_ms)
 }

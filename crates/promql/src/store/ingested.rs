@@ -2,7 +2,7 @@
 //!
 //! `series` finds the series of a selector in pages, and `samples` reads each page in batches. So memory does
 //! not grow with the number of series. For long ranges, `summaries` replace the samples of past days.
-//! `senders` combines the series that have the same labels.
+//! `senders` combines the series that have the same labels, unless they belong to different `tenants`.
 
 mod batch;
 mod deltas;
@@ -11,6 +11,7 @@ mod selector;
 mod senders;
 mod series;
 mod summaries;
+mod tenants;
 
 use std::collections::HashMap;
 

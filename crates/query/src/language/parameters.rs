@@ -11,6 +11,9 @@ use super::{Error, TIME_MS_MAX, duration};
 pub struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
+    /// The parameter with the tenants to read, separated by `|`, as in the header `X-Scope-OrgID`.
+    pub const TENANT: &str = "tenant";
+
     /// Decodes a form body and a query string. The body takes precedence.
     pub fn parse(body: &[u8], query: &str) -> Self {
         let pairs = form_urlencoded::parse(body).chain(form_urlencoded::parse(query.as_bytes()));
@@ -23,6 +26,16 @@ impl Parameters {
     pub fn with(mut self, name: &str, value: &str) -> Self {
         self.0.splice(..0, (!value.is_empty()).then(|| (name.to_owned(), value.to_owned())));
         self
+    }
+
+    /// The tenants to read. Empty means all.
+    pub fn tenants(&self) -> Result<Vec<String>, Error> {
+        const TENANTS_MAX: usize = 100;
+        let parse = |text: &str| {
+            (text.split('|').count() <= TENANTS_MAX).then(|| text.split('|').map(str::to_owned).collect())
+        };
+        let expected = format!("a list of up to {TENANTS_MAX} tenants");
+        Ok(self.parsed(Self::TENANT, &expected, parse)?.unwrap_or_default())
     }
 
     /// The time limit that the client requested.

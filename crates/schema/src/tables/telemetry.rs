@@ -12,6 +12,11 @@ pub const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
 /// The NaN that is the value of a native histogram, so that readers of floats know to fetch it.
 pub const HISTOGRAM_MARKER_BITS: u64 = 0x7ff8_0000_0000_0003;
 
+/// The label that has the tenant of a series, under the name that Mimir gives it.
+pub const TENANT_LABEL: &str = "__tenant_id__";
+/// Ends the `sender` of a sum of deltas whose times are too coarse to tell a retry from a second worker.
+pub const COARSE_DELTAS: &str = "~";
+
 const SERIES_COLUMNS: &[Declared] = columns! {
     /// time of a sample; a series has a row for each day (UTC) on which it has samples
     2 => time: Millis Time;

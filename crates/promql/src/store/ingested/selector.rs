@@ -7,7 +7,7 @@ use metaflow_query::{
     selection::{Expr, Predicate, field},
 };
 
-use crate::source::SENDER;
+use crate::source::{SENDER, TENANT};
 use crate::store::{Search, seconds};
 
 /// Further matchers only narrow by their own label, which keeps a statement within the budget for regular
@@ -26,11 +26,17 @@ pub(super) struct Selector<'a> {
 }
 
 impl<'a> Selector<'a> {
-    pub(super) fn new(search: &Search<'a>) -> Result<Self, Error> {
+    pub(super) fn new(search: &Search<'a>, tenants: &[String]) -> Result<Self, Error> {
         let named = search.named_labels.iter().filter_map(|name| Some((name.as_str(), tag(name)?)));
         let tags = Vec::from_iter(named);
         tags::check_count(tags.len())?;
         let mut candidates = Selection::new("series").range(seconds(search.start_ms, search.end_ms));
+        if !tenants.is_empty() {
+            // Rules record their series without a tenant.
+            let is_listed = column(TENANT).is_in(tenants.iter().map(String::as_str));
+            let has_none = Predicate::Exists(column(TENANT)).negated();
+            candidates = candidates.filter(Predicate::Any(vec![is_listed, has_none]));
+        }
         let mut own_matchers = vec![];
         for (at, matcher) in search.matchers.iter().enumerate() {
             let label = column(&matcher.name);

@@ -7,8 +7,19 @@ use std::collections::HashMap;
 
 use metaflow_query::language::{Each, Error, NAME};
 
-use super::{deltas::Sum, samples::Reader, series::Found, summaries::Plan};
-use crate::{Fetch, Series, source::SENDER, store::Store, syntax::function::Window};
+use super::{
+    deltas::{self, Sum},
+    samples::Reader,
+    series::Found,
+    summaries::Plan,
+    tenants::Namesakes,
+};
+use crate::{
+    Fetch, Series,
+    source::{SENDER, TENANT},
+    store::Store,
+    syntax::function::Window,
+};
 
 /// Intake stores a sample less than this long before every delta.
 const DELTA_LOOKBACK_MS: i64 = 62_000;
@@ -31,7 +42,7 @@ struct Group<'a> {
     /// With their senders.
     parts: Vec<(&'a str, Series)>,
     is_concurrent: bool,
-    sum: Sum,
+    sum: Sum<'a>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,8 +61,9 @@ impl<'a> Combiner<'a> {
     pub(super) fn add(&mut self, mut page: Vec<Found>, each: Each<'_, Series>) -> Result<(), Error> {
         let Some(last) = self.held.last().filter(|_| !page.is_empty()) else { return self.hold(page) };
         let same = page.partition_point(|next| next.labels.get(NAME) == last.labels.get(NAME));
-        // Without senders, no series has to wait for the rest of its metric.
-        let rest = page.split_off(if self.held.iter().all(|it| it.sender.is_empty()) { 0 } else { same });
+        // Without senders and tenants, no series has to wait for the rest of its metric.
+        let is_unique = |it: &Found| it.sender.is_empty() && it.labels.get(TENANT).is_empty();
+        let rest = page.split_off(if self.held.iter().all(is_unique) { 0 } else { same });
         self.hold(page)?;
         if !rest.is_empty() {
             self.flush(each)?;
@@ -63,6 +75,12 @@ impl<'a> Combiner<'a> {
     pub(super) fn flush(&mut self, each: Each<'_, Series>) -> Result<(), Error> {
         let mut all = std::mem::take(&mut self.held);
         self.held_bytes = 0;
+        let shows_tenants = self.store.tenants.len() > 1 || self.fetch.named_labels.contains(TENANT);
+        let namesakes = (!shows_tenants).then(|| Namesakes::among(&all)).flatten();
+        let each = &mut |mut series: Series| {
+            namesakes.iter().for_each(|it| it.hide_tenant(&mut series));
+            each(series)
+        };
         if all.iter().all(|series| series.sender.is_empty()) {
             return self.read(all, Input::Summaries, &mut |(_, series)| each(series));
         }
@@ -102,13 +120,13 @@ impl<'a> Combiner<'a> {
         let (mut open, mut summarized) = (HashMap::<u64, Group<'_>>::new(), vec![]);
         self.read(groups.concat(), input, &mut |(id, series)| {
             let (sender, all) = members[&id];
-            if all.len() == 1 {
+            if all.len() == 1 && !(input == Input::Deltas && deltas::has_late(&series)) {
                 return each(Series { is_delta: input == Input::Deltas, ..series });
             }
             let mut group = open.remove(&all[0].id).unwrap_or_default();
             group.read += 1;
             match input {
-                Input::Deltas => group.sum.add(&series, is_counter)?,
+                Input::Deltas => group.sum.add(sender, &series, is_counter)?,
                 Input::Summaries | Input::Samples => group.add(sender, series, each)?,
             }
             if group.read < all.len() {

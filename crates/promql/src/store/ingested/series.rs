@@ -15,8 +15,8 @@ use metaflow_query::{
 use serde_json::Value;
 
 use super::selector::{Selector, column};
-use crate::Needed;
 use crate::store::{Search, Store, Wanted, seconds};
+use crate::{Needed, source::TENANT};
 
 /// Series per statement. With up to 3 KB of labels each, they fit the querier's limit of 64 MiB.
 const PAGE_SERIES: usize = 20_000;
@@ -79,6 +79,9 @@ pub(in crate::store) fn search(
     search: &Search<'_>,
     each: Each<'_, Labels>,
 ) -> Result<(), Error> {
+    let hides_tenant = store.tenants.len() == 1 && !search.named_labels.contains(TENANT);
+    let mut each =
+        |labels: Labels| each(if hides_tenant { labels.filtered(|name| name != TENANT) } else { labels });
     if search.wanted == Wanted::Series {
         return find(store, search, Needed::All, &mut |page| {
             page.into_iter().try_for_each(|series| each(series.labels))
@@ -96,7 +99,7 @@ pub(in crate::store) fn search(
 
 impl<'a> Finder<'a> {
     fn new(store: Store<'a>, search: &'a Search<'a>) -> Result<Self, Error> {
-        Ok(Self { store, search, selector: Selector::new(search)? })
+        Ok(Self { store, search, selector: Selector::new(search, store.tenants)? })
     }
 
     /// The labels that the query names, other than the metric name. Fails if they are too many for columns.

@@ -9,7 +9,6 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::get,
 };
-use metaflow_intake_server::TENANT_HEADER;
 use metaflow_logql::api as logql;
 
 use super::prometheus::{Blocking, evaluate, json, read_parameters, refused_as_text};
@@ -31,9 +30,8 @@ pub(crate) fn routes() -> Router<Services> {
 async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, request: Request) -> Response {
     let flags = request.headers().get("x-loki-response-encoding-flags").and_then(|it| it.to_str().ok());
     let categorizes_labels = flags.is_some_and(|flags| flags.contains("categorize-labels"));
-    let tenant = tenant(&request);
     let parameters = match read_parameters(&services, request).await {
-        Ok(parameters) => parameters.with(logql::TENANT, &tenant),
+        Ok(parameters) => parameters,
         Err(refusal) => return refusal.into_response(),
     };
     let work = move |backend: &Blocking| {
@@ -48,9 +46,4 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
         Ok((logql::Response::Plain(body), partial)) => api::mark_partial(json(StatusCode::OK, body), partial),
         Err(response) => response,
     }
-}
-
-fn tenant(request: &Request) -> String {
-    let header = request.headers().get(TENANT_HEADER);
-    header.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default()
 }

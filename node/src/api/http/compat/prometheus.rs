@@ -16,6 +16,7 @@ use metaflow_actors::{
     querier::{self, Querier},
     store::Store,
 };
+use metaflow_intake_server::TENANT_HEADER;
 use metaflow_promql::api::{error_body, handle};
 use metaflow_query::Selection;
 use metaflow_query::language::{Backend, Block, Each, Error, Parameters, Read, Regex};
@@ -71,15 +72,16 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
     }
 }
 
-/// Reads the query string and the form body.
+/// Reads the query string, the form body and the tenants.
 pub(crate) async fn read_parameters(
     services: &Services,
     request: Request,
 ) -> Result<Parameters, (StatusCode, &'static str)> {
     let query = request.uri().query().unwrap_or_default().to_owned();
+    let tenant = tenant(&request);
     let refusal = match timeout(RECEIVE_TIMEOUT, Bytes::from_request(request, &())).await {
         Ok(Ok(body)) => {
-            let parameters = Parameters::parse(&body, &query);
+            let parameters = Parameters::parse(&body, &query).with(Parameters::TENANT, &tenant);
             parameters
                 .get("query")
                 .or_else(|| parameters.get("q"))
@@ -92,6 +94,11 @@ pub(crate) async fn read_parameters(
     };
     services.metrics.refused_request();
     Err(refusal)
+}
+
+pub(super) fn tenant(request: &Request) -> String {
+    let header = request.headers().get(TENANT_HEADER);
+    header.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default()
 }
 
 /// Runs `serve` on a blocking thread, for at most the `requested` time. It returns `None` for an unknown

@@ -11,7 +11,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::{Sink, SinkExt as _, StreamExt as _, future};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use metaflow_logql::api::{TENANT, Tail};
+use metaflow_logql::api::Tail;
 use metaflow_query::language::Parameters;
 use ring::digest;
 use tokio::time::timeout;
@@ -23,7 +23,7 @@ use tokio_tungstenite::{
 use crate::api::connections::WRITE_TIMEOUT;
 use crate::api::http::{
     Services, api, caller,
-    compat::prometheus::{Blocking, Failure, classify, evaluate, refused_as_text},
+    compat::prometheus::{Blocking, Failure, classify, evaluate, refused_as_text, tenant},
     connection::AfterUpgrade,
     middleware::authorization::Identity,
 };
@@ -52,7 +52,7 @@ pub(super) async fn open(State(services): State<Services>, mut request: Request)
         Err(refusal) => return refusal.into_response(),
     };
     let parameters = Parameters::parse(b"", request.uri().query().unwrap_or_default());
-    let parameters = parameters.with(TENANT, &super::tenant(&request));
+    let parameters = parameters.with(Parameters::TENANT, &tenant(&request));
     let parse = move |_: &Blocking| Some(Tail::new(&parameters, clock::nanoseconds()));
     let parsed = api::with_querier_or(&services, refused_as_text, |it| evaluate(&services, it, None, parse));
     let tail = match parsed.await {
