@@ -80,12 +80,12 @@ impl BatchColumns {
         SpanNames::decode(self.string(index))
     }
 
-    /// The distinct origins.
-    pub(super) fn origins(&self) -> impl Iterator<Item = Origin<'_>> {
+    /// The distinct origins, encoded.
+    pub(super) fn origins(&self) -> impl Iterator<Item = &str> {
         let mut indexes = self.columns.cells_of(ORIGIN).to_vec();
         indexes.sort_unstable();
         indexes.dedup();
-        indexes.into_iter().map(|index| self.origin(index))
+        indexes.into_iter().map(|index| self.string(index))
     }
 
     /// A column's raw values, checked against `limit`.

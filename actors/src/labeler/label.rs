@@ -88,7 +88,7 @@ impl<N: IdResolver> Input<'_, N> {
         let text_bytes_max = wire::text_bytes_max(batch);
         let columns = BatchColumns::new(batch.rows as usize, columns, text_bytes_max)?;
         let mut addresses = columns.ips()?;
-        addresses.extend(columns.origins().flat_map(|origin| origin::host_keys(&origin)));
+        addresses.extend(columns.origins().flat_map(origin::host_keys));
         let remote = lookup(&addresses).map_err(Error::IdResolver)?;
         self.fill(table, columns, &remote, services)
     }

@@ -152,7 +152,7 @@ impl<N: IdResolver<Error = dictionary::Error>> BatchServices<'_, N> {
 
     /// Fills in what only spans know.
     fn named(&mut self, mut tags: Tags, context: Context<'_>) -> Result<Tags, dictionary::Error> {
-        let SpanNames { pod, pod_namespace, instance, peer, is_dependency } = context.names;
+        let SpanNames { pod, pod_namespace, instance, peer, is_dependency, peer_host: _ } = context.names;
         let names = self.names;
         let id = |kind, name| names.ids(&[(kind, name)]).map(|ids| ids.first().copied().unwrap_or(0));
         let is_service = metaflow_schema::service::KINDS.iter().any(|it| *it as u8 == tags.auto_service_type);

@@ -146,7 +146,9 @@ pub(super) fn resolve_origins(
         let peer = Peer { ip: server.ip, pid: 0, is_server: port != 0, server };
         // Namespaces share their databases and queues, but environments do not.
         let qualifiers = Qualifiers { namespace: "", ..origin.qualifiers };
-        identify(finder.peer(&origin, &peer), qualifiers, SpanNames { pod: "", instance: "", ..names })
+        let tags =
+            finder.listener(names.peer_host, server.port).unwrap_or_else(|| finder.peer(&origin, &peer));
+        identify(tags, qualifiers, SpanNames { pod: "", instance: "", ..names })
     };
     let is_client = |row| points.at(row) == ObservationPoint::ClientApp as u64;
     let port = |row| if is_client(row) { ports.at(row) } else { 0 };

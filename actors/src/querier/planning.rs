@@ -11,6 +11,8 @@ use metaflow_query::{
 use super::{Error, Querier, QueryBackend};
 
 const ATTEMPTS_MAX: usize = 3;
+/// Some preflights are needed only if others have found spans.
+const PREFLIGHT_ROUNDS: usize = 2;
 
 /// The result of a compilation.
 pub(super) trait Planned: Send + 'static {
@@ -94,14 +96,23 @@ impl<S: QueryBackend> Querier<S> {
         if current != known {
             planned = compile_for(current, PreflightResults::new()).await?;
         }
-        let results = self.run_preflights(planned.preflights()).await?;
-        if results.is_empty() {
-            return Ok(planned);
+        let mut results = PreflightResults::new();
+        for _ in 0..PREFLIGHT_ROUNDS {
+            let more = self.run_preflights(planned.preflights()).await?;
+            let is_complete = more.len() == planned.preflights().len();
+            if more.is_empty() {
+                break;
+            }
+            results.extend(more);
+            planned = match compile_for(current, results.clone()).await {
+                // The results have made the statement too long.
+                Err(Error::Refused(_)) => break,
+                result => result?,
+            };
+            if !is_complete {
+                break;
+            }
         }
-        match compile_for(current, results).await {
-            // The results have made the statement too long.
-            Err(Error::Refused(_)) => Ok(planned),
-            result => result,
-        }
+        Ok(planned)
     }
 }

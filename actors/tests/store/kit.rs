@@ -111,6 +111,10 @@ pub(crate) async fn query_result(store: &Store, query: &str) -> Vec<Vec<String>>
 
 /// The statement that the querier would run for a query at this time, after its preflights.
 pub(crate) async fn planned(store: &Store, query: &str, now_seconds: u32) -> String {
+    statement(store, query, now_seconds).await.sql
+}
+
+pub(crate) async fn statement(store: &Store, query: &str, now_seconds: u32) -> Statement {
     let request = Request { database: None, now_seconds, timezone: None, is_distributed: false };
     let compile = |state| -> Statement {
         match compile_with(query, &request, state).unwrap_or_else(|error| panic!("{query}: {error}")) {
@@ -119,9 +123,14 @@ pub(crate) async fn planned(store: &Store, query: &str, now_seconds: u32) -> Str
         }
     };
     let mut state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
-    for preflight in compile(state.clone()).preflights {
-        let rows = store.rows(preflight.sql()).await.unwrap_or_else(|error| panic!("{query}: {error}"));
-        state.preflights.insert(preflight, rows[0][1].as_str().into());
+    loop {
+        let statement = compile(state.clone());
+        if statement.preflights.is_empty() {
+            return statement;
+        }
+        for preflight in statement.preflights {
+            let rows = store.rows(preflight.sql()).await.unwrap_or_else(|error| panic!("{query}: {error}"));
+            state.preflights.insert(preflight, rows[0][1].as_str().into());
+        }
     }
-    compile(state).sql
 }

@@ -2,6 +2,7 @@
 
 use metaflow_actors::store::{RollupJob, Store};
 use metaflow_query::{Compiled, Request, Statement, StoreState, compile_with, rollup::Progress};
+use metaflow_schema::enums::ObservationPoint;
 use metaflow_testkit::until;
 
 use crate::kit::{self, NEW_YEAR, query_result, roll_up};
@@ -149,19 +150,31 @@ async fn a_request_in_the_last_second_of_a_closed_minute_counts() {
 }
 
 #[tokio::test]
-async fn resent_spans_count_once() {
+async fn resent_spans_count_once_in_rollups_and_with_a_warning_in_metrics_that_outlive_them() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
-    // The sender, the batch and the checksum. Only the first two rows are known to have the same spans.
-    let span = metaflow_schema::enums::ObservationPoint::ServerApp as u8;
-    let rows = ["1, 1, 7", "2, 1, 7", "2, 2, 8", "2, 3, 0", "2, 4, 0"];
-    let rows = rows.map(|row| format!("({START}, {span}, 5, 5, '535', {row})")).join(", ");
-    let columns =
-        "time, observation_point, request, rrt_count, rrt_histogram, agent_id, batch_seq, request_checksum";
-    cell(&store, &format!("INSERT INTO flow_metrics.`application_map.1m` ({columns}) VALUES {rows}")).await;
+    // The first node has the spans 7 and 8, and the second 8 and 9.
+    let (span, single) = (ObservationPoint::ServerApp as u8, ["1, 7", "1, 8", "2, 8", "2, 9"]);
+    for (table, columns, rows) in [
+        ("telemetry.spans", "agent_id, span_key", single.map(str::to_owned).to_vec()),
+        ("flow_log.l7_flow_log", "l7_type, agent_id, flow_id", single.map(|it| format!("2, {it}")).to_vec()),
+        ("flow_metrics.`application_map.1m`", "agent_id, request", vec!["1, 2".into(), "2, 2".into()]),
+    ] {
+        let rows = Vec::from_iter(rows.iter().map(|row| format!("(toDateTime({START}), {span}, {row})")));
+        let sql =
+            format!("INSERT INTO {table} (time, observation_point, {columns}) VALUES {}", rows.join(", "));
+        cell(&store, &sql).await;
+    }
     roll_up(&store, UNTIL).await;
     let rows = "SELECT request, rrt_counts FROM rollup.`application.1h` WHERE level = 1";
-    assert_eq!(cell(&store, rows).await, "20 [20]");
+    assert_eq!(cell(&store, rows).await, "3 [3]");
+    let raw = format!("SELECT Sum(request) FROM application.1m WHERE server_key = 0 AND time = {START}");
+    for (days, count, warns) in [(0, "3", false), (4, "4", true)] {
+        let statement = kit::statement(&store, &raw, NEW_YEAR + days * 86_400).await;
+        assert_eq!(cell(&store, &statement.sql).await, count);
+        let warning = statement.freshness.unwrap().lag.unwrap_or_default();
+        assert_eq!(warning.starts_with("up to 1 spans that were resent"), warns, "{warning}");
+    }
     engine.stop().await;
 }
 

@@ -14,7 +14,7 @@ use metaflow_wire::{BatchBuilder, Layout, layout, set_row};
 use crate::{
     Conversion, Output,
     batches::Batches,
-    spans::{Origins, Request, TCP, column, receipt_key, set_peer},
+    spans::{Origins, PeerName, Request, TCP, column, receipt_key, set_peer},
 };
 
 /// Upper bound on a row's strings: names, the origin and the latency histogram.
@@ -40,14 +40,14 @@ struct Aggregation<L, K> {
 }
 
 /// What the spans of one row have in common.
-trait Key: Ord {
+trait Key<'a>: Ord {
     /// Sets the columns that only its tables have.
     fn set<L: Layout>(
         &self,
         row: &mut BatchBuilder<L>,
         totals: &Totals,
         service: &str,
-        origins: &mut Origins<'_>,
+        origins: &mut Origins<'a>,
     );
 }
 
@@ -57,7 +57,7 @@ struct RequestKey<'a> {
     role: u8,
     protocol: u8,
     peer: Option<IpAddr>,
-    peer_name: Cow<'a, str>,
+    peer_name: PeerName<'a>,
     server_port: u16,
     domain: Cow<'a, str>,
     endpoint: Cow<'a, str>,
@@ -125,7 +125,7 @@ impl<'a> SpanMetrics<'a> {
     }
 
     /// Writes the rows of the spans that were added since the last call.
-    pub(crate) fn end_source(&mut self, service: &str, origins: &mut Origins<'_>) {
+    pub(crate) fn end_source(&mut self, service: &str, origins: &mut Origins<'a>) {
         self.request_seconds.write(service, origins);
         self.request_minutes.write(service, origins);
         self.span_seconds.write(service, origins);
@@ -138,7 +138,7 @@ impl<'a> SpanMetrics<'a> {
     }
 }
 
-impl<L: Layout, K: Key> Aggregation<L, K> {
+impl<'a, L: Layout, K: Key<'a>> Aggregation<L, K> {
     fn new(conversion: &Conversion<'_>) -> Self {
         Self { open: BTreeMap::new(), batches: Batches::new(), seconds: conversion.time_range(L::TABLE) }
     }
@@ -160,13 +160,11 @@ impl<L: Layout, K: Key> Aggregation<L, K> {
         totals.histogram.add(duration_us, 1);
     }
 
-    fn write(&mut self, service: &str, origins: &mut Origins<'_>) {
+    fn write(&mut self, service: &str, origins: &mut Origins<'a>) {
         for ((time, key), totals) in std::mem::take(&mut self.open) {
             let open = self.batches.begin_row(time.into(), ROW_BYTES);
             set_row!(open.builder, {
                 time: time,
-                // Queries recognize resent spans by it.
-                request_checksum: totals.spans.iter().fold(0_u32, |sum, id| sum.wrapping_add(*id as u32)),
                 rrt_sum: totals.duration_sum_us,
                 rrt_count: totals.count,
                 rrt_max: totals.duration_max_us,
@@ -178,20 +176,20 @@ impl<L: Layout, K: Key> Aggregation<L, K> {
     }
 }
 
-impl Key for RequestKey<'_> {
+impl<'a> Key<'a> for RequestKey<'a> {
     fn set<L: Layout>(
         &self,
         row: &mut BatchBuilder<L>,
         totals: &Totals,
         service: &str,
-        origins: &mut Origins<'_>,
+        origins: &mut Origins<'a>,
     ) {
         let Self { point, role, protocol, peer, ref peer_name, server_port, ref domain, ref endpoint } =
             *self;
         set_row!(row, {
             observation_point: point,
             span_role: role,
-            origin: origins.with_peer(peer_name, SpanRole::from_number(role).unwrap_or(SpanRole::None)),
+            origin: origins.with_peer(peer_name),
             reported_service_id: service,
             protocol: if server_port == 0 { 0 } else { TCP },
             l7_protocol: protocol,
@@ -210,16 +208,16 @@ impl Key for RequestKey<'_> {
     }
 }
 
-impl Key for SpanKey<'_> {
+impl<'a> Key<'a> for SpanKey<'a> {
     fn set<L: Layout>(
         &self,
         row: &mut BatchBuilder<L>,
         _: &Totals,
         service: &str,
-        origins: &mut Origins<'_>,
+        origins: &mut Origins<'a>,
     ) {
         set_row!(row, {
-            origin: origins.with_peer("", SpanRole::None),
+            origin: origins.with_peer(&PeerName::default()),
             app_service_id: service,
             service_name: service,
             span_name: column(self.name),

@@ -26,7 +26,7 @@ use crate::{
     with_resource,
 };
 use request::COLUMN_BYTES_MAX;
-pub(crate) use request::{Request, column};
+pub(crate) use request::{PeerName, Request, column};
 
 /// Upper bound on the strings in the columns that repeat attributes.
 const COLUMNS_BYTES_MAX: usize = 8 * COLUMN_BYTES_MAX;
@@ -39,8 +39,7 @@ layout!(RequestRows = L7_FLOW_LOG);
 pub(crate) struct Origins<'a> {
     source: String,
     names: SpanNames<'a>,
-    /// By peer: services, and then databases and queues.
-    encoded: [HashMap<String, String>; 2],
+    encoded: HashMap<PeerName<'a>, String>,
 }
 
 impl<'a> Origins<'a> {
@@ -54,16 +53,11 @@ impl<'a> Origins<'a> {
         Self { source: source.origin(), names, encoded: Default::default() }
     }
 
-    pub(crate) fn with_peer(&mut self, peer: &str, role: SpanRole) -> &str {
-        let is_dependency = matches!(role, SpanRole::Dependency | SpanRole::Consumer);
-        let known = &mut self.encoded[usize::from(is_dependency)];
-        if !known.contains_key(peer) {
-            known.insert(
-                peer.to_owned(),
-                SpanNames { peer, is_dependency, ..self.names }.encode(&self.source),
-            );
-        }
-        &known[peer]
+    pub(crate) fn with_peer(&mut self, name: &PeerName<'a>) -> &str {
+        self.encoded.entry(name.clone()).or_insert_with(|| {
+            let PeerName { service: ref peer, host: peer_host, is_dependency } = *name;
+            SpanNames { peer, is_dependency, peer_host, ..self.names }.encode(&self.source)
+        })
     }
 }
 
@@ -74,7 +68,7 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
     for group in groups.iter().filter(|group| !group.spans.is_empty()) {
         let source = Source::new(conversion.arrival.protocol, &sender, &group.resource, &no_labels);
         let (mut origins, service) = (Origins::new(&source, &group.resource), column(source.service));
-        let shared_bytes = origins.with_peer("", SpanRole::None).len()
+        let shared_bytes = origins.with_peer(&PeerName::default()).len()
             + group.resource.bytes()
             + group.resource_details.bytes();
         for span in &group.spans {
@@ -95,10 +89,10 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
                 continue;
             }
             let request = Request::of(span);
-            let origin = origins.with_peer(&request.peer_name, request.role);
+            let origin = origins.with_peer(&request.peer_name);
             if let Some(row) = begin_row(conversion, &mut spans, key, second, bytes) {
                 set_row!(row, { span_key: key, app_service_id: &*service, origin: origin });
-                set_row!(row, { events: events, links: links });
+                set_row!(row, { events: events, links: links, sender_ip: conversion.arrival.sender });
                 set_sent(row, span);
                 set_source(row, group, &span.scope);
                 set_derived(row, &request);

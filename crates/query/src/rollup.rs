@@ -8,10 +8,11 @@ pub mod sides;
 
 use std::ops::Range;
 
-use crate::render::counting::{self, Seconds};
-pub use crate::render::counting::{Side, spans::Spans};
+use crate::render::counting::{self, Seconds, clients::Clients};
+pub use crate::render::counting::{Side, resent::Resent, spans::Spans};
 pub use add_up::{
-    Servers, Sources, add_up_minutes, add_up_period, copy_period, has_peers_to_name, sources_with_rows,
+    Servers, Sources, StoredSpans, add_up_minutes, add_up_period, copy_period, has_peers_to_name,
+    sources_with_rows,
 };
 
 /// How far the rollups reach, in Unix seconds.
@@ -62,6 +63,16 @@ pub fn within(range: &Range<u32>) -> String {
 /// A statement whose second column is for [`Spans::parse`].
 pub fn find_spans(table: &metaflow_schema::Table, range: &Range<u32>) -> String {
     Spans::preflight(table, &seconds(range), "1")
+}
+
+/// A statement whose second column is 1 if agents have clients that spans may name.
+pub fn find_unnamed_clients(table: &'static metaflow_schema::Table, range: &Range<u32>) -> String {
+    Clients { table, range: &seconds(range), servers: "1" }.preflight()
+}
+
+/// A statement for each minute with its spans, and the number of copies among them.
+pub fn find_resent_spans(range: &Range<u32>) -> String {
+    Resent::find(&seconds(range))
 }
 
 pub use counting::name as table_name;

@@ -60,7 +60,7 @@ pub struct Selection {
     pub offset: u64,
     /// Leaves peers that were stored as addresses unnamed, so that only the selected columns are read.
     pub stored_tags: bool,
-    /// Leaves out the rows of `spans` that repeat an earlier request of their sender.
+    /// Leaves out the rows of `spans` that are copies of a resent span.
     pub without_resent: bool,
 }
 

@@ -42,6 +42,7 @@ CREATE TABLE IF NOT EXISTS telemetry.`spans`
     `request_domain` String COMMENT 'host or database' CODEC(ZSTD(1)),
     `endpoint` String COMMENT 'route, or else the span name' CODEC(ZSTD(1)),
     `request_resource` String COMMENT 'request target or statement, or else the span name' CODEC(ZSTD(1)),
+    `sender_ip` IPv6 COMMENT 'address that the span was received from, which may be a collector\'s' CODEC(ZSTD(1)),
     `peer_ip` IPv6 COMMENT 'address of the other side of the request' CODEC(ZSTD(1)),
     `peer_service_type` UInt8 COMMENT 'kind of the service at that address' CODEC(T64, LZ4),
     `peer_service_id` UInt32 COMMENT 'service at the other side of the request' CODEC(T64, ZSTD(1)),

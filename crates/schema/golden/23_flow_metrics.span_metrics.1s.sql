@@ -8,7 +8,6 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`span_metrics.1s`
     `span_name` String COMMENT 'span name' CODEC(ZSTD(1)),
     `span_kind` UInt8 COMMENT 'span kind' CODEC(T64, LZ4),
     `status_code` UInt8 COMMENT 'span status' CODEC(T64, LZ4),
-    `request_checksum` UInt32 COMMENT 'wrapping sum of the spans\' hashes, by which resent ones are recognized' CODEC(T64, ZSTD(1)),
     `rrt_sum` UInt64 COMMENT 'duration in microseconds, sum' CODEC(T64, ZSTD(1)),
     `rrt_count` UInt32 COMMENT 'spans' CODEC(T64, ZSTD(1)),
     `rrt_max` UInt32 COMMENT 'duration, maximum' CODEC(T64, ZSTD(1)),

@@ -38,20 +38,24 @@ pub struct SpanNames<'a> {
     pub peer: &'a str,
     /// Whether that is a database or queue.
     pub is_dependency: bool,
+    /// The host name by which a client called it.
+    pub peer_host: &'a str,
 }
 
 impl<'a> SpanNames<'a> {
     /// Extends an encoded origin.
     pub fn encode(&self, origin: &str) -> String {
-        let Self { pod, pod_namespace, instance, peer, is_dependency } = *self;
-        let [pod, pod_namespace, instance, peer] = [pod, pod_namespace, instance, peer].map(valid);
-        format!("{origin}\n{pod}\n{pod_namespace}\n{instance}\n{peer}\n{}", u8::from(is_dependency))
+        let Self { pod, pod_namespace, instance, peer, is_dependency, peer_host } = *self;
+        let [pod, pod_namespace, instance, peer, host] =
+            [pod, pod_namespace, instance, peer, peer_host].map(valid);
+        format!("{origin}\n{pod}\n{pod_namespace}\n{instance}\n{peer}\n{}\n{host}", u8::from(is_dependency))
     }
 
     pub fn decode(origin: &'a str) -> Self {
         let mut fields = origin.split(SEPARATOR).skip(ORIGIN_FIELDS);
-        let [pod, pod_namespace, instance, peer, dependency] = [(); 5].map(|()| fields.next().unwrap_or(""));
-        Self { pod, pod_namespace, instance, peer, is_dependency: dependency == "1" }
+        let [pod, pod_namespace, instance, peer, dependency, peer_host] =
+            [(); 6].map(|()| fields.next().unwrap_or(""));
+        Self { pod, pod_namespace, instance, peer, is_dependency: dependency == "1", peer_host }
     }
 }
 

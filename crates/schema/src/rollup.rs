@@ -16,6 +16,12 @@ use crate::{
 pub static COUNTED_TABLES: [&Table; 5] =
     [&APPLICATION_MAP_1S, &APPLICATION_MAP_1M, &NETWORK_MAP_1S, &NETWORK_MAP_1M, &L7_FLOW_LOG];
 
+/// The tables whose new rows make the job compute a minute: those, and the spans that it joins with them.
+pub static INPUT_TABLES: [&Table; 6] = {
+    let [first, second, third, fourth, fifth] = COUNTED_TABLES;
+    [first, second, third, fourth, fifth, &crate::tables::SPANS]
+};
+
 pub static ROLLUPS: [Rollup; 2] = [
     Rollup {
         raw_seconds: &APPLICATION_MAP_1S,

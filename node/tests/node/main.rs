@@ -32,6 +32,7 @@ mod queries;
 mod quotas;
 mod receivers;
 mod regions;
+mod resent;
 mod retention;
 mod secure;
 mod services;

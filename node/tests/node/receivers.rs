@@ -224,43 +224,6 @@ async fn check_spans(node: &Node, host: &str) {
     assert_eq!(tree, [r#"0 "serve""#, r#"1 "left""#, r#"1 "right""#]);
 }
 
-#[tokio::test]
-async fn spans_that_are_resent_after_a_restart_count_once() {
-    let dir = tempfile::tempdir().unwrap();
-    let second = now() - 5;
-    let request = |id: u8| {
-        let span = json!({
-            "traceId": TRACE_ID, "spanId": format!("{id:016x}"), "name": "serve", "kind": 2,
-            "startTimeUnixNano": format!("{second}000000000"),
-            "endTimeUnixNano": format!("{second}001000000"),
-        });
-        let resource = json!({ "attributes": attributes(&[("service.name", "cart")]) });
-        json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [{ "spans": [span] }] }] })
-    };
-    let node = Node::start(dir.path()).await;
-    assert_eq!(node.push("/v1/traces", request(1)).await.0, 200);
-    node.terminate().await;
-    let node = Node::start(dir.path()).await;
-    for id in [1, 2] {
-        assert_eq!(node.push("/v1/traces", request(id)).await.0, 200);
-    }
-    for (raw, table) in [
-        ("application.1s", "application.1s"),
-        ("application.1m", "application.1m"),
-        ("l7_flow_log", "requests"),
-    ] {
-        let stored = format!("SELECT Count(row) FROM {raw} WHERE observation_point > 0 AND agent_id > 0");
-        node.expect_rows(&stored, json!([[3]])).await;
-        node.expect_rows(&format!("SELECT Sum(request) FROM {table}"), json!([[2]])).await;
-    }
-    let sql = "SELECT Count(row), Uniq(span_key) FROM spans WHERE app_service = 'cart'";
-    node.expect_rows(sql, json!([[3, 2]])).await;
-    let found = node.page("/tempo/api/search").await.body;
-    assert_eq!(found["traces"][0]["spanSets"][0]["matched"], 2, "{found}");
-    let trace = node.page(&format!("/tempo/api/traces/{TRACE_ID}")).await.body;
-    assert_eq!(trace.to_string().matches("\"spanId\"").count(), 2, "{trace}");
-}
-
 async fn check_logs(node: &Node) {
     let lines: Vec<String> = (0..30).map(|number| format!("frame {number}")).collect();
     let lines: Vec<&str> = lines.iter().map(String::as_str).chain(["it's 100%_\\ \u{1b}[2J"]).collect();

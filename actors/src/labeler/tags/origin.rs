@@ -14,7 +14,7 @@ use std::{net::Ipv4Addr, sync::Arc};
 use metaflow_schema::{
     address::ip_cell,
     enums::{Kind, TagSource},
-    origin::Origin,
+    origin::{Origin, SpanNames},
     tags::Tags,
 };
 
@@ -40,8 +40,9 @@ pub(in crate::labeler) struct OriginResolver<'a> {
 }
 
 /// The keys under which an origin's hosts are looked up.
-pub(in crate::labeler) fn host_keys(origin: &Origin<'_>) -> impl Iterator<Item = [u8; 16]> + use<> {
-    [origin.sender, origin.host].map(host_key).into_iter().flatten()
+pub(in crate::labeler) fn host_keys(encoded: &str) -> impl Iterator<Item = [u8; 16]> + use<> {
+    let origin = Origin::decode(encoded);
+    [origin.sender, origin.host, SpanNames::decode(encoded).peer_host].map(host_key).into_iter().flatten()
 }
 
 impl<'a> OriginResolver<'a> {
@@ -62,6 +63,12 @@ impl<'a> OriginResolver<'a> {
         // Loopback in a container is not the host's.
         let is_contained = !origin.container_id.is_empty() || !origin.pod_uid.is_empty();
         self.at(self.host(own_host(origin)).filter(|_| !is_contained), peer)
+    }
+
+    /// The tags of the process that listens on a port of the host with this name.
+    pub(in crate::labeler) fn listener(&self, host: &str, port: u16) -> Option<Tags> {
+        let origin = Origin { host, port, ..Origin::default() };
+        (port != 0 && !origin.is_sender()).then(|| self.find(&origin)).filter(|tags| tags.process_id != 0)
     }
 
     /// A source that sends its own data from a container has a host name and a PID that mean nothing here.

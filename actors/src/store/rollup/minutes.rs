@@ -11,7 +11,8 @@ use std::{
 
 use futures::TryStreamExt as _;
 use metaflow_query::rollup::{
-    Servers, Sources, Spans, add_up_minutes, find_spans, has_peers_to_name,
+    Resent, Servers, Sources, Spans, StoredSpans, add_up_minutes, find_resent_spans, find_spans,
+    find_unnamed_clients, has_peers_to_name,
     observations::{self, Comparison, Observation},
     sides::{APART_SECONDS, Chooser, Departure, LATE_SECONDS},
     table_name, within,
@@ -19,7 +20,7 @@ use metaflow_query::rollup::{
 use metaflow_schema::{
     Table,
     enums::ObservationPoint,
-    rollup::{COUNTED_TABLES, ROLLUPS, Rollup},
+    rollup::{COUNTED_TABLES, INPUT_TABLES, ROLLUPS, Rollup},
     tables::{
         SPANS,
         rollup::{DEPARTURES, MANIFEST},
@@ -43,6 +44,8 @@ struct Minute {
     departures: Vec<(u32, Departure)>,
     /// The spans of the adjacent minutes that may be the callers or servers of this minute's.
     adjacent_spans: u64,
+    /// The copies of resent spans.
+    copies: u64,
 }
 
 /// The raw rows that a minute is added up from.
@@ -86,11 +89,13 @@ pub(super) async fn compute(
     minutes.retain(|start, minute| {
         published.get(start).is_none_or(|known| minute.replaces(known, missing.names().len()))
     });
+    count_copies(store, missing, &mut minutes).await?;
     let departures = minutes.values().flat_map(|minute| &minute.departures);
-    store.insert_lines(&DEPARTURES, departures.map(|it| departure_line(it, generation)).collect()).await?;
+    let lines = departures.map(|it| departure_line(it, generation)).chain(copy_lines(&minutes, generation));
+    store.insert_lines(&DEPARTURES, lines.collect()).await?;
     for rollup in &ROLLUPS {
         for (source, range) in sources(rollup, &minutes, *second_rows_max) {
-            add_up(store, rollup, (source, &range), generation, missing).await?;
+            add_up(store, rollup, (source, &range), &minutes, generation, missing).await?;
         }
     }
     let missing = missing.names().len();
@@ -105,27 +110,27 @@ async fn add_up(
     store: &Store,
     rollup: &Rollup,
     (source, range): (Source, &Range<u32>),
+    minutes: &BTreeMap<u32, Minute>,
     generation: u64,
     missing: &MissingShards,
 ) -> Result<(), Error> {
     let Rollup { raw_seconds, raw_minutes, .. } = *rollup;
+    let first = if source == Source::Seconds { raw_seconds } else { raw_minutes };
+    let spans = stored_spans(store, (first, range), missing, minutes).await?;
     let parts = match source {
-        Source::Seconds => vec![(raw_seconds, Servers::All)],
-        Source::Minutes => vec![(raw_minutes, Servers::All)],
-        Source::Mixed => {
-            vec![(raw_minutes, Servers::WithSameDepartures), (raw_seconds, Servers::WithOtherDepartures)]
+        Source::Seconds | Source::Minutes => vec![(first, Servers::All, spans)],
+        // Rows that are computed from single requests cannot be divided between two statements.
+        Source::Mixed if spans.names_clients || spans.resent != Resent::default() => {
+            vec![(raw_seconds, Servers::All, spans)]
         }
+        Source::Mixed => vec![
+            (raw_minutes, Servers::WithSameDepartures, spans),
+            // Spans have no departures.
+            (raw_seconds, Servers::WithOtherDepartures, StoredSpans::default()),
+        ],
     };
-    let names_peers = !store.rows_of_shards(&has_peers_to_name(parts[0].0, range), missing).await?.is_empty();
-    for (table, servers) in parts {
-        let mut spans = [Spans::None; 2];
-        // Spans have no departures.
-        if has_spans(table) && servers != Servers::WithOtherDepartures {
-            for (found, source) in spans.iter_mut().zip([table, &SPANS]) {
-                let rows = store.rows_of_shards(&find_spans(source, range), missing).await?;
-                *found = Spans::parse(rows.concat().get(1).map(String::as_str));
-            }
-        }
+    let names_peers = !store.rows_of_shards(&has_peers_to_name(first, range), missing).await?.is_empty();
+    for (table, servers, spans) in parts {
         let (across_shards, is_distributed) = (&store.across_shards(missing), store.is_distributed());
         let sources = Sources { table, range: range.clone(), servers, across_shards, is_distributed, spans };
         let target = store.local_name(rollup.minutes);
@@ -182,7 +187,7 @@ fn has_spans(table: &Table) -> bool {
 }
 
 fn index(table: &Table) -> usize {
-    COUNTED_TABLES.iter().position(|it| it.number == table.number).expect("rollups read counted tables")
+    INPUT_TABLES.iter().position(|it| it.number == table.number).expect("rollups read counted tables")
 }
 
 /// Joins the minutes into ranges with one source. A range may include other minutes, whose rows of this
@@ -209,7 +214,7 @@ async fn stored_minutes(
     range: &Range<u32>,
     missing: &MissingShards,
 ) -> Result<BTreeMap<u32, Minute>, Error> {
-    let counts = COUNTED_TABLES.map(|table| {
+    let counts = INPUT_TABLES.map(|table| {
         format!(
             "SELECT {} AS source, toUInt32(toStartOfMinute(time)) AS minute, count(), sum({}) FROM {} WHERE \
              {} GROUP BY minute",
@@ -253,6 +258,49 @@ async fn count_adjacent_spans(
         }
     }
     Ok(())
+}
+
+async fn count_copies(
+    store: &Store,
+    missing: &MissingShards,
+    minutes: &mut BTreeMap<u32, Minute>,
+) -> Result<(), Error> {
+    let starts = || minutes.iter().filter(|(_, it)| it.inputs[index(&SPANS)] > 0).map(|(start, _)| *start);
+    let Some((first, last)) = starts().min().zip(starts().max()) else { return Ok(()) };
+    for cells in store.rows_of_shards(&find_resent_spans(&(first..last + MINUTE)), missing).await? {
+        let [start, _, copies] = row(cells)?;
+        if let Some(minute) = minutes.get_mut(&number(&start)?) {
+            minute.copies = number(&copies)?;
+        }
+    }
+    Ok(())
+}
+
+/// The rows of `departures` that tell queries which minutes have copies.
+fn copy_lines(minutes: &BTreeMap<u32, Minute>, generation: u64) -> impl Iterator<Item = String> {
+    minutes.iter().filter(|(_, minute)| minute.copies > 0).map(move |(start, Minute { copies, .. })| {
+        format!("{start}\t{generation}\t{}\t0\t0\t{copies}\t0\t0\t59\n", SPANS.number)
+    })
+}
+
+async fn stored_spans(
+    store: &Store,
+    (table, range): (&'static Table, &Range<u32>),
+    missing: &MissingShards,
+    minutes: &BTreeMap<u32, Minute>,
+) -> Result<StoredSpans, Error> {
+    if !has_spans(table) {
+        return Ok(StoredSpans::default());
+    }
+    let result = async |sql: String| {
+        store.rows_of_shards(&sql, missing).await.map(|rows| rows.concat().into_iter().nth(1))
+    };
+    let (own, stored) = (result(find_spans(table, range)).await?, result(find_spans(&SPANS, range)).await?);
+    let names_clients = Spans::has_unobserved_callers(stored.as_deref())
+        && result(find_unnamed_clients(table, range)).await?.is_some_and(|it| it == "1");
+    let with_copies = minutes.range(range.clone()).filter(|(_, minute)| minute.copies > 0);
+    let resent = Resent::in_minutes(with_copies.map(|(start, _)| i64::from(*start)));
+    Ok(StoredSpans { kinds: [own, stored].map(|it| Spans::parse(it.as_deref())), names_clients, resent })
 }
 
 /// Compares the sides in all regions. Only one server's observations are in memory at a time.

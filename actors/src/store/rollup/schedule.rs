@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use metaflow_query::rollup::{table_name, within};
-use metaflow_schema::{Partition, rollup::COUNTED_TABLES, tables::rollup::MANIFEST};
+use metaflow_schema::{Partition, rollup::INPUT_TABLES, tables::rollup::MANIFEST};
 
 use super::{Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, RECENCY, Store, number, row};
 
@@ -19,8 +19,8 @@ const BATCH_ROWS_MAX: u64 = 20_000_000;
 /// Over a shorter distance, the rows that two batches compare would overlap.
 const BATCH_GAP_SECONDS_MAX: u32 = 600;
 
-/// The number of rows in each of [`COUNTED_TABLES`].
-pub(super) type Inputs = [u64; COUNTED_TABLES.len()];
+/// The number of rows in each of [`INPUT_TABLES`].
+pub(super) type Inputs = [u64; INPUT_TABLES.len()];
 
 /// Which minutes are searched.
 #[derive(Debug, Clone, Copy)]
@@ -97,10 +97,10 @@ pub(super) async fn due_minutes(
         Scope::All => grown_partitions(store, until, missing).await?,
         Scope::Since(second) => {
             let recent = second.min(until).saturating_sub(RECENT_SECONDS)..until;
-            COUNTED_TABLES.map(|_| vec![recent.clone()])
+            INPUT_TABLES.map(|_| vec![recent.clone()])
         }
     };
-    let counts = COUNTED_TABLES.iter().zip(&ranges).enumerate().filter(|(_, (_, ranges))| !ranges.is_empty());
+    let counts = INPUT_TABLES.iter().zip(&ranges).enumerate().filter(|(_, (_, ranges))| !ranges.is_empty());
     let counts: Vec<_> = counts
         .map(|(at, (table, ranges))| {
             let ranges: Vec<_> = ranges.iter().map(within).collect();
@@ -199,19 +199,19 @@ async fn grown_partitions(
     store: &Store,
     until: u32,
     missing: &MissingShards,
-) -> Result<[Vec<Range<u32>>; COUNTED_TABLES.len()], Error> {
-    let partitions = COUNTED_TABLES.map(|table| match table.partition {
+) -> Result<[Vec<Range<u32>>; INPUT_TABLES.len()], Error> {
+    let partitions = INPUT_TABLES.map(|table| match table.partition {
         Partition::Hour => ("toStartOfHour(time)", HOUR),
         Partition::Day | Partition::None => ("toStartOfDay(time)", 24 * HOUR),
     });
-    let counts = COUNTED_TABLES.iter().zip(partitions).enumerate().map(|(at, (table, (start, _)))| {
+    let counts = INPUT_TABLES.iter().zip(partitions).enumerate().map(|(at, (table, (start, _)))| {
         format!(
             "SELECT {at} AS source, toUInt32({start}), count() FROM {} GROUP BY {start}",
             table_name(table)
         )
     });
     let stored = counted_rows(store, &counts.collect::<Vec<_>>().join(" UNION ALL "), missing).await?;
-    let mut grown = COUNTED_TABLES.map(|_| Vec::<Range<u32>>::new());
+    let mut grown = INPUT_TABLES.map(|_| Vec::<Range<u32>>::new());
     let Some((first, _)) = stored.first_key_value() else { return Ok(grown) };
     let sql = format!(
         "SELECT toUInt32(toStartOfHour(time)) AS hour, sumForEach(latest) FROM (SELECT time, \

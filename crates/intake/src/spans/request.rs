@@ -19,8 +19,7 @@ pub(super) const COLUMN_BYTES_MAX: usize = 1_024;
 pub(crate) struct Request<'a> {
     pub(crate) point: ObservationPoint,
     pub(crate) role: SpanRole,
-    /// What the span calls the other side.
-    pub(crate) peer_name: Cow<'a, str>,
+    pub(crate) peer_name: PeerName<'a>,
     pub(super) target: Cow<'a, str>,
     pub(crate) protocol: L7Protocol,
     pub(crate) status: ResponseStatus,
@@ -34,6 +33,16 @@ pub(crate) struct Request<'a> {
     /// Ties a server span to the request that an agent observed.
     pub(super) client_port: u16,
     pub(crate) server_port: u16,
+}
+
+/// What a span calls the other side.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct PeerName<'a> {
+    pub(super) service: Cow<'a, str>,
+    /// Empty if the span has its address.
+    pub(super) host: &'a str,
+    /// Whether it is a database or queue.
+    pub(super) is_dependency: bool,
 }
 
 impl<'a> Request<'a> {
@@ -63,18 +72,22 @@ impl<'a> Request<'a> {
                 port(&["network.peer.port", "server.port", "net.peer.port"]),
             ),
             ObservationPoint::ServerApp => (
-                address(&["network.peer.address", "net.peer.ip", "client.address"]),
+                address(&["network.peer.address", "net.sock.peer.addr", "net.peer.ip", "client.address"]),
                 port(&["network.peer.port", "net.sock.peer.port", "net.peer.port", "client.port"]),
-                port(&["server.port", "net.host.port"]),
+                // The others are from the `Host` header, which may name a proxy.
+                port(&["network.local.port", "net.sock.host.port", "server.port", "net.host.port"]),
             ),
             _ => (None, 0, 0),
         };
         let target = ["url.path", "http.target", "url.full", "http.url", "db.query.text", "db.statement"];
-        let (role, peer_name) = role_and_peer(span, server_port);
+        let (role, service) = role_and_peer(span, server_port);
+        let is_by_name = point == ObservationPoint::ClientApp && peer.is_none();
+        let host = if is_by_name { get(&["server.address", "net.peer.name"]) } else { "" };
+        let is_dependency = matches!(role, SpanRole::Dependency | SpanRole::Consumer);
         Self {
             point,
             role,
-            peer_name,
+            peer_name: PeerName { service, host, is_dependency },
             target: attribute_or_name(span, &target),
             protocol: protocol(span, method),
             status,

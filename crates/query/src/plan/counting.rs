@@ -156,7 +156,7 @@ impl Planner<'_> {
         filter: Option<Sql>,
         candidates: &Sql,
     ) -> Option<Sql> {
-        let Some(preferred) = self.preferred else { return self.without_resent(table, &range, filter) };
+        let Some(preferred) = self.preferred else { return filter };
         self.record_read(&format!("{}.{}", table.database, table.name), &range);
         let mut servers = vec![];
         filter.iter().for_each(|filter| server_conditions(filter, &mut servers));
@@ -166,8 +166,10 @@ impl Planner<'_> {
         let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
         let (links, rendered) = (Links(table), text(candidates));
         let preflight = |sql| self.budget.preflight(&self.clock.store, sql, candidates);
-        let (spans, joined) = self.spans(table, &range, candidates);
+        let (spans, joined, resent) = self.spans(table, &range, candidates);
         let has_spans = spans != Spans::None || joined.is_some();
+        // A filter on the client would not find the rows that only get its name later.
+        let is_long = is_long && !joined.as_ref().is_some_and(|it| it.names_clients);
         // All open minutes, whatever the range, so that statements share the preflight.
         let continued = Some((closed_until, self.generations()));
         let open = OpenMinutes { links, range: closed_until..END, servers: &rendered, continued };
@@ -176,6 +178,7 @@ impl Planner<'_> {
             open_sides: open.and_then(|open| OpenSides::parse(preflight(open.preflight())?, preferred)),
             spans,
             joined,
+            resent,
             has_attribute: self.has_attribute(filter.as_ref()).filter(|_| has_spans),
             table: table.number,
             preferred,

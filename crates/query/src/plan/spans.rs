@@ -2,57 +2,98 @@
 
 use metaflow_schema::{
     Table,
-    tables::{SPAN_METRICS_1S, SPANS},
+    tables::{L7_FLOW_LOG, SPAN_METRICS_1S, SPANS},
 };
 
-use super::Planner;
+use super::{Planner, range::END};
 use crate::{
-    ROWS_DEFAULT, Selection,
+    ROWS_DEFAULT, Selection, format_time,
     render::{
         Sql,
         counting::{
             Links, Seconds, Side,
             callers::{Joined, ListedCallers},
-            spans::{Spans, is_resent},
-            within,
+            clients::Clients,
+            minutes,
+            resent::Resent,
+            spans::Spans,
         },
         text,
     },
+    rollup::Freshness,
 };
 
+const DAY: i64 = 86_400;
+/// The closed seconds that queries search for copies themselves, because a retry may have just arrived.
+const RETRY_SECONDS: i64 = 60;
 /// How long after a client's span its server's may arrive. SDKs and collectors each batch for some seconds.
 const SETTLING_SECONDS: i64 = 20;
 
 impl Planner<'_> {
-    /// The spans of the `candidates` that are read from the table itself, and those that get their callers.
+    /// The spans of the `candidates` that are read from the table itself, those that get their callers, and
+    /// the copies among either.
     pub(super) fn spans(
         &self,
         table: &'static Table,
         range: &Seconds,
         candidates: &Sql,
-    ) -> (Spans, Option<Joined>) {
+    ) -> (Spans, Option<Joined>, Resent) {
         if !Links(table).has_requests() {
-            return (Spans::None, None);
+            return (Spans::None, None, Resent::default());
         }
-        let (store, now) = (&self.clock.store, i64::from(self.clock.now_seconds));
-        let find = |table, candidates: &Sql| {
-            Spans::parse(self.budget.preflight(
-                store,
-                Spans::preflight(table, range, &text(candidates)),
-                candidates,
-            ))
-        };
-        let from = table.interval.map_or(0, |_| store.retention.first_second(&SPANS, now) / 60 * 60);
-        // The request log has no rows for calls.
-        let own = find(table, candidates);
-        let may_join = (self.preferred == Some(Side::Client) || self.lists_many_clients())
-            && (own != Spans::None || table.interval.is_none());
+        let preflight = |sql, filter: &Sql| self.budget.preflight(&self.clock.store, sql, filter);
+        let find = |table, filter: &Sql| preflight(Spans::preflight(table, range, &text(filter)), filter);
+        let (from, is_edge) = (self.first_single_span(table), self.preferred == Some(Side::Client));
+        // The request log has no rows for calls, and a server without spans may have callers with some.
+        let may_join = (is_edge || self.lists_many_clients()) && from < range.end;
+        let results =
+            [find(table, candidates), if may_join { find(&SPANS, &Sql::Integer(1)) } else { Some("0") }];
+        let [own, stored] = results.map(Spans::parse);
+        // Further preflights wait until spans are known to exist.
+        let has_spans = results.iter().any(|it| it.is_some() && Spans::parse(*it) != Spans::None);
+        let clients = Clients { table, range, servers: &text(candidates) };
+        let names_clients = is_edge
+            && Spans::has_unobserved_callers(results[1])
+            && preflight(clients.preflight(), candidates) == Some("1");
         // Calls count only for edges.
-        let settled_until = if self.preferred == Some(Side::Client) { now - SETTLING_SECONDS } else { 0 };
-        let joined = (may_join && from < range.end)
-            .then(|| Joined { spans: find(&SPANS, &Sql::Integer(1)), from, settled_until })
-            .filter(|it| it.spans != Spans::None);
-        (if joined.is_some() && from <= range.start { Spans::None } else { own }, joined)
+        let settled_until = if is_edge { i64::from(self.clock.now_seconds) - SETTLING_SECONDS } else { 0 };
+        let is_joined =
+            stored != Spans::None && (own != Spans::None || table.interval.is_none() || names_clients);
+        let joined = is_joined.then_some(Joined { spans: stored, from, settled_until, names_clients });
+        let resent = (own != Spans::None || is_joined).then(|| self.resent(table, range, has_spans));
+        (if is_joined && from <= range.start { Spans::None } else { own }, joined, resent.unwrap_or_default())
+    }
+
+    /// The time from which a table's rows can be computed from single spans.
+    fn first_single_span(&self, table: &Table) -> i64 {
+        let first = |table| self.clock.store.retention.first_second(table, self.clock.now_seconds.into());
+        table.interval.map_or(0, |_| first(&SPANS).max(first(&L7_FLOW_LOG)) / 60 * 60)
+    }
+
+    /// The minutes of a range that have copies. Warns of those that can no longer be left out.
+    fn resent(&self, table: &Table, range: &Seconds, may_search: bool) -> Resent {
+        let (store, range, from) = (&self.clock.store, minutes(range), self.first_single_span(table));
+        // These ranges are the same for all statements of a page.
+        let recent = i64::from(store.rollups.unwrap_or_default().minutes_until) - RETRY_SECONDS;
+        let searched = recent..if range.end > recent { END } else { recent };
+        let sql = Resent::preflight(&(range.start / DAY * DAY..recent), &searched);
+        let result = may_search.then(|| self.budget.preflight(store, sql, &Sql::Integer(1))).flatten();
+        let Some(mut found) = result.and_then(Resent::parse) else {
+            return Resent::anywhere_in(&(range.start.max(from)..range.end));
+        };
+        found.retain(|(minute, _)| range.contains(minute));
+        let (expired, kept) = found.split_at(found.partition_point(|(minute, _)| *minute < from));
+        if let Some((last, _)) = expired.last() {
+            let lag = Some(format!(
+                "up to {} spans that were resent before {} UTC count twice: they have expired, and only \
+                 their metrics remain",
+                expired.iter().map(|(_, copies)| copies).sum::<u64>(),
+                format_time((last + 60) * 1_000_000, None).unwrap_or_default(),
+            ));
+            self.budget
+                .record_read("reads resent spans".to_owned(), Freshness { lag, ..Freshness::default() });
+        }
+        Resent::in_minutes(kept.iter().map(|(minute, _)| *minute))
     }
 
     /// Whether a list shows clients, and cannot look them up after its limit.
@@ -82,8 +123,15 @@ impl Planner<'_> {
             .then(|| Sql::any(values.into_iter().map(|it| it.not_equals(Sql::text(""))).collect()))
     }
 
+    /// Leaves out resent spans from their metrics, and from the spans themselves if the selection says so.
     /// Makes a list of requests show the callers of spans. Returns a note if spans may replace agents' rows.
     pub(super) fn finish_spans(&mut self, filter: Option<&Sql>) -> Option<String> {
+        if self.selection.without_resent || self.grouped && self.table.family == SPAN_METRICS_1S.family {
+            // That makes the querier look up the job's progress.
+            self.budget.record_read(format!("reads {}", self.table.name), Freshness::default());
+            let range = self.range.rows(self.table.interval.unwrap_or(1).into());
+            self.registry.resent = self.resent(self.table, &range, true);
+        }
         let Sql::Counts(counting) = *filter?.terms().last()? else { return None };
         let is_list = !self.grouped && !self.selection.distinct && self.selection.limit <= ROWS_DEFAULT;
         if self.family.is_requests && is_list && counting.spans != Spans::None {
@@ -93,14 +141,5 @@ impl Planner<'_> {
             "where only spans have an attribute, the requests are those with spans, which may be sampled"
                 .to_owned()
         })
-    }
-
-    /// Leaves out resent spans from their metrics, and from the spans themselves if the selection says so.
-    pub(super) fn without_resent(&self, table: &Table, range: &Seconds, filter: Option<Sql>) -> Option<Sql> {
-        if !(self.selection.without_resent || self.grouped && table.family == SPAN_METRICS_1S.family) {
-            return filter;
-        }
-        let is_original = Sql::Rendered(format!("NOT {}", is_resent(table, &within(range))));
-        Some(Sql::all(filter.into_iter().chain([is_original]).collect()))
     }
 }

@@ -8,9 +8,13 @@
 //!   the link of a Kubernetes service, which no other row has, so it counts only for edges. The one to the
 //!   server has no client, so it counts only for services, as a third side of the server's pool.
 //! * Rows that are derived from [`spans`] have their own rules, and for edges get their [`callers`].
+//!   They also name [`clients`] without an agent, and may have been [`resent`].
 
 pub(crate) mod callers;
+pub(crate) mod clients;
+mod columns;
 pub(crate) mod open;
+pub(crate) mod resent;
 pub(crate) mod spans;
 
 use metaflow_schema::{
@@ -25,7 +29,7 @@ use metaflow_schema::{
 
 use super::{Sql, Writer};
 use open::{OpenMinutes, OpenSides};
-use spans::{CALL, SpanRows, Spans};
+use spans::{CALL, CLIENT_SPAN, SpanRows, Spans};
 
 /// Identifies a request in the request log, on all sides.
 pub(crate) const REQUEST_HASH: &str =
@@ -74,6 +78,7 @@ pub(crate) struct Counting {
     pub(crate) spans: Spans,
     /// Set if spans are read with their callers instead.
     pub(crate) joined: Option<callers::Joined>,
+    pub(crate) resent: resent::Resent,
     /// The condition that a row has an attribute that the query uses. Spans replace the rows of agents that
     /// lack it.
     pub(crate) has_attribute: Option<Sql>,
@@ -276,8 +281,8 @@ impl Query<'_> {
         }
         let range = &(range.start..joined.as_ref().map_or(range.end, |it| it.from));
         let rows = SpanRows { range, ..rows };
-        let (is_original, stands_in) = (rows.is_original(), rows.stands_in());
-        format!("({observed} OR {} AND span_role != {CALL} AND {is_original} AND {stands_in})", within(range))
+        let is_span = format!("span_role != {CALL} AND observation_point >= {CLIENT_SPAN}");
+        format!("({observed} OR {} AND {is_span} AND {})", within(range), rows.stands_in(false))
     }
 
     fn competes(&self) -> String {

@@ -321,7 +321,7 @@ impl Writer<'_> {
     }
 
     pub(super) fn filtered_table(&mut self, table: &'static Table, filter: Option<&Sql>) {
-        if filter.is_some_and(|filter| self.rows_with_callers(table, filter)) {
+        if self.rows_with_spans(table, filter) {
             return;
         }
         self.raw(" FROM ");

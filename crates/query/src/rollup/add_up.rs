@@ -10,7 +10,7 @@ use metaflow_schema::{
     tables::rollup::DEPARTURES,
 };
 
-use super::{Side, Spans, seconds};
+use super::{Resent, Side, Spans, seconds};
 use crate::render::{
     Sql,
     counting::{self, Counting, Generations, Links, callers::Joined, name, within},
@@ -28,8 +28,17 @@ pub struct Sources<'a> {
     /// Makes a subquery read all regions. Each region adds up only its own rows.
     pub across_shards: &'a (dyn Fn(&str) -> String + Sync),
     pub is_distributed: bool,
-    /// The spans in the table, and those that are stored themselves.
-    pub spans: [Spans; 2],
+    pub spans: StoredSpans,
+}
+
+/// What a range has of spans.
+#[derive(Debug, Default)]
+pub struct StoredSpans {
+    /// Those in the table, and those that are stored themselves.
+    pub kinds: [Spans; 2],
+    /// Whether callers without an agent may be the clients in agents' rows.
+    pub names_clients: bool,
+    pub resent: Resent,
 }
 
 /// The servers whose rows are added up. Both raw tables give the same sums for a server's minute if they have
@@ -205,9 +214,10 @@ impl Branch<'_> {
 
     /// What follows `FROM` in a query for these values.
     fn counted_rows(&self, values: &str) -> String {
-        let Sources { table, ref range, across_shards, spans: [own, stored], .. } = *self.sources;
+        let Sources { table, ref range, across_shards, ref spans, .. } = *self.sources;
+        let StoredSpans { kinds: [own, stored], names_clients, ref resent } = *spans;
         let joined = (self.preferred == Side::Client && ![own, stored].contains(&Spans::None))
-            .then(|| Joined { spans: stored, from: 0, settled_until: range.end.into() });
+            .then(|| Joined { spans: stored, from: 0, settled_until: range.end.into(), names_clients });
         let counts = Counting {
             table: table.number,
             preferred: self.preferred,
@@ -219,17 +229,13 @@ impl Branch<'_> {
             open_sides: None,
             spans: if joined.is_some() { Spans::None } else { own },
             joined,
+            resent: resent.clone(),
             has_attribute: None,
             generations: Generations::Only(self.generation),
         };
         let condition = across_shards(&text(&Sql::Counts(Box::new(counts.clone()))));
         let filter = format!("{} AND {}{condition}", within(&counts.range), across_shards(&self.servers()));
-        match &counts.joined {
-            Some(joined) => {
-                format!("({})", counts.with_callers(table, joined, (values, [&filter, "1"]), across_shards))
-            }
-            None => format!("{} WHERE {filter}", name(table)),
-        }
+        counts.rows(table, (values, [&filter, "1"]), across_shards)
     }
 
     /// The condition for [`Sources::servers`] followed by `AND`, if one is needed.

@@ -41,7 +41,10 @@ fn abridged(text: &str) -> String {
         "(... observed services)".to_owned()
     });
     let spans = shorten(&spans, "(SELECT arrayJoin([cityHash64(1,", |_| "(... observed ports)".to_owned());
-    shorten(&spans, "(SELECT batch.1", |_| "(... resent)".to_owned())
+    let spans = shorten(&spans, "(SELECT server, minute + ", |_| "(... observed requests)".to_owned());
+    ["(SELECT flow_id, batch.1", "(SELECT span_key, batch.1"]
+        .into_iter()
+        .fold(spans, |text, start| shorten(&text, start, |_| "(... resent)".to_owned()))
 }
 
 /// Shortens the SQL that names unresolved peers, which `peers.sql` covers.

@@ -153,15 +153,16 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          arrayDistinct cityHash64 minIf maxIf empty bitTest bitShiftLeft groupBitOrIf uniqUpToIf arraySort \
          groupBitOr bitAnd range intHash32 CAST toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f link sides \
          sampled relayed continued clients seen chosen link_sides link_relayed link_continued is_merged \
-         first spans toStartOfMinute toStartOfHour topKWeighted BETWEEN CURRENT FOLLOWING PRECEDING RANGE \
+         first toStartOfMinute toStartOfHour topKWeighted BETWEEN CURRENT FOLLOWING PRECEDING RANGE \
          ROW UNBOUNDED dense_rank peak place \
          LEFT INNER CROSS FULL SEMI ANTI QUALIFY ROWS NULLS FIRST INTERSECT EXCEPT REPLACE materialize \
          toUInt16 toIPv6OrDefault fromUnixTimestamp64Micro toIntervalDay k v \
          USING toDate day reinterpretAsUInt64 batch arrayPopFront \
          all_groups all_names one_group entries own resources shared_names FINAL key apart detail details \
          version r arrayExists indexHint preference purposes pool pool_rows link_rows side_rows \
-         detailed reported callers caller call parent listed stands_in is_normal is_unobserved mapApply \
+         detailed reported callers caller call parent listed stands_in is_normal mapApply \
          mapUpdate toStartOfFiveMinutes toDateTime64 listed_row listed_rows CAST \
+         has_detail logged host second process port size sample span shift groupArraySorted \
          mapSort names SETTINGS optimize_use_projections";
     let Ok(Compiled::Catalog { rows, .. }) = compile("SHOW FUNCTIONS", &REQUEST) else { panic!("no list") };
     let functions = rows.iter().filter_map(|row| match &row[0] {
@@ -432,7 +433,7 @@ fn long_lists_and_chains_are_accepted() {
     assert!(compiled(&text).unwrap().contains("'pod-2999'"));
     let chain: Vec<String> = (0..300).map(|number| format!("server_port = {number}")).collect();
     let sql = compiled(&format!("SELECT Count(row) FROM requests WHERE {}", chain.join(" OR "))).unwrap();
-    // Conditions on servers also apply to the subqueries for open links, spans and resent batches.
+    // Conditions on servers also apply to the subqueries for open links and spans.
     assert_eq!(sql.matches(" OR (server_port = ").count(), 5 * 299);
 }
 

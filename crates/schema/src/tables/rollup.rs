@@ -36,13 +36,13 @@ const DEPARTURE: &[Declared] = columns! {
     _ => time: Seconds Time;
     /// run of the job that wrote the row; only those in the manifest count
     _ => generation: U64 Plain, "ZSTD(1)";
-    /// number of the table whose rows are meant
+    /// number of the table whose rows are meant; a row for spans says that the minute has resent ones
     _ => source: U8 Plain;
     /// side that usually counts: 1 the client for edges, 2 the server for services
     _ => preferred: U8 Plain;
     /// side that counts instead
     _ => winner: U8 Plain;
-    /// the link's server_key, made distinct for loopback addresses and TLS handshakes
+    /// the link's server_key, made distinct for loopback addresses and TLS handshakes; for spans, the copies
     _ => server: U64 Plain, "ZSTD(1)";
     /// the link's client_key
     _ => client: U32 Plain, "ZSTD(1)";
@@ -59,7 +59,7 @@ const PUBLICATION: &[Declared] = columns! {
     _ => width: U32 Plain;
     /// run of the job that computed the window; the highest one counts
     _ => generation: U64 Plain, "ZSTD(1)";
-    /// for a minute, the rows of each counted table in all regions; otherwise, each rollup's sources (bits)
+    /// for a minute, the rows of each input table in all regions; otherwise, each rollup's sources (bits)
     _ => inputs: U64Array Plain;
     /// for a minute, a hash of its departures; otherwise, the sum of its sources' generations
     _ => digest: U64 Plain, "ZSTD(1)";

@@ -110,6 +110,8 @@ const DERIVED: &[Declared] = columns! {
     48 => endpoint: Text Plain;
     /// request target or statement, or else the span name
     49 => request_resource: Text Plain;
+    /// address that the span was received from, which may be a collector's
+    53 => sender_ip: Ip Plain;
     /// address of the other side of the request
     PEER_IP => peer_ip: Ip Plain;
     /// kind of the service at that address
@@ -171,8 +173,6 @@ const INTERVAL: &[Declared] = columns! {
     6 => span_kind: U8 Enum(SpanKind::VALUES);
     /// span status
     7 => status_code: U8 Enum(SpanStatus::VALUES);
-    /// wrapping sum of the spans' hashes, by which resent ones are recognized
-    8 => request_checksum: U32 Plain;
     /// duration in microseconds, sum
     9 => rrt_sum: U64 Amount;
     /// spans

@@ -4,6 +4,7 @@ use metaflow_testkit::StoreServer;
 use metaflow_wire::Welcome;
 
 use super::*;
+use crate::{resent, span_graph};
 
 const SHARDS: [&str; 2] = ["eu", "eu/1"];
 const BOTH: &[usize] = &[0, 1];
@@ -144,6 +145,17 @@ async fn requests_count_once_when_their_sides_are_in_different_shards() {
     nodes[1].expect_rows(&total, json!([["backend", ledger - 8 - 256]])).await;
     let _first = files.shard(SHARDS, 0, ports, QUERY_PASSWORD).await;
     assert_eq!(complete(&nodes[1], &total).await, json!([["backend", ledger]]));
+}
+
+#[tokio::test]
+async fn spans_are_matched_with_requests_when_their_sides_are_in_different_shards() {
+    span_graph::check_matching(Region::start().await.nodes.each_ref()).await;
+}
+
+#[tokio::test]
+async fn spans_and_deltas_that_are_resent_to_the_other_shard_count_once() {
+    let region = Region::start().await;
+    tokio::join!(resent::check_spans(region.nodes.each_ref()), resent::check_deltas(region.nodes.each_ref()));
 }
 
 #[tokio::test]

@@ -4,25 +4,25 @@
 //! are computed from single spans: by the rollup job, and for what it does not cover.
 
 use metaflow_schema::{
-    Column, Table, Type,
-    enums::{L7Type, ResponseStatus, SignalSource},
-    histogram,
-    metrics::COMPUTED,
+    Column, Table,
+    enums::ResponseStatus,
     tables::{L7_FLOW_LOG, SPANS},
 };
 
 use super::{
-    Counting, Seconds, name,
-    spans::{CALL, CLIENT_SPAN, NAMED, SERVER_SPAN, SpanRows, Spans, around, is_resent},
+    Counting, Seconds,
+    clients::{Clients, is_unnamed},
+    columns::{mentioned, names, of_call, of_log_row},
+    name,
+    spans::{CALL, CLIENT_SPAN, OWN_KEY, SERVER_SPAN, SpanRows, Spans, around, parent_key},
     within,
 };
 use crate::render::{
-    Registry, Sql, Writer,
+    Registry, Sql,
     other_side::{EACH, cell},
     text,
 };
 
-const OWN_KEY: &str = "cityHash64(trace_id, span_id)";
 /// How far from the end of a listed span its parent's end is searched for.
 const LISTED_MARGIN_SECONDS: u32 = 120;
 
@@ -34,6 +34,8 @@ pub(crate) struct Joined {
     pub(crate) from: i64,
     /// A later call may still be reported by its server.
     pub(crate) settled_until: i64,
+    /// Whether spans may name the [`Clients`] of agents' rows.
+    pub(crate) names_clients: bool,
 }
 
 /// The indexes of the keys by which a listing looks up the callers of its rows, after its limit.
@@ -45,45 +47,57 @@ pub(crate) struct ListedCallers {
 }
 
 impl Counting {
-    /// A query for the agents' rows that pass `filters[0]`, and the spans that count and pass `filters[1]`.
-    /// It has the columns that `uses` mentions. `across_shards` makes a subquery read all regions.
-    pub(crate) fn with_callers(
+    /// What follows `FROM` in a query for the rows that count, given this condition as `counts`, and pass
+    /// `filter`. It has the columns that `uses` mentions. `across_shards` makes a subquery read all regions.
+    pub(crate) fn rows(
         &self,
         table: &'static Table,
-        joined: &Joined,
-        (uses, filters): (&str, [&str; 2]),
+        (uses, [counts, filter]): (&str, [&str; 2]),
         across_shards: &dyn Fn(&str) -> String,
     ) -> String {
-        let names = Vec::from_iter(mentioned(table, uses).iter().map(|it| it.name.as_str())).join(", ");
-        let columns = mentioned(table, &format!("{names} {}", filters[1]));
+        let mut own = format!("{filter} AND {counts}");
+        let Some(joined) = &self.joined else {
+            return format!(
+                "{} WHERE {own}",
+                self.resent.originals(table, &format!("{uses} {own}"), across_shards)
+            );
+        };
+        let names = names(&mentioned(table, uses));
+        let columns = mentioned(table, &format!("{names} {filter}"));
+        let mut derived = self.joined_rows(table, joined, &columns, across_shards);
+        if joined.names_clients {
+            let (range, servers) = &self.joined_part(joined);
+            let clients = Clients { table, range, servers };
+            own = format!("{own} AND NOT {}", clients.condition());
+            derived = format!("{derived} UNION ALL {}", clients.rows(&columns, counts, across_shards));
+        }
         format!(
-            "SELECT {names} FROM {} WHERE {} UNION ALL SELECT {names} FROM ({}) WHERE {}",
+            "(SELECT {names} FROM {} WHERE {own} UNION ALL SELECT {names} FROM ({derived}) WHERE {filter})",
             name(table),
-            filters[0],
-            self.joined_rows(table, joined, &columns, across_shards),
-            filters[1],
         )
+    }
+
+    /// Its range, and the condition on its servers.
+    fn joined_part(&self, joined: &Joined) -> (Seconds, String) {
+        (self.range.start.max(joined.from)..self.range.end, text(&Sql::all(self.servers.clone())))
     }
 
     /// Server spans with their callers, and the client spans that no server span answers.
     fn joined_rows(
         &self,
         table: &'static Table,
-        &Joined { spans, from, settled_until }: &Joined,
+        joined: &Joined,
         columns: &[&Column],
         across_shards: &dyn Fn(&str) -> String,
     ) -> String {
-        let (range, servers) =
-            (&(self.range.start.max(from)..self.range.end), &text(&Sql::all(self.servers.clone())));
-        let has_attribute = self.has_attribute.as_ref();
+        let (range, servers) = &self.joined_part(joined);
+        let (spans, has_attribute) = (joined.spans, self.has_attribute.as_ref());
         let rows =
             SpanRows { table: &L7_FLOW_LOG, observations: table, range, servers, spans, has_attribute };
         let (log, nearby, parent) = (name(&L7_FLOW_LOG), within(&around(range)), parent_key());
         let (is_metric, selected) = (table.interval.is_some(), format!("{} AND {servers}", within(range)));
-        let is_unobserved = |side| format!("auto_service_type{side} = {NAMED} AND host_id{side} = 0");
         let has_failed = format!("response_status = {}", ResponseStatus::ServerError as u8);
-        let mut of_caller =
-            vec![is_unobserved(""), format!("observation_point = {CLIENT_SPAN} AND {has_failed}")];
+        let mut of_caller = vec![format!("observation_point = {CLIENT_SPAN} AND {has_failed}")];
         let (mut inner, mut outer) = (vec![], vec![]);
         for (at, column) in columns.iter().enumerate() {
             let name = column.name.as_str();
@@ -95,7 +109,7 @@ impl Counting {
                 }
                 // The client may have given up.
                 None if name == "server_error" => {
-                    format!("toUInt32(own{at} OR is_normal AND caller.2) AS {name}")
+                    format!("toUInt32(own{at} OR is_normal AND caller.1) AS {name}")
                 }
                 None => format!("own{at} AS {name}"),
             });
@@ -103,31 +117,43 @@ impl Counting {
         let wanted =
             format!("SELECT {parent} FROM {log} WHERE {selected} AND observation_point = {SERVER_SPAN}");
         let values = format!(
-            "{}, {parent} AS parent, response_status = 0 AS is_normal, {} AND (span_role != {CALL} OR \
-             host_id_1 = 0) AS stands_in, {} AS is_unobserved",
+            "{}, {parent} AS parent, response_status = 0 AS is_normal, {} AS stands_in",
             inner.join(", "),
-            across_shards(&rows.stands_in()),
-            is_unobserved("_0"),
+            across_shards(&rows.stands_in(true)),
         );
         let read = mentioned(&L7_FLOW_LOG, &values);
         let filter = format!(
-            "{}{}",
-            across_shards(&rows.is_original()),
+            "observation_point >= {CLIENT_SPAN}{}{}",
+            across_shards(&self.resent.and_is_original(&L7_FLOW_LOG)),
             if is_metric { " AND request_class = 0" } else { "" }
         );
         format!(
             "SELECT {} FROM (SELECT {values} FROM (SELECT {} FROM {log} WHERE {selected} AND {filter} UNION \
              ALL SELECT {} FROM {} WHERE {})) AS reported LEFT ANY JOIN ({}) AS callers ON parent = call \
-             WHERE stands_in{}",
+             WHERE stands_in",
             outer.join(", "),
-            Vec::from_iter(read.iter().map(|it| it.name.as_str())).join(", "),
+            names(&read),
             Vec::from_iter(read.iter().enumerate().map(|(at, it)| format!("{} AS sent{at}", of_call(it))))
                 .join(", "),
             name(&SPANS),
-            across_shards(&is_unanswered_call(&(range.start..range.end.min(settled_until)))),
+            across_shards(&self.is_unanswered_call(joined, range)),
             across_shards(&callers(&of_caller, &format!("{nearby} AND {OWN_KEY} IN ({wanted})"))),
-            // The server's agent only knows such a client by its address.
-            if is_metric { " OR is_unobserved OR caller.1" } else { "" },
+        )
+    }
+
+    /// The condition that a span calls a known peer, and that its server has not reported the same request.
+    fn is_unanswered_call(&self, joined: &Joined, range: &Seconds) -> String {
+        let range = range.start..range.end.min(joined.settled_until);
+        let observed = if joined.names_clients { format!(" OR {}", is_unnamed()) } else { String::new() };
+        // An observed request has its client's span ID. With B3 propagation, so does a server span.
+        format!(
+            "{} AND span_role = {CALL} AND peer_service_type != 0 AND {OWN_KEY} NOT IN (SELECT \
+             cityHash64(trace_id, arrayJoin([parent_span_id, span_id])) FROM {} WHERE {} AND \
+             (observation_point = {SERVER_SPAN}{observed})){}",
+            within(&range),
+            name(&L7_FLOW_LOG),
+            within(&around(&range)),
+            self.resent.and_is_original(&SPANS),
         )
     }
 }
@@ -167,24 +193,6 @@ impl ListedCallers {
     }
 }
 
-impl Writer<'_> {
-    /// Writes `FROM` if the filter counts spans with their callers.
-    pub(in crate::render) fn rows_with_callers(&mut self, table: &'static Table, filter: &Sql) -> bool {
-        let (counts, others): (Vec<_>, Vec<_>) =
-            filter.terms().into_iter().partition(|it| matches!(it, Sql::Counts(_)));
-        let [Sql::Counts(counting)] = counts[..] else { return false };
-        let Some(joined) = &counting.joined else { return false };
-        let arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-        let uses = Sql::Tuple(self.registry.keys.iter().chain(arguments).cloned().collect());
-        let uses = format!("{} {}", self.out, self.rendered(&uses));
-        let filters =
-            [self.rendered(filter), self.rendered(&Sql::all(others.into_iter().cloned().collect()))];
-        let rows = counting.with_callers(table, joined, (&uses, [&filters[0], &filters[1]]), &str::to_owned);
-        self.out.push_str(&format!(" FROM ({rows})"));
-        true
-    }
-}
-
 /// A query for each `call` among the `wanted` spans, with a tuple `caller` of these values.
 fn callers(values: &[String], wanted: &str) -> String {
     // Where a client and a server share an ID, its children are the server's.
@@ -196,78 +204,7 @@ fn callers(values: &[String], wanted: &str) -> String {
     )
 }
 
-/// The condition that a span calls a known peer, and that no server span describes the same request.
-fn is_unanswered_call(range: &Seconds) -> String {
-    let calls = format!("{} AND span_role = {CALL} AND peer_service_type != 0", within(range));
-    // With B3 propagation, a client and its server share a span ID.
-    format!(
-        "{calls} AND {OWN_KEY} NOT IN (SELECT cityHash64(trace_id, arrayJoin([parent_span_id, span_id])) \
-         FROM {} WHERE {} AND observation_point = {SERVER_SPAN}) AND NOT {}",
-        name(&L7_FLOW_LOG),
-        within(&around(range)),
-        is_resent(&SPANS, &calls),
-    )
-}
-
-/// A column of the request log, computed from a client span. Its endpoint has no ID.
-fn of_call(column: &Column) -> String {
-    let name = column.name.strip_suffix(column.side).unwrap_or_default();
-    let own = if column.side == "_1" {
-        format!("peer_{}", name.trim_start_matches("auto_"))
-    } else {
-        name.to_owned()
-    };
-    match (name, column.cells) {
-        (_, Type::Micros) => format!("toDateTime64({name}, 6, 'UTC')"),
-        ("attributes", _) => "mapApply((key, value) -> (lower(key), value), \
-             CAST(mapUpdate(resource, attributes), 'Map(String, String)'))"
-            .to_owned(),
-        _ if SPANS.columns().iter().any(|it| it.name == own) => own,
-        ("response_duration", _) => "intDiv(duration_ns, 1000)".to_owned(),
-        ("response_exception", _) => "status_message".to_owned(),
-        ("flow_id", _) => "span_key".to_owned(),
-        ("request_id", _) => "toUInt32(span_key)".to_owned(),
-        ("l7_type", _) => (L7Type::Session as u8).to_string(),
-        ("signal_source", _) => (SignalSource::Otel as u8).to_string(),
-        (_, Type::Text) => "''".to_owned(),
-        (_, Type::Ip) => "toIPv6('::')".to_owned(),
-        _ => "0".to_owned(),
-    }
-}
-
-/// The key of the span that names a row's client, or 0. A consumer's client is already named: its queue.
-fn parent_key() -> String {
-    format!(
-        "if(observation_point = {SERVER_SPAN} AND parent_span_id != '' AND auto_service_type_0 != {NAMED}, \
-         cityHash64(trace_id, parent_span_id), 0)"
-    )
-}
-
 fn client_tag(key: &Sql) -> Option<&'static str> {
     let column = L7_FLOW_LOG.columns().iter().find(|it| it.side == "_0" && *key == Sql::Column(&it.name))?;
     column.name.strip_suffix("_0")
-}
-
-/// `time`, and the columns whose names occur in rendered SQL. One too many only costs time.
-fn mentioned(table: &Table, sql: &str) -> Vec<&'static Column> {
-    let words = sql.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-    let words: std::collections::HashSet<_> = words.chain(["time"]).collect();
-    table.columns().iter().filter(|column| words.contains(column.name.as_str())).collect()
-}
-
-/// A column of `table`, computed from one row of the request log.
-fn of_log_row(table: &Table, column: &Column) -> String {
-    let name = column.name.as_str();
-    let computed = COMPUTED.iter().find(|(known, family, _)| (*known, *family) == (name, L7_FLOW_LOG.family));
-    match (name, table.interval) {
-        ("time", Some(width)) => {
-            format!("toDateTime(intDiv(toUnixTimestamp(time), {width}) * {width}, 'UTC')")
-        }
-        _ if L7_FLOW_LOG.columns().iter().any(|it| it.name == name) => name.to_owned(),
-        ("rrt_sum" | "ttlb_sum", _) => "response_duration".to_owned(),
-        ("rrt_max" | "ttlb_max", _) => format!("toUInt32(least(response_duration, {}))", u32::MAX),
-        ("rrt_count" | "ttlb_count", _) => "1".to_owned(),
-        ("rrt_histogram", _) => histogram::of_one("response_duration"),
-        _ => computed.map_or_else(|| "0".to_owned(), |(.., value)| format!("toUInt32({value})")),
-    }
 }

@@ -4,26 +4,37 @@
 use metaflow_schema::{
     Table,
     enums::{Kind, L7Protocol, ObservationPoint, SpanRole},
+    tables::L7_FLOW_LOG,
 };
 
-use super::{REQUEST_HASH, Seconds, is_from_agent, minutes, name, within};
+use super::{Seconds, Side, is_from_agent, minutes, name, side, within};
 use crate::render::{Sql, text};
 
 pub(super) const CLIENT_SPAN: u8 = ObservationPoint::ClientApp as u8;
 pub(super) const SERVER_SPAN: u8 = ObservationPoint::ServerApp as u8;
 pub(super) const CALL: u8 = SpanRole::Call as u8;
-pub(super) const NAMED: u8 = Kind::AppService as u8;
+const NAMED: u8 = Kind::AppService as u8;
 const SERVICE: &str = "auto_service_type_1, auto_service_id_1";
-const MINUTE: &str = "toInt64(intDiv(toUnixTimestamp(time), 60))";
+pub(super) const MINUTE: &str = "toInt64(intDiv(toUnixTimestamp(time), 60))";
+/// Identifies a span, or the one that sent an observed request.
+pub(super) const OWN_KEY: &str = "cityHash64(trace_id, span_id)";
+/// The spans per server and minute that are compared with single requests.
+const SAMPLES: u8 = 10;
+/// How long after its request a span may start or end, in addition to a tenth of the duration. A framework
+/// parses the request before, and may clean up afterwards.
+const TOLERANCE_MICROS: u32 = 10_000;
 
 /// What spans a range of a table has. Each case needs more subqueries than the one before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Spans {
+    #[default]
     None,
     /// An agent would have their requests under the same service.
     ByService,
     /// The agent on their host may have their requests under another service.
     ByHost,
+    /// Some of those are servers, whose port may be missing or be that of a proxy.
+    ByRequest,
 }
 
 /// The rows of one table that are derived from spans.
@@ -42,44 +53,52 @@ pub(super) struct SpanRows<'a> {
 impl Spans {
     /// A preflight for [`Self::parse`], about these servers in the minutes of a range.
     pub(crate) fn preflight(table: &Table, range: &Seconds, servers: &str) -> String {
-        // ClickHouse would turn `max(1 + x)` into `1 + max(x)`, which is not 0 without rows.
+        let (host, side, has_callers) = match table.sides.len() {
+            1 => ("host_id".to_owned(), "", format!(" || if(max({}), '+', '')", is_unobserved_call())),
+            _ => (comparable_host(), "_1", String::new()),
+        };
         format!(
-            "SELECT count(), toString((count() > 0) + max({} != 0)) FROM {} WHERE {} AND observation_point \
-             >= {CLIENT_SPAN} AND {servers}",
-            if table.sides.len() == 1 { "host_id".to_owned() } else { comparable_host() },
+            "SELECT count(), toString(max(if({}, 3, 1 + ({host} != 0)))){has_callers} FROM {} WHERE {} AND \
+             observation_point >= {CLIENT_SPAN} AND {servers}",
+            is_unmatched_server(side),
             name(table),
             within(&minutes(range)),
         )
     }
 
+    /// Whether the result for the table `spans` has callers without an agent.
+    pub fn has_unobserved_callers(result: Option<&str>) -> bool {
+        result.is_some_and(|it| it.ends_with('+'))
+    }
+
     /// Without a result, there may be any spans.
     pub fn parse(result: Option<&str>) -> Self {
-        match result {
+        match result.map(|it| it.trim_end_matches('+')) {
             Some("0") => Self::None,
             Some("1") => Self::ByService,
-            _ => Self::ByHost,
+            Some("2") => Self::ByHost,
+            _ => Self::ByRequest,
         }
     }
 }
 
 impl SpanRows<'_> {
-    /// The condition that a row is one of these, and not a copy.
-    pub(super) fn is_original(&self) -> String {
-        format!("observation_point >= {CLIENT_SPAN} AND NOT {}", is_resent(self.table, &self.filter()))
-    }
-
-    /// The condition that such a row is used instead of an agent's.
-    pub(super) fn stands_in(&self) -> String {
+    /// The condition that one of these rows is used instead of an agent's. The table does not have the
+    /// servers of calls, so `with_calls` compares all servers.
+    pub(super) fn stands_in(&self, with_calls: bool) -> String {
+        let reported = format!(" AND ({SERVICE}) IN (SELECT {SERVICE} {})", self.reported());
         let mut unobserved = format!(
             "({SERVICE}, {MINUTE}) NOT IN (SELECT {SERVICE}, minute + arrayJoin([-1, 0, 1]) FROM (\
-             SELECT DISTINCT {SERVICE}, {MINUTE} AS minute {} AND {} AND ({SERVICE}) IN (\
-             SELECT {SERVICE} {} AND auto_service_id_1 != 0)))",
+             SELECT DISTINCT {SERVICE}, {MINUTE} AS minute {} AND {} AND auto_service_id_1 != 0{}))",
             self.observed(),
             self.servers,
-            self.reported(),
+            if with_calls { "" } else { &reported },
         );
-        if self.spans == Spans::ByHost {
+        if self.spans >= Spans::ByHost {
             unobserved = format!("{unobserved} AND NOT {}", self.is_observed_on_host());
+        }
+        if self.spans == Spans::ByRequest {
+            unobserved = format!("{unobserved} AND NOT {}", self.has_observed_requests());
         }
         let replaces = self.is_replaced().map(|it| format!(" OR observation_point = {SERVER_SPAN} AND {it}"));
         // To an agent, a consumer is a client of its broker.
@@ -125,6 +144,48 @@ impl SpanRows<'_> {
         )
     }
 
+    /// Compares some spans of a server with the requests that the agent on its host has logged. One with the
+    /// same connection suffices. Without a port, so does one with the same parent or path, or nearly all
+    /// having the times of requests to one process.
+    fn has_observed_requests(&self) -> String {
+        let (log, nearby) = (name(&L7_FLOW_LOG), within(&around(self.range)));
+        let spans = format!("FROM {log} WHERE {nearby} AND {}", is_unmatched_server("_1"));
+        let times = "toUnixTimestamp64Micro(start_time), toUnixTimestamp64Micro(time)";
+        let server = format!("cityHash64({SERVICE}, host_id_1, server_port)");
+        let sampled = format!(
+            "SELECT server, host, port, minute, length(sample) AS size, span, intDiv(span.3, 1000000) + \
+             shift AS second FROM (SELECT {server} AS server, any(host_id_1) AS host, any(server_port) AS \
+             port, {MINUTE} AS minute, groupArraySorted({SAMPLES})((flow_id, {times}, client_port, {}, \
+             request_resource)) AS sample {spans} AND {} GROUP BY server, minute) ARRAY JOIN sample AS span \
+             ARRAY JOIN [-1, 0, 1] AS shift",
+            parent_key(),
+            self.servers,
+        );
+        let has = self.has_attribute.map_or_else(|| "0".to_owned(), text);
+        let logged = format!(
+            "SELECT host_id_1 AS host, toInt64(toUnixTimestamp(time)) AS second, auto_service_id_1 AS \
+             process, {has} AS detailed, (flow_id, {times}, client_port, {OWN_KEY}, request_resource) AS \
+             seen FROM {log} WHERE {nearby} AND {} AND l7_protocol != {} AND {} = {} AND host_id_1 IN \
+             (SELECT host_id_1 {spans})",
+            is_from_agent(),
+            L7Protocol::Tls as u8,
+            side(),
+            Side::Server as u8,
+        );
+        // A span may have the whole URL, or only a name such as `GET /cart`.
+        let [own, other] = ["span", "seen"]
+            .map(|it| format!("extract({it}.6, '^(?:[A-Z]+ )?(?:[a-z]+://[^/]*)?/?([^?]*)')"));
+        let tolerance = format!("{TOLERANCE_MICROS} + intDiv(seen.3 - seen.2, 10)");
+        format!(
+            "({server}, {MINUTE}, {has}) IN (SELECT server, minute + arrayJoin([-1, 0, 1]), arrayJoin([0, \
+             has_detail]) FROM (SELECT server, minute, max(detailed) AS has_detail FROM ({logged}) AS logged \
+             JOIN ({sampled}) AS sampled USING (host, second) GROUP BY server, minute, process HAVING \
+             max(span.4 != 0 AND span.4 = seen.4 OR port = 0 AND (span.5 = seen.5 OR {own} != '' AND {own} = \
+             {other})) OR uniqExactIf(span.1, port = 0 AND span.2 BETWEEN seen.2 AND least(seen.3, seen.2 + \
+             {tolerance}) AND abs(span.3 - seen.3) <= {tolerance}) >= 0.8 * any(size)))"
+        )
+    }
+
     /// The clauses that select the agents' rows. TLS handshakes do not show that requests are read.
     fn observed(&self) -> String {
         format!(
@@ -163,19 +224,24 @@ fn comparable_host() -> String {
     )
 }
 
-/// The condition that a row is in a batch that repeats an earlier one, among the rows that pass `filter`.
-///
-/// A sender that gets no response sends its request again, possibly to another node or to a restarted one,
-/// which cannot know that the first attempt was stored. Both attempts yield the same rows, so a batch is
-/// identified by its first timestamp and the sum of its rows' checksums.
-pub(crate) fn is_resent(table: &Table, filter: &str) -> String {
-    let checksum = ["request_checksum", "span_key"].into_iter().find(|name| table.field(name).is_some());
+/// The condition on the table `spans` that a client is on a host without an agent.
+pub(super) fn is_unobserved_call() -> String {
+    format!("observation_point = {CLIENT_SPAN} AND host_id = 0 AND auto_service_id != 0")
+}
+
+/// The condition that a span's server is on a host with an agent, but is known only by its reported name.
+fn is_unmatched_server(side: &str) -> String {
     format!(
-        "(agent_id, batch_seq) IN (SELECT batch.1, batch.2 FROM (\
-         SELECT arrayJoin(arrayPopFront(arraySort(groupArray((agent_id, batch_seq))))) AS batch FROM (\
-         SELECT agent_id, batch_seq, min(time) AS first, sum({}) AS spans FROM {} \
-         WHERE {filter} GROUP BY agent_id, batch_seq HAVING spans != 0) GROUP BY first, spans))",
-        checksum.unwrap_or(REQUEST_HASH),
-        name(table),
+        "observation_point = {SERVER_SPAN} AND span_role = {} AND auto_service_type{side} = {NAMED} AND \
+         host_id{side} != 0",
+        SpanRole::Server as u8
+    )
+}
+
+/// The key of the span that names a row's client, or 0. A consumer's client is already named: its queue.
+pub(super) fn parent_key() -> String {
+    format!(
+        "if(observation_point = {SERVER_SPAN} AND parent_span_id != '' AND auto_service_type_0 != {NAMED}, \
+         cityHash64(trace_id, parent_span_id), 0)"
     )
 }

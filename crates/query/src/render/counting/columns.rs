@@ -1,0 +1,85 @@
+//! Computes the columns of one table from a row of another, so that both can be read as one.
+
+use metaflow_schema::{
+    Column, Table, Type,
+    enums::{L7Type, SignalSource},
+    histogram,
+    metrics::COMPUTED,
+    tables::{L7_FLOW_LOG, SPANS},
+};
+
+use super::is_from_agent;
+
+/// `time`, and the columns whose names occur in rendered SQL. One too many only costs time.
+pub(super) fn mentioned(table: &Table, sql: &str) -> Vec<&'static Column> {
+    let words = sql.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    let words: std::collections::HashSet<_> = words.chain(["time"]).collect();
+    table.columns().iter().filter(|column| words.contains(column.name.as_str())).collect()
+}
+
+pub(super) fn names(columns: &[&Column]) -> String {
+    Vec::from_iter(columns.iter().map(|it| it.name.as_str())).join(", ")
+}
+
+/// A column of `table`, computed from one row of the request log.
+pub(super) fn of_log_row(table: &Table, column: &Column) -> String {
+    let name = column.name.as_str();
+    let computed = COMPUTED.iter().find(|(known, family, _)| (*known, *family) == (name, L7_FLOW_LOG.family));
+    let has_latency = format!("(response_duration > 0 OR NOT {})", is_from_agent());
+    match name {
+        "rrt_count" | "ttlb_count" => has_latency,
+        "rrt_histogram" => format!("if({has_latency}, {}, '')", histogram::of_one("response_duration")),
+        _ => of_event(table, name, &L7_FLOW_LOG, "response_duration")
+            .or_else(|| computed.map(|(.., value)| format!("toUInt32({value})")))
+            .unwrap_or_else(|| "0".to_owned()),
+    }
+}
+
+/// A column of the span metrics, computed from one span.
+pub(super) fn of_span(table: &Table, column: &Column) -> String {
+    let micros = "toUInt64(toUnixTimestamp64Micro(time) - toUnixTimestamp64Micro(start_time))";
+    match column.name.as_str() {
+        "service_name" => "replaceRegexpOne(resource['service.name'], '^unknown_service$', '')".to_owned(),
+        "rrt_count" => "1".to_owned(),
+        "rrt_histogram" => histogram::of_one(micros),
+        name => of_event(table, name, &SPANS, micros).unwrap_or_else(|| "0".to_owned()),
+    }
+}
+
+fn of_event(table: &Table, name: &str, source: &Table, micros: &str) -> Option<String> {
+    Some(match (name, table.interval) {
+        ("time", Some(width)) => {
+            format!("toDateTime(intDiv(toUnixTimestamp(time), {width}) * {width}, 'UTC')")
+        }
+        _ if source.columns().iter().any(|it| it.name == name) => name.to_owned(),
+        ("rrt_sum" | "ttlb_sum", _) => micros.to_owned(),
+        ("rrt_max" | "ttlb_max", _) => format!("toUInt32(least({micros}, {}))", u32::MAX),
+        _ => return None,
+    })
+}
+
+/// A column of the request log, computed from a client span. Its endpoint has no ID.
+pub(super) fn of_call(column: &Column) -> String {
+    let name = column.name.strip_suffix(column.side).unwrap_or_default();
+    let own = if column.side == "_1" {
+        format!("peer_{}", name.trim_start_matches("auto_"))
+    } else {
+        name.to_owned()
+    };
+    match (name, column.cells) {
+        (_, Type::Micros) => format!("toDateTime64({name}, 6, 'UTC')"),
+        ("attributes", _) => "mapApply((key, value) -> (lower(key), value), \
+             CAST(mapUpdate(resource, attributes), 'Map(String, String)'))"
+            .to_owned(),
+        _ if SPANS.columns().iter().any(|it| it.name == own) => own,
+        ("response_duration", _) => "intDiv(duration_ns, 1000)".to_owned(),
+        ("response_exception", _) => "status_message".to_owned(),
+        ("flow_id", _) => "span_key".to_owned(),
+        ("request_id", _) => "toUInt32(span_key)".to_owned(),
+        ("l7_type", _) => (L7Type::Session as u8).to_string(),
+        ("signal_source", _) => (SignalSource::Otel as u8).to_string(),
+        (_, Type::Text) => "''".to_owned(),
+        (_, Type::Ip) => "toIPv6('::')".to_owned(),
+        _ => "0".to_owned(),
+    }
+}

@@ -1,0 +1,152 @@
+//! Leaves out the copies of resent spans.
+//!
+//! A sender that gets no response sends its spans again, possibly in other batches and to a node that cannot
+//! know the first attempt. Copies share their key and time. Few minutes have any, so those are found first:
+//! the rollup job records them, and a preflight adds the recent ones. Metric rows have no keys, so in those
+//! minutes they are computed again from single spans.
+
+use metaflow_schema::{
+    Column, Table,
+    tables::{L7_FLOW_LOG, SPAN_METRICS_1S, SPANS, rollup::DEPARTURES},
+};
+
+use super::{
+    Seconds,
+    columns::{mentioned, of_log_row, of_span},
+    is_from_agent, minutes, name, within,
+};
+use crate::render::{Sql, Writer};
+
+/// Beyond this many separate ranges, the minutes between them are treated alike.
+const RANGES_MAX: usize = 50;
+
+/// The minutes that may have copies.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Resent(Vec<Seconds>);
+
+impl Resent {
+    /// A query for each `minute` of a range with its `stored` spans and the `copies` among them.
+    pub(crate) fn find(range: &Seconds) -> String {
+        format!(
+            "SELECT toUInt32(toStartOfMinute(time)) AS minute, count() AS stored, stored - \
+             uniqExact(span_key) AS copies FROM {} WHERE {} GROUP BY minute",
+            name(&SPANS),
+            within(range),
+        )
+    }
+
+    /// A preflight for [`Self::parse`], which reads the spans of `recent`, and the job's records of
+    /// `earlier`. Copies never disappear, so any generation will do.
+    pub(crate) fn preflight(earlier: &Seconds, recent: &Seconds) -> String {
+        format!(
+            "SELECT sum(stored), arrayStringConcat(arraySort(groupArrayIf(concat(toString(minute), ':', \
+             toString(copies)), copies > 0)), ',') FROM ({} UNION ALL SELECT toUInt32(time), 0, \
+             toInt64(max(server)) FROM {} WHERE source = {} AND {} GROUP BY time)",
+            Self::find(recent),
+            name(&DEPARTURES),
+            SPANS.number,
+            within(earlier),
+        )
+    }
+
+    /// Each minute with its number of copies.
+    pub(crate) fn parse(result: &str) -> Option<Vec<(i64, u64)>> {
+        let parse = |entry: &str| {
+            let (minute, copies) = entry.split_once(':')?;
+            Some((minute.parse().ok()?, copies.parse().ok()?))
+        };
+        result.split_terminator(',').map(parse).collect()
+    }
+
+    /// The minutes must be in order.
+    pub fn in_minutes(starts: impl IntoIterator<Item = i64>) -> Self {
+        let mut ranges = Vec::<Seconds>::new();
+        for start in starts {
+            let is_full = ranges.len() >= RANGES_MAX;
+            match ranges.last_mut() {
+                Some(last) if last.end == start || is_full => last.end = start + 60,
+                _ => ranges.push(start..start + 60),
+            }
+        }
+        Self(ranges)
+    }
+
+    pub(crate) fn anywhere_in(range: &Seconds) -> Self {
+        Self(Vec::from_iter((!range.is_empty()).then(|| minutes(range))))
+    }
+
+    /// Extends a condition on a table of single spans, so that it is false for copies.
+    pub(super) fn and_is_original(&self, table: &Table) -> String {
+        let Some(minutes) = self.condition() else { return String::new() };
+        let key = if table.number == SPANS.number { "span_key" } else { "flow_id" };
+        let rows = format!("FROM {} WHERE {minutes} AND NOT {}", name(table), is_from_agent());
+        format!(
+            " AND ({key}, agent_id, batch_seq) NOT IN (SELECT {key}, batch.1, batch.2 FROM (SELECT {key}, \
+             arrayJoin(arrayPopFront(arraySort(groupArray((agent_id, batch_seq))))) AS batch {rows} AND \
+             {key} IN (SELECT {key} {rows} GROUP BY {key} HAVING count() > 1) GROUP BY {key}))"
+        )
+    }
+
+    /// What to read instead of a table. It has the columns that `uses` mentions. `across_shards` makes a
+    /// subquery read all regions.
+    pub(crate) fn originals(
+        &self,
+        table: &Table,
+        uses: &str,
+        across_shards: &dyn Fn(&str) -> String,
+    ) -> String {
+        let Some(minutes) = self.condition() else { return name(table) };
+        let columns = mentioned(table, uses);
+        let list =
+            |value: &dyn Fn(&Column) -> String| Vec::from_iter(columns.iter().map(|it| value(it))).join(", ");
+        let own = format!("SELECT {} FROM {}", list(&|column| column.name.clone()), name(table));
+        let single = |source: &Table, value: fn(&Table, &Column) -> String| {
+            let (values, is_original) =
+                (list(&|it| value(table, it)), across_shards(&self.and_is_original(source)));
+            format!("SELECT {values} FROM {} WHERE {minutes}{is_original}", name(source))
+        };
+        if table.interval.is_none() {
+            format!("({own} WHERE 1{})", across_shards(&self.and_is_original(table)))
+        } else if table.family == SPAN_METRICS_1S.family {
+            format!("({own} WHERE NOT {minutes} UNION ALL {})", single(&SPANS, of_span))
+        } else {
+            format!(
+                "({own} WHERE {0} OR NOT {minutes} UNION ALL {1} AND NOT {0} AND request_class = 0)",
+                is_from_agent(),
+                single(&L7_FLOW_LOG, of_log_row),
+            )
+        }
+    }
+
+    fn condition(&self) -> Option<String> {
+        (!self.0.is_empty()).then(|| format!("({})", Vec::from_iter(self.0.iter().map(within)).join(" OR ")))
+    }
+}
+
+impl Writer<'_> {
+    /// Writes `FROM` and `WHERE` if spans get their callers, or may have copies.
+    pub(in crate::render) fn rows_with_spans(&mut self, table: &'static Table, filter: Option<&Sql>) -> bool {
+        let terms = filter.map(Sql::terms).unwrap_or_default();
+        let (counts, others): (Vec<_>, Vec<_>) =
+            terms.into_iter().partition(|it| matches!(it, Sql::Counts(_)));
+        let counting = if let [Sql::Counts(counting)] = counts[..] { Some(counting) } else { None };
+        let resent = counting.map_or(&self.registry.resent, |it| &it.resent);
+        if resent.0.is_empty() && counting.is_none_or(|it| it.joined.is_none()) {
+            return false;
+        }
+        let arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
+        let uses = Sql::Tuple(self.registry.keys.iter().chain(arguments).cloned().collect());
+        let uses = format!("{} {}", self.out, self.rendered(&uses));
+        let [counts, others] =
+            [counts, others].map(|it| self.rendered(&Sql::all(it.into_iter().cloned().collect())));
+        let rows = match counting {
+            Some(counting) => counting.rows(table, (&uses, [&counts, &others]), &str::to_owned),
+            None => format!(
+                "{} WHERE {others}",
+                resent.originals(table, &format!("{uses} {others}"), &str::to_owned)
+            ),
+        };
+        self.out.push_str(&format!(" FROM {rows}"));
+        true
+    }
+}

@@ -1,0 +1,85 @@
+//! Checks that what a sender repeats to another node counts once, however it is batched.
+
+use metaflow_testkit::eventually;
+use serde_json::{Value, json};
+
+use crate::agents::now;
+use crate::span_graph::{CLIENT, DATABASE, INTERNAL, SERVER, increase, send};
+use crate::test_node::Node;
+
+/// Each ID is a request, which queries a database, calls another server and has an internal span.
+async fn send_requests(node: &Node, second: u64, ids: &[u8]) {
+    let call = &[("server.address", "pay")][..];
+    let spans = ids.iter().map(|id| 10 * id).flat_map(|id| {
+        let children = [(1, CLIENT, DATABASE), (2, CLIENT, call), (3, INTERNAL, &[][..])];
+        children.map(|(at, kind, pairs)| (id + at, id, kind, pairs)).into_iter().chain([(
+            id,
+            0,
+            SERVER,
+            &[][..],
+        )])
+    });
+    send(node, [second, second], &[("service.name", "cart")], &Vec::from_iter(spans)).await;
+}
+
+pub(crate) async fn check_spans([first, node]: [&Node; 2]) {
+    // Only the rollup job finds the older copies. It looks for late rows in the last five minutes most often.
+    let (old, new) = (now() - 200, now() - 11);
+    let internal = [(1, 0, INTERNAL, &[][..]), (2, 0, INTERNAL, &[])];
+    for (node, ids, internal) in [(first, [1, 2], &internal[..1]), (node, [2, 3], &internal)] {
+        send_requests(node, old, &ids).await;
+        send_requests(node, new, &ids).await;
+        send(node, [1, old + 60], &[("service.name", "job")], internal).await;
+    }
+    node.expect_rows("SELECT Count(row), Uniq(span_key) FROM spans", json!([[35, 26]])).await;
+    for table in ["application.1s", "application.1m", "application.1m WHERE server_key = 0", "requests"] {
+        let sql = format!("SELECT Sum(request), Avg(rrt) FROM {table}");
+        node.expect_rows(&sql, json!([[12, 2_000]])).await;
+    }
+    for table in ["application_map.1s", "requests"] {
+        let sql = format!(
+            "SELECT auto_service_1, Sum(request) FROM {table} WHERE auto_service_0 = 'cart' AND time < {new} \
+             GROUP BY 1 ORDER BY 1"
+        );
+        node.expect_rows(&sql, json!([["pay", 3], ["postgresql/orders", 3]])).await;
+    }
+    for table in ["span_metrics.1s", "span_metrics.1m"] {
+        let sql = format!("SELECT service_name, Sum(span), Avg(rrt) FROM {table} GROUP BY 1 ORDER BY 1");
+        node.expect_rows(&sql, json!([["cart", 24, 2_000], ["job", 2, 2_000]])).await;
+    }
+    assert_eq!(increase(node, "traces_spanmetrics_latency_bucket{service='job',le='0.005'}").await, "2");
+    let counted = node.page("/tempo/api/metrics/query?q={}|count_over_time()").await.body;
+    assert_eq!(counted["series"][0]["value"], 26.0, "{counted}");
+    let found = node.page("/tempo/api/search").await.body;
+    assert_eq!(found["traces"][0]["spanSets"][0]["matched"], 12, "{found}");
+    let trace = node.page(&format!("/tempo/api/traces/{new:032x}")).await.body;
+    assert_eq!(trace.to_string().matches("\"spanId\"").count(), 12, "{trace}");
+}
+
+pub(crate) async fn check_deltas([first, node]: [&Node; 2]) {
+    let start = now() - 100;
+    let send = async |node: &Node, points: &[(u64, f64)]| {
+        for (name, fraction_ns) in [("precise", 123_456_789), ("rounded", 0)] {
+            for (second, value) in points {
+                let time = ((start + second) * 1_000_000_000 + fraction_ns).to_string();
+                let points = json!([{ "timeUnixNano": time, "asDouble": value }]);
+                let sum = json!({ "aggregationTemporality": 1, "isMonotonic": true, "dataPoints": points });
+                let entry = json!({ "scopeMetrics": [{ "metrics": [{ "name": name, "sum": sum }] }] });
+                assert_eq!(node.push("/v1/metrics", json!({ "resourceMetrics": [entry] })).await.0, 200);
+            }
+        }
+    };
+    send(first, &[(0, 0.7), (10, 0.1)]).await;
+    send(node, &[(10, 0.1), (20, 0.2)]).await;
+    // Equal times in whole milliseconds may also be those of a second worker.
+    for (name, expected) in [("precise", ("10", false)), ("rounded", ("11", true))] {
+        let query = format!("/prometheus/api/v1/query?query=round(10*increase({name}_total[1h]))");
+        eventually(name, async || {
+            let body = node.page(&query).await.body;
+            let warns = body["warnings"].to_string().contains("retry");
+            let value = body["data"]["result"][0]["value"][1].as_str().unwrap_or("");
+            if (value, warns) == expected { Ok(()) } else { Err::<_, Value>(body) }
+        })
+        .await;
+    }
+}
