@@ -90,8 +90,6 @@ impl Budget {
     /// The result of a preflight, or `None` after recording that the statement could use it. `filter` is
     /// the part of `sql` that may refer to ID sets.
     pub(crate) fn preflight<'a>(&self, store: &'a StoreState, sql: String, filter: &Sql) -> Option<&'a str> {
-        // Until the job has run, no two statements have the same open minutes.
-        store.rollups?;
         let (constants, mut used) = (self.constants.borrow(), BTreeMap::new());
         filter.walk(&mut |part| {
             if let Sql::Constant(at) = part {
