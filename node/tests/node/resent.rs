@@ -1,4 +1,4 @@
-//! Checks that what a sender repeats to another node counts once, however it is batched.
+//! What a sender repeats to another or a restarted node counts once, however it is batched.
 
 use metaflow_testkit::eventually;
 use serde_json::{Value, json};
@@ -22,15 +22,51 @@ async fn send_requests(node: &Node, second: u64, ids: &[u8]) {
     send(node, [second, second], &[("service.name", "cart")], &Vec::from_iter(spans)).await;
 }
 
-pub(crate) async fn check_spans([first, node]: [&Node; 2]) {
-    // Only the rollup job finds the older copies. It looks for late rows in the last five minutes most often.
-    let (old, new) = (now() - 200, now() - 11);
-    let internal = [(1, 0, INTERNAL, &[][..]), (2, 0, INTERNAL, &[])];
-    for (node, ids, internal) in [(first, [1, 2], &internal[..1]), (node, [2, 3], &internal)] {
-        send_requests(node, old, &ids).await;
-        send_requests(node, new, &ids).await;
-        send(node, [1, old + 60], &[("service.name", "job")], internal).await;
+/// Only the rollup job finds the older copies. It looks for late rows in the last five minutes most often.
+async fn send_spans(node: &Node, now: u64, ids: &[u8], internal: u8) {
+    send_requests(node, now - 200, ids).await;
+    send_requests(node, now - 11, ids).await;
+    let spans = Vec::from_iter((1..=internal).map(|id| (id, 0, INTERNAL, &[][..])));
+    send(node, [1, now - 140], &[("service.name", "job")], &spans).await;
+}
+
+async fn send_deltas(node: &Node, now: u64, points: &[(u64, f64)]) {
+    for (name, fraction_ns) in [("precise", 123_456_789), ("rounded", 0)] {
+        for (age, value) in points {
+            let time = ((now - age) * 1_000_000_000 + fraction_ns).to_string();
+            let points = json!([{ "timeUnixNano": time, "asDouble": value }]);
+            let sum = json!({ "aggregationTemporality": 1, "isMonotonic": true, "dataPoints": points });
+            let entry = json!({ "scopeMetrics": [{ "metrics": [{ "name": name, "sum": sum }] }] });
+            assert_eq!(node.push("/v1/metrics", json!({ "resourceMetrics": [entry] })).await.0, 200);
+        }
     }
+}
+
+#[tokio::test]
+async fn spans_and_deltas_that_are_resent_after_a_restart_count_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let sent_at = send_first(&node).await;
+    node.terminate().await;
+    check_retries(&Node::start(dir.path()).await, sent_at).await;
+}
+
+/// Returns the time that [`check_retries`] needs.
+pub(crate) async fn send_first(node: &Node) -> u64 {
+    let now = now();
+    send_spans(node, now, &[1, 2], 1).await;
+    send_deltas(node, now, &[(30, 0.7), (20, 0.1)]).await;
+    now
+}
+
+pub(crate) async fn check_retries(node: &Node, sent_at: u64) {
+    send_spans(node, sent_at, &[2, 3], 2).await;
+    send_deltas(node, sent_at, &[(20, 0.1), (10, 0.2)]).await;
+    check_deltas(node).await;
+    check_spans(node, sent_at - 11).await;
+}
+
+async fn check_spans(node: &Node, new: u64) {
     node.expect_rows("SELECT Count(row), Uniq(span_key) FROM spans", json!([[35, 26]])).await;
     for table in ["application.1s", "application.1m", "application.1m WHERE server_key = 0", "requests"] {
         let sql = format!("SELECT Sum(request), Avg(rrt) FROM {table}");
@@ -56,21 +92,7 @@ pub(crate) async fn check_spans([first, node]: [&Node; 2]) {
     assert_eq!(trace.to_string().matches("\"spanId\"").count(), 12, "{trace}");
 }
 
-pub(crate) async fn check_deltas([first, node]: [&Node; 2]) {
-    let start = now() - 100;
-    let send = async |node: &Node, points: &[(u64, f64)]| {
-        for (name, fraction_ns) in [("precise", 123_456_789), ("rounded", 0)] {
-            for (second, value) in points {
-                let time = ((start + second) * 1_000_000_000 + fraction_ns).to_string();
-                let points = json!([{ "timeUnixNano": time, "asDouble": value }]);
-                let sum = json!({ "aggregationTemporality": 1, "isMonotonic": true, "dataPoints": points });
-                let entry = json!({ "scopeMetrics": [{ "metrics": [{ "name": name, "sum": sum }] }] });
-                assert_eq!(node.push("/v1/metrics", json!({ "resourceMetrics": [entry] })).await.0, 200);
-            }
-        }
-    };
-    send(first, &[(0, 0.7), (10, 0.1)]).await;
-    send(node, &[(10, 0.1), (20, 0.2)]).await;
+async fn check_deltas(node: &Node) {
     // Equal times in whole milliseconds may also be those of a second worker.
     for (name, expected) in [("precise", ("10", false)), ("rounded", ("11", true))] {
         let query = format!("/prometheus/api/v1/query?query=round(10*increase({name}_total[1h]))");

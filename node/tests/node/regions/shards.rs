@@ -155,7 +155,7 @@ async fn spans_are_matched_with_requests_when_their_sides_are_in_different_shard
 #[tokio::test]
 async fn spans_and_deltas_that_are_resent_to_the_other_shard_count_once() {
     let region = Region::start().await;
-    tokio::join!(resent::check_spans(region.nodes.each_ref()), resent::check_deltas(region.nodes.each_ref()));
+    resent::check_retries(&region.nodes[1], resent::send_first(&region.nodes[0]).await).await;
 }
 
 #[tokio::test]
