@@ -52,8 +52,7 @@ const SKIPPED_SCANS: u32 = 9;
 pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status> {
     let _watched = watchdog::watch("main");
     let mut control = Control::open(file);
-    let settings = control.running();
-    let source = open_first_source(&mut control)?;
+    let (settings, source) = (control.running(), open_first_source(&mut control)?);
     let config = Config::clone(&settings.borrow());
     let ebpf = EbpfThread::open(&config)?;
     let sees_host = profile_thread::is_only_agent();
@@ -84,7 +83,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let short_lived = Arc::<ShortLivedProcesses>::default();
     tokio::spawn(wake_on_updates(seen_changes.clone(), Arc::clone(&short_lived)));
     let inputs = Inputs::start(&process, &settings, &inventory, &host, &short_lived)?;
-    let look = InventoryScanner {
+    let scanner = InventoryScanner {
         collector,
         inventory,
         host,
@@ -97,7 +96,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
         sampled_out: ExcludedServers::new(process.config.excluded_ports(), Arc::clone(&process.metrics)),
         usage: UsageReporter::new(&process, settings.clone()),
     };
-    let inventory_thread = look.spawn(Arc::clone(&process.shedding), stop_inventory.clone())?;
+    let inventory_thread = scanner.spawn(Arc::clone(&process.shedding), stop_inventory.clone())?;
     let halt = Arc::new(AtomicBool::new(false));
     let watching =
         profile_thread::spawn(&process, sees_host, updates.clone(), &short_lived, settings.clone(), &halt)?;

@@ -85,14 +85,9 @@ impl Pipeline {
         let node_id = NodeId::new(config.node_id).context("node_id is out of range")?;
         let maintenance = Maintenance::new(store.clone(), config.node_id, config.retention.clone()).await;
         let dictionary = open_dictionary(node_id, disk.clone(), &store, config).await?;
-        // The local state may be stale, so collect garbage before syncing it to other nodes.
-        if is_store_intact {
-            collect_garbage(&dictionary, &store, false).await;
-        } else {
-            dictionary.set_epoch(epochs::epoch_of(store.clock().seconds().unwrap_or_else(clock::seconds)));
-        }
-        let has_lost_wal = claim_first_range(&dictionary, &store.id_ranges(node_id), config).await?;
-        let registry = Registry::new(dictionary.records().clone());
+        enter_epoch(&dictionary, &store, is_store_intact).await;
+        let id_ranges = store.id_ranges(node_id);
+        let has_lost_wal = claim_first_range(&dictionary, &id_ranges, config).await?;
         let is_shared = config.cluster.is_multi_node();
         let supervisor = Supervisor::start().await?;
         let controller =
@@ -108,7 +103,6 @@ impl Pipeline {
         let (exporters, routes) = Exporters::start(&config.exporters, &config.sinks, &store, &before_insert)?;
         let writer = writer::Config { is_shared, ..writer::Config::default() };
         let demand = writer.demand.clone();
-        let id_ranges = store.id_ranges(node_id);
         let resources = resources::copy_to_store(controller.resources().clone(), store.clone());
         // Must run before any row is labeled.
         resources::refresh(&controller, false).await;
@@ -143,10 +137,10 @@ impl Pipeline {
             _maintaining: AbortOnDropHandle::new(tokio::spawn(maintenance.clone().run())),
             supervisor,
             controller,
+            registry: Registry::new(dictionary.records().clone()),
             dictionary,
             labeler: labeler.counters(),
             tap: labeler.tap(),
-            registry,
             writer: Arc::clone(writer_tasks.handle().metrics()),
             demand,
             ingester,
@@ -227,6 +221,15 @@ async fn open_dictionary(
     };
     let opened = tokio::task::spawn_blocking(move || Dictionary::open(disk, config, &maxima));
     opened.await?.context("failed to open the dictionary")
+}
+
+/// Collects garbage first, because the local state may be stale and is about to be synced to other nodes.
+async fn enter_epoch(dictionary: &Dictionary, store: &Store, is_store_intact: bool) {
+    if is_store_intact {
+        collect_garbage(dictionary, store, false).await;
+    } else {
+        dictionary.set_epoch(epochs::epoch_of(store.clock().seconds().unwrap_or_else(clock::seconds)));
+    }
 }
 
 /// Returns whether this node's ID has held ranges that its disk knows nothing of.

@@ -199,7 +199,7 @@ impl Reconciler {
             Some(shard) => format!("the store of {shard}"),
             None => "the store".to_owned(),
         };
-        let hash = string_hash(0, &format!("{} {}", before.id, found.id));
+        let hash = string_hash(0, format!("{} {}", before.id, found.id));
         let description =
             format!("{name} was replaced: rows of the previous one are missing unless they were restored");
         let id = format!("store-{:08x}", hash as u32);
