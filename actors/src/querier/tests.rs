@@ -287,6 +287,8 @@ async fn backend_errors_are_classified() {
 
 #[tokio::test]
 async fn queue_overflow_is_rejected_and_cancellation_frees_a_slot() {
+    // Queries with a preflight would wait for the same one, and not in the queue.
+    const SQL: &str = "SELECT body FROM logs";
     let querier = querier(None).await;
     let request = |limit: u32| {
         let querier = querier.clone();

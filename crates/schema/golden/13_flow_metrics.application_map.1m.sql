@@ -1,6 +1,6 @@
 CREATE TABLE IF NOT EXISTS flow_metrics.`application_map.1m`
 (
-    `time` DateTime('UTC') COMMENT 'start of the interval' CODEC(DoubleDelta, LZ4),
+    `time` DateTime('UTC') COMMENT 'start of the interval' CODEC(T64, LZ4),
     `agent_id` UInt32 COMMENT 'agent that sent the row' CODEC(T64, ZSTD(1)),
     `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
     `start_second` UInt8 COMMENT 'in per-minute tables, the second of the minute at which the row\'s part starts' CODEC(T64, LZ4),

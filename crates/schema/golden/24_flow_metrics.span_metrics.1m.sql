@@ -1,6 +1,6 @@
 CREATE TABLE IF NOT EXISTS flow_metrics.`span_metrics.1m`
 (
-    `time` DateTime('UTC') COMMENT 'start of the interval in which the spans ended' CODEC(DoubleDelta, LZ4),
+    `time` DateTime('UTC') COMMENT 'start of the interval in which the spans ended' CODEC(T64, LZ4),
     `agent_id` UInt32 COMMENT 'node or agent that received the spans' CODEC(T64, ZSTD(1)),
     `batch_seq` UInt64 COMMENT 'sequence number of the row\'s batch' CODEC(DoubleDelta, LZ4),
     `app_service_id` UInt32 COMMENT 'service name given by the sender' CODEC(T64, ZSTD(1)),

@@ -1,6 +1,6 @@
 CREATE TABLE IF NOT EXISTS rollup.`manifest`
 (
-    `time` DateTime('UTC') COMMENT 'start of the window' CODEC(DoubleDelta, LZ4),
+    `time` DateTime('UTC') COMMENT 'start of the window' CODEC(T64, LZ4),
     `width` UInt32 COMMENT 'length of the window in seconds' CODEC(T64, ZSTD(1)),
     `generation` UInt64 COMMENT 'run of the job that computed the window; the highest one counts' CODEC(ZSTD(1)),
     `inputs` Array(UInt64) COMMENT 'for a minute, the rows of each input table in all regions; otherwise, each rollup\'s sources (bits)' CODEC(ZSTD(1)),

@@ -1,6 +1,6 @@
 CREATE TABLE IF NOT EXISTS rollup.`departures`
 (
-    `time` DateTime('UTC') COMMENT 'start of the minute' CODEC(DoubleDelta, LZ4),
+    `time` DateTime('UTC') COMMENT 'start of the minute' CODEC(T64, LZ4),
     `generation` UInt64 COMMENT 'run of the job that wrote the row; only those in the manifest count' CODEC(ZSTD(1)),
     `source` UInt8 COMMENT 'number of the table whose rows are meant; a row for spans says that the minute has resent ones' CODEC(T64, LZ4),
     `preferred` UInt8 COMMENT 'side that usually counts: 1 the client for edges, 2 the server for services' CODEC(T64, LZ4),

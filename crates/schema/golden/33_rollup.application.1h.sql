@@ -1,6 +1,6 @@
 CREATE TABLE IF NOT EXISTS rollup.`application.1h`
 (
-    `time` DateTime('UTC') COMMENT 'start of the interval' CODEC(DoubleDelta, LZ4),
+    `time` DateTime('UTC') COMMENT 'start of the interval' CODEC(T64, LZ4),
     `protocol` UInt8 COMMENT 'IANA protocol number; 0 for Unix sockets' CODEC(T64, LZ4),
     `l7_protocol` UInt8 COMMENT 'application protocol' CODEC(T64, LZ4),
     `server_port` UInt16 COMMENT 'server port' CODEC(T64, ZSTD(1)),
@@ -25,8 +25,8 @@ CREATE TABLE IF NOT EXISTS rollup.`application.1h`
     `generation` UInt64 COMMENT 'run of the job that wrote the row; only those in the manifest count' CODEC(ZSTD(1)),
     `side` UInt8 COMMENT 'who observed the traffic: 1 the client, 2 the server, 3 a host between them' CODEC(T64, LZ4),
     `source_rows` UInt64 COMMENT 'number of raw rows that the row adds up' CODEC(T64, ZSTD(1)),
-    `first_time` DateTime('UTC') COMMENT 'time of the earliest raw row' CODEC(DoubleDelta, LZ4),
-    `last_time` DateTime('UTC') COMMENT 'time of the latest raw row' CODEC(DoubleDelta, LZ4),
+    `first_time` DateTime('UTC') COMMENT 'time of the earliest raw row' CODEC(T64, LZ4),
+    `last_time` DateTime('UTC') COMMENT 'time of the latest raw row' CODEC(T64, LZ4),
     `ip_0` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id_0` UInt32 COMMENT 'region' CODEC(ZSTD(1)),
     `l3_epc_id_0` UInt32 COMMENT 'VPC of the address; 4294967294 is the internet' CODEC(ZSTD(1)),

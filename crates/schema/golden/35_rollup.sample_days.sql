@@ -1,6 +1,6 @@
 CREATE TABLE IF NOT EXISTS rollup.`sample_days`
 (
-    `time` DateTime('UTC') COMMENT 'start of the day (UTC)' CODEC(DoubleDelta, LZ4),
+    `time` DateTime('UTC') COMMENT 'start of the day (UTC)' CODEC(T64, LZ4),
     `source_rows` UInt64 COMMENT 'rows that the day had in samples when its summaries were verified; 0 if they do not match' CODEC(T64, ZSTD(1)),
     `digest` UInt64 COMMENT 'hash of the state that the partitions of the samples and summaries had then' CODEC(T64, ZSTD(1))
 )

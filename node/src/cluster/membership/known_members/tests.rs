@@ -12,6 +12,8 @@ fn identity(node: &str, generation: u64) -> Identity {
 struct Scenario {
     known_members: KnownMembers,
     begin: Instant,
+    /// The wall clock at `begin`.
+    clock_ms: u64,
     unreadable: Vec<Unreadable>,
 }
 
@@ -20,14 +22,16 @@ impl Scenario {
         Self {
             known_members: KnownMembers::new("c".to_owned(), 1),
             begin: Instant::now(),
+            clock_ms: 1_000_000,
             unreadable: vec![],
         }
     }
 
     fn at(&mut self, seconds: f64, seen: &[GossipMember]) -> View {
         let now = self.begin + Duration::from_secs_f64(seconds);
-        self.known_members
-            .observe(seen.to_vec(), now, 1_000_000, |unreadable| self.unreadable.push(unreadable))
+        self.known_members.observe(seen.to_vec(), now, self.clock_ms + (seconds * 1e3) as u64, |unreadable| {
+            self.unreadable.push(unreadable)
+        })
     }
 
     /// The member with ID 2 after an observation.
@@ -192,9 +196,13 @@ fn skew_is_measured_when_the_clock_value_arrives() {
     let silent = GossipMember { values: None, ..with_clock(0, 1) };
     assert_eq!(scenario.second(60.0, &[silent]).skew_ms, Some(2000));
     // A single late message does not change the result, but several in a row do.
-    assert_eq!(scenario.second(61.0, &[with_clock(999_000, 2)]).skew_ms, Some(2000));
+    assert_eq!(scenario.second(61.0, &[with_clock(1_060_000, 2)]).skew_ms, Some(2000));
     let skews: Vec<_> = (3..10)
-        .map(|version| scenario.second(62.0, &[with_clock(999_000 - version, version)]).skew_ms)
+        .map(|version| scenario.second(62.0, &[with_clock(1_061_000 - version, version)]).skew_ms)
         .collect();
     assert_eq!((skews[5], skews[6]), (Some(2000), Some(-1000)));
+    // When this node's clock is set, the skew follows before the next message.
+    scenario.clock_ms += 3_600_000;
+    let silent = GossipMember { values: None, ..with_clock(0, 9) };
+    assert_eq!(scenario.second(63.0, &[silent]).skew_ms, Some(-3_601_000));
 }
