@@ -138,8 +138,12 @@ async fn requests_count_once_when_their_sides_are_in_different_shards() {
     assert_eq!(region.execute(1, "SELECT count() FROM rollup.`application.1m`").await, "0\n");
 
     // Without the shard that has the rollups, the servers' raw rows remain.
-    let Region { nodes, stores: [first, _second], ports, files, .. } = region;
+    let Region { nodes, stores: [first, second], ports, files, .. } = region;
     first.kill().await.unwrap();
+    // At some times of day the range began over an hour ago, so queries read an agent's per-minute rows.
+    let copy = "INSERT INTO flow_metrics.`application_map.1m` SELECT * REPLACE \
+         (toStartOfMinute(time) AS time) FROM flow_metrics.`application_map.1s`";
+    assert_eq!(files.execute(&second, ports[1], copy).await, "");
     let response = nodes[1].sql("", &total).await;
     assert!(response.body["partial"].to_string().contains("shard 0 of region eu"), "{response:?}");
     nodes[1].expect_rows(&total, json!([["backend", ledger - 8 - 256]])).await;
