@@ -200,8 +200,10 @@ impl Reconciler {
             None => "the store".to_owned(),
         };
         let hash = string_hash(0, format!("{} {}", before.id, found.id));
-        let description =
-            format!("{name} was replaced: rows of the previous one are missing unless they were restored");
+        let description = format!(
+            "{name} was replaced: rows of the previous one are missing unless they were restored, and \
+             metrics that agents receive may take an hour to reappear"
+        );
         let id = format!("store-{:08x}", hash as u32);
         Loss { id, kind: LossKind::Store, time: clock::seconds(), description, is_acknowledged: false }
     }
