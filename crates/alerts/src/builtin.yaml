@@ -80,7 +80,7 @@ groups:
         check: store_replaced
         labels: { severity: critical }
         annotations:
-          summary: "A store was replaced and its rows may be lost: see {{ $labels.loss }} in metaflow ctl loss list"
+          summary: "A store was replaced ({{ $labels.loss }}): see metaflow ctl loss list"
 
   # These queries cost more.
   - name: builtin-requests

@@ -1,20 +1,23 @@
 //! `metaflow ctl loss`: lists and acknowledges lost data.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use clap::Subcommand;
-use metaflow_api::losses::AcknowledgeLoss;
+use metaflow_api::losses::{AcknowledgeLoss, Loss};
 use metaflow_api::{NoParams, endpoints as v1};
 
 use crate::{
     Client, Failure,
     arguments::View,
-    output::{Column, column, list, objects},
+    client::node_responses::row,
+    output::{Column, column, list},
     print, print_error,
 };
 
 const COLUMNS: [Column; 5] = [
     column("ID", "id"),
     column("KIND", "kind").wide(),
-    column("TIME", "time").wide(),
+    column("TIME", "time"),
     column("ACKNOWLEDGED", "is_acknowledged"),
     column("DESCRIPTION", "description").whole(),
 ];
@@ -37,7 +40,9 @@ pub(crate) async fn run(client: &Client, action: LossCommand) -> Result<(), Fail
     match action {
         LossCommand::List { view } => {
             view.run(async |format| {
-                list(&objects(&client.call(&v1::LOSSES, &NoParams {}).await?), &COLUMNS, format)
+                let losses = client.call(&v1::LOSSES, &NoParams {}).await?;
+                let rows: Vec<_> = losses.iter().map(|loss| row(loss, [("time", &time(loss))])).collect();
+                list(&rows, &COLUMNS, format)
             })
             .await
         }
@@ -52,4 +57,8 @@ pub(crate) async fn run(client: &Client, action: LossCommand) -> Result<(), Fail
             print(&format!("acknowledged {id}\n"))
         }
     }
+}
+
+fn time(loss: &Loss) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(loss.time.into())).to_string()
 }
