@@ -134,7 +134,7 @@ pub trait QueryBackend: Send + Sync + 'static {
         async { None }
     }
 
-    /// The other regions that statements would read now.
+    /// The shards that statements would read completely now.
     fn reachable_shards(&self) -> Vec<String> {
         vec![]
     }
@@ -176,7 +176,8 @@ impl QueryBackend for Store {
     }
 
     fn reachable_shards(&self) -> Vec<String> {
-        self.topology().reachable()
+        let (topology, missing) = (self.topology(), self.topology().missing_shards());
+        topology.shards().iter().map(ToString::to_string).filter(|name| !missing.contains(name)).collect()
     }
 
     async fn rollup_progress(&self) -> Option<Progress> {

@@ -3,24 +3,35 @@
 //! Creates tables, inserts column blocks, looks up which batches are stored, and runs compiled queries. Both
 //! kinds of ClickHouse use HTTP, so there is one code path. Not covered here: what to insert and when to
 //! retry (`writer`), and what to query (`querier`).
+//!
+//! A store has shards, and a shard has servers. `topology` chooses among them by what `probes` have found,
+//! `regions` reads them, and `mirror` writes to them. `gaps` record what a server has missed, and `repair`
+//! closes them. `members` maintains the list of servers.
 
+mod access;
 mod backup;
 mod canceled;
 mod client;
 mod damage;
 mod fence;
+mod gaps;
 mod health;
 mod lookup;
+mod members;
 mod migrate;
+mod mirror;
+mod probes;
 mod ranges;
 pub mod regions;
+mod repair;
 mod resources;
 mod retention;
 mod rollup;
 mod space;
+mod topology;
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     fmt::Write,
     sync::{
         Arc,
@@ -30,22 +41,28 @@ use std::{
 };
 
 use bytes::Bytes;
-use metaflow_engine::supervisor::Engine;
+use futures::FutureExt as _;
+use metaflow_engine::{regions::Shard, supervisor::Engine};
 use metaflow_schema::{Partition, Table};
 use tokio::sync::watch;
 
 use crate::runtime::rows::BatchId;
 use client::Client;
+use gaps::Extent;
+use topology::Topology;
 
+pub use access::StoreAccess;
 pub use backup::{BackupTable, Import};
 pub(crate) use canceled::MARK_SETTING;
 pub use damage::BrokenParts;
 pub use fence::{FenceCondition, FencingToken};
 pub use health::Fingerprint;
 pub use lookup::{StoredSeries, TagValue};
+pub use members::{REPLICAS_MAX, Upkeep};
 pub use metaflow_engine::{Credentials, Servers};
 pub use migrate::Migration;
 pub use ranges::IdRanges;
+pub use repair::{LostRows, Repairs};
 pub use retention::{AppliedRetention, SETTING_DAYS};
 pub use rollup::{RollupJob, RollupRound};
 pub use space::{Shortage, StoredPartition};
@@ -84,6 +101,11 @@ pub enum Error {
 }
 
 impl Error {
+    fn is_missing_table(&self) -> bool {
+        // UNKNOWN_TABLE, UNKNOWN_DATABASE.
+        matches!(self, Self::Transient { code: 60 | 81, .. })
+    }
+
     /// Whether the user lacks a grant.
     pub fn is_access_denied(&self) -> bool {
         const ACCESS_DENIED: u32 = 497;
@@ -108,22 +130,28 @@ pub struct Insert {
 #[derive(Debug, Clone)]
 pub struct Store {
     shared: Arc<Shared>,
+    /// The only server of this node's shard that this clone uses. Otherwise, each request chooses one.
+    pinned: Option<String>,
 }
 
 #[derive(Debug)]
 struct Shared {
     client: Client,
+    node_id: u32,
     /// Prefix of this node's query IDs: `metaflow-<node>-`.
     prefix: String,
     /// Distinguishes this process's queries from those of the node's other incarnations.
     incarnation: u64,
     queries: AtomicU64,
+    /// How often this process has recorded gaps.
+    gaps: AtomicU64,
     /// When a canceled query was last found to be overdue.
     last_overdue: watch::Sender<Option<tokio::time::Instant>>,
     /// The embedded engine's PID.
     process: Option<watch::Receiver<Option<u32>>>,
-    start: std::sync::Mutex<Option<i64>>,
-    topology: watch::Sender<regions::Topology>,
+    /// When each server started, in Unix seconds.
+    starts: std::sync::Mutex<HashMap<Option<String>, i64>>,
+    topology: watch::Sender<Arc<Topology>>,
     rollups: rollup::CachedProgress,
     health: health::Health,
 }
@@ -147,8 +175,11 @@ impl Store {
 
     fn new(client: Client, node_id: u32, process: Option<watch::Receiver<Option<u32>>>) -> Self {
         Self {
+            pinned: None,
             shared: Arc::new(Shared {
                 client,
+                node_id,
+                gaps: AtomicU64::new(0),
                 prefix: format!("metaflow-{node_id}-"),
                 // Tables remember deduplication tokens across restarts, so reusing one would lose a block's
                 // rows.
@@ -156,7 +187,7 @@ impl Store {
                 queries: AtomicU64::new(0),
                 last_overdue: watch::Sender::default(),
                 process,
-                start: std::sync::Mutex::new(None),
+                starts: std::sync::Mutex::default(),
                 topology: watch::Sender::default(),
                 rollups: rollup::CachedProgress::default(),
                 health: health::Health::default(),
@@ -164,14 +195,89 @@ impl Store {
         }
     }
 
-    /// Creates any missing databases, tables, columns and the dictionary.
-    pub async fn migrate(&self) -> Result<Migration, Error> {
-        migrate::migrate(&self.shared.client).await
+    /// A clone that uses only this server.
+    fn at(&self, url: &str) -> Self {
+        Self { shared: Arc::clone(&self.shared), pinned: Some(url.to_owned()) }
     }
 
-    /// Inserts one block.
+    /// The server that the next request goes to, unless the store has only the one that it was given.
+    fn server(&self) -> Option<String> {
+        let topology = self.topology();
+        self.pinned.as_ref().or_else(|| topology.choose(&topology.own)).cloned()
+    }
+
+    fn client(&self) -> Client {
+        let Some(url) = self.server() else { return self.shared.client.clone() };
+        let topology = self.topology();
+        let endpoint = topology.servers.get(&url).and_then(|server| server.link.endpoint.as_ref());
+        self.shared.client.at(endpoint.unwrap_or(&url))
+    }
+
+    /// Makes a request of one server, and gives up as soon as probes find that only others respond.
+    async fn request<T, F>(&self, send: impl FnOnce(Client) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let Some(url) = self.server() else { return send(self.client()).await };
+        let mut updates = self.shared.topology.subscribe();
+        // A server without tables fails its probes too, but must be given them.
+        let is_empty =
+            |topology: &Topology| topology.servers.get(&url).is_some_and(|it| it.link.empty_since.is_some());
+        tokio::select! {
+            biased;
+            () = updates.wait_for(|topology| topology.is_abandoned(&url) && !is_empty(topology)).map(drop) => {
+                Err(Error::Unknown(format!("{url} has stopped responding")))
+            }
+            result = send(self.at(&url).client()) => result,
+        }
+    }
+
+    async fn execute_within(
+        &self,
+        sql: &str,
+        settings: &[(&'static str, String)],
+        timeout: Duration,
+    ) -> Result<Vec<u8>, Error> {
+        self.request(|client| async move { client.execute_within(sql, settings, timeout).await }).await
+    }
+
+    async fn execute(&self, sql: &str, settings: &[(&'static str, String)]) -> Result<(), Error> {
+        self.execute_within(sql, settings, client::QUERY_TIMEOUT).await.map(drop)
+    }
+
+    /// Runs an `INSERT` on one server.
+    async fn write(&self, sql: &str) -> Result<(), Error> {
+        self.watch_write(self.execute(sql, &[("async_insert", "0".to_owned())])).await
+    }
+
+    /// Where ClickHouse replicates, a server that fails a write is left for another one.
+    async fn watch_write(&self, write: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
+        let server = self.server().filter(|_| self.topology().internal_replication);
+        let result = write.await;
+        if let (Some(url), Err(Error::Transient { .. } | Error::Unknown(_))) = (server, &result) {
+            self.avoid(&url);
+        }
+        result
+    }
+
+    /// Creates any missing databases, tables, columns and the dictionary, on one server.
+    pub async fn migrate(&self) -> Result<Migration, Error> {
+        let topology = self.topology();
+        let Shard { region, number } = &topology.own;
+        let replicated =
+            self.shared.client.servers().internal_replication.then(|| format!("{region}.{number}"));
+        self.request(|client| async move { migrate::migrate(&client, replicated.as_deref()).await }).await
+    }
+
+    /// Inserts one block into one server.
     pub async fn insert(&self, insert: &Insert) -> Result<(), Error> {
-        self.shared.client.insert(insert).await
+        self.watch_write(self.request(|client| async move { client.insert(insert).await })).await
+    }
+
+    /// Inserts one block of the dictionary into every server.
+    pub async fn insert_tag_values(&self, insert: &Insert) -> Result<(), Error> {
+        self.mirrored(gaps::Part::Dictionary.into(), |server| async move { server.insert(insert).await })
+            .await
     }
 
     /// Runs a read-only statement and returns the response body, up to `bytes_max`. Dropping the future
@@ -190,13 +296,13 @@ impl Store {
         &self,
         sql: &str,
         settings: &[(&'static str, String)],
-    ) -> impl futures::Stream<Item = Result<bytes::Bytes, Error>> + use<'_> {
-        self.shared.client.query(sql, settings)
+    ) -> impl futures::Stream<Item = Result<bytes::Bytes, Error>> + use<> {
+        self.client().query(sql, settings)
     }
 
     /// Runs an internal statement and returns its rows as strings.
     pub async fn rows(&self, sql: &str) -> Result<Vec<Vec<String>>, Error> {
-        self.shared.client.rows(sql, INTERNAL_RESPONSE_BYTES_MAX).await
+        client::parse_rows(self.execute_within(sql, &[], client::QUERY_TIMEOUT).await?)
     }
 
     /// Which of these batches have rows in this partition of the table. Only reliable while no insert of them
@@ -211,6 +317,10 @@ impl Store {
         if !table.has_ledger() {
             // Inserting the rows again is harmless.
             return Ok(found);
+        }
+        if self.topology().internal_replication {
+            // An earlier attempt may have gone to another replica.
+            self.execute(&format!("SYSTEM SYNC REPLICA {} LIGHTWEIGHT", qualified(table)), &[]).await?;
         }
         for ids in ids.chunks(LOOKUP_IDS_MAX) {
             for row in self.rows(&stored_batches_sql(table, partition, ids)).await? {
@@ -229,11 +339,12 @@ impl Store {
     /// Kills all of this node's running queries and waits for them to end. Call this before the first lookup
     /// after startup.
     pub async fn kill_own_inserts(&self) -> Result<(), Error> {
-        let prefix = &self.shared.prefix;
-        self.shared
-            .client
-            .execute(&format!("KILL QUERY WHERE startsWith(query_id, '{prefix}') SYNC"), &[])
-            .await
+        let sql = format!("KILL QUERY WHERE startsWith(query_id, '{}') SYNC", self.shared.prefix);
+        // On a server that is away, the fence covers them.
+        for replica in self.replicas() {
+            replica.execute(&sql, &[]).await?;
+        }
+        Ok(())
     }
 
     /// Kills one query and waits for it to end.
@@ -244,7 +355,7 @@ impl Store {
                 message: "a query ID may only contain letters, digits and -".to_owned(),
             });
         }
-        self.shared.client.execute(&format!("KILL QUERY WHERE query_id = '{query_id}' SYNC"), &[]).await
+        self.execute(&format!("KILL QUERY WHERE query_id = '{query_id}' SYNC"), &[]).await
     }
 
     /// A new query ID, unique across all incarnations of this node.
@@ -260,19 +371,22 @@ impl Store {
         if let Some(process) = &self.shared.process {
             return Ok(process.borrow().unwrap_or(0).to_string());
         }
+        if self.topology().internal_replication {
+            // Keeper records a token together with its block, and for all replicas.
+            return Ok(String::new());
+        }
         let rows = self.rows("SELECT toInt64(toUnixTimestamp(now())) - toInt64(uptime())").await?;
         let start = rows
             .first()
             .and_then(|row| row.first())
             .and_then(|text| text.parse::<i64>().ok())
             .ok_or_else(|| Error::Unknown("ClickHouse did not return its start time".to_owned()))?;
-        let mut known = self.shared.start.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let start = match *known {
-            Some(known) if (known - start).abs() <= START_TOLERANCE_SECONDS => known,
-            _ => start,
-        };
-        *known = Some(start);
-        Ok(start.to_string())
+        let mut starts = self.shared.starts.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let known = starts.entry(self.pinned.clone()).or_insert(start);
+        if (*known - start).abs() > START_TOLERANCE_SECONDS {
+            *known = start;
+        }
+        Ok(known.to_string())
     }
 }
 
@@ -297,6 +411,11 @@ fn stored_batches_sql(table: &Table, partition: u32, ids: &[BatchId]) -> String 
         );
     }
     sql
+}
+
+/// A table's name with its database, quoted.
+fn qualified(table: &Table) -> String {
+    format!("{}.`{}`", table.database, table.name)
 }
 
 /// The cells of a row that an internal statement returned.
@@ -330,7 +449,14 @@ mod tests {
         let store = || {
             let (user, password) = (String::new(), String::new());
             Store::servers(
-                Servers { urls: vec![], user, password, reader: None, cluster: None, compress: false },
+                Servers {
+                    urls: vec![],
+                    user,
+                    password,
+                    reader: None,
+                    internal_replication: false,
+                    compress: false,
+                },
                 1,
             )
         };

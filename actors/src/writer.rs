@@ -13,7 +13,6 @@ mod insert;
 pub mod metrics;
 mod pace;
 pub mod sinks;
-mod store_access;
 
 use std::{future::Future, panic::AssertUnwindSafe, pin::Pin, sync::Arc, time::Duration};
 
@@ -24,12 +23,10 @@ use tokio::{sync::mpsc, task::JoinHandle};
 use crate::runtime::backoff::Backoff;
 use crate::runtime::demand::Demand;
 use crate::runtime::rows::{Labeled, Outcome, Report};
-use crate::store::Store;
+use crate::store::{Store, StoreAccess};
 use batcher::Batcher;
-pub use block::Block;
 use insert::Inserter;
 pub use metrics::Metrics;
-pub use store_access::StoreAccess;
 
 /// Writer configuration, mainly when to flush a block.
 #[derive(Debug, Clone)]

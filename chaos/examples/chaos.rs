@@ -1,9 +1,10 @@
 //! Runs random faults against a cluster, one seed at a time. Prints each schedule, its results, and the
 //! command that reproduces a failed run.
 //!
-//! Each seed runs twice: with synthetic agents, and with real agents and HTTP traffic. `--load` selects one.
+//! Each seed runs three times: with synthetic agents, with real agents and HTTP traffic, and with those and a
+//! third-party sender on mirrored shards. `--load` selects one.
 //!
-//! Usage: `chaos [--load synthetic|http] [--seeds N] [--seed S] [--nodes N] [--agents N] [--regions N]
+//! Usage: `chaos [--load synthetic|http|mirrored] [--seeds N] [--seed S] [--nodes N] [--agents N] [--regions N]
 //! [--seconds N] [--longest N]`
 
 use std::process::ExitCode;
@@ -13,7 +14,7 @@ use metaflow_chaos::{
     run, traffic,
 };
 
-const USAGE: &str = "usage: chaos [--load synthetic|http] [--seeds N] [--seed S] [--nodes 2-9] [--agents N] \
+const USAGE: &str = "usage: chaos [--load synthetic|http|mirrored] [--seeds N] [--seed S] [--nodes 2-9] [--agents N] \
      [--regions 1-2] [--seconds TOTAL_FAULT_SECONDS] [--longest MAX_SECONDS_PER_FAULT]";
 
 struct Options {
@@ -44,7 +45,7 @@ fn options(mut arguments: impl Iterator<Item = String>) -> Result<Options, Strin
     };
     while let Some(name) = arguments.next() {
         let value = arguments.next().ok_or_else(|| format!("{name} requires a value"))?;
-        if name == "--load" && ["synthetic", "http"].contains(&value.as_str()) {
+        if name == "--load" && ["synthetic", "http", "mirrored"].contains(&value.as_str()) {
             options.load = Some(value);
             continue;
         }
@@ -67,7 +68,10 @@ fn options(mut arguments: impl Iterator<Item = String>) -> Result<Options, Strin
 fn run_all(options: &Options) -> ExitCode {
     let seeds = options.first.map_or(0..options.seeds, |first| first..first + 1);
     let (mut runs, mut failed) = (0, 0);
-    let mut loads = vec![("synthetic", options.synthetic), ("http", options.http)];
+    let Size { faults_ms, fault_ms_max, .. } = options.http;
+    let faults_ms = if faults_ms == Size::TRAFFIC.faults_ms { Size::MIRRORED.faults_ms } else { faults_ms };
+    let mirrored = Size { faults_ms, fault_ms_max, ..Size::MIRRORED };
+    let mut loads = vec![("synthetic", options.synthetic), ("http", options.http), ("mirrored", mirrored)];
     loads.retain(|(load, _)| options.load.as_deref().is_none_or(|wanted| wanted == *load));
     for (seed, (load, size)) in seeds.flat_map(|seed| loads.iter().map(move |load| (seed, *load))) {
         let plan = plan(seed, size);

@@ -10,7 +10,7 @@
 //! * I11: query results match what the agents sent, whichever node is queried.
 //!
 //! `run` checks I8 (agents are served in time) and I10 (no agent moves without a fault). `test_cluster`
-//! checks I9 (memory), and `traffic` I12 to I16.
+//! checks I9 (memory), and `traffic` I12 to I19.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,6 +56,20 @@ impl Observer {
     pub async fn query(&self, node: usize, sql: &str) -> Result<Value> {
         let request = self.http.post(format!("{}/v1/query/", self.urls[node]));
         Self::send(request.form(&[("db", REQUEST_LOG.0), ("sql", sql)]), node, sql).await
+    }
+
+    /// Sends telemetry. An error means that it may or may not be stored.
+    pub async fn post(
+        &self,
+        node: usize,
+        path: &str,
+        kind: &str,
+        body: &str,
+        timeout: Duration,
+    ) -> Result<()> {
+        let request = self.http.post(format!("{}{path}", self.urls[node])).header("content-type", kind);
+        request.body(body.to_owned()).timeout(timeout).send().await?.error_for_status()?;
+        Ok(())
     }
 
     /// Runs an SQL query whose result must not be partial.

@@ -14,6 +14,8 @@ pub struct Size {
     pub hosts: usize,
     /// One or two. Nodes and hosts are dealt out to them in turn.
     pub regions: usize,
+    /// Whether the first region has two shards of two servers; see [`Plan::servers_of`].
+    pub is_mirrored: bool,
     /// Time from the first fault to the end of the last.
     pub faults_ms: u64,
     /// Maximum duration of a single fault.
@@ -22,11 +24,27 @@ pub struct Size {
 
 impl Size {
     /// Small enough for the regular test suite.
-    pub const SMALL: Self =
-        Self { nodes: 3, agents: 6, hosts: 0, regions: 1, faults_ms: 12_000, fault_ms_max: 5_000 };
+    pub const SMALL: Self = Self {
+        nodes: 3,
+        agents: 6,
+        hosts: 0,
+        regions: 1,
+        is_mirrored: false,
+        faults_ms: 12_000,
+        fault_ms_max: 5_000,
+    };
     /// For real traffic. Faults last long enough for nodes and agents to be presumed dead.
-    pub const TRAFFIC: Self =
-        Self { nodes: 4, agents: 0, hosts: 4, regions: 2, faults_ms: 90_000, fault_ms_max: 25_000 };
+    pub const TRAFFIC: Self = Self {
+        nodes: 4,
+        agents: 0,
+        hosts: 4,
+        regions: 2,
+        is_mirrored: false,
+        faults_ms: 90_000,
+        fault_ms_max: 25_000,
+    };
+    /// Two nodes for each of the first region's shards, and one for the other region.
+    pub const MIRRORED: Self = Self { nodes: 5, is_mirrored: true, faults_ms: 240_000, ..Self::TRAFFIC };
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,10 +67,16 @@ pub enum Fault {
     AcksLost { agents: usize, node: usize },
     /// A node and the ClickHouse server cannot reach each other.
     StoreCut { node: usize },
-    /// A region's ClickHouse server is paused with SIGSTOP.
-    StoreStop { region: usize },
-    /// A region's ClickHouse server is killed with SIGKILL and restarted.
-    StoreKill { region: usize },
+    /// A ClickHouse server is paused with SIGSTOP. The first of each region has the region's number.
+    StoreStop { server: usize },
+    /// A ClickHouse server is killed with SIGKILL and restarted.
+    StoreKill { server: usize },
+    /// A ClickHouse server is partitioned from everything else.
+    StoreIsolate { server: usize },
+    /// A ClickHouse server is killed and restarted without its data, once the other of its shard is complete.
+    StoreWipe { server: usize },
+    /// The node is killed and restarted without its WAL and dictionary.
+    Wipe { node: usize },
     /// ClickHouse executes the next inserts, but their responses are lost.
     ResponsesLost { inserts: u32 },
     /// The disk with a node's WAL and dictionary is full.
@@ -95,6 +119,9 @@ impl Fault {
             Self::StoreCut { .. } => "store cut",
             Self::StoreStop { .. } => "store stopped",
             Self::StoreKill { .. } => "store killed",
+            Self::StoreIsolate { .. } => "store isolated",
+            Self::StoreWipe { .. } => "store wiped",
+            Self::Wipe { .. } => "wipe",
             Self::ResponsesLost { .. } => "responses lost",
             Self::DiskFull { .. } => "disk full",
             Self::Clock { .. } => "clock",
@@ -113,7 +140,7 @@ impl Fault {
     pub(crate) fn is_in_region(&self, plan: &Plan, region: usize) -> bool {
         match self {
             Self::WanCut { .. } | Self::WanDelay { .. } => false,
-            Self::StoreStop { region: own } | Self::StoreKill { region: own } => *own == region,
+            Self::StoreStop { server } | Self::StoreKill { server } => *server == region,
             Self::Kill { node: number }
             | Self::Restart { node: number }
             | Self::Stop { node: number }
@@ -131,12 +158,20 @@ impl Fault {
 
     /// The resource that the fault needs exclusively, since two concurrent faults on one process would undo
     /// each other.
-    fn exclusive_resource(&self) -> Option<ExclusiveResource> {
+    fn exclusive_resource(&self, is_mirrored: bool) -> Option<ExclusiveResource> {
         Some(match self {
-            Self::Kill { node } | Self::Restart { node } | Self::Stop { node } => {
+            Self::Kill { .. } | Self::Stop { .. } | Self::Isolate { .. } | Self::Wipe { .. }
+                if is_mirrored =>
+            {
+                ExclusiveResource::Process(0)
+            }
+            Self::Kill { node } | Self::Restart { node } | Self::Stop { node } | Self::Wipe { node } => {
                 ExclusiveResource::Process(*node)
             }
-            Self::StoreStop { region } | Self::StoreKill { region } => ExclusiveResource::Store(*region),
+            Self::StoreStop { server }
+            | Self::StoreKill { server }
+            | Self::StoreIsolate { server }
+            | Self::StoreWipe { server } => ExclusiveResource::Store(MIRRORED_SHARDS[*server]),
             Self::AgentRestart { host } | Self::AgentKill { host } => ExclusiveResource::Agent(*host),
             Self::WanCut { .. } => ExclusiveResource::WanCut,
             Self::WanDelay { .. } => ExclusiveResource::WanDelay,
@@ -184,6 +219,7 @@ pub struct Plan {
     pub agents: u32,
     pub hosts: usize,
     pub regions: usize,
+    pub is_mirrored: bool,
     /// Whether synthetic agents and nodes authenticate each other with certificates.
     pub mutual_tls: bool,
     /// Sorted by start time.
@@ -191,11 +227,33 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The region of the node or host with this number.
+    /// The region of the host with this number.
     pub fn region_of(&self, number: usize) -> usize {
         number % self.regions
     }
+
+    /// The region of the node, or of the ClickHouse server, with this number.
+    pub fn home_of(&self, number: usize) -> usize {
+        if self.is_mirrored { usize::from(number == 1) } else { self.region_of(number) }
+    }
+
+    pub fn servers(&self) -> usize {
+        if self.is_mirrored { MIRRORED_SHARDS.len() } else { self.regions }
+    }
+
+    /// The number within its region of the shard that a node writes to, if that shard is mirrored.
+    pub fn mirrored_shard_of(&self, node: usize) -> Option<usize> {
+        (0..2).find(|shard| self.is_mirrored && self.servers_of(*shard).contains(&node))
+    }
+
+    /// The servers of a mirrored shard. The nodes with the same numbers write to it.
+    pub fn servers_of(&self, shard: usize) -> [usize; 2] {
+        [[0, 2], [3, 4]][shard]
+    }
 }
+
+/// Tells the shards of the servers apart.
+const MIRRORED_SHARDS: [usize; 5] = [0, 1, 0, 2, 2];
 
 pub const REGIONS: [&str; 2] = ["eu", "us"];
 
@@ -206,24 +264,28 @@ pub const AGENT_GROUPS: usize = 2;
 pub fn plan(seed: u64, size: Size) -> Plan {
     let mut random = Random::new(seed);
     let mut steps: Vec<Step> = Vec::new();
-    let Size { nodes, agents, hosts, regions, faults_ms, fault_ms_max } = size;
+    let Size { nodes, agents, hosts, regions, is_mirrored, faults_ms, fault_ms_max } = size;
     let mut start_ms = 0;
     loop {
-        start_ms += random.within(100..if hosts == 0 { 2_500 } else { fault_ms_max / 2 });
+        start_ms += random.within(100..if hosts == 0 || is_mirrored { 2_500 } else { fault_ms_max / 2 });
         let end_ms = start_ms + random.within(500..fault_ms_max);
         if end_ms > faults_ms {
-            return Plan { seed, nodes, agents, hosts, regions, mutual_tls: false, steps };
+            return Plan { seed, nodes, agents, hosts, regions, is_mirrored, mutual_tls: false, steps };
         }
         let fault = if hosts == 0 {
             random_fault(&mut random, nodes)
+        } else if is_mirrored {
+            random_machine_fault(&mut random)
         } else {
             random_traffic_fault(&mut random, size)
         };
-        let need = fault.exclusive_resource();
+        let need = fault.exclusive_resource(is_mirrored);
+        // Long enough for some repairs to end, and short enough to interrupt others.
+        let pause_ms = if is_mirrored { random.within(500..30_000) } else { 500 };
         let is_free = need.is_none()
-            || steps
-                .iter()
-                .all(|other| other.end_ms + 500 < start_ms || other.fault.exclusive_resource() != need);
+            || steps.iter().all(|other| {
+                other.end_ms + pause_ms < start_ms || other.fault.exclusive_resource(is_mirrored) != need
+            });
         if is_free {
             steps.push(Step { start_ms, end_ms, fault });
         }
@@ -245,8 +307,8 @@ fn random_fault(random: &mut Random, nodes: usize) -> Fault {
             let seconds = i64::try_from(random.within(5..7_200)).unwrap_or(0);
             Fault::Clock { node, seconds: if random.below(2) == 0 { -seconds } else { seconds } }
         }
-        11 => Fault::StoreStop { region: 0 },
-        12 => Fault::StoreKill { region: 0 },
+        11 => Fault::StoreStop { server: 0 },
+        12 => Fault::StoreKill { server: 0 },
         13 => Fault::Twin { node },
         _ if random.below(3) == 0 => Fault::StoreCut { node },
         _ => Fault::ResponsesLost { inserts: u32::try_from(random.within(1..6)).unwrap_or(1) },
@@ -262,8 +324,8 @@ fn random_traffic_fault(random: &mut Random, Size { nodes, hosts, regions, .. }:
         3 => Fault::OneWay { from: node, to: (node + 1 + random.index(nodes - 1)) % nodes },
         4 => Fault::Unheard { node },
         5 => Fault::StoreCut { node },
-        6 => Fault::StoreStop { region },
-        7 => Fault::StoreKill { region },
+        6 => Fault::StoreStop { server: region },
+        7 => Fault::StoreKill { server: region },
         8 => Fault::HostCut { host },
         9 | 10 => Fault::AgentRestart { host },
         11 | 12 => Fault::AgentKill { host },
@@ -273,9 +335,24 @@ fn random_traffic_fault(random: &mut Random, Size { nodes, hosts, regions, .. }:
     }
 }
 
+/// The loss of one machine of the mirrored region.
+fn random_machine_fault(random: &mut Random) -> Fault {
+    let number = [0, 2, 3, 4][random.index(4)];
+    match random.below(12) {
+        0 | 1 => Fault::StoreKill { server: number },
+        2 | 3 => Fault::StoreStop { server: number },
+        4 | 5 => Fault::StoreIsolate { server: number },
+        6 | 7 => Fault::StoreWipe { server: number },
+        8 => Fault::Kill { node: number },
+        9 => Fault::Stop { node: number },
+        10 => Fault::Isolate { node: number },
+        _ => Fault::Wipe { node: number },
+    }
+}
+
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, nodes, agents, hosts, regions, mutual_tls: _, steps } = self;
+        let Self { seed, nodes, agents, hosts, regions, is_mirrored: _, mutual_tls: _, steps } = self;
         writeln!(
             f,
             "seed {seed}: {nodes} nodes in {regions} regions, {agents} synthetic agents, {hosts} hosts"
@@ -303,22 +380,23 @@ mod tests {
     fn every_fault_occurs_and_none_overlap_on_one_process() {
         let mut kinds = BTreeSet::new();
         for seed in 0..500 {
-            let size = if seed % 2 == 0 { Size::SMALL } else { Size::TRAFFIC };
+            let size = [Size::SMALL, Size::TRAFFIC, Size::MIRRORED][seed as usize % 3];
             let Plan { steps, .. } = plan(seed, size);
             for (index, step) in steps.iter().enumerate() {
                 kinds.insert(step.fault.kind());
                 assert!(step.start_ms < step.end_ms && step.end_ms <= size.faults_ms);
                 let clashes = |other: &&Step| {
-                    other.fault.exclusive_resource() == step.fault.exclusive_resource()
+                    other.fault.exclusive_resource(size.is_mirrored)
+                        == step.fault.exclusive_resource(size.is_mirrored)
                         && other.end_ms >= step.start_ms
                 };
                 let clash = steps[..index].iter().find(clashes);
                 assert!(
-                    clash.is_none() || step.fault.exclusive_resource().is_none(),
+                    clash.is_none() || step.fault.exclusive_resource(size.is_mirrored).is_none(),
                     "{step:?} and {clash:?}"
                 );
             }
         }
-        assert_eq!(kinds.len(), 20, "{kinds:?}");
+        assert_eq!(kinds.len(), 23, "{kinds:?}");
     }
 }

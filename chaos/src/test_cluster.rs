@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     net::Ipv4Addr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -12,13 +13,14 @@ use metaflow_cluster_tests::store_proxy::Proxy;
 use metaflow_testkit::{
     Node, StoreServer, binary, clock,
     network::{Network, SlowLink},
-    tail, upgraded_binary,
+    tail, upgraded_binary, wait_for,
 };
 use metaflow_tls::{Client, ClientFiles, HTTP_2, Identity};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
 use crate::{
+    checks::Observer,
     disk::SmallDisk,
     now_seconds,
     plan::{AGENT_GROUPS, Fault, Plan, REGIONS},
@@ -62,17 +64,17 @@ fn agents_namespace(agents: usize) -> String {
     format!("agents{agents}")
 }
 
-fn store_namespace(region: usize) -> String {
-    format!("store{region}")
+fn store_namespace(server: usize) -> String {
+    format!("store{server}")
 }
 
 /// The namespaces of a region's store, nodes and hosts.
 fn region_namespaces(plan: &Plan, region: usize) -> Vec<String> {
-    let own = |count| (0..count).filter(|number| plan.region_of(*number) == region);
+    let own = |count| (0..count).filter(|number| plan.home_of(*number) == region);
     own(plan.nodes)
         .map(node_namespace)
-        .chain(own(plan.hosts).map(host_name))
-        .chain([store_namespace(region)])
+        .chain((0..plan.hosts).filter(|host| plan.region_of(*host) == region).map(host_name))
+        .chain(own(plan.servers()).map(store_namespace))
         .collect()
 }
 
@@ -106,14 +108,14 @@ impl Namespaces {
 }
 
 pub struct TestCluster<'a> {
-    plan: &'a Plan,
+    pub(crate) plan: &'a Plan,
     namespaces: &'a Namespaces,
     dir: PathBuf,
     pub nodes: Vec<Node>,
     /// Extra nodes started with a duplicate node ID, each with its disk. Only the last may still be running.
     twins: Vec<(Node, SmallDisk)>,
     disks: Vec<SmallDisk>,
-    /// One for each region.
+    /// One for each region, and then the others of a mirrored one.
     pub(crate) stores: Vec<StoreServer>,
     pub(crate) hosts: Hosts,
     /// The agents' credentials, if the plan has mutual TLS.
@@ -138,7 +140,7 @@ impl<'a> TestCluster<'a> {
             let (store, proxy) = start_store(namespaces, dir).await?;
             (vec![store], Some(proxy))
         } else {
-            (start_region_stores(namespaces, dir).await?, None)
+            (start_region_stores(plan, namespaces, dir).await?, None)
         };
         std::fs::write(dir.join(SECRET_FILE), metaflow_testkit::cluster::SECRET)?;
         let agent_tls = plan.mutual_tls.then(|| create_certificates(plan, namespaces, dir)).transpose()?;
@@ -183,10 +185,18 @@ impl<'a> TestCluster<'a> {
 
     /// A node's configuration, without its node ID.
     fn configuration(&self, node: usize, address: Ipv4Addr) -> String {
-        let region = self.plan.region_of(node);
-        let store = match &self.proxy {
-            Some(proxy) => self.stores[region].node_configuration_through(proxy.url()),
-            None => self.stores[region].node_configuration(),
+        let region = self.plan.home_of(node);
+        let store = match (&self.proxy, self.plan.mirrored_shard_of(node)) {
+            (Some(proxy), _) => self.stores[region].node_configuration_through(proxy.url()),
+            (None, None) => self.stores[region].node_configuration(),
+            (None, Some(shard)) => {
+                let urls =
+                    self.plan.servers_of(shard).map(|it| format!("http://{}", self.stores[it].address()));
+                format!(
+                    "{}shard = {shard}\n",
+                    self.stores[0].node_configuration_through(&urls.join("\", \""))
+                )
+            }
         };
         let seeds: Vec<String> = (0..self.plan.nodes)
             .map(|seed| format!("\"{}:{GOSSIP_PORT}\"", self.namespaces.node(seed)))
@@ -258,8 +268,22 @@ impl<'a> TestCluster<'a> {
             }
             Fault::Restart { node } => self.nodes[*node].terminate().await,
             Fault::Stop { node } => self.nodes[*node].signal(Signal::STOP),
-            Fault::StoreStop { region } => self.stores[*region].signal(Signal::STOP),
-            Fault::StoreKill { region } => self.stores[*region].kill().await,
+            Fault::StoreStop { server } => self.stores[*server].signal(Signal::STOP),
+            Fault::StoreKill { server } => self.stores[*server].kill().await,
+            Fault::StoreWipe { server } => {
+                self.wait_for_mirror(*server).await?;
+                self.stores[*server].kill().await?;
+                self.stores[*server].wipe()
+            }
+            Fault::Wipe { node } => {
+                self.nodes[*node].kill().await?;
+                let data = self.dir.join(node_namespace(*node)).join("data");
+                let files = [std::fs::read_dir(data.join("state"))?, std::fs::read_dir(data)?];
+                let mut paths = files.into_iter().flatten().flatten().map(|entry| entry.path());
+                paths
+                    .try_for_each(|path| if path.is_file() { std::fs::remove_file(path) } else { Ok(()) })?;
+                Ok(())
+            }
             Fault::AgentRestart { host } => self.hosts.signal_agent(*host, "TERM"),
             Fault::AgentKill { host } => self.hosts.signal_agent(*host, "KILL"),
             Fault::WanDelay { milliseconds } => self.set_wan_delay(*milliseconds),
@@ -282,7 +306,7 @@ impl<'a> TestCluster<'a> {
     pub async fn end(&mut self, step: usize) -> Result<()> {
         let since = self.active.remove(&step).context("the fault has not begun")?;
         match &self.plan.steps[step].fault {
-            Fault::Kill { node } => {
+            Fault::Kill { node } | Fault::Wipe { node } => {
                 self.was_full[*node] = self.full[*node];
                 self.nodes[*node].spawn()
             }
@@ -291,8 +315,8 @@ impl<'a> TestCluster<'a> {
                 self.nodes[*node].restart().await
             }
             Fault::Stop { node } => self.nodes[*node].signal(Signal::CONT),
-            Fault::StoreStop { region } => self.stores[*region].signal(Signal::CONT),
-            Fault::StoreKill { region } => self.stores[*region].spawn(),
+            Fault::StoreStop { server } => self.stores[*server].signal(Signal::CONT),
+            Fault::StoreKill { server } | Fault::StoreWipe { server } => self.stores[*server].spawn(),
             Fault::AgentRestart { host } | Fault::AgentKill { host } => self.hosts.restart_agent(*host),
             Fault::WanDelay { .. } => self.set_wan_delay(WAN_DELAY_MS),
             Fault::WanCut { .. } => {
@@ -311,6 +335,26 @@ impl<'a> TestCluster<'a> {
             }
             _ => self.cut(),
         }
+    }
+
+    /// Waits until the nodes of a server's shard that respond take its other server for complete.
+    async fn wait_for_mirror(&self, server: usize) -> Result<()> {
+        let pair = self.plan.servers_of(self.plan.mirrored_shard_of(server).context("it has no mirror")?);
+        let url = format!("http://{}", self.stores[pair[usize::from(pair[0] == server)]].address());
+        let observer = Observer::new(&self.nodes, Duration::from_secs(5))?;
+        let is_faulty = |number: &usize| {
+            let mut faults = self.active_faults();
+            faults.any(|it| matches!(it, Fault::Kill { node } | Fault::Stop { node } | Fault::Isolate { node } | Fault::Wipe { node } if node == number))
+        };
+        wait_for("the other server to be repaired", Duration::from_secs(180), async || {
+            for node in pair.into_iter().filter(|node| !is_faulty(node)) {
+                let servers = observer.page(node, "/v1/stores").await?;
+                let mut states = servers.as_array().into_iter().flatten();
+                ensure!(states.any(|it| it["url"] == url && it["state"] == "complete"), "{servers}");
+            }
+            Ok(())
+        })
+        .await
     }
 
     fn active_faults(&self) -> impl Iterator<Item = &Fault> {
@@ -393,14 +437,12 @@ async fn start_store(namespaces: &Namespaces, dir: &Path) -> Result<(StoreServer
     Ok((server, proxy))
 }
 
-async fn start_region_stores(namespaces: &Namespaces, dir: &Path) -> Result<Vec<StoreServer>> {
-    let address = |region| format!("{}:{STORE_PORT}", namespaces.network.address(&store_namespace(region)));
-    let shards: Vec<_> = REGIONS.into_iter().zip((0..).map(address)).collect();
+async fn start_region_stores(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result<Vec<StoreServer>> {
     let mut stores = Vec::new();
-    for (region, name) in REGIONS.into_iter().enumerate() {
-        let namespace = store_namespace(region);
+    for namespace in (0..plan.servers()).map(store_namespace) {
+        let address = format!("{}:{STORE_PORT}", namespaces.network.address(&namespace));
         let location = namespaces.network.namespace(&namespace);
-        let mut store = StoreServer::configure_region(&dir.join(namespace), location, name, &shards)?;
+        let mut store = StoreServer::configure_member(&dir.join(namespace), location, address)?;
         store.start().await?;
         stores.push(store);
     }
@@ -419,6 +461,10 @@ fn directions(fault: &Fault, plan: &Plan) -> Vec<(String, String)> {
             let own = node_namespace(*node);
             all().filter(|other| *other != own).flat_map(|other| both(own.clone(), other)).collect()
         }
+        Fault::StoreIsolate { server } => {
+            let own = store_namespace(*server);
+            all().filter(|other| *other != own).flat_map(|other| both(own.clone(), other)).collect()
+        }
         Fault::Split { nodes: own } => {
             let mut own: Vec<String> = own.iter().map(|node| node_namespace(*node)).collect();
             own.push(agents_namespace(0));
@@ -433,7 +479,7 @@ fn directions(fault: &Fault, plan: &Plan) -> Vec<(String, String)> {
         Fault::AgentsCut { agents, node } => both(agents_namespace(*agents), node_namespace(*node)).to_vec(),
         Fault::AcksLost { agents, node } => vec![(node_namespace(*node), agents_namespace(*agents))],
         Fault::StoreCut { node } => {
-            both(node_namespace(*node), store_namespace(plan.region_of(*node))).to_vec()
+            both(node_namespace(*node), store_namespace(plan.home_of(*node))).to_vec()
         }
         Fault::Unheard { node } => {
             let others = (0..plan.nodes).filter(|other| other != node);
@@ -441,7 +487,7 @@ fn directions(fault: &Fault, plan: &Plan) -> Vec<(String, String)> {
         }
         Fault::HostCut { host } | Fault::HomeCut { host } => (0..plan.nodes)
             .filter(|node| {
-                matches!(fault, Fault::HostCut { .. }) || plan.region_of(*node) == plan.region_of(*host)
+                matches!(fault, Fault::HostCut { .. }) || plan.home_of(*node) == plan.region_of(*host)
             })
             .flat_map(|node| both(host_name(*host), node_namespace(node)))
             .collect(),

@@ -5,6 +5,7 @@
 mod checks;
 pub(crate) mod hosts;
 mod ledger;
+mod sender;
 
 use std::{collections::BTreeSet, fmt, path::Path, time::Duration};
 
@@ -23,6 +24,7 @@ use crate::{
 pub(crate) use checks::check_region_alone;
 use checks::{Judge, Verdict};
 use hosts::{Hosts, WARM_UP_PORT};
+pub use sender::Checked;
 
 /// Generous, because TCP and agents back off during long faults, and the machine may be busy.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -40,6 +42,8 @@ pub struct Report {
     pub in_gaps: usize,
     /// How often a region was checked while the WAN was down.
     pub partial_results: usize,
+    /// With mirrored servers: the spans and samples that a sender got acknowledged, and the results checked.
+    pub sent: Option<(u64, Checked)>,
 }
 
 /// Runs a plan that has hosts. The error names the violated invariant; the caller should print the plan too.
@@ -56,9 +60,18 @@ async fn run_cluster(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result
 
     cluster.hosts.start_clients()?;
     let watching = Task::start(|stop| watch(observer.clone(), plan.nodes, since, stop));
+    let sending = plan.is_mirrored.then(|| {
+        let (history, nodes) = (sender::History::default(), [0, 1].map(|it| plan.servers_of(it)).concat());
+        let sending = Task::start(|stop| sender::send(observer.clone(), nodes, history.clone(), stop));
+        (sending, Task::start(|stop| sender::watch(observer.clone(), plan.nodes, history, stop)))
+    });
     apply_faults(&mut cluster, plan, Instant::now(), &watching).await?;
     watching.finish().await??;
     cluster.ready().await.context("after the last fault")?;
+    let sent = match sending {
+        Some((sending, checking)) => Some((sending.finish().await?, checking.finish().await??)),
+        None => None,
+    };
     sleep(HEALED_PERIOD).await;
     let requests = cluster.hosts.stop_clients(SETTLE_TIMEOUT).await?;
 
@@ -73,9 +86,12 @@ async fn run_cluster(plan: &Plan, namespaces: &Namespaces, dir: &Path) -> Result
         let checked = settle(async || judge.check_all(node).await).await;
         in_gaps = checked.with_context(|| format!("while querying node {node}"))?;
     }
-    checks::check_affinity(&cluster, &observer).await?;
+    match &sent {
+        Some((sent, _)) => sender::check_end(&cluster, &observer, *sent).await?,
+        None => checks::check_affinity(&cluster, &observer).await?,
+    }
     (0..plan.nodes).try_for_each(|node| cluster.check_memory(node))?;
-    Ok(Report { requests: requests.len(), in_gaps, partial_results: cluster.partial_results })
+    Ok(Report { requests: requests.len(), in_gaps, partial_results: cluster.partial_results, sent })
 }
 
 /// Waits until every agent captures and delivers. No request crosses regions yet, so that a region may first
@@ -129,7 +145,13 @@ async fn wait_for_empty_wals(cluster: &TestCluster<'_>) -> Result<()> {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { requests, in_gaps, partial_results } = self;
+        let Self { requests, in_gaps, partial_results, sent } = self;
+        if let Some((sent, Checked { complete, partial, failed })) = sent {
+            writeln!(
+                f,
+                "  {sent} spans and samples; {complete} complete results, {partial} partial, {failed} failed"
+            )?;
+        }
         writeln!(
             f,
             "  {requests} requests, {in_gaps} in reported gaps; {partial_results} partial results checked"

@@ -15,9 +15,9 @@ all:
         us-1: {ansible_host: 10.2.0.1, metaflow_node_id: 3}
         us-web: {ansible_host: 10.2.1.1}
 
-    # One for each region. In production, give them their own hosts.
+    # The servers of a region mirror each other. In production, give them their own hosts.
     metaflow_stores:
-      hosts: {eu-1: {}, us-1: {}}
+      hosts: {eu-1: {}, eu-2: {}, us-1: {}}
     metaflow_nodes:
       hosts: {eu-1: {}, eu-2: {}, us-1: {}}
     metaflow_agents:

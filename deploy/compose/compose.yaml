@@ -114,9 +114,8 @@ configs:
 
       [store]
       mode = "server"
-      # Both nodes use the same replica. The other is a standby.
-      urls = ["http://clickhouse1:8123"]
-      cluster = "metaflow"
+      urls = ["http://clickhouse1:8123", "http://clickhouse2:8123"]
+      internal_replication = true
       user = "metaflow"
       password = "${STORE_PASSWORD:?create .env as docs/install.md describes}"
   users:
@@ -131,20 +130,12 @@ configs:
   clickhouse:
     content: |
       <clickhouse>
-        <remote_servers><metaflow>
-          <secret>${STORE_PASSWORD}</secret>
-          <shard>
-            <internal_replication>true</internal_replication>
-            <replica><host>clickhouse1</host><port>9000</port></replica>
-            <replica><host>clickhouse2</host><port>9000</port></replica>
-          </shard>
-        </metaflow></remote_servers>
         <zookeeper>
           <node><host>keeper1</host><port>9181</port></node>
           <node><host>keeper2</host><port>9181</port></node>
           <node><host>keeper3</host><port>9181</port></node>
         </zookeeper>
-        <macros><shard>1</shard><replica from_env="REPLICA"/></macros>
+        <macros><replica from_env="REPLICA"/></macros>
       </clickhouse>
   keeper:
     content: |

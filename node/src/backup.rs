@@ -110,7 +110,8 @@ impl Source {
     }
 
     async fn write_table(&self, writer: &mut Writer, table: BackupTable) -> anyhow::Result<()> {
-        let (mut chunks, mut data, table) = (pin!(self.store.export(table)), Vec::new(), table.name());
+        let server = self.store.complete_server()?;
+        let (mut chunks, mut data, table) = (pin!(server.export(table)), Vec::new(), table.name());
         while let Some(chunk) = chunks.try_next().await.with_context(|| format!("failed to read {table}"))? {
             for part in chunk.chunks(ENTRY_BYTES) {
                 data.extend_from_slice(part);

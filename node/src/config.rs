@@ -22,6 +22,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use metaflow_actors::store::{REPLICAS_MAX, regions::Shard};
 use metaflow_api::QUERY_TIMEOUT_MAX;
 use metaflow_engine::supervisor::Limits;
 use metaflow_exporters::config::{Exporter, Sinks};
@@ -204,14 +205,17 @@ pub enum Store {
     },
     /// ClickHouse servers shared by all nodes in the cluster.
     Server {
-        /// HTTP URLs, e.g. `https://10.0.0.1:8443`.
+        /// HTTP URLs of servers of this node's shard, e.g. `https://10.0.0.1:8443`. They name the others.
         urls: Vec<String>,
         /// CA certificates (PEM) used to verify the servers. Required for https URLs.
         #[serde(default)]
         ca: Option<PathBuf>,
-        /// Name of the servers' ClickHouse cluster. If set, tables are replicated across its one shard.
+        /// The number of that shard in the node's region.
         #[serde(default)]
-        cluster: Option<String>,
+        shard: u32,
+        /// Whether ClickHouse replicates the tables, with Keeper. Otherwise, nodes write to every server.
+        #[serde(default)]
+        internal_replication: bool,
         #[serde(default = "default_user")]
         user: String,
         #[serde(default)]
@@ -451,6 +455,8 @@ fn check(config: &Config) -> anyhow::Result<()> {
          \"server\" and point store.urls at the cluster's ClickHouse servers (`metaflow store` runs one), \
          or remove cluster.seeds"
     );
+    let Shard { region, number } = config.shard();
+    ensure!(number == 0 || !region.is_empty(), "store.shard needs cluster.region, which names the shards");
     check_store(store, *insecure)
 }
 
@@ -471,6 +477,14 @@ fn check_query(query: &Query, store: &Store) -> anyhow::Result<()> {
         engine.readers_memory_bytes() / MIB
     );
     Ok(())
+}
+
+impl Config {
+    /// The shard that this node writes to.
+    pub(crate) fn shard(&self) -> Shard {
+        let number = if let Store::Server { shard, .. } = self.store { shard } else { 0 };
+        Shard { region: self.cluster.region.clone(), number }
+    }
 }
 
 /// The embedded engine's limits, given `store.memory` and `store.threads`.
@@ -494,12 +508,16 @@ fn is_host_name(name: &str) -> bool {
 }
 
 fn check_store(store: &Store, insecure: bool) -> anyhow::Result<()> {
-    let Store::Server { urls, ca, cluster, user, password, password_file, query_user, query_password_file } =
+    let Store::Server { urls, ca, user, password, password_file, query_user, query_password_file, .. } =
         store
     else {
         return Ok(());
     };
     ensure!(!urls.is_empty(), "store.urls is empty: add the HTTP URL of a ClickHouse server");
+    ensure!(
+        urls.len() <= REPLICAS_MAX,
+        "store.urls: list only the servers of one shard, at most {REPLICAS_MAX}"
+    );
     let scheme = if ca.is_some() { "https" } else { "http" };
     for url in urls {
         let parsed: reqwest::Url =
@@ -519,19 +537,6 @@ fn check_store(store: &Store, insecure: bool) -> anyhow::Result<()> {
         insecure || ca.is_some() || !any_remote(urls),
         "store.urls: rows and the password would be sent to another machine unencrypted: use https:// and \
          set store.ca, or set insecure = true"
-    );
-    let is_name = |name: &String| {
-        !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
-    };
-    ensure!(
-        cluster.as_ref().is_none_or(is_name),
-        "store.cluster = {cluster:?}: must contain only letters, digits, _ and -, and match the name in \
-         ClickHouse's <remote_servers>"
-    );
-    ensure!(
-        cluster.is_none() || urls.len() == 1,
-        "store.urls: with store.cluster, give all nodes the same single replica: one that lags would return \
-         too few rows without a warning"
     );
     ensure!(!user.is_empty(), "store.user must not be empty");
     ensure!(

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use futures::Stream;
 use metaflow_schema::{
     TABLES, Table,
-    ddl::{self, ID_RANGES, RESOURCES, SHARED_NAMES},
+    ddl::{ID_RANGES, RESOURCES, SHARED_NAMES},
     tables::DICTIONARY,
 };
 
-use super::{Error, Store, client::Upload, number, quoted, row};
+use super::{Error, Store, client::Upload, number, qualified, quoted, row};
 
 /// The ID ranges of each node that a restore skips: about 65,000 IDs of each kind, a 64th of all.
 const SKIPPED_RANGES: u32 = 64;
@@ -19,7 +19,7 @@ const RANGE_MAX: u32 = 4_095;
 #[derive(Debug, Clone, Copy)]
 pub enum BackupTable {
     Catalog(&'static Table),
-    /// One of [`ddl`]'s own tables, by its full name.
+    /// One of [`ddl`](metaflow_schema::ddl)'s own tables, by its full name.
     Internal(&'static str),
 }
 
@@ -47,9 +47,9 @@ impl BackupTable {
         }
     }
 
-    fn quoted(self, cluster: Option<&str>) -> String {
+    fn quoted(self) -> String {
         match self {
-            Self::Catalog(table) => format!("{}.`{}`", table.database, ddl::insert_target(table, cluster)),
+            Self::Catalog(table) => qualified(table),
             Self::Internal(name) => name.to_owned(),
         }
     }
@@ -57,13 +57,12 @@ impl BackupTable {
 
 /// A running insert of an exported table. Dropping it aborts the insert, but some rows may be stored.
 pub struct Import {
-    store: Store,
     upload: Upload,
 }
 
 impl Store {
     /// The rows that a table had when the statement began.
-    pub fn export(&self, table: BackupTable) -> impl Stream<Item = Result<Bytes, Error>> + use<'_> {
+    pub fn export(&self, table: BackupTable) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
         // Migrations keep the columns that a release no longer has, but a new store lacks them.
         let columns = match table {
             BackupTable::Catalog(table) => {
@@ -73,16 +72,15 @@ impl Store {
         };
         // With one thread, partitions arrive one after another, and ingestion keeps the other cores.
         let settings = [("max_threads", "1"), ("max_block_size", "8192"), ("max_execution_time", "0")];
-        self.shared.client.download(
-            &format!("SELECT {columns} FROM {} FORMAT Native", table.quoted(None)),
+        self.client().download(
+            &format!("SELECT {columns} FROM {} FORMAT Native", table.quoted()),
             &settings.map(|(name, value)| (name, value.to_owned())),
         )
     }
 
     /// Begins to insert what [`Self::export`] returned. Columns that were added since get their defaults.
     pub fn import(&self, table: BackupTable) -> Import {
-        let client = &self.shared.client;
-        let sql = format!("INSERT INTO {} FORMAT Native", table.quoted(client.cluster().as_deref()));
+        let sql = format!("INSERT INTO {} FORMAT Native", table.quoted());
         let settings = [
             ("async_insert", "0"),
             ("insert_deduplication_token", &self.query_id()),
@@ -91,7 +89,7 @@ impl Store {
             ("min_insert_block_size_bytes", "67108864"),
             ("wait_end_of_query", "1"),
         ];
-        Import { store: self.clone(), upload: client.upload(sql, &settings) }
+        Import { upload: self.client().upload(sql, &settings) }
     }
 
     /// The number of rows, which is 0 if the table has not been created.
@@ -101,7 +99,7 @@ impl Store {
         if self.rows(&sql).await?.is_empty() {
             return Ok(0);
         }
-        let sql = format!("SELECT count() FROM {}", table.quoted(None));
+        let sql = format!("SELECT count() FROM {}", table.quoted());
         let [rows] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
         number(&rows)
     }
@@ -115,16 +113,16 @@ impl Store {
              SELECT node, toUInt32(max(number) + least({SKIPPED_RANGES}, intDiv({RANGE_MAX} - max(number), \
              2))), 0 FROM {ID_RANGES} GROUP BY node"
         );
-        self.shared.client.execute(&sql, &[("async_insert", "0".to_owned())]).await
+        self.write(&sql).await
     }
 }
 
 impl Import {
     pub async fn send(&mut self, data: Vec<u8>) -> Result<(), Error> {
-        self.upload.send(&self.store.shared.client, data.into()).await
+        self.upload.send(data.into()).await
     }
 
     pub async fn finish(self) -> Result<(), Error> {
-        self.upload.finish(&self.store.shared.client).await
+        self.upload.finish().await
     }
 }

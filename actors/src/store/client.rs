@@ -1,10 +1,6 @@
 //! Requests, settings and error classification. No other file uses the `clickhouse` crate.
 
-use std::{
-    fmt,
-    sync::atomic::{AtomicUsize, Ordering},
-    time::Duration,
-};
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use clickhouse::{Client as Http, Compression, error::Error as HttpError, insert_formatted::InsertFormatted};
@@ -12,7 +8,7 @@ use futures::{Stream, TryStreamExt as _, stream};
 use hyper_util::{client::legacy::Client as Hyper, rt::TokioExecutor};
 use tokio::sync::watch;
 
-use super::{Credentials, Error, Insert, Servers, fence};
+use super::{Credentials, Error, INTERNAL_RESPONSE_BYTES_MAX, Insert, Servers, fence};
 
 /// Blocks are at most 100 MB, so a connection that accepts no data for this long is dead.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,7 +22,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A restore may have to wait for merges.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for internal queries, which are small.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// ClickHouse error codes that mean that the rows themselves are invalid. All other codes are treated as
 /// server problems: retrying forever is cheaper than losing rows to a misconfiguration.
@@ -55,11 +51,13 @@ const UNKNOWN: &[u32] = &[
     734, // QUERY_WAS_CANCELLED_BY_CLIENT
 ];
 
+/// The client of one server.
+#[derive(Clone)]
 pub(super) struct Client {
     http: Http,
     servers: watch::Receiver<Servers>,
-    /// Index of the URL in use; advances when that server does not respond.
-    current: AtomicUsize,
+    /// `None` for the first of `servers`, which changes when the embedded engine restarts.
+    url: Option<String>,
 }
 
 impl fmt::Debug for Client {
@@ -76,13 +74,21 @@ impl Client {
                 Hyper::builder(TokioExecutor::new()).pool_idle_timeout(IDLE_TIMEOUT).build(tls.connector());
             Http::with_http_client(hyper)
         };
-        Self { http: tls.map_or_else(Http::default, encrypted), servers, current: AtomicUsize::new(0) }
+        Self { http: tls.map_or_else(Http::default, encrypted), servers, url: None }
+    }
+
+    /// The client of another server with the same users.
+    pub(super) fn at(&self, url: &str) -> Self {
+        Self { url: Some(url.to_owned()), ..self.clone() }
+    }
+
+    pub(super) fn servers(&self) -> Servers {
+        self.servers.borrow().clone()
     }
 
     fn http(&self) -> Http {
         let servers = self.servers.borrow();
-        let index = self.current.load(Ordering::Relaxed) % servers.urls.len().max(1);
-        let url = servers.urls.get(index).map_or("", String::as_str);
+        let url = self.url.as_ref().or_else(|| servers.urls.first()).map_or("", String::as_str);
         self.http
             .clone()
             .with_url(url)
@@ -98,16 +104,11 @@ impl Client {
         servers.reader.clone().unwrap_or_else(writer)
     }
 
-    /// The ClickHouse cluster's name, if there is one.
-    pub(super) fn cluster(&self) -> Option<String> {
-        self.servers.borrow().cluster.clone()
-    }
-
     pub(super) async fn insert(&self, insert: &Insert) -> Result<(), Error> {
         let Insert { table: _, block, token, fence: _, query_id } = insert;
         let mut request = self
             .http()
-            .insert_formatted_with(fence::insert_sql(insert, self.cluster().as_deref()))
+            .insert_formatted_with(fence::insert_sql(insert))
             .with_setting("query_id", query_id)
             .with_setting("insert_deduplication_token", token)
             .with_setting("insert_deduplicate", "1")
@@ -127,47 +128,31 @@ impl Client {
             Ok(()) => request.end().await,
             Err(error) => Err(error),
         };
-        result.map_err(|error| self.classify(error))
+        result.map_err(classify)
     }
 
-    pub(super) async fn execute(&self, sql: &str, settings: &[(&'static str, String)]) -> Result<(), Error> {
-        self.execute_within(sql, settings, QUERY_TIMEOUT).await
-    }
-
+    /// Runs a statement and returns the response body.
     pub(super) async fn execute_within(
         &self,
         sql: &str,
         settings: &[(&'static str, String)],
         timeout: Duration,
-    ) -> Result<(), Error> {
-        self.body(sql, settings, super::INTERNAL_RESPONSE_BYTES_MAX, timeout).await.map(drop)
+    ) -> Result<Vec<u8>, Error> {
+        tokio::time::timeout(timeout, concat(fetch(&self.http(), sql, settings), INTERNAL_RESPONSE_BYTES_MAX))
+            .await
+            .unwrap_or_else(|_| Err(Error::Unknown(format!("timed out after {timeout:?}"))))
     }
 
     /// Runs a statement and returns its rows as strings.
-    pub(super) async fn rows(&self, sql: &str, bytes_max: usize) -> Result<Vec<Vec<String>>, Error> {
-        let body = self.body(sql, &[], bytes_max, QUERY_TIMEOUT).await?;
-        let text = String::from_utf8(body)
-            .map_err(|_| Error::Unknown("the ClickHouse response is not valid UTF-8".to_owned()))?;
-        Ok(text.lines().map(|line| line.split('\t').map(unescaped).collect()).collect())
-    }
-
-    async fn body(
-        &self,
-        sql: &str,
-        settings: &[(&'static str, String)],
-        bytes_max: usize,
-        timeout: Duration,
-    ) -> Result<Vec<u8>, Error> {
-        tokio::time::timeout(timeout, concat(self.fetch(&self.http(), sql, settings), bytes_max))
-            .await
-            .unwrap_or_else(|_| Err(Error::Unknown(format!("timed out after {timeout:?}"))))
+    pub(super) async fn rows(&self, sql: &str) -> Result<Vec<Vec<String>>, Error> {
+        parse_rows(self.execute_within(sql, &[], QUERY_TIMEOUT).await?)
     }
 
     pub(super) fn query(
         &self,
         sql: &str,
         settings: &[(&'static str, String)],
-    ) -> impl Stream<Item = Result<Bytes, Error>> + use<'_> {
+    ) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
         let mut all = vec![
             ("readonly", "2".to_owned()),
             // Do not leave the query running if the caller goes away.
@@ -175,7 +160,7 @@ impl Client {
         ];
         all.extend_from_slice(settings);
         let Credentials { user, password } = self.reader();
-        self.fetch(&self.http().with_user(user).with_password(password), sql, &all)
+        fetch(&self.http().with_user(user).with_password(password), sql, &all)
     }
 
     /// Like [`Self::query`], but as the user that writes, whose profile has no limits for queries.
@@ -183,8 +168,8 @@ impl Client {
         &self,
         sql: &str,
         settings: &[(&'static str, String)],
-    ) -> impl Stream<Item = Result<Bytes, Error>> + use<'_> {
-        self.fetch(&self.http(), sql, settings)
+    ) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
+        fetch(&self.http(), sql, settings)
     }
 
     pub(super) fn upload(&self, sql: String, settings: &[(&'static str, &str)]) -> Upload {
@@ -193,51 +178,49 @@ impl Client {
             settings.iter().fold(request, |request, (name, value)| request.with_setting(*name, *value));
         Upload(request.with_timeouts(Some(UPLOAD_TIMEOUT), Some(UPLOAD_TIMEOUT)))
     }
+}
 
-    fn fetch(
-        &self,
-        http: &Http,
-        sql: &str,
-        settings: &[(&'static str, String)],
-    ) -> impl Stream<Item = Result<Bytes, Error>> + use<'_> {
-        let query = settings
-            .iter()
-            .fold(http.query_raw(sql), |query, (name, value)| query.with_setting(*name, value));
-        let chunks = stream::try_unfold(query.fetch_bytes("TabSeparated"), |cursor| async {
-            let mut cursor = cursor?;
-            Ok(cursor.next().await?.map(|chunk| (chunk, Ok(cursor))))
-        });
-        chunks.map_err(|error| self.classify(error))
-    }
+fn fetch(
+    http: &Http,
+    sql: &str,
+    settings: &[(&'static str, String)],
+) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
+    let query =
+        settings.iter().fold(http.query_raw(sql), |query, (name, value)| query.with_setting(*name, value));
+    let chunks = stream::try_unfold(query.fetch_bytes("TabSeparated"), |cursor| async {
+        let mut cursor = cursor?;
+        Ok(cursor.next().await?.map(|chunk| (chunk, Ok(cursor))))
+    });
+    chunks.map_err(classify)
+}
 
-    fn classify(&self, error: HttpError) -> Error {
-        match error {
-            HttpError::BadResponse(message) => classify_response(message),
-            HttpError::Network(source) => {
-                self.current.fetch_add(1, Ordering::Relaxed);
-                Error::Unknown(with_sources(source.as_ref()))
-            }
-            HttpError::TimedOut => {
-                self.current.fetch_add(1, Ordering::Relaxed);
-                Error::Unknown("timed out".to_owned())
-            }
-            HttpError::InvalidParams(source) => Error::Setup(format!("invalid ClickHouse URL: {source}")),
-            HttpError::Unsupported(message) => Error::Setup(message),
-            other => Error::Unknown(other.to_string()),
-        }
+fn classify(error: HttpError) -> Error {
+    match error {
+        HttpError::BadResponse(message) => classify_response(message),
+        HttpError::Network(source) => Error::Unknown(with_sources(source.as_ref())),
+        HttpError::TimedOut => Error::Unknown("timed out".to_owned()),
+        HttpError::InvalidParams(source) => Error::Setup(format!("invalid ClickHouse URL: {source}")),
+        HttpError::Unsupported(message) => Error::Setup(message),
+        other => Error::Unknown(other.to_string()),
     }
+}
+
+pub(super) fn parse_rows(body: Vec<u8>) -> Result<Vec<Vec<String>>, Error> {
+    let text = String::from_utf8(body)
+        .map_err(|_| Error::Unknown("the ClickHouse response is not valid UTF-8".to_owned()))?;
+    Ok(text.lines().map(|line| line.split('\t').map(unescaped).collect()).collect())
 }
 
 /// An insert whose data is sent in parts.
 pub(super) struct Upload(InsertFormatted);
 
 impl Upload {
-    pub(super) async fn send(&mut self, client: &Client, data: Bytes) -> Result<(), Error> {
-        self.0.send(data).await.map_err(|error| client.classify(error))
+    pub(super) async fn send(&mut self, data: Bytes) -> Result<(), Error> {
+        self.0.send(data).await.map_err(classify)
     }
 
-    pub(super) async fn finish(self, client: &Client) -> Result<(), Error> {
-        self.0.end().await.map_err(|error| client.classify(error))
+    pub(super) async fn finish(self) -> Result<(), Error> {
+        self.0.end().await.map_err(classify)
     }
 }
 

@@ -9,7 +9,8 @@
 //! its rows, or it sees the claim and fails.
 //!
 //! This only requires that tokens differ. It involves no clock, and two nodes may put a batch into different
-//! blocks.
+//! blocks. An insert with a token also checks that its own claim exists: after a server has been emptied, its
+//! tokens begin again, and one from before would outrank them.
 
 use std::{
     collections::HashSet,
@@ -17,12 +18,9 @@ use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
-use metaflow_schema::{
-    Table,
-    ddl::{self, CLAIMS},
-};
+use metaflow_schema::{Table, ddl::CLAIMS};
 
-use super::{Error, Insert, LOOKUP_IDS_MAX, Store};
+use super::{Error, Insert, LOOKUP_IDS_MAX, Store, qualified, tuples};
 use crate::runtime::rows::BatchId;
 
 /// The fencing condition that ClickHouse checks before it accepts a block.
@@ -54,7 +52,7 @@ impl FencingToken {
 
 impl Store {
     /// Writes claims for these batches. Inserts that are already running do not see them; see
-    /// [`StoreAccess::claim`](crate::writer::StoreAccess::claim).
+    /// [`StoreAccess::claim`](super::StoreAccess::claim).
     pub async fn write_claims(
         &self,
         table: &Table,
@@ -63,8 +61,7 @@ impl Store {
         token: FencingToken,
     ) -> Result<(), Error> {
         for ids in ids.chunks(LOOKUP_IDS_MAX) {
-            let sql = claim_sql(table, partition, ids, token);
-            self.shared.client.execute(&sql, &[("async_insert", "0".to_owned())]).await?;
+            self.write(&claim_sql(table, partition, ids, token)).await?;
         }
         Ok(())
     }
@@ -74,9 +71,8 @@ impl Store {
         let running = format!(
             "SELECT query_id FROM system.processes WHERE query_kind = 'Insert' AND startsWith(query_id, \
              'metaflow-') \
-             AND startsWith(query, 'INSERT INTO {}.`{}`')",
-            table.database,
-            ddl::insert_target(table, self.shared.client.cluster().as_deref())
+             AND startsWith(query, 'INSERT INTO {}')",
+            qualified(table)
         );
         self.column(&running).await
     }
@@ -84,7 +80,7 @@ impl Store {
     /// Requests that any node's query be killed. It has ended once it is no longer listed as running.
     pub async fn kill_async(&self, query_id: &str) -> Result<(), Error> {
         let sql = format!("KILL QUERY WHERE query_id = '{query_id}' ASYNC");
-        self.shared.client.execute(&sql, &[]).await
+        self.execute(&sql, &[]).await
     }
 
     /// The highest token of any claim in this partition of the table.
@@ -100,16 +96,15 @@ impl Store {
 }
 
 /// The `INSERT` statement that precedes the data.
-pub(super) fn insert_sql(insert: &Insert, cluster: Option<&str>) -> String {
+pub(super) fn insert_sql(insert: &Insert) -> String {
     let Insert { table, fence, .. } = insert;
-    let name = format!("{}.`{}`", table.database, ddl::insert_target(table, cluster));
+    let name = qualified(table);
     let condition = match fence {
         FenceCondition::Unfenced => return format!("INSERT INTO {name} FORMAT Native"),
-        FenceCondition::NoLaterClaim { partition, token: FencingToken(token) } => format!(
-            "(agent_id, batch_seq) IN (SELECT agent_id, batch_seq FROM {CLAIMS} WHERE {} AND token > \
-             {token})",
-            partition_filter(table, *partition)
-        ),
+        FenceCondition::NoLaterClaim { partition, token } => {
+            let later = format!("SELECT agent_id, batch_seq {}", claims(table, *partition, ">", *token));
+            format!("(agent_id, batch_seq) IN ({later}){}", or_unclaimed(table, *partition, *token))
+        }
     };
     let (mut columns, mut structure) = (String::new(), String::new());
     for (index, column) in table.columns().iter().enumerate() {
@@ -123,6 +118,26 @@ pub(super) fn insert_sql(insert: &Insert, cluster: Option<&str>) -> String {
         "INSERT INTO {name} ({columns}) SELECT {columns} FROM input('{structure}') WHERE NOT \
          throwIf({condition}, 'fenced') FORMAT Native"
     )
+}
+
+/// The same check for a statement that copies these batches. Its subqueries are constants, which ClickHouse
+/// computes on the server that inserts.
+pub(super) fn copy_condition(table: &Table, partition: u32, ids: &[BatchId], token: FencingToken) -> String {
+    let later =
+        format!("{} AND (agent_id, batch_seq) IN ({})", claims(table, partition, ">", token), tuples(ids));
+    format!("NOT throwIf((SELECT count() {later}) > 0{}, 'fenced')", or_unclaimed(table, partition, token))
+}
+
+fn or_unclaimed(table: &Table, partition: u32, token: FencingToken) -> String {
+    if token == FencingToken::UNCLAIMED {
+        return String::new();
+    }
+    format!(" OR (SELECT count() {}) = 0", claims(table, partition, "=", token))
+}
+
+/// The `FROM` and `WHERE` clauses for the claims whose token compares with this one in some way.
+fn claims(table: &Table, partition: u32, comparison: &str, FencingToken(token): FencingToken) -> String {
+    format!("FROM {CLAIMS} WHERE {} AND token {comparison} {token}", partition_filter(table, partition))
 }
 
 fn claim_sql(table: &Table, partition: u32, ids: &[BatchId], FencingToken(token): FencingToken) -> String {

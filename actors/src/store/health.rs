@@ -5,10 +5,11 @@ use std::{
     time::Duration,
 };
 
-use metaflow_schema::tables::DICTIONARY;
+use futures::future::select_ok;
+use metaflow_schema::{ddl::SERVER_STATE, tables::DICTIONARY};
 use tokio::time::{Instant, timeout};
 
-use super::{Error, PING_TIMEOUT, Store, regions::identity_source};
+use super::{Error, PING_TIMEOUT, Store, topology::State};
 use crate::runtime::remote_clock::RemoteClock;
 
 /// What [`Store::ping`] has seen.
@@ -22,17 +23,18 @@ pub(super) struct Health {
 /// Changes when the store loses tag values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fingerprint {
-    /// Assigned when the tables are created.
+    /// Assigned when the tables of a shard's first server are created.
     pub id: String,
     /// A hash of the names of the tag tables' damaged parts; 0 without any, and `None` if it is unknown.
     pub damage: Option<u64>,
 }
 
 impl Store {
-    /// Whether ClickHouse responds. Updates [`Store::down_for`] and [`Store::clock`].
+    /// Whether a server of this node's shard responds. Updates [`Store::down_for`] and [`Store::clock`].
     pub async fn ping(&self) -> bool {
         let (started, health) = (Instant::now(), &self.shared.health);
-        let seconds = timeout(PING_TIMEOUT, self.seconds()).await.ok().and_then(Result::ok);
+        let pings = self.replicas().into_iter().map(|it| Box::pin(async move { it.seconds().await }));
+        let seconds = timeout(PING_TIMEOUT, select_ok(pings)).await.ok().and_then(Result::ok).map(|it| it.0);
         let mut down_since = health.down_since.lock().unwrap_or_else(PoisonError::into_inner);
         match seconds {
             Some(seconds) => {
@@ -58,8 +60,22 @@ impl Store {
     /// `None` if the tables do not exist.
     pub async fn fingerprint(&self) -> Result<Option<Fingerprint>, Error> {
         let first = |rows: Vec<Vec<String>>| rows.into_iter().flatten().next();
-        let id = self.rows(&format!("SELECT toString(uuid) {}", identity_source())).await?;
-        let Some(id) = first(id) else { return Ok(None) };
+        let topology = self.topology();
+        if topology.is_mirrored() {
+            // Its servers repair each other's damage.
+            let is_known = topology
+                .members_of(&topology.own)
+                .any(|(url, it)| it.is_reachable() && it.origin(url).is_some());
+            let unknown = || Error::Unknown("no server with the shard's data responds".to_owned());
+            return is_known
+                .then(|| Some(Fingerprint { id: topology.origin.clone(), damage: Some(0) }))
+                .ok_or_else(unknown);
+        }
+        let State { id, origin, .. } = match self.rows(&format!("SELECT * FROM {SERVER_STATE}")).await {
+            Err(error) if error.is_missing_table() => return Ok(None),
+            rows => State::parse("", rows?)?,
+        };
+        let id = origin.map_or(id, |origin| origin.id);
         let sql = format!(
             "SELECT groupBitXor(cityHash64(table, name)) FROM system.detached_parts \
              WHERE database = '{}' AND startsWith(name, 'broken')",

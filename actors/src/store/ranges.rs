@@ -1,10 +1,11 @@
-//! Stores ID range claims ([`ClaimStore`]) in a ClickHouse table, one row per claim.
+//! Stores ID range claims ([`ClaimStore`]) in a ClickHouse table, one row per claim. Claims are read
+//! from all servers that respond, so two claimants see each other if they reach any server in common.
 
 use std::{collections::HashSet, ops::Range};
 
 use metaflow_schema::ddl::ID_RANGES;
 
-use super::{Error, Store};
+use super::{Error, Store, gaps::Part};
 use crate::metadata::dictionary::{ClaimStore, NodeId};
 
 /// The claims for one node ID.
@@ -22,12 +23,15 @@ impl Store {
 
 impl IdRanges {
     async fn numbers<T: std::str::FromStr>(&self, sql: &str) -> Result<Vec<T>, Error> {
-        let cells = self.store.rows(sql).await?.into_iter().flatten();
+        let mut cells = Vec::new();
+        for replica in self.store.replicas() {
+            cells.extend(replica.rows(sql).await?.concat());
+        }
         let read = |cell: String| {
             cell.parse()
                 .map_err(|_| Error::Unknown(format!("unexpected value {cell:?} in the ID range table")))
         };
-        cells.map(read).collect()
+        cells.into_iter().map(read).collect()
     }
 }
 
@@ -37,13 +41,13 @@ impl ClaimStore for IdRanges {
     async fn highest(&self) -> Result<Option<u32>, Error> {
         let node = self.node.get();
         let sql = format!("SELECT number FROM {ID_RANGES} WHERE node = {node} ORDER BY number DESC LIMIT 1");
-        Ok(self.numbers(&sql).await?.first().copied())
+        Ok(self.numbers(&sql).await?.into_iter().max())
     }
 
     async fn record(&self, ranges: Range<u32>, holder: u64) -> Result<(), Error> {
         let rows: Vec<_> = ranges.map(|number| format!("({},{number},{holder})", self.node.get())).collect();
         let sql = format!("INSERT INTO {ID_RANGES} (node, number, holder) VALUES {}", rows.join(","));
-        self.store.shared.client.execute(&sql, &[("async_insert", "0".to_owned())]).await
+        self.store.write_everywhere(Part::IdRanges, &sql).await
     }
 
     async fn holders(&self, ranges: Range<u32>) -> Result<HashSet<u64>, Error> {

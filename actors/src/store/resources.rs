@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use metaflow_engine::regions::servers;
 use metaflow_query::distributed;
 use metaflow_schema::{
     ddl::{self, RESOURCES},
@@ -11,7 +10,9 @@ use metaflow_schema::{
 };
 
 use super::{
-    Error, Store, number, quoted,
+    Error, Store,
+    gaps::Part,
+    number, quoted,
     regions::{Shard, distributed_settings},
 };
 use crate::metadata::resources::{DiscoveryInfo, Key, Resource};
@@ -34,9 +35,8 @@ impl Store {
             return Ok(());
         }
         let rows: Vec<String> = resources.iter().map(|resource| row(resource, version)).collect();
-        let settings = [("async_insert", "0".to_owned())];
         let sql = format!("INSERT INTO {RESOURCES} ({COLUMNS}) VALUES {}", rows.join(","));
-        self.shared.client.execute(&sql, &settings).await
+        self.write_everywhere(Part::Resources, &sql).await
     }
 
     /// Records when resources ended, in Unix seconds.
@@ -45,7 +45,6 @@ impl Store {
         for ((kind, key), second) in ended {
             at.entry(*second).or_default().push(format!("({},{})", *kind as u8, quoted(key)));
         }
-        let settings = [("async_insert", "0".to_owned())];
         for (second, keys) in at {
             let kept = COLUMNS.trim_end_matches(", until, version");
             let sql = format!(
@@ -53,7 +52,7 @@ impl Store {
                  FROM {RESOURCES} FINAL WHERE (kind, key) IN ({})",
                 keys.join(",")
             );
-            self.shared.client.execute(&sql, &settings).await?;
+            self.write_everywhere(Part::Resources, &sql).await?;
         }
         Ok(())
     }
@@ -61,7 +60,6 @@ impl Store {
     /// Marks these providers as active by rewriting one row of each, and ends the resources of providers that
     /// have had no new row for a month. `version` is the current time in milliseconds.
     pub async fn mark_providers_active(&self, sources: &[String], version: u64) -> Result<(), Error> {
-        let settings = [("async_insert", "0".to_owned())];
         let kept = COLUMNS.trim_end_matches(", until, version");
         let there = format!("FROM {RESOURCES} FINAL WHERE until = 0");
         if !sources.is_empty() {
@@ -71,7 +69,7 @@ impl Store {
                  AND source IN ({}) ORDER BY since LIMIT 1 BY source",
                 sources.join(",")
             );
-            self.shared.client.execute(&sql, &settings).await?;
+            self.write_everywhere(Part::Resources, &sql).await?;
         }
         let sql = format!(
             "INSERT INTO {RESOURCES} ({COLUMNS}) SELECT {kept}, toDateTime({}), {version} {there} \
@@ -79,13 +77,18 @@ impl Store {
             version / 1_000,
             version.saturating_sub(INACTIVE_PROVIDER_TTL_MS)
         );
-        self.shared.client.execute(&sql, &settings).await
+        self.write_everywhere(Part::Resources, &sql).await
     }
 
     /// Copies the resources from version `since` on that another shard of this region has and this one lacks.
     /// Returns their lowest version, if there were any.
     pub async fn copy_resources(&self, from: &Shard, since: u64) -> Result<Option<u64>, Error> {
-        let (theirs, identity) = (distributed(RESOURCES, &servers([from])), "cityHash64(kind, key, version)");
+        let topology = self.topology();
+        let Some(url) = topology.choose(from).filter(|url| topology.is_reachable(url)) else {
+            return Err(Error::Unknown(format!("shard {from} is unreachable")));
+        };
+        let (theirs, identity) =
+            (distributed(RESOURCES, &topology.remote([url])), "cityHash64(kind, key, version)");
         let lacking = format!(
             "FROM {theirs} WHERE version >= {since} AND {identity} GLOBAL NOT IN \
              (SELECT {identity} FROM {RESOURCES} WHERE version >= {since})"
@@ -95,14 +98,15 @@ impl Store {
         let mut settings = distributed_settings();
         settings.push(("async_insert", "0".to_owned()));
         let sql = format!("INSERT INTO {RESOURCES} ({COLUMNS}) SELECT {COLUMNS} {lacking}");
-        self.shared.client.execute(&sql, &settings).await?;
+        let (sql, settings) = (&sql, &settings);
+        self.mirrored(Part::Resources.into(), |server| async move { server.execute(sql, settings).await })
+            .await?;
         number(&lowest).map(Some)
     }
 
     /// Records which names are shared by several resources, for those stored with this version or later.
     pub async fn update_shared_names(&self, version: u64) -> Result<(), Error> {
-        let settings = [("async_insert", "0".to_owned())];
-        self.shared.client.execute(&ddl::record_shared_names(version), &settings).await
+        self.write_everywhere(Part::Resources, &ddl::record_shared_names(version)).await
     }
 
     /// ClickHouse's current Unix time, in seconds.
@@ -162,7 +166,10 @@ impl Store {
     async fn delete(&self, table: &str, condition: &str) -> Result<(), Error> {
         let settings = [("mutations_sync", "1".to_owned())];
         let sql = format!("ALTER TABLE {table} DELETE WHERE {condition}");
-        self.shared.client.execute(&sql, &settings).await
+        for replica in self.replicas() {
+            replica.execute(&sql, &settings).await?;
+        }
+        Ok(())
     }
 }
 

@@ -10,7 +10,7 @@ use metaflow_schema::{
     retention::{DAYS_MAX, Retention, Signal},
 };
 
-use super::{Error, Store, migrate::ddl_timeout_settings, number, row};
+use super::{Error, Store, gaps::Part, number, qualified, row};
 
 /// A node's settings are forgotten when it has not recorded them for this long.
 pub const SETTING_DAYS: u32 = 7;
@@ -33,20 +33,33 @@ impl Store {
         let values =
             Signal::ALL.map(|it| format!("({node_id}, '{}', {}, {NOW_MS})", it.name(), own.days(it)));
         self.record_settings(&format!("VALUES {}", values.join(", "))).await?;
-        let (mut applied, mut retention) = (AppliedRetention::default(), own);
+        let mut applied = AppliedRetention::default();
+        for replica in self.replicas() {
+            applied = replica.set_ttls(Some(own)).await?;
+        }
+        Ok(applied)
+    }
+
+    /// Sets one server's TTLs to the longest settings that it has a record of.
+    pub(super) async fn apply_recorded_retention(&self) -> Result<(), Error> {
+        self.set_ttls(None).await.map(drop)
+    }
+
+    async fn set_ttls(&self, own: Option<Retention>) -> Result<AppliedRetention, Error> {
+        let (mut applied, mut retention) = (AppliedRetention::default(), own.unwrap_or_default());
         let sql = format!("SELECT signal, max(days), argMax(node, days) FROM {RETENTION} FINAL GROUP BY 1");
         for longest in self.rows(&sql).await? {
             let [name, days, node] = row(longest)?;
             let days = number::<u32>(&days)?.min(DAYS_MAX);
-            if let Some(signal) = Signal::ALL.into_iter().find(|it| it.name() == name && days > own.days(*it))
-            {
+            let is_longer = |signal: &Signal| days > own.map_or(0, |own| own.days(*signal));
+            if let Some(signal) = Signal::ALL.into_iter().find(|it| it.name() == name).filter(is_longer) {
                 retention = retention.with(signal, days);
                 applied.overridden.push((signal, days, number(&node)?));
             }
         }
         let definitions = self.definitions().await?;
         for table in TABLES {
-            let (Some(days), name) = (retention.table_days(table), self.local_name(table)) else { continue };
+            let (Some(days), name) = (retention.table_days(table), qualified(table)) else { continue };
             let Some((_, definition)) = definitions.iter().find(|(known, _)| *known == name) else {
                 continue;
             };
@@ -86,18 +99,12 @@ impl Store {
         Ok(u32::try_from(number::<i64>(&days)?).unwrap_or(0))
     }
 
-    /// The tables whose rows expire, each with its [`Self::local_name`].
+    /// The tables whose rows expire, each with its [`qualified`] name.
     pub(super) fn expiring_tables(&self) -> impl Iterator<Item = (String, &'static Table)> {
-        TABLES.into_iter().filter(|it| it.ttl_days.is_some()).map(|table| (self.local_name(table), table))
+        TABLES.into_iter().filter(|it| it.ttl_days.is_some()).map(|table| (qualified(table), table))
     }
 
-    /// The quoted name, with its database, of the table that holds this shard's rows.
-    pub(super) fn local_name(&self, table: &Table) -> String {
-        let cluster = self.shared.client.cluster();
-        format!("{}.`{}`", table.database, ddl::insert_target(table, cluster.as_deref()))
-    }
-
-    /// The [`Self::local_name`] and the engine definition of each table whose rows expire.
+    /// The [`qualified`] name and the engine definition of each table whose rows expire.
     pub(super) async fn definitions(&self) -> Result<Vec<(String, String)>, Error> {
         let names: Vec<_> = self.expiring_tables().map(|(name, _)| super::quoted(&name)).collect();
         let sql = format!(
@@ -109,23 +116,21 @@ impl Store {
 
     async fn record_settings(&self, rows: &str) -> Result<(), Error> {
         let sql = format!("INSERT INTO {RETENTION} (node, signal, days, version) {rows}");
-        self.shared.client.execute(&sql, &[("async_insert", "0".to_owned())]).await
+        self.write_everywhere(Part::Retention, &sql).await
     }
 
     async fn set_ttl(&self, name: &str, days: u32) -> Result<(), Error> {
-        let cluster = self.shared.client.cluster();
-        let mut settings = ddl_timeout_settings(cluster.as_deref());
         // Each part records when it expires. That must be recalculated, but without rewriting the part.
-        settings.push(("materialize_ttl_after_modify", "1".to_owned()));
+        let settings = [("materialize_ttl_after_modify", "1".to_owned())];
         for change in ["SETTING materialize_ttl_recalculate_only = 1".to_owned(), ddl::ttl(days)] {
-            let sql = format!("ALTER TABLE {name}{} MODIFY {change}", ddl::on_cluster(cluster.as_deref()));
-            self.shared.client.execute(&sql, &settings).await?;
+            let sql = format!("ALTER TABLE {name} MODIFY {change}");
+            self.execute(&sql, &settings).await?;
         }
         Ok(())
     }
 }
 
-/// [`Store::local_name`] as an expression on `system.parts` or `system.tables`.
+/// [`qualified`] as an expression on `system.parts` or `system.tables`.
 pub(super) const SYSTEM_NAME: &str = "concat(database, '.`', table, '`')";
 
 /// The days in an engine definition's TTL, if it has the form that nodes write.

@@ -1,8 +1,8 @@
 //! The rollup job: chooses the side that counts in each closed minute, and adds up its rows.
 //!
 //! Everything it writes is a function of the stored rows, and its only state is in the store, so any node of
-//! a region's first shard can run it at any time. It reads all shards, and writes to that one. Each run
-//! writes a new *generation* of some windows, and then publishes it in the manifest. Readers take a window's
+//! a region's first shard can run it at any time. It reads all shards, and writes to one server of that
+//! one, from which the others copy the result. Each run writes a new *generation* of some windows, and then publishes it in the manifest. Readers take a window's
 //! highest generation, which is the run that started last: a crash leaves nothing half visible, and a paused
 //! node cannot replace a newer result.
 //!
@@ -25,7 +25,7 @@ use metaflow_query::rollup::{Progress, table_name};
 use metaflow_schema::{Table, tables::rollup::PROGRESS};
 use tokio::time::Instant;
 
-use super::{Error, Store, client, number, regions::MissingShards, row};
+use super::{Error, Store, client, gaps::Part, number, qualified, regions::MissingShards, row};
 pub(super) use progress::CachedProgress;
 use schedule::Scope;
 
@@ -94,11 +94,11 @@ impl RollupJob {
 
     /// Computes the minutes before `until` that have new rows in this region, and the hours that they are in.
     pub async fn run(&mut self, until: u32) -> Result<RollupRound, Error> {
-        let (store, started) = (&self.store, Instant::now());
+        let (store, started) = (&self.store.complete_server()?, Instant::now());
         let (version, known) = store.next_generation().await?;
-        let (topology, missing) = (store.topology(), MissingShards::default());
-        topology.choose(topology.siblings(), &missing);
-        let lacks_sibling = || topology.siblings().any(|it| missing.names().contains(&it.to_string()));
+        let (region, missing) = (store.topology().region_shards(), MissingShards::default());
+        missing.extend(store.topology().route(&region, store.pinned.as_ref()).missing);
+        let lacks_sibling = || region.iter().any(|it| missing.names().contains(&it.to_string()));
         let is_sweep =
             started >= self.next_sweep || known.is_none_or(|it| it.stale != (0, 0) && !lacks_sibling());
         let reached = known.unwrap_or_default();
@@ -115,7 +115,7 @@ impl RollupJob {
         while Instant::now() < deadline
             && let Some(batch) = due.take_batch()
         {
-            round.minutes += minutes::compute(self, &batch, until, &missing).await?;
+            round.minutes += minutes::compute(store, self.second_rows_max, &batch, until, &missing).await?;
             schedule::settle(store, &due, &batch, &missing).await?;
         }
         let minutes_until = due.first_missing().unwrap_or(until);
@@ -132,17 +132,43 @@ impl RollupJob {
         }
         round.progress = Progress { minutes_until, hours_until, stale };
         round.has_backlog = !due.is_empty();
+        // A query that was planned by one server's progress may end up on another.
+        if is_sweep || round.minutes > 0 || known != Some(round.progress) {
+            self.store.share_rollups(store).await?;
+        }
         if known != Some(round.progress) {
-            store.record_progress(version, &round.progress).await?;
+            self.store.record_progress(version, &round.progress).await?;
         }
         if hours_until != reached.hours_until {
-            superseded::delete(store, hours_until).await?;
+            for replica in self.store.replicas() {
+                superseded::delete(&replica, hours_until).await?;
+            }
         }
         Ok(round)
     }
 }
 
 impl Store {
+    /// One server that has all rows of this node's shard, for statements that build on each other.
+    pub fn complete_server(&self) -> Result<Self, Error> {
+        let (topology, server) = (self.topology(), self.server());
+        let missing = MissingShards::default();
+        missing.extend(topology.route(std::slice::from_ref(&topology.own), server.as_ref()).missing);
+        missing.ensure_empty().map(|()| server.map_or_else(|| self.clone(), |url| self.at(&url)))
+    }
+
+    /// Has the other servers copy the generations that they lack from this one.
+    async fn share_rollups(&self, source: &Self) -> Result<(), Error> {
+        let topology = self.topology();
+        let Some(from) = source.pinned.as_ref().filter(|_| !topology.internal_replication) else {
+            return Ok(());
+        };
+        self.mirrored_from(from, Part::Rollups.into(), |server| async move {
+            server.copy_rollups(from, false).await
+        })
+        .await
+    }
+
     /// A generation above those of all earlier runs, even if the store's clock went back, and this region's
     /// progress.
     async fn next_generation(&self) -> Result<(u64, Option<Progress>), Error> {
@@ -176,21 +202,22 @@ impl Store {
         if self.is_distributed() {
             settings.extend(super::regions::distributed_settings());
         }
-        self.shared.client.execute_within(sql, &settings, STATEMENT_TIMEOUT).await
+        self.execute_within(sql, &settings, STATEMENT_TIMEOUT).await.map(drop)
     }
 
     /// Inserts tab-separated lines with all columns of a table.
-    async fn insert_lines(&self, table: &Table, lines: String) -> Result<(), Error> {
+    pub(super) async fn insert_lines(&self, table: &Table, lines: String) -> Result<(), Error> {
         if lines.is_empty() {
             return Ok(());
         }
         let columns: Vec<_> = table.columns().iter().map(|column| column.name.as_str()).collect();
-        let sql =
-            format!("INSERT INTO {} ({}) FORMAT TabSeparated", self.local_name(table), columns.join(", "));
-        let client = &self.shared.client;
-        let mut upload = client.upload(sql, &INSERT_SETTINGS);
-        upload.send(client, lines.into()).await?;
-        upload.finish(client).await
+        let sql = format!("INSERT INTO {} ({}) FORMAT TabSeparated", qualified(table), columns.join(", "));
+        self.request(|client| async move {
+            let mut upload = client.upload(sql, &INSERT_SETTINGS);
+            upload.send(lines.into()).await?;
+            upload.finish().await
+        })
+        .await
     }
 }
 

@@ -6,7 +6,7 @@
 
 use metaflow_schema::{Partition, Table, retention::Retention};
 
-use super::{Error, Store, number, retention::SYSTEM_NAME, row};
+use super::{Error, Store, number, qualified, retention::SYSTEM_NAME, row};
 
 /// The reserve is at most this fraction of a disk. The WAL stops at half of that.
 const RESERVE_DIVISOR: u64 = 8;
@@ -33,8 +33,17 @@ pub struct Shortage {
 }
 
 impl Store {
-    /// Finds out what it takes to have `keep_free` bytes free on every disk of the server that responds.
+    /// Finds out what it takes to have `keep_free` bytes free on every disk of one server of the shard. While
+    /// another one has room, a full server only falls behind, and nothing is dropped.
     pub async fn shortage(&self, keep_free: u64, retention: Retention) -> Result<Shortage, Error> {
+        let mut shortages = Vec::new();
+        for replica in self.replicas() {
+            shortages.push(replica.own_shortage(keep_free, retention).await?);
+        }
+        Ok(shortages.into_iter().min_by_key(|it| (it.missing_bytes, it.partitions.len())).unwrap_or_default())
+    }
+
+    async fn own_shortage(&self, keep_free: u64, retention: Retention) -> Result<Shortage, Error> {
         let disks = format!(
             "SELECT name, least({keep_free}, intDiv(total_space, {RESERVE_DIVISOR})) AS reserve, free_space, \
              toUnixTimestamp(now()) FROM system.disks WHERE free_space < reserve"
@@ -64,9 +73,12 @@ impl Store {
 
     /// Deletes a partition from this shard.
     pub async fn drop_partition(&self, partition: &StoredPartition) -> Result<(), Error> {
-        let name = self.local_name(partition.table);
+        let name = qualified(partition.table);
         let sql = format!("ALTER TABLE {name} DROP PARTITION ID '{}'", partition.start);
-        self.shared.client.execute(&sql, &[("max_partition_size_to_drop", "0".to_owned())]).await
+        for replica in self.replicas() {
+            replica.execute(&sql, &[("max_partition_size_to_drop", "0".to_owned())]).await?;
+        }
+        Ok(())
     }
 
     /// All partitions with their disks. One without rows has been dropped, but its files still exist.

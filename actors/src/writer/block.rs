@@ -1,6 +1,6 @@
 //! A single-partition block, and the batches that its rows came from. No I/O.
 
-use std::{collections::HashSet, ops::Range};
+use std::{collections::HashSet, ops::Range, sync::Arc};
 
 use metaflow_schema::rows::SchemaMismatch;
 
@@ -17,26 +17,23 @@ pub(super) struct Chunk {
 
 /// Rows that are inserted together.
 #[derive(Debug, Clone)]
-pub struct Block {
+pub(super) struct Block {
     pub(super) partition: u32,
-    pub(super) rows: Rows,
+    /// Shared by the inserts into several servers.
+    pub(super) rows: Arc<Rows>,
     pub(super) chunks: Vec<Chunk>,
 }
 
 impl Block {
-    pub fn rows(&self) -> &Rows {
-        &self.rows
-    }
-
     pub(super) fn new(partition: u32, id: BatchId, maybe_duplicate: bool, rows: Rows) -> Self {
         let chunks = vec![Chunk { id, rows: 0..count(&rows), maybe_duplicate }];
-        Self { partition, rows, chunks }
+        Self { partition, rows: Arc::new(rows), chunks }
     }
 
     /// Appends another block of the same table and partition.
     pub(super) fn append(&mut self, other: Self) -> Result<(), SchemaMismatch> {
         let shift = count(&self.rows);
-        self.rows.append(other.rows)?;
+        Arc::make_mut(&mut self.rows).append(Arc::unwrap_or_clone(other.rows))?;
         self.chunks.extend(
             other
                 .chunks
@@ -93,7 +90,7 @@ impl Block {
             let end = u32::try_from(rows.len()).unwrap_or(u32::MAX);
             picked.push(Chunk { rows: start..end, ..(*chunk).clone() });
         }
-        Some(Self { partition: self.partition, rows: self.rows.select(&rows), chunks: picked })
+        Some(Self { partition: self.partition, rows: Arc::new(self.rows.select(&rows)), chunks: picked })
     }
 }
 

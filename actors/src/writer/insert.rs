@@ -10,6 +10,8 @@
 //! duplicate. When nodes share ClickHouse, its whole block is first claimed, so that the other node can no
 //! longer store any of it unnoticed (`store/fence.rs`), and then looked up. A block that is fenced by another
 //! node's claim is treated in the same way.
+//!
+//! All of this happens for each server of the shard by itself (`store/mirror.rs`).
 
 #[cfg(test)]
 mod tests;
@@ -17,6 +19,7 @@ mod tests;
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures::{FutureExt as _, future::BoxFuture};
 use metaflow_schema::Table;
 
 use super::{
@@ -44,9 +47,18 @@ pub(super) struct Inserter<S> {
     pub(super) is_shared: bool,
 }
 
+/// What became of a block on one server.
+#[derive(Default)]
+struct Settled {
+    results: Vec<BatchResult>,
+    /// The rows and bytes of each insert.
+    inserts: Vec<(usize, usize)>,
+    rejected_rows: usize,
+}
+
 /// A block being inserted.
 struct PendingInsert {
-    block: Arc<Block>,
+    block: Block,
     token: String,
     /// An attempt with this token failed, so ClickHouse may deduplicate the next one and store nothing.
     token_used: bool,
@@ -58,8 +70,7 @@ struct PendingInsert {
 
 impl<S: StoreAccess> Inserter<S> {
     /// Stores a block and returns a result for each batch.
-    pub(super) async fn store(&self, block: Block) -> Vec<BatchResult> {
-        let mut settled = Vec::with_capacity(block.chunks.len());
+    pub(super) async fn store(&self, mut block: Block) -> Vec<BatchResult> {
         let mut backoff = Backoff::default();
         while let Err(error) = (self.before_insert)().await {
             self.metrics.failed(self.index, metrics_reason::DICTIONARY);
@@ -70,7 +81,34 @@ impl<S: StoreAccess> Inserter<S> {
             );
             backoff.wait(&self.store).await;
         }
-        let mut todo = vec![self.work(block, FencingToken::UNCLAIMED)];
+        let settled = loop {
+            match self.store_everywhere(&block).await {
+                Ok(settled) => break settled,
+                Err(error) => self.record_failure(&error, "no server has a block"),
+            }
+            block.mark_maybe_duplicate();
+            backoff.wait(&self.store).await;
+        };
+        for (rows, bytes) in settled.inserts {
+            self.metrics.stored(self.index, rows, bytes);
+        }
+        self.metrics.rejected(self.index, settled.rejected_rows);
+        settled.results
+    }
+
+    /// Boxed, because the compiler cannot otherwise prove that the caller's future is `Send`.
+    fn store_everywhere<'a>(&'a self, block: &'a Block) -> BoxFuture<'a, Result<Settled, Error>> {
+        self.store.on_every_server(&block.rows, |server| self.store_on(server, block.clone())).boxed()
+    }
+
+    async fn store_on(&self, server: Option<S>, block: Block) -> Settled {
+        let Some(store) = server else { return self.settle(block).await };
+        let (before_insert, metrics) = (Arc::clone(&self.before_insert), Arc::clone(&self.metrics));
+        Self { store, before_insert, metrics, ..*self }.settle(block).await
+    }
+
+    async fn settle(&self, block: Block) -> Settled {
+        let (mut todo, mut settled) = (vec![self.work(block, FencingToken::UNCLAIMED)], Settled::default());
         while let Some(work) = todo.pop() {
             self.finish(work, &mut todo, &mut settled).await;
         }
@@ -79,7 +117,7 @@ impl<S: StoreAccess> Inserter<S> {
 
     fn work(&self, block: Block, fencing_token: FencingToken) -> PendingInsert {
         PendingInsert {
-            block: Arc::new(block),
+            block,
             token: self.store.query_id(),
             token_used: false,
             fencing_token,
@@ -94,12 +132,7 @@ impl<S: StoreAccess> Inserter<S> {
     }
 
     /// Retries one block until it is settled or split in two.
-    async fn finish(
-        &self,
-        mut work: PendingInsert,
-        todo: &mut Vec<PendingInsert>,
-        settled: &mut Vec<BatchResult>,
-    ) {
+    async fn finish(&self, mut work: PendingInsert, todo: &mut Vec<PendingInsert>, settled: &mut Settled) {
         let mut backoff = Backoff::default();
         let mut fenced_backoff = Backoff::new(Duration::from_millis(100), FENCED_BACKOFF_MAX);
         if self.is_shared && !work.block.maybe_duplicate().is_empty() {
@@ -127,8 +160,8 @@ impl<S: StoreAccess> Inserter<S> {
                     continue;
                 }
                 Ok(bytes) => {
-                    self.metrics.stored(self.index, work.block.rows.len(), bytes);
-                    settled.extend(work.block.chunks.iter().map(|chunk| (chunk.id, Ok(()))));
+                    settled.inserts.push((work.block.rows.len(), bytes));
+                    settled.results.extend(work.block.chunks.iter().map(|chunk| (chunk.id, Ok(()))));
                     return;
                 }
                 Err(Error::Refused { message, .. }) => {
@@ -172,14 +205,14 @@ impl<S: StoreAccess> Inserter<S> {
             }
             backoff.wait(&self.store).await;
         };
-        Arc::make_mut(&mut work.block).mark_maybe_duplicate();
+        work.block.mark_maybe_duplicate();
     }
 
     /// Removes the batches that are already stored. Returns `None` if all of them are.
     async fn look_up(
         &self,
         mut work: PendingInsert,
-        settled: &mut Vec<BatchResult>,
+        settled: &mut Settled,
     ) -> Result<Option<PendingInsert>, (PendingInsert, Error)> {
         let ids: Vec<BatchId> = if let Some(query_id) = &work.unresolved_query {
             // Kill it first, or it could store the block after the lookup.
@@ -204,15 +237,15 @@ impl<S: StoreAccess> Inserter<S> {
             // The rows have changed, so use a new token.
             self.renew_token(&mut work);
         }
-        settled.extend(
+        settled.results.extend(
             work.block
                 .chunks
                 .iter()
                 .filter(|chunk| stored.contains(&chunk.id))
                 .map(|chunk| (chunk.id, Ok(()))),
         );
-        let left = Arc::unwrap_or_clone(work.block).without(&stored);
-        Ok(left.map(|block| PendingInsert { block: Arc::new(block), ..work }))
+        let left = work.block.without(&stored);
+        Ok(left.map(|block| PendingInsert { block, ..work }))
     }
 
     /// Makes one insert attempt and returns the body size.
@@ -225,7 +258,7 @@ impl<S: StoreAccess> Inserter<S> {
         };
         let block = Bytes::new();
         let insert = Insert { table: self.table, block, token, fence, query_id: query_id.to_owned() };
-        self.store.insert(Arc::clone(&work.block), insert).await
+        self.store.insert(Arc::clone(&work.block.rows), insert).await
     }
 
     fn split(
@@ -233,14 +266,15 @@ impl<S: StoreAccess> Inserter<S> {
         work: PendingInsert,
         message: &str,
         todo: &mut Vec<PendingInsert>,
-        settled: &mut Vec<BatchResult>,
+        settled: &mut Settled,
     ) {
         if let Some((first, second)) = work.block.halves() {
             todo.push(self.work(second, work.fencing_token));
             todo.push(self.work(first, work.fencing_token));
             return;
         }
-        settled.extend(work.block.chunks.iter().map(|chunk| self.give_up(chunk, message)));
+        settled.rejected_rows += work.block.rows.len();
+        settled.results.extend(work.block.chunks.iter().map(|chunk| self.give_up(chunk, message)));
     }
 
     fn give_up(&self, chunk: &Chunk, message: &str) -> BatchResult {
@@ -253,7 +287,6 @@ impl<S: StoreAccess> Inserter<S> {
             error = message,
             "rows lost: ClickHouse rejected them"
         );
-        self.metrics.rejected(self.index, rows);
         (chunk.id, Err(message.chars().take(500).collect()))
     }
 

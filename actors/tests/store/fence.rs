@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::Outcome;
+use metaflow_actors::store::StoreAccess as _;
 use metaflow_actors::store::{Error, FenceCondition, FencingToken, Insert, Store};
-use metaflow_actors::writer::{Config, StoreAccess, Writer, noop_before_insert};
+use metaflow_actors::writer::{Config, Writer, noop_before_insert};
 use metaflow_schema::tables::NETWORK_MAP_1S;
 
 use crate::kit::{self, NEW_YEAR};

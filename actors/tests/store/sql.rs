@@ -2,7 +2,7 @@
 
 use metaflow_actors::store::Store;
 use metaflow_engine::regions;
-use metaflow_engine::supervisor::{Config, Engine, Shards};
+use metaflow_engine::supervisor::{Config, Engine, Peering};
 use metaflow_query::{
     Compiled, DISTRIBUTED_SETTINGS, Error, Request, Statement, StoreState, Value, compile, compile_with,
     distributed, rollup::Progress,
@@ -81,10 +81,10 @@ async fn queries_return_the_expected_rows() {
 #[tokio::test]
 async fn distributed_queries_return_the_same_rows() {
     let dir = tempfile::tempdir().unwrap();
-    let [own, other] = ["eu", "us"].map(|name| name.parse().unwrap());
-    let servers = regions::servers([&own, &other]);
-    let shards = Shards { own, ports: [(other, 1)].into() };
-    let engine = Engine::start(Config { shards: Some(shards), ..kit::config(dir.path()) }).await.unwrap();
+    let [own, other] = ["http://eu", "http://us"];
+    let servers = regions::servers([own, other].map(regions::host));
+    let peering = Some(Peering { url: own.to_owned(), tunnel_port: 1 });
+    let engine = Engine::start(Config { peering, ..kit::config(dir.path()) }).await.unwrap();
     let store = Store::embedded(&engine, 1);
     store.migrate().await.unwrap();
     let settings = DISTRIBUTED_SETTINGS.into_iter().filter(|(name, _)| *name != "skip_unavailable_shards");

@@ -51,7 +51,7 @@ impl Hosts {
             host.start_nginx_at("", &[PORT, WARM_UP_PORT])?;
             // The other region's nodes come first, and have to redirect the agent.
             let mut order: Vec<usize> = (0..nodes.len()).collect();
-            order.sort_by_key(|node| plan.region_of(*node) == region);
+            order.sort_by_key(|node| plan.home_of(*node) == region);
             hosts.hosts.push(TrafficHost {
                 host,
                 dir: dir.join(&name),

@@ -173,7 +173,7 @@ async fn replenish_id_ranges(client: Client, dictionary: Dictionary) {
 }
 
 async fn pause(client: &Client) {
-    use metaflow_actors::writer::StoreAccess as _;
+    use metaflow_actors::store::StoreAccess as _;
     client.sleep_until(client.instant() + std::time::Duration::from_millis(500)).await;
 }
 

@@ -18,8 +18,8 @@ use std::{
 
 use metaflow_actors::metadata::dictionary::{ClaimStore, Name, NodeId};
 use metaflow_actors::runtime::rows::{BatchId, Rows};
+use metaflow_actors::store::StoreAccess;
 use metaflow_actors::store::{Error, FenceCondition, FencingToken, Insert};
-use metaflow_actors::writer::{Block, StoreAccess};
 use metaflow_schema::{Table, enums::Kind};
 use metaflow_testkit::Random;
 
@@ -200,9 +200,9 @@ impl StoreAccess for Client {
         }
     }
 
-    async fn insert(&self, block: Arc<Block>, insert: Insert) -> Result<usize, Error> {
+    async fn insert(&self, rows: Arc<Rows>, insert: Insert) -> Result<usize, Error> {
         let Insert { token, fence, query_id, .. } = insert;
-        let stored = Stored::of(block.rows());
+        let stored = Stored::of(&rows);
         self.execute(Request::Rows { stored, token, guard: fence }, query_id).await.map(|_| 1)
     }
 

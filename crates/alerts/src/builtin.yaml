@@ -76,6 +76,13 @@ groups:
         annotations:
           summary: "The store of {{ $labels.node }} has not responded for {{ $value | humanizeDuration }}"
 
+      - alert: StoreDegraded
+        check: store_degraded
+        for: 30s
+        labels: { severity: warning }
+        annotations:
+          summary: "Store server {{ $labels.server }} is down or lacks rows: see metaflow ctl store list"
+
       - alert: StoreReplaced
         check: store_replaced
         labels: { severity: critical }

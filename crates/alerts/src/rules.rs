@@ -56,17 +56,19 @@ pub enum Check {
     CertificateExpiring,
     RuleFailing,
     StoreDown,
+    StoreDegraded,
     StoreReplaced,
 }
 
 impl Check {
-    const NAMES: [(&str, Self); 7] = [
+    const NAMES: [(&str, Self); 8] = [
         ("agent_silent", Self::AgentSilent),
         ("ingestion_lag", Self::IngestionLag),
         ("disk_almost_full", Self::DiskAlmostFull),
         ("certificate_expiring", Self::CertificateExpiring),
         ("rule_failing", Self::RuleFailing),
         ("store_down", Self::StoreDown),
+        ("store_degraded", Self::StoreDegraded),
         ("store_replaced", Self::StoreReplaced),
     ];
 

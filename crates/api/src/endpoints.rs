@@ -30,6 +30,7 @@ use crate::query::{
     TopResponse, TraceRequest, TraceTree,
 };
 use crate::session::{Login, LoginLink, RevokeSessions, SessionStatus};
+use crate::stores::{AddStore, DrainStore, ReplaceStore, StoreChanged, StoreServer};
 use crate::tags::{self, Overrides};
 use crate::{Archive, Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
 
@@ -141,6 +142,14 @@ endpoints! {
     BALANCE: Get "/v1/balance", BalanceParams => Balance;
     /// Each node's write-ahead log.
     WAL: Get "/v1/wal", NodeFilter => PerNode<WalStatus>;
+    /// The store's servers, as seen by this node. Empty for an embedded store.
+    STORES: Get "/v1/stores", NoParams => Vec<StoreServer>;
+    /// Adds a server to a shard. This and the next two respond with 409 if the change is refused.
+    ADD_STORE: Post "/v1/stores", Body<AddStore> => StoreChanged;
+    /// Removes a server, or stops writing new rows to a shard.
+    DRAIN_STORE: Post "/v1/stores/drain", Body<DrainStore> => StoreChanged;
+    /// Adds a server to another one's shard, and drains that one.
+    REPLACE_STORE: Post "/v1/stores/replace", Body<ReplaceStore> => StoreChanged;
     /// The data that the cluster has lost, oldest first.
     LOSSES: Get "/v1/losses", NoParams => Vec<Loss>;
     /// Accepts a loss, so that it is no longer reported as a problem.

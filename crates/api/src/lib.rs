@@ -23,6 +23,7 @@ pub mod patterns;
 pub mod placement;
 pub mod query;
 pub mod session;
+pub mod stores;
 pub mod tags;
 
 use std::{marker::PhantomData, time::Duration};

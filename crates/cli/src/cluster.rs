@@ -10,4 +10,5 @@ pub(crate) mod loss;
 pub(crate) mod member;
 pub(crate) mod shard;
 pub(crate) mod status;
+pub(crate) mod store;
 pub(crate) mod wal;

@@ -21,7 +21,7 @@ use metaflow_api::admin::Scope;
 
 use client::QueryResult;
 pub use client::{Client, ConnectionOptions};
-use cluster::{balance, debug, dict, doctor, events, ingest, loss, member, shard, status, wal};
+use cluster::{balance, debug, dict, doctor, events, ingest, loss, member, shard, status, store, wal};
 use explore::{diagnose, logs, observe, profile, query, requests, top, trace};
 use manage::{agent, alert, audit, cert, queries, session, tag, token};
 pub use output::table::aligned;
@@ -136,6 +136,11 @@ pub enum CtlCommand {
         #[command(subcommand)]
         action: wal::WalCommand,
     },
+    /// List, add, drain and replace the store's servers.
+    Store {
+        #[command(subcommand)]
+        action: store::StoreCommand,
+    },
     /// List and acknowledge lost data.
     Loss {
         #[command(subcommand)]
@@ -195,6 +200,7 @@ pub async fn run(
         CtlCommand::Tag { action } => tag::run(&client()?, action).await,
         CtlCommand::Dict { action } => dict::run(&client()?, action).await,
         CtlCommand::Wal { action } => wal::run(&client()?, action).await,
+        CtlCommand::Store { action } => store::run(&client()?, action).await,
         CtlCommand::Loss { action } => loss::run(&client()?, action).await,
         CtlCommand::Ingest { action } => ingest::run(&client()?, action).await,
         CtlCommand::Events(arguments) => events::run(&client()?, arguments).await,

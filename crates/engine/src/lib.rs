@@ -14,14 +14,14 @@ pub struct Error(String);
 /// ClickHouse connection settings.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Servers {
-    /// HTTP URLs of the same database, tried in turn when one is unreachable.
+    /// HTTP URLs of servers of one shard.
     pub urls: Vec<String>,
     pub user: String,
     pub password: String,
     /// The read-only user for users' queries. Without one, `user` runs those queries in read-only mode.
     pub reader: Option<Credentials>,
-    /// The ClickHouse cluster that the servers belong to. If `None`, each server has all data.
-    pub cluster: Option<String>,
+    /// Whether ClickHouse copies rows between the servers of a shard. Otherwise, nodes write to each.
+    pub internal_replication: bool,
     /// Use LZ4 for inserts and responses. Worthwhile over a network, but not on loopback.
     pub compress: bool,
 }

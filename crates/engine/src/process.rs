@@ -20,8 +20,6 @@ use std::{
 
 use anyhow::Context;
 
-use crate::regions::{self, Shard};
-
 /// Exit code if another engine is using the directory. That engine may be about to exit, so the supervisor
 /// retries.
 pub const DIRECTORY_IN_USE: u8 = 75;
@@ -41,19 +39,20 @@ pub struct Arguments {
     pub data: PathBuf,
     #[arg(long)]
     pub http_port: u16,
-    /// Port for queries from other shards.
-    #[arg(long, requires = "shard")]
+    /// Port for queries from other servers.
+    #[arg(long, requires = "url")]
     pub native_port: Option<u16>,
-    #[arg(long)]
-    pub shard: Option<Shard>,
-    /// Another shard, and the loopback port that leads to it.
-    #[arg(long = "tunnel-port", value_name = "SHARD=PORT", value_parser = parse_tunnel)]
-    pub tunnels: Vec<(Shard, u16)>,
+    /// The URL that identifies this server.
+    #[arg(long, requires = "tunnel_port")]
+    pub url: Option<String>,
+    /// The loopback port that leads to other servers.
+    #[arg(long, requires = "url")]
+    pub tunnel_port: Option<u16>,
 }
 
 /// Runs the engine until standard input closes. Returns the exit code.
 pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
-    let Arguments { library, data, http_port, native_port, shard, tunnels } = arguments;
+    let Arguments { library, data, http_port, native_port, url, tunnel_port } = arguments;
     let lock_path = data.join("engine.lock");
     let lock = File::create(&lock_path).with_context(|| format!("failed to open {}", lock_path.display()))?;
     match lock.try_lock() {
@@ -72,7 +71,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
     let start = data.join("start.sql");
     // HTTP comes last, because it signals that the engine is ready.
     let native = if native_port.is_some() { "SYSTEM START LISTEN TCP; " } else { "" };
-    std::fs::write(&start, format!("{}{native}SYSTEM START LISTEN HTTP", keep_connections(&tunnels)))
+    std::fs::write(&start, format!("{native}SYSTEM START LISTEN HTTP"))
         .and_then(|()| std::fs::create_dir_all(data.join("log")))
         .with_context(|| format!("failed to write to {}", data.display()))?;
     let mut engine_arguments = vec![
@@ -93,34 +92,15 @@ pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
     front::start(&data, http_port, native_port)
         .with_context(|| format!("failed to listen on port {http_port}"))?;
     let ports: Vec<u16> = native_port.into_iter().chain([http_port]).collect();
-    if let Some(shard) = &shard {
-        network::restrict(shard, &tunnels, &ports)?;
+    if let Some((url, tunnel_port)) = url.zip(tunnel_port) {
+        network::restrict(&url, tunnel_port, &ports);
     }
     if sandbox::is_supported() {
-        let tunnel_ports: Vec<u16> = tunnels.iter().map(|(_, port)| *port).collect();
-        sandbox::enter(&data, &ports, &tunnel_ports).context("failed to sandbox the engine")?;
+        sandbox::enter(&data, &ports, tunnel_port.as_slice()).context("failed to sandbox the engine")?;
     }
     library::serve(library, &engine_arguments)?;
     drop(lock);
     Ok(0)
-}
-
-fn parse_tunnel(text: &str) -> Result<(Shard, u16), &'static str> {
-    let (shard, port) = text.split_once('=').ok_or("expected SHARD=PORT")?;
-    Ok((shard.parse()?, port.parse().map_err(|_| "invalid port")?))
-}
-
-/// ClickHouse pools the connections to a server only while a table refers to it. Without this one, every
-/// statement would begin with TLS handshakes.
-fn keep_connections(tunnels: &[(Shard, u16)]) -> String {
-    if tunnels.is_empty() {
-        return String::new();
-    }
-    format!(
-        "CREATE TEMPORARY TABLE connections (dummy UInt8) \
-         ENGINE = Remote({}, database = 'system', table = 'one'); ",
-        regions::servers(tunnels.iter().map(|(shard, _)| shard))
-    )
 }
 
 fn exit_with_node() {

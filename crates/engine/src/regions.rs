@@ -1,16 +1,23 @@
-//! Shards, and the names under which the engine's configuration describes them to its clients.
+//! Shards, and the names by which one store server's engine refers to the others.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, net::Ipv4Addr, str::FromStr};
 
-/// The ClickHouse macros with a store's own shard, and with the other shards separated by spaces.
-pub const SHARD_MACRO: &str = "metaflow_shard";
-pub const PEERS_MACRO: &str = "metaflow_peers";
-/// The named collection with the credentials for other shards, which keeps them out of statements.
+use ring::digest::{SHA256, digest};
+
+/// The ClickHouse macro with the URL that identifies a server, however a node reaches it.
+pub const URL_MACRO: &str = "metaflow_url";
+/// The macro that is defined where statements must name other servers by [`host`].
+pub const RELAY_MACRO: &str = "metaflow_relay";
+/// The named collection with the credentials for other servers, which keeps them out of statements.
 pub(crate) const COLLECTION: &str = "shards";
+
+/// Loopback addresses that ClickHouse does not take for its own: 127.128.0.0/9.
+const PLACEHOLDERS: u32 = 0x7f80_0000;
+const PLACEHOLDER_MASK: u32 = 0x007f_ffff;
 
 /// A part of a region's store. The first one is named like the region, and the others `eu/1`, `eu/2` and so
 /// on. Adding a shard therefore changes neither the name of another, nor which one is the first.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct Shard {
     pub region: String,
     pub number: u32,
@@ -20,11 +27,6 @@ impl Shard {
     /// The first shard has its region's rollups.
     pub fn is_first(&self) -> bool {
         self.number == 0
-    }
-
-    /// The host name by which every engine reaches it (`process::network`).
-    pub(crate) fn host(&self) -> String {
-        format!("{}.{}.shard", self.region, self.number)
     }
 }
 
@@ -38,20 +40,37 @@ impl FromStr for Shard {
     type Err = &'static str;
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let (region, number) = name.split_once('/').unwrap_or((name, "0"));
-        let is_word = |word: &str| {
-            !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-        };
-        if !region.split('-').all(is_word) {
-            return Err("a region's name consists of letters, digits and _, joined by single -");
-        }
+        let (region, number) = name.rsplit_once('/').unwrap_or((name, "0"));
         let number = number.parse().map_err(|_| "expected the shard's number after the /, as in eu/1")?;
         Ok(Self { region: region.to_owned(), number })
     }
 }
 
-/// The leading arguments with which the table function `remote` reads these shards.
-pub fn servers<'a>(shards: impl IntoIterator<Item = &'a Shard>) -> String {
-    let hosts: Vec<_> = shards.into_iter().map(Shard::host).collect();
-    format!("{COLLECTION}, addresses_expr = '{}'", hosts.join(","))
+/// The address at which every engine reaches the server with this URL, through its own relay.
+pub fn placeholder(url: &str) -> Ipv4Addr {
+    let hash = digest(&SHA256, url.as_bytes());
+    let bits = hash.as_ref().first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes));
+    // The last address is the broadcast address.
+    Ipv4Addr::from_bits(PLACEHOLDERS | (bits % PLACEHOLDER_MASK))
+}
+
+pub(crate) fn is_placeholder(address: Ipv4Addr) -> bool {
+    address.to_bits() & !PLACEHOLDER_MASK == PLACEHOLDERS
+}
+
+/// The host name of a [`placeholder`]. Engines send each other parts of statements, so it is the same in all
+/// of them, but the server's own engine resolves it to itself (`process::network`).
+pub fn host(url: &str) -> String {
+    format!("s{:08x}.store", placeholder(url).to_bits())
+}
+
+/// The placeholder that a [`host`] stands for.
+pub(crate) fn resolve(host: &str) -> Option<Ipv4Addr> {
+    let bits = u32::from_str_radix(host.strip_prefix('s')?.strip_suffix(".store")?, 16).ok()?;
+    Some(Ipv4Addr::from_bits(bits)).filter(|address| is_placeholder(*address))
+}
+
+/// The leading arguments with which the table function `remote` reads these hosts.
+pub fn servers(hosts: impl IntoIterator<Item = String>) -> String {
+    format!("{COLLECTION}, addresses_expr = '{}'", Vec::from_iter(hosts).join(","))
 }

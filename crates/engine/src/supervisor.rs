@@ -10,7 +10,6 @@ mod port;
 mod start;
 
 use std::{
-    collections::BTreeMap,
     fs::Permissions,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
@@ -25,7 +24,6 @@ use tokio::{
     time::Instant,
 };
 
-use crate::regions::Shard;
 use crate::{Error, Servers};
 pub use config::{Limits, QUERY_USER, USER};
 use port::Ports;
@@ -57,17 +55,18 @@ pub struct Config {
     pub password_file: Option<PathBuf>,
     /// The same for [`QUERY_USER`].
     pub query_password_file: Option<PathBuf>,
-    pub shards: Option<Shards>,
+    pub peering: Option<Peering>,
     /// Timeout from process start to the first response, including waiting for a previous engine to exit.
     pub startup_timeout: Duration,
 }
 
-/// Makes the engine one of several shards.
+/// Lets the engine query other store servers, and be queried by them.
 #[derive(Debug, Clone)]
-pub struct Shards {
-    pub own: Shard,
-    /// The other shards of all regions, each with the loopback port that leads to it.
-    pub ports: BTreeMap<Shard, u16>,
+pub struct Peering {
+    /// The URL that identifies this server.
+    pub url: String,
+    /// The loopback port that leads to the others; see [`placeholder`](crate::regions::placeholder).
+    pub tunnel_port: u16,
 }
 
 impl Config {
@@ -79,7 +78,7 @@ impl Config {
             limits: Limits::default(),
             password_file: None,
             query_password_file: None,
-            shards: None,
+            peering: None,
             startup_timeout: Duration::from_secs(60),
         }
     }

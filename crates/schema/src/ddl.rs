@@ -1,13 +1,12 @@
 //! DDL for the ClickHouse databases, tables and dictionary.
 //!
-//! A single server gets plain tables. In a ClickHouse cluster, each table `x` becomes two: `x_local` holds
-//! one shard's rows and is replicated within the shard, and `x` reads all shards. Tag values, claims and ID
-//! ranges are replicated to every server, so that joins and checks stay local.
+//! Every server has the same tables under the same names. Where ClickHouse replicates them itself, they differ
+//! only in their engines.
 
 use crate::{
     column::Column,
     names, service,
-    tables::{DICTIONARY, Engine, Index, Partition, Projection, Replication, SERIES, TABLES, Table},
+    tables::{DICTIONARY, Engine, Index, L7_FLOW_LOG, Partition, Projection, SERIES, TABLES, Table},
 };
 
 /// How many `insert_deduplication_token` values a table remembers. At 50 inserts per second, a retried insert
@@ -130,84 +129,124 @@ const RETENTION_COLUMNS: &str =
     "\n(\n    `node` UInt16,\n    `signal` String,\n    `days` UInt32,\n    `version` UInt64\n)\n";
 const RETENTION_ORDER: &str = "\nORDER BY (node, signal)\nCOMMENT 'Retention settings of each node'";
 
-/// All DDL statements in execution order, for a single server or the named ClickHouse cluster.
-pub fn statements(cluster: Option<&str>) -> Vec<String> {
-    let on = on_cluster(cluster);
+/// What nodes have recorded on one server about the store: its members, the origin of its data, and repairs.
+/// `value` is JSON, and the highest version of a key counts.
+pub const SERVER_RECORDS: &str = "flow_tag.server_records";
+const SERVER_RECORDS_DEFINITION: &str = "
+(
+    `kind` LowCardinality(String),
+    `key` String,
+    `value` String,
+    `version` UInt64
+)
+ENGINE = ReplacingMergeTree(version)
+ORDER BY (kind, key)";
+
+/// The rows that `server` may lack and `source` has: those of `part` from `start` to before `end`, in Unix
+/// seconds. A gap is open while the highest version that its `writer` has used for it is even.
+pub const GAPS: &str = "flow_tag.gaps";
+/// The columns that identify a gap.
+pub const GAP_KEY: &str = "server, source, source_id, part, start, end, writer";
+const GAPS_COLUMNS: &str = "
+(
+    `server` LowCardinality(String),
+    `source` LowCardinality(String),
+    `source_id` LowCardinality(String),
+    `part` LowCardinality(String),
+    `start` UInt32,
+    `end` UInt32,
+    `writer` UInt64,
+    `version` UInt64,
+    `time` DateTime('UTC') DEFAULT now()
+)
+ENGINE = ReplacingMergeTree(version)";
+
+/// The view that nodes probe a server with: [`SERVER_RECORDS`], and rows of the same form for what is computed.
+pub const SERVER_STATE: &str = "flow_tag.server_state";
+
+fn server_state(is_replicated: bool) -> String {
+    let Table { database, name, .. } = L7_FLOW_LOG;
+    // A replica that has lost Keeper cannot know how far it is behind.
+    let replication = format!(
+        "\nUNION ALL SELECT 'delay', '', toString(max(is_readonly)), toUInt64(max(absolute_delay)) \
+         FROM system.replicas WHERE database IN ('{}')",
+        databases().join("', '")
+    );
+    format!(
+        "SELECT toString(kind) AS kind, key, value, version FROM {SERVER_RECORDS} FINAL\n\
+         UNION ALL SELECT 'id', toString(uuid), toString(uptime()), toUInt64(now()) FROM system.tables \
+         WHERE database = '{database}' AND name = '{name}'\n\
+         UNION ALL SELECT 'ranges', '', '', count() FROM {ID_RANGES}\n\
+         UNION ALL SELECT 'gaps', concat(server, ' ', source, ' ', source_id), toString(count()), \
+         toUInt64(min(time)) FROM {GAPS} FINAL WHERE {GAPS}.version % 2 = 0 GROUP BY server, source, source_id{}",
+        if is_replicated { &replication } else { "" }
+    )
+}
+
+/// MetaFlow's databases.
+pub fn databases() -> Vec<&'static str> {
     let mut databases: Vec<_> = TABLES.iter().map(|table| table.database).collect();
     databases.sort_unstable();
     databases.dedup();
+    databases
+}
+
+/// All DDL statements for one server, in execution order. With `replicated`, the name of the server's shard,
+/// ClickHouse replicates the tables within that shard.
+pub fn statements(replicated: Option<&str>) -> Vec<String> {
     let mut statements: Vec<_> =
-        databases.iter().map(|database| format!("CREATE DATABASE IF NOT EXISTS {database}{on}")).collect();
-    statements.extend(TABLES.iter().map(|table| create_table(table, cluster)));
-    let claims = engine(Engine::ReplacingMergeTree, CLAIMS, cluster, Replication::Everywhere);
-    let ranges = engine(Engine::MergeTree, ID_RANGES, cluster, Replication::Everywhere);
-    statements.push(format!("CREATE TABLE IF NOT EXISTS {CLAIMS}{on}{CLAIMS_COLUMNS}{claims}{CLAIMS_ORDER}"));
+        databases().iter().map(|database| format!("CREATE DATABASE IF NOT EXISTS {database}")).collect();
+    statements.extend(TABLES.iter().map(|table| create_table(table, replicated)));
+    let claims = engine(Engine::ReplacingMergeTree, CLAIMS, replicated);
+    let ranges = engine(Engine::MergeTree, ID_RANGES, replicated);
+    statements.push(format!("CREATE TABLE IF NOT EXISTS {CLAIMS}{CLAIMS_COLUMNS}{claims}{CLAIMS_ORDER}"));
+    statements
+        .push(format!("CREATE TABLE IF NOT EXISTS {ID_RANGES}{ID_RANGES_COLUMNS}{ranges}{ID_RANGES_ORDER}"));
+    let resources = engine(Engine::VersionedReplacingMergeTree, RESOURCES, replicated);
     statements.push(format!(
-        "CREATE TABLE IF NOT EXISTS {ID_RANGES}{on}{ID_RANGES_COLUMNS}{ranges}{ID_RANGES_ORDER}"
-    ));
-    let resources = engine(Engine::VersionedReplacingMergeTree, RESOURCES, cluster, Replication::Everywhere);
-    statements.push(format!(
-        "CREATE TABLE IF NOT EXISTS {RESOURCES}{on}{RESOURCES_COLUMNS},\n    {}\n)\n{resources}\n\
+        "CREATE TABLE IF NOT EXISTS {RESOURCES}{RESOURCES_COLUMNS},\n    {}\n)\n{resources}\n\
          ORDER BY (kind, key)\nSETTINGS {LOOKUP_SETTINGS}, {PROJECTION_SETTING}\n\
          COMMENT 'Current name and attributes of hosts, containers and other resources'",
         RESOURCES_PROJECTIONS.each_ref().map(declare_projection).join(",\n    ")
     ));
-    let shared = engine(Engine::ReplacingMergeTree, SHARED_NAMES, cluster, Replication::Everywhere);
+    let shared = engine(Engine::ReplacingMergeTree, SHARED_NAMES, replicated);
     statements.push(format!(
-        "CREATE TABLE IF NOT EXISTS {SHARED_NAMES}{on}{SHARED_NAMES_COLUMNS}{shared}{SHARED_NAMES_ORDER}"
+        "CREATE TABLE IF NOT EXISTS {SHARED_NAMES}{SHARED_NAMES_COLUMNS}{shared}{SHARED_NAMES_ORDER}"
     ));
-    let retention = engine(Engine::VersionedReplacingMergeTree, RETENTION, cluster, Replication::Everywhere);
+    let retention = engine(Engine::VersionedReplacingMergeTree, RETENTION, replicated);
     statements.push(format!(
-        "CREATE TABLE IF NOT EXISTS {RETENTION}{on}{RETENTION_COLUMNS}{retention}{RETENTION_ORDER}"
+        "CREATE TABLE IF NOT EXISTS {RETENTION}{RETENTION_COLUMNS}{retention}{RETENTION_ORDER}"
     ));
-    statements.push(format!("CREATE VIEW IF NOT EXISTS {IDS}{on}\nAS {}", names::of_all_ids()));
-    statements.push(format!("CREATE DICTIONARY IF NOT EXISTS flow_tag.names{on}{}", names_dictionary()));
-    statements.extend(TABLES.iter().filter_map(|table| create_distributed_table(table, cluster?)));
+    statements.push(format!(
+        "CREATE TABLE IF NOT EXISTS {SERVER_RECORDS}{SERVER_RECORDS_DEFINITION}\nSETTINGS {FSYNC_SETTINGS}\n\
+         COMMENT 'Members of the store, and the state of this one'"
+    ));
+    statements.push(format!(
+        "CREATE TABLE IF NOT EXISTS {GAPS}{GAPS_COLUMNS}\nORDER BY ({GAP_KEY})\n\
+         TTL time + INTERVAL 1 DAY DELETE WHERE version % 2 = 1\nSETTINGS {FSYNC_SETTINGS}\n\
+         COMMENT 'Rows that a server of this shard may lack'"
+    ));
+    statements.push(format!("CREATE VIEW IF NOT EXISTS {IDS}\nAS {}", names::of_all_ids()));
+    statements.push(format!("CREATE DICTIONARY IF NOT EXISTS flow_tag.names{}", names_dictionary()));
+    // Last, so that a server that answers probes has all tables.
+    statements
+        .push(format!("CREATE VIEW IF NOT EXISTS {SERVER_STATE}\nAS {}", server_state(replicated.is_some())));
     statements
 }
 
-/// A table's `ENGINE` clause. Each server expands `{shard}` and `{replica}` from its own configuration.
-fn engine(engine: Engine, table: &str, cluster: Option<&str>, replication: Replication) -> String {
+/// Where Keeper holds the replicas of the tables.
+pub const KEEPER_PATH: &str = "/clickhouse/tables/metaflow";
+
+/// A table's `ENGINE` clause. Each server expands `{replica}` from its own configuration.
+fn engine(engine: Engine, table: &str, replicated: Option<&str>) -> String {
     // The version column follows the replication arguments, if there are any.
     let (kind, arguments, version) = match engine {
         Engine::MergeTree => ("MergeTree", "", ""),
         Engine::ReplacingMergeTree => ("ReplacingMergeTree", "", ""),
         Engine::VersionedReplacingMergeTree => ("ReplacingMergeTree", "(version)", ", version"),
     };
-    let Some(cluster) = cluster else { return format!("ENGINE = {kind}{arguments}") };
-    let (shard, replica) = match replication {
-        Replication::InShard => ("{shard}", "{replica}"),
-        Replication::Everywhere => ("all", "{shard}-{replica}"),
-    };
-    format!("ENGINE = Replicated{kind}('/clickhouse/tables/{cluster}/{shard}/{table}', '{replica}'{version})")
-}
-
-/// The clause that runs a statement on every server in a cluster.
-pub fn on_cluster(cluster: Option<&str>) -> String {
-    cluster.map_or_else(String::new, |cluster| format!(" ON CLUSTER '{cluster}'"))
-}
-
-/// The name of the table that rows are inserted into, without its database.
-pub fn insert_target(table: &Table, cluster: Option<&str>) -> String {
-    let suffix = if cluster.is_some() && is_sharded(table) { "_local" } else { "" };
-    format!("{}{suffix}", table.name)
-}
-
-/// Whether the table is sharded in a cluster.
-fn is_sharded(table: &Table) -> bool {
-    table.replication == Replication::InShard
-}
-
-/// The DDL for the distributed table, if the table is sharded.
-fn create_distributed_table(table: &Table, cluster: &str) -> Option<String> {
-    let Table { database, name, .. } = table;
-    let (on, local) = (on_cluster(Some(cluster)), insert_target(table, Some(cluster)));
-    is_sharded(table).then(|| {
-        format!(
-            "CREATE TABLE IF NOT EXISTS {database}.`{name}`{on} AS {database}.`{local}`\n\
-             ENGINE = Distributed('{cluster}', '{database}', '{local}')"
-        )
-    })
+    let Some(shard) = replicated else { return format!("ENGINE = {kind}{arguments}") };
+    format!("ENGINE = Replicated{kind}('{KEEPER_PATH}/{shard}/{table}', '{{replica}}'{version})")
 }
 
 /// A column definition for `CREATE TABLE` and `ALTER TABLE`.
@@ -248,16 +287,16 @@ pub fn ttl(days: u32) -> String {
 /// Table settings that make acknowledged inserts survive a power loss. Inserts take about a third longer.
 const FSYNC_SETTINGS: &str = "fsync_after_insert = 1, fsync_part_directory = 1";
 
-/// The DDL for the table that rows are inserted into.
-pub fn create_table(table: &Table, cluster: Option<&str>) -> String {
+/// The DDL for a table; see [`statements`].
+pub fn create_table(table: &Table, replicated: Option<&str>) -> String {
     let mut columns: Vec<_> =
         table.columns().iter().map(|column| format!("    {}", declare_column(column))).collect();
     columns.extend(table.indexes.iter().map(|index| format!("    {}", declare_index(index))));
     columns
         .extend(table.projections.iter().map(|projection| format!("    {}", declare_projection(projection))));
     let name = format!("{}.{}", table.database, table.name);
-    let engine = engine(table.engine, &name, cluster, table.replication);
-    let window = if cluster.is_some() { "replicated" } else { "non_replicated" };
+    let engine = engine(table.engine, &name, replicated);
+    let window = if replicated.is_some() { "replicated" } else { "non_replicated" };
     let partition = match table.partition {
         Partition::Hour => "\nPARTITION BY toStartOfHour(time)",
         Partition::Day => "\nPARTITION BY toStartOfDay(time)",
@@ -274,12 +313,11 @@ pub fn create_table(table: &Table, cluster: Option<&str>) -> String {
     };
     let ttl = table.ttl_days.map(|days| format!("\n{}", ttl(days))).unwrap_or_default();
     format!(
-        "CREATE TABLE IF NOT EXISTS {}.`{}`{}\n(\n{}\n)\n{engine}{partition}\nORDER BY ({}){ttl}\n\
+        "CREATE TABLE IF NOT EXISTS {}.`{}`\n(\n{}\n)\n{engine}{partition}\nORDER BY ({}){ttl}\n\
          SETTINGS {window}_deduplication_window = {DEDUPLICATION_WINDOW}, ttl_only_drop_parts = 1, \
          {layout}, {FSYNC_SETTINGS}\nCOMMENT '{}'",
         table.database,
-        insert_target(table, cluster),
-        on_cluster(cluster),
+        table.name,
         columns.join(",\n"),
         table.order_by.join(", "),
         table.doc.replace('\'', "\\'"),
@@ -290,62 +328,19 @@ pub fn create_table(table: &Table, cluster: Option<&str>) -> String {
 mod tests {
     use super::*;
 
-    /// Returns the lines of the cluster statement starting with `begin` that differ from the single-server
-    /// statement starting with `of_one`.
-    fn differing(begin: &str, of_one: &str) -> Vec<String> {
-        let find = |cluster, begin: &str| {
-            let mut statements = statements(cluster).into_iter();
-            statements.find(|statement| statement.starts_with(begin)).unwrap_or_else(|| panic!("no {begin}"))
-        };
-        let (there, here) = (find(Some("prod"), begin), find(None, of_one));
-        assert_eq!(there.lines().count(), here.lines().count());
-        let pairs = there.lines().zip(here.lines());
-        pairs.filter(|(there, here)| there != here).map(|(there, _)| there.to_owned()).collect()
-    }
-
     #[test]
-    fn cluster_tables_are_sharded_and_replicated() {
-        let begin = "CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log";
-        assert_eq!(
-            differing(&format!("{begin}_local`"), &format!("{begin}`")),
-            [
-                "CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log_local` ON CLUSTER 'prod'",
-                "ENGINE = ReplicatedMergeTree(\
-                 '/clickhouse/tables/prod/{shard}/flow_log.l7_flow_log', '{replica}')",
-                "SETTINGS replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, \
-                 index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1",
-            ]
-        );
-        let reads = "CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log` ON CLUSTER 'prod' \
-                     AS flow_log.`l7_flow_log_local`\n\
-                     ENGINE = Distributed('prod', 'flow_log', 'l7_flow_log_local')";
-        assert!(statements(Some("prod")).iter().any(|statement| statement == reads));
-    }
-
-    #[test]
-    fn dictionary_and_claims_are_replicated_everywhere() {
-        for (name, kind, version) in [
-            ("dictionary", "Replacing", ""),
-            ("claims", "Replacing", ""),
-            ("id_ranges", "", ""),
-            ("resources", "Replacing", ", version"),
-        ] {
-            let quoted = if name == "dictionary" { "`dictionary`" } else { name };
-            let begin = format!("CREATE TABLE IF NOT EXISTS flow_tag.{quoted}");
-            let expected = [
-                format!("{begin} ON CLUSTER 'prod'"),
-                format!(
-                    "ENGINE = Replicated{kind}MergeTree(\
-                     '/clickhouse/tables/prod/all/flow_tag.{name}', '{{shard}}-{{replica}}'{version})"
-                ),
-            ];
-            assert_eq!(differing(&begin, &begin)[..2], expected);
+    fn replicated_tables_differ_only_in_their_engines() {
+        let pairs = statements(Some("eu.1")).into_iter().zip(statements(None));
+        let mut differing = Vec::new();
+        for (replicated, plain) in pairs.filter(|(it, _)| !it.contains(SERVER_STATE)) {
+            let replicated = replicated.replace("SETTINGS replicated_", "SETTINGS non_replicated_");
+            let lines = replicated.lines().zip(plain.lines()).filter(|(one, other)| one != other);
+            differing.extend(lines.map(|(line, _)| line.to_owned()));
         }
-        let begin = "CREATE DICTIONARY IF NOT EXISTS flow_tag.names";
-        assert_eq!(differing(begin, begin), [format!("{begin} ON CLUSTER 'prod'")]);
-        let begin = "CREATE VIEW IF NOT EXISTS flow_tag.ids";
-        assert_eq!(differing(begin, begin), [format!("{begin} ON CLUSTER 'prod'")]);
-        let begin = "CREATE DATABASE IF NOT EXISTS flow_log";
-        assert_eq!(differing(begin, begin), [format!("{begin} ON CLUSTER 'prod'")]);
+        assert_eq!(differing.len(), TABLES.len() + 5);
+        assert!(differing.iter().all(|line| line.starts_with("ENGINE = Replicated")), "{differing:?}");
+        let resources = "ENGINE = ReplicatedReplacingMergeTree(\
+                         '/clickhouse/tables/metaflow/eu.1/flow_tag.resources', '{replica}', version)";
+        assert!(differing.iter().any(|line| line == resources), "{differing:?}");
     }
 }

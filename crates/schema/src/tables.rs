@@ -55,14 +55,6 @@ pub enum Engine {
     VersionedReplacingMergeTree,
 }
 
-/// Which servers in a ClickHouse cluster hold a replica of a row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Replication {
-    /// The servers of one shard.
-    InShard,
-    Everywhere,
-}
-
 /// A ClickHouse data-skipping index, which lets queries skip blocks that cannot match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Index {
@@ -152,7 +144,6 @@ pub struct Table {
     /// The table's number in batches, never reused. 0 if agents send no rows for it.
     pub number: u32,
     pub engine: Engine,
-    pub replication: Replication,
     pub partition: Partition,
     /// The default retention; see [`crate::retention`].
     pub ttl_days: Option<u32>,
@@ -351,7 +342,6 @@ pub static L4_FLOW_LOG: Table = Table {
     doc: "Flows: one row per flow per minute, and one when it closes.",
     number: 1,
     engine: Engine::MergeTree,
-    replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(3),
     order_by: FLOW_ORDER,
@@ -379,7 +369,6 @@ pub static L7_FLOW_LOG: Table = Table {
     doc: "Request log: one row per observation of a request and its response.",
     number: 2,
     engine: Engine::MergeTree,
-    replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(3),
     order_by: REQUEST_ORDER,
@@ -400,7 +389,6 @@ pub static IN_PROCESS: Table = Table {
     doc: "Profiles: time that a process spent in each call stack, reported every few seconds.",
     number: 11,
     engine: Engine::MergeTree,
-    replication: Replication::InShard,
     partition: Partition::Day,
     ttl_days: Some(3),
     order_by: &["app_service_id", "profile_event_type", "time"],
@@ -421,7 +409,6 @@ pub static FILE_EVENT: Table = Table {
     doc: "File events: one row per slow read, write or sync.",
     number: 12,
     engine: Engine::MergeTree,
-    replication: Replication::InShard,
     partition: Partition::Day,
     ttl_days: Some(7),
     order_by: EVENT_ORDER,
@@ -442,7 +429,6 @@ pub static PROCESS_EVENT: Table = Table {
     doc: "Process events: one row per start, exec, fatal signal, out-of-memory event and exit.",
     number: 13,
     engine: Engine::MergeTree,
-    replication: Replication::InShard,
     partition: Partition::Day,
     ttl_days: Some(7),
     order_by: EVENT_ORDER,
@@ -463,7 +449,6 @@ pub static DEVICE: Table = Table {
     doc: "Disk and network interface activity, reported every ten seconds.",
     number: 14,
     engine: Engine::MergeTree,
-    replication: Replication::InShard,
     partition: Partition::Day,
     ttl_days: Some(7),
     order_by: &["host_id", "device", "time"],
@@ -484,7 +469,6 @@ pub static DICTIONARY: Table = Table {
     doc: "Tag values: one row per ID.",
     number: 0,
     engine: Engine::ReplacingMergeTree,
-    replication: Replication::Everywhere,
     partition: Partition::None,
     ttl_days: None,
     order_by: &["kind", "id"],
@@ -506,7 +490,6 @@ const NETWORK_MAP: Table = Table {
     doc: "Network metrics by client and service, per second.",
     number: 5,
     engine: Engine::MergeTree,
-    replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(1),
     order_by: &map_order(MINUTE),

@@ -1,5 +1,5 @@
 //! A ClickHouse server for tests: the embedded engine as a standalone process on a fixed port, not supervised
-//! by any node. The store of a region is a real `metaflow store`.
+//! by any node. A member of a sharded store is a real `metaflow store`.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,10 +16,10 @@ use crate::{Location, binary, free_port, signal, tail, wait_for};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const USER: &str = "operator";
 const PASSWORD: &str = "pass & <word>";
-/// The credentials of a region's store, which requires long passwords.
-const REGION_USER: &str = "metaflow";
-const REGION_PASSWORD: &str = "the-password-of-the-user-that-writes";
-const REGION_QUERY_PASSWORD: &str = "the-password-of-the-user-that-only-reads";
+/// The credentials of a `metaflow store`, which requires long passwords.
+const MEMBER_USER: &str = "metaflow";
+const MEMBER_PASSWORD: &str = "the-password-of-the-user-that-writes";
+const MEMBER_QUERY_PASSWORD: &str = "the-password-of-the-user-that-only-reads";
 
 /// A server with its own directory, killed when the test ends.
 pub struct StoreServer {
@@ -29,8 +29,8 @@ pub struct StoreServer {
     reached_at: String,
     http_port: u16,
     child: Option<Child>,
-    /// The arguments that make it the store of a region.
-    region: Option<Vec<String>>,
+    /// Whether it is a `metaflow store`.
+    is_member: bool,
 }
 
 impl StoreServer {
@@ -52,28 +52,28 @@ impl StoreServer {
         for name in ["password", "query-password"] {
             std::fs::write(dir.join(name), format!("{PASSWORD}\n"))?;
         }
-        Ok(Self { dir, location, reached_at, http_port: free_port(), child: None, region: None })
+        Ok(Self { dir, location, reached_at, http_port: free_port(), child: None, is_member: false })
     }
 
-    /// Prepares the store of a region. `shards` has the name of each region and its store's `host:port`.
-    pub fn configure_region(
-        dir: &Path,
-        location: Location,
-        region: &str,
-        shards: &[(&str, String)],
-    ) -> Result<Self> {
+    /// Prepares a `metaflow store` that listens on `address`, as `host:port`.
+    pub fn configure_member(dir: &Path, location: Location, address: String) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
-        std::fs::write(dir.join("password"), REGION_PASSWORD)?;
-        std::fs::write(dir.join("query-password"), REGION_QUERY_PASSWORD)?;
-        let (_, address) = shards.iter().find(|(name, _)| *name == region).context("unknown region")?;
-        let mut arguments = vec![format!("--region={region}"), format!("--listen={address}")];
-        arguments.extend(shards.iter().map(|(name, address)| format!("--shard={name}=http://{address}")));
-        let (dir, reached_at) = (dir.canonicalize()?, address.clone());
-        Ok(Self { dir, location, reached_at, http_port: 0, child: None, region: Some(arguments) })
+        std::fs::write(dir.join("password"), MEMBER_PASSWORD)?;
+        std::fs::write(dir.join("query-password"), MEMBER_QUERY_PASSWORD)?;
+        let dir = dir.canonicalize()?;
+        Ok(Self { dir, location, reached_at: address, http_port: 0, child: None, is_member: true })
+    }
+
+    /// Deletes the data of a server that is not running.
+    pub fn wipe(&self) -> Result<()> {
+        // Its engine may still be exiting, so the files are moved out of its way first.
+        let old = self.dir.join("wiped");
+        std::fs::remove_dir_all(&old).ok();
+        std::fs::rename(self.dir.join("data"), &old).context("failed to wipe the server")
     }
 
     fn credentials(&self) -> (&'static str, &'static str) {
-        if self.region.is_some() { (REGION_USER, REGION_PASSWORD) } else { (USER, PASSWORD) }
+        if self.is_member { (MEMBER_USER, MEMBER_PASSWORD) } else { (USER, PASSWORD) }
     }
 
     /// The node configuration lines that point to this server.
@@ -88,7 +88,7 @@ impl StoreServer {
             self.credentials().0,
             self.dir.join("password")
         );
-        if self.region.is_some() {
+        if self.is_member {
             let file = self.dir.join("query-password");
             lines += &format!("query_user = \"metaflow_query\"\nquery_password_file = {file:?}\n");
         }
@@ -97,7 +97,7 @@ impl StoreServer {
 
     /// The server's HTTP address, as `host:port`.
     pub fn address(&self) -> String {
-        if self.region.is_some() { self.reached_at.clone() } else { format!("127.0.0.1:{}", self.http_port) }
+        if self.is_member { self.reached_at.clone() } else { format!("127.0.0.1:{}", self.http_port) }
     }
 
     /// Starts or restarts the server with the same directory and ports, and waits until it responds.
@@ -112,16 +112,18 @@ impl StoreServer {
         let library = library()?;
         let log = std::fs::File::options().create(true).append(true).open(self.dir.join("server.log"))?;
         let mut command = self.location.command(binary("metaflow"));
-        match &self.region {
-            None => command
+        match self.is_member {
+            false => command
                 .args(["store-engine", "--http-port", &self.http_port.to_string(), "--data"])
                 .arg(&self.dir),
-            Some(region) => {
-                command.args(["store", "--insecure", "--data"]).arg(self.dir.join("data")).args(region).args(
+            true => command
+                .args(["store", "--insecure", "--data"])
+                .arg(self.dir.join("data"))
+                .args(["--listen", &self.reached_at])
+                .args(
                     ["password", "query-password"]
                         .map(|name| format!("--{name}-file={}/{name}", self.dir.display())),
-                )
-            }
+                ),
         };
         let child = command
             .arg("--library")

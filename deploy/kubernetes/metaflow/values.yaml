@@ -26,8 +26,8 @@ store:
   secret: ""
   user: metaflow
   queryUser: metaflow_query
-  # The servers' cluster name, if they replicate. Then urls must have exactly one replica.
-  cluster: ""
+  # Whether ClickHouse replicates the tables itself. Otherwise, nodes write to every server in urls.
+  internalReplication: false
 
 node:
   # The image's tag. Default: the chart's version.

@@ -1,5 +1,7 @@
 //! The conditions of `check` rules, which are about the cluster itself and need no query.
 
+use std::collections::BTreeSet;
+
 use metaflow_alerts::results::{Coverage, Samples, sample};
 use metaflow_alerts::rules::Check;
 use metaflow_api::losses::LossKind;
@@ -30,7 +32,12 @@ pub(super) async fn measure(
     }
     let nodes = inspect::query_cluster::<Vitals>(inspector, &Topic::Vitals, None).await;
     let nodes = nodes.map_err(|error| error.to_string())?;
-    let values = nodes.responses().flat_map(|(name, vitals)| judge(check, name, vitals, now)).collect();
+    let mut values: Vec<_> =
+        nodes.responses().flat_map(|(name, vitals)| judge(check, name, vitals, now)).collect();
+    if check == Check::StoreDegraded {
+        let servers = BTreeSet::from_iter(nodes.responses().flat_map(|(_, vitals)| &vitals.degraded_servers));
+        values.extend(servers.into_iter().map(|url| sample([("server", url.as_str())], 1.0)));
+    }
     let missing: Vec<_> = nodes.unresponsive().into_iter().map(|node| node.name).collect();
     let warnings = missing.iter().map(|name| format!("node {name} did not respond")).collect();
     Ok(Samples { values, coverage: Coverage::WithoutNodes(missing), warnings })
@@ -50,7 +57,7 @@ async fn silent_agents(fleet: &Fleet) -> Result<Samples, String> {
 /// What is wrong with one node.
 fn judge(check: Check, node: &str, vitals: &Vitals, now: u32) -> Vec<Series> {
     match check {
-        Check::AgentSilent | Check::StoreReplaced => Vec::new(),
+        Check::AgentSilent | Check::StoreDegraded | Check::StoreReplaced => Vec::new(),
         Check::StoreDown => {
             Vec::from_iter(vitals.store_down_seconds.map(|seconds| sample([("node", node)], seconds as f64)))
         }

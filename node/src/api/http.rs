@@ -89,6 +89,7 @@ fn routes() -> Router<Services> {
         .merge(login::routes())
         .merge(admin::routes())
         .merge(v1::losses::routes())
+        .merge(v1::stores::routes())
         .merge(inspect::routes())
         .merge(fleet::routes())
         .merge(tags::routes())

@@ -200,10 +200,16 @@ impl Membership {
         self.shared.metadata.borrow().clock_wrong
     }
 
-    /// Advertises the ID of the store that this node writes to.
-    pub(crate) fn set_store(&self, id: String, shard: u32) {
-        if self.shared.metadata.borrow().store != id {
-            self.update_metadata(|metadata| (metadata.store, metadata.store_shard) = (id, shard));
+    /// Advertises the shard that this node writes to.
+    pub(crate) fn set_store(&self, topology: &metaflow_actors::store::regions::Topology) {
+        let describe = |metadata: &mut NodeMetadata| {
+            (metadata.store, metadata.store_shard) = (topology.origin.clone(), topology.own.number);
+            (metadata.store_urls, metadata.store_draining) = (topology.own_urls(), topology.is_draining());
+        };
+        let mut described = self.shared.metadata.borrow().clone();
+        describe(&mut described);
+        if *self.shared.metadata.borrow() != described {
+            self.update_metadata(describe);
         }
     }
 

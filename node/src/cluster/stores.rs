@@ -1,9 +1,11 @@
 //! Finds the data that this node's queries cannot see: that of unreachable shards, and that of nodes whose
 //! store is neither this node's nor one of its shards. Nodes gossip their store's ID for this.
 
+pub(crate) mod members;
+
 use std::collections::BTreeSet;
 
-use metaflow_actors::store::regions::{Shard, Topology};
+use metaflow_actors::store::regions::{Condition, Shard, Topology};
 use metaflow_api::query::Partial;
 
 use super::membership::{Member, View};
@@ -24,18 +26,27 @@ pub(crate) fn gaps(view: &View, topology: &Topology) -> Vec<Gap> {
                  for `metaflow store`, the password is the one in its --query-password-file",
         }];
     }
-    let unreachable = topology.peers.iter().filter_map(|(shard, state)| {
-        let reason = state.as_ref().err()?;
-        Some(Gap {
-            problem: format!("queries are partial: {}: {reason}", describe_unreachable(topology, shard)),
-            advice: "check that store, its URL in --shard of this node's store, and the link between the \
-                 two; results are complete again as soon as it responds",
-        })
+    let servers = topology.statuses();
+    let missing = topology.missing_shards().into_iter().filter_map(|name| name.parse::<Shard>().ok());
+    let unreachable = missing.map(|shard| {
+        let reasons = servers.iter().filter(|it| it.shard == shard).filter_map(|it| match &it.condition {
+            Condition::Unreachable(reason) => Some(format!(": {}: {reason}", it.url)),
+            _ => None,
+        });
+        Gap {
+            problem: format!(
+                "queries are partial: {}{}",
+                describe_missing(topology, &shard),
+                String::from_iter(reasons)
+            ),
+            advice: "check the servers in metaflow ctl store list, and the links between them; results are \
+                 complete again as soon as a server with all rows responds",
+        }
     });
     let unrelated = describe(&unrelated(view, topology)).map(|found| Gap {
         problem: format!("queries are partial: {found}"),
-        advice: "point all nodes at the same server, or start their stores with --region and the same \
-             --shard list (docs/regions.md); remove retired nodes with metaflow ctl member remove",
+        advice: "give the nodes of each shard the same servers, and other shards another cluster.region or \
+             store.shard (docs/store.md); remove retired nodes with metaflow ctl member remove",
     });
     unreachable.chain(unrelated).collect()
 }
@@ -44,9 +55,10 @@ pub(crate) fn gaps(view: &View, topology: &Topology) -> Vec<Gap> {
 pub(crate) fn partial(view: &View, topology: &Topology, unreachable: &BTreeSet<String>) -> Option<Partial> {
     let members = unrelated(view, topology);
     let unreachable: Vec<Shard> = unreachable.iter().filter_map(|name| name.parse().ok()).collect();
-    let reasons = unreachable.iter().map(|shard| describe_unreachable(topology, shard));
+    let reasons = unreachable.iter().map(|shard| describe_missing(topology, shard));
     let reasons: Vec<_> = reasons.chain(describe(&members)).collect();
     let mut regions: BTreeSet<_> = unreachable.into_iter().map(|shard| shard.region).collect();
+    regions.remove("");
     regions
         .extend(members.iter().map(|member| member.metadata.region.clone()).filter(|name| !name.is_empty()));
     (!reasons.is_empty()).then(|| Partial {
@@ -60,20 +72,28 @@ pub(crate) fn partial(view: &View, topology: &Topology, unreachable: &BTreeSet<S
 fn unrelated<'a>(view: &'a View, topology: &Topology) -> Vec<&'a Member> {
     let is_unrelated = |member: &&Member| {
         let store = &member.metadata.store;
-        let is_known = *store == topology.id || topology.peers.values().flatten().any(|id| id == store);
         let shard = Shard { region: member.metadata.region.clone(), number: member.metadata.store_shard };
-        // An unreachable shard is reported as such, and its store's ID is unknown.
-        let is_unreachable = topology.peers.get(&shard).is_some_and(Result::is_err);
-        !(member.node_id == view.own || store.is_empty() || is_known || is_unreachable)
+        !(member.node_id == view.own || store.is_empty() || topology.accounts_for(&shard, store))
     };
     view.live().chain(view.dead()).filter(is_unrelated).collect()
 }
 
-fn describe_unreachable(topology: &Topology, Shard { region, number }: &Shard) -> String {
-    if topology.shards().any(|other| other.region == *region && !other.is_first()) {
-        format!("shard {number} of region {region} is unreachable")
+fn describe_missing(topology: &Topology, shard @ Shard { region, number }: &Shard) -> String {
+    let name = if topology.shards().iter().any(|other| other.region == *region && !other.is_first()) {
+        format!("shard {number} of region {region}")
+    } else if region.is_empty() {
+        "the store".to_owned()
     } else {
-        format!("the store of region {region} is unreachable")
+        format!("the store of region {region}")
+    };
+    let servers = topology.statuses();
+    if servers
+        .iter()
+        .any(|it| it.shard == *shard && matches!(it.condition, Condition::Behind(_) | Condition::Empty))
+    {
+        format!("{name} has no complete server that responds")
+    } else {
+        format!("{name} is unreachable")
     }
 }
 
@@ -81,41 +101,4 @@ fn describe(members: &[&Member]) -> Option<String> {
     let name = &members.first()?.metadata.name;
     let others = if members.len() > 1 { format!(" and {} more", members.len() - 1) } else { String::new() };
     Some(format!("the rows of node {name}{others} are in an unrelated store"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cluster::membership::{NodeMetadata, State};
-
-    /// The regions that are missing at a node in eu, if another node has this region and store.
-    fn check(us: Result<&str, &str>, region: &str, store: &str, live: bool) -> Option<Vec<String>> {
-        let (region, store) = (region.to_owned(), store.to_owned());
-        let member = Member {
-            node_id: 2,
-            gossip: ([127, 0, 0, 1], 1).into(),
-            generation: 1,
-            metadata: NodeMetadata { region, store, state: State::Ready, ..NodeMetadata::default() },
-            live,
-            ready_since: None,
-            flaps: 0,
-            skew_ms: None,
-        };
-        let view = View { cluster: String::new(), own: 1, members: vec![member], duplicates: vec![] };
-        let peers = [("us".parse().unwrap(), us.map(str::to_owned).map_err(str::to_owned))].into();
-        let topology = Topology { id: "a".to_owned(), own: "eu".parse().ok(), peers, ..Topology::default() };
-        partial(&view, &topology, &BTreeSet::new()).map(|partial| partial.missing_regions)
-    }
-
-    #[test]
-    fn only_stores_that_queries_do_not_read_are_unrelated() {
-        for (us, region, store) in [(Ok("b"), "eu", "a"), (Ok("b"), "us", "b"), (Err(""), "us", "b")] {
-            assert_eq!(check(us, region, store, true), None, "{region} {store}");
-        }
-        assert_eq!(check(Ok("b"), "eu", "", true), None, "it is still starting");
-        for (region, live) in [("eu", true), ("us", true), ("asia", true), ("asia", false)] {
-            assert_eq!(check(Ok("b"), region, "c", live), Some(vec![region.to_owned()]));
-        }
-        assert_eq!(check(Ok("b"), "", "c", true), Some(vec![]));
-    }
 }

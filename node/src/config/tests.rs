@@ -116,7 +116,7 @@ fn errors_name_the_invalid_limit_or_store_key() {
         ("store.mode = 'server'\nstore.urls = ['https://a:1']", "store.ca"),
         ("store.mode = 'server'\nstore.urls = ['http://a:1']\nstore.ca = '/a'", "https://"),
         ("store.mode = 'server'\nstore.urls = ['http://u:p@a:1']", "password"),
-        ("store.mode = 'server'\nstore.urls = ['http://[::1]:1']\nstore.cluster = \"a'b\"", "store.cluster"),
+        ("store.mode = 'server'\nstore.urls = ['http://[::1]:1']\nstore.shard = 1", "cluster.region"),
         ("[store]\nmode = 'server'\nurls = ['http://[::1]:1', 'http://[::1]:2']\ncluster = 'a'", "replica"),
         ("store.mode = 'server'\nstore.urls = ['http://127.0.0.1:1', 'http://a:1']", "insecure = true"),
         (

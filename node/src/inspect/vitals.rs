@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use metaflow_actors::store::regions::Condition;
 use serde::{Deserialize, Serialize};
 
 use super::Components;
@@ -14,6 +15,8 @@ pub(crate) struct Vitals {
     pub(crate) lag_seconds: Option<u64>,
     /// For how long the store has not responded.
     pub(crate) store_down_seconds: Option<u64>,
+    /// The servers of the node's shard that are not complete, if it has several.
+    pub(crate) degraded_servers: Vec<String>,
     /// The free and the total space of the data directory's file system.
     pub(crate) disk_bytes: (u64, u64),
     /// The setting that names each certificate, and its expiry in Unix seconds.
@@ -29,6 +32,10 @@ pub(super) async fn measure(
 ) -> Result<Vitals, String> {
     let lag = pipeline.ingester.oldest_age().await.filter(|lag| *lag > config.ingest.lag_max);
     let store_down_seconds = store.down_for().map(|time| time.as_secs());
+    let (topology, mut servers) = (store.topology(), store.topology().statuses());
+    servers.retain(|it| it.shard == topology.own && it.condition != Condition::Complete);
+    let degraded_servers =
+        servers.into_iter().map(|it| it.url).filter(|_| topology.own_urls().len() > 1).collect();
     let (data_dir, tls) = (config.data_dir.clone(), config.tls.clone());
     let read = move || {
         let disk =
@@ -43,6 +50,7 @@ pub(super) async fn measure(
         Ok(Vitals {
             lag_seconds: lag.map(|lag| lag.as_secs()),
             store_down_seconds,
+            degraded_servers,
             disk_bytes: (
                 disk.f_bavail.saturating_mul(disk.f_frsize),
                 disk.f_blocks.saturating_mul(disk.f_frsize),

@@ -18,7 +18,7 @@ const TAKEOVER_SECONDS: u32 = 120;
 impl Maintenance {
     /// Runs until aborted. `owns` says whether this node is to compute the minute that ends at a Unix second.
     pub(crate) async fn roll_up(self, owns: impl Fn(u32) -> bool) {
-        if self.store.topology().shard_number() > 0 {
+        if !self.store.topology().own.is_first() {
             return;
         }
         let mut job = RollupJob::new(self.store.clone());

@@ -87,13 +87,18 @@ impl DataDir {
         self.path.join("store-fingerprint")
     }
 
+    /// File with the store's servers, and what they lacked when they last responded.
+    pub(super) fn store_topology(&self) -> PathBuf {
+        self.path.join("store-topology")
+    }
+
     /// Directory of the embedded engine.
     pub(super) fn engine(&self) -> PathBuf {
         self.path.join("store")
     }
 }
 
-/// The number of the shard that a node's or store's directory belongs to. The first call records `number`.
+/// The number of the shard that a node's directory belongs to. The first call records `number`.
 pub(super) fn pin_shard(directory: &Path, number: u32) -> anyhow::Result<u32> {
     let path = directory.join("shard-number");
     let pin = || {

@@ -36,7 +36,7 @@ pub(super) async fn report_load(
         let crashes = u32::try_from(membership.crashes()).unwrap_or(u32::MAX);
         let is_settled = ready_for.is_some_and(|ready_for| is_eligible(ready_for, crashes));
         let is_on_time = check_clock(&store, &membership);
-        membership.set_eligible(is_settled && is_on_time);
+        membership.set_eligible(is_settled && is_on_time && !store.topology().is_draining());
         if tick.is_multiple_of(LOAD_TICKS) {
             let work = Workload::measure(&ingester, &sessions);
             let store_lag_ms = u64::try_from(lag.update(now, work.accepted, work.waiting).as_millis());

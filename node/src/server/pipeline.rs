@@ -87,7 +87,7 @@ impl Pipeline {
         let dictionary = open_dictionary(node_id, disk.clone(), &store, config).await?;
         enter_epoch(&dictionary, &store, is_store_intact).await;
         let id_ranges = store.id_ranges(node_id);
-        let has_lost_wal = claim_first_range(&dictionary, &id_ranges, config).await?;
+        let has_lost_wal = claim_first_range(&dictionary, &store, &id_ranges, config).await?;
         let is_shared = config.cluster.is_multi_node();
         let supervisor = Supervisor::start().await?;
         let controller =
@@ -101,7 +101,8 @@ impl Pipeline {
         let again = ingester.replay_callback();
         let before_insert = before_insert(dictionary.clone(), store.clone());
         let (exporters, routes) = Exporters::start(&config.exporters, &config.sinks, &store, &before_insert)?;
-        let writer = writer::Config { is_shared, ..writer::Config::default() };
+        // Repairs insert too, and a second server may be added at any time.
+        let writer = writer::Config { is_shared: is_server(&config.store), ..writer::Config::default() };
         let demand = writer.demand.clone();
         let resources = resources::copy_to_store(controller.resources().clone(), store.clone());
         // Must run before any row is labeled.
@@ -235,6 +236,7 @@ async fn enter_epoch(dictionary: &Dictionary, store: &Store, is_store_intact: bo
 /// Returns whether this node's ID has held ranges that its disk knows nothing of.
 async fn claim_first_range(
     dictionary: &Dictionary,
+    store: &Store,
     register: &store::IdRanges,
     config: &Config,
 ) -> anyhow::Result<bool> {
@@ -243,6 +245,10 @@ async fn claim_first_range(
     let mut had_claims = None;
     loop {
         let claiming = async {
+            if is_new_disk {
+                // A server that is behind may not know the ranges that this ID's last disk has used.
+                store.complete_server()?;
+            }
             if had_claims.is_none() {
                 had_claims = Some(register.highest().await?.is_some());
             }
@@ -440,7 +446,7 @@ pub(super) async fn insert_names(
     let query_id = store.query_id();
     let token = format!("{query_id}-{start}");
     let fence = FenceCondition::Unfenced;
-    store.insert(&Insert { table: &DICTIONARY, block: block.into(), token, fence, query_id }).await
+    store.insert_tag_values(&Insert { table: &DICTIONARY, block: block.into(), token, fence, query_id }).await
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use std::{
 use anyhow::Context as _;
 use metaflow_actors::metadata::dictionary::{ClaimStore as _, Name};
 use metaflow_actors::metadata::placement::string_hash;
-use metaflow_actors::store::{Fingerprint, Store};
+use metaflow_actors::store::{Fingerprint, LostRows, Store};
 use metaflow_api::losses::{Loss, LossKind};
 use metaflow_intake::Intake;
 use tokio::{
@@ -47,9 +47,9 @@ pub(super) struct KnownStore {
 }
 
 impl KnownStore {
-    /// `None` for a ClickHouse cluster, whose servers have different fingerprints and repair each other.
+    /// `None` where ClickHouse replicates: its servers have different fingerprints and repair each other.
     pub(super) fn load(config: &Config, dir: &DataDir) -> anyhow::Result<Option<Self>> {
-        if matches!(config.store, config::Store::Server { cluster: Some(_), .. }) {
+        if matches!(config.store, config::Store::Server { internal_replication: true, .. }) {
             return Ok(None);
         }
         let file = dir.store_fingerprint();
@@ -115,7 +115,7 @@ impl Reconciler {
         has_lost_wal: bool,
         membership: &Arc<Membership>,
     ) -> JoinHandle<()> {
-        if has_lost_wal && let Err(error) = self.report(lost_wal(config)).await {
+        if has_lost_wal && let Err(error) = report(&self.fleet, lost_wal(config)).await {
             tracing::warn!(%error, "failed to record the loss");
         }
         self.check().await;
@@ -125,10 +125,11 @@ impl Reconciler {
     async fn run(self, membership: Arc<Membership>) {
         let is_due = Notify::new();
         let pinging = async {
-            let mut was_down = false;
+            let (mut was_down, mut origin) = (false, self.store.topology().origin.clone());
             loop {
-                let is_down = !self.store.ping().await;
-                if std::mem::replace(&mut was_down, is_down) && !is_down {
+                let (is_down, topology) = (!self.store.ping().await, self.store.topology());
+                let is_new = std::mem::replace(&mut origin, topology.origin.clone()) != topology.origin;
+                if std::mem::replace(&mut was_down, is_down) && !is_down || is_new {
                     is_due.notify_one();
                 }
                 membership.set_store_down(self.store.down_for().is_some_and(|time| time >= DOWN_AFTER));
@@ -164,7 +165,7 @@ impl Reconciler {
         let found = found.context("the tables have disappeared again")?;
         if known.needs_repair(&found) {
             if let Some(before) = known.fingerprint.as_ref().filter(|before| before.id != found.id) {
-                self.report(self.replaced(before, &found)).await?;
+                report(&self.fleet, self.replaced(before, &found)).await?;
             }
             self.repair().await?;
         }
@@ -195,9 +196,10 @@ impl Reconciler {
     }
 
     fn replaced(&self, before: &Fingerprint, found: &Fingerprint) -> Loss {
-        let name = match self.store.topology().own {
-            Some(shard) => format!("the store of {shard}"),
-            None => "the store".to_owned(),
+        let name = if self.store.is_distributed() {
+            format!("the store of {}", self.store.topology().own)
+        } else {
+            "the store".to_owned()
         };
         let hash = string_hash(0, format!("{} {}", before.id, found.id));
         let description = format!(
@@ -207,13 +209,21 @@ impl Reconciler {
         let id = format!("store-{:08x}", hash as u32);
         Loss { id, kind: LossKind::Store, time: clock::seconds(), description, is_acknowledged: false }
     }
+}
 
-    async fn report(&self, loss: Loss) -> anyhow::Result<()> {
-        tracing::error!(id = loss.id, "{}", loss.description);
-        let kind = if loss.kind == LossKind::Wal { Kind::Wal } else { Kind::Store };
-        self.fleet.events.record(kind, loss.id.as_str(), loss.description.clone());
-        Ok(self.fleet.record_loss(loss).await?)
-    }
+pub(super) async fn report(fleet: &Fleet, loss: Loss) -> anyhow::Result<()> {
+    tracing::error!(id = loss.id, "{}", loss.description);
+    let kind = if loss.kind == LossKind::Wal { Kind::Wal } else { Kind::Store };
+    fleet.events.record(kind, loss.id.as_str(), loss.description.clone());
+    Ok(fleet.record_loss(loss).await?)
+}
+
+pub(super) fn lost_rows(LostRows { source, source_id, server }: &LostRows) -> Loss {
+    let description = format!(
+        "{source} was emptied or removed while {server} was behind it: the rows that only it had are missing"
+    );
+    let id = format!("store-{:08x}", string_hash(0, format!("{source_id} {server}")) as u32);
+    Loss { id, kind: LossKind::Store, time: clock::seconds(), description, is_acknowledged: false }
 }
 
 fn lost_wal(config: &Config) -> Loss {

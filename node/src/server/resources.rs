@@ -87,8 +87,8 @@ pub(super) async fn copy_from_shards(store: Store) {
     let mut compared = BTreeMap::<Shard, u64>::new();
     let mut unchecked: Option<u64> = None;
     loop {
-        let topology = store.topology();
-        for shard in topology.siblings().filter(|shard| topology.is_reachable(shard)) {
+        let (topology, missing) = (store.topology(), store.topology().missing_shards());
+        for shard in topology.region_shards().iter().skip(1).filter(|it| !missing.contains(&it.to_string())) {
             let now = clock::milliseconds();
             // Epochs begin on the hour, and a full copy during their garbage collection would undo it.
             let period = |ms: u64| (ms + FULL_COPY_INTERVAL_MS / 4) / FULL_COPY_INTERVAL_MS;

@@ -9,17 +9,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use metaflow_actors::local_state::{Changes, ColumnFamily, Disk, Durability};
 use metaflow_actors::metadata::records::Reach;
-use metaflow_actors::store::{BackupTable, Import, Store};
+use metaflow_actors::store::{BackupTable, Import, Store, Upkeep};
 use metaflow_schema::retention::Signal;
 use tokio::{runtime::Handle, task::spawn_blocking};
 
-use super::{DataDir, start::open_store};
+use super::{DataDir, shards, start::open_store};
 use crate::backup::FAMILIES;
 use crate::backup::archive::{self, Entry, Manifest, Page};
-use crate::config::Config;
+use crate::config::{self, Config};
 
 /// What was restored.
 pub(crate) struct Restored {
@@ -68,14 +68,21 @@ async fn restore_all(
     store: &Store,
 ) -> anyhow::Result<Vec<(String, u64)>> {
     // A migration would alter the tables of a store that is in use, so it comes after this check.
-    let used = used_tables(store).await?;
-    ensure!(
-        used.is_empty(),
-        "the store is not empty ({} has rows): restore into a new store that no node has connected to, or \
-         pass --settings-only",
-        used[0].0
-    );
-    store.migrate().await.context("failed to create ClickHouse tables")?;
+    for server in store.configured_servers() {
+        if let Some((table, _)) = used_tables(&server).await?.first() {
+            bail!(
+                "the store is not empty ({table} has rows): restore into a new store that no node has connected \
+                 to, or pass --settings-only"
+            );
+        }
+    }
+    if let config::Store::Server { .. } = config.store {
+        shards::join(&mut Upkeep::new(store, config.shard(), None)?, store, || {}).await?;
+    } else {
+        store.migrate().await.context("failed to create ClickHouse tables")?;
+    }
+    // Nodes seed the shard's other servers from this one.
+    let store = &store.complete_server()?;
     // Under the default retention, ClickHouse would discard older rows as they arrive.
     store.apply_retention(config.node_id, config.retention.days).await?;
     load(dir, file, Some(store.clone())).await?;

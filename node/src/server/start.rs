@@ -1,6 +1,10 @@
 //! The node's startup and shutdown sequences.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use metaflow_actors::local_state::Disk;
@@ -13,7 +17,7 @@ use tokio::{net::TcpListener, task::JoinHandle};
 
 use super::pipeline::Pipeline;
 use super::reconcile::{KnownStore, Reconciler};
-use super::{DataDir, Wiring, load, regions};
+use super::{DataDir, Wiring, load, shards};
 use crate::api::connections::ListenerSettings;
 use crate::api::grpc::{self, ShutdownPhases};
 use crate::api::receivers::{self, Receivers};
@@ -26,7 +30,6 @@ use crate::cluster::membership::Membership;
 use crate::cluster::peers::Peers;
 use crate::cluster::{drain, placement};
 use crate::config::{self, Config};
-use crate::lifecycle::Lifecycle;
 use crate::monitoring::events::Events;
 
 /// Time for agents to read their final acknowledgments.
@@ -80,8 +83,8 @@ pub(super) async fn start(
     lifecycle.set_stage("starting the store");
     let (engine, store) = open_store(config, dir).await?;
     lifecycle.set_stage("creating ClickHouse tables");
-    create_tables(config, lifecycle, &store).await?;
-    let regions = regions::follow(config, dir, &store, &wiring.http.cluster.membership).await?;
+    let later_fleet = Arc::new(OnceLock::new());
+    let shards = prepare_store(config, dir, wiring, &store, Arc::clone(&later_fleet)).await?;
     lifecycle.set_stage("opening the dictionary and WAL");
     let rows = Memory::new(memory.rows);
     let known = KnownStore::load(config, dir)?;
@@ -89,16 +92,18 @@ pub(super) async fn start(
     let is_intact = store.ping().await && KnownStore::is_intact(known.as_ref(), &store).await;
     let pipeline = Pipeline::start(config, disk.clone(), store.clone(), rows.clone(), is_intact).await?;
     wiring.http.backups.set(backup::Source::new(config, disk, store.clone()));
+    wiring.http.store.set(store.clone());
     let settings = pipeline.dictionary.records().settings();
     let token_changes = wiring.http.guard.tokens().map(|tokens| tokio::spawn(tokens.follow(settings)));
     let stop = ShutdownPhases::default();
     let (guides, placement) =
-        placement::follow(membership.view(), store.topology().shard_number(), pipeline.dictionary.clone());
+        placement::follow(membership.view(), config.shard().number, pipeline.dictionary.clone());
     let own = NodeId::new(config.node_id).context("node_id is out of range")?;
     let peers = Peers::new(own, guides.clone(), secret.clone(), config.tls.peers()?);
     pipeline.dictionary.set_owners(Arc::new(peers.clone()));
     pipeline.dictionary.records().set_cluster(Arc::new(peers.clone()));
     let fleet = build_fleet(own, &pipeline, &peers, &wiring.events);
+    later_fleet.get_or_init(|| fleet.clone());
     let replication = tokio::spawn(peers.clone().replicate(pipeline.dictionary.clone()));
     let rollouts = tokio::spawn(fleet.clone().watch_rollouts());
     let agents = grpc::AgentContext {
@@ -132,7 +137,7 @@ pub(super) async fn start(
     let grpc = tokio::spawn(grpc::serve(listener, agents, fleet, nodes, listener_settings, secret));
     let watchers = [placement, replication, rollouts, alerts, rollups, reconciling]
         .into_iter()
-        .chain(regions)
+        .chain(shards)
         .chain(token_changes)
         .collect();
     Ok(StartedNode { engine, store, pipeline, grpc, watchers, stop, peers, sessions, streams })
@@ -210,7 +215,8 @@ pub(super) async fn open_store(
         config::Store::Server {
             urls,
             ca: _,
-            cluster,
+            shard: _,
+            internal_replication,
             user,
             password,
             password_file,
@@ -225,8 +231,8 @@ pub(super) async fn open_store(
                 read_password("store.query_password_file", query_password_file.as_deref()).await?;
             let reader = query_user.clone().map(|user| Credentials { user, password: query_password });
             let compress = config::any_remote(urls);
-            let (urls, user, cluster) = (urls.clone(), user.clone(), cluster.clone());
-            let servers = Servers { urls, user, password, reader, cluster, compress };
+            let (urls, user, internal_replication) = (urls.clone(), user.clone(), *internal_replication);
+            let servers = Servers { urls, user, password, reader, internal_replication, compress };
             let tls = config::store_tls(&config.store)?;
             Ok((None, Store::servers_with_tls(tls.as_ref(), servers, config.node_id.into())))
         }
@@ -251,27 +257,23 @@ async fn log_broken_parts(store: &Store) {
     }
 }
 
-/// Creates the tables. If an external server is down or unreachable, retries and reports it through the
-/// health check.
-async fn create_tables(config: &Config, lifecycle: &Lifecycle, store: &Store) -> anyhow::Result<()> {
-    let may_come_later = matches!(config.store, config::Store::Server { .. });
-    loop {
-        match store.migrate().await {
-            Ok(_) => {
-                log_broken_parts(store).await;
-                return Ok(());
-            }
-            Err(error @ (store::Error::Unknown(_) | store::Error::Transient { .. })) if may_come_later => {
-                lifecycle.set_stage(
-                    "creating tables: ClickHouse is not responding or returns errors, see \
-                     the log output",
-                );
-                tracing::warn!(%error, "failed to create ClickHouse tables, retrying");
-                tokio::time::sleep(STORE_RETRY_INTERVAL).await;
-            }
-            Err(error) => return Err(error).context("failed to create ClickHouse tables"),
-        }
-    }
+/// Creates the tables. Returns the task that follows external servers, after waiting for one of them.
+async fn prepare_store(
+    config: &Config,
+    dir: &DataDir,
+    wiring: &Wiring,
+    store: &Store,
+    fleet: Arc<OnceLock<Fleet>>,
+) -> anyhow::Result<Option<JoinHandle<()>>> {
+    let (lifecycle, membership) = (&wiring.http.lifecycle, &wiring.http.cluster.membership);
+    let task = if let config::Store::Server { .. } = config.store {
+        Some(shards::follow(config, (dir, lifecycle), store, membership, fleet).await?)
+    } else {
+        store.migrate().await.context("failed to create ClickHouse tables")?;
+        None
+    };
+    log_broken_parts(store).await;
+    Ok(task)
 }
 
 impl StartedNode {

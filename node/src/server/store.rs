@@ -1,68 +1,66 @@
 //! The standalone store (`metaflow store`): embedded ClickHouse behind a network listener.
 //!
 //! The engine stays on loopback and in its sandbox. This process holds the TLS key and relays connections
-//! (`relay`): from nodes and other shards to the engine, and from the engine to those shards.
+//! (`relay`): from nodes and other servers to the engine, and from the engine to those servers (`peers`).
 
+mod peers;
 mod relay;
 
 use std::{
-    collections::BTreeMap, fs::DirBuilder, net::SocketAddr, os::unix::fs::DirBuilderExt as _, path::Path,
-    sync::Arc,
+    io,
+    net::{Ipv4Addr, SocketAddr},
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
+use metaflow_actors::store::Store;
 use metaflow_engine::{
     process::opening::Passwords,
-    regions::Shard,
-    supervisor::{self, Engine, Shards},
+    supervisor::{self, Engine, Peering},
 };
-use tokio::task::JoinSet;
+use tokio::{
+    net::{TcpListener, TcpSocket},
+    task::JoinSet,
+};
 
-pub(crate) use relay::Peer;
+pub(crate) use peers::Transport;
 
 /// What a standalone store runs.
 pub(crate) struct Config {
     pub(crate) engine: supervisor::Config,
     pub(crate) listen: SocketAddr,
+    /// The URL that identifies it. Default: that of the address that it listens on.
+    pub(crate) url: Option<String>,
     pub(crate) tls: Option<metaflow_tls::Server>,
-    /// This store's shard, and the other shards of all regions.
-    pub(crate) shards: Option<(Shard, BTreeMap<Shard, Peer>)>,
+    pub(crate) transport: Transport,
 }
 
 /// A running store.
 pub(crate) struct Server {
-    pub(crate) address: SocketAddr,
+    pub(crate) url: String,
     engine: Engine,
-    _relays: JoinSet<()>,
+    _tasks: JoinSet<()>,
 }
 
 impl Server {
-    pub(crate) async fn start(Config { mut engine, listen, tls, shards }: Config) -> anyhow::Result<Self> {
+    pub(crate) async fn start(
+        Config { mut engine, listen, url, tls, transport }: Config,
+    ) -> anyhow::Result<Self> {
         super::open_files::raise_limit();
         let listener = super::listen(listen).with_context(|| format!("failed to listen on {listen}"))?;
-        let address = listener.local_addr()?;
-        let mut tunnels = vec![];
-        let number = shards.as_ref().map_or(0, |(own, _)| own.number);
-        check_shard_number(&engine.dir, number)?;
-        if let Some((own, peers)) = shards {
-            let mut ports = BTreeMap::new();
-            for (name, peer) in peers {
-                let tunnel = super::listen(([127, 0, 0, 1], 0).into()).context("failed to open a tunnel")?;
-                ports.insert(name, tunnel.local_addr()?.port());
-                tunnels.push((tunnel, peer));
-            }
-            engine.shards = Some(Shards { own, ports });
-        }
+        let (scheme, address) = (if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
+        let url = url.unwrap_or_else(|| format!("{scheme}://{address}"));
+        let tunnel = listen_on_loopback().context("failed to open the tunnel to other servers")?;
+        engine.peering = Some(Peering { url: url.clone(), tunnel_port: tunnel.local_addr()?.port() });
         let directory = engine.dir.clone();
         let engine = Engine::start(engine).await.context("failed to start the store")?;
         let passwords = Passwords::load(&directory).context("failed to read the store's passwords")?;
-        let mut relays = JoinSet::new();
-        relays.spawn(relay::to_engine(listener, tls, passwords, engine.servers()));
-        for (tunnel, peer) in tunnels {
-            relays.spawn(relay::to_peer(tunnel, passwords, Arc::new(peer)));
-        }
+        let peers = peers::Peers::new(Store::embedded(&engine, 0), url.clone(), transport);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(relay::to_engine(listener, tls, passwords, engine.servers()));
+        tasks.spawn(relay::to_peers(tunnel, passwords, peers.clone()));
+        tasks.spawn(peers.follow());
         super::warn_without_sandbox();
-        Ok(Self { address, engine, _relays: relays })
+        Ok(Self { url, engine, _tasks: tasks })
     }
 
     pub(crate) async fn stop(self) {
@@ -70,17 +68,10 @@ impl Server {
     }
 }
 
-/// Agents resend batches by a shard's number, and a second shard with rollups would double the counts.
-fn check_shard_number(directory: &Path, number: u32) -> anyhow::Result<()> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    created.with_context(|| format!("failed to create --data {}", directory.display()))?;
-    // Data without a number is from an engine that was its region's only one.
-    let pinned =
-        super::data_dir::pin_shard(directory, if directory.join("data").exists() { 0 } else { number })?;
-    ensure!(
-        pinned == number,
-        "--data {} has the rows of shard {pinned}: pass --shard-number {pinned}, or use an empty directory",
-        directory.display()
-    );
-    Ok(())
+/// Listens on every loopback address and no other, because the address says which server a connection is for.
+fn listen_on_loopback() -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v4()?;
+    socket.bind_device(Some(b"lo"))?;
+    socket.bind((Ipv4Addr::UNSPECIFIED, 0).into())?;
+    socket.listen(super::BACKLOG)
 }

@@ -56,6 +56,7 @@ impl Wiring {
         let http = http::Services {
             alerts,
             backups: Deferred::new(&lifecycle),
+            store: Deferred::new(&lifecycle),
             cluster,
             inspector,
             fleet,

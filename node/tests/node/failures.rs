@@ -50,7 +50,7 @@ impl Cluster {
     }
 }
 
-fn has_open_files(pid: i32) -> bool {
+pub(crate) fn has_open_files(pid: i32) -> bool {
     fs::read_dir(format!("/proc/{pid}/fd")).is_ok_and(|mut files| files.next().is_some())
 }
 

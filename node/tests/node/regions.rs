@@ -1,5 +1,7 @@
 //! Two regions, each with a real store and a node, connected over TLS by links that the tests can break.
 
+mod mirrors;
+mod replicated;
 mod rollups;
 mod shards;
 mod summaries;
@@ -25,7 +27,7 @@ use crate::agents::now;
 use crate::profile::stacks;
 use crate::test_node::{ApiResponse, Node, TEST_TIMEOUT, acks_until, covers, program};
 
-const REGIONS: [&str; 2] = ["eu", "us"];
+const PASSWORD: &str = "the-password-of-the-user-that-writes";
 const QUERY_PASSWORD: &str = "the-<query>-password-of-all-regions";
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 /// Observation points.
@@ -119,23 +121,29 @@ impl Files {
         path
     }
 
-    /// Starts the store of a region. It listens on its own entry of `ports`, and connects to the other.
-    async fn store(&self, own: usize, ports: [u16; 2], query_password: &str) -> Store {
-        self.shard(REGIONS, own, ports, query_password).await
+    /// Starts a store server that listens on a port, and that the others reach through `link_port`.
+    async fn store(&self, number: usize, [port, link_port]: [u16; 2], query_password: &str) -> Store {
+        let base = self.0.path().display();
+        let [password, query_password] = [("password", PASSWORD), ("query-password", query_password)]
+            .map(|(name, text)| self.write(&format!("{number}.{name}"), text).display().to_string());
+        let arguments = format!(
+            "--listen 127.0.0.1:{port} --url https://127.0.0.1:{link_port} --certificate {base}/store.crt \
+             --key {base}/store.key --ca {base}/ca.crt --password-file {password} \
+             --query-password-file {query_password}"
+        );
+        let mut store = Store::start_with(&self.directory(&format!("s{number}")), &arguments).await.unwrap();
+        store.settings = store.settings.replace(&format!(":{link_port}\""), &format!(":{port}\""));
+        store
     }
 
-    async fn shard(&self, names: [&str; 2], own: usize, ports: [u16; 2], query_password: &str) -> Store {
-        let ((region, number), base) =
-            (names[own].split_once('/').unwrap_or((names[own], "0")), self.0.path().display());
-        let password = self.write(&format!("{own}.password"), query_password);
-        let [one, other] = [0, 1].map(|at| format!("--shard {}=https://127.0.0.1:{}", names[at], ports[at]));
-        let arguments = format!(
-            "--listen 127.0.0.1:{} --certificate {base}/store.crt --key {base}/store.key --ca {base}/ca.crt \
-             --query-password-file {} --region {region} --shard-number {number} {one} {other}",
-            ports[own],
-            password.display(),
-        );
-        Store::start_with(&self.directory(&format!("s{own}")), &arguments).await.unwrap()
+    /// Starts two servers. With a link, the other one reaches that server through it.
+    async fn stores(&self, ports: [u16; 2], links: [Option<&watch::Sender<LinkState>>; 2]) -> [Store; 2] {
+        let start = async |at: usize| {
+            let link_port =
+                if let Some(state) = links[at] { link(ports[at], state).await } else { ports[at] };
+            self.store(at, [ports[at], link_port], QUERY_PASSWORD).await
+        };
+        tokio::join!(start(0), start(1)).into()
     }
 
     /// Runs a statement in a store, as the user that writes.
@@ -164,7 +172,11 @@ impl Files {
             let node_id = own as u16 + 1;
             Node::start_member(&self.directory(&format!("n{node_id}")), node_id, &cluster).await
         };
-        tokio::join!(start(0), start(1)).into()
+        let nodes: [Node; 2] = tokio::join!(start(0), start(1)).into();
+        for node in &nodes {
+            node.process.wait_for_members(2).await.unwrap();
+        }
+        nodes
     }
 }
 
@@ -280,9 +292,9 @@ async fn profile(node: &Node) -> Value {
 async fn any_node_queries_both_regions_and_reports_partial_results() {
     let (files, state) = (Files::new().await, watch::Sender::new(LinkState::Up));
     let ports = [free_port(), free_port()];
-    let us_ports = [link(ports[0], &state).await, ports[1]];
+    let us_ports = [ports[1], link(ports[1], &state).await];
     let (eu_store, us_store) = tokio::join!(
-        files.store(0, [ports[0], link(ports[1], &state).await], QUERY_PASSWORD),
+        files.store(0, [ports[0], link(ports[0], &state).await], QUERY_PASSWORD),
         files.store(1, us_ports, QUERY_PASSWORD)
     );
     let [eu, us] = files.nodes([("eu", &eu_store.settings), ("us", &us_store.settings)]).await;
@@ -294,7 +306,7 @@ async fn any_node_queries_both_regions_and_reports_partial_results() {
     }
     check_telemetry([&eu, &us], second).await;
     check_promql([&eu, &us], second).await;
-    check_store_access(&files, &eu_store, ports[0]).await;
+    check_store_access(&files, &eu_store, ports[0], us_ports[1]).await;
     check_peer_names(&files, [&eu_store, &us_store], ports, &eu, second).await;
 
     for is_refusing in [true, false] {
@@ -326,6 +338,19 @@ async fn any_node_queries_both_regions_and_reports_partial_results() {
     })
     .await;
     assert_eq!(query_until(&eu, COUNT, true).await.rows(), [[json!(3)]]);
+}
+
+#[tokio::test]
+async fn a_node_whose_own_store_is_down_queries_the_other_regions() {
+    let files = Files::new().await;
+    let [eu_store, us_store] = files.stores([free_port(), free_port()], [None; 2]).await;
+    let [eu, us] = files.nodes([("eu", &eu_store.settings), ("us", &us_store.settings)]).await;
+    ingest_crossing([&eu, &us], now() / 60 * 60 - 30).await;
+    assert_eq!(complete(&eu, COUNT).await, json!([[6]]));
+    eu_store.kill().await.unwrap();
+    let response = eu.sql("", &format!("{COUNT} AND endpoint = '/pay'")).await;
+    assert_eq!(response.body["partial"]["missing_regions"], json!(["eu"]), "{response:?}");
+    assert_eq!(response.rows(), [[json!(1)]]);
 }
 
 async fn check_complete(node: &Node) {
@@ -421,7 +446,7 @@ async fn check_partial(node: &Node) {
 }
 
 /// Checks that a shard needs TLS and a password, and that the reader can neither write nor leave it.
-async fn check_store_access(files: &Files, store: &Store, port: u16) {
+async fn check_store_access(files: &Files, store: &Store, port: u16, other_port: u16) {
     let ca = metaflow_tls::ClientFiles { ca: files.0.path().join("ca.crt"), identity: None };
     let http = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap().http().unwrap();
     let run = async |scheme: &str, password: &str, sql: &str| {
@@ -440,8 +465,11 @@ async fn check_store_access(files: &Files, store: &Store, port: u16) {
     let remote = |host: &str| {
         format!("SELECT 7 FROM remote(shards, addresses_expr = '{host}', database = view(SELECT 1))")
     };
-    assert_eq!(run("https", QUERY_PASSWORD, &remote("us.0.shard")).await, "7\n");
-    for sql in [format!("EXPLAIN QUERY TREE {}", remote("us.0.shard")), remote("example.org")] {
+    let host = |port: u16| metaflow_engine::regions::host(&format!("https://127.0.0.1:{port}"));
+    assert_eq!(run("https", QUERY_PASSWORD, &remote(&host(other_port))).await, "7\n");
+    let refused = run("https", QUERY_PASSWORD, &remote(&host(1))).await;
+    assert!(refused.contains("does not list it as a member"), "{refused}");
+    for sql in [format!("EXPLAIN QUERY TREE {}", remote(&host(other_port))), remote("example.org")] {
         let response = run("https", QUERY_PASSWORD, &sql).await;
         assert!(!response.contains("password-of-all-regions"), "{response}");
     }
@@ -451,7 +479,7 @@ async fn check_store_access(files: &Files, store: &Store, port: u16) {
         std::fs::read_to_string(format!("/proc/{}/cmdline", store.engine().unwrap().as_raw_nonzero()))
             .unwrap();
     let options = arguments.split('\0').filter_map(|argument| argument.split_once("-port="));
-    let ports: Vec<_> = options.map(|(_, port)| port.trim_start_matches("us=")).collect();
+    let ports: Vec<_> = options.map(|(_, port)| port).collect();
     assert_eq!(ports.len(), 2, "the native port and one tunnel");
     for port in ports {
         // Landlock allows a tunnel's port on any host.
@@ -472,7 +500,7 @@ async fn unauthenticated_connections_do_not_lock_a_node_out_of_the_store() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
     let (files, ports) = (Files::new().await, [free_port(), free_port()]);
-    let store = files.store(0, ports, QUERY_PASSWORD).await;
+    let store = files.store(0, [ports[0]; 2], QUERY_PASSWORD).await;
     let ca = metaflow_tls::ClientFiles { ca: files.0.path().join("ca.crt"), identity: None };
     let tls = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap();
     let mut attackers: Vec<Box<dyn AsyncRead + Unpin>> = Vec::new();
@@ -489,7 +517,7 @@ async fn unauthenticated_connections_do_not_lock_a_node_out_of_the_store() {
         attackers.push(Box::new(stream));
     }
     let node = Node::start_with(&files.directory("node"), &in_region(&store, "eu")).await;
-    assert_eq!(query_until(&node, COUNT, true).await.rows(), [[json!(0)]]);
+    assert_eq!(complete(&node, COUNT).await, json!([[0]]));
     // Those that were not evicted time out, with either a close or a reset.
     let closed = async {
         for mut attacker in attackers {
@@ -497,14 +525,6 @@ async fn unauthenticated_connections_do_not_lock_a_node_out_of_the_store() {
         }
     };
     tokio::time::timeout(TEST_TIMEOUT, closed).await.expect("the store closes every stalled connection");
-}
-
-#[tokio::test]
-async fn a_node_does_not_start_with_the_store_of_another_region() {
-    let files = Files::new().await;
-    let store = files.store(0, [free_port(), free_port()], QUERY_PASSWORD).await;
-    let errors = startup_errors(&files.directory("node"), &in_region(&store, "us")).await;
-    assert!(errors.contains("belongs to region \"eu\""), "{errors}");
 }
 
 fn in_region(store: &Store, region: &str) -> String {
@@ -520,14 +540,16 @@ async fn startup_errors(directory: &Path, settings: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_new_node_does_not_start_with_a_node_id_that_another_region_has_used() {
-    let (files, ports) = (Files::new().await, [free_port(), free_port()]);
-    let (eu, us) = tokio::join!(files.store(0, ports, QUERY_PASSWORD), files.store(1, ports, QUERY_PASSWORD));
-    let retired = Node::start_with(&files.directory("retired"), &in_region(&eu, "eu")).await;
+async fn a_new_node_does_not_start_with_the_store_or_a_node_id_of_another_region() {
+    let files = Files::new().await;
+    let [eu, us] = files.stores([free_port(), free_port()], [None; 2]).await;
+    let [retired, other] = files.nodes([("eu", &eu.settings), ("us", &us.settings)]).await;
+    for node in [&retired, &other] {
+        until("the regions to meet", async || node.check("shards").await.contains("also reads")).await;
+    }
     retired.terminate().await;
-    // An unused ID is accepted. This also ensures that the link is up.
-    let other = Node::start_member(&files.directory("other"), 2, &in_region(&us, "us")).await;
-    complete(&other, COUNT).await;
+    let errors = startup_errors(&files.directory("misplaced"), &in_region(&eu, "us")).await;
+    assert!(errors.contains("belongs to shard \"eu\""), "{errors}");
     let errors = startup_errors(&files.directory("reused"), &in_region(&us, "us")).await;
     assert!(errors.contains("node_id 1 has already been used in region \"eu\""), "{errors}");
 }
@@ -535,7 +557,7 @@ async fn a_new_node_does_not_start_with_a_node_id_that_another_region_has_used()
 #[tokio::test]
 async fn a_wrong_query_password_is_not_blamed_on_another_region() {
     let files = Files::new().await;
-    let store = files.store(0, [free_port(), free_port()], QUERY_PASSWORD).await;
+    let store = files.store(0, [free_port(); 2], QUERY_PASSWORD).await;
     let wrong = files.write("wrong.password", "not-the-password-of-the-store");
     let (settings, _) = store.settings.split_once("query_password_file").unwrap();
     let settings = format!("{settings}query_password_file = {wrong:?}\n[cluster]\nregion = \"eu\"\n");
@@ -545,33 +567,33 @@ async fn a_wrong_query_password_is_not_blamed_on_another_region() {
     {
         let (code, text) = node.ctl(&[command]).await;
         assert!(code == Some(3) && text.contains(expected), "{text}");
-        assert!(!text.contains("region us") && !text.contains("--shard"), "{text}");
+        assert!(!text.contains("region us") && !text.contains("partial"), "{text}");
     }
 }
 
 #[tokio::test]
 async fn nodes_with_unrelated_stores_are_reported() {
     let files = Files::new().await;
-    let directories = REGIONS.map(|name| files.directory(name));
+    let directories = ["one", "other"].map(|name| files.directory(name));
     let (one, other) =
         tokio::try_join!(Store::start(&directories[0]), Store::start(&directories[1])).unwrap();
-    let nodes = files.nodes([("eu", &one.settings), ("us", &other.settings)]).await;
-    for (node, missing) in nodes.iter().zip(["us", "eu"]) {
+    let nodes = files.nodes([("eu", &one.settings), ("eu", &other.settings)]).await;
+    for node in &nodes {
         let response = query_until(node, COUNT, true).await;
-        assert_eq!(response.body["partial"]["missing_regions"], json!([missing]));
+        assert_eq!(response.body["partial"]["missing_regions"], json!(["eu"]));
         assert!(response.description().contains("unrelated store"), "{response:?}");
     }
-    for (command, expected) in [("status", "unrelated store"), ("doctor", "--shard")] {
+    for (command, expected) in [("status", "unrelated store"), ("doctor", "store.shard")] {
         let (code, text) = nodes[0].ctl(&[command]).await;
         assert!(code == Some(3) && text.contains(expected), "{text}");
     }
 }
 
 /// `METAFLOW_TEST_CLICKHOUSE` names a directory with `1.toml` and `2.toml`: the `[store]` sections of two
-/// nodes, which should use the same replica of a ClickHouse cluster that holds no other MetaFlow data.
+/// nodes, which list the replicas of a ClickHouse that holds no other MetaFlow data.
 #[tokio::test]
 async fn replicated_clickhouse_counts_rows_from_two_nodes_once() {
-    let directory = std::env::var("METAFLOW_TEST_CLICKHOUSE").expect("see docs/regions.md for this variable");
+    let directory = std::env::var("METAFLOW_TEST_CLICKHOUSE").expect("see docs/store.md for this variable");
     let stores = ["1.toml", "2.toml"].map(|name| std::fs::read_to_string(Path::new(&directory).join(name)));
     let [one, two] = stores.map(|section| section.unwrap() + "\n");
     let files = Files::new().await;

@@ -11,6 +11,7 @@
   import { overview, stateOf, type ClusterNode } from "./cluster";
   import Events from "./Events.svelte";
   import HealthChecks from "./HealthChecks.svelte";
+  import Stores from "./Stores.svelte";
 
   const found = createResource((signal) => overview(signal));
 
@@ -106,6 +107,7 @@
     </Panel>
   {/snippet}
 </ResourceView>
+<Stores />
 <div class="beside">
   <HealthChecks />
   <div>

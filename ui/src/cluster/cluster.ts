@@ -97,6 +97,17 @@ export function latest({ nodes }: ResponseOf<"events">): Event[] {
   return all.toSorted((a, b) => b.time_ms - a.time_ms);
 }
 
+export type StoreServer = Schema["StoreServer"];
+
+export const stores = (signal: AbortSignal) => get<StoreServer[]>("/v1/stores", signal);
+
+export const STORE_HEALTH: Record<StoreServer["state"], State> = {
+  complete: "fine",
+  behind: "errors",
+  empty: "errors",
+  unreachable: "failing",
+};
+
 /** Maps a status to the state of its health indicator. */
 export function stateOf(status: Schema["MemberState" | "AgentStatus" | "ConfigState"]): State {
   if (["ready", "ok", "applied"].includes(status)) return "fine";

@@ -13,7 +13,7 @@
 //! If that range has a claim that the disk does not know about, the disk has been cloned, and the node takes
 //! a new range.
 //!
-//! Requires read-after-write consistency, that is, a single ClickHouse server.
+//! Requires read-after-write consistency, so two claimants must reach a ClickHouse server in common.
 
 use std::{
     collections::HashSet,

@@ -29,7 +29,7 @@ use metaflow_schema::{
 };
 
 use super::{
-    Error, MINUTE, MissingShards, RollupJob, STATEMENT_TIMEOUT, Store, limits, number, row,
+    Error, MINUTE, MissingShards, STATEMENT_TIMEOUT, Store, limits, number, qualified, row,
     schedule::{self, Inputs, Published},
     timed_out,
 };
@@ -59,7 +59,8 @@ enum Source {
 
 /// Returns the number of minutes that were published. Those from `until` on are still open.
 pub(super) async fn compute(
-    RollupJob { store, second_rows_max, .. }: &RollupJob,
+    store: &Store,
+    second_rows_max: u64,
     batch: &Range<u32>,
     until: u32,
     missing: &MissingShards,
@@ -94,7 +95,7 @@ pub(super) async fn compute(
     let lines = departures.map(|it| departure_line(it, generation)).chain(copy_lines(&minutes, generation));
     store.insert_lines(&DEPARTURES, lines.collect()).await?;
     for rollup in &ROLLUPS {
-        for (source, range) in sources(rollup, &minutes, *second_rows_max) {
+        for (source, range) in sources(rollup, &minutes, second_rows_max) {
             add_up(store, rollup, (source, &range), &minutes, generation, missing).await?;
         }
     }
@@ -133,7 +134,7 @@ async fn add_up(
     for (table, servers, spans) in parts {
         let (across_shards, is_distributed) = (&store.across_shards(missing), store.is_distributed());
         let sources = Sources { table, range: range.clone(), servers, across_shards, is_distributed, spans };
-        let target = store.local_name(rollup.minutes);
+        let target = qualified(rollup.minutes);
         let sql = add_up_minutes(rollup, &target, &sources, generation, names_peers);
         store.insert_selected(&store.across_own_region(&sql, missing)).await?;
     }

@@ -8,7 +8,7 @@ use metaflow_schema::{
     tables::rollup::MANIFEST,
 };
 
-use super::{Error, HOUR, MINUTE, Store, number, row};
+use super::{Error, HOUR, MINUTE, Store, number, qualified, row};
 
 /// Hours, and days, per round.
 const PERIODS_MAX: usize = 48;
@@ -62,7 +62,7 @@ async fn add_up(store: &Store, period: Period, start: u32, generation: u64) -> R
         let [stored] =
             row(store.rows(&sources_with_rows(rollup, period, start)).await?.pop().unwrap_or_default())?;
         let (stored, included) = (number::<Sources>(&stored)?, included.get(at).copied().unwrap_or(0));
-        let target = store.local_name(period.table(rollup));
+        let target = qualified(period.table(rollup));
         if included & !changed & !stored == 0 {
             store.insert_selected(&add_up_period(rollup, period, start, &target, generation)).await?;
             inputs.push(stored);

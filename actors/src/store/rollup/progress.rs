@@ -12,7 +12,8 @@ use metaflow_schema::tables::rollup::{MANIFEST, PROGRESS};
 use tokio::time::Instant;
 
 use super::{
-    Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, RANDOM_BITS, RECENCY, Store, number, row,
+    Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, Part, RANDOM_BITS, RECENCY, Store, number,
+    row,
 };
 
 /// The fields of the latest row.
@@ -29,7 +30,7 @@ const CATCH_UP_SECONDS: u32 = 900;
 #[derive(Debug, Default)]
 pub(in crate::store) struct CachedProgress {
     last: std::sync::Mutex<Option<Progress>>,
-    /// When it was read, and from which other shards. Concurrent callers wait for this lock.
+    /// When it was read, and without which shards. Concurrent callers wait for this lock.
     read: tokio::sync::Mutex<Option<(Instant, Vec<String>)>>,
 }
 
@@ -44,7 +45,7 @@ impl Store {
     pub async fn rollup_progress(&self) -> Option<Progress> {
         let refresh = async {
             let mut read = self.shared.rollups.read.lock().await;
-            let regions = self.topology().reachable();
+            let regions = self.topology().missing_shards();
             if read.as_ref().is_none_or(|(time, known)| time.elapsed() >= TTL || *known != regions) {
                 let progress = self.read_progress().await.ok()?;
                 *self.shared.rollups.last.lock().unwrap_or_else(PoisonError::into_inner) = progress;
@@ -59,11 +60,9 @@ impl Store {
 
     pub(super) async fn record_progress(&self, version: u64, progress: &Progress) -> Result<(), Error> {
         let Progress { minutes_until, hours_until, stale: (from, until) } = progress;
-        self.insert_lines(
-            &PROGRESS,
-            format!("0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\n"),
-        )
-        .await?;
+        let line = &format!("0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\n");
+        let insert = |server: Self| async move { server.insert_lines(&PROGRESS, line.clone()).await };
+        self.mirrored(Part::Rollups.into(), insert).await?;
         *self.shared.rollups.read.lock().await = None;
         Ok(())
     }
@@ -73,8 +72,8 @@ impl Store {
             (MissingShards::default(), if self.is_distributed() { "shardNum()" } else { "id" });
         let sql = format!("SELECT {LATEST} FROM {} GROUP BY {by_region}", table_name(&PROGRESS));
         let rows = self.rows_of_shards(&sql, &missing).await?;
-        let (topology, missing) = (self.topology(), missing.names());
-        let with_rollups = topology.shards().filter(|it| it.is_first() && !missing.contains(&it.to_string()));
+        let (shards, missing) = (self.topology().shards(), missing.names());
+        let with_rollups = shards.iter().filter(|it| it.is_first() && !missing.contains(&it.to_string()));
         // Without any, the raw rows of the other shards are all there is to read.
         let regions = with_rollups.count().max(1);
         if rows.len() < regions {
@@ -83,7 +82,7 @@ impl Store {
         let all = rows.into_iter().map(|cells| parse(&row(cells)?)).collect::<Result<Vec<_>, _>>()?;
         let least = |of: fn(&Progress) -> u32| all.iter().map(of).min().unwrap_or(0);
         let mut minutes_until = least(|it| it.minutes_until);
-        if missing.len() < topology.peers.len() {
+        if missing.len() + 1 < shards.len() {
             let first = self.first_disagreement(regions, missing.len()).await?;
             minutes_until = first.map_or(minutes_until, |it| it.min(minutes_until));
         }

@@ -160,13 +160,12 @@ pub(super) async fn settle(
 
 /// The minutes that were computed without a shard that now responds, with their rows and generation.
 async fn partial_minutes(store: &Store, until: u32) -> Result<Vec<(u32, u64, u64)>, Error> {
-    let topology = store.topology();
     let sql = format!(
         "SELECT toUInt32(time), arraySum(argMax(inputs, generation)), max(generation) FROM {} \
          WHERE width = {MINUTE} AND {} GROUP BY time HAVING argMax(missing_regions, {RECENCY}) > {}",
         table_name(&MANIFEST),
         within(&(until.saturating_sub(PARTIAL_AGE_SECONDS_MAX)..until)),
-        topology.peers.len() - topology.reachable().len(),
+        store.topology().missing_shards().len(),
     );
     let parse = |cells| {
         let [minute, rows, generation] = row(cells)?;

@@ -15,7 +15,7 @@ use metaflow_schema::{
     },
 };
 
-use super::{Error, STATEMENT_TIMEOUT, Store, client, limits, number, row, timed_out};
+use super::{Error, STATEMENT_TIMEOUT, Store, client, limits, number, qualified, row, timed_out};
 use crate::store::{INTERNAL_RESPONSE_BYTES_MAX, quoted, retention::SYSTEM_NAME};
 
 const HOUR_MS: i64 = 3_600_000;
@@ -33,9 +33,17 @@ struct Hour {
 }
 
 impl Store {
-    /// Summarizes or publishes one day of this store's samples. Returns whether any was due.
+    /// Summarizes or publishes one day of samples on each server of this shard. Returns whether any was due.
     pub async fn summarize_samples(&self, now_seconds: u32, retention: Retention) -> Result<bool, Error> {
-        let [samples, summaries, days] = [&SAMPLES, &SUMMARIES, &DAYS].map(|table| self.local_name(table));
+        let mut was_due = false;
+        for replica in self.replicas() {
+            was_due |= replica.summarize_day(now_seconds, retention).await?;
+        }
+        Ok(was_due)
+    }
+
+    async fn summarize_day(&self, now_seconds: u32, retention: Retention) -> Result<bool, Error> {
+        let [samples, summaries, days] = [&SAMPLES, &SUMMARIES, &DAYS].map(|table| qualified(table));
         let now = i64::from(now_seconds);
         // Rows alone would miss late samples that are as many as the resent ones that a merge has removed.
         let states = format!(

@@ -3,12 +3,11 @@
 
 use metaflow_query::rollup::table_name;
 use metaflow_schema::{
-    ddl,
     rollup::ROLLUPS,
     tables::rollup::{DEPARTURES, MANIFEST},
 };
 
-use super::{Error, HOUR, MINUTE, RANDOM_BITS, Store, row};
+use super::{Error, HOUR, MINUTE, RANDOM_BITS, Store, qualified, row};
 
 /// A deletion rewrites a day's partition, which pays only if this share of its minutes was computed again.
 const SUPERSEDED_SHARE_MIN: f64 = 0.1;
@@ -39,14 +38,11 @@ pub(super) async fn delete(store: &Store, until: u32) -> Result<(), Error> {
         format!("multiIf(width = {MINUTE}, {old_minute}, width = {HOUR}, {old_hour}, {old_day})");
     let rollups =
         ROLLUPS.iter().flat_map(|it| [(it.minutes, &old_minute), (it.hours, &old_hour), (it.days, &old_day)]);
-    let on_cluster = ddl::on_cluster(store.shared.client.cluster().as_deref());
     // The manifest goes last, because it shows that the day is still to be done.
     for (table, condition) in rollups.chain([(&DEPARTURES, &old_minute), (&MANIFEST, &old_window)]) {
-        let sql = format!(
-            "ALTER TABLE {}{on_cluster} DELETE IN PARTITION ID '{day}' WHERE {condition}",
-            store.local_name(table)
-        );
-        store.shared.client.execute(&sql, &[]).await?;
+        let sql =
+            format!("ALTER TABLE {} DELETE IN PARTITION ID '{day}' WHERE {condition}", qualified(table));
+        store.execute(&sql, &[]).await?;
     }
     Ok(())
 }

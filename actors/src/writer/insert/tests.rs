@@ -132,7 +132,7 @@ impl StoreAccess for FakeStore {
         Ok("1".to_owned())
     }
 
-    async fn insert(&self, _block: Arc<Block>, insert: Insert) -> Result<usize, Error> {
+    async fn insert(&self, _rows: Arc<Rows>, insert: Insert) -> Result<usize, Error> {
         self.state().insert(insert)
     }
 

@@ -173,7 +173,7 @@ impl Front {
                 tokio::spawn(self.relay(client, received, port));
                 return Ok(());
             }
-            None => native_error(AUTHENTICATION_FAILED, "that store runs without --region and --shard"),
+            None => native_error(AUTHENTICATION_FAILED, "that engine is not a `metaflow store`"),
             _ if is_native && !has_password => {
                 native_error(AUTHENTICATION_FAILED, "that store has a different --query-password-file")
             }

@@ -1,9 +1,9 @@
-//! Lets a shard's engine reach the other shards by name, and no other host.
+//! Lets a store server's engine reach the other servers by name, and no other host.
 //!
 //! Statements name their servers with `remote()`, which accepts any address: libchdb ignores
 //! `remote_url_allow_hosts`, and Landlock filters only ports. So this module overrides `getaddrinfo` and
-//! `connect`. Names must mean the same in all engines, which send each other parts of statements, but each
-//! has other ports for its tunnels. So a name resolves to a placeholder that `connect` replaces.
+//! `connect`. A server's name resolves to a placeholder on loopback, and connections to placeholders go to
+//! the relay's tunnel. The relay decides where each one leads, so servers are added without a restart.
 #![allow(unsafe_code, reason = "overrides functions of the C library")]
 
 use std::{
@@ -14,34 +14,25 @@ use std::{
 
 use libc::{addrinfo, sockaddr, sockaddr_in, socklen_t};
 
-use crate::regions::Shard;
+use crate::regions::{self, is_placeholder};
 
 /// The overrides are linked into the whole program, but only act once this is set.
 static ROUTES: OnceLock<Routes> = OnceLock::new();
 
 struct Routes {
-    /// Host names and their numeric addresses.
-    hosts: Vec<(CString, CString)>,
-    tunnels: Vec<u16>,
+    /// This server's placeholder.
+    own: Ipv4Addr,
+    tunnel_port: u16,
     /// The engine's own ports, to which the `front` connects.
     listeners: Vec<u16>,
 }
 
-pub(super) fn restrict(own: &Shard, tunnels: &[(Shard, u16)], listeners: &[u16]) -> anyhow::Result<()> {
-    // ClickHouse reads its own address without a connection.
-    let hosts = tunnels.iter().map(|(shard, port)| (shard, placeholder(*port)));
-    let hosts = hosts.chain([(own, Ipv4Addr::LOCALHOST)]);
-    let hosts = hosts.map(|(shard, ip)| Ok((CString::new(shard.host())?, CString::new(ip.to_string())?)));
-    let hosts = hosts.collect::<anyhow::Result<_>>()?;
-    let tunnels = tunnels.iter().map(|(_, port)| *port).collect();
-    ROUTES.get_or_init(|| Routes { hosts, tunnels, listeners: listeners.to_vec() });
-    Ok(())
-}
-
-/// A loopback address that ClickHouse does not take for its own.
-fn placeholder(tunnel_port: u16) -> Ipv4Addr {
-    let [high, low] = tunnel_port.to_be_bytes();
-    Ipv4Addr::new(127, 32, high, low)
+pub(super) fn restrict(url: &str, tunnel_port: u16, listeners: &[u16]) {
+    ROUTES.get_or_init(|| Routes {
+        own: regions::placeholder(url),
+        tunnel_port,
+        listeners: listeners.to_vec(),
+    });
 }
 
 impl Routes {
@@ -51,9 +42,15 @@ impl Routes {
         if ip == Ipv4Addr::LOCALHOST {
             return self.listeners.contains(&u16::from_be(address.sin_port)).then_some(address);
         }
-        address.sin_port = self.tunnels.iter().find(|port| placeholder(**port) == ip)?.to_be();
-        address.sin_addr.s_addr = Ipv4Addr::LOCALHOST.to_bits().to_be();
-        Some(address)
+        address.sin_port = self.tunnel_port.to_be();
+        is_placeholder(ip).then_some(address)
+    }
+
+    /// The numeric address of a server's name.
+    fn resolve(&self, host: &CStr) -> Option<CString> {
+        let address = regions::resolve(host.to_str().ok()?)?;
+        // ClickHouse reads its own address without a connection.
+        CString::new(if address == self.own { Ipv4Addr::LOCALHOST } else { address }.to_string()).ok()
     }
 }
 
@@ -100,9 +97,9 @@ unsafe extern "C" fn getaddrinfo(
         let Some(routes) = ROUTES.get().filter(|_| !host.is_null()) else {
             return resolve(host, service, hints, result);
         };
-        let known = routes.hosts.iter().find(|(name, _)| **name == *CStr::from_ptr(host));
+        let known = routes.resolve(CStr::from_ptr(host));
         // A DNS query could carry data to another host.
         let hints = addrinfo { ai_flags: libc::AI_NUMERICHOST, ..std::mem::zeroed() };
-        resolve(known.map_or(host, |(_, ip)| ip.as_ptr()), service, &raw const hints, result)
+        resolve(known.as_ref().map_or(host, |ip| ip.as_ptr()), service, &raw const hints, result)
     }
 }

@@ -15,9 +15,9 @@ use std::{
 
 use ring::digest::{SHA256, digest};
 
-use super::{Config, Passwords, Shards, start::log_path};
+use super::{Config, Passwords, Peering, start::log_path};
 use crate::machine;
-use crate::regions::{COLLECTION, PEERS_MACRO, SHARD_MACRO};
+use crate::regions::{COLLECTION, RELAY_MACRO, URL_MACRO};
 
 /// The ClickHouse user that the node connects as.
 pub const USER: &str = "metaflow";
@@ -94,16 +94,8 @@ impl Default for Limits {
     }
 }
 
-/// Databases that the node's user owns.
-fn databases() -> Vec<&'static str> {
-    let mut databases: Vec<_> = metaflow_schema::TABLES.iter().map(|table| table.database).collect();
-    databases.sort_unstable();
-    databases.dedup();
-    databases
-}
-
 pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<()> {
-    let Config { dir, limits, shards, .. } = config;
+    let Config { dir, limits, peering, .. } = config;
     let usable_bytes = machine::memory_bytes() / 10 * 9;
     if limits.memory_bytes > usable_bytes {
         tracing::warn!(
@@ -112,14 +104,14 @@ pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<(
             "ClickHouse lowers its memory limit to 90% of the machine's or container's memory"
         );
     }
-    let topology = shards.as_ref().map(|shards| topology(shards, &passwords.reader)).unwrap_or_default();
+    let topology = peering.as_ref().map(|it| topology(it, &passwords.reader)).unwrap_or_default();
     // The engine would create its files readable by other users.
     for directory in ["data", "log"].map(|name| dir.join(name)) {
         std::fs::create_dir_all(&directory)?;
         std::fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
     }
     write_private(&dir.join("config.xml"), &server(dir, limits, &topology))?;
-    write_private(&dir.join("users.xml"), &users(limits, passwords, shards.is_some()))
+    write_private(&dir.join("users.xml"), &users(limits, passwords, peering.is_some()))
 }
 
 /// Writes a file that only its owner can read.
@@ -137,10 +129,10 @@ pub(super) fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
 }
 
 /// All stores have the same reader password, which gives the engine's users nothing new.
-fn topology(Shards { own, ports }: &Shards, password: &str) -> String {
-    let (peers, password) = (joined(ports.keys(), |shard| format!("{shard} ")), escape(password));
+fn topology(Peering { url, tunnel_port: _ }: &Peering, password: &str) -> String {
+    let (url, password) = (escape(url), escape(password));
     format!(
-        "<macros><{SHARD_MACRO}>{own}</{SHARD_MACRO}><{PEERS_MACRO}>{peers}</{PEERS_MACRO}></macros>
+        "<macros><{URL_MACRO}>{url}</{URL_MACRO}><{RELAY_MACRO}>1</{RELAY_MACRO}></macros>
 <named_collections><{COLLECTION}>
 <user overridable='false'>{QUERY_USER}</user><password overridable='false'>{password}</password>
 </{COLLECTION}></named_collections>"
@@ -206,17 +198,21 @@ fn server(dir: &Path, limits: &Limits, topology: &str) -> String {
     )
 }
 
-fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
+fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
     // What `remote()` needs, and the table that keeps its connections. The engine's `network` limits both.
     let [remote, pool] = [("READ", ""), ("READ, WRITE", "ARBITRARY ")].map(|(access, kind)| {
         let grants = format!(
             "<query>GRANT {access} ON REMOTE</query><query>GRANT CREATE {kind}TEMPORARY TABLE ON *.*</query>\
-             <query>GRANT NAMED COLLECTION ON {COLLECTION}</query>"
+             <query>GRANT NAMED COLLECTION ON {COLLECTION}</query>\
+             <query>GRANT SELECT(free_space, total_space) ON system.disks</query>"
         );
-        if is_shard { grants } else { String::new() }
+        if has_peers { grants } else { String::new() }
     });
-    let grant =
-        |rights| joined(databases(), |database| format!("<query>GRANT {rights} ON {database}.*</query>"));
+    let grant = |rights| {
+        joined(metaflow_schema::ddl::databases(), |database| {
+            format!("<query>GRANT {rights} ON {database}.*</query>")
+        })
+    };
     let (write, read) = (grant(WRITER_GRANTS), grant("SELECT, dictGet"));
     let fixed = joined(FIXED_SETTINGS, |setting| format!("<{setting}><readonly/></{setting}>"));
     // Only hashes, because the engine can read this file, and so can its users.
@@ -246,14 +242,14 @@ fn users(limits: &Limits, passwords: &Passwords, is_shard: bool) -> String {
 <password></password>
 <networks><ip>127.0.0.1</ip></networks>
 <profile>default</profile>
-<grants><query>GRANT SYSTEM LISTEN ON *.*</query>{pool}</grants>
+<grants><query>GRANT SYSTEM LISTEN ON *.*</query></grants>
 </default>
 <{USER}>
 <password_sha256_hex>{writer}</password_sha256_hex>
 <networks><ip>127.0.0.0/8</ip></networks>
 <profile>node</profile>
 <grants>
-{write}{remote}
+{write}{pool}
 <query>GRANT SELECT ON system.*</query>
 <query>GRANT KILL QUERY ON *.*</query>
 <query>GRANT TABLE ENGINE ON MergeTree</query>

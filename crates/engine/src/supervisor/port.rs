@@ -15,7 +15,7 @@ use crate::Error;
 #[derive(Debug)]
 pub(super) struct Ports {
     pub(super) http: Port,
-    /// Only a region's store serves the native protocol.
+    /// Only a store server serves the native protocol.
     pub(super) native: Option<Port>,
 }
 
@@ -32,7 +32,7 @@ impl Ports {
             Port::reserve()
                 .map_err(|error| Error(format!("failed to find a free port for the engine: {error}")))
         };
-        Ok(Self { http: reserve()?, native: config.shards.is_some().then(reserve).transpose()? })
+        Ok(Self { http: reserve()?, native: config.peering.is_some().then(reserve).transpose()? })
     }
 }
 

@@ -82,7 +82,6 @@ async fn attempt(
     }
     let (http_port, native_port) = (ports.http.number, ports.native.as_ref().map(|port| port.number));
     config::write(config, passwords).map_err(|error| setup("write the configuration", error))?;
-    let tunnels = config.shards.iter().flat_map(|shards| &shards.ports);
     let output = File::create(output_path(dir)).map_err(|error| setup("open the output file", error))?;
     let errors = output.try_clone().map_err(|error| setup("open the output file", error))?;
     let mut child = Command::new(executable)
@@ -93,8 +92,8 @@ async fn attempt(
         .arg(dir)
         .args(["--http-port", &http_port.to_string()])
         .args(native_port.map(|port| format!("--native-port={port}")))
-        .args(config.shards.iter().map(|shards| format!("--shard={}", shards.own)))
-        .args(tunnels.map(|(shard, port)| format!("--tunnel-port={shard}={port}")))
+        .args(config.peering.iter().map(|it| format!("--url={}", it.url)))
+        .args(config.peering.iter().map(|it| format!("--tunnel-port={}", it.tunnel_port)))
         .env_clear()
         .envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))))
         .stdin(Stdio::piped())
@@ -135,7 +134,7 @@ fn servers(http_port: u16, passwords: &Passwords) -> Servers {
         user: config::USER.to_owned(),
         password: passwords.writer.clone(),
         reader: Some(Credentials { user: config::QUERY_USER.to_owned(), password: passwords.reader.clone() }),
-        cluster: None,
+        internal_replication: false,
         compress: false,
     }
 }

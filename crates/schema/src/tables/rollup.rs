@@ -1,6 +1,6 @@
 //! The tables that the rollup job writes. [`crate::rollup`] describes their rows.
 
-use super::{APPLICATION_MAP, Engine, NETWORK_MAP, Partition, Replication, TIME_INDEX, Table};
+use super::{APPLICATION_MAP, Engine, NETWORK_MAP, Partition, TIME_INDEX, Table};
 use super::{application, network};
 use crate::column::{Declared, columns};
 
@@ -146,7 +146,6 @@ const BOOKKEEPING: Table = Table {
     doc: "",
     number: 0,
     engine: Engine::MergeTree,
-    replication: Replication::InShard,
     partition: Partition::Day,
     ttl_days: None,
     order_by: &[],

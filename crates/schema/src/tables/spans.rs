@@ -7,7 +7,7 @@
 //! not show, numbered in document order: `["a",1,"AA=="]` may be an `array 2:double 3:bytes`.
 
 use super::{
-    Engine, Index, PROCESS, Partition, Replication, TIME_INDEX, Table,
+    Engine, Index, PROCESS, Partition, TIME_INDEX, Table,
     sides::{OBSERVATION_POINT, SERVER_PORT},
 };
 use crate::{
@@ -140,7 +140,6 @@ pub static SPANS: Table = Table {
     doc: "Spans from applications, as they were sent.",
     number: 24,
     engine: Engine::MergeTree,
-    replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(3),
     order_by: &["toStartOfFiveMinutes(time)", "auto_service_type", "auto_service_id", "time"],

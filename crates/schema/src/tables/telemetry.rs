@@ -1,6 +1,6 @@
 //! The tables for third-party metrics and logs.
 
-use super::{Engine, Index, PROCESS, Partition, Replication, TIME_INDEX, Table};
+use super::{Engine, Index, PROCESS, Partition, TIME_INDEX, Table};
 use crate::{
     column::{Declared, columns},
     enums::{Kind, LogLevel},
@@ -114,7 +114,6 @@ pub static SERIES: Table = Table {
     doc: "Series of third-party metrics, with their labels and tags.",
     number: 15,
     engine: Engine::ReplacingMergeTree,
-    replication: Replication::InShard,
     partition: Partition::Day,
     // A row may be up to a day older than the samples that it describes.
     ttl_days: Some(16),
@@ -136,7 +135,6 @@ pub static SAMPLES: Table = Table {
     doc: "Samples of third-party metrics.",
     number: 16,
     engine: Engine::ReplacingMergeTree,
-    replication: Replication::InShard,
     partition: Partition::Day,
     ttl_days: Some(15),
     // With the hour in the key, reading an hour out of a merged day takes a quarter of the time.
@@ -170,7 +168,6 @@ pub static LOGS: Table = Table {
     doc: "Log records and errors from applications.",
     number: 17,
     engine: Engine::MergeTree,
-    replication: Replication::InShard,
     partition: Partition::Hour,
     ttl_days: Some(7),
     order_by: &["auto_service_type", "auto_service_id", "time"],

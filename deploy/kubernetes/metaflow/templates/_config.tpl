@@ -38,8 +38,8 @@ store:
   query_user: {{ quote . }}
   query_password_file: /etc/metaflow/store/query-password
   {{- end }}
-  {{- with $store.cluster }}
-  cluster: {{ quote . }}
+  {{- if $store.internalReplication }}
+  internal_replication: true
   {{- end }}
 {{- end }}
 {{- end }}

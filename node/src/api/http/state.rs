@@ -24,6 +24,7 @@ use crate::monitoring::metrics::Metrics;
 pub(crate) struct Services {
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) backups: Deferred<backup::Source>,
+    pub(crate) store: Deferred<Store>,
     pub(crate) cluster: ClusterClient,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) fleet: Deferred<Fleet>,
@@ -58,8 +59,18 @@ impl FromRequestParts<Services> for Fleet {
     type Rejection = Response;
 
     async fn from_request_parts(_: &mut Parts, services: &Services) -> Result<Self, Response> {
-        let starting =
-            || failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting");
         services.fleet.get().cloned().ok_or_else(starting)
     }
+}
+
+impl FromRequestParts<Services> for Store {
+    type Rejection = Response;
+
+    async fn from_request_parts(_: &mut Parts, services: &Services) -> Result<Self, Response> {
+        services.store.get().cloned().ok_or_else(starting)
+    }
+}
+
+fn starting() -> Response {
+    failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting")
 }

@@ -34,6 +34,9 @@ impl Commits {
         if self.store.down_for().is_some() {
             return Err(Refusal::Unavailable("the node's store is not responding"));
         }
+        if self.store.topology().is_draining() {
+            return Err(Refusal::Unavailable("the node's store shard is draining: send to another node"));
+        }
         if self.overdue().contains_key(principal) {
             return Err(Refusal::Unavailable("the store has yet to commit an earlier request"));
         }

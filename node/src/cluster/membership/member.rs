@@ -49,6 +49,10 @@ pub struct NodeMetadata {
     pub store: String,
     /// That store's number among the shards of its region.
     pub store_shard: u32,
+    /// The servers of that shard, by which other shards find it.
+    pub store_urls: Vec<String>,
+    /// Whether that shard takes only resent batches.
+    pub store_draining: bool,
     /// Share of the load relative to other nodes.
     pub weight: u8,
     pub grpc: Option<SocketAddr>,
@@ -80,6 +84,8 @@ impl Default for NodeMetadata {
             region: String::new(),
             store: String::new(),
             store_shard: 0,
+            store_urls: Vec::new(),
+            store_draining: false,
             weight: 1,
             grpc: None,
             http: None,
@@ -98,12 +104,14 @@ impl Default for NodeMetadata {
 
 /// The keys in the order of `key_values`. They double as the metric labels for malformed values. Gossip
 /// requires each to start with an ASCII letter.
-pub(super) const KEYS: [&str; 19] = [
+pub(super) const KEYS: [&str; 21] = [
     "name",
     "zone",
     "region",
     "store",
     "store_shard",
+    "store_urls",
+    "store_draining",
     "weight",
     "grpc",
     "http",
@@ -155,6 +163,8 @@ impl NodeMetadata {
             region,
             store,
             store_shard,
+            store_urls,
+            store_draining,
             weight,
             grpc,
             http,
@@ -175,6 +185,8 @@ impl NodeMetadata {
             region.clone(),
             store.clone(),
             store_shard.to_string(),
+            store_urls.join(" "),
+            store_draining.to_string(),
             weight.to_string(),
             address(grpc),
             address(http),
@@ -216,6 +228,8 @@ impl NodeMetadata {
             "region" => self.region = label(value)?,
             "store" => self.store = label(value)?,
             "store_shard" => self.store_shard = value.parse().ok()?,
+            "store_urls" => self.store_urls = value.split_whitespace().map(url).collect::<Option<_>>()?,
+            "store_draining" => self.store_draining = value.parse().ok()?,
             "version" => self.version = label(value)?,
             "weight" => self.weight = value.parse().ok().filter(|weight| WEIGHTS.contains(weight))?,
             "grpc" => self.grpc = address(value)?,
@@ -243,6 +257,11 @@ fn label(value: &str) -> Option<String> {
     is_label(value).then(|| value.to_owned())
 }
 
+fn url(value: &str) -> Option<String> {
+    let is_plain = value.len() <= 300 && value.bytes().all(|byte| byte.is_ascii_graphic());
+    (is_plain && value.parse::<reqwest::Url>().is_ok()).then(|| value.to_owned())
+}
+
 /// Parses an address. An empty string means that the node does not serve this protocol.
 fn address(value: &str) -> Option<Option<SocketAddr>> {
     if value.is_empty() { Some(None) } else { value.parse().ok().map(Some) }
@@ -266,6 +285,8 @@ mod tests {
             region: "eu".to_owned(),
             store: "9f1c".to_owned(),
             store_shard: 2,
+            store_urls: vec!["https://a:1".to_owned(), "https://[::1]:2".to_owned()],
+            store_draining: true,
             weight: 12,
             grpc: Some("10.0.0.7:20035".parse().unwrap()),
             http: Some("[fd00::7]:20416".parse().unwrap()),

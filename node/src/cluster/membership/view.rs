@@ -121,6 +121,7 @@ impl Member {
             (true, State::Ready) if metadata.clock_wrong => {
                 "its clock disagrees with the majority".to_owned()
             }
+            (true, State::Ready) if metadata.store_draining => "its store shard is draining".to_owned(),
             (true, State::Ready) => match ready_since {
                 Some(since) => format!(
                     "it has been ready for {} s{}: it becomes eligible after {} s",
@@ -148,6 +149,8 @@ impl Member {
             region,
             store: _,
             store_shard: _,
+            store_urls: _,
+            store_draining: _,
             weight,
             grpc,
             http,

@@ -9,8 +9,9 @@ use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
 use metaflow_actors::store::{Error, Store, regions::Topology};
 use metaflow_api::losses::{Loss, LossKind};
+use metaflow_api::stores::{StoreServer, StoreState};
 use metaflow_engine::supervisor;
-use metaflow_schema::{TABLES, ddl};
+use metaflow_schema::TABLES;
 
 use super::{Check, NO_SANDBOX, NO_SANDBOX_ADVICE, rules};
 use crate::cluster::{membership::View, stores};
@@ -51,10 +52,6 @@ pub(super) async fn store(
             return checks;
         }
     }
-    let cluster = match config {
-        config::Store::Server { cluster, .. } => cluster.as_deref(),
-        config::Store::Embedded { .. } => None,
-    };
     let databases: BTreeSet<String> = TABLES.iter().map(|table| format!("'{}'", table.database)).collect();
     let databases = databases.into_iter().collect::<Vec<_>>().join(", ");
     let sql =
@@ -68,10 +65,8 @@ pub(super) async fn store(
                     _ => None,
                 })
                 .collect();
-            let results = TABLES.iter().map(|table| {
-                let name = ddl::insert_target(table, cluster);
-                rules::table(table, engines.get(&(table.database, name.as_str())).copied())
-            });
+            let results =
+                TABLES.iter().map(|it| rules::table(it, engines.get(&(it.database, it.name)).copied()));
             checks.extend(rules::tables(results.collect()));
         }
         Err(error) => {
@@ -79,7 +74,11 @@ pub(super) async fn store(
             checks.push(Check::fail("table", found, rules::system_table_advice("tables", &error)));
         }
     }
-    checks.extend(broken_parts(store).await);
+    checks.extend(servers(store).await);
+    for replica in store.replicas() {
+        checks.extend(broken_parts(&replica).await);
+    }
+    checks.dedup();
     checks
 }
 
@@ -87,16 +86,41 @@ pub(super) async fn store(
 pub(super) fn shards(view: &View, topology: &Topology) -> Vec<Check> {
     const NAME: &str = "shards";
     let gaps = stores::gaps(view, topology);
-    if gaps.is_empty()
-        && !topology.peers.is_empty()
-        && let Some(own) = &topology.own
-    {
-        let others: Vec<_> = topology.peers.keys().map(ToString::to_string).collect();
-        let found = format!("this node writes to {own}, and also reads {}", others.join(", "));
+    let others: Vec<_> = topology.shards().iter().skip(1).map(ToString::to_string).collect();
+    if gaps.is_empty() && !others.is_empty() {
+        let found = format!("this node writes to {}, and also reads {}", topology.own, others.join(", "));
         return vec![Check::ok(NAME, found)];
     }
     let name = if topology.is_reader_rejected { "query user" } else { NAME };
     gaps.into_iter().map(|gap| Check::fail(name, gap.problem, gap.advice)).collect()
+}
+
+/// Checks that every server of a shard with several has all rows.
+async fn servers(store: &Store) -> Vec<Check> {
+    const NAME: &str = "store servers";
+    let (mut servers, own) = (stores::members::list(store).await, store.topology().own.to_string());
+    servers.retain(|server| server.shard == own);
+    let check =
+        |StoreServer { url, state, lag_seconds, repair, problem, disk_free_bytes, .. }: &StoreServer| {
+            let details = [
+                lag_seconds.map(|seconds| format!(" by {seconds} s")),
+                repair.map(|it| format!(", {} of {} steps repaired", it.done, it.total)),
+                disk_free_bytes.map(|bytes| format!(", {} MiB free", bytes >> 20)),
+                problem.as_ref().map(|problem| format!(": {problem}")),
+            ];
+            let found =
+                format!("{url} is {}{}", state.name(), String::from_iter(details.into_iter().flatten()));
+            match (state, problem) {
+                (StoreState::Complete, _) => Check::ok(NAME, found),
+                (_, None) => {
+                    Check::warn(NAME, found, "wait: it is being repaired, and is not read until then")
+                }
+                (_, Some(_)) => {
+                    Check::fail(NAME, found, "bring it back, or replace it: metaflow ctl store replace")
+                }
+            }
+        };
+    servers.iter().filter(|_| servers.len() > 1).map(check).collect()
 }
 
 /// Reports a loss that no operator has acknowledged.

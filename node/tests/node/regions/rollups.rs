@@ -31,10 +31,7 @@ pub(super) async fn insert_edge(
 async fn a_request_that_both_regions_counted_during_a_partition_counts_once_after_it() {
     let (files, state) = (Files::new().await, watch::Sender::new(LinkState::Up));
     let ports = [free_port(), free_port()];
-    let (eu_store, us_store) = tokio::join!(
-        files.store(0, [ports[0], link(ports[1], &state).await], QUERY_PASSWORD),
-        files.store(1, [link(ports[0], &state).await, ports[1]], QUERY_PASSWORD)
-    );
+    let [eu_store, us_store] = files.stores(ports, [Some(&state); 2]).await;
     let [eu, us] = files.nodes([("eu", &eu_store.settings), ("us", &us_store.settings)]).await;
     let minute = now() / 60 * 60 - 120;
     let range = format!("WHERE time >= {minute} AND time < {}", minute + 60);

@@ -1,12 +1,10 @@
 //! One region with two shards, each with a node. Clients' rows are in the first, and servers' in the second.
 
-use metaflow_testkit::StoreServer;
 use metaflow_wire::Welcome;
 
 use super::*;
 use crate::{resent, span_graph};
 
-const SHARDS: [&str; 2] = ["eu", "eu/1"];
 const BOTH: &[usize] = &[0, 1];
 
 struct Region {
@@ -22,10 +20,8 @@ impl Region {
     async fn start() -> Self {
         let (files, state) = (Files::new().await, watch::Sender::new(LinkState::Up));
         let ports = [free_port(), free_port()];
-        let (first, second) = tokio::join!(
-            files.shard(SHARDS, 0, [ports[0], link(ports[1], &state).await], QUERY_PASSWORD),
-            files.shard(SHARDS, 1, ports, QUERY_PASSWORD)
-        );
+        let [first, mut second] = files.stores(ports, [None, Some(&state)]).await;
+        second.settings += "shard = 1\n";
         let nodes = files.nodes([("eu", &first.settings), ("eu", &second.settings)]).await;
         Self { nodes, stores: [first, second], ports, link: state, files }
     }
@@ -147,7 +143,7 @@ async fn requests_count_once_when_their_sides_are_in_different_shards() {
     let response = nodes[1].sql("", &total).await;
     assert!(response.body["partial"].to_string().contains("shard 0 of region eu"), "{response:?}");
     nodes[1].expect_rows(&total, json!([["backend", ledger - 8 - 256]])).await;
-    let _first = files.shard(SHARDS, 0, ports, QUERY_PASSWORD).await;
+    let _first = files.store(0, [ports[0]; 2], QUERY_PASSWORD).await;
     assert_eq!(complete(&nodes[1], &total).await, json!([["backend", ledger]]));
 }
 
@@ -204,15 +200,23 @@ async fn every_signal_and_name_is_read_from_both_shards() {
 }
 
 #[tokio::test]
-async fn a_clickhouse_cluster_with_two_shards_is_refused() {
-    let files = Files::new().await;
-    let mut server = StoreServer::configure(&files.directory("server")).unwrap();
-    let config = std::fs::read_to_string(files.directory("server").join("config.xml")).unwrap();
-    let shards = "<shard><replica><host>127.0.0.2</host><port>1</port></replica></shard>".repeat(2);
-    let cluster = format!("<clickhouse><remote_servers><main>{shards}</main></remote_servers>");
-    files.write("server/config.xml", &config.replace("<clickhouse>", &cluster));
-    server.start().await.unwrap();
-    let settings = format!("{}cluster = \"main\"\n", server.node_configuration());
-    let errors = startup_errors(&files.directory("node"), &settings).await;
-    assert!(errors.contains("has 2 shards, but only one is supported"), "{errors}");
+async fn a_drained_shard_takes_no_new_rows_and_is_read_until_it_is_removed() {
+    let Region { nodes: [first, second], stores: _stores, files: _files, .. } = Region::start().await;
+    ingest_crossing([&first, &second], now() / 60 * 60 - 30).await;
+    assert_eq!(complete(&first, COUNT).await, json!([[6]]));
+    assert_eq!(first.ctl(&["store", "drain", "eu/1"]).await.0, Some(0));
+    eventually("the shard's node to take no agents", async || {
+        let members = first.page("/v1/cluster/members").await.body;
+        let reason = &members["members"][1]["eligible_reason"];
+        if reason == "its store shard is draining" { Ok(()) } else { Err(members) }
+    })
+    .await;
+    assert_eq!(second.push("/write", "shop sold=1").await.0, 503);
+    assert_eq!(complete(&first, COUNT).await, json!([[6]]));
+
+    let remove = ["store", "drain", "eu/1", "--force"];
+    assert_ne!(first.ctl(&remove).await.0, Some(0), "a node still writes to it");
+    second.terminate().await;
+    until("the shard to be removed", async || first.ctl(&remove).await.0 == Some(0)).await;
+    assert_eq!(complete(&first, COUNT).await, json!([[3]]));
 }

@@ -88,14 +88,13 @@ impl Fixture {
     }
 }
 
-fn connect(files: &Files, region: usize, port: u16) -> store::Store {
+fn connect(files: &Files, port: u16) -> store::Store {
     let ca = metaflow_tls::ClientFiles { ca: files.0.path().join("ca.crt"), identity: None };
     let tls = metaflow_tls::Client::load(ca, metaflow_tls::HTTP_1).unwrap();
-    let password =
-        std::fs::read_to_string(files.directory(&format!("s{region}")).join("store/password")).unwrap();
     let (urls, user, password) =
-        (vec![format!("https://127.0.0.1:{port}")], "metaflow".into(), password.trim().into());
-    let servers = Servers { urls, user, password, reader: None, cluster: None, compress: false };
+        (vec![format!("https://127.0.0.1:{port}")], "metaflow".into(), PASSWORD.into());
+    let servers =
+        Servers { urls, user, password, reader: None, internal_replication: false, compress: false };
     store::Store::servers_with_tls(Some(&tls), servers, 9)
 }
 
@@ -120,9 +119,9 @@ async fn write_cases(fixture: &Fixture) {
 #[tokio::test]
 async fn summaries_give_the_results_of_samples() {
     let (files, ports) = (Files::new().await, [free_port(), free_port()]);
-    let (eu, us) = tokio::join!(files.store(0, ports, QUERY_PASSWORD), files.store(1, ports, QUERY_PASSWORD));
+    let [eu, us] = files.stores(ports, [None; 2]).await;
     let nodes = files.nodes([("eu", &eu.settings), ("us", &us.settings)]).await;
-    let stores = [0, 1].map(|region| connect(&files, region, ports[region]));
+    let stores = ports.map(|port| connect(&files, port));
     let fixture = Fixture { nodes, stores, start: (now() / DAY - 3) * DAY - 4 * 3_600 };
     for (node, store) in fixture.nodes.iter().zip(&fixture.stores) {
         query_until(node, COUNT, false).await;

@@ -22,6 +22,8 @@ metaflow_tokens:
 # Settings of node.toml and agent.toml, such as {retention: {requests: 7d}}. They override the role's.
 metaflow_node_config: {}
 metaflow_agent_config: {}
+# Which of its region's shards a store server belongs to, or a node writes to.
+metaflow_shard: 0
 # More options of `metaflow store`, such as --memory 16GiB --threads 8.
 metaflow_store_options: ""
 

@@ -1,5 +1,5 @@
 //! The writer's interface to ClickHouse and the clock, so that the simulation can replace both and run the
-//! same code as a node.
+//! same code as a node. Repairs share its way of claiming batches.
 
 use std::{
     collections::HashSet,
@@ -7,18 +7,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metaflow_schema::Table;
+use metaflow_schema::{Rows, Table};
 
-use super::block::Block;
+use super::{Error, Extent, FencingToken, Insert, Store};
 use crate::runtime::rows::BatchId;
-use crate::store::{Error, FencingToken, Insert, Store};
 
 /// How often to check whether inserts have ended; most take less than this.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// An insert that runs longer than this is killed, since its node may be the paused one.
 const KILL_AFTER: Duration = Duration::from_secs(5);
 
-pub trait StoreAccess: Send + Sync {
+pub trait StoreAccess: Send + Sync + Sized {
+    /// Runs `write` for every server that is to have these rows, and returns one of the results. `None`
+    /// stands for `self`. After an error, any server may have any of the rows.
+    fn on_every_server<T: Send, F: Future<Output = T> + Send>(
+        &self,
+        _rows: &Rows,
+        write: impl Fn(Option<Self>) -> F + Send + Sync,
+    ) -> impl Future<Output = Result<T, Error>> + Send {
+        async move { Ok(write(None).await) }
+    }
+
     fn instant(&self) -> Instant;
 
     fn sleep_until(&self, moment: Instant) -> impl Future<Output = ()> + Send;
@@ -29,8 +38,8 @@ pub trait StoreAccess: Send + Sync {
     /// See [`Store::run_id`].
     fn run_id(&self) -> impl Future<Output = Result<String, Error>> + Send;
 
-    /// Encodes `block` into `insert` and runs it. Returns the encoded size.
-    fn insert(&self, block: Arc<Block>, insert: Insert) -> impl Future<Output = Result<usize, Error>> + Send;
+    /// Encodes `rows` into `insert` and runs it. Returns the encoded size.
+    fn insert(&self, rows: Arc<Rows>, insert: Insert) -> impl Future<Output = Result<usize, Error>> + Send;
 
     /// See [`Store::kill`].
     fn kill(&self, query_id: &str) -> impl Future<Output = Result<(), Error>> + Send;
@@ -98,6 +107,15 @@ pub trait StoreAccess: Send + Sync {
 }
 
 impl StoreAccess for Store {
+    async fn on_every_server<T: Send, F: Future<Output = T> + Send>(
+        &self,
+        rows: &Rows,
+        write: impl Fn(Option<Self>) -> F + Send + Sync,
+    ) -> Result<T, Error> {
+        let write = &write;
+        self.mirrored(Extent::of_rows(rows), |server| async move { Ok(write(Some(server)).await) }).await
+    }
+
     fn instant(&self) -> Instant {
         Instant::now()
     }
@@ -114,8 +132,8 @@ impl StoreAccess for Store {
         self.run_id().await
     }
 
-    async fn insert(&self, block: Arc<Block>, mut insert: Insert) -> Result<usize, Error> {
-        let encoded = tokio::task::spawn_blocking(move || block.rows().encode_native()).await;
+    async fn insert(&self, rows: Arc<Rows>, mut insert: Insert) -> Result<usize, Error> {
+        let encoded = tokio::task::spawn_blocking(move || rows.encode_native()).await;
         insert.block = match encoded {
             Ok(body) => body.into(),
             Err(error) => return Err(Error::Setup(format!("failed to encode a block: {error}"))),

@@ -1,0 +1,206 @@
+//! Writes to all servers of a shard.
+//!
+//! Each server is read-after-write consistent by itself, so whatever makes a write idempotent on one server
+//! does so on each. A write is complete when every server has it, or one has it and holds a gap for each of
+//! the others. Where ClickHouse replicates, one server is enough.
+
+use std::time::Duration;
+
+use futures::{FutureExt as _, StreamExt as _, future::select_ok, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep_until};
+
+use super::{
+    Error, Extent, Store,
+    topology::{Debt, Server, Topology},
+};
+
+/// How long the other servers have once the first has a write, unless that one took longer itself.
+const GRACE: Duration = Duration::from_secs(4);
+/// The same for a copy, which nothing but the rollup job waits for.
+const COPY_GRACE: Duration = Duration::from_secs(30);
+/// For how long writes skip a server that responds but missed one. It doubles with each miss in a row.
+const AVOIDANCE_MIN: Duration = Duration::from_secs(5);
+const AVOIDANCE_MAX: Duration = Duration::from_secs(60);
+
+/// A server's URL, and its ID before the write began.
+type Target = (String, String);
+
+impl Topology {
+    /// The servers that a write is attempted on.
+    fn targets(&self) -> Vec<Target> {
+        let filters: [fn(&Server) -> bool; 3] = [
+            |it| it.is_reachable() && it.is_migrated() && !it.is_avoided(),
+            |it| it.is_reachable() && it.is_migrated(),
+            // Probes also fail when the only server is merely busy.
+            Server::is_migrated,
+        ];
+        let choices = filters.into_iter().map(|filter| {
+            let servers = self.members_of(&self.own).filter(|(_, server)| filter(server));
+            servers.map(|(url, server)| (url.clone(), server.id().to_owned())).collect::<Vec<_>>()
+        });
+        { choices }.find(|targets| !targets.is_empty()).unwrap_or_default()
+    }
+
+    /// Whether requests to this server should be given up, because another one responds and it does not.
+    pub(super) fn is_abandoned(&self, url: &str) -> bool {
+        !self.is_reachable(url) && self.members_of(&self.own).any(|(_, server)| server.is_reachable())
+    }
+}
+
+impl Store {
+    /// This node's client for each server of its shard that has its own tables and responds, or for the only
+    /// one.
+    pub fn replicas(&self) -> Vec<Self> {
+        let topology = self.topology();
+        if !topology.is_mirrored() || topology.internal_replication || self.pinned.is_some() {
+            return vec![self.clone()];
+        }
+        let usable =
+            topology.members_of(&topology.own).filter(|(_, it)| it.is_reachable() && it.is_migrated());
+        let replicas: Vec<_> = usable.map(|(url, _)| self.at(url)).collect();
+        if replicas.is_empty() { vec![self.clone()] } else { replicas }
+    }
+
+    /// Runs `write` with the client of each server, and returns the first result. After an error, any of the
+    /// servers may have the write, or get it later.
+    pub(super) async fn mirrored<T, F>(&self, extent: Extent, write: impl Fn(Self) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let topology = self.topology();
+        if topology.servers.is_empty() || topology.internal_replication || self.pinned.is_some() {
+            return write(self.clone()).await;
+        }
+        self.write_to(topology.targets(), Vec::new(), extent, write).await
+    }
+
+    /// Like [`Self::mirrored`], for data that `source` has already and `copy` gives to another server.
+    pub(super) async fn mirrored_from<F>(
+        &self,
+        source: &str,
+        extent: Extent,
+        copy: impl Fn(Self) -> F,
+    ) -> Result<(), Error>
+    where
+        F: Future<Output = Result<(), Error>>,
+    {
+        let topology = self.topology();
+        let Some(server) = topology.servers.get(source).filter(|_| topology.is_mirrored()) else {
+            return Ok(());
+        };
+        let others = topology.targets().into_iter().filter(|(url, _)| url != source).collect();
+        self.write_to(others, vec![((source.to_owned(), server.id().to_owned()), ())], extent, copy).await
+    }
+
+    async fn write_to<T, F>(
+        &self,
+        mut pending: Vec<Target>,
+        done: Vec<(Target, T)>,
+        extent: Extent,
+        write: impl Fn(Self) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let started = Instant::now();
+        let mut attempts = FuturesUnordered::new();
+        for target in pending.clone() {
+            let attempt = write(self.at(&target.0));
+            attempts.push(async move { (target, attempt.await) });
+        }
+        let mut updates = self.shared.topology.subscribe();
+        let (mut holders, mut values): (Vec<_>, Vec<_>) = done.into_iter().unzip();
+        let mut result =
+            values.pop().ok_or_else(|| Error::Unknown("no server of this node's shard is ready".to_owned()));
+        let (mut failed, mut deadline) = (Vec::new(), result.is_ok().then(|| started + COPY_GRACE));
+        while !pending.is_empty() {
+            let are_gone =
+                |now: &std::sync::Arc<Topology>| pending.iter().all(|(url, _)| now.is_abandoned(url));
+            let finished = tokio::select! {
+                biased;
+                finished = attempts.next() => finished,
+                () = updates.wait_for(are_gone).map(drop) => None,
+                () = sleep_until(deadline.unwrap_or(started)), if deadline.is_some() => None,
+            };
+            let Some((target, outcome)) = finished else { break };
+            pending.retain(|it| *it != target);
+            if outcome.is_ok() { &mut holders } else { &mut failed }.push(target);
+            if result.is_err() {
+                deadline = outcome.is_ok().then(|| Instant::now() + GRACE.max(started.elapsed()));
+                result = outcome;
+            }
+        }
+        // An insert that is still running is either seen or fenced by the repair's claim.
+        drop(attempts);
+        let value = result?;
+        failed.append(&mut pending);
+        self.record_misses(&holders, &failed);
+        self.record_gaps(&holders, extent).await.map(|()| value)
+    }
+
+    /// Runs a statement that may be repeated on every server.
+    pub(super) async fn write_everywhere(&self, extent: impl Into<Extent>, sql: &str) -> Result<(), Error> {
+        self.mirrored(extent.into(), |server| async move { server.write(sql).await }).await
+    }
+
+    fn record_misses(&self, holders: &[Target], failed: &[Target]) {
+        let topology = self.topology();
+        let has_recovered =
+            |(url, _): &Target| topology.servers.get(url).is_some_and(|it| it.link.misses > 0);
+        if failed.is_empty() && !holders.iter().any(has_recovered) {
+            return;
+        }
+        self.update(|topology| {
+            for (url, server) in &mut topology.servers {
+                if holders.iter().any(|(holder, _)| holder == url) {
+                    server.link.misses = 0;
+                }
+            }
+        });
+        failed.iter().for_each(|(url, _)| self.avoid(url));
+    }
+
+    pub(super) fn avoid(&self, url: &str) {
+        self.update(|topology| {
+            let Some(server) = topology.servers.get_mut(url).filter(|it| !it.is_avoided()) else { return };
+            let duration = (AVOIDANCE_MIN * 2_u32.pow(server.link.misses.min(8))).min(AVOIDANCE_MAX);
+            tracing::warn!(url, ?duration, "a store server failed to take a write, avoiding it");
+            server.link.misses += 1;
+            server.link.avoided_until = Some(Instant::now() + duration);
+        });
+    }
+
+    /// Records a gap for every member that is not among the holders.
+    async fn record_gaps(&self, holders: &[Target], extent: Extent) -> Result<(), Error> {
+        // A server that has just joined is seeded only after all writers must know of it.
+        let is_fresh = |(url, _): &Target| self.topology().servers.get(url).is_some_and(Server::is_fresh);
+        if !holders.iter().any(is_fresh) {
+            let refreshes: Vec<_> = holders.iter().map(|(url, _)| self.refresh(url).boxed()).collect();
+            select_ok(refreshes).await?;
+        }
+        let topology = self.topology();
+        let is_intact = |(url, id): &&Target| topology.own_servers().any(|it| it.0 == url && it.1.id() == id);
+        let holders: Vec<_> = holders.iter().filter(is_intact).collect();
+        let members = topology.members_of(&topology.own).map(|(url, _)| url);
+        let lacking: Vec<_> =
+            members.filter(|url| !holders.iter().any(|(holder, _)| holder == *url)).collect();
+        let mut result = Err(Error::Unknown("the server was replaced during the write".to_owned()));
+        for (source, source_id) in holders {
+            let debt = |server: &&String| Debt {
+                server: (*server).clone(),
+                source: source.clone(),
+                source_id: source_id.clone(),
+                is_notice: false,
+            };
+            let debts: Vec<_> = lacking.iter().map(debt).collect();
+            result = self.at(source).open_gaps(&debts, std::slice::from_ref(&extent)).await;
+            if result.is_ok() {
+                if debts.iter().any(|debt| !topology.debts.contains(debt)) {
+                    self.update(|topology| topology.debts.extend(debts));
+                }
+                break;
+            }
+        }
+        result
+    }
+}

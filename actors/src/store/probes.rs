@@ -1,0 +1,190 @@
+//! Probes the store's servers: those of this node's shard directly, and the others through one of those,
+//! which is the way that queries take.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::future::{join_all, select_ok};
+use metaflow_schema::ddl::{ID_RANGES, SERVER_STATE};
+use tokio::time::{Instant, timeout};
+
+use super::{
+    Error, INTERNAL_RESPONSE_BYTES_MAX, PING_TIMEOUT, Store, client, number,
+    regions::{Shard, connection_settings},
+    row,
+    topology::{State, Topology},
+};
+
+/// Allows for a new connection, which takes five round trips. Queries wait this long for a broken link.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delays only the first start of a node, so it can allow for a slow link.
+const CLAIMS_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Store {
+    pub fn topology(&self) -> Arc<Topology> {
+        Arc::clone(&self.shared.topology.borrow())
+    }
+
+    pub(super) fn update<T: Default>(&self, change: impl FnOnce(&mut Topology) -> T) -> T {
+        let mut result = T::default();
+        self.shared.topology.send_modify(|topology| result = change(Arc::make_mut(topology)));
+        result
+    }
+
+    /// Probes the servers of this node's shard.
+    pub async fn probe_own_shard(&self) {
+        join_all(self.topology().own_servers().map(|(url, _)| self.probe(url))).await;
+    }
+
+    /// Probes the servers of the other shards.
+    pub async fn probe_other_shards(&self) {
+        let topology = self.topology();
+        let others: Vec<_> = topology.serving().filter(|(_, it)| it.member.shard != topology.own).collect();
+        if others.is_empty() {
+            return;
+        }
+        if !topology.own_servers().any(|(_, server)| server.is_reachable()) {
+            self.find_gateway(others.iter().map(|(url, _)| *url).collect()).await;
+        }
+        join_all(others.iter().map(|(url, _)| self.probe(url))).await;
+    }
+
+    async fn find_gateway(&self, candidates: Vec<&String>) {
+        let current = self.topology().gateway.clone().filter(|url| candidates.contains(&url));
+        if let Some(url) = &current
+            && self.at(url).ping_as_reader().await.is_ok()
+        {
+            return;
+        }
+        let pings = candidates
+            .into_iter()
+            .map(|url| Box::pin(async move { self.at(url).ping_as_reader().await.map(|()| url.clone()) }));
+        let gateway = select_ok(pings).await.ok().map(|(url, _)| url);
+        self.update(|topology| topology.gateway = gateway);
+    }
+
+    /// Checks the credentials of the user that queries run as.
+    pub async fn probe_reader(&self) {
+        // UNKNOWN_USER, WRONG_PASSWORD, REQUIRED_PASSWORD, AUTHENTICATION_FAILED.
+        let is_rejected =
+            matches!(self.ping_as_reader().await, Err(Error::Transient { code: 192..=194 | 516, .. }));
+        self.update(|topology| topology.is_reader_rejected = is_rejected);
+    }
+
+    async fn ping_as_reader(&self) -> Result<(), Error> {
+        let query = self.query("SELECT 1", &[], INTERNAL_RESPONSE_BYTES_MAX);
+        timeout(PING_TIMEOUT, query).await.map_err(|_| Error::Unknown("timed out".to_owned()))?.map(drop)
+    }
+
+    pub(super) async fn probe(&self, url: &String) {
+        let (topology, started) = (self.topology(), Instant::now());
+        let Some(server) = topology.servers.get(url) else { return };
+        let is_own = server.member.shard == topology.own;
+        let coordinator = topology.route(&[], None).coordinator.map(|url| self.at(&url));
+        let result = timeout(PROBE_TIMEOUT, self.refresh(url)).await;
+        let error = match result {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error,
+            Err(_) => Error::Unknown(format!("timed out after {PROBE_TIMEOUT:?}")),
+        };
+        // The failure of the server in between says nothing about this one.
+        if let Some(coordinator) = coordinator.filter(|_| !is_own)
+            && coordinator.ping_as_reader().await.is_err()
+        {
+            return;
+        }
+        let is_empty = error.is_missing_table();
+        let reason = if is_empty { "it has no tables yet".to_owned() } else { cause(&error) };
+        self.update(|topology| {
+            let Some(server) = topology.servers.get_mut(url) else { return };
+            let link = &mut server.link;
+            if link.probed > Some(started) {
+                return;
+            }
+            if link.error.is_none() {
+                tracing::warn!(url, reason, "a store server is unreachable");
+            }
+            link.empty_since = is_empty.then(|| link.empty_since.unwrap_or(started));
+            link.error = Some(reason);
+        });
+    }
+
+    /// Reads a server's state, however long that takes. A failure is not recorded.
+    pub(super) async fn refresh(&self, url: &String) -> Result<(), Error> {
+        let started = Instant::now();
+        let rows =
+            self.rows_on(url, &format!("SELECT kind, key, value, version FROM {SERVER_STATE}")).await?;
+        let state = State::parse(url, rows)?;
+        self.update(|topology| {
+            let was_reachable = topology.is_reachable(url);
+            topology.observe(url, state, started);
+            if !was_reachable && topology.is_reachable(url) {
+                tracing::info!(url, "a store server is reachable");
+            }
+        });
+        Ok(())
+    }
+
+    /// Runs a query on one server of any shard.
+    async fn rows_on(&self, url: &String, sql: &str) -> Result<Vec<Vec<String>>, Error> {
+        let topology = self.topology();
+        if topology.servers.get(url).is_some_and(|server| server.member.shard == topology.own) {
+            return self.at(url).client().rows(sql).await;
+        }
+        let sql = format!("SELECT * FROM remote({}, database = view({sql}))", topology.remote([url]));
+        let mut settings = connection_settings();
+        settings.push(("receive_timeout", PROBE_TIMEOUT.as_secs().to_string()));
+        let coordinator =
+            topology.route(&[], None).coordinator.map_or_else(|| self.clone(), |it| self.at(&it));
+        client::parse_rows(coordinator.query(&sql, &settings, INTERNAL_RESPONSE_BYTES_MAX).await?)
+    }
+
+    /// The free and the total bytes of a server's fullest disk.
+    pub async fn disk(&self, url: &String) -> Option<(u64, u64)> {
+        let sql = "SELECT free_space, total_space FROM system.disks ORDER BY free_space LIMIT 1";
+        let [free, total] =
+            row(timeout(PROBE_TIMEOUT, self.rows_on(url, sql)).await.ok()?.ok()?.pop()?).ok()?;
+        number(&free).ok().zip(number(&total).ok())
+    }
+
+    /// Another shard that has ID ranges of this node ID, if this node's own has none. Nodes claim ranges in
+    /// their own shards, so a new node with that ID would allocate the same IDs again. Fails if none was
+    /// found and a shard did not respond.
+    pub async fn shard_using(&self, node_id: u16) -> Result<Option<Shard>, Error> {
+        let claims = format!("SELECT node FROM {ID_RANGES} WHERE node = {node_id} LIMIT 1");
+        if !self.is_distributed() || !self.rows(&claims).await?.is_empty() {
+            return Ok(None);
+        }
+        let (topology, claims) = (&self.topology(), &claims);
+        let lookups = topology.shards().into_iter().skip(1).map(|shard| async move {
+            let unreachable = || Error::Unknown(format!("shard {shard} is unreachable"));
+            let url = topology.choose(&shard).ok_or_else(unreachable)?;
+            let rows =
+                timeout(CLAIMS_TIMEOUT, self.rows_on(url, claims)).await.map_err(|_| unreachable())??;
+            Ok((!rows.is_empty()).then(|| shard.clone()))
+        });
+        let results: Vec<Result<Option<Shard>, Error>> = join_all(lookups).await;
+        match results.iter().flatten().flatten().next() {
+            Some(shard) => Ok(Some(shard.clone())),
+            None => results.into_iter().find(Result::is_err).unwrap_or(Ok(None)),
+        }
+    }
+}
+
+/// The innermost of the exceptions that ClickHouse wraps around each other, without its code and version.
+pub(super) fn cause(error: &Error) -> String {
+    let text = match error {
+        Error::Unknown(message) => message.clone(),
+        Error::Fenced(_) => "another node claimed the same batches".to_owned(),
+        other => other.to_string(),
+    };
+    let innermost = text.rsplit("Exception: ").next().unwrap_or_default();
+    // The address is that of the tunnel.
+    let relayed = innermost.strip_prefix("Received from ").and_then(|rest| rest.split_once(". "));
+    relayed
+        .map_or(innermost, |(_, message)| message)
+        .split(". (")
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_owned()
+}

@@ -1,0 +1,403 @@
+//! Brings the servers of a shard up to date from each other.
+//!
+//! A repair is a resend: it claims the batches that a server lacks, as a node does with a resent batch, and
+//! has ClickHouse copy them (`copy`). It is therefore safe beside writers and other repairs. Nodes report their
+//! progress on the server, and leave it to one another only to save work.
+
+mod copy;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use metaflow_schema::{
+    TABLES, Table,
+    ddl::{ID_RANGES, RESOURCES, RETENTION},
+    tables::{DICTIONARY, rollup, summaries::SUMMARIES},
+};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    Error, Extent, Store,
+    gaps::{Gap, Part, partition_around},
+    number,
+    probes::cause,
+    row,
+    topology::{Debt, Origin, RepairProgress, Role, SETTLE_TIME, Server, Topology, record},
+};
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(4);
+/// After a failure, other nodes get their turn, which may have a better link.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// ClickHouse finds most damage when it starts, which causes a check at once.
+const DAMAGE_INTERVAL: Duration = Duration::from_secs(60);
+/// Row counts are compared only in partitions that ended this long ago, since the others are being written.
+const COMPARED_AFTER_SECONDS: u64 = 300;
+
+/// Rows that only one server had, which has been emptied or removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LostRows {
+    /// The server that had them, and its ID at that time.
+    pub source: String,
+    pub source_id: String,
+    /// The server that lacks them.
+    pub server: String,
+}
+
+/// One node's repairs of its shard.
+#[derive(Debug)]
+pub struct Repairs {
+    store: Store,
+    /// When each server was last checked for damage, and its uptime then.
+    checked: BTreeMap<String, (Instant, u64)>,
+}
+
+/// Gaps that one copy closes.
+struct Step {
+    source: String,
+    extent: Extent,
+    gaps: Vec<Gap>,
+}
+
+impl Repairs {
+    pub fn new(store: Store) -> Self {
+        Self { store, checked: BTreeMap::new() }
+    }
+
+    /// Repairs the servers that need it, unless another node does. `report` must record a loss durably and
+    /// return whether it has; until then, the server that lacks the rows counts as incomplete.
+    pub async fn run<F: Future<Output = bool>>(&self, report: &impl Fn(LostRows) -> F) {
+        let (store, topology) = (&self.store, self.store.topology());
+        if topology.internal_replication {
+            return;
+        }
+        for (url, server) in topology.members_of(&topology.own) {
+            let is_taken =
+                server.state.iter().flat_map(|it| it.repairers()).any(|it| it != store.shared.node_id);
+            if !server.is_reachable() || !server.is_migrated() || topology.is_complete(url) || is_taken {
+                continue;
+            }
+            if topology.can_repair(url, server)
+                && let Err(error) = store.repair(url, report).await
+            {
+                tracing::warn!(url, error = cause(&error), "failed to repair a store server, retrying");
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Records gaps for the parts that a server has found damaged.
+    pub async fn check_damage(&mut self) {
+        let topology = self.store.topology();
+        self.checked.retain(|url, _| topology.servers.contains_key(url));
+        for (url, server) in topology.members_of(&topology.own).filter(|(_, it)| it.is_reachable()) {
+            let Some(state) = server.state.as_ref().filter(|_| !topology.internal_replication) else {
+                continue;
+            };
+            let is_recent = |(time, uptime): &(Instant, u64)| {
+                time.elapsed() < DAMAGE_INTERVAL
+                    && state.uptime_seconds >= *uptime + time.elapsed().as_secs() / 2
+            };
+            if topology.is_mirrored() && !self.checked.get(url).is_some_and(is_recent) {
+                self.checked.insert(url.clone(), (Instant::now(), state.uptime_seconds));
+                if let Err(error) = self.store.record_damage(url, state.damage).await {
+                    tracing::warn!(url, %error, "failed to check a store server for damaged parts");
+                }
+            }
+        }
+    }
+
+    /// Copies what complete servers lack although no gap says so, such as the rows of a node that was lost
+    /// between its inserts into two servers. Costs little unless their row counts differ.
+    pub async fn compare(&self) -> Result<(), Error> {
+        let (store, topology) = (&self.store, self.store.topology());
+        let complete = topology
+            .members_of(&topology.own)
+            .filter(|(url, it)| it.is_reachable() && topology.is_complete(url));
+        let mut servers = Vec::new();
+        for (url, server) in complete.filter(|_| topology.is_mirrored() && !topology.internal_replication) {
+            let now = server.state.as_ref().map_or(0, |state| state.now);
+            let mut rows = BTreeMap::new();
+            for (_, partition) in store.at(url).partitions().await? {
+                let Extent { part, seconds } =
+                    Extent::of_table(partition.table, partition_around(partition.table, partition.start));
+                if partition.table.has_ledger() && u64::from(seconds.end) + COMPARED_AFTER_SECONDS < now {
+                    *rows.entry((part, seconds.start, seconds.end)).or_insert(0) += partition.rows;
+                }
+            }
+            servers.push((url, rows));
+        }
+        for (target, has) in &servers {
+            for (source, rows) in servers.iter().filter(|(source, _)| source != target) {
+                let differing = rows.iter().filter(|(key, rows)| **rows > 0 && has.get(key) != Some(rows));
+                let differing =
+                    differing.map(|(&(part, start, end), _)| Extent { part, seconds: start..end });
+                for extent in differing.chain([Part::Resources.into()]) {
+                    store.at(target).copy(source, &extent).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Topology {
+    /// Whether a repair could make progress.
+    fn can_repair(&self, url: &str, server: &Server) -> bool {
+        if server.origin(url).is_none() {
+            return self.donor(url).is_some();
+        }
+        self.debts
+            .iter()
+            .any(|debt| debt.server == url && (self.is_reachable(&debt.source) || self.is_gone(debt)))
+    }
+
+    /// The server to seed another one from. It may be behind, so a complete one is preferred.
+    fn donor(&self, url: &str) -> Option<(&String, &Server)> {
+        let others = self.own_servers().filter(|(other, it)| *other != url && it.is_reachable());
+        let with_data =
+            others.filter(|(other, it)| it.origin(other).is_some() && it.member.role != Role::Retired);
+        // What the server itself had before it was emptied is gone either way.
+        { with_data }.find(|(other, _)| self.is_complete(other))
+    }
+
+    fn is_gone(&self, debt: &Debt) -> bool {
+        let source = self.servers.get(&debt.source);
+        source.is_none_or(|it| {
+            it.member.role == Role::Removed || it.is_reachable() && it.id() != debt.source_id
+        })
+    }
+}
+
+impl Store {
+    async fn repair<F: Future<Output = bool>>(
+        &self,
+        url: &String,
+        report: &impl Fn(LostRows) -> F,
+    ) -> Result<(), Error> {
+        let progress = Mutex::new(RepairProgress { is_running: true, ..RepairProgress::default() });
+        let current = || progress.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let publish = async |progress: RepairProgress| {
+            let node = self.shared.node_id.to_string();
+            self.at(url).write_records(&[record("repair", &node, &progress, None)]).await?;
+            self.refresh(url).await
+        };
+        // Of the nodes that have started at the same time, the one with the lowest ID goes on.
+        let is_first = || {
+            let state = self.topology().servers.get(url).and_then(|server| server.state.clone());
+            state.is_none_or(|state| state.repairers().all(|node| node >= self.shared.node_id))
+        };
+        let reporting = async {
+            while is_first() {
+                sleep(REPORT_INTERVAL).await;
+                publish(current()).await?;
+            }
+            Ok(())
+        };
+        publish(current()).await?;
+        let result = tokio::select! {
+            biased;
+            result = reporting => result,
+            result = Box::pin(self.close_all_gaps(url, &progress, report)) => result,
+        };
+        let error = result.as_ref().err().map(cause);
+        let published = publish(RepairProgress { is_running: false, error, ..current() }).await;
+        self.probe_own_shard().await;
+        result.and(published)
+    }
+
+    async fn close_all_gaps<F: Future<Output = bool>>(
+        &self,
+        url: &String,
+        progress: &Mutex<RepairProgress>,
+        report: &impl Fn(LostRows) -> F,
+    ) -> Result<(), Error> {
+        self.seed(url).await?;
+        let (topology, target) = (self.topology(), self.at(url));
+        let (notices, mut gaps): (Vec<_>, Vec<_>) =
+            target.gaps_of(url).await?.into_iter().partition(|gap| gap.extent.part == Part::Notice);
+        let sources = topology.own_servers().filter(|(source, it)| *source != url && it.is_reachable());
+        for (source, _) in sources {
+            gaps.extend(self.at(source).gaps_of(url).await?);
+        }
+        let (lost, gaps): (Vec<_>, Vec<_>) = gaps.into_iter().partition(|gap| topology.is_gone(&gap.debt));
+        let steps = steps(gaps.into_iter().filter(|gap| topology.is_reachable(&gap.debt.source)));
+        progress.lock().unwrap_or_else(PoisonError::into_inner).total = steps.len();
+        for Step { source, extent, gaps } in steps {
+            target.copy(&source, &extent).await?;
+            let (own, theirs): (Vec<_>, Vec<_>) = gaps.into_iter().partition(|gap| gap.debt.is_notice);
+            target.close_gaps(&own).await?;
+            self.at(&source).close_gaps(&theirs).await?;
+            progress.lock().unwrap_or_else(PoisonError::into_inner).done += 1;
+        }
+        let (lost_notices, notices): (Vec<_>, Vec<_>) =
+            notices.into_iter().partition(|it| topology.is_gone(&it.debt));
+        self.give_up(url, &[lost, lost_notices].concat(), report).await?;
+        for notice in notices.into_iter().filter(|it| topology.is_reachable(&it.debt.source)) {
+            if self.at(&notice.debt.source).gaps_of(url).await?.is_empty() {
+                // Otherwise this node would write the notice again.
+                self.refresh(&notice.debt.source).await?;
+                target.close_gaps(&[notice]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the gaps whose source no longer has the rows. Another complete server has them too, if there is
+    /// one; otherwise they are lost.
+    async fn give_up<F: Future<Output = bool>>(
+        &self,
+        url: &String,
+        gaps: &[Gap],
+        report: &impl Fn(LostRows) -> F,
+    ) -> Result<(), Error> {
+        let (topology, target) = (self.topology(), self.at(url));
+        match topology.donor(url) {
+            _ if gaps.is_empty() => return Ok(()),
+            Some((donor, server)) => self.open_all_gaps(url, donor, server).await?,
+            None => {
+                for Debt { server, source, source_id, .. } in
+                    BTreeSet::from_iter(gaps.iter().map(|it| it.debt.clone()))
+                {
+                    if !report(LostRows { source, source_id, server }).await {
+                        return Err(Error::Unknown("a loss of rows has not been recorded yet".to_owned()));
+                    }
+                }
+            }
+        }
+        target.close_gaps(gaps).await
+    }
+
+    /// Gives a server without an origin gaps for everything that another one has, and then that one's origin.
+    async fn seed(&self, url: &String) -> Result<(), Error> {
+        let topology = self.topology();
+        let Some(server) = topology.servers.get(url).filter(|server| server.origin(url).is_none()) else {
+            return Ok(());
+        };
+        let (donor, source) =
+            topology.donor(url).ok_or_else(|| Error::Unknown("no other server is complete".to_owned()))?;
+        let state = source.state.clone().unwrap_or_default();
+        if state.members.get(url).is_none_or(|member| member.since != server.member.since) {
+            return Err(Error::Unknown(format!("{donor} does not list it yet")));
+        }
+        // From then on, every write either reaches it or leaves a gap.
+        if state.has_data {
+            sleep(SETTLE_TIME).await;
+        }
+        self.open_all_gaps(url, donor, source).await?;
+        self.refresh(url).await?;
+        if self.topology().servers.get(url).is_none_or(|now| now.id() != server.id()) {
+            return Err(Error::Unknown("it was emptied again".to_owned()));
+        }
+        let id = source.origin(donor).unwrap_or_default().to_owned();
+        let origin = Origin { id, url: url.clone(), since: server.member.since };
+        self.at(url).write_records(&[record("origin", "", &origin, None)]).await
+    }
+
+    async fn open_all_gaps(&self, url: &str, donor: &String, source: &Server) -> Result<(), Error> {
+        let partitions = self.at(donor).partitions().await?.into_iter().filter(|(_, it)| it.rows > 0);
+        let rows = partitions
+            .filter_map(|(_, it)| extent_of(it.table, it.start))
+            .filter(|it| it.part != Part::Rollups);
+        let whole = [Part::Retention, Part::IdRanges, Part::Dictionary, Part::Resources, Part::Rollups];
+        let extents: Vec<_> = whole.map(Extent::from).into_iter().chain(rows).collect();
+        self.at(url).open_gaps(&[notice(url, donor, source)], &extents).await
+    }
+
+    async fn record_damage(&self, url: &String, known: u64) -> Result<(), Error> {
+        let sql = format!(
+            "SELECT concat(database, '.', table), toUInt32OrZero(ifNull(partition_id, '')), \
+             groupBitXor(cityHash64(table, name)) FROM system.detached_parts WHERE startsWith(name, 'broken') \
+             AND database IN ('{}') GROUP BY 1, 2",
+            metaflow_schema::ddl::databases().join("', '")
+        );
+        let (mut hash, mut extents) = (0, Vec::new());
+        for cells in self.at(url).rows(&sql).await? {
+            let [name, start, part_hash] = row(cells)?;
+            hash ^= number::<u64>(&part_hash)?;
+            let tags =
+                [(RETENTION, Part::Retention), (ID_RANGES, Part::IdRanges), (RESOURCES, Part::Resources)];
+            extents.extend(tags.into_iter().filter(|(table, _)| *table == name).map(|(_, part)| part.into()));
+            let table = TABLES.into_iter().find(|it| format!("{}.{}", it.database, it.name) == name);
+            extents.extend(table.zip(number(&start).ok()).and_then(|(table, start)| extent_of(table, start)));
+        }
+        let topology = self.topology();
+        let other = topology
+            .members_of(&topology.own)
+            .filter(|(other, it)| *other != url && it.origin(other).is_some());
+        let Some((donor, source)) =
+            other.min_by_key(|(other, _)| !topology.is_complete(other)).filter(|_| hash != known)
+        else {
+            return Ok(());
+        };
+        // The whole of the rollups is compared only by their manifest.
+        for extent in &mut extents {
+            if extent.part == Part::Rollups {
+                extent.seconds = 0..u32::MAX;
+            }
+        }
+        self.at(url).open_gaps(&[notice(url, donor, source)], &extents).await?;
+        self.at(url).write_records(&[record("damage", "", &hash, None)]).await?;
+        self.refresh(url).await
+    }
+}
+
+fn notice(url: &str, source: &str, server: &Server) -> Debt {
+    Debt {
+        server: url.to_owned(),
+        source: source.to_owned(),
+        source_id: server.id().to_owned(),
+        is_notice: true,
+    }
+}
+
+/// What to copy for a table's partition. Each server keeps its own record of the days that it has summarized.
+fn extent_of(table: &Table, start: u32) -> Option<Extent> {
+    if std::ptr::eq(table, &DICTIONARY) {
+        Some(Part::Dictionary.into())
+    } else if table.database != rollup::DATABASE || std::ptr::eq(table, &SUMMARIES) {
+        Some(Extent::of_table(table, partition_around(table, start)))
+    } else {
+        (table.name != metaflow_schema::tables::summaries::DAYS.name).then(|| Part::Rollups.into())
+    }
+}
+
+/// Combines gaps into as few copies as possible, in the order of [`Part`].
+fn steps(gaps: impl Iterator<Item = Gap>) -> Vec<Step> {
+    let widened = |gap: Gap| {
+        let mut extent = gap.extent.clone();
+        // A batch is copied whole, and its rows may be anywhere in the partition.
+        if let Part::Rows(at) = extent.part
+            && TABLES[at].has_ledger()
+        {
+            extent.seconds = partition_around(TABLES[at], extent.seconds.start);
+        }
+        (extent, gap)
+    };
+    let mut gaps: Vec<_> = gaps.map(widened).collect();
+    gaps.sort_by_key(|(extent, gap)| (extent.part, gap.debt.source.clone(), extent.seconds.start));
+    let mut steps = Vec::<Step>::new();
+    for (extent, gap) in gaps {
+        let continues = |last: &&mut Step| {
+            let is_same_partition = match extent.part {
+                Part::Rows(at) => {
+                    partition_around(TABLES[at], last.extent.seconds.start).contains(&extent.seconds.start)
+                }
+                _ => true,
+            };
+            (last.extent.part, &last.source) == (extent.part, &gap.debt.source)
+                && extent.seconds.start <= last.extent.seconds.end
+                && is_same_partition
+        };
+        match steps.last_mut().filter(continues) {
+            Some(last) => {
+                last.extent.seconds.end = last.extent.seconds.end.max(extent.seconds.end);
+                last.gaps.push(gap);
+            }
+            None => steps.push(Step { source: gap.debt.source.clone(), extent, gaps: vec![gap] }),
+        }
+    }
+    steps
+}

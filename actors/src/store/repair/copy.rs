@@ -1,0 +1,291 @@
+//! The statements with which one server copies what it lacks from another.
+//!
+//! Each may be repeated, interrupted, or run by two nodes at once. Tables that replace repeated rows need no
+//! care. The others are copied in whole *units*, a batch or a generation of a window, under the writers' fence.
+
+use std::{collections::BTreeMap, ops::Range, time::Duration};
+
+use metaflow_query::rollup::{table_name, within};
+use metaflow_schema::{
+    TABLES, Table,
+    ddl::{self, ID_RANGES, RESOURCES, RETENTION},
+    rollup::ROLLUPS,
+    tables::rollup::{DEPARTURES, MANIFEST, PROGRESS},
+};
+
+use crate::runtime::rows::BatchId;
+use crate::store::{
+    Error, Extent, Store, StoreAccess as _, client, fence,
+    gaps::{Part, partition_around},
+    number, qualified,
+    regions::{distributed_settings, owned},
+    row, tuples,
+};
+
+/// A partition of samples is copied by one statement. A server that stops responding ends it much earlier.
+const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+/// Units per search, which takes about 50 bytes for each.
+const LISTED_MAX: usize = 100_000;
+/// A statement holds its rows in memory, and should end before a writer's claim loses patience with it.
+const CHUNK_ROWS_MAX: u64 = 100_000;
+const CHUNK_UNITS_MAX: usize = 4_000;
+/// MEMORY_LIMIT_EXCEEDED.
+const OUT_OF_MEMORY: u32 = 241;
+
+const SETTINGS: [(&str, &str); 9] = [
+    ("async_insert", "0"),
+    ("insert_deduplicate", "0"),
+    ("max_insert_threads", "1"),
+    ("parallel_distributed_insert_select", "0"),
+    ("min_free_disk_bytes_to_perform_insert", client::INSERT_FREE_BYTES_MIN),
+    ("max_bytes_before_external_group_by", "268435456"),
+    ("max_bytes_before_external_sort", "268435456"),
+    ("join_use_nulls", "0"),
+    // An error after the response has started would be mistaken for success.
+    ("wait_end_of_query", "1"),
+];
+
+/// The rows of a table that are stored together or not at all.
+struct Unit {
+    id: BatchId,
+    rows: u64,
+    seconds: Range<u32>,
+}
+
+/// Where units are copied from.
+struct Source<'a> {
+    url: &'a String,
+    table: &'static Table,
+    /// The two expressions that identify a unit, and stand in for its agent and sequence number in claims.
+    key: [&'static str; 2],
+    /// Within one partition.
+    seconds: Range<u32>,
+    condition: String,
+}
+
+impl Store {
+    /// Copies to this server what it lacks of an extent.
+    pub(in crate::store) async fn copy(
+        &self,
+        from: &String,
+        Extent { part, seconds }: &Extent,
+    ) -> Result<(), Error> {
+        match *part {
+            Part::Retention => {
+                self.copy_newer(from, RETENTION, "node, signal", "version").await?;
+                // Under the default retention, ClickHouse would discard older rows as they arrive.
+                self.apply_recorded_retention().await
+            }
+            Part::IdRanges => self.copy_newer(from, ID_RANGES, "node, number, holder", "number").await,
+            Part::Dictionary => self.copy_newer(from, "flow_tag.dictionary", "kind, id", "term").await,
+            Part::Resources => {
+                self.copy_newer(from, RESOURCES, "kind, key", "version").await?;
+                self.write(&ddl::record_shared_names(0)).await
+            }
+            Part::Rows(at) if TABLES[at].has_ledger() => {
+                let (table, seconds, condition) = (TABLES[at], seconds.clone(), "1".to_owned());
+                self.copy_units(&Source {
+                    url: from,
+                    table,
+                    key: ["agent_id", "batch_seq"],
+                    seconds,
+                    condition,
+                })
+                .await
+            }
+            Part::Rows(at) => self.copy_where(from, TABLES[at], &within(seconds)).await,
+            Part::Rollups => {
+                // Read first, so that it claims no more than is copied.
+                let sql = format!("SELECT * FROM {} FINAL", table_name(&PROGRESS));
+                let progress = self.at(from).rows(&sql).await?;
+                self.copy_rollups(from, seconds.end > 0).await?;
+                self.insert_lines(&PROGRESS, progress.iter().map(|cells| cells.join("\t") + "\n").collect())
+                    .await
+            }
+            Part::Notice => Ok(()),
+        }
+    }
+
+    /// Copies the latest generation of each window, unless this server's manifest has it. With `is_damaged`,
+    /// the manifest is not trusted.
+    pub(in crate::store) async fn copy_rollups(&self, from: &String, is_damaged: bool) -> Result<(), Error> {
+        let latest = |table: &str| {
+            format!(
+                "SELECT time, width, max((generation, -missing_regions)) AS latest FROM {table} GROUP BY time, width"
+            )
+        };
+        let mut after = 0;
+        loop {
+            let sql = format!(
+                "SELECT toUInt32(time), width, theirs.latest.1 FROM ({}) AS theirs LEFT JOIN ({}) AS own \
+                 USING (time, width) WHERE (theirs.latest > own.latest OR {is_damaged}) AND toUInt32(time) >= {after} \
+                 ORDER BY time LIMIT {LISTED_MAX}",
+                latest(&self.theirs(from, &table_name(&MANIFEST))),
+                latest(&table_name(&MANIFEST)),
+            );
+            let windows = self.select(&sql).await?;
+            let (mut days, is_last) =
+                (BTreeMap::<(u32, u32), Vec<BatchId>>::new(), windows.len() < LISTED_MAX);
+            for cells in windows {
+                let [time, width, generation] = row(cells)?;
+                after = number(&time)?;
+                let window = BatchId { agent_id: after, seq: number(&generation)? };
+                days.entry((after / 86_400, number(&width)?)).or_default().push(window);
+            }
+            for ((_, width), windows) in days {
+                self.copy_windows(from, width, &windows).await?;
+            }
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Copies windows of one width and day, in order, and then publishes them.
+    async fn copy_windows(&self, url: &String, width: u32, windows: &[BatchId]) -> Result<(), Error> {
+        let Some((first, last)) = windows.first().zip(windows.last()) else { return Ok(()) };
+        let (seconds, key) = (first.agent_id..last.agent_id + 1, ["toUInt32(time)", "generation"]);
+        let condition = format!("({}) IN ({})", key.join(", "), tuples(windows));
+        let tables = ROLLUPS.iter().flat_map(|it| [it.minutes, it.hours, it.days]);
+        let tables =
+            tables.filter(|it| it.interval == Some(width)).chain((width == 60).then_some(&DEPARTURES));
+        for table in tables.collect::<Vec<_>>() {
+            self.copy_units(&Source {
+                url,
+                table,
+                key,
+                seconds: seconds.clone(),
+                condition: condition.clone(),
+            })
+            .await?;
+        }
+        self.copy_where(url, &MANIFEST, &format!("width = {width} AND {} AND {condition}", within(&seconds)))
+            .await
+    }
+
+    async fn copy_units(&self, source: &Source<'_>) -> Result<(), Error> {
+        let mut rows_max = CHUNK_ROWS_MAX;
+        loop {
+            let units = self.missing_units(source).await?;
+            let mut rest = units.as_slice();
+            while !rest.is_empty() {
+                let totals = rest.iter().take(CHUNK_UNITS_MAX).scan(0, |total, unit| {
+                    *total += unit.rows;
+                    Some(*total)
+                });
+                let (chunk, later) =
+                    rest.split_at(totals.take_while(|total| *total <= rows_max).count().max(1));
+                match self.copy_chunk(source, chunk).await {
+                    Ok(()) => rest = later,
+                    Err(Error::Transient { code: OUT_OF_MEMORY, .. }) if chunk.len() > 1 => {
+                        rows_max = chunk.iter().map(|unit| unit.rows).sum::<u64>() / 2;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            if units.len() < LISTED_MAX {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The units that this server lacks, the oldest first.
+    async fn missing_units(&self, source: &Source<'_>) -> Result<Vec<Unit>, Error> {
+        let Source { url, table, key: [first, second], seconds, condition } = source;
+        let (key, filter) =
+            (format!("{first} AS a, {second} AS b"), format!("{} AND {condition}", within(seconds)));
+        // A join, because ClickHouse would evaluate `NOT IN` on the other server, against that one's table.
+        let sql = format!(
+            "SELECT a, b, size, earliest, latest FROM (SELECT {key}, count() AS size, toUInt32(min(time)) AS earliest, \
+             toUInt32(max(time)) AS latest FROM {} WHERE {filter} GROUP BY a, b) AS theirs LEFT ANTI JOIN \
+             (SELECT DISTINCT {key} FROM {} WHERE {filter}) AS own USING (a, b) ORDER BY earliest LIMIT {LISTED_MAX}",
+            self.theirs(url, &table_name(table)),
+            table_name(table),
+        );
+        let parse = |cells| {
+            let [agent_id, seq, rows, earliest, latest] = row(cells)?;
+            let id = BatchId { agent_id: number(&agent_id)?, seq: number(&seq)? };
+            Ok(Unit {
+                id,
+                rows: number(&rows)?,
+                seconds: number(&earliest)?..number::<u32>(&latest)?.saturating_add(1),
+            })
+        };
+        self.select(&sql).await?.into_iter().map(parse).collect()
+    }
+
+    async fn copy_chunk(
+        &self,
+        Source { url, table, key, .. }: &Source<'_>,
+        units: &[Unit],
+    ) -> Result<(), Error> {
+        let start = units.iter().map(|unit| unit.seconds.start).min().unwrap_or(0);
+        let seconds = start..units.iter().map(|unit| unit.seconds.end).max().unwrap_or(0);
+        let (partition, key) = (table.partition.of(start), key.join(", "));
+        let mut ids: Vec<_> = units.iter().map(|unit| unit.id).collect();
+        let token = self.claim(table, partition, &ids).await?;
+        let sql = format!(
+            "SELECT DISTINCT {key} FROM {} WHERE {} AND ({key}) IN ({})",
+            table_name(table),
+            within(&partition_around(table, start)),
+            tuples(&ids)
+        );
+        for cells in self.select(&sql).await? {
+            let [agent_id, seq] = row(cells)?;
+            let stored = BatchId { agent_id: number(&agent_id)?, seq: number(&seq)? };
+            ids.retain(|id| *id != stored);
+        }
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let fence = fence::copy_condition(table, partition, &ids, token);
+        let condition = format!("{} AND ({key}) IN ({}) AND {fence}", within(&seconds), tuples(&ids));
+        // All rows become one part, which makes the insert atomic.
+        let one_part = [("min_insert_block_size_rows", "4294967295"), ("min_insert_block_size_bytes", "0")];
+        self.insert_copy(&self.copy_sql(url, table, &condition), &one_part).await
+    }
+
+    async fn copy_where(&self, from: &String, table: &Table, condition: &str) -> Result<(), Error> {
+        self.insert_copy(
+            &self.copy_sql(from, table, condition),
+            &[("min_insert_block_size_bytes", "67108864")],
+        )
+        .await
+    }
+
+    fn copy_sql(&self, from: &String, table: &Table, condition: &str) -> String {
+        let columns: Vec<_> = table.columns().iter().map(|column| format!("`{}`", column.name)).collect();
+        let (columns, name) = (columns.join(", "), qualified(table));
+        format!(
+            "INSERT INTO {name} ({columns}) SELECT {columns} FROM {} WHERE {condition}",
+            self.theirs(from, &name)
+        )
+    }
+
+    /// Copies the rows of a tag table whose key this server lacks, or has with a lower version.
+    async fn copy_newer(&self, from: &String, table: &str, key: &str, version: &str) -> Result<(), Error> {
+        let sql = format!(
+            "INSERT INTO {table} SELECT theirs.* FROM (SELECT * FROM {}) AS theirs LEFT JOIN \
+             (SELECT {key}, max({version}) + 1 AS unknown FROM {table} GROUP BY {key}) AS own USING ({key}) \
+             WHERE theirs.{version} >= own.unknown ORDER BY theirs.{version} DESC LIMIT 1 BY {key}",
+            self.theirs(from, table)
+        );
+        self.insert_copy(&sql, &[("min_insert_block_size_bytes", "67108864")]).await
+    }
+
+    /// The table function that reads a table on another server.
+    fn theirs(&self, url: &String, table: &str) -> String {
+        metaflow_query::distributed(table, &self.topology().remote([url]))
+    }
+
+    async fn insert_copy(&self, sql: &str, settings: &[(&'static str, &str)]) -> Result<(), Error> {
+        let query_id = vec![("query_id", self.query_id())];
+        let settings = [distributed_settings(), owned(&SETTINGS), owned(settings), query_id].concat();
+        self.execute_within(sql, &settings, COPY_TIMEOUT).await.map(drop)
+    }
+
+    async fn select(&self, sql: &str) -> Result<Vec<Vec<String>>, Error> {
+        let settings = [distributed_settings(), owned(&SETTINGS)].concat();
+        client::parse_rows(self.execute_within(sql, &settings, COPY_TIMEOUT).await?)
+    }
+}

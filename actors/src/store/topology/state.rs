@@ -1,0 +1,175 @@
+//! The records that a server keeps about itself and the store, as a probe returns them.
+
+use std::collections::BTreeMap;
+
+use metaflow_engine::regions::Shard;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::store::{Error, number, quoted, row};
+
+/// A repair whose node has not reported for this long is taken over by another.
+const REPAIR_TIMEOUT_SECONDS: u64 = 15;
+
+/// A server's entry in the list of members.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    pub shard: Shard,
+    pub role: Role,
+    /// The version with which it joined.
+    pub since: u64,
+    /// 0 if it joined because a node lists it. Changes by an operator have the time in Unix milliseconds.
+    pub version: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    Active,
+    /// Its shard takes only resent batches.
+    Draining,
+    /// It is used until the other servers of its shard are complete.
+    Leaving,
+    /// It is no longer used, but may still have rows that must be copied.
+    Retired,
+    Removed,
+}
+
+impl Role {
+    pub(in crate::store) fn is_serving(self) -> bool {
+        matches!(self, Self::Active | Self::Draining | Self::Leaving)
+    }
+}
+
+/// Identifies a shard's data across the replacement of its servers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::store) struct Origin {
+    /// The ID of the shard's first server.
+    pub(in crate::store) id: String,
+    /// The member that the server was when it got the data.
+    pub(in crate::store) url: String,
+    pub(in crate::store) since: u64,
+}
+
+/// `server` lacks rows that `source` has.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(in crate::store) struct Debt {
+    pub(in crate::store) server: String,
+    pub(in crate::store) source: String,
+    pub(in crate::store) source_id: String,
+    /// Whether it is recorded on `server` rather than on `source`.
+    pub(in crate::store) is_notice: bool,
+}
+
+impl Debt {
+    pub(in crate::store) fn notice(&self) -> Self {
+        Self { is_notice: true, ..self.clone() }
+    }
+}
+
+/// The open gaps of one debt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::store) struct Gaps {
+    pub(in crate::store) debt: Debt,
+    /// When the first was recorded, in Unix seconds.
+    pub(in crate::store) oldest: u64,
+}
+
+/// How far one node has got with the repair of a server.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairProgress {
+    /// Steps, each of which is at most one partition of a table.
+    pub done: usize,
+    pub total: usize,
+    pub is_running: bool,
+    /// Why the last attempt failed.
+    pub error: Option<String>,
+}
+
+/// What a probe returns. Only what decides completeness is kept across a node's restart.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(in crate::store) struct State {
+    /// ClickHouse picks it at random when the tables are created.
+    pub(in crate::store) id: String,
+    pub(in crate::store) origin: Option<Origin>,
+    /// The server's clock, in Unix seconds.
+    #[serde(skip)]
+    pub(in crate::store) now: u64,
+    #[serde(skip)]
+    pub(in crate::store) uptime_seconds: u64,
+    /// Whether any node has run on it.
+    #[serde(skip)]
+    pub(in crate::store) has_data: bool,
+    #[serde(skip)]
+    pub(in crate::store) members: BTreeMap<String, Member>,
+    #[serde(skip)]
+    pub(in crate::store) gaps: Vec<Gaps>,
+    /// By node ID, with the time of the report in Unix milliseconds.
+    #[serde(skip)]
+    repairs: BTreeMap<u32, (RepairProgress, u64)>,
+    /// The hash of the damaged parts that have been dealt with.
+    #[serde(skip)]
+    pub(in crate::store) damage: u64,
+    /// How far ClickHouse's own replication is behind; `None` if it has stopped.
+    #[serde(skip)]
+    pub(in crate::store) delay_seconds: Option<u64>,
+}
+
+impl State {
+    /// Parses the rows of [`SERVER_STATE`](metaflow_schema::ddl::SERVER_STATE) on the server with this URL.
+    pub(in crate::store) fn parse(url: &str, rows: Vec<Vec<String>>) -> Result<Self, Error> {
+        let mut state = Self::default();
+        for cells in rows {
+            let [kind, key, value, version] = row(cells)?;
+            let version: u64 = number(&version)?;
+            match kind.as_str() {
+                "id" => (state.id, state.uptime_seconds, state.now) = (key, number(&value)?, version),
+                "ranges" => state.has_data = version > 0,
+                "origin" => state.origin = Some(json(&value)?),
+                "member" => drop(state.members.insert(key, json(&value)?)),
+                "repair" => drop(state.repairs.insert(number(&key)?, (json(&value)?, version))),
+                "damage" => state.damage = json(&value)?,
+                "delay" => state.delay_seconds = (value == "0").then_some(version),
+                "gaps" => {
+                    let [server, source, source_id] = row(key.split(' ').map(str::to_owned).collect())?;
+                    let debt = Debt { is_notice: server == url, server, source, source_id };
+                    state.gaps.push(Gaps { debt, oldest: version });
+                }
+                // A later release may record other kinds.
+                _ => {}
+            }
+        }
+        Ok(state)
+    }
+
+    pub(super) fn last_repair(&self) -> Option<RepairProgress> {
+        let reports = self.repairs.values().max_by_key(|(_, time_ms)| *time_ms);
+        reports.map(|(it, _)| it.clone()).filter(|it| it.is_running || it.error.is_some())
+    }
+
+    /// The nodes that are repairing the server, in order.
+    pub(in crate::store) fn repairers(&self) -> impl Iterator<Item = u32> {
+        let is_recent = |time_ms: u64| time_ms / 1_000 + REPAIR_TIMEOUT_SECONDS > self.now;
+        self.repairs
+            .iter()
+            .filter(move |(_, (it, time))| it.is_running && is_recent(*time))
+            .map(|(node, _)| *node)
+    }
+}
+
+/// A row of [`SERVER_RECORDS`](metaflow_schema::ddl::SERVER_RECORDS), for `VALUES`. Without a version, it has
+/// the server's time.
+pub(in crate::store) fn record(
+    kind: &str,
+    key: &str,
+    value: &impl Serialize,
+    version: Option<u64>,
+) -> String {
+    let value = serde_json::to_string(value).expect("records have only strings as keys");
+    let version = version.map_or_else(|| "toUnixTimestamp64Milli(now64(3))".to_owned(), |it| it.to_string());
+    format!("('{kind}', {}, {}, {version})", quoted(key), quoted(&value))
+}
+
+fn json<T: DeserializeOwned>(cell: &str) -> Result<T, Error> {
+    serde_json::from_str(cell)
+        .map_err(|error| Error::Unknown(format!("a server has an invalid record: {error}")))
+}

@@ -1,0 +1,102 @@
+use super::{state::Gaps, *};
+
+const A: &str = "http://a:1";
+const B: &str = "http://b:1";
+const US: &str = "http://us:1";
+
+fn member(shard: &str) -> Member {
+    Member { shard: shard.parse().unwrap(), role: Role::Active, since: 0, version: 0 }
+}
+
+/// A server with data of this origin, which holds gaps for these servers.
+fn state(url: &str, id: &str, origin: &str, behind: &[&str]) -> State {
+    let mut state = State::default();
+    let debt = |server: &&str| Debt {
+        server: (*server).to_owned(),
+        source: url.to_owned(),
+        source_id: id.to_owned(),
+        is_notice: false,
+    };
+    state.gaps = behind.iter().map(|server| Gaps { debt: debt(server), oldest: 1 }).collect();
+    state.origin =
+        (!origin.is_empty()).then(|| Origin { id: origin.to_owned(), url: url.to_owned(), since: 0 });
+    (state.id, state.has_data) = (id.to_owned(), true);
+    state
+}
+
+/// As a node in eu, which prefers A, sees two complete servers and another region.
+fn topology() -> Topology {
+    let mut topology = Topology { own: "eu".parse().unwrap(), ..Topology::default() };
+    for (url, shard) in [(A, "eu"), (B, "eu"), (US, "us")] {
+        topology.merge(url, &member(shard));
+        topology.observe(url, state(url, url, shard, &[]), Instant::now());
+    }
+    topology
+}
+
+fn lose(topology: &mut Topology, url: &str) {
+    topology.servers.get_mut(url).unwrap().link.error = Some("down".to_owned());
+}
+
+#[track_caller]
+fn check(topology: &Topology, servers: &[&str], missing: &[&str]) {
+    let route = topology.route(&topology.shards(), None);
+    assert_eq!(route.servers, servers);
+    assert_eq!(route.missing, missing);
+}
+
+#[test]
+fn a_server_with_gaps_is_read_last_and_stays_incomplete_across_a_restart() {
+    let mut topology = topology();
+    check(&topology, &[A, US], &[]);
+    topology.observe(B, state(B, B, "eu", &[A]), Instant::now());
+    check(&topology, &[B, US], &[]);
+
+    let mut topology: Topology = serde_json::from_str(&serde_json::to_string(&topology).unwrap()).unwrap();
+    topology.observe(A, state(A, A, "eu", &[]), Instant::now());
+    check(&topology, &[A], &["eu", "us"]);
+    // Emptying the server that had the rows does not bring them back.
+    topology.observe(B, state(B, "new", "", &[]), Instant::now());
+    check(&topology, &[A], &["eu", "us"]);
+}
+
+#[test]
+fn a_copied_or_unrelated_directory_is_not_used() {
+    let mut topology = topology();
+    topology.observe(A, state(B, B, "eu", &[]), Instant::now());
+    assert!(!topology.is_reachable(A));
+    check(&topology, &[B, US], &[]);
+    topology.observe(A, state(A, "other", "other", &[]), Instant::now());
+    assert!(
+        matches!(&topology.statuses()[0].condition, Condition::Unreachable(it) if it.contains("unrelated"))
+    );
+    assert_eq!(topology.origin, "eu");
+}
+
+#[test]
+fn other_regions_are_queried_while_the_own_shard_is_down() {
+    let mut topology = topology();
+    lose(&mut topology, A);
+    lose(&mut topology, B);
+    topology.gateway = Some(US.to_owned());
+    check(&topology, &[US], &["eu"]);
+    assert_eq!(topology.route(&[], None).coordinator.as_deref(), Some(US));
+}
+
+#[test]
+fn only_an_operator_adds_a_server_to_this_shard_through_another() {
+    let (mut topology, mut theirs) = (topology(), state(US, US, "us", &[]));
+    theirs.members.insert("http://found:1".to_owned(), member("eu"));
+    theirs.members.insert("http://added:1".to_owned(), Member { version: 1, ..member("eu") });
+    topology.observe(US, theirs, Instant::now());
+    assert_eq!(topology.own_urls(), [A, "http://added:1", B]);
+}
+
+#[test]
+fn a_store_is_accounted_for_if_it_is_read_or_reported_as_missing() {
+    let (mut topology, [eu, us, asia]) = (topology(), ["eu", "us", "asia"].map(|it| it.parse().unwrap()));
+    assert!(topology.accounts_for(&eu, "eu") && topology.accounts_for(&us, "us"));
+    assert!([&eu, &us, &asia].iter().all(|shard| !topology.accounts_for(shard, "other")));
+    lose(&mut topology, US);
+    assert!(topology.accounts_for(&us, "other"));
+}

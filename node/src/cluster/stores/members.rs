@@ -1,0 +1,163 @@
+//! What operators can do with the store's servers. Each change returns what happens next, and a refusal is an
+//! [`Error::Setup`].
+
+use futures::future::join_all;
+use metaflow_actors::store::{
+    Error, Store,
+    regions::{Condition, Role, ServerStatus, Shard},
+};
+use metaflow_api::stores::{
+    AddStore, DrainStore, ReplaceStore, StoreRepair, StoreRole, StoreServer, StoreState,
+};
+
+use crate::cluster::membership::View;
+
+/// All servers, with their disks.
+pub(crate) async fn list(store: &Store) -> Vec<StoreServer> {
+    let servers = store.topology().statuses().into_iter().map(|status| async move {
+        let is_reachable = !matches!(status.condition, Condition::Unreachable(_));
+        let disk = if is_reachable { store.disk(&status.url).await } else { None };
+        let (disk_free_bytes, disk_total_bytes) = disk.unzip();
+        StoreServer { disk_free_bytes, disk_total_bytes, ..report(status) }
+    });
+    join_all(servers).await
+}
+
+pub(crate) fn report(ServerStatus { url, shard, role, condition, repair }: ServerStatus) -> StoreServer {
+    let failure = repair.as_ref().and_then(|repair| repair.error.as_ref());
+    let failure = failure.map(|error| format!("its repair has failed: {error}"));
+    let (state, lag_seconds, problem) = match condition {
+        Condition::Complete => (StoreState::Complete, None, None),
+        Condition::Behind(seconds) => (StoreState::Behind, seconds, failure),
+        Condition::Empty => (StoreState::Empty, None, failure),
+        Condition::Unreachable(reason) => (StoreState::Unreachable, None, Some(reason)),
+    };
+    let role = match role {
+        Role::Active => StoreRole::Active,
+        Role::Draining => StoreRole::Draining,
+        Role::Leaving | Role::Retired | Role::Removed => StoreRole::Leaving,
+    };
+    let repair = repair.filter(|it| it.total > 0).map(|it| StoreRepair { done: it.done, total: it.total });
+    let shard = shard.to_string();
+    StoreServer {
+        url,
+        shard,
+        role,
+        state,
+        lag_seconds,
+        disk_free_bytes: None,
+        disk_total_bytes: None,
+        repair,
+        problem,
+    }
+}
+
+pub(crate) async fn add(store: &Store, AddStore { target, shard }: AddStore) -> Result<String, Error> {
+    if !is_url(&target) {
+        set_roles(store, &servers_of(store, &target)?, Role::Draining, Role::Active).await?;
+        return Ok(format!("shard {target} takes new rows"));
+    }
+    let own = store.topology().own.clone();
+    let shard =
+        shard.map_or(Ok(own), |name| name.parse::<Shard>()).map_err(|error| refusal(error.to_owned()))?;
+    let url = store.add_server(&target, &shard).await?;
+    Ok(format!("{url} is a member, and is read once it has all rows of its shard"))
+}
+
+pub(crate) async fn replace(store: &Store, ReplaceStore { old, new }: ReplaceStore) -> Result<String, Error> {
+    let old = server(store, &old)?;
+    if !is_url(&new) {
+        return Err(refusal(format!("{new} is not a URL")));
+    }
+    let new = store.add_server(&new, &old.shard).await?;
+    if new == old.url {
+        return Ok(format!("{new} stays a member: an emptied server is repaired without a command"));
+    }
+    store.set_role(&old.url, Role::Leaving).await?;
+    Ok(format!("{new} is a member, and {} is removed once its rows are on the other servers", old.url))
+}
+
+pub(crate) async fn drain(
+    store: &Store,
+    view: &View,
+    DrainStore { target, force }: DrainStore,
+) -> Result<String, Error> {
+    if is_url(&target) {
+        return drain_server(store, server(store, &target)?, force).await;
+    }
+    let servers = servers_of(store, &target)?;
+    let (shard, all) = (&servers[0].shard, store.topology().statuses());
+    let mut siblings = all.iter().filter(|it| it.shard.region == shard.region && it.shard != *shard);
+    if !force {
+        if !siblings.any(|it| it.role == Role::Active) {
+            return Err(refusal(format!(
+                "no other shard of region {:?} would take its rows: add one first",
+                shard.region
+            )));
+        }
+        set_roles(store, &servers, Role::Active, Role::Draining).await?;
+        return Ok(format!("shard {shard} takes only resent batches, and is read until you remove it"));
+    }
+    if shard.is_first() && siblings.next().is_some() {
+        return Err(refusal(format!("shard {shard} has its region's rollups, so it cannot be removed")));
+    }
+    let mut writers = view.live().chain(view.dead()).map(|member| &member.metadata);
+    if let Some(node) = writers.find(|it| it.region == shard.region && it.store_shard == shard.number) {
+        return Err(refusal(format!(
+            "node {} writes to shard {shard}: remove it first, with metaflow ctl member drain or remove",
+            node.name
+        )));
+    }
+    for server in &servers {
+        store.set_role(&server.url, Role::Removed).await?;
+    }
+    Ok(format!("shard {shard} is removed, and its rows are no longer read"))
+}
+
+async fn drain_server(store: &Store, server: ServerStatus, force: bool) -> Result<String, Error> {
+    let ServerStatus { url, shard, .. } = server;
+    let stays = |it: &ServerStatus| {
+        it.url != url && it.shard == shard && matches!(it.role, Role::Active | Role::Draining)
+    };
+    if !store.topology().statuses().iter().any(stays) {
+        return Err(refusal(format!(
+            "{url} is the last server of its shard: replace it, or drain the shard"
+        )));
+    }
+    store.set_role(&url, if force { Role::Removed } else { Role::Leaving }).await?;
+    Ok(if force {
+        format!("{url} is removed")
+    } else {
+        format!("{url} is removed once its rows are on the other servers")
+    })
+}
+
+async fn set_roles(store: &Store, servers: &[ServerStatus], from: Role, to: Role) -> Result<(), Error> {
+    for server in servers.iter().filter(|server| server.role == from) {
+        store.set_role(&server.url, to).await?;
+    }
+    Ok(())
+}
+
+fn server(store: &Store, url: &str) -> Result<ServerStatus, Error> {
+    let found = store.topology().statuses().into_iter().find(|it| it.url == url.trim_end_matches('/'));
+    found.ok_or_else(|| refusal(format!("{url} is not a member of the store: see metaflow ctl store list")))
+}
+
+/// Never empty.
+fn servers_of(store: &Store, shard: &str) -> Result<Vec<ServerStatus>, Error> {
+    let mut servers = store.topology().statuses();
+    servers.retain(|server| shard.parse().as_ref() == Ok(&server.shard));
+    if servers.is_empty() {
+        return Err(refusal(format!("{shard:?} is neither a URL nor a shard: see metaflow ctl store list")));
+    }
+    Ok(servers)
+}
+
+fn is_url(target: &str) -> bool {
+    target.contains("://")
+}
+
+fn refusal(reason: String) -> Error {
+    Error::Setup(reason)
+}

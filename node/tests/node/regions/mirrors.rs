@@ -1,0 +1,270 @@
+//! One shard with several servers, which fail, return, and are added and removed while two nodes use them.
+
+use rustix::process::Signal;
+
+use super::*;
+use crate::failures::has_open_files;
+
+const LINES: &str = "SELECT Count(row) FROM logs WHERE time > now() - 3600";
+
+struct Shard {
+    nodes: [Node; 2],
+    servers: [Option<Store>; 3],
+    ports: [u16; 3],
+    files: Files,
+    /// The requests and the log lines that have been acknowledged.
+    sent: u64,
+}
+
+impl Shard {
+    /// The nodes list the first `count` servers.
+    async fn start(count: usize) -> Self {
+        let (files, ports) = (Files::new().await, [(); 3].map(|()| free_port()));
+        let starts = (0..count).map(|at| files.store(at, [ports[at]; 2], QUERY_PASSWORD));
+        let started = futures::future::join_all(starts).await;
+        let urls: Vec<_> = ports[..count].iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
+        let settings = started[0].settings.replace(&format!("[{:?}]", urls[0]), &format!("{urls:?}"));
+        let nodes = files.nodes([("eu", &settings), ("eu", &settings)]).await;
+        let mut started = started.into_iter();
+        let shard = Self { nodes, servers: [(); 3].map(|()| started.next()), ports, files, sent: 0 };
+        shard.expect_states(&(0..count).map(|at| (at, "complete")).collect::<Vec<_>>()).await;
+        shard
+    }
+
+    fn url(&self, at: usize) -> String {
+        format!("https://127.0.0.1:{}", self.ports[at])
+    }
+
+    async fn kill(&mut self, at: usize) {
+        let server = self.servers[at].take().unwrap();
+        let engine = server.engine().unwrap();
+        server.kill().await.unwrap();
+        until("the engine to exit", async || !has_open_files(engine.as_raw_pid())).await;
+    }
+
+    async fn restart(&mut self, at: usize) {
+        self.servers[at] = Some(self.files.store(at, [self.ports[at]; 2], QUERY_PASSWORD).await);
+    }
+
+    async fn wipe(&mut self, at: usize) {
+        self.kill(at).await;
+        std::fs::remove_dir_all(self.files.directory(&format!("s{at}"))).unwrap();
+        self.restart(at).await;
+    }
+
+    async fn execute(&self, at: usize, sql: &str) -> String {
+        self.files.execute(self.servers[at].as_ref().unwrap(), self.ports[at], sql).await
+    }
+
+    /// Sends a request with a new endpoint, a log line and a sample through each node.
+    async fn send(&mut self) {
+        for node in &self.nodes {
+            self.sent += 1;
+            let (number, second) = (self.sent, now() / 60 * 60 - 90);
+            ingest(node, &format!("host-{number}"), second, &[(SERVER, number, &format!("/{number}"), "")])
+                .await;
+            let line = format!("shop sold={number},note=\"n{number}\" {}", second + number);
+            until("the line to be accepted", async || node.push("/write?precision=s", &line).await.0 == 204)
+                .await;
+        }
+    }
+
+    async fn expect_states(&self, expected: &[(usize, &str)]) {
+        let mut expected: Vec<_> = expected.iter().map(|(at, state)| json!([self.url(*at), state])).collect();
+        expected.sort_by_key(Value::to_string);
+        for node in &self.nodes {
+            eventually(&format!("the servers to be {expected:?}"), async || {
+                let servers = node.page("/v1/stores").await.body;
+                let states = servers.as_array().unwrap().iter().map(|it| json!([it["url"], it["state"]]));
+                if states.eq(expected.iter().cloned()) { Ok(()) } else { Err(servers) }
+            })
+            .await;
+        }
+    }
+
+    /// Checks that both nodes return everything once, with its name, and without a warning.
+    async fn expect_everything(&self) {
+        let endpoints = "SELECT endpoint, Count(row) FROM l7_flow_log WHERE time > now() - 3600 GROUP BY 1";
+        let mut expected: Vec<_> = (1..=self.sent).map(|number| json!([format!("/{number}"), 1])).collect();
+        expected.sort_by_key(|row| row[0].as_str().map(str::to_owned));
+        let samples = "SELECT Sum(value) FROM samples WHERE metric = 'shop_sold' AND time > now() - 3600";
+        for node in &self.nodes {
+            assert_eq!(complete(node, &format!("{endpoints} ORDER BY 1")).await, json!(expected));
+            assert_eq!(complete(node, LINES).await, json!([[self.sent]]));
+            assert_eq!(complete(node, samples).await, json!([[self.sent * (self.sent + 1) / 2]]));
+        }
+    }
+
+    async fn store_command(&self, arguments: &[&str]) -> (Option<i32>, String) {
+        let mut command = Command::new(program());
+        let output = command.args(["ctl", "store"]).args(arguments).env("METAFLOW_URL", &self.nodes[0].url);
+        let output = output.output().await.unwrap();
+        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    }
+
+    async fn losses(&self) -> Value {
+        self.nodes[0].page("/v1/losses").await.body
+    }
+}
+
+#[tokio::test]
+async fn either_server_can_be_lost_and_is_repaired_unattended() {
+    let mut shard = Shard::start(2).await;
+    shard.send().await;
+    shard.expect_everything().await;
+
+    // Nothing has told the nodes yet that the server hangs.
+    shard.servers[1].as_ref().unwrap().signal_engine(Signal::STOP).unwrap();
+    shard.expect_everything().await;
+    shard.send().await;
+    shard.expect_everything().await;
+    let (code, text) = shard.nodes[0].ctl(&["doctor"]).await;
+    assert!(code == Some(3) && text.contains(&format!("{} is unreachable", shard.url(1))), "{text}");
+    shard.servers[1].as_ref().unwrap().signal_engine(Signal::KILL).unwrap();
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+
+    // The history of rollups outlives the raw rows, so it must be copied too.
+    let minute = now() / 60 * 60 - 7_200;
+    let insert = format!(
+        "INSERT INTO flow_metrics.`application_map.1s` (time, request, server_key, client_key, observation_point) \
+         VALUES ({minute}, 5, 1, 5, {SERVER})"
+    );
+    for at in 0..2 {
+        assert_eq!(shard.execute(at, &insert).await, "");
+    }
+    for node in &mut shard.nodes {
+        node.process.kill().await.unwrap();
+        node.process.restart().await.unwrap();
+    }
+    for at in 0..2 {
+        let sql = "SELECT max(request) FROM rollup.`application.1m`";
+        until("the minute's rollup", async || shard.execute(at, sql).await == "5\n").await;
+    }
+    for at in 0..2 {
+        assert_eq!(shard.execute(at, "TRUNCATE TABLE flow_metrics.`application_map.1s`").await, "");
+    }
+
+    shard.wipe(0).await;
+    shard.send().await;
+    shard.expect_everything().await;
+    let id = "SELECT count() FROM flow_tag.server_records WHERE kind = 'origin'";
+    until("the server to be seeded", async || shard.execute(0, id).await == "1\n").await;
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+    shard.kill(1).await;
+    shard.expect_everything().await;
+    let rolled_up =
+        format!("SELECT Sum(request) FROM application WHERE time >= {minute} AND time < {}", minute + 60);
+    assert_eq!(complete(&shard.nodes[1], &rolled_up).await, json!([[5]]));
+    assert_eq!(shard.losses().await, json!([]));
+}
+
+#[tokio::test]
+async fn a_server_that_is_behind_gives_partial_results_and_the_loss_of_the_other_is_reported() {
+    let mut shard = Shard::start(2).await;
+    shard.send().await;
+    shard.kill(1).await;
+    shard.send().await;
+    shard.expect_everything().await;
+
+    // The two servers never meet, and a node restarts in between.
+    shard.kill(0).await;
+    shard.nodes[0].process.terminate().await.unwrap();
+    shard.restart(1).await;
+    shard.nodes[0].process.restart().await.unwrap();
+    shard.expect_states(&[(0, "unreachable"), (1, "behind")]).await;
+    shard.send().await;
+    for node in &shard.nodes {
+        let response = query_until(node, LINES, true).await;
+        assert!(response.description().contains("no complete server"), "{response:?}");
+        assert_eq!(response.rows(), [[json!(4)]]);
+    }
+
+    // Each has rows that the other lacks.
+    shard.restart(0).await;
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+    shard.kill(0).await;
+    shard.expect_everything().await;
+    assert_eq!(shard.losses().await, json!([]));
+
+    shard.send().await;
+    shard.wipe(1).await;
+    shard.restart(0).await;
+    until("the loss to be reported", async || shard.losses().await != json!([])).await;
+    let check = shard.nodes[0].check("lost data").await;
+    assert!(check.contains(&format!("{} was emptied", shard.url(1))), "{check}");
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+    assert_eq!(complete(&shard.nodes[1], LINES).await, json!([[6]]));
+}
+
+#[tokio::test]
+async fn servers_are_added_replaced_and_drained_while_rows_arrive() {
+    let mut shard = Shard::start(1).await;
+    shard.send().await;
+    let [first, second, third] = [0, 1, 2].map(|at| shard.url(at));
+    for (arguments, expected) in [
+        (&["add", &second][..], "cannot be used"),
+        (&["drain", &first], "last server of its shard"),
+        (&["drain", "eu"], "no other shard"),
+        (&["drain", &second], "not a member"),
+    ] {
+        let (code, text) = shard.store_command(arguments).await;
+        assert!(code != Some(0) && text.contains(expected), "{arguments:?}: {text}");
+    }
+    shard.restart(1).await;
+    assert_eq!(shard.store_command(&["add", &second]).await.0, Some(0));
+    shard.send().await;
+    shard.expect_everything().await;
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+
+    shard.restart(2).await;
+    assert_eq!(shard.store_command(&["replace", &first, &third]).await.0, Some(0));
+    shard.send().await;
+    shard.expect_states(&[(1, "complete"), (2, "complete")]).await;
+    shard.kill(0).await;
+    // Its configuration names only the server that has left.
+    shard.nodes[1].process.kill().await.unwrap();
+    shard.nodes[1].process.restart().await.unwrap();
+    assert_eq!(shard.store_command(&["drain", &second]).await.0, Some(0));
+    shard.send().await;
+    shard.expect_states(&[(2, "complete")]).await;
+    shard.expect_everything().await;
+
+    // It still has the data from before it left, but not what came since.
+    shard.restart(0).await;
+    assert_eq!(shard.store_command(&["add", &first]).await.0, Some(0));
+    shard.expect_states(&[(0, "complete"), (2, "complete")]).await;
+    shard.kill(2).await;
+    shard.expect_everything().await;
+    assert_eq!(shard.losses().await, json!([]));
+    let (_, list) = shard.store_command(&["list"]).await;
+    assert!(list.lines().any(|line| line.contains(&first) && line.contains("complete")), "{list}");
+}
+
+#[tokio::test]
+async fn a_server_that_refuses_inserts_is_avoided_and_damaged_parts_are_copied_again() {
+    let mut shard = Shard::start(2).await;
+    shard.send().await;
+    let table = "ALTER TABLE flow_log.l7_flow_log";
+    assert_eq!(shard.execute(0, &format!("{table} MODIFY SETTING parts_to_throw_insert = 1")).await, "");
+    let started = Instant::now();
+    shard.send().await;
+    assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
+    shard.expect_states(&[(0, "behind"), (1, "complete")]).await;
+    shard.expect_everything().await;
+    assert_eq!(shard.execute(0, &format!("{table} RESET SETTING parts_to_throw_insert")).await, "");
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+
+    let parts = "SELECT path FROM system.parts WHERE table IN ('l7_flow_log', 'dictionary')";
+    assert_eq!(shard.execute(1, "SYSTEM STOP MERGES").await, "");
+    let parts = shard.execute(1, parts).await;
+    shard.kill(1).await;
+    for part in parts.lines().filter(|part| Path::new(part).exists()) {
+        std::fs::write(Path::new(part).join("data.bin"), "").unwrap();
+    }
+    shard.restart(1).await;
+    let count = "SELECT count() FROM flow_log.l7_flow_log";
+    until("the rows to be copied", async || shard.execute(1, count).await == "4\n").await;
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+    shard.kill(0).await;
+    shard.expect_everything().await;
+}
