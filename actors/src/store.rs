@@ -13,6 +13,7 @@ mod backup;
 mod canceled;
 mod client;
 mod damage;
+mod deletion;
 mod fence;
 mod gaps;
 mod health;

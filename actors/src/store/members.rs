@@ -194,9 +194,6 @@ impl Topology {
 
     /// Refuses a server that cannot join a shard.
     fn check_new(&self, Identity { url, is_relayed, state }: &Identity, shard: &Shard) -> Result<(), String> {
-        let mut members = self.members_of(shard);
-        let origin = members.find_map(|(url, server)| server.origin(url));
-        let is_used = |it: &State| it.has_data && it.origin.as_ref().map(|it| it.id.as_str()) != origin;
         let twin = self.serving().find(|(other, _)| placeholder(other) == placeholder(url));
         Err(match self.members_of(shard).count() {
             0 => format!(
@@ -207,8 +204,9 @@ impl Topology {
             _ if *is_relayed != self.is_relayed => {
                 "either all servers are `metaflow store`, or none".to_owned()
             }
-            _ if !self.internal_replication && state.as_ref().is_some_and(is_used) => {
-                format!("{url} has the data of another store: empty its directory")
+            _ if !self.internal_replication && state.as_ref().is_some_and(|it| it.has_data) => {
+                // Even if it was a member: it may have rows that have been deleted since.
+                format!("{url} has been in use: empty its directory")
             }
             _ => match twin {
                 Some((other, _)) => {
@@ -236,8 +234,12 @@ impl Store {
     }
 
     /// Adds the servers that a node of another shard writes to, unless that shard can be reached already.
-    pub fn discover(&self, shard: &Shard, urls: &[String]) {
+    pub fn discover(&self, shard: &Shard, origin: &str, urls: &[String]) {
         let topology = self.topology();
+        // Nodes of several regions may share one server.
+        if origin == topology.origin && !topology.internal_replication {
+            return;
+        }
         let is_known = *shard == topology.own || topology.members_of(shard).any(|(_, it)| it.is_reachable());
         let is_new = |url: &&String| !is_known && !topology.servers.contains_key(*url);
         for url in urls.iter().filter(is_new).take(REPLICAS_MAX) {
@@ -251,12 +253,6 @@ impl Store {
 
     /// Adds a server to a shard, or keeps one that is draining or leaving. Returns the URL that identifies it.
     pub async fn add_server(&self, endpoint: &str, shard: &Shard) -> Result<String, Error> {
-        let Some(own) = self.topology().own_urls().pop() else {
-            return Err(Error::Setup("an embedded store has no other servers: see docs/store.md".to_owned()));
-        };
-        if own.split_once("://").map(|it| it.0) != endpoint.split_once("://").map(|it| it.0) {
-            return Err(Error::Setup(format!("{endpoint} must have the same scheme as {own}")));
-        }
         let unreachable = |error| Error::Setup(format!("{endpoint} cannot be used: {}", cause(&error)));
         let identity = self.identify(endpoint).await.map_err(unreachable)?;
         let (topology, url) = (self.topology(), &identity.url);

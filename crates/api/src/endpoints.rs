@@ -30,7 +30,7 @@ use crate::query::{
     TopResponse, TraceRequest, TraceTree,
 };
 use crate::session::{Login, LoginLink, RevokeSessions, SessionStatus};
-use crate::stores::{AddStore, DrainStore, ReplaceStore, StoreChanged, StoreServer};
+use crate::stores::{AddStore, DeleteRows, Deleted, DrainStore, ReplaceStore, StoreChanged, StoreServer};
 use crate::tags::{self, Overrides};
 use crate::{Archive, Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
 
@@ -150,6 +150,8 @@ endpoints! {
     DRAIN_STORE: Post "/v1/stores/drain", Body<DrainStore> => StoreChanged;
     /// Adds a server to another one's shard, and drains that one.
     REPLACE_STORE: Post "/v1/stores/replace", Body<ReplaceStore> => StoreChanged;
+    /// Deletes rows from every store server. Responds with 409 while one is unreachable or behind.
+    DELETE_ROWS: Post "/v1/delete", Body<DeleteRows> => Deleted;
     /// The data that the cluster has lost, oldest first.
     LOSSES: Get "/v1/losses", NoParams => Vec<Loss>;
     /// Accepts a loss, so that it is no longer reported as a problem.

@@ -52,6 +52,7 @@ pub fn response_timeout(path: &str) -> Duration {
         "/v1/top",
         "/v1/diagnosis",
         "/v1/changes",
+        "/v1/delete",
         "/api/",
         "/loki/",
     ];

@@ -87,3 +87,28 @@ pub struct StoreChanged {
     /// What happens next.
     pub message: String,
 }
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DeleteRows {
+    /// requests, flows, spans, logs, samples, profiles, file-events, process-events or devices.
+    pub signal: String,
+    /// A SQL condition. Without one, all rows in the range match.
+    #[serde(default)]
+    pub filter: Option<String>,
+    /// In Unix seconds. The end is not included.
+    pub start: u32,
+    pub end: u32,
+    /// Only counts the matches.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Deleted {
+    pub matches: u64,
+    /// `rows`, or for samples `series`.
+    pub unit: String,
+    /// What a deletion leaves.
+    pub note: String,
+}

@@ -135,6 +135,30 @@ impl Wait {
     }
 }
 
+/// A time, given as a duration before now or as a date.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Moment {
+    Ago(Duration),
+    At(std::time::SystemTime),
+}
+
+impl Moment {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        (humantime::parse_duration(text).map(Self::Ago))
+            .or_else(|_| humantime::parse_rfc3339_weak(text).map(Self::At))
+            .map_err(|_| "expected a duration such as 10m, or a time such as 2026-01-02T03:04:05Z".to_owned())
+    }
+
+    /// In Unix seconds.
+    pub(crate) fn seconds(self) -> u32 {
+        let seconds = |duration: Duration| u32::try_from(duration.as_secs()).unwrap_or(u32::MAX);
+        match self {
+            Self::Ago(ago) => crate::clock::seconds().saturating_sub(seconds(ago)),
+            Self::At(time) => seconds(time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default()),
+        }
+    }
+}
+
 /// Refreshes the output at each interval until interrupted. Tolerates a temporarily unreachable node.
 pub(crate) async fn repeat(
     interval: Duration,

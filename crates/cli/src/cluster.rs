@@ -2,6 +2,7 @@
 
 pub(crate) mod balance;
 pub(crate) mod debug;
+pub(crate) mod delete;
 pub(crate) mod dict;
 pub(crate) mod doctor;
 pub(crate) mod events;

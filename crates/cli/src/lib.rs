@@ -21,7 +21,9 @@ use metaflow_api::admin::Scope;
 
 use client::QueryResult;
 pub use client::{Client, ConnectionOptions};
-use cluster::{balance, debug, dict, doctor, events, ingest, loss, member, shard, status, store, wal};
+use cluster::{
+    balance, debug, delete, dict, doctor, events, ingest, loss, member, shard, status, store, wal,
+};
 use explore::{diagnose, logs, observe, profile, query, requests, top, trace};
 use manage::{agent, alert, audit, cert, queries, session, tag, token};
 pub use output::table::aligned;
@@ -141,6 +143,8 @@ pub enum CtlCommand {
         #[command(subcommand)]
         action: store::StoreCommand,
     },
+    /// Delete rows by signal, condition and time, from every store server.
+    Delete(delete::Arguments),
     /// List and acknowledge lost data.
     Loss {
         #[command(subcommand)]
@@ -201,6 +205,7 @@ pub async fn run(
         CtlCommand::Dict { action } => dict::run(&client()?, action).await,
         CtlCommand::Wal { action } => wal::run(&client()?, action).await,
         CtlCommand::Store { action } => store::run(&client()?, action).await,
+        CtlCommand::Delete(arguments) => delete::run(&client()?, arguments).await,
         CtlCommand::Loss { action } => loss::run(&client()?, action).await,
         CtlCommand::Ingest { action } => ingest::run(&client()?, action).await,
         CtlCommand::Events(arguments) => events::run(&client()?, arguments).await,

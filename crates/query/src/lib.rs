@@ -14,6 +14,7 @@
 //! Execution and result decoding are in `actors::querier`.
 
 mod clock;
+pub mod deletion;
 mod error;
 mod functions;
 mod id_set;

@@ -100,6 +100,19 @@ fn compile(selection: &Selection, request: &Request<'_>, clock: &Clock) -> Resul
     Ok(Statement { notes, ..budget.finish(select::statement(&plan), columns, plan.limit)? })
 }
 
+/// The table that a selection without columns reads, and a query for an expression on each of its rows.
+pub(crate) fn row_keys(
+    selection: Selection,
+    request: &Request<'_>,
+    key: impl Fn(&Table) -> String,
+) -> Result<(&'static Table, String), Error> {
+    let selection = selection.select([crate::selection::field("time")]).limit(crate::relation::UNLIMITED);
+    let mut budget = Budget::default();
+    let (mut plan, _) = plan(&selection, request, &Clock::new(request)?, &mut budget, false)?;
+    plan.outputs[0].sql = Sql::Rendered(key(plan.table));
+    Ok((plan.table, budget.finish(select::statement(&plan), vec![], plan.limit)?.sql))
+}
+
 /// Whether the table has a tag, metric or attribute with this name.
 pub(crate) fn has_field(family: &'static LogicalTable, name: &str) -> bool {
     matches!(tag::find(family, name, Position::NONE), Ok(Some(_)))

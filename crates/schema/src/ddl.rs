@@ -161,6 +161,19 @@ const GAPS_COLUMNS: &str = "
 )
 ENGINE = ReplacingMergeTree(version)";
 
+/// The keys of the rows that each deletion removes. They outlast its mutations, which would otherwise fail.
+pub const DELETED_KEYS: &str = "flow_tag.deleted_keys";
+const DELETED_KEYS_DEFINITION: &str = "
+(
+    `deletion` UInt64,
+    `key` UInt64,
+    `time` DateTime('UTC') DEFAULT now()
+)
+ENGINE = MergeTree
+ORDER BY deletion
+TTL time + INTERVAL 7 DAY
+COMMENT 'The rows that recent deletions have removed'";
+
 /// The view that nodes probe a server with: [`SERVER_RECORDS`], and rows of the same form for what is computed.
 pub const SERVER_STATE: &str = "flow_tag.server_state";
 
@@ -226,6 +239,7 @@ pub fn statements(replicated: Option<&str>) -> Vec<String> {
          TTL time + INTERVAL 1 DAY DELETE WHERE version % 2 = 1\nSETTINGS {FSYNC_SETTINGS}\n\
          COMMENT 'Rows that a server of this shard may lack'"
     ));
+    statements.push(format!("CREATE TABLE IF NOT EXISTS {DELETED_KEYS}{DELETED_KEYS_DEFINITION}"));
     statements.push(format!("CREATE VIEW IF NOT EXISTS {IDS}\nAS {}", names::of_all_ids()));
     statements.push(format!("CREATE DICTIONARY IF NOT EXISTS flow_tag.names{}", names_dictionary()));
     // Last, so that a server that answers probes has all tables.

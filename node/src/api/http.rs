@@ -88,6 +88,7 @@ fn routes() -> Router<Services> {
         .route(endpoints::OPENAPI.path, get(async || axum::Json(metaflow_api::openapi())))
         .merge(login::routes())
         .merge(admin::routes())
+        .merge(v1::deletion::routes())
         .merge(v1::losses::routes())
         .merge(v1::stores::routes())
         .merge(inspect::routes())

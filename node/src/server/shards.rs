@@ -128,7 +128,7 @@ impl Follower {
         let view = self.membership.view().borrow().clone();
         for metadata in view.live().chain(view.dead()).map(|member| &member.metadata) {
             let shard = Shard { region: metadata.region.clone(), number: metadata.store_shard };
-            self.store.discover(&shard, &metadata.store_urls);
+            self.store.discover(&shard, &metadata.store, &metadata.store_urls);
         }
         let result = self.upkeep.run().await;
         self.membership.set_store(&self.store.topology());

@@ -12,6 +12,7 @@ mod backup;
 mod clickhouse;
 mod damage;
 mod delays;
+mod deletion;
 mod docs;
 mod export;
 mod failures;

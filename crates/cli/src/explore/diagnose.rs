@@ -1,17 +1,14 @@
 //! `metaflow diagnose`: the unhealthy services and the causes.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
 use clap::Args;
 use metaflow_api::diagnosis::{Diagnosis, DiagnosisRequest, State};
 use metaflow_api::endpoints as v1;
 use metaflow_terminal::escape_line;
 
 use super::query::local_timezone;
-use crate::clock;
 use crate::{
     Client, Failure,
-    arguments::{Rendered, View},
+    arguments::{Moment, Rendered, View},
     client::warn_if_partial,
     output::{Column, Format, column, document, list, objects, table},
 };
@@ -24,25 +21,15 @@ pub struct Arguments {
     /// Only show this service, and the problems that it causes or is affected by.
     service: Option<String>,
     /// Diagnose the past: how long ago (10m), or a time in UTC (2026-01-02T03:04:05Z).
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
     at: Option<Moment>,
     #[command(flatten)]
     view: View,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Moment {
-    Ago(Duration),
-    At(SystemTime),
-}
-
 /// Prints the findings. Exits with 3 if there is one.
 pub(crate) async fn run(client: &Client, Arguments { service, at, view }: Arguments) -> Result<(), Failure> {
-    let seconds = |duration: Duration| u32::try_from(duration.as_secs()).unwrap_or(u32::MAX);
-    let time = at.map(|moment| match moment {
-        Moment::Ago(ago) => clock::seconds().saturating_sub(seconds(ago)),
-        Moment::At(time) => seconds(time.duration_since(UNIX_EPOCH).unwrap_or_default()),
-    });
+    let time = at.map(Moment::seconds);
     let request = DiagnosisRequest { service, time, timezone: local_timezone() };
     view.run(async |format| {
         let diagnosis = client.call(&v1::DIAGNOSIS, &request).await?;
@@ -50,12 +37,6 @@ pub(crate) async fn run(client: &Client, Arguments { service, at, view }: Argume
         render(&diagnosis, request.service.as_deref(), client.url(), format)
     })
     .await
-}
-
-fn moment(text: &str) -> Result<Moment, String> {
-    (humantime::parse_duration(text).map(Moment::Ago))
-        .or_else(|_| humantime::parse_rfc3339_weak(text).map(Moment::At))
-        .map_err(|_| "expected a duration such as 10m, or a time such as 2026-01-02T03:04:05Z".to_owned())
 }
 
 fn render(
@@ -109,6 +90,8 @@ fn report(Diagnosis { findings, services, notes, .. }: &Diagnosis, url: &str, is
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
     use serde_json::json;
 
     use super::*;
@@ -140,8 +123,11 @@ Healthy services: 1 of 2
 
     #[test]
     fn the_past_is_a_duration_or_a_time() {
-        assert_eq!(moment("10m"), Ok(Moment::Ago(Duration::from_secs(600))));
-        assert_eq!(moment("1970-01-01T00:01:00Z"), Ok(Moment::At(UNIX_EPOCH + Duration::from_secs(60))));
-        assert!(moment("yesterday").is_err());
+        assert_eq!(Moment::parse("10m"), Ok(Moment::Ago(Duration::from_secs(600))));
+        assert_eq!(
+            Moment::parse("1970-01-01T00:01:00Z"),
+            Ok(Moment::At(UNIX_EPOCH + Duration::from_secs(60)))
+        );
+        assert!(Moment::parse("yesterday").is_err());
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod alerts;
 pub(crate) mod cluster;
+pub(crate) mod deletion;
 pub(crate) mod diagnosis;
 pub(crate) mod fleet;
 pub(crate) mod inspect;

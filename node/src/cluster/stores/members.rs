@@ -11,6 +11,7 @@ use metaflow_api::stores::{
 };
 
 use crate::cluster::membership::View;
+use crate::config::any_remote;
 
 /// All servers, with their disks.
 pub(crate) async fn list(store: &Store) -> Vec<StoreServer> {
@@ -60,15 +61,14 @@ pub(crate) async fn add(store: &Store, AddStore { target, shard }: AddStore) -> 
     let own = store.topology().own.clone();
     let shard =
         shard.map_or(Ok(own), |name| name.parse::<Shard>()).map_err(|error| refusal(error.to_owned()))?;
+    check_url(store, &target)?;
     let url = store.add_server(&target, &shard).await?;
     Ok(format!("{url} is a member, and is read once it has all rows of its shard"))
 }
 
 pub(crate) async fn replace(store: &Store, ReplaceStore { old, new }: ReplaceStore) -> Result<String, Error> {
     let old = server(store, &old)?;
-    if !is_url(&new) {
-        return Err(refusal(format!("{new} is not a URL")));
-    }
+    check_url(store, &new)?;
     let new = store.add_server(&new, &old.shard).await?;
     if new == old.url {
         return Ok(format!("{new} stays a member: an emptied server is repaired without a command"));
@@ -152,6 +152,23 @@ fn servers_of(store: &Store, shard: &str) -> Result<Vec<ServerStatus>, Error> {
         return Err(refusal(format!("{shard:?} is neither a URL nor a shard: see metaflow ctl store list")));
     }
     Ok(servers)
+}
+
+/// The store's password is sent to this URL, so it must be as protected as those of the other servers.
+fn check_url(store: &Store, text: &str) -> Result<(), Error> {
+    let own = store.topology().own_urls();
+    let Some((scheme, _)) = own.first().and_then(|url| url.split_once("://")) else {
+        return Err(refusal("an embedded store has no other servers: see docs/store.md".to_owned()));
+    };
+    let is_plain =
+        |url: &reqwest::Url| url.as_str().trim_end_matches('/') == url.origin().ascii_serialization();
+    if !text.parse().is_ok_and(|url: reqwest::Url| url.scheme() == scheme && is_plain(&url)) {
+        return Err(refusal(format!("{text} must have the form {scheme}://HOST:PORT")));
+    }
+    if scheme == "http" && any_remote(&[text.to_owned()]) && !any_remote(&own) {
+        return Err(refusal(format!("{text} is on another machine, which needs TLS on all servers")));
+    }
+    Ok(())
 }
 
 fn is_url(target: &str) -> bool {

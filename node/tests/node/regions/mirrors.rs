@@ -229,12 +229,20 @@ async fn servers_are_added_replaced_and_drained_while_rows_arrive() {
     shard.expect_states(&[(2, "complete")]).await;
     shard.expect_everything().await;
 
-    // It still has the data from before it left, but not what came since.
     shard.restart(0).await;
+    assert!(shard.store_command(&["add", &first]).await.1.contains("empty its directory"));
+    shard.wipe(0).await;
     assert_eq!(shard.store_command(&["add", &first]).await.0, Some(0));
     shard.expect_states(&[(0, "complete"), (2, "complete")]).await;
-    shard.kill(2).await;
     shard.expect_everything().await;
+    let delete = ["delete", "logs", "--where", "body LIKE '%n1%'", "--since", "1h"];
+    assert_eq!(shard.nodes[0].ctl(&delete).await.0, Some(0));
+    for at in [0, 2] {
+        assert_eq!(shard.execute(at, "SELECT count() FROM telemetry.logs").await, "7\n");
+    }
+    shard.kill(2).await;
+    assert_ne!(shard.nodes[0].ctl(&delete).await.0, Some(0), "a server is away");
+    assert_eq!(complete(&shard.nodes[1], COUNT).await, json!([[8]]));
     assert_eq!(shard.losses().await, json!([]));
     let (_, list) = shard.store_command(&["list"]).await;
     assert!(list.lines().any(|line| line.contains(&first) && line.contains("complete")), "{list}");

@@ -214,9 +214,14 @@ async fn a_drained_shard_takes_no_new_rows_and_is_read_until_it_is_removed() {
     assert_eq!(second.push("/write", "shop sold=1").await.0, 503);
     assert_eq!(complete(&first, COUNT).await, json!([[6]]));
 
+    // The endpoint has another ID in each shard.
+    let delete = ["delete", "requests", "--where", "endpoint = '/cart'", "--since", "1h"];
+    assert!(first.ctl(&delete).await.1.starts_with("deleted 5 rows"));
+    assert_eq!(complete(&first, COUNT).await, json!([[1]]));
+
     let remove = ["store", "drain", "eu/1", "--force"];
     assert_ne!(first.ctl(&remove).await.0, Some(0), "a node still writes to it");
     second.terminate().await;
     until("the shard to be removed", async || first.ctl(&remove).await.0 == Some(0)).await;
-    assert_eq!(complete(&first, COUNT).await, json!([[3]]));
+    assert_eq!(complete(&first, COUNT).await, json!([[0]]));
 }

@@ -1,0 +1,51 @@
+//! Deletes rows on request. See [`metaflow_query::deletion`].
+
+use axum::{
+    Json, Router, extract::rejection::JsonRejection, http::StatusCode, response::Response, routing::post,
+};
+use metaflow_actors::store::{Error, Store};
+use metaflow_api::stores::{DeleteRows, Deleted};
+use metaflow_api::{OptStatus, endpoints as v1};
+use metaflow_query::{Request, deletion::Deletion};
+
+use super::admin::{invalid, rejected, server_error};
+use crate::api::http::Services;
+use crate::api::http::api::{failure, json};
+use crate::clock;
+
+const REMAINS: &str =
+    "metrics that were derived from them, tag values such as endpoints, and backups are kept";
+
+pub(crate) fn routes() -> Router<Services> {
+    Router::new().route(v1::DELETE_ROWS.path, post(delete))
+}
+
+async fn delete(
+    store: Store,
+    request: Result<Json<DeleteRows>, JsonRejection>,
+) -> Result<Response, Response> {
+    let Json(DeleteRows { signal, filter, start, end, dry_run }) = request.map_err(rejected)?;
+    // The end is rounded up to a day.
+    if start >= end || end > u32::MAX - 86_400 {
+        return Err(invalid("start must be before end, and both must be Unix seconds"));
+    }
+    let (now_seconds, is_distributed) = (clock::seconds(), store.is_distributed());
+    let request = Request { database: None, now_seconds, timezone: None, is_distributed };
+    let deletion = Deletion::compile(&signal, filter.as_deref(), start..end, &request);
+    let deletion = deletion.map_err(|error| invalid(&error.to_string()))?;
+    let matches = store.count_matches(&deletion).await;
+    let matches = matches.map_err(|error| server_error(&format!("nothing was deleted: {error}")))?;
+    // Even without matches, because the server that was counted may be the one that an earlier attempt reached.
+    if !dry_run {
+        store.delete_rows(&deletion).await.map_err(|error| match error {
+            Error::Setup(reason) => {
+                failure(StatusCode::CONFLICT, OptStatus::Unsafe, &format!("nothing was deleted: {reason}"))
+            }
+            error => {
+                server_error(&format!("some rows may remain or come back, so repeat the deletion: {error}"))
+            }
+        })?;
+    }
+    let unit = if signal == "samples" { "series" } else { "rows" };
+    Ok(json(StatusCode::OK, &Deleted { matches, unit: unit.to_owned(), note: REMAINS.to_owned() }))
+}

@@ -1,0 +1,52 @@
+//! `metaflow ctl delete` removes what its filter and range select, and nothing else.
+
+use metaflow_testkit::eventually;
+use serde_json::json;
+
+use crate::agents::now;
+use crate::span_graph::{SERVER, send};
+use crate::test_node::Node;
+
+#[tokio::test]
+async fn only_the_rows_that_match_are_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let (old, recent) = (now() - 1_000, now() - 100);
+    for (user, second) in [("ann", old), ("ann", recent), ("bob", recent)] {
+        let line = format!("shop,user={user} sold=1,note=\"by {user}\" {second}");
+        assert_eq!(node.push("/write?precision=s", line).await.0, 204);
+        let trace = second + u64::from(user == "bob");
+        send(&node, [trace, second], &[("service.name", user)], &[(1, 0, SERVER, &[])]).await;
+    }
+    let count = |table: &str| format!("SELECT Count(row) FROM {table} WHERE time > now() - 3600");
+    for (signal, filter, tables) in [
+        ("logs", "body LIKE '%by ann%'", &["logs"][..]),
+        ("samples", "label.user = 'ann'", &["samples"]),
+        ("spans", "auto_service = 'ann'", &["spans", "l7_flow_log"]),
+    ] {
+        let delete = ["delete", signal, "--where", filter, "--since", "10m"];
+        for table in tables {
+            node.expect_rows(&count(table), json!([[3]])).await;
+        }
+        let (code, text) = node.ctl(&[&delete[..], &["--dry-run"]].concat()).await;
+        assert!(code == Some(0) && text.starts_with("would delete") && text.contains(" 1 "), "{text}");
+        assert_eq!(node.sql("", &count(tables[0])).await.rows(), [[json!(3)]]);
+        assert_eq!(node.ctl(&delete).await.0, Some(0), "{signal}");
+        for table in tables {
+            assert_eq!(node.sql("", &count(table)).await.rows(), [[json!(2)]], "{table}");
+        }
+    }
+    for signal in ["flows", "profiles", "file-events", "process-events", "devices", "requests"] {
+        assert_eq!(node.ctl(&["delete", signal, "--all", "--since", "10m"]).await.0, Some(0), "{signal}");
+    }
+    assert_eq!(node.sql("", &count("l7_flow_log")).await.rows(), [[json!(1)]]);
+    for arguments in [&["logs"][..], &["logs", "--where", "1 = 1) OR (1 = 1"], &["metrics", "--all"]] {
+        assert_ne!(node.ctl(&[&["delete", "--since", "1h"], arguments].concat()).await.0, Some(0));
+    }
+    assert_eq!(node.sql("", &count("logs")).await.rows(), [[json!(2)]]);
+    eventually("the deletion to be in the audit log", async || {
+        let audit = node.page("/v1/audit").await.body.to_string();
+        if audit.contains("/v1/delete") && audit.contains("by ann") { Ok(()) } else { Err(audit) }
+    })
+    .await;
+}
