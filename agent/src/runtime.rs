@@ -23,6 +23,7 @@ mod follow;
 pub mod heap;
 mod inputs;
 pub mod limiter;
+mod offline;
 pub mod pipeline;
 mod profile_thread;
 mod replay;

@@ -1,26 +1,17 @@
 //! Follows another host's live capture on standard input, and reports it as that host's agent would.
 
-use std::{
-    net::IpAddr,
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Process, StartOptions, Status, join, run};
+use super::offline::{Offline, Origin};
+use super::{Status, run};
 use crate::config::Config;
 use crate::host::inventory::{Host, Identity, Snapshot};
 use crate::network::capture::StreamSource;
 use crate::plugins::Plugins;
-use crate::remote_config::Control;
-use crate::runtime::pipeline::{Feed, Overflow, capture};
+use crate::runtime::pipeline::capture;
 
 /// How long to wait for a node after the stream has ended. Anything left is sent by the next run.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -45,35 +36,24 @@ pub async fn follow(
     let Follow { host_name, addresses, data_dir, machine_id } = follow;
     ensure!(is_host_name(&host_name), "a host name has only letters, digits, '-', '_' and '.'");
     config.data_dir = data_dir.unwrap_or_else(|| config.data_dir.join(format!("follow-{host_name}")));
-    let (_inventory, inventory) = watch::channel(Arc::new(snapshot(&addresses)));
-    let (_host, host) = watch::channel(Arc::new(Host::new(addresses, [])));
-    let start = StartOptions {
+    let origin = Origin {
         machine_id: machine_id.unwrap_or_else(|| format!("host-{host_name}")),
         identity: Identity { hostname: host_name, ..Identity::default() },
+        inventory: snapshot(&addresses),
+        host: Host::new(addresses, []),
         emit: run::emit_config(&config, false),
         spool_bytes_wait: None,
-        inventory,
-        host,
-        seen_servers: watch::Sender::default(),
-        machines: None,
-        enforce_limits: false,
         plugins: Plugins::local(&config.plugins)?,
     };
-    let control = Control::open(config.clone());
-    let mut process = Process::start(config, control, start)?;
-    let read = read_stream(&process, &stop).await?;
-    process.flush_to_disk().await?;
-    let is_committed = process.drain(DRAIN_TIMEOUT, !stop.is_cancelled(), &CancellationToken::new()).await;
-    let status = process.shutdown().await?;
-    let result = read.and_then(|()| {
-        ensure!(
-            is_committed,
-            "{} batches were not committed and remain in the spool",
-            status.batches_pending
-        );
-        Ok(())
-    });
-    Ok((status, result))
+    let flows = run::flow_config(&config, Vec::new());
+    let agent = Offline::start(config, origin)?;
+    let mut source = StreamSource::start(std::io::stdin()).context("failed to start the stream thread")?;
+    tracing::info!("following the capture on standard input");
+    let read =
+        agent.read(flows, &stop, move |feed, halt| Ok(capture(&mut source, feed, None, halt)?)).await?;
+    let (status, delivered) =
+        agent.finish(DRAIN_TIMEOUT, !stop.is_cancelled(), &CancellationToken::new()).await?;
+    Ok((status, read.and(delivered)))
 }
 
 /// The name becomes part of a path.
@@ -91,25 +71,4 @@ fn snapshot(addresses: &[IpAddr]) -> Snapshot {
     let addresses = addresses.iter().map(address).collect();
     let interface = metaflow_wire::Interface { name: "stream".to_owned(), addresses, ..Default::default() };
     Snapshot { interfaces: vec![interface], ..Snapshot::default() }
-}
-
-/// Runs the capture thread until the stream ends or the agent stops.
-async fn read_stream(process: &Process, stop: &CancellationToken) -> anyhow::Result<anyhow::Result<()>> {
-    let (metrics, shedding) = (Arc::clone(&process.metrics), Arc::clone(&process.shedding));
-    let flows = run::flow_config(&process.config, Vec::new());
-    let mut feed = Feed::new(flows, process.queue()?, Overflow::Wait, metrics, shedding);
-    let mut source = StreamSource::start(std::io::stdin()).context("failed to start the stream thread")?;
-    let halt = Arc::new(AtomicBool::new(false));
-    let halted = Arc::clone(&halt);
-    let thread = std::thread::Builder::new()
-        .name("capture".to_owned())
-        .spawn(move || Ok(capture(&mut source, &mut feed, None, &halted)?))
-        .context("failed to start the capture thread")?;
-    tracing::info!("following the capture on standard input");
-    let mut reading = std::pin::pin!(join(thread, "capture"));
-    tokio::select! {
-        read = &mut reading => return read,
-        () = stop.cancelled() => halt.store(true, Ordering::Relaxed),
-    }
-    reading.await
 }

@@ -15,16 +15,15 @@ use anyhow::{Context as _, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use metaflow_protocols::RequestRecord;
 use metaflow_schema::attributes;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Process, StartOptions, Status, join, replay_dir};
+use super::offline::{Offline, Origin};
+use super::{Status, replay_dir};
 use crate::config::Config;
-use crate::host::inventory::{Host, Identity, SeenServers, Snapshot, machine_id};
+use crate::host::inventory::{Host, Identity, Snapshot, machine_id};
 use crate::network::capture::{FileSource, Replay as FileReplay, ReplayAt};
 use crate::network::flow;
 use crate::plugins::Plugins;
-use crate::remote_config::Control;
 use crate::runtime::pipeline::{CHUNK_QUEUE_CAPACITY, Feed, Overflow, capture};
 use crate::{aggregate, clock};
 
@@ -57,39 +56,25 @@ pub async fn replay(
     let machine =
         replay.machine_id.clone().unwrap_or_else(|| format!("{}-replay", machine_id(&config.machine_id)));
     config.data_dir = replay.data_dir.clone().unwrap_or_else(|| replay_dir(&config));
-    let (_inventory, inventory) = watch::channel(Arc::new(Snapshot::default()));
-    let (_host, host) = watch::channel(Arc::new(Host::default()));
     let plugins = Plugins::local(&config.plugins)?;
     let check_plugins = plugins.checker();
-    let start = StartOptions {
-        seen_servers: watch::channel(SeenServers::default()).0,
+    let origin = Origin {
         machine_id: machine,
         identity: Identity::read(),
+        inventory: Snapshot::default(),
+        host: Host::default(),
         emit: aggregate::Config::default(),
         spool_bytes_wait: Some(config.spool.bytes_max.0 / 4 * 3),
-        inventory,
-        host,
-        machines: None,
-        enforce_limits: false,
         plugins,
     };
-    // Settings from nodes apply to hosts. A replay uses only the configuration file.
-    let control = Control::open(config.clone());
-    let mut process = Process::start(config, control, start)?;
-    let progress = progress_bar(&replay);
-    let read = read_files(&process, &replay, &progress, &stop).await?;
+    let (flows, timeout, progress) = (flow_config(&config), replay.timeout, progress_bar(&replay));
+    let agent = Offline::start(config, origin)?;
+    let bar = progress.clone();
+    let read = agent.read(flows, &stop, move |feed, halt| replay_all(&replay, feed, &bar, halt)).await?;
     progress.set_message("waiting for batches to be committed");
-    if stop.is_cancelled() {
-        process.no_wait.store(true, Ordering::Relaxed);
-    }
-    process.flush_to_disk().await?;
-    let is_committed = process.drain(replay.timeout, true, &stop).await;
+    let (status, delivered) = agent.finish(timeout, true, &stop).await?;
     progress.finish_and_clear();
-    let status = process.shutdown().await?;
-    let result = read.and_then(|()| {
-        if !is_committed {
-            bail!("{} batches were not committed and remain in the spool", status.batches_pending);
-        }
+    let result = read.and(delivered).and_then(|()| {
         if status.losses.total() > 0 {
             bail!("rows were lost: {}", serde_json::to_string(&status.losses)?);
         }
@@ -159,37 +144,6 @@ fn progress_bar(replay: &Replay) -> ProgressBar {
         bar.enable_steady_tick(REDRAW_INTERVAL);
     }
     bar
-}
-
-/// Runs the capture thread over all files. The inner error identifies a corrupt file.
-async fn read_files(
-    process: &Process,
-    replay: &Replay,
-    progress: &ProgressBar,
-    stop: &CancellationToken,
-) -> anyhow::Result<anyhow::Result<()>> {
-    let mut feed = Feed::new(
-        flow_config(&process.config),
-        process.queue()?,
-        Overflow::Wait,
-        Arc::clone(&process.metrics),
-        Arc::clone(&process.shedding),
-    );
-    let (work, progress) = (replay.clone(), progress.clone());
-    let halt = Arc::new(AtomicBool::new(false));
-    let halted = Arc::clone(&halt);
-    let thread = std::thread::Builder::new()
-        .name("capture".to_owned())
-        .spawn(move || replay_all(&work, &mut feed, &progress, &halted))
-        .context("failed to start the capture thread")?;
-    let mut reading = std::pin::pin!(join(thread, "capture"));
-    tokio::select! {
-        read = &mut reading => return read,
-        () = stop.cancelled() => {}
-    }
-    halt.store(true, Ordering::Relaxed);
-    process.no_wait.store(true, Ordering::Relaxed);
-    reading.await
 }
 
 /// A corrupt file ends the replay. Data before the corruption is kept.
