@@ -62,6 +62,9 @@ pub mod reason {
     /// Stack samples, file events and process events lost because the kernel's buffer was full or they
     /// exceeded the agent's limits.
     pub const HOST_EVENT_DROPS: &str = "host_event_drops";
+    /// Stack samples that were unwound only by frame pointers, because the agent was behind. They count in
+    /// profiles, but may lack callers.
+    pub const SHALLOW_STACKS: &str = "shallow_stacks";
     /// Requests beyond `limits.request_rows_max`. They count in metrics but get no row in the request log.
     pub const REQUEST_ROWS: &str = "request_rows";
     /// Events from sockets beyond `ebpf.sockets_max`.

@@ -108,6 +108,8 @@ pub struct Profile {
     copies: FxHashMap<u32, StackCopy>,
     /// Samples dropped because a limit was reached.
     excess: u64,
+    /// Samples of processes that came without a copy of their stack.
+    uncopied: u64,
 }
 
 impl Profile {
@@ -120,6 +122,7 @@ impl Profile {
             waits: FxHashMap::default(),
             copies: FxHashMap::default(),
             excess: 0,
+            uncopied: 0,
         }
     }
 
@@ -138,6 +141,8 @@ impl Profile {
         let mut is_cut = false;
         if let Some(copy) = self.copies.remove(&thread).filter(|copy| copy.time == time) {
             (stack.user, is_cut) = names.unwind(&stack, &copy);
+        } else if !stack.user.is_empty() {
+            self.uncopied += 1;
         }
         let Some(key) = self.admit(Key { pid, state, folded: fold(&stack, is_cut, names).into() }) else {
             self.excess += 1;
@@ -182,6 +187,11 @@ impl Profile {
     /// Returns the number of samples dropped since the last call.
     pub fn take_excess(&mut self) -> u64 {
         std::mem::take(&mut self.excess)
+    }
+
+    /// Returns the number of samples since the last call that were unwound only by frame pointers.
+    pub fn take_uncopied(&mut self) -> u64 {
+        std::mem::take(&mut self.uncopied)
     }
 
     /// Ends the period at `now` (nanoseconds on the records' clock) and returns its rows. `thread_exists`

@@ -45,6 +45,24 @@ fn take(profile: &mut Profile, now: u64) -> Vec<(ThreadState, String, u64)> {
 }
 
 #[test]
+fn samples_without_a_copy_of_their_stack_are_counted() {
+    let mut profile = Profile::new(100);
+    profile.stack_copy(StackCopy {
+        time: 5,
+        thread: 1,
+        stack_pointer: 0,
+        frame_pointer: 0,
+        start: 0,
+        bytes: vec![],
+    });
+    // The last one is a kernel thread, which has no such stack.
+    for (time, user) in [(5, &[10][..]), (6, &[10]), (7, &[])] {
+        profile.stack(stack(ThreadState::OnCpu, 1, time, user), &mut EchoSymbolizer);
+    }
+    assert_eq!([profile.take_uncopied(), profile.take_uncopied()], [1, 0]);
+}
+
+#[test]
 fn samples_are_summed_and_folded_outermost_first() {
     let mut profile = Profile::new(100);
     for _ in 0..3 {

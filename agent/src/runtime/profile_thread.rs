@@ -330,6 +330,9 @@ impl ProfileWorker {
                 stacks.profile.clear_waits();
             }
             metrics.record_loss(reason::HOST_EVENT_DROPS, lost + stacks.profile.take_excess());
+            if probes::copies_stacks() {
+                metrics.record_loss(reason::SHALLOW_STACKS, stacks.profile.take_uncopied());
+            }
             stacks.dropped = dropped;
             let reported = std::mem::take(&mut stacks.waits) + lost;
             let odds = profiling::off_cpu_rate(stacks.odds, reported, profile.off_cpu_budget);

@@ -337,7 +337,7 @@ fn host_constants(types: &Types<'_>, file_latency_us: u32) -> Result<[u32; const
 }
 
 /// Programs for AArch64 have frame pointers. Access to a task's registers came with cookies, in Linux 5.15.
-fn copies_stacks() -> bool {
+pub(crate) fn copies_stacks() -> bool {
     cfg!(target_arch = "x86_64") && super::uprobes::has_cookies()
 }
 

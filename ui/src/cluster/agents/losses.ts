@@ -19,6 +19,8 @@ const LOSSES: Record<string, string> = {
   io_uring_submissions: "io_uring operations that cannot be distinguished on this kernel.",
   host_event_drops:
     "Stack samples and process events dropped for lack of buffer space. Profiles have fewer samples.",
+  shallow_stacks:
+    "Stack samples that may lack callers because the agent was behind. Lower profile.frequency.",
   request_rows: "Requests not logged because of limits.request_rows_max. Metrics still count them.",
   usage_samples: "Samples of host metrics dropped because processes or containers had too many names.",
   telemetry_rejected: "Invalid or excess samples, log records and spans. The agent's log names the sender.",
