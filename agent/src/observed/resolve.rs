@@ -14,7 +14,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxFlags, fstatfs, openat, readlinkat, statx};
+use rustix::fs::{
+    AtFlags, FileType, Mode, OFlags, StatxFlags, fstat, fstatfs, major, minor, openat, readlinkat, statx,
+};
+use rustix::io::Errno;
 
 use super::access::{EXECUTE, User};
 
@@ -60,8 +63,28 @@ impl Node {
     fn open(directory: impl AsFd, name: &OsStr, flags: OFlags) -> io::Result<Self> {
         let descriptor = openat(directory, name, OFlags::PATH | OFlags::CLOEXEC | flags, Mode::empty())?;
         let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-        let stat = statx(&descriptor, "", cached, StatxFlags::BASIC_STATS)?;
-        let device = (stat.stx_dev_major, stat.stx_dev_minor);
+        let (device, inode, mode, [uid, gid], size) =
+            match statx(&descriptor, "", cached, StatxFlags::BASIC_STATS) {
+                Ok(it) => (
+                    (it.stx_dev_major, it.stx_dev_minor),
+                    it.stx_ino,
+                    it.stx_mode.into(),
+                    [it.stx_uid, it.stx_gid],
+                    it.stx_size,
+                ),
+                // Before Linux 4.11. This call may wait for a FUSE daemon, so only the caller's timeout limits it.
+                Err(Errno::NOSYS) => {
+                    let it = fstat(&descriptor)?;
+                    (
+                        (major(it.st_dev), minor(it.st_dev)),
+                        it.st_ino,
+                        it.st_mode,
+                        [it.st_uid, it.st_gid],
+                        it.st_size.cast_unsigned(),
+                    )
+                }
+                Err(error) => return Err(error.into()),
+            };
         let unsupported = || io::Error::new(io::ErrorKind::Unsupported, "FUSE and procfs are not read");
         if is_fuse(device) {
             return Err(unsupported());
@@ -73,12 +96,12 @@ impl Node {
         }
         Ok(Self {
             descriptor,
-            mode: stat.stx_mode.into(),
-            uid: stat.stx_uid,
-            gid: stat.stx_gid,
-            size: stat.stx_size,
+            mode,
+            uid,
+            gid,
+            size,
             device,
-            inode: stat.stx_ino,
+            inode,
             file_system,
             has_blocks: statfs.f_blocks > 0,
         })
@@ -155,5 +178,5 @@ pub(super) fn resolve(root: &Node, user: &User, path: &Path, follow_last: bool) 
             }
         }
     }
-    Err(rustix::io::Errno::LOOP.into())
+    Err(Errno::LOOP.into())
 }

@@ -8,4 +8,5 @@ mod hostile_processes;
 mod http2_peers;
 mod live_capture;
 mod memory;
+mod old_kernel;
 mod translated_addresses;
