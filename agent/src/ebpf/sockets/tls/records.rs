@@ -65,7 +65,8 @@ impl RecordPositions {
         }
         // Handshake records are output twice: one by one into a buffer, and then together.
         if length == self.flight && length <= FLIGHT_MAX {
-            self.flight = 0;
+            // A call that completes the handshake, as in Node.js, puts its plaintext after these records.
+            (self.flight, self.call.1) = (0, self.next);
         } else {
             self.flight = self.flight.saturating_add(length);
             self.next = self.next.wrapping_add(length);
