@@ -16,12 +16,16 @@ mod hook_modes;
 mod java;
 #[path = "ebpf_capture/long_transfers.rs"]
 mod long_transfers;
+#[path = "ebpf_capture/nodejs.rs"]
+mod nodejs;
 #[path = "ebpf_capture/programs.rs"]
 mod programs;
 #[path = "ebpf_capture/rust.rs"]
 mod rust;
 #[path = "ebpf_capture/sampled.rs"]
 mod sampled;
+#[path = "ebpf_capture/shop.rs"]
+mod shop;
 #[path = "ebpf_capture/sockets.rs"]
 mod sockets;
 #[path = "ebpf_capture/tls.rs"]

@@ -94,7 +94,8 @@ stage_agent() {
     local root=$STAGE/agent
     stage_common agent
     install --strip "$BINARIES/metaflow-agent" "$root/usr/bin"
-    install -m644 "$ROOT/deploy/systemd/metaflow-agent-java.conf" "$root/usr/share/metaflow"
+    install -m644 "$ROOT/deploy/systemd/metaflow-agent-attach.conf" "$root/usr/share/metaflow"
+    install -m644 "$ROOT/agent/nodejs/bundle.js" "$root/usr/share/metaflow/nodejs-agent.cjs"
     install -m644 "$ROOT/deploy/package/agent.bash" \
         "$root/usr/share/bash-completion/completions/metaflow-agent"
     printf '\nThe eBPF programs in the agent (bpf/ in its source) are licensed under GPL-2.0-only.\n' \

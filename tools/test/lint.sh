@@ -54,7 +54,7 @@ cmd_lint() {
     setup_tools
     check_ebpf_hash
     check_plugins_hash
-    check_java_hash
+    check_runtime_agents
     FAILED_CHECKS=()
     check rustfmt "format" cargo fmt --all --check
     check rustfmt "format of the eBPF programs" cargo fmt --manifest-path bpf/probes/Cargo.toml --check

@@ -11,8 +11,8 @@
 //! which is what separates consecutive requests on a thread. Where coroutines are visible (goroutines, tokio
 //! tasks), they take the place of threads, and a new one inherits its creator's ID. Tokio tasks also pass
 //! requests on through queues (`tokio_tasks`), and threads hand them to pools (`thread_pools`) or to
-//! workers and asyncio tasks that respond themselves (`responders`). The Java agent states the request of
-//! each call (`declarations`).
+//! workers and asyncio tasks that respond themselves (`responders`). The agents for Java and Node.js state
+//! the request of each call (`declarations`).
 //!
 //! The [`Correlator`] knows nothing about parsing or the socket table. It sees one [`Connection`] at a time.
 

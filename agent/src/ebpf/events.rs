@@ -139,10 +139,20 @@ pub enum Event<'a> {
         act: ContextAction,
         context: u64,
     },
-    /// The Java agent states which request a thread's next write is for.
+    /// The agent for Java or Node.js states which request a thread's next write is for.
     Declared {
         task: Task,
         declaration: Declaration,
+    },
+    /// The thread's declaration is instead for the next write to a socket, or for a job. `key` identifies it.
+    Deferred {
+        task: Task,
+        key: u64,
+    },
+    /// The thread begins a job.
+    Resumed {
+        task: Task,
+        key: u64,
     },
     /// The TLS session with the same ID as this socket uses it.
     Layered {
@@ -256,6 +266,8 @@ impl Event<'_> {
             | Self::Ciphertext { .. }
             | Self::Context { .. }
             | Self::Declared { .. }
+            | Self::Deferred { .. }
+            | Self::Resumed { .. }
             | Self::Layered { .. }
             | Self::Cut { .. }
             | Self::Spawn { .. }
@@ -368,6 +380,8 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
         kind::CONTEXT_CREATE => context(ContextAction::Creates),
         kind::CONTEXT_FREE => context(ContextAction::Frees),
         kind::DECLARED => Ok(Event::Declared { task, declaration: declaration(socket, length) }),
+        kind::DEFERRED => Ok(Event::Deferred { task, key: socket }),
+        kind::RESUMED => Ok(Event::Resumed { task, key: socket }),
         kind::LAYERED => Ok(Event::Layered { task, socket }),
         kind::OPENED => {
             let is_client = header.flags & flag::CLIENT != 0;

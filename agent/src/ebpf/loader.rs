@@ -78,6 +78,8 @@ pub struct Settings {
     pub excluded_processes: Vec<String>,
     /// The Java agent is loaded into JVMs with these names.
     pub java_agent: Vec<String>,
+    /// The Node.js agent is loaded into processes with these names.
+    pub nodejs_agent: Vec<String>,
     /// Whether to probe TLS libraries for plaintext.
     pub tls: bool,
     /// The first mechanism to try.
@@ -95,6 +97,7 @@ impl Default for Settings {
             only_processes: Vec::new(),
             excluded_processes: Vec::new(),
             java_agent: Vec::new(),
+            nodejs_agent: Vec::new(),
             tls: true,
             first_hook_mode: HookMode::SocketLayer,
         }
@@ -114,6 +117,7 @@ impl Settings {
             only_processes,
             excluded_processes,
             java_agent,
+            nodejs_agent,
         } = config;
         let default = Self::default();
         Self {
@@ -125,6 +129,7 @@ impl Settings {
             only_processes: only_processes.clone(),
             excluded_processes: excluded_processes.clone(),
             java_agent: java_agent.clone(),
+            nodejs_agent: nodejs_agent.clone(),
             tls: *tls,
             first_hook_mode: default.first_hook_mode,
         }

@@ -167,6 +167,8 @@ impl Sockets {
             }
             Event::Context { task, act, context } => pipeline.correlator.on_context(task, act, context),
             Event::Declared { task, declaration } => pipeline.declare(task, declaration),
+            Event::Deferred { task, key } => pipeline.declarations.defer(task, key),
+            Event::Resumed { task, key } => pipeline.declarations.resume(task, key),
             Event::Layered { task, socket } => self.tls.on_layered(pipeline, task.pid, socket),
             Event::Buffered { time, session, data } => self.tls.buffered(pipeline, time, session, &data, out),
             Event::Opened { time, socket, endpoints, is_client } => {

@@ -376,6 +376,23 @@ impl<'file> Elf<'file> {
         self.exports([name]).map(|[address]| address)
     }
 
+    /// The address of a variable in the full symbol table of a 64-bit file, which need not export it.
+    pub(crate) fn variable(&self, name: &str) -> Result<Option<u64>, Error> {
+        let Some((table, names)) = self.symbol_table(elf::SHT_SYMTAB).filter(|_| self.is_64) else {
+            return Ok(None);
+        };
+        let (names, table) = (self.read(names.offset, names.size)?, self.read(table.offset, table.size)?);
+        let symbols = slice_from_all_bytes::<Sym64<LE>>(&table)
+            .map_err(|()| Error::Format("a table has an invalid size"))?;
+        for symbol in symbols.iter().filter(|it| it.st_type() == elf::STT_OBJECT && !it.is_undefined(LE)) {
+            self.step()?;
+            if string_at(&names, symbol.st_name(LE).into()) == name {
+                return Ok(Some(symbol.st_value(LE)));
+            }
+        }
+        Ok(None)
+    }
+
     /// Looks up the addresses of functions and variables that a 64-bit file exports. Finds none unless the
     /// first name occurs in the file.
     pub(crate) fn exports<const NAMES: usize>(

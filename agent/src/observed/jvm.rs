@@ -1,8 +1,8 @@
 //! The client side of HotSpot's attach mechanism, for two commands: writing a perf map and loading an agent.
 //!
-//! This is the only code that writes to an observed process or its directories, and it runs only with
-//! `profile.jvm_attach` or `ebpf.java_agent`. A process can pretend to be a JVM, so the agent does all of it
-//! as that process's user, and sends commands only to the process itself. No call waits for the JVM.
+//! This writes to an observed process and its directories, so it runs only with `profile.jvm_attach` or
+//! `ebpf.java_agent`. A process can pretend to be a JVM, so the agent does all of it as that process's user,
+//! and sends commands only to the process itself. No call waits for the JVM.
 
 use std::{
     fs,
@@ -27,8 +27,8 @@ use super::{
     run,
 };
 
-/// SIGQUIT in the signal masks of `/proc/PID/status`.
-const QUIT_MASK: u64 = 1 << 2;
+/// The native library that the Java agent loads.
+pub(crate) const AGENT_LIBRARY: &str = "libmetaflow-java.so";
 /// The name that the Java agent's manifest expects.
 const JAR: &str = "agent.jar";
 /// The whole response to a successful `load`.
@@ -98,7 +98,7 @@ impl Attach {
         let process = Pid::from_raw(pid.cast_signed()).ok_or(io::ErrorKind::NotFound)?;
         let process = pidfd_open(process, PidfdFlags::empty())?;
         let is_java = proc::link(pid, "exe").is_some_and(|program| program.ends_with("java"));
-        if !is_java || !proc::text(pid, "status", 64 << 10).is_some_and(|status| handles_quit(&status)) {
+        if !is_java || !catches(pid, libc::SIGQUIT) {
             return Ok(());
         }
         let trigger = Temporary::new(root, format!(".attach_pid{own_pid}"))?;
@@ -192,7 +192,7 @@ impl Drop for Temporary {
 
 /// Runs `action` on a new thread that has the user and groups of a process, and no capabilities. A JVM
 /// accepts commands only from its own user, and the kernel then checks each access as it would for the JVM.
-fn as_user<T: Send + 'static>(
+pub(super) fn as_user<T: Send + 'static>(
     root: &Root,
     action: impl FnOnce(&Root) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -255,7 +255,10 @@ fn connect(root: &Root, own_pid: u32) -> io::Result<Option<Socket>> {
     Ok(Some(socket))
 }
 
-fn handles_quit(status: &str) -> bool {
+/// Whether a process has a handler for this signal.
+pub(super) fn catches(pid: u32, signal: i32) -> bool {
+    let status = proc::text(pid, "status", 64 << 10).unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & QUIT_MASK != 0)
+    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .is_some_and(|mask| mask >> (signal - 1) & 1 != 0)
 }

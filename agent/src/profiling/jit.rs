@@ -7,7 +7,7 @@ use super::{
     maps::{self, Mapping},
     names::{DISPLAY_NAME_MAX, NAME_OVERHEAD_BYTES, demangled},
 };
-use crate::observed::{Root, jvm, proc};
+use crate::observed::{Root, jvm, nodejs, proc};
 
 const PERF_MAP_BYTES_MAX: u64 = 16 << 20;
 /// How often the file is checked if an address is missing from it.
@@ -32,7 +32,7 @@ impl Compiler {
         let mut names = mappings.iter().map(Mapping::file_name);
         if jvm::is_hotspot(names.clone()) {
             Self::Jvm
-        } else if names.any(|name| matches!(name, "node" | "nodejs") || name.starts_with("libnode.so")) {
+        } else if names.any(nodejs::is_runtime) {
             Self::Node
         } else {
             Self::Other
@@ -105,10 +105,18 @@ pub(super) struct JvmAttach {
     next_ms: u64,
     interval_ms: u64,
     pub(super) jvm: jvm::Attach,
+    pub(super) has_java_agent: bool,
     is_failure_logged: bool,
 }
 
 impl JvmAttach {
+    /// A JVM with the Java agent already listens for commands. Any process can map a file with that name, so
+    /// this never leads to a signal.
+    pub(super) fn notice_java_agent(&mut self, mappings: &[Mapping]) {
+        self.has_java_agent = mappings.iter().any(|mapping| mapping.file_name() == jvm::AGENT_LIBRARY);
+        self.jvm.is_signaled |= self.has_java_agent;
+    }
+
     pub(super) fn step(&mut self, pid: u32, now_ms: u64) {
         if now_ms < self.next_ms {
             return;

@@ -1,6 +1,8 @@
 //! Parses a process's memory mappings (`/proc/PID/maps`) and the symbol maps written by JIT compilers
 //! (`/tmp/perf-PID.map`). Does no I/O.
 
+use std::collections::BTreeMap;
+
 /// Maximum number of JIT-compiled functions. The most recent ones are kept.
 const COMPILED_MAX: usize = 200_000;
 
@@ -68,22 +70,28 @@ pub(super) fn find(mappings: &[Mapping], address: u64) -> Option<&Mapping> {
 }
 
 /// Parses JIT symbols from `address size name` lines, with hexadecimal numbers. The result is sorted by
-/// address.
+/// address. The Node.js agent names code that has moved `=ADDRESS`, with its previous address.
 pub(super) fn perf_map(text: &str) -> Vec<(u64, u64, &str)> {
     let number = |text: &str| u64::from_str_radix(text.trim_start_matches("0x"), 16).ok();
-    let mut entries: Vec<_> = text
-        .lines()
-        .rev()
-        .take(COMPILED_MAX)
-        .filter_map(|line| {
-            let mut fields = line.splitn(3, ' ');
-            Some((number(fields.next()?)?, number(fields.next()?)?, fields.next()?))
-        })
-        .collect();
-    // If an address has several entries, the code was recompiled and the last one wins.
-    entries.sort_by_key(|(start, _, _)| *start);
-    entries.dedup_by_key(|(start, _, _)| *start);
-    entries
+    let entries = text.lines().skip(text.lines().count().saturating_sub(COMPILED_MAX)).filter_map(|line| {
+        let mut fields = line.splitn(3, ' ');
+        Some((number(fields.next()?)?, number(fields.next()?)?, fields.next()?))
+    });
+    let mut functions = BTreeMap::<u64, (u64, &str)>::new();
+    for (start, size, name) in entries {
+        let name = match name.strip_prefix('=').and_then(number) {
+            Some(previous) => functions.remove(&previous).map(|(_, name)| name),
+            None => Some(name),
+        };
+        // Later code has replaced whatever it overlaps.
+        while let Some((&other, &(other_size, _))) = functions.range(..start.saturating_add(size)).next_back()
+            && other.saturating_add(other_size) > start
+        {
+            functions.remove(&other);
+        }
+        functions.extend(name.filter(|_| size > 0).map(|name| (start, (size, name))));
+    }
+    functions.into_iter().map(|(start, (size, name))| (start, size, name)).collect()
 }
 
 #[cfg(test)]
@@ -122,5 +130,11 @@ mod tests {
             perf_map(text),
             [(0x7f_0000, 0x10, "py::g:/app.py"), (0x7f_0010, 0x30, "py::f2:/my app.py")]
         );
+    }
+
+    #[test]
+    fn moved_code_keeps_its_name_and_replaces_what_it_overlaps() {
+        let text = "100 40 hot\n200 10 old\n210 10 older\n240 10 kept\n1f8 40 =100\n300 10 =999\n";
+        assert_eq!(perf_map(text), [(0x1f8, 0x40, "hot"), (0x240, 0x10, "kept")]);
     }
 }

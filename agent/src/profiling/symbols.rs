@@ -320,6 +320,7 @@ impl AddressSpace {
             self.mappings_bytes =
                 mappings.iter().map(|mapping| 2 * size_of::<Mapping>() + mapping.path.len()).sum();
             self.compiler = Compiler::of(&mappings);
+            self.attach.notice_java_agent(&mappings);
             self.is_searched = false;
             self.mappings = mappings;
         }
@@ -335,7 +336,7 @@ impl AddressSpace {
             if mapping.path.starts_with("[v") {
                 return (mapping.path.clone(), true);
             }
-            if may_attach && self.compiler == Compiler::Jvm {
+            if (may_attach || self.attach.has_java_agent) && self.compiler == Compiler::Jvm {
                 self.attach.step(self.pid, now_ms);
             }
             if files.loaded_bytes < LOADED_BYTES_MAX {

@@ -111,6 +111,10 @@ pub mod kind {
     pub const DECLARED: u8 = 38;
     /// The TLS session with the same ID as the socket in the `socket` field uses that socket.
     pub const LAYERED: u8 = 39;
+    /// The thread's declaration is for the socket or the job that the `socket` field identifies.
+    pub const DEFERRED: u8 = 40;
+    /// The thread begins the job that the `socket` field identifies.
+    pub const RESUMED: u8 = 41;
 }
 
 /// Arguments of the functions that the Java agent calls (`agent/java/src/Probes.java`). A JVM keeps its agent

@@ -49,7 +49,7 @@ pub(crate) fn java_tls(ctx: ProbeContext) -> u32 {
 
 /// The key of the socket behind a descriptor, or 0. A socket has a cookie once it has been reported.
 #[inline(always)]
-fn socket_key(descriptor: u64) -> u64 {
+pub(crate) fn socket_key(descriptor: u64) -> u64 {
     match descriptor::socket(descriptor as u32) {
         None => 0,
         Some(sk) if constant(constant::BY_ADDRESS) != 0 => sk as u64,
@@ -58,7 +58,7 @@ fn socket_key(descriptor: u64) -> u64 {
 }
 
 #[inline(always)]
-fn report(kind: u8, task: Task, socket: u64, flags: u32) {
+pub(crate) fn report(kind: u8, task: Task, socket: u64, flags: u32) {
     record::submit_short(
         #[inline(always)]
         |header| {

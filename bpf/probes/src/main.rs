@@ -23,6 +23,7 @@ mod java;
 mod kernel;
 mod loopback;
 mod maps;
+mod nodejs;
 mod process;
 mod python;
 mod record;

@@ -26,6 +26,8 @@ pub struct Ebpf {
     pub excluded_processes: Vec<String>,
     /// Load the Java agent into the JVMs with these process names.
     pub java_agent: Vec<String>,
+    /// Load the Node.js agent into the processes with these names.
+    pub nodejs_agent: Vec<String>,
 }
 
 /// Whether eBPF is used.
@@ -51,6 +53,7 @@ impl Default for Ebpf {
             only_processes: Vec::new(),
             excluded_processes: Vec::new(),
             java_agent: Vec::new(),
+            nodejs_agent: Vec::new(),
         }
     }
 }

@@ -73,6 +73,7 @@ const RULES: &[(&str, Rule)] = &[
     ("ebpf.excluded_processes", Rule::Extend),
     // A node must not load code into a process.
     ("ebpf.java_agent", Rule::Local),
+    ("ebpf.nodejs_agent", Rule::Local),
     ("profile.on_cpu", Rule::OnlyTo("false")),
     ("profile.off_cpu", Rule::Free),
     ("profile.frequency", Rule::Free),

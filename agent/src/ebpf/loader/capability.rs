@@ -29,8 +29,8 @@ pub(super) const GO_FIRST_LOST: &str =
     "in a Go program's first second, until the agent has probed it, requests are linked only by thread";
 pub(super) const PYTHON: &str = "Python asyncio tasks (uprobes)";
 pub(super) const PYTHON_LOST: &str = TOKIO_LOST;
-pub(super) const JAVA: &str = "reports of the Java agent (uprobes)";
-pub(super) const JAVA_LOST: &str = "ebpf.java_agent has no effect";
+pub(super) const JAVA: &str = "reports of the agents for Java and Node.js (uprobes)";
+pub(super) const JAVA_LOST: &str = "ebpf.java_agent and ebpf.nodejs_agent have no effect";
 pub(super) const TOKIO: &str = "tokio tasks (uprobes)";
 pub(super) const TOKIO_LOST: &str =
     "a task's request is inferred from the order in which its process reads and writes";

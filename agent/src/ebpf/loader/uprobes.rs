@@ -5,6 +5,7 @@ mod binary;
 mod file_leases;
 mod java_agents;
 mod mapped_files;
+mod nodejs_agents;
 mod probed_file;
 mod uprobe_multi;
 mod worker_threads;
@@ -22,6 +23,7 @@ use crate::observed::proc;
 use binary::BinaryAnalysis;
 use java_agents::JavaAgents;
 use mapped_files::{FileKey, LoadedBinary};
+use nodejs_agents::NodejsAgents;
 use probed_file::{PendingDetach, ProbeLinks, ProbedFile, attach};
 use uprobe_multi::Programs;
 use worker_threads::{AnalyzedFile, WorkerThreads, detach};
@@ -111,6 +113,7 @@ pub(super) struct Uprobes {
     go_processes: KernelMap<MapData, u32, u64>,
     filter: ProcessFilter,
     java_agents: JavaAgents,
+    nodejs_agents: NodejsAgents,
     processes: HashMap<u32, Process>,
     /// When to scan each process next.
     due: BTreeMap<(u64, u32), ()>,
@@ -134,7 +137,7 @@ fn filters_return_probes(release: &str) -> bool {
 
 impl Uprobes {
     /// Loads the programs. Call before taking maps out of `ebpf`. The second value holds the reasons why the
-    /// probes for TLS libraries, Go, tokio, rustls, Python and Java do not work.
+    /// probes for TLS libraries, Go, tokio, rustls, Python and the runtime agents do not work.
     pub(super) fn load(ebpf: &mut Ebpf, settings: &Settings) -> Result<(Self, [Option<String>; 6]), String> {
         let mut programs = Programs::open(ebpf, &binary::PROGRAMS)?;
         let parts = [
@@ -142,10 +145,11 @@ impl Uprobes {
             &binary::TOKIO_PROGRAMS[..],
             &binary::RUST_PROGRAMS[..],
             &binary::PYTHON_PROGRAMS[..],
-            &binary::JAVA_PROGRAMS[..],
+            &binary::RUNTIME_AGENT_PROGRAMS[..],
         ];
         let [go, tokio, rust, python, java] = parts.map(|part| programs.load(ebpf, part).err());
         let java_agents = JavaAgents::new(if java.is_none() { &settings.java_agent } else { &[] });
+        let nodejs_agents = NodejsAgents::new(if java.is_none() { &settings.nodejs_agent } else { &[] });
         let release = rustix::system::uname().release().to_string_lossy().into_owned();
         let problems = if cfg!(target_arch = "x86_64") && filters_return_probes(&release) {
             programs.disable(&binary::PROGRAMS);
@@ -167,6 +171,7 @@ impl Uprobes {
             go_processes: KernelMap::try_from(map).map_err(|error| explain(&error))?,
             filter: ProcessFilter { only: only_processes.clone(), excluded: excluded_processes.clone() },
             java_agents,
+            nodejs_agents,
             processes: HashMap::new(),
             due: BTreeMap::new(),
             listed_ms: None,
@@ -309,6 +314,7 @@ impl Uprobes {
         self.due.retain(|(_, other), ()| *other != pid);
         self.unseen_tls.remove(&pid);
         self.java_agents.remove(pid);
+        self.nodejs_agents.remove(pid);
         let Some(process) = self.processes.remove(&pid) else { return };
         if process.is_go {
             // If the eBPF programs see process exits, they have already removed the entry.
@@ -335,7 +341,8 @@ impl Uprobes {
         }
         let found = self.files_to_probe(pid);
         let Some(process) = self.processes.get_mut(&pid) else { return };
-        let is_attaching = self.java_agents.step(pid, &found, now_ms);
+        let is_attaching =
+            self.java_agents.step(pid, &found, now_ms) || self.nodejs_agents.step(pid, &found, now_ms);
         let files = found.iter().map(|mapped| mapped.key.clone()).collect();
         let before = std::mem::replace(&mut process.files, files);
         process.program = found.iter().find(|mapped| mapped.is_program).map(|mapped| mapped.key.clone());

@@ -148,6 +148,9 @@ impl Pipeline {
         if is_turn && socket.is_client_now() == (io_direction == IoDirection::Out) {
             self.overload.on_client_turn(&mut socket.sampling, was_open);
         }
+        if io_direction == IoDirection::Out {
+            self.declarations.on_write(task, key.socket);
+        }
         let (time, declared) = (self.latest_ns, self.declarations.take(task, key.peer.is_some()));
         let transfer = Transfer { time, task, io_direction, is_turn, begins, is_control, declared };
         let evidence = self.correlator.on_transfer(&mut socket.connection(key.socket), transfer);
@@ -299,6 +302,7 @@ impl Pipeline {
         }
         self.emit_requests(key, out);
         if let Some(mut socket) = self.sockets.remove(&key) {
+            self.declarations.on_removed(socket.pid, key.socket);
             self.correlator.on_removed(&socket.connection(key.socket));
             let was_named = self.unix.remove(key.socket);
             if socket.sampling.is_on() {

@@ -118,9 +118,11 @@ fn a_node_cannot_stop_delivery_with_the_flush_interval() {
 }
 
 #[test]
-fn a_node_cannot_load_the_java_agent() {
-    let error = RemoteConfig::parse(r#"ebpf.java_agent = ["java"]"#).unwrap_err();
-    assert!(error.to_string().contains("only be set locally"), "{error}");
+fn a_node_cannot_load_code_into_processes() {
+    for remote in [r#"ebpf.java_agent = ["java"]"#, r#"ebpf.nodejs_agent = ["node"]"#] {
+        let error = RemoteConfig::parse(remote).unwrap_err();
+        assert!(error.to_string().contains("only be set locally"), "{error}");
+    }
 }
 
 #[test]

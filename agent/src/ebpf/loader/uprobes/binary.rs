@@ -1,5 +1,5 @@
 //! Finds probe points in an executable or library: TLS libraries (OpenSSL and compatible ones, Go's, rustls)
-//! and the Go, tokio and Python runtimes, and the Java agent's library.
+//! and the Go, tokio and Python runtimes, and the libraries of the agents for Java and Node.js.
 //!
 //! Only the file is read, never process memory. A misplaced probe would break the program, so anything
 //! uncertain is skipped. `mapped_files` finds the files that processes run, and `uprobes` attaches the
@@ -57,9 +57,11 @@ impl BinaryAnalysis {
 
     /// Whether its probes only add detail to what others report.
     pub(super) fn is_auxiliary(&self) -> bool {
-        self.points
-            .iter()
-            .all(|point| point.program == CIPHERTEXT.1 || PYTHON_PROGRAMS.contains(&point.program))
+        self.points.iter().all(|ProbePoint { program, .. }| {
+            *program == CIPHERTEXT.1
+                || PYTHON_PROGRAMS.contains(program)
+                || LOOKUP.iter().any(|(_, lookup)| lookup == program)
+        })
     }
 
     /// Whether the file contains functions of a C TLS library.
@@ -101,9 +103,14 @@ pub(super) const PROGRAMS: [&str; 8] = [
     HANDSHAKE.1[1],
     CIPHERTEXT.1,
 ];
-/// The functions of the Java agent's library, and their programs.
-const JAVA_FUNCTIONS: [&str; 2] = ["metaflow_java_call", "metaflow_java_tls"];
-pub(super) const JAVA_PROGRAMS: [&str; 2] = ["java_call", "java_tls"];
+/// The functions of the Java agent's library, and their programs. The second reports plaintext.
+const JAVA: [(&str, &str); 2] = [("metaflow_java_call", "java_call"), ("metaflow_java_tls", "java_tls")];
+const NODEJS: [(&str, &str); 1] = [("metaflow_nodejs_call", "nodejs_call")];
+/// The functions through which libuv passes a name lookup to its thread pool.
+const LOOKUP: [(&str, &str); 2] =
+    [("uv__getaddrinfo_work", "nodejs_lookup"), ("uv_getaddrinfo", "nodejs_queue")];
+pub(super) const RUNTIME_AGENT_PROGRAMS: [&str; 5] =
+    [JAVA[0].1, JAVA[1].1, NODEJS[0].1, LOOKUP[0].1, LOOKUP[1].1];
 pub(super) use go::PROGRAMS as GO_PROGRAMS;
 pub(super) use python::PROGRAMS as PYTHON_PROGRAMS;
 pub(super) use rust::PROGRAMS as RUST_PROGRAMS;
@@ -126,10 +133,23 @@ fn find(elf: &Elf, tls: bool) -> Result<BinaryAnalysis, Error> {
         }
     }
     let [[first, _], [second, _], [third, _], [fourth, _], [fifth, _]] = LIBRARIES;
-    let (java, ciphertext) = (JAVA_FUNCTIONS[0], CIPHERTEXT.0);
-    let parts =
-        [java, rust::LIBRARY, tokio::POLL, python::TYPE, ciphertext, first, second, third, fourth, fifth];
-    let [has_java, has_rustls, has_tokio, has_python, in_c @ ..] = elf.symbol_names_contain(parts)?;
+    let [java, nodejs, uv, bio] = [JAVA[0].0, NODEJS[0].0, LOOKUP[0].0, CIPHERTEXT.0];
+    let parts = [
+        java,
+        nodejs,
+        uv,
+        rust::LIBRARY,
+        tokio::POLL,
+        python::TYPE,
+        bio,
+        first,
+        second,
+        third,
+        fourth,
+        fifth,
+    ];
+    let [has_java, has_nodejs, has_libuv, has_rustls, has_tokio, has_python, in_c @ ..] =
+        elf.symbol_names_contain(parts)?;
     if tls && in_c.contains(&true) {
         c_libraries(elf, &mut findings)?;
     }
@@ -143,20 +163,28 @@ fn find(elf: &Elf, tls: bool) -> Result<BinaryAnalysis, Error> {
         python::find(elf, &mut findings)?;
     }
     if has_java {
-        java_agent(elf, tls, &mut findings)?;
+        findings.has_tls |= all_or_none(elf, &JAVA[..=usize::from(tls)], &mut findings)? && tls;
+    }
+    if has_nodejs {
+        all_or_none(elf, &NODEJS, &mut findings)?;
+    }
+    if has_libuv {
+        all_or_none(elf, &LOOKUP, &mut findings)?;
     }
     Ok(findings)
 }
 
-fn java_agent(elf: &Elf, tls: bool, findings: &mut BinaryAnalysis) -> Result<(), Error> {
-    let found = elf.functions(&JAVA_FUNCTIONS)?;
-    let [call, plaintext] = [0, 1].map(|at| {
-        let function = found.get(JAVA_FUNCTIONS[at])?;
-        Some(ProbePoint { program: JAVA_PROGRAMS[at], offset: function.offset })
-    });
-    let plaintext = plaintext.filter(|_| tls);
-    findings.has_tls |= plaintext.is_some();
-    findings.add(call.into_iter().chain(plaintext))
+/// Probes functions, each with its program, if the file has all of them. Returns whether it has.
+fn all_or_none(
+    elf: &Elf,
+    probes: &[(&str, &'static str)],
+    findings: &mut BinaryAnalysis,
+) -> Result<bool, Error> {
+    let found = elf.functions(&probes.iter().map(|(name, _)| *name).collect::<Vec<_>>())?;
+    let point =
+        |(name, program): &(&str, _)| Some(ProbePoint { program: *program, offset: found.get(name)?.offset });
+    let Some(points) = probes.iter().map(point).collect::<Option<Vec<_>>>() else { return Ok(false) };
+    findings.add(points).map(|()| true)
 }
 
 fn c_libraries(elf: &Elf, findings: &mut BinaryAnalysis) -> Result<(), Error> {

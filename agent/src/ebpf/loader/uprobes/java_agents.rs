@@ -10,8 +10,6 @@ use crate::observed::jvm::{self, AgentLoad, Attach};
 
 /// Built by `./dev java`.
 static JAR: &[u8] = include_bytes!("../../../../java/agent.jar");
-/// The native library that it loads.
-const LIBRARY: &str = "libmetaflow-java.so";
 
 pub(super) const STEP_INTERVAL_MS: u64 = 500;
 /// How long a JVM has to start its attach listener and the Java agent. It needs about a second of CPU time.
@@ -61,7 +59,7 @@ impl JavaAgents {
     fn is_wanted(&self, pid: u32, files: &[LoadedBinary]) -> bool {
         !self.names.is_empty()
             && jvm::is_hotspot(files.iter().map(LoadedBinary::name))
-            && files.iter().all(|file| file.name() != LIBRARY)
+            && files.iter().all(|file| file.name() != jvm::AGENT_LIBRARY)
             && name_matcher(pid).is_some_and(|is_in| is_in(&self.names))
             && mapped_files::has_network_socket(pid)
     }

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 /// Unnamed code with a smaller share of the time is not worth a restart.
 const PERCENT_MIN: u128 = 10;
 
-const JVM: &str = "in Java methods without names. Run `jcmd PID Compiler.perfmap` (JDK 17 or later), or set \
-    `profile.jvm_attach = true` for an agent that runs as root. Start Java with `-XX:+PreserveFramePointer` \
-    to see callers.";
-const NODE: &str = "in JavaScript functions without names. Start the program with `node --perf-basic-prof \
-    --interpreted-frames-native-stack`.";
+const JVM: &str = "in Java methods without names. Add the process to `ebpf.java_agent` in its host's \
+    agent.toml, or run `jcmd PID Compiler.perfmap` (JDK 17 or later). Start Java with \
+    `-XX:+PreserveFramePointer` to see callers.";
+const NODE: &str = "in JavaScript functions without names. Add the process to `ebpf.nodejs_agent` in its \
+    host's agent.toml, or start it with `node --perf-basic-prof --interpreted-frames-native-stack`.";
 const JIT: &str = "in JIT-compiled code without names. Make the runtime write `/tmp/perf-PID.map`; for .NET, \
     set `DOTNET_PerfMapEnabled=1`.";
 const PYTHON: &str = "in Python without function names. The agent reads 64-bit CPython 3.8 to 3.15 once a \

@@ -1,10 +1,11 @@
-"""Runs Shop.java with its backend, resolver and clients. This is the first process of a container.
+"""Runs Shop.java or shop.js with its backend, resolver and clients, as the first process of a container.
 
-Arguments: the path of java, options for mounting /tmp, and options for java. For each line `CASE PORT COUNT`
-on standard input, eight clients each send that many requests."""
+Arguments: the path of the runtime, options for mounting /tmp, and options for the runtime. For each line
+`CASE PORT COUNT` on standard input, eight clients each send that many requests."""
 
 import http.client
 import http.server
+import os
 import random
 import socket
 import ssl
@@ -60,12 +61,16 @@ def send(case, port, client, count):
     connection.close()
 
 
-java, mount_options, *java_options = sys.argv[1:]
+runtime, mount_options, *options = sys.argv[1:]
 setup = f"""ip link set lo up; mount -t tmpfs -o {mount_options} tmpfs /tmp
 echo nameserver 127.0.0.1 >/tmp/resolv.conf; mount --bind /tmp/resolv.conf /etc/resolv.conf
 rm /tmp/resolv.conf
 openssl pkcs12 -export -in server.crt -inkey server.key -out server.p12 -passout pass:secret
-javac -J-XX:TieredStopAtLevel=1 -proc:none -nowarn -XDsuppressNotes -cp {CLASS_PATH} Shop.java"""
+"""
+if os.path.exists("Shop.java"):
+    setup += f"javac -J-XX:TieredStopAtLevel=1 -proc:none -nowarn -XDsuppressNotes -cp {CLASS_PATH} Shop.java"
+    options = ["-XX:TieredStopAtLevel=1", *options, "-cp", CLASS_PATH, "Shop"]
+os.environ["NODE_EXTRA_CA_CERTS"] = "server.crt"
 subprocess.run(["sh", "-ec", setup], check=True)
 client_tls = ssl.create_default_context(cafile="server.crt")
 server_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -77,14 +82,13 @@ resolver.bind(("127.0.0.1", 53))
 for target in [plain.serve_forever, encrypted.serve_forever, lambda: resolve(resolver)]:
     threading.Thread(target=target, daemon=True).start()
 
-# The capability lets it read a JDK and classes in private directories.
+# The capability lets it read a runtime and its program in private directories.
 user = "setpriv --reuid=65534 --regid=65534 --clear-groups".split()
 user += ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search", "--securebits=+no_setuid_fixup"]
-options = ["-XX:TieredStopAtLevel=1", *java_options, "-cp", CLASS_PATH, "Shop"]
-with open("java.log", "w") as log:
-    shop = subprocess.Popen([*user, java, *options], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-while "ready\n" not in open("java.log").read():
-    assert shop.poll() is None, open("java.log").read()
+with open("shop.log", "w") as log:
+    shop = subprocess.Popen([*user, runtime, *options], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+while "ready\n" not in open("shop.log").read():
+    assert shop.poll() is None, open("shop.log").read()
     time.sleep(0.05)
 print("ready", flush=True)
 for line in sys.stdin:
