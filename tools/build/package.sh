@@ -17,7 +17,7 @@ declare -A SUMMARY=(
 )
 declare -A LICENSES=([node]=Apache-2.0 [agent]="Apache-2.0 AND GPL-2.0-only")
 # The oldest supported glibc. The node's is newer because its C++ code is compiled with this host's headers.
-declare -A GLIBC=([node]=2.34 [agent]=2.28)
+declare -A GLIBC=([node]=2.34 [agent]=2.17)
 AGENT_BYTES_MAX=40000000
 # Debian packages whose files are the base of the images. Only binaries for tests need libstdc++.
 IMAGE_PACKAGES=(libc6 libgcc-s1 libstdc++6 busybox-static ca-certificates)
