@@ -4,7 +4,7 @@ const http = require("node:http");
 const net = require("node:net");
 const readline = require("node:readline");
 
-const connection = net.connect(Number(process.env.REDIS_PORT), "127.0.0.1").setNoDelay();
+const connection = net.connect(Number(process.env.REDIS_PORT), "redis.shop.test").setNoDelay();
 const waiting = [];
 const leaked = [];
 

@@ -18,7 +18,7 @@ def incident():
 
 
 def url(service):
-    return f"http://127.0.0.1:{os.environ[service.upper() + '_PORT']}"
+    return f"http://{service}.shop.test:{os.environ[service.upper() + '_PORT']}"
 
 
 @contextmanager
@@ -28,6 +28,6 @@ def database():
         connection = idle_connections.get_nowait()
     except queue.Empty:
         port = os.environ["POSTGRES_PORT"]
-        connection = psycopg.connect(host="127.0.0.1", port=port, user="postgres", autocommit=True)
+        connection = psycopg.connect(host="postgres.shop.test", port=port, user="postgres", autocommit=True)
     yield connection
     idle_connections.put(connection)

@@ -1,6 +1,7 @@
 """Runs the shop, and applies the incident that a file names: supervisor.py DIRECTORY NODE_URL INCIDENT_FILE.
 
-It needs root, for cgroups and nftables. The shop's programs run as the owner of the directory."""
+It needs root, for cgroups and nftables, and a mount namespace of its own, in which it replaces the resolver.
+The shop's programs run as the owner of the directory."""
 
 import os
 import shutil
@@ -20,11 +21,12 @@ CGROUP_V1 = Path("/sys/fs/cgroup/memory")
 CGROUP = (CGROUP_V1 if CGROUP_V1.exists() else CGROUP_V1.parent) / "metaflow-demo"
 # Long enough for callers to notice, like the backoff of a container runtime.
 RESTART_DELAY_SECONDS = 5
+DNS_ADDRESS = "127.0.0.79"
 
 
-def is_listening(port):
+def is_listening(port, address="127.0.0.1"):
     with socket.socket() as client:
-        return client.connect_ex(("127.0.0.1", port)) == 0
+        return client.connect_ex((address, port)) == 0
 
 
 free_ports = (port for port in range(18080, 19000) if not is_listening(port))
@@ -38,6 +40,8 @@ ENVIRONMENT = {
 }
 # The agent names an interpreter after its script, so the scripts are installed without an extension.
 COMMANDS = {
+    "dnsmasq": "dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file --no-resolv --no-hosts"
+    f" --local=// --bind-interfaces --listen-address={DNS_ADDRESS} --address=/shop.test/127.0.0.1",
     "postgres": "run-postgres postgres PORT schema.sql",
     "redis": "redis-server --bind 127.0.0.1 --port PORT",
     "catalog": "python3 catalog PORT",
@@ -68,8 +72,10 @@ def instrumentation(version):
 
 
 def account(name):
-    """PostgreSQL's launcher switches to an account of its own."""
-    return {} if name == "postgres" else {"user": OWNER.st_uid, "group": OWNER.st_gid, "extra_groups": []}
+    """dnsmasq and PostgreSQL's launcher switch to accounts of their own."""
+    if name in ("dnsmasq", "postgres"):
+        return {}
+    return {"user": OWNER.st_uid, "group": OWNER.st_gid, "extra_groups": []}
 
 
 def start(name, version="1.0.0"):
@@ -79,7 +85,8 @@ def start(name, version="1.0.0"):
     with path.open("a") as log:
         os.chown(path, OWNER.st_uid, OWNER.st_gid)
         running[name] = subprocess.Popen(command, env=environment, stdout=log, stderr=log, **account(name))
-    while name in PORTS and not is_listening(PORTS[name]):
+    listener = (53, DNS_ADDRESS) if name == "dnsmasq" else (PORTS.get(name),)
+    while listener[0] and not is_listening(*listener):
         if running[name].poll() is not None:
             sys.exit(f"{name} failed to start:\n{path.read_text()[-2000:]}")
         time.sleep(0.1)
@@ -99,6 +106,8 @@ def install():
         else:
             shutil.copy(source, source.stem if source.stem in COMMANDS else source.name)
     Path("incident").write_text("none")
+    Path("resolv.conf").write_text(f"nameserver {DNS_ADDRESS}\n")
+    subprocess.run(["mount", "--bind", "resolv.conf", "/etc/resolv.conf"], check=True)
 
 
 def drop_packets(is_on):

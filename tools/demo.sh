@@ -114,8 +114,8 @@ setup_demo() {
 set_incident() { echo "$1" >"$INCIDENT_FILE"; }
 
 start_demo_shop() {
-    start_as_root shop env "PATH=$SHOP_PYTHON/bin:$NODE_BIN:$PATH" python3 "$ROOT/demo/supervisor.py" \
-        "$SHOP_DIR" "http://127.0.0.1:$HTTP_PORT" "$INCIDENT_FILE"
+    start_as_root shop unshare --mount env "PATH=$SHOP_PYTHON/bin:$NODE_BIN:$PATH" \
+        python3 "$ROOT/demo/supervisor.py" "$SHOP_DIR" "http://127.0.0.1:$HTTP_PORT" "$INCIDENT_FILE"
     until grep -qs '^ready: ' "$DEMO/log/shop"; do
         alive
         sleep 0.2

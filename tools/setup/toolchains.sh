@@ -9,7 +9,7 @@ NEXT_BUILD_GB=3
 
 # bindgen needs libclang, and the prebuilt RocksDB needs Snappy.
 BUILD_PACKAGES=(ca-certificates curl git g++ libclang-dev libsnappy-dev python3-venv)
-DEMO_PACKAGES=(nftables python3-prometheus-client python3-psycopg)
+DEMO_PACKAGES=(dnsmasq-base nftables python3-prometheus-client python3-psycopg)
 DEMO_SERVERS=(nginx redis postgresql prometheus)
 TEST_PACKAGES=(
     # For tests that partition the network and skew clocks.
