@@ -40,8 +40,9 @@ impl Compiler {
     }
 
     /// The frame for code without a name. Nodes choose their hints by these names.
-    pub(super) fn placeholder(self) -> &'static str {
+    pub(super) fn placeholder(self, map: &PerfMap) -> &'static str {
         match self {
+            Self::Jvm | Self::Node if !map.functions.is_empty() => "[newly compiled code]",
             Self::Jvm => "[JVM code]",
             Self::Node => "[Node.js code]",
             Self::Other => "[anonymous memory]",

@@ -343,7 +343,7 @@ impl AddressSpace {
                 files.loaded_bytes += self.perf_map.refresh(self.pid, address, now_ms);
             }
             let name = self.perf_map.name(address);
-            return (name.unwrap_or_else(|| self.compiler.placeholder().to_owned()), false);
+            return (name.unwrap_or_else(|| self.compiler.placeholder(&self.perf_map).to_owned()), false);
         }
         let unnamed = || format!("[{}]", sanitize(mapping.file_name()));
         let Some(file) = files.get(self.pid, mapping, now_ms) else { return (unnamed(), false) };

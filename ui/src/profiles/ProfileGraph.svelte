@@ -4,6 +4,7 @@
   import { createResource } from "../shared/api/resource.svelte";
   import Chart from "../shared/charts/Chart.svelte";
   import Flame from "../shared/charts/Flame.svelte";
+  import Hints from "./Hints.svelte";
   import SearchBox from "../shared/controls/SearchBox.svelte";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
   import { amount, clockTime, duration, percent } from "../shared/format";
@@ -150,11 +151,7 @@
           {/if}
         </p>
       {/if}
-      {#each now.hints as hint (hint)}
-        <p class="note">
-          {#each hint.split("`") as part, at (at)}{#if at % 2}<code>{part}</code>{:else}{part}{/if}{/each}
-        </p>
-      {/each}
+      <Hints hints={now.hints} />
       <div class="beside">
         <Panel title="Flame graph" about="callers above callees">
           <Flame

@@ -77,3 +77,17 @@ export async function tree(
     hints: data.hints,
   };
 }
+
+/** A short period is enough to tell which runtime a service has, and keeps the query cheap. */
+const HINT_SECONDS = 120;
+
+/** The hints for a service that name a setting of the agent. */
+export async function settingHints(
+  name: string,
+  { from, to }: Range,
+  signal: AbortSignal,
+): Promise<string[]> {
+  const range = { from: Math.max(from, to - HINT_SECONDS), to };
+  const { hints } = await tree({ name, host: "", event: "on-cpu" }, range, signal);
+  return hints.filter((hint) => hint.includes("agent.toml"));
+}

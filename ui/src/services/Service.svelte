@@ -4,6 +4,8 @@
   import UsagePanel from "../hosts/UsagePanel.svelte";
   import LogList from "../logs/LogList.svelte";
   import * as logs from "../logs/logs";
+  import Hints from "../profiles/Hints.svelte";
+  import { settingHints } from "../profiles/profiles";
   import { query } from "../shared/api/client";
   import { CONDITIONS } from "../shared/api/conditions";
   import { diagnose } from "../shared/api/diagnosis";
@@ -59,6 +61,7 @@
   const endpoints = figures(() => sql.endpoints);
   const instances = figures(() => sql.instances);
   const network = createResource((signal) => query(sql.network, signal));
+  const hints = createResource((signal) => settingHints(name, clock.range(view.time), signal));
 
   const logFilter = $derived(withTerm(view.filter, term("service", name)));
   const logsSql = $derived(logs.listStatement({ time: view.time, filter: logFilter }, LOG_LINES));
@@ -237,6 +240,8 @@
     </Panel>
   </div>
 {/if}
+
+<Hints hints={hints.data ?? []} />
 
 <div class="logs">
   <Panel title="Logs" about="the latest lines" sql={logsSql}>

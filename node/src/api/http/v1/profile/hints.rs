@@ -1,5 +1,5 @@
 //! Explains how to get names for the parts of a profile that have none. The agent's `profiling` module writes
-//! the placeholders that are recognized here.
+//! the placeholders that are recognized here. A service's page shows the hints that mention agent.toml.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 const PERCENT_MIN: u128 = 10;
 
 const JVM: &str = "in Java methods without names. Add the process to `ebpf.java_agent` in its host's \
-    agent.toml, or run `jcmd PID Compiler.perfmap` (JDK 17 or later). Start Java with \
-    `-XX:+PreserveFramePointer` to see callers.";
+    agent.toml, which also shows its TLS and links its calls across threads. For names alone, run \
+    `jcmd PID Compiler.perfmap` (JDK 17 or later). Start Java with `-XX:+PreserveFramePointer` to see \
+    callers.";
 const NODE: &str = "in JavaScript functions without names. Add the process to `ebpf.nodejs_agent` in its \
-    host's agent.toml, or start it with `node --perf-basic-prof --interpreted-frames-native-stack`.";
+    host's agent.toml, which also links its calls after timers and file I/O. For names alone, start it with \
+    `node --perf-basic-prof --interpreted-frames-native-stack`.";
 const JIT: &str = "in JIT-compiled code without names. Make the runtime write `/tmp/perf-PID.map`; for .NET, \
     set `DOTNET_PerfMapEnabled=1`.";
 const PYTHON: &str = "in Python without function names. The agent reads 64-bit CPython 3.8 to 3.15 once a \
@@ -43,7 +45,7 @@ fn hint(name: &str) -> Option<&'static str> {
         "[anonymous memory]" => Some(JIT),
         "[Python function]" | "_PyEval_EvalFrameDefault" => Some(PYTHON),
         "[k] kernel" => Some(KERNEL),
-        "[unknown]" | "[vdso]" | "[vsyscall]" => None,
+        "[unknown]" | "[vdso]" | "[vsyscall]" | "[newly compiled code]" => None,
         _ if name.starts_with("[t] ") || name.starts_with("[k] ") => None,
         _ if name.starts_with("[python") || name.starts_with("[libpython") => Some(PYTHON),
         _ => (name.starts_with('[') && name.ends_with(']')).then_some(STRIPPED),
@@ -63,6 +65,6 @@ mod tests {
         check(&[("[Node.js code]", 70), ("[node]", 8), ("[libc.so.6]", 22)], &[(70, NODE), (30, STRIPPED)]);
         check(&[("[JVM code]", 9), ("main", 41), ("[k] read [xfs]", 25), ("[t] [pool]", 25)], &[]);
         check(&[("[python3.7]", 1), ("_PyEval_EvalFrameDefault", 1)], &[(100, PYTHON)]);
-        check(&[("[JVM code]", 0)], &[]);
+        check(&[("[JVM code]", 0), ("[newly compiled code]", 1)], &[]);
     }
 }
