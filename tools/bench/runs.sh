@@ -37,8 +37,19 @@ cmd_bench() {
         } | tee "bench/${result:-$name.txt}" || fail "$name" "see the output above"
     done
     if [[ intake = *"$part"* ]]; then bench_intake "$@"; fi
+    if [[ java_agent = *"$part"* ]]; then bench_java_agent; fi
     if [[ idle = *"$part"* ]]; then bench_idle; fi
     say "results are in bench/"
+}
+
+bench_java_agent() {
+    can_run_as_root java_agent || return 0
+    setup_packages default-jdk-headless libtomcat10-embed-java libtomcat10-java wrk
+    cmd_build
+    {
+        printf '%s, commit %s\n\n' "$(describe_processor)" "$(git rev-parse --short HEAD)"
+        /usr/bin/python3 bench/java_agent.py "$CARGO_TARGET_DIR/release/metaflow-agent"
+    } | tee bench/java_agent.txt || fail "java_agent" "see the output above"
 }
 
 # Builds the examples and the programs that they start.
