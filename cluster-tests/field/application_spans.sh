@@ -8,7 +8,7 @@ traffic() {
     serve 28660
     STOCK_PORT=28660 shop otel-py cart 28661
     proxy 28662 28661
-    shop sky-py front 28663 http://127.0.0.1:28662
+    shop sky-py front 28663 http://shop.test:28662
     warm_up 28661 cart
     warm_up 28663 front
     order 28663 1 20

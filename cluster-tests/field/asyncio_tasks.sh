@@ -10,11 +10,11 @@ traffic() {
     for at in "${!SETUPS[@]}"; do
         serve $((28210 + at))
         gateway "${SETUPS[at]%,*}" "${SETUPS[at]#*,}" $((28220 + at)) "" "" \
-            "http://127.0.0.1:$((28210 + at))/wait=.02"
+            "http://shop.test:$((28210 + at))/wait=.02"
     done
     for at in "${!SETUPS[@]}"; do
         wait_for_port $((28220 + at))
-        python3 "$FIELD/users.py" "http://127.0.0.1:$((28220 + at))" 50 10
+        python3 "$FIELD/users.py" "http://shop.test:$((28220 + at))" 50 10
     done
 }
 

@@ -6,17 +6,17 @@ traffic() {
     openssl req -x509 -newkey ed25519 -nodes -subj /CN=broken -keyout broken.key -out broken.crt
     background python3 "$FIELD/server.py" 28436 broken.crt broken.key
     wait_for_tls_probes 28436
-    curl -sk -o /dev/null 'https://127.0.0.1:28436/broken/size={100,5000,3000000}/sent=0.{0,5,9}' || true
+    curl -sk -o /dev/null 'https://shop.test:28436/broken/size={100,5000,3000000}/sent=0.{0,5,9}' || true
     python3 - <<'END'
 import socket, ssl, time
 for size in 200, 5000, 50000:
-    with ssl._create_unverified_context().wrap_socket(socket.create_connection(("127.0.0.1", 28436))) as it:
+    with ssl._create_unverified_context().wrap_socket(socket.create_connection(("shop.test", 28436))) as it:
         it.sendall(b"GET /unread/size=%d HTTP/1.1\r\nConnection: close\r\n\r\n" % size)
         it.recv(200)
         time.sleep(0.5)
 END
-    curl -s -o /dev/null '127.0.0.1:28034/broken/size={100,5000,3000000}/sent=0.{0,5,9}' || true
-    curl -s -o /dev/null --max-filesize 10 '127.0.0.1:28034/unread/size={100,5000,3000000}' || true
+    curl -s -o /dev/null 'shop.test:28034/broken/size={100,5000,3000000}/sent=0.{0,5,9}' || true
+    curl -s -o /dev/null --max-filesize 10 'shop.test:28034/unread/size={100,5000,3000000}' || true
 }
 
 actual() {

@@ -3,9 +3,6 @@
 
 traffic() {
     serve 28420
-    background dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file --listen-address=127.0.0.78 \
-        --bind-interfaces --no-resolv --no-hosts --local=// --host-record=back.test,127.0.0.1
-    echo 'nameserver 127.0.0.78' >by-name.conf
     cat >by_name.py <<'END'
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.request import ProxyHandler, build_opener
@@ -19,9 +16,9 @@ class Handler(BaseHTTPRequestHandler):
 
 ThreadingHTTPServer(("127.0.0.1", 28421), Handler).serve_forever()
 END
-    background unshare --mount sh -c 'mount --bind by-name.conf /etc/resolv.conf && exec python3 by_name.py'
+    background python3 by_name.py
     wait_for_port 28421
-    python3 "$FIELD/users.py" http://127.0.0.1:28421 50 8
+    python3 "$FIELD/users.py" http://shop.test:28421 50 8
 }
 
 actual() {

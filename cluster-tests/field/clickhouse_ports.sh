@@ -8,7 +8,7 @@ prepare() {
 traffic() {
     serve 8123
     serve 9000
-    curl -s -o /dev/null '127.0.0.1:{8123,9000}/[1-10]'
+    curl -s -o /dev/null 'shop.test:{8123,9000}/[1-10]'
 }
 
 actual() {

@@ -11,7 +11,7 @@ with socket.create_server(("127.0.0.1", 28071)) as server:
             connection.recv(4096)
             connection.sendall(b"HTTP/1.0 404 Not Found\r\nConnection: close\r\n\r\nmissing")
 END
-    curl -s -o /dev/null --retry 10 --retry-connrefused '127.0.0.1:28071/[1-20]'
+    curl -s -o /dev/null --retry 10 --retry-connrefused 'shop.test:28071/[1-20]'
     wait
 }
 

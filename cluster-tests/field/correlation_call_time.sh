@@ -7,7 +7,7 @@ traffic() {
     use_senders
     shop otel-py callee 28676
     proxy 28677 28676 "limit_req zone=slow burst=5;"
-    shop otel-js caller 28678 http://127.0.0.1:28677
+    shop otel-js caller 28678 http://shop.test:28677
     warm_up 28676 callee
     warm_up 28678 caller
     # The sidecar passes on one request per second.

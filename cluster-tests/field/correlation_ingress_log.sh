@@ -7,7 +7,7 @@ traffic() {
     use_senders
     shop otel-py behind-ingress 28673
     proxy 28674 28673
-    shop otel-js browser 28675 http://127.0.0.1:28674
+    shop otel-js browser 28675 http://shop.test:28674
     order 28675 1 20
     python "$SENDER_SOURCES/send.py" loki ingress <"$DEMO/access-28674.log"
 }

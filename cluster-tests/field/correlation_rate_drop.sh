@@ -19,7 +19,7 @@ traffic() {
 }
 
 is_second_tagged() {
-    curl -s -o /dev/null 127.0.0.1:28672/ready
+    curl -s -o /dev/null shop.test:28672/ready
     has_rows "SELECT pid_1 FROM l7_flow_log WHERE app_service = 'steady' AND pid_1 = $SHOP LIMIT 1"
 }
 

@@ -9,7 +9,7 @@ serve_as() {
 
 is_named() {
     # As slow as usual, because these requests count towards the usual latency.
-    curl -s -o /dev/null "127.0.0.1:$2/wait=0.5"
+    curl -s -o /dev/null "shop.test:$2/wait=0.5"
     has_rows "SELECT pid_1 FROM l7_flow_log WHERE auto_service_1 = '$1.py' LIMIT 1"
 }
 
@@ -18,8 +18,8 @@ interval() {
     local previous=$((EPOCHSECONDS / 10))
     until ((EPOCHSECONDS / 10 > previous)); do sleep 0.1; done
     logger --server 127.0.0.1 --port "$SYSLOG" --priority "daemon.$1" --tag smartd "sda: self-test result"
-    curl -s -o /dev/null "127.0.0.1:28681/wait=0.5"
-    curl -s -o /dev/null "127.0.0.1:28680/wait=$2"
+    curl -s -o /dev/null "shop.test:28681/wait=0.5"
+    curl -s -o /dev/null "shop.test:28680/wait=$2"
 }
 
 traffic() {

@@ -15,7 +15,7 @@ END
     background "$NODE_BIN/node" chat.js
     wait_for_port 28435
     wait_for_tls_probes 28435
-    printf '%s\n' https://127.0.0.1:28435/{whole,broken}{,,} |
+    printf '%s\n' https://shop.test:28435/{whole,broken}{,,} |
         xargs -P6 -n1 curl -sk -d x -H 'Accept: text/event-stream' || true
 }
 

@@ -18,7 +18,7 @@ server = grpc.server(futures.ThreadPoolExecutor(20))
 server.add_generic_rpc_handlers([Service()])
 server.add_insecure_port("127.0.0.1:28072")
 server.start()
-with grpc.insecure_channel("127.0.0.1:28072") as channel:
+with grpc.insecure_channel("shop.test:28072") as channel:
     grpc.channel_ready_future(channel).result()
     for _ in range(4):
         calls = [channel.unary_unary("/shop.Orders/Slow").future(b"x", timeout=1.5) for _ in range(5)]

@@ -23,7 +23,7 @@ server = grpc.server(futures.ThreadPoolExecutor(4))
 server.add_generic_rpc_handlers([Service()])
 server.add_insecure_port("127.0.0.1:28028")
 server.start()
-with grpc.insecure_channel("127.0.0.1:28028") as channel:
+with grpc.insecure_channel("shop.test:28028") as channel:
     for number in range(100):
         call = channel.unary_unary(f"/shop.Orders/Method{number % 4}")
         try:

@@ -27,7 +27,7 @@ server = grpc.server(futures.ThreadPoolExecutor(30))
 server.add_generic_rpc_handlers([Service()])
 server.add_insecure_port("127.0.0.1:28232")
 server.start()
-with grpc.insecure_channel("127.0.0.1:28232") as channel:
+with grpc.insecure_channel("shop.test:28232") as channel:
     grpc.channel_ready_future(channel).result()
     methods = {"Download": [b"x"], "Late": [b"fail"], "Talk": [b"x"] * 4}
     calls = [

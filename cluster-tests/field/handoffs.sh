@@ -22,7 +22,7 @@ class Handoffs {
         server.createContext("/", exchange -> {
             try {
                 var number = exchange.getRequestURI().getPath().replaceAll(".*/", "");
-                var uri = URI.create("http://127.0.0.1:28710/wait=.02/" + number);
+                var uri = URI.create("http://shop.test:28710/wait=.02/" + number);
                 client.send(HttpRequest.newBuilder(uri).build(), BodyHandlers.discarding());
                 exchange.sendResponseHeaders(200, -1);
                 exchange.close();
@@ -94,15 +94,15 @@ func growingPool(url string, run func(job)) http.HandlerFunc {
 }
 
 func main() {
-    go http.ListenAndServe("127.0.0.1:28704", growingPool("http://127.0.0.1:28714/wait=.02/", job.run))
-    go http.ListenAndServe("127.0.0.1:28705", growingPool("http://127.0.0.1:28715/wait=.02/", job.spawn))
+    go http.ListenAndServe("127.0.0.1:28704", growingPool("http://shop.test:28714/wait=.02/", job.run))
+    go http.ListenAndServe("127.0.0.1:28705", growingPool("http://shop.test:28715/wait=.02/", job.spawn))
     jobs := make(chan job, 100)
     for worker := 0; worker < 4; worker++ {
         go work(jobs, job.run)
     }
     http.HandleFunc("/", func(_ http.ResponseWriter, request *http.Request) {
         done := make(chan struct{})
-        jobs <- job{"http://127.0.0.1:28711/wait=.02/" + path.Base(request.URL.Path), done}
+        jobs <- job{"http://shop.test:28711/wait=.02/" + path.Base(request.URL.Path), done}
         <-done
     })
     log.Fatal(http.ListenAndServe("127.0.0.1:28701", nil))
@@ -119,7 +119,7 @@ const [port, delay, maxSockets] = process.argv.slice(2).map(Number);
 const agent = new http.Agent({ keepAlive: true, maxSockets });
 http.createServer((request, response) => {
   const path = "/wait=.02/" + request.url.split("/").pop();
-  const target = { host: "127.0.0.1", port: port + 10, path, agent };
+  const target = { host: "shop.test", port: port + 10, path, agent };
   const call = () => http.get(target, (result) => result.resume().on("end", () => response.end()));
   if (delay) setTimeout(call, Math.random() * delay);
   else call();

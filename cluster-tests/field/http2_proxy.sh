@@ -9,7 +9,7 @@ events {}
 http {
     $(nginx_temp_paths "$DEMO/nginx-temp")
     access_log off;
-    upstream behind { server 127.0.0.1:28024; keepalive 8; }
+    upstream behind { server shop.test:28024; keepalive 8; }
     server {
         listen 127.0.0.1:28025 http2;
         location /work/ {
@@ -20,7 +20,7 @@ http {
 END
     background nginx -c "$DEMO/proxy.conf" -e "$DEMO/log/proxy"
     wait_for_port 28025
-    seq -f 'http://127.0.0.1:28025/work/%g' 60 >addresses
+    seq -f 'http://shop.test:28025/work/%g' 60 >addresses
     h2load -n60 -c1 -m20 -i addresses | grep -q '60 2xx'
 }
 

@@ -5,7 +5,7 @@ traffic() {
     serve 28014
     local method
     for method in GET PURGE LIST SUBSCRIBE PROPFIND M-SEARCH; do
-        curl -s -o /dev/null -X "$method" "127.0.0.1:28014/[1-10]"
+        curl -s -o /dev/null -X "$method" "shop.test:28014/[1-10]"
     done
 }
 

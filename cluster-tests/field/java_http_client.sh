@@ -18,9 +18,9 @@ class Mixed {
         server.createContext("/", exchange -> {
             try (exchange) {
                 var path = "/wait=.05/" + exchange.getRequestURI().getPath().replaceAll(".*/", "");
-                var request = HttpRequest.newBuilder(URI.create("http://127.0.0.1:28431" + path)).build();
+                var request = HttpRequest.newBuilder(URI.create("http://shop.test:28431" + path)).build();
                 client.send(request, HttpResponse.BodyHandlers.discarding());
-                new URL("http://127.0.0.1:28430" + path).openStream().readAllBytes();
+                new URL("http://shop.test:28430" + path).openStream().readAllBytes();
                 exchange.sendResponseHeaders(200, -1);
             } catch (InterruptedException error) {
                 throw new RuntimeException(error);
@@ -32,7 +32,7 @@ class Mixed {
 END
     background java Mixed.java
     wait_for_port 28432
-    python3 "$FIELD/users.py" http://127.0.0.1:28432 50 8
+    python3 "$FIELD/users.py" http://shop.test:28432 50 8
 }
 
 actual() {

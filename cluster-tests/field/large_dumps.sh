@@ -2,7 +2,7 @@
 # Other requests and their timeouts are still counted during database dumps and bulk loads.
 
 traffic() {
-    local postgres_args=(-h 127.0.0.1 -p "$POSTGRES" -U postgres)
+    local postgres_args=(-h shop.test -p "$POSTGRES" -U postgres)
     run() { psql "${postgres_args[@]}" -q -o /dev/null -c "$1"; }
     serve 28032
     run "CREATE TABLE dumped AS SELECT number, repeat(md5(number::text), 8)
@@ -13,11 +13,11 @@ traffic() {
         run "SELECT * FROM dumped"
         run "\\copy dumped TO 'rows'"
         run "\\copy loaded FROM 'rows'"
-        mariadb -h 127.0.0.1 -P "$MARIADB" -u root \
+        mariadb -h shop.test -P "$MARIADB" -u root \
             -e "SELECT seq, REPEAT('x', 250) FROM mysql.seq_1_to_200000" >rows-of-mariadb
     done &
-    seq 20 | xargs -P10 -I{} curl -s -m1 "127.0.0.1:28032/wait=30/{}" || true
-    seq 400 | xargs -I{} curl -s -o /dev/null "127.0.0.1:28032/{}"
+    seq 20 | xargs -P10 -I{} curl -s -m1 "shop.test:28032/wait=30/{}" || true
+    seq 400 | xargs -I{} curl -s -o /dev/null "shop.test:28032/{}"
     wait $!
 }
 

@@ -7,7 +7,7 @@ import sys
 
 import MySQLdb
 
-database = MySQLdb.connect(host="127.0.0.1", port=int(sys.argv[1]), user="root")
+database = MySQLdb.connect(host="shop.test", port=int(sys.argv[1]), user="root")
 cursor = database.cursor()
 for number in range(500):
     cursor.execute(f"SELECT {number} AS small_result")

@@ -6,7 +6,7 @@ traffic() {
     local size
     for size in 10 1500 4000 7500; do
         curl -s -o /dev/null -H "Cookie: session=$(head -c "$size" /dev/zero | tr '\0' x)" \
-            -H "traceparent: 00-$(printf %032x "$size")-00f067aa0ba902b7-01" "127.0.0.1:28012/cookie/$size"
+            -H "traceparent: 00-$(printf %032x "$size")-00f067aa0ba902b7-01" "shop.test:28012/cookie/$size"
     done
 }
 

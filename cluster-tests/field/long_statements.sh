@@ -7,7 +7,7 @@ import sys
 
 import psycopg
 
-database = psycopg.connect(f"host=127.0.0.1 port={sys.argv[1]} user=postgres", autocommit=True)
+database = psycopg.connect(f"host=shop.test port={sys.argv[1]} user=postgres", autocommit=True)
 database.prepare_threshold = None
 database.execute("CREATE TABLE letter(text text)")
 columns = ", ".join(f"length(text) AS length_{number}" for number in range(100))

@@ -15,7 +15,7 @@ prepare() {
 traffic() {
     local line
     line="[\"$(date +%s%N)\", \"out of stock\"]"
-    curl -s -o /dev/null 127.0.0.1:28000/mcp-test
+    curl -s -o /dev/null shop.test:28000/mcp-test
     curl -sf "127.0.0.1:$HTTP_PORT/loki/api/v1/push" -H 'Content-Type: application/json' \
         -d "{\"streams\": [{\"stream\": {\"service_name\": \"mcp-test\"}, \"values\": [$line]}]}"
     # The results cover the last minutes, and other cases may take longer than that.

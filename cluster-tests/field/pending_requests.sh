@@ -4,11 +4,11 @@
 
 traffic() {
     serve 28030
-    for number in 1 2 3; do background curl -s "127.0.0.1:28030/wait=3600/$number"; done
-    background curl -s 127.0.0.1:28030/body=3600
+    for number in 1 2 3; do background curl -s "shop.test:28030/wait=3600/$number"; done
+    background curl -s shop.test:28030/body=3600
     head -c 10000000 /dev/zero >upload
-    background curl -s --limit-rate 2k -T upload 127.0.0.1:28030/upload
-    curl -s -o /dev/null 127.0.0.1:28030/fine
+    background curl -s --limit-rate 2k -T upload shop.test:28030/upload
+    curl -s -o /dev/null shop.test:28030/fine
     # Sleep until the first minute boundary at which they have been pending for 10 s.
     sleep $((10 + (110 - $(date +%s) % 60) % 60))
 }

@@ -3,10 +3,10 @@
 
 traffic() {
     serve 28461
-    curl -s -o /dev/null -A kube-probe/1.34 '127.0.0.1:28461/?[1-20]'
-    curl -s -o /dev/null '127.0.0.1:28461/healthz?[1-5]'
-    curl -s -o /dev/null -A Prometheus/3.5.0 '127.0.0.1:28461/metrics?[1-8]'
-    curl -s -o /dev/null '127.0.0.1:28461/status=500?[1-10]'
+    curl -s -o /dev/null -A kube-probe/1.34 'shop.test:28461/?[1-20]'
+    curl -s -o /dev/null 'shop.test:28461/healthz?[1-5]'
+    curl -s -o /dev/null -A Prometheus/3.5.0 'shop.test:28461/metrics?[1-8]'
+    curl -s -o /dev/null 'shop.test:28461/status=500?[1-10]'
 }
 
 actual() {

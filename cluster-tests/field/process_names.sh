@@ -4,15 +4,15 @@
 traffic() {
     local port number pid hung
     for port in 28462 28463 28464; do serve "$port"; done
-    seq 20 | xargs -P20 -I{} curl -s -m12 "127.0.0.1:28462/wait=30/{}" &
+    seq 20 | xargs -P20 -I{} curl -s -m12 "shop.test:28462/wait=30/{}" &
     hung=$!
-    for number in $(seq 30); do curl -s -o /dev/null "127.0.0.1:28463/$number"; done
+    for number in $(seq 30); do curl -s -o /dev/null "shop.test:28463/$number"; done
     # These live long enough to be in the inventory.
     for number in $(seq 10); do sleep 4 & echo "$!"; done >ended-pids
     sleep 6
     while read -r pid; do
         echo $((pid - 1)) >/proc/sys/kernel/ns_last_pid
-        curl -s -o /dev/null "127.0.0.1:28464/$pid"
+        curl -s -o /dev/null "shop.test:28464/$pid"
     done <ended-pids
     wait "$hung" || true
 }

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The calls and errors of a dubbo-js provider equal those of its concurrent consumers.
 
-PEER=dubbo PROTOCOL=Dubbo
+PEER=dubbo PROTOCOL=Dubbo PORT=28309
 # shellcheck source=/dev/null
 . "$FIELD/peers/common.sh"
 

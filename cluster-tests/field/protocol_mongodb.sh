@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # MongoDB's commands and errors equal those of concurrent PyMongo clients.
 
-PEER=mongodb PROTOCOL=MongoDB PACKAGES=(python3-pymongo)
+PEER=mongodb PROTOCOL=MongoDB PORT=28306 TLS="c-p s-p" PACKAGES=(python3-pymongo)
 # shellcheck source=/dev/null
 . "$FIELD/peers/common.sh"
 

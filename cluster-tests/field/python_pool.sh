@@ -12,7 +12,7 @@ workers = ThreadPoolExecutor(4)
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
-        url = "http://127.0.0.1:28036/wait=.02/" + self.path.split("/")[-1]
+        url = "http://shop.test:28036/wait=.02/" + self.path.split("/")[-1]
         workers.submit(lambda: urlopen(url).read()).result()
         self.send_response(204)
         self.end_headers()

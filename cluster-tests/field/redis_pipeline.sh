@@ -15,7 +15,7 @@ def command(*words):
 
 commands = [command("SET", f"basket:{number}", "apples, pears") for number in range(1_000)]
 commands[650] = command("LPUSH", "basket:1", "plums")
-server = socket.create_connection(("127.0.0.1", 28010))
+server = socket.create_connection(("shop.test", 28010))
 server.sendall(b"".join(commands))
 answers = b""
 while answers.count(b"\r\n") < 1_000:

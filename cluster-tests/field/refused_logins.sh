@@ -2,7 +2,7 @@
 # A PostgreSQL login that is refused after authentication is an error.
 
 traffic() {
-    local psql=(psql -h 127.0.0.1 -p "$POSTGRES")
+    local psql=(psql -h shop.test -p "$POSTGRES")
     "${psql[@]}" -U postgres -c 'CREATE ROLE refused LOGIN CONNECTION LIMIT 0' -c 'CREATE ROLE lost LOGIN'
     for _ in {1..5}; do
         "${psql[@]}" -U refused postgres -c '' || true

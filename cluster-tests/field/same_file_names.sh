@@ -9,7 +9,7 @@ traffic() {
         cp "$FIELD/server.py" "$name/app.py"
         background python3 "$DEMO/$name/app.py" "$port"
         wait_for_port "$port"
-        curl -s -o /dev/null "127.0.0.1:$port/[1-20]"
+        curl -s -o /dev/null "shop.test:$port/[1-20]"
     done
 }
 

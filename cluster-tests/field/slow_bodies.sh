@@ -33,7 +33,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 def get(path):
-    connection = http.client.HTTPConnection("127.0.0.1:28233")
+    connection = http.client.HTTPConnection("shop.test:28233")
     connection.request("GET", path)
     connection.getresponse().read()
 

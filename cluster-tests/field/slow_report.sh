@@ -3,7 +3,7 @@
 
 traffic() {
     serve 28016
-    curl -s -o /dev/null 127.0.0.1:28016/wait=125/report
+    curl -s -o /dev/null shop.test:28016/wait=125/report
 }
 
 actual() {

@@ -17,7 +17,7 @@ class Workers {
         server.createContext("/", exchange -> {
             try {
                 var number = exchange.getRequestURI().getPath().replaceAll(".*/", "");
-                var url = new URL("http://127.0.0.1:28022/wait=.02/" + number);
+                var url = new URL("http://shop.test:28022/wait=.02/" + number);
                 workers.submit(() -> url.openStream().readAllBytes()).get();
                 exchange.sendResponseHeaders(200, -1);
                 exchange.close();

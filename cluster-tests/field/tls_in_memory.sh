@@ -9,7 +9,7 @@ traffic() {
         -out "${keys[0]}" -keyout "${keys[1]}"
     for port in 28201 28202; do
         background python3 "$FIELD/server.py" "$port" "${keys[@]}"
-        urls+=("https://127.0.0.1:$port/to$port/wait=.02/status=${port#28}")
+        urls+=("https://shop.test:$port/to$port/wait=.02/status=${port#28}")
     done
     cat >fan.js <<'END'
 const [cert, key] = process.argv.slice(2, 4).map((name) => require("fs").readFileSync(name));
@@ -25,12 +25,12 @@ END
     wait_for_port 28201 28202 28203 28204 28205
     for port in 28203 28204 28205; do
         until_true 60 "probes in the server" has_tls_probes "$port"
-        python3 "$FIELD/users.py" "https://127.0.0.1:$port" 100 10
+        python3 "$FIELD/users.py" "https://shop.test:$port" 100 10
     done
 }
 
 has_tls_probes() {
-    curl -sk --http1.1 -o /dev/null "https://127.0.0.1:$1/work/0"
+    curl -sk --http1.1 -o /dev/null "https://shop.test:$1/work/0"
     [[ "$(query "SELECT Count(row) FROM l7_flow_log WHERE server_port = $1 AND response_code = 200
         AND Enum(observation_point) = 's-p'")" == [1-9]* ]]
 }

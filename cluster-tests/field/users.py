@@ -1,6 +1,7 @@
-"""Load for the field tests: python3 users.py URL COUNT USERS.
+"""Load for the field tests: python3 users.py URL COUNT USERS [PAUSE].
 
-Requests URL/work/1 to URL/work/COUNT. Each user keeps one connection and pauses between requests."""
+Requests URL/work/1 to URL/work/COUNT. Each user keeps one connection and pauses between requests, for up to
+0.3 or PAUSE seconds."""
 
 import http.client
 import random
@@ -10,7 +11,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 scheme, address = sys.argv[1].split("://")
-count, users = map(int, sys.argv[2:])
+count, users = map(int, sys.argv[2:4])
+pause = float(sys.argv[4]) if sys.argv[4:] else 0.3
 
 
 def user(first):
@@ -23,7 +25,7 @@ def user(first):
         response = connection.getresponse()
         response.read()
         assert response.status == 200, response.status
-        time.sleep(random.random() * 0.3)
+        time.sleep(random.random() * pause)
 
 
 with ThreadPoolExecutor(users) as pool:

@@ -40,7 +40,23 @@ wait_for_port() {
     done
 }
 
+# Resolves every name below `test` to 127.0.0.1, through real queries. Only this mount namespace is affected.
+field_dns() {
+    start dns dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file --listen-address=127.0.0.78 \
+        --bind-interfaces --no-resolv --no-hosts --local=// --address=/test/127.0.0.1
+    echo 'nameserver 127.0.0.78' >"$DEMO/resolver.conf"
+    mount --bind "$DEMO/resolver.conf" /etc/resolv.conf
+    export no_proxy='*'
+    until_true 30 "the DNS server" getent hosts shop.test
+}
+
 # --- helpers for test cases ---
+
+# certificate NAME: writes NAME.crt and NAME.key, for shop.test.
+certificate() {
+    openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=shop.test -addext subjectAltName=DNS:shop.test \
+        -keyout "$1.key" -out "$1.crt" 2>/dev/null
+}
 
 # query SQL: prints the query result as CSV, without the header.
 query() { metaflow query -o csv "$1" | tail -n +2 | tr -d '\r"'; }
@@ -75,10 +91,10 @@ prepare_gateway() {
 # eight. The first request lets the agent detect the pool.
 work_for_pool() {
     wait_for_port "$1"
-    curl -s -o /dev/null "127.0.0.1:$1/work/0"
+    curl -s -o /dev/null "shop.test:$1/work/0"
     until_true 30 "the first request" is_seen "$1"
-    seq 1 24 | xargs -P4 -I{} curl -s -o /dev/null "127.0.0.1:$1/work/{}"
-    seq 25 49 | xargs -P8 -I{} curl -s -o /dev/null "127.0.0.1:$1/work/{}"
+    seq 1 24 | xargs -P4 -I{} curl -s -o /dev/null "shop.test:$1/work/{}"
+    seq 25 49 | xargs -P8 -I{} curl -s -o /dev/null "shop.test:$1/work/{}"
 }
 
 is_seen() {
@@ -89,7 +105,7 @@ is_seen() {
 wait_for_tls_probes() { until_true 90 "the TLS probes" is_probed "$1"; }
 
 is_probed() {
-    curl -sk --http1.1 -o /dev/null "https://127.0.0.1:$1/first"
+    curl -sk --http1.1 -o /dev/null "https://shop.test:$1/first"
     [ "$(query "SELECT Uniq(observation_point) FROM l7_flow_log WHERE server_port = $1
         AND endpoint = '/first'")" = 2 ]
 }
@@ -129,6 +145,12 @@ field_stop() {
     demo_stop
 }
 
+# `[ebpf]` is last, so that AGENT_SETTINGS can add to it.
+field_agent_settings() {
+    printf '%s\n' '[logs]' "syslog = ['127.0.0.1:$SYSLOG']" '[ebpf]' 'java_agent = ["AttachedShop"]' \
+        'nodejs_agent = ["attached.js"]' "${AGENT_SETTINGS:-}"
+}
+
 field_start() {
     build_quickly
     # The client libraries are installed for Debian's Python.
@@ -140,12 +162,12 @@ field_start() {
     : >"$DEMO/pids"
     trap field_stop EXIT
     trap 'exit 143' INT TERM HUP
+    field_dns
     field_postgres
     field_mariadb
     start_node
     SYSLOG=$(free_port 25514)
-    AGENT_SETTINGS=$(printf '[logs]\nsyslog = ["127.0.0.1:%s"]\n%s' "$SYSLOG" "${AGENT_SETTINGS:-}") \
-        start_agent
+    AGENT_SETTINGS=$(field_agent_settings) start_agent
     wait_for_port "$POSTGRES" "$MARIADB"
     # Wait until the agent captures a request before starting the test traffic.
     serve 28000
@@ -153,7 +175,7 @@ field_start() {
     until is_seen 28000; do
         alive
         ((SECONDS - started < 60)) || demo_fail "no request was seen within 60 s" agent
-        curl -s -o /dev/null 127.0.0.1:28000/
+        curl -s -o /dev/null shop.test:28000/
         sleep 0.5
     done
 }
@@ -189,6 +211,10 @@ cmd_field() {
         [ -r "$FIELD/$name.sh" ] || fail "unknown test case '$name'" "$field_usage"
     done
     can_run_as_root field || return 0
+    if [ -z "${FIELD_HAS_NAMESPACE:-}" ]; then
+        FIELD_HAS_NAMESPACE=1 unshare --mount "$ROOT/dev" field "$@" || exit
+        return
+    fi
     setup_build "${FIELD_PACKAGES[@]}"
     setup_test_programs
     for name in "${!names[@]}"; do prepare_case "${names[name]}" || unset 'names[name]'; done

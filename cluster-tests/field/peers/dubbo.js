@@ -1,5 +1,6 @@
 // A provider or a consumer from Apache's dubbo-js: dubbo.js provider|consumer PORT. The consumer makes its calls
-// concurrently on one connection, and prints the method and outcome of each.
+// concurrently on one connection, and prints the method and outcome of each. It then makes one more for each
+// line of its input.
 
 const net = require("node:net");
 const [role, port] = process.argv.slice(2);
@@ -24,7 +25,7 @@ function provider() {
 
 async function consumer() {
   const { DubboDirectlyInvoker, java } = require("apache-dubbo-consumer");
-  const options = { dubboHost: `127.0.0.1:${port}`, dubboVersion: "2.0.2", dubboInvokeTimeout: 60_000 };
+  const options = { dubboHost: `shop.test:${port}`, dubboVersion: "2.0.2", dubboInvokeTimeout: 15_000 };
   const encode = (value) => [java.String(value)];
   const methods = { add: encode, remove: encode, missing: encode };
   const cart = DubboDirectlyInvoker.from(options).proxyService({ dubboInterface, methods });
@@ -33,7 +34,8 @@ async function consumer() {
     const value = "x".repeat(round % 3 === 1 ? 100_000 : 20);
     await Promise.all(["add", "add", "remove", "missing"].map((method) => call(method, value)));
   }
-  process.exit();
+  console.log("call done");
+  process.stdin.on("data", () => call("add", "x")).on("end", process.exit);
 }
 
 ({ provider, consumer })[role]();
