@@ -93,7 +93,8 @@ def compare(jvms, title, scheme, path):
     rounds = [[measure(name, SECONDS) for name in jvms] for _ in range(ROUNDS)]
     plain, attached = map(statistics.median, zip(*rounds))
     low, median, high = statistics.quantiles(100 * (after / before - 1) for before, after in rounds)
-    print(f"| {title} | {plain:.1f} | {attached:.1f} | {median:+.1f} % ({low:+.1f} to {high:+.1f}) |", flush=True)
+    change = f"{median:+.1f} % ({low:+.1f} to {high:+.1f})"
+    print(f"| {title} | {plain:.1f} | {attached:.1f} | {change} |", flush=True)
 
 
 with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:

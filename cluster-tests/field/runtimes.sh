@@ -45,7 +45,8 @@ start_php() {
 daemon off; user root; pid pid; events {}
 http {
     access_log off; $(printf '%s_temp_path tmp; ' client_body proxy fastcgi scgi uwsgi)
-    $(printf 'fastcgi_param %s %s; ' SCRIPT_FILENAME "$PWD/shop.php" REQUEST_METHOD GET BACKEND "$2" TLS_URL "$3")
+    $(printf 'fastcgi_param %s %s; ' SCRIPT_FILENAME "$PWD/shop.php" BACKEND "$2" TLS_URL "$3")
+    fastcgi_param REQUEST_METHOD GET;
     fastcgi_param REQUEST_URI \$request_uri;
     server { listen 127.0.0.1:$NGINX; location / { fastcgi_pass shop.test:$1; } }
 }
@@ -59,13 +60,15 @@ END
 
 start_dotnet() {
     conda_package dotnet=8
-    local dotnet=(env DOTNET_{CLI_TELEMETRY_OPTOUT,SYSTEM_GLOBALIZATION_INVARIANT}=1 DOTNET_CLI_HOME="$PWD")
+    local dotnet=(env DOTNET_{CLI_TELEMETRY_OPTOUT,SYSTEM_GLOBALIZATION_INVARIANT}"=1" "DOTNET_CLI_HOME=$PWD")
     dotnet+=("$CONDA_DIR/lib/dotnet/dotnet")
     "${dotnet[@]}" build Shop.csproj --output built --source "$PWD" --disable-build-servers
     background "${dotnet[@]}" built/Shop.dll "$@"
 }
 
 wait_for_probes() { until_true 90 "the probes in $1" grep -q "attached probes.*/$1" "$DEMO/log/agent"; }
+
+is_named_after() { curl -sf "$1/burn" && [ "$(profile_cell "$2")" = Yes ]; }
 
 traffic() {
     local at name url
@@ -87,6 +90,8 @@ traffic() {
         esac
         python3 "$FIELD/users.py" "$url" "$REQUESTS" 8 0
         curl -sf -o /dev/null "$url/{tls,burn}{,,,}"
+        # A JVM lists the methods that it has compiled up to a minute later.
+        [ "$name" != java_attached ] || until_true 120 "the names of Java methods" is_named_after "$url" "$at"
     done
 }
 

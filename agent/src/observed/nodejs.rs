@@ -68,7 +68,7 @@ pub(crate) fn run_script(pid: u32, libuv: &MappedFile, script: &str) -> io::Resu
         }
         for (port, inode) in listening {
             if open.is_none()
-                && tried.insert((port, inode))
+                && (tried.insert((port, inode)) || port == INSPECTOR_PORT)
                 && has_socket(pid, inode)
                 && let Some(session) = inspector::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
             {

@@ -72,7 +72,7 @@ impl Node {
                     [it.stx_uid, it.stx_gid],
                     it.stx_size,
                 ),
-                // Before Linux 4.11. This call may wait for a FUSE daemon, so only the caller's timeout limits it.
+                // Before Linux 4.11. This call may wait for a FUSE daemon, until the caller's timeout.
                 Err(Errno::NOSYS) => {
                     let it = fstat(&descriptor)?;
                     (

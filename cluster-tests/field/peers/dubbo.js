@@ -1,6 +1,6 @@
-// A provider or a consumer from Apache's dubbo-js: dubbo.js provider|consumer PORT. The consumer makes its calls
-// concurrently on one connection, and prints the method and outcome of each. It then makes one more for each
-// line of its input.
+// A provider or a consumer from Apache's dubbo-js: dubbo.js provider|consumer PORT. The consumer makes its
+// calls concurrently on one connection, and prints the method and outcome of each. It then makes one more for
+// each line of its input.
 
 const net = require("node:net");
 const [role, port] = process.argv.slice(2);

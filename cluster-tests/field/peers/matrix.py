@@ -21,6 +21,7 @@ CLIENTS = 4
 IDLE_SECONDS = 5
 # In a burst of tens of megabytes, a debug build of the agent falls behind and shortens transfers.
 THINK_SECONDS = 0.025
+AGENT_LOG = Path(os.environ["AGENT_LOG"])
 servers = {}
 
 
@@ -85,7 +86,7 @@ def server(port, *command, **variables):
 def wait_for_probes(pid):
     """The agent has to find a TLS library before it can read it."""
     for path in set(re.findall(r"/\S*/(?:libssl\.so\S*|nats-server)", Path(f"/proc/{pid}/maps").read_text())):
-        wait_until(lambda: f"attached probes to file path={path}" in Path(os.environ["AGENT_LOG"]).read_text())
+        wait_until(lambda: f"attached probes to file path={path}" in AGENT_LOG.read_text())
 
 
 def run_client(client, number, barrier, types):

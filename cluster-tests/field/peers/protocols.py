@@ -456,7 +456,8 @@ def zookeeper(port, _):
 
     names = "zookeeper zookeeper-jute metrics-core snappy-java slf4j-api slf4j-simple commons-io".split()
     jars = ":".join(f"{root}/usr/share/java/{name}.jar" for root in [ROOT, ""] for name in names)
-    settings = [f"clientPortAddress={ADDRESS}", f"clientPort={port}", "dataDir=db", "admin.enableServer=false"]
+    settings = [f"clientPortAddress={ADDRESS}", f"clientPort={port}", "dataDir=db"]
+    settings += ["admin.enableServer=false"]
     Path("conf").write_text("\n".join(settings))
     main = "org.apache.zookeeper.server.ZooKeeperServerMain"
     with server(port, "java", "-XX:TieredStopAtLevel=1", "-cp", jars, main, "./conf"):

@@ -24,7 +24,8 @@ class Shop {
             try (exchange) {
                 var last = exchange.getRequestURI().getPath().replaceAll(".*/", "");
                 var uri = URI.create(last.equals("tls") ? arguments[2] : arguments[1] + last);
-                var later = CompletableFuture.delayedExecutor((long) (Math.random() * 20), TimeUnit.MILLISECONDS);
+                long delay = (long) (Math.random() * 20);
+                var later = CompletableFuture.delayedExecutor(delay, TimeUnit.MILLISECONDS);
                 if (last.equals("burn")) {
                     priceBasket();
                 } else {

@@ -19,7 +19,8 @@ PR_SET_SECCOMP, FILTER = 22, 2
 
 
 def restrict():
-    steps = [(LOAD, 0, 0, 0), (JUMP_IF_GREATER, 0, 1, LAST_CALL), (RETURN, 0, 0, ENOSYS), (RETURN, 0, 0, ALLOW)]
+    steps = [(LOAD, 0, 0, 0), (JUMP_IF_GREATER, 0, 1, LAST_CALL)]
+    steps += [(RETURN, 0, 0, ENOSYS), (RETURN, 0, 0, ALLOW)]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
     program = struct.pack("HP", len(steps), ctypes.addressof(code))
     assert ctypes.CDLL(None).prctl(PR_SET_SECCOMP, FILTER, program) == 0
