@@ -22,6 +22,15 @@ use crate::{
 
 /// How far back an instant selector looks for a sample: Prometheus' default.
 const LOOKBACK_MS: i64 = 300_000;
+/// The families of Tempo's metrics generator that are not computed.
+const UNDERIVED_METRICS: [&str; 6] = [
+    "traces_service_graph_request_client_seconds",
+    "traces_service_graph_request_messaging_system_seconds",
+    "traces_service_graph_unpaired_spans_total",
+    "traces_service_graph_dropped_spans_total",
+    "traces_spanmetrics_size_total",
+    "traces_target_info",
+];
 /// Maximum steps of a subquery, which allows a year at one per minute.
 const SUBQUERY_STEPS_MAX: usize = 1_000_000;
 
@@ -52,7 +61,7 @@ pub(super) fn instant(
     };
     let mut fetch = fetch(ctx, matchers, shift, LOOKBACK_MS, steps, needed);
     fetch.function = Some(Window::Last);
-    ctx.source.select(&fetch, &mut |series| {
+    select(ctx, &fetch, &mut |series| {
         report(ctx, &series, &fetch);
         ctx.emit(each, || sample(series))
     })
@@ -114,7 +123,7 @@ pub(super) fn windows(
             let mut fetch = fetch(ctx, matchers, range.shift, range.range_ms, steps, needed);
             fetch.origin_ms = fetch.origin_ms.filter(|_| !is_increase(function));
             fetch.function = Some(function);
-            ctx.source.select(&fetch, &mut |series| {
+            select(ctx, &fetch, &mut |series| {
                 report(ctx, &series, &fetch);
                 ctx.emit(each, || apply(series, false))
             })
@@ -140,7 +149,7 @@ pub(super) fn matrix(ctx: &Context<'_>, range: &Range, steps: Steps) -> Result<V
         }
     };
     let (fetch, mut matrix) = (fetch(ctx, matchers, range.shift, range.range_ms, steps, Needed::All), vec![]);
-    ctx.source.select(&fetch, &mut |mut series| {
+    select(ctx, &fetch, &mut |mut series| {
         let in_range = fetch.start_ms + 1..=fetch.end_ms;
         series.retain(|time_ms, value| in_range.contains(&time_ms) && value.to_bits() != STALE_BITS);
         if !series.values.is_empty() {
@@ -182,6 +191,26 @@ fn baseline(series: &Series, first: usize, end: usize, start_ms: i64) -> Option<
     let is_first_nearer = series.times_ms[first] - start_ms < start_ms - series.times_ms[first - 1];
     let at = if is_first_nearer && first + 1 < end { first } else { first - 1 };
     Some((series.times_ms[at], series.values[at]))
+}
+
+/// Reads a selector's series. Dashboards for Tempo's metrics generator would otherwise have empty panels for
+/// no visible reason.
+fn select(ctx: &Context<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
+    let mut is_empty = true;
+    ctx.source.select(fetch, &mut |series| {
+        is_empty = false;
+        each(series)
+    })?;
+    let is_missing = |metric: &&&str| {
+        fetch.matchers.iter().any(|it| it.name == NAME && !it.is_negated && it.text.starts_with(**metric))
+    };
+    if let Some(metric) = UNDERIVED_METRICS.iter().find(is_missing).filter(|_| is_empty) {
+        ctx.warn(&format!(
+            "MetaFlow does not derive {metric} from spans, and nothing has written it: use a TraceQL metrics \
+             query, or send it from a collector's connector"
+        ));
+    }
+    Ok(())
 }
 
 fn report(ctx: &Context<'_>, series: &Series, fetch: &Fetch<'_>) {
