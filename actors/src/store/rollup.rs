@@ -119,9 +119,10 @@ impl RollupJob {
             schedule::settle(store, &due, &batch, &missing).await?;
         }
         let minutes_until = due.first_missing().unwrap_or(until);
-        let mut hours_until = reached.hours_until;
+        let (mut hours_until, mut overlaps) = (reached.hours_until, reached.overlaps);
         if round.minutes > 0 || minutes_until != reached.minutes_until {
             (round.hours, hours_until) = periods::compute(store, minutes_until).await?;
+            overlaps = store.overlaps(overlaps).await?;
         }
         let mut stale = due.stale();
         if lacks_sibling() {
@@ -130,7 +131,7 @@ impl RollupJob {
             let starts = [stale, reached.stale].into_iter().filter(|it| *it != (0, 0)).map(|it| it.0);
             stale = (starts.fold(until.saturating_sub(PARTIAL_AGE_SECONDS_MAX), u32::min), until);
         }
-        round.progress = Progress { minutes_until, hours_until, stale };
+        round.progress = Progress { minutes_until, hours_until, stale, overlaps };
         round.has_backlog = !due.is_empty();
         // A query that was planned by one server's progress may end up on another.
         if is_sweep || round.minutes > 0 || known != Some(round.progress) {
@@ -177,7 +178,7 @@ impl Store {
             progress::LATEST,
             table_name(&PROGRESS)
         );
-        let [now, version, progress @ ..] = row::<6>(self.rows(&sql).await?.pop().unwrap_or_default())?;
+        let [now, version, progress @ ..] = row::<8>(self.rows(&sql).await?.pop().unwrap_or_default())?;
         let version: u64 = number(&version)?;
         let millis = number::<u64>(&now)?.max((version >> RANDOM_BITS) + 1);
         let random = RandomState::new().hash_one(millis) >> (64 - RANDOM_BITS);

@@ -2,7 +2,7 @@
 
 use metaflow_actors::store::{RollupJob, Store};
 use metaflow_query::{Compiled, Request, Statement, StoreState, compile_with, rollup::Progress};
-use metaflow_schema::enums::ObservationPoint;
+use metaflow_schema::enums::{ObservationPoint, SpanRole};
 use metaflow_testkit::until;
 
 use crate::kit::{self, NEW_YEAR, query_result, roll_up};
@@ -63,7 +63,10 @@ async fn every_level_gives_the_answer_of_the_raw_rows() {
     let (engine, store) = kit::engine(dir.path()).await;
     insert_traffic(&store).await;
     let progress = roll_up(&store, UNTIL).await.progress;
-    assert_eq!(progress, Progress { minutes_until: UNTIL, hours_until: NEW_YEAR - 3_600, stale: (0, 0) });
+    assert_eq!(
+        progress,
+        Progress { minutes_until: UNTIL, hours_until: NEW_YEAR - 3_600, ..Progress::default() }
+    );
     // With seconds at both ends; up to the open minutes; and over whole hours.
     let short = format!("time > {} AND time <= {}", NEW_YEAR - 2_000, NEW_YEAR - 1_111);
     let (open, long) = (format!("time > {}", NEW_YEAR - 1_511), format!("time > {}", START + 100));
@@ -291,5 +294,29 @@ async fn a_small_agent_without_seconds_is_not_left_out() {
     }
     roll_up(&store, UNTIL).await;
     assert_eq!(query_result(&store, "SELECT Sum(request) FROM application").await, [["100001"]]);
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_late_copy_of_a_span_counts_once_before_the_job_has_seen_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // One span in an earlier hour, one in the job's last hour, and one in an open minute.
+    let send = async |batch: u8| {
+        let times = format!("arrayJoin([{START}, {UNTIL} - 300, {UNTIL} + 60]) AS second");
+        for (table, key) in [("telemetry.spans", "span_key"), ("flow_log.l7_flow_log", "flow_id")] {
+            let columns = format!("time, {key}, batch_seq, observation_point, span_role");
+            let (point, role) = (ObservationPoint::ServerApp as u8, SpanRole::Server as u8);
+            let values = format!("{times}, second, {batch}, {point}, {role}");
+            cell(&store, &format!("INSERT INTO {table} ({columns}) SELECT {values}")).await;
+        }
+    };
+    send(1).await;
+    roll_up(&store, UNTIL).await;
+    send(2).await;
+    let query = format!("SELECT count() FROM requests WHERE time >= {START}");
+    assert_eq!(query_result(&store, &query).await, [["3"]]);
+    roll_up(&store, UNTIL).await;
+    assert_eq!(query_result(&store, &query).await, [["3"]]);
     engine.stop().await;
 }

@@ -16,7 +16,8 @@ const REQUEST: Request<'static> =
     Request { database: None, now_seconds: NEW_YEAR, timezone: Some("Europe/Berlin"), is_distributed: false };
 
 fn statement(query: &str, is_distributed: bool) -> Statement {
-    let rollups = Some(Progress { minutes_until: NEW_YEAR, hours_until: NEW_YEAR - 3_600, stale: (0, 0) });
+    let rollups =
+        Some(Progress { minutes_until: NEW_YEAR, hours_until: NEW_YEAR - 3_600, ..Progress::default() });
     let store = StoreState { rollups, ..StoreState::default() };
     match compile_with(query, &Request { is_distributed, ..REQUEST }, store) {
         Ok(Compiled::Select(statement)) => statement,

@@ -74,7 +74,7 @@ impl Selection {
     /// Like [`Self::compile`], for a store in this state.
     pub fn compile_with(&self, request: &Request<'_>, store: StoreState) -> Result<Statement, Error> {
         let clock = Clock::new(request)?.with_store(store);
-        compile(self, request, &clock).map(|statement| statement.with_zone_note(&clock))
+        compile(self, request, &clock).map(|statement| statement.with_final_notes(&clock))
     }
 }
 
@@ -211,6 +211,7 @@ impl<'a> Planner<'a> {
             .collect::<Result<Vec<_>, _>>()?;
         self.check_order(&order)?;
         self.needs.sorts_by_name = order.iter().any(|order| order.looked_up);
+        self.warn_of_recorded_overlaps(filter.as_ref());
         let filter = self.read_rows(filters, filter)?;
         let span_note = self.finish_spans(filter.as_ref());
         let Self { family, table, registry, outputs, needs, .. } = self;

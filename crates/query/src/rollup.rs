@@ -9,7 +9,7 @@ pub mod sides;
 use std::ops::Range;
 
 use crate::render::counting::{self, Seconds, clients::Clients};
-pub use crate::render::counting::{Side, resent::Resent, spans::Spans};
+pub use crate::render::counting::{Side, overlaps, resent::Resent, spans::Spans};
 pub use add_up::{
     Servers, Sources, StoredSpans, add_up_minutes, add_up_period, copy_period, has_peers_to_name,
     sources_with_rows,
@@ -25,6 +25,8 @@ pub struct Progress {
     /// The start and the end of the minutes whose late rows the job has not caught up with. Both are 0 if
     /// there are none.
     pub stale: (u32, u32),
+    /// The same for the minutes with [`overlaps`].
+    pub overlaps: (u32, u32),
 }
 
 /// What a statement's counts are subject to.
@@ -34,6 +36,8 @@ pub struct Freshness {
     pub provisional_since: Option<u32>,
     /// A warning, if the rollups are behind in the statement's range.
     pub lag: Option<String>,
+    /// A warning, if the statement's range has [`overlaps`].
+    pub overlap: Option<String>,
 }
 
 impl Progress {
@@ -52,6 +56,7 @@ impl Freshness {
     pub fn merge(&mut self, other: Self) {
         self.provisional_since = self.provisional_since.into_iter().chain(other.provisional_since).min();
         self.lag = self.lag.take().or(other.lag);
+        self.overlap = self.overlap.take().or(other.overlap);
     }
 }
 
@@ -72,7 +77,12 @@ pub fn find_unnamed_clients(table: &'static metaflow_schema::Table, range: &Rang
 
 /// A statement for each minute with its spans, and the number of copies among them.
 pub fn find_resent_spans(range: &Range<u32>) -> String {
-    Resent::find(&seconds(range))
+    Resent::find(&within(range))
+}
+
+/// A statement for each minute and service with an overlap.
+pub fn find_overlaps(range: &Range<u32>) -> String {
+    overlaps::find(&seconds(range))
 }
 
 pub use counting::name as table_name;

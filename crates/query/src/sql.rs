@@ -58,7 +58,7 @@ fn compile_statement(sql: &str, request: &Request<'_>, store: StoreState) -> Res
         Statement::Show(show) => show::compile(&show, request, &clock)?,
     };
     Ok(match compiled {
-        Compiled::Select(statement) => Compiled::Select(statement.with_zone_note(&clock)),
+        Compiled::Select(statement) => Compiled::Select(statement.with_final_notes(&clock)),
         catalog @ Compiled::Catalog { .. } => catalog,
     })
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use metaflow_schema::tables::{APPLICATION_MAP_1S, L7_FLOW_LOG};
-use metaflow_testkit::until;
+use metaflow_testkit::{eventually, until};
 use metaflow_wire::{Batch, BatchBuilder, Layout, encode_batch, layout, seq, set_row};
 use serde_json::{Value, json};
 
@@ -152,6 +152,10 @@ async fn spans_alone_give_instances_callers_databases_and_queues() {
     ] {
         assert_eq!(increase(&node, selector).await, expected, "{selector}");
     }
+    for metric in ["traces_service_graph_request_client_seconds_bucket", "traces_spanmetrics_size_total"] {
+        let body = node.page(&format!("/prometheus/api/v1/query?query=rate({metric}[5m])")).await.body;
+        assert!(body["warnings"].to_string().contains("does not derive traces_"), "{body}");
+    }
 }
 
 #[tokio::test]
@@ -204,6 +208,7 @@ async fn spans_are_matched_with_an_agents_requests() {
 pub(crate) async fn check_matching(nodes: [&Node; 2]) {
     let (agent, minute) = (agent(nodes).await, now() / 60 * 60);
     tokio::join!(check_callers(nodes[1], &agent, minute - 60), check_servers(nodes[1], &agent, minute - 180));
+    check_overlaps(nodes[1], &agent, minute - 300).await;
 }
 
 /// Callers without an agent name the clients that their server's agent observes.
@@ -263,4 +268,47 @@ async fn check_servers(node: &Node, agent: &Agent, second: u64) {
             format!("SELECT auto_service, Sum(request) FROM {table} {range} {filter} GROUP BY 1 ORDER BY 1");
         node.expect_rows(&sql, json!([["api", 1], ["unobserved", 1]])).await;
     }
+}
+
+/// The agent observes a server that its spans do not locate, and a database that its caller knows by an alias.
+async fn check_overlaps(node: &Node, agent: &Agent, second: u64) {
+    let notes = async |rows: &str| {
+        let response = node.sql("", &format!("SELECT Sum(request) FROM {rows}")).await;
+        assert_eq!(response.status, 200, "{}", response.description());
+        response.description().to_owned()
+    };
+    let expect = async |rows: &str, names: &str| {
+        eventually(&format!("{rows} to warn of {names}"), async || {
+            let notes = notes(rows).await;
+            if notes.contains(&format!("requests to {names} may count twice")) { Ok(()) } else { Err(notes) }
+        })
+        .await;
+    };
+    assert!(!notes("application").await.contains("twice"), "matched spans are no overlap");
+    for (counter, second, name) in [(2, second, "closed"), (4, now(), "open")] {
+        // No agent has these requests.
+        let other =
+            [(1, 7, SERVER, &[("url.path", "/other")][..]), (2, 1, CLIENT, &[("db.system", "mysql")])];
+        send(node, [second; 2], &[("service.name", "other")], &other).await;
+        observe(agent, counter, second, &[(7, 9)]).await;
+        send(node, [second; 2], &[("service.name", name)], &[(3, 9, SERVER, &[])]).await;
+    }
+    let mut rows = BatchBuilder::<Requests>::default();
+    rows.begin_row();
+    set_row!(rows, { time: second * 1_000_000, client_ip: IpAddr::from([10, 1, 0, 7]), l7_protocol: 61_u8 });
+    set_row!(rows, { server_ip: IpAddr::from([10, 0, 0, 2]), server_pid: 7_u32, observation_point: 4_u8 });
+    let batch = encode_batch(agent.id, seq(1, 7), &L7_FLOW_LOG, 1, &rows.finish());
+    agent.sender.send(batch).await.unwrap();
+    send(node, [second; 2], &[("service.name", "cron")], &[(4, 0, CLIENT, DATABASE)]).await;
+
+    for table in ["application", "application_map.1s", "requests"] {
+        expect(&format!("{table} WHERE time < {}", second + 60), "closed, postgresql/orders").await;
+    }
+    expect("application WHERE auto_service = 'open'", "open").await;
+    let before = format!("application WHERE time < {second}");
+    for rows in ["application WHERE auto_service = 'other'", &before] {
+        assert!(!notes(rows).await.contains("twice"), "{rows}");
+    }
+    let body = node.page("/prometheus/api/v1/query?query=rate(metaflow_requests_total[20m])").await.body;
+    assert!(body["warnings"].to_string().contains("may count twice"), "{body}");
 }

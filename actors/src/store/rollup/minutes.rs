@@ -11,9 +11,10 @@ use std::{
 
 use futures::TryStreamExt as _;
 use metaflow_query::rollup::{
-    Resent, Servers, Sources, Spans, StoredSpans, add_up_minutes, find_resent_spans, find_spans,
-    find_unnamed_clients, has_peers_to_name,
+    Resent, Servers, Sources, Spans, StoredSpans, add_up_minutes, find_overlaps, find_resent_spans,
+    find_spans, find_unnamed_clients, has_peers_to_name,
     observations::{self, Comparison, Observation},
+    overlaps,
     sides::{APART_SECONDS, Chooser, Departure, LATE_SECONDS},
     table_name, within,
 };
@@ -22,7 +23,7 @@ use metaflow_schema::{
     enums::ObservationPoint,
     rollup::{COUNTED_TABLES, INPUT_TABLES, ROLLUPS, Rollup},
     tables::{
-        SPANS,
+        L7_FLOW_LOG, SPANS,
         rollup::{DEPARTURES, MANIFEST},
         sides::BOUNDARY_SECONDS,
     },
@@ -46,6 +47,8 @@ struct Minute {
     adjacent_spans: u64,
     /// The copies of resent spans.
     copies: u64,
+    /// The IDs of the services with [`overlaps`].
+    overlaps: Vec<u32>,
 }
 
 /// The raw rows that a minute is added up from.
@@ -90,9 +93,9 @@ pub(super) async fn compute(
     minutes.retain(|start, minute| {
         published.get(start).is_none_or(|known| minute.replaces(known, missing.names().len()))
     });
-    count_copies(store, missing, &mut minutes).await?;
+    examine_spans(store, missing, &mut minutes).await?;
     let departures = minutes.values().flat_map(|minute| &minute.departures);
-    let lines = departures.map(|it| departure_line(it, generation)).chain(copy_lines(&minutes, generation));
+    let lines = departures.map(|it| departure_line(it, generation)).chain(span_lines(&minutes, generation));
     store.insert_lines(&DEPARTURES, lines.collect()).await?;
     for rollup in &ROLLUPS {
         for (source, range) in sources(rollup, &minutes, second_rows_max) {
@@ -261,26 +264,41 @@ async fn count_adjacent_spans(
     Ok(())
 }
 
-async fn count_copies(
+/// Finds copies and overlaps.
+async fn examine_spans(
     store: &Store,
     missing: &MissingShards,
     minutes: &mut BTreeMap<u32, Minute>,
 ) -> Result<(), Error> {
     let starts = || minutes.iter().filter(|(_, it)| it.inputs[index(&SPANS)] > 0).map(|(start, _)| *start);
     let Some((first, last)) = starts().min().zip(starts().max()) else { return Ok(()) };
-    for cells in store.rows_of_shards(&find_resent_spans(&(first..last + MINUTE)), missing).await? {
+    let range = first..last + MINUTE;
+    for cells in store.rows_of_shards(&find_resent_spans(&range), missing).await? {
         let [start, _, copies] = row(cells)?;
         if let Some(minute) = minutes.get_mut(&number(&start)?) {
             minute.copies = number(&copies)?;
         }
     }
+    let spans = store.rows_of_shards(&find_spans(&L7_FLOW_LOG, &range), missing).await?.concat();
+    if Spans::may_overlap(spans.get(1).map(String::as_str)) {
+        for cells in store.rows_of_shards(&find_overlaps(&range), missing).await? {
+            let [start, service] = row(cells)?;
+            if let Some(minute) = minutes.get_mut(&number(&start)?) {
+                minute.overlaps.push(number(&service)?);
+            }
+        }
+    }
     Ok(())
 }
 
-/// The rows of `departures` that tell queries which minutes have copies.
-fn copy_lines(minutes: &BTreeMap<u32, Minute>, generation: u64) -> impl Iterator<Item = String> {
-    minutes.iter().filter(|(_, minute)| minute.copies > 0).map(move |(start, Minute { copies, .. })| {
-        format!("{start}\t{generation}\t{}\t0\t0\t{copies}\t0\t0\t59\n", SPANS.number)
+/// The rows of `departures` that tell queries which minutes have copies or overlaps.
+fn span_lines(minutes: &BTreeMap<u32, Minute>, generation: u64) -> impl Iterator<Item = String> {
+    minutes.iter().flat_map(move |(start, minute)| {
+        let copies = (minute.copies > 0).then_some((0, minute.copies));
+        let overlaps = minute.overlaps.iter().map(|service| (overlaps::RECORD, u64::from(*service)));
+        copies.into_iter().chain(overlaps).map(move |(kind, value)| {
+            format!("{start}\t{generation}\t{}\t{kind}\t0\t{value}\t0\t0\t59\n", SPANS.number)
+        })
     })
 }
 

@@ -7,7 +7,7 @@
 
 use std::{sync::PoisonError, time::Duration};
 
-use metaflow_query::rollup::{Progress, table_name};
+use metaflow_query::rollup::{Progress, overlaps, table_name};
 use metaflow_schema::tables::rollup::{MANIFEST, PROGRESS};
 use tokio::time::Instant;
 
@@ -18,7 +18,8 @@ use super::{
 
 /// The fields of the latest row.
 pub(super) const LATEST: &str = "argMax(minutes_until, version), argMax(hours_until, version), \
-     argMax(stale_from, version), argMax(stale_until, version)";
+     argMax(stale_from, version), argMax(stale_until, version), argMax(overlaps_from, version), \
+     argMax(overlaps_until, version)";
 /// Lets the queries of one page share a lookup. An older value only makes them read more raw rows.
 const TTL: Duration = Duration::from_secs(1);
 /// Enough to find out that a region is unreachable.
@@ -59,12 +60,18 @@ impl Store {
     }
 
     pub(super) async fn record_progress(&self, version: u64, progress: &Progress) -> Result<(), Error> {
-        let Progress { minutes_until, hours_until, stale: (from, until) } = progress;
-        let line = &format!("0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\n");
+        let Progress { minutes_until, hours_until, stale: (from, until), overlaps: (first, last) } = progress;
+        let line = &format!("0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\t{first}\t{last}\n");
         let insert = |server: Self| async move { server.insert_lines(&PROGRESS, line.clone()).await };
         self.mirrored(Part::Rollups.into(), insert).await?;
         *self.shared.rollups.read.lock().await = None;
         Ok(())
+    }
+
+    /// Extends a range of minutes by those with recorded overlaps. Records expire before the rollups do.
+    pub(super) async fn overlaps(&self, known: (u32, u32)) -> Result<(u32, u32), Error> {
+        let [from, until] = row(self.rows(&overlaps::recorded_range()).await?.pop().unwrap_or_default())?;
+        Ok(hull([known, (number(&from)?, number(&until)?)]))
     }
 
     async fn read_progress(&self) -> Result<Option<Progress>, Error> {
@@ -86,11 +93,11 @@ impl Store {
             let first = self.first_disagreement(regions, missing.len()).await?;
             minutes_until = first.map_or(minutes_until, |it| it.min(minutes_until));
         }
-        let stale = all.iter().map(|it| it.stale).filter(|it| *it != (0, 0));
         Ok(Some(Progress {
             minutes_until,
             hours_until: least(|it| it.hours_until).min(minutes_until / HOUR * HOUR),
-            stale: stale.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1))).unwrap_or_default(),
+            stale: hull(all.iter().map(|it| it.stale)),
+            overlaps: hull(all.iter().map(|it| it.overlaps)),
         }))
     }
 
@@ -116,10 +123,17 @@ impl Store {
     }
 }
 
-pub(super) fn parse([minutes, hours, from, until]: &[String; 4]) -> Result<Progress, Error> {
+/// The shortest range that contains these. Two zeros are an empty one.
+fn hull(ranges: impl IntoIterator<Item = (u32, u32)>) -> (u32, u32) {
+    let ranges = ranges.into_iter().filter(|it| *it != (0, 0));
+    ranges.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1))).unwrap_or_default()
+}
+
+pub(super) fn parse([minutes, hours, from, until, first, last]: &[String; 6]) -> Result<Progress, Error> {
     Ok(Progress {
         minutes_until: number(minutes)?,
         hours_until: number(hours)?,
         stale: (number(from)?, number(until)?),
+        overlaps: (number(first)?, number(last)?),
     })
 }

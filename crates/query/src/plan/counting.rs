@@ -166,7 +166,7 @@ impl Planner<'_> {
         let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
         let (links, rendered) = (Links(table), text(candidates));
         let preflight = |sql| self.budget.preflight(&self.clock.store, sql, candidates);
-        let (spans, joined, resent) = self.spans(table, &range, candidates);
+        let (spans, joined, resent) = self.spans(table, &range, (candidates, filter.as_ref()));
         let has_spans = spans != Spans::None || joined.is_some();
         // A filter on the client would not find the rows that only get its name later.
         let is_long = is_long && !joined.as_ref().is_some_and(|it| it.names_clients);
@@ -219,7 +219,7 @@ impl Planner<'_> {
         let from = (range.start > 0).then(|| format!(" from {}", time(range.start)));
         let to = (range.end < END).then(|| format!(" until {}", time(range.end)));
         let read = format!("reads {source}{}{}", from.unwrap_or_default(), to.unwrap_or_default());
-        self.budget.record_read(read, Freshness { provisional_since, lag: behind.or(stale) });
+        self.budget.record_read(read, Freshness { provisional_since, lag: behind.or(stale), overlap: None });
     }
 
     /// Plans an aggregate. The sides' latencies differ by the network's, so a statistic of a latency uses the

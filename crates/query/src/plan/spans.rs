@@ -2,10 +2,14 @@
 
 use metaflow_schema::{
     Table,
-    tables::{L7_FLOW_LOG, SPAN_METRICS_1S, SPANS},
+    tables::{L7_FLOW_LOG, SPAN_METRICS_1S, SPANS, rollup::DEPARTURES},
 };
 
-use super::{Planner, range::END};
+use super::{
+    Planner,
+    counting::{columns, server_conditions},
+    range::END,
+};
 use crate::{
     ROWS_DEFAULT, Selection, format_time,
     render::{
@@ -14,7 +18,7 @@ use crate::{
             Links, Seconds, Side,
             callers::{Joined, ListedCallers},
             clients::Clients,
-            minutes,
+            minutes, overlaps,
             resent::Resent,
             spans::Spans,
         },
@@ -31,12 +35,12 @@ const SETTLING_SECONDS: i64 = 20;
 
 impl Planner<'_> {
     /// The spans of the `candidates` that are read from the table itself, those that get their callers, and
-    /// the copies among either.
+    /// the copies among either. `filter` is the whole condition on the rows.
     pub(super) fn spans(
         &self,
         table: &'static Table,
         range: &Seconds,
-        candidates: &Sql,
+        (candidates, filter): (&Sql, Option<&Sql>),
     ) -> (Spans, Option<Joined>, Resent) {
         if !Links(table).has_requests() {
             return (Spans::None, None, Resent::default());
@@ -49,6 +53,11 @@ impl Planner<'_> {
         let results =
             [find(table, candidates), if may_join { find(&SPANS, &Sql::Integer(1)) } else { Some("0") }];
         let [own, stored] = results.map(Spans::parse);
+        let closed_until = i64::from(self.clock.store.rollups.unwrap_or_default().minutes_until);
+        if range.end > closed_until && Spans::may_overlap(results[0]) {
+            // All open minutes, whatever the range, so that statements share the preflight.
+            self.warn_of_overlaps(filter, |servers| overlaps::open_preflight(&(closed_until..END), servers));
+        }
         // Further preflights wait until spans are known to exist.
         let has_spans = results.iter().any(|it| it.is_some() && Spans::parse(*it) != Spans::None);
         let clients = Clients { table, range, servers: &text(candidates) };
@@ -62,6 +71,39 @@ impl Planner<'_> {
         let joined = is_joined.then_some(Joined { spans: stored, from, settled_until, names_clients });
         let resent = (own != Spans::None || is_joined).then(|| self.resent(table, range, has_spans));
         (if is_joined && from <= range.start { Spans::None } else { own }, joined, resent.unwrap_or_default())
+    }
+
+    /// Where the job has never found an overlap, this costs nothing.
+    pub(super) fn warn_of_recorded_overlaps(&self, filter: Option<&Sql>) {
+        let (store, range) = (&self.clock.store, minutes(&self.range.rows(1)));
+        let (from, until) = store.rollups.unwrap_or_default().overlaps;
+        let range = range.start.max(from.into())..range.end.min(until.into());
+        if self.preferred.is_none() || !Links(self.table).has_requests() || range.is_empty() {
+            return;
+        }
+        self.warn_of_overlaps(filter, |servers| overlaps::closed_preflight(&range, servers));
+        // Hourly rollups outlive the records.
+        if range.start < store.retention.first_second(&DEPARTURES, self.clock.now_seconds.into()) {
+            self.record_overlap("some services");
+        }
+    }
+
+    /// A query for other services has no reason to warn.
+    fn warn_of_overlaps(&self, filter: Option<&Sql>, preflight: impl Fn(&str) -> String) {
+        let mut servers = vec![];
+        filter.iter().for_each(|filter| server_conditions(filter, &mut servers));
+        servers.retain(|it| columns(it).iter().all(|name| name.starts_with("auto_service_")));
+        let servers = Sql::all(servers);
+        let names = self.budget.preflight(&self.clock.store, preflight(&text(&servers)), &servers);
+        names.into_iter().filter(|names| !names.is_empty()).for_each(|names| self.record_overlap(names));
+    }
+
+    fn record_overlap(&self, names: &str) {
+        let overlap = Some(format!(
+            "requests to {names} may count twice, because agents seem to observe them under another name than \
+             spans do: run an agent on the host that sends the spans, and set host.name in them"
+        ));
+        self.budget.record_read("reads overlaps".to_owned(), Freshness { overlap, ..Freshness::default() });
     }
 
     /// The time from which a table's rows can be computed from single spans.

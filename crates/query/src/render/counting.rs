@@ -8,12 +8,14 @@
 //!   the link of a Kubernetes service, which no other row has, so it counts only for edges. The one to the
 //!   server has no client, so it counts only for services, as a third side of the server's pool.
 //! * Rows that are derived from [`spans`] have their own rules, and for edges get their [`callers`].
-//!   They also name [`clients`] without an agent, and may have been [`resent`].
+//!   They also name [`clients`] without an agent, and may have been [`resent`]. Queries warn of
+//!   [`overlaps`], which those rules miss.
 
 pub(crate) mod callers;
 pub(crate) mod clients;
 mod columns;
 pub(crate) mod open;
+pub mod overlaps;
 pub(crate) mod resent;
 pub(crate) mod spans;
 

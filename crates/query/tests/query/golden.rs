@@ -90,8 +90,11 @@ fn regenerate(golden: &str) -> String {
             timezone: Some("Europe/Berlin"),
             is_distributed: false,
         };
-        let rollups =
-            Some(Progress { minutes_until: 1_699_999_980, hours_until: 1_699_999_200, stale: (0, 0) });
+        let rollups = Some(Progress {
+            minutes_until: 1_699_999_980,
+            hours_until: 1_699_999_200,
+            ..Progress::default()
+        });
         match compile_with(line, &request, StoreState { rollups, ..StoreState::default() }) {
             Ok(Compiled::Select(Statement { sql, columns, limits, notes, reads, .. })) => {
                 for column in columns {

@@ -36,13 +36,13 @@ const DEPARTURE: &[Declared] = columns! {
     _ => time: Seconds Time;
     /// run of the job that wrote the row; only those in the manifest count
     _ => generation: U64 Plain, "ZSTD(1)";
-    /// number of the table whose rows are meant; a row for spans says that the minute has resent ones
+    /// number of the table whose rows are meant; rows for spans record resent ones, or overlaps
     _ => source: U8 Plain;
-    /// side that usually counts: 1 the client for edges, 2 the server for services
+    /// side that usually counts: 1 the client for edges, 2 the server for services; for spans, 1 is an overlap
     _ => preferred: U8 Plain;
     /// side that counts instead
     _ => winner: U8 Plain;
-    /// the link's server_key, made distinct for loopback addresses and TLS handshakes; for spans, the copies
+    /// the link's server_key, made distinct for loopback and TLS handshakes; for spans, the copies or service
     _ => server: U64 Plain, "ZSTD(1)";
     /// the link's client_key
     _ => client: U32 Plain, "ZSTD(1)";
@@ -80,6 +80,10 @@ const WATERMARKS: &[Declared] = columns! {
     _ => stale_from: U32 Plain;
     /// end of the last such minute, or 0
     _ => stale_until: U32 Plain;
+    /// start of the first minute in which spans and agents have one server under two names, or 0
+    _ => overlaps_from: U32 Plain;
+    /// end of the last such minute, or 0
+    _ => overlaps_until: U32 Plain;
 };
 
 /// Fleet-wide queries select a level and a time range, and a service's page also a service.

@@ -2,12 +2,16 @@
 //!
 //! A sender that gets no response sends its spans again, possibly in other batches and to a node that cannot
 //! know the first attempt. Copies share their key and time. Few minutes have any, so those are found first:
-//! the rollup job records them, and a preflight adds the recent ones. Metric rows have no keys, so in those
-//! minutes they are computed again from single spans.
+//! the rollup job records them, and a preflight adds those whose spans the job has not seen. Metric rows have
+//! no keys, so in those minutes they are computed again from single spans.
 
 use metaflow_schema::{
     Column, Table,
-    tables::{L7_FLOW_LOG, SPAN_METRICS_1S, SPANS, rollup::DEPARTURES},
+    rollup::INPUT_TABLES,
+    tables::{
+        L7_FLOW_LOG, SPAN_METRICS_1S, SPANS,
+        rollup::{DEPARTURES, MANIFEST},
+    },
 };
 
 use super::{
@@ -25,24 +29,25 @@ const RANGES_MAX: usize = 50;
 pub struct Resent(Vec<Seconds>);
 
 impl Resent {
-    /// A query for each `minute` of a range with its `stored` spans and the `copies` among them.
-    pub(crate) fn find(range: &Seconds) -> String {
+    /// A query for each `minute` with its `stored` spans and the `copies` among them.
+    pub(crate) fn find(minutes: &str) -> String {
         format!(
             "SELECT toUInt32(toStartOfMinute(time)) AS minute, count() AS stored, stored - \
-             uniqExact(span_key) AS copies FROM {} WHERE {} GROUP BY minute",
+             uniqExact(span_key) AS copies FROM {} WHERE {minutes} GROUP BY minute",
             name(&SPANS),
-            within(range),
         )
     }
 
     /// A preflight for [`Self::parse`], which reads the spans of `recent`, and the job's records of
-    /// `earlier`. Copies never disappear, so any generation will do.
+    /// `earlier` with the spans of its minutes that have grown since. Copies never disappear, so any
+    /// generation will do.
     pub(crate) fn preflight(earlier: &Seconds, recent: &Seconds) -> String {
         format!(
             "SELECT sum(stored), arrayStringConcat(arraySort(groupArrayIf(concat(toString(minute), ':', \
-             toString(copies)), copies > 0)), ',') FROM ({} UNION ALL SELECT toUInt32(time), 0, \
-             toInt64(max(server)) FROM {} WHERE source = {} AND {} GROUP BY time)",
-            Self::find(recent),
+             toString(copies)), copies > 0)), ',') FROM ({} UNION ALL {} UNION ALL SELECT toUInt32(time), 0, \
+             toInt64(max(server)) FROM {} WHERE source = {} AND preferred = 0 AND {} GROUP BY time)",
+            Self::find(&within(recent)),
+            Self::find(&has_late_spans(earlier)),
             name(&DEPARTURES),
             SPANS.number,
             within(earlier),
@@ -121,6 +126,31 @@ impl Resent {
     fn condition(&self) -> Option<String> {
         (!self.0.is_empty()).then(|| format!("({})", Vec::from_iter(self.0.iter().map(within)).join(" OR ")))
     }
+}
+
+/// The condition that a minute of a range has more spans than the job has seen. The range starts with an hour.
+/// The totals of whole hours come from metadata, so only the hours that have grown are read.
+fn has_late_spans(range: &Seconds) -> String {
+    let (spans, all) = (name(&SPANS), within(range));
+    let input = INPUT_TABLES.iter().position(|it| it.number == SPANS.number).map_or(0, |at| at + 1);
+    let grown = |start: &str, stored: String| {
+        format!(
+            "{start}(time) IN (SELECT time FROM ({stored} UNION ALL SELECT {start}(time), \
+             -toInt64(argMax(inputs[{input}], generation)) FROM {} WHERE width = 60 AND {all} GROUP BY time) \
+             WHERE {all} GROUP BY time HAVING sum(spans) > 0)",
+            name(&MANIFEST),
+        )
+    };
+    let counts = |start: &str, sign: i8, condition: &str| {
+        format!(
+            "SELECT start AS time, spans FROM (SELECT {start}(time) AS start, {sign} * toInt64(count()) AS \
+             spans FROM {spans}{condition} GROUP BY start)"
+        )
+    };
+    let hours = [(1, String::new()), (-1, format!(" WHERE {}", within(&(range.end..i64::MAX))))]
+        .map(|(sign, condition)| counts("toStartOfHour", sign, &condition));
+    let in_hours = format!(" WHERE {all} AND {}", grown("toStartOfHour", hours.join(" UNION ALL ")));
+    format!("{all} AND {}", grown("toStartOfMinute", counts("toStartOfMinute", 1, &in_hours)))
 }
 
 impl Writer<'_> {

@@ -7,7 +7,7 @@ use metaflow_schema::{
     tables::L7_FLOW_LOG,
 };
 
-use super::{Seconds, Side, is_from_agent, minutes, name, side, within};
+use super::{Seconds, Side, is_from_agent, minutes, name, overlaps, side, within};
 use crate::render::{Sql, text};
 
 pub(super) const CLIENT_SPAN: u8 = ObservationPoint::ClientApp as u8;
@@ -19,7 +19,7 @@ pub(super) const MINUTE: &str = "toInt64(intDiv(toUnixTimestamp(time), 60))";
 /// Identifies a span, or the one that sent an observed request.
 pub(super) const OWN_KEY: &str = "cityHash64(trace_id, span_id)";
 /// The spans per server and minute that are compared with single requests.
-const SAMPLES: u8 = 10;
+pub(super) const SAMPLES: u8 = 10;
 /// How long after its request a span may start or end, in addition to a tenth of the duration. A framework
 /// parses the request before, and may clean up afterwards.
 const TOLERANCE_MICROS: u32 = 10_000;
@@ -53,13 +53,13 @@ pub(super) struct SpanRows<'a> {
 impl Spans {
     /// A preflight for [`Self::parse`], about these servers in the minutes of a range.
     pub(crate) fn preflight(table: &Table, range: &Seconds, servers: &str) -> String {
-        let (host, side, has_callers) = match table.sides.len() {
-            1 => ("host_id".to_owned(), "", format!(" || if(max({}), '+', '')", is_unobserved_call())),
-            _ => (comparable_host(), "_1", String::new()),
+        let (host, side, is_marked) = match table.sides.len() {
+            1 => ("host_id".to_owned(), "", is_unobserved_call()),
+            _ => (comparable_host(), "_1", overlaps::is_suspect()),
         };
         format!(
-            "SELECT count(), toString(max(if({}, 3, 1 + ({host} != 0)))){has_callers} FROM {} WHERE {} AND \
-             observation_point >= {CLIENT_SPAN} AND {servers}",
+            "SELECT count(), toString(max(if({}, 3, 1 + ({host} != 0)))) || if(max({is_marked}), '+', '') FROM \
+             {} WHERE {} AND observation_point >= {CLIENT_SPAN} AND {servers}",
             is_unmatched_server(side),
             name(table),
             within(&minutes(range)),
@@ -68,6 +68,11 @@ impl Spans {
 
     /// Whether the result for the table `spans` has callers without an agent.
     pub fn has_unobserved_callers(result: Option<&str>) -> bool {
+        result.is_some_and(|it| it.ends_with('+'))
+    }
+
+    /// Whether the result for another table has spans that may be [`overlaps`].
+    pub fn may_overlap(result: Option<&str>) -> bool {
         result.is_some_and(|it| it.ends_with('+'))
     }
 
@@ -172,9 +177,7 @@ impl SpanRows<'_> {
             side(),
             Side::Server as u8,
         );
-        // A span may have the whole URL, or only a name such as `GET /cart`.
-        let [own, other] = ["span", "seen"]
-            .map(|it| format!("extract({it}.6, '^(?:[A-Z]+ )?(?:[a-z]+://[^/]*)?/?([^?]*)')"));
+        let [own, other] = ["span.6", "seen.6"].map(path);
         let tolerance = format!("{TOLERANCE_MICROS} + intDiv(seen.3 - seen.2, 10)");
         format!(
             "({server}, {MINUTE}, {has}) IN (SELECT server, minute + arrayJoin([-1, 0, 1]), arrayJoin([0, \
@@ -208,6 +211,11 @@ impl SpanRows<'_> {
             self.servers
         )
     }
+}
+
+/// The path of a request's target. A span may have the whole URL, or only a name such as `GET /cart`.
+pub(super) fn path(target: &str) -> String {
+    format!("extract({target}, '^(?:[A-Z]+ )?(?:[a-z]+://[^/]*)?/?([^?]*)')")
 }
 
 /// The minutes of a range and those next to them.

@@ -55,13 +55,15 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
         Ok(parameters) => parameters,
         Err((status, message)) => return json(status, error_body("bad_data", message)),
     };
-    let run = async |querier| {
+    let run = async |querier: Querier<Store>| {
         let requested = parameters.timeout().map_err(Failure::Language)?;
         let work = move |backend: &Blocking| {
             let now_ms = i64::try_from(clock::milliseconds()).unwrap_or(i64::MAX);
             handle(&endpoint, &parameters, backend, now_ms)
         };
-        evaluate(&services, querier, requested, work).await
+        let mut reply = evaluate(&services, querier.clone(), requested, work).await?;
+        reply.notes.warnings.extend(querier.freshness().overlap);
+        Ok(reply)
     };
     match api::with_querier_or(&services, refused, run).await {
         Ok((mut reply, partial)) => {

@@ -30,7 +30,12 @@ async fn diagnosis(
         return refuse(&services, &format!("{zone:?} is not an IANA time zone, such as Europe/Berlin"));
     }
     let now = clock::seconds();
-    match api::with_querier(&services, |querier| async move { querier.diagnose(&request, now).await }).await {
+    let diagnosis = api::with_querier(&services, |querier| async move {
+        let mut diagnosis = querier.diagnose(&request, now).await?;
+        diagnosis.notes.extend(querier.freshness().overlap);
+        Ok(diagnosis)
+    });
+    match diagnosis.await {
         Ok((diagnosis, partial)) => api::json(StatusCode::OK, &Diagnosis { partial, ..diagnosis }),
         Err(response) => response,
     }
