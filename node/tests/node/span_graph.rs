@@ -270,7 +270,7 @@ async fn check_servers(node: &Node, agent: &Agent, second: u64) {
     }
 }
 
-/// The agent observes a server that its spans do not locate, and a database that its caller knows by an alias.
+/// The agent observes a server that its spans do not locate, and a database that is called by an alias.
 async fn check_overlaps(node: &Node, agent: &Agent, second: u64) {
     let notes = async |rows: &str| {
         let response = node.sql("", &format!("SELECT Sum(request) FROM {rows}")).await;

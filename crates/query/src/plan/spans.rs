@@ -100,8 +100,8 @@ impl Planner<'_> {
 
     fn record_overlap(&self, names: &str) {
         let overlap = Some(format!(
-            "requests to {names} may count twice, because agents seem to observe them under another name than \
-             spans do: run an agent on the host that sends the spans, and set host.name in them"
+            "requests to {names} may count twice, because agents seem to observe them under another name \
+             than spans do: run an agent on the host that sends the spans, and set host.name in them"
         ));
         self.budget.record_read("reads overlaps".to_owned(), Freshness { overlap, ..Freshness::default() });
     }

@@ -38,7 +38,7 @@ const DEPARTURE: &[Declared] = columns! {
     _ => generation: U64 Plain, "ZSTD(1)";
     /// number of the table whose rows are meant; rows for spans record resent ones, or overlaps
     _ => source: U8 Plain;
-    /// side that usually counts: 1 the client for edges, 2 the server for services; for spans, 1 is an overlap
+    /// side that usually counts: 1 the client for edges, 2 the server for services; for spans, 1: overlap
     _ => preferred: U8 Plain;
     /// side that counts instead
     _ => winner: U8 Plain;

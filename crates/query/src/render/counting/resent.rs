@@ -128,8 +128,8 @@ impl Resent {
     }
 }
 
-/// The condition that a minute of a range has more spans than the job has seen. The range starts with an hour.
-/// The totals of whole hours come from metadata, so only the hours that have grown are read.
+/// The condition that a minute of a range has more spans than the job has seen. The range starts on the
+/// hour. The totals of whole hours come from metadata, so only the hours that have grown are read.
 fn has_late_spans(range: &Seconds) -> String {
     let (spans, all) = (name(&SPANS), within(range));
     let input = INPUT_TABLES.iter().position(|it| it.number == SPANS.number).map_or(0, |at| at + 1);

@@ -58,8 +58,8 @@ impl Spans {
             _ => (comparable_host(), "_1", overlaps::is_suspect()),
         };
         format!(
-            "SELECT count(), toString(max(if({}, 3, 1 + ({host} != 0)))) || if(max({is_marked}), '+', '') FROM \
-             {} WHERE {} AND observation_point >= {CLIENT_SPAN} AND {servers}",
+            "SELECT count(), toString(max(if({}, 3, 1 + ({host} != 0)))) || if(max({is_marked}), '+', '') \
+             FROM {} WHERE {} AND observation_point >= {CLIENT_SPAN} AND {servers}",
             is_unmatched_server(side),
             name(table),
             within(&minutes(range)),
