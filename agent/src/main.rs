@@ -48,6 +48,8 @@ struct Options {
 enum Command {
     /// Capture the traffic of this host (the default)
     Run,
+    /// Join a cluster: get a certificate and the addresses of its nodes
+    Join(JoinOptions),
     /// Replay capture files and exit once all data is stored
     Replay(ReplayOptions),
     /// Follow another host's live capture (pcap or pcapng) on standard input
@@ -67,6 +69,22 @@ enum Command {
         #[arg(long, short)]
         follow: bool,
     },
+}
+
+#[derive(Debug, Args)]
+struct JoinOptions {
+    /// Address of a node that has the CA's key
+    #[arg(value_name = "NODE")]
+    address: String,
+    /// The join token; prefer the environment variable, because other users can see arguments
+    #[arg(long, env = "METAFLOW_JOIN_TOKEN", hide_env_values = true)]
+    token: String,
+    /// Region of this host; by default that of the node
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    /// Where to write agent.toml; with the default, the packaged service is also started
+    #[arg(long, value_name = "DIR", default_value = metaflow_join::files::DEFAULT_DIRECTORY)]
+    directory: PathBuf,
 }
 
 #[derive(Debug, Args)]
@@ -117,6 +135,12 @@ fn main() -> ExitCode {
 
 fn start(cli: Cli) -> anyhow::Result<()> {
     let Cli { options, command } = cli;
+    if let Some(Command::Join(JoinOptions { address, token, region, directory })) = &command {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let text =
+            runtime.block_on(metaflow_join::agent::join(address, token, region.as_deref(), directory))?;
+        return Ok(write!(terminal::Stdout, "{text}")?);
+    }
     let mut config = match &options.config {
         Some(path) => Config::load(path)?,
         None => Config::default(),
@@ -172,6 +196,7 @@ async fn serve(
         stopping.await;
         tracing::info!("stopping");
     });
+    tokio::spawn(metaflow_join::renewal::keep_renewed(config.tls.certificate.clone(), None));
     let (status, result) = match command {
         Some(Command::Replay(replay)) => {
             let ReplayOptions { files, times, pace, at, timeout, plugin, print } = replay;

@@ -8,6 +8,7 @@
 
 mod allocator;
 mod backup;
+mod join;
 mod manual;
 pub(crate) mod store;
 
@@ -17,6 +18,7 @@ use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use metaflow_cli::{Client, ClientCommand, ConnectionOptions, Failure, USAGE, print, print_error};
 use metaflow_engine::process;
+use metaflow_join::renewal::keep_renewed;
 
 use crate::{auth::tokens, config, server};
 
@@ -42,6 +44,11 @@ impl Cli {
 enum CliCommand {
     /// Run a node, which ingests rows from agents, stores them and serves queries.
     Node(NodeArguments),
+    /// Start a cluster with this machine as its first node, and print the commands that join others.
+    Init(join::Init),
+    /// Join this machine to a cluster. Agents use `metaflow-agent join`.
+    #[command(subcommand)]
+    Join(join::Command),
     #[command(flatten)]
     Client(ClientCommand),
     /// Administer a cluster: members, agents, tags, tokens and certificates.
@@ -92,6 +99,8 @@ struct NodeArguments {
 pub fn run(cli: Cli) -> ExitCode {
     let result = match cli.action {
         CliCommand::Node(arguments) => run_node(arguments),
+        CliCommand::Init(arguments) => join::init(&arguments).and_then(|text| Ok(print(&text)?)),
+        CliCommand::Join(command) => runtime().and_then(|it| Ok(print(&it.block_on(join::run(command))?)?)),
         CliCommand::Ctl(arguments) => return ExitCode::from(run_client(run_ctl(arguments))),
         CliCommand::Client(command) => return ExitCode::from(run_client(command.run())),
         CliCommand::Store(arguments) => run_store(arguments),
@@ -118,7 +127,10 @@ fn run_node(arguments: NodeArguments) -> anyhow::Result<()> {
         checked.with_context(|| config::invalid(arguments.config.as_deref()))?;
         return Ok(print("the configuration is valid\n")?);
     }
-    runtime()?.block_on(server::run(config))
+    let runtime = runtime()?;
+    let own_key = config.join.ca_key.clone().map(|key| (key, config.join.certificate_lifetime));
+    runtime.spawn(keep_renewed(config.tls.certificate.clone(), own_key));
+    runtime.block_on(server::run(config))
 }
 
 fn run_store(arguments: store::Arguments) -> anyhow::Result<()> {

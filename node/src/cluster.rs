@@ -1,5 +1,6 @@
 //! Cluster membership and the calls between nodes.
 
+pub(crate) mod admission;
 pub(crate) mod agent_sessions;
 pub(crate) mod client;
 pub(crate) mod clocks;

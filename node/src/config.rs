@@ -4,6 +4,7 @@
 //! at startup with an error that names the key.
 
 mod cluster;
+mod join;
 mod login;
 mod memory;
 mod proxy;
@@ -32,6 +33,7 @@ pub use cluster::Cluster;
 #[cfg(test)]
 pub(crate) use cluster::LABEL_BYTES_MAX;
 pub(crate) use cluster::{WEIGHTS, is_label};
+pub use join::Join;
 pub(crate) use login::is_protected;
 pub use login::{Oidc, Roles};
 pub use memory::Memory;
@@ -61,6 +63,7 @@ pub struct Config {
     pub insecure: bool,
     pub logging: Logging,
     pub tls: Tls,
+    pub join: Join,
     pub cluster: Cluster,
     pub grpc: Grpc,
     pub http: Http,
@@ -261,6 +264,7 @@ impl Default for Config {
             insecure: false,
             logging: Logging::default(),
             tls: Tls::default(),
+            join: Join::default(),
             cluster: Cluster::default(),
             grpc: Grpc::default(),
             http: Http::default(),
@@ -395,6 +399,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
         insecure,
         logging: _,
         tls: _,
+        join: _,
         cluster,
         grpc,
         http,
@@ -436,6 +441,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
     login::check(config)?;
     cluster.check()?;
     tls::check(config)?;
+    join::check(config)?;
     check_query(query, store)?;
     memory.check()?;
     ensure!(

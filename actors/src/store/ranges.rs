@@ -12,12 +12,17 @@ use crate::metadata::dictionary::{ClaimStore, NodeId};
 #[derive(Debug)]
 pub struct IdRanges {
     store: Store,
-    node: NodeId,
+    node: u16,
 }
 
 impl Store {
     pub fn id_ranges(&self, node: NodeId) -> IdRanges {
-        IdRanges { store: self.clone(), node }
+        IdRanges { store: self.clone(), node: node.get() }
+    }
+
+    /// The claims on node IDs themselves, which are the ranges of the unused node ID 0.
+    pub fn node_id_claims(&self) -> IdRanges {
+        IdRanges { store: self.clone(), node: 0 }
     }
 }
 
@@ -39,13 +44,13 @@ impl ClaimStore for IdRanges {
     type Error = Error;
 
     async fn highest(&self) -> Result<Option<u32>, Error> {
-        let node = self.node.get();
+        let node = self.node;
         let sql = format!("SELECT number FROM {ID_RANGES} WHERE node = {node} ORDER BY number DESC LIMIT 1");
         Ok(self.numbers(&sql).await?.into_iter().max())
     }
 
     async fn record(&self, ranges: Range<u32>, holder: u64) -> Result<(), Error> {
-        let rows: Vec<_> = ranges.map(|number| format!("({},{number},{holder})", self.node.get())).collect();
+        let rows: Vec<_> = ranges.map(|number| format!("({},{number},{holder})", self.node)).collect();
         let sql = format!("INSERT INTO {ID_RANGES} (node, number, holder) VALUES {}", rows.join(","));
         self.store.write_everywhere(Part::IdRanges, &sql).await
     }
@@ -53,9 +58,7 @@ impl ClaimStore for IdRanges {
     async fn holders(&self, ranges: Range<u32>) -> Result<HashSet<u64>, Error> {
         let sql = format!(
             "SELECT DISTINCT holder FROM {ID_RANGES} WHERE node = {} AND number >= {} AND number < {}",
-            self.node.get(),
-            ranges.start,
-            ranges.end
+            self.node, ranges.start, ranges.end
         );
         Ok(self.numbers(&sql).await?.into_iter().collect())
     }

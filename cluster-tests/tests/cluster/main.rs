@@ -11,6 +11,7 @@ mod fleet;
 mod follow;
 mod host_data;
 mod hosts;
+mod joining;
 mod names;
 mod outages;
 mod releases;

@@ -128,6 +128,12 @@ named_enum! {
         IngestSentry = "ingest-sentry",
         /// Send only SkyWalking's data.
         IngestSkywalking = "ingest-skywalking",
+        /// Join the cluster as an agent.
+        JoinAgent = "join-agent",
+        /// Join the cluster as a node, which gives full access.
+        JoinNode = "join-node",
+        /// Join the cluster as a store server, which gives access to all stored data.
+        JoinStore = "join-store",
         /// Run queries and read metrics.
         Read = "read",
         /// Read, and change alerting rules and silences.
@@ -138,10 +144,16 @@ named_enum! {
 }
 
 impl Scope {
+    /// Whether a token with this scope is a join token.
+    pub fn is_join(self) -> bool {
+        matches!(self, Self::JoinAgent | Self::JoinNode | Self::JoinStore)
+    }
+
     /// Whether a token with this scope may do what requires `other`.
     pub fn includes(self, other: Self) -> bool {
         let parent = match other {
             Self::Agent | Self::Ingest | Self::Edit | Self::Admin => Self::Admin,
+            Self::JoinAgent | Self::JoinNode | Self::JoinStore => Self::Admin,
             Self::Read => Self::Edit,
             Self::IngestInflux
             | Self::IngestLoki

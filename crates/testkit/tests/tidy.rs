@@ -36,7 +36,7 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
     (
         "rcgen",
         &[
-            "crates/cli/src/manage/cert.rs",
+            "crates/join/src/authority.rs",
             "crates/tls/src/tests.rs",
             "crates/tls/src/validity.rs",
             "agent/src/delivery/sender/connect/tests.rs",

@@ -3,10 +3,12 @@
 //! Every client starts from [`builder`] or from [`Client`](crate::Client). The constructors of `reqwest`
 //! would panic, because no process-wide crypto provider is installed.
 
-use reqwest::{ClientBuilder, Response, redirect::Policy};
-use rustls::{ClientConfig, RootCertStore};
+use std::{path::Path, sync::Arc};
 
-use crate::provider;
+use reqwest::{ClientBuilder, Response, redirect::Policy};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
+
+use crate::{pem, provider, unverified::AnyServer};
 
 /// Why a request failed. Never contains the URL, which may hold credentials.
 #[derive(Debug, thiserror::Error)]
@@ -40,10 +42,25 @@ impl From<reqwest::Error> for Error {
 
 /// A plaintext client with the defaults of `reqwest`. It trusts no certificate.
 pub fn builder() -> ClientBuilder {
-    let config = ClientConfig::builder_with_provider(provider())
+    with_config(config().with_root_certificates(RootCertStore::empty()).with_no_client_auth())
+}
+
+/// A client that trusts the CA certificates in this PEM text.
+pub fn trusting(ca: &str) -> Result<ClientBuilder, crate::Error> {
+    let (store, _) = pem::ca_certificates(Path::new("the cluster's CA"), ca.as_bytes())?;
+    Ok(with_config(config().with_root_certificates(store).with_no_client_auth()))
+}
+
+/// A client that trusts any server. It must not send secrets, and its responses prove nothing.
+pub fn unverified() -> ClientBuilder {
+    let config = config().dangerous().with_custom_certificate_verifier(Arc::new(AnyServer));
+    with_config(config.with_no_client_auth())
+}
+
+fn config() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .expect("ring supports the default TLS versions");
-    with_config(config.with_root_certificates(RootCertStore::empty()).with_no_client_auth())
+        .expect("ring supports the default TLS versions")
 }
 
 /// Restricts a client to the server in the URL: no proxy from the environment and no redirects.

@@ -4,7 +4,7 @@
 //! supported, since peers are either ours or recent. Clients resume sessions with tickets, so many agents can
 //! reconnect at once without expensive signatures.
 //!
-//! The agent and node configurations determine which connections require TLS, and `metaflow ctl cert` creates
+//! The agent and node configurations determine which connections require TLS, and `crates/join` creates
 //! certificates.
 
 mod client;
@@ -17,13 +17,10 @@ mod shared_key;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod unverified;
 mod validity;
 
-use std::{
-    net::IpAddr,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
 pub use client::{Client, ClientFiles, ClientStream, Connector};
 pub use error::{AcceptError, Error};
@@ -58,15 +55,6 @@ pub fn system_ca_bundle() -> Option<PathBuf> {
     let known =
         ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
     chosen.into_iter().chain(known.map(PathBuf::from)).find(|path| path.exists())
-}
-
-/// Whether the first certificate in a file contains `public_key`.
-pub fn has_key(certificate: &Path, public_key: &[u8]) -> Result<bool, Error> {
-    let content = reload::read_file(certificate)?;
-    let certificates = pem::certificates(certificate, &content)?;
-    Ok(certificates.first().is_some_and(|first| {
-        !public_key.is_empty() && first.windows(public_key.len()).any(|part| part == public_key)
-    }))
 }
 
 /// The crypto provider, passed explicitly so that no global default is needed.

@@ -9,6 +9,7 @@ mod caller;
 mod compat;
 mod connection;
 mod index;
+mod join;
 mod login;
 mod mcp;
 mod middleware;
@@ -86,6 +87,7 @@ fn routes() -> Router<Services> {
         .route(endpoints::REACHABILITY.path, get(cluster::local_reachability))
         .route(endpoints::STATUS.path, get(api::status))
         .route(endpoints::OPENAPI.path, get(async || axum::Json(metaflow_api::openapi())))
+        .merge(join::routes())
         .merge(login::routes())
         .merge(admin::routes())
         .merge(v1::deletion::routes())

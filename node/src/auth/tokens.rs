@@ -8,8 +8,6 @@ pub(crate) mod cluster;
 
 use std::{
     fs,
-    io::Write as _,
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
     task::Poll,
@@ -21,9 +19,10 @@ use futures::{Stream, StreamExt as _};
 use metaflow_actors::metadata::records::settings::SettingsMap;
 use metaflow_api::admin::{self, Scope, TokenSource};
 use metaflow_api::session::Role;
+use metaflow_join::{authority, files, protocol};
 use metaflow_quota::Principal;
 use metaflow_tls::{Error, Reloading};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::auth::secrets::{self, Digest};
@@ -125,15 +124,16 @@ impl SharedTokens {
     pub(crate) fn list(&self) -> Vec<admin::Token> {
         let sources = self.current.borrow();
         let all = sources.file.tokens.iter().chain(sources.cluster.iter().flat_map(|it| &it.tokens));
-        let describe = |Token { name, scopes, digest: _, is_expired, stored }: &Token| admin::Token {
-            name: name.clone(),
-            scopes: scopes.clone(),
-            source: if stored.is_some() { TokenSource::Cluster } else { TokenSource::File },
-            created: stored.as_ref().map(|it| it.created),
-            created_by: stored.as_ref().map(|it| it.created_by.clone()),
-            expires: stored.as_ref().and_then(|it| it.expires),
-            is_expired: *is_expired,
-        };
+        let describe =
+            |Token { name, scopes, digest: _, is_expired, file_expiry, stored }: &Token| admin::Token {
+                name: name.clone(),
+                scopes: scopes.clone(),
+                source: if stored.is_some() { TokenSource::Cluster } else { TokenSource::File },
+                created: stored.as_ref().map(|it| it.created),
+                created_by: stored.as_ref().map(|it| it.created_by.clone()),
+                expires: stored.as_ref().map_or(*file_expiry, |it| it.expires),
+                is_expired: *is_expired || has_passed(*file_expiry),
+            };
         all.map(describe).collect()
     }
 
@@ -234,6 +234,8 @@ struct Token {
     scopes: Vec<Scope>,
     digest: Digest,
     is_expired: bool,
+    /// Of a join token in the file, which opens no streams that would have to be closed.
+    file_expiry: Option<u32>,
     /// `None` for a token in the file.
     stored: Option<cluster::Stored>,
 }
@@ -264,19 +266,21 @@ impl AuthError {
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
     #[serde(default)]
     token: Vec<Entry>,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
     name: String,
     scopes: Vec<Scope>,
     sha256: String,
+    /// In Unix seconds.
+    expires: Option<u32>,
 }
 
 impl Tokens {
@@ -297,13 +301,24 @@ impl Tokens {
             .map_err(|error| anyhow::anyhow!("not a list of tokens: {}", error.message()))?;
         ensure!(file.token.len() <= TOKENS_MAX, "more than {TOKENS_MAX} tokens");
         let mut tokens: Vec<Token> = Vec::new();
-        for Entry { name, scopes, sha256 } in file.token {
+        for Entry { name, scopes, sha256, expires } in file.token {
             check_name(&name)?;
             ensure!(!tokens.iter().any(|token| token.name == name), "two tokens are named {name}");
             ensure!(!scopes.is_empty(), "token {name} has no scope");
+            ensure!(
+                scopes.iter().all(|scope| scope.is_join() == expires.is_some()),
+                "token {name}: in a file, join tokens must expire, and others cannot"
+            );
             let digest = Digest::from_hex(&sha256)
                 .with_context(|| format!("sha256 of token {name} is not 64 hexadecimal digits"))?;
-            tokens.push(Token { name, scopes, digest, is_expired: false, stored: None });
+            tokens.push(Token {
+                name,
+                scopes,
+                digest,
+                is_expired: false,
+                file_expiry: expires,
+                stored: None,
+            });
         }
         Ok(Self { tokens })
     }
@@ -322,11 +337,24 @@ impl Tokens {
                 found = Some(token);
             }
         }
-        let Token { name, scopes, is_expired, .. } = found.ok_or(AuthError::UnknownToken)?;
-        if *is_expired {
+        let Token { name, scopes, is_expired, file_expiry, .. } = found.ok_or(AuthError::UnknownToken)?;
+        if *is_expired || has_passed(*file_expiry) {
             return Err(AuthError::Expired);
         }
         if scopes.iter().any(|granted| granted.includes(scope)) { Ok(name) } else { Err(AuthError::Scope) }
+    }
+}
+
+fn has_passed(expiry: Option<u32>) -> bool {
+    expiry.is_some_and(|end| end <= clock::seconds())
+}
+
+/// The scope of a role's join tokens.
+pub(crate) fn join_scope(role: authority::Role) -> Scope {
+    match role {
+        authority::Role::Node => Scope::JoinNode,
+        authority::Role::Store => Scope::JoinStore,
+        authority::Role::Agent => Scope::JoinAgent,
     }
 }
 
@@ -357,6 +385,40 @@ fn check_name(name: &str) -> anyhow::Result<()> {
 /// Generates a token and adds its digest to the file, creating the file if needed. Returns the only copy of
 /// the token.
 pub(crate) fn create(file: &Path, name: &str, scopes: &[Scope]) -> anyhow::Result<String> {
+    ensure!(
+        !scopes.iter().any(|scope| scope.is_join()),
+        "a join token needs --expires-in instead of --file; `metaflow init` also prints new ones"
+    );
+    add(file, name, scopes, generate()?, None)
+}
+
+/// Like [`create`], for a join token that pins this CA.
+pub(crate) fn create_join(
+    file: &Path,
+    role: authority::Role,
+    ca: &str,
+    expires: u32,
+) -> anyhow::Result<String> {
+    let (scope, token) = (join_scope(role), protocol::pinned(&generate()?, ca));
+    let name = format!("{scope}-{}", &Digest::of(token.as_bytes()).to_hex()[..8]);
+    add(file, &name, &[scope], token, Some(expires))
+}
+
+/// A tokens file for a new node. Join tokens stay in one file, from which they can be deleted.
+pub(crate) fn without_join_tokens(text: &str) -> anyhow::Result<String> {
+    let mut file: File = toml::from_str(text).map_err(|_| anyhow::anyhow!("the tokens file is invalid"))?;
+    file.token.retain(|entry| entry.expires.is_none());
+    // An empty array could not be extended by `[[token]]`.
+    Ok(if file.token.is_empty() { String::new() } else { toml::to_string(&file)? })
+}
+
+fn add(
+    file: &Path,
+    name: &str,
+    scopes: &[Scope],
+    token: String,
+    expires: Option<u32>,
+) -> anyhow::Result<String> {
     check_name(name)?;
     ensure!(!scopes.is_empty(), "a token needs at least one scope");
     let text = match fs::read_to_string(file) {
@@ -372,33 +434,16 @@ pub(crate) fn create(file: &Path, name: &str, scopes: &[Scope]) -> anyhow::Resul
     if tokens.tokens.iter().any(|token| token.name == name) {
         bail!("{} already has a token named {name}: choose another name or delete its lines", file.display());
     }
-    let token = generate()?;
+    let expires = expires.map(|end| format!("expires = {end}\n")).unwrap_or_default();
     let names: Vec<String> = scopes.iter().map(|scope| format!("\"{}\"", scope.name())).collect();
     let digest = Digest::of(token.as_bytes()).to_hex();
     let text = format!(
-        "{}\n\n[[token]]\nname = \"{name}\"\nscopes = [{}]\nsha256 = \"{digest}\"\n",
+        "{}\n\n[[token]]\nname = \"{name}\"\nscopes = [{}]\nsha256 = \"{digest}\"\n{expires}",
         text.trim_end(),
         names.join(", ")
     );
-    write_private(file, &text).with_context(|| format!("failed to write {}", file.display()))?;
+    files::replace(file, &text, 0o600)?;
     Ok(token)
-}
-
-/// Replaces the file atomically, since a node may read it at any time. Preserves the owner and permissions of
-/// an existing file.
-pub(crate) fn write_private(file: &Path, text: &str) -> std::io::Result<()> {
-    let mut name = file.file_name().unwrap_or_default().to_owned();
-    name.push(".new");
-    let new = file.with_file_name(name);
-    let mut out = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    if let Ok(metadata) = fs::metadata(file) {
-        use std::os::unix::fs::MetadataExt as _;
-        out.set_permissions(metadata.permissions())?;
-        std::os::unix::fs::fchown(&out, Some(metadata.uid()), Some(metadata.gid()))?;
-    }
-    out.write_all(text.as_bytes())?;
-    out.sync_all()?;
-    fs::rename(&new, file)
 }
 
 #[cfg(test)]

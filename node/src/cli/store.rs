@@ -70,6 +70,7 @@ pub(crate) struct Arguments {
 pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let (tls, url, transport) = (arguments.tls()?, arguments.url()?, arguments.transport()?);
+    tokio::spawn(metaflow_join::renewal::keep_renewed(arguments.certificate.clone(), None));
     let engine = arguments.engine()?;
     let server = tokio::select! {
         server = Server::start(Config { engine, listen: arguments.listen, url, tls, transport }) => server?,

@@ -9,9 +9,10 @@ use metaflow_tls::Server;
 use super::data_dir::DataDir;
 use crate::api::http::{AllowedHosts, Authorizer};
 use crate::auth::cluster_secret::Secret;
-use crate::auth::tokens::{SharedTokens, Tokens, write_private};
+use crate::auth::tokens::{SharedTokens, Tokens};
 use crate::auth::{oidc, secrets};
 use crate::clock;
+use crate::cluster::admission;
 use crate::config::{self, Config};
 
 /// Warn this many days before expiry, which leaves enough time to renew a certificate.
@@ -36,6 +37,7 @@ impl Credentials {
         let secret = config.cluster.secret_file.clone().map(Secret::load).transpose();
         let secret = secret.context("invalid cluster.secret_file in the configuration")?;
         check_client_credentials(config)?;
+        admission::authority(config).context("invalid join.ca_key in the configuration")?;
         warn_if_exposed(config);
         warn_if_expiring(grpc.as_ref());
         Ok(Self { http, grpc, tokens, secret, oidc: oidc::Provider::load(config)?.map(Arc::new) })
@@ -64,7 +66,7 @@ fn own_secret(dir: &DataDir) -> anyhow::Result<Secret> {
     let file = dir.path.join("session-secret");
     if !file.exists() {
         let secret = secrets::generate().context("failed to get random bytes from the system")?;
-        write_private(&file, &secret).with_context(|| format!("failed to write {}", file.display()))?;
+        metaflow_join::files::replace(&file, &secret, 0o600)?;
     }
     Ok(Secret::load(file)?)
 }

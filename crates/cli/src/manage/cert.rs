@@ -1,34 +1,22 @@
 //! `metaflow ctl cert bootstrap`: creates a small private CA, and certificates for nodes and agents.
 //!
-//! It is meant for operators without a CA of their own. Key files are readable only by their owner, and keys
-//! are never printed. Running it again on the same directory issues more certificates from the same CA.
+//! It is for deployments that distribute files themselves instead of joining. Key files are readable only by
+//! their owner, and keys are never printed. Running it again on a directory issues more from the same CA.
 //! Certificates cannot be revoked; replace a CA that is no longer trusted.
 
 use std::{
     fs,
-    io::Write as _,
-    net::IpAddr,
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
-use anyhow::{Context as _, bail, ensure};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose as Purpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
-};
-use ring::digest::{SHA256, digest};
-use time::{Duration, OffsetDateTime};
+use anyhow::{Context as _, ensure};
+use metaflow_join::authority::{Authority, Role, Subject, generate_key, signing_request};
+use metaflow_join::files::replace;
 
 use crate::clock;
 use crate::{Failure, print_local_result};
-
-/// Ten years.
-const CA_VALIDITY_DAYS: i64 = 3653;
-/// Certificates are backdated by an hour, because other machines' clocks may be behind.
-const CLOCK_SKEW: Duration = Duration::hours(1);
-/// A node's loopback names and addresses.
-const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 #[derive(Debug, clap::Subcommand)]
 pub enum CertCommand {
@@ -57,68 +45,45 @@ pub struct Bootstrap {
     days: u32,
 }
 
-/// A certificate to issue.
-struct Leaf {
-    /// File name without the extension.
-    name: String,
-    names: Vec<String>,
-    purposes: Vec<Purpose>,
-}
-
 /// Creates the files and returns installation instructions. `now` is in Unix seconds.
 fn bootstrap(arguments: &Bootstrap, now: u32) -> anyhow::Result<String> {
     let Bootstrap { directory, nodes, agents, days } = arguments;
     ensure!(!nodes.is_empty() || *agents, "nothing to create: pass --node or --agents");
     let mut leaves = nodes.iter().map(|node| node_leaf(node)).collect::<anyhow::Result<Vec<_>>>()?;
     if *agents {
-        leaves.push(Leaf {
-            name: "agent".to_owned(),
-            names: vec!["agent".to_owned()],
-            purposes: vec![Purpose::ClientAuth],
-        });
+        leaves.push(Subject::agent());
     }
     for (index, leaf) in leaves.iter().enumerate() {
         ensure!(
-            leaves[..index].iter().all(|other| other.name != leaf.name),
+            leaves[..index].iter().all(|other| other.name() != leaf.name()),
             "{} is specified twice",
-            leaf.name
+            leaf.name()
         );
         for extension in ["crt", "key"] {
-            let file = path(directory, &leaf.name, extension);
+            let file = path(directory, leaf.name(), extension);
             ensure!(!file.exists(), "{} already exists; refusing to overwrite it", file.display());
         }
     }
-    let now = OffsetDateTime::from_unix_timestamp(now.into()).context("the system clock is wrong")?;
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(directory)
         .with_context(|| format!("failed to create {}", directory.display()))?;
-    let authority = authority(directory, now)?;
+    let authority = authority(directory, now.into())?;
     for leaf in &leaves {
-        issue(directory, &authority, leaf, now, i64::from(*days))?;
+        let (key, lifetime) = (generate_key()?, Duration::from_secs(u64::from(*days) * 86_400));
+        let certificate = authority.issue(leaf, &signing_request(&key)?, now.into(), lifetime)?;
+        replace(&path(directory, leaf.name(), "key"), &key, 0o600)?;
+        replace(&path(directory, leaf.name(), "crt"), &certificate, 0o644)?;
     }
     Ok(report(directory, &leaves))
 }
 
-fn node_leaf(node: &str) -> anyhow::Result<Leaf> {
-    let mut names: Vec<String> = node.split(',').map(|name| name.trim().to_owned()).collect();
-    for name in &names {
-        let is_label = |label: &str| {
-            !label.is_empty()
-                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-        };
-        let is_name = name.len() <= 253 && name.split('.').all(is_label);
-        ensure!(
-            is_name || name.parse::<IpAddr>().is_ok(),
-            "{name:?} is neither a host name nor an IP address"
-        );
-    }
-    let name = names.first().cloned().unwrap_or_default();
+fn node_leaf(node: &str) -> anyhow::Result<Subject> {
+    let leaf = Subject::node(node.split(',').map(|name| name.trim().to_owned()).collect())?;
+    let name = leaf.name();
     ensure!(name != "ca" && name != "agent", "{name:?} is reserved for other files in this directory");
-    names.extend(LOCAL.map(str::to_owned));
-    names.dedup();
-    Ok(Leaf { name, names, purposes: vec![Purpose::ServerAuth, Purpose::ClientAuth] })
+    Ok(leaf)
 }
 
 fn path(directory: &Path, name: &str, extension: &str) -> PathBuf {
@@ -126,89 +91,29 @@ fn path(directory: &Path, name: &str, extension: &str) -> PathBuf {
 }
 
 /// Loads the CA from the directory, or creates one.
-fn authority(directory: &Path, now: OffsetDateTime) -> anyhow::Result<Issuer<'static, KeyPair>> {
-    let (certificate, key_file) = (path(directory, "ca", "crt"), path(directory, "ca", "key"));
-    if certificate.exists() != key_file.exists() {
-        bail!(
-            "only one of {} and {} exists: restore the missing file",
-            certificate.display(),
-            key_file.display()
-        );
+fn authority(directory: &Path, now: i64) -> anyhow::Result<Authority> {
+    let (certificate, key) = (path(directory, "ca", "crt"), path(directory, "ca", "key"));
+    ensure!(
+        certificate.exists() == key.exists(),
+        "only one of {} and {} exists: restore the missing file",
+        certificate.display(),
+        key.display()
+    );
+    if !key.exists() {
+        let [new_certificate, new_key] = Authority::generate(now)?;
+        replace(&key, &new_key, 0o600)?;
+        replace(&certificate, &new_certificate, 0o644)?;
     }
-    if key_file.exists() {
-        let failed = || format!("failed to read {}", key_file.display());
-        let key =
-            KeyPair::from_pem(&fs::read_to_string(&key_file).with_context(failed)?).with_context(failed)?;
-        ensure!(
-            metaflow_tls::has_key(&certificate, key.public_key_raw())?,
-            "{} is not the key of {}",
-            key_file.display(),
-            certificate.display()
-        );
-        return Ok(Issuer::new(ca_params(&key, now), key));
-    }
-    let key = KeyPair::generate().context("failed to generate a key")?;
-    let params = ca_params(&key, now);
-    let made = params.self_signed(&key).context("failed to sign the CA certificate")?;
-    write(&key_file, &key.serialize_pem(), 0o600)?;
-    write(&certificate, &made.pem(), 0o644)?;
-    Ok(Issuer::new(params, key))
+    Authority::load(&certificate, &key)
 }
 
-fn ca_params(key: &KeyPair, now: OffsetDateTime) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    // A digest of the key makes the CA's name unique. TLS would confuse two CAs with the same name and report
-    // misleading errors.
-    let digest = digest(&SHA256, key.public_key_raw());
-    let digest: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, format!("MetaFlow authority {}", &digest[..12]));
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.not_before = now - CLOCK_SKEW;
-    params.not_after = now + Duration::days(CA_VALIDITY_DAYS);
-    params
-}
-
-fn issue(
-    directory: &Path,
-    authority: &Issuer<'static, KeyPair>,
-    leaf: &Leaf,
-    now: OffsetDateTime,
-    days: i64,
-) -> anyhow::Result<()> {
-    let Leaf { name, names, purposes } = leaf;
-    let failed = || format!("failed to create the certificate for {name}");
-    let mut params = CertificateParams::new(names.clone()).with_context(failed)?;
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, name.clone());
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages.clone_from(purposes);
-    params.use_authority_key_identifier_extension = true;
-    params.not_before = now - CLOCK_SKEW;
-    params.not_after = now + Duration::days(days);
-    let key = KeyPair::generate().with_context(failed)?;
-    let certificate = params.signed_by(&key, authority).with_context(failed)?;
-    write(&path(directory, name, "key"), &key.serialize_pem(), 0o600)?;
-    write(&path(directory, name, "crt"), &certificate.pem(), 0o644)
-}
-
-/// Writes a new file. Fails if it exists.
-fn write(file: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-    let write = || -> std::io::Result<()> {
-        let mut out = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(file)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()
-    };
-    write().with_context(|| format!("failed to write {}", file.display()))
-}
-
-fn report(directory: &Path, leaves: &[Leaf]) -> String {
+fn report(directory: &Path, leaves: &[Subject]) -> String {
     let show = |name: &str, extension: &str| path(directory, name, extension).display().to_string();
     let mut text = String::new();
-    for Leaf { name, purposes, .. } in leaves {
+    for leaf in leaves {
+        let name = leaf.name();
         let (crt, key, ca) = (show(name, "crt"), show(name, "key"), show("ca", "crt"));
-        if purposes.contains(&Purpose::ServerAuth) {
+        if leaf.role() == Role::Node {
             text += &format!(
                 "Node {name}: copy {crt}, {key} and {ca} to the node, make them readable only by its user, \
                  and add to node.toml:\n\n  [tls]\n  certificate = \"/etc/metaflow/tls/{name}.crt\"\n  key = \
@@ -317,7 +222,7 @@ mod tests {
         bootstrap(&arguments(other.path(), &["n1"], false), clock::seconds()).unwrap();
         fs::copy(path(other.path(), "ca", "key"), path(directory, "ca", "key")).unwrap();
         let error = bootstrap(&arguments(directory, &["n2"], false), clock::seconds()).unwrap_err();
-        assert!(error.to_string().contains("is not the key of"), "{error}");
+        assert!(format!("{error:#}").contains("is not the key of"), "{error:#}");
         fs::remove_file(path(directory, "ca", "key")).unwrap();
         let error = bootstrap(&arguments(directory, &["n2"], false), clock::seconds()).unwrap_err();
         assert!(error.to_string().contains("only one of"), "{error}");

@@ -40,6 +40,7 @@ pub(super) fn from_settings(settings: &SettingsMap, now: u32) -> Vec<Token> {
             scopes: stored.scopes.clone(),
             digest: Digest::from_hex(&stored.sha256)?,
             is_expired: stored.expires.is_some_and(|end| end <= now),
+            file_expiry: None,
             stored: Some(stored),
         })
     };
@@ -62,6 +63,10 @@ pub(crate) fn plan_create(
     }
     if *expires_in_seconds == Some(0) {
         return Err(invalid("a token must last for at least one second"));
+    }
+    let joins = scopes.iter().filter(|scope| scope.is_join()).count();
+    if joins > 0 && (joins < scopes.len() || expires_in_seconds.is_none()) {
+        return Err(invalid("a join token must expire (--expires-in), and cannot have other scopes"));
     }
     let known = from_settings(settings, now);
     match known.iter().find(|known| known.name == *name) {
@@ -120,6 +125,8 @@ mod tests {
         for wrong in [
             CreateToken { name: "a/b".into(), ..request.clone() },
             CreateToken { scopes: vec![], ..request.clone() },
+            CreateToken { scopes: vec![Scope::JoinAgent, Scope::Read], ..request.clone() },
+            CreateToken { scopes: vec![Scope::JoinNode], expires_in_seconds: None, ..request.clone() },
             CreateToken { expires_in_seconds: Some(0), ..request },
         ] {
             assert!(plan_create(&kept, &wrong, "mf_2", "", 110).is_err(), "{wrong:?}");

@@ -2888,7 +2888,7 @@ export interface components {
          * @description What a token grants access to.
          * @enum {string}
          */
-        Scope: "agent" | "ingest" | "ingest-influx" | "ingest-loki" | "ingest-otlp" | "ingest-prometheus" | "ingest-sentry" | "ingest-skywalking" | "read" | "edit" | "admin";
+        Scope: "agent" | "ingest" | "ingest-influx" | "ingest-loki" | "ingest-otlp" | "ingest-prometheus" | "ingest-sentry" | "ingest-skywalking" | "join-agent" | "join-node" | "join-store" | "read" | "edit" | "admin";
         /** @description A service definition. A client or server belongs to the service if it matches any entry. */
         Service: {
             /**

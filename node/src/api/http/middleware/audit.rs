@@ -17,6 +17,8 @@ use metaflow_api::{MEMBER_HEADER, OptStatus};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
+use metaflow_api::admin::Scope;
+
 use super::authorization::{self, Identity};
 use crate::api::http::{RECEIVE_TIMEOUT, Services, api::failure, caller};
 use crate::api::receivers::SenderAddress;
@@ -36,7 +38,12 @@ pub(crate) async fn record(State(services): State<Services>, request: Request, n
     // A sender that posts to a path that does not exist must not displace real entries.
     let is_routed =
         request.extensions().get::<MatchedPath>().is_some() || request.headers().contains_key(MEMBER_HEADER);
-    if !is_routed || !authorization::is_change(request.method(), request.uri().path()) {
+    let (method, path) = (request.method(), request.uri().path());
+    // The first store server joins before the audit log is open. Agents would displace all other entries.
+    let is_join =
+        matches!(authorization::required_scope(method, path), Some(Scope::JoinNode | Scope::JoinStore))
+            && services.fleet.get().is_some();
+    if !is_routed || !(is_join || authorization::is_change(method, path)) {
         return next.run(request).await;
     }
     let unavailable = |text: &str| failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, text);

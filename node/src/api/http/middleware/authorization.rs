@@ -19,6 +19,8 @@ use metaflow_api::admin::Scope;
 use metaflow_api::endpoints as v1;
 use metaflow_api::session::Role;
 use metaflow_api::{MEMBER_HEADER, OptStatus};
+use metaflow_join::authority;
+use metaflow_join::protocol::{CA_PATH, RENEW_PATH, join_path};
 use metaflow_quota::Principal;
 use serde::de::DeserializeOwned;
 
@@ -189,7 +191,7 @@ const READ_ONLY_POSTS: [&str; 6] = [
 const ADMIN_READS: [&str; 3] = [v1::TOKENS.path, v1::AUDIT.path, v1::RUNNING_QUERIES.path];
 
 /// Paths that need another scope than the general rules give them.
-const EXCEPTIONS: [(Method, &str, Option<Scope>); 7] = [
+const EXCEPTIONS: [(Method, &str, Option<Scope>); 12] = [
     (Method::GET, oidc::START_PATH, None),
     (Method::GET, oidc::CALLBACK_PATH, None),
     (Method::GET, v1::SESSION.path, None),
@@ -197,6 +199,11 @@ const EXCEPTIONS: [(Method, &str, Option<Scope>); 7] = [
     (Method::POST, v1::LOGIN_LINK.path, Some(Scope::Read)),
     (Method::POST, v1::LOGOUT.path, Some(Scope::Read)),
     (Method::POST, v1::CHANGE_ALERTS.path, Some(Scope::Edit)),
+    (Method::POST, CA_PATH, None),
+    (Method::POST, RENEW_PATH, None),
+    (Method::POST, join_path(authority::Role::Agent), Some(Scope::JoinAgent)),
+    (Method::POST, join_path(authority::Role::Node), Some(Scope::JoinNode)),
+    (Method::POST, join_path(authority::Role::Store), Some(Scope::JoinStore)),
 ];
 
 /// Whether a request is an administrative change.

@@ -27,7 +27,7 @@ use crate::api::http::{
 };
 use crate::auth::tokens::{self, SharedTokens, cluster::TokenError};
 use crate::clock;
-use crate::cluster::fleet::Fleet;
+use crate::cluster::{admission, fleet::Fleet};
 
 const AUDIT_ENTRIES_DEFAULT: usize = 100;
 
@@ -63,7 +63,11 @@ async fn create_token(
             request.name
         )));
     }
-    let token = tokens::generate().map_err(|error| server_error(&error.to_string()))?;
+    let mut token = tokens::generate().map_err(|error| server_error(&error.to_string()))?;
+    if request.scopes.iter().any(|scope| scope.is_join()) {
+        let ca = admission::ca(&services.inspector.config).map_err(|error| invalid(&format!("{error:#}")))?;
+        token = metaflow_join::protocol::pinned(&token, &ca);
+    }
     // A forwarded request does not say who sent it; the audit log does.
     let (secret, who) = (token.clone(), who.map(|identity| identity.who()).unwrap_or_default());
     let plan = move |kept: &_| tokens::cluster::plan_create(kept, &request, &secret, &who, clock::seconds());
@@ -145,6 +149,6 @@ pub(crate) fn invalid(text: &str) -> Response {
     failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, text)
 }
 
-pub(super) fn server_error(text: &str) -> Response {
+pub(crate) fn server_error(text: &str) -> Response {
     failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, text)
 }
