@@ -125,7 +125,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     `auto_service_id_1` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(ZSTD(1)),
     `tag_source_1` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1)),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
-    INDEX by_trace_id `trace_id` TYPE bloom_filter(0.01) GRANULARITY 1,
+    INDEX by_trace_id `trace_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_client_service `auto_service_id_0` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_relay `relay_server_key` TYPE minmax GRANULARITY 1,
     INDEX by_point `observation_point` TYPE minmax GRANULARITY 1,

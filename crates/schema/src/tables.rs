@@ -96,7 +96,8 @@ const SERVER_INDEX: Index = Index { name: "by_server", column: "server_key", kin
 /// Traces are looked up by ID and time. The sort key only narrows the time to some minutes.
 const TRACE_INDEXES: &[Index] = &[
     TIME_INDEX,
-    Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
+    // A search looks up many traces at once, and their false positives add up.
+    Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.001)" },
     // The calls that a service makes are stored under the services that it calls.
     Index { name: "by_client_service", column: "auto_service_id_0", kind: "bloom_filter(0.001)" },
     RELAY_INDEX,
