@@ -461,9 +461,7 @@ fn check(config: &Config) -> anyhow::Result<()> {
          \"server\" and point store.urls at the cluster's ClickHouse servers (`metaflow store` runs one), \
          or remove cluster.seeds"
     );
-    let Shard { region, number } = config.shard();
-    ensure!(number == 0 || !region.is_empty(), "store.shard needs cluster.region, which names the shards");
-    check_store(store, *insecure)
+    check_store(store, &config.shard(), *insecure)
 }
 
 fn check_query(query: &Query, store: &Store) -> anyhow::Result<()> {
@@ -513,7 +511,8 @@ fn is_host_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }
 
-fn check_store(store: &Store, insecure: bool) -> anyhow::Result<()> {
+fn check_store(store: &Store, Shard { region, number }: &Shard, insecure: bool) -> anyhow::Result<()> {
+    ensure!(*number == 0 || !region.is_empty(), "store.shard needs cluster.region, which names the shards");
     let Store::Server { urls, ca, user, password, password_file, query_user, query_password_file, .. } =
         store
     else {

@@ -173,7 +173,9 @@ impl Store {
     /// Records a gap for every member that is not among the holders.
     async fn record_gaps(&self, holders: &[Target], extent: Extent) -> Result<(), Error> {
         // A server that has just joined is seeded only after all writers must know of it.
-        let is_fresh = |(url, _): &Target| self.topology().servers.get(url).is_some_and(Server::is_fresh);
+        let is_fresh = |(url, _): &Target| {
+            self.topology().servers.get(url).is_some_and(|it| it.is_fresh(Instant::now()))
+        };
         if !holders.iter().any(is_fresh) {
             let refreshes: Vec<_> = holders.iter().map(|(url, _)| self.refresh(url).boxed()).collect();
             select_ok(refreshes).await?;

@@ -1,11 +1,16 @@
 //! Probes the store's servers: those of this node's shard directly, and the others through one of those,
 //! which is the way that queries take.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures::future::{join_all, select_ok};
+use futures::{
+    FutureExt as _, StreamExt as _,
+    future::{join_all, select_ok},
+    stream::FuturesUnordered,
+};
+use metaflow_query::distributed;
 use metaflow_schema::ddl::{ID_RANGES, SERVER_STATE};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
     Error, INTERNAL_RESPONSE_BYTES_MAX, PING_TIMEOUT, Store, client, number,
@@ -16,6 +21,12 @@ use super::{
 
 /// Allows for a new connection, which takes five round trips. Queries wait this long for a broken link.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// While all servers are slow, giving one up would only add repairs to their load. So the timeout grows by this
+/// multiple of the time that the slowest recent probe took, up to a limit.
+const SLOWNESS_FACTOR: u32 = 4;
+pub(super) const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(15);
+/// A server that fails is left within this time plus the timeout.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Delays only the first start of a node, so it can allow for a slow link.
 const CLAIMS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -30,6 +41,34 @@ impl Store {
         result
     }
 
+    /// Probes every server until aborted. One that does not respond delays no other.
+    pub async fn follow_servers(&self) {
+        let probing = async {
+            let (mut probes, mut running, mut next) =
+                (FuturesUnordered::new(), BTreeSet::new(), Instant::now());
+            loop {
+                tokio::select! {
+                    Some(url) = probes.next() => drop(running.remove(&url)),
+                    () = sleep_until(next) => {
+                        next = Instant::now() + PROBE_INTERVAL;
+                        for url in self.topology().probed_urls() {
+                            if running.insert(url.clone()) {
+                                probes.push(async move { self.probe(&url).map(|()| url.clone()).await });
+                            }
+                        }
+                    }
+                }
+            }
+        };
+        let finding = async {
+            loop {
+                self.find_gateway().await;
+                sleep(PROBE_INTERVAL).await;
+            }
+        };
+        tokio::join!(probing, finding);
+    }
+
     /// Probes the servers of this node's shard.
     pub async fn probe_own_shard(&self) {
         join_all(self.topology().own_servers().map(|(url, _)| self.probe(url))).await;
@@ -37,19 +76,21 @@ impl Store {
 
     /// Probes the servers of the other shards.
     pub async fn probe_other_shards(&self) {
+        self.find_gateway().await;
         let topology = self.topology();
         let others: Vec<_> = topology.serving().filter(|(_, it)| it.member.shard != topology.own).collect();
-        if others.is_empty() {
-            return;
-        }
-        if !topology.own_servers().any(|(_, server)| server.is_reachable()) {
-            self.find_gateway(others.iter().map(|(url, _)| *url).collect()).await;
-        }
-        join_all(others.iter().map(|(url, _)| self.probe(url))).await;
+        join_all(others.into_iter().map(|(url, _)| self.probe(url))).await;
     }
 
-    async fn find_gateway(&self, candidates: Vec<&String>) {
-        let current = self.topology().gateway.clone().filter(|url| candidates.contains(&url));
+    /// Finds a server of another shard to query through, if none of this node's responds.
+    async fn find_gateway(&self) {
+        let topology = self.topology();
+        let others = topology.serving().filter(|(_, it)| it.member.shard != topology.own);
+        let candidates: Vec<_> = others.map(|(url, _)| url).collect();
+        if candidates.is_empty() || topology.own_servers().any(|(_, server)| server.is_reachable()) {
+            return;
+        }
+        let current = topology.gateway.clone().filter(|url| candidates.contains(&url));
         if let Some(url) = &current
             && self.at(url).ping_as_reader().await.is_ok()
         {
@@ -80,11 +121,12 @@ impl Store {
         let Some(server) = topology.servers.get(url) else { return };
         let is_own = server.member.shard == topology.own;
         let coordinator = topology.route(&[], None).coordinator.map(|url| self.at(&url));
-        let result = timeout(PROBE_TIMEOUT, self.refresh(url)).await;
+        let patience = (PROBE_TIMEOUT + topology.slowest_probe() * SLOWNESS_FACTOR).min(PROBE_TIMEOUT_MAX);
+        let result = timeout(patience, self.refresh(url)).await;
         let error = match result {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error,
-            Err(_) => Error::Unknown(format!("timed out after {PROBE_TIMEOUT:?}")),
+            Err(_) => Error::Unknown(format!("timed out after {patience:.1?}")),
         };
         // The failure of the server in between says nothing about this one.
         if let Some(coordinator) = coordinator.filter(|_| !is_own)
@@ -130,9 +172,14 @@ impl Store {
         if topology.servers.get(url).is_some_and(|server| server.member.shard == topology.own) {
             return self.at(url).client().rows(sql).await;
         }
-        let sql = format!("SELECT * FROM remote({}, database = view({sql}))", topology.remote([url]));
+        let remote = topology.remote([url]);
+        let sql = match distributed(sql, &remote) {
+            // A system table. For others, this form would cost twice as much.
+            same if same == sql => format!("SELECT * FROM remote({remote}, database = view({sql}))"),
+            rewritten => rewritten,
+        };
         let mut settings = connection_settings();
-        settings.push(("receive_timeout", PROBE_TIMEOUT.as_secs().to_string()));
+        settings.push(("receive_timeout", PROBE_TIMEOUT_MAX.as_secs().to_string()));
         let coordinator =
             topology.route(&[], None).coordinator.map_or_else(|| self.clone(), |it| self.at(&it));
         client::parse_rows(coordinator.query(&sql, &settings, INTERNAL_RESPONSE_BYTES_MAX).await?)

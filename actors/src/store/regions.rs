@@ -17,8 +17,9 @@ use futures::{
     stream::{self, BoxStream},
 };
 use metaflow_query::{DISTRIBUTED_SETTINGS, distributed};
+use tokio::time::{Instant, timeout};
 
-use super::{Error, Store, topology::Route};
+use super::{Error, Store, probes::PROBE_TIMEOUT_MAX, topology::Route};
 
 pub use super::topology::{Condition, Member, RepairProgress, Role, ServerStatus, Topology};
 pub use metaflow_engine::regions::Shard;
@@ -112,7 +113,7 @@ impl Store {
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
         let mut updates = self.shared.topology.subscribe();
         let plan = |topology: &Topology| topology.route(&topology.shards(), self.pinned.as_ref());
-        self.refresh_mirrors().await;
+        self.wait_for_probes().await;
         let (mut detours, mut has_retried) = (self.topology().servers.len(), false);
         loop {
             let topology = self.topology();
@@ -169,14 +170,17 @@ impl Store {
     }
 
     /// After this process has been paused, a server that was complete may have been emptied since.
-    async fn refresh_mirrors(&self) {
-        let topology = self.topology();
-        let stale = topology.serving().filter(|(_, server)| {
-            server.is_reachable()
-                && !server.is_fresh()
-                && topology.members_of(&server.member.shard).count() > 1
-        });
-        join_all(stale.map(|(url, _)| self.probe(url))).await;
+    async fn wait_for_probes(&self) {
+        let (now, mut updates) = (Instant::now(), self.shared.topology.subscribe());
+        let is_current = |topology: &Arc<Topology>| {
+            let route = topology.route(&topology.shards(), self.pinned.as_ref());
+            route.servers.iter().filter_map(|url| topology.servers.get(url)).all(|server| {
+                let is_alone = topology.members_of(&server.member.shard).count() == 1;
+                is_alone || server.is_fresh(now) || !server.is_reachable()
+            })
+        };
+        // The probes of other shards report nothing while the server in between fails.
+        timeout(PROBE_TIMEOUT_MAX, updates.wait_for(is_current).map(drop)).await.ok();
     }
 }
 

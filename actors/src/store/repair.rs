@@ -249,7 +249,7 @@ impl Store {
     /// one; otherwise they are lost.
     async fn give_up<F: Future<Output = bool>>(
         &self,
-        url: &String,
+        url: &str,
         gaps: &[Gap],
         report: &impl Fn(LostRows) -> F,
     ) -> Result<(), Error> {
@@ -296,7 +296,7 @@ impl Store {
         self.at(url).write_records(&[record("origin", "", &origin, None)]).await
     }
 
-    async fn open_all_gaps(&self, url: &str, donor: &String, source: &Server) -> Result<(), Error> {
+    async fn open_all_gaps(&self, url: &str, donor: &str, source: &Server) -> Result<(), Error> {
         let partitions = self.at(donor).partitions().await?.into_iter().filter(|(_, it)| it.rows > 0);
         let rows = partitions
             .filter_map(|(_, it)| extent_of(it.table, it.start))

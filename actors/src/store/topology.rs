@@ -69,6 +69,8 @@ pub(super) struct Link {
     pub(super) error: Option<String>,
     /// When the probe that returned the state began.
     pub(super) probed: Option<Instant>,
+    /// How long it took.
+    latency: Duration,
     /// The configured URL that leads to it, if there is one.
     pub(super) endpoint: Option<String>,
     /// Since when it has had no tables.
@@ -86,6 +88,7 @@ impl Default for Link {
         Self {
             error: Some("it has not responded yet".to_owned()),
             probed: None,
+            latency: Duration::ZERO,
             endpoint: None,
             empty_since: None,
             migrated: None,
@@ -136,8 +139,9 @@ impl Server {
         self.link.error.is_none()
     }
 
-    pub(super) fn is_fresh(&self) -> bool {
-        self.link.probed.is_some_and(|probed| probed.elapsed() < FRESH_FOR)
+    /// Whether its state is recent enough for something that happened at this time.
+    pub(super) fn is_fresh(&self, at: Instant) -> bool {
+        self.link.probed.is_some_and(|probed| probed + FRESH_FOR > at)
     }
 
     /// Changes when its tables are created again.
@@ -244,6 +248,17 @@ impl Topology {
     /// The servers of this node's shard that it probes, which includes those that are only copied from.
     pub(super) fn own_servers(&self) -> impl Iterator<Item = (&String, &Server)> {
         self.servers.iter().filter(|(_, it)| it.member.shard == self.own && it.member.role != Role::Removed)
+    }
+
+    pub(super) fn probed_urls(&self) -> Vec<String> {
+        let others = self.serving().filter(|(_, server)| server.member.shard != self.own);
+        self.own_servers().chain(others).map(|(url, _)| url.clone()).collect()
+    }
+
+    /// The longest that the last probe of a server of this node's shard took, of those that responded.
+    pub(super) fn slowest_probe(&self) -> Duration {
+        let responding = self.own_servers().filter(|(_, server)| server.is_reachable());
+        responding.map(|(_, server)| server.link.latency).max().unwrap_or_default()
     }
 
     /// Whether this node's shard has several servers.
@@ -355,7 +370,7 @@ impl Topology {
             (server.link.avoided_until, server.link.misses) = (None, 0);
         }
         (server.link.probed, server.link.empty_since) = (Some(started), None);
-        server.link.error = conflict;
+        (server.link.error, server.link.latency) = (conflict, started.elapsed());
         if server.is_reachable() {
             server.state = Some(Arc::new(state));
             if let Some(origin) = server.origin(url).filter(|_| is_own) {

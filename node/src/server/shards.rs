@@ -22,8 +22,6 @@ use crate::config::Config;
 use crate::lifecycle::Lifecycle;
 
 const WAITING: &str = "creating tables: ClickHouse is not responding or returns errors, see the log output";
-/// A server that fails is left within this time plus the probe's timeout.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Upkeep and repairs make no request unless the probes have found something to do.
 const UPKEEP_INTERVAL: Duration = Duration::from_millis(500);
 const READER_INTERVAL: Duration = Duration::from_secs(10);
@@ -64,8 +62,7 @@ pub(super) async fn follow(
     let (store, membership) = (store.clone(), Arc::clone(membership));
     Ok(tokio::spawn(async move {
         tokio::join!(
-            every(PROBE_INTERVAL, || store.probe_own_shard()),
-            every(PROBE_INTERVAL, || store.probe_other_shards()),
+            store.follow_servers(),
             every(READER_INTERVAL, || store.probe_reader()),
             follower.run(),
             repair(&store, &fleet),

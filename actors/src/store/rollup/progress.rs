@@ -61,7 +61,8 @@ impl Store {
 
     pub(super) async fn record_progress(&self, version: u64, progress: &Progress) -> Result<(), Error> {
         let Progress { minutes_until, hours_until, stale: (from, until), overlaps: (first, last) } = progress;
-        let line = &format!("0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\t{first}\t{last}\n");
+        let line =
+            &format!("0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\t{first}\t{last}\n");
         let insert = |server: Self| async move { server.insert_lines(&PROGRESS, line.clone()).await };
         self.mirrored(Part::Rollups.into(), insert).await?;
         *self.shared.rollups.read.lock().await = None;

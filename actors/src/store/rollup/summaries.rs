@@ -43,7 +43,7 @@ impl Store {
     }
 
     async fn summarize_day(&self, now_seconds: u32, retention: Retention) -> Result<bool, Error> {
-        let [samples, summaries, days] = [&SAMPLES, &SUMMARIES, &DAYS].map(|table| qualified(table));
+        let [samples, summaries, days] = [&SAMPLES, &SUMMARIES, &DAYS].map(qualified);
         let now = i64::from(now_seconds);
         // Rows alone would miss late samples that are as many as the resent ones that a merge has removed.
         let states = format!(
