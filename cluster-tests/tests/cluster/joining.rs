@@ -202,14 +202,20 @@ async fn a_joined_cluster_has_distinct_ids_and_outlives_its_first_certificates_a
     ensure!(!(host.read("agent/ca.crt") + &host.read("agent/tls.crt")).contains("KEY"), "the key was sent");
 
     let create = "ctl token create --name later --scope join-node --expires-in 1h";
-    let token = third.client(&admin, create).await.unwrap();
-    check_concurrent_joins(dir.path(), [&first, &second], token.trim(), &with_key).await;
-    assert_refused(host.join("node", &third, token.trim()).await, "does not have the CA's key");
-    third.join("node", &second, token.trim()).await.unwrap();
+    let output = third.client(&admin, create).await.unwrap();
+    let token = output.lines().next().unwrap();
+    for signer in [&first, &second] {
+        let is_listed = async || signer.client(&admin, "ctl token list").await.unwrap().contains("later");
+        until("the token to be replicated", is_listed).await;
+    }
+    check_concurrent_joins(dir.path(), [&first, &second], token, &with_key).await;
+    assert_refused(host.join("node", &third, token).await, "does not have the CA's key");
+    third.join("node", &second, token).await.unwrap();
     assert_eq!(third.node_id(), 3, "joining again keeps the ID");
     ensure!(third.client(&admin, "ctl audit").await.unwrap().contains("/join/node"), "joins are audited");
     third.client(&admin, "ctl token revoke later").await.unwrap();
-    let is_revoked = async || third.join("node", &second, token.trim()).await.is_err();
+    let is_revoked =
+        async || third.join("node", &second, token).await.is_err_and(|it| it.contains("unknown"));
     until("the token to be refused", is_revoked).await;
 
     // The store joined when there was only the first node.
