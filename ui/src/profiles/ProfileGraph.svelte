@@ -192,8 +192,7 @@
   .asked {
     margin-left: auto;
   }
-  .compared,
-  .note {
+  .compared {
     margin-bottom: 12px;
   }
   .beside {

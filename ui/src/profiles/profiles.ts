@@ -5,6 +5,7 @@ import type { ResponseOf } from "../shared/api/types";
 import { quoted } from "../shared/filter/filter";
 import { bucketSeconds, where } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
+import { settingHints } from "./settingHints";
 import type { Range, Tree } from "./stacks";
 
 /** URL path segment that selects all processes. */
@@ -81,13 +82,7 @@ export async function tree(
 /** A short period is enough to tell which runtime a service has, and keeps the query cheap. */
 const HINT_SECONDS = 120;
 
-/** The hints for a service that name a setting of the agent. */
-export async function settingHints(
-  name: string,
-  { from, to }: Range,
-  signal: AbortSignal,
-): Promise<string[]> {
+export async function serviceHints(name: string, { from, to }: Range, signal: AbortSignal) {
   const range = { from: Math.max(from, to - HINT_SECONDS), to };
-  const { hints } = await tree({ name, host: "", event: "on-cpu" }, range, signal);
-  return hints.filter((hint) => hint.includes("agent.toml"));
+  return settingHints((await tree({ name, host: "", event: "on-cpu" }, range, signal)).functions);
 }

@@ -5,7 +5,7 @@
   import LogList from "../logs/LogList.svelte";
   import * as logs from "../logs/logs";
   import Hints from "../profiles/Hints.svelte";
-  import { settingHints } from "../profiles/profiles";
+  import { serviceHints } from "../profiles/profiles";
   import { query } from "../shared/api/client";
   import { CONDITIONS } from "../shared/api/conditions";
   import { diagnose } from "../shared/api/diagnosis";
@@ -61,7 +61,7 @@
   const endpoints = figures(() => sql.endpoints);
   const instances = figures(() => sql.instances);
   const network = createResource((signal) => query(sql.network, signal));
-  const hints = createResource((signal) => settingHints(name, clock.range(view.time), signal));
+  const hints = createResource((signal) => serviceHints(name, clock.range(view.time), signal));
 
   const logFilter = $derived(withTerm(view.filter, term("service", name)));
   const logsSql = $derived(logs.listStatement({ time: view.time, filter: logFilter }, LOG_LINES));
