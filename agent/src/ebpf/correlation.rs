@@ -196,6 +196,9 @@ impl Correlator {
             thread.correlation_id = correlation_id;
         }
         if is_turn && task.coroutine == 0 {
+            if thread.own_request() != Some(correlation_id) {
+                self.responders.drop_blocking_job(correlation_id);
+            }
             self.responders.on_response(task, &mut thread.responder, socket);
         }
         // With several streams, which one a response belongs to is known only after parsing.
@@ -224,8 +227,9 @@ impl Correlator {
         if let Some(event_loop) = self.event_loops.of_task(task) {
             let own = thread.own_request().filter(|_| !thread.responder.has_contexts);
             let (responder, is_moving) = (&mut thread.responder, event_loop.is_moving());
-            let chosen = begins.then(|| {
-                own.or_else(|| self.responders.choose(task, responder, is_moving, &mut self.last_id))
+            let chosen = begins.then(|| match own {
+                Some(request) => Some(self.responders.blocking_job(request, &mut self.last_id)),
+                None => self.responders.choose(task, responder, is_moving, &mut self.last_id),
             });
             match chosen.flatten() {
                 Some(correlation_id) => {

@@ -351,8 +351,7 @@ pub fn read(record: &[u8]) -> Result<Event<'_>, RecordError> {
     let Header {
         time_ns: time, entered_ns: entered, socket, length, captured, pid, thread, coroutine, ..
     } = header;
-    let tcp_seq = header.tcp_seq;
-    let task = Task { pid, thread, coroutine };
+    let (task, tcp_seq) = (Task { pid, thread, coroutine }, header.tcp_seq);
     let data = |io_direction| {
         let payload = rest.get(..captured as usize).ok_or(RecordError::Truncated)?;
         Ok(Data { io_direction, task, length, payload: &payload[..payload.len().min(length as usize)] })

@@ -2,8 +2,10 @@
 //!
 //! Outgoing requests carry the correlation ID of a job. When the same job sends a response, the incoming
 //! request's row gets the job's ID as its second one, as in `thread_pools`. Jobs that never respond stay
-//! unlinked. There are two kinds:
+//! unlinked. There are three kinds:
 //!
+//! * In a process with event loops, a thread that seems to block for the request that it has read may turn
+//!   out to be one of a pool that runs continuations (.NET). Its calls are a job, which is dropped if so.
 //! * A worker thread's job lasts from one response to the next (Puma). This applies only while the process's
 //!   threads wait for the servers that they call, rather than turning to other requests.
 //! * A Python asyncio task shares its job with the tasks that it spawns. Tasks are known by their
@@ -32,6 +34,8 @@ pub(super) struct Responders {
     open: RecentMap<u64, bool>,
     /// The job that has begun to respond to each request.
     responding: RecentMap<u64, u64>,
+    /// The job of the thread that seems to block for each request.
+    blocking: RecentMap<u64, u64>,
     processes: RecentMap<u32, Process>,
 }
 
@@ -132,6 +136,20 @@ impl Responders {
         }
     }
 
+    /// Returns the job for the calls of a thread that seems to block for this request.
+    pub(super) fn blocking_job(&mut self, request: u64, last_id: &mut u64) -> u64 {
+        let job = self.blocking.at(request);
+        if *job == 0 {
+            *job = next_correlation_id(last_id);
+        }
+        *job
+    }
+
+    /// Records that no thread has blocked for this request after all.
+    pub(super) fn drop_blocking_job(&mut self, request: u64) {
+        self.blocking.remove(&request);
+    }
+
     /// Returns the correlation ID for a request that a thread of an event loop sends to another server, if it
     /// is a worker or runs a task. `is_moving` is whether the process moves work between threads.
     pub(super) fn choose(
@@ -178,7 +196,8 @@ impl Responders {
     /// Ends a request, and returns the job that responded to it.
     pub(super) fn on_request_done(&mut self, correlation_id: u64) -> Option<u64> {
         self.open.remove(&correlation_id);
-        let job = self.responding.remove(&correlation_id)?;
+        let blocking = self.blocking.remove(&correlation_id);
+        let job = self.responding.remove(&correlation_id).or(blocking)?;
         self.open.remove(&job);
         Some(job)
     }

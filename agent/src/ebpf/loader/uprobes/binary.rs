@@ -181,8 +181,7 @@ fn all_or_none(
     findings: &mut BinaryAnalysis,
 ) -> Result<bool, Error> {
     let found = elf.functions(&probes.iter().map(|(name, _)| *name).collect::<Vec<_>>())?;
-    let point =
-        |(name, program): &(&str, _)| Some(ProbePoint { program: *program, offset: found.get(name)?.offset });
+    let point = |&(name, program): &(&str, _)| Some(ProbePoint { program, offset: found.get(name)?.offset });
     let Some(points) = probes.iter().map(point).collect::<Option<Vec<_>>>() else { return Ok(false) };
     findings.add(points).map(|()| true)
 }

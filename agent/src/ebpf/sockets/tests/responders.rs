@@ -95,6 +95,14 @@ fn a_blocking_thread_keeps_its_request_beside_an_asynchronous_client() {
 }
 
 #[test]
+fn a_new_thread_of_an_asynchronous_pool_does_not_pass_for_a_blocking_one() {
+    let mut host = server();
+    links(&mut host, "0 A< 1 z? 2 z! A>");
+    // Thread 3 has read only `A`, and then runs a continuation of `B`.
+    assert_eq!(links(&mut host, "3 A< 0 B< 3 x? 1 x! B> 2 A>"), "-");
+}
+
+#[test]
 fn a_dns_lookup_and_the_call_after_it_belong_to_the_request() {
     let mut host = server();
     host.transfer(101, 20, IoDirection::In, GET);
