@@ -224,9 +224,10 @@ impl Store {
         // A server without tables fails its probes too, but must be given them.
         let is_empty =
             |topology: &Topology| topology.servers.get(&url).is_some_and(|it| it.link.empty_since.is_some());
+        let is_gone = |topology: &Arc<Topology>| topology.is_abandoned(&url) && !is_empty(topology);
         tokio::select! {
             biased;
-            () = updates.wait_for(|topology| topology.is_abandoned(&url) && !is_empty(topology)).map(drop) => {
+            () = updates.wait_for(is_gone).map(drop) => {
                 Err(Error::Unknown(format!("{url} has stopped responding")))
             }
             result = send(self.at(&url).client()) => result,

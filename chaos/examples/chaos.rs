@@ -4,8 +4,8 @@
 //! Each seed runs three times: with synthetic agents, with real agents and HTTP traffic, and with those and a
 //! third-party sender on mirrored shards. `--load` selects one.
 //!
-//! Usage: `chaos [--load synthetic|http|mirrored] [--seeds N] [--seed S] [--nodes N] [--agents N] [--regions N]
-//! [--seconds N] [--longest N]`
+//! Usage: `chaos [--load synthetic|http|mirrored] [--seeds N] [--seed S] [--nodes N] [--agents N] [--regions
+//! N] [--seconds N] [--longest N]`
 
 use std::process::ExitCode;
 
@@ -14,8 +14,8 @@ use metaflow_chaos::{
     run, traffic,
 };
 
-const USAGE: &str = "usage: chaos [--load synthetic|http|mirrored] [--seeds N] [--seed S] [--nodes 2-9] [--agents N] \
-     [--regions 1-2] [--seconds TOTAL_FAULT_SECONDS] [--longest MAX_SECONDS_PER_FAULT]";
+const USAGE: &str = "usage: chaos [--load synthetic|http|mirrored] [--seeds N] [--seed S] [--nodes 2-9] \
+ [--agents N] [--regions 1-2] [--seconds TOTAL_FAULT_SECONDS] [--longest MAX_SECONDS_PER_FAULT]";
 
 struct Options {
     seeds: u64,

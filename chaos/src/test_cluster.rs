@@ -343,8 +343,13 @@ impl<'a> TestCluster<'a> {
         let url = format!("http://{}", self.stores[pair[usize::from(pair[0] == server)]].address());
         let observer = Observer::new(&self.nodes, Duration::from_secs(5))?;
         let is_faulty = |number: &usize| {
-            let mut faults = self.active_faults();
-            faults.any(|it| matches!(it, Fault::Kill { node } | Fault::Stop { node } | Fault::Isolate { node } | Fault::Wipe { node } if node == number))
+            self.active_faults().any(|fault| match fault {
+                Fault::Kill { node }
+                | Fault::Stop { node }
+                | Fault::Isolate { node }
+                | Fault::Wipe { node } => node == number,
+                _ => false,
+            })
         };
         wait_for("the other server to be repaired", Duration::from_secs(180), async || {
             for node in pair.into_iter().filter(|node| !is_faulty(node)) {

@@ -40,7 +40,8 @@ impl Store {
         for (server, _) in &servers {
             for target in &deletion.targets {
                 let sql = format!(
-                    "ALTER TABLE {} DELETE WHERE {} AND {} IN (SELECT key FROM {DELETED_KEYS} WHERE deletion = {id})",
+                    "ALTER TABLE {} DELETE WHERE {} AND {} IN (SELECT key FROM {DELETED_KEYS} WHERE \
+                     deletion = {id})",
                     qualified(target.table),
                     target.condition,
                     target.key
@@ -67,7 +68,8 @@ impl Store {
         for (url, server) in topology.serving() {
             if !server.is_reachable() || !topology.is_complete(url) {
                 return Err(Error::Setup(format!(
-                    "{url} is unreachable or behind, and would bring the rows back: see metaflow ctl store list"
+                    "{url} is unreachable or behind, and would bring the rows back: see metaflow ctl store \
+                     list"
                 )));
             }
             let others = topology.shards().into_iter().filter(|shard| *shard != server.member.shard);

@@ -1,8 +1,8 @@
 //! Gaps: durable marks that a server may lack some rows, which keep it from being read until it is repaired.
 //!
 //! A writer records a gap on the servers that have the rows, after they have them and before it acknowledges
-//! anything. Each time, it uses a higher even version. A repair reads the open gaps, copies the rows, and then
-//! writes each version that it has read plus one. So a gap that was renewed in between stays open.
+//! anything. Each time, it uses a higher even version. A repair reads the open gaps, copies the rows, and
+//! then writes each version that it has read plus one. So a gap that was renewed in between stays open.
 
 use std::{ops::Range, sync::atomic::Ordering};
 

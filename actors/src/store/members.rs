@@ -164,7 +164,8 @@ impl Topology {
         match self.servers.get(url).map(|server| &server.member) {
             Some(Member { shard, role, .. }) if *shard != self.own && *role != Role::Removed => {
                 Err(Error::Setup(format!(
-                    "store.urls: {url} belongs to shard {:?}, but cluster.region and store.shard name {own:?}",
+                    "store.urls: {url} belongs to shard {:?}, but cluster.region and store.shard name \
+                     {own:?}",
                     shard.to_string()
                 )))
             }
@@ -251,7 +252,8 @@ impl Store {
         }
     }
 
-    /// Adds a server to a shard, or keeps one that is draining or leaving. Returns the URL that identifies it.
+    /// Adds a server to a shard, or keeps one that is draining or leaving. Returns the URL that identifies
+    /// it.
     pub async fn add_server(&self, endpoint: &str, shard: &Shard) -> Result<String, Error> {
         let unreachable = |error| Error::Setup(format!("{endpoint} cannot be used: {}", cause(&error)));
         let identity = self.identify(endpoint).await.map_err(unreachable)?;
@@ -415,7 +417,8 @@ impl Store {
     /// The URLs of the members that this server's relay may connect to.
     pub async fn peers(&self) -> Result<Vec<String>, Error> {
         let sql = format!(
-            "SELECT key FROM {SERVER_RECORDS} FINAL WHERE kind = 'member' AND JSONExtractString(value, 'role') != 'removed'"
+            "SELECT key FROM {SERVER_RECORDS} FINAL WHERE kind = 'member' AND JSONExtractString(value, \
+             'role') != 'removed'"
         );
         match self.rows(&sql).await {
             Err(error) if error.is_missing_table() => Ok(Vec::new()),

@@ -21,8 +21,8 @@ use super::{
 
 /// Allows for a new connection, which takes five round trips. Queries wait this long for a broken link.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// While all servers are slow, giving one up would only add repairs to their load. So the timeout grows by this
-/// multiple of the time that the slowest recent probe took, up to a limit.
+/// While all servers are slow, giving one up would only add repairs to their load. So the timeout grows by
+/// this multiple of the time that the slowest recent probe took, up to a limit.
 const SLOWNESS_FACTOR: u32 = 4;
 pub(super) const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(15);
 /// A server that fails is left within this time plus the timeout.

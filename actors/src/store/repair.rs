@@ -1,8 +1,8 @@
 //! Brings the servers of a shard up to date from each other.
 //!
 //! A repair is a resend: it claims the batches that a server lacks, as a node does with a resent batch, and
-//! has ClickHouse copy them (`copy`). It is therefore safe beside writers and other repairs. Nodes report their
-//! progress on the server, and leave it to one another only to save work.
+//! has ClickHouse copy them (`copy`). It is therefore safe beside writers and other repairs. Nodes report
+//! their progress on the server, and leave it to one another only to save work.
 
 mod copy;
 
@@ -309,8 +309,8 @@ impl Store {
     async fn record_damage(&self, url: &String, known: u64) -> Result<(), Error> {
         let sql = format!(
             "SELECT concat(database, '.', table), toUInt32OrZero(ifNull(partition_id, '')), \
-             groupBitXor(cityHash64(table, name)) FROM system.detached_parts WHERE startsWith(name, 'broken') \
-             AND database IN ('{}') GROUP BY 1, 2",
+             groupBitXor(cityHash64(table, name)) FROM system.detached_parts WHERE startsWith(name, \
+             'broken') AND database IN ('{}') GROUP BY 1, 2",
             metaflow_schema::ddl::databases().join("', '")
         );
         let (mut hash, mut extents) = (0, Vec::new());

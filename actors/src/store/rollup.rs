@@ -2,9 +2,9 @@
 //!
 //! Everything it writes is a function of the stored rows, and its only state is in the store, so any node of
 //! a region's first shard can run it at any time. It reads all shards, and writes to one server of that
-//! one, from which the others copy the result. Each run writes a new *generation* of some windows, and then publishes it in the manifest. Readers take a window's
-//! highest generation, which is the run that started last: a crash leaves nothing half visible, and a paused
-//! node cannot replace a newer result.
+//! one, from which the others copy the result. Each run writes a new *generation* of some windows, and then
+//! publishes it in the manifest. Readers take a window's highest generation, which is the run that started
+//! last: a crash leaves nothing half visible, and a paused node cannot replace a newer result.
 //!
 //! `schedule` finds the minutes whose rows have become more, `minutes` and `periods` compute them, and
 //! `progress` records their watermark for the planner. `superseded` deletes old generations.

@@ -358,7 +358,8 @@ impl Topology {
         let conflict = self.conflict(url, server, &state);
         if conflict.is_none() {
             for (name, member) in &state.members {
-                // Another shard may have learned of a server from a node whose store is unrelated to this one.
+                // Another shard may have learned of a server from a node whose store is unrelated to this
+                // one.
                 if is_own || member.version > 0 || member.shard != self.own {
                     self.merge(name, member);
                 }

@@ -179,10 +179,15 @@ async fn compare(cluster: &TestCluster<'_>, shard: usize) -> Result<()> {
     let tables =
         TABLES.iter().filter(|it| it.has_ledger() && ["flow_log", "flow_metrics"].contains(&it.database));
     let tables = tables.filter(|it| !it.name.starts_with("span")).map(|it| {
-        format!("SELECT '{1}', count(), sum(cityHash64(agent_id, batch_seq)) FROM {}.`{1}` WHERE agent_id IN (SELECT agent_id FROM flow_log.l4_flow_log)", it.database, it.name)
+        format!(
+            "SELECT '{1}', count(), sum(cityHash64(agent_id, batch_seq)) FROM {}.`{1}` WHERE agent_id \
+         IN (SELECT agent_id FROM flow_log.l4_flow_log)",
+            it.database, it.name
+        )
     });
-    let rollups = "SELECT 'rollups', count(), sum(cityHash64(time, generation, request)) FROM rollup.`application.1m` \
-         WHERE (time, generation) IN (SELECT time, max(generation) FROM rollup.manifest WHERE width = 60 GROUP BY time)";
+    let rollups = "SELECT 'rollups', count(), sum(cityHash64(time, generation, request)) FROM \
+     rollup.`application.1m` WHERE (time, generation) IN (SELECT time, max(generation) FROM rollup.manifest \
+     WHERE width = 60 GROUP BY time)";
     let sql = format!(
         "SELECT * FROM ({rollups} UNION ALL {}) ORDER BY 1",
         Vec::from_iter(tables).join(" UNION ALL ")

@@ -1,7 +1,7 @@
 //! Compiles an operator's request to delete rows.
 //!
-//! A filter may look up names on all shards, which a mutation cannot. So one statement finds the *keys* of the
-//! matching rows, and the mutations only compare keys.
+//! A filter may look up names on all shards, which a mutation cannot. So one statement finds the *keys* of
+//! the matching rows, and the mutations only compare keys.
 
 use std::ops::Range;
 

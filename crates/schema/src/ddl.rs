@@ -1,7 +1,7 @@
 //! DDL for the ClickHouse databases, tables and dictionary.
 //!
-//! Every server has the same tables under the same names. Where ClickHouse replicates them itself, they differ
-//! only in their engines.
+//! Every server has the same tables under the same names. Where ClickHouse replicates them itself, they
+//! differ only in their engines.
 
 use crate::{
     column::Column,
@@ -174,7 +174,8 @@ ORDER BY deletion
 TTL time + INTERVAL 7 DAY
 COMMENT 'The rows that recent deletions have removed'";
 
-/// The view that nodes probe a server with: [`SERVER_RECORDS`], and rows of the same form for what is computed.
+/// The view that nodes probe a server with: [`SERVER_RECORDS`], and rows of the same form for what is
+/// computed.
 pub const SERVER_STATE: &str = "flow_tag.server_state";
 
 fn server_state(is_replicated: bool) -> String {
@@ -191,7 +192,8 @@ fn server_state(is_replicated: bool) -> String {
          WHERE database = '{database}' AND name = '{name}'\n\
          UNION ALL SELECT 'ranges', '', '', count() FROM {ID_RANGES}\n\
          UNION ALL SELECT 'gaps', concat(server, ' ', source, ' ', source_id), toString(count()), \
-         toUInt64(min(time)) FROM {GAPS} FINAL WHERE {GAPS}.version % 2 = 0 GROUP BY server, source, source_id{}",
+         toUInt64(min(time)) FROM {GAPS} FINAL WHERE {GAPS}.version % 2 = 0 GROUP BY server, source, \
+         source_id{}",
         if is_replicated { &replication } else { "" }
     )
 }

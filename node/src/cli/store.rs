@@ -43,7 +43,8 @@ pub(crate) struct Arguments {
     /// Allow plaintext connections to and from other machines.
     #[arg(long)]
     insecure: bool,
-    /// File with the password of the user that writes, the same on all servers. Default: generated in DIR/password.
+    /// File with the password of the user that writes, the same on all servers. Default: generated in
+    /// DIR/password.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
     /// File with the password of the read-only user, the same on all servers. Default: generated in

@@ -71,8 +71,8 @@ async fn restore_all(
     for server in store.configured_servers() {
         if let Some((table, _)) = used_tables(&server).await?.first() {
             bail!(
-                "the store is not empty ({table} has rows): restore into a new store that no node has connected \
-                 to, or pass --settings-only"
+                "the store is not empty ({table} has rows): restore into a new store that no node has \
+                 connected to, or pass --settings-only"
             );
         }
     }

@@ -1,5 +1,5 @@
-//! Runs this node's part in the store: probes its servers, maintains and repairs those of the node's shard, and
-//! finds the other shards by gossip.
+//! Runs this node's part in the store: probes its servers, maintains and repairs those of the node's shard,
+//! and finds the other shards by gossip.
 
 use std::{
     fs, io,
@@ -41,8 +41,8 @@ pub(super) async fn follow(
     let pinned = pin_shard(&dir.path, own.number)?;
     ensure!(
         pinned == own.number,
-        "store.shard is {}, but this node's WAL and IDs belong to shard {pinned}: correct store.shard, or start \
-         a new node with another node_id and data_dir",
+        "store.shard is {}, but this node's WAL and IDs belong to shard {pinned}: correct store.shard, or \
+         start a new node with another node_id and data_dir",
         own.number
     );
     let file = dir.store_topology();

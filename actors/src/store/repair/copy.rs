@@ -1,7 +1,8 @@
 //! The statements with which one server copies what it lacks from another.
 //!
 //! Each may be repeated, interrupted, or run by two nodes at once. Tables that replace repeated rows need no
-//! care. The others are copied in whole *units*, a batch or a generation of a window, under the writers' fence.
+//! care. The others are copied in whole *units*, a batch or a generation of a window, under the writers'
+//! fence.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -111,15 +112,16 @@ impl Store {
     pub(in crate::store) async fn copy_rollups(&self, from: &String, is_damaged: bool) -> Result<(), Error> {
         let latest = |table: &str| {
             format!(
-                "SELECT time, width, max((generation, -missing_regions)) AS latest FROM {table} GROUP BY time, width"
+                "SELECT time, width, max((generation, -missing_regions)) AS latest FROM {table} GROUP BY \
+                 time, width"
             )
         };
         let mut after = 0;
         loop {
             let sql = format!(
                 "SELECT toUInt32(time), width, theirs.latest.1 FROM ({}) AS theirs LEFT JOIN ({}) AS own \
-                 USING (time, width) WHERE (theirs.latest > own.latest OR {is_damaged}) AND toUInt32(time) >= {after} \
-                 ORDER BY time LIMIT {LISTED_MAX}",
+                 USING (time, width) WHERE (theirs.latest > own.latest OR {is_damaged}) AND toUInt32(time) \
+                 >= {after} ORDER BY time LIMIT {LISTED_MAX}",
                 latest(&self.theirs(from, &table_name(&MANIFEST))),
                 latest(&table_name(&MANIFEST)),
             );
@@ -196,9 +198,10 @@ impl Store {
             (format!("{first} AS a, {second} AS b"), format!("{} AND {condition}", within(seconds)));
         // A join, because ClickHouse would evaluate `NOT IN` on the other server, against that one's table.
         let sql = format!(
-            "SELECT a, b, size, earliest, latest FROM (SELECT {key}, count() AS size, toUInt32(min(time)) AS earliest, \
-             toUInt32(max(time)) AS latest FROM {} WHERE {filter} GROUP BY a, b) AS theirs LEFT ANTI JOIN \
-             (SELECT DISTINCT {key} FROM {} WHERE {filter}) AS own USING (a, b) ORDER BY earliest LIMIT {LISTED_MAX}",
+            "SELECT a, b, size, earliest, latest FROM (SELECT {key}, count() AS size, toUInt32(min(time)) \
+             AS earliest, toUInt32(max(time)) AS latest FROM {} WHERE {filter} GROUP BY a, b) AS theirs \
+             LEFT ANTI JOIN (SELECT DISTINCT {key} FROM {} WHERE {filter}) AS own USING (a, b) ORDER BY \
+             earliest LIMIT {LISTED_MAX}",
             self.theirs(url, &table_name(table)),
             table_name(table),
         );

@@ -121,7 +121,8 @@ impl Peer {
         } else {
             ensure!(
                 *insecure || metaflow_tls::is_local(host),
-                "rows and the password would be sent to another machine unencrypted: use https://, or --insecure"
+                "rows and the password would be sent to another machine unencrypted: use https://, or \
+                 --insecure"
             );
             None
         };

@@ -126,8 +126,8 @@ async fn either_server_can_be_lost_and_is_repaired_unattended() {
     // The history of rollups outlives the raw rows, so it must be copied too.
     let minute = now() / 60 * 60 - 7_200;
     let insert = format!(
-        "INSERT INTO flow_metrics.`application_map.1s` (time, request, server_key, client_key, observation_point) \
-         VALUES ({minute}, 5, 1, 5, {SERVER})"
+        "INSERT INTO flow_metrics.`application_map.1s` (time, request, server_key, client_key, \
+         observation_point) VALUES ({minute}, 5, 1, 5, {SERVER})"
     );
     for at in 0..2 {
         assert_eq!(shard.execute(at, &insert).await, "");

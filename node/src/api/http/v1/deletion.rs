@@ -35,7 +35,8 @@ async fn delete(
     let deletion = deletion.map_err(|error| invalid(&error.to_string()))?;
     let matches = store.count_matches(&deletion).await;
     let matches = matches.map_err(|error| server_error(&format!("nothing was deleted: {error}")))?;
-    // Even without matches, because the server that was counted may be the one that an earlier attempt reached.
+    // Even without matches, because the server that was counted may be the one that an earlier attempt
+    // reached.
     if !dry_run {
         store.delete_rows(&deletion).await.map_err(|error| match error {
             Error::Setup(reason) => {
