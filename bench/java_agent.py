@@ -101,7 +101,7 @@ with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack
     os.chdir(directory)
     Path("Plain.java").write_text(SOURCE)
     Path("agent.toml").write_text(SETTINGS)
-    subprocess.run(["javac", "-proc:none", "-nowarn", "-cp", CLASS_PATH, "Plain.java"], check=True)
+    subprocess.run(["javac", "-proc:none", "-XDsuppressNotes", "-cp", CLASS_PATH, "Plain.java"], check=True)
     keys = "-genkeypair -keyalg EC -dname CN=shop -keystore keys.p12 -storepass changeit".split()
     subprocess.run(["keytool", *keys], check=True, capture_output=True)
     start(stack, sys.argv[1], "--config", "agent.toml")
