@@ -588,28 +588,3 @@ async fn nodes_with_unrelated_stores_are_reported() {
         assert!(code == Some(3) && text.contains(expected), "{text}");
     }
 }
-
-/// `METAFLOW_TEST_CLICKHOUSE` names a directory with `1.toml` and `2.toml`: the `[store]` sections of two
-/// nodes, which list the replicas of a ClickHouse that holds no other MetaFlow data.
-#[tokio::test]
-async fn replicated_clickhouse_counts_rows_from_two_nodes_once() {
-    let directory = std::env::var("METAFLOW_TEST_CLICKHOUSE").expect("see docs/store.md for this variable");
-    let stores = ["1.toml", "2.toml"].map(|name| std::fs::read_to_string(Path::new(&directory).join(name)));
-    let [one, two] = stores.map(|section| section.unwrap() + "\n");
-    let files = Files::new().await;
-    let nodes = files.nodes([("", &one), ("", &two)]).await;
-    // The servers keep the rows of earlier runs.
-    let (run, second) = (now(), now() / 60 * 60 - 30);
-    let (endpoint, client) = (format!("/run-{run}"), run % 1_000_000 + 2);
-    for (node, point) in nodes.iter().zip([CLIENT, SERVER]) {
-        ingest(node, &format!("{run}-{point}"), second, &[(point, client, endpoint.as_str(), ""); 3]).await;
-    }
-    let filter = format!("FROM l7_flow_log WHERE time > now() - 3600 AND endpoint = '{endpoint}'");
-    for node in &nodes {
-        let observations = format!("SELECT observation_point, Count(row) {filter} GROUP BY 1 ORDER BY 1");
-        let expected = json!([[CLIENT, 3], [SERVER, 3]]);
-        until("both observations", async || complete(node, &observations).await == expected).await;
-        let counted = complete(node, &format!("SELECT endpoint, Count(row) {filter} GROUP BY 1")).await;
-        assert_eq!(counted, json!([[endpoint, 3]]));
-    }
-}

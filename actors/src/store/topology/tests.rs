@@ -1,3 +1,5 @@
+//! Which servers are read and trusted, given what their probes have returned.
+
 use super::{state::Gaps, *};
 
 const A: &str = "http://a:1";

@@ -262,6 +262,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/delete": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Deletes rows from every store server. Responds with 409 while one is unreachable or behind. */
+        post: operations["delete_rows"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/diagnosis": {
         parameters: {
             query?: never;
@@ -791,6 +808,58 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/stores": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The store's servers, as seen by this node. Empty for an embedded store. */
+        get: operations["stores"];
+        put?: never;
+        /** Adds a server to a shard. This and the next two respond with 409 if the change is refused. */
+        post: operations["add_store"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/stores/drain": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Removes a server, or stops writing new rows to a shard. */
+        post: operations["drain_store"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/stores/replace": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Adds a server to another one's shard, and drains that one. */
+        post: operations["replace_store"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/tags": {
         parameters: {
             query?: never;
@@ -884,6 +953,12 @@ export interface components {
     schemas: {
         AcknowledgeLoss: {
             id: string;
+        };
+        AddStore: {
+            /** @description The server's shard. Default: that of the responding node. */
+            shard?: string | null;
+            /** @description A server's URL, or the name of a draining shard that is to take rows again. */
+            target: string;
         };
         Agent: {
             /**
@@ -1545,6 +1620,29 @@ export interface components {
              */
             token: string;
         };
+        DeleteRows: {
+            /** @description Only counts the matches. */
+            dry_run?: boolean;
+            /** Format: int32 */
+            end: number;
+            /** @description A SQL condition. Without one, all rows in the range match. */
+            filter?: string | null;
+            /** @description requests, flows, spans, logs, samples, profiles, file-events, process-events or devices. */
+            signal: string;
+            /**
+             * Format: int32
+             * @description In Unix seconds. The end is not included.
+             */
+            start: number;
+        };
+        Deleted: {
+            /** Format: int64 */
+            matches: number;
+            /** @description What a deletion leaves. */
+            note: string;
+            /** @description `rows`, or for samples `series`. */
+            unit: string;
+        };
         Diagnosis: {
             /**
              * @description One per root cause, the most serious first. Empty if nothing is wrong.
@@ -1656,6 +1754,12 @@ export interface components {
              * @default 0
              */
             wal_bytes: number;
+        };
+        DrainStore: {
+            /** @description Removes it at once, with the rows that only it has. */
+            force?: boolean;
+            /** @description A server's URL, or a shard's name. */
+            target: string;
         };
         /** @description A node ID in use by two running nodes. */
         Duplicate: {
@@ -2712,6 +2816,11 @@ export interface components {
              */
             would_notify: string[];
         };
+        ReplaceStore: {
+            new: string;
+            /** @description The URLs of a member, and of an empty server. */
+            old: string;
+        };
         /** @enum {string} */
         RequestStatus: "normal" | "timeout" | "server error" | "client error" | "unknown";
         Resolution: {
@@ -3207,6 +3316,25 @@ export interface components {
              */
             wal_bytes: number;
         };
+        StoreChanged: {
+            /** @description What happens next. */
+            message: string;
+        };
+        /** @description The progress of a repair, in steps of at most one partition of a table. */
+        StoreRepair: {
+            done: number;
+            total: number;
+        };
+        /**
+         * @description What an operator has decided for a server.
+         * @enum {string}
+         */
+        StoreRole: "active" | "draining" | "leaving";
+        /**
+         * @description Whether a server can be read.
+         * @enum {string}
+         */
+        StoreState: "complete" | "behind" | "empty" | "unreachable";
         StoreVerification: {
             /**
              * @default {
@@ -4165,6 +4293,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Overview"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    delete_rows: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["DeleteRows"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Deleted"];
                 };
             };
             /** @description Failure */
@@ -5491,6 +5652,155 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Status"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    stores: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /**
+                         * Format: int64
+                         * @description Of its fullest disk.
+                         */
+                        disk_free_bytes?: number | null;
+                        /** Format: int64 */
+                        disk_total_bytes?: number | null;
+                        /**
+                         * Format: int64
+                         * @description The age of the oldest write that it has missed.
+                         */
+                        lag_seconds?: number | null;
+                        /** @description Why it is unreachable, or why its repair has failed. */
+                        problem?: string | null;
+                        repair?: components["schemas"]["StoreRepair"] | null;
+                        role: components["schemas"]["StoreRole"];
+                        /** @description `eu` for the first shard of region eu, `eu/1` for the next. Empty in a cluster without regions. */
+                        shard: string;
+                        state: components["schemas"]["StoreState"];
+                        url: string;
+                    }[];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    add_store: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["AddStore"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["StoreChanged"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    drain_store: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["DrainStore"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["StoreChanged"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    replace_store: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ReplaceStore"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["StoreChanged"];
                 };
             };
             /** @description Failure */
