@@ -18,14 +18,16 @@ mod superseded;
 
 use std::{
     hash::{BuildHasher as _, RandomState},
+    sync::Arc,
     time::Duration,
 };
 
+use futures::FutureExt as _;
 use metaflow_query::rollup::{Progress, table_name};
 use metaflow_schema::{Table, tables::rollup::PROGRESS};
 use tokio::time::Instant;
 
-use super::{Error, Store, client, gaps::Part, number, qualified, regions::MissingShards, row};
+use super::{Error, Store, Topology, client, gaps::Part, number, qualified, regions::MissingShards, row};
 pub(super) use progress::CachedProgress;
 use schedule::Scope;
 
@@ -203,7 +205,17 @@ impl Store {
         if self.is_distributed() {
             settings.extend(super::regions::distributed_settings());
         }
-        self.execute_within(sql, &settings, STATEMENT_TIMEOUT).await.map(drop)
+        // ClickHouse would wait minutes for a server of another shard that hangs.
+        let (topology, mut updates) = (self.topology(), self.shared.topology.subscribe());
+        let mut others = topology.route(&topology.shards(), self.pinned.as_ref()).servers;
+        others.retain(|url| !topology.own_urls().contains(url));
+        let has_lost = |now: &Arc<Topology>| others.iter().any(|url| !now.is_reachable(url));
+        tokio::select! {
+            result = self.execute_within(sql, &settings, STATEMENT_TIMEOUT) => result.map(drop),
+            () = updates.wait_for(has_lost).map(drop) => {
+                Err(Error::Unknown("a server of another shard has stopped responding".to_owned()))
+            }
+        }
     }
 
     /// Inserts tab-separated lines with all columns of a table.
