@@ -52,6 +52,14 @@ const BYTES_MAX: usize = 256 << 20;
 /// Not a valid region name, so placement chooses among the nodes of all regions.
 const ANY_REGION: &str = "*";
 
+/// What a rule's result is subject to.
+pub(crate) struct Caveats {
+    /// Why it may be incomplete, which keeps alerts from resolving.
+    pub(crate) gaps: Vec<String>,
+    /// The warning that some requests may count twice.
+    pub(crate) overlap: Option<String>,
+}
+
 /// Runs the queries that rules and notifications need. Errors are shown to users.
 pub(crate) trait Source: Send + Sync + 'static {
     /// Runs `work` on a blocking thread. Also returns the reasons why it may have read incomplete data.
@@ -59,7 +67,7 @@ pub(crate) trait Source: Send + Sync + 'static {
         &self,
         principal: Principal,
         work: impl FnOnce(&dyn Backend) -> Result<T, Error> + Send + 'static,
-    ) -> impl Future<Output = Result<(T, Vec<String>), String>> + Send;
+    ) -> impl Future<Output = Result<(T, Caveats), String>> + Send;
 
     /// Stores samples.
     fn write(&self, series: Vec<Series>) -> impl Future<Output = Result<(), String>> + Send;

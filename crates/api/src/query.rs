@@ -231,6 +231,9 @@ pub struct TopResponse {
     pub seconds: u32,
     /// Busiest first.
     pub services: Vec<ServiceStats>,
+    /// Set if some requests may count twice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partial: Option<Partial>,
 }

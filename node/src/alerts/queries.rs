@@ -12,7 +12,7 @@ use metaflow_query::language::{Backend, Error};
 use metaflow_quota::Principal;
 use tokio::sync::SemaphorePermit;
 
-use super::{Context, Source, base_url, checks, lock};
+use super::{Caveats, Context, Source, base_url, checks, lock};
 use crate::clock;
 
 /// The principals of users' rules. With one for each group, an editor could evade a suspension.
@@ -41,7 +41,7 @@ impl<S: Source> Queries<'_, S> {
         let read =
             self.read(move |data, backend| data.prefetch.read(&texts, time_ms, backend, now_ms())).await;
         // Each rule then reads for itself, and reports what is wrong.
-        if !read.is_ok_and(|((), gaps)| gaps.is_empty()) {
+        if !read.is_ok_and(|((), caveats)| caveats.gaps.is_empty() && caveats.overlap.is_none()) {
             lock(self.data).prefetch = Default::default();
         }
     }
@@ -49,7 +49,7 @@ impl<S: Source> Queries<'_, S> {
     pub(super) async fn samples(&self, rule: &Rule) -> Result<Samples, String> {
         let Context { source, inspector, fleet, .. } = self.ctx;
         let (text, time_ms) = (rule.query.clone(), self.time_ms());
-        let (Evaluation { value, notes }, mut warnings) = match rule.language {
+        let (Evaluation { value, notes }, Caveats { gaps: mut warnings, overlap }) = match rule.language {
             Language::Promql => {
                 self.read(move |data, backend| data.evaluate(&text, time_ms, backend, now_ms())).await?
             }
@@ -65,7 +65,7 @@ impl<S: Source> Queries<'_, S> {
             }
         };
         let coverage = if warnings.is_empty() { Coverage::Complete } else { Coverage::Partial };
-        warnings.extend(notes.warnings);
+        warnings.extend(overlap.into_iter().chain(notes.warnings));
         Ok(Samples { values: into_series(value, time_ms), coverage, warnings })
     }
 
@@ -98,7 +98,7 @@ impl<S: Source> Queries<'_, S> {
     async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut GroupData, &dyn Backend) -> Result<T, Error> + Send + 'static,
-    ) -> Result<(T, Vec<String>), String> {
+    ) -> Result<(T, Caveats), String> {
         let ((principal, _permit), data) = (self.admit(OTHER_RULES).await, Arc::clone(self.data));
         self.ctx.source.read(principal, move |backend| work(&mut lock(&data), backend)).await
     }

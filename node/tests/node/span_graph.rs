@@ -311,4 +311,6 @@ async fn check_overlaps(node: &Node, agent: &Agent, second: u64) {
     }
     let body = node.page("/prometheus/api/v1/query?query=rate(metaflow_requests_total[20m])").await.body;
     assert!(body["warnings"].to_string().contains("may count twice"), "{body}");
+    let body = node.page("/v1/top?seconds=600").await.body;
+    assert!(body["warning"].to_string().contains("may count twice"), "{body}");
 }

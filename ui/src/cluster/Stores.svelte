@@ -15,7 +15,12 @@
     { key: "server", name: "Server" },
     { key: "shard", name: "Shard" },
     { key: "condition", name: "State" },
-    { key: "missed", name: "Lag", title: "Age of the oldest write that it has missed", class: "number roomy" },
+    {
+      key: "missed",
+      name: "Lag",
+      title: "Age of the oldest write that it has missed",
+      class: "number roomy",
+    },
     { key: "repair", name: "Repair", class: "number roomy" },
     { key: "free", name: "Free disk", class: "number roomy" },
   ];

@@ -46,6 +46,7 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     }
     let top = client.call(&v1::TOP, &request).await?;
     warn_if_partial(top.partial.as_ref());
+    top.warning.iter().for_each(|text| metaflow_terminal::eprintln(&format_args!("warning: {text}")));
     if let Some(text) = lag_warning(client).await {
         metaflow_terminal::eprintln(&text);
     }
@@ -64,7 +65,7 @@ async fn lag_warning(client: &Client) -> Option<String> {
         .then(|| format!("warning: storage is {seconds} s behind, so rates are too low"))
 }
 
-fn render(TopResponse { seconds, services, partial }: &TopResponse, is_screen: bool) -> String {
+fn render(TopResponse { seconds, services, warning, partial }: &TopResponse, is_screen: bool) -> String {
     let shown = if is_screen { ROWS_MAX } else { services.len() };
     let hidden = services.len().saturating_sub(shown);
     let row = |service: &ServiceStats| {
@@ -85,7 +86,13 @@ fn render(TopResponse { seconds, services, partial }: &TopResponse, is_screen: b
     if is_screen {
         out.push_str(&format!("MetaFlow: services in the last {seconds} s\n\n"));
         // Each refresh clears the screen, including standard error.
-        out.extend(partial.iter().map(|partial| format!("warning: {}\n\n", partial.message)));
+        out.extend(
+            partial
+                .iter()
+                .map(|it| &it.message)
+                .chain(warning)
+                .map(|text| format!("warning: {}\n\n", metaflow_terminal::escape_line(text))),
+        );
     }
     out.push_str(&table::aligned(&HEADER, &rows));
     if rows.is_empty() {
@@ -152,9 +159,12 @@ nginx    HTTP      2.0    5.0% (6)  12       250us  2.5ms  a, b, curl, +1
 redis    Redis     0.5    0         0        -      2.00s  -
 shop     TLS       -      -         -        -      -      curl
 ";
-        assert_eq!(render(&TopResponse { seconds: 60, services, partial: None }, false), expected);
+        assert_eq!(
+            render(&TopResponse { seconds: 60, services, warning: None, partial: None }, false),
+            expected
+        );
         assert!(
-            render(&TopResponse { seconds: 60, services: vec![], partial: None }, true)
+            render(&TopResponse { seconds: 60, services: vec![], warning: None, partial: None }, true)
                 .contains("(no requests yet)")
         );
     }

@@ -3434,6 +3434,8 @@ export interface components {
             seconds: number;
             /** @description Busiest first. */
             services: components["schemas"]["ServiceStats"][];
+            /** @description Set if some requests may count twice. */
+            warning?: string | null;
         };
         TraceRequest: {
             /**

@@ -32,10 +32,13 @@ async fn top(
         }
     };
     let top = api::with_querier(&services, |querier| async move {
-        Box::pin(querier.top(seconds, clock::seconds())).await
+        let services = Box::pin(querier.top(seconds, clock::seconds())).await?;
+        Ok((services, querier.freshness().overlap))
     });
     match top.await {
-        Ok((services, partial)) => api::json(StatusCode::OK, &TopResponse { seconds, services, partial }),
+        Ok(((services, warning), partial)) => {
+            api::json(StatusCode::OK, &TopResponse { seconds, services, warning, partial })
+        }
         Err(response) => response,
     }
 }

@@ -17,7 +17,7 @@ use metaflow_wire::ForwardRequest;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::alerts::Source;
+use crate::alerts::{Caveats, Source};
 use crate::api::http::compat::prometheus::{Blocking, classify, evaluate};
 use crate::api::http::{Services, handle_forwarded, local_routes};
 use crate::api::receivers::Sender;
@@ -45,13 +45,14 @@ impl Source for Services {
         &self,
         principal: Principal,
         work: impl FnOnce(&dyn Backend) -> Result<T, Error> + Send + 'static,
-    ) -> Result<(T, Vec<String>), String> {
+    ) -> Result<(T, Caveats), String> {
         let missing = MissingShards::default();
         let querier = self.querier.require()?.for_rule(principal).recording(&missing);
         let work = move |backend: &Blocking| Some(work(backend));
         let result =
             evaluate(self, querier.clone(), None, work).await.map_err(|failure| classify(&failure).3)?;
-        Ok((result, gaps(&missing, querier.freshness().lag)))
+        let freshness = querier.freshness();
+        Ok((result, Caveats { gaps: gaps(&missing, freshness.lag), overlap: freshness.overlap }))
     }
 
     async fn write(&self, mut series: Vec<Series>) -> Result<(), String> {
@@ -97,6 +98,7 @@ impl Source for Services {
         if !samples.warnings.is_empty() {
             samples.coverage = Coverage::Partial;
         }
+        samples.warnings.extend(querier.freshness().overlap);
         Ok(samples)
     }
 
