@@ -11,6 +11,8 @@
 
   const found = createResource((signal) => stores(signal));
 
+  const complete = (servers: StoreServer[]) => servers.filter(({ state }) => state === "complete").length;
+
   const columns: Column<StoreServer>[] = [
     { key: "server", name: "Server" },
     { key: "shard", name: "Shard" },
@@ -29,9 +31,8 @@
 <ResourceView of={found}>
   {#snippet children(servers)}
     {#if servers.length}
-      {@const complete = servers.filter(({ state }) => state === "complete").length}
       <div class="stores">
-        <Panel title="Store servers" about="{complete} of {servers.length} complete">
+        <Panel title="Store servers" about="{complete(servers)} of {servers.length} complete">
           <Table label="Store servers" {columns} rows={servers} key={({ url }) => url}>
             {#snippet row({ url, shard, state, role, problem, lag_seconds, repair, disk_free_bytes })}
               <th scope="row"><Health state={STORE_HEALTH[state]} words={state} />&nbsp; {url}</th>

@@ -97,7 +97,7 @@ export function latest({ nodes }: ResponseOf<"events">): Event[] {
   return all.toSorted((a, b) => b.time_ms - a.time_ms);
 }
 
-export type StoreServer = Schema["StoreServer"];
+export type StoreServer = ResponseOf<"stores">[number];
 
 export const stores = (signal: AbortSignal) => get<StoreServer[]>("/v1/stores", signal);
 
