@@ -1,8 +1,8 @@
 //! Runs random faults against a cluster, one seed at a time. Prints each schedule, its results, and the
 //! command that reproduces a failed run.
 //!
-//! Each seed runs three times: with synthetic agents, with real agents and HTTP traffic, and with those and a
-//! third-party sender on mirrored shards. `--load` selects one.
+//! Each seed runs twice: with synthetic agents, and with real agents and HTTP traffic. `--load` selects one.
+//! `--load mirrored` adds a third-party sender and mirrored shards, which saturate a machine with two cores.
 //!
 //! Usage: `chaos [--load synthetic|http|mirrored] [--seeds N] [--seed S] [--nodes N] [--agents N] [--regions
 //! N] [--seconds N] [--longest N]`
@@ -72,7 +72,7 @@ fn run_all(options: &Options) -> ExitCode {
     let faults_ms = if faults_ms == Size::TRAFFIC.faults_ms { Size::MIRRORED.faults_ms } else { faults_ms };
     let mirrored = Size { faults_ms, fault_ms_max, ..Size::MIRRORED };
     let mut loads = vec![("synthetic", options.synthetic), ("http", options.http), ("mirrored", mirrored)];
-    loads.retain(|(load, _)| options.load.as_deref().is_none_or(|wanted| wanted == *load));
+    loads.retain(|(load, _)| options.load.as_deref().map_or(*load != "mirrored", |it| it == *load));
     for (seed, (load, size)) in seeds.flat_map(|seed| loads.iter().map(move |load| (seed, *load))) {
         let plan = plan(seed, size);
         eprint!("{plan}");
