@@ -149,7 +149,7 @@ impl Upkeep {
     }
 }
 
-/// What a server says about itself.
+/// The URL, kind and state that a server reports.
 struct Identity {
     url: String,
     is_relayed: bool,
@@ -401,7 +401,7 @@ impl Store {
         self.refresh(url).await
     }
 
-    /// Tells servers that they are behind, so that they know it even if the servers with their gaps are lost.
+    /// Records on each server that it is behind, so that this outlives the servers that hold its gaps.
     async fn write_notices(&self) -> Result<(), Error> {
         let topology = self.topology();
         for debt in topology.debts.iter().filter(|debt| !topology.debts.contains(&debt.notice())) {

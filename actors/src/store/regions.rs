@@ -3,7 +3,7 @@
 //! A query names one server of each shard that is believed reachable, and fails if any of them does not
 //! respond; it is then repeated with another server, or without that shard. So the shards that a result lacks
 //! are always known, whatever the probes say. ClickHouse never chooses between servers, because it cannot
-//! tell which of them are complete.
+//! determine which of them are complete.
 
 use std::{
     collections::BTreeSet,

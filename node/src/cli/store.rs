@@ -1,6 +1,6 @@
 //! `metaflow store`: runs one of a cluster's ClickHouse servers.
 //!
-//! It is the same embedded engine that a single node runs. Nodes tell it which shard it belongs to.
+//! It is the same embedded engine that a single node runs. Nodes assign it to a shard.
 
 use std::{
     net::SocketAddr,

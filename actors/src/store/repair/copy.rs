@@ -57,7 +57,7 @@ struct Unit {
 struct Source<'a> {
     url: &'a String,
     table: &'static Table,
-    /// The two expressions that identify a unit, and stand in for its agent and sequence number in claims.
+    /// The two expressions that identify a unit, used as the agent ID and sequence number of its claim.
     key: [&'static str; 2],
     /// Within one partition.
     seconds: Range<u32>,
