@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Calls that wait for another thread, a channel, a timer or a connection have no wrong link that is unmarked.
+# Calls that wait for another thread, a channel, a timer or a connection have no wrong link.
 
 # Each gateway listens on 28700 plus its index, and calls the server on 28710 plus its index.
 GATEWAYS=(java-http-client go-channel node-timer node-connection-limit go-growing-pool go-spawning-pool)
@@ -146,7 +146,9 @@ actual() {
         links $((28710 + at)) | awk -F, -v name="${GATEWAYS[at]}" -v served="$served" '
             { count[$3 ? $3 : $1] = $2; calls += $2 }
             END {
-                printf "%s: %d requests, %d calls, %d wrong\n", name, served, calls, count["wrong"]
+                # Nothing shows that a goroutine has taken another job from a channel.
+                wrong = count["wrong"] + (name ~ /^go-.*-pool/ ? 0 : count["heuristic"])
+                printf "%s: %d requests, %d calls, %d wrong\n", name, served, calls, wrong
                 printf "note: %s: %d linked, %d unlinked, %d wrong but marked as heuristic\n",
                     name, count["right"], count["alone"], count["heuristic"]
             }'

@@ -352,8 +352,17 @@ impl Correlator {
             .then_some(Evidence::Overlap { pid: socket.pid })
     }
 
-    /// Links a completed request to the job that a thread pool or its responder did for it, if any.
-    pub(super) fn link_job(&mut self, request: &mut ProcessRequest, now_ns: u64) {
+    /// Links a completed request to the job that a thread pool or its responder did for it, if any, and
+    /// unlinks it from calls that have turned out to be another's.
+    pub(super) fn link_job(&mut self, pid: u32, request: &mut ProcessRequest, now_ns: u64) {
+        if request.point == ObservationPoint::ServerProcess
+            && self
+                .event_loops
+                .of_process(pid)
+                .is_some_and(|it| it.is_refuted(request.inferred_correlation_id))
+        {
+            request.correlation_ids = [0; 2];
+        }
         self.thread_pools.link(request, now_ns);
         self.responders.link(request);
     }

@@ -13,6 +13,8 @@
 //! light load they also pass it by chance, so a response that was slow to follow the read counts for little,
 //! and for nothing if no other request was pending.
 //!
+//! A response that fails the test also retracts the uncertain links of the two requests that were confused.
+//!
 //! * An outgoing request is linked to whatever its thread last read before sending it.
 //! * The first request on a new connection is linked to whatever the thread last read before it started
 //!   connecting. A proxy connects as soon as it has read a request, and writes once the connection is
@@ -95,11 +97,22 @@ impl EventLoops {
     }
 }
 
+/// The outgoing requests that have been attributed to a pending one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Calls {
+    None,
+    /// No other request was pending.
+    Certain,
+    Guessed,
+    /// Guessed, and the process has since acted against the guess.
+    Refuted,
+}
+
 /// State of one event loop process.
 #[derive(Debug, Default)]
 pub(super) struct EventLoop {
-    /// Pending requests, and whether each has caused outgoing requests.
-    open: FxHashMap<u64, bool>,
+    /// Pending requests.
+    open: FxHashMap<u64, Calls>,
     /// Recent accuracy of the heuristic: confirmations minus the more heavily weighted contradictions.
     confidence: i16,
     /// Whether work has been seen to move between threads.
@@ -112,7 +125,7 @@ impl EventLoop {
         if self.open.len() >= OPEN_MAX {
             self.open.clear();
         }
-        self.open.insert(correlation_id, false);
+        self.open.insert(correlation_id, Calls::None);
     }
 
     /// Records that the process moves work between threads.
@@ -153,9 +166,15 @@ impl EventLoop {
         socket.link.correlation_id = thread.correlation_id;
         socket.link.is_low_confidence =
             self.open.len() > 1 && (self.is_moving || self.confidence < CONFIDENCE_THRESHOLD);
-        if let Some(has_downstream) = self.open.get_mut(&socket.link.correlation_id) {
-            *has_downstream = true;
+        let certainty = if self.open.len() > 1 { Calls::Guessed } else { Calls::Certain };
+        if let Some(calls) = self.open.get_mut(&socket.link.correlation_id) {
+            *calls = certainty.max(*calls);
         }
+    }
+
+    /// Whether a pending request must not be linked to the calls that were attributed to it.
+    pub(super) fn is_refuted(&self, correlation_id: u64) -> bool {
+        self.open.get(&correlation_id) == Some(&Calls::Refuted)
     }
 
     /// Scores the heuristic when a thread starts responding to a request at `time`. If its last read was for
@@ -163,7 +182,12 @@ impl EventLoop {
     pub(super) fn on_response_start(&mut self, correlation_id: u64, thread: &Thread, time: u64) {
         if thread.correlation_id != correlation_id {
             self.confidence = CONFIDENCE_MIN.max(self.confidence - CONFIDENCE_THRESHOLD);
-        } else if self.open.get(&correlation_id) == Some(&true) {
+            for request in [correlation_id, thread.correlation_id] {
+                if let Some(calls @ Calls::Guessed) = self.open.get_mut(&request) {
+                    *calls = Calls::Refuted;
+                }
+            }
+        } else if self.open.get(&correlation_id).is_some_and(|calls| *calls != Calls::None) {
             let is_prompt = time.saturating_sub(thread.read_at) <= PROMPT_NS;
             let weight = if is_prompt { PROMPT_WEIGHT } else { i16::from(self.open.len() > 1) };
             self.confidence = CONFIDENCE_MAX.min(self.confidence + weight);
@@ -180,7 +204,7 @@ mod tests {
     fn is_trusted_after(runs: &[(usize, u64, u64, u64)]) -> bool {
         let mut event_loop = EventLoop::default();
         for &(count, correlation_id, pending, delay) in runs {
-            event_loop.open = (1..=pending).map(|request| (request, true)).collect();
+            event_loop.open = (1..=pending).map(|request| (request, Calls::Guessed)).collect();
             let thread = Thread { correlation_id, ..Thread::default() };
             (0..count).for_each(|_| event_loop.on_response_start(1, &thread, delay));
         }

@@ -221,7 +221,7 @@ impl Pipeline {
         let is_event_loop = self.correlator.is_event_loop(socket.pid);
         for record in self.records.drain(..) {
             let mut request = socket.request(record, peer_pid, is_event_loop);
-            self.correlator.link_job(&mut request, self.latest_ns);
+            self.correlator.link_job(socket.pid, &mut request, self.latest_ns);
             out.push(request);
         }
     }

@@ -388,14 +388,16 @@ fn event_loop_requests_after_a_pause_are_unlinked() {
             host.transfer(upstream, 20, IoDirection::In, PONG);
             host.transfer(socket, 20, IoDirection::Out, OK);
         }
-        let calls: Vec<_> = host.calls.drain(..).map(|call| call.correlation_ids).collect();
-        [calls[0] == calls[1], calls[2] == calls[3]]
+        let calls: Vec<_> = host.calls.drain(..).map(|call| call.correlation_ids[0]).collect();
+        let is_linked = |call: usize, request: usize| calls[call] != 0 && calls[call] == calls[request];
+        assert!(!is_linked(0, 3) && !is_linked(2, 1), "a call is linked to the other request: {calls:?}");
+        [is_linked(0, 1), is_linked(2, 3)]
     };
     // Heuristic links are reported after a few confirmations, and no longer once they prove wrong.
     let linked: Vec<_> = (0..5).map(|_| both(false)).collect();
     assert_eq!(linked, [[true, false], [true, false], [true, false], [true; 2], [true; 2]]);
     let linked: Vec<_> = (0..8).map(|_| both(true)).collect();
-    assert_eq!(linked[4..], [[false; 2]; 4]);
+    assert_eq!(linked, [[false; 2]; 8]);
 }
 
 #[test]
