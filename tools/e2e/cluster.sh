@@ -4,7 +4,7 @@
 
 KUBERNETES_VERSION=1.34.3
 CLUSTER_PACKAGES=(
-    iproute2 containerd runc containernetworking-plugins nftables conntrack busybox-static openssl
+    iproute2 containerd runc containernetworking-plugins nftables conntrack busybox-static openssl dnsmasq-base
 )
 # Pod and service CIDRs.
 POD_NETWORK=10.88.0.0/16
@@ -59,6 +59,8 @@ enforceNodeAllocatable: []
 evictionHard: {}
 # Imported images cannot be pulled again.
 imageGCHighThresholdPercent: 100
+clusterDomain: cluster.local
+clusterDNS: [${POD_NETWORK%.*}.1]
 failCgroupV1: false
 failSwapOn: false
 makeIPTablesUtilChains: false
@@ -99,6 +101,19 @@ cluster_image() {
     rm -r "$dir"
 }
 
+# Serves the DNS names of StatefulSets' pods, in place of CoreDNS.
+cluster_dns() {
+    local fields='{.status.podIP} {.spec.hostname}.{.spec.subdomain}.{.metadata.namespace}'
+    mkdir "$CLUSTER/hosts"
+    start dns dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file --user=root --bind-dynamic \
+        --interface=cni0 --except-interface=lo --no-resolv --no-hosts --local=// --hostsdir="$CLUSTER/hosts"
+    # shellcheck disable=SC2016 # The inner shell expands them.
+    start pod-names bash -c 'while read -r address name; do
+            [[ -z $name || $name = .* ]] || echo "$address $name.svc.cluster.local" >"$0/$name"
+        done < <(exec kubectl get pods --all-namespaces --watch -l app.kubernetes.io/instance -o "$1")' \
+        "$CLUSTER/hosts" "jsonpath=$fields{\"\\n\"}"
+}
+
 # Starts the cluster with its state in $CLUSTER, which must be a short path because it holds a Unix socket.
 cluster_start() {
     API_PORT=$(free_port 16443)
@@ -134,6 +149,7 @@ cluster_start() {
         --cluster-cidr="$POD_NETWORK" --conntrack-max-per-core=0
     until_true 90 "the kubelet to start" sh -c "kubectl get node machine | grep -q ' Ready'"
     until_true 60 "the default service account" kubectl get serviceaccount default
+    cluster_dns
     say "Kubernetes $KUBERNETES_VERSION: ready"
 }
 

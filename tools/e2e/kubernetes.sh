@@ -20,7 +20,7 @@ kubernetes_stop() {
     rm -rf --one-file-system "$files"
 }
 
-# Where catalogs find the pods of the stock: there is no DNS here.
+# Where catalogs find the pods of the stock: Services have no DNS names here.
 tell_addresses_of_stock() {
     kubectl get pods -n shop -l app=stock -o jsonpath='{.items[0].status.podIP}' |
         sed 's|.*|http://&:8080/cgi-bin/call|' >"$DEMO/addresses/stock"
@@ -58,7 +58,7 @@ make_images() {
 
 # install_chart NAMESPACE [OPTION...]: installs or upgrades, and exports the admin token.
 install_chart() {
-    # There is no DNS here, so the Service gets a fixed address.
+    # Services have no DNS names here, so this one gets a fixed address.
     helm upgrade --install metaflow "$DEMO"/share/*.tgz --namespace "$1" --create-namespace --wait \
         --timeout 180s --set image.registry=localhost,image.pullPolicy=Never \
         --set node.resources.requests.cpu=10m \
@@ -104,29 +104,54 @@ names_pods_since() {
         grep -q stock-0
 }
 
-# Two nodes with TLS, host paths and an external store. An upgrade replaces them and keeps the tokens.
+has_complete_stores() { (($(in_node metaflow-0 ctl store list | grep -c ' complete ') == 2)); }
+
+# A server loses its disk, and gets the rows back while the other one is stopped in turn.
+check_store_pods() {
+    local count before
+    count="SELECT count() FROM l7_flow_log WHERE time < $(($(date +%s) - 20))"
+    before=$(in_node metaflow-1 query "$count" -o csv)
+    in_node metaflow-0 ctl backup | grep -q 'is a full backup' || fail "the backup"
+    mv "$DEMO/stores/metaflow-store-0/store" "$DEMO/stores/lost"
+    kubectl delete pod -n production metaflow-store-0 >/dev/null
+    until_true 120 "the start of an empty store server" test -e "$DEMO/stores/metaflow-store-0/store/password"
+    until_true 180 "the repair of that server" has_complete_stores
+    kubectl scale -n production statefulset/metaflow-store --replicas=1 >/dev/null
+    kubectl wait -n production --for=delete pod/metaflow-store-1 --timeout=60s >/dev/null
+    [ "$(in_node metaflow-1 query "$count" -o csv 2>&1)" = "$before" ] || fail "the repaired server lacks rows"
+}
+
+# Two nodes and two store servers, with TLS and host paths. An upgrade replaces the nodes and keeps the tokens.
 check_production_chart() {
-    local store=${POD_NETWORK%.*}.1 port token next days program=$METAFLOW_BINARIES/metaflow
-    port=$(free_port 28443)
-    "$program" ctl cert bootstrap --directory "$DEMO/tls" --node "store,$store" --agents >/dev/null
-    start store "$program" store --data "$DEMO/store" --listen "$store:$port" --library "$METAFLOW_ENGINE" \
-        --certificate "$DEMO/tls/store.crt" --key "$DEMO/tls/store.key"
-    until_true 120 "the store" grep -q 'store is ready' "$DEMO/log/store"
+    local token days
+    "$METAFLOW_BINARIES/metaflow" ctl cert bootstrap --directory "$DEMO/tls" --agents >/dev/null
     kubectl create namespace production >/dev/null
     kubectl create secret generic -n production ca --from-file="$DEMO"/tls/{ca,agent}.{crt,key} >/dev/null
-    kubectl create secret generic -n production store \
-        --from-file="$DEMO"/{tls/ca.crt,store/{,query-}password} >/dev/null
-    # Without DNS, the seeds are the addresses that the next pods will get.
-    next=$(cut -d. -f4 "$CLUSTER/addresses/pods/last_reserved_ip.0")
+    install -d -o 10001 "$DEMO/backups"
+    kubectl apply -n production -f - >/dev/null <<END
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: backups}
+spec: {capacity: {storage: 1Gi}, accessModes: [ReadWriteMany], hostPath: {path: $DEMO/backups}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: backups}
+spec: {resources: {requests: {storage: 1Gi}}, accessModes: [ReadWriteMany], volumeName: backups}
+END
     cat >"$DEMO/values.yaml" <<END
 tls: {caSecret: ca}
-store: {urls: ["https://$store:$port"], secret: store}
+store:
+  replicas: 2
+  topologyKey: ""
+  persistence: {hostPath: $DEMO/stores}
+  resources: {requests: {cpu: 10m, memory: 1Gi}}
+backups: {claim: backups}
 node:
   replicas: 2
-  seeds: [$(seq -s, -f "\"${POD_NETWORK%.*}.%g:20037\"" $((next + 1)) $((next + 4)))]
   persistence: {hostPath: $DEMO/nodes}
   config: {receivers: {series_max: 3000000}}
-networkPolicy: {agentCIDRs: [$store/32]}
+networkPolicy: {agentCIDRs: [${POD_NETWORK%.*}.1/32]}
 END
     for days in 3 4; do
         install_chart production --values "$DEMO/values.yaml" --set "node.config.retention.logs=${days}d"
@@ -136,8 +161,9 @@ END
         (($(in_node metaflow-0 ctl member list | grep -c 'metaflow-[01] .*ready') == 2)) ||
             fail "the nodes did not form a cluster"
     done
+    check_store_pods
     helm uninstall metaflow --namespace production --wait --cascade foreground >/dev/null
-    say "right: two nodes with TLS and an external store, before and after an upgrade"
+    say "right: two nodes and two store servers with TLS, through an upgrade, a backup and a lost disk"
 }
 
 restart_agent() {

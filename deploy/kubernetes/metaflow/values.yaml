@@ -6,8 +6,9 @@ image:
   pullPolicy: IfNotPresent
 
 auth:
-  # A Secret with the keys tokens.toml, agent-token and cluster-secret. Empty: the chart generates them and an
-  # admin-token, and keeps them across upgrades. That does not work with `helm template`.
+  # A Secret with the keys tokens.toml, agent-token and cluster-secret, and for store.replicas also password
+  # and query-password. Empty: the chart generates them and an admin-token, and keeps them across upgrades.
+  # That does not work with `helm template`.
   existingSecret: ""
 
 tls:
@@ -19,20 +20,43 @@ tls:
   hosts: []
 
 store:
-  # ClickHouse servers, such as ["https://clickhouse:8443"]. Empty: one node, with embedded ClickHouse.
+  # The number of store servers that the chart runs, each with all rows. With 2, either can be lost. Before
+  # you lower it, remove the last server with `metaflow ctl store drain`. With 0 and no urls, there is one
+  # node with embedded ClickHouse.
+  replicas: 0
+  # No two of them run where this label of the Kubernetes nodes is equal. Empty: they may.
+  topologyKey: kubernetes.io/hostname
+  # The image's tag. Default: the chart's version.
+  tag: ""
+  # These three are as for nodes. ClickHouse uses 80% of the memory limit.
+  persistence: {size: 200Gi, storageClass: "", hostPath: ""}
+  resources:
+    requests: {cpu: "1", memory: 4Gi}
+    limits: {memory: 8Gi}
+  podSpec: {}
+  # Instead of replicas: your own servers, such as ["https://clickhouse:8443"].
   urls: []
-  # Required with urls: a Secret with the key password, plus query-password if queryUser is set, and ca.crt
-  # for https.
+  # A Secret with the key password, plus query-password if queryUser is set, and ca.crt for https urls.
+  # Required with urls. Otherwise, the default is the Secret of auth.
   secret: ""
   user: metaflow
   queryUser: metaflow_query
   # Whether ClickHouse replicates the tables itself. Otherwise, nodes write to every server in urls.
   internalReplication: false
 
+# Where the chart's store servers or embedded ClickHouse write backups. Set one of s3 and claim.
+backups:
+  # s3://BUCKET/PREFIX
+  s3: ""
+  # A Secret with the variables AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL.
+  secret: ""
+  # A PersistentVolumeClaim, which must be ReadWriteMany for several store servers.
+  claim: ""
+
 node:
   # The image's tag. Default: the chart's version.
   tag: ""
-  # 0: only agents, which send to agent.servers. More than 1 requires store.urls.
+  # 0: only agents, which send to agent.servers. More than 1 requires store.replicas or store.urls.
   replicas: 1
   # node_id of the first pod. Node IDs must be unique across all regions.
   firstId: 1
@@ -91,5 +115,5 @@ networkPolicy:
   # Default: the pods of this namespace.
   clients:
     - podSelector: {}
-  # NetworkPolicy peers that may gossip and call nodes, besides this release's nodes.
+  # NetworkPolicy peers that may reach nodes and store servers as members do, such as another shard's release.
   peers: []

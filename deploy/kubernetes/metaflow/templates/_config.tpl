@@ -1,8 +1,9 @@
 {{/* node.toml without node_id. The pod replaces the @VARIABLES@ when it starts. */}}
 {{- define "metaflow.nodeSettings" -}}
 {{- $store := .Values.store -}}
-{{- $isHttps := hasPrefix "https:" (first $store.urls | default "") -}}
-insecure: {{ or (not .Values.tls.caSecret) (and (not (empty $store.urls)) (not $isHttps)) }}
+{{- $urls := include "metaflow.storeUrls" . | fromJsonArray -}}
+{{- $isHttps := hasPrefix "https:" (first $urls | default "") -}}
+insecure: {{ or (not .Values.tls.caSecret) (and (not (empty $urls)) (not $isHttps)) }}
 grpc: {listen: "@POD_IP@:20035"}
 http:
   # `kubectl port-forward` connects to the pod's loopback address.
@@ -14,7 +15,7 @@ tls: {certificate: /tmp/tls/@POD_NAME@.crt, key: /tmp/tls/@POD_NAME@.key, client
 {{- end }}
 cluster:
   node_name: "@POD_NAME@"
-{{- if $store.urls }}
+{{- if $urls }}
   listen: "@POD_IP@:20037"
   secret_file: /etc/metaflow/secrets/cluster-secret
   {{- /* Seeds that do not exist yet are fine, and scaling then restarts no pod. */}}
@@ -28,11 +29,11 @@ cluster:
   {{- end }}
 store:
   mode: server
-  urls: {{ toJson $store.urls }}
+  urls: {{ toJson $urls }}
   user: {{ quote $store.user }}
   password_file: /etc/metaflow/store/password
   {{- if $isHttps }}
-  ca: /etc/metaflow/store/ca.crt
+  ca: /etc/metaflow/{{ empty $store.urls | ternary "ca" "store" }}/ca.crt
   {{- end }}
   {{- with $store.queryUser }}
   query_user: {{ quote . }}
@@ -41,6 +42,8 @@ store:
   {{- if $store.internalReplication }}
   internal_replication: true
   {{- end }}
+{{- else if include "metaflow.backups" . }}
+store: {mode: embedded, backups: {{ include "metaflow.backups" . | quote }}}
 {{- end }}
 {{- end }}
 

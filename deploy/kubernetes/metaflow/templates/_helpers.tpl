@@ -9,12 +9,101 @@
 {{- $image := (first .).Values.image -}}
 {{- $registry := required "set image.registry to where you pushed the images" $image.registry -}}
 {{- $tag := (get (first .).Values (last .)).tag | default (first .).Chart.AppVersion -}}
-image: {{ $registry }}/metaflow-{{ last . }}:{{ $tag }}
+image: {{ $registry }}/metaflow-{{ eq (last .) "agent" | ternary "agent" "node" }}:{{ $tag }}
 imagePullPolicy: {{ $image.pullPolicy }}
 {{- end }}
 
 {{- define "metaflow.secret" -}}
 {{ .Values.auth.existingSecret | default .Release.Name }}
+{{- end }}
+
+{{/* The domain of the store servers' pods. */}}
+{{- define "metaflow.storeDomain" -}}
+{{ .Release.Name }}-stores.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{/* The URLs of the store servers, as a JSON array. */}}
+{{- define "metaflow.storeUrls" -}}
+{{- $urls := .Values.store.urls -}}
+{{- if and $urls (int .Values.store.replicas) }}{{ fail "set store.replicas or store.urls, not both" }}{{ end -}}
+{{- $scheme := .Values.tls.caSecret | empty | ternary "http" "https" -}}
+{{- $domain := include "metaflow.storeDomain" . -}}
+{{- range until (int .Values.store.replicas) -}}
+  {{- $urls = append $urls (printf "%s://%s-store-%d.%s:8443" $scheme $.Release.Name . $domain) -}}
+{{- end -}}
+{{- toJson $urls -}}
+{{- end }}
+
+{{/* The volume with the store's passwords. */}}
+{{- define "metaflow.storeSecret" -}}
+- name: store
+  secret:
+    defaultMode: 0440
+    {{- if .Values.store.urls }}
+    secretName: {{ required "store.urls requires store.secret" .Values.store.secret }}
+    {{- else }}
+    secretName: {{ .Values.store.secret | default (include "metaflow.secret" .) }}
+    items: [{key: password, path: password}, {key: query-password, path: query-password}]
+    {{- end }}
+{{- end }}
+
+{{- define "metaflow.backups" -}}
+{{- if and .Values.backups.s3 .Values.backups.claim }}{{ fail "set backups.s3 or backups.claim, not both" }}{{ end -}}
+{{- if .Values.backups.claim }}/var/backups/metaflow{{ else }}{{ .Values.backups.s3 }}{{ end -}}
+{{- end }}
+
+{{/* What the pods of nodes and store servers have in common, up to their initContainers. Takes (list $ COMPONENT). */}}
+{{- define "metaflow.serverPod" -}}
+{{- $values := get (first .).Values (last .) -}}
+{{- with $values.podSpec }}
+{{- toYaml . }}
+{{- end }}
+automountServiceAccountToken: false
+# Their names would collide with the command line's variables.
+enableServiceLinks: false
+# Allows time to drain the WAL, or to close the tables.
+terminationGracePeriodSeconds: 120
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+initContainers:
+{{- if $values.persistence.hostPath }}
+  # fsGroup does not apply to host paths.
+  - name: chown
+    {{- include "metaflow.image" . | nindent 4 }}
+    command: [chown, "10001:10001", /data]
+    env:
+      - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+    securityContext:
+      runAsNonRoot: false
+      runAsUser: 0
+      readOnlyRootFilesystem: true
+      allowPrivilegeEscalation: false
+      capabilities: {drop: [ALL], add: [CHOWN]}
+    volumeMounts:
+      - {name: data, mountPath: /data, subPathExpr: $(POD_NAME)}
+{{- end }}
+{{- end }}
+
+{{/* The last volume of a StatefulSet's pod, or its claim. Takes the component's persistence. */}}
+{{- define "metaflow.dataVolume" -}}
+  {{- if .hostPath }}
+        - name: data
+          hostPath: {path: {{ quote .hostPath }}, type: DirectoryOrCreate}
+  {{- else }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources: {requests: {storage: {{ .size }}}}
+  {{- end }}
 {{- end }}
 
 {{/* The names under which nodes are reached, separated by commas. */}}

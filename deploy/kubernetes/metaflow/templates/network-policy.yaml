@@ -28,3 +28,22 @@ spec:
       from: {{ toJson . }}
     {{- end }}
 {{- end }}
+{{- if and $policy.enabled (int .Values.store.replicas) }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}-store
+spec:
+  podSelector:
+    matchLabels: {{ include "metaflow.labels" (list . "store") }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 8443}]
+      from:
+        - podSelector: {matchLabels: {{ include "metaflow.labels" (list . "node") }}}
+        - podSelector: {matchLabels: {{ include "metaflow.labels" (list . "store") }}}
+        {{- range $policy.peers }}
+        - {{ toJson . }}
+        {{- end }}
+{{- end }}

@@ -1,7 +1,8 @@
 {{- $node := .Values.node }}
 {{- $labels := include "metaflow.labels" (list . "node") }}
-{{- if and (gt (int $node.replicas) 1) (not .Values.store.urls) }}
-{{- fail "embedded ClickHouse supports one node: set store.urls, or node.replicas to 1" }}
+{{- $isEmbedded := include "metaflow.storeUrls" . | fromJsonArray | empty }}
+{{- if and (gt (int $node.replicas) 1) $isEmbedded }}
+{{- fail "embedded ClickHouse supports one node: set store.replicas or store.urls, or node.replicas to 1" }}
 {{- end }}
 {{- if int $node.replicas }}
 apiVersion: v1
@@ -65,38 +66,7 @@ spec:
       annotations:
         checksum/config: {{ include "metaflow.nodeConfig" . | sha256sum | quote }}
     spec:
-      {{- with $node.podSpec }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
-      automountServiceAccountToken: false
-      # Their names would collide with the command line's variables.
-      enableServiceLinks: false
-      # Allows time to drain the WAL on shutdown.
-      terminationGracePeriodSeconds: 120
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      {{- if $node.persistence.hostPath }}
-      # fsGroup does not apply to host paths.
-      initContainers:
-        - name: chown
-          {{- include "metaflow.image" (list . "node") | nindent 10 }}
-          command: [chown, "10001:10001", /data]
-          env:
-            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-          securityContext:
-            runAsNonRoot: false
-            runAsUser: 0
-            readOnlyRootFilesystem: true
-            allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL], add: [CHOWN]}
-          volumeMounts:
-            - {name: data, mountPath: /data, subPathExpr: $(POD_NAME)}
-      {{- end }}
+      {{- include "metaflow.serverPod" (list . "node") | nindent 6 }}
       containers:
         - name: node
           {{- include "metaflow.image" (list . "node") | nindent 10 }}
@@ -120,6 +90,9 @@ spec:
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          {{- if and $isEmbedded .Values.backups.secret }}
+          envFrom: [{secretRef: {name: {{ .Values.backups.secret }}}}]
+          {{- end }}
           ports:
             - {name: grpc, containerPort: 20035}
             - {name: gossip, containerPort: 20037, protocol: UDP}
@@ -144,8 +117,10 @@ spec:
             {{- if .Values.tls.caSecret }}
             - {name: ca, mountPath: /etc/metaflow/ca}
             {{- end }}
-            {{- if .Values.store.urls }}
+            {{- if not $isEmbedded }}
             - {name: store, mountPath: /etc/metaflow/store}
+            {{- else if .Values.backups.claim }}
+            - {name: backups, mountPath: /var/backups/metaflow}
             {{- end }}
             - name: data
               mountPath: /var/lib/metaflow
@@ -165,25 +140,13 @@ spec:
         - name: ca
           secret: {secretName: {{ . }}, defaultMode: 0440}
         {{- end }}
-        {{- if .Values.store.urls }}
-        - name: store
-          secret:
-            secretName: {{ required "store.urls requires store.secret" .Values.store.secret }}
-            defaultMode: 0440
+        {{- if not $isEmbedded }}
+        {{- include "metaflow.storeSecret" . | nindent 8 }}
+        {{- else if .Values.backups.claim }}
+        - name: backups
+          persistentVolumeClaim: {claimName: {{ .Values.backups.claim }}}
         {{- end }}
         - name: temporary
           emptyDir: {}
-  {{- if $node.persistence.hostPath }}
-        - name: data
-          hostPath: {path: {{ quote $node.persistence.hostPath }}, type: DirectoryOrCreate}
-  {{- else }}
-  volumeClaimTemplates:
-    - metadata: {name: data}
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with $node.persistence.storageClass }}
-        storageClassName: {{ quote . }}
-        {{- end }}
-        resources: {requests: {storage: {{ $node.persistence.size }}}}
-  {{- end }}
+  {{- include "metaflow.dataVolume" $node.persistence }}
 {{- end }}

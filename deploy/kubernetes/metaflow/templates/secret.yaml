@@ -1,7 +1,8 @@
 {{- if not .Values.auth.existingSecret }}
 {{- $old := (lookup "v1" "Secret" .Release.Namespace .Release.Name).data | default dict }}
 {{- $keys := dict }}
-{{- range $key, $prefix := dict "admin-token" "mf_" "agent-token" "mf_" "cluster-secret" "" }}
+{{- range $key := list "admin-token" "agent-token" "cluster-secret" "password" "query-password" }}
+{{- $prefix := hasSuffix "-token" $key | ternary "mf_" "" }}
 {{- $_ := set $keys $key (get $old $key | b64dec | default (print $prefix (randBytes 32 | sha256sum))) }}
 {{- end }}
 apiVersion: v1
