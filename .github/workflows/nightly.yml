@@ -69,7 +69,7 @@ jobs:
           path: home
           key: nightly-${{ hashFiles('metaflow/Cargo.*', 'metaflow/rust-toolchain.toml', 'metaflow/tools/setup/*') }}
       # Several steps need Debian's packages and glibc. The agent needs the host's PIDs and cgroups.
-      # Two skips are expected: the third-party captures cannot be redistributed, and there is no Keeper here.
+      # Two skips are expected: the third-party captures cannot be redistributed, and only the next job has Keeper.
       - name: ./dev test ${{ matrix.step }}
         env:
           STEP: ${{ matrix.step }}
@@ -92,6 +92,40 @@ jobs:
         with:
           path: home
           key: ${{ steps.cache.outputs.cache-primary-key }}
+
+  # The only test against real replicas, which the embedded engine cannot be.
+  replicated-clickhouse:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Free disk space
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - name: Start the replicas and Keepers of the Compose file
+        run: |
+          password=$(openssl rand -hex 32)
+          printf '%s\n' "CLUSTER_SECRET=$(openssl rand -hex 32)" "STORE_PASSWORD=$password" >deploy/compose/.env
+          docker compose --project-directory deploy/compose up --detach --wait clickhouse1 clickhouse2
+          mkdir "$RUNNER_TEMP/stores"
+          tee "$RUNNER_TEMP"/stores/{1,2}.toml >/dev/null <<END
+          insecure = true
+          [store]
+          mode = "server"
+          urls = ["http://clickhouse1:8123", "http://clickhouse2:8123"]
+          internal_replication = true
+          user = "metaflow"
+          password = "$password"
+          END
+      - name: Run two nodes against them
+        run: |
+          docker run --rm --network metaflow_default --volume "$PWD:/src" --workdir /src \
+            --volume "$RUNNER_TEMP/stores:/stores:ro" --env METAFLOW_TEST_CLICKHOUSE=/stores debian:12 \
+            bash -ec 'environment=$(./dev env) && eval "$environment"
+              cargo nextest run --locked --workspace --test node replicated_clickhouse'
+      - if: failure()
+        run: docker compose --project-directory deploy/compose logs --tail 100
 
   bare:
     runs-on: ubuntu-24.04

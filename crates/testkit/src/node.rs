@@ -62,10 +62,11 @@ impl Node {
     pub fn configure_in(dir: &Path, node_id: u16, location: Location, configuration: &str) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let (http_port, grpc_port) = (free_port(), free_port());
-        let (host, insecure) = (&location.host, !location.enter.is_empty());
+        let (host, insecure) =
+            (&location.host, if location.enter.is_empty() { "" } else { "insecure = true" });
         // Dotted keys leave both tables open, so that `configuration` can start with more of their keys.
         let text = format!(
-            "node_id = {node_id}\ndata_dir = {:?}\ninsecure = {insecure}\nhttp.listen = \
+            "node_id = {node_id}\ndata_dir = {:?}\n{insecure}\nhttp.listen = \
              \"{host}:{http_port}\"\ngrpc.listen = \"{host}:{grpc_port}\"\n{configuration}\n",
             dir.join("data")
         );

@@ -136,7 +136,9 @@ async fn replicated_clickhouse_counts_rows_from_two_nodes_once() {
         let observations = format!("SELECT observation_point, Count(row) {filter} GROUP BY 1 ORDER BY 1");
         let expected = json!([[CLIENT, 3], [SERVER, 3]]);
         until("both observations", async || complete(node, &observations).await == expected).await;
-        let counted = complete(node, &format!("SELECT endpoint, Count(row) {filter} GROUP BY 1")).await;
+        let requests =
+            format!("SELECT endpoint, Count(row) {filter} GROUP BY 1").replace("l7_flow_log", "requests");
+        let counted = complete(node, &requests).await;
         assert_eq!(counted, json!([[endpoint, 3]]));
     }
 }
