@@ -112,10 +112,14 @@ async fn warm_up(hosts: &mut Hosts, observer: &Observer, plan: &Plan) -> Result<
 
 /// Checks during the faults that no node reports a request twice.
 async fn watch(observer: Observer, nodes: usize, since: u64, stop: CancellationToken) -> Result<()> {
+    let mut last_check = Duration::ZERO;
     for node in (0..nodes).cycle() {
         let check = async {
-            sleep(CHECK_INTERVAL).await;
-            checks::check_no_duplicates(&observer, node, since).await
+            sleep(CHECK_INTERVAL.max(last_check)).await;
+            let started = Instant::now();
+            let checked = checks::check_no_duplicates(&observer, node, since).await;
+            last_check = started.elapsed();
+            checked
         };
         let Some(checked) = stop.run_until_cancelled(check).await else { break };
         checked?;

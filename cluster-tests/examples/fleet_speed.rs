@@ -1,7 +1,8 @@
 //! Measures the UI's pages, the dashboards and the built-in alerts on a generated fleet, during ingestion.
 //!
 //! Arguments: the size (`reference`, which is the default, `small` or `tiny`), and a part of the names of the
-//! pages to load. With `--serve`, it only runs the fleet until Ctrl-C, for `./dev demo --fleet`.
+//! pages to load, or `ui` for all but dashboards and alerts. `--shards=N` divides the store. With `--serve`, it
+//! only runs the fleet until Ctrl-C, for `./dev demo --fleet`.
 // bench: fleet.txt
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the results are the output")]
 
@@ -14,6 +15,7 @@ use metaflow_cluster_tests::fleet::{
 };
 use metaflow_testkit::wait_for;
 
+const USAGE: &str = "usage: fleet_speed [--serve] [--shards=1..16] [reference | small | tiny] [PAGE | ui]";
 const RANGES: [(&str, u32); 3] = [("15m", 900), ("24h", 86_400), ("30d", 30 * 86_400)];
 /// Two runs of the jobs and rules with the longest interval.
 const BACKGROUND_PERIOD: Duration = Duration::from_secs(120);
@@ -26,24 +28,28 @@ const PAUSE: Duration = Duration::from_secs(5);
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let (flags, words): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word == "--serve");
-    let size = Size::from_name(words.first().map_or("reference", String::as_str))
-        .context("usage: fleet_speed [--serve] [reference | small | tiny] [PAGE]")?;
+    let (flags, words): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with("--"));
+    let mut size = Size::from_name(words.first().map_or("reference", String::as_str)).context(USAGE)?;
+    for flag in flags.iter().filter(|flag| *flag != "--serve") {
+        let shards = flag.strip_prefix("--shards=").and_then(|it| it.parse().ok());
+        size.shards = shards.filter(|it| (1..=16).contains(it)).context(USAGE)?;
+    }
     let dir = tempfile::tempdir()?;
     let run = async {
         let started = Instant::now();
         let progress = |step: &str| eprintln!("{:4} s: generating {step}", started.elapsed().as_secs());
         let fleet = Fleet::start(dir.path(), size, progress).await?;
         println!(
-            "{} services, {} pods, {} hosts, {} links: generated in {} s, {} MB",
+            "{} services, {} pods, {} hosts, {} links, {} shards: generated in {} s, {} MB",
             size.services,
             size.pods(),
             size.hosts,
             size.links(),
+            size.shards,
             started.elapsed().as_secs(),
             fleet.store_bytes().await? / 1_000_000
         );
-        if flags.is_empty() {
+        if !flags.iter().any(|flag| flag == "--serve") {
             return fleet.while_ingesting(measure(&fleet, words.get(1).map_or("", String::as_str))).await;
         }
         println!("Open {} in a browser. Ctrl-C stops the demo.", fleet.node.http_url());
@@ -68,7 +74,10 @@ async fn measure(fleet: &Fleet, wanted: &str) -> Result<()> {
         }
     }
     let mut loader = Loader::start(fleet).await?;
-    let pages = loader.pages.iter().filter(|page| page.contains(wanted));
+    let pages = loader
+        .pages
+        .iter()
+        .filter(|page| if wanted == "ui" { !page.contains('/') } else { page.contains(wanted) });
     // A rule's query has its own range.
     let ranges = |page: &str| if page.starts_with("alert/") { &[("", 0)][..] } else { &RANGES[..] };
     let mut results: Vec<_> =
@@ -89,19 +98,21 @@ async fn measure(fleet: &Fleet, wanted: &str) -> Result<()> {
     }
     println!("\nThe median of up to {ROUNDS} loads. Times are in seconds, and the peak is one statement's.");
     println!(
-        "{:29} {:>7} {:>7} {:>7} {:>7} statements   rows read peak MiB",
+        "{:29} {:>7} {:>7} {:>7} {:>7} statements   rows read peak MiB largest shard",
         "", "CPU", "node", "store", "wall"
     );
     for (page, (range, _), mut loads) in results {
         loads.sort_by_key(|(cost, _)| cost.cpu());
         let (cost, _) = &loads[loads.len() / 2];
-        let Cost { node_cpu, store_cpu, elapsed, statements, rows_read, peak_bytes } = cost;
+        let Cost { node_cpu, store_cpu, elapsed, statements, rows_read, shard_rows_read_max, peak_bytes } =
+            cost;
         let [cpu, node, store, wall] =
             [cost.cpu(), *node_cpu, *store_cpu, *elapsed].map(|it| it.as_secs_f64());
         println!(
             "{page:25} {range:3} {cpu:7.2} {node:7.2} {store:7.2} {wall:7.2} \
-             {statements:10} {rows_read:11} {:8}",
-            peak_bytes >> 20
+             {statements:10} {rows_read:11} {:8} {:11} %",
+            peak_bytes >> 20,
+            (100 * shard_rows_read_max).checked_div(*rows_read).unwrap_or(0)
         );
         if let Some(error) = loads.iter().find_map(|(_, error)| error.as_ref()) {
             println!("  failed: {error}");

@@ -15,9 +15,10 @@ mod traffic;
 use std::{convert::Infallible, ops::Range, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use futures::future::try_join_all;
 use metaflow_query::rollup::table_name;
 use metaflow_schema::tables::rollup::PROGRESS;
-use metaflow_testkit::{Node, Store, tail, wait_for};
+use metaflow_testkit::{Node, Store, cluster, free_port, tail, wait_for};
 use tokio::time::Instant;
 
 use history::PATTERN_SECONDS;
@@ -44,15 +45,19 @@ pub struct Size {
     pub pods_per_service: u32,
     pub hosts: u32,
     pub log_lines_per_second: u32,
+    /// Each has a store server and a node, and the rows of an equal number of hosts.
+    pub shards: u32,
 }
 
 impl Size {
     /// 5,000 pods, 20,000 links, and four million log lines per hour.
     pub const REFERENCE: Self =
-        Self { services: 500, pods_per_service: 10, hosts: 600, log_lines_per_second: 1_111 };
+        Self { services: 500, pods_per_service: 10, hosts: 600, log_lines_per_second: 1_111, shards: 1 };
     /// The same services and edges with a tenth of the pods.
-    pub const SMALL: Self = Self { services: 500, pods_per_service: 1, hosts: 60, log_lines_per_second: 111 };
-    pub const TINY: Self = Self { services: 25, pods_per_service: 2, hosts: 6, log_lines_per_second: 11 };
+    pub const SMALL: Self =
+        Self { pods_per_service: 1, hosts: 60, log_lines_per_second: 111, ..Self::REFERENCE };
+    pub const TINY: Self =
+        Self { services: 25, pods_per_service: 2, hosts: 6, log_lines_per_second: 11, shards: 1 };
 
     pub fn from_name(name: &str) -> Option<Self> {
         let all = [("reference", Self::REFERENCE), ("small", Self::SMALL), ("tiny", Self::TINY)];
@@ -68,36 +73,35 @@ impl Size {
     }
 }
 
-/// A running fleet. Dropping this kills its node and its store.
+/// A running fleet. Dropping this kills its nodes and its stores.
 pub struct Fleet {
+    /// The node and the client of the first shard.
     pub node: Node,
     pub client: Client,
+    others: Vec<(Node, Client)>,
     size: Size,
     /// The Unix second of the first raw row, which starts a minute.
     pub first_second: u32,
     /// The end of the rows that [`Self::start`] generated.
     pub filled_until: u32,
-    _store: Store,
+    _stores: Vec<Store>,
 }
 
 impl Fleet {
     /// Generates a fleet up to now, and starts its node. `progress` receives the name of each step.
     pub async fn start(dir: &Path, size: Size, progress: impl Fn(&str)) -> Result<Self> {
-        let store = Store::start_with(dir, "--listen 127.0.0.1:0 --query-log").await?;
-        let client = Client::new(&store.settings, &dir.join("store/password"))?;
-        // The node creates the tables. Its jobs must not run on rows that are still being generated.
-        let mut node = Node::start_with(&dir.join("node"), &store.settings).await?;
-        node.terminate().await?;
+        let (mut others, stores) = start_shards(dir, size.shards).await?;
+        let (node, client) = others.remove(0);
+        let now = client.now().await?;
+        let first_second = (now - RAW_SECONDS) / 60 * 60;
+        let filled_until = first_second + PATTERN_SECONDS;
+        let mut fleet = Self { node, client, others, size, first_second, filled_until, _stores: stores };
 
         progress("names");
-        let now = client.now().await?;
-        client.execute_all(names::statements(size, now)).await?;
+        fleet.execute_on_shards(|shard| names::statements(size, shard, now)).await?;
         progress("logs and samples");
-        let first_second = (now - RAW_SECONDS) / 60 * 60;
-        client.execute_all(telemetry::history(size, first_second)).await?;
+        fleet.execute_on_shards(|shard| telemetry::history(size, shard, first_second)).await?;
         progress("30 days of rollups");
-        let filled_until = first_second + PATTERN_SECONDS;
-        let mut fleet = Self { node, client, size, first_second, filled_until, _store: store };
         fleet.fill(first_second..filled_until).await?;
         fleet.age_rollups().await?;
         progress("requests and flows");
@@ -108,6 +112,9 @@ impl Fleet {
         progress("their rollups");
         fleet.node.restart().await?;
         fleet.wait_for_rollups().await?;
+        for (node, _) in &mut fleet.others {
+            node.restart().await?;
+        }
         Ok(fleet)
     }
 
@@ -163,8 +170,23 @@ impl Fleet {
     }
 
     pub async fn store_bytes(&self) -> Result<u64> {
-        let [bytes] = self.client.numbers("SELECT sum(bytes_on_disk) FROM system.parts WHERE active").await?;
-        Ok(bytes)
+        let mut total = 0;
+        for (_, client) in self.shards() {
+            total +=
+                client.numbers::<1>("SELECT sum(bytes_on_disk) FROM system.parts WHERE active").await?[0];
+        }
+        Ok(total)
+    }
+
+    /// The number and the client of each shard.
+    pub fn shards(&self) -> impl Iterator<Item = (u32, &Client)> {
+        (0..).zip([&self.client].into_iter().chain(self.others.iter().map(|(_, client)| client)))
+    }
+
+    async fn execute_on_shards(&self, statements: impl Fn(u32) -> Vec<String>) -> Result<()> {
+        try_join_all(self.shards().map(|(shard, client)| client.execute_all(statements(shard))))
+            .await
+            .map(drop)
     }
 
     /// Generates the rows from a second up to the present, and returns their end.
@@ -177,9 +199,46 @@ impl Fleet {
         let step = CHUNK_ROWS / self.size.links();
         for from in all.clone().step_by(step as usize) {
             let seconds = from..all.end.min(from + step);
-            self.client.execute_all(traffic::statements(self.size, self.first_second, &seconds)).await?;
-            self.client.execute_all(telemetry::statements(self.size, &seconds)).await?;
+            self.execute_on_shards(|it| traffic::statements(self.size, it, self.first_second, &seconds))
+                .await?;
+            self.execute_on_shards(|shard| telemetry::statements(self.size, shard, &seconds)).await?;
         }
         Ok(())
     }
+}
+
+/// Has each shard's node create its tables and find the others. The nodes are then stopped, because their jobs
+/// must not run on rows that are still being generated.
+async fn start_shards(dir: &Path, count: u32) -> Result<(Vec<(Node, Client)>, Vec<Store>)> {
+    let (password, ports) = (dir.join("password"), Vec::from_iter((0..count).map(|_| free_port())));
+    std::fs::write(&password, cluster::SECRET.replace(' ', "-"))?;
+    let file = password.display();
+    let arguments =
+        format!("--listen 127.0.0.1:0 --query-log --password-file {file} --query-password-file {file}");
+    let (mut shards, mut stores) = (Vec::new(), Vec::new());
+    for (shard, port) in (0..).zip(&ports) {
+        let home = dir.join(format!("shard-{shard}"));
+        let store = Store::start_with(&home, &arguments).await?;
+        let mut settings = store.settings.clone();
+        if count > 1 {
+            settings += &format!("shard = {shard}\n{}region = \"eu\"\n", cluster::table(dir, *port, &ports)?);
+        }
+        let mut node = Node::configure_member(&home.join("node"), shard + 1, &settings)?;
+        node.restart().await?;
+        shards.push((node, Client::new(&store.settings, &password)?));
+        stores.push(store);
+    }
+    for (node, _) in &shards {
+        wait_for("all shards to be found", ROLLUP_TIMEOUT, async || {
+            let servers = node.get("/v1/stores").await?;
+            let complete = servers.as_array().into_iter().flatten().filter(|it| it["state"] == "complete");
+            ensure!(complete.count() == count as usize, "{servers}");
+            Ok(())
+        })
+        .await?;
+    }
+    for (node, _) in &mut shards {
+        node.kill().await?;
+    }
+    Ok((shards, stores))
 }

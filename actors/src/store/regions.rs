@@ -16,7 +16,12 @@ use futures::{
     future::join_all,
     stream::{self, BoxStream},
 };
-use metaflow_query::{DISTRIBUTED_SETTINGS, distributed};
+use metaflow_query::{DISTRIBUTED_SETTINGS, distributed_by_table};
+use metaflow_schema::ddl::SHARED_NAMES;
+use metaflow_schema::tables::{
+    rollup::MANIFEST,
+    summaries::{DAYS, SUMMARIES},
+};
 use tokio::time::{Instant, timeout};
 
 use super::{Error, Store, probes::PROBE_TIMEOUT_MAX, topology::Route};
@@ -56,9 +61,24 @@ impl MissingShards {
 impl Topology {
     /// A function that makes a statement read the servers of a route.
     fn rewriter(&self, route: &Route) -> impl Fn(&str) -> String + Sync + use<> {
-        let is_local = route.servers == route.coordinator.as_slice();
-        let servers = (!is_local && !route.servers.is_empty()).then(|| self.remote(&route.servers));
-        move |sql| servers.as_ref().map_or_else(|| sql.to_owned(), |servers| distributed(sql, servers))
+        let remote = |servers: &[String]| {
+            (!servers.is_empty() && servers != route.coordinator.as_slice()).then(|| self.remote(servers))
+        };
+        let mut first_shards = route.servers.clone();
+        first_shards.retain(|url| self.servers.get(url).is_some_and(|it| it.member.shard.is_first()));
+        // Each `remote()` is analyzed on every server that it names, so a table that a region's first shard
+        // has whole is read only there.
+        let (all, of_regions) = (remote(&route.servers), remote(&first_shards));
+        move |sql| {
+            let Some(all) = &all else { return sql.to_owned() };
+            distributed_by_table(sql, |database, name| {
+                // Every shard summarizes its own samples.
+                let is_summary = [SUMMARIES.name, DAYS.name].contains(&name);
+                let is_regional = database == MANIFEST.database && !is_summary
+                    || SHARED_NAMES.split_once('.') == Some((database, name));
+                if is_regional && !first_shards.is_empty() { of_regions.as_deref() } else { Some(all) }
+            })
+        }
     }
 }
 

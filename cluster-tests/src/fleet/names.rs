@@ -31,6 +31,11 @@ pub(super) fn host_of(size: Size, pod: &str) -> String {
     format!("(1 + {pod} % {})", size.hosts)
 }
 
+/// An SQL condition that the agent of a host sends to this shard.
+pub(super) fn is_in_shard(size: Size, shard: u32, host: &str) -> String {
+    format!("{host} % {} = {shard}", size.shards)
+}
+
 /// Sets the tags of one side to those of a pod. Unless `is_known`, it only has an address, of kind `other`.
 pub(super) fn tags(insert: Insert, size: Size, side: &str, pod: &str, is_known: &str, other: Kind) -> Insert {
     let (service, host) = (service_of(size, pod), host_of(size, pod));
@@ -62,7 +67,17 @@ pub(super) fn tags(insert: Insert, size: Size, side: &str, pod: &str, is_known: 
 }
 
 /// The statements that name everything that exists at the Unix second `now`, or existed before.
-pub(super) fn statements(size: Size, now: u32) -> Vec<String> {
+/// Every shard has all resources, and its part of the dictionary.
+pub(super) fn statements(size: Size, shard: u32, now: u32) -> Vec<String> {
+    let own = is_in_shard(size, shard, "number");
+    let values = |kind, count, value: &str| values(kind, count, value, &own);
+    let resources = |kind: Kind, count, insert: Insert, aliases: &str| {
+        let insert = insert.set("kind", kind as u8).set("key", key(kind)).set("version", 1);
+        [
+            values(kind, count, &key(kind)),
+            insert.into_sql(RESOURCES, aliases, &format!("numbers(1, {count})")),
+        ]
+    };
     let numbered = |prefix: &str| format!("concat('{prefix}-', toString(number))");
     let service = service_name("number");
     let endpoint = format!(
@@ -128,16 +143,11 @@ fn key(kind: Kind) -> String {
     format!("lower(hex(sipHash128({}, number)))", kind as u8)
 }
 
-/// Adds the IDs from 1 to `count` to the dictionary.
-fn values(kind: Kind, count: u32, value: &str) -> String {
+/// Adds the IDs from 1 to `count` that meet a condition to the dictionary.
+fn values(kind: Kind, count: u32, value: &str, condition: &str) -> String {
     format!(
         "INSERT INTO flow_tag.dictionary (kind, id, name) SELECT {}, number, {value} \
-         FROM numbers(1, {count})",
+         FROM numbers(1, {count}) WHERE {condition}",
         kind as u8
     )
-}
-
-fn resources(kind: Kind, count: u32, insert: Insert, aliases: &str) -> [String; 2] {
-    let insert = insert.set("kind", kind as u8).set("key", key(kind)).set("version", 1);
-    [values(kind, count, &key(kind)), insert.into_sql(RESOURCES, aliases, &format!("numbers(1, {count})"))]
 }

@@ -17,7 +17,8 @@ use super::{Fleet, names, sql::COMMENT};
 
 /// The statements of users and of alerting rules, as opposed to those of the node's own jobs. The rollup job
 /// also reads as this user, but with its own timeout.
-const IS_QUERY: &str = "(user = 'metaflow_query' AND Settings['max_execution_time'] != '600')";
+/// Probes of other shards have none.
+const IS_QUERY: &str = "(user = 'metaflow_query' AND Settings['max_execution_time'] NOT IN ('600', ''))";
 
 /// Sends the requests of pages. Dropping this kills its process.
 pub struct Loader<'a> {
@@ -37,6 +38,8 @@ pub struct Cost {
     pub elapsed: Duration,
     pub statements: u64,
     pub rows_read: u64,
+    /// The most that one shard has read.
+    pub shard_rows_read_max: u64,
     /// Of the statement that needed the most.
     pub peak_bytes: u64,
 }
@@ -123,23 +126,32 @@ impl Mark {
 
     /// The cost of the statements that meet a condition, started in between, and have ended.
     async fn cost_until(&self, end: &Self, fleet: &Fleet, condition: &str) -> Result<Cost> {
-        fleet.client.execute("SYSTEM FLUSH LOGS").await?;
         // The query of a dictionary runs on the threads of its statement, and reports their time once more.
+        // A statement's rows include those that other shards have read for it.
         let sql = format!(
             "SELECT sum(ProfileEvents['UserTimeMicroseconds'] + ProfileEvents['SystemTimeMicroseconds']), \
-             count(), sum(read_rows), max(memory_usage) FROM system.query_log \
+             countIf(is_initial_query), sumIf(read_rows, is_initial_query), \
+             sumIf(read_rows, NOT is_initial_query), max(memory_usage) FROM system.query_log \
              WHERE type != 'QueryStart' AND NOT is_internal AND {condition} \
              AND toUnixTimestamp64Micro(query_start_time_microseconds) BETWEEN {} AND {}",
             self.micros, end.micros
         );
-        let [micros, statements, rows_read, peak_bytes] = fleet.client.numbers(&sql).await?;
-        Ok(Cost {
+        let mut cost = Cost {
             node_cpu: end.node_cpu.saturating_sub(self.node_cpu),
-            store_cpu: Duration::from_micros(micros),
             elapsed: Duration::from_micros(end.micros.saturating_sub(self.micros)),
-            statements,
-            rows_read,
-            peak_bytes,
-        })
+            ..Cost::default()
+        };
+        let mut remote_rows = 0;
+        for (_, client) in fleet.shards() {
+            client.execute("SYSTEM FLUSH LOGS").await?;
+            let [micros, statements, rows_read, for_others, peak_bytes] = client.numbers(&sql).await?;
+            cost.store_cpu += Duration::from_micros(micros);
+            (cost.statements, cost.rows_read) = (cost.statements + statements, cost.rows_read + rows_read);
+            cost.peak_bytes = cost.peak_bytes.max(peak_bytes);
+            cost.shard_rows_read_max = cost.shard_rows_read_max.max(for_others);
+            remote_rows += for_others;
+        }
+        cost.shard_rows_read_max = cost.shard_rows_read_max.max(cost.rows_read.saturating_sub(remote_rows));
+        Ok(cost)
     }
 }

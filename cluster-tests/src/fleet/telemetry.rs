@@ -34,10 +34,10 @@ const BODY: &str = "multiIf(is_error, concat('java.lang.OutOfMemoryError: Java h
     'hit=true user=u', toString(q % 200000), ' bytes=', toString(q % 4001)))";
 
 /// The statements for the time before a Unix second.
-pub(super) fn history(size: Size, until: u32) -> Vec<String> {
+pub(super) fn history(size: Size, shard: u32, until: u32) -> Vec<String> {
     let first = until - SAMPLE_SECONDS;
-    let mut statements = vec![logs(size, &(until - LOG_SECONDS..until)), series(size, first)];
-    statements.extend(samples(size, &(first..until)));
+    let mut statements = vec![logs(size, shard, &(until - LOG_SECONDS..until)), series(size, shard, first)];
+    statements.extend(samples(size, shard, &(first..until)));
     // The node would otherwise do this daily work while its background cost is measured.
     statements.extend((first / 3_600..until / DAY * 24).map(i64::from).map(|hour| {
         let hour_ms = hour * 3_600_000..(hour + 1) * 3_600_000;
@@ -47,11 +47,11 @@ pub(super) fn history(size: Size, until: u32) -> Vec<String> {
 }
 
 /// The statements for these Unix seconds.
-pub(super) fn statements(size: Size, seconds: &Range<u32>) -> Vec<String> {
-    [logs(size, seconds)].into_iter().chain(samples(size, seconds)).collect()
+pub(super) fn statements(size: Size, shard: u32, seconds: &Range<u32>) -> Vec<String> {
+    [logs(size, shard, seconds)].into_iter().chain(samples(size, shard, seconds)).collect()
 }
 
-fn logs(size: Size, seconds: &Range<u32>) -> String {
+fn logs(size: Size, shard: u32, seconds: &Range<u32>) -> String {
     let rate = u64::from(size.log_lines_per_second);
     let aliases = format!(
         "intHash64(number) AS r, 1 + r % {} AS p, intDiv(r, 100000) AS q, {} AS s, \
@@ -68,11 +68,11 @@ fn logs(size: Size, seconds: &Range<u32>) -> String {
         .set("agent_id", names::host_of(size, "p"))
         .set("labels", format!("map('job', 'pods', 'app', {})", names::service_name("s")))
         .set("level", format!("multiIf(is_error, {error}, is_warning, {warn}, {info})"))
-        .into_sql("telemetry.logs", &aliases, &source)
+        .into_sql("telemetry.logs", &aliases, &of_shard(size, shard, &source))
 }
 
 /// The rows of all series for the day of a Unix second.
-fn series(size: Size, second: u32) -> String {
+fn series(size: Size, shard: u32, second: u32) -> String {
     let labels = format!(
         "mapFilter((key, value) -> value != '', map('cpu_mode', ['user', 'system', ''][1 + k], \
          'instance', concat('host-', toString({})), 'job', 'metaflow-agent', 'container_id', toString(p)))",
@@ -84,14 +84,18 @@ fn series(size: Size, second: u32) -> String {
         .set_all([("metric_key", "name_key"), ("series_id", "id"), ("metric", "name"), ("labels", &labels)])
         .set("metric_type", "if(k = 2, 'gauge', 'counter')")
         .set("time", format!("toDateTime({second})"))
-        .into_sql("telemetry.series", &aliases, &format!("numbers({})", size.pods() * SERIES_PER_POD))
+        .into_sql(
+            "telemetry.series",
+            &aliases,
+            &of_shard(size, shard, &format!("numbers({})", size.pods() * SERIES_PER_POD)),
+        )
 }
 
 /// The samples in these seconds, after the series of a day that starts in them.
-fn samples(size: Size, seconds: &Range<u32>) -> Vec<String> {
+fn samples(size: Size, shard: u32, seconds: &Range<u32>) -> Vec<String> {
     let midnight = seconds.start.next_multiple_of(DAY);
     let mut statements: Vec<_> =
-        seconds.contains(&midnight).then(|| series(size, midnight)).into_iter().collect();
+        seconds.contains(&midnight).then(|| series(size, shard, midnight)).into_iter().collect();
     let ticks = seconds.start.div_ceil(SAMPLE_INTERVAL)..seconds.end.div_ceil(SAMPLE_INTERVAL);
     if ticks.is_empty() {
         return statements;
@@ -108,6 +112,11 @@ fn samples(size: Size, seconds: &Range<u32>) -> Vec<String> {
         .set_all([("metric_key", "name_key"), ("series_id", "id"), ("value", value)])
         .set("time", format!("toDateTime(tick * {SAMPLE_INTERVAL})"));
     let source = format!("numbers({})", count * u64::from(size.pods() * SERIES_PER_POD));
-    statements.push(insert.into_sql("telemetry.samples", &aliases, &source));
+    statements.push(insert.into_sql("telemetry.samples", &aliases, &of_shard(size, shard, &source)));
     statements
+}
+
+/// The rows of a source whose pod `p` is on a host of this shard.
+fn of_shard(size: Size, shard: u32, source: &str) -> String {
+    format!("{source} WHERE {}", names::is_in_shard(size, shard, &names::host_of(size, "p")))
 }

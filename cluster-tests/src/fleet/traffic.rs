@@ -36,9 +36,11 @@ const SUMS: &str = "count() AS n, sum(fails) AS failed, sum(us) AS us_sum, max(u
     sum(connects) AS opened";
 
 /// The statements for these Unix seconds, and for the parts of minutes that end in them.
-pub(super) fn statements(size: Size, first_second: u32, seconds: &Range<u32>) -> Vec<String> {
+pub(super) fn statements(size: Size, shard: u32, first_second: u32, seconds: &Range<u32>) -> Vec<String> {
     let link = link(size);
-    let observations = |seconds: &Range<u32>| observations(size, first_second, seconds);
+    let own = names::is_in_shard(size, shard, "agent");
+    let observations =
+        |seconds: &Range<u32>| format!("{} AND {own}", observations(size, first_second, seconds));
     let each =
         format!("(WITH {link}, {REQUEST} SELECT l, srv, t AS start, {ONE} FROM {})", observations(seconds));
     let mut statements = vec![request_log(size, &observations(seconds)), spans(size, &observations(seconds))];

@@ -36,7 +36,7 @@ pub use error::{Error, Position};
 pub use id_set::{IdSet, Ids};
 pub use preflight::{Preflight, PreflightResults};
 pub use render::Regexes;
-pub use render::distributed::{DISTRIBUTED_SETTINGS, distributed};
+pub use render::distributed::{DISTRIBUTED_SETTINGS, distributed, distributed_by_table};
 pub use selection::Selection;
 pub use sql::export::{Export, Format};
 pub use sql::{compile, compile_with};

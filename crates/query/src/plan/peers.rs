@@ -54,8 +54,8 @@ impl Planner<'_> {
             Evidence { table: source, minutes_until, lower, upper, servers }
         };
         let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
-        // A long range, or several regions, nearly always have a peer to name.
-        if !is_hourly && !self.is_distributed {
+        // A long range nearly always has a peer to name.
+        if !is_hourly {
             let both = evidence(&SIDES);
             if let Some(sides) = self.budget.preflight(&self.clock.store, both.preflight(), &both.servers) {
                 columns.retain(|column| sides.contains(column.side));

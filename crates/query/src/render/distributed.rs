@@ -20,10 +20,20 @@ pub const DISTRIBUTED_SETTINGS: [(&str, &str); 3] = [
 /// Rewrites a statement from this crate to read `servers`, the leading arguments of the table function
 /// `remote`. The target of an `INSERT`, and parts that were rewritten before, stay as they are.
 pub fn distributed(sql: &str, servers: &str) -> String {
+    distributed_by_table(sql, |_, _| Some(servers))
+}
+
+/// Like [`distributed`], with the servers for each database and table. A table without any is read locally.
+pub fn distributed_by_table<'a>(sql: &str, servers_of: impl Fn(&str, &str) -> Option<&'a str>) -> String {
     let (mut out, mut rest) = (String::with_capacity(2 * sql.len()), sql);
     while !rest.is_empty() {
         if let Some((database, name, after)) = table(rest).filter(|_| !out.ends_with("INSERT INTO ")) {
-            out.push_str(&format!("remote({servers}, database = '{database}', table = '{name}')"));
+            match servers_of(database, name) {
+                Some(servers) => {
+                    out.push_str(&format!("remote({servers}, database = '{database}', table = '{name}')"))
+                }
+                None => out.push_str(&rest[..rest.len() - after.len()]),
+            }
             rest = after;
         } else if let Some((operator, subquery)) = set_operator(rest) {
             // Otherwise every shard runs the subquery on every shard, at each level of nesting. The settings
