@@ -99,6 +99,16 @@ pub(crate) async fn claim_ids(
         if claims_on(middle..last + 1).await?.is_empty() { free = middle } else { start = middle + 1 }
     }
     while start + count <= last + 1 {
+        let wanted = u32::from(start)..u32::from(start + count);
+        if claims.claimable(wanted.clone()) != wanted {
+            if count > 1 {
+                let reason =
+                    "a block of IDs needs all servers of this node's shard: see metaflow ctl store list";
+                return Err(store::Error::Setup(reason.to_owned()));
+            }
+            start += 1;
+            continue;
+        }
         let (ids, holder) = (start..start + count, RandomState::new().hash_one(start));
         if claims_on(ids.clone()).await?.is_empty() && !is_configured(store, view, start).await? {
             claims.record(start.into()..ids.end.into(), holder).await?;

@@ -13,7 +13,7 @@
 //! If that range has a claim that the disk does not know about, the disk has been cloned, and the node takes
 //! a new range.
 //!
-//! Requires read-after-write consistency, so two claimants must reach a ClickHouse server in common.
+//! Requires read-after-write consistency, so each range has one ClickHouse server as its arbiter.
 
 use std::{
     collections::HashSet,
@@ -47,6 +47,11 @@ const ATTEMPTS_MAX: u32 = 8;
 /// Storage for range claims.
 pub trait ClaimStore: Sync {
     type Error;
+
+    /// The first ranges from the start of `wanted` on that can be claimed now, and at most as many.
+    fn claimable(&self, wanted: Range<u32>) -> Range<u32> {
+        wanted
+    }
 
     /// The highest range claimed for this node ID.
     fn highest(&self) -> impl Future<Output = Result<Option<u32>, Self::Error>> + Send;
@@ -92,7 +97,8 @@ pub async fn claim<R: ClaimStore>(
     let ClaimRequest { above, first, count, ranges: end } = wanted;
     for _ in 0..ATTEMPTS_MAX {
         let first = register.highest().await?.map_or(first, |highest| highest.saturating_add(1)).max(above);
-        let ranges = first..first.saturating_add(count.clamp(1, CLAIM_MAX)).min(end);
+        let ranges = register.claimable(first.min(end)..first.min(end) + count.clamp(1, CLAIM_MAX));
+        let ranges = ranges.start..ranges.end.min(end);
         if ranges.is_empty() {
             return Ok(ClaimOutcome::Exhausted);
         }
