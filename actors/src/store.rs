@@ -53,7 +53,7 @@ use gaps::Extent;
 use topology::Topology;
 
 pub use access::StoreAccess;
-pub use backup::{BackupTable, Import};
+pub use backup::{BackupLocation, BackupSize, Stage, StateTable};
 pub(crate) use canceled::MARK_SETTING;
 pub use damage::BrokenParts;
 pub use fence::{FenceCondition, FencingToken};

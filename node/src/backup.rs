@@ -1,4 +1,4 @@
-//! Creates a backup while the node runs: its local state and the tables of its store, as a stream.
+//! Backs up the node's local state and all shards of its region, while they are in use.
 //!
 //! There is no snapshot of all parts, so their order keeps them consistent. IDs are created locally, then
 //! stored in ClickHouse's dictionary, and then used in rows. Whatever is read later therefore knows the IDs
@@ -8,170 +8,183 @@
 //! The WAL is left out, because agents keep their batches until they are committed. Restoring is in
 //! `server::restore`.
 
-pub(crate) mod archive;
+mod name;
+pub(crate) mod state;
 
-use std::{pin::pin, sync::Arc};
+use std::sync::Arc;
 
 use anyhow::Context as _;
-use futures::TryStreamExt as _;
-use metaflow_actors::local_state::{ColumnFamily, Disk};
-use metaflow_actors::store::{BackupTable, Store};
+use futures::future::{join_all, try_join_all};
+use metaflow_actors::local_state::Disk;
+use metaflow_actors::store::{self, BackupLocation, BackupSize, Stage, StateTable, Store, regions::Shard};
+use metaflow_api::admin::{Backup, BackupRequest, BackupState};
 use metaflow_schema::retention::Signal;
-use tokio::{
-    sync::{Semaphore, mpsc},
-    task::spawn_blocking,
-};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::{Semaphore, watch};
 
 use crate::{clock, config::Config};
-use archive::{Entry, Manifest, Page, Pair};
+pub(crate) use name::Name;
+use state::Manifest;
 
-/// An entry of the archive ends after this many bytes.
-const ENTRY_BYTES: usize = 1 << 20;
+/// A chain gets no more increments after this long, so that old chains can be deleted.
+const CHAIN_SECONDS_MAX: u32 = 7 * 86_400;
 
-/// The local state, in the order in which it is read: what refers to IDs, the IDs, and then their marks.
-pub(crate) const FAMILIES: [ColumnFamily; 5] = [
-    ColumnFamily::Inventory,
-    ColumnFamily::Records,
-    ColumnFamily::NameToId,
-    ColumnFamily::IdToName,
-    ColumnFamily::Meta,
-];
-
-/// What a backup is read from. Clones share the limit of one backup at a time.
-#[derive(Clone)]
-pub(crate) struct Source {
-    disk: Disk,
-    store: Store,
-    manifest: Manifest,
-    running: Arc<Semaphore>,
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error("another backup is running")]
+    Running,
+    #[error("failed to start the backup: {}", explain(.0))]
+    Store(#[from] store::Error),
 }
 
-impl Source {
+/// The backups that this node makes. Clones share the limit of one at a time.
+#[derive(Clone)]
+pub(crate) struct Backups {
+    disk: Disk,
+    store: Store,
+    own: Shard,
+    manifest: Manifest,
+    running: Arc<Semaphore>,
+    latest: watch::Sender<Option<Backup>>,
+}
+
+/// One backup.
+struct Job {
+    name: String,
+    base: Option<String>,
+    manifest: Manifest,
+    shards: Vec<(Shard, BackupLocation)>,
+}
+
+impl Backups {
     pub(crate) fn new(config: &Config, disk: Disk, store: Store) -> Self {
         let days = Signal::ALL.map(|signal| (signal.name().to_owned(), config.retention.days.days(signal)));
         let manifest = Manifest {
-            format: archive::FORMAT,
+            format: state::FORMAT,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node_id: config.node_id,
-            created: 0,
-            has_rows: true,
             retention_days: days.into(),
+            ..Manifest::default()
         };
-        Self { disk, store, manifest, running: Arc::new(Semaphore::new(1)) }
+        let (running, latest) = (Arc::new(Semaphore::new(1)), watch::Sender::default());
+        Self { disk, store, own: config.shard(), manifest, running, latest }
     }
 
-    /// Starts a backup, unless one is running. Dropping the stream stops it.
-    pub(crate) fn start(&self, has_rows: bool) -> Option<ReceiverStream<Vec<u8>>> {
-        let permit = Arc::clone(&self.running).try_acquire_owned().ok()?;
-        let (sender, chunks) = mpsc::channel(2);
-        let (source, mut writer) = (self.clone(), Writer { sender: sender.clone(), entries: 0 });
+    pub(crate) fn latest(&self) -> Option<Backup> {
+        self.latest.borrow().clone()
+    }
+
+    /// Starts a backup, which goes on without the caller.
+    pub(crate) async fn start(&self, request: &BackupRequest) -> Result<Backup, StartError> {
+        let permit = Arc::clone(&self.running).try_acquire_owned().map_err(|_| StartError::Running)?;
+        let job = self.plan(request).await?;
+        let (name, base, state) = (job.name.clone(), job.base.clone(), BackupState::Running);
+        let backup = Backup { name, base, state, total_bytes: 0, written_bytes: 0, error: None };
+        self.latest.send_replace(Some(backup.clone()));
+        let backups = self.clone();
         tokio::spawn(async move {
-            let result = tokio::select! {
-                biased;
-                () = sender.closed() => return,
-                result = source.write(&mut writer, has_rows) => result,
-            };
-            // The client may start the next backup as soon as it has the last entry.
+            let error = backups.run(&job).await.err().map(|error| format!("{error:#}"));
+            match &error {
+                Some(error) => tracing::error!(name = job.name, error, "the backup failed"),
+                None => tracing::info!(name = job.name, "the backup is complete"),
+            }
+            // A client may start the next backup as soon as it sees the state.
             drop(permit);
-            let last = result.map_or_else(
-                |error| {
-                    let error = format!("{error:#}");
-                    tracing::error!(error, "the backup failed");
-                    Entry::Failure(error)
-                },
-                |()| Entry::End,
-            );
-            // If this fails too, the client finds that the archive has no end.
-            writer.send(last).await.ok();
+            backups.update(&job, |backup| {
+                backup.state = if error.is_some() { BackupState::Failed } else { BackupState::Complete };
+                backup.error = error;
+            });
         });
-        Some(ReceiverStream::new(chunks))
+        Ok(backup)
     }
 
-    async fn write(&self, writer: &mut Writer, has_rows: bool) -> anyhow::Result<()> {
-        let manifest = Manifest { created: clock::seconds(), has_rows, ..self.manifest.clone() };
-        writer.send(Entry::Manifest(manifest)).await?;
-        for table in BackupTable::rows().filter(|_| has_rows) {
-            self.write_table(writer, table).await?;
+    async fn plan(&self, &BackupRequest { without_rows, full }: &BackupRequest) -> Result<Job, store::Error> {
+        let mut shards = Vec::new();
+        for (shard, server) in self.store.backup_servers()? {
+            let location = BackupLocation::find(server, &shard).await?;
+            shards.push((shard, location));
         }
-        for family in FAMILIES {
-            let mut start = Some(Vec::new());
-            while let Some(key) = start {
-                let disk = self.disk.clone();
-                let (page, next) = spawn_blocking(move || read_page(&disk, family, &key)).await??;
-                writer.send(Entry::State { family: family.name().to_owned(), page }).await?;
-                start = next;
+        let recorded = try_join_all(shards.iter().map(|(_, it)| it.server().last_backup())).await?;
+        let names = || recorded.iter().flatten().cloned().chain(self.latest().map(|it| it.name));
+        // Names have a resolution of one second.
+        let times = names().filter_map(|name| name.parse().ok()).map(|name: Name| name.time + 1);
+        let time = times.fold(clock::seconds(), u32::max);
+        let base =
+            recorded.iter().flatten().filter_map(|name| name.parse::<Name>().ok()).max_by_key(|it| it.time);
+        let mut base = base.filter(|base| !full && !without_rows && time < base.chain + CHAIN_SECONDS_MAX);
+        if let Some(name) = base.as_ref().map(Name::to_string) {
+            // To their end, because each removes a table.
+            let found = join_all(shards.iter().map(|(_, it)| it.has_chain(&name))).await;
+            if found.into_iter().collect::<Result<Vec<_>, _>>()?.contains(&false) {
+                tracing::warn!(name, "the previous backup or one of its bases is missing: making a full one");
+                base = None;
             }
         }
-        for table in BackupTable::metadata() {
-            self.write_table(writer, table).await?;
+        let name =
+            Name { region: self.own.region.clone(), chain: base.as_ref().map_or(time, |it| it.chain), time };
+        let numbers = shards.iter().map(|(shard, _)| shard.number).collect();
+        let manifest =
+            Manifest { created: time, has_rows: !without_rows, shards: numbers, ..self.manifest.clone() };
+        Ok(Job { name: name.to_string(), base: base.map(|it| it.to_string()), manifest, shards })
+    }
+
+    async fn run(&self, job: &Job) -> anyhow::Result<()> {
+        for stage in job.manifest.stages() {
+            for size in join_all(job.shards.iter().map(|shard| self.write(job, shard, *stage))).await {
+                let BackupSize { total_bytes, written_bytes } = size?;
+                self.update(job, |backup| {
+                    backup.total_bytes += total_bytes;
+                    backup.written_bytes += written_bytes;
+                });
+            }
+        }
+        for (_, location) in job.shards.iter().filter(|_| job.manifest.has_rows) {
+            location.server().record_backup(&job.name).await.context("failed to record the backup")?;
         }
         Ok(())
     }
 
-    async fn write_table(&self, writer: &mut Writer, table: BackupTable) -> anyhow::Result<()> {
-        let server = self.store.complete_server()?;
-        let (mut chunks, mut data, table) = (pin!(server.export(table)), Vec::new(), table.name());
-        while let Some(chunk) = chunks.try_next().await.with_context(|| format!("failed to read {table}"))? {
-            for part in chunk.chunks(ENTRY_BYTES) {
-                data.extend_from_slice(part);
-                if data.len() >= ENTRY_BYTES {
-                    writer
-                        .send(Entry::Rows { table: table.clone(), data: std::mem::take(&mut data) })
-                        .await?;
-                }
-            }
-        }
-        if data.is_empty() { Ok(()) } else { writer.send(Entry::Rows { table, data }).await }
+    async fn write(
+        &self,
+        job: &Job,
+        (shard, location): &(Shard, BackupLocation),
+        stage: Stage,
+    ) -> anyhow::Result<BackupSize> {
+        let names = (job.name.as_str(), job.base.as_deref());
+        let explained = |error| anyhow::anyhow!(explain(&error));
+        let result = if stage == Stage::Names {
+            let table = StateTable::create(location.server()).await?;
+            let disk = (*shard == self.own).then_some(&self.disk);
+            let result = match state::write(&table, job.manifest.clone(), disk).await {
+                Ok(()) => location.write(names, stage, Some(&table)).await.map_err(explained),
+                Err(error) => Err(error),
+            };
+            let removed = table.remove().await;
+            result.and_then(|size| Ok(removed.map(|()| size)?))
+        } else {
+            location.write(names, stage, None).await.map_err(explained)
+        };
+        if job.shards.len() == 1 { result } else { result.with_context(|| format!("shard {shard}")) }
+    }
+
+    fn update(&self, job: &Job, change: impl FnOnce(&mut Backup)) {
+        self.latest.send_modify(|latest| latest.as_mut().filter(|it| it.name == job.name).map_or((), change));
     }
 }
 
-struct Writer {
-    sender: mpsc::Sender<Vec<u8>>,
-    entries: u64,
-}
-
-impl Writer {
-    async fn send(&mut self, entry: Entry) -> anyhow::Result<()> {
-        let number = self.entries;
-        let bytes = spawn_blocking(move || archive::encode(number, entry)).await??;
-        self.entries += 1;
-        self.sender.send(bytes).await.context("the client disconnected")
+impl Manifest {
+    pub(crate) fn stages(&self) -> &'static [Stage] {
+        if self.has_rows { &Stage::ALL } else { &[Stage::Names] }
     }
 }
 
-/// Reads from `start` until a page is full. Also returns the next key, if there is one.
-fn read_page(disk: &Disk, family: ColumnFamily, start: &[u8]) -> anyhow::Result<(Page, Option<Vec<u8>>)> {
-    let (mut page, mut bytes, mut next) = (Page::default(), 0, None);
-    disk.scan(family, start, |key, value| {
-        if bytes >= ENTRY_BYTES {
-            next = Some(key.to_vec());
-            return false;
-        }
-        bytes += key.len() + value.len();
-        page.pairs.push(Pair { key: key.to_vec(), value: value.to_vec() });
-        true
-    })?;
-    Ok((page, next))
-}
-
-#[cfg(test)]
-mod tests {
-    use metaflow_actors::local_state::{Changes, Durability, Memory};
-
-    use super::*;
-
-    #[test]
-    fn pages_cover_every_key_once() {
-        let (disk, mut changes) = (Disk::in_memory(&Memory::default()), Changes::default());
-        (0..5).for_each(|key| changes.put(ColumnFamily::Meta, [key], vec![0; ENTRY_BYTES / 2]));
-        disk.write(changes, Durability::Written).unwrap();
-        let (mut start, mut pages) = (Some(Vec::new()), Vec::new());
-        while let Some(key) = start {
-            let (page, next) = read_page(&disk, ColumnFamily::Meta, &key).unwrap();
-            pages.push(page.pairs.iter().map(|pair| pair.key[0]).collect::<Vec<_>>());
-            start = next;
-        }
-        assert_eq!(pages, [&[0, 1][..], &[2, 3], &[4]]);
+/// An error of ClickHouse's `BACKUP` or `RESTORE`, with the remedy if it is known.
+pub(crate) fn explain(error: &store::Error) -> String {
+    match error {
+        _ if error.lacks_backup_location() => "the store has no backup location: set store.backups on a \
+             single node, or start every `metaflow store` with --backups"
+            .to_owned(),
+        // These are not retried, and rarely temporary.
+        store::Error::Transient { message, .. } => format!("ClickHouse reported: {message}"),
+        _ => error.to_string(),
     }
 }

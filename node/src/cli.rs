@@ -76,9 +76,9 @@ struct CtlArguments {
 enum CtlCommand {
     #[command(flatten)]
     Client(metaflow_cli::CtlCommand),
-    /// Save the settings, tag values and rows of a running node to a file.
+    /// Back up the settings and the store of a region, to the store's backup location.
     Backup(backup::Backup),
-    /// Restore a backup into an empty data directory and store. The node must not be running.
+    /// Restore a backup into an empty store, on a node that is not running. An intact WAL is kept.
     Restore(backup::Restore),
 }
 

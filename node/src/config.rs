@@ -3,6 +3,7 @@
 //! `deploy/node.toml` lists every setting with its default. Unknown settings and unsafe values are rejected
 //! at startup with an error that names the key.
 
+mod backups;
 mod cluster;
 mod join;
 mod login;
@@ -29,6 +30,7 @@ use metaflow_engine::supervisor::Limits;
 use metaflow_exporters::config::{Exporter, Sinks};
 use serde::Deserialize;
 
+pub use backups::BackupTarget;
 pub use cluster::Cluster;
 #[cfg(test)]
 pub(crate) use cluster::LABEL_BYTES_MAX;
@@ -205,6 +207,9 @@ pub enum Store {
         /// Threads per query. Default: the number of CPUs.
         #[serde(default)]
         threads: Option<NonZeroU32>,
+        /// Where backups go.
+        #[serde(default)]
+        backups: Option<BackupTarget>,
     },
     /// ClickHouse servers shared by all nodes in the cluster.
     Server {
@@ -279,7 +284,7 @@ impl Default for Config {
             sinks: Sinks::default(),
             exporters: BTreeMap::new(),
             wal: Wal::default(),
-            store: Store::Embedded { library: None, memory: None, threads: None },
+            store: Store::Embedded { library: None, memory: None, threads: None, backups: None },
         }
     }
 }
@@ -471,7 +476,7 @@ fn check_query(query: &Query, store: &Store) -> anyhow::Result<()> {
         query.memory.is_none_or(|memory| memory.0 >= 16 * MIB),
         "query.memory must be at least 16MiB for any query to run"
     );
-    let Store::Embedded { library: _, memory, threads } = store else { return Ok(()) };
+    let Store::Embedded { library: _, memory, threads, backups: _ } = store else { return Ok(()) };
     let engine = engine_limits(*memory, *threads);
     ensure!(engine.memory_bytes >= Limits::MEMORY_BYTES_MIN, "store.memory must be at least 512MiB");
     ensure!(

@@ -10,7 +10,7 @@
 //! - `inspect` inspects this node and gathers the results of the others.
 //! - `cluster` has membership, placement and the calls between nodes.
 //! - `maintenance` applies the retention and computes rollups.
-//! - `backup` writes and reads backups.
+//! - `backup` makes backups.
 //! - `auth`, `monitoring`, `config`, `lifecycle` and `clock` are the foundation.
 
 mod alerts;

@@ -9,6 +9,7 @@
 //! embedded engine last. Nothing depends on a clean shutdown: kill -9 at any time loses no acknowledged row.
 
 mod actor_metrics;
+mod backup_target;
 mod change_events;
 mod check;
 mod credentials;

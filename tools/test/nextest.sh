@@ -93,6 +93,7 @@ run_default_tests() { run_tests default 'all()'; }
 
 run_long_tests() {
     setup_packages qemu-system-x86
+    conda_tool seaweedfs=4.18
     # Debian 12's JDK has no virtual threads.
     conda_package openjdk=21
     export METAFLOW_TEST_JAVA=${METAFLOW_TEST_JAVA:-$CONDA_DIR/bin/java}

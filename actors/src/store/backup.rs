@@ -1,107 +1,144 @@
-//! Copies whole tables out of and into ClickHouse, in its Native format, for backups.
+//! Runs ClickHouse's `BACKUP` and `RESTORE` on one server.
+//!
+//! A backup of a shard is one ClickHouse backup for each [`Stage`]. They go to the server's disk
+//! [`BACKUP_DISK`] if it has one, and otherwise to its `backups.allowed_path`.
 
-use bytes::Bytes;
-use futures::Stream;
+use std::time::Duration;
+
 use metaflow_schema::{
     TABLES, Table,
-    ddl::{ID_RANGES, RESOURCES, SHARED_NAMES},
-    tables::DICTIONARY,
+    ddl::{self, BACKUP_DATABASE, BACKUP_DISK, ID_RANGES, RESOURCES, SERVER_RECORDS, SHARED_NAMES},
+    retention::Retention,
+    tables::{
+        DICTIONARY,
+        rollup::{MANIFEST, PROGRESS},
+        summaries::DAYS,
+    },
 };
+use tokio::time::{Instant, sleep};
 
-use super::{Error, Store, client::Upload, number, qualified, quoted, row};
+use super::{
+    Error, Store, client, number, qualified, quoted, regions::Shard, retention::SYSTEM_NAME, row,
+    topology::record,
+};
 
 /// The ID ranges of each node that a restore skips: about 65,000 IDs of each kind, a 64th of all.
 const SKIPPED_RANGES: u32 = 64;
 /// The highest range of a node.
 const RANGE_MAX: u32 = 4_095;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A statement is given up when its server has not reported on it for this long.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Far above the largest page of a node's state.
+const PAGE_BYTES_MAX: usize = 64 << 20;
+/// The name that a [`StateTable`] has in a backup.
+const STATE_TABLE: &str = "node_state";
+/// ClickHouse's error code.
+const BACKUP_NOT_FOUND: u32 = 599;
 
-/// A table that a backup includes.
-#[derive(Debug, Clone, Copy)]
-pub enum BackupTable {
-    Catalog(&'static Table),
-    /// One of [`ddl`](metaflow_schema::ddl)'s own tables, by its full name.
-    Internal(&'static str),
+/// The tables that are backed up together. ClickHouse takes no snapshot across tables, so whatever a stage
+/// refers to is in a later one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// The tables that publish rollups and summaries.
+    Manifests,
+    Rows,
+    /// The tables that give meaning to IDs, and a [`StateTable`].
+    Names,
 }
 
-impl BackupTable {
-    /// The tables with telemetry.
-    pub fn rows() -> impl Iterator<Item = Self> {
-        TABLES.into_iter().filter(|table| table.database != DICTIONARY.database).map(Self::Catalog)
-    }
+impl Stage {
+    pub const ALL: [Self; 3] = [Self::Manifests, Self::Rows, Self::Names];
 
-    /// The tables that give meaning to IDs. Claims and retention settings only concern running nodes.
-    pub fn metadata() -> impl Iterator<Item = Self> {
-        let catalog = TABLES.into_iter().filter(|table| table.database == DICTIONARY.database);
-        catalog.map(Self::Catalog).chain([RESOURCES, SHARED_NAMES, ID_RANGES].map(Self::Internal))
-    }
-
-    pub fn all() -> impl Iterator<Item = Self> {
-        Self::rows().chain(Self::metadata())
-    }
-
-    /// The name with its database.
-    pub fn name(self) -> String {
-        match self {
-            Self::Catalog(table) => format!("{}.{}", table.database, table.name),
-            Self::Internal(name) => name.to_owned(),
+    fn of(table: &Table) -> Self {
+        if [&MANIFEST, &PROGRESS, &DAYS].into_iter().any(|it| std::ptr::eq(it, table)) {
+            Self::Manifests
+        } else if table.database == DICTIONARY.database {
+            Self::Names
+        } else {
+            Self::Rows
         }
     }
 
-    fn quoted(self) -> String {
+    /// Claims and retention settings only concern running nodes, and are in no stage.
+    fn tables(self) -> impl Iterator<Item = String> {
+        let internal = [RESOURCES, SHARED_NAMES, ID_RANGES].into_iter().filter(move |_| self == Self::Names);
+        let catalog = TABLES.into_iter().filter(move |table| Self::of(table) == self);
+        catalog.map(qualified).chain(internal.map(str::to_owned))
+    }
+
+    fn directory(self) -> &'static str {
         match self {
-            Self::Catalog(table) => qualified(table),
-            Self::Internal(name) => name.to_owned(),
+            Self::Manifests => "manifests",
+            Self::Rows => "rows",
+            Self::Names => "names",
         }
     }
 }
 
-/// A running insert of an exported table. Dropping it aborts the insert, but some rows may be stored.
-pub struct Import {
-    upload: Upload,
+/// The size of a backup.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct BackupSize {
+    /// Including what it shares with earlier ones.
+    pub total_bytes: u64,
+    pub written_bytes: u64,
+}
+
+/// Where one server has the backups of one shard.
+#[derive(Debug, Clone)]
+pub struct BackupLocation {
+    server: Store,
+    shard_number: u32,
+    is_disk: bool,
+}
+
+/// A temporary table with the pages of a node's local state.
+#[derive(Debug)]
+pub struct StateTable {
+    server: Store,
+    name: String,
 }
 
 impl Store {
-    /// The rows that a table had when the statement began.
-    pub fn export(&self, table: BackupTable) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
-        // Migrations keep the columns that a release no longer has, but a new store lacks them.
-        let columns = match table {
-            BackupTable::Catalog(table) => {
-                table.columns().iter().map(|it| format!("`{}`", it.name)).collect::<Vec<_>>().join(", ")
-            }
-            BackupTable::Internal(_) => "*".to_owned(),
-        };
-        // With one thread, partitions arrive one after another, and ingestion keeps the other cores.
-        let settings = [("max_threads", "1"), ("max_block_size", "8192"), ("max_execution_time", "0")];
-        self.client().download(
-            &format!("SELECT {columns} FROM {} FORMAT Native", table.quoted()),
-            &settings.map(|(name, value)| (name, value.to_owned())),
-        )
-    }
-
-    /// Begins to insert what [`Self::export`] returned. Columns that were added since get their defaults.
-    pub fn import(&self, table: BackupTable) -> Import {
-        let sql = format!("INSERT INTO {} FORMAT Native", table.quoted());
-        let settings = [
-            ("async_insert", "0"),
-            ("insert_deduplication_token", &self.query_id()),
-            ("input_format_skip_unknown_fields", "0"),
-            ("max_partitions_per_insert_block", "0"),
-            ("min_insert_block_size_bytes", "67108864"),
-            ("wait_end_of_query", "1"),
-        ];
-        Import { upload: self.client().upload(sql, &settings) }
-    }
-
-    /// The number of rows, which is 0 if the table has not been created.
-    pub async fn count(&self, table: BackupTable) -> Result<u64, Error> {
-        let name = quoted(&table.name());
-        let sql = format!("SELECT name FROM system.tables WHERE concat(database, '.', name) = {name}");
-        if self.rows(&sql).await?.is_empty() {
-            return Ok(0);
+    /// A complete server of each shard of this region. Mirrors merge their parts differently, so only the
+    /// same server shares files with the previous backup: this is the first by URL.
+    pub fn backup_servers(&self) -> Result<Vec<(Shard, Self)>, Error> {
+        let topology = self.topology();
+        if topology.servers.len() <= 1 && topology.own.is_first() {
+            return Ok(vec![(topology.own.clone(), self.clone())]);
         }
-        let sql = format!("SELECT count() FROM {}", table.quoted());
-        let [rows] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
-        number(&rows)
+        let choose = |shard: Shard| {
+            let complete = |url: &&String| topology.is_reachable(url) && topology.is_complete(url);
+            let server =
+                topology.members_of(&shard).map(|(url, _)| url).find(complete).map(|url| self.at(url));
+            let name = shard.to_string();
+            let error = || Error::Setup(format!("no complete server of shard {name:?} is reachable"));
+            Ok((shard, server.ok_or_else(error)?))
+        };
+        topology.region_shards().into_iter().map(choose).collect()
+    }
+
+    /// The name of the last backup that the next one may be based on.
+    pub async fn last_backup(&self) -> Result<Option<String>, Error> {
+        let sql =
+            format!("SELECT JSONExtractString(value) FROM {SERVER_RECORDS} FINAL WHERE kind = 'backup'");
+        Ok(self.rows(&sql).await?.concat().pop())
+    }
+
+    pub async fn record_backup(&self, name: &str) -> Result<(), Error> {
+        self.write_records(&[record("backup", "", &name, None)]).await
+    }
+
+    /// The tables of a backup that have rows, with their number.
+    pub async fn used_tables(&self) -> Result<Vec<(String, u64)>, Error> {
+        let names = Stage::ALL.into_iter().flat_map(Stage::tables).map(|it| quoted(&it.replace('`', "")));
+        let sql = format!(
+            "SELECT concat(database, '.', table) AS full_name, sum(rows) FROM system.parts WHERE active AND \
+             rows > 0 AND full_name IN ({}) GROUP BY 1 ORDER BY 1",
+            Vec::from_iter(names).join(", ")
+        );
+        let parse = |cells| row(cells).and_then(|[name, rows]| Ok((name, number(&rows)?)));
+        self.rows(&sql).await?.into_iter().map(parse).collect()
     }
 
     /// Keeps nodes from reusing the IDs that were assigned after a backup was made, because agents still have
@@ -111,18 +148,192 @@ impl Store {
             "INSERT INTO {ID_RANGES} (node, number, holder) \
              SELECT DISTINCT node, number, 0 FROM {ID_RANGES} UNION ALL \
              SELECT node, toUInt32(max(number) + least({SKIPPED_RANGES}, intDiv({RANGE_MAX} - max(number), \
-             2))), 0 FROM {ID_RANGES} GROUP BY node"
+             2))), 0 FROM {ID_RANGES} WHERE node > 0 GROUP BY node"
         );
         self.write(&sql).await
     }
-}
 
-impl Import {
-    pub async fn send(&mut self, data: Vec<u8>) -> Result<(), Error> {
-        self.upload.send(data.into()).await
+    /// Gives restored tables this node's retention, and lets their rows expire again.
+    pub async fn resume_expiry(&self, node_id: u16, retention: Retention) -> Result<(), Error> {
+        self.apply_retention(node_id, retention).await?;
+        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
+        // Until then, each part has the time at which it would have expired under the old retention.
+        let pending = format!(
+            "SELECT latest_fail_reason FROM system.mutations WHERE NOT is_done AND {SYSTEM_NAME} IN ({}) \
+             ORDER BY 1",
+            names.join(", ")
+        );
+        while let Some(failure) = self.rows(&pending).await?.concat().pop() {
+            if !failure.is_empty() {
+                return Err(Error::Setup(format!("failed to apply the retention: {failure}")));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        self.switch_expiry("START").await
     }
 
-    pub async fn finish(self) -> Result<(), Error> {
-        self.upload.finish().await
+    async fn switch_expiry(&self, action: &str) -> Result<(), Error> {
+        for (table, _) in self.definitions().await? {
+            self.execute(&format!("SYSTEM {action} TTL MERGES {table}"), &[]).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a `BACKUP` or `RESTORE`, which may take hours, without a connection that lasts as long.
+    async fn run_async(&self, statement: &str, settings: &[String]) -> Result<BackupSize, Error> {
+        let id = quoted(&self.query_id());
+        let settings = [settings, &[format!("id = {id}")]].concat().join(", ");
+        self.execute(&format!("{statement} SETTINGS {settings} ASYNC"), &[]).await?;
+        let status =
+            format!("SELECT status, error, total_size, compressed_size FROM system.backups WHERE id = {id}");
+        let (started, mut last_report) = (Instant::now(), Instant::now());
+        loop {
+            sleep((started.elapsed() / 10).clamp(POLL_INTERVAL / 5, 20 * POLL_INTERVAL)).await;
+            let cells = match self.rows(&status).await {
+                Err(_) if last_report.elapsed() < SILENCE_TIMEOUT => continue,
+                rows => rows?.pop().ok_or_else(|| Error::Setup("ClickHouse has restarted".to_owned()))?,
+            };
+            let [status, error, total, written] = row(cells)?;
+            match status.as_str() {
+                "CREATING_BACKUP" | "RESTORING" => last_report = Instant::now(),
+                "BACKUP_CREATED" | "RESTORED" => {
+                    return Ok(BackupSize { total_bytes: number(&total)?, written_bytes: number(&written)? });
+                }
+                _ => return Err(client::classify_response(error)),
+            }
+        }
+    }
+}
+
+impl BackupLocation {
+    pub async fn find(server: Store, shard: &Shard) -> Result<Self, Error> {
+        let disks =
+            server.rows(&format!("SELECT name FROM system.disks WHERE name = '{BACKUP_DISK}'")).await?;
+        Ok(Self { server, shard_number: shard.number, is_disk: !disks.is_empty() })
+    }
+
+    pub fn server(&self) -> &Store {
+        &self.server
+    }
+
+    fn path(&self, name: &str, stage: Stage) -> String {
+        let path = quoted(&format!("{name}/shard-{}/{}", self.shard_number, stage.directory()));
+        if self.is_disk { format!("Disk('{BACKUP_DISK}', {path})") } else { format!("File({path})") }
+    }
+
+    /// Writes one stage of the backup `name`, without the files that `base` has.
+    pub async fn write(
+        &self,
+        (name, base): (&str, Option<&str>),
+        stage: Stage,
+        state: Option<&StateTable>,
+    ) -> Result<BackupSize, Error> {
+        let state = state.map(|table| format!("{} AS {BACKUP_DATABASE}.{STATE_TABLE}", table.name));
+        let tables: Vec<_> = stage.tables().chain(state).map(|table| format!("TABLE {table}")).collect();
+        let base = base.map(|base| format!("base_backup = {}", self.path(base, stage)));
+        let statement = format!("BACKUP {} TO {}", tables.join(", "), self.path(name, stage));
+        self.server.run_async(&statement, base.as_slice()).await
+    }
+
+    /// Whether this server finds a backup, and all that it is based on.
+    pub async fn has_chain(&self, name: &str) -> Result<bool, Error> {
+        // An unchanged definition is stored only in the first backup, and is looked up through all others.
+        let scratch = StateTable::create(&self.server).await?;
+        let statement =
+            format!("RESTORE TABLE {ID_RANGES} AS {} FROM {}", scratch.name, self.path(name, Stage::Names));
+        let settings = ["structure_only = 1", "allow_different_table_def = 1"].map(str::to_owned);
+        let result = self.server.run_async(&statement, &settings).await;
+        scratch.remove().await?;
+        match result {
+            Err(error) if error.is_missing_backup() => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
+    /// Restores the node's state into a temporary table.
+    pub async fn read_state(&self, name: &str) -> Result<StateTable, Error> {
+        let table = StateTable::create(&self.server).await?;
+        let source = self.path(name, Stage::Names);
+        let statement =
+            format!("RESTORE TABLE {BACKUP_DATABASE}.{STATE_TABLE} AS {} FROM {source}", table.name);
+        match self.server.run_async(&statement, &["allow_different_table_def = 1".to_owned()]).await {
+            Ok(_) => Ok(table),
+            Err(error) => table.remove().await.and(Err(error)),
+        }
+    }
+
+    /// Restores the tables of these stages. Their rows do not expire until [`Store::resume_expiry`].
+    pub async fn restore(&self, name: &str, stages: &[Stage]) -> Result<(), Error> {
+        for database in ddl::databases() {
+            self.server.execute(&format!("CREATE DATABASE IF NOT EXISTS {database}"), &[]).await?;
+        }
+        for is_structure in [true, false] {
+            for stage in stages {
+                let source = self.path(name, *stage);
+                let statement = format!("RESTORE ALL EXCEPT DATABASES {BACKUP_DATABASE} FROM {source}");
+                let structure = format!("structure_only = {}", u8::from(is_structure));
+                self.server
+                    .run_async(&statement, &[structure, "allow_different_table_def = 1".to_owned()])
+                    .await?;
+            }
+            if is_structure {
+                self.server.switch_expiry("STOP").await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl StateTable {
+    pub async fn create(server: &Store) -> Result<Self, Error> {
+        server.execute(&format!("CREATE DATABASE IF NOT EXISTS {BACKUP_DATABASE}"), &[]).await?;
+        // Those of nodes that were killed.
+        let abandoned = format!(
+            "SELECT name FROM system.tables WHERE database = '{BACKUP_DATABASE}' AND \
+             metadata_modification_time < now() - INTERVAL 1 DAY"
+        );
+        for name in server.rows(&abandoned).await?.concat() {
+            Self { server: server.clone(), name: format!("{BACKUP_DATABASE}.`{name}`") }.remove().await?;
+        }
+        let name = format!("{BACKUP_DATABASE}.`{}`", server.query_id());
+        let sql = format!(
+            "CREATE TABLE {name} (number UInt32, page String) ENGINE = MergeTree ORDER BY number \
+             SETTINGS index_granularity = 1"
+        );
+        server.execute(&sql, &[]).await.map(|()| Self { server: server.clone(), name })
+    }
+
+    pub async fn write(&self, number: u32, page: Vec<u8>) -> Result<(), Error> {
+        let sql = format!(
+            "INSERT INTO {} SELECT {number}, page FROM input('page String') FORMAT RawBLOB",
+            self.name
+        );
+        let mut upload =
+            self.server.client().upload(sql, &[("async_insert", "0"), ("wait_end_of_query", "1")]);
+        upload.send(page.into()).await?;
+        upload.finish().await
+    }
+
+    /// Empty if there is no such page.
+    pub async fn read(&self, number: u32) -> Result<Vec<u8>, Error> {
+        let sql = format!("SELECT page FROM {} WHERE number = {number} FORMAT RawBLOB", self.name);
+        client::concat(self.server.client().download(&sql, &[]), PAGE_BYTES_MAX).await
+    }
+
+    pub async fn remove(self) -> Result<(), Error> {
+        // The files of a dropped table stay for minutes, and waiting for that fails while any disk does.
+        self.server.execute(&format!("TRUNCATE TABLE IF EXISTS {}", self.name), &[]).await?;
+        self.server.execute(&format!("DROP TABLE IF EXISTS {}", self.name), &[]).await
+    }
+}
+
+impl Error {
+    pub fn is_missing_backup(&self) -> bool {
+        matches!(self, Self::Transient { code: BACKUP_NOT_FOUND, .. })
+    }
+
+    /// Whether the server has nowhere to put backups.
+    pub fn lacks_backup_location(&self) -> bool {
+        matches!(self, Self::Transient { message, .. } if message.contains("backups.allowed_"))
     }
 }

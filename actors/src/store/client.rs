@@ -19,7 +19,7 @@ const INSERT_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) const INSERT_FREE_BYTES_MIN: &str = "16777216";
 /// ClickHouse closes connections after 3 s of idle time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A restore may have to wait for merges.
+/// An insert may have to wait for merges.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for internal queries, which are small.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -262,7 +262,7 @@ fn unescaped(cell: &str) -> String {
 }
 
 /// Parses `Code: 241. DB::Exception: ...`. A response without a code comes from a proxy.
-fn classify_response(message: String) -> Error {
+pub(super) fn classify_response(message: String) -> Error {
     let code = message
         .strip_prefix("Code: ")
         .and_then(|rest| rest.split(|c: char| !c.is_ascii_digit()).next())

@@ -6,6 +6,10 @@ use std::{
 
 use metaflow_actors::store::Store;
 use metaflow_engine::supervisor::Engine;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 
 use crate::kit;
 
@@ -188,5 +192,24 @@ async fn queries_get_half_of_the_memory_unless_they_ask_for_more() {
     assert_eq!(store.query(sql, &[], 100).await.unwrap(), b"512\n");
     let raised = [("max_memory_usage", (900_u64 << 20).to_string())];
     assert_eq!(store.query(sql, &raised, 100).await.unwrap(), b"900\n");
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_client_that_disappears_in_the_middle_of_a_message_does_not_end_the_engine() {
+    let directory = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(directory.path()).await;
+    let (process, url) = (kit::process(&engine).await, url(&engine));
+    let request = format!(
+        "POST / HTTP/1.1\r\nX-ClickHouse-User: metaflow\r\nX-ClickHouse-Key: {}\r\nContent-Length: 8\r\n\r\nSELECT 1",
+        engine.servers().borrow().password
+    );
+    for length in (1..request.len()).step_by(10) {
+        let mut client = TcpStream::connect(&url["http://".len()..]).await.unwrap();
+        client.write_all(format!("{request}{}", &request[..length]).as_bytes()).await.unwrap();
+        assert!(client.read(&mut [0; 4_096]).await.unwrap() > 0);
+    }
+    assert_eq!(store.rows("SELECT sleep(0.5)").await.unwrap(), [["0"]]);
+    assert_eq!(kit::process(&engine).await, process);
     engine.stop().await;
 }

@@ -85,6 +85,31 @@ pub struct AuditEntry {
 pub struct BackupRequest {
     /// Include only the settings and tag values.
     pub without_rows: bool,
+    /// Begin a new chain, instead of writing only what the previous backup lacks.
+    pub full: bool,
+}
+
+named_enum! {
+    BackupState {
+        Running = "running",
+        Complete = "complete",
+        Failed = "failed",
+    }
+}
+
+/// A backup of one region.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Backup {
+    /// Its path in the backup location, as `CHAIN/TIME`.
+    pub name: String,
+    /// The backup that it needs for a restore. A full backup has none.
+    pub base: Option<String>,
+    pub state: BackupState,
+    /// Its size so far, including what it shares with its base.
+    pub total_bytes: u64,
+    pub written_bytes: u64,
+    /// Why it failed.
+    pub error: Option<String>,
 }
 
 /// A query that runs or waits, in any language.

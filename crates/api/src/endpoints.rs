@@ -5,8 +5,8 @@ use std::marker::PhantomData;
 use serde_json::Value;
 
 use crate::admin::{
-    AuditEntry, AuditFilter, BackupRequest, CreateToken, CreatedToken, KillQuery, RevokeToken, Revoked,
-    RunningQuery, Token,
+    AuditEntry, AuditFilter, Backup, BackupRequest, CreateToken, CreatedToken, KillQuery, RevokeToken,
+    Revoked, RunningQuery, Token,
 };
 use crate::agents::{AgentFilter, AgentsResponse};
 use crate::alerts::{self, Alerting, AlertsRequest};
@@ -32,7 +32,7 @@ use crate::query::{
 use crate::session::{Login, LoginLink, RevokeSessions, SessionStatus};
 use crate::stores::{AddStore, DeleteRows, Deleted, DrainStore, ReplaceStore, StoreChanged, StoreServer};
 use crate::tags::{self, Overrides};
-use crate::{Archive, Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
+use crate::{Body, Endpoint, Lines, Method, NoContent, NoParams, PerNode, Text};
 
 /// Declares a constant for each endpoint, so that none can be missing from the OpenAPI document.
 macro_rules! endpoints {
@@ -114,8 +114,10 @@ endpoints! {
     KILL_QUERY: Post "/v1/queries/kill", Body<KillQuery> => RunningQuery;
     /// The administrative changes made through any node, oldest first.
     AUDIT: Get "/v1/audit", AuditFilter => Vec<AuditEntry>;
-    /// Streams a backup of this node and its store. A failure is reported inside the archive.
-    BACKUP: Post "/v1/backup", Body<BackupRequest> => Archive;
+    /// Starts a backup of this node and its region's store. Responds with 409 while it runs another one.
+    START_BACKUP: Post "/v1/backup", Body<BackupRequest> => Backup;
+    /// The latest backup that this node has started since it began to run.
+    BACKUP: Get "/v1/backup", NoParams => Backup;
     /// This node's status.
     STATUS: Get "/v1/status", NoParams => Status;
     /// The agents that this node knows.

@@ -92,10 +92,6 @@ pub struct Lines<T>(PhantomData<T>);
 #[derive(Debug)]
 pub enum Text {}
 
-/// A response with a compressed archive.
-#[derive(Debug)]
-pub enum Archive {}
-
 /// An empty response.
 #[derive(Debug)]
 pub enum NoContent {}

@@ -9,7 +9,7 @@ use utoipa::openapi::{
 };
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
-use crate::{Archive, Body, Endpoint, ErrorResponse, Lines, Method, NoContent, Text, endpoints};
+use crate::{Body, Endpoint, ErrorResponse, Lines, Method, NoContent, Text, endpoints};
 
 const JSON: &str = "application/json";
 
@@ -73,12 +73,6 @@ impl<T: ToSchema> Output for Lines<T> {
 impl Output for Text {
     fn describe(_: &mut Schemas) -> Response {
         response("Success", "text/plain", String::schema())
-    }
-}
-
-impl Output for Archive {
-    fn describe(_: &mut Schemas) -> Response {
-        response("A tar archive", "application/zstd", String::schema())
     }
 }
 

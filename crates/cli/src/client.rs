@@ -194,12 +194,12 @@ impl Client {
     }
 
     /// Sends a GET request and parses the JSON response.
-    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         self.send(Method::GET, path, None::<&()>).await
     }
 
     /// Sends a request (POST, PUT, DELETE) with an optional JSON body. Use `()` for an empty response.
-    pub(crate) async fn send<T: DeserializeOwned>(
+    pub async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -266,27 +266,6 @@ impl Client {
             }
         }
         Err(Failure::Degraded("the node closed the stream".to_owned()))
-    }
-
-    /// Posts a JSON body, and passes each part of the response to `take`.
-    pub async fn download(
-        &self,
-        path: &str,
-        body: String,
-        mut take: impl FnMut(&[u8]) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let timed_out = |_| self.unreachable(&http::Error::Timeout);
-        let opening = self.open_stream(Method::POST, path, body);
-        let mut response = tokio::time::timeout(metaflow_api::response_timeout(path), opening)
-            .await
-            .map_err(timed_out)??;
-        loop {
-            let part = tokio::time::timeout(metaflow_api::response_timeout(path), response.chunk())
-                .await
-                .map_err(timed_out)?;
-            let Some(part) = part.map_err(|error| self.unreachable(&error.into()))? else { return Ok(()) };
-            take(&part)?;
-        }
     }
 
     /// Like `open`, but fails unless the status is a success.

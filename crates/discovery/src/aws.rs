@@ -32,7 +32,7 @@ struct Aws {
 }
 
 pub(super) async fn find(region: &str) -> anyhow::Result<Arc<dyn DiscoveryProvider>> {
-    find_with(Client::new(region)?, region).await
+    find_with(Client(metaflow_aws::Session::new(region)?), region).await
 }
 
 async fn find_with(client: Client, region: &str) -> anyhow::Result<Arc<dyn DiscoveryProvider>> {

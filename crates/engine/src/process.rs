@@ -4,6 +4,7 @@
 //! of that pipe, so the engine always exits when its node stops or dies. The node's supervisor writes the
 //! configuration, chooses ports, users and limits, and restarts the engine after a crash.
 
+mod console;
 mod failed_writes;
 mod front;
 mod library;
@@ -14,6 +15,7 @@ pub mod sandbox;
 use std::{
     fs::{File, TryLockError},
     io::Read,
+    os::fd::{AsFd as _, AsRawFd as _},
     path::PathBuf,
     time::Duration,
 };
@@ -48,11 +50,18 @@ pub struct Arguments {
     /// The loopback port that leads to other servers.
     #[arg(long, requires = "url")]
     pub tunnel_port: Option<u16>,
+    /// The directory that backups are written to.
+    #[arg(long)]
+    pub backup_directory: Option<PathBuf>,
+    /// The loopback port that leads to the bucket for backups.
+    #[arg(long)]
+    pub backup_port: Option<u16>,
 }
 
 /// Runs the engine until standard input closes. Returns the exit code.
 pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
-    let Arguments { library, data, http_port, native_port, url, tunnel_port } = arguments;
+    let Arguments { library, data, http_port, native_port, url, tunnel_port, backup_directory, backup_port } =
+        arguments;
     let lock_path = data.join("engine.lock");
     let lock = File::create(&lock_path).with_context(|| format!("failed to open {}", lock_path.display()))?;
     match lock.try_lock() {
@@ -62,11 +71,13 @@ pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
             return Err(error).with_context(|| format!("failed to lock {}", lock_path.display()));
         }
     }
-    // The engine waits for EOF on standard input itself. This thread also waits, and aborts the process if
-    // the engine hangs.
+    let lifeline = std::io::stdin().as_fd().try_clone_to_owned().context("failed to read standard input")?;
+    // The engine waits for EOF on that pipe itself. This thread also waits, and aborts the process if the
+    // engine hangs.
+    let watched = File::from(lifeline.try_clone().context("failed to read standard input")?);
     std::thread::Builder::new()
         .name("lifeline".to_owned())
-        .spawn(exit_with_node)
+        .spawn(|| exit_with_node(watched))
         .context("failed to spawn the watchdog thread")?;
     let start = data.join("start.sql");
     // HTTP comes last, because it signals that the engine is ready.
@@ -85,28 +96,31 @@ pub fn run(arguments: Arguments) -> anyhow::Result<u8> {
     ];
     engine_arguments.extend(native_port.map(|port| format!("--tcp_port={port}")));
     // The engine serves while it waits for the end of the second file.
-    engine_arguments
-        .extend(["--queries-file", &start.to_string_lossy(), "/proc/self/fd/0"].map(str::to_owned));
+    let pipe = format!("/proc/self/fd/{}", lifeline.as_raw_fd());
+    engine_arguments.extend(["--queries-file".to_owned(), start.to_string_lossy().into_owned(), pipe]);
+    engine_arguments.extend(console::attach().context("failed to open a pseudoterminal (/dev/ptmx)")?);
     failed_writes::enable();
     let library = library::load(&library)?;
     front::start(&data, http_port, native_port)
         .with_context(|| format!("failed to listen on port {http_port}"))?;
     let ports: Vec<u16> = native_port.into_iter().chain([http_port]).collect();
     if let Some((url, tunnel_port)) = url.zip(tunnel_port) {
-        network::restrict(&url, tunnel_port, &ports);
+        network::restrict(&url, tunnel_port, &[&ports, backup_port.as_slice()].concat());
     }
     if sandbox::is_supported() {
-        sandbox::enter(&data, &ports, tunnel_port.as_slice()).context("failed to sandbox the engine")?;
+        let connect: Vec<u16> = tunnel_port.into_iter().chain(backup_port).collect();
+        sandbox::enter(&data, backup_directory.as_deref(), &ports, &connect)
+            .context("failed to sandbox the engine")?;
     }
     library::serve(library, &engine_arguments)?;
     drop(lock);
     Ok(0)
 }
 
-fn exit_with_node() {
+fn exit_with_node(mut lifeline: File) {
     let mut byte = [0];
     // The node never writes anything, so this loop ends when the node exits.
-    while std::io::stdin().read(&mut byte).is_ok_and(|length| length > 0) {}
+    while lifeline.read(&mut byte).is_ok_and(|length| length > 0) {}
     let (_never, closed) = std::sync::mpsc::sync_channel::<()>(0);
     if closed.recv_timeout(SHUTDOWN_TIMEOUT).is_err() {
         std::process::abort();

@@ -56,6 +56,7 @@ pub struct Config {
     /// The same for [`QUERY_USER`].
     pub query_password_file: Option<PathBuf>,
     pub peering: Option<Peering>,
+    pub backups: Option<Backups>,
     /// Timeout from process start to the first response, including waiting for a previous engine to exit.
     pub startup_timeout: Duration,
 }
@@ -69,6 +70,21 @@ pub struct Peering {
     pub tunnel_port: u16,
 }
 
+/// Where ClickHouse's `BACKUP` may write.
+#[derive(Debug, Clone)]
+pub enum Backups {
+    /// An absolute path.
+    Directory(PathBuf),
+    /// S3, through a proxy on loopback that has the real credentials.
+    Bucket {
+        port: u16,
+        /// The bucket and the prefix of all keys, as `BUCKET/` or `BUCKET/PREFIX/`.
+        path: String,
+        /// The access key ID that the proxy requires.
+        key: String,
+    },
+}
+
 impl Config {
     pub fn new(executable: PathBuf, library: PathBuf, dir: PathBuf) -> Self {
         Self {
@@ -79,6 +95,7 @@ impl Config {
             password_file: None,
             query_password_file: None,
             peering: None,
+            backups: None,
             startup_timeout: Duration::from_secs(60),
         }
     }

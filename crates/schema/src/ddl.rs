@@ -198,6 +198,11 @@ fn server_state(is_replicated: bool) -> String {
     )
 }
 
+/// Holds a node's local state while it is backed up or restored. The query user has no access to it.
+pub const BACKUP_DATABASE: &str = "metaflow_backup";
+/// If a server has a disk of this name, backups go there.
+pub const BACKUP_DISK: &str = "backups";
+
 /// MetaFlow's databases.
 pub fn databases() -> Vec<&'static str> {
     let mut databases: Vec<_> = TABLES.iter().map(|table| table.database).collect();

@@ -28,7 +28,13 @@ impl Store {
 
     /// Like `start`, with these arguments, separated by spaces.
     pub async fn start_with(dir: &Path, arguments: &str) -> Result<Self> {
+        Self::start_in(dir, arguments, &[]).await
+    }
+
+    /// Like `start_with`, with these environment variables.
+    pub async fn start_in(dir: &Path, arguments: &str, environment: &[(&str, &str)]) -> Result<Self> {
         let mut child = Command::new(binary("metaflow"))
+            .envs(environment.iter().copied())
             .args(["store", "--data"])
             .arg(dir.join("store"))
             .args(arguments.split(' '))

@@ -1,26 +1,26 @@
 //! `metaflow ctl backup` and `restore`.
 
-use std::{
-    fs::{self, File},
-    io::Write as _,
-    os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{path::PathBuf, time::Duration};
 
-use anyhow::Context as _;
 use clap::Args;
-use metaflow_api::{admin::BackupRequest, endpoints as v1};
+use metaflow_api::admin::{self, BackupRequest, BackupState};
+use metaflow_api::endpoints as v1;
 use metaflow_cli::{Client, Failure, aligned, print, print_local_result};
+use metaflow_schema::retention::Signal;
+use reqwest::Method;
 
-use crate::backup::archive::{self, Manifest};
-use crate::config::{self, Size};
+use crate::backup::Name;
+use crate::clock;
+use crate::config::{self, Config, Size};
 use crate::server::restore::{self, Restored};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(super) struct Backup {
-    /// The file to write, such as metaflow.tar.zst. It is replaced only by a complete backup.
-    file: PathBuf,
+    /// Copy everything, instead of what the previous backup lacks.
+    #[arg(long)]
+    full: bool,
     /// Include only settings and tag values, for a ClickHouse server that has its own backups.
     #[arg(long)]
     without_rows: bool,
@@ -28,9 +28,9 @@ pub(super) struct Backup {
 
 #[derive(Debug, Args)]
 pub(super) struct Restore {
-    /// A file that `metaflow ctl backup` wrote.
-    file: PathBuf,
-    /// The node's configuration file, which names the data directory and the store. Both must be empty.
+    /// The name that `metaflow ctl backup` printed, which is its path within the backup location.
+    name: Name,
+    /// The node's configuration file, which names the data directory and the store.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Directory for the node's state. Overrides the configuration file.
@@ -41,51 +41,62 @@ pub(super) struct Restore {
     settings_only: bool,
 }
 
-pub(super) async fn backup(client: &Client, Backup { file, without_rows }: Backup) -> Result<(), Failure> {
-    if file.metadata().is_ok_and(|metadata| !metadata.is_file()) {
-        return Err(Failure::Usage(format!("{} is not a regular file", file.display())));
+pub(super) async fn backup(client: &Client, Backup { full, without_rows }: Backup) -> Result<(), Failure> {
+    let request = BackupRequest { without_rows, full };
+    let mut backup: admin::Backup = client.send(Method::POST, v1::START_BACKUP.path, Some(&request)).await?;
+    let name = backup.name.clone();
+    while backup.state == BackupState::Running && backup.name == name {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        backup = client.get(v1::BACKUP.path).await?;
     }
-    let partial = file.with_added_extension("partial");
-    let failed = |error| Failure::Usage(format!("failed to write {}: {error}", partial.display()));
-    // An earlier run may have been killed. Creating a new file never follows a symbolic link.
-    fs::remove_file(&partial).ok();
-    let mut out = File::options().write(true).create_new(true).mode(0o600).open(&partial).map_err(failed)?;
-    let request = serde_json::to_string(&BackupRequest { without_rows }).expect("a flag serializes to JSON");
-    let download = client.download(v1::BACKUP.path, request, |part| out.write_all(part).map_err(failed));
-    let result = download.await.and_then(|()| {
-        commit(&out, &partial, &file).map_err(|error| Failure::Degraded(format!("{error:#}")))
-    });
-    if result.is_err() {
-        fs::remove_file(&partial).ok();
+    let [written, total] = [backup.written_bytes, backup.total_bytes].map(|bytes| Size(bytes).rounded());
+    match (backup.name == name, backup.error, backup.base) {
+        (false, ..) => Err(Failure::Degraded(format!(
+            "another backup has begun: the node's log has the result of {name}"
+        ))),
+        (_, Some(error), _) => Err(Failure::Degraded(format!("the backup {name} failed: {error}"))),
+        (.., Some(_)) => print(&format!("{name} is an incremental backup: wrote {written} of {total}\n")),
+        (.., None) => print(&format!("{name} is a full backup: wrote {written}\n")),
     }
-    print(&result?)
-}
-
-/// Verifies a downloaded backup and gives it its name.
-fn commit(out: &File, partial: &Path, file: &Path) -> anyhow::Result<String> {
-    out.sync_all().with_context(|| format!("failed to write {}", partial.display()))?;
-    let manifest = archive::read(File::open(partial)?, |_| Ok(()))?;
-    fs::rename(partial, file).with_context(|| format!("failed to replace {}", file.display()))?;
-    let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(directory.unwrap_or_else(|| Path::new(".")))?.sync_all()?;
-    let size = Size(out.metadata()?.len()).rounded();
-    Ok(format!("wrote and verified {} ({size}): {}\n", file.display(), describe(&manifest)))
 }
 
 pub(super) async fn restore(arguments: Restore) -> Result<(), Failure> {
-    let Restore { file, config, data_dir, settings_only } = arguments;
+    let Restore { name, config, data_dir, settings_only } = arguments;
     let work = async {
         let config = config::load(config.as_deref(), data_dir)?;
-        let Restored { manifest, tables } = restore::restore(&config, &file, settings_only).await?;
-        let rows: Vec<_> = tables.into_iter().map(|(name, rows)| vec![name, rows.to_string()]).collect();
-        let tables = if rows.is_empty() { String::new() } else { aligned(&["TABLE", "ROWS"], &rows) };
-        let what = if settings_only { "the settings in the backup" } else { "the backup" };
-        Ok(format!("{tables}restored {what} of {} to {}\n", describe(&manifest), config.data_dir.display()))
+        let restored = restore::restore(&config, &name, settings_only).await?;
+        if settings_only {
+            return Ok(format!("restored the settings in {name} to {}\n", config.data_dir.display()));
+        }
+        Ok(report(&config, &name, restored))
     };
     print_local_result(Box::pin(work).await)
 }
 
-fn describe(manifest: &Manifest) -> String {
-    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(manifest.created.into()));
-    format!("node {} at {time}", manifest.node_id)
+fn report(config: &Config, name: &Name, Restored { manifest, tables, has_kept_state }: Restored) -> String {
+    let rows: Vec<_> = tables.into_iter().map(|(name, rows)| vec![name, rows.to_string()]).collect();
+    let mut lines = vec![match (has_kept_state, manifest.pages) {
+        (true, _) => format!("restored {name}, and kept this node's settings and WAL"),
+        (false, 0) => format!("restored {name}; this node gets its settings from the other shards' nodes"),
+        (false, _) => format!("restored {name}, with the settings of node {}", manifest.node_id),
+    }];
+    let others = manifest.shards.iter().filter(|it| **it != config.shard().number).map(u32::to_string);
+    if manifest.shards.len() > 1 {
+        let others = Vec::from_iter(others).join(", ");
+        lines.push(format!("this is only one shard: restore each other one ({others}) on one of its nodes"));
+    }
+    let age_days = clock::seconds().saturating_sub(manifest.created) / 86_400;
+    let expires = |signal: &Signal| {
+        let before = manifest.retention_days.get(signal.name()).copied().unwrap_or(0);
+        manifest.has_rows && config.retention.days.days(*signal) < before + age_days
+    };
+    let expiring: Vec<_> = Signal::ALL.into_iter().filter(expires).map(Signal::name).collect();
+    if !expiring.is_empty() {
+        lines.push(format!(
+            "rows that have outlived their retention since the backup expire now: to read them, add {age_days}d \
+             to the retention of {}, and restore again",
+            expiring.join(", ")
+        ));
+    }
+    aligned(&["TABLE", "ROWS"], &rows) + &lines.join("\n") + "\n"
 }

@@ -16,7 +16,7 @@ use metaflow_engine::{
 use metaflow_tls::{ClientFiles, HTTP_1, Identity, ServerFiles};
 use reqwest::Url;
 
-use crate::config::{self, Size};
+use crate::config::{self, BackupTarget, Size};
 use crate::server::Signals;
 use crate::server::store::{Config, Server, Transport};
 
@@ -51,6 +51,10 @@ pub(crate) struct Arguments {
     /// DIR/query-password.
     #[arg(long, value_name = "FILE")]
     query_password_file: Option<PathBuf>,
+    /// Where backups go: a directory, or s3://BUCKET/PREFIX with the credentials, AWS_REGION and
+    /// AWS_ENDPOINT_URL of the environment.
+    #[arg(long, value_name = "LOCATION")]
+    backups: Option<BackupTarget>,
     /// Memory limit of ClickHouse. Default: 80% of the machine's or container's memory, at least 1 GiB.
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
@@ -72,9 +76,9 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let (tls, url, transport) = (arguments.tls()?, arguments.url()?, arguments.transport()?);
     tokio::spawn(metaflow_join::renewal::keep_renewed(arguments.certificate.clone(), None));
-    let engine = arguments.engine()?;
+    let (engine, listen, backups) = (arguments.engine()?, arguments.listen, arguments.backups.clone());
     let server = tokio::select! {
-        server = Server::start(Config { engine, listen: arguments.listen, url, tls, transport }) => server?,
+        server = Server::start(Config { engine, listen, url, tls, transport, backups }) => server?,
         _ = signals.next() => return Ok(()),
     };
     metaflow_cli::print(&arguments.node_settings(&server.url)?)?;

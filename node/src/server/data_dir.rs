@@ -24,6 +24,17 @@ impl DataDir {
     /// Creates and locks the directory. Only the owner may read it, since it reveals which hosts talk to each
     /// other.
     pub(super) fn acquire(path: &Path) -> anyhow::Result<Self> {
+        let dir = Self::acquire_for_restore(path)?;
+        ensure!(
+            !path.join(RESTORE_MARKER).exists(),
+            "data_dir {} has an incomplete restore: empty the store, and restore again",
+            path.display()
+        );
+        Ok(dir)
+    }
+
+    /// Like [`Self::acquire`], also after a restore that was interrupted.
+    pub(super) fn acquire_for_restore(path: &Path) -> anyhow::Result<Self> {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -56,15 +67,10 @@ impl DataDir {
         lock.set_len(0)
             .and_then(|()| writeln!(lock, "{}", std::process::id()))
             .with_context(|| format!("failed to write {}", lock_path.display()))?;
-        ensure!(
-            !path.join(RESTORE_MARKER).exists(),
-            "data_dir {} has an incomplete restore: empty it and the store, and restore again",
-            path.display()
-        );
         Ok(Self { path: path.to_owned(), _lock: lock })
     }
 
-    /// While this is set, the directory cannot be acquired again.
+    /// While this is set, no node starts on the directory.
     pub(super) fn set_restoring(&self, is_restoring: bool) -> anyhow::Result<()> {
         let marker = self.path.join(RESTORE_MARKER);
         let changed = if is_restoring { fs::write(&marker, "") } else { fs::remove_file(&marker) };

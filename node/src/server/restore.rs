@@ -1,24 +1,22 @@
-//! Restores a backup into an empty data directory and store, while no node runs on them.
+//! Restores one shard of a backup into an empty store, while no node runs on it.
 //!
-//! The archive is verified before anything is written. Until the restore is complete, a marker in the data
-//! directory keeps a node from starting on half of it.
+//! A node that still has its local state keeps it, with its WAL. It then finds a store that has been
+//! replaced, and reconciles it (`reconcile`). Until the restore is complete, a marker in the data directory
+//! keeps the node from starting on half of it.
 
-use std::{
-    fs::File,
-    os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
-};
+use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
-use anyhow::{Context as _, bail, ensure};
-use metaflow_actors::local_state::{Changes, ColumnFamily, Disk, Durability};
-use metaflow_actors::metadata::records::Reach;
-use metaflow_actors::store::{BackupTable, Import, Store, Upkeep};
+use anyhow::{Context as _, anyhow, bail, ensure};
+use metaflow_actors::local_state::Disk;
+use metaflow_actors::store::{BackupLocation, StateTable, Store, Upkeep};
 use metaflow_schema::retention::Signal;
-use tokio::{runtime::Handle, task::spawn_blocking};
+use tokio::task::spawn_blocking;
 
 use super::{DataDir, shards, start::open_store};
-use crate::backup::FAMILIES;
-use crate::backup::archive::{self, Entry, Manifest, Page};
+use crate::backup::{
+    Name, explain,
+    state::{self, Manifest},
+};
 use crate::config::{self, Config};
 
 /// What was restored.
@@ -26,139 +24,131 @@ pub(crate) struct Restored {
     pub(crate) manifest: Manifest,
     /// The tables that have rows, with their number.
     pub(crate) tables: Vec<(String, u64)>,
+    /// Whether the node had its own state, which was left as it is.
+    pub(crate) has_kept_state: bool,
 }
 
-/// With `is_settings_only`, restores only what all nodes share, and leaves the store alone.
+/// With `is_settings_only`, restores only what all nodes share, and leaves the store's tables alone.
 pub(crate) async fn restore(
     config: &Config,
-    file: &Path,
+    name: &Name,
     is_settings_only: bool,
 ) -> anyhow::Result<Restored> {
-    let manifest = verify(file.to_owned()).await?;
-    check_release(&manifest.version)?;
-    if manifest.has_rows && !is_settings_only {
-        check_retention(config, &manifest)?;
-    }
     check_owner(&config.data_dir)?;
-    let dir = DataDir::acquire(&config.data_dir)?;
+    let dir = DataDir::acquire_for_restore(&config.data_dir)?;
     ensure!(
-        !dir.database().exists(),
+        !is_settings_only || !dir.database().exists(),
         "data_dir {} already has a node's state: move the directory away, or choose another one",
         config.data_dir.display()
     );
-    if is_settings_only {
-        load(&dir, file, None).await?;
-        dir.set_restoring(false)?;
-        return Ok(Restored { manifest, tables: Vec::new() });
-    }
     let (engine, store) = open_store(config, &dir).await?;
-    let tables = restore_all(config, &dir, file, &store).await;
+    let restore = Restore { config, dir: &dir, store: &store, name: name.to_string(), is_settings_only };
+    let restored = restore.run().await;
     if let Some(engine) = engine {
         engine.stop().await;
     }
-    let tables = tables?;
-    dir.set_restoring(false)?;
-    Ok(Restored { manifest, tables })
+    restored
 }
 
-async fn restore_all(
-    config: &Config,
-    dir: &DataDir,
-    file: &Path,
-    store: &Store,
-) -> anyhow::Result<Vec<(String, u64)>> {
-    // A migration would alter the tables of a store that is in use, so it comes after this check.
-    for server in store.configured_servers() {
-        if let Some((table, _)) = used_tables(&server).await?.first() {
-            bail!(
-                "the store is not empty ({table} has rows): restore into a new store that no node has \
-                 connected to, or pass --settings-only"
-            );
-        }
-    }
-    if let config::Store::Server { .. } = config.store {
-        shards::join(&mut Upkeep::new(store, config.shard(), None)?, store, || {}).await?;
-    } else {
-        store.migrate().await.context("failed to create ClickHouse tables")?;
-    }
-    // Nodes seed the shard's other servers from this one.
-    let store = &store.complete_server()?;
-    // Under the default retention, ClickHouse would discard older rows as they arrive.
-    store.apply_retention(config.node_id, config.retention.days).await?;
-    load(dir, file, Some(store.clone())).await?;
-    store.skip_id_ranges().await.context("failed to reserve ID ranges")?;
-    used_tables(store).await
+struct Restore<'a> {
+    config: &'a Config,
+    dir: &'a DataDir,
+    store: &'a Store,
+    name: String,
+    is_settings_only: bool,
 }
 
-async fn used_tables(store: &Store) -> anyhow::Result<Vec<(String, u64)>> {
-    let mut tables = Vec::new();
-    for table in BackupTable::all() {
-        let rows = store.count(table).await.with_context(|| format!("failed to count {}", table.name()))?;
-        tables.extend((rows > 0).then(|| (table.name(), rows)));
+impl Restore<'_> {
+    async fn run(&self) -> anyhow::Result<Restored> {
+        let (location, table) = self.open().await?;
+        let restored = self.restore(&location, &table).await;
+        let removed = table.remove().await;
+        restored.and_then(|restored| Ok(removed.map(|()| restored)?))
     }
-    Ok(tables)
-}
 
-/// Writes the archive's contents. Without a store, only the cluster-wide records are written.
-async fn load(dir: &DataDir, file: &Path, store: Option<Store>) -> anyhow::Result<()> {
-    dir.set_restoring(true)?;
-    let (database, file, runtime) = (dir.database(), file.to_owned(), Handle::current());
-    let work = move || {
-        let disk = Disk::open(&database)?;
-        let mut importer = store.map(|store| Importer { store, current: None });
-        archive::read(File::open(file)?, |entry| match (entry, &mut importer) {
-            (Entry::Rows { table, data }, Some(importer)) => runtime.block_on(importer.send(table, data)),
-            (Entry::State { family, page }, importer) => {
-                // ClickHouse does not wait long for more of an insert.
-                importer.as_mut().map_or(Ok(()), |importer| runtime.block_on(importer.finish()))?;
-                write_page(&disk, &family, page, importer.is_none())
+    /// Finds a server that has the backup. Its directory may be on only one of them.
+    async fn open(&self) -> anyhow::Result<(BackupLocation, StateTable)> {
+        let (shard, mut reasons) = (self.config.shard(), Vec::new());
+        for server in self.store.configured_servers() {
+            let location = BackupLocation::find(server, &shard).await?;
+            match location.read_state(&self.name).await {
+                Ok(table) => return Ok((location, table)),
+                Err(error) if error.is_missing_backup() => reasons.push(format!(
+                    "it is missing, was not completed, lacks a backup that it is based on, or has no shard {}",
+                    shard.number
+                )),
+                Err(error) => reasons.push(explain(&error)),
             }
-            _ => Ok(()),
-        })?;
-        importer.map_or(Ok(()), |mut importer| runtime.block_on(importer.finish()))
-    };
-    spawn_blocking(work).await?.context("the restore is incomplete: empty data_dir and the store, and retry")
-}
-
-fn write_page(disk: &Disk, name: &str, page: Page, is_settings_only: bool) -> anyhow::Result<()> {
-    let family = FAMILIES.into_iter().find(|family| family.name() == name);
-    let family = family.with_context(|| format!("this release has no column family {name:?}"))?;
-    let mut changes = Changes::default();
-    for pair in page.pairs {
-        let is_setting = family == ColumnFamily::Records && pair.key.starts_with(&[Reach::Cluster as u8]);
-        if is_setting || !is_settings_only {
-            changes.put(family, pair.key, pair.value);
         }
+        reasons.dedup();
+        bail!("failed to read the backup {}: {}", self.name, reasons.join("; "))
     }
-    Ok(disk.write(changes, Durability::Synced)?)
-}
 
-/// Turns consecutive parts of a table into one insert.
-struct Importer {
-    store: Store,
-    current: Option<(String, Import)>,
-}
-
-impl Importer {
-    async fn send(&mut self, name: String, data: Vec<u8>) -> anyhow::Result<()> {
-        if self.current.as_ref().is_some_and(|(current, _)| *current != name) {
-            self.finish().await?;
+    async fn restore(&self, location: &BackupLocation, table: &StateTable) -> anyhow::Result<Restored> {
+        let (manifest, has_kept_state) = (state::read_manifest(table).await?, self.dir.database().exists());
+        check_release(&manifest.version)?;
+        let mut tables = Vec::new();
+        if self.is_settings_only {
+            ensure!(manifest.pages > 0, "the settings are in the shard of node {}", manifest.node_id);
+        } else {
+            self.check_store(&manifest).await?;
+            self.dir.set_restoring(true)?;
+            let restored = self.restore_tables(location, &manifest).await;
+            tables = restored.context("the restore is incomplete: empty the store, and retry")?;
         }
-        let table = BackupTable::all().find(|table| table.name() == name);
-        let table = table.with_context(|| format!("this release has no table {name:?}"))?;
-        let (name, import) = self.current.get_or_insert_with(|| (name, self.store.import(table)));
-        import.send(data).await.with_context(|| format!("failed to restore {name}"))
+        if !has_kept_state {
+            self.restore_state(table, &manifest).await.context("failed to restore the node's state")?;
+        }
+        if !self.is_settings_only {
+            self.dir.set_restoring(false)?;
+        }
+        Ok(Restored { manifest, tables, has_kept_state })
     }
 
-    async fn finish(&mut self) -> anyhow::Result<()> {
-        let Some((name, import)) = self.current.take() else { return Ok(()) };
-        import.finish().await.with_context(|| format!("failed to restore {name}"))
+    async fn check_store(&self, manifest: &Manifest) -> anyhow::Result<()> {
+        for server in self.store.configured_servers() {
+            if let Some((table, _)) = server.used_tables().await?.first() {
+                bail!(
+                    "the store is not empty ({table} has rows): restore into a new store that no node has \
+                     connected to, or pass --settings-only"
+                );
+            }
+        }
+        if manifest.has_rows { check_retention(self.config, manifest) } else { Ok(()) }
     }
-}
 
-async fn verify(file: PathBuf) -> anyhow::Result<Manifest> {
-    let context = format!("failed to read the backup {}", file.display());
-    spawn_blocking(move || archive::read(File::open(file)?, |_| Ok(()))).await?.context(context)
+    async fn restore_tables(
+        &self,
+        location: &BackupLocation,
+        manifest: &Manifest,
+    ) -> anyhow::Result<Vec<(String, u64)>> {
+        let (Self { config, store, .. }, server) = (self, location.server());
+        location.restore(&self.name, manifest.stages()).await.map_err(|error| anyhow!(explain(&error)))?;
+        if let config::Store::Server { .. } = config.store {
+            // The server with data gets the shard's origin, and nodes seed the others from it.
+            shards::join(&mut Upkeep::new(store, config.shard(), None)?, store, || {}).await?;
+        } else {
+            store.migrate().await.context("failed to create ClickHouse tables")?;
+        }
+        server.resume_expiry(config.node_id, config.retention.days).await?;
+        server.skip_id_ranges().await.context("failed to reserve ID ranges")?;
+        Ok(server.used_tables().await?)
+    }
+
+    /// The state appears whole or not at all, so that a later attempt does not keep half of it.
+    async fn restore_state(&self, table: &StateTable, manifest: &Manifest) -> anyhow::Result<()> {
+        let partial = self.dir.database().with_extension("partial");
+        match fs::remove_dir_all(&partial) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
+            _ => {}
+        }
+        let path = partial.clone();
+        let disk = spawn_blocking(move || Disk::open(&path)).await??;
+        state::load(table, manifest, &disk, self.is_settings_only).await?;
+        drop(disk);
+        fs::rename(partial, self.dir.database())?;
+        Ok(fs::File::open(&self.dir.path)?.sync_all()?)
+    }
 }
 
 fn check_release(version: &str) -> anyhow::Result<()> {

@@ -17,7 +17,7 @@ use tokio::{net::TcpListener, task::JoinHandle};
 
 use super::pipeline::Pipeline;
 use super::reconcile::{KnownStore, Reconciler};
-use super::{DataDir, Wiring, load, shards};
+use super::{DataDir, Wiring, backup_target, load, shards};
 use crate::api::connections::ListenerSettings;
 use crate::api::grpc::{self, ShutdownPhases};
 use crate::api::receivers::{self, Receivers};
@@ -91,7 +91,7 @@ pub(super) async fn start(
     // The ping also reads the store's clock, which the rows in the WAL are checked against.
     let is_intact = store.ping().await && KnownStore::is_intact(known.as_ref(), &store).await;
     let pipeline = Pipeline::start(config, disk.clone(), store.clone(), rows.clone(), is_intact).await?;
-    wiring.http.backups.set(backup::Source::new(config, disk, store.clone()));
+    wiring.http.backups.set(backup::Backups::new(config, disk, store.clone()));
     wiring.http.store.set(store.clone());
     let settings = pipeline.dictionary.records().settings();
     let token_changes = wiring.http.guard.tokens().map(|tokens| tokio::spawn(tokens.follow(settings)));
@@ -200,12 +200,16 @@ pub(super) async fn open_store(
     dir: &DataDir,
 ) -> anyhow::Result<(Option<supervisor::Engine>, Store)> {
     match &config.store {
-        config::Store::Embedded { library, memory, threads } => {
+        config::Store::Embedded { library, memory, threads, backups } => {
             let library = supervisor::find_library(library.as_deref())?;
             let program = std::env::current_exe().context("failed to locate the current executable")?;
             let limits = config::engine_limits(*memory, *threads);
-            let engine =
+            let mut engine =
                 supervisor::Config { limits, ..supervisor::Config::new(program, library, dir.engine()) };
+            if let Some(target) = backups {
+                engine.backups =
+                    Some(backup_target::open(target, config.insecure).await.context("store.backups")?);
+            }
             let engine =
                 supervisor::Engine::start(engine).await.context("failed to start the embedded engine")?;
             super::warn_without_sandbox();

@@ -22,6 +22,7 @@ use tokio::{
     task::JoinSet,
 };
 
+use crate::config::BackupTarget;
 pub(crate) use peers::Transport;
 
 /// What a standalone store runs.
@@ -32,6 +33,7 @@ pub(crate) struct Config {
     pub(crate) url: Option<String>,
     pub(crate) tls: Option<metaflow_tls::Server>,
     pub(crate) transport: Transport,
+    pub(crate) backups: Option<BackupTarget>,
 }
 
 /// A running store.
@@ -43,7 +45,7 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) async fn start(
-        Config { mut engine, listen, url, tls, transport }: Config,
+        Config { mut engine, listen, url, tls, transport, backups }: Config,
     ) -> anyhow::Result<Self> {
         super::open_files::raise_limit();
         let listener = super::listen(listen).with_context(|| format!("failed to listen on {listen}"))?;
@@ -51,6 +53,10 @@ impl Server {
         let url = url.unwrap_or_else(|| format!("{scheme}://{address}"));
         let tunnel = listen_on_loopback().context("failed to open the tunnel to other servers")?;
         engine.peering = Some(Peering { url: url.clone(), tunnel_port: tunnel.local_addr()?.port() });
+        if let Some(target) = &backups {
+            engine.backups =
+                Some(super::backup_target::open(target, transport.insecure).await.context("--backups")?);
+        }
         let directory = engine.dir.clone();
         let engine = Engine::start(engine).await.context("failed to start the store")?;
         let passwords = Passwords::load(&directory).context("failed to read the store's passwords")?;

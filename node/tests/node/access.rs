@@ -93,10 +93,10 @@ async fn tokens_and_the_audit_log_are_shared_by_all_nodes() {
     until("the token on node 1", async || status(&one, "/v1/status", &reader).await == 200).await;
     let forwarded = one.http.get(format!("{}/health/live", one.url)).header("metaflow-node", "x").send();
     assert_eq!(forwarded.await.unwrap().status(), 401);
-    for path in ["/v1/tokens", "/v1/audit"] {
+    for path in ["/v1/tokens", "/v1/audit", "/v1/backup"] {
         assert_eq!(status(&one, path, &reader).await, 403);
     }
-    let (code, text) = ctl(&one, &reader, &format!("backup {}", dir.path().join("stolen").display())).await;
+    let (code, text) = ctl(&one, &reader, "backup").await;
     assert!(code == Some(1) && text.contains("scope admin"), "{text}");
     let (_, list) = ctl(&one, &root, "token list -o json").await;
     assert!(["root", "grafana", "token:ada"].iter().all(|part| list.contains(part)), "{list}");

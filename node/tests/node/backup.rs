@@ -1,10 +1,12 @@
-//! Backups of a running node, restored into an empty data directory.
+//! Backups of a running node, in a directory and in S3, restored into an empty store.
 
 use std::path::Path;
 
-use metaflow_testkit::Store;
+use metaflow_testkit::{Store, free_port, until};
 use metaflow_wire::{Batch, Welcome};
+use rustix::process::Signal;
 use serde_json::{Value, json};
+use tokio::process::Command;
 
 use crate::{
     agents::now,
@@ -12,8 +14,10 @@ use crate::{
     test_node::{Node, acks_until, configure, covers, requests},
 };
 
-/// Longer than the default, under which ClickHouse would discard the old rows as they are restored.
-const RETENTION: &str = "[retention]\nrequests = \"10d\"\n";
+/// The settings of a single node that backs up to a directory, and keeps requests for so many days.
+fn single(backups: &Path, days: u32) -> String {
+    format!("[store]\nmode = \"embedded\"\nbackups = {backups:?}\n[retention]\nrequests = \"{days}d\"\n")
+}
 
 /// Checks the number of stored requests by their agent's machine ID and their endpoint.
 async fn check_requests(node: &Node, expected: &[&str]) {
@@ -35,10 +39,18 @@ async fn send(node: &Node, machine: &str, seq: u64, rows: u32, second: u64, rese
 }
 
 /// Restores into `dir`, with a configuration that ends with `settings`.
-async fn restore(file: &Path, dir: &Path, settings: &str, more: &[&str]) -> (Option<i32>, String) {
+async fn restore(name: &str, dir: &Path, settings: &str, more: &[&str]) -> (Option<i32>, String) {
     let config = configure(dir, settings).config_file();
-    let arguments = ["ctl", "restore", file.to_str().unwrap(), "--config", config.to_str().unwrap()];
-    run(&[&arguments, more].concat()).await
+    run(&[&["ctl", "restore", name, "--config", config.to_str().unwrap()], more].concat()).await
+}
+
+/// Makes a backup of this kind, and returns its name and the share of its bytes that it wrote.
+async fn back_up(node: &Node, kind: &str) -> (String, f64) {
+    let text = succeeds(node, &["backup"]).await;
+    assert!(text.contains(&format!(" {kind} backup")), "{text}");
+    let backup = node.page("/v1/backup").await.body;
+    let share = backup["written_bytes"].as_f64().unwrap() / backup["total_bytes"].as_f64().unwrap();
+    (text.split(' ').next().unwrap().to_owned(), share)
 }
 
 /// Runs a statement directly in ClickHouse, and returns the response.
@@ -60,33 +72,46 @@ async fn succeeds(node: &Node, arguments: &[&str]) -> String {
 
 #[tokio::test]
 async fn restored_node_has_old_rows_and_stores_new_and_resent_ones_once() {
-    let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (file, today, last_week) = (old.path().join("backup.tar.zst"), now(), now() - 7 * 86_400);
-    let node = Node::start_with(old.path(), RETENTION).await;
+    let [old, new, backups] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    // Under the default retention, ClickHouse would discard last week's rows as they are restored.
+    let (settings, today, last_week) = (single(backups.path(), 10), now(), now() - 7 * 86_400);
+    let node = Node::start_with(old.path(), &settings).await;
     let a = send(&node, "a", 1, 3, last_week, false).await;
-    send(&node, "a", 2, 4, today, false).await;
-    check_requests(&node, &["a /cart 7"]).await;
     let log = json!({"streams": [{"stream": {"app": "x"}, "values": [[format!("{today}000000000"), "hi"]]}]});
     assert_eq!(node.push("/loki/api/v1/push", log).await.0, 204);
     node.expect_rows("SELECT body FROM logs", json!([["hi"]])).await;
+
+    // An increment whose first base is gone can neither be restored, nor be the base of another.
+    let (first, _) = back_up(&node, "full").await;
+    back_up(&node, "incremental").await;
+    let (orphan, _) = back_up(&node, "incremental").await;
+    std::fs::remove_dir_all(backups.path().join(first)).unwrap();
+    back_up(&node, "full").await;
+
+    send(&node, "a", 2, 4, today, false).await;
+    check_requests(&node, &["a /cart 7"]).await;
     succeeds(&node, &["tag", "service", "billing", "--address", ":7777"]).await;
-    succeeds(&node, &["backup", file.to_str().unwrap()]).await;
+    let (name, share) = back_up(&node, "incremental").await;
+    assert!(share < 0.6, "{share}");
     // The backup knows neither this agent's ID nor its batch, but the agent still has both.
     let b = send(&node, "b", 1, 5, today, false).await;
     drop(node);
 
-    let (whole, cut) = (std::fs::read(&file).unwrap(), old.path().join("cut"));
-    std::fs::write(&cut, &whole[..whole.len() - 1]).unwrap();
-    for (file, settings, part) in [(&cut, RETENTION, "incomplete"), (&file, "", "retention.requests")] {
-        let (code, text) = restore(file, new.path(), settings, &[]).await;
-        assert!(code == Some(1) && text.contains(part) && !new.path().join("data").exists(), "{text}");
+    let short = single(backups.path(), 3);
+    for (name, settings, part) in [
+        (&orphan, settings.as_str(), "lacks a backup that it is based on"),
+        (&name, &short, "retention.requests"),
+        (&name, "", "no backup location"),
+    ] {
+        let (code, text) = restore(name, new.path(), settings, &[]).await;
+        assert!(code == Some(1) && text.contains(part), "{text}");
     }
-    let (code, text) = restore(&file, new.path(), RETENTION, &[]).await;
+    let (code, text) = restore(&name, new.path(), &settings, &[]).await;
     assert!(code == Some(0) && text.contains("flow_log.l7_flow_log"), "{text}");
-    let (code, text) = restore(&file, new.path(), RETENTION, &[]).await;
-    assert!(code == Some(1) && text.contains("already has a node's state"), "{text}");
+    let (code, text) = restore(&name, new.path(), &settings, &[]).await;
+    assert!(code == Some(1) && text.contains("the store is not empty"), "{text}");
 
-    let node = Node::start_with(new.path(), RETENTION).await;
+    let node = Node::start_with(new.path(), &settings).await;
     check_requests(&node, &["a /cart 7"]).await;
     node.expect_rows("SELECT body FROM logs", json!([["hi"]])).await;
     assert!(succeeds(&node, &["tag", "list"]).await.contains("billing"));
@@ -101,30 +126,121 @@ async fn restored_node_has_old_rows_and_stores_new_and_resent_ones_once() {
 }
 
 #[tokio::test]
-async fn shared_store_is_restored_only_while_empty_and_settings_at_any_time() {
-    let [old, new, other] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let file = old.path().join("backup.tar.zst");
-    let node = Node::start(old.path()).await;
+async fn rows_that_have_expired_since_the_backup_are_restored_under_a_longer_retention() {
+    let [old, new, backups] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let node = Node::start_with(old.path(), &single(backups.path(), 10)).await;
+    let expiry = now() + 15;
+    send(&node, "a", 1, 3, expiry - 10 * 86_400, false).await;
+    let (name, _) = back_up(&node, "full").await;
+    drop(node);
+    until("the rows to expire", async || now() > expiry + 1).await;
+    let settings = single(backups.path(), 20);
+    assert_eq!(restore(&name, new.path(), &settings, &[]).await.0, Some(0));
+    check_requests(&Node::start_with(new.path(), &settings).await, &["a /cart 3"]).await;
+}
+
+/// SeaweedFS, with a bucket `backups` that requires a signature.
+async fn start_s3(dir: &Path, port: u16) -> tokio::process::Child {
+    let identity = json!({"name": "a", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Admin"]});
+    std::fs::write(dir.join("s3.json"), json!({"identities": [identity]}).to_string()).unwrap();
+    let mut weed = Command::new("weed");
+    weed.current_dir(dir).args(["server", "-dir=.", "-ip=127.0.0.1", "-s3", "-s3.config=s3.json"]);
+    weed.args([
+        "-s3.port.iceberg=0",
+        "-master.volumeSizeLimitMB=64",
+        "-volume.max=20",
+        "-volume.minFreeSpace=0",
+    ]);
+    weed.arg(format!("-s3.port={port}"));
+    for service in [
+        "master.port",
+        "master.port.grpc",
+        "volume.port",
+        "volume.port.grpc",
+        "filer.port",
+        "filer.port.grpc",
+        "s3.port.grpc",
+    ] {
+        weed.arg(format!("-{service}={}", free_port()));
+    }
+    let log = std::fs::File::create(dir.join("log")).unwrap();
+    let server =
+        weed.stderr(log).kill_on_drop(true).spawn().expect("`./dev test long-tests` installs SeaweedFS");
+    let mut create = Command::new("curl");
+    create.args(["-fs", "--noproxy", "*", "-XPUT", "--aws-sigv4", "aws:amz:us-east-1:s3", "-u", "id:secret"]);
+    create.args([
+        "-H",
+        "x-amz-content-sha256: UNSIGNED-PAYLOAD",
+        &format!("http://127.0.0.1:{port}/backups"),
+    ]);
+    until("the bucket", async || create.output().await.unwrap().status.success()).await;
+    server
+}
+
+#[tokio::test]
+async fn a_lost_store_is_restored_from_s3_and_the_node_keeps_its_wal() {
+    let [dir, s3, other] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let (port, s3_port, password) = (free_port(), free_port(), dir.path().join("password"));
+    std::fs::write(&password, "a-password-that-both-stores-have-in-common").unwrap();
+    let start_store = async |name: &str, secret: &str| {
+        let (file, url) = (password.display(), format!("http://127.0.0.1:{s3_port}"));
+        let arguments = format!(
+            "--listen 127.0.0.1:{port} --backups s3://backups/eu --password-file {file} --query-password-file {file}"
+        );
+        let environment =
+            [("AWS_ENDPOINT_URL", &*url), ("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", secret)];
+        Store::start_in(&dir.path().join(name), &arguments, &environment).await.unwrap()
+    };
+    let store = start_store("first", "secret").await;
+    let (settings, mut node) = (store.settings.clone(), Node::start_with(dir.path(), &store.settings).await);
     send(&node, "a", 1, 3, now(), false).await;
-    check_requests(&node, &["a /cart 3"]).await;
+    // The store works and restarts without the bucket.
+    let engine = store.engine().unwrap();
+    store.signal_engine(Signal::KILL).unwrap();
+    until("a new engine", async || store.engine().is_ok_and(|it| it != engine)).await;
+    send(&node, "a", 2, 1, now(), false).await;
+    let (code, text) = node.ctl(&["backup"]).await;
+    assert!(code != Some(0) && text.contains("502"), "{text}");
+
+    let _s3 = start_s3(s3.path(), s3_port).await;
+    // Large enough for a multipart upload.
+    let logs = "INSERT INTO telemetry.logs (time, body) SELECT now() - 86400, randomString(4000) FROM numbers(10000)";
+    store_sql(&store, logs).await;
+    back_up(&node, "full").await;
+    send(&node, "a", 3, 3, now(), false).await;
     succeeds(&node, &["tag", "service", "billing", "--address", ":7777"]).await;
-    succeeds(&node, &["backup", file.to_str().unwrap()]).await;
+    let (name, share) = back_up(&node, "incremental").await;
+    assert!(share < 0.05, "{share}");
+
+    // A single node acknowledges from its WAL.
+    store.kill().await.unwrap();
+    assert_eq!(node.push("/write?precision=s", format!("shop sold=5 {}", now())).await.0, 204);
+    node.process.kill().await.unwrap();
+    let store = start_store("second", "wrong").await;
+    let (code, text) = restore(&name, dir.path(), &settings, &[]).await;
+    assert!(code == Some(1) && text.contains("403"), "{text}");
+    store.kill().await.unwrap();
+    let store = start_store("third", "secret").await;
+    let (code, text) = restore(&name, dir.path(), &settings, &[]).await;
+    assert!(code == Some(0) && text.contains("kept this node's settings and WAL"), "{text}");
+    assert_eq!(store_sql(&store, "SELECT uniqExact(body) FROM telemetry.logs").await, "10000\n");
+    let node = Node::start_with(dir.path(), &settings).await;
+    check_requests(&node, &["a /cart 7"]).await;
+    node.expect_rows("SELECT Sum(value) FROM samples WHERE metric = 'shop_sold'", json!([[5]])).await;
+    succeeds(&node, &["dict", "verify"]).await;
     drop(node);
 
-    let store = Store::start(new.path()).await.unwrap();
-    let (code, text) = restore(&file, new.path(), &store.settings, &[]).await;
-    assert_eq!(code, Some(0), "{text}");
     // As in the store of an older release, which a refused restore must not migrate.
     store_sql(&store, "ALTER TABLE flow_metrics.`network_map.1s` DROP COLUMN packet_tx").await;
-    let columns = "SELECT count() FROM system.columns WHERE database = 'flow_metrics'";
+    let columns = "SELECT count() FROM system.columns WHERE database IN ('flow_metrics', 'metaflow_backup')";
     let before = store_sql(&store, columns).await;
-    let (code, text) = restore(&file, other.path(), &store.settings, &[]).await;
+    let (code, text) = restore(&name, other.path(), &settings, &[]).await;
     assert!(code == Some(1) && text.contains("the store is not empty"), "{text}");
     assert_eq!(store_sql(&store, columns).await, before);
-    let (code, text) = restore(&file, other.path(), &store.settings, &["--settings-only"]).await;
+    let (code, text) = restore(&name, other.path(), &settings, &["--settings-only"]).await;
     assert_eq!(code, Some(0), "{text}");
-    let node = Node::start_with(other.path(), &store.settings).await;
+    let node = Node::start_with(other.path(), &settings).await;
     assert!(succeeds(&node, &["tag", "list"]).await.contains("billing"));
-    send(&node, "a", 2, 1, now(), false).await;
-    check_requests(&node, &["a /cart 4"]).await;
+    send(&node, "a", 4, 1, now(), false).await;
+    check_requests(&node, &["a /cart 8"]).await;
 }

@@ -129,7 +129,8 @@ impl Files {
         let arguments = format!(
             "--listen 127.0.0.1:{port} --url https://127.0.0.1:{link_port} --certificate {base}/store.crt \
              --key {base}/store.key --ca {base}/ca.crt --password-file {password} \
-             --query-password-file {query_password}"
+             --query-password-file {query_password} --backups {}",
+            self.directory("backups").display()
         );
         let mut store = Store::start_with(&self.directory(&format!("s{number}")), &arguments).await.unwrap();
         store.settings = store.settings.replace(&format!(":{link_port}\""), &format!(":{port}\""));

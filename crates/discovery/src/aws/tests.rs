@@ -1,6 +1,6 @@
 //! Tests against a fake AWS API for one region.
 
-use reqsign_aws_v4::StaticCredentialProvider;
+use metaflow_aws::Session;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -92,8 +92,9 @@ async fn resources_are_reported_with_tags_and_addresses() {
         response.map(|(_, response)| response.to_string()).ok_or(400)
     })
     .await;
-    let keys = StaticCredentialProvider::new("key", "secret");
-    let client = Client::with("eu-central-1", Some(format!("http://{address}")), keys).unwrap();
+    let client = Client(
+        Session::with_key("eu-central-1", Some(format!("http://{address}")), "key", "secret").unwrap(),
+    );
     let source = find_with(client, "eu-central-1").await.unwrap();
     assert_eq!(source.name(), "aws/77/eu-central-1");
     let (node, mut updates) = mpsc::channel(10);
@@ -129,8 +130,7 @@ async fn resources_are_reported_with_tags_and_addresses() {
 fn instance_matches_the_file_provider_format() {
     let (_, response) = RESPONSES[1];
     let document = Document::parse(response).unwrap();
-    let keys = StaticCredentialProvider::new("key", "secret");
-    let client = Client::with("eu-central-1", None, keys).unwrap();
+    let client = Client(Session::with_key("eu-central-1", None, "key", "secret").unwrap());
     let aws = Aws { client, region: "eu-central-1".to_owned(), name: String::new() };
     let machine = items(items(document.root_element(), "reservationSet")[0], "instancesSet")[0];
     assert_eq!(

@@ -1,8 +1,9 @@
 //! Keeps clients without a password away from the library's HTTP server.
 //!
-//! That server parses a request before it authenticates it, gives every connection a thread, and aborts the
-//! process when a client hangs up in the middle of a request head. It can only listen on TCP, which every
-//! local user can reach. So this front shares its port through `SO_REUSEPORT`, with a steering program that
+//! That server parses a request before it authenticates it, and gives every connection a thread. It can only
+//! listen on TCP, which every local user can reach.
+//!
+//! So this front shares its port through `SO_REUSEPORT`, with a steering program that
 //! gives the library only connections from a source port that this process holds. All others arrive here, and
 //! are relayed once their first request has a valid password.
 //!

@@ -23,7 +23,7 @@ struct Routes {
     /// This server's placeholder.
     own: Ipv4Addr,
     tunnel_port: u16,
-    /// The engine's own ports, to which the `front` connects.
+    /// The engine's own ports, to which the `front` connects, and that of the bucket for backups.
     listeners: Vec<u16>,
 }
 

@@ -90,8 +90,7 @@ fn http_password(received: &[u8], searched: usize) -> Option<&[u8]> {
 }
 
 /// The password, or `None` if the packet is incomplete. It follows the client's name, three version numbers,
-/// the database and the user. ClickHouse aborts when it rejects a `Hello`, so the password counts as empty
-/// unless the other fields are those that a store sends.
+/// the database and the user. It counts as empty unless the other fields are those that a store sends.
 fn native_password(mut hello: &[u8]) -> Option<&[u8]> {
     let mut fields: [&[u8]; 7] = [&[]; 7];
     for (field, is_text) in fields.iter_mut().zip([true, false, false, false, true, true, true]) {

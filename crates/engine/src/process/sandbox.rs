@@ -37,7 +37,12 @@ pub fn is_supported() -> bool {
 
 /// Restricts this thread and all threads that it starts: no other files, no programs, and no TCP except
 /// listening on and connecting to the given ports. The password files in `directory` stay out of reach.
-pub(super) fn enter(directory: &Path, listen: &[u16], connect: &[u16]) -> Result<(), RulesetError> {
+pub(super) fn enter(
+    directory: &Path,
+    backups: Option<&Path>,
+    listen: &[u16],
+    connect: &[u16],
+) -> Result<(), RulesetError> {
     let rule = |access: AccessNet| move |port: &u16| Ok::<_, RulesetError>(NetPort::new(*port, access));
     let read = AccessFs::ReadFile | AccessFs::ReadDir;
     let write =
@@ -51,6 +56,7 @@ pub(super) fn enter(directory: &Path, listen: &[u16], connect: &[u16]) -> Result
         .add_rules(path_beneath_rules(SYSTEM_PATHS, read))?
         .add_rules(path_beneath_rules(settings, read))?
         .add_rules(path_beneath_rules(state, write))?
+        .add_rules(path_beneath_rules(backups, write))?
         .add_rules(listen.iter().map(rule(AccessNet::BindTcp)))?
         .add_rules(connect.iter().map(rule(AccessNet::ConnectTcp)))?
         .restrict_self()

@@ -13,9 +13,10 @@ use std::{
     path::Path,
 };
 
+use metaflow_schema::ddl::{BACKUP_DATABASE, BACKUP_DISK};
 use ring::digest::{SHA256, digest};
 
-use super::{Config, Passwords, Peering, start::log_path};
+use super::{Backups, Config, Passwords, Peering, start::log_path};
 use crate::machine;
 use crate::regions::{COLLECTION, RELAY_MACRO, URL_MACRO};
 
@@ -26,7 +27,7 @@ pub const QUERY_USER: &str = "metaflow_query";
 
 /// What the node's user may do in MetaFlow's databases.
 const WRITER_GRANTS: &str = "SELECT, INSERT, ALTER TABLE, CREATE DATABASE, CREATE TABLE, CREATE VIEW, \
-    CREATE DICTIONARY, DROP TABLE, DROP VIEW, DROP DICTIONARY, TRUNCATE, OPTIMIZE, dictGet";
+    CREATE DICTIONARY, DROP TABLE, DROP VIEW, DROP DICTIONARY, TRUNCATE, OPTIMIZE, BACKUP, dictGet";
 
 /// Half of the engine's limit, so that abandoned queries that are still ending cannot block inserts.
 const QUERIES_MAX: u32 = 50;
@@ -95,7 +96,7 @@ impl Default for Limits {
 }
 
 pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<()> {
-    let Config { dir, limits, peering, .. } = config;
+    let Config { dir, limits, peering, backups, .. } = config;
     let usable_bytes = machine::memory_bytes() / 10 * 9;
     if limits.memory_bytes > usable_bytes {
         tracing::warn!(
@@ -104,13 +105,14 @@ pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<(
             "ClickHouse lowers its memory limit to 90% of the machine's or container's memory"
         );
     }
-    let topology = peering.as_ref().map(|it| topology(it, &passwords.reader)).unwrap_or_default();
+    let topology = peering.iter().map(|it| topology(it, &passwords.reader));
+    let sections: String = topology.chain(backups.iter().map(backup_location)).collect();
     // The engine would create its files readable by other users.
     for directory in ["data", "log"].map(|name| dir.join(name)) {
         std::fs::create_dir_all(&directory)?;
         std::fs::set_permissions(&directory, Permissions::from_mode(0o700))?;
     }
-    write_private(&dir.join("config.xml"), &server(dir, limits, &topology))?;
+    write_private(&dir.join("config.xml"), &server(dir, limits, &sections))?;
     write_private(&dir.join("users.xml"), &users(limits, passwords, peering.is_some()))
 }
 
@@ -139,7 +141,27 @@ fn topology(Peering { url, tunnel_port: _ }: &Peering, password: &str) -> String
     )
 }
 
-fn server(dir: &Path, limits: &Limits, topology: &str) -> String {
+/// A directory is not made a disk, whose free space ClickHouse would read even while its mount hangs.
+fn backup_location(backups: &Backups) -> String {
+    match backups {
+        Backups::Directory(path) => {
+            format!("<backups><allowed_path>{}</allowed_path></backups>", escape(&path.to_string_lossy()))
+        }
+        Backups::Bucket { port, path, key } => format!(
+            "<backups><allowed_disk>{BACKUP_DISK}</allowed_disk></backups>
+<storage_configuration><disks><{BACKUP_DISK}>
+<type>s3_plain</type><endpoint>http://127.0.0.1:{port}/{}</endpoint><region>us-east-1</region>
+<access_key_id>{key}</access_key_id><secret_access_key>unused</secret_access_key>
+<!-- The engine must start while the bucket is unreachable. -->
+<skip_access_check>1</skip_access_check>
+<s3_retry_attempts>10</s3_retry_attempts>
+</{BACKUP_DISK}></disks></storage_configuration>",
+            escape(path)
+        ),
+    }
+}
+
+fn server(dir: &Path, limits: &Limits, sections: &str) -> String {
     let Limits { memory_bytes, merges, query_threads, query_log } = limits;
     let mark_cache_bytes = memory_bytes / 32;
     let threads_max = query_threads.saturating_mul(QUERIES_MAX).max(1_000);
@@ -158,7 +180,7 @@ fn server(dir: &Path, limits: &Limits, topology: &str) -> String {
     format!(
         "<clickhouse>
 <users_config>{users}</users_config>
-<logger><level>warning</level><log>{log}</log><size>10M</size><count>3</count></logger>
+<logger><level>warning</level><log>{log}</log><size>10M</size><count>3</count><console>0</console></logger>
 <listen_reuse_port>1</listen_reuse_port>
 <http_options_response/>
 <http_handlers>
@@ -183,6 +205,8 @@ fn server(dir: &Path, limits: &Limits, topology: &str) -> String {
 <merge_tree>
 <!-- Statistics of a hundred columns make each merge slower, and no statement of ours faster. -->
 <auto_statistics_types></auto_statistics_types>
+<!-- Otherwise, loading or dropping a table would wait for the bucket of backups. -->
+<search_orphaned_parts_disks>local</search_orphaned_parts_disks>
 <fsync_after_insert>1</fsync_after_insert>
 <min_rows_to_fsync_after_merge>1</min_rows_to_fsync_after_merge>
 <max_suspicious_broken_parts>1000000</max_suspicious_broken_parts>
@@ -192,7 +216,7 @@ fn server(dir: &Path, limits: &Limits, topology: &str) -> String {
 <number_of_free_entries_in_pool_to_execute_optimize_entire_partition>1</number_of_free_entries_in_pool_to_execute_optimize_entire_partition>
 </merge_tree>
 {query_log}
-{topology}
+{sections}
 </clickhouse>
 "
     )
@@ -250,11 +274,12 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
 <profile>node</profile>
 <grants>
 {write}{pool}
+<query>GRANT {WRITER_GRANTS} ON {BACKUP_DATABASE}.*</query>
 <query>GRANT SELECT ON system.*</query>
 <query>GRANT KILL QUERY ON *.*</query>
 <query>GRANT TABLE ENGINE ON MergeTree</query>
 <query>GRANT TABLE ENGINE ON ReplacingMergeTree</query>
-<query>GRANT SYSTEM MERGES, SYSTEM FLUSH LOGS ON *.*</query>
+<query>GRANT SYSTEM MERGES, SYSTEM TTL MERGES, SYSTEM FLUSH LOGS ON *.*</query>
 </grants>
 </{USER}>
 <{QUERY_USER}>

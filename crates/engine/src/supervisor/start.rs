@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::damage;
-use super::{Config, Passwords, config, port::Ports};
+use super::{Backups, Config, Passwords, config, port::Ports};
 use crate::{Credentials, Error, Servers, process::DIRECTORY_IN_USE};
 
 /// Random bytes in a password.
@@ -94,6 +94,10 @@ async fn attempt(
         .args(native_port.map(|port| format!("--native-port={port}")))
         .args(config.peering.iter().map(|it| format!("--url={}", it.url)))
         .args(config.peering.iter().map(|it| format!("--tunnel-port={}", it.tunnel_port)))
+        .args(config.backups.iter().map(|backups| match backups {
+            Backups::Directory(path) => format!("--backup-directory={}", path.display()),
+            Backups::Bucket { port, .. } => format!("--backup-port={port}"),
+        }))
         .env_clear()
         .envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))))
         .stdin(Stdio::piped())

@@ -23,7 +23,7 @@ use crate::monitoring::metrics::Metrics;
 #[derive(Clone)]
 pub(crate) struct Services {
     pub(crate) alerts: Arc<Alerts>,
-    pub(crate) backups: Deferred<backup::Source>,
+    pub(crate) backups: Deferred<backup::Backups>,
     pub(crate) store: Deferred<Store>,
     pub(crate) cluster: ClusterClient,
     pub(crate) inspector: Arc<Inspector>,

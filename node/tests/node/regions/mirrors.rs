@@ -276,3 +276,45 @@ async fn a_server_that_refuses_inserts_is_avoided_and_damaged_parts_are_copied_a
     shard.kill(0).await;
     shard.expect_everything().await;
 }
+
+#[tokio::test]
+async fn both_servers_are_restored_from_a_backup_and_each_arbitrates_its_own_ids() {
+    let mut shard = Shard::start(2).await;
+    shard.send().await;
+    assert!(shard.nodes[0].ctl(&["backup"]).await.1.contains("is a full backup"));
+    shard.send().await;
+    let (_, text) = shard.nodes[1].ctl(&["backup"]).await;
+    let (name, _) = text.split_once(" is an incremental backup").expect(&text);
+
+    // One node keeps its disk, and the other is given the state of the one that made the backup.
+    for at in 0..2 {
+        shard.nodes[at].process.kill().await.unwrap();
+        shard.wipe(at).await;
+    }
+    std::fs::remove_dir_all(shard.files.directory("n2").join("data")).unwrap();
+    let config = shard.nodes[1].process.config_file();
+    let (code, text) =
+        crate::secure::run(&["ctl", "restore", name, "--config", config.to_str().unwrap()]).await;
+    assert_eq!(code, Some(0), "{text}");
+    for node in &mut shard.nodes {
+        node.process.restart().await.unwrap();
+    }
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+    shard.send().await;
+    shard.expect_everything().await;
+
+    // While the first server by URL is away, only odd ranges are claimed.
+    let first = usize::from(shard.url(1) < shard.url(0));
+    shard.kill(first).await;
+    shard.expect_everything().await;
+    let highest = "SELECT max(number) FROM flow_tag.id_ranges WHERE node = 2";
+    let mut before = shard.execute(1 - first, highest).await;
+    for _ in 0..2 {
+        shard.nodes[1].process.kill().await.unwrap();
+        std::fs::remove_dir_all(shard.files.directory("n2").join("data/state")).unwrap();
+        shard.nodes[1].process.restart().await.unwrap();
+        let after = shard.execute(1 - first, highest).await;
+        assert!(after != before && after.trim().parse::<u32>().unwrap() % 2 == 1, "{before} {after}");
+        before = after;
+    }
+}

@@ -225,3 +225,39 @@ async fn a_drained_shard_takes_no_new_rows_and_is_read_until_it_is_removed() {
     until("the shard to be removed", async || first.ctl(&remove).await.0 == Some(0)).await;
     assert_eq!(complete(&first, COUNT).await, json!([[0]]));
 }
+
+#[tokio::test]
+async fn one_backup_has_every_shard_and_each_is_restored_on_its_own_node() {
+    let mut region = Region::start().await;
+    for (at, node) in region.nodes.iter().enumerate() {
+        ingest(node, &format!("host-{at}"), now() - 90, &[(SERVER, at as u64 + 1, &format!("/{at}"), "")])
+            .await;
+    }
+    let sql = "SELECT endpoint, Count(row) FROM l7_flow_log WHERE time > now() - 3600 GROUP BY 1 ORDER BY 1";
+    let expected = json!([["/0", 1], ["/1", 1]]);
+    assert_eq!(complete(&region.nodes[1], sql).await, expected);
+    let (code, text) = region.nodes[1].ctl(&["backup"]).await;
+    assert_eq!(code, Some(0), "{text}");
+
+    let Region { nodes, stores, ports, files, .. } = &mut region;
+    for (at, node) in nodes.iter_mut().enumerate() {
+        node.process.kill().await.unwrap();
+        std::fs::remove_dir_all(files.directory(&format!("n{}/data", at + 1))).unwrap();
+        let port = free_port();
+        stores[at] = files.store(at + 2, [port; 2], QUERY_PASSWORD).await;
+        let config = node.process.config_file();
+        let settings = std::fs::read_to_string(&config).unwrap();
+        std::fs::write(&config, settings.replace(&format!(":{}\"", ports[at]), &format!(":{port}\"")))
+            .unwrap();
+        let name = text.split(' ').next().unwrap();
+        let (code, text) =
+            crate::secure::run(&["ctl", "restore", name, "--config", config.to_str().unwrap()]).await;
+        assert!(code == Some(0) && text.contains(&format!("each other one ({})", 1 - at)), "{text}");
+    }
+    for node in nodes.iter_mut() {
+        node.process.restart().await.unwrap();
+    }
+    for node in nodes {
+        node.expect_rows(sql, expected.clone()).await;
+    }
+}

@@ -188,7 +188,7 @@ const READ_ONLY_POSTS: [&str; 6] = [
 ];
 
 /// Endpoints that only administrators may read.
-const ADMIN_READS: [&str; 3] = [v1::TOKENS.path, v1::AUDIT.path, v1::RUNNING_QUERIES.path];
+const ADMIN_READS: [&str; 4] = ["/v1/backup", v1::TOKENS.path, v1::AUDIT.path, v1::RUNNING_QUERIES.path];
 
 /// Paths that need another scope than the general rules give them.
 const EXCEPTIONS: [(Method, &str, Option<Scope>); 12] = [

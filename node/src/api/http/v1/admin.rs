@@ -1,16 +1,12 @@
 //! Endpoints for tokens, the audit log and backups.
 
-use std::convert::Infallible;
-
 use axum::{
     Extension, Json, Router,
-    body::Body,
     extract::{Query, State, rejection::JsonRejection},
-    http::{StatusCode, header},
-    response::{IntoResponse, Response},
+    http::StatusCode,
+    response::Response,
     routing::{get, post},
 };
-use futures::StreamExt as _;
 use metaflow_actors::metadata::records::settings::{SettingsMap, Write};
 use metaflow_api::OptStatus;
 use metaflow_api::admin::{
@@ -26,6 +22,7 @@ use crate::api::http::{
     middleware::authorization::Identity,
 };
 use crate::auth::tokens::{self, SharedTokens, cluster::TokenError};
+use crate::backup::StartError;
 use crate::clock;
 use crate::cluster::{admission, fleet::Fleet};
 
@@ -36,7 +33,7 @@ pub(crate) fn routes() -> Router<Services> {
         .route(v1::TOKENS.path, get(list_tokens).post(create_token))
         .route(v1::REVOKE_TOKEN.path, post(revoke_token))
         .route(v1::AUDIT.path, get(audit))
-        .route(v1::BACKUP.path, post(backup))
+        .route(v1::BACKUP.path, get(latest_backup).post(start_backup))
 }
 
 /// The unused `Fleet` makes this respond with 503 until the cluster's tokens are loaded.
@@ -130,15 +127,30 @@ async fn audit(fleet: Fleet, Query(filter): Query<AuditFilter>) -> Response {
     }
 }
 
-async fn backup(
+async fn start_backup(
     State(services): State<Services>,
     request: Result<Json<BackupRequest>, JsonRejection>,
 ) -> Result<Response, Response> {
-    let Json(BackupRequest { without_rows }) = request.map_err(rejected)?;
-    let source = services.backups.require().map_err(|starting| server_error(&starting))?;
-    let chunks = source.start(!without_rows).ok_or_else(|| server_error("another backup is running"))?;
-    let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
-    Ok(([(header::CONTENT_TYPE, "application/zstd")], body).into_response())
+    let Json(request) = request.map_err(rejected)?;
+    let backups = services.backups.require().map_err(|starting| server_error(&starting))?;
+    match backups.start(&request).await {
+        Ok(backup) => Ok(json(StatusCode::OK, &backup)),
+        Err(error @ StartError::Running) => {
+            Err(failure(StatusCode::CONFLICT, OptStatus::Unsafe, &error.to_string()))
+        }
+        Err(error) => Err(server_error(&error.to_string())),
+    }
+}
+
+async fn latest_backup(State(services): State<Services>) -> Response {
+    match services.backups.get().and_then(|backups| backups.latest()) {
+        Some(backup) => json(StatusCode::OK, &backup),
+        None => failure(
+            StatusCode::NOT_FOUND,
+            OptStatus::NotFound,
+            "this node has run no backup since it started",
+        ),
+    }
 }
 
 pub(crate) fn rejected(rejection: JsonRejection) -> Response {
