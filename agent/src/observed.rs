@@ -7,7 +7,7 @@
 //!   opens regular files only. Files are read and never mapped, so truncating one is just a read error.
 //! * [`Budget`] limits the total bytes and CPU time that parsing one file takes.
 //! * [`elf`] parses executables and libraries within a budget, and [`go_functions`] Go's function table.
-//! * [`proc`] reads `/proc/PID`, and [`cgroup`] the cgroup of a container.
+//! * [`proc`] reads `/proc/PID`, [`cgroup`] the cgroup of a container or unit, and [`mounts`] file systems.
 //! * [`jvm`] makes a JVM write its perf map or load the Java agent, and [`nodejs`] runs a script in Node.js.
 //! * [`logs`] finds log files in directories that other users can write to.
 //! * Calls that a process can block run on a helper thread, with a timeout (`timeout`).
@@ -22,6 +22,7 @@ mod file;
 pub(crate) mod go_functions;
 pub(crate) mod jvm;
 pub(crate) mod logs;
+pub(crate) mod mounts;
 pub(crate) mod nodejs;
 pub(crate) mod proc;
 mod resolve;

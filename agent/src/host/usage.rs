@@ -1,10 +1,11 @@
-//! Resource usage of the host, its containers and its processes, as Prometheus series.
+//! Resource usage of the host, its containers, units and processes, and how long they wait for resources, as Prometheus series.
 //!
 //! Names follow OpenTelemetry's semantic conventions. Series describe groups rather than instances, so that
 //! process churn and restarts add none: all processes with one name in one unit or container, or all runs of
 //! one container. Their counters start at zero with the agent, and keep what exited members used.
 
 mod cgroup;
+mod delays;
 mod groups;
 mod jvm;
 mod series;
@@ -20,7 +21,8 @@ use rustc_hash::FxHashMap;
 
 use super::inventory::Snapshot;
 use crate::observed::{self, cgroup::Cgroup, proc};
-use groups::{AGE_SCANS_MIN, Counters, Groups, Key, Reading};
+use delays::Delays;
+use groups::{AGE_SCANS_MIN, Counters, Groups, Key, Quota, Reading};
 pub(crate) use series::Writer;
 
 /// Maximum OOM kills that wait for the next scan.
@@ -30,6 +32,8 @@ const EXITED_SCANS: u64 = 5;
 const FILE_BYTES_MAX: u64 = 4_096;
 /// Clock ticks per second in /proc, which is the same on every supported architecture.
 const TICKS_PER_SECOND: f64 = 100.0;
+/// Open files are counted up to this many, on kernels where they must be listed.
+const DESCRIPTORS_MAX: usize = 100_000;
 const SHORT_ID_BYTES: usize = 12;
 
 /// The PIDs that the OOM killer chose, on their way from the eBPF programs to [`Usage`].
@@ -45,8 +49,9 @@ pub(crate) struct Usage {
     /// With the scan that missed them.
     exited: FxHashMap<u32, (u64, Member)>,
     processes: Groups,
+    /// And the systemd units, whose cgroups are read in the same way.
     containers: Groups,
-    /// By container ID.
+    /// By [`Member::cgroup_id`].
     runs: FxHashMap<String, Run>,
 }
 
@@ -56,12 +61,15 @@ struct Member {
     joined_at: u64,
     group: Key,
     container: Option<Key>,
+    /// The ID of its container, or else the full name of its unit.
+    cgroup_id: String,
+    delays: Delays,
     /// `None` before the first sample, which only sets the baseline.
     counters: Option<Counters>,
     jvm: jvm::Candidate,
 }
 
-/// One run of a container.
+/// One run of a container or a unit.
 struct Run {
     cgroup: Option<Cgroup>,
     /// As in [`Member`].
@@ -132,24 +140,38 @@ impl Usage {
         let own = [("process_executable_name", &*process.name), ("systemd_unit", &*process.unit)];
         let labels = container.iter().chain(own).filter(|(_, value)| !value.is_empty()).collect();
         let group = self.processes.join(labels, "process_executable_name").0;
+        let (container, cgroup_id) = match &process.unit {
+            unit if container.is_empty() && !unit.is_empty() => {
+                ([("systemd_unit", &**unit)].into_iter().collect(), format!("{unit}.service"))
+            }
+            _ => (container, process.container_id.clone()),
+        };
         let container = (!container.is_empty()).then(|| {
             let (key, is_first) = self.containers.join(container, "container_name");
             // A restarted container may keep its ID, but it gets a new cgroup.
-            if is_first || !self.runs.contains_key(&process.container_id) {
+            if is_first || !self.runs.contains_key(&cgroup_id) {
                 let cgroup_oom_kills = self.has_sampled.then_some(0);
                 let run = Run { cgroup: None, counters: baseline, oom_kills: [0; 2], cgroup_oom_kills };
-                self.runs.insert(process.container_id.clone(), run);
+                self.runs.insert(cgroup_id.clone(), run);
             }
             key
         });
         // After an `exec`, the old groups are left last, so that the container does not seem to restart.
         let before = self.members.remove(&process.pid).inspect(|before| self.leave(before));
-        let (counters, jvm) = match before {
-            Some(before) => (before.counters, before.jvm.renamed()),
-            None => (baseline, jvm::Candidate::new(self.has_sampled)),
+        let (counters, delays, jvm) = match before {
+            Some(before) => (before.counters, before.delays, before.jvm.renamed()),
+            None => (baseline, Delays::default(), jvm::Candidate::new(self.has_sampled)),
         };
-        let member =
-            Member { process: process.clone(), joined_at: self.scans, group, container, counters, jvm };
+        let member = Member {
+            process: process.clone(),
+            joined_at: self.scans,
+            group,
+            container,
+            cgroup_id,
+            delays,
+            counters,
+            jvm,
+        };
         self.members.insert(process.pid, member);
     }
 
@@ -165,7 +187,7 @@ impl Usage {
         let Some(member) = exited.or_else(|| self.members.get(&pid)) else { return };
         self.processes.update(&member.group, |group| group.oom_kills += 1);
         if let Some(key) = &member.container {
-            let run = self.runs.get_mut(&member.process.container_id);
+            let run = self.runs.get_mut(&member.cgroup_id);
             let added = run.map_or(1, |run| run.add_oom_kills([0, 1]));
             self.containers.update(key, |group| group.oom_kills += added);
         }
@@ -173,11 +195,23 @@ impl Usage {
 
     fn read_processes(&mut self) {
         let pids: Vec<u32> = self.members.keys().copied().collect();
-        for (pid, read) in observed::run_each(&pids, read_process) {
-            let (Some(member), Some((start_ticks, reading))) = (self.members.get_mut(&pid), read) else {
+        let readings = observed::run_each(&pids, read_process);
+        let cpu_seconds = |reading: &Reading| Some(reading.counters.user + reading.counters.system);
+        let has_run = |pid: &u32| {
+            let reading = readings.get(pid).and_then(Option::as_ref);
+            reading.is_some_and(|(_, it)| cpu_seconds(it) != self.members[pid].delays.cpu_seconds)
+        };
+        let mut threads = observed::run_each(&Vec::from_iter(pids.into_iter().filter(has_run)), delays::read);
+        for (pid, read) in readings {
+            let (Some(member), Some((start_ticks, mut reading))) = (self.members.get_mut(&pid), read) else {
                 continue;
             };
             if start_ticks == member.process.start_ticks {
+                if let Some(Some(threads)) = threads.remove(&pid) {
+                    member.delays.cpu_seconds = cpu_seconds(&reading);
+                    member.delays.add(threads);
+                }
+                [reading.counters.run_delay, reading.counters.io_delay] = member.delays.total;
                 let age = self.scans - member.joined_at;
                 self.processes.update(&member.group, |group| {
                     group.add(&member.process, age, &reading, &mut member.counters);
@@ -192,7 +226,7 @@ impl Usage {
     fn read_containers(&mut self) {
         let mut oldest: FxHashMap<&str, &Member> = FxHashMap::default();
         for member in self.members.values().filter(|member| member.container.is_some()) {
-            let known = oldest.entry(&member.process.container_id).or_insert(member);
+            let known = oldest.entry(&member.cgroup_id).or_insert(member);
             if member.process.start_ticks < known.process.start_ticks {
                 *known = member;
             }
@@ -202,10 +236,15 @@ impl Usage {
             let (Some(run), Some(key)) = (self.runs.get_mut(id), container) else { continue };
             run.cgroup = run.cgroup.take().or_else(|| Cgroup::of(process.pid, id));
             let read = run.cgroup.as_ref().and_then(|found| cgroup::read(&|file| found.read(file)));
-            let Some((reading, oom_kills)) = read else {
+            let Some((mut reading, oom_kills)) = read else {
                 run.cgroup = None;
                 continue;
             };
+            if proc::namespace(process.pid, "net").is_some_and(|it| Some(it) != proc::own_namespace("net")) {
+                let overflows = listen_overflows(&process.pid.to_string());
+                (reading.has_own_network, reading.counters.listen_overflows) =
+                    (overflows.is_some(), overflows.unwrap_or(0.0));
+            }
             let before = run.cgroup_oom_kills.replace(oom_kills).unwrap_or(oom_kills);
             let added = run.add_oom_kills([oom_kills.saturating_sub(before), 0]);
             self.containers.update(key, |group| {
@@ -244,19 +283,45 @@ pub(crate) fn container_labels(process: &Process, scan: &Snapshot) -> Labels {
 /// A process's start time in ticks, and its usage.
 fn read_process(pid: u32) -> Option<(u64, Reading)> {
     let stat = proc::text(pid, "stat", FILE_BYTES_MAX)?;
-    // The name may contain anything, so fields are counted from its end. The first one is number 3.
-    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_ascii_whitespace().collect();
-    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+    let field = stat_fields(&stat);
+    let limits = proc::text(pid, "limits", FILE_BYTES_MAX).unwrap_or_default();
+    let limit = limits
+        .split_once("Max open files")
+        .and_then(|(_, rest)| rest.split_ascii_whitespace().next()?.parse().ok());
+    let descriptors = proc::descriptor_count(pid, DESCRIPTORS_MAX).zip(limit);
     let io = proc::text(pid, "io", FILE_BYTES_MAX).unwrap_or_default();
     let [read, written] = ["read_bytes:", "write_bytes:"].map(|name| number(&io, name).unwrap_or(0.0));
     let [user, system] = [field(14)?, field(15)?].map(|ticks| ticks as f64 / TICKS_PER_SECOND);
     let reading = Reading {
-        counters: Counters { user, system, throttled: 0.0, read, written },
+        counters: Counters { user, system, read, written, ..Counters::default() },
         memory: field(24)? as f64 * rustix::param::page_size() as f64,
         threads: field(20)? as f64,
+        descriptors: descriptors.map(|(used, limit)| Quota { used: used as f64, limit }).unwrap_or_default(),
         ..Reading::default()
     };
     Some((field(22)?, reading))
+}
+
+/// Returns a field of `stat` by its number in proc_pid_stat(5), from 3 on.
+fn stat_fields(stat: &str) -> impl Fn(usize) -> Option<u64> {
+    // The name may contain anything, so fields are counted from its end.
+    let fields: Vec<&str> =
+        stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_ascii_whitespace().collect();
+    move |number| fields.get(number - 3)?.parse().ok()
+}
+
+/// The connections that found a full accept queue in the network namespace of a PID, or of `self`.
+fn listen_overflows(process: &str) -> Option<f64> {
+    let text = proc::net_text(process, "netstat", 16 * FILE_BYTES_MAX)?;
+    let mut lines = text.lines().filter(|line| line.starts_with("TcpExt:")).map(str::split_ascii_whitespace);
+    lines.next()?.zip(lines.next()?).find(|(name, _)| *name == "ListenOverflows")?.1.parse().ok()
+}
+
+/// The seconds in which some thread was stalled, from a file of pressure stall information.
+fn stalled_seconds(text: &str) -> Option<f64> {
+    let micros: f64 =
+        text.lines().find(|line| line.starts_with("some "))?.rsplit_once("total=")?.1.parse().ok()?;
+    Some(micros / 1e6)
 }
 
 /// The number after `name` in a file with one name and value per line.

@@ -1,4 +1,4 @@
-//! Finds and reads the cgroup of a container. The kernel writes these files, and reading them never blocks.
+//! Finds and reads the cgroup of a container or a systemd unit. The kernel writes these files, and reading them never blocks.
 
 use std::{
     collections::VecDeque,
@@ -12,7 +12,9 @@ use super::proc;
 /// The host's hierarchies. If the agent is in a container, its own mount shows only its own cgroup.
 const ROOTS: [&str; 2] = ["/proc/1/root/sys/fs/cgroup", "/sys/fs/cgroup"];
 /// The controllers that are read in version 1, where each has its own hierarchy.
-const CONTROLLERS: [&str; 4] = ["cpu", "cpuacct", "memory", "blkio"];
+const CONTROLLERS: [&str; 6] = ["cpu", "cpuacct", "memory", "blkio", "pids", HYBRID];
+/// Where such a host may also mount version 2, which has only the pressure files there.
+const HYBRID: &str = "unified";
 const FILE_BYTES_MAX: u64 = 64 << 10;
 /// Maximum directories that one search visits.
 const DIRECTORIES_MAX: usize = 512;
@@ -22,7 +24,7 @@ const DIRECTORIES_MAX: usize = 512;
 pub(crate) struct Cgroup(Vec<(&'static str, PathBuf)>);
 
 impl Cgroup {
-    /// The outermost cgroup of a process that belongs to its container alone.
+    /// The outermost cgroup of a process that belongs to its container alone. A unit's ID is its full name.
     pub(crate) fn of(pid: u32, container_id: &str) -> Option<Self> {
         let root = ROOTS.into_iter().map(Path::new).find(|root| root.is_dir())?;
         let text = proc::text(pid, "cgroup", FILE_BYTES_MAX)?;
@@ -30,7 +32,8 @@ impl Cgroup {
         let find = |controller: &'static str| {
             let path = text.lines().find_map(|line| {
                 let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-                controllers.split(',').any(|name| name == controller).then_some(path)
+                let wanted = if controller == HYBRID { "" } else { controller };
+                controllers.split(',').any(|name| name == wanted).then_some(path)
             })?;
             Some((controller, locate(&root.join(controller), path, container_id)?))
         };
@@ -40,7 +43,8 @@ impl Cgroup {
 
     /// Reads a file such as `memory.stat`.
     pub(crate) fn read(&self, name: &'static str) -> Option<String> {
-        let has_file = |controller: &str| controller.is_empty() || name.split('.').next() == Some(controller);
+        let owner = if name.ends_with(".pressure") { Some(HYBRID) } else { name.split('.').next() };
+        let has_file = |controller: &str| controller.is_empty() || owner == Some(controller);
         let (_, directory) = self.0.iter().find(|(controller, _)| has_file(controller))?;
         let mut text = String::new();
         File::open(directory.join(name)).ok()?.take(FILE_BYTES_MAX).read_to_string(&mut text).ok()?;

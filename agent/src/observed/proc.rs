@@ -123,6 +123,39 @@ pub(crate) fn descriptors<T: Send + 'static>(
     })?
 }
 
+/// The number of a process's open files. Before Linux 6.2 they must be listed, which ends at `listed_max`.
+pub(crate) fn descriptor_count(pid: u32, listed_max: usize) -> Option<u64> {
+    let count = move || {
+        let path = format!("/proc/{pid}/fd");
+        match fs::metadata(&path).ok()?.len() {
+            0 => Some(fs::read_dir(path).ok()?.take(listed_max).count() as u64),
+            count => Some(count),
+        }
+    };
+    run(pid, count).ok()?
+}
+
+/// Runs `inspect` for the first threads of a process, with the ID and a function that reads a small file.
+pub(crate) fn threads<T: Send + 'static>(
+    pid: u32,
+    threads_max: usize,
+    inspect: impl Fn(u32, &dyn Fn(&str) -> Option<String>) -> Option<T> + Send + 'static,
+) -> Option<Vec<T>> {
+    let list = move || {
+        let entries = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().take(threads_max);
+        let each = |entry: fs::DirEntry| {
+            let file = |name: &str| {
+                let mut bytes = [0; 1_024];
+                let length = File::open(entry.path().join(name)).ok()?.read(&mut bytes).ok()?;
+                Some(super::text(bytes[..length].to_vec()))
+            };
+            inspect(entry.file_name().to_str()?.parse().ok()?, &file)
+        };
+        Some(entries.filter_map(each).collect())
+    };
+    run(pid, list).ok()?
+}
+
 fn read(file: File, bytes_max: u64) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(FIRST_READ_BYTES);
     file.take(bytes_max).read_to_end(&mut bytes).ok()?;

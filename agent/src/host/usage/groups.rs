@@ -1,4 +1,4 @@
-//! A bounded table of process groups or containers, with their totals. No I/O.
+//! A bounded table of process groups, or of containers and units, with their totals. No I/O.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -17,7 +17,10 @@ const RETENTION_SECONDS: i64 = 600;
 
 pub(super) type Key = Arc<Labels>;
 
-/// CPU time in seconds, and disk I/O in bytes.
+/// What pressure stall information is reported for.
+pub(super) const RESOURCES: [&str; 3] = ["cpu", "memory", "io"];
+
+/// Times in seconds, and disk I/O in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Counters {
     pub(super) user: f64,
@@ -25,6 +28,19 @@ pub(super) struct Counters {
     pub(super) throttled: f64,
     pub(super) read: f64,
     pub(super) written: f64,
+    /// Summed over threads: ready to run but without a CPU, and waiting for block I/O.
+    pub(super) run_delay: f64,
+    pub(super) io_delay: f64,
+    /// During which some thread waited for each of [`RESOURCES`].
+    pub(super) stalled: [f64; 3],
+    pub(super) listen_overflows: f64,
+}
+
+/// An amount with its limit, which is 0 if there is none.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Quota {
+    pub(super) used: f64,
+    pub(super) limit: f64,
 }
 
 /// The usage of a process, a container or a group. Memory is in bytes.
@@ -36,6 +52,14 @@ pub(super) struct Reading {
     /// 0 if there is none.
     pub(super) memory_limit: f64,
     pub(super) threads: f64,
+    /// In CPUs; 0 if there is none.
+    pub(super) cpu_limit: f64,
+    /// For a group, these two are those of the member that is closest to its limit.
+    pub(super) descriptors: Quota,
+    pub(super) tasks: Quota,
+    /// Which of the counters the kernel keeps for it.
+    pub(super) has_pressure: bool,
+    pub(super) has_own_network: bool,
 }
 
 #[derive(Debug, Default)]
@@ -102,27 +126,50 @@ impl Groups {
     }
 }
 
+impl Counters {
+    fn fields(&mut self) -> impl Iterator<Item = &mut f64> {
+        let Self { user, system, throttled, read, written, run_delay, io_delay, stalled, listen_overflows } =
+            self;
+        [user, system, throttled, read, written, run_delay, io_delay, listen_overflows]
+            .into_iter()
+            .chain(stalled)
+    }
+}
+
 impl Group {
     /// Adds a member's reading to this sample. `age` is in scans, and `last` has its previous counters.
     pub(super) fn add(&mut self, process: &Process, age: u64, now: &Reading, last: &mut Option<Counters>) {
         let before = last.unwrap_or(now.counters);
         let last = last.insert(before);
-        let Reading { counters: sums, memory, working_set, memory_limit, threads } = &mut self.total;
-        for (sum, last, now) in [
-            (&mut sums.user, &mut last.user, now.counters.user),
-            (&mut sums.system, &mut last.system, now.counters.system),
-            (&mut sums.throttled, &mut last.throttled, now.counters.throttled),
-            (&mut sums.read, &mut last.read, now.counters.read),
-            (&mut sums.written, &mut last.written, now.counters.written),
-        ] {
+        let Reading {
+            counters: sums,
+            memory,
+            working_set,
+            memory_limit,
+            threads,
+            cpu_limit,
+            descriptors,
+            tasks,
+            has_pressure,
+            has_own_network,
+        } = &mut self.total;
+        for ((sum, last), now) in sums.fields().zip(last.fields()).zip({ now.counters }.fields()) {
             // A counter that could not be read is 0.
-            *sum += (now - *last).max(0.0);
+            *sum += (*now - *last).max(0.0);
             *last = now.max(*last);
         }
         *memory += now.memory;
         *working_set += now.working_set;
         *memory_limit += now.memory_limit;
         *threads += now.threads;
+        *cpu_limit += now.cpu_limit;
+        for (fullest, now) in [(descriptors, now.descriptors), (tasks, now.tasks)] {
+            if now.limit > 0.0 && now.used * fullest.limit >= fullest.used * now.limit {
+                *fullest = now;
+            }
+        }
+        *has_pressure |= now.has_pressure;
+        *has_own_network |= now.has_own_network;
         self.is_reported |= age >= AGE_SCANS_MIN;
         let leader = self.leader.as_ref().filter(|_| self.has_leader);
         if leader.is_none_or(|leader| process.start_ticks < leader.start_ticks) {

@@ -2,9 +2,10 @@
 
 use std::{fs, path::Path};
 
-use super::series::{Metric, Writer};
-use super::{TICKS_PER_SECOND, number};
-use crate::host::devices;
+use super::groups::RESOURCES;
+use super::series::{LISTEN_OVERFLOWS, Metric, PRESSURE, Writer};
+use super::{TICKS_PER_SECOND, listen_overflows, number, stalled_seconds};
+use crate::{host::devices, observed::mounts};
 
 /// The columns of the line `cpu` in /proc/stat.
 const CPU_MODES: [&str; 8] = ["user", "nice", "system", "idle", "iowait", "interrupt", "softirq", "steal"];
@@ -17,6 +18,12 @@ const SWAP: Metric = ("system_paging_usage_bytes", "Swap space by state");
 const DISK_BYTES: Metric = ("system_disk_io_bytes_total", "Bytes read and written");
 const DISK_OPERATIONS: Metric = ("system_disk_operations_total", "Completed reads and writes");
 const DISK_TIME: Metric = ("system_disk_io_time_seconds_total", "Time that the disk was busy");
+const DISK_LATENCY: Metric =
+    ("system_disk_operation_time_seconds_total", "Duration of completed reads and writes");
+const STALLED: Metric = ("system_pressure_stall_time_seconds_total", PRESSURE);
+const SPACE: Metric = ("system_filesystem_usage_bytes", "File system space by state");
+const SPACE_LIMIT: Metric = ("system_filesystem_limit_bytes", "Size of the file system");
+const INODES: Metric = ("system_filesystem_inodes_usage", "Inodes by state");
 const NETWORK_BYTES: Metric = ("system_network_io_bytes_total", "Bytes received and transmitted");
 
 pub(super) fn write(writer: &mut Writer) {
@@ -36,6 +43,9 @@ pub(super) fn write(writer: &mut Writer) {
         ("system_memory_limit_bytes", "Total memory", bytes("MemTotal:")),
         ("system_memory_linux_available_bytes", "Memory available without swapping", bytes("MemAvailable:")),
         ("system_oom_kills_total", "OOM kills since boot", number(&read("/proc/vmstat"), "oom_kill")),
+        ("system_file_descriptor_count", "Open files", first(read("/proc/sys/fs/file-nr"))),
+        ("system_file_descriptor_limit", "Limit of open files", first(read("/proc/sys/fs/file-max"))),
+        ("system_network_listen_overflows_total", LISTEN_OVERFLOWS, listen_overflows("self")),
     ] {
         value.into_iter().for_each(|value| writer.add((name, help), &[], value));
     }
@@ -53,17 +63,53 @@ pub(super) fn write(writer: &mut Writer) {
         writer.add(SWAP, &[("system_paging_state", "free")], swap_free);
     }
     write_devices(writer, &read("/proc/diskstats"), &read("/proc/net/dev"));
+    for resource in RESOURCES {
+        let seconds =
+            stalled_seconds(&fs::read_to_string(format!("/proc/pressure/{resource}")).unwrap_or_default());
+        seconds.into_iter().for_each(|it| writer.add(STALLED, &[("pressure_resource", resource)], it));
+    }
+    write_file_systems(writer);
+}
+
+fn write_file_systems(writer: &mut Writer) {
+    for (mount, it) in mounts::file_systems() {
+        let labels = [
+            ("system_device", &*mount.device),
+            ("system_filesystem_mountpoint", &*mount.mount_point),
+            ("system_filesystem_type", &*mount.kind),
+        ];
+        let bytes = |blocks: u64| blocks as f64 * it.f_frsize as f64;
+        writer.add(SPACE_LIMIT, &labels, bytes(it.f_blocks));
+        for (metric, state, value) in [
+            (SPACE, "used", bytes(it.f_blocks.saturating_sub(it.f_bfree))),
+            (SPACE, "free", bytes(it.f_bavail)),
+            (SPACE, "reserved", bytes(it.f_bfree.saturating_sub(it.f_bavail))),
+            (INODES, "used", it.f_files.saturating_sub(it.f_ffree) as f64),
+            (INODES, "free", it.f_ffree as f64),
+        ] {
+            // Some file systems have no fixed number of inodes.
+            if metric != INODES || it.f_files > 0 {
+                writer.add(metric, &[&labels[..], &[("system_filesystem_state", state)]].concat(), value);
+            }
+        }
+    }
 }
 
 /// Leaves out partitions and virtual devices, whose traffic the hardware counts again.
 fn write_devices(writer: &mut Writer, disks: &str, interfaces: &str) {
     let is_hardware = |class: &str, name: &str| Path::new(class).join(name).join("device").exists();
-    let disks = disks.lines().filter_map(devices::disk).filter(|(name, _)| is_hardware("/sys/block", name));
-    for (name, it) in disks.take(DEVICES_MAX) {
+    let disks = disks.lines().filter_map(|line| Some((line, devices::disk(line)?)));
+    for (line, (name, it)) in disks.filter(|(_, (name, _))| is_hardware("/sys/block", name)).take(DEVICES_MAX)
+    {
+        let seconds = |column| {
+            line.split_ascii_whitespace().nth(column).and_then(|it| it.parse().ok()).unwrap_or(0.0) / 1e3
+        };
         let device = ("system_device", name);
-        for (direction, bytes, operations) in
-            [("read", it.byte_in, it.operation_in), ("write", it.byte_out, it.operation_out)]
-        {
+        for (direction, bytes, operations, duration) in [
+            ("read", it.byte_in, it.operation_in, seconds(6)),
+            ("write", it.byte_out, it.operation_out, seconds(10)),
+        ] {
+            writer.add(DISK_LATENCY, &[device, ("disk_io_direction", direction)], duration);
             writer.add(DISK_BYTES, &[device, ("disk_io_direction", direction)], bytes as f64);
             writer.add(DISK_OPERATIONS, &[device, ("disk_io_direction", direction)], operations as f64);
         }

@@ -95,6 +95,7 @@ fn both_cgroup_versions_give_the_same_reading() {
         ("memory.max", "max\n"),
         ("memory.stat", "active_file 1\ninactive_file 200\n"),
         ("memory.events", "oom 9\noom_kill 2\noom_group_kill 1\n"),
+        ("cpu.max", "50000 100000\n"),
     ];
     let one = [
         ("cpu.stat", "nr_periods 1\nthrottled_time 500000000\n"),
@@ -104,12 +105,62 @@ fn both_cgroup_versions_give_the_same_reading() {
         ("memory.limit_in_bytes", "9223372036854771712\n"),
         ("memory.stat", "inactive_file 1\ntotal_inactive_file 200\n"),
         ("memory.oom_control", "oom_kill_disable 0\noom_kill 2\n"),
+        ("cpu.cfs_quota_us", "50000\n"),
+        ("cpu.cfs_period_us", "100000\n"),
     ];
-    let counters = Counters { user: 2.5, system: 1.0, throttled: 0.5, read: 15.0, written: 2.0 };
-    let expected = Reading { counters, memory: 900.0, working_set: 700.0, ..Reading::default() };
+    let both = [
+        ("pids.current", "7\n"),
+        ("pids.max", "64\n"),
+        ("cpu.pressure", "some avg10=0.00 avg60=0.00 avg300=0.00 total=3000000\nfull avg10=0.00 total=1\n"),
+    ];
+    let counters = Counters {
+        user: 2.5,
+        system: 1.0,
+        throttled: 0.5,
+        read: 15.0,
+        written: 2.0,
+        stalled: [3.0, 0.0, 0.0],
+        ..Counters::default()
+    };
+    let expected = Reading {
+        counters,
+        memory: 900.0,
+        working_set: 700.0,
+        cpu_limit: 0.5,
+        tasks: Quota { used: 7.0, limit: 64.0 },
+        has_pressure: true,
+        ..Reading::default()
+    };
     for files in [&two[..], &one] {
-        let file = |name: &str| files.iter().find(|it| it.0 == name).map(|it| it.1.to_owned());
+        let file = |name: &str| files.iter().chain(&both).find(|it| it.0 == name).map(|it| it.1.to_owned());
         assert_eq!(cgroup::read(&file), Some((expected, 2)));
     }
     assert_eq!(cgroup::read(&|_| None), None);
+}
+
+#[test]
+fn the_delays_of_threads_that_have_exited_still_count() {
+    let mut delays = Delays::default();
+    delays.add(vec![(1, [5.0, 1.0]), (2, [9.0, 0.0])]);
+    delays.add(vec![(1, [6.0, 1.0]), (3, [0.5, 0.0])]);
+    assert_eq!(delays.total, [15.5, 1.0]);
+}
+
+#[test]
+fn five_hundred_processes_take_less_than_three_thousandths_of_a_cpu() {
+    let mut children: Vec<_> =
+        (0..500).map(|_| std::process::Command::new("sleep").arg("60").spawn().unwrap()).collect();
+    let mut scan = scan(&[]);
+    scan.processes
+        .extend(children.iter().filter_map(|it| Some((it.id(), crate::host::inventory::process(it.id())?))));
+    let mut usage = Usage::default();
+    (0..=AGE_SCANS_MIN).for_each(|_| usage.observe(&scan, &[]));
+    // The first sample reads the threads of all processes.
+    let cpu = || crate::runtime::limiter::cpu_time(std::process::id()).unwrap();
+    let before = cpu();
+    let batch = sample(&mut usage, 0);
+    let used = cpu() - before;
+    children.iter_mut().for_each(|child| drop(child.kill().and_then(|()| child.wait())));
+    assert_eq!(values(&batch, "process_count").iter().sum::<f64>(), 500.0);
+    assert!(used.as_secs_f64() < 0.003 * 30.0, "{used:?} per sample");
 }
