@@ -21,7 +21,7 @@ actual() {
     local service table
     for service in front cart; do
         metaflow trace "$(trace_id "$service" /order/7)" -o csv | tr -d '\r"' |
-            awk -F, 'NR > 1 && $6 != "local" && $7 != "curl" && !/,DNS / { print $6, $7, $8 }' |
+            awk -F, 'NR > 1 && $6 != "local" && $7 != "curl" && !/ DNS / { print $6, $7, $8 }' |
             sed -E 's/^(c-p nginx) (syscall|event_loop|span_id)$/\1/'
     done
     for table in application.1s application.1m requests; do

@@ -8,7 +8,7 @@ send() {
     shop sky-js "sky-js-$1" "$((28620 + $1))"
     local behind=$SHOP
     SW_AGENT_LOG_REPORTER_FORMATTED=false \
-        shop sky-py "sky-py-$1" "$((28630 + $1))" "http://127.0.0.1:$((28620 + $1))"
+        shop sky-py "sky-py-$1" "$((28630 + $1))" "http://shop.test:$((28620 + $1))"
     order "$((28630 + $1))" 1 50
     # Neither agent reliably sends what is left when its program exits.
     until_true 60 "the delivery" is_delivered "$1"

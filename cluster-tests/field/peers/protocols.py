@@ -154,6 +154,30 @@ def mysql(port, tls):
         exercise(port, client)
 
 
+def dns_queries(port, _):
+    import socket
+
+    from dns import message, query, rcode
+
+    def client(number):
+        connection = socket.create_connection((HOST, port))
+        connection.setblocking(False)
+
+        def resolve(name):
+            response = query.tcp(message.make_query(name, "A"), ADDRESS, port=port, sock=connection)
+            assert response.rcode() == rcode.NOERROR
+
+        for at in range(20):
+            call("A", resolve, f"item-{number}-{at}.test")
+            # Without an upstream server, this is refused.
+            call("A", resolve, f"item-{at}.example")
+        return "A", lambda: resolve("shop.test")
+
+    options = ["--conf-file=/dev/null", "--pid-file", "--no-resolv", "--bind-interfaces", f"--address=/test/{ADDRESS}"]
+    with server(port, "dnsmasq", "--keep-in-foreground", f"--port={port}", f"--listen-address={ADDRESS}", *options):
+        exercise(port, client)
+
+
 def memcached(port, tls):
     from pymemcache.client.base import Client
 
