@@ -69,7 +69,7 @@ jobs:
           path: home
           key: nightly-${{ hashFiles('metaflow/Cargo.*', 'metaflow/rust-toolchain.toml', 'metaflow/tools/setup/*') }}
       # Several steps need Debian's packages and glibc. The agent needs the host's PIDs and cgroups.
-      # Two skips are expected: the third-party captures cannot be redistributed, and only the next job has Keeper.
+      # Two skips are expected: the third-party captures cannot be redistributed, and Keeper is not here.
       - name: ./dev test ${{ matrix.step }}
         env:
           STEP: ${{ matrix.step }}
@@ -106,7 +106,7 @@ jobs:
       - name: Start the replicas and Keepers of the Compose file
         run: |
           password=$(openssl rand -hex 32)
-          printf '%s\n' "CLUSTER_SECRET=$(openssl rand -hex 32)" "STORE_PASSWORD=$password" >deploy/compose/.env
+          printf '%s\n' "CLUSTER_SECRET=unused" "STORE_PASSWORD=$password" >deploy/compose/.env
           docker compose --project-directory deploy/compose up --detach --wait clickhouse1 clickhouse2
           mkdir "$RUNNER_TEMP/stores"
           tee "$RUNNER_TEMP"/stores/{1,2}.toml >/dev/null <<END

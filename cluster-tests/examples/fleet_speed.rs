@@ -1,8 +1,8 @@
 //! Measures the UI's pages, the dashboards and the built-in alerts on a generated fleet, during ingestion.
 //!
 //! Arguments: the size (`reference`, which is the default, `small` or `tiny`), and a part of the names of the
-//! pages to load, or `ui` for all but dashboards and alerts. `--shards=N` divides the store. With `--serve`, it
-//! only runs the fleet until Ctrl-C, for `./dev demo --fleet`.
+//! pages to load, or `ui` for all but dashboards and alerts. `--shards=N` divides the store. With `--serve`,
+//! it only runs the fleet until Ctrl-C, for `./dev demo --fleet`.
 // bench: fleet.txt
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the results are the output")]
 

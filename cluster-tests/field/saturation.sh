@@ -9,7 +9,9 @@ cgroups() {
         echo "/sys/fs/cgroup/$UNIT.service"
     else
         local root
-        for root in /sys/fs/cgroup/{cpu,cpuacct,pids,unified}; do [ ! -d "$root" ] || echo "$root/$UNIT.service"; done
+        for root in /sys/fs/cgroup/{cpu,cpuacct,pids,unified}; do
+            [ ! -d "$root" ] || echo "$root/$UNIT.service"
+        done
     fi
 }
 
@@ -47,7 +49,8 @@ END
 
 # Whether the largest value of a query in the last five minutes is within these bounds.
 is_within() {
-    promql "max(max_over_time(($1)[5m:10s]))" | awk -v low="$2" -v high="$3" '{ print (low <= $1 && $1 <= high ? "yes" : $1) }'
+    promql "max(max_over_time(($1)[5m:10s]))" |
+        awk -v low="$2" -v high="$3" '{ print (low <= $1 && $1 <= high ? "yes" : $1) }'
 }
 
 actual() {

@@ -207,8 +207,8 @@ impl Fleet {
     }
 }
 
-/// Has each shard's node create its tables and find the others. The nodes are then stopped, because their jobs
-/// must not run on rows that are still being generated.
+/// Has each shard's node create its tables and find the others. The nodes are then stopped, because their
+/// jobs must not run on rows that are still being generated.
 async fn start_shards(dir: &Path, count: u32) -> Result<(Vec<(Node, Client)>, Vec<Store>)> {
     let (password, ports) = (dir.join("password"), Vec::from_iter((0..count).map(|_| free_port())));
     std::fs::write(&password, cluster::SECRET.replace(' ', "-"))?;

@@ -179,12 +179,25 @@ impl Manifest {
 
 /// An error of ClickHouse's `BACKUP` or `RESTORE`, with the remedy if it is known.
 pub(crate) fn explain(error: &store::Error) -> String {
-    match error {
-        _ if error.lacks_backup_location() => "the store has no backup location: set store.backups on a \
-             single node, or start every `metaflow store` with --backups"
-            .to_owned(),
-        // These are not retried, and rarely temporary.
-        store::Error::Transient { message, .. } => format!("ClickHouse reported: {message}"),
-        _ => error.to_string(),
+    if error.lacks_backup_location() {
+        return "the store has no backup location: set store.backups on a single node, or start every \
+                `metaflow store` with --backups"
+            .to_owned();
     }
+    let message = match error {
+        store::Error::Transient { message, .. } => message,
+        // A failure of the file system has no code of ClickHouse's.
+        store::Error::Unknown(message) if message.contains("Code: ") => message,
+        _ => return error.to_string(),
+    };
+    let message =
+        message.split(", Stack trace").next().unwrap_or_default().lines().next().unwrap_or_default();
+    let advice = if message.contains("BACKUP_ALREADY_EXISTS") {
+        "; another node has begun a backup at the same time"
+    } else if message.contains("Permission denied") || message.contains("Read-only file system") {
+        "; the backup directory must exist and be writable, and the server must have been started after that"
+    } else {
+        ""
+    };
+    format!("ClickHouse reported: {message}{advice}")
 }

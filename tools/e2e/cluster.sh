@@ -4,7 +4,8 @@
 
 KUBERNETES_VERSION=1.34.3
 CLUSTER_PACKAGES=(
-    iproute2 containerd runc containernetworking-plugins nftables conntrack busybox-static openssl dnsmasq-base
+    iproute2 containerd runc containernetworking-plugins nftables conntrack busybox-static openssl
+    dnsmasq-base
 )
 # Pod and service CIDRs.
 POD_NETWORK=10.88.0.0/16
@@ -106,7 +107,8 @@ cluster_dns() {
     local fields='{.status.podIP} {.spec.hostname}.{.spec.subdomain}.{.metadata.namespace}'
     mkdir "$CLUSTER/hosts"
     start dns dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file --user=root --bind-dynamic \
-        --interface=cni0 --except-interface=lo --no-resolv --no-hosts --local=// --hostsdir="$CLUSTER/hosts"
+        --interface=cni0 --except-interface=lo --no-resolv --no-hosts --local=/local/ --local=/svc/ \
+        --hostsdir="$CLUSTER/hosts"
     # shellcheck disable=SC2016 # The inner shell expands them.
     start pod-names bash -c 'while read -r address name; do
             [[ -z $name || $name = .* ]] || echo "$address $name.svc.cluster.local" >"$0/$name"

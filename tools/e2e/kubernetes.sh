@@ -118,10 +118,10 @@ check_store_pods() {
     until_true 180 "the repair of that server" has_complete_stores
     kubectl scale -n production statefulset/metaflow-store --replicas=1 >/dev/null
     kubectl wait -n production --for=delete pod/metaflow-store-1 --timeout=60s >/dev/null
-    [ "$(in_node metaflow-1 query "$count" -o csv 2>&1)" = "$before" ] || fail "the repaired server lacks rows"
+    [ "$(in_node metaflow-1 query "$count" -o csv 2>&1)" = "$before" ] || fail "the new server lacks rows"
 }
 
-# Two nodes and two store servers, with TLS and host paths. An upgrade replaces the nodes and keeps the tokens.
+# Two nodes and two store servers, with TLS and host paths. An upgrade keeps the tokens.
 check_production_chart() {
     local token days
     "$METAFLOW_BINARIES/metaflow" ctl cert bootstrap --directory "$DEMO/tls" --agents >/dev/null

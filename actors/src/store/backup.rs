@@ -28,7 +28,7 @@ const SKIPPED_RANGES: u32 = 64;
 const RANGE_MAX: u32 = 4_095;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A statement is given up when its server has not reported on it for this long.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Far above the largest page of a node's state.
 const PAGE_BYTES_MAX: usize = 64 << 20;
 /// The name that a [`StateTable`] has in a backup.

@@ -1,8 +1,8 @@
 //! Stores ID range claims ([`ClaimStore`]) in a ClickHouse table, one row per claim.
 //!
-//! Two mirrors have no majority, so each range has one of them as its arbiter, and a claim counts only if that
-//! one has it. Claimants that reach different servers therefore get different ranges. Claims are still read
-//! from all servers that respond, because the arbiters change with the members.
+//! Two mirrors have no majority, so each range has one of them as its arbiter, and a claim counts only if
+//! that one has it. Claimants that reach different servers therefore get different ranges. Claims are still
+//! read from all servers that respond, because the arbiters change with the members.
 
 use std::{
     collections::{HashMap, HashSet},

@@ -201,7 +201,8 @@ async fn a_client_that_disappears_in_the_middle_of_a_message_does_not_end_the_en
     let (engine, store) = kit::engine(directory.path()).await;
     let (process, url) = (kit::process(&engine).await, url(&engine));
     let request = format!(
-        "POST / HTTP/1.1\r\nX-ClickHouse-User: metaflow\r\nX-ClickHouse-Key: {}\r\nContent-Length: 8\r\n\r\nSELECT 1",
+        "POST / HTTP/1.1\r\nX-ClickHouse-User: metaflow\r\nX-ClickHouse-Key: {}\r\nContent-Length: \
+         8\r\n\r\nSELECT 1",
         engine.servers().borrow().password
     );
     for length in (1..request.len()).step_by(10) {

@@ -1,4 +1,5 @@
-//! Resource usage of the host, its containers, units and processes, and how long they wait for resources, as Prometheus series.
+//! Resource usage of the host, its containers, units and processes, and how long they wait for resources, as
+//! Prometheus series.
 //!
 //! Names follow OpenTelemetry's semantic conventions. Series describe groups rather than instances, so that
 //! process churn and restarts add none: all processes with one name in one unit or container, or all runs of

@@ -1,4 +1,5 @@
-//! Finds and reads the cgroup of a container or a systemd unit. The kernel writes these files, and reading them never blocks.
+//! Finds and reads the cgroup of a container or a systemd unit. The kernel writes these files, and reading
+//! them never blocks.
 
 use std::{
     collections::VecDeque,

@@ -30,6 +30,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A node learns from its probes that a server has fallen behind, and acts on a probe for this long.
 const VISIBLE_AFTER: Duration = Duration::from_secs(7);
 const SAMPLES: &str = "/prometheus/api/v1/query?query=sum(count_over_time(chaos_sent[2h]))";
+const SAMPLE_ROWS: &str = "SELECT Count(row) FROM samples WHERE metric = 'chaos_sent'";
 const SPANS: &str = "SELECT span_id FROM telemetry.spans GROUP BY span_id LIMIT 1000000";
 const OBSERVATIONS: &str = "SELECT Count(row) FROM l7_flow_log";
 const REQUESTS: &str = "SELECT Sum(request) FROM flow_metrics.application WHERE auto_service = 'sender'";
@@ -153,7 +154,7 @@ pub(super) async fn check_end(cluster: &TestCluster<'_>, observer: &Observer, se
             Ok(())
         })
         .await?;
-        for query in [SAMPLES, SPANS, REQUESTS] {
+        for query in [SAMPLES, SAMPLE_ROWS, SPANS, REQUESTS] {
             wait_for("I17: all spans and samples to count once", SETTLE_TIMEOUT, async || {
                 let count = count(observer, node, query).await?;
                 ensure!(count == Some(sent), "node {node} returns {count:?} of {sent}: {query}");

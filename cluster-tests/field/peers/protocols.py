@@ -173,8 +173,9 @@ def dns_queries(port, _):
             call("A", resolve, f"item-{at}.example")
         return "A", lambda: resolve("shop.test")
 
-    options = ["--conf-file=/dev/null", "--pid-file", "--no-resolv", "--bind-interfaces", f"--address=/test/{ADDRESS}"]
-    with server(port, "dnsmasq", "--keep-in-foreground", f"--port={port}", f"--listen-address={ADDRESS}", *options):
+    options = "--keep-in-foreground --conf-file=/dev/null --pid-file --no-resolv --bind-interfaces".split()
+    addresses = [f"--port={port}", f"--listen-address={ADDRESS}", f"--address=/test/{ADDRESS}"]
+    with server(port, "dnsmasq", *options, *addresses):
         exercise(port, client)
 
 

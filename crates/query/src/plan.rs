@@ -139,6 +139,8 @@ fn plan(
         let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
         let plan_for = |preferred| {
             let budget = statement_budget.clone();
+            let mut registry = Registry::default();
+            registry.is_distributed = request.is_distributed;
             let planner = Planner {
                 selection,
                 family: source.family,
@@ -148,7 +150,7 @@ fn plan(
                 bucket_micros,
                 clock,
                 budget: &budget,
-                registry: Registry::default(),
+                registry,
                 grouped: selection.is_grouped(),
                 preferred,
                 is_distributed: request.is_distributed,

@@ -109,6 +109,8 @@ pub(crate) struct Registry {
     lookups: Vec<Lookup>,
     /// Whether lookups yield their IDs, for `EXPLAIN`. Looking them up would run the query and hide its plan.
     pub(crate) omits_names: bool,
+    /// Whether the rows come from several shards.
+    pub(crate) is_distributed: bool,
     pub(crate) peers: Option<peers::Peers>,
     /// The tables whose union is read instead of the planned one.
     pub(crate) parts: Vec<parts::Part>,

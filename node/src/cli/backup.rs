@@ -82,8 +82,11 @@ fn report(config: &Config, name: &Name, Restored { manifest, tables, has_kept_st
     }];
     let others = manifest.shards.iter().filter(|it| **it != config.shard().number).map(u32::to_string);
     if manifest.shards.len() > 1 {
-        let others = Vec::from_iter(others).join(", ");
-        lines.push(format!("this is only one shard: restore each other one ({others}) on one of its nodes"));
+        let others = Vec::from_iter(others).join(" and shard ");
+        lines.push(format!(
+            "this was shard {}; the backup also has shard {others}, which only its own nodes restore",
+            config.shard().number
+        ));
     }
     let age_days = clock::seconds().saturating_sub(manifest.created) / 86_400;
     let expires = |signal: &Signal| {
@@ -93,8 +96,8 @@ fn report(config: &Config, name: &Name, Restored { manifest, tables, has_kept_st
     let expiring: Vec<_> = Signal::ALL.into_iter().filter(expires).map(Signal::name).collect();
     if !expiring.is_empty() {
         lines.push(format!(
-            "rows that have outlived their retention since the backup expire now: to read them, add {age_days}d \
-             to the retention of {}, and restore again",
+            "rows that have outlived their retention since the backup expire now: to read them, add \
+             {age_days}d to the retention of {}, and restore again",
             expiring.join(", ")
         ));
     }

@@ -77,6 +77,9 @@ pub(crate) struct JoinStore {
     /// The shard to add it to, such as eu/1.
     #[arg(long, value_name = "SHARD")]
     shard: Option<String>,
+    /// Where this server writes backups, like the others: a directory, or s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "LOCATION")]
+    backups: Option<crate::config::BackupTarget>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -228,7 +231,7 @@ async fn join_node(JoinNode { cluster, node, shard, ca_key }: JoinNode) -> Resul
     Ok(format!("{outcome} {}", files.finish(&joined.nodes, &node_command(&files))?))
 }
 
-async fn join_store(JoinStore { cluster, machine, shard }: JoinStore) -> Result<String> {
+async fn join_store(JoinStore { cluster, machine, shard, backups }: JoinStore) -> Result<String> {
     let files = Files::create(&machine.directory, Role::Store)?;
     machine.check_address()?;
     let signer = Signer::connect(&cluster.signer, &cluster.token).await?;
@@ -240,9 +243,10 @@ async fn join_store(JoinStore { cluster, machine, shard }: JoinStore) -> Result<
     let listen = SocketAddr::new(machine.address, STORE_PORT);
     let [certificate, key, ca, password, query_password] =
         [CERTIFICATE, KEY, CA, PASSWORDS[0], PASSWORDS[1]].map(|name| files.setting(name));
+    let backups = backups.map(|location| format!(" --backups {location}")).unwrap_or_default();
     let options = format!(
         "--listen {listen} --certificate {certificate} --key {key} --ca {ca} --password-file {password} \
-         --query-password-file {query_password}"
+         --query-password-file {query_password}{backups}"
     );
     if !is_member {
         files.write_settings(STORE_SETTINGS, &format!("METAFLOW_STORE_OPTIONS=\"{options}\"\n"))?;

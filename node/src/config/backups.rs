@@ -1,6 +1,6 @@
 //! Where an engine's backups go: `store.backups`, or `metaflow store --backups`.
 
-use std::{path::PathBuf, str::FromStr};
+use std::{fmt, path::PathBuf, str::FromStr};
 
 use serde::Deserialize;
 
@@ -27,6 +27,15 @@ impl FromStr for BackupTarget {
         };
         let bucket = path.split('/').all(is_plain).then(|| Self::Bucket(format!("{path}/")));
         bucket.ok_or("expected s3://BUCKET/PREFIX, with only letters, digits, and - _ . /")
+    }
+}
+
+impl fmt::Display for BackupTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => path.display().fmt(f),
+            Self::Bucket(path) => write!(f, "s3://{path}"),
+        }
     }
 }
 

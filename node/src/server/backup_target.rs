@@ -1,7 +1,7 @@
 //! Gives an engine access to its backup location.
 //!
-//! The engine has no network, and its users can read its configuration. So for S3 it gets a proxy on loopback,
-//! which has the credentials, signs each request, and adds TLS.
+//! The engine has no network, and its users can read its configuration. So for S3 it gets a proxy on
+//! loopback, which has the credentials, signs each request, and adds TLS.
 
 use std::{convert::Infallible, net::Ipv4Addr, sync::Arc, time::Duration};
 
@@ -35,6 +35,8 @@ struct Proxy {
     session: Session,
     /// What the engine's requests have as their access key ID.
     key: String,
+    /// `/BUCKET/`. The credentials may be good for others, too.
+    root: String,
 }
 
 /// Returns the engine's setting. A proxy runs until the process exits.
@@ -44,7 +46,7 @@ pub(super) async fn open(target: &BackupTarget, insecure: bool) -> anyhow::Resul
             // The store must start even if the directory's mount has failed.
             if let Err(error) = rustix::fs::access(path, rustix::fs::Access::WRITE_OK) {
                 let directory = path.display().to_string();
-                tracing::error!(directory, %error, "backups will fail: make the directory writable, and restart");
+                tracing::error!(directory, %error, "backups fail until a restart with a writable directory");
             }
             return Ok(Backups::Directory(path.clone()));
         }
@@ -60,7 +62,8 @@ pub(super) async fn open(target: &BackupTarget, insecure: bool) -> anyhow::Resul
     let listener =
         TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.context("failed to open a port for backups")?;
     let (port, key) = (listener.local_addr()?.port(), tokens::generate()?);
-    tokio::spawn(Arc::new(Proxy { session, key: key.clone() }).serve(listener));
+    let root = format!("/{}/", path.split('/').next().unwrap_or_default());
+    tokio::spawn(Arc::new(Proxy { session, key: key.clone(), root }).serve(listener));
     Ok(Backups::Bucket { port, path, key })
 }
 
@@ -106,9 +109,12 @@ impl Proxy {
     async fn forward(&self, request: Request<Incoming>) -> anyhow::Result<Response<Body>> {
         let (received, body) = request.into_parts();
         let target = received.uri.path_and_query().context("the request has no path")?;
-        let mut head = Request::builder()
-            .method(received.method)
-            .uri(format!("{}{target}", self.session.endpoint("s3")));
+        let url: Url = format!("{}{target}", self.session.endpoint("s3")).parse()?;
+        // Parsing has resolved any `..`.
+        let is_allowed =
+            url.path().ends_with(target.path()) && format!("{}/", target.path()).starts_with(&self.root);
+        ensure!(is_allowed, "{} is outside the bucket", target.path());
+        let mut head = Request::builder().method(received.method).uri(url.as_str());
         for (name, value) in &received.headers {
             let is_signature = ["x-amz-date", "x-amz-security-token"].contains(&name.as_str());
             if FORWARDED.contains(&name.as_str()) || name.as_str().starts_with("x-amz-") && !is_signature {

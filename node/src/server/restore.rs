@@ -69,12 +69,22 @@ impl Restore<'_> {
     /// Finds a server that has the backup. Its directory may be on only one of them.
     async fn open(&self) -> anyhow::Result<(BackupLocation, StateTable)> {
         let (shard, mut reasons) = (self.config.shard(), Vec::new());
-        for server in self.store.configured_servers() {
-            let location = BackupLocation::find(server, &shard).await?;
+        let mut locations = Vec::new();
+        for (at, server) in self.store.configured_servers().into_iter().enumerate() {
+            let location = BackupLocation::find(server, &shard).await;
+            locations.push(match &self.config.store {
+                config::Store::Server { urls, .. } => location.with_context(|| {
+                    format!("failed to reach {}: start it, or remove it from store.urls", urls[at])
+                })?,
+                config::Store::Embedded { .. } => location?,
+            });
+        }
+        for location in locations {
             match location.read_state(&self.name).await {
                 Ok(table) => return Ok((location, table)),
                 Err(error) if error.is_missing_backup() => reasons.push(format!(
-                    "it is missing, was not completed, lacks a backup that it is based on, or has no shard {}",
+                    "it is missing, was not completed, lacks a backup that it is based on, or has no shard \
+                     {}",
                     shard.number
                 )),
                 Err(error) => reasons.push(explain(&error)),
@@ -94,7 +104,9 @@ impl Restore<'_> {
             self.check_store(&manifest).await?;
             self.dir.set_restoring(true)?;
             let restored = self.restore_tables(location, &manifest).await;
-            tables = restored.context("the restore is incomplete: empty the store, and retry")?;
+            tables = restored.context(
+                "the restore is incomplete: empty the store, and retry with this or another backup",
+            )?;
         }
         if !has_kept_state {
             self.restore_state(table, &manifest).await.context("failed to restore the node's state")?;

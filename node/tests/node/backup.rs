@@ -141,7 +141,8 @@ async fn rows_that_have_expired_since_the_backup_are_restored_under_a_longer_ret
 
 /// SeaweedFS, with a bucket `backups` that requires a signature.
 async fn start_s3(dir: &Path, port: u16) -> tokio::process::Child {
-    let identity = json!({"name": "a", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Admin"]});
+    let key = json!({"accessKey": "id", "secretKey": "secret"});
+    let identity = json!({"name": "a", "credentials": [key], "actions": ["Admin"]});
     std::fs::write(dir.join("s3.json"), json!({"identities": [identity]}).to_string()).unwrap();
     let mut weed = Command::new("weed");
     weed.current_dir(dir).args(["server", "-dir=.", "-ip=127.0.0.1", "-s3", "-s3.config=s3.json"]);
@@ -185,7 +186,8 @@ async fn a_lost_store_is_restored_from_s3_and_the_node_keeps_its_wal() {
     let start_store = async |name: &str, secret: &str| {
         let (file, url) = (password.display(), format!("http://127.0.0.1:{s3_port}"));
         let arguments = format!(
-            "--listen 127.0.0.1:{port} --backups s3://backups/eu --password-file {file} --query-password-file {file}"
+            "--listen 127.0.0.1:{port} --backups s3://backups/eu --password-file {file} \
+             --query-password-file {file}"
         );
         let environment =
             [("AWS_ENDPOINT_URL", &*url), ("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", secret)];
@@ -204,7 +206,8 @@ async fn a_lost_store_is_restored_from_s3_and_the_node_keeps_its_wal() {
 
     let _s3 = start_s3(s3.path(), s3_port).await;
     // Large enough for a multipart upload.
-    let logs = "INSERT INTO telemetry.logs (time, body) SELECT now() - 86400, randomString(4000) FROM numbers(10000)";
+    let logs = "INSERT INTO telemetry.logs (time, body) SELECT now() - 86400, randomString(4000) \
+                FROM numbers(10000)";
     store_sql(&store, logs).await;
     back_up(&node, "full").await;
     send(&node, "a", 3, 3, now(), false).await;

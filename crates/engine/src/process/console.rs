@@ -2,7 +2,8 @@
 //!
 //! Unless it runs interactively, ClickHouse 26.7 terminates on any exception that escapes a connection's
 //! thread, such as when a node or another server disappears in the middle of a message
-//! (<https://github.com/ClickHouse/ClickHouse/issues/115666>). So the engine gets a terminal that nobody uses.
+//! (<https://github.com/ClickHouse/ClickHouse/issues/115666>). So the engine gets a terminal that nobody
+//! uses.
 
 use std::{fs::File, io};
 

@@ -92,6 +92,10 @@ impl Writer<'_> {
             self.matching_series(series);
             self.raw(")");
         }
+        if !is_raw && registry.is_distributed {
+            // `FINAL` applies within each shard, and a sender may have retried through another one.
+            self.raw(" ORDER BY metric_key, series_id, time LIMIT 1 BY metric_key, series_id, time");
+        }
         self.raw(") AS g");
         if !is_raw || uses(is_series_column) {
             self.raw(" INNER JOIN (SELECT * EXCEPT (time, metric_key), toDate(time) AS day");

@@ -25,7 +25,7 @@ imagePullPolicy: {{ $image.pullPolicy }}
 {{/* The URLs of the store servers, as a JSON array. */}}
 {{- define "metaflow.storeUrls" -}}
 {{- $urls := .Values.store.urls -}}
-{{- if and $urls (int .Values.store.replicas) }}{{ fail "set store.replicas or store.urls, not both" }}{{ end -}}
+{{- if and $urls (int .Values.store.replicas) }}{{ fail "set store.replicas or urls, not both" }}{{ end -}}
 {{- $scheme := .Values.tls.caSecret | empty | ternary "http" "https" -}}
 {{- $domain := include "metaflow.storeDomain" . -}}
 {{- range until (int .Values.store.replicas) -}}
@@ -48,11 +48,11 @@ imagePullPolicy: {{ $image.pullPolicy }}
 {{- end }}
 
 {{- define "metaflow.backups" -}}
-{{- if and .Values.backups.s3 .Values.backups.claim }}{{ fail "set backups.s3 or backups.claim, not both" }}{{ end -}}
+{{- if and .Values.backups.s3 .Values.backups.claim }}{{ fail "set backups.s3 or claim, not both" }}{{ end -}}
 {{- if .Values.backups.claim }}/var/backups/metaflow{{ else }}{{ .Values.backups.s3 }}{{ end -}}
 {{- end }}
 
-{{/* What the pods of nodes and store servers have in common, up to their initContainers. Takes (list $ COMPONENT). */}}
+{{/* The start of the pod spec of a node or a store server. Takes (list $ COMPONENT). */}}
 {{- define "metaflow.serverPod" -}}
 {{- $values := get (first .).Values (last .) -}}
 {{- with $values.podSpec }}

@@ -128,9 +128,11 @@ pub(super) fn loss(Loss { id, kind, description, .. }: Loss) -> Check {
     const NAME: &str = "lost data";
     let accept = format!("accept the loss with metaflow ctl loss acknowledge {id}");
     match kind {
-        LossKind::Store => {
-            Check::fail(NAME, description, format!("restore the store from a backup, or {accept}"))
-        }
+        LossKind::Store => Check::fail(
+            NAME,
+            description,
+            format!("restore a backup if there is one and you have not yet, and {accept}"),
+        ),
         LossKind::Wal => Check::warn(NAME, description, accept),
     }
 }

@@ -166,6 +166,11 @@ async fn every_signal_and_name_is_read_from_both_shards() {
     check_complete(nodes[1]).await;
     check_telemetry(nodes, second).await;
     check_promql(nodes, second).await;
+    for node in nodes {
+        assert_eq!(node.push("/write?precision=s", format!("resent value=7 {second}")).await.0, 204);
+    }
+    let resent = "SELECT Sum(value) FROM samples WHERE metric LIKE 'resent%' AND time > now() - 3600";
+    assert_eq!(complete(nodes[0], resent).await, json!([[7]]));
     let check = nodes[1].check("shards").await;
     assert!(check.contains("writes to eu/1, and also reads eu"), "{check}");
     eventually("the dictionary to be consistent", async || {
@@ -252,7 +257,7 @@ async fn one_backup_has_every_shard_and_each_is_restored_on_its_own_node() {
         let name = text.split(' ').next().unwrap();
         let (code, text) =
             crate::secure::run(&["ctl", "restore", name, "--config", config.to_str().unwrap()]).await;
-        assert!(code == Some(0) && text.contains(&format!("each other one ({})", 1 - at)), "{text}");
+        assert!(code == Some(0) && text.contains(&format!("also has shard {},", 1 - at)), "{text}");
     }
     for node in nodes.iter_mut() {
         node.process.restart().await.unwrap();
