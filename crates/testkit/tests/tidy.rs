@@ -49,8 +49,8 @@ const IMPORTS: &[(&str, &[&str], bool)] = &[
     ("aya_ebpf", &["bpf/probes/"], false),
     ("kube", &["crates/discovery/src/kubernetes"], false),
     ("k8s_openapi", &["crates/discovery/src/kubernetes"], false),
-    ("reqsign_aws_v4", &["crates/discovery/src/aws"], false),
-    ("reqsign_core", &["crates/discovery/src/aws"], false),
+    ("reqsign_aws_v4", &["crates/aws"], false),
+    ("reqsign_core", &["crates/aws"], false),
     ("roxmltree", &["crates/discovery/src/aws"], false),
     (
         "bpf_abi",

@@ -98,10 +98,11 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        get?: never;
+        /** The latest backup that this node has started since it began to run. */
+        get: operations["backup"];
         put?: never;
-        /** Streams a backup of this node and its store. A failure is reported inside the archive. */
-        post: operations["backup"];
+        /** Starts a backup of this node and its region's store. Responds with 409 while it runs another one. */
+        post: operations["start_backup"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1361,13 +1362,37 @@ export interface components {
              */
             silences: components["schemas"]["Silence"][];
         };
+        /** @description A backup of one region. */
+        Backup: {
+            /** @description The backup that it needs for a restore. A full backup has none. */
+            base?: string | null;
+            /** @description Why it failed. */
+            error?: string | null;
+            /** @description Its path in the backup location, as `CHAIN/TIME`. */
+            name: string;
+            state: components["schemas"]["BackupState"];
+            /**
+             * Format: int64
+             * @description Its size so far, including what it shares with its base.
+             */
+            total_bytes: number;
+            /** Format: int64 */
+            written_bytes: number;
+        };
         BackupRequest: {
+            /**
+             * @description Begin a new chain, instead of writing only what the previous backup lacks.
+             * @default false
+             */
+            full: boolean;
             /**
              * @description Include only the settings and tag values.
              * @default false
              */
             without_rows: boolean;
         };
+        /** @enum {string} */
+        BackupState: "running" | "complete" | "failed";
         Balance: {
             /** @default null */
             moves: components["schemas"]["Moves"] | null;
@@ -3936,19 +3961,48 @@ export interface operations {
             path?: never;
             cookie?: never;
         };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Backup"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    start_backup: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
         requestBody: {
             content: {
                 "application/json": components["schemas"]["BackupRequest"];
             };
         };
         responses: {
-            /** @description A tar archive */
+            /** @description Success */
             "2XX": {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/zstd": string;
+                    "application/json": components["schemas"]["Backup"];
                 };
             };
             /** @description Failure */
