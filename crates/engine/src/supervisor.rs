@@ -236,7 +236,9 @@ impl Supervisor {
 async fn stop(mut child: Child, lifeline: Option<ChildStdin>) {
     drop(lifeline);
     match tokio::time::timeout(STOP_TIMEOUT, child.wait()).await {
-        Ok(Ok(status)) => tracing::info!(%status, "the engine stopped"),
+        // The code says nothing: with a terminal, the engine exits with 1 when it is asked to stop.
+        Ok(Ok(status)) if status.code().is_some() => tracing::info!("the engine stopped"),
+        Ok(Ok(status)) => tracing::warn!(%status, "the engine stopped abnormally"),
         Ok(Err(error)) => tracing::error!(%error, "failed to wait for the engine"),
         Err(_) => {
             tracing::warn!("the engine did not stop in time, killing it");

@@ -240,8 +240,7 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
     let (write, read) = (grant(WRITER_GRANTS), grant("SELECT, dictGet"));
     let fixed = joined(FIXED_SETTINGS, |setting| format!("<{setting}><readonly/></{setting}>"));
     // Only hashes, because the engine can read this file, and so can its users.
-    let [writer, reader] =
-        [&passwords.writer, &passwords.reader].map(|text| hex(digest(&SHA256, text.as_bytes()).as_ref()));
+    let (writer, reader) = (sha256_hex(&passwords.writer), sha256_hex(&passwords.reader));
     format!(
         "<clickhouse>
 <profiles>
@@ -297,6 +296,10 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
         limits.memory_bytes / 2,
         limits.readers_memory_bytes(),
     )
+}
+
+fn sha256_hex(text: &str) -> String {
+    hex(digest(&SHA256, text.as_bytes()).as_ref())
 }
 
 fn joined<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
