@@ -21,6 +21,11 @@ async fn documented_endpoints_are_served() {
                 assert_eq!(response.body["OPT_STATUS"], "NOT_FOUND", "{path}: {response:?}");
                 continue;
             }
+            if path == "/v1/backup" {
+                assert_eq!(response.status, 404, "{response:?}");
+                assert_eq!(response.body["DESCRIPTION"], "this node has run no backup since it started");
+                continue;
+            }
             assert_eq!(response.status, if needs_params { 400 } else { 200 }, "{path}: {response:?}");
         }
     }
