@@ -2,10 +2,12 @@
 //!
 //! Placement gives each group of rules one owner in the whole cluster, where a `runner` evaluates it while a
 //! `notifier` replicates and sends its alerts. The logic is in `metaflow_alerts`. Two nodes may own a group
-//! for a moment, or for as long as the network is split; that repeats notifications, but loses none.
+//! for a moment, or for as long as the network is split; that repeats notifications, but loses none. The
+//! `detector` is placed in the same way, and built-in rules report its incidents.
 
 mod checks;
 mod delivery;
+mod detector;
 mod group;
 mod notifier;
 mod queries;
@@ -21,6 +23,7 @@ use std::{
 };
 
 use metaflow_actors::metadata::placement::{shard_of, string_hash};
+use metaflow_actors::{querier::Querier, store::Store};
 use metaflow_alerts::settings::{self, Config, Settings};
 use metaflow_alerts::{results::Samples, rules};
 use metaflow_api::alerts::{Alerting, RuleHealth, RuleStatus};
@@ -80,8 +83,7 @@ pub(crate) trait Source: Send + Sync + 'static {
         time: u32,
     ) -> impl Future<Output = Result<Samples, String>> + Send;
 
-    /// The cause of each service's problem, where it is known.
-    fn diagnoses(&self) -> impl Future<Output = Result<BTreeMap<String, String>, String>> + Send;
+    fn querier(&self) -> Result<Querier<Store>, String>;
 }
 
 /// What this node's runners report.
@@ -108,8 +110,6 @@ struct Context<S> {
     groups: Semaphore,
     /// How much of [`BYTES_MAX`] is taken.
     bytes: Arc<AtomicUsize>,
-    /// The latest diagnoses and their time.
-    diagnoses: tokio::sync::Mutex<(u32, Arc<BTreeMap<String, String>>)>,
 }
 
 impl Alerts {
@@ -152,7 +152,7 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
     let started = tokio::time::Instant::now();
     let mut settings = fleet.dictionary.records().settings();
     settings.mark_changed();
-    let (config, bytes, diagnoses) = Default::default();
+    let (config, bytes) = Default::default();
     let [builtin_queries, user_queries, groups] = [QUERIES_MAX, QUERIES_MAX, GROUPS_MAX].map(Semaphore::new);
     let ctx = Arc::new(Context {
         alerts,
@@ -164,7 +164,6 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
         user_queries,
         groups,
         bytes,
-        diagnoses,
     });
     let (mut known, mut group_ids) = (None, BTreeSet::new());
     let mut runners: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
@@ -183,11 +182,14 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
             group_ids.extend(ctx.config().group_ids().cloned());
         }
         runners.retain(|_, runner| !runner.is_finished());
-        for id in &group_ids {
+        for id in group_ids.iter().map(String::as_str).chain([detector::ID]) {
             let is_held_back = id.starts_with(rules::BUILTIN) && started.elapsed() < BUILTIN_DELAY;
             if !is_held_back && !runners.contains_key(id) && ctx.owns(id) {
-                let runner = tokio::spawn(runner::run(Arc::clone(&ctx), id.clone()));
-                runners.insert(id.clone(), AbortOnDropHandle::new(runner));
+                let runner = match id {
+                    detector::ID => tokio::spawn(detector::run(Arc::clone(&ctx))),
+                    _ => tokio::spawn(runner::run(Arc::clone(&ctx), id.to_owned())),
+                };
+                runners.insert(id.to_owned(), AbortOnDropHandle::new(runner));
             }
         }
         tokio::time::sleep(TICK).await;

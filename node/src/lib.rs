@@ -6,7 +6,8 @@
 //! - `cli` dispatches subcommands; those that only call the HTTP API are in `metaflow-cli`.
 //! - `server` starts and stops everything, and hands each consumer the components that it needs.
 //! - `api` has the gRPC and HTTP servers.
-//! - `alerts` evaluates alerting rules and sends notifications.
+//! - `history` keeps incidents and what alerts did.
+//! - `alerts` runs the detector, evaluates alerting rules and sends notifications.
 //! - `inspect` inspects this node and gathers the results of the others.
 //! - `cluster` has membership, placement and the calls between nodes.
 //! - `maintenance` applies the retention and computes rollups.
@@ -21,6 +22,7 @@ pub mod cli;
 mod clock;
 pub mod cluster;
 pub mod config;
+mod history;
 mod inspect;
 mod lifecycle;
 mod maintenance;

@@ -8,6 +8,7 @@
 //! Versions come from a hybrid logical clock, and TTLs are relative, so nodes' clocks need not agree.
 
 pub mod audit;
+pub mod history;
 mod lookup;
 mod replication;
 pub mod settings;
@@ -56,6 +57,8 @@ pub enum Topic {
     Setting = b's',
     /// An entry of the audit log.
     Audit = b'u',
+    /// An incident, or another entry of the [`history`].
+    History = b'y',
 }
 
 impl Topic {
@@ -65,7 +68,8 @@ impl Topic {
     }
 
     fn of(topic: &[u8]) -> Option<Self> {
-        let all = [Self::Address, Self::Host, Self::Providers, Self::Resource, Self::Setting, Self::Audit];
+        use Topic::{Address, Audit, History, Host, Providers, Resource, Setting};
+        let all = [Address, Host, Providers, Resource, Setting, Audit, History];
         all.into_iter().find(|kind| topic.first() == Some(&(*kind as u8)) && topic.len() <= TOPIC_BYTES_MAX)
     }
 }
@@ -89,12 +93,12 @@ impl Reach {
     }
 
     /// The number of partitions, and the maximum number of records on one node. The cluster-wide limit allows
-    /// a setting for each of 100,000 agents, and as many again.
+    /// a setting for each of 100,000 agents and as many again, besides the audit log and the history.
     const fn limits(self) -> (u16, usize) {
         match self {
             Self::Partition => (PARTITIONS, 10_000_000),
             Self::Region => (256, 1_000_000),
-            Self::Cluster => (64, 250_000),
+            Self::Cluster => (64, 350_000),
         }
     }
 }
@@ -104,7 +108,7 @@ fn locate(topic: &[u8]) -> Option<(Reach, PartitionId)> {
     let reach = match Topic::of(topic)? {
         Topic::Address | Topic::Host => Reach::Partition,
         Topic::Providers | Topic::Resource => Reach::Region,
-        Topic::Setting | Topic::Audit => Reach::Cluster,
+        Topic::Setting | Topic::Audit | Topic::History => Reach::Cluster,
     };
     Some((reach, PartitionId::new((string_hash(0, topic) % u64::from(reach.limits().0)) as u16)?))
 }
@@ -162,6 +166,7 @@ struct Inner {
     cache: Mutex<lookup::Cache>,
     outbox: replication::Outbox,
     settings: settings::Settings,
+    history: history::Index,
 }
 
 impl Records {
@@ -179,6 +184,7 @@ impl Records {
             cache: Mutex::default(),
             outbox: replication::Outbox::default(),
             settings: settings::Settings::default(),
+            history: history::Index::default(),
         };
         let (records, mut settings) = (Self { inner: Arc::new(inner) }, Vec::new());
         records.scan(&[], |stored| {
@@ -357,16 +363,17 @@ impl Records {
                 }
                 Some(Topic::Resource) => self.mark_changed(vec![topic]),
                 Some(Topic::Setting) => settings.extend(after.into_values().map(|stored| stored.0)),
-                Some(Topic::Providers | Topic::Audit) | None => {}
+                Some(Topic::Providers | Topic::Audit | Topic::History) | None => {}
             }
         }
         self.inner.settings.apply(settings);
     }
 
-    /// Adds a record to its partition's digest (1), or removes it (-1).
+    /// Adds a record to its partition's digest and the history's index (1), or removes it (-1).
     fn count(&self, stored: &Stored, sign: i32) {
         let Some(partition) = locate(&stored.0.topic) else { return };
         self.inner.counter.fetch_max(stored.0.counter, Ordering::AcqRel);
+        self.inner.history.update(&stored.0, sign > 0);
         let mut digests = lock(&self.inner.digests);
         let (records, hash) = digests.entry(partition).or_default();
         (*records, *hash) = (records.saturating_add_signed(sign), *hash ^ stored.hash());

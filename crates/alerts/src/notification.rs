@@ -10,6 +10,9 @@ use serde::Serialize;
 
 use crate::{ALERT_NAME, Labels, timestamp};
 
+/// The label with an incident's ID, and the annotation with the figures of its services.
+pub const INCIDENT_LABEL: &str = "incident";
+pub const IMPACT_ANNOTATION: &str = "impact";
 /// The number of alerts in a webhook's text.
 pub const LISTED_MAX: usize = 10;
 /// When Alertmanager resolves an alert that no node refreshes. Long enough for a restart or a takeover.
@@ -49,8 +52,12 @@ struct Webhook {
 }
 
 /// The service whose page and diagnosis belong to an alert.
-pub fn service(alert: &Alert) -> Option<&String> {
-    ["metaflow_service", "service"].into_iter().find_map(|name| alert.labels.get(name))
+pub fn service(labels: &Labels) -> Option<&String> {
+    ["metaflow_service", "service"].into_iter().find_map(|name| labels.get(name))
+}
+
+fn incident(alert: &Alert) -> Option<&String> {
+    alert.labels.get(INCIDENT_LABEL).filter(|_| alert.annotations.contains_key(IMPACT_ANNOTATION))
 }
 
 impl Notification<'_> {
@@ -89,23 +96,35 @@ impl Notification<'_> {
     /// In Slack's markup.
     fn text(&self) -> String {
         let mut text = String::new();
-        for alert in self.alerts.iter().take(LISTED_MAX) {
+        // When an incident's cause changes, one of its alerts resolves and another fires.
+        let is_update = |alert: &Alert| {
+            let other = |it: &Alert| it.state != alert.state && incident(it) == incident(alert);
+            incident(alert).is_some() && self.alerts.iter().any(other)
+        };
+        let shown =
+            Vec::from_iter(self.alerts.iter().filter(|it| it.state == AlertState::Firing || !is_update(it)));
+        for alert in shown.iter().take(LISTED_MAX) {
             let name = escape(alert.labels.get(ALERT_NAME).map_or("", String::as_str));
             let others = alert.labels.iter().filter(|(name, _)| *name != ALERT_NAME);
             let labels: Vec<_> = others.map(|(name, value)| format!("{name}={value}")).collect();
             let summary = ["summary", "description"].into_iter().find_map(|it| alert.annotations.get(it));
             let summary = summary.map(|summary| format!(": {}", escape(summary))).unwrap_or_default();
-            let state = alert.state.name().to_uppercase();
+            let state = if is_update(alert) { "updated" } else { alert.state.name() }.to_uppercase();
             write!(text, "[{state}] <{}|{name}>{summary}", self.link(alert)).ok();
             if !labels.is_empty() {
                 write!(text, " ({})", escape(&labels.join(", "))).ok();
             }
             text.push('\n');
+            if let Some(impact) =
+                alert.annotations.get(IMPACT_ANNOTATION).filter(|_| alert.state == AlertState::Firing)
+            {
+                writeln!(text, "Impact: {}", escape(impact)).ok();
+            }
             if let Some(diagnosis) = self.diagnosis(alert) {
                 writeln!(text, "Diagnosis: {}", escape(diagnosis)).ok();
             }
         }
-        let more = self.alerts.len().saturating_sub(LISTED_MAX) + self.omitted;
+        let more = shown.len().saturating_sub(LISTED_MAX) + self.omitted;
         if more > 0 {
             write!(text, "and <{}/alerts|{more} more>", self.base_url).ok();
         }
@@ -113,16 +132,21 @@ impl Notification<'_> {
     }
 
     fn diagnosis(&self, alert: &Alert) -> Option<&String> {
-        self.diagnoses.get(service(alert)?).filter(|_| alert.state == AlertState::Firing)
+        let diagnosis = self.diagnoses.get(service(&alert.labels)?);
+        diagnosis.filter(|_| alert.state == AlertState::Firing && incident(alert).is_none())
     }
 
-    /// The service's page from shortly before the alert, or else the list of alerts.
+    /// The incident's page, the service's page from shortly before the alert, or else the list of alerts.
     fn link(&self, alert: &Alert) -> String {
-        let Some(service) = service(alert) else {
+        let encode = |name: &str| {
+            form_urlencoded::byte_serialize(name.as_bytes()).collect::<String>().replace('+', "%20")
+        };
+        if let Some(id) = incident(alert) {
+            return format!("{}/incidents/{}", self.base_url, encode(id));
+        }
+        let Some(service) = service(&alert.labels).map(|name| encode(name)) else {
             return format!("{}/alerts", self.base_url);
         };
-        let service =
-            form_urlencoded::byte_serialize(service.as_bytes()).collect::<String>().replace('+', "%20");
         let (from, to) =
             (timestamp(alert.active_at.saturating_sub(900)), timestamp(self.now.saturating_add(60)));
         format!("{}/service/{service}?from={from}&to={to}", self.base_url)
@@ -172,6 +196,29 @@ mod tests {
              [RESOLVED] <http://ui/alerts|A> (k8s.app=x)\nand <http://ui/alerts|3 more>";
         assert_eq!((&body["text"], &body["status"]), (&json!(expected), &json!("firing")));
         assert_eq!(body["alerts"][1]["status"], "resolved");
+    }
+
+    #[test]
+    fn a_new_cause_is_one_update_with_the_figures_and_the_link_of_the_incident() {
+        let alert = |state, cause: &str| Alert {
+            state,
+            labels: [("alertname", "Incident"), ("incident", "7-a"), ("cause", cause)]
+                .map(|(a, b)| (a.into(), b.into()))
+                .into(),
+            annotations: [("summary", cause), ("impact", "db: 9 s")]
+                .map(|(a, b)| (a.into(), b.into()))
+                .into(),
+            ..Alert::default()
+        };
+        let alerts = &[alert(AlertState::Firing, "lock"), alert(AlertState::Resolved, "unknown")];
+        let text = |alerts| {
+            Notification { alerts, omitted: 0, diagnoses: &BTreeMap::new(), base_url: "", now: 0 }.text()
+        };
+        assert_eq!(
+            text(alerts),
+            "[UPDATED] </incidents/7-a|Incident>: lock (cause=lock, incident=7-a)\nImpact: db: 9 s"
+        );
+        assert!(text(&alerts[1..]).starts_with("[RESOLVED] </incidents/7-a|Incident>"));
     }
 
     #[test]

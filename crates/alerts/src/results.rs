@@ -28,6 +28,8 @@ pub(crate) const SHORT_VALUE_BYTES: usize = 100;
 pub struct Samples {
     /// Each has one sample.
     pub values: Vec<Series>,
+    /// Those that a check supplies, in the order of the values. The rule's own replace them.
+    pub annotations: Vec<Labels>,
     pub coverage: Coverage,
     pub warnings: Vec<String>,
 }
@@ -103,7 +105,7 @@ pub fn active(rule: &Rule, samples: &Samples, environment: &Environment<'_>) -> 
     let annotation_templates =
         Vec::from_iter(rule.annotations.iter().filter(|(_, text)| text.contains("{{")).map(parse));
     let (mut alerts, mut seen, mut failure, mut total_bytes) = (vec![], HashSet::new(), None, 0);
-    for Series { labels, values, .. } in &samples.values {
+    for (at, Series { labels, values, .. }) in samples.values.iter().enumerate() {
         let data = environment.alert(labels, values[0]);
         let mut expand = |(name, template): &(String, Result<Template, String>)| {
             let text = template.as_ref().map_err(String::clone).and_then(|it| data.expand(it));
@@ -121,7 +123,9 @@ pub fn active(rule: &Rule, samples: &Samples, environment: &Environment<'_>) -> 
         if label_bytes > LABEL_BYTES_MAX || !seen.insert(id) {
             continue;
         }
-        let mut annotations = annotation_templates.iter().map(expand).collect();
+        let mut annotations = samples.annotations.get(at).cloned().unwrap_or_default();
+        annotations.retain(|name, _| !rule.annotations.contains_key(name));
+        annotations.extend(annotation_templates.iter().map(expand));
         let bytes = label_bytes + shorten(&mut annotations, ANNOTATION_BYTES_MAX);
         total_bytes += bytes;
         if total_bytes > BYTES_MAX {

@@ -58,10 +58,12 @@ pub enum Check {
     StoreDown,
     StoreDegraded,
     StoreReplaced,
+    Incident,
+    ErrorBudgetBurn,
 }
 
 impl Check {
-    const NAMES: [(&str, Self); 8] = [
+    const NAMES: [(&str, Self); 10] = [
         ("agent_silent", Self::AgentSilent),
         ("ingestion_lag", Self::IngestionLag),
         ("disk_almost_full", Self::DiskAlmostFull),
@@ -70,6 +72,8 @@ impl Check {
         ("store_down", Self::StoreDown),
         ("store_degraded", Self::StoreDegraded),
         ("store_replaced", Self::StoreReplaced),
+        ("incident", Self::Incident),
+        ("error_budget_burn", Self::ErrorBudgetBurn),
     ];
 
     pub fn parse(name: &str) -> Result<Self, String> {

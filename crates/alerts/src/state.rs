@@ -15,15 +15,17 @@ mod tests;
 use std::collections::{BTreeMap, HashMap};
 
 use metaflow_api::alerts::{Alert, AlertState, ReceiverKind, Rule};
+use metaflow_api::incidents::AlertEvent;
 use metaflow_promql::Series;
 use metaflow_query::language::NAME;
 use serde::{Deserialize, Serialize};
 
 use crate::results::{Active, Instance, hash, sample};
 use crate::settings::Config;
-use crate::{ALERT_METRICS, Labels, to_json};
+use crate::{ALERT_METRICS, ALERT_NAME, Labels, to_json};
 pub use replica::{Replica, Update};
 
+const SUMMARY: &str = "summary";
 /// Pending and firing alerts per rule, and how many it may have whatever memory other rules take.
 pub const ALERTS_MAX: usize = 20_000;
 const ALERTS_RESERVED: usize = 100;
@@ -41,6 +43,9 @@ const RESOLVED_RETRY_SECONDS: u32 = 86_400;
 const REMINDER_SECONDS: u32 = 4 * 3_600;
 /// How often Alertmanager gets a firing alert, which it would otherwise let expire.
 const REFRESH_SECONDS: u32 = 60;
+/// Of the alerts of a rule that fire together, or resolve together, the history has this many and their number.
+/// With labels of the maximum size, they fit one of its entries.
+const EVENTS_MAX: usize = 12;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -48,7 +53,14 @@ pub struct State {
     /// The time of the last successful evaluation.
     evaluated_at: u32,
     alerts: Vec<Entry>,
+    /// What has happened since [`State::take_events`].
+    #[serde(skip)]
+    events: Events,
 }
+
+/// The alerts that have fired, and those that have resolved.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Events([Vec<AlertEvent>; 2]);
 
 /// What a transition gave up, which the caller must report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -101,6 +113,7 @@ impl State {
             if alert.resolved_at.is_some() {
                 return true;
             }
+            let before = alert.state();
             match new.remove(&alert.id) {
                 Some(instance) => alert.observe(rule, instance, now),
                 None if active.coverage.may_lack(&alert.labels) => {}
@@ -110,6 +123,7 @@ impl State {
                     alert.resolved_at = (missing_for >= rule.keep_firing_seconds).then_some(now);
                 }
             }
+            self.events.record(alert, before, now);
             true
         });
         // Known alerts keep their places, and the query's order decides among the others.
@@ -122,10 +136,21 @@ impl State {
             }
             let mut alert = Entry { active_at: now, ..Entry::default() };
             alert.observe(rule, instance, now);
+            self.events.record(&alert, AlertState::Pending, now);
             self.alerts.push(alert);
             count += 1;
         }
         Losses { omitted, restarted, undelivered: self.normalize(now) }
+    }
+
+    /// What has fired or resolved since the last call.
+    pub fn take_events(&mut self, rule: &Rule) -> Vec<AlertEvent> {
+        let mut events = std::mem::take(&mut self.events).0.concat();
+        let fixed = rule.annotations.get(SUMMARY).filter(|text| !text.contains("{{"));
+        for event in events.iter_mut().filter(|event| event.summary.is_empty()) {
+            event.summary = fixed.map(|text| format!("{text:.500}")).unwrap_or_default();
+        }
+        events
     }
 
     /// The samples of [`ALERT_METRICS`].
@@ -143,6 +168,10 @@ impl State {
 
     /// Resolves all alerts, for a rule that was removed or disabled.
     pub fn end(&mut self, now: u32) -> Losses {
+        for alert in self.alerts.iter_mut().filter(|alert| alert.state() == AlertState::Firing) {
+            alert.resolved_at = Some(now);
+            self.events.record(alert, AlertState::Firing, now);
+        }
         self.alerts.retain(|alert| !alert.notified.is_empty());
         for alert in &mut self.alerts {
             alert.resolved_at.get_or_insert(now);
@@ -266,6 +295,24 @@ impl State {
             is_kept
         });
         lost
+    }
+}
+
+impl Events {
+    fn record(&mut self, alert: &Entry, before: AlertState, time: u32) {
+        let state = alert.state();
+        if state == before {
+            return;
+        }
+        let events = &mut self.0[usize::from(state == AlertState::Resolved)];
+        if let Some(last) = events.get_mut(EVENTS_MAX - 1) {
+            last.more += 1;
+            return;
+        }
+        let mut labels = alert.labels.clone();
+        let rule = labels.remove(ALERT_NAME).unwrap_or_default();
+        let summary = alert.annotations.get(SUMMARY).map(|text| format!("{text:.500}")).unwrap_or_default();
+        events.push(AlertEvent { time, rule, state, labels, summary, more: 0 });
     }
 }
 

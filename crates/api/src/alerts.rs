@@ -120,7 +120,7 @@ pub struct Alert {
 #[serde(default)]
 pub struct Silence {
     pub id: u16,
-    /// A PromQL selector, such as `{alertname="ServiceDown", service=~"test-.*"}`.
+    /// A PromQL selector, such as `{alertname="Incident", service=~"test-.*"}`.
     pub matchers: String,
     pub starts_at: u32,
     pub ends_at: u32,

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::names::named_enum;
 use crate::query::Partial;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
@@ -14,6 +15,9 @@ pub struct DiagnosisRequest {
     pub time: Option<u32>,
     /// The IANA time zone of the times in sentences. Defaults to UTC.
     pub timezone: Option<String>,
+    /// Report the background detector's latest result, which runs no query. `services` then lacks the healthy
+    /// ones. This is ignored for a past time, and if the detector is behind.
+    pub stored: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -35,9 +39,11 @@ pub struct Diagnosis {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Finding {
+    /// The ID of its stored incident. Empty if the detector has not opened one.
+    pub incident: String,
     /// The symptom and its cause in one sentence.
     pub summary: String,
-    /// The service in which the problem originates.
+    /// The service in which the problem originates, or the host whose disk is filling up.
     pub service: String,
     /// How it shows in that service or in calls to it.
     pub state: State,
@@ -50,17 +56,58 @@ pub struct Finding {
     pub affected: Vec<String>,
     /// The observations behind the summary, the strongest first.
     pub evidence: Vec<Evidence>,
+    /// Where the service's added latency is spent, the largest part first. Empty if it is not slower.
+    pub added_time: Vec<TimeShare>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Evidence {
     pub text: String,
     /// The path and query of the UI page that shows it.
     pub link: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub chart: Option<EvidenceChart>,
 }
 
-/// How a service compares with its own recent past. The worst sorts first.
+/// A short series that is kept with an incident, because the rows behind it expire sooner.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct EvidenceChart {
+    pub name: String,
+    pub unit: EvidenceUnit,
+    /// Unix seconds, ascending.
+    pub times: Vec<u32>,
+    pub values: Vec<f64>,
+    /// The limit that the values approach, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limit: Option<f64>,
+}
+
+named_enum! {
+    #[derive(Default)]
+    EvidenceUnit {
+        #[default]
+        Number = "number",
+        PerSecond = "per_second",
+        /// From 0 to 1.
+        Ratio = "ratio",
+        Microseconds = "microseconds",
+        Bytes = "bytes",
+    }
+}
+
+/// A part of the time that a request takes longer than in the baseline.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct TimeShare {
+    /// Such as `CPU throttling`, `calls to postgres` or `unexplained`.
+    pub name: String,
+    /// The mean per request, in microseconds. Time in a queue counts for what the queue waits for.
+    pub micros: f64,
+}
+
+/// How a service compares with its own past and its objectives. The worst sorts first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
@@ -69,41 +116,67 @@ pub enum State {
     /// More requests end in errors or timeouts.
     Failing,
     Slow,
+    /// It consumes messages more slowly than they are published.
+    Behind,
+    /// It will soon reach a limit of its disk, memory or file descriptors.
+    AtRisk,
     /// Its steady traffic has ended, and no call to it fails.
     NoData,
     #[default]
     Healthy,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Cause {
-    /// A process was killed for lack of memory.
-    OutOfMemory,
-    /// A process was killed by a signal, or exited with an error.
-    Crash,
-    /// A process was stopped or suspended.
-    Stopped,
-    /// The problem began when the service's processes were replaced, or is limited to a new version.
-    Deployment,
-    /// Statements wait for another transaction.
-    Lock,
-    /// Packets are lost, or the network is slow.
-    Network,
-    /// Connections are refused or time out.
-    Unreachable,
-    /// Requests are accepted and get no response.
-    Hang,
-    Instance,
-    Cpu,
-    /// The request rate has risen.
-    Traffic,
-    Client,
-    /// An endpoint, statement or DNS name.
-    Endpoint,
-    /// The service is known, but not what is wrong in it.
-    #[default]
-    Unknown,
+named_enum! {
+    #[derive(Default)]
+    Cause {
+        /// A process was killed for lack of memory.
+        OutOfMemory = "out_of_memory",
+        /// A process was killed by a signal, or exited with an error.
+        Crash = "crash",
+        /// A process was stopped or suspended.
+        Stopped = "stopped",
+        /// File descriptors, threads, memory, disk space or connections are used up, or soon will be.
+        Limit = "limit",
+        /// The problem began when the service's processes were replaced, or is limited to a new version.
+        Deployment = "deployment",
+        /// The problem began with an administrative command, such as `DROP INDEX`.
+        Command = "command",
+        /// Statements wait for another transaction.
+        Lock = "lock",
+        /// Packets are lost, or the network is slow.
+        Network = "network",
+        /// Connections are refused or time out.
+        Unreachable = "unreachable",
+        /// Requests are accepted and get no response.
+        Hang = "hang",
+        Instance = "instance",
+        /// Requests take more CPU time.
+        Cpu = "cpu",
+        /// The service is throttled at its CPU limit.
+        Throttling = "throttling",
+        /// Its threads wait for a CPU that other processes use.
+        CpuContention = "cpu_contention",
+        DiskIo = "disk_io",
+        GarbageCollection = "garbage_collection",
+        /// Requests wait for a connection or a worker.
+        Pool = "pool",
+        /// Each request makes more calls.
+        FanOut = "fan_out",
+        /// A caller repeats its calls.
+        Retries = "retries",
+        /// The request rate has risen.
+        Traffic = "traffic",
+        Client = "client",
+        /// A specific error that the service returns or logs.
+        Error = "error",
+        /// An endpoint, statement or DNS name.
+        Endpoint = "endpoint",
+        /// Messages are published faster than they are consumed.
+        Backlog = "backlog",
+        /// The service is known, but not what is wrong in it.
+        #[default]
+        Unknown = "unknown",
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -172,6 +245,8 @@ impl State {
             Self::Down => "down",
             Self::Failing => "failing",
             Self::Slow => "slow",
+            Self::Behind => "behind",
+            Self::AtRisk => "at risk",
             Self::NoData => "no data",
             Self::Healthy => "healthy",
         }

@@ -18,10 +18,12 @@ use crate::dictionary::{
     DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
 };
 use crate::groups::{ChangeRequest, ChangeResult, GroupDetail, GroupsResponse, PluginsResponse};
+use crate::incidents::{AcceptIncident, AlertHistory, HistoryRequest, Incident, IncidentRequest, Incidents};
 use crate::ingest::{BatchParams, BatchTrace, WalStatus};
 use crate::inspect::{DoctorReport, EventFilter, EventPage, LogFilter, LogLines, NodeFilter, Settings};
 use crate::live::{LiveFilter, LiveLine};
 use crate::losses::{AcknowledgeLoss, Loss, LossAcknowledged};
+use crate::objectives::{Objective, ObjectiveChange, ObjectivePreview, Objectives, ObjectivesRequest};
 use crate::openapi::Document;
 use crate::patterns::{LogPatterns, LogPatternsRequest};
 use crate::placement::{Balance, BalanceParams, ShardExplanation, ShardParams};
@@ -64,6 +66,20 @@ endpoints! {
     TOP: Get "/v1/top", TopRequest => TopResponse;
     /// The health of services, and the causes of their problems.
     DIAGNOSIS: Get "/v1/diagnosis", DiagnosisRequest => Diagnosis;
+    /// The incidents and deployments in a time range.
+    INCIDENTS: Get "/v1/incidents", HistoryRequest => Incidents;
+    /// One incident with its evidence.
+    INCIDENT: Get "/v1/incidents/{id}", IncidentRequest => Incident;
+    /// Ends an open incident, and makes its figures the new baseline.
+    ACCEPT_INCIDENT: Post "/v1/incidents", Body<AcceptIncident> => alerts::ChangeResponse;
+    /// Service level objectives with their error budgets.
+    OBJECTIVES: Get "/v1/objectives", ObjectivesRequest => Objectives;
+    /// Sets or removes an objective.
+    CHANGE_OBJECTIVES: Post "/v1/objectives", Body<ObjectiveChange> => alerts::ChangeResponse;
+    /// When an objective's alert would have fired in the last day.
+    PREVIEW_OBJECTIVE: Post "/v1/objectives/preview", Body<Objective> => ObjectivePreview;
+    /// When alerts fired and resolved.
+    ALERT_HISTORY: Get "/v1/alert-history", HistoryRequest => AlertHistory;
     /// Deployments, restarts, signals and OOM kills of services.
     CHANGES: Get "/v1/changes", ChangesRequest => ServiceChanges;
     /// The patterns of log records.

@@ -13,11 +13,13 @@ pub mod diagnosis;
 pub mod dictionary;
 pub mod endpoints;
 pub mod groups;
+pub mod incidents;
 pub mod ingest;
 pub mod inspect;
 pub mod live;
 pub mod losses;
 mod names;
+pub mod objectives;
 mod openapi;
 pub mod patterns;
 pub mod placement;
@@ -52,6 +54,7 @@ pub fn response_timeout(path: &str) -> Duration {
         "/v1/top",
         "/v1/diagnosis",
         "/v1/changes",
+        "/v1/objectives",
         "/v1/delete",
         "/api/",
         "/loki/",

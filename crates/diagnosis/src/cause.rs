@@ -1,28 +1,39 @@
 //! Works out what is wrong in one service, as a list of clues.
 //!
-//! Each rule either stays silent or states what it measured. The order of [`explain`] is the ranking: what
-//! happened to the process, then what its requests waited for, then what separates bad requests from good.
+//! There are three steps. `account` divides the added time among what requests can wait for. `limits` compares
+//! what is used with what is allowed. `change` finds what is new since the onset. `breakdown` then narrows the
+//! problem to instances, endpoints or clients. A clue states what was measured, and its [`Role`] decides where
+//! it goes in the sentence.
 
+mod account;
 mod breakdown;
+mod change;
 mod lifecycle;
+mod limits;
 mod lock;
 mod resources;
 
-use metaflow_api::diagnosis::{Cause, State};
-use metaflow_query::patterns::{MORE, PLACEHOLDER};
+use std::collections::BTreeSet;
+
+use metaflow_api::diagnosis::{Cause, EvidenceChart, State, TimeShare};
 use serde::Deserialize;
 
 pub(crate) use breakdown::{Instance, Slice};
+pub(crate) use change::{COMMAND_VERBS, Command};
 pub(crate) use lifecycle::EXIT_SECONDS;
+pub(crate) use limits::is_out_of_connections;
 pub(crate) use lock::{Statement, TRANSACTION_VERBS, WAIT_MICROS_MIN, WRITE_PATTERN};
 pub(crate) use resources::{Host, Packets, Stack};
 
 use crate::changes::Change;
 use crate::graph::Node;
-use crate::health::{Signal, Unreachable};
-use crate::series::{Comparison, Window, ratio};
-use crate::text::{Zone, amount, code, duration, link, percent, term};
+use crate::health::{Signal, Symptom, Unreachable};
+use crate::samples::{Neighbor, Samples};
+use crate::series::{Comparison, Window};
+use crate::text::{duration, link, percent, term};
 
+/// More clauses would bury the first.
+const CLAUSES_MAX: usize = 3;
 /// The added latency that is ignored if only clients see it, or if the requests are merely of slower kinds.
 const DOUBT_MICROS: f64 = 90_000.0;
 
@@ -45,6 +56,14 @@ pub(crate) struct Details {
     /// Before and during the incident.
     pub(crate) packets: [Packets; 2],
     pub(crate) hosts: Vec<Host>,
+    /// The service's series and those of its worst hosts.
+    pub(crate) samples: Vec<Samples>,
+    pub(crate) neighbors: Vec<Neighbor>,
+    /// The microseconds of slow file I/O by directory, before and during the incident.
+    pub(crate) files: Vec<(String, Option<f64>, Option<f64>)>,
+    pub(crate) commands: Vec<Command>,
+    /// The connections that each client has added around the onset, the most first.
+    pub(crate) connections: Vec<(String, f64)>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -62,78 +81,95 @@ pub(crate) struct LogPattern {
     pub(crate) before: f64,
     pub(crate) during: f64,
     pub(crate) example: String,
+    /// How many of them are warnings or errors, as opposed to having no level.
+    pub(crate) severe: f64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// What a clue contributes. An earlier role says more about what to do.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Role {
+    /// The process is gone.
+    End,
+    Limit,
+    /// Somebody changed the service at the onset.
+    Release,
+    /// The time goes to something that has itself become worse.
+    Fault,
+    /// Others ask more of the service.
+    Load,
+    /// The time goes to waiting for something scarce.
+    Saturation,
+    Hang,
+    Instance,
+    /// A start without a new version, which may be a coincidence.
+    Restart,
+    /// What the service itself reports.
+    Message,
+    /// The requests that have the problem.
+    Scope,
+    /// Worth a look, but it is not known to explain anything. It stays out of the sentence.
+    #[default]
+    Context,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Clue {
+    pub(crate) role: Role,
     /// [`Cause::Unknown`] for an observation that names no cause.
     pub(crate) cause: Cause,
     pub(crate) subject: String,
     /// A clause that can follow the service's name and a colon.
     pub(crate) text: String,
     pub(crate) link: String,
+    pub(crate) chart: Option<EvidenceChart>,
+    /// Whether its subject belongs to a host, so that other services may have the very same cause.
+    pub(crate) is_shared: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Explanation {
     /// The strongest first.
     pub(crate) clues: Vec<Clue>,
+    pub(crate) added_time: Vec<TimeShare>,
     /// Up to this added latency, a slowdown has a harmless explanation.
     pub(crate) harmless_micros: f64,
     /// When a series of crashes began.
     pub(crate) crashing_since: Option<u32>,
 }
 
-/// What the rules look at.
+/// What the steps look at.
 pub(crate) struct Case<'a> {
     pub(crate) service: &'a str,
     pub(crate) node: &'a Node,
     pub(crate) unreachable: &'a [Unreachable],
     pub(crate) details: &'a Details,
-    pub(crate) zone: Zone<'a>,
 }
 
 pub(crate) fn explain(case: &Case) -> Explanation {
     let crashing_since = lifecycle::crashing_since(case);
+    let mut clues = Vec::from_iter(lifecycle::end(case));
     if matches!(case.signal(), Signal::Exit | Signal::Silence) {
-        let clues = lifecycle::end(case).into_iter().collect();
         return Explanation { clues, crashing_since, ..Explanation::default() };
     }
-    let rules: [fn(&Case) -> Option<Clue>; 20] = [
-        lifecycle::end,
-        lifecycle::deployment,
-        lock::holder,
-        unreachable,
-        hang,
-        resources::network,
-        breakdown::domain,
-        breakdown::instance,
-        resources::cpu,
-        breakdown::new_endpoint,
-        breakdown::new_client,
-        breakdown::surge,
-        lifecycle::restart,
-        fan_out,
-        breakdown::endpoint,
-        breakdown::client,
-        outside,
-        log_pattern,
-        error,
-        resources::busy_host,
-    ];
-    let mut clues: Vec<Clue> = rules.iter().filter_map(|rule| rule(case)).collect();
-    clues.sort_by_key(|clue| clue.cause == Cause::Unknown);
-    Explanation { harmless_micros: harmless_micros(case, &clues), clues, crashing_since }
+    let (added_time, waits) = account::divide(case);
+    clues.extend(waits.into_iter().chain(unreachable(case)).chain(hang(case)));
+    clues.extend(limits::reached(case));
+    clues.extend(change::at_onset(case));
+    clues.extend(breakdown::narrow(case));
+    clues.sort_by_key(|clue| (clue.cause == Cause::Unknown, clue.role));
+    Explanation { harmless_micros: harmless_micros(case, &clues), clues, added_time, crashing_since }
 }
 
 fn harmless_micros(case: &Case, clues: &[Clue]) -> f64 {
-    let is_other_mix = breakdown::is_other_mix(case);
+    let reading = case.node.symptom.reading.as_ref();
+    let is_other_mix = breakdown::is_other_mix(case) && reading.is_none_or(|it| !it.needs_minutes());
     let is_proof = |clue: &Clue| match clue.cause {
         Cause::Traffic => !is_other_mix,
-        // A program is slow for a while after every start.
-        cause => is_specific(cause) && cause != Cause::Deployment,
+        // A program is slow for a while after every start, and on every busy host.
+        Cause::Deployment | Cause::CpuContention => false,
+        cause => is_specific(cause),
     };
-    if clues.iter().any(is_proof) {
+    if clues.iter().any(is_proof) || reading.is_some_and(|it| it.objective.is_some()) {
         return 0.0;
     }
     let doubt = if is_other_mix || case.node.is_outside { DOUBT_MICROS } else { 0.0 };
@@ -142,12 +178,53 @@ fn harmless_micros(case: &Case, clues: &[Clue]) -> f64 {
 
 /// Whether a cause rests on more than the requests' latency and errors.
 pub(crate) fn is_specific(cause: Cause) -> bool {
-    !matches!(cause, Cause::Instance | Cause::Traffic | Cause::Client | Cause::Endpoint | Cause::Unknown)
+    use Cause::{Client, Endpoint, Error, Instance, Traffic, Unknown};
+    !matches!(cause, Instance | Traffic | Client | Error | Endpoint | Unknown)
+}
+
+impl Clue {
+    fn new(role: Role, cause: Cause, text: String, link: String) -> Self {
+        Self { role, cause, text, link, ..Self::default() }
+    }
+
+    fn about(self, subject: impl Into<String>) -> Self {
+        Self { subject: subject.into(), ..self }
+    }
+
+    fn with_chart(self, chart: Option<EvidenceChart>) -> Self {
+        Self { chart, ..self }
+    }
 }
 
 impl Explanation {
     pub(crate) fn cause(&self) -> Cause {
         self.clues.first().map_or(Cause::Unknown, |clue| clue.cause)
+    }
+
+    /// The clauses of the sentence: the strongest clue, and then those that answer other questions.
+    pub(crate) fn clauses(&self) -> Vec<&str> {
+        let question = |clue: &Clue| match clue.role {
+            Role::End | Role::Limit | Role::Fault | Role::Hang if clue.cause != Cause::Throttling => "what",
+            Role::Saturation if clue.cause != Cause::Throttling => "what",
+            Role::Release | Role::Load | Role::Restart => "why",
+            Role::Instance | Role::Scope => "where",
+            Role::Message => "message",
+            // A CPU limit is worth raising whatever uses it up.
+            _ => "limit",
+        };
+        let (mut answered, mut chosen) = (BTreeSet::new(), Vec::<&Clue>::new());
+        for clue in
+            self.clues.iter().filter(|clue| clue.role != Role::Context && answered.insert(question(clue)))
+        {
+            let repeats = |it: &&Clue| !clue.subject.is_empty() && it.text.contains(&clue.subject);
+            // The end of a process explains everything else, and the client that suffers most explains nothing.
+            let is_moot =
+                |it: &&Clue| it.role == Role::End || (clue.role, clue.cause) == (Role::Scope, Cause::Client);
+            if chosen.len() < CLAUSES_MAX && !chosen.iter().any(|it| is_moot(it) || repeats(it)) {
+                chosen.push(clue);
+            }
+        }
+        chosen.into_iter().map(|clue| clue.text.as_str()).collect()
     }
 }
 
@@ -168,6 +245,11 @@ impl Case<'_> {
     fn is_absent(&self) -> bool {
         self.node.symptom.state == State::Down
             || self.node.comparison().fails_by(|counts| counts.failed_connections)
+    }
+
+    /// An agent that falls behind attributes requests to their host, which then looks like a new client.
+    fn is_known_client(&self, name: &str) -> bool {
+        !name.is_empty() && self.details.instances.iter().all(|it| it.host != name && it.client_host != name)
     }
 
     fn service_link(&self) -> String {
@@ -192,8 +274,14 @@ pub(crate) fn requests_link(filter: &str, signal: Signal, window: &Window) -> St
 }
 
 /// The figures of a symptom, as a clause.
-pub(crate) fn figures(signal: Signal, comparison: &Comparison) -> String {
+pub(crate) fn figures(Symptom { signal, reading, .. }: &Symptom, comparison: &Comparison) -> String {
     let Comparison { before, during } = comparison;
+    let has_expired = before.attempts() == 0.0 && *signal == Signal::Latency;
+    if let Some(reading) =
+        reading.as_ref().filter(|it| it.needs_minutes() || it.objective.is_some() || has_expired)
+    {
+        return reading.text();
+    }
     let was =
         |text: String| if before.attempts() > 0.0 { format!(", up from {text}") } else { String::new() };
     match signal {
@@ -226,7 +314,7 @@ fn unreachable(case: &Case) -> Option<Clue> {
     // An overloaded server drops connections when its accept queue is full.
     let is_blocked =
         case.node.callees.iter().any(|it| matches!(it.signal, Signal::Pending | Signal::Latency));
-    if !first.is_refused && (is_blocked || breakdown::surge(case).is_some()) {
+    if !first.is_refused && (is_blocked || change::surge(case).is_some()) {
         return None;
     }
     let verb = if first.is_refused { "were refused" } else { "timed out" };
@@ -236,7 +324,7 @@ fn unreachable(case: &Case) -> Option<Clue> {
     };
     let count = comparison.during.failed_connections;
     let text = format!("{count:.0} connections to {}{more} {verb}", first.address);
-    Some(Clue { cause: Cause::Unreachable, subject: first.address.clone(), text, link: case.service_link() })
+    Some(Clue::new(Role::Fault, Cause::Unreachable, text, case.service_link()).about(&first.address))
 }
 
 fn hang(case: &Case) -> Option<Clue> {
@@ -250,52 +338,9 @@ fn hang(case: &Case) -> Option<Clue> {
         Signal::Pending => "some requests get no response".to_owned(),
         _ => return None,
     };
-    Some(Clue { cause: Cause::Hang, subject: String::new(), text, link: case.service_link() })
-}
-
-fn fan_out(case: &Case) -> Option<Clue> {
-    let (callee, before, during) = case.node.fan_out.as_ref()?;
-    let text =
-        format!("it calls {callee} {} times per request, up from {}", amount(*during), amount(*before));
-    let filter = format!("{} {}", term("client", case.service), term("server", callee));
-    Some(observation(text, link("requests", "", case.window(), &[("filter", &filter)])))
-}
-
-fn outside(case: &Case) -> Option<Clue> {
-    let text = "it responds as fast as before, so the time is spent in the network or in a queue";
-    (case.node.is_outside && case.is_waiting()).then(|| observation(text.to_owned(), case.requests_link("")))
-}
-
-fn error(case: &Case) -> Option<Clue> {
-    let first = case.details.errors.first()?;
-    let share = ratio(first.count, case.details.errors.iter().map(|error| error.count).sum());
-    let label = match (first.code, first.message.as_str()) {
-        (0, "") => return None,
-        (0, message) => message.to_owned(),
-        (status, message) => format!("{status} {message}"),
-    };
-    let mut text = format!("{} of its errors are {}", percent(share), code(&label));
-    text.extend(breakdown::worst_endpoint(case).map(|name| format!(", most often for {}", code(name))));
-    Some(observation(text, case.requests_link("")))
-}
-
-fn log_pattern(case: &Case) -> Option<Clue> {
-    let window = case.window();
-    let is_new = |it: &&LogPattern| {
-        let rate_before = ratio(it.before, window.before_seconds());
-        it.during >= 3.0 && ratio(it.during, window.during_seconds()) >= 20.0 * rate_before
-    };
-    let first = case.details.log_patterns.iter().find(is_new).filter(|_| !window.baseline.is_empty())?;
-    // A stack trace names its exception in the first line or, in Python, in the last.
-    let last_line = first.example.trim_end().lines().last().filter(|_| first.example.contains("Traceback ("));
-    let text = format!("it has started to log {}", code(last_line.unwrap_or(&first.example)));
-    let constants = first.pattern.trim_end_matches(MORE).split(PLACEHOLDER);
-    let constant = constants.max_by_key(|part| part.len()).unwrap_or_default();
-    let filter =
-        format!("{} {}", term("service", case.service), term("body", constant.trim()).replacen('=', "~", 1));
-    Some(observation(text, link("logs", "", window, &[("filter", &filter)])))
+    Some(Clue::new(Role::Hang, Cause::Hang, text, case.service_link()))
 }
 
 fn observation(text: String, link: String) -> Clue {
-    Clue { cause: Cause::Unknown, subject: String::new(), text, link }
+    Clue::new(Role::Context, Cause::Unknown, text, link)
 }

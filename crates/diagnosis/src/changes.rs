@@ -172,7 +172,7 @@ fn interpret<'a>(event: &'a Event, process: &mut Process<'a>) -> Option<Change> 
 }
 
 /// A version is deployed when it appears after only others have served requests for a while.
-fn deployments(sightings: &[Sighting]) -> Vec<Change> {
+pub(crate) fn deployments(sightings: &[Sighting]) -> Vec<Change> {
     let mut sightings: Vec<_> = sightings.iter().collect();
     sightings.sort_by_key(|it| (it.first, &it.version));
     let mut found = vec![];

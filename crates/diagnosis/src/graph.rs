@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use metaflow_api::diagnosis::State;
 
 use crate::health::{ADDED_MICROS_MIN, Signal, Symptom, Traffic};
-use crate::series::{Comparison, Side, Sides, Window, ratio, surprise};
+use crate::series::{BUCKET_SECONDS, Comparison, Series, Side, Sides, Window, ratio, surprise};
 
 /// The share for which a callee is followed. One that is unhealthy itself needs less, because waiting for it
 /// also makes requests queue in the caller.
@@ -38,8 +38,34 @@ pub(crate) struct Node {
     pub(crate) callees: Vec<Callee>,
     /// Clients see added latency that the server does not, so it is in the network or in a queue.
     pub(crate) is_outside: bool,
-    /// A callee that gets many more calls per request, and their number before and now.
-    pub(crate) fan_out: Option<(String, f64, f64)>,
+    /// A callee to which it makes many more calls per request, and a caller that does so to it.
+    pub(crate) fan_out: Option<FanOut>,
+    pub(crate) amplifier: Option<FanOut>,
+    pub(crate) bottleneck: Option<Bottleneck>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct FanOut {
+    /// The callee or the caller.
+    pub(crate) other: String,
+    /// The calls per request.
+    pub(crate) before: f64,
+    pub(crate) during: f64,
+    /// The additional calls' share of the caller's added latency.
+    pub(crate) share: f64,
+    /// Whether many of them fail.
+    pub(crate) are_retries: bool,
+}
+
+/// What requests queue for, judging by how many things the service does at a time.
+#[derive(Debug, Clone)]
+pub(crate) enum Bottleneck {
+    /// It always has this many calls in flight.
+    Calls { callee: String, width: u32 },
+    /// Requests keep coming, but no longer lead to calls.
+    Starved { callee: String },
+    /// It always serves this many requests.
+    Workers { width: u32 },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,13 +83,16 @@ pub(crate) struct Callee {
     pub(crate) share: f64,
     pub(crate) signal: Signal,
     pub(crate) calls: Comparison,
+    /// Whether the callee's own figures show its added latency, or it has none.
+    pub(crate) is_confirmed: bool,
 }
 
 impl Graph {
     /// The unhealthy services and everything that they point to.
     pub(crate) fn trace(&self) -> BTreeMap<String, Node> {
         let mut nodes = BTreeMap::new();
-        let unhealthy = self.symptoms.iter().filter(|(_, symptom)| symptom.signal != Signal::Silence);
+        let unhealthy =
+            self.symptoms.iter().filter(|(_, it)| it.signal != Signal::Silence && !it.has_expired());
         let mut queue: VecDeque<(&str, Symptom, &Sides)> = unhealthy
             .filter_map(|(name, it)| Some((name.as_str(), it.clone(), &self.traffic.get(name)?.sides)))
             .collect();
@@ -90,11 +119,17 @@ impl Graph {
         let window = &symptom.window;
         let seen = window.compare(sides.of(symptom.side));
         let served = window.compare(sides.of(sides.available(Side::Server, window)));
-        let called = window.compare(&sides.client);
-        let has_both = called.is_slower() && window.compare(&sides.server).before.requests > 0.0;
-        let own_share =
-            if has_both { ratio(served.added_mean_micros(), called.added_mean_micros()) } else { 1.0 };
-        let is_outside = own_share < 0.3 && served.during.requests > 0.0;
+        let own_share = own_share(window, sides).unwrap_or(1.0);
+        // Only the calls of its callers may show how long a service without an agent takes to reach.
+        let is_remote = self.callers(name).any(|(_, calls)| {
+            let added = |series| window.compare(series).added_mean_micros();
+            own_share >= 1.0
+                && sides.client.is_empty()
+                && !calls.server.is_empty()
+                && added(&calls.client) - added(&calls.server)
+                    >= ADDED_MICROS_MIN.max(0.2 * added(&calls.client))
+        });
+        let is_outside = own_share < 0.3 && served.during.requests > 0.0 || is_remote;
         let edges = || self.calls.get(name).into_iter().flatten().filter(|(callee, _)| *callee != name);
         // Connections also time out when the accept queue fills up behind a callee that hangs.
         let unreachable = self.traffic.get(name).and_then(|it| it.unreachable.first());
@@ -104,46 +139,73 @@ impl Graph {
         let mut callees: Vec<Callee> = (edges().filter(|_| !is_absent))
             .filter_map(|(callee, calls)| self.follow(&symptom, &seen, &served, callee, calls))
             .filter(|callee| !is_outside || callee.signal != Signal::Latency || served.is_slower())
+            // If both the calls to it and those from it are delayed on the way, its own network is slow.
+            .filter(|callee| !is_remote || callee.is_confirmed)
             .collect();
         callees.sort_by(|a, b| b.share.total_cmp(&a.share));
+        let blame = self.blame(&symptom, [&seen, &served], &callees, own_share, is_outside);
 
+        let fan_out = edges().filter_map(|(callee, calls)| multiplied(window, &served, callee, calls));
+        let fan_out = fan_out
+            .filter(|it| served.is_slower() && it.share >= SHARE_MIN)
+            .max_by(|a, b| a.share.total_cmp(&b.share));
+        let amplifier = self.callers(name).find_map(|(caller, calls)| {
+            let own = &self.traffic.get(caller)?.sides;
+            multiplied(window, &window.compare(own.of(own.available(Side::Server, window))), caller, calls)
+        });
+        let bottleneck = match is_outside {
+            true => constant_width(window, &sides.server).map(|width| Bottleneck::Workers { width }),
+            false => edges().find_map(|(callee, calls)| bottleneck(window, &seen, callee, calls)),
+        };
+        Node { sides: sides.clone(), blame, callees, is_outside, fan_out, amplifier, bottleneck, symptom }
+    }
+
+    /// `own_share` is the part of the latency that clients have gained which the service has too.
+    fn blame(
+        &self,
+        symptom: &Symptom,
+        [seen, served]: [&Comparison; 2],
+        callees: &[Callee],
+        own_share: f64,
+        is_outside: bool,
+    ) -> Blame {
+        let window = &symptom.window;
         let share = |signals: &[Signal]| -> f64 {
             callees.iter().filter(|it| signals.contains(&it.signal)).map(|it| it.share).sum()
         };
         let waiting = share(&[Signal::Latency, Signal::Pending]);
-        let errors = share(&[Signal::Failures, Signal::ClientErrors]).min(errors_max(&symptom, &callees));
+        let errors = share(&[Signal::Failures, Signal::ClientErrors]).min(errors_max(symptom, callees));
         let is_waiting = matches!(symptom.signal, Signal::Latency | Signal::Pending)
             || seen.fails_by(|counts| counts.timeouts);
         let explained = if is_waiting { waiting.max(errors) } else { errors };
         let is_also_slow = served.is_slower() && served.added_mean_micros() >= ADDED_MICROS_MIN;
-        // A caller that is short of CPU also sees its calls take longer than their servers do.
-        let is_confirmed = |callee: &Callee| {
-            let server = self.calls.get(name).and_then(|it| it.get(&callee.name)).map(|it| &it.server);
-            let server = server.map(|series| window.compare(series)).filter(|it| it.before.requests > 0.0);
-            callee.signal != Signal::Latency
-                || server.is_none_or(|it| it.added_mean_micros() >= 0.3 * callee.calls.added_mean_micros())
-        };
         let is_busy = served.during.micros >= 0.5e6 * window.during_seconds();
         // Errors that begin together with a callee's latency are probably timeouts of the service's own.
         let is_related = |callee: &Callee| {
             let since = self.symptoms.get(&callee.name).map_or(window.since, |it| it.window.since);
             callee.signal != Signal::Silence && (is_waiting || since.abs_diff(window.since) <= 60)
         };
-        let blame = match symptom.signal {
+        match symptom.signal {
             Signal::Silence | Signal::Exit => Blame::Possible,
             _ if explained >= EXPLAINED_SHARE => {
                 let is_rest = is_also_slow && waiting.max(errors) < EXPLAINED_SHARE || own_share < 0.5;
                 // Rejected calls may be the caller's fault.
                 let is_rejected = callees.iter().any(|it| it.signal == Signal::ClientErrors);
-                let is_open = is_rest || is_rejected || !callees.iter().all(is_confirmed);
+                let is_open = is_rest || is_rejected || !callees.iter().all(|it| it.is_confirmed);
                 if is_open { Blame::Possible } else { Blame::Cleared }
             }
             _ if callees.iter().any(is_related) => Blame::Possible,
             Signal::Latency if is_outside && !is_busy => Blame::Possible,
             _ => Blame::Certain,
-        };
-        let fan_out = edges().find_map(|(callee, calls)| fan_out(window, &served, callee, calls));
-        Node { sides: sides.clone(), blame, callees, is_outside, fan_out, symptom }
+        }
+    }
+
+    /// The calls to a service, of the callers that have been read.
+    fn callers<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a String, &'a Sides)> {
+        self.calls
+            .iter()
+            .filter(move |(caller, _)| *caller != name)
+            .filter_map(move |(caller, all)| Some((caller, all.get(name)?)))
     }
 
     /// The callee, if the calls to it account for the caller's symptom.
@@ -171,6 +233,7 @@ impl Graph {
             let sample = |ratio: f64, attempts: f64| (ratio * attempts, attempts);
             now >= 2.0 * earlier
                 && (before.attempts() == 0.0
+                    || own.is_some_and(|it| it.state <= State::Failing)
                     || surprise(sample(now, during.attempts()), sample(earlier, before.attempts())) >= 4.0)
         };
         let when = |holds: bool, share: f64| if holds { share } else { 0.0 };
@@ -179,7 +242,11 @@ impl Graph {
         let is_waiting = seen.during.pending + seen.during.timeouts > 0.0;
         let is_down = own.is_some_and(|it| it.state == State::Down) && before.requests > 0.0;
         let is_notable = symptom.signal == Signal::Latency || served.added_mean_micros() >= ADDED_MICROS_MIN;
-        let is_slow = is_notable && served.is_slower() && calls.is_slower();
+        // A tail, or one slow endpoint, hardly moves the mean of the caller or the callee.
+        let is_slow = is_notable
+            && (served.is_slower() || window.is_sparse && symptom.signal == Signal::Latency)
+            && (calls.is_slower()
+                || own.is_some_and(|it| it.signal == Signal::Latency && it.window.is_sparse));
         let began_together = own
             .is_some_and(|it| it.signal == Signal::Failures && it.window.since.abs_diff(window.since) <= 60);
         let is_retried = symptom.signal == Signal::Latency && is_failing && began_together;
@@ -197,12 +264,22 @@ impl Graph {
         let shares = shares.map(|(signal, share)| (signal, share.min(1.0)));
         let (signal, share) = shares.into_iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
         if share >= share_min {
-            return Some(Callee { name: name.to_owned(), share, signal, calls });
+            // A caller that is short of CPU also sees its calls take longer than their servers do.
+            let server = Some(window.compare(&sides.server)).filter(|it| it.before.requests > 0.0);
+            let is_confirmed = signal != Signal::Latency
+                || server.is_none_or(|it| it.added_mean_micros() >= 0.3 * calls.added_mean_micros());
+            return Some(Callee { name: name.to_owned(), share, signal, calls, is_confirmed });
         }
         // Calls over a Unix socket fail without a trace.
         let expected = ratio(before.requests, window.before_seconds()) * window.during_seconds();
         let has_ended = errors > 0.0 && expected >= 5.0 && during.requests <= expected / 4.0;
-        has_ended.then(|| Callee { name: name.to_owned(), share: 0.0, signal: Signal::Silence, calls })
+        has_ended.then(|| Callee {
+            name: name.to_owned(),
+            share: 0.0,
+            signal: Signal::Silence,
+            calls,
+            is_confirmed: true,
+        })
     }
 
     /// All requests to a service, if connections to it fail during the window.
@@ -259,15 +336,62 @@ fn inherited(window: &Window, signal: Signal, sides: &Sides) -> Symptom {
         Signal::Failures | Signal::ClientErrors | Signal::Exit => State::Failing,
         Signal::Silence => State::Down,
     };
-    Symptom { state, signal, side: sides.available(Side::Client, window), window: window.clone() }
+    Symptom {
+        state,
+        signal,
+        side: sides.available(Side::Client, window),
+        window: window.clone(),
+        reading: None,
+    }
 }
 
-/// The calls per request before and now, if the additional ones account for much of the added latency.
-fn fan_out(window: &Window, served: &Comparison, name: &str, sides: &Sides) -> Option<(String, f64, f64)> {
+/// The part of the latency that a service's clients have gained which it has gained too, if both are known.
+fn own_share(window: &Window, sides: &Sides) -> Option<f64> {
+    let (called, served) = (window.compare(&sides.client), window.compare(&sides.server));
+    (called.is_slower() && served.before.requests > 0.0)
+        .then(|| ratio(served.added_mean_micros(), called.added_mean_micros()))
+}
+
+/// These calls of a caller, if there are at least twice as many for each request that it has `served`.
+fn multiplied(window: &Window, served: &Comparison, other: &str, sides: &Sides) -> Option<FanOut> {
     let calls = window.compare(sides.of(sides.available(Side::Client, window)));
     let before = ratio(calls.before.requests, served.before.requests);
     let during = ratio(calls.during.requests, served.during.requests);
-    let added = (during - before) * calls.during.mean_micros();
-    (served.is_slower() && during >= 2.0 * before && added >= SHARE_MIN * served.added_mean_micros())
-        .then(|| (name.to_owned(), before, during))
+    let share = ratio((during - before) * calls.during.mean_micros(), served.added_mean_micros()).min(1.0);
+    let are_retries = calls.during.failure_ratio() >= 0.2;
+    (served.before.requests > 0.0 && during >= 2.0 * before && during > 0.0).then(|| FanOut {
+        other: other.to_owned(),
+        before,
+        during,
+        share,
+        are_retries,
+    })
+}
+
+fn bottleneck(window: &Window, seen: &Comparison, callee: &str, sides: &Sides) -> Option<Bottleneck> {
+    let series = sides.of(sides.available(Side::Client, window));
+    let Comparison { before, during } = window.compare(series);
+    let expected = ratio(before.requests, window.before_seconds()) * window.during_seconds();
+    let was_needed = before.requests >= 0.5 * seen.before.requests && expected >= 20.0;
+    // The onset's own bucket still has calls.
+    let latest = series.range(window.end.saturating_sub(3 * BUCKET_SECONDS)..).map(|(_, it)| it.attempts());
+    if was_needed && latest.sum::<f64>() == 0.0 && during.failures() + during.pending == 0.0 {
+        return Some(Bottleneck::Starved { callee: callee.to_owned() });
+    }
+    constant_width(window, series).map(|width| Bottleneck::Calls { callee: callee.to_owned(), width })
+}
+
+/// The number of requests in flight, if that is steadily a whole number and differs from before. By Little's law,
+/// it is the sum of their latencies per second. Without a limit, it would vary as their arrivals do.
+fn constant_width(window: &Window, series: &Series) -> Option<u32> {
+    let whole = window.during().start + BUCKET_SECONDS..window.end.saturating_sub(BUCKET_SECONDS);
+    let buckets = series.iter().filter(|(time, _)| whole.contains(time));
+    let widths = Vec::from_iter(buckets.map(|(_, it)| it.micros / 1e6 / f64::from(BUCKET_SECONDS)));
+    let mean = ratio(widths.iter().sum(), widths.len() as f64);
+    // Handing a connection or worker over takes a moment.
+    let width = (mean - 0.05).ceil();
+    let is_steady = widths.len() >= 3 && widths.iter().all(|it| (it - mean).abs() <= 0.12 * mean);
+    let before = ratio(window.compare(series).before.micros / 1e6, window.before_seconds());
+    (is_steady && width >= 1.0 && mean >= 0.85 * width && (before - mean).abs() > 0.1 * mean)
+        .then_some(width as u32)
 }

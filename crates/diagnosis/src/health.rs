@@ -3,11 +3,20 @@
 //! An incident is a run of bad buckets that lasts until now. It must stand out from the buckets before it in
 //! size, and in a way that chance does not explain. Earlier incidents are left out of that baseline, while
 //! scattered bad buckets stay in it, so that a noisy service needs a larger deviation.
+//!
+//! This finds steps within a minute. `trend` finds what takes longer to show, and `reading` decides whether a
+//! known symptom persists.
+
+pub(crate) mod reading;
+pub(crate) mod trend;
 
 use std::ops::Range;
 
 use metaflow_api::diagnosis::State;
+use serde::{Deserialize, Serialize};
 
+use self::reading::{Metric, Reading};
+use crate::objectives::FAST_BURN;
 use crate::series::{BUCKET_SECONDS, Comparison, Counts, Series, Side, Sides, Window, quantile, surprise};
 
 /// A smaller rise of the mean latency is within what scheduling and caches cause.
@@ -22,11 +31,11 @@ const BASELINE_BUCKETS: Range<usize> = 6..30;
 const BASELINE_RANGES_MAX: usize = 6;
 /// A service whose last request is older is not judged by it.
 const STALE_SECONDS: u32 = 120;
-/// A service fails at this ratio of server errors even if it always has.
-pub(crate) const CHRONIC_RATIO: f64 = 0.8;
+/// A service with a lenient objective still fails at this ratio of server errors.
+const CHRONIC_RATIO: f64 = 0.8;
 
 /// What is wrong with a service's requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Signal {
     /// Server errors, timeouts and failed connections.
     Failures,
@@ -39,13 +48,15 @@ pub(crate) enum Signal {
     Exit,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Symptom {
     pub(crate) state: State,
     pub(crate) signal: Signal,
     /// The side that shows it.
     pub(crate) side: Side,
     pub(crate) window: Window,
+    /// What was measured. Absent if the symptom is not about the service's own requests.
+    pub(crate) reading: Option<Reading>,
 }
 
 /// The requests to one service.
@@ -107,33 +118,61 @@ struct Point {
     counts: Counts,
 }
 
-/// The worst thing that holds at `end`, if any.
-pub(crate) fn assess(traffic: &Traffic, end: u32) -> Option<Symptom> {
+impl Symptom {
+    /// Whether its baseline is so old that the seconds behind it may be gone, which by default takes a day.
+    /// Added latency cannot be followed without them, but it can still be seen to persist.
+    pub(crate) fn has_expired(&self) -> bool {
+        self.signal == Signal::Latency && self.window.start() + 23 * 3_600 < self.window.end
+    }
+}
+
+/// The worst thing that holds at `end`, if any. `target` is the service's availability objective.
+pub(crate) fn assess(traffic: &Traffic, target: f64, end: u32) -> Option<Symptom> {
     let merged = traffic.sides.merged();
-    let symptom = |state, signal, window: Window| Symptom {
-        state,
-        signal,
-        side: traffic.sides.available(Side::Client, &window),
-        window,
+    let measured = |state, signal, side, window: Window| {
+        let reading = Reading::of_step(signal, &window.compare(traffic.sides.of(side)));
+        Symptom { state, signal, side, window, reading }
+    };
+    let since = |since| window(&points(&merged), since, end);
+    let symptom = |state, signal, start| {
+        measured(state, signal, traffic.sides.available(Side::Client, &since(start)), since(start))
     };
     let on_either_side = |state, measure: Measure| {
         [Side::Server, Side::Client].into_iter().find_map(|side| {
             let window = deviation(&points(traffic.sides.of(side)), measure, end)?;
-            Some(Symptom { state, signal: measure.signal, side, window })
+            Some(measured(state, measure.signal, side, window))
         })
     };
-    let since = |since| window(&points(&merged), since, end);
-    let failing = |start| symptom(State::Failing, Signal::Failures, since(start));
-    let is_refusing = refusing(&merged, end);
-    (down(&merged, &traffic.unreachable, end)
-        .map(|(signal, start)| symptom(State::Down, signal, since(start))))
-    .or_else(|| is_refusing.map(|start| Symptom { side: Side::Client, ..failing(start) }))
-    .or_else(|| on_either_side(State::Failing, FAILURES))
-    .or_else(|| chronic(&merged, end).map(failing))
-    .or_else(|| on_either_side(State::Failing, CLIENT_ERRORS))
-    .or_else(|| on_either_side(State::Slow, LATENCY))
-    .or_else(|| pending(&merged, end).map(|start| symptom(State::Slow, Signal::Pending, since(start))))
-    .or_else(|| silence(&merged, end).map(|start| symptom(State::NoData, Signal::Silence, since(start))))
+    let missing_objective = |start| {
+        let symptom = symptom(State::Failing, Signal::Failures, start);
+        Symptom { reading: symptom.reading.map(|it| Reading { objective: Some(target), ..it }), ..symptom }
+    };
+    (down(&merged, &traffic.unreachable, end).map(|(signal, start)| symptom(State::Down, signal, start)))
+        .or_else(|| {
+            refusing(&merged, end)
+                .map(|it| measured(State::Failing, Signal::Failures, Side::Client, since(it)))
+        })
+        .or_else(|| on_either_side(State::Failing, FAILURES))
+        .or_else(|| chronic(&merged, target, end).map(missing_objective))
+        .or_else(|| on_either_side(State::Failing, CLIENT_ERRORS))
+        .or_else(|| on_either_side(State::Slow, LATENCY))
+        .or_else(|| pending(&merged, end).map(|start| symptom(State::Slow, Signal::Pending, start)))
+        .or_else(|| silence(&merged, end).map(|start| symptom(State::NoData, Signal::Silence, start)))
+}
+
+/// The ratio of server errors at which a service fails even if it always has.
+pub(crate) fn chronic_ratio(target: f64) -> f64 {
+    if target > 0.0 { (FAST_BURN.rate * (1.0 - target)).min(CHRONIC_RATIO) } else { f64::INFINITY }
+}
+
+/// The lowest bad value of a metric, given the usual one.
+fn step_limit(metric: Metric, usual: f64) -> f64 {
+    let measure = match metric {
+        Metric::ClientErrors => CLIENT_ERRORS,
+        Metric::MeanLatency => LATENCY,
+        Metric::Failures | Metric::Slow { .. } | Metric::Pending => FAILURES,
+    };
+    (measure.limit)(usual)
 }
 
 fn points(series: &Series) -> Vec<Point> {
@@ -165,14 +204,18 @@ fn deviation(points: &[Point], measure: Measure, end: u32) -> Option<Window> {
         && noise().count() >= BASELINE_BUCKETS.start
         && level >= (measure.limit)(quantile(values[..start].iter().copied(), 0.5))
         && quantile(bad.iter().copied(), 0.5) >= 1.5 * quantile(noise().map(|at| values[at]), 0.9);
-    let during: Counts = points[start..].iter().map(|point| point.counts).sum();
     let is_significant = if measure.signal == Signal::Latency {
         let earlier = (noise().filter(|at| is_bad[*at]).count() as f64, noise().count() as f64);
         surprise((bad.len() as f64, (points.len() - start) as f64), earlier) >= 5.5
     } else {
         let before: Counts = noise().map(|at| points[at].counts).sum();
         let sample = |counts: &Counts| ((measure.value)(counts) * counts.attempts(), counts.attempts());
-        surprise(sample(&during), sample(&before)) >= 10.0
+        // A restart's burst and a few stray errors are no incident.
+        let capped = points[start..]
+            .iter()
+            .map(|it| sample(&it.counts))
+            .map(|(bad, all)| (bad.min(2.0 * level * all), all));
+        surprise(capped.fold((0.0, 0.0), |sum, it| (sum.0 + it.0, sum.1 + it.1)), sample(&before)) >= 10.0
     };
     let window = window(&points, points[start].time, end);
     let series = points.iter().map(|point| (point.time, point.counts)).collect();
@@ -227,7 +270,7 @@ fn window(points: &[Point], since: u32, end: u32) -> Window {
     usable.truncate(BASELINE_BUCKETS.end);
     let runs = usable.chunk_by(|later, at| *later == at + 1).take(BASELINE_RANGES_MAX);
     let baseline = runs.map(|run| earlier[run[run.len() - 1]].time..earlier[run[0]].time + BUCKET_SECONDS);
-    Window { since, end, baseline: baseline.collect() }
+    Window { since, end, baseline: baseline.collect(), is_sparse: false }
 }
 
 /// Since when a service that used to respond has responded to none of the calls to it.
@@ -269,11 +312,12 @@ fn refusing(series: &Series, end: u32) -> Option<u32> {
     (is_new && bad(&is_bad[start..]) >= 4).then_some(points[start].time)
 }
 
-/// Since when nearly all responses have been server errors.
-fn chronic(series: &Series, end: u32) -> Option<u32> {
+/// Since when so many responses have been server errors that no baseline is needed.
+fn chronic(series: &Series, target: f64, end: u32) -> Option<u32> {
     let points = points(series);
     points.last().filter(|last| last.time + STALE_SECONDS >= end)?;
-    let is_bad = |point: &&Point| point.counts.server_errors >= CHRONIC_RATIO * point.counts.attempts();
+    let limit = chronic_ratio(target);
+    let is_bad = |point: &&Point| point.counts.server_errors >= limit * point.counts.attempts();
     let run: Vec<_> = points.iter().rev().take_while(is_bad).collect();
     let errors: f64 = run.iter().map(|point| point.counts.server_errors).sum();
     run.last().filter(|_| run.len() >= BASELINE_BUCKETS.start && errors >= 10.0).map(|first| first.time)

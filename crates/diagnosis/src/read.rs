@@ -1,22 +1,29 @@
 //! The selections of a diagnosis, and the conversion of their rows.
 //!
-//! They all name the observation point. The query core then returns both sides' observations instead of
-//! choosing one, which halves the cost and shows where clients and servers disagree.
+//! Those of seconds name the observation point. The query core then returns both sides' observations instead
+//! of choosing one, which halves the cost and shows where clients and servers disagree. Those of minutes read
+//! the rollups.
 
+mod calls;
+mod changes;
 mod details;
+mod minutes;
 mod outages;
+mod risks;
+mod samples;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     marker::PhantomData,
+    ops::Range,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
 
 use futures::try_join;
 use metaflow_query::selection::{
-    Aggregate, Expr, ExprKind, Operator, Predicate, Selection, Step, TimeRange, field,
+    Aggregate, Arithmetic, Expr, ExprKind, Literal, Operator, Predicate, Selection, Step, TimeRange, field,
 };
 use metaflow_schema::enums::ObservationPoint;
 use serde::de::{self, Deserialize, DeserializeOwned, Deserializer, SeqAccess, value::SeqAccessDeserializer};
@@ -26,14 +33,12 @@ use crate::cause::EXIT_SECONDS;
 use crate::changes::{FATAL_SIGNALS, LIFETIME_MICROS_MIN};
 use crate::health::Traffic;
 use crate::series::{BUCKET_SECONDS, Counts, Side, Sides, bucket};
-use crate::survey::Outline;
 use outages::Outage;
 
 /// How far back a baseline can be.
 const HISTORY_SECONDS: u32 = 1_800;
 /// The survey's recent period, which includes the last count of pending requests.
 const RECENT_SECONDS: u32 = 70;
-const SURVEY_STEP_SECONDS: u32 = 240;
 /// Such a result takes about 15 MB.
 const SERIES_ROWS_MAX: u64 = 250_000;
 
@@ -46,8 +51,18 @@ pub(crate) struct Reader<'a, S> {
     source: &'a S,
     /// The last second that is read.
     end: u32,
-    /// The kinds of rows of which there were too many.
-    truncated: Mutex<BTreeSet<&'static str>>,
+    /// What could not be read.
+    notes: Mutex<BTreeSet<String>>,
+}
+
+/// The last minute's requests to all services.
+#[derive(Debug, Default)]
+pub(crate) struct Recent {
+    pub(crate) services: BTreeMap<String, Counts>,
+    /// The rows that were read, which is most of what a survey costs.
+    pub(crate) rows: f64,
+    /// Whether any of them stand for spans.
+    pub(crate) has_spans: bool,
 }
 
 /// A row of [`requests`]: the counts, and then the group's keys as a tuple.
@@ -55,41 +70,42 @@ struct Keyed<K>(Counts, K);
 
 impl<'a, S: Source> Reader<'a, S> {
     pub(crate) fn new(source: &'a S, end: u32) -> Self {
-        Self { source, end, truncated: Mutex::default() }
+        Self { source, end, notes: Mutex::default() }
     }
 
     pub(crate) fn notes(&self) -> Vec<String> {
-        let truncated = self.truncated.lock().unwrap_or_else(PoisonError::into_inner);
-        truncated.iter().map(|what| format!("there were too many {what} to read them all")).collect()
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 
-    /// Coarse figures of all services. The past comes from the rollups. The present has the rows of both
-    /// sides, so that a client's timeouts show before their minute has closed.
-    pub(crate) async fn outlines(&self) -> Result<BTreeMap<String, Outline>, S::Error> {
-        let recent_start = self.end.saturating_sub(RECENT_SECONDS);
+    pub(crate) fn note(&self, text: String) {
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner).insert(text);
+    }
+
+    /// The result of a read that a diagnosis can do without, or else a note.
+    pub(crate) fn optional<T>(&self, what: &str, result: Result<T, S::Error>) -> Option<T> {
+        result.map_err(|error| self.note(format!("failed to read {what}: {error:.300}"))).ok()
+    }
+
+    /// These have the rows of both sides, so that a client's timeouts show before their minute has closed.
+    pub(crate) async fn recent(&self) -> Result<Recent, S::Error> {
         // A peer can only be named by its own rows, so naming would add nothing but cost.
-        let by_service = |rows: Selection| rows.group_by([field("auto_service_1")]).stored_tags();
-        let last_minute = (self.end / 60 * 60).saturating_sub(61);
-        let earlier = between(self.history_start().min(last_minute), last_minute);
-        let history = Selection::new("application_map.1m").range(earlier).select(METRICS.map(sum));
-        let history = by_service(history).step(step(SURVEY_STEP_SECONDS));
-        let recent =
-            by_service(requests("application_map.1s", self.since(recent_start.min(last_minute + 1))));
-        let is_recent = Expr::from(field("time").compare(Operator::GreaterEqual, recent_start));
-        let (recent, history) = try_join!(
-            self.all::<Keyed<(String, u8)>>("services", recent.group_by([is_recent]).limit(SERIES_ROWS_MAX)),
-            self.all::<Keyed<(String, u32)>>("services", history.limit(SERIES_ROWS_MAX)),
-        )?;
-        let mut outlines: BTreeMap<String, Outline> = BTreeMap::new();
-        for Keyed(counts, (service, _)) in history {
-            outlines.entry(service).or_default().history.push(counts);
+        let selection = Selection::new("application_map.1s")
+            .range(self.since(self.end.saturating_sub(RECENT_SECONDS)))
+            .select(METRICS.map(sum))
+            .select([Aggregate::Count.into(), Aggregate::Count.filter(observed_by_agents().negated())])
+            .group_by([field("auto_service_1"), is_primary().into()])
+            .stored_tags()
+            .limit(SERIES_ROWS_MAX);
+        let mut recent = Recent::default();
+        for Keyed(counts, (rows, spans, service, is_primary)) in
+            self.all::<Keyed<(f64, f64, String, u8)>>("services", selection).await?
+        {
+            recent.rows += rows;
+            recent.has_spans |= spans > 0.0;
+            recent.services.extend((is_primary == 1).then_some((service, counts)));
         }
-        for Keyed(counts, (service, is_recent)) in recent {
-            let outline = outlines.entry(service).or_default();
-            if is_recent == 1 { outline.recent = counts } else { outline.history.push(counts) }
-        }
-        outlines.remove("");
-        Ok(outlines)
+        recent.services.remove("");
+        Ok(recent)
     }
 
     /// The programs of which a process has recently been killed.
@@ -109,27 +125,23 @@ impl<'a, S: Source> Reader<'a, S> {
         Ok(self.all("crashes", selection).await?.into_iter().map(|(service,): (String,)| service).collect())
     }
 
-    /// The requests and failed connections to these services.
+    /// The requests and failed connections to these services. See [`Self::served`] for `counted`.
     pub(crate) async fn traffic(
         &self,
         services: &[&str],
+        counted: impl Fn(&str) -> bool + Send,
         outages: &[Outage],
     ) -> Result<BTreeMap<String, Traffic>, S::Error> {
         let mut all: BTreeMap<String, Traffic> = BTreeMap::new();
         if services.is_empty() {
             return Ok(all);
         }
-        let selection = self
-            .series(self.history_start())
-            .filter(field("auto_service_1").is_in(services.iter().copied()))
-            .group_by([field("auto_service_1")]);
-        let (rows, failures) = try_join!(
-            self.all::<Keyed<(u32, u8, String)>>("requests", selection),
-            self.failed_connections(outages)
-        )?;
-        for Keyed(counts, (time, is_client, service)) in rows {
-            all.entry(service).or_default().sides.add(side(is_client), time, counts);
-        }
+        let history = self.history_start()..self.end.saturating_add(1);
+        let (served, failures) =
+            try_join!(self.served(services, counted, history), self.failed_connections(outages))?;
+        all.extend(
+            served.into_iter().map(|(service, sides)| (service, Traffic { sides, unreachable: vec![] })),
+        );
         for (outage, series) in outages.iter().zip(failures) {
             let traffic = all.entry(outage.service.clone()).or_default();
             traffic.unreachable.push(outage.unreachable.clone());
@@ -140,34 +152,36 @@ impl<'a, S: Source> Reader<'a, S> {
         Ok(all)
     }
 
-    /// The requests of these clients by server. Each client has an entry.
-    pub(crate) async fn calls(
+    /// The requests to these services in a period. Where an agent has observed none, a service's own spans
+    /// stand in if they are `counted`, and thus not the same requests as those of another name.
+    pub(crate) async fn served(
         &self,
-        clients: &[&str],
-        from: u32,
-    ) -> Result<BTreeMap<String, BTreeMap<String, Sides>>, S::Error> {
-        let selection = self
-            .series(from.max(self.history_start()))
-            .filter(field("auto_service_0").is_in(clients.iter().copied()))
-            .group_by([field("auto_service_0"), field("auto_service_1")]);
-        let rows: Vec<Keyed<(u32, u8, String, String)>> = self.all("calls", selection).await?;
-        let mut calls: BTreeMap<String, BTreeMap<String, Sides>> =
-            clients.iter().map(|client| ((*client).to_owned(), BTreeMap::new())).collect();
-        for Keyed(counts, (time, is_client, client, server)) in rows {
-            if !server.is_empty() {
-                calls.entry(client).or_default().entry(server).or_default().add(
-                    side(is_client),
-                    time,
-                    counts,
-                );
+        services: &[&str],
+        counted: impl Fn(&str) -> bool + Send,
+        period: Range<u32>,
+    ) -> Result<BTreeMap<String, Sides>, S::Error> {
+        let (mut all, mut wanted) = (BTreeMap::<String, Sides>::new(), services.to_vec());
+        for is_from_spans in [false, true] {
+            if wanted.is_empty() {
+                break;
             }
+            let selection = Self::series(&period, is_from_spans)
+                .filter(field("auto_service_1").is_in(wanted.iter().copied()))
+                .group_by([field("auto_service_1")]);
+            let rows: Vec<Keyed<(u32, u8, String)>> = self.all("requests", selection).await?;
+            for Keyed(counts, (time, is_client, service)) in rows {
+                let sides = all.entry(service).or_default();
+                sides.add(side(is_client), time, counts);
+                sides.is_from_spans = is_from_spans;
+            }
+            wanted.retain(|name| counted(name) && all.get(*name).is_none_or(|sides| sides.server.is_empty()));
         }
-        Ok(calls)
+        Ok(all)
     }
 
     /// Counts by bucket and side. The limit cuts off the oldest.
-    fn series(&self, from: u32) -> Selection {
-        requests("application_map.1s", self.since(from))
+    fn series(period: &Range<u32>, is_from_spans: bool) -> Selection {
+        requests(within(period), is_from_spans)
             .step(step(BUCKET_SECONDS))
             .group_by([observed_by(Side::Client).into()])
             .order_by_descending(ExprKind::Bucket)
@@ -183,12 +197,20 @@ impl<'a, S: Source> Reader<'a, S> {
         let limit = selection.limit;
         let rows: Vec<R> = self.source.select(selection).await?;
         if rows.len() as u64 >= limit {
-            self.truncated.lock().unwrap_or_else(PoisonError::into_inner).insert(what);
+            self.note(format!("there were too many {what} to read them all"));
         }
         Ok(rows)
     }
 
-    fn history_start(&self) -> u32 {
+    async fn rows_if<R: DeserializeOwned + Send>(
+        &self,
+        is_needed: bool,
+        selection: Selection,
+    ) -> Result<Vec<R>, S::Error> {
+        if is_needed { self.source.select(selection).await } else { Ok(vec![]) }
+    }
+
+    pub(crate) fn history_start(&self) -> u32 {
         bucket(self.end.saturating_sub(HISTORY_SECONDS))
     }
 
@@ -201,6 +223,28 @@ fn between(from: u32, to: u32) -> TimeRange {
     TimeRange::between(from.into(), to.into())
 }
 
+fn within(period: &Range<u32>) -> TimeRange {
+    between(period.start, period.end.saturating_sub(1).max(period.start))
+}
+
+fn is_within(period: &Range<u32>) -> Predicate {
+    Predicate::All(vec![
+        field("time").compare(Operator::GreaterEqual, period.start),
+        field("time").compare(Operator::Less, period.end),
+    ])
+}
+
+fn difference(left: Expr, right: Expr) -> Expr {
+    ExprKind::Arithmetic(Box::new(left), Arithmetic::Subtract, Box::new(right)).into()
+}
+
+/// A condition on groups: `value` is at least `factor` times `other`, plus `margin`.
+fn exceeds(value: Expr, factor: f64, other: Expr, margin: f64) -> Predicate {
+    let scaled =
+        ExprKind::Arithmetic(Box::new(other), Arithmetic::Multiply, Box::new(Literal::Float(factor).into()));
+    difference(value, scaled.into()).compare(Operator::GreaterEqual, Literal::Float(margin))
+}
+
 fn step(seconds: u32) -> Step {
     Step { width: Duration::from_secs(seconds.into()), fill: None }
 }
@@ -210,18 +254,24 @@ fn sum(metric: &str) -> Aggregate {
 }
 
 /// A selection of [`Keyed`] rows, to which the caller adds the keys.
-fn requests(table: &str, range: TimeRange) -> Selection {
-    // Where there is an agent, it has the same requests as the spans, which may be sampled.
-    let is_unobserved = Predicate::Any(vec![
+fn requests(range: TimeRange, is_from_spans: bool) -> Selection {
+    let filter = if is_from_spans { is_server_span() } else { is_primary() };
+    Selection::new("application_map.1s").range(range).filter(filter).select(METRICS.map(sum))
+}
+
+/// The rows of agents, and those of spans where none runs. An agent has the same requests as the spans, which may
+/// be sampled.
+fn is_primary() -> Predicate {
+    let is_observed = Predicate::Any(vec![
         Predicate::Exists(field("host_id_1")),
         field("span_role").equals("call"),
         Predicate::All(vec![observed_by(Side::Client), Predicate::Exists(field("host_id_0"))]),
-    ])
-    .negated();
-    Selection::new(table)
-        .range(range)
-        .filter(Predicate::Any(vec![observed_by_agents(), is_unobserved]))
-        .select(METRICS.map(sum))
+    ]);
+    Predicate::Any(vec![observed_by_agents(), is_observed.negated()])
+}
+
+fn is_server_span() -> Predicate {
+    field("observation_point").equals(ObservationPoint::ServerApp as u8)
 }
 
 fn observed_by_agents() -> Predicate {

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_api::diagnosis::{Cause, Evidence, Finding, ServiceHealth, State};
+use metaflow_api::diagnosis::{Cause, Evidence, EvidenceChart, EvidenceUnit, Finding, ServiceHealth, State};
 
-use crate::cause::{Clue, Explanation, figures, is_specific, requests_link};
+use crate::cause::{Explanation, figures, is_specific, requests_link};
 use crate::graph::{Blame, Callee, Graph, Node, reachable};
 use crate::health::Signal;
-use crate::series::Sides;
-use crate::text::{Zone, link, percent, plain, term};
+use crate::series::{Counts, Sides};
+use crate::text::{chart, clock, link, percent, plain, term};
 
 /// The share for which a callee is named although nothing specific is wrong with it.
 const FALLBACK_SHARE_MIN: f64 = 0.7;
@@ -21,7 +21,6 @@ pub(crate) struct Report<'a> {
     pub(crate) graph: &'a Graph,
     pub(crate) nodes: &'a BTreeMap<String, Node>,
     pub(crate) explanations: &'a BTreeMap<String, Explanation>,
-    pub(crate) zone: Zone<'a>,
 }
 
 impl<'a> Report<'a> {
@@ -36,8 +35,12 @@ impl<'a> Report<'a> {
         callers.values_mut().for_each(|all| all.sort_by(|a, b| b.1.share.total_cmp(&a.1.share)));
         let callers_of = |name: &str| callers.get(name).map_or(&[][..], Vec::as_slice);
         let mut findings: Vec<(bool, Finding)> = vec![];
-        for root in self.roots() {
-            let mut affected = reachable(root, |name| callers_of(name).iter().map(|it| it.0).collect());
+        for (root, others) in self.causes() {
+            let next = |name| {
+                let others = others.iter().copied().filter(|_| name == root);
+                callers_of(name).iter().map(|it| it.0).chain(others).collect()
+            };
+            let mut affected = reachable(root, next);
             affected.retain(|name| *name != root && self.is_unhealthy(name));
 
             let caller = callers_of(root).iter().find(|(name, _)| self.is_unhealthy(name));
@@ -55,7 +58,7 @@ impl<'a> Report<'a> {
         let symptom = match (caused, self.graph.symptoms.get(service)) {
             (Some(_), _) => &self.nodes[service].symptom,
             (None, Some(symptom)) if symptom.signal == Signal::Exit => return healthy,
-            (None, Some(symptom)) if symptom.state != State::Slow => symptom,
+            (None, Some(symptom)) if symptom.state != State::Slow || symptom.has_expired() => symptom,
             // Slowness that was examined and led to no finding is noise.
             (None, Some(symptom)) => {
                 let is_affected = findings.iter().any(|it| it.affected.iter().any(|name| name == service));
@@ -71,7 +74,7 @@ impl<'a> Report<'a> {
         };
         let comparison = self.nodes.get(service).map(Node::comparison).unwrap_or_default();
         let since = caused.map_or(symptom.window.since, |finding| finding.since);
-        let reason = figures(symptom.signal, &comparison);
+        let reason = figures(symptom, &comparison);
         ServiceHealth { state: symptom.state, since: Some(since), reason, ..healthy }
     }
 
@@ -98,6 +101,37 @@ impl<'a> Report<'a> {
         'a: 'b,
     {
         reachable(name, |name| self.callees(name).into_iter().map(|callee| callee.name.as_str()).collect())
+    }
+
+    /// The root causes, each with the services that would be one if they did not have the very same cause.
+    fn causes(&self) -> BTreeMap<&'a str, Vec<&'a str>> {
+        let mut roots = Vec::from_iter(self.roots());
+        roots.sort_by(|a, b| self.added_micros(b).total_cmp(&self.added_micros(a)));
+        let first_clue = |name: &str| self.explanations[name].clues.first();
+        let origin = |name: &'a str| {
+            let shared = first_clue(name).filter(|clue| clue.is_shared).map(|clue| &clue.subject);
+            let shares =
+                |other: &&&str| shared.is_some() && first_clue(other).map(|clue| &clue.subject) == shared;
+            // The callee of one that has multiplied its calls is merely overloaded.
+            let floods = |other: &&&str| {
+                let is_callee = self.nodes[**other]
+                    .fan_out
+                    .as_ref()
+                    .is_some_and(|it| it.other == name && !it.are_retries);
+                is_callee
+                    && matches!(
+                        self.explanations[name].cause(),
+                        Cause::Traffic | Cause::Client | Cause::Endpoint | Cause::Unknown
+                    )
+            };
+            roots.iter().find(shares).or_else(|| roots.iter().find(floods)).map_or(name, |it| *it)
+        };
+        let mut causes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for root in &roots {
+            let origin = Some(origin(root)).filter(|it| origin(it) == *it).unwrap_or(root);
+            causes.entry(origin).or_default().extend((origin != *root).then_some(*root));
+        }
+        causes
     }
 
     fn roots(&self) -> BTreeSet<&'a str> {
@@ -169,15 +203,22 @@ impl<'a> Report<'a> {
 
     /// Whether a service is only slow, and by so little that it may be harmless.
     fn is_noise(&self, name: &str) -> bool {
-        let node = &self.nodes[name];
+        self.nodes[name].symptom.signal == Signal::Latency
+            && self.explanations.get(name).is_some_and(|it| self.added_micros(name) < it.harmless_micros)
+    }
+
+    /// How much longer a service's slow requests take.
+    fn added_micros(&self, name: &str) -> f64 {
+        let sparse = |node: &Node| {
+            node.symptom.reading.as_ref().filter(|it| it.needs_minutes()).map_or(0.0, |it| it.added_micros())
+        };
+        let own = self.nodes[name].comparison().added_mean_micros().max(sparse(&self.nodes[name]));
         // The calls of one client may be slower than the rest.
-        let calls =
-            self.nodes.values().flat_map(|caller| &caller.callees).filter(|callee| callee.name == name);
-        let added = calls
-            .map(|it| it.calls.added_mean_micros())
-            .fold(node.comparison().added_mean_micros(), f64::max);
-        node.symptom.signal == Signal::Latency
-            && self.explanations.get(name).is_some_and(|it| added < it.harmless_micros)
+        let calls = self.nodes.values().flat_map(|caller| caller.callees.iter().map(move |it| (caller, it)));
+        let calls = calls.filter(|(_, callee)| callee.name == name);
+        calls
+            .map(|(caller, it)| it.calls.added_mean_micros().max(it.share * sparse(caller)))
+            .fold(own, f64::max)
     }
 
     fn finding(&self, root: &str, caller: Option<&(&str, &Callee)>, affected: &[&str]) -> Finding {
@@ -186,14 +227,14 @@ impl<'a> Report<'a> {
         let window = &symptom.window;
         let since =
             explanation.crashing_since.filter(|_| symptom.signal == Signal::Exit).unwrap_or(window.since);
-        let own_figures = figures(symptom.signal, &node.comparison());
+        let own_figures = figures(symptom, &node.comparison());
         let (name, state) = (plain(root), symptom.state.name());
         let opening = match caller {
             None if symptom.signal == Signal::Exit => format!("{name} is unstable"),
-            None => format!("{name} has been {state} since {}", self.zone.clock(since)),
+            None => format!("{name} has been {state} since {}", clock(since)),
             Some((caller, callee)) => {
                 let own = &self.nodes[*caller].symptom;
-                let (caller, time) = (plain(caller), self.zone.clock(own.window.since));
+                let (caller, time) = (plain(caller), clock(own.window.since));
                 let reason = match callee.signal {
                     Signal::Latency if symptom.state != State::Down => {
                         format!("; {} of the added time is in {name}", percent(callee.share))
@@ -204,45 +245,59 @@ impl<'a> Report<'a> {
             }
         };
         let cause = explanation.cause();
-        let mut clauses: Vec<&str> = clues.iter().take(1).map(|clue| clue.text.as_str()).collect();
-        match cause {
-            Cause::Unknown => clauses.insert(0, &own_figures),
-            // These are vague, and another clue may add where or what.
-            Cause::Hang => {
-                let is_telling = |clue: &&Clue| matches!(clue.cause, Cause::Instance | Cause::Endpoint);
-                clauses.extend(clues.iter().find(is_telling).map(|clue| clue.text.as_str()));
-            }
-            Cause::Cpu => {
-                let endpoint = clues.iter().find(|clue| clue.cause == Cause::Endpoint);
-                clauses.extend(endpoint.map(|clue| clue.text.as_str()));
-            }
-            Cause::Deployment | Cause::Instance => {
-                let is_telling = |clue: &&Clue| clue.cause == Cause::Cpu || clue.link.starts_with("/logs");
-                clauses.extend(clues[1..].iter().find(is_telling).map(|clue| clue.text.as_str()));
-            }
-            _ => {}
+        let mut clauses = explanation.clauses();
+        // These figures say what is wrong, where the state alone would not.
+        if cause == Cause::Unknown || symptom.reading.as_ref().is_some_and(|it| it.needs_minutes()) {
+            clauses.insert(0, &own_figures);
+            clauses.truncate(3);
         }
-        let about =
-            |name: &str, text: &str, link| Evidence { text: format!("{}: {text}", plain(name)), link };
-        let mut evidence: Vec<_> = clues.iter().map(|it| about(root, &it.text, it.link.clone())).collect();
+        let about = |name: &str, text: &str, link, chart| Evidence {
+            text: format!("{}: {text}", plain(name)),
+            link,
+            chart,
+        };
+        let mut evidence =
+            Vec::from_iter(clues.iter().map(|it| about(root, &it.text, it.link.clone(), it.chart.clone())));
         evidence.truncate(EVIDENCE_MAX - 2);
-        if symptom.signal != Signal::Exit && clues.iter().all(|clue| clue.cause != Cause::Unreachable) {
-            evidence.push(about(root, &own_figures, link("service", root, window, &[])));
+        if symptom.signal != Signal::Exit {
+            evidence.push(about(root, &own_figures, link("service", root, window, &[]), symptom_chart(node)));
         }
         if let Some((caller, _)) = caller {
             let own = &self.nodes[*caller];
             let link = requests_link(&term("server", caller), own.symptom.signal, &own.symptom.window);
-            evidence.push(about(caller, &figures(own.symptom.signal, &own.comparison()), link));
+            evidence.push(about(caller, &figures(&own.symptom, &own.comparison()), link, symptom_chart(own)));
         }
         Finding {
-            summary: format!("{opening}: {}.", clauses.join(", and ")),
+            summary: format!("{opening}: {}.", clauses.join("; ")),
             service: root.to_owned(),
             state: symptom.state,
             cause,
-            subject: clues.first().map(|clue| clue.subject.clone()).unwrap_or_default(),
+            subject: clues
+                .first()
+                .filter(|_| cause != Cause::Unknown)
+                .map(|it| it.subject.clone())
+                .unwrap_or_default(),
             since,
             affected: affected.iter().map(ToString::to_string).collect(),
             evidence,
+            added_time: explanation.added_time.clone(),
+            incident: String::new(),
         }
     }
+}
+
+fn symptom_chart(Node { symptom, sides, .. }: &Node) -> Option<EvidenceChart> {
+    let (name, unit, value): (_, _, fn(&Counts) -> f64) = match symptom.signal {
+        Signal::Failures => ("Failed requests", EvidenceUnit::Ratio, Counts::failure_ratio),
+        Signal::ClientErrors => ("Rejected requests", EvidenceUnit::Ratio, Counts::client_error_ratio),
+        Signal::Latency => ("Mean latency", EvidenceUnit::Microseconds, Counts::mean_micros),
+        Signal::Pending | Signal::Silence | Signal::Exit => {
+            ("Responses in 10 s", EvidenceUnit::Number, |it| it.responses)
+        }
+    };
+    chart(
+        name,
+        unit,
+        &symptom.window.around(sides.of(symptom.side).iter().map(|(time, it)| (*time, value(it)))),
+    )
 }

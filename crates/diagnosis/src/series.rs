@@ -2,10 +2,13 @@
 
 use std::{collections::BTreeMap, iter::Sum, ops::Add, ops::Range};
 
+use serde::{Deserialize, Serialize};
+
 /// Short enough to see an incident in several buckets within a minute.
 pub(crate) const BUCKET_SECONDS: u32 = 10;
 /// Causes are looked for in the latest part of an incident, which bounds the cost of a long one.
 const DURING_SECONDS_MAX: u32 = 180;
+const SPARSE_SECONDS_MAX: u32 = 600;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Counts {
@@ -25,7 +28,7 @@ pub(crate) struct Counts {
 /// Counts by the start of their bucket. Empty buckets are absent.
 pub(crate) type Series = BTreeMap<u32, Counts>;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Side {
     Client,
     Server,
@@ -36,15 +39,19 @@ pub(crate) enum Side {
 pub(crate) struct Sides {
     pub(crate) client: Series,
     pub(crate) server: Series,
+    /// Whether the server's side is from its spans, although its host has an agent.
+    pub(crate) is_from_spans: bool,
 }
 
 /// An incident's time, in Unix seconds.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Window {
     pub(crate) since: u32,
     pub(crate) end: u32,
     /// Undisturbed periods before `since`, the latest first.
     pub(crate) baseline: Vec<Range<u32>>,
+    /// Whether only a few requests are bad, so that it takes longer to collect enough of them.
+    pub(crate) is_sparse: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -119,6 +126,11 @@ impl Sides {
         *bucket = *bucket + counts;
     }
 
+    pub(crate) fn extend(&mut self, other: Self) {
+        self.client.extend(other.client);
+        self.server.extend(other.server);
+    }
+
     /// The preferred side, unless it observed no request in the baseline and the other side did.
     pub(crate) fn available(&self, preferred: Side, window: &Window) -> Side {
         let other = if preferred == Side::Client { Side::Server } else { Side::Client };
@@ -147,13 +159,28 @@ impl Sides {
 
 impl Window {
     pub(crate) fn during(&self) -> Range<u32> {
-        let latest = bucket(self.end.saturating_sub(DURING_SECONDS_MAX));
+        let seconds = if self.is_sparse { SPARSE_SECONDS_MAX } else { DURING_SECONDS_MAX };
+        let latest = bucket(self.end.saturating_sub(seconds));
         self.since.max(latest).min(self.end)..self.end.saturating_add(1)
     }
 
     /// The earliest second of the baseline and the incident.
     pub(crate) fn start(&self) -> u32 {
         self.baseline.last().map_or_else(|| self.during().start, |range| range.start)
+    }
+
+    /// From the baseline's first second to its last, with the disturbed periods between them.
+    pub(crate) fn baseline_span(&self) -> Option<Range<u32>> {
+        Some(self.baseline.last()?.start..self.baseline.first()?.end)
+    }
+
+    /// The points in the baseline, and from shortly before the onset or the latest part. The last bucket is
+    /// left out, because it is not over.
+    pub(crate) fn around(&self, points: impl Iterator<Item = (u32, f64)>) -> Vec<(u32, f64)> {
+        let (span, recent) = (self.baseline_span().unwrap_or_default(), self.end.saturating_sub(1_800));
+        let is_shown =
+            |time: &u32| span.contains(time) || *time >= self.since.saturating_sub(300).max(recent);
+        points.filter(|(time, _)| is_shown(time) && time + BUCKET_SECONDS <= self.end).collect()
     }
 
     pub(crate) fn during_seconds(&self) -> f64 {
@@ -228,4 +255,18 @@ pub(crate) fn surprise(first: (f64, f64), second: (f64, f64)) -> f64 {
         return 0.0;
     }
     likelihood(first) + likelihood(second) - likelihood((first.0 + second.0, first.1 + second.1))
+}
+
+/// Joins the ranges that are at most `gap` apart. The earliest comes first.
+pub(crate) fn join_ranges(ranges: impl IntoIterator<Item = Range<u32>>, gap: u32) -> Vec<Range<u32>> {
+    let mut ranges = Vec::from_iter(ranges);
+    ranges.sort_by_key(|range| range.start);
+    let mut joined: Vec<Range<u32>> = vec![];
+    for range in ranges {
+        match joined.last_mut().filter(|last| range.start <= last.end.saturating_add(gap)) {
+            Some(last) => last.end = last.end.max(range.end),
+            None => joined.push(range),
+        }
+    }
+    joined
 }

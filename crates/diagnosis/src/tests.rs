@@ -1,5 +1,9 @@
 //! Incidents in a simulated system, from its requests to the findings.
 
+mod causes;
+mod incidents;
+mod risks;
+mod timeline;
 mod world;
 
 use metaflow_api::diagnosis::{Cause, ChangeKind, State};

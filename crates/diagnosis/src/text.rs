@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use form_urlencoded::{Serializer, byte_serialize};
+use metaflow_api::diagnosis::{EvidenceChart, EvidenceUnit};
 use metaflow_query::format_time;
 
 use crate::series::Window;
@@ -11,18 +12,48 @@ use crate::series::Window;
 const CHARS_MAX: usize = 120;
 /// How much of the time before an incident its links show.
 const CONTEXT_SECONDS: u32 = 300;
+/// An evidence chart is small, and is stored for a year.
+const CHART_POINTS_MAX: usize = 48;
+const UTC: &str = " UTC";
 
-/// The reader's IANA time zone.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Zone<'a>(pub(crate) Option<&'a str>);
+/// The time of day, such as `19:03 UTC`.
+pub(crate) fn clock(seconds: u32) -> String {
+    time_of_day(seconds, None).unwrap_or_default() + UTC
+}
 
-impl Zone<'_> {
-    /// The time of day, such as `19:03`.
-    pub(crate) fn clock(self, seconds: u32) -> String {
-        let of_day = |zone| Some(format_time(i64::from(seconds) * 1_000_000, zone)?.get(11..16)?.to_owned());
-        (self.0.and_then(|zone| of_day(Some(zone))))
-            .unwrap_or_else(|| format!("{} UTC", of_day(None).unwrap_or_default()))
-    }
+fn time_of_day(seconds: u32, zone: Option<&str>) -> Option<String> {
+    Some(format_time(i64::from(seconds) * 1_000_000, zone)?.get(11..16)?.to_owned())
+}
+
+/// Converts the results of [`clock`] in a sentence to an IANA time zone, with its offset around `near`.
+/// Sentences are stored, so they are written before their reader is known.
+pub(crate) fn localize(sentence: &mut String, near: u32, zone: &str) {
+    let convert = |text: &str| {
+        let (rest, time) = text.split_at_checked(text.len().checked_sub(5)?)?;
+        let (hours, minutes) = time.split_once(':')?;
+        let seconds =
+            u32::from(hours.parse::<u8>().ok()?) * 3_600 + u32::from(minutes.parse::<u8>().ok()?) * 60;
+        Some(format!("{rest}{}", time_of_day((near - near % 86_400).saturating_add(seconds), Some(zone))?))
+    };
+    let prose = |part: &str| -> String {
+        let pieces = part.split_inclusive(UTC);
+        pieces.map(|it| it.strip_suffix(UTC).and_then(convert).unwrap_or_else(|| it.to_owned())).collect()
+    };
+    // Observed strings are between backticks.
+    let parts =
+        sentence.split('`').enumerate().map(|(at, it)| if at % 2 == 0 { prose(it) } else { it.into() });
+    *sentence = Vec::from_iter(parts).join("`");
+}
+
+/// A chart of these points, which are averaged if there are many. `None` if there are too few.
+pub(crate) fn chart(name: &str, unit: EvidenceUnit, points: &[(u32, f64)]) -> Option<EvidenceChart> {
+    let mean = |chunk: &[(u32, f64)]| {
+        let mean = chunk.iter().map(|(_, value)| value).sum::<f64>() / chunk.len() as f64;
+        // Four digits keep the JSON short.
+        (chunk[0].0, format!("{mean:.3e}").parse().ok().filter(|it: &f64| it.is_finite()).unwrap_or(0.0))
+    };
+    let (times, values) = points.chunks(points.len().div_ceil(CHART_POINTS_MAX).max(1)).map(mean).unzip();
+    (points.len() >= 3).then(|| EvidenceChart { name: name.to_owned(), unit, times, values, limit: None })
 }
 
 /// An observed string, made fit for one line.
@@ -70,8 +101,16 @@ pub(crate) fn duration(micros: f64) -> String {
     match micros {
         ..999.5 => format!("{micros:.0} µs"),
         ..999_500.0 => format!("{} ms", amount(micros / 1e3)),
-        _ => format!("{} s", amount(micros / 1e6)),
+        ..119_500_000.0 => format!("{} s", amount(micros / 1e6)),
+        ..7_170_000_000.0 => format!("{:.0} minutes", micros / 60e6),
+        _ => format!("{} hours", amount(micros / 3_600e6)),
     }
+}
+
+pub(crate) fn bytes(count: f64) -> String {
+    let units = ["bytes", "KiB", "MiB", "GiB", "TiB"];
+    let power = ((count.max(1.0).log2() / 10.0) as usize).min(units.len() - 1);
+    format!("{} {}", amount(count / (10.0 * power as f64).exp2()), units[power])
 }
 
 /// A term of the UI's filter syntax.

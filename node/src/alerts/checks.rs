@@ -1,13 +1,19 @@
-//! The conditions of `check` rules, which are about the cluster itself and need no query.
+//! The conditions of `check` rules, which are about the cluster or the detector's results, and need no query.
 
 use std::collections::BTreeSet;
 
 use metaflow_alerts::results::{Coverage, Samples, sample};
 use metaflow_alerts::rules::Check;
-use metaflow_api::losses::LossKind;
+use metaflow_alerts::{
+    Labels,
+    notification::{IMPACT_ANNOTATION, INCIDENT_LABEL},
+};
+use metaflow_api::{diagnosis::State, incidents::Incident, losses::LossKind, objectives::Objective};
+use metaflow_diagnosis::objectives::Burning;
 use metaflow_promql::Series;
 
 use crate::cluster::fleet::Fleet;
+use crate::history::History;
 use crate::inspect::{self, Inspector, Topic, Vitals};
 
 /// A disk is almost full below a tenth of its size, but a large one can go further.
@@ -15,6 +21,10 @@ const FREE_DIVISOR: u64 = 10;
 const FREE_BYTES_ENOUGH: u64 = 20 << 30;
 /// Later than `doctor` warns, so that automatic renewal at 30 days comes first.
 const CERTIFICATE_DAYS_MIN: u64 = 14;
+/// Several rounds, and the time that another node needs to take over.
+const DETECTOR_SECONDS_MAX: u32 = 300;
+/// The services whose figures a notification has.
+const IMPACTS_MAX: usize = 3;
 
 pub(super) async fn measure(
     check: Check,
@@ -25,10 +35,13 @@ pub(super) async fn measure(
     if check == Check::AgentSilent {
         return silent_agents(fleet).await;
     }
+    if matches!(check, Check::Incident | Check::ErrorBudgetBurn) {
+        return History::of(fleet).run(move |history| detected(check, history, now)).await;
+    }
     if check == Check::StoreReplaced {
         let losses = fleet.open_losses().filter(|loss| loss.kind == LossKind::Store);
         let values = losses.map(|loss| sample([("loss", loss.id.as_str())], 1.0)).collect();
-        return Ok(Samples { values, coverage: Coverage::Complete, warnings: Vec::new() });
+        return Ok(Samples { values, ..Samples::default() });
     }
     let nodes = inspect::query_cluster::<Vitals>(inspector, &Topic::Vitals, None).await;
     let nodes = nodes.map_err(|error| error.to_string())?;
@@ -40,7 +53,58 @@ pub(super) async fn measure(
     }
     let missing: Vec<_> = nodes.unresponsive().into_iter().map(|node| node.name).collect();
     let warnings = missing.iter().map(|name| format!("node {name} did not respond")).collect();
-    Ok(Samples { values, coverage: Coverage::WithoutNodes(missing), warnings })
+    Ok(Samples { values, coverage: Coverage::WithoutNodes(missing), warnings, annotations: vec![] })
+}
+
+fn detected(check: Check, history: &History, now: u32) -> anyhow::Result<Samples> {
+    let status = history.status()?;
+    // Before the first round, there is neither a time nor an error.
+    let is_stuck =
+        status.checked_until().map_or(!status.error.is_empty(), |until| until + DETECTOR_SECONDS_MAX < now);
+    anyhow::ensure!(
+        !is_stuck,
+        "the detector is not running: {}",
+        Some(&*status.error).filter(|it| !it.is_empty()).unwrap_or("no node has reported a round")
+    );
+    let mut alerts = vec![];
+    if check == Check::ErrorBudgetBurn {
+        alerts.extend(status.burning.iter().map(burn_alert));
+    } else {
+        for record in history.live(now)? {
+            // These have not recovered, so they do not resolve before the one that explains them.
+            let absorbed = record.absorbed.iter().filter_map(|id| history.incident(id).transpose());
+            let all = absorbed.chain([Ok(record.clone())]).collect::<anyhow::Result<Vec<_>>>()?;
+            alerts.extend(all.iter().filter(|it| it.is_confirmed()).map(|it| incident_alert(&it.incident)));
+        }
+    }
+    let (values, annotations) = alerts.into_iter().unzip();
+    Ok(Samples { values, annotations, coverage: Coverage::Complete, warnings: status.notes })
+}
+
+/// The cause is a label, so that a receiver hears of it when it changes.
+fn incident_alert(Incident { id, finding, impact, .. }: &Incident) -> (Series, Labels) {
+    let severity = if finding.state <= State::Failing { "critical" } else { "warning" };
+    let labels = [
+        (INCIDENT_LABEL, id.as_str()),
+        ("service", &finding.service),
+        ("cause", finding.cause.name()),
+        ("severity", severity),
+    ];
+    let mut figures =
+        Vec::from_iter(impact.iter().take(IMPACTS_MAX).map(|it| format!("{}: {}", it.service, it.reason)));
+    figures.extend(
+        (impact.len() > IMPACTS_MAX)
+            .then(|| format!("{} more services are affected", impact.len() - IMPACTS_MAX)),
+    );
+    let annotations = [("summary", finding.summary.clone()), (IMPACT_ANNOTATION, figures.join("; "))];
+    (sample(labels, impact.len() as f64), annotations.map(|(name, text)| (name.to_owned(), text)).into())
+}
+
+fn burn_alert(burning: &Burning) -> (Series, Labels) {
+    let Objective { service, endpoint, latency_ms, .. } = &burning.objective;
+    let kind = latency_ms.map_or_else(|| "availability".to_owned(), |ms| format!("latency_{ms}ms"));
+    let labels = [("service", service.as_str()), ("endpoint", endpoint), ("objective", &kind)];
+    (sample(labels, burning.rate), [("summary".to_owned(), burning.summary())].into())
 }
 
 async fn silent_agents(fleet: &Fleet) -> Result<Samples, String> {
@@ -51,13 +115,14 @@ async fn silent_agents(fleet: &Fleet) -> Result<Samples, String> {
     });
     let warnings = agents.missing.iter().map(|node| format!("node {} did not respond", node.node_id));
     let coverage = if agents.missing.is_empty() { Coverage::Complete } else { Coverage::Partial };
-    Ok(Samples { values: values.collect(), coverage, warnings: warnings.collect() })
+    Ok(Samples { values: values.collect(), coverage, warnings: warnings.collect(), annotations: vec![] })
 }
 
 /// What is wrong with one node.
 fn judge(check: Check, node: &str, vitals: &Vitals, now: u32) -> Vec<Series> {
     match check {
         Check::AgentSilent | Check::StoreDegraded | Check::StoreReplaced => Vec::new(),
+        Check::Incident | Check::ErrorBudgetBurn => Vec::new(),
         Check::StoreDown => {
             Vec::from_iter(vitals.store_down_seconds.map(|seconds| sample([("node", node)], seconds as f64)))
         }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use metaflow_alerts::state::{Losses, Replica, State};
-use metaflow_api::alerts::Rule;
+use metaflow_api::{alerts::Rule, incidents::AlertEvent};
 use tokio::sync::Notify;
 
 use super::{BYTES_MAX, Context, lock};
@@ -21,6 +21,8 @@ pub(super) struct Group<S> {
     /// By ID.
     pub(super) rules: Mutex<BTreeMap<String, Arc<Mutex<Tracked>>>>,
     pub(super) evaluated: Notify,
+    /// What the notifier has yet to add to the history: a rule's ID, and the events of one evaluation.
+    pub(super) events: Mutex<Vec<(String, Vec<AlertEvent>)>>,
 }
 
 /// An alerting rule, which outlives its removal for the last notifications.
@@ -67,6 +69,8 @@ impl<S> Group<S> {
             self.report(&tracked.rule.name, tracked.state.absorb(states.collect(), &tracked.rule, now));
         }
         let result = change(tracked);
+        let events = tracked.state.take_events(&tracked.rule);
+        lock(&self.events).extend((!events.is_empty()).then(|| (id.to_owned(), events)));
         tracked.is_touched = true;
         tracked.memory.set(tracked.state.bytes());
         result

@@ -15,19 +15,19 @@ use metaflow_alerts::notification::{Notification, service};
 use metaflow_alerts::settings::Config;
 use metaflow_alerts::state::{NOTIFIED_MAX, Update};
 use metaflow_api::alerts::{AlertState, Receiver};
+use metaflow_api::diagnosis::{Diagnosis, Finding};
+use metaflow_diagnosis::incident;
 use tokio::{task::spawn_blocking, time::Instant};
 
 use super::group::{Group, Tracked};
 use super::{Source, TICK, base_url, lock};
 use crate::clock;
+use crate::history::History;
 
 /// The longest pause between attempts to notify a receiver.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// After this long, a round starts no more requests, so that one receiver does not hold up the others.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(5);
-/// A notification waits this long for the diagnosis, which all rules then share for a while.
-const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(5);
-const DIAGNOSIS_SECONDS: u32 = 15;
 
 type Rules = BTreeMap<String, Arc<Mutex<Tracked>>>;
 /// When each rule may next notify a receiver.
@@ -69,6 +69,7 @@ impl<'a, S: Source> Notifier<'a, S> {
         let turns = join_all(requests).await;
         self.turns = config.routes.iter().map(|route| route.receiver.name.clone()).zip(turns).collect();
         self.save(&rules).await;
+        self.save_history().await;
     }
 
     /// Addresses and replicates the states that have changed, and retires the absorbed ones. A failure does
@@ -144,8 +145,9 @@ impl<'a, S: Source> Notifier<'a, S> {
         if alerts.is_empty() {
             return Some(0);
         }
-        let needs_diagnosis = alerts.iter().any(|it| it.state == AlertState::Firing && service(it).is_some());
-        let diagnoses = &if needs_diagnosis { self.diagnoses().await } else { Arc::default() };
+        let needs_diagnosis =
+            alerts.iter().any(|it| it.state == AlertState::Firing && service(&it.labels).is_some());
+        let diagnoses = &if needs_diagnosis { self.diagnoses().await } else { BTreeMap::new() };
         let (alerts, base_url) = (&alerts, &base_url(&ctx.inspector));
         let body = Notification { alerts, omitted, diagnoses, base_url, now }.body(receiver.kind);
         ctx.alerts.deliveries.send(receiver, body).await.ok()?;
@@ -155,18 +157,35 @@ impl<'a, S: Source> Notifier<'a, S> {
         Some(alerts.len())
     }
 
-    /// Empty if the diagnosis fails or is slow.
-    async fn diagnoses(&self) -> Arc<BTreeMap<String, String>> {
-        let mut cached = self.group.ctx.diagnoses.lock().await;
-        if clock::seconds().abs_diff(cached.0) >= DIAGNOSIS_SECONDS {
-            let result = tokio::time::timeout(DIAGNOSIS_TIMEOUT, self.group.ctx.source.diagnoses()).await;
-            let diagnoses =
-                result.unwrap_or_else(|_| Err("it timed out".to_owned())).unwrap_or_else(|error| {
-                    tracing::warn!(error, "sending notifications without a diagnosis");
-                    BTreeMap::new()
+    /// The sentence of each service's open incident.
+    async fn diagnoses(&self) -> BTreeMap<String, String> {
+        let read = |history: &History| {
+            let Diagnosis { findings, .. } =
+                incident::diagnosis(&history.live(clock::seconds())?, clock::seconds());
+            // The most serious finding of a service is the first, and so is inserted last.
+            let by_service =
+                findings.into_iter().rev().flat_map(|Finding { summary, service, affected, .. }| {
+                    affected.into_iter().chain([service]).map(move |service| (service, summary.clone()))
                 });
-            *cached = (clock::seconds(), Arc::new(diagnoses));
+            Ok(by_service.collect())
+        };
+        History::of(&self.group.ctx.fleet).run(read).await.unwrap_or_else(|error| {
+            tracing::warn!(error, "sending notifications without a diagnosis");
+            BTreeMap::new()
+        })
+    }
+
+    async fn save_history(&self) {
+        let evaluations = std::mem::take(&mut *lock(&self.group.events));
+        if evaluations.is_empty() {
+            return;
         }
-        Arc::clone(&cached.1)
+        let fleet = &self.group.ctx.fleet;
+        match History::of(fleet).run(move |history| history.write_alerts(&evaluations)).await {
+            Ok(written) => drop(fleet.peers.broadcast(written).await),
+            Err(error) => {
+                tracing::error!(group = self.group.id, error, "failed to store the history of alerts")
+            }
+        }
     }
 }

@@ -66,7 +66,7 @@ impl<S: Source> Queries<'_, S> {
         };
         let coverage = if warnings.is_empty() { Coverage::Complete } else { Coverage::Partial };
         warnings.extend(overlap.into_iter().chain(notes.warnings));
-        Ok(Samples { values: into_series(value, time_ms), coverage, warnings })
+        Ok(Samples { values: into_series(value, time_ms), coverage, warnings, annotations: vec![] })
     }
 
     /// Expands the templates of an alerting rule.

@@ -41,7 +41,8 @@ struct Runner<S> {
 
 /// Returns when another node owns the group, or when it is gone and nobody is owed a notification.
 pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>, id: String) {
-    let group = Arc::new(Group { ctx, id, rules: Mutex::default(), evaluated: Default::default() });
+    let (rules, evaluated, events) = Default::default();
+    let group = Arc::new(Group { ctx, id, rules, evaluated, events });
     let (config, rules, data, outputs, evaluated_at, recorded_ms, written_ms, write_error) =
         Default::default();
     let mut runner = Runner {

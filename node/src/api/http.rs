@@ -103,6 +103,8 @@ fn routes() -> Router<Services> {
         .merge(profile::routes())
         .merge(top::routes())
         .merge(diagnosis::routes())
+        .merge(v1::incidents::routes())
+        .merge(v1::objectives::routes())
         .merge(v1::patterns::routes())
         .merge(compat::clickhouse::routes())
         .merge(prometheus::routes())

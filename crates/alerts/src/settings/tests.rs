@@ -56,7 +56,7 @@ fn a_file_replaces_only_its_own_groups() {
 fn builtin_rules_can_be_disabled() {
     let mut settings = Settings::new();
     for enabled in [false, true] {
-        apply(&mut settings, &Change::EnableBuiltin { name: "ServiceDown".into(), enabled }, NOW).unwrap();
+        apply(&mut settings, &Change::EnableBuiltin { name: "Incident".into(), enabled }, NOW).unwrap();
         let disabled = Config::new(&settings).rules.iter().filter(|rule| !rule.is_enabled).count();
         assert_eq!(disabled, usize::from(!enabled));
     }

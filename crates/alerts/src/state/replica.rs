@@ -81,7 +81,11 @@ impl Replica {
                     let alerts = alerts.iter().copied().cloned().collect();
                     writes.push((
                         key.clone(),
-                        Some(to_json(&State { evaluated_at: state.evaluated_at, alerts })),
+                        Some(to_json(&State {
+                            evaluated_at: state.evaluated_at,
+                            alerts,
+                            ..State::default()
+                        })),
                     ));
                 }
                 self.saved.insert(key, essence);

@@ -30,7 +30,7 @@ pub struct Arguments {
 /// Prints the findings. Exits with 3 if there is one.
 pub(crate) async fn run(client: &Client, Arguments { service, at, view }: Arguments) -> Result<(), Failure> {
     let time = at.map(Moment::seconds);
-    let request = DiagnosisRequest { service, time, timezone: local_timezone() };
+    let request = DiagnosisRequest { service, time, timezone: local_timezone(), stored: false };
     view.run(async |format| {
         let diagnosis = client.call(&v1::DIAGNOSIS, &request).await?;
         warn_if_partial(diagnosis.partial.as_ref());

@@ -4,21 +4,19 @@ use std::collections::BTreeMap;
 
 use metaflow_api::diagnosis::Cause;
 
-use super::{Case, Clue, observation};
+use super::{Case, Clue, Role};
 use crate::health::Signal;
-use crate::series::{Comparison, Counts, quantile, ratio};
-use crate::text::{amount, code, duration, percent, plain, term};
+use crate::series::{Comparison, Counts, ratio};
+use crate::text::{code, percent, plain, term};
 
 /// Up to this many values may share a problem, such as the instances on one host.
 const CULPRITS_MAX: usize = 3;
 /// The share of the problem that they must have.
-const SHARE_MIN: f64 = 0.8;
+pub(super) const SHARE_MIN: f64 = 0.8;
 /// How many times worse they must be than the rest, per request.
 const CONTRAST_MIN: f64 = 4.0;
 /// The mean latency of fewer requests is chance.
-const REQUESTS_MIN: f64 = 3.0;
-/// HTTP's Too Many Requests, and gRPC's `RESOURCE_EXHAUSTED`.
-const RATE_LIMIT_CODES: [i32; 2] = [429, 8];
+pub(super) const REQUESTS_MIN: f64 = 3.0;
 
 /// The requests with one value of a tag.
 #[derive(Debug, Clone, Default)]
@@ -42,7 +40,11 @@ pub(crate) struct Instance {
     pub(crate) counts: Comparison,
 }
 
-pub(super) fn instance(case: &Case) -> Option<Clue> {
+pub(super) fn narrow(case: &Case) -> impl Iterator<Item = Clue> {
+    [domain, instance, endpoint, client].into_iter().filter_map(|by| by(case))
+}
+
+fn instance(case: &Case) -> Option<Clue> {
     // One process may have several ports.
     let mut processes: BTreeMap<_, (&Instance, Comparison)> = BTreeMap::new();
     for it in &case.details.instances {
@@ -70,51 +72,26 @@ pub(super) fn instance(case: &Case) -> Option<Clue> {
     let Instance { host, ip, port, .. } = instances[culprits[0]];
     let host = if host.is_empty() { String::new() } else { term("host_1", host) };
     let link = case.requests_link(format!("{} port={port} {host}", term("ip_1", ip)).trim());
-    Some(Clue { cause: Cause::Instance, subject, text, link })
+    Some(Clue::new(Role::Instance, Cause::Instance, text, link).about(subject))
 }
 
 /// The host name that has most of the problem, even if there is no other to compare it with.
-pub(super) fn domain(case: &Case) -> Option<Clue> {
+fn domain(case: &Case) -> Option<Clue> {
     let domains = &case.details.domains;
     let worst = worst(case, domains.iter())?;
     let share = ratio(harm(case, &worst.counts), domains.iter().map(|it| harm(case, &it.counts)).sum());
-    (share >= SHARE_MIN).then(|| Clue {
-        cause: Cause::Instance,
-        subject: plain(&worst.name),
-        text: format!("{} requests to {}", portion(case, share, "in"), code(&worst.name)),
-        link: case.requests_link(&term("request_domain", &worst.name)),
-    })
+    let text = format!("{} requests to {}", portion(case, share, "in"), code(&worst.name));
+    let link = case.requests_link(&term("request_domain", &worst.name));
+    (share >= SHARE_MIN)
+        .then(|| Clue::new(Role::Instance, Cause::Instance, text, link).about(plain(&worst.name)))
 }
 
-pub(super) fn endpoint(case: &Case) -> Option<Clue> {
+fn endpoint(case: &Case) -> Option<Clue> {
     let (culprits, share) = concentrated(case, &case.details.endpoints)?;
     let names: Vec<_> = culprits.iter().map(|slice| code(&slice.name)).collect();
     let text = format!("{} {}", portion(case, share, "in"), names.join(", "));
     let link = case.requests_link(&term("endpoint", &culprits[0].name));
-    Some(Clue { cause: Cause::Endpoint, subject: plain(&culprits[0].name), text, link })
-}
-
-/// A new endpoint that is the slowest, and that runs for long enough to hold up the others.
-pub(super) fn new_endpoint(case: &Case) -> Option<Clue> {
-    if case.details.are_endpoints_truncated {
-        return None;
-    }
-    let endpoints = &case.details.endpoints;
-    let mean = |it: &Slice| it.counts.during.mean_micros();
-    let repeated = endpoints.iter().filter(|it| it.counts.during.requests >= REQUESTS_MIN);
-    let slowest = repeated.max_by(|a, b| mean(a).total_cmp(&mean(b)))?;
-    let others = endpoints.iter().filter(|it| it.name != slowest.name);
-    let rest: Counts = others.map(|it| it.counts.during).sum();
-    let Comparison { before, during } = slowest.counts;
-    let is_new = before.requests == 0.0 && case.node.comparison().before.requests > 0.0;
-    let is_heavy = during.mean_micros() >= 1.5 * rest.mean_micros()
-        && during.micros >= 0.1e6 * case.window().during_seconds();
-    (case.is_waiting() && is_new && is_heavy && !slowest.name.is_empty()).then(|| Clue {
-        cause: Cause::Endpoint,
-        subject: plain(&slowest.name),
-        text: format!("{} is new, and takes {}", code(&slowest.name), duration(during.mean_micros())),
-        link: case.requests_link(&term("endpoint", &slowest.name)),
-    })
+    Some(Clue::new(Role::Scope, Cause::Endpoint, text, link).about(plain(&culprits[0].name)))
 }
 
 /// The endpoint that has most of the problem, even if there is no other to compare it with.
@@ -127,70 +104,12 @@ pub(super) fn worst<'a>(case: &Case, slices: impl Iterator<Item = &'a Slice>) ->
     slices.max_by(|a, b| harm(a).total_cmp(&harm(b))).filter(|it| harm(it) > 0.0 && !it.name.is_empty())
 }
 
-pub(super) fn client(case: &Case) -> Option<Clue> {
+fn client(case: &Case) -> Option<Clue> {
     let (culprits, share) = concentrated(case, &case.details.clients)?;
     let [culprit] = culprits[..] else { return None };
+    case.is_known_client(&culprit.name).then_some(())?;
     let text = format!("{} requests from {}", portion(case, share, "in"), plain(&culprit.name));
-    Some(client_clue(case, culprit, text))
-}
-
-/// A client that has appeared or multiplied its requests, and has most of the problem or the added load.
-pub(super) fn new_client(case: &Case) -> Option<Clue> {
-    let window = case.window();
-    let rates = |it: &Comparison| {
-        (ratio(it.before.requests, window.before_seconds()), it.during.requests / window.during_seconds())
-    };
-    let clients = &case.details.clients;
-    let added = |it: &Slice| (rates(&it.counts).1 - rates(&it.counts).0).max(0.0);
-    let total_before: f64 = clients.iter().map(|it| rates(&it.counts).0).sum();
-    let is_new = |it: &&Slice| {
-        let (before, during) = rates(&it.counts);
-        let has_multiplied =
-            during > 0.0 && during >= 3.0 * before && !may_be_retries(case, &it.counts.during, before);
-        has_multiplied && 2.0 * before < total_before && !it.name.is_empty()
-    };
-    let has_load =
-        |it: &&Slice| added(it) >= total_before.max(SHARE_MIN * clients.iter().map(added).sum::<f64>());
-    let with_problem = concentrated(case, clients).and_then(|(culprits, _)| culprits.first().copied());
-    let culprit = with_problem.filter(is_new).or_else(|| clients.iter().filter(is_new).find(has_load))?;
-    let (before, during) = rates(&culprit.counts);
-    let mut text = format!("{} sends {} requests/s", plain(&culprit.name), amount(during));
-    text +=
-        &if before > 0.0 { format!(", up from {}", amount(before)) } else { " and sent none before".into() };
-    Some(client_clue(case, culprit, text))
-}
-
-pub(super) fn surge(case: &Case) -> Option<Clue> {
-    let window = case.window();
-    let series = case.node.sides.of(case.node.symptom.side);
-    let Comparison { before, during } = case.node.comparison();
-    let buckets = || window.baseline.iter().flat_map(|range| series.range(range.clone()));
-    // The surge may have begun before it did harm.
-    let typical = quantile(buckets().map(|(_, counts)| counts.requests), 0.5) / 10.0;
-    let before = ratio(before.requests, window.before_seconds()).min(typical);
-    let rate = during.requests / window.during_seconds();
-    // Retries multiply the requests that fail.
-    let factor = if case.is_waiting() { 2.0 } else { 4.0 };
-    if !(before > 0.0 && rate >= factor * before && during.requests >= 50.0) {
-        return None;
-    }
-    let text = format!("it gets {} requests/s, up from {}", amount(rate), amount(before));
-    if may_be_retries(case, &during, before) {
-        return Some(observation(text + ", which may be retries", case.service_link()));
-    }
-    Some(Clue { cause: Cause::Traffic, subject: String::new(), text, link: case.service_link() })
-}
-
-/// Whether the requests that did not fail are no more frequent than before, so that the rest may be retries.
-fn may_be_retries(case: &Case, during: &Counts, rate_before: f64) -> bool {
-    let expected = rate_before * case.window().during_seconds();
-    // A rate limit rejects a surge with client errors. Others, such as NXDOMAIN, make clients try again.
-    let top_error = case.details.errors.first().filter(|_| case.signal() == Signal::ClientErrors);
-    let is_retried = top_error.is_some_and(|error| !RATE_LIMIT_CODES.contains(&error.code));
-    let rejected = if is_retried { during.client_errors } else { 0.0 };
-    let successes = (during.requests - during.server_errors - during.timeouts - rejected).max(0.0);
-    // A small count varies by more than a tenth by chance.
-    successes < expected + (0.1 * expected).max(3.0 * expected.sqrt())
+    Some(client_clue(case, Role::Scope, culprit, text))
 }
 
 /// Whether the mean latency has risen mostly because slow endpoints have a larger share of the requests.
@@ -203,9 +122,9 @@ pub(super) fn is_other_mix(case: &Case) -> bool {
         && ratio(added, requests) < 0.3 * case.node.comparison().added_mean_micros()
 }
 
-fn client_clue(case: &Case, client: &Slice, text: String) -> Clue {
+pub(super) fn client_clue(case: &Case, role: Role, client: &Slice, text: String) -> Clue {
     let link = case.requests_link(&term("client", &client.name));
-    Clue { cause: Cause::Client, subject: plain(&client.name), text, link }
+    Clue::new(role, Cause::Client, text, link).about(plain(&client.name))
 }
 
 fn portion(case: &Case, share: f64, preposition: &str) -> String {
@@ -229,7 +148,7 @@ fn harm(case: &Case, counts: &Comparison) -> f64 {
     }
 }
 
-fn concentrated<'a>(case: &Case, slices: &'a [Slice]) -> Option<(Vec<&'a Slice>, f64)> {
+pub(super) fn concentrated<'a>(case: &Case, slices: &'a [Slice]) -> Option<(Vec<&'a Slice>, f64)> {
     let (culprits, share) = concentration(case, &slices.iter().map(|it| it.counts).collect::<Vec<_>>())?;
     let culprits: Vec<_> = culprits.into_iter().map(|at| &slices[at]).collect();
     // Frequent requests that queue behind a few much slower ones have most of the added time.

@@ -1,10 +1,14 @@
 //! Causes among the things that happened to a service's processes.
 
+use std::ops::RangeInclusive;
+
 use metaflow_api::diagnosis::Cause;
 
-use super::{Case, Clue};
+use super::{Case, Clue, Role};
 use crate::changes::{Action, Change};
 use crate::health::Signal;
+use crate::series::Window;
+use crate::text::clock;
 
 /// For how long a crash is reported if requests show nothing of it.
 pub(crate) const EXIT_SECONDS: u32 = 120;
@@ -47,12 +51,12 @@ pub(super) fn end(case: &Case) -> Option<Clue> {
     let (cause, changes, _) =
         candidates.into_iter().find(|(_, changes, holds)| *holds && !changes.is_empty())?;
     let last = changes.last()?;
-    let time = case.zone.clock(last.time);
+    let time = clock(last.time);
     let text = match changes.len() {
         1 => format!("it {} at {time}", last.text),
         times => format!("it {} {times} times, last at {time}", last.text),
     };
-    Some(Clue { cause, subject: last.subject.clone(), text, link: case.service_link() })
+    Some(Clue::new(Role::End, cause, text, case.service_link()).about(&last.subject))
 }
 
 /// The first of the crashes that follow each other closely until now.
@@ -69,21 +73,28 @@ pub(super) fn crashing_since(case: &Case) -> Option<u32> {
 }
 
 pub(super) fn deployment(case: &Case) -> Option<Clue> {
-    at_start(case, &[Action::Deployed])
+    at_start(case, Role::Release, &[Action::Deployed])
 }
 
 /// Without a version, a new process is the only sign of a deployment, and SIGHUP of a new configuration.
 pub(super) fn restart(case: &Case) -> Option<Clue> {
-    at_start(case, &[Action::Started, Action::Reloaded]).filter(|_| end(case).is_none())
+    at_start(case, Role::Restart, &[Action::Started, Action::Reloaded]).filter(|_| end(case).is_none())
 }
 
-fn at_start(case: &Case, actions: &[Action]) -> Option<Clue> {
-    let since = case.window().since;
-    let times = since.saturating_sub(BEFORE_SECONDS)..=since.saturating_add(AFTER_SECONDS);
+/// The times at which a change counts as the beginning.
+pub(super) fn onset(case: &Case) -> RangeInclusive<u32> {
+    let Window { since, is_sparse, .. } = *case.window();
+    // A sparse symptom's start is only known to a minute or two.
+    let margin = if is_sparse { 60 } else { 0 };
+    since.saturating_sub(BEFORE_SECONDS + margin)..=since.saturating_add(AFTER_SECONDS + margin)
+}
+
+fn at_start(case: &Case, role: Role, actions: &[Action]) -> Option<Clue> {
+    let times = onset(case);
     let all = || case.details.changes.iter().filter(|it| actions.contains(&it.action));
     // Something that happens all the time is near every incident.
     let is_rare = all().filter(|it| it.time < *times.start()).count() < 5;
     let change = all().find(|it| is_rare && times.contains(&it.time))?;
-    let text = format!("it {} at {}, when this began", change.text, case.zone.clock(change.time));
-    Some(Clue { cause: Cause::Deployment, subject: change.subject.clone(), text, link: case.service_link() })
+    let text = format!("it {} at {}, when this began", change.text, clock(change.time));
+    Some(Clue::new(role, Cause::Deployment, text, case.service_link()).about(&change.subject))
 }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use metaflow_api::diagnosis::Cause;
 use serde::Deserialize;
 
-use super::{Case, Clue, Slice, breakdown::worst};
+use super::{Case, Clue, Role, Slice, breakdown::worst};
 use crate::series::quantile;
-use crate::text::{code, duration, link, plain, term};
+use crate::text::{clock, code, duration, link, plain, term};
 
 /// Shorter statements end near some commit by chance.
 pub(crate) const WAIT_MICROS_MIN: u64 = 100_000;
@@ -72,7 +72,7 @@ pub(super) fn holder(case: &Case) -> Option<Clue> {
     let text = format!("{} waits for a transaction of {}, {detail}", code(endpoint), plain(client));
     let filter = format!("{} {}", term("client", client), term("server", case.service));
     let link = link("requests", "", case.window(), &[("filter", &filter)]);
-    Some(Clue { cause: Cause::Lock, subject: plain(client), text, link })
+    Some(Clue::new(Role::Fault, Cause::Lock, text, link).about(plain(client)))
 }
 
 /// The holds that do not wait themselves. `statements` must be ordered by their start.
@@ -143,7 +143,7 @@ fn still_open<'a>(case: &Case, holds: &[Hold<'a>], since: u64) -> Option<(&'a st
     let began = since.saturating_sub(60_000_000)..since + 20_000_000;
     let open = holds.iter().filter(|hold| hold.last.is_none() && began.contains(&hold.first.start));
     let first = open.map(|hold| hold.first).min_by_key(|first| first.start)?;
-    let time = case.zone.clock(u32::try_from(first.start / 1_000_000).ok()?);
+    let time = clock(u32::try_from(first.start / 1_000_000).ok()?);
     // A database that hangs as a whole also leaves transactions open, but on behalf of those that wait.
     let counts = |slices: &[Slice], name: &str| {
         slices.iter().find(|it| it.name == name).map(|it| it.counts.during).unwrap_or_default()

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use metaflow_api::diagnosis::Cause;
 use serde::Deserialize;
 
-use super::{Case, Clue, breakdown::surge, observation};
+use super::{Case, Clue, Role, account, change::surge};
 use crate::health::ADDED_MICROS_MIN;
-use crate::series::{Comparison, ratio};
-use crate::text::{amount, code, duration, link, link_for, percent, plain};
+use crate::samples::{Levels, Samples};
+use crate::series::{Comparison, Window, ratio};
+use crate::text::{amount, code, duration, link_for, percent, plain};
 
 /// TCP's shortest retransmission timeout.
 const RETRANSMISSION_MICROS: f64 = 200_000.0;
@@ -46,6 +47,24 @@ pub(crate) struct Host {
     pub(crate) idle_cpus: Option<f64>,
 }
 
+impl Host {
+    pub(crate) fn from_samples(all: &[Samples], window: &Window) -> Vec<Self> {
+        let of = |metric: &'static str| all.iter().filter(move |it| it.metric == metric);
+        let host = |cpus: &Samples| {
+            let own = |metric| of(metric).filter(|it| it.host == cpus.host);
+            let loads = own("system_cpu_load_average_1m").flat_map(|it| &it.points);
+            let load = loads
+                .filter(|(time, _)| time + 30 >= window.during().start)
+                .map(|it| it.1)
+                .fold(0.0, f64::max);
+            let idle = own("system_cpu_time_seconds_total").find(|it| it.label("cpu_mode") == "idle");
+            let idle_cpus = idle.and_then(|it| it.rate(window)).map(|it| it.during);
+            Self { name: cpus.host.clone(), cpus: cpus.last(), load, idle_cpus }
+        };
+        of("system_cpu_logical_count").map(host).collect()
+    }
+}
+
 pub(super) fn network(case: &Case) -> Option<Clue> {
     let [before, during] = case.details.packets;
     let comparison = case.node.comparison();
@@ -67,14 +86,19 @@ pub(super) fn network(case: &Case) -> Option<Clue> {
             format!("the network's round-trip time is {}, up from {}", duration(now), duration(usual))
         })?
     };
-    Some(Clue { cause: Cause::Network, subject: String::new(), text, link: case.service_link() })
+    Some(Clue::new(Role::Fault, Cause::Network, text, case.service_link()))
 }
 
-pub(super) fn cpu(case: &Case) -> Option<Clue> {
+/// The clue of requests that take more CPU time, and the added CPUs. Profiles are preferred to the `measured`
+/// CPUs, because they are more recent and name a function.
+pub(super) fn cpu(case: &Case, measured: Option<Levels>) -> Option<(Clue, f64)> {
     let (window, stacks) = (case.window(), &case.details.stacks);
     let comparison = case.node.comparison();
     let Comparison { before: requests_before, during: requests } = case.node.served();
-    let (before, during) = stacks.iter().fold((0.0, 0.0), |sum, it| (sum.0 + it.before, sum.1 + it.during));
+    let (before, during) = match measured.filter(|_| stacks.is_empty()) {
+        Some(it) => (it.before * 1e6 * window.before_seconds(), it.during * 1e6 * window.during_seconds()),
+        None => stacks.iter().fold((0.0, 0.0), |sum, it| (sum.0 + it.before, sum.1 + it.during)),
+    };
     let scale = ratio(window.during_seconds(), window.before_seconds());
     let cpus = |micros: f64| micros / 1e6 / window.during_seconds();
     let added = during - before * scale;
@@ -86,7 +110,7 @@ pub(super) fn cpu(case: &Case) -> Option<Clue> {
     if !(case.is_waiting() && scale > 0.0 && during >= 2.0 * before * scale && is_costlier && is_large) {
         return None;
     }
-    let process = &stacks.iter().max_by(|a, b| a.during.total_cmp(&b.during))?.process;
+    let busiest = stacks.iter().max_by(|a, b| a.during.total_cmp(&b.during));
     let mut text = format!("it uses {} CPUs, up from {}", amount(cpus(during)), amount(cpus(before * scale)));
     let function = hottest(stacks, scale, added);
     if let Some((name, time)) = function {
@@ -94,8 +118,11 @@ pub(super) fn cpu(case: &Case) -> Option<Clue> {
     }
     let name = function.map_or("", |(name, _)| name);
     let baseline = window.baseline.first().map(|it| format!("{}-{}", it.start, it.end)).unwrap_or_default();
-    let link = link_for("profiles", process, window.during(), &[("before", &baseline), ("find", name)]);
-    Some(Clue { cause: Cause::Cpu, subject: plain(name), text, link })
+    let profile = |it: &Stack| {
+        link_for("profiles", &it.process, window.during(), &[("before", &baseline), ("find", name)])
+    };
+    let link = busiest.map_or_else(|| case.service_link(), profile);
+    Some((Clue::new(Role::Fault, Cause::Cpu, text, link).about(plain(name)), cpus(added)))
 }
 
 /// The innermost function with most of the added time, and that time. `scale` converts the baseline's times.
@@ -123,20 +150,18 @@ fn hottest(stacks: &[Stack], scale: f64, added: f64) -> Option<(&str, f64)> {
         .map(|(_, name, time)| (name, time))
 }
 
-pub(super) fn busy_host(case: &Case) -> Option<Clue> {
-    let host = busiest(case).filter(|_| case.is_waiting())?;
-    let (name, load) = (plain(&host.name), amount(host.load));
-    let text = format!("the host {name} is busy, with a load of {load} on {:.0} CPUs", host.cpus);
-    Some(observation(text, link("profiles", "", case.window(), &[("host", &host.name)])))
-}
-
 /// The added latency that waiting for a CPU can account for.
 pub(super) fn contention_micros(case: &Case) -> f64 {
     let Some(host) = busiest(case) else { return 0.0 };
     let usual = case.node.comparison().before.mean_micros();
     // The load average lags behind.
     let stretch = (1.5 * host.load / host.cpus).max(3.0);
-    (stretch * (usual + ADDED_MICROS_MIN)).min(usual + CONTENTION_MICROS_MAX)
+    let possible = (stretch * (usual + ADDED_MICROS_MIN)).min(usual + CONTENTION_MICROS_MAX);
+    // Once a few samples have covered the incident, they show how long the service really waits.
+    let seconds = case.window().during_seconds();
+    let Some(waiting) = account::run_queue_usage(case).filter(|_| seconds >= 90.0) else { return possible };
+    let per_request = ratio(waiting.levels.during * 1e6 * seconds, case.node.served().during.requests);
+    possible.min(3.0 * (per_request + ADDED_MICROS_MIN))
 }
 
 fn busiest<'a>(case: &Case<'a>) -> Option<&'a Host> {

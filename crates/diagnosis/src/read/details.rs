@@ -1,31 +1,30 @@
 //! Reads the details of one service: its changes, and what the rules for causes compare.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use futures::try_join;
 use metaflow_api::diagnosis::State;
 use metaflow_query::patterns;
 use metaflow_query::selection::{Aggregate, Expr, Operator, Predicate, Selection, TimeRange, field};
-use metaflow_schema::enums::{L7Protocol, LogLevel, ObservationPoint, RequestClass, ResponseStatus};
-use serde::de::DeserializeOwned;
+use metaflow_schema::enums::{L7Protocol, LogLevel, RequestClass, ResponseStatus};
 
-use super::{Keyed, Reader, observed_by, observed_by_agents, requests, step, sum};
+use super::{
+    Keyed, Reader, difference, is_primary, is_server_span, is_within, observed_by, observed_by_agents,
+    requests, sum,
+};
 use crate::Source;
 use crate::cause::{
-    Details, Host, Instance, LogPattern, Packets, Slice, Statement, TRANSACTION_VERBS, WAIT_MICROS_MIN,
-    WRITE_PATTERN,
+    COMMAND_VERBS, Command, Details, Host, Instance, LogPattern, Packets, Slice, Statement,
+    TRANSACTION_VERBS, WAIT_MICROS_MIN, WRITE_PATTERN, is_out_of_connections,
 };
-use crate::changes::{self, Change, Event, LIFETIME_MICROS_MIN, Sighting};
 use crate::graph::Node;
 use crate::health::Signal;
-use crate::series::{BUCKET_SECONDS, Comparison, Side, Window, ratio};
+use crate::series::{Comparison, Side, Window};
 
 /// How long before an incident changes are read, to know which ones are usual.
 const CHANGES_SECONDS: u32 = 600;
-const EVENTS_MAX: u64 = 5_000;
-/// The number of time buckets for versions, and of rows for them.
-const VERSION_BUCKETS: u32 = 300;
-const SIGHTINGS_MAX: u64 = 3_000;
+/// The hosts whose resources are read.
+const HOSTS_MAX: usize = 3;
 /// The busiest values of a tag that are compared.
 const SLICES_MAX: u64 = 2_000;
 const STATEMENTS_MAX: u64 = 10_000;
@@ -41,45 +40,47 @@ impl<S: Source> Reader<'_, S> {
         if matches!(signal, Signal::Exit | Signal::Silence) {
             return Ok(Details { changes: changes.await?, ..Details::default() });
         }
-        let scope = Scope { service, window, side: node.symptom.side };
+        let scope = Scope {
+            service,
+            window,
+            side: node.symptom.side,
+            is_from_spans: node.sides.is_from_spans && node.symptom.side == Side::Server,
+        };
+        let (changes, log_patterns) = try_join!(Box::pin(changes), self.log_patterns(&scope))?;
+        let mut details = Details { changes, log_patterns, ..Details::default() };
         if node.symptom.state == State::Down && !node.is_waiting() {
             // There are no requests to compare.
-            let (changes, log_patterns) = try_join!(Box::pin(changes), self.log_patterns(&scope))?;
-            return Ok(Details { changes, log_patterns, ..Details::default() });
-        }
-        let (changes, instances, (endpoints, are_endpoints_truncated), (clients, _), errors, log_patterns) =
-            try_join!(
-                Box::pin(changes),
-                self.instances(&scope),
-                self.slices(&scope, "endpoint"),
-                self.slices(&scope, "auto_service_0"),
-                self.rows_if(signal != Signal::Latency, scope.errors(signal)),
-                self.log_patterns(&scope),
-            )?;
-        let domains =
-            if service == INTERNET { self.slices(&scope, "request_domain").await?.0 } else { vec![] };
-        let details = Details {
-            domains,
-            changes,
-            instances,
-            endpoints,
-            are_endpoints_truncated,
-            clients,
-            errors,
-            log_patterns,
-            ..Details::default()
-        };
-        if !node.is_waiting() {
             return Ok(details);
         }
-        let side = node.sides.available(Side::Server, window);
-        let (statements, stacks, packets, hosts) = try_join!(
-            self.statements(Scope { side, ..scope }),
-            self.source.select(scope.stacks()),
-            self.packets(&scope),
-            self.hosts(&scope, &details.instances),
+        let d = &mut details;
+        (d.instances, (d.endpoints, d.are_endpoints_truncated), (d.clients, _), d.errors, d.commands) = try_join!(
+            self.instances(&scope),
+            self.slices(&scope, "endpoint"),
+            self.slices(&scope, "auto_service_0"),
+            self.rows_if(signal != Signal::Latency, scope.errors(signal)),
+            self.commands(&scope),
         )?;
-        Ok(Details { statements, stacks, packets, hosts, ..details })
+        if service == INTERNET {
+            d.domains = self.slices(&scope, "request_domain").await?.0;
+        }
+        if d.errors.iter().any(|error| is_out_of_connections(&error.message)) {
+            d.connections = self.connections(&scope).await?;
+        }
+        let hosts = worst_hosts(&d.instances);
+        let samples = self.service_samples(service, &hosts, window).await;
+        d.samples = self.optional("the metrics of a service", samples).unwrap_or_default();
+        d.hosts = Host::from_samples(&d.samples, window);
+        d.neighbors = self.neighbors(&hosts, window.baseline_span(), window.during()).await?;
+        if node.is_waiting() {
+            let side = node.sides.available(Side::Server, window);
+            (d.statements, d.stacks, d.packets, d.files) = try_join!(
+                self.statements(Scope { side, ..scope }),
+                self.source.select(scope.stacks()),
+                self.packets(&scope),
+                self.source.select(scope.files()),
+            )?;
+        }
+        Ok(details)
     }
 
     /// The most frequent during the incident first.
@@ -91,6 +92,7 @@ impl<S: Source> Reader<'_, S> {
             before: shapes.iter().map(|shape| shape.before).sum(),
             during: shapes.iter().map(|shape| shape.during).sum(),
             example: shapes[0].example.clone(),
+            severe: shapes.iter().map(|shape| shape.severe).sum(),
         }));
         all.sort_by(|left, right| right.during.total_cmp(&left.during));
         Ok(all)
@@ -114,68 +116,38 @@ impl<S: Source> Reader<'_, S> {
         Ok(all)
     }
 
-    /// The changes of a service from about `from` on.
-    pub(crate) async fn changes(&self, service: &str, from: u32) -> Result<Vec<Change>, S::Error> {
-        // A deployment at the start is only recognized with the version before it.
-        let range = self.since(from.saturating_sub(120));
-        let width = (self.end.saturating_sub(from) / VERSION_BUCKETS).max(BUCKET_SECONDS);
-        let served =
-            |table| Selection::new(table).range(range).filter(field("auto_service_1").equals(service));
-        let versions = |selection: Selection, tag: &str| {
-            let selection = selection
-                .group_by([field(tag)])
-                .step(step(width))
-                .select([Aggregate::Min("time".into()), sum("request")]);
-            self.all::<Sighting>("versions", selection.stored_tags().limit(SIGHTINGS_MAX))
-        };
-        let metrics = if width >= 60 { "application_map.1m" } else { "application_map.1s" };
-        let observed = || served(metrics).filter(observed_by_agents());
-        let is_span = field("observation_point").equals(ObservationPoint::ServerApp as u8);
-        let (processes, images, reported) = try_join!(
-            self.source
-                .select::<(String,)>(observed().group_by([field("process_1")]).stored_tags().limit(100)),
-            versions(observed(), "container.image_1"),
-            versions(served("l7_flow_log").filter(is_span), "attribute.service.version"),
-        )?;
-        // As a filter, this would read the attributes of every container that ever existed.
-        let sightings = [images, reported].map(|mut all| {
-            all.retain(|sighting| !sighting.version.is_empty());
-            all
-        });
-        let is_kind = |kind: &str| field("event_type").equals(kind);
-        // A unit or container also runs helpers. Its server is the program that requests go to.
-        let servers = || processes.iter().map(|(name,)| name.as_str()).filter(|name| !name.is_empty());
-        let has_lived = field("duration").compare(Operator::GreaterEqual, LIFETIME_MICROS_MIN);
-        let has_failed =
-            Predicate::Any(["exit_code", "signal"].map(|it| Predicate::Exists(field(it))).into());
-        let of_interest = if servers().next().is_some() {
-            let has_ended =
-                Predicate::All(vec![is_kind("exit"), Predicate::Any(vec![has_lived, has_failed])]);
-            let kinds = Predicate::Any(vec![is_kind("exec"), is_kind("signal"), has_ended]);
-            Predicate::All(vec![field("process").is_in(servers()), kinds])
-        } else {
-            Predicate::Any(vec![is_kind("signal"), Predicate::All(vec![is_kind("exit"), has_lived])])
-        };
-        let columns =
-            ["time", "event_type", "host_id", "pid", "signal_name", "sender_kname", "exit_code", "duration"];
-        let events = Selection::new("process_event")
-            .range(range)
-            .filter(field("auto_service").equals(service))
-            .filter(Predicate::Any(vec![is_kind("oom"), of_interest]))
-            .select(columns.map(field))
-            .order_by_descending(field("end_time"))
-            .limit(EVENTS_MAX);
-        let mut events: Vec<Event> = self.all("process events", events).await?;
-        events.reverse();
-        Ok(changes::changes(&events, &sightings))
+    /// The administrative commands around the onset, each with its first time in the minutes before.
+    async fn commands(&self, scope: &Scope<'_>) -> Result<Vec<Command>, S::Error> {
+        let since = scope.window.since;
+        let selection = Selection::new("l7_flow_log")
+            .range(super::between(since.saturating_sub(CHANGES_SECONDS), (since + 60).min(self.end)))
+            .filter(field("auto_service_1").equals(scope.service))
+            .filter(field("request_type").is_in(COMMAND_VERBS))
+            .filter(field("response_status").equals(ResponseStatus::Normal as u8))
+            .filter(observed_by_agents())
+            .group_by([field("endpoint")])
+            .select([Aggregate::Min("time".into())])
+            .select(["request_resource", "auto_service_0"].map(|tag| Aggregate::Any(vec![tag.into()])))
+            .stored_tags()
+            .limit(100);
+        self.source.select(selection).await
     }
 
-    async fn rows_if<R: DeserializeOwned + Send>(
-        &self,
-        is_needed: bool,
-        selection: Selection,
-    ) -> Result<Vec<R>, S::Error> {
-        if is_needed { self.source.select(selection).await } else { Ok(vec![]) }
+    /// The connections that each client has opened and not closed since shortly before the onset.
+    async fn connections(&self, scope: &Scope<'_>) -> Result<Vec<(String, f64)>, S::Error> {
+        let opened = difference(sum("new_flow").into(), sum("closed_flow").into());
+        let selection = Selection::new("network_map.1s")
+            .range(super::between(
+                scope.window.since.saturating_sub(120),
+                (scope.window.since + 60).min(self.end),
+            ))
+            .filter(field("auto_service_1").equals(scope.service))
+            .group_by([field("auto_service_0")])
+            .select([opened.clone()])
+            .order_by_descending(opened)
+            .stored_tags()
+            .limit(20);
+        self.source.select(selection).await
     }
 
     /// The requests by the values of a tag, and whether the rarest were left out.
@@ -230,40 +202,22 @@ impl<S: Source> Reader<'_, S> {
         }
         Ok(both)
     }
+}
 
-    async fn hosts(&self, scope: &Scope<'_>, instances: &[Instance]) -> Result<Vec<Host>, S::Error> {
-        const CPUS: &str = "system_cpu_logical_count";
-        const LOAD: &str = "system_cpu_load_average_1m";
-        const TIME: &str = "system_cpu_time_seconds_total";
-        // Without an agent on the server, the latency is what its clients measure.
-        let hosts = instances.iter().map(|it| if it.host.is_empty() { &it.client_host } else { &it.host });
-        let names: BTreeSet<&String> = hosts.filter(|it| !it.is_empty()).collect();
-        // Agents take a sample every 30 seconds.
-        let selection = Selection::new("samples")
-            .range(self.since(scope.window.during().start.saturating_sub(30)))
-            .filter(field("metric").is_in([CPUS, LOAD, TIME]))
-            .filter(field("label.cpu_mode").is_in(["", "idle"]))
-            .filter(field("label.job").equals("metaflow-agent"))
-            .filter(field("host").is_in(names.iter().copied().take(100)))
-            .group_by([field("host"), field("metric")])
-            .select(
-                ["value", "time"]
-                    .into_iter()
-                    .flat_map(|it| [Aggregate::Min(it.into()), Aggregate::Max(it.into())]),
-            );
-        let rows: Vec<(String, String, f64, f64, f64, f64)> =
-            self.rows_if(!names.is_empty(), selection).await?;
-        let mut hosts: BTreeMap<String, Host> = BTreeMap::new();
-        for (name, metric, lowest, highest, first, last) in rows {
-            let host = hosts.entry(name.clone()).or_insert_with(|| Host { name, ..Host::default() });
-            match metric.as_str() {
-                CPUS => host.cpus = highest,
-                LOAD => host.load = highest,
-                _ => host.idle_cpus = (last > first).then(|| ratio(highest - lowest, last - first)),
-            }
+/// The hosts with the most added time and errors. Without an agent on the server, those of its clients.
+fn worst_hosts(instances: &[Instance]) -> Vec<&str> {
+    let harm = |it: &Instance| {
+        it.counts.added_micros() + 1e6 * (it.counts.added_failures() + it.counts.during.pending)
+    };
+    let mut ranked = Vec::from_iter(instances);
+    ranked.sort_by(|a, b| harm(b).total_cmp(&harm(a)));
+    let mut hosts: Vec<&str> = vec![];
+    for host in ranked.into_iter().map(|it| if it.host.is_empty() { &it.client_host } else { &it.host }) {
+        if !host.is_empty() && !hosts.contains(&host.as_str()) && hosts.len() < HOSTS_MAX {
+            hosts.push(host);
         }
-        Ok(hosts.into_values().collect())
     }
+    hosts
 }
 
 /// One service during an incident and its baseline. Naming unresolved peers would triple the cost of each
@@ -273,6 +227,7 @@ struct Scope<'a> {
     service: &'a str,
     window: &'a Window,
     side: Side,
+    is_from_spans: bool,
 }
 
 impl Scope<'_> {
@@ -281,13 +236,7 @@ impl Scope<'_> {
     }
 
     fn narrow(&self, selection: Selection) -> Selection {
-        let baseline = self.window.baseline.iter().map(|range| {
-            let (start, end) = (field("time"), field("time"));
-            Predicate::All(vec![
-                start.compare(Operator::GreaterEqual, range.start),
-                end.compare(Operator::Less, range.end),
-            ])
-        });
+        let baseline = self.window.baseline.iter().map(is_within);
         (selection.range(super::between(self.window.start(), self.window.end)).stored_tags())
             .filter(Predicate::Any(baseline.chain([self.is_during()]).collect()))
     }
@@ -302,7 +251,7 @@ impl Scope<'_> {
     }
 
     fn requests(&self) -> Selection {
-        self.narrow(requests("application_map.1s", TimeRange::default()))
+        self.narrow(requests(TimeRange::default(), self.is_from_spans))
             .filter(field("auto_service_1").equals(self.service))
             .filter(observed_by(self.side))
             .group_by([self.is_during().into()])
@@ -312,11 +261,14 @@ impl Scope<'_> {
 
     /// One observation of each request in the request log.
     fn logged(&self, from: u32) -> Selection {
+        // The rows of spans are all marked as duplicates.
+        let is_only_row = Predicate::All(vec![observed_by_agents().negated(), is_primary()]);
+        let is_counted = Predicate::Any(vec![field("duplicate").equals(0), is_only_row]);
         Selection::new("l7_flow_log")
             .range(super::between(from, self.window.end))
             .filter(field("auto_service_1").equals(self.service))
             .filter(observed_by(self.side))
-            .filter(field("duplicate").equals(0))
+            .filter(if self.is_from_spans { is_server_span() } else { is_counted })
             .stored_tags()
     }
 
@@ -357,15 +309,27 @@ impl Scope<'_> {
             .limit(STACKS_MAX)
     }
 
-    /// Warnings and errors, the most frequent during the incident first.
+    /// The time in slow reads, writes and syncs, by directory.
+    fn files(&self) -> Selection {
+        self.select("file_event", "auto_service")
+            .group_by([field("file_dir")])
+            .select(self.both(&sum("duration")))
+            .order_by_descending(sum("duration"))
+            .limit(20)
+    }
+
+    /// Warnings, errors and records without a level, the most frequent during the incident first.
     fn log_shapes(&self) -> Selection {
         let is_own = ["auto_service", "app_service"].map(|tag| field(tag).equals(self.service));
+        let levels = [LogLevel::Unknown, LogLevel::Warn, LogLevel::Error, LogLevel::Fatal];
+        let is_severe = field("level").compare(Operator::GreaterEqual, LogLevel::Warn as u8);
         let [before, during] = self.both(&Aggregate::Count);
         self.narrow(Selection::new("logs"))
             .filter(Predicate::Any(is_own.into()))
-            .filter(field("level").compare(Operator::GreaterEqual, LogLevel::Warn as u8))
+            .filter(field("level").is_in(levels.map(|level| level as u8)))
             .group_by([patterns::shape()])
             .select([before, during.clone(), Aggregate::Any(vec!["body".into()]).into()])
+            .select([Aggregate::Count.filter(is_severe)])
             .order_by_descending(during)
             .order_by(patterns::shape())
             .limit(LOG_SHAPES_MAX)

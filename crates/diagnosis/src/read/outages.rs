@@ -6,12 +6,10 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use futures::try_join;
-use metaflow_query::selection::{
-    Aggregate, Arithmetic, Expr, ExprKind, Operator, Predicate, Selection, field,
-};
+use metaflow_query::selection::{Aggregate, Expr, Operator, Predicate, Selection, field};
 use serde::Deserialize;
 
-use super::{Reader, SERIES_ROWS_MAX, observed_by_agents, step, sum};
+use super::{Reader, SERIES_ROWS_MAX, difference, observed_by_agents, step, sum};
 use crate::Source;
 use crate::health::Unreachable;
 use crate::series::BUCKET_SECONDS;
@@ -176,8 +174,4 @@ fn attempted() -> Expr {
 
 fn accepted() -> Expr {
     difference(sum("synack_count").into(), sum("retrans_synack").into())
-}
-
-fn difference(left: Expr, right: Expr) -> Expr {
-    ExprKind::Arithmetic(Box::new(left), Arithmetic::Subtract, Box::new(right)).into()
 }

@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_api::diagnosis::Diagnosis;
 
-use crate::cause::{Details, ErrorCount, Host, Instance, Packets, Slice, Stack, Statement};
+use crate::cause::{Command, Details, ErrorCount, Host, Instance, Packets, Slice, Stack, Statement};
 use crate::changes::{Event, FATAL_SIGNALS, changes};
 use crate::graph::{Graph, Node};
 use crate::health::{Signal, Unreachable};
 use crate::report::Report;
+use crate::samples::{Neighbor, Samples};
 use crate::series::{Counts, Series, Side, bucket};
-use crate::text::Zone;
+use crate::{Context, detector};
 
 /// When faults begin: a few seconds after a midnight.
 pub(super) const ONSET: u32 = 86_400 * 20_000 + 4;
@@ -49,6 +50,14 @@ pub(super) struct World {
     pub(super) internet: &'static str,
     /// The status code of client errors.
     pub(super) rejection_code: i32,
+    /// The outcome that is retried.
+    pub(super) retried: Effect,
+    /// Services, and the series that each has.
+    pub(super) samples: (Vec<&'static str>, Vec<Samples>),
+    pub(super) neighbor: Option<Neighbor>,
+    /// Those of `db`.
+    pub(super) error: Option<ErrorCount>,
+    pub(super) command: Option<Command>,
 }
 
 #[derive(Clone, Copy)]
@@ -81,6 +90,7 @@ pub(super) enum Effect {
 struct Run<'a> {
     fault: &'a dyn Fn(&Call) -> Effect,
     retries: (&'static str, u32),
+    retried: Effect,
     random: u64,
     observed: Vec<(Call, Side, Counts)>,
 }
@@ -104,6 +114,11 @@ impl Default for World {
             drops_connections: false,
             internet: "",
             rejection_code: 429,
+            retried: Effect::Error,
+            samples: (vec![], vec![]),
+            neighbor: None,
+            error: None,
+            command: None,
         }
     }
 }
@@ -111,7 +126,8 @@ impl Default for World {
 impl World {
     pub(super) fn run(&self, seed: u64, fault: &dyn Fn(&Call) -> Effect) -> Diagnosis {
         let end = ONSET + self.seconds;
-        let mut run = Run { fault, retries: self.retries, random: seed, observed: vec![] };
+        let mut run =
+            Run { fault, retries: self.retries, retried: self.retried, random: seed, observed: vec![] };
         for time in ONSET - self.history..=end {
             let extra = self.extra.filter(|_| time >= ONSET).map(|(client, rate)| (client, "gateway", rate));
             let clients = [Some(("browser", "gateway", self.rate)), self.steady, extra];
@@ -137,15 +153,18 @@ impl World {
         let is_fatal = |event: &Event| event.kind == "oom" || FATAL_SIGNALS.contains(&event.signal.as_str());
         let crashed: BTreeSet<String> =
             self.events.iter().filter(|it| is_fatal(&it.1)).map(|it| it.0.into()).collect();
-        crate::assess(&mut graph, &crashed, end);
+        detector::assess(&mut graph, &Context::default(), &BTreeMap::new(), &BTreeMap::new(), &crashed, end);
         let nodes = graph.trace();
-        let candidates = crate::candidates(&graph, &nodes, &crashed, None);
-        let details: Vec<_> = candidates.iter().map(|name| self.details(&run, name, &nodes[*name])).collect();
-        let explanations = crate::explain(&graph, &nodes, candidates.into_iter().zip(&details), Zone(None));
-        let report = Report { graph: &graph, nodes: &nodes, explanations: &explanations, zone: Zone(None) };
-        let findings = report.findings();
-        let services = graph.traffic.keys().map(|name| report.health(name, &findings)).collect();
-        Diagnosis { findings, services, ..Diagnosis::default() }
+        let explain = |name: &str| {
+            (
+                name.to_owned(),
+                detector::explain(&graph, name, &nodes[name], &self.details(&run, name, &nodes[name])),
+            )
+        };
+        let explanations =
+            detector::candidates(&graph, &nodes, &crashed, None).into_iter().map(explain).collect();
+        let report = Report { graph: &graph, nodes: &nodes, explanations: &explanations };
+        detector::conclude(&report, graph.traffic.keys().map(String::as_str).collect(), &[], end).diagnosis
     }
 
     fn details(&self, run: &Run, service: &str, node: &Node) -> Details {
@@ -167,8 +186,14 @@ impl World {
         let mut endpoints = by(|call| format!("/{}", call.endpoint));
         endpoints.extend(self.endpoint.iter().filter(|_| service == "db").cloned());
         let rejection = ErrorCount { code: self.rejection_code, message: String::new(), count: 1.0 };
+        let error = self.error.clone().filter(|_| service == "db");
         Details {
-            errors: Vec::from_iter((node.symptom.signal == Signal::ClientErrors).then_some(rejection)),
+            errors: Vec::from_iter(
+                error.or_else(|| (node.symptom.signal == Signal::ClientErrors).then_some(rejection)),
+            ),
+            samples: if self.samples.0.contains(&service) { self.samples.1.clone() } else { vec![] },
+            neighbors: self.neighbor.iter().cloned().collect(),
+            commands: self.command.iter().filter(|_| service == "db").cloned().collect(),
             domains: if service == self.internet {
                 by(|call| format!("api{}.example", call.instance))
             } else {
@@ -199,7 +224,7 @@ impl Run<'_> {
         let (mut result, mut ms) = self.call(time, client, server);
         let retries = if self.retries.0 == client { self.retries.1 } else { 0 };
         for _ in 0..retries {
-            if result == Effect::Error {
+            if result == self.retried {
                 let (next, waited) = self.call(time, client, server);
                 result = next;
                 ms += BACKOFF_MS + waited;

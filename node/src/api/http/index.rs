@@ -38,6 +38,9 @@ const ENDPOINTS: &[(&str, &str)] = &[
         "deployments, restarts, signals and OOM kills; <code>service</code>, <code>from</code>, \
          <code>to</code>",
     ),
+    ("/v1/incidents", "the last day's incidents; <code>service</code>, <code>from</code>, <code>to</code>"),
+    ("/v1/objectives", "service level objectives and their error budgets"),
+    ("/v1/alert-history", "when alerts fired and resolved; <code>from</code>, <code>to</code>"),
     ("/v1/openapi.json", "the OpenAPI description of this API"),
     ("/v1/agents", "agents known to this node"),
     ("/v1/cluster/agents", "all agents in the cluster"),

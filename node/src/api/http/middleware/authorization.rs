@@ -191,7 +191,7 @@ const READ_ONLY_POSTS: [&str; 6] = [
 const ADMIN_READS: [&str; 4] = ["/v1/backup", v1::TOKENS.path, v1::AUDIT.path, v1::RUNNING_QUERIES.path];
 
 /// Paths that need another scope than the general rules give them.
-const EXCEPTIONS: [(Method, &str, Option<Scope>); 12] = [
+const EXCEPTIONS: [(Method, &str, Option<Scope>); 15] = [
     (Method::GET, oidc::START_PATH, None),
     (Method::GET, oidc::CALLBACK_PATH, None),
     (Method::GET, v1::SESSION.path, None),
@@ -199,6 +199,9 @@ const EXCEPTIONS: [(Method, &str, Option<Scope>); 12] = [
     (Method::POST, v1::LOGIN_LINK.path, Some(Scope::Read)),
     (Method::POST, v1::LOGOUT.path, Some(Scope::Read)),
     (Method::POST, v1::CHANGE_ALERTS.path, Some(Scope::Edit)),
+    (Method::POST, v1::ACCEPT_INCIDENT.path, Some(Scope::Edit)),
+    (Method::POST, v1::CHANGE_OBJECTIVES.path, Some(Scope::Edit)),
+    (Method::POST, v1::PREVIEW_OBJECTIVE.path, Some(Scope::Read)),
     (Method::POST, CA_PATH, None),
     (Method::POST, RENEW_PATH, None),
     (Method::POST, join_path(authority::Role::Agent), Some(Scope::JoinAgent)),

@@ -7,12 +7,19 @@ use axum::{
     response::Response,
     routing::get,
 };
+use metaflow_actors::{querier::Querier, store::Store};
 use metaflow_api::OptStatus;
 use metaflow_api::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChanges};
 use metaflow_api::endpoints as v1;
+use metaflow_diagnosis::{Context, Detector, incident};
 
 use crate::api::http::{Services, api};
 use crate::clock;
+use crate::cluster::fleet::Fleet;
+use crate::history::History;
+
+/// A time that a client takes for the present.
+const RECENT_SECONDS: u32 = 30;
 
 pub(crate) fn routes() -> Router<Services> {
     Router::new().route(v1::DIAGNOSIS.path, get(diagnosis)).route(v1::CHANGES.path, get(changes))
@@ -20,25 +27,62 @@ pub(crate) fn routes() -> Router<Services> {
 
 async fn diagnosis(
     State(services): State<Services>,
+    fleet: Fleet,
     request: Result<Query<DiagnosisRequest>, QueryRejection>,
 ) -> Response {
-    let request = match request {
+    let DiagnosisRequest { service, time, timezone, stored } = match request {
         Ok(Query(request)) => request,
         Err(rejection) => return refuse(&services, &rejection.body_text()),
     };
-    if let Some(zone) = request.timezone.as_ref().filter(|zone| !metaflow_query::is_timezone(zone)) {
-        return refuse(&services, &format!("{zone:?} is not an IANA time zone, such as Europe/Berlin"));
+    if let Err(text) = check_zone(timezone.as_deref()) {
+        return refuse(&services, &text);
     }
-    let now = clock::seconds();
-    let diagnosis = api::with_querier(&services, |querier| async move {
-        let mut diagnosis = querier.diagnose(&request, now).await?;
+    let (now, wanted) = (clock::seconds(), service.as_deref().filter(|name| !name.is_empty()));
+    let time = time.unwrap_or(now).min(now);
+    let read = History::of(&fleet).run(move |history| Ok((history.context(time)?, history.status()?)));
+    let (context, status) = match read.await {
+        Ok(both) => both,
+        Err(error) => return unavailable(&error),
+    };
+    let mut diagnosis = if stored && status.is_current(now) && time + RECENT_SECONDS >= now {
+        let mut diagnosis = incident::diagnosis(&context.incidents, time);
+        diagnosis.services.extend(status.silent);
+        Diagnosis { notes: status.notes, ..diagnosis }
+    } else {
+        match examine(&services, &context, (time, now), wanted).await {
+            Ok(diagnosis) => diagnosis,
+            Err(response) => return response,
+        }
+    };
+    if let Some(name) = wanted {
+        diagnosis.services.retain(|it| it.service == name);
+        diagnosis.findings.retain(|it| it.service == name || it.affected.iter().any(|it| it == name));
+    }
+    if let Some(zone) = &timezone {
+        diagnosis.findings.iter_mut().for_each(|finding| metaflow_diagnosis::localize(finding, zone));
+    }
+    api::json(StatusCode::OK, &diagnosis)
+}
+
+/// Runs a round of the detector, which stores nothing. Where its rows have expired, the incidents stand in.
+async fn examine(
+    services: &Services,
+    context: &Context,
+    (time, now): (u32, u32),
+    wanted: Option<&str>,
+) -> Result<Diagnosis, Response> {
+    let run = |querier: Querier<Store>| async move {
+        let round = Detector::default().examine(&querier.at(now), context, (time, now), wanted).await?;
+        let mut diagnosis = round.diagnosis;
         diagnosis.notes.extend(querier.freshness().overlap);
         Ok(diagnosis)
-    });
-    match diagnosis.await {
-        Ok((diagnosis, partial)) => api::json(StatusCode::OK, &Diagnosis { partial, ..diagnosis }),
-        Err(response) => response,
+    };
+    let (mut diagnosis, partial) = api::with_querier(services, run).await?;
+    incident::link(&mut diagnosis.findings, &context.incidents);
+    if diagnosis.services.is_empty() {
+        diagnosis = Diagnosis { notes: diagnosis.notes, ..incident::diagnosis(&context.incidents, time) };
     }
+    Ok(Diagnosis { partial, ..diagnosis })
 }
 
 async fn changes(
@@ -53,7 +97,10 @@ async fn changes(
     if request.from.is_some_and(|from| from > request.to.unwrap_or(now)) {
         return refuse(&services, "the parameter from must not be later than to");
     }
-    match api::with_querier(&services, |querier| async move { querier.changes(&request, now).await }).await {
+    let run = |querier: Querier<Store>| async move {
+        metaflow_diagnosis::changes(&querier.at(now), &request, now).await
+    };
+    match api::with_querier(&services, run).await {
         Ok((changes, partial)) => api::json(StatusCode::OK, &ServiceChanges { partial, ..changes }),
         Err(response) => response,
     }
@@ -62,4 +109,13 @@ async fn changes(
 pub(super) fn refuse(services: &Services, text: &str) -> Response {
     services.metrics.refused_request();
     api::failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, text)
+}
+
+pub(super) fn unavailable(text: &str) -> Response {
+    api::failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, text)
+}
+
+pub(super) fn check_zone(zone: Option<&str>) -> Result<(), String> {
+    let unknown = zone.filter(|zone| !metaflow_query::is_timezone(zone));
+    unknown.map_or(Ok(()), |zone| Err(format!("{zone:?} is not an IANA time zone, such as Europe/Berlin")))
 }

@@ -3,7 +3,8 @@
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
-use metaflow_actors::store::regions::MissingShards;
+use metaflow_actors::querier::Querier;
+use metaflow_actors::store::{Store, regions::MissingShards};
 use metaflow_alerts::results::{Coverage, RESULTS_MAX, Samples, sample};
 use metaflow_alerts::rules::VALUE_COLUMN;
 use metaflow_intake_formats::{self as formats, Batch, Bucket, Group, Histogram, Protocol, Sample};
@@ -13,32 +14,17 @@ use metaflow_query::language::{Backend, Error, NAME};
 use metaflow_query::{Compiled, ROWS_DEFAULT, Request};
 use metaflow_quota::Principal;
 use metaflow_schema::native_histogram::NativeHistogram;
-use metaflow_wire::ForwardRequest;
-use serde::Deserialize;
 use serde_json::Value;
 
 use crate::alerts::{Caveats, Source};
+use crate::api::http::Services;
 use crate::api::http::compat::prometheus::{Blocking, classify, evaluate};
-use crate::api::http::{Services, handle_forwarded, local_routes};
 use crate::api::receivers::Sender;
 
 /// The sender of recorded series. It is the same on all nodes, and gives them the tags of none.
 const SENDER: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 /// Series that are stored at a time, as in a large remote write request.
 const WRITTEN_MAX: usize = 10_000;
-
-/// What notifications need of `/v1/diagnosis`.
-#[derive(Deserialize)]
-struct Diagnosis {
-    findings: Vec<Finding>,
-}
-
-#[derive(Deserialize)]
-struct Finding {
-    summary: String,
-    service: String,
-    affected: Vec<String>,
-}
 
 impl Source for Services {
     async fn read<T: Send + 'static>(
@@ -102,17 +88,8 @@ impl Source for Services {
         Ok(samples)
     }
 
-    async fn diagnoses(&self) -> Result<BTreeMap<String, String>, String> {
-        let (method, path) = ("GET".to_owned(), "/v1/diagnosis".to_owned());
-        let request = ForwardRequest { method, path, ..ForwardRequest::default() };
-        let response = handle_forwarded(local_routes(self.clone()), request).await?;
-        let Diagnosis { findings } = serde_json::from_slice(&response.body)
-            .map_err(|_| format!("the diagnosis failed with status {}", response.status))?;
-        // The most serious finding of a service is the first, and so is inserted last.
-        let by_service = findings.into_iter().rev().flat_map(|Finding { summary, service, affected }| {
-            affected.into_iter().chain([service]).map(move |service| (service, summary.clone()))
-        });
-        Ok(by_service.collect())
+    fn querier(&self) -> Result<Querier<Store>, String> {
+        Ok(self.querier.require()?.clone())
     }
 }
 

@@ -1,0 +1,267 @@
+//! Service level objectives: their settings, their error budgets, and when they burn too fast.
+//!
+//! The windows and rates are those of "Alerting on SLOs" in Google's Site Reliability Workbook. With a budget
+//! for 30 days, they mean that 2 % of it is spent in an hour, or 5 % in six.
+
+use std::collections::BTreeMap;
+
+use metaflow_api::incidents::Period;
+use metaflow_api::objectives::{Objective, ObjectiveChange, ObjectivePreview, ObjectiveStatus, Objectives};
+use serde::{Deserialize, Serialize};
+
+use crate::Source;
+use crate::health::reading::Metric;
+use crate::health::trend::{Minute, Target};
+use crate::read::Reader;
+use crate::series::{join_ranges, ratio};
+use crate::text::{amount, code, duration, percent, plain};
+
+/// Followed by lines with an objective's service, endpoint and latency.
+pub const SETTING_KEY: &str = "objective/";
+/// Each is read every minute.
+const OBJECTIVES_MAX: usize = 500;
+/// Each latency takes queries of its own.
+const LATENCIES_MAX: usize = 20;
+/// Both are part of a setting's key, which has at most 511 bytes.
+const NAME_BYTES_MAX: usize = 240;
+/// Histograms end at 134 s.
+const LATENCY_MS_MAX: u32 = 120_000;
+const WINDOW_DAYS_DEFAULT: u32 = 30;
+const WINDOW_DAYS_MAX: u32 = 90;
+const TARGET_DEFAULT: f64 = 0.99;
+/// With few requests, a single bad one would be a high burn rate.
+const BAD_REQUESTS_MIN: f64 = 10.0;
+
+pub(crate) const FAST_BURN: BurnRule = BurnRule { long_seconds: 3_600, short_seconds: 300, rate: 14.4 };
+pub(crate) const SLOW_BURN: BurnRule = BurnRule { long_seconds: 21_600, short_seconds: 1_800, rate: 6.0 };
+
+/// A burn rate that must be reached in both windows. The short one ends the alert soon after the problem.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BurnRule {
+    pub(crate) long_seconds: u32,
+    short_seconds: u32,
+    pub(crate) rate: f64,
+}
+
+/// The default objective, and the others.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Book {
+    default: Objective,
+    pub(crate) specific: Vec<Objective>,
+}
+
+/// An objective whose budget is being spent too fast.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Burning {
+    pub objective: Objective,
+    pub rate: f64,
+    /// The long window that reached that rate.
+    pub seconds: u32,
+}
+
+impl Default for Book {
+    fn default() -> Self {
+        let default =
+            Objective { target: TARGET_DEFAULT, window_days: WINDOW_DAYS_DEFAULT, ..Objective::default() };
+        Self { default, specific: vec![] }
+    }
+}
+
+impl Book {
+    /// Skips settings that cannot be parsed; a newer release may have written them.
+    pub fn new(settings: &BTreeMap<String, String>) -> Self {
+        let own =
+            settings.range(SETTING_KEY.to_owned()..).take_while(|(key, _)| key.starts_with(SETTING_KEY));
+        let all = own.filter_map(|(_, body)| serde_json::from_str::<Objective>(body).ok());
+        let (mut defaults, specific): (Vec<_>, Vec<_>) = all.partition(|it| it.service.is_empty());
+        Self { default: defaults.pop().unwrap_or_else(|| Self::default().default), specific }
+    }
+
+    /// The target for the availability of a whole service.
+    pub(crate) fn availability(&self, service: &str) -> f64 {
+        self.own_availability(service).unwrap_or(&self.default).target
+    }
+
+    pub(crate) fn own_availability(&self, service: &str) -> Option<&Objective> {
+        self.specific
+            .iter()
+            .find(|it| it.service == service && it.endpoint.is_empty() && it.latency_ms.is_none())
+    }
+
+    /// The setting to write or delete for a change, and a summary of it.
+    pub fn plan(&self, change: &ObjectiveChange) -> Result<((String, Option<String>), String), String> {
+        match change {
+            ObjectiveChange::Set(objective) => {
+                let objective = validate(objective)?;
+                let others = Vec::from_iter(self.specific.iter().filter(|it| key(it) != key(&objective)));
+                let mut latencies =
+                    Vec::from_iter(others.iter().chain([&&objective]).flat_map(|it| it.latency_ms));
+                latencies.sort_unstable();
+                latencies.dedup();
+                if others.len() >= OBJECTIVES_MAX && !objective.service.is_empty() {
+                    return Err(format!("the limit of {OBJECTIVES_MAX} objectives has been reached"));
+                }
+                if latencies.len() > LATENCIES_MAX {
+                    return Err(format!(
+                        "objectives can have {LATENCIES_MAX} different latencies; reuse one"
+                    ));
+                }
+                let body = serde_json::to_string(&objective).map_err(|error| error.to_string())?;
+                Ok(((key(&objective), Some(body)), format!("set the objective: {}", describe(&objective))))
+            }
+            ObjectiveChange::Remove(objective) => {
+                let mut all = self.specific.iter().chain([&self.default]);
+                let known = all.find(|it| key(it) == key(objective));
+                let known = known.ok_or("there is no objective with this service, endpoint and latency")?;
+                Ok(((key(known), None), format!("removed the objective: {}", describe(known))))
+            }
+        }
+    }
+}
+
+impl Burning {
+    pub fn summary(&self) -> String {
+        let hours =
+            if self.seconds == 3_600 { "hour".to_owned() } else { format!("{} hours", self.seconds / 3_600) };
+        let (rate, objective) = (amount(self.rate), describe(&self.objective));
+        format!("In the last {hours}, the error budget was spent {rate} times too fast for: {objective}")
+    }
+}
+
+/// The objective with its defaults filled in, or what is wrong with it.
+pub fn validate(objective: &Objective) -> Result<Objective, String> {
+    let Objective { service, endpoint, latency_ms, target, window_days } = objective;
+    if [service, endpoint].iter().any(|name| name.len() > NAME_BYTES_MAX || name.contains(char::is_control)) {
+        return Err(format!(
+            "a service or endpoint can have {NAME_BYTES_MAX} bytes, and no control characters"
+        ));
+    }
+    if service.is_empty() && (!endpoint.is_empty() || latency_ms.is_some()) {
+        return Err("an objective for an endpoint or a latency needs a service".to_owned());
+    }
+    if !(0.0..1.0).contains(target) {
+        return Err("the target must be at least 0 and less than 100 %, such as 0.999 for 99.9 %".to_owned());
+    }
+    if latency_ms.is_some_and(|ms| !(1..=LATENCY_MS_MAX).contains(&ms)) {
+        return Err(format!("the latency must be from 1 ms to {} s", LATENCY_MS_MAX / 1_000));
+    }
+    if *window_days > WINDOW_DAYS_MAX {
+        return Err(format!("the window can be at most {WINDOW_DAYS_MAX} days"));
+    }
+    Ok(Objective {
+        window_days: if *window_days == 0 { WINDOW_DAYS_DEFAULT } else { *window_days },
+        ..objective.clone()
+    })
+}
+
+/// Such as "99.9% of the requests to cart succeed".
+pub fn describe(Objective { service, endpoint, latency_ms, target, .. }: &Objective) -> String {
+    let of = if endpoint.is_empty() { String::new() } else { format!("{} of ", code(endpoint)) };
+    let name = if service.is_empty() { "every service".to_owned() } else { plain(service) };
+    let good = latency_ms.map(|ms| format!("take at most {}", duration(f64::from(ms) * 1e3)));
+    let share = if *target > 0.0 { format!("{}%", (target * 1e8).round() / 1e6) } else { percent(0.0) };
+    format!("{share} of the requests to {of}{name} {}", good.as_deref().unwrap_or("succeed"))
+}
+
+/// The objectives of one service or all, with their budgets. The caller fills in `partial`.
+pub async fn status<S: Source>(
+    source: &S,
+    book: &Book,
+    service: Option<&str>,
+    now: u32,
+) -> Result<Objectives, S::Error> {
+    let reader = Reader::new(source, now);
+    let wanted =
+        Vec::from_iter(book.specific.iter().filter(|it| service.is_none_or(|name| it.service == name)));
+    let mut objectives = vec![];
+    for ((latency_ms, days, _), group) in grouped(wanted, |it| it.window_days) {
+        let totals = reader
+            .budgets(Some(&Vec::from_iter(group.iter().map(|it| target(it)))), latency_ms, days)
+            .await?;
+        let of = |it: &&Objective| judge(it, false, totals.get(&target(it)).copied().unwrap_or_default());
+        objectives.extend(group.iter().map(of));
+    }
+    let only = service.map(|name| [Target { service: name.to_owned(), endpoint: None }]);
+    let all = reader.budgets(only.as_ref().map(|it| &it[..]), None, book.default.window_days).await?;
+    let others = all
+        .into_iter()
+        .filter(|(it, _)| !it.service.is_empty() && book.own_availability(&it.service).is_none());
+    objectives.extend(others.map(|(Target { service, .. }, totals)| {
+        judge(&Objective { service, ..book.default.clone() }, true, totals)
+    }));
+    objectives.sort_by(|a, b| a.budget_left.unwrap_or(1.0).total_cmp(&b.budget_left.unwrap_or(1.0)));
+    Ok(Objectives { default: book.default.clone(), objectives, notes: reader.notes(), partial: None })
+}
+
+/// When a service's objective would have had its alert in the last day. The caller fills in `partial`.
+pub async fn preview<S: Source>(
+    source: &S,
+    objective: &Objective,
+    now: u32,
+) -> Result<ObjectivePreview, S::Error> {
+    let (reader, metric, target) = (Reader::new(source, now), metric(objective), target(objective));
+    let from = now.saturating_sub(86_400);
+    let range = from.saturating_sub(SLOW_BURN.long_seconds)..reader.closed();
+    let mut all = reader.minutes(std::slice::from_ref(&target), objective.latency_ms, range).await?;
+    let minutes = all.remove(&target).unwrap_or_default();
+    let ends = (from.next_multiple_of(60)..=reader.closed()).step_by(60);
+    let firing = ends.filter(|end| burn(&minutes, metric, objective.target, *end).is_some());
+    let firing = join_ranges(firing.map(|end| end..end + 60), 0).into_iter();
+    let shown = minutes.chunks(1).filter(|it| it[0].time >= from);
+    let (times, bad_ratios) = shown.map(|minute| (minute[0].time, metric.value(minute))).unzip();
+    let firing = firing.map(|it| Period { from: it.start, to: it.end.min(now) }).collect();
+    Ok(ObjectivePreview { times, bad_ratios, firing, partial: None })
+}
+
+/// The burn rate and its long window, if the minutes before `end` reach one of the rules.
+pub(crate) fn burn(minutes: &[Minute], metric: Metric, goal: f64, end: u32) -> Option<(f64, u32)> {
+    let total = |seconds: u32| {
+        let at = |time: u32| minutes.partition_point(|it| it.time < time);
+        metric.total(&minutes[at(end.saturating_sub(seconds))..at(end)])
+    };
+    let rate = |(bad, all): (f64, f64)| ratio(bad, all) / (1.0 - goal);
+    [FAST_BURN, SLOW_BURN].into_iter().find_map(|rule| {
+        let (long, short) = (total(rule.long_seconds), total(rule.short_seconds));
+        (long.0 >= BAD_REQUESTS_MIN && rate(long).min(rate(short)) >= rule.rate)
+            .then(|| (rate(long), rule.long_seconds))
+    })
+}
+
+/// The objectives that one query can read, by their latency, another key, and whether they have an endpoint.
+pub(crate) fn grouped<'a, K: Ord>(
+    objectives: impl IntoIterator<Item = &'a Objective>,
+    key: impl Fn(&Objective) -> K,
+) -> BTreeMap<(Option<u32>, K, bool), Vec<&'a Objective>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for it in objectives {
+        groups.entry((it.latency_ms, key(it), it.endpoint.is_empty())).or_default().push(it);
+    }
+    groups
+}
+
+pub(crate) fn metric(objective: &Objective) -> Metric {
+    objective.latency_ms.map_or(Metric::Failures, |ms| Metric::Slow { micros: ms.saturating_mul(1_000) })
+}
+
+pub(crate) fn target(Objective { service, endpoint, .. }: &Objective) -> Target {
+    Target { service: service.clone(), endpoint: Some(endpoint.clone()).filter(|it| !it.is_empty()) }
+}
+
+/// `totals` are those of the last hour, the last six, and the objective's window.
+fn judge(objective: &Objective, is_default: bool, totals: [Minute; 3]) -> ObjectiveStatus {
+    let [hour, six_hours, window] = totals.map(|total| metric(objective).sample(&total));
+    let rate = |(bad, all): (f64, f64)| (all > 0.0).then(|| bad / all / (1.0 - objective.target));
+    ObjectiveStatus {
+        objective: objective.clone(),
+        is_default,
+        requests: window.1 as u64,
+        bad: window.0 as u64,
+        budget_left: rate(window).map(|spent| 1.0 - spent),
+        burn_rate_1h: rate(hour),
+        burn_rate_6h: rate(six_hours),
+    }
+}
+
+fn key(Objective { service, endpoint, latency_ms, .. }: &Objective) -> String {
+    format!("{SETTING_KEY}{service}\n{endpoint}\n{}", latency_ms.unwrap_or(0))
+}

@@ -1,0 +1,114 @@
+//! Reads what happened to services: process events and new versions.
+
+use std::collections::BTreeMap;
+
+use futures::try_join;
+use metaflow_api::incidents::Deployment;
+use metaflow_query::selection::{Aggregate, Operator, Predicate, Selection, field};
+use metaflow_schema::enums::ObservationPoint;
+
+use super::{Reader, SERIES_ROWS_MAX, observed_by_agents, step, sum, within};
+use crate::Source;
+use crate::changes::{self, Change, Event, LIFETIME_MICROS_MIN, Sighting};
+use crate::series::BUCKET_SECONDS;
+
+const EVENTS_MAX: u64 = 5_000;
+/// The number of time buckets for versions, and of rows for them.
+const VERSION_BUCKETS: u32 = 300;
+const SIGHTINGS_MAX: u64 = 3_000;
+
+impl<S: Source> Reader<'_, S> {
+    /// The changes of a service from about `from` on.
+    pub(crate) async fn changes(&self, service: &str, from: u32) -> Result<Vec<Change>, S::Error> {
+        // A deployment at the start is only recognized with the version before it.
+        let range = self.since(from.saturating_sub(120));
+        let width = (self.end.saturating_sub(from) / VERSION_BUCKETS).max(BUCKET_SECONDS);
+        let served =
+            |table| Selection::new(table).range(range).filter(field("auto_service_1").equals(service));
+        let versions = |selection: Selection, tag: &str| {
+            let selection = selection
+                .group_by([field(tag)])
+                .step(step(width))
+                .select([Aggregate::Min("time".into()), sum("request")]);
+            self.all::<Sighting>("versions", selection.stored_tags().limit(SIGHTINGS_MAX))
+        };
+        let metrics = if width >= 60 { "application_map.1m" } else { "application_map.1s" };
+        let observed = || served(metrics).filter(observed_by_agents());
+        let is_span = field("observation_point").equals(ObservationPoint::ServerApp as u8);
+        let (processes, images, reported) = try_join!(
+            self.source
+                .select::<(String,)>(observed().group_by([field("process_1")]).stored_tags().limit(100)),
+            versions(observed(), "container.image_1"),
+            versions(served("l7_flow_log").filter(is_span), "attribute.service.version"),
+        )?;
+        // As a filter, this would read the attributes of every container that ever existed.
+        let sightings = [images, reported].map(|mut all| {
+            all.retain(|sighting| !sighting.version.is_empty());
+            all
+        });
+        let is_kind = |kind: &str| field("event_type").equals(kind);
+        // A unit or container also runs helpers. Its server is the program that requests go to.
+        let servers = || processes.iter().map(|(name,)| name.as_str()).filter(|name| !name.is_empty());
+        let has_lived = field("duration").compare(Operator::GreaterEqual, LIFETIME_MICROS_MIN);
+        let has_failed =
+            Predicate::Any(["exit_code", "signal"].map(|it| Predicate::Exists(field(it))).into());
+        let of_interest = if servers().next().is_some() {
+            let has_ended =
+                Predicate::All(vec![is_kind("exit"), Predicate::Any(vec![has_lived, has_failed])]);
+            let kinds = Predicate::Any(vec![is_kind("exec"), is_kind("signal"), has_ended]);
+            Predicate::All(vec![field("process").is_in(servers()), kinds])
+        } else {
+            Predicate::Any(vec![is_kind("signal"), Predicate::All(vec![is_kind("exit"), has_lived])])
+        };
+        let columns =
+            ["time", "event_type", "host_id", "pid", "signal_name", "sender_kname", "exit_code", "duration"];
+        let events = Selection::new("process_event")
+            .range(range)
+            .filter(field("auto_service").equals(service))
+            .filter(Predicate::Any(vec![is_kind("oom"), of_interest]))
+            .select(columns.map(field))
+            .order_by_descending(field("end_time"))
+            .limit(EVENTS_MAX);
+        let mut events: Vec<Event> = self.all("process events", events).await?;
+        events.reverse();
+        Ok(changes::changes(&events, &sightings))
+    }
+
+    /// The deployments of all services in the closed minutes from `from` on.
+    pub(crate) async fn deployments(&self, from: u32, has_spans: bool) -> Result<Vec<Deployment>, S::Error> {
+        type Row = (String, String, u32, f64);
+        let versions = |table: &str, tags: [&str; 2]| {
+            Selection::new(table)
+                // A deployment is only recognized with the version before it.
+                .range(within(&(from.saturating_sub(180)..self.closed())))
+                .group_by(tags.map(field))
+                .step(step(60))
+                .select([sum("request")])
+                .stored_tags()
+                .limit(SERIES_ROWS_MAX)
+        };
+        let reported = versions("l7_flow_log", ["auto_service_1", "attribute.service.version"])
+            .filter(field("observation_point").equals(ObservationPoint::ServerApp as u8));
+        let (images, reported) = try_join!(
+            self.all::<Row>("versions", versions("application.1m", ["auto_service", "container.image"])),
+            self.rows_if::<Row>(has_spans, reported)
+        )?;
+        let mut found = BTreeMap::new();
+        for rows in [images, reported] {
+            let mut sightings: BTreeMap<String, Vec<Sighting>> = BTreeMap::new();
+            for (service, version, bucket, requests) in rows.into_iter().filter(|row| !row.1.is_empty()) {
+                sightings.entry(service).or_default().push(Sighting {
+                    version,
+                    bucket,
+                    first: bucket,
+                    requests,
+                });
+            }
+            for (service, all) in sightings {
+                let new = changes::deployments(&all).into_iter().filter(|change| change.time >= from);
+                found.extend(new.map(|Change { time, text, .. }| ((service.clone(), time), text)));
+            }
+        }
+        Ok(found.into_iter().map(|((service, time), text)| Deployment { time, service, text }).collect())
+    }
+}

@@ -1,0 +1,205 @@
+//! Reads closed minutes, which come from the rollups.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use futures::try_join;
+use metaflow_query::selection::{Aggregate, Expr, Operator, Predicate, Selection, field};
+use serde::Deserialize;
+
+use super::{Keyed, METRICS, Reader, SERIES_ROWS_MAX, exceeds, step, sum, within};
+use crate::Source;
+use crate::health::trend::{ENDPOINT_ADDED_MICROS_MIN, ENDPOINT_FAILURES_MIN, LADDER_MICROS, Minute, Target};
+use crate::objectives::{FAST_BURN, SLOW_BURN};
+use crate::survey::Outline;
+
+/// The rollup job starts on a minute 12 seconds after its end.
+const CLOSING_SECONDS: u32 = 15;
+/// The survey's latest minutes, and the time before them that it reads with every minute.
+const LATEST_SECONDS: u32 = 240;
+const NEAR_SECONDS: u32 = 1_800;
+const ENDPOINTS_MAX: u64 = 100;
+
+/// What follows the counts in a row of [`figures`].
+#[derive(Deserialize)]
+struct Row {
+    timed: f64,
+    /// The requests within each of [`LADDER_MICROS`], and within an objective's latency.
+    first: f64,
+    second: f64,
+    third: f64,
+    fourth: f64,
+    objective: f64,
+    service: String,
+    #[serde(default)]
+    endpoint: Option<Key>,
+    #[serde(default)]
+    rest: Option<Key>,
+}
+
+/// The keys after the service are an endpoint, a time and a flag, of which a selection has up to two.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Key {
+    Number(u32),
+    Text(String),
+}
+
+impl<S: Source> Reader<'_, S> {
+    /// The end of the last closed minute.
+    pub(crate) fn closed(&self) -> u32 {
+        self.end.saturating_sub(CLOSING_SECONDS) / 60 * 60
+    }
+
+    /// Coarse figures of all services for the last half hour.
+    pub(crate) async fn outlines(&self) -> Result<BTreeMap<String, Outline>, S::Error> {
+        let latest = self.closed().saturating_sub(LATEST_SECONDS);
+        let is_latest = field("time").compare(Operator::GreaterEqual, latest);
+        let selection =
+            figures("application.1m", &(self.closed().saturating_sub(NEAR_SECONDS)..self.closed()), None)
+                .step(step(300))
+                .group_by([is_latest.into()]);
+        let mut outlines: BTreeMap<String, Outline> = BTreeMap::new();
+        for row in self.all::<Keyed<Row>>("services", selection).await? {
+            let is_latest = matches!(row.1.rest, Some(Key::Number(1)));
+            let (Target { service, .. }, period) = convert(row);
+            let outline = outlines.entry(service).or_default();
+            if is_latest {
+                outline.latest = plus(outline.latest, &period)
+            } else {
+                outline.history.push(period)
+            }
+        }
+        outlines.remove("");
+        Ok(outlines)
+    }
+
+    /// Coarser figures for the hours before those, which change little.
+    pub(crate) async fn reference(&self) -> Result<BTreeMap<Target, Vec<Minute>>, S::Error> {
+        let [from, to] =
+            [SLOW_BURN.long_seconds, NEAR_SECONDS / 2].map(|ago| self.closed().saturating_sub(ago));
+        self.periods(figures("application.1m", &(from..to), None).step(step(NEAR_SECONDS))).await
+    }
+
+    /// The minutes of these targets, the oldest first. `latency_ms` is that of an objective.
+    pub(crate) async fn minutes(
+        &self,
+        targets: &[Target],
+        latency_ms: Option<u32>,
+        period: Range<u32>,
+    ) -> Result<BTreeMap<Target, Vec<Minute>>, S::Error> {
+        let mut all = BTreeMap::new();
+        for has_endpoint in [false, true] {
+            let some =
+                Vec::from_iter(targets.iter().filter(|it| it.endpoint.is_some() == has_endpoint).cloned());
+            if !some.is_empty() {
+                let selection = of_targets(figures("application.1m", &period, latency_ms), &some);
+                all.extend(self.periods(selection.step(step(60))).await?);
+            }
+        }
+        all.retain(|target, _| targets.contains(target));
+        Ok(all)
+    }
+
+    /// The totals of the last hour, of the last six, and of some days. `targets` either all have an endpoint
+    /// or none has, and their absence means all services.
+    pub(crate) async fn budgets(
+        &self,
+        targets: Option<&[Target]>,
+        latency_ms: Option<u32>,
+        days: u32,
+    ) -> Result<BTreeMap<Target, [Minute; 3]>, S::Error> {
+        let total = |from: u32| {
+            let selection = figures("application", &(from..self.closed()), latency_ms);
+            self.periods(targets.into_iter().fold(selection, of_targets))
+        };
+        let ago = |seconds: u32| self.closed().saturating_sub(seconds);
+        let (hour, six_hours, window) = try_join!(
+            total(ago(FAST_BURN.long_seconds)),
+            total(ago(SLOW_BURN.long_seconds)),
+            total(ago(days * 86_400).next_multiple_of(3_600))
+        )?;
+        let mut all: BTreeMap<Target, [Minute; 3]> = BTreeMap::new();
+        for (at, totals) in [hour, six_hours, window].into_iter().enumerate() {
+            totals.into_iter().for_each(|(target, total)| all.entry(target).or_default()[at] = total[0]);
+        }
+        Ok(all)
+    }
+
+    /// The endpoints that fail or have become slow, except those of these services.
+    pub(crate) async fn suspect_endpoints(&self, except: &[&str]) -> Result<Vec<Target>, S::Error> {
+        let since =
+            |seconds| field("time").compare(Operator::GreaterEqual, self.closed().saturating_sub(seconds));
+        let failed = |metric| {
+            let failed = || sum(metric).filter(since(600));
+            let is_common =
+                exceeds(failed(), ENDPOINT_FAILURES_MIN / 4.0, sum("request").filter(since(600)), 0.0);
+            Predicate::All(vec![failed().compare(Operator::GreaterEqual, 3), is_common])
+        };
+        let mean = |period| Aggregate::Avg("rrt".into()).filter(period);
+        let is_slow =
+            exceeds(mean(since(180)), 2.0, mean(since(180).negated()), ENDPOINT_ADDED_MICROS_MIN / 2.0);
+        let mut selection = Selection::new("application.1m")
+            .range(within(&(self.closed().saturating_sub(NEAR_SECONDS)..self.closed())))
+            .group_by(["auto_service", "endpoint"].map(field))
+            .having(Predicate::Any(vec![failed("server_error"), failed("timeout"), is_slow]))
+            .order_by_descending(sum("server_error").filter(since(600)))
+            .stored_tags()
+            .limit(ENDPOINTS_MAX);
+        if !except.is_empty() {
+            selection = selection.filter(field("auto_service").is_in(except.iter().copied()).negated());
+        }
+        let rows: Vec<(String, String)> = self.all("failing or slow endpoints", selection).await?;
+        let named =
+            rows.into_iter().filter(|(service, endpoint)| !service.is_empty() && !endpoint.is_empty());
+        Ok(named.map(|(service, endpoint)| Target { service, endpoint: Some(endpoint) }).collect())
+    }
+
+    async fn periods(&self, selection: Selection) -> Result<BTreeMap<Target, Vec<Minute>>, S::Error> {
+        let mut all: BTreeMap<Target, Vec<Minute>> = BTreeMap::new();
+        for (target, period) in self.all::<Keyed<Row>>("minutes", selection).await?.into_iter().map(convert) {
+            all.entry(target).or_default().push(period);
+        }
+        all.values_mut().for_each(|periods| periods.sort_by_key(|period| period.time));
+        Ok(all)
+    }
+}
+
+/// A selection of [`Row`]s by service.
+fn figures(table: &str, period: &Range<u32>, latency_ms: Option<u32>) -> Selection {
+    let objective = latency_ms.map_or(f64::INFINITY, |ms| f64::from(ms) * 1e3);
+    let limits = [f64::INFINITY].into_iter().chain(LADDER_MICROS.map(f64::from)).chain([objective]);
+    Selection::new(table)
+        .range(within(period))
+        .select(METRICS.map(sum))
+        .select(limits.map(|limit| Expr::from(Aggregate::CountUpTo { metric: "rrt".into(), limit })))
+        .group_by([field("auto_service")])
+        .stored_tags()
+        .limit(SERIES_ROWS_MAX)
+}
+
+/// Narrows [`figures`] to a superset of these targets, which either all have an endpoint or none has.
+fn of_targets(selection: Selection, targets: &[Target]) -> Selection {
+    let selection = selection.filter(field("auto_service").is_in(targets.iter().map(|it| &it.service)));
+    let endpoints = Vec::from_iter(targets.iter().filter_map(|it| it.endpoint.as_ref()));
+    if endpoints.is_empty() {
+        return selection;
+    }
+    selection.filter(field("endpoint").is_in(endpoints)).group_by([field("endpoint")])
+}
+
+fn convert(Keyed(counts, row): Keyed<Row>) -> (Target, Minute) {
+    let Row { timed, first, second, third, fourth, objective, service, endpoint, rest } = row;
+    let (endpoint, time) = match (endpoint, rest) {
+        (Some(Key::Text(endpoint)), Some(Key::Number(time))) => (Some(endpoint), time),
+        (Some(Key::Text(endpoint)), _) => (Some(endpoint), 0),
+        (Some(Key::Number(time)), _) => (None, time),
+        (None, _) => (None, 0),
+    };
+    let slow = [first, second, third, fourth, objective].map(|within| (timed - within).max(0.0));
+    (Target { service, endpoint }, Minute { time, counts, timed, slow })
+}
+
+fn plus(sum: Minute, more: &Minute) -> Minute {
+    let slow = std::array::from_fn(|at| sum.slow[at] + more.slow[at]);
+    Minute { time: more.time, counts: sum.counts + more.counts, timed: sum.timed + more.timed, slow }
+}

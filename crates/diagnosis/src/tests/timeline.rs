@@ -1,0 +1,138 @@
+//! Runs the detector's pure steps round after round, on hours of requests from `web` to `api`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use metaflow_api::incidents::Incident;
+
+use crate::Context;
+use crate::cause::Details;
+use crate::detector::{self, slow};
+use crate::graph::Graph;
+use crate::health::trend::{LADDER_MICROS, Minute, Target};
+use crate::incident::{self, Acceptance, Record};
+use crate::objectives::Book;
+use crate::report::Report;
+use crate::series::{Counts, Side, Sides, bucket};
+
+pub(super) const START: u32 = 86_400 * 20_000;
+const ROUND_SECONDS: u32 = 30;
+
+/// A request to `api`. One in a hundred is to the endpoint `/rare`.
+#[derive(Clone, Copy)]
+pub(super) struct Request {
+    /// Since the start.
+    pub(super) minute: f64,
+    pub(super) is_rare: bool,
+    /// Random numbers from 0 to 1.
+    pub(super) chance: f64,
+    pub(super) jitter: f64,
+}
+
+#[derive(Default)]
+pub(super) struct Timeline {
+    pub(super) seed: u64,
+    pub(super) objectives: Book,
+    pub(super) records: BTreeMap<String, Record>,
+    pub(super) acceptances: Vec<Acceptance>,
+    pub(super) seconds: u32,
+    pub(super) sides: BTreeMap<&'static str, Sides>,
+    pub(super) minutes: BTreeMap<Target, Vec<Minute>>,
+    pub(super) trends: BTreeMap<String, Vec<crate::health::Symptom>>,
+}
+
+impl Timeline {
+    pub(super) fn now(&self) -> u32 {
+        START + self.seconds
+    }
+
+    /// The oldest first.
+    pub(super) fn incidents(&self) -> Vec<&Incident> {
+        self.records.values().map(|record| &record.incident).collect()
+    }
+
+    /// `serve` returns a request's milliseconds, or `None` for an error.
+    pub(super) fn run(
+        &mut self,
+        until_minute: u32,
+        rate: impl Fn(f64) -> f64,
+        serve: impl Fn(Request) -> Option<f64>,
+    ) {
+        while self.seconds < 60 * until_minute {
+            let minute = f64::from(self.seconds) / 60.0;
+            for _ in 0..(rate(minute) + self.random()) as u32 {
+                let (is_rare, chance, jitter) = (self.random() < 0.01, self.random(), self.random());
+                self.observe(is_rare, serve(Request { minute, is_rare, chance, jitter }));
+            }
+            self.seconds += 1;
+            if self.seconds % ROUND_SECONDS == 20 {
+                self.round();
+            }
+        }
+    }
+
+    fn observe(&mut self, is_rare: bool, ms: Option<f64>) {
+        let now = self.now();
+        for (service, own_ms) in [("api", 0.0), ("web", 2.0)] {
+            let micros = 1e3 * (ms.unwrap_or(1.0) + own_ms);
+            let server_errors = f64::from(u8::from(ms.is_none()));
+            let counts = Counts { requests: 1.0, responses: 1.0, server_errors, micros, ..Counts::default() };
+            self.sides.entry(service).or_default().add(Side::Server, bucket(now), counts);
+            let endpoint = (service == "api" && is_rare).then(|| Some("/rare".to_owned()));
+            for endpoint in [None].into_iter().chain(endpoint) {
+                let minutes =
+                    self.minutes.entry(Target { service: service.to_owned(), endpoint }).or_default();
+                if minutes.last().is_none_or(|last| last.time != now / 60 * 60) {
+                    minutes.push(Minute::of(now / 60 * 60, Counts::default()));
+                }
+                let last = minutes.last_mut().unwrap();
+                (last.counts, last.timed) = (last.counts + counts, last.timed + 1.0);
+                for (slow, limit) in last.slow.iter_mut().zip(LADDER_MICROS) {
+                    *slow += f64::from(u8::from(micros > f64::from(limit)));
+                }
+            }
+        }
+    }
+
+    fn round(&mut self) {
+        let end = self.now() - 1;
+        let incidents = self.records.values().filter(|it| it.is_live(end)).cloned().collect();
+        let context =
+            Context { objectives: self.objectives.clone(), incidents, acceptances: self.acceptances.clone() };
+        let closed = |all: &Vec<Minute>| {
+            Vec::from_iter(all.iter().filter(|it| it.time + 60 <= end && it.time + 21_600 > end).copied())
+        };
+        let minutes = self.minutes.iter().map(|(target, all)| (target.clone(), closed(all))).collect();
+        if end % 60 < ROUND_SECONDS {
+            self.trends = slow::by_service(slow::judge(&minutes, &context, end));
+        }
+        let mut graph = Graph::default();
+        for (name, sides) in &self.sides {
+            let server =
+                sides.server.range(end.saturating_sub(1_800)..).map(|(time, it)| (*time, *it)).collect();
+            graph.traffic.entry((*name).to_owned()).or_default().sides = Sides { server, ..Sides::default() };
+        }
+        detector::assess(&mut graph, &context, &self.trends, &minutes, &BTreeSet::new(), end);
+        if !graph.symptoms.is_empty() {
+            graph.traffic.iter_mut().for_each(|(name, it)| it.sides = self.sides[name.as_str()].clone());
+            graph.calls.insert("web".into(), [("api".into(), self.sides["api"].clone())].into());
+        }
+        let nodes = graph.trace();
+        let explain = |name: &str| {
+            (name.to_owned(), detector::explain(&graph, name, &nodes[name], &Details::default()))
+        };
+        let explanations =
+            detector::candidates(&graph, &nodes, &BTreeSet::new(), None).into_iter().map(explain).collect();
+        let report = Report { graph: &graph, nodes: &nodes, explanations: &explanations };
+        let round = detector::conclude(&report, ["api", "web"].into(), &[], end);
+        for record in incident::advance(&context.incidents, &context.acceptances, &round, true, end).0 {
+            // As on another node.
+            let record: Record = serde_json::from_str(&serde_json::to_string(&record).unwrap()).unwrap();
+            self.records.insert(record.incident.id.clone(), record);
+        }
+    }
+
+    fn random(&mut self) -> f64 {
+        self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.seed >> 11) as f64 / (1_u64 << 53) as f64
+    }
+}

@@ -1,0 +1,109 @@
+//! Runs the detector while this node owns it, and stores its incidents.
+//!
+//! All that a round depends on is in the store or in the replicated history, so any node can run the next.
+
+use std::{sync::Arc, time::Duration};
+
+use metaflow_actors::store::regions::MissingShards;
+use metaflow_alerts::notification::{INCIDENT_LABEL, service};
+use metaflow_api::alerts::AlertState;
+use metaflow_api::diagnosis::State;
+use metaflow_api::incidents::Deployment;
+use metaflow_diagnosis::{Detector, Round, incident};
+use metaflow_quota::Principal;
+use tokio::time::{Instant, sleep};
+
+use super::{Context, Source, TICK};
+use crate::clock;
+use crate::history::History;
+
+/// What placement assigns to a node.
+pub(super) const ID: &str = "builtin-detector";
+const RETRY_INTERVAL: Duration = Duration::from_secs(15);
+/// How far back alerts are searched for those that belong to an incident.
+const ALERTS_SECONDS: u32 = 600;
+const EVALUATIONS_MAX: usize = 1_000;
+/// Quiet services that the status lists.
+const SILENT_MAX: usize = 300;
+
+/// A round, what it depended on, and why it may have read incomplete data.
+struct Outcome {
+    round: Round,
+    context: metaflow_diagnosis::Context,
+    deployments: Vec<Deployment>,
+    gaps: Vec<String>,
+}
+
+/// Returns when another node owns the detector.
+pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
+    let (mut detector, mut next, mut failure) = (Detector::default(), Instant::now(), None);
+    while ctx.owns(ID) {
+        if Instant::now() < next {
+            sleep(TICK).await;
+            continue;
+        }
+        let now = clock::seconds();
+        let outcome = Box::pin(examine(&ctx, &mut detector, now)).await;
+        let pause = outcome.as_ref().map_or(0, |it| it.round.interval_seconds);
+        let error = outcome.as_ref().err().cloned();
+        let written = History::of(&ctx.fleet).run(move |history| store(history, outcome, now)).await;
+        let error = error.or_else(|| written.as_ref().err().cloned());
+        if let Some(error) = error.as_ref().filter(|_| failure.is_none()) {
+            tracing::warn!(error, "failed to detect incidents");
+        }
+        // Anti-entropy brings it to the nodes that do not respond.
+        ctx.fleet.peers.broadcast(written.unwrap_or_default()).await;
+        (next, failure) = (Instant::now() + RETRY_INTERVAL.max(Duration::from_secs(pause.into())), error);
+    }
+}
+
+async fn examine<S: Source>(ctx: &Context<S>, detector: &mut Detector, now: u32) -> Result<Outcome, String> {
+    let context = History::of(&ctx.fleet).run(move |history| history.context(now)).await?;
+    let missing = MissingShards::default();
+    let querier = ctx.source.querier()?.for_rule(Principal::system()).recording(&missing);
+    let source = querier.at(now);
+    let mut round =
+        detector.examine(&source, &context, (now, now), None).await.map_err(|it| it.to_string())?;
+    let deployments = detector.deployments(&source, &round).await.unwrap_or_else(|error| {
+        round.diagnosis.notes.push(format!("failed to read deployments: {error:.300}"));
+        vec![]
+    });
+    round.diagnosis.notes.extend(querier.freshness().overlap);
+    let regions = Vec::from_iter(missing.names());
+    let regions = (!regions.is_empty())
+        .then(|| format!("no incident ends while regions are missing: {}", regions.join(", ")));
+    Ok(Outcome { round, context, deployments, gaps: regions.into_iter().collect() })
+}
+
+fn store(
+    history: &History,
+    outcome: Result<Outcome, String>,
+    now: u32,
+) -> anyhow::Result<Vec<metaflow_wire::Record>> {
+    let mut status = history.status()?;
+    let Outcome { round, context, deployments, gaps } = match outcome {
+        Ok(outcome) => outcome,
+        Err(error) => {
+            status.error = error;
+            return history.write_round(&[], &[], &status);
+        }
+    };
+    let (mut changed, unopened) =
+        incident::advance(&context.incidents, &context.acceptances, &round, gaps.is_empty(), now);
+    if !changed.is_empty() {
+        let recent = history.alerts(&(now.saturating_sub(ALERTS_SECONDS)..=now)).take(EVALUATIONS_MAX);
+        let mut fired = recent.collect::<anyhow::Result<Vec<_>>>()?.concat();
+        fired.retain(|it| it.state == AlertState::Firing && !it.labels.contains_key(INCIDENT_LABEL));
+        changed.iter_mut().for_each(|record| record.add_alerts(&fired, |event| service(&event.labels)));
+    }
+    for incident in changed.iter().map(|it| &it.incident).filter(|it| it.detected_at == now) {
+        tracing::info!(id = incident.id, service = incident.finding.service, "opened an incident");
+    }
+    let Round { diagnosis, burning, .. } = round;
+    status.silent =
+        diagnosis.services.into_iter().filter(|it| it.state == State::NoData).take(SILENT_MAX).collect();
+    status.notes = diagnosis.notes.into_iter().chain(gaps).chain(unopened).collect();
+    (status.burning, status.error) = (burning, String::new());
+    status.record_round(now);
+    history.write_round(&changed, &deployments, &status)
+}
