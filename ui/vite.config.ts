@@ -24,6 +24,8 @@ const node = process.env.METAFLOW_URL ?? "http://127.0.0.1:20416";
 
 export default defineConfig({
   plugins: [svelte({ configFile: false, compilerOptions: { runes: true } }), gzip()],
+  // Scripts find each other by relative URLs, so a proxy's sub-path changes only index.html.
+  experimental: { renderBuiltUrl: (_, { hostType }) => ({ relative: hostType !== "html" }) },
   build: {
     target: "es2024",
     // The first versions that support light-dark().
@@ -36,7 +38,7 @@ export default defineConfig({
   server: {
     // The node rejects cross-origin requests, so preserve the browser's Host header.
     proxy: Object.fromEntries(
-      ["/v1", "/api", "/prometheus", "/metrics", "/health"].map((path) => [
+      ["/v1", "/api", "/prometheus", "/loki", "/tempo", "/metrics", "/health"].map((path) => [
         path,
         { target: node, changeOrigin: false },
       ]),

@@ -34,3 +34,10 @@ test("directories import in one direction", () => {
     }
   }
 });
+
+test("no URL leaves a proxy's sub-path", () => {
+  for (const file of globSync("*/**/*.svelte", { cwd: import.meta.dirname })) {
+    const text = readFileSync(join(import.meta.dirname, file), "utf8");
+    expect(text, `${file} must use view.link`).not.toMatch(/(href|src)=\{?["`]\/|view\.go\(["`]\//);
+  }
+});

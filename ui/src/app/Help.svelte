@@ -1,6 +1,6 @@
 <!-- Help dialog for keyboard shortcuts and filter syntax. -->
 <script lang="ts">
-  import { PAGES } from "../shared/page/pages";
+  import { ENTRIES } from "./navigation";
 
   let dialog: HTMLDialogElement;
   export const open = () => dialog.showModal();
@@ -9,7 +9,9 @@
 <dialog bind:this={dialog} aria-labelledby="help">
   <h2 id="help">Keyboard shortcuts</h2>
   <dl>
-    {#each PAGES.filter((page) => page.key) as { key, name } (key)}
+    <dt><kbd>Ctrl</kbd> <kbd>K</kbd></dt>
+    <dd>Search for a service, pod, host, address or trace ID</dd>
+    {#each ENTRIES.filter((entry) => entry.key) as { key, name } (key)}
       <dt><kbd>g</kbd> <kbd>{key}</kbd></dt>
       <dd>{name}</dd>
     {/each}

@@ -1,12 +1,15 @@
 <!-- Offers the ways to log in when the node requires it. -->
 <script lang="ts">
   import { session } from "../shared/api/session.svelte";
+  import { BASE } from "../shared/state/base";
   import { view } from "../shared/state/view.svelte";
   import { followLoginLink, loadSession, logIn } from "./login";
 
   let dialog: HTMLDialogElement;
   let value = $state("");
   const oidcUrl = $derived(session.status?.oidc_url);
+  // The node appends this to its public URL.
+  const next = $derived(view.linkHere({}).slice(BASE.length));
 
   $effect(() => {
     if (session.isLoginRequired) dialog.showModal();
@@ -32,7 +35,7 @@
       <button
         type="button"
         class="main"
-        onclick={() => location.assign(`${oidcUrl}?${new URLSearchParams({ next: view.linkHere({}) })}`)}
+        onclick={() => location.assign(`${oidcUrl}?${new URLSearchParams({ next })}`)}
       >
         Log in with single sign-on
       </button>

@@ -1,6 +1,8 @@
 /** Client-side navigation for internal links. Clicks with a modifier key keep their default behavior. */
 
+import { pageAt } from "../shared/page/pages";
 import { view } from "../shared/state/view.svelte";
+import type { Entry } from "./navigation";
 
 export function followLink(event: MouseEvent) {
   if (event.defaultPrevented || event.button !== 0) return;
@@ -10,4 +12,10 @@ export function followLink(event: MouseEvent) {
   if (!href?.startsWith("/") || link?.target || link?.hasAttribute("download")) return;
   event.preventDefault();
   view.go(href);
+}
+
+/** The filter carries over to every page that supports one. */
+export function entryLink({ path }: Entry): string {
+  const hasFilter = pageAt(path.split("/")[0]!)?.uses.includes("filter");
+  return view.link(`/${path}`, { filter: hasFilter ? view.filter : undefined });
 }

@@ -9,6 +9,7 @@
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
+  import { BASE } from "../shared/state/base";
   import { clock } from "../shared/state/clock.svelte";
   import { view } from "../shared/state/view.svelte";
   import ConsoleHelp from "./ConsoleHelp.svelte";
@@ -83,7 +84,7 @@
             <button onclick={() => copy("link", location.href)}>
               {copied === "link" ? "Copied" : "Copy link"}
             </button>
-            <button onclick={() => copy("curl", curl(location.origin, sql, timezone()))}>
+            <button onclick={() => copy("curl", curl(location.origin + BASE, sql, timezone()))}>
               {copied === "curl" ? "Copied" : "Copy as curl"}
             </button>
             {#if result?.rows.length}<button onclick={download}>CSV</button>{/if}

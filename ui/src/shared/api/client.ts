@@ -3,6 +3,7 @@
  * and how to fix it. Any `notes` in a response are displayed with the data.
  */
 
+import { BASE } from "../state/base";
 import { clock } from "../state/clock.svelte";
 import { partial } from "./partial.svelte";
 import type { QueryResult, Value } from "./rows";
@@ -55,7 +56,7 @@ export async function post<T>(path: string, value: unknown, signal?: AbortSignal
 export async function open(path: string, options: RequestInit = {}): Promise<Response> {
   let response;
   try {
-    response = await fetch(path, options);
+    response = await fetch(BASE + path, options);
   } catch (error) {
     if (options.signal?.aborted) throw error;
     throw new ApiError("The node is unreachable.", "Check that it is running and that the network is up.");

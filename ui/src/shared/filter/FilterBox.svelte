@@ -18,7 +18,7 @@
   const page = view.page;
 
   let input: HTMLInputElement;
-  let text = $state(view.filter);
+  let text = $state(view.typedFilter);
   let typing: ReturnType<typeof setTimeout> | undefined;
 
   /** Where the caret is; undefined while the list is closed. */
@@ -29,7 +29,7 @@
 
   // Sync with the URL after navigation, but keep a trailing space: the user is still typing.
   $effect(() => {
-    const { filter } = view;
+    const filter = view.typedFilter;
     if (untrack(() => text.trim()) !== filter) text = filter;
   });
   $effect(() => () => clearTimeout(typing));

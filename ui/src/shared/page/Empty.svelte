@@ -24,8 +24,15 @@
 
 <div class="empty">
   <b>{title}</b>
-  {#if view.filter}
+  {#if view.typedFilter}
     <p>The filter may be hiding results. <a href={view.linkHere({ filter: undefined })}>Clear filter</a></p>
+  {/if}
+  {#if view.selector && pageAt(view.page)?.uses.some((control) => control !== "time")}
+    <p>
+      <a href={view.linkHere({ environment: undefined, namespace: undefined })}>
+        Show all environments and namespaces
+      </a>
+    </p>
   {/if}
   {#if isTimed && !("last" in view.time)}
     <p><a href={view.linkHere(timeParameters(DEFAULT_TIME))}>Jump to now</a></p>

@@ -15,6 +15,7 @@
   const scope = $derived(pageAt(view.page)?.scope ?? "services");
   const problems = $derived(compile(view.filter, scope).problems);
   const uses = $derived(pageAt(view.page)?.uses ?? []);
+  const hasFilter = $derived(uses.includes("filter"));
 </script>
 
 <svelte:head><title>{title} – MetaFlow</title></svelte:head>
@@ -25,12 +26,14 @@
     <h1 tabindex="-1">{title}</h1>
     {@render children?.()}
   </div>
-  {#if uses.includes("filter")}<FilterBox {scope} />{/if}
+  {#if hasFilter}<FilterBox {scope} />{/if}
   {@render controls?.()}
   {#if uses.includes("time")}<TimePicker />{/if}
-  {#if uses.includes("filter") && view.filter}
+  {#if view.selector && !hasFilter && !uses.includes("selector")}
+    <p class="chips quiet">This page is not limited to {view.selector}.</p>
+  {:else if view.selector || (hasFilter && view.filter)}
     <p class="chips">
-      <FilterChips />
+      <FilterChips {hasFilter} />
       {#each problems as problem, at (at)}<span class="warn" role="status">Ignoring {problem}.</span>{/each}
     </p>
   {/if}

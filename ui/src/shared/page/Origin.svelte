@@ -10,7 +10,7 @@
 
 {#if origin && moment > 0 && moment < 1e11}
   <p>
-    <a href="/trace/{encodeURIComponent(origin)}?{new URLSearchParams({ span: origin })}">
+    <a href={view.link(`/trace/${encodeURIComponent(origin)}`, { span: origin, from: "", to: "" })}>
       ← Back to the span
     </a>
     <span class="quiet">at {clockTime(moment, preferences.zone)}, the dashed line in charts</span>

@@ -20,7 +20,7 @@
   <div class="failure" role="alert">
     <p><b>{of.failure.message}</b></p>
     {of.failure.advice}
-    {#if of.failure.status === 400 && view.filter}
+    {#if of.failure.status === 400 && view.typedFilter}
       <a href={view.linkHere({ filter: undefined })}>Clear filter</a>
     {:else}
       <button class="plain" onclick={() => clock.refresh()}>Retry</button>

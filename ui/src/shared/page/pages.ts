@@ -1,4 +1,7 @@
-/** The pages and the shared controls that each uses. app/routes.ts has their components. */
+/**
+ * The pages and the shared controls that each uses. app/routes.ts has their components, and app/navigation.ts
+ * their places in the side bar.
+ */
 
 import type { Scope } from "../filter/filter";
 
@@ -6,31 +9,32 @@ export interface Page<P = string> {
   /** First URL path segment. */
   path: P;
   name: string;
-  /** Keyboard shortcut, pressed after `g`. */
-  key?: string;
   /** For detail pages: the navigation entry that they belong to. */
   under?: string;
-  /** The shared controls that the page uses. */
-  uses: ("time" | "filter")[];
+  /**
+   * The shared controls that the page uses. The environment and namespace selector is part of `view.filter`;
+   * a page without a filter lists "selector" if it applies `view.selector`.
+   */
+  uses: ("time" | "filter" | "selector")[];
   /** What the filter applies to; by default, request metrics. */
   scope?: Scope;
 }
 
 const LIST = [
-  { path: "services", name: "Services", key: "s", uses: ["time", "filter"] },
-  { path: "map", name: "Map", key: "m", uses: ["time", "filter"] },
+  { path: "services", name: "Services", uses: ["time", "filter"] },
+  { path: "map", name: "Map", uses: ["time", "filter"] },
   { path: "service", name: "Service", under: "services", uses: ["time", "filter"] },
-  { path: "requests", name: "Requests", key: "r", uses: ["time", "filter"], scope: "requests" },
+  { path: "requests", name: "Requests", uses: ["time", "filter"], scope: "requests" },
   { path: "trace", name: "Trace", under: "requests", uses: [] },
-  { path: "errors", name: "Errors", key: "e", uses: ["time", "filter"], scope: "requests" },
-  { path: "logs", name: "Logs", key: "l", uses: ["time", "filter"], scope: "logs" },
+  { path: "errors", name: "Errors", uses: ["time", "filter"], scope: "requests" },
+  { path: "logs", name: "Logs", uses: ["time", "filter"], scope: "logs" },
   // The node serves its own metrics at /metrics.
-  { path: "explore", name: "Metrics", key: "x", uses: ["time"] },
-  { path: "hosts", name: "Hosts", key: "h", uses: ["time"] },
-  { path: "profiles", name: "Profiles", key: "p", uses: ["time"] },
-  { path: "alerts", name: "Alerts", key: "a", uses: [] },
-  { path: "console", name: "SQL", key: "q", uses: [] },
-  { path: "cluster", name: "Cluster", key: "c", uses: [] },
+  { path: "explore", name: "Metrics", uses: ["time"] },
+  { path: "hosts", name: "Hosts", uses: ["time"] },
+  { path: "profiles", name: "Profiles", uses: ["time"] },
+  { path: "alerts", name: "Alerts", uses: [] },
+  { path: "console", name: "SQL", uses: [] },
+  { path: "cluster", name: "Cluster", uses: [] },
 ] as const satisfies Page[];
 
 export type Path = (typeof LIST)[number]["path"];

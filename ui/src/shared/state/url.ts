@@ -5,6 +5,9 @@ export type Time = { last: number } | { from: number; to: number };
 
 export const DEFAULT_TIME: Time = { last: 900 };
 
+/** The side bar's selector. Each is a tag of the filter, and a URL parameter that every link carries over. */
+export const SELECTOR_TAGS = ["environment", "namespace"] as const;
+
 const UNITS: [string, number][] = [
   ["d", 86_400],
   ["h", 3_600],

@@ -3,20 +3,32 @@
  * order. A copied URL reproduces the view.
  */
 
-import { changed, readTime, timeParameters, type Time } from "./url";
+import { parseFilter, term } from "../filter/filter";
+import { BASE } from "./base";
+import { changed, readTime, SELECTOR_TAGS, timeParameters, type Time } from "./url";
 
 type Changes = Record<string, string | undefined>;
 
 class View {
   #url = $state.raw(new URL(location.href));
 
+  readonly #path = $derived(this.#url.pathname.slice(BASE.length));
+
   /** "services" in /services?last=1h */
-  readonly page = $derived(this.#url.pathname.split("/")[1] ?? "");
+  readonly page = $derived(this.#path.split("/")[1] ?? "");
   /** "nginx" in /service/nginx */
-  readonly subject = $derived(decode(this.#url.pathname.split("/").slice(2).join("/")));
+  readonly subject = $derived(decode(this.#path.split("/").slice(2).join("/")));
   readonly time: Time = $derived(readTime(this.#url.searchParams));
-  /** See api/filter.ts. */
-  readonly filter = $derived(this.#url.searchParams.get("filter") ?? "");
+  /** The selected environment and namespace, as a filter. */
+  readonly selector = $derived(
+    SELECTOR_TAGS.filter((tag) => this.get(tag))
+      .map((tag) => term(tag, this.get(tag)))
+      .join(" "),
+  );
+  /** What the filter box shows. */
+  readonly typedFilter = $derived(this.get("filter"));
+  /** What queries are limited to; see filter/filter.ts. Links may be given this, and omit the selector's part. */
+  readonly filter = $derived(`${this.selector} ${this.typedFilter}`.trim());
 
   /** Scroll position to restore after Back or Forward; 0 for a new page. */
   scrolled = 0;
@@ -36,7 +48,7 @@ class View {
   /** Updates URL parameters. `replace` keeps frequent changes, such as typing, out of the history. */
   set(changes: Changes, { replace = false } = {}) {
     const url = new URL(this.#url);
-    url.search = changed(url.searchParams, changes).toString();
+    url.search = this.#changed(url.searchParams, changes).toString();
     if (url.href !== this.#url.href) this.#open(url, replace);
   }
 
@@ -44,20 +56,30 @@ class View {
     this.set(timeParameters(time));
   }
 
-  /** URL of another page. Only the time range and the given parameters carry over. */
+  /** URL of another page. Only the time range, the selector and the given parameters carry over. */
   link(path: string, parameters: Changes = {}): string {
-    const query = changed(new URLSearchParams(), { ...timeParameters(this.time), ...parameters }).toString();
-    return query ? `${path}?${query}` : path;
+    const selected = Object.fromEntries(SELECTOR_TAGS.map((tag) => [tag, this.get(tag)]));
+    const all = { ...timeParameters(this.time), ...selected, ...parameters };
+    const query = this.#changed(new URLSearchParams(), all).toString();
+    return BASE + (query ? `${path}?${query}` : path);
   }
 
   /** URL of the current page with some parameters changed. */
   linkHere(changes: Changes): string {
-    const query = changed(this.#url.searchParams, changes).toString();
+    const query = this.#changed(this.#url.searchParams, changes).toString();
     return query ? `${this.#url.pathname}?${query}` : this.#url.pathname;
   }
 
+  /** Takes the result of `link` or `linkHere`. */
   go(href: string, { replace = false } = {}) {
     this.#open(new URL(href, this.#url), replace);
+  }
+
+  #changed(parameters: URLSearchParams, changes: Changes): URLSearchParams {
+    if (!this.selector || !changes.filter) return changed(parameters, changes);
+    const texts = (filter: string) => parseFilter(filter).map(({ text }) => text);
+    const typed = texts(changes.filter).filter((text) => !texts(this.selector).includes(text));
+    return changed(parameters, { ...changes, filter: typed.join(" ") });
   }
 
   #open(url: URL, replace: boolean) {

@@ -1,0 +1,68 @@
+/** Finds services, pods, hosts, addresses and traces by a part of their name. */
+
+import { text, type QueryResult } from "../shared/api/rows";
+import { term, toSql } from "../shared/filter/filter";
+
+export interface Hit {
+  kind: string;
+  name: string;
+  path: string;
+  filter?: string;
+}
+
+type Query = (sql: string) => Promise<QueryResult>;
+
+export const SELECTOR_STATEMENT = `SELECT auto_environment AS environment, auto_namespace AS namespace
+FROM application WHERE time >= toStartOfHour(now() - 86400, 'UTC') GROUP BY environment, namespace`;
+
+/** Hits per kind. More are read, so that the closest can be chosen. */
+const SHOWN_MAX = 6;
+const READ_MAX = 200;
+
+const page = (path: string) => (name: string) => ({ path: `${path}/${encodeURIComponent(name)}` });
+const requests = (tag: string) => (name: string) => ({ path: "/requests", filter: term(tag, name) });
+
+const KINDS = [
+  { kind: "Service", tag: "auto_service", target: page("/service") },
+  { kind: "Pod", tag: "pod", target: requests("pod") },
+  { kind: "Host", tag: "host", target: page("/hosts") },
+];
+
+const TRACE_ID = /^([\da-f]{16}|[\da-f]{32}|[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}|\d{13,}(-\d+){3,})$/i;
+const IPV4 = /^(\d{1,3}(?:\.\d{1,3}){3}(?:\/\d{1,2})?)(?::(\d{1,5}))?$/;
+const IPV6 = /^\[?((?:[\da-f]{0,4}:){2,7}[\da-f.]*(?:\/\d{1,3})?)(?:\](?::(\d{1,5}))?)?$/i;
+
+/** What the text is by its form alone. */
+export function literalHits(typed: string): Hit[] {
+  // The value of a traceparent header has the trace ID in it.
+  const id = /^00-([\da-f]{32})-[\da-f]{16}-[\da-f]{2}$/.exec(typed)?.[1] ?? typed;
+  if (TRACE_ID.test(id)) return [{ kind: "Trace", name: id, path: `/trace/${id}` }];
+  const [, ip, port] = IPV4.exec(typed) ?? IPV6.exec(typed) ?? [];
+  const filter = port ? `ip_1=${ip} port=${port}` : `ip=${ip}`;
+  return ip ? [{ kind: "Address", name: typed, path: "/requests", filter }] : [];
+}
+
+/** Names that contain the text, the closest first, and whether there are more. */
+export async function namedHits(query: Query, typed: string): Promise<{ hits: Hit[]; hasMore: boolean }> {
+  const rank = (name: string) => name.length + (name.toLowerCase().startsWith(typed.toLowerCase()) ? 0 : 1e3);
+  const lists = await Promise.all(
+    KINDS.map(async ({ kind, tag, target }) => {
+      const condition = toSql({ column: tag, operator: "contains", value: typed });
+      const { rows } = await query(`SHOW TAG ${tag} VALUES WHERE ${condition} LIMIT ${READ_MAX}`);
+      const names = [...new Set(rows.map((row) => text(row, "display_name")))];
+      return names.toSorted((a, b) => rank(a) - rank(b)).map((name) => ({ kind, name, ...target(name) }));
+    }),
+  );
+  return {
+    hits: lists.flatMap((hits) => hits.slice(0, SHOWN_MAX)),
+    hasMore: lists.some((hits) => hits.length > SHOWN_MAX),
+  };
+}
+
+export const textHits = (typed: string): Hit[] =>
+  ["requests", "logs"].map((name) => ({
+    kind: "Search",
+    name: `“${typed}” in ${name}`,
+    path: `/${name}`,
+    filter: JSON.stringify(typed),
+  }));
