@@ -6,6 +6,7 @@
   import { copyText } from "../shared/controls/clipboard";
   import { createEditor, type Editor } from "../shared/controls/editor";
   import Empty from "../shared/page/Empty.svelte";
+  import { csv, download } from "../shared/csv";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
@@ -16,7 +17,7 @@
   import { SQL } from "./editor/sqlEditor";
   import { EXAMPLES } from "./examples";
   import { statements } from "./history.svelte";
-  import { csv, curl } from "./result/result";
+  import { curl } from "./result/result";
   import ResultChart from "./result/ResultChart.svelte";
   import ResultTable from "./result/ResultTable.svelte";
   import { run, timezone, type RunOutcome } from "./run";
@@ -59,15 +60,6 @@
     if (await copyText(text)) copied = what;
     setTimeout(() => (copied = ""), 1_500);
   }
-
-  function download() {
-    if (!result) return;
-    const link = document.createElement("a");
-    link.href = URL.createObjectURL(new Blob([csv(result)], { type: "text/csv" }));
-    link.download = "metaflow.csv";
-    link.click();
-    URL.revokeObjectURL(link.href);
-  }
 </script>
 
 <Heading title="SQL" />
@@ -87,7 +79,9 @@
             <button onclick={() => copy("curl", curl(location.origin + BASE, sql, timezone()))}>
               {copied === "curl" ? "Copied" : "Copy as curl"}
             </button>
-            {#if result?.rows.length}<button onclick={download}>CSV</button>{/if}
+            {#if result?.rows.length}<button onclick={() => result && download("metaflow.csv", csv(result))}>
+                CSV
+              </button>{/if}
           </span>
         {/if}
       </div>
@@ -101,7 +95,7 @@
               {#if queryError.line}<span>Line {queryError.line}, column {queryError.column}</span>{/if}
             </p>
           {:else if result}
-            <ResultChart {result} />
+            <ResultChart {result} {sql} />
             <Panel
               title="{result.rows.length.toLocaleString('en')} {result.rows.length === 1 ? 'row' : 'rows'}"
               about="in {seconds.toFixed(seconds < 1 ? 2 : 1)} s"

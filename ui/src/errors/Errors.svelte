@@ -4,7 +4,8 @@
   import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import { number, text, type Row } from "../shared/api/rows";
-  import Chart from "../shared/charts/Chart.svelte";
+  import ChartPanel from "../shared/charts/ChartPanel.svelte";
+  import { createSource } from "../shared/charts/source.svelte";
   import Sparkline from "../shared/charts/Sparkline.svelte";
   import Table from "../shared/controls/Table.svelte";
   import { compile, term, withTerm } from "../shared/filter/filter";
@@ -25,13 +26,13 @@
     { key: "client_errors", name: "client errors", color: "--warn-fill" },
   ];
 
-  const seriesSql = $derived(api.failureSeriesStatement(view.time, view.filter));
   const failuresSql = $derived(api.failuresStatement(view.time, view.filter));
-  const series = createResource((signal) => query(seriesSql, signal));
+  const series = createSource((time, signal) => query(api.failureSeriesStatement(time, view.filter), signal));
   const failures = createResource((signal) => query(failuresSql, signal));
-  const exceptions = createResource((signal) =>
-    api.exceptions(view.time, clock.range(view.time), view.filter, signal),
+  const exceptionSource = createSource((time, signal) =>
+    api.exceptions(time, clock.range(time), view.filter, signal),
   );
+  const exceptions = exceptionSource.current;
 
   const chosen = $derived(exceptions.data?.groups.find(({ key }) => key === view.get("exception")));
   const isPartlyFiltered = $derived(
@@ -50,40 +51,29 @@
 <div class="stack">
   {#if chosen}{#key chosen.key}<ExceptionDetail group={chosen} />{/key}{/if}
   <div class="charts">
-    <Panel title="Failed requests" about="over time" sql={seriesSql}>
-      <ResourceView of={series}>
-        {#snippet children({ rows })}
-          <Chart
-            label="Failed requests"
-            bars
-            height={120}
-            times={rows.map((row) => number(row, "t"))}
-            series={KINDS.map(({ key, name, color }) => ({
-              name,
-              color,
-              values: rows.map((row) => number(row, key)),
-            }))}
-            format={amount}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
-    <Panel title="Exceptions" about="over time">
-      <ResourceView of={exceptions}>
-        {#snippet children({ times, counts })}
-          <Chart
-            label="Exceptions"
-            bars
-            height={120}
-            {times}
-            series={[
-              { name: chosen?.type || "exceptions", color: "--bad", values: chosen?.counts ?? counts },
-            ]}
-            format={amount}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
+    <ChartPanel
+      title="Failed requests"
+      about="over time"
+      bars
+      height={120}
+      source={series}
+      lines={({ rows }) => ({
+        times: rows.map((row) => number(row, "t")),
+        series: KINDS.map(({ key, ...kind }) => ({ ...kind, values: rows.map((row) => number(row, key)) })),
+      })}
+      query={api.failureQuery(view.filter)}
+    />
+    <ChartPanel
+      title="Exceptions"
+      about="over time"
+      bars
+      height={120}
+      source={exceptionSource}
+      lines={({ times, counts, groups }) => {
+        const values = chosen ? (groups.find(({ key }) => key === chosen.key)?.counts ?? []) : counts;
+        return { times, series: [{ name: chosen?.type || "exceptions", color: "--bad", values }] };
+      }}
+    />
   </div>
 
   <Panel

@@ -4,6 +4,7 @@ import { ERRORS } from "../requests/requests";
 import { query } from "../shared/api/client";
 import { number, text, type Row } from "../shared/api/rows";
 import { conditions, quoted } from "../shared/filter/filter";
+import { seriesQuery } from "../shared/charts/query";
 import { bucketSeconds, whereIn } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
 import { spanConditions } from "./spanFilter";
@@ -22,6 +23,16 @@ export const failureSeriesStatement = (time: Time, filter: string) =>
   `SELECT time(time, ${bucketSeconds(time, BUCKETS)}, 1, 0) AS t, Sum(server_error) AS server_errors,
   Sum(timeout) AS timeouts, Sum(client_error) AS client_errors
 FROM requests ${whereIn("requests", time, filter, ERRORS)} GROUP BY t ORDER BY t`;
+
+export const failureQuery = (filter: string) =>
+  seriesQuery({
+    metrics:
+      "Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, Sum(client_error) AS client_errors",
+    table: "requests",
+    filter,
+    scope: "requests",
+    more: [ERRORS],
+  });
 
 /** A table with exceptions, and SQL for their parts. */
 interface Source {

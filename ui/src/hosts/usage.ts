@@ -1,7 +1,6 @@
 /** PromQL for the usage of hosts, pods and processes (see docs/host-metrics.md). */
 
-import { matcher, rate, vector, type Format, type Labels } from "../shared/api/prometheus";
-import { amount, bytes, percent } from "../shared/format";
+import { matcher, rate, vector, type Labels } from "../shared/api/prometheus";
 
 interface Range {
   from: number;
@@ -12,10 +11,8 @@ export interface UsageChart {
   title: string;
   about?: string;
   query: string;
-  format: Format;
+  unit: string;
 }
-
-const perSecond: Format = (value) => bytes(value) + (value === null ? "" : "/s");
 
 /** Other senders, such as cAdvisor, have metrics of the same names. */
 const selecting =
@@ -34,19 +31,19 @@ export function processCharts(tags: Labels, lines: string[], range: Range): Usag
   const of = selecting(tags);
   const cpu = rate(of("process_cpu_time_seconds_total"), range);
   return [
-    { title: "CPU", about: "percent of one core", query: `sum by (${by}) (${cpu})`, format: percent },
+    { title: "CPU", about: "percent of one core", query: `sum by (${by}) (${cpu})`, unit: "percentunit" },
     {
       title: "Memory",
       about: "resident",
       query: `sum by (${by}) (${of("process_memory_usage_bytes")})`,
-      format: bytes,
+      unit: "decbytes",
     },
   ];
 }
 
 export function processDisk(tags: Labels, range: Range): UsageChart {
   const moved = rate(selecting(tags)("process_disk_io_bytes_total"), range);
-  return { title: "Disk I/O", query: `sum by (disk_io_direction) (${moved})`, format: perSecond };
+  return { title: "Disk I/O", query: `sum by (disk_io_direction) (${moved})`, unit: "Bps" };
 }
 
 /** Usage of the containers that match, such as those of a pod. */
@@ -59,19 +56,19 @@ export function containerCharts(tags: Labels, range: Range): UsageChart[] {
       title: "CPU",
       about: "percent of one core",
       query: each(rate(of("container_cpu_time_seconds_total"), range)),
-      format: percent,
+      unit: "percentunit",
     },
     {
       title: "Memory",
       about: "working set",
       query: `${each(of("container_memory_working_set_bytes"))} or ${limit}`,
-      format: bytes,
+      unit: "decbytes",
     },
     {
       title: "CPU throttling",
       about: "share of the time",
       query: each(rate(of("container_cpu_throttled_time_seconds_total"), range)),
-      format: percent,
+      unit: "percentunit",
     },
   ];
 }
@@ -80,6 +77,8 @@ export function hostCharts(host: string, range: Range): UsageChart[] {
   const of = selecting({ host });
   const by = (label: string, metric: string, ...more: string[]) =>
     `sum by (${label}) (${rate(of(metric, ...more), range)})`;
+  const space = (state: string) =>
+    `sum by (system_filesystem_mountpoint) (${of("system_filesystem_usage_bytes", state)})`;
   const cores = `sum(${of("system_cpu_logical_count")})`;
   const total = `sum(${of("system_memory_limit_bytes")})`;
   const used = `${total} - sum(${of("system_memory_linux_available_bytes")})`;
@@ -89,26 +88,32 @@ export function hostCharts(host: string, range: Range): UsageChart[] {
       title: "CPU",
       about: "percent of all cores",
       query: `${by("cpu_mode", "system_cpu_time_seconds_total", 'cpu_mode!="idle"')} / scalar(${cores})`,
-      format: percent,
+      unit: "percentunit",
     },
-    { title: "Memory", query: `${named("used", used)} or ${named("total", total)}`, format: bytes },
+    { title: "Memory", query: `${named("used", used)} or ${named("total", total)}`, unit: "decbytes" },
     {
       title: "Load",
       about: "one-minute average",
       query: `${named("load", load)} or ${named("cores", cores)}`,
-      format: amount,
+      unit: "short",
     },
-    { title: "Disk I/O", query: by("disk_io_direction", "system_disk_io_bytes_total"), format: perSecond },
+    { title: "Disk I/O", query: by("disk_io_direction", "system_disk_io_bytes_total"), unit: "Bps" },
     {
       title: "Disk utilization",
       about: "share of the time",
       query: by("system_device", "system_disk_io_time_seconds_total"),
-      format: percent,
+      unit: "percentunit",
+    },
+    {
+      title: "File systems",
+      about: "share of the space that is used",
+      query: `${space('system_filesystem_state="used"')} / ${space('system_filesystem_state=~"used|free"')}`,
+      unit: "percentunit",
     },
     {
       title: "Network",
       query: by("network_io_direction", "system_network_io_bytes_total"),
-      format: perSecond,
+      unit: "Bps",
     },
   ];
 }

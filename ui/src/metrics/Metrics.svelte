@@ -5,6 +5,7 @@
   import { ApiError } from "../shared/api/client";
   import { firstQuery, matrix, metrics, narrowed } from "../shared/api/prometheus";
   import { createResource } from "../shared/api/resource.svelte";
+  import { createSource } from "../shared/charts/source.svelte";
   import { createEditor, type Editor } from "../shared/controls/editor";
   import SearchBox from "../shared/controls/SearchBox.svelte";
   import Table from "../shared/controls/Table.svelte";
@@ -24,15 +25,13 @@
   const known = $derived(new Set(all.data?.map(({ name }) => name)));
   const words = $derived(view.get("find").toLowerCase().split(/\s+/));
 
-  const found = createResource(async (signal) => {
+  const found = createSource(async (time, signal) => {
     const asked = query;
     try {
-      return {
-        asked,
-        result: asked
-          ? await matrix(asked, clock.range(view.time), signal, { limit: SERIES_MAX })
-          : undefined,
-      };
+      const result = asked
+        ? await matrix(asked, clock.range(time), signal, { limit: SERIES_MAX })
+        : undefined;
+      return { asked, result };
     } catch (error) {
       if (!(error instanceof ApiError) || ![400, 422].includes(error.status)) throw error;
       return { asked, problem: error.message };
@@ -71,12 +70,18 @@
     </div>
   </Panel>
   {#if query}
-    <ResourceView of={found}>
+    <ResourceView of={found.current}>
       {#snippet children({ asked, result, problem })}
         {#if problem}
           <p class="problem" role="alert">{problem}</p>
         {:else if result?.series.length}
-          <SeriesResult query={asked} {result} {narrow} />
+          {const past = $derived(found.earlier.failure ? undefined : found.earlier.data)}
+          <SeriesResult
+            query={asked}
+            {result}
+            past={past?.data.result && { result: past.data.result, offset: past.offset }}
+            {narrow}
+          />
         {:else if result}
           <Panel><Empty title="No series in this time range" /></Panel>
         {/if}

@@ -1,38 +1,47 @@
-<!-- The result of a PromQL query: a chart of the largest series, and a table of all. -->
+<!-- The result of a PromQL query: a chart and a table of its series. -->
 <script lang="ts">
-  import { distinguishing, formatOf, summarize, type Matrix } from "../shared/api/prometheus";
-  import Chart from "../shared/charts/Chart.svelte";
+  import { distinguishing, unitOf, type Matrix } from "../shared/api/prometheus";
+  import ChartPanel from "../shared/charts/ChartPanel.svelte";
+  import { cssColor, seriesColor } from "../shared/charts/colors";
+  import { largest, reduce } from "../shared/charts/lines";
+  import { formatIn } from "../shared/charts/units";
   import Table from "../shared/controls/Table.svelte";
-  import Panel from "../shared/page/Panel.svelte";
 
   interface Props {
     query: string;
     result: Matrix;
+    /** The result for the period that the page is compared with. */
+    past?: { result: Matrix; offset: number };
     /** A link to the query restricted to a label's value, if that is possible. */
     narrow: (name: string, value: string) => string | undefined;
   }
-  let { query, result, narrow }: Props = $props();
+  let { query, result, past, narrow }: Props = $props();
 
-  /** One for each color. */
-  const LINES_MAX = 5;
-
-  const format = $derived(formatOf(query));
+  const format = $derived(formatIn(unitOf(query)));
   const varying = $derived(distinguishing(result.series));
   const shared = $derived(
     Object.entries(result.series[0]!.labels).filter(([name]) => !varying.includes(name)),
   );
-  const rows = $derived(
-    result.series.map(({ labels, values }) => ({
-      key: JSON.stringify(labels),
+  const lines = ({ times, series }: Matrix) => ({
+    times,
+    series: series.map(({ labels, values }) => ({
       name: varying.flatMap((name) => labels[name] ?? []).join(" ") || "value",
       labels,
       values,
-      ...summarize(values),
     })),
-  );
-  const drawn = $derived.by(() => {
-    const largest = new Set(rows.toSorted((a, b) => (b.max ?? 0) - (a.max ?? 0)).slice(0, LINES_MAX));
-    return rows.filter((row) => largest.has(row));
+  });
+  const data = $derived(lines(result));
+  const rows = $derived.by(() => {
+    const drawn = largest(data.series);
+    return data.series.map((one) => ({
+      ...one,
+      key: JSON.stringify(one.labels),
+      color: drawn.includes(one) ? cssColor(seriesColor(drawn.indexOf(one))) : undefined,
+      last: reduce(one.values, "lastNotNull"),
+      min: reduce(one.values, "min"),
+      mean: reduce(one.values, "mean"),
+      max: reduce(one.values, "max"),
+    }));
   });
 </script>
 
@@ -44,11 +53,16 @@
   </span>
 {/snippet}
 
-<Panel
+<ChartPanel
   title="{rows.length} series"
-  about={rows.length > LINES_MAX ? `the ${LINES_MAX} highest are drawn` : ""}
+  label="Result"
+  height={260}
+  unit={unitOf(query)}
+  {data}
+  earlier={past && { lines: lines(past.result), offset: past.offset }}
+  canCompare
+  query={{ language: "promql", text: query }}
 >
-  <Chart label="Result" height={260} times={result.times} series={drawn} {format} />
   {#if shared.length}
     <p>
       {#each shared as [name, value] (name)}{@render label(name, value)}{/each}
@@ -63,6 +77,7 @@
     columns={[
       { key: "name", name: "Labels", by: ({ name }) => name },
       { key: "last", name: "Latest", class: "number", by: ({ last }) => last },
+      { key: "min", name: "Min", class: "number roomy", by: ({ min }) => min },
       { key: "mean", name: "Mean", class: "number roomy", by: ({ mean }) => mean },
       { key: "max", name: "Max", class: "number roomy", by: ({ max }) => max },
     ]}
@@ -70,8 +85,7 @@
     {#snippet row(one)}
       <td class="labels">
         <div>
-          <i style:background={drawn.includes(one) ? `var(--series-${drawn.indexOf(one) + 1})` : undefined}
-          ></i>
+          <i style:background={one.color}></i>
           {#each varying.filter((name) => one.labels[name]) as name (name)}
             {@render label(
               name,
@@ -82,12 +96,13 @@
         </div>
       </td>
       <td class="number">{format(one.last)}</td>
+      <td class="number roomy">{format(one.min)}</td>
       <td class="number roomy">{format(one.mean)}</td>
       <td class="number roomy">{format(one.max)}</td>
     {/snippet}
   </Table>
   {#each result.notes as note (note)}<p class="quiet">Note: {note}</p>{/each}
-</Panel>
+</ChartPanel>
 
 <style>
   p,

@@ -2,8 +2,9 @@
 <script lang="ts">
   import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
-  import Chart from "../shared/charts/Chart.svelte";
+  import ChartPanel from "../shared/charts/ChartPanel.svelte";
   import Flame from "../shared/charts/Flame.svelte";
+  import { createSource } from "../shared/charts/source.svelte";
   import Hints from "./Hints.svelte";
   import SearchBox from "../shared/controls/SearchBox.svelte";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
@@ -16,7 +17,7 @@
   import { serviceLink, view } from "../shared/state/view.svelte";
   import FunctionTable from "./FunctionTable.svelte";
   import NoProfile from "./NoProfile.svelte";
-  import { ALL, seriesStatement, EVENTS, tree } from "./profiles";
+  import { ALL, chartQuery, seriesStatement, EVENTS, tree } from "./profiles";
   import { timeSeries, EARLIER, earlier, frames, functions, matchedShare, total, type Frame } from "./stacks";
 
   let { name }: { name: string } = $props();
@@ -26,12 +27,10 @@
   const format = $derived(isOnCpu ? percent : amount);
   const host = $derived(view.get("host"));
   const selector = $derived({ name, host, event: event.key });
-  const sql = $derived(seriesStatement(selector, view.time));
 
-  const busy = createResource(async (signal) => {
-    const { time } = view;
-    return timeSeries((await query(sql, signal)).rows, clock.settled(time));
-  });
+  const busy = createSource(async (time, signal) =>
+    timeSeries((await query(seriesStatement(selector, time), signal)).rows, clock.settled(time)),
+  );
   // Not live: the query is expensive, and the graph should not change while being read.
   const load = async (signal: AbortSignal) => {
     const range = clock.range(view.time);
@@ -85,23 +84,16 @@
   </nav>
 </Heading>
 
-<Panel
+<ChartPanel
   title={isOnCpu ? "CPU" : "Waiting threads"}
   about="{isOnCpu ? 'percent of one core; ' : ''}drag to zoom"
-  {sql}
->
-  <ResourceView of={busy}>
-    {#snippet children({ times, values })}
-      <Chart
-        label="{event.name} over time"
-        height={116}
-        {times}
-        series={[{ name: title, values }]}
-        {format}
-      />
-    {/snippet}
-  </ResourceView>
-</Panel>
+  label="{event.name} over time"
+  height={116}
+  unit={isOnCpu ? "percentunit" : "short"}
+  source={busy}
+  lines={({ times, values }) => ({ times, series: [{ name: title, values }] })}
+  query={chartQuery(selector)}
+/>
 
 <div class="choices">
   <SegmentedControl

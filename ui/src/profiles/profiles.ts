@@ -2,6 +2,7 @@
 
 import { post } from "../shared/api/client";
 import type { ResponseOf } from "../shared/api/types";
+import { seriesQuery } from "../shared/charts/query";
 import { quoted } from "../shared/filter/filter";
 import { bucketSeconds, where } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
@@ -56,6 +57,13 @@ export function seriesStatement(selector: ProfileSelector, time: Time): string {
   return `SELECT time(time, ${width}, 1, 0) AS t, Sum(profile_value) AS spent
 FROM in_process ${where(time, "", event, ...conditions(selector))} GROUP BY t ORDER BY t`;
 }
+
+export const chartQuery = (selector: ProfileSelector) =>
+  seriesQuery({
+    metrics: "PerSecond(Sum(profile_value)) / 1000000 AS threads",
+    table: "in_process",
+    more: [`profile_event_type = ${quoted(selector.event)}`, ...conditions(selector)],
+  });
 
 export async function tree(
   selector: ProfileSelector,

@@ -2,7 +2,8 @@
   Requests page: latency heat map, comparison of a selection with the rest, and a request list with live tail.
 -->
 <script lang="ts">
-  import { csv, curl } from "../console/result/result";
+  import { curl } from "../console/result/result";
+  import { csv } from "../shared/csv";
   import { timezone } from "../console/run";
   import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";

@@ -10,12 +10,12 @@
   import { CONDITIONS } from "../shared/api/conditions";
   import { diagnose } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
-  import { number, text, known } from "../shared/api/rows";
-  import Chart from "../shared/charts/Chart.svelte";
+  import { number, text, known, type Row } from "../shared/api/rows";
+  import ChartPanel from "../shared/charts/ChartPanel.svelte";
+  import { createSource } from "../shared/charts/source.svelte";
   import Health from "../shared/controls/Health.svelte";
   import { term, withTerm } from "../shared/filter/filter";
-  import { queryRequests, withRates, withRatesByTime } from "../shared/filter/statement";
-  import { amount, duration, percent } from "../shared/format";
+  import { hasClientTag, queryRequests, withRates, withRatesByTime } from "../shared/filter/statement";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
@@ -38,24 +38,37 @@
   const health = $derived(diagnosis.data?.services.find((it) => it.service === name));
 
   /** Inbound requests, or outbound requests for a pure client. */
-  const timeSeries = createResource(async (signal) => {
-    const { served, sent } = sql;
-    const range = clock.settled(view.time);
+  const traffic = createSource(async (time, signal) => {
+    const { served, sent } = service.statements(name, time, view.filter);
+    const range = clock.settled(time);
     const data = await query(served, signal);
     const isServer = data.rows.some((row) => number(row, "requests") > 0);
-    const shown = isServer ? data : await query(sent, signal);
-    return {
-      ...withRatesByTime(shown, range),
-      sql: isServer ? served : sent,
-      direction: isServer ? "" : "outbound",
-    };
+    return { ...withRatesByTime(isServer ? data : await query(sent, signal), range), isServer };
   });
+  const timeSeries = traffic.current;
+  const direction = $derived(timeSeries.data?.isServer === false ? "outbound" : "");
+  const isClientSide = $derived(Boolean(direction) || hasClientTag(view.filter));
+  const ownSide = $derived(`${hasClientTag(view.filter) ? "client" : "server"}-side latency`);
+  const queries = $derived(service.chartQueries(name, view.filter, !direction));
+  const pending = createSource((time, signal) =>
+    query(service.statements(name, time, view.filter).pending, signal),
+  );
+  const callerLatency = createSource(async (time, signal) => {
+    const [sql, range] = [service.statements(name, time, view.filter).callerLatency, clock.settled(time)];
+    return withRatesByTime(await query(sql, signal), range);
+  });
+  const lines =
+    (...all: { name: string; color?: string; of: (row: Row) => number | null }[]) =>
+    ({ rows }: { rows: Row[] }) => ({
+      times: rows.map((row) => number(row, "t")),
+      series: all.map(({ of, ...series }) => ({ ...series, values: rows.map(of) })),
+    });
+
   const figures = (sql: () => string) =>
     createResource(async (signal) => {
       const range = clock.settled(view.time);
       return withRates(await queryRequests((it) => query(it, signal), sql(), view.time, range), range);
     });
-  const pending = createResource((signal) => query(sql.pending, signal));
   const callers = figures(() => sql.callers);
   const callees = figures(() => sql.callees);
   const endpoints = figures(() => sql.endpoints);
@@ -70,7 +83,7 @@
     processCharts({ service: name }, ["host", "pod", "process"], clock.range(view.time)),
   );
 
-  const hasPending = $derived(pending.data?.rows.some((row) => number(row, "waiting") > 0));
+  const hasPending = $derived(pending.current.data?.rows.some((row) => number(row, "waiting") > 0));
   /** The service neither received nor sent any requests. */
   const isSilent = $derived(
     !hasPending && timeSeries.data?.rows.every((row) => number(row, "requests") === 0),
@@ -114,80 +127,68 @@
   </div>
 {:else}
   <div class="charts">
-    <Panel title="Requests" about="{timeSeries.data?.direction ?? ''} per second" sql={timeSeries.data?.sql}>
-      <ResourceView of={timeSeries}>
-        {#snippet children({ rows })}
-          <Chart
-            label="Requests per second"
-            times={rows.map((row) => number(row, "t"))}
-            series={[{ name: "requests/s", values: rows.map((row) => known(row, "rate")) }]}
-            format={amount}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
-    <Panel
+    <ChartPanel
+      title="Requests"
+      about="{direction} per second"
+      label="Requests per second"
+      source={traffic}
+      lines={lines({ name: "requests/s", of: (row) => known(row, "rate") })}
+      query={queries.requests}
+    />
+    <ChartPanel
       title="Errors"
-      about="share of {timeSeries.data?.direction ?? ''} requests"
-      sql={timeSeries.data?.sql}
-    >
-      <ResourceView of={timeSeries}>
-        {#snippet children({ rows })}
-          <Chart
-            label="Error rate"
-            times={rows.map((row) => number(row, "t"))}
-            series={[
-              { name: "server, timeout", values: rows.map(service.serverErrors), color: "--bad" },
-              { name: "client", values: rows.map(service.clientErrors), color: "--warn" },
-            ]}
-            format={percent}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
-    <Panel
+      about="share of {direction} requests"
+      label="Error rate"
+      unit="percentunit"
+      source={traffic}
+      lines={lines(
+        { name: "server, timeout", of: service.serverErrors, color: "--bad" },
+        { name: "client", of: service.clientErrors, color: "--warn" },
+      )}
+      query={queries.errors}
+    />
+    <ChartPanel
       title="Latency"
-      about="{timeSeries.data?.direction ?? ''} {latencyAccuracy(view.filter)}"
-      sql={timeSeries.data?.sql}
-    >
-      <ResourceView of={timeSeries}>
-        {#snippet children({ rows })}
-          <Chart
-            label="Latency"
-            times={rows.map((row) => number(row, "t"))}
-            series={[
-              { name: "p99", values: rows.map((row) => known(row, "p99")), color: "--series-4" },
-              { name: "p95", color: "--series-1", values: rows.map((row) => known(row, "p95")) },
-              { name: "p50", values: rows.map((row) => known(row, "p50")), color: "--series-3" },
-            ]}
-            format={duration}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
+      about="{direction} {isClientSide ? 'client side' : 'server side'} {latencyAccuracy(view.filter)}"
+      unit="µs"
+      source={traffic}
+      lines={lines(
+        { name: "p99", of: (row) => known(row, "p99"), color: "--series-4" },
+        { name: "p95", of: (row) => known(row, "p95"), color: "--series-1" },
+        { name: "p50", of: (row) => known(row, "p50"), color: "--series-3" },
+      )}
+      query={queries.latency}
+    />
   </div>
   <div class="charts">
+    {#if timeSeries.data && !isClientSide}
+      <ChartPanel
+        title="Latency for callers"
+        about="client side, where observed"
+        unit="µs"
+        source={callerLatency}
+        lines={lines(
+          { name: "p95", of: (row) => known(row, "p95"), color: "--series-1" },
+          { name: "p50", of: (row) => known(row, "p50"), color: "--series-3" },
+        )}
+        query={queries.callerLatency}
+      />
+    {/if}
     {#each usage as chart (chart.title)}<UsagePanel {...chart} />{/each}
     {#if hasPending}
-      <Panel title="Pending" about="requests waiting 10 s or more" sql={sql.pending}>
-        <ResourceView of={pending}>
-          {#snippet children({ rows })}
-            <Chart
-              label="Pending requests"
-              times={rows.map((row) => number(row, "t"))}
-              series={[
-                { name: "requests", values: rows.map((row) => known(row, "waiting")), color: "--warn" },
-              ]}
-              format={amount}
-            />
-          {/snippet}
-        </ResourceView>
-      </Panel>
+      <ChartPanel
+        title="Pending"
+        about="requests waiting 10 s or more"
+        label="Pending requests"
+        source={pending}
+        lines={lines({ name: "requests", of: (row) => known(row, "waiting"), color: "--warn" })}
+        query={queries.pending}
+      />
     {/if}
   </div>
 
   <div class="pairs">
-    <Panel title="Endpoints" sql={sql.endpoints}>
+    <Panel title="Endpoints" about={ownSide} sql={sql.endpoints}>
       <ResourceView of={endpoints}>
         {#snippet children({ rows })}
           <MetricsTable
@@ -199,7 +200,7 @@
         {/snippet}
       </ResourceView>
     </Panel>
-    <Panel title="Instances" sql={sql.instances}>
+    <Panel title="Instances" about={ownSide} sql={sql.instances}>
       <ResourceView of={instances}>
         {#snippet children({ rows })}
           <MetricsTable
@@ -212,7 +213,7 @@
         {/snippet}
       </ResourceView>
     </Panel>
-    <Panel title="Callers" sql={sql.callers}>
+    <Panel title="Callers" about="client-side latency" sql={sql.callers}>
       <ResourceView of={callers}>
         {#snippet children({ rows })}
           <MetricsTable
@@ -225,7 +226,7 @@
         {/snippet}
       </ResourceView>
     </Panel>
-    <Panel title="Callees" sql={sql.callees}>
+    <Panel title="Callees" about="client-side latency" sql={sql.callees}>
       <ResourceView of={callees}>
         {#snippet children({ rows })}
           <MetricsTable

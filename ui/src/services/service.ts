@@ -1,6 +1,7 @@
 /** Queries and network statistics for the service page. */
 
 import { number, text, known, type Row } from "../shared/api/rows";
+import { seriesQuery } from "../shared/charts/query";
 import { quoted, term } from "../shared/filter/filter";
 import {
   bucketSeconds,
@@ -22,6 +23,9 @@ const PENDING_INTERVAL = 60;
 
 const P99 = "Percentile(rrt, 0.99) AS p99";
 
+/** Always true. It names a client tag, so that the query reports the clients' figures. */
+const ANY_CLIENT = "auto_service_type_0 >= 0";
+
 /** Requests and latency over time, for either the client or the server side. */
 const timeSeriesStatement = (where: string, filter: string, bucket: number) =>
   `SELECT time(time, ${bucket}, 1, null) AS t, Sum(request) AS requests, Sum(client_error) AS client_errors,
@@ -40,6 +44,8 @@ export function statements(name: string, time: Time, filter: string) {
     served: timeSeriesStatement(own("auto_service_1"), filter, bucket),
     // A client's raw rows are spread over all its servers.
     sent: timeSeriesStatement(own("auto_service_0"), filter, fleetBucketSeconds(time, POINTS)),
+    callerLatency: `SELECT time(time, ${fleetBucketSeconds(time, POINTS)}, 1, null) AS t, ${PERCENTILES}
+FROM ${byPair} ${own("auto_service_1")} AND ${ANY_CLIENT} GROUP BY t ORDER BY t`,
     pending: `SELECT time(time, ${pendingBucket}, 1, 0) AS t,
   ${pendingIn(time, filter, pendingBucket)} AS waiting
 FROM ${byServer} ${own("auto_service_1")} GROUP BY t ORDER BY t`,
@@ -58,6 +64,22 @@ GROUP BY machine, pod_name, container_name, address, server_port, reported ${bus
   Avg(retrans_ratio) AS retransmitted, Sum(syn_timeout) AS failed, Sum(client_reset) AS client_resets,
   Sum(server_reset) AS server_resets
 FROM network ${where(time, "", `auto_service = ${quoted(name)}`)}`,
+  };
+}
+
+/** What the page's charts show, for dashboards and alerts. */
+export function chartQueries(name: string, filter: string, isServer: boolean) {
+  const own = `auto_service_${isServer ? 1 : 0} = ${quoted(name)}`;
+  const of = (metrics: string, ...more: string[]) =>
+    seriesQuery({ metrics, table: source("application_map", filter), filter, more: [own, ...more] });
+  const latency = "Percentile(rrt, 0.95) AS p95, Percentile(rrt, 0.5) AS p50";
+  return {
+    requests: of("Avg(request) AS requests"),
+    errors: of(`(Sum(server_error) + Sum(timeout)) / Sum(request) AS server_errors,
+  Sum(client_error) / Sum(request) AS client_errors`),
+    latency: of(`${latency}, ${P99}`),
+    callerLatency: of(latency, ANY_CLIENT),
+    pending: of("Max(pending) AS waiting"),
   };
 }
 

@@ -7,7 +7,7 @@ export const DASH = "–";
 const isKnown = (value: Maybe): value is number => typeof value === "number" && Number.isFinite(value);
 
 /** Three significant digits without trailing zeros: 1.23, 12.3, 123. */
-function threeDigits(value: number): string {
+export function threeDigits(value: number): string {
   const decimals = Math.abs(value) >= 99.95 ? 0 : Math.abs(value) >= 9.995 ? 1 : 2;
   return value.toFixed(decimals).replace(/\.0+$|(\.\d*[1-9])0+$/, "$1");
 }

@@ -1,26 +1,30 @@
 <!-- Charts a query result if it is a time series. -->
 <script lang="ts">
-  import Chart from "../../shared/charts/Chart.svelte";
+  import ChartPanel from "../../shared/charts/ChartPanel.svelte";
+  import { withMacros } from "../../shared/charts/query";
+  import { unitOfColumn } from "../../shared/charts/units";
   import SegmentedControl from "../../shared/controls/SegmentedControl.svelte";
-  import { inUnit } from "../../shared/format";
-  import Panel from "../../shared/page/Panel.svelte";
   import { view } from "../../shared/state/view.svelte";
   import { chartables, lines, type Result } from "./result";
 
-  let { result }: { result: Result } = $props();
+  let { result, sql }: { result: Result; sql: string } = $props();
 
   const all = $derived(chartables(result));
   const chosen = $derived(all.find(({ name }) => name === view.get("metric")) ?? all[0]);
   const drawn = $derived(chosen && lines(result, chosen.column));
   const unit = $derived(chosen ? (result.columns[chosen.column]?.unit ?? "") : "");
-  const format = (value: number | null) => inUnit(value, unit);
 </script>
 
 {#if drawn && chosen}
   <div class="chart">
-    <Panel
+    <ChartPanel
       title={chosen.name}
-      about={drawn.all > drawn.series.length ? `top ${drawn.series.length} of ${drawn.all} series` : ""}
+      label="{chosen.name} over time"
+      height={200}
+      data={drawn}
+      unit={unitOfColumn(unit, sql)}
+      within={{ from: drawn.times[0]!, to: drawn.times.at(-1)! }}
+      query={{ language: "sql", text: withMacros(sql) }}
     >
       {#if all.length > 1}
         <div class="choices">
@@ -34,15 +38,7 @@
           />
         </div>
       {/if}
-      <Chart
-        label="{chosen.name} over time"
-        height={200}
-        times={drawn.times}
-        series={drawn.series}
-        {format}
-        within={{ from: drawn.times[0]!, to: drawn.times.at(-1)! }}
-      />
-    </Panel>
+    </ChartPanel>
   </div>
 {/if}
 

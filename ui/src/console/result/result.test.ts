@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 
-import { csv, curl, chartables, lines, type Column, type Result } from "./result";
+import { curl, chartables, lines, type Column, type Result } from "./result";
 
 const column = (name: string, kind: Column["kind"], unit = ""): Column => ({ name, kind, unit });
 const result = (columns: Column[], rows: Result["rows"]): Result => ({ columns, rows, notes: [] });
@@ -13,15 +13,14 @@ const byHost = result(
   ],
 );
 
-test("a time series has one line per tag value, largest first", () => {
+test("a time series has one line per tag value", () => {
   expect(chartables(byHost)).toMatchObject([{ column: 2, name: "requests" }]);
   expect(lines(byHost, 2)).toEqual({
     times: [10, 20],
     series: [
-      { name: "b", values: [9, null] },
       { name: "a", values: [2, 1] },
+      { name: "b", values: [9, null] },
     ],
-    all: 2,
   });
 });
 
@@ -37,7 +36,7 @@ test("metrics with the same unit share a chart", () => {
     [20, 2, 7, null],
   ]);
   expect(chartables(answer).map(({ name }) => name)).toEqual(["p50, p95", "n"]);
-  expect(lines(answer, 1).series.map(({ name }) => name)).toEqual(["p95", "p50"]);
+  expect(lines(answer, 1).series.map(({ name }) => name)).toEqual(["p50", "p95"]);
 });
 
 test("raw events and results without a time column are not charted", () => {
@@ -45,8 +44,7 @@ test("raw events and results without a time column are not charted", () => {
   expect(chartables(result([column("host", "tag"), column("n", "metric")], [["a", 1]]))).toEqual([]);
 });
 
-test("CSV and curl output escape quotes and commas", () => {
-  expect(csv(result([column("a,b", "tag")], [['say "x"'], [null]]))).toBe('"a,b"\r\n"say ""x"""\r\n\r\n');
+test("curl commands escape quotes", () => {
   expect(curl("http://n", "SELECT 'a'", "UTC")).toBe(
     `curl http://n/v1/query/ -d timezone=UTC --data-urlencode 'sql=SELECT '\\''a'\\'''`,
   );

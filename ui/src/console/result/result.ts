@@ -1,7 +1,8 @@
-/** Converts console query results to charts, CSV and curl commands. */
+/** Converts console query results to charts and curl commands. */
 
 import type { Value } from "../../shared/api/rows";
 import type { Schema } from "../../shared/api/types";
+import type { Lines } from "../../shared/charts/lines";
 
 export interface Column {
   name: string;
@@ -14,15 +15,6 @@ export interface Result {
   rows: Value[][];
   notes: string[];
 }
-
-export interface Lines {
-  times: number[];
-  series: { name: string; values: (number | null)[] }[];
-  /** Total number of series; only the largest are drawn. */
-  all: number;
-}
-
-const LINES_MAX = 5;
 
 /** A chartable column, named after all the columns plotted with it. */
 export interface Chartable {
@@ -71,18 +63,7 @@ export function lines({ columns, rows }: Result, metric: number): Lines {
       values[placeOf.get(Number(row[time]))!] = value === null || value === undefined ? null : Number(value);
     }
   }
-  const sum = (values: (number | null)[]) => values.reduce<number>((sum, value) => sum + (value ?? 0), 0);
-  const all = [...series].map(([name, values]) => ({ name, values }));
-  const largest = all.toSorted((a, b) => sum(b.values) - sum(a.values)).slice(0, LINES_MAX);
-  return { times, series: largest, all: all.length };
-}
-
-export function csv({ columns, rows }: { columns: { name: string }[]; rows: Value[][] }): string {
-  const cell = (value: Value) => {
-    const text = `${value ?? ""}`;
-    return /[",\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
-  };
-  return [columns.map(({ name }) => name), ...rows].map((row) => `${row.map(cell).join(",")}\r\n`).join("");
+  return { times, series: [...series].map(([name, values]) => ({ name, values })) };
 }
 
 /** Formats the query as a curl command. */

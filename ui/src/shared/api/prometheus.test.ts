@@ -1,6 +1,7 @@
 import { expect, test, vi } from "vitest";
 
-import { firstQuery, formatOf, narrowed } from "./prometheus";
+import { formatIn } from "../charts/units";
+import { firstQuery, narrowed, unitOf } from "./prometheus";
 
 vi.mock("./client", () => ({}));
 
@@ -23,7 +24,7 @@ test.each([
   ["process_start_time_seconds", "2"],
   ["rate(process_cpu_time_seconds_total[5m])", "200 %"],
   ["histogram_quantile(0.9, rate(a_seconds_bucket[5m]))", "2 s"],
-])("%s is shown as %s", (query, text) => expect(formatOf(query)(2)).toBe(text));
+])("%s is shown as %s", (query, text) => expect(formatIn(unitOf(query))(2)).toBe(text));
 
 test.each([
   ["up", 'up{job="x"}'],

@@ -1,14 +1,12 @@
 /** Client for the node's Prometheus API (see docs/promql.md). */
 
 import { bucketSeconds } from "../filter/statement";
-import { amount, bytes, duration, percent } from "../format";
 import { open } from "./client";
 import { partial } from "./partial.svelte";
 
 export const PREFIX = "/prometheus/api/v1";
 
 export type Labels = Record<string, string>;
-export type Format = (value: number | null) => string;
 
 interface Range {
   from: number;
@@ -113,20 +111,18 @@ export function firstQuery({ name, type }: Metric): string {
   return isCounter ? `rate(${selector}[5m])` : selector;
 }
 
-const plain: Format = (value) => (value && Math.abs(value) < 0.01 ? value.toPrecision(2) : amount(value));
-
 /** Guesses the unit from metric names, unless arithmetic or counting may have changed it. */
-export function formatOf(query: string): Format {
+export function unitOf(query: string): string {
   const bare = query.replace(/"(?:[^"\\]|\\.)*"|\{[^}]*\}/g, "");
   if (/[*/]|\bcount|_count\b|\bbool\b|\b(changes|resets|absent\w*|timestamp|histogram_fraction)\(/.test(bare))
-    return plain;
+    return "short";
   const isRate = /\b(i?rate|deriv)\(/.test(bare) && !bare.includes("histogram_quantile");
-  if (/_bytes/.test(bare)) return (value) => bytes(value) + (isRate && value !== null ? "/s" : "");
-  if (/cpu\w*_seconds/.test(bare) && isRate) return percent;
+  if (/_bytes/.test(bare)) return isRate ? "Bps" : "decbytes";
+  if (/cpu\w*_seconds/.test(bare) && isRate) return "percentunit";
   if (/_seconds/.test(bare) && !isRate && !/(time|timestamp)_seconds\b(?<!uptime_seconds)/.test(bare)) {
-    return (value) => duration(value === null ? null : value * 1e6);
+    return "s";
   }
-  return plain;
+  return "short";
 }
 
 /** The labels that tell the series apart. */
@@ -146,11 +142,4 @@ export function narrowed(query: string, known: Set<string>, name: string, value:
     return `${metric}{${others ? `${others}, ` : ""}${matcher(name, value)}}`;
   });
   return changed === query ? undefined : changed;
-}
-
-export function summarize(values: (number | null)[]) {
-  const known = values.filter((value) => value !== null);
-  if (!known.length) return { last: null, mean: null, max: null };
-  const sum = known.reduce((sum, value) => sum + value, 0);
-  return { last: known.at(-1)!, mean: sum / known.length, max: Math.max(...known) };
 }

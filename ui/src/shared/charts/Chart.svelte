@@ -1,5 +1,38 @@
-<!-- Time series chart. Dragging sets the page's time range; double-clicking zooms out by 2x. -->
+<!--
+  Time series chart with a legend, drawn from plain data. ChartPanel adds a title, loading and the menu.
+  Dragging sets the page's time range; double-clicking zooms out by 2x.
+-->
+<script lang="ts" module>
+  import type { Lines, Range, Stacking, Threshold } from "./lines";
+
+  export interface ChartOptions {
+    /** An ID from units.ts, such as "µs", "percentunit" or "decbytes". */
+    unit?: string;
+    /** Replaces the unit's format. */
+    format?: (value: number | null) => string;
+    /** In pixels. "fill" takes what the legend leaves of a flex column. */
+    height?: number | "fill";
+    /** Overrides the page's time range and disables drag-to-zoom. */
+    within?: Range;
+    /** Shaded, such as the time of an incident. */
+    marked?: Range | Range[];
+    thresholds?: Threshold[];
+    /** Draws bars, which are counts per bucket and stacked unless `reducers` is set. */
+    bars?: boolean;
+    stacking?: Stacking;
+    /** The ends of the y-axis. By default, it has all values and zero. */
+    min?: number;
+    max?: number;
+    /** The legend's figures; see lines.ts. Several make it a table, and none hide it. */
+    reducers?: string[];
+    /** Drawn dashed, `offset` seconds later. */
+    earlier?: { lines: Lines; offset: number };
+  }
+</script>
+
 <script lang="ts">
+  import { untrack } from "svelte";
+  import { MediaQuery } from "svelte/reactivity";
   import uPlot from "uplot";
   import "uplot/dist/uPlot.min.css";
 
@@ -7,114 +40,195 @@
   import { clock } from "../state/clock.svelte";
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
-  import { color, faded } from "./colors";
+  import { color, faded, seriesColor } from "./colors";
+  import Legend from "./Legend.svelte";
+  import { earlierValues, largest, layers, reduce, REDUCERS, type Series } from "./lines";
   import Markers from "./Markers.svelte";
+  import { formatIn } from "./units";
 
-  interface Series {
-    name: string;
-    values: (number | null)[];
-    /** CSS variable from style.css. Defaults to the series palette. */
-    color?: string;
-  }
-  interface Props {
-    /** Accessible label. */
-    label: string;
-    /** Unix timestamps in seconds, ascending. */
-    times: number[];
-    series: Series[];
-    format: (value: number | null) => string;
-    height?: number;
-    /** Overrides the page's time range and disables drag-to-zoom. */
-    within?: { from: number; to: number };
-    /** Draws counts per bucket as stacked bars. The legend then shows totals. */
-    bars?: boolean;
-  }
-  let { label, times, series, format, height = 150, within, bars = false }: Props = $props();
+  /** `label` is the accessible name. */
+  let props: ChartOptions & Lines & { label: string } = $props();
+  const { label, times, height = 150, within, bars = false, earlier, thresholds = [] } = $derived(props);
+
+  /** Half a label's width, in pixels. Labels closer than this to the edge are hidden. */
+  const LABEL = 18;
+  /** The lines that the legend's colors still tell apart. With more, the hovered one is named. */
+  const DISTINCT_MAX = 5;
 
   let box: HTMLDivElement;
   let width = $state(0);
-  let chart: uPlot | undefined;
-  /** Index of the hovered point. */
+  let available = $state(0);
+  /** Width of the y-axis, in pixels. */
+  let scale = $state(62);
+  let chart = $state.raw<uPlot>();
+  /** Indexes of the hovered point and of the nearest series. */
   let at = $state<number | null>(null);
+  let nearest = $state<number | null>(null);
+  /** The names of the series that the user has chosen in the legend. */
+  let chosen = $state.raw<string[]>([]);
 
-  const lineColor = (index: number) => series[index]?.color ?? `--series-${(index % 5) + 1}`;
-  const names = $derived(series.map(({ name }) => name).join("\n"));
-  /** The tops of a series' bars, which stand on those of the series after it. */
-  const stacked = (index: number) =>
-    times.map((_, at) => series.slice(index).reduce((sum, { values }) => sum + (values[at] ?? 0), 0));
-  const data = $derived([
-    times,
-    ...series.map(({ values }, index) => (bars ? stacked(index) : values)),
-  ] as uPlot.AlignedData);
+  const isDark = new MediaQuery("(prefers-color-scheme: dark)");
+  const format = $derived(props.format ?? formatIn(props.unit));
+  const formatOf = ({ unit }: Series) => (unit ? formatIn(unit) : format);
+  const isCounts = $derived(bars && !props.reducers);
+  const stacking = $derived(props.stacking ?? (isCounts ? "normal" : undefined));
+  const reducers = $derived(props.reducers ?? [isCounts ? "sum" : "lastNotNull"]);
   const range = $derived((void times, within ?? clock.range(view.time)));
+  const pixels = $derived(height === "fill" ? Math.max(available, 40) : height);
+
+  const listed = $derived(
+    largest(props.series).map((one, index) => ({ ...one, color: one.color ?? seriesColor(index) })),
+  );
+  const shown = $derived.by(() => {
+    const some = listed.filter(({ name }) => chosen.includes(name));
+    return some.length ? some : listed;
+  });
+  // The first count, which is the most serious, is on top.
+  const current = $derived(isCounts ? shown.toReversed() : shown);
+  const before = $derived(
+    earlier
+      ? current.map((one) => ({
+          ...one,
+          values: earlierValues(one.name, times, earlier.lines, earlier.offset),
+        }))
+      : [],
+  );
+  const stack = $derived(layers(current, stacking));
+  const data = $derived([times, ...[...stack, ...layers(before, stacking)].map(({ top }) => top)]);
+  /** What uPlot cannot change in an existing chart. */
+  const structure = $derived(
+    JSON.stringify([
+      current.map((one) => ({ ...one, values: 0 })),
+      [before.length, bars, stacking, preferences.theme, isDark.current],
+    ]),
+  );
 
   function axis(): uPlot.Axis {
-    const line = color(box, "--line");
     return {
       stroke: color(box, "--quiet"),
       font: "11px Inter, system-ui, sans-serif",
-      grid: { stroke: line, width: 1 },
+      grid: { stroke: color(box, "--line"), width: 1 },
       ticks: { show: false },
     };
   }
 
-  /** Width of the y-axis, in pixels. */
-  const SCALE = 62;
-  /** Half a label's width, in pixels. Labels closer than this to the edge are hidden. */
-  const LABEL = 18;
-
   function timeLabels(plot: uPlot, splits: number[], _: number, __: number, step: number) {
     return splits.map((seconds) => {
-      const left = ((range.to - seconds) / (range.to - range.from)) * (plot.width - SCALE);
+      const left = ((range.to - seconds) / (range.to - range.from)) * (plot.width - scale);
       if (left < LABEL) return null;
       const text = dateTime(seconds, preferences.zone);
       return step >= 86_400 ? text.slice(5, 10) : step >= 60 ? text.slice(11, 16) : text.slice(11);
     });
   }
 
+  function valueRange(_: uPlot, least: number | null, most: number | null): uPlot.Range.MinMax {
+    const all = [0, least ?? 0, most ?? 0, ...thresholds.map(({ value }) => value)];
+    const [low, high] = [Math.min(...all), Math.max(...all)];
+    if (stacking === "percent") return [low < 0 ? -1 : 0, 1];
+    return [props.min ?? low * 1.08, props.max ?? (high || (low ? 0 : 1)) * 1.08];
+  }
+
+  function style(one: (typeof current)[number], index: number): uPlot.Series {
+    const stroke = color(box, one.color);
+    if (bars) {
+      const edge = (layer?: number) => ({
+        unit: 1 as const,
+        values: () => times.map((_, at) => stack[layer ?? -1]?.top[at] ?? 0),
+      });
+      const disp = { y0: edge(stack[index]!.below), y1: edge(index) };
+      const paths = uPlot.paths.bars!({ size: [0.8], align: 1, disp });
+      return { fill: stroke, width: 0, paths, points: { show: false } };
+    }
+    const opacity = one.fill ?? (stacking && !one.isUnstacked ? 0.3 : current.length === 1 ? 0.1 : 0);
+    return {
+      stroke,
+      width: current.length > DISTINCT_MAX ? 1.1 : 1.6,
+      dash: one.isDashed ? [6, 5] : undefined,
+      fill: opacity ? faded(stroke, opacity) : undefined,
+      // Draw point markers only when the data is sparse.
+      points: { size: 6, space: 30, filter: isolatedPoints },
+    };
+  }
+
+  /** A value between two gaps has no line. */
+  function isolatedPoints(plot: uPlot, index: number, isSparse: boolean) {
+    const values = plot.data[index]!;
+    const isAlone = (at: number) => values[at] != null && values[at - 1] == null && values[at + 1] == null;
+    return isSparse ? null : [...times.keys()].filter(isAlone);
+  }
+
   function options(): uPlot.Options {
+    const valueLabels = (_: uPlot, splits: number[]) =>
+      splits.map(stacking === "percent" ? formatIn("percentunit") : format);
+    const size = (_: uPlot, labels: string[] | null) =>
+      (scale = Math.min(Math.max(62, ...(labels ?? []).map((text) => text.length * 6.2 + 14)), 130));
+    const dashed = ({ color: name }: (typeof before)[number]): uPlot.Series => {
+      return { stroke: faded(color(box, name), 0.6), width: 1.2, dash: [3, 4], points: { show: false } };
+    };
     return {
       width: box.clientWidth,
-      height,
+      height: pixels,
       padding: [8, 4, 0, 0],
       legend: { show: false },
-      cursor: { sync: { key: "time" }, y: false, points: { size: bars ? 0 : 7 }, drag: { setScale: false } },
-      scales: {
-        x: { range: () => [range.from, range.to] },
-        y: { range: (_, least, most) => [Math.min(least, 0) * 1.08, Math.max(most || 1, 0) * 1.08] },
+      focus: { alpha: 0.25 },
+      cursor: {
+        sync: { key: "time" },
+        y: false,
+        points: { size: bars || current.length > DISTINCT_MAX ? 0 : 7 },
+        focus: { prox: current.length > DISTINCT_MAX && !bars ? 20 : -1 },
+        drag: { setScale: false },
       },
+      scales: { x: { range: () => [range.from, range.to] }, y: { range: valueRange } },
       axes: [
         { ...axis(), size: 24, values: timeLabels },
-        { ...axis(), size: SCALE, values: (_, splits) => splits.map(format), space: 34 },
+        { ...axis(), size, values: valueLabels, space: 34 },
       ],
-      series: [
-        {},
-        ...series.map((_, index) => {
-          const stroke = color(box, lineColor(index));
-          if (bars) {
-            const edge = (index: number) => ({ unit: 1 as const, values: () => stacked(index) });
-            const disp = { y0: edge(index + 1), y1: edge(index) };
-            const paths = uPlot.paths.bars!({ size: [0.8], align: 1, disp });
-            return { fill: stroke, width: 0, paths, points: { show: false } };
-          }
-          const fill = series.length === 1 ? faded(stroke, 0.1) : undefined;
-          // Draw point markers only when the data is sparse.
-          return { stroke, width: 1.6, fill, points: { size: 6, space: 30 } };
-        }),
-      ],
+      series: [{}, ...current.map(style), ...before.map(dashed)],
+      bands: stack.flatMap(({ below }, index): uPlot.Band[] =>
+        below === undefined || bars
+          ? []
+          : [{ series: [index + 1, below + 1], dir: current[index]!.isNegative ? 1 : -1 }],
+      ),
       hooks: {
         setCursor: [(plot) => (at = plot.cursor.idx ?? null)],
+        setSeries: [(plot, index) => (nearest = plot.cursor.event && index ? index - 1 : null)],
         setSelect: [selected],
+        drawAxes: [shade],
+        draw: [drawThresholds],
       },
     };
   }
 
+  function shade({ ctx, bbox, valToPos }: uPlot) {
+    const x = (time: number) => valToPos(Math.min(Math.max(time, range.from), range.to), "x", true);
+    ctx.save();
+    for (const { from, to } of [props.marked ?? []].flat()) {
+      ctx.fillStyle = faded(color(box, "--bad"), 0.13);
+      if (to >= range.from && from <= range.to)
+        ctx.fillRect(x(from), bbox.top, Math.max(x(to) - x(from), 2), bbox.height);
+    }
+    ctx.restore();
+  }
+
+  function drawThresholds({ ctx, bbox, valToPos }: uPlot) {
+    ctx.save();
+    ctx.setLineDash([5 * devicePixelRatio, 4 * devicePixelRatio]);
+    ctx.lineWidth = devicePixelRatio;
+    for (const threshold of thresholds) {
+      const y = valToPos(threshold.value, "y", true);
+      if (y < bbox.top || y > bbox.top + bbox.height) continue;
+      ctx.strokeStyle = color(box, threshold.color ?? "--bad");
+      ctx.stroke(new Path2D(`M${bbox.left} ${y}h${bbox.width}`));
+    }
+    ctx.restore();
+  }
+
   function selected(plot: uPlot) {
     const { left, width } = plot.select;
-    if (width < 4 || within) return;
+    if (width < 4) return;
     const [from, to] = [plot.posToVal(left, "x"), plot.posToVal(left + width, "x")];
     plot.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false);
-    view.setTime({ from: Math.floor(from), to: Math.ceil(to) });
+    if (!within) view.setTime({ from: Math.floor(from), to: Math.ceil(to) });
   }
 
   function widen() {
@@ -123,58 +237,89 @@
     view.setTime({ from: from - (to - from) / 2, to: Math.min(to + (to - from) / 2, clock.now()) });
   }
 
-  // Recreate the chart when its series or colors change; new data only triggers a redraw.
   $effect(() => {
-    void [names, preferences.theme, preferences.zone, height];
-    const made = new uPlot(options(), [[]], box);
+    void structure;
+    const made = untrack(() => new uPlot(options(), data as uPlot.AlignedData, box));
     chart = made;
-    const dark = matchMedia("(prefers-color-scheme: dark)");
-    const recolor = () => (made.destroy(), (chart = new uPlot(options(), data, box)));
-    dark.addEventListener("change", recolor);
-    return () => {
-      dark.removeEventListener("change", recolor);
-      chart?.destroy();
-    };
+    return () => made.destroy();
   });
   $effect(() => {
-    void [names, preferences.theme, preferences.zone, range];
-    chart?.setData(data);
+    void [preferences.zone, range, format, thresholds, props.marked, props.min, props.max];
+    const [plot, values] = [chart, data as uPlot.AlignedData];
+    untrack(() => plot?.setData(values));
   });
   $effect(() => {
-    if (width > 0) chart?.setSize({ width, height });
+    const [plot, size] = [chart, { width, height: pixels }];
+    if (width > 0) untrack(() => plot?.setSize(size));
   });
 
-  /** What the legend shows unless a point is hovered. */
-  const kind = $derived(bars ? "total" : "latest");
-  const overall = (values: Series["values"]) =>
-    bars
-      ? values.reduce((sum, value) => sum! + (value ?? 0), 0)
-      : (values.findLast((value) => value !== null) ?? null);
-  const summary = $derived(
-    series.map(({ name, values }) => `${name}: ${kind} ${format(overall(values))}`).join(", "),
+  function choose(index: number, isAdded: boolean) {
+    const [{ name }, names] = [listed[index]!, shown.map(({ name }) => name)];
+    if (isAdded) chosen = names.includes(name) ? names.filter((it) => it !== name) : [...names, name];
+    else chosen = names.length === 1 && names[0] === name ? [] : [name];
+  }
+
+  function focus(index: number | null) {
+    const place = index === null ? -1 : current.indexOf(listed[index]!);
+    chart?.setSeries(place < 0 ? null : place + 1, { focus: true }, false);
+  }
+
+  const hovered = $derived(at !== null && times[at] ? at : null);
+  const figure = (one: Series, reducer: string, isFirst: boolean) =>
+    formatOf(one)(isFirst && hovered !== null ? (one.values[hovered] ?? null) : reduce(one.values, reducer));
+  const entries = $derived(
+    listed.map((one) => {
+      const past = before.find(({ name }) => name === one.name);
+      const figures = reducers.map((reducer, place) => {
+        const [now, then] = [one, past].map((it) => it && figure(it, reducer, place === 0));
+        return then ? `${now} (was ${then})` : now!;
+      });
+      return { name: one.name, color: one.color, isHidden: !shown.includes(one), figures };
+    }),
   );
+  const headings = $derived(
+    reducers.map((reducer, place) =>
+      place === 0 && hovered !== null
+        ? clockTime(times[hovered]!, preferences.zone)
+        : (REDUCERS.get(reducer)?.name ?? reducer),
+    ),
+  );
+  const note = $derived(
+    listed.length < props.series.length ? `Only the ${listed.length} largest of ${props.series.length}` : "",
+  );
+  const summary = $derived.by(() => {
+    const reducer = isCounts ? "sum" : "lastNotNull";
+    const describe = (one: Series) =>
+      `${one.name}: ${REDUCERS.get(reducer)!.name} ${figure(one, reducer, false)}`;
+    return shown.length > DISTINCT_MAX ? `${shown.length} series` : shown.map(describe).join(", ");
+  });
+  const tip = $derived(hovered === null ? undefined : current[nearest ?? -1]);
   /** The position of the span that the user came from, as a share of the range. */
   const moment = $derived((Number(view.get("moment")) / 1e6 - range.from) / (range.to - range.from));
 </script>
 
-{#if view.page === "service"}<Markers service={view.subject} {range} {height} left={SCALE} />{/if}
-<div class="chart" role="img" aria-label="{label}. {summary}" ondblclick={widen} bind:clientWidth={width}>
+{#if view.page === "service"}<Markers service={view.subject} {range} height={pixels} left={scale} />{/if}
+<div
+  class={["chart", { fill: height === "fill" }]}
+  role="img"
+  aria-label="{label}. {summary}"
+  ondblclick={widen}
+  bind:clientWidth={width}
+  bind:clientHeight={available}
+>
   <div bind:this={box}></div>
   {#if moment > 0 && moment < 1}
-    <span class="moment" style:left="{SCALE + moment * (width - SCALE - 14)}px"></span>
+    <span class="moment" style:left="{scale + moment * (width - scale - 14)}px"></span>
+  {/if}
+  {#if tip}
+    <span class="tip" style:left="{scale + 6}px">{tip.name} <b>{figure(tip, "", true)}</b></span>
   {/if}
 </div>
-<div class="legend" aria-hidden="true">
-  {#each series as { name, values }, index (index)}
-    <span>
-      <i style:background="var({lineColor(index)})"></i>{name}
-      <b>{format(at === null ? overall(values) : (values[at] ?? null))}</b>
-    </span>
-  {/each}
-  <span class="quiet when">
-    {at !== null && times[at] ? clockTime(times[at]!, preferences.zone) : kind}
-  </span>
-</div>
+{#if reducers.length}
+  <Legend {label} {entries} {headings} {note} {choose} {focus} />
+{:else if note}
+  <p class="warn note">{note}</p>
+{/if}
 
 <style>
   .moment {
@@ -184,32 +329,30 @@
     border-left: 1.5px dashed var(--text);
     pointer-events: none;
   }
-  .when {
-    margin-left: auto;
-  }
   .chart {
     position: relative;
     min-width: 0;
     overflow: hidden;
     padding-right: 10px;
   }
-  .legend {
-    display: flex;
-    flex-wrap: wrap;
-    gap: 2px 16px;
-    padding: 2px 14px 12px;
+  .fill {
+    flex: 1 1 0;
+    min-height: 0;
+  }
+  .tip {
+    position: absolute;
+    top: 2px;
+    max-width: 75%;
+    padding: 1px 8px;
+    border: 1px solid var(--line);
+    border-radius: 6px;
+    background: var(--surface);
     font-size: 12.5px;
     overflow-wrap: anywhere;
+    pointer-events: none;
   }
-  i {
-    display: inline-block;
-    width: 10px;
-    height: 3px;
-    margin-right: 6px;
-    border-radius: 2px;
-    vertical-align: middle;
-  }
-  b {
-    font-weight: 600;
+  .note {
+    padding: 0 14px 8px;
+    font-size: 12.5px;
   }
 </style>

@@ -69,7 +69,7 @@
 {#if rows.length > shown.length}
   <p class="more">
     {shown.length} of {rows.length}
-    <button onclick={() => (more += 200)}>Show more</button>
+    <button type="button" onclick={() => (more += 200)}>Show more</button>
   </p>
 {/if}
 

@@ -59,11 +59,13 @@ const columns = (filter: string, scope: Scope = "services") =>
 export const needsRequestLog = (filter: string, scope?: Scope) =>
   columns(filter, scope).some((column) => PER_REQUEST.test(column));
 
+/** A query with such a filter reports the latency that clients measured. */
+export const hasClientTag = (filter: string) => columns(filter).some((column) => /_0`?$/.test(column));
+
 /** The given table of request metrics, or a more detailed one if the filter needs it. */
 export function source(table: string, filter: string): string {
   if (needsRequestLog(filter)) return "requests";
-  const hasClient = columns(filter).some((column) => /_0`?$/.test(column));
-  return hasClient ? table.replace(/\bapplication\b/, "application_map") : table;
+  return hasClientTag(filter) ? table.replace(/\bapplication\b/, "application_map") : table;
 }
 
 /** Peaks need every minute's rows, which longer ranges have too many of. */

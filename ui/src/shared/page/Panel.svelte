@@ -1,4 +1,4 @@
-<!-- Framed page section. With `sql` or `promql`, it links to its query. -->
+<!-- Framed page section. With `sql`, it links to its query. -->
 <script lang="ts">
   import type { Snippet } from "svelte";
 
@@ -9,10 +9,11 @@
     /** Subtitle. */
     about?: string;
     sql?: string;
-    promql?: string;
+    /** At the end of the title's line. */
+    menu?: Snippet;
     children: Snippet;
   }
-  let { title, about, sql, promql, children }: Props = $props();
+  let { title, about, sql, menu, children }: Props = $props();
 </script>
 
 <section class="panel" aria-label={title}>
@@ -22,15 +23,8 @@
       {#if about}<span class="quiet">{about}</span>{/if}
       {#if sql}
         <a class="sql" href={view.link("/console", { sql })} aria-label="Show the SQL for {title}">SQL</a>
-      {:else if promql}
-        <a
-          class="sql"
-          href={view.link("/explore", { query: promql })}
-          aria-label="Show the PromQL for {title}"
-        >
-          PromQL
-        </a>
       {/if}
+      {@render menu?.()}
     </div>
   {/if}
   {@render children()}
