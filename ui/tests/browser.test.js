@@ -6,25 +6,21 @@
  */
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
-import { once } from "node:events";
-import { mkdtemp, rm, writeFile } from "node:fs/promises";
-import { tmpdir } from "node:os";
-import { join } from "node:path";
 import { after, afterEach, before, beforeEach, test } from "node:test";
 
 import AxeBuilder from "@axe-core/playwright";
 import { chromium } from "playwright-core";
 
-import { freePorts, waitFor } from "./support.js";
+import { startNode, waitFor } from "./support.js";
 
 const url = process.env.METAFLOW_URL ?? "http://127.0.0.1:20416";
-const program = process.env.METAFLOW_PROGRAM ?? "metaflow";
 const PAGES = [
   "services",
   "map",
   "service/nginx",
   "requests",
+  "requests?view=groups",
+  "spans",
   "errors",
   "logs",
   "logs?view=patterns",
@@ -35,6 +31,7 @@ const PAGES = [
   "alerts",
   "alerts/rules",
   "console",
+  "add-data",
   "cluster",
   "cluster/agents",
   "cluster/groups/default",
@@ -225,6 +222,7 @@ test("navigates from a request to its trace and span details, and back", async (
   const first = page.getByRole("table", { name: "Requests" }).getByRole("link", { name: /GET/ }).first();
   const [request] = (await first.innerText()).match(/GET .*/);
   await first.click();
+  await link("Open trace").click();
   await heading(request).waitFor();
   const steps = page.getByRole("treegrid");
   await steps.getByRole("link", { name: request }).first().click();
@@ -239,7 +237,7 @@ test("one click leads from a span to its logs, metrics and profile, and one lead
   await page.goto(`${url}/${await trace()}`, { waitUntil: "networkidle" });
   const links = page.getByRole("navigation", { name: "At the time of this span" });
   for (const [name, evidence] of [
-    ["Logs", page.getByRole("button", { name: /ordered product/ })],
+    ["Logs", page.getByRole("link", { name: /ordered product/ })],
     ["Metrics", page.getByRole("group", { name: "Process checkout" }).getByRole("img", { name: /^Memory/ })],
     ["Profile", page.getByRole("application", { name: /Flame graph of checkout/ })],
   ]) {
@@ -271,7 +269,7 @@ test("a service's instances are told apart", async () => {
   await instances.nth(1).waitFor();
   const [, port] = (await instances.first().innerText()).split(":");
   await page.getByRole("img", { name: /^Latency.*p99/ }).waitFor();
-  await page.getByRole("list", { name: "Log records" }).waitFor();
+  await page.getByRole("table", { name: "Logs" }).waitFor();
   await page
     .getByRole("table", { name: "Instances" })
     .getByRole("link", { name: `:${port}` })
@@ -309,10 +307,13 @@ test("logs are searched, grouped into patterns and followed", async () => {
   await link("customer * ordered product * for *").click();
   await page.getByRole("link", { name: "Clear the pattern" }).waitFor();
   await link("Live tail").click();
-  const lines = page.getByRole("list", { name: "Log records" });
-  await lines.getByRole("button").first().click();
+  const lines = page.getByRole("table", { name: "Logs" });
+  await lines
+    .getByRole("link", { name: /ordered/ })
+    .first()
+    .click();
   await page.getByRole("button", { name: /\d+ new/ }).waitFor();
-  await lines.getByRole("link", { name: "Trace", exact: true }).last().click();
+  await link("Open trace").click();
   await page.getByRole("treegrid").waitFor();
 });
 
@@ -324,7 +325,7 @@ test("paging and surrounding lines miss none of many lines with one time", async
   const headers = { "Content-Type": "application/json" };
   assert.ok((await fetch(`${url}/loki/api/v1/push`, { method: "POST", headers, body })).ok);
   await firstValue(`SELECT count() FROM logs WHERE label.app = '${app}'`);
-  const line = (at) => page.getByRole("button", { name: `{"line":${at}}` });
+  const line = (at) => page.getByRole("link", { name: `{"line":${at}}` });
   await page.goto(`${url}/logs?filter=label.app=${app}&view=patterns`);
   await page
     .getByRole("table", { name: "Patterns" })
@@ -337,6 +338,8 @@ test("paging and surrounding lines miss none of many lines with one time", async
   await page.goto(`${url}/logs?filter=label.app=${app} body.line=150`);
   await line(150).click();
   await link("Surrounding lines").click();
+  // Only the visible rows are rendered.
+  await page.setViewportSize({ width: 1400, height: 7_000 });
   await Promise.all([51, 250].map((at) => line(at).waitFor()));
 });
 
@@ -412,7 +415,7 @@ test("copying works without the clipboard API, as on plain HTTP", async () => {
 
 test("Back restores the scroll position in a long list", async () => {
   await page.goto(`${url}/requests`);
-  const requests = page.getByRole("table", { name: "Requests" }).getByRole("link", { name: /GET/ });
+  const requests = page.getByRole("table", { name: "Requests" }).getByRole("link", { name: "Trace" });
   await requests.first().waitFor();
   await page.mouse.move(700, 600);
   await page.mouse.wheel(0, 3_000);
@@ -479,7 +482,7 @@ test("dragging selects a heat map region, and a click clears it", async () => {
 });
 
 test("live tail prepends requests and pauses while scrolled down", async () => {
-  await page.goto(`${url}/requests?live=1`);
+  await page.goto(`${url}/requests?view=live`);
   const table = page.getByRole("table", { name: "Requests" });
   const rows = (count) =>
     page.waitForFunction(
@@ -585,29 +588,19 @@ test("the page is revalidated by ETag and assets are immutable", async () => {
 });
 
 test("reports a node outage and recovers afterward", async () => {
-  const directory = await mkdtemp(join(tmpdir(), "metaflow-page-"));
-  const [http, grpc, gossip] = await freePorts(3);
-  const listen = (part, port) => `[${part}]\nlisten = "127.0.0.1:${port}"\n`;
-  const settings = [listen("http", http), listen("grpc", grpc), listen("cluster", gossip)];
-  await writeFile(join(directory, "node.toml"), [`data_dir = "${directory}/data"`, ...settings].join("\n"));
-  const start = () => spawn(program, ["node", "--config", join(directory, "node.toml")], { stdio: "ignore" });
-  let node = start();
+  const node = await startNode();
   try {
     const own = await browser.newPage();
-    await waitFor(() => fetch(`http://127.0.0.1:${http}/health/ready`).then(({ ok }) => ok));
-    await own.goto(`http://127.0.0.1:${http}/`);
+    await own.goto(`${node.url}/services`);
     await own.getByText("No requests in this time range").waitFor();
-    node.kill("SIGKILL");
-    await once(node, "exit");
+    await node.kill("SIGKILL");
     await own.getByRole("alert").getByText("The node is unreachable.").waitFor();
     await own.getByText("Showing data from").waitFor();
-    node = start();
+    await node.start();
     await own.getByRole("alert").waitFor({ state: "detached", timeout: 60_000 });
     await own.close();
   } finally {
-    node.kill("SIGTERM");
-    await once(node, "exit");
-    await rm(directory, { recursive: true });
+    await node.stop();
   }
 });
 

@@ -92,7 +92,7 @@ beforeEach(async () => {
 afterEach(() => context.close());
 
 const button = (name) => page.getByRole("button", { name });
-const loaded = () => page.getByText("No requests in this time range").waitFor();
+const loaded = () => page.getByText(/No requests in this time range|Waiting for data/).waitFor();
 
 /** The status of a request that the page sends. */
 const status = (path, value) =>

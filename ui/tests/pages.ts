@@ -7,11 +7,15 @@
 
 import { readdirSync, readFileSync } from "node:fs";
 
+import { namedHits, SELECTOR_STATEMENT } from "../src/app/search";
+import { arrivals } from "../src/cluster/arrivals";
 import { staleness } from "../src/cluster/staleness";
+import { countedPart, loadFacets } from "../src/explorer/analysis/facets";
+import { loadPage } from "../src/explorer/list/list";
+import { loadOverview } from "../src/explorer/overview";
+import { LOGS, REQUESTS, SPANS, type Selection } from "../src/explorer/signals";
 import { processCharts } from "../src/hosts/usage";
-import * as logs from "../src/logs/logs";
 import * as map from "../src/map/map";
-import { loadHeat, loadList } from "../src/requests/load";
 import * as service from "../src/services/service";
 import * as services from "../src/services/services";
 import { tagsStatement } from "../src/services/tags";
@@ -68,6 +72,24 @@ async function filled<T>(result: Promise<T>, items: (result: T) => unknown[]): P
 }
 const withRows = (sql: string) => filled(query(sql), ({ rows }) => rows);
 
+const listed = (selection: Selection & { time: Time }, limit?: number) =>
+  loadPage(query, { ...selection, columns: selection.signal.columns }, rangeOf(selection.time), limit);
+
+function explorer(selection: Selection & { time: Time }): unknown[] {
+  const range = rangeOf(selection.time);
+  const [overview, list] = [loadOverview(query, selection, range), listed(selection)];
+  const facets = overview.then((it) =>
+    loadFacets(query, selection, selection.signal.facets, countedPart(it, range)),
+  );
+  // The generated fleet has no spans.
+  if (selection.signal === SPANS) return [facets, list];
+  return [
+    filled(overview, ({ totals }) => totals.filter(Boolean)),
+    filled(facets, (all) => all[0]!.values),
+    filled(list, ({ entries }) => entries),
+  ];
+}
+
 function uiPages({ service: name, traceId, logText }: Subjects): Record<string, (time: Time) => unknown[]> {
   return {
     services: (time) => [
@@ -87,23 +109,18 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
       return [
         ...queries(...Object.values(statements)),
         withRows(tagsStatement(name, "_1", time, "")),
-        withRows(logs.listStatement({ time, filter: term("service", name) }, 10)),
+        filled(listed({ signal: LOGS, time, filter: term("service", name) }, 10), (it) => it.entries),
         ...charts.map(({ query }) => matrix(query, rangeOf(time), signal, { stepMin: 30 })),
         diagnose(time, signal, name),
         changes(name, time, now(), `${Date.now()}`),
       ];
     },
-    requests: (time) => [
-      filled(loadHeat(query, time, ""), ({ heat }) => heat.counts.flat().filter(Boolean)),
-      filled(loadList(query, rangeOf(time), time, "", undefined, "-time"), ({ rows }) => rows),
-    ],
-    "log-search": (time) => {
-      const selection = { time, filter: logText };
-      return [
-        ...queries(logs.volumeStatement(selection), logs.servicesStatement(selection)),
-        withRows(logs.listStatement(selection)),
-      ];
-    },
+    requests: (time) => explorer({ signal: REQUESTS, time, filter: "" }),
+    spans: (time) => explorer({ signal: SPANS, time, filter: "" }),
+    "log-search": (time) => explorer({ signal: LOGS, time, filter: logText }),
+    // Once per visit, and for each word that is typed.
+    navigation: () => [query(SELECTOR_STATEMENT), filled(namedHits(query, name), ({ hits }) => hits)],
+    "add-data": () => [arrivals(signal, 900)],
     "trace-search": (time) => {
       const { from, to } = rangeOf(time);
       const q = '{ span.tenant = "t7" && span.size > 1000 }';

@@ -1,7 +1,11 @@
 /** What the tests that run against real nodes share. */
 
+import { spawn } from "node:child_process";
 import { once } from "node:events";
+import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 
 export async function freePorts(count) {
   const servers = Array.from({ length: count }, () => createServer().listen(0, "127.0.0.1"));
@@ -17,4 +21,34 @@ export async function waitFor(condition, seconds = 60) {
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
   throw new Error(`timed out after ${seconds} s: ${condition}`);
+}
+
+/** Starts an empty node (METAFLOW_PROGRAM) on free ports. `stop` removes its data. */
+export async function startNode() {
+  const directory = await mkdtemp(join(tmpdir(), "metaflow-page-"));
+  const [http, grpc, gossip] = await freePorts(3);
+  const listen = (part, port) => `[${part}]\nlisten = "127.0.0.1:${port}"\n`;
+  const settings = [listen("http", http), listen("grpc", grpc), listen("cluster", gossip)];
+  await writeFile(join(directory, "node.toml"), [`data_dir = "${directory}/data"`, ...settings].join("\n"));
+  const url = `http://127.0.0.1:${http}`;
+  let child;
+  const node = {
+    url,
+    grpc,
+    directory,
+    async start() {
+      const program = process.env.METAFLOW_PROGRAM ?? "metaflow";
+      child = spawn(program, ["node", "--config", join(directory, "node.toml")], { stdio: "ignore" });
+      await waitFor(() => fetch(`${url}/health/ready`).then(({ ok }) => ok));
+    },
+    async kill(signal) {
+      if (child.kill(signal)) await once(child, "exit");
+    },
+    async stop() {
+      await node.kill("SIGTERM");
+      await rm(directory, { recursive: true });
+    },
+  };
+  await node.start().catch((error) => node.stop().then(() => Promise.reject(error)));
+  return node;
 }

@@ -8,12 +8,15 @@ const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is about twice what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 14] = [
+const ROWS_MAX: [(&str, u64); 17] = [
     ("services", 7_500),
     ("map", 5_000),
     ("service", 9_000),
     ("requests", 3_500),
+    ("spans", 100),
     ("log-search", 100),
+    ("navigation", 1_000),
+    ("add-data", 1_000),
     ("trace", 300),
     ("trace-search", 1_200),
     ("grafana/metaflow", 100),

@@ -5,10 +5,18 @@
   import { text } from "../shared/api/rows";
   import { SELECTOR_TAGS } from "../shared/state/url";
   import { view } from "../shared/state/view.svelte";
+  import { welcomeIfEmpty } from "./firstVisit";
   import { SELECTOR_STATEMENT } from "./search";
 
   // If this fails, so do the page's own queries, which report it.
-  const found = createResource((signal) => query(SELECTOR_STATEMENT, signal), { live: false });
+  const found = createResource(
+    async (signal) => {
+      const result = await query(SELECTOR_STATEMENT, signal);
+      if (!result.rows.length) await welcomeIfEmpty(signal);
+      return result;
+    },
+    { live: false },
+  );
 
   function choices(tag: string): string[] {
     const environment = tag === "namespace" && view.get("environment");

@@ -26,6 +26,7 @@ export const SECTIONS: { name?: string; entries: Entry[] }[] = [
     name: "Explore",
     entries: [
       { name: "Requests", path: "requests", key: "r" },
+      { name: "Spans", path: "spans", key: "t" },
       { name: "Logs", path: "logs", key: "l" },
       { name: "Errors", path: "errors", key: "e" },
       { name: "Metrics", path: "explore", key: "x" },
@@ -39,6 +40,7 @@ export const SECTIONS: { name?: string; entries: Entry[] }[] = [
   {
     name: "Settings",
     entries: [
+      { name: "Add data", path: "add-data" },
       { name: "Agents", path: "cluster/agents" },
       { name: "Cluster", path: "cluster", key: "c" },
     ],

@@ -1,7 +1,7 @@
 /** Finds services, pods, hosts, addresses and traces by a part of their name. */
 
 import { text, type QueryResult } from "../shared/api/rows";
-import { term, toSql } from "../shared/filter/filter";
+import { isTraceId, term, toSql } from "../shared/filter/filter";
 
 export interface Hit {
   kind: string;
@@ -28,7 +28,6 @@ const KINDS = [
   { kind: "Host", tag: "host", target: page("/hosts") },
 ];
 
-const TRACE_ID = /^([\da-f]{16}|[\da-f]{32}|[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}|\d{13,}(-\d+){3,})$/i;
 const IPV4 = /^(\d{1,3}(?:\.\d{1,3}){3}(?:\/\d{1,2})?)(?::(\d{1,5}))?$/;
 const IPV6 = /^\[?((?:[\da-f]{0,4}:){2,7}[\da-f.]*(?:\/\d{1,3})?)(?:\](?::(\d{1,5}))?)?$/i;
 
@@ -36,7 +35,7 @@ const IPV6 = /^\[?((?:[\da-f]{0,4}:){2,7}[\da-f.]*(?:\/\d{1,3})?)(?:\](?::(\d{1,
 export function literalHits(typed: string): Hit[] {
   // The value of a traceparent header has the trace ID in it.
   const id = /^00-([\da-f]{32})-[\da-f]{16}-[\da-f]{2}$/.exec(typed)?.[1] ?? typed;
-  if (TRACE_ID.test(id)) return [{ kind: "Trace", name: id, path: `/trace/${id}` }];
+  if (isTraceId(id)) return [{ kind: "Trace", name: id, path: `/trace/${id}` }];
   const [, ip, port] = IPV4.exec(typed) ?? IPV6.exec(typed) ?? [];
   const filter = port ? `ip_1=${ip} port=${port}` : `ip=${ip}`;
   return ip ? [{ kind: "Address", name: typed, path: "/requests", filter }] : [];

@@ -1,6 +1,6 @@
 <!-- Errors page: groups of exceptions that applications report, and of requests that failed. -->
 <script lang="ts">
-  import { requestTitle } from "../requests/requests";
+  import { requestTitle } from "../explorer/signals";
   import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import { number, text, type Row } from "../shared/api/rows";

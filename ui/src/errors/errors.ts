@@ -1,13 +1,13 @@
 /** Queries for failed requests, and for exceptions in logs and spans. */
 
-import { ERRORS } from "../requests/requests";
+import { ERRORS } from "../explorer/signals";
 import { query } from "../shared/api/client";
 import { number, text, type Row } from "../shared/api/rows";
 import { conditions, quoted } from "../shared/filter/filter";
 import { seriesQuery } from "../shared/charts/query";
+import { spanConditions } from "../shared/filter/spans";
 import { bucketSeconds, whereIn } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
-import { spanConditions } from "./spanFilter";
 
 const GROUPS_MAX = 100;
 const OCCURRENCES_MAX = 20;

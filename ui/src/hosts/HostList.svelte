@@ -1,9 +1,11 @@
 <!-- All hosts with their latest usage, the busiest first. -->
 <script lang="ts">
+  import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import SearchBox from "../shared/controls/SearchBox.svelte";
   import type { Column } from "../shared/controls/table";
   import Table from "../shared/controls/Table.svelte";
+  import { where } from "../shared/filter/statement";
   import { amount, bytes, DASH, longDuration } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
@@ -16,7 +18,18 @@
 
   type Host = Awaited<ReturnType<typeof hosts>>[number];
 
-  const found = createResource((signal) => hosts(clock.range(view.time), signal));
+  /** A host belongs to the environments and namespaces of what runs on it. */
+  const found = createResource(async (signal) => {
+    const sql =
+      view.selector &&
+      `SELECT host FROM series ${where(view.time, view.selector)} GROUP BY host LIMIT 1000000`;
+    const [all, selected] = await Promise.all([
+      hosts(clock.range(view.time), signal),
+      sql && query(sql, signal),
+    ]);
+    const names = selected && new Set(selected.rows.map((row) => row.host));
+    return names ? all.filter(({ name }) => names.has(name)) : all;
+  });
   const wanted = $derived(view.get("find").toLowerCase());
 
   const figure = (key: keyof Host, name: string, more: Partial<Column<Host>> = {}): Column<Host> => ({

@@ -21,6 +21,7 @@
     availableGroups,
     buildGraph,
     defaultGroup,
+    LABELS_MAX,
   } from "./map";
   import MapSelection from "./MapSelection.svelte";
 
@@ -88,7 +89,10 @@
         {#if boxes.length < all}
           Showing the top {boxes.length} of {all} {group.name.toLowerCase()}. Filter or group to see the rest.
         {:else}
-          <span class="roomy">Edges show the request rate (width), errors (color) and p95 latency.</span>
+          <span class="roomy">
+            Edges show the request rate (width) and errors (color),
+            {calls.length > LABELS_MAX ? "and p95 latency while you point at a box" : "and p95 latency"}.
+          </span>
         {/if}
       </span>
     </div>

@@ -50,8 +50,8 @@ FROM ${source("application", view.filter)} ${where(view.time, view.filter, own)}
     <p class="links">
       {#if isService}
         <a href={serviceLink(name)}>Service details</a>
-        <a href={view.link("/map", { filter: term("service", name), selected: name })}>
-          Focus on this service
+        <a href={view.link("/map", { filter: term("service", name), selected: name, group: "service" })}>
+          Focus on its neighbors
         </a>
       {:else if name !== UNNAMED}
         <a href={inside}>Show services</a>

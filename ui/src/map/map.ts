@@ -7,11 +7,11 @@ import { known, number, text, type QueryResult, type Row } from "../shared/api/r
 import { REQUESTS, source, where, whereLatest } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
 
-/** Available groupings, finest first. Groupings without data are not offered. */
+/** Available groupings, the preferred first. Groupings without data are not offered. */
 export const GROUPS: Group[] = [
   { key: "service", tag: "auto_service", name: "Services" },
+  { key: "namespace", tag: "auto_namespace", name: "Namespaces" },
   { key: "unit", tag: "unit", name: "Units" },
-  { key: "namespace", tag: "pod_ns", name: "Namespaces" },
   { key: "host", tag: "host", name: "Hosts" },
   { key: "cluster", tag: "pod_cluster", name: "Clusters" },
   { key: "zone", tag: "az", name: "Zones" },
@@ -40,6 +40,8 @@ export const UNNAMED = "(none)";
 export const BOXES_MAX = 150;
 /** Up to this many services are shown ungrouped by default. */
 const UNGROUPED_MAX = 100;
+/** With more edges, only those of the highlighted box have labels. */
+export const LABELS_MAX = 40;
 const CALLS_MAX = 3_000;
 
 export type Kind = "service" | "client" | "database" | "cache" | "queue" | "external";
@@ -84,7 +86,7 @@ export const countStatement = (time: Time, filter: string) =>
   `SELECT ${GROUPS.map(({ key, tag }) => `Uniq(${tag}) AS ${key}`).join(", ")}
 FROM ${source("application", filter)} ${whereLatest(time, filter)}`;
 
-/** The finest grouping that yields several boxes and still fits on a screen. */
+/** The first grouping that yields several boxes and still fits on a screen. */
 export function defaultGroup(counts: Row | undefined): Group {
   const fits = ({ key }: Group) => number(counts, key) > 1 && number(counts, key) <= UNGROUPED_MAX;
   return number(counts, "service") <= UNGROUPED_MAX ? GROUPS[0]! : (GROUPS.find(fits) ?? GROUPS[0]!);

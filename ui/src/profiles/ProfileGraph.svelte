@@ -26,7 +26,7 @@
   const isOnCpu = $derived(event.key === "on-cpu");
   const format = $derived(isOnCpu ? percent : amount);
   const host = $derived(view.get("host"));
-  const selector = $derived({ name, host, event: event.key });
+  const selector = $derived({ name, host, event: event.key, filter: view.selector });
 
   const busy = createSource(async (time, signal) =>
     timeSeries((await query(seriesStatement(selector, time), signal)).rows, clock.settled(time)),

@@ -19,7 +19,9 @@
   const event = $derived(EVENTS.find(({ key }) => key === view.get("event")) ?? EVENTS[0]!);
   const group = $derived(GROUPS.find(({ key }) => key === view.get("group")) ?? GROUPS[0]!);
   const host = $derived(view.get("host"));
-  const sql = $derived(listStatement(group, { name: "", host, event: event.key }, view.time));
+  const sql = $derived(
+    listStatement(group, { name: "", host, event: event.key, filter: view.selector }, view.time),
+  );
   const found = createResource(async (signal) => {
     const { rows, notes } = withRates(await query(sql, signal), clock.settled(view.time), "spent");
     return { rows, notes, most: number(rows[0], "spent") || 1 };

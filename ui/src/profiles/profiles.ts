@@ -3,7 +3,7 @@
 import { post } from "../shared/api/client";
 import type { ResponseOf } from "../shared/api/types";
 import { seriesQuery } from "../shared/charts/query";
-import { quoted } from "../shared/filter/filter";
+import { conditions as filterConditions, quoted } from "../shared/filter/filter";
 import { bucketSeconds, where } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
 import { settingHints } from "./settingHints";
@@ -31,11 +31,17 @@ export interface ProfileSelector {
   name: string;
   host: string;
   event: string;
+  /** The environment and the namespace. */
+  filter?: string;
 }
 
-function conditions({ name, host }: ProfileSelector): string[] {
+function conditions({ name, host, filter = "" }: ProfileSelector): string[] {
   const own = `(app_service = ${quoted(name)} OR auto_service = ${quoted(name)})`;
-  return [...(name && name !== ALL ? [own] : []), ...(host ? [`host = ${quoted(host)}`] : [])];
+  return [
+    ...(name && name !== ALL ? [own] : []),
+    ...(host ? [`host = ${quoted(host)}`] : []),
+    ...filterConditions(filter),
+  ];
 }
 
 const LISTED_MAX = 1_000;

@@ -1,9 +1,10 @@
 <!-- Service page: health, requests, CPU and memory, callers, callees, endpoints, instances and logs. -->
 <script lang="ts">
+  import { loadPage, readableStatement } from "../explorer/list/list";
+  import RowList from "../explorer/list/RowList.svelte";
+  import { LOGS } from "../explorer/signals";
   import { processCharts } from "../hosts/usage";
   import UsagePanel from "../hosts/UsagePanel.svelte";
-  import LogList from "../logs/LogList.svelte";
-  import * as logs from "../logs/logs";
   import Hints from "../profiles/Hints.svelte";
   import { serviceHints } from "../profiles/profiles";
   import { query } from "../shared/api/client";
@@ -77,8 +78,11 @@
   const hints = createResource((signal) => serviceHints(name, clock.range(view.time), signal));
 
   const logFilter = $derived(withTerm(view.filter, term("service", name)));
-  const logsSql = $derived(logs.listStatement({ time: view.time, filter: logFilter }, LOG_LINES));
-  const latest = createResource(async (signal) => logs.records((await query(logsSql, signal)).rows));
+  const listing = $derived({ signal: LOGS, time: view.time, filter: logFilter, columns: LOGS.columns });
+  const logsSql = $derived(readableStatement(listing));
+  const latest = createResource((signal) =>
+    loadPage((sql) => query(sql, signal), listing, clock.range(view.time), LOG_LINES),
+  );
   const usage = $derived(
     processCharts({ service: name }, ["host", "pod", "process"], clock.range(view.time)),
   );
@@ -247,9 +251,9 @@
 <div class="logs">
   <Panel title="Logs" about="the latest lines" sql={logsSql}>
     <ResourceView of={latest}>
-      {#snippet children(records)}
-        {#if records.length}
-          {#key logsSql}<LogList {records} page="/logs" />{/key}
+      {#snippet children({ entries })}
+        {#if entries.length}
+          {#key logsSql}<RowList signal={LOGS} {entries} columns={LOGS.columns} filter={logFilter} />{/key}
         {:else}
           <p class="quiet">None in this time range</p>
         {/if}

@@ -115,7 +115,7 @@
         <Empty title="No requests in this time range">
           <p>
             Services appear a few seconds after their first request.
-            <a href={view.link("/cluster")}>Check that agents are connected</a>
+            <a href={view.link("/add-data")}>Add data</a>
           </p>
         </Empty>
       </Panel>

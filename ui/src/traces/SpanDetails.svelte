@@ -1,6 +1,6 @@
 <!-- Details of one span, including how it was linked to its parent. -->
 <script lang="ts">
-  import { requestTitle } from "../requests/requests";
+  import { requestTitle } from "../explorer/signals";
   import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import { known, text, type Row } from "../shared/api/rows";

@@ -1,7 +1,7 @@
 <!-- Trace page: all spans of a trace, their timing, and how they were linked. -->
 <script lang="ts">
-  import { liveStatement } from "../requests/live/live";
-  import { requestTitle } from "../requests/requests";
+  import { liveStatement } from "../explorer/live/live";
+  import { requestTitle } from "../explorer/signals";
   import { ApiError, post, query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import { text } from "../shared/api/rows";

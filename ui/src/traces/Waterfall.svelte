@@ -6,7 +6,7 @@
   import { tick } from "svelte";
   import { SvelteSet } from "svelte/reactivity";
 
-  import { requestTitle } from "../requests/requests";
+  import { requestTitle } from "../explorer/signals";
   import VirtualList from "../shared/controls/VirtualList.svelte";
   import { duration, roundStep } from "../shared/format";
   import { view } from "../shared/state/view.svelte";

@@ -1,6 +1,6 @@
 /** Critical path of a trace: at each moment, the one span that the response was waiting for. */
 
-import { requestTitle } from "../requests/requests";
+import { requestTitle } from "../explorer/signals";
 import { ERROR_STATUSES } from "../shared/filter/filter";
 import { serverTime, type Span } from "./trace";
 

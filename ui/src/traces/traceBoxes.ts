@@ -1,6 +1,6 @@
 /** Geometry for the trace flame graph and waterfall. */
 
-import { requestTitle } from "../requests/requests";
+import { requestTitle } from "../explorer/signals";
 import type { Box, Rows } from "../shared/charts/flame";
 import { isFailed, type Span } from "./trace";
 

@@ -26,11 +26,11 @@ static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/ui_files.rs
 /// The first path segments of the UI's routes, as in `ui/src/shared/page/pages.ts`.
 const PAGES: &[&str] = &[
     "services", "map", "service", "requests", "trace", "errors", "logs", "explore", "profiles", "hosts",
-    "alerts", "console", "cluster",
+    "alerts", "console", "cluster", "spans", "traceql", "logql", "add-data",
 ];
 
 /// The pages that run the query in their URL.
-const QUERY_PAGES: &[&str] = &["console", "explore"];
+const QUERY_PAGES: &[&str] = &["console", "explore", "traceql", "logql"];
 
 const DOCUMENT: &str = "/index.html";
 const ENDPOINTS: &str = "/v1/";

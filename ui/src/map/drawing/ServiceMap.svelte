@@ -4,11 +4,13 @@
   Hovering a box highlights its neighbors.
 -->
 <script lang="ts">
+  import { tick } from "svelte";
+
   import { amount, duration, percent } from "../../shared/format";
-  import type { Box, Call } from "../map";
+  import { LABELS_MAX, type Box, type Call } from "../map";
   import { KINDS } from "./kinds";
   import { layout, type Layout } from "./layout";
-  import { draw, labelPlaces, type Curve, type Point } from "./routes";
+  import { draw, fold, labelPlaces, type Curve, type Point } from "./routes";
 
   interface Props {
     boxes: Box[];
@@ -20,15 +22,20 @@
 
   /** Taller columns are split to keep the map compact. */
   const ROWS_MAX = 18;
-  /** With more edges, only those of the highlighted box have labels. */
-  const LABELS_MAX = 40;
   const LABEL = { x: 56, y: 18 };
   /** Must match the stylesheet below. */
   const MARGIN = 14;
+  /** The names are still easy to read at this scale. */
+  const LEGIBLE_SCALE = 0.7;
+  /** The width of the side bar and the margins. */
+  const SURROUNDINGS = 250;
+  const ZOOM_STEP = 1.4;
+  const ZOOM_MAX = 2;
 
   let scroller = $state<HTMLDivElement>();
   let width = $state(0);
   let windowHeight = $state(innerHeight);
+  let windowWidth = $state(innerWidth);
   let hovered = $state("");
 
   const isDownward = $derived(width < 600);
@@ -51,8 +58,12 @@
     );
     const space = turned({ x: width - (isDownward ? 0 : 2 * MARGIN) - 4, y: height - 2 * MARGIN - 4 });
     const sizes = { box: turned(size), space, gap: { x: isDownward ? 64 : 72, y: 12 } };
+    // By the window, so that the boxes stay in their columns when the side panel opens.
+    const columnsMax = Math.floor(
+      ((windowWidth - SURROUNDINGS) / LEGIBLE_SCALE + sizes.gap.x) / (size.x + sizes.gap.x),
+    );
     return draw(
-      previous.columns,
+      isDownward ? previous.columns : fold(previous.columns, columnsMax, ROWS_MAX),
       pairs,
       sizes,
       isDownward ? Math.max(Math.floor(width / (size.x + 18)), 2) : ROWS_MAX,
@@ -60,6 +71,36 @@
   });
   const places = $derived(drawing.places);
   const whole = $derived(turned(drawing.size));
+
+  /** A phone scrolls down a map instead. */
+  const fitting = $derived(
+    Math.max(
+      Math.min(
+        1,
+        (width - (isDownward ? 0 : 2 * MARGIN)) / (whole.x + 4),
+        isDownward ? 1 : (height - 2 * MARGIN) / (whole.y + 4),
+      ),
+      0.05,
+    ),
+  );
+  /** Undefined while the map fits the window. */
+  let zoom = $state<number>();
+  const scale = $derived(Math.max(zoom ?? 0, fitting));
+
+  /** Keeps the center in place. */
+  async function zoomBy(factor: number) {
+    const { scrollLeft, scrollTop, clientWidth, clientHeight, scrollWidth, scrollHeight } = scroller!;
+    zoom = scale * factor > fitting * 1.01 ? Math.min(scale * factor, ZOOM_MAX) : undefined;
+    await tick();
+    scroller?.scrollTo(
+      ((scrollLeft + clientWidth / 2) * scroller.scrollWidth) / scrollWidth - clientWidth / 2,
+      ((scrollTop + clientHeight / 2) * scroller.scrollHeight) / scrollHeight - clientHeight / 2,
+    );
+  }
+
+  function pan({ buttons, pointerType, movementX, movementY }: PointerEvent) {
+    if (buttons === 1 && pointerType === "mouse") scroller?.scrollBy(-movementX, -movementY);
+  }
 
   const most = $derived(Math.max(...calls.map(({ rate }) => rate), 1e-9));
   const lineWidth = (rate: number) => 1 + 3 * Math.sqrt(rate / most);
@@ -108,17 +149,25 @@
   };
 </script>
 
-<svelte:window bind:innerHeight={windowHeight} />
+<svelte:window bind:innerHeight={windowHeight} bind:innerWidth={windowWidth} />
 
+<div class="zoom" role="group" aria-label="Zoom">
+  <button aria-label="Zoom out" disabled={scale <= fitting} onclick={() => zoomBy(1 / ZOOM_STEP)}>−</button>
+  <button aria-label="Zoom in" disabled={scale >= ZOOM_MAX} onclick={() => zoomBy(ZOOM_STEP)}>+</button>
+  <button disabled={scale <= fitting} onclick={() => (zoom = undefined)}>Fit</button>
+</div>
+<!-- svelte-ignore a11y_no_static_element_interactions -->
 <div
-  class={["map", { downward: isDownward }]}
+  class={["map", { downward: isDownward, zoomed: scale > fitting }]}
+  onpointermove={pan}
   bind:this={scroller}
-  bind:clientWidth={width}
+  bind:offsetWidth={width}
   style:min-height="{height}px"
+  style:max-height={isDownward ? undefined : `${height}px`}
 >
   <svg
-    width={whole.x + 4}
-    height={whole.y + 4}
+    width={Math.floor((whole.x + 4) * scale)}
+    height={Math.floor((whole.y + 4) * scale)}
     viewBox="-2 -2 {whole.x + 4} {whole.y + 4}"
     role="group"
     aria-label="Service map"
@@ -190,11 +239,33 @@
 <style>
   .map {
     display: flex;
-    overflow-x: auto;
+    overflow: auto;
     padding: 14px;
   }
+  .zoomed {
+    cursor: grab;
+    user-select: none;
+  }
+  .zoom {
+    position: relative;
+    z-index: 1;
+    top: 8px;
+    display: flex;
+    justify-content: end;
+    gap: 4px;
+    height: 0;
+    padding-right: 20px;
+  }
+  .zoom button {
+    height: 28px;
+    padding: 0 10px;
+  }
+  .zoom button:disabled {
+    color: var(--line-strong);
+    cursor: default;
+  }
   .downward {
-    padding: 14px 0;
+    padding: 40px 0 14px;
   }
   svg {
     flex: none;

@@ -47,6 +47,18 @@ function split(column: string[], most: number): string[][] {
   );
 }
 
+/** Merges neighboring columns, the shortest first, so that a long chain of calls does not become a thin line. */
+export function fold(layout: string[][], columnsMax: number, rowsMax: number): string[][] {
+  const columns = [...layout];
+  while (columns.length > columnsMax) {
+    const sizes = columns.slice(1).map(({ length }, at) => columns[at]!.length + length);
+    const at = sizes.indexOf(Math.min(...sizes));
+    if (at < 0 || sizes[at]! > rowsMax) break;
+    columns.splice(at, 2, [...columns[at]!, ...columns[at + 1]!]);
+  }
+  return columns;
+}
+
 export function draw(
   layout: string[][],
   calls: Call[],

@@ -44,7 +44,7 @@
 
   function explore({ language, text }: ChartQuery): string {
     if (language === "promql") return view.link("/explore", { query: text });
-    if (language !== "sql") return view.link(language === "logql" ? "/logs" : "/spans", { [language]: text });
+    if (language !== "sql") return view.link(`/${language}`, { q: text });
     const { from, to } = clock.range(view.time);
     const range = { from: Math.floor(from), to: Math.ceil(to) };
     return view.link("/console", { sql: expandMacros(text, range, bucketSeconds(view.time, POINTS)) });

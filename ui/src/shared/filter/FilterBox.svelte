@@ -11,6 +11,7 @@
   const PLACEHOLDERS = {
     services: "Filter: name, host=…, code=5xx",
     requests: "Filter: text, code=5xx, duration>1s",
+    spans: "Filter: text, attribute.NAME=…, duration>1s",
     logs: "Filter: text, service=…, level>=warn",
   };
 

@@ -21,21 +21,3 @@
   {@render chip(term(tag, view.get(tag)), view.linkHere({ [tag]: undefined }))}
 {/each}
 {#each terms as text, at (`${at} ${text}`)}{@render chip(text, without(at))}{/each}
-
-<style>
-  .chip {
-    overflow: hidden;
-    max-width: 44ch;
-    padding: 2px 10px;
-    border-radius: 99px;
-    background: var(--accent-ground);
-    color: var(--text);
-    font-size: 13px;
-    text-overflow: ellipsis;
-    white-space: nowrap;
-  }
-  .chip:hover {
-    text-decoration: none;
-    box-shadow: inset 0 0 0 1px var(--accent);
-  }
-</style>

@@ -16,8 +16,8 @@ export interface Term {
   isNegated: boolean;
 }
 
-/** What is filtered: request metrics, individual requests or log records. */
-export type Scope = "services" | "requests" | "logs";
+/** What is filtered: request metrics, individual requests, spans or log records. */
+export type Scope = "services" | "requests" | "spans" | "logs";
 
 export interface Comparison {
   column: string;
@@ -75,11 +75,19 @@ const UNITS: Record<string, { factors: Record<string, number>; expected: string 
 };
 
 const ONLY_LOGS = /^(level|body|severity|label\.)/;
+const ONLY_SPANS = /^(span_name|span_kind|status_code|status_message|scope|peer_|resource\.)/;
 const ONLY_REQUESTS = /^(request_|response_|l7_|endpoint|server_port|client_port|user_agent)|_0$/;
 
 /** Attribute tags may contain dots: `k8s.label.app.kubernetes.io/name`. */
 const TERM = /(-?)(?:([a-z][a-z0-9_]*(?:\.[\w./-]+)?)(!=|!~|<=|>=|=|~|<|>))?((?:"(?:[^"\\]|\\.?)*"?|\S)*)/gis;
 const VALUE = /"((?:[^"\\]|\\.?)*)"?|[^,]+/gs;
+
+/** Whether a name can be the tag of a term. Such a name is also safe in SQL. */
+export const isTag = (name: string) => /^[a-z][a-z0-9_]*(\.[\w./-]+)?$/i.test(name);
+
+/** Whether a text has the form of a trace ID, or of the ID of a request. */
+export const isTraceId = (text: string) =>
+  /^([\da-f]{16}|[\da-f]{32}|[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}|\d{13,}(-\d+){6})$/i.test(text);
 
 export function parseFilter(filter: string): Term[] {
   return Array.from(filter.matchAll(TERM), (found) => {
@@ -141,14 +149,16 @@ function search(value: string, scope: Scope): Comparison[] {
     // A service's figures should not be those of its few endpoints that mention another service.
     services: [value.startsWith("/") ? "endpoint" : "auto_service"],
     requests: ["auto_service", "endpoint", "request_resource", "response_exception"],
+    spans: ["auto_service", "span_name", "request_resource", "response_exception"],
     logs: ["body"],
   }[scope];
   return columns.map((column) => ({ column, operator: "contains", value }));
 }
 
 function compare(column: string, sign: string, value: string, scope: Scope): Comparison[] {
-  if ((scope === "logs" ? ONLY_REQUESTS : ONLY_LOGS).test(column.replaceAll("`", ""))) {
-    throw new InvalidTerm(`does not apply to ${scope === "logs" ? "logs" : "requests"}`);
+  const foreign = [scope === "logs" ? ONLY_REQUESTS : ONLY_LOGS, ...(scope === "spans" ? [] : [ONLY_SPANS])];
+  if (foreign.some((tags) => tags.test(column.replaceAll("`", "")))) {
+    throw new InvalidTerm(`does not apply to ${scope === "services" ? "requests" : scope}`);
   }
   const operator = (sign === "~" ? "contains" : sign) as Comparison["operator"];
   const oneOf = (values: string[]) => values.map((value): Comparison => ({ column, operator: "=", value }));

@@ -3,6 +3,7 @@
 import type { QueryResult } from "../api/rows";
 import { startUnit, type Time } from "../state/url";
 import { compile, conditions, type Scope } from "./filter";
+import { spanConditions } from "./spans";
 
 /** The minutes before this are in the rollups, so a query that ends here reads no raw rows. */
 const CLOSED = "time < toStartOfMinute(now() - 20)";
@@ -20,14 +21,17 @@ const closedIfLong = (time: Time) => ("last" in time && time.last >= 86_400 ? [C
 export const whereClosed = (time: Time, filter: string) =>
   "last" in time && time.last >= 900 ? whereIn("services", time, filter, CLOSED) : where(time, filter);
 
-/** Like `where`, for lists of requests or log records, in which free text searches more. */
+/** Like `where`, for lists of requests, spans or log records, in which free text searches more. */
 export function whereIn(scope: Scope, time: Time, filter: string, ...more: string[]): string {
   const range =
     "last" in time
       ? [since(time.last)]
       : [`time >= ${Math.floor(time.from)}`, `time <= ${Math.ceil(time.to)}`];
-  return `WHERE ${[...range, ...conditions(filter, scope), ...more].join(" AND ")}`;
+  return `WHERE ${[...range, ...filterConditions(filter, scope), ...more].join(" AND ")}`;
 }
+
+export const filterConditions = (filter: string, scope: Scope) =>
+  scope === "spans" ? spanConditions(filter) : conditions(filter, scope);
 
 function since(last: number): string {
   const unit = startUnit(last);
@@ -61,6 +65,12 @@ export const needsRequestLog = (filter: string, scope?: Scope) =>
 
 /** A query with such a filter reports the latency that clients measured. */
 export const hasClientTag = (filter: string) => columns(filter).some((column) => /_0`?$/.test(column));
+
+/** Whether `requests` has the clients' observations. A tag without a side also refers to the client there. */
+export const listsClientSide = (filter: string) =>
+  columns(filter, "requests").some(
+    (column) => !PER_REQUEST.test(column) && !/^(endpoint|l7_|request_domain|server_port)|_1`?$/.test(column),
+  );
 
 /** The given table of request metrics, or a more detailed one if the filter needs it. */
 export function source(table: string, filter: string): string {

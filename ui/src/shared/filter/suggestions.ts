@@ -71,7 +71,7 @@ async function names(typed: string, scope: Scope): Promise<Suggestion[]> {
   if (typed) {
     for (const alias of Object.keys(TAGS)) all.set(alias, all.get(alias) ?? "");
     const catalog = await import("../api/catalog");
-    const table = scope === "logs" ? "logs" : "l7_flow_log";
+    const table = scope === "logs" || scope === "spans" ? scope : "l7_flow_log";
     for (const { name, about } of await catalog.names({ kind: "tags", table })) {
       if (!all.has(name) && !/_(id|str|key)(_[01])?$/.test(name)) all.set(name, about);
     }
@@ -87,7 +87,7 @@ async function values({ tag, typed }: Site, scope: Scope, time: Time, signal: Ab
   const suggestion = (label: string): Suggestion => ({ label, about: "", inserted: `${literal(label)} ` });
   if (Object.hasOwn(FIXED, tag)) return FIXED[tag]!.filter((one) => one.startsWith(typed)).map(suggestion);
   if (UNLISTED.test(column(tag))) return [];
-  const table = scope === "logs" ? "logs" : source("application_map", `${tag}~x`);
+  const table = scope === "logs" || scope === "spans" ? scope : source("application_map", `${tag}~x`);
   const sql = `SELECT ${column(tag)} AS value, Count(row) AS found FROM ${table} ${whereIn(scope, time, "")}
 GROUP BY value ORDER BY found DESC LIMIT 1000`;
   const all = (await query(sql, signal)).rows.map((row) => text(row, "value"));

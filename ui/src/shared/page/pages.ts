@@ -25,15 +25,19 @@ const LIST = [
   { path: "map", name: "Map", uses: ["time", "filter"] },
   { path: "service", name: "Service", under: "services", uses: ["time", "filter"] },
   { path: "requests", name: "Requests", uses: ["time", "filter"], scope: "requests" },
+  { path: "spans", name: "Spans", uses: ["time", "filter"], scope: "spans" },
+  { path: "traceql", name: "TraceQL", under: "spans", uses: ["time", "selector"], scope: "spans" },
   { path: "trace", name: "Trace", under: "requests", uses: [] },
   { path: "errors", name: "Errors", uses: ["time", "filter"], scope: "requests" },
   { path: "logs", name: "Logs", uses: ["time", "filter"], scope: "logs" },
+  { path: "logql", name: "LogQL", under: "logs", uses: ["time", "selector"], scope: "logs" },
   // The node serves its own metrics at /metrics.
   { path: "explore", name: "Metrics", uses: ["time"] },
-  { path: "hosts", name: "Hosts", uses: ["time"] },
-  { path: "profiles", name: "Profiles", uses: ["time"] },
+  { path: "hosts", name: "Hosts", uses: ["time", "selector"] },
+  { path: "profiles", name: "Profiles", uses: ["time", "selector"] },
   { path: "alerts", name: "Alerts", uses: [] },
   { path: "console", name: "SQL", uses: [] },
+  { path: "add-data", name: "Add data", uses: [] },
   { path: "cluster", name: "Cluster", uses: [] },
 ] as const satisfies Page[];
 

@@ -8,6 +8,22 @@ export const DEFAULT_TIME: Time = { last: 900 };
 /** The side bar's selector. Each is a tag of the filter, and a URL parameter that every link carries over. */
 export const SELECTOR_TAGS = ["environment", "namespace"] as const;
 
+/** The parameters that decide which rows a list has. `start` is the position of a page in it. */
+const SELECTING = [
+  "filter",
+  "last",
+  "from",
+  "to",
+  "pattern",
+  "box",
+  "sort",
+  "status",
+  "version",
+  "find",
+  "group",
+  ...SELECTOR_TAGS,
+];
+
 const UNITS: [string, number][] = [
   ["d", 86_400],
   ["h", 3_600],
@@ -58,6 +74,9 @@ export function changed(
     if (value) result.set(name, value);
     else result.delete(name);
   }
+  // A later page of another selection would hide that selection's first rows.
+  if (!changes.start && SELECTING.some((name) => result.get(name) !== parameters.get(name)))
+    result.delete("start");
   return result;
 }
 

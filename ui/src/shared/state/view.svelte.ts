@@ -18,7 +18,9 @@ class View {
   readonly page = $derived(this.#path.split("/")[1] ?? "");
   /** "nginx" in /service/nginx */
   readonly subject = $derived(decode(this.#path.split("/").slice(2).join("/")));
-  readonly time: Time = $derived(readTime(this.#url.searchParams));
+  readonly #timeText = $derived(JSON.stringify(readTime(this.#url.searchParams)));
+  /** Stays the same object while other parameters change, so that they cause no refetch. */
+  readonly time = $derived(JSON.parse(this.#timeText) as Time);
   /** The selected environment and namespace, as a filter. */
   readonly selector = $derived(
     SELECTOR_TAGS.filter((tag) => this.get(tag))

@@ -1,0 +1,113 @@
+/** How to point an agent and each sender at a node. docs/receivers/ has the same examples. */
+
+export interface Node {
+  /** Its HTTP address, as the browser reaches it. */
+  url: string;
+  /** Its gRPC address. */
+  grpc: string;
+  needsToken: boolean;
+}
+
+export interface Sender {
+  name: string;
+  /** Its page in docs/. */
+  manual: string;
+  steps: { text: string; code: string }[];
+}
+
+export const isLoopback = (address: string) => /^(\w+:\/\/)?(127\.|\[::1\]|localhost\b)/.test(address);
+
+function agent({ url, grpc }: Node): Sender {
+  const install = {
+    text: "Install the package from the release on the host to observe, as root. For RPMs, use dnf.",
+    code: "apt install ./metaflow-agent_*_amd64.deb",
+  };
+  const point = {
+    text: isLoopback(grpc)
+      ? "This node accepts agents only from its own host. There, point the agent at it in /etc/metaflow/agent.toml, and run systemctl restart metaflow-agent. Other hosts need TLS first."
+      : "Point the agent at this node in /etc/metaflow/agent.toml, add its [tls] files, and run systemctl restart metaflow-agent.",
+    code: `servers = ["${grpc}"]`,
+  };
+  const join = {
+    text: "If the cluster was created with metaflow init, do this instead: create a token on a node, and join on the host.",
+    code: `metaflow ctl token create --name agents --scope join-agent --expires-in 1h
+metaflow-agent join ${grpc.replace(/:\d+$/, "")} --token TOKEN`,
+  };
+  const canJoin = !isLoopback(grpc) && url.startsWith("https:");
+  return { name: "Agent", manual: "install.md", steps: [install, point, ...(canJoin ? [join] : [])] };
+}
+
+export function senders(node: Node): Sender[] {
+  const { url, grpc, needsToken } = node;
+  const secret = (line: string) => (needsToken ? `\n${line}` : "");
+  const token = {
+    text: "Create a token on a node, and use it in place of TOKEN.",
+    code: "metaflow ctl token create --name senders --scope ingest",
+  };
+  const sender = (name: string, page: string, text: string, code: string): Sender => ({
+    name,
+    manual: `receivers/${page}.md`,
+    steps: [...(needsToken ? [token] : []), { text, code }],
+  });
+  return [
+    agent(node),
+    sender(
+      "OpenTelemetry",
+      "opentelemetry",
+      `Set these for an SDK. A collector's otlphttp exporter takes the same URL, and gRPC goes to ${grpc}.`,
+      `export OTEL_SERVICE_NAME=shop
+export OTEL_EXPORTER_OTLP_ENDPOINT=${url}
+export OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf${secret('export OTEL_EXPORTER_OTLP_HEADERS="authorization=Bearer%20TOKEN"')}`,
+    ),
+    sender(
+      "Prometheus",
+      "prometheus",
+      "Add this to prometheus.yml.",
+      `remote_write:
+  - url: ${url}/api/v1/write
+    send_exemplars: true
+    send_native_histograms: true${secret("    authorization: {credentials: TOKEN}")}`,
+    ),
+    sender(
+      "Loki",
+      "loki",
+      "Give any Loki client this URL. To try it, send a line:",
+      `curl ${url}/loki/api/v1/push -H 'Content-Type: application/json' \\${secret("  -H 'Authorization: Bearer TOKEN' \\")}
+  -d '{"streams":[{"stream":{"service_name":"hello"},"values":[["'$(date +%s)000000000'","Hello"]]}]}'`,
+    ),
+    sender(
+      "Telegraf",
+      "influx",
+      "Add this to telegraf.conf. Other InfluxDB clients take the same URL.",
+      `[[outputs.influxdb_v2]]
+urls = ["${url}"]
+token = "${needsToken ? "TOKEN" : "any"}"
+organization = "any"
+bucket = "telegraf"`,
+    ),
+    sender(
+      "Sentry",
+      "sentry",
+      "Set these for an SDK. The part of the release before @ names the service.",
+      `export SENTRY_DSN=${url.replace("://", `://${needsToken ? "TOKEN" : "any"}@`)}/1
+export SENTRY_RELEASE=shop@1.0`,
+    ),
+    sender(
+      "SkyWalking",
+      "skywalking",
+      "Set these for a SkyWalking agent.",
+      `export SW_AGENT_NAME=shop
+export SW_AGENT_COLLECTOR_BACKEND_SERVICES=${grpc}${secret("export SW_AGENT_AUTHENTICATION=TOKEN")}`,
+    ),
+    {
+      name: "Host logs",
+      manual: "receivers/host.md",
+      steps: [
+        {
+          text: "Add this to /etc/metaflow/agent.toml on a host with an agent, and restart the agent.",
+          code: "[logs]\njournal = true\ncontainers = true",
+        },
+      ],
+    },
+  ];
+}

@@ -1,0 +1,133 @@
+<!-- The explorer's chart, and the selections that it offers. -->
+<script lang="ts">
+  import { number } from "../shared/api/rows";
+  import ChartPanel from "../shared/charts/ChartPanel.svelte";
+  import PanelMenu from "../shared/charts/PanelMenu.svelte";
+  import type { Source } from "../shared/charts/source.svelte";
+  import { clockTime, duration } from "../shared/format";
+  import Panel from "../shared/page/Panel.svelte";
+  import ResourceView from "../shared/page/ResourceView.svelte";
+  import { preferences } from "../shared/state/preferences.svelte";
+  import { view } from "../shared/state/view.svelte";
+  import { boxText, type Box } from "./box";
+  import { slowest } from "./heat/heat";
+  import HeatMap from "./heat/HeatMap.svelte";
+  import { overviewQuery, type Overview } from "./overview";
+  import { LOGS, type Selection } from "./signals";
+
+  let { selection, source, box }: { selection: Selection; source: Source<Overview>; box?: Box } = $props();
+
+  const overview = $derived(source.current);
+  const query = $derived(overviewQuery(selection));
+  const remarks = $derived([
+    overview.data?.side,
+    overview.data?.isEstimated && "± 9 %, without probes",
+    "drag to select",
+  ]);
+
+  const LEVELS = [
+    { name: "errors", color: "--bad" },
+    { name: "warnings", color: "--warn-fill" },
+    { name: "others", color: "--neutral-fill" },
+  ];
+
+  const boxed = (next?: Box) => ({
+    box: next && boxText(next),
+    view: view.get("view").replace("live", ""),
+    start: undefined,
+  });
+  const choices = $derived([
+    { name: "Errors", box: { onlyErrors: true } },
+    ...(overview.data?.heat ? [{ name: "Slowest 5 %", box: slowest(overview.data.heat, 0.05) }] : []),
+  ]);
+  const isChosen = (choice: Box) => boxText(choice) === view.get("box");
+
+  /** Describes the selection. */
+  function words({ from, to, least, most, onlyErrors }: Box): string {
+    const time = (seconds: number) => clockTime(seconds, preferences.zone);
+    const took = least && most ? `${duration(least)} to ${duration(most)}` : "";
+    return [
+      onlyErrors
+        ? "errors"
+        : took || (least ? `over ${duration(least)}` : most ? `under ${duration(most)}` : ""),
+      from && to ? `${time(from)} – ${time(to)}` : "",
+    ]
+      .filter(Boolean)
+      .join(", ");
+  }
+</script>
+
+{#if selection.signal === LOGS}
+  <ChartPanel
+    title="Volume"
+    about="lines by level; drag to zoom"
+    label="Log volume"
+    bars
+    height={120}
+    {source}
+    {query}
+    lines={({ times, volume = [] }) => ({
+      times,
+      series: LEVELS.map((level) => ({ ...level, values: volume.map((row) => number(row, level.name)) })),
+    })}
+  >
+    {@render selections()}
+  </ChartPanel>
+{:else}
+  <Panel title="Latency" about={remarks.filter(Boolean).join("; ")}>
+    {#snippet menu()}<PanelMenu title="Latency" unit="µs" queries={[query]} />{/snippet}
+    <ResourceView of={overview}>
+      {#snippet children({ heat, range })}
+        <HeatMap
+          heat={heat!}
+          {range}
+          {box}
+          noun={selection.signal.name}
+          select={(next) => view.set(boxed(next))}
+        />
+      {/snippet}
+    </ResourceView>
+    {@render selections()}
+  </Panel>
+{/if}
+
+{#snippet selections()}
+  <nav aria-label="Select and compare">
+    <span class="quiet">Compare</span>
+    {#each choices as choice (choice.name)}
+      <a
+        class="button"
+        aria-current={isChosen(choice.box) ? "true" : undefined}
+        href={view.linkHere(boxed(isChosen(choice.box) ? undefined : choice.box))}
+      >
+        {choice.name}
+      </a>
+    {/each}
+    {#if box && words(box) !== "errors"}
+      <a class="selection" href={view.linkHere(boxed())} aria-label="Clear selection">
+        {words(box)} <span class="quiet">✕</span>
+      </a>
+    {/if}
+  </nav>
+{/snippet}
+
+<style>
+  nav {
+    display: flex;
+    flex-wrap: wrap;
+    align-items: center;
+    gap: 8px;
+    padding: 4px 14px 10px;
+    font-size: 13px;
+  }
+  .button {
+    height: 28px;
+  }
+  [aria-current] {
+    border-color: var(--accent);
+    background: var(--accent-ground);
+  }
+  .selection {
+    color: var(--text);
+  }
+</style>

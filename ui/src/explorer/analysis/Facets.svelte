@@ -1,0 +1,141 @@
+<!-- The most frequent values of some fields. A click adds one to the filter, or excludes it. -->
+<script lang="ts">
+  import { SvelteSet } from "svelte/reactivity";
+
+  import { query } from "../../shared/api/client";
+  import { createResource } from "../../shared/api/resource.svelte";
+  import { term } from "../../shared/filter/filter";
+  import { amount, clockTime } from "../../shared/format";
+  import ResourceView from "../../shared/page/ResourceView.svelte";
+  import { preferences } from "../../shared/state/preferences.svelte";
+  import { view } from "../../shared/state/view.svelte";
+  import { boxConditions, type Box } from "../box";
+  import FieldPicker from "../FieldPicker.svelte";
+  import { excluding, narrowed, toggled } from "../links";
+  import type { Overview } from "../overview";
+  import { fieldsIn, titleOf } from "../signals";
+  import { countedPart, loadFacets, VALUES_MAX } from "./facets";
+
+  /** The chart's data tells how many rows there are to count, so facets load after it. */
+  let { overview, box }: { overview: Overview; box?: Box } = $props();
+
+  const SHOWN_MAX = 5;
+
+  const { signal } = $derived(overview.selection);
+  const parameter = $derived(view.get("facets"));
+  const tags = $derived(fieldsIn(parameter, signal.facets));
+  const isExact = $derived(view.get("count") === "all");
+  const found = createResource(
+    async (abort) => {
+      const { selection, range } = overview;
+      const within = { from: box?.from ?? range.from, to: Math.min(box?.to ?? Infinity, range.to) };
+      const part = isExact ? undefined : countedPart(overview, within);
+      const boxed = { ...selection, more: [...(selection.more ?? []), ...boxConditions(signal, box)] };
+      return { part, facets: await loadFacets((sql) => query(sql, abort), boxed, tags, part) };
+    },
+    { live: false },
+  );
+
+  const expanded = new SvelteSet<string>();
+  const time = (seconds: number) => clockTime(seconds, preferences.zone);
+  const shownAs = (tag: string, value: string) =>
+    tag === "status"
+      ? value.replace("normal", "ok")
+      : tag === "code" && value === "0"
+        ? "(none)"
+        : value || "(none)";
+  const count = (value: number) => (value < 1e5 ? value.toLocaleString("en") : amount(value));
+</script>
+
+<ResourceView of={found}>
+  {#snippet children({ part, facets })}
+    {#if part}
+      <p class="quiet" role="status">
+        Counted from {time(part.from)} to {time(part.to)} only.
+        <a href={view.linkHere({ count: "all" })}>Count all</a>
+      </p>
+    {/if}
+    {#each facets as { tag, values } (tag)}
+      {#if values.some(({ value }) => value) || !signal.facets.includes(tag)}
+        <section aria-label={titleOf(tag)}>
+          <div class="line">
+            <h2 title={tag}>{titleOf(tag)}</h2>
+            <a
+              class="side"
+              href={view.linkHere({ facets: toggled(tags, tag) })}
+              title="Remove"
+              aria-label="Remove this facet"
+            >
+              ✕
+            </a>
+          </div>
+          {#each values.slice(0, expanded.has(tag) ? VALUES_MAX : SHOWN_MAX) as { value, count: found } (value)}
+            {const name = $derived(shownAs(tag, value))}
+            <div class="line">
+              <a class="value" href={narrowed([term(tag, value)])} title={name}>
+                <span>{name}</span> <span class="quiet">{count(found)}</span>
+              </a>
+              <a
+                class="side"
+                href={narrowed([excluding(tag, value)])}
+                title="Exclude"
+                aria-label="Exclude {name}"
+              >
+                −
+              </a>
+            </div>
+          {/each}
+          {#if values.length > SHOWN_MAX && !expanded.has(tag)}
+            <button class="plain more" onclick={() => expanded.add(tag)}>More</button>
+          {:else if values.length > VALUES_MAX}
+            <a class="more" href={view.linkHere({ view: "groups", group: tag })}>Group to see more</a>
+          {/if}
+        </section>
+      {/if}
+    {/each}
+  {/snippet}
+</ResourceView>
+{#if found.failure && parameter}<p><a href={view.linkHere({ facets: undefined })}>Reset facets</a></p>{/if}
+<FieldPicker {signal} {tags} label="Add a facet" parameter="facets" />
+
+<style>
+  section,
+  p {
+    margin-bottom: 10px;
+    font-size: 13px;
+  }
+  .line {
+    display: grid;
+    grid-template-columns: minmax(0, 1fr) 24px;
+    line-height: 24px;
+  }
+  h2,
+  .value span:first-child {
+    overflow: hidden;
+    font-size: 13px;
+    text-overflow: ellipsis;
+    white-space: nowrap;
+  }
+  .value {
+    display: flex;
+    justify-content: space-between;
+    gap: 8px;
+    color: var(--text);
+  }
+  .value:hover {
+    color: var(--accent);
+    text-decoration: none;
+  }
+  .side {
+    color: var(--quiet);
+    text-align: center;
+  }
+  .more {
+    line-height: 24px;
+  }
+  @media (hover: hover) {
+    .line:not(:hover, :focus-within) .side {
+      opacity: 0;
+    }
+  }
+</style>

@@ -1,0 +1,95 @@
+<!-- The explorer's list: a page of rows, a log line's context, or the live tail. -->
+<script lang="ts">
+  import { query } from "../../shared/api/client";
+  import { createResource } from "../../shared/api/resource.svelte";
+  import { isTraceId } from "../../shared/filter/filter";
+  import Empty from "../../shared/page/Empty.svelte";
+  import ResourceView from "../../shared/page/ResourceView.svelte";
+  import { clock } from "../../shared/state/clock.svelte";
+  import { view } from "../../shared/state/view.svelte";
+  import type { Box } from "../box";
+  import { LOGS } from "../signals";
+  import { loadContext, loadPage, type Listing, type Page } from "./list";
+  import RowList from "./RowList.svelte";
+
+  let { listing, box, isLive }: { listing: Listing; box?: Box; isLive: boolean } = $props();
+
+  const TAIL_INTERVAL_MS = 1_000;
+  /** The tail's cost must not depend on the page's time range. */
+  const TAIL_TIME = { last: 300 };
+
+  const moment = $derived(view.get("moment"));
+  /** The ID of the log line whose context is listed. Links from other pages know only a time. */
+  const line = $derived(
+    listing.signal !== LOGS || isLive || listing.start
+      ? ""
+      : view.get("line") || (moment && `${moment}-0-0-0`),
+  );
+
+  let polls = $state(0);
+  const found = createResource(async (signal) => {
+    void polls;
+    const own = isLive ? { ...listing, time: TAIL_TIME, order: undefined, start: undefined } : listing;
+    const key = JSON.stringify([own, line]);
+    const { from, to } = clock.range(own.time);
+    const range = { from: Math.max(from, box?.from ?? 0), to: Math.min(to, box?.to ?? to) };
+    const run = (sql: string) => query(sql, signal);
+    const marks = line ? { line: line === `${moment}-0-0-0` ? "" : line, moment: Number(moment) } : {};
+    const order = line ? undefined : own.order;
+    const page: Page & { newer?: string } = await (line
+      ? loadContext(run, own, line)
+      : loadPage(run, own, range));
+    return { ...page, key, order, marks, columns: own.columns };
+  });
+  $effect(() => {
+    if (!isLive) return;
+    const poll = () => found.isLoading || clock.isPaused || document.hidden || (polls += 1);
+    const timer = setInterval(poll, TAIL_INTERVAL_MS);
+    return () => clearInterval(timer);
+  });
+</script>
+
+<ResourceView of={found}>
+  {#snippet children({ entries, next, newer, key, order, marks, columns })}
+    {const { signal } = $derived(listing)}
+    {#if listing.start || line}
+      <p class="paging">
+        <a href={view.linkHere({ start: undefined, line: undefined, moment: undefined })}>First page</a>
+        {#if newer}<a href={view.linkHere({ line: newer, moment: undefined })}>Newer</a>{/if}
+      </p>
+    {/if}
+    {#if entries.length}
+      {#key key}<RowList
+          {signal}
+          {entries}
+          {columns}
+          {order}
+          {...marks}
+          next={isLive ? undefined : next}
+        />{/key}
+    {:else if isLive}
+      <Empty title="Waiting for {signal.name}" hasTime={false} />
+    {:else}
+      <Empty title="No {signal.name} in this {box ? 'selection' : 'time range'}">
+        <p>
+          {#if isTraceId(view.typedFilter)}
+            <a href={view.link(`/trace/${view.typedFilter}`)}>Open the trace with this ID</a>
+          {:else if box}
+            <a href={view.linkHere({ box: undefined })}>Clear selection</a>
+          {:else}
+            <a href={view.link("/add-data")}>Add data</a>
+          {/if}
+        </p>
+      </Empty>
+    {/if}
+  {/snippet}
+</ResourceView>
+
+<style>
+  .paging {
+    display: flex;
+    padding: 0 14px 4px;
+    font-size: 13px;
+    gap: 16px;
+  }
+</style>
