@@ -195,7 +195,7 @@ show_refreshed() {
     while (($1 == 0 || SECONDS < end)); do
         alive
         # An empty table is not an error.
-        metaflow top --seconds 10 --once >"$DEMO/table" 2>&1 || true
+        metaflow top --since 10s --once >"$DEMO/table" 2>&1 || true
         if [ -t 1 ]; then
             printf '\033[H%s\n\n%s\n\n(Ctrl-C stops the demo)\033[J\n' \
                 "$how" "$(sed 's/$/\x1b[K/' "$DEMO/table")"
@@ -212,7 +212,7 @@ show_once() {
     while :; do
         alive
         missing=""
-        metaflow top --seconds 10 --once >"$DEMO/table" 2>"$DEMO/log/ctl" ||
+        metaflow top --since 10s --once >"$DEMO/table" 2>"$DEMO/log/ctl" ||
             missing=" a response from the node"
         for protocol in "${DEMO_EXPECTED[@]}"; do
             grep -qE "^[A-Za-z].* +$protocol +[0-9.]*[1-9]" "$DEMO/table" || missing+=" $protocol"

@@ -44,7 +44,7 @@ END
 
 actual() {
     query "SELECT auto_service_1 FROM network_map WHERE server_port = 28026 GROUP BY auto_service_1"
-    metaflow top --seconds 3600 --once | awk '/Encrypted/ { print $2; exit }'
+    metaflow top --since 3600s --once | awk '/Encrypted/ { print $2; exit }'
 }
 
 expected() { printf 'Encrypted.java\nTLS\n'; }

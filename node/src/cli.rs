@@ -95,6 +95,13 @@ struct NodeArguments {
     check_config: bool,
 }
 
+/// The subcommand of `ctl` that was given without it, if that is the error.
+pub fn misplaced_subcommand(error: &clap::Error) -> Option<String> {
+    let name = error.get(clap::error::ContextKind::InvalidSubcommand)?.to_string();
+    let is_unknown = error.kind() == clap::error::ErrorKind::InvalidSubcommand;
+    (is_unknown && Cli::command().find_subcommand("ctl")?.find_subcommand(&name).is_some()).then_some(name)
+}
+
 /// Runs the subcommand and returns its exit code.
 pub fn run(cli: Cli) -> ExitCode {
     let result = match cli.action {

@@ -7,6 +7,7 @@
 //! - `server` starts and stops everything, and hands each consumer the components that it needs.
 //! - `api` has the gRPC and HTTP servers.
 //! - `alerts` evaluates alerting rules and sends notifications.
+//! - `documents` has the revisions of dashboards and saved views.
 //! - `inspect` inspects this node and gathers the results of the others.
 //! - `cluster` has membership, placement and the calls between nodes.
 //! - `maintenance` applies the retention and computes rollups.
@@ -21,6 +22,7 @@ pub mod cli;
 mod clock;
 pub mod cluster;
 pub mod config;
+mod documents;
 mod inspect;
 mod lifecycle;
 mod maintenance;

@@ -13,6 +13,9 @@ fn main() -> ExitCode {
             let code = if error.use_stderr() { 1 } else { 0 };
             // If the terminal is gone, there is nowhere to report the error.
             drop(error.print());
+            if let Some(name) = cli::misplaced_subcommand(&error) {
+                metaflow_cli::print_error(&format_args!("did you mean `metaflow ctl {name}`?"));
+            }
             return ExitCode::from(code);
         }
     };

@@ -29,7 +29,7 @@ measure_idle() (
             "/proc/${pids[at]}/status"
     done
     echo
-    metaflow top --seconds 60 --once
+    metaflow top --since 60s --once
 )
 
 bench_idle() {

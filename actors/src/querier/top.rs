@@ -28,9 +28,14 @@ type Callers = Vec<(String, String, String, u64)>;
 type Pending = Vec<(String, String, u64)>;
 
 impl<S: QueryBackend> Querier<S> {
-    /// The services that were active in the last `seconds`, busiest first.
-    pub async fn top(&self, seconds: u32, now_seconds: u32) -> Result<Vec<ServiceStats>, Error> {
-        let [rates, latencies, callers, pending, encrypted] = selections(seconds, now_seconds);
+    /// The services that were active in the last `seconds`, or in those `until` a time, busiest first.
+    pub async fn top(
+        &self,
+        seconds: u32,
+        until: Option<u32>,
+        now_seconds: u32,
+    ) -> Result<Vec<ServiceStats>, Error> {
+        let [rates, latencies, callers, pending, encrypted] = selections(seconds, until, now_seconds);
         let (rates, latencies, callers, pending, encrypted) = tokio::try_join!(
             self.select_all(rates, now_seconds),
             self.select_all(latencies, now_seconds),
@@ -42,13 +47,16 @@ impl<S: QueryBackend> Querier<S> {
     }
 }
 
-fn selections(seconds: u32, now: u32) -> [Selection; 5] {
+fn selections(seconds: u32, until: Option<u32>, now: u32) -> [Selection; 5] {
     let protocol = || field("l7_protocol").enum_name();
     let by_service = |table: &str, range: TimeRange| {
         Selection::new(table).range(range).group_by([field("auto_service_1"), protocol()])
     };
-    let window = window(seconds, now);
-    let latest = |seconds: u32| TimeRange::since(u64::from(now.saturating_sub(seconds)) + 1);
+    let window = window(seconds, until.map_or(now, |until| now.min(until.saturating_add(DELAY_SECONDS))));
+    let latest = |seconds: u32| TimeRange {
+        from: Some(u64::from(until.unwrap_or(now).saturating_sub(seconds)) + 1),
+        to: until.map(u64::from),
+    };
     let sum = |metric: &str| Aggregate::Sum(metric.into());
     let latency = |level| Aggregate::Quantile { metric: "rrt".into(), level };
     let pending = Expr::from(Aggregate::Max("pending".into()));
@@ -160,13 +168,15 @@ mod tests {
 
     #[test]
     fn rates_leave_out_the_seconds_that_are_not_stored_yet() {
-        let [rates, ..] = selections(10, 1_000);
+        let [rates, ..] = selections(10, None, 1_000);
         assert_eq!((rates.range.from, rates.range.to), (Some(984), Some(993)));
+        let [rates, ..] = selections(10, Some(500), 1_000);
+        assert_eq!((rates.range.from, rates.range.to), (Some(491), Some(500)));
     }
 
     #[test]
     fn each_request_is_counted_once() {
-        for selection in selections(60, 1_700_000_000) {
+        for selection in selections(60, None, 1_700_000_000) {
             let statement = selection.compile(&crate::querier::request_at(1_700_000_000)).unwrap();
             assert!(!statement.reads.is_empty(), "{}", statement.sql);
         }

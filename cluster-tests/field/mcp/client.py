@@ -28,14 +28,14 @@ async def check(url, mode):
         await call("schema", "l7_flow_log")
         await call("schema", "server_error", table="application")
         await call("metric_names", "metaflow_requests_total")
-        await call("promql", '"vector"', query="sum(rate(metaflow_requests_total[5m]))")
-        await call("promql", '"values"', query="vector(1)", since="1h")
+        await call("promql", '"value"]', query="sum(rate(metaflow_requests_total[5m]))")
+        await call("promql", '"samples"', query="vector(1)", since="1h")
         await call("logs", "out of stock", query=SELECTOR, limit=5)
-        await call("search_traces", '"traceID"', query="{}", since="5m")
+        await call("search_traces", '"values":[[', query="{}", since="5m")
         await call("sql", "line 1, column 8", is_error=True, query="SELECT nothing FROM application")
         query = "SELECT _id FROM l7_flow_log WHERE request_resource = '/mcp-test' LIMIT 1"
-        for [row] in json.loads(await call("sql", '"values":[["', query=query))["result"]["values"]:
-            await call("trace", '"request_resource":"/mcp-test"', id=row)
+        for [row] in json.loads(await call("sql", '"values":[["', query=query))["values"]:
+            await call("trace", '"/mcp-test"', id=row)
         print(mode, "not called:", sorted(unused))
 
 

@@ -17,6 +17,9 @@ use crate::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChang
 use crate::dictionary::{
     DictionaryStats, Lookup, LookupParams, Resolution, ResolveParams, Verification, VerifyParams,
 };
+use crate::documents::{
+    Dashboard, DashboardChange, DashboardParams, DashboardSummary, DocumentChanged, SavedView, ViewChange,
+};
 use crate::groups::{ChangeRequest, ChangeResult, GroupDetail, GroupsResponse, PluginsResponse};
 use crate::ingest::{BatchParams, BatchTrace, WalStatus};
 use crate::inspect::{DoctorReport, EventFilter, EventPage, LogFilter, LogLines, NodeFilter, Settings};
@@ -90,6 +93,16 @@ endpoints! {
     ALERTS: Get "/v1/alerts", AlertsRequest => Alerting;
     /// Changes alerting rules, silences or receivers.
     CHANGE_ALERTS: Post "/v1/alerts", Body<alerts::Change> => alerts::ChangeResponse;
+    /// The stored dashboards.
+    DASHBOARDS: Get "/v1/dashboards", NoParams => Vec<DashboardSummary>;
+    /// One dashboard with its history.
+    DASHBOARD: Get "/v1/dashboards/{uid}", DashboardParams => Dashboard;
+    /// Saves or deletes a dashboard. Responds with 409 unless the change names its current versions.
+    CHANGE_DASHBOARD: Post "/v1/dashboards", Body<DashboardChange> => DocumentChanged;
+    /// The saved views of the UI's pages.
+    VIEWS: Get "/v1/views", NoParams => Vec<SavedView>;
+    /// Saves or deletes a view. Responds with 409 unless the change names its current versions.
+    CHANGE_VIEW: Post "/v1/views", Body<ViewChange> => DocumentChanged;
     /// This document.
     OPENAPI: Get "/v1/openapi.json", NoParams => Value;
     /// The cluster's tokens, and those in this node's tokens file.

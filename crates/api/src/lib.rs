@@ -11,6 +11,7 @@ pub mod alerts;
 pub mod cluster;
 pub mod diagnosis;
 pub mod dictionary;
+pub mod documents;
 pub mod endpoints;
 pub mod groups;
 pub mod ingest;
@@ -24,6 +25,7 @@ pub mod placement;
 pub mod query;
 pub mod session;
 pub mod stores;
+pub mod tabular;
 pub mod tags;
 
 use std::{marker::PhantomData, time::Duration};
@@ -54,6 +56,8 @@ pub fn response_timeout(path: &str) -> Duration {
         "/v1/changes",
         "/v1/delete",
         "/api/",
+        "/prometheus/",
+        "/tempo/",
         "/loki/",
     ];
     let runs_queries = QUERY_PREFIXES.iter().any(|prefix| path.starts_with(prefix));

@@ -224,6 +224,8 @@ fn integer_table<const N: usize>() -> ObjectBuilder {
 pub struct TopRequest {
     /// The time window, up to 3,600. Default: 60.
     pub seconds: u32,
+    /// Its end in Unix seconds. Default: the latest second that is stored.
+    pub until: Option<u32>,
 }
 
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -310,7 +312,7 @@ impl TopRequest {
 
 impl Default for TopRequest {
     fn default() -> Self {
-        Self { seconds: 60 }
+        Self { seconds: 60, until: None }
     }
 }
 

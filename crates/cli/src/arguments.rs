@@ -1,8 +1,9 @@
-//! Options shared by several subcommands: output format, watch mode, waiting and dry runs.
+//! Options shared by several subcommands: time range, output format, watch mode, waiting and dry runs.
 
 use std::time::Duration;
 
 use clap::Args;
+use metaflow_alerts::timestamp;
 use metaflow_terminal::escape_line;
 use tokio::time::Instant;
 
@@ -30,6 +31,17 @@ pub struct Output {
     /// Output format. json and yaml include all fields; wide has more columns than table.
     #[arg(short = 'o', long = "output", value_enum, default_value = "table", value_name = "FORMAT")]
     pub(crate) format: Format,
+}
+
+/// The time range of a command that reads telemetry.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct TimeRange {
+    /// Start of the time range: a duration before now (2h), or a time in UTC (2026-01-02T03:04:05Z).
+    #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
+    pub(crate) since: Option<Moment>,
+    /// End of the time range, in the same form. Default: now.
+    #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
+    pub(crate) until: Option<Moment>,
 }
 
 /// Watch mode.
@@ -151,10 +163,56 @@ impl Moment {
 
     /// In Unix seconds.
     pub(crate) fn seconds(self) -> u32 {
+        self.seconds_at(crate::clock::seconds())
+    }
+
+    fn seconds_at(self, now: u32) -> u32 {
         let seconds = |duration: Duration| u32::try_from(duration.as_secs()).unwrap_or(u32::MAX);
         match self {
-            Self::Ago(ago) => crate::clock::seconds().saturating_sub(seconds(ago)),
+            Self::Ago(ago) => now.saturating_sub(seconds(ago)),
             Self::At(time) => seconds(time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default()),
+        }
+    }
+}
+
+impl TimeRange {
+    /// The start and the end in Unix seconds. Without `--since`, the range has the length `default`.
+    pub(crate) fn seconds(self, default: Duration) -> Result<(u32, u32), Failure> {
+        let now = crate::clock::seconds();
+        let end = self.until.map_or(now, |until| until.seconds_at(now));
+        let start =
+            self.since.map_or_else(|| Moment::Ago(default).seconds_at(end), |since| since.seconds_at(now));
+        if start > end {
+            return Err(Failure::Usage("--since must be before --until, and in the past".to_owned()));
+        }
+        Ok((start, end))
+    }
+
+    /// The length of a range that ends now, and so moves while a command keeps running.
+    fn trailing(self, default: Duration) -> Option<Duration> {
+        match (self.since.unwrap_or(Moment::Ago(default)), self.until) {
+            (Moment::Ago(length), None) => Some(length),
+            _ => None,
+        }
+    }
+
+    /// A SQL condition.
+    pub(crate) fn condition(self, default: Duration) -> Result<String, Failure> {
+        let (start, end) = self.seconds(default)?;
+        Ok(match self.trailing(default) {
+            Some(length) => format!("time >= now() - {}", length.as_secs().min(u32::MAX.into())),
+            None if self.until.is_none() => format!("time >= {start}"),
+            None => format!("time >= {start} AND time <= {end}"),
+        })
+    }
+
+    /// For messages: "in the last 15m".
+    pub(crate) fn describe(self, default: Duration) -> String {
+        match (self.trailing(default), self.seconds(default).map(|(start, end)| [start, end].map(timestamp)))
+        {
+            (Some(length), _) => format!("in the last {}", humantime::format_duration(length)),
+            (None, Ok([start, end])) => format!("from {start} to {end}"),
+            (None, Err(_)) => "in this time range".to_owned(),
         }
     }
 }

@@ -198,6 +198,17 @@ impl Client {
         self.send(Method::GET, path, None::<&()>).await
     }
 
+    /// Calls the API of Prometheus, Loki or Tempo, which have their own formats for errors.
+    pub(crate) async fn get_foreign(&self, path: &str) -> Result<Value, Failure> {
+        let (status, body) = self.request(Method::GET, path, String::new()).await?;
+        let value: Value = serde_json::from_slice(&body).unwrap_or_default();
+        if status.is_success() && value.is_object() {
+            return Ok(value);
+        }
+        let message = value["error"].as_str().or_else(|| value["DESCRIPTION"].as_str());
+        Err(failure(status, format!("{:.2000}", message.unwrap_or(String::from_utf8_lossy(&body).trim()))))
+    }
+
     /// Sends a request (POST, PUT, DELETE) with an optional JSON body. Use `()` for an empty response.
     pub async fn send<T: DeserializeOwned>(
         &self,

@@ -25,7 +25,7 @@ use cluster::{
     balance, debug, delete, dict, doctor, events, ingest, loss, member, shard, status, store, wal,
 };
 use explore::{diagnose, logs, observe, profile, query, requests, top, trace};
-use manage::{agent, alert, audit, cert, queries, session, tag, token};
+use manage::{agent, alert, audit, cert, dashboard, queries, session, tag, token};
 pub use output::table::aligned;
 
 /// Invalid usage or configuration, or the command failed.
@@ -43,22 +43,29 @@ pub type CreateFileToken = fn(&Path, &str, &[Scope]) -> anyhow::Result<String>;
 /// Top-level commands that read data from a node.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
-    /// Show live request rate, errors, latency and callers for each service.
+    /// Show live request rate, errors, latency and callers for each service, by default over a minute.
     Top(WithConnection<top::Arguments>),
     /// Show which services are unhealthy, and why.
     Diagnose(WithConnection<diagnose::Arguments>),
-    /// Run a SQL query.
+    /// Run a query in SQL, PromQL, LogQL or TraceQL.
     Query(WithConnection<query::Arguments>),
-    /// List the latest or slowest requests, with the IDs of their traces.
+    /// List the latest or slowest requests, by default of the last 15 minutes, with the IDs of their traces.
     Requests(WithConnection<requests::Arguments>),
     /// Show a trace as a tree, with each span's duration and how it was linked to its parent.
     Trace(WithConnection<trace::Arguments>),
-    /// Show or follow log records.
+    /// Show or follow log records, by default of the last hour.
     Logs(WithConnection<logs::Arguments>),
-    /// Show where processes spend their time, by function.
+    /// Show where processes spend their time, by function and by default in the last 15 minutes.
     Profile(WithConnection<profile::Arguments>),
     /// Stream live requests from the whole cluster.
     Observe(observe::Arguments),
+    /// Apply, list, export and delete dashboards.
+    Dashboard {
+        #[command(subcommand)]
+        action: dashboard::DashboardCommand,
+        #[command(flatten)]
+        access: ConnectionOptions,
+    },
     /// Check every node, its machine and its store, and suggest fixes.
     Doctor(WithConnection<doctor::Arguments>),
     /// Print a link that opens the UI and logs in with your token. It works for ten minutes.
@@ -84,6 +91,7 @@ impl ClientCommand {
             Self::Trace(command) => trace::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Logs(command) => logs::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Profile(command) => profile::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Dashboard { action, access } => dashboard::run(&Client::new(&access)?, action).await,
             Self::Login(access) => session::print_link(&Client::new(&access)?).await,
             Self::Observe(arguments) => observe::run(arguments).await,
             Self::Doctor(command) => doctor::run(&Client::new(&command.access)?, command.arguments).await,

@@ -4,6 +4,7 @@ pub(crate) mod agent;
 pub(crate) mod alert;
 pub(crate) mod audit;
 pub(crate) mod cert;
+pub(crate) mod dashboard;
 pub(crate) mod queries;
 pub(crate) mod session;
 pub(crate) mod tag;

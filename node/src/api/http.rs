@@ -91,6 +91,7 @@ fn routes() -> Router<Services> {
         .merge(login::routes())
         .merge(admin::routes())
         .merge(v1::deletion::routes())
+        .merge(v1::documents::routes())
         .merge(v1::losses::routes())
         .merge(v1::stores::routes())
         .merge(inspect::routes())

@@ -214,7 +214,7 @@ async fn check_builtin_queries(node: &Node) {
 async fn check_mcp(node: &Node) {
     for (name, arguments, is_error, expected) in [
         ("schema", json!({ "table": "application" }), false, "server_error"),
-        ("promql", json!({ "query": "heat_degrees" }), false, "\"60\""),
+        ("promql", json!({ "query": "heat_degrees" }), false, ",60]]"),
         ("sql", json!({ "query": "DROP TABLE samples" }), true, "SELECT"),
     ] {
         let params = json!({ "name": name, "arguments": arguments });

@@ -14,6 +14,7 @@ mod damage;
 mod delays;
 mod deletion;
 mod docs;
+mod documents;
 mod export;
 mod failures;
 mod fleet;

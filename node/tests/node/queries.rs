@@ -29,8 +29,16 @@ async fn top_and_traces_show_ingested_requests() {
     for seconds in ["0", "3601", "soon"] {
         assert_eq!(node.page(&format!("/v1/top?seconds={seconds}")).await.status, 400, "{seconds}");
     }
-    let (_, table) = node.ctl(&["top", "--once", "--seconds", "600"]).await;
+    let (_, table) = node.ctl(&["top", "--once", "--since", "10m"]).await;
     assert!(table.contains("10.0% (5)"), "{table}");
+    for (more, is_listed) in [
+        (["--filter", "protocol=http"], true),
+        (["--filter", "protocol=dns"], false),
+        (["--until", "9m"], false),
+    ] {
+        let (_, text) = node.ctl(&[&["top", "--since", "10m", "-o", "csv"][..], &more].concat()).await;
+        assert_eq!(text.contains("HTTP"), is_listed, "{more:?}: {text}");
+    }
 
     let (code, health) = node.ctl(&["diagnose", "--at", "0s"]).await;
     assert_eq!(code, Some(0), "{health}");

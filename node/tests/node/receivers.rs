@@ -239,6 +239,17 @@ async fn check_logs(node: &Node) {
     let (_, text) = node.ctl(&["logs", "--grep", "'s 100%_\\", "-o", "json"]).await;
     let record: Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}"));
     assert_eq!((&record["body"], &record["labels"]["level"]), (&json!(lines[30]), &json!("error")));
+    for (arguments, expected) in [
+        (&["logs", "biling"][..], "no matching log records"),
+        (&["logs", "billing", "--since", "1h", "--until", "30m"], "no matching log records"),
+        (&["query", "-l", "logql", "{service_name=\"billing\"} |= \"frame 17\""], "frame 17"),
+        (&["query", "-l", "logql", "{"], "parse error"),
+        (&["query", "-l", "promql", "vector(6) * 7", "-o", "csv"], ",42\r\n"),
+        (&["query", "-l", "traceql", "{ name = \"none\" }"], "trace_id"),
+    ] {
+        let (_, text) = node.ctl(arguments).await;
+        assert!(text.contains(expected), "{arguments:?}: {text}");
+    }
 
     // Messages that are smaller and larger than a frame, in one stream.
     let messages =

@@ -259,7 +259,19 @@ pub(crate) fn requests(agent_id: u32, seq: u64, rows: u32, second: u64) -> Batch
 pub(crate) fn command_line<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
     let is_top_level = matches!(
         arguments,
-        ["top" | "query" | "requests" | "trace" | "logs" | "profile" | "doctor" | "diagnose" | "login", ..]
+        [
+            "top"
+                | "query"
+                | "requests"
+                | "trace"
+                | "logs"
+                | "profile"
+                | "doctor"
+                | "diagnose"
+                | "login"
+                | "dashboard",
+            ..
+        ]
     );
     (!is_top_level).then_some("ctl").into_iter().chain(arguments.iter().copied()).collect()
 }

@@ -1,6 +1,6 @@
 //! Typed calls to endpoints that take a JSON body or a name in their path.
 
-use metaflow_api::{Body, Endpoint, NoParams};
+use metaflow_api::{Body, Endpoint};
 use reqwest::Method;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -16,9 +16,9 @@ impl Client {
     }
 
     /// Calls an endpoint whose path ends with a parameter.
-    pub(crate) async fn get_named<R: DeserializeOwned>(
+    pub(crate) async fn get_named<P, R: DeserializeOwned>(
         &self,
-        endpoint: &Endpoint<NoParams, R>,
+        endpoint: &Endpoint<P, R>,
         name: &str,
     ) -> Result<R, Failure> {
         let prefix = endpoint.path.split('{').next().unwrap_or_default();

@@ -123,6 +123,13 @@ impl Filter {
         self.0.iter().find(|condition| condition.any.iter().any(is_missing)).map(|it| it.text.as_str())
     }
 
+    /// The first term that needs more than a server's name and protocol.
+    pub(crate) fn unsupported_service_term(&self) -> Option<&str> {
+        let is_known =
+            |one: &Comparison| matches!(&*one.column, "auto_service" | "auto_service_1" | "l7_protocol_str");
+        self.0.iter().find(|condition| !condition.any.iter().any(is_known)).map(|it| it.text.as_str())
+    }
+
     pub(crate) fn matches(&self, request: &ObservedRequest) -> bool {
         let holds = |one: &Comparison| live_values(&one.column, request).iter().any(|found| one.holds(found));
         self.0.iter().all(|condition| condition.any.iter().any(holds) != condition.is_negated)

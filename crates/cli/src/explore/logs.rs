@@ -7,7 +7,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use metaflow_api::query::QueryRequest;
 use metaflow_schema::enums::LogLevel;
 use metaflow_terminal::escape_line;
@@ -15,8 +15,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::filter::{Filter, Scope, quoted};
-use crate::{Client, Failure, print, print_error};
+use crate::{
+    Client, Failure,
+    arguments::TimeRange,
+    output::{Format, csv_line, document},
+    print, print_error,
+};
 
+const SINCE_DEFAULT: Duration = Duration::from_secs(3_600);
+const CSV_FIELDS: [&str; 7] = ["time_us", "service", "host", "level", "body", "trace_id", "span_id"];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How much later than a record of another batch or node an older one may be stored.
 const OVERLAP_MICROS: u64 = 10_000_000;
@@ -31,14 +38,13 @@ pub struct Arguments {
     /// Service name, as observed or as given by the sender. Default: all services.
     service: Option<String>,
     /// Keep printing new records until interrupted.
-    #[arg(short, long)]
+    #[arg(short, long, conflicts_with = "until")]
     follow: bool,
     /// Number of records to show at first.
     #[arg(short = 'n', long, default_value_t = 100, value_name = "N")]
     limit: usize,
-    /// How far back to look.
-    #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = humantime::parse_duration)]
-    since: Duration,
+    #[command(flatten)]
+    range: TimeRange,
     /// Only records of this level or higher: trace, debug, info, warn, error or fatal.
     #[arg(long, value_parser = level)]
     level: Option<LogLevel>,
@@ -51,15 +57,9 @@ pub struct Arguments {
     /// An additional SQL condition, e.g. "pod_ns = 'shop' AND attribute.user = '7'".
     #[arg(long = "where", value_name = "CONDITION")]
     sql: Option<String>,
-    /// Output format. json prints one object per line, with labels and attributes.
-    #[arg(short = 'o', long = "output", value_enum, default_value = "text", value_name = "FORMAT")]
+    /// Output format. wide adds the host. json prints one object per line, with labels and attributes.
+    #[arg(short = 'o', long = "output", value_enum, default_value = "table", value_name = "FORMAT")]
     format: Format,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Format {
-    Text,
-    Json,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -104,7 +104,18 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
         cursor.done_us = latest.first().and_then(|row| row.first()?.as_u64()).unwrap_or(0);
         first = format!("{condition} AND observed_time <= {}", cursor.done_us);
     }
-    print(&render(&fetch(client, &first, "end_time DESC, ", arguments.limit).await?, format))?;
+    let records = fetch(client, &first, "end_time DESC, ", arguments.limit).await?;
+    if format == Format::Csv {
+        print(&csv_line(CSV_FIELDS.map(str::to_owned).into_iter()))?;
+    }
+    print(&render(&records, format)?)?;
+    if records.is_empty() && arguments.limit > 0 {
+        metaflow_terminal::eprintln(&format_args!(
+            "note: no matching log records {}; `metaflow query \"SHOW TAG auto_service VALUES FROM logs\"` \
+             lists the services",
+            arguments.range.describe(SINCE_DEFAULT)
+        ));
+    }
     if !arguments.follow {
         return Ok(());
     }
@@ -131,7 +142,7 @@ async fn follow(client: &Client, condition: &str, mut cursor: Cursor, format: Fo
         if new.len() == POLL_RECORDS_MAX {
             print_error(&"too many records to follow, some were skipped: narrow the filter");
         }
-        print(&render(&new, format))?;
+        print(&render(&new, format)?)?;
     }
 }
 
@@ -149,9 +160,9 @@ impl Cursor {
 }
 
 fn condition(
-    Arguments { service, since, level, grep, filter, sql, .. }: &Arguments,
+    Arguments { service, range, level, grep, filter, sql, .. }: &Arguments,
 ) -> Result<String, Failure> {
-    let mut terms = vec![format!("time >= now() - {}", since.as_secs().min(u32::MAX.into()))];
+    let mut terms = vec![range.condition(SINCE_DEFAULT)?];
     terms.extend(
         service.as_deref().map(quoted).map(|name| format!("(auto_service = {name} OR app_service = {name})")),
     );
@@ -179,16 +190,28 @@ async fn query(client: &Client, sql: String) -> Result<Vec<Vec<Value>>, Failure>
     Ok(client.query(&QueryRequest { sql, ..QueryRequest::default() }).await?.values)
 }
 
-fn render(records: &[Record], format: Format) -> String {
+fn render(records: &[Record], format: Format) -> Result<String, Failure> {
     let line = |record: &Record| match format {
-        Format::Json => serde_json::to_string(record).expect("a record serializes to JSON") + "\n",
-        Format::Text => {
+        Format::Json => Ok(serde_json::to_string(record).expect("a record serializes to JSON") + "\n"),
+        Format::Yaml => document(record, format),
+        Format::Csv => {
+            let Record { time_us, service, host, level, body, trace_id, span_id, .. } = record;
+            Ok(csv_line(
+                [&time_us.to_string(), service, host, level, body, trace_id, span_id].into_iter().cloned(),
+            ))
+        }
+        Format::Table | Format::Wide => {
             let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_micros(record.time_us));
             let level = if record.level == LogLevel::Unknown.name() { "-" } else { &record.level };
             // Further lines are indented, so that a body cannot imitate a record.
             let body: Vec<_> = record.body.lines().map(escape_line).collect();
             let service = if record.service.is_empty() { "-" } else { &record.service };
-            format!("{time} {level:5} {} {}\n", escape_line(service), body.join("\n    "))
+            let source = if format == Format::Wide {
+                format!("{} {service}", record.host)
+            } else {
+                service.to_owned()
+            };
+            Ok(format!("{time} {level:5} {} {}\n", escape_line(&source), body.join("\n    ")))
         }
     };
     records.iter().map(line).collect()

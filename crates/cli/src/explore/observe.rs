@@ -53,6 +53,7 @@ pub struct Arguments {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Output {
+    #[value(alias = "table")]
     Text,
     Json,
 }

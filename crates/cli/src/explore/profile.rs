@@ -6,10 +6,10 @@ use clap::{Args, ValueEnum};
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{Profile, ProfileRequest};
 
-use crate::clock;
+use super::filter::{Filter, Scope};
 use crate::{
     Client, Failure,
-    arguments::Output,
+    arguments::{Output, TimeRange},
     client::{Marked, warn_if_partial},
     output::{Format, csv_line, document, table},
     print,
@@ -22,12 +22,14 @@ pub struct Arguments {
     /// Whether to show on-CPU or off-CPU time.
     #[arg(long, value_enum, default_value = "on-cpu")]
     event: Event,
-    /// How far back to look.
-    #[arg(long, default_value = "15m", value_name = "DURATION", value_parser = humantime::parse_duration)]
-    since: Duration,
-    /// An additional SQL condition, e.g. "host = 'web-1' AND pid = 17".
-    #[arg(long = "where", value_name = "CONDITION", default_value = "")]
+    #[command(flatten)]
+    range: TimeRange,
+    /// Only matching processes, e.g. "host=web-1,web-2 namespace=shop". See docs/filters.md.
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     filter: String,
+    /// An additional SQL condition, e.g. "host = 'web-1' AND pid = 17".
+    #[arg(long = "where", value_name = "CONDITION")]
+    sql: Option<String>,
     /// Print folded stacks with their time in microseconds, as input for flame graph tools.
     #[arg(long)]
     folded: bool,
@@ -53,18 +55,23 @@ impl Event {
     }
 }
 
+const SINCE_DEFAULT: Duration = Duration::from_secs(900);
 const HEADER: [&str; 5] = ["self", "self%", "total", "total%", "function"];
 const CSV_FIELDS: [&str; 3] = ["self_us", "total_us", "function"];
 
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
-    let Arguments { process, event, since, filter, folded, top, output: Output { format } } = arguments;
-    let now = u64::from(clock::seconds());
+    let Arguments { process, event, range, filter, sql, folded, top, output: Output { format } } = arguments;
+    let ((start, end), filter) = (range.seconds(SINCE_DEFAULT)?, Filter::parse(&filter, Scope::Requests)?);
+    if let Some(text) = filter.free_text().first() {
+        return Err(Failure::Usage(format!("--filter: {text}: profiles need terms such as host=web-1")));
+    }
+    let conditions = Vec::from_iter(filter.sql().into_iter().chain(sql.map(|sql| format!("({sql})"))));
     let request = ProfileRequest {
         app_service: process.clone().unwrap_or_default(),
         profile_event_type: event.name().to_owned(),
-        tag_filter: filter,
-        time_start: Some(now.saturating_sub(since.as_secs())),
-        time_end: Some(now + 1),
+        tag_filter: conditions.join(" AND "),
+        time_start: Some(start.into()),
+        time_end: Some(u64::from(end) + 1),
     };
     let response = client.post(&v1::PROFILE, &request).await?;
     warn_if_partial(response.partial.as_ref());
@@ -77,10 +84,10 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
             Event::OffCpu => "off-CPU profiling is off by default: set profile.off_cpu = true on the agent",
         };
         return Err(Failure::Degraded(format!(
-            "no {} samples for {subject} in the last {}; `metaflow query \"SHOW TAG app_service VALUES \
+            "no {} samples for {subject} {}; `metaflow query \"SHOW TAG app_service VALUES \
              FROM in_process\"` lists the processes, and {hint}",
             event.name(),
-            humantime::format_duration(since)
+            range.describe(SINCE_DEFAULT)
         )));
     }
     let functions = functions(data, top);

@@ -1,4 +1,4 @@
-//! `metaflow query`: runs a SQL query and prints the result.
+//! `metaflow query`: runs a query and prints the result.
 
 use std::{env, fs};
 
@@ -8,6 +8,7 @@ use metaflow_query::{ResultColumn, format_time};
 use serde::Serialize;
 use serde_json::Value;
 
+use super::languages::{self, Language};
 use super::top::format_latency;
 use crate::{
     Client, Failure, QueryResult,
@@ -18,51 +19,69 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// The SQL query, in quotes. See docs/sql.md for the syntax.
-    pub(crate) sql: String,
+    /// The query, in quotes. See docs/sql.md, promql.md, logql.md and traceql.md for the syntax.
+    query: String,
+    /// The query's language. Without --since, PromQL is evaluated at one time, and LogQL and TraceQL cover an
+    /// hour.
+    #[arg(short, long, value_enum, default_value = "sql")]
+    language: Language,
+    #[command(flatten)]
+    options: languages::Options,
     /// Database: flow_metrics, flow_log, profile, event, telemetry or flow_tag. Default: the one that
     /// contains the table.
     #[arg(long)]
-    pub(crate) db: Option<String>,
+    db: Option<String>,
     /// Time zone for dates in the query and in tables, e.g. Europe/Berlin. Default: this machine's time zone.
     #[arg(long, value_name = "ZONE")]
-    pub(crate) timezone: Option<String>,
+    timezone: Option<String>,
     #[command(flatten)]
-    pub(crate) view: View,
+    view: View,
 }
 
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
-    run_with_note(client, arguments, None).await
+    let Arguments { query, language, options, db, timezone, view } = arguments;
+    let timezone = timezone.or_else(local_timezone).unwrap_or_default();
+    if language != Language::Sql {
+        let run =
+            async |format| show(languages::run(client, language, &query, &options).await?, &timezone, format);
+        return view.run(run).await;
+    }
+    if options.is_set() {
+        let text = "--since, --until, --step and --limit need another --language; in SQL, write \
+                    WHERE time > now() - 900 and LIMIT";
+        return Err(Failure::Usage(text.to_owned()));
+    }
+    let request = QueryRequest { db: db.unwrap_or_default(), sql: query, timezone, format: String::new() };
+    view.run(async |format| show(client.query(&request).await?, &request.timezone, format)).await
 }
 
-/// Prints `empty_note` to standard error if the result has no rows.
-pub(crate) async fn run_with_note(
-    client: &Client,
-    Arguments { sql, db, timezone, view }: Arguments,
-    empty_note: Option<String>,
-) -> Result<(), Failure> {
-    let timezone = timezone.or_else(local_timezone).unwrap_or_default();
-    let request = QueryRequest { db: db.unwrap_or_default(), sql, timezone, format: String::new() };
+/// Prints the rows of a statement, or `empty_note` to standard error if there are none.
+pub(crate) async fn list(client: &Client, sql: String, view: &View, empty_note: &str) -> Result<(), Failure> {
+    let request =
+        QueryRequest { sql, timezone: local_timezone().unwrap_or_default(), ..QueryRequest::default() };
     view.run(async |format| {
-        let QueryResult { columns, mut values, schemas, note, partial } = client.query(&request).await?;
-        if !note.is_empty() {
-            metaflow_terminal::eprintln(&format_args!("note: {note}"));
+        let result = client.query(&request).await?;
+        if result.values.is_empty() {
+            metaflow_terminal::eprintln(&format_args!("note: {empty_note}"));
         }
-        if values.is_empty()
-            && let Some(text) = &empty_note
-        {
-            metaflow_terminal::eprintln(&format_args!("note: {text}"));
-        }
-        if matches!(format, Format::Table | Format::Wide) {
-            for (value, schema) in values.iter_mut().flat_map(|row| row.iter_mut().zip(&schemas)) {
-                if let Some(text) = readable(value, schema, &request.timezone) {
-                    *value = text.into();
-                }
-            }
-        }
-        render(&columns, &values, partial.as_ref(), format)
+        show(result, &request.timezone, format)
     })
     .await
+}
+
+fn show(result: QueryResult, timezone: &str, format: Format) -> Result<String, Failure> {
+    let QueryResult { columns, mut values, schemas, note, partial } = result;
+    if !note.is_empty() {
+        metaflow_terminal::eprintln(&format_args!("note: {note}"));
+    }
+    if matches!(format, Format::Table | Format::Wide) {
+        for (value, schema) in values.iter_mut().flat_map(|row| row.iter_mut().zip(&schemas)) {
+            if let Some(text) = readable(value, schema, timezone) {
+                *value = text.into();
+            }
+        }
+    }
+    render(&columns, &values, partial.as_ref(), format)
 }
 
 /// Formats a timestamp or a duration for people. Returns `None` for other values.

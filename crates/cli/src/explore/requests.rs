@@ -8,8 +8,12 @@ use super::{
     filter::{Filter, Scope},
     query,
 };
-use crate::{Client, Failure, arguments::View};
+use crate::{
+    Client, Failure,
+    arguments::{TimeRange, View},
+};
 
+const SINCE_DEFAULT: Duration = Duration::from_secs(900);
 const COLUMNS: &str = "start_time, auto_service_0 AS client, auto_service_1 AS server, \
                        request_type AS method, endpoint, response_status_str AS status, \
                        response_code AS code, response_duration AS duration, other_duration, \
@@ -20,9 +24,8 @@ pub struct Arguments {
     /// Only matching requests, e.g. "server=cart code=5xx duration>1s". See docs/filters.md.
     #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     filter: String,
-    /// How far back to look.
-    #[arg(long, default_value = "15m", value_name = "DURATION", value_parser = humantime::parse_duration)]
-    since: Duration,
+    #[command(flatten)]
+    range: TimeRange,
     /// Number of requests to list.
     #[arg(short = 'n', long, default_value_t = 20, value_name = "N")]
     limit: usize,
@@ -34,25 +37,24 @@ pub struct Arguments {
 }
 
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
-    let Arguments { filter, since, limit, slowest, view } = arguments;
-    let mut terms = vec![format!("time >= now() - {}", since.as_secs().min(u32::MAX.into()))];
+    let Arguments { filter, range, limit, slowest, view } = arguments;
+    let mut terms = vec![range.condition(SINCE_DEFAULT)?];
     let filter = Filter::parse(&filter, Scope::Requests)?;
     terms.extend(filter.sql());
     let order = if slowest { "duration" } else { "start_time" };
     let filter_sql = terms.join(" AND ");
     let sql =
         format!("SELECT {COLUMNS} FROM requests WHERE {filter_sql} ORDER BY {order} DESC LIMIT {limit}");
-    let arguments = query::Arguments { sql, db: None, timezone: None, view };
-    query::run_with_note(client, arguments, Some(empty_note(&filter, since))).await.map_err(without_position)
+    query::list(client, sql, &view, &empty_note(&filter, range)).await.map_err(without_position)
 }
 
 /// An empty list must not read as "no errors" when the filter has a typo.
-fn empty_note(filter: &Filter, since: Duration) -> String {
+fn empty_note(filter: &Filter, range: TimeRange) -> String {
     let hint = match filter.free_text().join(" ") {
         words if words.is_empty() => "`metaflow top` lists the services and protocols".to_owned(),
         words => format!("searched as free text, not as tag=value: {words}"),
     };
-    format!("no matching requests in the last {}; {hint}", humantime::format_duration(since))
+    format!("no matching requests {}; {hint}", range.describe(SINCE_DEFAULT))
 }
 
 /// Removes the position from a query error, because it refers to SQL that the user did not write.
@@ -72,8 +74,9 @@ mod tests {
 
     #[test]
     fn an_empty_list_names_the_free_text() {
-        let note =
-            |text: &str| empty_note(&Filter::parse(text, Scope::Requests).unwrap(), Duration::from_secs(900));
+        let note = |text: &str| {
+            empty_note(&Filter::parse(text, Scope::Requests).unwrap(), TimeRange { since: None, until: None })
+        };
         assert!(note("server=billing").starts_with("no matching requests in the last 15m; `metaflow top`"));
         assert!(note("server:cart -code=200 slow").ends_with("tag=value: server:cart slow"));
     }

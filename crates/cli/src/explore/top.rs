@@ -5,10 +5,18 @@ use std::{collections::BTreeSet, time::Duration};
 use clap::Args;
 use metaflow_api::cluster::Members;
 use metaflow_api::endpoints as v1;
+use metaflow_api::live::ObservedRequest;
 use metaflow_api::query::is_service_name;
 use metaflow_api::query::{ServiceStats, TopRequest, TopResponse};
 
-use crate::{Client, Failure, arguments::repeat, client::warn_if_partial, output::table, print};
+use super::filter::{Filter, Scope};
+use crate::{
+    Client, Failure,
+    arguments::{Output, TimeRange, repeat},
+    client::warn_if_partial,
+    output::{Format, csv_with_fields, document, objects, table},
+    print,
+};
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -19,12 +27,18 @@ pub struct Arguments {
     /// Refresh interval.
     #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
     interval: Duration,
-    /// Time window of the statistics, in seconds.
-    #[arg(long, default_value_t = 60)]
-    #[arg(value_parser = clap::value_parser!(u32).range(2..=i64::from(TopRequest::SECONDS_MAX)))]
-    seconds: u32,
+    #[command(flatten)]
+    range: TimeRange,
+    /// Only matching services, e.g. "service=cart,checkout protocol=http". Other tags are not supported.
+    #[arg(long, default_value = "", hide_default_value = true, allow_hyphen_values = true)]
+    filter: String,
+    #[command(flatten)]
+    output: Output,
 }
 
+const SINCE_DEFAULT: Duration = Duration::from_secs(60);
+const CSV_FIELDS: [&str; 8] =
+    ["service", "protocol", "requests", "errors", "pending", "p50_us", "p95_us", "callers"];
 const HEADER: [&str; 8] = ["SERVICE", "PROTOCOL", "REQ/S", "ERRORS", "PENDING", "P50", "P95", "CALLERS"];
 /// Number of rows that fit on a typical terminal. A table that is printed once is complete.
 const ROWS_MAX: usize = 40;
@@ -35,26 +49,51 @@ const CALLERS_NAMED: usize = 3;
 
 /// Prints the table, once or repeatedly.
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
-    let Arguments { once, interval, seconds } = arguments;
-    let request = TopRequest { seconds };
-    if !once && metaflow_terminal::is_interactive() {
+    let Arguments { once, interval, range, filter, output: Output { format } } = arguments;
+    let filter = Filter::parse(&filter, Scope::Requests)?;
+    if let Some(term) = filter.unsupported_service_term() {
+        return Err(Failure::Usage(format!("--filter: {term}: top only filters by service and protocol")));
+    }
+    let is_table = matches!(format, Format::Table | Format::Wide);
+    if !once && is_table && range.until.is_none() && metaflow_terminal::is_interactive() {
         let screen = async || {
-            let table = render(&client.call(&v1::TOP, &request).await?, true);
+            let table = render(&fetch(client, range, &filter).await?, true);
             Ok(table + &lag_warning(client).await.map_or_else(String::new, |text| format!("\n{text}\n")))
         };
         return repeat(interval, screen).await;
     }
-    let top = client.call(&v1::TOP, &request).await?;
+    let top = fetch(client, range, &filter).await?;
     warn_if_partial(top.partial.as_ref());
     top.warning.iter().for_each(|text| metaflow_terminal::eprintln(&format_args!("warning: {text}")));
     if let Some(text) = lag_warning(client).await {
         metaflow_terminal::eprintln(&text);
     }
-    print(&render(&top, false))?;
+    print(&match format {
+        Format::Table | Format::Wide => render(&top, false),
+        Format::Csv => csv_with_fields(&CSV_FIELDS, &objects(&top.services), true),
+        Format::Json | Format::Yaml => document(&top, format)?,
+    })?;
     if top.services.iter().any(|service| is_service_name(&service.service) && service.requests > 0) {
         return Ok(());
     }
-    Err(Failure::Degraded(format!("no named service had requests in the last {seconds} s")))
+    Err(Failure::Degraded(format!("no named service had requests {}", range.describe(SINCE_DEFAULT))))
+}
+
+async fn fetch(client: &Client, range: TimeRange, filter: &Filter) -> Result<TopResponse, Failure> {
+    let (start, end) = range.seconds(SINCE_DEFAULT)?;
+    if !(1..=TopRequest::SECONDS_MAX).contains(&(end - start)) {
+        return Err(Failure::Usage("top covers between a second and an hour; for more, use SQL".to_owned()));
+    }
+    let request = TopRequest { seconds: end - start, until: range.until.map(|_| end) };
+    let mut top = client.call(&v1::TOP, &request).await?;
+    top.services.retain(|ServiceStats { service, protocol, .. }| {
+        filter.matches(&ObservedRequest {
+            to: service.clone(),
+            protocol: protocol.clone(),
+            ..Default::default()
+        })
+    });
+    Ok(top)
 }
 
 /// Rows that are not stored yet make the rates too low. The table is useful even if the lag is unknown.

@@ -8,10 +8,9 @@ use metaflow_api::endpoints as v1;
 use metaflow_api::query::{LinkReason, SpanRow, TraceRequest, TraceSpan, TraceTree};
 use metaflow_schema::enums::{ObservationPoint, ResponseStatus, TunnelType};
 
-use crate::clock;
 use crate::{
     Client, Failure,
-    arguments::Output,
+    arguments::{Output, TimeRange},
     client::{Marked, warn_if_partial},
     output::{Format, csv_line, document, table},
     print,
@@ -21,9 +20,8 @@ use crate::{
 pub struct Arguments {
     /// A trace ID, or the ID of one of its rows as shown by `metaflow requests` and by -o wide.
     id: String,
-    /// How far back to search for the end of the trace.
-    #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = humantime::parse_duration)]
-    since: Duration,
+    #[command(flatten)]
+    range: TimeRange,
     /// Show every observation of each request: in applications, processes and the network.
     #[arg(long)]
     hops: bool,
@@ -31,24 +29,25 @@ pub struct Arguments {
     output: Output,
 }
 
+const SINCE_DEFAULT: Duration = Duration::from_secs(3_600);
 const HEADER: [&str; 9] = ["start", "duration", "self", "gap", "span", "point", "service", "link", "status"];
 
 pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Failure> {
-    let Arguments { id, since, hops, output: Output { format } } = arguments;
-    let now = u64::from(clock::seconds());
+    let Arguments { id, range, hops, output: Output { format } } = arguments;
+    let (start, end) = range.seconds(SINCE_DEFAULT)?;
     let request = TraceRequest {
         id: id.clone(),
         trace_id: String::new(),
-        time_start: Some(now.saturating_sub(since.as_secs())),
-        time_end: Some(now + 1),
+        time_start: Some(start.into()),
+        time_end: Some(u64::from(end) + 1),
     };
     let response = client.post(&v1::TRACE, &request).await?;
     warn_if_partial(response.partial.as_ref());
     let trace = &response.data;
     let Some(first) = trace.tracing.first() else {
-        let since = humantime::format_duration(since);
+        let range = range.describe(SINCE_DEFAULT);
         return Err(Failure::Degraded(format!(
-            "no trace {id} found in the last {since}; use --since to look further back"
+            "no trace {id} found {range}; use --since to look further back"
         )));
     };
     let start = first.start_time_us;

@@ -16,6 +16,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "maintenance",
             "cluster",
             "inspect",
+            "documents",
             "alerts",
             "api",
             "server",

@@ -45,6 +45,8 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("/v1/plugins", "the plugins of agent groups"),
     ("/v1/tags", "static host tags and services"),
     ("/v1/alerts", "alerting rules with their alerts, silences and receivers"),
+    ("/v1/dashboards", "the stored dashboards"),
+    ("/v1/views", "the saved views of the UI's pages"),
     ("/mcp", "read-only tools for assistants: POST messages of the Model Context Protocol"),
     ("/v1/observe", "live requests from the whole cluster, one JSON object per line"),
     ("/v1/tokens", "the cluster's tokens, without their secrets"),

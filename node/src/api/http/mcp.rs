@@ -3,6 +3,7 @@
 //! Each of the `tools` becomes one request to this node's read-only endpoints, with their limits. There are
 //! no sessions: every message is a POST that passes authorization, and any node can serve it.
 
+mod compact;
 mod tools;
 
 use std::sync::Arc;

@@ -25,12 +25,36 @@ static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/ui_files.rs
 
 /// The first path segments of the UI's routes, as in `ui/src/shared/page/pages.ts`.
 const PAGES: &[&str] = &[
-    "services", "map", "service", "requests", "trace", "errors", "logs", "explore", "profiles", "hosts",
-    "alerts", "console", "cluster", "spans", "traceql", "logql", "add-data",
+    "services",
+    "map",
+    "service",
+    "requests",
+    "trace",
+    "errors",
+    "logs",
+    "explore",
+    "profiles",
+    "hosts",
+    "alerts",
+    "console",
+    "cluster",
+    "spans",
+    "traceql",
+    "logql",
+    "add-data",
+    "dashboards",
+    "panel",
+    "rule",
+    "databases",
+    "queues",
+    "dns",
+    "network",
+    "kubernetes",
+    "jvm",
 ];
 
 /// The pages that run the query in their URL.
-const QUERY_PAGES: &[&str] = &["console", "explore", "traceql", "logql"];
+const QUERY_PAGES: &[&str] = &["console", "explore", "traceql", "logql", "panel", "rule"];
 
 const DOCUMENT: &str = "/index.html";
 const ENDPOINTS: &str = "/v1/";

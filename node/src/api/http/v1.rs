@@ -5,6 +5,7 @@ pub(crate) mod alerts;
 pub(crate) mod cluster;
 pub(crate) mod deletion;
 pub(crate) mod diagnosis;
+pub(crate) mod documents;
 pub(crate) mod fleet;
 pub(crate) mod inspect;
 pub(crate) mod losses;

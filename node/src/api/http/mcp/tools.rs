@@ -5,6 +5,8 @@ use metaflow_wire::{ForwardRequest, ForwardResponse};
 use rmcp::model::{self, JsonObject, ToolAnnotations};
 use serde_json::Value;
 
+use super::compact;
+
 /// About 25,000 tokens, which is the most that common clients pass on.
 const RESULT_BYTES_MAX: usize = 100_000;
 /// Healthy services in a diagnosis, which lists the others first.
@@ -77,7 +79,7 @@ pub(super) const TOOLS: &[Tool] = &[
             table if table.is_empty() => sql("SHOW TABLES".to_owned()),
             table => sql(format!("DESCRIBE {table}")),
         },
-        trim: trim_sql,
+        trim: compact::sql,
     },
     Tool {
         name: "sql",
@@ -90,7 +92,7 @@ pub(super) const TOOLS: &[Tool] = &[
         arguments: &[("query", "The statement")],
         required: 1,
         request: |it| sql(it.text("query")),
-        trim: trim_sql,
+        trim: compact::sql,
     },
     Tool {
         name: "promql",
@@ -105,7 +107,7 @@ pub(super) const TOOLS: &[Tool] = &[
             }
             false => it.range("/prometheus/api/v1/query_range", "query"),
         },
-        trim: |_| {},
+        trim: compact::table,
     },
     Tool {
         name: "metric_names",
@@ -122,7 +124,7 @@ pub(super) const TOOLS: &[Tool] = &[
         arguments: &[("query", "The LogQL query"), SINCE, TIME, LIMIT],
         required: 1,
         request: |it| it.range("/loki/api/v1/query_range", "query"),
-        trim: |_| {},
+        trim: compact::table,
     },
     Tool {
         name: "search_traces",
@@ -130,7 +132,7 @@ pub(super) const TOOLS: &[Tool] = &[
         arguments: &[("query", "The TraceQL query"), SINCE, TIME, LIMIT],
         required: 1,
         request: |it| it.range("/tempo/api/search", "q"),
-        trim: |_| {},
+        trim: compact::table,
     },
     Tool {
         name: "trace",
@@ -153,34 +155,8 @@ pub(super) const TOOLS: &[Tool] = &[
                 ..ForwardRequest::default()
             }
         },
-        trim: |body| {
-            let spans = body.pointer_mut("/DATA/tracing").and_then(Value::as_array_mut);
-            for span in spans.into_iter().flatten().filter_map(Value::as_object_mut) {
-                span.retain(|name, value| {
-                    SPAN_FIELDS.contains(&name.as_str()) && !value.is_null() && *value != ""
-                });
-            }
-        },
+        trim: compact::trace,
     },
-];
-
-const SPAN_FIELDS: [&str; 16] = [
-    "id",
-    "parent_id",
-    "_id",
-    "reason",
-    "service_uname",
-    "tap_side",
-    "start_time_us",
-    "duration",
-    "selftime",
-    "l7_protocol",
-    "request_type",
-    "request_resource",
-    "response_status",
-    "response_code",
-    "response_exception",
-    "trace_id",
 ];
 
 impl Tool {
@@ -236,6 +212,9 @@ impl Tool {
                 "no service {service:?} had requests in the last 30 minutes; diagnose without a service \
                  lists them"
             ));
+        }
+        if self.name == "trace" && body["DATA"]["tracing"][0].is_null() {
+            return Err("no trace has this ID in the time range; since widens it".to_owned());
         }
         (self.trim)(&mut body);
         if response.status == 206 {
@@ -305,14 +284,6 @@ fn retain(list: &mut Value, keep: impl FnMut(&Value) -> bool) {
     }
 }
 
-/// Replaces the columns' schemas with their units.
-fn trim_sql(body: &mut Value) {
-    let Some(result) = body["result"].as_object_mut() else { return };
-    let schemas = result.remove("schemas").unwrap_or_default();
-    let units = schemas.as_array().into_iter().flatten().map(|schema| schema["unit"].clone());
-    result.insert("units".to_owned(), units.collect());
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -345,7 +316,7 @@ mod tests {
         assert!(check(json!({ "query": "a", "time": "noon" })).unwrap_err().starts_with("time: "));
         let path = check(json!({ "query": "a", "time": "1970-01-01T01:00:00Z", "limit": 3 })).unwrap();
         assert!(path.ends_with("?query=a&start=2700&end=3601&step=30&limit=3"), "{path}");
-        let body = json!({ "data": "x".repeat(RESULT_BYTES_MAX) }).to_string().into_bytes();
+        let body = json!({ "warnings": ["x".repeat(RESULT_BYTES_MAX)] }).to_string().into_bytes();
         let response = ForwardResponse { status: 200, body, ..ForwardResponse::default() };
         assert!(logs.result(&JsonObject::new(), &response).unwrap_err().ends_with("lower the limit"));
     }

@@ -27,8 +27,8 @@ use crate::clock;
 
 /// Above the limit of every route.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
-/// It is recorded as its size and digest.
-const PLUGIN_FIELD: &str = "module";
+/// Plugins and dashboards are recorded as their size and digest.
+const DIGESTED_FIELDS: [&str; 2] = ["module", "json"];
 const BODY_BYTES_MAX: usize = 2_048;
 const PATH_BYTES_MAX: usize = 256;
 /// The values of fields whose names contain one of these are masked.
@@ -144,7 +144,7 @@ fn mask(value: &mut Value) {
                 let name = name.to_ascii_lowercase();
                 match value {
                     Value::Null => {}
-                    Value::String(text) if name == PLUGIN_FIELD => *text = digest(text),
+                    Value::String(text) if DIGESTED_FIELDS.contains(&name.as_str()) => *text = digest(text),
                     _ if SECRET_NAMES.iter().any(|secret| name.contains(secret)) => *value = "?".into(),
                     _ => mask(value),
                 }

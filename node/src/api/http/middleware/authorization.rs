@@ -191,7 +191,7 @@ const READ_ONLY_POSTS: [&str; 6] = [
 const ADMIN_READS: [&str; 4] = ["/v1/backup", v1::TOKENS.path, v1::AUDIT.path, v1::RUNNING_QUERIES.path];
 
 /// Paths that need another scope than the general rules give them.
-const EXCEPTIONS: [(Method, &str, Option<Scope>); 12] = [
+const EXCEPTIONS: [(Method, &str, Option<Scope>); 14] = [
     (Method::GET, oidc::START_PATH, None),
     (Method::GET, oidc::CALLBACK_PATH, None),
     (Method::GET, v1::SESSION.path, None),
@@ -199,6 +199,8 @@ const EXCEPTIONS: [(Method, &str, Option<Scope>); 12] = [
     (Method::POST, v1::LOGIN_LINK.path, Some(Scope::Read)),
     (Method::POST, v1::LOGOUT.path, Some(Scope::Read)),
     (Method::POST, v1::CHANGE_ALERTS.path, Some(Scope::Edit)),
+    (Method::POST, v1::CHANGE_DASHBOARD.path, Some(Scope::Edit)),
+    (Method::POST, v1::CHANGE_VIEW.path, Some(Scope::Edit)),
     (Method::POST, CA_PATH, None),
     (Method::POST, RENEW_PATH, None),
     (Method::POST, join_path(authority::Role::Agent), Some(Scope::JoinAgent)),
@@ -387,6 +389,9 @@ mod tests {
             (Method::POST, "/v1/agent-groups", Some(Scope::Admin)),
             (Method::GET, "/v1/agent-groups", Some(Scope::Read)),
             (Method::POST, "/v1/alerts", Some(Scope::Edit)),
+            (Method::POST, "/v1/dashboards", Some(Scope::Edit)),
+            (Method::GET, "/v1/dashboards/shop", Some(Scope::Read)),
+            (Method::POST, "/v1/views", Some(Scope::Edit)),
             (Method::GET, "/v1/queries", Some(Scope::Admin)),
             (Method::POST, "/v1/session/revoke", Some(Scope::Admin)),
             (Method::POST, "/mcp", Some(Scope::Read)),

@@ -22,17 +22,21 @@ async fn top(
     State(services): State<Services>,
     request: Result<Query<TopRequest>, QueryRejection>,
 ) -> Response {
-    let seconds = match request {
-        Ok(Query(TopRequest { seconds })) if (1..=TopRequest::SECONDS_MAX).contains(&seconds) => seconds,
+    let (seconds, until) = match request {
+        Ok(Query(TopRequest { seconds, until })) if (1..=TopRequest::SECONDS_MAX).contains(&seconds) => {
+            (seconds, until)
+        }
         _ => {
             services.metrics.refused_request();
-            let text =
-                format!("the parameter seconds must be an integer from 1 to {}", TopRequest::SECONDS_MAX);
+            let text = format!(
+                "the parameter seconds must be an integer from 1 to {}, and until a Unix time",
+                TopRequest::SECONDS_MAX
+            );
             return api::failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, &text);
         }
     };
     let top = api::with_querier(&services, |querier| async move {
-        let services = Box::pin(querier.top(seconds, clock::seconds())).await?;
+        let services = Box::pin(querier.top(seconds, until, clock::seconds())).await?;
         Ok((services, querier.freshness().overlap))
     });
     match top.await {

@@ -1,0 +1,120 @@
+use super::*;
+
+fn edit(id: &str, content: Option<&str>, replaces: &[&str]) -> Edit {
+    let replaces = replaces.iter().map(|it| (*it).to_owned()).collect();
+    let (id, content) = (id.to_owned(), content.map(str::to_owned));
+    Edit { kind: Kind::Dashboard, id, title: String::new(), content, replaces }
+}
+
+fn save(settings: &mut SettingsMap, node_id: u16, edit: &Edit) -> Result<String, Error> {
+    let author = Author { who: "ann".to_owned(), node_id, now: node_id.into() };
+    let Plan { writes, retired, version } = plan(settings, edit, &pack(edit)?, &author)?;
+    settings::apply(settings, writes.into_iter().chain(retired.into_iter().map(|(key, _)| (key, None))));
+    Ok(version)
+}
+
+fn current(settings: &SettingsMap) -> Vec<String> {
+    one(settings, Kind::Dashboard, "a").current().map(|stored| stored.content().unwrap()).collect()
+}
+
+#[test]
+fn a_stale_edit_is_refused() {
+    let mut settings = SettingsMap::new();
+    let first = save(&mut settings, 1, &edit("a", Some("first"), &[])).unwrap();
+    save(&mut settings, 2, &edit("a", Some("second"), &[&first])).unwrap();
+    for stale in
+        [edit("a", Some("third"), &[&first]), edit("a", Some("third"), &[]), edit("a", None, &[&first])]
+    {
+        assert!(matches!(save(&mut settings, 1, &stale), Err(Error::Conflict(_))), "{stale:?}");
+    }
+    assert_eq!(current(&settings), ["second"]);
+}
+
+#[test]
+fn edits_on_separated_nodes_both_survive_until_one_is_chosen() {
+    for (other, expected) in [(Some("right"), &["right", "left"][..]), (None, &["left"])] {
+        let mut left = SettingsMap::new();
+        let first = save(&mut left, 3, &edit("a", Some("first"), &[])).unwrap();
+        let mut right = left.clone();
+        let mut versions = vec![save(&mut left, 1, &edit("a", Some("left"), &[&first])).unwrap()];
+        let version = save(&mut right, 2, &edit("a", other, &[&first])).unwrap();
+        left.extend(right);
+        assert_eq!(current(&left), expected);
+        if other.is_some() {
+            assert!(save(&mut left, 1, &edit("a", Some("blind"), &[&versions[0]])).is_err());
+            versions.push(version);
+        }
+        save(&mut left, 1, &Edit { replaces: versions, ..edit("a", Some("chosen"), &[]) }).unwrap();
+        assert_eq!(current(&left), ["chosen"]);
+    }
+}
+
+#[test]
+fn history_is_bounded_and_a_deleted_document_stays_deleted() {
+    let (mut settings, mut replaces) = (SettingsMap::new(), Vec::new());
+    for number in 0..20_u16 {
+        let next = Edit { replaces, ..edit("a", Some(&number.to_string()), &[]) };
+        replaces = vec![save(&mut settings, number % 3, &next).unwrap()];
+    }
+    let history =
+        Vec::from_iter(one(&settings, Kind::Dashboard, "a").history().map(|it| it.content().unwrap()));
+    assert_eq!((history, settings.len()), (["18", "17", "16", "15"].map(str::to_owned).into(), 5));
+    // A node that missed the deletion still has the revisions.
+    let stale = settings.clone();
+    save(&mut settings, 7, &Edit { replaces, ..edit("a", None, &[]) }).unwrap();
+    settings.extend(stale);
+    assert!(current(&settings).is_empty());
+    save(&mut settings, 1, &edit("a", Some("again"), &[])).unwrap();
+    assert_eq!(current(&settings), ["again"]);
+}
+
+#[test]
+fn the_number_of_documents_is_limited() {
+    let mut settings = SettingsMap::new();
+    let version = save(&mut settings, 1, &edit("a", Some(""), &[])).unwrap();
+    let body = settings.values().next().unwrap().clone();
+    settings.extend((1..DOCUMENTS_MAX).map(|number| (format!("dashboard/{number}\n1\n1"), body.clone())));
+    assert!(save(&mut settings, 1, &edit("b", Some(""), &[])).unwrap_err().to_string().contains("limit"));
+    save(&mut settings, 1, &edit("a", Some("changed"), &[&version])).unwrap();
+}
+
+#[test]
+fn malformed_dashboards_are_refused_with_the_position() {
+    for (text, expected) in [
+        ("{\n  \"title\": \"a\",\n}", "line 3, column 1: trailing comma"),
+        (
+            "{\"title\": \"a\",\n\"panels\": [7]}",
+            "line 2, column 12: invalid type: integer `7`, expected a panel",
+        ),
+        (r#"{"title": "a", "panels": [{"targets": [{"expr": 1}]}]}"#, "line 1, column 49: invalid type"),
+        (r#"{"panels": []}"#, "a dashboard needs a title"),
+        (r#"{"title": "a", "uid": "../b"}"#, "set a uid"),
+        (r#"{"title": "a", "uid": "metaflow-hosts"}"#, "the uid metaflow-hosts is reserved"),
+        (r#"{"title": "a", "rows": []}"#, "this is the layout of Grafana 4"),
+        (&"{\"dashboard\":".repeat(10_000), "line 1, column "),
+    ] {
+        let error = dashboard::parse(text).unwrap_err().to_string();
+        assert!(error.starts_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn what_the_ui_ignores_is_listed() {
+    let text = r#"{"dashboard": {"title": "My Shop!", "templating": {"list": [{"name": "f", "type": "adhoc"}]},
+        "panels": [{"type": "row", "panels": [{"type": "geomap", "title": "World"}]},
+        {"type": "timeseries", "title": "Load", "timeShift": "1d", "repeat": null,
+         "targets": [{"expr": "up"}, {"datasource": {"type": "influxdb"}}], "transformations": [{"id": "reduce"}],
+         "fieldConfig": {"defaults": {"unit": "s", "custom": {"lineWidth": 2, "scaleDistribution": {"type": "log"}}}}}]}}"#;
+    let parsed = dashboard::parse(text).unwrap();
+    let expected = [
+        "panels of the type geomap: \"World\"",
+        "queries of the data source influxdb: \"Load\"",
+        "the field option custom.scaleDistribution: \"Load\"",
+        "the panel option timeShift: \"Load\"",
+        "the transformation reduce: \"Load\"",
+        "variables of the type adhoc: \"f\"",
+        "styling: lineWidth",
+    ];
+    assert_eq!((parsed.uid.as_str(), parsed.ignored), ("my-shop", expected.map(str::to_owned).into()));
+    assert!(parsed.json.contains("geomap"), "an export has everything");
+}
