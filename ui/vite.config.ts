@@ -36,6 +36,8 @@ export default defineConfig({
     reportCompressedSize: false,
   },
   server: {
+    // The bundled dashboards.
+    fs: { allow: [".", "../deploy/grafana/dashboards"] },
     // The node rejects cross-origin requests, so preserve the browser's Host header.
     proxy: Object.fromEntries(
       ["/v1", "/api", "/prometheus", "/loki", "/tempo", "/metrics", "/health"].map((path) => [

@@ -40,7 +40,7 @@ in_ui() { in_npm_package ui "$@"; }
 # Builds the UI unless a build of the same sources is cached, and exports its location for cargo.
 setup_ui() {
     local state dir
-    state=$(cd "$ROOT" && find ui tools/requirements/node.txt \
+    state=$(cd "$ROOT" && find ui deploy/grafana/dashboards tools/requirements/node.txt \
         \( -name node_modules -o -path ui/grafana \) -prune -o -type f -print0 |
         sort -z | xargs -0 sha256sum | sha256sum | cut -c1-16)
     dir=$CACHE/ui/$state
@@ -74,6 +74,6 @@ check_ui_in_browser() (
     demo_start
     show_once
     METAFLOW_URL=http://127.0.0.1:$HTTP_PORT METAFLOW_PROGRAM=$CARGO_TARGET_DIR/debug/metaflow \
-        in_ui node --test --test-concurrency=1 tests/{browser,login,tasks}.test.js ||
+        in_ui node --test --test-concurrency=1 tests/{browser,dashboards,login,tasks}.test.js ||
         fail "UI browser tests" "see the failures above"
 )

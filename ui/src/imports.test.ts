@@ -6,6 +6,7 @@ import { expect, test } from "vitest";
 /** Each directory may import only those before it. */
 const ORDER = [
   "shared",
+  "dashboards",
   "alerts",
   "cluster",
   "console",

@@ -10,6 +10,11 @@ import { readdirSync, readFileSync } from "node:fs";
 import { namedHits, SELECTOR_STATEMENT } from "../src/app/search";
 import { arrivals } from "../src/cluster/arrivals";
 import { staleness } from "../src/cluster/staleness";
+import { trusted } from "../src/dashboards/data/interpolate";
+import { PAGE_DASHBOARDS, UI_VARIABLE } from "../src/dashboards/data/links";
+import { sectionsOf, type Model } from "../src/dashboards/data/model";
+import { runPanel } from "../src/dashboards/data/queries";
+import { bindAll } from "../src/dashboards/data/variables";
 import { countedPart, loadFacets } from "../src/explorer/analysis/facets";
 import { loadPage } from "../src/explorer/list/list";
 import { loadOverview } from "../src/explorer/overview";
@@ -169,6 +174,14 @@ function dashboard({ templating, panels }: Dashboard, name: string, time: Time):
   return [...variables, ...targets];
 }
 
+/** A bundled dashboard as a page of the UI, with all panels of its open rows. */
+async function bundledPage(model: Model, time: Time): Promise<void> {
+  const context = { range: rangeOf(time), now: now(), bindings: new Map([[UI_VARIABLE, trusted("")]]) };
+  const bindings = await bindAll(model.templating?.list ?? [], new Map(), context);
+  const panels = sectionsOf(model).flatMap(({ row, panels }) => (row?.collapsed ? [] : panels));
+  await settled(panels.map((panel) => runPanel(panel, { ...context, bindings })));
+}
+
 /** Waits for all requests, also after one has failed. */
 async function settled(all: unknown[]): Promise<void> {
   await Promise.allSettled(all);
@@ -181,9 +194,14 @@ export async function pages(subjects: Subjects): Promise<Record<string, Page>> {
     all[name] = (time) => settled([staleness(time.last, signal), ...load(time)]);
   }
   for (const file of readdirSync(DASHBOARDS).sort()) {
-    const parsed = JSON.parse(readFileSync(`${DASHBOARDS}/${file}`, "utf8")) as Dashboard;
-    all[`grafana/${file.replace(".json", "")}`] = (time) =>
-      settled(dashboard(parsed, subjects.service, time));
+    const [name, text] = [file.replace(".json", ""), readFileSync(`${DASHBOARDS}/${file}`, "utf8")];
+    if (PAGE_DASHBOARDS.includes(name)) {
+      all[name] = (time) =>
+        settled([staleness(time.last, signal), bundledPage(JSON.parse(text) as Model, time)]);
+    } else {
+      all[`grafana/${name}`] = (time) =>
+        settled(dashboard(JSON.parse(text) as Dashboard, subjects.service, time));
+    }
   }
   for (const { name, language, query: text } of (await get<Schema["Alerting"]>("/v1/alerts")).rules) {
     if (language === "sql") all[`alert/${name}`] = () => query(text);

@@ -15,17 +15,17 @@ export const SECONDS = 600;
 const BATCH_ITEMS = 2_000;
 const KINDS = { internal: 1, server: 2, client: 3 };
 
-const times = (count, item) => Array.from({ length: count }, (_, at) => item(at));
-const attributes = (object) =>
+export const times = (count, item) => Array.from({ length: count }, (_, at) => item(at));
+export const attributes = (object) =>
   Object.entries(object).map(([key, value]) => ({
     key,
     value: typeof value === "number" ? { intValue: `${value}` } : { stringValue: value },
   }));
 let ids = 0;
 const id = (digits) => createHash("md5").update(`${ids++}`).digest("hex").slice(0, digits);
-const nanos = (ms) => `${ms}000000`;
+export const nanos = (ms) => `${ms}000000`;
 
-function span(name, startMs, ms, { kind = "server", parent, traceId, isFailed, ...more } = {}) {
+export function span(name, startMs, ms, { kind = "server", parent, traceId, isFailed, ...more } = {}) {
   const http = {
     "http.request.method": "GET",
     "http.route": name,
@@ -45,13 +45,13 @@ function span(name, startMs, ms, { kind = "server", parent, traceId, isFailed, .
   };
 }
 
-const line = (ms, text, severityNumber = 9) => ({
+export const line = (ms, text, severityNumber = 9) => ({
   timeUnixNano: nanos(ms),
   severityNumber,
   body: { stringValue: text },
 });
 
-const service = (name, more) => ({ "service.name": name, ...more });
+export const service = (name, more) => ({ "service.name": name, ...more });
 const inNamespace = (name) => ({ "k8s.namespace.name": name });
 
 /** web calls orders 3,000 times. The 120 calls of the tenant acme are slow, and 60 on one pod fail. */
@@ -119,7 +119,7 @@ const logs = (start) => [
   ],
 ];
 
-async function send(url, path, [signal, items], resources, localAddress) {
+export async function send(url, path, [signal, items], resources, localAddress) {
   const all = resources.flatMap(([resource, own]) =>
     times(Math.ceil(own.length / BATCH_ITEMS), (at) => ({
       resource: { attributes: attributes(resource) },

@@ -4,7 +4,7 @@ import { readFileSync, readdirSync, statSync } from "node:fs";
 import { join } from "node:path";
 
 const FIRST_KB_MAX = 150;
-const ALL_KB_MAX = 400;
+const ALL_KB_MAX = 500;
 
 const directory = process.argv[2] ?? "dist";
 const assets = readdirSync(join(directory, "assets")).filter((name) => !name.endsWith(".gz"));

@@ -19,7 +19,7 @@ const ROWS_MAX: [(&str, u64); 17] = [
     ("add-data", 1_000),
     ("trace", 300),
     ("trace-search", 1_200),
-    ("grafana/metaflow", 100),
+    ("grafana/health", 100),
     ("grafana/network", 6_000),
     ("grafana/service", 12_000),
     ("grafana/services", 6_000),

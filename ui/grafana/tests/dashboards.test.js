@@ -28,6 +28,11 @@ const now = () => Math.floor(Date.now() / 1_000);
 const QUIET = new Set([
   "TCP",
   "Retransmitted",
+  "Retransmissions",
+  "Load",
+  "Disk I/O",
+  "Network",
+  "OOM kills",
   "Handshake timeouts",
   "Resets",
   "Zero windows",
@@ -36,8 +41,10 @@ const QUIET = new Set([
   "Failed inserts and throttling",
   "Rows rejected",
 ]);
+/** What the demo lacks, or a host may lack. These queries must only be valid; the UI's tests have their data. */
+const WITHOUT_DATA = /^MetaFlow \/ (Queues|DNS|Kubernetes|JVM|Network: Zones|Hosts: (Disk I\/O|Network|File systems))\b/;
 /** The largest plausible values by unit. */
-const LIMITS = { percentunit: 1, s: 30, reqps: 1e4, cps: 1e5, binBps: 1e9 };
+const LIMITS = { percentunit: 1, s: 30, reqps: 1e4, cps: 1e5, binBps: 1e9, Bps: 1e11 };
 
 function sourceOf(uid) {
   const source = sources.find((source) => source.uid === uid);
@@ -92,13 +99,13 @@ before(() =>
 /** The unit of a panel's query. In a table, it is that of the column that the query becomes. */
 function unitOf({ fieldConfig, transformations }, { refId }) {
   const column = transformations?.at(-1).options.renameByName[`Value #${refId}`];
-  const properties = fieldConfig?.overrides?.find(({ matcher }) => matcher.options === column).properties;
+  const properties = fieldConfig?.overrides?.find(({ matcher }) => matcher.options === column)?.properties;
   return properties?.find(({ id }) => id === "unit").value ?? fieldConfig?.defaults.unit;
 }
 
 /** The checks of a panel's query, by the type of its data source. */
 const CHECKS = {
-  async prometheus(panel, target, fill) {
+  async prometheus(panel, target, fill, dashboard) {
     const query = fill(target.expr);
     const series = target.instant
       ? await instant(query)
@@ -106,6 +113,8 @@ const CHECKS = {
     // Ratios and quantiles are NaN while there is no traffic.
     const points = series.flatMap((it) => it.values ?? [it.value]).filter(([, value]) => value !== "NaN");
     const values = points.map(([, value]) => Number(value));
+    const column = panel.transformations?.at(-1).options.renameByName[`Value #${target.refId}`];
+    if ([panel.title, column].some((name) => WITHOUT_DATA.test(`${dashboard}: ${name}`))) return;
     assert.ok(values.length, `no values: ${query}`);
     const limit = LIMITS[unitOf(panel, target)] ?? Number.MAX_VALUE;
     assert.deepEqual(
@@ -113,7 +122,6 @@ const CHECKS = {
       [],
       query,
     );
-    const column = panel.transformations?.at(-1).options.renameByName[`Value #${target.refId}`];
     const isQuiet =
       QUIET.has(column ?? panel.title) || (panel.title === "Dependencies" && column === "Failed");
     assert.ok(isQuiet || values.some(Boolean), `only zeros: ${query}`);
@@ -142,6 +150,11 @@ const CHECKS = {
     const attributes = trace.resourceSpans.flatMap(({ resource }) => resource.attributes);
     assert.ok(attributes.some((it) => it.key === link.tags[0].key && it.value.stringValue === "nginx"));
     await checkLogs(link.datasourceUid, link.query.replace("${__tags}", `${link.tags[0].value}="nginx"`));
+  },
+
+  async "metaflow-datasource"(_, target, fill, dashboard) {
+    const rows = await sql(fill(target.sql));
+    assert.ok(rows.length || WITHOUT_DATA.test(dashboard), `no rows: ${target.sql}`);
   },
 
   loki: (panel, { expr }, fill) => checkLogs(panel.datasource.uid, fill(expr)),
@@ -173,23 +186,29 @@ async function checkExemplars(query) {
 for (const { title, templating, panels } of dashboards) {
   describe(title, { concurrency: 3 }, () => {
     const initial = templating.list.map((it) => [it.name, it.allValue ?? it.current?.value ?? "nginx"]);
-    const variables = { ...BUILT_IN, ...Object.fromEntries(initial) };
+    const macros = {
+      __timeFilter: `time > now() - ${RANGE_SECONDS}`,
+      __timeGroup: "time(time, 60, 1, null)",
+      __timeTo: "now()",
+    };
+    const variables = { ...BUILT_IN, ...macros, ...Object.fromEntries(initial) };
     const fill = (text) => text.replace(/\$\{?(\w+)\}?/g, (_, name) => variables[name] ?? assert.fail(name));
 
     for (const { name, query } of templating.list.filter(({ type }) => type === "query")) {
       test(`$${name}`, async () => {
+        if (query.startsWith("SELECT")) return void (await sql(fill(query)));
         const [, selector, label] = /^label_values\((.+), (\w+)\)$/.exec(query);
-        const values = await prometheus(`label/${label}/values`, { "match[]": selector, ...range() });
+        const values = await prometheus(`label/${label}/values`, { "match[]": fill(selector), ...range() });
         // The demo has no Kubernetes.
-        assert.ok(values.length || label === "pod_ns");
-        assert.ok(name !== "service" || values.includes("nginx"), `${values}`);
+        assert.ok(values.length || label === "pod_ns" || WITHOUT_DATA.test(title));
+        assert.ok(name !== "service" || WITHOUT_DATA.test(title) || values.includes("nginx"), `${values}`);
       });
     }
-    for (const panel of panels) {
+    for (const panel of panels.flatMap((it) => it.panels ?? it)) {
       test(panel.title, async () => {
         const { type } = sourceOf(fill(panel.datasource.uid));
         assert.equal(type, panel.datasource.type);
-        for (const target of panel.targets) await CHECKS[type](panel, target, fill);
+        for (const target of panel.targets) await CHECKS[type](panel, target, fill, title);
       });
     }
   });

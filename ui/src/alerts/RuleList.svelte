@@ -47,10 +47,11 @@
   }
 </script>
 
-<div>
+<div class="actions">
   {#if chosen || view.get("health")}
     <a href={view.link("/alerts/rules")}>Show all rules</a>
   {:else}
+    <a class="button" href={view.link("/rule")}>New rule</a>
     <ChangeDialog
       name="Apply rule file"
       title="Create or replace groups of rules"
@@ -101,6 +102,8 @@
               title="{verb} the rule {rule.name}"
               change={() => ({ enable_builtin: { name: rule.name, enabled: isOff } })}
             />
+          {:else if rule.kind === "alerting" && rule.language !== "check"}
+            <a href={view.link("/rule", { id: rule.id })} aria-label="Edit the rule {rule.name}">Edit</a>
           {/if}
         </li>
       {/each}
@@ -121,6 +124,11 @@
 {/if}
 
 <style>
+  .actions {
+    display: flex;
+    align-items: center;
+    gap: 16px;
+  }
   i {
     flex: none;
     width: 8px;

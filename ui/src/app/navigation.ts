@@ -16,11 +16,19 @@ export const SECTIONS: { name?: string; entries: Entry[] }[] = [
     entries: [
       { name: "Services", path: "services", key: "s" },
       { name: "Map", path: "map", key: "m" },
+      { name: "Databases", path: "databases" },
+      { name: "Queues", path: "queues" },
+      { name: "JVM", path: "jvm" },
     ],
   },
   {
     name: "Infrastructure",
-    entries: [{ name: "Hosts", path: "hosts", key: "h" }],
+    entries: [
+      { name: "Hosts", path: "hosts", key: "h" },
+      { name: "Kubernetes", path: "kubernetes", key: "k" },
+      { name: "Network", path: "network", key: "n" },
+      { name: "DNS", path: "dns" },
+    ],
   },
   {
     name: "Explore",
@@ -35,7 +43,10 @@ export const SECTIONS: { name?: string; entries: Entry[] }[] = [
     ],
   },
   {
-    entries: [{ name: "Alerts", path: "alerts", key: "a" }],
+    entries: [
+      { name: "Dashboards", path: "dashboards", key: "d" },
+      { name: "Alerts", path: "alerts", key: "a" },
+    ],
   },
   {
     name: "Settings",

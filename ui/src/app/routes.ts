@@ -5,6 +5,8 @@ import type { Component } from "svelte";
 import Services from "../services/Services.svelte";
 import type { Path } from "../shared/page/pages";
 
+const bundled = () => import("../dashboards/BundledPage.svelte");
+
 export const ROUTES: Record<Path, () => Promise<{ default: Component }>> = {
   // The landing page is bundled with the shell so that it renders immediately.
   services: () => Promise.resolve({ default: Services }),
@@ -21,6 +23,15 @@ export const ROUTES: Record<Path, () => Promise<{ default: Component }>> = {
   hosts: () => import("../hosts/Hosts.svelte"),
   profiles: () => import("../profiles/Profiles.svelte"),
   alerts: () => import("../alerts/Alerts.svelte"),
+  rule: () => import("../alerts/editor/RulePage.svelte"),
+  dashboards: () => import("../dashboards/Dashboards.svelte"),
+  panel: () => import("../dashboards/AddPanel.svelte"),
+  databases: bundled,
+  queues: bundled,
+  dns: bundled,
+  network: bundled,
+  kubernetes: bundled,
+  jvm: bundled,
   console: () => import("../console/Console.svelte"),
   "add-data": () => import("../cluster/AddData.svelte"),
   cluster: () => import("../cluster/Cluster.svelte"),

@@ -142,27 +142,6 @@ async function table<Key extends string>(
 
 const whole = ({ from, to }: Range) => `[${Math.max(Math.round(to - from), 120)}s]`;
 
-/** The latest usage of each host, and its OOM kills in the range. */
-export function hosts(range: Range, signal: AbortSignal) {
-  const of = selecting({});
-  const now = (metric: string) => `sum by (metaflow_host) (${of(metric)})`;
-  const moved = (metric: string, ...more: string[]) =>
-    `sum by (metaflow_host) (irate(${of(metric, ...more)}[5m]))`;
-  const cpu = (...more: string[]) => moved("system_cpu_time_seconds_total", ...more);
-  const queries = {
-    cpu: `1 - ${cpu('cpu_mode=~"idle|iowait"')} / ${cpu()}`,
-    cores: now("system_cpu_logical_count"),
-    memory: `1 - ${now("system_memory_linux_available_bytes")} / ${now("system_memory_limit_bytes")}`,
-    installed: now("system_memory_limit_bytes"),
-    load: now("system_cpu_load_average_1m"),
-    disk: moved("system_disk_io_bytes_total"),
-    network: moved("system_network_io_bytes_total"),
-    kills: `sum by (metaflow_host) (increase(${of("system_oom_kills_total")}${whole(range)}))`,
-    uptime: now("system_uptime_seconds"),
-  };
-  return table(queries, "metaflow_host", range, signal);
-}
-
 /** The mean CPU and peak memory of a host's processes in the range. */
 export function processes(host: string, range: Range, signal: AbortSignal) {
   const over = (step: string, metric: string) =>

@@ -54,6 +54,7 @@
   const LABEL = 18;
   /** The lines that the legend's colors still tell apart. With more, the hovered one is named. */
   const DISTINCT_MAX = 5;
+  const POWERS_OF_TWO = Array.from({ length: 70 }, (_, at) => 2 ** (at - 6));
 
   let box: HTMLDivElement;
   let width = $state(0);
@@ -162,6 +163,7 @@
       splits.map(stacking === "percent" ? formatIn("percentunit") : format);
     const size = (_: uPlot, labels: string[] | null) =>
       (scale = Math.min(Math.max(62, ...(labels ?? []).map((text) => text.length * 6.2 + 14)), 130));
+    const isBinary = stacking !== "percent" && format(2_048).includes("Ki");
     const dashed = ({ color: name }: (typeof before)[number]): uPlot.Series => {
       return { stroke: faded(color(box, name), 0.6), width: 1.2, dash: [3, 4], points: { show: false } };
     };
@@ -181,7 +183,7 @@
       scales: { x: { range: () => [range.from, range.to] }, y: { range: valueRange } },
       axes: [
         { ...axis(), size: 24, values: timeLabels },
-        { ...axis(), size, values: valueLabels, space: 34 },
+        { ...axis(), size, values: valueLabels, space: 34, ...(isBinary && { incrs: POWERS_OF_TWO }) },
       ],
       series: [{}, ...current.map(style), ...before.map(dashed)],
       bands: stack.flatMap(({ below }, index): uPlot.Band[] =>

@@ -15,14 +15,14 @@ export interface Source<T> {
 export const COMPARISONS = { previous: "the previous period", "1d": "a day earlier", "7d": "a week earlier" };
 
 /** Call during component initialization. Like `createResource`, it tracks what `load` reads. */
-export function createSource<T>(load: (time: Time, signal: AbortSignal) => Promise<T>): Source<T> {
+export function createSource<T>(load: (time: Time, signal: AbortSignal) => Promise<T>, options = { live: true }): Source<T> {
   const compare = $derived(view.get("compare"));
-  const current = createResource((signal) => load(view.time, signal));
+  const current = createResource((signal) => load(view.time, signal), options);
   const earlier = createResource(async (signal) => {
     const offset = compare === "previous" ? seconds(view.time) : parseDuration(compare);
     if (!offset) return undefined;
     const { from, to } = clock.range(view.time);
     return { data: await load({ from: from - offset, to: to - offset }, signal), offset };
-  });
+  }, options);
   return { current, earlier };
 }

@@ -1,0 +1,242 @@
+<!-- A panel of a dashboard. It fills its parent, and runs its queries only while it is near the screen. -->
+<script lang="ts">
+  import { untrack, type Snippet } from "svelte";
+
+  import Chart from "../../shared/charts/Chart.svelte";
+  import { REDUCERS, tableOf as tableOfLines, type Stacking } from "../../shared/charts/lines";
+  import PanelMenu from "../../shared/charts/PanelMenu.svelte";
+  import { createSource } from "../../shared/charts/source.svelte";
+  import { clock } from "../../shared/state/clock.svelte";
+  import { view } from "../../shared/state/view.svelte";
+  import { boundsOf, formatOf, thresholdsOf } from "../data/fields";
+  import { inText, type Bindings } from "../data/interpolate";
+  import { newTarget, typeOf, type Panel } from "../data/model";
+  import { requestsOf, runPanel, standalone, type PanelData } from "../data/queries";
+  import { bucketsOf, linesOf } from "../data/series";
+  import { tableOf } from "../data/transform";
+  import Figures from "./Figures.svelte";
+  import HeatMap from "./HeatMap.svelte";
+  import LogLines from "./LogLines.svelte";
+  import TablePanel from "./TablePanel.svelte";
+
+  interface Props {
+    panel: Panel;
+    bindings: Bindings;
+    /** Changes when the data should be refreshed. */
+    beat?: number;
+    /** Called with the length of its table. */
+    onrows?: (count: number) => void;
+    /** More entries of the menu. */
+    children?: Snippet;
+  }
+  let { panel, bindings, beat = 0, onrows, children }: Props = $props();
+
+  const type = $derived(typeOf(panel));
+  const title = $derived(inText(`${panel.title ?? ""}`, bindings));
+  const defaults = $derived(panel.fieldConfig?.defaults ?? {});
+  /** Moving or renaming a panel does not run its queries again. */
+  const queried = $derived.by(() => {
+    const { type, datasource, targets, interval, maxDataPoints } = panel;
+    return JSON.stringify({ type, datasource, targets: typeOf(panel) && targets, interval, maxDataPoints });
+  });
+
+  let isNear = $state(false);
+  let hasBeenNear = $state(false);
+  let lastBeat = $state(0);
+  $effect(() => {
+    if (isNear) [hasBeenNear, lastBeat] = [true, beat];
+  });
+  function observe(element: Element) {
+    const observer = new IntersectionObserver((all) => (isNear = all.at(-1)!.isIntersecting), {
+      rootMargin: "200px",
+    });
+    observer.observe(element);
+    return () => observer.disconnect();
+  }
+
+  const contextOf = (time = view.time) => ({ range: clock.range(time), now: clock.now(), bindings });
+  const { current, earlier } = createSource(
+    async (time, signal) => {
+      void lastBeat;
+      const isNeeded = hasBeenNear && (time === view.time || type === "timeseries");
+      return isNeeded ? runPanel(JSON.parse(queried) as Panel, contextOf(time), signal) : undefined;
+    },
+    { live: false },
+  );
+  const data = $derived(current.data);
+  const past = $derived(earlier.failure ? undefined : earlier.data);
+  const table = $derived(data && type === "table" ? tableOf(panel, data.tables) : undefined);
+  $effect(() => {
+    const count = table?.rows.length;
+    if (count !== undefined) untrack(() => onrows?.(count));
+  });
+  const lines = $derived(data && type === "timeseries" ? linesOf(panel, data, bindings) : undefined);
+  const isEmpty = $derived(
+    !(table?.rows ?? lines?.series ?? (type === "logs" ? data?.lines : data?.series))?.length,
+  );
+  const notes = $derived([...(data?.notes ?? []), ...(earlier.failure ? [earlier.failure.message] : [])]);
+
+  /** A variable's value may be refused, which the panel reports. */
+  const queries = $derived(current.failure?.status === 422 || !data ? [] : requestsOf(panel, contextOf()));
+
+  function chartOptions({ series }: PanelData) {
+    const { custom, min, max } = defaults;
+    const { calcs = [], showLegend = true, displayMode } = panel.options?.legend ?? {};
+    const mode = custom?.stacking?.mode ?? (panel.stack ? "normal" : "");
+    const reducers = calcs.filter((name) => REDUCERS.has(name));
+    const unit = lines?.series[0]?.unit;
+    const hasThresholds = (custom?.thresholdsStyle?.mode ?? "off") !== "off";
+    const thresholds = () =>
+      thresholdsOf(
+        defaults,
+        boundsOf(
+          defaults,
+          series.flatMap(({ values }) => values),
+        ),
+      );
+    return {
+      unit,
+      format: formatOf({ ...defaults, unit }),
+      min: lines?.series.some(({ isNegative }) => isNegative) ? undefined : (min ?? undefined),
+      max: max ?? undefined,
+      bars: custom?.drawStyle === "bars",
+      stacking: ["normal", "percent"].includes(mode) ? (mode as Stacking) : undefined,
+      thresholds: hasThresholds ? thresholds().filter(({ value }) => Number.isFinite(value)) : [],
+      reducers: !showLegend || displayMode === "hidden" ? [] : reducers.length ? reducers : ["lastNotNull"],
+      earlier: past?.data && { lines: linesOf(panel, past.data, bindings), offset: past.offset },
+    };
+  }
+
+  /** The panel for another dashboard, which lacks this one's variables. */
+  const copy = () => ({
+    ...panel,
+    id: undefined,
+    datasource: undefined,
+    title,
+    targets: standalone(panel, bindings).map(({ target, language, text }) => ({
+      ...target,
+      ...newTarget(language, text),
+    })),
+  });
+  const csv = () => table ?? (lines ? tableOfLines(lines) : tableOf({}, data?.tables ?? []));
+</script>
+
+<section aria-label={title || undefined} class={{ small: (panel.gridPos?.h ?? 8) <= 2 }} {@attach observe}>
+  <div class="head">
+    {#if title}<h2 title={panel.description ? `${title}: ${panel.description}` : title}>{title}</h2>{/if}
+    {#if defaults.custom?.axisLabel}<span class="quiet">{defaults.custom.axisLabel}</span>{/if}
+    {#if children || (type && type !== "text")}
+      <PanelMenu
+        {title}
+        about={panel.description}
+        unit={defaults.unit}
+        {queries}
+        panel={copy}
+        canAlert={!["logs", "table", "heatmap"].includes(type ?? "")}
+        canCompare={type === "timeseries"}
+        table={data && type !== "text" ? csv : undefined}
+        {children}
+      />
+    {/if}
+  </div>
+  <!-- svelte-ignore a11y_no_noninteractive_tabindex (the keyboard must be able to scroll it) -->
+  <div class="body" tabindex={type === "timeseries" ? undefined : 0}>
+    {#if current.failure}
+      <p class="bad" role="alert">{current.failure.message} {current.failure.advice}</p>
+    {:else if panel.type === "nodeGraph"}
+      <p class="quiet"><a href={view.link("/map")}>Open the map</a></p>
+    {:else if !type}
+      <p class="quiet">Panels of the type “{panel.type ?? "library"}” are not supported.</p>
+    {:else if type === "text"}
+      {#await import("./Markdown.svelte") then { default: Markdown }}
+        <Markdown text={inText(`${panel.options?.content ?? panel.content ?? ""}`, bindings)} />
+      {/await}
+    {:else if !data}
+      {#if hasBeenNear}<p class="quiet" role="status">Loading …</p>{/if}
+    {:else if isEmpty}
+      <p class="quiet">
+        {defaults.noValue || (queries.length ? "No data" : "No query that this node can run")}
+      </p>
+    {:else if lines}
+      <Chart label={title} height="fill" {...lines} {...chartOptions(data)} />
+    {:else if table}
+      <TablePanel {panel} {title} {table} {bindings} />
+    {:else if type === "logs"}
+      <LogLines lines={data.lines} />
+    {:else if type === "heatmap"}
+      <HeatMap label={title} lines={bucketsOf(data)} unit={panel.options?.yAxis?.unit} />
+    {:else}
+      <Figures {panel} {data} {bindings} />
+    {/if}
+  </div>
+  {#if notes.length && !current.failure}<p class="note quiet" title={notes.join("; ")}>
+      Note: {notes.join("; ")}
+    </p>{/if}
+</section>
+
+<style>
+  section {
+    --legend-height: 32%;
+    display: flex;
+    flex-direction: column;
+    height: 100%;
+    border: 1px solid var(--line);
+    border-radius: var(--radius);
+    background: var(--surface);
+  }
+  .head {
+    display: flex;
+    flex: none;
+    align-items: baseline;
+    gap: 0 10px;
+    padding: 9px 14px 4px;
+  }
+  .small .head {
+    gap: 0;
+    padding: 5px 8px 0 14px;
+  }
+  .small h2 {
+    font-size: 12.5px;
+  }
+  .head > :is(h2, span),
+  .note {
+    overflow: hidden;
+    text-overflow: ellipsis;
+    white-space: nowrap;
+  }
+  .head span {
+    flex: 1;
+    font-size: 12.5px;
+  }
+  .body {
+    display: flex;
+    flex: 1;
+    flex-direction: column;
+    overflow: auto;
+    min-height: 0;
+    container-type: size;
+    outline-offset: -2px;
+    scrollbar-width: thin;
+  }
+  /* The body scrolls a table in both directions, below its header. */
+  .body :global(div:has(> table)) {
+    flex: none;
+    overflow: visible;
+  }
+  .body :global(thead th) {
+    position: sticky;
+    top: 0;
+    background: var(--surface);
+  }
+  .body > p {
+    margin: auto;
+    padding: 0 14px 6px;
+    text-align: center;
+    overflow-wrap: anywhere;
+  }
+  .note {
+    flex: none;
+    padding: 2px 14px 6px;
+    font-size: 12.5px;
+  }
+</style>
