@@ -1,5 +1,5 @@
 /**
- * Charts, dashboards and alert rules in a real browser, checked against the known totals of dashboards.seed.js.
+ * Charts, dashboards and alert rules in a real browser, checked against the totals of dashboards.seed.js.
  * It starts its own node (METAFLOW_PROGRAM).
  */
 

@@ -100,11 +100,15 @@ fn malformed_dashboards_are_refused_with_the_position() {
 
 #[test]
 fn what_the_ui_ignores_is_listed() {
-    let text = r#"{"dashboard": {"title": "My Shop!", "templating": {"list": [{"name": "f", "type": "adhoc"}]},
-        "panels": [{"type": "row", "panels": [{"type": "geomap", "title": "World"}]},
-        {"type": "timeseries", "title": "Load", "timeShift": "1d", "repeat": null,
-         "targets": [{"expr": "up"}, {"datasource": {"type": "influxdb"}}], "transformations": [{"id": "reduce"}],
-         "fieldConfig": {"defaults": {"unit": "s", "custom": {"lineWidth": 2, "scaleDistribution": {"type": "log"}}}}}]}}"#;
+    let text = r#"{"dashboard": {
+        "title": "My Shop!", "templating": {"list": [{"name": "f", "type": "adhoc"}]},
+        "panels": [
+            {"type": "row", "panels": [{"type": "geomap", "title": "World"}]},
+            {"type": "timeseries", "title": "Load", "timeShift": "1d", "repeat": null,
+             "targets": [{"expr": "up"}, {"datasource": {"type": "influxdb"}}],
+             "transformations": [{"id": "reduce"}],
+             "fieldConfig": {"defaults": {
+                "unit": "s", "custom": {"lineWidth": 2, "scaleDistribution": {"type": "log"}}}}}]}}"#;
     let parsed = dashboard::parse(text).unwrap();
     let expected = [
         "panels of the type geomap: \"World\"",

@@ -25,7 +25,10 @@ async fn documents_survive_a_restart_and_edits_are_not_overwritten() {
     }
 
     let version = node.page("/v1/dashboards/shop").await.body["version"].clone();
-    let edit = |note| json!({ "save": { "json": json!({ "title": "Shop", "description": note }).to_string(), "replaces": [version] } });
+    let edit = |note| {
+        let text = json!({ "title": "Shop", "description": note }).to_string();
+        json!({ "save": { "json": text, "replaces": [version] } })
+    };
     assert_eq!(node.push("/v1/dashboards", edit("first")).await.0, 200);
     assert_eq!(node.push("/v1/dashboards", edit("second")).await.0, 409);
     let (code, text) = apply(&node, &large, &[]).await;

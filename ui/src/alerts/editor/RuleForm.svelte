@@ -212,8 +212,7 @@
                 <p class="quiet">Enter a threshold to see when the rule would have fired.</p>
               {:else}
                 <p>
-                  <b>Would have fired {alerts.length === 1 ? "once" : `${alerts.length} times`}</b> in this time
-                  range
+                  <b>Would have fired {alerts.length === 1 ? "once" : `${alerts.length} times`}</b>
                 </p>
                 {#each alerts.slice(0, LISTED_MAX) as { name, from, to }, at (at)}
                   <p>

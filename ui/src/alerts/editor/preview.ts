@@ -72,9 +72,8 @@ export async function preview(
   const notes = [...new Set([...all.notes, ...(matching?.notes ?? [])])];
   const { step } = requestsOf(panel, context)[0]!;
   if (step > timing.interval_seconds) {
-    notes.push(
-      `this is an estimate: it evaluates the rule every ${longDuration(step)}, not every ${longDuration(timing.interval_seconds)}`,
-    );
+    const [used, real] = [step, timing.interval_seconds].map(longDuration);
+    notes.push(`this is an estimate: it evaluates the rule every ${used}, not every ${real}`);
   }
   if (windowed) notes.push("windows without rows are taken as not firing");
   if (from > range.from) notes.push(`it covers only the last ${longDuration(range.to - from)}`);

@@ -25,8 +25,9 @@ FROM application WHERE $__timeFilter AND endpoint = 'a, GROUP BY b' GROUP BY t, 
   const where = "AND endpoint = 'a, GROUP BY b' GROUP BY";
   const select = "host AS h, Percentile(rrt, 0.95) AS value";
   expect(rule).toBe(`SELECT ${select}\nFROM application WHERE time > now() - 300 ${where} h`);
+  const from = `FROM application WHERE $__timeFilter ${where}`;
   expect(previewSql(rule)).toEqual({
-    sql: `SELECT $__timeGroup AS window_start, ${select} FROM application WHERE $__timeFilter ${where} window_start, h LIMIT 200000`,
+    sql: `SELECT $__timeGroup AS window_start, ${select} ${from} window_start, h LIMIT 200000`,
     windowSeconds: 300,
   });
   for (const other of [`${rule} LIMIT 3`, `SELECT * FROM (${rule})`, rule.replace("300", "300 * 2")]) {

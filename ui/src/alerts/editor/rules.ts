@@ -105,7 +105,8 @@ export function previewSql(sql: string): { sql: string; windowSeconds: number } 
   if (!parts || !window || !isSimple || !Number(seconds)) return undefined;
   const from = parts.from.replace(window, () => "$__timeFilter");
   const keys = ["window_start", ...parts.keys].join(", ");
-  const text = `SELECT $__timeGroup AS window_start, ${parts.columns.join(", ")} ${from} GROUP BY ${keys}${parts.having}`;
+  const columns = ["$__timeGroup AS window_start", ...parts.columns].join(", ");
+  const text = `SELECT ${columns} ${from} GROUP BY ${keys}${parts.having}`;
   return { sql: `${text} LIMIT 200000`, windowSeconds: Number(seconds) };
 }
 

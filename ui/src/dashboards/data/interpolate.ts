@@ -1,4 +1,4 @@
-/** Replaces a dashboard's variables in queries, titles and links. Their values may come from a hostile URL. */
+/** Replaces variables in queries, titles and links. Their values may come from a hostile URL. */
 
 import { ApiError } from "../../shared/api/client";
 import { SQL_OPAQUE, type Language } from "../../shared/charts/query";

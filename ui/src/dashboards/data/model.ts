@@ -1,6 +1,6 @@
 /**
- * The part of Grafana's JSON model that the UI reads, and its layout. The node checks the structure, and lists
- * what is ignored (node/src/documents). Edits change the model in place, so that they lose no other field.
+ * The part of Grafana's JSON model that the UI reads, and its layout. The node checks the structure, and
+ * lists what is ignored (node/src/documents). Edits keep all other fields.
  */
 
 import type { Language } from "../../shared/charts/query";

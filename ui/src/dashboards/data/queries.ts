@@ -64,7 +64,7 @@ const SCRAPE_SECONDS = 15;
 const SERIES_MAX = 500;
 const ROWS_MAX = 10_000;
 const LINES = 200;
-/** The latest seconds are not stored yet, and the latest minute of long ranges would cost more than the rest. */
+/** The latest seconds are not stored yet. In long ranges, the open minute would cost more than the rest. */
 const DELAY_SECONDS = 8;
 const ROLLUP_DELAY_SECONDS = 20;
 /** Stands for an unset tag. */

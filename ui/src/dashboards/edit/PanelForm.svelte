@@ -25,7 +25,8 @@
     promql: "sum by (service) (rate(metaflow_requests_total[$__rate_interval]))",
     logql: '{service_name="checkout"} |= "timeout"',
     traceql: "{ status = error }",
-    sql: "SELECT $__timeGroup AS t, auto_service, Avg(request) FROM application\nWHERE $__timeFilter GROUP BY t, auto_service ORDER BY t",
+    sql: `SELECT $__timeGroup AS t, auto_service, Avg(request) FROM application
+WHERE $__timeFilter GROUP BY t, auto_service ORDER BY t`,
   };
 
   type Changed = Event & { currentTarget: HTMLInputElement | HTMLSelectElement | HTMLTextAreaElement };

@@ -1,4 +1,4 @@
-/** The dashboards that are being edited. They outlive their page, so that a look at another one loses nothing. */
+/** The dashboards that are being edited. They outlive their page, so that navigating loses nothing. */
 
 import { SvelteMap } from "svelte/reactivity";
 

@@ -1,4 +1,4 @@
-/** Loads the data of one or more charts, for the page's time range and for the period that it is compared with. */
+/** Loads the data of charts, for the page's time range and for the period that it is compared with. */
 
 import { createResource, type Resource } from "../api/resource.svelte";
 import { seconds } from "../filter/statement";

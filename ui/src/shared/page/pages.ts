@@ -33,7 +33,7 @@ const LIST = [
   { path: "logql", name: "LogQL", under: "logs", uses: ["time", "selector"], scope: "logs" },
   // The node serves its own metrics at /metrics.
   { path: "explore", name: "Metrics", uses: ["time"] },
-  { path: "hosts", name: "Hosts", uses: ["time", "selector"] },
+  { path: "hosts", name: "Hosts", uses: ["time"] },
   { path: "profiles", name: "Profiles", uses: ["time", "selector"] },
   { path: "alerts", name: "Alerts", uses: [] },
   { path: "rule", name: "Rule", under: "alerts", uses: ["time"] },
