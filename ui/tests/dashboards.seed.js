@@ -17,7 +17,11 @@ const query = (at, ms, text) =>
 
 /** The statement that runs least often takes the most time: 20 × 900 ms, against 600 × 2 ms. */
 function traces(start) {
-  const kafka = { "messaging.system": "kafka", "messaging.destination.name": "mail", "messaging.operation.name": "send" };
+  const kafka = {
+    "messaging.system": "kafka",
+    "messaging.destination.name": "mail",
+    "messaging.operation.name": "send",
+  };
   return [
     [service("reports"), times(20, (n) => query(start + n * 30_000, 900, SLOW_STATEMENT))],
     [
@@ -45,14 +49,18 @@ const gauge = (start, name, labels, valueAt) => ({
 
 /** What agents would report. Sent labels take the place of their tags. */
 function usage(start) {
-  const of = (tags) => Object.fromEntries(Object.entries(tags).map(([name, value]) => [`metaflow_${name}`, value]));
+  const of = (tags) =>
+    Object.fromEntries(Object.entries(tags).map(([name, value]) => [`metaflow_${name}`, value]));
   const disk = (host, mount, used) =>
     Object.entries({ used, free: 100 - used }).map(([state, size]) => {
       const labels = { ...of({ host }), system_filesystem_mountpoint: mount, system_filesystem_state: state };
       return gauge(start, "system_filesystem_usage_bytes", labels, () => size * 1e9);
     });
   const pod = (workload, name, restarts) => {
-    const labels = { ...of({ pod: name, pod_group: workload, pod_ns: "shop", host: "web-1" }), k8s_pod_name: name };
+    const labels = {
+      ...of({ pod: name, pod_group: workload, pod_ns: "shop", host: "web-1" }),
+      k8s_pod_name: name,
+    };
     return [
       gauge(start, "container_memory_working_set_bytes", labels, () => 2e8),
       gauge(start, "container_cpu_time_seconds_total", labels, (seconds) => seconds / 4),
@@ -61,7 +69,9 @@ function usage(start) {
   };
   const heap = { ...of({ service: "billing", host: "web-1" }), jvm_memory_type: "heap" };
   return [
-    ...["web-1", "db-1"].map((host) => gauge(start, "system_uptime_seconds", of({ host }), (seconds) => 7_200 + seconds)),
+    ...["web-1", "db-1"].map((host) =>
+      gauge(start, "system_uptime_seconds", of({ host }), (seconds) => 7_200 + seconds),
+    ),
     ...disk("web-1", "/", 40),
     ...disk("db-1", "/", 20),
     ...disk("db-1", "/var/lib/data", 97),
@@ -75,14 +85,21 @@ function usage(start) {
 
 /** Twelve gauges near 100, of which s3 is zero from the fifth minute on. */
 const slots = (start) =>
-  times(12, (n) => gauge(start, "free_slots", { shard: `s${n}` }, (seconds) => (n === 3 && seconds >= 300 ? 0 : 100 + n)));
+  times(12, (n) =>
+    gauge(start, "free_slots", { shard: `s${n}` }, (seconds) => (n === 3 && seconds >= 300 ? 0 : 100 + n)),
+  );
 
 /** Returns the Unix time at which the data begins. */
 export async function seed(url) {
   const start = Math.floor(Date.now() / 60_000) * 60 - SECONDS - 60;
   const ms = start * 1_000;
   await send(url, "/v1/traces", ["Spans", "spans"], traces(ms));
-  await send(url, "/v1/logs", ["Logs", "logRecords"], [[service("cart"), [line(ms + 5_000, "<b>out of stock</b>", 17)]]]);
+  await send(
+    url,
+    "/v1/logs",
+    ["Logs", "logRecords"],
+    [[service("cart"), [line(ms + 5_000, "<b>out of stock</b>", 17)]]],
+  );
   const metrics = [
     [service("metaflow-agent"), usage(ms)],
     [service("pool"), slots(ms)],

@@ -51,7 +51,8 @@ afterEach(async () => {
   assert.deepEqual(browserErrors, []);
 });
 
-const open = (path, range = rangeFrom(start)) => page.goto(`${url}${path}${path.includes("?") ? "&" : "?"}${range}`);
+const open = (path, range = rangeFrom(start)) =>
+  page.goto(`${url}${path}${path.includes("?") ? "&" : "?"}${range}`);
 const link = (name) => page.getByRole("link", { name, exact: true });
 const button = (name) => page.getByRole("button", { name, exact: true });
 const panel = (name) => page.getByRole("region", { name, exact: true });
@@ -66,13 +67,16 @@ async function fromMenu(title, entry) {
 async function row(table, index = 0) {
   const rows = page.getByRole("table", { name: table }).getByRole("row");
   await rows.nth(index + 1).waitFor();
-  const [names, cells] = await Promise.all([0, index + 1].map((at) => rows.nth(at).locator("th, td").allInnerTexts()));
+  const [names, cells] = await Promise.all(
+    [0, index + 1].map((at) => rows.nth(at).locator("th, td").allInnerTexts()),
+  );
   return Object.fromEntries(names.map((name, at) => [name, cells[at].trim()]));
 }
 
 const includes = (actual, expected) => assert.deepEqual(actual, { ...actual, ...expected });
 const promql = (expr, more) => ({ targets: [{ refId: "A", expr, legendFormat: "{{shard}}", ...more }] });
-const store = (model, replaces) => post("/v1/dashboards", { save: { json: JSON.stringify(model), replaces } });
+const store = (model, replaces) =>
+  post("/v1/dashboards", { save: { json: JSON.stringify(model), replaces } });
 
 test("a chart draws every series, isolates one, and survives a change of theme", async () => {
   await open("/explore?query=free_slots");
@@ -91,7 +95,9 @@ test("a chart is compared with the previous period, and downloaded", async () =>
   await open("/service/cart", `from=${iso(start + 300)}&to=${iso(start + 590)}`);
   await panel("Latency").getByText("server side").waitFor();
   await fromMenu("Latency", "Compare with the previous period");
-  await panel("Latency").getByRole("button", { name: /^p50 [34]\d\d ms \(was (9|10)[.\d]* ms\)/ }).waitFor();
+  await panel("Latency")
+    .getByRole("button", { name: /^p50 [34]\d\d ms \(was (9|10)[.\d]* ms\)/ })
+    .waitFor();
   const [download] = await Promise.all([page.waitForEvent("download"), fromMenu("Requests", "Download CSV")]);
   const lines = (await readFile(await download.path(), "utf8")).split("\r\n");
   assert.deepEqual(lines.slice(0, 2), ["time,requests/s", `${iso(start + 300)},1`]);
@@ -145,7 +151,10 @@ test("an edit does not silently replace somebody else's", async () => {
   assert.equal((await get("/v1/dashboards/shared")).title, "Theirs");
   await button("Replace it with my version").click();
   await page.getByText(/^Saved by/).click();
-  await page.getByRole("link", { name: /^anonymous at/ }).nth(1).click();
+  await page
+    .getByRole("link", { name: /^anonymous at/ })
+    .nth(1)
+    .click();
   await page.getByRole("heading", { name: "Theirs" }).waitFor();
   forget(409);
 });
@@ -153,21 +162,35 @@ test("an edit does not silently replace somebody else's", async () => {
 test("an import reports errors and what it ignores, draws every panel type, and runs no script", async () => {
   const attack = `<img src=x onerror="document.title='pwned'"><script>document.title='pwned'</script>`;
   const source = (type) => ({ datasource: { type } });
-  const sql = "SELECT auto_service, Sum(request) AS n FROM application WHERE $__timeFilter AND auto_service = 'cart' GROUP BY 1";
+  const sql =
+    "SELECT auto_service, Sum(request) AS n FROM application WHERE $__timeFilter AND auto_service = 'cart' GROUP BY 1";
   const links = [{ url: "javascript:document.title='pwned'" }];
   const buckets = "sum by (le) (rate(metaflow_request_duration_seconds_bucket[$__rate_interval]))";
   const panels = Object.entries({
-    timeseries: { ...promql("free_slots"), fieldConfig: { defaults: { custom: { stacking: { mode: "normal" } } } } },
+    timeseries: {
+      ...promql("free_slots"),
+      fieldConfig: { defaults: { custom: { stacking: { mode: "normal" } } } },
+    },
     stat: { ...promql("sum(free_slots)"), fieldConfig: { defaults: { unit: attack, decimals: 0, links } } },
     gauge: promql("max(free_slots)"),
     bargauge: promql("topk(2, free_slots)", { instant: true }),
     table: { ...source("metaflow-datasource"), targets: [{ sql }], fieldConfig: { defaults: { links } } },
     heatmap: promql(buckets),
     logs: { ...source("loki"), targets: [{ expr: '{service_name="cart"}' }] },
-    text: { options: { content: `**Hello** ${attack} [a](javascript:alert(1)) ![b](https://evil.example/b.png)` } },
+    text: {
+      options: { content: `**Hello** ${attack} [a](javascript:alert(1)) ![b](https://evil.example/b.png)` },
+    },
     geomap: {},
-    "table-old": { ...promql("free_slots"), transformations: [{ id: "renameByRegex", options: { regex: "(" } }] },
-  }).map(([type, more], at) => ({ type, title: type, gridPos: { x: (at % 4) * 6, y: at, w: 6, h: 7 }, ...more }));
+    "table-old": {
+      ...promql("free_slots"),
+      transformations: [{ id: "renameByRegex", options: { regex: "(" } }],
+    },
+  }).map(([type, more], at) => ({
+    type,
+    title: type,
+    gridPos: { x: (at % 4) * 6, y: at, w: 6, h: 7 },
+    ...more,
+  }));
 
   await open("/dashboards");
   await button("Import").click();
@@ -203,7 +226,10 @@ test("the statement with the most total time leads to its requests", async () =>
   includes(await row("Statements by total time", 1), { "Total time": "1.2 s", Calls: "600" });
   await link(SLOW_STATEMENT).click();
   await page.waitForURL(/\/requests/);
-  await page.getByText(/\b20 requests/).first().waitFor();
+  await page
+    .getByText(/\b20 requests/)
+    .first()
+    .waitFor();
 });
 
 test("a queue has its rate and failures", async () => {
@@ -213,12 +239,20 @@ test("a queue has its rate and failures", async () => {
 
 test("the fullest disk comes first", async () => {
   await open("/hosts");
-  includes(await row("File systems"), { Host: "db-1", "Mount point": "/var/lib/data", Used: "97 %", Free: "3 GB" });
+  includes(await row("File systems"), {
+    Host: "db-1",
+    "Mount point": "/var/lib/data",
+    Used: "97 %",
+    Free: "3 GB",
+  });
 });
 
 test("a workload leads to the pod that restarts", async () => {
   await open("/kubernetes");
-  await page.getByRole("row", { name: /^cart .*400 MB/ }).getByRole("link", { name: "cart" }).click();
+  await page
+    .getByRole("row", { name: /^cart .*400 MB/ })
+    .getByRole("link", { name: "cart" })
+    .click();
   const pods = page.getByRole("table", { name: "Pods" });
   await pods.getByRole("link", { name: "Restarts" }).click();
   includes(await row("Pods"), { Pod: "cart-2", Restarts: "3", "CPU cores": "0.25" });
@@ -271,7 +305,15 @@ test("editing a rule keeps the others of its file", async () => {
   const rules = async () =>
     (await get("/v1/alerts")).rules
       .filter(({ file }) => file === "shop")
-      .map((it) => ({ ...it, health: 0, warnings: 0, node: 0, evaluated_at: 0, evaluation_ms: 0, results: 0 }));
+      .map((it) => ({
+        ...it,
+        health: 0,
+        warnings: 0,
+        node: 0,
+        evaluated_at: 0,
+        evaluation_ms: 0,
+        results: 0,
+      }));
   const before = await rules();
   await open("/alerts/rules");
   await link("Edit the rule A").click();
@@ -292,7 +334,10 @@ test("the pages fit a phone, and axe finds nothing serious", async () => {
       await page.emulateMedia({ colorScheme });
       const { violations } = await new AxeBuilder({ page }).analyze();
       const serious = violations.filter(({ impact }) => ["serious", "critical"].includes(impact));
-      assert.deepEqual(serious.map(({ id, nodes }) => `${path} ${id}: ${nodes[0].html}`), []);
+      assert.deepEqual(
+        serious.map(({ id, nodes }) => `${path} ${id}: ${nodes[0].html}`),
+        [],
+      );
     }
     await page.setViewportSize({ width: 390, height: 844 });
     await waitFor(async () => (await page.evaluate(() => document.documentElement.scrollWidth)) <= 390, 5);

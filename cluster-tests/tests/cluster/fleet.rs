@@ -8,7 +8,7 @@ const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is about twice what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 17] = [
+const ROWS_MAX: [(&str, u64); 23] = [
     ("services", 7_500),
     ("map", 5_000),
     ("service", 9_000),
@@ -19,8 +19,14 @@ const ROWS_MAX: [(&str, u64); 17] = [
     ("add-data", 1_000),
     ("trace", 300),
     ("trace-search", 1_200),
+    ("databases", 6_000),
+    ("queues", 6_000),
+    ("dns", 6_000),
+    ("network", 6_000),
+    ("kubernetes", 6_000),
+    ("hosts", 6_000),
+    ("jvm", 6_000),
     ("grafana/health", 100),
-    ("grafana/network", 6_000),
     ("grafana/service", 12_000),
     ("grafana/services", 6_000),
     ("alert/ServiceDown", 1_500),

@@ -42,7 +42,8 @@ const QUIET = new Set([
   "Rows rejected",
 ]);
 /** What the demo lacks, or a host may lack. These queries must only be valid. */
-const WITHOUT_DATA = /^MetaFlow \/ (Queues|DNS|Kubernetes|JVM|Network: Zones|Hosts: (Disk I\/O|Network|File systems))\b/;
+const WITHOUT_DATA =
+  /^MetaFlow \/ (Queues|DNS|Kubernetes|JVM|Network: Zones|Hosts: (Disk I\/O|Network|File systems))\b/;
 /** The largest plausible values by unit. */
 const LIMITS = { percentunit: 1, s: 30, reqps: 1e4, cps: 1e5, binBps: 1e9, Bps: 1e11 };
 

@@ -22,6 +22,7 @@
 
   const RULE_LANGUAGES = ["promql", "logql", "sql"] as const;
   const DURATIONS = [0, 60, 120, 300, 600, 900, 1_800, 3_600];
+  const SEVERITIES = ["warning", "critical", "info", ""];
   const LISTED_MAX = 8;
 
   /** The rule as it was when the form was opened, which a refresh must not replace. */
@@ -93,7 +94,9 @@
       labels: withEntry(current?.labels, "severity", severity),
       annotations: withEntry(current?.annotations, "summary", summary),
     };
-    const all = current ? others.map((it) => (it === current ? rule : it)).filter((it) => !isRemoved || it !== rule) : [rule];
+    const all = current
+      ? others.map((it) => (it === current ? rule : it)).filter((it) => !isRemoved || it !== rule)
+      : [rule];
     await post(
       "/v1/alerts",
       all.length ? { apply_rules: { yaml: fileOf(all), file } } : { remove_group: { name: group, file } },
@@ -168,7 +171,7 @@
         <label>
           Severity
           <select bind:value={severity}>
-            {#each new Set( ["warning", "critical", "info", "", original?.labels.severity ?? ""] ) as value (value)}
+            {#each new Set([...SEVERITIES, original?.labels.severity ?? ""]) as value (value)}
               <option {value}>{value || "(none)"}</option>
             {/each}
           </select>
@@ -196,7 +199,7 @@
   <div>
     <ResourceView of={found}>
       {#snippet children(result)}
-{const alerts = $derived(result?.alerts)}
+        {const alerts = $derived(result?.alerts)}
         {#if alerts && !found.failure}
           <ChartPanel
             title="Preview"

@@ -223,7 +223,10 @@ const inReadingOrder = (panels: Panel[]) =>
   panels.toSorted((a, b) => positionOf(a).y - positionOf(b).y || positionOf(a).x - positionOf(b).x);
 
 /** Moves each panel up as far as it fits, as Grafana does, so that none overlap. */
-export function packed(panels: Panel[], heightOf = (panel: Panel) => positionOf(panel).h): (Position & { panel: Panel })[] {
+export function packed(
+  panels: Panel[],
+  heightOf = (panel: Panel) => positionOf(panel).h,
+): (Position & { panel: Panel })[] {
   const bottoms = Array<number>(COLUMNS).fill(0);
   return inReadingOrder(panels).map((panel) => {
     const [{ x, w }, h] = [positionOf(panel), heightOf(panel)];

@@ -80,7 +80,11 @@
             }))
           : [],
       )}
-      <svelte:element this={isName ? "th" : "td"} scope={isName ? "row" : undefined} class={{ number: field.kind === "number" }}>
+      <svelte:element
+        this={isName ? "th" : "td"}
+        scope={isName ? "row" : undefined}
+        class={{ number: field.kind === "number" }}
+      >
         <span
           class="text"
           title={text.length > 40 ? text : undefined}

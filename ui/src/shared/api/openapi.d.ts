@@ -263,6 +263,41 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/dashboards": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The stored dashboards. */
+        get: operations["dashboards"];
+        put?: never;
+        /** Saves or deletes a dashboard. Responds with 409 unless the change names its current versions. */
+        post: operations["change_dashboard"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/dashboards/{uid}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** One dashboard with its history. */
+        get: operations["dashboard"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/delete": {
         parameters: {
             query?: never;
@@ -925,6 +960,24 @@ export interface paths {
         get: operations["top"];
         put?: never;
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/views": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The saved views of the UI's pages. */
+        get: operations["views"];
+        put?: never;
+        /** Saves or deletes a view. Responds with 409 unless the change names its current versions. */
+        post: operations["change_view"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1645,6 +1698,55 @@ export interface components {
              */
             token: string;
         };
+        Dashboard: components["schemas"]["DashboardSummary"] & {
+            /**
+             * @description The replaced revisions that are still kept, the latest first.
+             * @default []
+             */
+            history: components["schemas"]["Revision"][];
+            /**
+             * @description What it has that the UI does not draw or apply.
+             * @default []
+             */
+            ignored: string[];
+            /**
+             * @description Grafana's JSON model, as text.
+             * @default
+             */
+            json: string;
+            /**
+             * @description The revision that `json` is from.
+             * @default
+             */
+            version: string;
+        };
+        DashboardChange: {
+            save: {
+                /** @description Only validate it, whatever its current versions are. */
+                dry_run?: boolean;
+                /** @description Grafana's JSON model, as text. Without a `uid`, it gets one from its title. */
+                json: string;
+                /** @description All current versions, which this one replaces. Empty for a new dashboard. */
+                replaces?: string[];
+            };
+        } | {
+            delete: {
+                /** @description All current versions. */
+                replaces: string[];
+                uid: string;
+            };
+        };
+        DashboardSummary: {
+            /**
+             * @description The latest first. There are several if nodes accepted edits without knowing of each other's.
+             * @default []
+             */
+            current: components["schemas"]["Revision"][];
+            /** @default  */
+            title: string;
+            /** @default  */
+            uid: string;
+        };
         DeleteRows: {
             /** @description Only counts the matches. */
             dry_run?: boolean;
@@ -1738,6 +1840,38 @@ export interface components {
              * @default ok
              */
             health: components["schemas"]["Health"];
+        };
+        DocumentChanged: {
+            /**
+             * @description A dashboard's `uid`, or a view's `PAGE/NAME`.
+             * @default
+             */
+            id: string;
+            /**
+             * @description What a dashboard has that the UI does not draw or apply.
+             * @default []
+             */
+            ignored: string[];
+            /**
+             * @description The document already had this content, so it keeps its version.
+             * @default false
+             */
+            is_unchanged: boolean;
+            /**
+             * @description Nodes that will receive the change later.
+             * @default []
+             */
+            missing: components["schemas"]["MissingNode"][];
+            /**
+             * @description The other current revisions: after a dry run all, and otherwise those saved at the same time.
+             * @default []
+             */
+            others: components["schemas"]["Revision"][];
+            /**
+             * @description The new version. After a dry run, it is empty.
+             * @default
+             */
+            version: string;
         };
         /** @description The effects of draining a node. */
         DrainPlan: {
@@ -2878,6 +3012,22 @@ export interface components {
         };
         /** @description A decoded row of a query result. */
         ResultRow: unknown[];
+        /** @description One saved state of a document. */
+        Revision: {
+            /**
+             * Format: int32
+             * @description Unix seconds.
+             * @default 0
+             */
+            saved_at: number;
+            /** @default  */
+            saved_by: string;
+            /**
+             * @description Identifies it among the document's revisions.
+             * @default
+             */
+            version: string;
+        };
         RevokeSessions: {
             /** @description `user:NAME` or `token:NAME`. */
             who: string;
@@ -3562,6 +3712,22 @@ export interface components {
              * @default
              */
             settings: string;
+        };
+        ViewChange: {
+            save: {
+                name: string;
+                page: string;
+                query: string;
+                /** @description All current versions, which this one replaces. Empty for a new view. */
+                replaces?: string[];
+            };
+        } | {
+            delete: {
+                name: string;
+                page: string;
+                /** @description All current versions. */
+                replaces: string[];
+            };
         };
         /**
          * @description Whether the write-ahead log accepts batches, or why not.
@@ -4349,6 +4515,112 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Overview"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    dashboards: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": {
+                        /**
+                         * @description The latest first. There are several if nodes accepted edits without knowing of each other's.
+                         * @default []
+                         */
+                        current: components["schemas"]["Revision"][];
+                        /** @default  */
+                        title: string;
+                        /** @default  */
+                        uid: string;
+                    }[];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    change_dashboard: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["DashboardChange"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DocumentChanged"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    dashboard: {
+        parameters: {
+            query?: {
+                /** @description Default: the latest. */
+                version?: string | null;
+            };
+            header?: never;
+            path: {
+                uid: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Dashboard"];
                 };
             };
             /** @description Failure */
@@ -6055,6 +6327,8 @@ export interface operations {
             query?: {
                 /** @description The time window, up to 3,600. Default: 60. */
                 seconds?: number;
+                /** @description Its end in Unix seconds. Default: the latest second that is stored. */
+                until?: number | null;
             };
             header?: never;
             path?: never;
@@ -6069,6 +6343,81 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["TopResponse"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    views: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": (components["schemas"]["Revision"] & {
+                        /** @default  */
+                        name: string;
+                        /**
+                         * @description The first segment of the page's path, such as `logs`. With the name, it identifies the view.
+                         * @default
+                         */
+                        page: string;
+                        /**
+                         * @description The URL's query string, without `?`.
+                         * @default
+                         */
+                        query: string;
+                    })[];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    change_view: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ViewChange"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DocumentChanged"];
                 };
             };
             /** @description Failure */

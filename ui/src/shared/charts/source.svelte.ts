@@ -15,7 +15,10 @@ export interface Source<T> {
 export const COMPARISONS = { previous: "the previous period", "1d": "a day earlier", "7d": "a week earlier" };
 
 /** Call during component initialization. Like `createResource`, it tracks what `load` reads. */
-export function createSource<T>(load: (time: Time, signal: AbortSignal) => Promise<T>, options = { live: true }): Source<T> {
+export function createSource<T>(
+  load: (time: Time, signal: AbortSignal) => Promise<T>,
+  options = { live: true },
+): Source<T> {
   const compare = $derived(view.get("compare"));
   const current = createResource((signal) => load(view.time, signal), options);
   const earlier = createResource(async (signal) => {
