@@ -6,6 +6,7 @@
 //! - `cli` dispatches subcommands; those that only call the HTTP API are in `metaflow-cli`.
 //! - `server` starts and stops everything, and hands each consumer the components that it needs.
 //! - `api` has the gRPC and HTTP servers.
+//! - `documents` has the revisions of dashboards and saved views.
 //! - `history` keeps incidents and what alerts did.
 //! - `alerts` runs the detector, evaluates alerting rules and sends notifications.
 //! - `inspect` inspects this node and gathers the results of the others.
@@ -22,6 +23,7 @@ pub mod cli;
 mod clock;
 pub mod cluster;
 pub mod config;
+mod documents;
 mod history;
 mod inspect;
 mod lifecycle;

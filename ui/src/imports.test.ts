@@ -6,14 +6,14 @@ import { expect, test } from "vitest";
 /** Each directory may import only those before it. */
 const ORDER = [
   "shared",
+  "dashboards",
   "alerts",
   "cluster",
   "console",
   "hosts",
-  "logs",
   "metrics",
   "profiles",
-  "requests",
+  "explorer",
   "errors",
   "traces",
   "services",
@@ -32,5 +32,12 @@ test("directories import in one direction", () => {
     for (const [, path] of text.matchAll(/"(\.\.\/[^"]+)"/g)) {
       expect(rank(join(dirname(file), path!)), `${file} imports ${path}`).toBeLessThanOrEqual(rank(file));
     }
+  }
+});
+
+test("no URL leaves a proxy's sub-path", () => {
+  for (const file of globSync("*/**/*.svelte", { cwd: import.meta.dirname })) {
+    const text = readFileSync(join(import.meta.dirname, file), "utf8");
+    expect(text, `${file} must use view.link`).not.toMatch(/(href|src)=\{?["`]\/|view\.go\(["`]\//);
   }
 });

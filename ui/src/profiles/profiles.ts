@@ -2,7 +2,8 @@
 
 import { post } from "../shared/api/client";
 import type { ResponseOf } from "../shared/api/types";
-import { quoted } from "../shared/filter/filter";
+import { seriesQuery } from "../shared/charts/query";
+import { conditions as filterConditions, quoted } from "../shared/filter/filter";
 import { bucketSeconds, where } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
 import { settingHints } from "./settingHints";
@@ -30,11 +31,17 @@ export interface ProfileSelector {
   name: string;
   host: string;
   event: string;
+  /** The environment and the namespace. */
+  filter?: string;
 }
 
-function conditions({ name, host }: ProfileSelector): string[] {
+function conditions({ name, host, filter = "" }: ProfileSelector): string[] {
   const own = `(app_service = ${quoted(name)} OR auto_service = ${quoted(name)})`;
-  return [...(name && name !== ALL ? [own] : []), ...(host ? [`host = ${quoted(host)}`] : [])];
+  return [
+    ...(name && name !== ALL ? [own] : []),
+    ...(host ? [`host = ${quoted(host)}`] : []),
+    ...filterConditions(filter),
+  ];
 }
 
 const LISTED_MAX = 1_000;
@@ -56,6 +63,13 @@ export function seriesStatement(selector: ProfileSelector, time: Time): string {
   return `SELECT time(time, ${width}, 1, 0) AS t, Sum(profile_value) AS spent
 FROM in_process ${where(time, "", event, ...conditions(selector))} GROUP BY t ORDER BY t`;
 }
+
+export const chartQuery = (selector: ProfileSelector) =>
+  seriesQuery({
+    metrics: "PerSecond(Sum(profile_value)) / 1000000 AS threads",
+    table: "in_process",
+    more: [`profile_event_type = ${quoted(selector.event)}`, ...conditions(selector)],
+  });
 
 export async function tree(
   selector: ProfileSelector,
