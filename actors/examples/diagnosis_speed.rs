@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use metaflow_actors::querier::{self, Querier};
 use metaflow_actors::runtime::supervisor::Supervisor;
 use metaflow_actors::store::Store;
-use metaflow_api::diagnosis::DiagnosisRequest;
+use metaflow_diagnosis::{Context, Detector};
 use metaflow_engine::supervisor::{Config, Engine, find_library};
 use metaflow_schema::retention::Retention;
 
@@ -41,8 +41,8 @@ async fn main() -> Result<()> {
         let mut times = vec![];
         for _ in 0..7 {
             let started = Instant::now();
-            let found =
-                querier.diagnose(&DiagnosisRequest { time: Some(time), ..Default::default() }, NOW).await?;
+            let (source, context) = (querier.at(NOW), Context::default());
+            let found = Detector::default().examine(&source, &context, (time, NOW), None).await?.diagnosis;
             times.push(started.elapsed().as_millis());
             ensure!(found.findings.len() == incidents, "unexpected findings: {:?}", found.findings);
         }

@@ -1,7 +1,7 @@
-//! Measures the UI's pages, the dashboards and the built-in alerts on a generated fleet, during ingestion.
+//! Measures the UI's pages, the dashboards and the detector on a generated fleet, during ingestion.
 //!
 //! Arguments: the size (`reference`, which is the default, `small` or `tiny`), and a part of the names of the
-//! pages to load, or `ui` for all but dashboards and alerts. `--shards=N` divides the store. With `--serve`,
+//! pages to load, or `ui` for all but dashboards. `--shards=N` divides the store. With `--serve`,
 //! it only runs the fleet until Ctrl-C, for `./dev demo --fleet`.
 // bench: fleet.txt
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the results are the output")]
@@ -68,7 +68,9 @@ async fn measure(fleet: &Fleet, wanted: &str) -> Result<()> {
     if wanted.is_empty() {
         println!("\nWithout users, in percent of one core:");
         let costs = pages::background(fleet, BACKGROUND_PERIOD).await?;
-        for (name, cost) in ["built-in alerts", "rollups, other jobs and the node"].into_iter().zip(costs) {
+        for (name, cost) in
+            ["the detector's statements", "rollups, other jobs and the node"].into_iter().zip(costs)
+        {
             let share = 100.0 * cost.cpu().div_duration_f64(cost.elapsed);
             println!("{name:34} {share:5.1} %, peak {} MiB", cost.peak_bytes >> 20);
         }
@@ -78,8 +80,7 @@ async fn measure(fleet: &Fleet, wanted: &str) -> Result<()> {
         .pages
         .iter()
         .filter(|page| if wanted == "ui" { !page.contains('/') } else { page.contains(wanted) });
-    // A rule's query has its own range.
-    let ranges = |page: &str| if page.starts_with("alert/") { &[("", 0)][..] } else { &RANGES[..] };
+    let ranges = |page: &str| if page == "diagnosis" { &[("", 0)][..] } else { &RANGES[..] };
     let mut results: Vec<_> =
         pages.flat_map(|page| ranges(page).iter().map(|range| (page.clone(), range, vec![]))).collect();
     for _ in 0..ROUNDS {

@@ -16,6 +16,7 @@ const ORDER = [
   "explorer",
   "errors",
   "traces",
+  "incidents",
   "services",
   "map",
   "app",

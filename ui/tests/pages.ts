@@ -1,7 +1,7 @@
 /**
- * What each page, dashboard and alerting rule sends when it loads; see load-pages.js.
+ * What each page and dashboard sends when it loads; see load-pages.js.
  *
- * The requests come from the functions that the pages call, from deploy/grafana, and from the node's rules.
+ * The requests come from the functions that the pages call, and from deploy/grafana.
  * Only the list of calls per page is repeated here: when a page gets another, add it.
  */
 
@@ -20,6 +20,7 @@ import { loadPage } from "../src/explorer/list/list";
 import { loadOverview } from "../src/explorer/overview";
 import { LOGS, REQUESTS, SPANS, type Selection } from "../src/explorer/signals";
 import { processCharts } from "../src/hosts/usage";
+import { incidents, servicesStatement } from "../src/incidents/incidents";
 import * as map from "../src/map/map";
 import * as service from "../src/services/service";
 import * as services from "../src/services/services";
@@ -27,7 +28,6 @@ import { tagsStatement } from "../src/services/tags";
 import { get, post, query } from "../src/shared/api/client";
 import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/diagnosis";
 import { call, matrix } from "../src/shared/api/prometheus";
-import type { Schema } from "../src/shared/api/types";
 import { term } from "../src/shared/filter/filter";
 import * as trace from "../src/traces/trace";
 
@@ -101,6 +101,9 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
       ...services.statements(time, "").filter(Boolean).map(withRows),
       diagnose(time, signal).then((it) => formerCalls(it, ["down", "no_data"], "", signal)),
     ],
+    overview: (time) => [withRows(servicesStatement(time, "")), incidents(rangeOf(time), signal)],
+    slos: () => [filled(get<{ objectives: unknown[] }>("/v1/objectives"), (it) => it.objectives)],
+    diagnosis: () => [get("/v1/diagnosis")],
     map: (time) => [
       healthForMap(time, "", signal),
       query(map.ATTRIBUTES),
@@ -202,10 +205,6 @@ export async function pages(subjects: Subjects): Promise<Record<string, Page>> {
       all[`grafana/${name}`] = (time) =>
         settled(dashboard(JSON.parse(text) as Dashboard, subjects.service, time));
     }
-  }
-  for (const { name, language, query: text } of (await get<Schema["Alerting"]>("/v1/alerts")).rules) {
-    if (language === "sql") all[`alert/${name}`] = () => query(text);
-    if (language === "promql") all[`alert/${name}`] = () => call("query", { query: text });
   }
   return all;
 }

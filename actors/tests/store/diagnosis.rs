@@ -2,7 +2,8 @@
 
 use metaflow_actors::querier::{Config, Querier};
 use metaflow_actors::runtime::supervisor::Supervisor;
-use metaflow_api::diagnosis::{Cause, ChangeKind, ChangesRequest, DiagnosisRequest, State};
+use metaflow_api::diagnosis::{Cause, ChangeKind, ChangesRequest, State};
+use metaflow_diagnosis::{Context, Detector};
 use metaflow_schema::retention::Retention;
 
 use crate::kit::{self, NEW_YEAR, TEST_TIMEOUT};
@@ -27,10 +28,14 @@ async fn two_incidents_among_many_services_are_explained() {
     };
     let supervisor = Supervisor::start().await.unwrap();
     let querier = Querier::start(&supervisor, store, config).await.unwrap();
-    let diagnose = async |request| querier.diagnose(&request, NEW_YEAR).await.unwrap();
+    let (source, context) = (querier.at(NEW_YEAR), Context::default());
+    let diagnose = async |time| {
+        Detector::default().examine(&source, &context, (time, NEW_YEAR), None).await.unwrap().diagnosis
+    };
 
-    let all =
-        diagnose(DiagnosisRequest { timezone: Some("Europe/Berlin".into()), ..Default::default() }).await;
+    let mut all = diagnose(NEW_YEAR).await;
+    assert_eq!(all.notes, [""; 0]);
+    all.findings.iter_mut().for_each(|finding| metaflow_diagnosis::localize(finding, "Europe/Berlin"));
     let [dead, slow] = &all.findings[..] else { panic!("{:#?}", all.findings) };
     assert_eq!(dead.summary, "s2 has been down since 00:59: it was killed by SIGSEGV at 00:59.");
     assert!(dead.evidence[1].text.ends_with("connections to 10.0.0.1:2 were refused"), "{dead:#?}");
@@ -41,14 +46,12 @@ async fn two_incidents_among_many_services_are_explained() {
     assert_eq!(states, [State::Down, State::Slow, State::Slow, State::Slow, State::Slow, State::Healthy]);
     assert_eq!(all.services.len(), 80);
 
-    let one = diagnose(DiagnosisRequest { service: Some("s5".into()), ..Default::default() }).await;
-    assert!(one.services.len() == 1 && matches!(&one.findings[..], [it] if it.service == "s80"), "{one:#?}");
-    let earlier = diagnose(DiagnosisRequest { time: Some(NEW_YEAR - 70), ..Default::default() }).await;
+    let earlier = diagnose(NEW_YEAR - 70).await;
     assert!(earlier.findings.is_empty() && earlier.services.len() == 80, "{earlier:#?}");
-    assert!(diagnose(DiagnosisRequest { time: Some(0), ..Default::default() }).await.services.is_empty());
+    assert!(diagnose(0).await.services.is_empty());
 
     let request = ChangesRequest { service: "s2".into(), ..Default::default() };
-    let changes = querier.changes(&request, NEW_YEAR).await.unwrap().changes;
+    let changes = metaflow_diagnosis::changes(&source, &request, NEW_YEAR).await.unwrap().changes;
     assert!(
         matches!(&changes[..], [it] if (it.time, it.kind) == (NEW_YEAR - 60, ChangeKind::Crash)),
         "{changes:?}"

@@ -24,6 +24,7 @@ async def check(url, mode):
             return text
 
         await call("diagnose", '"findings"')
+        await call("incidents", '"unchecked"', since="12h")
         await call("alerts", '"silences"')
         await call("schema", "l7_flow_log")
         await call("schema", "server_error", table="application")

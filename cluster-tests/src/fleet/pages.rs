@@ -19,11 +19,13 @@ use super::{Fleet, names, sql::COMMENT};
 /// also reads as this user, but with its own timeout.
 /// Probes of other shards have none.
 const IS_QUERY: &str = "(user = 'metaflow_query' AND Settings['max_execution_time'] NOT IN ('600', ''))";
+/// Those of them that rules and the detector run.
+const IS_RULE: &str = "mapContains(Settings, 'memory_overcommit_ratio_denominator')";
 
 /// Sends the requests of pages. Dropping this kills its process.
 pub struct Loader<'a> {
     fleet: &'a Fleet,
-    /// The UI's pages and the dashboards, which have a time range, and the alerting rules as `alert/NAME`.
+    /// The UI's pages and the dashboards, and `diagnosis` for a round of the detector without its caches.
     pub pages: Vec<String>,
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
@@ -57,7 +59,6 @@ impl Cost {
 }
 
 impl<'a> Loader<'a> {
-    /// Also disables the alerting rules with queries, which would otherwise add to the cost of pages.
     pub async fn start(fleet: &'a Fleet) -> Result<Self> {
         // Only even seconds have traces.
         let second = (fleet.filled_until - 10) / 2 * 2;
@@ -84,14 +85,6 @@ impl<'a> Loader<'a> {
         let pages =
             output.next_line().await?.context("the loader has failed; `./dev ui true` installs it")?;
         let pages: Vec<String> = pages.split(' ').map(str::to_owned).collect();
-        for rule in pages.iter().filter_map(|page| page.strip_prefix("alert/")) {
-            let mut disable = Command::new(binary("metaflow"));
-            disable
-                .args(["ctl", "alert", "rule", "disable", rule])
-                .env("METAFLOW_URL", fleet.node.http_url());
-            let result = disable.output().await?;
-            ensure!(result.status.success(), "failed to disable {rule}: {result:?}");
-        }
         Ok(Self { fleet, pages, input, output, _process: process })
     }
 
@@ -101,11 +94,12 @@ impl<'a> Loader<'a> {
         self.input.write_all(format!("{page} {seconds}\n").as_bytes()).await?;
         let error = self.output.next_line().await?.context("the loader has exited")?;
         let end = Mark::now(self.fleet).await?;
-        Ok((start.cost_until(&end, self.fleet, IS_QUERY).await?, Some(error).filter(|text| !text.is_empty())))
+        let is_page = format!("{IS_QUERY} AND NOT {IS_RULE}");
+        Ok((start.cost_until(&end, self.fleet, &is_page).await?, Some(error).filter(|text| !text.is_empty())))
     }
 }
 
-/// Waits for a period without users. Returns the cost of the alerting rules and that of the node's jobs, such
+/// Waits for a period without users. Returns the cost of the detector and that of the node's jobs, such
 /// as rollups. The node's own CPU time counts for the jobs.
 pub async fn background(fleet: &Fleet, period: Duration) -> Result<[Cost; 2]> {
     let start = Mark::now(fleet).await?;

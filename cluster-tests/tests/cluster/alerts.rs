@@ -1,13 +1,15 @@
-//! Crashes the node that evaluates an alerting rule, and checks what the node that takes over does.
+//! Crashes the node that evaluates an alerting rule or runs the detector, and checks what the node that takes over does.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use metaflow_testkit::{Node, binary, cluster::Cluster, wait_for};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The detector starts a minute after its node.
+const DETECTOR_TIMEOUT: Duration = Duration::from_secs(240);
 /// They share their group, and so their owner, with the rule that fires.
 const PENDING_RULES: usize = 2;
 
@@ -61,6 +63,52 @@ async fn alerts_survive_the_crash_of_their_node() -> Result<()> {
     })
     .await?;
     ensure!(notifications.is_empty(), "the restarted node repeated a notification");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn incidents_survive_the_crash_of_their_node() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let Cluster { mut nodes, store: _store } = Cluster::start(dir.path(), 2, "").await?;
+    let incident_when = async |node: &Node, is_failing: bool, is_wanted: &dyn Fn(&Value) -> bool| {
+        wait_for("the incident", DETECTOR_TIMEOUT, async || {
+            send_requests(node, is_failing).await?;
+            let mut all = node.get("/v1/incidents").await?;
+            ensure!(all["incidents"][1].is_null() && is_wanted(&all["incidents"][0]), "{all}");
+            Ok(all["incidents"][0].take())
+        })
+        .await
+    };
+    let opened = incident_when(&nodes[0], true, &|it| it["impact"][0]["failed"].as_u64() > Some(0)).await?;
+    incident_when(&nodes[1], true, &|it| it["id"] == opened["id"]).await?;
+
+    let has_opened =
+        |node: &Node| std::fs::read_to_string(node.log()).is_ok_and(|it| it.contains("opened an incident"));
+    let owner = nodes.iter().position(has_opened).context("no node has logged the incident")?;
+    nodes[owner].kill().await?;
+    let ended = incident_when(&nodes[1 - owner], false, &|it| it["end"].is_number()).await?;
+    ensure!((&ended["id"], &ended["start"]) == (&opened["id"], &opened["start"]), "{opened} became {ended}");
+
+    nodes[owner].restart().await?;
+    incident_when(&nodes[owner], false, &|it| it["end"] == ended["end"]).await?;
+    Ok(())
+}
+
+/// Sends the spans of ten requests to one service, which end now.
+async fn send_requests(node: &Node, is_failing: bool) -> Result<()> {
+    let nanos = std::time::UNIX_EPOCH.elapsed()?.as_nanos();
+    let span = |number: u64| {
+        json!({
+            "traceId": format!("{nanos:032x}"), "spanId": format!("{number:016x}"), "name": "GET", "kind": 2,
+            "startTimeUnixNano": (nanos - 1_000_000).to_string(), "endTimeUnixNano": nanos.to_string(),
+            "status": { "code": if is_failing { 2 } else { 0 } },
+        })
+    };
+    let resource = json!({ "attributes": [{ "key": "service.name", "value": { "stringValue": "cart" } }] });
+    let spans =
+        json!([{ "resource": resource, "scopeSpans": [{ "spans": Vec::from_iter((1..=10).map(span)) }] }]);
+    let request = node.http_builder()?.build()?.post(format!("{}/v1/traces", node.http_url()));
+    request.json(&json!({ "resourceSpans": spans })).send().await?.error_for_status()?;
     Ok(())
 }
 

@@ -29,9 +29,9 @@ const ROWS_MAX: [(&str, u64); 23] = [
     ("grafana/health", 100),
     ("grafana/service", 12_000),
     ("grafana/services", 6_000),
-    ("alert/ServiceDown", 1_500),
-    ("alert/HighErrorRatio", 2_000),
-    ("alert/LatencyRegression", 1_500),
+    ("overview", 1_000),
+    ("slos", 1_000),
+    ("diagnosis", 5_000),
 ];
 
 #[tokio::test]
@@ -76,8 +76,12 @@ async fn check_pages(fleet: &Fleet) -> Result<()> {
     for page in loader.pages.clone() {
         let (_, bound) =
             ROWS_MAX.iter().find(|(known, _)| *known == page).context(format!("{page} has no bound"))?;
-        // Dashboards take long, and rules have their own range.
-        for seconds in if page.contains('/') { &RANGES[2..] } else { &RANGES[..] } {
+        // Dashboards take long, and these have their own range.
+        for seconds in if page.contains('/') || page == "diagnosis" || page == "slos" {
+            &RANGES[2..]
+        } else {
+            &RANGES[..]
+        } {
             let (cost, error) = loader.load(&page, *seconds).await?;
             let result = format!("{page}, {seconds} s: {} rows of at most {}", cost.rows_read, bound * 1_000);
             total += cost.rows_read;

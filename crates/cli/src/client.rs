@@ -94,8 +94,12 @@ struct Envelope {
 /// Warns on standard error that a result lacks some regions.
 pub(crate) fn warn_if_partial(partial: Option<&Partial>) {
     if let Some(Partial { message, .. }) = partial {
-        metaflow_terminal::eprintln(&format_args!("warning: {message}"));
+        warn(message);
     }
+}
+
+pub(crate) fn warn(message: &str) {
+    metaflow_terminal::eprintln(&format_args!("warning: {message}"));
 }
 
 impl Client {

@@ -2,6 +2,7 @@
 
 pub(crate) mod diagnose;
 pub(crate) mod filter;
+pub(crate) mod incidents;
 mod languages;
 pub(crate) mod logs;
 pub(crate) mod observe;

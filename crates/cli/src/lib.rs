@@ -24,8 +24,8 @@ pub use client::{Client, ConnectionOptions};
 use cluster::{
     balance, debug, delete, dict, doctor, events, ingest, loss, member, shard, status, store, wal,
 };
-use explore::{diagnose, logs, observe, profile, query, requests, top, trace};
-use manage::{agent, alert, audit, cert, dashboard, queries, session, tag, token};
+use explore::{diagnose, incidents, logs, observe, profile, query, requests, top, trace};
+use manage::{agent, alert, audit, cert, dashboard, queries, session, slo, tag, token};
 pub use output::table::aligned;
 
 /// Invalid usage or configuration, or the command failed.
@@ -47,6 +47,8 @@ pub enum ClientCommand {
     Top(WithConnection<top::Arguments>),
     /// Show which services are unhealthy, and why.
     Diagnose(WithConnection<diagnose::Arguments>),
+    /// List the incidents of the last day or another time range, with their causes.
+    Incidents(WithConnection<incidents::Arguments>),
     /// Run a query in SQL, PromQL, LogQL or TraceQL.
     Query(WithConnection<query::Arguments>),
     /// List the latest or slowest requests, by default of the last 15 minutes, with the IDs of their traces.
@@ -86,6 +88,9 @@ impl ClientCommand {
         match self {
             Self::Top(command) => top::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Diagnose(command) => diagnose::run(&Client::new(&command.access)?, command.arguments).await,
+            Self::Incidents(command) => {
+                incidents::run(&Client::new(&command.access)?, command.arguments).await
+            }
             Self::Query(command) => query::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Requests(command) => requests::run(&Client::new(&command.access)?, command.arguments).await,
             Self::Trace(command) => trace::run(&Client::new(&command.access)?, command.arguments).await,
@@ -118,6 +123,11 @@ pub enum CtlCommand {
     Alert {
         #[command(subcommand)]
         action: alert::AlertCommand,
+    },
+    /// Show error budgets, and set service level objectives.
+    Slo {
+        #[command(subcommand)]
+        action: slo::SloCommand,
     },
     /// Distribute WebAssembly plugins to agents.
     Plugin {
@@ -205,6 +215,7 @@ pub async fn run(
         CtlCommand::Status(arguments) => status::run(&client()?, arguments).await,
         CtlCommand::Member { action } => member::run(&client()?, action).await,
         CtlCommand::Agent { action } => agent::run(&client()?, action).await,
+        CtlCommand::Slo { action } => slo::run(&client()?, action).await,
         CtlCommand::Alert { action } => alert::run(&client()?, action).await,
         CtlCommand::Plugin { action } => agent::plugin::run(&client()?, action).await,
         CtlCommand::Shard { action } => shard::run(&client()?, action).await,

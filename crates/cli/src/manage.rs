@@ -7,5 +7,6 @@ pub(crate) mod cert;
 pub(crate) mod dashboard;
 pub(crate) mod queries;
 pub(crate) mod session;
+pub(crate) mod slo;
 pub(crate) mod tag;
 pub(crate) mod token;

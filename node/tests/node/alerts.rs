@@ -9,15 +9,13 @@ use std::{
 };
 
 use axum::{Json, Router, http::StatusCode, routing::post};
-use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, NETWORK_MAP_1S};
 use metaflow_testkit::{eventually, until};
-use metaflow_wire::{Columns, encode_batch, seq};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::agents::now;
 use crate::prometheus::instant;
-use crate::test_node::{Node, TEST_TIMEOUT, acks_until, covers};
+use crate::test_node::{Node, TEST_TIMEOUT};
 
 const RULES: &str = r#"
 groups:
@@ -65,7 +63,6 @@ async fn rules_notify_receivers_and_assistants_can_read() {
     let node = Node::start_with(dir.path(), "http.public_url = 'https://ui.example/'\n").await;
     check_life_cycle(&node, dir.path()).await;
     check_recording(&node, dir.path()).await;
-    check_builtin_queries(&node).await;
     check_mcp(&node).await;
     node.terminate().await;
     assert!(!std::fs::read_to_string(dir.path().join("node.log")).unwrap().contains("s3cret"));
@@ -160,61 +157,12 @@ async fn check_recording(node: &Node, dir: &Path) {
     until("the series to be stale", async || recorded().await == json!([])).await;
 }
 
-/// A server address, the row's age in seconds, and the values of some columns.
-type MetricRow<const N: usize> = (u8, u64, [u64; N]);
-
-async fn store<const N: usize>(
-    node: &Node,
-    table: &metaflow_schema::Table,
-    columns: [&str; N],
-    rows: &[MetricRow<N>],
-) {
-    let (agent_id, sender, mut acks) = node.ingest(table.name).await;
-    let time = |age| if age == 0 { now() } else { now() / 60 * 60 - age };
-    let all = |value: &dyn Fn(&MetricRow<N>) -> u64| rows.iter().map(value).collect::<Vec<_>>();
-    let mut cells = vec![("server_ip", all(&|row| row.0.into())), ("time", all(&|row| time(row.1)))];
-    cells.extend(columns.iter().enumerate().map(|(at, name)| (*name, all(&|row| row.2[at]))));
-    let columns = Columns {
-        // Histograms of 100 latencies of 1.8 ms, and of 1 s.
-        strings: ["", "10035", "10071"].map(str::to_owned).to_vec(),
-        addresses: (0..8).map(|host| vec![10, 0, 0, host]).collect(),
-        elements: vec![],
-        cells: cells.into_iter().map(|(name, values)| (table.field(name).unwrap(), values)).collect(),
-    };
-    sender.send(encode_batch(agent_id, seq(1, 1), table, rows.len() as u32, &columns)).await.unwrap();
-    acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
-}
-
-/// Service 1 is healthy, 2 fails, 3 has become slow and 4 is down. 5 is slow but new, 6 has too few failures
-/// to judge, and 7 never accepted a connection.
-async fn check_builtin_queries(node: &Node) {
-    let columns = ["request", "response", "server_error", "rrt_count", "rrt_sum", "rrt_max", "rrt_histogram"];
-    let fast = |requests, errors| [requests, requests, errors, 100, 180_000, 1_800, 1];
-    let slow = [100, 100, 0, 100, 100_000_000, 1_000_000, 2];
-    let past = (1..=4).flat_map(|service| (6..20).map(move |minutes| (service, minutes * 60, fast(100, 0))));
-    store(node, &APPLICATION_MAP_1M, columns, &past.collect::<Vec<_>>()).await;
-    let recent =
-        [(1, 0, fast(1_000, 9)), (2, 0, fast(100, 9)), (3, 0, slow), (5, 0, slow), (6, 0, fast(4, 4))];
-    store(node, &APPLICATION_MAP_1S, columns, &recent).await;
-    let connections = [(1, 0, [9, 0]), (2, 0, [9, 9]), (4, 0, [9, 0]), (7, 0, [9, 0])];
-    store(node, &NETWORK_MAP_1S, ["syn_count", "synack_count"], &connections).await;
-    let alerting = node.page("/v1/alerts").await.body;
-    for (name, service) in [("HighErrorRatio", 2), ("LatencyRegression", 3), ("ServiceDown", 4)] {
-        let rule = alerting["rules"].as_array().unwrap().iter().find(|rule| rule["name"] == name).unwrap();
-        // The past minutes have to be rolled up first.
-        eventually(name, async || {
-            let response = node.sql("", rule["query"].as_str().unwrap()).await;
-            let services: Vec<_> = response.rows().into_iter().map(|mut row| row.remove(0)).collect();
-            if services == [format!("10.0.0.{service}")] { Ok(()) } else { Err(response.body) }
-        })
-        .await;
-    }
-}
-
 async fn check_mcp(node: &Node) {
     for (name, arguments, is_error, expected) in [
         ("schema", json!({ "table": "application" }), false, "server_error"),
         ("promql", json!({ "query": "heat_degrees" }), false, ",60]]"),
+        ("incidents", json!({ "since": "12h" }), false, "unchecked"),
+        ("incidents", json!({ "id": "../tokens" }), true, "there is no incident"),
         ("sql", json!({ "query": "DROP TABLE samples" }), true, "SELECT"),
     ] {
         let params = json!({ "name": name, "arguments": arguments });

@@ -21,6 +21,7 @@ mod fleet;
 mod health;
 mod http;
 mod identity;
+mod incidents;
 mod inspect;
 mod lifecycle;
 mod limits;

@@ -42,8 +42,15 @@ async fn top_and_traces_show_ingested_requests() {
 
     let (code, health) = node.ctl(&["diagnose", "--at", "0s"]).await;
     assert_eq!(code, Some(0), "{health}");
-    for path in ["diagnosis?time=soon", "diagnosis?timezone=Mars", "changes", "changes?service=a&from=2&to=1"]
-    {
+    for path in [
+        "diagnosis?time=soon",
+        "diagnosis?timezone=Mars",
+        "changes",
+        "changes?service=a&from=2&to=1",
+        "incidents?from=2&to=1",
+        "incidents?limit=0",
+        "alert-history?timezone=Mars",
+    ] {
         assert_eq!(node.page(&format!("/v1/{path}")).await.status, 400, "{path}");
     }
 

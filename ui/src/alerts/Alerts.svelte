@@ -1,10 +1,11 @@
-<!-- Alerts page: current alerts, their rules, silences and receivers. -->
+<!-- Alerts page: current and past alerts, their rules, silences and receivers. -->
 <script lang="ts">
   import { createResource } from "../shared/api/resource.svelte";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
   import { view } from "../shared/state/view.svelte";
+  import AlertHistory from "./AlertHistory.svelte";
   import AlertList from "./AlertList.svelte";
   import { alerting } from "./alerts";
   import Notifications from "./Notifications.svelte";
@@ -12,6 +13,7 @@
 
   const PARTS = [
     { path: "", name: "Current" },
+    { path: "history", name: "History" },
     { path: "rules", name: "Rules" },
     { path: "notifications", name: "Notifications" },
   ];
@@ -33,6 +35,8 @@
     <div class="alerts">
       {#if view.subject === "rules"}
         <RuleList rules={data.rules} />
+      {:else if view.subject === "history"}
+        <AlertHistory />
       {:else if view.subject === "notifications"}
         <Notifications {data} />
       {:else}
@@ -48,7 +52,7 @@
     grid-template-columns: minmax(0, 1fr);
     gap: var(--gap);
   }
-  /* All three parts are lists of entries with a status, a text and actions. */
+  /* All parts are lists of entries with a status, a text and actions. */
   .alerts :global(ul) {
     margin: 0;
     padding: 0 14px;

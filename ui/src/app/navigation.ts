@@ -12,6 +12,12 @@ export interface Entry {
 
 export const SECTIONS: { name?: string; entries: Entry[] }[] = [
   {
+    entries: [
+      { name: "Overview", path: "overview", key: "o" },
+      { name: "Incidents", path: "incidents", key: "i" },
+    ],
+  },
+  {
     name: "Services",
     entries: [
       { name: "Services", path: "services", key: "s" },
@@ -46,6 +52,7 @@ export const SECTIONS: { name?: string; entries: Entry[] }[] = [
     entries: [
       { name: "Dashboards", path: "dashboards", key: "d" },
       { name: "Alerts", path: "alerts", key: "a" },
+      { name: "SLOs", path: "slos" },
     ],
   },
   {

@@ -10,6 +10,9 @@ const bundled = () => import("../dashboards/BundledPage.svelte");
 export const ROUTES: Record<Path, () => Promise<{ default: Component }>> = {
   // The landing page is bundled with the shell so that it renders immediately.
   services: () => Promise.resolve({ default: Services }),
+  overview: () => import("../incidents/Overview.svelte"),
+  incidents: () => import("../incidents/Incidents.svelte"),
+  slos: () => import("../incidents/objectives/Objectives.svelte"),
   map: () => import("../map/Map.svelte"),
   service: () => import("../services/Service.svelte"),
   requests: () => import("../explorer/Explorer.svelte"),

@@ -114,7 +114,7 @@ GROUP BY client, server ORDER BY requests DESC LIMIT ${CALLS_MAX}`;
 export function buildGraph(
   { rows, notes }: QueryResult,
   onlyErrors: boolean,
-  health: Diagnosis["services"] = [],
+  health?: Diagnosis["services"],
 ): Graph {
   const calls = rows.map(call).filter(({ errors }) => !onlyErrors || errors > 0);
   const all = new Set(calls.flatMap(({ client, server }) => [client, server])).size;
@@ -155,11 +155,11 @@ function box(name: string, calls: Call[]): Box {
   return { name, ...kindOf(name, served[0]?.protocol), rate, errors, state: RANKS[Math.max(0, ...worst)]! };
 }
 
-/** A service can be slow, or have just begun to fail, while its errors in the time range look fine. */
-function withHealth(box: Box, health: Diagnosis["services"]): Box {
+/** A service has the same health as on other pages. Other boxes have only their errors to go by. */
+function withHealth(box: Box, health?: Diagnosis["services"]): Box {
+  if (!health) return box;
   const { name, light } = CONDITIONS[health.find(({ service }) => service === box.name)?.state ?? "healthy"];
-  if (light === "fine" || light === "unknown") return box;
-  return { ...box, role: name, state: RANKS.indexOf(light) > RANKS.indexOf(box.state) ? light : box.state };
+  return light === "fine" || light === "unknown" ? { ...box, state: "fine" } : { ...box, role: name, state: light };
 }
 
 /** Classifies a box by the protocol of its busiest caller, if it has one. */

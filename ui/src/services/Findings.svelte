@@ -1,7 +1,10 @@
 <!-- The causes of the current problems, each in one sentence with links to the evidence. -->
 <script lang="ts">
+  import { incidentLink } from "../incidents/incidents";
+  import Sentence from "../incidents/Sentence.svelte";
   import { CONDITIONS } from "../shared/api/conditions";
-  import { parts, type Finding } from "../shared/api/diagnosis";
+  import type { Finding } from "../shared/api/diagnosis";
+  import { BASE } from "../shared/state/base";
   import { serviceLink } from "../shared/state/view.svelte";
 
   let { findings }: { findings: Finding[] } = $props();
@@ -9,23 +12,21 @@
   const AFFECTED_MAX = 8;
   /** More would push the services off the screen. */
   const OPEN_MAX = 2;
+  const SHOWN_MAX = 4;
 </script>
 
-{#snippet sentence(text: string)}
-  {#each parts(text) as part, at (at)}{#if at % 2}<code>{part}</code>{:else}{part}{/if}{/each}
-{/snippet}
-
 <section aria-label="Diagnosis">
-  {#each findings as { summary, service, state, affected, evidence }, at (service)}
+  {#each findings.slice(0, SHOWN_MAX) as { incident, summary, service, state, affected, evidence }, at (at)}
     <article class={CONDITIONS[state].light}>
-      <h2>{@render sentence(summary)}</h2>
+      <h2><Sentence text={summary} /></h2>
       <details open={at < OPEN_MAX}>
         <summary class="quiet">Evidence</summary>
         <ul aria-label="Evidence for {service}">
           {#each evidence as { text, link }, at (at)}
-            <li><a href={link}>{@render sentence(text)}</a></li>
+            <li><a href={BASE + link}><Sentence text={text} /></a></li>
           {/each}
         </ul>
+        {#if incident}<p><a href={incidentLink(incident)}>Open the incident</a></p>{/if}
         {#if affected.length}
           <p class="quiet">
             Affects
@@ -40,6 +41,16 @@
       </details>
     </article>
   {/each}
+  {#if findings.length > SHOWN_MAX}
+    <details class="more">
+      <summary class="quiet">{findings.length - SHOWN_MAX} more problems</summary>
+      <ul>
+        {#each findings.slice(SHOWN_MAX) as { incident, summary, service }, at (at)}
+          <li><a href={incident ? incidentLink(incident) : serviceLink(service)}><Sentence text={summary} /></a></li>
+        {/each}
+      </ul>
+    </details>
+  {/if}
 </section>
 
 <style>
@@ -60,18 +71,16 @@
     font-size: 16px;
     font-weight: 550;
   }
-  code {
-    padding: 1px 4px;
-    border-radius: 4px;
-    background: var(--raised);
-    font-size: 0.9em;
-  }
   summary {
     width: fit-content;
     margin-top: 4px;
     padding: 3px 0;
     font-size: 13px;
     cursor: pointer;
+  }
+  .more {
+    margin-bottom: 12px;
+    overflow-wrap: anywhere;
   }
   ul {
     margin: 0;

@@ -9,7 +9,7 @@
   import { serviceHints } from "../profiles/profiles";
   import { query } from "../shared/api/client";
   import { CONDITIONS } from "../shared/api/conditions";
-  import { diagnose } from "../shared/api/diagnosis";
+  import { diagnose, unlisted, type Diagnosis } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
   import { number, text, known, type Row } from "../shared/api/rows";
   import ChartPanel from "../shared/charts/ChartPanel.svelte";
@@ -35,8 +35,6 @@
   const sql = $derived(service.statements(name, view.time, view.filter));
 
   const diagnosis = createResource((signal) => diagnose(view.time, signal, name));
-  /** A pure client has none. */
-  const health = $derived(diagnosis.data?.services.find((it) => it.service === name));
 
   /** Inbound requests, or outbound requests for a pure client. */
   const traffic = createSource(async (time, signal) => {
@@ -47,6 +45,14 @@
     return { ...withRatesByTime(isServer ? data : await query(sent, signal), range), isServer };
   });
   const timeSeries = traffic.current;
+  /** A pure client has none. */
+  const health = $derived.by((): Diagnosis["services"][number] | undefined => {
+    const listed = diagnosis.data?.services.find((it) => it.service === name);
+    if (listed || !diagnosis.data || !timeSeries.data?.isServer) return listed;
+    const { rows } = timeSeries.data;
+    const next = rows[rows.findLastIndex((row) => number(row, "requests") > 0) + 1];
+    return { service: name, state: unlisted(diagnosis.data, next ? number(next, "t") : Infinity) };
+  });
   const direction = $derived(timeSeries.data?.isServer === false ? "outbound" : "");
   const isClientSide = $derived(Boolean(direction) || hasClientTag(view.filter));
   const ownSide = $derived(`${hasClientTag(view.filter) ? "client" : "server"}-side latency`);
@@ -107,6 +113,7 @@
   {/if}
   <nav aria-label="More about {name}">
     <a href={requestsOf(own)}>Requests</a>
+    <a href={view.link("/incidents", { service: name })}>Incidents</a>
     <a href={view.link("/errors", { filter: own })}>Errors</a>
     <a href={view.link("/logs", { filter: logFilter })}>Logs</a>
     <a href={view.link("/map", { filter: term("service", name), selected: name })}>Map</a>

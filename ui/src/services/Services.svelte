@@ -2,7 +2,7 @@
 <script lang="ts">
   import { query } from "../shared/api/client";
   import { CONDITIONS, type Condition } from "../shared/api/conditions";
-  import { diagnose, formerCalls } from "../shared/api/diagnosis";
+  import { diagnose, formerCalls, unlisted } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
   import type { QueryResult } from "../shared/api/rows";
   import Sparkline from "../shared/charts/Sparkline.svelte";
@@ -57,7 +57,8 @@
         ),
       );
     return [...active, ...gone].map((service) => {
-      const { state = diagnosis.data && "no_data", reason, at } = health.get(service.name) ?? {};
+      const usual = diagnosis.data && unlisted(diagnosis.data, service.lastRequest);
+      const { state = usual, reason, at } = health.get(service.name) ?? {};
       const rank = state === "healthy" ? services.length + 1 : (at ?? services.length);
       return { ...service, condition: state, reason, rank };
     });
@@ -65,7 +66,7 @@
 
   const withoutRequests = (name: string, callers: string[]): Service => ({
     ...{ name, kind: "", protocols: "", instances: 0, rate: 0, errors: 0, serverErrors: 0, state: "fine" },
-    ...{ hasPending: false, p50: null, p95: null, timeSeries: [] },
+    ...{ hasPending: false, lastRequest: 0, p50: null, p95: null, timeSeries: [] },
     callers: callers.slice(0, 3),
     callersCount: callers.length,
   });

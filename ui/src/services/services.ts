@@ -32,6 +32,8 @@ export interface Service {
   state: State;
   /** Whether any request waited 10 s or more for a response. */
   hasPending: boolean;
+  /** The Unix time of its last request. */
+  lastRequest: number;
   /** Microseconds; null if no request had a response. */
   p50: number | null;
   p95: number | null;
@@ -61,7 +63,7 @@ export function statements(time: Time, filter: string): [string, string, string,
   return [
     `SELECT auto_service, Enum(auto_service_type) AS kind, TopK(l7_protocol_str, 3) AS protocols,
   ${REQUESTS}, Sum(error) AS errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts,
-  ${waiting} AS waiting, ${PERCENTILES}${isShort ? `, ${INSTANCES}` : ""}
+  ${waiting} AS waiting, max(time) AS last_request, ${PERCENTILES}${isShort ? `, ${INSTANCES}` : ""}
 FROM ${byServer} ${where(time, filter)}
 GROUP BY auto_service, kind HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${SERVICES_MAX}`,
     `SELECT time(time, ${fleetBucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service,
@@ -112,6 +114,7 @@ export function services(
       serverErrors,
       state: stateOf(errors, serverErrors),
       hasPending: number(row, "waiting") > 0,
+      lastRequest: number(row, "last_request"),
       p50: known(row, "p50"),
       p95: known(row, "p95"),
       callers: text(callers, "callers").split(",").filter(Boolean),

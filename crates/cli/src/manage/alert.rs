@@ -11,11 +11,13 @@ use metaflow_alerts::{ALERT_NAME, rules::NAME_BYTES_MAX, timestamp};
 use metaflow_api::alerts::{
     AlertState, Alerting, AlertsRequest, Change, ChangeResponse, Receiver, ReceiverKind,
 };
-use metaflow_api::endpoints as v1;
+use metaflow_api::{endpoints as v1, incidents::AlertEvent};
 
 use crate::{
     Client, Failure,
     arguments::{DryRun, View},
+    client::warn,
+    explore::incidents::HistoryFilter,
     output::{Column, Format, Object, column, list, object, objects},
     print,
 };
@@ -27,6 +29,13 @@ const ALERT_COLUMNS: [Column; 7] = [
     column("SINCE", "since"),
     column("SILENCE", "silenced_by"),
     column("VALUE", "value").wide(),
+    column("SUMMARY", "summary").whole(),
+];
+const HISTORY_COLUMNS: [Column; 5] = [
+    column("TIME", "at"),
+    column("STATE", "state"),
+    column("RULE", "rule"),
+    column("LABELS", "label_text").whole(),
     column("SUMMARY", "summary").whole(),
 ];
 const RULE_COLUMNS: [Column; 12] = [
@@ -61,6 +70,13 @@ const RECEIVER_COLUMNS: [Column; 5] = [
 pub enum AlertCommand {
     /// List the firing, pending and recently resolved alerts.
     List(View),
+    /// List when alerts fired and resolved, in the last day or another time range.
+    History {
+        #[command(flatten)]
+        filter: HistoryFilter,
+        #[command(flatten)]
+        view: View,
+    },
     /// Manage alerting and recording rules.
     #[command(subcommand)]
     Rule(RuleCommand),
@@ -114,7 +130,7 @@ pub enum SilenceCommand {
     List(View),
     /// Add a silence that starts now.
     Add {
-        /// A PromQL selector, e.g. 'alertname="ServiceDown", service=~"test-.*"'.
+        /// A PromQL selector, e.g. 'alertname="Incident", service=~"test-.*"'.
         matchers: String,
         /// How long it lasts.
         #[arg(long = "for", default_value = "2h", value_parser = humantime::parse_duration)]
@@ -174,6 +190,7 @@ pub(crate) async fn run(client: &Client, action: AlertCommand) -> Result<(), Fai
     use AlertCommand::{List, Receiver as OfReceiver, Rule, Silence};
     let change = match action {
         List(view) => return show(client, view, &ALERT_COLUMNS, alerts).await,
+        AlertCommand::History { filter, view } => return history(client, &filter, view).await,
         Rule(RuleCommand::List(view)) => return show(client, view, &RULE_COLUMNS, rules).await,
         Silence(SilenceCommand::List(view)) => return show(client, view, &SILENCE_COLUMNS, silences).await,
         OfReceiver(ReceiverCommand::List(view)) => {
@@ -237,11 +254,35 @@ fn file_name(path: &Path) -> String {
 }
 
 async fn post(client: &Client, change: &Change) -> Result<(), Failure> {
-    let ChangeResponse { summary, warnings, missing } = client.post(&v1::CHANGE_ALERTS, change).await?;
+    print_change(client.post(&v1::CHANGE_ALERTS, change).await?)
+}
+
+pub(crate) fn print_change(
+    ChangeResponse { summary, warnings, missing }: ChangeResponse,
+) -> Result<(), Failure> {
     let warnings = warnings.into_iter().map(|warning| format!("warning: {warning}"));
     let late =
         missing.iter().map(|it| format!("node {} did not respond and will get the change later", it.node_id));
     print(&warnings.chain(summary).chain(late).map(|line| line + "\n").collect::<String>())
+}
+
+async fn history(client: &Client, filter: &HistoryFilter, view: View) -> Result<(), Failure> {
+    let row = |event: &AlertEvent| {
+        let mut labels = Vec::from_iter(event.labels.iter().map(|(name, value)| format!("{name}={value}")));
+        labels.extend((event.more > 0).then(|| format!("(and {} more alerts)", event.more)));
+        let mut row = object(event);
+        row.extend(
+            [("at", timestamp(event.time)), ("label_text", labels.join(" "))]
+                .map(|(name, text)| (name.to_owned(), text.into())),
+        );
+        row
+    };
+    view.run(async |format: Format| {
+        let history = client.call(&v1::ALERT_HISTORY, &filter.request()?).await?;
+        history.notes.iter().for_each(|note| warn(note));
+        list(&Vec::from_iter(history.events.iter().map(row)), &HISTORY_COLUMNS, format)
+    })
+    .await
 }
 
 async fn show(

@@ -25,6 +25,9 @@ static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/ui_files.rs
 
 /// The first path segments of the UI's routes, as in `ui/src/shared/page/pages.ts`.
 const PAGES: &[&str] = &[
+    "overview",
+    "incidents",
+    "slos",
     "services",
     "map",
     "service",

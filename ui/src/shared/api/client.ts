@@ -25,7 +25,7 @@ export class ApiError extends Error {
 const TIMEOUT_MS = 70_000;
 /** The node ends queries after its `query.timeout`, which may be an hour. */
 const QUERY_TIMEOUT_MS = 3_600_000 + TIMEOUT_MS;
-const QUERY_PATH = /^\/(v1\/(query|stats|profile|top|diagnosis|changes|log-patterns)|api|loki)\b/;
+const QUERY_PATH = /^\/(v1\/(query|stats|profile|top|diagnosis|changes|objectives|log-patterns)|api|loki)\b/;
 
 /** Runs an SQL query (see docs/sql.md). Time literals are interpreted in the browser's time zone. */
 export async function query(sql: string, signal?: AbortSignal): Promise<QueryResult> {

@@ -16,16 +16,24 @@ export type Change = Schema["ServiceChange"];
 /** The node remembers a dead service for this long. */
 const REMEMBERED_SECONDS = 86_400;
 const MISSING_MAX = 100;
+/** A service without requests for this long has no health. */
+const JUDGED_SECONDS = 1_800;
 
-/** Diagnoses the end of a time range, for all services or for one. */
+/** The parameter that has the node write the times in sentences as the UI shows them. */
+export const zoneParameter = (): Record<string, string> =>
+  preferences.zone === "local" ? { timezone: Intl.DateTimeFormat().resolvedOptions().timeZone } : {};
+
+/** Diagnoses the end of a time range, for all services or for one. The result may lack the healthy ones. */
 export function diagnose(time: Time, signal: AbortSignal, service?: string): Promise<Diagnosis> {
-  const parameters = new URLSearchParams("to" in time ? { time: `${Math.ceil(time.to)}` } : {});
+  const parameters = new URLSearchParams({ stored: "true", ...zoneParameter() });
+  if ("to" in time) parameters.set("time", `${Math.ceil(time.to)}`);
   if (service) parameters.set("service", service);
-  if (preferences.zone === "local") {
-    parameters.set("timezone", Intl.DateTimeFormat().resolvedOptions().timeZone);
-  }
   return get(`/v1/diagnosis?${parameters}`, signal);
 }
+
+/** The condition of a service that a diagnosis does not list, given the time of its last request. */
+export const unlisted = ({ time }: Diagnosis, lastRequest: number): Condition =>
+  lastRequest + JUDGED_SECONDS >= time ? "healthy" : "no_data";
 
 /** The earlier calls (`client`, `server`) to the services in these conditions, which may have none now. */
 export async function formerCalls(
@@ -52,9 +60,6 @@ export async function healthForMap(time: Time, filter: string, signal: AbortSign
     return undefined;
   }
 }
-
-/** Splits a sentence at its backticks. The parts at odd positions are code. */
-export const parts = (sentence: string) => sentence.split("`");
 
 let latest: { key: string; changes: Promise<Change[]> } | undefined;
 

@@ -21,6 +21,9 @@ export interface Page<P = string> {
 }
 
 const LIST = [
+  { path: "overview", name: "Overview", uses: ["time", "filter"] },
+  { path: "incidents", name: "Incidents", uses: ["time"] },
+  { path: "slos", name: "SLOs", uses: [] },
   { path: "services", name: "Services", uses: ["time", "filter"] },
   { path: "map", name: "Map", uses: ["time", "filter"] },
   { path: "service", name: "Service", under: "services", uses: ["time", "filter"] },

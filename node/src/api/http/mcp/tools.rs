@@ -22,7 +22,7 @@ pub(super) struct Tool {
     /// Names and descriptions. The first `required` of them must be given.
     arguments: &'static [(&'static str, &'static str)],
     required: usize,
-    /// Paths are constants, so that no argument can lead to another endpoint.
+    /// Paths are constants or end in a sanitized ID, so that no argument can lead to another endpoint.
     request: fn(&Arguments<'_>) -> ForwardRequest,
     /// Removes what an assistant has no use for.
     trim: fn(&mut Value),
@@ -44,7 +44,7 @@ pub(super) const TOOLS: &[Tool] = &[
     Tool {
         name: "diagnose",
         description: "Names the root causes of current problems with their evidence, and lists the health of \
-            services, the worst first. No findings means that nothing differs from the recent past.",
+            services, the worst first. No findings means that no service is worse than its past or its objective.",
         arguments: &[("service", "Only this service and the findings that concern it"), TIME],
         required: 0,
         request: |it| get("/v1/diagnosis", &[("service", it.text("service")), ("time", it.end.to_string())]),
@@ -55,7 +55,33 @@ pub(super) const TOOLS: &[Tool] = &[
                 healthy <= HEALTHY_MAX
             });
             body["healthy_services"] = healthy.into();
+            body["findings"].as_array_mut().into_iter().flatten().for_each(remove_charts);
         },
+    },
+    Tool {
+        name: "incidents",
+        description: "Lists past and open incidents with their causes and impact, and deployments; or, with \
+            id, returns one with its evidence. Times are Unix seconds. In the unchecked periods, the detector did \
+            not run.",
+        arguments: &[
+            ("id", "An incident's ID"),
+            ("service", "Only those that concern this service"),
+            ("since", "The length of the time range, such as 12h. Default: 1d"),
+            TIME,
+            LIMIT,
+        ],
+        required: 0,
+        request: |it| {
+            let id = it.text("id").replace(|letter: char| !letter.is_ascii_hexdigit() && letter != '-', "_");
+            if !id.is_empty() {
+                return get(&format!("{}/{id}", v1::INCIDENTS.path), &[]);
+            }
+            let seconds = if it.text("since").is_empty() { 86_400 } else { it.seconds };
+            let (from, to) = (it.end.saturating_sub(seconds).to_string(), it.end.to_string());
+            let (service, limit) = (it.text("service"), it.text_or(LIMIT.0, LIMIT_DEFAULT));
+            get(v1::INCIDENTS.path, &[("service", service), ("from", from), ("to", to), ("limit", limit)])
+        },
+        trim: |body| body.get_mut("finding").into_iter().for_each(remove_charts),
     },
     Tool {
         name: "alerts",
@@ -158,6 +184,11 @@ pub(super) const TOOLS: &[Tool] = &[
         trim: compact::trace,
     },
 ];
+
+fn remove_charts(finding: &mut Value) {
+    let evidence = finding["evidence"].as_array_mut().into_iter().flatten();
+    evidence.filter_map(Value::as_object_mut).for_each(|it| drop(it.remove("chart")));
+}
 
 impl Tool {
     pub(super) fn describe(&self) -> model::Tool {

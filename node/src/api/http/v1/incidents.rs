@@ -213,5 +213,5 @@ async fn find(fleet: &Fleet, id: String) -> Result<incident::Record, Response> {
     let text = format!("there is no incident {:?}; incidents are kept for a year", format!("{id:.100}"));
     let record =
         History::of(fleet).run(move |history| history.incident(&id)).await.map_err(|it| unavailable(&it))?;
-    record.ok_or_else(|| api::failure(StatusCode::NOT_FOUND, OptStatus::InvalidParameters, &text))
+    record.ok_or_else(|| api::failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &text))
 }
