@@ -31,6 +31,8 @@ const DELAY_SECONDS: u32 = metaflow_schema::rows::BUFFER_SECONDS + 2;
 const DEPTH_MAX: usize = 4;
 /// Each possible root cause takes about fifteen queries. The others have their turn in the next round.
 const EXPLAINED_MAX: usize = 12;
+/// Many incidents at once must not keep the store busy, so their explanations are renewed in turns.
+const REFRESHED_MAX: usize = 3;
 const EXPLAINED_AT_ONCE: usize = 2;
 /// The pause between rounds grows with the rows that a survey reads, which bounds its share of a core.
 const INTERVAL_SECONDS: std::ops::RangeInclusive<u32> = 15..=60;
@@ -195,11 +197,12 @@ impl Detector {
             let Window { since, end, .. } = nodes[*name].symptom.window;
             // Most is learned in the first minutes, as samples arrive.
             read_at(name)
-                .is_none_or(|time| end.saturating_sub(time) >= (end.saturating_sub(since) / 4).clamp(25, 600))
+                .is_none_or(|time| end.saturating_sub(time) >= (end.saturating_sub(since) / 3).clamp(25, 900))
         };
         let mut due = Vec::from_iter(candidates.iter().copied().filter(is_due));
         due.sort_by_key(|name| read_at(name));
-        due.truncate(EXPLAINED_MAX);
+        let new = due.iter().filter(|name| read_at(name).is_none()).count();
+        due.truncate(new.clamp(REFRESHED_MAX, EXPLAINED_MAX));
         let reads = Vec::from_iter(due.iter().map(|name| Box::pin(reader.details(name, &nodes[*name]))));
         let results: Vec<_> = stream::iter(reads).buffered(EXPLAINED_AT_ONCE).collect().await;
         let mut explanations = BTreeMap::new();

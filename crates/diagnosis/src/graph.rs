@@ -348,8 +348,9 @@ fn inherited(window: &Window, signal: Signal, sides: &Sides) -> Symptom {
 /// The part of the latency that a service's clients have gained which it has gained too, if both are known.
 fn own_share(window: &Window, sides: &Sides) -> Option<f64> {
     let (called, served) = (window.compare(&sides.client), window.compare(&sides.server));
-    (called.is_slower() && served.before.requests > 0.0)
-        .then(|| ratio(served.added_mean_micros(), called.added_mean_micros()))
+    // The server's agent may have missed the very requests that are slow.
+    let has_all = served.before.requests > 0.0 && served.during.responses >= 0.8 * called.during.responses;
+    (called.is_slower() && has_all).then(|| ratio(served.added_mean_micros(), called.added_mean_micros()))
 }
 
 /// These calls of a caller, if there are at least twice as many for each request that it has `served`.

@@ -10,6 +10,7 @@ use metaflow_api::incidents::{AlertEvent, Impact, Incident, IncidentUpdate};
 use serde::{Deserialize, Serialize};
 
 use crate::Round;
+use crate::cause::is_specific;
 use crate::health::Symptom;
 use crate::risk::Memo;
 use crate::series::{BUCKET_SECONDS, Counts, bucket};
@@ -19,6 +20,10 @@ pub const REOPEN_SECONDS: u32 = 120;
 /// A different explanation must hold for this long to replace the last. It also delays notifications, so that
 /// the first one has the cause.
 const CONFIRM_SECONDS: u32 = 25;
+/// A notification waits no longer than this for the next round, which on a loaded store can take minutes.
+const NOTIFY_SECONDS: u32 = 45;
+/// A specific cause gives way only to one that holds this long. Meanwhile, it mostly has side effects or fades.
+const OVERTURN_SECONDS: u32 = 150;
 /// Each takes a record on every node, and a notification.
 const OPEN_MAX: usize = 200;
 /// These bound the size of a record.
@@ -81,8 +86,9 @@ impl Record {
     }
 
     /// Whether it has lasted long enough for a notification.
-    pub fn is_confirmed(&self) -> bool {
-        self.seen_at >= self.incident.detected_at + CONFIRM_SECONDS
+    pub fn is_confirmed(&self, now: u32) -> bool {
+        let Incident { detected_at, end, .. } = self.incident;
+        self.seen_at >= detected_at + CONFIRM_SECONDS || end.is_none() && now >= detected_at + NOTIFY_SECONDS
     }
 
     pub fn acceptance(&self, now: u32) -> Acceptance {
@@ -146,12 +152,17 @@ impl Record {
         let is_worse_known = is_same_service && new.cause == Cause::Unknown && old.cause != Cause::Unknown;
         let since =
             self.challenger.take().filter(|(verdict, _)| *verdict == new).map_or(now, |(_, since)| since);
-        let is_unannounced = !self.is_confirmed();
+        let is_unannounced = !self.is_confirmed(now);
         let is_insight = is_same_service && old.cause == Cause::Unknown && old.state == new.state;
+        let is_fatal = matches!(new.cause, Cause::OutOfMemory | Cause::Crash | Cause::Stopped | Cause::Limit);
+        let is_escalation =
+            is_fatal && new.cause != old.cause || old.state >= State::Slow && new.state < old.state;
+        let patience =
+            if is_specific(old.cause) && !is_escalation { OVERTURN_SECONDS } else { CONFIRM_SECONDS };
         if is_worse_known && new.state >= old.state {
             return;
         }
-        if new != old && !is_unannounced && !is_insight && now < since + CONFIRM_SECONDS {
+        if new != old && !is_unannounced && !is_insight && now < since + patience {
             self.challenger = Some((new, since));
             return;
         }

@@ -42,10 +42,6 @@ const RECENT_SECONDS: u32 = 70;
 /// Such a result takes about 15 MB.
 const SERIES_ROWS_MAX: u64 = 250_000;
 
-/// The columns of [`Counts`] that the tables have.
-const METRICS: [&str; 7] =
-    ["request", "response", "server_error", "client_error", "timeout", "rrt", "pending"];
-
 /// Reads what a diagnosis at one time needs.
 pub(crate) struct Reader<'a, S> {
     source: &'a S,
@@ -91,7 +87,7 @@ impl<'a, S: Source> Reader<'a, S> {
         // A peer can only be named by its own rows, so naming would add nothing but cost.
         let selection = Selection::new("application_map.1s")
             .range(self.since(self.end.saturating_sub(RECENT_SECONDS)))
-            .select(METRICS.map(sum))
+            .select(count_columns())
             .select([Aggregate::Count.into(), Aggregate::Count.filter(observed_by_agents().negated())])
             .group_by([field("auto_service_1"), is_primary().into()])
             .stored_tags()
@@ -249,6 +245,12 @@ fn step(seconds: u32) -> Step {
     Step { width: Duration::from_secs(seconds.into()), fill: None }
 }
 
+/// The columns of [`Counts`] that the tables have.
+fn count_columns() -> impl Iterator<Item = Aggregate> {
+    let sums = ["request", "response", "server_error", "client_error", "timeout", "rrt", "pending"];
+    sums.map(sum).into_iter().chain([Aggregate::Max("rrt".into())])
+}
+
 fn sum(metric: &str) -> Aggregate {
     Aggregate::Sum(metric.into())
 }
@@ -256,7 +258,7 @@ fn sum(metric: &str) -> Aggregate {
 /// A selection of [`Keyed`] rows, to which the caller adds the keys.
 fn requests(range: TimeRange, is_from_spans: bool) -> Selection {
     let filter = if is_from_spans { is_server_span() } else { is_primary() };
-    Selection::new("application_map.1s").range(range).filter(filter).select(METRICS.map(sum))
+    Selection::new("application_map.1s").range(range).filter(filter).select(count_columns())
 }
 
 /// The rows of agents, and those of spans where none runs. An agent has the same requests as the spans, which may
@@ -308,11 +310,14 @@ impl<'de, K: Deserialize<'de>> de::Visitor<'de> for KeyedVisitor<K> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut row: A) -> Result<Keyed<K>, A::Error> {
-        let mut values = [0.0; METRICS.len()];
+        let mut values = [0.0; 8];
         for (at, value) in values.iter_mut().enumerate() {
-            *value = row.next_element()?.ok_or_else(|| de::Error::invalid_length(at, &self))?;
+            let cell: Option<f64> =
+                row.next_element()?.ok_or_else(|| de::Error::invalid_length(at, &self))?;
+            *value = cell.unwrap_or(0.0);
         }
-        let [requests, responses, server_errors, client_errors, timeouts, micros, pending] = values;
+        let [requests, responses, server_errors, client_errors, timeouts, micros, pending, micros_max] =
+            values;
         let failed_connections = 0.0;
         let counts = Counts {
             requests,
@@ -321,6 +326,7 @@ impl<'de, K: Deserialize<'de>> de::Visitor<'de> for KeyedVisitor<K> {
             client_errors,
             timeouts,
             micros,
+            micros_max,
             pending,
             failed_connections,
         };

@@ -14,6 +14,8 @@ use crate::text::{chart, clock, link, percent, plain, term};
 const FALLBACK_SHARE_MIN: f64 = 0.7;
 /// The share of a service's added client errors that deployed callers must have to take the blame.
 const DEPLOYED_SHARE_MIN: f64 = 0.8;
+/// Services with one cause become unhealthy at about the same time.
+const SHARED_ONSET_SECONDS: u32 = 90;
 const EVIDENCE_MAX: usize = 7;
 
 /// The traced services, and what was found in those that may be root causes.
@@ -110,8 +112,11 @@ impl<'a> Report<'a> {
         let first_clue = |name: &str| self.explanations[name].clues.first();
         let origin = |name: &'a str| {
             let shared = first_clue(name).filter(|clue| clue.is_shared).map(|clue| &clue.subject);
-            let shares =
-                |other: &&&str| shared.is_some() && first_clue(other).map(|clue| &clue.subject) == shared;
+            let since = |name: &str| self.nodes[name].symptom.window.since;
+            let shares = |other: &&&str| {
+                let is_same = first_clue(other).is_some_and(|it| it.is_shared && Some(&it.subject) == shared);
+                is_same && since(other).abs_diff(since(name)) <= SHARED_ONSET_SECONDS
+            };
             // The callee of one that has multiplied its calls is merely overloaded.
             let floods = |other: &&&str| {
                 let is_callee = self.nodes[**other]

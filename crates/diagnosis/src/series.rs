@@ -19,6 +19,7 @@ pub(crate) struct Counts {
     pub(crate) timeouts: f64,
     /// The sum of the latencies.
     pub(crate) micros: f64,
+    pub(crate) micros_max: f64,
     /// Counted once a minute.
     pub(crate) pending: f64,
     /// Connections that were refused or timed out.
@@ -97,6 +98,7 @@ impl Add for Counts {
             client_errors: self.client_errors + other.client_errors,
             timeouts: self.timeouts + other.timeouts,
             micros: self.micros + other.micros,
+            micros_max: self.micros_max.max(other.micros_max),
             pending: self.pending + other.pending,
             failed_connections: self.failed_connections + other.failed_connections,
         }

@@ -74,7 +74,8 @@ fn detected(check: Check, history: &History, now: u32) -> anyhow::Result<Samples
             // These have not recovered, so they do not resolve before the one that explains them.
             let absorbed = record.absorbed.iter().filter_map(|id| history.incident(id).transpose());
             let all = absorbed.chain([Ok(record.clone())]).collect::<anyhow::Result<Vec<_>>>()?;
-            alerts.extend(all.iter().filter(|it| it.is_confirmed()).map(|it| incident_alert(&it.incident)));
+            alerts
+                .extend(all.iter().filter(|it| it.is_confirmed(now)).map(|it| incident_alert(&it.incident)));
         }
     }
     let (values, annotations) = alerts.into_iter().unzip();

@@ -134,11 +134,16 @@ impl Usage<'_> {
         if has_doubled { ratio(added, added_per_second(case).min(self.instances)).min(1.0) } else { 0.0 }
     }
 
-    /// Such as "85% of the time, up from 1%".
+    /// Such as "for 85% of the time, up from 1%".
     fn text(&self) -> String {
-        let [during, before] =
-            [self.levels.during, self.levels.before].map(|it| percent(it / self.instances));
-        format!("{during} of the time, up from {before}")
+        match [self.levels.during, self.levels.before].map(|it| it / self.instances) {
+            [during @ ..=1.05, before] => {
+                format!("for {} of the time, up from {}", percent(during), percent(before))
+            }
+            [during, before] => {
+                format!("with {} threads on average, up from {}", amount(during), amount(before))
+            }
+        }
     }
 
     fn chart(&self, name: &str, unit: EvidenceUnit) -> Option<EvidenceChart> {
@@ -172,7 +177,7 @@ fn throttling(case: &Case) -> Option<Part> {
     let is_limit = |it: &&Samples| it.metric.ends_with("_cpu_limit") && it.labels == usage.worst.labels;
     let limit =
         case.details.samples.iter().find(is_limit).map(|it| format!(" of {} CPUs", amount(it.last())));
-    let text = format!("it is throttled at its CPU limit{} for {}", limit.unwrap_or_default(), usage.text());
+    let text = format!("it is throttled at its CPU limit{} {}", limit.unwrap_or_default(), usage.text());
     let clue = Clue::new(Role::Saturation, Cause::Throttling, text, host_link(case, usage.worst));
     let clue = Some(clue.with_chart(usage.chart("Throttled", EvidenceUnit::Ratio)));
     Some(Part {
@@ -191,16 +196,26 @@ fn run_queue(case: &Case, own: f64) -> Option<Part> {
         * if throttled >= Some(0.1) { 0.0 } else { 1.0 };
     let host = &waiting.worst.host;
     let others = case.details.neighbors.iter().filter(|it| it.service != case.service);
-    let neighbor = samples::greediest(others, host, samples::PROCESS_CPU).filter(|(_, it)| it.added() >= 0.2);
-    let mut text = format!("its threads wait for a CPU of {} for {}", plain(host), waiting.text());
-    text.extend(neighbor.map(|(name, it)| {
-        format!(", while {} uses {} CPUs, up from {}", code(name), amount(it.during), amount(it.before))
-    }));
-    let clue = Clue::new(Role::Saturation, Cause::CpuContention, text, host_link(case, waiting.worst));
-    let clue = clue
+    // Whatever uses most is not to blame unless it has just taken a good part of the host.
+    let cpus = case.details.hosts.iter().find(|it| it.name == *host).map_or(1.0, |it| it.cpus);
+    let has_taken = |(_, it): &(&str, Levels)| it.added() >= cpus / 4.0 && it.during >= 2.0 * it.before;
+    let neighbor = samples::greediest(others, host, samples::PROCESS_CPU).filter(has_taken);
+    let reason = match (neighbor, usage(case, &[samples::PROCESS_CPU])) {
+        (Some((name, it)), _) => {
+            format!("while {} uses {} CPUs, up from {}", code(name), amount(it.during), amount(it.before))
+        }
+        (None, Some(own)) => format!(
+            "and it gets only {} CPUs, because of a CPU quota or other processes",
+            amount(own.levels.during)
+        ),
+        (None, None) => "because of a CPU quota or other processes".to_owned(),
+    };
+    let text = format!("it waits for a CPU of {} {}, {reason}", plain(host), waiting.text());
+    let clue = Clue::new(Role::Saturation, Cause::CpuContention, text, host_link(case, waiting.worst))
         .about(format!("the CPUs of {}", plain(host)))
-        .with_chart(waiting.chart("In a run queue", EvidenceUnit::Ratio));
-    Some(Part { name: "waiting for a CPU".to_owned(), share, clue: Some(Clue { is_shared: true, ..clue }) })
+        .with_chart(waiting.chart("Waiting threads", EvidenceUnit::Number));
+    let clue = Some(Clue { is_shared: neighbor.is_some(), ..clue });
+    Some(Part { name: "waiting for a CPU".to_owned(), share, clue })
 }
 
 fn pauses(case: &Case) -> Option<Part> {
@@ -216,7 +231,7 @@ fn pauses(case: &Case) -> Option<Part> {
             .sum::<f64>()
     };
     let (used, limit) = (of_heap("jvm_memory_used_bytes"), of_heap("jvm_memory_limit_bytes"));
-    let mut text = format!("it pauses for garbage collection for {}", usage.text());
+    let mut text = format!("it pauses for garbage collection {}", usage.text());
     text.extend(
         (limit > 0.0).then(|| format!(", with {} of its heap of {} in use", bytes(used), bytes(limit))),
     );
@@ -233,9 +248,11 @@ fn disk(case: &Case) -> Option<Part> {
     let (window, is_io) = (case.window(), |it: &Samples| it.label("pressure_resource") == "io");
     let own = [usage(case, &DISK_WAIT), usage_if(case, &PRESSURE, is_io)].into_iter().flatten();
     // Without figures of its own, a service that keeps using the disk shares the host's wait for it.
-    let uses_disk = usage(case, &[samples::PROCESS_IO]).is_some_and(|it| it.levels.during >= 1_000.0);
-    let of_host =
-        || usage_if(case, &["system_pressure_stall_time_seconds_total"], is_io).filter(|_| uses_disk);
+    let uses_disk = usage(case, &[samples::PROCESS_IO]).is_some_and(|it| it.levels.during >= 20_000.0);
+    let of_host = || {
+        usage_if(case, &["system_pressure_stall_time_seconds_total"], is_io)
+            .filter(|it| uses_disk && it.levels.added() >= 0.2)
+    };
     let waiting = own.max_by(|a, b| a.levels.added().total_cmp(&b.levels.added())).or_else(of_host);
     let file_rate = |(name, before, during): &(String, Option<f64>, Option<f64>)| {
         let before = ratio(before.unwrap_or(0.0), window.before_seconds());

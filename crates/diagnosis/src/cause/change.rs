@@ -73,7 +73,7 @@ fn command(case: &Case) -> Option<Clue> {
     let onset = lifecycle::onset(case);
     let new = case.details.commands.iter().filter(|it| onset.contains(&(it.time as u32)));
     let Command { endpoint, time, text, client } = new.min_by(|a, b| a.time.total_cmp(&b.time))?;
-    let statement = text.as_ref().filter(|it| !it.is_empty()).unwrap_or(endpoint);
+    let statement = text.as_ref().filter(|it| !it.is_empty() && !it.ends_with(" ? ?")).unwrap_or(endpoint);
     let by = client
         .as_ref()
         .filter(|it| !it.is_empty())
@@ -188,7 +188,7 @@ fn error(case: &Case) -> Option<Clue> {
     let share = ratio(first.count, case.details.errors.iter().map(|error| error.count).sum());
     let label = match (first.code, first.message.as_str()) {
         (0, "") => return None,
-        (0, message) => message.to_owned(),
+        (status, message) if status == 0 || message.starts_with(&status.to_string()) => message.to_owned(),
         (status, message) => format!("{status} {message}"),
     };
     let mut text = format!("{} of its errors are {}", percent(share), code(&label));

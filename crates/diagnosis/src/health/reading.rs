@@ -178,15 +178,15 @@ impl Reading {
         let recent = &minutes[minutes.partition_point(|it| it.time + 300 < end)..];
         let seconds = f64::from(end.saturating_sub(recent.first().map_or(end, |first| first.time)));
         let (part, whole) = self.metric.total(recent);
-        let (events, amount) = match self.metric {
-            Metric::MeanLatency => (whole, (part - whole * self.usual).max(0.0)),
-            Metric::Slow { micros } => (part, part * f64::from(micros)),
-            Metric::Failures | Metric::ClientErrors | Metric::Pending => (part, part),
-        };
-        let span = (ratio(seconds, events) * EXPECTED_BAD).max(40.0);
+        let events = if self.metric == Metric::MeanLatency { whole } else { part };
+        let span = (ratio(seconds, events) * EXPECTED_BAD / 2.0).max(40.0);
         let seen: Counts = series.range(end.saturating_sub(span as u32)..).map(|(_, it)| *it).sum();
-        let seen = if self.metric.signal() == Signal::Latency { seen.micros } else { seen.failures() };
-        span <= 300.0 && seen < 0.25 * ratio(amount, seconds) * span
+        span <= 300.0
+            && match self.metric {
+                Metric::MeanLatency => seen.micros_max < self.threshold,
+                Metric::Slow { micros } => seen.micros_max < f64::from(micros),
+                Metric::Failures | Metric::ClientErrors | Metric::Pending => seen.failures() == 0.0,
+            }
     }
 }
 

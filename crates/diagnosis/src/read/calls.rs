@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, ops::Range};
 
 use futures::try_join;
 use metaflow_query::selection::{Aggregate, Expr, ExprKind, Operator, Selection, field};
-use metaflow_schema::enums::{ObservationPoint, SpanRole};
+use metaflow_schema::enums::{L7Protocol, ObservationPoint, SpanRole};
 
 use super::{
-    Keyed, METRICS, Reader, SERIES_ROWS_MAX, observed_by, observed_by_agents, side, step, sum, within,
+    Keyed, Reader, SERIES_ROWS_MAX, count_columns, observed_by, observed_by_agents, side, step, sum, within,
 };
 use crate::Source;
 use crate::series::{BUCKET_SECONDS, Counts, Series, Side, Sides, Window, join_ranges, quantile};
@@ -77,11 +77,13 @@ impl<S: Source> Reader<'_, S> {
         Ok(rows.into_iter().map(convert).collect())
     }
 
-    /// The times from the last packet of a request to the first of its response, whatever the protocol.
+    /// The times from the last packet of a request to the first of its response, where nothing is parsed.
     async fn flow_edges(&self, clients: &[&str], period: &Range<u32>) -> Result<Vec<EdgeBucket>, S::Error> {
         let selection = Selection::new("network_map.1s")
             .range(within(period))
             .filter(observed_by_agents())
+            // A parser knows better, such as which requests wait by design.
+            .filter(field("l7_protocol").is_in([L7Protocol::Unknown, L7Protocol::Tls].map(|it| it as u8)))
             .select([sum("art"), Aggregate::Avg("art".into())])
             .step(step(BUCKET_SECONDS))
             .group_by([observed_by(Side::Client).into()])
@@ -105,7 +107,7 @@ impl<S: Source> Reader<'_, S> {
     async fn span_edges(&self, clients: &[&str], period: &Range<u32>) -> Result<Vec<EdgeBucket>, S::Error> {
         let selection = Selection::new("application_map.1s")
             .range(within(period))
-            .select(METRICS.map(sum))
+            .select(count_columns())
             .step(step(BUCKET_SECONDS))
             .order_by_descending(ExprKind::Bucket)
             .limit(SERIES_ROWS_MAX);

@@ -6,7 +6,7 @@ use futures::try_join;
 use metaflow_api::diagnosis::State;
 use metaflow_query::patterns;
 use metaflow_query::selection::{Aggregate, Expr, Operator, Predicate, Selection, TimeRange, field};
-use metaflow_schema::enums::{L7Protocol, LogLevel, RequestClass, ResponseStatus};
+use metaflow_schema::enums::{L7Protocol, LogLevel, ObservationPoint, RequestClass, ResponseStatus};
 
 use super::{
     Keyed, Reader, difference, is_primary, is_server_span, is_within, observed_by, observed_by_agents,
@@ -119,15 +119,20 @@ impl<S: Source> Reader<'_, S> {
     /// The administrative commands around the onset, each with its first time in the minutes before.
     async fn commands(&self, scope: &Scope<'_>) -> Result<Vec<Command>, S::Error> {
         let since = scope.window.since;
+        let is_in_client = field("observation_point").equals(ObservationPoint::ClientProcess as u8);
         let selection = Selection::new("l7_flow_log")
             .range(super::between(since.saturating_sub(CHANGES_SECONDS), (since + 60).min(self.end)))
             .filter(field("auto_service_1").equals(scope.service))
-            .filter(field("request_type").is_in(COMMAND_VERBS))
+            .filter(
+                field("endpoint").compare(Operator::Match, format!("^({})( |$)", COMMAND_VERBS.join("|"))),
+            )
             .filter(field("response_status").equals(ResponseStatus::Normal as u8))
             .filter(observed_by_agents())
             .group_by([field("endpoint")])
             .select([Aggregate::Min("time".into())])
-            .select(["request_resource", "auto_service_0"].map(|tag| Aggregate::Any(vec![tag.into()])))
+            .select([Aggregate::Any(vec!["request_resource".into()])])
+            // A brief client that was not observed itself is named after whatever else has its address.
+            .select([Aggregate::Any(vec!["auto_service_0".into()]).filter(is_in_client)])
             .stored_tags()
             .limit(100);
         self.source.select(selection).await

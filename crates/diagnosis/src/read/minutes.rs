@@ -6,7 +6,7 @@ use futures::try_join;
 use metaflow_query::selection::{Aggregate, Expr, Operator, Predicate, Selection, field};
 use serde::Deserialize;
 
-use super::{Keyed, METRICS, Reader, SERIES_ROWS_MAX, exceeds, step, sum, within};
+use super::{Keyed, Reader, SERIES_ROWS_MAX, count_columns, exceeds, step, sum, within};
 use crate::Source;
 use crate::health::trend::{ENDPOINT_ADDED_MICROS_MIN, ENDPOINT_FAILURES_MIN, LADDER_MICROS, Minute, Target};
 use crate::objectives::{FAST_BURN, SLOW_BURN};
@@ -170,7 +170,7 @@ fn figures(table: &str, period: &Range<u32>, latency_ms: Option<u32>) -> Selecti
     let limits = [f64::INFINITY].into_iter().chain(LADDER_MICROS.map(f64::from)).chain([objective]);
     Selection::new(table)
         .range(within(period))
-        .select(METRICS.map(sum))
+        .select(count_columns())
         .select(limits.map(|limit| Expr::from(Aggregate::CountUpTo { metric: "rrt".into(), limit })))
         .group_by([field("auto_service")])
         .stored_tags()

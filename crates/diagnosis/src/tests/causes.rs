@@ -114,6 +114,17 @@ fn a_neighbor_that_takes_the_cpus_of_several_services_is_one_finding() {
 }
 
 #[test]
+fn the_busiest_process_is_not_blamed_for_a_wait_that_it_does_not_explain() {
+    let (metric, host, process) = (PROCESS_CPU.into(), "web-1".into(), "rustc".into());
+    let neighbor =
+        Some(Neighbor { metric, host, process, before: 0.46, during: 0.74, ..Neighbor::default() });
+    let samples =
+        vec![counter("process_cpu_wait_time_seconds_total", 0.01, 3.0), counter(PROCESS_CPU, 0.03, 0.03)];
+    let expected = "and it gets only 0.03 CPUs, because of a CPU quota or other processes.";
+    check_slow(&World { neighbor, ..with(samples) }, Cause::CpuContention, expected);
+}
+
+#[test]
 fn a_limit_is_the_cause_if_it_was_reached_with_the_symptom() {
     let descriptors = |before| {
         with(vec![

@@ -74,6 +74,19 @@ fn a_tail_is_found_although_the_mean_hardly_moves() {
 }
 
 #[test]
+fn the_slow_minutes_of_an_incident_do_not_prolong_it_as_a_tail() {
+    let mut timeline = Timeline::default();
+    let is_slow = |it: Request| (ONSET..26.0).contains(&it.minute) && it.chance < 0.2;
+    timeline.run(27, |_| 5.0, |it| if is_slow(it) { Some(2_000.0) } else { around(200.0, it) });
+    timeline.run(28, |_| 5.0, |it| around(200.0, it));
+    assert!(
+        matches!(timeline.incidents()[..], [it] if it.end.is_some() && it.updates.len() == 1),
+        "{:#?}",
+        timeline.incidents()
+    );
+}
+
+#[test]
 fn a_rare_endpoint_that_fails_is_found() {
     let summary = check(20.0, 60, 6, |it| if it.is_rare { None } else { around(20.0, it) });
     assert!(summary.contains("100% of requests to `/rare` fail"), "{summary}");

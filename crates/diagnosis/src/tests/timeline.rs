@@ -75,7 +75,14 @@ impl Timeline {
         for (service, own_ms) in [("api", 0.0), ("web", 2.0)] {
             let micros = 1e3 * (ms.unwrap_or(1.0) + own_ms);
             let server_errors = f64::from(u8::from(ms.is_none()));
-            let counts = Counts { requests: 1.0, responses: 1.0, server_errors, micros, ..Counts::default() };
+            let counts = Counts {
+                requests: 1.0,
+                responses: 1.0,
+                server_errors,
+                micros,
+                micros_max: micros,
+                ..Counts::default()
+            };
             self.sides.entry(service).or_default().add(Side::Server, bucket(now), counts);
             let endpoint = (service == "api" && is_rare).then(|| Some("/rare".to_owned()));
             for endpoint in [None].into_iter().chain(endpoint) {
