@@ -10,7 +10,7 @@
   import { view } from "../../shared/state/view.svelte";
   import { boundsOf, formatOf, thresholdsOf } from "../data/fields";
   import { inText, type Bindings } from "../data/interpolate";
-  import { newTarget, typeOf, type Panel } from "../data/model";
+  import { newTarget, positionOf, typeOf, type Panel } from "../data/model";
   import { requestsOf, runPanel, standalone, type PanelData } from "../data/queries";
   import { bucketsOf, linesOf } from "../data/series";
   import { tableOf } from "../data/transform";
@@ -121,7 +121,7 @@
   const csv = () => table ?? (lines ? tableOfLines(lines) : tableOf({}, data?.tables ?? []));
 </script>
 
-<section aria-label={title || undefined} class={{ small: (panel.gridPos?.h ?? 8) <= 2 }} {@attach observe}>
+<section aria-label={title || undefined} class={{ small: positionOf(panel).h <= 2 || positionOf(panel).w <= 3 }} {@attach observe}>
   <div class="head">
     {#if title}<h2 title={panel.description ? `${title}: ${panel.description}` : title}>{title}</h2>{/if}
     {#if defaults.custom?.axisLabel}<span class="quiet">{defaults.custom.axisLabel}</span>{/if}
@@ -192,11 +192,24 @@
     padding: 9px 14px 4px;
   }
   .small .head {
-    gap: 0;
-    padding: 5px 8px 0 14px;
+    position: relative;
+    padding: 6px 4px 2px 14px;
   }
   .small h2 {
     font-size: 12.5px;
+  }
+  /* The title needs the menu's place. */
+  .small .head :global(details) {
+    position: absolute;
+    top: 4px;
+    right: 10px;
+    border-radius: 6px;
+    background: var(--surface);
+  }
+  @media (hover: hover) {
+    .small:not(:hover, :focus-within) .head :global(details:not([open])) {
+      opacity: 0;
+    }
   }
   .head > :is(h2, span),
   .note {
