@@ -401,7 +401,7 @@ test("a host leads to its processes", async () => {
 
 test("a silent agent is reported on pages with recent data", async () => {
   const agents = [{ host: "db-1", machine_id: "1", status: "silent", silent_seconds: 480 }];
-  await page.route("**/agents?status=silent", (route) => route.fulfill({ json: { agents } }));
+  await page.route(/agents\?status=silent/, (route) => route.fulfill({ json: { agents } }));
   await page.goto(`${url}/map`);
   await page.getByText("No data from db-1 for 8 min.").waitFor();
   await page.getByRole("button", { name: "Stale" }).waitFor();

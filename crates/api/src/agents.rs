@@ -16,6 +16,17 @@ pub struct AgentFilter {
     pub region: Option<String>,
     #[param(inline)]
     pub status: Option<StatusFilter>,
+    pub version: Option<String>,
+    /// A part of the host name in any case, or a whole agent ID or machine ID.
+    pub search: Option<String>,
+    /// By default, and among equals, agents are ordered by ID.
+    #[param(inline)]
+    pub sort: Option<AgentOrder>,
+    pub descending: Option<bool>,
+    /// The number of matching agents to skip.
+    pub offset: Option<usize>,
+    /// By default, all matching agents are listed.
+    pub limit: Option<usize>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -25,6 +36,18 @@ pub struct AgentsResponse {
     pub missing: Vec<MissingNode>,
     /// Problems with the cluster's agents, and how to fix them.
     pub warnings: Vec<String>,
+    pub counts: AgentCounts,
+}
+
+/// Numbers of agents, regardless of `offset` and `limit`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct AgentCounts {
+    pub matching: usize,
+    /// By status and by configuration state, of the agents that match all other fields of the filter.
+    pub statuses: BTreeMap<String, usize>,
+    /// Likewise, by version.
+    pub versions: BTreeMap<String, usize>,
 }
 
 /// An agent and the name of its node.
@@ -134,6 +157,23 @@ named_enum! {
         None = "",
         Restart = "restart",
         Crash = "crash",
+    }
+}
+
+named_enum! {
+    /// What to sort agents by.
+    AgentOrder {
+        Host = "host",
+        Status = "status",
+        Group = "group",
+        Config = "config",
+        Node = "node",
+        Cpu = "cpu",
+        Memory = "memory",
+        Spool = "spool",
+        Lost = "lost",
+        Seen = "seen",
+        Version = "version",
     }
 }
 

@@ -73,7 +73,7 @@ endpoints! {
     LOG_PATTERNS: Get "/v1/log-patterns", LogPatternsRequest => LogPatterns;
     /// Streams live requests from the whole cluster until the client disconnects.
     OBSERVE: Get "/v1/observe", LiveFilter => Lines<LiveLine>;
-    /// All agents in the cluster.
+    /// Searches, counts and lists the agents in the cluster.
     CLUSTER_AGENTS: Get "/v1/cluster/agents", AgentFilter => AgentsResponse;
     /// The agents that have an ID, machine ID or host name.
     CLUSTER_AGENT: Get "/v1/cluster/agents/{agent}", NoParams => AgentsResponse;

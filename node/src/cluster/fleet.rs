@@ -9,6 +9,7 @@
 mod agent;
 mod clones;
 mod rollouts;
+mod search;
 mod silent;
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,7 @@ use crate::monitoring::events::{self, Events};
 
 pub(crate) use agent::matches_name;
 pub(crate) use clones::{ADVICE as CLONES_ADVICE, clones, format_hosts};
+pub(crate) use search::search;
 
 /// Number of agents per message. Each takes a few hundred bytes.
 pub(crate) const AGENTS_PER_MESSAGE: usize = 2_000;

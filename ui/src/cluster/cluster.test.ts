@@ -1,15 +1,10 @@
-import { beforeEach, expect, test, vi } from "vitest";
+import { expect, test, vi } from "vitest";
 
 import type { Group } from "./cluster";
 
 // The API client depends on browser state, which these tests do not need.
 vi.mock("../shared/api/client", () => ({ get: vi.fn(), ApiError: class extends Error {} }));
-const { get } = await import("../shared/api/client");
 const cluster = await import("./cluster");
-
-beforeEach(() => {
-  vi.mocked(get).mockReset();
-});
 
 const check = (health: "ok" | "warn" | "fail", name: string, found: string) => ({
   check: name,
@@ -39,21 +34,6 @@ test("findings are deduplicated across nodes and sorted by severity", () => {
     ["files", ["n1", "n2"]],
     ["clock", ["n1"]],
   ]);
-});
-
-test("large fleets are not listed in full", async () => {
-  vi.mocked(get).mockImplementation((path) => {
-    const count = path === "/v1/cluster/status" ? 100_000 : 90_000;
-    return Promise.resolve(path.startsWith("/v1/cluster/agents") ? { agents: [] } : { agents: count });
-  });
-  const tooMany = async (wanted: object) => {
-    const all = { group: "", status: "", text: "", ...wanted };
-    return (await cluster.agents(all, new AbortController().signal)).tooMany;
-  };
-  expect(await tooMany({})).toBe(100_000);
-  expect(await tooMany({ group: "web", status: "ok" })).toBe(90_000);
-  expect(await tooMany({ status: "silent" })).toBe(0);
-  expect(await tooMany({ text: "web-7" })).toBe(0);
 });
 
 test("groups are nested under their parents", () => {

@@ -20,35 +20,16 @@ export const overview = (signal: AbortSignal) => get<Overview>("/v1/cluster/stat
 /** Maximum number of agents to list at once. The response for 100,000 agents is 60 MB. */
 export const LISTED_MAX = 2_000;
 
-export interface AgentFilter {
-  group: string;
-  /** An agent status or configuration state. */
-  status: string;
-  /** A host name substring or an exact ID. */
-  text: string;
-}
+export const PAGE_AGENTS = 100;
 
-/** Lists agents, or returns only their count if there are too many. */
-export async function agents(
-  wanted: AgentFilter,
-  signal: AbortSignal,
-): Promise<Agents & { tooMany: number }> {
-  const { group, status, text } = wanted;
-  let { agents: count } = await overview(signal);
-  if (count > LISTED_MAX) {
-    if (text) return { tooMany: 0, ...(await found(text, signal)) };
-    if (group) count = (await get<Group>(`/v1/agent-groups/${encodeURIComponent(group)}`, signal)).agents;
-    // Agents in any other status are either few or need attention.
-    const isNarrow = count <= LISTED_MAX || (status && status !== "ok");
-    if (!isNarrow) return { tooMany: count, agents: [], missing: [], warnings: [] };
-  }
-  const query = new URLSearchParams(Object.entries({ group, status }).filter(([, value]) => value));
-  const response = await get<Agents>(`/v1/cluster/agents?${query}`, signal);
-  return { ...response, tooMany: 0, agents: response.agents.filter((agent) => matchesAgent(agent, text)) };
+/** A page of the agents that match, and the counts of all. Empty parameters are left out. */
+export function agents(wanted: Record<string, string>, signal: AbortSignal): Promise<Agents> {
+  const parameters = Object.entries({ ...wanted, limit: `${PAGE_AGENTS}` }).filter(([, value]) => value);
+  return get<Agents>(`/v1/cluster/agents?${new URLSearchParams(parameters)}`, signal);
 }
 
 /** Looks up agents by ID, machine ID or host name. Returns an empty list if none match. */
-export async function found(text: string, signal: AbortSignal): Promise<Agents> {
+export async function found(text: string, signal: AbortSignal): Promise<Omit<Agents, "counts">> {
   try {
     return await get<Agents>(`/v1/cluster/agents/${encodeURIComponent(text)}`, signal);
   } catch (error) {
@@ -56,12 +37,6 @@ export async function found(text: string, signal: AbortSignal): Promise<Agents> 
     return { agents: [], missing: [], warnings: [] };
   }
 }
-
-export const matchesAgent = ({ host, agent_id, machine_id }: Agent, text: string) =>
-  host.toLowerCase().includes(text.toLowerCase()) ||
-  `${agent_id}` === text ||
-  machine_id === text ||
-  machine_id.startsWith(`${text}~`);
 
 export const findings = async (signal: AbortSignal) =>
   merged(await get<ResponseOf<"doctor">>("/v1/doctor", signal));

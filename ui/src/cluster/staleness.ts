@@ -18,7 +18,7 @@ export interface Staleness {
 export async function staleness(seconds: number, signal: AbortSignal): Promise<Staleness[]> {
   const [{ members }, { agents }] = await Promise.all([
     get<Schema["Members"]>("/v1/cluster/members", signal),
-    get<Agents>("/v1/cluster/agents?status=silent", signal),
+    get<Agents>(`/v1/cluster/agents?status=silent&sort=seen&limit=${LISTED_MAX}`, signal),
   ]);
   const nodes = members.filter(({ state }) => state !== "dead");
   const cluster = { agents: nodes.reduce((sum, node) => sum + node.agents, 0), nodes };
@@ -29,7 +29,7 @@ export async function staleness(seconds: number, signal: AbortSignal): Promise<S
   const silent = agents.filter(
     ({ host, machine_id }) => !reporting.has(host) && !machine_id.endsWith("-replay"),
   );
-  return reasons(cluster, silent, seconds);
+  return reasons(cluster, silent, seconds, agents.length === LISTED_MAX);
 }
 
 /** An agent that fell silent before the last `seconds` may be retired, and matters only if none is left. */
@@ -37,6 +37,7 @@ export function reasons(
   cluster: { agents: number; nodes: { store_lag_ms: number }[] },
   silent: { host: string; silent_seconds: number | null }[],
   seconds: number,
+  isTruncated = false,
 ): Staleness[] {
   const found: Staleness[] = [];
   const gone = silent.filter(
@@ -44,7 +45,10 @@ export function reasons(
   );
   if (gone.length) {
     const names = gone.slice(0, NAMED_MAX).map(({ host }) => host);
-    const more = gone.length > NAMED_MAX ? ` and ${gone.length - NAMED_MAX} more hosts` : "";
+    const more =
+      gone.length > NAMED_MAX
+        ? ` and ${isTruncated ? "at least " : ""}${gone.length - NAMED_MAX} more hosts`
+        : "";
     const since = gone.reduce((least, one) => Math.min(least, one.silent_seconds ?? Infinity), Infinity);
     const period = Number.isFinite(since) ? ` for ${longDuration(since)}` : "";
     found.push({ text: `No data from ${names.join(", ")}${more}${period}.`, path: "/cluster/agents" });

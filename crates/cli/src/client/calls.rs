@@ -47,7 +47,8 @@ mod tests {
 
     #[test]
     fn names_are_encoded_and_unset_filters_omitted() {
-        let filter = AgentFilter { group: Some("a b&c".into()), region: None, status: "ok".parse().ok() };
+        let (group, status) = (Some("a b&c".into()), "ok".parse().ok());
+        let filter = AgentFilter { group, status, ..AgentFilter::default() };
         assert_eq!(query_string(&filter), "?group=a+b%26c&status=ok");
         assert_eq!(encoded("é/..").unwrap(), "%C3%A9%2F..");
         assert!(encoded("").is_err());

@@ -85,7 +85,7 @@ pub enum AgentCommand {
 pub(crate) async fn run(client: &Client, action: AgentCommand) -> Result<(), Failure> {
     match action {
         AgentCommand::List { group, region, status, view } => {
-            let filter = AgentFilter { group, region, status };
+            let filter = AgentFilter { group, region, status, ..AgentFilter::default() };
             view.run(async |format| agents(client, &filter, format).await).await
         }
         AgentCommand::Show { agent, view } => {
@@ -105,7 +105,7 @@ async fn agents(client: &Client, filter: &AgentFilter, format: Format) -> Result
 }
 
 fn render_list(
-    AgentsResponse { agents, missing: _, warnings }: &AgentsResponse,
+    AgentsResponse { agents, missing: _, warnings, counts: _ }: &AgentsResponse,
     format: Format,
 ) -> Result<String, Failure> {
     let agents = &objects(agents);
@@ -120,7 +120,7 @@ fn render_list(
 }
 
 async fn show(client: &Client, agent: &str, format: Format) -> Result<Rendered, Failure> {
-    let AgentsResponse { agents, missing, warnings: _ } = find(client, agent).await?;
+    let AgentsResponse { agents, missing, warnings: _, counts: _ } = find(client, agent).await?;
     let mut text = String::new();
     for agent in &agents {
         text.push_str(&one(&object(agent), format)?);
@@ -167,11 +167,8 @@ mod tests {
 
     #[test]
     fn warnings_appear_only_below_tables() {
-        let response = AgentsResponse {
-            agents: vec![],
-            missing: vec![],
-            warnings: vec!["a and b are clones".to_owned()],
-        };
+        let response =
+            AgentsResponse { warnings: vec!["a and b are clones".to_owned()], ..AgentsResponse::default() };
         assert!(render_list(&response, Format::Table).unwrap().ends_with("\nwarning: a and b are clones\n"));
         assert!(!render_list(&response, Format::Csv).unwrap().contains("clones"));
     }

@@ -1,4 +1,4 @@
-<!-- Agent list with status, load and data loss. Large fleets must be filtered by name, group or status. -->
+<!-- Agent list with status, load and data loss. The node searches, sorts, pages and counts them. -->
 <script lang="ts">
   import { createResource } from "../../shared/api/resource.svelte";
   import Health from "../../shared/controls/Health.svelte";
@@ -11,7 +11,7 @@
   import Panel from "../../shared/page/Panel.svelte";
   import ResourceView from "../../shared/page/ResourceView.svelte";
   import { view } from "../../shared/state/view.svelte";
-  import { agents, stateOf, type Agent } from "../cluster";
+  import { agents, PAGE_AGENTS, stateOf, type Agent } from "../cluster";
   import MissingNodes from "./MissingNodes.svelte";
 
   const STATUSES: [string, string][] = [
@@ -30,7 +30,26 @@
   const group = $derived(view.get("group"));
   const status = $derived(view.get("status"));
   const text = $derived(view.get("find"));
-  const found = createResource((signal) => agents({ group, status, text }, signal));
+  const version = $derived(view.get("version"));
+  const order = $derived(view.get("sort") || "host");
+  const offset = $derived(Math.max(parseInt(view.get("start")) || 0, 0));
+  const found = createResource((signal) => {
+    const sorting = { sort: order.replace("-", ""), descending: `${order.startsWith("-")}` };
+    return agents({ group, status, version, search: text, offset: `${offset}`, ...sorting }, signal);
+  });
+
+  const count = (value: number) => value.toLocaleString("en");
+  /** The most common first. */
+  const versions = $derived(
+    Object.entries({ ...(version && { [version]: 0 }), ...found.data?.counts.versions }).toSorted(
+      (a, b) => b[1] - a[1],
+    ),
+  );
+  const statuses = $derived(
+    STATUSES.map(([one, title]) => ({ one, title, agents: found.data?.counts.statuses[one] ?? 0 })).filter(
+      ({ one, agents }) => agents || !one || one === status,
+    ),
+  );
 
   const columns: Column<Agent>[] = [
     { key: "host", name: "Host", by: ({ host }) => host },
@@ -62,13 +81,19 @@
 <div class="choices">
   <SegmentedControl
     label="Agent status"
-    choices={STATUSES.map(([one, title]) => ({
-      name: one || "all",
+    choices={statuses.map(({ one, title, agents }) => ({
+      name: one ? `${one} ${count(agents)}` : "all",
       title,
       href: view.linkHere({ status: one || undefined }),
       isChosen: one === status,
     }))}
   />
+  <select aria-label="Version" bind:value={() => version, (version) => view.set({ version })}>
+    <option value="">All versions</option>
+    {#each versions as [name, agents] (name)}
+      <option value={name} disabled={!name}>{name || "unknown"} ({count(agents)})</option>
+    {/each}
+  </select>
   {#if group}
     <a class="button" href={view.linkHere({ group: undefined })} aria-label="Clear group filter">
       Group {group} <span class="quiet">✕</span>
@@ -77,14 +102,19 @@
   <SearchBox label="Find agents" placeholder="Host name or ID" />
 </div>
 <ResourceView of={found}>
-  {#snippet children({ agents, missing, warnings, tooMany })}
+  {#snippet children({ agents, missing, warnings, counts })}
     <MissingNodes {missing} />
     {#each warnings as warning (warning)}
       <p class="warning" role="alert">{warning}</p>
     {/each}
-    <Panel title="Agents" about={agents.length ? agents.length.toLocaleString("en") : ""}>
+    <Panel
+      title="Agents"
+      about={agents.length && agents.length < counts.matching
+        ? `${count(offset + 1)} to ${count(offset + agents.length)} of ${count(counts.matching)}`
+        : count(counts.matching)}
+    >
       {#if agents.length}
-        <Table label="Agents" {columns} rows={agents} key={({ agent_id }) => agent_id} order="host">
+        <Table label="Agents" {columns} rows={agents} key={({ agent_id }) => agent_id} order="host" isSorted>
           {#snippet row(agent)}
             <th scope="row">
               <Health state={stateOf(agent.status)} words={agent.status} /> &nbsp;<a
@@ -109,19 +139,31 @@
             <td class="roomy quiet">{agent.version}</td>
           {/snippet}
         </Table>
-      {:else if tooMany}
-        <Empty title="{tooMany.toLocaleString('en')} agents are too many to list">
-          <p>Filter by status or enter a host name.</p>
-        </Empty>
-      {:else if group || status || text}
+        {#if agents.length < counts.matching}
+          <p class="paging">
+            {#if offset}
+              <a class="button" href={view.linkHere({ start: `${Math.max(offset - PAGE_AGENTS, 0)}` })}>
+                Previous
+              </a>
+            {/if}
+            {#if offset + agents.length < counts.matching}
+              <a
+                class="button"
+                href={view.linkHere({ start: `${offset + PAGE_AGENTS}` })}
+                onclick={() => scrollTo(0, 0)}
+              >
+                Next
+              </a>
+            {/if}
+          </p>
+        {/if}
+      {:else if group || status || text || version || offset}
         <Empty title="No matching agents">
           <p><a href={view.link("/cluster/agents")}>Show all agents</a></p>
         </Empty>
       {:else}
         <Empty title="No agents connected">
-          <p>
-            Start <code>metaflow-agent</code> on a host, with the address of a node in <code>servers</code>.
-          </p>
+          <p><a href={view.link("/add-data")}>Add an agent</a></p>
         </Empty>
       {/if}
     </Panel>
@@ -134,6 +176,14 @@
     flex-wrap: wrap;
     gap: 8px 12px;
     margin-bottom: 12px;
+  }
+  select {
+    max-width: 240px;
+  }
+  .paging {
+    display: flex;
+    gap: 8px;
+    padding: 8px 14px;
   }
   .warning {
     margin-bottom: 12px;

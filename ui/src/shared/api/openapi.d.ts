@@ -150,7 +150,7 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** All agents in the cluster. */
+        /** Searches, counts and lists the agents in the cluster. */
         get: operations["cluster_agents"];
         put?: never;
         post?: never;
@@ -1152,6 +1152,25 @@ export interface components {
             /** @default  */
             zone: string;
         };
+        /** @description Numbers of agents, regardless of `offset` and `limit`. */
+        AgentCounts: {
+            /** @default 0 */
+            matching: number;
+            /**
+             * @description By status and by configuration state, of the agents that match all other fields of the filter.
+             * @default {}
+             */
+            statuses: {
+                [key: string]: number;
+            };
+            /**
+             * @description Likewise, by version.
+             * @default {}
+             */
+            versions: {
+                [key: string]: number;
+            };
+        };
         /** @description One node's view of an agent. */
         AgentRecord: {
             /**
@@ -1206,6 +1225,14 @@ export interface components {
         AgentsResponse: {
             /** @default [] */
             agents: components["schemas"]["AgentWithNode"][];
+            /**
+             * @default {
+             *       "matching": 0,
+             *       "statuses": {},
+             *       "versions": {}
+             *     }
+             */
+            counts: components["schemas"]["AgentCounts"];
             /** @default [] */
             missing: components["schemas"]["MissingNode"][];
             /**
@@ -4262,6 +4289,16 @@ export interface operations {
                 group?: string | null;
                 region?: string | null;
                 status?: (components["schemas"]["AgentStatus"] | components["schemas"]["ConfigState"]) | null;
+                version?: string | null;
+                /** @description A part of the host name in any case, or a whole agent ID or machine ID. */
+                search?: string | null;
+                /** @description By default, and among equals, agents are ordered by ID. */
+                sort?: ("host" | "status" | "group" | "config" | "node" | "cpu" | "memory" | "spool" | "lost" | "seen" | "version") | null;
+                descending?: boolean | null;
+                /** @description The number of matching agents to skip. */
+                offset?: number | null;
+                /** @description By default, all matching agents are listed. */
+                limit?: number | null;
             };
             header?: never;
             path?: never;

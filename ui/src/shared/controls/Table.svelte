@@ -21,8 +21,20 @@
     parameter?: string;
     /** Number of rows shown initially. */
     rowsShown?: number;
+    /** The rows are already in the order that the URL names. */
+    isSorted?: boolean;
   }
-  let { label, columns, rows, key, row, order = "", parameter = "sort", rowsShown = 100 }: Props = $props();
+  let {
+    label,
+    columns,
+    rows,
+    key,
+    row,
+    order = "",
+    parameter = "sort",
+    rowsShown = 100,
+    isSorted,
+  }: Props = $props();
 
   let more = $state(0);
   const current = $derived(view.get(parameter) || order);
@@ -31,7 +43,7 @@
   let isRead = $state(false);
   let held: { order: string; places: Map<string | number, number> } | undefined;
   const sorted = $derived.by(() => {
-    let result = ordered(rows, columns, current);
+    let result = isSorted ? rows : ordered(rows, columns, current);
     if (isRead && held?.order === current) {
       const place = (row: Row) => held?.places.get(key(row)) ?? rows.length;
       result = result.toSorted((a, b) => place(a) - place(b));

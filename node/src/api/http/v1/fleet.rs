@@ -22,7 +22,7 @@ use crate::api::http::{
     api::{failure, json},
 };
 use crate::cluster::client::ClusterClient;
-use crate::cluster::fleet::{CLONES_ADVICE, Fleet, clones, matches_name};
+use crate::cluster::fleet::{CLONES_ADVICE, Fleet, clones, matches_name, search};
 
 /// A change can include a plugin in Base64.
 const CHANGE_BYTES_MAX: usize = 2 * metaflow_plugin_host::MODULE_BYTES_MAX;
@@ -54,21 +54,16 @@ async fn gather(fleet: &Fleet) -> Result<crate::cluster::fleet::ClusterAgents, R
 
 async fn agents(fleet: Fleet, State(cluster): State<ClusterClient>, filter: Query<AgentFilter>) -> Response {
     let groups = fleet.registry.groups();
-    let AgentFilter { group, region, status } = filter.0;
-    if let Some(name) = group.as_deref().filter(|name| groups.group(name).is_none()) {
+    if let Some(name) = filter.group.as_deref().filter(|name| groups.group(name).is_none()) {
         return failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &format!("unknown group {name:?}"));
     }
     match gather(&fleet).await {
         Ok(gathered) => {
-            let is_selected = |agent: &Agent| {
-                group.as_deref().is_none_or(|group| groups.is_within(&agent.group, group))
-                    && region.as_deref().is_none_or(|region| agent.region == region)
-                    && status.is_none_or(|status| status.matches(agent))
-            };
             let clones = clones(&gathered.agents).into_iter();
             let warnings = clones.map(|clones| format!("{clones}: {CLONES_ADVICE}")).collect();
-            let agents = with_node_names(&cluster, gathered.agents.into_iter().filter(is_selected));
-            json(StatusCode::OK, &AgentsResponse { agents, missing: gathered.missing, warnings })
+            let (page, counts) = search(gathered.agents, &filter, &groups);
+            let agents = with_node_names(&cluster, page.into_iter());
+            json(StatusCode::OK, &AgentsResponse { agents, missing: gathered.missing, warnings, counts })
         }
         Err(refused) => refused,
     }
@@ -85,7 +80,8 @@ async fn agent(fleet: Fleet, State(cluster): State<ClusterClient>, Path(name): P
                 let text = format!("no node knows an agent with the ID, machine ID or host name {name:?}");
                 return failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &text);
             }
-            json(StatusCode::OK, &AgentsResponse { agents, missing: gathered.missing, warnings: vec![] })
+            let missing = gathered.missing;
+            json(StatusCode::OK, &AgentsResponse { agents, missing, ..AgentsResponse::default() })
         }
         Err(refused) => refused,
     }
