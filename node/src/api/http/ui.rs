@@ -2,6 +2,9 @@
 //!
 //! Every UI route returns the same document, and its script does the routing. No token is required, because
 //! the UI contains no data. It may only load resources from this node.
+//!
+//! A reverse proxy that serves the node under a sub-path removes that from each request, and names it in
+//! `X-Forwarded-Prefix`. Only the document changes: the script derives all other URLs from it.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -58,6 +61,7 @@ const QUERY_PAGES: &[&str] = &["console", "explore", "traceql", "logql", "panel"
 
 const DOCUMENT: &str = "/index.html";
 const ENDPOINTS: &str = "/v1/";
+const PREFIX_HEADER: &str = "x-forwarded-prefix";
 
 pub(super) const CSP: &str =
     "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'; object-src 'none'";
@@ -111,6 +115,9 @@ async fn list() -> Html<String> {
 
 async fn document(headers: HeaderMap) -> Response {
     let Some(content) = find(DOCUMENT) else { return list().await.into_response() };
+    if let Some(prefix) = headers.get(PREFIX_HEADER) {
+        return prefixed_document(content, prefix.to_str().unwrap_or("?"));
+    }
     let response_headers = [
         (header::ETAG, DOCUMENT_ETAG.as_str()),
         (header::CACHE_CONTROL, "no-cache"),
@@ -121,6 +128,36 @@ async fn document(headers: HeaderMap) -> Response {
         return (StatusCode::NOT_MODIFIED, response_headers).into_response();
     }
     (response_headers, encoded_response(DOCUMENT, content, &headers)).into_response()
+}
+
+/// The document with its URLs under `prefix`. It is not cached, because the prefix comes from the request.
+fn prefixed_document(content: &[u8], prefix: &str) -> Response {
+    let prefix = prefix.trim_end_matches('/');
+    if !is_plain_path(prefix) {
+        return (StatusCode::BAD_REQUEST, "X-Forwarded-Prefix must be a path such as /metaflow\n")
+            .into_response();
+    }
+    let response_headers = [
+        (header::CACHE_CONTROL, "no-store"),
+        (header::CONTENT_SECURITY_POLICY, CSP),
+        (header::REFERRER_POLICY, "same-origin"),
+    ];
+    match std::io::read_to_string(GzDecoder::new(content)) {
+        Ok(html) => (response_headers, Html(html.replace("=\"/", &format!("=\"{prefix}/")))).into_response(),
+        Err(error) => {
+            tracing::error!(%error, "failed to decompress the embedded document");
+            StatusCode::INTERNAL_SERVER_ERROR.into_response()
+        }
+    }
+}
+
+/// Whether a path needs no escaping in HTML or in a URL, and cannot name another host.
+fn is_plain_path(path: &str) -> bool {
+    let is_plain = |segment: &str| {
+        segment.starts_with(|first| first != '.')
+            && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~:".contains(&byte))
+    };
+    path.is_empty() || path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_plain))
 }
 
 /// Serves a static file. Asset names contain a content hash, so browsers can cache them indefinitely.
@@ -162,5 +199,18 @@ fn content_type(path: &str) -> &'static str {
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
         _ => "application/octet-stream",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_cannot_add_markup_or_name_another_host() {
+        assert!(["", "/metaflow", "/tools/meta-flow.v2"].into_iter().all(is_plain_path));
+        for other in ["metaflow", "//evil.example", "/\\evil.example", "/a/../b", "/a\"><script>", "/a?b"] {
+            assert!(!is_plain_path(other), "{other}");
+        }
     }
 }
