@@ -2,6 +2,7 @@
 
 import { text, type QueryResult } from "../shared/api/rows";
 import { isTraceId, term, toSql } from "../shared/filter/filter";
+import { where } from "../shared/filter/statement";
 
 export interface Hit {
   kind: string;
@@ -12,20 +13,32 @@ export interface Hit {
 
 type Query = (sql: string) => Promise<QueryResult>;
 
-export const SELECTOR_STATEMENT = `SELECT auto_environment AS environment, auto_namespace AS namespace
-FROM application WHERE time >= toStartOfHour(now() - 86400, 'UTC') GROUP BY environment, namespace`;
+/** The hourly rollups serve this range, so it costs little however large the cluster is. */
+const RECENT = { last: 86_400 };
+
+export const SELECTOR_STATEMENT = `SELECT auto_environment AS environment, auto_namespace AS namespace,
+  Sum(request) AS requests
+FROM application ${where(RECENT)} GROUP BY environment, namespace`;
 
 /** Hits per kind. More are read, so that the closest can be chosen. */
 const SHOWN_MAX = 6;
 const READ_MAX = 200;
 
 const page = (path: string) => (name: string) => ({ path: `${path}/${encodeURIComponent(name)}` });
-const requests = (tag: string) => (name: string) => ({ path: "/requests", filter: term(tag, name) });
+const filtered = (path: string, tag: string) => (name: string) => ({ path, filter: term(tag, name) });
+
+const contains = (column: string, value: string) => toSql({ column, operator: "contains", value });
+/** These come from the dictionary, and so read no rows. */
+const names = (tag: string) => (typed: string) => `SHOW TAG ${tag} VALUES WHERE ${contains(tag, typed)}`;
+const services = (typed: string) => `SELECT auto_service AS display_name, Sum(request) AS requests
+FROM application ${where(RECENT, "", contains("auto_service", typed))} GROUP BY display_name`;
 
 const KINDS = [
-  { kind: "Service", tag: "auto_service", target: page("/service") },
-  { kind: "Pod", tag: "pod", target: requests("pod") },
-  { kind: "Host", tag: "host", target: page("/hosts") },
+  { kind: "Service", statement: services, target: page("/service") },
+  { kind: "Pod", statement: names("pod"), target: filtered("/requests", "pod") },
+  { kind: "Host", statement: names("host"), target: page("/hosts") },
+  // For services that serve no requests, or have only just begun to.
+  { kind: "Logs", statement: names("app_service"), target: filtered("/logs", "service") },
 ];
 
 const IPV4 = /^(\d{1,3}(?:\.\d{1,3}){3}(?:\/\d{1,2})?)(?::(\d{1,5}))?$/;
@@ -45,13 +58,13 @@ export function literalHits(typed: string): Hit[] {
 export async function namedHits(query: Query, typed: string): Promise<{ hits: Hit[]; hasMore: boolean }> {
   const rank = (name: string) => name.length + (name.toLowerCase().startsWith(typed.toLowerCase()) ? 0 : 1e3);
   const lists = await Promise.all(
-    KINDS.map(async ({ kind, tag, target }) => {
-      const condition = toSql({ column: tag, operator: "contains", value: typed });
-      const { rows } = await query(`SHOW TAG ${tag} VALUES WHERE ${condition} LIMIT ${READ_MAX}`);
-      const names = [...new Set(rows.map((row) => text(row, "display_name")))];
-      return names.toSorted((a, b) => rank(a) - rank(b)).map((name) => ({ kind, name, ...target(name) }));
+    KINDS.map(async ({ kind, statement, target }) => {
+      const { rows } = await query(`${statement(typed)} LIMIT ${READ_MAX}`);
+      const found = [...new Set(rows.map((row) => text(row, "display_name")))];
+      return found.toSorted((a, b) => rank(a) - rank(b)).map((name) => ({ kind, name, ...target(name) }));
     }),
   );
+  if (lists[0]!.length) lists.pop();
   return {
     hits: lists.flatMap((hits) => hits.slice(0, SHOWN_MAX)),
     hasMore: lists.some((hits) => hits.length > SHOWN_MAX),

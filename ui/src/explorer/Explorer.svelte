@@ -84,14 +84,18 @@
 <div class="explorer">
   <details bind:open={hasFacets}>
     <summary>Facets</summary>
-    {#if hasFacets && overview.data && !overview.failure}<Facets overview={overview.data} box={box()} />{/if}
+    {#if hasFacets && overview.data && !overview.failure}<Facets
+        {selection}
+        overview={overview.data}
+        box={box()}
+      />{/if}
   </details>
   <div class="results">
     <div class={["top", { beside: box() }]}>
       <OverviewPanel {selection} {source} box={box()} />
       {#if box()}
         <Panel title="Comparison" about="selection vs. other {signal.name}">
-          {#key box()}<Comparison {selection} box={box()!} />{/key}
+          {#key boxed}<Comparison {selection} box={box()!} />{/key}
         </Panel>
       {/if}
     </div>

@@ -46,7 +46,7 @@ export const REQUESTS: Signal = {
   errors: ERRORS,
   trace: "_id",
   columns: words("client server request response_result status duration other"),
-  facets: words("server status code endpoint protocol client"),
+  facets: words("server status code endpoint protocol"),
   groups: words("server endpoint"),
   tags: [
     ...words(`server endpoint method domain resource protocol version status code exception response_result

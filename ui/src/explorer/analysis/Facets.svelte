@@ -1,5 +1,6 @@
 <!-- The most frequent values of some fields. A click adds one to the filter, or excludes it. -->
 <script lang="ts">
+  import { untrack } from "svelte";
   import { SvelteSet } from "svelte/reactivity";
 
   import { query } from "../../shared/api/client";
@@ -13,25 +14,34 @@
   import FieldPicker from "../FieldPicker.svelte";
   import { excluding, narrowed, toggled } from "../links";
   import type { Overview } from "../overview";
-  import { fieldsIn, titleOf } from "../signals";
+  import { fieldsIn, titleOf, type Selection } from "../signals";
   import { countedPart, loadFacets, VALUES_MAX } from "./facets";
 
   /** The chart's data tells how many rows there are to count, so facets load after it. */
-  let { overview, box }: { overview: Overview; box?: Box } = $props();
+  let { selection, overview, box }: { selection: Selection; overview: Overview; box?: Box } = $props();
 
+  /** Counting costs more than the list, so it is repeated less often. */
+  const REFRESH_SECONDS = 60;
   const SHOWN_MAX = 5;
 
-  const { signal } = $derived(overview.selection);
+  const { signal } = $derived(selection);
   const parameter = $derived(view.get("facets"));
   const tags = $derived(fieldsIn(parameter, signal.facets));
   const isExact = $derived(view.get("count") === "all");
+  const charted = $derived(JSON.stringify([overview.selection, box]));
+  const period = $derived(Math.floor(overview.range.to / REFRESH_SECONDS));
   const found = createResource(
     async (abort) => {
-      const { selection, range } = overview;
+      void period;
+      const [key, chart] = [charted, untrack(() => overview)];
+      const { range, selection } = chart;
       const within = { from: box?.from ?? range.from, to: Math.min(box?.to ?? Infinity, range.to) };
-      const part = isExact ? undefined : countedPart(overview, within);
-      const boxed = { ...selection, more: [...(selection.more ?? []), ...boxConditions(signal, box)] };
-      return { part, facets: await loadFacets((sql) => query(sql, abort), boxed, tags, part) };
+      const part = isExact ? undefined : countedPart(chart, within);
+      const boxed = {
+        ...selection,
+        more: [...(selection.more ?? []), ...boxConditions(selection.signal, box)],
+      };
+      return { key, part, facets: await loadFacets((sql) => query(sql, abort), boxed, tags, part) };
     },
     { live: false },
   );
@@ -47,7 +57,7 @@
   const count = (value: number) => (value < 1e5 ? value.toLocaleString("en") : amount(value));
 </script>
 
-<ResourceView of={found}>
+<ResourceView of={found} isOutdated={found.data?.key !== JSON.stringify([selection, box])}>
   {#snippet children({ part, facets })}
     {#if part}
       <p class="quiet" role="status">

@@ -14,7 +14,7 @@
 
   let { signal, tags, sql }: { signal: Signal; tags: string[]; sql: string } = $props();
 
-  const found = createResource(async (abort) => ({ tags, ...(await query(sql, abort)) }));
+  const found = createResource(async (abort) => ({ tags, sql, ...(await query(sql, abort)) }));
   const measures = $derived(measuresOf(signal));
   const valueOf = (row: Row, at: number) => text(row, `field_${at}`);
 </script>
@@ -23,7 +23,7 @@
   <span class="quiet">Group by</span>
   <FieldList {signal} {tags} label="Add a field" parameter="group" />
 </div>
-<ResourceView of={found}>
+<ResourceView of={found} isOutdated={found.data?.sql !== sql}>
   {#snippet children({ tags, rows })}
     {#if rows.length}
       <Table

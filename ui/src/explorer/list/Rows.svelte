@@ -26,11 +26,15 @@
       : view.get("line") || (moment && `${moment}-0-0-0`),
   );
 
+  const wanted = $derived(
+    isLive ? { ...listing, time: TAIL_TIME, order: undefined, start: undefined } : listing,
+  );
+  const wantedKey = $derived(JSON.stringify([wanted, line]));
+
   let polls = $state(0);
   const found = createResource(async (signal) => {
     void polls;
-    const own = isLive ? { ...listing, time: TAIL_TIME, order: undefined, start: undefined } : listing;
-    const key = JSON.stringify([own, line]);
+    const [own, key] = [wanted, wantedKey];
     const { from, to } = clock.range(own.time);
     const range = { from: Math.max(from, box?.from ?? 0), to: Math.min(to, box?.to ?? to) };
     const run = (sql: string) => query(sql, signal);
@@ -49,7 +53,7 @@
   });
 </script>
 
-<ResourceView of={found}>
+<ResourceView of={found} isOutdated={found.data?.key !== wantedKey}>
   {#snippet children({ entries, next, newer, key, order, marks, columns })}
     {const { signal } = $derived(listing)}
     {#if listing.start || line}

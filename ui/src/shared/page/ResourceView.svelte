@@ -11,7 +11,13 @@
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
 
-  let { of, children }: { of: Resource<T>; children: Snippet<[T]> } = $props();
+  interface Props {
+    of: Resource<T>;
+    /** Dims the data, because it is that of an earlier selection. */
+    isOutdated?: boolean;
+    children: Snippet<[T]>;
+  }
+  let { of, isOutdated, children }: Props = $props();
 
   const notes = $derived((of.data as { notes?: string[] } | undefined)?.notes ?? []);
 </script>
@@ -31,7 +37,7 @@
   </div>
 {/if}
 {#if of.data !== undefined}
-  <div class={{ old: of.failure }}>{@render children(of.data)}</div>
+  <div class={{ old: of.failure || isOutdated }} aria-busy={isOutdated}>{@render children(of.data)}</div>
   {#each notes as note (note)}<p class="note">Note: {note}</p>{/each}
 {:else if of.isLoading}
   <p class="waiting" role="status">Loading …</p>

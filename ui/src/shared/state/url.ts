@@ -8,7 +8,7 @@ export const DEFAULT_TIME: Time = { last: 900 };
 /** The side bar's selector. Each is a tag of the filter, and a URL parameter that every link carries over. */
 export const SELECTOR_TAGS = ["environment", "namespace"] as const;
 
-/** The parameters that decide which rows a list has. `start` is the position of a page in it. */
+/** The parameters that decide which rows a list has. `start` and `row` are positions in it. */
 const SELECTING = [
   "filter",
   "last",
@@ -75,8 +75,9 @@ export function changed(
     else result.delete(name);
   }
   // A later page of another selection would hide that selection's first rows.
-  if (!changes.start && SELECTING.some((name) => result.get(name) !== parameters.get(name)))
-    result.delete("start");
+  if (SELECTING.some((name) => result.get(name) !== parameters.get(name))) {
+    for (const name of ["start", "row"]) if (!changes[name]) result.delete(name);
+  }
   return result;
 }
 
