@@ -230,6 +230,30 @@ test("a JSON line has fields and a level, and colors and markup do no harm", asy
   await page.getByRole("heading", { name: "1 line", exact: true }).waitFor();
 });
 
+test("a view is saved for others, and a concurrent edit is not overwritten", async () => {
+  const name = `Errors ${Date.now()}`;
+  const button = (name, within = page) => within.getByRole("button", { name, exact: true });
+  const other = await browser.newPage();
+  await other.goto(`${url}/logs`);
+  await other.getByText("Views").click();
+  await open("logs?filter=level=error&view=groups");
+  await click(page.getByText("Views"));
+  await enter("Name of the view", name);
+  await link(name).waitFor();
+
+  await other.getByLabel("Name of the view").fill(name);
+  await button("Save", other).click();
+  await other.getByRole("alert").waitFor();
+  await link(name, other).click();
+  await other.getByRole("row", { name: "busy error 1 1" }).waitFor();
+  assert.equal(new URL(other.url()).searchParams.get("filter"), "level=error");
+  await other.close();
+
+  page.on("dialog", (dialog) => dialog.accept());
+  await click(button(`Delete ${name}`));
+  await link(name).waitFor({ state: "detached" });
+});
+
 test("log patterns", async () => {
   await open("logs?filter=service=busy");
   await click(link("Patterns"));

@@ -23,13 +23,15 @@ function agent({ url, grpc }: Node): Sender {
     code: "apt install ./metaflow-agent_*_amd64.deb",
   };
   const point = {
-    text: isLoopback(grpc)
-      ? "This node accepts agents only from its own host. There, point the agent at it in /etc/metaflow/agent.toml, and run systemctl restart metaflow-agent. Other hosts need TLS first."
-      : "Point the agent at this node in /etc/metaflow/agent.toml, add its [tls] files, and run systemctl restart metaflow-agent.",
+    text: [
+      isLoopback(grpc) ? "This node accepts agents only from its own host; others need TLS first." : "",
+      "Name the node in /etc/metaflow/agent.toml, with [tls] if it uses that.",
+      "Then run systemctl restart metaflow-agent.",
+    ].join(" "),
     code: `servers = ["${grpc}"]`,
   };
   const join = {
-    text: "If the cluster was created with metaflow init, do this instead: create a token on a node, and join on the host.",
+    text: "In a cluster from metaflow init, instead create a token on a node, and join on the host.",
     code: `metaflow ctl token create --name agents --scope join-agent --expires-in 1h
 metaflow-agent join ${grpc.replace(/:\d+$/, "")} --token TOKEN`,
   };
@@ -40,6 +42,8 @@ metaflow-agent join ${grpc.replace(/:\d+$/, "")} --token TOKEN`,
 export function senders(node: Node): Sender[] {
   const { url, grpc, needsToken } = node;
   const secret = (line: string) => (needsToken ? `\n${line}` : "");
+  const otlpToken = secret('export OTEL_EXPORTER_OTLP_HEADERS="authorization=Bearer%20TOKEN"');
+  const curlToken = secret("  -H 'Authorization: Bearer TOKEN' \\");
   const token = {
     text: "Create a token on a node, and use it in place of TOKEN.",
     code: "metaflow ctl token create --name senders --scope ingest",
@@ -57,7 +61,7 @@ export function senders(node: Node): Sender[] {
       `Set these for an SDK. A collector's otlphttp exporter takes the same URL, and gRPC goes to ${grpc}.`,
       `export OTEL_SERVICE_NAME=shop
 export OTEL_EXPORTER_OTLP_ENDPOINT=${url}
-export OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf${secret('export OTEL_EXPORTER_OTLP_HEADERS="authorization=Bearer%20TOKEN"')}`,
+export OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf${otlpToken}`,
     ),
     sender(
       "Prometheus",
@@ -72,7 +76,7 @@ export OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf${secret('export OTEL_EXPORTER_O
       "Loki",
       "loki",
       "Give any Loki client this URL. To try it, send a line:",
-      `curl ${url}/loki/api/v1/push -H 'Content-Type: application/json' \\${secret("  -H 'Authorization: Bearer TOKEN' \\")}
+      `curl ${url}/loki/api/v1/push -H 'Content-Type: application/json' \\${curlToken}
   -d '{"streams":[{"stream":{"service_name":"hello"},"values":[["'$(date +%s)000000000'","Hello"]]}]}'`,
     ),
     sender(

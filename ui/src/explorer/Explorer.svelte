@@ -27,6 +27,7 @@
   import { hasPattern } from "./logs/logs";
   import { loadOverview } from "./overview";
   import OverviewPanel from "./OverviewPanel.svelte";
+  import SavedViews from "./SavedViews.svelte";
   import { fieldsIn, LOGS, REQUESTS, SIGNALS } from "./signals";
 
   const signal = SIGNALS.find(({ name }) => name === view.page)!;
@@ -79,6 +80,7 @@
 
 <Heading title={signal.title}>
   <LanguageSwitch {signal} sql={shown() === "groups" ? groupsSql : readableStatement(listing)} />
+  {#snippet controls()}<SavedViews />{/snippet}
 </Heading>
 
 <div class="explorer">

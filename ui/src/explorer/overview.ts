@@ -21,7 +21,8 @@ export interface Overview {
   volume?: Row[];
 }
 
-const VOLUME = `countIf(${LOGS.errors}) AS errors, countIf(level = 4) AS warnings, countIf(level < 4) AS others`;
+const VOLUME = `countIf(${LOGS.errors}) AS errors, countIf(level = 4) AS warnings,
+  countIf(level < 4) AS others`;
 
 /** What a dashboard panel or an alert starts from. */
 export const overviewQuery = ({ signal, filter, more = [] }: Selection) =>

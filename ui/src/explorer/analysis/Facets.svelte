@@ -47,6 +47,7 @@
   );
 
   const expanded = new SvelteSet<string>();
+  const shownMax = (tag: string) => (expanded.has(tag) ? VALUES_MAX : SHOWN_MAX);
   const time = (seconds: number) => clockTime(seconds, preferences.zone);
   const shownAs = (tag: string, value: string) =>
     tag === "status"
@@ -79,7 +80,7 @@
               ✕
             </a>
           </div>
-          {#each values.slice(0, expanded.has(tag) ? VALUES_MAX : SHOWN_MAX) as { value, count: found } (value)}
+          {#each values.slice(0, shownMax(tag)) as { value, count: found } (value)}
             {const name = $derived(shownAs(tag, value))}
             <div class="line">
               <a class="value" href={narrowed([term(tag, value)])} title={name}>

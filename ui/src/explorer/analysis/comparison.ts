@@ -1,6 +1,6 @@
 /**
- * Finds what sets a selection apart. It reads a random sample of the selection and one of the other rows, with
- * all their fields, so its cost does not depend on how many attributes there are.
+ * Finds what sets a selection apart. It reads a random sample of the selection and one of the other rows,
+ * with all their fields, so the number of statements does not depend on how many attributes there are.
  */
 
 import { isTag, term } from "../../shared/filter/filter";

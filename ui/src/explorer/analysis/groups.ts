@@ -38,5 +38,6 @@ export function groupsStatement(selection: Selection, tags: string[], order: str
   ];
   return `SELECT ${columns.join(",\n  ")}
 ${from(selection)}
-GROUP BY ${tags.map((_, at) => `field_${at}`).join(", ")} ORDER BY ${key} ${order === key ? "ASC" : "DESC"} LIMIT ${GROUPS_MAX + 1}`;
+GROUP BY ${tags.map((_, at) => `field_${at}`).join(", ")}
+ORDER BY ${key} ${order === key ? "ASC" : "DESC"} LIMIT ${GROUPS_MAX + 1}`;
 }

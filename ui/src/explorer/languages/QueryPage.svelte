@@ -16,6 +16,7 @@
   import { view } from "../../shared/state/view.svelte";
   import { traceLink } from "../links";
   import { readableStatement } from "../list/list";
+  import SavedViews from "../SavedViews.svelte";
   import { LOGS, REQUESTS, SPANS } from "../signals";
   import LanguageSwitch from "./LanguageSwitch.svelte";
   import { runLogQL, runTraceQL } from "./run";
@@ -72,6 +73,7 @@
     {signal}
     sql={readableStatement({ signal, time: view.time, filter: view.filter, columns: signal.columns })}
   />
+  {#snippet controls()}<SavedViews />{/snippet}
 </Heading>
 <div class="stack">
   <Panel>

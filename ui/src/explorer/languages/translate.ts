@@ -80,7 +80,8 @@ function logCondition({ any: all, isNegated }: Condition): string | undefined {
   const any = all.filter(({ column }) => column !== "app_service" || all[0]!.column === column);
   const { column, operator, value } = any[0]!;
   if (column === "body" && operator === "contains") {
-    return `${isNegated ? "!~" : "|~"} ${string(`(?i)${any.map(({ value }) => escapedRegex(value)).join("|")}`)}`;
+    const texts = any.map(({ value }) => escapedRegex(value)).join("|");
+    return `${isNegated ? "!~" : "|~"} ${string(`(?i)${texts}`)}`;
   }
   const [, map, key] = /^`(label|attribute|body)\.(.+)`$/.exec(column) ?? [];
   const tag = tagLabel(column);

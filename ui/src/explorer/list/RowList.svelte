@@ -1,6 +1,6 @@
 <!--
-  A list of requests, spans or log lines. New rows are prepended while the top is visible. Scrolling, selecting
-  text, keyboard navigation or an open row pauses updates and shows a count of new rows instead.
+  A list of requests, spans or log lines. New rows are prepended while the top is visible. Scrolling,
+  selecting text, keyboard navigation or an open row pauses updates and shows a count of new rows instead.
 -->
 <script lang="ts">
   import { onMount } from "svelte";

@@ -82,7 +82,8 @@ function listStatement(listing: Listing, limit: number, ...more: string[]): stri
   const fields = [signal.trace, ...partsOf(columns)].map((tag, at) => `${sqlOf(signal, tag)} AS field_${at}`);
   return `SELECT ${[...exact, ...fields].join(", ")}
 ${from(listing, ...relativeTo(keys, start, isDescending ? "<=" : ">="), ...more)}
-ORDER BY ${keys.map((key) => `${key} ${isDescending ? "DESC" : "ASC"}`).join(", ")} LIMIT ${Math.min(limit, DOWNLOAD_ROWS_MAX)}`;
+ORDER BY ${keys.map((key) => `${key} ${isDescending ? "DESC" : "ASC"}`).join(", ")}
+LIMIT ${Math.min(limit, DOWNLOAD_ROWS_MAX)}`;
 }
 
 /** The list as one would write it, for the SQL page. */
@@ -159,7 +160,8 @@ export async function loadDetails(query: Query, { signal, filter }: Selection, i
   const [micros = 0, end = 0] = id.split("-").map(Number);
   const second = signal === LOGS ? Math.floor(micros / 1e6) : end;
   const selection = { signal, time: { from: second, to: second }, filter: signal === LOGS ? "" : filter };
-  const more = `${signal === SPANS ? "events" : "''"} AS own_events, ${sqlOf(signal, signal.trace)} AS own_trace`;
+  const spanEvents = signal === SPANS ? "events" : "''";
+  const more = `${spanEvents} AS own_events, ${sqlOf(signal, signal.trace)} AS own_trace`;
   const [cells] = cellsOf(
     await query(`SELECT ${allFields(signal)}, ${more}\n${from(selection, ...conditions)} LIMIT 1`),
   );

@@ -47,7 +47,7 @@ function split(column: string[], most: number): string[][] {
   );
 }
 
-/** Merges neighboring columns, the shortest first, so that a long chain of calls does not become a thin line. */
+/** Merges neighboring columns, the shortest first, so that a long chain of calls stays legible. */
 export function fold(layout: string[][], columnsMax: number, rowsMax: number): string[][] {
   const columns = [...layout];
   while (columns.length > columnsMax) {

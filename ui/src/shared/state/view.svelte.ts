@@ -29,7 +29,7 @@ class View {
   );
   /** What the filter box shows. */
   readonly typedFilter = $derived(this.get("filter"));
-  /** What queries are limited to; see filter/filter.ts. Links may be given this, and omit the selector's part. */
+  /** What queries are limited to; see filter/filter.ts. Links omit the selector's part of it. */
   readonly filter = $derived(`${this.selector} ${this.typedFilter}`.trim());
 
   /** Scroll position to restore after Back or Forward; 0 for a new page. */
