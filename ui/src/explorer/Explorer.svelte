@@ -27,6 +27,7 @@
   import { hasPattern } from "./logs/logs";
   import { loadOverview } from "./overview";
   import OverviewPanel from "./OverviewPanel.svelte";
+  import SavedViews from "./SavedViews.svelte";
   import { fieldsIn, LOGS, REQUESTS, SIGNALS } from "./signals";
 
   const signal = SIGNALS.find(({ name }) => name === view.page)!;
@@ -79,19 +80,24 @@
 
 <Heading title={signal.title}>
   <LanguageSwitch {signal} sql={shown() === "groups" ? groupsSql : readableStatement(listing)} />
+  {#snippet controls()}<SavedViews />{/snippet}
 </Heading>
 
 <div class="explorer">
   <details bind:open={hasFacets}>
     <summary>Facets</summary>
-    {#if hasFacets && overview.data && !overview.failure}<Facets overview={overview.data} box={box()} />{/if}
+    {#if hasFacets && overview.data && !overview.failure}<Facets
+        {selection}
+        overview={overview.data}
+        box={box()}
+      />{/if}
   </details>
   <div class="results">
     <div class={["top", { beside: box() }]}>
       <OverviewPanel {selection} {source} box={box()} />
       {#if box()}
         <Panel title="Comparison" about="selection vs. other {signal.name}">
-          {#key box()}<Comparison {selection} box={box()!} />{/key}
+          {#key boxed}<Comparison {selection} box={box()!} />{/key}
         </Panel>
       {/if}
     </div>
