@@ -17,14 +17,21 @@
 
   const days = $derived(DAYS.find((it) => `${it}` === view.get("days")) ?? 1);
   const found = createResource((signal) =>
-    get<Schema["AlertHistory"]>(`/v1/alert-history?from=${Math.floor(clock.now()) - days * 86_400}&limit=500`, signal),
+    get<Schema["AlertHistory"]>(
+      `/v1/alert-history?from=${Math.floor(clock.now()) - days * 86_400}&limit=500`,
+      signal,
+    ),
   );
 </script>
 
 <div>
   <SegmentedControl
     label="Period"
-    choices={DAYS.map((it) => ({ name: it === 1 ? "1 day" : `${it} days`, href: view.linkHere({ days: `${it}` }), isChosen: it === days }))}
+    choices={DAYS.map((it) => ({
+      name: it === 1 ? "1 day" : `${it} days`,
+      href: view.linkHere({ days: `${it}` }),
+      isChosen: it === days,
+    }))}
   />
 </div>
 <ResourceView of={found}>
@@ -40,11 +47,17 @@
                   <b>{rule}</b>
                   {state === "firing" ? "fired" : "resolved"}
                   <span class="quiet">{dateTime(time, preferences.zone)}</span>
-                  {#if labels.incident}<a href={view.link(`/incidents/${encodeURIComponent(labels.incident)}`)}>Incident</a>{/if}
+                  {#if labels.incident}<a
+                      href={view.link(`/incidents/${encodeURIComponent(labels.incident)}`)}
+                    >
+                      Incident
+                    </a>{/if}
                 </p>
                 {#if summary}<p>{summary}</p>{/if}
                 <p class="quiet">
-                  {Object.entries(labels).map((pair) => pair.join("=")).join(" ")}
+                  {Object.entries(labels)
+                    .map((pair) => pair.join("="))
+                    .join(" ")}
                   {#if more}and {more} more alerts{/if}
                 </p>
               </div>
@@ -52,7 +65,9 @@
           {/each}
         </ul>
       {:else}
-        <Empty title="No alert fired or resolved in this period"><p>The history is kept for a year.</p></Empty>
+        <Empty title="No alert fired or resolved in this period">
+          <p>The history is kept for a year.</p>
+        </Empty>
       {/if}
     </Panel>
   {/snippet}

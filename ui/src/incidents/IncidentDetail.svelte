@@ -22,7 +22,13 @@
 
   let { id }: { id: string } = $props();
 
-  const UNITS = { number: "short", per_second: "cps", ratio: "percentunit", microseconds: "µs", bytes: "bytes" };
+  const UNITS = {
+    number: "short",
+    per_second: "cps",
+    ratio: "percentunit",
+    microseconds: "µs",
+    bytes: "bytes",
+  };
   /** How much of the time around an incident its links show. */
   const CONTEXT_SECONDS = 600;
 
@@ -30,7 +36,10 @@
   const at = (seconds: number) => dateTime(seconds, preferences.zone);
 
   function serviceLink({ start, end }: Incident, name: string): string {
-    const range = { from: start - CONTEXT_SECONDS, to: Math.min((end ?? Infinity) + CONTEXT_SECONDS, clock.now()) };
+    const range = {
+      from: start - CONTEXT_SECONDS,
+      to: Math.min((end ?? Infinity) + CONTEXT_SECONDS, clock.now()),
+    };
     return view.link(`/service/${encodeURIComponent(name)}`, timeParameters(range));
   }
 
@@ -77,7 +86,10 @@
             {#each finding.added_time as { name, micros } (name)}
               <dt>{name}</dt>
               <dd>
-                <span class={["bar", { unexplained: name === "unexplained" }]} style:width="{(70 * micros) / added}%"></span>
+                <span
+                  class={["bar", { unexplained: name === "unexplained" }]}
+                  style:width="{(70 * micros) / added}%"
+                ></span>
                 {duration(micros)} <span class="quiet">{percent(micros / added)}</span>
               </dd>
             {/each}

@@ -24,9 +24,15 @@
   const found = createResource(async (signal) => {
     const { time, filter } = view;
     const range = clock.range(time);
-    const [services, all] = await Promise.all([query(servicesStatement(time, filter), signal), incidents(range, signal)]);
+    const [services, all] = await Promise.all([
+      query(servicesStatement(time, filter), signal),
+      incidents(range, signal),
+    ]);
     const active = new Map(
-      services.rows.map((row) => [text(row, "auto_service"), { from: number(row, "first"), to: number(row, "last") + ROW_SECONDS }]),
+      services.rows.map((row) => [
+        text(row, "auto_service"),
+        { from: number(row, "first"), to: number(row, "last") + ROW_SECONDS },
+      ]),
     );
     const rows = histories(active, all, range, Boolean(filter));
     const shown = new Set(rows.flatMap(({ episodes }) => episodes.map(({ incident }) => incident)));
@@ -40,14 +46,21 @@
 <Heading title="Overview" />
 <ResourceView of={found}>
   {#snippet children({ range, rows, listed, unchecked })}
-    {const share = $derived((time: number) => Math.min(Math.max((100 * (time - range.from)) / (range.to - range.from), 0), 100))}
+    {const share = $derived((time: number) =>
+      Math.min(Math.max((100 * (time - range.from)) / (range.to - range.from), 0), 100),
+    )}
     {const left = $derived(({ from }: Range) => `${share(from)}%`)}
     {const width = $derived(({ from, to }: Range) => `${share(to) - share(from)}%`)}
     <div class="overview">
       {#if listed.length}
-        <Panel title="Incidents" about={`${listed.filter(({ end }) => !end).length} open, ${listed.length} in this time range`}>
+        <Panel
+          title="Incidents"
+          about={`${listed.filter(({ end }) => !end).length} open, ${listed.length} in this time range`}
+        >
           <IncidentList incidents={listed.slice(0, LISTED_MAX)} />
-          {#if listed.length > LISTED_MAX}<p class="all"><a href={view.link("/incidents")}>All incidents</a></p>{/if}
+          {#if listed.length > LISTED_MAX}<p class="all">
+              <a href={view.link("/incidents")}>All incidents</a>
+            </p>{/if}
         </Panel>
       {/if}
       <Panel title="Health" about="{at(range.from)} to {at(range.to)}">
@@ -72,7 +85,9 @@
                   {/each}
                   {#each episodes as episode, index (index)}
                     {const { name, light } = $derived(CONDITIONS[episode.state])}
-                    {const label = $derived(`${name} from ${at(episode.from)}: ${episode.incident.finding.summary}`)}
+                    {const label = $derived(
+                      `${name} from ${at(episode.from)}: ${episode.incident.finding.summary}`,
+                    )}
                     <a
                       class={light}
                       href={incidentLink(episode.incident.id)}
@@ -84,7 +99,13 @@
                   {/each}
                   {#each deployments as { time, text } (time)}
                     {const label = $derived(`${service} ${text} at ${at(time)}`)}
-                    <i class="deployment" role="img" title={label} aria-label={label} style:left="{share(time)}%"></i>
+                    <i
+                      class="deployment"
+                      role="img"
+                      title={label}
+                      aria-label={label}
+                      style:left="{share(time)}%"
+                    ></i>
                   {/each}
                 </div>
               </td>

@@ -11,7 +11,10 @@
 
 {#if last}
   <p class="quiet">
-    The detector did not run from {dateTime(last.from, preferences.zone)} to {dateTime(last.to, preferences.zone)}{#if periods.length > 1}, and in {periods.length - 1} earlier periods{/if}.
+    The detector did not run from {dateTime(last.from, preferences.zone)} to {dateTime(
+      last.to,
+      preferences.zone,
+    )}{#if periods.length > 1}, and in {periods.length - 1} earlier periods{/if}.
     <a href={view.link("/services")}>Services</a> diagnoses the end of any time range from its stored rows.
   </p>
 {/if}

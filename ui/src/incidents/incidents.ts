@@ -39,7 +39,10 @@ export const incidentLink = (id: string) => view.link(`/incidents/${encodeURICom
 
 export function incidents({ from, to }: Range, signal: AbortSignal, service = ""): Promise<Incidents> {
   const range = { from: `${Math.max(Math.floor(from), 0)}`, to: `${Math.ceil(to)}` };
-  return get(`/v1/incidents?${new URLSearchParams({ ...range, service, limit: "1000", ...zoneParameter() })}`, signal);
+  return get(
+    `/v1/incidents?${new URLSearchParams({ ...range, service, limit: "1000", ...zoneParameter() })}`,
+    signal,
+  );
 }
 
 export const incident = (id: string, signal: AbortSignal): Promise<Incident> =>
@@ -56,14 +59,22 @@ FROM ${source("application", filter)} ${where(time, filter)}
 GROUP BY auto_service HAVING Sum(request) > 0 LIMIT ${SERVICES_MAX}`;
 
 /** The services, the worst first. With `isFiltered`, those without requests are left out even if they had incidents. */
-export function histories(active: Map<string, Range>, all: Incidents, range: Range, isFiltered: boolean): History[] {
+export function histories(
+  active: Map<string, Range>,
+  all: Incidents,
+  range: Range,
+  isFiltered: boolean,
+): History[] {
   const episodes = all.incidents.flatMap((incident) =>
     incident.impact.map(({ service, state, start, end }) => {
       const [from, to] = [Math.max(start, range.from), Math.min(end ?? Infinity, range.to)];
       return { service, state, incident, from, to };
     }),
   );
-  const byService = Map.groupBy(episodes.filter(({ from, to }) => from <= to), ({ service }) => service);
+  const byService = Map.groupBy(
+    episodes.filter(({ from, to }) => from <= to),
+    ({ service }) => service,
+  );
   const deployed = Map.groupBy(all.deployments, ({ service }) => service);
   const rows = [...new Set([...active.keys(), ...(isFiltered ? [] : byService.keys())])].map((service) => {
     const own = (byService.get(service) ?? []).toSorted((a, b) => severity(b.state) - severity(a.state));
@@ -77,7 +88,9 @@ export function histories(active: Map<string, Range>, all: Incidents, range: Ran
     };
   });
   const rank = ({ latest }: History) => severity(latest ?? "healthy");
-  return rows.sort((a, b) => rank(a) - rank(b) || b.unhealthy - a.unhealthy || a.service.localeCompare(b.service));
+  return rows.sort(
+    (a, b) => rank(a) - rank(b) || b.unhealthy - a.unhealthy || a.service.localeCompare(b.service),
+  );
 }
 
 /** The seconds that at least one of the ranges has. */

@@ -159,7 +159,9 @@ function box(name: string, calls: Call[]): Box {
 function withHealth(box: Box, health?: Diagnosis["services"]): Box {
   if (!health) return box;
   const { name, light } = CONDITIONS[health.find(({ service }) => service === box.name)?.state ?? "healthy"];
-  return light === "fine" || light === "unknown" ? { ...box, state: "fine" } : { ...box, role: name, state: light };
+  return light === "fine" || light === "unknown"
+    ? { ...box, state: "fine" }
+    : { ...box, role: name, state: light };
 }
 
 /** Classifies a box by the protocol of its busiest caller, if it has one. */

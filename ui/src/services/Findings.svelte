@@ -23,7 +23,7 @@
         <summary class="quiet">Evidence</summary>
         <ul aria-label="Evidence for {service}">
           {#each evidence as { text, link }, at (at)}
-            <li><a href={BASE + link}><Sentence text={text} /></a></li>
+            <li><a href={BASE + link}><Sentence {text} /></a></li>
           {/each}
         </ul>
         {#if incident}<p><a href={incidentLink(incident)}>Open the incident</a></p>{/if}
@@ -46,7 +46,9 @@
       <summary class="quiet">{findings.length - SHOWN_MAX} more problems</summary>
       <ul>
         {#each findings.slice(SHOWN_MAX) as { incident, summary, service }, at (at)}
-          <li><a href={incident ? incidentLink(incident) : serviceLink(service)}><Sentence text={summary} /></a></li>
+          <li>
+            <a href={incident ? incidentLink(incident) : serviceLink(service)}><Sentence text={summary} /></a>
+          </li>
         {/each}
       </ul>
     </details>

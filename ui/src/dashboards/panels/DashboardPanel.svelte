@@ -121,7 +121,11 @@
   const csv = () => table ?? (lines ? tableOfLines(lines) : tableOf({}, data?.tables ?? []));
 </script>
 
-<section aria-label={title || undefined} class={{ small: positionOf(panel).h <= 2 || positionOf(panel).w <= 3 }} {@attach observe}>
+<section
+  aria-label={title || undefined}
+  class={{ small: positionOf(panel).h <= 2 || positionOf(panel).w <= 3 }}
+  {@attach observe}
+>
   <div class="head">
     {#if title}<h2 title={panel.description ? `${title}: ${panel.description}` : title}>{title}</h2>{/if}
     {#if defaults.custom?.axisLabel}<span class="quiet">{defaults.custom.axisLabel}</span>{/if}

@@ -37,7 +37,8 @@ GROUP BY name ORDER BY Sum(request) DESC LIMIT ${SUGGESTIONS_MAX}`;
     { live: false },
   );
   const preview = createResource(
-    async (signal) => service && post<Schema["ObjectivePreview"]>("/v1/objectives/preview", objective, signal),
+    async (signal) =>
+      service && post<Schema["ObjectivePreview"]>("/v1/objectives/preview", objective, signal),
     { live: false },
   );
 
@@ -57,7 +58,8 @@ GROUP BY name ORDER BY Sum(request) DESC LIMIT ${SUGGESTIONS_MAX}`;
   const field = (name: string, usual = "") => ({
     name,
     value: view.get(name) || usual,
-    onchange: ({ currentTarget }: { currentTarget: HTMLInputElement }) => view.set({ [name]: currentTarget.value }, { replace: true }),
+    onchange: ({ currentTarget }: { currentTarget: HTMLInputElement }) =>
+      view.set({ [name]: currentTarget.value }, { replace: true }),
   });
 </script>
 
@@ -67,18 +69,36 @@ GROUP BY name ORDER BY Sum(request) DESC LIMIT ${SUGGESTIONS_MAX}`;
     <form onsubmit={submit}>
       {#if !isDefault}
         <label>Service <input {...field("service")} list="services" required readonly={exists} /></label>
-        <label>Endpoint <input {...field("endpoint")} list="endpoints" placeholder="all" readonly={exists} /></label>
+        <label>
+          Endpoint <input {...field("endpoint")} list="endpoints" placeholder="all" readonly={exists} />
+        </label>
         <label>
           Latency in ms
-          <input {...field("latency")} type="number" min="1" placeholder="none: count errors" readonly={exists} />
+          <input
+            {...field("latency")}
+            type="number"
+            min="1"
+            placeholder="none: count errors"
+            readonly={exists}
+          />
         </label>
         {#each [["services", services.data], ["endpoints", endpoints.data]] as const as [id, result] (id)}
           <datalist {id}>
-            {#each result ? result.rows : [] as row, at (at)}<option value={text(row, "name")}></option>{/each}
+            {#each result ? result.rows : [] as row, at (at)}<option value={text(row, "name")}
+              ></option>{/each}
           </datalist>
         {/each}
       {/if}
-      <label>Target in % <input {...field("target", "99.9")} type="number" min="0" max="99.9999" step="any" required /></label>
+      <label>
+        Target in % <input
+          {...field("target", "99.9")}
+          type="number"
+          min="0"
+          max="99.9999"
+          step="any"
+          required
+        />
+      </label>
       <label>Days <input {...field("days", "30")} type="number" min="1" max="90" required /></label>
       <div class="actions">
         <button class="main">Save</button>
@@ -97,7 +117,8 @@ GROUP BY name ORDER BY Sum(request) DESC LIMIT ${SUGGESTIONS_MAX}`;
             {#if !data.times.length}
               There were no such requests. Check the names.
             {:else if data.firing.length}
-              The alert would have fired {data.firing.length === 1 ? "once" : `${data.firing.length} times`}, for {longDuration(seconds)}.
+              The alert would have fired {data.firing.length === 1 ? "once" : `${data.firing.length} times`},
+              for {longDuration(seconds)}.
             {:else}
               The alert would not have fired.
             {/if}
@@ -107,7 +128,10 @@ GROUP BY name ORDER BY Sum(request) DESC LIMIT ${SUGGESTIONS_MAX}`;
             times={data.times}
             series={[{ name: "Bad requests", values: data.bad_ratios }]}
             unit="percentunit"
-            within={{ from: Math.max(clock.now() - DAY_SECONDS, (data.times[0] ?? 0) - 600), to: clock.now() }}
+            within={{
+              from: Math.max(clock.now() - DAY_SECONDS, (data.times[0] ?? 0) - 600),
+              to: clock.now(),
+            }}
             marked={data.firing}
             thresholds={[{ value: 1 - objective.target }]}
           />

@@ -15,12 +15,23 @@
   const BURN_RATE_ALERT = 6;
 
   // A month of every service is too much to read every few seconds, and changes little.
-  const found = createResource((signal) => get<Schema["Objectives"]>("/v1/objectives", signal), { live: false });
+  const found = createResource((signal) => get<Schema["Objectives"]>("/v1/objectives", signal), {
+    live: false,
+  });
 
   const inPercent = (share: number) => `${Math.round(share * 1e8) / 1e6}`;
-  const editLink = ({ service, endpoint, latency_ms, target, window_days }: Schema["Objective"], isOwn: boolean) =>
+  const editLink = (
+    { service, endpoint, latency_ms, target, window_days }: Schema["Objective"],
+    isOwn: boolean,
+  ) =>
     view.link("/slos/edit", {
-      ...{ service, endpoint, latency: `${latency_ms ?? ""}`, target: inPercent(target), days: `${window_days}` },
+      ...{
+        service,
+        endpoint,
+        latency: `${latency_ms ?? ""}`,
+        target: inPercent(target),
+        days: `${window_days}`,
+      },
       exists: isOwn ? "true" : undefined,
     });
 </script>
@@ -33,7 +44,8 @@
 <ResourceView of={found}>
   {#snippet children(data)}
     <p class="quiet default">
-      By default, {inPercent(data.default.target)} % of every service's requests must succeed, over {data.default.window_days} days.
+      By default, {inPercent(data.default.target)} % of every service's requests must succeed, over {data
+        .default.window_days} days.
       <a href={`${editLink(data.default, false)}&default=true`}>Change the default</a>
     </p>
     <Panel>
@@ -47,13 +59,21 @@
             { key: "objective", name: "Objective", by: (it) => Number(it.is_default) },
             { key: "bad", name: "Bad requests", class: "number roomy", by: (it) => it.bad },
             { key: "budget", name: "Budget left", class: "number", by: (it) => it.budget_left ?? null },
-            { key: "hour", name: "Burn rate 1 h", class: "number roomy", by: (it) => it.burn_rate_1h ?? null, title: "At 1, the budget lasts exactly its window" },
+            {
+              key: "hour",
+              name: "Burn rate 1 h",
+              class: "number roomy",
+              by: (it) => it.burn_rate_1h ?? null,
+              title: "At 1, the budget lasts exactly its window",
+            },
             { key: "hours", name: "6 h", class: "number roomy", by: (it) => it.burn_rate_6h ?? null },
           ]}
         >
           {#snippet row({ objective, is_default, requests, bad, budget_left, burn_rate_1h, burn_rate_6h })}
             {const { service, endpoint, latency_ms, target, window_days } = $derived(objective)}
-            <th scope="row"><a href={serviceLink(service)}>{service}</a> <span class="quiet">{endpoint}</span></th>
+            <th scope="row">
+              <a href={serviceLink(service)}>{service}</a> <span class="quiet">{endpoint}</span>
+            </th>
             <td>
               <a href={editLink(objective, !is_default)}>
                 {inPercent(target)} % {latency_ms ? `within ${duration(1_000 * latency_ms)}` : "succeed"}

@@ -56,6 +56,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/alert-history": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** When alerts fired and resolved. */
+        get: operations["alert_history"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/alerts": {
         parameters: {
             query?: never;
@@ -451,6 +468,41 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/incidents": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** The incidents and deployments in a time range. */
+        get: operations["incidents"];
+        put?: never;
+        /** Ends an open incident, and makes its figures the new baseline. */
+        post: operations["accept_incident"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/incidents/{id}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** One incident with its evidence. */
+        get: operations["incident"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/ingest/trace": {
         parameters: {
             query?: never;
@@ -547,6 +599,41 @@ export interface paths {
         get: operations["metrics"];
         put?: never;
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/objectives": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Service level objectives with their error budgets. */
+        get: operations["objectives"];
+        put?: never;
+        /** Sets or removes an objective. */
+        post: operations["change_objectives"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/objectives/preview": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** When an objective's alert would have fired in the last day. */
+        post: operations["preview_objective"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1005,6 +1092,9 @@ export interface paths {
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
+        AcceptIncident: {
+            id: string;
+        };
         AcknowledgeLoss: {
             id: string;
         };
@@ -1350,6 +1440,42 @@ export interface components {
              */
             warnings: string[];
         };
+        /** @description An alert fired or resolved. */
+        AlertEvent: {
+            /** @default {} */
+            labels: {
+                [key: string]: string;
+            };
+            /**
+             * Format: int32
+             * @description The number of the rule's other alerts that did the same at that time, and have no event.
+             * @default 0
+             */
+            more: number;
+            /** @default  */
+            rule: string;
+            /** @default pending */
+            state: components["schemas"]["AlertState"];
+            /** @default  */
+            summary: string;
+            /**
+             * Format: int32
+             * @default 0
+             */
+            time: number;
+        };
+        AlertHistory: {
+            /**
+             * @description The latest first.
+             * @default []
+             */
+            events: components["schemas"]["AlertEvent"][];
+            /**
+             * @description What was left out.
+             * @default []
+             */
+            notes: string[];
+        };
         /** @description A destination of notifications. */
         AlertReceiver: {
             /** @default webhook */
@@ -1555,7 +1681,7 @@ export interface components {
             unresponsive: components["schemas"]["Unresponsive"][];
         };
         /** @enum {string} */
-        Cause: "out_of_memory" | "crash" | "stopped" | "deployment" | "lock" | "network" | "unreachable" | "hang" | "instance" | "cpu" | "traffic" | "client" | "endpoint" | "unknown";
+        Cause: "out_of_memory" | "crash" | "stopped" | "limit" | "deployment" | "command" | "lock" | "network" | "unreachable" | "hang" | "instance" | "cpu" | "throttling" | "cpu_contention" | "disk_io" | "garbage_collection" | "pool" | "fan_out" | "retries" | "traffic" | "client" | "error" | "endpoint" | "backlog" | "unknown";
         /** @enum {string} */
         ChangeKind: "out_of_memory" | "crash" | "signal" | "deployment" | "restart";
         ChangeRequest: {
@@ -1797,6 +1923,21 @@ export interface components {
             /** @description `rows`, or for samples `series`. */
             unit: string;
         };
+        Deployment: {
+            /** @default  */
+            service: string;
+            /**
+             * @description A predicate for the service's name, such as "changed from version 1 to 2".
+             * @default
+             */
+            text: string;
+            /**
+             * Format: int32
+             * @description When the version served its first request, to the minute.
+             * @default 0
+             */
+            time: number;
+        };
         Diagnosis: {
             /**
              * @description One per root cause, the most serious first. Empty if nothing is wrong.
@@ -2001,6 +2142,8 @@ export interface components {
             next: number;
         };
         Evidence: {
+            /** @default null */
+            chart: components["schemas"]["EvidenceChart"] | null;
             /**
              * @description The path and query of the UI page that shows it.
              * @default
@@ -2009,8 +2152,35 @@ export interface components {
             /** @default  */
             text: string;
         };
+        /** @description A short series that is kept with an incident, because the rows behind it expire sooner. */
+        EvidenceChart: {
+            /**
+             * Format: double
+             * @description The limit that the values approach, if there is one.
+             * @default null
+             */
+            limit: number | null;
+            /** @default  */
+            name: string;
+            /**
+             * @description Unix seconds, ascending.
+             * @default []
+             */
+            times: number[];
+            /** @default number */
+            unit: components["schemas"]["EvidenceUnit"];
+            /** @default [] */
+            values: number[];
+        };
+        /** @enum {string} */
+        EvidenceUnit: "number" | "per_second" | "ratio" | "microseconds" | "bytes";
         /** @description A problem and the deepest service that explains it. */
         Finding: {
+            /**
+             * @description Where the service's added latency is spent, the largest part first. Empty if it is not slower.
+             * @default []
+             */
+            added_time: components["schemas"]["TimeShare"][];
             /**
              * @description The other services whose problems it explains, the nearest callers first.
              * @default []
@@ -2024,7 +2194,12 @@ export interface components {
              */
             evidence: components["schemas"]["Evidence"][];
             /**
-             * @description The service in which the problem originates.
+             * @description The ID of its stored incident. Empty if the detector has not opened one.
+             * @default
+             */
+            incident: string;
+            /**
+             * @description The service in which the problem originates, or the host whose disk is filling up.
              * @default
              */
             service: string;
@@ -2187,6 +2362,133 @@ export interface components {
          * @enum {string}
          */
         Health: "ok" | "warn" | "fail";
+        /** @description What an incident did to one service. */
+        Impact: {
+            /**
+             * Format: int32
+             * @description Absent while the service is unhealthy.
+             * @default null
+             */
+            end: number | null;
+            /**
+             * Format: int64
+             * @default 0
+             */
+            failed: number;
+            /** @default  */
+            reason: string;
+            /**
+             * Format: int64
+             * @description Its requests meanwhile, and those that ended in a server error, a timeout or a failed connection.
+             * @default 0
+             */
+            requests: number;
+            /** @default  */
+            service: string;
+            /**
+             * Format: int32
+             * @default 0
+             */
+            start: number;
+            /**
+             * @description The latest state in which it was unhealthy, and the figures behind that.
+             * @default healthy
+             */
+            state: components["schemas"]["State"];
+        };
+        /** @description A problem with one cause, from its onset to its end. Its page is `/incidents/ID`. */
+        Incident: {
+            /**
+             * @description Whether it ended because somebody accepted it as the new normal.
+             * @default false
+             */
+            accepted: boolean;
+            /**
+             * @description The alerts of other rules that fired for these services meanwhile.
+             * @default []
+             */
+            alerts: components["schemas"]["AlertEvent"][];
+            /**
+             * @description The ID of another incident that turned out to explain this one.
+             * @default null
+             */
+            continued_in: string | null;
+            /**
+             * Format: int32
+             * @default 0
+             */
+            detected_at: number;
+            /**
+             * Format: int32
+             * @description Absent while it lasts.
+             * @default null
+             */
+            end: number | null;
+            /**
+             * @description The latest explanation.
+             * @default {
+             *       "added_time": [],
+             *       "affected": [],
+             *       "cause": "unknown",
+             *       "evidence": [],
+             *       "incident": "",
+             *       "service": "",
+             *       "since": 0,
+             *       "state": "healthy",
+             *       "subject": "",
+             *       "summary": ""
+             *     }
+             */
+            finding: components["schemas"]["Finding"];
+            /** @default  */
+            id: string;
+            /**
+             * @description The services that it has made unhealthy, the one with the cause first.
+             * @default []
+             */
+            impact: components["schemas"]["Impact"][];
+            /**
+             * Format: int32
+             * @default 0
+             */
+            start: number;
+            /**
+             * @description The earlier explanations and the latest, the oldest first.
+             * @default []
+             */
+            updates: components["schemas"]["IncidentUpdate"][];
+        };
+        IncidentUpdate: {
+            /** @default  */
+            summary: string;
+            /**
+             * Format: int32
+             * @default 0
+             */
+            time: number;
+        };
+        Incidents: {
+            /**
+             * @description The new versions and images in the range, the latest first.
+             * @default []
+             */
+            deployments: components["schemas"]["Deployment"][];
+            /**
+             * @description Those that overlap the range, without their evidence. Open ones come first, and then the latest.
+             * @default []
+             */
+            incidents: components["schemas"]["Incident"][];
+            /**
+             * @description What was left out.
+             * @default []
+             */
+            notes: string[];
+            /**
+             * @description The parts of the range in which the detector did not run, so that incidents may be missing.
+             * @default []
+             */
+            unchecked: components["schemas"]["Period"][];
+        };
         KillQuery: {
             id: string;
         };
@@ -2714,6 +3016,130 @@ export interface components {
             /** @description A keepalive on an idle stream. */
             alive: Record<string, never>;
         };
+        /** @description The share of a service's requests that must be good. */
+        Objective: {
+            /**
+             * @description Empty for all of the service's requests.
+             * @default
+             */
+            endpoint: string;
+            /**
+             * Format: int32
+             * @description With this, a request is good if it takes at most so many milliseconds. Without, it is good unless it
+             *     ends in a server error or a timeout.
+             * @default null
+             */
+            latency_ms: number | null;
+            /**
+             * @description Empty for the default availability objective, which applies to services without their own.
+             * @default
+             */
+            service: string;
+            /**
+             * Format: double
+             * @description From 0 to less than 1, such as 0.999. With 0, the objective cannot be missed.
+             * @default 0
+             */
+            target: number;
+            /**
+             * Format: int32
+             * @description The days that the error budget covers, from 1 to 90. 0 means 30.
+             * @default 0
+             */
+            window_days: number;
+        };
+        ObjectiveChange: {
+            /** @description Creates the objective, or replaces the one with the same service, endpoint and latency. */
+            set: components["schemas"]["Objective"];
+        } | {
+            /** @description Removes the objective with this service, endpoint and latency. */
+            remove: components["schemas"]["Objective"];
+        };
+        /** @description The periods in which an objective's burn-rate alert would have fired. */
+        ObjectivePreview: {
+            /** @default [] */
+            bad_ratios: number[];
+            /** @default [] */
+            firing: components["schemas"]["Period"][];
+            /** @default null */
+            partial: components["schemas"]["Partial"] | null;
+            /**
+             * @description The last day's minutes with requests, in Unix seconds, and the share of bad requests in each.
+             * @default []
+             */
+            times: number[];
+        };
+        ObjectiveStatus: {
+            /**
+             * Format: int64
+             * @default 0
+             */
+            bad: number;
+            /**
+             * Format: double
+             * @description The share of the error budget that is left. Negative if it is overspent, and absent without requests.
+             * @default null
+             */
+            budget_left: number | null;
+            /**
+             * Format: double
+             * @description How many times faster than the objective allows the budget was spent in the last hour, and in the last
+             *     six. Absent without requests.
+             * @default null
+             */
+            burn_rate_1h: number | null;
+            /**
+             * Format: double
+             * @default null
+             */
+            burn_rate_6h: number | null;
+            /**
+             * @description Whether it is the default, applied to this service.
+             * @default false
+             */
+            is_default: boolean;
+            /**
+             * @default {
+             *       "endpoint": "",
+             *       "latency_ms": null,
+             *       "service": "",
+             *       "target": 0,
+             *       "window_days": 0
+             *     }
+             */
+            objective: components["schemas"]["Objective"];
+            /**
+             * Format: int64
+             * @description The requests in the window, up to the last closed minute, and those that were not good.
+             * @default 0
+             */
+            requests: number;
+        };
+        Objectives: {
+            /**
+             * @description The availability objective of services without their own.
+             * @default {
+             *       "endpoint": "",
+             *       "latency_ms": null,
+             *       "service": "",
+             *       "target": 0,
+             *       "window_days": 0
+             *     }
+             */
+            default: components["schemas"]["Objective"];
+            /**
+             * @description What was left out.
+             * @default []
+             */
+            notes: string[];
+            /**
+             * @description Those with the least budget first.
+             * @default []
+             */
+            objectives: components["schemas"]["ObjectiveStatus"][];
+            /** @default null */
+            partial: components["schemas"]["Partial"] | null;
+        };
         /** @description A request as one line of JSON. */
         ObservedRequest: {
             /**
@@ -2838,6 +3264,12 @@ export interface components {
             message: string;
             /** @description The regions whose data is missing, wholly or in part. Empty if they have no names. */
             missing_regions: string[];
+        };
+        Period: {
+            /** Format: int32 */
+            from: number;
+            /** Format: int32 */
+            to: number;
         };
         /** @description Whether a node is reachable over gRPC, and its latency. */
         PingResult: {
@@ -3442,7 +3874,7 @@ export interface components {
              */
             id: number;
             /**
-             * @description A PromQL selector, such as `{alertname="ServiceDown", service=~"test-.*"}`.
+             * @description A PromQL selector, such as `{alertname="Incident", service=~"test-.*"}`.
              * @default
              */
             matchers: string;
@@ -3465,10 +3897,10 @@ export interface components {
             [key: string]: unknown;
         };
         /**
-         * @description How a service compares with its own recent past. The worst sorts first.
+         * @description How a service compares with its own past and its objectives. The worst sorts first.
          * @enum {string}
          */
-        State: "down" | "failing" | "slow" | "no_data" | "healthy";
+        State: "down" | "failing" | "slow" | "behind" | "at_risk" | "no_data" | "healthy";
         /** @description Summary of the node's status. */
         Status: components["schemas"]["Counts"] & {
             /**
@@ -3625,6 +4057,20 @@ export interface components {
         };
         /** @enum {string} */
         TagKind: "ip" | "internet" | "region" | "az" | "host" | "chost" | "vpc" | "subnet" | "pod_cluster" | "pod_node" | "pod_ns" | "pod_group" | "pod" | "pod_service" | "process" | "container" | "unit" | "agent" | "service" | "pod_ingress" | "lb" | "natgw" | "app_service" | "hypervisor" | "app_instance" | "request_type" | "request_domain" | "endpoint" | "version" | "user_agent" | "response_exception" | "interface";
+        /** @description A part of the time that a request takes longer than in the baseline. */
+        TimeShare: {
+            /**
+             * Format: double
+             * @description The mean per request, in microseconds. Time in a queue counts for what the queue waits for.
+             * @default 0
+             */
+            micros: number;
+            /**
+             * @description Such as `CPU throttling`, `calls to postgres` or `unexplained`.
+             * @default
+             */
+            name: string;
+        };
         /**
          * @description Where a token is kept: in the cluster's settings, or in the responding node's tokens file.
          * @enum {string}
@@ -3993,6 +4439,46 @@ export interface operations {
                         /** @default  */
                         version: string;
                     }[];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    alert_history: {
+        parameters: {
+            query?: {
+                /** @description Defaults to a day before `to`. */
+                from?: number | null;
+                /** @description Defaults to now. */
+                to?: number | null;
+                /** @description Only what concerns this service. */
+                service?: string | null;
+                /** @description The most entries to return, up to 1,000. Defaults to 200. */
+                limit?: number | null;
+                /** @description The IANA time zone of the times in sentences. Defaults to UTC. */
+                timezone?: string | null;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["AlertHistory"];
                 };
             };
             /** @description Failure */
@@ -4713,6 +5199,11 @@ export interface operations {
                 time?: number | null;
                 /** @description The IANA time zone of the times in sentences. Defaults to UTC. */
                 timezone?: string | null;
+                /**
+                 * @description Report the background detector's latest result, which runs no query. `services` then lacks the healthy
+                 *     ones. This is ignored for a past time, and if the detector is behind.
+                 */
+                stored?: boolean;
             };
             header?: never;
             path?: never;
@@ -5027,6 +5518,113 @@ export interface operations {
             };
         };
     };
+    incidents: {
+        parameters: {
+            query?: {
+                /** @description Defaults to a day before `to`. */
+                from?: number | null;
+                /** @description Defaults to now. */
+                to?: number | null;
+                /** @description Only what concerns this service. */
+                service?: string | null;
+                /** @description The most entries to return, up to 1,000. Defaults to 200. */
+                limit?: number | null;
+                /** @description The IANA time zone of the times in sentences. Defaults to UTC. */
+                timezone?: string | null;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Incidents"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    accept_incident: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["AcceptIncident"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["AlertChangeResponse"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    incident: {
+        parameters: {
+            query?: {
+                /** @description The IANA time zone of the times in sentences. Defaults to UTC. */
+                timezone?: string | null;
+            };
+            header?: never;
+            path: {
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Incident"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
     batch_trace: {
         parameters: {
             query: {
@@ -5237,6 +5835,104 @@ export interface operations {
                             response?: string | null;
                         }[];
                     };
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    objectives: {
+        parameters: {
+            query?: {
+                /** @description Only the objectives of this service. */
+                service?: string | null;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Objectives"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    change_objectives: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ObjectiveChange"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["AlertChangeResponse"];
+                };
+            };
+            /** @description Failure */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ErrorResponse"];
+                };
+            };
+        };
+    };
+    preview_objective: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Objective"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            "2XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ObjectivePreview"];
                 };
             };
             /** @description Failure */
