@@ -2,6 +2,7 @@
 
 use metaflow_actors::querier::{Config, Querier};
 use metaflow_actors::runtime::supervisor::Supervisor;
+use metaflow_actors::store::Store;
 use metaflow_api::diagnosis::{Cause, ChangeKind, ChangesRequest, State};
 use metaflow_diagnosis::{Context, Detector};
 use metaflow_schema::retention::Retention;
@@ -9,6 +10,84 @@ use metaflow_schema::retention::Retention;
 use crate::kit::{self, NEW_YEAR, TEST_TIMEOUT};
 
 const ROWS: &str = include_str!("diagnosis/rows.sql");
+
+/// What an agent sent during ten minutes in which twenty faults from public postmortems were injected into as
+/// many chains of real programs: Go, Java, PostgreSQL, MariaDB and Redis. Three more chains had a clean
+/// restart, a traffic peak and a heavy tail. Metrics are summed per 10 s, and requests and logs are sampled.
+/// It consists of `INSERT` statements with empty lines between them.
+const RECORDING: &[u8] = include_bytes!("diagnosis/recording.sql.zst");
+
+/// When the recording ends. The first fault was injected seven minutes earlier.
+const RECORDING_END: u32 = 1_798_578_780;
+
+async fn querier(store: Store) -> (Supervisor, Querier) {
+    let config = Config {
+        running_max: 8,
+        waiting_max: 64,
+        timeout: TEST_TIMEOUT,
+        memory_bytes: Some(1 << 30),
+        retention: Retention::default(),
+    };
+    let supervisor = Supervisor::start().await.unwrap();
+    let querier = Querier::start(&supervisor, store, config).await.unwrap();
+    (supervisor, querier)
+}
+
+#[tokio::test]
+async fn recorded_faults_of_real_programs_are_explained() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // The rows are older than their retention.
+    store.rows("SYSTEM STOP TTL MERGES").await.unwrap();
+    let recording = String::from_utf8(zstd::decode_all(RECORDING).unwrap()).unwrap();
+    for insert in recording.split("\n\n") {
+        store.rows(insert).await.unwrap();
+    }
+    kit::roll_up(&store, RECORDING_END - 60).await;
+    let (supervisor, querier) = querier(store).await;
+    let (mut detector, context) = (Detector::default(), Context::default());
+    let mut examine = async |time| {
+        detector.examine(&querier.at(time), &context, (time, time), None).await.unwrap().diagnosis
+    };
+
+    let before = examine(RECORDING_END - 420).await;
+    assert!(before.findings.is_empty(), "{:#?}", before.findings);
+    // A round explains only so many services.
+    examine(RECORDING_END - 10).await;
+    let all = examine(RECORDING_END).await;
+    assert_eq!(all.notes, [""; 0]);
+    let sentences = Vec::from_iter(all.findings.iter().map(|it| (&it.service, it.cause, &it.summary)));
+    for (service, words) in [
+        ("bill-db", "--read-only option"),
+        ("cart-api", "nil pointer dereference"),
+        ("geo-tiles", "retransmi"),
+        ("ledger-core.jar", "does not respond"),
+        ("mail-api", "file descriptors"),
+        ("order-db", "DROP INDEX"),
+        ("price-api", "SIGSTOP"),
+        ("recs-engine.jar", "garbage"),
+        ("search-api", "seo-crawler"),
+        ("seats-api", "pool"),
+        ("sess-redis", "OOM command not allowed"),
+        ("ship-dns", "NXDOMAIN"),
+        ("sms-provider", "429"),
+        ("social-api", "social-users"),
+        ("stock-db", "ALTER TABLE"),
+        ("thumb-api", "CPU quota"),
+        ("upload-api", "space"),
+    ] {
+        let is_named = sentences.iter().any(|(name, _, text)| *name == service && text.contains(words));
+        assert!(is_named, "no finding for {service} says {words:?}: {sentences:#?}");
+    }
+    // Neither the three chains without a fault, nor a victim, nor a Redis whose clients block on it.
+    let is_innocent = |name: &str| {
+        ["wiki-", "news-", "report-", "export-redis"].iter().any(|it| name.starts_with(it))
+            || name.ends_with("-web")
+    };
+    assert!(!sentences.iter().any(|(name, ..)| is_innocent(name)), "{sentences:#?}");
+    supervisor.stop().await;
+    engine.stop().await;
+}
 
 #[tokio::test]
 async fn two_incidents_among_many_services_are_explained() {
@@ -18,16 +97,7 @@ async fn two_incidents_among_many_services_are_explained() {
     for insert in ROWS.replace("{services}", "80").replace("{seconds}", "240").split_terminator(";\n") {
         store.rows(insert).await.unwrap();
     }
-    let retention = Retention::default();
-    let config = Config {
-        running_max: 8,
-        waiting_max: 64,
-        timeout: TEST_TIMEOUT,
-        memory_bytes: Some(1 << 30),
-        retention,
-    };
-    let supervisor = Supervisor::start().await.unwrap();
-    let querier = Querier::start(&supervisor, store, config).await.unwrap();
+    let (supervisor, querier) = querier(store).await;
     let (source, context) = (querier.at(NEW_YEAR), Context::default());
     let diagnose = async |time| {
         Detector::default().examine(&source, &context, (time, NEW_YEAR), None).await.unwrap().diagnosis

@@ -210,7 +210,8 @@ impl Client {
             return Ok(value);
         }
         let message = value["error"].as_str().or_else(|| value["DESCRIPTION"].as_str());
-        Err(failure(status, format!("{:.2000}", message.unwrap_or(String::from_utf8_lossy(&body).trim()))))
+        let text = String::from_utf8_lossy(&body);
+        Err(failure(status, format!("{:.2000}", message.unwrap_or_else(|| text.trim()))))
     }
 
     /// Sends a request (POST, PUT, DELETE) with an optional JSON body. Use `()` for an empty response.

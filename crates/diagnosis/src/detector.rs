@@ -208,9 +208,10 @@ impl Detector {
         let mut explanations = BTreeMap::new();
         for (name, result) in due.into_iter().zip(results) {
             let (node, details) = (&nodes[name], reader.optional("the details of a service", result));
-            let explanation = explain(graph, name, node, details.as_ref().unwrap_or(&Details::default()));
             // Without details, the service can still be named.
-            if details.is_some() {
+            let is_complete = details.is_some();
+            let explanation = explain(graph, name, node, &details.unwrap_or_default());
+            if is_complete {
                 self.explanations
                     .insert(name.to_owned(), Explained { symptom: node.symptom.clone(), explanation });
             } else if node.symptom.signal != Signal::Latency {

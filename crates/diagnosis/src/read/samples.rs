@@ -37,11 +37,9 @@ impl<S: Source> Reader<'_, S> {
         }
         let is_detail = field("metric").compare(Operator::Match, "_(bucket|created|info)$");
         let during = window.during();
-        let periods = window
-            .baseline_span()
-            .into_iter()
-            .chain([during.start.saturating_sub(SAMPLE_SECONDS + 5)..during.end]);
-        self.samples(Predicate::All(vec![wanted, is_detail.negated()]), &Vec::from_iter(periods)).await
+        let mut periods = Vec::from_iter(window.baseline_span());
+        periods.push(during.start.saturating_sub(SAMPLE_SECONDS + 5)..during.end);
+        self.samples(Predicate::All(vec![wanted, is_detail.negated()]), &periods).await
     }
 
     /// The series that match, with their samples in these periods, of which the earliest comes first.
