@@ -1,11 +1,13 @@
 /**
  * Charts, dashboards and alert rules in a real browser, checked against the totals of dashboards.seed.js.
- * It starts its own node (METAFLOW_PROGRAM).
+ * It starts its own node (METAFLOW_PROGRAM), and replays captures with the agent beside it.
  */
 
 import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
 import { readFile } from "node:fs/promises";
 import { after, afterEach, before, beforeEach, test } from "node:test";
+import { promisify } from "node:util";
 
 import AxeBuilder from "@axe-core/playwright";
 import { chromium } from "playwright-core";
@@ -159,6 +161,29 @@ test("an edit does not silently replace somebody else's", async () => {
   forget(409);
 });
 
+test("versions that two nodes accepted are shown until one is kept", async () => {
+  const first = await store({ uid: "split", title: "Left" });
+  await store({ uid: "split", title: "Right" }, [first.version]);
+  await page.route("**/v1/dashboards/split*", async (route) => {
+    const body = await (await route.fetch()).json();
+    await route.fulfill({ json: { ...body, current: [...body.current, ...body.history], history: [] } });
+  });
+  await open("/dashboards/split");
+  await page.getByRole("status").getByRole("link").nth(1).click();
+  await page.getByRole("heading", { name: "Left" }).waitFor();
+  assert.equal(await button("Edit").count(), 0);
+  await button("Keep this version").click();
+  const sent = page.waitForRequest(
+    (request) => request.method() === "POST" && request.url().endsWith("/dashboards"),
+  );
+  await page.getByRole("dialog").getByRole("button", { name: "Keep this version" }).click();
+  const { json, replaces } = (await sent).postDataJSON().save;
+  assert.deepEqual([JSON.parse(json).title, replaces], ["Left", ["1.2", "1.1"]]);
+  // This node has no such conflict.
+  await page.getByRole("alert").waitFor();
+  forget(409);
+});
+
 test("an import reports errors and what it ignores, draws every panel type, and runs no script", async () => {
   const attack = `<img src=x onerror="document.title='pwned'"><script>document.title='pwned'</script>`;
   const source = (type) => ({ datasource: { type } });
@@ -226,15 +251,14 @@ test("the statement with the most total time leads to its requests", async () =>
   includes(await row("Statements by total time", 1), { "Total time": "1.2 s", Calls: "600" });
   await link(SLOW_STATEMENT).click();
   await page.waitForURL(/\/requests/);
-  await page
-    .getByText(/\b20 requests/)
-    .first()
-    .waitFor();
+  const listed = page.getByRole("table", { name: "Requests", exact: true }).getByRole("row");
+  await listed.filter({ hasText: "900 ms" }).nth(19).waitFor();
+  assert.equal(await listed.count(), 21);
 });
 
 test("a queue has its rate and failures", async () => {
   await open("/queues");
-  includes(await row("Clients"), { Client: "cart", Broker: "kafka/mail", Rate: "0.5/s", Failed: "10 %" });
+  includes(await row("Clients"), { Client: "cart", Server: "kafka/mail", Rate: "0.5/s", Failed: "10 %" });
 });
 
 test("the fullest disk comes first", async () => {
@@ -321,6 +345,37 @@ test("editing a rule keeps the others of its file", async () => {
   await button("Save").click();
   await link("Show all rules").waitFor();
   assert.deepEqual(await rules(), before.with(1, { ...before[1], query: "a:b > 2" }));
+});
+
+test("retransmissions between hosts and failing names are found in captured traffic", async () => {
+  const files = ["dns", "mysql", "postgresql", "peers/kafka"].map(
+    (name) => `../crates/protocols/testdata/${name}.pcap`,
+  );
+  const options = [
+    "--server",
+    `127.0.0.1:${node.grpc}`,
+    "--at",
+    "now",
+    "--data-dir",
+    `${node.directory}/agent`,
+  ];
+  await promisify(execFile)(`${process.env.METAFLOW_PROGRAM ?? "metaflow"}-agent`, [
+    "replay",
+    ...options,
+    ...files,
+  ]);
+  // One of the 251 packets is a retransmission.
+  const ratio =
+    "sum(increase(metaflow_network_retransmissions_total[5m])) / sum(increase(metaflow_network_packets_total[5m]))";
+  const path = `/prometheus/api/v1/query?${new URLSearchParams({ query: `round(1 / (${ratio}))` })}`;
+  await waitFor(async () => (await get(path)).data.result[0].value[1] === "251", 120);
+  await open("/services", "last=5m");
+  await link("Network").click();
+  await page.getByRole("button", { name: "Between hosts" }).click();
+  await panel("Hosts").scrollIntoViewIfNeeded();
+  includes(await row("Hosts"), { Retransmitted: "0.4 %" });
+  await link("DNS").click();
+  await page.getByRole("row", { name: /^missing\.test .* 100 %/ }).waitFor();
 });
 
 test("the pages fit a phone, and axe finds nothing serious", async () => {

@@ -1,5 +1,6 @@
-//! Dashboards and saved views through the API and the CLI. Conflicts between nodes have unit tests.
+//! Dashboards and saved views through the API and the CLI.
 
+use metaflow_testkit::{Store, free_port, until};
 use serde_json::{Value, json};
 
 use crate::test_node::Node;
@@ -47,4 +48,50 @@ async fn documents_survive_a_restart_and_edits_are_not_overwritten() {
     assert!(node.page("/v1/audit").await.body.to_string().contains("POST /v1/dashboards"));
     assert_eq!(node.ctl(&["dashboard", "delete", "shop"]).await.0, Some(0));
     assert_eq!(node.page("/v1/dashboards").await.body, json!([]));
+}
+
+#[tokio::test]
+async fn edits_that_two_nodes_accept_apart_both_survive() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, ports) = (Store::start(dir.path()).await.unwrap(), [free_port(), free_port()]);
+    let secret = dir.path().join("secret");
+    std::fs::write(&secret, "a cluster secret for tests that is long enough").unwrap();
+    let start = async |node_id: u16| {
+        let own = dir.path().join(node_id.to_string());
+        std::fs::create_dir_all(&own).unwrap();
+        let (port, seed) = (ports[usize::from(node_id) - 1], ports[0]);
+        let cluster =
+            format!("listen = '127.0.0.1:{port}'\nseeds = ['127.0.0.1:{seed}']\nphi_threshold = 100.0");
+        Node::start_member(
+            &own,
+            node_id,
+            &format!("{}[cluster]\n{cluster}\nsecret_file = {secret:?}\n", store.settings),
+        )
+        .await
+    };
+    let save = async |node: &Node, title: &str, replaces: &[&str]| {
+        let text = json!({ "uid": "shop", "title": title }).to_string();
+        node.push("/v1/dashboards", json!({ "save": { "json": text, "replaces": replaces } })).await.0
+    };
+    let has_versions = async |node: &Node, count| {
+        node.page("/v1/dashboards/shop").await.body["current"].as_array().map(Vec::len) == Some(count)
+    };
+    let (mut first, mut second) = (start(1).await, start(2).await);
+    first.process.wait_for_members(2).await.unwrap();
+    assert_eq!(save(&first, "Base", &[]).await, 200);
+    until("the dashboard to reach the second node", async || has_versions(&second, 1).await).await;
+
+    second.process.kill().await.unwrap();
+    assert_eq!(save(&first, "Left", &["1.1"]).await, 200);
+    first.process.kill().await.unwrap();
+    second.process.restart().await.unwrap();
+    assert_eq!(save(&second, "Right", &["1.1"]).await, 200);
+    first.process.restart().await.unwrap();
+    for node in [&first, &second] {
+        until("each node to have both edits", async || has_versions(node, 2).await).await;
+    }
+    assert!(second.page("/v1/dashboards/shop?version=1.2").await.body.to_string().contains("Left"));
+    assert_eq!(save(&second, "Blind", &["2.1"]).await, 409);
+    assert_eq!(save(&second, "Both", &["1.2", "2.1"]).await, 200);
+    until("the choice to reach the first node", async || has_versions(&first, 1).await).await;
 }

@@ -28,7 +28,6 @@ const now = () => Math.floor(Date.now() / 1_000);
 const QUIET = new Set([
   "TCP",
   "Retransmitted",
-  "Retransmissions",
   "Load",
   "Disk I/O",
   "Network",
@@ -153,9 +152,9 @@ const CHECKS = {
     await checkLogs(link.datasourceUid, link.query.replace("${__tags}", `${link.tags[0].value}="nginx"`));
   },
 
-  async "metaflow-datasource"(_, target, fill, dashboard) {
+  async "metaflow-datasource"({ title }, target, fill, dashboard) {
     const rows = await sql(fill(target.sql));
-    assert.ok(rows.length || WITHOUT_DATA.test(dashboard), `no rows: ${target.sql}`);
+    assert.ok(rows.length || WITHOUT_DATA.test(`${dashboard}: ${title}`), `no rows: ${target.sql}`);
   },
 
   loki: (panel, { expr }, fill) => checkLogs(panel.datasource.uid, fill(expr)),

@@ -242,6 +242,10 @@ WHERE $__timeFilter GROUP BY t, auto_service ORDER BY t`,
   textarea {
     width: 100%;
   }
+  .query textarea {
+    min-height: 56px;
+    field-sizing: content;
+  }
   summary {
     margin-bottom: 6px;
     cursor: pointer;

@@ -41,10 +41,14 @@
   });
 
   let isNear = $state(false);
-  let hasBeenNear = $state(false);
+  /** Set if it was out of sight when it should have loaded. */
+  let isStale = true;
   let lastBeat = $state(0);
+  let wakes = $state(0);
   $effect(() => {
-    if (isNear) [hasBeenNear, lastBeat] = [true, beat];
+    if (!isNear) return;
+    lastBeat = beat;
+    if (isStale) untrack(() => (wakes += 1));
   });
   function observe(element: Element) {
     const observer = new IntersectionObserver((all) => (isNear = all.at(-1)!.isIntersecting), {
@@ -57,8 +61,9 @@
   const contextOf = (time = view.time) => ({ range: clock.range(time), now: clock.now(), bindings });
   const { current, earlier } = createSource(
     async (time, signal) => {
-      void lastBeat;
-      const isNeeded = hasBeenNear && (time === view.time || type === "timeseries");
+      void [lastBeat, wakes, queried, bindings];
+      isStale = !untrack(() => isNear);
+      const isNeeded = !isStale && (time === view.time || type === "timeseries");
       return isNeeded ? runPanel(JSON.parse(queried) as Panel, contextOf(time), signal) : undefined;
     },
     { live: false },
@@ -121,7 +126,11 @@
   const csv = () => table ?? (lines ? tableOfLines(lines) : tableOf({}, data?.tables ?? []));
 </script>
 
-<section aria-label={title || undefined} class={{ small: positionOf(panel).h <= 2 || positionOf(panel).w <= 3 }} {@attach observe}>
+<section
+  aria-label={title || undefined}
+  class={{ small: positionOf(panel).h <= 2 || positionOf(panel).w <= 3 }}
+  {@attach observe}
+>
   <div class="head">
     {#if title}<h2 title={panel.description ? `${title}: ${panel.description}` : title}>{title}</h2>{/if}
     {#if defaults.custom?.axisLabel}<span class="quiet">{defaults.custom.axisLabel}</span>{/if}
@@ -142,7 +151,7 @@
   <!-- svelte-ignore a11y_no_noninteractive_tabindex (the keyboard must be able to scroll it) -->
   <div class="body" tabindex={type === "timeseries" ? undefined : 0}>
     {#if current.failure}
-      <p class="bad" role="alert">{current.failure.message} {current.failure.advice}</p>
+      <p role="alert"><span class="bad">{current.failure.message}</span><br />{current.failure.advice}</p>
     {:else if panel.type === "nodeGraph"}
       <p class="quiet"><a href={view.link("/map")}>Open the map</a></p>
     {:else if !type}
@@ -152,7 +161,7 @@
         <Markdown text={inText(`${panel.options?.content ?? panel.content ?? ""}`, bindings)} />
       {/await}
     {:else if !data}
-      {#if hasBeenNear}<p class="quiet" role="status">Loading …</p>{/if}
+      {#if isNear}<p class="quiet" role="status">Loading …</p>{/if}
     {:else if isEmpty}
       <p class="quiet">
         {defaults.noValue || (queries.length ? "No data" : "No query that this node can run")}

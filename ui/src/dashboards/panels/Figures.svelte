@@ -81,7 +81,7 @@
     flex: 1;
     flex-wrap: wrap;
     align-content: safe center;
-    gap: 4px 28px;
+    gap: 4px clamp(20px, 5cqw, 56px);
     min-height: 0;
     margin: 0;
     padding: 0 14px 8px;

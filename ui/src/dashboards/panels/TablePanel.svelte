@@ -16,6 +16,8 @@
     $props();
 
   const ROWS_SHOWN = 50;
+  /** Longer texts may be cut. */
+  const CHARACTERS_SHOWN = 20;
   const TRACE_LINK = [{ title: "Open the trace", url: "/trace/${__value.raw}" }];
 
   const all = $derived(
@@ -87,10 +89,10 @@
       >
         <span
           class="text"
-          title={text.length > 40 ? text : undefined}
+          title={text.length > CHARACTERS_SHOWN ? text : undefined}
           style:color={style.includes("color") && color ? cssColor(color) : undefined}
         >
-          <Anchor link={first?.link} title={text.length > 40 ? undefined : first?.title}>
+          <Anchor link={first?.link} title={text.length > CHARACTERS_SHOWN ? undefined : first?.title}>
             {field.kind === "time" && value !== null
               ? dateTime(Number(value), preferences.zone)
               : text || UNNAMED}
@@ -116,9 +118,12 @@
   .text {
     display: inline-block;
     overflow: hidden;
-    max-width: min(46cqw, 70ch);
+    max-width: max(22cqw, 20ch);
     text-overflow: ellipsis;
     vertical-align: middle;
+  }
+  th .text {
+    max-width: max(40cqw, 20ch);
   }
   small {
     margin-left: 8px;

@@ -28,6 +28,11 @@ const suffixed =
   (value, digits) =>
     `${digits(value * size)}${suffix}`;
 
+const percent =
+  (size: number): Unit =>
+  (value, digits) =>
+    value > 0 && value * size < 0.001 ? "< 0.001 %" : suffixed(" %", size)(value, digits);
+
 const counted =
   (noun: string): Unit =>
   (value, digits) =>
@@ -56,8 +61,8 @@ export const UNITS = new Map<string, Unit>(
     locale: (value: number) => value.toLocaleString("en"),
     short: scaled(""),
     sishort: scaled(""),
-    percent: suffixed(" %"),
-    percentunit: suffixed(" %", 100),
+    percent: percent(1),
+    percentunit: percent(100),
     ns: time(1e-9),
     µs: time(1e-6),
     ms: time(1e-3),
