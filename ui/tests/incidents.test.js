@@ -16,6 +16,8 @@ const { env } = process;
 const url = env.METAFLOW_URL;
 const SHOP = /^(nginx|catalog|cart|checkout|payments|redis|postgres|stock-sync|shopper)/;
 const DIAGNOSIS_SECONDS_MAX = 120;
+/** A crash is reported for two minutes. */
+const RECOVERY_SECONDS_MAX = 240;
 const POLL_MS = 5_000;
 
 const request = (page, text) => page.getByRole("table", { name: "Requests" }).getByText(text).first();
@@ -113,6 +115,21 @@ async function followEvidence({ service }, evidence) {
   }
 }
 
+/** "What happened last night?" An incident that is over is in the list, and has a page with its evidence. */
+async function lookBack({ service }) {
+  const page = await browser.newPage();
+  try {
+    await page.goto(`${url}/incidents?last=12h`);
+    const items = page.getByRole("list", { name: "Incidents" }).getByRole("listitem");
+    const ended = items.filter({ hasText: service }).filter({ hasText: "ended" }).first();
+    await ended.getByRole("link").click({ timeout: RECOVERY_SECONDS_MAX * 1_000 });
+    await page.getByRole("status", { name: "Status" }).getByText("ended").waitFor();
+    await page.getByRole("list", { name: `Evidence for ${service}` }).waitFor();
+  } finally {
+    await page.close();
+  }
+}
+
 for (const name of env.METAFLOW_INCIDENTS.split(" ")) {
   if (name === "healthy") {
     test("a healthy shop gives no finding", () =>
@@ -124,16 +141,17 @@ for (const name of env.METAFLOW_INCIDENTS.split(" ")) {
     const isExpected = (found) => Object.entries(finding).every(([key, pattern]) => pattern.test(found[key]));
     await staysHealthy(startedAt + env.METAFLOW_HISTORY_SECONDS * 1_000);
     await writeFile(env.METAFLOW_INCIDENT_FILE, name);
+    let found;
     try {
       const since = Date.now();
       const isAlone = (all) => all.length === 1 && all.find(isExpected);
-      const found = await waitFor("no diagnosis", DIAGNOSIS_SECONDS_MAX, isAlone);
+      found = await waitFor("no diagnosis", DIAGNOSIS_SECONDS_MAX, isAlone);
       t.diagnostic(`after ${Math.round((Date.now() - since) / 1_000)} s: ${found.summary}`);
       await followEvidence(found, evidence);
     } finally {
       await writeFile(env.METAFLOW_INCIDENT_FILE, "none");
-      // A crash is reported for two minutes.
-      await waitFor("no recovery", 240, (all) => all.length === 0);
+      await waitFor("no recovery", RECOVERY_SECONDS_MAX, (all) => all.length === 0);
     }
+    await lookBack(found);
   });
 }

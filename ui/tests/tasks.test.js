@@ -254,6 +254,31 @@ test("a view is saved for others, and a concurrent edit is not overwritten", asy
   await link(name).waitFor({ state: "detached" });
 });
 
+test("define an SLO, and see its error budget", async () => {
+  const row = (name) => list("Objectives").getByRole("row", { name });
+  const hasBudget = async () => {
+    const { objectives } = await (await fetch(`${url}/v1/objectives`)).json();
+    return objectives.some((it) => it.objective.service === "orders" && it.requests === 3_000);
+  };
+  await waitFor(hasBudget, 120);
+  await open("slos");
+  await row(/^orders 99.9 % succeed .* 60 of 3(\.0+)? k/).waitFor();
+  await click(link("New objective"));
+  const form = { Service: "orders", "Latency in ms": "512", "Target in %": "90" };
+  for (const [label, value] of Object.entries(form)) {
+    await page.getByLabel(label, { exact: true }).fill(value);
+    await page.keyboard.press("Tab");
+  }
+  await page.getByText("The alert would not have fired.").waitFor();
+  await click(page.getByRole("button", { name: "Save" }));
+  // 120 of the 300 requests that may be slow.
+  await row(/^orders 90 % within 512 ms .* 120 of 3(\.0+)? k 60 %/).waitFor();
+  await click(link("90 % within 512 ms"));
+  await click(page.getByRole("button", { name: "Remove" }));
+  await row(/^orders 99.9/).waitFor();
+  assert.equal(await row(/within/).count(), 0);
+});
+
 test("log patterns", async () => {
   await open("logs?filter=service=busy");
   await click(link("Patterns"));
@@ -384,6 +409,9 @@ for (const [colorScheme, width] of [
     for (const [path, act] of [
       ["requests?box=-_errors"],
       ["spans?view=groups"],
+      ["overview"],
+      ["slos"],
+      ["slos/edit?service=orders"],
       [
         "logs?filter=service=odd",
         () =>
