@@ -20,7 +20,7 @@ const RECORDING: &[u8] = include_bytes!("diagnosis/recording.sql.zst");
 /// When the recording ends. The first fault was injected seven minutes earlier.
 const RECORDING_END: u32 = 1_798_578_780;
 
-async fn querier(store: Store) -> (Supervisor, Querier) {
+async fn querier(store: Store) -> (Supervisor, Querier<Store>) {
     let config = Config {
         running_max: 8,
         waiting_max: 64,
