@@ -17,6 +17,7 @@
   const current = $derived(entryAt(view.page, view.subject));
   let isOpen = $state(false);
   const close = () => (isOpen = false);
+  const reveal = (link: Element) => link.scrollIntoView({ block: "nearest" });
   $effect(() => void (void current, close()));
 </script>
 
@@ -41,7 +42,12 @@
         <div role="group" aria-label={name}>
           {#if name}<span aria-hidden="true">{name}</span>{/if}
           {#each entries as entry (entry.path)}
-            <a href={entryLink(entry)} aria-current={entry === current ? "page" : undefined} onclick={close}>
+            <a
+              href={entryLink(entry)}
+              aria-current={entry === current ? "page" : undefined}
+              onclick={close}
+              {@attach entry === current && reveal}
+            >
               {entry.name}
             </a>
           {/each}

@@ -66,7 +66,7 @@
           isChosen: name === chosen.name,
         }))}
       />
-      <Panel title={chosen.name} about="docs/{chosen.manual} has the details">
+      <Panel title={chosen.name}>
         <ol>
           {#each chosen.steps as { text, code } (code)}
             <li>
@@ -76,6 +76,7 @@
             </li>
           {/each}
         </ol>
+        <p class="manual quiet">The details are in docs/{chosen.manual}.</p>
       </Panel>
       {#if isLoopback(url)}
         <p class="quiet">
@@ -99,6 +100,14 @@
     align-items: center;
     gap: 4px 12px;
     padding: 14px;
+  }
+  /* Every source must be visible on a phone too. */
+  .page :global(nav) {
+    flex-wrap: wrap;
+  }
+  .manual {
+    padding: 0 14px 12px;
+    font-size: 13px;
   }
   b {
     font-weight: 600;

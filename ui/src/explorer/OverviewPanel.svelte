@@ -76,17 +76,19 @@
 {:else}
   <Panel title="Latency" about={remarks.filter(Boolean).join("; ")}>
     {#snippet menu()}<PanelMenu title="Latency" unit="µs" queries={[query]} />{/snippet}
-    <ResourceView of={overview}>
-      {#snippet children({ heat, range })}
-        <HeatMap
-          heat={heat!}
-          {range}
-          {box}
-          noun={selection.signal.name}
-          select={(next) => view.set(boxed(next))}
-        />
-      {/snippet}
-    </ResourceView>
+    <div class="heat">
+      <ResourceView of={overview}>
+        {#snippet children({ heat, range })}
+          <HeatMap
+            heat={heat!}
+            {range}
+            {box}
+            noun={selection.signal.name}
+            select={(next) => view.set(boxed(next))}
+          />
+        {/snippet}
+      </ResourceView>
+    </div>
     {@render selections()}
   </Panel>
 {/if}
@@ -112,6 +114,10 @@
 {/snippet}
 
 <style>
+  /* The list below must not move when the heat map arrives. */
+  .heat {
+    min-height: 170px;
+  }
   nav {
     display: flex;
     flex-wrap: wrap;

@@ -21,8 +21,17 @@ export interface Result {
   notes: string[];
 }
 
-function chart(all: { labels: Labels; points: Map<number, number> }[], notes: string[]): Result {
-  const times = [...new Set(all.flatMap(({ points }) => [...points.keys()]))].toSorted((a, b) => a - b);
+function chart(
+  all: { labels: Labels; points: Map<number, number> }[],
+  range: Range,
+  notes: string[],
+): Result {
+  const found = [...new Set(all.flatMap(({ points }) => [...points.keys()]))].toSorted((a, b) => a - b);
+  // A time without values keeps lines from bridging a gap in all series.
+  const width = bucketSeconds(range, POINTS);
+  const times = found.flatMap((time, at) =>
+    found[at + 1]! > time + 1.5 * width ? [time, time + width] : time,
+  );
   const series = all.map(({ labels, points }) => ({
     name:
       Object.entries(labels)
@@ -80,7 +89,7 @@ export async function runTraceQL(q: string, range: Range, signal: AbortSignal): 
       labels: labelsOf(labels),
       points: new Map(samples.map(({ timestampMs, value }) => [Number(timestampMs) / 1e3, value])),
     }));
-    return chart(all, notes);
+    return chart(all, range, notes);
   }
   const rows = traces.map((trace) => ({
     time: micros(trace.startTimeUnixNano),
@@ -108,7 +117,7 @@ export async function runLogQL(query: string, range: Range, signal: AbortSignal)
       labels: metric,
       points: new Map(values.map(([time, value]) => [time, Number(value)])),
     }));
-    return chart(all, warnings);
+    return chart(all, range, warnings);
   }
   const rows = data.result.flatMap(({ stream: { service_name = "", trace_id = "", ...labels }, values }) =>
     values.map(([time, line]) => ({
