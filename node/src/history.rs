@@ -1,4 +1,5 @@
-//! Incidents, deployments, the history of alerts and the detector's status, as entries of the replicated history.
+//! Incidents, deployments, the history of alerts and the detector's status, as entries of the replicated
+//! history.
 //!
 //! Any node reads them from its own disk. All methods block.
 

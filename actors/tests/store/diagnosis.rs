@@ -54,10 +54,11 @@ async fn recorded_faults_of_real_programs_are_explained() {
     assert!(before.findings.is_empty(), "{:#?}", before.findings);
     // A round explains only so many services.
     examine(RECORDING_END - 10).await;
+    examine(RECORDING_END - 5).await;
     let all = examine(RECORDING_END).await;
     assert_eq!(all.notes, [""; 0]);
     let sentences = Vec::from_iter(all.findings.iter().map(|it| (&it.service, it.cause, &it.summary)));
-    for (service, words) in [
+    let mut missing = vec![
         ("bill-db", "--read-only option"),
         ("cart-api", "nil pointer dereference"),
         ("geo-tiles", "retransmi"),
@@ -75,10 +76,11 @@ async fn recorded_faults_of_real_programs_are_explained() {
         ("stock-db", "ALTER TABLE"),
         ("thumb-api", "CPU quota"),
         ("upload-api", "space"),
-    ] {
-        let is_named = sentences.iter().any(|(name, _, text)| *name == service && text.contains(words));
-        assert!(is_named, "no finding for {service} says {words:?}: {sentences:#?}");
-    }
+    ];
+    missing.retain(|(service, words)| {
+        !sentences.iter().any(|(name, _, text)| name == service && text.contains(words))
+    });
+    assert!(missing.is_empty(), "{missing:?} are not among {sentences:#?}");
     // Neither the three chains without a fault, nor a victim, nor a Redis whose clients block on it.
     let is_innocent = |name: &str| {
         ["wiki-", "news-", "report-", "export-redis"].iter().any(|it| name.starts_with(it))

@@ -1,4 +1,5 @@
-//! Crashes the node that evaluates an alerting rule or runs the detector, and checks what the node that takes over does.
+//! Crashes the node that evaluates an alerting rule or runs the detector, and checks what the node that takes
+//! over does.
 
 use std::{collections::BTreeMap, time::Duration};
 

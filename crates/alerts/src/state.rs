@@ -43,8 +43,8 @@ const RESOLVED_RETRY_SECONDS: u32 = 86_400;
 const REMINDER_SECONDS: u32 = 4 * 3_600;
 /// How often Alertmanager gets a firing alert, which it would otherwise let expire.
 const REFRESH_SECONDS: u32 = 60;
-/// Of the alerts of a rule that fire together, or resolve together, the history has this many and their number.
-/// With labels of the maximum size, they fit one of its entries.
+/// Of the alerts of a rule that fire together, or resolve together, the history has this many and their
+/// number. With labels of the maximum size, they fit one of its entries.
 const EVENTS_MAX: usize = 12;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

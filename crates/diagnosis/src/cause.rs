@@ -1,9 +1,9 @@
 //! Works out what is wrong in one service, as a list of clues.
 //!
-//! There are three steps. `account` divides the added time among what requests can wait for. `limits` compares
-//! what is used with what is allowed. `change` finds what is new since the onset. `breakdown` then narrows the
-//! problem to instances, endpoints or clients. A clue states what was measured, and its [`Role`] decides where
-//! it goes in the sentence.
+//! There are three steps. `account` divides the added time among what requests can wait for. `limits`
+//! compares what is used with what is allowed. `change` finds what is new since the onset. `breakdown` then
+//! narrows the problem to instances, endpoints or clients. A clue states what was measured, and its [`Role`]
+//! decides where it goes in the sentence.
 
 mod account;
 mod breakdown;
@@ -217,7 +217,8 @@ impl Explanation {
             self.clues.iter().filter(|clue| clue.role != Role::Context && answered.insert(question(clue)))
         {
             let repeats = |it: &&Clue| !clue.subject.is_empty() && it.text.contains(&clue.subject);
-            // The end of a process explains everything else, and the client that suffers most explains nothing.
+            // The end of a process explains everything else, and the client that suffers most explains
+            // nothing.
             let is_moot =
                 |it: &&Clue| it.role == Role::End || (clue.role, clue.cause) == (Role::Scope, Cause::Client);
             if chosen.len() < CLAUSES_MAX && !chosen.iter().any(|it| is_moot(it) || repeats(it)) {

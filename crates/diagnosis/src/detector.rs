@@ -124,8 +124,9 @@ impl Detector {
         let counted = |name: &str| has_spans && outlines.contains_key(name);
         let traffic = Box::pin(reader.traffic(&suspects.examined, counted, &outages)).await?;
         let mut graph = Graph { traffic, ..Graph::default() };
-        if graph.traffic.is_empty() && self.trends.outlines.values().any(|it| it.latest.counts.requests > 0.0)
-        {
+        let had_requests =
+            |name: &&str| outlines.get(*name).is_some_and(|it| it.latest.counts.requests > 0.0);
+        if graph.traffic.is_empty() && suspects.examined.iter().any(had_requests) {
             reader.note("the per-second metrics for this time have expired".to_owned());
             return Ok(Round {
                 diagnosis: Diagnosis { time, notes: reader.notes(), ..Diagnosis::default() },

@@ -382,8 +382,8 @@ fn bottleneck(window: &Window, seen: &Comparison, callee: &str, sides: &Sides) -
     constant_width(window, series).map(|width| Bottleneck::Calls { callee: callee.to_owned(), width })
 }
 
-/// The number of requests in flight, if that is steadily a whole number and differs from before. By Little's law,
-/// it is the sum of their latencies per second. Without a limit, it would vary as their arrivals do.
+/// The number of requests in flight, if that is steadily a whole number and differs from before. By Little's
+/// law, it is the sum of their latencies per second. Without a limit, it would vary as their arrivals do.
 fn constant_width(window: &Window, series: &Series) -> Option<u32> {
     let whole = window.during().start + BUCKET_SECONDS..window.end.saturating_sub(BUCKET_SECONDS);
     let buckets = series.iter().filter(|(time, _)| whole.contains(time));

@@ -1,7 +1,7 @@
 //! Turns the detector's rounds into incidents: one for each cause, from its onset to its end.
 //!
-//! Two nodes may both run the detector for a while. They mostly give an incident the same ID, and otherwise the
-//! next round continues one of the two in the other.
+//! Two nodes may both run the detector for a while. They mostly give an incident the same ID, and otherwise
+//! the next round continues one of the two in the other.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,8 @@ pub const REOPEN_SECONDS: u32 = 120;
 const CONFIRM_SECONDS: u32 = 25;
 /// A notification waits no longer than this for the next round, which on a loaded store can take minutes.
 const NOTIFY_SECONDS: u32 = 45;
-/// A specific cause gives way only to one that holds this long. Meanwhile, it mostly has side effects or fades.
+/// A specific cause gives way only to one that holds this long. Meanwhile, it mostly has side effects or
+/// fades.
 const OVERTURN_SECONDS: u32 = 150;
 /// Each takes a record on every node, and a notification.
 const OPEN_MAX: usize = 200;

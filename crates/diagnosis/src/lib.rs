@@ -11,8 +11,8 @@
 //! those, and `report` words the findings. `risk` adds what requests do not show yet. The [`Detector`] runs
 //! these steps, in the background and on request alike, and `incident` turns its rounds into records.
 //!
-//! Each step is a function of what `read` has loaded through a [`Source`] and of the open incidents. The crate
-//! has no clock, runtime or I/O.
+//! Each step is a function of what `read` has loaded through a [`Source`] and of the open incidents. The
+//! crate has no clock, runtime or I/O.
 
 mod cause;
 mod changes;

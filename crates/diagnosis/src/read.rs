@@ -261,8 +261,8 @@ fn requests(range: TimeRange, is_from_spans: bool) -> Selection {
     Selection::new("application_map.1s").range(range).filter(filter).select(count_columns())
 }
 
-/// The rows of agents, and those of spans where none runs. An agent has the same requests as the spans, which may
-/// be sampled.
+/// The rows of agents, and those of spans where none runs. An agent has the same requests as the spans, which
+/// may be sampled.
 fn is_primary() -> Predicate {
     let is_observed = Predicate::Any(vec![
         Predicate::Exists(field("host_id_1")),

@@ -1,3 +1,5 @@
+//! Revisions of documents, and what concurrent edits make of them.
+
 use super::*;
 
 fn edit(id: &str, content: Option<&str>, replaces: &[&str]) -> Edit {

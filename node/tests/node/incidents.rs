@@ -74,11 +74,14 @@ async fn send(node: &Node, seconds: std::ops::Range<u64>, onset: u64) {
             for (id, (tier, kind, calls)) in (1_u64..).zip(spans) {
                 let (is_leaf, end_ns) = (tier == "leaf", second * 1_000_000_000);
                 let ms = leaf_ms + calls * network_ms;
-                services.entry((format!("{chain}-{tier}"), if is_leaf { version } else { "1" })).or_default().push(json!({
-                    "traceId": format!("{trace:032x}"), "spanId": format!("{:016x}", (trace << 4) + id),
-                    "parentSpanId": if id == 1 { String::new() } else { format!("{:016x}", (trace << 4) + id - 1) },
+                let span_id = |id| format!("{:016x}", (trace << 4) + id);
+                let service = (format!("{chain}-{tier}"), if is_leaf { version } else { "1" });
+                services.entry(service).or_default().push(json!({
+                    "traceId": format!("{trace:032x}"), "spanId": span_id(id),
+                    "parentSpanId": if id == 1 { String::new() } else { span_id(id - 1) },
                     "name": if is_leaf { endpoint } else { "GET" }, "kind": kind,
-                    "startTimeUnixNano": (end_ns - ms * 1_000_000).to_string(), "endTimeUnixNano": end_ns.to_string(),
+                    "startTimeUnixNano": (end_ns - ms * 1_000_000).to_string(),
+                    "endTimeUnixNano": end_ns.to_string(),
                     "status": { "code": if is_leaf && is_failed { 2 } else { 0 } },
                 }));
             }
@@ -96,9 +99,11 @@ async fn send(node: &Node, seconds: std::ops::Range<u64>, onset: u64) {
 async fn send_metrics(node: &Node, end: u64) {
     let lines = (0..40).map(|at| {
         let (time, free) = ((end - 30 * at) * 1_000_000_000, (40 + at) << 29);
-        let disk = "system_filesystem_usage,job=metaflow-agent,host_name=db-1,system_filesystem_mountpoint=/data";
+        let disk = "system_filesystem_usage,job=metaflow-agent,host_name=db-1,\
+                    system_filesystem_mountpoint=/data";
         format!(
-            "{disk},system_filesystem_state=free bytes={free} {time}\n{disk},system_filesystem_state=used bytes={} {time}\n\
+            "{disk},system_filesystem_state=free bytes={free} {time}\n\
+             {disk},system_filesystem_state=used bytes={} {time}\n\
              kafka_consumergroup,consumergroup=billing,topic=orders lag={} {time}\n",
             (100_u64 << 30) - free,
             5 + 100 * 12_u64.saturating_sub(at)

@@ -58,7 +58,10 @@ export const servicesStatement = (time: Time, filter: string) =>
 FROM ${source("application", filter)} ${where(time, filter)}
 GROUP BY auto_service HAVING Sum(request) > 0 LIMIT ${SERVICES_MAX}`;
 
-/** The services, the worst first. With `isFiltered`, those without requests are left out even if they had incidents. */
+/**
+ * The services, the worst first. With `isFiltered`, those without requests are left out even if they had
+ * incidents.
+ */
 export function histories(
   active: Map<string, Range>,
   all: Incidents,

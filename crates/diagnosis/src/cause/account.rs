@@ -1,7 +1,8 @@
 //! Divides a service's added latency among what its requests can wait for, and states what is left.
 //!
-//! A thread that stalls also holds up the requests that queue behind it, so the added time of all requests can
-//! be many times the stall. A stall is therefore measured against the time that has passed, if that is less.
+//! A thread that stalls also holds up the requests that queue behind it, so the added time of all requests
+//! can be many times the stall. A stall is therefore measured against the time that has passed, if that is
+//! less.
 
 use metaflow_api::diagnosis::{Cause, EvidenceChart, EvidenceUnit, TimeShare};
 

@@ -1,4 +1,5 @@
-//! Finds what is new since the onset: releases, commands, load, errors, log messages, and any series that moved.
+//! Finds what is new since the onset: releases, commands, load, errors, log messages, and any series that
+//! moved.
 
 use std::collections::BTreeMap;
 

@@ -117,7 +117,8 @@ impl<S: Source> Reader<'_, S> {
         Ok(rows.into_iter().map(convert).collect())
     }
 
-    /// Edges from spans have their servers' latency. This adds what a sample of the clients' spans take longer.
+    /// Edges from spans have their servers' latency. This adds what a sample of the clients' spans take
+    /// longer.
     async fn add_client_sides(&self, edges: &mut Edges<Sides>, window: &Window) -> Result<(), S::Error> {
         let (Some(baseline), during) = (window.baseline.first(), window.during()) else { return Ok(()) };
         let clients = Vec::from_iter(edges.keys().map(|(client, _)| client.as_str()));

@@ -53,13 +53,15 @@ impl<S: Source> Reader<'_, S> {
             return Ok(details);
         }
         let d = &mut details;
-        (d.instances, (d.endpoints, d.are_endpoints_truncated), (d.clients, _), d.errors, d.commands) = try_join!(
+        let endpoints;
+        (d.instances, endpoints, (d.clients, _), d.errors, d.commands) = try_join!(
             self.instances(&scope),
             self.slices(&scope, "endpoint"),
             self.slices(&scope, "auto_service_0"),
             self.rows_if(signal != Signal::Latency, scope.errors(signal)),
             self.commands(&scope),
         )?;
+        (d.endpoints, d.are_endpoints_truncated) = endpoints;
         if service == INTERNET {
             d.domains = self.slices(&scope, "request_domain").await?.0;
         }

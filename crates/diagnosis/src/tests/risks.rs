@@ -45,8 +45,9 @@ fn disk(used_gib: impl Fn(f64) -> f64, known: &[&Memo]) -> Vec<Risk> {
 fn a_disk_that_fills_steadily_is_reported_with_its_writer_until_it_has_room() {
     let risks = disk(|minute| 40.0 + minute, &[]);
     let memo = risks[0].memo.clone();
-    let expected = "web-1 is at risk: the disk space of /var on web-1 will run out in about 30 minutes: 70 GiB of 100 \
-                    GiB (70%) are used, and 1.0 GiB more every minute; `dump` writes most on that host, 17 MiB/s.";
+    let expected = "web-1 is at risk: the disk space of /var on web-1 will run out in about 30 minutes: 70 \
+     GiB of 100 GiB (70%) are used, and 1.0 GiB more every minute; `dump` writes most on that host, 17 \
+     MiB/s.";
     assert_eq!(summaries(risks), [expected]);
     assert!(summaries(disk(|_| 100.0, &[&memo]))[0].contains("has run out"));
     assert!(disk(|_| 70.0, &[&memo]).is_empty());
@@ -84,8 +85,8 @@ fn a_consumer_is_behind_from_when_it_slows_down_until_it_has_caught_up() {
     // It has two subscribers.
     let slow = queue(&|at| if at < 26 { 600.0 } else { 120.0 });
     let memo = slow.behind(&[], END).unwrap();
-    let expected = "mailer has been behind since 00:26 UTC: `orders` on nats gets 5.0 messages/s and 1.0 are consumed, \
-                    so at least 960 are waiting, or 3 minutes of traffic.";
+    let expected = "mailer has been behind since 00:26 UTC: `orders` on nats gets 5.0 messages/s and 1.0 \
+     are consumed, so at least 960 are waiting, or 3 minutes of traffic.";
     assert_eq!(slow.risk(memo.clone(), Some("mailer".into()), END).finding.summary, expected);
     assert!(queue(&|_| 120.0).behind(&[&memo], END).is_some());
     assert!(

@@ -44,7 +44,8 @@ pub(super) const TOOLS: &[Tool] = &[
     Tool {
         name: "diagnose",
         description: "Names the root causes of current problems with their evidence, and lists the health of \
-            services, the worst first. No findings means that no service is worse than its past or its objective.",
+            services, the worst first. No findings means that no service is worse than its past or its \
+            objective.",
         arguments: &[("service", "Only this service and the findings that concern it"), TIME],
         required: 0,
         request: |it| get("/v1/diagnosis", &[("service", it.text("service")), ("time", it.end.to_string())]),
@@ -61,8 +62,8 @@ pub(super) const TOOLS: &[Tool] = &[
     Tool {
         name: "incidents",
         description: "Lists past and open incidents with their causes and impact, and deployments; or, with \
-            id, returns one with its evidence. Times are Unix seconds. In the unchecked periods, the detector did \
-            not run.",
+            id, returns one with its evidence. Times are Unix seconds. In the unchecked periods, the \
+            detector did not run.",
         arguments: &[
             ("id", "An incident's ID"),
             ("service", "Only those that concern this service"),
