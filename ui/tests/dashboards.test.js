@@ -142,6 +142,22 @@ test("a dashboard is built from a chart, and edited", async () => {
   assert.equal(panels.find(({ title }) => title === "Slots").gridPos.x, 0);
 });
 
+test("a copy of a bundled dashboard is saved, and one of its panels is added to another", async () => {
+  await open("/queues");
+  await button("Edit a copy").click();
+  await fromMenu("Failures", "Remove");
+  await button("Save").click();
+  await page.waitForURL(/dashboards\/queues-copy/);
+  await page.getByRole("img", { name: "Operations. kafka/mail: latest 0.5/s" }).waitFor();
+  assert.equal(await panel("Failures").count(), 0);
+  await fromMenu("Operations", "Add to dashboard");
+  await button("Add").click();
+  await page.getByRole("heading", { name: "My dashboard" }).waitFor();
+  await page.getByRole("img", { name: "Operations. kafka/mail: latest 0.5/s" }).waitFor();
+  await fromMenu("Operations", "Explore in SQL");
+  await page.getByRole("img", { name: /^requests over time\. kafka\/mail/ }).waitFor();
+});
+
 test("an edit does not silently replace somebody else's", async () => {
   const { version } = await store({ uid: "shared", title: "Shared" });
   await open("/dashboards/shared");

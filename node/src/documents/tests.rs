@@ -1,3 +1,5 @@
+//! Conflicts, history and limits of documents, and the validation of dashboards.
+
 use super::*;
 
 fn edit(id: &str, content: Option<&str>, replaces: &[&str]) -> Edit {

@@ -6,7 +6,14 @@
   import { known, number } from "../shared/api/rows";
   import Chart from "../shared/charts/Chart.svelte";
   import { quoted, term } from "../shared/filter/filter";
-  import { bucketSeconds, ERRORS, source, where, withRatesByTime } from "../shared/filter/statement";
+  import {
+    bucketSeconds,
+    ERRORS,
+    hasClientTag,
+    source,
+    where,
+    withRatesByTime,
+  } from "../shared/filter/statement";
   import { amount, duration, percent } from "../shared/format";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
@@ -77,7 +84,12 @@ FROM ${source("application", view.filter)} ${where(view.time, view.filter, own)}
           label="Latency"
           height={96}
           times={rows.map((row) => number(row, "t"))}
-          series={[{ name: "p95 latency", values: rows.map((row) => known(row, "delay") || null) }]}
+          series={[
+            {
+              name: `p95 latency, ${hasClientTag(view.filter) ? "client" : "server"} side`,
+              values: rows.map((row) => known(row, "delay") || null),
+            },
+          ]}
           format={duration}
         />
       {/snippet}
