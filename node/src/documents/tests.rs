@@ -1,4 +1,4 @@
-//! Revisions of documents, and what concurrent edits make of them.
+//! Conflicts, history and limits of documents, and the validation of dashboards.
 
 use super::*;
 
