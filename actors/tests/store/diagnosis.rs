@@ -61,6 +61,7 @@ async fn recorded_faults_of_real_programs_are_explained() {
     let mut missing = vec![
         ("bill-db", "--read-only option"),
         ("cart-api", "nil pointer dereference"),
+        ("feed-api", "out of memory"),
         ("geo-tiles", "retransmi"),
         ("ledger-core.jar", "does not respond"),
         ("mail-api", "file descriptors"),

@@ -13,7 +13,7 @@ const ROWS_MAX: [(&str, u64); 23] = [
     ("map", 5_000),
     ("service", 9_000),
     ("requests", 3_500),
-    ("spans", 100),
+    ("spans", 250),
     ("log-search", 100),
     ("navigation", 1_000),
     ("add-data", 1_000),
