@@ -262,7 +262,7 @@ test("define an SLO, and see its error budget", async () => {
   };
   await waitFor(hasBudget, 120);
   await open("slos");
-  await row(/^orders 99.9 % succeed .* 60 of 3(\.0+)? k/).waitFor();
+  await row(/^orders 99 % succeed .* 60 of 3(\.0+)? k/).waitFor();
   await click(link("New objective"));
   const form = { Service: "orders", "Latency in ms": "512", "Target in %": "90" };
   for (const [label, value] of Object.entries(form)) {
@@ -275,7 +275,7 @@ test("define an SLO, and see its error budget", async () => {
   await row(/^orders 90 % within 512 ms .* 120 of 3(\.0+)? k 60 %/).waitFor();
   await click(link("90 % within 512 ms"));
   await click(page.getByRole("button", { name: "Remove" }));
-  await row(/^orders 99.9/).waitFor();
+  await row(/^orders 99 %/).waitFor();
   assert.equal(await row(/within/).count(), 0);
 });
 

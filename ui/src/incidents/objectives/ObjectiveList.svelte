@@ -82,7 +82,7 @@
             </td>
             <td class="number roomy">{amount(bad)} <span class="quiet">of {amount(requests)}</span></td>
             <td class={["number", { bad: (budget_left ?? 0) < 0 }]}>
-              {typeof budget_left === "number" ? `${Math.floor(100 * budget_left)} %` : DASH}
+              {typeof budget_left === "number" ? `${Math.floor(Number(inPercent(budget_left)))} %` : DASH}
             </td>
             {@render burn(burn_rate_1h)}
             {@render burn(burn_rate_6h)}
