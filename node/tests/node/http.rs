@@ -17,7 +17,7 @@ async fn documented_endpoints_are_served() {
         let needs_params = params.any(|param| param["in"] == "query" && param["required"] == true);
         if operations["get"]["responses"]["2XX"]["content"]["application/json"].is_object() {
             let response = node.page(&path.replace("{node}", "1").replace("{group}", "default")).await;
-            if path.contains("{agent}") {
+            if ["{agent}", "{uid}", "{id}"].iter().any(|unknown| path.contains(unknown)) {
                 assert_eq!(response.body["OPT_STATUS"], "NOT_FOUND", "{path}: {response:?}");
                 continue;
             }
