@@ -260,7 +260,7 @@ test("a service's page shows its health and the cause", async () => {
   const summary = "catalog has been slow since 19:03.";
   const findings = [{ summary, service: "catalog", state: "slow", affected: [], evidence: [] }];
   const json = { time: 0, findings, services: [{ service: "catalog", state: "slow" }], notes: [] };
-  await page.route(/\/v1\/diagnosis\?service=catalog/, (route) => route.fulfill({ json }));
+  await page.route(/\/v1\/diagnosis\?.*service=catalog/, (route) => route.fulfill({ json }));
   await page.goto(`${url}/service/catalog`);
   await page.getByRole("status", { name: "Health" }).getByText("slow").waitFor();
   await page.getByRole("heading", { name: summary }).waitFor();
