@@ -41,8 +41,9 @@
   <StaleBanner />
   <PartialBanner />
   {#if page}
-    {#await ROUTES[page.path]() then { default: Content }}
-      {#key page.path + (page.under ? view.subject : "")}
+    <!-- Outermost, so that the previous page is not mounted at the new URL while the next one loads. -->
+    {#key page.path + (page.under ? view.subject : "")}
+      {#await ROUTES[page.path]() then { default: Content }}
         <svelte:boundary>
           <Content />
           {#snippet failed(error, reset)}
@@ -51,13 +52,13 @@
             <p><button onclick={reset}>Try again</button></p>
           {/snippet}
         </svelte:boundary>
-      {/key}
-    {:catch}
-      <h1>{page.name}</h1>
-      <p>
-        Failed to load this page. The node may have been upgraded: <b>reload the page</b>.
-      </p>
-    {/await}
+      {:catch}
+        <h1>{page.name}</h1>
+        <p>
+          Failed to load this page. The node may have been upgraded: <b>reload the page</b>.
+        </p>
+      {/await}
+    {/key}
   {:else}
     <h1>Page “{view.page}” not found</h1>
     <p><a href={view.link("/services")}>Show all services</a></p>
