@@ -11,6 +11,7 @@ pub mod pages;
 mod sql;
 mod telemetry;
 mod traffic;
+mod usage;
 
 use std::{convert::Infallible, ops::Range, path::Path, time::Duration};
 

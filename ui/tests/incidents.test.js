@@ -23,7 +23,26 @@ const POLL_MS = 5_000;
 const request = (page, text) => page.getByRole("table", { name: "Requests" }).getByText(text).first();
 const marker = (page, name) => page.getByRole("img", { name }).first();
 
-/** What the finding must say, and what the page behind its first link must show. */
+/** "Which function has become more expensive?" `since` is when the incident was switched on, in seconds. */
+async function compareProfiles(page, since) {
+  await page.goto(`${url}/profiles/catalog?from=${since - 60}&to=${since}`);
+  await page.getByLabel("Compare with a baseline").selectOption("fixed");
+  await page.waitForURL(/before=/);
+  const before = new URL(page.url()).searchParams.get("before");
+  await page.goto(`${url}/profiles/catalog?from=${since}&to=${since + 120}&before=${before}`);
+  await page.getByText(/^Compared with/).waitFor();
+  const rows = page.getByRole("table", { name: "Functions" }).getByRole("row");
+  assert.match(await rows.nth(1).innerText(), /rank_products.*\+\d/s);
+}
+
+/** "Which service is dead?" */
+async function findOnMap(page) {
+  await page.goto(url);
+  await page.getByRole("navigation", { name: "Pages" }).getByRole("link", { name: "Map" }).click();
+  await page.getByRole("link", { name: /^payments .*down/ }).waitFor();
+}
+
+/** What the finding must say, what the page behind its first link must show, and a further task. */
 const INCIDENTS = {
   lock: {
     finding: { service: /^postgres/, cause: /^lock$/, summary: /`UPDATE stock` waits for .* of stock-sync/ },
@@ -36,10 +55,12 @@ const INCIDENTS = {
   cpu: {
     finding: { service: /^catalog$/, cause: /^cpu$/, subject: /rank_products/ },
     evidence: (page) => page.getByRole("application", { name: /Flame graph of catalog/ }),
+    task: compareProfiles,
   },
   crash: {
     finding: { service: /^payments$/, cause: /^crash$/, subject: /^SIGSEGV$/ },
     evidence: (page) => marker(page, /payments was killed by SIGSEGV/),
+    task: findOnMap,
   },
   oom: {
     finding: { service: /^cart$/, cause: /^out_of_memory$/ },
@@ -92,7 +113,7 @@ async function staysHealthy(until) {
 }
 
 /** Opens the first screen, and reaches the evidence with one click. */
-async function followEvidence({ service }, evidence) {
+async function followEvidence({ service }, { evidence, task }, since) {
   const context = await browser.newContext({ viewport: { width: 1400, height: 900 } });
   try {
     const page = await context.newPage();
@@ -110,6 +131,7 @@ async function followEvidence({ service }, evidence) {
     );
     await link.click();
     await evidence(page).waitFor();
+    await task?.(page, Math.floor(since / 1_000));
   } finally {
     await context.close();
   }
@@ -137,7 +159,7 @@ for (const name of env.METAFLOW_INCIDENTS.split(" ")) {
     continue;
   }
   test(`${name} is diagnosed, and its evidence is a click away`, async (t) => {
-    const { finding, evidence } = INCIDENTS[name];
+    const { finding } = INCIDENTS[name];
     const isExpected = (found) => Object.entries(finding).every(([key, pattern]) => pattern.test(found[key]));
     await staysHealthy(startedAt + env.METAFLOW_HISTORY_SECONDS * 1_000);
     await writeFile(env.METAFLOW_INCIDENT_FILE, name);
@@ -147,7 +169,7 @@ for (const name of env.METAFLOW_INCIDENTS.split(" ")) {
       const isAlone = (all) => all.length === 1 && all.find(isExpected);
       found = await waitFor("no diagnosis", DIAGNOSIS_SECONDS_MAX, isAlone);
       t.diagnostic(`after ${Math.round((Date.now() - since) / 1_000)} s: ${found.summary}`);
-      await followEvidence(found, evidence);
+      await followEvidence(found, INCIDENTS[name], since);
     } finally {
       await writeFile(env.METAFLOW_INCIDENT_FILE, "none");
       await waitFor("no recovery", RECOVERY_SECONDS_MAX, (all) => all.length === 0);

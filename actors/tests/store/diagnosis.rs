@@ -61,6 +61,7 @@ async fn recorded_faults_of_real_programs_are_explained() {
     let mut missing = vec![
         ("bill-db", "--read-only option"),
         ("cart-api", "nil pointer dereference"),
+        ("export-api", "export-worker, which takes work from export-redis"),
         ("feed-api", "out of memory"),
         ("geo-tiles", "retransmi"),
         ("ledger-core.jar", "does not respond"),
@@ -76,6 +77,7 @@ async fn recorded_faults_of_real_programs_are_explained() {
         ("social-api", "social-users"),
         ("stock-db", "ALTER TABLE"),
         ("thumb-api", "CPU quota"),
+        ("token-vault", "certificate"),
         ("upload-api", "space"),
     ];
     missing.retain(|(service, words)| {
@@ -84,7 +86,7 @@ async fn recorded_faults_of_real_programs_are_explained() {
     assert!(missing.is_empty(), "{missing:?} are not among {sentences:#?}");
     // Neither the three chains without a fault, nor a victim, nor a Redis whose clients block on it.
     let is_innocent = |name: &str| {
-        ["wiki-", "news-", "report-", "export-redis"].iter().any(|it| name.starts_with(it))
+        ["wiki-", "news-", "report-", "export-redis", "login-api"].iter().any(|it| name.starts_with(it))
             || name.ends_with("-web")
     };
     assert!(!sentences.iter().any(|(name, ..)| is_innocent(name)), "{sentences:#?}");

@@ -8,14 +8,14 @@ use metaflow_schema::{
     tables::{SAMPLES, summaries::SUMMARIES},
 };
 
-use super::{RAW_SECONDS, Size, names, sql::Insert};
+use super::{RAW_SECONDS, Size, names, sql::Insert, usage};
 
-const DAY: u32 = 86_400;
+pub(super) const DAY: u32 = 86_400;
 /// With the rows of the last minutes, an hour of logs and a day of samples.
 const LOG_SECONDS: u32 = 3_600 - RAW_SECONDS;
 const SAMPLE_SECONDS: u32 = DAY - RAW_SECONDS;
 /// The agent's default.
-const SAMPLE_INTERVAL: u32 = 30;
+pub(super) const SAMPLE_INTERVAL: u32 = 30;
 
 /// Series `k` of pod `p`: CPU time in two modes, and memory.
 const SERIES_PER_POD: u32 = 3;
@@ -38,6 +38,7 @@ pub(super) fn history(size: Size, shard: u32, until: u32) -> Vec<String> {
     let first = until - SAMPLE_SECONDS;
     let mut statements = vec![logs(size, shard, &(until - LOG_SECONDS..until)), series(size, shard, first)];
     statements.extend(samples(size, shard, &(first..until)));
+    statements.extend(usage::statements(size, shard, &(until - LOG_SECONDS..until), true));
     // The node would otherwise do this daily work while its background cost is measured.
     statements.extend((first / 3_600..until / DAY * 24).map(i64::from).map(|hour| {
         let hour_ms = hour * 3_600_000..(hour + 1) * 3_600_000;
@@ -48,7 +49,8 @@ pub(super) fn history(size: Size, shard: u32, until: u32) -> Vec<String> {
 
 /// The statements for these Unix seconds.
 pub(super) fn statements(size: Size, shard: u32, seconds: &Range<u32>) -> Vec<String> {
-    [logs(size, shard, seconds)].into_iter().chain(samples(size, shard, seconds)).collect()
+    let usage = usage::statements(size, shard, seconds, false);
+    [vec![logs(size, shard, seconds)], samples(size, shard, seconds), usage].concat()
 }
 
 fn logs(size: Size, shard: u32, seconds: &Range<u32>) -> String {
@@ -117,6 +119,6 @@ fn samples(size: Size, shard: u32, seconds: &Range<u32>) -> Vec<String> {
 }
 
 /// The rows of a source whose pod `p` is on a host of this shard.
-fn of_shard(size: Size, shard: u32, source: &str) -> String {
+pub(super) fn of_shard(size: Size, shard: u32, source: &str) -> String {
     format!("{source} WHERE {}", names::is_in_shard(size, shard, &names::host_of(size, "p")))
 }

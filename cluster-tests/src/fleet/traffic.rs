@@ -27,6 +27,10 @@ const REQUEST: &str = "intHash64(l * 10000000000 + t) AS r, \
     toUInt8(4 * log2(us / 4)) AS bucket, intDiv(r, 1000) % 500 = 0 AS fails, 800 + r % 900 AS size, \
     intDiv(r, 1000) % 50 = 1 AS connects";
 
+/// A database has 40 statements, whose values the agent has removed.
+const RESOURCE: &str = "if(s1 % 20 IN (1, 2), concat('SELECT * FROM t', toString(r % 40), ' WHERE id = ?'), \
+    concat('/items/', toString(r % 10000000)))";
+
 /// The amounts of one request, and of several, under the names that [`metrics`] reads.
 const ONE: &str = "1 AS n, fails AS failed, us AS us_sum, us AS us_max, toString(100 + bucket) AS histogram, \
     toUInt32(r) AS checksum, size AS bytes, connects AS opened";
@@ -90,11 +94,20 @@ fn observations(size: Size, first_second: u32, seconds: &Range<u32>) -> String {
     )
 }
 
+/// The protocol of service `s1`: a tenth are databases, a twentieth are queues, and a few are resolvers.
+fn protocol() -> String {
+    use L7Protocol::{Dns, Http1, Kafka, PostgreSql, Redis};
+    let [sql, redis, kafka, dns, http] = [PostgreSql, Redis, Kafka, Dns, Http1].map(|it| it as u8);
+    format!(
+        "multiIf(s1 % 20 = 1, {sql}, s1 % 20 = 2, {redis}, s1 % 20 = 3, {kafka}, s1 % 100 = 4, {dns}, {http})"
+    )
+}
+
 /// The columns that all tables have. `client` is the client's observation point, and the server's follows it.
 fn shared(size: Size, client: ObservationPoint, batch: &str) -> Insert {
     let insert = Insert::default()
         .set("observation_point", format!("{} + srv", client as u8))
-        .set("l7_protocol", L7Protocol::Http1 as u8)
+        .set("l7_protocol", protocol())
         .set("l3_epc_id_0", format!("if(known0, 0, {INTERNET_EPC})"))
         .set_all([("agent_id", "agent"), ("batch_seq", batch), ("protocol", "6"), ("server_port", "8080")])
         .set_all([("server_key", "intHash64(p1)"), ("client_key", "intHash32(2 * p0 + known0)")]);
@@ -117,7 +130,7 @@ fn request_log(size: Size, observations: &str) -> String {
             ("client_port", "30000 + l"),
             ("request_type_id", "1"),
             ("endpoint_id", "path"),
-            ("request_resource", "concat('/items/', toString(r % 10000000))"),
+            ("request_resource", RESOURCE),
             ("response_code", "if(fails, 500, 200)"),
             ("request_length", "300"),
             ("response_length", "size"),

@@ -137,6 +137,8 @@ named_enum! {
         Stopped = "stopped",
         /// File descriptors, threads, memory, disk space or connections are used up, or soon will be.
         Limit = "limit",
+        /// Clients abort TLS handshakes because of the service's certificate.
+        Certificate = "certificate",
         /// The problem began when the service's processes were replaced, or is limited to a new version.
         Deployment = "deployment",
         /// The problem began with an administrative command, such as `DROP INDEX`.

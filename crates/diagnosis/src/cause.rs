@@ -64,6 +64,15 @@ pub(crate) struct Details {
     pub(crate) commands: Vec<Command>,
     /// The connections that each client has added around the onset, the most first.
     pub(crate) connections: Vec<(String, f64)>,
+    pub(crate) consumers: Vec<Consumer>,
+}
+
+/// A service that takes messages from a broker which the examined one uses too.
+#[derive(Debug, Clone)]
+pub(crate) struct Consumer {
+    pub(crate) name: String,
+    pub(crate) broker: String,
+    pub(crate) changes: Vec<Change>,
 }
 
 #[derive(Debug, Clone, Deserialize)]

@@ -10,12 +10,14 @@ use metaflow_api::diagnosis::State;
 use crate::health::{ADDED_MICROS_MIN, Signal, Symptom, Traffic};
 use crate::series::{BUCKET_SECONDS, Comparison, Series, Side, Sides, Window, ratio, surprise};
 
-/// The share for which a callee is followed. One that is unhealthy itself needs less, because waiting for it
-/// also makes requests queue in the caller.
+/// The share for which a callee is followed. One that is unhealthy itself needs less if waiting for it can
+/// also make requests queue in the caller.
 const SHARE_MIN: f64 = 0.25;
 const UNHEALTHY_SHARE_MIN: f64 = 0.05;
 /// The share at which the callees together clear a service.
 const EXPLAINED_SHARE: f64 = 0.6;
+/// The part of the latency that a caller has gained which its callee must show too.
+const CONFIRMED_SHARE_MIN: f64 = 0.3;
 /// The backoff between retries is in no call's latency, so failing calls do not clear a slow caller.
 const RETRIED_SHARE_MAX: f64 = 0.5;
 
@@ -87,6 +89,17 @@ pub(crate) struct Callee {
     pub(crate) is_confirmed: bool,
 }
 
+impl Callee {
+    /// How much of the caller's problem a cause in this callee accounts for, and one in what it calls in turn.
+    /// Errors and queues can multiply.
+    pub(crate) fn weights(&self, window: &Window) -> (f64, f64) {
+        if self.signal != Signal::Latency || is_busy(&self.calls, window) {
+            return (1.0, 1.0);
+        }
+        (self.share, self.share * if self.is_confirmed { 1.0 } else { CONFIRMED_SHARE_MIN })
+    }
+}
+
 impl Graph {
     /// The unhealthy services and everything that they point to.
     pub(crate) fn trace(&self) -> BTreeMap<String, Node> {
@@ -136,9 +149,10 @@ impl Graph {
         let is_absent = matches!(symptom.signal, Signal::Silence | Signal::Exit)
             || seen.fails_by(|counts| counts.failed_connections)
                 && unreachable.is_none_or(|it| it.is_refused);
+        let may_queue = served.is_slower() && is_busy(&served, window);
         let mut callees: Vec<Callee> = (edges().filter(|_| !is_absent))
             .filter_map(|(callee, calls)| self.follow(&symptom, &seen, &served, callee, calls))
-            .filter(|callee| !is_outside || callee.signal != Signal::Latency || served.is_slower())
+            .filter(|callee| !is_outside || callee.signal != Signal::Latency || may_queue)
             // If both the calls to it and those from it are delayed on the way, its own network is slow.
             .filter(|callee| !is_remote || callee.is_confirmed)
             .collect();
@@ -155,7 +169,9 @@ impl Graph {
         });
         let bottleneck = match is_outside {
             true => constant_width(window, &sides.server).map(|width| Bottleneck::Workers { width }),
-            false => edges().find_map(|(callee, calls)| bottleneck(window, &seen, callee, calls)),
+            false => {
+                edges().find_map(|(callee, calls)| bottleneck(window, sides.of(symptom.side), callee, calls))
+            }
         };
         Node { sides: sides.clone(), blame, callees, is_outside, fan_out, amplifier, bottleneck, symptom }
     }
@@ -179,7 +195,6 @@ impl Graph {
             || seen.fails_by(|counts| counts.timeouts);
         let explained = if is_waiting { waiting.max(errors) } else { errors };
         let is_also_slow = served.is_slower() && served.added_mean_micros() >= ADDED_MICROS_MIN;
-        let is_busy = served.during.micros >= 0.5e6 * window.during_seconds();
         // Errors that begin together with a callee's latency are probably timeouts of the service's own.
         let is_related = |callee: &Callee| {
             let since = self.symptoms.get(&callee.name).map_or(window.since, |it| it.window.since);
@@ -195,7 +210,7 @@ impl Graph {
                 if is_open { Blame::Possible } else { Blame::Cleared }
             }
             _ if callees.iter().any(is_related) => Blame::Possible,
-            Signal::Latency if is_outside && !is_busy => Blame::Possible,
+            Signal::Latency if is_outside && !is_busy(served, window) => Blame::Possible,
             _ => Blame::Certain,
         }
     }
@@ -260,14 +275,16 @@ impl Graph {
             // A client may stop calling a dead server, or wait between its attempts.
             (Signal::Failures, when(is_down, EXPLAINED_SHARE)),
         ];
-        let share_min = if own.is_some() { UNHEALTHY_SHARE_MIN } else { SHARE_MIN };
         let shares = shares.map(|(signal, share)| (signal, share.min(1.0)));
         let (signal, share) = shares.into_iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
-        if share >= share_min {
+        let is_amplified = own.is_some() && (signal != Signal::Latency || is_busy(&calls, window));
+        if share >= if is_amplified { UNHEALTHY_SHARE_MIN } else { SHARE_MIN } {
             // A caller that is short of CPU also sees its calls take longer than their servers do.
             let server = Some(window.compare(&sides.server)).filter(|it| it.before.requests > 0.0);
             let is_confirmed = signal != Signal::Latency
-                || server.is_none_or(|it| it.added_mean_micros() >= 0.3 * calls.added_mean_micros());
+                || server.is_none_or(|it| {
+                    it.added_mean_micros() >= CONFIRMED_SHARE_MIN * calls.added_mean_micros()
+                });
             return Some(Callee { name: name.to_owned(), share, signal, calls, is_confirmed });
         }
         // Calls over a Unix socket fail without a trace.
@@ -322,6 +339,11 @@ pub(crate) fn reachable<'a>(start: &'a str, next: impl Fn(&'a str) -> Vec<&'a st
     found
 }
 
+/// Whether a request is in flight for at least half of the time. With less, hardly any wait for another.
+fn is_busy(requests: &Comparison, window: &Window) -> bool {
+    requests.during.micros >= 0.5e6 * window.during_seconds()
+}
+
 /// The largest share that the errors of all callees together can account for.
 fn errors_max(symptom: &Symptom, callees: &[Callee]) -> f64 {
     // Of a slow caller's failing callees, only one that is down has a larger share than retries give.
@@ -369,14 +391,19 @@ fn multiplied(window: &Window, served: &Comparison, other: &str, sides: &Sides) 
     })
 }
 
-fn bottleneck(window: &Window, seen: &Comparison, callee: &str, sides: &Sides) -> Option<Bottleneck> {
+fn bottleneck(window: &Window, requests: &Series, callee: &str, sides: &Sides) -> Option<Bottleneck> {
+    let seen = window.compare(requests);
     let series = sides.of(sides.available(Side::Client, window));
     let Comparison { before, during } = window.compare(series);
     let expected = ratio(before.requests, window.before_seconds()) * window.during_seconds();
     let was_needed = before.requests >= 0.5 * seen.before.requests && expected >= 20.0;
     // The onset's own bucket still has calls.
-    let latest = series.range(window.end.saturating_sub(3 * BUCKET_SECONDS)..).map(|(_, it)| it.attempts());
-    if was_needed && latest.sum::<f64>() == 0.0 && during.failures() + during.pending == 0.0 {
+    let latest = |series: &Series| -> f64 {
+        series.range(window.end.saturating_sub(3 * BUCKET_SECONDS)..).map(|(_, it)| it.attempts()).sum()
+    };
+    // Calls also end when nobody asks for them.
+    let is_asked = latest(requests) + seen.during.pending > 0.0;
+    if was_needed && is_asked && latest(series) == 0.0 && during.failures() + during.pending == 0.0 {
         return Some(Bottleneck::Starved { callee: callee.to_owned() });
     }
     constant_width(window, series).map(|width| Bottleneck::Calls { callee: callee.to_owned(), width })

@@ -1,5 +1,6 @@
 //! Decides which of the suspected services are root causes, and words the findings.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_api::diagnosis::{Cause, Evidence, EvidenceChart, EvidenceUnit, Finding, ServiceHealth, State};
@@ -7,11 +8,13 @@ use metaflow_api::diagnosis::{Cause, Evidence, EvidenceChart, EvidenceUnit, Find
 use crate::cause::{Explanation, figures, is_specific, requests_link};
 use crate::graph::{Blame, Callee, Graph, Node, reachable};
 use crate::health::Signal;
-use crate::series::{Counts, Sides};
+use crate::series::{Counts, Side, Sides, quantile};
 use crate::text::{chart, clock, link, percent, plain, term};
 
 /// The share for which a callee is named although nothing specific is wrong with it.
 const FALLBACK_SHARE_MIN: f64 = 0.7;
+/// A service of whose problem the root causes account for less has a cause of its own.
+const EXPLAINED_SHARE_MIN: f64 = 0.15;
 /// The share of a service's added client errors that deployed callers must have to take the blame.
 const DEPLOYED_SHARE_MIN: f64 = 0.8;
 /// Services with one cause become unhealthy at about the same time.
@@ -49,7 +52,12 @@ impl<'a> Report<'a> {
             let is_over = self.nodes[root].symptom.signal == Signal::Exit && affected.is_empty();
             findings.push((is_over, self.finding(root, caller, &affected)));
         }
-        findings.sort_by_key(|(is_over, it)| (*is_over, it.state, usize::MAX - it.affected.len(), it.since));
+        findings.sort_by_cached_key(|(is_over, it)| {
+            // By its order of magnitude, so that similar slowdowns do not change places in every round.
+            let delay =
+                if it.state == State::Slow { self.added_micros(&it.service).log(4.0) as u32 } else { 0 };
+            (*is_over, it.state, Reverse((delay, it.affected.len())), it.since)
+        });
         findings.into_iter().map(|(_, finding)| finding).collect()
     }
 
@@ -161,7 +169,7 @@ impl<'a> Report<'a> {
         unhealthy.retain(|name| self.is_unhealthy(name));
         unhealthy.sort_by_key(|name| self.callees(name).is_empty());
         for name in unhealthy {
-            if !covered.contains(name) && !self.below(name).iter().any(|name| roots.contains(name)) {
+            if !covered.contains(name) && self.explained(name, &roots) < EXPLAINED_SHARE_MIN {
                 // A slow callee does not account for errors if its slowness is noise.
                 let is_slow = self.nodes[name].symptom.signal == Signal::Latency;
                 let mut choices = [self.fallback(name)].into_iter().chain((!is_slow).then_some(name));
@@ -174,6 +182,27 @@ impl<'a> Report<'a> {
             }
         }
         roots
+    }
+
+    /// The largest share of a service's problem that one path to a root cause accounts for.
+    fn explained(&self, name: &'a str, roots: &BTreeSet<&str>) -> f64 {
+        let (mut shares, mut open) = (BTreeMap::from([(name, 1.0)]), vec![name]);
+        let mut largest = if roots.contains(name) { 1.0 } else { 0.0 };
+        // No weight is above 1, so a cycle never raises a share.
+        while let Some(caller) = open.pop() {
+            for callee in self.callees(caller) {
+                let (own, below) = callee.weights(&self.nodes[caller].symptom.window);
+                if roots.contains(callee.name.as_str()) {
+                    largest = f64::max(largest, shares[caller] * own);
+                }
+                let share = shares[caller] * below;
+                if shares.get(callee.name.as_str()).is_none_or(|known| share > *known) {
+                    shares.insert(&callee.name, share);
+                    open.push(&callee.name);
+                }
+            }
+        }
+        largest
     }
 
     /// Whether a service merely rejects the calls of callers that have just been deployed.
@@ -219,11 +248,25 @@ impl<'a> Report<'a> {
         };
         let own = self.nodes[name].comparison().added_mean_micros().max(sparse(&self.nodes[name]));
         // The calls of one client may be slower than the rest.
-        let calls = self.nodes.values().flat_map(|caller| caller.callees.iter().map(move |it| (caller, it)));
-        let calls = calls.filter(|(_, callee)| callee.name == name);
-        calls
-            .map(|(caller, it)| it.calls.added_mean_micros().max(it.share * sparse(caller)))
-            .fold(own, f64::max)
+        let of_caller = |(caller, node): (&String, &Node)| {
+            let callee = node.callees.iter().find(|it| it.name == name)?;
+            // A small delay adds up over the many calls of one request.
+            let whole =
+                if self.spares_other_calls(caller, callee) { node.served().added_mean_micros() } else { 0.0 };
+            Some(callee.calls.added_mean_micros().max(callee.share * sparse(node).max(whole)))
+        };
+        self.nodes.iter().filter_map(of_caller).fold(own, f64::max)
+    }
+
+    /// Whether the caller's other calls are about as fast as before. A loaded host delays them all.
+    fn spares_other_calls(&self, caller: &str, callee: &Callee) -> bool {
+        let window = &self.nodes[caller].symptom.window;
+        let others =
+            self.graph.calls.get(caller).into_iter().flatten().filter(|(name, _)| **name != callee.name);
+        let others = others.map(|(_, sides)| window.compare(sides.of(sides.available(Side::Client, window))));
+        let added =
+            Vec::from_iter(others.filter(|it| it.during.requests > 0.0).map(|it| it.added_mean_micros()));
+        !added.is_empty() && 10.0 * quantile(added, 0.5) <= callee.calls.added_mean_micros()
     }
 
     fn finding(&self, root: &str, caller: Option<&(&str, &Callee)>, affected: &[&str]) -> Finding {

@@ -30,16 +30,19 @@ const filtered = (path: string, tag: string) => (name: string) => ({ path, filte
 const contains = (column: string, value: string) => toSql({ column, operator: "contains", value });
 /** These come from the dictionary, and so read no rows. */
 const names = (tag: string) => (typed: string) => `SHOW TAG ${tag} VALUES WHERE ${contains(tag, typed)}`;
-const services = (typed: string) => `SELECT auto_service AS display_name, Sum(request) AS requests
-FROM application ${where(RECENT, "", contains("auto_service", typed))} GROUP BY display_name`;
+/** Those that served requests lately. In `WHERE`, the text would be sought in every pod that ever ran. */
+const serving = (tag: string) => (typed: string) => `SELECT ${tag} AS display_name FROM application
+${where(RECENT)} GROUP BY display_name HAVING ${contains("display_name", typed)}`;
 
 const KINDS = [
-  { kind: "Service", statement: services, target: page("/service") },
-  { kind: "Pod", statement: names("pod"), target: filtered("/requests", "pod") },
+  { kind: "Service", statement: serving("auto_service"), target: page("/service") },
+  { kind: "Pod", statement: serving("pod"), target: filtered("/requests", "pod") },
   { kind: "Host", statement: names("host"), target: page("/hosts") },
   // For services that serve no requests, or have only just begun to.
   { kind: "Logs", statement: names("app_service"), target: filtered("/logs", "service") },
 ];
+/** Pods that serve nothing or are long gone. There are so many that they are searched last. */
+const ALL_PODS = { ...KINDS[1]!, statement: names("pod") };
 
 const IPV4 = /^(\d{1,3}(?:\.\d{1,3}){3}(?:\/\d{1,2})?)(?::(\d{1,5}))?$/;
 const IPV6 = /^\[?((?:[\da-f]{0,4}:){2,7}[\da-f.]*(?:\/\d{1,3})?)(?:\](?::(\d{1,5}))?)?$/i;
@@ -57,13 +60,13 @@ export function literalHits(typed: string): Hit[] {
 /** Names that contain the text, the closest first, and whether there are more. */
 export async function namedHits(query: Query, typed: string): Promise<{ hits: Hit[]; hasMore: boolean }> {
   const rank = (name: string) => name.length + (name.toLowerCase().startsWith(typed.toLowerCase()) ? 0 : 1e3);
-  const lists = await Promise.all(
-    KINDS.map(async ({ kind, statement, target }) => {
-      const { rows } = await query(`${statement(typed)} LIMIT ${READ_MAX}`);
-      const found = [...new Set(rows.map((row) => text(row, "display_name")))];
-      return found.toSorted((a, b) => rank(a) - rank(b)).map((name) => ({ kind, name, ...target(name) }));
-    }),
-  );
+  const search = async ({ kind, statement, target }: (typeof KINDS)[number]) => {
+    const { rows } = await query(`${statement(typed)} LIMIT ${READ_MAX}`);
+    const found = [...new Set(rows.map((row) => text(row, "display_name")))];
+    return found.toSorted((a, b) => rank(a) - rank(b)).map((name) => ({ kind, name, ...target(name) }));
+  };
+  const lists = await Promise.all(KINDS.map(search));
+  if (!lists[0]!.length && !lists[1]!.length) lists[1] = await search(ALL_PODS);
   if (lists[0]!.length) lists.pop();
   return {
     hits: lists.flatMap((hits) => hits.slice(0, SHOWN_MAX)),

@@ -29,7 +29,7 @@
     key: "pending",
     name: "Pending",
     class: "number roomy",
-    title: "Requests waiting 10 s or more for a response: the peak, or over more than a day the average",
+    title: "Requests waiting 10 s or more for a response: the peak, or over more than 6 hours the average",
     by: (row) => number(row, "waiting"),
   };
   const pending = (row: Row) => number(row, "waiting");

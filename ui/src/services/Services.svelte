@@ -18,7 +18,7 @@
   import { clock } from "../shared/state/clock.svelte";
   import { serviceLink, view } from "../shared/state/view.svelte";
   import Findings from "./Findings.svelte";
-  import { latencyAccuracy, services, statements, type Service } from "./services";
+  import { findingsAbout, latencyAccuracy, services, statements, type Service } from "./services";
 
   const NOTHING: QueryResult = { columns: [], rows: [], notes: [] };
   const found = createResource<Service[]>(async (signal, early) => {
@@ -105,7 +105,15 @@
 <!-- If the list fails too, one error message is enough. -->
 {#if !found.failure && (diagnosis.data || diagnosis.failure)}
   <ResourceView of={diagnosis}>
-    {#snippet children({ findings })}<Findings {findings} />{/snippet}
+    {#snippet children({ findings })}
+      {const shown = $derived(view.filter ? findingsAbout(findings, withHealth(found.data ?? [])) : findings)}
+      <Findings findings={shown} />
+      {#if found.data && shown.length < findings.length}
+        <p class="quiet">
+          <a href={view.link("/incidents")}>Problems outside this filter: {findings.length - shown.length}</a>
+        </p>
+      {/if}
+    {/snippet}
   </ResourceView>
 {/if}
 <ResourceView of={found}>

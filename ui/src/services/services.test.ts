@@ -1,7 +1,8 @@
 import { expect, test } from "vitest";
 
+import type { Finding } from "../shared/api/diagnosis";
 import type { Row } from "../shared/api/rows";
-import { services, stateOf } from "./services";
+import { findingsAbout, services, stateOf } from "./services";
 
 const answer = (rows: Row[]) => ({ columns: [], rows, notes: [] });
 
@@ -41,3 +42,9 @@ test.each([
 ])("%s errors, %s of them the server's: %s", (errors, serverErrors, state) =>
   expect(stateOf(errors, serverErrors)).toBe(state),
 );
+
+test("a filtered list has the findings that its services cause or suffer from", () => {
+  const finding = (service: string, ...affected: string[]) => ({ service, affected }) as Finding;
+  const all = [finding("db", "shop"), finding("shop"), finding("mail", "billing")];
+  expect(findingsAbout(all, [{ name: "shop" }])).toEqual(all.slice(0, 2));
+});

@@ -1,6 +1,7 @@
 /** Queries for the service list, and processing of their results. */
 
 import type { State } from "../shared/api/conditions";
+import type { Finding } from "../shared/api/diagnosis";
 import { known, number, text, type QueryResult, type Row } from "../shared/api/rows";
 import {
   fleetBucketSeconds,
@@ -85,6 +86,12 @@ GROUP BY auto_service LIMIT ${SERVICES_MAX}`,
 export function stateOf(errors: number, serverErrors: number): State {
   if (serverErrors >= 0.05) return "failing";
   return serverErrors >= 0.01 || errors >= 0.1 ? "errors" : "fine";
+}
+
+/** The findings whose cause or victim is one of these services. */
+export function findingsAbout(findings: Finding[], services: { name: string }[]): Finding[] {
+  const names = new Set(services.map(({ name }) => name));
+  return findings.filter(({ service, affected }) => [service, ...affected].some((name) => names.has(name)));
 }
 
 /** Joins the results of `statements`. `range` is the time range for which the data is complete. */

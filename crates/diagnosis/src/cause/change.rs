@@ -63,8 +63,9 @@ pub(crate) struct Command {
 
 pub(super) fn at_onset(case: &Case) -> Vec<Clue> {
     let load = retries(case).into_iter().chain(new_endpoint(case)).chain(new_client(case)).chain(surge(case));
-    let releases =
-        [lifecycle::deployment, command, lifecycle::restart].into_iter().filter_map(|find| find(case));
+    let releases = [lifecycle::deployment, command, lifecycle::lost_consumer, lifecycle::restart]
+        .into_iter()
+        .filter_map(|find| find(case));
     let mut messages = Vec::from_iter(error(case).into_iter().chain(log_pattern(case)));
     messages.sort_by_key(|clue| clue.cause == Cause::Unknown);
     releases.chain(load).chain(messages).chain(moved_series(case)).collect()
@@ -193,11 +194,15 @@ fn error(case: &Case) -> Option<Clue> {
         (status, message) => format!("{status} {message}"),
     };
     let mut text = format!("{} of its errors are {}", percent(share), code(&label));
-    text.extend(worst_endpoint(case).map(|name| format!(", most often for {}", code(name))));
     // HTTP's reason phrases, such as Internal Server Error, only repeat the status.
     let is_phrase = (400..600).contains(&first.code)
         && first.message.split(' ').all(|it| it.starts_with(char::is_uppercase));
     let cause = if first.message.is_empty() || is_phrase { Cause::Unknown } else { Cause::Error };
+    // An endpoint that stands out is named before an error that says nothing.
+    let is_named = cause == Cause::Unknown && concentrated(case, &case.details.endpoints).is_some();
+    text.extend(
+        worst_endpoint(case).filter(|_| !is_named).map(|it| format!(", most often for {}", code(it))),
+    );
     let subject = if cause == Cause::Error { plain(&first.message) } else { String::new() };
     Some(Clue::new(Role::Message, cause, text, case.requests_link("")).about(subject))
 }

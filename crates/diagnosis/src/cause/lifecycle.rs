@@ -4,11 +4,11 @@ use std::ops::RangeInclusive;
 
 use metaflow_api::diagnosis::Cause;
 
-use super::{Case, Clue, Role};
+use super::{Case, Clue, Consumer, Role};
 use crate::changes::{Action, Change};
 use crate::health::Signal;
 use crate::series::Window;
-use crate::text::clock;
+use crate::text::{clock, link, plain};
 
 /// For how long a crash is reported if requests show nothing of it.
 pub(crate) const EXIT_SECONDS: u32 = 120;
@@ -79,6 +79,28 @@ pub(super) fn deployment(case: &Case) -> Option<Clue> {
 /// Without a version, a new process is the only sign of a deployment, and SIGHUP of a new configuration.
 pub(super) fn restart(case: &Case) -> Option<Clue> {
     at_start(case, Role::Restart, &[Action::Started, Action::Reloaded]).filter(|_| end(case).is_none())
+}
+
+/// The service waits for the results of jobs, and workers of their queue have gone since it began to.
+pub(super) fn lost_consumer(case: &Case) -> Option<Clue> {
+    use Action::{Deployed, Exited, Failed, Killed, OutOfMemory, Started, Stopped, Suspended};
+    case.details.consumers.iter().find_map(|Consumer { name, broker, changes }| {
+        let is_end =
+            |it: &Change| matches!(it.action, OutOfMemory | Killed | Failed | Exited | Stopped | Suspended);
+        let end = changes.iter().find(|it| is_end(it) && onset(case).contains(&it.time))?;
+        // A rolling update starts a process before it stops another.
+        let is_replaced = (changes.iter())
+            .any(|it| matches!(it.action, Started | Deployed) && it.time >= *onset(case).start());
+        let text = format!(
+            "a process of {}, which takes work from {}, {} at {} and was not replaced",
+            plain(name),
+            plain(broker),
+            end.text,
+            clock(end.time)
+        );
+        let link = link("service", name, case.window(), &[]);
+        (!is_replaced).then(|| Clue::new(Role::Fault, Cause::Backlog, text, link).about(plain(name)))
+    })
 }
 
 /// The times at which a change counts as the beginning.

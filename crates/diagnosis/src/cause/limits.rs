@@ -14,6 +14,8 @@ const OUT_OF_CONNECTIONS: [&str; 5] = [
     "max_user_connections",
     "max number of clients",
 ];
+/// The error of a handshake that the TLS parser has seen fail.
+const ABORTED_HANDSHAKE: &str = "the client aborted the handshake";
 /// A program gives some back whenever it fails to get more.
 const FULL_SHARE: f64 = 0.95;
 const DISK_FULL_SHARE: f64 = 0.995;
@@ -25,7 +27,7 @@ pub(crate) fn is_out_of_connections(message: &str) -> bool {
 pub(super) fn reached(case: &Case) -> Vec<Clue> {
     let all = gauges(&case.details.samples);
     let full = all.iter().filter(|gauge| explains(case, gauge)).map(|gauge| clue(case, gauge));
-    connections(case).into_iter().chain(full.take(2)).collect()
+    connections(case).into_iter().chain(certificate(case)).chain(full.take(2)).collect()
 }
 
 /// Whether it is full, has become so with the symptom, and can cause that.
@@ -82,6 +84,23 @@ fn clue(case: &Case, gauge: &Gauge) -> Clue {
     }
     let clue = Clue::new(Role::Limit, Cause::Limit, text, link("hosts", host, case.window(), &[]));
     Clue { is_shared: gauge.is_of_host(), ..clue.about(name).with_chart(gauge.chart()) }
+}
+
+/// The client's reason is only readable before TLS 1.3.
+fn certificate(case: &Case) -> Option<Clue> {
+    let reason = case.details.errors.first()?.message.strip_prefix(ABORTED_HANDSHAKE)?;
+    let text = match reason.strip_prefix(": ") {
+        Some(reason) if reason.contains("certificate") || reason == "unknown CA" => {
+            format!("clients reject its TLS certificate ({})", code(reason))
+        }
+        // Clients also leave a server that is too slow.
+        None if !case.is_waiting() => {
+            "clients abort the TLS handshake on seeing its certificate, which may be expired or untrusted"
+                .into()
+        }
+        _ => return None,
+    };
+    Some(Clue::new(Role::Limit, Cause::Certificate, text, case.requests_link("")).about("its certificate"))
 }
 
 fn connections(case: &Case) -> Option<Clue> {

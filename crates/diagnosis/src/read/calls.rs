@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use futures::try_join;
-use metaflow_query::selection::{Aggregate, Expr, ExprKind, Operator, Selection, field};
+use metaflow_query::selection::{Aggregate, Expr, ExprKind, Operator, Predicate, Selection, field};
 use metaflow_schema::enums::{L7Protocol, ObservationPoint, SpanRole};
 
 use super::{
@@ -69,12 +69,22 @@ impl<S: Source> Reader<'_, S> {
     }
 
     async fn parsed_edges(&self, clients: &[&str], period: &Range<u32>) -> Result<Vec<EdgeBucket>, S::Error> {
-        let rows: Vec<Keyed<(u32, u8, String, String)>> =
-            self.all("calls", of_clients(Self::series(period, false), clients)).await?;
-        let convert = |Keyed(counts, (time, is_client, client, server))| {
-            ((client, server), side(is_client), time, counts)
-        };
-        Ok(rows.into_iter().map(convert).collect())
+        // A failed handshake is only in packets, and within a host, those are observed once for both sides.
+        let is_of_both = Predicate::All(vec![
+            field("l7_protocol").equals(L7Protocol::Tls as u8),
+            field("observation_point").equals(ObservationPoint::Local as u8),
+        ]);
+        let selection = of_clients(Self::series(period, false), clients).group_by([is_of_both.into()]);
+        let mut buckets = vec![];
+        for Keyed(counts, (time, is_client, client, server, is_of_both)) in
+            self.all::<Keyed<(u32, u8, String, String, u8)>>("calls", selection).await?
+        {
+            let sides = [side(is_client)].into_iter().chain((is_of_both == 1).then_some(Side::Client));
+            buckets.extend(
+                sides.map(|side| ((String::clone(&client), String::clone(&server)), side, time, counts)),
+            );
+        }
+        Ok(buckets)
     }
 
     /// The times from the last packet of a request to the first of its response, where nothing is parsed.

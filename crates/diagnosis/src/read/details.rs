@@ -14,10 +14,10 @@ use super::{
 };
 use crate::Source;
 use crate::cause::{
-    COMMAND_VERBS, Command, Details, Host, Instance, LogPattern, Packets, Slice, Statement,
+    COMMAND_VERBS, Command, Consumer, Details, Host, Instance, LogPattern, Packets, Slice, Statement,
     TRANSACTION_VERBS, WAIT_MICROS_MIN, WRITE_PATTERN, is_out_of_connections,
 };
-use crate::graph::Node;
+use crate::graph::{Blame, Node};
 use crate::health::Signal;
 use crate::series::{Comparison, Side, Window};
 
@@ -31,6 +31,9 @@ const STATEMENTS_MAX: u64 = 10_000;
 const STACKS_MAX: u64 = 3_000;
 /// The service of all public addresses.
 const INTERNET: &str = metaflow_schema::enums::Kind::Internet.name();
+const CONSUMERS_MAX: u64 = 5;
+/// The endpoints with which a client takes messages from Redis, Kafka, AMQP, NATS or Pulsar.
+const CONSUMING: &str = r"^(B[LRZ]\w*(POP|MOVE)\w*|XREAD\w*|Fetch|basic\.deliver|MSG|MESSAGE)( |$)";
 const LOG_SHAPES_MAX: u64 = 500;
 
 impl<S: Source> Reader<'_, S> {
@@ -81,8 +84,43 @@ impl<S: Source> Reader<'_, S> {
                 self.packets(&scope),
                 self.source.select(scope.files()),
             )?;
+            if node.blame == Blame::Certain {
+                d.consumers = Box::pin(self.consumers(&scope)).await?;
+            }
         }
         Ok(details)
+    }
+
+    /// The busiest consumers of the brokers on which the service waits, as for the result of a job.
+    async fn consumers(&self, scope: &Scope<'_>) -> Result<Vec<Consumer>, S::Error> {
+        use L7Protocol::{Amqp, Kafka, Nats, Pulsar, Redis};
+        let busiest = |table: &str, from: u32, tags: &[&str]| {
+            Selection::new(table)
+                .range(super::between(from, scope.window.since))
+                .group_by(tags.iter().copied().map(field))
+                .order_by_descending(sum("request"))
+                .stored_tags()
+                .limit(CONSUMERS_MAX)
+        };
+        let brokers =
+            busiest("application_map.1m", scope.window.since.saturating_sub(300), &["auto_service_1"])
+                .filter(field("auto_service_0").equals(scope.service))
+                .filter(field("l7_protocol").is_in([Redis, Kafka, Amqp, Nats, Pulsar].map(|it| it as u8)));
+        let brokers: Vec<(String,)> = self.source.select(brokers).await?;
+        let tags = ["auto_service_0", "auto_service_1"];
+        let calls = busiest("application_map.1s", scope.window.since.saturating_sub(120), &tags)
+            .filter(field("auto_service_1").is_in(brokers.iter().map(|(name,)| name)))
+            .filter(field("endpoint").compare(Operator::Match, CONSUMING))
+            .filter(observed_by_agents());
+        let mut calls: Vec<(String, String)> = self.rows_if(!brokers.is_empty(), calls).await?;
+        // One that only publishes is not held up by what becomes of its messages.
+        let awaited = Vec::from_iter(calls.extract_if(.., |(name, _)| name == scope.service).map(|it| it.1));
+        let mut consumers = vec![];
+        for (name, broker) in calls.into_iter().filter(|(_, broker)| awaited.contains(broker)) {
+            let changes = self.changes(&name, scope.window.since.saturating_sub(120)).await?;
+            consumers.push(Consumer { name, broker, changes });
+        }
+        Ok(consumers)
     }
 
     /// The most frequent during the incident first.

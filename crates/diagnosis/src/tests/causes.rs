@@ -2,7 +2,7 @@
 
 use metaflow_api::diagnosis::Cause;
 
-use super::world::{Effect, ONSET, World};
+use super::world::{Call, Effect, ONSET, World};
 use super::{at, check};
 use crate::cause::{Command, ErrorCount, Host};
 use crate::samples::{Neighbor, PROCESS_CPU, Samples};
@@ -188,4 +188,27 @@ fn sentences_are_converted_to_the_readers_time_zone_except_for_quotations() {
     let mut sentence = "since 23:30 UTC: `at 01:00 UTC`, é:00 UTC, last at 00:05 UTC".to_owned();
     crate::text::localize(&mut sentence, 1_700_000_000, "Asia/Kolkata");
     assert_eq!(sentence, "since 05:00: `at 01:00 UTC`, é:00 UTC, last at 05:35");
+}
+
+#[test]
+fn a_slightly_slower_callee_does_not_hide_a_much_slower_caller() {
+    let fault = |call: &Call| match call.server {
+        "search" if call.time >= ONSET => Effect::Delay(400.0),
+        "db" if call.time >= ONSET => Effect::Delay(40.0),
+        _ => Effect::Delay(0.0),
+    };
+    let findings = World { rate: 2.0, ..World::default() }.run(1, &fault).findings;
+    assert_eq!(findings.first().map(|it| it.service.as_str()), Some("search"), "{findings:#?}");
+}
+
+#[test]
+fn a_slow_service_whose_traffic_pauses_is_not_waiting_for_a_pool() {
+    let fault = |call: &Call| match call.server {
+        _ if call.time >= ONSET + 60 => Effect::NotSent,
+        "search" if call.time >= ONSET => Effect::Delay(400.0),
+        _ => Effect::Delay(0.0),
+    };
+    let findings = World { seconds: 100, ..World::default() }.run(1, &fault).findings;
+    let causes = Vec::from_iter(findings.iter().map(|it| (it.service.as_str(), it.cause)));
+    assert_eq!(causes, [("search", Cause::Unknown)], "{findings:#?}");
 }

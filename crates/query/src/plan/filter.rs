@@ -38,12 +38,26 @@ pub(crate) trait Subjects {
     fn holds(&mut self, subject: &Expr) -> Result<Sql, Error>;
 
     fn condition(&mut self, predicate: &Predicate) -> Result<Sql, Error> {
-        let mut each = |terms: &[Predicate]| -> Result<Vec<Sql>, Error> {
-            terms.iter().map(|term| self.condition(term)).collect()
-        };
+        let always = Sql::all(vec![]);
         match predicate {
-            Predicate::All(terms) => each(terms).map(Sql::all),
-            Predicate::Any(terms) => each(terms).map(Sql::any),
+            Predicate::All(terms) => {
+                let mut all = terms.iter().map(|term| self.condition(term)).collect::<Result<Vec<_>, _>>()?;
+                all.retain(|term| *term != always);
+                Ok(Sql::all(all))
+            }
+            Predicate::Any(terms) => {
+                // Dashboards write `'$pod' = '.*' OR pod = '$pod'`. With all pods chosen, the second term
+                // would look up names for nothing, and keep statements from sharing their preflights.
+                let mut any = vec![];
+                for term in terms {
+                    match self.condition(term)? {
+                        term if term == always => return Ok(always),
+                        term => any.push(term),
+                    }
+                }
+                any.retain(|term| *term != Sql::any(vec![]));
+                Ok(Sql::any(any))
+            }
             Predicate::Not(inner) => Ok(Sql::Not(Box::new(self.condition(inner)?))),
             Predicate::Exists(subject) => self.exists(subject),
             Predicate::Holds(subject) => self.holds(subject),

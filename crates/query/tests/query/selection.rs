@@ -111,3 +111,13 @@ fn invalid_selections_are_rejected_without_a_position() {
         assert!(error.contains(message) && !error.contains("(line"), "{message}: {error}");
     }
 }
+
+#[test]
+fn a_dashboard_variable_adds_only_the_condition_that_its_value_needs() {
+    let sql = |pod: &str| {
+        format!("SELECT count() FROM l7_flow_log WHERE pid_1 = 1 AND ('{pod}' = '.*' OR pod = '{pod}')")
+    };
+    let own = || requests().filter(field("pid_1").equals(1));
+    check(&own(), &sql(".*"));
+    check(&own().filter(field("pod").equals("cart")), &sql("cart"));
+}

@@ -9,7 +9,7 @@ import type { Range, Values } from "../../shared/charts/lines";
 import { expandMacros, type ChartQuery, type Language } from "../../shared/charts/query";
 import { unitOfColumn } from "../../shared/charts/units";
 import { bucketSeconds } from "../../shared/filter/statement";
-import { parseDuration } from "../../shared/state/url";
+import { parseDuration, startUnit } from "../../shared/state/url";
 import { inQuery, inText, trusted, type Bindings } from "./interpolate";
 import { languageOf, refIdOf, textOf, typeOf, type Panel, type Target } from "./model";
 
@@ -248,7 +248,9 @@ export function sqlRange({ range, now }: Context, step = 1): Range {
   const isLong = range.to - range.from >= 86_400;
   const settled = isLong ? Math.floor((now - ROLLUP_DELAY_SECONDS) / 60) * 60 : now - DELAY_SECONDS;
   const end = Math.floor(Math.min(range.to, settled) / step) * step;
-  return { from: Math.min(Math.floor(range.from / step) * step, end - step), to: end - 1 };
+  // As on other pages. The rest of the first minute would take as many raw rows as the open one.
+  const unit = Math.max(step, startUnit(range.to - range.from) === 1 ? 1 : 60);
+  return { from: Math.min(Math.floor(range.from / unit) * unit, end - step), to: end - 1 };
 }
 
 export async function runSql(request: Request, context: Context, signal?: AbortSignal): Promise<PanelData> {

@@ -79,7 +79,7 @@ export function source(table: string, filter: string): string {
 }
 
 /** Peaks need every minute's rows, which longer ranges have too many of. */
-const PEAK_SECONDS_MAX = 86_400;
+const PEAK_SECONDS_MAX = 6 * 3_600;
 
 /**
  * The peak number of pending requests in a `source`, or in long ranges their average over `width` seconds,
