@@ -1681,7 +1681,7 @@ export interface components {
             unresponsive: components["schemas"]["Unresponsive"][];
         };
         /** @enum {string} */
-        Cause: "out_of_memory" | "crash" | "stopped" | "limit" | "deployment" | "command" | "lock" | "network" | "unreachable" | "hang" | "instance" | "cpu" | "throttling" | "cpu_contention" | "disk_io" | "garbage_collection" | "pool" | "fan_out" | "retries" | "traffic" | "client" | "error" | "endpoint" | "backlog" | "unknown";
+        Cause: "out_of_memory" | "crash" | "stopped" | "limit" | "certificate" | "deployment" | "command" | "lock" | "network" | "unreachable" | "hang" | "instance" | "cpu" | "throttling" | "cpu_contention" | "disk_io" | "garbage_collection" | "pool" | "fan_out" | "retries" | "traffic" | "client" | "error" | "endpoint" | "backlog" | "unknown";
         /** @enum {string} */
         ChangeKind: "out_of_memory" | "crash" | "signal" | "deployment" | "restart";
         ChangeRequest: {
