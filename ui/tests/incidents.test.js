@@ -25,11 +25,12 @@ const marker = (page, name) => page.getByRole("img", { name }).first();
 
 /** "Which function has become more expensive?" `since` is when the incident was switched on, in seconds. */
 async function compareProfiles(page, since) {
-  await page.goto(`${url}/profiles/catalog?from=${since - 60}&to=${since}`);
+  const at = (offset) => new Date((since + offset) * 1_000).toISOString();
+  await page.goto(`${url}/profiles/catalog?from=${at(-60)}&to=${at(0)}`);
   await page.getByLabel("Compare with a baseline").selectOption("fixed");
   await page.waitForURL(/before=/);
   const before = new URL(page.url()).searchParams.get("before");
-  await page.goto(`${url}/profiles/catalog?from=${since}&to=${since + 120}&before=${before}`);
+  await page.goto(`${url}/profiles/catalog?from=${at(0)}&to=${at(120)}&before=${before}`);
   await page.getByText(/^Compared with/).waitFor();
   const rows = page.getByRole("table", { name: "Functions" }).getByRole("row");
   assert.match(await rows.nth(1).innerText(), /rank_products.*\+\d/s);

@@ -124,3 +124,26 @@ fn what_the_ui_ignores_is_listed() {
     assert_eq!((parsed.uid.as_str(), parsed.ignored), ("my-shop", expected.map(str::to_owned).into()));
     assert!(parsed.json.contains("geomap"), "an export has everything");
 }
+
+#[test]
+fn no_value_of_the_wrong_kind_makes_an_import_panic() {
+    use serde_json::{Value, json};
+    fn pointers(value: &Value, at: &str, all: &mut Vec<String>) {
+        all.push(at.to_owned());
+        let fields = value.as_object().into_iter().flatten().map(|(name, it)| (name.clone(), it));
+        let items = value.as_array().into_iter().flatten().enumerate().map(|(n, it)| (n.to_string(), it));
+        fields.chain(items.take(2)).for_each(|(name, it)| pointers(it, &format!("{at}/{name}"), all));
+    }
+    let whole: Value =
+        serde_json::from_str(include_str!("../../../deploy/grafana/dashboards/dns.json")).unwrap();
+    let (mut all, mut refused) = (vec![], 0);
+    pointers(&whole, "", &mut all);
+    for pointer in &all {
+        for wrong in [json!(null), json!(-1e300), json!("é".repeat(300)), json!([[]]), json!({ "": {} })] {
+            let mut changed = whole.clone();
+            *changed.pointer_mut(pointer).unwrap() = wrong;
+            refused += usize::from(dashboard::parse(&changed.to_string()).is_err());
+        }
+    }
+    assert!((20..4 * all.len()).contains(&refused), "{refused} for {} values", all.len());
+}

@@ -109,9 +109,11 @@ export async function compare(query: Query, selection: Selection, box: Box) {
     const all = new Set([...selected, ...rest].flatMap((row) => [...row.keys()]));
     const tags = [...all].filter((tag) => !IGNORED.test(tag) && !(box.onlyErrors && OUTCOME.test(tag)));
     for (const tag of tags) examined.add(tag);
-    const known = new Set([...found.values()].map(({ term }) => term));
+    // Each sample has its own threshold for a measurement.
+    const claim = ({ tag, value, term }: Difference) => (term === `${tag}>${value.slice(2)}` ? tag : term);
+    const known = new Set([...found.values()].map(claim));
     for (const one of differences(tags, selected, rest)) {
-      if (!known.has(one.term) && !found.has(identity(one))) found.set(identity(one), one);
+      if (!known.has(claim(one)) && !found.has(identity(one))) found.set(identity(one), one);
     }
   }
   const gap = ({ selected, rest }: Difference) => selected - rest;
