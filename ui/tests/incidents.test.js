@@ -99,10 +99,13 @@ async function findings() {
   );
 }
 
+/** What the pages show: the findings of the detector's last round. */
+const stored = async () => (await (await fetch(`${url}/v1/diagnosis?stored=true`)).json()).findings;
+
 /** Polls until `select` returns something for the findings. */
-async function waitFor(what, seconds, select) {
+async function waitFor(what, seconds, select, read = findings) {
   for (const end = Date.now() + seconds * 1_000; ; await setTimeout(POLL_MS)) {
-    const all = await findings();
+    const all = await read();
     const selected = select(all);
     if (selected) return selected;
     assert.ok(Date.now() + POLL_MS < end, `${what} within ${seconds} s: ${JSON.stringify(all, null, 2)}`);
@@ -139,12 +142,12 @@ async function followEvidence({ service }, { evidence, task }, since) {
 }
 
 /** "What happened last night?" An incident that is over is in the list, and has a page with its evidence. */
-async function lookBack({ service }) {
+async function lookBack({ service, incident }) {
   const page = await browser.newPage();
   try {
     await page.goto(`${url}/incidents?last=12h`);
     const items = page.getByRole("list", { name: "Incidents" }).getByRole("listitem");
-    const ended = items.filter({ hasText: service }).filter({ hasText: "ended" }).first();
+    const ended = items.filter({ has: page.locator(`a[href*="${incident}"]`) }).filter({ hasText: "ended" });
     await ended.getByRole("link").click({ timeout: RECOVERY_SECONDS_MAX * 1_000 });
     await page.getByRole("status", { name: "Status" }).getByText("ended").waitFor();
     await page.getByRole("list", { name: `Evidence for ${service}` }).waitFor();
@@ -170,6 +173,7 @@ for (const name of env.METAFLOW_INCIDENTS.split(" ")) {
       const isAlone = (all) => all.length === 1 && all.find(isExpected);
       found = await waitFor("no diagnosis", DIAGNOSIS_SECONDS_MAX, isAlone);
       t.diagnostic(`after ${Math.round((Date.now() - since) / 1_000)} s: ${found.summary}`);
+      found = await waitFor("no incident", DIAGNOSIS_SECONDS_MAX, (all) => all.find(isExpected), stored);
       await followEvidence(found, INCIDENTS[name], since);
     } finally {
       await writeFile(env.METAFLOW_INCIDENT_FILE, "none");

@@ -134,3 +134,35 @@ async fn two_incidents_among_many_services_are_explained() {
     supervisor.stop().await;
     engine.stop().await;
 }
+
+#[tokio::test]
+async fn a_filling_disk_is_found_among_hundreds_that_fluctuate() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let series =
+        "1 + intDiv(number, 2) AS host, number % 2 AS is_free, 'system_filesystem_usage_bytes' AS name";
+    for insert in [
+        "INSERT INTO flow_tag.dictionary SELECT 3, number, concat('h', toString(number)), 0 FROM numbers(1, 600)"
+            .to_owned(),
+        format!(
+            "INSERT INTO telemetry.series (time, metric, metric_key, series_id, host_id, labels) WITH {series} \
+             SELECT {NEW_YEAR} - ago, name, 1, number, host, map('job', 'metaflow-agent', \
+             'system_filesystem_mountpoint', '/', 'system_filesystem_state', if(is_free, 'free', 'used')) \
+             FROM numbers(1200) ARRAY JOIN [0, 3600] AS ago"
+        ),
+        format!(
+            "INSERT INTO telemetry.samples (time, metric_key, series_id, value) WITH {series}, \
+             if(host = 555, 5e9 + n * 2e8, 5e10 + n % 2 * 2e9) AS free SELECT {NEW_YEAR} - 30 * n, 1, number, \
+             if(is_free, free, 1e11 - free) FROM numbers(1200) ARRAY JOIN range(60) AS n"
+        ),
+    ] {
+        store.rows(&insert).await.unwrap();
+    }
+    let (supervisor, querier) = querier(store).await;
+    let (source, context) = (querier.at(NEW_YEAR), Context::default());
+    let round = Detector::default().examine(&source, &context, (NEW_YEAR, NEW_YEAR), None).await.unwrap();
+    let found = Vec::from_iter(round.diagnosis.findings.iter().map(|it| (it.service.as_str(), it.state)));
+    assert_eq!((found, round.diagnosis.notes.clone()), (vec![("h555", State::AtRisk)], vec![]));
+    supervisor.stop().await;
+    engine.stop().await;
+}

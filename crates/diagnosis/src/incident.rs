@@ -154,7 +154,8 @@ impl Record {
         let since =
             self.challenger.take().filter(|(verdict, _)| *verdict == new).map_or(now, |(_, since)| since);
         let is_unannounced = !self.is_confirmed(now);
-        let is_insight = is_same_service && old.cause == Cause::Unknown && old.state == new.state;
+        let is_deeper = old.cause == Cause::Unknown || !is_specific(old.cause) && is_specific(new.cause);
+        let is_insight = is_same_service && is_deeper && old.state == new.state;
         let is_fatal = matches!(new.cause, Cause::OutOfMemory | Cause::Crash | Cause::Stopped | Cause::Limit);
         let is_escalation =
             is_fatal && new.cause != old.cause || old.state >= State::Slow && new.state < old.state;

@@ -12,6 +12,8 @@ mod outages;
 mod risks;
 mod samples;
 
+pub(crate) use risks::CANDIDATES_MAX;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,

@@ -135,6 +135,10 @@ async fn spans_alone_give_instances_callers_databases_and_queues() {
         );
         node.expect_rows(&sql, json!(edges.map(|[client, server]| json!([client, server, 2, 2_000])))).await;
     }
+    for (protocol, expected) in [("PostgreSQL", json!([["orders", 2]])), ("Redis", json!([]))] {
+        let rows = format!("requests WHERE Enum(l7_protocol) = '{protocol}'");
+        node.expect_rows(&format!("SELECT auto_service_0, count() FROM {rows} GROUP BY 1"), expected).await;
+    }
     for filter in [
         "auto_service_1 = 'orders'",
         "auto_service_0 = 'web' AND attribute.url.full LIKE '%pay%'",

@@ -11,7 +11,7 @@ use crate::health::reading::Metric;
 use crate::health::trend::{self, Minute, Target};
 use crate::health::{Signal, Symptom};
 use crate::objectives::{self, Book, Burning, SLOW_BURN};
-use crate::read::Reader;
+use crate::read::{CANDIDATES_MAX, Reader};
 use crate::risk::{Risk, backlog, capacity};
 use crate::survey::{self, Outline};
 
@@ -196,6 +196,9 @@ pub(super) async fn risks<S: Source>(
     let (resources, queues, lags) =
         try_join!(Box::pin(reader.resources(&hosts)), reader.queues(), reader.lags())?;
     let mut risks = capacity::assess(&resources, &known, end);
+    if risks.len() as u64 >= CANDIDATES_MAX {
+        reader.note("more resources may be running out than were examined".to_owned());
+    }
     for (queue, memo) in queues
         .iter()
         .filter_map(|it| Some((it, it.behind(&known, end)?)))

@@ -2,17 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_query::selection::{Aggregate, Expr, Operator, Predicate, Selection, field};
+use metaflow_query::selection::{
+    Aggregate, Arithmetic, Expr, ExprKind, Literal, Operator, Predicate, Selection, field,
+};
 use metaflow_schema::enums::L7Protocol;
 
-use super::{Reader, SERIES_ROWS_MAX, exceeds, step, sum, within};
+use super::{Reader, SERIES_ROWS_MAX, difference, exceeds, step, sum, within};
 use crate::Source;
 use crate::risk::backlog::{DELIVERIES, LAG_METRICS, PUBLICATIONS, Queue};
 use crate::risk::capacity::{FORECAST_SECONDS, Resources, USED_SHARE_MIN};
-use crate::samples::{self, HOST_RESOURCES, LIMITS, OWNER_LABELS, Samples};
+use crate::samples::{self, HOST_RESOURCES, LIMITS, Limit, OWNER_LABELS, Samples};
 
 /// The fullest or fastest growing that get a forecast, of each kind.
-const CANDIDATES_MAX: u64 = 30;
+pub(crate) const CANDIDATES_MAX: u64 = 30;
 /// How far back queues are read.
 const QUEUE_SECONDS: u32 = 1_800;
 
@@ -32,26 +34,48 @@ impl<S: Source> Reader<'_, S> {
                 .limit(CANDIDATES_MAX)
         };
         let limits = || LIMITS.iter().filter(|limit| limit.is_from_agent);
-        let is_filling = limits().map(|limit| {
-            let [used, most] = [limit.used, limit.limit].map(|metric| move || field("metric").equals(metric));
+        let of = |aggregate, metric: &str| value(aggregate, field("metric").equals(metric));
+        let is_filling = |limit: &Limit| {
+            let [peak, most] = [limit.used, limit.limit].map(|metric| of(Aggregate::Max, metric));
             Predicate::All(vec![
-                value(Aggregate::Max, most()).compare(Operator::Greater, 0),
-                exceeds(value(Aggregate::Max, used()), USED_SHARE_MIN, value(Aggregate::Max, most()), 0.0),
-                exceeds(value(Aggregate::Max, used()), 1.01, value(Aggregate::Min, used()), 0.0),
+                most.clone().compare(Operator::Greater, 0),
+                exceeds(peak.clone(), USED_SHARE_MIN, most, 0.0),
+                exceeds(peak, 1.01, of(Aggregate::Min, limit.used), 0.0),
             ])
-        });
+        };
         let metrics = Vec::from_iter(limits().flat_map(|it| [it.used, it.limit]));
-        let processes = by(&OWNER_LABELS, metrics.clone()).having(Predicate::Any(is_filling.collect()));
+        let processes =
+            by(&OWNER_LABELS, metrics.clone()).having(Predicate::Any(limits().map(is_filling).collect()));
         let is_free = || {
             let state = field("label.system_filesystem_state").equals("free");
             Predicate::Any(vec![state, field("metric").equals(samples::HOST_MEMORY_FREE)])
         };
+        let free = |aggregate| value(aggregate, is_free());
         let disks = by(&["system_filesystem_mountpoint"], HOST_RESOURCES.to_vec())
             .group_by([field("metric")])
-            .having(exceeds(value(Aggregate::Max, is_free()), 1.015, value(Aggregate::Min, is_free()), 1.0));
-        let (processes, disks): (Vec<Vec<String>>, Vec<Vec<String>>) =
-            futures::try_join!(self.all("growing processes", processes), self.all("filling disks", disks))?;
+            .having(exceeds(free(Aggregate::Max), 1.015, free(Aggregate::Min), 1.0))
+            .order_by_descending(urgency(
+                difference(free(Aggregate::Max), free(Aggregate::Min)),
+                free(Aggregate::Min),
+            ));
+        let (mut processes, disks): (Vec<Vec<String>>, Vec<Vec<String>>) =
+            futures::try_join!(self.source.select(processes), self.source.select(disks))?;
 
+        // In a large fleet, many more than the limit merely fluctuate.
+        if processes.len() as u64 >= CANDIDATES_MAX {
+            processes.clear();
+            for limit in limits() {
+                let peak = || of(Aggregate::Max, limit.used);
+                let growth = difference(peak(), of(Aggregate::Min, limit.used));
+                let urgent = by(&OWNER_LABELS, vec![limit.used, limit.limit])
+                    .having(is_filling(limit))
+                    .order_by_descending(urgency(
+                        growth,
+                        difference(of(Aggregate::Max, limit.limit), peak()),
+                    ));
+                processes.extend(self.source.select(urgent).await?);
+            }
+        }
         let hosts = processes.iter().chain(&disks).filter_map(|keys| keys.first()).chain(watched);
         let hosts = Vec::from_iter(BTreeSet::from_iter(hosts.map(String::as_str)));
         if hosts.is_empty() {
@@ -139,4 +163,10 @@ impl<S: Source> Reader<'_, S> {
         let period = self.end.saturating_sub(QUEUE_SECONDS)..self.end.saturating_add(1);
         self.samples(Predicate::All(wanted.into()), &[period]).await
     }
+}
+
+/// The share of what is left that the latest growth would take. Something that is used up comes first.
+fn urgency(growth: Expr, left: Expr) -> Expr {
+    let left = difference(left, Literal::Float(-1.0).into());
+    ExprKind::Arithmetic(Box::new(growth), Arithmetic::Divide, Box::new(left)).into()
 }

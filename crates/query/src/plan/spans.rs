@@ -66,6 +66,14 @@ impl Planner<'_> {
             && preflight(clients.preflight(), candidates) == Some("1");
         // Calls count only for edges.
         let settled_until = if is_edge { i64::from(self.clock.now_seconds) - SETTLING_SECONDS } else { 0 };
+        // Applications often have spans for HTTP, but none for their databases.
+        let protocols =
+            Vec::from_iter(filter.into_iter().flat_map(Sql::terms).filter(|it| is_protocol(it)).cloned());
+        let may_lack = has_spans && table.interval.is_none() && !names_clients && !protocols.is_empty();
+        let protocols = Sql::all(protocols);
+        if may_lack && [table, &SPANS].map(|it| Spans::parse(find(it, &protocols))) == [Spans::None; 2] {
+            return (Spans::None, None, Resent::default());
+        }
         let is_joined =
             stored != Spans::None && (own != Spans::None || table.interval.is_none() || names_clients);
         let joined = is_joined.then_some(Joined { spans: stored, from, settled_until, names_clients });
@@ -184,4 +192,12 @@ impl Planner<'_> {
                 .to_owned()
         })
     }
+}
+
+/// Whether a condition depends on nothing but the protocol, which a span has in the same column.
+fn is_protocol(term: &Sql) -> bool {
+    let mut is_plain = true;
+    term.walk(&mut |part| is_plain &= !matches!(part, Sql::Computed(_) | Sql::Rendered(_) | Sql::Side));
+    let columns = columns(term);
+    is_plain && !columns.is_empty() && columns.iter().all(|name| *name == "l7_protocol")
 }

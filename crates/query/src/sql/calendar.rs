@@ -79,7 +79,10 @@ impl Clock {
             ("yesterday", []) => self.shifted(&day(now)?, &BinaryOperator::Minus, &Constant::Integer(1)),
             ("todate", [moment]) => day(self.timestamp(moment)?),
             ("todatetime" | "tounixtimestamp", [moment]) => self.timestamp(moment).map(Constant::Timestamp),
-            ("tostartofminute", [moment]) => self.truncated(moment, Unit::Minute),
+            // Minutes start at the same time in every zone, so the result needs no note about it.
+            ("tostartofminute", [moment]) => self
+                .timestamp(moment)
+                .map(|micros| Constant::Timestamp(micros - micros.rem_euclid(60_000_000))),
             ("tostartofhour", [moment]) => self.truncated(moment, Unit::Hour),
             ("tostartofday", [moment]) => self.truncated(moment, Unit::Day),
             (_, [moment, Constant::Text(zone)]) => {
