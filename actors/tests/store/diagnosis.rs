@@ -142,18 +142,20 @@ async fn a_filling_disk_is_found_among_hundreds_that_fluctuate() {
     let series =
         "1 + intDiv(number, 2) AS host, number % 2 AS is_free, 'system_filesystem_usage_bytes' AS name";
     for insert in [
-        "INSERT INTO flow_tag.dictionary SELECT 3, number, concat('h', toString(number)), 0 FROM numbers(1, 600)"
+        "INSERT INTO flow_tag.dictionary SELECT 3, number, concat('h', toString(number)), 0 \
+         FROM numbers(1, 600)"
             .to_owned(),
         format!(
-            "INSERT INTO telemetry.series (time, metric, metric_key, series_id, host_id, labels) WITH {series} \
-             SELECT {NEW_YEAR} - ago, name, 1, number, host, map('job', 'metaflow-agent', \
+            "INSERT INTO telemetry.series (time, metric, metric_key, series_id, host_id, labels) \
+             WITH {series} SELECT {NEW_YEAR} - ago, name, 1, number, host, \
+             map('job', 'metaflow-agent', \
              'system_filesystem_mountpoint', '/', 'system_filesystem_state', if(is_free, 'free', 'used')) \
              FROM numbers(1200) ARRAY JOIN [0, 3600] AS ago"
         ),
         format!(
             "INSERT INTO telemetry.samples (time, metric_key, series_id, value) WITH {series}, \
-             if(host = 555, 5e9 + n * 2e8, 5e10 + n % 2 * 2e9) AS free SELECT {NEW_YEAR} - 30 * n, 1, number, \
-             if(is_free, free, 1e11 - free) FROM numbers(1200) ARRAY JOIN range(60) AS n"
+             if(host = 555, 5e9 + n * 2e8, 5e10 + n % 2 * 2e9) AS free SELECT {NEW_YEAR} - 30 * n, 1, \
+             number, if(is_free, free, 1e11 - free) FROM numbers(1200) ARRAY JOIN range(60) AS n"
         ),
     ] {
         store.rows(&insert).await.unwrap();

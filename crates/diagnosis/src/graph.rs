@@ -90,8 +90,8 @@ pub(crate) struct Callee {
 }
 
 impl Callee {
-    /// How much of the caller's problem a cause in this callee accounts for, and one in what it calls in turn.
-    /// Errors and queues can multiply.
+    /// How much of the caller's problem a cause in this callee accounts for, and one in what it calls in
+    /// turn. Errors and queues can multiply.
     pub(crate) fn weights(&self, window: &Window) -> (f64, f64) {
         if self.signal != Signal::Latency || is_busy(&self.calls, window) {
             return (1.0, 1.0);

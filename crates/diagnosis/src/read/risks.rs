@@ -1,9 +1,10 @@
 //! Reads what goes wrong before any request does: resources that run out, and queues that grow.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use metaflow_query::selection::{
-    Aggregate, Arithmetic, Expr, ExprKind, Literal, Operator, Predicate, Selection, field,
+    Aggregate, Arithmetic, Expr, ExprKind, Literal, Name, Operator, Predicate, Selection, field,
 };
 use metaflow_schema::enums::L7Protocol;
 
@@ -19,21 +20,8 @@ pub(crate) const CANDIDATES_MAX: u64 = 30;
 const QUEUE_SECONDS: u32 = 1_800;
 
 impl<S: Source> Reader<'_, S> {
-    /// The resources that are growing toward a limit, and all those of the hosts that are `watched`.
-    pub(crate) async fn resources(&self, watched: &BTreeSet<String>) -> Result<Resources, S::Error> {
-        let latest = self.end.saturating_sub(300)..self.end;
-        let value = |aggregate: fn(_) -> Aggregate, of: Predicate| aggregate("value".into()).filter(of);
-        let by = |labels: &[&str], metrics: Vec<&str>| {
-            Selection::new("samples")
-                .range(within(&latest))
-                .filter(field("metric").is_in(metrics))
-                .filter(field("label.job").equals(samples::AGENT_JOB))
-                .group_by(
-                    [field("host")].into_iter().chain(labels.iter().map(|it| field(format!("label.{it}")))),
-                )
-                .limit(CANDIDATES_MAX)
-        };
-        let limits = || LIMITS.iter().filter(|limit| limit.is_from_agent);
+    /// The hosts and owners of the limits that are being approached.
+    async fn growing_processes(&self, latest: &Range<u32>) -> Result<Vec<Vec<String>>, S::Error> {
         let of = |aggregate, metric: &str| value(aggregate, field("metric").equals(metric));
         let is_filling = |limit: &Limit| {
             let [peak, most] = [limit.used, limit.limit].map(|metric| of(Aggregate::Max, metric));
@@ -43,39 +31,39 @@ impl<S: Source> Reader<'_, S> {
                 exceeds(peak, 1.01, of(Aggregate::Min, limit.used), 0.0),
             ])
         };
-        let metrics = Vec::from_iter(limits().flat_map(|it| [it.used, it.limit]));
-        let processes =
-            by(&OWNER_LABELS, metrics.clone()).having(Predicate::Any(limits().map(is_filling).collect()));
-        let is_free = || {
-            let state = field("label.system_filesystem_state").equals("free");
-            Predicate::Any(vec![state, field("metric").equals(samples::HOST_MEMORY_FREE)])
-        };
-        let free = |aggregate| value(aggregate, is_free());
-        let disks = by(&["system_filesystem_mountpoint"], HOST_RESOURCES.to_vec())
-            .group_by([field("metric")])
-            .having(exceeds(free(Aggregate::Max), 1.015, free(Aggregate::Min), 1.0))
-            .order_by_descending(urgency(
-                difference(free(Aggregate::Max), free(Aggregate::Min)),
-                free(Aggregate::Min),
-            ));
-        let (mut processes, disks): (Vec<Vec<String>>, Vec<Vec<String>>) =
-            futures::try_join!(self.source.select(processes), self.source.select(disks))?;
-
+        let any = candidates(latest, &OWNER_LABELS, limit_metrics())
+            .having(Predicate::Any(limits().map(is_filling).collect()));
+        let mut found = self.source.select(any).await?;
         // In a large fleet, many more than the limit merely fluctuate.
-        if processes.len() as u64 >= CANDIDATES_MAX {
-            processes.clear();
+        if found.len() as u64 >= CANDIDATES_MAX {
+            found.clear();
             for limit in limits() {
                 let peak = || of(Aggregate::Max, limit.used);
                 let growth = difference(peak(), of(Aggregate::Min, limit.used));
-                let urgent = by(&OWNER_LABELS, vec![limit.used, limit.limit])
+                let left = difference(of(Aggregate::Max, limit.limit), peak());
+                let urgent = candidates(latest, &OWNER_LABELS, vec![limit.used, limit.limit])
                     .having(is_filling(limit))
-                    .order_by_descending(urgency(
-                        growth,
-                        difference(of(Aggregate::Max, limit.limit), peak()),
-                    ));
-                processes.extend(self.source.select(urgent).await?);
+                    .order_by_descending(urgency(growth, left));
+                found.extend(self.source.select(urgent).await?);
             }
         }
+        Ok(found)
+    }
+
+    /// The resources that are growing toward a limit, and all those of the hosts that are `watched`.
+    pub(crate) async fn resources(&self, watched: &BTreeSet<String>) -> Result<Resources, S::Error> {
+        let latest = self.end.saturating_sub(300)..self.end;
+        let free = |aggregate| {
+            let state = field("label.system_filesystem_state").equals("free");
+            value(aggregate, Predicate::Any(vec![state, field("metric").equals(samples::HOST_MEMORY_FREE)]))
+        };
+        let growth = difference(free(Aggregate::Max), free(Aggregate::Min));
+        let disks = candidates(&latest, &["system_filesystem_mountpoint"], HOST_RESOURCES.to_vec())
+            .group_by([field("metric")])
+            .having(exceeds(free(Aggregate::Max), 1.015, free(Aggregate::Min), 1.0))
+            .order_by_descending(urgency(growth, free(Aggregate::Min)));
+        let (processes, disks): (_, Vec<Vec<String>>) =
+            futures::try_join!(self.growing_processes(&latest), self.source.select(disks))?;
         let hosts = processes.iter().chain(&disks).filter_map(|keys| keys.first()).chain(watched);
         let hosts = Vec::from_iter(BTreeSet::from_iter(hosts.map(String::as_str)));
         if hosts.is_empty() {
@@ -94,7 +82,7 @@ impl<S: Source> Reader<'_, S> {
             field("host").is_in(hosts.iter().copied()),
             Predicate::Any(vec![
                 field("metric").is_in(HOST_RESOURCES),
-                Predicate::All(vec![field("metric").is_in(metrics), candidates]),
+                Predicate::All(vec![field("metric").is_in(limit_metrics()), candidates]),
             ]),
         ]);
         let period = self.end.saturating_sub(FORECAST_SECONDS + 60)..self.end.saturating_add(1);
@@ -163,6 +151,28 @@ impl<S: Source> Reader<'_, S> {
         let period = self.end.saturating_sub(QUEUE_SECONDS)..self.end.saturating_add(1);
         self.samples(Predicate::All(wanted.into()), &[period]).await
     }
+}
+
+fn limits() -> impl Iterator<Item = &'static Limit> {
+    LIMITS.iter().filter(|limit| limit.is_from_agent)
+}
+
+fn limit_metrics() -> Vec<&'static str> {
+    limits().flat_map(|it| [it.used, it.limit]).collect()
+}
+
+fn value(aggregate: fn(Name) -> Aggregate, of: Predicate) -> Expr {
+    aggregate("value".into()).filter(of)
+}
+
+/// Groups the agents' samples of these metrics by their host and these labels.
+fn candidates(period: &Range<u32>, labels: &[&str], metrics: Vec<&str>) -> Selection {
+    Selection::new("samples")
+        .range(within(period))
+        .filter(field("metric").is_in(metrics))
+        .filter(field("label.job").equals(samples::AGENT_JOB))
+        .group_by([field("host")].into_iter().chain(labels.iter().map(|it| field(format!("label.{it}")))))
+        .limit(CANDIDATES_MAX)
 }
 
 /// The share of what is left that the latest growth would take. Something that is used up comes first.
