@@ -191,8 +191,9 @@ for (const { title, templating, panels } of dashboards) {
       __timeGroup: "time(time, 60, 1, null)",
       __timeTo: "now()",
     };
-    const variables = { ...BUILT_IN, ...macros, ...Object.fromEntries(initial) };
-    const fill = (text) => text.replace(/\$\{?(\w+)\}?/g, (_, name) => variables[name] ?? assert.fail(name));
+    const variables = { ...BUILT_IN, ...macros, ...Object.fromEntries(initial), seconds: 900 };
+    const fill = (text) =>
+      text.replace(/\$\{?(\w+)(?::raw)?\}?/g, (_, name) => variables[name] ?? assert.fail(name));
 
     for (const { name, query } of templating.list.filter(({ type }) => type === "query")) {
       test(`$${name}`, async () => {
