@@ -134,8 +134,9 @@ fn no_value_of_the_wrong_kind_makes_an_import_panic() {
         let items = value.as_array().into_iter().flatten().enumerate().map(|(n, it)| (n.to_string(), it));
         fields.chain(items.take(2)).for_each(|(name, it)| pointers(it, &format!("{at}/{name}"), all));
     }
-    let whole: Value =
-        serde_json::from_str(include_str!("../../../deploy/grafana/dashboards/dns.json")).unwrap();
+    let bundled = include_str!("../../../deploy/grafana/dashboards/dns.json");
+    let mut whole: Value = serde_json::from_str(bundled).unwrap();
+    whole["uid"] = json!("own");
     let (mut all, mut refused) = (vec![], 0);
     pointers(&whole, "", &mut all);
     for pointer in &all {
