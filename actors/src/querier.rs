@@ -309,9 +309,15 @@ impl<S: QueryBackend> Querier<S> {
         Ok(querier)
     }
 
-    /// A handle whose interactive queries have the writer insert what it buffers, for the next ones to see.
+    /// A handle whose queries wait for rows that were buffered because nobody read them. Interactive ones also
+    /// have the writer insert the rest, for the next ones to see.
     pub fn with_demand(self, demand: Demand) -> Self {
         Self { demand, ..self }
+    }
+
+    /// For a statement that does not go through the querier; see [`Demand::catch_up`].
+    pub async fn catch_up(&self) {
+        self.demand.catch_up(|_| true).await;
     }
 
     /// A handle whose queries record the regions that their results lack in `missing`, and their

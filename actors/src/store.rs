@@ -36,7 +36,7 @@ use std::{
     fmt::Write,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -65,7 +65,7 @@ pub use migrate::Migration;
 pub use ranges::IdRanges;
 pub use repair::{LostRows, Repairs};
 pub use retention::{AppliedRetention, SETTING_DAYS};
-pub use rollup::{RollupJob, RollupRound};
+pub use rollup::{RollupJob, RollupRound, TURN_SECONDS};
 pub use space::{Shortage, StoredPartition};
 
 /// How long [`Store::ping`] waits.
@@ -148,6 +148,8 @@ struct Shared {
     gaps: AtomicU64,
     /// When a canceled query was last found to be overdue.
     last_overdue: watch::Sender<Option<tokio::time::Instant>>,
+    /// See [`Store::take_earliest_insert`].
+    earliest_insert: AtomicU32,
     /// The embedded engine's PID.
     process: Option<watch::Receiver<Option<u32>>>,
     /// When each server started, in Unix seconds.
@@ -187,6 +189,7 @@ impl Store {
                 incarnation: std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), node_id),
                 queries: AtomicU64::new(0),
                 last_overdue: watch::Sender::default(),
+                earliest_insert: AtomicU32::new(u32::MAX),
                 process,
                 starts: std::sync::Mutex::default(),
                 topology: watch::Sender::default(),
@@ -194,6 +197,11 @@ impl Store {
                 health: health::Health::default(),
             }),
         }
+    }
+
+    /// Whether this is the embedded engine, which has no other clients and never gets a second server.
+    pub fn is_embedded(&self) -> bool {
+        self.shared.process.is_some()
     }
 
     /// A clone that uses only this server.

@@ -39,6 +39,9 @@ pub struct Config {
     pub age_min: Duration,
     /// Maximum time that a row is buffered. Small blocks get this old if they come steadily.
     pub age_max: Duration,
+    /// Replaces `age_max` while small blocks keep growing and nobody reads them. Only for a store whose
+    /// readers all call [`Demand::catch_up`].
+    pub age_unread: Option<Duration>,
     pub demand: Demand,
     /// Queue capacity per table, in batches. Must be at least what the memory budget admits, or the labeler
     /// blocks.
@@ -54,6 +57,7 @@ impl Default for Config {
             bytes_max: 64 << 20,
             age_min: Duration::from_secs(1),
             age_max: Duration::from_secs(BUFFER_SECONDS.into()),
+            age_unread: None,
             demand: Demand::default(),
             queue_max: 65_536,
             is_shared: false,

@@ -8,6 +8,8 @@ use std::{
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use metaflow_query::rollup::table_name;
+use metaflow_schema::{TABLES, Table};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::JoinSet;
 
@@ -64,6 +66,9 @@ impl State {
 impl<S: QueryBackend> Querier<S> {
     async fn execute(self, execution: Arc<Execution>) {
         let (pool, principal) = (&self.pools().statements, &self.ticket.principal);
+        let is_read = |table: &&Table| execution.sql.contains(&table_name(table));
+        let reads = |number| TABLES.iter().find(|it| it.number == number).is_some_and(is_read);
+        self.demand.catch_up(reads).await;
         let slot = tokio::select! {
             biased;
             () = execution.abandoned() => return,

@@ -1,8 +1,17 @@
 //! Signals to the writer that somebody is waiting for the rows that it buffers.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
-use tokio::sync::watch;
+use metaflow_schema::rows::BUFFER_SECONDS;
+use tokio::{sync::watch, time::timeout};
+
+/// The longest that a writer may keep rows that nobody reads.
+pub const UNREAD_AGE_MAX: Duration = Duration::from_secs(15);
+/// A reader goes on without rows whose insert takes longer, as it does with any other slow insert.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of waiting senders by table number, for the tables that have any.
 pub(crate) type Senders = BTreeMap<u32, usize>;
@@ -12,6 +21,8 @@ pub(crate) type Senders = BTreeMap<u32, usize>;
 pub struct Demand {
     is_draining: watch::Sender<bool>,
     senders: watch::Sender<Senders>,
+    /// By table number, since when the writer has kept rows only because nobody has read them.
+    unread: watch::Sender<BTreeMap<u32, Instant>>,
 }
 
 /// A sender that waits for its rows to be committed, until this is dropped.
@@ -48,6 +59,28 @@ impl Demand {
         self.senders
             .send_if_modified(|senders| *senders.entry(table).and_modify(|it| *it += 1).or_insert(1) == 1);
         WaitingSender { senders: self.senders.clone(), table }
+    }
+
+    /// Waits until the rows that have been buffered for longer than [`BUFFER_SECONDS`] are stored, in the
+    /// tables whose number `reads` accepts. Every reader of recent rows must call this first.
+    pub async fn catch_up(&self, reads: impl Fn(u32) -> bool) {
+        let now = Instant::now();
+        // An older one is stuck in its insert, and must not delay every reader.
+        let ages = Duration::from_secs(BUFFER_SECONDS.into())..UNREAD_AGE_MAX + CATCH_UP_TIMEOUT;
+        let is_due = |(table, since): &(&u32, &Instant)| {
+            ages.contains(&now.saturating_duration_since(**since)) && reads(**table)
+        };
+        let mut unread = self.unread.subscribe();
+        let due: Vec<u32> = unread.borrow().iter().filter(is_due).map(|(table, _)| *table).collect();
+        let _waiting: Vec<_> = due.into_iter().map(|table| self.wait_for(table)).collect();
+        timeout(CATCH_UP_TIMEOUT, unread.wait_for(|all| !all.iter().any(|it| is_due(&it)))).await.ok();
+    }
+
+    pub(crate) fn set_unread(&self, table: u32, since: Option<Instant>) {
+        self.unread.send_if_modified(|all| match since {
+            Some(since) => all.insert(table, since) != Some(since),
+            None => all.remove(&table).is_some(),
+        });
     }
 
     /// Changes when a table gets its first waiting sender or loses its last.

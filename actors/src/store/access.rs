@@ -112,8 +112,11 @@ impl StoreAccess for Store {
         rows: &Rows,
         write: impl Fn(Option<Self>) -> F + Send + Sync,
     ) -> Result<T, Error> {
-        let write = &write;
-        self.mirrored(Extent::of_rows(rows), |server| async move { Ok(write(Some(server)).await) }).await
+        let (write, extent) = (&write, Extent::of_rows(rows));
+        let start = extent.seconds.start;
+        let result = self.mirrored(extent, |server| async move { Ok(write(Some(server)).await) }).await;
+        self.record_insert(rows.table(), start);
+        result
     }
 
     fn instant(&self) -> Instant {

@@ -33,9 +33,9 @@ impl Store {
     /// The values of those of these kinds and IDs that are stored.
     pub async fn tag_values(&self, ids: &[(u8, u32)]) -> Result<Vec<((u8, u32), TagValue)>, Error> {
         let pairs: Vec<_> = ids.iter().map(|(kind, id)| format!("({kind},{id})")).collect();
-        let sql = format!(
-            "SELECT kind, id, name, toJSONString(attributes) FROM ({})",
-            names::of_ids(&format!("(kind, id) IN ({})", pairs.join(",")))
+        let sql = names::of_ids(
+            "kind, id, name, toJSONString(attributes)",
+            &format!("(kind, id) IN ({})", pairs.join(",")),
         );
         let parse = |found| {
             let [kind, id, name, attributes] = row(found)?;

@@ -176,7 +176,7 @@ impl Store {
         let is_fresh = |(url, _): &Target| {
             self.topology().servers.get(url).is_some_and(|it| it.is_fresh(Instant::now()))
         };
-        if !holders.iter().any(is_fresh) {
+        if !self.is_embedded() && !holders.iter().any(is_fresh) {
             let refreshes: Vec<_> = holders.iter().map(|(url, _)| self.refresh(url).boxed()).collect();
             select_ok(refreshes).await?;
         }

@@ -10,13 +10,16 @@ use futures::{
 };
 use metaflow_query::distributed;
 use metaflow_schema::ddl::{ID_RANGES, SERVER_STATE};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until, timeout},
+};
 
 use super::{
     Error, INTERNAL_RESPONSE_BYTES_MAX, PING_TIMEOUT, Store, client, number,
     regions::{Shard, connection_settings},
     row,
-    topology::{State, Topology},
+    topology::{Server, State, Topology},
 };
 
 /// Allows for a new connection, which takes five round trips. Queries wait this long for a broken link.
@@ -27,6 +30,8 @@ const SLOWNESS_FACTOR: u32 = 4;
 pub(super) const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(15);
 /// A server that fails is left within this time plus the timeout.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The embedded engine has no other servers or nodes that could change its state.
+const EMBEDDED_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// Delays only the first start of a node, so it can allow for a slow link.
 const CLAIMS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -46,11 +51,15 @@ impl Store {
         let probing = async {
             let (mut probes, mut running, mut next) =
                 (FuturesUnordered::new(), BTreeSet::new(), Instant::now());
+            let mut process = self.shared.process.clone();
             loop {
                 tokio::select! {
                     Some(url) = probes.next() => drop(running.remove(&url)),
                     () = sleep_until(next) => {
                         next = Instant::now() + PROBE_INTERVAL;
+                        if process.as_mut().is_some_and(|it| self.is_unchanged(it)) {
+                            continue;
+                        }
                         for url in self.topology().probed_urls() {
                             if running.insert(url.clone()) {
                                 probes.push(async move { self.probe(&url).map(|()| url.clone()).await });
@@ -67,6 +76,15 @@ impl Store {
             }
         };
         tokio::join!(probing, finding);
+    }
+
+    /// Whether the embedded engine needs no probe, because it responds and has not restarted since the last.
+    fn is_unchanged(&self, process: &mut watch::Receiver<Option<u32>>) -> bool {
+        let has_restarted = process.borrow_and_update().has_changed();
+        let is_recent = |it: &Server| {
+            it.is_reachable() && it.link.probed.is_some_and(|time| time.elapsed() < EMBEDDED_PROBE_INTERVAL)
+        };
+        !has_restarted && self.down_for().is_none() && self.topology().servers.values().all(is_recent)
     }
 
     /// Probes the servers of this node's shard.

@@ -7,7 +7,8 @@
 //! last: a crash leaves nothing half visible, and a paused node cannot replace a newer result.
 //!
 //! `schedule` finds the minutes whose rows have become more, `minutes` and `periods` compute them, and
-//! `progress` records their watermark for the planner. `superseded` deletes old generations.
+//! `progress` records their watermark for the planner. `superseded` deletes old generations, and `turns`
+//! leaves a backlog to one node.
 
 mod minutes;
 mod periods;
@@ -15,21 +16,23 @@ mod progress;
 mod schedule;
 mod summaries;
 mod superseded;
+mod turns;
 
 use std::{
     hash::{BuildHasher as _, RandomState},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use futures::FutureExt as _;
 use metaflow_query::rollup::{Progress, table_name};
-use metaflow_schema::{Table, tables::rollup::PROGRESS};
+use metaflow_schema::{Table, rollup::INPUT_TABLES, tables::rollup::PROGRESS};
 use tokio::time::Instant;
 
 use super::{Error, Store, Topology, client, gaps::Part, number, qualified, regions::MissingShards, row};
 pub(super) use progress::CachedProgress;
 use schedule::Scope;
+pub use turns::TURN_SECONDS;
 
 const MINUTE: u32 = 60;
 const HOUR: u32 = 3_600;
@@ -71,6 +74,8 @@ pub struct RollupRound {
     pub minutes: usize,
     pub hours: usize,
     pub progress: Progress,
+    /// Whether it searched all minutes, and not only the recent ones.
+    pub is_sweep: bool,
     /// Whether it left work for the next round.
     pub has_backlog: bool,
     /// How long to wait before looking for late rows again.
@@ -112,7 +117,7 @@ impl RollupJob {
         }
         // The pause follows the cost of checking recent minutes, which a sweep does not show.
         let pause = if is_sweep { Duration::ZERO } else { search_pause };
-        let mut round = RollupRound { pause, ..RollupRound::default() };
+        let mut round = RollupRound { pause, is_sweep, ..RollupRound::default() };
         let deadline = Instant::now() + ROUND_DURATION_MAX;
         while Instant::now() < deadline
             && let Some(batch) = due.take_batch()
@@ -152,6 +157,17 @@ impl RollupJob {
 }
 
 impl Store {
+    /// The first minute of the rows for rollups that this process has inserted since the last call.
+    pub fn take_earliest_insert(&self) -> u32 {
+        self.shared.earliest_insert.swap(u32::MAX, Ordering::AcqRel)
+    }
+
+    pub(super) fn record_insert(&self, table: &Table, minute: u32) {
+        if INPUT_TABLES.iter().any(|it| it.number == table.number) {
+            self.shared.earliest_insert.fetch_min(minute, Ordering::AcqRel);
+        }
+    }
+
     /// One server that has all rows of this node's shard, for statements that build on each other.
     pub fn complete_server(&self) -> Result<Self, Error> {
         let (topology, server) = (self.topology(), self.server());

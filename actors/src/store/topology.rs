@@ -222,6 +222,8 @@ impl Topology {
         match (&server.link.error, &server.state) {
             (Some(_), _) if server.link.empty_since.is_some() => Condition::Empty,
             (Some(error), _) => Condition::Unreachable(error.clone()),
+            // The next write skips it, so it would not be safe to stop the other one.
+            _ if server.is_avoided() && self.is_mirrored() => Condition::Behind(None),
             _ if self.is_complete(url) => Condition::Complete,
             (_, Some(state)) if self.internal_replication => Condition::Behind(state.delay_seconds),
             (_, Some(state)) if server.origin(url).is_some() => {

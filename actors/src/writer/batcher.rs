@@ -43,6 +43,8 @@ pub(super) struct Batcher<S> {
 struct OpenBlock {
     block: Block,
     since: Instant,
+    /// When it last took rows.
+    grown: Instant,
     turn: u64,
 }
 
@@ -102,6 +104,7 @@ impl<S: StoreAccess> Batcher<S> {
         // The node may be draining already, or a sender waiting.
         demand.mark_changed();
         senders.mark_changed();
+        let mut rested = self.inserter.store.instant();
         loop {
             for _ in 0..queue.len() {
                 let Ok(labeled) = queue.try_recv() else { break };
@@ -110,9 +113,12 @@ impl<S: StoreAccess> Batcher<S> {
             let now = self.inserter.store.instant();
             if let Some(serial) = self.first(|open| self.is_due(open, now)) {
                 self.flush(serial).await;
+                self.publish_unread(rested);
                 continue;
             }
-            let oldest = self.open.values().map(|open| self.pace.due(open.since, self.held_bytes)).min();
+            rested = now;
+            self.publish_unread(rested);
+            let oldest = self.open.values().map(|open| self.due(open)).min();
             let time = &self.inserter.store;
             tokio::select! {
                 // Poll in a fixed order so that runs are deterministic. Due blocks were handled above.
@@ -131,6 +137,14 @@ impl<S: StoreAccess> Batcher<S> {
         }
         while let Some(serial) = self.first(|_| true) {
             self.flush(serial).await;
+        }
+    }
+
+    /// Blocks that were opened since the batcher last `rested` wait for a backlog, which no reader can hasten.
+    fn publish_unread(&self, rested: Instant) {
+        if self.config.age_unread.is_some() {
+            let oldest = self.open.values().map(|open| open.since).filter(|since| *since <= rested).min();
+            self.config.demand.set_unread(self.inserter.table.number, oldest);
         }
     }
 
@@ -164,6 +178,7 @@ impl<S: StoreAccess> Batcher<S> {
             // Appending needs no extra insert, and must not delay the agent more than opening a new block
             // would.
             open.turn = open.turn.min(self.turns.next(id.agent_id));
+            open.grown = self.inserter.store.instant();
             // Each batcher has one table.
             if let Err(error) = open.block.append(block) {
                 tracing::error!(%error, "rows were sent to the wrong batcher");
@@ -171,15 +186,19 @@ impl<S: StoreAccess> Batcher<S> {
             }
         } else {
             let (since, turn) = (self.inserter.store.instant(), self.turns.take(id.agent_id));
-            self.open.insert(self.next_serial, OpenBlock { block, since, turn });
+            self.open.insert(self.next_serial, OpenBlock { block, since, grown: since, turn });
             self.collecting.insert(key, self.next_serial);
             self.next_serial += 1;
         }
         self.rows_waiting += rows;
     }
 
+    fn due(&self, open: &OpenBlock) -> Instant {
+        self.pace.due((open.since, open.grown), self.held_bytes)
+    }
+
     fn is_due(&self, open: &OpenBlock, now: Instant) -> bool {
-        is_full(&open.block, &self.config) || now >= self.pace.due(open.since, self.held_bytes)
+        is_full(&open.block, &self.config) || now >= self.due(open)
     }
 
     /// The block with the earliest turn among those that match `is_wanted`.
@@ -189,7 +208,7 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     async fn flush(&mut self, serial: u64) {
-        let Some(OpenBlock { block, turn, since: _ }) = self.open.remove(&serial) else {
+        let Some(OpenBlock { block, turn, .. }) = self.open.remove(&serial) else {
             return;
         };
         self.turns.advance(turn);

@@ -2,7 +2,7 @@
 //!
 //! An insert and its merges cost about the same CPU time and disk writes for one row as for a thousand, so a
 //! steady trickle is inserted once per `age_max`. That is a rate limit with a burst, which keeps occasional
-//! rows and a node's first rows prompt.
+//! rows and a node's first rows prompt. With `age_unread`, the rate is lower still until somebody reads.
 
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,8 @@ const URGENT_AGE: Duration = Duration::from_millis(250);
 pub(super) struct Pace {
     age_min: Duration,
     age_max: Duration,
+    /// The time between the inserts of a steady trickle.
+    period: Duration,
     /// When the whole burst is available again.
     refilled: Option<Instant>,
     /// When somebody last asked for the buffered rows.
@@ -30,10 +32,11 @@ pub(super) struct Pace {
 
 impl Pace {
     pub(super) fn new(config: &Config) -> Self {
-        let Config { age_min, age_max, .. } = *config;
+        let Config { age_min, age_max, age_unread, .. } = *config;
         Self {
             age_min,
             age_max,
+            period: age_unread.unwrap_or(age_max).max(age_max),
             refilled: None,
             requested: None,
             is_draining: false,
@@ -41,8 +44,9 @@ impl Pace {
         }
     }
 
-    /// When a block that was opened at `since` is due, if the table's batches hold `held_bytes`.
-    pub(super) fn due(&self, since: Instant, held_bytes: usize) -> Instant {
+    /// When a block that was opened at `since` and has last `grown` is due, if the table's batches hold
+    /// `held_bytes`.
+    pub(super) fn due(&self, (since, grown): (Instant, Instant), held_bytes: usize) -> Instant {
         let is_awaited = self.requested.is_some_and(|requested| requested >= since);
         let age = if self.is_draining || self.has_waiting_sender {
             URGENT_AGE
@@ -50,14 +54,15 @@ impl Pace {
             self.age_min
         } else {
             let debt = self.refilled.map_or(Duration::ZERO, |it| it.saturating_duration_since(since));
-            debt.saturating_sub(self.age_max * (BURST - 1)).max(self.age_min)
+            debt.saturating_sub(self.period * (BURST - 1)).max(self.age_min)
         };
-        since + age.min(self.age_max)
+        // An agent that stops waits for its last rows.
+        (since + age.min(self.period)).min(grown + self.age_max)
     }
 
     pub(super) fn inserted(&mut self, now: Instant) {
-        let refilled = self.refilled.unwrap_or(now).max(now) + self.age_max;
-        self.refilled = Some(refilled.min(now + self.age_max * BURST));
+        let refilled = self.refilled.unwrap_or(now).max(now) + self.period;
+        self.refilled = Some(refilled.min(now + self.period * BURST));
     }
 
     pub(super) fn set_waiting_sender(&mut self, has_waiting_sender: bool) {
@@ -79,7 +84,7 @@ mod tests {
         let age = |_| {
             let since = now;
             opened(&mut pace, since);
-            now = pace.due(since, held_bytes);
+            now = pace.due((since, since), held_bytes);
             pace.inserted(now);
             (now - since).as_secs_f64()
         };
@@ -94,5 +99,14 @@ mod tests {
         assert_eq!(ages(4_096, |pace, now| pace.demanded(now, false)), [1.0; 100]);
         assert_eq!(ages(4_096, |pace, now| pace.demanded(now, true)), [0.25; 100]);
         assert_eq!(ages(4_096, |pace, _| pace.set_waiting_sender(true)), [0.25; 100]);
+    }
+
+    #[test]
+    fn unread_rows_wait_only_while_more_arrive() {
+        let (age_unread, now) = (Some(Duration::from_secs(15)), Instant::now());
+        let mut pace = Pace::new(&Config { age_unread, ..Config::default() });
+        (0..BURST).for_each(|_| pace.inserted(now));
+        let age = |grown| (pace.due((now, now + Duration::from_secs(grown)), 4_096) - now).as_secs();
+        assert_eq!([0, 3, 14].map(age), [5, 8, 15]);
     }
 }

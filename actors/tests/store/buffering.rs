@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use metaflow_actors::runtime::{memory::Budget, rows::Outcome};
+use metaflow_actors::runtime::{demand::UNREAD_AGE_MAX, memory::Budget, rows::Outcome};
 use metaflow_actors::writer::{Config, Writer, noop_before_insert};
 use tokio::time::timeout;
 
@@ -32,6 +32,34 @@ async fn buffered_rows_are_inserted_on_demand() {
     demand.drain();
     write(BATCHES).await.unwrap();
     assert!(matches!(commit(TEST_TIMEOUT).await, Some(Outcome::Committed(_))));
+    writer.stop().await;
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_reader_gets_the_rows_that_were_kept_because_nobody_read_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let (report, mut outcomes) = kit::reports();
+    let config = Config { age_min: Duration::ZERO, age_unread: Some(UNREAD_AGE_MAX), ..Config::default() };
+    let (demand, age_max) = (config.demand.clone(), config.age_max);
+    let writer = Writer::start(store, config, noop_before_insert(), report, || ()).await;
+    let budget = Budget::new(64 << 20);
+    let write = async |seq| writer.handle().write(kit::labeled(&budget, seq, &[NEW_YEAR], false).await).await;
+    for seq in 0..20 {
+        write(seq).await.unwrap();
+        timeout(TEST_TIMEOUT, outcomes.recv()).await.unwrap();
+    }
+    for seq in 20..24 {
+        write(seq).await.unwrap();
+        assert!(timeout(age_max / 3, outcomes.recv()).await.is_err(), "batch {seq} was not buffered");
+    }
+    demand.catch_up(|_| false).await;
+    assert!(outcomes.try_recv().is_err(), "a reader of other tables ended the buffering");
+    demand.catch_up(|_| true).await;
+    // Without the reader, they would wait for another three seconds. A busy machine may need some of them.
+    let outcome = timeout(age_max / 5, outcomes.recv()).await.unwrap();
+    assert!(matches!(outcome, Some(Outcome::Committed(id)) if id.seq == 20));
     writer.stop().await;
     engine.stop().await;
 }

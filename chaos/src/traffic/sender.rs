@@ -30,7 +30,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A node learns from its probes that a server has fallen behind, and acts on a probe for this long.
 const VISIBLE_AFTER: Duration = Duration::from_secs(7);
 const SAMPLES: &str = "/prometheus/api/v1/query?query=sum(count_over_time(chaos_sent[2h]))";
-const SAMPLE_ROWS: &str = "SELECT Count(row) FROM samples WHERE metric = 'chaos_sent'";
+const SAMPLE_ROWS: &str = "SELECT Count(row) FROM telemetry.samples WHERE metric = 'chaos_sent'";
 const SPANS: &str = "SELECT span_id FROM telemetry.spans GROUP BY span_id LIMIT 1000000";
 const OBSERVATIONS: &str = "SELECT Count(row) FROM l7_flow_log";
 const REQUESTS: &str = "SELECT Sum(request) FROM flow_metrics.application WHERE auto_service = 'sender'";
@@ -108,6 +108,7 @@ pub(super) async fn watch(
     let (mut checked, observed) = (Checked::default(), History::default());
     for (node, query) in (0..nodes).cycle().zip([SAMPLES, SPANS, OBSERVATIONS].into_iter().cycle()) {
         let floor = if query == OBSERVATIONS { &observed } else { &sent }.floor();
+        let started = Instant::now();
         let Some(result) = stop.run_until_cancelled(count(&observer, node, query)).await else { break };
         match result {
             Ok(Some(count)) => {
@@ -123,7 +124,8 @@ pub(super) async fn watch(
             Ok(None) => checked.partial += 1,
             Err(_) => checked.failed += 1,
         }
-        sleep(CHECK_INTERVAL).await;
+        // On a busy machine, repairs need their share of it.
+        sleep(started.elapsed().clamp(CHECK_INTERVAL, CHECK_INTERVAL * 3)).await;
     }
     Ok(checked)
 }

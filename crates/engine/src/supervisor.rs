@@ -58,6 +58,7 @@ pub struct Config {
     pub peering: Option<Peering>,
     pub backups: Option<Backups>,
     /// Timeout from process start to the first response, including waiting for a previous engine to exit.
+    /// It is renewed while the engine works.
     pub startup_timeout: Duration,
 }
 

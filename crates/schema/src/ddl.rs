@@ -6,7 +6,10 @@
 use crate::{
     column::Column,
     names, service,
-    tables::{DICTIONARY, Engine, Index, L7_FLOW_LOG, Partition, Projection, SERIES, TABLES, Table},
+    tables::{
+        DICTIONARY, Engine, Index, L7_FLOW_LOG, Partition, Projection, SERIES, TABLES, Table,
+        summaries::SUMMARIES,
+    },
 };
 
 /// How many `insert_deduplication_token` values a table remembers. At 50 inserts per second, a retried insert
@@ -16,7 +19,7 @@ pub const DEDUPLICATION_WINDOW: u32 = 10_000;
 /// `flow_tag.names`, the dictionary that queries use with `dictGet`. The DIRECT layout reads the tables on
 /// every lookup, so names are never stale and use no memory.
 fn names_dictionary() -> String {
-    let query = format!("SELECT kind, id, name, shown FROM ({})", names::of_ids("{condition}"));
+    let query = names::of_ids("kind, id, name, shown", "{condition}");
     format!(
         "\n(\n    `kind` UInt8,\n    `id` UInt64,\n    `name` String,\n    `shown` String\n)\n\
          PRIMARY KEY kind, id\nSOURCE(CLICKHOUSE(HOST '127.0.0.1' DB 'flow_tag' QUERY '{}'))\n\
@@ -323,7 +326,7 @@ pub fn create_table(table: &Table, replicated: Option<&str>) -> String {
         Partition::Day => "\nPARTITION BY toStartOfDay(time)",
         Partition::None => "",
     };
-    let layout = if table.is_rollup() {
+    let layout = if table.is_rollup() || std::ptr::eq(table, &SUMMARIES) {
         ROLLUP_SETTINGS.to_owned()
     } else if std::ptr::eq(table, &DICTIONARY) {
         format!("{LOOKUP_SETTINGS}, {PROJECTION_SETTING}")

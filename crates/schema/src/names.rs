@@ -9,16 +9,23 @@ use crate::ddl::{RESOURCES, SHARED_NAMES};
 /// The table of immutable tag values.
 pub const DICTIONARY: &str = "flow_tag.dictionary";
 
-/// A query for the `kind`, `id`, `name`, `shown` and `attributes` of the dictionary rows that satisfy a
-/// condition. `shown` is the display name. An ID may be returned twice until parts are merged.
-pub fn of_ids(condition: &str) -> String {
-    // `FINAL` would take twice as long, and would not compare the rows of several regions. Finding out
-    // that the projections do not help would take as long as the lookup.
+/// A query for `columns`, which are expressions on the `kind`, `id`, `name`, `shown` and `attributes` of the
+/// dictionary rows that satisfy a condition. `shown` is the display name. An ID may occur twice until parts
+/// are merged.
+pub fn of_ids(columns: &str, condition: &str) -> String {
+    // Finding out that the projections do not help would take as long as the lookup. ClickHouse takes this
+    // only from the outermost `SELECT` of a statement or of a scalar subquery.
+    const SETTINGS: &str = "SETTINGS optimize_use_projections = 0";
+    const ENTRIES: &str =
+        "SELECT entry.1 AS kind, entry.2 AS id, entry.3 AS key FROM (SELECT arrayJoin(entries) AS entry)";
+    // The entries are a scalar, so that the dictionary's shards are read once. `FINAL` would take twice as
+    // long, and would not compare the rows of several regions.
     format!(
-        "WITH entries AS (SELECT kind, id, name AS key FROM {DICTIONARY} WHERE {condition}) {COLUMNS} \
-         FROM entries AS d LEFT ANY JOIN (SELECT kind, key, name, attributes, {} AS shown FROM {RESOURCES} \
-         WHERE (kind, key) IN (SELECT kind, key FROM entries) ORDER BY version DESC LIMIT 1 BY kind, key) \
-         AS r ON r.kind = d.kind AND r.key = d.key SETTINGS optimize_use_projections = 0",
+        "SELECT {columns} FROM (WITH (SELECT groupArray((kind, id, name)) FROM {DICTIONARY} WHERE \
+         {condition} {SETTINGS}) AS entries {COLUMNS} FROM ({ENTRIES}) AS d LEFT ANY JOIN (SELECT kind, key, \
+         name, attributes, {} AS shown FROM {RESOURCES} WHERE (kind, key) IN (SELECT kind, key FROM \
+         ({ENTRIES})) ORDER BY version DESC LIMIT 1 BY kind, key) AS r ON r.kind = d.kind AND r.key = d.key) \
+         {SETTINGS}",
         display_name()
     )
 }

@@ -20,6 +20,9 @@ use crate::history::History;
 /// What placement assigns to a node.
 pub(super) const ID: &str = "builtin-detector";
 const RETRY_INTERVAL: Duration = Duration::from_secs(15);
+/// A slow round means a busy store, so the detector rests this many times as long, up to a limit.
+const PAUSE_FACTOR: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How far back alerts are searched for those that belong to an incident.
 const ALERTS_SECONDS: u32 = 600;
 const EVALUATIONS_MAX: usize = 1_000;
@@ -42,9 +45,10 @@ pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
             sleep(TICK).await;
             continue;
         }
-        let now = clock::seconds();
+        let (now, started) = (clock::seconds(), Instant::now());
         let outcome = Box::pin(examine(&ctx, &mut detector, now)).await;
-        let pause = outcome.as_ref().map_or(0, |it| it.round.interval_seconds);
+        let interval = Duration::from_secs(outcome.as_ref().map_or(0, |it| it.round.interval_seconds.into()));
+        let pause = interval.max((started.elapsed() * PAUSE_FACTOR).clamp(RETRY_INTERVAL, PAUSE_MAX));
         let error = outcome.as_ref().err().cloned();
         let written = History::of(&ctx.fleet).run(move |history| store(history, outcome, now)).await;
         let error = error.or_else(|| written.as_ref().err().cloned());
@@ -53,7 +57,7 @@ pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
         }
         // Anti-entropy brings it to the nodes that do not respond.
         ctx.fleet.peers.broadcast(written.unwrap_or_default()).await;
-        (next, failure) = (Instant::now() + RETRY_INTERVAL.max(Duration::from_secs(pause.into())), error);
+        (next, failure) = (Instant::now() + pause, error);
     }
 }
 

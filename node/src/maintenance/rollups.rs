@@ -1,9 +1,10 @@
 //! Runs the rollup job. Each minute goes to one node of the region's first shard. That only saves work:
-//! several of them may run the job at once, and any does when the owner has not.
+//! several of them may run the job at once, and any does when the owners have not.
 
 use std::time::Duration;
 
-use metaflow_actors::store::{Error, RollupJob};
+use metaflow_actors::runtime::demand::Demand;
+use metaflow_actors::store::{Error, RollupJob, RollupRound, TURN_SECONDS};
 use tokio::time::{Instant, sleep};
 
 use super::{Maintenance, Step};
@@ -12,43 +13,86 @@ use super::{Maintenance, Step};
 const ROUND_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// While it works off a backlog, the job rests this many times as long as it has worked.
 const BACKLOG_PAUSE_FACTOR: u32 = 1;
-/// Every node runs the job when the rollups are this far behind.
+/// Any node may run the job when the rollups are this far behind.
 const TAKEOVER_SECONDS: u32 = 120;
+
+struct Job {
+    rollups: RollupJob,
+    demand: Demand,
+    /// The minutes before this are computed, according to the last round.
+    reached: u32,
+    /// The same, if that is true of all rows that this node has inserted.
+    settled: Option<u32>,
+    /// Since when all rounds have failed.
+    failing_since: Option<Instant>,
+}
 
 impl Maintenance {
     /// Runs until aborted. `owns` says whether this node is to compute the minute that ends at a Unix second.
-    pub(crate) async fn roll_up(self, owns: impl Fn(u32) -> bool) {
+    pub(crate) async fn roll_up(self, demand: Demand, owns: impl Fn(u32) -> bool) {
         if !self.store.topology().own.is_first() {
             return;
         }
-        let mut job = RollupJob::new(self.store.clone());
+        let rollups = RollupJob::new(self.store.clone());
+        let mut job = Job { rollups, demand, reached: 0, settled: None, failing_since: None };
         loop {
             let round = self.round(&mut job, &owns).await;
             let pause = *round.as_ref().unwrap_or(&ROUND_INTERVAL_MIN);
+            job.failing_since = round.is_err().then(|| job.failing_since.unwrap_or_else(Instant::now));
             self.record(Step::Rollup, round.map(drop));
             sleep(pause).await;
         }
     }
 
     /// Returns the time until the next round.
-    async fn round(&self, job: &mut RollupJob, owns: &impl Fn(u32) -> bool) -> Result<Duration, Error> {
+    async fn round(&self, job: &mut Job, owns: &impl Fn(u32) -> bool) -> Result<Duration, Error> {
         let (until, seconds) = RollupJob::closed_until(self.store.seconds().await?);
         let started = Instant::now();
-        let next_minute = started + Duration::from_secs(seconds.into());
-        let is_abandoned = async || {
-            let progress = self.store.rollup_progress().await;
-            progress.is_none_or(|progress| progress.minutes_until + TAKEOVER_SECONDS < until)
-        };
-        if !owns(until) && !is_abandoned().await {
-            return Ok(next_minute.saturating_duration_since(Instant::now()));
+        let rest_of_minute = || Duration::from_secs(seconds.into()).saturating_sub(started.elapsed());
+        let is_behind = job.reached + TAKEOVER_SECONDS < until
+            && self
+                .store
+                .rollup_progress()
+                .await
+                .is_some_and(|it| it.minutes_until + TAKEOVER_SECONDS < until);
+        let has_never_run = job.reached == 0 && self.store.known_rollup_progress().is_none();
+        if is_behind && self.store.is_backlog_taken() {
+            return Ok(Duration::from_secs(TURN_SECONDS).min(rest_of_minute()));
         }
-        let round = job.run(until).await?;
+        if !owns(until) && !is_behind && !has_never_run {
+            return Ok(rest_of_minute());
+        }
+        if self.is_settled(job, until).await {
+            return Ok(ROUND_INTERVAL_MIN.min(rest_of_minute()));
+        }
+        let round = self.run_job(job, until, is_behind).await?;
+        job.reached = round.progress.minutes_until;
+        job.settled = (round.is_sweep && !round.has_backlog).then_some(until);
         let mut status = self.lock();
         status.minutes_computed += round.minutes as u64;
         status.hours_computed += round.hours as u64;
         if round.has_backlog {
             return Ok(started.elapsed() * BACKLOG_PAUSE_FACTOR);
         }
-        Ok(round.pause.max(ROUND_INTERVAL_MIN).min(next_minute.saturating_duration_since(Instant::now())))
+        Ok(round.pause.max(ROUND_INTERVAL_MIN).min(rest_of_minute()))
+    }
+
+    /// Whether a search for late rows would find none. Only this node can give an embedded engine any.
+    async fn is_settled(&self, job: &mut Job, until: u32) -> bool {
+        if job.settled != Some(until) {
+            job.demand.catch_up(|_| true).await;
+        }
+        let has_late_rows = self.store.take_earliest_insert() < until;
+        job.settled = job.settled.filter(|it| *it == until && !has_late_rows && self.store.is_embedded());
+        job.settled.is_some()
+    }
+
+    async fn run_job(&self, job: &mut Job, until: u32, is_behind: bool) -> Result<RollupRound, Error> {
+        // A node that keeps failing must not hold up one that would succeed.
+        let is_failing = job.failing_since.is_some_and(|since| since.elapsed().as_secs() > TURN_SECONDS);
+        tokio::select! {
+            round = job.rollups.run(until) => round,
+            never = self.store.report_backlog(), if is_behind && !is_failing => match never {},
+        }
     }
 }

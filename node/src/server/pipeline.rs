@@ -12,7 +12,7 @@ use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::{self, ClaimStore as _, Dictionary, IdSource, Name, NodeId};
 use metaflow_actors::metadata::overrides::{self, Overrides};
 use metaflow_actors::metadata::records::settings::SettingsMap;
-use metaflow_actors::runtime::demand::Demand;
+use metaflow_actors::runtime::demand::{Demand, UNREAD_AGE_MAX};
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::runtime::rows::Accepted;
 use metaflow_actors::runtime::supervisor::{Mailbox, Supervisor};
@@ -101,8 +101,7 @@ impl Pipeline {
         let again = ingester.replay_callback();
         let before_insert = before_insert(dictionary.clone(), store.clone());
         let (exporters, routes) = Exporters::start(&config.exporters, &config.sinks, &store, &before_insert)?;
-        // Repairs insert too, and a second server may be added at any time.
-        let writer = writer::Config { is_shared: is_server(&config.store), ..writer::Config::default() };
+        let writer = writer_config(config);
         let demand = writer.demand.clone();
         let resources = resources::copy_to_store(controller.resources().clone(), store.clone());
         // Must run before any row is labeled.
@@ -184,6 +183,14 @@ impl Pipeline {
 
 fn controller_config(is_shared: bool) -> controller::Config {
     controller::Config { clock: clock::seconds, publishes_hosts: is_shared, ..controller::Config::default() }
+}
+
+fn writer_config(config: &Config) -> writer::Config {
+    // Repairs insert too, and a second server may be added at any time.
+    let is_shared = is_server(&config.store);
+    // Only this node reads an embedded engine. Its buffering must not look like a lag.
+    let age_unread = (!is_shared).then(|| UNREAD_AGE_MAX.min(config.ingest.lag_max / 2));
+    writer::Config { is_shared, age_unread, ..writer::Config::default() }
 }
 
 fn labeler_config(config: &Config, store: &Store) -> labeler::Config {

@@ -144,10 +144,10 @@ pub(super) async fn start(
 }
 
 fn run_rollups(pipeline: &Pipeline, own: NodeId, peers: Peers) -> tokio::task::JoinHandle<()> {
-    let maintenance = pipeline.maintenance.clone();
+    let (maintenance, demand) = (pipeline.maintenance.clone(), pipeline.demand.clone());
     let owns = move |turn| peers.placement().job_owner(turn).is_none_or(|owner| owner == own);
     tokio::spawn(async move {
-        let rollups = maintenance.clone().roll_up(|until| owns(until / 60));
+        let rollups = maintenance.clone().roll_up(demand, |until| owns(until / 60));
         tokio::join!(rollups, maintenance.summarize(|hour| owns(hour / 3_600)));
     })
 }

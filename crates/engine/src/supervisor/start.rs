@@ -29,6 +29,43 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Retry interval while waiting for an exiting engine to release the directory.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
+/// An engine that is still working gets this many further timeouts.
+const EXTENSIONS_MAX: u32 = 30;
+
+/// How long to wait for an engine to start. One with many parts, or on a busy machine, needs minutes, and
+/// would never get further if it were restarted.
+struct Patience {
+    deadline: Instant,
+    timeout: Duration,
+    extensions: u32,
+    /// The engine's CPU time at the last deadline.
+    ticks: u64,
+}
+
+impl Patience {
+    fn new(deadline: Instant, timeout: Duration) -> Self {
+        Self { deadline, timeout, extensions: 0, ticks: 0 }
+    }
+
+    fn lasts(&mut self, now: Instant, cpu_ticks: impl FnOnce() -> Option<u64>) -> bool {
+        if now < self.deadline {
+            return true;
+        }
+        let ticks = cpu_ticks().unwrap_or(0);
+        // A tick is 10 ms, so this is 1% of a core, which an idle engine stays below.
+        let is_working = ticks > std::mem::replace(&mut self.ticks, ticks) + self.timeout.as_secs();
+        (self.deadline, self.extensions) = (now + self.timeout, self.extensions + 1);
+        is_working && self.extensions <= EXTENSIONS_MAX
+    }
+}
+
+/// The user and system time of a process, from fields 14 and 15 in `proc_pid_stat(5)`.
+fn cpu_ticks(pid: u32) -> Option<u64> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let fields = stat.rsplit_once(')')?.1.split_whitespace();
+    fields.skip(11).take(2).map(|field| field.parse::<u64>().ok()).sum()
+}
+
 pub(super) struct Started {
     pub(super) child: Child,
     /// The engine exits when this is dropped. Kept outside the child, because waiting on a child closes its
@@ -108,8 +145,8 @@ async fn attempt(
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| setup(&format!("start the process {}", executable.display()), error))?;
-    let lifeline = child.stdin.take();
-    while Instant::now() < deadline {
+    let (lifeline, mut patience) = (child.stdin.take(), Patience::new(deadline, *startup_timeout));
+    while patience.lasts(Instant::now(), || child.id().and_then(cpu_ticks)) {
         if let Some(status) = child.try_wait().map_err(|error| setup("wait for the process", error))? {
             if status.code() == Some(DIRECTORY_IN_USE.into()) {
                 return Ok(None);
@@ -127,7 +164,7 @@ async fn attempt(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(Error(format!(
-        "the embedded engine did not respond within {startup_timeout:?}: see {}",
+        "the embedded engine did not respond within {startup_timeout:?}, and makes no progress: see {}",
         log_path(dir).display()
     )))
 }
@@ -235,4 +272,22 @@ fn last_lines(path: &Path) -> String {
     let lines: Vec<_> =
         text.lines().filter(|line| !line.is_empty() && !line.starts_with("Logging ")).collect();
     lines[lines.len().saturating_sub(3)..].join(" / ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_engine_is_awaited_while_it_works() {
+        let (start, minute) = (Instant::now(), Duration::from_secs(60));
+        let minutes = |ticks: fn(u64) -> u64| {
+            let mut patience = Patience::new(start + minute, minute);
+            (1..100).find(|at| !patience.lasts(start + minute * *at, || Some(ticks((*at).into()))))
+        };
+        assert_eq!(minutes(|_| 0), Some(1));
+        assert_eq!(minutes(|at| 600 * at.min(4) + 30 * at), Some(5));
+        assert_eq!(minutes(|at| 6_000 * at), Some(EXTENSIONS_MAX + 1));
+        assert!(cpu_ticks(std::process::id()).is_some());
+    }
 }

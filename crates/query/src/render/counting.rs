@@ -203,8 +203,10 @@ pub(crate) fn within(range: &Seconds) -> String {
     if end == i64::from(u32::MAX) {
         return format!("time >= toDateTime({start}, 'UTC')");
     }
-    // With a `DateTime` as the end, ClickHouse skips a log's parts that start within the last second.
-    format!("time >= toDateTime({start}, 'UTC') AND time < toDateTime64({end}, 0, 'UTC')")
+    // A string takes the column's type. With a `DateTime` as the end, ClickHouse would skip a log's parts that
+    // start within the last second, and with a `DateTime64`, it would convert each row of the other tables.
+    let end = jiff::Timestamp::from_second(end).unwrap_or_default().strftime("%F %T");
+    format!("time >= toDateTime({start}, 'UTC') AND time < '{end}'")
 }
 
 /// The whole minutes that a range touches.

@@ -103,7 +103,7 @@ pub(crate) fn names(ids: &[(u8, u64)]) -> String {
     };
     let subject = Sql::Tuple(vec![Sql::Column("kind"), Sql::Column("id")]);
     let condition = Sql::In(Box::new(subject), ids.iter().map(pair).collect());
-    format!("SELECT kind, id, shown FROM ({})", names::of_ids(&text(&condition)))
+    names::of_ids("kind, id, shown", &text(&condition))
 }
 
 impl Writer<'_> {
@@ -190,16 +190,14 @@ impl Writer<'_> {
             text(&Sql::Array(pairs))
         );
         let arrays = [packed(&Sql::Column("kind"), &Sql::Column("id"))].into_iter().chain(values.clone());
-        self.raw("SELECT ");
-        let arrays = arrays.map(|value| Sql::Call("groupArray", vec![value]));
-        self.out.push_str(&text(&Sql::Tuple(arrays.collect())));
-        self.raw(" FROM (");
+        let arrays = text(&Sql::Tuple(arrays.map(|value| Sql::Call("groupArray", vec![value])).collect()));
         self.out.push_str(&if lookups.iter().any(Lookup::has_keys) {
-            names::of_ids(&condition)
+            names::of_ids(&arrays, &condition)
         } else {
-            format!("SELECT kind, id, name AS shown FROM {DICTIONARY} WHERE {condition}")
+            format!(
+                "SELECT {arrays} FROM (SELECT kind, id, name AS shown FROM {DICTIONARY} WHERE {condition})"
+            )
         });
-        self.raw(")");
         values
     }
 

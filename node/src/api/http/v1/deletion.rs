@@ -1,7 +1,11 @@
 //! Deletes rows on request. See [`metaflow_query::deletion`].
 
 use axum::{
-    Json, Router, extract::rejection::JsonRejection, http::StatusCode, response::Response, routing::post,
+    Json, Router,
+    extract::{State, rejection::JsonRejection},
+    http::StatusCode,
+    response::Response,
+    routing::post,
 };
 use metaflow_actors::store::{Error, Store};
 use metaflow_api::stores::{DeleteRows, Deleted};
@@ -21,6 +25,7 @@ pub(crate) fn routes() -> Router<Services> {
 }
 
 async fn delete(
+    State(services): State<Services>,
     store: Store,
     request: Result<Json<DeleteRows>, JsonRejection>,
 ) -> Result<Response, Response> {
@@ -33,6 +38,9 @@ async fn delete(
     let request = Request { database: None, now_seconds, timezone: None, is_distributed };
     let deletion = Deletion::compile(&signal, filter.as_deref(), start..end, &request);
     let deletion = deletion.map_err(|error| invalid(&error.to_string()))?;
+    if let Some(querier) = services.querier.get() {
+        querier.catch_up().await;
+    }
     let matches = store.count_matches(&deletion).await;
     let matches = matches.map_err(|error| server_error(&format!("nothing was deleted: {error}")))?;
     // Even without matches, because the server that was counted may be the one that an earlier attempt
