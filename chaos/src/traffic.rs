@@ -28,6 +28,8 @@ pub use sender::Checked;
 
 /// Generous, because TCP and agents back off during long faults, and the machine may be busy.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Each region computes all minutes of the faults again, with dozens of statements over all shards.
+const ROLLUP_TIMEOUT: Duration = Duration::from_secs(300);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between rounds of queries, which would otherwise take the CPU from ingestion.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -129,12 +131,16 @@ async fn watch(observer: Observer, nodes: usize, since: u64, stop: CancellationT
 
 /// Repeats a check while data is missing. Wrong data fails at once.
 async fn settle<T>(check: impl AsyncFn() -> Result<T, Verdict>) -> Result<T> {
-    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    let deadline = Instant::now() + ROLLUP_TIMEOUT;
     loop {
+        let started = Instant::now();
         match check().await {
             Ok(value) => return Ok(value),
-            Err(Verdict::Incomplete(_)) if Instant::now() < deadline => sleep(CHECK_INTERVAL).await,
-            Err(Verdict::Incomplete(error)) => return Err(error.context(format!("after {SETTLE_TIMEOUT:?}"))),
+            Err(Verdict::Incomplete(_)) if Instant::now() < deadline => {
+                // The check must not take the CPU from the work that it waits for.
+                sleep((started.elapsed() * 3).clamp(CHECK_INTERVAL, QUERY_TIMEOUT / 2)).await;
+            }
+            Err(Verdict::Incomplete(error)) => return Err(error.context(format!("after {ROLLUP_TIMEOUT:?}"))),
             Err(Verdict::Wrong(error)) => return Err(error),
         }
     }

@@ -1,15 +1,16 @@
 # shellcheck shell=bash
-# ./dev bench idle: the CPU and memory of release builds at ten requests per second. Sourced by ./dev; demo.sh
-# starts and stops the processes.
+# ./dev bench idle: the CPU, memory and disk writes of release builds at ten requests per second. Sourced by
+# ./dev; demo.sh starts and stops the processes.
 
 # The agent rescans young processes, and the engine creates its tables, during the first minute.
 IDLE_WARM_UP_SECONDS=90
 IDLE_SECONDS=120
 
 cpu_ticks() { awk '{ sub(/.*\) /, ""); print $12 + $13 }' "/proc/$1/stat"; }
+written_bytes() { awk '/^write_bytes:/ { print $2 }' "/proc/$1/io"; }
 
 measure_idle() (
-    local port names=(agent node engine) pids before=() at
+    local port names=(agent node engine) pids before=() written=() at
     demo_directory
     start_node >&2
     start_agent >&2
@@ -19,13 +20,18 @@ measure_idle() (
     start client curl -s --rate 10/s "127.0.0.1:$port/?[1-1000000]"
     sleep $IDLE_WARM_UP_SECONDS
     pids=("${DEMO_PIDS[1]}" "${DEMO_PIDS[0]}" "$(pgrep --parent "${DEMO_PIDS[0]}" --full store-engine)")
-    for at in "${!pids[@]}"; do before+=("$(cpu_ticks "${pids[at]}")"); done
+    for at in "${!pids[@]}"; do
+        before+=("$(cpu_ticks "${pids[at]}")")
+        written+=("$(written_bytes "${pids[at]}")")
+    done
     sleep $IDLE_SECONDS
     alive
     for at in "${!pids[@]}"; do
         awk -v name="${names[at]}" -v ticks=$(($(cpu_ticks "${pids[at]}") - before[at])) \
             -v all=$((IDLE_SECONDS * $(getconf CLK_TCK))) \
-            '/^VmRSS:/ { printf "%-6s %5.1f %% of a core %5d MiB\n", name, 100 * ticks / all, $2 / 1024 }' \
+            -v hourly=$((($(written_bytes "${pids[at]}") - written[at]) * 3600 / IDLE_SECONDS >> 20)) \
+            '/^VmRSS:/ { printf "%-6s %5.1f %% of a core %5d MiB of memory %5d MiB written per hour\n",
+                name, 100 * ticks / all, $2 / 1024, hourly }' \
             "/proc/${pids[at]}/status"
     done
     echo

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 use super::{Error, Store, Topology, client, gaps::Part, number, qualified, regions::MissingShards, row};
 pub(super) use progress::CachedProgress;
-use schedule::Scope;
+use schedule::{Allowance, Scope};
 pub use turns::TURN_SECONDS;
 
 const MINUTE: u32 = 60;
@@ -118,10 +118,8 @@ impl RollupJob {
         // The pause follows the cost of checking recent minutes, which a sweep does not show.
         let pause = if is_sweep { Duration::ZERO } else { search_pause };
         let mut round = RollupRound { pause, is_sweep, ..RollupRound::default() };
-        let deadline = Instant::now() + ROUND_DURATION_MAX;
-        while Instant::now() < deadline
-            && let Some(batch) = due.take_batch()
-        {
+        let mut allowance = Allowance::new(Instant::now() + ROUND_DURATION_MAX);
+        while let Some(batch) = allowance.next_batch(&mut due, Instant::now()) {
             round.minutes += minutes::compute(store, self.second_rows_max, &batch, until, &missing).await?;
             schedule::settle(store, &due, &batch, &missing).await?;
         }

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use metaflow_query::rollup::{table_name, within};
 use metaflow_schema::{Partition, rollup::INPUT_TABLES, tables::rollup::MANIFEST};
+use tokio::time::Instant;
 
 use super::{Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, RECENCY, Store, number, row};
 
@@ -50,6 +51,25 @@ pub(super) struct DueMinutes {
     partial: BTreeMap<u32, u64>,
 }
 
+/// Limits the batches of one round.
+pub(super) struct Allowance {
+    deadline: Instant,
+    has_taken_stale: bool,
+}
+
+impl Allowance {
+    pub(super) fn new(deadline: Instant) -> Self {
+        Self { deadline, has_taken_stale: false }
+    }
+
+    /// Late rows get one batch even after the deadline. Otherwise they would never have their turn in a store
+    /// that is so slow that each round finds a new minute.
+    pub(super) fn next_batch(&mut self, due: &mut DueMinutes, now: Instant) -> Option<Range<u32>> {
+        let is_first_stale = due.missing.is_empty() && !std::mem::replace(&mut self.has_taken_stale, true);
+        (now < self.deadline || is_first_stale).then(|| due.take_batch()).flatten()
+    }
+}
+
 impl DueMinutes {
     pub(super) fn is_empty(&self) -> bool {
         self.missing.is_empty() && self.stale.is_empty()
@@ -65,7 +85,7 @@ impl DueMinutes {
     }
 
     /// Removes the most urgent minute and those that follow it closely, and returns their range.
-    pub(super) fn take_batch(&mut self) -> Option<Range<u32>> {
+    fn take_batch(&mut self) -> Option<Range<u32>> {
         let first = self.first_missing().or_else(|| self.stale.keys().next().copied())?;
         // The minutes before it are compared anyway.
         let start =
@@ -278,5 +298,17 @@ mod tests {
         assert_eq!(batches(&(0..70).collect::<Vec<_>>(), &[], 1), [0..50, 50..70]);
         assert_eq!(batches(&[0, 1, 2], &[], BATCH_ROWS_MAX / 2), [0..2, 2..3]);
         assert_eq!(batches(&[0, 1], &[], BATCH_ROWS_MAX * 2), [0..1, 1..2]);
+    }
+
+    #[test]
+    fn late_rows_get_a_batch_although_the_new_minute_has_used_up_the_round() {
+        let minutes = |all: &[u32]| all.iter().map(|minute| (minute * MINUTE, 1)).collect();
+        let mut due =
+            DueMinutes { missing: minutes(&[100]), stale: minutes(&[5, 70]), ..DueMinutes::default() };
+        let (start, second) = (Instant::now(), std::time::Duration::from_secs(1));
+        let mut allowance = Allowance::new(start + second);
+        let first_minutes =
+            [0, 2, 3].map(|at| Some(allowance.next_batch(&mut due, start + second * at)?.start / MINUTE));
+        assert_eq!(first_minutes, [Some(100), Some(5), None]);
     }
 }
