@@ -197,8 +197,11 @@ impl Store {
             let debts: Vec<_> = lacking.iter().map(debt).collect();
             result = self.at(source).open_gaps(&debts, std::slice::from_ref(&extent)).await;
             if result.is_ok() {
-                if debts.iter().any(|debt| !topology.debts.contains(debt)) {
-                    self.update(|topology| topology.debts.extend(debts));
+                if !debts.is_empty() {
+                    self.update(|topology| {
+                        topology.debts.extend(debts);
+                        topology.servers.entry(source.clone()).and_modify(Server::note_gaps);
+                    });
                 }
                 break;
             }

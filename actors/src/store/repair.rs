@@ -232,6 +232,7 @@ impl Store {
             self.at(&source).close_gaps(&theirs).await?;
             progress.lock().unwrap_or_else(PoisonError::into_inner).done += 1;
         }
+        self.record_repair(url).await?;
         let (lost_notices, notices): (Vec<_>, Vec<_>) =
             notices.into_iter().partition(|it| topology.is_gone(&it.debt));
         self.give_up(url, &[lost, lost_notices].concat(), report).await?;
@@ -240,6 +241,19 @@ impl Store {
                 // Otherwise this node would write the notice again.
                 self.refresh(&notice.debt.source).await?;
                 target.close_gaps(&[notice]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records on a server which others have no gaps for it now, for nodes that still know of earlier ones.
+    async fn record_repair(&self, url: &String) -> Result<(), Error> {
+        let topology = self.topology();
+        for (source, _) in topology.own_servers().filter(|(source, it)| *source != url && it.is_reachable()) {
+            self.refresh(source).await?;
+            let state = self.topology().servers.get(source).and_then(|server| server.state.clone());
+            if let Some(state) = state.filter(|state| state.gaps.iter().all(|it| it.debt.server != *url)) {
+                self.at(url).write_records(&[record("repaired", &state.id, &(), Some(state.now))]).await?;
             }
         }
         Ok(())

@@ -58,6 +58,9 @@ pub(super) struct Server {
     pub(super) member: Member,
     /// The result of the last probe that succeeded.
     pub(super) state: Option<Arc<State>>,
+    /// The gaps that it is known to hold were recorded before this Unix second of its clock.
+    #[serde(default)]
+    gaps_until: u64,
     #[serde(skip)]
     pub(super) link: Link,
 }
@@ -132,7 +135,15 @@ pub(super) struct Route {
 
 impl Server {
     pub(super) fn new(member: Member) -> Self {
-        Self { member, state: None, link: Link::default() }
+        Self { member, state: None, gaps_until: 0, link: Link::default() }
+    }
+
+    /// Notes that it holds gaps for another server now.
+    pub(super) fn note_gaps(&mut self) {
+        // Both terms are rounded down.
+        let now =
+            self.state.as_ref().zip(self.link.probed).map(|(it, at)| it.now + at.elapsed().as_secs() + 2);
+        self.gaps_until = now.unwrap_or(u64::MAX);
     }
 
     pub(super) fn is_reachable(&self) -> bool {
@@ -375,7 +386,11 @@ impl Topology {
         (server.link.probed, server.link.empty_since) = (Some(started), None);
         (server.link.error, server.link.latency) = (conflict, started.elapsed());
         if server.is_reachable() {
+            let holds_gaps = state.gaps.iter().any(|it| !it.debt.is_notice);
             server.state = Some(Arc::new(state));
+            if holds_gaps {
+                server.note_gaps();
+            }
             if let Some(origin) = server.origin(url).filter(|_| is_own) {
                 self.origin = origin.to_owned();
             }
@@ -420,11 +435,16 @@ impl Topology {
                 .get(&debt.source)
                 .is_none_or(|it| it.member.role == Role::Removed || it.id() != debt.source_id)
         };
+        // This node may have been away during the repair, and the source may have been emptied since.
+        let is_repaired = |debt: &Debt| {
+            let times = state.repaired.get(&debt.source_id).zip(servers.get(&debt.source));
+            times.is_some_and(|(repaired, source)| *repaired >= source.gaps_until)
+        };
         debts.retain(|debt| {
             if debt.server == url {
                 // Once the server itself knows that rows are gone, its repair reports their loss.
                 let knows = state.gaps.iter().any(|it| it.debt == debt.notice());
-                !(debt.is_notice || was_emptied || (knows && is_gone(debt)))
+                !(debt.is_notice || was_emptied || is_repaired(debt) || (knows && is_gone(debt)))
             } else {
                 debt.is_notice || debt.source != url || (is_own && debt.source_id != state.id)
             }

@@ -19,5 +19,5 @@ ENGINE = ReplacingMergeTree(version)
 PARTITION BY toStartOfDay(time)
 ORDER BY (metric_key, series_id, time)
 TTL toDateTime(time) + INTERVAL 15 DAY
-SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
+SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 1024, min_compress_block_size = 8192, fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Summaries of the samples of each series, per five minutes.';

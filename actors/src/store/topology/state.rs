@@ -106,6 +106,10 @@ pub(in crate::store) struct State {
     /// By node ID, with the time of the report in Unix milliseconds.
     #[serde(skip)]
     repairs: BTreeMap<u32, (RepairProgress, u64)>,
+    /// By the ID of each server that it was repaired from, a time at which that one had no gaps for it, in
+    /// Unix seconds of that one's clock.
+    #[serde(skip)]
+    pub(in crate::store) repaired: BTreeMap<String, u64>,
     /// When a node last reported work on a backlog of rollups, in Unix milliseconds, and its ID.
     #[serde(skip)]
     pub(in crate::store) rollup_turn: Option<(u64, u32)>,
@@ -130,6 +134,7 @@ impl State {
                 "origin" => state.origin = Some(json(&value)?),
                 "member" => drop(state.members.insert(key, json(&value)?)),
                 "repair" => drop(state.repairs.insert(number(&key)?, (json(&value)?, version))),
+                "repaired" => drop(state.repaired.insert(key, version)),
                 "rollup" => state.rollup_turn = Some((version, json(&value)?)),
                 "damage" => state.damage = json(&value)?,
                 "delay" => state.delay_seconds = (value == "0").then_some(version),

@@ -63,6 +63,22 @@ fn a_server_with_gaps_is_read_last_and_stays_incomplete_across_a_restart() {
 }
 
 #[test]
+fn a_gap_is_forgotten_only_if_the_repair_came_after_it() {
+    for (repaired, missing) in [(100, &["eu", "us"][..]), (110, &["us"])] {
+        let (mut topology, mut source) = (topology(), state(B, B, "eu", &[A]));
+        source.now = 100;
+        topology.observe(B, source, Instant::now());
+        let mut topology: Topology =
+            serde_json::from_str(&serde_json::to_string(&topology).unwrap()).unwrap();
+        topology.observe(B, state(B, "new", "", &[]), Instant::now());
+        let mut target = state(A, A, "eu", &[]);
+        target.repaired.insert(B.to_owned(), repaired);
+        topology.observe(A, target, Instant::now());
+        check(&topology, &[A], missing);
+    }
+}
+
+#[test]
 fn a_copied_or_unrelated_directory_is_not_used() {
     let mut topology = topology();
     topology.observe(A, state(B, B, "eu", &[]), Instant::now());

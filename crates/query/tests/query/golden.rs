@@ -56,10 +56,14 @@ fn without_peers(text: &str) -> String {
 /// Shortens the SQL that translates between names and IDs, which `lookups.sql` covers.
 fn without_lookups(text: &str) -> String {
     let condition = |query: &str| {
-        let condition = query.split_once(" WHERE ").unwrap().1.split_once(") SELECT ").unwrap().0;
+        let rest = query.split_once(" WHERE ").unwrap().1;
+        let end = [") SELECT ", " SETTINGS "].into_iter().filter_map(|it| rest.find(it)).min();
+        let condition = &rest[..end.unwrap()];
         format!("(... names where {condition})")
     };
-    shorten(&shorten(text, "(WITH own AS ", condition), "(WITH entries AS ", condition)
+    let ids = "(WITH (SELECT groupArray((kind, id, name))";
+    shorten(&shorten(text, "(WITH own AS ", condition), ids, condition)
+        .replace(" SETTINGS optimize_use_projections = 0", "")
 }
 
 /// Replaces each expression that starts with `start`, up to the end of its first parenthesis.

@@ -197,6 +197,32 @@ async fn a_server_that_is_behind_gives_partial_results_and_the_loss_of_the_other
 }
 
 #[tokio::test]
+async fn a_node_that_was_away_during_a_repair_reports_no_loss_when_its_source_is_emptied() {
+    let mut shard = Shard::start(2).await;
+    shard.kill(1).await;
+    shard.send().await;
+    let saved = shard.nodes[1].process.config_file().with_file_name("data").join("store-topology");
+    let knows = || std::fs::read_to_string(&saved).is_ok_and(|text| text.contains("source_id"));
+    until("the node to remember the gap", async || knows()).await;
+    shard.nodes[1].process.kill().await.unwrap();
+    // Clocks are compared in whole seconds, with a margin.
+    let stopped = now();
+    until("the margin to pass", async || now() > stopped + 2).await;
+    shard.restart(1).await;
+    until("the repair", async || {
+        let servers = shard.nodes[0].page("/v1/stores").await.body;
+        servers.as_array().unwrap().iter().all(|it| it["state"] == "complete")
+    })
+    .await;
+
+    shard.wipe(0).await;
+    shard.nodes[1].process.restart().await.unwrap();
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+    shard.expect_everything().await;
+    assert_eq!(shard.nodes[1].page("/v1/losses").await.body, json!([]));
+}
+
+#[tokio::test]
 async fn servers_are_added_replaced_and_drained_while_rows_arrive() {
     let mut shard = Shard::start(1).await;
     shard.send().await;
