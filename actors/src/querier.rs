@@ -309,8 +309,8 @@ impl<S: QueryBackend> Querier<S> {
         Ok(querier)
     }
 
-    /// A handle whose queries wait for rows that were buffered because nobody read them. Interactive ones also
-    /// have the writer insert the rest, for the next ones to see.
+    /// A handle whose queries wait for rows that were buffered because nobody read them. Interactive ones
+    /// also have the writer insert the rest, for the next ones to see.
     pub fn with_demand(self, demand: Demand) -> Self {
         Self { demand, ..self }
     }

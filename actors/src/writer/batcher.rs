@@ -140,7 +140,7 @@ impl<S: StoreAccess> Batcher<S> {
         }
     }
 
-    /// Blocks that were opened since the batcher last `rested` wait for a backlog, which no reader can hasten.
+    /// Blocks opened since the batcher last `rested` wait for a backlog, which no reader can hasten.
     fn publish_unread(&self, rested: Instant) {
         if self.config.age_unread.is_some() {
             let oldest = self.open.values().map(|open| open.since).filter(|since| *since <= rested).min();

@@ -203,8 +203,8 @@ pub(crate) fn within(range: &Seconds) -> String {
     if end == i64::from(u32::MAX) {
         return format!("time >= toDateTime({start}, 'UTC')");
     }
-    // A string takes the column's type. With a `DateTime` as the end, ClickHouse would skip a log's parts that
-    // start within the last second, and with a `DateTime64`, it would convert each row of the other tables.
+    // A string takes the column's type. With a `DateTime` as the end, ClickHouse would skip a log's parts
+    // that start within the last second, and with a `DateTime64`, it would convert each row of other tables.
     let end = jiff::Timestamp::from_second(end).unwrap_or_default().strftime("%F %T");
     format!("time >= toDateTime({start}, 'UTC') AND time < '{end}'")
 }
