@@ -124,9 +124,14 @@ pub trait QueryBackend: Send + Sync + 'static {
         false
     }
 
-    /// Whether statements read several regions.
+    /// Whether statements read several shards.
     fn is_distributed(&self) -> bool {
         false
+    }
+
+    /// Whether those are all in one region.
+    fn is_one_region(&self) -> bool {
+        true
     }
 
     /// How far the rollups reach; see [`Store::rollup_progress`].
@@ -173,6 +178,11 @@ impl QueryBackend for Store {
 
     fn is_distributed(&self) -> bool {
         Self::is_distributed(self)
+    }
+
+    fn is_one_region(&self) -> bool {
+        let topology = self.topology();
+        topology.region_shards() == topology.shards()
     }
 
     fn reachable_shards(&self) -> Vec<String> {

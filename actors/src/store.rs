@@ -44,7 +44,7 @@ use std::{
 use bytes::Bytes;
 use futures::FutureExt as _;
 use metaflow_engine::{regions::Shard, supervisor::Engine};
-use metaflow_schema::{Partition, Table};
+use metaflow_schema::Table;
 use tokio::sync::watch;
 
 use crate::runtime::rows::BatchId;
@@ -156,6 +156,7 @@ struct Shared {
     starts: std::sync::Mutex<HashMap<Option<String>, i64>>,
     topology: watch::Sender<Arc<Topology>>,
     rollups: rollup::CachedProgress,
+    resource_copies: resources::Copies,
     health: health::Health,
 }
 
@@ -194,6 +195,7 @@ impl Store {
                 starts: std::sync::Mutex::default(),
                 topology: watch::Sender::default(),
                 rollups: rollup::CachedProgress::default(),
+                resource_copies: resources::Copies::default(),
                 health: health::Health::default(),
             }),
         }
@@ -406,12 +408,7 @@ fn stored_batches_sql(table: &Table, partition: u32, ids: &[BatchId]) -> String 
         "SELECT DISTINCT agent_id, batch_seq FROM {database}.`{name}` WHERE (agent_id, batch_seq) IN ({})",
         tuples(ids)
     );
-    let seconds = match table.partition {
-        Partition::Hour => Some(3_600_u64),
-        Partition::Day => Some(86_400),
-        Partition::None => None,
-    };
-    if let Some(seconds) = seconds {
+    if let Some(seconds) = table.partition.seconds().map(u64::from) {
         let from = u64::from(partition) * seconds;
         // Writing to a `String` cannot fail.
         let _infallible = write!(

@@ -7,7 +7,7 @@
 use std::{ops::Range, sync::atomic::Ordering};
 
 use metaflow_schema::{
-    Partition, Rows, TABLES, Table,
+    Rows, TABLES, Table,
     ddl::{GAP_KEY, GAPS},
 };
 
@@ -94,7 +94,7 @@ impl Extent {
 
 /// The seconds of the partition that a second is in.
 pub(super) fn partition_around(table: &Table, second: u32) -> Range<u32> {
-    let length = if table.partition == Partition::Hour { 3_600 } else { 86_400 };
+    let length = table.partition.seconds().unwrap_or(86_400);
     let start = second - second % length;
     start..start.saturating_add(length)
 }

@@ -17,7 +17,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use metaflow_query::{DISTRIBUTED_SETTINGS, distributed_by_table};
-use metaflow_schema::ddl::SHARED_NAMES;
+use metaflow_schema::ddl::{RESOURCES, SHARED_NAMES};
 use metaflow_schema::tables::{
     rollup::MANIFEST,
     summaries::{DAYS, SUMMARIES},
@@ -59,19 +59,29 @@ impl MissingShards {
 }
 
 impl Topology {
-    /// A function that makes a statement read the servers of a route.
-    fn rewriter(&self, route: &Route) -> impl Fn(&str) -> String + Sync + use<> {
+    /// A function that makes a statement read the servers of a route. This node's shard has a current copy of
+    /// the resources of those in `copied`.
+    pub(super) fn rewriter(&self, route: &Route, copied: &[Shard]) -> impl Fn(&str) -> String + Sync + use<> {
         let remote = |servers: &[String]| {
             (!servers.is_empty() && servers != route.coordinator.as_slice()).then(|| self.remote(servers))
         };
-        let mut first_shards = route.servers.clone();
-        first_shards.retain(|url| self.servers.get(url).is_some_and(|it| it.member.shard.is_first()));
+        let servers_of = |is_wanted: &dyn Fn(&Shard) -> bool| {
+            let shard = |url: &String| self.servers.get(url).map(|it| &it.member.shard);
+            Vec::from_iter(route.servers.iter().filter(|url| shard(url).is_some_and(is_wanted)).cloned())
+        };
+        let first_shards = servers_of(&Shard::is_first);
+        let has_copy = servers_of(&|it| *it == self.own).iter().any(|url| self.is_complete(url));
+        let of_resources =
+            remote(&if has_copy { servers_of(&|it| !copied.contains(it)) } else { route.servers.clone() });
         // Each `remote()` is analyzed on every server that it names, so a table that a region's first shard
         // has whole is read only there.
         let (all, of_regions) = (remote(&route.servers), remote(&first_shards));
         move |sql| {
             let Some(all) = &all else { return sql.to_owned() };
             distributed_by_table(sql, |database, name| {
+                if RESOURCES.split_once('.') == Some((database, name)) {
+                    return of_resources.as_deref();
+                }
                 // Every shard summarizes its own samples.
                 let is_summary = [SUMMARIES.name, DAYS.name].contains(&name);
                 let is_regional = database == MANIFEST.database && !is_summary
@@ -122,7 +132,7 @@ impl Store {
         let topology = self.topology();
         let route = topology.route(shards, self.pinned.as_ref().or_else(|| topology.choose(&topology.own)));
         missing.extend(route.missing.iter().cloned());
-        topology.rewriter(&route)
+        topology.rewriter(&route, &[])
     }
 
     async fn start_query(
@@ -144,7 +154,8 @@ impl Store {
                 return Ok(runner.query_stream(sql, settings).boxed());
             }
             let settings = [settings, &distributed_settings()].concat();
-            let mut body = runner.query_stream(&topology.rewriter(&route)(sql), &settings).boxed();
+            let rewrite = topology.rewriter(&route, &self.shared.resource_copies.current(Instant::now()));
+            let mut body = runner.query_stream(&rewrite(sql), &settings).boxed();
             let involved = || route.servers.iter().chain(&route.coordinator);
             let has_detour = |now: &Arc<Topology>| {
                 let other = plan(now);

@@ -1,6 +1,10 @@
 //! Writes the metadata of hosts, containers, pods and so on in `flow_tag.resources`.
 
-use std::collections::{BTreeMap, HashSet};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use metaflow_query::distributed;
 use metaflow_schema::{
@@ -8,6 +12,7 @@ use metaflow_schema::{
     enums::Kind,
     epochs,
 };
+use tokio::time::Instant;
 
 use super::{
     Error, Store,
@@ -27,6 +32,26 @@ const INACTIVE_PROVIDER_TTL_MS: u64 = 30 * 86_400_000;
 /// Resources deleted per statement (limited to 256 KiB), and statements per run.
 const DELETE_BATCH_SIZE: usize = 400;
 const DELETE_STATEMENTS_MAX: usize = 1_000;
+
+/// How long a query can miss a new name from another shard. Its rows take about as long to be stored.
+const COPY_AGE_MAX: Duration = Duration::from_secs(6);
+
+/// When the last successful copy of each other shard's resources began.
+#[derive(Debug, Default)]
+pub(super) struct Copies(Mutex<BTreeMap<Shard, Instant>>);
+
+impl Copies {
+    fn record(&self, shard: &Shard, started: Instant) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(shard.clone(), started);
+    }
+
+    /// The shards whose resources a query can read from this node's own shard instead.
+    pub(super) fn current(&self, now: Instant) -> Vec<Shard> {
+        let copies = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = copies.iter().filter(|(_, started)| now < **started + COPY_AGE_MAX);
+        current.map(|(shard, _)| shard.clone()).collect()
+    }
+}
 
 impl Store {
     /// Stores the resources' current metadata, replacing earlier versions. `version` must increase over time.
@@ -83,6 +108,13 @@ impl Store {
     /// Copies the resources from version `since` on that another shard of this region has and this one lacks.
     /// Returns their lowest version, if there were any.
     pub async fn copy_resources(&self, from: &Shard, since: u64) -> Result<Option<u64>, Error> {
+        let started = Instant::now();
+        let lowest = self.copy_lacking_resources(from, since).await?;
+        self.shared.resource_copies.record(from, started);
+        Ok(lowest)
+    }
+
+    async fn copy_lacking_resources(&self, from: &Shard, since: u64) -> Result<Option<u64>, Error> {
         let topology = self.topology();
         let Some(url) = topology.choose(from).filter(|url| topology.is_reachable(url)) else {
             return Err(Error::Unknown(format!("shard {from} is unreachable")));

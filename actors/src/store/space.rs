@@ -4,9 +4,9 @@
 //! same factor. By age alone, a year of small hourly rollups would go before the first hour of large logs.
 //! Nodes that share a store choose the same partitions, so they need no coordination.
 
-use metaflow_schema::{Partition, Table, retention::Retention};
+use metaflow_schema::{Table, retention::Retention};
 
-use super::{Error, Store, number, qualified, retention::SYSTEM_NAME, row};
+use super::{Error, Store, gaps::partition_around, number, qualified, retention::SYSTEM_NAME, row};
 
 /// The reserve is at most this fraction of a disk. The WAL stops at half of that.
 const RESERVE_DIVISOR: u64 = 8;
@@ -103,10 +103,7 @@ impl Store {
 }
 
 fn choose(mut partitions: Vec<StoredPartition>, needed: u64, now: u32, retention: Retention) -> Shortage {
-    let age = |it: &StoredPartition| {
-        let length = if it.table.partition == Partition::Hour { 3_600 } else { 86_400 };
-        now.saturating_sub(it.start.saturating_add(length))
-    };
+    let age = |it: &StoredPartition| now.saturating_sub(partition_around(it.table, it.start).end);
     let deleting: u64 = partitions.iter().filter(|it| it.rows == 0).map(|it| it.bytes).sum();
     partitions.retain(|it| it.rows > 0 && age(it) >= KEPT_SECONDS);
     partitions.sort_by_key(|it| {

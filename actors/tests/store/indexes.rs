@@ -11,7 +11,11 @@ const PODS: u32 = 100_000;
 const LINES: u32 = 100_000;
 
 fn statement(query: &str) -> String {
-    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed: false };
+    statement_for(query, false)
+}
+
+fn statement_for(query: &str, is_distributed: bool) -> String {
+    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed };
     match compile(query, &request) {
         Ok(Compiled::Select(statement)) => statement.sql,
         other => panic!("{query}: {other:?}"),
@@ -104,8 +108,13 @@ async fn name_lookups_do_not_read_the_pods_that_ever_existed() {
         ("SELECT pod_1, pod_1.label.app FROM l7_flow_log WHERE flow_id = 2", &["pod-2000 | shop"]),
         ("SELECT Any(auto_service_1) FROM l7_flow_log WHERE flow_id = 3", &["new"]),
         ("SELECT auto_service_1 FROM l7_flow_log WHERE flow_id = 99", &[]),
+        ("SELECT Uniq(pod_1), Uniq(auto_service_1), Uniq(auto_instance_1) FROM l7_flow_log", &["6 | 6 | 0"]),
+        ("SELECT TopK(pod_1, 2) FROM l7_flow_log WHERE flow_id = 2", &["pod-2000"]),
+        ("SELECT Uniq(pod_1.label.app), TopK(pod_1.label.app, 2) FROM l7_flow_log", &["1 | shop"]),
     ] {
-        check(&statement(query), expected).await;
+        for is_distributed in [false, true] {
+            check(&statement_for(query, is_distributed), expected).await;
+        }
     }
     check(&compile_names(&[(10, 2), (11, 7)]).sql, &["10 | 2 | web (v2) (us)", "11 | 7 | pod-7"]).await;
 

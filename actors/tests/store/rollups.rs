@@ -122,6 +122,34 @@ async fn every_level_gives_the_answer_of_the_raw_rows() {
 }
 
 #[tokio::test]
+async fn names_are_ranked_by_the_rows_that_their_rollups_stand_for() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let rows =
+        format!("({START}, 1, 1, 10, 1, 1), ({START} + 60, 1, 1, 10, 1, 1), ({START}, 1, 1, 10, 2, 5)");
+    let columns = "time, level, generation, auto_service_type_1, auto_service_id_1, source_rows";
+    for sql in [
+        "INSERT INTO flow_tag.dictionary VALUES (10, 1, 'steady', 0), (10, 2, 'busy', 0)",
+        &format!("INSERT INTO rollup.`application.1m` ({columns}) VALUES {rows}"),
+        &format!(
+            "INSERT INTO rollup.manifest (time, width, generation) \
+             VALUES ({START}, 60, 1), ({START} + 60, 60, 1)"
+        ),
+    ] {
+        cell(&store, sql).await;
+    }
+    let rollups = Some(Progress { minutes_until: UNTIL, ..Progress::default() });
+    let query = format!("SELECT TopK(auto_service, 2) FROM application WHERE time >= {START}");
+    for is_distributed in [false, true] {
+        let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed };
+        let compiled = compile_with(&query, &request, StoreState { rollups, ..StoreState::default() });
+        let Ok(Compiled::Select(statement)) = compiled else { panic!("{compiled:?}") };
+        assert_eq!(cell(&store, &statement.sql).await, "busy,steady");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn replaced_generations_are_deleted() {
     const DAY: u32 = NEW_YEAR - 2 * 86_400;
     let dir = tempfile::tempdir().unwrap();
@@ -129,12 +157,17 @@ async fn replaced_generations_are_deleted() {
     // Generations from long ago: the first minute has two, and the second one and an unpublished successor.
     let rows = format!("({DAY}, 1), ({DAY}, 2), ({DAY} + 60, 1), ({DAY} + 60, 2)");
     cell(&store, &format!("INSERT INTO rollup.`application.1m` (time, generation) VALUES {rows}")).await;
+    // The next day is in the same partition.
+    let rows = format!("({DAY}, 4), ({DAY}, 5), ({DAY} + 86400, 1)");
+    cell(&store, &format!("INSERT INTO rollup.`application.1d` (time, generation) VALUES {rows}")).await;
     let rows = format!("({DAY}, 60, 1, 0), ({DAY}, 60, 2, 0), ({DAY} + 60, 60, 1, 0), ({DAY}, 3600, 3, 3)");
     let rows = format!("{rows}, ({DAY}, 86400, 4, 0), ({DAY}, 86400, 5, 3)");
     cell(&store, &format!("INSERT INTO rollup.manifest (time, width, generation, digest) VALUES {rows}"))
         .await;
     roll_up(&store, UNTIL).await;
-    for (table, expected) in [("`application.1m`", "2 1 2"), ("manifest", "2 3 5 1")] {
+    for (table, expected) in
+        [("`application.1m`", "2 1 2"), ("`application.1d`", "5 1"), ("manifest", "2 3 5 1")]
+    {
         let sql = format!("SELECT generation FROM rollup.{table} ORDER BY time, generation");
         until(&sql, async || cell(&store, &sql).await == expected).await;
     }

@@ -57,7 +57,7 @@ pub struct Request<'a> {
     pub now_seconds: u32,
     /// IANA time zone (e.g. `Europe/Berlin`) for dates without an offset. `None` means UTC.
     pub timezone: Option<&'a str>,
-    /// Whether the statement may be [`distributed`] over shards, in each of which a name has another ID.
+    /// Whether the statement may be [`distributed`] over shards.
     pub is_distributed: bool,
 }
 
@@ -68,6 +68,8 @@ pub struct StoreState {
     /// `None` until the rollup job has run. Queries then read raw rows.
     pub rollups: Option<rollup::Progress>,
     pub preflights: PreflightResults,
+    /// Whether all shards are known to be in one region. Each region has its own IDs for the same names.
+    pub is_one_region: bool,
 }
 
 /// A compiled SQL query.

@@ -47,6 +47,10 @@ pub(crate) enum Sql {
     Key(usize),
     /// An aggregate, by its index in [`Registry`].
     Aggregate(usize),
+    /// An aggregate over the groups of the inner query, whose arguments can be names.
+    AggregateOfGroups(Box<Aggregate>),
+    /// The number of rows in one of those groups. Created by [`Registry::group_rows`].
+    GroupRows(usize),
     /// A value looked up by ID and joined to the groups. Created by [`Registry::lookup`].
     Lookup(Box<Lookup>),
     /// A lambda parameter, or a column alias defined by the statement itself.
@@ -109,6 +113,8 @@ pub(crate) struct Registry {
     lookups: Vec<Lookup>,
     /// Whether lookups yield their IDs, for `EXPLAIN`. Looking them up would run the query and hide its plan.
     pub(crate) omits_names: bool,
+    /// Whether the statement has an [`Sql::AggregateOfGroups`].
+    aggregates_groups: bool,
     /// Whether the rows come from several shards.
     pub(crate) is_distributed: bool,
     pub(crate) peers: Option<peers::Peers>,
@@ -151,6 +157,14 @@ impl Registry {
     pub(crate) fn aggregate(&mut self, aggregate: Aggregate) -> Sql {
         let aggregate = self.filtered(aggregate);
         Sql::Aggregate(position(&mut self.aggregates, aggregate))
+    }
+
+    /// Registers the weight of a group in an [`Sql::AggregateOfGroups`].
+    pub(crate) fn group_rows(&mut self) -> Sql {
+        self.aggregates_groups = true;
+        let (parameters, arguments) = (vec![], vec![Sql::Integer(1)]);
+        let rows = self.filtered(Aggregate { function: "sum", combinators: "", parameters, arguments });
+        Sql::GroupRows(position(&mut self.aggregates, rows))
     }
 
     /// Registers one level of a function such as `quantiles`. All levels of the same values share a state.
@@ -271,7 +285,7 @@ impl Sql {
 
     pub(crate) fn has_aggregate(&self) -> bool {
         let mut found = false;
-        self.walk(&mut |part| found |= matches!(part, Self::Aggregate(_)));
+        self.walk(&mut |part| found |= matches!(part, Self::Aggregate(_) | Self::AggregateOfGroups(_)));
         found
     }
 
@@ -283,6 +297,7 @@ impl Sql {
             Self::Call(_, parts) | Self::Infix(_, parts) | Self::Tuple(parts) | Self::Array(parts) => {
                 sum(parts)
             }
+            Self::AggregateOfGroups(aggregate) => sum(&aggregate.arguments),
             Self::Lookup(lookup) => {
                 lookup.kind.weight() + lookup.id.weight() + lookup.attribute.as_deref().map_or(0, string)
             }
@@ -301,13 +316,14 @@ impl Sql {
             | Self::Counts(_)
             | Self::Key(_)
             | Self::Aggregate(_)
+            | Self::GroupRows(_)
             | Self::Variable(_)
             | Self::Integer(_)
             | Self::Float(_) => 0,
         }
     }
 
-    /// Calls `visit` on this node and all its descendants.
+    /// Calls `visit` on this node and all its descendants, other than the arguments of aggregates.
     pub(crate) fn walk(&self, visit: &mut impl FnMut(&Self)) {
         visit(self);
         match self {
@@ -335,6 +351,8 @@ impl Sql {
             | Self::Counts(_)
             | Self::Key(_)
             | Self::Aggregate(_)
+            | Self::AggregateOfGroups(_)
+            | Self::GroupRows(_)
             | Self::Variable(_)
             | Self::Rendered(_)
             | Self::Text(_)
@@ -415,6 +433,8 @@ impl<'a> Writer<'a> {
                 Layer::Rows => self.sql(&self.registry.keys[*number]),
             },
             Sql::Aggregate(number) => self.aggregate(*number),
+            Sql::AggregateOfGroups(aggregate) => self.aggregate_call(aggregate, ""),
+            Sql::GroupRows(number) => self.alias('a', *number),
             Sql::Lookup(lookup) => self.lookup(lookup),
             Sql::Text(text) => self.literal(text),
             Sql::Integer(number) => self.number(number),

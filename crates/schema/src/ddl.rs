@@ -7,8 +7,7 @@ use crate::{
     column::Column,
     names, service,
     tables::{
-        DICTIONARY, Engine, Index, L7_FLOW_LOG, Partition, Projection, SERIES, TABLES, Table,
-        summaries::SUMMARIES,
+        DICTIONARY, Engine, Index, L7_FLOW_LOG, Projection, SERIES, TABLES, Table, summaries::SUMMARIES,
     },
 };
 
@@ -321,11 +320,7 @@ pub fn create_table(table: &Table, replicated: Option<&str>) -> String {
     let name = format!("{}.{}", table.database, table.name);
     let engine = engine(table.engine, &name, replicated);
     let window = if replicated.is_some() { "replicated" } else { "non_replicated" };
-    let partition = match table.partition {
-        Partition::Hour => "\nPARTITION BY toStartOfHour(time)",
-        Partition::Day => "\nPARTITION BY toStartOfDay(time)",
-        Partition::None => "",
-    };
+    let partition = table.partition.key().map(|key| format!("\nPARTITION BY {key}")).unwrap_or_default();
     let layout = if table.is_rollup() || std::ptr::eq(table, &SUMMARIES) {
         ROLLUP_SETTINGS.to_owned()
     } else if std::ptr::eq(table, &DICTIONARY) {

@@ -31,16 +31,36 @@ pub use telemetry::{EXEMPLARS, LOGS, SAMPLES, SERIES};
 pub enum Partition {
     Hour,
     Day,
+    /// Seven days, counted from 1970.
+    Week,
     None,
 }
 
 impl Partition {
     /// The partition that contains a Unix second.
     pub const fn of(self, second: u32) -> u32 {
+        match self.seconds() {
+            Some(length) => second / length,
+            None => 0,
+        }
+    }
+
+    pub const fn seconds(self) -> Option<u32> {
         match self {
-            Self::Hour => second / 3_600,
-            Self::Day => second / 86_400,
-            Self::None => 0,
+            Self::Hour => Some(3_600),
+            Self::Day => Some(86_400),
+            Self::Week => Some(7 * 86_400),
+            Self::None => None,
+        }
+    }
+
+    /// The start of a row's partition. Its Unix second is ClickHouse's partition ID.
+    pub const fn key(self) -> Option<&'static str> {
+        match self {
+            Self::Hour => Some("toStartOfHour(time)"),
+            Self::Day => Some("toStartOfDay(time)"),
+            Self::Week => Some("toStartOfInterval(time, INTERVAL 7 DAY)"),
+            Self::None => None,
         }
     }
 }

@@ -6,10 +6,10 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use metaflow_query::rollup::{table_name, within};
-use metaflow_schema::{Partition, rollup::INPUT_TABLES, tables::rollup::MANIFEST};
+use metaflow_schema::{rollup::INPUT_TABLES, tables::rollup::MANIFEST};
 use tokio::time::Instant;
 
-use super::{Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, RECENCY, Store, number, row};
+use super::{Error, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, RECENCY, Store, number, row};
 
 /// Most late rows are at most this old.
 const RECENT_SECONDS: u32 = 300;
@@ -219,9 +219,8 @@ async fn grown_partitions(
     until: u32,
     missing: &MissingShards,
 ) -> Result<[Vec<Range<u32>>; INPUT_TABLES.len()], Error> {
-    let partitions = INPUT_TABLES.map(|table| match table.partition {
-        Partition::Hour => ("toStartOfHour(time)", HOUR),
-        Partition::Day | Partition::None => ("toStartOfDay(time)", 24 * HOUR),
+    let partitions = INPUT_TABLES.map(|table| {
+        table.partition.key().zip(table.partition.seconds()).expect("raw rows are partitioned by time")
     });
     let counts = INPUT_TABLES.iter().zip(partitions).enumerate().map(|(at, (table, (start, _)))| {
         format!(

@@ -1,15 +1,15 @@
 //! Deletes the generations that newer ones have replaced, which would otherwise be stored and scanned until
 //! they expire.
 
-use metaflow_query::rollup::table_name;
+use metaflow_query::rollup::{table_name, within};
 use metaflow_schema::{
     rollup::ROLLUPS,
     tables::rollup::{DEPARTURES, MANIFEST},
 };
 
-use super::{Error, HOUR, MINUTE, RANDOM_BITS, Store, qualified, row};
+use super::{Error, HOUR, MINUTE, RANDOM_BITS, Store, number, qualified, row};
 
-/// A deletion rewrites a day's partition, which pays only if this share of its minutes was computed again.
+/// A deletion rewrites a partition, which pays only if this share of a day's minutes was computed again.
 const SUPERSEDED_SHARE_MIN: f64 = 0.1;
 
 /// Cleans up the oldest day before `until` that needs it.
@@ -38,10 +38,10 @@ pub(super) async fn delete(store: &Store, until: u32) -> Result<(), Error> {
         format!("multiIf(width = {MINUTE}, {old_minute}, width = {HOUR}, {old_hour}, {old_day})");
     let rollups =
         ROLLUPS.iter().flat_map(|it| [(it.minutes, &old_minute), (it.hours, &old_hour), (it.days, &old_day)]);
+    let day = number::<u32>(&day).map(|start| within(&(start..start + 24 * HOUR)))?;
     // The manifest goes last, because it shows that the day is still to be done.
     for (table, condition) in rollups.chain([(&DEPARTURES, &old_minute), (&MANIFEST, &old_window)]) {
-        let sql =
-            format!("ALTER TABLE {} DELETE IN PARTITION ID '{day}' WHERE {condition}", qualified(table));
+        let sql = format!("ALTER TABLE {} DELETE WHERE {day} AND {condition}", qualified(table));
         store.execute(&sql, &[]).await?;
     }
     Ok(())

@@ -63,6 +63,28 @@ fn a_server_with_gaps_is_read_last_and_stays_incomplete_across_a_restart() {
 }
 
 #[test]
+fn resources_are_read_from_other_shards_unless_a_complete_server_has_their_copy() {
+    const SECOND: &str = "http://second:1";
+    let mut topology = topology();
+    topology.merge(SECOND, &member("eu/1"));
+    topology.observe(SECOND, state(SECOND, SECOND, "eu/1", &[]), Instant::now());
+    let check = |topology: &Topology, copied: &[Shard], servers: &[&str]| {
+        let rewrite = topology.rewriter(&topology.route(&topology.shards(), None), copied);
+        let servers = topology.remote(&Vec::from_iter(servers.iter().map(|url| (*url).to_owned())));
+        assert_eq!(
+            rewrite("flow_tag.resources"),
+            metaflow_query::distributed("flow_tag.resources", &servers)
+        );
+    };
+    let copied = ["eu/1".parse().unwrap()];
+    check(&topology, &[], &[A, SECOND, US]);
+    check(&topology, &copied, &[A, US]);
+    topology.observe(B, state(B, B, "eu", &[A]), Instant::now());
+    lose(&mut topology, B);
+    check(&topology, &copied, &[A, SECOND, US]);
+}
+
+#[test]
 fn a_gap_is_forgotten_only_if_the_repair_came_after_it() {
     for (repaired, missing) in [(100, &["eu", "us"][..]), (110, &["us"])] {
         let (mut topology, mut source) = (topology(), state(B, B, "eu", &[A]));

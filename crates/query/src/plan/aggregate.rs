@@ -1,12 +1,15 @@
 //! Aggregate functions.
 
 mod latency;
+mod tags;
 
-use metaflow_schema::{catalog::TagValue, enums::Kind};
+use metaflow_schema::catalog::TagValue;
+
+use tags::Dimension;
 
 use super::{
     Planner,
-    attribute::{self, Attribute},
+    attribute::Attribute,
     metric::{Samples, TableMetric, per_second, plain},
     tag,
 };
@@ -16,40 +19,6 @@ use crate::{
     render::{Aggregate, Sql, select::Output},
     selection::{Aggregate as Function, Name, Predicate},
 };
-
-/// A function argument that is a tag or attribute rather than a metric.
-#[derive(Clone)]
-enum Dimension {
-    Tag(&'static TagValue),
-    /// The value of an attribute.
-    Attribute(Sql),
-    /// A tag that is compared by its name instead of its ID.
-    Named(&'static TagValue),
-}
-
-impl Dimension {
-    fn parts(&self) -> Vec<Sql> {
-        match self {
-            Self::Tag(value) => tag::parts(value),
-            Self::Attribute(value) => vec![value.clone()],
-            Self::Named(value) => vec![tag::displayed_in_row(value)],
-        }
-    }
-
-    fn exists(&self) -> Sql {
-        match self {
-            Self::Tag(value) | Self::Named(value) => tag::exists(value),
-            Self::Attribute(value) => value.clone().not_equals(Sql::text("")),
-        }
-    }
-
-    fn display(&self, parts: &[Sql]) -> Sql {
-        match self {
-            Self::Tag(value) => tag::displayed(value, parts),
-            Self::Attribute(_) | Self::Named(_) => parts[0].clone(),
-        }
-    }
-}
 
 impl Planner<'_> {
     pub(super) fn aggregate(
@@ -129,7 +98,7 @@ impl Planner<'_> {
             Function::Avg(name) => ("avg", name, false),
             _ => return None,
         };
-        let dimension = self.dimension(name).ok()?;
+        let dimension = self.dimension(name, false).ok()?;
         let unit = match &dimension {
             Dimension::Tag(TagValue::Time) if is_extreme => "s",
             Dimension::Tag(TagValue::Micros { .. }) if is_extreme => "us",
@@ -145,7 +114,11 @@ impl Planner<'_> {
             Dimension::Tag(value) | Dimension::Named(value) => {
                 vec![tag::parts(value).remove(0), tag::exists(value)]
             }
-            Dimension::Attribute(value) => {
+            Dimension::Attribute(attribute) => {
+                let value = match attribute {
+                    Attribute::OfRow(value) => value,
+                    Attribute::OfResource(attribute) => attribute.displayed_owner().value(&attribute.name),
+                };
                 let number = |name, value| Sql::Call(name, vec![value]);
                 let is_number = number("isNotNull", number("toFloat64OrNull", value.clone()));
                 vec![number("toFloat64OrZero", value), is_number]
@@ -153,20 +126,6 @@ impl Planner<'_> {
         };
         let numbers = Aggregate { function, combinators: "OrNullIf", parameters: vec![], arguments };
         Some(Output { tag, ..Output::metric(self.registry.aggregate(numbers), unit) })
-    }
-
-    fn dimension(&self, name: &Name) -> Result<Dimension, Error> {
-        if tag::find(self.family, &name.text, name.position)?.is_none()
-            && let Some(attribute) = attribute::find(self.family, &name.text, name.position)?
-        {
-            return Ok(Dimension::Attribute(match attribute {
-                Attribute::OfRow(value) => value,
-                Attribute::OfResource(attribute) => attribute.displayed_owner().value(&attribute.name),
-            }));
-        }
-        let value = &self.tag_argument(name)?.displayed().value;
-        let is_named = self.is_distributed && tag::is_looked_up(value);
-        Ok(if is_named { Dimension::Named(value) } else { Dimension::Tag(value) })
     }
 
     fn metric(&self, name: &Name) -> Result<TableMetric, Error> {
@@ -252,85 +211,12 @@ impl Planner<'_> {
         }
     }
 
-    fn distinct(&mut self, function: &'static str, tags: &[Name]) -> Result<Output, Error> {
-        let (parts, exists, _) = self.tags(tags)?;
-        let mut arguments: Vec<Sql> = parts.into_iter().flatten().collect();
-        for tag in tags {
-            let host_name = |id| tag::name_in_row(Sql::Integer(Kind::Host as i128), id);
-            arguments.extend(match self.dimension(tag)? {
-                Dimension::Tag(value) => tag::host(value),
-                Dimension::Named(value) => tag::host(value).map(host_name),
-                Dimension::Attribute(_) => None,
-            });
-        }
-        arguments.push(exists);
-        let uniq = Aggregate { function, combinators: "If", parameters: vec![], arguments };
-        Ok(Output::metric(self.registry.aggregate(uniq), ""))
-    }
-
-    fn any_value(&mut self, tags: &[Name]) -> Result<Output, Error> {
-        let (parts, exists, display) = self.tags(tags)?;
-        let value = Sql::Call("tuple", parts.into_iter().flatten().collect());
-        let any = Aggregate {
-            function: "any",
-            combinators: "If",
-            parameters: vec![],
-            arguments: vec![value, exists],
-        };
-        let any = self.registry.aggregate(any);
-        Ok(Output::tag(display(&any)))
-    }
-
     fn map_keys(&mut self, name: &Name) -> Result<Output, Error> {
         let TagValue::Map { column } = &self.tag_argument(name)?.displayed().value else {
             return Err(Error::at(name.position, format!("{} is not a map", clip(&name.text))));
         };
         let keys = Sql::Call("mapKeys", vec![Sql::Column(column)]);
         Ok(Output::tag(self.registry.aggregate(plain("groupUniqArrayArray", vec![keys]))))
-    }
-
-    fn most_frequent(&mut self, tags: &[Name], count: Sql) -> Result<Output, Error> {
-        let (parts, exists, display) = self.tags(tags)?;
-        let value = Sql::Call("tuple", parts.into_iter().flatten().collect());
-        let top = Aggregate {
-            function: "topK",
-            combinators: "If",
-            parameters: vec![count],
-            arguments: vec![value, exists],
-        };
-        let top = self.registry.aggregate(top);
-        let one = Sql::Call("toString", vec![display(&Sql::Variable("x"))]);
-        let texts = Sql::Call("arrayMap", vec![Sql::Lambda(&["x"], Box::new(one)), top]);
-        Ok(Output::tag(Sql::Call("arrayStringConcat", vec![texts, Sql::text(",")])))
-    }
-
-    /// Resolves tag arguments. Returns each tag's parts, a condition that a row has at least one of the tags,
-    /// and a function that formats a tuple of all parts.
-    #[expect(clippy::type_complexity, reason = "only used by three adjacent functions")]
-    fn tags(&self, arguments: &[Name]) -> Result<(Vec<Vec<Sql>>, Sql, impl Fn(&Sql) -> Sql + use<>), Error> {
-        let mut values = vec![];
-        for argument in arguments {
-            values.push(self.dimension(argument)?);
-        }
-        let parts: Vec<Vec<Sql>> = values.iter().map(Dimension::parts).collect();
-        let exists = Sql::any(values.iter().map(Dimension::exists).collect());
-        let widths: Vec<usize> = parts.iter().map(Vec::len).collect();
-        let display = move |tuple: &Sql| {
-            let mut at = 0;
-            let mut texts = vec![];
-            for (value, width) in values.iter().zip(&widths) {
-                let own: Vec<Sql> =
-                    (0..*width).map(|part| tuple.clone().element((at + part) as i128 + 1)).collect();
-                texts.push(value.display(&own));
-                at += width;
-            }
-            if texts.len() == 1 {
-                return texts.remove(0);
-            }
-            let texts = texts.into_iter().map(|text| Sql::Call("toString", vec![text])).collect();
-            Sql::Call("arrayStringConcat", vec![Sql::Array(texts), Sql::text(" ")])
-        };
-        Ok((parts, exists, display))
     }
 }
 

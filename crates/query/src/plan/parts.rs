@@ -178,6 +178,7 @@ impl Planner<'_> {
             match (aggregate.function, aggregate.arguments.first_mut()) {
                 ("min", Some(value)) if *value == second("time") => *value = second("first_time"),
                 ("max", Some(value)) if *value == second("time") => *value = second("last_time"),
+                ("sum", Some(value @ Sql::Integer(1))) => *value = Sql::Column("source_rows"),
                 ("topK", _) => {
                     aggregate.function = "topKWeighted";
                     aggregate.arguments.insert(1, Sql::Column("source_rows"));

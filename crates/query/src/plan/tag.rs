@@ -119,17 +119,14 @@ pub(crate) fn displayed(value: &'static TagValue, parts: &[Sql]) -> Sql {
     })
 }
 
-/// The tag's display value in each row. This loads all names of its kind, so it is only for aggregates over
-/// several regions, whose IDs cannot be compared.
+/// The tag's display value in each row. This loads all names of its kind, so it is only for expressions that
+/// compute with it.
 pub(crate) fn displayed_in_row(value: &'static TagValue) -> Sql {
-    displayed_with(value, &parts(value), name_in_row)
-}
-
-/// The display name of an ID in each row.
-pub(crate) fn name_in_row(kind: Sql, id: Sql) -> Sql {
-    let is_kind = possible_kinds(&kind);
-    let [kind, id, is_kind, value] = [kind, id, is_kind, Sql::Column("shown")].map(Box::new);
-    Sql::AttributeOfRow { kind, id, is_kind, value }
+    displayed_with(value, &parts(value), |kind, id| {
+        let is_kind = possible_kinds(&kind);
+        let [kind, id, is_kind, value] = [kind, id, is_kind, Sql::Column("shown")].map(Box::new);
+        Sql::AttributeOfRow { kind, id, is_kind, value }
+    })
 }
 
 /// The tag's display value, given its [`parts`] as keys. Names are joined to the groups.

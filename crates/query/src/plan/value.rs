@@ -125,7 +125,7 @@ impl Planner<'_> {
         Output { kind, looked_up, tag: Some(&tag.value), ..Output::tag(sql) }
     }
 
-    fn attribute(&mut self, attribute: &Attribute) -> Output {
+    pub(super) fn attribute(&mut self, attribute: &Attribute) -> Output {
         let attribute = match attribute {
             Attribute::OfRow(value) => {
                 let sql = self.registry.key(value.clone());

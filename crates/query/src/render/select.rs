@@ -88,7 +88,8 @@ fn limits_before_lookup(plan: &Plan) -> bool {
 }
 
 fn resolves_names(plan: &Plan) -> bool {
-    plan.outputs.iter().any(|output| output.looked_up)
+    plan.registry.aggregates_groups
+        || plan.outputs.iter().any(|output| output.looked_up)
         || plan.order.iter().any(|order| order.looked_up)
         || plan.group.iter().flatten().any(|part| !matches!(part, Sql::Key(_)))
 }
@@ -132,7 +133,6 @@ fn grouped<'a>(plan: &'a Plan, group: &[Sql]) -> Writer<'a> {
     let mut out = Writer::new(&plan.registry, Layer::Outer);
     out.outputs(plan);
     out.named_groups(&inner);
-    out.raw(" GROUP BY ");
     // ClickHouse cannot tell that a grouped ID determines its name, so group by the name too.
     let outputs = plan.outputs.iter().map(|output| (&output.sql, output.looked_up));
     let orders = plan.order.iter().map(|order| (&order.sql, order.looked_up));
@@ -143,7 +143,7 @@ fn grouped<'a>(plan: &'a Plan, group: &[Sql]) -> Writer<'a> {
         }
     }
     for (at, part) in parts.into_iter().enumerate() {
-        out.raw(if at > 0 { ", " } else { "" });
+        out.raw(if at > 0 { ", " } else { " GROUP BY " });
         match plan.outputs.iter().position(|output| output.sql == *part) {
             Some(output) => out.alias('c', output),
             None => out.sql(part),

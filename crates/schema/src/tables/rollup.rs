@@ -115,8 +115,19 @@ const APPLICATION_MINUTES: Table = Table {
 };
 const HOUR_ORDER: &[&str] = &order("toStartOfDay(time)");
 
+/// A query takes about a millisecond for each part that it opens, which was half of the time for a month.
+const LONG_RANGE_PARTITION: Partition = Partition::Week;
+
 const fn per_hour(minutes: Table, name: &'static str, doc: &'static str) -> Table {
-    Table { name, doc, interval: Some(3_600), ttl_days: Some(365), order_by: HOUR_ORDER, ..minutes }
+    Table {
+        name,
+        doc,
+        interval: Some(3_600),
+        partition: LONG_RANGE_PARTITION,
+        ttl_days: Some(365),
+        order_by: HOUR_ORDER,
+        ..minutes
+    }
 }
 
 pub static NETWORK_1M: Table = NETWORK_MINUTES;
@@ -130,7 +141,9 @@ pub static APPLICATION_1H: Table = per_hour(
 );
 
 const fn per_day(minutes: Table, name: &'static str, doc: &'static str) -> Table {
-    Table { interval: Some(86_400), ..per_hour(minutes, name, doc) }
+    // A partition has so few days that a fleet-wide query can read them all.
+    let order_by = &["level", "auto_service_type_1", "auto_service_id_1", "time"];
+    Table { interval: Some(86_400), order_by, ..per_hour(minutes, name, doc) }
 }
 
 pub static NETWORK_1D: Table =
@@ -176,6 +189,7 @@ pub static MANIFEST: Table = Table {
     name: "manifest",
     family: "manifest",
     doc: "The generations of each window that are complete, and their inputs.",
+    partition: LONG_RANGE_PARTITION,
     ttl_days: Some(365),
     order_by: &["width", "time"],
     parts: &[(PUBLICATION, 0)],
