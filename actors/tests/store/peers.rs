@@ -51,6 +51,10 @@ async fn store_names(store: &Store) {
 
 /// Stores each list of observations under its own server port, starting with 1.
 async fn insert(store: &Store, servers: &[Vec<Seen>]) {
+    insert_into(store, servers, |_| true).await;
+}
+
+async fn insert_into(store: &Store, servers: &[Vec<Seen>], is_wanted: fn(&str) -> bool) {
     let row = |port: u32, &Seen { point, second, client_key, client, server }: &Seen| {
         let [client, server] = [client, server].map(|(service, host)| {
             let kind = if service == 0 { Kind::Ip } else { Kind::Process } as u8;
@@ -76,7 +80,9 @@ async fn insert(store: &Store, servers: &[Vec<Seen>]) {
     ] {
         let select = format!("SELECT {values}, '10.1.0.1', '10.2.0.1', {shared} FROM {source}");
         let insert = format!("INSERT INTO {table} (time, {columns}, ip_0, ip_1, {shared}) {select}");
-        store.rows(&insert).await.unwrap();
+        if is_wanted(table) {
+            store.rows(&insert).await.unwrap();
+        }
     }
 }
 
@@ -150,6 +156,27 @@ async fn a_peer_gets_its_own_name_or_keeps_its_address() {
             query_result(&store, &query("")).await,
             query_result(&store, &query(" AND server_key > 0")).await
         );
+    }
+    engine.stop().await;
+}
+
+/// Each table's rows are labeled when they arrive, and a node may be cut off for only some of them.
+#[tokio::test]
+async fn a_peer_is_named_although_the_metrics_have_resolved_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    store_names(&store).await;
+    let resolved = across_shards(10).into_iter().map(|one| Seen { client: FRONTEND, server: BACKEND, ..one });
+    insert_into(&store, &[resolved.collect()], |table| table.contains("1m")).await;
+    insert_into(&store, &[across_shards(10)], |table| !table.contains("1m")).await;
+    kit::roll_up(&store, NEW_YEAR).await;
+    for table in ["l7_flow_log", "application_map.1s"] {
+        for (from, filter) in [(START, "1 = 1"), (START, "auto_service_1 = 'backend'"), (0, "1 = 1")] {
+            let query = format!(
+                "SELECT auto_service_0, auto_service_1 FROM {table} WHERE time >= {from} AND {filter}"
+            );
+            assert_eq!(query_result(&store, &query).await, [["frontend", "backend"]; 2], "{query}");
+        }
     }
     engine.stop().await;
 }

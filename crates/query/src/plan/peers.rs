@@ -50,14 +50,22 @@ impl Planner<'_> {
         let is_worthwhile = |until: &i64| upper.unwrap_or(now).min(*until) - lower > SECONDS_RANGE_MAX;
         let minutes_until = closed.filter(is_worthwhile).filter(|_| source.interval == Some(1));
         let evidence = |sides: &[&str]| {
-            let servers = servers(table, filter.as_ref(), sides);
-            Evidence { table: source, minutes_until, lower, upper, servers }
+            let is_own_evidence = std::ptr::eq(table, source) && minutes_until.is_none();
+            let mut terms = vec![possible_servers(table, filter.as_ref()), any_unresolved(sides)];
+            terms.retain(|term| *term != Sql::Integer(1));
+            let unresolved = Sql::all(terms);
+            let (servers, unnamed) = match named_servers(table, filter.as_ref()) {
+                servers if !is_own_evidence => (servers, Some((table, unresolved))),
+                servers => (servers.or(Some(unresolved)), None),
+            };
+            Evidence { table: source, minutes_until, lower, upper, servers, unnamed }
         };
         let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
         // A long range nearly always has a peer to name.
         if !is_hourly {
             let both = evidence(&SIDES);
-            if let Some(sides) = self.budget.preflight(&self.clock.store, both.preflight(), &both.servers) {
+            let found = self.budget.preflight(&self.clock.store, both.preflight(), &both.conditions());
+            if let Some(sides) = found {
                 columns.retain(|column| sides.contains(column.side));
             }
         }
@@ -83,15 +91,12 @@ impl Planner<'_> {
     }
 }
 
-/// Selects the servers whose links matter, by primary key where possible. A row can only be named as a
-/// service if that service's own rows have its server.
-fn servers(table: &Table, filter: Option<&Sql>, sides: &[&str]) -> Sql {
+/// Selects the servers whose links matter by primary key, if the filter names them. A row can only be named
+/// as a service if that service's own rows have its server.
+fn named_servers(table: &Table, filter: Option<&Sql>) -> Option<Sql> {
     let mut conditions = vec![];
     filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));
-    if peer_tags(table, &conditions).is_empty() {
-        conditions.push(any_unresolved(sides));
-    }
-    Sql::all(conditions)
+    (!peer_tags(table, &conditions).is_empty()).then(|| Sql::all(conditions))
 }
 
 /// The tag columns in these expressions that a peer's own rows can supply.

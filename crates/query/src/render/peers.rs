@@ -19,7 +19,11 @@ use metaflow_schema::{
     tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS},
 };
 
-use super::{Sql, counting::name, text};
+use super::{
+    Sql,
+    counting::{link_key, name},
+    text,
+};
 
 /// The suffixes of the client's and the server's columns.
 pub(crate) const SIDES: [&str; 2] = ["_0", "_1"];
@@ -54,8 +58,11 @@ pub(crate) struct Evidence {
     /// The query's inclusive time range.
     pub(crate) lower: i64,
     pub(crate) upper: Option<i64>,
-    /// A condition that at least one row of each relevant server satisfies.
-    pub(crate) servers: Sql,
+    /// A condition that at least one row of each relevant server satisfies. `None` leaves that to `unnamed`.
+    pub(crate) servers: Option<Sql>,
+    /// The table whose rows are to be named, if it is another one, and a condition for its unresolved rows.
+    /// Each table's rows are labeled when they arrive, so a peer may be unresolved in only one of them.
+    pub(crate) unnamed: Option<(&'static Table, Sql)>,
 }
 
 /// Whether a column's value can come from the peer's own rows. `tag_source` keeps what the labeler knew.
@@ -83,7 +90,8 @@ impl Peers {
         let (mut arrays, mut aggregates) = (vec![], vec![]);
         for (at, (side, value, is_agreed)) in values.into_iter().enumerate() {
             arrays.push(format!("groupArrayIf(link, k{at}), groupArrayIf(a{at}, k{at})"));
-            aggregates.push(format!("{value} AS a{at}, {} AND {is_agreed} AS k{at}", can_be_named(side)));
+            let can_be_named = evidence.can_be_named(side);
+            aggregates.push(format!("{value} AS a{at}, {can_be_named} AND {is_agreed} AS k{at}"));
         }
         let links = evidence.links(&self.link("minute"), &aggregates.join(", "), aliases);
         format!("SELECT ({}) FROM ({links})", arrays.join(", "))
@@ -140,7 +148,7 @@ impl Peers {
 pub(crate) fn named_links(evidence: &Evidence, columns: &[&Column], is_distributed: bool) -> String {
     let value = |column: &&Column| {
         let (side, value, is_agreed) = agreed_tag(column);
-        format!("if({} AND {is_agreed}, {value}, {UNKNOWN_TAG})", can_be_named(side))
+        format!("if({} AND {is_agreed}, {value}, {UNKNOWN_TAG})", evidence.can_be_named(side))
     };
     let named = format!("[{}] AS named", columns.iter().map(value).collect::<Vec<_>>().join(", "));
     let aliases = is_distributed.then(|| format!("({})", host_aliases()));
@@ -150,7 +158,7 @@ pub(crate) fn named_links(evidence: &Evidence, columns: &[&Column], is_distribut
 
 /// A query that returns a row if [`named_links`] may.
 pub(crate) fn any_to_name(evidence: &Evidence) -> String {
-    let condition = SIDES.map(can_be_named).join(" OR ");
+    let condition = SIDES.map(|side| evidence.can_be_named(side)).join(" OR ");
     format!("SELECT 1 {} GROUP BY {} HAVING {condition} LIMIT 1", evidence.rows(LINK_COLUMNS), link("minute"))
 }
 
@@ -163,15 +171,22 @@ fn link(time: &str) -> String {
     format!("cityHash64(server_key, client_key, {time})")
 }
 
-/// The condition that a link has both rows in which a side is unresolved and rows from that side's host.
-fn can_be_named(side: &str) -> String {
-    format!("max{} AND max({})", text(&is_unresolved(side)), is_own(side))
-}
-
 impl Evidence {
+    /// All conditions on rows.
+    pub(crate) fn conditions(&self) -> Sql {
+        Sql::all(self.servers.iter().chain(self.unnamed.as_ref().map(|(_, rows)| rows)).cloned().collect())
+    }
+
+    /// The condition that a link has both rows in which a side is unresolved and rows from that side's host.
+    fn can_be_named(&self, side: &str) -> String {
+        let is_unnamed =
+            if self.unnamed.is_some() { format!("(unnamed{side})") } else { text(&is_unresolved(side)) };
+        format!("max{is_unnamed} AND max({})", is_own(side))
+    }
+
     /// A preflight whose result has the suffixes of the sides with a peer to name.
     pub(crate) fn preflight(&self) -> String {
-        let [client, server] = SIDES.map(can_be_named);
+        let [client, server] = SIDES.map(|side| self.can_be_named(side));
         format!(
             "SELECT sum(link_rows), concat(if(max(client), '{}', ''), if(max(server), '{}', '')) FROM (\
              SELECT count() AS link_rows, {client} AS client, {server} AS server {} GROUP BY {})",
@@ -201,13 +216,28 @@ impl Evidence {
         let minutes = ["-", "+"].map(|sign| {
             format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {BOUNDARY_SECONDS}, 60))")
         });
+        let by_minute = format!("ARRAY JOIN arrayDistinct([{}]) AS minute", minutes.join(", "));
+        let (table, range) = (self.source(columns), self.range());
+        let mut filter = format!("{range} AND client_key > {ANY_CLIENT_KEY}");
+        if let Some(servers) = self.servers.as_ref().map(text) {
+            filter +=
+                &format!(" AND server_key IN (SELECT server_key FROM {table} WHERE {range} AND {servers})");
+        }
+        let Some((other, rows)) = &self.unnamed else {
+            return format!("FROM {table} {by_minute} WHERE {filter}");
+        };
+        // One set, in which a link's key stands for its client, and the next number for its server.
+        let link = link_key("server_key", "client_key");
+        let unnamed = format!(
+            "SELECT arrayJoin(arrayFilter((key, is_unnamed) -> is_unnamed, [{link}, {link} + 1], {})) FROM {} \
+             WHERE {range} AND {}",
+            text(&Sql::Array(SIDES.map(is_unresolved).into())),
+            name(other),
+            text(rows),
+        );
         format!(
-            "FROM {table} ARRAY JOIN arrayDistinct([{}]) AS minute WHERE {range} AND client_key > \
-             {ANY_CLIENT_KEY} AND server_key IN (SELECT server_key FROM {table} WHERE {range} AND {})",
-            minutes.join(", "),
-            text(&self.servers),
-            table = self.source(columns),
-            range = self.range(),
+            "FROM (SELECT *, {link} IN ({unnamed}) AS unnamed_0, {link} + 1 IN ({unnamed}) AS unnamed_1 \
+             FROM {table} WHERE {filter} AND (unnamed_0 OR unnamed_1)) {by_minute}"
         )
     }
 

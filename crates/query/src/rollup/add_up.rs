@@ -310,7 +310,8 @@ fn evidence(table: &'static Table, range: &Range<u32>) -> Evidence {
         minutes_until: None,
         lower: range.start.into(),
         upper: Some(i64::from(range.end) - 1),
-        servers,
+        servers: Some(servers),
+        unnamed: None,
     }
 }
 
