@@ -15,6 +15,8 @@ pub(crate) mod peers;
 mod regexes;
 pub(crate) mod select;
 mod series;
+#[cfg(test)]
+mod tests;
 
 use std::fmt::Write as _;
 
@@ -588,18 +590,5 @@ fn stateless_merge_function(aggregate: &Aggregate) -> Option<&'static str> {
         "max" => Some("max"),
         "min" => Some("min"),
         _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn literals_cannot_end_early() {
-        let registry = Registry::default();
-        let mut writer = Writer::new(&registry, Layer::Rows);
-        writer.sql(&Sql::text("a'b\\'c?\0d"));
-        assert_eq!(writer.out, r"'a\'b\\\'c\x3F\0d'");
     }
 }

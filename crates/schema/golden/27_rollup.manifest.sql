@@ -8,7 +8,7 @@ CREATE TABLE IF NOT EXISTS rollup.`manifest`
     `missing_regions` UInt8 COMMENT 'number of regions that did not respond' CODEC(T64, LZ4)
 )
 ENGINE = MergeTree
-PARTITION BY toStartOfDay(time)
+PARTITION BY toStartOfInterval(time, INTERVAL 7 DAY)
 ORDER BY (width, time)
 TTL toDateTime(time) + INTERVAL 365 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1

@@ -72,8 +72,8 @@ CREATE TABLE IF NOT EXISTS rollup.`application.1d`
     INDEX by_time `time` TYPE minmax GRANULARITY 1
 )
 ENGINE = MergeTree
-PARTITION BY toStartOfDay(time)
-ORDER BY (level, toStartOfDay(time), auto_service_type_1, auto_service_id_1, time)
+PARTITION BY toStartOfInterval(time, INTERVAL 7 DAY)
+ORDER BY (level, auto_service_type_1, auto_service_id_1, time)
 TTL toDateTime(time) + INTERVAL 365 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 1024, min_compress_block_size = 8192, fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Request metrics by service, edge, endpoint and instance, per day.';

@@ -229,8 +229,8 @@ impl Evidence {
         // One set, in which a link's key stands for its client, and the next number for its server.
         let link = link_key("server_key", "client_key");
         let unnamed = format!(
-            "SELECT arrayJoin(arrayFilter((key, is_unnamed) -> is_unnamed, [{link}, {link} + 1], {})) FROM {} \
-             WHERE {range} AND {}",
+            "SELECT arrayJoin(arrayFilter((key, is_unnamed) -> is_unnamed, [{link}, {link} + 1], {})) \
+             FROM {} WHERE {range} AND {}",
             text(&Sql::Array(SIDES.map(is_unresolved).into())),
             name(other),
             text(rows),

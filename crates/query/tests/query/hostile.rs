@@ -158,6 +158,7 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          LEFT INNER CROSS FULL SEMI ANTI QUALIFY ROWS NULLS FIRST INTERSECT EXCEPT REPLACE materialize \
          toUInt16 toIPv6OrDefault fromUnixTimestamp64Micro toIntervalDay k v \
          USING toDate day reinterpretAsUInt64 batch arrayPopFront \
+         unnamed_0 unnamed_1 is_unnamed arrayFilter \
          all_groups all_names one_group entries entry own resources shared_names FINAL key apart detail \
          details version r arrayExists indexHint preference purposes pool pool_rows link_rows side_rows \
          detailed reported callers caller call parent listed stands_in is_normal mapApply \
