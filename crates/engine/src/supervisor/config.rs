@@ -205,7 +205,7 @@ fn server(dir: &Path, limits: &Limits, sections: &str) -> String {
 <merge_tree>
 <!-- Statistics of a hundred columns make each merge slower, and no statement of ours faster. -->
 <auto_statistics_types></auto_statistics_types>
-<!-- These marks and their list would be a tenth of what a small insert writes. -->
+<!-- These marks would add a file to every small part. -->
 <write_marks_for_substreams_in_compact_parts>0</write_marks_for_substreams_in_compact_parts>
 <!-- Otherwise, loading or dropping a table would wait for the bucket of backups. -->
 <search_orphaned_parts_disks>local</search_orphaned_parts_disks>
