@@ -6,19 +6,20 @@
 //! through further queues and tasks.
 //!
 //! All these queues are FIFO, and the probes see what is enqueued. The writing task therefore gets the oldest
-//! entry of all queues that feed it: those that it waits on, those of the tasks that wake it, and so on. If
-//! these queues hold several entries, the link is marked as heuristic, because two nearly simultaneous
-//! entries may have been enqueued in the opposite order.
+//! entry of all queues that feed it: those that it waits on, those of the tasks that wake it, and so on. The
+//! probe fires after an entry is enqueued, so another thread's entry can overtake it, and may even be written
+//! before it. The link is therefore heuristic if these queues hold several entries, or if the process has
+//! another request pending.
 //!
 //! A task without a correlation ID, such as a timer, may also enqueue something. This counts as an entry
 //! without a request, so that the next entry still matches. Entries that were canceled in flight, or were in
 //! flight when the probes were attached, would shift all later ones, so entries that are left over many times
 //! in a row are removed.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, hash_map::Entry};
 
 use metaflow_protocols::{is_multiplexed, is_sequential};
-use rustc_hash::FxHashSet;
+use rustc_hash::FxHashMap;
 
 use super::links::Connection;
 use super::threads::{Role, Thread, Threads};
@@ -60,6 +61,43 @@ struct Leftovers {
     least: usize,
 }
 
+/// The requests that have been read and not yet responded to.
+#[derive(Debug, Default)]
+struct OpenRequests {
+    pids: FxHashMap<u64, u32>,
+    counts: FxHashMap<u32, usize>,
+}
+
+impl OpenRequests {
+    fn insert(&mut self, pid: u32, correlation_id: u64) {
+        if self.pids.len() >= OPEN_MAX {
+            *self = Self::default();
+        }
+        self.remove(correlation_id);
+        self.pids.insert(correlation_id, pid);
+        *self.counts.entry(pid).or_default() += 1;
+    }
+
+    fn remove(&mut self, correlation_id: u64) {
+        if let Some(pid) = self.pids.remove(&correlation_id)
+            && let Entry::Occupied(mut count) = self.counts.entry(pid)
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+
+    fn contains(&self, correlation_id: &u64) -> bool {
+        self.pids.contains_key(correlation_id)
+    }
+
+    fn has_several(&self, pid: u32) -> bool {
+        self.counts.get(&pid).is_some_and(|count| *count > 1)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Tasks {
     sources: RecentMap<(u32, Node), VecDeque<Node>>,
@@ -68,7 +106,7 @@ pub(super) struct Tasks {
     /// enqueued there.
     consumers: RecentMap<(u32, u64), u64>,
     leftovers: RecentMap<(u32, u64), Leftovers>,
-    open: FxHashSet<u64>,
+    open: OpenRequests,
     order: u64,
 }
 
@@ -80,15 +118,8 @@ struct Attribution {
 }
 
 impl Tasks {
-    fn on_request(&mut self, correlation_id: u64) {
-        if self.open.len() >= OPEN_MAX {
-            self.open.clear();
-        }
-        self.open.insert(correlation_id);
-    }
-
     pub(super) fn on_request_done(&mut self, correlation_id: u64) {
-        self.open.remove(&correlation_id);
+        self.open.remove(correlation_id);
     }
 
     /// Whether the task takes its work from a queue.
@@ -216,7 +247,7 @@ impl Tasks {
                 self.pop(task.pid, &queues);
             }
         }
-        Attribution { correlation_id, is_heuristic: all > 1 }
+        Attribution { correlation_id, is_heuristic: all > 1 || self.open.has_several(task.pid) }
     }
 
     pub(super) fn on_action(&mut self, threads: &mut Threads, task: Task, act: TaskAction, other: u64) {
@@ -273,7 +304,7 @@ impl Tasks {
             if is_stream {
                 worker.begin_stream(correlation_id);
             }
-            self.on_request(correlation_id);
+            self.open.insert(socket.pid, correlation_id);
         }
     }
 
@@ -314,7 +345,7 @@ mod tests {
         let [first, second, elsewhere] = [100, 101, 102];
         let (worker, dispatcher, writer, other) = (task(20), task(21), task(22), task(23));
         let mut tasks = Tasks::default();
-        (1..=3).for_each(|correlation_id| tasks.on_request(correlation_id));
+        (1..=3).for_each(|correlation_id| tasks.open.insert(1, correlation_id));
         tasks.waits(worker, first);
         tasks.sends(task(1), first, Some(1));
         // What one task forwards to the next belongs to the same request.
@@ -323,30 +354,48 @@ mod tests {
         tasks.wakes(dispatcher, writer.coroutine);
         tasks.waits(other, elsewhere);
         tasks.sends(task(2), elsewhere, Some(2));
-        assert_eq!(tasks.take(writer, true), Attribution { correlation_id: 1, is_heuristic: false });
-        assert_eq!(tasks.take(writer, true), Attribution { correlation_id: 0, is_heuristic: false });
+        assert_eq!(tasks.take(writer, true).correlation_id, 1);
+        assert_eq!(tasks.take(writer, true).correlation_id, 0);
         tasks.sends(task(3), first, Some(3));
         tasks.sends(task(1), first, Some(1));
-        assert_eq!(tasks.take(writer, true), Attribution { correlation_id: 3, is_heuristic: true });
+        assert_eq!(tasks.take(writer, true).correlation_id, 3);
         // Requests that have completed in the meantime are skipped.
         tasks.sends(task(3), first, Some(3));
         tasks.on_request_done(1);
-        assert_eq!(tasks.take(writer, true), Attribution { correlation_id: 3, is_heuristic: false });
-        assert_eq!(tasks.take(other, true), Attribution { correlation_id: 2, is_heuristic: false });
+        assert_eq!(tasks.take(writer, true).correlation_id, 3);
+        assert_eq!(tasks.take(other, true).correlation_id, 2);
         // Short-lived tasks wake the writer.
         (1_000..2_000).for_each(|number| tasks.wakes(task(number), writer.coroutine));
         tasks.sends(task(3), first, Some(3));
-        assert_eq!(tasks.take(writer, true), Attribution { correlation_id: 3, is_heuristic: false });
+        assert_eq!(tasks.take(writer, true).correlation_id, 3);
+    }
+
+    #[test]
+    fn a_link_is_certain_only_if_no_other_request_can_have_overtaken() {
+        let mut tasks = Tasks::default();
+        (1..=2).for_each(|correlation_id| tasks.open.insert(1, correlation_id));
+        tasks.open.insert(2, 3);
+        tasks.waits(task(20), 100);
+        // The first request may already be in the queue, with its probe still to come.
+        tasks.sends(task(2), 100, Some(2));
+        assert!(tasks.take(task(20), true).is_heuristic);
+        tasks.sends(task(1), 100, Some(1));
+        assert!(tasks.take(task(20), true).is_heuristic);
+        // The third is another process's.
+        tasks.on_request_done(2);
+        tasks.sends(task(1), 100, Some(1));
+        assert_eq!(tasks.take(task(20), true), Attribution { correlation_id: 1, is_heuristic: false });
     }
 
     #[test]
     fn batched_write_is_unlinked() {
         let mut tasks = Tasks::default();
-        (1..=3).for_each(|correlation_id| tasks.on_request(correlation_id));
+        (1..=3).for_each(|correlation_id| tasks.open.insert(1, correlation_id));
         tasks.waits(task(20), 100);
         tasks.sends(task(1), 100, Some(1));
         tasks.sends(task(2), 100, Some(2));
         assert_eq!(tasks.take(task(20), false), Attribution { correlation_id: 0, is_heuristic: true });
+        (1..=2).for_each(|correlation_id| tasks.on_request_done(correlation_id));
         tasks.sends(task(3), 100, Some(3));
         assert_eq!(tasks.take(task(20), false), Attribution { correlation_id: 3, is_heuristic: false });
     }
@@ -355,18 +404,18 @@ mod tests {
     fn state_is_bounded() {
         let mut tasks = Tasks::default();
         for number in 1..=200_000 {
-            tasks.on_request(number);
+            tasks.open.insert(1, number);
             tasks.sends(task(number), 100, Some(number));
             tasks.wakes(task(number), 20);
         }
-        assert!(tasks.open.len() <= OPEN_MAX && tasks.queues.at((1, 100)).len() <= QUEUE_ENTRIES_MAX);
+        assert!(tasks.open.pids.len() <= OPEN_MAX && tasks.queues.at((1, 100)).len() <= QUEUE_ENTRIES_MAX);
         assert_eq!(tasks.sources.at((1, Node::Task(20))).len(), SOURCES_MAX);
     }
 
     #[test]
     fn canceled_entry_does_not_shift_later_ones_forever() {
         let mut tasks = Tasks::default();
-        (1..=300).for_each(|correlation_id| tasks.on_request(correlation_id));
+        (1..=300).for_each(|correlation_id| tasks.open.insert(1, correlation_id));
         tasks.waits(task(20), 100);
         tasks.sends(task(1), 100, Some(1));
         let mut shifted = 0;
@@ -382,7 +431,7 @@ mod tests {
     #[test]
     fn forwarding_task_adds_no_entries_of_its_own() {
         let mut tasks = Tasks::default();
-        tasks.on_request(1);
+        tasks.open.insert(1, 1);
         // The probes are attached while an entry is in flight.
         tasks.sends(task(20), 101, Some(0));
         tasks.waits(task(21), 101);

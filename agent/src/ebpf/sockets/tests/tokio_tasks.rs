@@ -79,8 +79,8 @@ fn queued_requests_on_a_shared_connection_are_linked() {
         [calls[3].correlation_ids, calls[2].correlation_ids]
     );
     assert_ne!(calls[0].correlation_ids, calls[1].correlation_ids);
-    // The first was one of two entries, which may have been queued in the other order.
-    assert_eq!(calls[0].source, SyscallTraceSource::EventLoop);
+    // The two entries may have been queued in the other order, and then both links are false.
+    assert_eq!([calls[0].source, calls[1].source], [SyscallTraceSource::EventLoop; 2]);
 }
 
 #[test]
