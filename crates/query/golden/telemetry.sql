@@ -2,7 +2,7 @@
 -- Tag metric []
 -- Tag label []
 -- at most 10000 rows
-SELECT metric AS c0, transform(replaceAll(toJSONString(labels), '\\/', '/'), ['{}'], ['']) AS c1 FROM (SELECT * FROM telemetry.`series` WHERE ((metric = 'up') AND match(arrayElement(labels, 'Job'), '^api$') AND (time >= toDateTime(1699920000, 'UTC'))) ORDER BY metric, series_id, time DESC LIMIT 1 BY series_id) WHERE 1 LIMIT 10000;
+SELECT metric AS c0, transform(replaceAll(toJSONString(labels), '\\/', '/'), ['{}'], ['']) AS c1 FROM (SELECT * FROM telemetry.`series` WHERE ((metric = 'up') AND match(arrayElement(labels, 'Job'), '^api$') AND (time >= toDateTime(1699920000, 'UTC'))) ORDER BY metric, series_id, time DESC LIMIT 1 BY series_id SETTINGS read_in_order_use_buffering = 0, max_block_size = 4096) WHERE 1 LIMIT 10000;
 
 --> SELECT end_time, value FROM samples WHERE metric = 'up' AND time BETWEEN 1699990000 AND 1699999999 AND value > 0
 -- Tag end_time [unix_us]

@@ -82,7 +82,41 @@ async fn selectors_are_exact_whatever_is_pushed_down() {
     assert_eq!(write_encoded(&node, &message).await, 204);
     node.expect_rows("SELECT Count(row) FROM samples", json!([[21_006]])).await;
     check_selectors(&node, &host, time).await;
+    check_whole_metrics(&node, time).await;
     node.terminate().await;
+}
+
+/// More than a page of series without senders, followed by some with senders and by those of two tenants.
+async fn check_whole_metrics(node: &Node, time: u64) {
+    let mut message = vec![];
+    for id in 0..21_000 {
+        let labels = [("__name__", "plain"), ("instance", "db:9100"), ("n", &id.to_string())];
+        message.extend(encode_series(&labels, &[(time, f64::from(id).to_bits())]));
+    }
+    // They follow each other, so only the label that the query does not name keeps them apart.
+    for (job, first) in [("a", time - 40), ("b", time - 20)] {
+        let labels = [("__name__", "sent"), ("instance", "localhost:6379"), ("job", job)];
+        message.extend(encode_series(&labels, &[first, first + 10].map(|it| (it, 1.0_f64.to_bits()))));
+    }
+    assert_eq!(write_encoded(node, &message).await, 204);
+    for (tenant, count) in [("a", 30), ("b", 90)] {
+        let lines: String = (0..count).map(|n| format!("disk,host=h,n={n} v={count} {time}\n")).collect();
+        let request = node.http.post(format!("{}/write?precision=s", node.url));
+        request.header("x-scope-orgid", tenant).body(lines).send().await.unwrap().error_for_status().unwrap();
+    }
+    let stored = "SELECT count() FROM samples WHERE metric IN ('plain', 'sent', 'disk_v')";
+    node.expect_rows(stored, json!([[21_124]])).await;
+    for (query, expected) in [
+        ("sum(plain)", 21_000 * 20_999 / 2),
+        (r#"count({__name__=~"plain|sent"})"#, 21_002),
+        ("sum(disk_v)", 30 * 30),
+    ] {
+        let request = node.http.post(format!("{}/prometheus/api/v1/query", node.url));
+        let request =
+            request.header("x-scope-orgid", "a").form(&[("query", query), ("time", &time.to_string())]);
+        let body: Value = request.send().await.unwrap().json().await.unwrap();
+        assert_eq!(body["data"]["result"][0]["value"][1], expected.to_string(), "{query}: {body}");
+    }
 }
 
 async fn check_selectors(node: &Node, host: &str, time: u64) {

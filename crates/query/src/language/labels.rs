@@ -45,7 +45,7 @@ pub enum Pattern {
 impl Labels {
     /// Unlike `collect`, this keeps empty values.
     pub fn verbatim<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
-        Self::from_sorted(BTreeMap::from_iter(pairs).into_iter())
+        Self::from_sorted(BTreeMap::from_iter(pairs).iter().map(|(name, value)| (*name, *value)))
     }
 
     /// The label's value, which is empty if there is no such label.
@@ -62,7 +62,7 @@ impl Labels {
         }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
         self.lengths.iter().scan(&*self.text, |rest, (name, value)| {
             let (pair, after) = rest.split_at(name + value);
             *rest = after;
@@ -80,8 +80,11 @@ impl Labels {
         32 + self.text.len() + size_of_val(&*self.lengths)
     }
 
-    fn from_sorted<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
-        let (mut text, mut lengths) = (String::new(), vec![]);
+    fn from_sorted<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)> + Clone) -> Self {
+        // Growing and shrinking the allocations would take longer than a second pass.
+        let sizes = pairs.clone().map(|(name, value)| name.len() + value.len());
+        let (count, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
+        let (mut text, mut lengths) = (String::with_capacity(bytes), Vec::with_capacity(count));
         for (name, value) in pairs {
             text.extend([name, value]);
             lengths.push((name.len(), value.len()));
@@ -93,9 +96,13 @@ impl Labels {
 /// The last value of a name wins.
 impl<'a> FromIterator<(&'a str, &'a str)> for Labels {
     fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(pairs: I) -> Self {
-        let mut sorted = BTreeMap::new();
-        sorted.extend(pairs);
-        Self::from_sorted(sorted.into_iter().filter(|(_, value)| !value.is_empty()))
+        let mut pairs = Vec::from_iter(pairs);
+        // The sort is stable, and the first of equal names is kept.
+        pairs.reverse();
+        pairs.sort_by_key(|(name, _)| *name);
+        pairs.dedup_by_key(|(name, _)| *name);
+        pairs.retain(|(_, value)| !value.is_empty());
+        Self::from_sorted(pairs.iter().copied())
     }
 }
 

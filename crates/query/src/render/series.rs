@@ -18,6 +18,8 @@ use super::{Sql, Writer};
 const DAY: i128 = 86_400;
 /// Shorter lists of IDs are cheap in any form.
 const PACKED_IDS_MIN: usize = 100;
+/// ClickHouse does not pass a limit through `LIMIT BY`, so it would read up to 128 MiB beyond it.
+const NO_READ_AHEAD: &str = " SETTINGS read_in_order_use_buffering = 0, max_block_size = 4096";
 
 /// A filter's top-level `AND` terms, by where they apply.
 #[derive(Default)]
@@ -58,7 +60,9 @@ impl Writer<'_> {
             self.raw(" FROM (SELECT *");
             self.matching_series(&series);
             // In the order of the primary key, ClickHouse need not hold all rows, and can stop at a limit.
-            self.raw(" ORDER BY metric, series_id, time DESC LIMIT 1 BY series_id)");
+            self.raw(" ORDER BY metric, series_id, time DESC LIMIT 1 BY series_id");
+            self.raw(NO_READ_AHEAD);
+            self.raw(")");
         } else {
             self.samples(&Sql::all(range), &series, &rest);
         }

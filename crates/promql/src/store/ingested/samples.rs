@@ -3,6 +3,9 @@
 //! ClickHouse returns them as stored: neither sorted nor grouped, which would cost it more than reading them.
 //! They arrive in long runs of one series, so they are cheap to sort here. The row limit bounds the memory,
 //! and a batch of series that reaches it is read again in smaller ones.
+//!
+//! A list of thousands of IDs costs ClickHouse more than a few samples of each. So the series of a whole
+//! metric are read as ranges of IDs, as long as most rows in those are wanted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +14,8 @@ use std::{
 };
 
 use metaflow_query::language::{Each, Error, text, unexpected_row};
-use metaflow_query::{ROWS_MAX, Selection, selection::field, summaries};
+use metaflow_query::selection::{Operator, field};
+use metaflow_query::{ROWS_MAX, Selection, summaries};
 use metaflow_schema::{native_histogram::NativeHistogram, tables::telemetry::HISTOGRAM_MARKER_BITS};
 use serde_json::Value;
 
@@ -40,6 +44,8 @@ pub(super) struct Reader<'a> {
     plan: Option<Plan>,
     /// The number of series in the next batch.
     batch_series: usize,
+    /// Whether few other series are expected between the IDs of a batch.
+    is_dense: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -47,15 +53,23 @@ impl<'a> Reader<'a> {
         let summarized_ms = plan.as_ref().map_or(0, |plan| plan.range_ms.end - plan.range_ms.start);
         let samples = (range_ms.end - range_ms.start - summarized_ms) / INTERVAL_MS;
         let rows = usize::try_from(samples.max(summarized_ms / summaries::INTERVAL_MS)).unwrap_or(usize::MAX);
-        Self { store, range_ms, plan, batch_series: (BATCH_SAMPLES / rows.max(1)).clamp(1, BATCH_SERIES_MAX) }
+        Self { store, range_ms, plan, batch_series: (BATCH_SAMPLES / rows.max(1)).max(1), is_dense: false }
+    }
+
+    /// Says whether the series will be all of their metrics, in the order of their IDs.
+    pub(super) fn dense(self, is_dense: bool) -> Self {
+        Self { is_dense: is_dense && self.plan.is_none(), ..self }
     }
 
     /// Passes on each series with its ID, even if it has no samples.
     pub(super) fn read(&mut self, mut page: Vec<Found>, each: Each<'_, (u64, Series)>) -> Result<(), Error> {
         let (mut rest, mut unsummarized) = (page.as_mut_slice(), vec![]);
         while !rest.is_empty() {
-            let count = self.batch_series.min(rest.len());
-            let Batch { series, rows } = self.batch(&rest[..count])?;
+            let wanted = &rest[..self.batch_series.min(rest.len())];
+            let count = self.dense_prefix(wanted).max(wanted.len().min(BATCH_SERIES_MAX));
+            let Batch { series, rows, foreign_rows } = self.batch(&rest[..count])?;
+            // Other tenants may have the same metric.
+            self.is_dense &= foreign_rows <= rows / 2;
             if rows as u64 >= ROWS_MAX {
                 if count == 1 {
                     return Err(Error::TooLarge(format!(
@@ -65,7 +79,7 @@ impl<'a> Reader<'a> {
                 self.batch_series = count.div_ceil(RESIZE_FACTOR);
                 continue;
             }
-            let series_max = BATCH_SERIES_MAX.min(self.batch_series * RESIZE_FACTOR);
+            let series_max = self.batch_series * RESIZE_FACTOR;
             self.batch_series = (BATCH_SAMPLES / rows.div_ceil(count).max(1)).clamp(1, series_max);
             let batch;
             (batch, rest) = rest.split_at_mut(count);
@@ -88,11 +102,17 @@ impl<'a> Reader<'a> {
         Self::new(self.store, self.range_ms.clone(), None).read(unsummarized, each)
     }
 
+    /// How many of the first series can be read as one range of IDs.
+    fn dense_prefix(&self, all: &[Found]) -> usize {
+        let runs = all.chunk_by(|left, right| left.metric_key == right.metric_key && left.id < right.id);
+        runs.map(<[Found]>::len).next().filter(|_| self.is_dense).unwrap_or(0)
+    }
+
     /// A series is `None` if summaries cannot serve it.
     fn batch(&self, batch: &[Found]) -> Result<Batch<Option<Series>>, Error> {
         let Some(plan) = &self.plan else {
-            let Batch { series, rows } = self.samples(batch, &self.range_ms)?;
-            return Ok(Batch { series: series.into_iter().map(Some).collect(), rows });
+            let Batch { series, rows, foreign_rows } = self.samples(batch, &self.range_ms)?;
+            return Ok(Batch { series: series.into_iter().map(Some).collect(), rows, foreign_rows });
         };
         let before = self.samples(batch, &(self.range_ms.start..plan.range_ms.start))?;
         let summarized = plan.read(self.store, batch)?;
@@ -108,13 +128,19 @@ impl<'a> Reader<'a> {
             Some(all)
         };
         let series = before.series.into_iter().zip(summarized.series).zip(after.series).map(join).collect();
-        Ok(Batch { series, rows: before.rows.max(summarized.rows).max(after.rows) })
+        Ok(Batch { series, rows: before.rows.max(summarized.rows).max(after.rows), foreign_rows: 0 })
     }
 
     fn samples(&self, batch: &[Found], range_ms: &Range<i64>) -> Result<Batch<Series>, Error> {
         let mut points = BySeries::new(batch);
         if !range_ms.is_empty() {
-            self.store.blocks(selection(batch.iter(), range_ms).limit(ROWS_MAX), &mut |block| {
+            let selection = match batch {
+                [first, .., last] if self.dense_prefix(batch) == batch.len() => {
+                    selection_between(first, last, range_ms)
+                }
+                _ => selection(batch.iter(), range_ms),
+            };
+            self.store.blocks(selection.limit(ROWS_MAX), &mut |block| {
                 let [ids, times_us, bits] = block.as_slice() else { return Err(unexpected_row()) };
                 let (times_us, bits) = (times_us.integers()?, bits.integers()?);
                 points.add(ids, |row| (times_us[row] / 1_000, f64::from_bits(bits[row].cast_unsigned())))
@@ -132,6 +158,7 @@ impl<'a> Reader<'a> {
         while !all.is_empty() {
             let (mut page, mut count) = (BTreeMap::new(), 0);
             while count < PAGE_HISTOGRAMS
+                && page.len() < BATCH_SERIES_MAX
                 && let Some((found, series)) = all.pop()
             {
                 count += series.values.len();
@@ -173,9 +200,20 @@ fn sorted(mut points: Points, range_ms: &Range<i64>) -> Series {
 
 fn selection<'f>(batch: impl Iterator<Item = &'f Found> + Clone, range_ms: &Range<i64>) -> Selection {
     let metric_keys = BTreeSet::from_iter(batch.clone().map(|series| series.metric_key));
-    Selection::new("samples")
-        .range(seconds(range_ms.start, range_ms.end - 1))
+    all_samples(range_ms)
         .filter(field("metric_key").is_in(metric_keys))
         .filter(field("series_id").is_in(batch.map(|series| series.id)))
+}
+
+fn selection_between(first: &Found, last: &Found, range_ms: &Range<i64>) -> Selection {
+    all_samples(range_ms)
+        .filter(field("metric_key").equals(first.metric_key))
+        .filter(field("series_id").compare(Operator::GreaterEqual, first.id))
+        .filter(field("series_id").compare(Operator::LessEqual, last.id))
+}
+
+fn all_samples(range_ms: &Range<i64>) -> Selection {
+    Selection::new("samples")
+        .range(seconds(range_ms.start, range_ms.end - 1))
         .select(["series_id", "end_time", "value_bits"].map(field))
 }

@@ -147,11 +147,15 @@ impl<'a> Combiner<'a> {
     fn read(&mut self, all: Vec<Found>, input: Input, each: Each<'_, (u64, Series)>) -> Result<(), Error> {
         let lookback_ms = if input == Input::Deltas && self.is_increase() { DELTA_LOOKBACK_MS } else { 0 };
         let Self { store, fetch, .. } = *self;
-        let new = |plan| Reader::new(store, fetch.start_ms + 1 - lookback_ms..fetch.end_ms + 1, plan);
+        let range_ms = fetch.start_ms + 1 - lookback_ms..fetch.end_ms + 1;
+        let takes_whole_metrics = fetch.matchers.iter().all(|matcher| matcher.name == NAME);
+        let new = |plan| Reader::new(store, range_ms.clone(), plan);
         match (input, &mut self.reader) {
             _ if all.is_empty() => Ok(()),
             (Input::Summaries, Some(reader)) => reader.read(all, each),
-            (Input::Summaries, none) => none.insert(new(Plan::new(store, fetch)?)).read(all, each),
+            (Input::Summaries, none) => {
+                none.insert(new(Plan::new(store, fetch)?).dense(takes_whole_metrics)).read(all, each)
+            }
             (Input::Samples | Input::Deltas, _) => new(None).read(all, each),
         }
     }

@@ -40,6 +40,15 @@ pub(in crate::store) struct Found {
 /// Some candidates, and the condition for those after them, if there may be any.
 type Page = (Vec<Found>, Option<Predicate>);
 
+/// Which labels of the candidates are read.
+#[derive(Clone, Copy)]
+enum Read<'a> {
+    All,
+    Only(&'a [&'a str]),
+    /// These, and [`Found::labels_hash`].
+    WithHash(&'a [&'a str]),
+}
+
 struct Finder<'a> {
     store: Store<'a>,
     search: &'a Search<'a>,
@@ -53,12 +62,15 @@ pub(in crate::store) fn find(
     needed: Needed,
     each: Each<'_, Vec<Found>>,
 ) -> Result<(), Error> {
-    let (finder, mut after) = (Finder::new(store, search)?, None);
+    let (finder, mut after, mut has_senders) = (Finder::new(store, search)?, None, true);
     // A few labels are much cheaper to read and decode than all of them.
     let names = (needed != Needed::All).then(|| finder.names().ok()).flatten();
     loop {
         let candidates = after.into_iter().fold(finder.selector.candidates.clone(), Selection::filter);
-        let (mut page, next) = finder.page(candidates, names.as_deref())?;
+        let (mut page, next) = match &names {
+            None => finder.page(candidates, Read::All)?,
+            Some(names) => finder.page_with(candidates, names, &mut has_senders)?,
+        };
         let mut untagged: Vec<_> = page.iter_mut().filter(|it| finder.lacks_tags(&it.labels)).collect();
         untagged.chunks_mut(BATCH_SERIES_MAX).try_for_each(|batch| finder.add_tags(batch))?;
         let mut matching = Vec::with_capacity(page.len());
@@ -109,12 +121,37 @@ impl<'a> Finder<'a> {
         tags::check_count(names.len()).map(|()| names)
     }
 
-    /// The first of these candidates, with these labels or all.
-    fn page(&self, candidates: Selection, names: Option<&[&str]>) -> Result<Page, Error> {
+    /// The first of these candidates, with these labels. The hash of the others triples the cost, and only
+    /// series with senders need it. `has_senders` says whether the previous page had any.
+    fn page_with(
+        &self,
+        candidates: Selection,
+        names: &[&str],
+        has_senders: &mut bool,
+    ) -> Result<Page, Error> {
+        let any_sender = |(page, _): &Page| page.iter().any(|series| !series.sender.is_empty());
+        if !*has_senders {
+            let page = self.page(candidates.clone(), Read::Only(names))?;
+            if !any_sender(&page) {
+                return Ok(page);
+            }
+        }
+        let page = self.page(candidates, Read::WithHash(names))?;
+        *has_senders = any_sender(&page);
+        Ok(page)
+    }
+
+    /// The first of these candidates.
+    fn page(&self, candidates: Selection, read: Read<'_>) -> Result<Page, Error> {
+        let (names, last_column) = match read {
+            Read::All => (None, Some(field("label"))),
+            Read::Only(names) => (Some(names), None),
+            Read::WithHash(names) => (Some(names), Some(labels_hash())),
+        };
         let selection = candidates
             .select(["metric", "series_id", "metric_key", "sender"].map(field))
             .select(names.into_iter().flatten().map(|name| column(name)))
-            .select([if names.is_some() { labels_hash() } else { field("label") }])
+            .select(last_column)
             .order_by(field("metric"))
             .order_by(field("series_id"))
             .limit(PAGE_SERIES as u64);
@@ -124,6 +161,7 @@ impl<'a> Finder<'a> {
                 block.split_first_chunk().ok_or_else(unexpected_row)?;
             let (metrics, keys, senders) = (metrics.texts()?, keys.integers()?, senders.texts()?);
             let rest = rest.iter().map(Column::texts).collect::<Result<Vec<_>, _>>()?;
+            let hashes = rest.last().filter(|_| matches!(read, Read::WithHash(_)));
             for (row, id) in ids.integers()?.iter().enumerate() {
                 let values = rest.iter().map(|column| column[row].as_str());
                 let labels = decode(&metrics[row], values, names).ok_or_else(unexpected_row)?;
@@ -132,7 +170,7 @@ impl<'a> Finder<'a> {
                     id: id.cast_unsigned(),
                     metric_key: keys[row].cast_unsigned(),
                     sender: senders[row].clone(),
-                    labels_hash: rest.last().and_then(|column| column[row].parse().ok()).unwrap_or(0),
+                    labels_hash: hashes.and_then(|column| column[row].parse().ok()).unwrap_or(0),
                 };
                 count += 1;
                 next = (count == PAGE_SERIES).then(|| follows(&series));
