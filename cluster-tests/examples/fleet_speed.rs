@@ -1,8 +1,8 @@
 //! Measures the UI's pages, the dashboards and the detector on a generated fleet, during ingestion.
 //!
-//! Arguments: the size (`reference`, which is the default, `small` or `tiny`), and a part of the names of the
-//! pages to load, or `ui` for all but dashboards. `--shards=N` divides the store. With `--serve`,
-//! it only runs the fleet until Ctrl-C, for `./dev demo --fleet`.
+//! Arguments: the size (`reference`, which is the default, `small` or `tiny`), and what to measure if not
+//! everything: parts of the names of pages, `ui` for all but dashboards, or `jobs`. `--shards=N` divides the
+//! store. With `--serve`, it only runs the fleet until Ctrl-C, for `./dev demo --fleet`.
 // bench: fleet.txt
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the results are the output")]
 
@@ -15,7 +15,8 @@ use metaflow_cluster_tests::fleet::{
 };
 use metaflow_testkit::wait_for;
 
-const USAGE: &str = "usage: fleet_speed [--serve] [--shards=1..16] [reference | small | tiny] [PAGE | ui]";
+const USAGE: &str =
+    "usage: fleet_speed [--serve] [--shards=1..16] [reference | small | tiny] [PAGE | ui | jobs]...";
 const RANGES: [(&str, u32); 3] = [("15m", 900), ("24h", 86_400), ("30d", 30 * 86_400)];
 /// Two runs of the jobs and rules with the longest interval.
 const BACKGROUND_PERIOD: Duration = Duration::from_secs(120);
@@ -50,7 +51,7 @@ async fn main() -> Result<()> {
             fleet.store_bytes().await? / 1_000_000
         );
         if !flags.iter().any(|flag| flag == "--serve") {
-            return fleet.while_ingesting(measure(&fleet, words.get(1).map_or("", String::as_str))).await;
+            return fleet.while_ingesting(measure(&fleet, words.get(1..).unwrap_or_default())).await;
         }
         println!("Open {} in a browser. Ctrl-C stops the demo.", fleet.node.http_url());
         fleet.while_ingesting(std::future::pending()).await
@@ -64,8 +65,9 @@ async fn main() -> Result<()> {
     result.and(wait_for("the data to be deleted", REMOVE_TIMEOUT, remove).await)
 }
 
-async fn measure(fleet: &Fleet, wanted: &str) -> Result<()> {
-    if wanted.is_empty() {
+async fn measure(fleet: &Fleet, wanted: &[String]) -> Result<()> {
+    let is_wanted = |matches: &dyn Fn(&str) -> bool| wanted.is_empty() || wanted.iter().any(|it| matches(it));
+    if is_wanted(&|word| word == "jobs") {
         println!("\nWithout users, in percent of one core:");
         let costs = pages::background(fleet, BACKGROUND_PERIOD).await?;
         for (name, cost) in
@@ -76,10 +78,9 @@ async fn measure(fleet: &Fleet, wanted: &str) -> Result<()> {
         }
     }
     let mut loader = Loader::start(fleet).await?;
-    let pages = loader
-        .pages
-        .iter()
-        .filter(|page| if wanted == "ui" { !page.contains('/') } else { page.contains(wanted) });
+    let pages = loader.pages.iter().filter(|page| {
+        is_wanted(&|word| if word == "ui" { !page.contains('/') } else { page.contains(word) })
+    });
     let ranges = |page: &str| if page == "diagnosis" { &[("", 0)][..] } else { &RANGES[..] };
     let mut results: Vec<_> =
         pages.flat_map(|page| ranges(page).iter().map(|range| (page.clone(), range, vec![]))).collect();
