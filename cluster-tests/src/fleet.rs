@@ -135,17 +135,25 @@ impl Fleet {
         self.client.execute(&format!("TRUNCATE TABLE {}", table_name(&PROGRESS))).await.map(drop)
     }
 
-    /// Continues the rows until the job has worked off its backlog.
+    /// Continues the rows until the job has worked off its backlog, for as long as that keeps shrinking.
     async fn wait_for_rollups(&mut self) -> Result<()> {
-        let deadline = Instant::now() + ROLLUP_TIMEOUT;
+        let (mut least_backlog, mut deadline) = (u64::MAX, Instant::now());
         let sql = format!("SELECT argMax(minutes_until, version) FROM {}", table_name(&PROGRESS));
         loop {
             self.filled_until = self.fill_from(self.filled_until).await?;
             let [until] = self.client.numbers(&sql).await?;
-            if until + 60 + u64::from(BEHIND_SECONDS_MAX) >= self.filled_until.into() {
+            let backlog = u64::from(self.filled_until).saturating_sub(until);
+            if backlog <= 60 + u64::from(BEHIND_SECONDS_MAX) {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "the rollups have not caught up:\n{}", tail(&self.node.log()));
+            if backlog < least_backlog {
+                (least_backlog, deadline) = (backlog, Instant::now() + ROLLUP_TIMEOUT);
+            }
+            ensure!(
+                Instant::now() < deadline,
+                "the rollups are not catching up; on a slow machine, use the size `small`:\n{}",
+                tail(&self.node.log())
+            );
             tokio::time::sleep(INSERT_INTERVAL).await;
         }
     }
