@@ -25,6 +25,7 @@ import * as map from "../src/map/map";
 import * as service from "../src/services/service";
 import * as services from "../src/services/services";
 import { tagsStatement } from "../src/services/tags";
+import { names } from "../src/shared/api/catalog";
 import { get, post, query } from "../src/shared/api/client";
 import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/diagnosis";
 import { call, matrix } from "../src/shared/api/prometheus";
@@ -128,6 +129,9 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
     "log-search": (time) => explorer({ signal: LOGS, time, filter: logText }),
     // Once per visit, and for each word that is typed.
     navigation: () => [query(SELECTOR_STATEMENT), filled(namedHits(query, name), ({ hits }) => hits)],
+    completion: () => [
+      filled(names({ kind: "values", table: "requests", tag: "pod", typed: name }), (pods) => pods),
+    ],
     "add-data": () => [arrivals(signal, 900)],
     "trace-search": (time) => {
       const { from, to } = rangeOf(time);

@@ -8,7 +8,7 @@ const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is about twice what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 23] = [
+const ROWS_MAX: [(&str, u64); 24] = [
     ("services", 7_500),
     ("map", 5_000),
     ("service", 9_000),
@@ -16,6 +16,7 @@ const ROWS_MAX: [(&str, u64); 23] = [
     ("spans", 250),
     ("log-search", 100),
     ("navigation", 1_000),
+    ("completion", 1_000),
     ("add-data", 1_000),
     ("trace", 300),
     ("trace-search", 1_200),

@@ -1,7 +1,8 @@
 /** Finds services, pods, hosts, addresses and traces by a part of their name. */
 
 import { text, type QueryResult } from "../shared/api/rows";
-import { isTraceId, term, toSql } from "../shared/filter/filter";
+import { isTraceId, term } from "../shared/filter/filter";
+import { contains, RECENT, serving } from "../shared/filter/recent";
 import { where } from "../shared/filter/statement";
 
 export interface Hit {
@@ -12,9 +13,6 @@ export interface Hit {
 }
 
 type Query = (sql: string) => Promise<QueryResult>;
-
-/** The hourly rollups serve this range, so it costs little however large the cluster is. */
-const RECENT = { last: 86_400 };
 
 export const SELECTOR_STATEMENT = `SELECT auto_environment AS environment, auto_namespace AS namespace,
   Sum(request) AS requests
@@ -27,12 +25,8 @@ const READ_MAX = 200;
 const page = (path: string) => (name: string) => ({ path: `${path}/${encodeURIComponent(name)}` });
 const filtered = (path: string, tag: string) => (name: string) => ({ path, filter: term(tag, name) });
 
-const contains = (column: string, value: string) => toSql({ column, operator: "contains", value });
 /** These come from the dictionary, and so read no rows. */
 const names = (tag: string) => (typed: string) => `SHOW TAG ${tag} VALUES WHERE ${contains(tag, typed)}`;
-/** Those that served requests lately. In `WHERE`, the text would be sought in every pod that ever ran. */
-const serving = (tag: string) => (typed: string) => `SELECT ${tag} AS display_name FROM application
-${where(RECENT)} GROUP BY display_name HAVING ${contains("display_name", typed)}`;
 
 const KINDS = [
   { kind: "Service", statement: serving("auto_service"), target: page("/service") },

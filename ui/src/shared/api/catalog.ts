@@ -3,6 +3,7 @@
 import { query } from "./client";
 import { text, type Row } from "./rows";
 import { quoted } from "../filter/filter";
+import { serving } from "../filter/recent";
 
 export type CompletionTarget =
   | { kind: "tables" }
@@ -64,15 +65,22 @@ export async function names(target: CompletionTarget): Promise<CatalogEntry[]> {
         typeof one === "string" ? word(one) : one,
       );
     }
-    case "values": {
-      const { table, tag, typed } = target;
-      const like = typed ? ` WHERE ${tag} ILIKE ${quoted(`%${typed}%`)}` : "";
-      const { rows } = await query(`SHOW TAG ${tag} VALUES FROM ${table}${like} LIMIT ${VALUES_MAX}`);
-      return rows.map((row) => ({
+    case "values":
+      return (await values(target.table, target.tag, target.typed)).map((row) => ({
         name: text(row, "display_name"),
         kind: "value",
         about: text(row, "description"),
       }));
-    }
   }
+}
+
+/** A tag's values that contain `typed`. Pods that are long gone are offered only if no recent one matches. */
+async function values(table: string, tag: string, typed: string): Promise<Row[]> {
+  if (/^pod(_[01])?$/.test(tag)) {
+    const { rows } = await query(`${serving("pod")(typed)} ORDER BY display_name LIMIT ${VALUES_MAX}`);
+    const named = rows.filter((row) => text(row, "display_name"));
+    if (named.length) return named;
+  }
+  const like = typed ? ` WHERE ${tag} ILIKE ${quoted(`%${typed}%`)}` : "";
+  return (await query(`SHOW TAG ${tag} VALUES FROM ${table}${like} LIMIT ${VALUES_MAX}`)).rows;
 }
