@@ -100,15 +100,18 @@ impl Agent {
     }
 }
 
-/// Connects agents until there are `count`, has each send heartbeats, and returns the memory in use.
+/// Connects agents until there are `count`, has each send heartbeats, and returns the memory in use: the
+/// least after any round of them, because the node's jobs hold some while they run.
 fn connect(agents: &mut Vec<Agent>, node: SocketAddr, count: usize) -> Result<usize> {
     for number in agents.len()..count {
         agents.push(Agent::connect(node, number)?);
     }
+    let mut least = usize::MAX;
     for _ in 0..HEARTBEATS {
         agents.iter_mut().try_for_each(Agent::beat)?;
+        least = least.min(MEMORY.current_usage());
     }
-    Ok(MEMORY.current_usage())
+    Ok(least)
 }
 
 /// A runtime with one worker thread, in addition to the calling thread.
@@ -131,6 +134,9 @@ fn idle_session_uses_bounded_memory() -> Result<()> {
     outside.block_on(served)?;
 
     let mut agents = Vec::with_capacity(WARM_UP_AGENTS + MEASURED_AGENTS);
+    connect(&mut agents, grpc, WARM_UP_AGENTS)?;
+    // The first queries build the catalog of tables, so the detector's must not fall within the measurement.
+    outside.block_on(wait_for("a diagnosis", TEST_TIMEOUT, async || node.get("/v1/diagnosis").await))?;
     let before = connect(&mut agents, grpc, WARM_UP_AGENTS)?;
     let after = connect(&mut agents, grpc, WARM_UP_AGENTS + MEASURED_AGENTS)?;
     let bytes = after.saturating_sub(before) / MEASURED_AGENTS;
