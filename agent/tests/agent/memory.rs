@@ -13,8 +13,8 @@ use metaflow_testkit::{free_port, holds_within, tail};
 /// its accounting), code, symbols, and rows in flight.
 const BOUND_MB: f64 = 100.0;
 /// What the executable's own pages count for in an unoptimized build, where they take over twice as much as
-/// in a release. A release build has 15 MB of them resident under this load.
-const RELEASE_CODE_MB: f64 = 20.0;
+/// in a release. That leaves 75 MB for the rest. A release build has 15 MB of them resident under this load.
+const CODE_ALLOWANCE_MB: f64 = 25.0;
 /// Agents from other tests on this machine have to exit first.
 const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// Total number of requests, and the pipeline depth.
@@ -120,7 +120,7 @@ fn pipelined_overload_uses_bounded_memory_as_root() {
     assert!(holds_within(TEST_TIMEOUT, || sessions(dir.path()) > 10_000));
     let mut peak = peak_mb(agent.0.id());
     if cfg!(debug_assertions) {
-        peak += RELEASE_CODE_MB - code_mb(agent.0.id());
+        peak += CODE_ALLOWANCE_MB - code_mb(agent.0.id());
     }
     eprintln!("{peak:.1} MB");
     let status = fs::read_to_string(dir.path().join("data/status.json")).unwrap();

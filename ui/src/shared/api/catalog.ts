@@ -74,7 +74,7 @@ export async function names(target: CompletionTarget): Promise<CatalogEntry[]> {
   }
 }
 
-/** A tag's values that contain `typed`. Pods that are long gone are offered only if no recent one matches. */
+/** A tag's values that contain `typed`. Of pods, those that served requests lately, if any matches. */
 async function values(table: string, tag: string, typed: string): Promise<Row[]> {
   if (/^pod(_[01])?$/.test(tag)) {
     const { rows } = await query(`${serving("pod")(typed)} ORDER BY display_name LIMIT ${VALUES_MAX}`);
