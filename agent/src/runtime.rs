@@ -3,6 +3,7 @@
 //! ```text
 //! capture thread ---chunks--> encoder thread --spool--> sender (tokio)
 //! eBPF thread ------chunks--> encoder thread
+//! host thread ------chunks--> encoder thread
 //! profile thread ---chunks--> encoder thread
 //! eBPF thread ------host-local requests--> capture thread
 //! inventory thread -snapshots--> encoder thread, sender
@@ -21,11 +22,11 @@ mod ebpf_thread;
 mod excluded_ports;
 mod follow;
 pub mod heap;
+mod host_thread;
 mod inputs;
 pub mod limiter;
 mod offline;
 pub mod pipeline;
-mod profile_thread;
 mod replay;
 mod run;
 pub mod scheduling;

@@ -22,7 +22,7 @@ pub const CHUNK_QUEUE_CAPACITY: usize = 8;
 /// continue while one is encoded.
 pub const OUTPUT_CHUNK_ROWS: usize = 256;
 
-/// A chunk of output that a capture, eBPF or profile thread sends to the encoder thread.
+/// A chunk of output that a capture, eBPF, host or profile thread sends to the encoder thread.
 #[derive(Debug)]
 pub struct OutputChunk {
     pub output: Input,

@@ -17,7 +17,7 @@ use super::ebpf_thread::EbpfThread;
 use super::excluded_ports::ExcludedServers;
 use super::inputs::Inputs;
 use super::usage_reporter::UsageReporter;
-use super::{Process, StartOptions, Status, heap, initial_level, join, profile_thread};
+use super::{Process, StartOptions, Status, heap, host_thread, initial_level, join};
 use crate::config::{Config, Enabled};
 use crate::delivery::sender::State;
 use crate::ebpf::loader::Loopback;
@@ -55,7 +55,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let (settings, source) = (control.running(), open_first_source(&mut control)?);
     let config = Config::clone(&settings.borrow());
     let ebpf = EbpfThread::open(&config)?;
-    let sees_host = profile_thread::is_only_agent();
+    let sees_host = host_thread::is_only_agent();
     let mut collector = Collector::new(config.requests.sidecars.clone());
     let (snapshot, first_host) = collector.scan();
     let server_ports = snapshot.listeners.iter().map(|listener| listener.port).collect();
@@ -99,7 +99,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let inventory_thread = scanner.spawn(Arc::clone(&process.shedding), stop_inventory.clone())?;
     let halt = Arc::new(AtomicBool::new(false));
     let watching =
-        profile_thread::spawn(&process, sees_host, updates.clone(), &short_lived, settings.clone(), &halt)?;
+        host_thread::spawn(&process, sees_host, updates.clone(), &short_lived, settings.clone(), &halt)?;
     let (within_host, sees_processes) = (source.local_connections(), ebpf.is_some());
     let ebpf_thread = ebpf
         .map(|ebpf| ebpf.spawn(&process, updates, short_lived, settings.clone(), within_host, &halt))
@@ -115,7 +115,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     if let Some(thread) = ebpf_thread {
         join(thread, "eBPF").await?;
     }
-    join(watching, "profile").await?;
+    join(watching, "host").await?;
     inputs.finish().await;
     let status = finish(process, inventory_thread, stop_inventory).await?;
     captured.inspect_err(|error| watchdog::fail(format!("{error:#}")))?;

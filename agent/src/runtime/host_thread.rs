@@ -1,9 +1,11 @@
-//! The profile thread: samples stacks and observes slow file operations, process lifecycle events, disks and
-//! network interfaces.
+//! The host thread: observes slow file operations, process lifecycle events, disks and network interfaces,
+//! and starts and stops the thread that samples stacks.
 //!
 //! No failure here is fatal; anything that does not work is logged once. Settings changes take effect
 //! immediately. No stacks are sampled during load shedding. A second after the resource limiter stops the
 //! capture, all of these programs are unloaded.
+
+mod profile;
 
 use std::{
     collections::HashSet,
@@ -21,19 +23,18 @@ use anyhow::Context as _;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 
+use self::profile::{ProfileThread, StackSampler};
 use super::Process;
 use crate::aggregate::Input;
-use crate::config::{Config, Enabled, Events, Profile as ProfileConfig};
+use crate::config::{Config, Enabled, Events};
 use crate::ebpf::events::host::{self as records, Event, Transition};
 use crate::ebpf::host_events::HostEventRows;
-use crate::ebpf::loader::host::{self as probes, EventSettings, HostProbes, ProfileSettings};
+use crate::ebpf::loader::host::{self as probes, EventSettings, HostProbes};
 use crate::ebpf::loader::{Capability, Verdict};
 use crate::host::devices::Devices;
 use crate::host::inventory::{self as host_inventory, ProcessChange, ShortLivedProcesses, Snapshot};
 use crate::host::usage::OomKills;
 use crate::metrics::{Metrics, reason};
-use crate::observed::proc;
-use crate::profiling::{self, Profile, Symbols};
 use crate::remote_config::ConfigWatch;
 use crate::runtime::limiter::{Shedding, SheddingLevel};
 use crate::runtime::pipeline::{OUTPUT_CHUNK_ROWS, OutputChunk};
@@ -66,7 +67,7 @@ pub(super) fn spawn(
     settings: ConfigWatch,
     halt: &Arc<AtomicBool>,
 ) -> anyhow::Result<JoinHandle<()>> {
-    let mut thread = ProfileWorker {
+    let mut thread = HostWorker {
         settings,
         inventory,
         short_lived: Arc::clone(short_lived),
@@ -82,7 +83,6 @@ pub(super) fn spawn(
         queue: process.queue()?,
         metrics: Arc::clone(&process.metrics),
         shedding: Arc::clone(&process.shedding),
-        started: Instant::now(),
         refreshed_at: None,
         last_normal_at: Instant::now(),
         flushed_at: Instant::now(),
@@ -92,28 +92,9 @@ pub(super) fn spawn(
     };
     let halt = Arc::clone(halt);
     std::thread::Builder::new()
-        .name("profile".to_owned())
+        .name("host".to_owned())
         .spawn(move || thread.run(&halt))
-        .context("failed to start the profile thread")
-}
-
-/// Stack sampling state.
-struct StackSampler {
-    probes: HostProbes,
-    /// Whether sampling is paused because of load shedding.
-    is_paused: bool,
-    profile: Profile,
-    symbols: Symbols,
-    verdicts: SentVerdicts,
-    dropped: u64,
-    odds: u32,
-    /// Waits reported since the last refresh.
-    waits: u64,
-    /// Names of the processes seen in this period, which may exit before it ends.
-    names: FxHashMap<u32, Arc<str>>,
-    /// When this period began.
-    began: Instant,
-    began_us: u64,
+        .context("failed to start the host thread")
 }
 
 struct HostEventMonitor {
@@ -125,14 +106,14 @@ struct HostEventMonitor {
     began: Instant,
 }
 
-struct ProfileWorker {
+struct HostWorker {
     settings: ConfigWatch,
     inventory: watch::Receiver<Arc<Snapshot>>,
     short_lived: Arc<ShortLivedProcesses>,
     oom_kills: Arc<OomKills>,
     /// Whether no other agent observes this host.
     is_only_agent: bool,
-    stacks: Option<StackSampler>,
+    stacks: Option<ProfileThread>,
     host_events: Option<HostEventMonitor>,
     /// Set after a failure, until the settings change.
     stacks_failed: bool,
@@ -145,7 +126,6 @@ struct ProfileWorker {
     queue: SyncSender<OutputChunk>,
     metrics: Arc<Metrics>,
     shedding: Arc<Shedding>,
-    started: Instant,
     refreshed_at: Option<Instant>,
     /// The last time that no load was being shed.
     last_normal_at: Instant,
@@ -155,9 +135,9 @@ struct ProfileWorker {
     is_closed: bool,
 }
 
-impl ProfileWorker {
+impl HostWorker {
     fn run(&mut self, halt: &AtomicBool) {
-        let _watched = watchdog::watch("profile");
+        let _watched = watchdog::watch("host");
         while !halt.load(Ordering::Relaxed) && !self.is_closed {
             watchdog::beat();
             self.apply_settings();
@@ -167,26 +147,29 @@ impl ProfileWorker {
                 self.refresh();
                 self.read_devices();
             }
-            self.end_period(false);
             if self.flushed_at.elapsed() >= FLUSH_INTERVAL || self.output.rows() >= OUTPUT_CHUNK_ROWS {
                 self.flush();
             }
             self.wait();
         }
         self.read();
-        self.end_period(true);
         self.flush();
+        self.stacks = None;
     }
 
     fn wait(&mut self) {
         let reports_processes = self.config.events.processes;
-        let longest = self.stacks.as_ref().map_or(Duration::MAX, |stacks| stacks.probes.poll_interval_max());
         match &mut self.host_events {
             Some(watched) if reports_processes && watched.began.elapsed() >= REFRESH_INTERVAL => {
-                watched.probes.wait(POLL_INTERVAL.min(longest));
+                watched.probes.wait(POLL_INTERVAL);
             }
             // A process has just started, or starts are not reported.
-            _ => std::thread::park_timeout(NEW_PROCESS_POLL_INTERVAL.min(longest)),
+            _ => {
+                if let Some(stacks) = &self.stacks {
+                    stacks.wake();
+                }
+                std::thread::park_timeout(NEW_PROCESS_POLL_INTERVAL);
+            }
         }
     }
 
@@ -196,7 +179,6 @@ impl ProfileWorker {
         if is_new {
             let next = Config::clone(&self.settings.borrow_and_update());
             if next.profile != self.config.profile || next.ebpf.enabled != self.config.ebpf.enabled {
-                self.end_period(true);
                 self.stacks = None;
             }
             if next.events != self.config.events || next.ebpf.enabled != self.config.ebpf.enabled {
@@ -208,29 +190,24 @@ impl ProfileWorker {
         let level = self.shedding.level();
         let is_allowed = self.is_only_agent && self.config.ebpf.enabled != Enabled::Off;
         let Config { profile, events, .. } = &self.config;
-        let (stacks, has_clock, host_events) = (
+        let (stacks, host_events) = (
             is_allowed && level < SheddingLevel::NoRequests && (profile.on_cpu || profile.off_cpu),
-            profile.on_cpu,
             is_allowed && level < SheddingLevel::Stop && (events.processes || events.files),
         );
         if level == SheddingLevel::Normal {
             self.last_normal_at = Instant::now();
         }
         let is_late = self.last_normal_at.elapsed() >= REFRESH_INTERVAL;
-        if !stacks && is_late && self.stacks.is_some() {
-            self.end_period(true);
+        if !stacks && is_late || self.stacks.as_ref().is_some_and(ProfileThread::has_ended) {
             self.stacks = None;
-        }
-        if has_clock && self.stacks.as_ref().is_some_and(|known| known.is_paused == stacks) {
-            self.pause_sampling(!stacks);
         }
         if !host_events && is_late {
             self.host_events = None;
         }
-        let mut has_begun = false;
+        let (mut sampler, mut has_begun) = (None, false);
         if stacks && self.stacks.is_none() && !self.stacks_failed {
-            self.stacks = open_stacks(&self.config.profile);
-            self.stacks_failed = self.stacks.is_none();
+            sampler = StackSampler::open(&self.config.profile);
+            self.stacks_failed = sampler.is_none();
             has_begun = true;
         }
         if host_events && self.host_events.is_none() && !self.host_events_failed {
@@ -238,60 +215,31 @@ impl ProfileWorker {
             self.host_events_failed = self.host_events.is_none();
             has_begun = true;
         }
-        if has_begun {
-            self.yield_to_other_agent();
-        }
-    }
-
-    /// Pauses or resumes the sampling clock immediately, without reloading.
-    fn pause_sampling(&mut self, is_paused: bool) {
-        let Some(stacks) = &mut self.stacks else { return };
-        stacks.is_paused = is_paused;
-        if is_paused {
-            stacks.probes.stop_clock();
-        } else if let Err(problem) = stacks.probes.start_clock(self.config.profile.frequency) {
-            tracing::warn!(problem, "eBPF: failed to resume stack sampling; reloading the programs");
-            self.stacks = None;
-        }
-    }
-
-    /// If two agents start simultaneously, one of them backs off here.
-    fn yield_to_other_agent(&mut self) {
-        let stacks = self.stacks.iter().flat_map(|stacks| stacks.probes.program_ids());
-        let host_events = self.host_events.iter().flat_map(|watched| watched.probes.program_ids());
-        let own: Vec<u32> = stacks.chain(host_events).collect();
-        if !own.is_empty() && probes::is_in_use(&own) {
+        if has_begun && self.is_second_agent(sampler.as_ref()) {
             tracing::warn!(
                 "another agent observes this host: disabling stack sampling and process events in this one"
             );
             (self.stacks, self.host_events, self.is_only_agent) = (None, None, false);
+        } else if let Some(sampler) = sampler {
+            self.stacks = ProfileThread::spawn(sampler, self)
+                .inspect_err(|error| tracing::warn!(%error, "failed to start the profile thread"))
+                .ok();
+            self.stacks_failed = self.stacks.is_none();
         }
     }
 
+    /// If two agents start simultaneously, this holds for one of them. `sampler` has no thread yet.
+    fn is_second_agent(&self, sampler: Option<&StackSampler>) -> bool {
+        let mut own = sampler.map(StackSampler::program_ids).unwrap_or_default();
+        own.extend(self.stacks.iter().flat_map(ProfileThread::program_ids));
+        own.extend(self.host_events.iter().flat_map(|watched| watched.probes.program_ids()));
+        !own.is_empty() && probes::is_in_use(&own)
+    }
+
     fn read(&mut self) {
-        let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let Self { stacks, host_events, output, metrics, inventory, short_lived, oom_kills, .. } = self;
-        let mut taken = 0;
-        if let Some(StackSampler { probes, profile, symbols, waits, names, .. }) = stacks {
-            let inventory = Arc::clone(&inventory.borrow());
-            symbols.tick(now_ms);
-            taken += probes.poll(&mut |record| match records::read(record) {
-                Ok(Event::Stack(stack)) => {
-                    *waits += u64::from(stack.state == records::ThreadState::OffCpu);
-                    names.entry(stack.pid).or_insert_with(|| name(&inventory, stack.pid));
-                    profile.stack(stack, symbols);
-                }
-                Ok(Event::StackCopy(copy)) => profile.stack_copy(copy),
-                Ok(Event::Wake { time, thread }) => profile.wake(thread, time),
-                Ok(Event::File(_) | Event::Lifecycle(_)) => {}
-                Err(error) => tracing::trace!(%error, "failed to decode record"),
-            });
-            for (pid, interpreter) in symbols.take_interpreters() {
-                probes.set_interpreter(pid, interpreter);
-            }
-        }
+        let Self { host_events, output, metrics, short_lived, oom_kills, .. } = self;
         if let Some(HostEventMonitor { probes, host_events, began, .. }) = host_events {
-            taken += probes.poll(&mut |record| match records::read(record) {
+            let taken = probes.poll(&mut |record| match records::read(record) {
                 Ok(Event::File(call)) => output.files.extend(host_events.file(call)),
                 Ok(Event::Lifecycle(event)) => {
                     if matches!(event.transition, Transition::Start | Transition::Exec { .. }) {
@@ -306,41 +254,15 @@ impl ProfileWorker {
                 Ok(Event::Stack(_) | Event::StackCopy(_) | Event::Wake { .. }) => {}
                 Err(error) => tracing::trace!(%error, "failed to decode record"),
             });
+            Metrics::add(&metrics.events, taken as u64);
         }
-        Metrics::add(&metrics.events, taken as u64);
     }
 
-    /// Runs once a second: counts losses, updates verdicts and the off-CPU sampling rate, and checks whether
-    /// another agent has exited.
+    /// Runs once a second: counts losses, updates verdicts, and checks whether another agent has exited.
     fn refresh(&mut self) {
         self.is_only_agent = self.is_only_agent || is_only_agent();
         let inventory = Arc::clone(&self.inventory.borrow());
-        let Self { stacks, host_events, metrics, config, .. } = self;
-        if let Some(stacks) = stacks {
-            let profile = &config.profile;
-            stacks.verdicts.update(
-                &mut stacks.probes,
-                &inventory,
-                &profile.only_processes,
-                &profile.excluded_processes,
-            );
-            let dropped = stacks.probes.dropped();
-            let lost = dropped.saturating_sub(stacks.dropped);
-            if lost > 0 {
-                stacks.profile.clear_waits();
-            }
-            metrics.record_loss(reason::HOST_EVENT_DROPS, lost + stacks.profile.take_excess());
-            if probes::copies_stacks() {
-                metrics.record_loss(reason::SHALLOW_STACKS, stacks.profile.take_uncopied());
-            }
-            stacks.dropped = dropped;
-            let reported = std::mem::take(&mut stacks.waits) + lost;
-            let odds = profiling::off_cpu_rate(stacks.odds, reported, profile.off_cpu_budget);
-            if odds != stacks.odds {
-                stacks.odds = odds;
-                stacks.probes.set_off_cpu_rate(odds);
-            }
-        }
+        let Self { host_events, metrics, .. } = self;
         if let Some(watched) = host_events {
             watched.host_events.set_clock(clock::wall_minus_monotonic_us());
             watched.verdicts.update(&mut watched.probes, &inventory, &[], &[]);
@@ -365,39 +287,24 @@ impl ProfileWorker {
         self.output.devices.extend(self.devices.sample(clock::now(), &disks, &interfaces, is_disk));
     }
 
-    /// Converts the samples to rows at the end of a period, or immediately with `force`.
-    fn end_period(&mut self, force: bool) {
-        let Self { stacks: Some(stacks), output, inventory, config, .. } = self else { return };
-        if !force && stacks.began.elapsed() < config.profile.interval {
-            return;
-        }
-        let now_us = clock::now();
-        let period = [std::mem::replace(&mut stacks.began_us, now_us), now_us];
-        stacks.began = Instant::now();
-        let inventory = Arc::clone(&inventory.borrow());
-        let StackSampler { profile, names, .. } = stacks;
-        let rows = profile.take(clock::monotonic_ns(), period, proc::has_thread, |pid| {
-            let known = names.get(&pid).filter(|_| !inventory.processes.contains_key(&pid));
-            known.map_or_else(|| name(&inventory, pid), Arc::clone)
-        });
-        names.clear();
-        output.stacks.extend(rows);
-    }
-
     fn flush(&mut self) {
         self.flushed_at = Instant::now();
-        let output = std::mem::take(&mut self.output);
-        let count = output.rows();
-        if count == 0 {
-            return;
-        }
-        let chunk = OutputChunk { output, traffic_now: clock::now(), end: false };
-        match self.queue.try_send(chunk) {
-            Ok(()) => {}
-            Err(TrySendError::Full(_)) => self.metrics.record_loss(reason::EMIT_BACKLOG, count as u64),
-            Err(TrySendError::Disconnected(_)) => self.is_closed = true,
-        }
+        self.is_closed |= !send(std::mem::take(&mut self.output), &self.queue, &self.metrics);
     }
+}
+
+/// Passes rows to the encoder thread, or counts them as lost. Returns false if that thread has ended.
+fn send(output: Input, queue: &SyncSender<OutputChunk>, metrics: &Metrics) -> bool {
+    let count = output.rows();
+    if count == 0 {
+        return true;
+    }
+    match queue.try_send(OutputChunk { output, traffic_now: clock::now(), end: false }) {
+        Ok(()) => {}
+        Err(TrySendError::Full(_)) => metrics.record_loss(reason::EMIT_BACKLOG, count as u64),
+        Err(TrySendError::Disconnected(_)) => return false,
+    }
+    true
 }
 
 fn process_change(event: &records::Lifecycle) -> ProcessChange<'_> {
@@ -408,33 +315,6 @@ fn process_change(event: &records::Lifecycle) -> ProcessChange<'_> {
         is_exec: event.transition != Transition::Start,
         second: (event.time / 1_000).saturating_add_signed(clock::wall_minus_monotonic_us()) / 1_000_000,
     }
-}
-
-fn open_stacks(config: &ProfileConfig) -> Option<StackSampler> {
-    let ProfileConfig { on_cpu, off_cpu, frequency, only_processes, jvm_attach, .. } = config;
-    let settings = ProfileSettings {
-        on_cpu: *on_cpu,
-        off_cpu: *off_cpu,
-        frequency: *frequency,
-        only_listed: !only_processes.is_empty(),
-    };
-    let (probes, report) = HostProbes::profile(&settings);
-    log_capabilities(report);
-    let mut probes = probes?;
-    probes.set_off_cpu_rate(u32::MAX);
-    Some(StackSampler {
-        probes,
-        is_paused: false,
-        profile: Profile::new(*frequency),
-        symbols: Symbols::new(*jvm_attach),
-        verdicts: SentVerdicts::default(),
-        dropped: 0,
-        odds: u32::MAX,
-        waits: 0,
-        names: FxHashMap::default(),
-        began: Instant::now(),
-        began_us: clock::now(),
-    })
 }
 
 fn open_host_events(config: &Events) -> Option<HostEventMonitor> {
@@ -463,15 +343,6 @@ fn log_capabilities(report: Vec<Capability>) {
             None => tracing::info!("eBPF: {name}"),
         }
     }
-}
-
-/// Returns a process's name from the inventory, or from `/proc` if it is not in the inventory yet.
-fn name(inventory: &Snapshot, pid: u32) -> Arc<str> {
-    if let Some(process) = inventory.processes.get(&pid) {
-        return process.name.as_str().into();
-    }
-    let own = proc::text(pid, "comm", 64).unwrap_or_default();
-    own.trim_end().into()
 }
 
 /// The process verdicts installed in the eBPF programs, derived from the configured name lists.
