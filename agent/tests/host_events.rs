@@ -62,9 +62,14 @@ fn stacks_without_frame_pointers_are_whole_as_root() {
     StackCollector::start(false, true).until(optimized.id(), |rows| micros(rows, ";main;rest;usleep;") > 0);
     let mut sampled = StackCollector::start(true, false);
     sampled.ignore_others(optimized.id());
-    // Stacks are not copied while the agent is behind, as when it first reads the files.
-    sampled.until(optimized.id(), |rows| micros(rows, ";compare") > 500_000);
-    let mut rows = sampled.until(optimized.id(), |rows| micros(rows, ";compare") > 1_500_000);
+    // Stacks are not copied while the agent is behind, as when the first sample in the kernel makes it read
+    // the kernel's symbols. That can happen at any time.
+    let mut rows = Vec::new();
+    let has_kept_up = holds_within(TEST_TIMEOUT, || {
+        rows = sampled.until(optimized.id(), |rows| micros(rows, ";compare") > 1_500_000);
+        sampled.take_uncopied() == 0
+    });
+    assert!(has_kept_up, "{rows:#?}");
     rows.retain(|row| row.folded.contains(";compare"));
     let (sorting, cut) = (micros(&rows, ";serve;sort_orders;"), micros(&rows, ";[...];hoard;compare"));
     assert!(sorting > 0 && cut > 0 && sorting + cut > micros(&rows, "") * 95 / 100, "{rows:#?}");

@@ -76,6 +76,11 @@ impl StackCollector {
         self.only_pid = Some(pid);
     }
 
+    /// Number of samples since the last call that came without a copy of their stack.
+    pub(crate) fn take_uncopied(&mut self) -> u64 {
+        self.profile.take_uncopied()
+    }
+
     /// Number of samples since the last call.
     pub(crate) fn samples(&mut self) -> usize {
         self.probes.poll(&mut |_| ())
