@@ -16,6 +16,7 @@ mod fence;
 mod indexes;
 mod insert;
 mod kit;
+mod latency;
 mod path;
 mod peers;
 mod plain_tags;

@@ -1,7 +1,7 @@
 //! Queries name the peers that were stored as addresses, and never give them another's name.
 
 use metaflow_actors::store::Store;
-use metaflow_query::{Compiled, Ids, Request, compile};
+use metaflow_query::{Compiled, Ids, Request, StoreState, compile, compile_with};
 use metaflow_schema::enums::{
     Kind,
     ObservationPoint::{self, ClientProcess, Rest, ServerProcess},
@@ -156,6 +156,40 @@ async fn a_peer_gets_its_own_name_or_keeps_its_address() {
             query_result(&store, &query("")).await,
             query_result(&store, &query(" AND server_key > 0")).await
         );
+    }
+    engine.stop().await;
+}
+
+/// On several shards, each subquery that reads the peers' tags costs as much as analyzing all of theirs.
+#[tokio::test]
+async fn few_peers_on_several_shards_are_named_without_further_subqueries() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    store_names(&store).await;
+    // Real keys are hashes. Consecutive ones would stand for the two ends of one link.
+    insert(&store, &[across_shards(10), vec![], vec![by_client(10, FRONTEND)]]).await;
+    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed: true };
+    for from in [START, START - 86_400] {
+        let query = format!(
+            "SELECT auto_service_1 FROM l7_flow_log WHERE time >= {from} AND observation_point = {} \
+             ORDER BY server_port",
+            ClientProcess as u8
+        );
+        let compile = |state: &StoreState| match compile_with(&query, &request, state.clone()).unwrap() {
+            Compiled::Select(statement) => statement,
+            Compiled::Catalog { .. } => panic!("{query} does not read the store"),
+        };
+        let [preflight] = compile(&StoreState::default()).preflights.try_into().unwrap();
+        let found = store.rows(preflight.sql()).await.unwrap().remove(0).remove(1);
+        assert_eq!(found, "1 1", "{query}");
+        for (found, has_subqueries, named) in
+            [(found.as_str(), false, "backend"), ("1 60000", true, "backend"), ("0 0", false, "10.2.0.1")]
+        {
+            let preflights = [(preflight.clone(), found.into())].into();
+            let sql = compile(&StoreState { preflights, ..StoreState::default() }).sql;
+            assert_eq!(sql.contains("(SELECT s1.1)"), has_subqueries, "{sql}");
+            assert_eq!(store.rows(&sql).await.unwrap().concat(), [named, "10.2.0.1"], "{sql}");
+        }
     }
     engine.stop().await;
 }

@@ -13,6 +13,7 @@ pub(crate) mod other_side;
 pub(crate) mod parts;
 pub(crate) mod peers;
 mod regexes;
+mod registry;
 pub(crate) mod select;
 mod series;
 #[cfg(test)]
@@ -28,6 +29,8 @@ pub(crate) use lookups::{
 };
 pub use regexes::Regexes;
 pub(crate) use regexes::compiled_size;
+use registry::position;
+pub(crate) use registry::{Aggregate, Registry};
 
 /// Maximum statement length: ClickHouse's default `max_query_size`, less space for a `FORMAT` clause.
 pub(crate) const SQL_BYTES_MAX: usize = (256 << 10) - 64;
@@ -95,109 +98,6 @@ pub(crate) enum Sql {
     Tuple(Vec<Sql>),
     Array(Vec<Sql>),
     Lambda(&'static [&'static str], Box<Sql>),
-}
-
-/// An aggregate function over rows.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Aggregate {
-    pub(crate) function: &'static str,
-    /// Combinator suffixes, such as `If` or `OrNullIf`.
-    pub(crate) combinators: &'static str,
-    pub(crate) parameters: Vec<Sql>,
-    pub(crate) arguments: Vec<Sql>,
-}
-
-/// The keys, aggregates and lookups shared by a statement's expressions.
-#[derive(Debug, Default)]
-pub(crate) struct Registry {
-    pub(crate) keys: Vec<Sql>,
-    pub(crate) aggregates: Vec<Aggregate>,
-    lookups: Vec<Lookup>,
-    /// Whether lookups yield their IDs, for `EXPLAIN`. Looking them up would run the query and hide its plan.
-    pub(crate) omits_names: bool,
-    /// Whether the statement has an [`Sql::AggregateOfGroups`].
-    aggregates_groups: bool,
-    /// Whether the rows come from several shards.
-    pub(crate) is_distributed: bool,
-    pub(crate) peers: Option<peers::Peers>,
-    /// The tables whose union is read instead of the planned one.
-    pub(crate) parts: Vec<parts::Part>,
-    /// The columns and computed values that [`Self::parts`] supply.
-    pub(crate) inputs: Vec<Sql>,
-    /// Set if a listing shows the other side of its requests.
-    pub(crate) other_side: Option<other_side::OtherSide>,
-    /// Set if a listing shows the clients of server spans.
-    pub(crate) callers: Option<counting::callers::ListedCallers>,
-    /// The copies to leave out of spans or their metrics. Counted tables have theirs in [`Sql::Counts`].
-    pub(crate) resent: counting::resent::Resent,
-    /// A row filter applied to aggregates registered from now on. `None` means all rows.
-    pub(crate) condition: Option<Sql>,
-}
-
-impl Registry {
-    /// For expressions on rows whose peers are named.
-    pub(crate) fn of_peers(peers: Option<peers::Peers>) -> Self {
-        Self { peers, ..Self::default() }
-    }
-
-    pub(crate) fn key(&mut self, expression: Sql) -> Sql {
-        Sql::Key(position(&mut self.keys, expression))
-    }
-
-    /// Registers the keys that show the other side of listed requests.
-    pub(crate) fn other_side(&mut self) -> other_side::OtherSide {
-        *self.other_side.insert(other_side::OtherSide::new(|key| position(&mut self.keys, key)))
-    }
-
-    /// Registers a lookup of a resource's name or attribute. `kind` and `id` must be keys or constants.
-    pub(crate) fn lookup(&mut self, kind: Sql, id: Sql, attribute: Option<String>) -> Sql {
-        let lookup = Lookup { kind, id, attribute };
-        position(&mut self.lookups, lookup.clone());
-        Sql::Lookup(Box::new(lookup))
-    }
-
-    pub(crate) fn aggregate(&mut self, aggregate: Aggregate) -> Sql {
-        let aggregate = self.filtered(aggregate);
-        Sql::Aggregate(position(&mut self.aggregates, aggregate))
-    }
-
-    /// Registers the weight of a group in an [`Sql::AggregateOfGroups`].
-    pub(crate) fn group_rows(&mut self) -> Sql {
-        self.aggregates_groups = true;
-        let (parameters, arguments) = (vec![], vec![Sql::Integer(1)]);
-        let rows = self.filtered(Aggregate { function: "sum", combinators: "", parameters, arguments });
-        Sql::GroupRows(position(&mut self.aggregates, rows))
-    }
-
-    /// Registers one level of a function such as `quantiles`. All levels of the same values share a state.
-    pub(crate) fn quantile(&mut self, aggregate: Aggregate, level: f64) -> Sql {
-        let aggregate = self.filtered(aggregate);
-        let is_same =
-            |it: &Aggregate| it.function == aggregate.function && it.arguments == aggregate.arguments;
-        let known = self.aggregates.iter().position(is_same);
-        let at = known.unwrap_or_else(|| position(&mut self.aggregates, aggregate));
-        let level = position(&mut self.aggregates[at].parameters, Sql::Float(level));
-        Sql::Call("arrayElement", vec![Sql::Aggregate(at), Sql::Integer(level as i128 + 1)])
-    }
-
-    fn filtered(&self, mut aggregate: Aggregate) -> Aggregate {
-        if let Some(condition) = self.condition.clone() {
-            // If the aggregate already has a condition, it is the last argument.
-            let own = if aggregate.combinators.is_empty() { None } else { aggregate.arguments.pop() };
-            if own.is_none() {
-                aggregate.combinators = "If";
-            }
-            aggregate.arguments.push(Sql::all(own.into_iter().chain([condition]).collect()));
-        }
-        aggregate
-    }
-}
-
-fn position<T: PartialEq>(entries: &mut Vec<T>, entry: T) -> usize {
-    entries.iter().position(|known| *known == entry).unwrap_or_else(|| {
-        entries.push(entry);
-        entries.len() - 1
-    })
 }
 
 /// The query layer, which determines how keys and aggregates are rendered.
@@ -586,6 +486,7 @@ pub(crate) fn with_constants<'a>(
 /// The function that merges partial results of `aggregate`, if no intermediate state is needed.
 fn stateless_merge_function(aggregate: &Aggregate) -> Option<&'static str> {
     match aggregate.function {
+        _ if aggregate.combinators.contains("ArgMax") => None,
         "sum" | "count" => Some("sum"),
         "max" => Some("max"),
         "min" => Some("min"),

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     Error, format_time,
     render::{
-        Aggregate, Sql,
+        Sql,
         counting::{
             Counting, Generations, Links, Seconds, Side,
             open::{OpenMinutes, OpenSides},
@@ -228,26 +228,18 @@ impl Planner<'_> {
         &mut self,
         function: &Function,
         filter: Option<&Predicate>,
-        plan: impl Fn(&mut Self) -> Result<Output, Error>,
+        plan: impl FnOnce(&mut Self) -> Result<Output, Error>,
     ) -> Result<Output, Error> {
         let filter = filter.map(|filter| self.scope().condition(filter)).transpose()?;
         self.require(function);
         self.needs.conditions.extend(filter.clone());
-        let output = if let Some((preferred, has_latency)) = self.preferred.zip(self.has_latency(function)) {
-            let of_rows = |rows: Sql| Some(Sql::all(filter.iter().cloned().chain([rows]).collect()));
-            self.registry.condition = of_rows(Sql::Not(Box::new(preferred.rows())));
-            let others = plan(self)?;
-            self.registry.condition = of_rows(preferred.rows());
-            let arguments = vec![has_latency];
-            let rows = Aggregate { function: "count", combinators: "If", parameters: vec![], arguments };
-            let has_rows = Sql::Infix(">", vec![self.registry.aggregate(rows), Sql::Integer(0)]);
-            Output { sql: Sql::Call("if", vec![has_rows, plan(self)?.sql, others.sql.clone()]), ..others }
-        } else {
-            self.registry.condition = filter;
-            plan(self)?
-        };
-        self.registry.condition = None;
-        Ok(output)
+        let (preferred, has_latency) = self.preferred.zip(self.has_latency(function)).unzip();
+        let terms = Vec::from_iter(has_latency.into_iter().chain(filter));
+        self.registry.condition = (!terms.is_empty()).then(|| Sql::all(terms));
+        self.registry.preferred_rows = preferred.map(Side::rows);
+        let output = plan(self);
+        (self.registry.condition, self.registry.preferred_rows) = (None, None);
+        output
     }
 
     /// If the function is a statistic of a latency, the condition that a row has that latency.

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::render::{
     Sql,
-    peers::{Evidence, Peers, SIDES, is_peer_tag, is_unresolved},
+    peers::{Evidence, NameableLinks, Peers, SIDES, is_peer_tag, is_unresolved},
 };
 
 /// Links have an entry per minute in ranges up to this many seconds, and per hour otherwise.
@@ -61,20 +61,18 @@ impl Planner<'_> {
             Evidence { table: source, minutes_until, lower, upper, servers, unnamed }
         };
         let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
-        // A long range nearly always has a peer to name.
-        if !is_hourly {
-            let both = evidence(&SIDES);
-            let found = self.budget.preflight(&self.clock.store, both.preflight(), &both.conditions());
-            if let Some(sides) = found {
-                columns.retain(|column| sides.contains(column.side));
-            }
-        }
+        // A long range nearly always has a peer to name, but on several shards it also matters how many.
+        let found = (!is_hourly || self.is_distributed).then(|| evidence(&SIDES)).and_then(|both| {
+            let sql = both.preflight(is_hourly);
+            NameableLinks::parse(self.budget.preflight(&self.clock.store, sql, &both.conditions())?)
+        });
+        columns.retain(|column| found.is_none_or(|it| it.has(column.side)));
         if columns.is_empty() {
             return (filter, None);
         }
         let evidence = evidence(&sides_of(&columns));
         let mut peers = Peers { arrays: vec![], columns, is_hourly };
-        peers.define(&evidence, self.is_distributed, |subquery| self.budget.constant(subquery));
+        peers.define(&evidence, (self.is_distributed, found), |subquery| self.budget.constant(subquery));
         let mut terms = vec![];
         filter.iter().for_each(|filter| key_conditions(table, filter, &mut terms));
         (filter.map(|filter| Sql::all(terms.into_iter().chain([filter]).collect())), Some(peers))

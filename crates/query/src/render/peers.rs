@@ -38,6 +38,29 @@ const LINK_COLUMNS: &str = "time, start_second, server_key, client_key, observat
 const MINUTE: &str = "intDiv(toUnixTimestamp(time), 60)";
 /// What [`named_links`] has for a tag without a value. Tags have at most 32 bits.
 pub(crate) const UNKNOWN_TAG: u64 = 1 << 32;
+/// Copying the arrays was faster with 20,000 links and slower with 60,000. With 200,000, it took 10 GB.
+const COPIED_LINKS_MAX: u64 = 10_000;
+
+/// The number of links whose client and whose server may get a name, from [`Evidence::preflight`]. A link
+/// counts once for each minute or hour.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NameableLinks([u64; 2]);
+
+impl NameableLinks {
+    pub(crate) fn parse(result: &str) -> Option<Self> {
+        let (clients, servers) = result.split_once(' ')?;
+        Some(Self([clients.parse().ok()?, servers.parse().ok()?]))
+    }
+
+    /// `side` is one of [`SIDES`].
+    pub(crate) fn has(self, side: &str) -> bool {
+        self.0[usize::from(side == SIDES[1])] > 0
+    }
+
+    fn count(self) -> u64 {
+        self.0[0].max(self.0[1])
+    }
+}
 
 /// What a statement looks up about unresolved peers.
 #[derive(Debug)]
@@ -93,38 +116,34 @@ impl Peers {
             let can_be_named = evidence.can_be_named(side);
             aggregates.push(format!("{value} AS a{at}, {can_be_named} AND {is_agreed} AS k{at}"));
         }
-        let links = evidence.links(&self.link("minute"), &aggregates.join(", "), aliases);
+        let links = evidence.links(&period_link("minute", self.is_hourly), &aggregates.join(", "), aliases);
         format!("SELECT ({}) FROM ({links})", arrays.join(", "))
     }
 
-    /// Defines the subquery as a constant. Across regions, which have many unresolved links, so is each of
-    /// its arrays. That costs 5 ms per array, but a statement with 60,000 links is planned eight times
-    /// faster.
+    /// Defines the subquery as a constant. On several shards, so is each of its arrays unless a preflight has
+    /// `found` few links. ClickHouse then analyzes the subquery again for each array, which takes seconds in
+    /// all, but does not copy the arrays into every expression that it sends to the shards.
     pub(crate) fn define(
         &mut self,
         evidence: &Evidence,
-        is_distributed: bool,
+        (is_distributed, found): (bool, Option<NameableLinks>),
         constant: impl Fn(String) -> usize,
     ) {
+        let has_many = is_distributed && found.is_none_or(|it| it.count() > COPIED_LINKS_MAX);
         let define = |subquery| text(&Sql::Constant(constant(subquery)));
         let aliases = is_distributed.then(|| define(host_aliases()));
         let tuple = define(self.subquery(evidence, aliases.as_deref()));
         let values = self.columns.len() + if self.is_hourly { SIDES.len() } else { 0 };
         let array = |at| {
-            if is_distributed { define(format!("SELECT {tuple}.{at}")) } else { format!("{tuple}.{at}") }
+            if has_many { define(format!("SELECT {tuple}.{at}")) } else { format!("{tuple}.{at}") }
         };
         self.arrays = (1..=2 * values).map(array).collect();
-    }
-
-    /// The key of a row's link and time.
-    fn link(&self, minute: &str) -> String {
-        if self.is_hourly { link(&format!("intDiv({minute}, 60)")) } else { link(minute) }
     }
 
     /// The expression that replaces a column, if it is one of [`Self::columns`].
     pub(super) fn column(&self, name: &str) -> Option<String> {
         let at = self.columns.iter().position(|column| column.name == name)?;
-        let (side, arrays, link) = (self.columns[at].side, &self.arrays, self.link(MINUTE));
+        let (side, arrays, link) = (self.columns[at].side, &self.arrays, period_link(MINUTE, self.is_hourly));
         let look_up = |at: usize, default: &str| {
             format!("transform({link}, {}, {}, {default})", arrays[2 * at], arrays[2 * at + 1])
         };
@@ -167,6 +186,11 @@ pub(crate) fn row_link() -> String {
     link(MINUTE)
 }
 
+/// The key of a row's link and its minute or hour.
+fn period_link(minute: &str, is_hourly: bool) -> String {
+    if is_hourly { link(&format!("intDiv({minute}, 60)")) } else { link(minute) }
+}
+
 fn link(time: &str) -> String {
     format!("cityHash64(server_key, client_key, {time})")
 }
@@ -184,16 +208,14 @@ impl Evidence {
         format!("max{is_unnamed} AND max({})", is_own(side))
     }
 
-    /// A preflight whose result has the suffixes of the sides with a peer to name.
-    pub(crate) fn preflight(&self) -> String {
+    /// A preflight for [`NameableLinks::parse`].
+    pub(crate) fn preflight(&self, is_hourly: bool) -> String {
         let [client, server] = SIDES.map(|side| self.can_be_named(side));
         format!(
-            "SELECT sum(link_rows), concat(if(max(client), '{}', ''), if(max(server), '{}', '')) FROM (\
+            "SELECT sum(link_rows), concat(countIf(client), ' ', countIf(server)) FROM (\
              SELECT count() AS link_rows, {client} AS client, {server} AS server {} GROUP BY {})",
-            SIDES[0],
-            SIDES[1],
             self.rows(LINK_COLUMNS),
-            link("minute"),
+            period_link("minute", is_hourly),
         )
     }
 

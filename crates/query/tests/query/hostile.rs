@@ -148,7 +148,7 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          arrayFilter arrayReduce arrayElement arrayStringConcat negate toNullable sum count countIf max min \
          any anyIf uniqIf uniqExactIf topKIf sumMappedArrays sumIf sumMappedArraysIf maxOrNullIf minOrNullIf \
          avgOrNullIf stddevPopOrNullIf argMaxOrNullIf quantileExactOrNullIf quantileTDigestWeightedOrNullIf \
-         histogramIf quantilesExactWeightedArrayIf least arraySum splitByChar toUInt64OrZero exp2 log2 \
+         histogramIf quantilesExactWeightedArray isNull least arraySum splitByChar toUInt64OrZero exp2 log2 \
          ids shown attributes ALL OVER PARTITION arrayJoin ARRAY minute groupArray groupArrayIf \
          arrayDistinct cityHash64 minIf maxIf empty bitTest bitShiftLeft groupBitOrIf uniqUpToIf arraySort \
          groupBitOr bitAnd range intHash32 CAST toUInt32 x9e3779b97f4a7c15 xc2b2ae3d27d4eb4f link sides \
@@ -172,7 +172,7 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
     });
     let mut words: HashSet<String> = HashSet::new();
     for word in WORDS.split_whitespace().chain(functions) {
-        for combinator in ["", "If", "OrNullIf"] {
+        for combinator in ["", "If", "OrNullIf", "ArgMaxIf", "OrNullArgMaxIf"] {
             words.extend(["", "State", "Merge"].map(|suffix| format!("{word}{combinator}{suffix}")));
         }
     }

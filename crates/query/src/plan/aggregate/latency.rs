@@ -32,9 +32,10 @@ impl Planner<'_> {
             arguments: vec![latencies, counts, positive(all)],
         };
         let quantile = self.registry.quantile(quantiles, level);
-        // A bucket's midpoint may exceed the slowest request. Without any request, the maximum is null.
-        let is_below = Sql::Infix("<", vec![quantile.clone(), maximum.clone()]);
-        Sql::Call("if", vec![is_below, quantile, Sql::Call("toFloat64", vec![maximum])])
+        // A bucket's midpoint may exceed the slowest request. Without any request, the maximum is null,
+        // which `least` would ignore.
+        let is_empty = Sql::Call("isNull", vec![maximum.clone()]);
+        Sql::Call("if", vec![is_empty, Sql::Computed("NULL"), Sql::Call("least", vec![quantile, maximum])])
     }
 
     pub(super) fn count_up_to(
@@ -85,14 +86,12 @@ impl Planner<'_> {
                 [satisfied, tolerated, all].map(|count| plain("sum", vec![count]))
             }
             (None, Samples::Rows { value, keep, .. }) => {
-                let [satisfied, tolerated] = limits
-                    .map(|limit| Sql::all(vec![keep.clone(), Sql::Infix("<=", vec![value.clone(), limit])]));
-                [satisfied, tolerated, keep].map(|condition| Aggregate {
-                    function: "count",
-                    combinators: "If",
-                    parameters: vec![],
-                    arguments: vec![condition],
-                })
+                // As conditions, the limits would take part in the choice of a side.
+                let [satisfied, tolerated] = limits.map(|limit| {
+                    plain("sum", vec![Sql::Infix("<=", vec![value.clone(), limit]), keep.clone()])
+                });
+                [satisfied, tolerated, plain("count", vec![keep])]
+                    .map(|aggregate| Aggregate { combinators: "If", ..aggregate })
             }
             (None, Samples::Intervals { .. }) => {
                 return Err(Error::at(position, format!("{} is not a latency metric", metric.metric.name))
