@@ -22,19 +22,21 @@ test("the heat map trims empty rows and finds the slowest requests", () => {
 
 test("many requests are drawn from histograms, unless the filter needs single ones", async () => {
   const counts = EDGES.map((edge, at) => [`up_to_${at}`, 90 * Number(edge > 700) + 4 * Number(edge > 7_000)]);
-  const load = (requests: number, filter: string) =>
+  const load = (requests: number, filter: string, last = 900) =>
     loadHeat(
       async () => ({
         columns: [],
         notes: [],
         rows: [{ requests, t: 0, errors: 3, ...Object.fromEntries(counts) }],
       }),
-      { signal: REQUESTS, time: { last: 900 }, filter },
+      { signal: REQUESTS, time: { last }, filter },
     );
   expect(await load(1e7, "server=shop")).toMatchObject({
     isEstimated: true,
     heat: { edges: [562, 1000, 1778, 3162, 5623, 10_000], counts: [[90, 0, 0, 0, 4]], errors: [3] },
   });
+  // Only whole hours can come from the hourly rollups.
+  expect((await load(1e7, "", 86_400)).sql).toContain("time(time, 3600,");
   for (const exact of [load(1e3, ""), load(1e7, "code=500"), load(1e7, "shop")]) {
     expect((await exact).sql).toContain("FROM requests");
   }

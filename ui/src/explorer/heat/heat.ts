@@ -6,9 +6,11 @@ import {
   hasClientTag,
   listsClientSide,
   needsRequestLog,
+  seconds,
   source,
   whereClosed,
 } from "../../shared/filter/statement";
+import { startUnit } from "../../shared/state/url";
 import type { Box } from "../box";
 import { from, REQUESTS, sqlOf, type Query, type Selection } from "../signals";
 
@@ -38,7 +40,8 @@ export async function loadHeat(query: Query, selection: Selection) {
     signal !== REQUESTS || needsRequestLog(filter, "requests")
       ? undefined
       : await query(`SELECT Sum(request) AS requests ${metrics}`).catch(() => undefined);
-  const width = Math.max(bucketSeconds(time, TIME_BUCKETS), 60);
+  // Columns of half an hour would need a day's per-minute histograms of all services.
+  const width = Math.max(bucketSeconds(time, TIME_BUCKETS), startUnit(seconds(time)), 60);
   const isEstimated = number(total?.rows[0], "requests") > SCANNED_MAX;
   const counts = EDGES.map((edge, at) => `CountUpTo(rrt, ${edge}) AS up_to_${at}`).join(", ");
   const sql = isEstimated
