@@ -12,6 +12,7 @@
 
 mod admission;
 mod blocks;
+mod decoding;
 mod diagnosis;
 mod export;
 pub mod flame;
@@ -47,7 +48,7 @@ use admission::Admission;
 pub use admission::Ticket;
 pub use blocks::Blocks;
 pub use export::Exported;
-use lookup_cache::LookupCache;
+use lookup_cache::{Cached, LookupCache};
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
 
@@ -69,6 +70,20 @@ const GRACE: Duration = Duration::from_secs(2);
 
 /// Slots for alerting rules, in addition to the configured ones.
 pub const RULE_QUERIES_MAX: usize = 4;
+
+/// How long a filter can miss a rename.
+const ID_TTL: Duration = Duration::from_secs(2);
+
+/// The IDs of the names in a filter, with the regions that their lookup lacked.
+#[derive(Debug, Clone)]
+struct FoundIds(Option<Ids>, MissingShards);
+
+impl Cached for FoundIds {
+    /// A new name works at once, unless it is in a list with known ones.
+    fn may_be_stale(&self) -> bool {
+        self.0.is_some()
+    }
+}
 
 /// Whose slots a query takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -268,8 +283,9 @@ pub struct Querier<S> {
     admission: Arc<Admission>,
     ticket: Arc<Ticket>,
     demand: Demand,
-    /// IDs, with the regions that their lookup lacked. They take at most 12 MiB.
-    id_cache: Arc<LookupCache<(Ids, MissingShards), 1_024>>,
+    /// Takes at most 12 MiB.
+    id_cache: Arc<LookupCache<FoundIds, 1_024>>,
+    decoder: Arc<decoding::Decoder>,
     /// By [`Workload`], so that readers cannot fill that of the rules.
     preflight_caches: Arc<[preflights::Cache; 2]>,
     workload: Workload,
@@ -289,6 +305,7 @@ impl<S> Clone for Querier<S> {
             ticket: Arc::clone(&self.ticket),
             demand: self.demand.clone(),
             id_cache: Arc::clone(&self.id_cache),
+            decoder: Arc::clone(&self.decoder),
             preflight_caches: Arc::clone(&self.preflight_caches),
             workload: self.workload,
             missing: self.missing.clone(),
@@ -307,7 +324,8 @@ impl<S: QueryBackend> Querier<S> {
             ticket: Ticket::new(0, Principal::system()),
             config,
             demand: Demand::default(),
-            id_cache: Arc::new(LookupCache::new(lookup_cache::ID_TTL)),
+            id_cache: Arc::new(LookupCache::new(ID_TTL)),
+            decoder: Arc::new(decoding::Decoder::new()),
             preflight_caches: Arc::new([(); 2].map(|()| LookupCache::new(preflights::TTL))),
             workload: Workload::Interactive,
             missing: MissingShards::default(),
@@ -416,14 +434,18 @@ impl<S: QueryBackend> Querier<S> {
         Ok(compiled.await.map_err(|error| Error::Unavailable(format!("failed to compile: {error}")))??)
     }
 
-    async fn run<R: DeserializeOwned>(&self, statement: Statement) -> Result<Rows<R>, Error> {
-        let (columns, notes) = (statement.columns.clone(), statement.notes.clone());
-        Rows::open(columns, notes, self.run_as(statement, rows::FORMAT).await?).await
+    async fn run<R: DeserializeOwned>(&self, mut statement: Statement) -> Result<Rows<R>, Error> {
+        self.prepare(&mut statement).await?;
+        if let Some(rows) = self.run_encoded(&statement).await? {
+            return Ok(rows);
+        }
+        Rows::open(statement.columns, statement.notes, self.submit(&statement.sql, &statement.limits)?).await
     }
 
-    async fn run_as(&self, statement: Statement, format: &str) -> Result<Body, Error> {
+    /// Does what must precede either form of a statement.
+    async fn prepare(&self, statement: &mut Statement) -> Result<(), Error> {
         let Statement {
-            mut sql,
+            sql,
             columns: _,
             limits,
             notes: _,
@@ -432,25 +454,34 @@ impl<S: QueryBackend> Querier<S> {
             preflights: _,
             reads: _,
             freshness,
+            encoded,
         } = statement;
-        self.record_freshness(freshness);
-        self.validate(&regexes, &limits).await?;
-        for set in &id_sets {
-            let found = self.id_cache.get(set.sql(), Instant::now(), self.look_up_ids(set)).await?;
-            if let Some((ids, missing)) = found {
+        self.record_freshness(freshness.take());
+        self.validate(regexes, limits).await?;
+        for set in id_sets {
+            let found = self.id_cache.get(set.sql(), self.since_arrival(), self.look_up_ids(set)).await?;
+            if let Some(FoundIds(Some(ids), missing)) = found {
                 self.missing.extend(missing.names());
-                set.inline(&ids, &mut sql);
+                set.inline(&ids, sql);
+                encoded.iter_mut().for_each(|encoded| set.inline(&ids, &mut encoded.sql));
             }
         }
-        self.submit_as(&sql, &limits, format)
+        Ok(())
     }
 
-    async fn look_up_ids(&self, set: &IdSet) -> Result<Option<(Ids, MissingShards)>, Error> {
-        let Statement { sql, columns, limits, .. } = set.lookup();
+    async fn look_up_ids(&self, set: &IdSet) -> Result<FoundIds, Error> {
+        let (mut rows, missing) = self.run_lookup::<(String,)>(&set.lookup()).await?;
+        Ok(FoundIds(rows.pop().and_then(|(text,)| Ids::parse(text)), missing))
+    }
+
+    /// The rows of a statement that needs no preparation, and the regions that they lack.
+    async fn run_lookup<R: DeserializeOwned>(
+        &self,
+        statement: &Statement,
+    ) -> Result<(Vec<R>, MissingShards), Error> {
         let missing = MissingShards::default();
-        let body = self.recording(&missing).submit(&sql, &limits)?;
-        let mut rows = Rows::<(String,)>::open(columns, vec![], body).await?;
-        Ok(rows.collect().await?.pop().and_then(|(text,)| Ids::parse(text)).map(|ids| (ids, missing)))
+        let body = self.recording(&missing).submit(&statement.sql, &statement.limits)?;
+        Ok((Rows::open(statement.columns.clone(), vec![], body).await?.collect().await?, missing))
     }
 
     async fn validate(&self, regexes: &Regexes, limits: &Limits) -> Result<(), Error> {

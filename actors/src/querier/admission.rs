@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
@@ -111,6 +112,13 @@ impl<S: QueryBackend> Querier<S> {
     /// A handle for one evaluation of a rule, which never waits for interactive queries.
     pub fn for_rule(&self, principal: Principal) -> Self {
         Self { workload: Workload::Rules, ..self.admit(principal, "a rule") }
+    }
+
+    /// From the query's arrival, up to which it must see all stored rows, until now.
+    pub(super) fn since_arrival(&self) -> Range<Instant> {
+        let now = Instant::now();
+        // The first handle was not admitted for one query.
+        (if self.ticket.id == 0 { now } else { self.ticket.started })..now
     }
 
     pub fn ticket(&self) -> Arc<Ticket> {

@@ -2,7 +2,7 @@
 
 use metaflow_query::{Export, Format, Preflight, Statement};
 
-use super::{BackendError, Error, Querier, QueryBackend, RESULT_BYTES_MAX, planning::Planned};
+use super::{Error, Querier, QueryBackend, RESULT_BYTES_MAX, planning::Planned};
 
 /// A complete result.
 #[derive(Debug)]
@@ -20,17 +20,11 @@ impl<S: QueryBackend> Querier<S> {
         self.plan_and_run(compile, |(statement, format)| self.encode(statement, format)).await
     }
 
-    async fn encode(&self, statement: Statement, format: Format) -> Result<Exported, Error> {
-        let (mut content, notes) = (vec![], statement.notes.clone());
-        let mut body = self.run_as(statement, format.name).await?;
-        while let Some(chunk) = body.next().await? {
-            // A format may be far larger than the data that ClickHouse has measured.
-            if content.len() + chunk.len() > RESULT_BYTES_MAX {
-                return Err(self.map_error(BackendError::TooLarge(RESULT_BYTES_MAX)));
-            }
-            content.extend_from_slice(&chunk);
-        }
-        Ok(Exported { format, content, notes })
+    async fn encode(&self, mut statement: Statement, format: Format) -> Result<Exported, Error> {
+        self.prepare(&mut statement).await?;
+        let body = self.submit_as(&statement.sql, &statement.limits, format.name)?;
+        // A format may be far larger than the data that ClickHouse has measured.
+        Ok(Exported { format, content: body.collect(RESULT_BYTES_MAX).await?, notes: statement.notes })
     }
 }
 

@@ -1,69 +1,94 @@
-//! Caches what is looked up before a statement runs, so that the queries of all pages and dashboards share
-//! it: the IDs of the names in filters, and the results of preflights.
+//! Caches what is looked up for a statement, so that the queries of all pages and dashboards share it: the
+//! IDs of the names in filters, the results of preflights, and the names in results.
 //!
-//! Entries expire instead of being invalidated, because any node may add or rename a resource. A filter that
-//! matches no ID is not cached, so a new name works at once unless it is in a list with known ones.
+//! A lookup serves all queries that arrived before it started, such as a dashboard's panels that wait for
+//! their turn: it has seen everything that they must see. Later queries use it only if it may be stale.
+//! Entries expire instead of being invalidated, because any node may write to the store.
 
 use std::{
     collections::HashMap,
+    ops::Range,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
 use tokio::time::Instant;
 
-/// How long a filter can miss a rename.
-pub(super) const ID_TTL: Duration = Duration::from_secs(2);
 const KEY_BYTES_MAX: usize = 8_192;
 
-/// When a lookup started, and its result.
-type Entries<T> = HashMap<String, (Instant, Arc<OnceLock<Option<T>>>)>;
+/// The result of a lookup.
+pub(super) trait Cached: Clone {
+    /// Whether queries that arrive after the lookup may use it until it expires.
+    fn may_be_stale(&self) -> bool;
+}
+
+#[derive(Debug)]
+struct Entry<T> {
+    started: Instant,
+    result: Arc<OnceLock<T>>,
+}
 
 #[derive(Debug)]
 pub(super) struct LookupCache<T, const ENTRIES_MAX: usize> {
-    entries: Mutex<Entries<T>>,
+    entries: Mutex<HashMap<String, Entry<T>>>,
     ttl: Duration,
 }
 
-impl<T: Clone, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
+impl<T: Cached> Entry<T> {
+    fn serves(&self, arrival: Instant) -> bool {
+        arrival < self.started || self.result.get().is_none_or(T::may_be_stale)
+    }
+}
+
+impl<T: Cached, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
     pub(super) fn new(ttl: Duration) -> Self {
         Self { entries: Mutex::default(), ttl }
     }
 
-    /// The cached result of a query, or else that of `look_up`. `None` if the statement has to look it up
-    /// itself.
+    /// The cached result of a statement, or else that of `look_up`.
+    /// `None` if the cache has no capacity for it, in which case `look_up` does not run.
     pub(super) async fn get<E>(
         &self,
         sql: &str,
-        now: Instant,
-        look_up: impl Future<Output = Result<Option<T>, E>>,
+        since_arrival: Range<Instant>,
+        look_up: impl Future<Output = Result<T, E>>,
     ) -> Result<Option<T>, E> {
-        let Some(cell) = self.entry(sql, now) else { return Ok(None) };
-        // Another caller's lookup may be stuck in that caller's queue. Once it runs, the two share it.
-        let result = match cell.get() {
-            Some(result) => result.clone(),
-            None => look_up.await.map(|result| cell.get_or_init(|| result).clone())?,
-        };
-        if result.is_none() {
-            self.remove(sql);
+        let Some(cell) = self.entry(sql, since_arrival) else { return Ok(None) };
+        if let Some(result) = cell.get() {
+            return Ok(Some(result.clone()));
         }
-        Ok(result)
+        // Another caller's lookup may be stuck in that caller's queue. Once it runs, the two share it.
+        let result = look_up.await?;
+        cell.get_or_init(|| result.clone());
+        Ok(Some(result))
     }
 
     pub(super) fn remove(&self, sql: &str) {
         self.entries().remove(sql);
     }
 
-    fn entry(&self, sql: &str, now: Instant) -> Option<Arc<OnceLock<Option<T>>>> {
+    fn entry(
+        &self,
+        sql: &str,
+        Range { start: arrival, end: now }: Range<Instant>,
+    ) -> Option<Arc<OnceLock<T>>> {
         let mut entries = self.entries();
-        entries.retain(|_, (started, _)| now < *started + self.ttl);
-        if sql.len() > KEY_BYTES_MAX || entries.len() >= ENTRIES_MAX && !entries.contains_key(sql) {
+        entries.retain(|_, entry| now < entry.started + self.ttl);
+        if let Some(entry) = entries.get(sql).filter(|entry| entry.serves(arrival)) {
+            return Some(Arc::clone(&entry.result));
+        }
+        if entries.len() >= ENTRIES_MAX {
+            entries.retain(|_, entry| entry.serves(now));
+        }
+        if sql.len() > KEY_BYTES_MAX || entries.len() >= ENTRIES_MAX {
             return None;
         }
-        Some(Arc::clone(&entries.entry(sql.to_owned()).or_insert_with(|| (now, Arc::default())).1))
+        let result = Arc::default();
+        entries.insert(sql.to_owned(), Entry { started: now, result: Arc::clone(&result) });
+        Some(result)
     }
 
-    fn entries(&self) -> MutexGuard<'_, Entries<T>> {
+    fn entries(&self) -> MutexGuard<'_, HashMap<String, Entry<T>>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -71,23 +96,21 @@ impl<T: Clone, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
 #[cfg(test)]
 mod tests {
     use metaflow_query::Ids;
-    use metaflow_query::selection::{Selection, field};
 
     use super::*;
+    use crate::querier::{FoundIds, ID_TTL};
 
     const ENTRIES_MAX: usize = 8;
 
     /// The result for the name `number`, if a lookup would return `text`.
     async fn get(
-        cache: &LookupCache<Ids, ENTRIES_MAX>,
+        cache: &LookupCache<FoundIds, ENTRIES_MAX>,
         number: usize,
-        now: Instant,
+        since_arrival: Range<Instant>,
         text: &str,
     ) -> Option<Ids> {
-        let filter = field("pod_1").equals(number.to_string().as_str());
-        let selection = Selection::new("l7_flow_log").filter(filter).select([field("time")]).stored_tags();
-        let sets = selection.compile(&crate::querier::request_at(0)).unwrap().id_sets;
-        cache.get(sets[0].sql(), now, async { Ok::<_, ()>(ids(text)) }).await.unwrap()
+        let look_up = async { Ok::<_, ()>(FoundIds(ids(text), Default::default())) };
+        cache.get(&number.to_string(), since_arrival, look_up).await.unwrap()?.0
     }
 
     fn ids(text: &str) -> Option<Ids> {
@@ -97,18 +120,32 @@ mod tests {
     #[tokio::test]
     async fn new_names_show_at_once_and_changes_after_the_ttl() {
         let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
-        assert_eq!(get(&cache, 0, start, "[]").await, None);
-        assert_eq!(get(&cache, 0, start, "[1]").await, ids("[1]"));
-        assert_eq!(get(&cache, 0, start + ID_TTL / 2, "[1,2]").await, ids("[1]"));
-        assert_eq!(get(&cache, 0, start + ID_TTL, "[1,2]").await, ids("[1,2]"));
+        let (soon, late) = (start + ID_TTL / 2, start + ID_TTL);
+        assert_eq!(get(&cache, 0, start..start, "[]").await, None);
+        assert_eq!(get(&cache, 0, start..start, "[1]").await, ids("[1]"));
+        assert_eq!(get(&cache, 0, soon..soon, "[1,2]").await, ids("[1]"));
+        assert_eq!(get(&cache, 0, late..late, "[1,2]").await, ids("[1,2]"));
+    }
+
+    #[tokio::test]
+    async fn a_lookup_serves_the_queries_that_were_waiting_when_it_started() {
+        let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
+        let (first, second) = (start + ID_TTL / 4, start + ID_TTL / 2);
+        assert_eq!(get(&cache, 0, start..first, "[]").await, None);
+        assert_eq!(get(&cache, 0, start..second, "[1]").await, None);
+        assert_eq!(get(&cache, 0, second..second, "[1]").await, ids("[1]"));
     }
 
     #[tokio::test]
     async fn a_full_cache_leaves_lookups_to_the_statement() {
         let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
-        for number in 0..=ENTRIES_MAX {
-            assert_eq!(get(&cache, number, start, "[1]").await.is_some(), number < ENTRIES_MAX);
+        // These are of no use to later queries, and make way for them.
+        for number in 100..100 + ENTRIES_MAX {
+            get(&cache, number, start..start, "[]").await;
         }
-        assert!(get(&cache, ENTRIES_MAX, start + ID_TTL, "[1]").await.is_some());
+        for number in 0..=ENTRIES_MAX {
+            assert_eq!(get(&cache, number, start..start, "[1]").await.is_some(), number < ENTRIES_MAX);
+        }
+        assert!(get(&cache, ENTRIES_MAX, start..start + ID_TTL, "[1]").await.is_some());
     }
 }

@@ -3,9 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use metaflow_query::{Preflight, PreflightResults};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
-use super::{Error, Querier, QueryBackend, lookup_cache::LookupCache};
+use super::{
+    Error, Querier, QueryBackend,
+    lookup_cache::{Cached, LookupCache},
+};
 use crate::store::regions::MissingShards;
 
 /// A preflight on fewer rows is cheap, so only concurrent queries share it, and new rows count at once.
@@ -15,13 +18,19 @@ const CACHED_ROWS_MIN: u64 = 20_000;
 pub(super) const TTL: Duration = Duration::from_secs(5);
 
 /// Takes at most 25 MiB.
-pub(super) type Cache = LookupCache<Outcome, 128>;
+pub(super) type Cache = LookupCache<Option<Outcome>, 128>;
 
 #[derive(Debug, Clone)]
 pub(super) struct Outcome {
     rows: u64,
     result: Arc<str>,
     missing: MissingShards,
+}
+
+impl Cached for Option<Outcome> {
+    fn may_be_stale(&self) -> bool {
+        self.as_ref().is_some_and(|it| it.rows >= CACHED_ROWS_MIN)
+    }
 }
 
 impl<S: QueryBackend> Querier<S> {
@@ -32,11 +41,8 @@ impl<S: QueryBackend> Querier<S> {
             let mut results = PreflightResults::new();
             for preflight in preflights {
                 let run = self.run_preflight(preflight);
-                let outcome = cache.get(preflight.sql(), Instant::now(), run).await?;
-                let Some(Outcome { rows, result, missing }) = outcome else { continue };
-                if rows < CACHED_ROWS_MIN {
-                    cache.remove(preflight.sql());
-                }
+                let outcome = cache.get(preflight.sql(), self.since_arrival(), run).await?.flatten();
+                let Some(Outcome { rows: _, result, missing }) = outcome else { continue };
                 self.missing.extend(missing.names());
                 results.insert(preflight.clone(), result);
             }

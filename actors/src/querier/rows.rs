@@ -5,15 +5,22 @@
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use metaflow_query::{ColumnKind, ResultColumn, Value};
+use metaflow_query::{
+    ColumnKind, ResultColumn, Statement, Value,
+    encoded::{Cell, Encoded},
+};
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::value::RawValue;
 use tokio::{
     sync::mpsc,
     time::{Duration, Instant, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::Error;
+use super::{
+    BackendError, Error,
+    decoding::{Decodable, Table},
+};
 
 /// The format that [`Rows`] decodes: a line of names, a line of types, and one line per row.
 pub(super) const FORMAT: &str = "JSONCompactEachRowWithNamesAndTypes";
@@ -85,16 +92,7 @@ impl<R: DeserializeOwned> Rows<R> {
         body: Body,
     ) -> Result<Self, Error> {
         let mut lines = Lines { body: Some(body), ..Lines::default() };
-        // The names are generated aliases.
-        lines.next::<IgnoredAny>().await?;
-        let types: Vec<String> = lines.next().await?.unwrap_or_default();
-        if types.len() != columns.len() {
-            return Err(Error::Store(format!(
-                "the result has {} columns, expected {}",
-                types.len(),
-                columns.len()
-            )));
-        }
+        let types = lines.types(columns.len()).await?;
         Ok(Self { columns: typed(columns, types), notes, lines, row: PhantomData })
     }
 
@@ -114,7 +112,63 @@ impl<R: DeserializeOwned> Rows<R> {
     }
 }
 
+impl<R> Decodable for Rows<R> {
+    const FORMAT: &str = FORMAT;
+    /// The columns' types.
+    type Header = Vec<String>;
+    type Other = Box<RawValue>;
+
+    async fn to_cells(buffer: Vec<u8>, encoded: &Encoded) -> Result<Table<Self>, Error> {
+        let (mut lines, mut rows) = (Lines { buffer, ..Lines::default() }, vec![]);
+        let types = lines.types(encoded.column_count()).await?;
+        let read =
+            Vec::from_iter(types.iter().enumerate().map(|(at, it)| encoded.reads(at).then_some(it.as_str())));
+        while let Some(row) = lines.next::<Vec<Box<RawValue>>>().await? {
+            let cells = row.into_iter().zip(&read).map(|(json, value_type)| {
+                let cell = value_type.and_then(|value_type| match value_type {
+                    // Other types in quotes, such as addresses, are not sorted like their text.
+                    "String" => serde_json::from_str(json.get()).ok().map(Cell::Text),
+                    _ => json.get().parse().ok().map(Cell::Unsigned),
+                });
+                cell.unwrap_or(Cell::Other(json))
+            });
+            rows.push(cells.collect());
+        }
+        Ok((types, rows))
+    }
+
+    fn from_cells((types, rows): Table<Self>, statement: &Statement) -> Self {
+        let mut buffer = vec![];
+        for row in rows {
+            for (at, cell) in row.into_iter().enumerate() {
+                buffer.extend_from_slice(if at == 0 { b"[" } else { b", " });
+                let written = match cell {
+                    Cell::Text(text) => serde_json::to_writer(&mut buffer, &text),
+                    Cell::Unsigned(number) => serde_json::to_writer(&mut buffer, &number),
+                    Cell::Other(json) => serde_json::to_writer(&mut buffer, &json),
+                };
+                written.expect("writing to memory cannot fail");
+            }
+            buffer.extend_from_slice(b"]\n");
+        }
+        let (columns, notes) = (typed(statement.columns.clone(), types), statement.notes.clone());
+        Self { columns, notes, lines: Lines { buffer, ..Lines::default() }, row: PhantomData }
+    }
+}
+
 impl Body {
+    /// The whole response, unless it is too large.
+    pub(super) async fn collect(mut self, bytes_max: usize) -> Result<Vec<u8>, Error> {
+        let mut content = vec![];
+        while let Some(chunk) = self.next().await? {
+            if content.len() + chunk.len() > bytes_max {
+                return Err(Error::TooLarge(BackendError::TooLarge(bytes_max).to_string()));
+            }
+            content.extend_from_slice(&chunk);
+        }
+        Ok(content)
+    }
+
     pub(super) async fn next(&mut self) -> Chunk {
         let received = self.killed.run_until_cancelled(timeout_at(self.deadline, self.chunks.recv()));
         match received.await.ok_or(Error::Killed)? {
@@ -128,6 +182,17 @@ impl Body {
 }
 
 impl Lines {
+    /// Reads the header of a result with this many columns.
+    async fn types(&mut self, expected: usize) -> Result<Vec<String>, Error> {
+        // The names are generated aliases.
+        self.next::<IgnoredAny>().await?;
+        let types: Vec<String> = self.next().await?.unwrap_or_default();
+        if types.len() != expected {
+            return Err(Error::Store(format!("the result has {} columns, expected {expected}", types.len())));
+        }
+        Ok(types)
+    }
+
     async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, Error> {
         let mut searched = self.start;
         loop {

@@ -51,8 +51,7 @@ impl Querier<FakeBackend> {
 
 const NOW: Request<'static> =
     Request { database: None, now_seconds: 1_700_000_000, timezone: None, is_distributed: false };
-const SQL: &str =
-    "SELECT auto_service_1, Sum(request) AS requests FROM application_map GROUP BY auto_service_1";
+const SQL: &str = "SELECT ip_1, Sum(request) AS requests FROM application_map GROUP BY ip_1";
 const BODY: &[u8] = b"[\"c0\", \"c1\"]\n[\"String\", \"UInt64\"]\n\
     [\"caf\xc3\xa9\", 18446744073709551615]\n[\"\xff\", 0]\n[null, 0]\n";
 
@@ -154,7 +153,7 @@ async fn rows_are_typed_and_use_the_query_column_names() {
     let querier = querier(Some(Ok(BODY))).await;
     let mut rows = querier.query::<(Option<String>, u64)>(SQL, &NOW).await.unwrap();
     let names: Vec<_> = rows.columns.iter().map(|column| column.name.as_str()).collect();
-    assert_eq!(names, ["auto_service_1", "requests"]);
+    assert_eq!(names, ["ip_1", "requests"]);
     assert_eq!(rows.columns[1].value_type, "UInt64");
     let expected = [(Some("caf\u{e9}".to_owned()), u64::MAX), (Some("\u{fffd}".to_owned()), 0), (None, 0)];
     assert_eq!(rows.collect().await.unwrap(), expected);
@@ -209,7 +208,7 @@ async fn queries_share_the_lookup_of_a_name() {
     let queries = querier.source.queries.lock().unwrap();
     let count = |text: &str| queries.iter().filter(|(sql, _)| sql.contains(text)).count() as u64;
     assert_eq!(count("WITH ([(13,7),(12,9)]) AS s0"), 5);
-    assert!(count("'shop'") <= 1 + start.elapsed().as_secs() / lookup_cache::ID_TTL.as_secs());
+    assert!(count("'shop'") <= 1 + start.elapsed().as_secs() / ID_TTL.as_secs());
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ mod stored_span;
 mod tests;
 mod timing;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 pub use assemble::{Span, assemble, trees_with};
 pub use keys::Span as TimeSpan;
@@ -31,9 +31,10 @@ pub use stored_span::StoredSpan;
 pub use timing::{Timing, timings};
 
 use futures::future::try_join_all;
+use metaflow_query::names::Names;
 use metaflow_query::selection::{Predicate, Selection, field};
 
-use super::{Error, Querier, QueryBackend};
+use super::{Error, Querier, QueryBackend, RESULT_BYTES_MAX};
 use keys::{Keys, ROWS_MAX};
 
 /// Maximum lookup rounds; each goes one process upstream and downstream. Requests with a trace ID need only
@@ -45,9 +46,6 @@ const ROW_SECONDS_MAX: u64 = 600;
 /// Maximum steps between an application's spans and observed requests that share no ID. Each is a service
 /// that starts a new trace.
 const BRIDGES_MAX: usize = 4;
-
-/// Maximum IDs resolved per statement, which keeps it about as long as the others.
-const NAMES_MAX: usize = 4_000;
 
 /// Concurrent statements per trace, a fraction of the querier's overall limit.
 const STATEMENTS_MAX: usize = 4;
@@ -165,14 +163,10 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     async fn resolve_names(&self, rows: &mut [Row]) -> Result<(), Error> {
-        let mut found = HashMap::new();
-        for ids in names::ids(rows).chunks(NAMES_MAX) {
-            let mut names = self.run::<(u8, u64, String)>(metaflow_query::compile_names(ids)).await?;
-            while let Some((kind, id, name)) = names.next().await? {
-                found.insert((kind, id), name);
-            }
-        }
-        names::fill(rows, &found);
+        let ids = names::ids(rows);
+        let mut found = Names::from_iter(ids.iter().copied());
+        self.look_up_names(&mut found, RESULT_BYTES_MAX).await?;
+        names::fill(rows, &ids.into_iter().map(|id| (id, found.get(id, None).to_owned())).collect());
         Ok(())
     }
 

@@ -1,13 +1,9 @@
 //! A diagnosis on the real engine: its selections are valid, and their rows lead to the causes.
 
-use metaflow_actors::querier::{Config, Querier};
-use metaflow_actors::runtime::supervisor::Supervisor;
-use metaflow_actors::store::Store;
 use metaflow_api::diagnosis::{Cause, ChangeKind, ChangesRequest, State};
 use metaflow_diagnosis::{Context, Detector};
-use metaflow_schema::retention::Retention;
 
-use crate::kit::{self, NEW_YEAR, TEST_TIMEOUT};
+use crate::kit::{self, NEW_YEAR};
 
 const ROWS: &str = include_str!("diagnosis/rows.sql");
 
@@ -20,19 +16,6 @@ const RECORDING: &[u8] = include_bytes!("diagnosis/recording.sql.zst");
 /// When the recording ends. The first fault was injected seven minutes earlier.
 const RECORDING_END: u32 = 1_798_578_780;
 
-async fn querier(store: Store) -> (Supervisor, Querier<Store>) {
-    let config = Config {
-        running_max: 8,
-        waiting_max: 64,
-        timeout: TEST_TIMEOUT,
-        memory_bytes: Some(1 << 30),
-        retention: Retention::default(),
-    };
-    let supervisor = Supervisor::start().await.unwrap();
-    let querier = Querier::start(&supervisor, store, config).await.unwrap();
-    (supervisor, querier)
-}
-
 #[tokio::test]
 async fn recorded_faults_of_real_programs_are_explained() {
     let dir = tempfile::tempdir().unwrap();
@@ -44,7 +27,7 @@ async fn recorded_faults_of_real_programs_are_explained() {
         store.rows(insert).await.unwrap();
     }
     kit::roll_up(&store, RECORDING_END - 60).await;
-    let (supervisor, querier) = querier(store).await;
+    let (supervisor, querier) = kit::querier(store).await;
     let (mut detector, context) = (Detector::default(), Context::default());
     let mut examine = async |time| {
         detector.examine(&querier.at(time), &context, (time, time), None).await.unwrap().diagnosis
@@ -102,7 +85,7 @@ async fn two_incidents_among_many_services_are_explained() {
     for insert in ROWS.replace("{services}", "80").replace("{seconds}", "240").split_terminator(";\n") {
         store.rows(insert).await.unwrap();
     }
-    let (supervisor, querier) = querier(store).await;
+    let (supervisor, querier) = kit::querier(store).await;
     let (source, context) = (querier.at(NEW_YEAR), Context::default());
     let diagnose = async |time| {
         Detector::default().examine(&source, &context, (time, NEW_YEAR), None).await.unwrap().diagnosis
@@ -160,7 +143,7 @@ async fn a_filling_disk_is_found_among_hundreds_that_fluctuate() {
     ] {
         store.rows(&insert).await.unwrap();
     }
-    let (supervisor, querier) = querier(store).await;
+    let (supervisor, querier) = kit::querier(store).await;
     let (source, context) = (querier.at(NEW_YEAR), Context::default());
     let round = Detector::default().examine(&source, &context, (NEW_YEAR, NEW_YEAR), None).await.unwrap();
     let found = Vec::from_iter(round.diagnosis.findings.iter().map(|it| (it.service.as_str(), it.state)));

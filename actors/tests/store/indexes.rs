@@ -2,7 +2,7 @@
 //! older store gets their indexes.
 
 use metaflow_actors::store::Store;
-use metaflow_query::{Compiled, Request, compile, compile_names};
+use metaflow_query::{Compiled, Request, compile, names::Names};
 use metaflow_testkit::until;
 
 use crate::kit::{self, NEW_YEAR};
@@ -116,7 +116,16 @@ async fn name_lookups_do_not_read_the_pods_that_ever_existed() {
             check(&statement_for(query, is_distributed), expected).await;
         }
     }
-    check(&compile_names(&[(10, 2), (11, 7)]).sql, &["10 | 2 | web (v2) (us)", "11 | 7 | pod-7"]).await;
+    let key = store.rows("SELECT hex(sipHash128(toUInt64(7)))").await.unwrap().concat().concat();
+    let mut names = Names::from_iter([(10, 2), (11, 7)]);
+    check(&names.key_statements()[0].sql, &["10 | b | 2 | []", &format!("11 | {key} | 7 | []")]).await;
+    names.add_key((10, "b".to_owned(), 2, vec![]));
+    names.add_key((11, key.clone(), 7, vec![]));
+    check(
+        &names.resource_statements()[0].sql,
+        &["10 | b | 1 | ['web (v2) (us)']", &format!("11 | {key} | 1 | ['pod-7']")],
+    )
+    .await;
 
     let pattern = statement("SELECT flow_id FROM l7_flow_log WHERE auto_service_1 ILIKE '%(EU)'");
     assert_eq!(run(&store, &pattern).await.0, ["1"]);

@@ -2,11 +2,14 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
+use metaflow_actors::querier::{self, Querier, QueryBackend};
 use metaflow_actors::runtime::memory::Budget;
 use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
+use metaflow_actors::runtime::supervisor::Supervisor;
 use metaflow_actors::store::{RollupJob, RollupRound, Store};
 use metaflow_engine::supervisor::{Config, Engine, Limits, find_library};
 use metaflow_query::{Compiled, Request, Statement, StoreState, compile_with};
+use metaflow_schema::retention::Retention;
 use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
 use metaflow_testkit::{binary, eventually};
 use rustix::process::{Pid, Signal, kill_process};
@@ -99,6 +102,19 @@ async fn finish(job: impl Fn() -> RollupJob, until: u32) -> RollupRound {
             return round;
         }
     }
+}
+
+pub(crate) async fn querier<S: QueryBackend>(store: S) -> (Supervisor, Querier<S>) {
+    let config = querier::Config {
+        running_max: 8,
+        waiting_max: 64,
+        timeout: TEST_TIMEOUT,
+        memory_bytes: Some(1 << 30),
+        retention: Retention::default(),
+    };
+    let supervisor = Supervisor::start().await.unwrap();
+    let querier = Querier::start(&supervisor, store, config).await.unwrap();
+    (supervisor, querier)
 }
 
 /// Compiles and runs a user query, and returns the sorted rows.

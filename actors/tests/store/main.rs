@@ -10,6 +10,7 @@ mod attributes;
 mod buffering;
 mod counting;
 mod crash;
+mod decoding;
 mod diagnosis;
 mod fairness;
 mod fence;

@@ -54,11 +54,34 @@ async fn check_cases(store: &Store, servers: Option<&str>, more: &[(&'static str
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
+/// Where the querier adds the names itself, it must return the types and rows of the full statement.
+async fn check_encoded_cases(store: &Store) {
+    let queries =
+        CASES.split("\n\n").filter(|it| !it.starts_with('#')).filter_map(|it| it.split("\n=> ").next());
+    let mut checked = 0;
+    for query in queries {
+        let Statement { sql, encoded: Some(encoded), .. } = statement(query, false) else { continue };
+        // The querier would hide a failure by running the full statement.
+        run(store, &encoded.sql, &[]).await.unwrap();
+        let sql = format!("{sql} FORMAT JSONCompactEachRowWithNamesAndTypes");
+        let body = store.query(&sql, &[], 1 << 20).await.unwrap();
+        let lines = serde_json::Deserializer::from_slice(&body).into_iter::<serde_json::Value>();
+        let expected = Vec::from_iter(lines.skip(1).map(Result::unwrap));
+        let (_supervisor, querier) = kit::querier(store.clone()).await;
+        let mut rows = querier.query::<serde_json::Value>(query, &REQUEST).await.unwrap();
+        let types = rows.columns.iter().map(|it| it.value_type.clone()).collect();
+        assert_eq!([vec![types], rows.collect().await.unwrap()].concat(), expected, "{query}");
+        checked += 1;
+    }
+    assert!(checked > 0);
+}
+
 #[tokio::test]
 async fn queries_return_the_expected_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     check_cases(&store, None, &[]).await;
+    check_encoded_cases(&store).await;
 
     let Statement { sql, columns, .. } =
         statement("SELECT * FROM l7_flow_log ORDER BY rrt DESC LIMIT 1", false);

@@ -92,7 +92,7 @@ WITH (SELECT groupArray(id) FROM flow_tag.dictionary WHERE ((kind = 6) AND (kind
 -- Tag value []
 -- Tag display_name []
 -- at most 10000 rows
-SELECT min(if((startsWith(toString(k0), '::ffff:') AND isIPv4String(substring(toString(k0), 8))), substring(toString(k0), 8), toString(k0))) AS c0, toString(if((startsWith(toString(k0), '::ffff:') AND isIPv4String(substring(toString(k0), 8))), substring(toString(k0), 8), toString(k0))) AS c1 FROM (SELECT * FROM (SELECT DISTINCT ip_0 AS k0 FROM flow_log.`l7_flow_log` WHERE ((response_duration > 1980) AND (ip_0 != toIPv6('::'))) UNION DISTINCT SELECT DISTINCT ip_1 AS k0 FROM flow_log.`l7_flow_log` WHERE ((response_duration > 1980) AND (ip_1 != toIPv6('::'))))) GROUP BY c1 ORDER BY c1 LIMIT 10000;
+SELECT min(if((startsWith(toString(k0), '::ffff:') AND isIPv4String(substring(toString(k0), 8))), substring(toString(k0), 8), toString(k0))) AS c0, toString(if((startsWith(toString(k0), '::ffff:') AND isIPv4String(substring(toString(k0), 8))), substring(toString(k0), 8), toString(k0))) AS c1 FROM (SELECT DISTINCT ip_0 AS k0 FROM flow_log.`l7_flow_log` WHERE ((response_duration > 1980) AND (ip_0 != toIPv6('::'))) UNION DISTINCT SELECT DISTINCT ip_1 AS k0 FROM flow_log.`l7_flow_log` WHERE ((response_duration > 1980) AND (ip_1 != toIPv6('::')))) GROUP BY c1 ORDER BY c1 LIMIT 10000;
 
 --> SHOW TAG process VALUES FROM application WHERE auto_service = 'nginx'
 -- Tag value []
@@ -104,7 +104,7 @@ WITH (SELECT groupArray((kind, id)) FROM flow_tag.dictionary WHERE (((kind < 40)
 -- Tag value []
 -- Tag display_name []
 -- at most 10000 rows
-WITH (SELECT groupArray((kind, id)) FROM flow_tag.dictionary WHERE (((kind < 40) AND (kind != 14)) AND (kind, name) IN (... names where ((kind < 40) AND (kind != 14)) AND (name = 'nginx')))) AS s0 SELECT min(k0) AS c0, transform(k0, [0, 20, 21, 40, 41, 43, 44, 45, 46, 47, 49, 59, 60, 61, 63, 80, 81, 82, 99, 100, 101, 102, 103, 104, 105, 106, 107, 120, 121, 127, 139], ['N/A', 'HTTP', 'HTTP2', 'Dubbo', 'gRPC', 'SofaRPC', 'FastCGI', 'bRPC', 'Tars', 'SOME/IP', 'Triple', 'Thrift', 'MySQL', 'PostgreSQL', 'SQLServer', 'Redis', 'MongoDB', 'Memcached', 'CQL', 'Kafka', 'MQTT', 'AMQP', 'OpenWire', 'NATS', 'Pulsar', 'ZMTP', 'RocketMQ', 'DNS', 'TLS', 'Custom', 'ZooKeeper'], toString(k0)) AS c1 FROM (SELECT * FROM (SELECT DISTINCT l7_protocol AS k0 FROM flow_metrics.`application_map.1m` WHERE (((auto_service_type_1, auto_service_id_1) IN arrayDistinct(s0)) AND 1))) GROUP BY c1 ORDER BY c1 LIMIT 10000;
+WITH (SELECT groupArray((kind, id)) FROM flow_tag.dictionary WHERE (((kind < 40) AND (kind != 14)) AND (kind, name) IN (... names where ((kind < 40) AND (kind != 14)) AND (name = 'nginx')))) AS s0 SELECT min(k0) AS c0, transform(k0, [0, 20, 21, 40, 41, 43, 44, 45, 46, 47, 49, 59, 60, 61, 63, 80, 81, 82, 99, 100, 101, 102, 103, 104, 105, 106, 107, 120, 121, 127, 139], ['N/A', 'HTTP', 'HTTP2', 'Dubbo', 'gRPC', 'SofaRPC', 'FastCGI', 'bRPC', 'Tars', 'SOME/IP', 'Triple', 'Thrift', 'MySQL', 'PostgreSQL', 'SQLServer', 'Redis', 'MongoDB', 'Memcached', 'CQL', 'Kafka', 'MQTT', 'AMQP', 'OpenWire', 'NATS', 'Pulsar', 'ZMTP', 'RocketMQ', 'DNS', 'TLS', 'Custom', 'ZooKeeper'], toString(k0)) AS c1 FROM (SELECT DISTINCT l7_protocol AS k0 FROM flow_metrics.`application_map.1m` WHERE (((auto_service_type_1, auto_service_id_1) IN arrayDistinct(s0)) AND 1)) GROUP BY c1 ORDER BY c1 LIMIT 10000;
 
 --> SHOW TAGS FROM application_map LIMIT 1
 -- name | client_name | server_name | display_name | type | category | operators | description

@@ -15,10 +15,12 @@
 
 mod clock;
 pub mod deletion;
+pub mod encoded;
 mod error;
 mod functions;
 mod id_set;
 pub mod language;
+pub mod names;
 pub mod patterns;
 mod plan;
 mod preflight;
@@ -104,6 +106,8 @@ pub struct Statement {
     pub reads: Vec<String>,
     /// Set if the statement depends on [`StoreState::rollups`].
     pub freshness: Option<rollup::Freshness>,
+    /// A cheaper form that leaves the names to the caller. It has the same `id_sets`.
+    pub encoded: Option<Box<encoded::Encoded>>,
 }
 
 /// A column of a query result.
@@ -174,6 +178,7 @@ impl Statement {
             preflights: vec![],
             reads: vec![],
             freshness: None,
+            encoded: None,
         }
     }
 
@@ -218,10 +223,4 @@ pub fn format_time(micros: i64, timezone: Option<&str>) -> Option<String> {
         Clock::new(&Request { database: None, now_seconds: 0, timezone, is_distributed: false }).ok()?;
     let format = if micros % 1_000_000 == 0 { "%F %T" } else { "%F %T%.6f" };
     Some(clock.zoned(micros)?.strftime(format).to_string())
-}
-
-/// Builds a statement that returns the kind, ID and name for each of `ids`.
-pub fn compile_names(ids: &[(u8, u64)]) -> Statement {
-    // A name may appear twice until parts are merged, so the result can have more rows than `ids`.
-    Statement::new(render::names(ids), ResultColumn::tags(&["kind", "id", "name"]), ROWS_MAX)
 }

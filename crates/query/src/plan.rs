@@ -13,6 +13,7 @@ mod budget;
 mod compute;
 mod counting;
 mod derived;
+mod encoded;
 mod filter;
 pub(crate) mod listing;
 mod metric;
@@ -97,7 +98,8 @@ fn compile(selection: &Selection, request: &Request<'_>, clock: &Clock) -> Resul
             kind: output.kind,
         })
         .collect();
-    Ok(Statement { notes, ..budget.finish(select::statement(&plan), columns, plan.limit)? })
+    let statement = budget.finish(select::statement(&plan), columns, plan.limit)?;
+    Ok(Statement { notes, encoded: encoded::encode(plan, &budget), ..statement })
 }
 
 /// The table that a selection without columns reads, and a query for an expression on each of its rows.

@@ -23,9 +23,9 @@ use std::fmt::Write as _;
 
 use metaflow_schema::{Table, names::DICTIONARY};
 
-use lookups::Lookup;
 pub(crate) use lookups::{
-    attribute_text, has_name, id_set, json_text, names, possible_kinds, source_of, typed_kinds,
+    Lookup, attribute_text, dictionary_entries, has_name, id_set, json_text, possible_kinds, resources,
+    source_of, typed_kinds,
 };
 pub use regexes::Regexes;
 pub(crate) use regexes::compiled_size;
@@ -34,6 +34,8 @@ pub(crate) use registry::{Aggregate, Registry};
 
 /// Maximum statement length: ClickHouse's default `max_query_size`, less space for a `FORMAT` clause.
 pub(crate) const SQL_BYTES_MAX: usize = (256 << 10) - 64;
+/// Shorter lists of IDs are cheap in any form.
+const PACKED_IDS_MIN: usize = 100;
 
 /// An expression.
 #[derive(Debug, Clone, PartialEq)]
@@ -107,6 +109,8 @@ enum Layer {
     Rows,
     /// Selects from a subquery that exposes keys as `k0` and partial aggregates as `a0`.
     Outer,
+    /// The same, but the aggregates are final.
+    Groups,
 }
 
 impl Sql {
@@ -331,7 +335,7 @@ impl<'a> Writer<'a> {
                 self.raw(")");
             }
             Sql::Key(number) => match self.layer {
-                Layer::Outer => self.alias('k', *number),
+                Layer::Outer | Layer::Groups => self.alias('k', *number),
                 Layer::Rows => self.sql(&self.registry.keys[*number]),
             },
             Sql::Aggregate(number) => self.aggregate(*number),
@@ -401,8 +405,10 @@ impl<'a> Writer<'a> {
 
     fn aggregate(&mut self, number: usize) {
         let aggregate = &self.registry.aggregates[number];
-        if self.layer == Layer::Rows {
-            return self.aggregate_call(aggregate, "");
+        match self.layer {
+            Layer::Rows => return self.aggregate_call(aggregate, ""),
+            Layer::Groups => return self.alias('a', number),
+            Layer::Outer => {}
         }
         match stateless_merge_function(aggregate) {
             Some(function) => self.raw(function),
@@ -463,6 +469,23 @@ impl<'a> Writer<'a> {
         }
         self.out.push('\'');
     }
+}
+
+/// If the term is a long list of 64-bit IDs, the same with one string literal. ClickHouse analyzes that in a
+/// third of the time.
+pub(crate) fn packed_ids(term: Sql) -> Sql {
+    let Sql::In(subject, list) = &term else { return term };
+    if !matches!(**subject, Sql::Column("series_id" | "id")) || list.len() < PACKED_IDS_MIN {
+        return term;
+    }
+    let id = |item: &Sql| match item {
+        Sql::Integer(id) => u64::try_from(*id).ok().map(|id| id.to_string()),
+        _ => None,
+    };
+    let Some(ids) = list.iter().map(id).collect::<Option<Vec<_>>>() else { return term };
+    let array =
+        Sql::Call("CAST", vec![Sql::Text(format!("[{}]", ids.join(","))), Sql::text("Array(UInt64)")]);
+    Sql::Infix("IN", vec![(**subject).clone(), array])
 }
 
 /// Renders an expression on the stored columns.

@@ -9,23 +9,24 @@ use crate::ddl::{RESOURCES, SHARED_NAMES};
 /// The table of immutable tag values.
 pub const DICTIONARY: &str = "flow_tag.dictionary";
 
+/// Ends a lookup by primary key. Finding out that the projections do not help would take as long as the
+/// lookup. ClickHouse takes this only from the outermost `SELECT` of a statement or of a scalar subquery.
+pub const BY_PRIMARY_KEY: &str = "SETTINGS optimize_use_projections = 0";
+
 /// A query for `columns`, which are expressions on the `kind`, `id`, `name`, `shown` and `attributes` of the
 /// dictionary rows that satisfy a condition. `shown` is the display name. An ID may occur twice until parts
 /// are merged.
 pub fn of_ids(columns: &str, condition: &str) -> String {
-    // Finding out that the projections do not help would take as long as the lookup. ClickHouse takes this
-    // only from the outermost `SELECT` of a statement or of a scalar subquery.
-    const SETTINGS: &str = "SETTINGS optimize_use_projections = 0";
     const ENTRIES: &str =
         "SELECT entry.1 AS kind, entry.2 AS id, entry.3 AS key FROM (SELECT arrayJoin(entries) AS entry)";
     // The entries are a scalar, so that the dictionary's shards are read once. `FINAL` would take twice as
     // long, and would not compare the rows of several regions.
     format!(
         "SELECT {columns} FROM (WITH (SELECT groupArray((kind, id, name)) FROM {DICTIONARY} WHERE \
-         {condition} {SETTINGS}) AS entries {COLUMNS} FROM ({ENTRIES}) AS d LEFT ANY JOIN (SELECT kind, key, \
-         name, attributes, {} AS shown FROM {RESOURCES} WHERE (kind, key) IN (SELECT kind, key FROM \
-         ({ENTRIES})) ORDER BY version DESC LIMIT 1 BY kind, key) AS r ON r.kind = d.kind AND r.key = d.key) \
-         {SETTINGS}",
+         {condition} {BY_PRIMARY_KEY}) AS entries {COLUMNS} FROM ({ENTRIES}) AS d LEFT ANY JOIN (\
+         SELECT kind, key, name, attributes, {} AS shown FROM {RESOURCES} WHERE (kind, key) IN (\
+         SELECT kind, key FROM ({ENTRIES})) ORDER BY version DESC LIMIT 1 BY kind, key) AS r \
+         ON r.kind = d.kind AND r.key = d.key) {BY_PRIMARY_KEY}",
         display_name()
     )
 }
@@ -71,7 +72,7 @@ const COLUMNS: &str = "SELECT d.kind AS kind, d.id AS id, if(r.name = '', d.key,
     if(r.name = '', d.key, r.shown) AS shown, r.attributes AS attributes";
 
 /// A resource's display name, which tells it apart from others with its name.
-fn display_name() -> String {
+pub fn display_name() -> String {
     let shared = format!("(kind, name) IN (SELECT kind, name FROM {SHARED_NAMES} FINAL WHERE resources >");
     format!(
         "multiIf({shared} details), concat(name, ' (', apart, ')'), \

@@ -3,12 +3,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use metaflow_query::names::NameId;
 use metaflow_schema::enums::{Kind, ObservationPoint};
 
 use super::row::Row;
-
-/// A kind and an ID of that kind.
-pub(super) type NameId = (u8, u64);
 
 /// The IDs in these rows that need resolving.
 pub(super) fn ids(rows: &[Row]) -> Vec<NameId> {

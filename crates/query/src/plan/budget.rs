@@ -120,6 +120,12 @@ impl Budget {
         Err(Error::new("the query is too complex: it expands to more than 256 KiB of SQL").hint(HINT))
     }
 
+    /// Defines the constants before a query.
+    pub(crate) fn with_constants(&self, sql: String) -> Result<String, Error> {
+        let sql = with_constants(self.constants.borrow().iter().enumerate(), sql);
+        Self::check_length(&sql).map(|()| sql)
+    }
+
     /// Completes the statement, or rejects it if it is too long for ClickHouse. Such a statement is also
     /// truncated, because rendering stops at the limit.
     pub(crate) fn finish(
@@ -128,8 +134,7 @@ impl Budget {
         columns: Vec<ResultColumn>,
         rows: u64,
     ) -> Result<Statement, Error> {
-        let sql = with_constants(self.constants.borrow().iter().enumerate(), sql);
-        Self::check_length(&sql)?;
+        let sql = self.with_constants(sql)?;
         let (regexes, id_sets) = (self.regexes.take(), self.id_sets.take());
         let (reads, freshness) = (self.reads.take(), self.freshness.take());
         let preflights = self.preflights.take();

@@ -12,6 +12,7 @@ use super::{
     budget::Budget,
     compute::TimeUnit,
     derived::{self, Inputs},
+    encoded::encode,
     has_field, range,
 };
 use crate::{
@@ -21,7 +22,7 @@ use crate::{
     render::{
         Sql,
         derived::{COLUMNS_MAX, alias, set_operation},
-        select::{self, Output},
+        select::{self, Output, Plan},
     },
     selection::{
         Column, Expr, ExprKind, Literal, Predicate, Selection,
@@ -72,7 +73,12 @@ impl<'a> Composer<'a> {
     /// Also returns the number in the first column's alias.
     pub(crate) fn aliased_statement(&self, query: Query, rows: u64) -> Result<(Statement, usize), Error> {
         let names: Vec<String> = query.columns().iter().map(|column| column.name.clone()).collect();
-        let Subquery { sql, columns, first_alias } = self.subquery(query)?;
+        let (Subquery { sql, columns, first_alias }, plan) = match query {
+            Query::Table(selection) if !self.is_explained => {
+                self.table(*selection, Usage::default()).map(|(subquery, plan)| (subquery, Some(plan)))?
+            }
+            query => (self.subquery(query)?, None),
+        };
         let column = |(name, output): (String, Output)| {
             let unit = match output.time_unit() {
                 Some(TimeUnit::Micros) => ResultColumn::UNIX_MICROS.to_owned(),
@@ -85,12 +91,13 @@ impl<'a> Composer<'a> {
         };
         let columns = names.into_iter().zip(columns).map(column).collect();
         let statement = self.budget.borrow().finish(sql, columns, rows)?;
-        Ok((Statement { notes: self.notes.take(), ..statement }, first_alias))
+        let encoded = plan.and_then(|plan| encode(plan, &self.budget.borrow()));
+        Ok((Statement { notes: self.notes.take(), encoded, ..statement }, first_alias))
     }
 
     fn plan(&self, query: Query, usage: Usage<'_>) -> Result<Subquery, Error> {
         let planned = match query {
-            Query::Table(selection) => self.table(*selection, usage)?,
+            Query::Table(selection) => self.table(*selection, usage)?.0,
             Query::Derived(derived) => self.derived(derived, usage)?,
             Query::Set(left, operator, right) => {
                 let usage = Usage { columns: None, ..usage };
@@ -105,7 +112,7 @@ impl<'a> Composer<'a> {
         Ok(planned)
     }
 
-    fn table(&self, mut selection: Selection, usage: Usage<'_>) -> Result<Subquery, Error> {
+    fn table(&self, mut selection: Selection, usage: Usage<'_>) -> Result<(Subquery, Plan), Error> {
         if !selection.distinct && !selection.is_grouped() {
             let family = range::source(&selection.table, self.request)?.family;
             let is_plain = |value: &Expr| value.as_field().is_some_and(|name| has_field(family, &name.text));
@@ -116,7 +123,8 @@ impl<'a> Composer<'a> {
             super::plan(&selection, self.request, self.clock, &mut budget, usage.is_aggregated)?;
         plan.registry.omits_names = self.is_explained;
         notes.into_iter().for_each(|note| self.note(note));
-        Ok(Subquery { sql: select::statement(&plan), columns: aliased(&plan.outputs, 0), first_alias: 0 })
+        let (sql, columns) = (select::statement(&plan), aliased(&plan.outputs, 0));
+        Ok((Subquery { sql, columns, first_alias: 0 }, plan))
     }
 
     fn derived(&self, mut query: Box<Derived>, usage: Usage<'_>) -> Result<Subquery, Error> {

@@ -148,17 +148,29 @@ fn displayed_with(value: &'static TagValue, parts: &[Sql], name: impl FnOnce(Sql
         TagValue::Address { .. } => address_text(part(0)),
         TagValue::EnumName { values, .. } => enum_name(part(0), values),
         TagValue::Name { kind, .. } => name(Sql::Integer(*kind as u8 as i128), part(0)),
-        TagValue::TypedName { .. } => Sql::Call(
-            "multiIf",
-            vec![
-                is_kind(part(0), Kind::Ip),
-                address_text(part(2)),
-                is_kind(part(0), Kind::Internet),
-                Sql::text(Kind::Internet.name()),
-                name(part(0), part(1)),
-            ],
-        ),
+        TagValue::TypedName { .. } => typed_name(&parts[0], part(2), name(part(0), part(1))),
     }
+}
+
+fn typed_name(kind: &Sql, address: Sql, name: Sql) -> Sql {
+    let [is_address, is_internet] = [Kind::Ip, Kind::Internet].map(|it| is_kind(kind.clone(), it));
+    Sql::Call(
+        "multiIf",
+        vec![is_address, address_text(address), is_internet, Sql::text(Kind::Internet.name()), name],
+    )
+}
+
+/// Whether an expression displays a tag such as `auto_service`. Its last argument is then the resource's
+/// name.
+pub(super) fn is_typed_name(sql: &Sql) -> bool {
+    let Sql::Call("multiIf", arguments) = sql else { return false };
+    let [Sql::Infix(_, is_address), Sql::Call(_, text), _, _, name] = arguments.as_slice() else {
+        return false;
+    };
+    let ([kind, _], [.., Sql::Call(_, address)]) = (is_address.as_slice(), text.as_slice()) else {
+        return false;
+    };
+    address.first().is_some_and(|address| *sql == typed_name(kind, address.clone(), name.clone()))
 }
 
 /// Whether the tag needs a name lookup, which runs per group rather than per row.

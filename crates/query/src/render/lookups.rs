@@ -4,7 +4,7 @@
 use metaflow_schema::{
     ddl::{IDS, RESOURCES},
     enums::{Kind, RESOURCE_KINDS_END},
-    names::{self, DICTIONARY},
+    names::{self, BY_PRIMARY_KEY, DICTIONARY},
 };
 
 use super::{Registry, Sql, Writer, position, text};
@@ -12,10 +12,10 @@ use super::{Registry, Sql, Writer, position, text};
 /// A lookup of an ID's name or attribute.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Lookup {
-    pub(super) kind: Sql,
-    pub(super) id: Sql,
+    pub(crate) kind: Sql,
+    pub(crate) id: Sql,
     /// `None` looks up the name.
-    pub(super) attribute: Option<String>,
+    pub(crate) attribute: Option<String>,
 }
 
 /// The table or view with all names of a kind.
@@ -26,9 +26,13 @@ pub(crate) fn source_of(kind: Kind) -> &'static str {
 
 impl Lookup {
     /// Whether the result may be in [`RESOURCES`].
-    fn has_keys(&self) -> bool {
+    pub(crate) fn has_keys(&self) -> bool {
         let Sql::Integer(number) = self.kind else { return true };
         u8::try_from(number).ok().and_then(Kind::from_number).is_none_or(Kind::has_keys)
+    }
+
+    pub(crate) fn packed_id(&self) -> Sql {
+        packed(&self.kind, &self.id)
     }
 
     /// The result, as an expression on [`IDS`].
@@ -96,14 +100,23 @@ pub(crate) fn id_set(pairs: bool, condition: &Sql) -> String {
     format!("SELECT groupArray({element}) FROM {DICTIONARY} WHERE {}", text(condition))
 }
 
-/// A statement that returns the kind, ID and name for these (kind, ID) pairs.
-pub(crate) fn names(ids: &[(u8, u64)]) -> String {
-    let pair = |(kind, id): &(u8, u64)| {
-        Sql::Tuple(vec![Sql::Integer(i128::from(*kind)), Sql::Integer(i128::from(*id))])
-    };
-    let subject = Sql::Tuple(vec![Sql::Column("kind"), Sql::Column("id")]);
-    let condition = Sql::In(Box::new(subject), ids.iter().map(pair).collect());
-    names::of_ids("kind, id, shown", &text(&condition))
+/// A statement for the [`crate::names::NameRow`]s of the dictionary that satisfy a condition.
+pub(crate) fn dictionary_entries(condition: &Sql) -> String {
+    format!(
+        "SELECT kind, name, id, emptyArrayString() FROM {DICTIONARY} WHERE {} {BY_PRIMARY_KEY}",
+        text(condition)
+    )
+}
+
+/// The same for resources.
+pub(crate) fn resources<'a>(attributes: impl Iterator<Item = &'a String>, condition: &Sql) -> String {
+    let shown = Sql::Rendered(format!("if(name = '', key, {})", names::display_name()));
+    let values = Sql::Array([shown].into_iter().chain(attributes.map(|it| attribute_text(it))).collect());
+    format!(
+        "SELECT kind, key, version, {} FROM {RESOURCES} WHERE {} {BY_PRIMARY_KEY}",
+        text(&values),
+        text(condition)
+    )
 }
 
 impl Writer<'_> {
@@ -115,7 +128,10 @@ impl Writer<'_> {
     /// ClickHouse analyzes a materialized CTE again for each reference, and `dictGet` runs a query per block.
     pub(super) fn named_groups(&mut self, groups: &Writer<'_>) {
         let Registry { keys, aggregates, lookups, omits_names, .. } = self.registry;
-        if *omits_names || lookups.is_empty() {
+        if lookups.is_empty() {
+            return self.from(groups);
+        }
+        if *omits_names {
             return self.with_lookups(groups, |lookup| Sql::Call("toString", vec![lookup.id.clone()]));
         }
         let aliases = |prefix, count| (0..count).map(move |at| format!("{prefix}{at}"));
@@ -136,7 +152,7 @@ impl Writer<'_> {
         for (at, lookup) in lookups.iter().enumerate() {
             let array = |at: usize| Sql::Variable("all_names").element(at as i128 + 1);
             let value = values.iter().position(|value| *value == lookup.value()).unwrap_or_default();
-            let arguments = vec![packed(&lookup.kind, &lookup.id), array(0), array(value + 1), Sql::text("")];
+            let arguments = vec![lookup.packed_id(), array(0), array(value + 1), Sql::text("")];
             self.raw(if at > 0 { ", " } else { "" });
             self.sql(&Sql::Call("transform", arguments));
             self.raw(" AS ");

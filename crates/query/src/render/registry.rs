@@ -65,6 +65,11 @@ impl Registry {
         Sql::Lookup(Box::new(lookup))
     }
 
+    /// Removes the lookups, if there are any and no aggregate needs them.
+    pub(crate) fn take_lookups(&mut self) -> bool {
+        !self.aggregates_groups && !std::mem::take(&mut self.lookups).is_empty()
+    }
+
     pub(crate) fn aggregate(&mut self, aggregate: Aggregate) -> Sql {
         let aggregate = self.filtered(aggregate);
         Sql::Aggregate(position(&mut self.aggregates, aggregate))

@@ -78,6 +78,16 @@ pub(crate) fn statement(plan: &Plan) -> String {
     out.out
 }
 
+/// Renders a plan without names or `HAVING`, with a row for each group of IDs.
+pub(crate) fn unmerged(plan: &Plan) -> String {
+    let mut out = Writer::new(&plan.registry, Layer::Groups);
+    out.outputs(plan);
+    out.from(&groups_by_id(plan, Writer::aggregate));
+    out.order(plan, true);
+    out.limit(plan.limit, plan.offset);
+    out.out
+}
+
 /// Whether to sort and limit before resolving names. This applies to row listings that are not ordered by a
 /// name.
 fn limits_before_lookup(plan: &Plan) -> bool {
@@ -116,20 +126,26 @@ fn flat(plan: &Plan) -> Writer<'_> {
     out
 }
 
-/// The inner query groups by ID; the outer one resolves names and merges.
-fn grouped<'a>(plan: &'a Plan, group: &[Sql]) -> Writer<'a> {
+/// The keys and aggregates of the groups of IDs. `aggregate` writes one of the latter.
+fn groups_by_id<'a>(plan: &'a Plan, aggregate: fn(&mut Writer<'a>, usize)) -> Writer<'a> {
     let mut inner = Writer::new(&plan.registry, Layer::Rows);
     inner.raw("SELECT ");
     inner.keys(&plan.registry.keys);
     for number in 0..plan.registry.aggregates.len() {
         inner.raw(", ");
-        inner.partial(number);
+        aggregate(&mut inner, number);
         inner.raw(" AS ");
         inner.alias('a', number);
     }
     inner.rows(plan.table, plan.filter.as_ref());
     inner.raw(" GROUP BY ");
     inner.key_aliases();
+    inner
+}
+
+/// The inner query groups by ID; the outer one resolves names and merges.
+fn grouped<'a>(plan: &'a Plan, group: &[Sql]) -> Writer<'a> {
+    let inner = groups_by_id(plan, Writer::partial);
     let mut out = Writer::new(&plan.registry, Layer::Outer);
     out.outputs(plan);
     out.named_groups(&inner);
@@ -304,7 +320,7 @@ impl Writer<'_> {
         }
     }
 
-    fn from(&mut self, inner: &Writer<'_>) {
+    pub(super) fn from(&mut self, inner: &Writer<'_>) {
         self.raw(" FROM (");
         self.out.push_str(&inner.out);
         self.raw(")");

@@ -13,11 +13,9 @@ use metaflow_schema::{
     tables::{SAMPLES, SERIES, telemetry::STALE_MARKER_BITS},
 };
 
-use super::{Sql, Writer};
+use super::{Sql, Writer, packed_ids};
 
 const DAY: i128 = 86_400;
-/// Shorter lists of IDs are cheap in any form.
-const PACKED_IDS_MIN: usize = 100;
 /// ClickHouse does not pass a limit through `LIMIT BY`, so it would read up to 128 MiB beyond it.
 const NO_READ_AHEAD: &str = " SETTINGS read_in_order_use_buffering = 0, max_block_size = 4096";
 
@@ -41,7 +39,7 @@ impl Terms {
             } else if contains(term, is_about_sample) {
                 terms.rest.push(term.clone());
             } else {
-                terms.series.push(packed_ids(term).unwrap_or_else(|| term.clone()));
+                terms.series.push(packed_ids(term.clone()));
             }
         }
         terms
@@ -129,22 +127,6 @@ fn whole_days(term: &Sql) -> Option<Sql> {
     let midnight = if *operator == "<" { second + DAY - 1 } else { *second } / DAY * DAY;
     let bound = Sql::Call(function, [&[Sql::Integer(midnight.min(u32::MAX.into()))], rest].concat());
     Some(Sql::Infix(operator, vec![Sql::Column("time"), bound]))
-}
-
-/// If the term is a long list of series IDs, the same with one string literal. ClickHouse analyzes that in a
-/// third of the time.
-fn packed_ids(term: &Sql) -> Option<Sql> {
-    let Sql::In(subject, list) = term else { return None };
-    if **subject != Sql::Column("series_id") || list.len() < PACKED_IDS_MIN {
-        return None;
-    }
-    let id = |item: &Sql| match item {
-        Sql::Integer(id) => u64::try_from(*id).ok().map(|id| id.to_string()),
-        _ => None,
-    };
-    let ids = list.iter().map(id).collect::<Option<Vec<_>>>()?.join(",");
-    let array = Sql::Call("CAST", vec![Sql::Text(format!("[{ids}]")), Sql::text("Array(UInt64)")]);
-    Some(Sql::Infix("IN", vec![Sql::Column("series_id"), array]))
 }
 
 fn is_about_sample(part: &Sql) -> bool {
