@@ -118,17 +118,18 @@ async fn a_reader_leaves_slots_to_others_and_its_queries_can_be_killed() {
 async fn a_sender_leaves_names_series_and_memory_to_others() {
     let dir = tempfile::tempdir().unwrap();
     let it = Shared::start(dir.path(), "memory.budget = '256MiB'\nreceivers.sender_series_max = 2").await;
-    let expect = async |sql: &str, part: &str| {
+    let expect = async |sql: &str, rows: serde_json::Value| {
         eventually(sql, async || {
             let (_, text) = send(it.sql(&it.modest, sql)).await;
-            if text.contains(part) { Ok(()) } else { Err(text) }
+            let response: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+            if response["result"]["values"] == rows { Ok(()) } else { Err(text) }
         })
         .await;
     };
     assert_eq!(it.push(&it.greedy, (0..1_100).map(|number| format!("s{number}")), "a").await.0, 204);
-    expect("SELECT count(*) FROM logs", "[[1100]]").await;
+    expect("SELECT count(*) FROM logs", json!([[1100]])).await;
     assert_eq!(it.push(&it.modest, ["shop".to_owned()], "b").await.0, 204);
-    expect("SELECT auto_service, agent FROM logs WHERE body = 'b'", r#""shop", "node-1\/token:modest""#)
+    expect("SELECT auto_service, agent FROM logs WHERE body = 'b'", json!([["shop", "node-1/token:modest"]]))
         .await;
 
     assert_eq!(send(it.post(&it.greedy, "/write").body("m a=1,b=2")).await.0, 204);
