@@ -143,7 +143,7 @@ test("a new query shows the request rate of each service", async () => {
 test("the editor completes tables, metrics, tags and values, and shows its SQL", async () => {
   await explore();
   await format("Table");
-  await pick("Table", "l7_flow_log", "l7");
+  await pick("Table", "requests", "req");
   await pick("Function", "P95");
   await pick("Metric", "rrt");
   await button("Add metric").click();
