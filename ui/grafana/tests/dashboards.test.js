@@ -88,6 +88,7 @@ before(() =>
       "rate(metaflow_receiver_items_total[1h]) > 0",
       "rate(metaflow_ingest_rows_total[1h]) > 0",
       "rate(metaflow_queries_total[1h]) > 0",
+      "irate(system_cpu_time_seconds_total[5m]) > 0",
     ]) {
       await scrape();
       await sql("SELECT 1");
@@ -231,7 +232,9 @@ test("the service graph has the same requests as SQL", async () => {
   // Early enough for all requests until then to be stored.
   const [[latest]] = await sql("SELECT max(time) FROM application.1s WHERE auto_service = 'nginx'");
   const end = latest - 10;
-  const where = `time >= ${end - RANGE_SECONDS} AND time < ${end} AND auto_service_1 = 'nginx'`;
+  // So long a rate starts at a whole minute.
+  const seconds = RANGE_SECONDS + (end % 60);
+  const where = `time >= ${end - seconds} AND time < ${end} AND auto_service_1 = 'nginx'`;
   const expected = await sql(`SELECT auto_service_0, Sum(request), Sum(server_error) + Sum(timeout)
     FROM application_map.1s WHERE ${where} GROUP BY 1 ORDER BY 1`);
   assert.ok(["curl", "nginx"].every((name) => expected.some(([client]) => client === name)));
@@ -241,7 +244,7 @@ test("the service graph has the same requests as SQL", async () => {
     for (const [client, total, failed] of expected) {
       const { value } = edges.find(({ metric }) => metric.client === client && metric.server === "nginx");
       const count = { total, failed_total: failed }[suffix];
-      assert.ok(count === undefined ? value[1] > 0 : Math.round(value[1] * RANGE_SECONDS) === count, metric);
+      assert.ok(count === undefined ? value[1] > 0 : Math.round(value[1] * seconds) === count, metric);
     }
     assert.notDeepEqual(await instant(`group by (client, connection_type, server) (${metric})`, end), []);
   }
