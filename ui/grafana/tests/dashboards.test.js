@@ -101,7 +101,7 @@ before(() =>
 function unitOf({ fieldConfig, transformations }, { refId }) {
   const column = transformations?.at(-1).options.renameByName[`Value #${refId}`];
   const properties = fieldConfig?.overrides?.find(({ matcher }) => matcher.options === column)?.properties;
-  return properties?.find(({ id }) => id === "unit").value ?? fieldConfig?.defaults.unit;
+  return properties?.find(({ id }) => id === "unit")?.value ?? fieldConfig?.defaults.unit;
 }
 
 /** The checks of a panel's query, by the type of its data source. */
