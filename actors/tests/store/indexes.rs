@@ -24,17 +24,13 @@ fn statement_for(query: &str, is_distributed: bool) -> String {
 
 /// Runs a statement and returns its sorted rows, and the rows that it read with all its subqueries.
 async fn run(store: &Store, sql: &str) -> (Vec<String>, u64) {
-    let selected = async || {
-        let sql = "SELECT sum(value) FROM system.events WHERE event = 'SelectedRows'";
-        store.rows(sql).await.unwrap()[0][0].parse::<u64>().unwrap()
-    };
-    let before = selected().await;
+    let before = kit::rows_read(store).await;
     let settings = [("use_query_condition_cache", "0".to_owned())];
     let body = store.query(&format!("{sql} FORMAT TSVRaw"), &settings, 1 << 20).await;
     let text = String::from_utf8(body.unwrap_or_else(|error| panic!("{sql}: {error}"))).unwrap();
     let mut rows: Vec<_> = text.lines().map(|line| line.replace('\t', " | ")).collect();
     rows.sort();
-    (rows, selected().await - before)
+    (rows, kit::rows_read(store).await - before)
 }
 
 async fn execute(store: &Store, statements: &[&str]) {
@@ -131,6 +127,44 @@ async fn name_lookups_do_not_read_the_pods_that_ever_existed() {
     assert_eq!(run(&store, &pattern).await.0, ["1"]);
     let (plan, _) = run(&store, &statement("EXPLAIN SELECT pod_1 FROM l7_flow_log GROUP BY 1")).await;
     assert!(plan.iter().any(|line| line.contains("flow_log.l7_flow_log")), "{plan:?}");
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_new_pod_is_not_compared_with_the_pods_that_ever_existed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert_churn(&store).await;
+    // It takes the name of another. Then it is renamed, while its earlier row still has that name.
+    for (version, name, shown) in [(5, "pod-2000", "pod-2000 ()"), (6, "other", "pod-2000")] {
+        let columns = "(kind, key, name, apart, detail, version)";
+        let row = format!("(11, 'new', '{name}', 'b', 'b', {version})");
+        execute(&store, &[&format!("INSERT INTO flow_tag.resources {columns} VALUES {row}")]).await;
+        let before = kit::rows_read(&store).await;
+        store.update_shared_names(version).await.unwrap();
+        let read = kit::rows_read(&store).await - before;
+        assert!(read < u64::from(PODS) / 10, "{read} rows were read");
+        assert_eq!(
+            run(&store, &statement("SELECT pod_1 FROM l7_flow_log WHERE flow_id = 2")).await.0,
+            [shown]
+        );
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_services_logs_are_found_by_either_name_without_reading_all_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let logs = format!(
+        "INSERT INTO telemetry.logs (time, auto_service_type, auto_service_id, app_service_id) \
+         SELECT toDateTime({NEW_YEAR} - 60), 13, number % 100, number % 100 FROM numbers({LINES})"
+    );
+    execute(&store, &[&logs, "INSERT INTO flow_tag.dictionary VALUES (13, 3, 'web', 0), (21, 70, 'web', 0)"])
+        .await;
+    let query = "SELECT count() FROM logs WHERE auto_service = 'web' OR app_service = 'web'";
+    let (rows, read) = run(&store, &statement(query)).await;
+    assert!(rows == ["2000"] && read < u64::from(LINES) / 3, "{rows:?} from {read} rows");
     engine.stop().await;
 }
 

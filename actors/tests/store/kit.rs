@@ -150,3 +150,9 @@ pub(crate) async fn statement(store: &Store, query: &str, now_seconds: u32) -> S
         }
     }
 }
+
+/// The rows that all statements have read so far.
+pub(crate) async fn rows_read(store: &Store) -> u64 {
+    let sql = "SELECT sum(value) FROM system.events WHERE event = 'SelectedRows'";
+    store.rows(sql).await.unwrap()[0][0].parse().unwrap()
+}

@@ -94,13 +94,18 @@ pub fn record_shared_names(version: u64) -> String {
     let kinds = format!("if(kind IN ({services}), [{services}], [kind])");
     // The slash tells an environment from a namespace of the same name.
     let qualifiers = "detail, endsWith(apart, '/')";
+    let is_checked = format!(
+        "(kind, name) IN (SELECT arrayJoin({kinds}), name FROM {RESOURCES} WHERE version >= {version} \
+         UNION ALL SELECT kind, name FROM {SHARED_NAMES})"
+    );
+    // `FINAL` cannot use the projection by name, so the keys are looked up first.
     format!(
         "INSERT INTO {SHARED_NAMES} SELECT arrayJoin(kinds), name, resources, details FROM (\
          SELECT {kinds} AS kinds, name, if(length(kinds) = 1, uniqExact(apart), \
          toUInt64(uniqExact({qualifiers}) + uniqExactIf(apart, source != '') - uniqExactIf({qualifiers}, \
          source != ''))) AS resources, uniqExact(detail) AS details FROM {RESOURCES} FINAL \
-         WHERE (kind, name) IN (SELECT arrayJoin({kinds}), name FROM {RESOURCES} WHERE version >= {version}) \
-         OR (kind, name) IN (SELECT kind, name FROM {SHARED_NAMES}) GROUP BY kinds, name \
+         WHERE (kind, key) IN (SELECT kind, key FROM {RESOURCES} WHERE {is_checked}) AND {is_checked} \
+         GROUP BY kinds, name \
          HAVING resources > 1 OR (kinds[1], name) IN (SELECT kind, name FROM {SHARED_NAMES}))"
     )
 }

@@ -176,6 +176,10 @@ pub static LOGS: Table = Table {
     indexes: &[
         TIME_INDEX,
         Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
+        // A filter on the service also accepts the sender's name for it. ClickHouse applies such an `OR` to
+        // indexes, but not to the sort key.
+        Index { name: "by_service", column: "auto_service_id", kind: "bloom_filter(0.001)" },
+        Index { name: "by_reported_service", column: "app_service_id", kind: "bloom_filter(0.001)" },
         // N-grams also find parts of words. An inverted index would be twice as large as the logs.
         Index { name: "by_lowercase_text", column: "body", kind: "ngrambf_v1(4, 32768, 2, 0)" },
     ],
