@@ -213,6 +213,13 @@ pub(crate) async fn check_matching(nodes: [&Node; 2]) {
     let (agent, minute) = (agent(nodes).await, now() / 60 * 60);
     tokio::join!(check_callers(nodes[1], &agent, minute - 60), check_servers(nodes[1], &agent, minute - 180));
     check_overlaps(nodes[1], &agent, minute - 300).await;
+    // Only one shard has each name.
+    let sql = format!("SELECT Sum(request) FROM application WHERE time < {}", minute - 240);
+    eventually("the other node to warn of the same overlaps", async || {
+        let notes = nodes[0].sql("", &sql).await.description().to_owned();
+        if notes.contains("requests to closed, postgresql/orders may count") { Ok(()) } else { Err(notes) }
+    })
+    .await;
 }
 
 /// Callers without an agent name the clients that their server's agent observes.

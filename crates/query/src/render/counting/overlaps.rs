@@ -5,6 +5,7 @@
 
 use metaflow_schema::{
     enums::{Kind, L7Protocol, SpanRole},
+    names::of_ids,
     tables::{L7_FLOW_LOG, SPANS, rollup::DEPARTURES},
 };
 
@@ -95,22 +96,24 @@ pub fn recorded_range() -> String {
 /// A preflight for the names of the overlaps that the job has recorded in a range. `servers` is a condition
 /// on the service.
 pub(crate) fn closed_preflight(range: &Seconds, servers: &str) -> String {
-    names("count()", &format!("SELECT server AS service {} AND {}", records(), within(range)), servers)
+    let rows = format!("{} AND {}", records(), within(range));
+    names(&rows, &format!("SELECT server AS service {rows}"), servers)
 }
 
 /// The same for minutes that the job has not reached.
 pub(crate) fn open_preflight(range: &Seconds, servers: &str) -> String {
-    let rows = format!("assumeNotNull((SELECT count() FROM {} WHERE {}))", name(&L7_FLOW_LOG), within(range));
+    let rows = format!("FROM {} WHERE {}", name(&L7_FLOW_LOG), within(range));
     names(&rows, &find(range), servers)
 }
 
 fn names(rows: &str, overlaps: &str, servers: &str) -> String {
-    format!(
-        "SELECT {rows}, arrayStringConcat(arraySort(arrayMap(id -> dictGet('flow_tag.names', 'shown', \
-         (toUInt8({NAMED}), toUInt64(id))), groupUniqArray({NAMES_MAX})(auto_service_id_1))), ', ') FROM \
-         (SELECT {NAMED} AS auto_service_type_1, toUInt32(service) AS auto_service_id_1 FROM ({overlaps})) \
-         WHERE {servers}"
-    )
+    let is_overlap = format!(
+        "kind = {NAMED} AND id IN (SELECT DISTINCT auto_service_id_1 FROM (SELECT {NAMED} AS \
+         auto_service_type_1, toUInt32(service) AS auto_service_id_1 FROM ({overlaps})) WHERE {servers} \
+         LIMIT {NAMES_MAX})"
+    );
+    let list = "arrayStringConcat(arraySort(groupUniqArray(shown)), ', ')";
+    of_ids(&format!("assumeNotNull((SELECT count() {rows})), {list}"), &is_overlap)
 }
 
 /// Spans and requests never disappear before their rollups, so any generation will do.
