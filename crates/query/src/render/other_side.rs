@@ -25,6 +25,7 @@ pub(super) const EACH: &str = "FROM (SELECT arrayJoin(listed_rows) AS listed_row
 pub(crate) struct OtherSide {
     wanted: usize,
     second: usize,
+    server: usize,
     /// In microseconds, or 0.
     pub(crate) duration: usize,
     /// A `ResponseStatus`, or -1.
@@ -39,6 +40,7 @@ impl OtherSide {
         Self {
             wanted: key(Sql::Rendered(wanted)),
             second: key(Sql::Call("toUnixTimestamp", vec![Sql::Column("time")])),
+            server: key(Sql::Rendered("server_key".to_owned())),
             duration: key(Sql::Rendered("toUInt64(0)".to_owned())),
             status: key(Sql::Rendered("toInt16(-1)".to_owned())),
         }
@@ -55,8 +57,11 @@ impl OtherSide {
              groupArray(toInt16(response_status))) FROM {} \
              WHERE time >= (SELECT toDateTime(greatest(min({second}), {EARLIER_SECONDS}) - \
              {EARLIER_SECONDS}) {EACH}) AND time <= (SELECT toDateTime(max({second}) + {LATER_SECONDS}) \
-             {EACH}) AND duplicate = 0 AND {key} IN (SELECT {} {EACH})) AS others",
+             {EACH}) AND server_key IN (SELECT {} {EACH}) AND duplicate = 0 \
+             AND {key} IN (SELECT {} {EACH})) AS others",
             name(&L7_FLOW_LOG),
+            // This spares most rows the hash.
+            cell(self.server),
             cell(self.wanted),
         )
     }
