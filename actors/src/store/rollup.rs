@@ -10,6 +10,7 @@
 //! `progress` records their watermark for the planner. `superseded` deletes old generations, and `turns`
 //! leaves a backlog to one node.
 
+mod comparison;
 mod minutes;
 mod periods;
 mod progress;
@@ -44,7 +45,9 @@ const ROUND_DURATION_MAX: Duration = Duration::from_secs(20);
 /// The least time between searches of all partitions for late rows. Recent minutes are checked in every
 /// round.
 const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(15);
-/// Searching for late rows takes at most one part in this many of the time.
+/// The most time between them. A search that only waited for a busy store must not delay late rows for long.
+const SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// Within these limits, searching for late rows takes one part in this many of the time.
 const SEARCH_PAUSE_FACTOR: u32 = 100;
 /// A minute with more per-second rows is added up from the per-minute rows wherever they give the same sums.
 /// They are 6 to 12 times fewer, but only date a group's first and last traffic to their part of the minute.
@@ -113,14 +116,15 @@ impl RollupJob {
         let mut due = schedule::due_minutes(store, until, scope, &missing).await?;
         let search_pause = started.elapsed() * SEARCH_PAUSE_FACTOR;
         if is_sweep {
-            self.next_sweep = Instant::now() + search_pause.max(SWEEP_INTERVAL_MIN);
+            self.next_sweep = Instant::now() + search_pause.clamp(SWEEP_INTERVAL_MIN, SWEEP_INTERVAL_MAX);
         }
         // The pause follows the cost of checking recent minutes, which a sweep does not show.
         let pause = if is_sweep { Duration::ZERO } else { search_pause };
         let mut round = RollupRound { pause, is_sweep, ..RollupRound::default() };
         let mut allowance = Allowance::new(Instant::now() + ROUND_DURATION_MAX);
         while let Some(batch) = allowance.next_batch(&mut due, Instant::now()) {
-            round.minutes += minutes::compute(store, self.second_rows_max, &batch, until, &missing).await?;
+            let revised = due.revised_by(&batch, until);
+            round.minutes += minutes::compute(store, self.second_rows_max, revised, until, &missing).await?;
             schedule::settle(store, &due, &batch, &missing).await?;
         }
         let minutes_until = due.first_missing().unwrap_or(until);

@@ -1,8 +1,15 @@
 //! Rollups give the answers of the raw rows, take in late rows, and outlive their sources.
 
 use metaflow_actors::store::{RollupJob, Store};
-use metaflow_query::{Compiled, Request, Statement, StoreState, compile_with, rollup::Progress};
-use metaflow_schema::enums::{ObservationPoint, SpanRole};
+use metaflow_query::{
+    Compiled, Request, Statement, StoreState, compile_with,
+    rollup::{Progress, table_name},
+};
+use metaflow_schema::{
+    Table,
+    enums::{ObservationPoint, SpanRole},
+    rollup::INPUT_TABLES,
+};
 use metaflow_testkit::until;
 
 use crate::kit::{self, NEW_YEAR, query_result, roll_up};
@@ -146,6 +153,72 @@ async fn names_are_ranked_by_the_rows_that_their_rollups_stand_for() {
         let Ok(Compiled::Select(statement)) = compiled else { panic!("{compiled:?}") };
         assert_eq!(cell(&store, &statement.sql).await, "busy,steady");
     }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn links_whose_sides_agree_or_that_have_only_one_are_compared_in_one_pass() {
+    const ROWS: u64 = 60_000;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // The first server has no agent. The request log has no rollups, so nothing else reads it.
+    let sql = format!(
+        "INSERT INTO flow_log.l7_flow_log (time, server_key, client_key, req_tcp_seq, observation_point) \
+         SELECT toDateTime({START} + number % 60), intHash64(number % 100), 5, number, \
+         if(number % 100 = 0, 3, arrayJoin([3, 4])) FROM numbers({})",
+        ROWS / 2
+    );
+    cell(&store, &sql).await;
+    let before = kit::rows_read(&store).await;
+    RollupJob::new(store.clone()).run(UNTIL).await.unwrap();
+    // Two more passes count the rows of each minute.
+    assert_eq!((kit::rows_read(&store).await - before) / ROWS, 3);
+    assert_eq!(query_result(&store, "SELECT count() FROM requests").await, [["30300"]]);
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_search_for_late_rows_reads_older_minutes_only_if_they_have_some() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // A merged granule with both old and open rows would have to be read.
+    cell(&store, "SYSTEM STOP MERGES").await;
+    let insert = async |table: &Table, second: u32, rows: u32| {
+        let rows = format!("SELECT toDateTime({second}), 4 FROM numbers({rows})");
+        cell(&store, &format!("INSERT INTO {} (time, observation_point) {rows}", table_name(table))).await
+    };
+    // The day before, earlier in the same hour, and an open minute.
+    let seconds = [UNTIL - 86_400, UNTIL - 901, UNTIL];
+    for table in INPUT_TABLES {
+        for second in seconds {
+            insert(table, second, 5_000).await;
+        }
+    }
+    roll_up(&store, UNTIL).await;
+    let search = async || RollupJob::new(store.clone()).run(UNTIL).await.unwrap().minutes;
+    let before = kit::rows_read(&store).await;
+    assert_eq!(search().await, 0);
+    let read = kit::rows_read(&store).await - before;
+    assert!(read < 5_000, "{read} rows were read");
+    for table in INPUT_TABLES {
+        insert(table, seconds[1] - 30, 1).await;
+        assert_eq!(search().await, 1, "{}", table.name);
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_pool_with_more_links_than_a_statement_lists_counts_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // Under NAT, the sides know 60,000 clients by different addresses. The server has missed a third.
+    let sql = format!(
+        "INSERT INTO flow_metrics.`application_map.1s` (time, server_key, client_key, request, \
+         observation_point) SELECT {START}, 7, 2 + number, 1, 3 + (number >= 60000) FROM numbers(100000)"
+    );
+    cell(&store, &sql).await;
+    roll_up(&store, UNTIL).await;
+    assert_eq!(query_result(&store, "SELECT Sum(request) FROM application").await, [["60000"]]);
     engine.stop().await;
 }
 

@@ -6,16 +6,12 @@
 use std::{
     collections::{BTreeMap, HashSet},
     ops::Range,
-    pin::pin,
 };
 
-use futures::TryStreamExt as _;
 use metaflow_query::rollup::{
     Resent, Servers, Sources, Spans, StoredSpans, add_up_minutes, find_overlaps, find_resent_spans,
-    find_spans, find_unnamed_clients, has_peers_to_name,
-    observations::{self, Comparison, Observation},
-    overlaps,
-    sides::{APART_SECONDS, Chooser, Departure, LATE_SECONDS},
+    find_spans, find_unnamed_clients, has_peers_to_name, observations, overlaps,
+    sides::{APART_SECONDS, Departure, LATE_SECONDS},
     table_name, within,
 };
 use metaflow_schema::{
@@ -30,10 +26,17 @@ use metaflow_schema::{
 };
 
 use super::{
-    Error, MINUTE, MissingShards, STATEMENT_TIMEOUT, Store, limits, number, qualified, row,
+    Error, MINUTE, MissingShards, STATEMENT_TIMEOUT, Store,
+    comparison::departures,
+    number, qualified, row,
     schedule::{self, Inputs, Published},
     timed_out,
 };
+
+const _: () = assert!(
+    schedule::BATCH_SECONDS_MAX + 3 * APART_SECONDS + LATE_SECONDS <= observations::RANGE_SECONDS_MAX,
+    "a batch is compared with the minutes around it"
+);
 
 /// What the store has of one minute.
 #[derive(Debug, Default)]
@@ -64,21 +67,18 @@ enum Source {
 pub(super) async fn compute(
     store: &Store,
     second_rows_max: u64,
-    batch: &Range<u32>,
+    revised: Range<u32>,
     until: u32,
     missing: &MissingShards,
 ) -> Result<usize, Error> {
-    let widened = |range: &Range<u32>| {
-        range.start.saturating_sub(APART_SECONDS)..range.end.saturating_add(APART_SECONDS).min(until)
-    };
+    let compared =
+        revised.start.saturating_sub(APART_SECONDS)..revised.end.saturating_add(APART_SECONDS).min(until);
     // Taken before anything is read, so that a higher generation has seen at least as much.
     let (generation, _) = store.next_generation().await?;
-    // A client's timeout also decides the side of the minutes in which the server may yet respond.
-    let revised = widened(batch).start..batch.end.saturating_add(LATE_SECONDS).min(until);
     let mut minutes = stored_minutes(store, &revised, missing).await?;
     for (at, table) in COUNTED_TABLES.into_iter().enumerate() {
         if minutes.values().any(|minute| minute.inputs[at] > 0) {
-            let departures = departures(store, table, widened(&revised), missing);
+            let departures = departures(store, table, compared.clone(), missing);
             for departure in
                 tokio::time::timeout(STATEMENT_TIMEOUT, departures).await.map_err(|_| timed_out())??
             {
@@ -320,37 +320,6 @@ async fn stored_spans(
     let with_copies = minutes.range(range.clone()).filter(|(_, minute)| minute.copies > 0);
     let resent = Resent::in_minutes(with_copies.map(|(start, _)| i64::from(*start)));
     Ok(StoredSpans { kinds: [own, stored].map(|it| Spans::parse(it.as_deref())), names_clients, resent })
-}
-
-/// Compares the sides in all regions. Only one server's observations are in memory at a time.
-async fn departures(
-    store: &Store,
-    table: &'static Table,
-    range: Range<u32>,
-    missing: &MissingShards,
-) -> Result<Vec<Departure>, Error> {
-    let (sql, settings) = (format!("{} FORMAT RowBinary", observations::select(table, &range)), limits());
-    let chooser = Chooser { comparison: Comparison::of(table), range };
-    let mut body = pin!(store.query_shards(&sql, &settings, missing));
-    let (mut buffer, mut of_server, mut departures) = (vec![], Vec::<Observation>::new(), vec![]);
-    while let Some(chunk) = body.try_next().await? {
-        buffer.extend_from_slice(&chunk);
-        let (rows, rest) = buffer.as_chunks::<{ Observation::BYTES }>();
-        for observation in rows.iter().map(Observation::decode) {
-            if of_server.first().is_some_and(|first| first.server != observation.server) {
-                chooser.choose(&of_server, &mut departures);
-                of_server.clear();
-                tokio::task::yield_now().await;
-            }
-            of_server.push(observation);
-        }
-        buffer = rest.to_vec();
-    }
-    if !buffer.is_empty() {
-        return Err(Error::Unknown("the observations end in the middle of a row".to_owned()));
-    }
-    chooser.choose(&of_server, &mut departures);
-    Ok(departures)
 }
 
 fn departure_line((table, departure): &(u32, Departure), generation: u64) -> String {

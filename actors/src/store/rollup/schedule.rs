@@ -5,7 +5,10 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use metaflow_query::rollup::{table_name, within};
+use metaflow_query::rollup::{
+    sides::{APART_SECONDS, LATE_SECONDS},
+    table_name, within,
+};
 use metaflow_schema::{rollup::INPUT_TABLES, tables::rollup::MANIFEST};
 use tokio::time::Instant;
 
@@ -13,8 +16,10 @@ use super::{Error, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, RECENCY, Stor
 
 /// Most late rows are at most this old.
 const RECENT_SECONDS: u32 = 300;
+/// A multiple of the periods that the tables' sort keys start with.
+const KEY_PERIOD_SECONDS: u32 = 900;
 /// A batch spans at most this long.
-const BATCH_SECONDS_MAX: u32 = 3_000;
+pub(super) const BATCH_SECONDS_MAX: u32 = 2_700;
 /// It takes more minutes only while it has fewer rows, which take ClickHouse some seconds.
 const BATCH_ROWS_MAX: u64 = 20_000_000;
 /// Over a shorter distance, the rows that two batches compare would overlap.
@@ -84,6 +89,14 @@ impl DueMinutes {
         ends.map_or((0, 0), |(first, last)| (*first, last + MINUTE))
     }
 
+    /// The minutes whose sides the rows of a batch can change, as far as no later batch covers them.
+    pub(super) fn revised_by(&self, batch: &Range<u32>, until: u32) -> Range<u32> {
+        // A client's timeout also decides the side of the minutes in which the server may yet respond.
+        let end = batch.end.saturating_add(LATE_SECONDS).min(until);
+        let next = self.missing.range(batch.end..).next().map_or(end, |(minute, _)| *minute);
+        batch.start.saturating_sub(APART_SECONDS)..end.min(next)
+    }
+
     /// Removes the most urgent minute and those that follow it closely, and returns their range.
     fn take_batch(&mut self) -> Option<Range<u32>> {
         let first = self.first_missing().or_else(|| self.stale.keys().next().copied())?;
@@ -120,7 +133,7 @@ pub(super) async fn due_minutes(
             INPUT_TABLES.map(|_| vec![recent.clone()])
         }
     };
-    let counts = INPUT_TABLES.iter().zip(&ranges).enumerate().filter(|(_, (_, ranges))| !ranges.is_empty());
+    let counts = INPUT_TABLES.iter().zip(&ranges).enumerate();
     let counts: Vec<_> = counts
         .map(|(at, (table, ranges))| {
             let ranges: Vec<_> = ranges.iter().map(within).collect();
@@ -138,9 +151,6 @@ pub(super) async fn due_minutes(
             due.stale.insert(minute, rows);
             due.partial.insert(minute, generation);
         }
-    }
-    if counts.is_empty() {
-        return Ok(due);
     }
     let stored = counted_rows(store, &counts.join(" UNION ALL "), missing).await?;
     let Some((first, _)) = stored.first_key_value() else { return Ok(due) };
@@ -213,46 +223,54 @@ pub(super) async fn published(store: &Store, range: &Range<u32>) -> Result<BTree
     store.rows(&sql).await?.into_iter().map(parse).collect()
 }
 
-/// For each table, the partitions with more rows than were computed. Their totals come from metadata.
+/// For each table, the recent minutes, and the partitions with more earlier rows than were computed.
+///
+/// Their totals come from metadata and the primary index. The latest partition always has new rows, so it is
+/// compared without its recent minutes.
 async fn grown_partitions(
     store: &Store,
     until: u32,
     missing: &MissingShards,
 ) -> Result<[Vec<Range<u32>>; INPUT_TABLES.len()], Error> {
+    let recent = until.saturating_sub(APART_SECONDS) / KEY_PERIOD_SECONDS * KEY_PERIOD_SECONDS;
     let partitions = INPUT_TABLES.map(|table| {
         table.partition.key().zip(table.partition.seconds()).expect("raw rows are partitioned by time")
     });
-    let counts = INPUT_TABLES.iter().zip(partitions).enumerate().map(|(at, (table, (start, _)))| {
+    let counts = INPUT_TABLES.iter().zip(partitions).enumerate().map(|(at, (table, (start, length)))| {
+        let (name, period, latest) = (table_name(table), table.order_by[0], recent / length * length);
         format!(
-            "SELECT {at} AS source, toUInt32({start}), count() FROM {} GROUP BY {start}",
-            table_name(table)
+            "SELECT {at} AS source, toUInt32({start}), count() FROM {name} WHERE {start} < \
+             toDateTime({latest}) GROUP BY {start} UNION ALL SELECT {at}, toUInt32({latest}), count() FROM \
+             {name} WHERE {period} >= toDateTime({latest}) AND {period} < toDateTime({recent})"
         )
     });
     let stored = counted_rows(store, &counts.collect::<Vec<_>>().join(" UNION ALL "), missing).await?;
-    let mut grown = INPUT_TABLES.map(|_| Vec::<Range<u32>>::new());
-    let Some((first, _)) = stored.first_key_value() else { return Ok(grown) };
     let sql = format!(
         "SELECT toUInt32(toStartOfHour(time)) AS hour, sumForEach(latest) FROM (SELECT time, \
          argMax(inputs, generation) AS latest FROM {} WHERE width = {MINUTE} AND {} GROUP BY time) GROUP BY \
          hour",
         table_name(&MANIFEST),
-        within(&(*first..u32::MAX)),
+        within(&(stored.keys().next().map_or(recent, |first| *first)..recent)),
     );
     let parse = |cells| row(cells).and_then(|[hour, inputs]| Ok((number(&hour)?, parse_inputs(&inputs)?)));
     let computed: BTreeMap<u32, Inputs> =
         store.rows(&sql).await?.into_iter().map(parse).collect::<Result<_, _>>()?;
-    for (&start, rows) in stored.range(..until) {
-        for (at, (ranges, (_, length))) in grown.iter_mut().zip(partitions).enumerate() {
-            let partition = start..start.saturating_add(length);
-            if rows[at] > computed.range(partition.clone()).map(|(_, inputs)| inputs[at]).sum() {
-                match ranges.last_mut() {
-                    Some(last) if last.end == start => last.end = partition.end.min(until),
-                    _ => ranges.push(start..partition.end.min(until)),
-                }
+    Ok(std::array::from_fn(|at| {
+        let grown = stored.iter().filter(|(_, rows)| rows[at] > 0).filter_map(|(&start, rows)| {
+            let partition = start..start.saturating_add(partitions[at].1).min(recent);
+            let known: u64 = computed.range(partition.clone()).map(|(_, inputs)| inputs[at]).sum();
+            // Lost rows could hide late ones, of which the latest partition gets most.
+            (rows[at] > known || rows[at] < known && partition.end == recent).then_some(partition)
+        });
+        let mut ranges = Vec::<Range<u32>>::new();
+        for range in grown.chain(std::iter::once(recent..until)) {
+            match ranges.last_mut() {
+                Some(last) if last.end == range.start => last.end = range.end,
+                _ => ranges.push(range),
             }
         }
-    }
-    Ok(grown)
+        ranges
+    }))
 }
 
 /// Runs a query for rows of a table's index, a time and a count, over all shards.
@@ -294,9 +312,17 @@ mod tests {
     #[test]
     fn new_minutes_go_before_late_rows_and_batches_are_bounded() {
         assert_eq!(batches(&[100], &[5, 7, 99], 1), [99..101, 5..8]);
-        assert_eq!(batches(&(0..70).collect::<Vec<_>>(), &[], 1), [0..50, 50..70]);
+        assert_eq!(batches(&(0..70).collect::<Vec<_>>(), &[], 1), [0..45, 45..70]);
         assert_eq!(batches(&[0, 1, 2], &[], BATCH_ROWS_MAX / 2), [0..2, 2..3]);
         assert_eq!(batches(&[0, 1], &[], BATCH_ROWS_MAX * 2), [0..1, 1..2]);
+    }
+
+    #[test]
+    fn a_batch_leaves_the_rest_of_a_backlog_to_the_next_one() {
+        let missing = (10..14).map(|minute| (minute * MINUTE, BATCH_ROWS_MAX / 2)).collect();
+        let mut due = DueMinutes { missing, ..DueMinutes::default() };
+        let revised = std::iter::from_fn(|| due.take_batch().map(|it| due.revised_by(&it, 100 * MINUTE)));
+        assert_eq!(Vec::from_iter(revised.map(|it| it.start / MINUTE..it.end / MINUTE)), [8..12, 10..24]);
     }
 
     #[test]

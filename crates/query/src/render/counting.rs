@@ -37,6 +37,9 @@ use spans::{CALL, CLIENT_SPAN, SpanRows, Spans};
 pub(crate) const REQUEST_HASH: &str =
     "intHash32(if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq) + request_id)";
 
+/// An arbitrary odd number.
+const CLIENT_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// Where a row was observed. The numbers are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Side {
@@ -91,6 +94,10 @@ pub(crate) struct Counting {
 pub(crate) struct Links(pub(crate) &'static Table);
 
 impl Side {
+    pub(crate) fn from_number(number: u8) -> Option<Self> {
+        [Self::Client, Self::Server, Self::Between].into_iter().find(|side| *side as u8 == number)
+    }
+
     /// The condition that a row is from this side.
     pub(crate) fn rows(self) -> Sql {
         Sql::Side.equals(Sql::Integer(self as i128))
@@ -130,6 +137,12 @@ impl Links {
         }
     }
 
+    /// The condition that a row's [`Self::second`] is before this one.
+    pub(crate) fn is_before(self, second: i64) -> String {
+        let time = if self.0.interval == Some(60) { "time + start_second" } else { "time" };
+        format!("({time} < {})", time_literal(second))
+    }
+
     pub(crate) fn has_requests(self) -> bool {
         self.0.field("endpoint_id").is_some()
     }
@@ -154,6 +167,14 @@ impl Links {
         format!("{} + 2 * {}", self.is_eligible(Side::Client), self.is_eligible(Side::Server))
     }
 
+    /// The condition that a row is from a host that forwards it, or lacks one of the [`Self::purposes`].
+    pub(crate) fn is_indirect(self) -> String {
+        let inbound = SidecarHop::Inbound as u8;
+        let hops =
+            format!(" OR sidecar_hop = {inbound} OR sidecar_hop > {inbound} AND pod_cluster_id_1 != 0");
+        format!("(relay_server_key != 0{})", if self.has_requests() { &hops } else { "" })
+    }
+
     /// Leaves out the hops inside pods that do not count where this side is preferred.
     pub(crate) fn is_eligible(self, preferred: Side) -> String {
         use SidecarHop::{Inbound, Outbound, Passthrough};
@@ -172,19 +193,29 @@ impl Links {
 
 /// A row's [`Side`] as a number.
 pub(crate) fn side() -> String {
+    side_unless("relay_server_key != 0")
+}
+
+/// The [`Side`] of a row's observation point, unless this condition puts the row between the two.
+pub(crate) fn side_unless(is_between: &str) -> String {
     use ObservationPoint::{Client, ClientApp, ClientProcess, Rest};
     let [rest, client, process, span] = [Rest, Client, ClientProcess, ClientApp].map(|point| point as u8);
     let between = Side::Between as u8;
     format!(
-        "multiIf(observation_point = {rest} OR relay_server_key != 0, {between}, \
+        "multiIf(observation_point = {rest} OR {is_between}, {between}, \
          observation_point IN ({client}, {process}, {span}), 1, 2)"
     )
 }
 
-/// One integer for a link, which is cheaper to look up than a tuple. `server` is a hash, and the factor is an
-/// arbitrary odd number. A side, which is below 4, can be added to the result.
+/// One integer for a link, which is cheaper to look up than a tuple. `server` is a hash. A side, which is
+/// below 4, can be added to the result.
 pub(crate) fn link_key(server: &str, client: &str) -> String {
-    format!("{server} + {client} * 0x9e3779b97f4a7c15")
+    format!("{server} + {client} * {CLIENT_FACTOR:#x}")
+}
+
+/// The value of [`link_key`].
+pub(crate) fn link_number(server: u64, client: u32) -> u64 {
+    server.wrapping_add(u64::from(client).wrapping_mul(CLIENT_FACTOR))
 }
 
 /// Like [`link_key`], for a minute or a Unix second. Their numbers are too far apart to be confused.
@@ -203,10 +234,15 @@ pub(crate) fn within(range: &Seconds) -> String {
     if end == i64::from(u32::MAX) {
         return format!("time >= toDateTime({start}, 'UTC')");
     }
-    // A string takes the column's type. With a `DateTime` as the end, ClickHouse would skip a log's parts
-    // that start within the last second, and with a `DateTime64`, it would convert each row of other tables.
-    let end = jiff::Timestamp::from_second(end).unwrap_or_default().strftime("%F %T");
-    format!("time >= toDateTime({start}, 'UTC') AND time < '{end}'")
+    format!("time >= toDateTime({start}, 'UTC') AND time < {}", time_literal(end))
+}
+
+/// A string takes the column's type. With a `DateTime` as the end of a range, ClickHouse would skip a log's
+/// parts that start within the last second, and with a `DateTime64`, it would convert each row of other
+/// tables.
+fn time_literal(second: i64) -> String {
+    let time = jiff::Timestamp::from_second(second.clamp(0, u32::MAX.into())).unwrap_or_default();
+    time.strftime("'%F %T'").to_string()
 }
 
 /// The whole minutes that a range touches.

@@ -88,8 +88,7 @@ pub fn add_up_period(rollup: &Rollup, period: Period, start: u32, target: &str, 
         values.push(match (column.name.as_str(), column.role) {
             ("time", _) => format!("toDateTime({start}, 'UTC')"),
             ("generation", _) => generation.to_string(),
-            ("rrt_delays", _) => "sumMap(rrt_delays, rrt_counts).1".to_owned(),
-            ("rrt_counts", _) => "sumMap(rrt_delays, rrt_counts).2".to_owned(),
+            (name @ ("rrt_delays" | "rrt_counts"), _) => merged(name, &histogram("rrt_delays", "rrt_counts")),
             (name @ ("first_time" | "last_time"), _) | (name, Role::Amount) => {
                 format!("{}({name})", merge(name))
             }
@@ -137,8 +136,7 @@ impl Branch<'_> {
             let name = column.name.as_str();
             let value = match (name, column.role) {
                 ("generation", _) => format!("toUInt64({})", self.generation),
-                ("rrt_delays", _) => "sumMap(histogram.1, histogram.2).1".to_owned(),
-                ("rrt_counts", _) => "sumMap(histogram.1, histogram.2).2".to_owned(),
+                ("rrt_delays" | "rrt_counts", _) => merged(name, "histogram"),
                 ("first_time" | "last_time", _) | (_, Role::Amount) => format!("{}(a{at})", merge(name)),
                 _ if rollup::is_key(column) && !self.is_key(column) => empty(column).to_owned(),
                 _ => {
@@ -179,17 +177,19 @@ impl Branch<'_> {
                 ("source_rows", _) => format!("count() AS a{at}"),
                 ("first_time" | "last_time", _) => format!("{}(time + start_second) AS a{at}", merge(name)),
                 ("rrt_delays", _) => {
-                    format!(
-                        "sumMapIf({}, {}, rrt_count > 0) AS histogram",
-                        computed(name),
-                        computed("rrt_counts")
-                    )
+                    let of_row = histogram(computed(name), computed("rrt_counts"));
+                    format!("sumMapIf({of_row}, rrt_count > 0) AS histogram")
                 }
                 ("rrt_counts", _) => continue,
                 (_, Role::Amount) => format!("{}({name}) AS a{at}", merge(name)),
                 // Clients on the internet would otherwise be a group each.
                 ("ip_0", _) if self.is_key(column) => {
                     group_by(if_address("auto_service_type_0", name), alias)
+                }
+                // So would the instances of an edge's server.
+                ("ip_1", _) if self.preferred == Side::Client => {
+                    let is_unresolved = text(&peers::is_unresolved("_1"));
+                    group_by(format!("if({is_unresolved}, {name}, {})", empty(column)), alias)
                 }
                 _ if self.is_key(column) => group_by(name.to_owned(), alias),
                 _ => continue,
@@ -325,6 +325,20 @@ fn merge(name: &str) -> &'static str {
         "first_time" => "min",
         _ if name == "last_time" || name.ends_with("_max") => "max",
         _ => "sum",
+    }
+}
+
+/// A histogram's arrays as a map. Adding up the arrays themselves costs three times as much once ClickHouse
+/// aggregates on disk. Keys cannot be floats, but the bits of positive ones have the same order.
+fn histogram(latencies: &str, counts: &str) -> String {
+    format!("mapFromArrays(arrayMap(x -> reinterpretAsUInt64(x), {latencies}), {counts})")
+}
+
+/// One of the two columns for the sum of a [`histogram`].
+fn merged(column: &str, histogram: &str) -> String {
+    match column {
+        "rrt_delays" => format!("arrayMap(x -> reinterpretAsFloat64(x), mapKeys(sumMap({histogram})))"),
+        _ => format!("mapValues(sumMap({histogram}))"),
     }
 }
 

@@ -1,6 +1,9 @@
 //! Reads what the sides of each link have observed, for [`super::sides`] to compare.
+//!
+//! One pass over all rows finds the links whose sides differ ([`differences`]). Most of those have no agent
+//! on one side, and need no comparison. Only the rest are read again, second by second ([`select`]).
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range};
 
 use metaflow_schema::{
     Table,
@@ -9,10 +12,28 @@ use metaflow_schema::{
 };
 
 use super::{Side, seconds, sides::LATE_SECONDS};
-use crate::render::counting::{Links, REQUEST_HASH, link_key, minutes, name, within};
+use crate::render::counting::{
+    Links, REQUEST_HASH, link_key, link_number, minutes, name, side_unless, within,
+};
 
+/// The longest range of [`differences`], which has a bit for each minute.
+pub const RANGE_SECONDS_MAX: u32 = 60 * u64::BITS;
 /// Sides see different packets because of loss and offloading. Flows within this share count as equal.
 const FLOW_DIFFERENCE_MAX: f64 = 0.01;
+
+/// A link whose sides have not observed the same.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Difference {
+    pub server: u64,
+    pub client: u32,
+    /// Set if no other side has rows of this link or of its server's other differences, and there is nothing
+    /// else to consider, such as timeouts or forwarding.
+    pub only_side: Option<Side>,
+    /// A bit for each minute of the range in which the link has rows.
+    pub minutes: u64,
+    /// The stored column that `server` is derived from.
+    pub server_key: u64,
+}
 
 /// What one side observed of a link in one bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,15 +79,29 @@ struct Measures {
     is_sampled: &'static str,
 }
 
+impl Difference {
+    /// The length of a row of [`differences`].
+    pub const BYTES: usize = 29;
+
+    /// Decodes a row of [`differences`].
+    pub fn decode(row: &[u8; Self::BYTES]) -> Self {
+        Self {
+            server: little_endian(&row[..8]),
+            client: little_endian(&row[8..12]) as u32,
+            minutes: little_endian(&row[12..20]),
+            server_key: little_endian(&row[20..28]),
+            only_side: Side::from_number(row[28]),
+        }
+    }
+}
+
 impl Observation {
     /// The length of a row of [`select`].
     pub const BYTES: usize = 34;
 
     /// Decodes a row of [`select`].
     pub fn decode(row: &[u8; Self::BYTES]) -> Self {
-        let number = |at: usize, bytes: usize| {
-            row[at..at + bytes].iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
-        };
+        let number = |at: usize, bytes: usize| little_endian(&row[at..at + bytes]);
         let flag = |bit: u8| row[33] >> bit & 1 == 1;
         Self {
             server: number(0, 8),
@@ -75,11 +110,7 @@ impl Observation {
             amount: number(16, 8),
             checksum: number(24, 4) as u32,
             failures: number(28, 4) as u32,
-            side: match row[32] {
-                1 => Side::Client,
-                2 => Side::Server,
-                _ => Side::Between,
-            },
+            side: Side::from_number(row[32]).unwrap_or(Side::Between),
             is_for_edges: flag(0),
             is_for_services: flag(1),
             is_answered: flag(2),
@@ -147,58 +178,109 @@ pub fn volume(table: &Table) -> &'static str {
     }
 }
 
-/// A statement for the observations in whole minutes and the seconds next to them, ordered by server. Earlier
-/// rows are read only for their failures. It leaves out the links whose sides agree, which are most.
+/// A statement for the [`Difference`]s in whole minutes and the seconds next to them, ordered by server.
 ///
-/// Every subquery aggregates a table directly, so that each shard and region reduces its own rows.
-pub fn select(table: &'static Table, range: &Range<u32>) -> String {
-    let Measures { amount, checksum, failures, has_failed, answered, is_sampled } = Measures::of(table);
-    let (links, range, edge) = (Links(table), seconds(range), i64::from(BOUNDARY_SECONDS));
-    let (second, side, first) = (links.second(), links.side(), range.start - edge);
-    // Most rows in the range are earlier ones. ClickHouse would read their other columns, too.
-    let rows = format!(
-        "FROM {} PREWHERE {} AND ({second} >= {first} OR {has_failed}) WHERE {second} < {} AND {}",
+/// The innermost queries aggregate the table directly, so that each shard and region reduces its own rows.
+/// They compute as little as they can, and their keys fit into 16 bytes, which halves the cost of grouping.
+pub fn differences(table: &'static Table, range: &Range<u32>) -> String {
+    let Measures { amount, checksum, failures, .. } = Measures::of(table);
+    let (links, (rows, is_early)) = (Links(table), rows(table, range));
+    // Earlier rows wrap around, and are shifted out.
+    let minute = format!("intDiv(toUInt32(toUInt32(time) - {}), 60)", range.start);
+    // Most rows in the range are earlier ones. With `WHERE`, ClickHouse would read all their columns.
+    let by_point = format!(
+        "SELECT {} AS server, client_key AS client, observation_point, {} AS is_indirect, {is_early} AS \
+         is_early, sum({amount}) AS total, sum({checksum}) AS hash, sum({failures}) AS failed, \
+         groupBitOr(bitShiftLeft(toUInt64(1), {minute})) AS active, any(server_key) AS point_key \
+         FROM {} PREWHERE {rows} \
+         GROUP BY server, client, observation_point, is_indirect, is_early",
+        links.server(""),
+        links.is_indirect(),
         name(table),
-        within(&minutes(&(range.start - i64::from(LATE_SECONDS)..range.end + edge))),
-        range.end + edge,
-        links.is_observation(),
     );
-    let amount = format!("if({second} < {first}, {failures}, {amount})");
-    let checksum = format!("({second} >= {first}) * toUInt64({checksum})");
-    let purposes = links.purposes();
-    let link = link_key(&links.server(""), "client_key");
     let agree = if links.has_requests() {
         "totals[1] = totals[2] AND (totals[3] = 0 OR totals[3] = totals[1])".to_owned()
     } else {
         format!("arrayMax(totals) <= least(totals[1], totals[2]) * {}", 1.0 + FLOW_DIFFERENCE_MAX)
     };
-    // A hop inside a pod is compared with all links of its server.
-    let differing = format!(
-        "SELECT arrayJoin(if(max(is_special), groupArray(link), groupArrayIf(link, abandoned != 0 OR \
-         NOT ({agree})))) FROM (SELECT {link} AS link, any({}) AS of_server, \
-         sumResample(1, 4, 1)({amount} + bitShiftLeft({checksum}, 32), {side}) AS totals, \
-         sum(toInt64({failures}) * [1, -1, 0][{side}]) AS abandoned, \
-         max(relay_server_key != 0 OR {purposes} != 3) AS is_special {rows} GROUP BY link) GROUP BY \
-         of_server",
-        links.server(""),
+    let by_link = format!(
+        "WITH {} AS side, sum(toInt64(failed) * [1, -1, 0][side]) != 0 AS is_abandoned, \
+         sumResample(1, 4, 1)(if(is_early, failed, total + bitShiftLeft(hash, 32)), side) AS totals \
+         SELECT server, client, groupBitOr(active) AS minutes, is_abandoned OR NOT ({agree}) AS differs, \
+         if(min(side) = max(side) AND NOT is_abandoned, min(side), 0) AS only_side, \
+         max(is_indirect) AS has_indirect, any(point_key) AS key FROM ({by_point}) GROUP BY server, client",
+        side_unless("is_indirect"),
     );
-    let width = Comparison::of(table).bucket_seconds;
+    // A hop inside a pod is compared with all links of its server. A forwarded link always differs.
+    let by_server = format!(
+        "SELECT server, arrayJoin(if(max(has_indirect), groupArray((client, minutes, key)), \
+         groupArrayIf((client, minutes, key), differs))) AS link, \
+         groupUniqArrayIf(only_side, differs) AS sides, \
+         if(length(sides) = 1 AND NOT max(has_indirect), sides[1], 0) AS common_side FROM ({by_link} \
+         UNION ALL SELECT DISTINCT {}, relay_client_key, 0, 1, 0, 0, relay_server_key FROM {} \
+         WHERE {rows} AND relay_server_key != 0) GROUP BY server",
+        links.server("relay_"),
+        name(table),
+    );
+    format!("SELECT server, link.1, link.2, link.3, toUInt8(common_side) FROM ({by_server}) ORDER BY server")
+}
+
+/// A statement for the observations of some [`differences`] of a range, ordered by server. It takes up to 42
+/// bytes for each.
+pub fn select(table: &'static Table, range: &Range<u32>, differences: &[Difference]) -> String {
+    let Measures { amount, checksum, failures, has_failed: _, answered, is_sampled } = Measures::of(table);
+    let (links, (rows, is_early)) = (Links(table), rows(table, range));
+    let (second, purposes, width) = (links.second(), links.purposes(), Comparison::of(table).bucket_seconds);
     let buckets = |prefix: &str, side: &str, filter: &str| {
         format!(
             "SELECT {} AS server, {prefix}client_key AS client, \
-             toUInt32(intDiv({second}, {width}) * {width}) AS bucket, toUInt64(sum({amount})) AS total, \
-             toUInt32(sum({checksum})) AS hash, toUInt32(sum({failures})) AS failed, toUInt8({side}) AS \
-             side, toUInt8({purposes}) AS purposes, \
+             toUInt32(intDiv({second}, {width}) * {width}) AS bucket, \
+             toUInt64(sum(if({is_early}, {failures}, {amount}))) AS total, \
+             toUInt32(sumIf({checksum}, NOT {is_early})) AS hash, toUInt32(sum({failures})) AS failed, \
+             toUInt8({side}) AS side, toUInt8({purposes}) AS purposes, \
              4 * max({answered}) + 8 * max({is_sampled}) + 16 * max(relay_server_key != 0) AS flags \
-             {rows} AND {filter} GROUP BY server, client, bucket, side, purposes",
+             FROM {} PREWHERE {filter} WHERE {rows} AND {} IN (SELECT link FROM wanted) \
+             GROUP BY server, client, bucket, side, purposes",
             links.server(prefix),
+            name(table),
+            link_key("server", "client"),
         )
     };
+    let wanted = each_of(differences.iter().map(|it| link_number(it.server, it.client)).collect());
+    let server_keys = each_of(differences.iter().map(|it| it.server_key).collect());
     format!(
-        "SELECT server, client, bucket, total, hash, failed, side, toUInt8(purposes + flags) \
+        "WITH wanted AS (SELECT {wanted} AS link) \
+         SELECT server, client, bucket, total, hash, failed, side, toUInt8(purposes + flags) \
          FROM ({} UNION ALL {}) ORDER BY server",
-        buckets("", &side, &format!("{link} IN ({differing})")),
+        buckets("", &links.side(), &format!("server_key IN (SELECT {server_keys})")),
         // A host that forwards a connection acts as the client of the link that it forwards to.
         buckets("relay_", "1", "relay_server_key != 0"),
     )
+}
+
+/// An expression that yields a row for each number. ClickHouse would analyze a constant array one by one.
+fn each_of(numbers: BTreeSet<u64>) -> String {
+    let list = Vec::from_iter(numbers.iter().map(u64::to_string)).join(",");
+    format!("arrayJoin(CAST(materialize('[{list}]'), 'Array(UInt64)'))")
+}
+
+/// The condition for the rows to compare, and the condition that one of them is from before the range.
+/// Those are read only for their failures.
+fn rows(table: &'static Table, range: &Range<u32>) -> (String, String) {
+    let (links, range, edge) = (Links(table), seconds(range), i64::from(BOUNDARY_SECONDS));
+    let is_early = links.is_before(range.start - edge);
+    let rows = format!(
+        "{} AND (NOT {is_early} OR {}) AND {} AND {}",
+        within(&minutes(&(range.start - i64::from(LATE_SECONDS)..range.end + edge))),
+        Measures::of(table).has_failed,
+        links.is_before(range.end + edge),
+        links.is_observation(),
+    );
+    (rows, is_early)
+}
+
+fn little_endian(bytes: &[u8]) -> u64 {
+    let mut all = [0; 8];
+    all[..bytes.len()].copy_from_slice(bytes);
+    u64::from_le_bytes(all)
 }

@@ -34,7 +34,7 @@ use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
 
 use super::{
     Side,
-    observations::{Comparison, Observation},
+    observations::{Comparison, Difference, Observation},
 };
 
 /// How long after a client's timeout the server may still report the request.
@@ -111,10 +111,21 @@ impl Chooser {
                 if preferred == Side::Client { it.is_for_edges } else { it.is_for_services }
             };
             for pool in pools(observations.iter().filter(is_eligible)) {
-                // Most servers that get here have clients without an agent, or no agent themselves.
                 if pool.iter().any(|it| it.side != preferred || it.is_relayed || it.failures > 0) {
                     self.choose_for_pool(&pool, preferred, out);
                 }
+            }
+        }
+    }
+
+    /// Appends what [`Self::choose`] would for a link that has a [`Difference::only_side`].
+    pub fn choose_only_side(&self, link: &Difference, winner: Side, out: &mut Vec<Departure>) {
+        let Difference { server, client, only_side: _, minutes, server_key: _ } = *link;
+        let starts = self.range.clone().step_by(60).zip(0..u64::BITS);
+        for (start, _) in starts.filter(|(_, bit)| minutes >> bit & 1 == 1) {
+            for preferred in [Side::Client, Side::Server].into_iter().filter(|side| *side != winner) {
+                let seconds = start..start + 60;
+                out.push(Departure { server, client, preferred, winner, seconds, is_idle: false });
             }
         }
     }

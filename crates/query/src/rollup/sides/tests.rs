@@ -55,6 +55,21 @@ fn a_link_with_one_side_departs_for_whole_minutes() {
 }
 
 #[test]
+fn the_minutes_of_a_link_with_one_side_give_the_same_departures_as_its_observations() {
+    let chooser = Chooser { comparison: COMPARISON, range: START + 60..START + 360 };
+    for (side, minutes) in SIDES.into_iter().flat_map(|side| (0..32).map(move |bits| (side, bits))) {
+        let seconds = (0..5).filter(|bit| minutes >> bit & 1 == 1).map(|bit| 60 + 74 * bit);
+        let observations = Vec::from_iter(seconds.chain([59, 361]).map(|at| request(side, at, at)));
+        let (mut expected, mut found) = (vec![], vec![]);
+        chooser.choose(&observations, &mut expected);
+        let link = Difference { server: 7, client: 5, only_side: Some(side), minutes, server_key: 7 };
+        chooser.choose_only_side(&link, side, &mut found);
+        found.sort_by_key(|it| it.preferred);
+        assert_eq!(found, expected, "{link:?}");
+    }
+}
+
+#[test]
 fn clock_skew_alone_is_no_reason_to_depart() {
     // The client's clock is two seconds ahead, and a burst falls on the start of the range.
     let mut both = vec![Observation { second: START - 1, amount: 200, ..request(Side::Server, 0, 999) }];
