@@ -16,6 +16,7 @@ mod decoding;
 mod diagnosis;
 mod export;
 pub mod flame;
+mod id_sets;
 mod lookup_cache;
 mod patterns;
 mod planning;
@@ -33,7 +34,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use metaflow_query::{
-    Compiled, IdSet, Ids, Limits, Regexes, Request, Selection, Statement,
+    Compiled, Limits, Regexes, Request, Selection, Statement,
     rollup::{Freshness, Progress},
 };
 use metaflow_quota::Principal;
@@ -48,7 +49,7 @@ use admission::Admission;
 pub use admission::Ticket;
 pub use blocks::Blocks;
 pub use export::Exported;
-use lookup_cache::{Cached, LookupCache};
+use lookup_cache::LookupCache;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
 
@@ -70,20 +71,6 @@ const GRACE: Duration = Duration::from_secs(2);
 
 /// Slots for alerting rules, in addition to the configured ones.
 pub const RULE_QUERIES_MAX: usize = 4;
-
-/// How long a filter can miss a rename.
-const ID_TTL: Duration = Duration::from_secs(2);
-
-/// The IDs of the names in a filter, with the regions that their lookup lacked.
-#[derive(Debug, Clone)]
-struct FoundIds(Option<Ids>, MissingShards);
-
-impl Cached for FoundIds {
-    /// A new name works at once, unless it is in a list with known ones.
-    fn may_be_stale(&self) -> bool {
-        self.0.is_some()
-    }
-}
 
 /// Whose slots a query takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -283,8 +270,8 @@ pub struct Querier<S> {
     admission: Arc<Admission>,
     ticket: Arc<Ticket>,
     demand: Demand,
-    /// Takes at most 12 MiB.
-    id_cache: Arc<LookupCache<FoundIds, 1_024>>,
+    id_cache: Arc<id_sets::Cache>,
+    shares_searches: bool,
     decoder: Arc<decoding::Decoder>,
     /// By [`Workload`], so that readers cannot fill that of the rules.
     preflight_caches: Arc<[preflights::Cache; 2]>,
@@ -305,6 +292,7 @@ impl<S> Clone for Querier<S> {
             ticket: Arc::clone(&self.ticket),
             demand: self.demand.clone(),
             id_cache: Arc::clone(&self.id_cache),
+            shares_searches: self.shares_searches,
             decoder: Arc::clone(&self.decoder),
             preflight_caches: Arc::clone(&self.preflight_caches),
             workload: self.workload,
@@ -324,7 +312,8 @@ impl<S: QueryBackend> Querier<S> {
             ticket: Ticket::new(0, Principal::system()),
             config,
             demand: Demand::default(),
-            id_cache: Arc::new(LookupCache::new(ID_TTL)),
+            id_cache: Arc::new(id_sets::Cache::new()),
+            shares_searches: true,
             decoder: Arc::new(decoding::Decoder::new()),
             preflight_caches: Arc::new([(); 2].map(|()| LookupCache::new(preflights::TTL))),
             workload: Workload::Interactive,
@@ -459,19 +448,12 @@ impl<S: QueryBackend> Querier<S> {
         self.record_freshness(freshness.take());
         self.validate(regexes, limits).await?;
         for set in id_sets {
-            let found = self.id_cache.get(set.sql(), self.since_arrival(), self.look_up_ids(set)).await?;
-            if let Some(FoundIds(Some(ids), missing)) = found {
-                self.missing.extend(missing.names());
+            if let Some(ids) = self.ids(set).await? {
                 set.inline(&ids, sql);
                 encoded.iter_mut().for_each(|encoded| set.inline(&ids, &mut encoded.sql));
             }
         }
         Ok(())
-    }
-
-    async fn look_up_ids(&self, set: &IdSet) -> Result<FoundIds, Error> {
-        let (mut rows, missing) = self.run_lookup::<(String,)>(&set.lookup()).await?;
-        Ok(FoundIds(rows.pop().and_then(|(text,)| Ids::parse(text)), missing))
     }
 
     /// The rows of a statement that needs no preparation, and the regions that they lack.

@@ -7,6 +7,9 @@
 //!
 //! Every service that rows refer to is reported as a resource, so that a name counts as ambiguous only if
 //! it is in use twice: most process names never name a service.
+//!
+//! No service is a pod, so that queries need not search all pods that ever existed for a service's name. A
+//! pod that has neither a workload nor a known process counts as a workload of its own.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -118,22 +121,28 @@ impl<N: IdResolver<Error = dictionary::Error>> BatchServices<'_, N> {
             None if kind == Kind::Service => return Ok(id),
             None => (self.dictionary.resolve(kind, id)?, Qualifiers::default()),
         };
-        let Some(name) = name else { return Ok(id) };
+        // A pod's ID would stand for another workload.
+        let Some(name) = name else { return Ok(if kind == Kind::Pod { 0 } else { id }) };
         let pod_namespace = match tags.pod_ns_id {
             0 => None,
             id => self.dictionary.resolve(Kind::PodNs, id)?.and_then(|key| resources.name(Kind::PodNs, &key)),
         };
         let of_pod = Qualifiers { environment: "", namespace: pod_namespace.as_deref().unwrap_or("") };
         let qualifiers = own.or(of_pod).or(outer);
-        let key = qualifiers.key(&name);
+        let (kind, key, name) = match kind {
+            // The dictionary has the pod's key, and its name is forgotten some time after it has ended.
+            Kind::Pod => (Kind::PodGroup, name.clone(), resources.name(kind, &name)),
+            _ => (kind, qualifiers.key(&name), Some(name)),
+        };
         let id = match kind {
             // Senders choose these qualifiers freely.
             Kind::AppService => self.names.ids(&[(kind, &key)])?.first().copied().unwrap_or(id),
             _ => self.dictionary.id(kind, &key)?,
         };
         // A pod's process names the service only until the pod is discovered, which makes no name ambiguous.
-        let is_transient = qualifiers.is_empty() && kind != Kind::Service && tags.pod_id != 0;
-        if !is_transient && self.services.is_due((kind, id), self.hour) {
+        let is_transient =
+            qualifiers.is_empty() && !matches!(kind, Kind::Service | Kind::PodGroup) && tags.pod_id != 0;
+        if let Some(name) = name.filter(|_| !is_transient && self.services.is_due((kind, id), self.hour)) {
             // The dictionary may have shortened the key, or refused it.
             if let Some(key) = self.dictionary.resolve(kind, id)?.filter(|key| key != OTHER) {
                 resources.report(Resource {
@@ -183,12 +192,15 @@ impl<N: IdResolver<Error = dictionary::Error>> BatchServices<'_, N> {
         let of_host = Qualifiers { environment, namespace: "" };
         let (kind, outer) = match Kind::from_number(tags.auto_service_type) {
             Some(Kind::AppService) => (Kind::AppService, of_host.or(reported)),
-            Some(kind @ (Kind::Process | Kind::Unit | Kind::Service)) => (kind, of_host),
+            Some(kind @ (Kind::Process | Kind::Unit | Kind::Service | Kind::Pod)) => (kind, of_host),
             _ => return Ok(tags),
         };
         let key = (kind, tags.auto_service_id, tags.pod_ns_id, outer.key(""));
         let id = self.known.get(&key).map_or_else(|| self.id(kind, &tags, outer), |id| Ok(*id))?;
         self.known.insert(key, id);
+        if kind == Kind::Pod {
+            return Ok(Tags { auto_service_type: Kind::PodGroup as u8, auto_service_id: id, ..tags });
+        }
         // The instance would otherwise be displayed as the namesake without an environment.
         let is_instance =
             (tags.auto_instance_type, tags.auto_instance_id) == (kind as u8, tags.auto_service_id);
@@ -203,5 +215,38 @@ impl<N: IdResolver<Error = dictionary::Error>> Identify for BatchServices<'_, N>
             self.error = Some(error);
             tags
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::local_state::Disk;
+    use crate::metadata::dictionary::{Config, NodeId};
+
+    #[test]
+    fn a_pod_without_a_workload_becomes_one_and_keeps_its_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, config) = (Disk::open(dir.path()).unwrap(), Config::new(NodeId::new(1).unwrap()));
+        let dictionary = Dictionary::open(disk, config, &Default::default()).unwrap();
+        let (services, snapshot) = (Services::new(Resources::default()), Snapshot::default());
+        dictionary.id(Kind::PodGroup, "another").unwrap();
+        let pod_id = dictionary.id(Kind::Pod, "uid").unwrap();
+        let pod =
+            Tags { pod_id, auto_service_type: Kind::Pod as u8, auto_service_id: pod_id, ..Tags::default() };
+        let identify = |now| {
+            services.for_batch(&dictionary, &dictionary, &snapshot, now).identify(pod, Context::default())
+        };
+        let reports =
+            || Vec::from_iter(services.resources.take().into_iter().map(|it| (it.kind, it.key, it.name)));
+
+        services.resources.cache_name(Kind::Pod, "uid", "debug");
+        let tags = identify(0);
+        let auto_service_id = dictionary.lookup(Kind::PodGroup, "uid").unwrap();
+        assert_eq!(tags, Tags { auto_service_type: Kind::PodGroup as u8, auto_service_id, ..pod });
+        assert_eq!(reports(), [(Kind::PodGroup, "uid".to_owned(), "debug".to_owned())]);
+
+        services.resources.evict_name(Kind::Pod, "uid");
+        assert_eq!((identify(3_600), reports()), (tags, vec![]));
     }
 }

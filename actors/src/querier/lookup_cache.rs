@@ -98,23 +98,29 @@ mod tests {
     use metaflow_query::Ids;
 
     use super::*;
-    use crate::querier::{FoundIds, ID_TTL};
 
     const ENTRIES_MAX: usize = 8;
+    const ID_TTL: Duration = Duration::from_secs(2);
+
+    impl Cached for Option<Ids> {
+        fn may_be_stale(&self) -> bool {
+            self.is_some()
+        }
+    }
 
     /// The result for the name `number`, if a lookup would return `text`.
     async fn get(
-        cache: &LookupCache<FoundIds, ENTRIES_MAX>,
+        cache: &LookupCache<Option<Ids>, ENTRIES_MAX>,
         number: usize,
         since_arrival: Range<Instant>,
         text: &str,
     ) -> Option<Ids> {
-        let look_up = async { Ok::<_, ()>(FoundIds(ids(text), Default::default())) };
-        cache.get(&number.to_string(), since_arrival, look_up).await.unwrap()?.0
+        let look_up = async { Ok::<_, ()>(ids(text)) };
+        cache.get(&number.to_string(), since_arrival, look_up).await.unwrap()?
     }
 
     fn ids(text: &str) -> Option<Ids> {
-        Ids::parse(text.to_owned())
+        Ids::parse(text).filter(|ids| !ids.is_empty())
     }
 
     #[tokio::test]

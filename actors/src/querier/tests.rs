@@ -199,8 +199,9 @@ async fn a_result_is_an_error_if_the_actor_fails_partway() {
 
 #[tokio::test]
 async fn queries_share_the_lookup_of_a_name() {
-    const FILTERED: &str = "SELECT endpoint FROM l7_flow_log WHERE auto_service_1 = 'shop'";
-    let querier = querier(Some(Ok(b"[\"c0\"]\n[\"String\"]\n[\"[(13,7),(12,9)]\"]\n"))).await;
+    const FILTERED: &str = "SELECT flow_id, request_resource FROM l7_flow_log WHERE auto_service_1 = 'shop'";
+    let querier =
+        querier(Some(Ok(b"[\"c0\", \"c1\"]\n[\"UInt8\", \"String\"]\n[0, \"[(13,7),(12,9)]\"]\n"))).await;
     let start = Instant::now();
     for _ in 0..5 {
         querier.all_rows(FILTERED).await.unwrap();
@@ -208,7 +209,7 @@ async fn queries_share_the_lookup_of_a_name() {
     let queries = querier.source.queries.lock().unwrap();
     let count = |text: &str| queries.iter().filter(|(sql, _)| sql.contains(text)).count() as u64;
     assert_eq!(count("WITH ([(13,7),(12,9)]) AS s0"), 5);
-    assert!(count("'shop'") <= 1 + start.elapsed().as_secs() / ID_TTL.as_secs());
+    assert!(count("'shop'") <= 1 + start.elapsed().as_secs() / id_sets::NAME_TTL.as_secs());
 }
 
 #[tokio::test]

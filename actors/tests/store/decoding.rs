@@ -1,4 +1,4 @@
-//! The querier adds the names to a result itself where it can, and that changes no result.
+//! The querier looks up the names in results and filters itself where it can, and that changes no result.
 
 use std::sync::{Arc, Mutex};
 
@@ -178,5 +178,62 @@ async fn large_results_are_complete() {
             store.check(&query, (1..=count).map(|at| json!([format!("pod-{at}")])).collect(), forms).await;
         }
     }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn patterns_and_labels_are_searched_once_for_all_statements_of_a_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let (id, pods) = ("4000000000 + number", "FROM numbers(100000)");
+    let labels =
+        "map('label.team', toString(number % 2), 'label.own', toString(number), 'label.env', 'prod')";
+    for sql in [
+        format!("INSERT INTO flow_tag.dictionary (kind, id, name) SELECT 11, {id}, hex(number) {pods}"),
+        format!("{RESOURCES} SELECT 11, hex(number), concat('pod-', number), '', '', {labels}, 1 {pods}"),
+        format!("{LOGS} SELECT toDateTime({NEW_YEAR} - 60), '', {id}, 0, 0 {pods}"),
+    ] {
+        store.rows(&sql).await.unwrap();
+    }
+    let store = Recorder(store, Arc::default());
+    let (_supervisor, querier) = kit::querier(store.clone()).await;
+    for (filter, count, is_shared) in [
+        ("pod LIKE 'web%'", 0, true),
+        ("pod LIKE '%-7'", 1, true),
+        ("pod REGEXP '7$'", 10_000, true),
+        ("k8s.label.team = 'none'", 0, true),
+        ("k8s.label.own = '7'", 1, true),
+        ("k8s.label.team = '1'", 50_000, true),
+        // These have too many IDs.
+        ("pod LIKE 'pod%'", 100_000, false),
+        ("k8s.label.env = 'prod'", 100_000, false),
+    ] {
+        let [matching, others] =
+            ["", "NOT"].map(|not| format!("SELECT count() FROM logs WHERE {not} ({filter})"));
+        let counts = tokio::join!(rows(&querier, &matching), rows(&querier, &others));
+        assert_eq!(counts, (json!([[count]]), json!([[100_000 - count]])), "{filter}");
+        let searches = store.take_statements().iter().filter(|sql| sql.contains("flow_tag.")).count();
+        assert_eq!(searches, if is_shared { 1 } else { 3 }, "{filter}");
+    }
+
+    // A tail would lose the lines that an earlier search does not know of.
+    let query = "SELECT count() FROM logs WHERE pod LIKE 'new%'";
+    assert_eq!(rows(&querier, query).await, json!([[0]]));
+    store.0.rows(&format!("{RESOURCES} VALUES (11, '07', 'new', '', '', {{}}, 2)")).await.unwrap();
+    assert_eq!(rows(&querier.without_shared_searches(), query).await, json!([[1]]));
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn among_few_pods_a_new_label_counts_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let store = Recorder::filled(store).await;
+    let (_supervisor, querier) = kit::querier(store.clone()).await;
+    let query = "SELECT count() FROM logs WHERE k8s.label.app = 'shop'";
+    assert_eq!(rows(&querier, query).await, json!([[1]]));
+    let labeled = format!("{RESOURCES} VALUES (11, 'b', 'twice', '', '', {{'label.app': 'shop'}}, 2)");
+    store.0.rows(&labeled).await.unwrap();
+    assert_eq!(rows(&querier, query).await, json!([[6]]));
     engine.stop().await;
 }

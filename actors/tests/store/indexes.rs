@@ -50,7 +50,7 @@ async fn insert_churn(store: &Store) {
              map('label.app', 'shop'), 1 FROM numbers(1, {PODS})"
         ),
         "INSERT INTO flow_tag.dictionary VALUES (10, 1, 'a', 0), (10, 2, 'b', 0), (10, 3, 'c', 0), \
-         (10, 4, 'keyless', 0), (13, 5, 'nginx', 0)",
+         (10, 4, 'keyless', 0), (13, 5, 'nginx', 0), (12, 6, 'api', 0)",
         &format!(
             "{resources} VALUES (10, 'a', 'web (v2)', 'x', 'eu', {{}}, 1), \
              (10, 'b', 'web (v2)', 'y', 'us', {{}}, 1), (10, 'c', 'old', '', '', {{}}, 1)"
@@ -59,7 +59,7 @@ async fn insert_churn(store: &Store) {
         &format!(
             "INSERT INTO flow_log.l7_flow_log (time, observation_point, l7_type, flow_id, \
              auto_service_type_1, auto_service_id_1, pod_id_1) SELECT toDateTime({NEW_YEAR} - 60), 4, 2, \
-             number, [10, 10, 10, 10, 13, 11][number], number, 1000 * number FROM numbers(1, 6)"
+             number, [10, 10, 10, 10, 13, 12][number], number, 1000 * number FROM numbers(1, 6)"
         ),
     ];
     execute(store, &statements).await;
@@ -90,14 +90,17 @@ async fn name_lookups_do_not_read_the_pods_that_ever_existed() {
     for (filter, expected) in [
         ("auto_service_1 = 'web (v2)'", &["1", "2"][..]),
         ("auto_service_1 = 'web (v2) (us)'", &["2"]),
-        ("auto_service_1 IN ('new', 'keyless', 'nginx', 'pod-6')", &["3", "4", "5", "6"]),
+        ("auto_service_1 IN ('new', 'keyless', 'nginx', 'api')", &["3", "4", "5", "6"]),
         // An earlier name, a key, and a qualifier that is not displayed.
         ("auto_service_1 IN ('old', 'c', 'web (v2) (y)', 'web')", &[]),
         ("pod_1 = 'pod-3000'", &["3"]),
+        ("auto_service_1 ILIKE '%(EU)'", &["1"]),
+        ("auto_service_1 LIKE '%p%'", &["6"]),
+        ("upper(auto_service_1) = 'NEW'", &["3"]),
     ] {
         check(&statement(&format!("SELECT flow_id FROM l7_flow_log WHERE {filter}")), expected).await;
     }
-    let services = ["keyless", "new", "nginx", "pod-6", "web (v2) (eu)", "web (v2) (us)"];
+    let services = ["api", "keyless", "new", "nginx", "web (v2) (eu)", "web (v2) (us)"];
     for (query, expected) in [
         ("SELECT auto_service_1 FROM l7_flow_log", &services[..]),
         ("SELECT auto_service_1 FROM l7_flow_log GROUP BY 1", &services),
@@ -123,8 +126,6 @@ async fn name_lookups_do_not_read_the_pods_that_ever_existed() {
     )
     .await;
 
-    let pattern = statement("SELECT flow_id FROM l7_flow_log WHERE auto_service_1 ILIKE '%(EU)'");
-    assert_eq!(run(&store, &pattern).await.0, ["1"]);
     let (plan, _) = run(&store, &statement("EXPLAIN SELECT pod_1 FROM l7_flow_log GROUP BY 1")).await;
     assert!(plan.iter().any(|line| line.contains("flow_log.l7_flow_log")), "{plan:?}");
     engine.stop().await;

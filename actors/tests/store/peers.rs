@@ -323,8 +323,8 @@ async fn service_and_time_filters_skip_other_rows() {
         assert_eq!(rows.len(), 1, "{query}");
         // The same with the IDs from the querier's cache.
         for set in &statement.id_sets {
-            let ids = store.rows(&set.lookup().sql).await.unwrap().concat().concat();
-            set.inline(&Ids::parse(ids).unwrap(), &mut limited);
+            let ids = store.rows(&set.lookup().sql).await.unwrap().concat();
+            set.inline(&Ids::parse(&ids[1]).unwrap(), &mut limited);
         }
         assert!(!limited.contains("'backend'"));
         assert_eq!(store.rows(&limited).await.unwrap(), rows, "{query}");

@@ -1,44 +1,96 @@
-//! The IDs that a name in a filter stands for. A statement looks them up itself, unless its caller has them.
+//! The IDs that a name, pattern or attribute in a filter stands for. A statement looks them up itself, unless
+//! its caller has them.
 
-use crate::{ResultColumn, Statement, render::SQL_BYTES_MAX};
+use std::sync::Arc;
 
-/// Longer lists of IDs are not inlined. This is enough for about 300 IDs.
-const TEXT_BYTES_MAX: usize = 4_096;
+use metaflow_schema::names::DICTIONARY;
 
-/// A subquery of a statement that returns an array of IDs.
+use crate::{ResultColumn, Statement};
+
+/// The longest list that is inlined as a literal, which ClickHouse analyzes element by element. This is
+/// enough for about 300 IDs.
+const LITERAL_BYTES_MAX: usize = 4_096;
+/// The longest result of a search, which is enough for about 70,000 IDs.
+const SEARCH_BYTES_MAX: usize = 1 << 20;
+/// The longest statement with inlined IDs. It grows a little more when it is distributed.
+const INLINED_BYTES_MAX: usize = 3 << 20;
+
+/// A subquery of a statement that returns IDs. It has a string literal, whose unescaped quotes keep its text
+/// from occurring inside another.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct IdSet(pub(crate) String);
+pub struct IdSet {
+    pub(crate) sql: String,
+    /// Without this, the subquery returns one array for some exact names.
+    pub(crate) search: Option<Search>,
+}
 
-/// The IDs of an [`IdSet`], as an array literal.
+/// Describes a subquery that compares all names of some kinds, and returns a row for each match.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Search {
+    /// A condition on `kind`.
+    pub(crate) kinds: String,
+    /// Whether rows have a kind before their ID.
+    pub(crate) pairs: bool,
+}
+
+/// The IDs of an [`IdSet`], as the text of an array.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ids(String);
+pub struct Ids(Arc<str>);
 
 impl IdSet {
-    /// A statement that returns one string for [`Ids::parse`].
+    /// A statement for one row: the number of names that were searched, and a string for [`Ids::parse`].
     pub fn lookup(&self) -> Statement {
-        let sql = format!("SELECT substring(toString(({})), 1, {TEXT_BYTES_MAX})", self.0);
-        Statement::new(sql, ResultColumn::tags(&["ids"]), 1)
+        let sql = match &self.search {
+            None => format!("SELECT 0, substring(toString(({})), 1, {LITERAL_BYTES_MAX})", self.sql),
+            // An ID takes at least two bytes, so a result that reaches the limit is also cut off. Sorting
+            // lets identical queries stay identical.
+            Some(Search { kinds, pairs }) => format!(
+                "SELECT (SELECT count() FROM {DICTIONARY} WHERE {kinds}), \
+                 substring(toString(arraySort(groupArray({}))), 1, {SEARCH_BYTES_MAX}) FROM ({} LIMIT {})",
+                if *pairs { "(kind, id)" } else { "id" },
+                self.sql,
+                SEARCH_BYTES_MAX / 2,
+            ),
+        };
+        Statement::new(sql, ResultColumn::tags(&["searched", "ids"]), 1)
     }
 
     /// Identifies the subquery.
     pub fn sql(&self) -> &str {
-        &self.0
+        &self.sql
     }
 
-    /// Replaces the subquery with its result in the text of its statement.
-    pub fn inline(&self, Ids(ids): &Ids, sql: &mut String) {
-        // The subquery has unescaped quotes, so it cannot occur inside a string literal.
-        if sql.len() + ids.len() <= SQL_BYTES_MAX {
-            *sql = sql.replacen(&self.0, ids, 1);
+    /// Whether its cost and its result grow with the number of names.
+    pub fn is_search(&self) -> bool {
+        self.search.is_some()
+    }
+
+    /// Replaces the subquery with its result in the text of its statement, unless that gets too long.
+    pub fn inline(&self, ids: &Ids, sql: &mut String) {
+        let each = |element| format!("arrayJoin(CAST(materialize('{}'), 'Array({element})'))", ids.0);
+        let result = match &self.search {
+            // An empty literal has no type.
+            _ if !ids.is_empty() && ids.0.len() <= LITERAL_BYTES_MAX => format!("({})", ids.0),
+            None => return,
+            Some(Search { kinds: _, pairs: false }) => format!("(SELECT {})", each("UInt32")),
+            // A set of two columns is four times as fast as one of tuples.
+            Some(_) => format!("(SELECT untuple({}))", each("Tuple(UInt8, UInt32)")),
+        };
+        let subquery = format!("({})", self.sql);
+        if sql.len() + sql.matches(&subquery).count() * result.len() <= INLINED_BYTES_MAX {
+            *sql = sql.replace(&subquery, &result);
         }
     }
 }
 
 impl Ids {
-    /// Returns `None` if there are too many IDs, or none: an empty literal has no type.
-    pub fn parse(text: String) -> Option<Self> {
+    /// Returns `None` if there were too many IDs.
+    pub fn parse(text: &str) -> Option<Self> {
         let list = text.strip_prefix('[')?.strip_suffix(']')?;
-        let is_plain = list.bytes().all(|byte| byte.is_ascii_digit() || b"(),".contains(&byte));
-        (is_plain && !list.is_empty()).then_some(Self(text))
+        list.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'(' | b')' | b',')).then(|| Self(text.into()))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        &*self.0 == "[]"
     }
 }

@@ -21,11 +21,11 @@ mod tests;
 
 use std::fmt::Write as _;
 
-use metaflow_schema::{Table, names::DICTIONARY};
+use metaflow_schema::Table;
 
 pub(crate) use lookups::{
-    Lookup, attribute_text, dictionary_entries, has_name, id_set, json_text, possible_kinds, resources,
-    source_of, typed_kinds,
+    Lookup, attribute_text, dictionary_entries, has_attributes, has_name, id_rows, id_set, json_text,
+    possible_kinds, resources, source_of,
 };
 pub use regexes::Regexes;
 pub(crate) use regexes::compiled_size;
@@ -70,11 +70,10 @@ pub(crate) enum Sql {
     Infix(&'static str, Vec<Sql>),
     Not(Box<Sql>),
     In(Box<Sql>, Vec<Sql>),
-    /// `subject IN (SELECT ... FROM flow_tag.dictionary WHERE condition)`, over IDs or (kind, ID) pairs.
+    /// Whether an ID or a (kind, ID) pair is among some [`id_rows`].
     InDictionary {
         subject: Box<Sql>,
-        pairs: bool,
-        condition: Box<Sql>,
+        ids: String,
     },
     /// An attribute of the resource identified by `kind` and `id`, evaluated per row.
     AttributeOfRow {
@@ -84,14 +83,6 @@ pub(crate) enum Sql {
         is_kind: Box<Sql>,
         /// The expression to evaluate on the attributes.
         value: Box<Sql>,
-    },
-    /// Whether the attributes of the resource identified by `kind` and `id` satisfy a condition.
-    HasAttributes {
-        kind: Box<Sql>,
-        id: Box<Sql>,
-        /// A condition that selects the resource's possible kinds.
-        is_kind: Box<Sql>,
-        condition: Box<Sql>,
     },
     /// The side that observed a row.
     Side,
@@ -209,10 +200,9 @@ impl Sql {
             }
             Self::Not(inner) | Self::Stored(inner) | Self::Lambda(_, inner) => inner.weight(),
             Self::In(subject, list) => subject.weight() + sum(list),
-            Self::InDictionary { subject, condition, .. } => subject.weight() + condition.weight(),
-            Self::HasAttributes { kind, id, is_kind, condition: last }
-            | Self::AttributeOfRow { kind, id, is_kind, value: last } => {
-                kind.weight() + id.weight() + is_kind.weight() + last.weight()
+            Self::InDictionary { subject, ids } => subject.weight() + string(ids),
+            Self::AttributeOfRow { kind, id, is_kind, value } => {
+                kind.weight() + id.weight() + is_kind.weight() + value.weight()
             }
             Self::Text(text) | Self::Rendered(text) => string(text),
             Self::Column(_)
@@ -246,7 +236,7 @@ impl Sql {
                 list.iter().for_each(|part| part.walk(visit));
             }
             Self::InDictionary { subject, .. } => subject.walk(visit),
-            Self::HasAttributes { kind, id, .. } | Self::AttributeOfRow { kind, id, .. } => {
+            Self::AttributeOfRow { kind, id, .. } => {
                 kind.walk(visit);
                 id.walk(visit);
             }
@@ -364,19 +354,14 @@ impl<'a> Writer<'a> {
                 self.sql(subject);
                 self.bracketed(" IN (", list, ")");
             }
-            Sql::InDictionary { subject, pairs, condition } => {
+            Sql::InDictionary { subject, ids } => {
                 self.sql(subject);
-                self.raw(if *pairs { " IN (SELECT kind, id FROM " } else { " IN (SELECT id FROM " });
-                self.raw(DICTIONARY);
-                self.raw(" WHERE ");
-                self.sql(condition);
+                self.raw(" IN (");
+                self.out.push_str(ids);
                 self.raw(")");
             }
             Sql::AttributeOfRow { kind, id, is_kind, value } => {
                 self.attribute_of_row(kind, id, is_kind, value);
-            }
-            Sql::HasAttributes { kind, id, is_kind, condition } => {
-                self.has_attributes(kind, id, is_kind, condition)
             }
             Sql::Side => self.out.push_str(&counting::side()),
             Sql::Counts(counting) => self.counts(counting),

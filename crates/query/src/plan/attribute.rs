@@ -10,7 +10,7 @@ use metaflow_schema::{
 use super::tag::{self, Sides};
 use crate::{
     Error, Position,
-    render::{Sql, attribute_text},
+    render::{Sql, attribute_text, has_attributes, id_rows},
 };
 
 /// A class of attributes that queries can reference without naming the owning tag.
@@ -221,9 +221,11 @@ impl Owner {
         self.first(|_, column| Sql::Column(column))
     }
 
-    /// A condition that the resource has the attribute.
+    /// A condition that the resource has the attribute. Too many do for the caller to look them up.
     pub(crate) fn has(&self, attribute: &str) -> Sql {
-        self.having(attribute_text(attribute).not_equals(Sql::text("")))
+        let (subject, is_set) = (self.subject(), attribute_text(attribute).not_equals(Sql::text("")));
+        let ids = id_rows(matches!(subject, Sql::Tuple(_)), &has_attributes(&self.is_kind(), &is_set));
+        Sql::InDictionary { subject: Box::new(subject), ids }
     }
 
     /// The attribute's value for each row, or an empty string if it is missing.
@@ -233,11 +235,12 @@ impl Owner {
         Sql::AttributeOfRow { kind, id, is_kind, value }
     }
 
-    /// A condition that the resource's attributes satisfy `condition`.
-    pub(crate) fn having(&self, condition: Sql) -> Sql {
-        let [kind, id, is_kind, condition] =
-            [self.kind(), self.id(), self.is_kind(), condition].map(Box::new);
-        Sql::HasAttributes { kind, id, is_kind, condition }
+    /// The resource's ID, after its kind if that varies.
+    pub(crate) fn subject(&self) -> Sql {
+        match self.kind() {
+            Sql::Integer(_) => self.id(),
+            kind => Sql::Tuple(vec![kind, self.id()]),
+        }
     }
 
     /// A condition that a dictionary row has one of these resource kinds.

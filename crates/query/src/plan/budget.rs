@@ -12,7 +12,8 @@ use std::{
 
 use crate::{
     Error, IdSet, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
-    render::{SQL_BYTES_MAX, Sql, compiled_size, with_constants},
+    id_set::Search,
+    render::{SQL_BYTES_MAX, Sql, compiled_size, id_rows, text, with_constants},
     rollup::Freshness,
 };
 
@@ -80,11 +81,29 @@ impl Budget {
 
     /// Records a constant that is an array of IDs.
     pub(crate) fn id_set(&self, subquery: String) -> Sql {
-        let (mut id_sets, set) = (self.id_sets.borrow_mut(), IdSet(subquery.clone()));
+        self.add_id_set(IdSet { sql: subquery.clone(), search: None });
+        Sql::Constant(self.constant(subquery))
+    }
+
+    /// The condition that an ID, or a (kind, ID) pair, is among the dictionary rows of some `kinds` that
+    /// satisfy a condition. Those may be millions, which are too many for an array.
+    pub(crate) fn search(&self, subject: Sql, kinds: &Sql, condition: &Sql) -> Sql {
+        let pairs = matches!(subject, Sql::Tuple(_));
+        let (ids, search) = (id_rows(pairs, condition), Search { kinds: text(kinds), pairs });
+        self.add_id_set(IdSet { sql: ids.clone(), search: Some(search) });
+        Sql::InDictionary { subject: Box::new(subject), ids }
+    }
+
+    fn add_id_set(&self, set: IdSet) {
+        let mut id_sets = self.id_sets.borrow_mut();
         if id_sets.len() < ID_SETS_MAX && !id_sets.contains(&set) {
             id_sets.push(set);
         }
-        Sql::Constant(self.constant(subquery))
+    }
+
+    /// The ID sets that a statement contains.
+    fn id_sets_of(&self, sql: &str) -> Vec<IdSet> {
+        self.id_sets.borrow().iter().filter(|set| sql.contains(&set.sql)).cloned().collect()
     }
 
     /// The result of a preflight, or `None` after recording that the statement could use it. `filter` is
@@ -96,9 +115,8 @@ impl Budget {
                 used.extend(constants.get(*at).map(|subquery| (*at, subquery)));
             }
         });
-        let mut id_sets = self.id_sets.borrow().clone();
-        id_sets.retain(|set| used.values().any(|subquery| **subquery == set.0));
-        let preflight = Preflight { sql: with_constants(used.into_iter(), sql), id_sets };
+        let sql = with_constants(used.into_iter(), sql);
+        let preflight = Preflight { id_sets: self.id_sets_of(&sql), sql };
         let (result, mut wanted) = (store.preflights.get(&preflight), self.preflights.borrow_mut());
         if result.is_none() && wanted.len() < PREFLIGHTS_MAX && !wanted.contains(&preflight) {
             wanted.push(preflight);
@@ -135,7 +153,7 @@ impl Budget {
         rows: u64,
     ) -> Result<Statement, Error> {
         let sql = self.with_constants(sql)?;
-        let (regexes, id_sets) = (self.regexes.take(), self.id_sets.take());
+        let (regexes, id_sets) = (self.regexes.take(), self.id_sets_of(&sql));
         let (reads, freshness) = (self.reads.take(), self.freshness.take());
         let preflights = self.preflights.take();
         Ok(Statement { regexes, id_sets, preflights, reads, freshness, ..Statement::new(sql, columns, rows) })

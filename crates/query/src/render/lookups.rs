@@ -42,19 +42,27 @@ impl Lookup {
     }
 }
 
-/// A condition on `kind` for the kinds that `kind` may evaluate to.
+/// A condition on `kind` for the kinds that `kind` may evaluate to. Containers and pods outnumber all other
+/// resources, but no tag of several kinds refers to a container, and no service is a pod.
 pub(crate) fn possible_kinds(kind: &Sql) -> Sql {
-    match kind {
-        Sql::Integer(_) => Sql::Column("kind").equals(kind.clone()),
-        _ => typed_kinds(),
-    }
+    let excluded: &[Kind] = match kind {
+        Sql::Integer(_) => return Sql::Column("kind").equals(kind.clone()),
+        Sql::Column(name) if name.contains("_service_type") => &[Kind::Container, Kind::Pod],
+        _ => &[Kind::Container],
+    };
+    let end = Sql::Infix("<", vec![Sql::Column("kind"), Sql::Integer(RESOURCE_KINDS_END.into())]);
+    let excluded = excluded.iter().map(|kind| Sql::Column("kind").not_equals(Sql::Integer(*kind as i128)));
+    Sql::all([end].into_iter().chain(excluded).collect())
 }
 
-/// A condition on `kind` for the kinds of tags such as `auto_service`. Containers, which outnumber all other
-/// resources, are not among them.
-pub(crate) fn typed_kinds() -> Sql {
-    let end = Sql::Infix("<", vec![Sql::Column("kind"), Sql::Integer(RESOURCE_KINDS_END.into())]);
-    Sql::all(vec![end, Sql::Column("kind").not_equals(Sql::Integer(Kind::Container as i128))])
+/// A condition that the attributes of a dictionary row's resource satisfy a condition. With high pod churn,
+/// this is ten times faster than a condition on [`IDS`].
+pub(crate) fn has_attributes(on_kind: &Sql, condition: &Sql) -> Sql {
+    let (on_kind, condition) = (text(on_kind), text(condition));
+    Sql::Rendered(format!(
+        "{on_kind} AND (kind, name) IN (SELECT kind, key FROM {RESOURCES} FINAL WHERE {on_kind} AND \
+         {condition})"
+    ))
 }
 
 /// A condition that a dictionary row's resource has a matching name or display name; see [`names::keys`].
@@ -98,6 +106,11 @@ pub(crate) fn json_text(attributes: Sql) -> Sql {
 pub(crate) fn id_set(pairs: bool, condition: &Sql) -> String {
     let element = if pairs { "(kind, id)" } else { "id" };
     format!("SELECT groupArray({element}) FROM {DICTIONARY} WHERE {}", text(condition))
+}
+
+/// Like [`id_set`], with a row for each.
+pub(crate) fn id_rows(pairs: bool, condition: &Sql) -> String {
+    format!("SELECT {} FROM {DICTIONARY} WHERE {}", if pairs { "kind, id" } else { "id" }, text(condition))
 }
 
 /// A statement for the [`crate::names::NameRow`]s of the dictionary that satisfy a condition.
@@ -236,28 +249,6 @@ impl Writer<'_> {
             self.raw(")");
         }
         self.raw(", '')");
-    }
-
-    /// Filters on attributes before resolving IDs. In a Kubernetes cluster with high pod churn, this is ten
-    /// times faster than a condition on [`IDS`].
-    pub(super) fn has_attributes(&mut self, kind: &Sql, id: &Sql, is_kind: &Sql, condition: &Sql) {
-        if let Sql::Integer(_) = kind {
-            self.sql(id);
-            self.raw(" IN (SELECT id FROM ");
-        } else {
-            self.sql(&Sql::Tuple(vec![kind.clone(), id.clone()]));
-            self.raw(" IN (SELECT kind, id FROM ");
-        }
-        self.raw(DICTIONARY);
-        self.raw(" WHERE ");
-        self.sql(is_kind);
-        self.raw(" AND (kind, name) IN (SELECT kind, key FROM ");
-        self.raw(RESOURCES);
-        self.raw(" FINAL WHERE ");
-        self.sql(is_kind);
-        self.raw(" AND ");
-        self.sql(condition);
-        self.raw("))");
     }
 
     pub(super) fn lookup(&mut self, lookup: &Lookup) {

@@ -75,6 +75,7 @@ impl Clock {
         let day = |micros| Some(Constant::Day(self.zoned(micros)?.date()));
         match (name.to_ascii_lowercase().as_str(), arguments) {
             ("now", []) => Some(Constant::Timestamp(now)),
+            ("closeduntil", []) => Some(Constant::Timestamp(i64::from(self.closed_until()) * 1_000_000)),
             ("today", []) => day(now),
             ("yesterday", []) => self.shifted(&day(now)?, &BinaryOperator::Minus, &Constant::Integer(1)),
             ("todate", [moment]) => day(self.timestamp(moment)?),
@@ -99,6 +100,13 @@ impl Clock {
         }
     }
 
+    /// The end of the rollups, but at most one minute before the current one: a job that lags must not look
+    /// like missing traffic.
+    fn closed_until(&self) -> u32 {
+        let minute = self.now_seconds / 60 * 60;
+        self.store.rollups.unwrap_or_default().minutes_until.clamp(minute.saturating_sub(60), minute)
+    }
+
     fn truncated(&self, moment: &Constant, unit: Unit) -> Option<Constant> {
         let down = ZonedRound::new().smallest(unit).mode(RoundMode::Trunc);
         let start = self.zoned(self.timestamp(moment)?)?.round(down).ok()?;
@@ -108,7 +116,8 @@ impl Clock {
 
 /// Whether [`Clock::function`] supports this name.
 pub(super) fn is_function(name: &str) -> bool {
-    "now today yesterday toDate toDateTime toUnixTimestamp toStartOfMinute toStartOfHour toStartOfDay"
+    "now today yesterday toDate toDateTime toUnixTimestamp toStartOfMinute toStartOfHour toStartOfDay \
+     closedUntil"
         .split(' ')
         .any(|known| known.eq_ignore_ascii_case(name))
 }
@@ -167,5 +176,30 @@ impl Interval {
             days: self.days.checked_add(other.days)?,
             micros: self.micros.checked_add(other.micros)?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Compiled, Request, StoreState, compile_with, rollup::Progress};
+
+    #[test]
+    fn closed_minutes_need_raw_rows_only_if_the_job_is_a_minute_late() {
+        const MINUTE: u32 = 1_699_999_980;
+        let request =
+            Request { database: None, now_seconds: MINUTE + 40, timezone: None, is_distributed: false };
+        let query = "SELECT Sum(request) FROM application WHERE time >= 1699999500 AND time < closedUntil()";
+        for (lag, table, end) in
+            [(0, "rollup.", "22:13:00"), (60, "rollup.", "22:12:00"), (120, "flow_metrics.", "22:12:00")]
+        {
+            let rollups = Some(Progress { minutes_until: MINUTE - lag, ..Progress::default() });
+            let compiled = compile_with(query, &request, StoreState { rollups, ..StoreState::default() });
+            let Ok(Compiled::Select(statement)) = compiled else { panic!("{compiled:?}") };
+            let last = statement.reads.last().unwrap();
+            assert!(
+                last.contains(table) && last.contains(&format!("until 2023-11-14 {end}")),
+                "{lag}: {last}"
+            );
+        }
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     clock::Clock,
     error::clip,
     plan::{attribute::Owner, budget::Budget, range::seconds, tag},
-    render::{Sql, attribute_text, has_name, id_set, typed_kinds},
+    render::{Sql, attribute_text, has_attributes, has_name, id_set, possible_kinds},
     selection::{Expr, ExprKind, Literal, Operator, Relation},
 };
 
@@ -243,24 +243,21 @@ impl<'a> Comparison<'a> {
     fn on_name(&self, column: &'static str, kind: Kind) -> Result<Sql, Error> {
         let on_kind = tag::is_kind(Sql::Column("kind"), kind);
         let condition = if kind.has_keys() {
-            self.on_resource_name(on_kind)?
+            self.on_resource_name(on_kind.clone())?
         } else {
-            Sql::all(vec![on_kind, self.on_text(Sql::Column("name"))?])
+            Sql::all(vec![on_kind.clone(), self.on_text(Sql::Column("name"))?])
         };
-        let named = self.in_dictionary(Sql::Column(column), condition);
+        let named = self.in_dictionary(Sql::Column(column), &on_kind, &condition);
         // ID 0 means unset. Its name is the empty string, which is not in the dictionary.
         self.or_empty(named, Sql::Column(column).equals(Sql::Integer(0)))
     }
 
     /// Whether an ID, or a (kind, ID) pair, is among those that satisfy a condition.
-    fn in_dictionary(&self, subject: Sql, condition: Sql) -> Sql {
-        let pairs = matches!(subject, Sql::Tuple(_));
-        // A pattern may match millions of IDs, which are too many for an array.
+    fn in_dictionary(&self, subject: Sql, kinds: &Sql, condition: &Sql) -> Sql {
         if self.operator != Operator::Equal {
-            let (subject, condition) = (Box::new(subject), Box::new(condition));
-            return Sql::InDictionary { subject, pairs, condition };
+            return self.budget.search(subject, kinds, condition);
         }
-        let ids = self.budget.id_set(id_set(pairs, &condition));
+        let ids = self.budget.id_set(id_set(matches!(subject, Sql::Tuple(_)), condition));
         // Without a function around it, ClickHouse would read the subquery as a table of arrays.
         Sql::Infix("IN", vec![subject, Sql::Call("arrayDistinct", vec![ids])])
     }
@@ -299,7 +296,9 @@ impl<'a> Comparison<'a> {
     }
 
     pub(crate) fn on_attribute(&self, owner: &Owner, attribute: &str) -> Result<Sql, Error> {
-        let named = owner.having(self.on_text(attribute_text(attribute))?);
+        let kinds = owner.is_kind();
+        let condition = has_attributes(&kinds, &self.on_text(attribute_text(attribute))?);
+        let named = self.budget.search(owner.subject(), &kinds, &condition);
         self.or_empty(named, Sql::Not(Box::new(owner.has(attribute))))
     }
 
@@ -310,7 +309,9 @@ impl<'a> Comparison<'a> {
         address: &'static str,
     ) -> Result<Sql, Error> {
         let subject = Sql::Tuple(vec![Sql::Column(kind), Sql::Column(id)]);
-        let mut conditions = vec![self.in_dictionary(subject, self.on_resource_name(typed_kinds())?)];
+        let kinds = possible_kinds(&Sql::Column(kind));
+        let mut conditions =
+            vec![self.in_dictionary(subject, &kinds, &self.on_resource_name(kinds.clone())?)];
         let by_address = match self.operator {
             Operator::Equal => {
                 let addresses: Vec<_> = self

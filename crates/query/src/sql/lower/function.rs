@@ -28,7 +28,7 @@ use crate::{
 /// The scalar functions that are translated here, rather than taken from the allowlist.
 pub(in crate::sql) const SPECIAL_FUNCTIONS: &str = "time now today yesterday date_trunc toStartOfInterval \
     toStartOfSecond toStartOfFiveMinutes toStartOfTenMinutes toStartOfFifteenMinutes Enum node_type icon_id \
-    mask exist like notLike ilike notILike match";
+    mask exist like notLike ilike notILike match closedUntil";
 /// ClickHouse's fixed-width bucket functions, with their widths in seconds.
 const BUCKETS: &[(&str, f64)] = &[
     ("tostartofsecond", 1.0),
