@@ -23,7 +23,7 @@ import { processCharts } from "../src/hosts/usage";
 import { incidents, servicesStatement } from "../src/incidents/incidents";
 import * as map from "../src/map/map";
 import * as service from "../src/services/service";
-import * as services from "../src/services/services";
+import { loadServices } from "../src/services/services";
 import { tagsStatement } from "../src/services/tags";
 import { names } from "../src/shared/api/catalog";
 import { get, post, query } from "../src/shared/api/client";
@@ -97,21 +97,29 @@ function explorer(selection: Selection & { time: Time }): unknown[] {
 }
 
 function uiPages({ service: name, traceId, logText }: Subjects): Record<string, (time: Time) => unknown[]> {
+  const servicesPage = (filter: string) => (time: Time) => [
+    loadServices(withRows, { time, filter }, rangeOf(time)),
+    diagnose(time, signal).then((it) => formerCalls(it, ["down", "no_data"], filter, signal)),
+  ];
+  const mapPage = (filter: string) => (time: Time) => [
+    healthForMap(time, filter, signal),
+    query(map.ATTRIBUTES),
+    map
+      .loadCounts(query, time, filter)
+      .then((counts) => map.callsStatement(query, map.defaultGroup(counts), time, filter))
+      .then(withRows),
+  ];
   return {
-    services: (time) => [
-      ...services.statements(time, "").filter(Boolean).map(withRows),
-      diagnose(time, signal).then((it) => formerCalls(it, ["down", "no_data"], "", signal)),
-    ],
+    services: servicesPage(""),
+    "filter-text": servicesPage("orders"),
+    "filter-namespace": servicesPage("namespace=team-3"),
+    "filter-label": servicesPage("k8s.label.team=team-3"),
+    "filter-pod": servicesPage(`pod~${name}-`),
     overview: (time) => [withRows(servicesStatement(time, "")), incidents(rangeOf(time), signal)],
     slos: () => [filled(get<{ objectives: unknown[] }>("/v1/objectives"), (it) => it.objectives)],
     diagnosis: () => [get("/v1/diagnosis")],
-    map: (time) => [
-      healthForMap(time, "", signal),
-      query(map.ATTRIBUTES),
-      query(map.countStatement(time, "")).then(({ rows }) =>
-        withRows(map.callsStatement(map.defaultGroup(rows[0]), time, "")),
-      ),
-    ],
+    map: mapPage(""),
+    "filter-map": mapPage("zone=zone-1"),
     service: (time) => {
       const { sent: _, ...statements } = service.statements(name, time, "");
       const charts = processCharts({ service: name }, ["host", "pod", "process"], rangeOf(time));
@@ -125,6 +133,7 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
       ];
     },
     requests: (time) => explorer({ signal: REQUESTS, time, filter: "" }),
+    "filter-requests": (time) => explorer({ signal: REQUESTS, time, filter: "namespace=team-3" }),
     spans: (time) => explorer({ signal: SPANS, time, filter: "" }),
     "log-search": (time) => explorer({ signal: LOGS, time, filter: logText }),
     // Once per visit, and for each word that is typed.

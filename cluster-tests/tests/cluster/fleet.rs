@@ -8,8 +8,14 @@ const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is about twice what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 24] = [
+const ROWS_MAX: [(&str, u64); 30] = [
     ("services", 7_500),
+    ("filter-text", 2_500),
+    ("filter-namespace", 2_500),
+    ("filter-label", 3_000),
+    ("filter-pod", 3_000),
+    ("filter-map", 3_000),
+    ("filter-requests", 5_000),
     ("map", 5_000),
     ("service", 9_000),
     ("requests", 3_500),

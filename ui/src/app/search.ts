@@ -1,6 +1,6 @@
 /** Finds services, pods, hosts, addresses and traces by a part of their name. */
 
-import { text, type QueryResult } from "../shared/api/rows";
+import { text, type Query } from "../shared/api/rows";
 import { isTraceId, term } from "../shared/filter/filter";
 import { contains, RECENT, serving } from "../shared/filter/recent";
 import { where } from "../shared/filter/statement";
@@ -11,8 +11,6 @@ export interface Hit {
   path: string;
   filter?: string;
 }
-
-type Query = (sql: string) => Promise<QueryResult>;
 
 export const SELECTOR_STATEMENT = `SELECT auto_environment AS environment, auto_namespace AS namespace,
   Sum(request) AS requests

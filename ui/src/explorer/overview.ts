@@ -16,6 +16,8 @@ export interface Overview {
   heat?: Heat;
   /** Whether the heat map is drawn from histograms. */
   isEstimated?: boolean;
+  /** If so, the share of the rows that a query reads that pass the filter. */
+  share?: number;
   /** Whose latencies the heat map of requests has. */
   side?: string;
   volume?: Row[];

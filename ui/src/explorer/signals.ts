@@ -1,6 +1,5 @@
 /** What differs between requests, spans and logs. Fields are named as in the filter (docs/filters.md). */
 
-import type { QueryResult } from "../shared/api/rows";
 import { column, ERROR_STATUSES, isTag, quoted } from "../shared/filter/filter";
 import { spanColumn } from "../shared/filter/spans";
 import { whereIn } from "../shared/filter/statement";
@@ -122,7 +121,7 @@ export interface Selection {
 export const from = ({ signal, time, filter, more = [] }: Selection, ...further: string[]) =>
   `FROM ${signal.name} ${whereIn(signal.name, time, filter, ...more, ...further)}`;
 
-export type Query = (sql: string) => Promise<QueryResult>;
+export type { Query } from "../shared/api/rows";
 
 /** Display title of a request. SQL statements already start with their verb. */
 export function requestTitle({ type, resource }: { type: string; resource: string }): string {

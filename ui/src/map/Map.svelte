@@ -17,7 +17,7 @@
     attributes,
     callsStatement,
     groupByKey,
-    countStatement,
+    loadCounts,
     availableGroups,
     buildGraph,
     defaultGroup,
@@ -31,10 +31,10 @@
     const onlyErrors = view.get("only") === "errors";
     const wanted = groupByKey(view.get("group"));
     const pending = healthForMap(time, filter, signal);
-    const counts = (await query(countStatement(time, filter), signal)).rows[0];
-    const group = wanted ?? defaultGroup(counts);
     const run = (sql: string) => query(sql, signal);
-    const calls = callsStatement(group, time, filter);
+    const counts = await loadCounts(run, time, filter);
+    const group = wanted ?? defaultGroup(counts);
+    const calls = await callsStatement(run, group, time, filter);
     const data = await (filter ? queryRequests(run, calls, time, range) : run(calls));
     const health = group.key === "service" ? await pending : undefined;
     return {

@@ -5,6 +5,7 @@ import {
   attributes,
   BOXES_MAX,
   callsStatement,
+  loadCounts,
   groupByKey,
   GROUPS,
   availableGroups,
@@ -41,10 +42,41 @@ test("only groupings with data are offered", () => {
   expect(keys.map(({ key }) => key)).toEqual(["service", "namespace", "cluster"]);
 });
 
-test("a map may be grouped by any label", () => {
+const returning = (row: Record<string, number>) => async () => ({ columns: [], rows: [row], notes: [] });
+
+test.each([
+  ["zone", "", 1e7, 900, true],
+  ["service", "pod~web", 1e7, 900, true],
+  ["namespace", "shop", 1e7, 900, false],
+  ["zone", "", 1e4, 900, false],
+  ["zone", "", 1e7, 300, false],
+])(
+  "by %s, filter '%s', %d requests in %d s: reads minutes: %s",
+  async (key, filter, requests, last, expected) => {
+    const sql = await callsStatement(returning({ requests }), groupByKey(key)!, { last }, filter);
+    expect(sql.includes("application_map.1m")).toBe(expected);
+  },
+);
+
+test("groups are counted in the open minute only if no closed one has services", async () => {
+  const load = (closed: number) =>
+    loadCounts(
+      (sql) => returning({ service: sql.includes("closedUntil") ? closed : 9 })(),
+      { last: 900 },
+      "",
+    );
+  expect([await load(0), await load(7)]).toEqual([{ service: 9 }, { service: 7 }]);
+});
+
+test("a map may be grouped by any label", async () => {
   const rows = [{ name: "pod_ns" }, { name: "k8s.label.app.kubernetes.io/name" }, { name: "tag.team" }];
   expect(attributes(rows)).toEqual(["k8s.label.app.kubernetes.io/name", "tag.team"]);
-  const sql = callsStatement(groupByKey("k8s.label.app.kubernetes.io/name")!, { last: 60 }, "");
+  const sql = await callsStatement(
+    returning({}),
+    groupByKey("k8s.label.app.kubernetes.io/name")!,
+    { last: 60 },
+    "",
+  );
   expect(sql).toContain("`k8s.label.app.kubernetes.io/name_0` AS client");
   expect(groupByKey("host")?.tag).toBe("host");
   expect(groupByKey("nothing")).toBeUndefined();

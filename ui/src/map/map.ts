@@ -3,8 +3,16 @@
 import { stateOf } from "../services/services";
 import { CONDITIONS, type State } from "../shared/api/conditions";
 import type { Diagnosis } from "../shared/api/diagnosis";
-import { known, number, text, type QueryResult, type Row } from "../shared/api/rows";
-import { REQUESTS, source, where, whereLatest } from "../shared/filter/statement";
+import { known, number, text, type Query, type QueryResult, type Row } from "../shared/api/rows";
+import {
+  callsSource,
+  latest,
+  REQUESTS,
+  source,
+  where,
+  whereClosed,
+  whereLatest,
+} from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
 
 /** Available groupings, the preferred first. Groupings without data are not offered. */
@@ -82,9 +90,16 @@ export interface Graph {
   notes: string[];
 }
 
-export const countStatement = (time: Time, filter: string) =>
-  `SELECT ${GROUPS.map(({ key, tag }) => `Uniq(${tag}) AS ${key}`).join(", ")}
-FROM ${source("application", filter)} ${whereLatest(time, filter)}`;
+/** The number of boxes in each grouping. They change slowly, so closed minutes suffice if there are any. */
+export async function loadCounts(query: Query, time: Time, filter: string) {
+  const count = async (where: string) => {
+    const counts = GROUPS.map(({ key, tag }) => `Uniq(${tag}) AS ${key}`).join(", ");
+    return (await query(`SELECT ${counts} FROM ${source("application", filter)} ${where}`)).rows[0];
+  };
+  const [closed, all] = [whereClosed(latest(time), filter), whereLatest(time, filter)];
+  const counts = await count(closed);
+  return number(counts, "service") > 0 || closed === all ? counts : count(all);
+}
 
 /** The first grouping that yields several boxes and still fits on a screen. */
 export function defaultGroup(counts: Row | undefined): Group {
@@ -101,11 +116,11 @@ export const ATTRIBUTES = "SHOW TAGS FROM application_map";
 export const attributes = (rows: Row[]) =>
   rows.map((row) => text(row, "name")).filter((name) => name.includes("."));
 
-export const callsStatement = ({ tag }: Group, time: Time, filter: string) =>
+export const callsStatement = async (query: Query, { tag }: Group, time: Time, filter: string) =>
   `SELECT \`${tag}_0\` AS client, \`${tag}_1\` AS server, ${REQUESTS},
   Sum(error) AS errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts,
   Percentile(rrt, 0.95) AS delay, TopK(l7_protocol_str, 1) AS protocols
-FROM ${source("application_map", filter)} ${where(time, filter)}
+FROM ${await callsSource(query, time, filter, tag)} ${where(time, filter)}
 GROUP BY client, server ORDER BY requests DESC LIMIT ${CALLS_MAX}`;
 
 /**

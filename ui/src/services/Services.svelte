@@ -4,12 +4,11 @@
   import { CONDITIONS, type Condition } from "../shared/api/conditions";
   import { diagnose, formerCalls, unlisted } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
-  import type { QueryResult } from "../shared/api/rows";
   import Sparkline from "../shared/charts/Sparkline.svelte";
   import Health from "../shared/controls/Health.svelte";
   import type { Column } from "../shared/controls/table";
   import Table from "../shared/controls/Table.svelte";
-  import { queryRequests } from "../shared/filter/statement";
+  import { seconds } from "../shared/filter/statement";
   import { amount, duration, percent } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
@@ -18,22 +17,12 @@
   import { clock } from "../shared/state/clock.svelte";
   import { serviceLink, view } from "../shared/state/view.svelte";
   import Findings from "./Findings.svelte";
-  import { findingsAbout, latencyAccuracy, services, statements, type Service } from "./services";
+  import { callersTime, findingsAbout, latencyAccuracy, loadServices, type Service } from "./services";
 
-  const NOTHING: QueryResult = { columns: [], rows: [], notes: [] };
-  const found = createResource<Service[]>(async (signal, early) => {
-    const range = clock.settled(view.time);
-    const run = (sql: string) => (sql ? query(sql, signal) : Promise.resolve(NOTHING));
-    const [totals, ...details] = statements(view.time, view.filter);
-    const figures = view.filter ? queryRequests(run, totals, view.time, range) : run(totals);
-    const [timeSeries, callers, instances] = details.map(run);
-    // Render the rows without waiting for their details.
-    void figures.then(
-      (data) => early(services([data, NOTHING, NOTHING, NOTHING], range)),
-      () => {},
-    );
-    return services(await Promise.all([figures, timeSeries!, callers!, instances!]), range);
-  });
+  const found = createResource<Service[]>((signal, early) =>
+    loadServices((sql) => query(sql, signal), view, clock.settled(view.time), early),
+  );
+  const hasAllCallers = $derived(seconds(callersTime(view.time, view.filter)) === seconds(view.time));
 
   const diagnosis = createResource(async (signal) => {
     const { time, filter } = view;
@@ -97,7 +86,12 @@
       title: `95th percentile latency ${latencyAccuracy(view.filter)}`,
       by: (row) => steady(row.p95),
     },
-    { key: "callers", name: "Callers", class: "roomy", by: (row) => -row.callersCount },
+    {
+      key: "callers",
+      name: hasAllCallers ? "Callers" : "Callers (last hour)",
+      class: "roomy",
+      by: (row) => -row.callersCount,
+    },
   ]);
 </script>
 

@@ -2,7 +2,7 @@ import { expect, test } from "vitest";
 
 import type { Finding } from "../shared/api/diagnosis";
 import type { Row } from "../shared/api/rows";
-import { findingsAbout, services, stateOf } from "./services";
+import { findingsAbout, loadServices, services, stateOf } from "./services";
 
 const answer = (rows: Row[]) => ({ columns: [], rows, notes: [] });
 
@@ -47,4 +47,21 @@ test("a filtered list has the findings that its services cause or suffer from", 
   const finding = (service: string, ...affected: string[]) => ({ service, affected }) as Finding;
   const all = [finding("db", "shop"), finding("shop"), finding("mail", "billing")];
   expect(findingsAbout(all, [{ name: "shop" }])).toEqual(all.slice(0, 2));
+});
+
+test("the query for callers costs no more than the list that it completes", async () => {
+  const callers = async (last: number, filter: string, requests = 1) => {
+    const sent: string[] = [];
+    const query = async (sql: string) => (
+      sent.push(sql),
+      answer([{ auto_service: "it's", first: 0, requests }])
+    );
+    await loadServices(query, { time: { last }, filter }, { from: 0, to: last });
+    return sent.find((sql) => sql.includes("AS callers"));
+  };
+  expect(await callers(900, "")).not.toMatch(/closedUntil| IN /);
+  expect(await callers(900, "", 1e7)).toContain("closedUntil()");
+  expect(await callers(900, "it")).toContain("auto_service_1 IN ('it\\'s')");
+  expect(await callers(86_400, "namespace=shop")).toContain("now() - 86400");
+  expect(await callers(86_400, "host=a")).toContain("now() - 3600");
 });

@@ -2,11 +2,15 @@
 
 import type { State } from "../shared/api/conditions";
 import type { Finding } from "../shared/api/diagnosis";
-import { known, number, text, type QueryResult, type Row } from "../shared/api/rows";
+import { known, number, text, type Query, type QueryResult, type Row } from "../shared/api/rows";
+import { quoted } from "../shared/filter/filter";
 import {
+  callsSource,
   fleetBucketSeconds,
+  isFinerThanEdges,
   latest,
   needsRequestLog,
+  queryRequests,
   REQUESTS,
   seconds,
   source,
@@ -48,6 +52,11 @@ const SERVICES_MAX = 5_000;
 /** Maximum number of services with a sparkline. */
 const SPARKLINES_MAX = 300;
 const BUCKETS = 30;
+/** Up to this many services are named in the query for their callers, which then skips the others' rows. */
+const NAMED_MAX = 100;
+/** Above this many requests per second, a new caller is listed only when its first minute has closed. */
+const LIVE_CALLERS_RATE_MAX = 500;
+const NOTHING: QueryResult = { columns: [], rows: [], notes: [] };
 
 export const PERCENTILES = "Percentile(rrt, 0.5) AS p50, Percentile(rrt, 0.95) AS p95";
 
@@ -57,7 +66,7 @@ export const latencyAccuracy = (filter: string) => (needsRequestLog(filter) ? ""
 const INSTANCES = "Uniq(auto_instance) AS instances";
 
 /** The last statement is empty if the first one can count the instances. */
-export function statements(time: Time, filter: string): [string, string, string, string] {
+function statements(time: Time, filter: string): [string, string, string] {
   const byServer = source("application", filter);
   const isShort = seconds(latest(time)) === seconds(time);
   const waiting = needsRequestLog(filter) ? "0 * Sum(request)" : "Sum(pending)";
@@ -71,15 +80,45 @@ GROUP BY auto_service, kind HAVING requests > 0 OR waiting > 0 ORDER BY requests
   Sum(request) AS requests
 FROM ${byServer} ${whereClosed(time, filter)}
 GROUP BY t, auto_service ORDER BY t SLIMIT ${SPARKLINES_MAX}`,
-    // A separate query, because one with client tags reports the clients' latencies.
-    `SELECT auto_service_1, TopK(auto_service_0, 3) AS callers, Uniq(auto_service_0) AS callers_count
-FROM ${source("application_map", filter)} ${where(time, filter)}
-GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`,
     isShort
       ? ""
       : `SELECT auto_service, ${INSTANCES} FROM ${byServer} ${whereLatest(time, filter)}
 GROUP BY auto_service LIMIT ${SERVICES_MAX}`,
   ];
+}
+
+/** The part of a range whose callers are listed. For a longer one, they could cost far more than the rest. */
+export const callersTime = (time: Time, filter: string) =>
+  isFinerThanEdges(filter) && source("application", filter) === "application" ? latest(time) : time;
+
+/** A separate query, because one with client tags reports the clients' latencies. */
+async function loadCallers(query: Query, time: Time, filter: string, listed: Service[]) {
+  const names = listed.map(({ name }) => quoted(name)).join(", ");
+  const servers = filter && listed.length <= NAMED_MAX ? [`auto_service_1 IN (${names})`] : [];
+  const isBusy = listed.reduce((sum, { rate }) => sum + rate, 0) > LIVE_CALLERS_RATE_MAX;
+  return query(`SELECT auto_service_1, TopK(auto_service_0, 3) AS callers,
+  Uniq(auto_service_0) AS callers_count
+FROM ${await callsSource(query, time, filter)}
+${(isBusy ? whereClosed : where)(time, filter, ...servers)}
+GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`);
+}
+
+/** Loads the list. `early` gets its rows without their details. */
+export async function loadServices(
+  query: Query,
+  { time, filter }: { time: Time; filter: string },
+  range: { from: number; to: number },
+  early?: (listed: Service[]) => void,
+): Promise<Service[]> {
+  const [totals, timeSeries, instances] = statements(time, filter);
+  const figures = filter ? queryRequests(query, totals, time, range) : query(totals);
+  const callers = figures.then((data) => {
+    const listed = services([data, NOTHING, NOTHING, NOTHING], range);
+    early?.(listed);
+    return listed.length ? loadCallers(query, callersTime(time, filter), filter, listed) : NOTHING;
+  });
+  const all = [figures, query(timeSeries), callers, instances ? query(instances) : NOTHING] as const;
+  return services(await Promise.all(all), range);
 }
 
 /** Server errors weigh more than client errors: a request for a missing page is not a service failure. */
@@ -94,7 +133,7 @@ export function findingsAbout(findings: Finding[], services: { name: string }[])
   return findings.filter(({ service, affected }) => [service, ...affected].some((name) => names.has(name)));
 }
 
-/** Joins the results of `statements`. `range` is the time range for which the data is complete. */
+/** Joins totals, time series, callers and instances. `range` is the time for which the data is complete. */
 export function services(
   answers: [QueryResult, QueryResult, QueryResult, QueryResult],
   range: { from: number; to: number },

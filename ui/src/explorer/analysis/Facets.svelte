@@ -36,7 +36,8 @@
       const [key, chart] = [charted, untrack(() => overview)];
       const { range, selection } = chart;
       const within = { from: box?.from ?? range.from, to: Math.min(box?.to ?? Infinity, range.to) };
-      const part = isExact ? undefined : countedPart(chart, within);
+      // A box may have only a few of the rows that pass the filter.
+      const part = isExact ? undefined : countedPart(box ? { ...chart, share: 1 } : chart, within);
       const boxed = {
         ...selection,
         more: [...(selection.more ?? []), ...boxConditions(selection.signal, box)],

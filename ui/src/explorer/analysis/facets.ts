@@ -8,6 +8,8 @@ import { from, REQUESTS, sqlOf, type Query, type Selection } from "../signals";
 export const VALUES_MAX = 20;
 /** Counting this many rows takes ClickHouse about 0.1 s. */
 const COUNTED_MAX = 100_000;
+/** However many other rows must be read to find them. */
+const COUNTED_MIN = 2_000;
 
 export interface Facet {
   tag: string;
@@ -17,10 +19,10 @@ export interface Facet {
 
 /** The latest part of a chart's range that has few enough rows to count; undefined if all of it has. */
 export function countedPart(
-  { times, width, totals }: { times: number[]; width: number; totals: number[] },
+  { times, width, totals, share = 1 }: { times: number[]; width: number; totals: number[]; share?: number },
   range: { from: number; to: number },
 ): { from: number; to: number } | undefined {
-  let [left, to] = [COUNTED_MAX, 0];
+  let [left, to] = [Math.max(COUNTED_MAX * share, COUNTED_MIN), 0];
   for (let at = times.length - 1; at >= 0; at--) {
     const [start, end, total] = [times[at]!, Math.min(times[at]! + width, range.to), totals[at]!];
     if (!total || start >= end || end <= range.from) continue;

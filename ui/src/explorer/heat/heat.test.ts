@@ -41,3 +41,22 @@ test("many requests are drawn from histograms, unless the filter needs single on
     expect((await exact).sql).toContain("FROM requests");
   }
 });
+
+test.each([
+  ["namespace=shop", 1e4, "application_map", "client side"],
+  ["namespace=shop", 1e6, "application_map", "client side"],
+  ["zone=a", 1e6, "application", "server side"],
+  ["endpoint=/cart", 1e4, "application", "server side"],
+  ["server=shop", 1e4, "requests", "server side"],
+  ["endpoint=/healthz", 0, "requests", "server side"],
+])("on a large fleet, %s with %d requests is drawn from %s", async (filter, matching, table, side) => {
+  const query = async (sql: string) => ({
+    columns: [],
+    notes: [],
+    rows: [{ requests: sql.includes(" = '") ? matching : 1e7 }],
+  });
+  expect(await loadHeat(query, { signal: REQUESTS, time: { last: 900 }, filter })).toMatchObject({
+    sql: expect.stringMatching(`FROM ${table}\\s`),
+    side,
+  });
+});

@@ -3,10 +3,13 @@
 import { number, type Row } from "../../shared/api/rows";
 import {
   bucketSeconds,
-  hasClientTag,
+  countRequests,
+  isFinerThanEdges,
   listsClientSide,
   needsRequestLog,
+  SCANNED_MAX,
   seconds,
+  serverTerms,
   source,
   whereClosed,
 } from "../../shared/filter/statement";
@@ -16,7 +19,7 @@ import { from, REQUESTS, sqlOf, type Query, type Selection } from "../signals";
 
 export const TIME_BUCKETS = 90;
 /** Reading this many single requests takes ClickHouse about 0.2 s. */
-const SCANNED_MAX = 500_000;
+const DRAWN_MAX = 500_000;
 
 /** Heat map bucket bounds in microseconds: four per decade, from 10 µs to three minutes. */
 export const EDGES = Array.from({ length: 30 }, (_, at) => Math.round(10 ** (1 + at / 4)));
@@ -31,27 +34,40 @@ const heatStatement = (selection: Selection) =>
   countIf(${selection.signal.errors}) AS errors
 ${from(selection)} GROUP BY t, bound ORDER BY t`;
 
-/** Draws the heat map from single rows, or from the rollups' histograms if there are too many requests. */
+/**
+ * The table of histograms to draw from, if there are too many single requests to read, and the share of those
+ * that pass the filter.
+ */
+async function histograms(query: Query, { signal, time, filter }: Selection) {
+  if (signal !== REQUESTS || needsRequestLog(filter, "requests")) return undefined;
+  // Like the list, this has the calls of either side.
+  const calls = listsClientSide(filter) ? "application_map" : "application";
+  const rollup = isFinerThanEdges(filter) ? source("application", filter) : calls;
+  // The filter may have a tag that only the request log has, or select probes. Any other failure recurs.
+  const matching = await countRequests(query, time, filter, rollup).catch(() => 0);
+  if (!matching) return undefined;
+  const servers = serverTerms(filter);
+  const scanned = servers === filter ? matching : await countRequests(query, time, servers);
+  if (matching <= DRAWN_MAX && scanned <= SCANNED_MAX) return undefined;
+  return { table: matching <= DRAWN_MAX ? calls : rollup, share: Math.min(matching / scanned, 1) };
+}
+
+/** Draws the heat map from single rows, or from histograms if there are too many requests. */
 export async function loadHeat(query: Query, selection: Selection) {
   const { signal, time, filter } = selection;
-  const metrics = `FROM ${source("application", filter)} ${whereClosed(time, filter)}`;
-  // The filter may have a tag that only the request log has. Any other failure recurs below.
-  const total =
-    signal !== REQUESTS || needsRequestLog(filter, "requests")
-      ? undefined
-      : await query(`SELECT Sum(request) AS requests ${metrics}`).catch(() => undefined);
+  const { table, share } = (await histograms(query, selection)) ?? {};
   // Columns of half an hour would need a day's per-minute histograms of all services.
   const width = Math.max(bucketSeconds(time, TIME_BUCKETS), startUnit(seconds(time)), 60);
-  const isEstimated = number(total?.rows[0], "requests") > SCANNED_MAX;
+  const isEstimated = table !== undefined;
   const counts = EDGES.map((edge, at) => `CountUpTo(rrt, ${edge}) AS up_to_${at}`).join(", ");
   const sql = isEstimated
     ? `SELECT time(time, ${width}, 1, 0) AS t, Sum(error) + Sum(timeout) AS errors, ${counts}
-${metrics} GROUP BY t ORDER BY t`
+FROM ${table} ${whereClosed(time, filter)} GROUP BY t ORDER BY t`
     : heatStatement(selection);
   const { rows } = await query(sql);
-  const isClientSide = isEstimated ? hasClientTag(filter) : listsClientSide(filter);
+  const isClientSide = table !== "application" && listsClientSide(filter);
   const side = signal === REQUESTS ? `${isClientSide ? "client" : "server"} side` : "";
-  return { sql, side, isEstimated, heat: heat(isEstimated ? rows.flatMap(cells) : rows) };
+  return { sql, side, isEstimated, share, heat: heat(isEstimated ? rows.flatMap(cells) : rows) };
 }
 
 /** Turns a row of cumulative counts into rows like those of `heatStatement`. */

@@ -17,3 +17,6 @@ export interface QueryResult {
   /** Caveats for interpreting the result. */
   notes: string[];
 }
+
+/** Runs a statement. */
+export type Query = (sql: string) => Promise<QueryResult>;

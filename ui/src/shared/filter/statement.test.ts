@@ -6,7 +6,7 @@ test("WHERE combines the time range, the filter and extra conditions", () => {
   expect(where({ last: 300 }, "host=a", "x = 1")).toBe("WHERE time > now() - 300 AND host = 'a' AND x = 1");
   expect(where({ last: 900 })).toBe("WHERE time >= toStartOfMinute(now() - 900)");
   expect(where({ last: 86_400 })).toBe(
-    "WHERE time >= toStartOfHour(now() - 86400, 'UTC') AND time < toStartOfMinute(now() - 20)",
+    "WHERE time >= toStartOfHour(now() - 86400, 'UTC') AND time < closedUntil()",
   );
   expect(where({ from: 10.5, to: 20.5 })).toBe("WHERE time >= 10 AND time <= 21");
 });

@@ -1,12 +1,12 @@
 /** SQL fragments shared by all pages. See docs/sql.md for the language. */
 
-import type { QueryResult } from "../api/rows";
+import { number, type Query, type QueryResult } from "../api/rows";
 import { startUnit, type Time } from "../state/url";
 import { compile, conditions, type Scope } from "./filter";
 import { spanConditions } from "./spans";
 
 /** The minutes before this are in the rollups, so a query that ends here reads no raw rows. */
-const CLOSED = "time < toStartOfMinute(now() - 20)";
+const CLOSED = "time < closedUntil()";
 
 /**
  * Builds a `WHERE` clause from the time range, the user's filter and extra conditions. Ranges of a day or
@@ -18,8 +18,10 @@ export const where = (time: Time, filter = "", ...more: string[]) =>
 const closedIfLong = (time: Time) => ("last" in time && time.last >= 86_400 ? [CLOSED] : []);
 
 /** Like `where`, for an overview that can do without the open minute unless the range is short. */
-export const whereClosed = (time: Time, filter: string) =>
-  "last" in time && time.last >= 900 ? whereIn("services", time, filter, CLOSED) : where(time, filter);
+export const whereClosed = (time: Time, filter: string, ...more: string[]) =>
+  "last" in time && time.last >= 900
+    ? whereIn("services", time, filter, ...more, CLOSED)
+    : where(time, filter, ...more);
 
 /** Like `where`, for lists of requests, spans or log records, in which free text searches more. */
 export function whereIn(scope: Scope, time: Time, filter: string, ...more: string[]): string {
@@ -66,6 +68,21 @@ export const needsRequestLog = (filter: string, scope?: Scope) =>
 /** A query with such a filter reports the latency that clients measured. */
 export const hasClientTag = (filter: string) => columns(filter).some((column) => /_0`?$/.test(column));
 
+/** Columns that the rollups have for both sides of a call. */
+const PER_EDGE =
+  /^(auto_(service|environment|namespace)|pod_(cluster|ns|group|service)|region|unit|l7_protocol)/;
+
+/** Whether a filter or these tags tell instances or endpoints apart, so that calls are read from raw rows. */
+export const isFinerThanEdges = (filter: string, ...tags: string[]) =>
+  [...columns(filter), ...tags].some((column) => !PER_EDGE.test(column));
+
+/** The terms that select servers, by which raw rows are sorted. All rows that pass them must be read. */
+export const serverTerms = (filter: string) =>
+  compile(filter, "requests")
+    .conditions.filter(({ any }) => any.every(({ column }) => column === "auto_service_1"))
+    .map(({ text }) => text)
+    .join(" ");
+
 /** Whether `requests` has the clients' observations. A tag without a side also refers to the client there. */
 export const listsClientSide = (filter: string) =>
   columns(filter, "requests").some(
@@ -76,6 +93,30 @@ export const listsClientSide = (filter: string) =>
 export function source(table: string, filter: string): string {
   if (needsRequestLog(filter)) return "requests";
   return hasClientTag(filter) ? table.replace(/\bapplication\b/, "application_map") : table;
+}
+
+/** Reading the raw rows of this many requests takes ClickHouse some seconds. */
+export const SCANNED_MAX = 4_000_000;
+
+/** The number of requests in the closed part of a range. */
+export async function countRequests(query: Query, time: Time, filter: string, table = "application") {
+  const sql = `SELECT Sum(request) AS requests FROM ${table} ${whereClosed(time, filter)}`;
+  return number((await query(sql)).rows[0], "requests");
+}
+
+/**
+ * The `source` of calls that are grouped by these tags. If no rollup has them and they are many, it is the
+ * table by minute, which is up to 20 seconds behind. The node chooses that by itself from an hour on.
+ */
+export async function callsSource(query: Query, time: Time, filter: string, ...tags: string[]) {
+  const readsSeconds =
+    "last" in time &&
+    time.last >= 900 &&
+    time.last < 3_600 &&
+    !needsRequestLog(filter) &&
+    isFinerThanEdges(filter, ...tags);
+  const isLarge = readsSeconds && (await countRequests(query, time, serverTerms(filter))) > SCANNED_MAX;
+  return isLarge ? "`application_map.1m`" : source("application_map", filter);
 }
 
 /** Peaks need every minute's rows, which longer ranges have too many of. */
@@ -130,7 +171,7 @@ const firstOf = ({ rows }: QueryResult) =>
  * Otherwise, the rate of a service that started late would depend on what else the result has.
  */
 export async function queryRequests(
-  query: (sql: string) => Promise<QueryResult>,
+  query: Query,
   sql: string,
   time: Time,
   { from, to }: Range,
