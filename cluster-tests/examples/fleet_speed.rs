@@ -54,6 +54,7 @@ async fn main() -> Result<()> {
             return fleet.while_ingesting(measure(&fleet, words.get(1..).unwrap_or_default())).await;
         }
         println!("Open {} in a browser. Ctrl-C stops the demo.", fleet.node.http_url());
+        println!("Pages are slower at first, while the store merges the generated rows.");
         fleet.while_ingesting(std::future::pending()).await
     };
     let result = tokio::select! {
@@ -67,6 +68,8 @@ async fn main() -> Result<()> {
 
 async fn measure(fleet: &Fleet, wanted: &[String]) -> Result<()> {
     let is_wanted = |matches: &dyn Fn(&str) -> bool| wanted.is_empty() || wanted.iter().any(|it| matches(it));
+    eprintln!("waiting for merges");
+    fleet.wait_until_settled().await?;
     if is_wanted(&|word| word == "jobs") {
         println!("\nWithout users, in percent of one core:");
         let costs = pages::background(fleet, BACKGROUND_PERIOD).await?;

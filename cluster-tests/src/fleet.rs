@@ -18,15 +18,17 @@ use std::{convert::Infallible, ops::Range, path::Path, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use metaflow_query::rollup::table_name;
-use metaflow_schema::tables::rollup::PROGRESS;
+use metaflow_schema::{ddl::record_shared_names, tables::rollup::PROGRESS};
 use metaflow_testkit::{Node, Store, cluster, free_port, tail, wait_for};
 use tokio::time::Instant;
 
 use history::PATTERN_SECONDS;
 pub use sql::Client;
 
-/// Raw rows are generated for this long before the start.
+/// A fleet that has started has raw rows for at least this long.
 pub const RAW_SECONDS: u32 = 900;
+/// Raw rows and rollups take about this many times as long to generate as names, logs and samples.
+const REMAINING_TIME_FACTOR: u32 = 5;
 /// A node under load inserts about this often.
 const INSERT_INTERVAL: Duration = Duration::from_secs(5);
 /// Agents send a second's rows after it has ended.
@@ -37,6 +39,10 @@ const CHUNK_ROWS: u32 = 1_200_000;
 /// Rows and rollups that are further behind have not caught up.
 const BEHIND_SECONDS_MAX: u32 = 30;
 const ROLLUP_TIMEOUT: Duration = Duration::from_secs(900);
+/// Merges of new rows take less.
+const MERGE_SECONDS_MAX: u64 = 20;
+/// Also enough for the detector's first round, before which each page runs its own.
+const QUIET_PERIOD: Duration = Duration::from_secs(80);
 const STORE_BYTES_MAX: u64 = 10_000_000_000;
 
 /// The dimensions of a fleet. Each service has four client services, so each pod has four links.
@@ -93,17 +99,25 @@ impl Fleet {
     pub async fn start(dir: &Path, size: Size, progress: impl Fn(&str)) -> Result<Self> {
         let (mut others, stores) = start_shards(dir, size.shards).await?;
         let (node, client) = others.remove(0);
-        let now = client.now().await?;
-        let first_second = (now - RAW_SECONDS) / 60 * 60;
-        let filled_until = first_second + PATTERN_SECONDS;
+        let started = client.now().await?;
+        let first_second = (started - RAW_SECONDS) / 60 * 60;
+        let filled_until = first_second;
         let mut fleet = Self { node, client, others, size, first_second, filled_until, _stores: stores };
 
+        // One merge at the end takes the place of several rounds of them.
+        fleet.execute_on_shards(|_| vec!["SYSTEM STOP MERGES".to_owned()]).await?;
         progress("names");
-        fleet.execute_on_shards(|shard| names::statements(size, shard, now)).await?;
+        fleet.execute_on_shards(|shard| names::statements(size, shard, started)).await?;
         progress("logs and samples");
         fleet.execute_on_shards(|shard| telemetry::history(size, shard, first_second)).await?;
+        fleet.first_second = first_raw_second(started, fleet.client.now().await?);
+        let rest = first_second..fleet.first_second;
+        fleet.execute_on_shards(|shard| telemetry::statements(size, shard, &rest)).await?;
+        fleet.execute_on_shards(|_| telemetry::summaries(first_second)).await?;
+        fleet.execute_on_shards(|_| vec![record_shared_names(names::CHECKED_VERSION)]).await?;
         progress("30 days of rollups");
-        fleet.fill(first_second..filled_until).await?;
+        fleet.filled_until = fleet.first_second + PATTERN_SECONDS;
+        fleet.fill(fleet.first_second..fleet.filled_until).await?;
         fleet.age_rollups().await?;
         progress("requests and flows");
         // The clock has moved on after each pass.
@@ -113,6 +127,7 @@ impl Fleet {
         progress("their rollups");
         fleet.node.restart().await?;
         fleet.wait_for_rollups().await?;
+        fleet.execute_on_shards(|_| vec!["SYSTEM START MERGES".to_owned()]).await?;
         for (node, _) in &mut fleet.others {
             node.restart().await?;
         }
@@ -130,7 +145,9 @@ impl Fleet {
         })
         .await?;
         self.node.terminate().await?;
-        self.client.execute_all(history::statements(self.size, self.first_second)).await?;
+        for stage in history::stages(self.size, self.first_second) {
+            self.client.execute_all(stage).await?;
+        }
         // The job has taken the minutes without rows for complete.
         self.client.execute(&format!("TRUNCATE TABLE {}", table_name(&PROGRESS))).await.map(drop)
     }
@@ -143,7 +160,8 @@ impl Fleet {
             self.filled_until = self.fill_from(self.filled_until).await?;
             let [until] = self.client.numbers(&sql).await?;
             let backlog = u64::from(self.filled_until).saturating_sub(until);
-            if backlog <= 60 + u64::from(BEHIND_SECONDS_MAX) {
+            let is_filled = self.filled_until >= self.first_second + RAW_SECONDS;
+            if is_filled && backlog <= 60 + u64::from(BEHIND_SECONDS_MAX) {
                 return Ok(());
             }
             if backlog < least_backlog {
@@ -156,6 +174,21 @@ impl Fleet {
             );
             tokio::time::sleep(INSERT_INTERVAL).await;
         }
+    }
+
+    /// Waits until the generated rows are merged as on a fleet that has been running.
+    pub async fn wait_until_settled(&self) -> Result<()> {
+        let merges = format!("SELECT count() FROM system.merges WHERE elapsed > {MERGE_SECONDS_MAX}");
+        let mut last_merge = Instant::now();
+        wait_for("the merges to end", 2 * ROLLUP_TIMEOUT, async || {
+            tokio::time::sleep(INSERT_INTERVAL).await;
+            if self.client.numbers(&merges).await? != [0] {
+                last_merge = Instant::now();
+            }
+            ensure!(last_merge.elapsed() > QUIET_PERIOD, "large parts are being merged");
+            Ok(())
+        })
+        .await
     }
 
     /// Continues the rows in real time, until that fails or the store is full.
@@ -206,14 +239,19 @@ impl Fleet {
 
     async fn fill(&self, all: Range<u32>) -> Result<()> {
         let step = CHUNK_ROWS / self.size.links();
-        for from in all.clone().step_by(step as usize) {
-            let seconds = from..all.end.min(from + step);
-            self.execute_on_shards(|it| traffic::statements(self.size, it, self.first_second, &seconds))
-                .await?;
-            self.execute_on_shards(|shard| telemetry::statements(self.size, shard, &seconds)).await?;
-        }
-        Ok(())
+        let chunks = all.clone().step_by(step as usize).map(|from| from..all.end.min(from + step));
+        self.execute_on_shards(|shard| {
+            let traffic = |seconds| traffic::statements(self.size, shard, self.first_second, &seconds);
+            chunks.clone().flat_map(traffic).chain(telemetry::statements(self.size, shard, &all)).collect()
+        })
+        .await
     }
+}
+
+/// Where the raw rows must begin, so that they span [`RAW_SECONDS`] once they have caught up with the clock.
+fn first_raw_second(started: u32, now: u32) -> u32 {
+    let remaining = now.saturating_sub(started) * REMAINING_TIME_FACTOR;
+    (now - RAW_SECONDS.saturating_sub(remaining).max(PATTERN_SECONDS)) / 60 * 60
 }
 
 /// Has each shard's node create its tables and find the others. The nodes are then stopped, because their

@@ -29,8 +29,9 @@ pub(super) fn published_seconds(first_second: u32) -> String {
     )
 }
 
-/// The statements that fill the time before the pattern, which starts at `first_second`.
-pub(super) fn statements(size: Size, first_second: u32) -> Vec<String> {
+/// The statements that fill the time before the pattern, which starts at `first_second`. Each stage reads
+/// what the previous one has written.
+pub(super) fn stages(size: Size, first_second: u32) -> Vec<Vec<String>> {
     let manifest = table_name(&MANIFEST);
     let hours_until = first_second / HOUR * HOUR;
     let (minutes_since, since) = (hours_until - DAY - HOUR, (first_second / DAY - DAYS) * DAY);
@@ -54,19 +55,21 @@ pub(super) fn statements(size: Size, first_second: u32) -> Vec<String> {
         let minutes = repeat(size, first_second, rollup.minutes, &pattern, &shifts);
         statements.push(format!("{minutes} WHERE time - shift >= {minutes_since}"));
     }
+    let mut stages = vec![statements];
     for period in [Period::Hour, Period::Day] {
         let width = period.seconds();
         let last = first_second / width * width - width;
         let shifts = format!("SELECT number * {width} AS shift FROM numbers(1, {})", (last - since) / width);
+        let digest = u64::from(width / period.source_seconds()) * GENERATION;
+        let (mut sums, mut copies) = (vec![], vec![publish(width, since, last + width, digest)]);
         for rollup in &ROLLUPS {
             let table = period.table(rollup);
-            statements.push(add_up_period(rollup, period, last, &table_name(table), GENERATION));
-            statements.push(repeat(size, first_second, table, &format!("time = {last}"), &shifts));
+            sums.push(add_up_period(rollup, period, last, &table_name(table), GENERATION));
+            copies.push(repeat(size, first_second, table, &format!("time = {last}"), &shifts));
         }
-        let digest = u64::from(width / period.source_seconds()) * GENERATION;
-        statements.push(publish(width, since, last + width, digest));
+        stages.extend([sums, copies]);
     }
-    statements
+    stages
 }
 
 /// Copies the rows that meet a condition into the past, by each number of seconds in `shifts`, with the pods

@@ -4,7 +4,7 @@
 //! 0, which no node allocates from. Every pod is replaced daily: `d` days ago, pod `p` was `p + d * pods`.
 
 use metaflow_schema::{
-    ddl::{RESOURCES, record_shared_names},
+    ddl::RESOURCES,
     enums::{Kind, TagSource},
 };
 
@@ -14,6 +14,8 @@ const DAYS: u32 = 180;
 const NAMESPACES: u32 = 20;
 const ZONES: u32 = 3;
 pub(super) const CONTAINERS_PER_POD: u32 = 2;
+/// The resources from this version on are checked for shared names. Pods and containers have none.
+pub(super) const CHECKED_VERSION: u64 = 2;
 const WORDS: &str = "['cart', 'orders', 'search', 'auth', 'billing', 'catalog', 'mail', 'stock']";
 
 /// SQL for the name of the service with this number, such as `orders-1`.
@@ -72,7 +74,8 @@ pub(super) fn statements(size: Size, shard: u32, now: u32) -> Vec<String> {
     let own = is_in_shard(size, shard, "number");
     let values = |kind, count, value: &str| values(kind, count, value, &own);
     let resources = |kind: Kind, count, insert: Insert, aliases: &str| {
-        let insert = insert.set("kind", kind as u8).set("key", key(kind)).set("version", 1);
+        let version = if matches!(kind, Kind::Pod | Kind::Container) { 1 } else { CHECKED_VERSION };
+        let insert = insert.set("kind", kind as u8).set("key", key(kind)).set("version", version);
         [
             values(kind, count, &key(kind)),
             insert.into_sql(RESOURCES, aliases, &format!("numbers(1, {count})")),
@@ -134,7 +137,6 @@ pub(super) fn statements(size: Size, shard: u32, now: u32) -> Vec<String> {
         ]);
         statements.extend(resources(kind, size.pods() * per_pod * DAYS, insert, &aliases));
     }
-    statements.push(record_shared_names(0));
     statements
 }
 

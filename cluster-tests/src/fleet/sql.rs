@@ -3,9 +3,12 @@
 use std::{fmt::Display, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 /// The `log_comment` of the generator's statements, which tells them from the node's.
 pub(super) const COMMENT: &str = "fleet";
+/// Concurrent inserts, each of which takes up to 2 GB.
+const INSERTS_MAX: usize = 4;
 
 /// A client of the fleet's store, as the user that writes.
 pub struct Client {
@@ -43,11 +46,11 @@ impl Client {
         numbers.and_then(|all| all.try_into().ok()).with_context(|| format!("{sql} returned {text:?}"))
     }
 
-    pub(super) async fn execute_all(&self, statements: impl IntoIterator<Item = String>) -> Result<()> {
-        for sql in statements {
-            self.execute(&sql).await?;
-        }
-        Ok(())
+    /// Runs statements that do not depend on each other. An insert uses only one core.
+    pub(super) async fn execute_all(&self, statements: Vec<String>) -> Result<()> {
+        let cores = std::thread::available_parallelism()?.get();
+        let execute = |sql: String| async move { self.execute(&sql).await.map(drop) };
+        stream::iter(statements).map(Ok).try_for_each_concurrent(cores.min(INSERTS_MAX), execute).await
     }
 
     /// The store's Unix time, in seconds.

@@ -39,12 +39,17 @@ pub(super) fn history(size: Size, shard: u32, until: u32) -> Vec<String> {
     let mut statements = vec![logs(size, shard, &(until - LOG_SECONDS..until)), series(size, shard, first)];
     statements.extend(samples(size, shard, &(first..until)));
     statements.extend(usage::statements(size, shard, &(until - LOG_SECONDS..until), true));
-    // The node would otherwise do this daily work while its background cost is measured.
-    statements.extend((first / 3_600..until / DAY * 24).map(i64::from).map(|hour| {
+    statements
+}
+
+/// The statements that summarize the past days of that [`history`]. The node would otherwise do this daily
+/// work while its background cost is measured.
+pub(super) fn summaries(until: u32) -> Vec<String> {
+    let summarize = |hour: i64| {
         let hour_ms = hour * 3_600_000..(hour + 1) * 3_600_000;
         summaries::insert(&table_name(&SAMPLES), &table_name(&SUMMARIES), &hour_ms)
-    }));
-    statements
+    };
+    ((until - SAMPLE_SECONDS) / 3_600..until / DAY * 24).map(i64::from).map(summarize).collect()
 }
 
 /// The statements for these Unix seconds.
