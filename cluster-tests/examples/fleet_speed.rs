@@ -69,7 +69,9 @@ async fn main() -> Result<()> {
 async fn measure(fleet: &Fleet, wanted: &[String]) -> Result<()> {
     let is_wanted = |matches: &dyn Fn(&str) -> bool| wanted.is_empty() || wanted.iter().any(|it| matches(it));
     eprintln!("waiting for merges");
-    fleet.wait_until_settled().await?;
+    if !fleet.wait_until_settled().await? {
+        println!("The store is still merging the generated rows, which raises these figures.");
+    }
     if is_wanted(&|word| word == "jobs") {
         println!("\nWithout users, in percent of one core:");
         let costs = pages::background(fleet, BACKGROUND_PERIOD).await?;

@@ -43,6 +43,8 @@ const ROLLUP_TIMEOUT: Duration = Duration::from_secs(900);
 const MERGE_SECONDS_MAX: u64 = 20;
 /// Also enough for the detector's first round, before which each page runs its own.
 const QUIET_PERIOD: Duration = Duration::from_secs(80);
+/// Leaves time for the measurements before the store is full.
+const SETTLING_TIMEOUT: Duration = Duration::from_secs(600);
 const STORE_BYTES_MAX: u64 = 10_000_000_000;
 
 /// The dimensions of a fleet. Each service has four client services, so each pod has four links.
@@ -176,19 +178,18 @@ impl Fleet {
         }
     }
 
-    /// Waits until the generated rows are merged as on a fleet that has been running.
-    pub async fn wait_until_settled(&self) -> Result<()> {
+    /// Waits until the generated rows are merged as on a fleet that has been running. Returns whether they
+    /// are: a slow machine may never be without a large merge.
+    pub async fn wait_until_settled(&self) -> Result<bool> {
         let merges = format!("SELECT count() FROM system.merges WHERE elapsed > {MERGE_SECONDS_MAX}");
-        let mut last_merge = Instant::now();
-        wait_for("the merges to end", 2 * ROLLUP_TIMEOUT, async || {
+        let (started, mut last_merge) = (Instant::now(), Instant::now());
+        while last_merge.elapsed() < QUIET_PERIOD && started.elapsed() < SETTLING_TIMEOUT {
             tokio::time::sleep(INSERT_INTERVAL).await;
             if self.client.numbers(&merges).await? != [0] {
                 last_merge = Instant::now();
             }
-            ensure!(last_merge.elapsed() > QUIET_PERIOD, "large parts are being merged");
-            Ok(())
-        })
-        .await
+        }
+        Ok(last_merge.elapsed() >= QUIET_PERIOD)
     }
 
     /// Continues the rows in real time, until that fails or the store is full.
