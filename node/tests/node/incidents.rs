@@ -95,10 +95,10 @@ async fn send(node: &Node, seconds: std::ops::Range<u64>, onset: u64) {
     }
 }
 
-/// A disk that has 20 minutes left, and a consumer whose lag has grown for six.
-async fn send_metrics(node: &Node, end: u64) {
-    let lines = (0..40).map(|at| {
-        let (time, free) = ((end - 30 * at) * 1_000_000_000, (40 + at) << 29);
+/// A disk that has 20 minutes left at `start`, and a consumer whose lag has grown for six by then.
+async fn send_metrics(node: &Node, seconds: std::ops::Range<u64>, start: u64) {
+    let lines = seconds.filter(|second| second.abs_diff(start).is_multiple_of(30)).map(|second| {
+        let (time, free) = (second * 1_000_000_000, ((start + 1_200 - second) / 30) << 29);
         let disk = "system_filesystem_usage,job=metaflow-agent,host_name=db-1,\
                     system_filesystem_mountpoint=/data";
         format!(
@@ -106,10 +106,13 @@ async fn send_metrics(node: &Node, end: u64) {
              {disk},system_filesystem_state=used bytes={} {time}\n\
              kafka_consumergroup,consumergroup=billing,topic=orders lag={} {time}\n",
             (100_u64 << 30) - free,
-            5 + 100 * 12_u64.saturating_sub(at)
+            5 + 100 * (second + 360).saturating_sub(start) / 30
         )
     });
-    assert_eq!(node.push("/write", lines.collect::<String>()).await.0, 204);
+    let lines = String::from_iter(lines);
+    if !lines.is_empty() {
+        assert_eq!(node.push("/write", lines).await.0, 204);
+    }
 }
 
 /// The services and causes of findings, in the order of their names.
@@ -135,8 +138,8 @@ async fn faults_in_spans_become_incidents_with_one_notification_each() {
     let objective = ["slo", "set", "release-front", "--latency", "100ms", "--target", "99.5"];
     assert_eq!(node.ctl(&objective).await.0, Some(0));
 
-    let mut sent = now();
-    let onset = sent - FAULT_SECONDS;
+    let start = now();
+    let (mut sent, onset) = (start, start - FAULT_SECONDS);
     send(&node, sent - SECONDS..sent, onset).await;
     let mut firing = vec![];
     let expected = [
@@ -146,10 +149,12 @@ async fn faults_in_spans_become_incidents_with_one_notification_each() {
         "release-leaf: deployment",
         "tail-leaf: unknown",
     ];
-    send_metrics(&node, sent).await;
+    send_metrics(&node, start - 1_170..start, start).await;
     wait_for("a notification for each cause and for the objective", DETECTOR_TIMEOUT, async || {
         let end = now();
         if end >= sent + 10 {
+            // A series without a sample for two minutes is no longer a risk.
+            send_metrics(&node, sent..end, start).await;
             send(&node, std::mem::replace(&mut sent, end)..end, onset).await;
         }
         while let Ok(body) = notifications.try_recv() {
