@@ -8,6 +8,7 @@
 mod history;
 mod names;
 pub mod pages;
+mod spans;
 mod sql;
 mod telemetry;
 mod traffic;

@@ -93,6 +93,7 @@ pub(super) fn statements(size: Size, shard: u32, now: u32) -> Vec<String> {
         values(Kind::Az, ZONES, &numbered("zone")),
         values(Kind::Agent, size.hosts, &key(Kind::Host)),
         values(Kind::Process, size.services, &service),
+        values(Kind::AppService, size.services, &format!("concat({service}, '.internal')")),
         values(Kind::RequestType, 1, "'GET'"),
         values(Kind::Endpoint, size.services * CLIENTS_PER_SERVICE, &endpoint),
     ];

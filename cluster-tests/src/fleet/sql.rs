@@ -70,6 +70,14 @@ impl Insert {
         columns.into_iter().fold(self, |insert, (column, value)| insert.set(column, value))
     }
 
+    /// Gives a column that is set another value in the rows that meet a condition.
+    pub(super) fn replace_if(mut self, condition: &str, column: &str, value: impl Display) -> Self {
+        for (_, usual) in self.0.iter_mut().filter(|(name, _)| name == column) {
+            *usual = format!("if({condition}, {value}, {usual})");
+        }
+        self
+    }
+
     /// The statement. `aliases` become its `WITH` clause, and `source` follows `FROM`.
     pub(super) fn into_sql(self, table: &str, aliases: &str, source: &str) -> String {
         let (columns, values): (Vec<_>, Vec<_>) = self.0.into_iter().unzip();

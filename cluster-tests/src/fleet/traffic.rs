@@ -12,7 +12,7 @@ use metaflow_schema::{
     tags::INTERNET_EPC,
 };
 
-use super::{Size, names, sql::Insert};
+use super::{Size, names, spans, sql::Insert};
 
 /// Also the number of a service's endpoints.
 pub(super) const CLIENTS_PER_SERVICE: u32 = 4;
@@ -22,14 +22,23 @@ const MINUTE_PARTS: [u32; 5] = [0, 2, 20, 40, 58];
 const GAP: (u32, Range<u32>) = (3, 300..480);
 
 /// What an observation of the request of link `l` in second `t` has. `srv` is 1 on the server's side.
-const REQUEST: &str = "intHash64(l * 10000000000 + t) AS r, \
+pub(super) const REQUEST: &str = "intHash64(l * 10000000000 + t) AS r, \
     toUInt32(400 * exp2(s1 % 12 / 3) * (0.5 - log((1 + r % 1000) / 1001))) + 20 * (1 - srv) AS us, \
     toUInt8(4 * log2(us / 4)) AS bucket, intDiv(r, 1000) % 500 = 0 AS fails, 800 + r % 900 AS size, \
     intDiv(r, 1000) % 50 = 1 AS connects";
 
+/// Its end, in Unix microseconds.
+pub(super) const ENDED: &str = "t * 1000000 + 200000 + r % 700000 AS ended";
+/// A quarter of the links have trace headers, and five of those share each trace.
+pub(super) const IS_TRACED: &str = "l % 4 = 0";
+pub(super) const TRACE_ID: &str = "lower(hex(sipHash128(t, intDiv(l, 20))))";
+/// Conditions on the server; see [`protocol`].
+pub(super) const IS_DATABASE: &str = "s1 % 20 IN (1, 2)";
+pub(super) const IS_QUEUE: &str = "s1 % 20 = 3";
+
 /// A database has 40 statements, whose values the agent has removed.
-const RESOURCE: &str = "if(s1 % 20 IN (1, 2), concat('SELECT * FROM t', toString(r % 40), ' WHERE id = ?'), \
-    concat('/items/', toString(r % 10000000)))";
+pub(super) const RESOURCE: &str = "if(s1 % 20 IN (1, 2), \
+    concat('SELECT * FROM t', toString(r % 40), ' WHERE id = ?'), concat('/items/', toString(r % 10000000)))";
 
 /// The amounts of one request, and of several, under the names that [`metrics`] reads.
 const ONE: &str = "1 AS n, fails AS failed, us AS us_sum, us AS us_max, toString(100 + bucket) AS histogram, \
@@ -45,19 +54,21 @@ pub(super) fn statements(size: Size, shard: u32, first_second: u32, seconds: &Ra
     let own = names::is_in_shard(size, shard, "agent");
     let observations =
         |seconds: &Range<u32>| format!("{} AND {own}", observations(size, first_second, seconds));
-    let each =
-        format!("(WITH {link}, {REQUEST} SELECT l, srv, t AS start, {ONE} FROM {})", observations(seconds));
-    let mut statements = vec![request_log(size, &observations(seconds)), spans(size, &observations(seconds))];
-    statements.extend(metrics(size, "1s", &each));
+    let with_spans = |seconds: &Range<u32>| format!("{} AND {}", observations(seconds), spans::is_sent());
+    let each = |source| format!("(WITH {link}, {REQUEST} SELECT l, srv, t AS start, {ONE} FROM {source})");
+    let mut statements = vec![request_log(size, &observations(seconds))];
+    statements.extend(spans::statements(size, &with_spans(seconds)));
+    statements.extend(metrics(size, "1s", &[observations(seconds), with_spans(seconds)].map(each)));
     let parts = part_start(seconds.start)..part_start(seconds.end);
     if !parts.is_empty() {
         let starts: Vec<u32> = (0..60).map(part_start).collect();
-        let sums = format!(
-            "(WITH {link}, {REQUEST} SELECT l, srv, t - t % 60 + {starts:?}[1 + t % 60] AS start, {SUMS} \
-             FROM {} GROUP BY l, srv, start)",
-            observations(&parts)
-        );
-        statements.extend(metrics(size, "1m", &sums));
+        let sums = |source| {
+            format!(
+                "(WITH {link}, {REQUEST} SELECT l, srv, t - t % 60 + {starts:?}[1 + t % 60] AS start, {SUMS} \
+                 FROM {source} GROUP BY l, srv, start)"
+            )
+        };
+        statements.extend(metrics(size, "1m", &[observations(&parts), with_spans(&parts)].map(sums)));
     }
     statements
 }
@@ -67,7 +78,7 @@ fn part_start(second: u32) -> u32 {
 }
 
 /// The two ends of link `l`: services `s0` and `s1`, pods `p0` and `p1`, and whether agents know them.
-fn link(size: Size) -> String {
+pub(super) fn link(size: Size) -> String {
     let Size { services, pods_per_service: pods, .. } = size;
     format!(
         "intDiv(l, {pods}) AS edge, 1 + intDiv(edge, {CLIENTS_PER_SERVICE}) AS s1, \
@@ -95,7 +106,7 @@ fn observations(size: Size, first_second: u32, seconds: &Range<u32>) -> String {
 }
 
 /// The protocol of service `s1`: a tenth are databases, a twentieth are queues, and a few are resolvers.
-fn protocol() -> String {
+pub(super) fn protocol() -> String {
     use L7Protocol::{Dns, Http1, Kafka, PostgreSql, Redis};
     let [sql, redis, kafka, dns, http] = [PostgreSql, Redis, Kafka, Dns, Http1].map(|it| it as u8);
     format!(
@@ -115,9 +126,8 @@ fn shared(size: Size, client: ObservationPoint, batch: &str) -> Insert {
     names::tags(insert, size, "_1", "p1", "known1", Kind::Ip)
 }
 
-/// A quarter of the links have trace headers, and five of those share each trace.
 fn request_log(size: Size, observations: &str) -> String {
-    let trace = "if(l % 4 = 0, lower(hex(sipHash128(t, intDiv(l, 20)))), '')";
+    let trace = &format!("if({IS_TRACED}, {TRACE_ID}, '')");
     shared(size, ObservationPoint::ClientProcess, "t")
         .set("signal_source", SignalSource::Ebpf as u8)
         .set("l7_type", L7Type::Session as u8)
@@ -140,49 +150,16 @@ fn request_log(size: Size, observations: &str) -> String {
             ("syscall_trace_id_request", "t * 100000 + 2 * l + srv"),
             ("syscall_trace_id_response", "t * 100000 + 2 * l + srv"),
         ])
-        .into_sql(
-            "flow_log.l7_flow_log",
-            &format!("{}, {REQUEST}, t * 1000000 + 200000 + r % 700000 AS ended", link(size)),
-            observations,
-        )
+        .into_sql("flow_log.l7_flow_log", &format!("{}, {REQUEST}, {ENDED}", link(size)), observations)
 }
 
-/// The spans of the requests with trace headers, without the rows that intake would derive from them.
-fn spans(size: Size, observations: &str) -> String {
-    let service = names::service_name("if(srv, s1, s0)");
-    names::tags(Insert::default(), size, "", "if(srv, p1, p0)", "1", Kind::Ip)
-        .set("observation_point", format!("{} + srv", ObservationPoint::ClientApp as u8))
-        .set("resource", format!("map('service.name', {service})"))
-        .set_all([
-            ("time", "fromUnixTimestamp64Micro(toInt64(ended))"),
-            ("start_time", "fromUnixTimestamp64Micro(toInt64(ended - us))"),
-            ("duration_ns", "1000 * us"),
-            ("agent_id", "agent"),
-            ("batch_seq", "t"),
-            ("trace_id", "lower(hex(sipHash128(t, intDiv(l, 20))))"),
-            ("span_id", "lower(hex(r + srv))"),
-            ("parent_span_id", "if(srv, lower(hex(r)), '')"),
-            ("span_key", "r + srv"),
-            ("span_name", "concat('GET /', toString(path))"),
-            ("span_kind", "3 - srv"),
-            ("status_code", "2 * fails"),
-            ("attributes", "map('tenant', concat('t', toString(r % 97)), 'size', toString(size))"),
-            ("attribute_types", "map('size', 'int')"),
-        ])
-        .into_sql(
-            "telemetry.spans",
-            &format!("{}, {REQUEST}, t * 1000000 + 200000 + r % 700000 AS ended", link(size)),
-            &format!("{observations} AND l % 4 = 0"),
-        )
-}
-
-/// The statements for the request and the network metrics of one interval.
-fn metrics(size: Size, interval: &str, amounts: &str) -> [String; 2] {
-    let timed = |client| match (shared(size, client, "start"), interval) {
-        (insert, "1m") => insert.set_all([("time", "start - start % 60"), ("start_second", "start % 60")]),
-        (insert, _) => insert.set("time", "start"),
+/// The statements for the metrics of one interval, given the amounts of observations and of spans.
+fn metrics(size: Size, interval: &str, [observed, sent]: &[String; 2]) -> [String; 3] {
+    let time = if interval == "1m" { "start - start % 60" } else { "start" };
+    let timed = |client| {
+        shared(size, client, "start").set("time", time).set("start_second", format!("start - ({time})"))
     };
-    let requests = timed(ObservationPoint::ClientProcess).set_all([
+    let amounts = [
         ("endpoint_id", "path"),
         ("request", "n"),
         ("response", "n"),
@@ -191,8 +168,10 @@ fn metrics(size: Size, interval: &str, amounts: &str) -> [String; 2] {
         ("rrt_count", "n"),
         ("rrt_max", "us_max"),
         ("rrt_histogram", "histogram"),
-        ("request_checksum", "checksum"),
-    ]);
+    ];
+    let requests =
+        timed(ObservationPoint::ClientProcess).set_all(amounts).set("request_checksum", "checksum");
+    let derived = spans::derived(size).set_all(amounts).set_all([("time", time), ("batch_seq", "start")]);
     let flows = timed(ObservationPoint::Client).set_all([
         ("packet_tx", "2 * n"),
         ("packet_rx", "2 * n"),
@@ -208,7 +187,12 @@ fn metrics(size: Size, interval: &str, amounts: &str) -> [String; 2] {
         ("rtt_sum", "200 * opened"),
         ("rtt_max", "200 * (opened > 0)"),
     ]);
-    [("application_map", requests), ("network_map", flows)].map(|(table, insert)| {
+    [
+        ("application_map", requests, observed),
+        ("application_map", derived, sent),
+        ("network_map", flows, observed),
+    ]
+    .map(|(table, insert, amounts)| {
         insert.into_sql(&format!("flow_metrics.`{table}.{interval}`"), &link(size), amounts)
     })
 }

@@ -3,6 +3,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use metaflow_cluster_tests::fleet::{Fleet, Size, pages::Loader};
+use metaflow_schema::enums::SpanRole;
 
 const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 
@@ -64,15 +65,20 @@ async fn check_fixture(fleet: &Fleet) -> Result<()> {
         assert_eq!(sums("1s").await?, sums("1m").await?, "{table}");
     }
     let distinct = format!(
-        "SELECT uniqExact(flow_id, req_tcp_seq) FROM flow_log.l7_flow_log WHERE toUnixTimestamp(time) < {to}"
+        "SELECT uniqExactIf(flow_id, req_tcp_seq, duplicate = 0), countIf(span_role = {}) \
+         FROM flow_log.l7_flow_log WHERE toUnixTimestamp(time) < {to}",
+        SpanRole::Consumer as u8
     );
-    let [requests] = fleet.client.numbers(&distinct).await?;
+    let [requests, consumed] = fleet.client.numbers(&distinct).await?;
     let sent = u64::from(Size::TINY.links()) * 300;
     assert!((sent * 95 / 100..=sent).contains(&requests), "{requests} of {sent} requests were observed");
-    for table in ["application", "application_map"] {
-        let counted =
-            fleet.node.number("", &format!("SELECT Sum(request) FROM {table} WHERE {range}")).await?;
-        assert_eq!(counted as u64, requests, "{table}");
+    assert!(consumed > 0, "some spans must count");
+    let edges = " AND auto_service_id_0 >= 0";
+    for (table, filter) in
+        [("application", ""), ("application_map", edges), ("requests", ""), ("requests", edges)]
+    {
+        let sql = format!("SELECT Sum(request) FROM {table} WHERE {range}{filter}");
+        assert_eq!(fleet.node.number("", &sql).await? as u64, requests + consumed, "{sql}");
     }
     Ok(())
 }
