@@ -11,8 +11,8 @@ use metaflow_query::{
 use super::{Error, Querier, QueryBackend};
 
 const ATTEMPTS_MAX: usize = 3;
-/// Some preflights are needed only if others have found spans.
-const PREFLIGHT_ROUNDS: usize = 2;
+/// Some preflights are needed only if others have found spans. A query of all `requests` has most.
+const PREFLIGHT_ROUNDS: usize = 5;
 
 /// The result of a compilation.
 pub(super) trait Planned: Send + 'static {

@@ -265,6 +265,8 @@ const INSERT_SETTINGS: [(&str, &str); 5] = [
 fn limits() -> Vec<(&'static str, String)> {
     vec![
         ("max_execution_time", STATEMENT_TIMEOUT.as_secs().to_string()),
+        // Statements list links and services.
+        ("max_query_size", (4 << 20).to_string()),
         ("max_bytes_before_external_group_by", MEMORY_BYTES.to_string()),
         ("max_bytes_before_external_sort", MEMORY_BYTES.to_string()),
         ("wait_end_of_query", "1".to_owned()),

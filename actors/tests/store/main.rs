@@ -28,5 +28,6 @@ mod resources;
 mod retention;
 mod rollups;
 mod sql;
+mod stand_ins;
 mod summaries;
 mod types;

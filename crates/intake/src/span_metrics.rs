@@ -103,7 +103,8 @@ impl<'a> SpanMetrics<'a> {
         let key = SpanKey { kind: span.kind as u8, status: span.status as u8, name: &span.name };
         self.span_seconds.add(conversion, id, span, request.status, key);
         self.span_minutes.add(conversion, id, span, request.status, key);
-        if request.role == SpanRole::None || request.class != RequestClass::Regular {
+        let is_probe = request.class != RequestClass::Regular;
+        if request.role == SpanRole::None || is_probe && request.role != SpanRole::Call {
             return;
         }
         // Whether a call counts depends on its server's span, so edges read it from `spans`. Its row here

@@ -9,7 +9,7 @@ pub mod sides;
 use std::ops::Range;
 
 use crate::render::counting::{self, Seconds, clients::Clients};
-pub use crate::render::counting::{Side, overlaps, resent::Resent, spans::Spans};
+pub use crate::render::counting::{Side, overlaps, resent::Resent, spans::Spans, stand_ins::StandIns};
 pub use add_up::{
     Servers, Sources, StoredSpans, add_up_minutes, add_up_period, copy_period, has_peers_to_name,
     sources_with_rows,
@@ -68,6 +68,11 @@ pub fn within(range: &Range<u32>) -> String {
 /// A statement whose second column is for [`Spans::parse`].
 pub fn find_spans(table: &metaflow_schema::Table, range: &Range<u32>) -> String {
     Spans::preflight(table, &seconds(range), "1")
+}
+
+/// A statement whose second column is for [`StandIns::parse`], given the result of [`find_spans`].
+pub fn find_stand_ins(table: &'static metaflow_schema::Table, range: &Range<u32>, spans: Spans) -> String {
+    StandIns::preflight([table; 2], &seconds(range), "1", spans)
 }
 
 /// A statement whose second column is 1 if agents have clients that spans may name.

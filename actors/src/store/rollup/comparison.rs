@@ -58,8 +58,7 @@ async fn for_each_row<const BYTES: usize>(
     missing: &MissingShards,
     mut visit: impl FnMut(&[u8; BYTES]),
 ) -> Result<(), Error> {
-    let (sql, mut settings) = (sql + " FORMAT RowBinary", limits());
-    settings.push(("max_query_size", (4 << 20).to_string()));
+    let (sql, settings) = (sql + " FORMAT RowBinary", limits());
     let (mut body, mut buffer) = (pin!(store.query_shards(&sql, &settings, missing)), vec![]);
     while let Some(chunk) = body.try_next().await? {
         buffer.extend_from_slice(&chunk);

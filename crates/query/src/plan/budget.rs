@@ -24,7 +24,7 @@ const NODES_MAX: usize = 100_000;
 const REGEX_SIZE_MAX: usize = 200_000;
 /// ID sets that a caller may look up separately, each with a statement of its own.
 const ID_SETS_MAX: usize = 8;
-/// The same for preflights. Each range of raw rows has up to six.
+/// The same for a round of preflights. Each range of raw rows has up to six.
 const PREFLIGHTS_MAX: usize = 24;
 const HINT: &str = "use fewer aliases, shorter lists or smaller expressions, or split the query";
 

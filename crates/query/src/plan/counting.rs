@@ -18,6 +18,7 @@ use super::{
     metric::TableMetric,
     peers::possible_servers,
     range::{END, Range},
+    spans::SpanPlan,
     tag,
 };
 use crate::{
@@ -166,7 +167,8 @@ impl Planner<'_> {
         let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
         let (links, rendered) = (Links(table), text(candidates));
         let preflight = |sql| self.budget.preflight(&self.clock.store, sql, candidates);
-        let (spans, joined, resent) = self.spans(table, &range, (candidates, filter.as_ref()));
+        let SpanPlan { spans, joined, stand_ins, resent } =
+            self.spans(table, &range, (candidates, filter.as_ref()));
         let has_spans = spans != Spans::None || joined.is_some();
         // A filter on the client would not find the rows that only get its name later.
         let is_long = is_long && !joined.as_ref().is_some_and(|it| it.names_clients);
@@ -178,6 +180,7 @@ impl Planner<'_> {
             open_sides: open.and_then(|open| OpenSides::parse(preflight(open.preflight())?, preferred)),
             spans,
             joined,
+            stand_ins,
             resent,
             has_attribute: self.has_attribute(filter.as_ref()).filter(|_| has_spans),
             table: table.number,

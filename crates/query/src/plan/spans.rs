@@ -2,7 +2,9 @@
 
 use metaflow_schema::{
     Table,
-    tables::{L7_FLOW_LOG, SPAN_METRICS_1S, SPANS, rollup::DEPARTURES},
+    tables::{
+        APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG, SPAN_METRICS_1S, SPANS, rollup::DEPARTURES,
+    },
 };
 
 use super::{
@@ -21,6 +23,7 @@ use crate::{
             minutes, overlaps,
             resent::Resent,
             spans::Spans,
+            stand_ins::StandIns,
         },
         text,
     },
@@ -33,17 +36,25 @@ const RETRY_SECONDS: i64 = 60;
 /// How long after a client's span its server's may arrive. SDKs and collectors each batch for some seconds.
 const SETTLING_SECONDS: i64 = 20;
 
+/// See the fields of [`crate::render::counting::Counting`].
+#[derive(Default)]
+pub(super) struct SpanPlan {
+    pub(super) spans: Spans,
+    pub(super) joined: Option<Joined>,
+    pub(super) stand_ins: StandIns,
+    pub(super) resent: Resent,
+}
+
 impl Planner<'_> {
-    /// The spans of the `candidates` that are read from the table itself, those that get their callers, and
-    /// the copies among either. `filter` is the whole condition on the rows.
+    /// How the spans of the `candidates` are read. `filter` is the whole condition on the rows.
     pub(super) fn spans(
         &self,
         table: &'static Table,
         range: &Seconds,
         (candidates, filter): (&Sql, Option<&Sql>),
-    ) -> (Spans, Option<Joined>, Resent) {
+    ) -> SpanPlan {
         if !Links(table).has_requests() {
-            return (Spans::None, None, Resent::default());
+            return SpanPlan::default();
         }
         let preflight = |sql, filter: &Sql| self.budget.preflight(&self.clock.store, sql, filter);
         let find = |table, filter: &Sql| preflight(Spans::preflight(table, range, &text(filter)), filter);
@@ -66,19 +77,86 @@ impl Planner<'_> {
             && preflight(clients.preflight(), candidates) == Some("1");
         // Calls count only for edges.
         let settled_until = if is_edge { i64::from(self.clock.now_seconds) - SETTLING_SECONDS } else { 0 };
+        let found = results[0].filter(|_| has_spans).and_then(|own| match self.has_attribute(filter) {
+            Some(_) => Some(StandIns::default()),
+            None => self.stand_ins(table, range, candidates, own),
+        });
+        let (is_narrowed, stand_ins) = (found.is_some(), found.unwrap_or_default());
+        let stand_ins = if range.start < settled_until { stand_ins } else { stand_ins.without_calls() };
+        let joined = Joined { spans: stored, from, settled_until, names_clients }
+            .narrowed(&stand_ins)
+            .filter(|_| own != Spans::None || table.interval.is_none() || names_clients);
+        let own = stand_ins.without_calls().narrow(own);
         // Applications often have spans for HTTP, but none for their databases.
         let protocols =
             Vec::from_iter(filter.into_iter().flat_map(Sql::terms).filter(|it| is_protocol(it)).cloned());
-        let may_lack = has_spans && table.interval.is_none() && !names_clients && !protocols.is_empty();
+        let is_costly =
+            is_narrowed && table.interval.is_none() && (joined.is_some() || own > Spans::ByService);
+        let may_lack = is_costly && !names_clients && !protocols.is_empty();
         let protocols = Sql::all(protocols);
-        if may_lack && [table, &SPANS].map(|it| Spans::parse(find(it, &protocols))) == [Spans::None; 2] {
-            return (Spans::None, None, Resent::default());
+        if own == Spans::None && joined.is_none()
+            || may_lack && [table, &SPANS].map(|it| Spans::parse(find(it, &protocols))) == [Spans::None; 2]
+        {
+            return SpanPlan::default();
         }
-        let is_joined =
-            stored != Spans::None && (own != Spans::None || table.interval.is_none() || names_clients);
-        let joined = is_joined.then_some(Joined { spans: stored, from, settled_until, names_clients });
-        let resent = (own != Spans::None || is_joined).then(|| self.resent(table, range, has_spans));
-        (if is_joined && from <= range.start { Spans::None } else { own }, joined, resent.unwrap_or_default())
+        let spans = if joined.is_some() && from <= range.start { Spans::None } else { own };
+        SpanPlan { spans, joined, stand_ins, resent: self.resent(table, range, has_spans) }
+    }
+
+    /// The spans of some servers that may count, once the preflights have run. `own` is the result of
+    /// [`Spans::preflight`] for the table.
+    fn stand_ins(
+        &self,
+        table: &'static Table,
+        range: &Seconds,
+        servers: &Sql,
+        own: &str,
+    ) -> Option<StandIns> {
+        let (store, rendered) = (&self.clock.store, &text(servers));
+        let preflight = |sql| self.budget.preflight(store, sql, servers);
+        let retained_since = |table| store.retention.first_second(table, self.clock.now_seconds.into());
+        let mut range = range.clone();
+        if table.interval.is_none() {
+            // Metrics usually reach back much further than the log.
+            if range.start < retained_since(table) {
+                let first = self.budget.preflight(store, StandIns::first_second(), &Sql::Integer(1))?;
+                range.start = range.start.max(first.parse().ok()?);
+            }
+            if range.start < retained_since(&APPLICATION_MAP_1M) {
+                return Some(StandIns::default());
+            }
+        }
+        let parts = self.metrics_of(table, range);
+        let found =
+            Vec::from_iter(parts.iter().map(|(it, range)| preflight(Spans::preflight(it, range, rendered))));
+        let mut results = vec![];
+        for ((metrics, range), found) in parts.iter().zip(found) {
+            let probes = if Spans::has_probes(own) { Spans::parse(Some(own)) } else { Spans::None };
+            for (source, spans) in [(*metrics, Spans::parse(Some(found?))), (table, probes)] {
+                if spans != Spans::None {
+                    results.push(preflight(StandIns::preflight([source, metrics], range, rendered, spans)));
+                }
+            }
+        }
+        // The log's rows may be stored before their metrics.
+        if results.is_empty() && Spans::parse(Some(own)) != Spans::None {
+            return Some(StandIns::default());
+        }
+        Some(StandIns::parse(&results.into_iter().collect::<Option<Vec<_>>>()?))
+    }
+
+    /// The metrics of a range of a table. They are far fewer than the log's rows.
+    fn metrics_of(&self, table: &'static Table, range: Seconds) -> Vec<(&'static Table, Seconds)> {
+        if table.interval.is_some() {
+            return vec![(table, range)];
+        }
+        let (store, now) = (&self.clock.store, self.clock.now_seconds);
+        let progress = store.rollups.filter(|it| it.lag_seconds(now).is_none());
+        let closed_until = progress.map_or(END, |it| it.minutes_until.into());
+        let closed = (&APPLICATION_MAP_1M, range.start..range.end.min(closed_until));
+        // All open minutes, whatever the range, so that statements share the preflight.
+        let open = (range.end > closed_until).then_some((&APPLICATION_MAP_1S, closed_until..END));
+        Some(closed).filter(|(_, it)| !it.is_empty()).into_iter().chain(open).collect()
     }
 
     /// Where the job has never found an overlap, this costs nothing.
@@ -184,7 +262,11 @@ impl Planner<'_> {
         }
         let Sql::Counts(counting) = *filter?.terms().last()? else { return None };
         let is_list = !self.grouped && !self.selection.distinct && self.selection.limit <= ROWS_DEFAULT;
-        if self.family.is_requests && is_list && counting.spans != Spans::None {
+        if self.family.is_requests
+            && is_list
+            && counting.spans != Spans::None
+            && counting.stand_ins.needs_callers()
+        {
             self.registry.callers = ListedCallers::new(&mut self.registry);
         }
         counting.has_attribute.as_ref().map(|_| {

@@ -9,7 +9,7 @@
 //!   server has no client, so it counts only for services, as a third side of the server's pool.
 //! * Rows that are derived from [`spans`] have their own rules, and for edges get their [`callers`].
 //!   They also name [`clients`] without an agent, and may have been [`resent`]. Queries warn of
-//!   [`overlaps`], which those rules miss.
+//!   [`overlaps`], which those rules miss. They read only the [`stand_ins`] among them.
 
 pub(crate) mod callers;
 pub(crate) mod clients;
@@ -18,6 +18,7 @@ pub(crate) mod open;
 pub mod overlaps;
 pub(crate) mod resent;
 pub(crate) mod spans;
+pub(crate) mod stand_ins;
 
 use metaflow_schema::{
     Table,
@@ -83,6 +84,8 @@ pub(crate) struct Counting {
     pub(crate) spans: Spans,
     /// Set if spans are read with their callers instead.
     pub(crate) joined: Option<callers::Joined>,
+    /// Narrows both.
+    pub(crate) stand_ins: stand_ins::StandIns,
     pub(crate) resent: resent::Resent,
     /// The condition that a row has an attribute that the query uses. Spans replace the rows of agents that
     /// lack it.
@@ -311,8 +314,9 @@ impl Query<'_> {
     /// Extends the condition on the agents' rows to those that are derived from spans.
     fn with_spans(&self, mut observed: String) -> String {
         let Counting { spans, ref range, ref joined, ref has_attribute, .. } = *self.counting;
+        let stand_ins = &self.counting.stand_ins.without_calls();
         let (table, servers, has_attribute) = (self.links.0, &self.servers, has_attribute.as_ref());
-        let rows = SpanRows { table, observations: table, range, servers, spans, has_attribute };
+        let rows = SpanRows { table, observations: table, range, servers, spans, stand_ins, has_attribute };
         if let Some(is_replaced) = rows.is_replaced() {
             observed = format!("({observed} AND NOT {is_replaced})");
         }

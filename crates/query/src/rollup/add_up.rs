@@ -10,7 +10,7 @@ use metaflow_schema::{
     tables::rollup::DEPARTURES,
 };
 
-use super::{Resent, Side, Spans, seconds};
+use super::{Resent, Side, Spans, StandIns, seconds};
 use crate::render::{
     Sql,
     counting::{self, Counting, Generations, Links, callers::Joined, name, within},
@@ -38,6 +38,7 @@ pub struct StoredSpans {
     pub kinds: [Spans; 2],
     /// Whether callers without an agent may be the clients in agents' rows.
     pub names_clients: bool,
+    pub stand_ins: StandIns,
     pub resent: Resent,
 }
 
@@ -215,9 +216,11 @@ impl Branch<'_> {
     /// What follows `FROM` in a query for these values.
     fn counted_rows(&self, values: &str) -> String {
         let Sources { table, ref range, across_shards, ref spans, .. } = *self.sources;
-        let StoredSpans { kinds: [own, stored], names_clients, ref resent } = *spans;
-        let joined = (self.preferred == Side::Client && ![own, stored].contains(&Spans::None))
-            .then(|| Joined { spans: stored, from: 0, settled_until: range.end.into(), names_clients });
+        let StoredSpans { kinds: [own, stored], names_clients, ref stand_ins, ref resent } = *spans;
+        let is_edge = self.preferred == Side::Client;
+        let stand_ins = if is_edge { stand_ins.clone() } else { stand_ins.without_calls() };
+        let joined = Joined { spans: stored, from: 0, settled_until: range.end.into(), names_clients };
+        let joined = joined.narrowed(&stand_ins).filter(|_| is_edge && own != Spans::None);
         let counts = Counting {
             table: table.number,
             preferred: self.preferred,
@@ -227,8 +230,9 @@ impl Branch<'_> {
             closed_until: range.end.into(),
             continues: false,
             open_sides: None,
-            spans: if joined.is_some() { Spans::None } else { own },
+            spans: if joined.is_some() { Spans::None } else { stand_ins.narrow(own) },
             joined,
+            stand_ins,
             resent: resent.clone(),
             has_attribute: None,
             generations: Generations::Only(self.generation),

@@ -40,7 +40,8 @@ fn abridged(text: &str) -> String {
     let spans = shorten(&departures, "(SELECT auto_service_type_1, auto_service_id_1, minute", |_| {
         "(... observed services)".to_owned()
     });
-    let spans = shorten(&spans, "(SELECT arrayJoin([cityHash64(1,", |_| "(... observed ports)".to_owned());
+    let spans =
+        shorten(&spans, "(SELECT key, arrayJoin(arrayDistinct(", |_| "(... observed ports)".to_owned());
     let spans = shorten(&spans, "(SELECT server, minute + ", |_| "(... observed requests)".to_owned());
     ["(SELECT flow_id, batch.1", "(SELECT span_key, batch.1"]
         .into_iter()

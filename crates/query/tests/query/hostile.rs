@@ -162,6 +162,7 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          unnamed_0 unnamed_1 is_unnamed arrayFilter \
          all_groups all_names one_group entries entry own resources shared_names FINAL key apart detail \
          details version r arrayExists indexHint preference purposes pool pool_rows link_rows side_rows \
+         minutes key_minutes groupUniqArray groupUniqArrayArray arrayFlatten substringIndex \
          detailed reported callers caller call parent listed stands_in is_normal mapApply \
          mapUpdate toStartOfFiveMinutes toDateTime64 listed_row listed_rows CAST \
          has_detail logged host second process port size sample span shift groupArraySorted \

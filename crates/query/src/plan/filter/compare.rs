@@ -312,6 +312,7 @@ impl<'a> Comparison<'a> {
         let kinds = possible_kinds(&Sql::Column(kind));
         let mut conditions =
             vec![self.in_dictionary(subject, &kinds, &self.on_resource_name(kinds.clone())?)];
+        let is_in_no_address = |letter: char| letter.is_ascii_alphabetic() && !letter.is_ascii_hexdigit();
         let by_address = match self.operator {
             Operator::Equal => {
                 let addresses: Vec<_> = self
@@ -323,6 +324,12 @@ impl<'a> Comparison<'a> {
                 (!addresses.is_empty())
                     .then(|| self.relation(&Sql::Column(address), addresses))
                     .transpose()?
+            }
+            // Formatting addresses takes a fifth of the time of a search for a word.
+            Operator::Like | Operator::LikeIgnoreCase
+                if self.plain_strings().iter().all(|it| it.contains(is_in_no_address)) =>
+            {
+                None
             }
             _ => Some(self.on_text(tag::address_text(Sql::Column(address)))?),
         };

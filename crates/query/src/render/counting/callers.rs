@@ -14,7 +14,8 @@ use super::{
     clients::{Clients, is_unnamed},
     columns::{mentioned, names, of_call, of_log_row},
     name,
-    spans::{CALL, CLIENT_SPAN, OWN_KEY, SERVER_SPAN, SpanRows, Spans, around, parent_key},
+    spans::{CALL, CLIENT_SPAN, OWN_KEY, SERVER_SPAN, SERVICE_COLUMNS, SpanRows, Spans, around, parent_key},
+    stand_ins::StandIns,
     within,
 };
 use crate::render::{
@@ -44,6 +45,14 @@ pub(crate) struct ListedCallers {
     parent: usize,
     trace_id: usize,
     second: usize,
+}
+
+impl Joined {
+    /// `None` if the rows that may count already have their clients.
+    pub(crate) fn narrowed(self, stand_ins: &StandIns) -> Option<Self> {
+        let is_needed = self.names_clients || stand_ins.has_calls() || stand_ins.needs_callers();
+        (is_needed && self.spans != Spans::None).then(|| Self { spans: stand_ins.narrow(self.spans), ..self })
+    }
 }
 
 impl Counting {
@@ -91,11 +100,20 @@ impl Counting {
         across_shards: &dyn Fn(&str) -> String,
     ) -> String {
         let (range, servers) = &self.joined_part(joined);
-        let (spans, has_attribute) = (joined.spans, self.has_attribute.as_ref());
-        let rows =
-            SpanRows { table: &L7_FLOW_LOG, observations: table, range, servers, spans, has_attribute };
+        let (spans, stand_ins, has_attribute) = (joined.spans, &self.stand_ins, self.has_attribute.as_ref());
+        let rows = SpanRows {
+            table: &L7_FLOW_LOG,
+            observations: table,
+            range,
+            servers,
+            spans,
+            stand_ins,
+            has_attribute,
+        };
         let (log, nearby, parent) = (name(&L7_FLOW_LOG), within(&around(range)), parent_key());
-        let (is_metric, selected) = (table.interval.is_some(), format!("{} AND {servers}", within(range)));
+        let is_listed = stand_ins.without_calls().condition(SERVICE_COLUMNS);
+        let (is_metric, selected) =
+            (table.interval.is_some(), format!("{} AND {servers} AND {is_listed}", within(range)));
         let has_failed = format!("response_status = {}", ResponseStatus::ServerError as u8);
         let mut of_caller = vec![format!("observation_point = {CLIENT_SPAN} AND {has_failed}")];
         let (mut inner, mut outer) = (vec![], vec![]);
@@ -114,8 +132,10 @@ impl Counting {
                 None => format!("own{at} AS {name}"),
             });
         }
-        let wanted =
-            format!("SELECT {parent} FROM {log} WHERE {selected} AND observation_point = {SERVER_SPAN}");
+        let wanted = format!(
+            "{nearby} AND {OWN_KEY} IN (SELECT {parent} FROM {log} WHERE {selected} AND observation_point = \
+             {SERVER_SPAN})"
+        );
         let values = format!(
             "{}, {parent} AS parent, response_status = 0 AS is_normal, {} AS stands_in",
             inner.join(", "),
@@ -137,20 +157,24 @@ impl Counting {
                 .join(", "),
             name(&SPANS),
             across_shards(&self.is_unanswered_call(joined, range)),
-            across_shards(&callers(&of_caller, &format!("{nearby} AND {OWN_KEY} IN ({wanted})"))),
+            across_shards(&callers(&of_caller, if stand_ins.needs_callers() { &wanted } else { "0" })),
         )
     }
 
     /// The condition that a span calls a known peer, and that its server has not reported the same request.
     fn is_unanswered_call(&self, joined: &Joined, range: &Seconds) -> String {
         let range = range.start..range.end.min(joined.settled_until);
+        if range.is_empty() || !self.stand_ins.has_calls() {
+            return "0".to_owned();
+        }
         let observed = if joined.names_clients { format!(" OR {}", is_unnamed()) } else { String::new() };
         // An observed request has its client's span ID. With B3 propagation, so does a server span.
         format!(
-            "{} AND span_role = {CALL} AND peer_service_type != 0 AND {OWN_KEY} NOT IN (SELECT \
+            "{} AND span_role = {CALL} AND peer_service_type != 0 AND {} AND {OWN_KEY} NOT IN (SELECT \
              cityHash64(trace_id, arrayJoin([parent_span_id, span_id])) FROM {} WHERE {} AND \
              (observation_point = {SERVER_SPAN}{observed})){}",
             within(&range),
+            self.stand_ins.condition(["peer_service_type", "peer_service_id"]),
             name(&L7_FLOW_LOG),
             within(&around(&range)),
             self.resent.and_is_original(&SPANS),

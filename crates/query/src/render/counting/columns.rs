@@ -2,7 +2,7 @@
 
 use metaflow_schema::{
     Column, Table, Type,
-    enums::{L7Type, SignalSource},
+    enums::{Kind, L7Type, SignalSource},
     histogram,
     metrics::COMPUTED,
     tables::{L7_FLOW_LOG, SPANS},
@@ -71,6 +71,10 @@ pub(super) fn of_call(column: &Column) -> String {
         ("attributes", _) => "mapApply((key, value) -> (lower(key), value), \
              CAST(mapUpdate(resource, attributes), 'Map(String, String)'))"
             .to_owned(),
+        // The tag `service` has only one of the kinds that a peer may have.
+        ("service_id", _) if column.side == "_1" => {
+            format!("if(peer_service_type = {}, peer_service_id, 0)", Kind::Service as u8)
+        }
         _ if SPANS.columns().iter().any(|it| it.name == own) => own,
         ("response_duration", _) => "intDiv(duration_ns, 1000)".to_owned(),
         ("response_exception", _) => "status_message".to_owned(),

@@ -56,20 +56,28 @@ pub(crate) fn find(range: &Seconds) -> String {
         shifted(database("0", &near)),
         shifted(database(ANY_DATABASE, &near)),
     );
-    let sampled = format!(
-        "SELECT auto_service_id_1 AS service, host_id_1 AS host, {MINUTE} * 60 AS minute, flow_id AS span, \
-         count() OVER (PARTITION BY service, host, minute) AS size, observation_point = {SERVER_SPAN} AS \
-         is_server, if(is_server, [cityHash64(trace_id, if(parent_span_id = '', span_id, parent_span_id)), \
-         if(client_port = 0, 0, {connection})], []) AS proofs, multiIf(NOT is_server, {of_call}, {path} = \
-         '', [], {}) AS hints FROM (SELECT * FROM {log} WHERE {} AND {} AND request_class = 0 LIMIT \
+    let spans = format!(
+        "FROM (SELECT * FROM {log} WHERE {} AND {} AND request_class = 0 ORDER BY time, flow_id LIMIT \
          {SAMPLES} BY auto_service_id_1, host_id_1, {MINUTE})",
-        shifted(target("server_port", &near)),
         within(range),
         is_suspect(),
     );
+    let header = "if(parent_span_id = '', span_id, parent_span_id)";
+    let sampled = format!(
+        "SELECT auto_service_id_1 AS service, host_id_1 AS host, {MINUTE} * 60 AS minute, flow_id AS span, \
+         count() OVER (PARTITION BY service, host, minute) AS size, observation_point = {SERVER_SPAN} AS \
+         is_server, if(is_server, [cityHash64(trace_id, {header}), if(client_port = 0, 0, {connection})], \
+         []) AS proofs, multiIf(NOT is_server, {of_call}, {path} = '', [], {}) AS hints {spans}",
+        shifted(target("server_port", &near)),
+    );
+    // Clues are costly, and the first spans of each minute can match only few requests.
+    let may_match = format!(
+        "({SECOND} IN (SELECT {SECOND} + arrayJoin([-1, 0, 1]) {spans}) OR span_id IN (SELECT {header} \
+         {spans}) OR client_port IN (SELECT client_port {spans}))"
+    );
     let logged = format!(
         "SELECT host_id_1 AS observed_host, arrayJoin(arrayConcat([{OWN_KEY}, {connection}, {}, {}], if({}, \
-         [{}, {}], []))) AS clue FROM {log} WHERE {} AND {} AND l7_protocol != {}",
+         [{}, {}], []))) AS clue FROM {log} WHERE {} AND {} AND l7_protocol != {} AND {may_match}",
         target("server_port", SECOND),
         target("0", SECOND),
         is_unnamed(),

@@ -7,7 +7,7 @@ use metaflow_schema::{
     tables::L7_FLOW_LOG,
 };
 
-use super::{Seconds, Side, is_from_agent, minutes, name, overlaps, side, within};
+use super::{Seconds, Side, is_from_agent, minutes, name, overlaps, side, stand_ins::StandIns, within};
 use crate::render::{Sql, text};
 
 pub(super) const CLIENT_SPAN: u8 = ObservationPoint::ClientApp as u8;
@@ -15,6 +15,9 @@ pub(super) const SERVER_SPAN: u8 = ObservationPoint::ServerApp as u8;
 pub(super) const CALL: u8 = SpanRole::Call as u8;
 const NAMED: u8 = Kind::AppService as u8;
 const SERVICE: &str = "auto_service_type_1, auto_service_id_1";
+pub(super) const SERVICE_COLUMNS: [&str; 2] = ["auto_service_type_1", "auto_service_id_1"];
+/// What a span is compared by on its host: the server's port, or else the protocol.
+pub(super) const TARGET: &str = "if(server_port = 0, -l7_protocol, server_port)";
 pub(super) const MINUTE: &str = "toInt64(intDiv(toUnixTimestamp(time), 60))";
 /// Identifies a span, or the one that sent an observed request.
 pub(super) const OWN_KEY: &str = "cityHash64(trace_id, span_id)";
@@ -46,6 +49,7 @@ pub(super) struct SpanRows<'a> {
     /// A condition that selects whole servers.
     pub(super) servers: &'a str,
     pub(super) spans: Spans,
+    pub(super) stand_ins: &'a StandIns,
     /// See [`super::Counting::has_attribute`].
     pub(super) has_attribute: Option<&'a Sql>,
 }
@@ -57,9 +61,11 @@ impl Spans {
             1 => ("host_id".to_owned(), "", is_unobserved_call()),
             _ => (comparable_host(), "_1", overlaps::is_suspect()),
         };
+        let is_probe = if table.number == L7_FLOW_LOG.number { "request_class != 0" } else { "0" };
         format!(
-            "SELECT count(), toString(max(if({}, 3, 1 + ({host} != 0)))) || if(max({is_marked}), '+', '') \
-             FROM {} WHERE {} AND observation_point >= {CLIENT_SPAN} AND {servers}",
+            "SELECT count(), toString(max(if({}, 3, 1 + ({host} != 0)))) || if(max({is_probe}), 'p', '') || \
+             if(max({is_marked}), '+', '') FROM {} WHERE {} AND observation_point >= {CLIENT_SPAN} AND \
+             {servers}",
             is_unmatched_server(side),
             name(table),
             within(&minutes(range)),
@@ -76,9 +82,14 @@ impl Spans {
         result.is_some_and(|it| it.ends_with('+'))
     }
 
+    /// Whether the result for the request log has the spans of health probes or scrapes.
+    pub(crate) fn has_probes(result: &str) -> bool {
+        result.contains('p')
+    }
+
     /// Without a result, there may be any spans.
     pub fn parse(result: Option<&str>) -> Self {
-        match result.map(|it| it.trim_end_matches('+')) {
+        match result.map(|it| it.trim_end_matches(['p', '+'])) {
             Some("0") => Self::None,
             Some("1") => Self::ByService,
             Some("2") => Self::ByHost,
@@ -91,14 +102,30 @@ impl SpanRows<'_> {
     /// The condition that one of these rows is used instead of an agent's. The table does not have the
     /// servers of calls, so `with_calls` compares all servers.
     pub(super) fn stands_in(&self, with_calls: bool) -> String {
-        let reported = format!(" AND ({SERVICE}) IN (SELECT {SERVICE} {})", self.reported());
+        let (is_listed, compared) = (self.stand_ins.condition(SERVICE_COLUMNS), self.stand_ins.compared());
+        if compared.is_empty() {
+            return is_listed;
+        }
+        let reported = if with_calls || compared.is_known() {
+            compared.has_server()
+        } else {
+            format!("({SERVICE}) IN (SELECT {SERVICE} {})", self.reported())
+        };
         let mut unobserved = format!(
             "({SERVICE}, {MINUTE}) NOT IN (SELECT {SERVICE}, minute + arrayJoin([-1, 0, 1]) FROM (\
-             SELECT DISTINCT {SERVICE}, {MINUTE} AS minute {} AND {} AND auto_service_id_1 != 0{}))",
+             SELECT DISTINCT {SERVICE}, {MINUTE} AS minute {} AND {} AND auto_service_id_1 != 0 AND \
+             {reported}))",
             self.observed(),
             self.servers,
-            if with_calls { "" } else { &reported },
         );
+        // Spans that have arrived since the preflight must not escape a rule that it found unnecessary.
+        if compared.is_known() {
+            let host = comparable_host();
+            unobserved += &format!(" AND ({host} = 0 OR {})", compared.has_host(&[&host], &[TARGET]));
+            if self.spans < Spans::ByRequest {
+                unobserved += &format!(" AND NOT ({})", is_unmatched_server("_1"));
+            }
+        }
         if self.spans >= Spans::ByHost {
             unobserved = format!("{unobserved} AND NOT {}", self.is_observed_on_host());
         }
@@ -107,7 +134,11 @@ impl SpanRows<'_> {
         }
         let replaces = self.is_replaced().map(|it| format!(" OR observation_point = {SERVER_SPAN} AND {it}"));
         // To an agent, a consumer is a client of its broker.
-        format!("(span_role = {} OR {unobserved}{})", SpanRole::Consumer as u8, replaces.unwrap_or_default())
+        format!(
+            "({is_listed} AND (span_role = {} OR {unobserved}{}))",
+            SpanRole::Consumer as u8,
+            replaces.unwrap_or_default()
+        )
     }
 
     /// The condition that only the spans of a row's service and minute have an attribute of the query.
@@ -131,21 +162,26 @@ impl SpanRows<'_> {
             format!("cityHash64({side}, host_id_{side}, toUInt32({service}), toInt32({target}))")
         };
         let served = key(1, "0", "server_port");
-        let called = key(
-            0,
-            &format!("if(auto_service_type_0 = {NAMED}, 0, auto_service_id_0)"),
-            "if(server_port = 0, -l7_protocol, server_port)",
-        );
+        let called = key(0, &format!("if(auto_service_type_0 = {NAMED}, 0, auto_service_id_0)"), TARGET);
         let calls = ["0", "auto_service_id_0"]
             .map(|service| ["server_port", "-l7_protocol"].map(|target| key(0, service, target)).join(", "));
         let (host, has) = (comparable_host(), self.has_attribute.map_or_else(|| "0".to_owned(), text));
-        format!(
-            "({host} != 0 AND (if(observation_point = {SERVER_SPAN}, {served}, {called}), {MINUTE}, {has}) \
-             IN (SELECT arrayJoin([{served}, {}]), minute + arrayJoin([-1, 0, 1]), arrayJoin([0, detailed]) \
-             FROM (SELECT DISTINCT host_id_0, host_id_1, auto_service_id_0, server_port, l7_protocol, \
-             {MINUTE} AS minute, {has} AS detailed {})))",
+        // Most rows have the same keys in every minute, so the minutes stay together until the end.
+        let columns = "host_id_0, host_id_1, auto_service_id_0, server_port, l7_protocol";
+        let keys = format!(
+            "SELECT arrayJoin([{served}, {}]) AS key, detailed, groupUniqArrayArray(minutes) AS key_minutes \
+             FROM (SELECT {columns}, {has} AS detailed, groupUniqArray({MINUTE}) AS minutes {} AND {} \
+             GROUP BY {columns}, detailed) GROUP BY key, detailed",
             calls.join(", "),
             self.observed(),
+            self.stand_ins
+                .compared()
+                .has_host(&["host_id_0", "host_id_1"], &["server_port", "(-l7_protocol)"]),
+        );
+        format!(
+            "({host} != 0 AND (if(observation_point = {SERVER_SPAN}, {served}, {called}), {MINUTE}, {has}) \
+             IN (SELECT key, arrayJoin(arrayDistinct(arrayFlatten(arrayMap(x -> [x - 1, x, x + 1], \
+             key_minutes)))), arrayJoin(arrayDistinct([0, detailed])) FROM ({keys})))"
         )
     }
 
@@ -154,7 +190,11 @@ impl SpanRows<'_> {
     /// having the times of requests to one process.
     fn has_observed_requests(&self) -> String {
         let (log, nearby) = (name(&L7_FLOW_LOG), within(&around(self.range)));
-        let spans = format!("FROM {log} WHERE {nearby} AND {}", is_unmatched_server("_1"));
+        let spans = format!(
+            "FROM {log} WHERE {nearby} AND {} AND {}",
+            is_unmatched_server("_1"),
+            self.stand_ins.has_server()
+        );
         let times = "toUnixTimestamp64Micro(start_time), toUnixTimestamp64Micro(time)";
         let server = format!("cityHash64({SERVICE}, host_id_1, server_port)");
         let sampled = format!(
@@ -215,7 +255,11 @@ impl SpanRows<'_> {
 
 /// The path of a request's target. A span may have the whole URL, or only a name such as `GET /cart`.
 pub(super) fn path(target: &str) -> String {
-    format!("extract({target}, '^(?:[A-Z]+ )?(?:[a-z]+://[^/]*)?/?([^?]*)')")
+    // Most targets start with their path, and a regular expression takes a microsecond.
+    format!(
+        "if(startsWith({target}, '/'), substring(substringIndex({target}, '?', 1), 2), \
+         extract({target}, '^(?:[A-Z]+ )?(?:[a-z]+://[^/]*)?/?([^?]*)'))"
+    )
 }
 
 /// The minutes of a range and those next to them.
@@ -225,7 +269,7 @@ pub(super) fn around(range: &Seconds) -> Seconds {
 }
 
 /// A span's host, if an agent there would have its request under another server; otherwise 0.
-fn comparable_host() -> String {
+pub(super) fn comparable_host() -> String {
     format!(
         "if(observation_point = {CLIENT_SPAN}, host_id_0, if(auto_service_type_1 = {NAMED} AND server_port \
          != 0, host_id_1, 0))"
@@ -238,7 +282,7 @@ pub(super) fn is_unobserved_call() -> String {
 }
 
 /// The condition that a span's server is on a host with an agent, but is known only by its reported name.
-fn is_unmatched_server(side: &str) -> String {
+pub(super) fn is_unmatched_server(side: &str) -> String {
     format!(
         "observation_point = {SERVER_SPAN} AND span_role = {} AND auto_service_type{side} = {NAMED} AND \
          host_id{side} != 0",
@@ -246,10 +290,12 @@ fn is_unmatched_server(side: &str) -> String {
     )
 }
 
-/// The key of the span that names a row's client, or 0. A consumer's client is already named: its queue.
+/// The condition that a row's parent span names its client. A consumer's client is already named: its queue.
+pub(super) fn needs_caller() -> String {
+    format!("observation_point = {SERVER_SPAN} AND auto_service_type_0 != {NAMED}")
+}
+
+/// The key of the span that names a row's client, or 0.
 pub(super) fn parent_key() -> String {
-    format!(
-        "if(observation_point = {SERVER_SPAN} AND parent_span_id != '' AND auto_service_type_0 != {NAMED}, \
-         cityHash64(trace_id, parent_span_id), 0)"
-    )
+    format!("if({} AND parent_span_id != '', cityHash64(trace_id, parent_span_id), 0)", needs_caller())
 }

@@ -1,0 +1,208 @@
+//! Narrowing the spans that a statement reads changes its cost, but not its result.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use metaflow_actors::store::Store;
+use metaflow_query::{Compiled, Request, StoreState, compile_with};
+use metaflow_schema::enums::{
+    Kind::{self, AppService, Process},
+    ObservationPoint::{ClientApp, ClientProcess, ServerApp},
+    SpanRole::{self, Call, Consumer, Dependency, Server},
+};
+
+use crate::kit::{self, NEW_YEAR, planned, query_result, roll_up};
+
+/// Each case has five minutes, so that it is out of the others' reach.
+const CASE_SECONDS: u32 = 300;
+const START: u32 = NEW_YEAR - 7_200;
+
+/// A span, or without a role an agent's row, for a request of the client 1.
+#[derive(Clone, Copy)]
+struct Row {
+    role: SpanRole,
+    server: (Kind, u32),
+    /// The client's and the server's.
+    hosts: [u32; 2],
+    port: u16,
+    is_probe: bool,
+}
+
+const OBSERVED: Row =
+    Row { role: SpanRole::None, server: (Process, 2), hosts: [5, 6], port: 80, is_probe: false };
+const SERVED: Row = Row { role: Server, ..OBSERVED };
+const CALLED: Row = Row { role: Call, server: (AppService, 3), hosts: [5, 0], ..OBSERVED };
+const QUERIED: Row = Row { role: Dependency, ..CALLED };
+const CONSUMED: Row = Row { role: Consumer, ..OBSERVED };
+const PROBED: Row = Row { is_probe: true, ..SERVED };
+
+/// Stores each row in all tables in which agents or intake would. A server's span is a child of the call.
+async fn insert(store: &Store, rows: impl IntoIterator<Item = (u32, Row)>) {
+    static NEXT_KEY: AtomicU32 = AtomicU32::new(1);
+    let tuple = |(second, row): (u32, Row)| {
+        let Row { role, server: (kind, id), hosts: [from, to], port, is_probe } = row;
+        let (point, client) = match role {
+            SpanRole::None => (ClientProcess, (Process as u8, 1)),
+            Server => (ServerApp, (0, 0)),
+            Consumer => (ServerApp, (AppService as u8, 9)),
+            Call | Dependency => (ClientApp, (Process as u8, 1)),
+        };
+        let key = NEXT_KEY.fetch_add(1, Ordering::Relaxed);
+        let [role, point, kind] = [role as u8, point as u8, kind as u8];
+        format!(
+            "({key}, {second}, {role}, {point}, {client:?}, {kind}, {id}, {from}, {to}, {port}, {is_probe})"
+        )
+    };
+    let source = format!(
+        "values('n UInt32, t DateTime, role UInt8, point UInt8, client Tuple(UInt8, UInt32), kind UInt8, \
+         id UInt32, h0 UInt32, h1 UInt32, port UInt16, probe UInt8', {})",
+        Vec::from_iter(rows.into_iter().map(tuple)).join(", ")
+    );
+    let (call, client) = (Call as u8, ClientApp as u8);
+    let sides = [
+        "auto_service_type_0, auto_service_id_0, auto_service_type_1, auto_service_id_1, host_id_0, \
+         host_id_1, server_key, request_class",
+        "client.1, client.2, kind, id, h0, h1, (role = 0) * 1000 * id, probe",
+    ];
+    let ids = format!("t, toString(t), toString(role), if(role = {}, '{call}', '')", Server as u8);
+    let ids = ["time, trace_id, span_id, parent_span_id", &ids];
+    let owner = format!("if(point = {client}, (client.1, client.2, h0), (kind, id, h1))");
+    let span = format!("n, untuple({owner}), kind, id");
+    let span =
+        ["span_key, auto_service_type, auto_service_id, host_id, peer_service_type, peer_service_id", &span];
+    for (table, parts, condition) in [
+        ("telemetry.spans", vec![ids, span], "role != 0"),
+        (
+            "flow_log.l7_flow_log",
+            vec![ids, sides, ["flow_id, duplicate", "n, role != 0"]],
+            &format!("role != {call}"),
+        ),
+        ("flow_metrics.`application_map.1s`", vec![sides, ["time, request", "t, 1"]], "NOT probe"),
+        ("flow_metrics.`application_map.1m`", vec![sides, ["time, request", "t, 1"]], "NOT probe"),
+    ] {
+        let [columns, values] = [0, 1].map(|at| Vec::from_iter(parts.iter().map(|it| it[at])).join(", "));
+        let sql = format!(
+            "INSERT INTO {table} (span_role, observation_point, server_port, l7_protocol, {columns}) \
+             SELECT role, point, port, 20, {values} FROM {source} WHERE {condition}"
+        );
+        store.rows(&sql).await.unwrap();
+    }
+}
+
+/// A query for the requests of each edge, or of each service.
+fn query(table: &str, is_edge: bool, [from, to]: [u32; 2]) -> String {
+    let keys = if is_edge { "auto_service_id_0, auto_service_id_1" } else { "auto_service_id_1" };
+    format!(
+        "SELECT {keys}, Sum(request) FROM {table} WHERE time >= {from} AND time < {to} GROUP BY {keys} \
+         ORDER BY {keys}"
+    )
+}
+
+async fn result(store: &Store, sql: &str) -> String {
+    Vec::from_iter(store.rows(sql).await.unwrap().iter().map(|row| row.join(" "))).join(", ")
+}
+
+#[tokio::test]
+async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let named = Row { server: (AppService, 4), ..SERVED };
+    // The rows, and each edge's client, server and requests.
+    let cases: [(&[Row], &str); 9] = [
+        (&[OBSERVED, SERVED, CALLED, QUERIED, Row { port: 0, ..QUERIED }, named], "1 2 1"),
+        (&[SERVED, CALLED], "1 2 1"),
+        (&[OBSERVED, SERVED, CONSUMED], "1 2 1, 9 2 1"),
+        (&[OBSERVED, CALLED, Row { port: 443, ..CALLED }], "1 2 1, 1 3 1"),
+        (&[OBSERVED, QUERIED, Row { hosts: [0, 0], ..QUERIED }], "1 2 1, 1 3 1"),
+        (&[OBSERVED, QUERIED, Row { hosts: [7, 0], ..QUERIED }, Row { port: 81, ..QUERIED }], "1 2 1, 1 3 2"),
+        (&[Row { port: 0, ..QUERIED }], "1 3 1"),
+        (&[OBSERVED, CALLED, named, Row { port: 81, ..named }], "1 2 1, 1 4 1"),
+        (&[Row { hosts: [0, 0], ..CALLED }, Row { hosts: [0, 0], ..named }], "1 4 1"),
+    ];
+    let mut end = START;
+    for (rows, expected) in cases {
+        let range = [end, end + 60];
+        insert(&store, rows.iter().map(|row| (end, *row))).await;
+        for closed_until in range {
+            roll_up(&store, closed_until).await;
+            for table in ["application_map", "requests"] {
+                let sql = planned(&store, &query(table, true, range), end + 120).await;
+                assert_eq!(result(&store, &sql).await, expected, "{table} in {range:?} at {closed_until}");
+            }
+        }
+        end += CASE_SECONDS;
+    }
+    let request = Request { database: None, now_seconds: end, timezone: None, is_distributed: false };
+    let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
+    for is_edge in [false, true] {
+        let queries = ["requests", "application_map"].map(|table| query(table, is_edge, [START, end]));
+        let Ok(Compiled::Select(whole)) = compile_with(&queries[0], &request, state.clone()) else {
+            panic!()
+        };
+        let expected = result(&store, &whole.sql).await;
+        for query in queries {
+            assert_eq!(result(&store, &planned(&store, &query, end).await).await, expected, "{query}");
+        }
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn spans_that_agents_observe_are_not_joined_and_late_rows_count_nothing_twice() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    roll_up(&store, START).await;
+    let plan = async |table| planned(&store, &query(table, true, [START, START + 60]), START + 90).await;
+    let add = async |rows: &[Row]| insert(&store, rows.iter().map(|row| (START, *row))).await;
+    add(&[OBSERVED, SERVED, CALLED, QUERIED, CONSUMED]).await;
+    for table in ["application_map", "requests"] {
+        let sql = plan(table).await;
+        assert!(!sql.contains("`spans`") && !sql.contains("host_id"), "{sql}");
+    }
+    // These spans count until the agents' rows arrive, which bring more spans.
+    let other = |row| Row { server: (Process, 4), port: 81, ..row };
+    add(&[other(SERVED), Row { port: 81, ..QUERIED }]).await;
+    let statements = [plan("application_map").await, plan("requests").await];
+    let check = async |expected: &str| {
+        for sql in &statements {
+            assert_eq!(result(&store, sql).await, expected, "{sql}");
+        }
+    };
+    check("1 2 1, 1 3 1, 1 4 1, 9 2 1").await;
+    add(&[other(OBSERVED), Row { hosts: [7, 6], ..OBSERVED }, Row { hosts: [7, 0], ..QUERIED }]).await;
+    check("1 2 2, 1 4 1, 9 2 1").await;
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn requests_has_probes_and_more_services_than_a_preflight_lists() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let unobserved = Row { server: (Process, 4), ..PROBED };
+    let many = (10..610).map(|id| Row { server: (AppService, id), hosts: [id, 0], ..CALLED });
+    let probes = [Row { is_probe: true, ..OBSERVED }, PROBED, unobserved].map(|row| (START, row));
+    insert(&store, many.map(|row| (START + 60, row)).chain(probes)).await;
+    roll_up(&store, NEW_YEAR).await;
+    let range = [START, START + 120];
+    assert_eq!(query_result(&store, &query("requests", false, range)).await, [["2", "1"], ["4", "1"]]);
+    for (table, edges) in [("requests", 602), ("application_map", 600)] {
+        assert_eq!(query_result(&store, &query(table, true, range)).await.len(), edges, "{table}");
+    }
+    // These servers are only known by name, and are no custom services.
+    let custom = query("application_map", true, range).replace("auto_service_id_1", "service_id_1");
+    assert_eq!(query_result(&store, &custom).await, [["1", "0", "600"]]);
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_call_that_counts_does_not_let_other_spans_of_its_host_count_after_they_have_expired() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // Together, the calls have the host and the port of the observed query.
+    let calls = [Row { port: 81, ..CALLED }, Row { hosts: [7, 0], ..CALLED }];
+    let rows = [OBSERVED, QUERIED, Row { hosts: [0, 0], ..QUERIED }].into_iter().chain(calls);
+    insert(&store, rows.map(|row| (START, row))).await;
+    roll_up(&store, NEW_YEAR).await;
+    let raw = query("application_map.1m", true, [START, START + 60]).replace("WHERE", "WHERE pid_0 = 0 AND");
+    assert_eq!(result(&store, &planned(&store, &raw, NEW_YEAR + 4 * 86_400).await).await, "1 2 1, 1 3 1");
+    engine.stop().await;
+}
