@@ -26,7 +26,11 @@ fn statement(query: &str, is_distributed: bool) -> Statement {
 }
 
 /// Runs a statement as the read-only user, and returns its rows with ` | ` between the cells.
-async fn run(store: &Store, sql: &str, settings: &[(&'static str, String)]) -> Result<Vec<String>, String> {
+pub(crate) async fn run(
+    store: &Store,
+    sql: &str,
+    settings: &[(&'static str, String)],
+) -> Result<Vec<String>, String> {
     let body = store.query(&format!("{sql} FORMAT TSVRaw"), settings, 1 << 20).await;
     let text = String::from_utf8(body.map_err(|error| error.to_string())?).unwrap();
     Ok(text.lines().map(|line| line.replace('\t', " | ")).collect())
@@ -101,18 +105,25 @@ async fn queries_return_the_expected_rows() {
     engine.stop().await;
 }
 
-/// Statements are planned for two shards, of which only the engine's own responds.
-#[tokio::test]
-async fn distributed_queries_return_the_same_rows() {
-    let dir = tempfile::tempdir().unwrap();
+/// Starts an engine as one of two shards, of which the other does not respond. Also returns both servers, and
+/// the settings for reading them.
+pub(crate) async fn one_of_two_shards(
+    dir: &std::path::Path,
+) -> (Engine, Store, String, Vec<(&'static str, &'static str)>) {
     let [own, other] = ["http://eu", "http://us"];
-    let servers = regions::servers([own, other].map(regions::host));
     let peering = Some(Peering { url: own.to_owned(), tunnel_port: 1 });
-    let engine = Engine::start(Config { peering, ..kit::config(dir.path()) }).await.unwrap();
+    let engine = Engine::start(Config { peering, ..kit::config(dir) }).await.unwrap();
     let store = Store::embedded(&engine, 1);
     store.migrate().await.unwrap();
     let settings = DISTRIBUTED_SETTINGS.into_iter().filter(|(name, _)| *name != "skip_unavailable_shards");
-    let settings: Vec<_> = settings.chain([("skip_unavailable_shards", "1")]).collect();
+    let settings = settings.chain([("skip_unavailable_shards", "1")]).collect();
+    (engine, store, regions::servers([own, other].map(regions::host)), settings)
+}
+
+#[tokio::test]
+async fn distributed_queries_return_the_same_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store, servers, settings) = one_of_two_shards(dir.path()).await;
     check_cases(&store, Some(&servers), &settings).await;
     engine.stop().await;
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use metaflow_actors::store::Store;
-use metaflow_query::{Compiled, Request, StoreState, compile_with};
+use metaflow_query::{Compiled, Request, StoreState, compile_with, distributed};
 use metaflow_schema::enums::{
     Kind::{self, AppService, Process},
     ObservationPoint::{ClientApp, ClientProcess, ServerApp},
@@ -11,6 +11,7 @@ use metaflow_schema::enums::{
 };
 
 use crate::kit::{self, NEW_YEAR, planned, query_result, roll_up};
+use crate::sql::{one_of_two_shards, run};
 
 /// Each case has five minutes, so that it is out of the others' reach.
 const CASE_SECONDS: u32 = 300;
@@ -104,7 +105,8 @@ async fn result(store: &Store, sql: &str) -> String {
 #[tokio::test]
 async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
     let dir = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(dir.path()).await;
+    let (engine, store, servers, settings) = one_of_two_shards(dir.path()).await;
+    let settings = Vec::from_iter(settings.into_iter().map(|(name, value)| (name, value.to_owned())));
     let named = Row { server: (AppService, 4), ..SERVED };
     // The rows, and each edge's client, server and requests.
     let cases: [(&[Row], &str); 9] = [
@@ -129,6 +131,12 @@ async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
                 assert_eq!(result(&store, &sql).await, expected, "{table} in {range:?} at {closed_until}");
             }
         }
+        let sql = distributed(&planned(&store, &query("requests", true, range), end + 120).await, &servers);
+        assert_eq!(
+            run(&store, &sql, &settings).await.unwrap().join(", ").replace(" |", ""),
+            expected,
+            "{sql}"
+        );
         end += CASE_SECONDS;
     }
     let request = Request { database: None, now_seconds: end, timezone: None, is_distributed: false };

@@ -168,10 +168,12 @@ impl SpanRows<'_> {
         let (host, has) = (comparable_host(), self.has_attribute.map_or_else(|| "0".to_owned(), text));
         // Most rows have the same keys in every minute, so the minutes stay together until the end.
         let columns = "host_id_0, host_id_1, auto_service_id_0, server_port, l7_protocol";
+        // A shard would take a constant for a column's position.
+        let by_detail = if self.has_attribute.is_some() { ", detailed" } else { "" };
         let keys = format!(
             "SELECT arrayJoin([{served}, {}]) AS key, detailed, groupUniqArrayArray(minutes) AS key_minutes \
              FROM (SELECT {columns}, {has} AS detailed, groupUniqArray({MINUTE}) AS minutes {} AND {} \
-             GROUP BY {columns}, detailed) GROUP BY key, detailed",
+             GROUP BY {columns}{by_detail}) GROUP BY key, detailed",
             calls.join(", "),
             self.observed(),
             self.stand_ins

@@ -98,7 +98,9 @@ impl StandIns {
             let group = groups.entry((role.parse().ok()?, kind.parse().ok()?)).or_default();
             group.has_unmatched_server |= has_unmatched_server != "0";
             group.needs_callers |= needs_callers != "0";
-            group.services.add(services).and(group.hosts.add(hosts)).and(group.targets.add(targets))
+            group.services.add(services)?;
+            group.hosts.add(hosts)?;
+            group.targets.add(targets)
         };
         let is_valid = results.iter().flat_map(|it| it.split_terminator(';')).try_for_each(add).is_some();
         Self((is_valid && results.iter().all(|it| it.len() < RESULT_BYTES_MAX)).then_some(groups))
