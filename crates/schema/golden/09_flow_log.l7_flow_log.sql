@@ -127,13 +127,15 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_client_service `auto_service_id_0` TYPE bloom_filter(0.001) GRANULARITY 1,
+    INDEX by_code `response_code` TYPE minmax GRANULARITY 1,
+    INDEX by_duration `response_duration` TYPE minmax GRANULARITY 1,
     INDEX by_relay `relay_server_key` TYPE minmax GRANULARITY 1,
     INDEX by_point `observation_point` TYPE minmax GRANULARITY 1,
     PROJECTION trace_keys (SELECT start_time, time, agent_id, observation_point, req_tcp_seq, resp_tcp_seq, syscall_trace_id_request, syscall_trace_id_response, trace_id, x_request_id_0, x_request_id_1, auto_service_type_1, auto_service_id_1, l7_protocol ORDER BY time)
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)
-ORDER BY (toStartOfFiveMinutes(time), auto_service_type_1, auto_service_id_1, l7_protocol, server_key, client_key, time)
+ORDER BY (toStartOfFiveMinutes(time), response_status, auto_service_type_1, auto_service_id_1, l7_protocol, server_key, client_key, time)
 TTL toDateTime(time) + INTERVAL 3 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Request log: one row per observation of a request and its response.';

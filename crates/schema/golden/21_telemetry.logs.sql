@@ -52,6 +52,7 @@ CREATE TABLE IF NOT EXISTS telemetry.`logs`
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.01) GRANULARITY 1,
     INDEX by_service `auto_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_reported_service `app_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
+    INDEX by_attribute_name mapKeys(`attributes`) TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_lowercase_text lower(`body`) TYPE ngrambf_v1(4, 32768, 2, 0) GRANULARITY 1
 )
 ENGINE = MergeTree

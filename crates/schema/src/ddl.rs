@@ -294,6 +294,7 @@ pub fn declare_index(index @ Index { name, column, kind }: &Index) -> String {
         _ if index.is_text() => format!("lower(`{column}`)"),
         // An index on a map itself would have its keys.
         "labels" => format!("mapValues(`{column}`)"),
+        "attributes" => format!("mapKeys(`{column}`)"),
         _ => format!("`{column}`"),
     };
     format!("INDEX {name} {expression} TYPE {kind} GRANULARITY 1")

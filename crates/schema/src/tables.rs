@@ -120,6 +120,9 @@ const TRACE_INDEXES: &[Index] = &[
     Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.001)" },
     // The calls that a service makes are stored under the services that it calls.
     Index { name: "by_client_service", column: "auto_service_id_0", kind: "bloom_filter(0.001)" },
+    // The sort key keeps the codes of failures together, and the requests of a slow service.
+    Index { name: "by_code", column: "response_code", kind: "minmax" },
+    Index { name: "by_duration", column: "response_duration", kind: "minmax" },
     RELAY_INDEX,
     SPAN_INDEX,
 ];
@@ -342,8 +345,10 @@ const MINUTE: &str = "toStartOfMinute(time)";
 const MAP_ORDER_1M: &[&str] = &map_order("toStartOfFifteenMinutes(time)");
 const FLOW_ORDER: &[&str] =
     &["auto_service_type_1", "auto_service_id_1", "l7_protocol", MINUTE, "server_key", "client_key", "time"];
+/// Failures are rare and often searched for. Among the other requests, nearly every block would have one.
 const REQUEST_ORDER: &[&str] = &[
     "toStartOfFiveMinutes(time)",
+    "response_status",
     "auto_service_type_1",
     "auto_service_id_1",
     "l7_protocol",

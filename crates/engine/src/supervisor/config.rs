@@ -252,6 +252,9 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
 <compile_expressions>0</compile_expressions>
 <compile_aggregate_expressions>0</compile_aggregate_expressions>
 <compile_sort_description>0</compile_sort_description>
+<!-- Otherwise a projection is chosen before skip indexes apply, and a search for one trace reads all of it:
+https://github.com/ClickHouse/ClickHouse/issues/100783 -->
+<use_skip_indexes_on_data_read>0</use_skip_indexes_on_data_read>
 </node>
 <query>
 <profile>node</profile>

@@ -180,6 +180,8 @@ pub static LOGS: Table = Table {
         // indexes, but not to the sort key.
         Index { name: "by_service", column: "auto_service_id", kind: "bloom_filter(0.001)" },
         Index { name: "by_reported_service", column: "app_service_id", kind: "bloom_filter(0.001)" },
+        // Few records have the attributes of an exception.
+        Index { name: "by_attribute_name", column: "attributes", kind: "bloom_filter(0.001)" },
         // N-grams also find parts of words. An inverted index would be twice as large as the logs.
         Index { name: "by_lowercase_text", column: "body", kind: "ngrambf_v1(4, 32768, 2, 0)" },
     ],
