@@ -11,7 +11,7 @@ use metaflow_query::{
 use super::{Error, Querier, QueryBackend};
 
 const ATTEMPTS_MAX: usize = 3;
-/// Some preflights are needed only if others have found spans. A query of all `requests` has most.
+/// One finds spans. Those that may count, and then their copies, are found in metrics and in single spans.
 const PREFLIGHT_ROUNDS: usize = 5;
 
 /// The result of a compilation.

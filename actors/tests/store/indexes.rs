@@ -3,6 +3,7 @@
 
 use metaflow_actors::store::Store;
 use metaflow_query::{Compiled, Request, compile, names::Names};
+use metaflow_schema::enums::{Kind::Process, ObservationPoint::ServerProcess, ResponseStatus};
 use metaflow_testkit::until;
 
 use crate::kit::{self, NEW_YEAR};
@@ -244,5 +245,60 @@ async fn series_are_found_by_label_without_reading_their_whole_metric() {
         let (rows, read) = run(&store, &statement(&query)).await;
         assert!(rows.len() == count && read < 5_000, "{condition}: {rows:?} from {read} rows");
     }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn searches_for_failed_slow_or_traced_requests_skip_the_others() {
+    const REQUESTS: u64 = 200_000;
+    const START: u32 = NEW_YEAR - 600;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let insert = format!(
+        "INSERT INTO flow_log.l7_flow_log (time, observation_point, auto_service_type_1, auto_service_id_1, \
+         server_key, trace_id, response_status, response_code, response_duration) \
+         WITH number % 1000 = 7 AS fails \
+         SELECT toDateTime({START} + number % 240), {}, {}, number % 97, number % 97, toString(number), \
+         fails * {}, if(fails, 503, 200), if(number = 9, 2000000, 900) FROM numbers({REQUESTS})",
+        ServerProcess as u8,
+        Process as u8,
+        ResponseStatus::ServerError as u8,
+    );
+    store.rows(&insert).await.unwrap();
+    kit::roll_up(&store, NEW_YEAR).await;
+    let end = START + 210;
+    for (source, expected) in [
+        ("requests WHERE response_code >= 500", "200"),
+        ("requests WHERE response_status_str IN ('timeout', 'server error')", "200"),
+        ("requests WHERE response_duration > 1000000", "1"),
+        ("l7_flow_log WHERE trace_id = '7'", "1"),
+    ] {
+        let query = format!(
+            "SELECT count() FROM {source} AND time > {START} AND time < {end} GROUP BY auto_service_type_1"
+        );
+        let before = kit::rows_read(&store).await;
+        assert_eq!(kit::query_result(&store, &query).await, [[expected]], "{query}");
+        let read = kit::rows_read(&store).await - before;
+        assert!(read < REQUESTS / 4, "{query} read {read} rows");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_search_for_a_rare_attribute_or_text_skips_the_other_log_lines() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let insert = format!(
+        "INSERT INTO telemetry.logs (time, auto_service_id, body, attributes) SELECT toDateTime({NEW_YEAR} - \
+         60), number, if(number = 3, 'Traceback', 'fine'), map(if(number IN (50000, 50001), \
+         'exception.type', 'user'), if(number = 50001, '', 'x')) FROM numbers({LINES})"
+    );
+    execute(&store, &[&insert]).await;
+    let count =
+        async |filter| run(&store, &statement(&format!("SELECT count() FROM logs WHERE {filter}"))).await;
+    let (found, read) = count("exist(`attribute.exception.type`) OR body REGEXP 'Traceback'").await;
+    assert_eq!(found, ["2"]);
+    assert!(read < u64::from(LINES / 4), "read {read} rows");
+    assert_eq!(count("NOT exist(`attribute.exception.type`)").await.0, [(LINES - 1).to_string()]);
     engine.stop().await;
 }

@@ -8,7 +8,7 @@ use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
 use metaflow_actors::runtime::supervisor::Supervisor;
 use metaflow_actors::store::{RollupJob, RollupRound, Store};
 use metaflow_engine::supervisor::{Config, Engine, Limits, find_library};
-use metaflow_query::{Compiled, Request, Statement, StoreState, compile_with};
+use metaflow_query::{Compiled, PreflightResults, Request, Statement, StoreState, compile_with};
 use metaflow_schema::retention::Retention;
 use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
 use metaflow_testkit::{binary, eventually};
@@ -131,6 +131,15 @@ pub(crate) async fn planned(store: &Store, query: &str, now_seconds: u32) -> Str
 }
 
 pub(crate) async fn statement(store: &Store, query: &str, now_seconds: u32) -> Statement {
+    with_preflights(store, query, now_seconds).await.0
+}
+
+/// A query's final statement, and the preflights that it took.
+pub(crate) async fn with_preflights(
+    store: &Store,
+    query: &str,
+    now_seconds: u32,
+) -> (Statement, PreflightResults) {
     let request = Request { database: None, now_seconds, timezone: None, is_distributed: false };
     let compile = |state| -> Statement {
         match compile_with(query, &request, state).unwrap_or_else(|error| panic!("{query}: {error}")) {
@@ -142,7 +151,7 @@ pub(crate) async fn statement(store: &Store, query: &str, now_seconds: u32) -> S
     loop {
         let statement = compile(state.clone());
         if statement.preflights.is_empty() {
-            return statement;
+            return (statement, state.preflights);
         }
         for preflight in statement.preflights {
             let rows = store.rows(preflight.sql()).await.unwrap_or_else(|error| panic!("{query}: {error}"));

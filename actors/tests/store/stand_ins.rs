@@ -26,10 +26,21 @@ struct Row {
     hosts: [u32; 2],
     port: u16,
     is_probe: bool,
+    /// The server's ID in the metric tables, if they were labeled differently.
+    relabeled: Option<u32>,
+    /// Also its duration in microseconds.
+    code: u16,
 }
 
-const OBSERVED: Row =
-    Row { role: SpanRole::None, server: (Process, 2), hosts: [5, 6], port: 80, is_probe: false };
+const OBSERVED: Row = Row {
+    role: SpanRole::None,
+    server: (Process, 2),
+    hosts: [5, 6],
+    port: 80,
+    is_probe: false,
+    relabeled: None,
+    code: 200,
+};
 const SERVED: Row = Row { role: Server, ..OBSERVED };
 const CALLED: Row = Row { role: Call, server: (AppService, 3), hosts: [5, 0], ..OBSERVED };
 const QUERIED: Row = Row { role: Dependency, ..CALLED };
@@ -40,7 +51,7 @@ const PROBED: Row = Row { is_probe: true, ..SERVED };
 async fn insert(store: &Store, rows: impl IntoIterator<Item = (u32, Row)>) {
     static NEXT_KEY: AtomicU32 = AtomicU32::new(1);
     let tuple = |(second, row): (u32, Row)| {
-        let Row { role, server: (kind, id), hosts: [from, to], port, is_probe } = row;
+        let Row { role, server: (kind, id), hosts: [from, to], port, is_probe, relabeled, code } = row;
         let (point, client) = match role {
             SpanRole::None => (ClientProcess, (Process as u8, 1)),
             Server => (ServerApp, (0, 0)),
@@ -50,12 +61,14 @@ async fn insert(store: &Store, rows: impl IntoIterator<Item = (u32, Row)>) {
         let key = NEXT_KEY.fetch_add(1, Ordering::Relaxed);
         let [role, point, kind] = [role as u8, point as u8, kind as u8];
         format!(
-            "({key}, {second}, {role}, {point}, {client:?}, {kind}, {id}, {from}, {to}, {port}, {is_probe})"
+            "({key}, {second}, {role}, {point}, {client:?}, {kind}, {id}, {from}, {to}, {port}, {is_probe}, \
+             {}, {code})",
+            relabeled.unwrap_or(id)
         )
     };
     let source = format!(
         "values('n UInt32, t DateTime, role UInt8, point UInt8, client Tuple(UInt8, UInt32), kind UInt8, \
-         id UInt32, h0 UInt32, h1 UInt32, port UInt16, probe UInt8', {})",
+         id UInt32, h0 UInt32, h1 UInt32, port UInt16, probe UInt8, metric_id UInt32, code Int32', {})",
         Vec::from_iter(rows.into_iter().map(tuple)).join(", ")
     );
     let (call, client) = (Call as u8, ClientApp as u8);
@@ -64,21 +77,23 @@ async fn insert(store: &Store, rows: impl IntoIterator<Item = (u32, Row)>) {
          host_id_1, server_key, request_class",
         "client.1, client.2, kind, id, h0, h1, (role = 0) * 1000 * id, probe",
     ];
-    let ids = format!("t, toString(t), toString(role), if(role = {}, '{call}', '')", Server as u8);
-    let ids = ["time, trace_id, span_id, parent_span_id", &ids];
+    let relabeled = sides[1].replace(" id, h0", " metric_id, h0");
+    let metrics = vec![[sides[0], &relabeled], ["time, request", "t, 1"]];
+    let ids = format!("t, toString(t), toString(role), if(role = {}, '{call}', ''), code", Server as u8);
+    let ids = ["time, trace_id, span_id, parent_span_id, response_code", &ids];
     let owner = format!("if(point = {client}, (client.1, client.2, h0), (kind, id, h1))");
     let span = format!("n, untuple({owner}), kind, id");
     let span =
         ["span_key, auto_service_type, auto_service_id, host_id, peer_service_type, peer_service_id", &span];
     for (table, parts, condition) in [
-        ("telemetry.spans", vec![ids, span], "role != 0"),
+        ("telemetry.spans", vec![ids, span, ["duration_ns", "1000 * code"]], "role != 0"),
         (
             "flow_log.l7_flow_log",
-            vec![ids, sides, ["flow_id, duplicate", "n, role != 0"]],
+            vec![ids, sides, ["flow_id, duplicate, response_duration", "n, role != 0, code"]],
             &format!("role != {call}"),
         ),
-        ("flow_metrics.`application_map.1s`", vec![sides, ["time, request", "t, 1"]], "NOT probe"),
-        ("flow_metrics.`application_map.1m`", vec![sides, ["time, request", "t, 1"]], "NOT probe"),
+        ("flow_metrics.`application_map.1s`", metrics.clone(), "NOT probe"),
+        ("flow_metrics.`application_map.1m`", metrics, "NOT probe"),
     ] {
         let [columns, values] = [0, 1].map(|at| Vec::from_iter(parts.iter().map(|it| it[at])).join(", "));
         let sql = format!(
@@ -109,7 +124,7 @@ async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
     let settings = Vec::from_iter(settings.into_iter().map(|(name, value)| (name, value.to_owned())));
     let named = Row { server: (AppService, 4), ..SERVED };
     // The rows, and each edge's client, server and requests.
-    let cases: [(&[Row], &str); 9] = [
+    let cases: [(&[Row], &str); 11] = [
         (&[OBSERVED, SERVED, CALLED, QUERIED, Row { port: 0, ..QUERIED }, named], "1 2 1"),
         (&[SERVED, CALLED], "1 2 1"),
         (&[OBSERVED, SERVED, CONSUMED], "1 2 1, 9 2 1"),
@@ -119,6 +134,9 @@ async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
         (&[Row { port: 0, ..QUERIED }], "1 3 1"),
         (&[OBSERVED, CALLED, named, Row { port: 81, ..named }], "1 2 1, 1 4 1"),
         (&[Row { hosts: [0, 0], ..CALLED }, Row { hosts: [0, 0], ..named }], "1 4 1"),
+        // The inventory has changed between two batches of one delivery.
+        (&[Row { relabeled: Some(8), ..SERVED }, CALLED], "1 2 1"),
+        (&[Row { relabeled: Some(8), ..CALLED }], "1 3 1"),
     ];
     let mut end = START;
     for (rows, expected) in cases {
@@ -128,6 +146,8 @@ async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
             roll_up(&store, closed_until).await;
             for table in ["application_map", "requests"] {
                 let sql = planned(&store, &query(table, true, range), end + 120).await;
+                let is_provisional = table != "requests" && closed_until == end;
+                let expected = if is_provisional && rows[0].relabeled.is_some() { "" } else { expected };
                 assert_eq!(result(&store, &sql).await, expected, "{table} in {range:?} at {closed_until}");
             }
         }
@@ -142,12 +162,15 @@ async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
     let request = Request { database: None, now_seconds: end, timezone: None, is_distributed: false };
     let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
     for is_edge in [false, true] {
-        let queries = ["requests", "application_map"].map(|table| query(table, is_edge, [START, end]));
+        // A service's metrics keep their own labels.
+        let range = [START, end - if is_edge { 0 } else { 2 * CASE_SECONDS }];
+        let queries = ["requests", "application_map"].map(|table| query(table, is_edge, range));
         let Ok(Compiled::Select(whole)) = compile_with(&queries[0], &request, state.clone()) else {
             panic!()
         };
         let expected = result(&store, &whole.sql).await;
-        for query in queries {
+        let raw = queries[1].replace("WHERE", "WHERE pid_1 = 0 AND");
+        for query in queries.into_iter().chain([raw]) {
             assert_eq!(result(&store, &planned(&store, &query, end).await).await, expected, "{query}");
         }
     }
@@ -212,5 +235,69 @@ async fn a_call_that_counts_does_not_let_other_spans_of_its_host_count_after_the
     roll_up(&store, NEW_YEAR).await;
     let raw = query("application_map.1m", true, [START, START + 60]).replace("WHERE", "WHERE pid_0 = 0 AND");
     assert_eq!(result(&store, &planned(&store, &raw, NEW_YEAR + 4 * 86_400).await).await, "1 2 1, 1 3 1");
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_filter_on_requests_does_not_change_which_spans_count() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store, servers, settings) = one_of_two_shards(dir.path()).await;
+    let settings = Vec::from_iter(settings.into_iter().map(|(name, value)| (name, value.to_owned())));
+    let failed = |row| Row { code: 503, ..row };
+    let unobserved = Row { server: (Process, 4), relabeled: Some(8), ..SERVED };
+    let rows = [
+        // The agent's observation counts, although only the span passes the filter.
+        (START, OBSERVED),
+        (START, failed(SERVED)),
+        // A caller that does not pass it still names the client.
+        (START + 1, CALLED),
+        (START + 1, failed(unobserved)),
+        (START + 2, failed(Row { port: 81, ..CALLED })),
+    ];
+    insert(&store, rows).await;
+    for closed_until in [START, START + 60] {
+        roll_up(&store, closed_until).await;
+        for (is_edge, filter, expected) in [
+            (false, "response_code >= 500", "4 1"),
+            (true, "response_code >= 500", "1 3 1, 1 4 1"),
+            (true, "response_code >= 500 AND server_port = 81 AND protocol != 17 AND ip_1 = '::'", "1 3 1"),
+            (true, "response_duration > 500 AND trace_id != '' AND response_status = 0", "1 3 1, 1 4 1"),
+            (true, "response_code < 500 AND l7_protocol = 20", "1 2 1"),
+        ] {
+            let query = query("requests", is_edge, [START, START + 60]);
+            let query = query.replace("WHERE", &format!("WHERE {filter} AND"));
+            let on_shards = async |sql: &str| {
+                let rows = run(&store, &distributed(sql, &servers), &settings).await;
+                rows.unwrap_or_else(|error| panic!("{error}: {sql}"))
+            };
+            let (statement, preflights) = kit::with_preflights(&store, &query, START + 120).await;
+            assert_eq!(result(&store, &statement.sql).await, expected, "{query}");
+            assert_eq!(on_shards(&statement.sql).await.join(", ").replace(" |", ""), expected, "{query}");
+            // The querier would hide their failure.
+            for preflight in preflights.keys() {
+                assert_eq!(on_shards(preflight.sql()).await.len(), 1);
+            }
+        }
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_resent_span_counts_once_although_its_metrics_name_another_server() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert(&store, [(START, Row { relabeled: Some(8), ..QUERIED })]).await;
+    let metrics = ["flow_metrics.`application_map.1s`", "flow_metrics.`application_map.1m`"];
+    for table in ["telemetry.spans", "flow_log.l7_flow_log"].into_iter().chain(metrics) {
+        store
+            .rows(&format!("INSERT INTO {table} SELECT * REPLACE (2 AS batch_seq) FROM {table}"))
+            .await
+            .unwrap();
+    }
+    roll_up(&store, START + 60).await;
+    let [rolled_up, single] = ["application_map", "requests"].map(|it| query(it, false, [START, START + 60]));
+    for query in [rolled_up.replace("WHERE", "WHERE endpoint = '' AND pid_1 = 0 AND"), rolled_up, single] {
+        assert_eq!(result(&store, &planned(&store, &query, START + 120).await).await, "3 1", "{query}");
+    }
     engine.stop().await;
 }

@@ -8,8 +8,13 @@ pub mod sides;
 
 use std::ops::Range;
 
-use crate::render::counting::{self, Seconds, clients::Clients};
-pub use crate::render::counting::{Side, overlaps, resent::Resent, spans::Spans, stand_ins::StandIns};
+use crate::render::counting::{self, Seconds, clients::Clients, stand_ins::Search};
+pub use crate::render::counting::{
+    Side, overlaps,
+    resent::Resent,
+    spans::Spans,
+    stand_ins::{SpanSource, StandIns},
+};
 pub use add_up::{
     Servers, Sources, StoredSpans, add_up_minutes, add_up_period, copy_period, has_peers_to_name,
     sources_with_rows,
@@ -71,8 +76,13 @@ pub fn find_spans(table: &metaflow_schema::Table, range: &Range<u32>) -> String 
 }
 
 /// A statement whose second column is for [`StandIns::parse`], given the result of [`find_spans`].
-pub fn find_stand_ins(table: &'static metaflow_schema::Table, range: &Range<u32>, spans: Spans) -> String {
-    StandIns::preflight([table; 2], &seconds(range), "1", spans)
+pub fn find_stand_ins(
+    source: SpanSource,
+    metrics: &'static metaflow_schema::Table,
+    range: &Range<u32>,
+    spans: Spans,
+) -> String {
+    Search { source, metrics, range: &seconds(range), servers: "1", filter: "1", spans }.preflight()
 }
 
 /// A statement whose second column is 1 if agents have clients that spans may name.

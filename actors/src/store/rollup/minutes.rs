@@ -9,8 +9,9 @@ use std::{
 };
 
 use metaflow_query::rollup::{
-    Resent, Servers, Sources, Spans, StandIns, StoredSpans, add_up_minutes, find_overlaps, find_resent_spans,
-    find_spans, find_stand_ins, find_unnamed_clients, has_peers_to_name, observations, overlaps,
+    Resent, Servers, Sources, SpanSource, Spans, StandIns, StoredSpans, add_up_minutes, find_overlaps,
+    find_resent_spans, find_spans, find_stand_ins, find_unnamed_clients, has_peers_to_name, observations,
+    overlaps,
     sides::{APART_SECONDS, Departure, LATE_SECONDS},
     table_name, within,
 };
@@ -319,12 +320,19 @@ async fn stored_spans(
         && result(find_unnamed_clients(table, range)).await?.is_some_and(|it| it == "1");
     let with_copies = minutes.range(range.clone()).filter(|(_, minute)| minute.copies > 0);
     let resent = Resent::in_minutes(with_copies.map(|(start, _)| i64::from(*start)));
-    let kinds = [own, stored].map(|it| Spans::parse(it.as_deref()));
-    let stand_ins = match kinds[0] {
-        Spans::None => None,
-        own => result(find_stand_ins(table, range, own)).await?,
-    };
-    let stand_ins = stand_ins.map(|it| StandIns::parse(&[&it])).unwrap_or_default();
+    let kinds @ [own, stored] = [own, stored].map(|it| Spans::parse(it.as_deref()));
+    let search = |source, spans| result(find_stand_ins(source, table, range, spans));
+    let mut stand_ins = StandIns::default();
+    if own != Spans::None
+        && let Some(of_metrics) = search(SpanSource::Table(table), own).await?
+    {
+        stand_ins = StandIns::parse(&[&of_metrics]);
+        let reads_single_spans = stand_ins.need_join() || names_clients || resent != Resent::default();
+        if stored != Spans::None && reads_single_spans {
+            let single = search(SpanSource::Joined, own.max(stored)).await?;
+            stand_ins = single.map(|it| StandIns::parse(&[&of_metrics, &it])).unwrap_or_default();
+        }
+    }
     Ok(StoredSpans { kinds, names_clients, stand_ins, resent })
 }
 

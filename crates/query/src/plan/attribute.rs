@@ -93,6 +93,19 @@ pub(crate) fn find(
     Ok(found.map(Attribute::OfResource))
 }
 
+/// The condition that a row has an [`Attribute::OfRow`]. Logs have an index of their attributes' names.
+pub(crate) fn exists(family: &LogicalTable, value: Sql) -> Sql {
+    let hint = match &value {
+        Sql::Call("arrayElement", operands)
+            if family.name == LOGS.family && operands.first() == Some(&Sql::Column("attributes")) =>
+        {
+            Some(Sql::Call("indexHint", vec![Sql::Call("mapContains", operands.clone())]))
+        }
+        _ => None,
+    };
+    Sql::all([value.not_equals(Sql::text(""))].into_iter().chain(hint).collect())
+}
+
 /// A field of a JSON body, as text. A dot may lead into an object or be part of a key.
 fn body_field(path: &str) -> Sql {
     /// Each dot doubles the readings, so beyond this many, all dots are read in the same way.

@@ -10,6 +10,7 @@ use metaflow_schema::{
     enums::SignalSource,
     metrics::Source,
     rollup::Rollup,
+    tables::L7_FLOW_LOG,
 };
 
 use super::{
@@ -18,7 +19,7 @@ use super::{
     metric::TableMetric,
     peers::possible_servers,
     range::{END, Range},
-    spans::SpanPlan,
+    spans::{SpanPlan, SpanPlanner},
     tag,
 };
 use crate::{
@@ -26,7 +27,7 @@ use crate::{
     render::{
         Sql,
         counting::{
-            Counting, Generations, Links, Seconds, Side,
+            Counting, Generations, Links, REQUEST_COLUMNS, SERVER_COLUMNS, Seconds, Side,
             open::{OpenMinutes, OpenSides},
             spans::Spans,
         },
@@ -54,10 +55,6 @@ const OBSERVATION_COLUMNS: [&str; 13] = [
     "tunnel_ip_1",
     "reported_service_id",
 ];
-/// Columns that select whole servers. Conditions on them also limit the rows that sides are compared by, so
-/// that the primary key applies. Other conditions must not: sides disagree about clients, status and latency.
-const SERVER_COLUMNS: [&str; 5] =
-    ["auto_service_type_1", "auto_service_id_1", "ip_1", "server_port", "protocol"];
 /// Over a longer range, it pays to find out first which servers' departures a query needs.
 const UNNARROWED_SECONDS_MAX: i64 = 3_600;
 
@@ -123,16 +120,30 @@ pub(super) fn columns(sql: &Sql) -> Vec<&'static str> {
 
 /// Collects the top-level `AND` terms that select whole servers.
 pub(super) fn server_conditions(filter: &Sql, found: &mut Vec<Sql>) {
-    if let Sql::Infix("AND", terms) = filter {
-        return terms.iter().for_each(|term| server_conditions(term, found));
+    conditions_on(&SERVER_COLUMNS, filter, found);
+}
+
+/// The part of a filter on the request log that also limits the rows that need a name or may stand in.
+pub(super) fn request_condition(table: &Table, filter: Option<&Sql>) -> Sql {
+    let mut found = vec![];
+    if let Some(filter) = filter.filter(|_| table.number == L7_FLOW_LOG.number) {
+        conditions_on(&REQUEST_COLUMNS, filter, &mut found);
     }
-    let mut is_about_servers = true;
+    Sql::all(found)
+}
+
+/// Collects the top-level `AND` terms that depend on nothing but these columns.
+fn conditions_on(columns: &[&str], filter: &Sql, found: &mut Vec<Sql>) {
+    if let Sql::Infix("AND", terms) = filter {
+        return terms.iter().for_each(|term| conditions_on(columns, term, found));
+    }
+    let mut has_no_others = true;
     filter.walk(&mut |part| match part {
-        Sql::Column(name) => is_about_servers &= SERVER_COLUMNS.contains(name),
-        Sql::Computed(_) | Sql::Rendered(_) => is_about_servers = false,
+        Sql::Column(name) => has_no_others &= columns.contains(name),
+        Sql::Computed(_) | Sql::Rendered(_) | Sql::Side => has_no_others = false,
         _ => {}
     });
-    found.extend(is_about_servers.then(|| filter.clone()));
+    found.extend(has_no_others.then(|| filter.clone()));
 }
 
 impl Planner<'_> {
@@ -168,7 +179,7 @@ impl Planner<'_> {
         let (links, rendered) = (Links(table), text(candidates));
         let preflight = |sql| self.budget.preflight(&self.clock.store, sql, candidates);
         let SpanPlan { spans, joined, stand_ins, resent } =
-            self.spans(table, &range, (candidates, filter.as_ref()));
+            SpanPlanner::new(self, table, &range, candidates, filter.as_ref()).plan();
         let has_spans = spans != Spans::None || joined.is_some();
         // A filter on the client would not find the rows that only get its name later.
         let is_long = is_long && !joined.as_ref().is_some_and(|it| it.names_clients);

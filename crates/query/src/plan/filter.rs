@@ -137,7 +137,7 @@ impl Subjects for Scope<'_> {
         }
         match self.subject(subject)? {
             Subject::Tag(sides) | Subject::Names(sides) => either(sides, |tag| Ok(tag::exists(&tag.value))),
-            Subject::Attribute(Attribute::OfRow(value)) => Ok(value.not_equals(Sql::text(""))),
+            Subject::Attribute(Attribute::OfRow(value)) => Ok(attribute::exists(self.family, value)),
             Subject::Attribute(Attribute::OfResource(OfResource { name, owners })) => {
                 Ok(Sql::any(owners.iter().map(|owner| owner.has(&name)).collect()))
             }

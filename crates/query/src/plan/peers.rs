@@ -6,7 +6,7 @@ use metaflow_schema::{Column, Table};
 
 use super::{
     Planner,
-    counting::{columns, server_conditions},
+    counting::{columns, request_condition, server_conditions},
     range::{self, Range},
 };
 use crate::render::{
@@ -49,9 +49,13 @@ impl Planner<'_> {
         let closed = self.clock.store.rollups.map(|progress| i64::from(progress.minutes_until));
         let is_worthwhile = |until: &i64| upper.unwrap_or(now).min(*until) - lower > SECONDS_RANGE_MAX;
         let minutes_until = closed.filter(is_worthwhile).filter(|_| source.interval == Some(1));
+        // Sides are compared by all rows of the servers that a filter names, so those all need their names.
+        let requests = filter.as_ref().filter(|it| named_servers(table, Some(it)).is_none());
+        let requests = request_condition(table, requests);
         let evidence = |sides: &[&str]| {
             let is_own_evidence = std::ptr::eq(table, source) && minutes_until.is_none();
-            let mut terms = vec![possible_servers(table, filter.as_ref()), any_unresolved(sides)];
+            let mut terms =
+                vec![possible_servers(table, filter.as_ref()), requests.clone(), any_unresolved(sides)];
             terms.retain(|term| *term != Sql::Integer(1));
             let unresolved = Sql::all(terms);
             let (servers, unnamed) = match named_servers(table, filter.as_ref()) {

@@ -9,7 +9,7 @@ use metaflow_schema::{
 
 use super::{
     Planner,
-    counting::{columns, server_conditions},
+    counting::{columns, request_condition, server_conditions},
     range::END,
 };
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
             minutes, overlaps,
             resent::Resent,
             spans::Spans,
-            stand_ins::StandIns,
+            stand_ins::{Search, SpanSource, StandIns},
         },
         text,
     },
@@ -45,118 +45,160 @@ pub(super) struct SpanPlan {
     pub(super) resent: Resent,
 }
 
-impl Planner<'_> {
-    /// How the spans of the `candidates` are read. `filter` is the whole condition on the rows.
-    pub(super) fn spans(
-        &self,
+/// Plans the spans in a range of one table. Each step waits for the preflights of the one before, and
+/// assumes that any span may count until then.
+pub(super) struct SpanPlanner<'a> {
+    planner: &'a Planner<'a>,
+    table: &'static Table,
+    range: &'a Seconds,
+    /// Selects the servers that the query may have.
+    servers: &'a Sql,
+    /// The whole condition on the rows.
+    filter: Option<&'a Sql>,
+    /// The part of it by which preflights select spans.
+    requests: Sql,
+    has_attribute: bool,
+}
+
+impl<'a> SpanPlanner<'a> {
+    pub(super) fn new(
+        planner: &'a Planner<'a>,
         table: &'static Table,
-        range: &Seconds,
-        (candidates, filter): (&Sql, Option<&Sql>),
-    ) -> SpanPlan {
+        range: &'a Seconds,
+        servers: &'a Sql,
+        filter: Option<&'a Sql>,
+    ) -> Self {
+        let has_attribute = planner.has_attribute(filter).is_some();
+        // A span with an attribute replaces agents' rows, whether or not it passes the filter.
+        let requests = request_condition(table, filter.filter(|_| !has_attribute));
+        Self { planner, table, range, servers, filter, requests, has_attribute }
+    }
+
+    pub(super) fn plan(&self) -> SpanPlan {
+        let Self { planner, table, range, .. } = *self;
         if !Links(table).has_requests() {
             return SpanPlan::default();
         }
-        let preflight = |sql, filter: &Sql| self.budget.preflight(&self.clock.store, sql, filter);
-        let find = |table, filter: &Sql| preflight(Spans::preflight(table, range, &text(filter)), filter);
-        let (from, is_edge) = (self.first_single_span(table), self.preferred == Some(Side::Client));
+        let (from, is_edge) = (planner.first_single_span(table), planner.preferred == Some(Side::Client));
         // The request log has no rows for calls, and a server without spans may have callers with some.
-        let may_join = (is_edge || self.lists_many_clients()) && from < range.end;
-        let results =
-            [find(table, candidates), if may_join { find(&SPANS, &Sql::Integer(1)) } else { Some("0") }];
-        let [own, stored] = results.map(Spans::parse);
-        let closed_until = i64::from(self.clock.store.rollups.unwrap_or_default().minutes_until);
-        if range.end > closed_until && Spans::may_overlap(results[0]) {
-            // All open minutes, whatever the range, so that statements share the preflight.
-            self.warn_of_overlaps(filter, |servers| overlaps::open_preflight(&(closed_until..END), servers));
+        let may_join = (is_edge || planner.lists_many_clients()) && from < range.end;
+        let in_table = self.find(table, &self.selected());
+        let in_spans = if may_join { self.find(&SPANS, &Sql::Integer(1)) } else { Some("0") };
+        if range.end > planner.closed_until() && Spans::may_overlap(in_table) {
+            let open = planner.closed_until()..END;
+            planner.warn_of_overlaps(self.filter, |servers| overlaps::open_preflight(&open, servers));
         }
-        // Further preflights wait until spans are known to exist.
-        let has_spans = results.iter().any(|it| it.is_some() && Spans::parse(*it) != Spans::None);
-        let clients = Clients { table, range, servers: &text(candidates) };
-        let names_clients = is_edge
-            && Spans::has_unobserved_callers(results[1])
-            && preflight(clients.preflight(), candidates) == Some("1");
+        let names_clients = is_edge && Spans::has_unobserved_callers(in_spans) && self.has_unnamed_clients();
+        let [own, stored] = [in_table, in_spans].map(Spans::parse);
         // Calls count only for edges.
-        let settled_until = if is_edge { i64::from(self.clock.now_seconds) - SETTLING_SECONDS } else { 0 };
-        let found = results[0].filter(|_| has_spans).and_then(|own| match self.has_attribute(filter) {
-            Some(_) => Some(StandIns::default()),
-            None => self.stand_ins(table, range, candidates, own),
-        });
-        let (is_narrowed, stand_ins) = (found.is_some(), found.unwrap_or_default());
-        let stand_ins = if range.start < settled_until { stand_ins } else { stand_ins.without_calls() };
-        let joined = Joined { spans: stored, from, settled_until, names_clients }
+        let settled_until = if is_edge { i64::from(planner.clock.now_seconds) - SETTLING_SECONDS } else { 0 };
+        let joined = Joined { spans: stored, from, settled_until, names_clients };
+        let found = in_table.and(in_spans).and_then(|_| self.stand_ins(own, &joined));
+        let found = found.map(|it| self.settled(it, &joined));
+        let stand_ins = found.clone().unwrap_or_default();
+        let joined = joined
             .narrowed(&stand_ins)
             .filter(|_| own != Spans::None || table.interval.is_none() || names_clients);
         let own = stand_ins.without_calls().narrow(own);
-        // Applications often have spans for HTTP, but none for their databases.
-        let protocols =
-            Vec::from_iter(filter.into_iter().flat_map(Sql::terms).filter(|it| is_protocol(it)).cloned());
-        let is_costly =
-            is_narrowed && table.interval.is_none() && (joined.is_some() || own > Spans::ByService);
-        let may_lack = is_costly && !names_clients && !protocols.is_empty();
-        let protocols = Sql::all(protocols);
-        if own == Spans::None && joined.is_none()
-            || may_lack && [table, &SPANS].map(|it| Spans::parse(find(it, &protocols))) == [Spans::None; 2]
-        {
+        if own == Spans::None && joined.is_none() {
             return SpanPlan::default();
         }
         let spans = if joined.is_some() && from <= range.start { Spans::None } else { own };
-        SpanPlan { spans, joined, stand_ins, resent: self.resent(table, range, has_spans) }
+        SpanPlan { spans, joined, stand_ins, resent: planner.resent(table, range, found.as_ref()) }
     }
 
-    /// The spans of some servers that may count, once the preflights have run. `own` is the result of
-    /// [`Spans::preflight`] for the table.
-    fn stand_ins(
-        &self,
-        table: &'static Table,
-        range: &Seconds,
-        servers: &Sql,
-        own: &str,
-    ) -> Option<StandIns> {
-        let (store, rendered) = (&self.clock.store, &text(servers));
-        let preflight = |sql| self.budget.preflight(store, sql, servers);
-        let retained_since = |table| store.retention.first_second(table, self.clock.now_seconds.into());
-        let mut range = range.clone();
-        if table.interval.is_none() {
-            // Metrics usually reach back much further than the log.
-            if range.start < retained_since(table) {
-                let first = self.budget.preflight(store, StandIns::first_second(), &Sql::Integer(1))?;
-                range.start = range.start.max(first.parse().ok()?);
-            }
-            if range.start < retained_since(&APPLICATION_MAP_1M) {
-                return Some(StandIns::default());
-            }
-        }
-        let parts = self.metrics_of(table, range);
-        let found =
-            Vec::from_iter(parts.iter().map(|(it, range)| preflight(Spans::preflight(it, range, rendered))));
-        let mut results = vec![];
-        for ((metrics, range), found) in parts.iter().zip(found) {
-            let probes = if Spans::has_probes(own) { Spans::parse(Some(own)) } else { Spans::None };
-            for (source, spans) in [(*metrics, Spans::parse(Some(found?))), (table, probes)] {
-                if spans != Spans::None {
-                    results.push(preflight(StandIns::preflight([source, metrics], range, rendered, spans)));
-                }
-            }
-        }
-        // The log's rows may be stored before their metrics.
-        if results.is_empty() && Spans::parse(Some(own)) != Spans::None {
+    /// The spans that may count, given those that the table has.
+    fn stand_ins(&self, own: Spans, joined: &Joined) -> Option<StandIns> {
+        let Self { table, range, .. } = *self;
+        if self.has_attribute {
             return Some(StandIns::default());
         }
-        Some(StandIns::parse(&results.into_iter().collect::<Option<Vec<_>>>()?))
+        let (may_join, all) = (joined.spans != Spans::None, own.max(joined.spans));
+        if table.interval.is_none() {
+            return self
+                .search_log(if may_join { SpanSource::Joined } else { SpanSource::Table(table) }, all);
+        }
+        // Metric rows are fewer, and usually show that no single spans are needed.
+        let of_metrics = self.search(SpanSource::Table(table), own, table, range)?;
+        let found = self.settled(StandIns::parse(&[of_metrics]), joined);
+        // The open minutes may count too little, and are not worth a second search.
+        let (start, end) = (range.start.max(joined.from), range.end.min(self.planner.closed_until()));
+        if found.is_empty() || start >= end {
+            return Some(found);
+        }
+        let single = if joined.clone().narrowed(&found).is_some() {
+            self.search(SpanSource::Joined, all, table, &(start..end))?
+        } else {
+            // The log takes the place of metrics with copies.
+            let copies = self.planner.copies(range, &found)?;
+            let Some(((first, _), (last, _))) = copies.first().zip(copies.last()) else { return Some(found) };
+            self.search(SpanSource::Table(&L7_FLOW_LOG), own, table, &(start.max(*first)..last + 60))?
+        };
+        Some(StandIns::parse(&[of_metrics, single]))
     }
 
-    /// The metrics of a range of a table. They are far fewer than the log's rows.
-    fn metrics_of(&self, table: &'static Table, range: Seconds) -> Vec<(&'static Table, Seconds)> {
-        if table.interval.is_some() {
-            return vec![(table, range)];
+    /// Compares single spans with the agents' metrics, which are far fewer than the log's rows.
+    fn search_log(&self, source: SpanSource, spans: Spans) -> Option<StandIns> {
+        let (store, now) = (&self.planner.clock.store, self.planner.clock.now_seconds);
+        let Seconds { mut start, end } = *self.range;
+        // Metrics usually reach back much further than the log.
+        if spans != Spans::None && start < store.retention.first_second(self.table, now.into()) {
+            start = start.max(self.preflight(StandIns::first_second(), &Sql::Integer(1))?.parse().ok()?);
         }
-        let (store, now) = (&self.clock.store, self.clock.now_seconds);
         let progress = store.rollups.filter(|it| it.lag_seconds(now).is_none());
         let closed_until = progress.map_or(END, |it| it.minutes_until.into());
-        let closed = (&APPLICATION_MAP_1M, range.start..range.end.min(closed_until));
         // All open minutes, whatever the range, so that statements share the preflight.
-        let open = (range.end > closed_until).then_some((&APPLICATION_MAP_1S, closed_until..END));
-        Some(closed).filter(|(_, it)| !it.is_empty()).into_iter().chain(open).collect()
+        let open = closed_until..if end > closed_until { END } else { closed_until };
+        let [closed, open] =
+            [(&APPLICATION_MAP_1M, start..end.min(closed_until)), (&APPLICATION_MAP_1S, open)]
+                .map(|(metrics, range)| self.search(source, spans, metrics, &range));
+        Some(StandIns::parse(&[closed?, open?]))
+    }
+
+    fn search(
+        &self,
+        source: SpanSource,
+        spans: Spans,
+        metrics: &'static Table,
+        range: &Seconds,
+    ) -> Option<&'a str> {
+        if spans == Spans::None || range.is_empty() {
+            return Some("");
+        }
+        let (servers, filter) = (&text(self.servers), &text(&self.requests));
+        self.preflight(
+            Search { source, metrics, range, servers, filter, spans }.preflight(),
+            &self.selected(),
+        )
+    }
+
+    /// Leaves out calls if none in the range can count yet.
+    fn settled(&self, stand_ins: StandIns, joined: &Joined) -> StandIns {
+        if self.range.start < joined.settled_until { stand_ins } else { stand_ins.without_calls() }
+    }
+
+    fn has_unnamed_clients(&self) -> bool {
+        let clients = Clients { table: self.table, range: self.range, servers: &text(self.servers) };
+        self.preflight(clients.preflight(), self.servers) == Some("1")
+    }
+
+    /// The result of [`Spans::preflight`].
+    fn find(&self, table: &Table, filter: &Sql) -> Option<&'a str> {
+        self.preflight(Spans::preflight(table, self.range, &text(filter)), filter)
+    }
+
+    fn selected(&self) -> Sql {
+        Sql::all(vec![self.servers.clone(), self.requests.clone()])
+    }
+
+    fn preflight(&self, sql: String, filter: &Sql) -> Option<&'a str> {
+        self.planner.budget.preflight(&self.planner.clock.store, sql, filter)
+    }
+}
+
+impl Planner<'_> {
+    fn closed_until(&self) -> i64 {
+        self.clock.store.rollups.unwrap_or_default().minutes_until.into()
     }
 
     /// Where the job has never found an overlap, this costs nothing.
@@ -198,18 +240,25 @@ impl Planner<'_> {
         table.interval.map_or(0, |_| first(&SPANS).max(first(&L7_FLOW_LOG)) / 60 * 60)
     }
 
-    /// The minutes of a range that have copies. Warns of those that can no longer be left out.
-    fn resent(&self, table: &Table, range: &Seconds, may_search: bool) -> Resent {
-        let (store, range, from) = (&self.clock.store, minutes(range), self.first_single_span(table));
-        // These ranges are the same for all statements of a page.
-        let recent = i64::from(store.rollups.unwrap_or_default().minutes_until) - RETRY_SECONDS;
+    /// The minutes of a range that may have copies of these spans, each with their number.
+    fn copies(&self, range: &Seconds, stand_ins: &StandIns) -> Option<Vec<(i64, u64)>> {
+        // These ranges are the same for most statements of a page.
+        let (range, recent) = (minutes(range), self.closed_until() - RETRY_SECONDS);
+        let earlier = (range.start < recent).then_some(range.start / DAY * DAY..recent);
         let searched = recent..if range.end > recent { END } else { recent };
-        let sql = Resent::preflight(&(range.start / DAY * DAY..recent), &searched);
-        let result = may_search.then(|| self.budget.preflight(store, sql, &Sql::Integer(1))).flatten();
-        let Some(mut found) = result.and_then(Resent::parse) else {
+        let sql = Resent::preflight(earlier, &searched, stand_ins);
+        let mut found = Resent::parse(self.budget.preflight(&self.clock.store, sql, &Sql::Integer(1))?)?;
+        found.retain(|(minute, _)| range.contains(minute));
+        Some(found)
+    }
+
+    /// Where to leave out copies, which is everywhere until the `stand_ins` are known. Warns of copies that
+    /// can no longer be left out.
+    fn resent(&self, table: &Table, range: &Seconds, stand_ins: Option<&StandIns>) -> Resent {
+        let (range, from) = (minutes(range), self.first_single_span(table));
+        let Some(found) = stand_ins.and_then(|it| self.copies(&range, it)) else {
             return Resent::anywhere_in(&(range.start.max(from)..range.end));
         };
-        found.retain(|(minute, _)| range.contains(minute));
         let (expired, kept) = found.split_at(found.partition_point(|(minute, _)| *minute < from));
         if let Some((last, _)) = expired.last() {
             let lag = Some(format!(
@@ -258,7 +307,7 @@ impl Planner<'_> {
             // That makes the querier look up the job's progress.
             self.budget.record_read(format!("reads {}", self.table.name), Freshness::default());
             let range = self.range.rows(self.table.interval.unwrap_or(1).into());
-            self.registry.resent = self.resent(self.table, &range, true);
+            self.registry.resent = self.resent(self.table, &range, Some(&StandIns::default()));
         }
         let Sql::Counts(counting) = *filter?.terms().last()? else { return None };
         let is_list = !self.grouped && !self.selection.distinct && self.selection.limit <= ROWS_DEFAULT;
@@ -274,12 +323,4 @@ impl Planner<'_> {
                 .to_owned()
         })
     }
-}
-
-/// Whether a condition depends on nothing but the protocol, which a span has in the same column.
-fn is_protocol(term: &Sql) -> bool {
-    let mut is_plain = true;
-    term.walk(&mut |part| is_plain &= !matches!(part, Sql::Computed(_) | Sql::Rendered(_) | Sql::Side));
-    let columns = columns(term);
-    is_plain && !columns.is_empty() && columns.iter().all(|name| *name == "l7_protocol")
 }

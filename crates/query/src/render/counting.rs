@@ -38,6 +38,15 @@ use spans::{CALL, CLIENT_SPAN, SpanRows, Spans};
 pub(crate) const REQUEST_HASH: &str =
     "intHash32(if(req_tcp_seq = 0, resp_tcp_seq, req_tcp_seq) + request_id)";
 
+/// Columns that select whole servers. Conditions on them also limit the rows that sides are compared by, so
+/// that the primary key applies. Other conditions must not: sides disagree about clients, status and latency.
+pub(crate) const SERVER_COLUMNS: [&str; 5] =
+    ["auto_service_type_1", "auto_service_id_1", "ip_1", "server_port", "protocol"];
+/// Columns of the request log by which ClickHouse can skip rows. Naming a peer or joining a caller never
+/// changes them.
+pub(crate) const REQUEST_COLUMNS: [&str; 5] =
+    ["l7_protocol", "response_status", "response_code", "response_duration", "trace_id"];
+
 /// An arbitrary odd number.
 const CLIENT_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 

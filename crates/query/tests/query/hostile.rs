@@ -166,7 +166,7 @@ static VOCABULARY: LazyLock<HashSet<String>> = LazyLock::new(|| {
          detailed reported callers caller call parent listed stands_in is_normal mapApply \
          mapUpdate toStartOfFiveMinutes toDateTime64 listed_row listed_rows CAST \
          has_detail logged host second process port size sample span shift groupArraySorted \
-         mapSort names SETTINGS optimize_use_projections";
+         mapContains mapSort names SETTINGS optimize_use_projections";
     let Ok(Compiled::Catalog { rows, .. }) = compile("SHOW FUNCTIONS", &REQUEST) else { panic!("no list") };
     let functions = rows.iter().filter_map(|row| match &row[0] {
         Value::Text(name) => Some(name.as_str()),

@@ -12,9 +12,12 @@ use metaflow_schema::{
 use super::{
     Counting, Seconds,
     clients::{Clients, is_unnamed},
-    columns::{mentioned, names, of_call, of_log_row},
+    columns::{all_of_call, mentioned, names, of_log_row},
     name,
-    spans::{CALL, CLIENT_SPAN, OWN_KEY, SERVER_SPAN, SERVICE_COLUMNS, SpanRows, Spans, around, parent_key},
+    spans::{
+        CLIENT_SPAN, OWN_KEY, SERVER_SPAN, SERVICE_COLUMNS, SpanRows, Spans, around, is_call_of_known_peer,
+        parent_key,
+    },
     stand_ins::StandIns,
     within,
 };
@@ -50,7 +53,7 @@ pub(crate) struct ListedCallers {
 impl Joined {
     /// `None` if the rows that may count already have their clients.
     pub(crate) fn narrowed(self, stand_ins: &StandIns) -> Option<Self> {
-        let is_needed = self.names_clients || stand_ins.has_calls() || stand_ins.needs_callers();
+        let is_needed = self.names_clients || stand_ins.need_join();
         (is_needed && self.spans != Spans::None).then(|| Self { spans: stand_ins.narrow(self.spans), ..self })
     }
 }
@@ -153,8 +156,7 @@ impl Counting {
              WHERE stands_in",
             outer.join(", "),
             names(&read),
-            Vec::from_iter(read.iter().enumerate().map(|(at, it)| format!("{} AS sent{at}", of_call(it))))
-                .join(", "),
+            all_of_call(&read),
             name(&SPANS),
             across_shards(&self.is_unanswered_call(joined, range)),
             across_shards(&callers(&of_caller, if stand_ins.needs_callers() { &wanted } else { "0" })),
@@ -170,10 +172,11 @@ impl Counting {
         let observed = if joined.names_clients { format!(" OR {}", is_unnamed()) } else { String::new() };
         // An observed request has its client's span ID. With B3 propagation, so does a server span.
         format!(
-            "{} AND span_role = {CALL} AND peer_service_type != 0 AND {} AND {OWN_KEY} NOT IN (SELECT \
+            "{} AND {} AND {} AND {OWN_KEY} NOT IN (SELECT \
              cityHash64(trace_id, arrayJoin([parent_span_id, span_id])) FROM {} WHERE {} AND \
              (observation_point = {SERVER_SPAN}{observed})){}",
             within(&range),
+            is_call_of_known_peer(),
             self.stand_ins.condition(["peer_service_type", "peer_service_id"]),
             name(&L7_FLOW_LOG),
             within(&around(&range)),

@@ -10,6 +10,9 @@ use metaflow_schema::{
 
 use super::is_from_agent;
 
+/// The `response_duration` of a row of the table `spans`.
+pub(super) const SPAN_DURATION: &str = "intDiv(duration_ns, 1000)";
+
 /// `time`, and the columns whose names occur in rendered SQL. One too many only costs time.
 pub(super) fn mentioned(table: &Table, sql: &str) -> Vec<&'static Column> {
     let words = sql.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
@@ -58,8 +61,14 @@ fn of_event(table: &Table, name: &str, source: &Table, micros: &str) -> Option<S
     })
 }
 
-/// A column of the request log, computed from a client span. Its endpoint has no ID.
-pub(super) fn of_call(column: &Column) -> String {
+/// Columns of the request log, computed from a client span, for a later branch of a union.
+pub(super) fn all_of_call(columns: &[&Column]) -> String {
+    Vec::from_iter(columns.iter().enumerate().map(|(at, it)| format!("{} AS sent{at}", of_call(it))))
+        .join(", ")
+}
+
+/// Its endpoint has no ID.
+fn of_call(column: &Column) -> String {
     let name = column.name.strip_suffix(column.side).unwrap_or_default();
     let own = if column.side == "_1" {
         format!("peer_{}", name.trim_start_matches("auto_"))
@@ -76,7 +85,7 @@ pub(super) fn of_call(column: &Column) -> String {
             format!("if(peer_service_type = {}, peer_service_id, 0)", Kind::Service as u8)
         }
         _ if SPANS.columns().iter().any(|it| it.name == own) => own,
-        ("response_duration", _) => "intDiv(duration_ns, 1000)".to_owned(),
+        ("response_duration", _) => SPAN_DURATION.to_owned(),
         ("response_exception", _) => "status_message".to_owned(),
         ("flow_id", _) => "span_key".to_owned(),
         ("request_id", _) => "toUInt32(span_key)".to_owned(),

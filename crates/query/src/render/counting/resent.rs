@@ -17,7 +17,9 @@ use metaflow_schema::{
 use super::{
     Seconds,
     columns::{mentioned, of_log_row, of_span},
-    is_from_agent, minutes, name, within,
+    is_from_agent, minutes, name,
+    stand_ins::StandIns,
+    within,
 };
 use crate::render::{Sql, Writer};
 
@@ -38,19 +40,25 @@ impl Resent {
         )
     }
 
-    /// A preflight for [`Self::parse`], which reads the spans of `recent`, and the job's records of
-    /// `earlier` with the spans of its minutes that have grown since. Copies never disappear, so any
-    /// generation will do.
-    pub(crate) fn preflight(earlier: &Seconds, recent: &Seconds) -> String {
+    /// A preflight for [`Self::parse`], which reads the spans of `recent` that may count, and the job's
+    /// records of `earlier` with the spans of its minutes that have grown since. Copies never disappear, so
+    /// any generation will do.
+    pub(crate) fn preflight(earlier: Option<Seconds>, recent: &Seconds, stand_ins: &StandIns) -> String {
+        let mut sources = vec![Self::find(&format!("{} AND {}", within(recent), stand_ins.has_role()))];
+        if let Some(earlier) = &earlier {
+            sources.push(Self::find(&has_late_spans(earlier)));
+            sources.push(format!(
+                "SELECT toUInt32(time), 0, toInt64(max(server)) FROM {} WHERE source = {} AND preferred = 0 \
+                 AND {} GROUP BY time",
+                name(&DEPARTURES),
+                SPANS.number,
+                within(earlier),
+            ));
+        }
         format!(
             "SELECT sum(stored), arrayStringConcat(arraySort(groupArrayIf(concat(toString(minute), ':', \
-             toString(copies)), copies > 0)), ',') FROM ({} UNION ALL {} UNION ALL SELECT toUInt32(time), 0, \
-             toInt64(max(server)) FROM {} WHERE source = {} AND preferred = 0 AND {} GROUP BY time)",
-            Self::find(&within(recent)),
-            Self::find(&has_late_spans(earlier)),
-            name(&DEPARTURES),
-            SPANS.number,
-            within(earlier),
+             toString(copies)), copies > 0)), ',') FROM ({})",
+            sources.join(" UNION ALL "),
         )
     }
 

@@ -13,6 +13,8 @@ use crate::render::{Sql, text};
 pub(super) const CLIENT_SPAN: u8 = ObservationPoint::ClientApp as u8;
 pub(super) const SERVER_SPAN: u8 = ObservationPoint::ServerApp as u8;
 pub(super) const CALL: u8 = SpanRole::Call as u8;
+/// Its spans always count: to an agent, a consumer is a client of its broker.
+pub(super) const CONSUMER: u8 = SpanRole::Consumer as u8;
 const NAMED: u8 = Kind::AppService as u8;
 const SERVICE: &str = "auto_service_type_1, auto_service_id_1";
 pub(super) const SERVICE_COLUMNS: [&str; 2] = ["auto_service_type_1", "auto_service_id_1"];
@@ -55,17 +57,15 @@ pub(super) struct SpanRows<'a> {
 }
 
 impl Spans {
-    /// A preflight for [`Self::parse`], about these servers in the minutes of a range.
-    pub(crate) fn preflight(table: &Table, range: &Seconds, servers: &str) -> String {
+    /// A preflight for [`Self::parse`], about the spans that pass a filter in the minutes of a range.
+    pub(crate) fn preflight(table: &Table, range: &Seconds, filter: &str) -> String {
         let (host, side, is_marked) = match table.sides.len() {
             1 => ("host_id".to_owned(), "", is_unobserved_call()),
             _ => (comparable_host(), "_1", overlaps::is_suspect()),
         };
-        let is_probe = if table.number == L7_FLOW_LOG.number { "request_class != 0" } else { "0" };
         format!(
-            "SELECT count(), toString(max(if({}, 3, 1 + ({host} != 0)))) || if(max({is_probe}), 'p', '') || \
-             if(max({is_marked}), '+', '') FROM {} WHERE {} AND observation_point >= {CLIENT_SPAN} AND \
-             {servers}",
+            "SELECT count(), toString(max(if({}, 3, 1 + ({host} != 0)))) || if(max({is_marked}), '+', '') \
+             FROM {} WHERE {} AND observation_point >= {CLIENT_SPAN} AND {filter}",
             is_unmatched_server(side),
             name(table),
             within(&minutes(range)),
@@ -82,14 +82,9 @@ impl Spans {
         result.is_some_and(|it| it.ends_with('+'))
     }
 
-    /// Whether the result for the request log has the spans of health probes or scrapes.
-    pub(crate) fn has_probes(result: &str) -> bool {
-        result.contains('p')
-    }
-
     /// Without a result, there may be any spans.
     pub fn parse(result: Option<&str>) -> Self {
-        match result.map(|it| it.trim_end_matches(['p', '+'])) {
+        match result.map(|it| it.trim_end_matches('+')) {
             Some("0") => Self::None,
             Some("1") => Self::ByService,
             Some("2") => Self::ByHost,
@@ -106,18 +101,12 @@ impl SpanRows<'_> {
         if compared.is_empty() {
             return is_listed;
         }
-        let reported = if with_calls || compared.is_known() {
+        let servers = if with_calls || compared.is_known() {
             compared.has_server()
         } else {
             format!("({SERVICE}) IN (SELECT {SERVICE} {})", self.reported())
         };
-        let mut unobserved = format!(
-            "({SERVICE}, {MINUTE}) NOT IN (SELECT {SERVICE}, minute + arrayJoin([-1, 0, 1]) FROM (\
-             SELECT DISTINCT {SERVICE}, {MINUTE} AS minute {} AND {} AND auto_service_id_1 != 0 AND \
-             {reported}))",
-            self.observed(),
-            self.servers,
-        );
+        let mut unobserved = format!("NOT {}", self.is_observed_by_service(&servers));
         // Spans that have arrived since the preflight must not escape a rule that it found unnecessary.
         if compared.is_known() {
             let host = comparable_host();
@@ -127,18 +116,22 @@ impl SpanRows<'_> {
             }
         }
         if self.spans >= Spans::ByHost {
-            unobserved = format!("{unobserved} AND NOT {}", self.is_observed_on_host());
+            unobserved = format!("{unobserved} AND NOT {}", self.is_observed_on_host(true));
         }
         if self.spans == Spans::ByRequest {
             unobserved = format!("{unobserved} AND NOT {}", self.has_observed_requests());
         }
         let replaces = self.is_replaced().map(|it| format!(" OR observation_point = {SERVER_SPAN} AND {it}"));
-        // To an agent, a consumer is a client of its broker.
-        format!(
-            "({is_listed} AND (span_role = {} OR {unobserved}{}))",
-            SpanRole::Consumer as u8,
-            replaces.unwrap_or_default()
-        )
+        format!("({is_listed} AND (span_role = {CONSUMER} OR {unobserved}{}))", replaces.unwrap_or_default())
+    }
+
+    /// Like [`Self::stands_in`], but it compares no single requests, and so may hold for more rows.
+    pub(super) fn may_stand_in(&self) -> String {
+        let mut is_observed = self.is_observed_by_service("1");
+        if self.spans >= Spans::ByHost {
+            is_observed += &format!(" OR {}", self.is_observed_on_host(self.spans == Spans::ByRequest));
+        }
+        format!("(span_role = {CONSUMER} OR NOT ({is_observed}))")
     }
 
     /// The condition that only the spans of a row's service and minute have an attribute of the query.
@@ -156,25 +149,41 @@ impl SpanRows<'_> {
         ))
     }
 
-    /// Compares a server by its port, and a client by the port or else the protocol that it calls.
-    fn is_observed_on_host(&self) -> String {
+    /// The condition that agents observe a row's service. It compares only those that `servers` selects.
+    fn is_observed_by_service(&self, servers: &str) -> String {
+        format!(
+            "(({SERVICE}, {MINUTE}) IN (SELECT {SERVICE}, minute + arrayJoin([-1, 0, 1]) FROM (\
+             SELECT DISTINCT {SERVICE}, {MINUTE} AS minute {} AND {} AND auto_service_id_1 != 0 AND \
+             {servers})))",
+            self.observed(),
+            self.servers,
+        )
+    }
+
+    /// Compares a client by the port or else the protocol that it calls, and a server by its port. Without
+    /// servers, there are several times fewer groups.
+    fn is_observed_on_host(&self, with_servers: bool) -> String {
         let key = |side: u8, service: &str, target: &str| {
             format!("cityHash64({side}, host_id_{side}, toUInt32({service}), toInt32({target}))")
         };
         let served = key(1, "0", "server_port");
         let called = key(0, &format!("if(auto_service_type_0 = {NAMED}, 0, auto_service_id_0)"), TARGET);
-        let calls = ["0", "auto_service_id_0"]
-            .map(|service| ["server_port", "-l7_protocol"].map(|target| key(0, service, target)).join(", "));
+        let mut keys = ["0", "auto_service_id_0"]
+            .map(|service| ["server_port", "-l7_protocol"].map(|target| key(0, service, target)).join(", "))
+            .join(", ");
+        let mut columns = "host_id_0, auto_service_id_0, server_port, l7_protocol".to_owned();
+        if with_servers {
+            keys = format!("{keys}, {served}");
+            columns += ", host_id_1";
+        }
         let (host, has) = (comparable_host(), self.has_attribute.map_or_else(|| "0".to_owned(), text));
-        // Most rows have the same keys in every minute, so the minutes stay together until the end.
-        let columns = "host_id_0, host_id_1, auto_service_id_0, server_port, l7_protocol";
         // A shard would take a constant for a column's position.
         let by_detail = if self.has_attribute.is_some() { ", detailed" } else { "" };
+        // Most rows have the same keys in every minute, so the minutes stay together until the end.
         let keys = format!(
-            "SELECT arrayJoin([{served}, {}]) AS key, detailed, groupUniqArrayArray(minutes) AS key_minutes \
+            "SELECT arrayJoin([{keys}]) AS key, detailed, groupUniqArrayArray(minutes) AS key_minutes \
              FROM (SELECT {columns}, {has} AS detailed, groupUniqArray({MINUTE}) AS minutes {} AND {} \
              GROUP BY {columns}{by_detail}) GROUP BY key, detailed",
-            calls.join(", "),
             self.observed(),
             self.stand_ins
                 .compared()
@@ -276,6 +285,11 @@ pub(super) fn comparable_host() -> String {
         "if(observation_point = {CLIENT_SPAN}, host_id_0, if(auto_service_type_1 = {NAMED} AND server_port \
          != 0, host_id_1, 0))"
     )
+}
+
+/// The condition on the table `spans` that a span may count as an edge by itself.
+pub(super) fn is_call_of_known_peer() -> String {
+    format!("span_role = {CALL} AND peer_service_type != 0")
 }
 
 /// The condition on the table `spans` that a client is on a host without an agent.

@@ -8,20 +8,36 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_schema::{
     Table,
-    enums::SpanRole,
     tables::{L7_FLOW_LOG, SPANS},
 };
 
 use super::{
-    Seconds, minutes, name,
-    spans::{CALL, CLIENT_SPAN, SpanRows, Spans, TARGET, comparable_host, is_unmatched_server, needs_caller},
+    SERVER_COLUMNS, Seconds,
+    columns::{SPAN_DURATION, all_of_call, names},
+    minutes, name,
+    spans::{
+        CALL, CLIENT_SPAN, CONSUMER, SpanRows, Spans, TARGET, comparable_host, is_call_of_known_peer,
+        is_unmatched_server, needs_caller,
+    },
     within,
 };
 use crate::preflight::RESULT_BYTES_MAX;
 
 /// A longer list stands for all values. A statement has several copies of each.
 const VALUES_MAX: usize = 500;
-const CONSUMER: u8 = SpanRole::Consumer as u8;
+/// The columns by which a span is compared with agents' rows, apart from its minute.
+const COMPARED_COLUMNS: [&str; 10] = [
+    "observation_point",
+    "span_role",
+    "auto_service_type_0",
+    "auto_service_id_0",
+    "auto_service_type_1",
+    "auto_service_id_1",
+    "host_id_0",
+    "host_id_1",
+    "server_port",
+    "l7_protocol",
+];
 
 /// The spans that may count, by their role and their server's kind. By default, all may.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -40,48 +56,101 @@ struct Group {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Values(BTreeSet<i64>);
 
-impl StandIns {
-    /// A preflight for [`Self::parse`], which compares the `spans` of `table` with the agents' `metrics`. Of
-    /// the request log, it reads only the probes, which have no metrics.
-    pub(crate) fn preflight(
-        [table, metrics]: [&'static Table; 2],
-        range: &Seconds,
-        servers: &str,
-        spans: Spans,
-    ) -> String {
+/// The rows that a preflight searches. Each table's rows are labeled on their own, so they must be those
+/// that the statement reads.
+#[derive(Debug, Clone, Copy)]
+pub enum SpanSource {
+    Table(&'static Table),
+    /// What [`super::callers`] reads: the request log, and the calls in the table `spans`.
+    Joined,
+}
+
+/// A search for [`StandIns`].
+pub(crate) struct Search<'a> {
+    pub(crate) source: SpanSource,
+    /// The table with the agents' rows.
+    pub(crate) metrics: &'static Table,
+    pub(crate) range: &'a Seconds,
+    /// A condition that selects whole servers.
+    pub(crate) servers: &'a str,
+    /// A further condition on the [`super::REQUEST_COLUMNS`] of single spans.
+    pub(crate) filter: &'a str,
+    pub(crate) spans: Spans,
+}
+
+impl Search<'_> {
+    /// A preflight for [`StandIns::parse`].
+    pub(crate) fn preflight(&self) -> String {
+        let Self { metrics, range, servers, spans, .. } = *self;
+        let stand_ins = &StandIns::default();
         let rows = SpanRows {
-            table,
+            table: metrics,
             observations: metrics,
             range,
             servers,
-            // Single requests are left to the statement.
-            spans: spans.min(Spans::ByHost),
-            stand_ins: &Self::default(),
+            spans,
+            stand_ins,
             has_attribute: None,
         };
         let list = |value: &str, condition: &str| {
             format!("arrayStringConcat(groupUniqArrayIf({})({value}, {condition}), ',')", VALUES_MAX + 1)
         };
-        let (host, selected) = (comparable_host(), format!("{} AND {servers}", within(&minutes(range))));
-        let is_comparable = format!("{host} != 0 AND span_role != {CONSUMER}");
+        // Metrics show more cheaply how many single spans there may be.
+        let is_metrics = matches!(self.source, SpanSource::Table(table) if table.interval.is_some());
+        let rows_read = if is_metrics { "count()" } else { "sum(request)" };
+        let host = comparable_host();
+        let has_host = format!("{host} != 0 AND span_role != {CONSUMER}");
         format!(
-            "SELECT assumeNotNull((SELECT count() FROM {} WHERE {selected})), \
+            "SELECT assumeNotNull((SELECT {rows_read} FROM {} WHERE {} AND {servers})), \
              substring(arrayStringConcat(groupArray(line), ';'), 1, {RESULT_BYTES_MAX}) FROM (\
              SELECT concatWithSeparator(' ', toString(span_role), toString(auto_service_type_1), {}, {}, {}, \
-             toString(max({})), toString(max({}))) AS line FROM {} WHERE {selected} AND \
-             observation_point >= {CLIENT_SPAN}{} AND {} GROUP BY span_role, auto_service_type_1)",
+             toString(max({})), toString(max({}))) AS line {} AND {} \
+             GROUP BY span_role, auto_service_type_1)",
             name(metrics),
+            within(&minutes(range)),
             list("auto_service_id_1", "1"),
-            list(&host, &is_comparable),
-            list(TARGET, &is_comparable),
+            list(&host, &has_host),
+            list(TARGET, &has_host),
             is_unmatched_server("_1"),
             needs_caller(),
-            name(table),
-            if table.interval.is_none() { " AND request_class != 0" } else { "" },
-            rows.stands_in(true),
+            self.rows(),
+            rows.may_stand_in(),
         )
     }
 
+    /// The clauses `FROM` and `WHERE` that select the spans.
+    fn rows(&self) -> String {
+        let Self { servers, filter, .. } = *self;
+        let selected = format!("{} AND {filter}", within(&minutes(self.range)));
+        let of_table = |table| {
+            format!(
+                "FROM {} WHERE {selected} AND observation_point >= {CLIENT_SPAN} AND {servers}",
+                name(table)
+            )
+        };
+        if let SpanSource::Table(table) = self.source {
+            return of_table(table);
+        }
+        let is_used = |name: &str| {
+            COMPARED_COLUMNS.contains(&name) || SERVER_COLUMNS.contains(&name) && servers.contains(name)
+        };
+        let columns = Vec::from_iter(L7_FLOW_LOG.columns().iter().filter(|it| is_used(&it.name)));
+        // `DISTINCT` lets each shard reduce its own rows.
+        let select = "SELECT DISTINCT toStartOfMinute(time) AS start";
+        format!(
+            "FROM (SELECT start AS time, {names} FROM ({select}, {names} {} UNION ALL WITH \
+             {SPAN_DURATION} AS response_duration {select}, {} FROM {} WHERE {selected} AND {})) \
+             WHERE {servers}",
+            of_table(&L7_FLOW_LOG),
+            all_of_call(&columns),
+            name(&SPANS),
+            is_call_of_known_peer(),
+            names = names(&columns),
+        )
+    }
+}
+
+impl StandIns {
     /// A preflight for the Unix second of the first stored request or span. It reads only metadata.
     pub(crate) fn first_second() -> String {
         let firsts = [&L7_FLOW_LOG, &SPANS]
@@ -120,11 +189,16 @@ impl StandIns {
         self.0.is_some()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         !self.any(|_, _| true)
     }
 
-    pub(crate) fn has_calls(&self) -> bool {
+    /// Whether edges must read them from [`SpanSource::Joined`].
+    pub fn need_join(&self) -> bool {
+        self.has_calls() || self.needs_callers()
+    }
+
+    pub(super) fn has_calls(&self) -> bool {
         self.any(|role, _| role == CALL)
     }
 
@@ -155,6 +229,11 @@ impl StandIns {
         })
     }
 
+    /// The condition that a span has the role of one of these.
+    pub(super) fn has_role(&self) -> String {
+        self.either(|(role, _), _| format!("span_role = {role}"))
+    }
+
     /// The condition that an agent's row has the server of one of these.
     pub(super) fn has_server(&self) -> String {
         self.either(|(_, kind), group| {
@@ -174,7 +253,8 @@ impl StandIns {
 
     fn either(&self, condition: impl Fn((u8, u8), &Group) -> String) -> String {
         let Some(groups) = &self.0 else { return "1".to_owned() };
-        let all = Vec::from_iter(groups.iter().map(|(key, group)| condition(*key, group)));
+        let mut all = Vec::from_iter(groups.iter().map(|(key, group)| condition(*key, group)));
+        all.dedup();
         if all.is_empty() { "0".to_owned() } else { format!("({})", all.join(" OR ")) }
     }
 
