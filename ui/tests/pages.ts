@@ -15,11 +15,13 @@ import { PAGE_DASHBOARDS, UI_VARIABLE } from "../src/dashboards/data/links";
 import { sectionsOf, type Model } from "../src/dashboards/data/model";
 import { runPanel } from "../src/dashboards/data/queries";
 import { bindAll } from "../src/dashboards/data/variables";
+import { exceptions } from "../src/errors/errors";
+import { loadFailures, loadFailureSeries } from "../src/errors/failures";
 import { countedPart, loadFacets } from "../src/explorer/analysis/facets";
 import { loadPage } from "../src/explorer/list/list";
 import { loadOverview } from "../src/explorer/overview";
 import { LOGS, REQUESTS, SPANS, type Selection } from "../src/explorer/signals";
-import { processCharts } from "../src/hosts/usage";
+import { hostCharts, processCharts, processes } from "../src/hosts/usage";
 import { incidents, servicesStatement } from "../src/incidents/incidents";
 import * as map from "../src/map/map";
 import * as service from "../src/services/service";
@@ -28,7 +30,7 @@ import { tagsStatement } from "../src/services/tags";
 import { names } from "../src/shared/api/catalog";
 import { get, post, query } from "../src/shared/api/client";
 import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/diagnosis";
-import { call, matrix } from "../src/shared/api/prometheus";
+import { call, matrix, metrics } from "../src/shared/api/prometheus";
 import { term } from "../src/shared/filter/filter";
 import * as trace from "../src/traces/trace";
 
@@ -60,6 +62,7 @@ interface Dashboard {
   }[];
 }
 
+const HOST = "host-1";
 const DASHBOARDS = "../deploy/grafana/dashboards";
 /** Grafana's defaults: a point per pixel of a panel, and the data source's scrape interval. */
 const PANEL_POINTS = 1_000;
@@ -87,8 +90,6 @@ function explorer(selection: Selection & { time: Time }): unknown[] {
   const facets = overview.then((it) =>
     loadFacets(query, selection, selection.signal.facets, countedPart(it, range)),
   );
-  // The generated fleet has no spans.
-  if (selection.signal === SPANS) return [facets, list];
   return [
     filled(overview, ({ totals }) => totals.filter(Boolean)),
     filled(facets, (all) => all[0]!.values),
@@ -134,6 +135,19 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
     },
     requests: (time) => explorer({ signal: REQUESTS, time, filter: "" }),
     "filter-requests": (time) => explorer({ signal: REQUESTS, time, filter: "namespace=team-3" }),
+    "filter-failures": (time) => explorer({ signal: REQUESTS, time, filter: "code=5xx" }),
+    errors: (time) => [
+      filled(loadFailures(query, time, ""), ({ rows }) => rows),
+      loadFailureSeries(query, time, ""),
+      exceptions(time, rangeOf(time), "", signal),
+    ],
+    host: (time) => [
+      ...hostCharts(HOST, rangeOf(time)).map(({ query }) =>
+        matrix(query, rangeOf(time), signal, { stepMin: 30 }),
+      ),
+      filled(processes(HOST, rangeOf(time), signal), (all) => all),
+    ],
+    metrics: (time) => [filled(metrics(rangeOf(time), signal), (all) => all)],
     spans: (time) => explorer({ signal: SPANS, time, filter: "" }),
     "log-search": (time) => explorer({ signal: LOGS, time, filter: logText }),
     // Once per visit, and for each word that is typed.

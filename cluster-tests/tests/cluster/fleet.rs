@@ -9,7 +9,7 @@ const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is about twice what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 30] = [
+const ROWS_MAX: [(&str, u64); 34] = [
     ("services", 7_500),
     ("filter-text", 2_500),
     ("filter-namespace", 2_500),
@@ -20,6 +20,10 @@ const ROWS_MAX: [(&str, u64); 30] = [
     ("map", 5_000),
     ("service", 9_000),
     ("requests", 3_500),
+    ("filter-failures", 4_000),
+    ("errors", 2_000),
+    ("host", 1_600),
+    ("metrics", 100),
     ("spans", 250),
     ("log-search", 100),
     ("navigation", 1_000),

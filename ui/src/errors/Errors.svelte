@@ -19,16 +19,27 @@
   import { view } from "../shared/state/view.svelte";
   import * as api from "./errors";
   import ExceptionDetail from "./ExceptionDetail.svelte";
+  import { failureQuery, loadFailures, loadFailureSeries } from "./failures";
 
   const KINDS = [
     { key: "server_errors", name: "server errors", color: "--bad" },
     { key: "timeouts", name: "timeouts", color: "--series-4" },
     { key: "client_errors", name: "client errors", color: "--warn-fill" },
   ];
+  const LAST_SEEN = {
+    key: "last",
+    name: "Last seen",
+    class: "number roomy",
+    by: (row: Row) => number(row, "last"),
+  };
+  const FROM_METRICS = "from metrics, without probes; click a row for codes and messages";
 
-  const failuresSql = $derived(api.failuresStatement(view.time, view.filter));
-  const series = createSource((time, signal) => query(api.failureSeriesStatement(time, view.filter), signal));
-  const failures = createResource((signal) => query(failuresSql, signal));
+  const series = createSource((time, signal) =>
+    loadFailureSeries((sql) => query(sql, signal), time, view.filter),
+  );
+  const failures = createResource((signal) =>
+    loadFailures((sql) => query(sql, signal), view.time, view.filter),
+  );
   const exceptionSource = createSource((time, signal) =>
     api.exceptions(time, clock.range(time), view.filter, signal),
   );
@@ -42,7 +53,8 @@
   const title = (row: Row) =>
     requestTitle({ type: text(row, "request_type"), resource: text(row, "endpoint") });
   function requests(row: Row) {
-    const terms = ["server", "endpoint", "status", "code"].map((tag) => term(tag, text(row, tag)));
+    const tags = ["server", "endpoint", "status", "code"].filter((tag) => tag in row);
+    const terms = tags.map((tag) => term(tag, text(row, tag)));
     return view.link("/requests", { filter: terms.reduce(withTerm, view.filter) });
   }
 </script>
@@ -61,7 +73,7 @@
         times: rows.map((row) => number(row, "t")),
         series: KINDS.map(({ key, ...kind }) => ({ ...kind, values: rows.map((row) => number(row, key)) })),
       })}
-      query={api.failureQuery(view.filter)}
+      query={failureQuery(view.filter, series.current.data?.table)}
     />
     <ChartPanel
       title="Exceptions"
@@ -122,9 +134,13 @@
     </ResourceView>
   </Panel>
 
-  <Panel title="Failed requests by endpoint" sql={failuresSql}>
+  <Panel
+    title="Failed requests by endpoint"
+    about={failures.data?.hasDetails === false ? FROM_METRICS : ""}
+    sql={failures.data?.sql}
+  >
     <ResourceView of={failures}>
-      {#snippet children({ rows })}
+      {#snippet children({ rows, hasDetails })}
         {#if rows.length}
           <Table
             label="Failed requests"
@@ -137,14 +153,15 @@
               { key: "service", name: "Service", class: "roomy", by: (row) => row.server },
               { key: "status", name: "Status", by: (row) => row.status },
               { key: "count", name: "Count", class: "number", by: (row) => number(row, "failed") },
-              { key: "last", name: "Last seen", class: "number roomy", by: (row) => number(row, "last") },
+              ...(hasDetails ? [LAST_SEEN] : []),
             ]}
           >
             {#snippet row(row)}
               <th scope="row" class="what" title="{title(row)} {text(row, 'message')}">
                 <a href={requests(row)}>
                   <span class="quiet narrow">{row.server}</span>
-                  {title(row) || "(no details)"} <span class="quiet roomy">{row.message}</span>
+                  {title(row) || ("endpoint" in row ? "(no details)" : "(all endpoints)")}
+                  <span class="quiet roomy">{row.message}</span>
                 </a>
               </th>
               <td class="roomy"><Value tag="server" value={text(row, "server")} /></td>
@@ -153,7 +170,9 @@
                 <span class={{ roomy: row.code }}><Value tag="status" value={text(row, "status")} /></span>
               </td>
               <td class="number">{amount(number(row, "failed"))}</td>
-              <td class="number roomy quiet">{clockTime(number(row, "last"), preferences.zone)}</td>
+              {#if hasDetails}<td class="number roomy quiet">
+                  {clockTime(number(row, "last"), preferences.zone)}
+                </td>{/if}
             {/snippet}
           </Table>
         {:else}

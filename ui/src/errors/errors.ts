@@ -1,38 +1,15 @@
-/** Queries for failed requests, and for exceptions in logs and spans. */
+/** Queries for exceptions in logs and spans. */
 
-import { ERRORS } from "../explorer/signals";
 import { query } from "../shared/api/client";
 import { number, text, type Row } from "../shared/api/rows";
 import { conditions, quoted } from "../shared/filter/filter";
-import { seriesQuery } from "../shared/charts/query";
 import { spanConditions } from "../shared/filter/spans";
 import { bucketSeconds, whereIn } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
 
-const GROUPS_MAX = 100;
+export const GROUPS_MAX = 100;
 const OCCURRENCES_MAX = 20;
-const BUCKETS = 60;
-
-export const failuresStatement = (time: Time, filter: string) =>
-  `SELECT auto_service_1 AS server, request_type, endpoint, response_status_str AS status,
-  response_code AS code, any(response_exception) AS message, Sum(request) AS failed, max(time) AS last
-FROM requests ${whereIn("requests", time, filter, ERRORS)}
-GROUP BY server, request_type, endpoint, status, code ORDER BY failed DESC LIMIT ${GROUPS_MAX}`;
-
-export const failureSeriesStatement = (time: Time, filter: string) =>
-  `SELECT time(time, ${bucketSeconds(time, BUCKETS)}, 1, 0) AS t, Sum(server_error) AS server_errors,
-  Sum(timeout) AS timeouts, Sum(client_error) AS client_errors
-FROM requests ${whereIn("requests", time, filter, ERRORS)} GROUP BY t ORDER BY t`;
-
-export const failureQuery = (filter: string) =>
-  seriesQuery({
-    metrics:
-      "Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, Sum(client_error) AS client_errors",
-    table: "requests",
-    filter,
-    scope: "requests",
-    more: [ERRORS],
-  });
+export const BUCKETS = 60;
 
 /** A table with exceptions, and SQL for their parts. */
 interface Source {
@@ -52,8 +29,11 @@ const masked = (message: string) =>
   `replaceRegexpAll(extract(${message}, '^[^\\\\n]{0,200}'), '[\\\\w.:+-]*\\\\d[\\\\w.:+-]*', '<*>')`;
 const either = (first: string, second: string) => `if(${first} != '', ${first}, ${second})`;
 
-/** Stack traces that programs print: Python's, Go's, and those with `at`, as from Java, .NET and Node.js. */
-const PRINTED = quoted("Traceback \\(most recent call last\\)|\\n\\s+at \\S|\\ngoroutine \\d+ \\[");
+/** A frame with `at`, as from Java, .NET and Node.js. The text index needs its indentation spelled out. */
+const FRAME = "(?:\\n\\tat |\\n\\t\\tat |\\n at |\\n\\s*  at |\\n\\s* \\tat )\\S";
+/** Stack traces that programs print: Python's, those, and Go's. Few bodies have several lines to match. */
+const PRINTED = `body LIKE '%Traceback (most recent call last)%'
+  OR position(body, '\\n') > 0 AND body REGEXP ${quoted(`${FRAME}|\\ngoroutine \\d+ \\[`)}`;
 /** A printed line such as `KeyError: 'price'`. */
 const HEADLINE = "(?m)^(?:.* )?((?:[\\w$]+\\.)*\\w*(?:Error|Exception)|panic): ";
 const lastMatch = (pattern: string) => `extractAll(body, ${quoted(pattern)})[-1]`;
@@ -67,7 +47,7 @@ const SOURCES: Source[] = [
     table: "logs",
     filter: (filter) => conditions(filter, "logs"),
     condition: `(exist(${attribute("exception.type")}) OR exist(${attribute("exception.stacktrace")})
-  OR body REGEXP ${PRINTED})`,
+  OR ${PRINTED})`,
     type: either(attribute("exception.type"), lastMatch(HEADLINE)),
     message: either(
       attribute("exception.message"),

@@ -26,7 +26,8 @@ export function countedPart(
   for (let at = times.length - 1; at >= 0; at--) {
     const [start, end, total] = [times[at]!, Math.min(times[at]! + width, range.to), totals[at]!];
     if (!total || start >= end || end <= range.from) continue;
-    to ||= Math.floor(end);
+    // A range includes its end, and the next bucket may be the open minute, which costs far more.
+    to ||= Math.min(Math.floor(end), start + width - 1);
     if (total > left) return { from: Math.floor(end - ((end - start) * left) / total), to };
     left -= total;
   }
