@@ -6,10 +6,9 @@ import { conditions, quoted } from "../shared/filter/filter";
 import { spanConditions } from "../shared/filter/spans";
 import { bucketSeconds, whereIn } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
+import { BUCKETS, GROUPS_MAX } from "./failures";
 
-export const GROUPS_MAX = 100;
 const OCCURRENCES_MAX = 20;
-export const BUCKETS = 60;
 
 /** A table with exceptions, and SQL for their parts. */
 interface Source {

@@ -16,7 +16,10 @@ import {
   whereIn,
 } from "../shared/filter/statement";
 import { startUnit, type Time } from "../shared/state/url";
-import { BUCKETS, GROUPS_MAX } from "./errors";
+
+/** These also apply to the page's exceptions. */
+export const GROUPS_MAX = 100;
+export const BUCKETS = 60;
 
 const TOTALS =
   "Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, Sum(client_error) AS client_errors";

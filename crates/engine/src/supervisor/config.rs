@@ -32,6 +32,15 @@ const WRITER_GRANTS: &str = "SELECT, INSERT, ALTER TABLE, CREATE DATABASE, CREAT
 /// Half of the engine's limit, so that abandoned queries that are still ending cannot block inserts.
 const QUERIES_MAX: u32 = 50;
 
+const PLANNER_SETTINGS: &str = "\
+<!-- Compiling an expression takes 100 ms, which is more than most statements need in all. -->
+<compile_expressions>0</compile_expressions>
+<compile_aggregate_expressions>0</compile_aggregate_expressions>
+<compile_sort_description>0</compile_sort_description>
+<!-- Otherwise a projection is chosen before skip indexes apply, and a search for one trace reads all of it:
+https://github.com/ClickHouse/ClickHouse/issues/100783 -->
+<use_skip_indexes_on_data_read>0</use_skip_indexes_on_data_read>";
+
 /// Settings that no user may change: they enable CORS, or name a file or URL that needs no grant.
 const FIXED_SETTINGS: &[&str] = &[
     "add_http_cors_header",
@@ -248,13 +257,7 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
 <profiles>
 <default><log_queries>0</log_queries></default>
 <node><log_queries>{}</log_queries><max_threads>{}</max_threads><constraints>{fixed}</constraints>
-<!-- Compiling an expression takes 100 ms, which is more than most statements need in all. -->
-<compile_expressions>0</compile_expressions>
-<compile_aggregate_expressions>0</compile_aggregate_expressions>
-<compile_sort_description>0</compile_sort_description>
-<!-- Otherwise a projection is chosen before skip indexes apply, and a search for one trace reads all of it:
-https://github.com/ClickHouse/ClickHouse/issues/100783 -->
-<use_skip_indexes_on_data_read>0</use_skip_indexes_on_data_read>
+{PLANNER_SETTINGS}
 </node>
 <query>
 <profile>node</profile>
