@@ -11,7 +11,8 @@ use metaflow_query::{
 use super::{Error, Querier, QueryBackend};
 
 const ATTEMPTS_MAX: usize = 3;
-/// One finds spans. Those that may count, and then their copies, are found in metrics and in single spans.
+/// The longest chain of preflights that wait for each other: whether there are spans, which of them may count
+/// by their metrics, their copies, and those two again for single spans.
 const PREFLIGHT_ROUNDS: usize = 5;
 
 /// The result of a compilation.
