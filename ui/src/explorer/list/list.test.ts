@@ -3,6 +3,19 @@ import { expect, test } from "vitest";
 import { LOGS, REQUESTS } from "../signals";
 import { loadPage, relativeTo, ROWS_MAX } from "./list";
 
+/** Loads a list of requests that came at a rate for some seconds. `read` has each statement's range. */
+async function load(last: number, rate: number, lasted: number, order = "-time") {
+  const read: number[] = [];
+  const query = async (sql: string) => {
+    read.push(last - Number(/start_time >= (\d+)/.exec(sql)?.[1] ?? 0));
+    const length = Math.min(Math.min(read.at(-1)!, lasted) * rate, ROWS_MAX + 1);
+    const rows = Array.from({ length }, (_, at) => ({ key_0: (last - at / rate) * 1e6 }));
+    return { columns: ["key_0"], notes: [], rows };
+  };
+  const listing = { signal: REQUESTS, time: { last }, filter: "", columns: [], order };
+  return { ...(await loadPage(query, listing, { from: 0, to: last })), read };
+}
+
 test.each([
   [100, "-time", [20]],
   [2, "-time", [20, 400]],
@@ -10,16 +23,16 @@ test.each([
   [0, "-time", [20, 900]],
   [100, "-duration", [900]],
 ])("at %d requests per second, the list by %s reads %j seconds", async (rate, order, expected) => {
-  const read: number[] = [];
-  const query = async (sql: string) => {
-    read.push(900 - Number(/start_time >= (\d+)/.exec(sql)?.[1] ?? 0));
-    return { columns: [], notes: [], rows: Array(Math.min(read.at(-1)! * rate, ROWS_MAX + 1)).fill({}) };
-  };
-  const listing = { signal: REQUESTS, time: { last: 900 }, filter: "", columns: [], order };
-  const { entries, next } = await loadPage(query, listing, { from: 0, to: 900 });
+  const { entries, next, read } = await load(900, rate, Infinity, order);
   expect(read).toEqual(expected);
   expect(entries.length).toBe(Math.min(900 * rate, ROWS_MAX));
   expect(next !== undefined).toBe(900 * rate > ROWS_MAX);
+});
+
+test("a burst that does not fill a page is not read again and again", async () => {
+  const { entries, read } = await load(30 * 86_400, 2, 90);
+  expect(read).toEqual([20, 400, 3_600, 30 * 86_400]);
+  expect(entries.length).toBe(180);
 });
 
 test("a position from a link cannot add SQL", () => {

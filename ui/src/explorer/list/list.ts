@@ -13,6 +13,8 @@ export const ROWS_MAX = 200;
 export const DOWNLOAD_ROWS_MAX = 10_000;
 /** The list first looks this far back, which includes the time until rows are stored. */
 const RECENT_SECONDS = 20;
+/** How far back it looks for earlier bursts, such as those of a periodic job, before it reads all. */
+const BURSTS_SECONDS = 3_600;
 
 export interface Entry {
   /** The signal's keys, joined by hyphens. Empty for a live request, which is not stored yet. */
@@ -133,7 +135,10 @@ export async function loadPage(
       listStatement(listing, limit + 1, `time >= ${since}`, `start_time >= ${since}`),
     );
     if (result.rows.length > limit) return page(listing, result, limit);
-    seconds *= (4 * limit) / result.rows.length;
+    // After a burst, a slightly wider look would only find the same rows again.
+    const isBurst = seconds > RECENT_SECONDS && Number(cellsOf(result).at(-1)?.[0]) / 1e6 > to - seconds / 2;
+    if (!isBurst) seconds *= (4 * limit) / result.rows.length;
+    else seconds = 2 * seconds < BURSTS_SECONDS ? BURSTS_SECONDS : Infinity;
   }
   return page(listing, await query(listStatement(listing, limit + 1)), limit);
 }
