@@ -12,8 +12,9 @@ use super::{Error, Querier, QueryBackend};
 
 const ATTEMPTS_MAX: usize = 3;
 /// The longest chain of preflights that wait for each other: whether there are spans, which of them may count
-/// by their metrics, their copies, and those two again for single spans.
-const PREFLIGHT_ROUNDS: usize = 5;
+/// by their metrics, their copies, and those two again for single spans. Each search of spans may first wait
+/// for the job's records.
+const PREFLIGHT_ROUNDS: usize = 8;
 
 /// The result of a compilation.
 pub(super) trait Planned: Send + 'static {

@@ -51,6 +51,7 @@ const SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const SEARCH_PAUSE_FACTOR: u32 = 100;
 /// A minute with more per-second rows is added up from the per-minute rows wherever they give the same sums.
 /// They are 6 to 12 times fewer, but only date a group's first and last traffic to their part of the minute.
+/// Such a minute also sets [`Progress::is_large`].
 const SECOND_ROWS_MAX: u64 = 200_000;
 /// Limit on one statement.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -128,10 +129,11 @@ impl RollupJob {
             schedule::settle(store, &due, &batch, &missing).await?;
         }
         let minutes_until = due.first_missing().unwrap_or(until);
-        let (mut hours_until, mut overlaps) = (reached.hours_until, reached.overlaps);
+        let Progress { mut hours_until, mut overlaps, mut is_large, .. } = reached;
         if round.minutes > 0 || minutes_until != reached.minutes_until {
             (round.hours, hours_until) = periods::compute(store, minutes_until).await?;
             overlaps = store.overlaps(overlaps).await?;
+            is_large = minutes::last_second_rows(store, minutes_until).await? > self.second_rows_max;
         }
         let mut stale = due.stale();
         if lacks_sibling() {
@@ -140,7 +142,7 @@ impl RollupJob {
             let starts = [stale, reached.stale].into_iter().filter(|it| *it != (0, 0)).map(|it| it.0);
             stale = (starts.fold(until.saturating_sub(PARTIAL_AGE_SECONDS_MAX), u32::min), until);
         }
-        round.progress = Progress { minutes_until, hours_until, stale, overlaps };
+        round.progress = Progress { minutes_until, hours_until, stale, overlaps, is_large };
         round.has_backlog = !due.is_empty();
         // A query that was planned by one server's progress may end up on another.
         if is_sweep || round.minutes > 0 || known != Some(round.progress) {
@@ -198,7 +200,7 @@ impl Store {
             progress::LATEST,
             table_name(&PROGRESS)
         );
-        let [now, version, progress @ ..] = row::<8>(self.rows(&sql).await?.pop().unwrap_or_default())?;
+        let [now, version, progress @ ..] = row::<9>(self.rows(&sql).await?.pop().unwrap_or_default())?;
         let version: u64 = number(&version)?;
         let millis = number::<u64>(&now)?.max((version >> RANDOM_BITS) + 1);
         let random = RandomState::new().hash_one(millis) >> (64 - RANDOM_BITS);

@@ -8,7 +8,9 @@ use metaflow_actors::runtime::rows::{BatchId, Labeled, Outcome, Report, Rows};
 use metaflow_actors::runtime::supervisor::Supervisor;
 use metaflow_actors::store::{RollupJob, RollupRound, Store};
 use metaflow_engine::supervisor::{Config, Engine, Limits, find_library};
-use metaflow_query::{Compiled, PreflightResults, Request, Statement, StoreState, compile_with};
+use metaflow_query::{
+    Compiled, PreflightResults, Request, Statement, StoreState, compile_with, rollup::Progress,
+};
 use metaflow_schema::retention::Retention;
 use metaflow_schema::{ColumnData, Table, tables::NETWORK_MAP_1S};
 use metaflow_testkit::{binary, eventually};
@@ -131,7 +133,7 @@ pub(crate) async fn planned(store: &Store, query: &str, now_seconds: u32) -> Str
 }
 
 pub(crate) async fn statement(store: &Store, query: &str, now_seconds: u32) -> Statement {
-    with_preflights(store, query, now_seconds).await.0
+    with_preflights(store, query, now_seconds, store.rollup_progress().await).await.0
 }
 
 /// A query's final statement, and the preflights that it took.
@@ -139,6 +141,7 @@ pub(crate) async fn with_preflights(
     store: &Store,
     query: &str,
     now_seconds: u32,
+    rollups: Option<Progress>,
 ) -> (Statement, PreflightResults) {
     let request = Request { database: None, now_seconds, timezone: None, is_distributed: false };
     let compile = |state| -> Statement {
@@ -147,7 +150,7 @@ pub(crate) async fn with_preflights(
             Compiled::Catalog { .. } => panic!("{query} does not read the store"),
         }
     };
-    let mut state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
+    let mut state = StoreState { rollups, ..StoreState::default() };
     loop {
         let statement = compile(state.clone());
         if statement.preflights.is_empty() {

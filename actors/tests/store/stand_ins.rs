@@ -3,14 +3,14 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use metaflow_actors::store::Store;
-use metaflow_query::{Compiled, Request, StoreState, compile_with, distributed};
+use metaflow_query::{Compiled, Request, StoreState, compile_with, distributed, rollup::Progress};
 use metaflow_schema::enums::{
     Kind::{self, AppService, Process},
     ObservationPoint::{ClientApp, ClientProcess, ServerApp},
     SpanRole::{self, Call, Consumer, Dependency, Server},
 };
 
-use crate::kit::{self, NEW_YEAR, planned, query_result, roll_up};
+use crate::kit::{self, NEW_YEAR, planned, query_result, roll_up, roll_up_large};
 use crate::sql::{one_of_two_shards, run};
 
 /// Each case has five minutes, so that it is out of the others' reach.
@@ -117,6 +117,17 @@ async fn result(store: &Store, sql: &str) -> String {
     Vec::from_iter(store.rows(sql).await.unwrap().iter().map(|row| row.join(" "))).join(", ")
 }
 
+/// The job's progress, as on a fleet of this size.
+async fn progress(store: &Store, is_large: bool) -> Option<Progress> {
+    store.rollup_progress().await.map(|it| Progress { is_large, ..it })
+}
+
+/// A query's result where it relies on the job's records.
+async fn result_if_large(store: &Store, query: &str, now_seconds: u32) -> String {
+    let (statement, _) = kit::with_preflights(store, query, now_seconds, progress(store, true).await).await;
+    result(store, &statement.sql).await
+}
+
 #[tokio::test]
 async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
     let dir = tempfile::tempdir().unwrap();
@@ -151,6 +162,7 @@ async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
                 assert_eq!(result(&store, &sql).await, expected, "{table} in {range:?} at {closed_until}");
             }
         }
+        assert_eq!(result_if_large(&store, &query("requests", true, range), end + 120).await, expected);
         let sql = distributed(&planned(&store, &query("requests", true, range), end + 120).await, &servers);
         assert_eq!(
             run(&store, &sql, &settings).await.unwrap().join(", ").replace(" |", ""),
@@ -172,6 +184,7 @@ async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
         let raw = queries[1].replace("WHERE", "WHERE pid_1 = 0 AND");
         for query in queries.into_iter().chain([raw]) {
             assert_eq!(result(&store, &planned(&store, &query, end).await).await, expected, "{query}");
+            assert_eq!(result_if_large(&store, &query, end).await, expected, "{query}");
         }
     }
     engine.stop().await;
@@ -218,6 +231,11 @@ async fn requests_has_probes_and_more_services_than_a_preflight_lists() {
     for (table, edges) in [("requests", 602), ("application_map", 600)] {
         assert_eq!(query_result(&store, &query(table, true, range)).await.len(), edges, "{table}");
     }
+    // A list that is too long stands for all services, also beside those that a filter selects.
+    for (filter, edges) in [("1 = 1", 602), ("response_code = 200", 602), ("auto_service_id_1 > 409", 200)] {
+        let query = query("requests", true, range).replace("WHERE", &format!("WHERE {filter} AND"));
+        assert_eq!(result_if_large(&store, &query, NEW_YEAR).await.split(", ").count(), edges, "{filter}");
+    }
     // These servers are only known by name, and are no custom services.
     let custom = query("application_map", true, range).replace("auto_service_id_1", "service_id_1");
     assert_eq!(query_result(&store, &custom).await, [["1", "0", "600"]]);
@@ -255,7 +273,7 @@ async fn a_filter_on_requests_does_not_change_which_spans_count() {
         (START + 2, failed(Row { port: 81, ..CALLED })),
     ];
     insert(&store, rows).await;
-    for closed_until in [START, START + 60] {
+    for (closed_until, is_large) in [(START, false), (START + 60, false), (START + 60, true)] {
         roll_up(&store, closed_until).await;
         for (is_edge, filter, expected) in [
             (false, "response_code >= 500", "4 1"),
@@ -270,7 +288,8 @@ async fn a_filter_on_requests_does_not_change_which_spans_count() {
                 let rows = run(&store, &distributed(sql, &servers), &settings).await;
                 rows.unwrap_or_else(|error| panic!("{error}: {sql}"))
             };
-            let (statement, preflights) = kit::with_preflights(&store, &query, START + 120).await;
+            let rollups = progress(&store, is_large).await;
+            let (statement, preflights) = kit::with_preflights(&store, &query, START + 120, rollups).await;
             assert_eq!(result(&store, &statement.sql).await, expected, "{query}");
             assert_eq!(on_shards(&statement.sql).await.join(", ").replace(" |", ""), expected, "{query}");
             // The querier would hide their failure.
@@ -298,6 +317,74 @@ async fn a_resent_span_counts_once_although_its_metrics_name_another_server() {
     let [rolled_up, single] = ["application_map", "requests"].map(|it| query(it, false, [START, START + 60]));
     for query in [rolled_up.replace("WHERE", "WHERE endpoint = '' AND pid_1 = 0 AND"), rolled_up, single] {
         assert_eq!(result(&store, &planned(&store, &query, START + 120).await).await, "3 1", "{query}");
+        assert_eq!(result_if_large(&store, &query, START + 120).await, "3 1", "{query}");
     }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_large_fleet_searches_the_minutes_that_have_no_record() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let usual = [OBSERVED, SERVED, QUERIED, Row { port: 81, ..QUERIED }];
+    insert(&store, usual.map(|row| (START, row))).await;
+    assert!(roll_up_large(&store, START + 60).await.progress.is_large);
+    let new = [
+        Row { server: (Process, 4), ..SERVED },
+        Row { server: (Process, 5), ..CONSUMED },
+        Row { server: (AppService, 6), hosts: [0, 0], ..QUERIED },
+        // The agent on its host misses this one.
+        Row { server: (AppService, 7), port: 82, ..QUERIED },
+    ];
+    insert(&store, usual.into_iter().chain(new).map(|row| (START + 60, row))).await;
+    let check = async |filter: &str, expected: &str| {
+        for table in ["application_map", "requests"] {
+            let query =
+                query(table, false, [START + 60, START + 120]).replace("GROUP", &format!("{filter} GROUP"));
+            assert_eq!(
+                result(&store, &planned(&store, &query, START + 140).await).await,
+                expected,
+                "{query}"
+            );
+        }
+    };
+    let all = "2 1, 3 1, 4 1, 5 1, 6 1, 7 1";
+    check("", all).await;
+    roll_up_large(&store, START + 120).await;
+    check("", all).await;
+    check("AND auto_service_id_1 = 7", "7 1").await;
+    let forget = "ALTER TABLE rollup.manifest UPDATE span_kinds = '', stand_ins = '' WHERE 1";
+    store.rows(&format!("{forget} SETTINGS mutations_sync = 1")).await.unwrap();
+    check("", all).await;
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn the_metrics_of_spans_count_where_a_full_disk_has_cost_the_spans() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let hours = [START, START + 3_600];
+    insert(&store, hours.into_iter().flat_map(|start| [(start, CALLED), (start, SERVED)])).await;
+    roll_up(&store, NEW_YEAR).await;
+    let raw = query("application_map.1m", true, [START, NEW_YEAR]).replace("WHERE", "WHERE pid_0 = 0 AND");
+    for (hour, expected) in hours.into_iter().zip(["0 2 1, 1 2 1", "0 2 2"]) {
+        for table in ["telemetry.spans", "flow_log.l7_flow_log"] {
+            store.rows(&format!("ALTER TABLE {table} DROP PARTITION {hour}")).await.unwrap();
+        }
+        assert_eq!(result(&store, &planned(&store, &raw, NEW_YEAR).await).await, expected);
+        assert_eq!(result_if_large(&store, &raw, NEW_YEAR).await, expected);
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn probes_of_an_idle_service_do_not_make_metrics_join_spans() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert(&store, [OBSERVED, SERVED, Row { server: (Process, 4), ..PROBED }].map(|row| (START, row))).await;
+    roll_up_large(&store, START + 60).await;
+    let raw = query("application_map", true, [START, START + 60]).replace("WHERE", "WHERE pid_0 = 0 AND");
+    let sql = planned(&store, &raw, START + 90).await;
+    assert!(!sql.contains("span"), "{sql}");
     engine.stop().await;
 }

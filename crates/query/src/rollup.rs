@@ -8,13 +8,12 @@ pub mod sides;
 
 use std::ops::Range;
 
-use crate::render::counting::{self, Seconds, clients::Clients, stand_ins::Search};
-pub use crate::render::counting::{
-    Side, overlaps,
-    resent::Resent,
-    spans::Spans,
-    stand_ins::{SpanSource, StandIns},
+use crate::render::counting::{
+    self, Seconds,
+    clients::Clients,
+    stand_ins::{Search, SpanSource, Wanted},
 };
+pub use crate::render::counting::{Side, overlaps, resent::Resent, spans::Spans, stand_ins::StandIns};
 pub use add_up::{
     Servers, Sources, StoredSpans, add_up_minutes, add_up_period, copy_period, has_peers_to_name,
     sources_with_rows,
@@ -32,6 +31,9 @@ pub struct Progress {
     pub stale: (u32, u32),
     /// The same for the minutes with [`overlaps`].
     pub overlaps: (u32, u32),
+    /// Whether the last computed minute has so many rows that queries rely on what the job has recorded of
+    /// spans. Otherwise they search for themselves, and late spans count at once.
+    pub is_large: bool,
 }
 
 /// What a statement's counts are subject to.
@@ -75,14 +77,11 @@ pub fn find_spans(table: &metaflow_schema::Table, range: &Range<u32>) -> String 
     Spans::preflight(table, &seconds(range), "1")
 }
 
-/// A statement whose second column is for [`StandIns::parse`], given the result of [`find_spans`].
-pub fn find_stand_ins(
-    source: SpanSource,
-    metrics: &'static metaflow_schema::Table,
-    range: &Range<u32>,
-    spans: Spans,
-) -> String {
-    Search { source, metrics, range: &seconds(range), servers: "1", filter: "1", spans }.preflight()
+/// A statement whose second column is for [`StandIns::parse`], given the result of [`find_spans`]. It
+/// compares the spans of all tables with the agents' rows in `metrics`.
+pub fn find_stand_ins(metrics: &'static metaflow_schema::Table, range: &Range<u32>, spans: Spans) -> String {
+    let (wanted, source) = (Wanted::Unobserved, SpanSource::All);
+    Search { wanted, source, metrics, range: &seconds(range), servers: "1", filter: "1", spans }.preflight()
 }
 
 /// A statement whose second column is 1 if agents have clients that spans may name.

@@ -129,6 +129,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     INDEX by_client_service `auto_service_id_0` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_code `response_code` TYPE minmax GRANULARITY 1,
     INDEX by_duration `response_duration` TYPE minmax GRANULARITY 1,
+    INDEX by_server_and_period server_key + toUInt32(toStartOfFiveMinutes(time)) TYPE set(256) GRANULARITY 1,
     INDEX by_relay `relay_server_key` TYPE minmax GRANULARITY 1,
     INDEX by_point `observation_point` TYPE minmax GRANULARITY 1,
     PROJECTION trace_keys (SELECT start_time, time, agent_id, observation_point, req_tcp_seq, resp_tcp_seq, syscall_trace_id_request, syscall_trace_id_response, trace_id, x_request_id_0, x_request_id_1, auto_service_type_1, auto_service_id_1, l7_protocol ORDER BY time)

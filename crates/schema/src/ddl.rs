@@ -295,6 +295,7 @@ pub fn declare_index(index @ Index { name, column, kind }: &Index) -> String {
         // An index on a map itself would have its keys.
         "labels" => format!("mapValues(`{column}`)"),
         "attributes" => format!("mapKeys(`{column}`)"),
+        _ if column.contains('(') => (*column).to_owned(),
         _ => format!("`{column}`"),
     };
     format!("INDEX {name} {expression} TYPE {kind} GRANULARITY 1")

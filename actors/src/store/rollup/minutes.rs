@@ -9,9 +9,8 @@ use std::{
 };
 
 use metaflow_query::rollup::{
-    Resent, Servers, Sources, SpanSource, Spans, StandIns, StoredSpans, add_up_minutes, find_overlaps,
-    find_resent_spans, find_spans, find_stand_ins, find_unnamed_clients, has_peers_to_name, observations,
-    overlaps,
+    Resent, Servers, Sources, Spans, StandIns, StoredSpans, add_up_minutes, find_overlaps, find_resent_spans,
+    find_spans, find_stand_ins, find_unnamed_clients, has_peers_to_name, observations, overlaps,
     sides::{APART_SECONDS, Departure, LATE_SECONDS},
     table_name, within,
 };
@@ -20,7 +19,7 @@ use metaflow_schema::{
     enums::ObservationPoint,
     rollup::{COUNTED_TABLES, INPUT_TABLES, ROLLUPS, Rollup},
     tables::{
-        L7_FLOW_LOG, SPANS,
+        APPLICATION_MAP_1S, L7_FLOW_LOG, SPANS,
         rollup::{DEPARTURES, MANIFEST},
         sides::BOUNDARY_SECONDS,
     },
@@ -53,6 +52,9 @@ struct Minute {
     copies: u64,
     /// The IDs of the services with [`overlaps`].
     overlaps: Vec<u32>,
+    /// The manifest's columns of these names. They describe all minutes that were added up together.
+    span_kinds: String,
+    stand_ins: String,
 }
 
 /// The raw rows that a minute is added up from.
@@ -100,22 +102,31 @@ pub(super) async fn compute(
     store.insert_lines(&DEPARTURES, lines.collect()).await?;
     for rollup in &ROLLUPS {
         for (source, range) in sources(rollup, &minutes, second_rows_max) {
-            add_up(store, rollup, (source, &range), &minutes, generation, missing).await?;
+            add_up(store, rollup, (source, &range), &mut minutes, generation, missing).await?;
         }
     }
     let missing = missing.names().len();
     let line = |(start, minute): (&u32, &Minute)| {
-        format!("{start}\t{MINUTE}\t{generation}\t{:?}\t{}\t{missing}\n", minute.inputs, minute.digest())
+        let (Minute { inputs, span_kinds, stand_ins, .. }, digest) = (minute, minute.digest());
+        format!(
+            "{start}\t{MINUTE}\t{generation}\t{inputs:?}\t{digest}\t{missing}\t{span_kinds}\t{stand_ins}\n"
+        )
     };
     store.insert_lines(&MANIFEST, minutes.iter().map(line).collect()).await?;
     Ok(minutes.len())
+}
+
+/// The number of per-second rows of requests in the minute before `until`.
+pub(super) async fn last_second_rows(store: &Store, until: u32) -> Result<u64, Error> {
+    let last = schedule::published(store, &(until.saturating_sub(MINUTE)..until)).await?;
+    Ok(last.values().map(|it| it.inputs[index(&APPLICATION_MAP_1S)]).sum())
 }
 
 async fn add_up(
     store: &Store,
     rollup: &Rollup,
     (source, range): (Source, &Range<u32>),
-    minutes: &BTreeMap<u32, Minute>,
+    minutes: &mut BTreeMap<u32, Minute>,
     generation: u64,
     missing: &MissingShards,
 ) -> Result<(), Error> {
@@ -303,11 +314,12 @@ fn span_lines(minutes: &BTreeMap<u32, Minute>, generation: u64) -> impl Iterator
     })
 }
 
+/// Also records them in the minutes.
 async fn stored_spans(
     store: &Store,
     (table, range): (&'static Table, &Range<u32>),
     missing: &MissingShards,
-    minutes: &BTreeMap<u32, Minute>,
+    minutes: &mut BTreeMap<u32, Minute>,
 ) -> Result<StoredSpans, Error> {
     if !has_spans(table) {
         return Ok(StoredSpans::default());
@@ -320,17 +332,17 @@ async fn stored_spans(
         && result(find_unnamed_clients(table, range)).await?.is_some_and(|it| it == "1");
     let with_copies = minutes.range(range.clone()).filter(|(_, minute)| minute.copies > 0);
     let resent = Resent::in_minutes(with_copies.map(|(start, _)| i64::from(*start)));
-    let kinds @ [own, stored] = [own, stored].map(|it| Spans::parse(it.as_deref()));
-    let search = |source, spans| result(find_stand_ins(source, table, range, spans));
-    let mut stand_ins = StandIns::default();
-    if own != Spans::None
-        && let Some(of_metrics) = search(SpanSource::Table(table), own).await?
-    {
-        stand_ins = StandIns::parse(&[&of_metrics]);
-        let reads_single_spans = stand_ins.need_join() || names_clients || resent != Resent::default();
-        if stored != Spans::None && reads_single_spans {
-            let single = search(SpanSource::Joined, own.max(stored)).await?;
-            stand_ins = single.map(|it| StandIns::parse(&[&of_metrics, &it])).unwrap_or_default();
+    let kinds = [&own, &stored].map(|it| Spans::parse(it.as_deref()));
+    let stand_ins = match kinds[0].max(kinds[1]) {
+        Spans::None => StandIns::none(),
+        all => result(find_stand_ins(table, range, all))
+            .await?
+            .map(|it| StandIns::parse(&it))
+            .unwrap_or_default(),
+    };
+    if let Some(stored) = stored.filter(|_| stand_ins.is_known()) {
+        for (_, minute) in minutes.range_mut(range.clone()) {
+            (minute.span_kinds, minute.stand_ins) = (stored.clone(), stand_ins.to_string());
         }
     }
     Ok(StoredSpans { kinds, names_clients, stand_ins, resent })

@@ -19,7 +19,7 @@ use super::{
 /// The fields of the latest row.
 pub(super) const LATEST: &str = "argMax(minutes_until, version), argMax(hours_until, version), \
      argMax(stale_from, version), argMax(stale_until, version), argMax(overlaps_from, version), \
-     argMax(overlaps_until, version)";
+     argMax(overlaps_until, version), argMax(is_large, version)";
 /// Lets the queries of one page share a lookup. An older value only makes them read more raw rows.
 const TTL: Duration = Duration::from_secs(1);
 /// Enough to find out that a region is unreachable.
@@ -60,9 +60,12 @@ impl Store {
     }
 
     pub(super) async fn record_progress(&self, version: u64, progress: &Progress) -> Result<(), Error> {
-        let Progress { minutes_until, hours_until, stale: (from, until), overlaps: (first, last) } = progress;
-        let line =
-            &format!("0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\t{first}\t{last}\n");
+        let Progress { minutes_until, hours_until, stale: (from, until), overlaps: (first, last), is_large } =
+            *progress;
+        let large = u8::from(is_large);
+        let line = &format!(
+            "0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\t{first}\t{last}\t{large}\n"
+        );
         let insert = |server: Self| async move { server.insert_lines(&PROGRESS, line.clone()).await };
         self.mirrored(Part::Rollups.into(), insert).await?;
         *self.shared.rollups.read.lock().await = None;
@@ -99,6 +102,7 @@ impl Store {
             hours_until: least(|it| it.hours_until).min(minutes_until / HOUR * HOUR),
             stale: hull(all.iter().map(|it| it.stale)),
             overlaps: hull(all.iter().map(|it| it.overlaps)),
+            is_large: all.iter().any(|it| it.is_large),
         }))
     }
 
@@ -130,11 +134,14 @@ fn hull(ranges: impl IntoIterator<Item = (u32, u32)>) -> (u32, u32) {
     ranges.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1))).unwrap_or_default()
 }
 
-pub(super) fn parse([minutes, hours, from, until, first, last]: &[String; 6]) -> Result<Progress, Error> {
+pub(super) fn parse(
+    [minutes, hours, from, until, first, last, is_large]: &[String; 7],
+) -> Result<Progress, Error> {
     Ok(Progress {
         minutes_until: number(minutes)?,
         hours_until: number(hours)?,
         stale: (number(from)?, number(until)?),
         overlaps: (number(first)?, number(last)?),
+        is_large: is_large != "0",
     })
 }

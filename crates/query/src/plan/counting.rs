@@ -173,7 +173,7 @@ impl Planner<'_> {
         let mut servers = vec![];
         filter.iter().for_each(|filter| server_conditions(filter, &mut servers));
         let (progress, now) = (self.clock.store.rollups.unwrap_or_default(), self.clock.now_seconds);
-        let closed_until = i64::from(progress.minutes_until);
+        let closed_until = self.closed_until();
         let is_selective = |filter: &Sql| columns(filter).iter().any(|name| *name != "time");
         let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
         let (links, rendered) = (Links(table), text(candidates));
@@ -204,6 +204,18 @@ impl Planner<'_> {
             generations: self.generations(),
         };
         Some(Sql::all(filter.into_iter().chain([Sql::Counts(Box::new(counting))]).collect()))
+    }
+
+    pub(super) fn closed_until(&self) -> i64 {
+        self.clock.store.rollups.unwrap_or_default().minutes_until.into()
+    }
+
+    /// See [`Progress::is_large`]. A job that is behind says nothing about the present.
+    pub(super) fn is_large(&self) -> bool {
+        self.clock
+            .store
+            .rollups
+            .is_some_and(|it| it.is_large && it.lag_seconds(self.clock.now_seconds).is_none())
     }
 
     pub(super) fn generations(&self) -> Generations {

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::render::{
     Sql,
-    peers::{Evidence, NameableLinks, Peers, SIDES, is_peer_tag, is_unresolved},
+    peers::{Evidence, NameableLinks, Peers, SIDES, Unnamed, is_peer_tag, is_unresolved},
 };
 
 /// Links have an entry per minute in ranges up to this many seconds, and per hour otherwise.
@@ -49,26 +49,28 @@ impl Planner<'_> {
         let closed = self.clock.store.rollups.map(|progress| i64::from(progress.minutes_until));
         let is_worthwhile = |until: &i64| upper.unwrap_or(now).min(*until) - lower > SECONDS_RANGE_MAX;
         let minutes_until = closed.filter(is_worthwhile).filter(|_| source.interval == Some(1));
+        let servers = named_servers(table, filter.as_ref());
         // Sides are compared by all rows of the servers that a filter names, so those all need their names.
-        let requests = filter.as_ref().filter(|it| named_servers(table, Some(it)).is_none());
-        let requests = request_condition(table, requests);
+        let requests = request_condition(table, filter.as_ref().filter(|_| servers.is_none()));
         let evidence = |sides: &[&str]| {
             let is_own_evidence = std::ptr::eq(table, source) && minutes_until.is_none();
             let mut terms =
                 vec![possible_servers(table, filter.as_ref()), requests.clone(), any_unresolved(sides)];
             terms.retain(|term| *term != Sql::Integer(1));
-            let unresolved = Sql::all(terms);
-            let (servers, unnamed) = match named_servers(table, filter.as_ref()) {
-                servers if !is_own_evidence => (servers, Some((table, unresolved))),
-                servers => (servers.or(Some(unresolved)), None),
+            let (condition, is_selective) = (Sql::all(terms), requests != Sql::Integer(1));
+            let (servers, unnamed) = match servers.clone() {
+                servers if !is_own_evidence => (servers, Some(Unnamed { table, condition, is_selective })),
+                servers => (servers.or(Some(condition)), None),
             };
             Evidence { table: source, minutes_until, lower, upper, servers, unnamed }
         };
         let is_hourly = upper.unwrap_or(now) - lower > MINUTES_RANGE_MAX;
+        // Statements share a preflight for both sides, but the primary key finds only unresolved servers.
+        let sides = if self.is_large() && servers.is_none() { sides_of(&columns) } else { SIDES.into() };
         // A long range nearly always has a peer to name, but on several shards it also matters how many.
-        let found = (!is_hourly || self.is_distributed).then(|| evidence(&SIDES)).and_then(|both| {
-            let sql = both.preflight(is_hourly);
-            NameableLinks::parse(self.budget.preflight(&self.clock.store, sql, &both.conditions())?)
+        let found = (!is_hourly || self.is_distributed).then(|| evidence(&sides)).and_then(|rows| {
+            let sql = rows.preflight(is_hourly);
+            NameableLinks::parse(self.budget.preflight(&self.clock.store, sql, &rows.conditions())?)
         });
         columns.retain(|column| found.is_none_or(|it| it.has(column.side)));
         if columns.is_empty() {

@@ -21,9 +21,10 @@ use crate::{
             callers::{Joined, ListedCallers},
             clients::Clients,
             minutes, overlaps,
+            recorded::Recorded,
             resent::Resent,
             spans::Spans,
-            stand_ins::{Search, SpanSource, StandIns},
+            stand_ins::{Search, SpanSource, StandIns, Wanted},
         },
         text,
     },
@@ -82,14 +83,17 @@ impl<'a> SpanPlanner<'a> {
         let (from, is_edge) = (planner.first_single_span(table), planner.preferred == Some(Side::Client));
         // The request log has no rows for calls, and a server without spans may have callers with some.
         let may_join = (is_edge || planner.lists_many_clients()) && from < range.end;
-        let in_table = self.find(table, &self.selected());
-        let in_spans = if may_join { self.find(&SPANS, &Sql::Integer(1)) } else { Some("0") };
+        let in_table = self.find(table, range, &self.selected());
+        let in_spans = if may_join { self.stored_kinds() } else { Some(vec![]) };
         if range.end > planner.closed_until() && Spans::may_overlap(in_table) {
             let open = planner.closed_until()..END;
             planner.warn_of_overlaps(self.filter, |servers| overlaps::open_preflight(&open, servers));
         }
-        let names_clients = is_edge && Spans::has_unobserved_callers(in_spans) && self.has_unnamed_clients();
-        let [own, stored] = [in_table, in_spans].map(Spans::parse);
+        let kinds = || in_spans.iter().flatten().copied().map(Some);
+        let names_clients =
+            is_edge && kinds().any(Spans::has_unobserved_callers) && self.has_unnamed_clients();
+        let least = if in_spans.is_some() { Spans::None } else { Spans::parse(None) };
+        let (own, stored) = (Spans::parse(in_table), kinds().map(Spans::parse).fold(least, Spans::max));
         // Calls count only for edges.
         let settled_until = if is_edge { i64::from(planner.clock.now_seconds) - SETTLING_SECONDS } else { 0 };
         let joined = Joined { spans: stored, from, settled_until, names_clients };
@@ -98,12 +102,13 @@ impl<'a> SpanPlanner<'a> {
         let stand_ins = found.clone().unwrap_or_default();
         let joined = joined
             .narrowed(&stand_ins)
-            .filter(|_| own != Spans::None || table.interval.is_none() || names_clients);
+            .filter(|_| own != Spans::None || table.interval.is_none() || names_clients)
+            .and_then(|it| if found.is_some() { self.while_stored(it) } else { Some(it) });
         let own = stand_ins.without_calls().narrow(own);
         if own == Spans::None && joined.is_none() {
             return SpanPlan::default();
         }
-        let spans = if joined.is_some() && from <= range.start { Spans::None } else { own };
+        let spans = if joined.as_ref().is_some_and(|it| it.from <= range.start) { Spans::None } else { own };
         SpanPlan { spans, joined, stand_ins, resent: planner.resent(table, range, found.as_ref()) }
     }
 
@@ -120,7 +125,7 @@ impl<'a> SpanPlanner<'a> {
         }
         // Metric rows are fewer, and usually show that no single spans are needed.
         let of_metrics = self.search(SpanSource::Table(table), own, table, range)?;
-        let found = self.settled(StandIns::parse(&[of_metrics]), joined);
+        let found = self.settled(of_metrics.clone(), joined);
         // The open minutes may count too little, and are not worth a second search.
         let (start, end) = (range.start.max(joined.from), range.end.min(self.planner.closed_until()));
         if found.is_empty() || start >= end {
@@ -134,7 +139,7 @@ impl<'a> SpanPlanner<'a> {
             let Some(((first, _), (last, _))) = copies.first().zip(copies.last()) else { return Some(found) };
             self.search(SpanSource::Table(&L7_FLOW_LOG), own, table, &(start.max(*first)..last + 60))?
         };
-        Some(StandIns::parse(&[of_metrics, single]))
+        Some(of_metrics.union(single))
     }
 
     /// Compares single spans with the agents' metrics, which are far fewer than the log's rows.
@@ -152,7 +157,7 @@ impl<'a> SpanPlanner<'a> {
         let [closed, open] =
             [(&APPLICATION_MAP_1M, start..end.min(closed_until)), (&APPLICATION_MAP_1S, open)]
                 .map(|(metrics, range)| self.search(source, spans, metrics, &range));
-        Some(StandIns::parse(&[closed?, open?]))
+        Some(closed?.union(open?))
     }
 
     fn search(
@@ -161,15 +166,83 @@ impl<'a> SpanPlanner<'a> {
         spans: Spans,
         metrics: &'static Table,
         range: &Seconds,
-    ) -> Option<&'a str> {
-        if spans == Spans::None || range.is_empty() {
-            return Some("");
+    ) -> Option<StandIns> {
+        if spans == Spans::None {
+            return Some(StandIns::none());
         }
         let (servers, filter) = (&text(self.servers), &text(&self.requests));
-        self.preflight(
-            Search { source, metrics, range, servers, filter, spans }.preflight(),
-            &self.selected(),
-        )
+        let search = Search { wanted: Wanted::Unobserved, source, metrics, range, servers, filter, spans };
+        if !self.planner.is_large() {
+            return self.run(search);
+        }
+        let [closed, open] = &self.closed_and_open(range);
+        let open = self.run(Search { range: open, ..search });
+        Some(self.search_closed(Search { range: closed, ..search })?.union(open?))
+    }
+
+    fn search_closed(&self, search: Search<'_>) -> Option<StandIns> {
+        if !search.range.is_empty()
+            && let Some(recorded) = Recorded::parse(self.records(search.range)?)
+        {
+            return self.selected_among(recorded.stand_ins, search);
+        }
+        self.run(search)
+    }
+
+    /// Leaves out the other servers' stand-ins, which the statement would compare with agents' rows in vain.
+    fn selected_among(&self, recorded: StandIns, search: Search<'_>) -> Option<StandIns> {
+        let recorded = if self.table.interval.is_some() { recorded.without_probes() } else { recorded };
+        if recorded.is_empty() || [self.servers, &self.requests].iter().all(|it| **it == Sql::Integer(1)) {
+            return Some(recorded);
+        }
+        let source = match search.source {
+            // Calls are not sorted by their server.
+            SpanSource::Joined if !recorded.has_calls() => SpanSource::Table(&L7_FLOW_LOG),
+            source => source,
+        };
+        Some(recorded.intersection(self.run(Search { wanted: Wanted::All, source, ..search })?))
+    }
+
+    fn run(&self, search: Search<'_>) -> Option<StandIns> {
+        if search.range.is_empty() {
+            return Some(StandIns::none());
+        }
+        self.preflight(search.preflight(), &self.selected()).map(StandIns::parse)
+    }
+
+    /// The results of [`Spans::preflight`] for the table `spans`, in parts of the range.
+    fn stored_kinds(&self) -> Option<Vec<&'a str>> {
+        let [closed, open] = &self.closed_and_open(self.range);
+        let (mut kinds, mut rest) = (vec![], self.range);
+        if self.planner.is_large()
+            && !closed.is_empty()
+            && let Some(recorded) = Recorded::parse(self.records(closed)?)
+        {
+            (kinds, rest) = (recorded.kinds, open);
+        }
+        if !rest.is_empty() {
+            kinds.push(self.find(&SPANS, rest, &Sql::Integer(1))?);
+        }
+        Some(kinds)
+    }
+
+    /// The result of [`Recorded::preflight`].
+    fn records(&self, range: &Seconds) -> Option<&'a str> {
+        self.preflight(Recorded::preflight(range, self.planner.generations()), &Sql::Integer(1))
+    }
+
+    fn closed_and_open(&self, range: &Seconds) -> [Seconds; 2] {
+        let until = self.planner.closed_until();
+        [range.start..range.end.min(until), range.start.max(until)..range.end]
+    }
+
+    /// Single spans are dropped before they expire if the disk fills up. Their metrics count there instead.
+    fn while_stored(&self, mut joined: Joined) -> Option<Joined> {
+        if self.table.interval.is_some() && self.range.start < self.planner.closed_until() {
+            let until = self.preflight(StandIns::dropped_until(self.table), &Sql::Integer(1));
+            joined.from = joined.from.max(until.and_then(|it| it.parse().ok()).unwrap_or(0));
+        }
+        (joined.from < self.range.end).then_some(joined)
     }
 
     /// Leaves out calls if none in the range can count yet.
@@ -183,8 +256,8 @@ impl<'a> SpanPlanner<'a> {
     }
 
     /// The result of [`Spans::preflight`].
-    fn find(&self, table: &Table, filter: &Sql) -> Option<&'a str> {
-        self.preflight(Spans::preflight(table, self.range, &text(filter)), filter)
+    fn find(&self, table: &Table, range: &Seconds, filter: &Sql) -> Option<&'a str> {
+        self.preflight(Spans::preflight(table, range, &text(filter)), filter)
     }
 
     fn selected(&self) -> Sql {
@@ -197,10 +270,6 @@ impl<'a> SpanPlanner<'a> {
 }
 
 impl Planner<'_> {
-    fn closed_until(&self) -> i64 {
-        self.clock.store.rollups.unwrap_or_default().minutes_until.into()
-    }
-
     /// Where the job has never found an overlap, this costs nothing.
     pub(super) fn warn_of_recorded_overlaps(&self, filter: Option<&Sql>) {
         let (store, range) = (&self.clock.store, minutes(&self.range.rows(1)));

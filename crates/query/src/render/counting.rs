@@ -9,13 +9,15 @@
 //!   server has no client, so it counts only for services, as a third side of the server's pool.
 //! * Rows that are derived from [`spans`] have their own rules, and for edges get their [`callers`].
 //!   They also name [`clients`] without an agent, and may have been [`resent`]. Queries warn of
-//!   [`overlaps`], which those rules miss. They read only the [`stand_ins`] among them.
+//!   [`overlaps`], which those rules miss. They read only the [`stand_ins`] among them, which the job has
+//!   [`recorded`].
 
 pub(crate) mod callers;
 pub(crate) mod clients;
 mod columns;
 pub(crate) mod open;
 pub mod overlaps;
+pub(crate) mod recorded;
 pub(crate) mod resent;
 pub(crate) mod spans;
 pub(crate) mod stand_ins;

@@ -3,7 +3,7 @@
 //! This is not a join of the table with itself: the list is computed first, and only its requests are looked
 //! up.
 
-use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_schema::tables::{L7_FLOW_LOG, SERVER_AND_PERIOD};
 
 use super::{
     Layer, Sql, Writer,
@@ -52,16 +52,22 @@ impl OtherSide {
             values[at] = format!("transform({}, others.1, others.{array}, {})", cell(self.wanted), cell(at));
         }
         let (second, key) = (cell(self.second), format!("{REQUEST} + {}", side()));
+        // The listed requests may be days apart. With these, an index skips the rows between them. Spans
+        // have no key, and are in most blocks.
+        let periods = format!(
+            "SELECT {SERVER_AND_PERIOD} FROM (SELECT {} AS server_key, toDateTime({second} + \
+             arrayJoin(range(-{EARLIER_SECONDS}, {LATER_SECONDS} + 1, 60)), 'UTC') AS time {EACH}) \
+             WHERE server_key != 0",
+            cell(self.server),
+        );
         format!(
             ", (SELECT (groupArray({key}), groupArray(response_duration), \
              groupArray(toInt16(response_status))) FROM {} \
              WHERE time >= (SELECT toDateTime(greatest(min({second}), {EARLIER_SECONDS}) - \
              {EARLIER_SECONDS}) {EACH}) AND time <= (SELECT toDateTime(max({second}) + {LATER_SECONDS}) \
-             {EACH}) AND server_key IN (SELECT {} {EACH}) AND duplicate = 0 \
+             {EACH}) AND {SERVER_AND_PERIOD} IN ({periods}) AND duplicate = 0 \
              AND {key} IN (SELECT {} {EACH})) AS others",
             name(&L7_FLOW_LOG),
-            // This spares most rows the hash.
-            cell(self.server),
             cell(self.wanted),
         )
     }

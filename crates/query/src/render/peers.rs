@@ -83,9 +83,17 @@ pub(crate) struct Evidence {
     pub(crate) upper: Option<i64>,
     /// A condition that at least one row of each relevant server satisfies. `None` leaves that to `unnamed`.
     pub(crate) servers: Option<Sql>,
-    /// The table whose rows are to be named, if it is another one, and a condition for its unresolved rows.
-    /// Each table's rows are labeled when they arrive, so a peer may be unresolved in only one of them.
-    pub(crate) unnamed: Option<(&'static Table, Sql)>,
+    pub(crate) unnamed: Option<Unnamed>,
+}
+
+/// The rows that are to be named, if they are not the evidence itself. Each table's rows are labeled when
+/// they arrive, so a peer may be unresolved in only one of them.
+pub(crate) struct Unnamed {
+    pub(crate) table: &'static Table,
+    /// Selects the unresolved rows.
+    pub(crate) condition: Sql,
+    /// Whether an index finds them, so that it pays to look up their servers first.
+    pub(crate) is_selective: bool,
 }
 
 /// Whether a column's value can come from the peer's own rows. `tag_source` keeps what the labeler knew.
@@ -198,7 +206,7 @@ fn link(time: &str) -> String {
 impl Evidence {
     /// All conditions on rows.
     pub(crate) fn conditions(&self) -> Sql {
-        Sql::all(self.servers.iter().chain(self.unnamed.as_ref().map(|(_, rows)| rows)).cloned().collect())
+        Sql::all(self.servers.iter().chain(self.unnamed.as_ref().map(|it| &it.condition)).cloned().collect())
     }
 
     /// The condition that a link has both rows in which a side is unresolved and rows from that side's host.
@@ -239,23 +247,25 @@ impl Evidence {
             format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {BOUNDARY_SECONDS}, 60))")
         });
         let by_minute = format!("ARRAY JOIN arrayDistinct([{}]) AS minute", minutes.join(", "));
-        let (table, range) = (self.source(columns), self.range());
-        let mut filter = format!("{range} AND client_key > {ANY_CLIENT_KEY}");
+        // Spans have no keys, and their 0 among the servers would match most blocks.
+        let links = format!("{} AND client_key > {ANY_CLIENT_KEY}", self.range());
+        let (table, mut filter) = (self.source(columns), links.clone());
         if let Some(servers) = self.servers.as_ref().map(text) {
             filter +=
-                &format!(" AND server_key IN (SELECT server_key FROM {table} WHERE {range} AND {servers})");
+                &format!(" AND server_key IN (SELECT server_key FROM {table} WHERE {links} AND {servers})");
         }
-        let Some((other, rows)) = &self.unnamed else {
+        let Some(Unnamed { table: other, condition, is_selective }) = &self.unnamed else {
             return format!("FROM {table} {by_minute} WHERE {filter}");
         };
+        let rows = format!("FROM {} WHERE {links} AND {}", name(other), text(condition));
+        if *is_selective {
+            filter += &format!(" AND server_key IN (SELECT server_key {rows})");
+        }
         // One set, in which a link's key stands for its client, and the next number for its server.
         let link = link_key("server_key", "client_key");
         let unnamed = format!(
-            "SELECT arrayJoin(arrayFilter((key, is_unnamed) -> is_unnamed, [{link}, {link} + 1], {})) \
-             FROM {} WHERE {range} AND {}",
+            "SELECT arrayJoin(arrayFilter((key, is_unnamed) -> is_unnamed, [{link}, {link} + 1], {})) {rows}",
             text(&Sql::Array(SIDES.map(is_unresolved).into())),
-            name(other),
-            text(rows),
         );
         format!(
             "FROM (SELECT *, {link} IN ({unnamed}) AS unnamed_0, {link} + 1 IN ({unnamed}) AS unnamed_1 \

@@ -218,7 +218,8 @@ impl Branch<'_> {
         let Sources { table, ref range, across_shards, ref spans, .. } = *self.sources;
         let StoredSpans { kinds: [own, stored], names_clients, ref stand_ins, ref resent } = *spans;
         let is_edge = self.preferred == Side::Client;
-        let stand_ins = if is_edge { stand_ins.clone() } else { stand_ins.without_calls() };
+        let stand_ins = stand_ins.without_probes();
+        let stand_ins = if is_edge { stand_ins } else { stand_ins.without_calls() };
         let joined = Joined { spans: stored, from: 0, settled_until: range.end.into(), names_clients };
         let joined = joined.narrowed(&stand_ins).filter(|_| is_edge && own != Spans::None);
         let counts = Counting {

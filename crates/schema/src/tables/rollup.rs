@@ -65,6 +65,10 @@ const PUBLICATION: &[Declared] = columns! {
     _ => digest: U64 Plain, "ZSTD(1)";
     /// number of regions that did not respond
     _ => missing_regions: U8 Plain;
+    /// for a minute, how its spans must be compared with agents' rows; empty if they were not examined
+    _ => span_kinds: Text Plain;
+    /// for a minute, the roles, servers, hosts and ports of the spans that may count
+    _ => stand_ins: Text Plain;
 };
 
 const WATERMARKS: &[Declared] = columns! {
@@ -84,6 +88,8 @@ const WATERMARKS: &[Declared] = columns! {
     _ => overlaps_from: U32 Plain;
     /// end of the last such minute, or 0
     _ => overlaps_until: U32 Plain;
+    /// 1 if the last computed minute has so many rows that queries rely on the manifest's stand_ins
+    _ => is_large: U8 Plain;
 };
 
 /// Fleet-wide queries select a level and a time range, and a service's page also a service.

@@ -13,7 +13,11 @@ fn sort_keys_and_metrics_reference_existing_columns() {
                     .any(|(computed, family, _)| *computed == name && *family == table.family)
         };
         for name in table.order_by.iter().copied().chain(table.indexes.iter().map(|index| index.column)) {
-            assert!(has(name) || name.ends_with("(time)"), "{}: {name}", table.name);
+            assert!(
+                has(name) || name.ends_with("(time)") || name == SERVER_AND_PERIOD,
+                "{}: {name}",
+                table.name
+            );
         }
         for metric in table.metrics {
             let sources: Vec<String> = match metric.source {

@@ -4,11 +4,14 @@
 //! than the rest of a statement. A preflight applies the rules of [`super::spans`] once, and describes what
 //! remains. A statement applies them again to only those, so an old result counts nothing twice.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use metaflow_schema::{
     Table,
-    tables::{L7_FLOW_LOG, SPANS},
+    tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG, SPANS},
 };
 
 use super::{
@@ -24,9 +27,10 @@ use super::{
 use crate::preflight::RESULT_BYTES_MAX;
 
 /// A longer list stands for all values. A statement has several copies of each.
-const VALUES_MAX: usize = 500;
+pub(super) const VALUES_MAX: usize = 500;
 /// The columns by which a span is compared with agents' rows, apart from its minute.
-const COMPARED_COLUMNS: [&str; 10] = [
+const COMPARED_COLUMNS: [&str; 11] = [
+    "request_class",
     "observation_point",
     "span_role",
     "auto_service_type_0",
@@ -41,7 +45,15 @@ const COMPARED_COLUMNS: [&str; 10] = [
 
 /// The spans that may count, by their role and their server's kind. By default, all may.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct StandIns(Option<BTreeMap<(u8, u8), Group>>);
+pub struct StandIns(Option<BTreeMap<Key, Group>>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    role: u8,
+    kind: u8,
+    /// Only the request log has those.
+    is_probe: bool,
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Group {
@@ -59,14 +71,27 @@ struct Values(BTreeSet<i64>);
 /// The rows that a preflight searches. Each table's rows are labeled on their own, so they must be those
 /// that the statement reads.
 #[derive(Debug, Clone, Copy)]
-pub enum SpanSource {
+pub(crate) enum SpanSource {
     Table(&'static Table),
     /// What [`super::callers`] reads: the request log, and the calls in the table `spans`.
     Joined,
+    /// Those, and both tables of metrics.
+    All,
+}
+
+/// Which of the selected spans a search returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    /// Those whose requests no agent has.
+    Unobserved,
+    /// No agent's rows are read for this.
+    All,
 }
 
 /// A search for [`StandIns`].
+#[derive(Clone, Copy)]
 pub(crate) struct Search<'a> {
+    pub(crate) wanted: Wanted,
     pub(crate) source: SpanSource,
     /// The table with the agents' rows.
     pub(crate) metrics: &'static Table,
@@ -100,21 +125,31 @@ impl Search<'_> {
         let rows_read = if is_metrics { "count()" } else { "sum(request)" };
         let host = comparable_host();
         let has_host = format!("{host} != 0 AND span_role != {CONSUMER}");
-        format!(
-            "SELECT assumeNotNull((SELECT {rows_read} FROM {} WHERE {} AND {servers})), \
-             substring(arrayStringConcat(groupArray(line), ';'), 1, {RESULT_BYTES_MAX}) FROM (\
-             SELECT concatWithSeparator(' ', toString(span_role), toString(auto_service_type_1), {}, {}, {}, \
-             toString(max({})), toString(max({}))) AS line {} AND {} \
-             GROUP BY span_role, auto_service_type_1)",
+        let compared = format!(
+            "assumeNotNull((SELECT {rows_read} FROM {} WHERE {} AND {servers}))",
             name(metrics),
             within(&minutes(range)),
+        );
+        let (size, is_wanted) = match self.wanted {
+            Wanted::Unobserved => (compared, rows.may_stand_in()),
+            // Finding few spans may take many rows, and counting a whole table takes none.
+            Wanted::All => {
+                (format!("assumeNotNull((SELECT count() FROM {}))", name(metrics)), "1".to_owned())
+            }
+        };
+        format!(
+            "SELECT {size}, substring(arrayStringConcat(groupArray(line), ';'), 1, {RESULT_BYTES_MAX}) FROM (\
+             SELECT concatWithSeparator(' ', toString(span_role), toString(auto_service_type_1), \
+             toString(is_probe), {}, {}, {}, \
+             toString(max({})), toString(max({}))) AS line {} AND {is_wanted} \
+             GROUP BY span_role, auto_service_type_1, \
+             (request_class != 0 AND span_role != {CALL}) AS is_probe)",
             list("auto_service_id_1", "1"),
             list(&host, &has_host),
             list(TARGET, &has_host),
             is_unmatched_server("_1"),
             needs_caller(),
             self.rows(),
-            rows.may_stand_in(),
         )
     }
 
@@ -137,15 +172,20 @@ impl Search<'_> {
         let columns = Vec::from_iter(L7_FLOW_LOG.columns().iter().filter(|it| is_used(&it.name)));
         // `DISTINCT` lets each shard reduce its own rows.
         let select = "SELECT DISTINCT toStartOfMinute(time) AS start";
+        let (names, mut tables) = (names(&columns), vec![&L7_FLOW_LOG]);
+        if matches!(self.source, SpanSource::All) {
+            tables.extend([&APPLICATION_MAP_1S, &APPLICATION_MAP_1M]);
+        }
+        let parts =
+            Vec::from_iter(tables.into_iter().map(|it| format!("{select}, {names} {}", of_table(it))));
         format!(
-            "FROM (SELECT start AS time, {names} FROM ({select}, {names} {} UNION ALL WITH \
+            "FROM (SELECT start AS time, {names} FROM ({} UNION ALL WITH \
              {SPAN_DURATION} AS response_duration {select}, {} FROM {} WHERE {selected} AND {})) \
              WHERE {servers}",
-            of_table(&L7_FLOW_LOG),
+            parts.join(" UNION ALL "),
             all_of_call(&columns),
             name(&SPANS),
             is_call_of_known_peer(),
-            names = names(&columns),
         )
     }
 }
@@ -158,34 +198,92 @@ impl StandIns {
         format!("SELECT count(), toString(min(first)) FROM ({})", firsts.join(" UNION ALL "))
     }
 
-    /// Unites the results of some preflights. If one was cut off, all spans may count.
-    pub fn parse(results: &[&str]) -> Self {
-        let mut groups = BTreeMap::<(u8, u8), Group>::new();
-        let add = |line: &str| {
-            let [role, kind, services, hosts, targets, has_unmatched_server, needs_callers] =
+    /// A preflight for the minute before which a table has rows but no single spans, or else 0.
+    pub(crate) fn dropped_until(metrics: &Table) -> String {
+        format!(
+            "WITH assumeNotNull(({})) AS kept, if(kept.1 = 0, {}, intDiv(toUInt32(kept.2), 60) * 60) AS \
+             until SELECT 0, \
+             toString(if(assumeNotNull((SELECT toUInt32(min(time)) FROM {})) < until, until, 0))",
+            Self::first_second(),
+            u32::MAX,
+            name(metrics),
+        )
+    }
+
+    pub fn none() -> Self {
+        Self(Some(BTreeMap::new()))
+    }
+
+    /// If the result was cut off, all spans may count.
+    pub fn parse(result: &str) -> Self {
+        let parse = |line: &str| {
+            let [role, kind, is_probe, services, hosts, targets, has_unmatched_server, needs_callers] =
                 Vec::from_iter(line.split(' ')).try_into().ok()?;
-            let group = groups.entry((role.parse().ok()?, kind.parse().ok()?)).or_default();
-            group.has_unmatched_server |= has_unmatched_server != "0";
-            group.needs_callers |= needs_callers != "0";
-            group.services.add(services)?;
-            group.hosts.add(hosts)?;
-            group.targets.add(targets)
+            let group = Group {
+                services: Values::parse(services)?,
+                hosts: Values::parse(hosts)?,
+                targets: Values::parse(targets)?,
+                has_unmatched_server: has_unmatched_server != "0",
+                needs_callers: needs_callers != "0",
+            };
+            Some((
+                Key { role: role.parse().ok()?, kind: kind.parse().ok()?, is_probe: is_probe != "0" },
+                group,
+            ))
         };
-        let is_valid = results.iter().flat_map(|it| it.split_terminator(';')).try_for_each(add).is_some();
-        Self((is_valid && results.iter().all(|it| it.len() < RESULT_BYTES_MAX)).then_some(groups))
+        let groups: Option<_> = result.split_terminator(';').map(parse).collect();
+        Self(groups.filter(|_| result.len() < RESULT_BYTES_MAX))
+    }
+
+    pub(crate) fn union(self, other: Self) -> Self {
+        let (Some(mut groups), Some(others)) = (self.0, other.0) else { return Self::default() };
+        for (key, other) in others {
+            let group = groups.entry(key).or_default();
+            group.services.0.extend(other.services.0);
+            group.hosts.0.extend(other.hosts.0);
+            group.targets.0.extend(other.targets.0);
+            group.has_unmatched_server |= other.has_unmatched_server;
+            group.needs_callers |= other.needs_callers;
+        }
+        Self(Some(groups))
+    }
+
+    /// Describes at least the spans that are among both.
+    pub(crate) fn intersection(self, other: Self) -> Self {
+        let (groups, mut others) = match (self.0, other.0) {
+            (Some(groups), Some(others)) => (groups, others),
+            (groups, others) => return Self(groups.or(others)),
+        };
+        let common = |(key, group): (Key, Group)| {
+            let other = others.remove(&key)?;
+            let group = Group {
+                services: group.services.intersection(other.services),
+                hosts: group.hosts.intersection(other.hosts),
+                targets: group.targets.intersection(other.targets),
+                has_unmatched_server: group.has_unmatched_server && other.has_unmatched_server,
+                needs_callers: group.needs_callers && other.needs_callers,
+            };
+            (!group.services.0.is_empty()).then_some((key, group))
+        };
+        Self(Some(groups.into_iter().filter_map(common).collect()))
     }
 
     /// Calls count only for edges.
     pub(crate) fn without_calls(&self) -> Self {
-        self.only(|role| role != CALL)
+        self.only(|key| key.role != CALL)
+    }
+
+    /// Probes do not count in metrics.
+    pub(crate) fn without_probes(&self) -> Self {
+        self.only(|key| !key.is_probe)
     }
 
     /// Consumers always count, so they are not compared with anything.
     pub(super) fn compared(&self) -> Self {
-        self.only(|role| role != CONSUMER)
+        self.only(|key| key.role != CONSUMER)
     }
 
-    pub(super) fn is_known(&self) -> bool {
+    pub fn is_known(&self) -> bool {
         self.0.is_some()
     }
 
@@ -194,11 +292,11 @@ impl StandIns {
     }
 
     /// Whether edges must read them from [`SpanSource::Joined`].
-    pub fn need_join(&self) -> bool {
+    pub(crate) fn need_join(&self) -> bool {
         self.has_calls() || self.needs_callers()
     }
 
-    pub(super) fn has_calls(&self) -> bool {
+    pub(crate) fn has_calls(&self) -> bool {
         self.any(|role, _| role == CALL)
     }
 
@@ -224,19 +322,19 @@ impl StandIns {
 
     /// The condition that a span has the role and the server of one of these, given the server's columns.
     pub(super) fn condition(&self, [kind, id]: [&str; 2]) -> String {
-        self.either(|(role, number), group| {
+        self.either(|Key { role, kind: number, .. }, group| {
             format!("span_role = {role} AND {kind} = {number} AND {}", group.services.contains(id))
         })
     }
 
     /// The condition that a span has the role of one of these.
     pub(super) fn has_role(&self) -> String {
-        self.either(|(role, _), _| format!("span_role = {role}"))
+        self.either(|Key { role, .. }, _| format!("span_role = {role}"))
     }
 
     /// The condition that an agent's row has the server of one of these.
     pub(super) fn has_server(&self) -> String {
-        self.either(|(_, kind), group| {
+        self.either(|Key { kind, .. }, group| {
             format!("auto_service_type_1 = {kind} AND {}", group.services.contains("auto_service_id_1"))
         })
     }
@@ -251,7 +349,7 @@ impl StandIns {
         })
     }
 
-    fn either(&self, condition: impl Fn((u8, u8), &Group) -> String) -> String {
+    fn either(&self, condition: impl Fn(Key, &Group) -> String) -> String {
         let Some(groups) = &self.0 else { return "1".to_owned() };
         let mut all = Vec::from_iter(groups.iter().map(|(key, group)| condition(*key, group)));
         all.dedup();
@@ -259,29 +357,51 @@ impl StandIns {
     }
 
     fn any(&self, holds: impl Fn(u8, &Group) -> bool) -> bool {
-        self.0.as_ref().is_none_or(|groups| groups.iter().any(|((role, _), group)| holds(*role, group)))
+        self.0.as_ref().is_none_or(|groups| groups.iter().any(|(key, group)| holds(key.role, group)))
     }
 
-    fn only(&self, has_role: impl Fn(u8) -> bool) -> Self {
+    fn only(&self, is_kept: impl Fn(&Key) -> bool) -> Self {
         let mut groups = self.0.clone();
-        groups.iter_mut().for_each(|groups| groups.retain(|(role, _), _| has_role(*role)));
+        groups.iter_mut().for_each(|groups| groups.retain(|key, _| is_kept(key)));
         Self(groups)
     }
 }
 
+/// What [`StandIns::parse`] reads, if they are known.
+impl fmt::Display for StandIns {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().flatten().try_for_each(|(&Key { role, kind, is_probe }, group)| {
+            let [services, hosts, targets] =
+                [&group.services, &group.hosts, &group.targets].map(Values::list);
+            let [probe, unmatched, callers] =
+                [is_probe, group.has_unmatched_server, group.needs_callers].map(u8::from);
+            write!(out, "{role} {kind} {probe} {services} {hosts} {targets} {unmatched} {callers};")
+        })
+    }
+}
+
 impl Values {
-    fn add(&mut self, list: &str) -> Option<()> {
-        for value in list.split_terminator(',') {
-            self.0.insert(value.parse().ok()?);
+    fn parse(list: &str) -> Option<Self> {
+        list.split_terminator(',').map(|value| value.parse().ok()).collect::<Option<_>>().map(Self)
+    }
+
+    fn list(&self) -> String {
+        Vec::from_iter(self.0.iter().map(i64::to_string)).join(",")
+    }
+
+    fn intersection(self, other: Self) -> Self {
+        match [&self, &other].map(|it| it.0.len() > VALUES_MAX) {
+            [true, _] => other,
+            [_, true] => self,
+            _ => Self(&self.0 & &other.0),
         }
-        Some(())
     }
 
     fn contains(&self, subject: &str) -> String {
         match self.0.len() {
             0 => "0".to_owned(),
             1..=VALUES_MAX => {
-                format!("{subject} IN ({})", Vec::from_iter(self.0.iter().map(i64::to_string)).join(","))
+                format!("{subject} IN ({})", self.list())
             }
             _ => "1".to_owned(),
         }

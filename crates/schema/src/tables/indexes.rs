@@ -1,0 +1,85 @@
+//! Skip indexes and projections: their types, and those of the tables of requests and flows.
+
+/// A ClickHouse data-skipping index, which lets queries skip blocks that cannot match.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Index {
+    pub name: &'static str,
+    /// A column, or an expression with a function.
+    pub column: &'static str,
+    /// The ClickHouse index type.
+    pub kind: &'static str,
+}
+
+impl Index {
+    /// Whether it has n-grams. These are taken from `lower(column)`, so that searches can ignore case.
+    pub fn is_text(&self) -> bool {
+        self.kind.starts_with("ngrambf")
+    }
+}
+
+/// A ClickHouse projection: a copy of some columns in a different sort order. Queries that need only these
+/// columns read it instead of the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Projection {
+    pub name: &'static str,
+    pub columns: &'static [&'static str],
+    /// If this is empty, the projection has the columns' distinct values.
+    pub order_by: &'static str,
+}
+
+/// Most queries cover a few minutes. ClickHouse does not apply their range to the period in a sort key.
+pub(super) const TIME_INDEX: Index = Index { name: "by_time", column: "time", kind: "minmax" };
+
+/// Counting reads the rows of forwarded connections whatever their service. Most blocks have none.
+pub(super) const RELAY_INDEX: Index = Index { name: "by_relay", column: "relay_server_key", kind: "minmax" };
+
+/// Counting looks for application spans, whose observation points are the highest. Most blocks have none.
+pub(super) const SPAN_INDEX: Index = Index { name: "by_point", column: "observation_point", kind: "minmax" };
+
+/// Unresolved peers are named after the rows of the same server, which are stored under another service.
+pub(super) const SERVER_INDEX: Index =
+    Index { name: "by_server", column: "server_key", kind: "bloom_filter(0.001)" };
+
+/// A request's server and its period in the sort key, which a block has few of.
+pub const SERVER_AND_PERIOD: &str = "server_key + toUInt32(toStartOfFiveMinutes(time))";
+
+/// Traces are looked up by ID and time. The sort key only narrows the time to some minutes.
+pub(super) const TRACE_INDEXES: &[Index] = &[
+    TIME_INDEX,
+    // A search looks up many traces at once, and their false positives add up.
+    Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.001)" },
+    // The calls that a service makes are stored under the services that it calls.
+    Index { name: "by_client_service", column: "auto_service_id_0", kind: "bloom_filter(0.001)" },
+    // The sort key keeps the codes of failures together, and the requests of a slow service.
+    Index { name: "by_code", column: "response_code", kind: "minmax" },
+    Index { name: "by_duration", column: "response_duration", kind: "minmax" },
+    // A list looks up the other sides of hundreds of requests, for which a Bloom filter is 13 times slower.
+    Index { name: "by_server_and_period", column: SERVER_AND_PERIOD, kind: "set(256)" },
+    RELAY_INDEX,
+    SPAN_INDEX,
+];
+
+/// The columns used to find a trace's rows, sorted by time. A skip index does not help, because hundreds of
+/// values are looked up at once and every block contains some of them. With 6 million rows in an hour, a
+/// lookup took 450 ms of CPU time without this projection and 20 ms with it. It costs a quarter of the insert
+/// CPU time and 50% more disk space.
+pub(super) const TRACE_PROJECTIONS: &[Projection] = &[Projection {
+    name: "trace_keys",
+    columns: &[
+        "start_time",
+        "time",
+        "agent_id",
+        "observation_point",
+        "req_tcp_seq",
+        "resp_tcp_seq",
+        "syscall_trace_id_request",
+        "syscall_trace_id_response",
+        "trace_id",
+        "x_request_id_0",
+        "x_request_id_1",
+        "auto_service_type_1",
+        "auto_service_id_1",
+        "l7_protocol",
+    ],
+    order_by: "time",
+}];
