@@ -1,7 +1,8 @@
 //! A diagnosis on the real engine: its selections are valid, and their rows lead to the causes.
 
 use metaflow_api::diagnosis::{Cause, ChangeKind, ChangesRequest, State};
-use metaflow_diagnosis::{Context, Detector};
+use metaflow_api::incidents::{Deployment, Period};
+use metaflow_diagnosis::{Context, DeploymentHistory, Detector};
 
 use crate::kit::{self, NEW_YEAR};
 
@@ -109,7 +110,10 @@ async fn two_incidents_among_many_services_are_explained() {
     assert!(diagnose(0).await.services.is_empty());
 
     let request = ChangesRequest { service: "s2".into(), ..Default::default() };
-    let changes = metaflow_diagnosis::changes(&source, &request, NEW_YEAR).await.unwrap().changes;
+    let changes = metaflow_diagnosis::changes(&source, &request, &DeploymentHistory::default(), NEW_YEAR)
+        .await
+        .unwrap()
+        .changes;
     assert!(
         matches!(&changes[..], [it] if (it.time, it.kind) == (NEW_YEAR - 60, ChangeKind::Crash)),
         "{changes:?}"
@@ -148,6 +152,59 @@ async fn a_filling_disk_is_found_among_hundreds_that_fluctuate() {
     let round = Detector::default().examine(&source, &context, (NEW_YEAR, NEW_YEAR), None).await.unwrap();
     let found = Vec::from_iter(round.diagnosis.findings.iter().map(|it| (it.service.as_str(), it.state)));
     assert_eq!((found, round.diagnosis.notes.clone()), (vec![("h555", State::AtRisk)], vec![]));
+    supervisor.stop().await;
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn the_markers_of_a_long_range_do_not_read_all_spans_of_a_busy_service() {
+    const SPANS: u64 = 90_000;
+    const START: u32 = NEW_YEAR - 9_000;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let columns = "time, observation_point, auto_service_type_1, auto_service_id_1";
+    // Both services report new versions after 70 and 140 minutes, and get a new image after 100.
+    for sql in [
+        "INSERT INTO flow_tag.dictionary VALUES (13, 1, 'busy', 0), (13, 2, 'quiet', 0), (14, 1, 'a', 0), \
+         (14, 2, 'b', 0)",
+        "INSERT INTO flow_tag.resources (kind, key, name, attributes, version) \
+         VALUES (14, 'a', 'a', {'image': 'a'}, 1), (14, 'b', 'b', {'image': 'b'}, 1)",
+        &format!(
+            "INSERT INTO flow_log.l7_flow_log ({columns}, duplicate, attributes) \
+             WITH intDiv(number, 10) AS at \
+             SELECT toDateTime({START} + at), 7, 13, 1 + (number % 600 = 0), 1, \
+             map('service.version', toString(intDiv(at, 4200))) FROM numbers({SPANS})"
+        ),
+        &format!(
+            "INSERT INTO flow_metrics.`application_map.1s` ({columns}, container_id_1, request) \
+             SELECT {START} + 60 * number, 4, 13, arrayJoin([1, 2]), 1 + (number >= 100), 9 FROM numbers(150)"
+        ),
+    ] {
+        store.rows(sql).await.unwrap();
+    }
+    kit::roll_up(&store, NEW_YEAR).await;
+    let (supervisor, querier) = kit::querier(store.clone()).await;
+    let expected = [(70, "0 to 1"), (100, "a to b"), (140, "1 to 2")]
+        .map(|(minute, versions)| (START + 60 * minute, format!("changed from version {versions}")));
+    let is_truncated = async |service: &str, history: &DeploymentHistory| {
+        let request = ChangesRequest { service: service.into(), from: Some(START), to: None };
+        let all =
+            metaflow_diagnosis::changes(&querier.at(NEW_YEAR), &request, history, NEW_YEAR).await.unwrap();
+        assert_eq!(Vec::from_iter(all.changes.into_iter().map(|it| (it.time, it.text))), expected);
+        all.truncated
+    };
+    let unchecked = vec![Period { from: START, to: START + 3_000 }];
+    assert!(
+        !is_truncated("quiet", &DeploymentHistory { deployments: vec![], unchecked: unchecked.clone() })
+            .await
+    );
+    let recorded = expected.clone().map(|(time, text)| Deployment { time, service: "busy".into(), text });
+    let history = DeploymentHistory { deployments: recorded.into(), unchecked: vec![] };
+    let before = kit::rows_read(&store).await;
+    assert!(!is_truncated("busy", &history).await);
+    let read = kit::rows_read(&store).await - before;
+    assert!(read < SPANS / 2, "read {read} rows");
+    assert!(is_truncated("busy", &DeploymentHistory { unchecked, ..history }).await);
     supervisor.stop().await;
     engine.stop().await;
 }

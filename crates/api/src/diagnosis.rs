@@ -209,7 +209,7 @@ pub struct ChangesRequest {
 pub struct ServiceChanges {
     /// The oldest first.
     pub changes: Vec<ServiceChange>,
-    /// Whether older changes were left out because there are too many, or the range exceeds a day.
+    /// Whether older changes may be missing: too many, over a day old, or from when the detector was down.
     pub truncated: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partial: Option<Partial>,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_api::diagnosis::{ChangeKind, ServiceChange};
+use metaflow_api::incidents::Deployment;
 use serde::Deserialize;
 
 use crate::text::plain;
@@ -87,11 +88,19 @@ impl Change {
     }
 }
 
-/// The changes, the oldest first. `events` must be in that order too.
-pub(crate) fn changes(events: &[Event], versions: &[Vec<Sighting>]) -> Vec<Change> {
+/// The changes, the oldest first. `events` must be in that order too. `recorded` adds the deployments that
+/// `versions` do not show.
+pub(crate) fn changes(events: &[Event], versions: &[Vec<Sighting>], recorded: &[Deployment]) -> Vec<Change> {
     let mut processes: BTreeMap<(u32, u32), Process> = BTreeMap::new();
     let mut all: Vec<Change> = versions.iter().flat_map(|sightings| deployments(sightings)).collect();
-    let deployed: Vec<u32> = all.iter().map(|change| change.time).collect();
+    let mut deployed: Vec<u32> = all.iter().map(|change| change.time).collect();
+    for &Deployment { time, ref text, .. } in recorded {
+        // It has only its minute.
+        if !all.iter().any(|it| it.text == *text && it.time.abs_diff(time) <= 60) {
+            all.push(Change { time, action: Action::Deployed, subject: String::new(), text: text.clone() });
+            deployed.extend([time, time + 60]);
+        }
+    }
     let ends = events.iter().filter(|event| event.kind == "exit" || event.kind == "oom");
     let ended: BTreeSet<_> = ends.map(|event| (event.host, event.pid)).collect();
     for event in events {

@@ -31,7 +31,10 @@ mod survey;
 mod tests;
 mod text;
 
+use std::ops::RangeInclusive;
+
 use metaflow_api::diagnosis::{ChangesRequest, Finding, ServiceChanges};
+use metaflow_api::incidents::{Deployment, Period};
 use metaflow_query::Selection;
 use serde::de::DeserializeOwned;
 
@@ -52,19 +55,34 @@ pub trait Source: Sync {
     ) -> impl Future<Output = Result<Vec<R>, Self::Error>> + Send;
 }
 
+/// What the detector has recorded of a service in a [`changes_range`].
+#[derive(Debug, Default)]
+pub struct DeploymentHistory {
+    pub deployments: Vec<Deployment>,
+    /// When it did not run.
+    pub unchecked: Vec<Period>,
+}
+
+/// The Unix seconds that [`changes()`] covers.
+pub fn changes_range(request: &ChangesRequest, now: u32) -> RangeInclusive<u32> {
+    let to = request.to.unwrap_or(now).min(now);
+    let from = request.from.unwrap_or_else(|| to.saturating_sub(3_600));
+    from.clamp(to.saturating_sub(CHANGES_SECONDS_MAX), to)..=to
+}
+
 /// The deployments, restarts, signals and OOM kills of a service. `now` is the current Unix time.
 pub async fn changes<S: Source>(
     source: &S,
     request: &ChangesRequest,
+    history: &DeploymentHistory,
     now: u32,
 ) -> Result<ServiceChanges, S::Error> {
-    let to = request.to.unwrap_or(now).min(now);
-    let wanted = request.from.unwrap_or_else(|| to.saturating_sub(3_600)).min(to);
-    let from = wanted.max(to.saturating_sub(CHANGES_SECONDS_MAX));
+    let (from, to) = changes_range(request, now).into_inner();
     let reader = Reader::new(source, to);
-    let all = reader.changes(&request.service, from).await?.into_iter();
+    let all = reader.changes(&request.service, from, Some(history)).await?.into_iter();
     let changes = all.filter(|change| change.time >= from).filter_map(changes::Change::marker).collect();
-    Ok(ServiceChanges { changes, truncated: from > wanted || !reader.notes().is_empty(), partial: None })
+    let truncated = request.from.is_some_and(|it| it < from) || !reader.notes().is_empty();
+    Ok(ServiceChanges { changes, truncated, partial: None })
 }
 
 /// Converts the times in a finding's sentences from UTC to an IANA time zone.

@@ -446,7 +446,7 @@ fn markers_show_deployments_and_rollbacks_but_not_workers() {
     let worker = Event { pid: 7, exit_code: 1, lifetime_micros: Some(1_000), ..event(100, "exit", "") };
     let sent = Event { sender: "systemd".into(), ..event(290, "signal", "SIGTERM") };
     let events = [worker, sent, event(291, "exit", ""), event(292, "exec", ""), event(800, "oom", "")];
-    let markers = changes(&events, &[sightings.collect()]).into_iter().filter_map(Change::marker);
+    let markers = changes(&events, &[sightings.collect()], &[]).into_iter().filter_map(Change::marker);
     let expected = [
         (291, ChangeKind::Signal, "was stopped by SIGTERM from systemd"),
         (300, ChangeKind::Deployment, "changed from version v1 to v2"),

@@ -9,6 +9,7 @@ import {
   fleetBucketSeconds,
   pendingIn,
   REQUESTS,
+  seconds,
   source,
   where,
 } from "../shared/filter/statement";
@@ -17,6 +18,8 @@ import type { Time } from "../shared/state/url";
 import { PERCENTILES } from "./services";
 
 const POINTS = 120;
+/** From this range on, charts have whole minutes, which the rollups serve. */
+const RAW_SECONDS_MAX = 3_600;
 const ROWS_MAX = 200;
 /** Pending requests are sampled once per minute. */
 const PENDING_INTERVAL = 60;
@@ -38,7 +41,7 @@ export function statements(name: string, time: Time, filter: string) {
   ${pendingIn(time, filter)} AS waiting, ${PERCENTILES}, ${P99}`;
   const [byServer, byPair] = [source("application", filter), source("application_map", filter)];
   const busiest = `HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${ROWS_MAX}`;
-  const bucket = bucketSeconds(time, POINTS);
+  const bucket = (seconds(time) < RAW_SECONDS_MAX ? bucketSeconds : fleetBucketSeconds)(time, POINTS);
   const pendingBucket = Math.max(bucket, PENDING_INTERVAL);
   return {
     served: timeSeriesStatement(own("auto_service_1"), filter, bucket),

@@ -3,44 +3,57 @@
 use std::collections::BTreeMap;
 
 use futures::try_join;
-use metaflow_api::incidents::Deployment;
+use metaflow_api::incidents::{Deployment, Period};
 use metaflow_query::selection::{Aggregate, Operator, Predicate, Selection, field};
 use metaflow_schema::enums::ObservationPoint;
 
 use super::{Reader, SERIES_ROWS_MAX, observed_by_agents, step, sum, within};
-use crate::Source;
 use crate::changes::{self, Change, Event, LIFETIME_MICROS_MIN, Sighting};
 use crate::series::BUCKET_SECONDS;
+use crate::{DeploymentHistory, Source};
 
 const EVENTS_MAX: u64 = 5_000;
 /// The number of time buckets for versions, and of rows for them.
 const VERSION_BUCKETS: u32 = 300;
 const SIGHTINGS_MAX: u64 = 3_000;
+/// From this range on, the markers of a chart come from the rollups and the detector's history.
+const LONG_SECONDS: u32 = 3_600;
+/// The detector has recorded the deployments that are older than this.
+const UNRECORDED_SECONDS: u32 = 1_200;
+/// With fewer spans in that time, it may have had too few, and those of a whole day are quick to read.
+const BUSY_SPANS_MIN: f64 = 2_000.0;
 
 impl<S: Source> Reader<'_, S> {
-    /// The changes of a service from about `from` on.
-    pub(crate) async fn changes(&self, service: &str, from: u32) -> Result<Vec<Change>, S::Error> {
+    /// The changes of a service from about `from` on. With a `history`, those of a long range cost far less,
+    /// but may be dated to the minute.
+    pub(crate) async fn changes(
+        &self,
+        service: &str,
+        from: u32,
+        history: Option<&DeploymentHistory>,
+    ) -> Result<Vec<Change>, S::Error> {
         // A deployment at the start is only recognized with the version before it.
-        let range = self.since(from.saturating_sub(120));
-        let width = (self.end.saturating_sub(from) / VERSION_BUCKETS).max(BUCKET_SECONDS);
-        let served =
-            |table| Selection::new(table).range(range).filter(field("auto_service_1").equals(service));
-        let versions = |selection: Selection, tag: &str| {
-            let selection = selection
-                .group_by([field(tag)])
-                .step(step(width))
-                .select([Aggregate::Min("time".into()), sum("request")]);
-            self.all::<Sighting>("versions", selection.stored_tags().limit(SIGHTINGS_MAX))
+        let (start, seconds) = (from.saturating_sub(120), self.end.saturating_sub(from));
+        let history = history.filter(|_| seconds >= LONG_SECONDS);
+        let width = (seconds / VERSION_BUCKETS).max(BUCKET_SECONDS);
+        let (requests, width) = if history.is_some() {
+            (self.requests_to("application_map", service, start / 60 * 60), width.next_multiple_of(60))
+        } else {
+            let metrics = if width >= 60 { "application_map.1m" } else { "application_map.1s" };
+            (self.requests_to(metrics, service, start).filter(observed_by_agents()), width)
         };
-        let metrics = if width >= 60 { "application_map.1m" } else { "application_map.1s" };
-        let observed = || served(metrics).filter(observed_by_agents());
-        let is_span = field("observation_point").equals(ObservationPoint::ServerApp as u8);
-        let (processes, images, reported) = try_join!(
-            self.source
-                .select::<(String,)>(observed().group_by([field("process_1")]).stored_tags().limit(100)),
-            versions(observed(), "container.image_1"),
-            versions(served("l7_flow_log").filter(is_span), "attribute.service.version"),
+        let programs = requests.clone().group_by([field("process_1")]).stored_tags().limit(100);
+        let (processes, images, (reported, recorded)) = try_join!(
+            self.source.select::<(String,)>(programs),
+            self.sightings(requests, "container.image_1", width),
+            self.reported_versions(service, (start, width), history),
         )?;
+        let first = images.iter().map(|it| it.first).min().unwrap_or(start);
+        let is_missed =
+            |gap: &Period| gap.from.max(first) < gap.to.min(self.end.saturating_sub(UNRECORDED_SECONDS));
+        if recorded.is_some_and(|it| it.unchecked.iter().any(is_missed)) {
+            self.note("no versions were recorded while the detector did not run".to_owned());
+        }
         // As a filter, this would read the attributes of every container that ever existed.
         let sightings = [images, reported].map(|mut all| {
             all.retain(|sighting| !sighting.version.is_empty());
@@ -63,7 +76,7 @@ impl<S: Source> Reader<'_, S> {
         let columns =
             ["time", "event_type", "host_id", "pid", "signal_name", "sender_kname", "exit_code", "duration"];
         let events = Selection::new("process_event")
-            .range(range)
+            .range(self.since(start))
             .filter(field("auto_service").equals(service))
             .filter(Predicate::Any(vec![is_kind("oom"), of_interest]))
             .select(columns.map(field))
@@ -71,7 +84,38 @@ impl<S: Source> Reader<'_, S> {
             .limit(EVENTS_MAX);
         let mut events: Vec<Event> = self.all("process events", events).await?;
         events.reverse();
-        Ok(changes::changes(&events, &sightings))
+        Ok(changes::changes(&events, &sightings, recorded.map_or(&[], |it| &it.deployments)))
+    }
+
+    fn requests_to(&self, table: &str, service: &str, from: u32) -> Selection {
+        Selection::new(table).range(self.since(from)).filter(field("auto_service_1").equals(service))
+    }
+
+    async fn sightings(&self, requests: Selection, tag: &str, width: u32) -> Result<Vec<Sighting>, S::Error> {
+        let figures = [Aggregate::Min("time".into()), sum("request")];
+        let selection = requests.group_by([field(tag)]).step(step(width)).select(figures);
+        self.all("versions", selection.stored_tags().limit(SIGHTINGS_MAX)).await
+    }
+
+    /// The versions in a service's spans, and the history if it stands in for all but the latest of them.
+    async fn reported_versions<'h>(
+        &self,
+        service: &str,
+        (from, width): (u32, u32),
+        history: Option<&'h DeploymentHistory>,
+    ) -> Result<(Vec<Sighting>, Option<&'h DeploymentHistory>), S::Error> {
+        let since = |from| {
+            let is_span = field("observation_point").equals(ObservationPoint::ServerApp as u8);
+            let spans = self.requests_to("l7_flow_log", service, from).filter(is_span);
+            self.sightings(spans, "attribute.service.version", width)
+        };
+        if history.is_some() {
+            let latest = since(self.end.saturating_sub(UNRECORDED_SECONDS)).await?;
+            if latest.iter().map(|it| it.requests).sum::<f64>() >= BUSY_SPANS_MIN {
+                return Ok((latest, history));
+            }
+        }
+        Ok((since(from).await?, None))
     }
 
     /// The deployments of all services in the closed minutes from `from` on.

@@ -39,7 +39,7 @@ const LOG_SHAPES_MAX: u64 = 500;
 impl<S: Source> Reader<'_, S> {
     pub(crate) async fn details(&self, service: &str, node: &Node) -> Result<Details, S::Error> {
         let (window, signal) = (&node.symptom.window, node.symptom.signal);
-        let changes = self.changes(service, window.since.saturating_sub(CHANGES_SECONDS));
+        let changes = self.changes(service, window.since.saturating_sub(CHANGES_SECONDS), None);
         if matches!(signal, Signal::Exit | Signal::Silence) {
             return Ok(Details { changes: changes.await?, ..Details::default() });
         }
@@ -117,7 +117,7 @@ impl<S: Source> Reader<'_, S> {
         let awaited = Vec::from_iter(calls.extract_if(.., |(name, _)| name == scope.service).map(|it| it.1));
         let mut consumers = vec![];
         for (name, broker) in calls.into_iter().filter(|(_, broker)| awaited.contains(broker)) {
-            let changes = self.changes(&name, scope.window.since.saturating_sub(120)).await?;
+            let changes = self.changes(&name, scope.window.since.saturating_sub(120), None).await?;
             consumers.push(Consumer { name, broker, changes });
         }
         Ok(consumers)

@@ -199,7 +199,7 @@ impl World {
             } else {
                 vec![]
             },
-            changes: changes(&events, &[]),
+            changes: changes(&events, &[], &[]),
             instances: by(|call| format!("10.0.1.{}", call.instance)).into_iter().map(instance).collect(),
             endpoints,
             are_endpoints_truncated: self.are_endpoints_truncated,

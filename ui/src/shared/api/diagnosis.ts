@@ -61,10 +61,10 @@ export async function healthForMap(time: Time, filter: string, signal: AbortSign
   }
 }
 
-let latest: { key: string; changes: Promise<Change[]> } | undefined;
+let latest: { key: string; changes: Promise<Schema["ServiceChanges"]> } | undefined;
 
 /** The changes of a service. The charts of a page share one request for each `version`. */
-export function changes(service: string, time: Time, now: number, version: string): Promise<Change[]> {
+export function changes(service: string, time: Time, now: number, version: string) {
   const key = JSON.stringify([service, time, version]);
   if (latest?.key !== key) {
     const { from, to } = "last" in time ? { from: now - time.last, to: now } : time;
@@ -75,7 +75,7 @@ export function changes(service: string, time: Time, now: number, version: strin
     });
     latest = {
       key,
-      changes: get<Schema["ServiceChanges"]>(`/v1/changes?${parameters}`).then((it) => it.changes),
+      changes: get<Schema["ServiceChanges"]>(`/v1/changes?${parameters}`),
     };
   }
   return latest.changes;

@@ -3685,7 +3685,7 @@ export interface components {
             /** @default null */
             partial: components["schemas"]["Partial"] | null;
             /**
-             * @description Whether older changes were left out because there are too many, or the range exceeds a day.
+             * @description Whether older changes may be missing: too many, over a day old, or from when the detector was down.
              * @default false
              */
             truncated: boolean;

@@ -34,7 +34,7 @@
   const x = ({ time }: Change) => ((time - range.from) / (range.to - range.from)) * width;
   /** Where names would overlap, the most serious change keeps its name. */
   const markers = $derived.by(() => {
-    const shown = (found.data ?? []).filter(({ time }) => time >= range.from && time <= range.to);
+    const shown = (found.data?.changes ?? []).filter(({ time }) => time >= range.from && time <= range.to);
     const named: Change[] = [];
     for (const change of Object.keys(NAMES).flatMap((kind) => shown.filter((it) => it.kind === kind))) {
       if (named.every((other) => Math.abs(x(other) - x(change)) >= NAME_WIDTH)) named.push(change);
@@ -44,6 +44,7 @@
 </script>
 
 <div class="markers" style:margin-left="{left}px" bind:clientWidth={width}>
+  {#if found.data?.truncated}<small>Earlier markers may be missing</small>{/if}
   {#each markers as { time, kind, text, x, isNamed }, at (at)}
     {const title = $derived(`${service} ${text} at ${dateTime(time, preferences.zone)}`)}
     <div class={["marker", kind]} style:left="{x}px" style:height="{height - 24}px">
@@ -64,6 +65,17 @@
     z-index: 1;
     border-left: 1px dashed;
     color: var(--quiet);
+    pointer-events: none;
+  }
+  small {
+    position: absolute;
+    z-index: 1;
+    top: -6px;
+    padding: 0 3px;
+    background: var(--surface);
+    color: var(--quiet);
+    font-size: 11px;
+    line-height: 16px;
     pointer-events: none;
   }
   .out_of_memory,

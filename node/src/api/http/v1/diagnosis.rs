@@ -11,7 +11,7 @@ use metaflow_actors::{querier::Querier, store::Store};
 use metaflow_api::OptStatus;
 use metaflow_api::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChanges};
 use metaflow_api::endpoints as v1;
-use metaflow_diagnosis::{Context, Detector, incident};
+use metaflow_diagnosis::{Context, DeploymentHistory, Detector, incident};
 
 use crate::api::http::{Services, api};
 use crate::clock;
@@ -87,6 +87,7 @@ async fn examine(
 
 async fn changes(
     State(services): State<Services>,
+    fleet: Fleet,
     request: Result<Query<ChangesRequest>, QueryRejection>,
 ) -> Response {
     let request = match request {
@@ -97,8 +98,18 @@ async fn changes(
     if request.from.is_some_and(|from| from > request.to.unwrap_or(now)) {
         return refuse(&services, "the parameter from must not be later than to");
     }
+    let (time, service) = (metaflow_diagnosis::changes_range(&request, now), request.service.clone());
+    let read = History::of(&fleet).run(move |history| {
+        let own = history.deployments(&time).filter(|it| !it.as_ref().is_ok_and(|it| it.service != service));
+        let deployments = own.collect::<Result<_, _>>()?;
+        Ok(DeploymentHistory { deployments, unchecked: history.status()?.unchecked(&time, now) })
+    });
+    let history = match read.await {
+        Ok(history) => history,
+        Err(error) => return unavailable(&error),
+    };
     let run = |querier: Querier<Store>| async move {
-        metaflow_diagnosis::changes(&querier.at(now), &request, now).await
+        metaflow_diagnosis::changes(&querier.at(now), &request, &history, now).await
     };
     match api::with_querier(&services, run).await {
         Ok((changes, partial)) => api::json(StatusCode::OK, &ServiceChanges { partial, ..changes }),
