@@ -170,17 +170,21 @@ async fn the_markers_of_a_long_range_do_not_read_all_spans_of_a_busy_service() {
         "INSERT INTO flow_tag.resources (kind, key, name, attributes, version) \
          VALUES (14, 'a', 'a', {'image': 'a'}, 1), (14, 'b', 'b', {'image': 'b'}, 1)",
         &format!(
-            "INSERT INTO flow_log.l7_flow_log ({columns}, duplicate, attributes) \
-             WITH intDiv(number, 10) AS at \
-             SELECT toDateTime({START} + at), 7, 13, 1 + (number % 600 = 0), 1, \
-             map('service.version', toString(intDiv(at, 4200))) FROM numbers({SPANS})"
-        ),
-        &format!(
             "INSERT INTO flow_metrics.`application_map.1s` ({columns}, container_id_1, request) \
              SELECT {START} + 60 * number, 4, 13, arrayJoin([1, 2]), 1 + (number >= 100), 9 FROM numbers(150)"
         ),
     ] {
         store.rows(sql).await.unwrap();
+    }
+    // Large parts in several partitions at once would exceed the engine's memory.
+    for first in (0..SPANS).step_by(9_000) {
+        let sql = format!(
+            "INSERT INTO flow_log.l7_flow_log ({columns}, duplicate, attributes) \
+             WITH intDiv(number, 10) AS at \
+             SELECT toDateTime({START} + at), 7, 13, 1 + (number % 600 = 0), 1, \
+             map('service.version', toString(intDiv(at, 4200))) FROM numbers({first}, 9000)"
+        );
+        store.rows(&sql).await.unwrap();
     }
     kit::roll_up(&store, NEW_YEAR).await;
     let (supervisor, querier) = kit::querier(store.clone()).await;
