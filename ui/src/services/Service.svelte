@@ -41,8 +41,11 @@
     const { served, sent } = service.statements(name, time, view.filter);
     const range = clock.settled(time);
     const data = await query(served, signal);
-    const isServer = data.rows.some((row) => number(row, "requests") > 0);
-    return { ...withRatesByTime(isServer ? data : await query(sent, signal), range), isServer };
+    const hasRequests = (row: Row) => number(row, "requests") > 0;
+    const isServer = data.rows.some(hasRequests);
+    const all = isServer ? data : await query(sent, signal);
+    // The charts leave out a bucket that has just begun, which may have all requests of a new service.
+    return { ...withRatesByTime(all, range), isServer, isEmpty: !all.rows.some(hasRequests) };
   });
   const timeSeries = traffic.current;
   /** A pure client has none. */
@@ -95,9 +98,7 @@
 
   const hasPending = $derived(pending.current.data?.rows.some((row) => number(row, "waiting") > 0));
   /** The service neither received nor sent any requests. */
-  const isSilent = $derived(
-    !hasPending && timeSeries.data?.rows.every((row) => number(row, "requests") === 0),
-  );
+  const isSilent = $derived(!hasPending && timeSeries.data?.isEmpty);
 
   const own = $derived(withTerm(view.filter, term("server", name)));
   const requestsOf = (filter: string) => view.link("/requests", { filter });
