@@ -3,8 +3,11 @@
 
 use bytes::Bytes;
 use metaflow_actors::store::{Error, FenceCondition, Insert, Migration, Store};
-use metaflow_engine::supervisor::Engine;
-use metaflow_schema::{Rows, TABLES, tables::NETWORK_MAP_1S};
+use metaflow_engine::supervisor::{Config, Engine, Limits};
+use metaflow_schema::{
+    Rows, TABLES,
+    tables::{L7_FLOW_LOG, LOGS, NETWORK_MAP_1S, SPANS},
+};
 
 use crate::kit::{self, NEW_YEAR};
 
@@ -25,6 +28,24 @@ fn insert(store: &Store, table: &'static metaflow_schema::Table, block: Bytes, t
 
 async fn count(store: &Store, sql: &str) -> u64 {
     store.rows(sql).await.unwrap()[0][0].parse().unwrap()
+}
+
+/// A backlog is inserted in full blocks, and a block that fails is sent again as it is.
+#[tokio::test]
+async fn the_smallest_engine_takes_full_blocks() {
+    let dir = tempfile::tempdir().unwrap();
+    let limits = Limits::new(Limits::MEMORY_BYTES_MIN, 2);
+    let engine = Engine::start(Config { limits, ..kit::config(dir.path()) }).await.unwrap();
+    let store = Store::embedded(&engine, 1);
+    store.migrate().await.unwrap();
+    store.rows("SYSTEM STOP MERGES").await.unwrap();
+    let rows = metaflow_actors::writer::Config::default().rows_max;
+    for table in [&L7_FLOW_LOG, &NETWORK_MAP_1S, &LOGS, &SPANS] {
+        let block = Rows::with_columns(table, rows, []).unwrap().encode_native().into();
+        let result = store.insert(&insert(&store, table, block, "a")).await;
+        assert!(result.is_ok(), "{}: {result:?}", table.name);
+    }
+    engine.stop().await;
 }
 
 #[tokio::test]

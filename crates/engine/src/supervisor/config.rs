@@ -214,6 +214,8 @@ fn server(dir: &Path, limits: &Limits, sections: &str) -> String {
 <merge_tree>
 <!-- Statistics of a hundred columns make each merge slower, and no statement of ours faster. -->
 <auto_statistics_types></auto_statistics_types>
+<!-- With fixed buffers per column, a large insert into the request log takes 640 MB instead of 100. -->
+<min_columns_to_activate_adaptive_write_buffer>30</min_columns_to_activate_adaptive_write_buffer>
 <!-- These marks would add a file to every small part. -->
 <write_marks_for_substreams_in_compact_parts>0</write_marks_for_substreams_in_compact_parts>
 <!-- Otherwise, loading or dropping a table would wait for the bucket of backups. -->
