@@ -18,6 +18,7 @@ mod indexes;
 mod insert;
 mod kit;
 mod latency;
+mod minute_counts;
 mod path;
 mod peers;
 mod plain_tags;

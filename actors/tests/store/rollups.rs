@@ -288,6 +288,19 @@ async fn resent_spans_count_once_in_rollups_and_with_a_warning_in_metrics_that_o
 }
 
 #[tokio::test]
+async fn a_late_row_in_the_latest_partition_of_any_table_is_noticed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let (late, until) = (NEW_YEAR - 3_000, NEW_YEAR - 600);
+    for table in metaflow_schema::rollup::INPUT_TABLES {
+        let name = metaflow_query::rollup::table_name(table);
+        cell(&store, &format!("INSERT INTO {name} (time) SELECT toDateTime({late})")).await;
+        assert_eq!(roll_up(&store, until).await.minutes, 1, "{name}");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn late_rows_correct_their_window_and_rollups_outlive_their_source() {
     const START: u32 = NEW_YEAR - 40 * 86_400;
     let dir = tempfile::tempdir().unwrap();

@@ -8,8 +8,14 @@ use metaflow_schema::enums::{Kind, L7Type, ObservationPoint, ResponseStatus, Sig
 use super::{
     Size, names,
     sql::Insert,
+    telemetry::with_exception,
     traffic::{self, ENDED, IS_DATABASE, IS_QUEUE, IS_TRACED, REQUEST, RESOURCE, TRACE_ID},
 };
+
+/// A server records an exception for each failed request.
+const EVENTS: &str = r#"if(fails AND srv, concat('[{"name":"exception","time_ns":', toString(ended * 1000),
+    ',"attributes":{"exception.type":"shop.StockException","exception.message":"no item ', toString(r % 1000),
+    '","exception.stacktrace":"', repeat('at shop.Stock.reserve(Stock.java:42)\\n', 30), '"}}]'), '')"#;
 
 /// The condition that an observation also has a span.
 pub(super) fn is_sent() -> String {
@@ -31,7 +37,8 @@ pub(super) fn statements(size: Size, observations: &str) -> [String; 2] {
             ("attributes", "map('tenant', concat('t', toString(r % 97)), 'size', toString(size))"),
         ])
     };
-    let spans = names::tags(single(common()), size, "", "if(srv, p1, p0)", "1", Kind::Ip)
+    let spans = with_exception(single(common()), "fails AND srv", "r").set("events", EVENTS);
+    let spans = names::tags(spans, size, "", "if(srv, p1, p0)", "1", Kind::Ip)
         .set("resource", format!("map('service.name', {})", names::service_name("if(srv, s1, s0)")))
         .set("peer_service_type", format!("(1 - srv) * {}", Kind::AppService as u8))
         .set("span_kind", format!("if({IS_QUEUE}, 4 + srv, 3 - srv)"))

@@ -22,9 +22,10 @@ const SERIES_PER_POD: u32 = 3;
 const SERIES: &str = "if(k = 2, 'process_memory_usage_bytes', 'process_cpu_time_seconds_total') AS name, \
     toUInt32(cityHash64(name)) AS name_key, intHash64(3 * p + k) AS id";
 
-/// Half of the lines have a unique request ID, and one in 100,000 is an error.
+/// Half of the lines have a unique request ID. One in 1,000 is a stack trace, one in 100,000 a rare error.
 const BODY: &str = "multiIf(is_error, concat('java.lang.OutOfMemoryError: Java heap space in worker-', \
-    toString(q % 64)), number % 2 = 0, \
+    toString(q % 64)), is_thrown, concat('shop.StockException: no item ', toString(q % 1000), \
+    repeat('\\n\\tat shop.Stock.reserve(Stock.java:42)', 30)), number % 2 = 0, \
     concat('level=info msg=\"request completed\" method=GET path=/items/', \
     toString(q % 1000000), ' status=200 duration_ms=', toString(q % 997), ' request_id=', \
     lower(hex(sipHash128(number)))), is_warning, \
@@ -63,19 +64,29 @@ fn logs(size: Size, shard: u32, seconds: &Range<u32>) -> String {
     let aliases = format!(
         "intHash64(number) AS r, 1 + r % {} AS p, intDiv(r, 100000) AS q, {} AS s, \
          number % 100000 = 77 AS is_error, number % 2 = 1 AND q % 50 = 0 AS is_warning, \
+         number % 1000 = 500 AS is_thrown, \
          fromUnixTimestamp64Micro(toInt64(intDiv(number * 1000000, {rate}))) AS at",
         size.pods(),
         names::service_of(size, "p"),
     );
     let [error, warn, info] = [LogLevel::Error, LogLevel::Warn, LogLevel::Info].map(|level| level as u8);
     let source = format!("numbers({}, {})", u64::from(seconds.start) * rate, seconds.len() as u64 * rate);
-    names::tags(Insert::default(), size, "", "p", "1", Kind::Ip)
+    names::tags(with_exception(Insert::default(), "is_thrown", "q"), size, "", "p", "1", Kind::Ip)
         .set_all([("time", "at"), ("observed_time", "at"), ("stream_id", "intHash64(s)"), ("body", BODY)])
         .set_all([("batch_seq", "toUnixTimestamp(at)"), ("position", "number % 1000")])
         .set("agent_id", names::host_of(size, "p"))
         .set("labels", format!("map('job', 'pods', 'app', {})", names::service_name("s")))
-        .set("level", format!("multiIf(is_error, {error}, is_warning, {warn}, {info})"))
+        .set("level", format!("multiIf(is_error OR is_thrown, {error}, is_warning, {warn}, {info})"))
         .into_sql("telemetry.logs", &aliases, &of_shard(size, shard, &source))
+}
+
+/// Sets what intake derives from the exception in the rows that meet a condition. A service has three groups.
+pub(super) fn with_exception(insert: Insert, condition: &str, random: &str) -> Insert {
+    let value = |value: &str| format!("if({condition}, {value}, '')");
+    insert
+        .set("exception_group", value(&format!("lower(hex(sipHash64({random} % 3)))")))
+        .set("exception_type", value("'shop.StockException'"))
+        .set("exception_message", value(&format!("concat('no item ', toString({random} % 1000))")))
 }
 
 /// The rows of all series for the day of a Unix second.

@@ -9,7 +9,7 @@ const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is about twice what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 34] = [
+const ROWS_MAX: [(&str, u64); 35] = [
     ("services", 7_500),
     ("filter-text", 2_500),
     ("filter-namespace", 2_500),
@@ -25,6 +25,7 @@ const ROWS_MAX: [(&str, u64); 34] = [
     ("host", 1_600),
     ("metrics", 100),
     ("spans", 250),
+    ("logs", 250),
     ("log-search", 100),
     ("navigation", 1_000),
     ("completion", 1_000),

@@ -8,6 +8,7 @@
 
 mod batches;
 mod deltas;
+mod exceptions;
 mod histograms;
 mod instances;
 mod logs;

@@ -15,6 +15,7 @@ use metaflow_wire::{Map, layout, set_row};
 use crate::{
     Conversion, Output,
     batches::Batches,
+    exceptions::Exception,
     fingerprint, lock, names_and_values,
     source::{self, Source},
     with_resource,
@@ -83,6 +84,9 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
                 span_id: span_id.as_str(),
                 origin: origin.as_str(),
             });
+            if let Some(exception) = Exception::of_log(log) {
+                exception.set(&mut open.builder);
+            }
             position += 1;
         }
     }

@@ -20,6 +20,7 @@ use metaflow_wire::{BatchBuilder, Layout, Map, layout, set_row};
 use crate::{
     Conversion,
     batches::Batches,
+    exceptions::Exception,
     fingerprint, lock,
     source::{self, Source, first},
     span_metrics::SpanMetrics,
@@ -96,6 +97,9 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
                 set_sent(row, span);
                 set_source(row, group, &span.scope);
                 set_derived(row, &request);
+                if let Some(exception) = Exception::of_span(span) {
+                    exception.set(row);
+                }
             }
             metrics.add(conversion, key, span, &request);
             if matches!(request.role, SpanRole::None | SpanRole::Call) {

@@ -17,6 +17,7 @@ mod encoded;
 mod filter;
 pub(crate) mod listing;
 mod metric;
+mod minute_counts;
 mod parts;
 mod peers;
 pub(crate) mod query;
@@ -251,14 +252,19 @@ impl<'a> Planner<'a> {
 
     /// Decides where the rows come from, and returns the filter for the planned table if that is read.
     fn read_rows(&mut self, filters: &[&Predicate], filter: Option<Sql>) -> Result<Option<Sql>, Error> {
-        if self.preferred.is_some() && Rollup::of(self.table).is_some() {
+        if self.preferred.is_some() && Rollup::of(self.table).is_some() || self.counted_keys().is_some() {
             let mut terms = vec![];
             filters.iter().for_each(|filter| range::other_terms(filter, self.clock, &mut terms));
             // These are compiled for the second time, and must not be charged twice.
             let budget = self.budget.uncharged();
             let mut scope = filter::Scope { budget: &budget, ..self.scope() };
             let terms = terms.into_iter().map(|term| scope.condition(term)).collect::<Result<Vec<_>, _>>()?;
-            if self.read_rollups(&terms) {
+            // A part's filter is in a subquery, where `arrayJoin` would not share its rows with the keys'.
+            let mut repeats_rows = false;
+            for term in &terms {
+                term.walk(&mut |part| repeats_rows |= matches!(part, Sql::Call("arrayJoin", _)));
+            }
+            if !repeats_rows && (self.read_rollups(&terms) || self.read_minute_counts(&terms)) {
                 return Ok(None);
             }
         }

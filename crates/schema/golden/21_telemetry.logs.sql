@@ -17,6 +17,9 @@ CREATE TABLE IF NOT EXISTS telemetry.`logs`
     `tenant` LowCardinality(String) COMMENT 'the tenant that the sender named in X-Scope-OrgID' CODEC(ZSTD(1)),
     `severity_text` LowCardinality(String) COMMENT 'severity text of an OTLP record, as sent' CODEC(ZSTD(1)),
     `severity_number` UInt8 COMMENT 'severity number of an OTLP record, as sent' CODEC(T64, LZ4),
+    `exception_group` String COMMENT 'identifies exceptions that are alike; empty if the row reports none' CODEC(ZSTD(1)),
+    `exception_type` String COMMENT 'type of the exception' CODEC(ZSTD(1)),
+    `exception_message` String COMMENT 'start of the first line of the exception\'s message' CODEC(ZSTD(1)),
     `ip` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id` UInt32 COMMENT 'region' CODEC(ZSTD(1)),
     `az_id` UInt32 COMMENT 'availability zone' CODEC(ZSTD(1)),
@@ -53,11 +56,13 @@ CREATE TABLE IF NOT EXISTS telemetry.`logs`
     INDEX by_service `auto_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_reported_service `app_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_attribute_name mapKeys(`attributes`) TYPE bloom_filter(0.001) GRANULARITY 1,
-    INDEX by_lowercase_text lower(`body`) TYPE ngrambf_v1(4, 32768, 2, 0) GRANULARITY 1
+    INDEX by_lowercase_text lower(`body`) TYPE ngrambf_v1(4, 32768, 2, 0) GRANULARITY 1,
+    INDEX by_exception `exception_group` TYPE minmax GRANULARITY 1,
+    PROJECTION minute_counts (SELECT auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, level, count() GROUP BY auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, level)
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)
-ORDER BY (auto_service_type, auto_service_id, time)
+ORDER BY (notEmpty(exception_group), auto_service_type, auto_service_id, time)
 TTL toDateTime(time) + INTERVAL 7 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Log records and errors from applications.';

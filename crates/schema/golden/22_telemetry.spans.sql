@@ -51,6 +51,9 @@ CREATE TABLE IF NOT EXISTS telemetry.`spans`
     `peer_host_id` UInt32 COMMENT 'host at that address' CODEC(T64, ZSTD(1)),
     `client_port` UInt16 COMMENT 'client port' CODEC(T64, ZSTD(1)),
     `server_port` UInt16 COMMENT 'server port' CODEC(T64, ZSTD(1)),
+    `exception_group` String COMMENT 'identifies exceptions that are alike; empty if the row reports none' CODEC(ZSTD(1)),
+    `exception_type` String COMMENT 'type of the exception' CODEC(ZSTD(1)),
+    `exception_message` String COMMENT 'start of the first line of the exception\'s message' CODEC(ZSTD(1)),
     `ip` IPv6 COMMENT 'IP address' CODEC(ZSTD(1)),
     `region_id` UInt32 COMMENT 'region' CODEC(ZSTD(1)),
     `az_id` UInt32 COMMENT 'availability zone' CODEC(ZSTD(1)),
@@ -84,11 +87,13 @@ CREATE TABLE IF NOT EXISTS telemetry.`spans`
     `tag_source` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1)),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.001) GRANULARITY 1,
-    INDEX by_app_service `app_service_id` TYPE bloom_filter(0.001) GRANULARITY 1
+    INDEX by_app_service `app_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
+    INDEX by_exception `exception_group` TYPE minmax GRANULARITY 1,
+    PROJECTION minute_counts (SELECT auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, span_kind, status_code, response_status, roundDown(intDiv(duration_ns + 999, 1000), [0, 1, 10, 18, 32, 56, 100, 178, 316, 562, 1000, 1778, 3162, 5623, 10000, 17783, 31623, 56234, 100000, 177828, 316228, 562341, 1000000, 1778279, 3162278, 5623413, 10000000, 17782794, 31622777, 56234133, 100000000, 177827941]), count() GROUP BY auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, span_kind, status_code, response_status, roundDown(intDiv(duration_ns + 999, 1000), [0, 1, 10, 18, 32, 56, 100, 178, 316, 562, 1000, 1778, 3162, 5623, 10000, 17783, 31623, 56234, 100000, 177828, 316228, 562341, 1000000, 1778279, 3162278, 5623413, 10000000, 17782794, 31622777, 56234133, 100000000, 177827941]))
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)
-ORDER BY (toStartOfFiveMinutes(time), auto_service_type, auto_service_id, time)
+ORDER BY (notEmpty(exception_group), toStartOfFiveMinutes(time), auto_service_type, auto_service_id, time)
 TTL toDateTime(time) + INTERVAL 3 DAY
 SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Spans from applications, as they were sent.';

@@ -7,7 +7,8 @@ use crate::{
     column::Column,
     names, service,
     tables::{
-        DICTIONARY, Engine, Index, L7_FLOW_LOG, Projection, SERIES, TABLES, Table, summaries::SUMMARIES,
+        DICTIONARY, Engine, Index, L7_FLOW_LOG, MINUTE_COUNTS, Projection, SERIES, TABLES, Table,
+        summaries::SUMMARIES,
     },
 };
 
@@ -306,7 +307,8 @@ pub fn declare_projection(Projection { name, columns, order_by }: &Projection) -
     let columns = columns.join(", ");
     let clause =
         if order_by.is_empty() { format!("GROUP BY {columns}") } else { format!("ORDER BY {order_by}") };
-    format!("PROJECTION {name} (SELECT {columns} {clause})")
+    let count = if *name == MINUTE_COUNTS { ", count()" } else { "" };
+    format!("PROJECTION {name} (SELECT {columns}{count} {clause})")
 }
 
 /// The TTL clause for `CREATE TABLE` and `ALTER TABLE ... MODIFY`.

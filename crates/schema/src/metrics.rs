@@ -318,12 +318,23 @@ pub(crate) const DEVICE: &[Metric] = &[
 
 pub(crate) const ROWS_ONLY: &[Metric] = &[LOG_COUNT];
 
+pub(crate) const DURATION_BUCKET: &str = "roundDown(intDiv(duration_ns + 999, 1000), \
+    [0, 1, 10, 18, 32, 56, 100, 178, 316, 562, 1000, 1778, 3162, 5623, 10000, 17783, 31623, 56234, \
+    100000, 177828, 316228, 562341, 1000000, 1778279, 3162278, 5623413, 10000000, 17782794, 31622777, \
+    56234133, 100000000, 177827941])";
+
 pub(crate) const SPANS: &[Metric] = &[
     Metric {
         name: "duration",
         unit: "us",
         doc: "duration of the span, rounded up",
         source: Source::SingleLatency { column: "duration" },
+    },
+    Metric {
+        name: "duration_bucket",
+        unit: "us",
+        doc: "duration rounded down to 0, 1, or one of four bounds per decade from 10 us to 178 s",
+        source: Source::SingleLatency { column: "duration_bucket" },
     },
     LOG_COUNT,
 ];
@@ -377,6 +388,7 @@ pub static COMPUTED: LazyLock<Vec<(&str, &str, String)>> = LazyLock::new(|| {
         ("rrt_delays", "span_metrics", LATENCIES.to_owned()),
         ("rrt_counts", "span_metrics", COUNTS.to_owned()),
         ("duration", "spans", "intDiv(duration_ns + 999, 1000)".to_owned()),
+        ("duration_bucket", "spans", DURATION_BUCKET.to_owned()),
         ("value_bits", "samples", VALUE_BITS.to_owned()),
     ]
 });

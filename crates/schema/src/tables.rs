@@ -24,7 +24,7 @@ use crate::{
     metrics::{self, Metric},
     tags::{self, RowSide},
 };
-pub use indexes::{Index, Projection, SERVER_AND_PERIOD};
+pub use indexes::{Index, MINUTE_COUNTS, Projection, SERVER_AND_PERIOD, SERVICE_ADDRESS};
 use indexes::{RELAY_INDEX, SERVER_INDEX, SPAN_INDEX, TIME_INDEX, TRACE_INDEXES, TRACE_PROJECTIONS};
 pub use spans::{SPAN_METRICS_1M, SPAN_METRICS_1S, SPANS};
 pub use telemetry::{EXEMPLARS, LOGS, SAMPLES, SERIES};
@@ -267,7 +267,8 @@ const fn map_order(period: &'static str) -> [&'static str; 10] {
         "time",
     ]
 }
-const MINUTE: &str = "toStartOfMinute(time)";
+/// A row's minute, in sort keys and projections.
+pub const MINUTE: &str = "toStartOfMinute(time)";
 const MAP_ORDER_1M: &[&str] = &map_order("toStartOfFifteenMinutes(time)");
 const FLOW_ORDER: &[&str] =
     &["auto_service_type_1", "auto_service_id_1", "l7_protocol", MINUTE, "server_key", "client_key", "time"];

@@ -17,6 +17,7 @@ async fn logs_and_errors_can_be_selected_by_what_was_sent() {
     check_patterns(&node).await;
     check_events(&node).await;
     check_origins(&node).await;
+    check_exceptions(&node).await;
 }
 
 async fn send_logs(node: &Node) {
@@ -89,6 +90,31 @@ async fn check_patterns(node: &Node) {
     let found = loki(node, "a", "patterns", r#"{job="web"}"#).await[0].take();
     assert_eq!(json!([found["level"], found["samples"][0][1]]), json!(["warn", 3]), "{found}");
     assert_eq!(count(node, "a", &format!("{{}} |> {}", found["pattern"])).await, "3");
+}
+
+async fn check_exceptions(node: &Node) {
+    let time = format!("{}000000000", now() - 60);
+    let printed = json!([[time, "StockError: no item 7\n    at reserve (/stock.js:4:2)"]]);
+    let push = json!({ "streams": [{ "stream": { "job": "stock" }, "values": printed }] });
+    let attributes = [("exception.type", "StockError"), ("exception.message", "no item 12")]
+        .map(|(key, value)| json!({ "key": key, "value": { "stringValue": value } }));
+    let span = json!({
+        "traceId": "ab".repeat(16), "spanId": "cd".repeat(8), "name": "reserve",
+        "startTimeUnixNano": time, "endTimeUnixNano": time,
+        "events": [{ "name": "retry" }, { "name": "exception", "attributes": attributes }],
+    });
+    let spans = json!({ "resourceSpans": [{ "scopeSpans": [{ "spans": [span] }] }] });
+    for (path, body) in [("/loki/api/v1/push", push), ("/otlp/v1/traces", spans)] {
+        let request = node.http.post(format!("{}{path}", node.url));
+        request.json(&body).send().await.unwrap().error_for_status().unwrap();
+    }
+    for (table, other, message) in [("logs", "spans", "no item 7"), ("spans", "logs", "no item 12")] {
+        let sql = format!(
+            "SELECT exception_type, exception_message FROM {table} \
+             WHERE exception_group IN (SELECT exception_group FROM {other} WHERE exception_group != '')"
+        );
+        node.expect_rows(&sql, json!([["StockError", message]])).await;
+    }
 }
 
 async fn check_events(node: &Node) {

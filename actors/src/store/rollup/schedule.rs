@@ -16,7 +16,7 @@ use super::{Error, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, RECENCY, Stor
 
 /// Most late rows are at most this old.
 const RECENT_SECONDS: u32 = 300;
-/// A multiple of the periods that the tables' sort keys start with.
+/// A multiple of the periods in the tables' sort keys.
 const KEY_PERIOD_SECONDS: u32 = 900;
 /// A batch spans at most this long.
 pub(super) const BATCH_SECONDS_MAX: u32 = 2_700;
@@ -237,7 +237,8 @@ async fn grown_partitions(
         table.partition.key().zip(table.partition.seconds()).expect("raw rows are partitioned by time")
     });
     let counts = INPUT_TABLES.iter().zip(partitions).enumerate().map(|(at, (table, (start, length)))| {
-        let (name, period, latest) = (table_name(table), table.order_by[0], recent / length * length);
+        let (name, latest) = (table_name(table), recent / length * length);
+        let period = table.order_by.iter().find(|key| key.starts_with("toStartOf")).unwrap_or(&"time");
         format!(
             "SELECT {at} AS source, toUInt32({start}), count() FROM {name} WHERE {start} < \
              toDateTime({latest}) GROUP BY {start} UNION ALL SELECT {at}, toUInt32({latest}), count() FROM \

@@ -124,9 +124,14 @@ impl Budget {
         result.map(|text| &**text)
     }
 
-    /// Records where counted rows come from.
-    pub(crate) fn record_read(&self, read: String, freshness: Freshness) {
+    /// Records where rows come from.
+    pub(crate) fn explain(&self, read: String) {
         self.reads.borrow_mut().push(read);
+    }
+
+    /// The same for rows that depend on the rollup job.
+    pub(crate) fn record_read(&self, read: String, freshness: Freshness) {
+        self.explain(read);
         self.freshness.borrow_mut().get_or_insert_default().merge(freshness);
     }
 

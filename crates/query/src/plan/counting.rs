@@ -146,6 +146,17 @@ fn conditions_on(columns: &[&str], filter: &Sql, found: &mut Vec<Sql>) {
     found.extend(has_no_others.then(|| filter.clone()));
 }
 
+/// A line for `EXPLAIN`.
+pub(super) fn describe_read(source: &str, range: &Seconds) -> String {
+    let from = (range.start > 0).then(|| format!(" from {}", utc(range.start)));
+    let to = (range.end < END).then(|| format!(" until {}", utc(range.end)));
+    format!("reads {source}{}{}", from.unwrap_or_default(), to.unwrap_or_default())
+}
+
+fn utc(second: i64) -> String {
+    format_time(second * 1_000_000, None).unwrap_or_default()
+}
+
 impl Planner<'_> {
     /// Completes a filter on a range of a raw table, so that peers are named and only the rows that count
     /// remain. `bounds` is the same range before it was rounded to the table's interval.
@@ -225,26 +236,23 @@ impl Planner<'_> {
     /// Records that counted rows are read from `source`, and what that makes the result subject to.
     pub(super) fn record_read(&self, source: &str, range: &Seconds) {
         let Progress { minutes_until, stale, .. } = self.clock.store.rollups.unwrap_or_default();
-        let time = |second: i64| format_time(second * 1_000_000, None).unwrap_or_default();
         let open = (range.end > minutes_until.into()).then(|| range.start.max(minutes_until.into()));
         let is_behind =
             self.clock.store.rollups.is_some_and(|it| it.lag_seconds(self.clock.now_seconds).is_some());
         let behind = open.filter(|_| is_behind).map(|since| {
             format!(
                 "the rollups are behind: since {} UTC, counts come from raw rows and may be too low",
-                time(since)
+                utc(since)
             )
         });
         let stale = (range.start < stale.1.into() && range.end > stale.0.into()).then(|| {
-            let [from, to] = [stale.0, stale.1].map(|second| time(second.into()));
+            let [from, to] = [stale.0, stale.1].map(|second| utc(second.into()));
             format!(
                 "the rollups are behind: rows that arrived late for {from} to {to} UTC are not counted yet"
             )
         });
         let provisional_since = open.and_then(|since| u32::try_from(since).ok());
-        let from = (range.start > 0).then(|| format!(" from {}", time(range.start)));
-        let to = (range.end < END).then(|| format!(" until {}", time(range.end)));
-        let read = format!("reads {source}{}{}", from.unwrap_or_default(), to.unwrap_or_default());
+        let read = describe_read(source, range);
         self.budget.record_read(read, Freshness { provisional_since, lag: behind.or(stale), overlap: None });
     }
 

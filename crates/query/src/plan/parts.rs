@@ -186,6 +186,11 @@ impl Planner<'_> {
                 _ => {}
             }
         }
+        self.registry.inputs = self.inputs();
+    }
+
+    /// The columns and computed values that the keys and aggregates use.
+    pub(super) fn inputs(&self) -> Vec<Sql> {
         // A part selects at least one column.
         let mut inputs = vec![Sql::Column("time")];
         let arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
@@ -196,7 +201,7 @@ impl Planner<'_> {
                 }
             });
         }
-        self.registry.inputs = inputs;
+        inputs
     }
 
     fn rollup_part(&self, table: &'static Table, level: Level, ranges: &[Seconds], filter: &[Sql]) -> Part {
@@ -253,13 +258,13 @@ impl Planner<'_> {
 }
 
 /// The whole intervals in a range that end by `until`.
-fn whole(range: &Seconds, interval: i64, until: u32) -> Seconds {
+pub(super) fn whole(range: &Seconds, interval: i64, until: u32) -> Seconds {
     let floor = |second: i64| second.div_euclid(interval) * interval;
     floor(range.start + interval - 1)..floor(range.end.min(until.into()))
 }
 
 /// What remains of a range before and after a part of it.
-fn around(range: &Seconds, part: &Seconds) -> Vec<Seconds> {
+pub(super) fn around(range: &Seconds, part: &Seconds) -> Vec<Seconds> {
     let rest = if part.is_empty() {
         vec![range.clone()]
     } else {
@@ -269,8 +274,12 @@ fn around(range: &Seconds, part: &Seconds) -> Vec<Seconds> {
 }
 
 /// Whether an expression uses an address only in rows in which it is the service's name.
-fn is_service_address(sql: &Sql, address: &Column) -> bool {
-    let kind = if address.side == "_0" { "auto_service_type_0" } else { "auto_service_type_1" };
+pub(super) fn is_service_address(sql: &Sql, address: &Column) -> bool {
+    let kind = match address.side {
+        "_0" => "auto_service_type_0",
+        "_1" => "auto_service_type_1",
+        _ => "auto_service_type",
+    };
     let is_address = tag::is_kind(Sql::Column(kind), Kind::Ip);
     let uses = |sql: &Sql| columns(sql).into_iter().filter(|name| *name == address.name).count();
     let mut guarded = 0;

@@ -244,11 +244,16 @@ pub fn name(Table { database, name, .. }: &Table) -> String {
 
 /// The condition that `time` is in a range.
 pub(crate) fn within(range: &Seconds) -> String {
+    value_within("time", range)
+}
+
+/// Like [`within`], for an expression on a row's time.
+pub(crate) fn value_within(time: &str, range: &Seconds) -> String {
     let [start, end] = [range.start, range.end].map(|second| second.clamp(0, u32::MAX.into()));
     if end == i64::from(u32::MAX) {
-        return format!("time >= toDateTime({start}, 'UTC')");
+        return format!("{time} >= toDateTime({start}, 'UTC')");
     }
-    format!("time >= toDateTime({start}, 'UTC') AND time < {}", time_literal(end))
+    format!("{time} >= toDateTime({start}, 'UTC') AND {time} < {}", time_literal(end))
 }
 
 /// A string takes the column's type. With a `DateTime` as the end of a range, ClickHouse would skip a log's

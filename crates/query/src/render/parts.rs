@@ -4,6 +4,9 @@ use metaflow_schema::Table;
 
 use super::{Layer, Registry, Sql, Writer};
 
+/// As the last of a part's values, this groups its rows by the others.
+pub(crate) const ROW_COUNT: Sql = Sql::Computed("count()");
+
 /// The rows that one table contributes.
 #[derive(Debug)]
 pub(crate) struct Part {
@@ -29,6 +32,9 @@ impl Writer<'_> {
                 part.alias('i', at);
             }
             part.filtered_table(table, Some(filter));
+            if values.last() == Some(&ROW_COUNT) {
+                part.raw(" GROUP BY ALL");
+            }
             self.out.push_str(&part.out);
         }
         self.raw(")");

@@ -27,6 +27,35 @@ pub struct Projection {
     pub order_by: &'static str,
 }
 
+/// The name of a projection that also has the number of rows with each of its distinct values.
+pub const MINUTE_COUNTS: &str = "minute_counts";
+/// Such a projection's address, which it only has where that is the service's name.
+pub const SERVICE_ADDRESS: &str = "if(auto_service_type = 255, ip, toIPv6('::'))";
+const _: () = assert!(crate::enums::Kind::Ip as u8 == 255);
+
+/// A [`MINUTE_COUNTS`] by service, by the tags that its instances mostly share, and by these keys.
+macro_rules! minute_counts {
+    ($($key:expr),+) => {
+        $crate::tables::Projection {
+            name: $crate::tables::MINUTE_COUNTS,
+            columns: &[
+                "auto_service_type",
+                "auto_service_id",
+                $crate::tables::MINUTE,
+                $crate::tables::SERVICE_ADDRESS,
+                "app_service_id",
+                "region_id",
+                "pod_cluster_id",
+                "pod_ns_id",
+                "pod_group_id",
+                $($key),+
+            ],
+            order_by: "",
+        }
+    };
+}
+pub(super) use minute_counts;
+
 /// Most queries cover a few minutes. ClickHouse does not apply their range to the period in a sort key.
 pub(super) const TIME_INDEX: Index = Index { name: "by_time", column: "time", kind: "minmax" };
 

@@ -8,7 +8,9 @@
 
 use super::{
     Engine, Index, PROCESS, Partition, TIME_INDEX, Table,
+    indexes::minute_counts,
     sides::{OBSERVATION_POINT, SERVER_PORT},
+    telemetry::{EXCEPTION, EXCEPTION_INDEX, HAS_EXCEPTION},
 };
 use crate::{
     column::{Declared, Field, columns},
@@ -142,16 +144,17 @@ pub static SPANS: Table = Table {
     engine: Engine::MergeTree,
     partition: Partition::Hour,
     ttl_days: Some(3),
-    order_by: &["toStartOfFiveMinutes(time)", "auto_service_type", "auto_service_id", "time"],
-    parts: &[(SENT, 0), (DERIVED, 0)],
+    order_by: &[HAS_EXCEPTION, "toStartOfFiveMinutes(time)", "auto_service_type", "auto_service_id", "time"],
+    parts: &[(SENT, 0), (DERIVED, 0), (EXCEPTION, 0)],
     sides: PROCESS,
     indexes: &[
         TIME_INDEX,
         // A search looks up a hundred traces at once, and their false positives add up.
         Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.001)" },
         Index { name: "by_app_service", column: "app_service_id", kind: "bloom_filter(0.001)" },
+        EXCEPTION_INDEX,
     ],
-    projections: &[],
+    projections: &[minute_counts!("span_kind", "status_code", "response_status", metrics::DURATION_BUCKET)],
     metrics: metrics::SPANS,
 };
 

@@ -1,6 +1,6 @@
 //! The tables for third-party metrics and logs.
 
-use super::{Engine, Index, PROCESS, Partition, TIME_INDEX, Table};
+use super::{Engine, Index, PROCESS, Partition, TIME_INDEX, Table, indexes::minute_counts};
 use crate::{
     column::{Declared, columns},
     enums::{Kind, LogLevel},
@@ -104,6 +104,20 @@ const LOG_COLUMNS: &[Declared] = columns! {
     16 => severity_number: U8 Plain;
 };
 
+/// What intake derives from a log record or a span that reports an exception.
+pub(super) const EXCEPTION: &[Declared] = columns! {
+    /// identifies exceptions that are alike; empty if the row reports none
+    60 => exception_group: Text Plain;
+    /// type of the exception
+    61 => exception_type: Text Plain;
+    /// start of the first line of the exception's message
+    62 => exception_message: Text Plain;
+};
+/// At the start of a sort key, this keeps the few rows with exceptions together for their index.
+pub(super) const HAS_EXCEPTION: &str = "notEmpty(exception_group)";
+pub(super) const EXCEPTION_INDEX: Index =
+    Index { name: "by_exception", column: "exception_group", kind: "minmax" };
+
 /// The labels and tags of each series.
 pub static SERIES: Table = Table {
     database: "telemetry",
@@ -170,8 +184,8 @@ pub static LOGS: Table = Table {
     engine: Engine::MergeTree,
     partition: Partition::Hour,
     ttl_days: Some(7),
-    order_by: &["auto_service_type", "auto_service_id", "time"],
-    parts: &[(LOG_COLUMNS, 0)],
+    order_by: &[HAS_EXCEPTION, "auto_service_type", "auto_service_id", "time"],
+    parts: &[(LOG_COLUMNS, 0), (EXCEPTION, 0)],
     sides: PROCESS,
     indexes: &[
         TIME_INDEX,
@@ -180,11 +194,12 @@ pub static LOGS: Table = Table {
         // indexes, but not to the sort key.
         Index { name: "by_service", column: "auto_service_id", kind: "bloom_filter(0.001)" },
         Index { name: "by_reported_service", column: "app_service_id", kind: "bloom_filter(0.001)" },
-        // Few records have the attributes of an exception.
+        // Most attributes occur in the records of a few services.
         Index { name: "by_attribute_name", column: "attributes", kind: "bloom_filter(0.001)" },
         // N-grams also find parts of words. An inverted index would be twice as large as the logs.
         Index { name: "by_lowercase_text", column: "body", kind: "ngrambf_v1(4, 32768, 2, 0)" },
+        EXCEPTION_INDEX,
     ],
-    projections: &[],
+    projections: &[minute_counts!("level")],
     metrics: metrics::ROWS_ONLY,
 };
