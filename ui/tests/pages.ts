@@ -32,6 +32,7 @@ import { get, post, query } from "../src/shared/api/client";
 import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/diagnosis";
 import { call, matrix, metrics } from "../src/shared/api/prometheus";
 import { term } from "../src/shared/filter/filter";
+import { scannedPart } from "../src/shared/filter/scan";
 import * as trace from "../src/traces/trace";
 
 interface Time {
@@ -107,7 +108,11 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
     query(map.ATTRIBUTES),
     map
       .loadCounts(query, time, filter)
-      .then((counts) => map.callsStatement(query, map.defaultGroup(counts), time, filter))
+      .then(map.defaultGroup)
+      .then(async (group) => {
+        const part = await scannedPart(query, { time, filter, pairs: group.tag }, now());
+        return map.callsStatement(query, group, part ?? time, filter);
+      })
       .then(withRows),
   ];
   return {
@@ -139,7 +144,7 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
     errors: (time) => [
       filled(loadFailures(query, time, ""), ({ rows }) => rows),
       loadFailureSeries(query, time, ""),
-      exceptions(time, rangeOf(time), "", signal),
+      filled(exceptions(time, rangeOf(time), "", signal), ({ groups }) => groups),
     ],
     host: (time) => [
       ...hostCharts(HOST, rangeOf(time)).map(({ query }) =>
@@ -149,6 +154,7 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
     ],
     metrics: (time) => [filled(metrics(rangeOf(time), signal), (all) => all)],
     spans: (time) => explorer({ signal: SPANS, time, filter: "" }),
+    logs: (time) => explorer({ signal: LOGS, time, filter: "" }),
     "log-search": (time) => explorer({ signal: LOGS, time, filter: logText }),
     // Once per visit, and for each word that is typed.
     navigation: () => [query(SELECTOR_STATEMENT), filled(namedHits(query, name), ({ hits }) => hits)],

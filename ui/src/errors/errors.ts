@@ -14,74 +14,42 @@ const OCCURRENCES_MAX = 20;
 interface Source {
   table: string;
   filter: (filter: string) => string[];
-  condition: string;
-  type: string;
-  message: string;
-  stack: string;
-  fingerprint: string;
+  /** An attribute `exception.NAME` as it was sent. */
+  sent: (name: string) => string;
+  printed: string;
   count: string;
 }
 
 const attribute = (name: string) => `\`attribute.${name}\``;
-/** The start of a message, in which words with a digit (numbers, IDs, times) are masked. */
-const masked = (message: string) =>
-  `replaceRegexpAll(extract(${message}, '^[^\\\\n]{0,200}'), '[\\\\w.:+-]*\\\\d[\\\\w.:+-]*', '<*>')`;
 const either = (first: string, second: string) => `if(${first} != '', ${first}, ${second})`;
-
-/** A frame with `at`, as from Java, .NET and Node.js. The text index needs its indentation spelled out. */
-const FRAME = "(?:\\n\\tat |\\n\\t\\tat |\\n at |\\n\\s*  at |\\n\\s* \\tat )\\S";
-/** Stack traces that programs print: Python's, those, and Go's. Few bodies have several lines to match. */
-const PRINTED = `body LIKE '%Traceback (most recent call last)%'
-  OR position(body, '\\n') > 0 AND body REGEXP ${quoted(`${FRAME}|\\ngoroutine \\d+ \\[`)}`;
-/** A printed line such as `KeyError: 'price'`. */
-const HEADLINE = "(?m)^(?:.* )?((?:[\\w$]+\\.)*\\w*(?:Error|Exception)|panic): ";
-const lastMatch = (pattern: string) => `extractAll(body, ${quoted(pattern)})[-1]`;
-
-const inEvent = (name: string) =>
-  `JSONExtractString(arrayFirst(event -> JSONExtractString(event, 'name') = 'exception',
-  JSONExtractArrayRaw(events)), 'attributes', 'exception.${name}')`;
 
 const SOURCES: Source[] = [
   {
     table: "logs",
     filter: (filter) => conditions(filter, "logs"),
-    condition: `(exist(${attribute("exception.type")}) OR exist(${attribute("exception.stacktrace")})
-  OR ${PRINTED})`,
-    type: either(attribute("exception.type"), lastMatch(HEADLINE)),
-    message: either(
-      attribute("exception.message"),
-      either(lastMatch(`${HEADLINE.replace("((", "(?:(")}(.*)`), "body"),
-    ),
-    stack: either(attribute("exception.stacktrace"), "body"),
-    fingerprint: attribute("sentry.fingerprint"),
+    sent: (name) => attribute(`exception.${name}`),
+    printed: "body",
     // An event that was sent again to another node has a second row.
     count: `countIf(NOT exist(${attribute("sentry.event_id")})) + UniqExact(${attribute("sentry.event_id")})`,
   },
   {
     table: "spans",
     filter: spanConditions,
-    condition: `events LIKE '%"exception.%'`,
-    type: inEvent("type"),
-    message: inEvent("message"),
-    stack: inEvent("stacktrace"),
-    fingerprint: "''",
+    sent: (name) => `JSONExtractString(arrayFirst(event -> JSONExtractString(event, 'name') = 'exception',
+  JSONExtractArrayRaw(events)), 'attributes', 'exception.${name}')`,
+    printed: "''",
     // Every span that an exception passes through records it.
     count: "Uniq(trace_id)",
   },
 ];
 
-/** Identifies a group: by Sentry's fingerprint, or else by the type and the message without its numbers. */
-function groupKey({ table, type, message, fingerprint }: Source): string {
-  const likeness = either(fingerprint, `concat(${type}, ':', ${masked(message)})`);
-  return `concat('${table}:', auto_service, ':', ${likeness})`;
-}
-
 function from(source: Source, time: Time, filter: string, ...more: string[]): string {
-  const all = [...source.filter(filter), source.condition, ...more];
+  const all = [...source.filter(filter), "exception_group != ''", ...more];
   return `FROM ${source.table} ${whereIn("requests", time, "", ...all)}`;
 }
 
 export interface ExceptionGroup {
+  /** The table, the `exception_group` and the service, joined by colons. */
   key: string;
   service: string;
   type: string;
@@ -103,13 +71,13 @@ export async function exceptions(
 ) {
   const width = bucketSeconds(time, BUCKETS);
   const statement = (source: Source) =>
-    `SELECT group_key, any(origin) AS service, any(kind) AS type, argMax(said, last) AS message,
-  sum(found) AS occurrences, min(first) AS earliest, max(last) AS latest, groupArray(t) AS buckets,
-  groupArray(found) AS counts
-FROM (SELECT ${groupKey(source)} AS group_key, time(time, ${width}) AS t, any(auto_service) AS origin,
-  any(${source.type}) AS kind, any(substring(${source.message}, 1, 300)) AS said, ${source.count} AS found,
-  min(time) AS first, max(time) AS last ${from(source, time, filter)} GROUP BY group_key, t)
-GROUP BY group_key ORDER BY occurrences DESC LIMIT ${GROUPS_MAX}`;
+    `SELECT concat('${source.table}:', exception_group, ':', service) AS group_key, service,
+  any(kind) AS type, argMax(said, last) AS message, sum(found) AS occurrences, min(first) AS earliest,
+  max(last) AS latest, groupArray(t) AS buckets, groupArray(found) AS counts
+FROM (SELECT exception_group, auto_service AS service, time(time, ${width}) AS t, any(exception_type) AS kind,
+  any(exception_message) AS said, ${source.count} AS found, min(time) AS first, max(time) AS last
+  ${from(source, time, filter)} GROUP BY exception_group, service, t)
+GROUP BY exception_group, service ORDER BY occurrences DESC LIMIT ${GROUPS_MAX}`;
   const results = await Promise.all(SOURCES.map((source) => query(statement(source), signal)));
   const start = Math.floor(range.from / width) * width;
   const times = Array.from({ length: Math.ceil((range.to - start) / width) }, (_, at) => start + at * width);
@@ -135,7 +103,7 @@ function group(row: Row, times: number[], width: number): ExceptionGroup {
     key: text(row, "group_key"),
     service: text(row, "service"),
     type: text(row, "type"),
-    message: text(row, "message").split("\n")[0]!,
+    message: text(row, "message"),
     count: number(row, "occurrences"),
     first: number(row, "earliest"),
     last: number(row, "latest"),
@@ -145,10 +113,13 @@ function group(row: Row, times: number[], width: number): ExceptionGroup {
 
 /** The latest exceptions of a group. */
 export function occurrencesStatement(key: string, time: Time, filter: string): string {
-  const source = SOURCES.find(({ table }) => key.startsWith(`${table}:`)) ?? SOURCES[0]!;
-  return `SELECT end_time, trace_id, host AS machine, ${source.message} AS message,
-  ${source.stack} AS stack
-${from(source, time, filter, `${groupKey(source)} = ${quoted(key)}`)}
+  const [table, group = "", ...service] = key.split(":");
+  const source = SOURCES.find((source) => source.table === table) ?? SOURCES[0]!;
+  const own = [`exception_group = ${quoted(group)}`, `auto_service = ${quoted(service.join(":"))}`];
+  return `SELECT end_time, trace_id, host AS machine,
+  ${either(source.sent("message"), "exception_message")} AS message,
+  ${either(source.sent("stacktrace"), source.printed)} AS stack
+${from(source, time, filter, ...own)}
 ORDER BY end_time DESC LIMIT ${OCCURRENCES_MAX}`;
 }
 

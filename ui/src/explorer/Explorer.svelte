@@ -6,6 +6,7 @@
   import { createSource } from "../shared/charts/source.svelte";
   import Dropdown from "../shared/controls/Dropdown.svelte";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
+  import { partFinder } from "../shared/filter/ScannedPart.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import { clock } from "../shared/state/clock.svelte";
@@ -62,9 +63,11 @@
   const listing = $derived({ ...boxed, columns: columns(), order: order(), start: start() });
   const groupsSql = $derived(groupsStatement(boxed, groups(), view.get("rank")));
 
-  const source = createSource((time, abort) =>
-    loadOverview((sql) => query(sql, abort), { ...selection, time }, clock.range(time)),
-  );
+  const source = createSource(async (time, abort) => {
+    const [run, charted] = [(sql: string) => query(sql, abort), { ...selection, time }];
+    const part = await partFinder(run)({ ...charted, scope: signal.name });
+    return loadOverview(run, charted, clock.range(part ?? time), part);
+  });
   const overview = source.current;
 
   const isWide = new MediaQuery("min-width: 1100px");

@@ -4,6 +4,7 @@
   import ChartPanel from "../shared/charts/ChartPanel.svelte";
   import PanelMenu from "../shared/charts/PanelMenu.svelte";
   import type { Source } from "../shared/charts/source.svelte";
+  import ScannedPart from "../shared/filter/ScannedPart.svelte";
   import { clockTime, duration } from "../shared/format";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
@@ -78,7 +79,8 @@
     {#snippet menu()}<PanelMenu title="Latency" unit="µs" queries={[query]} />{/snippet}
     <div class="heat">
       <ResourceView of={overview}>
-        {#snippet children({ heat, range })}
+        {#snippet children({ heat, range, part })}
+          <div class="part"><ScannedPart {part} /></div>
           <HeatMap
             heat={heat!}
             {range}
@@ -117,6 +119,9 @@
   /* The list below must not move when the heat map arrives. */
   .heat {
     min-height: 170px;
+  }
+  .part {
+    padding: 0 14px;
   }
   nav {
     display: flex;

@@ -3,12 +3,14 @@
   import { query } from "../shared/api/client";
   import { healthForMap } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
+  import ScannedPart, { partFinder } from "../shared/filter/ScannedPart.svelte";
   import { queryRequests, withRates } from "../shared/filter/statement";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
   import { clock } from "../shared/state/clock.svelte";
+  import type { Time } from "../shared/state/url";
   import { view } from "../shared/state/view.svelte";
   import { withDeadCalls } from "./deadCalls";
   import ServiceMap from "./drawing/ServiceMap.svelte";
@@ -27,17 +29,20 @@
 
   const found = createResource(async (signal) => {
     const { time, filter } = view;
-    const range = clock.settled(time);
     const onlyErrors = view.get("only") === "errors";
     const wanted = groupByKey(view.get("group"));
     const pending = healthForMap(time, filter, signal);
     const run = (sql: string) => query(sql, signal);
-    const counts = await loadCounts(run, time, filter);
+    const findPart = partFinder(run);
+    const counts = await loadCounts(run, (await findPart({ time, filter })) ?? time, filter);
     const group = wanted ?? defaultGroup(counts);
-    const calls = await callsStatement(run, group, time, filter);
-    const data = await (filter ? queryRequests(run, calls, time, range) : run(calls));
+    const part = await findPart({ time, filter, pairs: group.tag });
+    const range = clock.settled(part ?? time);
+    const calls = await callsStatement(run, group, part ?? time, filter);
+    const data = await (filter ? queryRequests(run, calls, part ?? time, range) : run(calls));
     const health = group.key === "service" ? await pending : undefined;
     return {
+      part,
       group,
       groups: availableGroups(counts, group),
       ...buildGraph(withDeadCalls(withRates(data, range), health?.dead ?? []), onlyErrors, health?.services),
@@ -50,13 +55,17 @@
   const groupBy = (event: Event & { currentTarget: HTMLSelectElement }) =>
     view.set({ group: event.currentTarget.value || undefined, selected: undefined });
 
+  /** Stays the same object while the map is refreshed, so that the selection is not fetched twice. */
+  const partText = $derived(JSON.stringify(found.data?.part ?? null));
+  const shownTime = $derived((JSON.parse(partText) as Time | null) ?? view.time);
+
   const selected = $derived(view.get("selected"));
   const select = (name: string) => view.linkHere({ selected: name === selected ? undefined : name });
 </script>
 
 <Heading title="Map" />
 <ResourceView of={found}>
-  {#snippet children({ group, groups, boxes, calls, all })}
+  {#snippet children({ part, group, groups, boxes, calls, all })}
     <div class="choices">
       <nav aria-label="Group by">
         {#each groups as { key, name } (key)}
@@ -96,6 +105,7 @@
         {/if}
       </span>
     </div>
+    <ScannedPart {part} />
     <div class="beside">
       <Panel>
         {#if boxes.length}
@@ -108,7 +118,7 @@
       </Panel>
       {#if boxes.some(({ name }) => name === selected)}
         {#key `${group.key}/${selected}`}
-          <MapSelection {group} name={selected} {calls} close={select(selected)} />
+          <MapSelection {group} time={shownTime} name={selected} {calls} close={select(selected)} />
         {/key}
       {/if}
     </div>

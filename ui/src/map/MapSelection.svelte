@@ -18,23 +18,25 @@
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
   import { clock } from "../shared/state/clock.svelte";
+  import type { Time } from "../shared/state/url";
   import { serviceLink, view } from "../shared/state/view.svelte";
   import { UNNAMED, type Call, type Group } from "./map";
 
   interface Props {
     group: Group;
+    time: Time;
     name: string;
     calls: Call[];
     close: string;
   }
-  let { group, name, calls, close }: Props = $props();
+  let { group, time, name, calls, close }: Props = $props();
 
   const own = $derived(`\`${group.tag}_1\` = ${quoted(name === UNNAMED ? "" : name)}`);
-  const sql = $derived(`SELECT time(time, ${bucketSeconds(view.time, 60)}, 1, 0) AS t,
+  const sql = $derived(`SELECT time(time, ${bucketSeconds(time, 60)}, 1, 0) AS t,
   Sum(request) AS requests, ${ERRORS}, Percentile(rrt, 0.95) AS delay
-FROM ${source("application", view.filter)} ${where(view.time, view.filter, own)} GROUP BY t ORDER BY t`);
+FROM ${source("application", view.filter)} ${where(time, view.filter, own)} GROUP BY t ORDER BY t`);
   const timeSeries = createResource(async (signal) => {
-    const range = clock.settled(view.time);
+    const range = clock.settled(time);
     return withRatesByTime(await query(sql, signal), range);
   });
 

@@ -8,6 +8,7 @@
   import Health from "../shared/controls/Health.svelte";
   import type { Column } from "../shared/controls/table";
   import Table from "../shared/controls/Table.svelte";
+  import ScannedPart, { partFinder } from "../shared/filter/ScannedPart.svelte";
   import { seconds } from "../shared/filter/statement";
   import { amount, duration, percent } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
@@ -15,13 +16,19 @@
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
   import { clock } from "../shared/state/clock.svelte";
+  import type { Time } from "../shared/state/url";
   import { serviceLink, view } from "../shared/state/view.svelte";
   import Findings from "./Findings.svelte";
   import { callersTime, findingsAbout, latencyAccuracy, loadServices, type Service } from "./services";
 
-  const found = createResource<Service[]>((signal, early) =>
-    loadServices((sql) => query(sql, signal), view, clock.settled(view.time), early),
-  );
+  const found = createResource<{ active: Service[]; part?: Time }>(async (signal, early) => {
+    const { time, filter } = view;
+    const run = (sql: string) => query(sql, signal);
+    const part = await partFinder(run)({ time, filter });
+    const read = { time: part ?? time, filter };
+    const range = clock.settled(read.time);
+    return { part, active: await loadServices(run, read, range, (active) => early({ active, part })) };
+  });
   const hasAllCallers = $derived(seconds(callersTime(view.time, view.filter)) === seconds(view.time));
 
   const diagnosis = createResource(async (signal) => {
@@ -100,7 +107,11 @@
 {#if !found.failure && (diagnosis.data || diagnosis.failure)}
   <ResourceView of={diagnosis}>
     {#snippet children({ findings })}
-      {const shown = $derived(view.filter ? findingsAbout(findings, withHealth(found.data ?? [])) : findings)}
+      {const shown = $derived(
+        view.filter && !found.data?.part
+          ? findingsAbout(findings, withHealth(found.data?.active ?? []))
+          : findings,
+      )}
       <Findings findings={shown} />
       {#if found.data && shown.length < findings.length}
         <p class="quiet">
@@ -111,11 +122,12 @@
   </ResourceView>
 {/if}
 <ResourceView of={found}>
-  {#snippet children(active)}
+  {#snippet children({ active, part })}
     {const all = $derived(withHealth(active))}
+    <ScannedPart {part} />
     {#if all.length === 0}
       <Panel>
-        <Empty title="No requests in this time range">
+        <Empty title="No requests in this {part ? 'part of the ' : ''}time range">
           <p>
             Services appear a few seconds after their first request.
             <a href={view.link("/add-data")}>Add data</a>

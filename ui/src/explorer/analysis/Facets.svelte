@@ -30,6 +30,7 @@
   const isExact = $derived(view.get("count") === "all");
   const charted = $derived(JSON.stringify([overview.selection, box]));
   const period = $derived(Math.floor(overview.range.to / REFRESH_SECONDS));
+  const isPartial = $derived(overview.part !== undefined);
   const found = createResource(
     async (abort) => {
       void period;
@@ -37,7 +38,8 @@
       const { range, selection } = chart;
       const within = { from: box?.from ?? range.from, to: Math.min(box?.to ?? Infinity, range.to) };
       // A box may have only a few of the rows that pass the filter.
-      const part = isExact ? undefined : countedPart(box ? { ...chart, share: 1 } : chart, within);
+      const few = countedPart(box ? { ...chart, share: 1 } : chart, within);
+      const part = isExact ? undefined : (few ?? (isPartial ? within : undefined));
       const boxed = {
         ...selection,
         more: [...(selection.more ?? []), ...boxConditions(selection.signal, box)],

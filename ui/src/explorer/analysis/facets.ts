@@ -9,7 +9,7 @@ export const VALUES_MAX = 20;
 /** Counting this many rows takes ClickHouse about 0.1 s. */
 const COUNTED_MAX = 100_000;
 /** However many other rows must be read to find them. */
-const COUNTED_MIN = 2_000;
+export const COUNTED_MIN = 2_000;
 
 export interface Facet {
   tag: string;

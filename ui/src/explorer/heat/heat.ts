@@ -15,7 +15,7 @@ import {
 } from "../../shared/filter/statement";
 import { startUnit } from "../../shared/state/url";
 import type { Box } from "../box";
-import { from, REQUESTS, sqlOf, type Query, type Selection } from "../signals";
+import { from, REQUESTS, SPANS, sqlOf, type Query, type Selection } from "../signals";
 
 export const TIME_BUCKETS = 90;
 /** Reading this many single requests takes ClickHouse about 0.2 s. */
@@ -27,10 +27,14 @@ export const EDGES = Array.from({ length: 30 }, (_, at) => Math.round(10 ** (1 +
 /** Lower bounds of the heat map's rows. A duration of 0 means that there was no response. */
 const LIMITS = [1, ...EDGES];
 
+/** The store counts spans by minute and by these same bounds. */
+const durationOf = ({ signal }: Selection) =>
+  sqlOf(signal, signal === SPANS ? "duration_bucket" : "duration");
+
 /** Rows by time and latency. */
 const heatStatement = (selection: Selection) =>
   `SELECT time(time, ${bucketSeconds(selection.time, TIME_BUCKETS)}, 1, 0) AS t,
-  roundDown(${sqlOf(selection.signal, "duration")}, [0, ${LIMITS.join(", ")}]) AS bound, count() AS requests,
+  roundDown(${durationOf(selection)}, [0, ${LIMITS.join(", ")}]) AS bound, count() AS requests,
   countIf(${selection.signal.errors}) AS errors
 ${from(selection)} GROUP BY t, bound ORDER BY t`;
 

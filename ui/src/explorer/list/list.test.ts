@@ -38,3 +38,14 @@ test("a burst that does not fill a page is not read again and again", async () =
 test("a position from a link cannot add SQL", () => {
   expect(relativeTo(LOGS.keys, "1-2-3-4 OR 1", "<=")).toEqual([]);
 });
+
+test("a busy log's latest lines do not need the whole range", async () => {
+  const statements: string[] = [];
+  const query = async (sql: string) => {
+    statements.push(sql);
+    return { columns: ["key_0"], notes: [], rows: Array.from({ length: 11 }, (_, key_0) => ({ key_0 })) };
+  };
+  const time = { from: 0, to: 86_400 };
+  await loadPage(query, { signal: LOGS, time, filter: "", columns: [] }, time, 10);
+  expect(statements).toEqual([expect.stringContaining(" time >= 85500 ")]);
+});

@@ -13,6 +13,8 @@ export const ROWS_MAX = 200;
 export const DOWNLOAD_ROWS_MAX = 10_000;
 /** The list first looks this far back, which includes the time until rows are stored. */
 const RECENT_SECONDS = 20;
+/** Logs are sorted by service within each hour, so a shorter look would save little. */
+const RECENT_LOG_SECONDS = 900;
 /** How far back it looks for earlier bursts, such as those of a periodic job, before it reads all. */
 const BURSTS_SECONDS = 3_600;
 
@@ -119,7 +121,7 @@ function page(listing: Listing, result: QueryResult, limit: number): Page {
   };
 }
 
-/** The latest requests and spans are first looked for near the end of `range`, which reads far fewer rows. */
+/** The latest rows are first looked for near the end of `range`, which reads far fewer rows. */
 export async function loadPage(
   query: Query,
   listing: Listing,
@@ -128,15 +130,16 @@ export async function loadPage(
 ): Promise<Page> {
   const { signal, order = "-time", start } = listing;
   const to = Math.min(range.to, parseInt(start ?? "") / 1e6 || Infinity);
-  for (let seconds = RECENT_SECONDS; signal !== LOGS && order === "-time" && 2 * seconds < to - range.from;) {
+  const recent = signal === LOGS ? RECENT_LOG_SECONDS : RECENT_SECONDS;
+  for (let seconds = recent; order === "-time" && 2 * seconds < to - range.from;) {
     const since = Math.floor(to - seconds);
     // Nothing ends before it starts, and only `time` lets ClickHouse skip rows.
     const result = await query(
-      listStatement(listing, limit + 1, `time >= ${since}`, `start_time >= ${since}`),
+      listStatement(listing, limit + 1, `time >= ${since}`, `${signal.keys[0]} >= ${since}`),
     );
-    if (result.rows.length > limit) return page(listing, result, limit);
+    if (result.rows.length >= Math.min(limit + 1, DOWNLOAD_ROWS_MAX)) return page(listing, result, limit);
     // After a burst, a slightly wider look would only find the same rows again.
-    const isBurst = seconds > RECENT_SECONDS && Number(cellsOf(result).at(-1)?.[0]) / 1e6 > to - seconds / 2;
+    const isBurst = seconds > recent && Number(cellsOf(result).at(-1)?.[0]) / 1e6 > to - seconds / 2;
     if (!isBurst) seconds *= (4 * limit) / result.rows.length;
     else seconds = 2 * seconds < BURSTS_SECONDS ? BURSTS_SECONDS : Infinity;
   }

@@ -51,3 +51,9 @@ test("partial buckets are prorated", () => {
     [120, 1],
   ]);
 });
+
+test("a new service has a rate in a long range", () => {
+  const rows = [0, 0, 600].map((requests, at) => ({ t: 7_200 * at, requests }));
+  const cut = withRatesByTime({ columns: [], rows, notes: [] }, { from: 0, to: 14_700 });
+  expect(cut.rows.map((row) => row.rate)).toEqual([0, 0, 2]);
+});

@@ -1,6 +1,6 @@
 /** SQL fragments shared by all pages. See docs/sql.md for the language. */
 
-import { number, type Query, type QueryResult } from "../api/rows";
+import { number, type Query, type QueryResult, type Row } from "../api/rows";
 import { startUnit, type Time } from "../state/url";
 import { compile, conditions, type Scope } from "./filter";
 import { spanConditions } from "./spans";
@@ -46,10 +46,10 @@ function since(last: number): string {
 const LATEST_SECONDS = 3_600;
 
 /** The end of a range, for what describes the present, such as instances that come and go. */
-export const latest = (time: Time): Time =>
+export const latest = (time: Time, secondsMax = LATEST_SECONDS): Time =>
   "last" in time
-    ? { last: Math.min(time.last, LATEST_SECONDS) }
-    : { from: Math.max(time.from, time.to - LATEST_SECONDS), to: time.to };
+    ? { last: Math.min(time.last, secondsMax) }
+    : { from: Math.max(time.from, time.to - secondsMax), to: time.to };
 
 /** Like `where`, for the `latest` part of the range. */
 export const whereLatest = (time: Time, filter: string, ...more: string[]) =>
@@ -194,14 +194,16 @@ export function withRates(answer: QueryResult, { from, to }: Range, of = "reques
 
 /**
  * Adds `rate` to rows bucketed by `t`. The first and last buckets overlap the range only partly: they are
- * prorated, or dropped if the overlap is small.
+ * prorated, or dropped if the overlap is small and other buckets have requests.
  */
 export function withRatesByTime(answer: QueryResult, { from, to }: Range): QueryResult {
   const times = [...new Set(answer.rows.map((row) => Number(row.t)))];
   const width = times.length > 1 ? times[1]! - times[0]! : to - from;
   const covered = (start: number) => Math.min(start + width, to) - Math.max(start, from);
+  const isMostlyCovered = (row: Row) => covered(Number(row.t)) >= width / 2;
+  const hasRequests = answer.rows.some((row) => isMostlyCovered(row) && Number(row.requests) > 0);
   const rows = answer.rows
-    .filter((row) => covered(Number(row.t)) >= width / 2)
+    .filter((row) => isMostlyCovered(row) || (!hasRequests && covered(Number(row.t)) >= RATE_SECONDS_MIN))
     .map((row) => ({ ...row, rate: Number(row.requests) / covered(Number(row.t)) }));
   return { ...answer, rows };
 }
