@@ -3,11 +3,14 @@
 //! An input has the format of the recordings in `crates/intake-formats/testdata/requests`: the path, the
 //! content type and the content encoding on one line each, and then the body.
 
+use std::net::Ipv4Addr;
+
+use metaflow_intake::{Arrival, Config, Intake};
 use metaflow_intake_formats::{Batch, Call, Limits, Protocol, Request};
 
 const NOW_NS: i64 = 1_700_000_000_000_000_000;
 
-/// Decodes `input` if its path belongs to the protocol that is called `name`.
+/// Decodes and converts `input` if its path belongs to the protocol that is called `name`.
 pub fn run(name: &str, input: &[u8]) {
     let parts: Vec<_> = input.splitn(4, |byte| *byte == b'\n').collect();
     let [url, content_type, encoding, body] = parts[..] else { return };
@@ -34,11 +37,26 @@ pub fn run(name: &str, input: &[u8]) {
     let response = match result {
         Ok(batch) => {
             check(&batch, &limits);
-            protocol.respond(&content_type, batch.counts(), &batch.rejected)
+            let response = protocol.respond(&content_type, batch.counts(), &batch.rejected);
+            convert(protocol, batch);
+            response
         }
         Err(error) => protocol.refuse(&content_type, error.http_status(), &error.to_string()),
     };
     assert!(response.body.len() < 16 << 10);
+}
+
+/// The conversion parses more, such as stack traces and URLs.
+fn convert(protocol: Protocol, batch: Batch) {
+    let intake = Intake::new(Config {
+        producer: "node".to_owned(),
+        host_name: "host".to_owned(),
+        series_max: 64,
+        sender_series_max: 32,
+        // The recordings are newer than `NOW_NS`.
+        future_seconds_max: 50 * 365 * 86_400,
+    });
+    drop(intake.convert(batch, Arrival { protocol, sender: Ipv4Addr::LOCALHOST.into(), now_ns: NOW_NS }));
 }
 
 /// Checks what the model promises.
