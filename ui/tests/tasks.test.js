@@ -398,6 +398,30 @@ http { access_log off; ${paths.join(" ")}
   },
 );
 
+test("a long scan is only run on request, and can be stopped", async () => {
+  let isSlow = false;
+  await page.route("**/v1/query/", (route) => {
+    const { sql } = route.request().postDataJSON();
+    const json = { DESCRIPTION: "", result: { columns: ["stored"], values: [[1e9]] } };
+    if (sql.includes("AS stored")) return route.fulfill({ json });
+    if (!isSlow) return route.fallback();
+  });
+  const [from, to] = [start - 86_400, start].map((it, at) => rangeFrom(it).split("&")[at]);
+  await page.goto(`${url}/services?filter=code=200&${from}&${to}`);
+  const notice = page.getByText(/^Only the last 15/);
+  await notice.waitFor();
+  isSlow = true;
+  await click(link("Read the whole range"));
+  await link("Stop reading the rest").waitFor();
+  const canceled = page.waitForEvent("requestfailed");
+  isSlow = false;
+  await click(link("Stop reading the rest"));
+  await canceled;
+  await click(link("Read the whole range"));
+  await notice.waitFor({ state: "detached" });
+  await link("orders").first().waitFor();
+});
+
 for (const [colorScheme, width] of [
   ["light", 1400],
   ["dark", 390],

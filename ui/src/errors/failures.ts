@@ -11,7 +11,7 @@ import {
   needsRequestLog,
   SCANNED_MAX,
   seconds,
-  serverTerms,
+  serviceTerms,
   where,
   whereIn,
 } from "../shared/filter/statement";
@@ -29,7 +29,8 @@ type Table = "requests" | "application" | "application_map";
 
 async function tableFor(query: Query, time: Time, filter: string): Promise<Table> {
   const hasRollup = !needsRequestLog(filter, "requests") && !isFinerThanEdges(filter);
-  if (!hasRollup || (await countRequests(query, time, serverTerms(filter))) <= SCANNED_MAX) return "requests";
+  if (!hasRollup || (await countRequests(query, time, serviceTerms(filter, "requests"))) <= SCANNED_MAX)
+    return "requests";
   // Like the request log, this has the calls of either side.
   return listsClientSide(filter) ? "application_map" : "application";
 }

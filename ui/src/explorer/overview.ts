@@ -2,8 +2,7 @@
 
 import { number, type Row } from "../shared/api/rows";
 import { seriesQuery } from "../shared/charts/query";
-import { serviceTerms } from "../shared/filter/scan";
-import { bucketSeconds, filterConditions, SCANNED_MAX } from "../shared/filter/statement";
+import { bucketSeconds, filterConditions, SCANNED_MAX, serviceTerms } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
 import { COUNTED_MIN } from "./analysis/facets";
 import { loadHeat, TIME_BUCKETS, type Heat } from "./heat/heat";
@@ -42,7 +41,7 @@ export const overviewQuery = ({ signal, filter, more = [] }: Selection) =>
 /** The `share` of logs or spans, which the store has counted by service. */
 async function shareOf(query: Query, { signal, time, filter }: Selection, totals: number[]) {
   const matching = totals.reduce((sum, total) => sum + total, 0);
-  const services = serviceTerms({ time, filter, scope: signal.name });
+  const services = serviceTerms(filter, signal.name);
   if (services === filter || matching <= COUNTED_MIN) return undefined;
   const { rows } = await query(`SELECT count() AS stored ${from({ signal, time, filter: services })}`);
   const stored = number(rows[0], "stored");

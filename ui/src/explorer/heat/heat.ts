@@ -9,7 +9,7 @@ import {
   needsRequestLog,
   SCANNED_MAX,
   seconds,
-  serverTerms,
+  serviceTerms,
   source,
   whereClosed,
 } from "../../shared/filter/statement";
@@ -50,7 +50,7 @@ async function histograms(query: Query, { signal, time, filter }: Selection) {
   // The filter may have a tag that only the request log has, or select probes. Any other failure recurs.
   const matching = await countRequests(query, time, filter, rollup).catch(() => 0);
   if (!matching) return undefined;
-  const servers = serverTerms(filter);
+  const servers = serviceTerms(filter, "requests");
   const scanned = servers === filter ? matching : await countRequests(query, time, servers);
   if (matching <= DRAWN_MAX && scanned <= SCANNED_MAX) return undefined;
   return { table: matching <= DRAWN_MAX ? calls : rollup, share: Math.min(matching / scanned, 1) };

@@ -3,10 +3,19 @@
 import { number, type Query } from "../api/rows";
 import type { Time } from "../state/url";
 import { compile, type Comparison, type Scope } from "./filter";
-import { hasClientTag, isFinerThanEdges, latest, needsRequestLog, seconds, whereIn } from "./statement";
+import {
+  hasClientTag,
+  isFinerThanEdges,
+  latest,
+  needsRequestLog,
+  SCANNED_MAX,
+  seconds,
+  serviceTerms,
+  whereIn,
+} from "./statement";
 
-/** Reading this many raw rows takes ClickHouse about 10 CPU seconds. */
-const ROWS_MAX = 8_000_000;
+/** Both sides store a row. */
+const ROWS_MAX = 2 * SCANNED_MAX;
 /** The rate of rows is taken from the end of the range or, if that is empty, from its middle. */
 const SAMPLE_SECONDS = 300;
 const PART_SECONDS_MIN = 900;
@@ -20,16 +29,6 @@ const isRare = ({ column, operator, value }: Comparison) =>
   (column === "response_status_str" && operator === "=" && value !== "normal") ||
   (column === "response_code" && /^(class|=|>=?)$/.test(operator) && Number(value) >= 400) ||
   (column === "response_duration" && operator.startsWith(">") && Number(value) >= SLOW_MICROS);
-
-/** The terms by which ClickHouse skips other services. Only the request log has an index of clients. */
-export function serviceTerms({ filter, scope = "services" }: Scan): string {
-  const side = scope === "logs" || scope === "spans" ? "" : needsRequestLog(filter, scope) ? "(_1)?" : "_1";
-  const pattern = new RegExp(`^(app_service|auto_(service|environment|namespace))${side}$`);
-  return compile(filter, scope)
-    .conditions.filter(({ any }) => any.every(({ column }) => pattern.test(column)))
-    .map(({ text }) => text)
-    .join(" ");
-}
 
 /** What a page reads. */
 export interface Scan {
@@ -59,7 +58,12 @@ export async function scannedPart(query: Query, scan: Scan, now: number): Promis
   const count = async (to: number) => {
     const sample = { from: to - SAMPLE_SECONDS, to };
     // Naming the observation point selects the rows of all sides.
-    const where = whereIn(scan.scope ?? "services", sample, serviceTerms(scan), "observation_point >= 0");
+    const where = whereIn(
+      scan.scope ?? "services",
+      sample,
+      serviceTerms(scan.filter, scan.scope),
+      "observation_point >= 0",
+    );
     return number((await query(`SELECT count() AS stored FROM ${table} ${where}`)).rows[0], "stored");
   };
   const end = "last" in time ? now : time.to;

@@ -76,12 +76,18 @@ const PER_EDGE =
 export const isFinerThanEdges = (filter: string, ...tags: string[]) =>
   [...columns(filter), ...tags].some((column) => !PER_EDGE.test(column));
 
-/** The terms that select servers, by which raw rows are sorted. All rows that pass them must be read. */
-export const serverTerms = (filter: string) =>
-  compile(filter, "requests")
-    .conditions.filter(({ any }) => any.every(({ column }) => column === "auto_service_1"))
+/**
+ * The terms by which ClickHouse skips other services. All rows that pass them must be read. Only the request
+ * log has an index of clients.
+ */
+export function serviceTerms(filter: string, scope: Scope = "services"): string {
+  const side = scope === "logs" || scope === "spans" ? "" : needsRequestLog(filter, scope) ? "(_1)?" : "_1";
+  const pattern = new RegExp(`^(app_service|auto_(service|environment|namespace))${side}$`);
+  return compile(filter, scope)
+    .conditions.filter(({ any }) => any.every(({ column }) => pattern.test(column)))
     .map(({ text }) => text)
     .join(" ");
+}
 
 /** Whether `requests` has the clients' observations. A tag without a side also refers to the client there. */
 export const listsClientSide = (filter: string) =>
@@ -115,7 +121,8 @@ export async function callsSource(query: Query, time: Time, filter: string, ...t
     time.last < 3_600 &&
     !needsRequestLog(filter) &&
     isFinerThanEdges(filter, ...tags);
-  const isLarge = readsSeconds && (await countRequests(query, time, serverTerms(filter))) > SCANNED_MAX;
+  const isLarge =
+    readsSeconds && (await countRequests(query, time, serviceTerms(filter, "requests"))) > SCANNED_MAX;
   return isLarge ? "`application_map.1m`" : source("application_map", filter);
 }
 
