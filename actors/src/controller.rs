@@ -27,7 +27,7 @@ mod view;
 use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use metaflow_schema::{enums::Kind, epochs};
+use metaflow_schema::enums::Kind;
 use metaflow_wire as wire;
 use ractor::RpcReplyPort;
 use tokio::{
@@ -325,7 +325,7 @@ impl Core {
     fn open(config: Config, disk: Disk, known: Shared) -> Result<Self, Error> {
         let Shared { dictionary, snapshot, resources, overrides, assignments } = known;
         let vpc_id = dictionary.id(Kind::Vpc, &config.vpc)?;
-        let (agents, epoch) = (persist::load(&disk, config.agents_max)?, epochs::epoch_of((config.clock)()));
+        let (agents, epoch) = (persist::load(&disk, config.agents_max)?, dictionary.epoch());
         let mut core = Self {
             config,
             disk,
@@ -464,7 +464,8 @@ impl Core {
 
     /// Drops the inventory of some long-inactive agents. Returns whether there may be more.
     fn expire_inventory(&mut self, now: Instant) -> Result<bool, Error> {
-        let epoch = epochs::epoch_of((self.config.clock)());
+        // IDs that are looked up before the dictionary has entered an epoch are not marked as used in it.
+        let epoch = self.dictionary.epoch();
         if self.epoch != epoch {
             self.agents.mark_all_changed();
             self.apply_overrides()?;

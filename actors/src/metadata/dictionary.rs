@@ -83,6 +83,8 @@ pub struct Config {
     pub start_ids: u32,
     /// Returns the Unix time in milliseconds, for the versions and TTLs of records.
     pub clock: fn() -> u64,
+    /// How far rows may be ahead of that clock.
+    pub future_seconds_max: u64,
 }
 
 impl Config {
@@ -94,6 +96,7 @@ impl Config {
             range_ids: RANGE_IDS,
             start_ids: START_IDS,
             clock: || 0,
+            future_seconds_max: 0,
         }
     }
 }

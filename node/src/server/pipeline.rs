@@ -225,6 +225,7 @@ async fn open_dictionary(
     let config = dictionary::Config {
         ids: IdSource::Claimed,
         clock: clock::milliseconds,
+        future_seconds_max: config.ingest.future_max.as_secs(),
         ..dictionary::Config::new(node_id)
     };
     let opened = tokio::task::spawn_blocking(move || Dictionary::open(disk, config, &maxima));
@@ -236,8 +237,12 @@ async fn enter_epoch(dictionary: &Dictionary, store: &Store, is_store_intact: bo
     if is_store_intact {
         collect_garbage(dictionary, store, false).await;
     } else {
-        dictionary.set_epoch(epochs::epoch_of(store.clock().seconds().unwrap_or_else(clock::seconds)));
+        dictionary.set_epoch(estimated_epoch(store));
     }
+}
+
+fn estimated_epoch(store: &Store) -> u32 {
+    epochs::epoch_of(store.clock().seconds().unwrap_or_else(clock::seconds))
 }
 
 /// Returns whether this node's ID has held ranges that its disk knows nothing of.
@@ -326,6 +331,7 @@ async fn collect_garbage(dictionary: &Dictionary, store: &Store, in_store: bool)
         Ok(seconds) => epochs::epoch_of(seconds),
         Err(error) => {
             tracing::warn!(%error, "skipping dictionary GC: failed to read ClickHouse's clock");
+            dictionary.set_epoch(estimated_epoch(store));
             return false;
         }
     };
@@ -434,8 +440,8 @@ fn before_insert(dictionary: Dictionary, store: Store) -> BeforeInsert {
     Arc::new(move || {
         let (dictionary, store) = (dictionary.clone(), store.clone());
         Box::pin(async move {
-            let epoch = dictionary.epoch();
-            let flushed = dictionary.flush(|names| insert_names(store.clone(), names, epoch, start)).await;
+            let insert = |names| insert_names(store.clone(), names, dictionary.epoch_to_store(), start);
+            let flushed = dictionary.flush(insert).await;
             flushed.map_err(|error| format!("{:#}", anyhow::Error::new(error)))
         })
     })
@@ -447,7 +453,8 @@ pub(super) async fn insert_names(
     epoch: u32,
     start: u32,
 ) -> Result<(), store::Error> {
-    let rows = dictionary::rows(&names, epoch);
+    // The dictionary's epoch may still be that of a node clock that is behind.
+    let rows = dictionary::rows(&names, epoch.max(estimated_epoch(&store)));
     let rows = rows.map_err(|error| store::Error::Refused { code: 0, message: error.to_string() })?;
     let block = rows.encode_native();
     let query_id = store.query_id();

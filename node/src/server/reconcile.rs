@@ -185,7 +185,7 @@ impl Reconciler {
             let Some((last, _)) = page.last() else { break };
             (after, count) = ((last.kind as u8, last.id), count + page.len());
             let names: Vec<Name> = page.into_iter().map(|(it, _)| (it.kind, it.id, it.name.into())).collect();
-            insert_names(self.store.clone(), names, dictionary.epoch(), start).await?;
+            insert_names(self.store.clone(), names, dictionary.epoch_to_store(), start).await?;
         }
         controller.resources().forget_reports();
         self.intake.forget_stored();

@@ -66,3 +66,36 @@ async fn containers_have_the_names_images_and_labels_of_their_runtime() {
     assert_eq!(container.attributes["image"], "shop/web:1.4");
     assert_eq!(container.attributes["label.team"], "shop");
 }
+
+/// Queries skip a pod that has not been marked lately, although the labeler may still have its ID.
+#[tokio::test]
+async fn pods_are_marked_as_used_when_the_dictionary_enters_an_epoch_whatever_the_nodes_clock() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::open(dir.path()).unwrap();
+    let names = dictionary(&disk);
+    let shared = Shared {
+        dictionary: names.clone(),
+        snapshot: SharedSnapshot::default(),
+        resources: Resources::default(),
+        overrides: SharedOverrides::default(),
+        assignments: watch::Sender::default(),
+    };
+    let (mut core, now) = (Core::open(Config::default(), disk, shared).unwrap(), Instant::now());
+    let greetings = ResolvedHello::resolve_all(&names, vec![hello("m1").into()]).unwrap();
+    let agent_id = greetings[0].as_ref().unwrap().agent_id;
+    core.hello(greetings, now).unwrap();
+    let in_pod = wire::Process { pod_uid: "uid".to_owned(), ..process(1, "web") };
+    core.inventory(agent_id, full(1, vec![in_pod]), now).unwrap();
+    for (epoch, expected) in [(0, true), (0, false), (1, true)] {
+        names.set_epoch(epoch);
+        core.expire_inventory(now).unwrap();
+        core.publish().unwrap();
+        let is_marked = std::cell::Cell::new(false);
+        let insert = |entries: Vec<dictionary::Name>| {
+            is_marked.set(entries.iter().any(|(kind, ..)| *kind == Kind::Pod));
+            std::future::ready(Ok::<_, &str>(()))
+        };
+        names.flush(insert).await.unwrap();
+        assert_eq!(is_marked.get(), expected, "in epoch {epoch}");
+    }
+}

@@ -40,9 +40,17 @@ impl Dictionary {
         self.inner.epoch.store(epoch, Ordering::Release);
     }
 
-    /// The current epoch; 0 until it is set. Entries stored before then never expire.
+    /// The current epoch; 0 until it is set.
     pub fn epoch(&self) -> u32 {
         self.inner.epoch.load(Ordering::Acquire)
+    }
+
+    /// The epoch with which entries are stored. Queries skip the IDs that seem older than their rows, so it
+    /// allows for rows in the future, and for a store whose clock is behind.
+    pub fn epoch_to_store(&self) -> u32 {
+        let config = &self.inner.config;
+        let latest = ((config.clock)() / 1_000).saturating_add(config.future_seconds_max);
+        self.epoch().max(epochs::epoch_of(u32::try_from(latest).unwrap_or(u32::MAX)))
     }
 
     /// The last epoch in which garbage collection ran. Blocks on a disk read.
@@ -157,6 +165,22 @@ mod tests {
         };
         dictionary.flush(insert).await.unwrap();
         reported.into_inner().unwrap()
+    }
+
+    #[test]
+    fn entries_are_stored_with_the_epoch_of_the_latest_acceptable_row() {
+        const DAY: u64 = 86_400;
+        for (stores_epoch, future_days, expected) in [(20, 1, 20), (3, 1, 20), (30, 1, 30), (20, 50, 25)] {
+            let config = Config {
+                clock: || 205 * DAY * 1_000,
+                future_seconds_max: future_days * DAY,
+                ..Config::new(NodeId::new(1).unwrap())
+            };
+            let dictionary =
+                Dictionary::open(Disk::in_memory(&Memory::default()), config, &HashMap::new()).unwrap();
+            dictionary.set_epoch(stores_epoch);
+            assert_eq!(dictionary.epoch_to_store(), expected);
+        }
     }
 
     #[tokio::test]
