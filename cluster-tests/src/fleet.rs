@@ -117,7 +117,7 @@ impl Fleet {
         let rest = first_second..fleet.first_second;
         fleet.execute_on_shards(|shard| telemetry::statements(size, shard, &rest)).await?;
         fleet.execute_on_shards(|_| telemetry::summaries(first_second)).await?;
-        fleet.execute_on_shards(|_| vec![record_shared_names(names::CHECKED_VERSION)]).await?;
+        fleet.execute_on_shards(|_| vec![record_shared_names(names::checked_version(started))]).await?;
         progress("30 days of rollups");
         fleet.filled_until = fleet.first_second + PATTERN_SECONDS;
         fleet.fill(fleet.first_second..fleet.filled_until).await?;

@@ -125,9 +125,11 @@ impl<S: QueryBackend> Querier<S> {
                 .iter()
                 .for_each(|it| names.add_key(it.clone()));
         }
-        for statement in names.resource_statements() {
-            let rows = self.name_rows(&statement, &mut bytes_left).await?;
-            rows.iter().for_each(|it| names.add_resource(it.clone()));
+        for step in [Names::recent_resource_statements, Names::resource_statements] {
+            for statement in step(names) {
+                let rows = self.name_rows(&statement, &mut bytes_left).await?;
+                rows.iter().for_each(|it| names.add_resource(it.clone()));
+            }
         }
         Ok(())
     }

@@ -14,8 +14,6 @@ use crate::store::regions::MissingShards;
 pub(super) const NAME_TTL: Duration = Duration::from_secs(2);
 /// How long a pattern or an attribute can miss a new pod. Its rows take about as long to be stored.
 const SEARCH_TTL: Duration = Duration::from_secs(5);
-/// A search of fewer names is cheap, so only concurrent queries share it.
-const CACHED_SEARCH_NAMES_MIN: u64 = 20_000;
 
 pub(super) struct Cache {
     /// Takes at most 12 MiB.
@@ -72,7 +70,8 @@ impl<S: QueryBackend> Querier<S> {
         let (searched, text) = rows.pop().unwrap_or_default();
         let ids = Ids::parse(&text);
         let may_be_stale = if set.is_search() {
-            searched >= CACHED_SEARCH_NAMES_MIN
+            // Only concurrent queries share a cheap search.
+            searched >= IdSet::MANY_NAMES
         } else {
             // A new name works at once, unless it is in a list with known ones.
             ids.as_ref().is_some_and(|ids| !ids.is_empty())

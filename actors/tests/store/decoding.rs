@@ -82,7 +82,7 @@ impl Recorder {
     }
 }
 
-async fn rows(querier: &Querier<Recorder>, query: &str) -> Value {
+pub(crate) async fn rows(querier: &Querier<impl QueryBackend>, query: &str) -> Value {
     let mut rows = querier.query(query, &REQUEST).await.unwrap_or_else(|error| panic!("{query}: {error}"));
     Value::Array(rows.collect().await.unwrap())
 }

@@ -2,15 +2,17 @@
 //! older store gets their indexes.
 
 use metaflow_actors::store::Store;
-use metaflow_query::{Compiled, Request, compile, names::Names};
+use metaflow_query::{Compiled, Request, compile, distributed, names::Names, rollup::Progress};
 use metaflow_schema::enums::{
     Kind::Process,
     ObservationPoint::{ClientApp, ClientProcess, ServerProcess},
     ResponseStatus, SpanRole,
 };
+use metaflow_schema::epochs::epoch_of;
 use metaflow_testkit::until;
 
 use crate::kit::{self, NEW_YEAR};
+use crate::sql;
 
 const PODS: u32 = 100_000;
 const LINES: u32 = 100_000;
@@ -49,7 +51,7 @@ async fn insert_churn(store: &Store) {
     let key = "hex(sipHash128(number))";
     let resources = "INSERT INTO flow_tag.resources (kind, key, name, apart, detail, attributes, version)";
     let statements = [
-        &*format!("INSERT INTO flow_tag.dictionary SELECT 11, number, {key}, 0 FROM numbers(1, {PODS})"),
+        &*format!("INSERT INTO flow_tag.dictionary SELECT 11, number, {key}, 1 FROM numbers(1, {PODS})"),
         &format!(
             "{resources} SELECT 11, {key}, concat('pod-', toString(number)), '', '', \
              map('label.app', 'shop'), 1 FROM numbers(1, {PODS})"
@@ -136,6 +138,134 @@ async fn name_lookups_do_not_read_the_pods_that_ever_existed() {
     engine.stop().await;
 }
 
+/// Pods with a log line each, which says what is special about them. Recent ones are in every block by key.
+async fn insert_pods_in_use(store: &Store) {
+    let second = |days_ago: u32| NEW_YEAR - 60 - days_ago * 86_400;
+    let [epoch, version]: [&dyn Fn(u32) -> u64; 2] =
+        [&|days| epoch_of(second(days)).into(), &|days| u64::from(second(days)) * 1_000];
+    let resources = "INSERT INTO flow_tag.resources (kind, key, name, apart, detail, attributes, version)";
+    let (key, recent) = ("hex(sipHash128(number))", format!("FROM numbers({PODS} + 100, 1000)"));
+    let statements = [
+        &*format!("INSERT INTO flow_tag.dictionary SELECT 11, number, {key}, {} {recent}", epoch(0)),
+        &format!(
+            "{resources} SELECT 11, {key}, concat('web-', number), '', '', map(), {} {recent}",
+            version(0)
+        ),
+        "OPTIMIZE TABLE flow_tag.dictionary FINAL",
+        "OPTIMIZE TABLE flow_tag.resources FINAL",
+        "SYSTEM STOP MERGES",
+    ];
+    execute(store, &statements).await;
+    // The age of its line in days, its epochs, and its versions: their age, name and label.
+    let pods: [(&str, u32, &[u64], &[_]); 8] = [
+        ("new", 0, &[epoch(0)], &[(0, "web", "1")]),
+        ("old", 0, &[epoch(0), epoch(90)], &[(90, "web", "1")]),
+        ("changed", 0, &[epoch(0)], &[(90, "web-a", "1"), (1, "web-b", "1"), (0, "db", "x")]),
+        ("changed-once", 0, &[epoch(0)], &[(90, "db-a", "x"), (80, "web-c", "1")]),
+        ("reported-late", 0, &[epoch(11)], &[(90, "web-d", "1")]),
+        ("unreported", 0, &[0], &[(90, "web-e", "1")]),
+        ("web-keyless", 0, &[epoch(0)], &[]),
+        ("ended", 29, &[epoch(29)], &[(29, "web-f", "1")]),
+    ];
+    for (id, (key, age, epochs, versions)) in (PODS + 1..).zip(pods) {
+        let line = format!(
+            "INSERT INTO telemetry.logs (time, body, pod_id, auto_instance_type, auto_instance_id) \
+             SELECT toDateTime({}), '{key}', {id}, 11, {id}",
+            second(age)
+        );
+        let entries = epochs
+            .iter()
+            .map(|it| format!("INSERT INTO flow_tag.dictionary VALUES (11, {id}, '{key}', {it})"));
+        let versions = versions.iter().map(|(age, name, label)| {
+            let values =
+                format!("'{name}', '{key}', '{key}', {{'label.tier': '{label}'}}, {}", version(*age));
+            format!("{resources} VALUES (11, '{key}', {values})")
+        });
+        for sql in entries.chain(versions).chain([line]) {
+            execute(store, &[&sql]).await;
+        }
+    }
+    store.update_shared_names(version(0)).await.unwrap();
+}
+
+#[tokio::test]
+async fn patterns_and_labels_are_not_compared_with_the_pods_that_ended_before_the_range() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store, servers, settings) = sql::one_of_two_shards(dir.path()).await;
+    let settings = Vec::from_iter(settings.into_iter().map(|(name, value)| (name, value.to_owned())));
+    insert_churn(&store).await;
+    insert_pods_in_use(&store).await;
+    let labeled = "changed-once ended new old reported-late unreported";
+    let named = &*format!("{labeled} web-keyless");
+    for (filter, expected) in [
+        ("pod LIKE 'web%'", named),
+        ("auto_instance LIKE 'web%'", named),
+        ("pod NOT LIKE 'web%'", "changed"),
+        ("pod LIKE '%(old)'", "old"),
+        ("pod LIKE 'changed%'", ""),
+        ("k8s.label.tier = '1'", labeled),
+        ("pod.label.tier < 2", labeled),
+        ("k8s.label.tier = ''", "web-keyless"),
+        ("upper(pod) LIKE 'WEB%'", named),
+        ("upper(auto_instance) = 'WEB (OLD)'", "old"),
+        ("upper(k8s.label.tier) = 'X'", "changed"),
+    ] {
+        for days in [1, 30, 365] {
+            let query = format!("SELECT body FROM logs WHERE time > now() - {days} * 86400 AND {filter}");
+            let (rows, read) = run(&store, &statement(&query)).await;
+            let expected = expected.split_whitespace().filter(|it| days > 1 || *it != "ended");
+            assert_eq!(rows, Vec::from_iter(expected), "{query}");
+            assert!(days == 365 || read < u64::from(PODS) / 4, "{read} rows were read by {query}");
+            if days == 1 {
+                let on_shards =
+                    distributed(&statement_for(&format!("{query} ORDER BY body"), true), &servers);
+                assert_eq!(sql::run(&store, &on_shards, &settings).await.unwrap(), rows, "{query}");
+            }
+        }
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn many_pods_are_named_without_reading_those_that_ever_existed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store, servers, settings) = sql::one_of_two_shards(dir.path()).await;
+    let settings = Vec::from_iter(settings.into_iter().map(|(name, value)| (name, value.to_owned())));
+    insert_churn(&store).await;
+    insert_pods_in_use(&store).await;
+    let ids = format!("SELECT arrayJoin(arrayConcat([7], range({PODS} + 100, {PODS} + 1100))) AS id");
+    let lines =
+        format!("INSERT INTO telemetry.logs (time, pod_id) SELECT toDateTime({NEW_YEAR}), id FROM ({ids})");
+    execute(&store, &[&lines]).await;
+    let (_supervisor, querier) = kit::querier(store.clone()).await;
+    let before = kit::rows_read(&store).await;
+    let names =
+        crate::decoding::rows(&querier, "SELECT pod FROM logs WHERE body IN ('', 'changed') ORDER BY pod_id")
+            .await;
+    let read = kit::rows_read(&store).await - before;
+    let recent = (PODS + 100..PODS + 1_100).map(|id| format!("web-{id}"));
+    let expected = ["pod-7", "db"].map(str::to_owned).into_iter().chain(recent);
+    assert_eq!(names, serde_json::Value::from_iter(expected.map(|name| vec![name])));
+    assert!(read < u64::from(PODS) / 10, "{read} rows were read");
+
+    // A subquery looks up its names itself.
+    let large = Some(Progress { minutes_until: NEW_YEAR, is_large: true, ..Progress::default() });
+    for (clauses, expected) in
+        [("GROUP BY pod", "1002 | db | 1"), ("AND time > now() - 90 AND pod_id != 7", "1001 | db | 0")]
+    {
+        let query = format!(
+            "SELECT uniqExact(pod), min(pod), countIf(pod = 'pod-7') \
+             FROM (SELECT pod FROM logs WHERE body IN ('', 'changed') {clauses})"
+        );
+        let (statement, _) = kit::with_preflights(&store, &query, NEW_YEAR, large).await;
+        let (rows, read) = run(&store, &statement.sql).await;
+        assert_eq!(rows, [expected], "{query}");
+        assert!(read < u64::from(PODS) / 4, "{read} rows were read by {query}");
+        assert_eq!(sql::run(&store, &distributed(&statement.sql, &servers), &settings).await.unwrap(), rows);
+    }
+    engine.stop().await;
+}
+
 #[tokio::test]
 async fn a_new_pod_is_not_compared_with_the_pods_that_ever_existed() {
     let dir = tempfile::tempdir().unwrap();
@@ -215,6 +345,8 @@ async fn an_older_store_gets_the_indexes_for_its_existing_rows() {
         "ALTER TABLE flow_tag.dictionary DROP PROJECTION by_name",
         "ALTER TABLE flow_tag.dictionary RESET SETTING deduplicate_merge_projection_mode",
         "ALTER TABLE flow_tag.resources DROP PROJECTION by_name",
+        "ALTER TABLE flow_tag.resources DROP PROJECTION by_version",
+        "ALTER TABLE flow_tag.dictionary DROP INDEX by_term",
         "ALTER TABLE flow_tag.resources RESET SETTING deduplicate_merge_projection_mode",
     ];
     execute(&store, &older).await;
@@ -226,6 +358,7 @@ async fn an_older_store_gets_the_indexes_for_its_existing_rows() {
     for query in [
         "SELECT body FROM logs WHERE body ILIKE '%outofmemory%'",
         "SELECT flow_id FROM l7_flow_log WHERE pod_1 = 'pod-3000'",
+        "SELECT count() FROM logs WHERE time > now() - 1 AND pod LIKE 'web%'",
     ] {
         let (rows, read) = run(&store, &statement(query)).await;
         assert!(rows.len() == 1 && read < 20_000, "{query}: {rows:?} after {read} rows");

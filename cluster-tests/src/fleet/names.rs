@@ -6,6 +6,7 @@
 use metaflow_schema::{
     ddl::RESOURCES,
     enums::{Kind, TagSource},
+    epochs::{SHORT_LIVED_KINDS, epoch_of},
 };
 
 use super::{Size, sql::Insert, traffic::CLIENTS_PER_SERVICE};
@@ -14,8 +15,6 @@ const DAYS: u32 = 180;
 const NAMESPACES: u32 = 20;
 const ZONES: u32 = 3;
 pub(super) const CONTAINERS_PER_POD: u32 = 2;
-/// The resources from this version on are checked for shared names. Pods and containers have none.
-pub(super) const CHECKED_VERSION: u64 = 2;
 const WORDS: &str = "['cart', 'orders', 'search', 'auth', 'billing', 'catalog', 'mail', 'stock']";
 
 /// SQL for the name of the service with this number, such as `orders-1`.
@@ -68,13 +67,22 @@ pub(super) fn tags(insert: Insert, size: Size, side: &str, pod: &str, is_known: 
         .set(format!("auto_service_type{side}"), kind(Kind::PodService))
 }
 
+/// The resources from this version on are checked for shared names. Pods and containers have none.
+pub(super) fn checked_version(now: u32) -> u64 {
+    u64::from(now - 3_600) * 1_000
+}
+
 /// The statements that name everything that exists at the Unix second `now`, or existed before.
 /// Every shard has all resources, and its part of the dictionary.
 pub(super) fn statements(size: Size, shard: u32, now: u32) -> Vec<String> {
     let own = is_in_shard(size, shard, "number");
-    let values = |kind, count, value: &str| values(kind, count, value, &own);
+    let values = |kind, count, value: &str| values(kind, count, value, &last_epoch(size, kind, now), &own);
     let resources = |kind: Kind, count, insert: Insert, aliases: &str| {
-        let version = if matches!(kind, Kind::Pod | Kind::Container) { 1 } else { CHECKED_VERSION };
+        let version = if SHORT_LIVED_KINDS.contains(&kind) {
+            "(replaced - 7200) * 1000".to_owned()
+        } else {
+            checked_version(now).to_string()
+        };
         let insert = insert.set("kind", kind as u8).set("key", key(kind)).set("version", version);
         [
             values(kind, count, &key(kind)),
@@ -146,10 +154,21 @@ fn key(kind: Kind) -> String {
     format!("lower(hex(sipHash128({}, number)))", kind as u8)
 }
 
+/// SQL for the last epoch in which an ID was used.
+fn last_epoch(size: Size, kind: Kind, now: u32) -> String {
+    let per_day = match kind {
+        Kind::Pod => size.pods(),
+        Kind::Container => size.pods() * CONTAINERS_PER_POD,
+        _ => return "0".to_owned(),
+    };
+    let epochs = Vec::from_iter((0..DAYS).map(|age| epoch_of(now - age * 86_400)));
+    format!("{epochs:?}[1 + intDiv(number - 1, {per_day})]")
+}
+
 /// Adds the IDs from 1 to `count` that meet a condition to the dictionary.
-fn values(kind: Kind, count: u32, value: &str, condition: &str) -> String {
+fn values(kind: Kind, count: u32, value: &str, epoch: &str, condition: &str) -> String {
     format!(
-        "INSERT INTO flow_tag.dictionary (kind, id, name) SELECT {}, number, {value} \
+        "INSERT INTO flow_tag.dictionary (kind, id, name, term) SELECT {}, number, {value}, {epoch} \
          FROM numbers(1, {count}) WHERE {condition}",
         kind as u8
     )

@@ -38,6 +38,9 @@ pub(crate) struct Search {
 pub struct Ids(Arc<str>);
 
 impl IdSet {
+    /// A search of fewer names is cheap. They are counted no further.
+    pub const MANY_NAMES: u64 = 20_000;
+
     /// A statement for one row: the number of names that were searched, and a string for [`Ids::parse`].
     pub fn lookup(&self) -> Statement {
         let sql = match &self.search {
@@ -45,8 +48,9 @@ impl IdSet {
             // An ID takes at least two bytes, so a result that reaches the limit is also cut off. Sorting
             // lets identical queries stay identical.
             Some(Search { kinds, pairs }) => format!(
-                "SELECT (SELECT count() FROM {DICTIONARY} WHERE {kinds}), \
+                "SELECT (SELECT count() FROM (SELECT 1 FROM {DICTIONARY} WHERE {kinds} LIMIT {})), \
                  substring(toString(arraySort(groupArray({}))), 1, {SEARCH_BYTES_MAX}) FROM ({} LIMIT {})",
+                Self::MANY_NAMES,
                 if *pairs { "(kind, id)" } else { "id" },
                 self.sql,
                 SEARCH_BYTES_MAX / 2,

@@ -3,10 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use metaflow_schema::epochs::SHORT_LIVED_KINDS;
+
 use crate::{
     ROWS_MAX, ResultColumn, Statement,
     render::{SQL_BYTES_MAX, Sql, dictionary_entries, packed_ids, resources, text},
 };
+
+/// Each key costs a block of resources. From this many pods on, it is cheaper to read the recent ones first.
+const RECENT_KEYS_MIN: usize = 300;
 
 /// A `Kind` and an ID.
 pub type NameId = (u8, u64);
@@ -65,12 +70,26 @@ impl Names {
         self.keys.insert((kind, id), (kind, key));
     }
 
-    /// The second step, whose rows go to [`Self::add_resource`].
+    /// A shortcut for a part of the second step, if that has many pods or containers.
+    pub fn recent_resource_statements(&self) -> Vec<Statement> {
+        let is_short_lived = |(kind, _): &(u8, Sql)| SHORT_LIVED_KINDS.iter().any(|it| *it as u8 == *kind);
+        let keys = Vec::from_iter(self.unresolved_keys().filter(is_short_lived));
+        if keys.len() < RECENT_KEYS_MIN {
+            return vec![];
+        }
+        statements("key", keys.into_iter(), |it| resources(self.attributes.iter(), it, true))
+    }
+
+    /// What remains of the second step, whose rows go to [`Self::add_resource`].
     pub fn resource_statements(&self) -> Vec<Statement> {
+        statements("key", self.unresolved_keys(), |it| resources(self.attributes.iter(), it, false))
+    }
+
+    fn unresolved_keys(&self) -> impl Iterator<Item = (u8, Sql)> {
         let ids = self.ids.iter().filter(|(_, may_be_resource)| **may_be_resource);
-        let keys = BTreeSet::from_iter(ids.filter_map(|(id, _)| self.keys.get(id)));
-        let keys = keys.into_iter().map(|(kind, key)| (*kind, Sql::text(key)));
-        statements("key", keys, |condition| resources(self.attributes.iter(), condition))
+        let keys =
+            ids.filter_map(|(id, _)| self.keys.get(id)).filter(|key| !self.resources.contains_key(key));
+        BTreeSet::from_iter(keys).into_iter().map(|(kind, key)| (*kind, Sql::text(key)))
     }
 
     /// A resource has several rows until parts are merged, and one in each region.

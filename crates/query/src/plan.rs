@@ -144,6 +144,7 @@ fn plan(
             let budget = statement_budget.clone();
             let mut registry = Registry::default();
             registry.is_distributed = request.is_distributed;
+            registry.used_since = range.used_since(clock);
             let planner = Planner {
                 selection,
                 family: source.family,
@@ -216,6 +217,8 @@ impl<'a> Planner<'a> {
             .collect::<Result<Vec<_>, _>>()?;
         self.check_order(&order)?;
         self.needs.sorts_by_name = order.iter().any(|order| order.looked_up);
+        self.registry.may_have_many_pods =
+            self.grouped && self.is_large() && peers::named_servers(self.table, filter.as_ref()).is_none();
         self.warn_of_recorded_overlaps(filter.as_ref());
         let filter = self.read_rows(filters, filter)?;
         let span_note = self.finish_spans(filter.as_ref());
@@ -284,6 +287,7 @@ impl<'a> Planner<'a> {
             columns: &self.selection.columns,
             clock: self.clock,
             budget: self.budget,
+            used_since: self.registry.used_since,
         }
     }
 

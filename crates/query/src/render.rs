@@ -21,11 +21,11 @@ mod tests;
 
 use std::fmt::Write as _;
 
-use metaflow_schema::Table;
+use metaflow_schema::{Table, epochs::UsedSince};
 
 pub(crate) use lookups::{
     Lookup, attribute_text, dictionary_entries, has_attributes, has_name, id_rows, id_set, json_text,
-    possible_kinds, resources, source_of,
+    matches_name, may_be_short_lived, possible_kinds, resources, source_of,
 };
 pub use regexes::Regexes;
 pub(crate) use regexes::compiled_size;
@@ -83,6 +83,7 @@ pub(crate) enum Sql {
         is_kind: Box<Sql>,
         /// The expression to evaluate on the attributes.
         value: Box<Sql>,
+        since: Option<UsedSince>,
     },
     /// The side that observed a row.
     Side,
@@ -201,7 +202,7 @@ impl Sql {
             Self::Not(inner) | Self::Stored(inner) | Self::Lambda(_, inner) => inner.weight(),
             Self::In(subject, list) => subject.weight() + sum(list),
             Self::InDictionary { subject, ids } => subject.weight() + string(ids),
-            Self::AttributeOfRow { kind, id, is_kind, value } => {
+            Self::AttributeOfRow { kind, id, is_kind, value, since: _ } => {
                 kind.weight() + id.weight() + is_kind.weight() + value.weight()
             }
             Self::Text(text) | Self::Rendered(text) => string(text),
@@ -360,8 +361,8 @@ impl<'a> Writer<'a> {
                 self.out.push_str(ids);
                 self.raw(")");
             }
-            Sql::AttributeOfRow { kind, id, is_kind, value } => {
-                self.attribute_of_row(kind, id, is_kind, value);
+            Sql::AttributeOfRow { kind, id, is_kind, value, since } => {
+                self.attribute_of_row(kind, id, is_kind, value, *since);
             }
             Sql::Side => self.out.push_str(&counting::side()),
             Sql::Counts(counting) => self.counts(counting),

@@ -4,6 +4,7 @@ CREATE TABLE IF NOT EXISTS flow_tag.`dictionary`
     `id` UInt64 COMMENT 'ID within the kind' CODEC(T64, ZSTD(1)),
     `name` String COMMENT 'tag value' CODEC(ZSTD(1)),
     `term` UInt32 COMMENT 'last ten-day epoch (counted from 1970) in which the ID was used; 0 means it never expires' CODEC(T64, ZSTD(1)),
+    INDEX by_term (kind, term) TYPE minmax GRANULARITY 1,
     PROJECTION by_name (SELECT kind, name, id ORDER BY kind, name)
 )
 ENGINE = ReplacingMergeTree

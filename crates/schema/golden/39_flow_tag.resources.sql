@@ -14,6 +14,7 @@ CREATE TABLE IF NOT EXISTS flow_tag.resources
     `version` UInt64,
     INDEX version `version` TYPE minmax GRANULARITY 1,
     PROJECTION by_name (SELECT kind, name, key ORDER BY kind, name),
+    PROJECTION by_version (SELECT kind, version, key, name, apart, detail, attributes ORDER BY kind, version),
     PROJECTION attribute_names (SELECT kind, mapKeys(mapSort(attributes)) GROUP BY kind, mapKeys(mapSort(attributes)))
 )
 ENGINE = ReplacingMergeTree(version)

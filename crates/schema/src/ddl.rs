@@ -64,9 +64,14 @@ const RESOURCES_COLUMNS: &str = "
     `until` DateTime('UTC'),
     `version` UInt64,
     INDEX version `version` TYPE minmax GRANULARITY 1";
-/// They find resources by name, and list the names of attributes.
-pub const RESOURCES_PROJECTIONS: [Projection; 2] = [
+/// They find resources by name and by the time of their last change, and list the names of attributes.
+pub const RESOURCES_PROJECTIONS: [Projection; 3] = [
     Projection { name: "by_name", columns: &["kind", "name", "key"], order_by: "kind, name" },
+    Projection {
+        name: "by_version",
+        columns: &["kind", "version", "key", "name", "apart", "detail", "attributes"],
+        order_by: "kind, version",
+    },
     Projection { name: "attribute_names", columns: &["kind", ATTRIBUTE_NAMES], order_by: "" },
 ];
 /// With a bare `mapKeys`, ClickHouse would read the map's subcolumn instead of the projection.

@@ -427,7 +427,8 @@ pub static DICTIONARY: Table = Table {
     order_by: &["kind", "id"],
     parts: &[(dictionary::NAME, 0)],
     sides: &[],
-    indexes: &[],
+    // IDs are allocated in ascending order, so those that are still in use share few blocks.
+    indexes: &[Index { name: "by_term", column: "(kind, term)", kind: "minmax" }],
     projections: &[Projection { name: "by_name", columns: &["kind", "name", "id"], order_by: "kind, name" }],
     metrics: &[],
 };

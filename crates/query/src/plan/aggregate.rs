@@ -117,7 +117,9 @@ impl Planner<'_> {
             Dimension::Attribute(attribute) => {
                 let value = match attribute {
                     Attribute::OfRow(value) => value,
-                    Attribute::OfResource(attribute) => attribute.displayed_owner().value(&attribute.name),
+                    Attribute::OfResource(attribute) => {
+                        attribute.displayed_owner().value(&attribute.name, self.registry.used_since)
+                    }
                 };
                 let number = |name, value| Sql::Call(name, vec![value]);
                 let is_number = number("isNotNull", number("toFloat64OrNull", value.clone()));

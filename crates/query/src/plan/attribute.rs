@@ -3,6 +3,7 @@
 use metaflow_schema::{
     catalog::{LogicalTable, TAG_ALIASES, TagValue},
     enums::Kind,
+    epochs::{SHORT_LIVED_KINDS, UsedSince},
     service::{self, ENVIRONMENT, NAMESPACE},
     tables::LOGS,
 };
@@ -235,17 +236,23 @@ impl Owner {
     }
 
     /// A condition that the resource has the attribute. Too many do for the caller to look them up.
-    pub(crate) fn has(&self, attribute: &str) -> Sql {
+    pub(crate) fn has(&self, attribute: &str, since: Option<UsedSince>) -> Sql {
         let (subject, is_set) = (self.subject(), attribute_text(attribute).not_equals(Sql::text("")));
-        let ids = id_rows(matches!(subject, Sql::Tuple(_)), &has_attributes(&self.is_kind(), &is_set));
+        let ids = id_rows(matches!(subject, Sql::Tuple(_)), &self.with_attributes(&is_set, since));
         Sql::InDictionary { subject: Box::new(subject), ids }
     }
 
+    /// A condition that a dictionary row is that of a candidate whose attributes satisfy a condition.
+    pub(crate) fn with_attributes(&self, condition: &Sql, since: Option<UsedSince>) -> Sql {
+        let is_short_lived = self.candidates.iter().any(|(kind, _)| SHORT_LIVED_KINDS.contains(kind));
+        has_attributes(&self.is_kind(), since.filter(|_| is_short_lived), condition)
+    }
+
     /// The attribute's value for each row, or an empty string if it is missing.
-    pub(crate) fn value(&self, attribute: &str) -> Sql {
+    pub(crate) fn value(&self, attribute: &str, since: Option<UsedSince>) -> Sql {
         let [kind, id, is_kind, value] =
             [self.kind(), self.id(), self.is_kind(), attribute_text(attribute)].map(Box::new);
-        Sql::AttributeOfRow { kind, id, is_kind, value }
+        Sql::AttributeOfRow { kind, id, is_kind, value, since }
     }
 
     /// The resource's ID, after its kind if that varies.

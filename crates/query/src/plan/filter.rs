@@ -6,7 +6,10 @@ mod compare;
 mod having;
 mod text_index;
 
-use metaflow_schema::catalog::{LogicalTable, Tag};
+use metaflow_schema::{
+    catalog::{LogicalTable, Tag},
+    epochs::UsedSince,
+};
 
 use super::{
     attribute::{self, Attribute, OfResource},
@@ -74,6 +77,7 @@ pub(crate) struct Scope<'a> {
     pub(crate) columns: &'a [Column],
     pub(crate) clock: &'a Clock,
     pub(crate) budget: &'a Budget,
+    pub(crate) used_since: Option<UsedSince>,
 }
 
 /// The left operand of a comparison.
@@ -93,8 +97,10 @@ impl Subjects for Scope<'_> {
             return self.compare_values(subject, relations);
         }
         let (at, subject) = (subject.position, self.subject(subject)?);
-        let comparisons = relations.iter().map(|relation| Comparison::new(relation, self.clock, self.budget));
-        let comparisons = comparisons.collect::<Result<Vec<_>, _>>()?;
+        let comparisons = relations
+            .iter()
+            .map(|relation| Ok(Comparison::new(relation, self.clock, self.budget)?.among(self.used_since)))
+            .collect::<Result<Vec<_>, Error>>()?;
         let all = |one: &dyn Fn(&Comparison<'_>) -> Result<Sql, Error>| {
             Ok(Sql::all(comparisons.iter().map(one).collect::<Result<_, Error>>()?))
         };
@@ -124,7 +130,7 @@ impl Subjects for Scope<'_> {
             && let Some(name) = subject.children().first().and_then(|tag| tag.as_field())
             && let Some(sides) = tag::find(self.family, &name.text, name.position)?
         {
-            let sql = either(sides, |tag| Ok(query.contains(row::displayed(tag).sql)))?;
+            let sql = either(sides, |tag| Ok(query.contains(row::displayed(tag, self.used_since).sql)))?;
             self.budget.charge(&sql, name.position)?;
             return Ok(sql);
         }
@@ -139,7 +145,7 @@ impl Subjects for Scope<'_> {
             Subject::Tag(sides) | Subject::Names(sides) => either(sides, |tag| Ok(tag::exists(&tag.value))),
             Subject::Attribute(Attribute::OfRow(value)) => Ok(attribute::exists(self.family, value)),
             Subject::Attribute(Attribute::OfResource(OfResource { name, owners })) => {
-                Ok(Sql::any(owners.iter().map(|owner| owner.has(&name)).collect()))
+                Ok(Sql::any(owners.iter().map(|owner| owner.has(&name, self.used_since)).collect()))
             }
             Subject::Metric(value) => {
                 let metric = subject.as_field().and_then(|name| self.family.metric(&name.text));

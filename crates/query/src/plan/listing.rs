@@ -126,9 +126,10 @@ impl TagValues<'_> {
 
     /// The table to read, and the filter as a condition on its rows.
     fn rows(&self, budget: &Budget) -> Result<(&'static Table, Option<Sql>), Error> {
-        let mut scope = Scope { family: self.source.family, columns: &[], clock: self.clock, budget };
-        let condition = self.filter.map(|filter| scope.condition(filter)).transpose()?;
         let range = range::bounds(self.filter, self.clock);
+        let (family, used_since) = (self.source.family, range.used_since(self.clock));
+        let mut scope = Scope { family, columns: &[], clock: self.clock, budget, used_since };
+        let condition = self.filter.map(|filter| scope.condition(filter)).transpose()?;
         Ok((self.source.table(range, None, self.clock), condition))
     }
 

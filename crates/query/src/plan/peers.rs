@@ -97,7 +97,7 @@ impl Planner<'_> {
 
 /// Selects the servers whose links matter by primary key, if the filter names them. A row can only be named
 /// as a service if that service's own rows have its server.
-fn named_servers(table: &Table, filter: Option<&Sql>) -> Option<Sql> {
+pub(super) fn named_servers(table: &Table, filter: Option<&Sql>) -> Option<Sql> {
     let mut conditions = vec![];
     filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));
     (!peer_tags(table, &conditions).is_empty()).then(|| Sql::all(conditions))

@@ -3,6 +3,7 @@
 use metaflow_schema::{
     Table,
     catalog::{self, LogicalTable},
+    epochs::UsedSince,
     retention::DAYS_MAX,
 };
 
@@ -86,6 +87,14 @@ pub(super) fn first_stored(table: &Table, clock: &Clock) -> i64 {
 }
 
 impl Range {
+    /// What limits a search for the resources of this range's rows, if that pays.
+    pub(crate) fn used_since(self, clock: &Clock) -> Option<UsedSince> {
+        /// A limited search holds its candidates in memory, whereas one of all resources streams them.
+        const AGE_SECONDS_MAX: u32 = 35 * 86_400;
+        let start = u32::try_from(self.lower?).ok()?.min(clock.now_seconds);
+        (clock.now_seconds - start <= AGE_SECONDS_MAX).then(|| UsedSince::new(start))
+    }
+
     /// The lower bound. One beyond any retention, as in `time > 0`, counts as none.
     pub(super) fn start(self, clock: &Clock) -> Option<i64> {
         self.lower.filter(|it| *it >= i64::from(clock.now_seconds) - i64::from(DAYS_MAX) * DAY)

@@ -3,7 +3,10 @@
 //! A function needs a tag's name in every row, which costs more than comparing or grouping IDs. So only the
 //! tags inside such an expression are resolved this way.
 
-use metaflow_schema::catalog::{Tag, TagValue};
+use metaflow_schema::{
+    catalog::{Tag, TagValue},
+    epochs::UsedSince,
+};
 
 use super::{
     Planner,
@@ -40,14 +43,16 @@ impl Values for Scope<'_> {
                 .hint("select it on its own in a subquery, and use its result"));
         };
         if let Some(sides) = tag::find(self.family, name, at)? {
-            return Ok(displayed(sides.displayed()));
+            return Ok(displayed(sides.displayed(), self.used_since));
         }
         if let Some(metric) = self.family.metric(name) {
             return Ok(Output::metric(metric::row_value(metric, self.family), metric.unit));
         }
         let sql = match attribute::find(self.family, name, at)? {
             Some(Attribute::OfRow(value)) => value,
-            Some(Attribute::OfResource(attribute)) => attribute.displayed_owner().value(&attribute.name),
+            Some(Attribute::OfResource(attribute)) => {
+                attribute.displayed_owner().value(&attribute.name, self.used_since)
+            }
             None => return Err(tag::unknown(self.family, name, at)),
         };
         Ok(Output { is_attribute: true, ..Output::tag(sql) })
@@ -125,7 +130,7 @@ impl Planner<'_> {
 }
 
 /// A tag's display value in each row.
-pub(super) fn displayed(tag: &'static Tag) -> Output {
+pub(super) fn displayed(tag: &'static Tag, since: Option<UsedSince>) -> Output {
     let kind = if tag.name == "time" { ColumnKind::Time } else { ColumnKind::Tag };
-    Output { kind, tag: Some(&tag.value), ..Output::tag(tag::displayed_in_row(&tag.value)) }
+    Output { kind, tag: Some(&tag.value), ..Output::tag(tag::displayed_in_row(&tag.value, since)) }
 }

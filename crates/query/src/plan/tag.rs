@@ -3,6 +3,7 @@
 use metaflow_schema::{
     catalog::{LogicalTable, Lookup, ROW_ID, Tag, TagValue},
     enums::{EnumValue, Kind},
+    epochs::UsedSince,
 };
 
 use crate::{
@@ -119,13 +120,13 @@ pub(crate) fn displayed(value: &'static TagValue, parts: &[Sql]) -> Sql {
     })
 }
 
-/// The tag's display value in each row. This loads all names of its kind, so it is only for expressions that
+/// The tag's display value in each row. This loads many names of its kind, so it is only for expressions that
 /// compute with it.
-pub(crate) fn displayed_in_row(value: &'static TagValue) -> Sql {
+pub(crate) fn displayed_in_row(value: &'static TagValue, since: Option<UsedSince>) -> Sql {
     displayed_with(value, &parts(value), |kind, id| {
         let is_kind = possible_kinds(&kind);
         let [kind, id, is_kind, value] = [kind, id, is_kind, Sql::Column("shown")].map(Box::new);
-        Sql::AttributeOfRow { kind, id, is_kind, value }
+        Sql::AttributeOfRow { kind, id, is_kind, value, since }
     })
 }
 

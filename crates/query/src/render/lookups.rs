@@ -4,7 +4,8 @@
 use metaflow_schema::{
     ddl::{IDS, RESOURCES},
     enums::{Kind, RESOURCE_KINDS_END},
-    names::{self, BY_PRIMARY_KEY, DICTIONARY},
+    epochs::{SHORT_LIVED_KINDS, UsedSince},
+    names::{self, BY_PRIMARY_KEY, Criterion, DICTIONARY},
 };
 
 use super::{Registry, Sql, Writer, position, text};
@@ -47,18 +48,30 @@ impl Lookup {
 pub(crate) fn possible_kinds(kind: &Sql) -> Sql {
     let excluded: &[Kind] = match kind {
         Sql::Integer(_) => return Sql::Column("kind").equals(kind.clone()),
-        Sql::Column(name) if name.contains("_service_type") => &[Kind::Container, Kind::Pod],
-        _ => &[Kind::Container],
+        _ if may_be_short_lived(kind) => &[Kind::Container],
+        _ => &[Kind::Container, Kind::Pod],
     };
     let end = Sql::Infix("<", vec![Sql::Column("kind"), Sql::Integer(RESOURCE_KINDS_END.into())]);
     let excluded = excluded.iter().map(|kind| Sql::Column("kind").not_equals(Sql::Integer(*kind as i128)));
     Sql::all([end].into_iter().chain(excluded).collect())
 }
 
+/// Whether `kind` may evaluate to one of the [`SHORT_LIVED_KINDS`].
+pub(crate) fn may_be_short_lived(kind: &Sql) -> bool {
+    match kind {
+        Sql::Integer(number) => SHORT_LIVED_KINDS.iter().any(|kind| *kind as i128 == *number),
+        Sql::Column(name) => !name.contains("_service_type"),
+        _ => true,
+    }
+}
+
 /// A condition that the attributes of a dictionary row's resource satisfy a condition. With high pod churn,
 /// this is ten times faster than a condition on [`IDS`].
-pub(crate) fn has_attributes(on_kind: &Sql, condition: &Sql) -> Sql {
+pub(crate) fn has_attributes(on_kind: &Sql, since: Option<UsedSince>, condition: &Sql) -> Sql {
     let (on_kind, condition) = (text(on_kind), text(condition));
+    if let Some(since) = since {
+        return Sql::Rendered(names::search_used(&on_kind, since, Criterion::Attributes(&condition)));
+    }
     Sql::Rendered(format!(
         "{on_kind} AND (kind, name) IN (SELECT kind, key FROM {RESOURCES} FINAL WHERE {on_kind} AND \
          {condition})"
@@ -69,6 +82,14 @@ pub(crate) fn has_attributes(on_kind: &Sql, condition: &Sql) -> Sql {
 pub(crate) fn has_name(on_kind: Sql, on_name: &Sql, candidates: &Sql) -> Sql {
     let keys = names::keys(&text(&on_kind), &text(on_name), &text(candidates));
     Sql::all(vec![on_kind, Sql::Rendered(format!("(kind, name) IN ({keys})"))])
+}
+
+/// Like [`has_name`], for a condition that any name may satisfy.
+pub(crate) fn matches_name(on_kind: Sql, since: Option<UsedSince>, on_name: &Sql) -> Sql {
+    if let Some(since) = since {
+        return Sql::Rendered(names::search_used(&text(&on_kind), since, Criterion::Name(&text(on_name))));
+    }
+    has_name(on_kind, on_name, &Sql::any(vec![on_name.clone(), Sql::Rendered(names::may_be_shared())]))
 }
 
 /// A kind and an ID, which has 32 bits, as one number.
@@ -121,15 +142,16 @@ pub(crate) fn dictionary_entries(condition: &Sql) -> String {
     )
 }
 
-/// The same for resources.
-pub(crate) fn resources<'a>(attributes: impl Iterator<Item = &'a String>, condition: &Sql) -> String {
+/// The same for resources, or only for those that have changed lately.
+pub(crate) fn resources<'a>(
+    attributes: impl Iterator<Item = &'a String>,
+    condition: &Sql,
+    is_recent: bool,
+) -> String {
+    let end = if is_recent { &format!("AND {}", names::IS_RECENT) } else { BY_PRIMARY_KEY };
     let shown = Sql::Rendered(format!("if(name = '', key, {})", names::display_name()));
     let values = Sql::Array([shown].into_iter().chain(attributes.map(|it| attribute_text(it))).collect());
-    format!(
-        "SELECT kind, key, version, {} FROM {RESOURCES} WHERE {} {BY_PRIMARY_KEY}",
-        text(&values),
-        text(condition)
-    )
+    format!("SELECT kind, key, version, {} FROM {RESOURCES} WHERE ({}) {end}", text(&values), text(condition))
 }
 
 impl Writer<'_> {
@@ -175,16 +197,17 @@ impl Writer<'_> {
     }
 
     /// Like [`Self::named_groups`], for any number of rows. They are streamed, and ClickHouse can apply an
-    /// outer query's filter to them, but all names of their kinds are read.
+    /// outer query's filter to them, but all names that they could have are read.
     pub(super) fn named_rows(&mut self, rows: &Writer<'_>) {
         if self.registry.omits_names {
             return self.named_groups(rows);
         }
+        let since = self.registry.used_since;
         self.with_lookups(rows, |lookup| {
             let parts =
                 [lookup.kind.clone(), lookup.id.clone(), possible_kinds(&lookup.kind), lookup.value()];
             let [kind, id, is_kind, value] = parts.map(Box::new);
-            Sql::AttributeOfRow { kind, id, is_kind, value }
+            Sql::AttributeOfRow { kind, id, is_kind, value, since }
         });
     }
 
@@ -220,7 +243,13 @@ impl Writer<'_> {
         );
         let arrays = [packed(&Sql::Column("kind"), &Sql::Column("id"))].into_iter().chain(values.clone());
         let arrays = text(&Sql::Tuple(arrays.map(|value| Sql::Call("groupArray", vec![value])).collect()));
-        self.out.push_str(&if lookups.iter().any(Lookup::has_keys) {
+        let is_pod = |it: &Lookup| match &it.kind {
+            Sql::Key(at) => self.registry.keys.get(*at).is_some_and(may_be_short_lived),
+            kind => may_be_short_lived(kind),
+        };
+        self.out.push_str(&if self.registry.may_have_many_pods && lookups.iter().any(is_pod) {
+            names::of_many_ids(&arrays, &condition)
+        } else if lookups.iter().any(Lookup::has_keys) {
             names::of_ids(&arrays, &condition)
         } else {
             format!(
@@ -232,7 +261,18 @@ impl Writer<'_> {
 
     /// Writes a per-row attribute lookup. ClickHouse evaluates the subquery once, although it appears twice,
     /// and finds each row's value by hash.
-    pub(super) fn attribute_of_row(&mut self, kind: &Sql, id: &Sql, is_kind: &Sql, value: &Sql) {
+    pub(super) fn attribute_of_row(
+        &mut self,
+        kind: &Sql,
+        id: &Sql,
+        is_kind: &Sql,
+        value: &Sql,
+        since: Option<UsedSince>,
+    ) {
+        let source = match since.filter(|_| may_be_short_lived(kind)) {
+            Some(since) => &format!("({})", names::of_used_ids(&text(is_kind), since)),
+            None => IDS,
+        };
         self.raw("transform(");
         self.sql(&packed(kind, id));
         for element in [1, 2] {
@@ -241,7 +281,7 @@ impl Writer<'_> {
             self.raw(" AS k, ");
             self.sql(value);
             self.raw(" AS v FROM ");
-            self.raw(IDS);
+            self.out.push_str(source);
             self.raw(" WHERE ");
             self.sql(is_kind);
             self.raw(" AND v != '')), ");

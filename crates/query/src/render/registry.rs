@@ -1,5 +1,7 @@
 //! What the expressions of one statement share.
 
+use metaflow_schema::epochs::UsedSince;
+
 use super::{Lookup, Sql, counting, other_side, parts, peers};
 
 /// An aggregate function over rows.
@@ -24,6 +26,9 @@ pub(crate) struct Registry {
     pub(super) aggregates_groups: bool,
     /// Whether the rows come from several shards.
     pub(crate) is_distributed: bool,
+    pub(crate) used_since: Option<UsedSince>,
+    /// Whether they may refer to thousands of pods.
+    pub(crate) may_have_many_pods: bool,
     pub(crate) peers: Option<peers::Peers>,
     /// The tables whose union is read instead of the planned one.
     pub(crate) parts: Vec<parts::Part>,

@@ -14,7 +14,7 @@ fn sort_keys_and_metrics_reference_existing_columns() {
         };
         for name in table.order_by.iter().copied().chain(table.indexes.iter().map(|index| index.column)) {
             assert!(
-                has(name)
+                name.trim_matches(['(', ')']).split(", ").all(has)
                     || name.ends_with("(time)")
                     || [SERVER_AND_PERIOD, telemetry::HAS_EXCEPTION].contains(&name),
                 "{}: {name}",

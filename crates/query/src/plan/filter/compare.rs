@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use metaflow_schema::{
     catalog::TagValue,
     enums::{EnumValue, Kind},
+    epochs::{SHORT_LIVED_KINDS, UsedSince},
     names,
     tables::LOGS,
 };
@@ -17,7 +18,7 @@ use crate::{
     clock::Clock,
     error::clip,
     plan::{attribute::Owner, budget::Budget, range::seconds, tag},
-    render::{Sql, attribute_text, has_attributes, has_name, id_set, possible_kinds},
+    render::{Sql, attribute_text, has_name, id_set, matches_name, may_be_short_lived, possible_kinds},
     selection::{Expr, ExprKind, Literal, Operator, Relation},
 };
 
@@ -30,6 +31,7 @@ pub(crate) struct Comparison<'a> {
     values: Vec<(&'a Literal, Position)>,
     clock: &'a Clock,
     budget: &'a Budget,
+    used_since: Option<UsedSince>,
 }
 
 impl<'a> Comparison<'a> {
@@ -45,7 +47,12 @@ impl<'a> Comparison<'a> {
             )),
         };
         let values = relation.values.iter().map(literal).collect::<Result<_, _>>()?;
-        Ok(Self { operator: relation.operator, values, clock, budget })
+        Ok(Self { operator: relation.operator, values, clock, budget, used_since: None })
+    }
+
+    /// Lets searches skip the resources that the compared rows cannot refer to.
+    pub(crate) fn among(self, used_since: Option<UsedSince>) -> Self {
+        Self { used_since, ..self }
     }
 
     /// Compares a row's tag. If `names` is set, an enum is compared by name even if the tag is numeric.
@@ -243,7 +250,7 @@ impl<'a> Comparison<'a> {
     fn on_name(&self, column: &'static str, kind: Kind) -> Result<Sql, Error> {
         let on_kind = tag::is_kind(Sql::Column("kind"), kind);
         let condition = if kind.has_keys() {
-            self.on_resource_name(on_kind.clone())?
+            self.on_resource_name(on_kind.clone(), SHORT_LIVED_KINDS.contains(&kind))?
         } else {
             Sql::all(vec![on_kind.clone(), self.on_text(Sql::Column("name"))?])
         };
@@ -264,11 +271,10 @@ impl<'a> Comparison<'a> {
 
     /// Compares the names of the resources in dictionary rows. If several resources share a name, the plain
     /// name matches all of them and the display name, such as `localhost (10.0.0.5)`, matches one.
-    fn on_resource_name(&self, on_kind: Sql) -> Result<Sql, Error> {
+    fn on_resource_name(&self, on_kind: Sql, is_short_lived: bool) -> Result<Sql, Error> {
         let on_name = self.on_text(Sql::Column("name"))?;
         if self.operator != Operator::Equal {
-            let candidates = Sql::any(vec![on_name.clone(), Sql::Rendered(names::may_be_shared())]);
-            return Ok(has_name(on_kind, &on_name, &candidates));
+            return Ok(matches_name(on_kind, self.used_since.filter(|_| is_short_lived), &on_name));
         }
         let mut plain = vec![];
         for (shown, (_, at)) in self.plain_strings().iter().zip(&self.values) {
@@ -284,22 +290,30 @@ impl<'a> Comparison<'a> {
 
     /// Compares a string that may hold a number. Ordering comparisons with a number are numeric.
     pub(crate) fn on_text_or_number(&self, value: Sql) -> Result<Sql, Error> {
-        let is_ordered = !self.operator.is_pattern() && self.operator != Operator::Equal;
-        let is_number = |(literal, _): &(&Literal, Position)| match literal {
-            Literal::Text(text) => text.trim().parse::<f64>().is_ok(),
-            _ => literal.is_number(),
-        };
-        if is_ordered && self.values.iter().all(is_number) {
+        if self.orders_numbers() {
             return self.on_number(Sql::Call("toFloat64OrNull", vec![value]));
         }
         self.on_text(value)
     }
 
+    fn orders_numbers(&self) -> bool {
+        let is_ordered = !self.operator.is_pattern() && self.operator != Operator::Equal;
+        let is_number = |(literal, _): &(&Literal, Position)| match literal {
+            Literal::Text(text) => text.trim().parse::<f64>().is_ok(),
+            _ => literal.is_number(),
+        };
+        is_ordered && self.values.iter().all(is_number)
+    }
+
     pub(crate) fn on_attribute(&self, owner: &Owner, attribute: &str) -> Result<Sql, Error> {
         let kinds = owner.is_kind();
-        let condition = has_attributes(&kinds, &self.on_text(attribute_text(attribute))?);
+        let condition =
+            owner.with_attributes(&self.on_text_or_number(attribute_text(attribute))?, self.used_since);
         let named = self.budget.search(owner.subject(), &kinds, &condition);
-        self.or_empty(named, Sql::Not(Box::new(owner.has(attribute))))
+        if self.orders_numbers() {
+            return Ok(named);
+        }
+        self.or_empty(named, Sql::Not(Box::new(owner.has(attribute, self.used_since))))
     }
 
     fn on_typed_name(
@@ -310,8 +324,8 @@ impl<'a> Comparison<'a> {
     ) -> Result<Sql, Error> {
         let subject = Sql::Tuple(vec![Sql::Column(kind), Sql::Column(id)]);
         let kinds = possible_kinds(&Sql::Column(kind));
-        let mut conditions =
-            vec![self.in_dictionary(subject, &kinds, &self.on_resource_name(kinds.clone())?)];
+        let is_named = self.on_resource_name(kinds.clone(), may_be_short_lived(&Sql::Column(kind)))?;
+        let mut conditions = vec![self.in_dictionary(subject, &kinds, &is_named)];
         let is_in_no_address = |letter: char| letter.is_ascii_alphabetic() && !letter.is_ascii_hexdigit();
         let by_address = match self.operator {
             Operator::Equal => {
