@@ -78,12 +78,7 @@ pub(super) fn statements(size: Size, shard: u32, now: u32) -> Vec<String> {
     let own = is_in_shard(size, shard, "number");
     let values = |kind, count, value: &str| values(kind, count, value, &last_epoch(size, kind, now), &own);
     let resources = |kind: Kind, count, insert: Insert, aliases: &str| {
-        let version = if SHORT_LIVED_KINDS.contains(&kind) {
-            "(replaced - 7200) * 1000".to_owned()
-        } else {
-            checked_version(now).to_string()
-        };
-        let insert = insert.set("kind", kind as u8).set("key", key(kind)).set("version", version);
+        let insert = insert.set("kind", kind as u8).set("key", key(kind)).set("version", version(kind, now));
         [
             values(kind, count, &key(kind)),
             insert.into_sql(RESOURCES, aliases, &format!("numbers(1, {count})")),
@@ -152,6 +147,15 @@ pub(super) fn statements(size: Size, shard: u32, now: u32) -> Vec<String> {
 /// SQL for a resource's key, which is as long and as random as a UID.
 fn key(kind: Kind) -> String {
     format!("lower(hex(sipHash128({}, number)))", kind as u8)
+}
+
+/// SQL for a resource's version. A pod last changes some hours before it is `replaced`.
+fn version(kind: Kind, now: u32) -> String {
+    if SHORT_LIVED_KINDS.contains(&kind) {
+        "(replaced - 7200) * 1000".to_owned()
+    } else {
+        checked_version(now).to_string()
+    }
 }
 
 /// SQL for the last epoch in which an ID was used.
