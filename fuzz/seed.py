@@ -162,7 +162,7 @@ def unwinding_rules():
 
 def requests(sender):
     """Removes gzip, whose checksum would fail almost every mutation."""
-    for recording in sorted(CRATES.glob(f"receivers/testdata/requests/{sender}*")):
+    for recording in sorted(CRATES.glob(f"intake-formats/testdata/requests/{sender}*")):
         path, content_type, encoding, body = recording.read_bytes().split(b"\n", 3)
         if encoding == b"gzip":
             encoding, body = b"", gzip.decompress(body)
