@@ -336,11 +336,30 @@ async fn log_searches_skip_blocks_and_miss_no_line() {
 }
 
 #[tokio::test]
+async fn a_search_for_an_id_skips_most_lines_with_other_ids() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let insert = format!(
+        "INSERT INTO telemetry.logs (time, body) SELECT toDateTime({NEW_YEAR} - 1000) + number / 100, \
+         if(number = 7, 'order=52841937 span=00f067aa0ba902b7', concat('order=', \
+         toString(intHash64(number) % 100000000), ' span=', hex(sipHash64(number)))) FROM numbers({LINES})"
+    );
+    execute(&store, &[&insert]).await;
+    for id in ["52841937", "00f067aa0ba902b7"] {
+        let query = format!("SELECT count() FROM logs WHERE body ILIKE '%{id}%'");
+        let (found, read) = run(&store, &statement(&query)).await;
+        assert_eq!(found, ["1"], "{id}");
+        assert!(read < u64::from(LINES) / 5, "{read} rows were read for {id}");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn an_older_store_gets_the_indexes_for_its_existing_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     let older = [
-        "ALTER TABLE telemetry.logs DROP INDEX by_lowercase_text",
+        "ALTER TABLE telemetry.logs DROP INDEX by_ngram",
         "ALTER TABLE telemetry.logs ADD INDEX by_text body TYPE ngrambf_v1(4, 32768, 2, 0) GRANULARITY 1",
         "ALTER TABLE flow_tag.dictionary DROP PROJECTION by_name",
         "ALTER TABLE flow_tag.dictionary RESET SETTING deduplicate_merge_projection_mode",

@@ -56,7 +56,7 @@ CREATE TABLE IF NOT EXISTS telemetry.`logs`
     INDEX by_service `auto_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_reported_service `app_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_attribute_name mapKeys(`attributes`) TYPE bloom_filter(0.001) GRANULARITY 1,
-    INDEX by_lowercase_text lower(`body`) TYPE ngrambf_v1(4, 32768, 2, 0) GRANULARITY 1,
+    INDEX by_ngram lower(`body`) TYPE ngrambf_v1(4, 8192, 2, 0) GRANULARITY 1,
     INDEX by_exception `exception_group` TYPE minmax GRANULARITY 1,
     PROJECTION minute_counts (SELECT auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, level, count() GROUP BY auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, level)
 )
@@ -64,5 +64,5 @@ ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)
 ORDER BY (notEmpty(exception_group), auto_service_type, auto_service_id, time)
 TTL toDateTime(time) + INTERVAL 7 DAY
-SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 8192, fsync_after_insert = 1, fsync_part_directory = 1
+SETTINGS non_replicated_deduplication_window = 10000, ttl_only_drop_parts = 1, index_granularity = 1024, min_compress_block_size = 8192, fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Log records and errors from applications.';

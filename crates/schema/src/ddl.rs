@@ -7,7 +7,7 @@ use crate::{
     column::Column,
     names, service,
     tables::{
-        DICTIONARY, Engine, Index, L7_FLOW_LOG, MINUTE_COUNTS, Projection, SERIES, TABLES, Table,
+        DICTIONARY, Engine, Index, L7_FLOW_LOG, LOGS, MINUTE_COUNTS, Projection, SERIES, TABLES, Table,
         summaries::SUMMARIES,
     },
 };
@@ -31,12 +31,15 @@ fn names_dictionary() -> String {
 /// Settings of the tables that are read by scattered keys. Each key costs one granule, and the compressed
 /// block that contains it.
 const LOOKUP_SETTINGS: &str = "index_granularity = 256, min_compress_block_size = 4096";
-/// A service's page needs a few rows from each hour or day, and each of those costs a granule.
-const ROLLUP_SETTINGS: &str = "index_granularity = 1024, min_compress_block_size = 8192";
+/// A service's page needs a few rows from each hour or day of a rollup, and a log search a few lines. Each of
+/// those costs a granule. And 8,192 log lines have nearly every n-gram of digits, so the text index would
+/// skip none of them in a search for an ID.
+const SMALL_GRANULE_SETTINGS: &str = "index_granularity = 1024, min_compress_block_size = 8192";
 /// Lets a table whose merges replace rows have projections.
 pub const PROJECTION_SETTING: &str = "deduplicate_merge_projection_mode = 'rebuild'";
 
-/// Indexes that earlier versions created and nothing uses, by table.
+/// Indexes that earlier versions created and nothing uses, by table. Logs with `by_lowercase_text` still
+/// need it, because their granules are too large for `by_ngram`, and cannot be altered.
 pub const RETIRED_INDEXES: &[(&str, &str)] = &[("logs", "by_text")];
 
 /// The current name and attributes of each resource, by the key that the dictionary stores as its name. A new
@@ -335,8 +338,8 @@ pub fn create_table(table: &Table, replicated: Option<&str>) -> String {
     let engine = engine(table.engine, &name, replicated);
     let window = if replicated.is_some() { "replicated" } else { "non_replicated" };
     let partition = table.partition.key().map(|key| format!("\nPARTITION BY {key}")).unwrap_or_default();
-    let layout = if table.is_rollup() || std::ptr::eq(table, &SUMMARIES) {
-        ROLLUP_SETTINGS.to_owned()
+    let layout = if table.is_rollup() || std::ptr::eq(table, &SUMMARIES) || std::ptr::eq(table, &LOGS) {
+        SMALL_GRANULE_SETTINGS.to_owned()
     } else if std::ptr::eq(table, &DICTIONARY) {
         format!("{LOOKUP_SETTINGS}, {PROJECTION_SETTING}")
     } else if std::ptr::eq(table, &SERIES) {

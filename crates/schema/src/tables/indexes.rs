@@ -3,6 +3,7 @@
 /// A ClickHouse data-skipping index, which lets queries skip blocks that cannot match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Index {
+    /// A changed index needs a new name: ClickHouse would misread the old one in the parts of a backup.
     pub name: &'static str,
     /// A column, or an expression with a function.
     pub column: &'static str,

@@ -196,8 +196,9 @@ pub static LOGS: Table = Table {
         Index { name: "by_reported_service", column: "app_service_id", kind: "bloom_filter(0.001)" },
         // Most attributes occur in the records of a few services.
         Index { name: "by_attribute_name", column: "attributes", kind: "bloom_filter(0.001)" },
-        // N-grams also find parts of words. An inverted index would be twice as large as the logs.
-        Index { name: "by_lowercase_text", column: "body", kind: "ngrambf_v1(4, 32768, 2, 0)" },
+        // N-grams also find parts of words. An inverted index would be twice as large as the logs. With
+        // half this size, up to half of the granules would seem to have a word of five letters.
+        Index { name: "by_ngram", column: "body", kind: "ngrambf_v1(4, 8192, 2, 0)" },
         EXCEPTION_INDEX,
     ],
     projections: &[minute_counts!("level")],
