@@ -353,6 +353,12 @@ async fn a_large_fleet_searches_the_minutes_that_have_no_record() {
     roll_up_large(&store, START + 120).await;
     check("", all).await;
     check("AND auto_service_id_1 = 7", "7 1").await;
+    // The job has fallen behind, and its records still spare the search.
+    let late = query("requests", false, [START + 60, START + 3_600]);
+    let (statement, preflights) =
+        kit::with_preflights(&store, &late, START + 3_600, store.rollup_progress().await).await;
+    assert_eq!(result(&store, &statement.sql).await, all);
+    assert!(preflights.keys().any(|it| it.sql().contains("span_kinds")), "the records were not read");
     let forget = "ALTER TABLE rollup.manifest UPDATE span_kinds = '', stand_ins = '' WHERE 1";
     store.rows(&format!("{forget} SETTINGS mutations_sync = 1")).await.unwrap();
     check("", all).await;

@@ -221,12 +221,10 @@ impl Planner<'_> {
         self.clock.store.rollups.unwrap_or_default().minutes_until.into()
     }
 
-    /// See [`Progress::is_large`]. A job that is behind says nothing about the present.
+    /// See [`Progress::is_large`]. It also holds while the job is behind, when the store can least afford the
+    /// plans of a small fleet.
     pub(super) fn is_large(&self) -> bool {
-        self.clock
-            .store
-            .rollups
-            .is_some_and(|it| it.is_large && it.lag_seconds(self.clock.now_seconds).is_none())
+        self.clock.store.rollups.is_some_and(|it| it.is_large)
     }
 
     pub(super) fn generations(&self) -> Generations {
