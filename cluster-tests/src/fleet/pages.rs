@@ -5,8 +5,9 @@
 
 use std::{path::Path, process::Stdio, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use metaflow_agent::runtime::limiter::cpu_time;
+use metaflow_testkit::wait_for;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     process::{Child, ChildStdin, ChildStdout, Command},
@@ -20,6 +21,8 @@ use super::{Fleet, names, sql::COMMENT};
 const IS_QUERY: &str = "(user = 'metaflow_query' AND Settings['max_execution_time'] NOT IN ('600', ''))";
 /// Those of them that rules and the detector run.
 const IS_RULE: &str = "mapContains(Settings, 'memory_overcommit_ratio_denominator')";
+/// A node holds the detector back for its first minute.
+const DETECTOR_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Sends the requests of pages. Dropping this kills its process.
 pub struct Loader<'a> {
@@ -59,6 +62,7 @@ impl Cost {
 
 impl<'a> Loader<'a> {
     pub async fn start(fleet: &'a Fleet) -> Result<Self> {
+        wait_for_detector(fleet).await?;
         // Only even seconds have traces.
         let second = (fleet.filled_until - 10) / 2 * 2;
         // With whole seconds as bounds, ClickHouse would skip a part that starts within the last one.
@@ -96,6 +100,17 @@ impl<'a> Loader<'a> {
         let is_page = format!("{IS_QUERY} AND NOT {IS_RULE}");
         Ok((start.cost_until(&end, self.fleet, &is_page).await?, Some(error).filter(|text| !text.is_empty())))
     }
+}
+
+/// Until the detector's first round, each page runs its own, which reads more than most pages do.
+async fn wait_for_detector(fleet: &Fleet) -> Result<()> {
+    wait_for("the detector's first round", DETECTOR_TIMEOUT, async || {
+        let from = fleet.client.now().await? - 10;
+        let incidents = fleet.node.get(&format!("/v1/incidents?from={from}")).await?;
+        ensure!(incidents["unchecked"].as_array().is_some_and(Vec::is_empty), "{incidents}");
+        Ok(())
+    })
+    .await
 }
 
 /// Waits for a period without users. Returns the cost of the detector and that of the node's jobs, such

@@ -7,17 +7,17 @@ use metaflow_schema::enums::SpanRole;
 
 const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 
-/// The most rows that a page may read, in thousands, whatever its range. That is about twice what was
+/// The most rows that a page may read, in thousands, whatever its range. That is at least twice what was
 /// measured, because it depends on the merges and on the length of the open minute.
 const ROWS_MAX: [(&str, u64); 35] = [
-    ("services", 7_500),
+    ("services", 2_500),
     ("filter-text", 2_500),
     ("filter-namespace", 2_500),
     ("filter-label", 4_000),
     ("filter-pod", 5_500),
     ("filter-map", 3_000),
     ("filter-requests", 5_000),
-    ("map", 5_000),
+    ("map", 2_500),
     ("service", 9_000),
     ("requests", 3_500),
     ("filter-failures", 4_000),
@@ -26,7 +26,7 @@ const ROWS_MAX: [(&str, u64); 35] = [
     ("metrics", 100),
     ("spans", 250),
     ("logs", 250),
-    ("log-search", 100),
+    ("log-search", 40),
     ("navigation", 1_000),
     ("completion", 1_000),
     ("add-data", 1_000),
@@ -102,6 +102,7 @@ async fn check_pages(fleet: &Fleet) -> Result<()> {
         } {
             let (cost, error) = loader.load(&page, *seconds).await?;
             let result = format!("{page}, {seconds} s: {} rows of at most {}", cost.rows_read, bound * 1_000);
+            eprintln!("{result}");
             total += cost.rows_read;
             if error.is_some() || cost.rows_read > bound * 1_000 {
                 failures.push(format!("{result} {}", error.unwrap_or_default()));
