@@ -163,15 +163,16 @@ async fn the_markers_of_a_long_range_do_not_read_all_spans_of_a_busy_service() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     let columns = "time, observation_point, auto_service_type_1, auto_service_id_1";
-    // Both services report new versions after 70 and 140 minutes, and get a new image after 100.
+    // All services report new versions after 70 and 140 minutes, and get a new image after 100.
     for sql in [
-        "INSERT INTO flow_tag.dictionary VALUES (13, 1, 'busy', 0), (13, 2, 'quiet', 0), (14, 1, 'a', 0), \
-         (14, 2, 'b', 0)",
+        "INSERT INTO flow_tag.dictionary VALUES (13, 1, 'busy', 0), (13, 2, 'quiet', 0), (13, 3, 'paused', 0), \
+         (14, 1, 'a', 0), (14, 2, 'b', 0)",
         "INSERT INTO flow_tag.resources (kind, key, name, attributes, version) \
          VALUES (14, 'a', 'a', {'image': 'a'}, 1), (14, 'b', 'b', {'image': 'b'}, 1)",
         &format!(
             "INSERT INTO flow_metrics.`application_map.1s` ({columns}, container_id_1, request) \
-             SELECT {START} + 60 * number, 4, 13, arrayJoin([1, 2]), 1 + (number >= 100), 9 FROM numbers(150)"
+             SELECT {START} + 60 * number, 4, 13, arrayJoin([1, 2, 3]) AS service, 1 + (number >= 100), 9 \
+             FROM numbers(150) WHERE service != 3 OR number NOT BETWEEN 30 AND 32"
         ),
     ] {
         store.rows(sql).await.unwrap();
@@ -181,7 +182,7 @@ async fn the_markers_of_a_long_range_do_not_read_all_spans_of_a_busy_service() {
         let sql = format!(
             "INSERT INTO flow_log.l7_flow_log ({columns}, duplicate, attributes) \
              WITH intDiv(number, 10) AS at \
-             SELECT toDateTime({START} + at), 7, 13, 1 + (number % 600 = 0), 1, \
+             SELECT toDateTime({START} + at), 7, 13, if(number % 600 = 0, 2, 1 + number % 2 * 2), 1, \
              map('service.version', toString(intDiv(at, 4200))) FROM numbers({first}, 9000)"
         );
         store.rows(&sql).await.unwrap();
@@ -208,6 +209,7 @@ async fn the_markers_of_a_long_range_do_not_read_all_spans_of_a_busy_service() {
     assert!(!is_truncated("busy", &history).await);
     let read = kit::rows_read(&store).await - before;
     assert!(read < SPANS / 2, "read {read} rows");
+    assert!(is_truncated("paused", &history).await, "a deployment in the pause would not be recorded");
     assert!(is_truncated("busy", &DeploymentHistory { unchecked, ..history }).await);
     supervisor.stop().await;
     engine.stop().await;

@@ -209,7 +209,7 @@ pub struct ChangesRequest {
 pub struct ServiceChanges {
     /// The oldest first.
     pub changes: Vec<ServiceChange>,
-    /// Whether older changes may be missing: too many, over a day old, or from when the detector was down.
+    /// Whether older changes may be missing: too many, over a day old, or not recorded by the detector.
     pub truncated: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partial: Option<Partial>,

@@ -22,6 +22,9 @@ const LONG_SECONDS: u32 = 3_600;
 const UNRECORDED_SECONDS: u32 = 1_200;
 /// With fewer spans in that time, it may have had too few, and those of a whole day are quick to read.
 const BUSY_SPANS_MIN: f64 = 2_000.0;
+/// The detector may miss a deployment after this long with fewer spans per minute.
+const LULL_SECONDS: u32 = 120;
+const LULL_SPANS_PER_MINUTE: f64 = 10.0;
 
 impl<S: Source> Reader<'_, S> {
     /// The changes of a service from about `from` on. With a `history`, those of a long range cost far less,
@@ -54,6 +57,9 @@ impl<S: Source> Reader<'_, S> {
         if recorded.is_some_and(|it| it.unchecked.iter().any(is_missed)) {
             self.note("no versions were recorded while the detector did not run".to_owned());
         }
+        if recorded.is_some() && self.has_lull(service, start, &reported).await? {
+            self.note("no versions were recorded while the service had few spans".to_owned());
+        }
         // As a filter, this would read the attributes of every container that ever existed.
         let sightings = [images, reported].map(|mut all| {
             all.retain(|sighting| !sighting.version.is_empty());
@@ -85,6 +91,29 @@ impl<S: Source> Reader<'_, S> {
         let mut events: Vec<Event> = self.all("process events", events).await?;
         events.reverse();
         Ok(changes::changes(&events, &sightings, recorded.map_or(&[], |it| &it.deployments)))
+    }
+
+    /// Whether a service that reports its version had too few spans for the detector at some time. Only its
+    /// `latest` spans were read, so earlier ones are estimated from its requests.
+    async fn has_lull(&self, service: &str, from: u32, latest: &[Sighting]) -> Result<bool, S::Error> {
+        let spans: f64 = latest.iter().filter(|it| !it.version.is_empty()).map(|it| it.requests).sum();
+        if spans == 0.0 {
+            return Ok(false);
+        }
+        let selection = Selection::new("application_map")
+            .range(within(&(from / 60 * 60..self.closed())))
+            .filter(field("auto_service_1").equals(service))
+            .step(step(60))
+            .select([sum("request")])
+            .stored_tags()
+            .limit(SERIES_ROWS_MAX);
+        let minutes = BTreeMap::from_iter(self.all::<(u32, f64)>("requests", selection).await?);
+        let recorded_until = self.end.saturating_sub(UNRECORDED_SECONDS);
+        let requests_per_span = minutes.range(recorded_until..).map(|(_, it)| it).sum::<f64>() / spans;
+        let busy = minutes.keys().filter(|at| minutes[at] >= LULL_SPANS_PER_MINUTE * requests_per_span);
+        // Before its first request, a service had no version to change from.
+        let starts = Vec::from_iter(minutes.keys().take(1).chain(busy).copied());
+        Ok(starts.windows(2).any(|it| it[0] < recorded_until + 60 && it[1] - it[0] > LULL_SECONDS))
     }
 
     fn requests_to(&self, table: &str, service: &str, from: u32) -> Selection {

@@ -3685,7 +3685,7 @@ export interface components {
             /** @default null */
             partial: components["schemas"]["Partial"] | null;
             /**
-             * @description Whether older changes may be missing: too many, over a day old, or from when the detector was down.
+             * @description Whether older changes may be missing: too many, over a day old, or not recorded by the detector.
              * @default false
              */
             truncated: boolean;
