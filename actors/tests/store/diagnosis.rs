@@ -165,8 +165,8 @@ async fn the_markers_of_a_long_range_do_not_read_all_spans_of_a_busy_service() {
     let columns = "time, observation_point, auto_service_type_1, auto_service_id_1";
     // All services report new versions after 70 and 140 minutes, and get a new image after 100.
     for sql in [
-        "INSERT INTO flow_tag.dictionary VALUES (13, 1, 'busy', 0), (13, 2, 'quiet', 0), (13, 3, 'paused', 0), \
-         (14, 1, 'a', 0), (14, 2, 'b', 0)",
+        "INSERT INTO flow_tag.dictionary VALUES (13, 1, 'busy', 0), (13, 2, 'quiet', 0), \
+         (13, 3, 'paused', 0), (14, 1, 'a', 0), (14, 2, 'b', 0)",
         "INSERT INTO flow_tag.resources (kind, key, name, attributes, version) \
          VALUES (14, 'a', 'a', {'image': 'a'}, 1), (14, 'b', 'b', {'image': 'b'}, 1)",
         &format!(
