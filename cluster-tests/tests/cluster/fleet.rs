@@ -7,7 +7,7 @@ use metaflow_schema::enums::SpanRole;
 
 const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
 
-/// The most rows that a page may read, in thousands, whatever its range. That is at least twice what was
+/// The most rows that a page may read, in thousands, whatever its range. That is well above what was
 /// measured, because it depends on the merges and on the length of the open minute.
 const ROWS_MAX: [(&str, u64); 35] = [
     ("services", 2_500),
