@@ -211,18 +211,13 @@ impl Node {
         self.child.as_ref().and_then(pid_of)
     }
 
-    /// Peak resident memory of the node's process, in bytes. A debug build maps about 120 MiB of code, so
-    /// mapped files count only up to what `memory.budget` reserves for the whole program.
+    /// Peak resident memory of the node's process, in bytes.
     pub fn peak_bytes(&self) -> Result<u64> {
-        const PROGRAM_KIB: u64 = 64 << 10;
         let pid = self.pid().context("the node is not running")?.as_raw_nonzero();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let kib = |name: &'static str| -> Result<u64> {
-            let line = status.lines().find(|line| line.starts_with(name)).context(name)?;
-            Ok(line.split_whitespace().nth(1).context("missing value")?.parse()?)
-        };
-        let debug_kib = if cfg!(debug_assertions) { kib("RssFile:")?.saturating_sub(PROGRAM_KIB) } else { 0 };
-        Ok(kib("VmHWM:")?.saturating_sub(debug_kib) * 1024)
+        let line = status.lines().find(|line| line.starts_with("VmHWM:")).context("no VmHWM")?;
+        let kib: u64 = line.split_whitespace().nth(1).context("missing value")?.parse()?;
+        Ok(kib * 1024)
     }
 
     /// The address that agents connect to, as `host:port`.

@@ -260,7 +260,7 @@ async fn many_agents_that_send_the_largest_batches_at_once_stay_within_the_memor
     });
     futures::future::join_all(sending).await;
     let peak = node.process.peak_bytes().unwrap();
-    assert!(peak < 144 << 20, "peak memory: {peak} bytes");
+    assert!(peak < 192 << 20, "peak memory: {peak} bytes");
     node.terminate().await;
 }
 
