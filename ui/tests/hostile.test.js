@@ -17,8 +17,6 @@ const { METAFLOW_URL: url, METAFLOW_SHOP_URL: shop, METAFLOW_SECONDS: seconds } 
 const [READER, SENDER] = ["127.0.0.66", "127.0.0.67"];
 /** How much later than its interval a rule's evaluation may end. */
 const RULE_SLACK_SECONDS = 15;
-/** These look for the pods, zones, hosts or failures of the generated fleet, so they may be empty here. */
-const FLEET_PAGES = /^(filter-.*|completion|errors|host)$/;
 
 const numbers = (count) => Array.from({ length: count }, (_, at) => at);
 const sql = (sql) => `/v1/query/?${new URLSearchParams({ sql })}`;
@@ -120,11 +118,10 @@ test("hostile clients harm only themselves", async (t) => {
       if (!response.ok) failures.push(`a push: ${await response.text()}`);
     }),
     repeat(2_000, async (n) => {
-      const [start, page] = [Date.now(), pages[n % pages.length]];
-      loader.stdin.write(`${page} 900\n`);
+      const start = Date.now();
+      loader.stdin.write(`${pages[n % pages.length]} 900\n`);
       const { value: error } = await lines.next();
-      const isExpected = error === "" || (FLEET_PAGES.test(page) && error === "Error: the page is empty");
-      if (!isExpected) failures.push(`the page ${page}: ${error}`);
+      if (error !== "") failures.push(`the page ${pages[n % pages.length]}: ${error}`);
       pageMs.push(Date.now() - start);
     }),
     repeat(5_000, async () => {
