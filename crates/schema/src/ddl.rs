@@ -33,7 +33,7 @@ fn names_dictionary() -> String {
 const LOOKUP_SETTINGS: &str = "index_granularity = 256, min_compress_block_size = 4096";
 /// A service's page needs a few rows from each hour or day of a rollup, and a log search a few lines. Each of
 /// those costs a granule. And 8,192 log lines have nearly every n-gram of digits, so the text index would
-/// skip none of them in a search for an ID.
+/// skip none of them in a search for a number.
 const SMALL_GRANULE_SETTINGS: &str = "index_granularity = 1024, min_compress_block_size = 8192";
 /// Lets a table whose merges replace rows have projections.
 pub const PROJECTION_SETTING: &str = "deduplicate_merge_projection_mode = 'rebuild'";
