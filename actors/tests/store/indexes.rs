@@ -223,6 +223,13 @@ async fn patterns_and_labels_are_not_compared_with_the_pods_that_ended_before_th
             }
         }
     }
+    let listing = "SHOW TAG pod VALUES FROM logs WHERE pod IN ('web', 'web-d', 'web-e', 'pod-7')";
+    let (rows, read) = run(&store, &statement(listing)).await;
+    assert_eq!(
+        rows,
+        [(1, "web"), (5, "web-d"), (6, "web-e")].map(|(id, it)| format!("{} | {it}", PODS + id))
+    );
+    assert!(read < u64::from(PODS) / 4, "{read} rows were read to list the pods");
     engine.stop().await;
 }
 

@@ -40,6 +40,7 @@ async fn check(store: &Store, table: &str, key: &str) {
     let cheap = [
         format!("SELECT time(time, 300) AS t, {key} AS k, count() FROM {table} WHERE RANGE GROUP BY t, k"),
         format!("SELECT auto_service, countIf({key} > 1) FROM {table} WHERE RANGE GROUP BY auto_service"),
+        format!("SHOW TAG auto_service VALUES FROM {table} WHERE RANGE"),
         format!("SELECT count() FROM {table} WHERE RANGE AND auto_service LIKE 'web%'"),
         format!("SELECT count() FROM {table} WHERE RANGE AND auto_service = 'none'"),
         format!("SELECT count() FROM {table} WHERE RANGE AND exception_group != ''"),
@@ -89,5 +90,24 @@ async fn spans_are_counted_without_reading_them() {
     let (engine, store) = kit::engine(dir.path()).await;
     insert(&store, "spans", "duration_ns", "number % 97 * 700").await;
     check(&store, "spans", "roundDown(duration_bucket, [0, 1, 10, 32])").await;
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn streams_are_listed_without_reading_their_lines() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let labels = "map('app', toString(number % 7), if(number = 5, 'rare', 'job'), 'a')";
+    insert(&store, "logs", "labels", labels).await;
+    for query in [
+        "SELECT label.app, count() FROM logs WHERE RANGE GROUP BY label.app",
+        "SELECT label.app FROM logs WHERE RANGE AND label.rare = 'a' GROUP BY label.app",
+        "SELECT label FROM logs WHERE RANGE AND exist(label.job) GROUP BY label",
+    ] {
+        let read = compare(&store, &query.replace("RANGE", &format!("time >= {START}"))).await;
+        assert!(read < ROWS / 100, "{query} read {read} rows");
+        compare(&store, &query.replace("RANGE", &format!("time > {}", START - 90))).await;
+        compare(&store, &query.replace("RANGE", &format!("time < {}", START + 1))).await;
+    }
     engine.stop().await;
 }

@@ -62,6 +62,32 @@ fn compiled(query: &str, rollups: Option<Progress>) -> Statement {
 }
 
 #[tokio::test]
+async fn the_values_of_tags_are_listed_from_the_rollups() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert_traffic(&store).await;
+    let progress = roll_up(&store, UNTIL).await.progress;
+    for (tag, table, filter, expected) in [
+        ("auto_service", "application", "1 = 1", "10-0 10-1 10-2 10.0.0.5"),
+        ("auto_service", "network_map", "1 = 1", "10-0 10-1 10-2 10.0.0.5 internet"),
+        // The peers of a match do not match.
+        ("auto_service", "application_map", "auto_service LIKE '%-1'", "10-1"),
+        ("auto_service_0", "application_map", "auto_service_1 = '10.0.0.5'", "10-1 10-2"),
+        ("pod", "application", "auto_service = '10-1'", "11-1 11-4"),
+    ] {
+        let query = format!("SHOW TAG {tag} VALUES FROM {table} WHERE time > {START} AND {filter}");
+        assert!(compiled(&query, Some(progress)).reads.join("\n").contains(".1h by"), "{query}");
+        for query in [format!("{query} AND server_key >= 0"), query] {
+            let mut names =
+                Vec::from_iter(query_result(&store, &query).await.into_iter().map(|it| it[1].clone()));
+            names.sort();
+            assert_eq!(names.join(" "), expected, "{query}");
+        }
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn every_level_gives_the_answer_of_the_raw_rows() {
     const FIGURES: &str = "Sum(request), Sum(error), round(Avg(rrt), 3), Max(rrt), Percentile(rrt, 0.95), \
                            Percentile(rrt, 0.1), \

@@ -17,13 +17,13 @@ mod encoded;
 mod filter;
 pub(crate) mod listing;
 mod metric;
-mod minute_counts;
 mod parts;
 mod peers;
 pub(crate) mod query;
 pub(crate) mod range;
 mod row;
 mod spans;
+mod stored_counts;
 mod tag;
 mod value;
 
@@ -255,7 +255,7 @@ impl<'a> Planner<'a> {
 
     /// Decides where the rows come from, and returns the filter for the planned table if that is read.
     fn read_rows(&mut self, filters: &[&Predicate], filter: Option<Sql>) -> Result<Option<Sql>, Error> {
-        if self.preferred.is_some() && Rollup::of(self.table).is_some() || self.counted_keys().is_some() {
+        if self.preferred.is_some() && Rollup::of(self.table).is_some() || self.only_counts() {
             let mut terms = vec![];
             filters.iter().for_each(|filter| range::other_terms(filter, self.clock, &mut terms));
             // These are compiled for the second time, and must not be charged twice.
@@ -267,7 +267,7 @@ impl<'a> Planner<'a> {
             for term in &terms {
                 term.walk(&mut |part| repeats_rows |= matches!(part, Sql::Call("arrayJoin", _)));
             }
-            if !repeats_rows && (self.read_rollups(&terms) || self.read_minute_counts(&terms)) {
+            if !repeats_rows && (self.read_rollups(&terms) || self.read_stored_counts(&terms)) {
                 return Ok(None);
             }
         }

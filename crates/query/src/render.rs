@@ -220,6 +220,18 @@ impl Sql {
         }
     }
 
+    /// Replaces each `old` among the operands of functions and operators.
+    pub(crate) fn replace(&mut self, old: &Self, new: &Self) {
+        match self {
+            _ if self == old => *self = new.clone(),
+            Self::Call(_, parts) | Self::Infix(_, parts) | Self::Tuple(parts) | Self::Array(parts) => {
+                parts.iter_mut().for_each(|part| part.replace(old, new));
+            }
+            Self::Not(inner) | Self::Lambda(_, inner) | Self::In(inner, _) => inner.replace(old, new),
+            _ => {}
+        }
+    }
+
     /// Calls `visit` on this node and all its descendants, other than the arguments of aggregates.
     pub(crate) fn walk(&self, visit: &mut impl FnMut(&Self)) {
         visit(self);

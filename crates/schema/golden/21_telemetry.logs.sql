@@ -58,7 +58,8 @@ CREATE TABLE IF NOT EXISTS telemetry.`logs`
     INDEX by_attribute_name mapKeys(`attributes`) TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_ngram lower(`body`) TYPE ngrambf_v1(4, 8192, 2, 0) GRANULARITY 1,
     INDEX by_exception `exception_group` TYPE minmax GRANULARITY 1,
-    PROJECTION minute_counts (SELECT auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, level, count() GROUP BY auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, level)
+    PROJECTION minute_counts (SELECT auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, level, count() GROUP BY auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, level),
+    PROJECTION stream_counts (SELECT toStartOfHour(time), tenant, mapConcat(labels), count() GROUP BY toStartOfHour(time), tenant, mapConcat(labels))
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)

@@ -7,8 +7,7 @@ use crate::{
     column::Column,
     names, service,
     tables::{
-        DICTIONARY, Engine, Index, L7_FLOW_LOG, LOGS, MINUTE_COUNTS, Projection, SERIES, TABLES, Table,
-        summaries::SUMMARIES,
+        DICTIONARY, Engine, Index, L7_FLOW_LOG, LOGS, Projection, SERIES, TABLES, Table, summaries::SUMMARIES,
     },
 };
 
@@ -311,11 +310,11 @@ pub fn declare_index(index @ Index { name, column, kind }: &Index) -> String {
 }
 
 /// A projection definition for `CREATE TABLE` and `ALTER TABLE ... ADD`.
-pub fn declare_projection(Projection { name, columns, order_by }: &Projection) -> String {
+pub fn declare_projection(projection @ Projection { name, columns, order_by }: &Projection) -> String {
     let columns = columns.join(", ");
     let clause =
         if order_by.is_empty() { format!("GROUP BY {columns}") } else { format!("ORDER BY {order_by}") };
-    let count = if *name == MINUTE_COUNTS { ", count()" } else { "" };
+    let count = if projection.counted_period().is_some() { ", count()" } else { "" };
     format!("PROJECTION {name} (SELECT {columns}{count} {clause})")
 }
 

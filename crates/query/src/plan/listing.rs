@@ -5,6 +5,9 @@ use metaflow_schema::{
     catalog::{LogicalTable, Tag, TagValue},
     ddl::RESOURCES,
     enums::{EnumValue, Kind},
+    epochs::SHORT_LIVED_KINDS,
+    names,
+    rollup::Rollup,
     service,
 };
 
@@ -12,19 +15,16 @@ use super::{
     attribute::{self, Attribute, SHORTHANDS},
     budget::Budget,
     filter::{Comparison, Scope, Subjects},
-    range::{self, Source},
+    range::{self, Range, Source},
     tag::{self, Sides},
 };
 use crate::{
-    Error, ROWS_DEFAULT, ResultColumn, Statement,
+    Error, ROWS_DEFAULT, Request, ResultColumn, Selection, Statement,
     clock::Clock,
     error::clip,
-    render::{
-        Registry, Sql, attribute_text,
-        listing::{self, Side},
-        source_of,
-    },
-    selection::{Expr, ExprKind, Name, Predicate, Relation},
+    render::{Registry, Sql, attribute_text, listing, source_of, text},
+    rollup::Freshness,
+    selection::{Expr, ExprKind, Name, Predicate, Relation, field},
 };
 
 pub(crate) use listing::Page;
@@ -34,10 +34,12 @@ const AGE_SECONDS_MAX: u32 = 3_600;
 
 /// A query for the values of a tag or attribute.
 pub(crate) struct TagValues<'a> {
+    pub(crate) table: &'a Name,
     pub(crate) source: &'a Source,
     pub(crate) tag: &'a Name,
     pub(crate) filter: Option<&'a Predicate>,
     pub(crate) page: Page,
+    pub(crate) request: &'a Request<'a>,
     pub(crate) clock: &'a Clock,
 }
 
@@ -55,9 +57,9 @@ impl TagValues<'_> {
     /// no dictionary kind.
     pub(crate) fn compile(&self) -> Result<Statement, Error> {
         let (family, Name { text, position }) = (self.source.family, self.tag);
-        let budget = Budget::default();
+        let mut budget = Budget::default();
         let sql = match tag::find(family, text, *position)? {
-            Some(sides) => self.of_tag(sides, &budget)?,
+            Some(sides) => self.of_tag(sides, &mut budget)?,
             None => match attribute::find(family, text, *position)? {
                 Some(attribute) => self.of_attribute(attribute, &budget)?,
                 None => return Err(tag::unknown(family, text, *position)),
@@ -66,7 +68,7 @@ impl TagValues<'_> {
         budget.finish(sql, ResultColumn::tags(&["value", "display_name"]), self.page.limit)
     }
 
-    fn of_tag(&self, sides: Sides, budget: &Budget) -> Result<String, Error> {
+    fn of_tag(&self, sides: Sides, budget: &mut Budget) -> Result<String, Error> {
         let tag = sides.displayed();
         if let TagValue::Name { kind, .. } = tag.value {
             let (name, mut of_kind) = (Sql::Column("name"), tag::is_kind(Sql::Column("kind"), kind));
@@ -77,10 +79,9 @@ impl TagValues<'_> {
             }
             if let Some(condition) = self.value_condition(&name, of_kind, budget)? {
                 let columns = [Sql::Column("id"), name];
-                return Ok(listing::dictionary_values(source_of(kind), columns, &condition, self.page));
+                return Ok(listing::dictionary_values(&self.names_of(kind), columns, &condition, self.page));
             }
         }
-        let (table, condition) = self.rows(budget)?;
         let mut registry = Registry::default();
         let keys: Vec<Sql> = tag::parts(&tag.value).into_iter().map(|part| registry.key(part)).collect();
         let shown = tag::displayed_from_keys(&tag.value, &keys, &mut registry);
@@ -90,22 +91,54 @@ impl TagValues<'_> {
             TagValue::Enum { values, .. } => [keys[0].clone(), tag::enum_name(keys[0].clone(), values)],
             _ => [shown.clone(), Sql::Call("toString", vec![shown])],
         };
-        let side = |tag: &'static Tag| Side {
-            keys: tag::parts(&tag.value),
-            condition: Sql::all(condition.iter().cloned().chain([tag::exists(&tag.value)]).collect()),
-        };
         let sides = match sides {
-            Sides::One(tag) => vec![side(tag)],
-            Sides::Either(client, server) => vec![side(client), side(server)],
+            Sides::One(tag) => vec![self.keys(tag, budget)?],
+            Sides::Either(client, server) => vec![self.keys(client, budget)?, self.keys(server, budget)?],
         };
-        Ok(listing::row_values(&registry, columns, table, &sides, self.page))
+        Ok(listing::row_values(&registry, columns, &sides, self.page))
+    }
+
+    /// The names of a kind, without the pods and containers that ended before the table's oldest row.
+    fn names_of(&self, kind: Kind) -> String {
+        let oldest = range::first_stored(self.source.table(Range::default(), None, self.clock), self.clock);
+        let since = Range { lower: Some(oldest), upper: None }.used_since(self.clock);
+        match since.filter(|_| SHORT_LIVED_KINDS.contains(&kind)) {
+            Some(since) => {
+                format!("({})", names::of_used_ids(&text(&tag::is_kind(Sql::Column("kind"), kind)), since))
+            }
+            None => source_of(kind).to_owned(),
+        }
+    }
+
+    /// A query for the distinct keys of one side's tag. It reads rollups or stored counts if a query that
+    /// groups by the tag would, and otherwise every observation, which is cheaper than choosing one.
+    fn keys(&self, tag: &'static Tag, budget: &mut Budget) -> Result<String, Error> {
+        let filter = self.filter.map(|filter| for_side(filter, &self.tag.text, tag));
+        let (value, keys) = (field(&tag.name), tag::parts(&tag.value));
+        let selection = Selection { filter: filter.clone(), ..Selection::new(self.table.clone()) };
+        let selection = selection.filter(Predicate::Exists(value.clone())).group_by([value]);
+        let mut planned_budget = budget.clone();
+        if let Ok((plan, _)) = super::plan(&selection, self.request, self.clock, &mut planned_budget, false)
+            && !plan.registry.parts.is_empty()
+            && plan.registry.keys == keys
+        {
+            *budget = planned_budget;
+            return Ok(listing::planned_keys(&plan));
+        }
+        let (table, condition) = self.rows(filter.as_ref(), budget)?;
+        if Rollup::of(table).is_some() {
+            // That makes the querier look up the job's progress.
+            budget.record_read(format!("reads {}", table.name), Freshness::default());
+        }
+        let condition = Sql::all(condition.into_iter().chain([tag::exists(&tag.value)]).collect());
+        Ok(listing::stored_keys(table, &keys, &condition))
     }
 
     fn of_attribute(&self, attribute: Attribute, budget: &Budget) -> Result<String, Error> {
         let is_set = |value: &Sql| value.clone().not_equals(Sql::text(""));
         match attribute {
             Attribute::OfRow(value) => {
-                let (table, condition) = self.rows(budget)?;
+                let (table, condition) = self.rows(self.filter, budget)?;
                 let condition = Sql::all(condition.into_iter().chain([is_set(&value)]).collect());
                 Ok(listing::row_attribute_values(&value, table, &condition, self.page))
             }
@@ -125,11 +158,15 @@ impl TagValues<'_> {
     }
 
     /// The table to read, and the filter as a condition on its rows.
-    fn rows(&self, budget: &Budget) -> Result<(&'static Table, Option<Sql>), Error> {
-        let range = range::bounds(self.filter, self.clock);
+    fn rows(
+        &self,
+        filter: Option<&Predicate>,
+        budget: &Budget,
+    ) -> Result<(&'static Table, Option<Sql>), Error> {
+        let range = range::bounds(filter, self.clock);
         let (family, used_since) = (self.source.family, range.used_since(self.clock));
         let mut scope = Scope { family, columns: &[], clock: self.clock, budget, used_since };
-        let condition = self.filter.map(|filter| scope.condition(filter)).transpose()?;
+        let condition = filter.map(|filter| scope.condition(filter)).transpose()?;
         Ok((self.source.table(range, None, self.clock), condition))
     }
 
@@ -144,6 +181,21 @@ impl TagValues<'_> {
             return Ok(None);
         }
         Ok(Some(Sql::all(vec![of_kind, condition?])))
+    }
+}
+
+/// Makes a filter's comparisons of the listed tag apply to one side. They would otherwise also select the
+/// peers of the matching values.
+fn for_side(filter: &Predicate, listed: &str, side: &Tag) -> Predicate {
+    let each = |terms: &[Predicate]| terms.iter().map(|term| for_side(term, listed, side)).collect();
+    match filter {
+        Predicate::All(terms) => Predicate::All(each(terms)),
+        Predicate::Any(terms) => Predicate::Any(each(terms)),
+        Predicate::Not(term) => for_side(term, listed, side).negated(),
+        Predicate::Compare(Expr { kind: ExprKind::Field(name), position }, relations) if name == listed => {
+            Predicate::Compare(Expr { position: *position, ..field(&side.name) }, relations.clone())
+        }
+        Predicate::Compare(..) | Predicate::Exists(_) | Predicate::Holds(_) => filter.clone(),
     }
 }
 

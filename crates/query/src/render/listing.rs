@@ -5,7 +5,7 @@ use metaflow_schema::{
     ddl::{ATTRIBUTE_NAMES, RESOURCES},
 };
 
-use super::{Layer, Registry, Sql, Writer};
+use super::{Layer, Registry, Sql, Writer, select::Plan};
 
 /// A page of a listing.
 #[derive(Debug, Clone, Copy)]
@@ -14,24 +14,13 @@ pub(crate) struct Page {
     pub(crate) offset: u64,
 }
 
-/// The distinct values of one side's tag: its grouping keys, and the rows to read them from.
-pub(crate) struct Side {
-    pub(crate) keys: Vec<Sql>,
-    pub(crate) condition: Sql,
-}
-
 /// Lists the names in a dictionary table, each with its lowest ID.
-pub(crate) fn dictionary_values(
-    source: &'static str,
-    [id, name]: [Sql; 2],
-    condition: &Sql,
-    page: Page,
-) -> String {
+pub(crate) fn dictionary_values(source: &str, [id, name]: [Sql; 2], condition: &Sql, page: Page) -> String {
     let registry = Registry::default();
     let mut out = Writer::new(&registry, Layer::Rows);
     out.value_columns(&id, &name);
     out.raw(" FROM ");
-    out.raw(source);
+    out.out.push_str(source);
     out.raw(if source == RESOURCES { " FINAL WHERE " } else { " WHERE " });
     out.sql(condition);
     out.raw(" GROUP BY c1 ORDER BY c1");
@@ -39,20 +28,34 @@ pub(crate) fn dictionary_values(
     out.out
 }
 
-/// Lists the tag values found in rows. `value` and `display` refer to the keys in `registry`.
+/// A query for the distinct values of some keys in the rows that satisfy a condition.
+pub(crate) fn stored_keys(table: &'static Table, keys: &[Sql], condition: &Sql) -> String {
+    distinct_keys(&Registry::default(), table, keys, Some(condition))
+}
+
+/// A query for the distinct values of a plan's keys.
+pub(crate) fn planned_keys(plan: &Plan) -> String {
+    distinct_keys(&plan.registry, plan.table, &plan.registry.keys, plan.filter.as_ref())
+}
+
+fn distinct_keys(registry: &Registry, table: &'static Table, keys: &[Sql], filter: Option<&Sql>) -> String {
+    let mut out = Writer::new(registry, Layer::Rows);
+    out.raw("SELECT DISTINCT ");
+    out.keys(keys);
+    out.rows(table, filter);
+    out.out
+}
+
+/// Lists the tag values found in rows, given a query for each side's keys. `value` and `display` refer to the
+/// keys in `registry`.
 pub(crate) fn row_values(
     registry: &Registry,
     [value, display]: [Sql; 2],
-    table: &'static Table,
-    sides: &[Side],
+    sides: &[String],
     page: Page,
 ) -> String {
     let mut inner = Writer::new(registry, Layer::Rows);
-    for (at, Side { keys, condition }) in sides.iter().enumerate() {
-        inner.raw(if at > 0 { " UNION DISTINCT SELECT DISTINCT " } else { "SELECT DISTINCT " });
-        inner.keys(keys);
-        inner.rows(table, Some(condition));
-    }
+    inner.out = sides.join(" UNION DISTINCT ");
     let mut out = Writer::new(registry, Layer::Outer);
     out.value_columns(&value, &display);
     out.named_groups(&inner);

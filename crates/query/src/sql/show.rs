@@ -225,7 +225,7 @@ fn tag_values(
     let context = Context::new(request, clock);
     let filter = show.filter.as_ref().map(|filter| context.row_filter(filter, source.family)).transpose()?;
     let page = Page { limit: show.limit, offset: show.offset };
-    let query = TagValues { source: &source, tag, filter: filter.as_ref(), page, clock };
+    let query = TagValues { table, source: &source, tag, filter: filter.as_ref(), page, request, clock };
     let Some(values) = query.enum_values() else { return query.compile().map(Compiled::Select) };
     Ok(catalog_result(show, &["value", "display_name", "description"], values.iter(), |value| {
         vec![Value::Integer(value.value.into()), text(value.name), text(value.doc)]

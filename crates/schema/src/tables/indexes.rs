@@ -28,17 +28,33 @@ pub struct Projection {
     pub order_by: &'static str,
 }
 
-/// The name of a projection that also has the number of rows with each of its distinct values.
-pub const MINUTE_COUNTS: &str = "minute_counts";
-/// Such a projection's address, which it only has where that is the service's name.
+impl Projection {
+    /// The key that rounds the time, and its seconds, if the projection has the number of rows with each of
+    /// its distinct values.
+    pub fn counted_period(&self) -> Option<(&'static str, u32)> {
+        let mut periods = [(super::MINUTE, 60), (HOUR, 3_600)].into_iter();
+        periods.find(|(key, _)| self.order_by.is_empty() && self.columns.contains(key))
+    }
+}
+
+const HOUR: &str = "toStartOfHour(time)";
+
+/// The labels of [`STREAM_COUNTS`]. For a condition on the bare column, ClickHouse would read one of the
+/// map's subcolumns instead of the projection.
+pub const STREAM_LABELS: &str = "mapConcat(labels)";
+/// Each pod may be a stream, so counts by minute would be nearly as many as the lines of a quiet one.
+pub(super) const STREAM_COUNTS: Projection =
+    Projection { name: "stream_counts", columns: &[HOUR, "tenant", STREAM_LABELS], order_by: "" };
+
+/// The address of `minute_counts!`, which it only has where that is the service's name.
 pub const SERVICE_ADDRESS: &str = "if(auto_service_type = 255, ip, toIPv6('::'))";
 const _: () = assert!(crate::enums::Kind::Ip as u8 == 255);
 
-/// A [`MINUTE_COUNTS`] by service, by the tags that its instances mostly share, and by these keys.
+/// Counts by minute and service, by the tags that its instances mostly share, and by these keys.
 macro_rules! minute_counts {
     ($($key:expr),+) => {
         $crate::tables::Projection {
-            name: $crate::tables::MINUTE_COUNTS,
+            name: "minute_counts",
             columns: &[
                 "auto_service_type",
                 "auto_service_id",

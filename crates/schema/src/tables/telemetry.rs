@@ -1,6 +1,9 @@
 //! The tables for third-party metrics and logs.
 
-use super::{Engine, Index, PROCESS, Partition, TIME_INDEX, Table, indexes::minute_counts};
+use super::{
+    Engine, Index, PROCESS, Partition, TIME_INDEX, Table,
+    indexes::{STREAM_COUNTS, minute_counts},
+};
 use crate::{
     column::{Declared, columns},
     enums::{Kind, LogLevel},
@@ -201,6 +204,6 @@ pub static LOGS: Table = Table {
         Index { name: "by_ngram", column: "body", kind: "ngrambf_v1(4, 8192, 2, 0)" },
         EXCEPTION_INDEX,
     ],
-    projections: &[minute_counts!("level")],
+    projections: &[minute_counts!("level"), STREAM_COUNTS],
     metrics: metrics::ROWS_ONLY,
 };
