@@ -24,6 +24,7 @@ pub(crate) use columns::Columns;
 /// The last time that the table can store.
 pub(crate) const TIME_NS_MAX: i64 = (u32::MAX as i64 - 1) * 1_000_000_000;
 
+const HOUR_NS: i64 = 3_600_000_000_000;
 /// The first statement of a scan covers this time. Most scans end there, and need not sort the whole range.
 const WINDOW_US_FIRST: i64 = 900_000_000;
 /// Pages start small and grow to about this size, a quarter of what the querier allows.
@@ -89,6 +90,16 @@ impl<'a> Reader<'a> {
         let keys = reader.attribute_keys(&names.collect())?;
         reader.filters.extend(label_filters.into_iter().map(|filter| conditions::on_labels(filter, &keys)));
         Ok(reader)
+    }
+
+    /// Widens the range to whole hours if the store has counted the lines of each stream in those, and the
+    /// columns need no more than that. Loki's own index is no more precise.
+    pub(crate) fn by_whole_hours(self, columns: &Columns) -> Self {
+        if columns.has_tags() {
+            return self;
+        }
+        let [start, end] = [self.range_ns.start, self.range_ns.end + HOUR_NS - 1].map(|ns| ns - ns % HOUR_NS);
+        Self { range_ns: start..end.min(TIME_NS_MAX), ..self }
     }
 
     pub(crate) fn filter(mut self, predicate: Predicate) -> Self {
@@ -234,11 +245,13 @@ impl<'a> Reader<'a> {
 
     fn selection(&self, (first_us, last_us): (i64, i64)) -> Selection {
         let [first_us, last_us] = [first_us, last_us].map(|time| time.max(0).unsigned_abs());
-        let selection = Selection::new("logs")
-            .range(TimeRange::between(first_us / 1_000_000, last_us / 1_000_000))
-            .filter(field("end_time").compare(Operator::GreaterEqual, first_us))
-            .filter(field("end_time").compare(Operator::LessEqual, last_us));
-        self.filters.iter().cloned().fold(selection, Selection::filter)
+        let selection =
+            Selection::new("logs").range(TimeRange::between(first_us / 1_000_000, last_us / 1_000_000));
+        // A range of whole seconds needs no further conditions, which would rule out stored counts.
+        let bounds = [(Operator::GreaterEqual, first_us), (Operator::Less, last_us + 1)];
+        let bounds = bounds.into_iter().filter(|(_, time_us)| !time_us.is_multiple_of(1_000_000));
+        let bounds = bounds.map(|(operator, time_us)| field("end_time").compare(operator, time_us));
+        bounds.chain(self.filters.iter().cloned()).fold(selection, Selection::filter)
     }
 
     /// Lines with the same time keep the order in which they were sent.

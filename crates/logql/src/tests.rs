@@ -1,7 +1,10 @@
 //! The language without a store. The node's tests cover what is pushed down.
 
 use metaflow_promql::Steps;
-use metaflow_query::language::{Error, SearchGuard};
+use metaflow_query::{
+    Selection,
+    language::{Backend, Block, Each, Error, Parameters, Read, SearchGuard},
+};
 
 use crate::{
     pipeline::entry::{ERROR, ERROR_DETAILS, Entry, Origin},
@@ -125,5 +128,52 @@ fn a_line_cannot_grow_without_bound() {
         let entry = run(pipeline, line).unwrap();
         assert_eq!(entry.get(ERROR), error, "{pipeline:.60}");
         assert!(entry.line.len() + entry.labels(|_, _| true).bytes() < 3 << 20);
+    }
+}
+
+/// An empty store that records what its statements read.
+#[derive(Default)]
+struct Recorder(std::cell::RefCell<Vec<String>>);
+
+const NOW: u32 = 1_800_000_123;
+
+impl Backend for Recorder {
+    fn rows(&self, selection: Selection, _: Each<'_, Vec<serde_json::Value>>) -> Result<(), Error> {
+        let request = metaflow_query::Request {
+            database: None,
+            now_seconds: NOW,
+            timezone: None,
+            is_distributed: false,
+        };
+        self.0.borrow_mut().extend(selection.compile(&request).unwrap().reads);
+        Ok(())
+    }
+
+    fn blocks(&self, _: Read, _: Each<'_, Block>) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn check_canceled(&self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+#[test]
+fn labels_and_streams_are_listed_from_stored_counts() {
+    let parameters = Parameters::parse(b"", r#"query={app="cart"}&match[]={app=~"c.+"}"#);
+    for endpoint in ["labels", "label/job/values", "series", "detected_labels"] {
+        let (backend, now_ns) = (Recorder::default(), i64::from(NOW) * 1_000_000_000 + 7);
+        let request = crate::api::Request {
+            parameters: &parameters,
+            categorizes_labels: false,
+            backend: &backend,
+            now_ns,
+        };
+        assert!(request.handle(endpoint).unwrap().is_ok());
+        let reads = backend.0.take();
+        assert!(
+            !reads.is_empty() && reads.iter().all(|it| it.contains("counted by hour")),
+            "{endpoint}: {reads:?}"
+        );
     }
 }

@@ -76,7 +76,7 @@ impl Request<'_> {
     pub(super) fn label_names(&self) -> Result<Reply, Error> {
         let (query, mut names) = (self.selector(self.parameters.get("query"))?, Strings::default());
         let (columns, keys) = (Columns::of_streams(&query, &[], false)?, Aggregate::Keys("label".into()));
-        self.groups(&query, &columns, vec![], vec![keys.into()], |_, cells| {
+        self.stream_groups(&query, &columns, vec![keys.into()], |_, cells| {
             let (keys,): (Vec<String>,) =
                 serde_json::from_value(cells.into()).map_err(|_| unexpected_row())?;
             keys.iter().try_for_each(|name| names.insert(name))
@@ -91,7 +91,7 @@ impl Request<'_> {
     pub(super) fn label_values(&self, name: &str) -> Result<Reply, Error> {
         let (query, mut values) = (self.selector(self.parameters.get("query"))?, Strings::default());
         let columns = Columns::of_streams(&query, &[name], false)?;
-        self.groups(&query, &columns, vec![], vec![], |entry, _| values.insert(entry.get(name)))?;
+        self.stream_groups(&query, &columns, vec![], |entry, _| values.insert(entry.get(name)))?;
         Reply::new(&values.all)
     }
 
@@ -117,7 +117,8 @@ impl Request<'_> {
         let (mut stats, mut streams) = (Stats::default(), BTreeSet::new());
         let (columns, totals) =
             (Columns::of_streams(&query, &[], false)?, [Aggregate::Count.into(), total_bytes()]);
-        self.groups(&query, &columns, vec![field("stream_id")], totals.into(), |_, cells| {
+        let reader = Reader::new(self.backend, &query, self.range_ns()?)?;
+        reader.groups(&columns, vec![field("stream_id")], totals.into(), |_, cells| {
             let [id, lines, bytes]: [u64; 3] =
                 serde_json::from_value(cells.into()).map_err(|_| unexpected_row())?;
             streams.insert(id);
@@ -201,7 +202,7 @@ impl Request<'_> {
         let everything = selectors.is_empty().then_some(None);
         for text in selectors.into_iter().map(Some).chain(everything) {
             let query = self.selector(text)?;
-            self.groups(&query, &Columns::of_streams(&query, &[], true)?, vec![], vec![], |entry, _| {
+            self.stream_groups(&query, &Columns::of_streams(&query, &[], true)?, vec![], |entry, _| {
                 let labels = entry.labels(|_, _| true);
                 let bytes = size_of::<Labels>() + labels.bytes();
                 memory.charge(usize::from(streams.insert(labels)) * bytes)
@@ -215,15 +216,16 @@ impl Request<'_> {
         Ok(LogQuery { stages: vec![], ..log_query(self.parameters, text.unwrap_or("{}"))? })
     }
 
-    fn groups(
+    /// Passes on what the streams in the time range have in these columns.
+    fn stream_groups(
         &self,
         query: &LogQuery,
         columns: &Columns,
-        keys: Vec<Expr>,
         aggregates: Vec<Expr>,
         each: impl FnMut(Entry, Vec<Value>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        Reader::new(self.backend, query, self.range_ns()?)?.groups(columns, keys, aggregates, each)
+        let reader = Reader::new(self.backend, query, self.range_ns()?)?.by_whole_hours(columns);
+        reader.groups(columns, vec![], aggregates, each)
     }
 }
 

@@ -144,6 +144,11 @@ impl Columns {
         Ok(columns)
     }
 
+    /// Whether a tag may provide one of the stream labels.
+    pub(super) fn has_tags(&self) -> bool {
+        self.stream.iter().any(|(role, _)| matches!(role, Role::Fallback(name, _) if name != TENANT))
+    }
+
     pub(super) fn values(&self) -> impl Iterator<Item = Expr> {
         self.stream.iter().chain(&self.others).map(|(_, value)| value.clone())
     }
