@@ -251,3 +251,12 @@ fn a_sum_of_rates_reads_one_row_per_step_and_reports_its_rounding() {
     assert_eq!(body["data"]["result"][0]["values"][1], json!([hour, "2"]), "{body}");
     assert!(body["infos"][0].as_str().unwrap().contains("rounded"), "{body}");
 }
+
+#[test]
+fn the_values_of_a_label_are_not_read_again_for_each_family() {
+    let backend = Scripted::default();
+    backend.get("label/service/values", &[("match[]", r#"{__name__=~"metaflow_.+"}"#)]).unwrap();
+    let statements = backend.statements.take();
+    let distinct = std::collections::BTreeSet::from_iter(&statements);
+    assert!(!statements.is_empty() && statements.len() == distinct.len(), "{statements:#?}");
+}

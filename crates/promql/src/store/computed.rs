@@ -92,17 +92,23 @@ pub(crate) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>
 }
 
 pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Labels>) -> Result<(), Error> {
-    let is_series = search.wanted == Wanted::Series;
+    let (is_series, mut listed) = (search.wanted == Wanted::Series, vec![]);
     for family in &FAMILIES {
         let Some(scan) = Scan::new(family, search.matchers, search.named_labels, |_| is_series)? else {
             continue;
         };
+        if let Wanted::Values(name) = search.wanted {
+            let is_column = family.shape.column(name).is_some();
+            let is_constant = scan.outputs.iter().any(|it| !it.labels.get(name).is_empty());
+            // Most families have the same rows, and so the same values.
+            let rows = (scan.table, scan.columns.clone());
+            if !is_column && !is_constant || is_column && listed.contains(&rows) {
+                continue;
+            }
+            listed.extend((is_column && !family.stands_in_for_spans()).then_some(rows));
+        }
         let range = seconds(search.start_ms - MINUTE * 1_000, search.end_ms);
         let scan = if scan.columns.is_empty() { scan } else { scan.without_reported(store, family, range)? };
-        let has_label = |name| {
-            family.shape.column(name).is_some()
-                || scan.outputs.iter().any(|it| !it.labels.get(name).is_empty())
-        };
         let mut found = |values: &[String]| {
             let suggested = family.shape.labels().filter(|_| search.wanted == Wanted::Names);
             let suggested: Labels = suggested.map(|name| (name, "?")).collect();
@@ -110,14 +116,12 @@ pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Label
                 .iter()
                 .try_for_each(|(_, it)| each(suggested.iter().chain(it.iter()).collect()))
         };
-        match search.wanted {
-            Wanted::Values(name) if !has_label(name) => {}
+        if scan.columns.is_empty() {
             // Metric names and constant labels are listed whether or not there is traffic.
-            _ if scan.columns.is_empty() => found(&[])?,
-            _ => {
-                let selection = scan.selection("1m", range).group_by(scan.keys());
-                store.rows(selection, &mut |row| found(&row.into_iter().map(text).collect::<Vec<_>>()))?;
-            }
+            found(&[])?;
+        } else {
+            let selection = scan.selection("1m", range).group_by(scan.keys());
+            store.rows(selection, &mut |row| found(&row.into_iter().map(text).collect::<Vec<_>>()))?;
         }
     }
     Ok(())
