@@ -1,6 +1,7 @@
 //! Tempo's search, metrics and tag endpoints, without HTTP: from their parameters to a JSON body.
 
 mod metrics;
+mod sample;
 mod tags;
 
 use std::{collections::HashMap, mem::discriminant};
@@ -41,6 +42,11 @@ pub struct Request<'a> {
 pub enum Response {
     Search(SearchResult),
     Metrics(metrics::MetricsResult),
+    /// `sampled_since` is the Unix second before which spans were left out, because there are too many.
+    Tags {
+        body: Vec<u8>,
+        sampled_since: Option<u64>,
+    },
     Json(Vec<u8>),
 }
 
@@ -122,7 +128,7 @@ impl Request<'_> {
             "search/tags" => self.tag_names(unversioned.is_some()),
             "status/buildinfo" => {
                 let revision = concat!("metaflow-", env!("CARGO_PKG_VERSION"));
-                Ok(json(&BuildInfo { version: TEMPO_VERSION, revision }))
+                Ok(Response::Json(to_json(&BuildInfo { version: TEMPO_VERSION, revision })))
             }
             "metrics/query" => self.metrics(true).map(Response::Metrics),
             "metrics/query_range" => self.metrics(false).map(Response::Metrics),
@@ -145,11 +151,7 @@ impl Request<'_> {
             ));
         };
         let (limit, spans_max) = (self.count("limit", TRACES)?, self.count("spss", SPANS)?);
-        let (first, last) = self.seconds()?;
-        // Rows expire with their partition, so some are a little older than the retention.
-        let oldest =
-            self.backend.retention().first_second(&tables::SPANS, i64::from(self.now_seconds) - 86_400);
-        let first = first.max(oldest.max(0).cast_unsigned());
+        let (first, last) = self.stored_seconds()?;
         let (mut traces, mut bytes) = (vec![], 0);
         let mut each = |trace: &Trace, sets: Vec<Spanset<'_>>| {
             let summary = |Spanset { members, attributes }| {
@@ -187,6 +189,15 @@ impl Request<'_> {
         Ok((from.unwrap_or_else(|| last.saturating_sub(SINCE_SECONDS)), last))
     }
 
+    /// The same, without the time whose spans have expired.
+    fn stored_seconds(&self) -> Result<(u64, u64), Error> {
+        let (first, last) = self.seconds()?;
+        // Rows expire with their partition, so some are a little older than the retention.
+        let oldest =
+            self.backend.retention().first_second(&tables::SPANS, i64::from(self.now_seconds) - 86_400);
+        Ok((first.max(oldest.max(0).cast_unsigned()), last))
+    }
+
     /// A number of results. 0 means the default.
     fn count(&self, name: &str, (default, max): (usize, usize)) -> Result<usize, Error> {
         let parse = |text: &str| text.parse().ok().filter(|count| *count <= max);
@@ -196,20 +207,25 @@ impl Request<'_> {
 }
 
 impl Response {
+    /// See [`Self::Tags`].
+    pub fn sampled_since(&self) -> Option<u64> {
+        if let Self::Tags { body: _, sampled_since } = self { *sampled_since } else { None }
+    }
+
     /// `is_partial` means that regions are missing.
     pub fn into_body(self, is_partial: bool) -> Vec<u8> {
         match self {
             Self::Search(mut result) => {
                 result.metrics.total_jobs += u8::from(is_partial);
-                json(&result).into_body(is_partial)
+                to_json(&result)
             }
             Self::Metrics(mut result) => {
                 if is_partial {
                     result.mark_partial("some regions or shards did not respond");
                 }
-                json(&result).into_body(is_partial)
+                to_json(&result)
             }
-            Self::Json(body) => body,
+            Self::Tags { body, sampled_since: _ } | Self::Json(body) => body,
         }
     }
 }
@@ -277,6 +293,6 @@ fn unify_types(traces: &mut [TraceSummary]) {
     }
 }
 
-fn json(value: &impl Serialize) -> Response {
-    Response::Json(serde_json::to_vec(value).expect("all keys are strings"))
+fn to_json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("all keys are strings")
 }

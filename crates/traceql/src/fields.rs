@@ -110,6 +110,10 @@ impl Field {
         Self::find(&format!("resource.{SERVICE_NAME}")).expect("it has a scope")
     }
 
+    pub(crate) fn is_service(&self) -> bool {
+        self.key == SERVICE_NAME && !self.name.starts_with("span.")
+    }
+
     pub(crate) fn name() -> Self {
         let or =
             |first: Expr, second| Expr::call("if", [Expr::call("empty", [first.clone()]), second, first]);

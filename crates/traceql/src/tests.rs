@@ -12,6 +12,7 @@ use crate::{
     syntax::{Parsed, parse},
     trace::{Span, Trace},
     value::Value,
+    view::View,
 };
 
 const NOW: u32 = 1_800_000_000;
@@ -157,6 +158,47 @@ fn searches_and_tag_values_do_not_load_all_names() {
         let statements = backend.0.take();
         assert!((1..=15).contains(&statements.len()), "{} statements", statements.len());
         assert_eq!(statements.iter().find(|sql| sql.contains(IDS)), None);
+    }
+}
+
+/// A store in which each view has this many rows in the last minute, and nothing else.
+struct Busy(u64, Recorder);
+
+impl language::Backend for Busy {
+    fn rows(&self, selection: Selection, each: Each<'_, Vec<serde_json::Value>>) -> Result<(), Error> {
+        self.1.rows(selection, each)?;
+        let is_rate = self.1.0.borrow().len() <= View::ALL.len();
+        if is_rate { each(vec![self.0.into()]) } else { Ok(()) }
+    }
+
+    fn blocks(&self, _: Read, _: Each<'_, Block>) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn check_canceled(&self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl Backend for Busy {
+    fn assemble(&self, _: &str) -> Result<Vec<(String, Option<usize>)>, Error> {
+        Ok(vec![])
+    }
+}
+
+#[test]
+fn tags_come_from_the_latest_spans_if_there_are_many() {
+    let start = NOW - 3_600;
+    let parameters = Parameters::parse(b"", &format!("start={start}&end={NOW}"));
+    for endpoint in ["v2/search/tags", "v2/search/tag/span.tenant/values"] {
+        for (per_minute, seconds) in [(0, None), (8_000, None), (100_000, Some(300)), (9_000_000, Some(30))] {
+            let backend = Busy(per_minute, Recorder::default());
+            let request = Request { parameters: &parameters, backend: &backend, now_seconds: NOW };
+            let since = request.handle(endpoint).unwrap().unwrap().sampled_since();
+            assert_eq!(since, seconds.map(|it| u64::from(NOW) - it), "{endpoint}");
+            let reads_all = backend.1.0.take().iter().any(|sql| sql.contains(&start.to_string()));
+            assert_eq!(reads_all, since.is_none(), "{endpoint} at {per_minute}");
+        }
     }
 }
 

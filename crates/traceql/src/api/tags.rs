@@ -10,10 +10,9 @@ use metaflow_query::{
 };
 use serde::Serialize;
 
-use super::{Request, Response, json};
+use super::{Request, Response, sample::Sample, to_json};
 use crate::{
     fields::{self, Field},
-    syntax::{Parsed, parse},
     value::{Type, Value},
     view::View,
 };
@@ -23,6 +22,9 @@ const ITEMS: (usize, usize) = (5_000, 100_000);
 
 /// The spans whose events and links are searched for names.
 const SAMPLED_SPANS: u64 = 1_000;
+
+/// The minutes that ended this long ago are in the rollups.
+const CLOSED_SECONDS: u64 = 20;
 
 const INTRINSICS: &str = "duration event:name event:timeSinceStart instrumentation:name \
      instrumentation:version kind link:spanID link:traceID name rootName rootServiceName span:duration \
@@ -46,9 +48,11 @@ impl Request<'_> {
     pub(super) fn tag_names(&self, is_scoped: bool) -> Result<Response, Error> {
         let mut resource: BTreeSet<String> = fields::resource_keys().collect();
         let mut span: BTreeSet<String> = fields::span_keys().map(str::to_owned).collect();
-        resource.extend(self.keys(View::Spans, "resource")?);
+        let sample = Sample::new(self)?;
+        let spans = || sample.spans(View::Spans);
+        resource.extend(self.keys(spans(), "resource")?);
         for view in View::ALL {
-            span.extend(self.keys(view, "attribute")?);
+            span.extend(self.keys(sample.spans(view), "attribute")?);
         }
         let (wanted, limit) =
             (self.parameters.get("scope").filter(|it| *it != "none"), self.count("limit", ITEMS)?);
@@ -56,20 +60,21 @@ impl Request<'_> {
             ("resource", resource),
             ("span", span),
             ("intrinsic", INTRINSICS.split(' ').map(str::to_owned).collect()),
-            ("event", self.item_keys("events")?),
-            ("link", self.item_keys("links")?),
-            ("instrumentation", self.keys(View::Spans, "scope")?.into_iter().collect()),
+            ("event", self.item_keys(spans(), "events")?),
+            ("link", self.item_keys(spans(), "links")?),
+            ("instrumentation", self.keys(spans(), "scope")?.into_iter().collect()),
         ];
         let scopes = (scopes.into_iter())
             .filter(|(name, _)| wanted.map_or(is_scoped || *name != "intrinsic", |wanted| wanted == *name))
             .filter(|(_, tags)| !tags.is_empty())
             .map(|(name, tags)| Scope { name, tags: tags.into_iter().take(limit).collect() });
-        Ok(match is_scoped {
-            true => json(&BTreeMap::from([("scopes", Vec::from_iter(scopes))])),
+        let body = match is_scoped {
+            true => to_json(&BTreeMap::from([("scopes", Vec::from_iter(scopes))])),
             false => {
-                json(&BTreeMap::from([("tagNames", BTreeSet::from_iter(scopes.flat_map(|it| it.tags)))]))
+                to_json(&BTreeMap::from([("tagNames", BTreeSet::from_iter(scopes.flat_map(|it| it.tags)))]))
             }
-        })
+        };
+        Ok(Response::Tags { body, sampled_since: sample.since })
     }
 
     /// The most frequent values. Version 2 of the API has scoped names and typed values.
@@ -82,24 +87,28 @@ impl Request<'_> {
             _ => Field::find(&name).or_else(|| Field::find(&format!(".{name}"))),
         };
         let subject = subject.ok_or_else(|| Error::Invalid("the attribute name is empty".to_owned()))?;
-        let mut values = BTreeSet::new();
+        let (mut values, mut sampled_since) = (BTreeSet::new(), None);
         match subject.kind {
             Type::Keyword(words) => values.extend(words.iter().flat_map(|word| typed(Value::Keyword(word)))),
             Type::Duration | Type::Number | Type::Bool => {}
-            Type::Any | Type::Text => values = self.frequent_values(&subject)?,
+            Type::Any | Type::Text => {
+                let sample = Sample::new(self)?;
+                (values, sampled_since) = (self.frequent_values(&subject, &sample)?, sample.since);
+            }
         }
-        if !is_typed {
-            return Ok(json(&BTreeMap::from([(
+        let body = match is_typed {
+            true => to_json(&BTreeMap::from([("tagValues", values)])),
+            false => to_json(&BTreeMap::from([(
                 "tagValues",
-                BTreeSet::from_iter(values.into_iter().map(|it| it.value)),
-            )])));
-        }
-        Ok(json(&BTreeMap::from([("tagValues", values)])))
+                BTreeSet::from_iter(values.iter().map(|it| &it.value)),
+            )])),
+        };
+        Ok(Response::Tags { body, sampled_since })
     }
 
-    fn keys(&self, view: View, map: &str) -> Result<Vec<String>, Error> {
+    fn keys(&self, spans: Selection, map: &str) -> Result<Vec<String>, Error> {
         let mut keys = vec![];
-        self.backend.rows(self.spans(view)?.select([Aggregate::Keys(map.into())]), &mut |row| {
+        self.backend.rows(spans.select([Aggregate::Keys(map.into())]), &mut |row| {
             (keys,) = serde_json::from_value(row.into()).map_err(|_| unexpected_row())?;
             Ok(())
         })?;
@@ -107,8 +116,8 @@ impl Request<'_> {
     }
 
     /// The attributes in the column `events` or `links`.
-    fn item_keys(&self, column: &str) -> Result<BTreeSet<String>, Error> {
-        let spans = self.spans(View::Spans)?.filter(Predicate::Exists(field(column))).limit(SAMPLED_SPANS);
+    fn item_keys(&self, spans: Selection, column: &str) -> Result<BTreeSet<String>, Error> {
+        let spans = spans.filter(Predicate::Exists(field(column))).limit(SAMPLED_SPANS);
         let mut keys = BTreeSet::new();
         self.backend.rows(spans.select([field(column)]), &mut |row| {
             // Links have their attributes in the same place.
@@ -119,12 +128,12 @@ impl Request<'_> {
         Ok(keys)
     }
 
-    fn frequent_values(&self, subject: &Field) -> Result<BTreeSet<TypedValue>, Error> {
+    fn frequent_values(&self, subject: &Field, sample: &Sample) -> Result<BTreeSet<TypedValue>, Error> {
         let (limit, mut counts) = (self.count("limit", ITEMS)?, BTreeMap::<TypedValue, u64>::new());
         for view in View::ALL.into_iter().filter(|view| !subject.sources(*view).is_empty()) {
             let rows = Predicate::Any(subject.sources(view).iter().map(|it| it.rows.clone()).collect());
             let selection =
-                self.spans(view)?.filter(rows).group_by(subject.columns(view)).select([Aggregate::Count]);
+                sample.spans(view).filter(rows).group_by(subject.columns(view)).select([Aggregate::Count]);
             self.backend.rows(
                 selection.order_by_descending(Aggregate::Count).limit(limit as u64),
                 &mut |row| {
@@ -140,21 +149,35 @@ impl Request<'_> {
                 },
             )?;
         }
+        if subject.is_service() && sample.since.is_some() && !sample.is_filtered {
+            for value in self.services(limit)? {
+                counts.entry(TypedValue { r#type: "string", value }).or_default();
+            }
+        }
         let mut counts = Vec::from_iter(counts.into_iter().filter(|(it, _)| !it.value.is_empty()));
         counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
         Ok(counts.into_iter().take(limit).map(|(value, _)| value).collect())
     }
 
-    /// The spans in the time range. `q` narrows them if it is one spanset. Editors also send incomplete ones.
-    fn spans(&self, view: View) -> Result<Selection, Error> {
-        let (first, last) = self.seconds()?;
-        let filter = match self.parameters.get("q").map(parse) {
-            Some(Ok(Parsed::Search(query))) if query.condition(View::Spans).is_some() => {
-                Some(query.candidates()[view as usize].clone())
-            }
-            _ => None,
-        };
-        Ok(filter.into_iter().fold(view.searched().range(TimeRange::between(first, last)), Selection::filter))
+    /// The services of the range's closed minutes, from stored counts and rollups. Users start by choosing
+    /// one, and a sample lacks the quiet ones.
+    fn services(&self, limit: usize) -> Result<Vec<String>, Error> {
+        let (first, last) = self.stored_seconds()?;
+        let end = (last + 1).min(u64::from(self.now_seconds).saturating_sub(CLOSED_SECONDS)) / 60 * 60;
+        let (minutes, mut names) = (TimeRange::between(first / 60 * 60, end.saturating_sub(1)), vec![]);
+        let tags = [
+            ("spans", "app_service"),
+            ("application", "auto_service"),
+            ("application_map", "auto_service_0"),
+        ];
+        for (table, tag) in tags {
+            let services = Selection::new(table).range(minutes).group_by([field(tag)]).limit(limit as u64);
+            self.backend.rows(services, &mut |row| {
+                names.extend(row.into_iter().map(text));
+                Ok(())
+            })?;
+        }
+        Ok(names)
     }
 }
 

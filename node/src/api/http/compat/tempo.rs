@@ -51,7 +51,12 @@ async fn serve(
     };
     match api::with_querier_or(&services, refused_as_text, |it| evaluate(&services, it, None, work)).await {
         Ok((result, partial)) => {
-            api::name_missing_regions(json(StatusCode::OK, result.into_body(partial.is_some())), partial)
+            let sampled_since = result.sampled_since();
+            let mut response = json(StatusCode::OK, result.into_body(partial.is_some()));
+            if let Some(second) = sampled_since {
+                response.headers_mut().insert("metaflow-sampled-since", second.into());
+            }
+            api::name_missing_regions(response, partial)
         }
         Err(response) => response,
     }
