@@ -5,7 +5,7 @@
 //! principals (`admission`); each query's rows, bytes, time and memory are limited. On failure: the error
 //! distinguishes client from server faults. A query is canceled when its caller goes away, and keeps its slot
 //! until ClickHouse has ended it. Rules have slots of their own. Identical concurrent queries share one
-//! execution (`sharing`).
+//! execution (`sharing`), and on a large fleet so do those of some seconds (`recent_results`).
 //!
 //! A few queries at a time are compiled on blocking threads. Rows are decoded in the caller's task; the actor
 //! only schedules statements.
@@ -21,6 +21,7 @@ mod lookup_cache;
 mod patterns;
 mod planning;
 mod preflights;
+mod recent_results;
 mod rows;
 mod scheduler;
 mod sharing;
@@ -50,6 +51,7 @@ pub use admission::Ticket;
 pub use blocks::Blocks;
 pub use export::Exported;
 use lookup_cache::LookupCache;
+use recent_results::RecentResults;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
 
@@ -91,6 +93,8 @@ pub struct Query {
     chunks: mpsc::Sender<Chunk>,
     deadline: Instant,
     workload: Workload,
+    /// Whether later queries may get its result.
+    is_reusable: bool,
     ticket: Arc<Ticket>,
     missing: MissingShards,
 }
@@ -275,6 +279,8 @@ pub struct Querier<S> {
     decoder: Arc<decoding::Decoder>,
     /// By [`Workload`], so that readers cannot fill that of the rules.
     preflight_caches: Arc<[preflights::Cache; 2]>,
+    recent_results: Arc<RecentResults>,
+    reuses_results: bool,
     workload: Workload,
     missing: MissingShards,
     /// What the results since [`Querier::recording`] are subject to.
@@ -295,6 +301,8 @@ impl<S> Clone for Querier<S> {
             shares_searches: self.shares_searches,
             decoder: Arc::clone(&self.decoder),
             preflight_caches: Arc::clone(&self.preflight_caches),
+            recent_results: Arc::clone(&self.recent_results),
+            reuses_results: self.reuses_results,
             workload: self.workload,
             missing: self.missing.clone(),
             freshness: Arc::clone(&self.freshness),
@@ -316,6 +324,8 @@ impl<S: QueryBackend> Querier<S> {
             shares_searches: true,
             decoder: Arc::new(decoding::Decoder::new()),
             preflight_caches: Arc::new([(); 2].map(|()| LookupCache::new(preflights::TTL))),
+            recent_results: Arc::default(),
+            reuses_results: false,
             workload: Workload::Interactive,
             missing: MissingShards::default(),
             freshness: Arc::default(),
@@ -424,15 +434,16 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     async fn run<R: DeserializeOwned>(&self, mut statement: Statement) -> Result<Rows<R>, Error> {
-        self.prepare(&mut statement).await?;
-        if let Some(rows) = self.run_encoded(&statement).await? {
+        let querier = self.prepare(&mut statement).await?;
+        if let Some(rows) = querier.run_encoded(&statement).await? {
             return Ok(rows);
         }
-        Rows::open(statement.columns, statement.notes, self.submit(&statement.sql, &statement.limits)?).await
+        Rows::open(statement.columns, statement.notes, querier.submit(&statement.sql, &statement.limits)?)
+            .await
     }
 
-    /// Does what must precede either form of a statement.
-    async fn prepare(&self, statement: &mut Statement) -> Result<(), Error> {
+    /// Does what must precede either form of a statement, and returns the handle that is to run it.
+    async fn prepare(&self, statement: &mut Statement) -> Result<Self, Error> {
         let Statement {
             sql,
             columns: _,
@@ -445,6 +456,8 @@ impl<S: QueryBackend> Querier<S> {
             freshness,
             encoded,
         } = statement;
+        let is_large = self.source.known_rollup_progress().is_some_and(|it| it.is_large);
+        let reuses_results = is_large && freshness.is_some() && self.workload == Workload::Interactive;
         self.record_freshness(freshness.take());
         self.validate(regexes, limits).await?;
         for set in id_sets {
@@ -453,7 +466,7 @@ impl<S: QueryBackend> Querier<S> {
                 encoded.iter_mut().for_each(|encoded| set.inline(&ids, &mut encoded.sql));
             }
         }
-        Ok(())
+        Ok(Self { reuses_results, ..self.clone() })
     }
 
     /// The rows of a statement that needs no preparation, and the regions that they lack.
@@ -495,12 +508,21 @@ impl<S: QueryBackend> Querier<S> {
         if workload == Workload::Interactive {
             self.demand.request();
         }
-        let query =
-            Query { sql, settings, chunks: sender, deadline, workload, ticket: self.ticket(), missing };
+        let body =
+            Body { chunks, deadline, timeout: self.config.timeout, killed: self.ticket.killed.clone() };
+        let (is_reusable, ticket) = (self.reuses_results, self.ticket());
+        if is_reusable && let Some((content, lacking)) = self.recent_results.get((&sql, &settings)) {
+            missing.extend(lacking.names());
+            for chunk in [Some(content), None] {
+                sender.try_send(Ok(chunk)).expect("the channel holds two chunks");
+            }
+            return Ok(body);
+        }
+        let query = Query { sql, settings, chunks: sender, deadline, workload, is_reusable, ticket, missing };
         if !self.mailbox.send(Msg::Run(query)) {
             return Err(Error::Unavailable("the node is not ready for queries: try again".to_owned()));
         }
-        Ok(Body { chunks, deadline, timeout: self.config.timeout, killed: self.ticket.killed.clone() })
+        Ok(body)
     }
 
     fn settings(&self, limits: &Limits) -> Vec<(&'static str, String)> {

@@ -43,11 +43,11 @@ impl<S: QueryBackend> Querier<S> {
 
     /// Returns once the statement has run.
     async fn open_blocks(&self, mut statement: Statement) -> Result<Blocks, Error> {
-        self.prepare(&mut statement).await?;
-        if let Some(blocks) = self.run_encoded(&statement).await? {
+        let querier = self.prepare(&mut statement).await?;
+        if let Some(blocks) = querier.run_encoded(&statement).await? {
             return Ok(blocks);
         }
-        let mut blocks = Blocks::new(self.submit_as(&statement.sql, &statement.limits, Blocks::FORMAT)?);
+        let mut blocks = Blocks::new(querier.submit_as(&statement.sql, &statement.limits, Blocks::FORMAT)?);
         blocks.fill(1).await?;
         Ok(blocks)
     }

@@ -21,8 +21,8 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     async fn encode(&self, mut statement: Statement, format: Format) -> Result<Exported, Error> {
-        self.prepare(&mut statement).await?;
-        let body = self.submit_as(&statement.sql, &statement.limits, format.name)?;
+        let querier = self.prepare(&mut statement).await?;
+        let body = querier.submit_as(&statement.sql, &statement.limits, format.name)?;
         // A format may be far larger than the data that ClickHouse has measured.
         Ok(Exported { format, content: body.collect(RESULT_BYTES_MAX).await?, notes: statement.notes })
     }

@@ -11,7 +11,7 @@ use futures::StreamExt as _;
 use metaflow_query::rollup::table_name;
 use metaflow_schema::{TABLES, Table};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::Instant};
 
 use super::{
     BackendError, Msg, Querier, Query, QueryBackend, RESULT_BYTES_MAX, admission::busy, sharing::Execution,
@@ -92,7 +92,7 @@ impl<S: QueryBackend> Querier<S> {
         let mut settings = execution.settings.clone();
         settings.push((store::MARK_SETTING, mark.to_owned()));
         loop {
-            let mut bytes = 0;
+            let (mut bytes, started) = (0, Instant::now());
             let limited = |chunk: Result<Bytes, BackendError>| {
                 bytes += chunk.as_ref().map_or(0, Bytes::len);
                 if bytes > RESULT_BYTES_MAX { Err(BackendError::TooLarge(RESULT_BYTES_MAX)) } else { chunk }
@@ -103,7 +103,9 @@ impl<S: QueryBackend> Querier<S> {
                 matches!(body.as_mut().peek().await, Some(Err(BackendError::Unavailable(_))));
             if !(is_unavailable && self.source.is_restarting()) {
                 *has_responded = true;
-                return execution.deliver(body, |error| self.map_error(error)).await;
+                return execution
+                    .deliver(body, (&self.recent_results, started), |error| self.map_error(error))
+                    .await;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }

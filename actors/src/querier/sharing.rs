@@ -1,7 +1,8 @@
 //! Lets identical concurrent queries share one execution, such as those of a dashboard on several screens.
 //!
-//! A query can join until ClickHouse responds, which it does only once the statement is done. No result is
-//! cached beyond that. The execution is canceled when its last reader has gone or timed out.
+//! A query can join until ClickHouse responds, which it does only once the statement is done. Only
+//! `recent_results` are kept beyond that. The execution is canceled when its last reader has gone or timed
+//! out.
 
 use std::{
     pin::pin,
@@ -16,7 +17,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{BackendError, Error, Query, Workload, rows::Chunk};
+use super::{BackendError, Error, Query, Workload, recent_results::RecentResults, rows::Chunk};
 use crate::store::regions::MissingShards;
 
 /// Queries that join take no place in the queue, so they need a limit of their own.
@@ -27,6 +28,7 @@ pub(super) struct Execution {
     pub(super) sql: String,
     pub(super) settings: Vec<(&'static str, String)>,
     workload: Workload,
+    is_reusable: bool,
     /// The regions that the result lacks.
     pub(super) missing: MissingShards,
     audience: Mutex<Audience>,
@@ -48,18 +50,26 @@ struct Reader {
 }
 
 impl Execution {
-    pub(super) fn new(Query { sql, settings, chunks, deadline, workload, ticket, missing }: Query) -> Self {
+    pub(super) fn new(query: Query) -> Self {
+        let Query { sql, settings, chunks, deadline, workload, is_reusable, ticket, missing } = query;
         let audience = Audience {
             readers: vec![Reader { chunks, deadline, missing }],
             queued_for: Some(ticket.principal.clone()),
             open_until: Some(deadline),
         };
-        Self { sql, settings, workload, missing: MissingShards::default(), audience: Mutex::new(audience) }
+        Self {
+            sql,
+            settings,
+            workload,
+            is_reusable,
+            missing: MissingShards::default(),
+            audience: Mutex::new(audience),
+        }
     }
 
     /// Adds the query's caller to the readers if the query is the same and can still get the whole result.
     pub(super) fn join(&self, query: &Query) -> bool {
-        let Query { sql, settings, chunks, deadline, workload, ticket, missing } = query;
+        let Query { sql, settings, chunks, deadline, workload, is_reusable: _, ticket, missing } = query;
         if (*workload, sql, settings) != (self.workload, &self.sql, &self.settings) {
             return false;
         }
@@ -98,15 +108,17 @@ impl Execution {
         }
     }
 
-    /// Sends a response that has begun to all readers, as fast as each reads it.
+    /// Sends a response that has begun to all readers, as fast as each reads it. `started` is when the
+    /// statement was sent.
     pub(super) async fn deliver(
         &self,
         body: impl Stream<Item = Result<Bytes, BackendError>>,
+        (recent, started): (&RecentResults, Instant),
         map_error: impl Fn(BackendError) -> Error,
     ) {
         let readers = self.close();
         readers.iter().for_each(|reader| reader.missing.extend(self.missing.names()));
-        if let [reader] = readers.as_slice() {
+        if let ([reader], false) = (readers.as_slice(), self.is_reusable) {
             return reader.send(body, &map_error).await;
         }
         // One copy is kept, so that a slow reader does not delay the others. The slot is held meanwhile,
@@ -116,6 +128,10 @@ impl Execution {
             && let Some(chunk) = body.next().await
         {
             chunks.push(chunk);
+        }
+        let complete: Option<Vec<_>> = chunks.iter().map(|chunk| chunk.as_deref().ok()).collect();
+        if let Some(chunks) = complete.filter(|_| self.is_reusable) {
+            recent.insert((&self.sql, &self.settings), started, &chunks, &self.missing);
         }
         let mut sends = Vec::with_capacity(readers.len());
         for reader in &readers {

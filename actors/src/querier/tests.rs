@@ -17,9 +17,14 @@ struct FakeBackend {
     queries: Mutex<Vec<RecordedQuery>>,
     /// Responses wait while a test holds this for writing.
     gate: tokio::sync::RwLock<()>,
+    progress: Mutex<Option<Progress>>,
 }
 
 impl QueryBackend for FakeBackend {
+    fn known_rollup_progress(&self) -> Option<Progress> {
+        *self.progress.lock().unwrap()
+    }
+
     fn select<'a>(
         &'a self,
         sql: &'a str,
@@ -108,6 +113,50 @@ async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
         assert_eq!(read(body).await.unwrap(), BODY);
     }
     assert_eq!(executions(), 3, "a result that has begun is not shared");
+}
+
+/// Runs a count twice, and returns how often the store has run it.
+async fn executions_for_two(querier: &Querier<FakeBackend>) -> usize {
+    querier.source.queries.lock().unwrap().clear();
+    for _ in 0..2 {
+        let mut statement = match metaflow_query::compile(SQL, &NOW) {
+            Ok(metaflow_query::Compiled::Select(statement)) => statement,
+            other => panic!("{other:?}"),
+        };
+        let missing = MissingShards::default();
+        let prepared = querier.recording(&missing).prepare(&mut statement).await.unwrap();
+        let body = read(prepared.submit(&statement.sql, &LIMITS).unwrap()).await;
+        assert!(body.is_err() || body.unwrap() == BODY && missing.names() == ["us".to_owned()].into());
+    }
+    querier.source.queries.lock().unwrap().len()
+}
+
+#[tokio::test]
+async fn the_viewers_of_a_large_fleet_share_counts_for_some_seconds() {
+    let (working, failing) = (querier(Some(Ok(BODY))).await, querier(Some(Err(241))).await);
+    assert_eq!(executions_for_two(&working).await, 2, "on a small fleet, new rows count at once");
+    for querier in [&working, &failing] {
+        *querier.source.progress.lock().unwrap() = Some(Progress { is_large: true, ..Progress::default() });
+    }
+    assert_eq!(executions_for_two(&failing).await, 2, "errors are not kept");
+    assert_eq!(executions_for_two(&working).await, 1);
+    assert_eq!(executions_for_two(&working.for_rule(Principal::system())).await, 2);
+}
+
+#[test]
+fn recent_results_expire_and_are_bounded() {
+    let (recent, now, complete) = (RecentResults::default(), Instant::now(), MissingShards::default());
+    let has = |sql| recent.get((sql, &[])).is_some();
+    let megabyte = vec![0; 1 << 20];
+    recent.insert(("slow", &[]), now - preflights::TTL, &[BODY], &complete);
+    recent.insert(("huge", &[]), now, &[megabyte.as_slice(); 5], &complete);
+    recent.insert(("first", &[]), now, &[BODY], &complete);
+    assert_eq!(["slow", "huge", "first"].map(has), [false, false, true]);
+    assert!(recent.get(("first", &[("max_result_rows", "1".to_owned())])).is_none());
+    for at in 0..40 {
+        recent.insert((&at.to_string(), &[]), Instant::now(), &[&megabyte], &complete);
+    }
+    assert_eq!(["first", "0", "39"].map(has), [false, false, true]);
 }
 
 #[tokio::test]
