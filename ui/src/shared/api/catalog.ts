@@ -3,7 +3,8 @@
 import { query } from "./client";
 import { text, type Row } from "./rows";
 import { quoted } from "../filter/filter";
-import { serving } from "../filter/recent";
+import { RECENT, serving } from "../filter/recent";
+import { CLOSED } from "../filter/statement";
 
 export type CompletionTarget =
   | { kind: "tables" }
@@ -23,6 +24,16 @@ const VALUES_MAX = 200;
 const KEYWORDS =
   "SELECT FROM WHERE GROUP BY ORDER BY HAVING LIMIT SLIMIT AND OR NOT IN LIKE ILIKE BETWEEN AS DESC";
 const SHOWS = ["TABLES", "TAGS FROM", "METRICS FROM", "TAG", "METRICS FUNCTIONS"];
+
+/** The tables with rollups of the same services as a log. */
+const SUMMARIES: Record<string, string> = {
+  requests: "application_map",
+  l7_flow_log: "application_map",
+  l4_flow_log: "network_map",
+};
+/** Tables with so many rows that their texts and addresses are only sought in the latest ones. */
+const BUSY_TABLES = /^(requests|l[47]_flow_log|(application|network)(_map)?|logs|spans)$/;
+const LATEST = "time > now() - 300";
 
 const word = (name: string): CatalogEntry => ({ name, kind: "keyword", about: "" });
 
@@ -81,6 +92,26 @@ async function values(table: string, tag: string, typed: string): Promise<Row[]>
     const named = rows.filter((row) => text(row, "display_name"));
     if (named.length) return named;
   }
-  const like = typed ? ` WHERE ${tag} ILIKE ${quoted(`%${typed}%`)}` : "";
-  return (await query(`SHOW TAG ${tag} VALUES FROM ${table}${like} LIMIT ${VALUES_MAX}`)).rows;
+  const show = async (source: string, ...range: string[]) => {
+    const terms = [...(typed ? [`${tag} ILIKE ${quoted(`%${typed}%`)}`] : []), ...range];
+    const filter = terms.length ? ` WHERE ${terms.join(" AND ")}` : "";
+    return (await query(`SHOW TAG ${tag} VALUES FROM ${source}${filter} LIMIT ${VALUES_MAX}`)).rows;
+  };
+  if (!BUSY_TABLES.test(table)) return show(table);
+  if (/^auto_(service|instance)(_[01])?$/.test(tag)) {
+    const summary = SUMMARIES[table] ?? table;
+    // No rollup has the instances of both sides.
+    const hasRollup = tag.startsWith("auto_service") || /^(application|network)$/.test(summary);
+    const rows = hasRollup ? await show(summary, `time > now() - ${RECENT.last}`, CLOSED) : [];
+    return rows.length ? rows : show(table, LATEST);
+  }
+  return (await isStoredInRows(table, tag)) ? show(table, LATEST) : show(table);
+}
+
+/** The values of other tags come from the dictionary, unless there is a condition on the time. */
+async function isStoredInRows(table: string, tag: string): Promise<boolean> {
+  if (tag.includes(".")) return /^`?(attribute|resource|scope|label)\./.test(tag);
+  const name = tag.replace(/_[01]$/, "");
+  const found = (await request(`SHOW TAGS FROM ${table}`)).find((row) => row.name === name);
+  return ["string", "ip", "int"].includes(text(found, "type")) && !/^auto_/.test(name);
 }

@@ -6,7 +6,7 @@ import { compile, conditions, type Scope } from "./filter";
 import { spanConditions } from "./spans";
 
 /** The minutes before this are in the rollups, so a query that ends here reads no raw rows. */
-const CLOSED = "time < closedUntil()";
+export const CLOSED = "time < closedUntil()";
 
 /**
  * Builds a `WHERE` clause from the time range, the user's filter and extra conditions. Ranges of a day or
