@@ -6,6 +6,7 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { request } from "node:http";
+import { hostname } from "node:os";
 import { createInterface } from "node:readline";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -18,10 +19,31 @@ const [READER, SENDER] = ["127.0.0.66", "127.0.0.67"];
 /** How much later than its interval a rule's evaluation may end. */
 const RULE_SLACK_SECONDS = 15;
 
+/** The demo has no pods, zones or labels, so its pages are filtered by other tags. */
+const SUBJECTS = {
+  host: hostname(),
+  instanceTag: "process",
+  filters: {
+    text: "nginx",
+    namespace: "protocol=HTTP",
+    label: `host=${hostname()}`,
+    pod: "process~ngin",
+    map: `host=${hostname()}`,
+    failures: "code=4xx",
+  },
+};
+const JSON_TYPE = { "Content-Type": "application/json" };
+
 const numbers = (count) => Array.from({ length: count }, (_, at) => at);
 const sql = (sql) => `/v1/query/?${new URLSearchParams({ sql })}`;
 const promql = (query) => `/prometheus/api/v1/query?${new URLSearchParams({ query })}`;
 const get = async (path) => (await fetch(url + path)).json();
+// The demo reports no exception that the page Errors could show.
+const attributes = [{ key: "exception.type", value: { stringValue: "LedgerError" } }];
+const logRecords = [{ severityText: "ERROR", body: { stringValue: "the ledger is closed" }, attributes }];
+const body = JSON.stringify({ resourceLogs: [{ scopeLogs: [{ logRecords }] }] });
+assert.ok((await fetch(`${url}/v1/logs`, { method: "POST", headers: JSON_TYPE, body })).ok);
+await (await fetch(`${shop}/no-such-page`)).text();
 // A node holds back its built-in rules for its first minute.
 while ((await get("/v1/alerts")).rules.some((rule) => !rule.evaluated_at)) {
   assert.ok(process.uptime() < 120, "the rules are not evaluated");
@@ -55,7 +77,6 @@ const QUERIES = [
   () => "/v1/diagnosis",
   () => "/v1/observe",
 ];
-const JSON_TYPE = { "Content-Type": "application/json" };
 const EMPTY_RECORDS = gzipSync(
   JSON.stringify({ resourceLogs: [{ scopeLogs: [{ logRecords: Array(100_000).fill({}) }] }] }),
 );
@@ -104,7 +125,8 @@ async function repeat(pauseMs, round) {
 }
 
 test("hostile clients harm only themselves", async (t) => {
-  const loader = spawn(process.execPath, ["tests/load-pages.js", url, "nginx", "0", "error"]);
+  const subjects = ["nginx", "0", "error", JSON.stringify(SUBJECTS)];
+  const loader = spawn(process.execPath, ["tests/load-pages.js", url, ...subjects]);
   t.after(() => loader.kill());
   const lines = createInterface({ input: loader.stdout })[Symbol.asyncIterator]();
   const pages = (await lines.next()).value.split(" ").filter((name) => !name.includes("trace"));

@@ -1,7 +1,9 @@
 /**
  * Sends the requests of pages to a node, without a browser, for `fleet` in cluster-tests.
  *
- *     node tests/load-pages.js URL SERVICE TRACE_ID LOG_TEXT
+ *     node tests/load-pages.js URL SERVICE TRACE_ID LOG_TEXT [JSON]
+ *
+ * JSON replaces further `Subjects` of pages.ts, for a node without a generated fleet.
  *
  * Prints the names of the pages. Then reads lines of `PAGE SECONDS`, and answers each with a line that is
  * empty or has the first error.
@@ -11,7 +13,7 @@ import { createInterface } from "node:readline";
 
 import { runnerImport } from "vite";
 
-const [url, service, traceId, logText] = process.argv.slice(2);
+const [url, service, traceId, logText, others = "{}"] = process.argv.slice(2);
 
 /** Replaces the modules with the browser's state, which need a document. */
 const STATE = `export const clock = { sync() {} }, session = {}, partial = { record() {} },
@@ -36,7 +38,10 @@ globalThis.fetch = (path, options) => {
 };
 
 const { module } = await runnerImport("./tests/pages.ts", { plugins: [withoutState] });
-const pages = await module.pages({ service, traceId, logText });
+const pages = await module.pages({
+  ...module.fleetSubjects(service, traceId, logText),
+  ...JSON.parse(others),
+});
 console.log(Object.keys(pages).join(" "));
 
 for await (const line of createInterface({ input: process.stdin })) {

@@ -45,7 +45,29 @@ interface Subjects {
   service: string;
   traceId: string;
   logText: string;
+  host: string;
+  /** The tag whose values contain the service's name. */
+  instanceTag: string;
+  /** For the pages `filter-*`. */
+  filters: Record<"text" | "namespace" | "label" | "pod" | "map" | "failures", string>;
 }
+
+/** What a generated fleet has. */
+export const fleetSubjects = (service: string, traceId: string, logText: string): Subjects => ({
+  service,
+  traceId,
+  logText,
+  host: "host-1",
+  instanceTag: "pod",
+  filters: {
+    text: "orders",
+    namespace: "namespace=team-3",
+    label: "k8s.label.team=team-3",
+    pod: `pod~${service}-`,
+    map: "zone=zone-1",
+    failures: "code=5xx",
+  },
+});
 
 interface Dashboard {
   templating: { list: { name: string; type: string; query: string; allValue?: string }[] };
@@ -63,7 +85,6 @@ interface Dashboard {
   }[];
 }
 
-const HOST = "host-1";
 const DASHBOARDS = "../deploy/grafana/dashboards";
 /** Grafana's defaults: a point per pixel of a panel, and the data source's scrape interval. */
 const PANEL_POINTS = 1_000;
@@ -98,7 +119,8 @@ function explorer(selection: Selection & { time: Time }): unknown[] {
   ];
 }
 
-function uiPages({ service: name, traceId, logText }: Subjects): Record<string, (time: Time) => unknown[]> {
+function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> {
+  const { service: name, traceId, logText, host, instanceTag, filters } = subjects;
   const servicesPage = (filter: string) => (time: Time) => [
     loadServices(withRows, { time, filter }, rangeOf(time)),
     diagnose(time, signal).then((it) => formerCalls(it, ["down", "no_data"], filter, signal)),
@@ -117,15 +139,15 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
   ];
   return {
     services: servicesPage(""),
-    "filter-text": servicesPage("orders"),
-    "filter-namespace": servicesPage("namespace=team-3"),
-    "filter-label": servicesPage("k8s.label.team=team-3"),
-    "filter-pod": servicesPage(`pod~${name}-`),
+    "filter-text": servicesPage(filters.text),
+    "filter-namespace": servicesPage(filters.namespace),
+    "filter-label": servicesPage(filters.label),
+    "filter-pod": servicesPage(filters.pod),
     overview: (time) => [withRows(servicesStatement(time, "")), incidents(rangeOf(time), signal)],
     slos: () => [filled(get<{ objectives: unknown[] }>("/v1/objectives"), (it) => it.objectives)],
     diagnosis: () => [get("/v1/diagnosis")],
     map: mapPage(""),
-    "filter-map": mapPage("zone=zone-1"),
+    "filter-map": mapPage(filters.map),
     service: (time) => {
       const { sent: _, ...statements } = service.statements(name, time, "");
       const charts = processCharts({ service: name }, ["host", "pod", "process"], rangeOf(time));
@@ -139,18 +161,18 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
       ];
     },
     requests: (time) => explorer({ signal: REQUESTS, time, filter: "" }),
-    "filter-requests": (time) => explorer({ signal: REQUESTS, time, filter: "namespace=team-3" }),
-    "filter-failures": (time) => explorer({ signal: REQUESTS, time, filter: "code=5xx" }),
+    "filter-requests": (time) => explorer({ signal: REQUESTS, time, filter: filters.namespace }),
+    "filter-failures": (time) => explorer({ signal: REQUESTS, time, filter: filters.failures }),
     errors: (time) => [
       filled(loadFailures(query, time, ""), ({ rows }) => rows),
       loadFailureSeries(query, time, ""),
       filled(exceptions(time, rangeOf(time), "", signal), ({ groups }) => groups),
     ],
     host: (time) => [
-      ...hostCharts(HOST, rangeOf(time)).map(({ query }) =>
+      ...hostCharts(host, rangeOf(time)).map(({ query }) =>
         matrix(query, rangeOf(time), signal, { stepMin: 30 }),
       ),
-      filled(processes(HOST, rangeOf(time), signal), (all) => all),
+      filled(processes(host, rangeOf(time), signal), (all) => all),
     ],
     metrics: (time) => [filled(metrics(rangeOf(time), signal), (all) => all)],
     spans: (time) => explorer({ signal: SPANS, time, filter: "" }),
@@ -158,9 +180,10 @@ function uiPages({ service: name, traceId, logText }: Subjects): Record<string, 
     "log-search": (time) => explorer({ signal: LOGS, time, filter: logText }),
     // Once per visit, and for each word that is typed.
     navigation: () => [query(SELECTOR_STATEMENT), filled(namedHits(query, name), ({ hits }) => hits)],
-    completion: () => [
-      filled(names({ kind: "values", table: "requests", tag: "pod", typed: name }), (pods) => pods),
-    ],
+    completion: () =>
+      [instanceTag, "auto_service"].map((tag) =>
+        filled(names({ kind: "values", table: "requests", tag, typed: name }), (values) => values),
+      ),
     "add-data": () => [arrivals(signal, 900)],
     "trace-search": (time) => {
       const { from, to } = rangeOf(time);
