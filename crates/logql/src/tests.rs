@@ -159,9 +159,9 @@ impl Backend for Recorder {
 }
 
 #[test]
-fn labels_and_streams_are_listed_from_stored_counts() {
-    let parameters = Parameters::parse(b"", r#"query={app="cart"}&match[]={app=~"c.+"}"#);
-    for endpoint in ["labels", "label/job/values", "series", "detected_labels"] {
+fn labels_are_listed_from_stored_counts() {
+    let parameters = Parameters::parse(b"", r#"query={app="cart"}"#);
+    for endpoint in ["labels", "label/job/values"] {
         let (backend, now_ns) = (Recorder::default(), i64::from(NOW) * 1_000_000_000 + 7);
         let request = crate::api::Request {
             parameters: &parameters,

@@ -202,7 +202,8 @@ impl Request<'_> {
         let everything = selectors.is_empty().then_some(None);
         for text in selectors.into_iter().map(Some).chain(everything) {
             let query = self.selector(text)?;
-            self.stream_groups(&query, &Columns::of_streams(&query, &[], true)?, vec![], |entry, _| {
+            let reader = Reader::new(self.backend, &query, self.range_ns()?)?;
+            reader.groups(&Columns::of_streams(&query, &[], true)?, vec![], vec![], |entry, _| {
                 let labels = entry.labels(|_, _| true);
                 let bytes = size_of::<Labels>() + labels.bytes();
                 memory.charge(usize::from(streams.insert(labels)) * bytes)
@@ -216,7 +217,7 @@ impl Request<'_> {
         Ok(LogQuery { stages: vec![], ..log_query(self.parameters, text.unwrap_or("{}"))? })
     }
 
-    /// Passes on what the streams in the time range have in these columns.
+    /// Passes on what the streams in the hours of the time range have in these columns.
     fn stream_groups(
         &self,
         query: &LogQuery,
