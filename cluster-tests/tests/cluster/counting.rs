@@ -46,6 +46,16 @@ impl Fleet {
         .await
     }
 
+    /// Sends requests from a host's address, but from outside its PID namespace, so that their client is
+    /// always the host. It would be `curl` whenever the agent happened to scan the open socket.
+    pub(crate) async fn request_without_process(&self, host: usize, url: &str) -> Result<()> {
+        let enter = self.network.namespace(HOSTS[host]).enter;
+        let mut command = tokio::process::Command::new(&enter[0]);
+        let output = command.args(&enter[1..]).args(CURL.split(' ')).arg(url).output().await?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(())
+    }
+
     /// Waits until every node returns the expected result.
     pub(crate) async fn expect(&self, sql: &str, expected: &[&str]) -> Result<()> {
         for node in 0..self.cluster.nodes.len() {
@@ -104,7 +114,7 @@ fn a_request_between_two_hosts_is_one_request_with_both_names_as_root() -> Resul
     run(async |mut fleet| {
         fleet.hosts[2].start_nginx("", 80)?;
         let url = format!("http://{}/[1-100]", fleet.network.address("hc"));
-        fleet.hosts[0].run(&format!("curl -fsS --retry 10 --retry-connrefused '{url}'"))?;
+        fleet.request_without_process(0, &url).await?;
         fleet
             .expect(
                 "SELECT auto_service_0, auto_service_1, Sum(request) AS requests FROM application_map.1s \

@@ -13,8 +13,7 @@ fn hosts_with_the_same_name_are_distinguished_and_both_matched_as_root() -> Resu
         let [first, second, server_ip] = ["ha", "hb", "hc"].map(|host| fleet.network.address(host));
         fleet.hosts[2].start_nginx("", 80)?;
         for (host, requests) in [(0, 20), (1, 30)] {
-            let curl = "curl -fsS --retry 10 --retry-connrefused";
-            fleet.hosts[host].run(&format!("{curl} 'http://{server_ip}/[1-{requests}]'"))?;
+            fleet.request_without_process(host, &format!("http://{server_ip}/[1-{requests}]")).await?;
         }
         let requests = "Sum(request) AS requests FROM application_map.1s";
         let groups = format!("SELECT host_0, auto_service_1, {requests} GROUP BY host_0, auto_service_1");
