@@ -36,7 +36,7 @@ const PAGE_ROWS_MAX: usize = 50_000;
 pub(crate) struct Reader<'a> {
     backend: &'a dyn Backend,
     query: &'a LogQuery,
-    range_ns: Range<i64>,
+    pub(crate) range_ns: Range<i64>,
     /// The conditions that are pushed down.
     filters: Vec<Predicate>,
     /// The stages that are not.

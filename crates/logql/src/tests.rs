@@ -159,6 +159,23 @@ impl Backend for Recorder {
 }
 
 #[test]
+fn label_lists_warn_if_their_range_is_widened() {
+    for (parameters, is_widened) in [
+        ("start=1799996400&end=1799999000", true),
+        ("start=1799996400&end=1800000000", false),
+        (r#"start=1799996400&end=1799999000&query={metaflow_host="a"}"#, false),
+    ] {
+        let (parameters, backend) = (&Parameters::parse(b"", parameters), &Recorder::default());
+        let now_ns = i64::from(NOW) * 1_000_000_000;
+        for endpoint in ["labels", "label/job/values"] {
+            let request = crate::api::Request { parameters, categorizes_labels: false, backend, now_ns };
+            let Some(Ok(crate::api::Response::Wrapped(reply))) = request.handle(endpoint) else { panic!() };
+            assert_eq!(reply.notes.warnings.iter().any(|it| it.contains("whole hours")), is_widened);
+        }
+    }
+}
+
+#[test]
 fn labels_are_listed_from_stored_counts() {
     let parameters = Parameters::parse(b"", r#"query={app="cart"}"#);
     for endpoint in ["labels", "label/job/values"] {

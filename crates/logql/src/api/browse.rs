@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_promql::{Steps, api::Reply};
+use metaflow_promql::{Notes, Steps, api::Reply};
 use metaflow_query::language::TAG_PREFIX;
 use metaflow_query::language::{Error, Labels, SearchGuard, tags, unexpected_row};
 use metaflow_query::selection::{Aggregate, Expr, field};
@@ -26,6 +26,7 @@ const SAMPLE_LINES: usize = 1_000;
 /// The default number of volumes, and of fields or their values.
 const VOLUMES_DEFAULT: usize = 100;
 const FIELDS_DEFAULT: usize = 1_000;
+const WIDENED: &str = "the range was widened to whole hours; use the series endpoint for the exact range";
 
 #[derive(Default, Serialize)]
 struct Stats {
@@ -76,7 +77,7 @@ impl Request<'_> {
     pub(super) fn label_names(&self) -> Result<Reply, Error> {
         let (query, mut names) = (self.selector(self.parameters.get("query"))?, Strings::default());
         let (columns, keys) = (Columns::of_streams(&query, &[], false)?, Aggregate::Keys("label".into()));
-        self.stream_groups(&query, &columns, vec![keys.into()], |_, cells| {
+        let notes = self.stream_groups(&query, &columns, vec![keys.into()], |_, cells| {
             let (keys,): (Vec<String>,) =
                 serde_json::from_value(cells.into()).map_err(|_| unexpected_row())?;
             keys.iter().try_for_each(|name| names.insert(name))
@@ -85,14 +86,15 @@ impl Request<'_> {
             // Query editors offer only the labels that are listed.
             tags::labels().try_for_each(|name| names.insert(&format!("{TAG_PREFIX}{name}")))?;
         }
-        Reply::new(&names.all)
+        names.reply(notes)
     }
 
     pub(super) fn label_values(&self, name: &str) -> Result<Reply, Error> {
         let (query, mut values) = (self.selector(self.parameters.get("query"))?, Strings::default());
         let columns = Columns::of_streams(&query, &[name], false)?;
-        self.stream_groups(&query, &columns, vec![], |entry, _| values.insert(entry.get(name)))?;
-        Reply::new(&values.all)
+        let notes =
+            self.stream_groups(&query, &columns, vec![], |entry, _| values.insert(entry.get(name)))?;
+        values.reply(notes)
     }
 
     pub(super) fn series(&self) -> Result<Reply, Error> {
@@ -224,9 +226,14 @@ impl Request<'_> {
         columns: &Columns,
         aggregates: Vec<Expr>,
         each: impl FnMut(Entry, Vec<Value>) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        let reader = Reader::new(self.backend, query, self.range_ns()?)?.by_whole_hours(columns);
-        reader.groups(columns, vec![], aggregates, each)
+    ) -> Result<Notes, Error> {
+        let (exact, mut notes) = (Reader::new(self.backend, query, self.range_ns()?)?, Notes::default());
+        let range_ns = exact.range_ns.clone();
+        let reader = exact.by_whole_hours(columns);
+        if reader.range_ns != range_ns {
+            notes.warnings.insert(WIDENED.to_owned());
+        }
+        reader.groups(columns, vec![], aggregates, each).map(|()| notes)
     }
 }
 
@@ -241,6 +248,12 @@ impl Strings {
     fn insert(&mut self, text: &str) -> Result<(), Error> {
         let is_new = !text.is_empty() && self.all.insert(text.to_owned());
         self.memory.charge(usize::from(is_new) * (2 * size_of::<String>() + text.len()))
+    }
+
+    fn reply(&self, notes: Notes) -> Result<Reply, Error> {
+        let mut reply = Reply::new(&self.all)?;
+        reply.notes = notes;
+        Ok(reply)
     }
 }
 
