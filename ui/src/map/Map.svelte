@@ -4,7 +4,7 @@
   import { healthForMap } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
   import ScannedPart, { partFinder } from "../shared/filter/ScannedPart.svelte";
-  import { queryRequests, withRates } from "../shared/filter/statement";
+  import { callsNotes, queryRequests, withRates } from "../shared/filter/statement";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
@@ -46,6 +46,7 @@
       group,
       groups: availableGroups(counts, group),
       ...buildGraph(withDeadCalls(withRates(data, range), health?.dead ?? []), onlyErrors, health?.services),
+      notes: [...data.notes, ...callsNotes(calls)],
     };
   });
 

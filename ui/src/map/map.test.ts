@@ -1,6 +1,7 @@
 import { expect, test } from "vitest";
 
 import type { Row } from "../shared/api/rows";
+import { callsNotes } from "../shared/filter/statement";
 import {
   attributes,
   BOXES_MAX,
@@ -55,6 +56,7 @@ test.each([
   async (key, filter, requests, last, expected) => {
     const sql = await callsStatement(returning({ requests }), groupByKey(key)!, { last }, filter);
     expect(sql.includes("application_map.1m")).toBe(expected);
+    expect(callsNotes(sql).length > 0).toBe(expected);
   },
 );
 

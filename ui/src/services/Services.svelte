@@ -9,7 +9,6 @@
   import type { Column } from "../shared/controls/table";
   import Table from "../shared/controls/Table.svelte";
   import ScannedPart, { partFinder } from "../shared/filter/ScannedPart.svelte";
-  import { seconds } from "../shared/filter/statement";
   import { amount, duration, percent } from "../shared/format";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
@@ -19,7 +18,7 @@
   import type { Time } from "../shared/state/url";
   import { serviceLink, view } from "../shared/state/view.svelte";
   import Findings from "./Findings.svelte";
-  import { callersTime, findingsAbout, latencyAccuracy, loadServices, type Service } from "./services";
+  import { callersHeading, findingsAbout, latencyAccuracy, loadServices, type Service } from "./services";
 
   const found = createResource<{ active: Service[]; part?: Time }>(async (signal, early) => {
     const { time, filter } = view;
@@ -29,7 +28,6 @@
     const range = clock.settled(read.time);
     return { part, active: await loadServices(run, read, range, (active) => early({ active, part })) };
   });
-  const hasAllCallers = $derived(seconds(callersTime(view.time, view.filter)) === seconds(view.time));
 
   const diagnosis = createResource(async (signal) => {
     const { time, filter } = view;
@@ -95,7 +93,7 @@
     },
     {
       key: "callers",
-      name: hasAllCallers ? "Callers" : "Callers (last hour)",
+      ...callersHeading(view.time, view.filter, found.data?.active ?? []),
       class: "roomy",
       by: (row) => -row.callersCount,
     },

@@ -2,7 +2,7 @@ import { expect, test } from "vitest";
 
 import type { Finding } from "../shared/api/diagnosis";
 import type { Row } from "../shared/api/rows";
-import { findingsAbout, loadServices, services, stateOf } from "./services";
+import { callersHeading, findingsAbout, loadServices, services, stateOf, type Service } from "./services";
 
 const answer = (rows: Row[]) => ({ columns: [], rows, notes: [] });
 
@@ -65,3 +65,13 @@ test("the query for callers costs no more than the list that it completes", asyn
   expect(await callers(86_400, "namespace=shop")).toContain("now() - 86400");
   expect(await callers(86_400, "host=a")).toContain("now() - 3600");
 });
+
+test.each([
+  [900, "", 1, "Callers"],
+  [900, "", 1e4, "Callers (delayed)"],
+  [300, "", 1e4, "Callers"],
+  [86_400, "", 1e4, "Callers"],
+  [86_400, "host=a", 1, "Callers (last hour)"],
+])("%d s with the filter '%s' at %d requests per second: %s", (last, filter, rate, name) =>
+  expect(callersHeading({ last }, filter, [{ rate } as Service]).name).toBe(name),
+);

@@ -88,18 +88,28 @@ GROUP BY auto_service LIMIT ${SERVICES_MAX}`,
 }
 
 /** The part of a range whose callers are listed. For a longer one, they could cost far more than the rest. */
-export const callersTime = (time: Time, filter: string) =>
+const callersTime = (time: Time, filter: string) =>
   isFinerThanEdges(filter) && source("application", filter) === "application" ? latest(time) : time;
+
+const isBusy = (listed: Service[]) => listed.reduce((sum, { rate }) => sum + rate, 0) > LIVE_CALLERS_RATE_MAX;
+
+/** The heading of the callers, which says how they differ from the rest of the list. */
+export function callersHeading(time: Time, filter: string, listed: Service[]) {
+  if (seconds(callersTime(time, filter)) !== seconds(time)) return { name: "Callers (last hour)" };
+  const isDelayed = isBusy(listed) && whereClosed(time, filter) !== where(time, filter);
+  return isDelayed
+    ? { name: "Callers (delayed)", title: "With this much traffic, a new caller takes up to 90 s to appear" }
+    : { name: "Callers" };
+}
 
 /** A separate query, because one with client tags reports the clients' latencies. */
 async function loadCallers(query: Query, time: Time, filter: string, listed: Service[]) {
   const names = listed.map(({ name }) => quoted(name)).join(", ");
   const servers = filter && listed.length <= NAMED_MAX ? [`auto_service_1 IN (${names})`] : [];
-  const isBusy = listed.reduce((sum, { rate }) => sum + rate, 0) > LIVE_CALLERS_RATE_MAX;
   return query(`SELECT auto_service_1, TopK(auto_service_0, 3) AS callers,
   Uniq(auto_service_0) AS callers_count
 FROM ${await callsSource(query, time, filter)}
-${(isBusy ? whereClosed : where)(time, filter, ...servers)}
+${(isBusy(listed) ? whereClosed : where)(time, filter, ...servers)}
 GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`);
 }
 

@@ -110,6 +110,14 @@ export async function countRequests(query: Query, time: Time, filter: string, ta
   return number((await query(sql)).rows[0], "requests");
 }
 
+const CALLS_BY_MINUTE = "`application_map.1m`";
+
+/** What to tell the user about a statement on a `callsSource`. */
+export const callsNotes = (sql: string) =>
+  sql.includes(`FROM ${CALLS_BY_MINUTE}`)
+    ? ["the last 30 seconds may be missing; a range of less than 15 minutes has them"]
+    : [];
+
 /**
  * The `source` of calls that are grouped by these tags. If no rollup has them and they are many, it is the
  * table by minute, which is up to 20 seconds behind. The node chooses that by itself from an hour on.
@@ -123,7 +131,7 @@ export async function callsSource(query: Query, time: Time, filter: string, ...t
     isFinerThanEdges(filter, ...tags);
   const isLarge =
     readsSeconds && (await countRequests(query, time, serviceTerms(filter, "requests"))) > SCANNED_MAX;
-  return isLarge ? "`application_map.1m`" : source("application_map", filter);
+  return isLarge ? CALLS_BY_MINUTE : source("application_map", filter);
 }
 
 /** Peaks need every minute's rows, which longer ranges have too many of. */
