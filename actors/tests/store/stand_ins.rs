@@ -104,6 +104,16 @@ async fn insert(store: &Store, rows: impl IntoIterator<Item = (u32, Row)>) {
     }
 }
 
+async fn resend_all(store: &Store) {
+    let metrics = ["flow_metrics.`application_map.1s`", "flow_metrics.`application_map.1m`"];
+    for table in ["telemetry.spans", "flow_log.l7_flow_log"].into_iter().chain(metrics) {
+        store
+            .rows(&format!("INSERT INTO {table} SELECT * REPLACE (2 AS batch_seq) FROM {table}"))
+            .await
+            .unwrap();
+    }
+}
+
 /// A query for the requests of each edge, or of each service.
 fn query(table: &str, is_edge: bool, [from, to]: [u32; 2]) -> String {
     let keys = if is_edge { "auto_service_id_0, auto_service_id_1" } else { "auto_service_id_1" };
@@ -111,6 +121,11 @@ fn query(table: &str, is_edge: bool, [from, to]: [u32; 2]) -> String {
         "SELECT {keys}, Sum(request) FROM {table} WHERE time >= {from} AND time < {to} GROUP BY {keys} \
          ORDER BY {keys}"
     )
+}
+
+/// Adds a filter that all rows pass, but that no rollup can serve.
+fn on_raw_rows(query: &str) -> String {
+    query.replace("WHERE", "WHERE endpoint = '' AND pid_1 = 0 AND")
 }
 
 async fn result(store: &Store, sql: &str) -> String {
@@ -181,7 +196,7 @@ async fn the_same_spans_count_with_and_without_preflights_and_in_rollups() {
             panic!()
         };
         let expected = result(&store, &whole.sql).await;
-        let raw = queries[1].replace("WHERE", "WHERE pid_1 = 0 AND");
+        let raw = on_raw_rows(&queries[1]);
         for query in queries.into_iter().chain([raw]) {
             assert_eq!(result(&store, &planned(&store, &query, end).await).await, expected, "{query}");
             assert_eq!(result_if_large(&store, &query, end).await, expected, "{query}");
@@ -306,16 +321,10 @@ async fn a_resent_span_counts_once_although_its_metrics_name_another_server() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     insert(&store, [(START, Row { relabeled: Some(8), ..QUERIED })]).await;
-    let metrics = ["flow_metrics.`application_map.1s`", "flow_metrics.`application_map.1m`"];
-    for table in ["telemetry.spans", "flow_log.l7_flow_log"].into_iter().chain(metrics) {
-        store
-            .rows(&format!("INSERT INTO {table} SELECT * REPLACE (2 AS batch_seq) FROM {table}"))
-            .await
-            .unwrap();
-    }
+    resend_all(&store).await;
     roll_up(&store, START + 60).await;
     let [rolled_up, single] = ["application_map", "requests"].map(|it| query(it, false, [START, START + 60]));
-    for query in [rolled_up.replace("WHERE", "WHERE endpoint = '' AND pid_1 = 0 AND"), rolled_up, single] {
+    for query in [on_raw_rows(&rolled_up), rolled_up, single] {
         assert_eq!(result(&store, &planned(&store, &query, START + 120).await).await, "3 1", "{query}");
         assert_eq!(result_if_large(&store, &query, START + 120).await, "3 1", "{query}");
     }
@@ -366,24 +375,6 @@ async fn a_large_fleet_searches_the_minutes_that_have_no_record() {
 }
 
 #[tokio::test]
-async fn the_metrics_of_spans_count_where_a_full_disk_has_cost_the_spans() {
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(dir.path()).await;
-    let hours = [START, START + 3_600];
-    insert(&store, hours.into_iter().flat_map(|start| [(start, CALLED), (start, SERVED)])).await;
-    roll_up(&store, NEW_YEAR).await;
-    let raw = query("application_map.1m", true, [START, NEW_YEAR]).replace("WHERE", "WHERE pid_0 = 0 AND");
-    for (hour, expected) in hours.into_iter().zip(["0 2 1, 1 2 1", "0 2 2"]) {
-        for table in ["telemetry.spans", "flow_log.l7_flow_log"] {
-            store.rows(&format!("ALTER TABLE {table} DROP PARTITION {hour}")).await.unwrap();
-        }
-        assert_eq!(result(&store, &planned(&store, &raw, NEW_YEAR).await).await, expected);
-        assert_eq!(result_if_large(&store, &raw, NEW_YEAR).await, expected);
-    }
-    engine.stop().await;
-}
-
-#[tokio::test]
 async fn probes_of_an_idle_service_do_not_make_metrics_join_spans() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
@@ -392,5 +383,72 @@ async fn probes_of_an_idle_service_do_not_make_metrics_join_spans() {
     let raw = query("application_map", true, [START, START + 60]).replace("WHERE", "WHERE pid_0 = 0 AND");
     let sql = planned(&store, &raw, START + 90).await;
     assert!(!sql.contains("span"), "{sql}");
+    engine.stop().await;
+}
+
+/// A full disk costs one partition at a time.
+const DROPPED_TABLES: [&[&str]; 3] =
+    [&["flow_log.l7_flow_log"], &["telemetry.spans"], &["telemetry.spans", "flow_log.l7_flow_log"]];
+
+async fn drop_hour(store: &Store, tables: &[&str], hour: u32) {
+    for table in tables {
+        store.rows(&format!("ALTER TABLE {table} DROP PARTITION {hour}")).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_metrics_of_spans_count_where_a_full_disk_has_cost_the_spans() {
+    for tables in DROPPED_TABLES {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, store, servers, settings) = one_of_two_shards(dir.path()).await;
+        let settings = Vec::from_iter(settings.into_iter().map(|(name, value)| (name, value.to_owned())));
+        let hours = [START, START + 3_600];
+        insert(&store, hours.into_iter().flat_map(|start| [(start, CALLED), (start, SERVED)])).await;
+        roll_up(&store, NEW_YEAR).await;
+        let raw = on_raw_rows(&query("application_map.1m", true, [START, NEW_YEAR]));
+        for (hour, expected) in hours.into_iter().zip(["0 2 1, 1 2 1", "0 2 2"]) {
+            drop_hour(&store, tables, hour).await;
+            let rollups = store.rollup_progress().await;
+            let (statement, preflights) = kit::with_preflights(&store, &raw, NEW_YEAR, rollups).await;
+            assert_eq!(result(&store, &statement.sql).await, expected, "{tables:?}");
+            assert_eq!(result_if_large(&store, &raw, NEW_YEAR).await, expected, "{tables:?}");
+            for (preflight, found) in preflights {
+                let rows = run(&store, &distributed(preflight.sql(), &servers), &settings).await.unwrap();
+                assert!(rows[0].trim_end().ends_with(found.trim_end()), "{rows:?}: {}", preflight.sql());
+            }
+        }
+        engine.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn resent_spans_that_a_full_disk_has_cost_still_count_with_a_warning() {
+    for tables in DROPPED_TABLES {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, store) = kit::engine(dir.path()).await;
+        insert(&store, [START, START + 3_600].map(|start| (start, SERVED))).await;
+        resend_all(&store).await;
+        roll_up(&store, NEW_YEAR).await;
+        drop_hour(&store, tables, START).await;
+        // Only the later copy can still be left out.
+        for (start, expected, has_warning) in [(START, "2 3", true), (START + 3_600, "2 1", false)] {
+            let raw = on_raw_rows(&query("application_map.1m", false, [start, NEW_YEAR]));
+            let statement = kit::statement(&store, &raw, NEW_YEAR).await;
+            assert_eq!(result(&store, &statement.sql).await, expected, "{tables:?}");
+            let warning = statement.freshness.and_then(|it| it.lag);
+            assert_eq!(warning.is_some_and(|it| it.contains("count twice")), has_warning, "{tables:?}");
+        }
+        engine.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn calls_count_although_the_request_log_is_empty() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert(&store, [(START, CALLED)]).await;
+    roll_up(&store, NEW_YEAR).await;
+    let raw = on_raw_rows(&query("application_map.1m", true, [START, NEW_YEAR]));
+    assert_eq!(result(&store, &planned(&store, &raw, NEW_YEAR).await).await, "1 3 1");
     engine.stop().await;
 }

@@ -238,10 +238,7 @@ impl<'a> SpanPlanner<'a> {
 
     /// Single spans are dropped before they expire if the disk fills up. Their metrics count there instead.
     fn while_stored(&self, mut joined: Joined) -> Option<Joined> {
-        if self.table.interval.is_some() && self.range.start < self.planner.closed_until() {
-            let until = self.preflight(StandIns::dropped_until(self.table), &Sql::Integer(1));
-            joined.from = joined.from.max(until.and_then(|it| it.parse().ok()).unwrap_or(0));
-        }
+        joined.from = joined.from.max(self.planner.spans_dropped_until(self.table, self.range.start));
         (joined.from < self.range.end).then_some(joined)
     }
 
@@ -309,6 +306,17 @@ impl Planner<'_> {
         table.interval.map_or(0, |_| first(&SPANS).max(first(&L7_FLOW_LOG)) / 60 * 60)
     }
 
+    /// The time before which a table of metrics has lost its single spans early, if that may be after
+    /// `start`. Otherwise 0.
+    fn spans_dropped_until(&self, table: &Table, start: i64) -> i64 {
+        if table.interval.is_none() || start >= self.closed_until() {
+            return 0;
+        }
+        let until =
+            self.budget.preflight(&self.clock.store, StandIns::dropped_until(table), &Sql::Integer(1));
+        until.and_then(|it| it.parse().ok()).unwrap_or(0)
+    }
+
     /// The minutes of a range that may have copies of these spans, each with their number.
     fn copies(&self, range: &Seconds, stand_ins: &StandIns) -> Option<Vec<(i64, u64)>> {
         // These ranges are the same for most statements of a page.
@@ -328,11 +336,12 @@ impl Planner<'_> {
         let Some(found) = stand_ins.and_then(|it| self.copies(&range, it)) else {
             return Resent::anywhere_in(&(range.start.max(from)..range.end));
         };
+        let from = found.first().map_or(from, |(first, _)| from.max(self.spans_dropped_until(table, *first)));
         let (expired, kept) = found.split_at(found.partition_point(|(minute, _)| *minute < from));
         if let Some((last, _)) = expired.last() {
             let lag = Some(format!(
-                "up to {} spans that were resent before {} UTC count twice: they have expired, and only \
-                 their metrics remain",
+                "up to {} spans that were resent before {} UTC count twice: they are no longer stored, \
+                 and only their metrics remain",
                 expired.iter().map(|(_, copies)| copies).sum::<u64>(),
                 format_time((last + 60) * 1_000_000, None).unwrap_or_default(),
             ));

@@ -198,14 +198,26 @@ impl StandIns {
         format!("SELECT count(), toString(min(first)) FROM ({})", firsts.join(" UNION ALL "))
     }
 
-    /// A preflight for the minute before which a table has rows but no single spans, or else 0.
+    /// A preflight for the hour before which a table has rows but lacks single spans, or else 0. A full disk
+    /// costs the partitions of `spans` and of the request log one at a time.
     pub(crate) fn dropped_until(metrics: &Table) -> String {
+        let [spans, log] = [&SPANS, &L7_FLOW_LOG].map(|table| {
+            let hour = format!("if(count() = 0, {}, intDiv(toUInt32(min(time)), 3600) * 3600)", u32::MAX);
+            format!("assumeNotNull((SELECT toUInt32({hour}) FROM {}))", name(table))
+        });
+        // The log also starts later if the first spans were all calls, for which it has no rows.
+        let lacks_log = match metrics.field("span_role") {
+            Some(_) => format!(
+                "assumeNotNull((SELECT count() FROM (SELECT 1 FROM {} WHERE time >= first_span AND time < \
+                 first_request AND observation_point >= {CLIENT_SPAN} AND span_role != {CALL} LIMIT 1))) > 0",
+                name(metrics)
+            ),
+            None => "0".to_owned(),
+        };
         format!(
-            "WITH assumeNotNull(({})) AS kept, if(kept.1 = 0, {}, intDiv(toUInt32(kept.2), 60) * 60) AS \
-             until SELECT 0, \
+            "WITH {spans} AS first_span, {log} AS first_request, if({lacks_log}, first_request, first_span) \
+             AS until SELECT 0, \
              toString(if(assumeNotNull((SELECT toUInt32(min(time)) FROM {})) < until, until, 0))",
-            Self::first_second(),
-            u32::MAX,
             name(metrics),
         )
     }
