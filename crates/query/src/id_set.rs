@@ -20,6 +20,8 @@ const INLINED_BYTES_MAX: usize = 3 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct IdSet {
     pub(crate) sql: String,
+    /// Whether each ID comes with its kind.
+    pub(crate) pairs: bool,
     /// Without this, the subquery returns one array for some exact names.
     pub(crate) search: Option<Search>,
 }
@@ -29,8 +31,6 @@ pub struct IdSet {
 pub(crate) struct Search {
     /// A condition on `kind`.
     pub(crate) kinds: String,
-    /// Whether rows have a kind before their ID.
-    pub(crate) pairs: bool,
 }
 
 /// The IDs of an [`IdSet`], as the text of an array.
@@ -47,11 +47,11 @@ impl IdSet {
             None => format!("SELECT 0, substring(toString(({})), 1, {LITERAL_BYTES_MAX})", self.sql),
             // An ID takes at least two bytes, so a result that reaches the limit is also cut off. Sorting
             // lets identical queries stay identical.
-            Some(Search { kinds, pairs }) => format!(
+            Some(Search { kinds }) => format!(
                 "SELECT (SELECT count() FROM (SELECT 1 FROM {DICTIONARY} WHERE {kinds} LIMIT {})), \
                  substring(toString(arraySort(groupArray({}))), 1, {SEARCH_BYTES_MAX}) FROM ({} LIMIT {})",
                 Self::MANY_NAMES,
-                if *pairs { "(kind, id)" } else { "id" },
+                if self.pairs { "(kind, id)" } else { "id" },
                 self.sql,
                 SEARCH_BYTES_MAX / 2,
             ),
@@ -71,14 +71,16 @@ impl IdSet {
 
     /// Replaces the subquery with its result in the text of its statement, unless that gets too long.
     pub fn inline(&self, ids: &Ids, sql: &mut String) {
-        let each = |element| format!("arrayJoin(CAST(materialize('{}'), 'Array({element})'))", ids.0);
+        let element = if self.pairs { "Tuple(UInt8, UInt32)" } else { "UInt32" };
+        let each = || format!("arrayJoin(CAST(materialize('{}'), 'Array({element})'))", ids.0);
         let result = match &self.search {
-            // An empty literal has no type.
             _ if !ids.is_empty() && ids.0.len() <= LITERAL_BYTES_MAX => format!("({})", ids.0),
+            // An empty literal has no type. Services that are named by their address have no IDs.
+            None if ids.is_empty() => format!("(CAST('[]', 'Array({element})'))"),
             None => return,
-            Some(Search { kinds: _, pairs: false }) => format!("(SELECT {})", each("UInt32")),
             // A set of two columns is four times as fast as one of tuples.
-            Some(_) => format!("(SELECT untuple({}))", each("Tuple(UInt8, UInt32)")),
+            Some(_) if self.pairs => format!("(SELECT untuple({}))", each()),
+            Some(_) => format!("(SELECT {})", each()),
         };
         let subquery = format!("({})", self.sql);
         if sql.len() + sql.matches(&subquery).count() * result.len() <= INLINED_BYTES_MAX {

@@ -13,7 +13,7 @@ use std::{
 use crate::{
     Error, IdSet, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
     id_set::Search,
-    render::{SQL_BYTES_MAX, Sql, compiled_size, id_rows, text, with_constants},
+    render::{SQL_BYTES_MAX, Sql, compiled_size, id_rows, id_set, text, with_constants},
     rollup::Freshness,
 };
 
@@ -79,9 +79,11 @@ impl Budget {
         })
     }
 
-    /// Records a constant that is an array of IDs.
-    pub(crate) fn id_set(&self, subquery: String) -> Sql {
-        self.add_id_set(IdSet { sql: subquery.clone(), search: None });
+    /// Records a constant that is an array of the IDs, or (kind, ID) pairs, whose dictionary rows satisfy a
+    /// condition.
+    pub(crate) fn id_set(&self, pairs: bool, condition: &Sql) -> Sql {
+        let subquery = id_set(pairs, condition);
+        self.add_id_set(IdSet { sql: subquery.clone(), pairs, search: None });
         Sql::Constant(self.constant(subquery))
     }
 
@@ -89,8 +91,8 @@ impl Budget {
     /// satisfy a condition. Those may be millions, which are too many for an array.
     pub(crate) fn search(&self, subject: Sql, kinds: &Sql, condition: &Sql) -> Sql {
         let pairs = matches!(subject, Sql::Tuple(_));
-        let (ids, search) = (id_rows(pairs, condition), Search { kinds: text(kinds), pairs });
-        self.add_id_set(IdSet { sql: ids.clone(), search: Some(search) });
+        let (ids, search) = (id_rows(pairs, condition), Search { kinds: text(kinds) });
+        self.add_id_set(IdSet { sql: ids.clone(), pairs, search: Some(search) });
         Sql::InDictionary { subject: Box::new(subject), ids }
     }
 

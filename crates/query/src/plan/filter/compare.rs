@@ -18,7 +18,7 @@ use crate::{
     clock::Clock,
     error::clip,
     plan::{attribute::Owner, budget::Budget, range::seconds, tag},
-    render::{Sql, attribute_text, has_name, id_set, matches_name, may_be_short_lived, possible_kinds},
+    render::{Sql, attribute_text, has_name, matches_name, may_be_short_lived, possible_kinds},
     selection::{Expr, ExprKind, Literal, Operator, Relation},
 };
 
@@ -264,7 +264,7 @@ impl<'a> Comparison<'a> {
         if self.operator != Operator::Equal {
             return self.budget.search(subject, kinds, condition);
         }
-        let ids = self.budget.id_set(id_set(matches!(subject, Sql::Tuple(_)), condition));
+        let ids = self.budget.id_set(matches!(subject, Sql::Tuple(_)), condition);
         // Without a function around it, ClickHouse would read the subquery as a table of arrays.
         Sql::Infix("IN", vec![subject, Sql::Call("arrayDistinct", vec![ids])])
     }
