@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use metaflow_actors::store::Store;
 use metaflow_schema::enums::ObservationPoint::{self, Client, ClientProcess, Rest, Server, ServerProcess};
 use metaflow_schema::enums::{Kind, L7Protocol};
+use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
 use proptest::{
     collection::vec,
     sample::select,
@@ -226,9 +227,16 @@ async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
 
 #[tokio::test]
 async fn every_table_counts_each_request_once() {
+    let mut cases = [cases(), timing_cases()].concat();
+    count_in_every_table(cases.clone()).await;
+    // Without merged clients, the per-minute rows also show which links of the per-second rows differ.
+    cases.retain(|(_, rows, _)| rows.iter().all(|one| one.client != ANY_CLIENT_KEY && !one.is_sampled));
+    count_in_every_table(cases).await;
+}
+
+async fn count_in_every_table(cases: Vec<(&str, Vec<Observation>, u32)>) {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
-    let cases = [cases(), timing_cases()].concat();
     let servers: Vec<_> = (1..).zip(&cases).map(|(port, (_, rows, _))| (port, rows.clone())).collect();
     insert(&store, &servers).await;
     // Only per-second rows separate the gaps of rolling restarts.

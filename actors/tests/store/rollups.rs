@@ -2,17 +2,18 @@
 
 use metaflow_actors::store::{RollupJob, Store};
 use metaflow_query::{
-    Compiled, Request, Statement, StoreState, compile_with,
+    Compiled, Ids, Request, Statement, StoreState, compile_with,
     rollup::{Progress, table_name},
 };
 use metaflow_schema::{
     Table,
     enums::{ObservationPoint, SpanRole},
     rollup::INPUT_TABLES,
+    tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG},
 };
 use metaflow_testkit::until;
 
-use crate::kit::{self, NEW_YEAR, query_result, roll_up};
+use crate::kit::{self, NEW_YEAR, query_result, roll_up, roll_up_large};
 
 /// Three hours of traffic end ten minutes before the queries.
 const START: u32 = NEW_YEAR - 11_400;
@@ -83,6 +84,25 @@ async fn the_values_of_tags_are_listed_from_the_rollups() {
             names.sort();
             assert_eq!(names.join(" "), expected, "{query}");
         }
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn names_without_ids_are_not_looked_up_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert_traffic(&store).await;
+    let progress = roll_up(&store, UNTIL).await.progress;
+    for (filter, expected) in [("auto_service = '10.0.0.5'", "3085"), ("pod != 'gone'", "18514")] {
+        let query = format!("SELECT Sum(request) FROM application WHERE {filter}");
+        let Statement { mut sql, id_sets, .. } = compiled(&query, Some(progress));
+        for set in id_sets {
+            let found = store.rows(&set.lookup().sql).await.unwrap().concat();
+            set.inline(&Ids::parse(&found[1]).unwrap(), &mut sql);
+        }
+        assert!(!sql.contains("flow_tag."), "{sql}");
+        assert_eq!(cell(&store, &sql).await, expected, "{filter}");
     }
     engine.stop().await;
 }
@@ -204,6 +224,75 @@ async fn links_whose_sides_agree_or_that_have_only_one_are_compared_in_one_pass(
 }
 
 #[tokio::test]
+async fn a_large_fleet_compares_its_sides_by_the_per_minute_rows() {
+    const ROWS: u64 = 60_000;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // Of 500 servers, the first has no agent.
+    for (interval, seconds, requests) in [("1s", 60, 1), ("1m", 1, 60)] {
+        let sql = format!(
+            "INSERT INTO flow_metrics.`application_map.{interval}` (time, server_key, client_key, request, \
+             observation_point) SELECT {START} + intDiv(number, 500), intHash64(number % 500), 5, \
+             {requests}, if(number % 500 = 0, 3, arrayJoin([3, 4])) FROM numbers({})",
+            500 * seconds
+        );
+        cell(&store, &sql).await;
+    }
+    let before = kit::rows_read(&store).await;
+    RollupJob::new(store.clone()).with_second_rows_max(0).run(UNTIL).await.unwrap();
+    // Both passes over the per-second rows only count them.
+    assert_eq!((kit::rows_read(&store).await - before) / ROWS, 2);
+    let raw = "SELECT Sum(request) FROM application.1s WHERE server_key > 0";
+    assert_eq!(query_result(&store, raw).await, [["30060"]]);
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn per_second_rows_count_where_the_per_minute_rows_have_other_links() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // Each is a server's key, a client's, and the requests. Only the clients have agents.
+    let seconds = ["70, 5, 1", "70, 6, 2", "80, 5, 4"];
+    let cases = [
+        ("merged clients", ["70, 1, 3", "80, 5, 4"].as_slice()),
+        ("merged servers", &["0, 0, 7"]),
+        ("a killed agent", &["70, 5, 1"]),
+    ];
+    for (time, (name, minutes)) in (START..).step_by(3_600).zip(cases) {
+        for (interval, rows) in [("1s", &seconds[..]), ("1m", minutes)] {
+            let rows = Vec::from_iter(rows.iter().map(|row| format!("({time}, 3, {row})"))).join(", ");
+            let columns = "time, observation_point, server_key, client_key, request";
+            let table = format!("flow_metrics.`application_map.{interval}`");
+            cell(&store, &format!("INSERT INTO {table} ({columns}) VALUES {rows}")).await;
+        }
+        roll_up_large(&store, UNTIL).await;
+        let raw = format!("SELECT Sum(request) FROM application.1s WHERE server_key > 0 AND time = {time}");
+        assert_eq!(query_result(&store, &raw).await, [["7"]], "{name}");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_timeout_that_only_per_second_rows_have_keeps_the_late_response_from_counting() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // The client's agent is killed before it has written the minute.
+    let (timeout, response) = (format!("{START}, 3, 0, 1"), format!("{START} + 420, 4, 1, 0"));
+    for (intervals, row, until) in [(&["1s"][..], timeout, 420), (&["1s", "1m"], response, 480)] {
+        for interval in intervals {
+            let columns = "server_key, client_key, request, time, observation_point, response, timeout";
+            let table = format!("flow_metrics.`application_map.{interval}`");
+            cell(&store, &format!("INSERT INTO {table} ({columns}) VALUES (70, 5, 1, {row})")).await;
+        }
+        roll_up_large(&store, START + until).await;
+    }
+    let range = format!("time >= {START} AND time < {START} + 480");
+    let raw = format!("SELECT Sum(request) FROM application_map.1s WHERE {range} AND pid_0 = 0");
+    assert_eq!(query_result(&store, &raw).await, [["1"]]);
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn a_search_for_late_rows_reads_older_minutes_only_if_they_have_some() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
@@ -229,6 +318,29 @@ async fn a_search_for_late_rows_reads_older_minutes_only_if_they_have_some() {
     for table in INPUT_TABLES {
         insert(table, seconds[1] - 30, 1).await;
         assert_eq!(search().await, 1, "{}", table.name);
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn late_rows_are_found_on_both_sides_of_the_start_of_the_recent_minutes() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // The tables' periods of one, five and fifteen minutes start at different times before this.
+    let until = UNTIL + 840;
+    let insert = async |table: &Table, seconds: String| {
+        let sql = format!("INSERT INTO {} (time) SELECT toDateTime({seconds})", table_name(table));
+        cell(&store, &sql).await
+    };
+    for table in INPUT_TABLES {
+        insert(table, format!("{until} - 1 - 60 * arrayJoin(range(16))")).await;
+    }
+    roll_up(&store, until).await;
+    for (table, first_recent) in [(&APPLICATION_MAP_1S, 2), (&L7_FLOW_LOG, 4), (&APPLICATION_MAP_1M, 14)] {
+        for minutes_ago in [first_recent, first_recent + 1] {
+            insert(table, (until - 60 * minutes_ago).to_string()).await;
+            assert_eq!(roll_up(&store, until).await.minutes, 1, "{}, {minutes_ago}", table.name);
+        }
     }
     engine.stop().await;
 }

@@ -8,6 +8,8 @@ pub mod sides;
 
 use std::ops::Range;
 
+use metaflow_schema::Type;
+
 use crate::render::counting::{
     self, Seconds,
     clients::Clients,
@@ -70,6 +72,16 @@ impl Freshness {
 /// The condition that `time` is in a range of Unix seconds.
 pub fn within(range: &Range<u32>) -> String {
     counting::within(&seconds(range))
+}
+
+/// An expression for the Unix second at which a row's minute starts.
+pub fn start_of_minute(table: &metaflow_schema::Table) -> &'static str {
+    match table.columns().iter().find(|it| it.name == "time").map(|it| it.cells) {
+        // ClickHouse divides unsigned numbers twice as fast as the signed ones inside these types.
+        Some(Type::Micros) => "toUInt32(intDiv(reinterpretAsUInt64(time), 60000000) * 60)",
+        Some(Type::Nanos) => "toUInt32(intDiv(reinterpretAsUInt64(time), 60000000000) * 60)",
+        _ => "toUInt32(toStartOfMinute(time))",
+    }
 }
 
 /// A statement whose second column is for [`Spans::parse`].

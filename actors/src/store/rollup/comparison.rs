@@ -1,4 +1,4 @@
-//! Compares the sides of one table's links, in all regions.
+//! Compares the sides of each link, in all regions.
 
 use std::{ops::Range, pin::pin};
 
@@ -7,52 +7,96 @@ use metaflow_query::rollup::{
     observations::{self, Comparison, Difference, Observation},
     sides::{Chooser, Departure},
 };
-use metaflow_schema::Table;
+use metaflow_schema::{Table, rollup::Rollup};
+use tokio::time::timeout;
 
-use super::{Error, MissingShards, Store, limits};
+use super::{Error, MissingShards, STATEMENT_TIMEOUT, Store, limits, timed_out};
 
 /// The links that one statement lists, which take up to 2 MB.
 const STATEMENT_LINKS_MAX: usize = 50_000;
+/// After this many, other tasks get a turn.
+const ROWS_PER_YIELD: usize = 1_024;
 
-/// Only one server's observations are in memory at a time.
-pub(super) async fn departures(
-    store: &Store,
-    table: &'static Table,
-    range: Range<u32>,
-    missing: &MissingShards,
-) -> Result<Vec<Departure>, Error> {
-    let chooser = Chooser { comparison: Comparison::of(table), range: range.clone() };
-    let (mut departures, mut undecided) = (vec![], vec![]);
-    for_each_row(store, observations::differences(table, &range), missing, |row| {
-        let link = Difference::decode(row);
-        match link.only_side {
-            Some(side) => chooser.choose_only_side(&link, side, &mut departures),
-            None => undecided.push(link),
-        }
-    })
-    .await?;
-    // A link that is forwarded to may be listed twice, and must not be read by two statements.
-    undecided.sort_unstable_by_key(|link| (link.server, link.client));
-    undecided.dedup_by_key(|link| (link.server, link.client));
-    // A server's links may continue in the next statement.
-    let mut of_server = Vec::<Observation>::new();
-    for links in undecided.chunks(STATEMENT_LINKS_MAX) {
-        for_each_row(store, observations::select(table, &range, links), missing, |row| {
-            let observation = Observation::decode(row);
-            if of_server.first().is_some_and(|first| first.server != observation.server) {
-                chooser.choose(&of_server, &mut departures);
-                of_server.clear();
-            }
-            of_server.push(observation);
-        })
-        .await?;
+/// Compares whole minutes.
+pub(super) struct Comparer<'a> {
+    pub(super) store: &'a Store,
+    pub(super) range: Range<u32>,
+    pub(super) missing: &'a MissingShards,
+}
+
+/// With the number of their table.
+pub(super) type Departures = Vec<(u32, Departure)>;
+
+impl Comparer<'_> {
+    pub(super) async fn departures(&self, table: &'static Table) -> Result<Departures, Error> {
+        self.choose(table, &self.differences(table).await?).await
     }
-    chooser.choose(&of_server, &mut departures);
-    Ok(departures)
+
+    /// The departures of both raw tables, if they have the same traffic in each minute. The per-minute rows
+    /// then usually show for both which links differ, at a third of the cost.
+    pub(super) async fn departures_of_both(&self, rollup: &Rollup) -> Result<Departures, Error> {
+        let mut differences = self.differences(rollup.raw_minutes).await?;
+        let mut departures = self.choose(rollup.raw_minutes, &differences).await?;
+        let sql = observations::have_same_links(rollup, &self.range);
+        if self.store.rows_of_shards(&sql, self.missing).await?.concat() != ["1"] {
+            differences = self.differences(rollup.raw_seconds).await?;
+        }
+        departures.extend(self.choose(rollup.raw_seconds, &differences).await?);
+        Ok(departures)
+    }
+
+    async fn differences(&self, table: &'static Table) -> Result<Vec<Difference>, Error> {
+        let (sql, mut links) = (observations::differences(table, &self.range), vec![]);
+        self.for_each_row(sql, |row| links.push(Difference::decode(row))).await?;
+        Ok(links)
+    }
+
+    /// Only one server's observations are in memory at a time.
+    async fn choose(&self, table: &'static Table, differences: &[Difference]) -> Result<Departures, Error> {
+        let chooser = Chooser { comparison: Comparison::of(table), range: self.range.clone() };
+        let (mut departures, mut undecided) = (vec![], vec![]);
+        for links in differences.chunks(ROWS_PER_YIELD) {
+            for link in links {
+                match link.only_side {
+                    Some(side) => chooser.choose_only_side(link, side, &mut departures),
+                    None => undecided.push(*link),
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        // A link that is forwarded to may be listed twice, and must not be read by two statements.
+        undecided.sort_unstable_by_key(|link| (link.server, link.client));
+        undecided.dedup_by_key(|link| (link.server, link.client));
+        // A server's links may continue in the next statement.
+        let mut of_server = Vec::<Observation>::new();
+        for links in undecided.chunks(STATEMENT_LINKS_MAX) {
+            self.for_each_row(observations::select(table, &self.range, links), |row| {
+                let observation = Observation::decode(row);
+                if of_server.first().is_some_and(|first| first.server != observation.server) {
+                    chooser.choose(&of_server, &mut departures);
+                    of_server.clear();
+                }
+                of_server.push(observation);
+            })
+            .await?;
+        }
+        chooser.choose(&of_server, &mut departures);
+        Ok(departures.into_iter().map(|it| (table.number, it)).collect())
+    }
+
+    async fn for_each_row<const BYTES: usize>(
+        &self,
+        sql: String,
+        visit: impl FnMut(&[u8; BYTES]),
+    ) -> Result<(), Error> {
+        timeout(STATEMENT_TIMEOUT, stream_rows(self.store, sql, self.missing, visit))
+            .await
+            .map_err(|_| timed_out())?
+    }
 }
 
 /// Streams a result whose binary rows have a fixed length.
-async fn for_each_row<const BYTES: usize>(
+async fn stream_rows<const BYTES: usize>(
     store: &Store,
     sql: String,
     missing: &MissingShards,
@@ -63,7 +107,7 @@ async fn for_each_row<const BYTES: usize>(
     while let Some(chunk) = body.try_next().await? {
         buffer.extend_from_slice(&chunk);
         let (rows, rest) = buffer.as_chunks::<BYTES>();
-        for rows in rows.chunks(1_024) {
+        for rows in rows.chunks(ROWS_PER_YIELD) {
             rows.iter().for_each(&mut visit);
             tokio::task::yield_now().await;
         }

@@ -12,7 +12,7 @@ use metaflow_query::rollup::{
     Resent, Servers, Sources, Spans, StandIns, StoredSpans, add_up_minutes, find_overlaps, find_resent_spans,
     find_spans, find_stand_ins, find_unnamed_clients, has_peers_to_name, observations, overlaps,
     sides::{APART_SECONDS, Departure, LATE_SECONDS},
-    table_name, within,
+    start_of_minute, table_name, within,
 };
 use metaflow_schema::{
     Table,
@@ -26,11 +26,10 @@ use metaflow_schema::{
 };
 
 use super::{
-    Error, MINUTE, MissingShards, STATEMENT_TIMEOUT, Store,
-    comparison::departures,
+    Error, MINUTE, MissingShards, Store,
+    comparison::{Comparer, Departures},
     number, qualified, row,
     schedule::{self, Inputs, Published},
-    timed_out,
 };
 
 const _: () = assert!(
@@ -44,8 +43,7 @@ struct Minute {
     inputs: Inputs,
     /// See [`observations::volume`].
     volumes: Inputs,
-    /// With the number of their table.
-    departures: Vec<(u32, Departure)>,
+    departures: Departures,
     /// The spans of the adjacent minutes that may be the callers or servers of this minute's.
     adjacent_spans: u64,
     /// The copies of resent spans.
@@ -78,17 +76,13 @@ pub(super) async fn compute(
         revised.start.saturating_sub(APART_SECONDS)..revised.end.saturating_add(APART_SECONDS).min(until);
     // Taken before anything is read, so that a higher generation has seen at least as much.
     let (generation, _) = store.next_generation().await?;
-    let mut minutes = stored_minutes(store, &revised, missing).await?;
-    for (at, table) in COUNTED_TABLES.into_iter().enumerate() {
-        if minutes.values().any(|minute| minute.inputs[at] > 0) {
-            let departures = departures(store, table, compared.clone(), missing);
-            for departure in
-                tokio::time::timeout(STATEMENT_TIMEOUT, departures).await.map_err(|_| timed_out())??
-            {
-                if let Some(minute) = minutes.get_mut(&departure.minute()) {
-                    minute.departures.push((table.number, departure));
-                }
-            }
+    let mut minutes = stored_minutes(store, &revised, &compared, missing).await?;
+    let departures =
+        compare(&Comparer { store, range: compared, missing }, &minutes, second_rows_max).await?;
+    minutes.retain(|start, _| revised.contains(start));
+    for (table, departure) in departures {
+        if let Some(minute) = minutes.get_mut(&departure.minute()) {
+            minute.departures.push((table, departure));
         }
     }
     count_adjacent_spans(store, &revised, missing, &mut minutes).await?;
@@ -114,6 +108,27 @@ pub(super) async fn compute(
     };
     store.insert_lines(&MANIFEST, minutes.iter().map(line).collect()).await?;
     Ok(minutes.len())
+}
+
+async fn compare(
+    comparer: &Comparer<'_>,
+    minutes: &BTreeMap<u32, Minute>,
+    second_rows_max: u64,
+) -> Result<Departures, Error> {
+    let has_rows = |table, rows: u64| minutes.values().any(|minute| minute.inputs[index(table)] > rows);
+    let mut tables = Vec::from_iter(COUNTED_TABLES.into_iter().filter(|table| has_rows(table, 0)));
+    let mut departures = vec![];
+    for rollup in &ROLLUPS {
+        if has_rows(rollup.raw_seconds, second_rows_max) && minutes.values().all(|it| it.is_complete(rollup))
+        {
+            departures.extend(comparer.departures_of_both(rollup).await?);
+            tables.retain(|it| it.family != rollup.raw_seconds.family);
+        }
+    }
+    for table in tables {
+        departures.extend(comparer.departures(table).await?);
+    }
+    Ok(departures)
 }
 
 /// The number of per-second rows of requests in the minute before `until`.
@@ -177,6 +192,13 @@ impl Minute {
         !ROLLUPS.iter().any(has_lost) && (has_grown || is_intact && self.digest() != published.digest)
     }
 
+    /// Whether both raw tables have the same traffic.
+    fn is_complete(&self, rollup: &Rollup) -> bool {
+        let [seconds, minutes] = [rollup.raw_seconds, rollup.raw_minutes].map(index);
+        (self.inputs[seconds] > 0) == (self.inputs[minutes] > 0)
+            && self.volumes[seconds] == self.volumes[minutes]
+    }
+
     /// `None` if there are no rows.
     fn source(&self, rollup: &Rollup, second_rows_max: u64) -> Option<Source> {
         let tables = [rollup.raw_seconds, rollup.raw_minutes];
@@ -186,8 +208,7 @@ impl Minute {
             return (self.inputs[minutes] > 0).then_some(Source::Minutes);
         }
         // One that was killed has lost its last ones.
-        let is_complete = self.inputs[minutes] > 0 && self.volumes[seconds] == self.volumes[minutes];
-        if !is_complete || self.inputs[seconds] <= second_rows_max {
+        if !self.is_complete(rollup) || self.inputs[seconds] <= second_rows_max {
             return Some(Source::Seconds);
         }
         let [of_seconds, of_minutes] = tables.map(|table| {
@@ -224,20 +245,21 @@ fn sources(
     ranges
 }
 
-/// The minutes of a range that have rows in any region.
+/// The `revised` minutes that have rows in any region. The other `compared` ones get only their metrics.
 async fn stored_minutes(
     store: &Store,
-    range: &Range<u32>,
+    revised: &Range<u32>,
+    compared: &Range<u32>,
     missing: &MissingShards,
 ) -> Result<BTreeMap<u32, Minute>, Error> {
     let counts = INPUT_TABLES.map(|table| {
         format!(
-            "SELECT {} AS source, toUInt32(toStartOfMinute(time)) AS minute, count(), sum({}) FROM {} WHERE \
-             {} GROUP BY minute",
+            "SELECT {} AS source, {} AS minute, count(), sum({}) FROM {} WHERE {} GROUP BY minute",
             index(table),
+            start_of_minute(table),
             observations::volume(table),
             table_name(table),
-            within(range),
+            within(if table.interval.is_some() { compared } else { revised }),
         )
     });
     let mut minutes = BTreeMap::<u32, Minute>::new();

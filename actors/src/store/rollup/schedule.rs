@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use metaflow_query::rollup::{
     sides::{APART_SECONDS, LATE_SECONDS},
-    table_name, within,
+    start_of_minute, table_name, within,
 };
 use metaflow_schema::{rollup::INPUT_TABLES, tables::rollup::MANIFEST};
 use tokio::time::Instant;
@@ -16,8 +16,12 @@ use super::{Error, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, RECENCY, Stor
 
 /// Most late rows are at most this old.
 const RECENT_SECONDS: u32 = 300;
-/// A multiple of the periods in the tables' sort keys.
-const KEY_PERIOD_SECONDS: u32 = 900;
+/// The periods that the tables' sort keys start with, and their seconds.
+const KEY_PERIODS: [(&str, u32); 3] = [
+    ("toStartOfMinute(time)", 60),
+    ("toStartOfFiveMinutes(time)", 300),
+    ("toStartOfFifteenMinutes(time)", 900),
+];
 /// A batch spans at most this long.
 pub(super) const BATCH_SECONDS_MAX: u32 = 2_700;
 /// It takes more minutes only while it has fewer rows, which take ClickHouse some seconds.
@@ -138,8 +142,8 @@ pub(super) async fn due_minutes(
         .map(|(at, (table, ranges))| {
             let ranges: Vec<_> = ranges.iter().map(within).collect();
             format!(
-                "SELECT {at} AS source, toUInt32(toStartOfMinute(time)) AS minute, count() FROM {} WHERE {} \
-                 GROUP BY minute",
+                "SELECT {at} AS source, {} AS minute, count() FROM {} WHERE {} GROUP BY minute",
+                start_of_minute(table),
                 table_name(table),
                 ranges.join(" OR "),
             )
@@ -232,13 +236,17 @@ async fn grown_partitions(
     until: u32,
     missing: &MissingShards,
 ) -> Result<[Vec<Range<u32>>; INPUT_TABLES.len()], Error> {
-    let recent = until.saturating_sub(APART_SECONDS) / KEY_PERIOD_SECONDS * KEY_PERIOD_SECONDS;
+    let periods = INPUT_TABLES.map(|table| {
+        let period = KEY_PERIODS.into_iter().find(|(key, _)| table.order_by.contains(key));
+        period.expect("raw rows are sorted by a period")
+    });
+    let recents = periods.map(|(_, seconds)| until.saturating_sub(APART_SECONDS) / seconds * seconds);
     let partitions = INPUT_TABLES.map(|table| {
         table.partition.key().zip(table.partition.seconds()).expect("raw rows are partitioned by time")
     });
     let counts = INPUT_TABLES.iter().zip(partitions).enumerate().map(|(at, (table, (start, length)))| {
+        let (period, recent) = (periods[at].0, recents[at]);
         let (name, latest) = (table_name(table), recent / length * length);
-        let period = table.order_by.iter().find(|key| key.starts_with("toStartOf")).unwrap_or(&"time");
         format!(
             "SELECT {at} AS source, toUInt32({start}), count() FROM {name} WHERE {start} < \
              toDateTime({latest}) GROUP BY {start} UNION ALL SELECT {at}, toUInt32({latest}), count() FROM \
@@ -246,22 +254,25 @@ async fn grown_partitions(
         )
     });
     let stored = counted_rows(store, &counts.collect::<Vec<_>>().join(" UNION ALL "), missing).await?;
+    // By hour, and by minute where that is recent for some of the tables.
+    let earliest = recents.into_iter().fold(until, u32::min);
     let sql = format!(
-        "SELECT toUInt32(toStartOfHour(time)) AS hour, sumForEach(latest) FROM (SELECT time, \
-         argMax(inputs, generation) AS latest FROM {} WHERE width = {MINUTE} AND {} GROUP BY time) GROUP BY \
-         hour",
+        "SELECT toUInt32(if(time < {earliest}, toStartOfHour(time), time)) AS start, sumForEach(latest) FROM \
+         (SELECT time, argMax(inputs, generation) AS latest FROM {} WHERE width = {MINUTE} AND {} GROUP BY \
+         time) GROUP BY start",
         table_name(&MANIFEST),
-        within(&(stored.keys().next().map_or(recent, |first| *first)..recent)),
+        within(&(stored.keys().copied().fold(earliest, u32::min)..until)),
     );
-    let parse = |cells| row(cells).and_then(|[hour, inputs]| Ok((number(&hour)?, parse_inputs(&inputs)?)));
+    let parse = |cells| row(cells).and_then(|[start, inputs]| Ok((number(&start)?, parse_inputs(&inputs)?)));
     let computed: BTreeMap<u32, Inputs> =
         store.rows(&sql).await?.into_iter().map(parse).collect::<Result<_, _>>()?;
     Ok(std::array::from_fn(|at| {
+        let recent = recents[at];
         let grown = stored.iter().filter(|(_, rows)| rows[at] > 0).filter_map(|(&start, rows)| {
             let partition = start..start.saturating_add(partitions[at].1).min(recent);
             let known: u64 = computed.range(partition.clone()).map(|(_, inputs)| inputs[at]).sum();
-            // Lost rows could hide late ones, of which the latest partition gets most.
-            (rows[at] > known || rows[at] < known && partition.end == recent).then_some(partition)
+            // Lost rows could hide late ones, of which the last minutes get most.
+            (rows[at] > known || rows[at] < known && partition.end >= earliest).then_some(partition)
         });
         let mut ranges = Vec::<Range<u32>>::new();
         for range in grown.chain(std::iter::once(recent..until)) {

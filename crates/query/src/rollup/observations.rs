@@ -7,8 +7,9 @@ use std::{collections::BTreeSet, ops::Range};
 
 use metaflow_schema::{
     Table,
-    enums::{L7Type, ResponseStatus},
-    tables::sides::BOUNDARY_SECONDS,
+    enums::{L7Type, ResponseStatus, SidecarHop},
+    rollup::Rollup,
+    tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS},
 };
 
 use super::{Side, seconds, sides::LATE_SECONDS};
@@ -223,6 +224,37 @@ pub fn differences(table: &'static Table, range: &Range<u32>) -> String {
         name(table),
     );
     format!("SELECT server, link.1, link.2, link.3, toUInt8(common_side) FROM ({by_server}) ORDER BY server")
+}
+
+/// A statement that returns 1 if the [`differences`] of the per-minute rows also serve the per-second rows,
+/// given that both have the same [`volume`] in each minute of the range.
+///
+/// They must also have the same failures before it. And a minute may have so many links that an agent merges
+/// them, although none of its seconds has.
+pub fn have_same_links(rollup: &Rollup, range: &Range<u32>) -> String {
+    let Rollup { raw_seconds, raw_minutes, .. } = *rollup;
+    let Measures { failures, has_failed, .. } = Measures::of(raw_minutes);
+    let (links, range) = (Links(raw_minutes), seconds(range));
+    let (is_observation, early) =
+        (links.is_observation(), range.start - i64::from(LATE_SECONDS)..range.start);
+    let [of_seconds, of_minutes] = [(raw_seconds, 1), (raw_minutes, -1)].map(|(table, sign)| {
+        format!(
+            "SELECT {sign} * toInt64(sum({failures})) AS failed, 0 AS merged FROM {} PREWHERE {has_failed} \
+             WHERE {} AND {is_observation}",
+            name(table),
+            within(&early),
+        )
+    });
+    // A hop from a sidecar has no client in either table.
+    let hops = format!(" AND sidecar_hop != {}", SidecarHop::Inbound as u8);
+    format!(
+        "SELECT sum(failed) = 0 AND sum(merged) = 0 FROM ({of_seconds} UNION ALL {of_minutes} UNION ALL \
+         SELECT 0, count() FROM {} PREWHERE client_key = {ANY_CLIENT_KEY}{} OR server_key = 0 \
+         WHERE {} AND {is_observation})",
+        name(raw_minutes),
+        if links.has_requests() { &hops } else { "" },
+        within(&range),
+    )
 }
 
 /// A statement for the observations of some [`differences`] of a range, ordered by server. It takes up to 42
