@@ -130,13 +130,15 @@ test("hostile clients harm only themselves", async (t) => {
   t.after(() => loader.kill());
   const lines = createInterface({ input: loader.stdout })[Symbol.asyncIterator]();
   const pages = (await lines.next()).value.split(" ").filter((name) => !name.includes("trace"));
-  const [failures, pageMs] = [[], []];
+  const [failures, pageMs, pushMs] = [[], [], []];
 
   const [calls, pushes] = await Promise.all([
     repeat(200, async () => (await fetch(`${shop}/ledger`)).text()),
     repeat(1_000, async (n) => {
       const body = loki([`modest-${n % 100}`], `ledger ${n}`);
+      const start = Date.now();
       const response = await fetch(`${url}/loki/api/v1/push`, { method: "POST", headers: JSON_TYPE, body });
+      pushMs.push(Date.now() - start);
       if (!response.ok) failures.push(`a push: ${await response.text()}`);
     }),
     repeat(2_000, async (n) => {
@@ -163,11 +165,11 @@ test("hostile clients harm only themselves", async (t) => {
       repeat(0, (n) => attack(SENDER, 10_000, ...PUSHES[at % PUSHES.length](n * 40 + at))),
     ),
   ]);
-  pageMs.sort((a, b) => a - b);
-  t.diagnostic(
-    `${pageMs.length} pages: median ${pageMs[pageMs.length >> 1]} ms, slowest ${pageMs.at(-1)} ms`,
-  );
-  t.diagnostic(`${calls} calls and ${pushes} pushes`);
+  for (const [name, all] of Object.entries({ pages: pageMs, pushes: pushMs })) {
+    all.sort((a, b) => a - b);
+    t.diagnostic(`${all.length} ${name}: median ${all[all.length >> 1]} ms, slowest ${all.at(-1)} ms`);
+  }
+  t.diagnostic(`${calls} calls`);
   for (const outcome of Object.entries(outcomes).sort()) t.diagnostic(outcome.join(": "));
   assert.deepEqual(failures, []);
 

@@ -121,7 +121,8 @@ impl Receivers {
             limits: memory.limits,
             metrics,
             bodies: Pool::new(memory.bodies),
-            decoders: Pool::new(config.receivers.decoders.get()).with_queue(WAITING_MAX).work_conserving(),
+            // On a busy machine, a large request takes many seconds, so one sender must not get them all.
+            decoders: Pool::new(config.receivers.decoders.get()).with_queue(WAITING_MAX),
             rate: RateLimiter::new(rate, RATE_BURST),
             commits: config
                 .cluster
