@@ -81,6 +81,7 @@ pub struct Config {
     /// By name.
     pub exporters: BTreeMap<String, Exporter>,
     pub wal: Wal,
+    #[serde(deserialize_with = "store_with_default_mode")]
     pub store: Store,
 }
 
@@ -238,6 +239,15 @@ pub enum Store {
         #[serde(default)]
         query_password_file: Option<PathBuf>,
     },
+}
+
+/// Serde has no default for a tag. With `urls`, the error that `mode` is missing is the more helpful one.
+fn store_with_default_mode<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Store, D::Error> {
+    let mut table = toml::Table::deserialize(deserializer)?;
+    if !table.contains_key("urls") {
+        table.entry("mode").or_insert_with(|| "embedded".into());
+    }
+    table.try_into().map_err(|error: toml::de::Error| serde::de::Error::custom(error.message()))
 }
 
 /// A password. It is never printed.
