@@ -72,6 +72,7 @@ test.each([
   [300, "", 1e4, "Callers"],
   [86_400, "", 1e4, "Callers"],
   [86_400, "host=a", 1, "Callers (last hour)"],
+  [86_400, "host=a", 1e4, "Callers (last hour, delayed)"],
 ])("%d s with the filter '%s' at %d requests per second: %s", (last, filter, rate, name) =>
   expect(callersHeading({ last }, filter, [{ rate } as Service]).name).toBe(name),
 );

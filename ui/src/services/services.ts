@@ -95,11 +95,13 @@ const isBusy = (listed: Service[]) => listed.reduce((sum, { rate }) => sum + rat
 
 /** The heading of the callers, which says how they differ from the rest of the list. */
 export function callersHeading(time: Time, filter: string, listed: Service[]) {
-  if (seconds(callersTime(time, filter)) !== seconds(time)) return { name: "Callers (last hour)" };
-  const isDelayed = isBusy(listed) && whereClosed(time, filter) !== where(time, filter);
-  return isDelayed
-    ? { name: "Callers (delayed)", title: "With this much traffic, a new caller takes up to 90 s to appear" }
-    : { name: "Callers" };
+  const shown = callersTime(time, filter);
+  const isDelayed = isBusy(listed) && whereClosed(shown, filter) !== where(shown, filter);
+  const notes = [seconds(shown) !== seconds(time) && "last hour", isDelayed && "delayed"].filter(Boolean);
+  return {
+    name: notes.length ? `Callers (${notes.join(", ")})` : "Callers",
+    title: isDelayed ? "With this much traffic, a new caller takes up to 90 s to appear" : undefined,
+  };
 }
 
 /** A separate query, because one with client tags reports the clients' latencies. */
