@@ -14,7 +14,7 @@ use std::{
 
 use metaflow_schema::{
     TABLES, Table,
-    ddl::{ID_RANGES, RESOURCES, RETENTION},
+    ddl::{DROPPED, ID_RANGES, RESOURCES, RETENTION},
     tables::{DICTIONARY, rollup, summaries::SUMMARIES},
 };
 use tokio::time::{Instant, sleep};
@@ -331,8 +331,12 @@ impl Store {
         for cells in self.at(url).rows(&sql).await? {
             let [name, start, part_hash] = row(cells)?;
             hash ^= number::<u64>(&part_hash)?;
-            let tags =
-                [(RETENTION, Part::Retention), (ID_RANGES, Part::IdRanges), (RESOURCES, Part::Resources)];
+            let tags = [
+                (RETENTION, Part::Retention),
+                (DROPPED, Part::Retention),
+                (ID_RANGES, Part::IdRanges),
+                (RESOURCES, Part::Resources),
+            ];
             extents.extend(tags.into_iter().filter(|(table, _)| *table == name).map(|(_, part)| part.into()));
             let table = TABLES.into_iter().find(|it| format!("{}.{}", it.database, it.name) == name);
             extents.extend(table.zip(number(&start).ok()).and_then(|(table, start)| extent_of(table, start)));

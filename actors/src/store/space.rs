@@ -4,9 +4,15 @@
 //! same factor. By age alone, a year of small hourly rollups would go before the first hour of large logs.
 //! Nodes that share a store choose the same partitions, so they need no coordination.
 
-use metaflow_schema::{Table, retention::Retention};
+use metaflow_schema::{Table, ddl::DROPPED, retention::Retention};
 
-use super::{Error, Store, gaps::partition_around, number, qualified, retention::SYSTEM_NAME, row};
+use super::{
+    Error, Store,
+    gaps::{Part, partition_around},
+    number, qualified,
+    retention::SYSTEM_NAME,
+    row,
+};
 
 /// The reserve is at most this fraction of a disk. The WAL stops at half of that.
 const RESERVE_DIVISOR: u64 = 8;
@@ -71,12 +77,19 @@ impl Store {
         Ok(all)
     }
 
-    /// Deletes a partition from this shard.
+    /// Deletes a partition from this shard, and records that its table is no longer complete there.
     pub async fn drop_partition(&self, partition: &StoredPartition) -> Result<(), Error> {
-        let name = qualified(partition.table);
-        let sql = format!("ALTER TABLE {name} DROP PARTITION ID '{}'", partition.start);
+        let StoredPartition { table, start, .. } = *partition;
+        let until = partition_around(table, start).end;
+        let record = format!("INSERT INTO {DROPPED} VALUES ({}, {until})", table.number);
+        let is_recorded = self.write_everywhere(Part::Retention, &record).await.is_ok();
+        let sql = format!("ALTER TABLE {} DROP PARTITION ID '{start}'", qualified(table));
         for replica in self.replicas() {
             replica.execute(&sql, &[("max_partition_size_to_drop", "0".to_owned())]).await?;
+        }
+        // The disk may have had no room for the record.
+        if !is_recorded && let Err(error) = self.write_everywhere(Part::Retention, &record).await {
+            tracing::warn!(%error, table = table.name, start, "cannot record that a partition was dropped");
         }
         Ok(())
     }

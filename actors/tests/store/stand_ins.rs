@@ -2,12 +2,15 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{Store, StoredPartition};
 use metaflow_query::{Compiled, Request, StoreState, compile_with, distributed, rollup::Progress};
-use metaflow_schema::enums::{
-    Kind::{self, AppService, Process},
-    ObservationPoint::{ClientApp, ClientProcess, ServerApp},
-    SpanRole::{self, Call, Consumer, Dependency, Server},
+use metaflow_schema::{
+    enums::{
+        Kind::{self, AppService, Process},
+        ObservationPoint::{ClientApp, ClientProcess, ServerApp},
+        SpanRole::{self, Call, Consumer, Dependency, Server},
+    },
+    tables::{L7_FLOW_LOG, SPANS},
 };
 
 use crate::kit::{self, NEW_YEAR, planned, query_result, roll_up, roll_up_large};
@@ -417,6 +420,30 @@ async fn the_metrics_of_spans_count_where_a_full_disk_has_cost_the_spans() {
                 assert!(rows[0].trim_end().ends_with(found.trim_end()), "{rows:?}: {}", preflight.sql());
             }
         }
+        engine.stop().await;
+    }
+}
+
+/// The tables then start as early as before, as they also do if another shard still has the hour.
+#[tokio::test]
+async fn a_late_span_in_a_dropped_hour_does_not_replace_the_others_of_its_minute() {
+    for table in [&SPANS, &L7_FLOW_LOG] {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, store) = kit::engine(dir.path()).await;
+        let call = |start| [(start, CALLED), (start, SERVED)];
+        insert(&store, [START, START + 3_540, START + 3_600].into_iter().flat_map(call)).await;
+        roll_up(&store, NEW_YEAR).await;
+        store.drop_partition(&StoredPartition { table, start: START, rows: 0, bytes: 0 }).await.unwrap();
+        // The job computes the last two minutes together.
+        insert(&store, [START + 3_540, START + 3_600].into_iter().flat_map(call)).await;
+        let edges = query("application_map.1m", true, [START + 3_540, NEW_YEAR]);
+        let check = async |query: &str| {
+            let found = result(&store, &planned(&store, query, NEW_YEAR).await).await;
+            assert_eq!(found, "0 2 2, 1 2 2", "{}: {query}", table.name);
+        };
+        check(&on_raw_rows(&edges)).await;
+        roll_up(&store, NEW_YEAR).await;
+        check(&edges).await;
         engine.stop().await;
     }
 }

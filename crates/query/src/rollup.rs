@@ -96,6 +96,11 @@ pub fn find_stand_ins(metrics: &'static metaflow_schema::Table, range: &Range<u3
     Search { wanted, source, metrics, range: &seconds(range), servers: "1", filter: "1", spans }.preflight()
 }
 
+/// A statement whose second column is for [`StoredSpans::from`].
+pub fn find_dropped_spans(table: &metaflow_schema::Table) -> String {
+    StandIns::dropped_until(table)
+}
+
 /// A statement whose second column is 1 if agents have clients that spans may name.
 pub fn find_unnamed_clients(table: &'static metaflow_schema::Table, range: &Range<u32>) -> String {
     Clients { table, range: &seconds(range), servers: "1" }.preflight()

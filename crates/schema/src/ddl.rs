@@ -144,6 +144,13 @@ const RETENTION_COLUMNS: &str =
     "\n(\n    `node` UInt16,\n    `signal` String,\n    `days` UInt32,\n    `version` UInt64\n)\n";
 const RETENTION_ORDER: &str = "\nORDER BY (node, signal)\nCOMMENT 'Retention settings of each node'";
 
+/// The partitions that were dropped to free disk space. `version` is the Unix second at which the latest one
+/// of a table ends.
+pub const DROPPED: &str = "flow_tag.dropped";
+const DROPPED_COLUMNS: &str = "\n(\n    `table_number` UInt32,\n    `version` UInt32\n)\n";
+const DROPPED_ORDER: &str =
+    "\nORDER BY table_number\nCOMMENT 'Until when each table has lost rows to a full disk'";
+
 /// What nodes have recorded on one server about the store: its members, the origin of its data, and repairs.
 /// `value` is JSON, and the highest version of a key counts.
 pub const SERVER_RECORDS: &str = "flow_tag.server_records";
@@ -262,6 +269,8 @@ pub fn statements(replicated: Option<&str>) -> Vec<String> {
          COMMENT 'Rows that a server of this shard may lack'"
     ));
     statements.push(format!("CREATE TABLE IF NOT EXISTS {DELETED_KEYS}{DELETED_KEYS_DEFINITION}"));
+    let dropped = engine(Engine::VersionedReplacingMergeTree, DROPPED, replicated);
+    statements.push(format!("CREATE TABLE IF NOT EXISTS {DROPPED}{DROPPED_COLUMNS}{dropped}{DROPPED_ORDER}"));
     statements.push(format!("CREATE VIEW IF NOT EXISTS {IDS}\nAS {}", names::of_all_ids()));
     statements.push(format!("CREATE DICTIONARY IF NOT EXISTS flow_tag.names{}", names_dictionary()));
     // Last, so that a server that answers probes has all tables.
@@ -372,7 +381,7 @@ mod tests {
             let lines = replicated.lines().zip(plain.lines()).filter(|(one, other)| one != other);
             differing.extend(lines.map(|(line, _)| line.to_owned()));
         }
-        assert_eq!(differing.len(), TABLES.len() + 5);
+        assert_eq!(differing.len(), TABLES.len() + 6);
         assert!(differing.iter().all(|line| line.starts_with("ENGINE = Replicated")), "{differing:?}");
         let resources = "ENGINE = ReplicatedReplacingMergeTree(\
                          '/clickhouse/tables/metaflow/eu.1/flow_tag.resources', '{replica}', version)";

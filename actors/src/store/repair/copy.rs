@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 use metaflow_query::rollup::{table_name, within};
 use metaflow_schema::{
     TABLES, Table,
-    ddl::{self, ID_RANGES, RESOURCES, RETENTION},
+    ddl::{self, DROPPED, ID_RANGES, RESOURCES, RETENTION},
     rollup::ROLLUPS,
     tables::rollup::{DEPARTURES, MANIFEST, PROGRESS},
 };
@@ -74,6 +74,7 @@ impl Store {
         match *part {
             Part::Retention => {
                 self.copy_newer(from, RETENTION, "node, signal", "version").await?;
+                self.copy_newer(from, DROPPED, "table_number", "version").await?;
                 // Under the default retention, ClickHouse would discard older rows as they arrive.
                 self.apply_recorded_retention().await
             }

@@ -9,8 +9,9 @@ use std::{
 };
 
 use metaflow_query::rollup::{
-    Resent, Servers, Sources, Spans, StandIns, StoredSpans, add_up_minutes, find_overlaps, find_resent_spans,
-    find_spans, find_stand_ins, find_unnamed_clients, has_peers_to_name, observations, overlaps,
+    Resent, Servers, Sources, Spans, StandIns, StoredSpans, add_up_minutes, find_dropped_spans,
+    find_overlaps, find_resent_spans, find_spans, find_stand_ins, find_unnamed_clients, has_peers_to_name,
+    observations, overlaps,
     sides::{APART_SECONDS, Departure, LATE_SECONDS},
     start_of_minute, table_name, within,
 };
@@ -352,8 +353,6 @@ async fn stored_spans(
     let (own, stored) = (result(find_spans(table, range)).await?, result(find_spans(&SPANS, range)).await?);
     let names_clients = Spans::has_unobserved_callers(stored.as_deref())
         && result(find_unnamed_clients(table, range)).await?.is_some_and(|it| it == "1");
-    let with_copies = minutes.range(range.clone()).filter(|(_, minute)| minute.copies > 0);
-    let resent = Resent::in_minutes(with_copies.map(|(start, _)| i64::from(*start)));
     let kinds = [&own, &stored].map(|it| Spans::parse(it.as_deref()));
     let stand_ins = match kinds[0].max(kinds[1]) {
         Spans::None => StandIns::none(),
@@ -367,7 +366,15 @@ async fn stored_spans(
             (minute.span_kinds, minute.stand_ins) = (stored.clone(), stand_ins.to_string());
         }
     }
-    Ok(StoredSpans { kinds, names_clients, stand_ins, resent })
+    let mut with_copies =
+        Vec::from_iter(minutes.range(range.clone()).filter(|(_, it)| it.copies > 0).map(|(start, _)| *start));
+    let mut from = 0;
+    if names_clients || stand_ins.need_join() || !with_copies.is_empty() {
+        from = number(&result(find_dropped_spans(table)).await?.unwrap_or_default())?;
+    }
+    with_copies.retain(|start| *start >= from);
+    let resent = Resent::in_minutes(with_copies.into_iter().map(i64::from));
+    Ok(StoredSpans { kinds, names_clients, stand_ins, resent, from })
 }
 
 fn departure_line((table, departure): &(u32, Departure), generation: u64) -> String {

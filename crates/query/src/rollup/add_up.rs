@@ -40,6 +40,8 @@ pub struct StoredSpans {
     pub names_clients: bool,
     pub stand_ins: StandIns,
     pub resent: Resent,
+    /// Before this Unix second, single spans may be missing, and their metric rows count instead.
+    pub from: u32,
 }
 
 /// The servers whose rows are added up. Both raw tables give the same sums for a server's minute if they have
@@ -216,12 +218,14 @@ impl Branch<'_> {
     /// What follows `FROM` in a query for these values.
     fn counted_rows(&self, values: &str) -> String {
         let Sources { table, ref range, across_shards, ref spans, .. } = *self.sources;
-        let StoredSpans { kinds: [own, stored], names_clients, ref stand_ins, ref resent } = *spans;
+        let StoredSpans { kinds: [own, stored], names_clients, ref stand_ins, ref resent, from } = *spans;
         let is_edge = self.preferred == Side::Client;
         let stand_ins = stand_ins.without_probes();
         let stand_ins = if is_edge { stand_ins } else { stand_ins.without_calls() };
-        let joined = Joined { spans: stored, from: 0, settled_until: range.end.into(), names_clients };
-        let joined = joined.narrowed(&stand_ins).filter(|_| is_edge && own != Spans::None);
+        let joined =
+            Joined { spans: stored, from: from.into(), settled_until: range.end.into(), names_clients };
+        let joined =
+            joined.narrowed(&stand_ins).filter(|_| is_edge && own != Spans::None && from < range.end);
         let counts = Counting {
             table: table.number,
             preferred: self.preferred,
@@ -231,7 +235,7 @@ impl Branch<'_> {
             closed_until: range.end.into(),
             continues: false,
             open_sides: None,
-            spans: if joined.is_some() { Spans::None } else { stand_ins.narrow(own) },
+            spans: if joined.is_some() && from <= range.start { Spans::None } else { stand_ins.narrow(own) },
             joined,
             stand_ins,
             resent: resent.clone(),

@@ -11,6 +11,7 @@ use std::{
 
 use metaflow_schema::{
     Table,
+    ddl::DROPPED,
     tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG, SPANS},
 };
 
@@ -198,8 +199,9 @@ impl StandIns {
         format!("SELECT count(), toString(min(first)) FROM ({})", firsts.join(" UNION ALL "))
     }
 
-    /// A preflight for the hour before which a table has rows but lacks single spans, or else 0. A full disk
-    /// costs the partitions of `spans` and of the request log one at a time.
+    /// A preflight for the hour before which a table has rows but may lack single spans, or else 0. Any shard
+    /// may have dropped them to free disk space. A shorter retention in the past, or an operator, leaves no
+    /// such record, and only shows in where `spans` and the request log start.
     pub(crate) fn dropped_until(metrics: &Table) -> String {
         let [spans, log] = [&SPANS, &L7_FLOW_LOG].map(|table| {
             let hour = format!("if(count() = 0, {}, intDiv(toUInt32(min(time)), 3600) * 3600)", u32::MAX);
@@ -215,9 +217,12 @@ impl StandIns {
             None => "0".to_owned(),
         };
         format!(
-            "WITH {spans} AS first_span, {log} AS first_request, if({lacks_log}, first_request, first_span) \
-             AS until SELECT 0, \
+            "WITH {spans} AS first_span, {log} AS first_request, greatest(assumeNotNull((SELECT max(version) \
+             FROM {DROPPED} WHERE table_number IN ({}, {}))), if({lacks_log}, first_request, first_span)) AS \
+             until SELECT 0, \
              toString(if(assumeNotNull((SELECT toUInt32(min(time)) FROM {})) < until, until, 0))",
+            SPANS.number,
+            L7_FLOW_LOG.number,
             name(metrics),
         )
     }
@@ -304,7 +309,7 @@ impl StandIns {
     }
 
     /// Whether edges must read them from [`SpanSource::Joined`].
-    pub(crate) fn need_join(&self) -> bool {
+    pub fn need_join(&self) -> bool {
         self.has_calls() || self.needs_callers()
     }
 
