@@ -51,9 +51,11 @@ struct Webhook {
     alerts: Vec<WireAlert>,
 }
 
+pub(crate) const SERVICE_LABELS: [&str; 2] = ["metaflow_service", "service"];
+
 /// The service whose page and diagnosis belong to an alert.
 pub fn service(labels: &Labels) -> Option<&String> {
-    ["metaflow_service", "service"].into_iter().find_map(|name| labels.get(name))
+    SERVICE_LABELS.into_iter().find_map(|name| labels.get(name))
 }
 
 fn incident(alert: &Alert) -> Option<&String> {

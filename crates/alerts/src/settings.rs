@@ -144,7 +144,12 @@ impl Matchers {
     }
 
     pub fn accept(&self, labels: &Labels) -> bool {
-        self.0.iter().all(|matcher| matcher.accepts(labels.get(matcher.name()).map_or("", String::as_str)))
+        self.0.iter().all(|matcher| {
+            let value = labels.get(matcher.name()).map_or("", String::as_str);
+            // A route must keep its alerts when a second service gets the same name.
+            let is_service = crate::notification::SERVICE_LABELS.contains(&matcher.name());
+            if is_service { matcher.accepts_resource(value) } else { matcher.accepts(value) }
+        })
     }
 }
 

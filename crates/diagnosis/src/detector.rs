@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt as _, stream, try_join};
 use metaflow_api::diagnosis::{Diagnosis, Finding, ServiceHealth, State};
 use metaflow_api::incidents::Deployment;
+use metaflow_schema::names::is_named;
 
 use self::slow::{Days, Trends};
 use crate::Source;
@@ -114,7 +115,9 @@ impl Detector {
         for name in known.iter().copied().chain(self.trends.outlines.keys().map(String::as_str)) {
             recent.services.entry(name.to_owned()).or_default();
         }
-        let is_wanted = |name: &str| wanted == Some(name) || known.contains(name) || crashed.contains(name);
+        let is_wanted = |name: &str| {
+            wanted.is_some_and(|it| is_named(name, it)) || known.contains(name) || crashed.contains(name)
+        };
         let suspects =
             survey::suspects(&recent.services, &self.trends.outlines, &context.objectives, is_wanted);
         if let left_out @ 1.. = suspects.left_out.len() {
@@ -342,7 +345,8 @@ pub(crate) fn candidates<'a>(
 ) -> Vec<&'a str> {
     let below =
         |name| graph::reachable(name, |name| nodes[name].callees.iter().map(|it| &*it.name).collect());
-    let relevant = wanted.filter(|name| nodes.contains_key(*name)).map(below).unwrap_or_default();
+    let named = nodes.keys().map(String::as_str).filter(|name| wanted.is_some_and(|it| is_named(name, it)));
+    let relevant = BTreeSet::from_iter(named.flat_map(below));
     let is_candidate = |&(name, node): &(&'a String, &'a Node)| {
         // Any program on a host can crash, but only one with requests is a service.
         let has_requests =

@@ -3,10 +3,11 @@
 //! The windows and rates are those of "Alerting on SLOs" in Google's Site Reliability Workbook. With a budget
 //! for 30 days, they mean that 2 % of it is spent in an hour, or 5 % in six.
 
-use std::collections::BTreeMap;
+use std::{cmp::Ordering, collections::BTreeMap};
 
 use metaflow_api::incidents::Period;
 use metaflow_api::objectives::{Objective, ObjectiveChange, ObjectivePreview, ObjectiveStatus, Objectives};
+use metaflow_schema::names::is_named;
 use serde::{Deserialize, Serialize};
 
 use crate::Source;
@@ -83,9 +84,30 @@ impl Book {
     }
 
     pub(crate) fn own_availability(&self, service: &str) -> Option<&Objective> {
-        self.specific
-            .iter()
-            .find(|it| it.service == service && it.endpoint.is_empty() && it.latency_ms.is_none())
+        self.find(&Objective { service: service.to_owned(), ..Objective::default() })
+    }
+
+    /// The objective for this service, endpoint and latency: the service's own, or else that of its name.
+    fn find(&self, wanted: &Objective) -> Option<&Objective> {
+        let applies = |it: &&Objective| {
+            (&it.endpoint, it.latency_ms) == (&wanted.endpoint, wanted.latency_ms)
+                && is_named(&wanted.service, &it.service)
+        };
+        self.specific.iter().filter(applies).max_by_key(|it| it.service.len())
+    }
+
+    /// An objective for each of the services, given by their display names, that one of this book is for.
+    /// There are several if its name has come to be shared.
+    pub(crate) fn apply<'a>(
+        &self,
+        objective: &Objective,
+        services: impl Iterator<Item = &'a String>,
+    ) -> Vec<Objective> {
+        let named = services.filter(|it| is_named(it, &objective.service));
+        let mut all = Vec::from_iter(named.map(|it| Objective { service: it.clone(), ..objective.clone() }));
+        all.extend(all.is_empty().then(|| objective.clone()));
+        all.retain(|it| self.find(it) == Some(objective));
+        all
     }
 
     /// The setting to write or delete for a change, and a summary of it.
@@ -171,15 +193,23 @@ pub async fn status<S: Source>(
     now: u32,
 ) -> Result<Objectives, S::Error> {
     let reader = Reader::new(source, now);
-    let wanted =
-        Vec::from_iter(book.specific.iter().filter(|it| service.is_none_or(|name| it.service == name)));
+    let is_wanted = |own: &str| service.is_none_or(|name| is_named(own, name) || is_named(name, own));
+    let wanted = book.specific.iter().filter(|it| is_wanted(&it.service));
     let mut objectives = vec![];
     for ((latency_ms, days, _), group) in grouped(wanted, |it| it.window_days) {
         let totals = reader
             .budgets(Some(&Vec::from_iter(group.iter().map(|it| target(it)))), latency_ms, days)
             .await?;
-        let of = |it: &&Objective| judge(it, false, totals.get(&target(it)).copied().unwrap_or_default());
-        objectives.extend(group.iter().map(of));
+        let of = |it: &Objective| judge(it, false, totals.get(&target(it)).copied().unwrap_or_default());
+        for objective in group {
+            let each = book.apply(objective, totals.keys().map(|it| &it.service));
+            let worst = each.iter().map(of).min_by(by_budget).unwrap_or_else(|| of(objective));
+            if worst.objective != *objective {
+                let [name, shown] = [objective, &worst.objective].map(|it| plain(&it.service));
+                reader.note(format!("several services are named {name}: its row has the worst, {shown}"));
+            }
+            objectives.push(ObjectiveStatus { objective: objective.clone(), ..worst });
+        }
     }
     let only = service.map(|name| [Target { service: name.to_owned(), endpoint: None }]);
     let all = reader.budgets(only.as_ref().map(|it| &it[..]), None, book.default.window_days).await?;
@@ -189,8 +219,12 @@ pub async fn status<S: Source>(
     objectives.extend(others.map(|(Target { service, .. }, totals)| {
         judge(&Objective { service, ..book.default.clone() }, true, totals)
     }));
-    objectives.sort_by(|a, b| a.budget_left.unwrap_or(1.0).total_cmp(&b.budget_left.unwrap_or(1.0)));
+    objectives.sort_by(by_budget);
     Ok(Objectives { default: book.default.clone(), objectives, notes: reader.notes(), partial: None })
+}
+
+fn by_budget(one: &ObjectiveStatus, other: &ObjectiveStatus) -> Ordering {
+    one.budget_left.unwrap_or(1.0).total_cmp(&other.budget_left.unwrap_or(1.0))
 }
 
 /// When a service's objective would have had its alert in the last day. The caller fills in `partial`.
@@ -202,13 +236,16 @@ pub async fn preview<S: Source>(
     let (reader, metric, target) = (Reader::new(source, now), metric(objective), target(objective));
     let from = now.saturating_sub(86_400);
     let range = from.saturating_sub(SLOW_BURN.long_seconds)..reader.closed();
-    let mut all = reader.minutes(std::slice::from_ref(&target), objective.latency_ms, range).await?;
-    let minutes = all.remove(&target).unwrap_or_default();
+    let all = reader.minutes_by_name(&[target], objective.latency_ms, range).await?;
     let ends = (from.next_multiple_of(60)..=reader.closed()).step_by(60);
-    let firing = ends.filter(|end| burn(&minutes, metric, objective.target, *end).is_some());
+    let firing = ends.filter(|end| all.values().any(|it| burn(it, metric, objective.target, *end).is_some()));
     let firing = join_ranges(firing.map(|end| end..end + 60), 0).into_iter();
-    let shown = minutes.chunks(1).filter(|it| it[0].time >= from);
-    let (times, bad_ratios) = shown.map(|minute| (minute[0].time, metric.value(minute))).unzip();
+    let mut worst = BTreeMap::<u32, f64>::new();
+    for minute in all.values().flat_map(|it| it.chunks(1)).filter(|it| it[0].time >= from) {
+        let known = worst.entry(minute[0].time).or_default();
+        *known = known.max(metric.value(minute));
+    }
+    let (times, bad_ratios) = worst.into_iter().unzip();
     let firing = firing.map(|it| Period { from: it.start, to: it.end.min(now) }).collect();
     Ok(ObjectivePreview { times, bad_ratios, firing, partial: None })
 }

@@ -108,6 +108,11 @@ pub fn plain_names(shown: &str) -> impl Iterator<Item = &str> {
     qualifiers.map(|(at, _)| &shown[..at]).chain([shown])
 }
 
+/// Whether `name` selects the resource that is displayed as `shown`. A plain name selects all that share it.
+pub fn is_named(shown: &str, name: &str) -> bool {
+    plain_names(shown).any(|it| it == name)
+}
+
 /// A condition that a resource's display name may differ from its name.
 pub fn may_be_shared() -> String {
     format!("(kind, name) IN (SELECT kind, name FROM {SHARED_NAMES})")

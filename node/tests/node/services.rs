@@ -1,5 +1,7 @@
 //! Services with one name stay apart by environment and namespace, whatever named them.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use metaflow_schema::enums::Kind;
 use metaflow_testkit::{eventually, until};
 use metaflow_wire::{
@@ -87,7 +89,10 @@ async fn expect_servers(node: &Node, agents: &mut [Agent], condition: &str, expe
 
 /// Sends server spans of the service `api`.
 async fn send_spans(node: &Node, count: u8, resource: &[(&str, &str)]) {
-    let second = now() - 30;
+    send_spans_at(node, now() - 30, count, resource).await;
+}
+
+pub(crate) async fn send_spans_at(node: &Node, second: u64, count: u8, resource: &[(&str, &str)]) {
     let span = |number: u8| {
         json!({
             "traceId": format!("{count:032x}"), "spanId": format!("{:016x}", number + 1), "name": "serve",
@@ -185,4 +190,63 @@ async fn services_from_sdks_and_kubernetes_are_one_only_if_all_parts_are_equal()
         series.iter().map(|it| format!("{} {}", it["metric"]["service"], it["value"][1])).collect();
     series.sort();
     assert_eq!(series, [r#""api (prod/shop)" "2""#, r#""api (staging/shop)" "4""#]);
+}
+
+/// Otherwise, deploying a service in a second namespace would silence the rules and objectives of the first.
+#[tokio::test]
+async fn a_plain_name_selects_all_services_that_share_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let second = now() - 150;
+    for (count, namespace) in [(2, "one"), (3, "two")] {
+        let resource = [("service.name", "api"), ("service.namespace", namespace)];
+        send_spans_at(&node, second, count, &resource).await;
+        let (resource, time) = (json!({ "attributes": attributes(&resource) }), format!("{second}000000000"));
+        let gauge =
+            json!({ "name": "g", "gauge": { "dataPoints": [{ "timeUnixNano": time, "asInt": count }] } });
+        let metrics = json!([{ "resource": resource, "scopeMetrics": [{ "metrics": [gauge] }] }]);
+        assert_eq!(node.push("/v1/metrics", json!({ "resourceMetrics": metrics })).await.0, 200);
+        let lines = vec![json!({ "timeUnixNano": time, "body": { "stringValue": "hello" } }); count.into()];
+        let logs = json!([{ "resource": resource, "scopeLogs": [{ "logRecords": lines }] }]);
+        assert_eq!(node.push("/v1/logs", json!({ "resourceLogs": logs })).await.0, 200);
+    }
+    let closed = "SELECT auto_service, Sum(request) FROM application WHERE time < closedUntil() GROUP BY 1 \
+                  ORDER BY 1";
+    node.expect_rows(closed, json!([["api (one)", 2], ["api (two)", 3]])).await;
+    for (having, groups) in [("= 'api'", 2), ("= 'api (one)'", 1), ("LIKE '%pi'", 2), ("!= 'api'", 0)] {
+        let sql = closed.replace("ORDER", &format!("HAVING auto_service {having} ORDER"));
+        assert_eq!(node.sql("", &sql).await.rows().len(), groups, "{sql}");
+    }
+
+    for (matcher, expected) in
+        [(r#"="api""#, "5"), (r#"=~"a.i""#, "5"), (r#"="api (one)""#, "2"), (r#"!="api""#, "0")]
+    {
+        for (api, query) in [
+            ("prometheus", format!("increase(metaflow_requests_total{{service{matcher}}}[1h])")),
+            ("prometheus", format!("g{{metaflow_service{matcher}}}")),
+            ("loki", format!(r#"count_over_time({{service_name="api",metaflow_service{matcher}}}[1h])"#)),
+        ] {
+            let path = format!("/{api}/api/v1/query?query=sum({query}) or vector(0)");
+            let body = node.page(&path).await.body;
+            let total = body["data"]["result"][0]["value"][1].as_str().and_then(|it| it.parse::<f64>().ok());
+            assert_eq!(total.map(|it| it.round().to_string()).as_deref(), Some(expected), "{query}: {body}");
+        }
+    }
+    let [since, until] = [second, second + 1]
+        .map(|it| humantime::format_rfc3339(UNIX_EPOCH + Duration::from_secs(it)).to_string());
+    let (_, top) = node.ctl(&["top", "--since", &since, "--until", &until, "--filter", "service=api"]).await;
+    assert!(top.contains("api (one)") && top.contains("api (two)"), "{top}");
+    let diagnosis = node.page("/v1/diagnosis?service=api").await.body;
+    assert_eq!(diagnosis["services"].as_array().map(Vec::len), Some(2), "{diagnosis}");
+
+    for (service, target) in [("api", "90"), ("api (two)", "50")] {
+        assert_eq!(node.ctl(&["slo", "set", service, "--target", target]).await.0, Some(0));
+    }
+    let body = node.page("/v1/objectives?service=api").await.body;
+    let describe = |it: &Value| {
+        format!("{} {} {}", it["objective"]["service"], it["objective"]["target"], it["requests"])
+    };
+    let objectives = Vec::from_iter(body["objectives"].as_array().unwrap().iter().map(describe));
+    assert_eq!(objectives, [r#""api" 0.9 2"#, r#""api (two)" 0.5 3"#], "{body}");
+    assert!(body["notes"].to_string().contains("api (one)"), "{body}");
 }

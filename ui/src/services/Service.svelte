@@ -50,7 +50,8 @@
   const timeSeries = traffic.current;
   /** A pure client has none. */
   const health = $derived.by((): Diagnosis["services"][number] | undefined => {
-    const listed = diagnosis.data?.services.find((it) => it.service === name);
+    // Of several services with this name, the worst is first.
+    const listed = diagnosis.data?.services[0];
     if (listed || !diagnosis.data || !timeSeries.data?.isServer) return listed;
     const { rows } = timeSeries.data;
     const next = rows[rows.findLastIndex((row) => number(row, "requests") > 0) + 1];

@@ -99,3 +99,17 @@ fn invalid_changes_are_rejected() {
         assert!(error.starts_with(expected), "{error}");
     }
 }
+
+#[test]
+fn a_plain_name_matches_the_alerts_of_all_services_that_share_it() {
+    let labels = Labels::from(["service", "path"].map(|name| (name.to_owned(), "cart (prod)".to_owned())));
+    for (matchers, expected) in [
+        (r#"service="cart""#, true),
+        (r#"service="cart (prod)""#, true),
+        (r#"service="cart (test)""#, false),
+        (r#"path=~".+", service!="cart""#, false),
+        (r#"path="cart""#, false),
+    ] {
+        assert_eq!(Matchers::parse(matchers).unwrap().accept(&labels), expected, "{matchers}");
+    }
+}

@@ -4,6 +4,7 @@
 
 use metaflow_api::live::ObservedRequest;
 use metaflow_schema::enums::{LogLevel, ResponseStatus};
+use metaflow_schema::names::plain_names;
 
 use crate::Failure;
 
@@ -344,11 +345,12 @@ fn live_values(column: &str, request: &ObservedRequest) -> Vec<String> {
     let ip =
         |address: &str| address.rsplit_once(':').map_or("", |it| it.0).trim_matches(['[', ']']).to_owned();
     let port = |address: &str| address.rsplit_once(':').map_or("", |it| it.1).to_owned();
+    let names = |shown: &str| Vec::from_iter(plain_names(shown).map(str::to_owned));
     vec![match column {
-        "auto_service" => return vec![request.from.clone(), request.to.clone()],
+        "auto_service" => return [names(&request.from), names(&request.to)].concat(),
         "ip" => return vec![ip(&request.client), ip(&request.server)],
-        "auto_service_0" => request.from.clone(),
-        "auto_service_1" => request.to.clone(),
+        "auto_service_0" => return names(&request.from),
+        "auto_service_1" => return names(&request.to),
         "ip_0" => ip(&request.client),
         "ip_1" => ip(&request.server),
         "client_port" => port(&request.client),

@@ -84,7 +84,8 @@ async fn fetch(client: &Client, range: TimeRange, filter: &Filter) -> Result<Top
     if !(1..=TopRequest::SECONDS_MAX).contains(&(end - start)) {
         return Err(Failure::Usage("top covers between a second and an hour; for more, use SQL".to_owned()));
     }
-    let request = TopRequest { seconds: end - start, until: range.until.map(|_| end) };
+    // The window includes its last second.
+    let request = TopRequest { seconds: end - start, until: range.until.map(|_| end - 1) };
     let mut top = client.call(&v1::TOP, &request).await?;
     top.services.retain(|ServiceStats { service, protocol, .. }| {
         filter.matches(&ObservedRequest {

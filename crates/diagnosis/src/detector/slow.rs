@@ -87,7 +87,8 @@ impl Trends {
         )?;
         minutes.extend(of_endpoints);
         let (mut symptoms, mut burning) = (judge(&minutes, context, end), vec![]);
-        for ((latency_ms, (), _), group) in objectives::grouped(&book.specific, |_| ()) {
+        let specific = Vec::from_iter(book.specific.iter().flat_map(|it| book.apply(it, outlines.keys())));
+        for ((latency_ms, (), _), group) in objectives::grouped(&specific, |_| ()) {
             let targets = Vec::from_iter(group.iter().map(|it| objectives::target(it)));
             let all = reader.minutes(&targets, latency_ms, since(SLOW_BURN.long_seconds)).await?;
             for (objective, target) in group.into_iter().zip(targets) {

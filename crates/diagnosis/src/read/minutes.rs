@@ -87,6 +87,18 @@ impl<S: Source> Reader<'_, S> {
         latency_ms: Option<u32>,
         period: Range<u32>,
     ) -> Result<BTreeMap<Target, Vec<Minute>>, S::Error> {
+        let mut all = self.minutes_by_name(targets, latency_ms, period).await?;
+        all.retain(|target, _| targets.contains(target));
+        Ok(all)
+    }
+
+    /// Also has the other combinations of those services and endpoints, and all services with those names.
+    pub(crate) async fn minutes_by_name(
+        &self,
+        targets: &[Target],
+        latency_ms: Option<u32>,
+        period: Range<u32>,
+    ) -> Result<BTreeMap<Target, Vec<Minute>>, S::Error> {
         let mut all = BTreeMap::new();
         for has_endpoint in [false, true] {
             let some =
@@ -96,7 +108,6 @@ impl<S: Source> Reader<'_, S> {
                 all.extend(self.periods(selection.step(step(60))).await?);
             }
         }
-        all.retain(|target, _| targets.contains(target));
         Ok(all)
     }
 

@@ -195,11 +195,12 @@ impl<'a> Scan<'a> {
 
     /// Pushes the matchers down.
     pub(super) fn filter(&self, selection: Selection) -> Selection {
-        let narrow = |matcher: &Matcher| {
-            let (_, column) = self.columns.iter().find(|(label, _)| *label == matcher.name)?;
-            tags::narrow(matcher, column.clone())
-        };
+        let narrow = |matcher: &Matcher| tags::narrow(matcher, self.column(matcher)?.clone());
         self.matchers.iter().filter_map(narrow).fold(selection, Selection::filter)
+    }
+
+    fn column(&self, matcher: &Matcher) -> Option<&Expr> {
+        self.columns.iter().find(|(label, _)| *label == matcher.name).map(|(_, column)| column)
     }
 
     /// Selects the labels, the bucket and the outputs, ordered so that each series arrives in one piece.
@@ -220,9 +221,13 @@ impl<'a> Scan<'a> {
         SearchGuard::run(
             || store.backend.check_canceled(),
             |guard| {
-                let matches =
-                    |labels: &Labels| self.matchers.iter().all(|it| it.matches(labels.get(&it.name), guard));
-                all.enumerate().filter(|(_, labels)| matches(labels)).collect()
+                let matches = |matcher: &Matcher, value: &str| match self.column(matcher).map(|it| &it.kind) {
+                    Some(ExprKind::Field(tag)) => matcher.matches_tag(tag, value, guard),
+                    _ => matcher.matches(value, guard),
+                };
+                let is_selected =
+                    |labels: &Labels| self.matchers.iter().all(|it| matches(it, labels.get(&it.name)));
+                all.enumerate().filter(|(_, labels)| is_selected(labels)).collect()
             },
         )
     }

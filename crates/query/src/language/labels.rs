@@ -6,9 +6,10 @@ use std::{
     fmt,
 };
 
+use metaflow_schema::names::plain_names;
 use serde::{Serialize, Serializer};
 
-use super::{Regex, SearchGuard};
+use super::{Regex, SearchGuard, tags};
 
 /// The label that holds the metric name.
 pub const NAME: &str = "__name__";
@@ -150,6 +151,31 @@ impl Matcher {
 
     /// Checks a value of any length.
     pub fn matches(&self, value: &str, guard: &SearchGuard<'_>) -> bool {
+        match self.name.strip_prefix(TAG_PREFIX).and_then(tags::of) {
+            Some(tag) => self.matches_tag(tag, value, guard),
+            None => self.matches_text(value, guard),
+        }
+    }
+
+    /// Checks the value of a tag. As in SQL, a resource also has its plain name while it is displayed with
+    /// qualifiers. Otherwise, a second service with that name would silence all rules on the first.
+    pub fn matches_tag(&self, tag: &str, value: &str, guard: &SearchGuard<'_>) -> bool {
+        if !tags::is_resource(tag) {
+            return self.matches_text(value, guard);
+        }
+        self.holds_for_resource(value, |name| self.matches_text(name, guard))
+    }
+
+    /// Like [`Self::accepts`], for the display name of a resource.
+    pub fn accepts_resource(&self, shown: &str) -> bool {
+        self.holds_for_resource(shown, |name| self.accepts(name))
+    }
+
+    fn holds_for_resource(&self, shown: &str, holds: impl FnMut(&str) -> bool) -> bool {
+        if self.is_negated { plain_names(shown).all(holds) } else { plain_names(shown).any(holds) }
+    }
+
+    fn matches_text(&self, value: &str, guard: &SearchGuard<'_>) -> bool {
         let is_refused = matches!(&self.pattern, Pattern::Regex(regex) if !guard.admits(regex, value));
         !is_refused && self.accepts(value)
     }

@@ -55,6 +55,12 @@ pub fn of(label: &str) -> Option<&str> {
     }
 }
 
+/// Whether a tag, with or without a side, has the display names of resources.
+pub(super) fn is_resource(tag: &str) -> bool {
+    let tag = tag.strip_suffix("_0").or_else(|| tag.strip_suffix("_1")).unwrap_or(tag);
+    tag == "auto_service" || TAGS.contains(&tag)
+}
+
 /// Fails if a query needs too many columns for its labels.
 pub fn check_count(columns: usize) -> Result<(), Error> {
     if columns > COLUMNS_MAX {
@@ -65,8 +71,7 @@ pub fn check_count(columns: usize) -> Result<(), Error> {
 
 /// A condition on `value` that holds for every value that `matcher` accepts, if there is a useful one.
 ///
-/// Unlike [`exact`], it also suits tags, whose comparisons are looser than those of labels: a resource also
-/// equals its name without a disambiguating suffix.
+/// Unlike [`exact`], it also suits tags, whose comparisons are looser than those of labels.
 pub fn narrow(matcher: &Matcher, value: Expr) -> Option<Predicate> {
     match &matcher.pattern {
         _ if matcher.accepts("") => None,

@@ -15,6 +15,12 @@ test("unsupported terms are reported and ignored", () => {
   expect(fits(call)).toBe(true);
 });
 
+test("a plain name selects the services that share it", () => {
+  const fits = (filter: string) => liveFilter(filter).fits({ ...call, to: "cart (prod)" });
+  const filters = ["server=cart", 'server="cart (prod)"', 'server="cart (test)"', "service!=cart"];
+  expect(filters.map(fits)).toEqual([true, true, false, false]);
+});
+
 test("live IDs resolve to a row query, and other IDs do not", () => {
   const { trace: id, time: start } = liveRequest(call, "");
   expect(start).toBe(7_000_000);

@@ -8,12 +8,14 @@ export type Call = Schema["ObservedRequest"];
 
 const port = (address: string) => address.slice(address.lastIndexOf(":") + 1);
 const ip = (address: string) => address.slice(0, address.lastIndexOf(":")).replace(/^\[|\]$/g, "");
+/** As in SQL, a service that is shown as `cart (prod)` is also named `cart`. */
+const names = (shown: string) => [shown, shown.replace(/ \([^(]*\)$/, "")];
 
 /** Accessors by SQL tag. Tags without a side suffix yield both the client and the server value. */
 const VALUES: Record<string, (call: Call) => (string | number)[]> = {
-  auto_service: ({ from, to }) => [from, to],
-  auto_service_0: ({ from }) => [from],
-  auto_service_1: ({ to }) => [to],
+  auto_service: ({ from, to }) => [...names(from), ...names(to)],
+  auto_service_0: ({ from }) => names(from),
+  auto_service_1: ({ to }) => names(to),
   ip: ({ client, server }) => [ip(client), ip(server)],
   ip_0: ({ client }) => [ip(client)],
   ip_1: ({ server }) => [ip(server)],

@@ -4,7 +4,7 @@ use metaflow_query::language::TAG_PREFIX;
 use metaflow_query::language::{Error, Matcher, NAME, tags};
 use metaflow_query::{
     Selection,
-    selection::{Expr, Predicate, field},
+    selection::{Expr, Operator, Predicate, field},
 };
 
 use crate::source::{SENDER, TENANT};
@@ -51,9 +51,15 @@ impl<'a> Selector<'a> {
             // Without the label, the value is the fallback's or empty, and only the former can be narrowed.
             let is_narrowed = is_pushed && matcher.text.len() <= TAG_MATCHER_BYTES_MAX;
             let on_fallback = is_narrowed.then(|| tags::narrow(matcher, fallback)).flatten();
+            // A rule may have recorded a display name, which the plain one also matches.
+            let is_qualified = label.clone().compare(Operator::Like, "% (%)");
             let without_label = [Predicate::Exists(label).negated()].into_iter().chain(on_fallback).collect();
             let Some(on_label) = on_label else { continue };
-            candidates = candidates.filter(Predicate::Any(vec![on_label, Predicate::All(without_label)]));
+            candidates = candidates.filter(Predicate::Any(vec![
+                on_label,
+                is_qualified,
+                Predicate::All(without_label),
+            ]));
         }
         Ok(Self { tags, own_matchers, candidates })
     }

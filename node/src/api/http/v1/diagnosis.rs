@@ -12,6 +12,7 @@ use metaflow_api::OptStatus;
 use metaflow_api::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChanges};
 use metaflow_api::endpoints as v1;
 use metaflow_diagnosis::{Context, DeploymentHistory, Detector, incident};
+use metaflow_schema::names::is_named;
 
 use crate::api::http::{Services, api};
 use crate::clock;
@@ -55,8 +56,8 @@ async fn diagnosis(
         }
     };
     if let Some(name) = wanted {
-        diagnosis.services.retain(|it| it.service == name);
-        diagnosis.findings.retain(|it| it.service == name || it.affected.iter().any(|it| it == name));
+        diagnosis.services.retain(|it| is_named(&it.service, name));
+        diagnosis.findings.retain(|it| it.affected.iter().chain([&it.service]).any(|it| is_named(it, name)));
     }
     if let Some(zone) = &timezone {
         diagnosis.findings.iter_mut().for_each(|finding| metaflow_diagnosis::localize(finding, zone));
@@ -100,7 +101,8 @@ async fn changes(
     }
     let (time, service) = (metaflow_diagnosis::changes_range(&request, now), request.service.clone());
     let read = History::of(&fleet).run(move |history| {
-        let own = history.deployments(&time).filter(|it| !it.as_ref().is_ok_and(|it| it.service != service));
+        let all = history.deployments(&time);
+        let own = all.filter(|it| !it.as_ref().is_ok_and(|it| !is_named(&it.service, &service)));
         let deployments = own.collect::<Result<_, _>>()?;
         Ok(DeploymentHistory { deployments, unchecked: history.status()?.unchecked(&time, now) })
     });

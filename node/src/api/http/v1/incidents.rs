@@ -21,6 +21,7 @@ use metaflow_api::incidents::{
 };
 use metaflow_api::{OptStatus, endpoints as v1};
 use metaflow_diagnosis::incident;
+use metaflow_schema::names::is_named;
 use serde::Serialize;
 
 use super::diagnosis::{check_zone, refuse, unavailable};
@@ -95,7 +96,7 @@ fn validate(HistoryRequest { from, to, service, limit, timezone }: HistoryReques
 
 fn incidents(history: &History, wanted: &Wanted) -> Result<Incidents> {
     let Wanted { time, service, limit, timezone } = wanted;
-    let is_wanted = |name: &String| service.as_ref().is_none_or(|service| service == name);
+    let is_wanted = |name: &String| service.as_ref().is_none_or(|service| is_named(name, service));
     let concerns = |it: &Incident| {
         it.end.is_none_or(|end| end >= *time.start())
             && (is_wanted(&it.finding.service) || it.impact.iter().any(|it| is_wanted(&it.service)))
@@ -130,7 +131,10 @@ fn alerts(history: &History, Wanted { time, service, limit, timezone: _ }: &Want
     });
     let events = first(
         all,
-        |it| service.is_none() || notification::service(&it.labels) == service.as_ref(),
+        |it| {
+            let own = notification::service(&it.labels);
+            service.as_ref().is_none_or(|service| own.is_some_and(|own| is_named(own, service)))
+        },
         *limit,
         "events",
         &mut notes,
