@@ -251,7 +251,10 @@ pub enum Error {
     Suspended { principal: Principal, seconds: u64 },
     #[error("the query was killed")]
     Killed,
-    #[error("the query timed out after {0:?}: it is too expensive, or the node or ClickHouse is overloaded")]
+    #[error(
+        "the query timed out after {0:?}: it is too expensive, or the node or ClickHouse is overloaded; \
+         narrow its time range, or raise query.timeout"
+    )]
     TimedOut(Duration),
     #[error("the query exceeds a resource limit: {0}; narrow its time range or set a LIMIT")]
     TooLarge(String),
@@ -562,8 +565,10 @@ impl<S: QueryBackend> Querier<S> {
             BackendError::Refused { code, message } => match code {
                 // TIMEOUT_EXCEEDED, TOO_SLOW.
                 159 | 160 => Error::TimedOut(self.config.timeout),
-                // TOO_MANY_ROWS, TOO_MANY_BYTES, MEMORY_LIMIT_EXCEEDED, TOO_MANY_ROWS_OR_BYTES.
-                158 | 307 | 241 | 396 => Error::TooLarge(message),
+                // MEMORY_LIMIT_EXCEEDED.
+                241 => Error::TooLarge(format!("{message} (see query.memory and store.memory)")),
+                // TOO_MANY_ROWS, TOO_MANY_BYTES, TOO_MANY_ROWS_OR_BYTES.
+                158 | 307 | 396 => Error::TooLarge(message),
                 // TOO_DEEP_SUBQUERIES, TOO_DEEP_AST, TOO_BIG_AST, TOO_DEEP_RECURSION.
                 162 | 167 | 168 | 306 => Error::TooLarge(message),
                 // TOO_MANY_SIMULTANEOUS_QUERIES: the server is shared with other clients.

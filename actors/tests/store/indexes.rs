@@ -73,11 +73,11 @@ async fn insert_churn(store: &Store) {
     store.update_shared_names(0).await.unwrap();
 }
 
-/// A few lines that stand out, each in another block.
+/// A few lines that stand out, in several blocks.
 async fn insert_logs(store: &Store) {
     let sql = format!(
         r"INSERT INTO telemetry.logs (time, body) SELECT toDateTime({NEW_YEAR} - 1000) + number / 100,
-        transform(number, [7, 20007, 40007, 60007, 80007], ['java.lang.OutOfMemoryError',
+        transform(number, [7, 8, 20007, 40007, 60007, 80007], ['java.lang.OutOfMemoryError', 'οδος unknown',
             'ÉCHEC de Connexion', '数据库连接失败', 'C:\\Temp\\100%_full', 'BROKEN PIPE'],
             'request completed') FROM numbers({LINES})"
     );
@@ -323,6 +323,7 @@ async fn log_searches_skip_blocks_and_miss_no_line() {
         ("body ILIKE '%échec DE conn%'", 1),
         ("body ILIKE '%èchec de conn%'", 0),
         ("body LIKE '%ÉCHEC%'", 1),
+        ("body ILIKE '%ΟΔΟΣ unknown%'", 1),
         ("body ILIKE '%连接失败%'", 1),
         (r"body ILIKE '%c:\\\\temp\\\\100\\%\\_f%'", 1),
         (r"body LIKE '%C:\\Temp%'", 1),

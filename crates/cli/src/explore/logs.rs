@@ -48,7 +48,7 @@ pub struct Arguments {
     /// Only records of this level or higher: trace, debug, info, warn, error or fatal.
     #[arg(long, value_parser = level)]
     level: Option<LogLevel>,
-    /// Only records that contain this text.
+    /// Only records that contain this text, in the same case. Text in --filter matches any case.
     #[arg(long, value_name = "TEXT")]
     grep: Option<String>,
     /// Only matching records, e.g. "host=web-1,web-2 level>=warn -health". See docs/filters.md.
