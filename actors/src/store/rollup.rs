@@ -142,7 +142,7 @@ impl RollupJob {
             let starts = [stale, reached.stale].into_iter().filter(|it| *it != (0, 0)).map(|it| it.0);
             stale = (starts.fold(until.saturating_sub(PARTIAL_AGE_SECONDS_MAX), u32::min), until);
         }
-        round.progress = Progress { minutes_until, hours_until, stale, overlaps, is_large };
+        round.progress = Progress { minutes_until, hours_until, stale, overlaps, is_large, late_since: None };
         round.has_backlog = !due.is_empty();
         // A query that was planned by one server's progress may end up on another.
         if is_sweep || round.minutes > 0 || known != Some(round.progress) {
@@ -150,6 +150,9 @@ impl RollupJob {
         }
         if known != Some(round.progress) {
             self.store.record_progress(version, &round.progress).await?;
+        }
+        if is_sweep && !round.has_backlog {
+            self.store.late_minutes().retain(|_, inserted| *inserted >= started);
         }
         if hours_until != reached.hours_until {
             for replica in self.store.replicas() {
@@ -167,8 +170,12 @@ impl Store {
     }
 
     pub(super) fn record_insert(&self, table: &Table, minute: u32) {
-        if INPUT_TABLES.iter().any(|it| it.number == table.number) {
-            self.shared.earliest_insert.fetch_min(minute, Ordering::AcqRel);
+        if INPUT_TABLES.iter().all(|it| it.number != table.number) {
+            return;
+        }
+        self.shared.earliest_insert.fetch_min(minute, Ordering::AcqRel);
+        if self.clock().seconds().is_some_and(|now| minute < RollupJob::closed_until(now).0) {
+            self.late_minutes().insert(minute, Instant::now());
         }
     }
 

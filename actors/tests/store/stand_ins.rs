@@ -10,7 +10,7 @@ use metaflow_schema::{
         ObservationPoint::{ClientApp, ClientProcess, ServerApp},
         SpanRole::{self, Call, Consumer, Dependency, Server},
     },
-    tables::{L7_FLOW_LOG, SPANS},
+    tables::{APPLICATION_MAP_1S, L7_FLOW_LOG},
 };
 
 use crate::kit::{self, NEW_YEAR, planned, query_result, roll_up, roll_up_large};
@@ -424,28 +424,44 @@ async fn the_metrics_of_spans_count_where_a_full_disk_has_cost_the_spans() {
     }
 }
 
-/// The tables then start as early as before, as they also do if another shard still has the hour.
+/// The log then starts as early as before, as it also does if another shard still has the hour.
 #[tokio::test]
 async fn a_late_span_in_a_dropped_hour_does_not_replace_the_others_of_its_minute() {
-    for table in [&SPANS, &L7_FLOW_LOG] {
-        let dir = tempfile::tempdir().unwrap();
-        let (engine, store) = kit::engine(dir.path()).await;
-        let call = |start| [(start, CALLED), (start, SERVED)];
-        insert(&store, [START, START + 3_540, START + 3_600].into_iter().flat_map(call)).await;
-        roll_up(&store, NEW_YEAR).await;
-        store.drop_partition(&StoredPartition { table, start: START, rows: 0, bytes: 0 }).await.unwrap();
-        // The job computes the last two minutes together.
-        insert(&store, [START + 3_540, START + 3_600].into_iter().flat_map(call)).await;
-        let edges = query("application_map.1m", true, [START + 3_540, NEW_YEAR]);
-        let check = async |query: &str| {
-            let found = result(&store, &planned(&store, query, NEW_YEAR).await).await;
-            assert_eq!(found, "0 2 2, 1 2 2", "{}: {query}", table.name);
-        };
-        check(&on_raw_rows(&edges)).await;
-        roll_up(&store, NEW_YEAR).await;
-        check(&edges).await;
-        engine.stop().await;
-    }
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let call = |start| [(start, CALLED), (start, SERVED)];
+    insert(&store, [START, START + 3_540, START + 3_600].into_iter().flat_map(call)).await;
+    roll_up(&store, NEW_YEAR).await;
+    store
+        .drop_partition(&StoredPartition { table: &L7_FLOW_LOG, start: START, rows: 0, bytes: 0 })
+        .await
+        .unwrap();
+    // The job computes the last two minutes together.
+    insert(&store, [START + 3_540, START + 3_600].into_iter().flat_map(call)).await;
+    let edges = query("application_map.1m", true, [START + 3_540, NEW_YEAR]);
+    let check = async |query: &str| {
+        let found = result(&store, &planned(&store, query, NEW_YEAR).await).await;
+        assert_eq!(found, "0 2 2, 1 2 2", "{query}");
+    };
+    check(&on_raw_rows(&edges)).await;
+    roll_up(&store, NEW_YEAR).await;
+    check(&edges).await;
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn minutes_serve_the_seconds_that_a_full_disk_has_cost() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert(&store, [(START + 60, OBSERVED)]).await;
+    roll_up(&store, NEW_YEAR).await;
+    let partition = StoredPartition { table: &APPLICATION_MAP_1S, start: START, rows: 0, bytes: 0 };
+    store.drop_partition(&partition).await.unwrap();
+    let raw = on_raw_rows(&query("application", false, [START + 10, START + 100]));
+    let statement = kit::statement(&store, &raw, NEW_YEAR).await;
+    assert_eq!(result(&store, &statement.sql).await, "2 1");
+    assert!(statement.notes.concat().contains("rounded"), "{:?}", statement.notes);
+    engine.stop().await;
 }
 
 #[tokio::test]

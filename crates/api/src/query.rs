@@ -39,7 +39,8 @@ pub struct QueryResponse<R> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partial: Option<Partial>,
     /// The Unix second from which request and flow counts are provisional: until their minute has closed,
-    /// they may miss what only one side observed, but they include nothing twice.
+    /// they may miss what only one side observed, but they include nothing twice. It is earlier while the
+    /// rollups may lack late rows that this node has received.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provisional_since: Option<u32>,
 }
@@ -233,7 +234,7 @@ pub struct TopResponse {
     pub seconds: u32,
     /// Busiest first.
     pub services: Vec<ServiceStats>,
-    /// Set if some requests may count twice.
+    /// Set if some requests may count twice, or late ones may not count yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

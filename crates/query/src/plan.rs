@@ -138,6 +138,7 @@ fn plan(
     let filters: Vec<&Predicate> = in_range.iter().chain(&selection.filter).collect();
     let range = range::bounds(filters.iter().copied(), clock);
     let width = selection.step.map(bucket::width_micros).transpose()?;
+    let chosen = source.table(range, width, clock, statement_budget);
     let plan_table = |table: &'static Table| {
         let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
         let plan_for = |preferred| {
@@ -171,7 +172,7 @@ fn plan(
         let notes = [widened.flatten(), source.note(range, width.is_some(), table), note];
         Ok::<_, Error>((plan, budget, notes.into_iter().flatten().collect::<Vec<_>>()))
     };
-    let (mut plan, mut budget, mut notes) = plan_table(source.table(range, width, clock))?;
+    let (mut plan, mut budget, mut notes) = plan_table(chosen)?;
     if plan.table.is_rollup() && plan.registry.parts.is_empty() {
         const REASON: &str = "hourly rows only have totals by service, edge, endpoint and instance";
         if source.table.is_some() {

@@ -36,17 +36,21 @@ pub struct Progress {
     /// Whether the last computed minute has so many rows that queries rely on what the job has recorded of
     /// spans. Otherwise they search for themselves, and late spans count at once.
     pub is_large: bool,
+    /// The first closed minute for which this node has just inserted rows, which the job may not have seen.
+    pub late_since: Option<u32>,
 }
 
 /// What a statement's counts are subject to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Freshness {
-    /// From this Unix second on, the sides are not yet chosen: counts may be too low, but never too high.
+    /// From this Unix second on, the job has yet to see some rows: counts may be too low, but never too high.
     pub provisional_since: Option<u32>,
     /// A warning, if the rollups are behind in the statement's range.
     pub lag: Option<String>,
     /// A warning, if the statement's range has [`overlaps`].
     pub overlap: Option<String>,
+    /// A note, if the statement's range has rows from [`Progress::late_since`] on.
+    pub late: Option<String>,
 }
 
 impl Progress {
@@ -66,6 +70,7 @@ impl Freshness {
         self.provisional_since = self.provisional_since.into_iter().chain(other.provisional_since).min();
         self.lag = self.lag.take().or(other.lag);
         self.overlap = self.overlap.take().or(other.overlap);
+        self.late = self.late.take().or(other.late);
     }
 }
 

@@ -1,9 +1,12 @@
-//! The endpoints and commands that are built on selections: top and traces.
+//! The endpoints and commands that are built on selections: top and traces, and how fresh their counts are.
 
 use metaflow_schema::tables::APPLICATION_MAP_1S;
+use metaflow_testkit::eventually;
+use serde_json::json;
 
 use crate::agents::now;
 use crate::profile::batch;
+use crate::services::send_spans_at;
 use crate::test_node::{Node, acks_until, covers, requests};
 
 #[tokio::test]
@@ -66,4 +69,35 @@ async fn top_and_traces_show_ingested_requests() {
     let tempo = node.page(&format!("/api/traces/{row_id}")).await;
     assert_eq!(tempo.body["batches"][0]["scopeSpans"][0]["spans"][0]["name"], "GET /cart", "{tempo:?}");
     node.terminate().await;
+}
+
+#[tokio::test]
+async fn counts_are_provisional_until_the_rollups_have_the_late_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let minute = now() / 60 * 60 - 7_200;
+    let sum = |table: &str, [from, to]: [u64; 2]| {
+        format!("SELECT Sum(request) FROM {table} WHERE time >= {} AND time < {}", minute + from, minute + to)
+    };
+    let expect_settled = async |expected: u64| {
+        eventually("the minute to be computed", async || {
+            let response = node.sql("", &sum("application", [0, 60])).await;
+            let is_settled = response.body["provisional_since"].is_null();
+            assert!(!is_settled || response.rows() == [[expected]], "{response:?}");
+            if is_settled { Ok(()) } else { Err(response.body) }
+        })
+        .await;
+    };
+    expect_settled(0).await;
+    send_spans_at(&node, minute + 20, 10, &[]).await;
+    node.expect_rows(&sum("requests", [0, 60]), json!([[10]])).await;
+    let promql = "/prometheus/api/v1/query?query=round(sum(increase(metaflow_requests_total[3h])))";
+    let body = node.page(promql).await.body;
+    let total = body["data"]["result"][0]["value"][1].as_str();
+    assert!(total == Some("10") || body["infos"].to_string().contains("arrived late"), "{body}");
+    expect_settled(10).await;
+    // A range within that minute is not rounded.
+    for (range, expected) in [([10, 50], 10), ([0, 10], 0)] {
+        assert_eq!(node.sql("", &sum("application", range)).await.rows(), [[expected]], "{range:?}");
+    }
 }

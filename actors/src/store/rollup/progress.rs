@@ -5,7 +5,11 @@
 //! a minute again, queries read raw rows from it on. They do the same for a minute that was computed without
 //! a shard that they reach.
 
-use std::{sync::PoisonError, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use metaflow_query::rollup::{Progress, overlaps, table_name};
 use metaflow_schema::tables::rollup::{MANIFEST, PROGRESS};
@@ -26,6 +30,8 @@ const TTL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Regions notice each other's late rows well within this time. Later differences come from their retention.
 const CATCH_UP_SECONDS: u32 = 900;
+/// By then, the job has searched for late rows on some node, and has computed or reported their minutes.
+const LATE_ROWS_TTL: Duration = Duration::from_secs(150);
 
 /// The last result of [`Store::rollup_progress`].
 #[derive(Debug, Default)]
@@ -33,12 +39,21 @@ pub(in crate::store) struct CachedProgress {
     last: std::sync::Mutex<Option<Progress>>,
     /// When it was read, and without which shards. Concurrent callers wait for this lock.
     read: tokio::sync::Mutex<Option<(Instant, Vec<String>)>>,
+    late: std::sync::Mutex<BTreeMap<u32, Instant>>,
 }
 
 impl Store {
     /// The last known progress, without a request.
     pub fn known_rollup_progress(&self) -> Option<Progress> {
-        *self.shared.rollups.last.lock().unwrap_or_else(PoisonError::into_inner)
+        let last = *self.shared.rollups.last.lock().unwrap_or_else(PoisonError::into_inner);
+        last.map(|it| Progress { late_since: self.late_minutes().keys().next().copied(), ..it })
+    }
+
+    /// The closed minutes that this node has recently inserted rows into, and when it last did.
+    pub(super) fn late_minutes(&self) -> MutexGuard<'_, BTreeMap<u32, Instant>> {
+        let mut late = self.shared.rollups.late.lock().unwrap_or_else(PoisonError::into_inner);
+        late.retain(|_, inserted| inserted.elapsed() < LATE_ROWS_TTL);
+        late
     }
 
     /// How far the rollups reach, or `None` if the job has never run in one of the regions. If the store does
@@ -60,9 +75,9 @@ impl Store {
     }
 
     pub(super) async fn record_progress(&self, version: u64, progress: &Progress) -> Result<(), Error> {
-        let Progress { minutes_until, hours_until, stale: (from, until), overlaps: (first, last), is_large } =
+        let Progress { minutes_until, hours_until, stale: (from, until), overlaps: (first, last), .. } =
             *progress;
-        let large = u8::from(is_large);
+        let large = u8::from(progress.is_large);
         let line = &format!(
             "0\t{version}\t{minutes_until}\t{hours_until}\t{from}\t{until}\t{first}\t{last}\t{large}\n"
         );
@@ -103,6 +118,7 @@ impl Store {
             stale: hull(all.iter().map(|it| it.stale)),
             overlaps: hull(all.iter().map(|it| it.overlaps)),
             is_large: all.iter().any(|it| it.is_large),
+            late_since: None,
         }))
     }
 
@@ -143,5 +159,6 @@ pub(super) fn parse(
         stale: (number(from)?, number(until)?),
         overlaps: (number(first)?, number(last)?),
         is_large: is_large != "0",
+        late_since: None,
     })
 }

@@ -233,7 +233,7 @@ impl Planner<'_> {
 
     /// Records that counted rows are read from `source`, and what that makes the result subject to.
     pub(super) fn record_read(&self, source: &str, range: &Seconds) {
-        let Progress { minutes_until, stale, .. } = self.clock.store.rollups.unwrap_or_default();
+        let Progress { minutes_until, stale, late_since, .. } = self.clock.store.rollups.unwrap_or_default();
         let open = (range.end > minutes_until.into()).then(|| range.start.max(minutes_until.into()));
         let is_behind =
             self.clock.store.rollups.is_some_and(|it| it.lag_seconds(self.clock.now_seconds).is_some());
@@ -249,9 +249,14 @@ impl Planner<'_> {
                 "the rollups are behind: rows that arrived late for {from} to {to} UTC are not counted yet"
             )
         });
-        let provisional_since = open.and_then(|since| u32::try_from(since).ok());
-        let read = describe_read(source, range);
-        self.budget.record_read(read, Freshness { provisional_since, lag: behind.or(stale), overlap: None });
+        let late = late_since.map(i64::from).filter(|it| *it < range.end).map(|it| it.max(range.start));
+        let provisional_since =
+            open.into_iter().chain(late).min().and_then(|since| u32::try_from(since).ok());
+        let late = late.filter(|since| *since < minutes_until.into()).map(|since| {
+            format!("rows that arrived late for {} UTC or later may not be counted yet", utc(since))
+        });
+        let freshness = Freshness { provisional_since, lag: behind.or(stale), overlap: None, late };
+        self.budget.record_read(describe_read(source, range), freshness);
     }
 
     /// Plans an aggregate. The sides' latencies differ by the network's, so a statistic of a latency uses the

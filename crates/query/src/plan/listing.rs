@@ -100,7 +100,8 @@ impl TagValues<'_> {
 
     /// The names of a kind, without the pods and containers that ended before the table's oldest row.
     fn names_of(&self, kind: Kind) -> String {
-        let oldest = range::first_stored(self.source.table(Range::default(), None, self.clock), self.clock);
+        let oldest =
+            range::first_stored(self.source.written_table(Range::default(), None, self.clock), self.clock);
         let since = Range { lower: Some(oldest), upper: None }.used_since(self.clock);
         match since.filter(|_| SHORT_LIVED_KINDS.contains(&kind)) {
             Some(since) => {
@@ -167,7 +168,7 @@ impl TagValues<'_> {
         let (family, used_since) = (self.source.family, range.used_since(self.clock));
         let mut scope = Scope { family, columns: &[], clock: self.clock, budget, used_since };
         let condition = filter.map(|filter| scope.condition(filter)).transpose()?;
-        Ok((self.source.table(range, None, self.clock), condition))
+        Ok((self.source.table(range, None, self.clock, budget), condition))
     }
 
     /// The filter as a condition on `value`, combined with `of_kind`. Returns `None` if the filter references

@@ -3,21 +3,25 @@
 use metaflow_schema::{
     Table,
     catalog::{self, LogicalTable},
+    ddl::DROPPED,
     epochs::UsedSince,
     retention::DAYS_MAX,
 };
 
+use super::budget::Budget;
 use crate::{
     Error, Request,
     clock::Clock,
     error::{clip, nearest},
-    render::counting::Seconds,
+    render::{Sql, counting::Seconds},
     selection::{Expr, ExprKind, Literal, Name, Operator, Predicate, Relation, TimeRange, field},
 };
 
 /// Unless the bucket width requires seconds, queries that start longer ago than this read the much smaller
 /// per-minute table.
 const SECONDS_TABLE_AGE_MAX: i64 = 3_600;
+/// A range of up to an hour, with both its ends, is too short to be rounded to minutes.
+const EXACT_SECONDS_MAX: i64 = 3_601;
 const DAY: i64 = 86_400;
 /// The end of a range without an upper bound.
 pub(super) const END: i64 = u32::MAX as i64;
@@ -118,6 +122,24 @@ impl Range {
         }
     }
 
+    /// Whether a full disk has cost a table the start of this range. It never costs the last hour.
+    fn was_dropped(self, table: &Table, clock: &Clock, budget: &Budget) -> bool {
+        let Some(start) = self.lower.filter(|it| *it < i64::from(clock.now_seconds) - SECONDS_TABLE_AGE_MAX)
+        else {
+            return false;
+        };
+        let sql =
+            format!("SELECT 0, toString(max(version)) FROM {DROPPED} WHERE table_number = {}", table.number);
+        let until = budget.preflight(&clock.store, sql, &Sql::Integer(1));
+        until.and_then(|it| it.parse::<i64>().ok()).is_some_and(|until| start < until)
+    }
+
+    /// Its length in seconds, if it has both bounds and one of them is within a minute.
+    fn length_if_unaligned(self) -> Option<i64> {
+        let (start, end) = (self.lower?, self.upper? + 1);
+        (start < end && (start % 60 != 0 || end % 60 != 0)).then_some(end - start)
+    }
+
     /// The seconds that the rows in the range cover, each `interval` seconds long.
     pub(super) fn rows(&self, interval: i64) -> Seconds {
         let floor = |second: i64| second.div_euclid(interval) * interval;
@@ -187,23 +209,39 @@ pub(super) fn resolve(text: &str) -> Option<Source> {
 }
 
 impl Source {
-    /// A note for queries without a time range: per-minute rows are written in parts of up to 20 seconds.
+    /// What the choice of a table has cost: the range's exact bounds, or without any, the latest rows.
     pub(crate) fn note(&self, range: Range, has_buckets: bool, table: &Table) -> Option<String> {
         if self.table.is_none() && table.interval == Some(3_600) {
             let note =
                 "the range starts before the retention of per-minute rows, so it is rounded to whole hours";
             return Some(note.to_owned());
         }
-        let is_chosen = self.table.is_none() && table.interval == Some(60);
-        (is_chosen && !has_buckets && range == Range::default()).then(|| {
+        if self.table.is_some() || table.interval != Some(60) || has_buckets {
+            return None;
+        }
+        if range.length_if_unaligned().is_some() {
+            return Some("the range is rounded to the minutes that start in it".to_owned());
+        }
+        // Per-minute rows are written in parts of up to 20 seconds.
+        (range == Range::default()).then(|| {
             "the last 20 seconds may be missing; add time > now() - 3600 to get the latest data".to_owned()
         })
     }
 
     /// Picks the table to read: the [`Self::written_table`], or its hourly rollup if it has lost the start of
     /// the range, or all of it.
-    pub(crate) fn table(&self, range: Range, bucket_micros: Option<u64>, clock: &Clock) -> &'static Table {
-        let table = self.written_table(range, bucket_micros, clock);
+    pub(super) fn table(
+        &self,
+        range: Range,
+        bucket_micros: Option<u64>,
+        clock: &Clock,
+        budget: &Budget,
+    ) -> &'static Table {
+        let is_exact = range.length_if_unaligned().is_some_and(|it| it <= EXACT_SECONDS_MAX);
+        let mut table = self.written_table(range, bucket_micros.or(is_exact.then_some(1_000_000)), clock);
+        if self.table.is_none() && table.interval == Some(1) && range.was_dropped(table, clock, budget) {
+            table = self.written_table(range, None, clock);
+        }
         let is_lost = range.start(clock).or(range.upper).is_some_and(|it| it < first_stored(table, clock));
         let hours = self.family.tables.iter().copied().find(|table| table.interval == Some(3_600));
         hours.filter(|_| is_lost && self.table.is_none()).unwrap_or(table)
@@ -248,7 +286,15 @@ mod tests {
         match source(&name, &request) {
             Ok(source) => {
                 let (range, clock) = (Range { lower, upper: None }, Clock::new(&request).unwrap());
-                source.table(range, bucket_seconds.map(|seconds| seconds * 1_000_000), &clock).name.to_owned()
+                source
+                    .table(
+                        range,
+                        bucket_seconds.map(|seconds| seconds * 1_000_000),
+                        &clock,
+                        &Budget::default(),
+                    )
+                    .name
+                    .to_owned()
             }
             Err(error) => error.to_string(),
         }
@@ -282,6 +328,25 @@ mod tests {
             ("l7_flow_log", Some(100_000 - 31 * DAY), None, "l7_flow_log"),
         ] {
             assert_eq!(table_of(text, None, lower, bucket), expected, "{text} {lower:?} {bucket:?}");
+        }
+    }
+
+    #[test]
+    fn an_old_range_that_splits_a_minute_is_exact_or_has_a_note() {
+        let request = Request { database: None, now_seconds: 100_000, timezone: None, is_distributed: false };
+        let (source, clock) = (resolve("application").unwrap(), Clock::new(&request).unwrap());
+        for (lower, upper, interval, has_note) in [
+            (90_010, 90_049, 1, false),
+            (90_000, 93_600, 1, false),
+            (90_000, 90_599, 60, false),
+            (90_010, 97_199, 60, true),
+            // Beyond the retention of seconds.
+            (10_010, 10_049, 60, true),
+        ] {
+            let range = Range { lower: Some(lower), upper: Some(upper) };
+            let table = source.table(range, None, &clock, &Budget::default());
+            let found = (table.interval, source.note(range, false, table).is_some());
+            assert_eq!(found, (Some(interval), has_note), "{range:?}");
         }
     }
 

@@ -4082,7 +4082,7 @@ export interface components {
             seconds: number;
             /** @description Busiest first. */
             services: components["schemas"]["ServiceStats"][];
-            /** @description Set if some requests may count twice. */
+            /** @description Set if some requests may count twice, or late ones may not count yet. */
             warning?: string | null;
         };
         TraceRequest: {
@@ -6274,7 +6274,8 @@ export interface operations {
                         /**
                          * Format: int32
                          * @description The Unix second from which request and flow counts are provisional: until their minute has closed,
-                         *     they may miss what only one side observed, but they include nothing twice.
+                         *     they may miss what only one side observed, but they include nothing twice. It is earlier while the
+                         *     rollups may lack late rows that this node has received.
                          */
                         provisional_since?: number | null;
                         result: {
@@ -6324,7 +6325,8 @@ export interface operations {
                         /**
                          * Format: int32
                          * @description The Unix second from which request and flow counts are provisional: until their minute has closed,
-                         *     they may miss what only one side observed, but they include nothing twice.
+                         *     they may miss what only one side observed, but they include nothing twice. It is earlier while the
+                         *     rollups may lack late rows that this node has received.
                          */
                         provisional_since?: number | null;
                         result: {

@@ -37,7 +37,8 @@ async fn top(
     };
     let top = api::with_querier(&services, |querier| async move {
         let services = Box::pin(querier.top(seconds, until, clock::seconds())).await?;
-        Ok((services, querier.freshness().overlap))
+        let freshness = querier.freshness();
+        Ok((services, freshness.overlap.or(freshness.late)))
     });
     match top.await {
         Ok(((services, warning), partial)) => {
