@@ -238,7 +238,8 @@ impl Source {
         budget: &Budget,
     ) -> &'static Table {
         let is_exact = range.length_if_unaligned().is_some_and(|it| it <= EXACT_SECONDS_MAX);
-        let mut table = self.written_table(range, bucket_micros.or(is_exact.then_some(1_000_000)), clock);
+        let resolution_micros = bucket_micros.or_else(|| is_exact.then_some(1_000_000));
+        let mut table = self.written_table(range, resolution_micros, clock);
         if self.table.is_none() && table.interval == Some(1) && range.was_dropped(table, clock, budget) {
             table = self.written_table(range, None, clock);
         }

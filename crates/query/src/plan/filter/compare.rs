@@ -407,7 +407,7 @@ impl<'a> Comparison<'a> {
             let condition = if function == "ilike" && pattern.contains(['Σ', 'σ', 'ς']) {
                 // ClickHouse knows one lowercase form of each letter, and most Greek nouns end in the other.
                 let folded = Sql::Call("replaceAll", vec![subject.clone(), Sql::text("ς"), Sql::text("σ")]);
-                Sql::Call(function, vec![folded, Sql::text(&pattern.replace('ς', "σ"))])
+                Sql::Call(function, vec![folded, Sql::text(pattern.replace('ς', "σ"))])
             } else {
                 Sql::Call(function, vec![subject.clone(), Sql::text(&pattern)])
             };
