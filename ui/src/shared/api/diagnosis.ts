@@ -1,7 +1,7 @@
 /** The node's diagnosis (docs/diagnosis.md): findings, service health and changes. */
 
 import { quoted } from "../filter/filter";
-import { where } from "../filter/statement";
+import { needsRequestLog, where } from "../filter/statement";
 import { preferences } from "../state/preferences.svelte";
 import type { Time } from "../state/url";
 import { get, query } from "./client";
@@ -43,7 +43,8 @@ export async function formerCalls(
   signal: AbortSignal,
 ): Promise<Row[]> {
   const names = services.filter(({ state }) => conditions.includes(state)).slice(0, MISSING_MAX);
-  if (!names.length) return [];
+  // Metrics cannot apply such a filter, and a day of the request log is too much to read.
+  if (!names.length || needsRequestLog(filter)) return [];
   const servers = `auto_service_1 IN (${names.map(({ service }) => quoted(service)).join(", ")})`;
   const sql = `SELECT auto_service_0 AS client, auto_service_1 AS server, Sum(request) AS requests
 FROM application_map ${where({ from: time - REMEMBERED_SECONDS, to: time }, filter, servers)}
