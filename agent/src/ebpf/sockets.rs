@@ -14,6 +14,7 @@
 mod datagrams;
 mod http2_frames;
 mod lifecycle;
+mod owners;
 mod pipeline;
 mod socket;
 mod stream;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use metaflow_protocols::{
     BoxedRequestRecord, ConnectionParser, RequestRecord, Transport, UnparsedTraffic, is_multiplexed,
 };
-use rustc_hash::FxHashMap;
 
+use super::owners::Owners;
 use super::socket::PayloadChunk;
 use super::stream::Origin;
 use super::table::Table;
@@ -22,8 +22,7 @@ use crate::ebpf::verdict::{SocketVerdict, Verdicts};
 /// The tracked sockets and what their requests are built from.
 pub(super) struct Pipeline {
     pub(super) sockets: Table,
-    /// The process that owns each side of a connection.
-    pub(super) owners: FxHashMap<SocketEndpoints, u32>,
+    pub(super) owners: Owners,
     pub(super) unix: Unix,
     pub(super) correlator: Correlator,
     pub(super) declarations: Declarations,
@@ -45,7 +44,7 @@ impl Pipeline {
     pub(super) fn new(config: Config) -> Self {
         Self {
             sockets: Table::default(),
-            owners: FxHashMap::default(),
+            owners: Owners::default(),
             unix: Unix::new(config.correlation_id_base),
             correlator: Correlator::new(config.correlation_id_base),
             declarations: Declarations::default(),
@@ -317,6 +316,6 @@ impl Pipeline {
 
     /// The peer process, if it is on this host.
     fn peer_pid(&self, key: Key, endpoints: SocketEndpoints) -> u32 {
-        self.owners.get(&endpoints.other()).copied().unwrap_or_else(|| self.unix.peer_pid(key.socket))
+        self.owners.peer_pid(&endpoints).unwrap_or_else(|| self.unix.peer_pid(key.socket))
     }
 }

@@ -70,3 +70,19 @@ fn protocol_detection_is_retried() {
     host.transfer(1, 10, IoDirection::In, OK);
     assert_eq!(host.call().record.status, ResponseStatus::Normal);
 }
+
+#[test]
+fn a_server_reports_the_client_that_gave_up_long_before() {
+    let mut host = Host::new();
+    host.open(1);
+    host.open(101);
+    host.transfer(1, 10, IoDirection::Out, GET);
+    host.transfer(101, 20, IoDirection::In, GET);
+    for socket in [1, 101] {
+        host.close(socket);
+        host.tick(5_000);
+        let call = host.call();
+        assert_eq!((call.client_pid, call.server_pid), (1, 2), "socket {socket}");
+    }
+    assert!(host.sockets.pipeline.owners.is_empty());
+}
