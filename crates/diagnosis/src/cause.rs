@@ -284,7 +284,7 @@ pub(crate) fn requests_link(filter: &str, signal: Signal, window: &Window) -> St
 }
 
 /// The figures of a symptom, as a clause.
-pub(crate) fn figures(Symptom { signal, reading, .. }: &Symptom, comparison: &Comparison) -> String {
+pub(crate) fn figures(Symptom { state, signal, reading, .. }: &Symptom, comparison: &Comparison) -> String {
     let Comparison { before, during } = comparison;
     let has_expired = before.attempts() == 0.0 && *signal == Signal::Latency;
     if let Some(reading) =
@@ -297,6 +297,10 @@ pub(crate) fn figures(Symptom { signal, reading, .. }: &Symptom, comparison: &Co
     match signal {
         Signal::Failures if comparison.fails_by(|counts| counts.failed_connections) => {
             format!("{:.0} connections failed", during.failed_connections)
+        }
+        // Both sides together show that it is down, and this one may have seen nothing of it.
+        Signal::Failures if *state == State::Down && during.failures() == 0.0 => {
+            "no request gets a response".to_owned()
         }
         Signal::Failures => {
             let verb =

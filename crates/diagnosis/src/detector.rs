@@ -2,6 +2,7 @@
 //!
 //! A detector only caches: a new one gives the same result for the same rows and incidents, at a higher cost.
 
+mod renamed;
 pub(crate) mod slow;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +21,7 @@ use crate::health::trend::{Minute, Target};
 use crate::health::{self, Signal, Symptom};
 use crate::incident::{Acceptance, Record};
 use crate::objectives::{Book, Burning};
-use crate::read::Reader;
+use crate::read::{Reader, Recent};
 use crate::report::Report;
 use crate::risk::{Memo, Risk};
 use crate::series::{Series, Side, Window, join_ranges};
@@ -40,7 +41,7 @@ const INTERVAL_SECONDS: std::ops::RangeInclusive<u32> = 15..=60;
 const ROWS_PER_INTERVAL_SECOND: f64 = 10_000.0;
 
 /// What a round depends on besides the rows.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Context {
     pub objectives: Book,
     /// The incidents that are open at the round's time, or have only just ended.
@@ -73,6 +74,8 @@ pub struct Round {
     /// The symptoms and requests of the unhealthy services.
     pub(crate) symptoms: BTreeMap<String, (Symptom, Series)>,
     pub(crate) memos: Vec<Memo>,
+    /// The new display names of the incidents' services, by their old ones.
+    pub(crate) renamed: BTreeMap<String, String>,
 }
 
 /// An explanation, and the symptom that it was for.
@@ -84,7 +87,7 @@ struct Explained {
 impl Context {
     /// The time before which a service's requests are no baseline any more.
     fn accepted_since(&self, service: &str) -> u32 {
-        let own = self.acceptances.iter().filter(|it| it.services.iter().any(|name| name == service));
+        let own = self.acceptances.iter().filter(|it| it.services.iter().any(|name| is_named(service, name)));
         own.map(|it| it.baseline_from).max().unwrap_or(0)
     }
 
@@ -104,11 +107,30 @@ impl Detector {
         (time, now): (u32, u32),
         wanted: Option<&str>,
     ) -> Result<Round, S::Error> {
-        let end = time.min(now.saturating_sub(DELAY_SECONDS));
-        let reader = Reader::new(source, end);
-        let trends = Box::pin(self.trends.update(&reader, context, end));
-        let (mut recent, outages, crashed, ()) =
-            try_join!(reader.recent(), reader.outages(), reader.crashed(), trends)?;
+        let reader = Reader::new(source, time.min(now.saturating_sub(DELAY_SECONDS)));
+        let recent = reader.recent().await?;
+        let renamed = renamed::find(&reader, &context.incidents, &recent).await?;
+        if renamed.is_empty() {
+            return Box::pin(self.run_round(&reader, context, recent, time, wanted)).await;
+        }
+        // The caches have the old names, too.
+        *self = Self { deployments_until: self.deployments_until, ..Self::default() };
+        let mut context = context.clone();
+        context.incidents.iter_mut().for_each(|record| record.rename(&renamed));
+        Ok(Round { renamed, ..Box::pin(self.run_round(&reader, &context, recent, time, wanted)).await? })
+    }
+
+    async fn run_round<S: Source>(
+        &mut self,
+        reader: &Reader<'_, S>,
+        context: &Context,
+        mut recent: Recent,
+        time: u32,
+        wanted: Option<&str>,
+    ) -> Result<Round, S::Error> {
+        let end = reader.end;
+        let trends = Box::pin(self.trends.update(reader, context, end));
+        let (outages, crashed, ()) = try_join!(reader.outages(), reader.crashed(), trends)?;
         let watched = context.watched();
         let known = outages.iter().map(|outage| outage.service.as_str()).chain(watched.keys().copied());
         let known = BTreeSet::from_iter(known.chain(self.trends.symptoms.keys().map(String::as_str)));
@@ -137,17 +159,17 @@ impl Detector {
             });
         }
         assess(&mut graph, context, &self.trends.symptoms, &self.trends.minutes, &crashed, end);
-        Box::pin(self.days.excuse(&reader, &mut graph, &watched)).await?;
-        Box::pin(read_old_baselines(&reader, &mut graph)).await?;
-        let nodes = Box::pin(trace(&reader, &mut graph, recent.has_spans)).await?;
+        Box::pin(self.days.excuse(reader, &mut graph, &watched)).await?;
+        Box::pin(read_old_baselines(reader, &mut graph)).await?;
+        let nodes = Box::pin(trace(reader, &mut graph, recent.has_spans)).await?;
         let explanations =
-            Box::pin(self.explain(&reader, &graph, &nodes, candidates(&graph, &nodes, &crashed, wanted)))
+            Box::pin(self.explain(reader, &graph, &nodes, candidates(&graph, &nodes, &crashed, wanted)))
                 .await;
 
         let interval_seconds = ((recent.rows / ROWS_PER_INTERVAL_SECOND) as u32)
             .clamp(*INTERVAL_SECONDS.start(), *INTERVAL_SECONDS.end());
         if end.abs_diff(self.risks.0) >= 4 * interval_seconds {
-            let risks = Box::pin(slow::risks(&reader, context, end)).await;
+            let risks = Box::pin(slow::risks(reader, context, end)).await;
             self.risks =
                 (end, reader.optional("resources and queues", risks).unwrap_or_else(|| self.risks.1.clone()));
         }

@@ -140,6 +140,8 @@ pub(crate) fn assess(traffic: &Traffic, target: f64, end: u32) -> Option<Symptom
     let on_either_side = |state, measure: Measure| {
         [Side::Server, Side::Client].into_iter().find_map(|side| {
             let window = deviation(&points(traffic.sides.of(side)), measure, end)?;
+            let is_failing = measure.signal == Signal::Failures;
+            let side = if is_failing { traffic.sides.failing(side, &window) } else { side };
             Some(measured(state, measure.signal, side, window))
         })
     };

@@ -123,6 +123,21 @@ impl Record {
         self
     }
 
+    /// Replaces the names of its services.
+    pub(crate) fn rename(&mut self, renamed: &BTreeMap<String, String>) {
+        let Incident { finding, impact, .. } = &mut self.incident;
+        let names = (impact.iter_mut().map(|it| &mut it.service))
+            .chain([&mut finding.service])
+            .chain(&mut finding.affected)
+            .chain(self.challenger.iter_mut().map(|(verdict, _)| &mut verdict.service));
+        for name in names {
+            *name = renamed.get(name).unwrap_or(name).clone();
+        }
+        let symptoms = std::mem::take(&mut self.symptoms).into_iter();
+        self.symptoms =
+            symptoms.map(|(name, it)| (renamed.get(&name).cloned().unwrap_or(name), it)).collect();
+    }
+
     /// How well a finding continues this incident. 0 means not at all.
     fn affinity(&self, finding: &Finding) -> u8 {
         let own = &self.incident.finding;
@@ -243,6 +258,7 @@ pub fn advance(
     now: u32,
 ) -> (Vec<Record>, Option<String>) {
     let mut records = live.to_vec();
+    records.iter_mut().for_each(|record| record.rename(&round.renamed));
     for record in records.iter_mut().filter(|it| acceptances.iter().any(|one| one.incident == it.incident.id))
     {
         record.incident.accepted = true;

@@ -48,7 +48,7 @@ const SERIES_ROWS_MAX: u64 = 250_000;
 pub(crate) struct Reader<'a, S> {
     source: &'a S,
     /// The last second that is read.
-    end: u32,
+    pub(crate) end: u32,
     /// What could not be read.
     notes: Mutex<BTreeSet<String>>,
 }

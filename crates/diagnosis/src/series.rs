@@ -143,6 +143,14 @@ impl Sides {
         if rank(other) > rank(preferred) { other } else { preferred }
     }
 
+    /// The side whose failures describe a window. A server that responds after its client gave up has none.
+    pub(crate) fn failing(&self, preferred: Side, window: &Window) -> Side {
+        let [client, server] = [&self.client, &self.server].map(|series| window.compare(series).during);
+        // The sides differ a little anyway, because they stamp a request at different times.
+        let only_client = (client.timeouts - server.timeouts).min(client.failures() - server.failures());
+        if only_client >= (0.25 * server.failures()).max(2.0) { Side::Client } else { preferred }
+    }
+
     /// In each bucket, the side that observed more.
     pub(crate) fn merged(&self) -> Series {
         let mut merged = self.client.clone();

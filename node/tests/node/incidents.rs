@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 
 use crate::agents::now;
 use crate::receivers::attributes;
+use crate::services::send_spans;
 use crate::span_graph::{CLIENT, SERVER};
 use crate::test_node::Node;
 
@@ -191,7 +192,27 @@ async fn faults_in_spans_become_incidents_with_one_notification_each() {
     assert!(alert("cause", "limit")["annotations"]["summary"].as_str().unwrap().contains("/data"));
     check_records(&node, id, onset).await;
     check_budget(&node, sent - onset).await;
+    check_second_service_with_the_name(&node, id, sent, onset).await;
     node.terminate().await;
+}
+
+/// That changes the display name of the first, but not its incident.
+async fn check_second_service_with_the_name(node: &Node, id: &str, mut sent: u64, onset: u64) {
+    send_spans(node, 1, &[("service.name", "release-leaf"), ("deployment.environment", "test")]).await;
+    wait_for("the incident to go on under the new name", DETECTOR_TIMEOUT, async || {
+        let end = now();
+        if end >= sent + 5 {
+            send(node, std::mem::replace(&mut sent, end)..end, onset).await;
+        }
+        let body = node.page("/v1/incidents?service=release-leaf").await.body;
+        let [incident] = &body["incidents"].as_array().unwrap()[..] else { panic!("{body}") };
+        assert!(incident["id"] == id && incident["end"].is_null(), "{incident}");
+        let names = Vec::from_iter(incident["impact"].as_array().unwrap().iter().map(|it| &it["service"]));
+        anyhow::ensure!(names.len() == 3 && names[0] == "release-leaf (none)", "{incident}");
+        Ok(())
+    })
+    .await
+    .unwrap();
 }
 
 async fn check_records(node: &Node, id: &str, onset: u64) {

@@ -214,6 +214,9 @@ pub(crate) fn confirm(found: &Symptom, sides: &Sides, minutes: &[Minute], end: u
     let (mut symptom, reading) = (found.clone(), found.reading.as_ref()?);
     symptom.window.end = end;
     symptom.side = sides.available(Side::Server, &symptom.window);
+    if found.signal == Signal::Failures {
+        symptom.side = sides.failing(symptom.side, &symptom.window);
+    }
     let is_shared = reading.endpoint.is_some() && !reading.stands_out(minutes, &sides.merged());
     // The minutes at hand may not have been counted with an objective's latency.
     if reading.objective.is_some() && found.signal == Signal::Latency {

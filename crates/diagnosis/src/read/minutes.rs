@@ -136,6 +136,17 @@ impl<S: Source> Reader<'_, S> {
         Ok(all)
     }
 
+    /// The display names of the services with these names that had requests in a period, the busiest first.
+    pub(crate) async fn busiest(&self, names: &[&str], period: Range<u32>) -> Result<Vec<String>, S::Error> {
+        let selection = Selection::new("application")
+            .range(within(&(period.start / 60 * 60..period.end.next_multiple_of(60))))
+            .filter(field("auto_service").is_in(names.iter().copied()))
+            .group_by([field("auto_service")])
+            .order_by_descending(sum("request"))
+            .limit(SERIES_ROWS_MAX);
+        Ok(self.all("names", selection).await?.into_iter().map(|(name,): (String,)| name).collect())
+    }
+
     /// The endpoints that fail or have become slow, except those of these services.
     pub(crate) async fn suspect_endpoints(&self, except: &[&str]) -> Result<Vec<Target>, S::Error> {
         let since =

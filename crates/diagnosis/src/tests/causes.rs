@@ -3,7 +3,7 @@
 use metaflow_api::diagnosis::Cause;
 
 use super::world::{Call, Effect, ONSET, World};
-use super::{at, check};
+use super::{FINE, at, check};
 use crate::cause::{Command, ErrorCount, Host};
 use crate::samples::{Neighbor, PROCESS_CPU, Samples};
 
@@ -211,4 +211,17 @@ fn a_slow_service_whose_traffic_pauses_is_not_waiting_for_a_pool() {
     let findings = World { seconds: 100, ..World::default() }.run(1, &fault).findings;
     let causes = Vec::from_iter(findings.iter().map(|it| (it.service.as_str(), it.cause)));
     assert_eq!(causes, [("search", Cause::Unknown)], "{findings:#?}");
+}
+
+#[test]
+fn timeouts_that_only_the_client_sees_count_beside_errors() {
+    let fault = |call: &Call| match call.endpoint {
+        0 if call.server == "search" && call.time >= ONSET => Effect::Error,
+        1 if call.server == "search" && call.time >= ONSET => Effect::Timeout,
+        _ => FINE,
+    };
+    let services = World::default().run(0, &fault).services;
+    let reason = &services.iter().find(|it| it.service == "search").unwrap().reason;
+    let percent: u32 = reason.split_once('%').unwrap().0.parse().unwrap();
+    assert!((60..75).contains(&percent), "{reason}");
 }
