@@ -7,8 +7,9 @@ use metaflow_query::{
     Compiled, Preflight, PreflightResults, Statement, StoreState,
     rollup::{Freshness, Progress},
 };
+use metaflow_schema::rollup::INPUT_TABLES;
 
-use super::{Error, Querier, QueryBackend};
+use super::{Error, Querier, QueryBackend, Workload};
 
 const ATTEMPTS_MAX: usize = 3;
 /// The longest chain of preflights that wait for each other: whether there are spans, which of them may count
@@ -77,6 +78,14 @@ impl<S: QueryBackend> Querier<S> {
         Err(Error::Unavailable("the links between regions keep failing and recovering: try again".to_owned()))
     }
 
+    /// Late rows are noticed when they are inserted, so those that wait for a reader must come first.
+    async fn current_progress(&self) -> Option<Progress> {
+        if self.workload == Workload::Interactive {
+            self.demand.catch_up(|number| INPUT_TABLES.iter().any(|it| it.number == number)).await;
+        }
+        self.source.rollup_progress().await
+    }
+
     /// Most queries count no requests, so the store is asked for its progress only once that is known to
     /// matter.
     pub(super) async fn plan<T: Planned>(
@@ -95,7 +104,7 @@ impl<S: QueryBackend> Querier<S> {
         };
         let known = self.source.known_rollup_progress();
         let mut planned = compile_for(known, PreflightResults::new()).await?;
-        let current = if planned.reads_rollups() { self.source.rollup_progress().await } else { known };
+        let current = if planned.reads_rollups() { self.current_progress().await } else { known };
         if current != known {
             planned = compile_for(current, PreflightResults::new()).await?;
         }

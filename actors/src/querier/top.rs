@@ -61,13 +61,13 @@ fn selections(seconds: u32, until: Option<u32>, now: u32) -> [Selection; 5] {
     let latency = |level| Aggregate::Quantile { metric: "rrt".into(), level };
     let pending = Expr::from(Aggregate::Max("pending".into()));
     [
-        by_service("application_map.1s", window).select(["request", "error", "timeout"].map(sum)),
+        by_service("application_map", window).select(["request", "error", "timeout"].map(sum)),
         by_service("requests", window).select([0.5, 0.95].map(latency)),
-        by_service("application_map.1s", window).group_by([field("auto_service_0")]).select([sum("request")]),
-        by_service("application_map.1s", latest(seconds.max(PENDING_SECONDS)))
+        by_service("application_map", window).group_by([field("auto_service_0")]).select([sum("request")]),
+        by_service("application_map", latest(seconds.max(PENDING_SECONDS)))
             .select([pending.clone()])
             .having(pending.compare(Operator::Greater, 0)),
-        by_service("network_map.1s", latest(seconds))
+        by_service("network_map", latest(seconds))
             .filter(protocol().equals(ENCRYPTED_PROTOCOL))
             .group_by([field("auto_service_0")])
             .select([sum("byte")]),

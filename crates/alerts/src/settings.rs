@@ -6,7 +6,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use metaflow_api::alerts::{Change, Language, Receiver, Rule, Silence};
+use metaflow_api::alerts::{Change, Language, Receiver, Rule, RuleKind, Silence};
 use metaflow_query::language::{Matcher, Regex};
 use serde::de::DeserializeOwned;
 
@@ -160,6 +160,16 @@ pub fn with_prefix<'a>(
 ) -> impl Iterator<Item = (&'a String, &'a String)> + use<'a> {
     let prefix = prefix.to_owned();
     settings.range(prefix.clone()..).take_while(move |(key, _)| key.starts_with(&prefix))
+}
+
+/// Whether a rule records this metric.
+pub fn records(settings: &Settings, metric: &str) -> bool {
+    // Queries call this, so only the parts that mention the name are parsed.
+    let quoted = to_json(&metric);
+    let parts = with_prefix(settings, GROUP_KEY).filter(|(_, body)| body.contains(&quoted));
+    let groups = parts.filter_map(|(_, body)| serde_json::from_str::<rules::Group>(body).ok());
+    crate::ALERT_METRICS.contains(&metric)
+        || groups.flat_map(|it| it.rules).any(|it| it.kind == RuleKind::Recording && it.name == metric)
 }
 
 /// Copies the settings that are about alerting.

@@ -89,7 +89,7 @@ impl Samples<'_> {
         let bucket_end_ms = |number: i64| fetch.start_ms.saturating_add(number.saturating_mul(width_ms));
         if reader.stages.iter().all(|it| matches!(it, Stage::Filter(_) | Stage::Drop(_) | Stage::Keep(_))) {
             let total = if *counts_bytes { total_bytes() } else { Aggregate::Count.into() };
-            let bucket = bucket_number(fetch.start_ms, width_ms);
+            let bucket = bucket_number(i128::from(fetch.start_ms) * 1_000, width_ms);
             return reader.groups(&columns, vec![bucket], vec![total], |entry, cells| {
                 let number =
                     |at: usize| cells.get(at).and_then(|cell| cell.as_f64()).ok_or_else(unexpected_row);
@@ -141,14 +141,14 @@ impl Samples<'_> {
     }
 }
 
-/// The number of the first bucket that ends at or after a row's time. Bucket 0 ends at `origin_ms`.
-fn bucket_number(origin_ms: i64, width_ms: i64) -> Expr {
-    let with_ms = |left: Expr, operator, ms: i64| {
-        let micros = Literal::Integer(i128::from(ms) * 1_000);
-        Expr::from(ExprKind::Arithmetic(Box::new(left), operator, Box::new(micros.into())))
+/// The number of the first bucket that ends at or after a row's time. Bucket 0 ends at `origin_us`.
+pub(crate) fn bucket_number(origin_us: i128, width_ms: i64) -> Expr {
+    let with_us = |left: Expr, operator, micros: i128| {
+        Expr::from(ExprKind::Arithmetic(Box::new(left), operator, Box::new(Literal::Integer(micros).into())))
     };
-    let elapsed = with_ms(field("end_time"), Arithmetic::Subtract, origin_ms);
-    ExprKind::Scalar(Scalar::Ceil, Box::new(with_ms(elapsed, Arithmetic::Divide, width_ms))).into()
+    let elapsed = with_us(field("end_time"), Arithmetic::Subtract, origin_us);
+    let buckets = with_us(elapsed, Arithmetic::Divide, i128::from(width_ms) * 1_000);
+    ExprKind::Scalar(Scalar::Ceil, Box::new(buckets)).into()
 }
 
 fn gcd(left: i64, right: i64) -> i64 {

@@ -54,7 +54,8 @@ impl Source for GroupSource<'_> {
             }
             None => ingested::select(self.store, fetch, each),
         };
-        self.data.recorded.overlay(self, fetch, stored, each)?;
+        let matchers = self.store.stored_matchers(fetch.matchers);
+        self.data.recorded.overlay(self, &Fetch { matchers: &matchers, ..*fetch }, stored, each)?;
         computed::select(self.store, fetch, each)
     }
 

@@ -8,10 +8,11 @@ mod exemplars;
 mod families;
 pub(crate) mod ingested;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_query::language::TAG_PREFIX;
-use metaflow_query::language::{Backend, Block, Each, Error, Labels, Matcher, Read, tags};
+use metaflow_query::language::{Backend, Block, Each, Error, Labels, Matcher, NAME, Read, tags};
 use metaflow_query::{ROWS_MAX, Selection, selection::TimeRange};
 use serde::Serialize;
 use serde_json::Value;
@@ -19,6 +20,9 @@ use serde_json::Value;
 use crate::{Fetch, Series, Source};
 
 pub(crate) use exemplars::Exemplar;
+
+/// The labels of computed series that have the display names of services.
+const SERVICE_LABELS: [&str; 3] = ["service", "client", "server"];
 
 /// Both kinds of series.
 #[derive(Clone, Copy)]
@@ -60,7 +64,7 @@ pub(crate) struct Metadata {
 
 impl Source for Store<'_> {
     fn select(&self, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
-        ingested::select(*self, fetch, each)?;
+        ingested::select(*self, &Fetch { matchers: &self.stored_matchers(fetch.matchers), ..*fetch }, each)?;
         computed::select(*self, fetch, each)
     }
 
@@ -72,7 +76,8 @@ impl Source for Store<'_> {
 impl Store<'_> {
     pub(crate) fn search(self, search: &Search<'_>, each: Each<'_, Labels>) -> Result<(), Error> {
         let mut lists_tags = search.wanted == Wanted::Names;
-        ingested::search(self, search, &mut |labels| {
+        let matchers = self.stored_matchers(search.matchers);
+        ingested::search(self, &Search { matchers: &matchers, ..*search }, &mut |labels| {
             if std::mem::take(&mut lists_tags) {
                 // Query editors offer only the labels that are listed.
                 let names = Vec::from_iter(tags::labels().map(|name| format!("{TAG_PREFIX}{name}")));
@@ -81,6 +86,17 @@ impl Store<'_> {
             each(labels)
         })?;
         computed::search(self, search, each)
+    }
+
+    /// The matchers as they apply to stored series. Rules record the display names of services, so a plain
+    /// name must select the same there as in the series that they were computed from.
+    pub(crate) fn stored_matchers(self, matchers: &[Matcher]) -> Cow<'_, [Matcher]> {
+        let is_on_services = |matcher: &Matcher| SERVICE_LABELS.contains(&matcher.name());
+        let metric = matchers.iter().filter(|matcher| matcher.name == NAME).find_map(Matcher::value);
+        if !matchers.iter().any(is_on_services) || !metric.is_some_and(|it| self.backend.is_recorded(it)) {
+            return matchers.into();
+        }
+        matchers.iter().map(|it| Matcher { is_on_resources: is_on_services(it), ..it.clone() }).collect()
     }
 
     /// The descriptions of all metric families, by name.

@@ -232,6 +232,7 @@ fn computed_counters_are_exact_and_share_their_origin() {
         assert_eq!(backend.query(query, time), json!([[{ "protocol": "HTTP", "service": "web" }, expected]]));
     };
     check("increase(metaflow_requests_total[5m])", NOW - 10, "90");
+    check("increase(metaflow_requests_total[5m])", NOW, "90");
     // Only 290 seconds have arrived.
     check("round(29 * rate(metaflow_requests_total[5m]), 0.001)", NOW, "9");
     check("metaflow_requests_total - metaflow_requests_total offset 3m", NOW - 10, "30");

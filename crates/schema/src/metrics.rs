@@ -130,7 +130,12 @@ pub(crate) const NETWORK: &[Metric] = network_metrics![
     counter("flow_load", "flows", &["flow_load"], "active flows"),
     counter("client_reset", "flows", &["client_reset"], "flows reset by the client"),
     counter("server_reset", "flows", &["server_reset"], "flows reset by the server"),
-    counter("syn_timeout", "flows", &["syn_timeout"], "connections that were never established"),
+    counter(
+        "syn_timeout",
+        "flows",
+        &["syn_timeout"],
+        "connection attempts that timed out; refused ones are in server_reset"
+    ),
     ratio(
         "tcp_establish_fail_ratio",
         &["syn_timeout"],

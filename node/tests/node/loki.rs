@@ -99,6 +99,7 @@ async fn logql_finds_counts_and_follows_logs() {
     check_lines(&client, &host).await;
     check_metrics(&client, &host).await;
     check_browsing(&client, &host).await;
+    check_volumes(&client).await;
     // An open tail does not delay the shutdown.
     let _socket = check_tail(&client).await;
     node.terminate().await;
@@ -240,6 +241,20 @@ async fn check_browsing(client: &Client<'_>, host: &str) {
     assert_eq!(client.get("detected_fields", &cart).await["fields"][3], took);
     assert_eq!(client.get("detected_field/path/values", &cart).await, json!({ "values": ["/a", "/b"] }));
     assert_eq!(client.node.page("/loki/loki/api/v1/label/app/values").await.body["data"][0], "cart");
+}
+
+/// Each line's size tells where it was counted.
+async fn check_volumes(client: &Client<'_>) {
+    let (start, sized) = (client.start, ("query", r#"{size="known"}"#));
+    let lines = [(0, 1), (250, 10), (599, 100), (600, 1_000)];
+    let values = lines.map(|(second, bytes)| json!([ns(start + second, 0), "x".repeat(bytes)]));
+    push(client.node, json!({ "size": "known" }), json!(values)).await;
+    client.node.expect_rows("SELECT Count(row) FROM logs WHERE body LIKE 'x%'", json!([[4]])).await;
+    let total = client.get("index/volume", &[sized]).await;
+    assert_eq!(total["data"]["result"][0]["value"][1], "111", "{total}");
+    let steps = client.get("index/volume_range", &[sized, ("step", "250")]).await;
+    let expected = json!([[start + 250, "1"], [start + 500, "10"], [start + 600, "100"]]);
+    assert_eq!(steps["data"]["result"][0]["values"], expected, "{steps}");
 }
 
 async fn check_tail(client: &Client<'_>) -> impl Sized + use<> {

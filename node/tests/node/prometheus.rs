@@ -237,6 +237,11 @@ async fn check_ingested(node: &Node, host: &str, start: u64) {
         (r#"sum({__name__=~"hits_.*", path=~"/a.+", absent=""})"#, 0, json!([[{}, "100"]])),
         (r#"hits_total{metaflow_service="nginx"}"#, 0, json!([])),
         (
+            r#"sum(hits_total{"metaflow_host.label.rack"="7", "metaflow_container.label.a"=""})"#,
+            0,
+            json!([[{}, "100"]]),
+        ),
+        (
             r#"sum by (metaflow_host) (round(rate(hits_total{"metaflow_tag.team"=""}[1m]), 0.01))"#,
             60,
             json!([[{ "metaflow_host": host }, "2"]]),

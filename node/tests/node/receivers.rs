@@ -100,6 +100,7 @@ pub(crate) async fn local_agent(node: &Node, host: &str) -> impl Sized + use<> {
         protocol_version: PROTOCOL_VERSION,
         key: vec![1; metaflow_wire::AGENT_KEY_BYTES],
         machine_id: "local".to_owned(),
+        labels: [("rack".to_owned(), "7".to_owned())].into(),
         hostname: host.to_owned(),
         ..Hello::default()
     };

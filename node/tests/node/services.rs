@@ -1,5 +1,6 @@
 //! Services with one name stay apart by environment and namespace, whatever named them.
 
+use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use metaflow_schema::enums::Kind;
@@ -14,6 +15,7 @@ use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::Streaming;
 
 use crate::agents::now;
+use crate::prometheus::instant;
 use crate::receivers::attributes;
 use crate::test_node::{Node, acks_until, covers, requests};
 
@@ -88,7 +90,7 @@ async fn expect_servers(node: &Node, agents: &mut [Agent], condition: &str, expe
 }
 
 /// Sends server spans of the service `api`.
-async fn send_spans(node: &Node, count: u8, resource: &[(&str, &str)]) {
+pub(crate) async fn send_spans(node: &Node, count: u8, resource: &[(&str, &str)]) {
     send_spans_at(node, now() - 30, count, resource).await;
 }
 
@@ -182,7 +184,6 @@ async fn services_from_sdks_and_kubernetes_are_one_only_if_all_parts_are_equal()
     let values = "SHOW TAG auto_environment VALUES FROM application";
     node.expect_rows(values, json!([["prod", "prod"], ["staging", "staging"]])).await;
 
-    // The increase is extrapolated over the last seconds.
     let query = r#"round(sum by (service) (increase(metaflow_requests_total{auto_namespace="shop"}[10m])))"#;
     let response = node.page(&format!("/prometheus/api/v1/query?query={query}")).await.body;
     let series = response["data"]["result"].as_array().unwrap_or_else(|| panic!("{response}"));
@@ -215,14 +216,19 @@ async fn a_plain_name_selects_all_services_that_share_it() {
     node.expect_rows(closed, json!([["api (one)", 2], ["api (two)", 3]])).await;
     for (having, groups) in [("= 'api'", 2), ("= 'api (one)'", 1), ("LIKE '%pi'", 2), ("!= 'api'", 0)] {
         let sql = closed.replace("ORDER", &format!("HAVING auto_service {having} ORDER"));
-        assert_eq!(node.sql("", &sql).await.rows().len(), groups, "{sql}");
+        let outer = format!("SELECT * FROM ({closed}) WHERE auto_service {having}");
+        for sql in [sql, outer] {
+            assert_eq!(node.sql("", &sql).await.rows().len(), groups, "{sql}");
+        }
     }
+    record_by_service(&node, dir.path(), second).await;
 
     for (matcher, expected) in
         [(r#"="api""#, "5"), (r#"=~"a.i""#, "5"), (r#"="api (one)""#, "2"), (r#"!="api""#, "0")]
     {
         for (api, query) in [
             ("prometheus", format!("increase(metaflow_requests_total{{service{matcher}}}[1h])")),
+            ("prometheus", format!("service:requests{{service{matcher}}}")),
             ("prometheus", format!("g{{metaflow_service{matcher}}}")),
             ("loki", format!(r#"count_over_time({{service_name="api",metaflow_service{matcher}}}[1h])"#)),
         ] {
@@ -249,4 +255,24 @@ async fn a_plain_name_selects_all_services_that_share_it() {
     let objectives = Vec::from_iter(body["objectives"].as_array().unwrap().iter().map(describe));
     assert_eq!(objectives, [r#""api" 0.9 2"#, r#""api (two)" 0.5 3"#], "{body}");
     assert!(body["notes"].to_string().contains("api (one)"), "{body}");
+}
+
+/// Records `service:requests`, and checks that only there a plain name selects qualified ones.
+async fn record_by_service(node: &Node, dir: &Path, second: u64) {
+    let rules = json!({ "groups": [{ "name": "services", "interval": "1s", "rules": [
+        { "record": "service:requests", "expr": "sum by (service) (increase(metaflow_requests_total[1h]))" },
+        { "record": "api:requests", "expr": r#"round(sum(service:requests{service="api"}))"# },
+    ] }] });
+    let file = dir.join("rules.yaml");
+    std::fs::write(&file, rules.to_string()).unwrap();
+    assert_eq!(node.ctl(&["alert", "rule", "apply", file.to_str().unwrap()]).await.0, Some(0));
+    let line = format!(r"sent,service=api\ (one) bytes=1 {second}000000000");
+    assert_eq!(node.push("/write", line).await.0, 204);
+    let query =
+        r#"sum(api:requests) + count(sent_bytes{service!="api"}) unless count(sent_bytes{service="api"})"#;
+    eventually("the recorded series", async || {
+        let result = instant(node, query, now()).await;
+        if result == json!([[{}, "6"]]) { Ok(()) } else { Err(result) }
+    })
+    .await;
 }

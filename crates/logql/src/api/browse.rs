@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_promql::{Notes, Steps, api::Reply};
+use metaflow_promql::{Evaluation, Notes, Series, api::Reply};
 use metaflow_query::language::TAG_PREFIX;
-use metaflow_query::language::{Error, Labels, SearchGuard, tags, unexpected_row};
+use metaflow_query::language::{Error, Labels, Matcher, SearchGuard, tags, unexpected_row};
 use metaflow_query::selection::{Aggregate, Expr, field};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{LINES_MAX, LOKI_VERSION, Request, Response, count, log_query, plain, read_lines, to_json};
+use super::{LINES_MAX, LOKI_VERSION, Request, Response, count, log_query, plain, read_lines};
 use crate::{
     Memory,
+    metric::bucket_number,
     pipeline::{
         entry::{ERROR, ERROR_DETAILS, Entry, Origin},
         parsers::Parser,
@@ -130,25 +131,41 @@ impl Request<'_> {
         Ok(plain(&Stats { streams: streams.len(), ..stats }))
     }
 
-    /// The bytes by `targetLabels` or by the selector's labels, in total or for each step.
+    /// The bytes by `targetLabels` or by the selector's labels, in total or for each step. As in a listing,
+    /// the range excludes its end. A step is reported at its end, and the last one may be shorter.
     pub(super) fn volume(&self, is_range: bool) -> Result<Reply, Error> {
         if self.parameters.get("aggregateBy").is_some_and(|mode| mode != "series") {
             return Err(Error::Invalid("only aggregateBy=series is supported".to_owned()));
         }
-        let text = self.parameters.required("query")?;
-        let query = LogQuery::parse(text)?;
-        let labels: Vec<String> = match self.parameters.get("targetLabels") {
-            Some(labels) => labels.split(',').map(|label| to_json(&label)).collect(),
-            None => query.matchers.iter().map(|matcher| to_json(&matcher.name())).collect(),
+        let query = self.selector(Some(self.parameters.required("query")?))?;
+        let names: BTreeSet<&str> = match self.parameters.get("targetLabels") {
+            Some(labels) => labels.split(',').collect(),
+            None => query.matchers.iter().map(Matcher::name).collect(),
         };
-        let (labels, limit) = (labels.join(","), count(self.parameters, "limit", VOLUMES_DEFAULT)?);
+        let limit = count(self.parameters, "limit", VOLUMES_DEFAULT)?;
         let [start_ms, end_ms, step_ms] = self.steps_ms()?;
-        let (steps, range_ms) = match is_range {
-            true => (self.steps()?, step_ms),
-            false => (Steps::instant(end_ms), (end_ms - start_ms).max(1)),
-        };
-        let text = format!("topk({limit}, sum by ({labels}) (bytes_over_time({text}\n[{range_ms}ms])))");
-        Reply::of_query(self.evaluate(&text, steps)?, end_ms)
+        // This limits their number.
+        let step_ms = is_range.then(|| self.steps().map(|_| step_ms)).transpose()?;
+        let reader = Reader::new(self.backend, &query, self.range_ns()?)?;
+        let step = step_ms.map(|width_ms| bucket_number(i128::from(start_ms) * 1_000 - 1, width_ms));
+        let (mut volumes, mut memory) = (Volumes::new(), Memory::default());
+        let columns = reader.named_columns(names.iter().copied())?;
+        reader.groups(&columns, Vec::from_iter(step), vec![total_bytes()], |entry, cells| {
+            let number = |cell: Option<&Value>| cell.and_then(Value::as_f64).ok_or_else(unexpected_row);
+            let time_ms = match step_ms {
+                Some(width_ms) => end_ms
+                    .min(start_ms.saturating_add(width_ms.saturating_mul(number(cells.first())? as i64))),
+                None => end_ms,
+            };
+            let labels = entry.labels(|name, _| names.contains(name));
+            memory.charge(2 * size_of::<Labels>() + labels.bytes())?;
+            *volumes.entry(time_ms).or_default().entry(labels).or_default() += number(cells.last())?;
+            Ok(())
+        })?;
+        Reply::of_query(
+            Evaluation { value: largest(volumes, limit, is_range), notes: Notes::default() },
+            end_ms,
+        )
     }
 
     pub(super) fn detected_fields(&self) -> Result<Response, Error> {
@@ -235,6 +252,30 @@ impl Request<'_> {
         }
         reader.groups(columns, vec![], aggregates, each).map(|()| notes)
     }
+}
+
+/// Bytes by time and labels.
+type Volumes = BTreeMap<i64, BTreeMap<Labels, f64>>;
+
+/// The `limit` largest volumes of each time.
+fn largest(volumes: Volumes, limit: usize, is_range: bool) -> metaflow_promql::Value {
+    let (mut all, mut latest) = (BTreeMap::<Labels, Series>::new(), vec![]);
+    for (time_ms, of_time) in volumes {
+        latest = Vec::from_iter(of_time);
+        latest.sort_by(|a, b| b.1.total_cmp(&a.1));
+        latest.truncate(limit);
+        for (labels, bytes) in &latest {
+            let series = all.entry(labels.clone()).or_default();
+            series.times_ms.push(time_ms);
+            series.values.push(*bytes);
+        }
+    }
+    if !is_range {
+        return metaflow_promql::Value::Vector(latest);
+    }
+    metaflow_promql::Value::Matrix(
+        all.into_iter().map(|(labels, series)| Series { labels, ..series }).collect(),
+    )
 }
 
 /// A bounded set of strings that are not empty.

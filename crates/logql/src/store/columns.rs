@@ -48,7 +48,7 @@ pub(super) fn tag(label: &str) -> Option<Expr> {
         return Some(field("tenant"));
     }
     let label = label.strip_prefix(TAG_PREFIX)?;
-    let custom = ["tag.", "cloud.tag.", "k8s.label.", "k8s.annotation."].into_iter().find_map(|prefix| {
+    let custom = tags::PREFIXES.into_iter().find_map(|prefix| {
         let key = label.strip_prefix(&prefix.replace('.', "_")).filter(|key| !key.is_empty())?;
         Some(format!("{prefix}{key}"))
     });

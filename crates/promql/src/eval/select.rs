@@ -83,7 +83,7 @@ pub(super) fn windows(
         let mut track = ctx.track(std::mem::take(&mut series.labels), drops_name || !keeps_name, steps)?;
         let mixed =
             (!series.histograms.is_empty()).then(|| Mixed::new(ctx, &series, function)).transpose()?;
-        let (mut first, mut end, mut is_rounded) = (0, 0, false);
+        let (mut first, mut end, mut is_rounded, mut is_cut) = (0, 0, false, false);
         for step in 0..steps.count() {
             let end_ms = range.shift.apply(steps.time_ms(step));
             first = advance(&series.times_ms, first, end_ms - range.range_ms);
@@ -95,6 +95,7 @@ pub(super) fn windows(
             let start_ms = end_ms - range.range_ms;
             let baseline = baseline(&series, first, end, start_ms);
             is_rounded |= baseline.is_some_and(|(time_ms, _)| (time_ms - start_ms).abs() >= 1_000);
+            is_cut = baseline.is_some() && end_ms - series.times_ms[end - 1] >= 1_000;
             let is_complete = series.is_delta && is_increase(function);
             let first = first.saturating_sub(is_complete.into());
             let samples = Samples {
@@ -115,6 +116,9 @@ pub(super) fn windows(
         }
         if is_rounded && is_increase(function) {
             ctx.inform("the agents' metrics were measured over ranges that are rounded to whole intervals");
+        }
+        if is_cut && function == Window::Increase {
+            ctx.inform("the latest increase of the agents' metrics is extrapolated from a part of its range");
         }
         Ok(vec![track])
     };

@@ -154,7 +154,7 @@ impl Prefetch {
         let names = || metrics.iter().map(|name| (*name).to_owned());
         let pattern = Pattern::OneOf(names().collect());
         let fetch = Fetch {
-            matchers: &[Matcher { name: NAME.to_owned(), text: String::new(), pattern, is_negated: false }],
+            matchers: &[Matcher { pattern, ..Matcher::equal(NAME.to_owned(), String::new()) }],
             needed: Needed::All,
             start_ms,
             end_ms: self.time_ms,

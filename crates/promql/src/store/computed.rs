@@ -31,6 +31,8 @@ const DAY: i64 = 86_400;
 /// The possible distances between samples, in seconds.
 const WIDTHS: [i64; 17] =
     [DAY, 43_200, 21_600, 10_800, 7_200, HOUR, 1_800, 1_200, 900, 600, 300, 120, MINUTE, 30, 15, 5, 1];
+/// All time zones are a multiple of this from UTC.
+const ZONE_OFFSET_UNIT: i64 = 900;
 /// The distance between samples if only those at the two ends are needed.
 const WIDTH_OF_ENDS: i64 = 360 * DAY;
 /// The start of a rate's range may move by one part in this many, if that lets it read coarser rows.
@@ -63,6 +65,8 @@ struct Grid {
     width: i64,
     /// The suffix of the table to read.
     interval: &'static str,
+    /// By how much later the samples are reported.
+    shift: i64,
 }
 
 /// The rows of one combination of labels.
@@ -273,12 +277,12 @@ impl<'a> Scan<'a> {
             return Ok(());
         }
         // Each sample's time, and the number of buckets that it includes.
-        let (mut time, mut times_ms, mut ends) = (grid.from, vec![grid.from * 1_000], vec![0]);
+        let (mut time, mut times_ms, mut ends) = (grid.from, vec![(grid.from + grid.shift) * 1_000], vec![0]);
         let mut end = 0;
         while time < grid.to {
             time = (floor(time, grid.width) + grid.width).min(grid.to);
             end += buckets.starts[end..].iter().take_while(|start| **start < time).count();
-            times_ms.push(time * 1_000);
+            times_ms.push((time + grid.shift) * 1_000);
             ends.push(end);
         }
         for (output, labels) in self.series(store, values)? {
@@ -315,7 +319,10 @@ impl Grid {
         let widest = |width_max: i64| {
             // If the ends of the ranges fall between samples, closer samples keep the shift small.
             let fits = |width: &i64| *width <= if is_aligned(*width) { width_max } else { width_max / 4 };
-            WIDTHS.into_iter().find(fits).unwrap_or(1)
+            let width = WIDTHS.into_iter().find(fits).unwrap_or(1);
+            // Steps that start at a local midnight or hour are exact with samples that are a little closer.
+            let is_near = |it: &i64| (ZONE_OFFSET_UNIT.max(width_max / 96)..=width).contains(it);
+            WIDTHS.into_iter().filter(is_near).find(|it| is_aligned(*it)).unwrap_or(width)
         };
         let width = match (fetch.origin_ms, step) {
             (None, None) => WIDTH_OF_ENDS,
@@ -335,8 +342,13 @@ impl Grid {
         } else {
             ("1m", MINUTE, MINUTE_ROWS_DELAY)
         };
-        let (from, to) = (floor(from, unit), floor(end.min(now - delay), unit));
-        (from < to).then_some(Self { from, to, width: width.max(unit), interval })
+        // An increase up to now is that of the latest complete range. Extrapolating would inflate a burst.
+        let (complete, is_single) = (floor(now - delay, unit), width == WIDTH_OF_ENDS);
+        let is_current = (complete..=now + SECOND_ROWS_DELAY).contains(&end);
+        let is_shifted = is_single && is_current && fetch.function == Some(Window::Increase);
+        let shift = if is_shifted { end - complete } else { 0 };
+        let (from, to) = (floor((from - shift).max(0), unit), floor(end, unit).min(complete));
+        (from < to).then_some(Self { from, to, width: width.max(unit), interval, shift })
     }
 }
 
@@ -373,7 +385,7 @@ mod tests {
 
     #[test]
     fn the_grid_is_as_coarse_as_the_query_allows() {
-        let expected = |from, to, width, interval| Some(Grid { from, to, width, interval });
+        let expected = |from, to, width, interval| Some(Grid { from, to, width, interval, shift: 0 });
         assert_eq!(grid(0, 0, None, 300, true), expected(300, 10, WIDTH_OF_ENDS, "1s"));
         assert_eq!(grid(7, 7, None, 21_600, true), expected(21_660, 60, WIDTH_OF_ENDS, "1m"));
         assert_eq!(grid(3_600, 0, Some(15), 60, true), expected(3_660, 10, 15, "1s"));
@@ -385,6 +397,10 @@ mod tests {
         assert_eq!(grid(DAY, 0, Some(300), 360, true), expected(DAY + 360, 60, 60, "1m"));
         // Steps that are not aligned to any width.
         assert_eq!(grid(3_607, 7, Some(60), 60, true), expected(3_667, 10, 15, "1s"));
+        // Days in UTC+2 and UTC+5:45.
+        for (ago, width) in [(2 * HOUR, 2 * HOUR), (20_700, 900)] {
+            assert_eq!(grid(DAY + ago, ago, Some(DAY), DAY, true), expected(2 * DAY + ago, ago, width, "1m"));
+        }
         // The per-second rows have expired.
         assert_eq!(grid(9 * DAY, 8 * DAY, Some(15), 60, true), expected(9 * DAY + 60, 8 * DAY, 60, "1m"));
         // So have the per-minute rows.

@@ -164,7 +164,7 @@ pub(super) const FAMILIES: [Family; 18] = [
     },
     Family {
         name: "metaflow_network_handshake_timeouts_total",
-        help: "Connections that were never established.",
+        help: "Connection attempts that timed out. Refused ones are resets by the server.",
         shape: &FLOWS,
         values: Values::Counter(&["syn_timeout"]),
     },

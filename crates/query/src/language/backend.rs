@@ -62,6 +62,11 @@ pub trait Backend {
     fn retention(&self) -> Retention {
         Retention::default()
     }
+
+    /// Whether the cluster's own rules record this metric.
+    fn is_recorded(&self, _metric: &str) -> bool {
+        false
+    }
 }
 
 /// A cell as a label value.

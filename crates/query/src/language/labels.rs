@@ -33,6 +33,8 @@ pub struct Matcher {
     pub text: String,
     pub pattern: Pattern,
     pub is_negated: bool,
+    /// Whether the label has the display names of resources, although it is not a tag's.
+    pub is_on_resources: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -153,6 +155,9 @@ impl Matcher {
     pub fn matches(&self, value: &str, guard: &SearchGuard<'_>) -> bool {
         match self.name.strip_prefix(TAG_PREFIX).and_then(tags::of) {
             Some(tag) => self.matches_tag(tag, value, guard),
+            None if self.is_on_resources => {
+                self.holds_for_resource(value, |name| self.matches_text(name, guard))
+            }
             None => self.matches_text(value, guard),
         }
     }
@@ -181,7 +186,7 @@ impl Matcher {
     }
 
     pub fn equal(name: String, text: String) -> Self {
-        Self { name, text, pattern: Pattern::Equal, is_negated: false }
+        Self { name, text, pattern: Pattern::Equal, is_negated: false, is_on_resources: false }
     }
 
     pub fn regex(name: String, text: String) -> Result<Self, String> {
@@ -189,7 +194,7 @@ impl Matcher {
             Some(values) => Pattern::OneOf(values),
             None => Pattern::Regex(Regex::anchored(&text)?),
         };
-        Ok(Self { name, text, pattern, is_negated: false })
+        Ok(Self { name, text, pattern, is_negated: false, is_on_resources: false })
     }
 
     /// Checks a value that is known to be short, such as a name.

@@ -31,7 +31,8 @@ const QUALIFIERS: [&str; 2] = ["auto_environment", "auto_namespace"];
 /// The label of the `auto_service` tag.
 const SERVICE: &str = "service";
 /// Prefixes of custom tags.
-const PREFIXES: [&str; 4] = ["tag.", "cloud.tag.", "k8s.label.", "k8s.annotation."];
+pub const PREFIXES: [&str; 6] =
+    ["tag.", "cloud.tag.", "k8s.label.", "k8s.annotation.", "host.label.", "container.label."];
 
 /// Maximum number of labels that are read as separate columns. Each may cost a dictionary lookup.
 const COLUMNS_MAX: usize = 32;

@@ -9,7 +9,7 @@ use metaflow_schema::catalog::TagValue;
 use super::{
     bucket,
     budget::Budget,
-    filter::{Comparison, Subjects, operator_symbol},
+    filter::{Comparison, Subjects, has_plain_names, operator_symbol},
     tag,
     value::{self, unknown_column},
 };
@@ -132,7 +132,13 @@ pub(super) trait Values: Subjects {
         for relation in relations {
             if relation.values.iter().all(Expr::is_literal) {
                 let comparison = Comparison::new(relation, self.clock(), self.budget())?;
-                conditions.push(value.compare(&comparison, self.clock())?);
+                let is_column = matches!(subject.callee(), Some(Callee::Input { .. }));
+                conditions.push(match value.tag {
+                    Some(tag) if is_column && has_plain_names(tag, relation) => {
+                        comparison.on_display_name(&value.sql)?
+                    }
+                    _ => value.compare(&comparison, self.clock())?,
+                });
                 continue;
             }
             if relation.operator.is_pattern() {

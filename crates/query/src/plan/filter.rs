@@ -27,7 +27,7 @@ use crate::{
     selection::{Column, Expr, ExprKind, Predicate, Relation, call::Callee},
 };
 
-pub(crate) use compare::{Comparison, symbol as operator_symbol};
+pub(crate) use compare::{Comparison, has_plain_names, symbol as operator_symbol};
 
 /// Resolves the left operands of predicates.
 pub(crate) trait Subjects {

@@ -99,6 +99,9 @@ impl<'a> SpanPlanner<'a> {
         let joined = Joined { spans: stored, from, settled_until, names_clients };
         let found = in_table.and(in_spans).and_then(|_| self.stand_ins(own, &joined));
         let found = found.map(|it| self.settled(it, &joined));
+        if is_edge && table.interval.is_some() && found.as_ref().is_some_and(StandIns::needs_callers) {
+            self.warn_of_lost_callers(own, from);
+        }
         let stand_ins = found.clone().unwrap_or_default();
         let joined = joined
             .narrowed(&stand_ins)
@@ -240,6 +243,25 @@ impl<'a> SpanPlanner<'a> {
     fn while_stored(&self, mut joined: Joined) -> Option<Joined> {
         joined.from = joined.from.max(self.planner.spans_dropped_until(self.table, self.range.start));
         (joined.from < self.range.end).then_some(joined)
+    }
+
+    /// Metric rows lack the callers of spans, so only rollups have them once the spans are gone. Those expire
+    /// before `from`.
+    fn warn_of_lost_callers(&self, own: Spans, from: i64) {
+        let Self { planner, table, range, .. } = *self;
+        let dropped = if from < range.end { planner.spans_dropped_until(table, range.start) } else { 0 };
+        let lost = range.start..from.max(dropped).min(range.end);
+        let search = || self.search(SpanSource::Table(table), own, table, &lost);
+        if !lost.is_empty() && search().is_some_and(|it| it.needs_callers()) {
+            let lag = Some(format!(
+                "before {} UTC, requests that only spans report have no client: the spans are no longer \
+                 stored, and no rollup has all tags of this query",
+                format_time(lost.end * 1_000_000, None).unwrap_or_default(),
+            ));
+            planner
+                .budget
+                .record_read("reads no callers".to_owned(), Freshness { lag, ..Freshness::default() });
+        }
     }
 
     /// Leaves out calls if none in the range can count yet.

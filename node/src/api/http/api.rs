@@ -21,7 +21,7 @@ use metaflow_actors::{
 };
 use metaflow_api::query::{ColumnSchema, LabelType, Partial, QueryRequest, QueryResponse, ResultSet};
 use metaflow_api::{ErrorResponse, OptStatus};
-use metaflow_query::{ColumnKind, Export, Format};
+use metaflow_query::{ColumnKind, Export, Format, rollup::Freshness};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -142,12 +142,13 @@ async fn response(services: &Services, params: QueryRequest, accepted: Option<Fo
     };
     let run = async |querier: Querier<Store>| {
         let result = result_set(querier.clone(), &params.sql, &request).await?;
-        Ok((result, querier.freshness().provisional_since))
+        Ok((result, querier.freshness()))
     };
     match with_querier(services, run).await {
-        Ok((((result, notes), provisional_since), partial)) => {
+        Ok((((result, notes), Freshness { provisional_since, late, .. }), partial)) => {
             // Clients that do not know `partial` may still show the description.
-            let notes: Vec<_> = partial.iter().map(|partial| partial.message.clone()).chain(notes).collect();
+            let warning = partial.iter().map(|partial| partial.message.clone());
+            let notes: Vec<_> = warning.chain(notes).chain(late).collect();
             let (opt_status, description) = (OptStatus::Success, notes.join("; "));
             json(
                 StatusCode::OK,

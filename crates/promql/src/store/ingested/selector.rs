@@ -43,16 +43,20 @@ impl<'a> Selector<'a> {
             let is_pushed = at < MATCHERS_MAX && !matcher.name.is_empty();
             let exact = is_pushed.then(|| tags::exact(matcher, label.clone())).flatten();
             let on_label = exact.or_else(|| tags::narrow(matcher, label.clone()));
+            // A rule may have recorded a display name, which the plain one also matches.
+            let is_qualified = label.clone().compare(Operator::Like, "% (%)");
             let Some(fallback) = tag(&matcher.name) else {
                 own_matchers.push(matcher);
+                let on_label = match on_label {
+                    Some(it) if matcher.is_on_resources => Some(Predicate::Any(vec![it, is_qualified])),
+                    other => other,
+                };
                 candidates = on_label.into_iter().fold(candidates, Selection::filter);
                 continue;
             };
             // Without the label, the value is the fallback's or empty, and only the former can be narrowed.
             let is_narrowed = is_pushed && matcher.text.len() <= TAG_MATCHER_BYTES_MAX;
             let on_fallback = is_narrowed.then(|| tags::narrow(matcher, fallback)).flatten();
-            // A rule may have recorded a display name, which the plain one also matches.
-            let is_qualified = label.clone().compare(Operator::Like, "% (%)");
             let without_label = [Predicate::Exists(label).negated()].into_iter().chain(on_fallback).collect();
             let Some(on_label) = on_label else { continue };
             candidates = candidates.filter(Predicate::Any(vec![

@@ -25,6 +25,19 @@ use crate::{
 /// Maximum pattern length. ClickHouse compiles patterns at query time.
 const PATTERN_BYTES_MAX: usize = 1_024;
 
+/// The qualifiers at the end of a display name, which may themselves contain parentheses.
+const QUALIFIERS: &str = r" \(([^()]|\([^()]*\))*\)$";
+
+/// Whether a comparison also holds for a resource's name without its qualifiers.
+pub(crate) fn has_plain_names(tag: &TagValue, Relation { operator, .. }: &Relation) -> bool {
+    let is_resource = match tag {
+        TagValue::Name { kind, .. } => kind.has_keys(),
+        TagValue::TypedName { .. } => true,
+        _ => false,
+    };
+    is_resource && (*operator == Operator::Equal || operator.is_pattern())
+}
+
 /// A comparison that holds if any of the values matches.
 pub(crate) struct Comparison<'a> {
     operator: Operator,
@@ -267,6 +280,12 @@ impl<'a> Comparison<'a> {
         let ids = self.budget.id_set(matches!(subject, Sql::Tuple(_)), condition);
         // Without a function around it, ClickHouse would read the subquery as a table of arrays.
         Sql::Infix("IN", vec![subject, Sql::Call("arrayDistinct", vec![ids])])
+    }
+
+    /// Compares a display name that has been looked up. The plain name matches too, as it does on rows.
+    pub(crate) fn on_display_name(&self, shown: &Sql) -> Result<Sql, Error> {
+        let plain = Sql::Call("replaceRegexpOne", vec![shown.clone(), Sql::text(QUALIFIERS), Sql::text("")]);
+        Ok(Sql::any(vec![self.on_text(shown.clone())?, self.on_text(plain)?]))
     }
 
     /// Compares the names of the resources in dictionary rows. If several resources share a name, the plain

@@ -1,14 +1,12 @@
 //! Compiles `HAVING` conditions. Metrics are compared with numbers or other metrics, and tags by their
 //! display value.
 
-use metaflow_schema::catalog::TagValue;
-
-use super::{Comparison, Subjects, compare::symbol};
+use super::{Comparison, Subjects, compare::symbol, has_plain_names};
 use crate::{
     ColumnKind, Error,
     plan::{Planner, is_determined_by},
     render::{Sql, select::Output},
-    selection::{Expr, ExprKind, Operator, Predicate, Relation},
+    selection::{Expr, ExprKind, Predicate, Relation},
 };
 
 /// Resolves the operands of `HAVING`.
@@ -67,16 +65,6 @@ impl Groups<'_, '_> {
     }
 }
 
-/// Whether a comparison also holds for a resource's name without its qualifiers, as it does in `WHERE`.
-fn has_plain_names(tag: &TagValue, Relation { operator, .. }: &Relation) -> bool {
-    let is_resource = match tag {
-        TagValue::Name { kind, .. } => kind.has_keys(),
-        TagValue::TypedName { .. } => true,
-        _ => false,
-    };
-    is_resource && (*operator == Operator::Equal || operator.is_pattern())
-}
-
 impl Subjects for Groups<'_, '_> {
     fn compare(&mut self, subject: &Expr, relations: &[Relation]) -> Result<Sql, Error> {
         let value = self.value(subject)?;
@@ -91,10 +79,7 @@ impl Subjects for Groups<'_, '_> {
                     self.literals(relation, |comparison| comparison.on_timestamp(&value.sql, 1_000_000))?
                 }
                 (ColumnKind::Tag, Some(tag)) if has_plain_names(tag, relation) => {
-                    let arguments = vec![value.sql.clone(), Sql::text(r" \([^(]*\)$"), Sql::text("")];
-                    let names = [value.sql.clone(), Sql::Call("replaceRegexpOne", arguments)];
-                    let on_name = |name: Sql| self.literals(relation, |it| it.on_text(name.clone()));
-                    Sql::any(names.into_iter().map(on_name).collect::<Result<_, _>>()?)
+                    self.literals(relation, |comparison| comparison.on_display_name(&value.sql))?
                 }
                 (ColumnKind::Tag, Some(tag)) => {
                     // Names are compared by display value, and other tags by their underlying grouping key.

@@ -16,11 +16,12 @@ use metaflow_actors::{
     querier::{self, Querier},
     store::Store,
 };
+use metaflow_alerts::settings::{self, Settings};
 use metaflow_intake_server::TENANT_HEADER;
 use metaflow_promql::api::{error_body, handle};
 use metaflow_query::Selection;
 use metaflow_query::language::{Backend, Block, Each, Error, Parameters, Read, Regex};
-use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
+use tokio::{runtime::Handle, sync::watch, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::http::{RECEIVE_TIMEOUT, Services, api, caller};
@@ -40,6 +41,7 @@ pub(crate) enum Failure {
 /// The querier as a blocking backend.
 pub(crate) struct Blocking {
     querier: Querier<Store>,
+    settings: Option<watch::Receiver<Settings>>,
     runtime: Handle,
     canceled: CancellationToken,
     /// Why the querier interrupted the evaluation.
@@ -117,12 +119,13 @@ pub(crate) async fn evaluate<T: Send + 'static>(
     // A disconnect drops this future.
     let _cancel_on_drop = canceled.clone().drop_guard();
     let ticket = querier.ticket();
+    let settings = services.fleet.require().ok().map(|fleet| fleet.dictionary.records().settings());
     let work = async {
         let permit = querier.evaluator().await?;
         let thread = spawn_blocking(move || {
             // Held here, because the thread outlives a canceled request until it notices.
             let _permit = permit;
-            let backend = Blocking { querier, runtime, canceled, error: Cell::new(None) };
+            let backend = Blocking { querier, settings, runtime, canceled, error: Cell::new(None) };
             let result = Regex::with_budget(Regex::QUERY_BUDGET_BYTES, || serve(&backend));
             let result = result.ok_or(Failure::UnknownEndpoint)?;
             result.map_err(|error| backend.error.take().map_or(Failure::Language(error), Failure::Querier))
@@ -221,5 +224,9 @@ impl Backend for Blocking {
 
     fn retention(&self) -> metaflow_schema::retention::Retention {
         self.querier.retention()
+    }
+
+    fn is_recorded(&self, metric: &str) -> bool {
+        self.settings.as_ref().is_some_and(|it| settings::records(&it.borrow(), metric))
     }
 }

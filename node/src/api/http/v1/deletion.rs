@@ -19,6 +19,7 @@ use crate::clock;
 
 const REMAINS: &str =
     "metrics that were derived from them, tag values such as endpoints, and backups are kept";
+const EDGES: &str = "; edges that only spans report lose them wherever they are computed again";
 
 pub(crate) fn routes() -> Router<Services> {
     Router::new().route(v1::DELETE_ROWS.path, post(delete))
@@ -56,5 +57,6 @@ async fn delete(
         })?;
     }
     let unit = if signal == "samples" { "series" } else { "rows" };
-    Ok(json(StatusCode::OK, &Deleted { matches, unit: unit.to_owned(), note: REMAINS.to_owned() }))
+    let note = [REMAINS, if matches!(signal.as_str(), "spans" | "requests") { EDGES } else { "" }].concat();
+    Ok(json(StatusCode::OK, &Deleted { matches, unit: unit.to_owned(), note }))
 }
