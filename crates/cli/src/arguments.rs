@@ -196,13 +196,13 @@ impl TimeRange {
         }
     }
 
-    /// A SQL condition.
+    /// A SQL condition. It leaves out the second at which the range ends, unless that is its only one.
     pub(crate) fn condition(self, default: Duration) -> Result<String, Failure> {
         let (start, end) = self.seconds(default)?;
         Ok(match self.trailing(default) {
             Some(length) => format!("time >= now() - {}", length.as_secs().min(u32::MAX.into())),
             None if self.until.is_none() => format!("time >= {start}"),
-            None => format!("time >= {start} AND time <= {end}"),
+            None => format!("time >= {start} AND time < {}", end.max(start.saturating_add(1))),
         })
     }
 

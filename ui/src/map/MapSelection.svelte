@@ -10,6 +10,7 @@
     bucketSeconds,
     ERRORS,
     hasClientTag,
+    rangeOf,
     source,
     where,
     withRatesByTime,
@@ -36,7 +37,7 @@
   Sum(request) AS requests, ${ERRORS}, Percentile(rrt, 0.95) AS delay
 FROM ${source("application", view.filter)} ${where(time, view.filter, own)} GROUP BY t ORDER BY t`);
   const timeSeries = createResource(async (signal) => {
-    const range = clock.settled(time);
+    const range = rangeOf(sql, clock.settled(time));
     return withRatesByTime(await query(sql, signal), range);
   });
 

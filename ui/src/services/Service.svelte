@@ -16,7 +16,13 @@
   import { createSource } from "../shared/charts/source.svelte";
   import Health from "../shared/controls/Health.svelte";
   import { term, withTerm } from "../shared/filter/filter";
-  import { hasClientTag, queryRequests, withRates, withRatesByTime } from "../shared/filter/statement";
+  import {
+    hasClientTag,
+    queryRequests,
+    rangeOf,
+    withRates,
+    withRatesByTime,
+  } from "../shared/filter/statement";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
@@ -45,7 +51,11 @@
     const isServer = data.rows.some(hasRequests);
     const all = isServer ? data : await query(sent, signal);
     // The charts leave out a bucket that has just begun, which may have all requests of a new service.
-    return { ...withRatesByTime(all, range), isServer, isEmpty: !all.rows.some(hasRequests) };
+    return {
+      ...withRatesByTime(all, rangeOf(served, range)),
+      isServer,
+      isEmpty: !all.rows.some(hasRequests),
+    };
   });
   const timeSeries = traffic.current;
   /** A pure client has none. */
@@ -66,7 +76,7 @@
   );
   const callerLatency = createSource(async (time, signal) => {
     const [sql, range] = [service.statements(name, time, view.filter).callerLatency, clock.settled(time)];
-    return withRatesByTime(await query(sql, signal), range);
+    return withRatesByTime(await query(sql, signal), rangeOf(sql, range));
   });
   const lines =
     (...all: { name: string; color?: string; of: (row: Row) => number | null }[]) =>
@@ -84,7 +94,10 @@
   const callees = figures(() => sql.callees);
   const endpoints = figures(() => sql.endpoints);
   const instances = figures(() => sql.instances);
-  const network = createResource((signal) => query(sql.network, signal));
+  const network = createResource(async (signal) => {
+    const range = clock.settled(view.time);
+    return withRates(await query(sql.network, signal), range, "bytes");
+  });
   const hints = createResource((signal) => serviceHints(name, clock.range(view.time), signal));
 
   const logFilter = $derived(withTerm(view.filter, term("service", name)));

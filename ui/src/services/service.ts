@@ -63,9 +63,9 @@ FROM ${byServer} ${own("auto_service_1")} GROUP BY endpoint ${busiest}`,
   if(auto_instance_type_1 = 'app_instance', auto_instance_id_1, 0) AS reported, ${figures}
 FROM ${byServer} ${own("auto_service_1")}
 GROUP BY machine, pod_name, container_name, address, server_port, reported ${busiest}`,
-    network: `SELECT Avg(byte) AS bytes, Sum(new_flow) AS connections, Avg(rtt) AS rtt,
-  Avg(retrans_ratio) AS retransmitted, Sum(syn_timeout) AS failed, Sum(client_reset) AS client_resets,
-  Sum(server_reset) AS server_resets
+    network: `SELECT Sum(byte) AS bytes, min(time) AS first, Sum(new_flow) AS connections,
+  Avg(rtt) AS rtt, Avg(retrans_ratio) AS retransmitted, Sum(syn_timeout) AS failed,
+  Sum(client_reset) AS client_resets, Sum(server_reset) AS server_resets
 FROM network ${where(time, "", `auto_service = ${quoted(name)}`)}`,
   };
 }
@@ -127,7 +127,7 @@ export function networkStats(row: Row | undefined) {
     isBad: number(row, column) / connections >= 0.01,
   });
   return [
-    { name: "Traffic", title: "Bytes per second", value: `${bytes(known(row, "bytes"))}/s`, isBad: false },
+    { name: "Traffic", title: "Bytes per second", value: `${bytes(known(row, "rate"))}/s`, isBad: false },
     { name: "New connections", title: "", value: amount(number(row, "connections")), isBad: false },
     {
       name: "Connect time",
@@ -141,8 +141,8 @@ export function networkStats(row: Row | undefined) {
       value: percent(known(row, "retransmitted")),
       isBad: number(row, "retransmitted") >= 0.01,
     },
-    count("Failed connections", "failed", "Connections that were never established"),
+    count("Connect timeouts", "failed", "Connection attempts that got no response"),
     count("Client resets", "client_resets", "Connections reset by the client"),
-    count("Server resets", "server_resets", "Connections reset by the server"),
+    count("Refused or reset", "server_resets", "Connections that the server refused or reset"),
   ];
 }

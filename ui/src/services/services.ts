@@ -11,6 +11,8 @@ import {
   latest,
   needsRequestLog,
   queryRequests,
+  type Range,
+  rangeOf,
   REQUESTS,
   seconds,
   source,
@@ -119,7 +121,7 @@ GROUP BY auto_service_1 LIMIT ${SERVICES_MAX}`);
 export async function loadServices(
   query: Query,
   { time, filter }: { time: Time; filter: string },
-  range: { from: number; to: number },
+  range: Range,
   early?: (listed: Service[]) => void,
 ): Promise<Service[]> {
   const [totals, timeSeries, instances] = statements(time, filter);
@@ -130,7 +132,7 @@ export async function loadServices(
     return listed.length ? loadCallers(query, callersTime(time, filter), filter, listed) : NOTHING;
   });
   const all = [figures, query(timeSeries), callers, instances ? query(instances) : NOTHING] as const;
-  return services(await Promise.all(all), range);
+  return services(await Promise.all(all), range, rangeOf(timeSeries, range));
 }
 
 /** Server errors weigh more than client errors: a request for a missing page is not a service failure. */
@@ -148,13 +150,14 @@ export function findingsAbout(findings: Finding[], services: { name: string }[])
 /** Joins totals, time series, callers and instances. `range` is the time for which the data is complete. */
 export function services(
   answers: [QueryResult, QueryResult, QueryResult, QueryResult],
-  range: { from: number; to: number },
+  range: Range,
+  seriesRange = range,
 ): Service[] {
   const figures = withRates(answers[0], range);
   const instancesOf = new Map(answers[3].rows.map((row) => [row.auto_service, row]));
   const callersOf = new Map(answers[2].rows.map((row) => [row.auto_service_1, row]));
   const seriesOf = Map.groupBy(
-    sinceFirst(withRatesByTime(answers[1], range).rows),
+    sinceFirst(withRatesByTime(answers[1], seriesRange).rows),
     (row) => row.auto_service,
   );
   return figures.rows.map((row) => {

@@ -5,7 +5,7 @@ mod groups;
 pub(crate) mod plugin;
 
 use clap::Subcommand;
-use metaflow_api::agents::{AgentFilter, AgentsResponse, MissingNode, StatusFilter};
+use metaflow_api::agents::{AgentFilter, AgentStatus, AgentsResponse, MissingNode, StatusFilter};
 use metaflow_api::endpoints as v1;
 
 use crate::{
@@ -132,9 +132,10 @@ async fn find(client: &Client, agent: &str) -> Result<AgentsResponse, Failure> {
     client.get_named(&v1::CLUSTER_AGENT, agent).await
 }
 
-/// Whether any agent has this host name, machine ID or agent ID.
-pub(crate) async fn is_known(client: &Client, agent: &str) -> bool {
-    find(client, agent).await.is_ok_and(|response| !response.agents.is_empty())
+/// The statuses of the agents that have this host name, machine ID or agent ID.
+pub(crate) async fn statuses(client: &Client, agent: &str) -> Vec<AgentStatus> {
+    let found = find(client, agent).await.into_iter().flat_map(|response| response.agents);
+    found.map(|it| it.agent.status).collect()
 }
 
 /// The machine ID of the single matching agent.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Subcommand;
+use metaflow_api::agents::AgentStatus;
 use metaflow_api::tags::{Change, ChangeResponse, Overrides, Service};
 use metaflow_api::{NoParams, endpoints as v1};
 use serde_json::json;
@@ -90,10 +91,15 @@ pub(crate) async fn run(client: &Client, action: TagCommand) -> Result<(), Failu
             missing.len()
         ));
     }
-    if let Change::Host { name, .. } = &change
-        && !agent::is_known(client, name).await
-    {
-        text.push_str(&format!("no host is named {name:?} yet\n"));
+    if let Change::Host { name, .. } = &change {
+        let statuses = agent::statuses(client, name).await;
+        if statuses.is_empty() {
+            text.push_str(&format!("no host is named {name:?} yet\n"));
+        } else if statuses.contains(&AgentStatus::Silent) {
+            text.push_str(&format!(
+                "the agent of {name:?} is silent; the change applies when it reconnects\n"
+            ));
+        }
     }
     print(&text)
 }

@@ -26,8 +26,7 @@ export function countedPart(
   for (let at = times.length - 1; at >= 0; at--) {
     const [start, end, total] = [times[at]!, Math.min(times[at]! + width, range.to), totals[at]!];
     if (!total || start >= end || end <= range.from) continue;
-    // A range includes its end, and the next bucket may be the open minute, which costs far more.
-    to ||= Math.min(Math.floor(end), start + width - 1);
+    to ||= Math.ceil(end);
     if (total > left) return { from: Math.floor(end - ((end - start) * left) / total), to };
     left -= total;
   }

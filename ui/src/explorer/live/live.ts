@@ -9,7 +9,7 @@ export type Call = Schema["ObservedRequest"];
 const port = (address: string) => address.slice(address.lastIndexOf(":") + 1);
 const ip = (address: string) => address.slice(0, address.lastIndexOf(":")).replace(/^\[|\]$/g, "");
 /** As in SQL, a service that is shown as `cart (prod)` is also named `cart`. */
-const names = (shown: string) => [shown, shown.replace(/ \([^(]*\)$/, "")];
+const names = (shown: string) => [shown, shown.replace(/ \(([^()]|\([^()]*\))*\)$/, "")];
 
 /** Accessors by SQL tag. Tags without a side suffix yield both the client and the server value. */
 const VALUES: Record<string, (call: Call) => (string | number)[]> = {

@@ -46,7 +46,7 @@
     if (language === "promql") return view.link("/explore", { query: text });
     if (language !== "sql") return view.link(`/${language}`, { q: text });
     const { from, to } = clock.range(view.time);
-    const range = { from: Math.floor(from), to: Math.ceil(to) };
+    const range = { from: Math.floor(from), to: Math.ceil(to) - 1 };
     return view.link("/console", { sql: expandMacros(text, range, bucketSeconds(view.time, POINTS)) });
   }
 

@@ -1,6 +1,14 @@
 import { expect, test } from "vitest";
 
-import { bucketSeconds, queryRequests, where, withRates, withRatesByTime } from "./statement";
+import {
+  bucketSeconds,
+  CLOSED,
+  queryRequests,
+  rangeOf,
+  where,
+  withRates,
+  withRatesByTime,
+} from "./statement";
 
 test("WHERE combines the time range, the filter and extra conditions", () => {
   expect(where({ last: 300 }, "host=a", "x = 1")).toBe("WHERE time > now() - 300 AND host = 'a' AND x = 1");
@@ -8,7 +16,9 @@ test("WHERE combines the time range, the filter and extra conditions", () => {
   expect(where({ last: 86_400 })).toBe(
     "WHERE time >= toStartOfHour(now() - 86400, 'UTC') AND time < closedUntil()",
   );
-  expect(where({ from: 10.5, to: 20.5 })).toBe("WHERE time >= 10 AND time <= 21");
+  expect(where({ from: 10.5, to: 20.5 })).toBe("WHERE time >= 10 AND time < 21");
+  expect(where({ from: 10, to: 15 })).toBe("WHERE time >= 10 AND time < 15");
+  expect(where({ from: 10, to: 10 })).toBe("WHERE time >= 10 AND time < 11");
 });
 
 test("buckets have round widths, and never exceed the requested count", () => {
@@ -56,4 +66,27 @@ test("a new service has a rate in a long range", () => {
   const rows = [0, 0, 600].map((requests, at) => ({ t: 7_200 * at, requests }));
   const cut = withRatesByTime({ columns: [], rows, notes: [] }, { from: 0, to: 14_700 });
   expect(cut.rows.map((row) => row.rate)).toEqual([0, 0, 2]);
+});
+
+test("steady traffic has a steady rate, however much of the last seconds has arrived", () => {
+  for (const [width, sql] of [
+    [1, ""],
+    [10, ""],
+    [60, ""],
+    [300, ""],
+    [120, CLOSED],
+    [900, CLOSED],
+  ] as const) {
+    for (let now = 9_000; now < 9_000 + Math.max(width, 60); now++) {
+      for (const delay of sql ? [12, 30] : [0, 3, 8]) {
+        const end = sql ? Math.floor((now - delay) / 60) * 60 : now - delay;
+        const starts = [3, 2, 1, 0].map((ago) => (Math.floor(now / width) - ago) * width);
+        const rows = starts.map((t) => ({ t, requests: Math.max(Math.min(t + width, end) - t, 0) }));
+        const range = rangeOf(sql, { from: 0, to: now - 8, until: now });
+        for (const { rate } of withRatesByTime({ columns: [], rows, notes: [] }, range).rows) {
+          expect(Math.abs(Number(rate) - 1), `${width} ${now} ${delay}`).toBeLessThanOrEqual(0.101);
+        }
+      }
+    }
+  }
 });

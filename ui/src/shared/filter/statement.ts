@@ -25,12 +25,13 @@ export const whereClosed = (time: Time, filter: string, ...more: string[]) =>
 
 /** Like `where`, for lists of requests, spans or log records, in which free text searches more. */
 export function whereIn(scope: Scope, time: Time, filter: string, ...more: string[]): string {
-  const range =
-    "last" in time
-      ? [since(time.last)]
-      : [`time >= ${Math.floor(time.from)}`, `time <= ${Math.ceil(time.to)}`];
-  return `WHERE ${[...range, ...filterConditions(filter, scope), ...more].join(" AND ")}`;
+  const range = "last" in time ? since(time.last) : between(time);
+  return `WHERE ${[range, ...filterConditions(filter, scope), ...more].join(" AND ")}`;
 }
+
+/** A range has at least one second. Otherwise it excludes its end, so that adjacent ones share no row. */
+const between = ({ from, to }: Range) =>
+  `time >= ${Math.floor(from)} AND time < ${Math.max(Math.ceil(to), Math.floor(from) + 1)}`;
 
 export const filterConditions = (filter: string, scope: Scope) =>
   scope === "spans" ? spanConditions(filter) : conditions(filter, scope);
@@ -167,10 +168,28 @@ export const fleetBucketSeconds = (time: Time, points: number) =>
 /** Columns needed to compute rates. */
 export const REQUESTS = "Sum(request) AS requests, min(time) AS first";
 
-interface Range {
+/** The time that a result covers. Its rows are complete up to `to`, and some may reach up to `until`. */
+export interface Range {
   from: number;
   to: number;
+  until?: number;
 }
+
+/** The rollup job publishes a minute between these seconds after its end. */
+const CLOSING_SECONDS = { least: 12, most: 30 };
+
+/** The part of a range that this statement reads. */
+export function rangeOf(sql: string, range: Range): Range {
+  if (!sql.includes(CLOSED)) return range;
+  const closed = (delay: number) => Math.floor(((range.until ?? range.to) - delay) / 60) * 60;
+  return { from: range.from, to: closed(CLOSING_SECONDS.most), until: closed(CLOSING_SECONDS.least) };
+}
+
+/** The best guess at where a result's rows end. */
+const endOf = ({ to, until = to }: Range) => (to + until) / 2;
+
+/** A bucket has no rate while more of it than this may or may not have arrived. */
+const UNCERTAIN_SHARE_MAX = 0.1;
 
 /** Minimum window for a rate, so that a single request does not produce a spike. */
 const RATE_SECONDS_MIN = 60;
@@ -202,20 +221,24 @@ export async function queryRequests(
  * Adds `rate`, the per-second rate of the column `of`. Agents may have started partway through the range, so
  * the window begins at the first row.
  */
-export function withRates(answer: QueryResult, { from, to }: Range, of = "requests"): QueryResult {
+export function withRates(answer: QueryResult, range: Range, of = "requests"): QueryResult {
+  const [from, to] = [range.from, endOf(range)];
   const covered = Math.min(Math.max(to - Math.max(from, firstOf(answer)), RATE_SECONDS_MIN), to - from);
   return { ...answer, rows: answer.rows.map((row) => ({ ...row, rate: Number(row[of]) / covered })) };
 }
 
 /**
  * Adds `rate` to rows bucketed by `t`. The first and last buckets overlap the range only partly: they are
- * prorated, or dropped if the overlap is small and other buckets have requests.
+ * prorated, or dropped if the overlap is small or uncertain and other buckets have requests.
  */
-export function withRatesByTime(answer: QueryResult, { from, to }: Range): QueryResult {
+export function withRatesByTime(answer: QueryResult, range: Range): QueryResult {
+  const [from, to, until] = [range.from, endOf(range), range.until ?? range.to];
   const times = [...new Set(answer.rows.map((row) => Number(row.t)))];
   const width = times.length > 1 ? times[1]! - times[0]! : to - from;
   const covered = (start: number) => Math.min(start + width, to) - Math.max(start, from);
-  const isMostlyCovered = (row: Row) => covered(Number(row.t)) >= width / 2;
+  const uncertain = (start: number) => Math.min(start + width, until) - Math.max(start, range.to);
+  const isMostlyCovered = ({ t }: Row) =>
+    covered(Number(t)) >= width / 2 && uncertain(Number(t)) <= UNCERTAIN_SHARE_MAX * covered(Number(t));
   const hasRequests = answer.rows.some((row) => isMostlyCovered(row) && Number(row.requests) > 0);
   const rows = answer.rows
     .filter((row) => isMostlyCovered(row) || (!hasRequests && covered(Number(row.t)) >= RATE_SECONDS_MIN))

@@ -53,12 +53,12 @@ class Clock {
   }
 
   /**
-   * The part of a range with complete data, given that agents report with a delay. Call this before querying,
-   * so that it matches the range of the result.
+   * The part of a range with complete data, given that agents report with a delay, and `until` when it may
+   * have any. Call this before querying, so that it matches the range of the result.
    */
-  settled(time: Time): { from: number; to: number } {
+  settled(time: Time): { from: number; to: number; until: number } {
     const { from, to } = this.range(time);
-    return { from, to: Math.min(to, this.now() - DELAY_SECONDS) };
+    return { from, to: Math.min(to, this.now() - DELAY_SECONDS), until: Math.min(to, this.now()) };
   }
 
   /** Resolves a time range to absolute timestamps. */
