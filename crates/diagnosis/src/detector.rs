@@ -21,7 +21,7 @@ use crate::health::trend::{Minute, Target};
 use crate::health::{self, Signal, Symptom};
 use crate::incident::{Acceptance, Record};
 use crate::objectives::{Book, Burning};
-use crate::read::{Reader, Recent};
+use crate::read::Reader;
 use crate::report::Report;
 use crate::risk::{Memo, Risk};
 use crate::series::{Series, Side, Window, join_ranges};
@@ -108,29 +108,30 @@ impl Detector {
         wanted: Option<&str>,
     ) -> Result<Round, S::Error> {
         let reader = Reader::new(source, time.min(now.saturating_sub(DELAY_SECONDS)));
-        let recent = reader.recent().await?;
-        let renamed = renamed::find(&reader, &context.incidents, &recent).await?;
+        let round = Box::pin(self.run_round(&reader, context, time, wanted)).await?;
+        // Only now, because a name may change between any two reads.
+        let renamed = renamed::find(&reader, &context.incidents, &round).await;
         if renamed.is_empty() {
-            return Box::pin(self.run_round(&reader, context, recent, time, wanted)).await;
+            return Ok(round);
         }
         // The caches have the old names, too.
         *self = Self { deployments_until: self.deployments_until, ..Self::default() };
         let mut context = context.clone();
         context.incidents.iter_mut().for_each(|record| record.rename(&renamed));
-        Ok(Round { renamed, ..Box::pin(self.run_round(&reader, &context, recent, time, wanted)).await? })
+        Ok(Round { renamed, ..Box::pin(self.run_round(&reader, &context, time, wanted)).await? })
     }
 
     async fn run_round<S: Source>(
         &mut self,
         reader: &Reader<'_, S>,
         context: &Context,
-        mut recent: Recent,
         time: u32,
         wanted: Option<&str>,
     ) -> Result<Round, S::Error> {
         let end = reader.end;
         let trends = Box::pin(self.trends.update(reader, context, end));
-        let (outages, crashed, ()) = try_join!(reader.outages(), reader.crashed(), trends)?;
+        let (mut recent, outages, crashed, ()) =
+            try_join!(reader.recent(), reader.outages(), reader.crashed(), trends)?;
         let watched = context.watched();
         let known = outages.iter().map(|outage| outage.service.as_str()).chain(watched.keys().copied());
         let known = BTreeSet::from_iter(known.chain(self.trends.symptoms.keys().map(String::as_str)));

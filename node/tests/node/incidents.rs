@@ -198,7 +198,7 @@ async fn faults_in_spans_become_incidents_with_one_notification_each() {
 
 /// That changes the display name of the first, but not its incident.
 async fn check_second_service_with_the_name(node: &Node, id: &str, mut sent: u64, onset: u64) {
-    send_spans(node, 1, &[("service.name", "release-leaf"), ("deployment.environment", "test")]).await;
+    send_spans(node, 200, &[("service.name", "release-leaf"), ("deployment.environment", "test")]).await;
     wait_for("the incident to go on under the new name", DETECTOR_TIMEOUT, async || {
         let end = now();
         if end >= sent + 5 {

@@ -85,8 +85,6 @@ enum Operator {
     Contains,
     /// A hundred codes from this one on.
     Class(u32),
-    /// The codes below this one. 0 is none, as when a request got no response.
-    Below(u32),
 }
 
 impl Filter {
@@ -162,7 +160,6 @@ impl Comparison {
             Operator::Starts => like("", "%"),
             Operator::Contains => like("%", "%"),
             Operator::Class(first) => format!("{column} BETWEEN {first} AND {}", first + 99),
-            Operator::Below(end) => format!("{column} BETWEEN 1 AND {}", end - 1),
         }
     }
 
@@ -177,7 +174,6 @@ impl Comparison {
             Operator::Is => have == want,
             Operator::Starts => have.starts_with(&want),
             Operator::Contains => have.contains(&want),
-            Operator::Below(end) => found.parse().is_ok_and(|code: u32| (1..end).contains(&code)),
             Operator::Class(first) => {
                 found.parse().is_ok_and(|code: u32| (first..first + 100).contains(&code))
             }
@@ -300,9 +296,6 @@ fn compare(column: &str, sign: &'static str, value: &str, scope: Scope) -> Resul
         ("response_code", "=", Some(class)) => vec![one(Operator::Class(class * 100), value)],
         ("response_code", ..) if !is_number => {
             return Err("expected a number, or = and a class such as 5xx".to_owned());
-        }
-        ("response_code", "<" | "<=", _) if let Ok(code @ 1..) = name.parse::<u32>() => {
-            vec![one(Operator::Below(code.saturating_add(u32::from(sign == "<="))), value)]
         }
         ("response_status_str", "=", _) if class.is_some() || (is_number && name.len() == 3) => {
             compare("response_code", sign, &name, scope)?

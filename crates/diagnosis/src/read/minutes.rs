@@ -136,13 +136,17 @@ impl<S: Source> Reader<'_, S> {
         Ok(all)
     }
 
-    /// The display names of the services with these names that had requests in a period, the busiest first.
-    pub(crate) async fn busiest(&self, names: &[&str], period: Range<u32>) -> Result<Vec<String>, S::Error> {
+    /// The display names of the services with these names that had requests in a period, the oldest first.
+    pub(crate) async fn display_names(
+        &self,
+        names: &[&str],
+        period: Range<u32>,
+    ) -> Result<Vec<String>, S::Error> {
         let selection = Selection::new("application")
             .range(within(&(period.start / 60 * 60..period.end.next_multiple_of(60))))
             .filter(field("auto_service").is_in(names.iter().copied()))
             .group_by([field("auto_service")])
-            .order_by_descending(sum("request"))
+            .order_by(Aggregate::Min("time".into()))
             .limit(SERIES_ROWS_MAX);
         Ok(self.all("names", selection).await?.into_iter().map(|(name,): (String,)| name).collect())
     }

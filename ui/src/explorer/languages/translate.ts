@@ -45,7 +45,6 @@ function spanComparison(comparison: Comparison): string | undefined {
     : (SPAN_FIELDS.get(column) ?? (tagLabel(column) && `resource.metaflow.${tagLabel(column)}`));
   if (!field) return undefined;
   if (operator === "class") return `(${field} >= ${value} && ${field} < ${Number(value) + 100})`;
-  if (operator === "below") return `(${field} > 0 && ${field} < ${value})`;
   if (!sign) return `${field} =~ ${string(regex(comparison)!)}`;
   if (sign !== "=" || column === "response_code")
     return isNumber(value) ? `${field} ${sign} ${value}` : undefined;

@@ -21,11 +21,8 @@ export type Scope = "services" | "requests" | "spans" | "logs";
 
 export interface Comparison {
   column: string;
-  /**
-   * `is`, `starts` and `contains` ignore case. `class` matches a hundred codes from the value on, and `below`
-   * those below it. 0 is no code, as when a request got no response.
-   */
-  operator: "=" | "<" | "<=" | ">" | ">=" | "is" | "starts" | "contains" | "class" | "below";
+  /** `is`, `starts` and `contains` ignore case. `class` matches a hundred codes from the value on. */
+  operator: "=" | "<" | "<=" | ">" | ">=" | "is" | "starts" | "contains" | "class";
   value: string;
 }
 
@@ -173,8 +170,6 @@ function compare(column: string, sign: string, value: string, scope: Scope): Com
     if (operator === "=" && /^\dxx$/.test(name))
       return [{ column, operator: "class", value: `${name[0]}00` }];
     if (!/^-?\d+$/.test(name)) throw new InvalidTerm("expected a number, or = and a class such as 5xx");
-    if (operator.startsWith("<") && Number(name) > 0)
-      return [{ column, operator: "below", value: `${Number(name) + Number(operator === "<=")}` }];
   }
   if (operator !== "=") return [{ column, operator, value }];
   if (column === "response_status_str") {
@@ -226,7 +221,6 @@ export function toSql({ column, operator, value }: Comparison): string {
   if (operator === "starts") return like("", "%");
   if (operator === "is") return like("", "");
   if (operator === "class") return `${column} BETWEEN ${value} AND ${Number(value) + 99}`;
-  if (operator === "below") return `${column} BETWEEN 1 AND ${Number(value) - 1}`;
   return `${column} ${operator} ${quoted(value)}`;
 }
 
@@ -244,7 +238,6 @@ export function holds({ operator, value }: Comparison, found: string): boolean {
     starts: have.startsWith(want),
     contains: have.includes(want),
     class: difference >= 0 && difference < 100,
-    below: difference < 0 && Number(found) > 0,
   }[operator];
 }
 

@@ -10,7 +10,6 @@ use axum::{
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{TopRequest, TopResponse};
-use metaflow_schema::tables::APPLICATION_MAP_1S;
 
 use crate::api::http::{Services, api};
 use crate::clock;
@@ -37,16 +36,9 @@ async fn top(
         }
     };
     let top = api::with_querier(&services, |querier| async move {
-        let now = clock::seconds();
-        let services = Box::pin(querier.top(seconds, until, now)).await?;
-        // `until` is the last second.
-        let end = i64::from(until.unwrap_or(now)) + 1;
-        let start = end - i64::from(seconds);
-        let is_rounded = (start % 60 != 0 || end % 60 != 0)
-            && start < querier.retention().first_second(&APPLICATION_MAP_1S, now.into());
-        let rounding = is_rounded.then(|| "the range is rounded to the minutes that start in it".to_owned());
+        let services = Box::pin(querier.top(seconds, until, clock::seconds())).await?;
         let freshness = querier.freshness();
-        Ok((services, freshness.overlap.or(rounding).or(freshness.late)))
+        Ok((services, freshness.overlap.or(freshness.late)))
     });
     match top.await {
         Ok(((services, warning), partial)) => {
