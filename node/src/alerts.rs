@@ -59,8 +59,8 @@ const ANY_REGION: &str = "*";
 pub(crate) struct Caveats {
     /// Why it may be incomplete, which keeps alerts from resolving.
     pub(crate) gaps: Vec<String>,
-    /// The warning that some requests may count twice.
-    pub(crate) overlap: Option<String>,
+    /// What is reported without that effect, because it may last: for example, that requests count twice.
+    pub(crate) warnings: BTreeSet<String>,
 }
 
 /// Runs the queries that rules and notifications need. Errors are shown to users.

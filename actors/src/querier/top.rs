@@ -29,21 +29,26 @@ type Pending = Vec<(String, String, u64)>;
 
 impl<S: QueryBackend> Querier<S> {
     /// The services that were active in the last `seconds`, or in those `until` a time, busiest first.
+    /// Also returns the notes on their counts.
     pub async fn top(
         &self,
         seconds: u32,
         until: Option<u32>,
         now_seconds: u32,
-    ) -> Result<Vec<ServiceStats>, Error> {
+    ) -> Result<(Vec<ServiceStats>, Vec<String>), Error> {
         let [rates, latencies, callers, pending, encrypted] = selections(seconds, until, now_seconds);
-        let (rates, latencies, callers, pending, encrypted) = tokio::try_join!(
-            self.select_all(rates, now_seconds),
+        let with_notes = async {
+            let mut rows = self.select(rates, now_seconds).await?;
+            Ok((rows.collect().await?, rows.notes))
+        };
+        let ((rates, notes), latencies, callers, pending, encrypted) = tokio::try_join!(
+            with_notes,
             self.select_all(latencies, now_seconds),
             self.select_all(callers, now_seconds),
             self.select_all(pending, now_seconds),
             self.select_all(encrypted, now_seconds),
         )?;
-        Ok(join(rates, latencies, callers, pending, encrypted))
+        Ok((join(rates, latencies, callers, pending, encrypted), notes))
     }
 }
 

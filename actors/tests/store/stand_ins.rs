@@ -415,8 +415,7 @@ async fn the_metrics_of_spans_count_where_a_full_disk_has_cost_the_spans() {
             let (statement, preflights) = kit::with_preflights(&store, &raw, NEW_YEAR, rollups).await;
             assert_eq!(result(&store, &statement.sql).await, expected, "{tables:?}");
             assert_eq!(result_if_large(&store, &raw, NEW_YEAR).await, expected, "{tables:?}");
-            let warning = statement.freshness.and_then(|it| it.lag).unwrap_or_default();
-            assert!(warning.contains("have no client"), "{tables:?}: {warning}");
+            assert!(statement.notes.concat().contains("have no client"), "{tables:?}");
             for (preflight, found) in preflights {
                 let rows = run(&store, &distributed(preflight.sql(), &servers), &settings).await.unwrap();
                 assert!(rows[0].trim_end().ends_with(found.trim_end()), "{rows:?}: {}", preflight.sql());
@@ -435,8 +434,8 @@ async fn a_query_warns_of_the_callers_that_have_expired_with_their_spans() {
     let (edges, later) = (query("application_map.1m", true, [START, START + 60]), NEW_YEAR + 10 * 86_400);
     let raw = on_raw_rows(&edges);
     for (sql, now, has_warning) in [(&raw, NEW_YEAR, false), (&raw, later, true), (&edges, later, false)] {
-        let warning = kit::statement(&store, sql, now).await.freshness.and_then(|it| it.lag);
-        assert_eq!(warning.is_some_and(|it| it.contains("have no client")), has_warning, "{sql} at {now}");
+        let notes = kit::statement(&store, sql, now).await.notes.concat();
+        assert_eq!(notes.contains("have no client"), has_warning, "{sql} at {now}");
     }
     engine.stop().await;
 }

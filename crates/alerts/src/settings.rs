@@ -4,7 +4,7 @@ mod files;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_api::alerts::{Change, Language, Receiver, Rule, RuleKind, Silence};
 use metaflow_query::language::{Matcher, Regex};
@@ -41,6 +41,11 @@ pub(crate) const RECEIVER_NAME_BYTES_MAX: usize = 32;
 const TEXT_BYTES_MAX: usize = 2_048;
 /// The compiled matchers of one silence or receiver. Enough for a list of names of the maximum length.
 const MATCHERS_BYTES_MAX: usize = 256 << 10;
+
+/// How the names of MetaFlow's tags and of the metrics with its services' names start.
+const OWN_PREFIXES: [&str; 2] = ["metaflow_", "traces_service_graph_"];
+/// Bounds the search through rules that read each other's metrics.
+const FOLLOWED_NAMES_MAX: usize = 32;
 
 /// What operators have configured, and the built-in rules.
 #[derive(Default)]
@@ -162,14 +167,33 @@ pub fn with_prefix<'a>(
     settings.range(prefix.clone()..).take_while(move |(key, _)| key.starts_with(&prefix))
 }
 
-/// Whether a rule records this metric.
-pub fn records(settings: &Settings, metric: &str) -> bool {
-    // Queries call this, so only the parts that mention the name are parsed.
+/// Whether rules record this metric from MetaFlow's own data, rather than only from what others have sent.
+pub fn records_own_data(settings: &Settings, metric: &str) -> bool {
+    let (mut open, mut seen) = (vec![metric.to_owned()], BTreeSet::new());
+    while let Some(name) = open.pop().filter(|_| seen.len() < FOLLOWED_NAMES_MAX) {
+        if crate::ALERT_METRICS.contains(&name.as_str()) {
+            return true;
+        }
+        if !seen.insert(name.clone()) {
+            continue;
+        }
+        for Rule { language, query, .. } in recording_rules(settings, &name) {
+            if language == Language::Sql || OWN_PREFIXES.iter().any(|it| query.contains(it)) {
+                return true;
+            }
+            let words = query.split(|letter: char| !letter.is_alphanumeric() && !"_:".contains(letter));
+            open.extend(words.filter(|it| it.contains(['_', ':'])).map(str::to_owned));
+        }
+    }
+    false
+}
+
+/// Queries call this, so only the parts that mention the name are parsed.
+fn recording_rules(settings: &Settings, metric: &str) -> Vec<Rule> {
     let quoted = to_json(&metric);
     let parts = with_prefix(settings, GROUP_KEY).filter(|(_, body)| body.contains(&quoted));
     let groups = parts.filter_map(|(_, body)| serde_json::from_str::<rules::Group>(body).ok());
-    crate::ALERT_METRICS.contains(&metric)
-        || groups.flat_map(|it| it.rules).any(|it| it.kind == RuleKind::Recording && it.name == metric)
+    groups.flat_map(|it| it.rules).filter(|it| it.kind == RuleKind::Recording && it.name == metric).collect()
 }
 
 /// Copies the settings that are about alerting.

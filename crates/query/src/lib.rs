@@ -186,7 +186,7 @@ impl Statement {
 
     /// Reports the time zone if the statement depends on it, and requests that may count twice.
     fn with_final_notes(mut self, clock: &Clock) -> Self {
-        self.notes.extend(self.freshness.as_ref().and_then(|it| it.overlap.clone()));
+        self.notes.extend(self.freshness.iter().flat_map(|it| it.warnings.iter().cloned()));
         let note = |zone| format!("dates without an offset are interpreted in time zone {zone}");
         self.notes.extend(clock.used_zone().map(note));
         self

@@ -6,6 +6,7 @@ mod add_up;
 pub mod observations;
 pub mod sides;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use metaflow_schema::Type;
@@ -47,8 +48,8 @@ pub struct Freshness {
     pub provisional_since: Option<u32>,
     /// A warning, if the rollups are behind in the statement's range.
     pub lag: Option<String>,
-    /// A warning, if the statement's range has [`overlaps`].
-    pub overlap: Option<String>,
+    /// What waiting will not change, such as [`overlaps`] in the statement's range.
+    pub warnings: BTreeSet<String>,
     /// A note, if the statement's range has rows from [`Progress::late_since`] on.
     pub late: Option<String>,
 }
@@ -69,7 +70,7 @@ impl Freshness {
     pub fn merge(&mut self, other: Self) {
         self.provisional_since = self.provisional_since.into_iter().chain(other.provisional_since).min();
         self.lag = self.lag.take().or(other.lag);
-        self.overlap = self.overlap.take().or(other.overlap);
+        self.warnings.extend(other.warnings);
         self.late = self.late.take().or(other.late);
     }
 }

@@ -72,7 +72,7 @@ async fn examine<S: Source>(ctx: &Context<S>, detector: &mut Detector, now: u32)
         round.diagnosis.notes.push(format!("failed to read deployments: {error:.300}"));
         vec![]
     });
-    round.diagnosis.notes.extend(querier.freshness().overlap);
+    round.diagnosis.notes.extend(querier.freshness().warnings);
     let regions = Vec::from_iter(missing.names());
     let regions = (!regions.is_empty())
         .then(|| format!("no incident ends while regions are missing: {}", regions.join(", ")));

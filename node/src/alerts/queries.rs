@@ -41,7 +41,7 @@ impl<S: Source> Queries<'_, S> {
         let read =
             self.read(move |data, backend| data.prefetch.read(&texts, time_ms, backend, now_ms())).await;
         // Each rule then reads for itself, and reports what is wrong.
-        if !read.is_ok_and(|((), caveats)| caveats.gaps.is_empty() && caveats.overlap.is_none()) {
+        if !read.is_ok_and(|((), caveats)| caveats.gaps.is_empty() && caveats.warnings.is_empty()) {
             lock(self.data).prefetch = Default::default();
         }
     }
@@ -49,7 +49,9 @@ impl<S: Source> Queries<'_, S> {
     pub(super) async fn samples(&self, rule: &Rule) -> Result<Samples, String> {
         let Context { source, inspector, fleet, .. } = self.ctx;
         let (text, time_ms) = (rule.query.clone(), self.time_ms());
-        let (Evaluation { value, notes }, Caveats { gaps: mut warnings, overlap }) = match rule.language {
+        let (Evaluation { value, notes }, Caveats { gaps: mut warnings, warnings: lasting }) = match rule
+            .language
+        {
             Language::Promql => {
                 self.read(move |data, backend| data.evaluate(&text, time_ms, backend, now_ms())).await?
             }
@@ -65,7 +67,7 @@ impl<S: Source> Queries<'_, S> {
             }
         };
         let coverage = if warnings.is_empty() { Coverage::Complete } else { Coverage::Partial };
-        warnings.extend(overlap.into_iter().chain(notes.warnings));
+        warnings.extend(lasting.into_iter().chain(notes.warnings));
         Ok(Samples { values: into_series(value, time_ms), coverage, warnings, annotations: vec![] })
     }
 

@@ -252,6 +252,8 @@ async fn check_volumes(client: &Client<'_>) {
     client.node.expect_rows("SELECT Count(row) FROM logs WHERE body LIKE 'x%'", json!([[4]])).await;
     let total = client.get("index/volume", &[sized]).await;
     assert_eq!(total["data"]["result"][0]["value"][1], "111", "{total}");
+    let filtered = client.get("index/volume", &[("query", r#"{size="known"} |= "xx""#)]).await;
+    assert_eq!(filtered["data"]["result"][0]["value"][1], "110", "{filtered}");
     let steps = client.get("index/volume_range", &[sized, ("step", "250")]).await;
     let expected = json!([[start + 250, "1"], [start + 500, "10"], [start + 600, "100"]]);
     assert_eq!(steps["data"]["result"][0]["values"], expected, "{steps}");

@@ -261,7 +261,9 @@ async fn a_plain_name_selects_all_services_that_share_it() {
 async fn record_by_service(node: &Node, dir: &Path, second: u64) {
     let rules = json!({ "groups": [{ "name": "services", "interval": "1s", "rules": [
         { "record": "service:requests", "expr": "sum by (service) (increase(metaflow_requests_total[1h]))" },
-        { "record": "api:requests", "expr": r#"round(sum(service:requests{service="api"}))"# },
+        { "record": "service:copy", "expr": "service:requests" },
+        { "record": "service:sent", "expr": "sum by (service) (sent_bytes)" },
+        { "record": "api:requests", "expr": r#"round(sum(service:copy{service="api"}))"# },
     ] }] });
     let file = dir.join("rules.yaml");
     std::fs::write(&file, rules.to_string()).unwrap();
@@ -269,7 +271,7 @@ async fn record_by_service(node: &Node, dir: &Path, second: u64) {
     let line = format!(r"sent,service=api\ (one) bytes=1 {second}000000000");
     assert_eq!(node.push("/write", line).await.0, 204);
     let query =
-        r#"sum(api:requests) + count(sent_bytes{service!="api"}) unless count(sent_bytes{service="api"})"#;
+        r#"sum(api:requests) + count(service:sent{service!="api"}) unless count(sent_bytes{service="api"})"#;
     eventually("the recorded series", async || {
         let result = instant(node, query, now()).await;
         if result == json!([[{}, "6"]]) { Ok(()) } else { Err(result) }

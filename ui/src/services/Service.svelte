@@ -96,7 +96,11 @@
   const instances = figures(() => sql.instances);
   const network = createResource(async (signal) => {
     const range = clock.settled(view.time);
-    return withRates(await query(sql.network, signal), range, "bytes");
+    return withRates(
+      await queryRequests((it) => query(it, signal), sql.network, view.time, range),
+      range,
+      "bytes",
+    );
   });
   const hints = createResource((signal) => serviceHints(name, clock.range(view.time), signal));
 

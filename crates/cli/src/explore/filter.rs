@@ -45,6 +45,8 @@ const SIZES: [(&str, f64); 8] = [
     ("mib", 1_048_576.0),
     ("gib", 1_073_741_824.0),
 ];
+/// 0 is success in gRPC and DNS, but also the code of a request without a response.
+const HAS_CODE: &str = "(response_code != 0 OR response_status_str = 'normal')";
 /// Prefixes of the columns that only one scope has.
 const ONLY_LOGS: [&str; 4] = ["level", "body", "severity", "label."];
 const ONLY_REQUESTS: [&str; 7] =
@@ -155,6 +157,9 @@ impl Comparison {
             format!("{column} ILIKE {}", quoted(&format!("{before}{value}{after}")))
         };
         match operator {
+            Operator::Sign(sign @ ("<" | "<=")) if column == "response_code" => {
+                format!("({column} {sign} {} AND {HAS_CODE})", quoted(value))
+            }
             Operator::Sign(sign) => format!("{column} {sign} {}", quoted(value)),
             Operator::Is => like("", ""),
             Operator::Starts => like("", "%"),
@@ -361,6 +366,9 @@ fn live_values(column: &str, request: &ObservedRequest) -> Vec<String> {
         "endpoint" => request.endpoint.clone(),
         "request_resource" => request.resource.clone(),
         "response_status_str" => request.status.to_string(),
+        "response_code" if request.code == 0 && request.status.0 != ResponseStatus::Normal => {
+            "none".to_owned()
+        }
         "response_code" => request.code.to_string(),
         "response_exception" => request.exception.clone(),
         "response_duration" => request.duration_us.to_string(),

@@ -14,6 +14,7 @@ use crate::{
     Memory,
     metric::bucket_number,
     pipeline::{
+        Stage,
         entry::{ERROR, ERROR_DETAILS, Entry, Origin},
         parsers::Parser,
     },
@@ -137,7 +138,7 @@ impl Request<'_> {
         if self.parameters.get("aggregateBy").is_some_and(|mode| mode != "series") {
             return Err(Error::Invalid("only aggregateBy=series is supported".to_owned()));
         }
-        let query = self.selector(Some(self.parameters.required("query")?))?;
+        let query = log_query(self.parameters, self.parameters.required("query")?)?;
         let names: BTreeSet<&str> = match self.parameters.get("targetLabels") {
             Some(labels) => labels.split(',').collect(),
             None => query.matchers.iter().map(Matcher::name).collect(),
@@ -147,6 +148,10 @@ impl Request<'_> {
         // This limits their number.
         let step_ms = is_range.then(|| self.steps().map(|_| step_ms)).transpose()?;
         let reader = Reader::new(self.backend, &query, self.range_ns()?)?;
+        if !reader.stages.iter().all(|stage| matches!(stage, Stage::Filter(_))) {
+            let text = "a volume takes a selector and simple filters; for more, use bytes_over_time";
+            return Err(Error::Invalid(text.to_owned()));
+        }
         let step = step_ms.map(|width_ms| bucket_number(i128::from(start_ms) * 1_000 - 1, width_ms));
         let (mut volumes, mut memory) = (Volumes::new(), Memory::default());
         let columns = reader.named_columns(names.iter().copied())?;

@@ -95,7 +95,8 @@ pub(super) fn windows(
             let start_ms = end_ms - range.range_ms;
             let baseline = baseline(&series, first, end, start_ms);
             is_rounded |= baseline.is_some_and(|(time_ms, _)| (time_ms - start_ms).abs() >= 1_000);
-            is_cut = baseline.is_some() && end_ms - series.times_ms[end - 1] >= 1_000;
+            let measured_ms = baseline.map(|(time_ms, _)| series.times_ms[end - 1] - time_ms);
+            is_cut |= measured_ms.is_some_and(|it| range.range_ms - it >= 1_000);
             let is_complete = series.is_delta && is_increase(function);
             let first = first.saturating_sub(is_complete.into());
             let samples = Samples {
@@ -118,7 +119,7 @@ pub(super) fn windows(
             ctx.inform("the agents' metrics were measured over ranges that are rounded to whole intervals");
         }
         if is_cut && function == Window::Increase {
-            ctx.inform("the latest increase of the agents' metrics is extrapolated from a part of its range");
+            ctx.inform("an increase of the agents' metrics is extrapolated from a part of its range");
         }
         Ok(vec![track])
     };

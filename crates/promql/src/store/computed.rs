@@ -320,9 +320,10 @@ impl Grid {
             // If the ends of the ranges fall between samples, closer samples keep the shift small.
             let fits = |width: &i64| *width <= if is_aligned(*width) { width_max } else { width_max / 4 };
             let width = WIDTHS.into_iter().find(fits).unwrap_or(1);
-            // Steps that start at a local midnight or hour are exact with samples that are a little closer.
-            let is_near = |it: &i64| (ZONE_OFFSET_UNIT.max(width_max / 96)..=width).contains(it);
-            WIDTHS.into_iter().filter(is_near).find(|it| is_aligned(*it)).unwrap_or(width)
+            // Counts by local day or hour are worth the closer samples that make them exact.
+            let is_exact = |it: &i64| (ZONE_OFFSET_UNIT..=width).contains(it) && is_aligned(*it);
+            let is_count = fetch.function == Some(Window::Increase);
+            WIDTHS.into_iter().find(is_exact).filter(|_| is_count).unwrap_or(width)
         };
         let width = match (fetch.origin_ms, step) {
             (None, None) => WIDTH_OF_ENDS,
@@ -364,6 +365,10 @@ mod tests {
 
     /// Times are in seconds before now.
     fn grid(first: i64, last: i64, step: Option<i64>, range: i64, is_increase: bool) -> Option<Grid> {
+        grid_of(if is_increase { Window::Rate } else { Window::Last }, [first, last], step, range)
+    }
+
+    fn grid_of(function: Window, [first, last]: [i64; 2], step: Option<i64>, range: i64) -> Option<Grid> {
         let start_ms = (NOW - first - range) * 1_000;
         let fetch = Fetch {
             needed: Needed::All,
@@ -373,8 +378,8 @@ mod tests {
             named_labels: &BTreeSet::new(),
             step_ms: step.map(|step| step * 1_000),
             range_ms: range * 1_000,
-            origin_ms: (!is_increase).then_some(start_ms),
-            function: Some(if is_increase { Window::Rate } else { Window::Last }),
+            origin_ms: (function == Window::Last).then_some(start_ms),
+            function: Some(function),
         };
         Grid::new(&fetch, NOW, Retention::default()).map(|grid| Grid {
             from: NOW - grid.from,
@@ -397,10 +402,6 @@ mod tests {
         assert_eq!(grid(DAY, 0, Some(300), 360, true), expected(DAY + 360, 60, 60, "1m"));
         // Steps that are not aligned to any width.
         assert_eq!(grid(3_607, 7, Some(60), 60, true), expected(3_667, 10, 15, "1s"));
-        // Days in UTC+2 and UTC+5:45.
-        for (ago, width) in [(2 * HOUR, 2 * HOUR), (20_700, 900)] {
-            assert_eq!(grid(DAY + ago, ago, Some(DAY), DAY, true), expected(2 * DAY + ago, ago, width, "1m"));
-        }
         // The per-second rows have expired.
         assert_eq!(grid(9 * DAY, 8 * DAY, Some(15), 60, true), expected(9 * DAY + 60, 8 * DAY, 60, "1m"));
         // So have the per-minute rows.
@@ -409,5 +410,13 @@ mod tests {
         assert_eq!(grid(20, 20, None, 300, false), expected(360, 20, 60, "1s"));
         assert_eq!(grid(-600, -600, None, 300, true), None);
         assert_eq!(grid(NOW - 4, NOW - 4, None, 300, false), None);
+    }
+
+    #[test]
+    fn increases_by_local_day_or_week_have_samples_at_their_ends() {
+        for (step, ago, width) in [(DAY, 2 * HOUR, 2 * HOUR), (DAY, 20_700, 900), (7 * DAY, HOUR, HOUR)] {
+            let grid = grid_of(Window::Increase, [step + ago, ago], Some(step), step).unwrap();
+            assert_eq!((grid.from, grid.to, grid.width), (2 * step + ago, ago, width));
+        }
     }
 }

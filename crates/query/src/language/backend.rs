@@ -63,7 +63,7 @@ pub trait Backend {
         Retention::default()
     }
 
-    /// Whether the cluster's own rules record this metric.
+    /// Whether rules record this metric from MetaFlow's own data.
     fn is_recorded(&self, _metric: &str) -> bool {
         false
     }

@@ -255,7 +255,7 @@ impl Planner<'_> {
         let late = late.filter(|since| *since < minutes_until.into()).map(|since| {
             format!("rows that arrived late for {} UTC or later may not be counted yet", utc(since))
         });
-        let freshness = Freshness { provisional_since, lag: behind.or(stale), overlap: None, late };
+        let freshness = Freshness { provisional_since, lag: behind.or(stale), late, ..Freshness::default() };
         self.budget.record_read(describe_read(source, range), freshness);
     }
 

@@ -253,14 +253,12 @@ impl<'a> SpanPlanner<'a> {
         let lost = range.start..from.max(dropped).min(range.end);
         let search = || self.search(SpanSource::Table(table), own, table, &lost);
         if !lost.is_empty() && search().is_some_and(|it| it.needs_callers()) {
-            let lag = Some(format!(
+            let warning = format!(
                 "before {} UTC, requests that only spans report have no client: the spans are no longer \
                  stored, and no rollup has all tags of this query",
                 format_time(lost.end * 1_000_000, None).unwrap_or_default(),
-            ));
-            planner
-                .budget
-                .record_read("reads no callers".to_owned(), Freshness { lag, ..Freshness::default() });
+            );
+            planner.warn("reads no callers", warning);
         }
     }
 
@@ -315,11 +313,16 @@ impl Planner<'_> {
     }
 
     fn record_overlap(&self, names: &str) {
-        let overlap = Some(format!(
+        let warning = format!(
             "requests to {names} may count twice, because agents seem to observe them under another name \
              than spans do: run an agent on the host that sends the spans, and set host.name in them"
-        ));
-        self.budget.record_read("reads overlaps".to_owned(), Freshness { overlap, ..Freshness::default() });
+        );
+        self.warn("reads overlaps", warning);
+    }
+
+    fn warn(&self, read: &str, warning: String) {
+        self.budget
+            .record_read(read.to_owned(), Freshness { warnings: [warning].into(), ..Freshness::default() });
     }
 
     /// The time from which a table's rows can be computed from single spans.

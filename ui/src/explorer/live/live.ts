@@ -27,7 +27,7 @@ const VALUES: Record<string, (call: Call) => (string | number)[]> = {
   endpoint: ({ endpoint }) => [endpoint],
   request_resource: ({ resource }) => [resource],
   response_status_str: ({ status }) => [status],
-  response_code: ({ code }) => [code],
+  response_code: ({ code, status }) => [code === 0 && status !== "normal" ? "none" : code],
   response_exception: ({ exception }) => [exception],
   response_duration: (call) => [call.duration_us],
   trace_id: (call) => [call.trace_id],

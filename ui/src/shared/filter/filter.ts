@@ -58,6 +58,9 @@ export const TAGS: Record<string, string> = {
   level: "level_str",
 };
 
+/** 0 is success in gRPC and DNS, but also the code of a request without a response. */
+const HAS_CODE = "(response_code != 0 OR response_status_str = 'normal')";
+
 /** The statuses that count as errors, on every page and in the CLI. */
 export const ERROR_STATUSES = ["client error", "server error", "timeout"];
 export const STATUSES = ["ok", "error", ...ERROR_STATUSES, "unknown"];
@@ -221,7 +224,8 @@ export function toSql({ column, operator, value }: Comparison): string {
   if (operator === "starts") return like("", "%");
   if (operator === "is") return like("", "");
   if (operator === "class") return `${column} BETWEEN ${value} AND ${Number(value) + 99}`;
-  return `${column} ${operator} ${quoted(value)}`;
+  const sql = `${column} ${operator} ${quoted(value)}`;
+  return column === "response_code" && operator.startsWith("<") ? `(${sql} AND ${HAS_CODE})` : sql;
 }
 
 /** Evaluates a comparison without the node, for live requests. */

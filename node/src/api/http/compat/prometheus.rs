@@ -64,7 +64,7 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
             handle(&endpoint, &parameters, backend, now_ms)
         };
         let mut reply = evaluate(&services, querier.clone(), requested, work).await?;
-        reply.notes.warnings.extend(querier.freshness().overlap);
+        reply.notes.warnings.extend(querier.freshness().warnings);
         reply.notes.infos.extend(querier.freshness().late);
         Ok(reply)
     };
@@ -227,6 +227,6 @@ impl Backend for Blocking {
     }
 
     fn is_recorded(&self, metric: &str) -> bool {
-        self.settings.as_ref().is_some_and(|it| settings::records(&it.borrow(), metric))
+        self.settings.as_ref().is_some_and(|it| settings::records_own_data(&it.borrow(), metric))
     }
 }

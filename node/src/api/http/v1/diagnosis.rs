@@ -75,7 +75,7 @@ async fn examine(
     let run = |querier: Querier<Store>| async move {
         let round = Detector::default().examine(&querier.at(now), context, (time, now), wanted).await?;
         let mut diagnosis = round.diagnosis;
-        diagnosis.notes.extend(querier.freshness().overlap);
+        diagnosis.notes.extend(querier.freshness().warnings);
         Ok(diagnosis)
     };
     let (mut diagnosis, partial) = api::with_querier(services, run).await?;

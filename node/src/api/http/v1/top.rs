@@ -10,6 +10,7 @@ use axum::{
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{TopRequest, TopResponse};
+use metaflow_query::rollup::Freshness;
 
 use crate::api::http::{Services, api};
 use crate::clock;
@@ -36,9 +37,10 @@ async fn top(
         }
     };
     let top = api::with_querier(&services, |querier| async move {
-        let services = Box::pin(querier.top(seconds, until, clock::seconds())).await?;
-        let freshness = querier.freshness();
-        Ok((services, freshness.overlap.or(freshness.late)))
+        let (services, notes) = Box::pin(querier.top(seconds, until, clock::seconds())).await?;
+        let Freshness { mut warnings, late, .. } = querier.freshness();
+        warnings.extend(notes.into_iter().chain(late));
+        Ok((services, Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty())))
     });
     match top.await {
         Ok(((services, warning), partial)) => {

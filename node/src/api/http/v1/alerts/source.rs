@@ -38,7 +38,7 @@ impl Source for Services {
         let result =
             evaluate(self, querier.clone(), None, work).await.map_err(|failure| classify(&failure).3)?;
         let freshness = querier.freshness();
-        Ok((result, Caveats { gaps: gaps(&missing, freshness.lag), overlap: freshness.overlap }))
+        Ok((result, Caveats { gaps: gaps(&missing, freshness.lag), warnings: freshness.warnings }))
     }
 
     async fn write(&self, mut series: Vec<Series>) -> Result<(), String> {
@@ -84,7 +84,7 @@ impl Source for Services {
         if !samples.warnings.is_empty() {
             samples.coverage = Coverage::Partial;
         }
-        samples.warnings.extend(querier.freshness().overlap);
+        samples.warnings.extend(querier.freshness().warnings);
         Ok(samples)
     }
 
