@@ -19,7 +19,8 @@ use crate::clock;
 
 const REMAINS: &str =
     "metrics that were derived from them, tag values such as endpoints, and backups are kept";
-const EDGES: &str = "; edges that only spans report lose them wherever they are computed again";
+/// Edges are joined from single spans wherever no rollup has them yet.
+const EDGES: &str = "; but for services without an agent, application_map may no longer count these requests";
 
 pub(crate) fn routes() -> Router<Services> {
     Router::new().route(v1::DELETE_ROWS.path, post(delete))
