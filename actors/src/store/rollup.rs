@@ -7,10 +7,11 @@
 //! last: a crash leaves nothing half visible, and a paused node cannot replace a newer result.
 //!
 //! `schedule` finds the minutes whose rows have become more, `minutes` and `periods` compute them, and
-//! `progress` records their watermark for the planner. `superseded` deletes old generations, and `turns`
-//! leaves a backlog to one node.
+//! `progress` records their watermark for the planner. `superseded` deletes old generations, `turns` leaves
+//! a backlog to one node, and `late` tells queries of rows that the job has yet to see.
 
 mod comparison;
+mod late;
 mod minutes;
 mod periods;
 mod progress;

@@ -59,12 +59,13 @@ pub(super) async fn follow(
     store.probe_reader().await;
     store.probe_other_shards().await;
     check_node_id(store, config.node_id).await?;
-    let (store, membership) = (store.clone(), Arc::clone(membership));
+    let (late_rows, store, membership) = (store.report_late_rows(), store.clone(), Arc::clone(membership));
     Ok(tokio::spawn(async move {
         tokio::join!(
             store.follow_servers(),
             every(READER_INTERVAL, || store.probe_reader()),
             follower.run(),
+            late_rows,
             repair(&store, &fleet),
             compare(&store, &membership),
             resources::copy_from_shards(store.clone()),

@@ -5,19 +5,15 @@
 //! a minute again, queries read raw rows from it on. They do the same for a minute that was computed without
 //! a shard that they reach.
 
-use std::{
-    collections::BTreeMap,
-    sync::{MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::PoisonError, time::Duration};
 
 use metaflow_query::rollup::{Progress, overlaps, table_name};
 use metaflow_schema::tables::rollup::{MANIFEST, PROGRESS};
 use tokio::time::Instant;
 
 use super::{
-    Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, Part, RANDOM_BITS, RECENCY, Store, number,
-    row,
+    Error, HOUR, MINUTE, MissingShards, PARTIAL_AGE_SECONDS_MAX, Part, RANDOM_BITS, RECENCY, Store,
+    late::LateMinutes, number, row,
 };
 
 /// The fields of the latest row.
@@ -30,8 +26,6 @@ const TTL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Regions notice each other's late rows well within this time. Later differences come from their retention.
 const CATCH_UP_SECONDS: u32 = 900;
-/// By then, the job has searched for late rows on some node, and has computed or reported their minutes.
-const LATE_ROWS_TTL: Duration = Duration::from_secs(150);
 
 /// The last result of [`Store::rollup_progress`].
 #[derive(Debug, Default)]
@@ -39,21 +33,14 @@ pub(in crate::store) struct CachedProgress {
     last: std::sync::Mutex<Option<Progress>>,
     /// When it was read, and without which shards. Concurrent callers wait for this lock.
     read: tokio::sync::Mutex<Option<(Instant, Vec<String>)>>,
-    late: std::sync::Mutex<BTreeMap<u32, Instant>>,
+    pub(super) late: LateMinutes,
 }
 
 impl Store {
     /// The last known progress, without a request.
     pub fn known_rollup_progress(&self) -> Option<Progress> {
         let last = *self.shared.rollups.last.lock().unwrap_or_else(PoisonError::into_inner);
-        last.map(|it| Progress { late_since: self.late_minutes().keys().next().copied(), ..it })
-    }
-
-    /// The closed minutes that this node has recently inserted rows into, and when it last did.
-    pub(super) fn late_minutes(&self) -> MutexGuard<'_, BTreeMap<u32, Instant>> {
-        let mut late = self.shared.rollups.late.lock().unwrap_or_else(PoisonError::into_inner);
-        late.retain(|_, inserted| inserted.elapsed() < LATE_ROWS_TTL);
-        late
+        last.map(|it| Progress { late_since: self.late_since(), ..it })
     }
 
     /// How far the rollups reach, or `None` if the job has never run in one of the regions. If the store does

@@ -113,6 +113,9 @@ pub(in crate::store) struct State {
     /// When a node last reported work on a backlog of rollups, in Unix milliseconds, and its ID.
     #[serde(skip)]
     pub(in crate::store) rollup_turn: Option<(u64, u32)>,
+    /// By node ID, the time of its report in Unix milliseconds, and the first minute of its late rows.
+    #[serde(skip)]
+    pub(in crate::store) late_rows: BTreeMap<u32, (u64, Option<u32>)>,
     /// The hash of the damaged parts that have been dealt with.
     #[serde(skip)]
     pub(in crate::store) damage: u64,
@@ -136,6 +139,7 @@ impl State {
                 "repair" => drop(state.repairs.insert(number(&key)?, (json(&value)?, version))),
                 "repaired" => drop(state.repaired.insert(key, version)),
                 "rollup" => state.rollup_turn = Some((version, json(&value)?)),
+                "late" => drop(state.late_rows.insert(number(&key)?, (version, json(&value)?))),
                 "damage" => state.damage = json(&value)?,
                 "delay" => state.delay_seconds = (value == "0").then_some(version),
                 "gaps" => {

@@ -3,7 +3,7 @@
 use metaflow_wire::Welcome;
 
 use super::*;
-use crate::{resent, span_graph};
+use crate::{resent, services::send_spans_at, span_graph};
 
 const BOTH: &[usize] = &[0, 1];
 
@@ -76,6 +76,28 @@ impl Region {
 
 fn by_service(range: &str) -> String {
     format!("SELECT auto_service, Sum(request) FROM application {range} GROUP BY 1")
+}
+
+#[tokio::test]
+async fn late_rows_make_counts_provisional_on_other_nodes_and_after_a_restart() {
+    let mut region = Region::start().await;
+    let minute = now() / 60 * 60 - 7_200;
+    let total = by_service(&format!("WHERE time >= {minute} AND time < {}", minute + 60));
+    let expect_since = async |node: &Node, expected: Value| {
+        eventually(&format!("counts to be provisional since {expected}"), async || {
+            let body = node.sql("", &total).await.body;
+            let is_expected = body["provisional_since"] == expected && body["partial"].is_null();
+            if is_expected { Ok(()) } else { Err(body) }
+        })
+        .await;
+    };
+    expect_since(&region.nodes[0], Value::Null).await;
+    // This node does not run the job, so its report lasts for minutes.
+    send_spans_at(&region.nodes[1], minute + 20, 10, &[]).await;
+    expect_since(&region.nodes[0], json!(minute)).await;
+    region.nodes[1].process.kill().await.unwrap();
+    region.nodes[1].process.restart().await.unwrap();
+    expect_since(&region.nodes[1], json!(minute)).await;
 }
 
 #[tokio::test]
