@@ -1,5 +1,7 @@
 //! Aggregations count each request once, whichever hosts observed it, in every table.
 
+mod open_minutes;
+
 use std::collections::BTreeSet;
 
 use metaflow_actors::store::Store;
@@ -13,7 +15,7 @@ use proptest::{
     test_runner::TestRunner,
 };
 
-use crate::kit::{self, NEW_YEAR, planned, query_result, roll_up, roll_up_large};
+use crate::kit::{self, NEW_YEAR, query_result, roll_up, roll_up_large};
 
 /// The start of an hour, well before the time of the queries.
 const START: u32 = NEW_YEAR - 7_200;
@@ -37,6 +39,8 @@ struct Observation {
     id: u32,
     /// Whether the log has a single row with a weight for these requests.
     is_sampled: bool,
+    /// The server's host, if the labeler knows it.
+    host: u32,
 }
 
 fn observed(point: ObservationPoint, second: u32, requests: u32) -> Observation {
@@ -52,6 +56,7 @@ fn observed(point: ObservationPoint, second: u32, requests: u32) -> Observation 
         agent,
         id: second,
         is_sampled: false,
+        host: 0,
     }
 }
 
@@ -169,6 +174,7 @@ async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
             agent,
             id,
             is_sampled,
+            host,
         } = *one;
         let is_client = matches!(point, Client | ClientProcess);
         let (name, latency) = if is_client { (77, 3_000) } else { (0, 1_000) };
@@ -176,7 +182,7 @@ async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
         let (second, point, timed_out) = (START + second, point as u8, u8::from(timed_out));
         format!(
             "{second},{requests},{timed_out},{latency},{},{port},{},{client},{relay_server},{relay},{point},\
-             {agent},{name},{},{id}",
+             {agent},{name},{},{host},{id}",
             u8::from(is_sampled),
             port << 32,
             protocol as u8
@@ -184,7 +190,7 @@ async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
     };
     let rows: Vec<_> = servers.iter().flat_map(|(port, all)| all.iter().map(|one| row(*port, one))).collect();
     let shared = "server_port, server_key, client_key, relay_server_key, relay_client_key, \
-                  observation_point, agent_id, pid_0, l7_protocol";
+                  observation_point, agent_id, pid_0, l7_protocol, host_id_1";
     let types = format!("s, n, failed, us, sampled, {shared}, id").replace(',', " UInt64,");
     // Several statements, because their size is limited.
     store
@@ -277,77 +283,6 @@ async fn count_in_every_table(cases: Vec<(&str, Vec<Observation>, u32)>) {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
-    engine.stop().await;
-}
-
-/// As in production, the job sees each minute end before the next one has rows.
-#[tokio::test]
-async fn open_minutes_count_nothing_twice_and_become_exact() {
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(dir.path()).await;
-    let cases = [cases(), timing_cases()].concat();
-    let mut wrong = vec![];
-    for minute in 0..7 {
-        // Up to the middle of an open minute.
-        let arrived = |one: &&Observation| (minute * 60..minute * 60 + 60).contains(&(one.second + 30));
-        let rows = |(port, (_, all, _)): (u64, &(_, Vec<Observation>, _))| {
-            (port, all.iter().filter(arrived).copied().collect())
-        };
-        insert(&store, &(1..).zip(&cases).map(rows).collect::<Vec<_>>()).await;
-        roll_up(&store, START + minute * 60).await;
-        for condition in ["1 = 1", "auto_service_id_0 = 0", "pid_0 >= 0"] {
-            let query = format!(
-                "SELECT auto_service_id_1, Sum(request) FROM application_map.1s WHERE time >= {START} AND \
-                 time < {} AND {condition} GROUP BY 1",
-                START + minute * 60 + 60,
-            );
-            // Long after the last closed minute, the statement chooses the sides itself.
-            let rows = query_result(&store, &query).await;
-            let shared = planned(&store, &query, START + minute * 60 + 30).await;
-            assert!(!shared.contains("chosen") && !shared.contains("span_role"), "{shared}");
-            let mut same = store.rows(&shared).await.unwrap();
-            same.sort();
-            assert_eq!(rows, same, "after minute {minute} in {query}");
-            for (port, (name, observations, sent)) in (1..).zip(&cases) {
-                let row = rows.iter().find(|row| row[0] == port.to_string());
-                let counted: u32 = row.map_or(0, |row| row[1].parse().unwrap());
-                let is_complete = minute == 6 && observations.iter().all(|one| one.second < 360);
-                if counted > *sent || is_complete && counted < *sent {
-                    wrong.push(format!("{name}: {counted} of {sent} after minute {minute} in {query}"));
-                }
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{wrong:#?}");
-    engine.stop().await;
-}
-
-/// The querier caches the sides of the open minutes, while the other side's rows keep arriving.
-#[tokio::test]
-async fn rows_that_arrive_after_a_preflight_count_nothing_twice() {
-    let dir = tempfile::tempdir().unwrap();
-    let (engine, store) = kit::engine(dir.path()).await;
-    roll_up(&store, START).await;
-    let from = |client, one| Observation { client, ..one };
-    let (client, translated) = (observed(Client, 10, 7), from(6, observed(Server, 10, 7)));
-    let neighbor = [Client, Server].map(|point| from(9, observed(point, 10, 2)));
-    let early = [vec![client], vec![translated], [&[client], &neighbor[..]].concat(), vec![client]];
-    let late = [translated, client, translated, observed(Server, 10, 7)].map(|one| vec![one]);
-    insert(&store, &(1..).zip(early).collect::<Vec<_>>()).await;
-    let mut statements = vec![];
-    for table in ["application_map.1s", "requests"] {
-        for condition in ["1 = 1", "pid_0 >= 0"] {
-            let query = format!(
-                "SELECT Sum(request) FROM {table} WHERE time >= {START} AND {condition} GROUP BY server_port \
-                 ORDER BY server_port"
-            );
-            statements.push(planned(&store, &query, START + 30).await);
-        }
-    }
-    insert(&store, &(1..).zip(late).collect::<Vec<_>>()).await;
-    for sql in statements {
-        assert_eq!(store.rows(&sql).await.unwrap().concat(), ["7", "7", "9", "7"], "{sql}");
-    }
     engine.stop().await;
 }
 

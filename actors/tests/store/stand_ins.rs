@@ -342,10 +342,13 @@ async fn a_large_fleet_searches_the_minutes_that_have_no_record() {
     insert(&store, usual.map(|row| (START, row))).await;
     assert!(roll_up_large(&store, START + 60).await.progress.is_large);
     let new = [
-        Row { server: (Process, 4), ..SERVED },
         Row { server: (Process, 5), ..CONSUMED },
+        Row { server: (Process, 8), hosts: [0, 0], ..SERVED },
+        // Its service is observed, although it names no host.
+        Row { hosts: [0, 0], ..SERVED },
         Row { server: (AppService, 6), hosts: [0, 0], ..QUERIED },
-        // The agent on its host misses this one.
+        // The agents on their hosts miss these.
+        Row { server: (Process, 4), ..SERVED },
         Row { server: (AppService, 7), port: 82, ..QUERIED },
     ];
     insert(&store, usual.into_iter().chain(new).map(|row| (START + 60, row))).await;
@@ -360,8 +363,10 @@ async fn a_large_fleet_searches_the_minutes_that_have_no_record() {
             );
         }
     };
-    let all = "2 1, 3 1, 4 1, 5 1, 6 1, 7 1";
-    check("", all).await;
+    let all = "2 1, 3 1, 4 1, 5 1, 6 1, 7 1, 8 1";
+    // For the whole fleet, only the job looks for what agents miss.
+    check("", "2 1, 3 1, 5 1, 6 1, 8 1").await;
+    check("AND auto_service_id_1 > 0", all).await;
     roll_up_large(&store, START + 120).await;
     check("", all).await;
     check("AND auto_service_id_1 = 7", "7 1").await;

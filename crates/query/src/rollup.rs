@@ -16,7 +16,9 @@ use crate::render::counting::{
     clients::Clients,
     stand_ins::{Search, SpanSource, Wanted},
 };
-pub use crate::render::counting::{Side, overlaps, resent::Resent, spans::Spans, stand_ins::StandIns};
+pub use crate::render::counting::{
+    Side, open::continues_sides, overlaps, resent::Resent, spans::Spans, stand_ins::StandIns,
+};
 pub use add_up::{
     Servers, Sources, StoredSpans, add_up_minutes, add_up_period, copy_period, has_peers_to_name,
     sources_with_rows,
@@ -35,9 +37,9 @@ pub struct Progress {
     /// The same for the minutes with [`overlaps`].
     pub overlaps: (u32, u32),
     /// Whether the last computed minute has so many rows that queries rely on what the job has recorded of
-    /// spans. Otherwise they search for themselves, and late spans count at once.
+    /// spans and sides. Otherwise they search for themselves, and late spans count at once.
     pub is_large: bool,
-    /// The first closed minute for which this node has just inserted rows, which the job may not have seen.
+    /// The first closed minute for which a node has just inserted rows, which the job may not have seen.
     pub late_since: Option<u32>,
 }
 

@@ -18,7 +18,6 @@ import {
   source,
   where,
   whereClosed,
-  whereLatest,
   withRates,
   withRatesByTime,
 } from "../shared/filter/statement";
@@ -70,21 +69,23 @@ const INSTANCES = "Uniq(auto_instance) AS instances";
 /** The last statement is empty if the first one can count the instances. */
 function statements(time: Time, filter: string): [string, string, string] {
   const byServer = source("application", filter);
-  const isShort = seconds(latest(time)) === seconds(time);
+  const recent = whereClosed(latest(time), filter);
+  // Rollups by instance have many more histograms than those by service. A filter may need raw rows anyway.
+  const hasInstances = filter ? seconds(latest(time)) === seconds(time) : recent === where(time);
   const waiting = needsRequestLog(filter) ? "0 * Sum(request)" : "Sum(pending)";
   return [
     `SELECT auto_service, Enum(auto_service_type) AS kind, TopK(l7_protocol_str, 3) AS protocols,
   ${REQUESTS}, Sum(error) AS errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts,
-  ${waiting} AS waiting, max(time) AS last_request, ${PERCENTILES}${isShort ? `, ${INSTANCES}` : ""}
+  ${waiting} AS waiting, max(time) AS last_request, ${PERCENTILES}${hasInstances ? `, ${INSTANCES}` : ""}
 FROM ${byServer} ${where(time, filter)}
 GROUP BY auto_service, kind HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${SERVICES_MAX}`,
     `SELECT time(time, ${fleetBucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service,
   Sum(request) AS requests
 FROM ${byServer} ${whereClosed(time, filter)}
 GROUP BY t, auto_service ORDER BY t SLIMIT ${SPARKLINES_MAX}`,
-    isShort
+    hasInstances
       ? ""
-      : `SELECT auto_service, ${INSTANCES} FROM ${byServer} ${whereLatest(time, filter)}
+      : `SELECT auto_service, ${INSTANCES} FROM ${byServer} ${recent}
 GROUP BY auto_service LIMIT ${SERVICES_MAX}`,
   ];
 }

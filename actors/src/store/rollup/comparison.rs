@@ -4,6 +4,7 @@ use std::{ops::Range, pin::pin};
 
 use futures::TryStreamExt as _;
 use metaflow_query::rollup::{
+    continues_sides,
     observations::{self, Comparison, Difference, Observation},
     sides::{Chooser, Departure},
 };
@@ -56,7 +57,7 @@ impl Comparer<'_> {
         let chooser = Chooser { comparison: Comparison::of(table), range: self.range.clone() };
         let (mut departures, mut undecided) = (vec![], vec![]);
         for links in differences.chunks(ROWS_PER_YIELD) {
-            for link in links {
+            for link in links.iter().filter(|it| !it.agrees) {
                 match link.only_side {
                     Some(side) => chooser.choose_only_side(link, side, &mut departures),
                     None => undecided.push(*link),
@@ -81,6 +82,9 @@ impl Comparer<'_> {
             .await?;
         }
         chooser.choose(&of_server, &mut departures);
+        if continues_sides(table) {
+            departures.extend(chooser.two_sided_links(differences, &departures));
+        }
         Ok(departures.into_iter().map(|it| (table.number, it)).collect())
     }
 

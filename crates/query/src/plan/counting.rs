@@ -28,7 +28,7 @@ use crate::{
         Sql,
         counting::{
             Counting, Generations, Links, REQUEST_COLUMNS, SERVER_COLUMNS, Seconds, Side,
-            open::{OpenMinutes, OpenSides},
+            open::{Examined, OpenMinutes, OpenSides, continues_sides},
             spans::Spans,
         },
         peers::Peers,
@@ -196,7 +196,9 @@ impl Planner<'_> {
         let is_long = is_long && !joined.as_ref().is_some_and(|it| it.names_clients);
         // All open minutes, whatever the range, so that statements share the preflight.
         let continued = Some((closed_until, self.generations()));
-        let open = OpenMinutes { links, range: closed_until..END, servers: &rendered, continued };
+        let is_continued = self.continues_last_minute(table, candidates, filter.as_ref());
+        let examined = if is_continued { Examined::Unobserved } else { Examined::Matching(&rendered) };
+        let open = OpenMinutes { links, range: closed_until..END, examined, continued };
         let open = Some(open).filter(|_| range.end > closed_until && progress.lag_seconds(now).is_none());
         let counting = Counting {
             open_sides: open.and_then(|open| OpenSides::parse(preflight(open.preflight())?, preferred)),
@@ -225,6 +227,19 @@ impl Planner<'_> {
     /// plans of a small fleet.
     pub(super) fn is_large(&self) -> bool {
         self.clock.store.rollups.is_some_and(|it| it.is_large)
+    }
+
+    /// Whether the open minutes take from the job which rows count on hosts with an agent. Selecting `servers`
+    /// makes a search cheap, and a filter on single requests may look for the very first of its kind.
+    pub(super) fn continues_last_minute(&self, table: &Table, servers: &Sql, filter: Option<&Sql>) -> bool {
+        let is_current = |it: Progress| it.lag_seconds(self.clock.now_seconds).is_none();
+        let selects_requests = table.interval.is_none()
+            && filter.into_iter().flat_map(columns).any(|name| !["time", "start_time"].contains(&name));
+        self.is_large()
+            && self.clock.store.rollups.is_some_and(is_current)
+            && continues_sides(table)
+            && *servers == Sql::Integer(1)
+            && !selects_requests
     }
 
     pub(super) fn generations(&self) -> Generations {

@@ -23,7 +23,7 @@ use crate::{
             minutes, overlaps,
             recorded::Recorded,
             resent::Resent,
-            spans::Spans,
+            spans::{Spans, lacks_agent},
             stand_ins::{Search, SpanSource, StandIns, Wanted},
         },
         text,
@@ -36,6 +36,8 @@ const DAY: i64 = 86_400;
 const RETRY_SECONDS: i64 = 60;
 /// How long after a client's span its server's may arrive. SDKs and collectors each batch for some seconds.
 const SETTLING_SECONDS: i64 = 20;
+/// For how long the open minutes expect spans that have stood in to do so again.
+const CONTINUED_SECONDS: i64 = 300;
 
 /// See the fields of [`crate::render::counting::Counting`].
 #[derive(Default)]
@@ -179,8 +181,30 @@ impl<'a> SpanPlanner<'a> {
             return self.run(search);
         }
         let [closed, open] = &self.closed_and_open(range);
-        let open = self.run(Search { range: open, ..search });
+        let open = self.search_open(Search { range: open, ..search });
         Some(self.search_closed(Search { range: closed, ..search })?.union(open?))
+    }
+
+    /// On hosts with an agent, spans rarely stand in, and finding those that do reads all the agents' rows.
+    /// So the job's records have to name them.
+    fn search_open(&self, search: Search<'_>) -> Option<StandIns> {
+        let Self { planner, table, servers, filter, .. } = *self;
+        let is_continued = planner.continues_last_minute(table, servers, filter);
+        if !is_continued || search.range.is_empty() || !matches!(search.source, SpanSource::Table(_)) {
+            return self.run(search);
+        }
+        let until = planner.closed_until();
+        let without_agent = Search { filter: &lacks_agent(), spans: Spans::ByService, ..search };
+        let found = self.run(Search { wanted: Wanted::All, ..without_agent });
+        let Some(recorded) = Recorded::parse(self.records(&(until - CONTINUED_SECONDS..until))?) else {
+            return self.run(search);
+        };
+        let (recorded, mut found) = (self.selected_among(recorded.stand_ins, search)?, found?);
+        // An agent may observe their service all the same, such as when a collector does not name the host.
+        if !found.compared().is_empty() {
+            found = self.run(Search { servers: &found.has_server(), ..without_agent })?;
+        }
+        Some(recorded.union(found))
     }
 
     fn search_closed(&self, search: Search<'_>) -> Option<StandIns> {

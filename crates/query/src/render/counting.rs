@@ -33,7 +33,7 @@ use metaflow_schema::{
 };
 
 use super::{Sql, Writer};
-use open::{OpenMinutes, OpenSides};
+use open::{Examined, OpenMinutes, OpenSides};
 use spans::{CALL, CLIENT_SPAN, SpanRows, Spans};
 
 /// Identifies a request in the request log, on all sides.
@@ -242,6 +242,11 @@ pub fn name(Table { database, name, .. }: &Table) -> String {
     format!("{database}.`{name}`")
 }
 
+/// The size of a preflight that may read many rows to find few. Counting a whole table takes none.
+fn all_rows(table: &Table) -> String {
+    format!("assumeNotNull((SELECT count() FROM {}))", name(table))
+}
+
 /// The condition that `time` is in a range.
 pub(crate) fn within(range: &Seconds) -> String {
     value_within("time", range)
@@ -315,7 +320,8 @@ impl Query<'_> {
             None => {
                 let range = range.start.max(closed_until)..range.end;
                 let continued = continues.then_some((closed_until, generations));
-                let minutes = OpenMinutes { links, range, servers: &self.servers, continued };
+                let examined = Examined::Matching(&self.servers);
+                let minutes = OpenMinutes { links, range, examined, continued };
                 unless(format!("{link} + {side} IN ({})", minutes.departures(preferred)))
             }
         };

@@ -26,7 +26,7 @@
 mod tests;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     ops::Range,
 };
 
@@ -54,8 +54,8 @@ pub struct Departure {
     pub winner: Side,
     /// Unix seconds.
     pub seconds: Range<u32>,
-    /// The link has no rows in this minute. It only tells the open minutes which side continues, which may be
-    /// the preferred one.
+    /// It changes no count, and only informs the open minutes: of the side that continues on a link without
+    /// rows in this minute, which may be the preferred one, or of [`Chooser::two_sided_links`].
     pub is_idle: bool,
 }
 
@@ -120,14 +120,44 @@ impl Chooser {
 
     /// Appends what [`Self::choose`] would for a link that has a [`Difference::only_side`].
     pub fn choose_only_side(&self, link: &Difference, winner: Side, out: &mut Vec<Departure>) {
-        let Difference { server, client, only_side: _, minutes, server_key: _ } = *link;
-        let starts = self.range.clone().step_by(60).zip(0..u64::BITS);
-        for (start, _) in starts.filter(|(_, bit)| minutes >> bit & 1 == 1) {
+        let Difference { server, client, .. } = *link;
+        for start in self.minutes_of(link) {
             for preferred in [Side::Client, Side::Server].into_iter().filter(|side| *side != winner) {
                 let seconds = start..start + 60;
                 out.push(Departure { server, client, preferred, winner, seconds, is_idle: false });
             }
         }
+    }
+
+    /// Records the links that both sides know, and that are therefore no part of their server's shared pool,
+    /// in the minutes that end with a departure of that pool or of the link itself. That is needed only for
+    /// edges, because the open minutes examine the servers whose own side does not count.
+    pub fn two_sided_links(&self, links: &[Difference], departures: &[Departure]) -> Vec<Departure> {
+        let (preferred, links) = (Side::Client, links.iter().filter(|it| it.is_two_sided));
+        let two_sided: HashSet<_> = links.clone().map(|it| (it.server, it.client)).collect();
+        let pool = |it: &Departure| {
+            let has_own = !it.is_idle && two_sided.contains(&(it.server, it.client));
+            (it.server, has_own.then_some(it.client), it.minute())
+        };
+        let departed = departures.iter().filter(|it| it.preferred == preferred && it.winner != preferred);
+        let pools: HashSet<_> = departed.filter(|it| it.seconds.end == it.minute() + 60).map(pool).collect();
+        let mut records = vec![];
+        for link @ &Difference { server, client, .. } in links {
+            let has_departed =
+                |start| [None, Some(client)].iter().any(|it| pools.contains(&(server, *it, start)));
+            for start in self.minutes_of(link).filter(|start| has_departed(*start)) {
+                // A record that ends this early continues no side.
+                let (winner, seconds) = (preferred, start..start + 1);
+                records.push(Departure { server, client, preferred, winner, seconds, is_idle: true });
+            }
+        }
+        records
+    }
+
+    /// The starts of the minutes in which a link has rows.
+    fn minutes_of(&self, &Difference { minutes, .. }: &Difference) -> impl Iterator<Item = u32> {
+        let starts = self.range.clone().step_by(60).zip(0..u64::BITS);
+        starts.filter(move |(_, bit)| minutes >> bit & 1 == 1).map(|(start, _)| start)
     }
 
     fn choose_for_pool(&self, pool: &[&Observation], preferred: Side, out: &mut Vec<Departure>) {

@@ -40,7 +40,7 @@ const DEPARTURE: &[Declared] = columns! {
     _ => source: U8 Plain;
     /// side that usually counts: 1 the client for edges, 2 the server for services; for spans, 1: overlap
     _ => preferred: U8 Plain;
-    /// side that counts instead
+    /// side that counts instead; the preferred one in rows that only inform the open minutes
     _ => winner: U8 Plain;
     /// the link's server_key, made distinct for loopback and TLS handshakes; for spans, the copies or service
     _ => server: U64 Plain, "ZSTD(1)";

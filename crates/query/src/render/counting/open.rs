@@ -2,11 +2,12 @@
 //!
 //! Each pool of links (see [`crate::rollup::sides`]) gets one side for all its rows, which may miss a gap but
 //! counts nothing twice. It is the side with which the last computed minute ended, or else the only one that
-//! has rows.
+//! has rows. Finding the latter takes the rows of two minutes, which is too much for a whole large fleet, so
+//! there it is done for the [`Examined::Unobserved`] servers only.
 
-use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
+use metaflow_schema::{Table, tables::sides::ANY_CLIENT_KEY};
 
-use super::{Generations, Links, Seconds, Side, link_key, minutes, name, recorded, within};
+use super::{Generations, Links, Seconds, Side, all_rows, link_key, minutes, name, recorded, within};
 use crate::preflight::RESULT_BYTES_MAX;
 
 /// How far around the open minutes a row of the preferred side keeps the others from counting.
@@ -17,10 +18,26 @@ const PREFERENCES: [Side; 2] = [Side::Client, Side::Server];
 pub(crate) struct OpenMinutes<'a> {
     pub(crate) links: Links,
     pub(crate) range: Seconds,
-    /// A condition that selects whole servers.
-    pub(crate) servers: &'a str,
+    pub(crate) examined: Examined<'a>,
     /// The end of the closed minute whose sides continue.
     pub(crate) continued: Option<(i64, Generations)>,
+}
+
+/// The servers whose rows are searched for links with only one side.
+#[derive(Clone, Copy)]
+pub(crate) enum Examined<'a> {
+    /// Those that satisfy a condition. The result is for no others.
+    Matching(&'a str),
+    /// Those that are on no known host or behind one that forwards, whose rows may merge clients, or whose own
+    /// side did not count in the last closed minute. The others have the sides that the job has recorded,
+    /// which needs a table that [`continues_sides`].
+    Unobserved,
+}
+
+/// Whether the job records enough of a table's links that the open minutes need not read them.
+pub fn continues_sides(table: &Table) -> bool {
+    // Pages read the open minutes by the second.
+    table.interval != Some(60)
 }
 
 /// The sides that count where one of them is preferred, from [`OpenMinutes::preflight`].
@@ -62,20 +79,42 @@ impl OpenMinutes<'_> {
                 lists.extend([1, 2].map(|at| format!("arrayStringConcat({all}.{at}, ',')")));
             }
         }
+        let rows = match self.examined {
+            Examined::Matching(_) => format!("intDiv(sum(server_rows), {})", PREFERENCES.len()),
+            Examined::Unobserved => all_rows(self.links.0),
+        };
         format!(
-            "SELECT intDiv(sum(server_rows), {}), substring(arrayStringConcat([{}], ' '), 1, \
-             {RESULT_BYTES_MAX}) FROM ({servers})",
-            PREFERENCES.len(),
+            "SELECT {rows}, substring(arrayStringConcat([{}], ' '), 1, {RESULT_BYTES_MAX}) FROM ({servers})",
             lists.join(", "),
         )
     }
 
     /// A query for the `chosen` side of each `preference`, `server` and `pool`.
     fn pools(&self, preferences: &[Side]) -> String {
-        let Self { links, ref range, servers, continued } = *self;
+        let preferences: Vec<_> = preferences.iter().map(|side| *side as u8).collect();
+        let by_link = format!(
+            "SELECT preference, server, client, groupBitOr(sides) AS link_sides, max(relayed) AS \
+             link_relayed, max(continued) AS link_continued, sum(side_rows) AS link_rows, \
+             max(max(sampled) OR client = {ANY_CLIENT_KEY}) OVER (PARTITION BY server, preference) AS \
+             is_merged FROM ({}) ARRAY JOIN {preferences:?} AS preference \
+             WHERE bitAnd(purposes, preference) > 0 GROUP BY preference, server, client",
+            self.evidence(),
+        );
+        format!(
+            "SELECT preference, server, if(link_relayed OR bitAnd(link_sides, 3) = 3 AND NOT is_merged, \
+             client, {ANY_CLIENT_KEY}) AS pool, groupArray(client) AS clients, sum(link_rows) AS pool_rows, \
+             groupBitOr(link_sides) AS seen, multiIf(max(link_continued) > 0, max(link_continued), \
+             bitAnd(seen, preference) > 0 AND NOT max(link_relayed), preference, bitAnd(seen, 1) > 0, 1, \
+             bitAnd(seen, 2) > 0, 2, 3) AS chosen FROM ({by_link}) GROUP BY preference, server, pool"
+        )
+    }
+
+    /// A query for what the rows and the job's records show of each link.
+    fn evidence(&self) -> String {
+        let Self { links, ref range, examined, continued } = *self;
         let around = range.start - LOOKAROUND_SECONDS..range.end + LOOKAROUND_SECONDS;
         let around = within(&if links.0.interval == Some(60) { minutes(&around) } else { around });
-        let is_sampled = if links.0.interval.is_none() { "sampled_out > 0" } else { "0" };
+        let is_sampled = self.is_sampled();
         let sides = |prefix: &str, side: &str, filter: &str| {
             format!(
                 "SELECT {} AS server, {prefix}client_key AS client, toUInt8({}) AS purposes, \
@@ -88,31 +127,47 @@ impl OpenMinutes<'_> {
                 links.is_observation(),
             )
         };
+        let records =
+            continued.map(|(end, generations)| recorded(links.0.number, generations, &(end - 60..end)));
+        let (servers, is_record) = match examined {
+            Examined::Matching(servers) => (servers.to_owned(), "last_second = 59"),
+            Examined::Unobserved => {
+                (self.is_unobserved(records.as_deref()), "(last_second = 59 OR winner = preferred)")
+            }
+        };
         // A host that forwards a connection acts as the client of the link that it forwards to.
         let mut sources =
-            vec![sides("", &links.side(), servers), sides("relay_", "1", "relay_server_key != 0")];
-        if let Some((end, generations)) = continued {
-            let last = recorded(links.0.number, generations, &(end - 60..end));
-            sources.push(format!(
-                "SELECT server, client, preferred, 0, 0, 0, winner, 0 {last} AND last_second = 59"
-            ));
-        }
-        let preferences: Vec<_> = preferences.iter().map(|side| *side as u8).collect();
-        let by_link = format!(
-            "SELECT preference, server, client, groupBitOr(sides) AS link_sides, max(relayed) AS \
-             link_relayed, max(continued) AS link_continued, sum(side_rows) AS link_rows, \
-             max(max(sampled) OR client = {ANY_CLIENT_KEY}) OVER (PARTITION BY server, preference) AS \
-             is_merged FROM ({}) ARRAY JOIN {preferences:?} AS preference \
-             WHERE bitAnd(purposes, preference) > 0 GROUP BY preference, server, client",
-            sources.join(" UNION ALL "),
-        );
+            vec![sides("", &links.side(), &servers), sides("relay_", "1", "relay_server_key != 0")];
+        // A record that ends earlier is that of a link with both sides.
+        sources.extend(records.map(|records| {
+            format!(
+                "SELECT server, client, preferred, if(last_second = 59, 0, 3), 0, 0, \
+                 if(last_second = 59, winner, 0), 0 {records} AND {is_record}"
+            )
+        }));
+        sources.join(" UNION ALL ")
+    }
+
+    /// It selects by key, because other rows of the same server may know its host, as in another region.
+    fn is_unobserved(&self, records: Option<&str>) -> String {
+        let (links, server) = (self.links, Side::Server as u8);
+        // Without the offset of TLS handshakes. A loopback server has only one link.
+        let key = if links.has_requests() { "toUInt64(server - arrayJoin([0, 4]))" } else { "server" };
+        let departed = records
+            .map(|it| format!(" UNION ALL SELECT {key} {it} AND last_second = 59 AND preferred = {server}"));
         format!(
-            "SELECT preference, server, if(link_relayed OR bitAnd(link_sides, 3) = 3 AND NOT is_merged, \
-             client, {ANY_CLIENT_KEY}) AS pool, groupArray(client) AS clients, sum(link_rows) AS pool_rows, \
-             groupBitOr(link_sides) AS seen, multiIf(max(link_continued) > 0, max(link_continued), \
-             bitAnd(seen, preference) > 0 AND NOT max(link_relayed), preference, bitAnd(seen, 1) > 0, 1, \
-             bitAnd(seen, 2) > 0, 2, 3) AS chosen FROM ({by_link}) GROUP BY preference, server, pool"
+            "server_key IN (SELECT server_key FROM {} WHERE {} AND {} AND (host_id_1 = 0 OR \
+             relay_server_key != 0 OR client_key = {ANY_CLIENT_KEY} OR {}){})",
+            name(links.0),
+            within(&self.range),
+            links.is_observation(),
+            self.is_sampled(),
+            departed.unwrap_or_default(),
         )
+    }
+
+    fn is_sampled(&self) -> &'static str {
+        if self.links.0.interval.is_none() { "sampled_out > 0" } else { "0" }
     }
 }
 

@@ -287,6 +287,11 @@ pub(super) fn comparable_host() -> String {
     )
 }
 
+/// The condition that a row is from a span that no agent on its own host can make redundant.
+pub(crate) fn lacks_agent() -> String {
+    format!("(span_role = {CONSUMER} OR if(observation_point = {CLIENT_SPAN}, host_id_0, host_id_1) = 0)")
+}
+
 /// The condition on the table `spans` that a span may count as an edge by itself.
 pub(super) fn is_call_of_known_peer() -> String {
     format!("span_role = {CALL} AND peer_service_type != 0")

@@ -16,7 +16,7 @@ use metaflow_schema::{
 };
 
 use super::{
-    SERVER_COLUMNS, Seconds,
+    SERVER_COLUMNS, Seconds, all_rows,
     columns::{SPAN_DURATION, all_of_call, names},
     minutes, name,
     spans::{
@@ -99,7 +99,7 @@ pub(crate) struct Search<'a> {
     pub(crate) range: &'a Seconds,
     /// A condition that selects whole servers.
     pub(crate) servers: &'a str,
-    /// A further condition on the [`super::REQUEST_COLUMNS`] of single spans.
+    /// A further condition. Unless the source is one table, it must be on the [`super::REQUEST_COLUMNS`].
     pub(crate) filter: &'a str,
     pub(crate) spans: Spans,
 }
@@ -133,10 +133,7 @@ impl Search<'_> {
         );
         let (size, is_wanted) = match self.wanted {
             Wanted::Unobserved => (compared, rows.may_stand_in()),
-            // Finding few spans may take many rows, and counting a whole table takes none.
-            Wanted::All => {
-                (format!("assumeNotNull((SELECT count() FROM {}))", name(metrics)), "1".to_owned())
-            }
+            Wanted::All => (all_rows(metrics), "1".to_owned()),
         };
         format!(
             "SELECT {size}, substring(arrayStringConcat(groupArray(line), ';'), 1, {RESULT_BYTES_MAX}) FROM (\
@@ -296,7 +293,7 @@ impl StandIns {
     }
 
     /// Consumers always count, so they are not compared with anything.
-    pub(super) fn compared(&self) -> Self {
+    pub(crate) fn compared(&self) -> Self {
         self.only(|key| key.role != CONSUMER)
     }
 
@@ -350,7 +347,7 @@ impl StandIns {
     }
 
     /// The condition that an agent's row has the server of one of these.
-    pub(super) fn has_server(&self) -> String {
+    pub(crate) fn has_server(&self) -> String {
         self.either(|Key { kind, .. }, group| {
             format!("auto_service_type_1 = {kind} AND {}", group.services.contains("auto_service_id_1"))
         })
