@@ -33,6 +33,8 @@ final class Connection {
     private volatile boolean isReading;
     /** Whether a client library has named the request, whichever thread then writes. */
     private volatile boolean isClaimed;
+    /** Whether it has written more than a TLS handshake, which a pool may have begun for another request. */
+    private volatile boolean hasCalled;
     /** Whether it has carried calls for several requests at once, so that a response can be for any. */
     private volatile boolean isShared;
 
@@ -129,9 +131,11 @@ final class Connection {
 
     void beforeWrite(Context context) {
         if (isClient && !isClaimed) {
-            if (hasWritten && request != null && request != context.request) isShared = true;
+            if (hasCalled && hasWritten && request != null && request != context.request) isShared = true;
+            if (!context.hasWrappedHandshake) hasCalled = true;
             request = context.request;
         }
+        if (isClient) context.hasWrappedHandshake = false;
         if (isClient) context.declare(isClaimed ? request : context.request, 0);
         hasWritten = true;
     }

@@ -15,6 +15,8 @@ final class Context {
     boolean isEventLoop;
     /** The positions of the buffers at the start of an {@code SSLEngine} call. */
     int[] positions;
+    /** Whether the last record that the thread has encrypted as a client is unsent and has no plaintext. */
+    boolean hasWrappedHandshake;
 
     /** The requests of the tasks within which the running one is nested. */
     private Request[] outer = NONE;

@@ -161,6 +161,9 @@ public final class Hooks {
     public static void afterWrap(Object result, Object engine, Object sources, Object outputs) {
         if (isEnabled) try {
             boolean hasPlaintext = ((SSLEngineResult) result).bytesConsumed() > 0;
+            if (((SSLEngineResult) result).bytesProduced() > 0 && ((SSLEngine) engine).getUseClientMode()) {
+                Context.current().hasWrappedHandshake = !hasPlaintext;
+            }
             Tls.afterWrap((SSLEngine) engine, hasPlaintext, (ByteBuffer[]) sources, (ByteBuffer[]) outputs);
         } catch (Throwable error) {
             stop(error);

@@ -12,6 +12,7 @@ const TOMCAT_VIRTUAL: u16 = 7102;
 const NETTY: u16 = 7103;
 const NETTY_TLS: u16 = 7104;
 const BLOCKING_TLS: u16 = 7105;
+const NETTY_WARMED_TLS: u16 = 7106;
 
 const JAVA: &str = "/usr/bin/java";
 /// The JVM otherwise trusts its own classes, patched or not.
@@ -36,6 +37,7 @@ fn check_all(java: &str, more: &[(&str, u16)]) {
     drop(watch);
     let mut watch = self::watch(&shop);
     shop.wait_for_agent(&mut watch, "libmetaflow-java.so");
+    shop.load(&mut watch, "warm_up", NETTY_WARMED_TLS, 1);
     let cases = [
         ("executor", TOMCAT),
         ("future", TOMCAT),
@@ -48,6 +50,7 @@ fn check_all(java: &str, more: &[(&str, u16)]) {
         ("client_tls", TOMCAT_TLS),
         ("async_tls", TOMCAT_TLS),
         ("netty_tls", NETTY_TLS),
+        ("netty_warmed_tls", NETTY_WARMED_TLS),
         ("blocking_tls", BLOCKING_TLS),
     ];
     for (case, port) in cases.iter().chain(more) {

@@ -40,6 +40,7 @@ public class Shop {
         tomcat(keys);
         netty(7103, null);
         netty(7104, tls);
+        netty(7106, tls);
         ServerSocket blocking = tls.getServerSocketFactory().createServerSocket(7105);
         System.out.println("ready");
         while (true) {
@@ -167,7 +168,8 @@ public class Shop {
                 in.pipeline().addLast(new HttpServerCodec(), new HttpObjectAggregator(1 << 20));
                 in.pipeline().addLast(new SimpleChannelInboundHandler<FullHttpRequest>() {
                     protected void channelRead0(ChannelHandlerContext context, FullHttpRequest request) {
-                        forward(pool, in, request.uri() + "/a");
+                        if (request.uri().startsWith("/warm_up")) warmUp(pool, in);
+                        else forward(pool, in, request.uri() + "/a");
                     }
                 });
             }
@@ -179,6 +181,19 @@ public class Shop {
         SSLEngine engine = tls.createSSLEngine();
         engine.setUseClientMode(isClient);
         channel.pipeline().addLast(new SslHandler(engine));
+    }
+
+    /** Leaves a connection in the pool, whose first call is then for another request. */
+    static void warmUp(ChannelPool pool, Channel in) {
+        pool.acquire().addListener(acquired -> {
+            Channel out = (Channel) acquired.getNow();
+            out.pipeline().get(SslHandler.class).handshakeFuture().addListener(done -> {
+                pool.release(out);
+                var response = new DefaultFullHttpResponse(HttpVersion.HTTP_1_1, HttpResponseStatus.OK);
+                HttpUtil.setContentLength(response, 0);
+                in.writeAndFlush(response);
+            });
+        });
     }
 
     static void forward(ChannelPool pool, Channel in, String path) {

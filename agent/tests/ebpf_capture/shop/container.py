@@ -49,7 +49,7 @@ def resolve(resolver):
 
 
 def send(case, port, client, count):
-    if port in (7101, 7104, 7105):
+    if port in (7101, 7104, 7105, 7106):
         connection = http.client.HTTPSConnection("localhost", port, context=client_tls)
     else:
         connection = http.client.HTTPConnection("127.0.0.1", port)
@@ -93,6 +93,8 @@ while "ready\n" not in open("shop.log").read():
 print("ready", flush=True)
 for line in sys.stdin:
     case, port, count = line.split()
+    # Without a ticket, a client reads nothing between its handshake and its first call.
+    server_tls.num_tickets = 0 if case == "warm_up" else 2
     with ThreadPoolExecutor(8) as clients:
         list(clients.map(lambda client: send(case, int(port), client, int(count)), range(8)))
     open(f"{case}.done", "w").close()
