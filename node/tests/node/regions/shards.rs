@@ -1,5 +1,7 @@
 //! One region with two shards, each with a node. Clients' rows are in the first, and servers' in the second.
 
+use std::ops::Range;
+
 use metaflow_wire::Welcome;
 
 use super::*;
@@ -98,6 +100,41 @@ async fn late_rows_make_counts_provisional_on_other_nodes_and_after_a_restart() 
     region.nodes[1].process.kill().await.unwrap();
     region.nodes[1].process.restart().await.unwrap();
     expect_since(&region.nodes[1], json!(minute)).await;
+}
+
+#[tokio::test]
+async fn a_large_fleet_continues_sides_that_are_in_different_shards() {
+    const MINUTES: u64 = 6;
+    let region = Region::start().await;
+    let start = now() / 60 * 60 - 120;
+    let insert = async |side: usize, values: &str, rows: Range<u64>| {
+        let sql = format!(
+            "INSERT INTO flow_metrics.`application_map.1s` (time, observation_point, server_port, server_key, \
+             client_key, host_id_1, request) SELECT {start} + number % {MINUTES} * 60, {}, {values} FROM \
+             numbers({}, {})",
+            [CLIENT, SERVER][side],
+            rows.start,
+            rows.end - rows.start,
+        );
+        assert_eq!(region.execute(side, &sql).await, "");
+    };
+    // Each minute has a request of an observed client, of a new browser, and to a new server without an agent.
+    insert(0, "1, 100, 5, 1, 1", 0..MINUTES).await;
+    insert(1, "1, 100, 5, 1, 1", 0..MINUTES).await;
+    insert(1, "1, 100, 10 + number, 1, 1", 0..MINUTES).await;
+    insert(0, "2, 200 + 100 * number, 5, 0, 1", 0..MINUTES).await;
+    // The first browser of another server comes last. Only a small fleet's edges would show it at once.
+    insert(1, "3, 50, 6, 1, 1", MINUTES - 1..MINUTES).await;
+    insert(0, "0, 0, 0, 1, 0", 0..MINUTES * 200_001).await;
+    for (keys, expected) in [(", pid_0", json!([[1, 12], [2, 6]])), ("", json!([[1, 12], [2, 6], [3, 1]]))] {
+        let sql = format!(
+            "SELECT server_port, Sum(request) FROM application_map WHERE time >= {start} \
+             GROUP BY server_port{keys} HAVING Sum(request) > 0 ORDER BY 1"
+        );
+        for node in &region.nodes {
+            node.expect_rows(&sql, expected.clone()).await;
+        }
+    }
 }
 
 #[tokio::test]
