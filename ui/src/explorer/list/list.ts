@@ -17,6 +17,8 @@ const RECENT_SECONDS = 20;
 const RECENT_LOG_SECONDS = 900;
 /** How far back it looks for earlier bursts, such as those of a periodic job, before it reads all. */
 const BURSTS_SECONDS = 3_600;
+/** How much further it looks after finding nothing. Ingestion may only be behind, with millions of rows. */
+const EMPTY_FACTOR = 8;
 
 export interface Entry {
   /** The signal's keys, joined by hyphens. Empty for a live request, which is not stored yet. */
@@ -140,7 +142,8 @@ export async function loadPage(
     if (result.rows.length >= Math.min(limit + 1, DOWNLOAD_ROWS_MAX)) return page(listing, result, limit);
     // After a burst, a slightly wider look would only find the same rows again.
     const isBurst = seconds > recent && Number(cellsOf(result).at(-1)?.[0]) / 1e6 > to - seconds / 2;
-    if (!isBurst) seconds *= (4 * limit) / result.rows.length;
+    if (!result.rows.length && seconds * EMPTY_FACTOR < BURSTS_SECONDS) seconds *= EMPTY_FACTOR;
+    else if (!isBurst) seconds *= (4 * limit) / result.rows.length;
     else seconds = 2 * seconds < BURSTS_SECONDS ? BURSTS_SECONDS : Infinity;
   }
   return page(listing, await query(listStatement(listing, limit + 1)), limit);
