@@ -35,7 +35,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use metaflow_query::{
-    Compiled, Limits, Regexes, Request, Selection, Statement,
+    Compiled, Limits, Regexes, Request, Selection, Statement, StoreState,
     rollup::{Freshness, Progress},
 };
 use metaflow_quota::Principal;
@@ -375,12 +375,13 @@ impl<S: QueryBackend> Querier<S> {
         self.ticket.set_text(sql);
         let Request { database, now_seconds, timezone, is_distributed: _ } = *request;
         let is_distributed = self.source.is_distributed();
+        let may_delay_one_sided = self.workload == Workload::Interactive;
         let (sql, database, timezone) =
             (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
         let compile = move |store| {
             let (database, timezone) = (database.as_deref(), timezone.as_deref());
             let request = Request { database, now_seconds, timezone, is_distributed };
-            metaflow_query::compile_with(&sql, &request, store)
+            metaflow_query::compile_with(&sql, &request, StoreState { may_delay_one_sided, ..store })
         };
         self.plan_and_run(compile, |compiled| self.run_compiled(compiled)).await
     }

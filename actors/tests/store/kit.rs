@@ -143,6 +143,16 @@ pub(crate) async fn with_preflights(
     now_seconds: u32,
     rollups: Option<Progress>,
 ) -> (Statement, PreflightResults) {
+    let state = StoreState { rollups, may_delay_one_sided: true, ..StoreState::default() };
+    in_state(store, query, now_seconds, state).await
+}
+
+pub(crate) async fn in_state(
+    store: &Store,
+    query: &str,
+    now_seconds: u32,
+    mut state: StoreState,
+) -> (Statement, PreflightResults) {
     let request = Request { database: None, now_seconds, timezone: None, is_distributed: false };
     let compile = |state| -> Statement {
         match compile_with(query, &request, state).unwrap_or_else(|error| panic!("{query}: {error}")) {
@@ -150,7 +160,6 @@ pub(crate) async fn with_preflights(
             Compiled::Catalog { .. } => panic!("{query} does not read the store"),
         }
     };
-    let mut state = StoreState { rollups, ..StoreState::default() };
     loop {
         let statement = compile(state.clone());
         if statement.preflights.is_empty() {

@@ -62,6 +62,7 @@ public final class Hooks {
         if (isEnabled) try {
             Context context = Context.current();
             context.isEventLoop = true;
+            context.hasWrappedHandshake = false;
             context.request = null;
         } catch (Throwable error) {
             stop(error);

@@ -47,7 +47,8 @@ impl Store {
     /// Each node's latest report, whichever server it went to.
     fn late_reports(&self) -> BTreeMap<u32, Option<u32>> {
         let (topology, mut reports) = (self.topology(), vec![]);
-        let servers = topology.servers.values().filter(|it| it.is_reachable());
+        // Others are no longer probed, so their reports would never expire.
+        let servers = topology.serving().map(|(_, it)| it).filter(|it| it.is_reachable());
         for state in servers.flat_map(|it| &it.state) {
             let is_recent = |time_ms: u64| time_ms / 1_000 + TTL.as_secs() > state.now;
             let recent = state.late_rows.iter().filter(|(_, (time_ms, _))| is_recent(*time_ms));

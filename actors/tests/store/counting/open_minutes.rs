@@ -1,7 +1,7 @@
 //! The minutes that the job has not reached may count too little, but nothing twice.
 
 use metaflow_actors::store::Store;
-use metaflow_query::rollup::Progress;
+use metaflow_query::{StoreState, rollup::Progress};
 use metaflow_schema::enums::L7Protocol;
 use metaflow_schema::enums::ObservationPoint::{Client, Server};
 
@@ -149,6 +149,12 @@ async fn a_large_fleet_continues_the_sides_of_its_last_closed_minute() {
         let query = format!("SELECT server_port FROM {table} WHERE time >= {START} AND {filter} GROUP BY 1");
         assert!(if_large(&store, &query, 90).await.contains(&vec!["7".to_owned()]), "{query}");
     }
+    // So do rules.
+    let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
+    let query = format!("SELECT Sum(request) FROM application WHERE time >= {START}");
+    let (statement, _) = kit::in_state(&store, &query, START + 90, state).await;
+    let all: u32 = servers.iter().map(|(_, counts)| counts[0]).sum();
+    assert_eq!(store.rows(&statement.sql).await.unwrap(), [[all.to_string()]]);
     roll_up_large(&store, START + 120).await;
     for condition in ["", OF_EDGES] {
         check("application_map.1s", condition, 0).await;

@@ -235,7 +235,8 @@ impl Planner<'_> {
         let is_current = |it: Progress| it.lag_seconds(self.clock.now_seconds).is_none();
         let selects_requests = table.interval.is_none()
             && filter.into_iter().flat_map(columns).any(|name| !["time", "start_time"].contains(&name));
-        self.is_large()
+        self.clock.store.may_delay_one_sided
+            && self.is_large()
             && self.clock.store.rollups.is_some_and(is_current)
             && continues_sides(table)
             && *servers == Sql::Integer(1)
