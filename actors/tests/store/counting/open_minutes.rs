@@ -132,7 +132,8 @@ async fn a_large_fleet_continues_the_sides_of_its_last_closed_minute() {
     }
     let check = async |table: &str, condition: &str, column: usize| {
         let query = format!(
-            "SELECT server_port, Sum(request){condition} FROM {table} WHERE time >= {START} GROUP BY 1 ORDER BY 1"
+            "SELECT server_port, Sum(request){condition} FROM {table} WHERE time >= {START} \
+             GROUP BY 1 ORDER BY 1"
         );
         let expected = (1..).zip(&servers).map(|(port, (_, counts))| [port, counts[column]]);
         let expected = Vec::from_iter(expected.filter(|it| it[1] > 0).map(|it| it.map(|n| n.to_string())));

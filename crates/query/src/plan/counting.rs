@@ -229,8 +229,8 @@ impl Planner<'_> {
         self.clock.store.rollups.is_some_and(|it| it.is_large)
     }
 
-    /// Whether the open minutes take from the job which rows count on hosts with an agent. Selecting `servers`
-    /// makes a search cheap, and a filter on single requests may look for the very first of its kind.
+    /// Whether the open minutes take from the job which rows count on hosts with an agent. Selecting
+    /// `servers` makes a search cheap, and a filter on single requests may look for the first of its kind.
     pub(super) fn continues_last_minute(&self, table: &Table, servers: &Sql, filter: Option<&Sql>) -> bool {
         let is_current = |it: Progress| it.lag_seconds(self.clock.now_seconds).is_none();
         let selects_requests = table.interval.is_none()

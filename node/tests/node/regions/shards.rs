@@ -109,16 +109,16 @@ async fn a_large_fleet_continues_sides_that_are_in_different_shards() {
     let start = now() / 60 * 60 - 120;
     let insert = async |side: usize, values: &str, rows: Range<u64>| {
         let sql = format!(
-            "INSERT INTO flow_metrics.`application_map.1s` (time, observation_point, server_port, server_key, \
-             client_key, host_id_1, request) SELECT {start} + number % {MINUTES} * 60, {}, {values} FROM \
-             numbers({}, {})",
+            "INSERT INTO flow_metrics.`application_map.1s` (time, observation_point, server_port, \
+             server_key, client_key, host_id_1, request) SELECT {start} + number % {MINUTES} * 60, {}, \
+             {values} FROM numbers({}, {})",
             [CLIENT, SERVER][side],
             rows.start,
             rows.end - rows.start,
         );
         assert_eq!(region.execute(side, &sql).await, "");
     };
-    // Each minute has a request of an observed client, of a new browser, and to a new server without an agent.
+    // Each minute has a request of an observed client, of a new browser, and to a new unobserved server.
     insert(0, "1, 100, 5, 1, 1", 0..MINUTES).await;
     insert(1, "1, 100, 5, 1, 1", 0..MINUTES).await;
     insert(1, "1, 100, 10 + number, 1, 1", 0..MINUTES).await;

@@ -28,8 +28,8 @@ pub(crate) struct OpenMinutes<'a> {
 pub(crate) enum Examined<'a> {
     /// Those that satisfy a condition. The result is for no others.
     Matching(&'a str),
-    /// Those that are on no known host or behind one that forwards, whose rows may merge clients, or whose own
-    /// side did not count in the last closed minute. The others have the sides that the job has recorded,
+    /// Those that are on no known host or behind one that forwards, whose rows may merge clients, or whose
+    /// own side did not count in the last closed minute. The others have the sides that the job has recorded,
     /// which needs a table that [`continues_sides`].
     Unobserved,
 }
