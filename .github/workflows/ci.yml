@@ -35,4 +35,6 @@ jobs:
         env:
           CARGO_INCREMENTAL: 0
       - name: Cache only the dependencies
-        run: cargo clean --workspace --target-dir ~/.cache/metaflow/target
+        run: |
+          cargo clean --workspace --target-dir ~/.cache/metaflow/target
+          rm -rf ~/.cache/metaflow/ci

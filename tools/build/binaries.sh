@@ -33,7 +33,7 @@ cmd_env() {
 # Removes build output, demo data and logs. Keeps the embedded engine, RocksDB and the tools unless --all is
 # given.
 cmd_clean() {
-    rm -rf "$CARGO_TARGET_DIR" "$CACHE/log" "$CACHE/ui"
+    rm -rf "$CARGO_TARGET_DIR" "$CACHE"/{ci,log,ui}
     rm -rf --one-file-system "$CACHE"/{demo.,bare-}* 2>/dev/null ||
         as_root rm -rf --one-file-system "$CACHE"/{demo.,bare-}*
     if [ "${1:-}" = --all ]; then rm -rf "$CACHE" "$ROOT"/ui/{,grafana/}node_modules; fi
