@@ -2,17 +2,18 @@ import { readdirSync, readFileSync } from "node:fs";
 
 import { expect, test, vi } from "vitest";
 
+import { post } from "../../shared/api/client";
 import { REDUCERS } from "../../shared/charts/lines";
 import { UNITS } from "../../shared/charts/units";
 import { configOf, display, lineColor, MATCHERS } from "./fields";
 import { inQuery, trusted, type Binding } from "./interpolate";
 import { BUNDLED_PREFIX, linkOf } from "./links";
 import { PANEL_TYPES, sectionsOf, SUBSTITUTES, withSections, type Model, type Panel } from "./model";
-import { sqlRange, type Table } from "./queries";
+import { runSql, sqlRange, type Table } from "./queries";
 import { tableOf, TRANSFORMATIONS } from "./transform";
 import { VARIABLE_TYPES } from "./variables";
 
-vi.mock("../../shared/api/client", () => ({ ApiError: Error }));
+vi.mock("../../shared/api/client", () => ({ ApiError: Error, post: vi.fn() }));
 
 const read = (path: string) => JSON.parse(readFileSync(path, "utf8"));
 
@@ -163,3 +164,14 @@ test("SQL reads only whole buckets that are stored", () =>
     from: 600,
     to: 1_139,
   }));
+
+test("a panel shows all notes of its SQL query, except that on the time zone", async () => {
+  const late = "rows that arrived late for 2040-01-01 00:00:00 UTC or later may not be counted yet";
+  vi.mocked(post).mockResolvedValue({
+    DESCRIPTION: `dates without an offset are interpreted in time zone UTC; ${late}`,
+    result: { columns: [], schemas: [], values: [] },
+  });
+  const request = { language: "sql" as const, text: "SELECT 1", target: {}, refId: "A", step: 1 };
+  const { notes } = await runSql(request, { range: { from: 0, to: 900 }, now: 900, bindings: new Map() });
+  expect(notes).toEqual([late]);
+});

@@ -260,7 +260,7 @@ export async function runSql(request: Request, context: Context, signal?: AbortS
   const response = await post<ResponseOf<"query">>("/v1/query/", { sql, timezone: "UTC" }, signal);
   const { columns: names, schemas, values } = response.result;
   const notes = response.DESCRIPTION.split("; ").filter(
-    (note) => note && note !== response.partial?.message && !note.includes("UTC"),
+    (note) => note && note !== response.partial?.message && !note.endsWith("time zone UTC"),
   );
   const limit = Number(/\bLIMIT\s+(\d+)[\s;]*$/i.exec(sql)?.[1] ?? ROWS_MAX);
   if (values.length === limit && limit > 1) notes.push(`only the first ${limit} rows are shown`);
