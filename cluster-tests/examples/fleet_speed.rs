@@ -20,7 +20,8 @@ const USAGE: &str =
 const RANGES: [(&str, u32); 3] = [("15m", 900), ("24h", 86_400), ("30d", 30 * 86_400)];
 /// Two runs of the jobs and rules with the longest interval.
 const BACKGROUND_PERIOD: Duration = Duration::from_secs(120);
-const REMOVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Leaves time for a second attempt, because one can take over 30 seconds.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(300);
 const ROUNDS: usize = 3;
 /// A page that costs more is loaded once.
 const REPEATED_CPU_MAX: Duration = Duration::from_secs(5);
