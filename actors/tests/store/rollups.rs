@@ -175,29 +175,27 @@ async fn every_level_gives_the_answer_of_the_raw_rows() {
 }
 
 #[tokio::test]
-async fn names_are_ranked_by_the_rows_that_their_rollups_stand_for() {
+async fn values_are_ranked_by_their_traffic_and_not_by_their_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
+    cell(&store, "INSERT INTO flow_tag.dictionary VALUES (10, 1, 'steady', 0), (10, 2, 'busy', 0)").await;
     let rows =
-        format!("({START}, 1, 1, 10, 1, 1), ({START} + 60, 1, 1, 10, 1, 1), ({START}, 1, 1, 10, 2, 5)");
-    let columns = "time, level, generation, auto_service_type_1, auto_service_id_1, source_rows";
-    for sql in [
-        "INSERT INTO flow_tag.dictionary VALUES (10, 1, 'steady', 0), (10, 2, 'busy', 0)",
-        &format!("INSERT INTO rollup.`application.1m` ({columns}) VALUES {rows}"),
-        &format!(
-            "INSERT INTO rollup.manifest (time, width, generation) \
-             VALUES ({START}, 60, 1), ({START} + 60, 60, 1)"
-        ),
-    ] {
-        cell(&store, sql).await;
+        format!("({START}, 4, 10, 1, 1, 1), ({START} + 60, 4, 10, 1, 1, 1), ({START}, 4, 10, 2, 2, 5)");
+    let columns = "time, observation_point, auto_service_type_1, auto_service_id_1, server_key";
+    for (table, amount) in [("application", "request"), ("network", "byte_tx")] {
+        for rows_of in ["1s", "1m"].map(|interval| format!("flow_metrics.`{table}_map.{interval}`")) {
+            cell(&store, &format!("INSERT INTO {rows_of} ({columns}, {amount}) VALUES {rows}")).await;
+        }
     }
-    let rollups = Some(Progress { minutes_until: UNTIL, ..Progress::default() });
-    let query = format!("SELECT TopK(auto_service, 2) FROM application WHERE time >= {START}");
-    for is_distributed in [false, true] {
-        let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed };
-        let compiled = compile_with(&query, &request, StoreState { rollups, ..StoreState::default() });
-        let Ok(Compiled::Select(statement)) = compiled else { panic!("{compiled:?}") };
-        assert_eq!(cell(&store, &statement.sql).await, "busy,steady");
+    let rollups = Some(roll_up(&store, UNTIL).await.progress);
+    for source in ["application WHERE", "network WHERE", "application WHERE server_key >= 0 AND"] {
+        let query = format!("SELECT TopK(auto_service, 2) FROM {source} time >= {START} AND time < {UNTIL}");
+        for is_distributed in [false, true] {
+            let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed };
+            let compiled = compile_with(&query, &request, StoreState { rollups, ..StoreState::default() });
+            let Ok(Compiled::Select(statement)) = compiled else { panic!("{compiled:?}") };
+            assert_eq!(cell(&store, &statement.sql).await, "busy,steady", "{query}");
+        }
     }
     engine.stop().await;
 }

@@ -73,7 +73,7 @@ pub struct StoreState {
     /// Whether all shards are known to be in one region. Each region has its own IDs for the same names.
     pub is_one_region: bool,
     /// Whether a large fleet's open minutes may lack what only one side has begun to observe. That is far
-    /// cheaper, but only for readers that learn which counts are provisional. A rule would never read again.
+    /// cheaper, but only for readers that pass on the note which says so. A rule would never read again.
     pub may_delay_one_sided: bool,
 }
 

@@ -162,15 +162,15 @@ fn plan(
                 needs: parts::Needs::default(),
                 outputs: vec![],
             };
-            planner.plan(&filters).map(|(plan, note)| (plan, budget, note))
+            planner.plan(&filters).map(|(plan, notes)| (plan, budget, notes))
         };
         // The side depends on the columns that the query uses, which are only known after planning.
-        let (mut plan, mut budget, mut note) = plan_for(None)?;
+        let (mut plan, mut budget, mut notes) = plan_for(None)?;
         if let Some(side) = counting::preferred_side(source.family, &plan, is_aggregated) {
-            (plan, budget, note) = plan_for(Some(side))?;
+            (plan, budget, notes) = plan_for(Some(side))?;
         }
-        let notes = [widened.flatten(), source.note(range, width.is_some(), table), note];
-        Ok::<_, Error>((plan, budget, notes.into_iter().flatten().collect::<Vec<_>>()))
+        let of_table = [widened.flatten(), source.note(range, width.is_some(), table)];
+        Ok::<_, Error>((plan, budget, Vec::from_iter(of_table.into_iter().flatten().chain(notes))))
     };
     let (mut plan, mut budget, mut notes) = plan_table(chosen)?;
     if plan.table.is_rollup() && plan.registry.parts.is_empty() {
@@ -194,8 +194,8 @@ pub(crate) fn star_metrics(family: &LogicalTable) -> impl Iterator<Item = &'stat
 }
 
 impl<'a> Planner<'a> {
-    /// Also returns a note for the client, if there is one.
-    fn plan(mut self, filters: &[&Predicate]) -> Result<(Plan, Option<String>), Error> {
+    /// Also returns notes for the client.
+    fn plan(mut self, filters: &[&Predicate]) -> Result<(Plan, Vec<String>), Error> {
         let Selection { distinct, series_limit, limit, offset, .. } = *self.selection;
         let conditions =
             filters.iter().map(|filter| self.scope().condition(filter)).collect::<Result<Vec<_>, _>>()?;
@@ -239,7 +239,8 @@ impl<'a> Planner<'a> {
             offset,
         };
         let note = counting::log_note(family, &plan).filter(|_| needs.has_total);
-        Ok((plan, note.or(span_note)))
+        let rate_note = range::note_on_gaps(filters).filter(|_| needs.has_rate);
+        Ok((plan, note.or(span_note).into_iter().chain(rate_note).collect()))
     }
 
     /// The other side is looked up for the rows within the limit, so the order must be known before that.

@@ -56,8 +56,8 @@ pub(crate) enum Sql {
     Aggregate(usize),
     /// An aggregate over the groups of the inner query, whose arguments can be names.
     AggregateOfGroups(Box<Aggregate>),
-    /// The number of rows in one of those groups. Created by [`Registry::group_rows`].
-    GroupRows(usize),
+    /// A sum over the rows of one of those groups. Created by [`Registry::group_total`].
+    GroupTotal(usize),
     /// A value looked up by ID and joined to the groups. Created by [`Registry::lookup`].
     Lookup(Box<Lookup>),
     /// A lambda parameter, or a column alias defined by the statement itself.
@@ -213,7 +213,7 @@ impl Sql {
             | Self::Counts(_)
             | Self::Key(_)
             | Self::Aggregate(_)
-            | Self::GroupRows(_)
+            | Self::GroupTotal(_)
             | Self::Variable(_)
             | Self::Integer(_)
             | Self::Float(_) => 0,
@@ -261,7 +261,7 @@ impl Sql {
             | Self::Key(_)
             | Self::Aggregate(_)
             | Self::AggregateOfGroups(_)
-            | Self::GroupRows(_)
+            | Self::GroupTotal(_)
             | Self::Variable(_)
             | Self::Rendered(_)
             | Self::Text(_)
@@ -343,7 +343,7 @@ impl<'a> Writer<'a> {
             },
             Sql::Aggregate(number) => self.aggregate(*number),
             Sql::AggregateOfGroups(aggregate) => self.aggregate_call(aggregate, ""),
-            Sql::GroupRows(number) => self.alias('a', *number),
+            Sql::GroupTotal(number) => self.alias('a', *number),
             Sql::Lookup(lookup) => self.lookup(lookup),
             Sql::Text(text) => self.literal(text),
             Sql::Integer(number) => self.number(number),

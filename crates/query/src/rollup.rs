@@ -52,7 +52,8 @@ pub struct Freshness {
     pub lag: Option<String>,
     /// What waiting will not change, such as [`overlaps`] in the statement's range.
     pub warnings: BTreeSet<String>,
-    /// A note, if the statement's range has rows from [`Progress::late_since`] on.
+    /// A note, if some rows wait for the job: those from [`Progress::late_since`] on, or those that
+    /// [`crate::StoreState::may_delay_one_sided`] lets the statement leave out.
     pub late: Option<String>,
 }
 

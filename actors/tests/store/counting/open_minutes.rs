@@ -150,7 +150,13 @@ async fn a_large_fleet_continues_the_sides_of_its_last_closed_minute() {
         let query = format!("SELECT server_port FROM {table} WHERE time >= {START} AND {filter} GROUP BY 1");
         assert!(if_large(&store, &query, 90).await.contains(&vec!["7".to_owned()]), "{query}");
     }
-    // So do rules.
+    // Only a statement that leaves something out says so.
+    for (filter, has_note) in [("1 = 1", true), ("server_port = 7", false), ("time < closedUntil()", false)] {
+        let query = format!("SELECT Sum(request) FROM application WHERE time >= {START} AND {filter}");
+        let freshness = kit::statement(&store, &query, START + 90).await.freshness;
+        assert_eq!(freshness.and_then(|it| it.late).is_some(), has_note, "{query}");
+    }
+    // Rules miss nothing either.
     let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
     let query = format!("SELECT Sum(request) FROM application WHERE time >= {START}");
     let (statement, _) = kit::in_state(&store, &query, START + 90, state).await;

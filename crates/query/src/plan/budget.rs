@@ -134,6 +134,10 @@ impl Budget {
     /// The same for rows that depend on the rollup job.
     pub(crate) fn record_read(&self, read: String, freshness: Freshness) {
         self.explain(read);
+        self.record_freshness(freshness);
+    }
+
+    pub(crate) fn record_freshness(&self, freshness: Freshness) {
         self.freshness.borrow_mut().get_or_insert_default().merge(freshness);
     }
 

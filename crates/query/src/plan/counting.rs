@@ -57,6 +57,9 @@ const OBSERVATION_COLUMNS: [&str; 13] = [
 ];
 /// Over a longer range, it pays to find out first which servers' departures a query needs.
 const UNNARROWED_SECONDS_MAX: i64 = 3_600;
+/// The note for [`Planner::continues_last_minute`].
+const CONTINUED: &str = "on a fleet this large, rare traffic that only one side observes appears when its \
+                         minute has closed";
 
 /// The side that a plan prefers, or `None` if it is about all observations. `is_aggregated` means that an
 /// outer query aggregates its rows.
@@ -200,6 +203,9 @@ impl Planner<'_> {
         let examined = if is_continued { Examined::Unobserved } else { Examined::Matching(&rendered) };
         let open = OpenMinutes { links, range: closed_until..END, examined, continued };
         let open = Some(open).filter(|_| range.end > closed_until && progress.lag_seconds(now).is_none());
+        if is_continued && open.is_some() {
+            self.budget.record_freshness(Freshness { late: Some(CONTINUED.into()), ..Freshness::default() });
+        }
         let counting = Counting {
             open_sides: open.and_then(|open| OpenSides::parse(preflight(open.preflight())?, preferred)),
             spans,

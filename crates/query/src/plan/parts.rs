@@ -38,6 +38,8 @@ pub(super) struct Needs {
     pub(super) conditions: Vec<Sql>,
     /// Whether a counter is added up.
     pub(super) has_total: bool,
+    /// Whether something is divided by the length of the whole range.
+    pub(super) has_rate: bool,
     /// Whether names are looked up before the limit.
     pub(super) sorts_by_name: bool,
 }
@@ -179,10 +181,6 @@ impl Planner<'_> {
                 ("min", Some(value)) if *value == second("time") => *value = second("first_time"),
                 ("max", Some(value)) if *value == second("time") => *value = second("last_time"),
                 ("sum", Some(value @ Sql::Integer(1))) => *value = Sql::Column("source_rows"),
-                ("topK", _) => {
-                    aggregate.function = "topKWeighted";
-                    aggregate.arguments.insert(1, Sql::Column("source_rows"));
-                }
                 _ => {}
             }
         }

@@ -76,6 +76,24 @@ pub(super) fn other_terms<'a>(predicate: &'a Predicate, clock: &Clock, found: &m
     }
 }
 
+/// A note for rates, if a filter may leave gaps in the range, as an `OR` of two ranges does.
+pub(super) fn note_on_gaps(filters: &[&Predicate]) -> Option<String> {
+    fn has_gaps(predicate: &Predicate, is_required: bool) -> bool {
+        match predicate {
+            Predicate::All(terms) => terms.iter().any(|term| has_gaps(term, is_required)),
+            Predicate::Any(terms) => terms.iter().any(|term| has_gaps(term, false)),
+            Predicate::Not(term) => has_gaps(term, false),
+            Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations) if name == "time" => {
+                !is_required || relations.iter().any(|relation| relation.values.len() > 1)
+            }
+            _ => false,
+        }
+    }
+    const NOTE: &str = "rates are per second of one continuous range, with any gaps that the filter on time \
+                        leaves: query each range separately, or group by time(time, seconds)";
+    filters.iter().any(|filter| has_gaps(filter, true)).then(|| NOTE.to_owned())
+}
+
 /// Rounds a timestamp in microseconds up and down to whole seconds.
 pub(crate) fn seconds(micros: i64) -> (i64, i64) {
     // Seconds are stored in 32 bits, so larger bounds can be clamped.

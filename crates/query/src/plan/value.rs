@@ -207,6 +207,7 @@ impl Planner<'_> {
                 _ => Sql::Float(micros as f64 / 1e6),
             };
         }
+        self.needs.has_rate = true;
         let interval = self.table.interval.unwrap_or(1);
         if let Some(seconds) = self.range.covered(interval, self.clock.now_seconds) {
             return Sql::Integer(i128::from(seconds));

@@ -80,12 +80,12 @@ impl Registry {
         Sql::Aggregate(position(&mut self.aggregates, aggregate))
     }
 
-    /// Registers the weight of a group in an [`Sql::AggregateOfGroups`].
-    pub(crate) fn group_rows(&mut self) -> Sql {
+    /// Registers a weight of a group in an [`Sql::AggregateOfGroups`]: the sum of a value over its rows.
+    pub(crate) fn group_total(&mut self, value: Sql) -> Sql {
         self.aggregates_groups = true;
-        let (parameters, arguments) = (vec![], vec![Sql::Integer(1)]);
-        let rows = self.filtered(Aggregate { function: "sum", combinators: "", parameters, arguments });
-        Sql::GroupRows(position(&mut self.aggregates, rows))
+        let (parameters, arguments) = (vec![], vec![value]);
+        let total = self.filtered(Aggregate { function: "sum", combinators: "", parameters, arguments });
+        Sql::GroupTotal(position(&mut self.aggregates, total))
     }
 
     /// Registers one level of a function such as `quantiles`. All levels of the same values share a state.

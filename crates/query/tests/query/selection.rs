@@ -121,3 +121,18 @@ fn a_dashboard_variable_adds_only_the_condition_that_its_value_needs() {
     check(&own(), &sql(".*"));
     check(&own().filter(field("pod").equals("cart")), &sql("cart"));
 }
+
+#[test]
+fn a_rate_warns_of_the_gaps_in_its_range() {
+    let (early, late) = ("time >= 1699999000 AND time < 1699999060", "time >= 1699999600");
+    for (column, filter, has_note) in [
+        ("Avg(request)", format!("({early}) OR {late}"), true),
+        ("PerSecond(Sum(request))", format!("{late} AND NOT time BETWEEN 1699999700 AND 1699999800"), true),
+        ("Avg(request)", format!("{early} AND (server_port = 80 OR server_port = 443)"), false),
+        ("Sum(request)", format!("({early}) OR {late}"), false),
+    ] {
+        let sql = format!("SELECT {column} FROM application WHERE {filter}");
+        let Compiled::Select(statement) = compile(&sql, &REQUEST).unwrap() else { panic!("{sql}") };
+        assert_eq!(statement.notes.concat().contains("gaps"), has_note, "{sql}");
+    }
+}

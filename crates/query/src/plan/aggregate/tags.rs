@@ -11,7 +11,7 @@ use crate::{
     plan::{
         Planner,
         attribute::{self, Attribute},
-        metric::positive,
+        metric::{positive, row_value},
         tag,
     },
     render::{Aggregate, Sql, select::Output},
@@ -102,13 +102,24 @@ impl Planner<'_> {
     pub(super) fn most_frequent(&mut self, tags: &[Name], count: Sql) -> Result<Output, Error> {
         let operands = self.operands(tags, self.is_distributed)?;
         let value = Sql::Call("tuple", operands.values());
-        let top = match operands.group_rows.clone() {
-            Some(rows) => self.apply("topKWeighted", vec![count], vec![value, rows], &operands),
+        let weight = match operands.group_rows {
+            Some(_) => Some(self.registry.group_total(self.traffic().unwrap_or(Sql::Integer(1)))),
+            None => self.traffic(),
+        };
+        let top = match weight {
+            Some(weight) => self.apply("topKWeighted", vec![count], vec![value, weight], &operands),
             None => self.apply("topK", vec![count], vec![value], &operands),
         };
         let one = Sql::Call("toString", vec![operands.display(&Sql::Variable("x"))]);
         let texts = Sql::Call("arrayMap", vec![Sql::Lambda(&["x"], Box::new(one)), top]);
         Ok(Output::tag(Sql::Call("arrayStringConcat", vec![texts, Sql::text(",")])))
+    }
+
+    /// The requests or bytes of a row of metrics, where a busy link has no more rows than a quiet one.
+    fn traffic(&self) -> Option<Sql> {
+        self.table.interval?;
+        let counter = ["request", "byte"].into_iter().find_map(|name| self.family.metric(name))?;
+        Some(row_value(counter, self.family))
     }
 
     fn operands(&mut self, tags: &[Name], by_name: bool) -> Result<Operands, Error> {
@@ -139,7 +150,7 @@ impl Planner<'_> {
             };
             dimensions.push((dimension, values));
         }
-        let group_rows = of_groups.then(|| self.registry.group_rows());
+        let group_rows = of_groups.then(|| self.registry.group_total(Sql::Integer(1)));
         Ok(Operands { dimensions, exists: Sql::any(exists), group_rows })
     }
 
