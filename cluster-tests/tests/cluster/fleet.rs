@@ -4,8 +4,11 @@
 use anyhow::{Context as _, Result, ensure};
 use metaflow_cluster_tests::fleet::{Fleet, Size, pages::Loader};
 use metaflow_schema::enums::SpanRole;
+use metaflow_testkit::rounds;
 
-const RANGES: [u32; 3] = [900, 86_400, 30 * 86_400];
+/// The longest is first, because it reads every tier. Only `./dev test all` has the others for every page.
+const RANGES: [u32; 3] = [30 * 86_400, 900, 86_400];
+const MAIN_PAGES: [&str; 4] = ["services", "map", "service", "requests"];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is well above what was
 /// measured, because it depends on the merges and on the length of the open minute.
@@ -94,12 +97,13 @@ async fn check_pages(fleet: &Fleet) -> Result<()> {
     for page in loader.pages.clone() {
         let (_, bound) =
             ROWS_MAX.iter().find(|(known, _)| *known == page).context(format!("{page} has no bound"))?;
-        // Dashboards take long, and these have their own range.
-        for seconds in if page.contains('/') || page == "diagnosis" || page == "slos" {
-            &RANGES[2..]
-        } else {
-            &RANGES[..]
-        } {
+        let ranges = match page.as_str() {
+            // Dashboards take long, and these have their own range.
+            name if name.contains('/') || name == "diagnosis" || name == "slos" => 1,
+            name if MAIN_PAGES.contains(&name) => 3,
+            _ => rounds(1, 3),
+        };
+        for seconds in &RANGES[..ranges as usize] {
             let (cost, error) = loader.load(&page, *seconds).await?;
             let result = format!("{page}, {seconds} s: {} rows of at most {}", cost.rows_read, bound * 1_000);
             eprintln!("{result}");
