@@ -46,7 +46,7 @@ impl<T: Cached, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
     }
 
     /// The cached result of a statement, or else that of `look_up`.
-    /// `None` if the cache has no capacity for it, in which case `look_up` does not run.
+    /// `None` if the statement is too long for a key, in which case `look_up` does not run.
     pub(super) async fn get<E>(
         &self,
         sql: &str,
@@ -77,11 +77,14 @@ impl<T: Cached, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
         if let Some(entry) = entries.get(sql).filter(|entry| entry.serves(arrival)) {
             return Some(Arc::clone(&entry.result));
         }
-        if entries.len() >= ENTRIES_MAX {
-            entries.retain(|_, entry| entry.serves(now));
-        }
-        if sql.len() > KEY_BYTES_MAX || entries.len() >= ENTRIES_MAX {
+        if sql.len() > KEY_BYTES_MAX {
             return None;
+        }
+        if entries.len() >= ENTRIES_MAX {
+            // A result that is of no use to later queries makes way, or else the oldest entry.
+            let rank = |entry: &Entry<T>| (entry.serves(now), entry.started);
+            let key = entries.iter().min_by_key(|(_, entry)| rank(entry))?.0.clone();
+            entries.remove(&key);
         }
         let result = Arc::default();
         entries.insert(sql.to_owned(), Entry { started: now, result: Arc::clone(&result) });
@@ -143,15 +146,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_cache_leaves_lookups_to_the_statement() {
+    async fn a_full_cache_drops_useless_results_and_then_the_oldest() {
         let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
-        // These are of no use to later queries, and make way for them.
-        for number in 100..100 + ENTRIES_MAX {
-            get(&cache, number, start..start, "[]").await;
+        let at = |number: usize| start + Duration::from_millis(number as u64);
+        for number in 0..ENTRIES_MAX + 2 {
+            get(&cache, number, at(number)..at(number), if number == 3 { "[]" } else { "[1]" }).await;
         }
-        for number in 0..=ENTRIES_MAX {
-            assert_eq!(get(&cache, number, start..start, "[1]").await.is_some(), number < ENTRIES_MAX);
-        }
-        assert!(get(&cache, ENTRIES_MAX, start..start + ID_TTL, "[1]").await.is_some());
+        let now = at(100);
+        assert_eq!(get(&cache, 1, now..now, "[2]").await, ids("[1]"));
+        assert_eq!(get(&cache, ENTRIES_MAX + 1, now..now, "[2]").await, ids("[1]"));
+        assert_eq!(get(&cache, 0, now..now, "[2]").await, ids("[2]"));
     }
 }

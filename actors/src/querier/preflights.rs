@@ -11,8 +11,6 @@ use super::{
 };
 use crate::store::regions::MissingShards;
 
-/// A preflight on fewer rows is cheap, so only concurrent queries share it, and new rows count at once.
-const CACHED_ROWS_MIN: u64 = 20_000;
 /// How long the open minutes can miss a new link with only one side. Its rows take up to seven seconds to be
 /// stored, and must be visible within fifteen.
 pub(super) const TTL: Duration = Duration::from_secs(5);
@@ -22,14 +20,15 @@ pub(super) type Cache = LookupCache<Option<Outcome>, 128>;
 
 #[derive(Debug, Clone)]
 pub(super) struct Outcome {
-    rows: u64,
     result: Arc<str>,
     missing: MissingShards,
 }
 
 impl Cached for Option<Outcome> {
+    /// Even on a few rows, planning them takes three times as long as the statement, and a browser sends a
+    /// page's queries in several waves.
     fn may_be_stale(&self) -> bool {
-        self.as_ref().is_some_and(|it| it.rows >= CACHED_ROWS_MIN)
+        self.is_some()
     }
 }
 
@@ -42,7 +41,7 @@ impl<S: QueryBackend> Querier<S> {
             for preflight in preflights {
                 let run = self.run_preflight(preflight);
                 let outcome = cache.get(preflight.sql(), self.since_arrival(), run).await?.flatten();
-                let Some(Outcome { rows: _, result, missing }) = outcome else { continue };
+                let Some(Outcome { result, missing }) = outcome else { continue };
                 self.missing.extend(missing.names());
                 results.insert(preflight.clone(), result);
             }
@@ -55,8 +54,8 @@ impl<S: QueryBackend> Querier<S> {
     async fn run_preflight(&self, preflight: &Preflight) -> Result<Option<Outcome>, Error> {
         let missing = MissingShards::default();
         let querier = self.recording(&missing);
-        match async { querier.run::<(u64, String)>(preflight.statement()).await?.collect().await }.await {
-            Ok(mut all) => Ok(all.pop().map(|(rows, text)| Outcome { rows, result: text.into(), missing })),
+        match async { querier.run::<(String,)>(preflight.statement()).await?.collect().await }.await {
+            Ok(mut all) => Ok(all.pop().map(|(text,)| Outcome { result: text.into(), missing })),
             // The statement has the same filter, and its error also says where in the query the fault is.
             Err(error @ (Error::Store(_) | Error::Refused(_) | Error::TooLarge(_))) => {
                 tracing::debug!(%error, "a preflight failed, so its statement runs without it");

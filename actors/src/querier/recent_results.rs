@@ -2,7 +2,7 @@
 //! number of viewers.
 //!
 //! Their pages reload at different moments, so they rarely share an execution, and each would read all rows
-//! of the open minute again. On a small fleet that is cheap, and new rows count at once.
+//! of the open minute again. On a small fleet that is cheap.
 
 use std::{
     collections::VecDeque,

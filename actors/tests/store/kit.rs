@@ -167,7 +167,7 @@ pub(crate) async fn in_state(
         }
         for preflight in statement.preflights {
             let rows = store.rows(preflight.sql()).await.unwrap_or_else(|error| panic!("{query}: {error}"));
-            state.preflights.insert(preflight, rows[0][1].as_str().into());
+            state.preflights.insert(preflight, rows[0][0].as_str().into());
         }
     }
 }

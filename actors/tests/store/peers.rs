@@ -180,7 +180,7 @@ async fn few_peers_on_several_shards_are_named_without_further_subqueries() {
             Compiled::Catalog { .. } => panic!("{query} does not read the store"),
         };
         let [preflight] = compile(&StoreState::default()).preflights.try_into().unwrap();
-        let found = store.rows(preflight.sql()).await.unwrap().remove(0).remove(1);
+        let found = store.rows(preflight.sql()).await.unwrap().remove(0).remove(0);
         assert_eq!(found, "1 1", "{query}");
         for (found, has_subqueries, named) in
             [(found.as_str(), false, "backend"), ("1 60000", true, "backend"), ("0 0", false, "10.2.0.1")]

@@ -14,7 +14,7 @@ use crate::{IdSet, ResultColumn, Statement};
 /// Longer results are cut off, and not used. This is enough for the sides of 8,000 servers and links.
 pub(crate) const RESULT_BYTES_MAX: usize = 192 << 10;
 
-/// A query for one row: the number of rows that it has aggregated, and its result as a string.
+/// A query for one string.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Preflight {
     pub(crate) sql: String,
@@ -26,7 +26,7 @@ pub type PreflightResults = HashMap<Preflight, Arc<str>>;
 
 impl Preflight {
     pub fn statement(&self) -> Statement {
-        let statement = Statement::new(self.sql.clone(), ResultColumn::tags(&["rows", "result"]), 1);
+        let statement = Statement::new(self.sql.clone(), ResultColumn::tags(&["result"]), 1);
         Statement { id_sets: self.id_sets.clone(), ..statement }
     }
 

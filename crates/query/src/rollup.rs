@@ -52,9 +52,10 @@ pub struct Freshness {
     pub lag: Option<String>,
     /// What waiting will not change, such as [`overlaps`] in the statement's range.
     pub warnings: BTreeSet<String>,
-    /// A note, if some rows wait for the job: those from [`Progress::late_since`] on, or those that
-    /// [`crate::StoreState::may_delay_one_sided`] lets the statement leave out.
+    /// A note, if rows from [`Progress::late_since`] on wait for the job.
     pub late: Option<String>,
+    /// Whether the statement makes use of [`crate::StoreState::may_delay_one_sided`].
+    pub delays_one_sided: bool,
 }
 
 impl Progress {
@@ -75,6 +76,14 @@ impl Freshness {
         self.lag = self.lag.take().or(other.lag);
         self.warnings.extend(other.warnings);
         self.late = self.late.take().or(other.late);
+        self.delays_one_sided |= other.delays_one_sided;
+    }
+
+    /// A note for each kind of rows that wait for the job.
+    pub fn delays(&self) -> Vec<String> {
+        const ONE_SIDED: &str = "on a fleet this large, rare traffic that only one side observes appears \
+                                 when its minute has closed";
+        self.late.iter().cloned().chain(self.delays_one_sided.then(|| ONE_SIDED.to_owned())).collect()
     }
 }
 
@@ -93,29 +102,29 @@ pub fn start_of_minute(table: &metaflow_schema::Table) -> &'static str {
     }
 }
 
-/// A statement whose second column is for [`Spans::parse`].
+/// A statement whose result is for [`Spans::parse`].
 pub fn find_spans(table: &metaflow_schema::Table, range: &Range<u32>) -> String {
     Spans::preflight(table, &seconds(range), "1")
 }
 
-/// A statement whose second column is for [`StandIns::parse`], given the result of [`find_spans`]. It
+/// A statement whose result is for [`StandIns::parse`], given the result of [`find_spans`]. It
 /// compares the spans of all tables with the agents' rows in `metrics`.
 pub fn find_stand_ins(metrics: &'static metaflow_schema::Table, range: &Range<u32>, spans: Spans) -> String {
     let (wanted, source) = (Wanted::Unobserved, SpanSource::All);
     Search { wanted, source, metrics, range: &seconds(range), servers: "1", filter: "1", spans }.preflight()
 }
 
-/// A statement whose second column is for [`StoredSpans::from`].
+/// A statement whose result is for [`StoredSpans::from`].
 pub fn find_dropped_spans(table: &metaflow_schema::Table) -> String {
     StandIns::dropped_until(table)
 }
 
-/// A statement whose second column is 1 if agents have clients that spans may name.
+/// A statement whose result is 1 if agents have clients that spans may name.
 pub fn find_unnamed_clients(table: &'static metaflow_schema::Table, range: &Range<u32>) -> String {
     Clients { table, range: &seconds(range), servers: "1" }.preflight()
 }
 
-/// A statement for each minute with its spans, and the number of copies among them.
+/// A statement for each minute with spans, and the number of copies among them.
 pub fn find_resent_spans(range: &Range<u32>) -> String {
     Resent::find(&within(range))
 }

@@ -309,13 +309,13 @@ async fn examine_spans(
     let Some((first, last)) = starts().min().zip(starts().max()) else { return Ok(()) };
     let range = first..last + MINUTE;
     for cells in store.rows_of_shards(&find_resent_spans(&range), missing).await? {
-        let [start, _, copies] = row(cells)?;
+        let [start, copies] = row(cells)?;
         if let Some(minute) = minutes.get_mut(&number(&start)?) {
             minute.copies = number(&copies)?;
         }
     }
     let spans = store.rows_of_shards(&find_spans(&L7_FLOW_LOG, &range), missing).await?.concat();
-    if Spans::may_overlap(spans.get(1).map(String::as_str)) {
+    if Spans::may_overlap(spans.first().map(String::as_str)) {
         for cells in store.rows_of_shards(&find_overlaps(&range), missing).await? {
             let [start, service] = row(cells)?;
             if let Some(minute) = minutes.get_mut(&number(&start)?) {
@@ -347,9 +347,8 @@ async fn stored_spans(
     if !has_spans(table) {
         return Ok(StoredSpans::default());
     }
-    let result = async |sql: String| {
-        store.rows_of_shards(&sql, missing).await.map(|rows| rows.concat().into_iter().nth(1))
-    };
+    let result =
+        async |sql: String| store.rows_of_shards(&sql, missing).await.map(|rows| rows.concat().pop());
     let (own, stored) = (result(find_spans(table, range)).await?, result(find_spans(&SPANS, range)).await?);
     let names_clients = Spans::has_unobserved_callers(stored.as_deref())
         && result(find_unnamed_clients(table, range)).await?.is_some_and(|it| it == "1");

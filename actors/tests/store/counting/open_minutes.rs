@@ -154,11 +154,16 @@ async fn a_large_fleet_continues_the_sides_of_its_last_closed_minute() {
     for (filter, has_note) in [("1 = 1", true), ("server_port = 7", false), ("time < closedUntil()", false)] {
         let query = format!("SELECT Sum(request) FROM application WHERE time >= {START} AND {filter}");
         let freshness = kit::statement(&store, &query, START + 90).await.freshness;
-        assert_eq!(freshness.and_then(|it| it.late).is_some(), has_note, "{query}");
+        assert_eq!(freshness.unwrap_or_default().delays().len(), usize::from(has_note), "{query}");
     }
+    // The note on late rows does not take its place.
+    let rollups = store.rollup_progress().await.map(|it| Progress { late_since: Some(START), ..it });
+    let state = StoreState { rollups, may_delay_one_sided: true, ..StoreState::default() };
+    let query = format!("SELECT Sum(request) FROM application WHERE time >= {START}");
+    let (statement, _) = kit::in_state(&store, &query, START + 90, state).await;
+    assert_eq!(statement.freshness.unwrap().delays().len(), 2);
     // Rules miss nothing either.
     let state = StoreState { rollups: store.rollup_progress().await, ..StoreState::default() };
-    let query = format!("SELECT Sum(request) FROM application WHERE time >= {START}");
     let (statement, _) = kit::in_state(&store, &query, START + 90, state).await;
     let all: u32 = servers.iter().map(|(_, counts)| counts[0]).sum();
     assert_eq!(store.rows(&statement.sql).await.unwrap(), [[all.to_string()]]);

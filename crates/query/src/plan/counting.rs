@@ -57,9 +57,6 @@ const OBSERVATION_COLUMNS: [&str; 13] = [
 ];
 /// Over a longer range, it pays to find out first which servers' departures a query needs.
 const UNNARROWED_SECONDS_MAX: i64 = 3_600;
-/// The note for [`Planner::continues_last_minute`].
-const CONTINUED: &str = "on a fleet this large, rare traffic that only one side observes appears when its \
-                         minute has closed";
 
 /// The side that a plan prefers, or `None` if it is about all observations. `is_aggregated` means that an
 /// outer query aggregates its rows.
@@ -190,8 +187,11 @@ impl Planner<'_> {
         let closed_until = self.closed_until();
         let is_selective = |filter: &Sql| columns(filter).iter().any(|name| *name != "time");
         let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
-        let (links, rendered) = (Links(table), text(candidates));
-        let preflight = |sql| self.budget.preflight(&self.clock.store, sql, candidates);
+        // A small fleet's sides cost little more than one server's, and then serve all statements.
+        let is_shared = !self.is_large() && table.interval.is_some() && Links(table).has_requests();
+        let searched = if is_shared { &Sql::Integer(1) } else { candidates };
+        let (links, rendered) = (Links(table), text(searched));
+        let preflight = |sql| self.budget.preflight(&self.clock.store, sql, searched);
         let SpanPlan { spans, joined, stand_ins, resent } =
             SpanPlanner::new(self, table, &range, candidates, filter.as_ref()).plan();
         let has_spans = spans != Spans::None || joined.is_some();
@@ -204,7 +204,7 @@ impl Planner<'_> {
         let open = OpenMinutes { links, range: closed_until..END, examined, continued };
         let open = Some(open).filter(|_| range.end > closed_until && progress.lag_seconds(now).is_none());
         if is_continued && open.is_some() {
-            self.budget.record_freshness(Freshness { late: Some(CONTINUED.into()), ..Freshness::default() });
+            self.budget.record_freshness(Freshness { delays_one_sided: true, ..Freshness::default() });
         }
         let counting = Counting {
             open_sides: open.and_then(|open| OpenSides::parse(preflight(open.preflight())?, preferred)),

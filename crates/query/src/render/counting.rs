@@ -242,11 +242,6 @@ pub fn name(Table { database, name, .. }: &Table) -> String {
     format!("{database}.`{name}`")
 }
 
-/// The size of a preflight that may read many rows to find few. Counting a whole table takes none.
-fn all_rows(table: &Table) -> String {
-    format!("assumeNotNull((SELECT count() FROM {}))", name(table))
-}
-
 /// The condition that `time` is in a range.
 pub(crate) fn within(range: &Seconds) -> String {
     value_within("time", range)

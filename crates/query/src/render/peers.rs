@@ -220,8 +220,8 @@ impl Evidence {
     pub(crate) fn preflight(&self, is_hourly: bool) -> String {
         let [client, server] = SIDES.map(|side| self.can_be_named(side));
         format!(
-            "SELECT sum(link_rows), concat(countIf(client), ' ', countIf(server)) FROM (\
-             SELECT count() AS link_rows, {client} AS client, {server} AS server {} GROUP BY {})",
+            "SELECT concat(countIf(client), ' ', countIf(server)) FROM (\
+             SELECT {client} AS client, {server} AS server {} GROUP BY {})",
             self.rows(LINK_COLUMNS),
             period_link("minute", is_hourly),
         )

@@ -21,7 +21,7 @@ use metaflow_actors::{
 };
 use metaflow_api::query::{ColumnSchema, LabelType, Partial, QueryRequest, QueryResponse, ResultSet};
 use metaflow_api::{ErrorResponse, OptStatus};
-use metaflow_query::{ColumnKind, Export, Format, rollup::Freshness};
+use metaflow_query::{ColumnKind, Export, Format};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -145,10 +145,11 @@ async fn response(services: &Services, params: QueryRequest, accepted: Option<Fo
         Ok((result, querier.freshness()))
     };
     match with_querier(services, run).await {
-        Ok((((result, notes), Freshness { provisional_since, late, .. }), partial)) => {
+        Ok((((result, notes), freshness), partial)) => {
             // Clients that do not know `partial` may still show the description.
             let warning = partial.iter().map(|partial| partial.message.clone());
-            let notes: Vec<_> = warning.chain(notes).chain(late).collect();
+            let notes: Vec<_> = warning.chain(notes).chain(freshness.delays()).collect();
+            let provisional_since = freshness.provisional_since;
             let (opt_status, description) = (OptStatus::Success, notes.join("; "));
             json(
                 StatusCode::OK,

@@ -39,7 +39,7 @@ impl Clients<'_> {
     /// A preflight whose result is 1 if there are such rows.
     pub(crate) fn preflight(&self) -> String {
         format!(
-            "SELECT count(), toString(count() > 0) FROM {} WHERE {} AND {} AND {}",
+            "SELECT toString(count() > 0) FROM {} WHERE {} AND {} AND {}",
             name(self.table),
             within(&minutes(self.range)),
             self.servers,

@@ -7,7 +7,7 @@
 
 use metaflow_schema::{Table, tables::sides::ANY_CLIENT_KEY};
 
-use super::{Generations, Links, Seconds, Side, all_rows, link_key, minutes, name, recorded, within};
+use super::{Generations, Links, Seconds, Side, link_key, minutes, name, recorded, within};
 use crate::preflight::RESULT_BYTES_MAX;
 
 /// How far around the open minutes a row of the preferred side keeps the others from counting.
@@ -64,8 +64,8 @@ impl OpenMinutes<'_> {
     /// A preflight for [`OpenSides::parse`]. One pass over the rows serves both services and edges.
     pub(crate) fn preflight(&self) -> String {
         let servers = format!(
-            "SELECT preference, sum(pool_rows) AS server_rows, \
-             maxIf(chosen, pool = {ANY_CLIENT_KEY}) AS shared, if(shared = 0, preference, shared) AS usual, \
+            "SELECT preference, maxIf(chosen, pool = {ANY_CLIENT_KEY}) AS shared, \
+             if(shared = 0, preference, shared) AS usual, \
              arrayFilter(x -> x.2 != preference, [(server, usual)]) AS of_server, \
              arrayFilter(x -> x.2 != usual, groupArray(({}, chosen))) AS of_links FROM ({}) \
              GROUP BY preference, server",
@@ -79,12 +79,8 @@ impl OpenMinutes<'_> {
                 lists.extend([1, 2].map(|at| format!("arrayStringConcat({all}.{at}, ',')")));
             }
         }
-        let rows = match self.examined {
-            Examined::Matching(_) => format!("intDiv(sum(server_rows), {})", PREFERENCES.len()),
-            Examined::Unobserved => all_rows(self.links.0),
-        };
         format!(
-            "SELECT {rows}, substring(arrayStringConcat([{}], ' '), 1, {RESULT_BYTES_MAX}) FROM ({servers})",
+            "SELECT substring(arrayStringConcat([{}], ' '), 1, {RESULT_BYTES_MAX}) FROM ({servers})",
             lists.join(", "),
         )
     }
@@ -94,7 +90,7 @@ impl OpenMinutes<'_> {
         let preferences: Vec<_> = preferences.iter().map(|side| *side as u8).collect();
         let by_link = format!(
             "SELECT preference, server, client, groupBitOr(sides) AS link_sides, max(relayed) AS \
-             link_relayed, max(continued) AS link_continued, sum(side_rows) AS link_rows, \
+             link_relayed, max(continued) AS link_continued, \
              max(max(sampled) OR client = {ANY_CLIENT_KEY}) OVER (PARTITION BY server, preference) AS \
              is_merged FROM ({}) ARRAY JOIN {preferences:?} AS preference \
              WHERE bitAnd(purposes, preference) > 0 GROUP BY preference, server, client",
@@ -102,7 +98,7 @@ impl OpenMinutes<'_> {
         );
         format!(
             "SELECT preference, server, if(link_relayed OR bitAnd(link_sides, 3) = 3 AND NOT is_merged, \
-             client, {ANY_CLIENT_KEY}) AS pool, groupArray(client) AS clients, sum(link_rows) AS pool_rows, \
+             client, {ANY_CLIENT_KEY}) AS pool, groupArray(client) AS clients, \
              groupBitOr(link_sides) AS seen, multiIf(max(link_continued) > 0, max(link_continued), \
              bitAnd(seen, preference) > 0 AND NOT max(link_relayed), preference, bitAnd(seen, 1) > 0, 1, \
              bitAnd(seen, 2) > 0, 2, 3) AS chosen FROM ({by_link}) GROUP BY preference, server, pool"
@@ -119,7 +115,7 @@ impl OpenMinutes<'_> {
             format!(
                 "SELECT {} AS server, {prefix}client_key AS client, toUInt8({}) AS purposes, \
                  groupBitOr([1, 2, 4][{side}]) AS sides, max(relay_server_key != 0) AS relayed, \
-                 max({is_sampled}) AS sampled, toUInt8(0) AS continued, count() AS side_rows FROM {} \
+                 max({is_sampled}) AS sampled, toUInt8(0) AS continued FROM {} \
                  WHERE {around} AND {} AND {filter} GROUP BY server, client, purposes",
                 links.server(prefix),
                 links.purposes(),
@@ -142,7 +138,7 @@ impl OpenMinutes<'_> {
         sources.extend(records.map(|records| {
             format!(
                 "SELECT server, client, preferred, if(last_second = 59, 0, 3), 0, 0, \
-                 if(last_second = 59, winner, 0), 0 {records} AND {is_record}"
+                 if(last_second = 59, winner, 0) {records} AND {is_record}"
             )
         }));
         sources.join(" UNION ALL ")

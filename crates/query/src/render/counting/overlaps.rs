@@ -104,24 +104,21 @@ pub fn recorded_range() -> String {
 /// A preflight for the names of the overlaps that the job has recorded in a range. `servers` is a condition
 /// on the service.
 pub(crate) fn closed_preflight(range: &Seconds, servers: &str) -> String {
-    let rows = format!("{} AND {}", records(), within(range));
-    names(&rows, &format!("SELECT server AS service {rows}"), servers)
+    names(&format!("SELECT server AS service {} AND {}", records(), within(range)), servers)
 }
 
 /// The same for minutes that the job has not reached.
 pub(crate) fn open_preflight(range: &Seconds, servers: &str) -> String {
-    let rows = format!("FROM {} WHERE {}", name(&L7_FLOW_LOG), within(range));
-    names(&rows, &find(range), servers)
+    names(&find(range), servers)
 }
 
-fn names(rows: &str, overlaps: &str, servers: &str) -> String {
+fn names(overlaps: &str, servers: &str) -> String {
     let is_overlap = format!(
         "kind = {NAMED} AND id IN (SELECT DISTINCT auto_service_id_1 FROM (SELECT {NAMED} AS \
          auto_service_type_1, toUInt32(service) AS auto_service_id_1 FROM ({overlaps})) WHERE {servers} \
          LIMIT {NAMES_MAX})"
     );
-    let list = "arrayStringConcat(arraySort(groupUniqArray(shown)), ', ')";
-    of_ids(&format!("assumeNotNull((SELECT count() {rows})), {list}"), &is_overlap)
+    of_ids("arrayStringConcat(arraySort(groupUniqArray(shown)), ', ')", &is_overlap)
 }
 
 /// Spans and requests never disappear before their rollups, so any generation will do.

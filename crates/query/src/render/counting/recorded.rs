@@ -28,8 +28,8 @@ impl<'a> Recorded<'a> {
     pub(crate) fn preflight(range: &Seconds, generations: Generations) -> String {
         let range = minutes(range);
         let records = format!(
-            "SELECT span_kinds, stand_ins, sum(arraySum(inputs)) AS input_rows FROM {} WHERE width = 60 AND \
-             {} AND {} AND arraySum(inputs) > 0 GROUP BY span_kinds, stand_ins",
+            "SELECT span_kinds, stand_ins FROM {} WHERE width = 60 AND {} AND {} AND arraySum(inputs) > 0 \
+             GROUP BY span_kinds, stand_ins",
             name(&MANIFEST),
             within(&range),
             generations.condition(60, &range),
@@ -39,7 +39,7 @@ impl<'a> Recorded<'a> {
             format!("arrayStringConcat(groupUniqArrayArrayIf({})({values}), ',')", VALUES_MAX + 1)
         });
         let groups = format!(
-            "SELECT fields[1] AS role, fields[2] AS kind, fields[3] AS probe, sum(input_rows) AS group_rows, \
+            "SELECT fields[1] AS role, fields[2] AS kind, fields[3] AS probe, \
              groupUniqArray(if(span_kinds = '', '{UNKNOWN}', span_kinds)) AS kinds, \
              concatWithSeparator(' ', role, kind, probe, {services}, {hosts}, {targets}, max(fields[7]), \
              max(fields[8])) AS line FROM ({records}) \
@@ -47,7 +47,7 @@ impl<'a> Recorded<'a> {
              GROUP BY role, kind, probe"
         );
         format!(
-            "SELECT max(group_rows), concat(arrayStringConcat(groupUniqArrayArray(kinds), ','), '|', \
+            "SELECT concat(arrayStringConcat(groupUniqArrayArray(kinds), ','), '|', \
              substring(arrayStringConcat(groupArrayIf(line, role != ''), ';'), 1, {RESULT_BYTES_MAX})) \
              FROM ({groups})"
         )

@@ -31,11 +31,11 @@ const RANGES_MAX: usize = 50;
 pub struct Resent(Vec<Seconds>);
 
 impl Resent {
-    /// A query for each `minute` with its `stored` spans and the `copies` among them.
+    /// A query for each `minute` with the `copies` among its spans.
     pub(crate) fn find(minutes: &str) -> String {
         format!(
-            "SELECT toUInt32(toStartOfMinute(time)) AS minute, count() AS stored, stored - \
-             uniqExact(span_key) AS copies FROM {} WHERE {minutes} GROUP BY minute",
+            "SELECT toUInt32(toStartOfMinute(time)) AS minute, count() - uniqExact(span_key) AS copies \
+             FROM {} WHERE {minutes} GROUP BY minute",
             name(&SPANS),
         )
     }
@@ -48,7 +48,7 @@ impl Resent {
         if let Some(earlier) = &earlier {
             sources.push(Self::find(&has_late_spans(earlier)));
             sources.push(format!(
-                "SELECT toUInt32(time), 0, toInt64(max(server)) FROM {} WHERE source = {} AND preferred = 0 \
+                "SELECT toUInt32(time), toInt64(max(server)) FROM {} WHERE source = {} AND preferred = 0 \
                  AND {} GROUP BY time",
                 name(&DEPARTURES),
                 SPANS.number,
@@ -56,7 +56,7 @@ impl Resent {
             ));
         }
         format!(
-            "SELECT sum(stored), arrayStringConcat(arraySort(groupArrayIf(concat(toString(minute), ':', \
+            "SELECT arrayStringConcat(arraySort(groupArrayIf(concat(toString(minute), ':', \
              toString(copies)), copies > 0)), ',') FROM ({})",
             sources.join(" UNION ALL "),
         )

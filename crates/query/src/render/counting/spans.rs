@@ -64,7 +64,7 @@ impl Spans {
             _ => (comparable_host(), "_1", overlaps::is_suspect()),
         };
         format!(
-            "SELECT count(), toString(max(if({}, 3, 1 + ({host} != 0)))) || if(max({is_marked}), '+', '') \
+            "SELECT toString(max(if({}, 3, 1 + ({host} != 0)))) || if(max({is_marked}), '+', '') \
              FROM {} WHERE {} AND observation_point >= {CLIENT_SPAN} AND {filter}",
             is_unmatched_server(side),
             name(table),

@@ -16,7 +16,7 @@ use metaflow_schema::{
 };
 
 use super::{
-    SERVER_COLUMNS, Seconds, all_rows,
+    SERVER_COLUMNS, Seconds,
     columns::{SPAN_DURATION, all_of_call, names},
     minutes, name,
     spans::{
@@ -121,22 +121,14 @@ impl Search<'_> {
         let list = |value: &str, condition: &str| {
             format!("arrayStringConcat(groupUniqArrayIf({})({value}, {condition}), ',')", VALUES_MAX + 1)
         };
-        // Metrics show more cheaply how many single spans there may be.
-        let is_metrics = matches!(self.source, SpanSource::Table(table) if table.interval.is_some());
-        let rows_read = if is_metrics { "count()" } else { "sum(request)" };
         let host = comparable_host();
         let has_host = format!("{host} != 0 AND span_role != {CONSUMER}");
-        let compared = format!(
-            "assumeNotNull((SELECT {rows_read} FROM {} WHERE {} AND {servers}))",
-            name(metrics),
-            within(&minutes(range)),
-        );
-        let (size, is_wanted) = match self.wanted {
-            Wanted::Unobserved => (compared, rows.may_stand_in()),
-            Wanted::All => (all_rows(metrics), "1".to_owned()),
+        let is_wanted = match self.wanted {
+            Wanted::Unobserved => rows.may_stand_in(),
+            Wanted::All => "1".to_owned(),
         };
         format!(
-            "SELECT {size}, substring(arrayStringConcat(groupArray(line), ';'), 1, {RESULT_BYTES_MAX}) FROM (\
+            "SELECT substring(arrayStringConcat(groupArray(line), ';'), 1, {RESULT_BYTES_MAX}) FROM (\
              SELECT concatWithSeparator(' ', toString(span_role), toString(auto_service_type_1), \
              toString(is_probe), {}, {}, {}, \
              toString(max({})), toString(max({}))) AS line {} AND {is_wanted} \
@@ -193,7 +185,7 @@ impl StandIns {
     pub(crate) fn first_second() -> String {
         let firsts = [&L7_FLOW_LOG, &SPANS]
             .map(|it| format!("SELECT toUInt32(min(time)) AS first FROM {} HAVING count() > 0", name(it)));
-        format!("SELECT count(), toString(min(first)) FROM ({})", firsts.join(" UNION ALL "))
+        format!("SELECT toString(min(first)) FROM ({})", firsts.join(" UNION ALL "))
     }
 
     /// A preflight for the hour before which a table has rows but may lack single spans, or else 0. Any shard
@@ -216,8 +208,7 @@ impl StandIns {
         format!(
             "WITH {spans} AS first_span, {log} AS first_request, greatest(assumeNotNull((SELECT max(version) \
              FROM {DROPPED} WHERE table_number IN ({}, {}))), if({lacks_log}, first_request, first_span)) AS \
-             until SELECT 0, \
-             toString(if(assumeNotNull((SELECT toUInt32(min(time)) FROM {})) < until, until, 0))",
+             until SELECT toString(if(assumeNotNull((SELECT toUInt32(min(time)) FROM {})) < until, until, 0))",
             SPANS.number,
             L7_FLOW_LOG.number,
             name(metrics),

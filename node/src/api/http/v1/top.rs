@@ -10,7 +10,6 @@ use axum::{
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{TopRequest, TopResponse};
-use metaflow_query::rollup::Freshness;
 
 use crate::api::http::{Services, api};
 use crate::clock;
@@ -38,8 +37,8 @@ async fn top(
     };
     let top = api::with_querier(&services, |querier| async move {
         let (services, notes) = Box::pin(querier.top(seconds, until, clock::seconds())).await?;
-        let Freshness { mut warnings, late, .. } = querier.freshness();
-        warnings.extend(notes.into_iter().chain(late));
+        let mut warnings = querier.freshness().warnings;
+        warnings.extend(notes.into_iter().chain(querier.freshness().delays()));
         Ok((services, Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty())))
     });
     match top.await {
