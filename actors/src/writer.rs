@@ -27,6 +27,7 @@ use crate::store::{Store, StoreAccess};
 use batcher::Batcher;
 use insert::Inserter;
 pub use metrics::Metrics;
+pub use pace::Arrivals;
 
 /// Writer configuration, mainly when to flush a block.
 #[derive(Debug, Clone)]
@@ -39,10 +40,11 @@ pub struct Config {
     pub age_min: Duration,
     /// Maximum time that a row is buffered. Small blocks get this old if they come steadily.
     pub age_max: Duration,
-    /// Replaces `age_max` while small blocks keep growing and nobody reads them. Only for a store whose
-    /// readers all call [`Demand::catch_up`].
+    /// Replaces `age_max` while the agents of small blocks keep sending and nobody reads them. Only for a
+    /// store whose readers all call [`Demand::catch_up`].
     pub age_unread: Option<Duration>,
     pub demand: Demand,
+    pub arrivals: Arrivals,
     /// Queue capacity per table, in batches. Must be at least what the memory budget admits, or the labeler
     /// blocks.
     pub queue_max: usize,
@@ -59,6 +61,7 @@ impl Default for Config {
             age_max: Duration::from_secs(BUFFER_SECONDS.into()),
             age_unread: None,
             demand: Demand::default(),
+            arrivals: Arrivals::default(),
             queue_max: 65_536,
             is_shared: false,
         }

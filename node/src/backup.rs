@@ -16,6 +16,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use futures::future::{join_all, try_join_all};
 use metaflow_actors::local_state::Disk;
+use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::store::{self, BackupLocation, BackupSize, Stage, StateTable, Store, regions::Shard};
 use metaflow_api::admin::{Backup, BackupRequest, BackupState};
 use metaflow_schema::retention::Signal;
@@ -41,6 +42,7 @@ pub(crate) enum StartError {
 pub(crate) struct Backups {
     disk: Disk,
     store: Store,
+    demand: Demand,
     own: Shard,
     manifest: Manifest,
     running: Arc<Semaphore>,
@@ -56,7 +58,7 @@ struct Job {
 }
 
 impl Backups {
-    pub(crate) fn new(config: &Config, disk: Disk, store: Store) -> Self {
+    pub(crate) fn new(config: &Config, disk: Disk, store: Store, demand: Demand) -> Self {
         let days = Signal::ALL.map(|signal| (signal.name().to_owned(), config.retention.days.days(signal)));
         let manifest = Manifest {
             format: state::FORMAT,
@@ -66,7 +68,7 @@ impl Backups {
             ..Manifest::default()
         };
         let (running, latest) = (Arc::new(Semaphore::new(1)), watch::Sender::default());
-        Self { disk, store, own: config.shard(), manifest, running, latest }
+        Self { disk, store, demand, own: config.shard(), manifest, running, latest }
     }
 
     pub(crate) fn latest(&self) -> Option<Backup> {
@@ -128,6 +130,7 @@ impl Backups {
     }
 
     async fn run(&self, job: &Job) -> anyhow::Result<()> {
+        self.demand.catch_up(|_| true).await;
         for stage in job.manifest.stages() {
             for size in join_all(job.shards.iter().map(|shard| self.write(job, shard, *stage))).await {
                 let BackupSize { total_bytes, written_bytes } = size?;

@@ -26,6 +26,7 @@ use metaflow_actors::controller::Controller;
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::dictionary::Dictionary;
 use metaflow_actors::querier::Querier;
+use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::runtime::rows::BatchId;
 use metaflow_actors::store::{self, Store};
@@ -97,11 +98,19 @@ pub(crate) struct Components {
 /// The stages that a batch passes through.
 pub(crate) struct Pipeline {
     pub(crate) ingester: Ingester,
+    pub(crate) demand: Demand,
     pub(crate) labeler: Arc<labeler::Counters>,
     pub(crate) writer: Arc<writer::Metrics>,
     pub(crate) memory: Memory,
     pub(crate) maintenance: Maintenance,
     pub(crate) exporters: Vec<Arc<metaflow_exporters::Status>>,
+}
+
+impl Pipeline {
+    /// How long the oldest batch has been waiting for the store, if that is more than `lag_max`.
+    async fn excessive_lag(&self, lag_max: Duration) -> Option<Duration> {
+        Some(self.demand.lag(self.ingester.oldest_age().await?)).filter(|lag| *lag > lag_max)
+    }
 }
 
 /// What a node can report about itself. Its JSON form is part of the node-to-node protocol.

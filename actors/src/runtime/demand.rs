@@ -8,8 +8,8 @@ use std::{
 use metaflow_schema::rows::BUFFER_SECONDS;
 use tokio::{sync::watch, time::timeout};
 
-/// The longest that a writer may keep rows that nobody reads.
-pub const UNREAD_AGE_MAX: Duration = Duration::from_secs(15);
+/// The longest that a writer may keep rows that nobody reads. The rollup job reads them this often.
+pub const UNREAD_AGE_MAX: Duration = Duration::from_secs(60);
 /// A reader goes on without rows whose insert takes longer, as it does with any other slow insert.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -21,8 +21,21 @@ pub(crate) type Senders = BTreeMap<u32, usize>;
 pub struct Demand {
     is_draining: watch::Sender<bool>,
     senders: watch::Sender<Senders>,
-    /// By table number, since when the writer has kept rows only because nobody has read them.
-    unread: watch::Sender<BTreeMap<u32, Instant>>,
+    /// By table number, the oldest rows that the writer has kept only because nobody has read them.
+    unread: watch::Sender<BTreeMap<u32, Unread>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Unread {
+    pub(crate) since: Instant,
+    /// When their table's writer began to wait for the store, if it does.
+    pub(crate) inserting_since: Option<Instant>,
+}
+
+impl Unread {
+    fn kept_for(&self) -> Duration {
+        self.inserting_since.unwrap_or_else(Instant::now).saturating_duration_since(self.since)
+    }
 }
 
 /// A sender that waits for its rows to be committed, until this is dropped.
@@ -67,8 +80,8 @@ impl Demand {
         let now = Instant::now();
         // An older one is stuck in its insert, and must not delay every reader.
         let ages = Duration::from_secs(BUFFER_SECONDS.into())..UNREAD_AGE_MAX + CATCH_UP_TIMEOUT;
-        let is_due = |(table, since): &(&u32, &Instant)| {
-            ages.contains(&now.saturating_duration_since(**since)) && reads(**table)
+        let is_due = |(table, unread): &(&u32, &Unread)| {
+            ages.contains(&now.saturating_duration_since(unread.since)) && reads(**table)
         };
         let mut unread = self.unread.subscribe();
         let due: Vec<u32> = unread.borrow().iter().filter(is_due).map(|(table, _)| *table).collect();
@@ -76,9 +89,15 @@ impl Demand {
         timeout(CATCH_UP_TIMEOUT, unread.wait_for(|all| !all.iter().any(|it| is_due(&it)))).await.ok();
     }
 
-    pub(crate) fn set_unread(&self, table: u32, since: Option<Instant>) {
-        self.unread.send_if_modified(|all| match since {
-            Some(since) => all.insert(table, since) != Some(since),
+    /// How much of the time that the oldest batch has `waited` is a lag. Rows that nobody reads have none.
+    pub fn lag(&self, waited: Duration) -> Duration {
+        let kept = self.unread.borrow().values().map(Unread::kept_for).max();
+        waited.saturating_sub(kept.unwrap_or_default())
+    }
+
+    pub(crate) fn set_unread(&self, table: u32, unread: Option<Unread>) {
+        self.unread.send_if_modified(|all| match unread {
+            Some(unread) => all.insert(table, unread) != Some(unread),
             None => all.remove(&table).is_some(),
         });
     }
@@ -91,5 +110,22 @@ impl Demand {
     /// Changes with every request and drain. The value is whether the node is draining.
     pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
         self.is_draining.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_wait_for_the_store_is_a_lag() {
+        let (demand, now, second) = (Demand::default(), Instant::now(), Duration::from_secs(1));
+        let lag = || demand.lag(5 * second).as_secs();
+        assert_eq!(lag(), 5);
+        let since = now.checked_sub(5 * second).unwrap();
+        demand.set_unread(1, Some(Unread { since, inserting_since: None }));
+        assert_eq!(lag(), 0);
+        demand.set_unread(1, Some(Unread { since, inserting_since: Some(since + 2 * second) }));
+        assert_eq!(lag(), 3);
     }
 }

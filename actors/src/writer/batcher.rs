@@ -19,6 +19,7 @@ use super::{
     pace::Pace,
 };
 use crate::runtime::batch_stages::Stage;
+use crate::runtime::demand::Unread;
 use crate::runtime::memory::Permit;
 use crate::runtime::rows::{BatchId, Labeled, Report};
 
@@ -43,8 +44,8 @@ pub(super) struct Batcher<S> {
 struct OpenBlock {
     block: Block,
     since: Instant,
-    /// When it last took rows.
-    grown: Instant,
+    /// The agent whose rows it took last.
+    agent_id: u32,
     turn: u64,
 }
 
@@ -104,7 +105,7 @@ impl<S: StoreAccess> Batcher<S> {
         // The node may be draining already, or a sender waiting.
         demand.mark_changed();
         senders.mark_changed();
-        let mut rested = self.inserter.store.instant();
+        let (mut rested, mut busy_since) = (self.inserter.store.instant(), None);
         loop {
             for _ in 0..queue.len() {
                 let Ok(labeled) = queue.try_recv() else { break };
@@ -112,12 +113,13 @@ impl<S: StoreAccess> Batcher<S> {
             }
             let now = self.inserter.store.instant();
             if let Some(serial) = self.first(|open| self.is_due(open, now)) {
+                busy_since.get_or_insert(now);
+                self.publish_unread(rested, busy_since);
                 self.flush(serial).await;
-                self.publish_unread(rested);
                 continue;
             }
-            rested = now;
-            self.publish_unread(rested);
+            (rested, busy_since) = (now, None);
+            self.publish_unread(rested, None);
             let oldest = self.open.values().map(|open| self.due(open)).min();
             let time = &self.inserter.store;
             tokio::select! {
@@ -141,10 +143,11 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     /// Blocks opened since the batcher last `rested` wait for a backlog, which no reader can hasten.
-    fn publish_unread(&self, rested: Instant) {
+    fn publish_unread(&self, rested: Instant, inserting_since: Option<Instant>) {
         if self.config.age_unread.is_some() {
             let oldest = self.open.values().map(|open| open.since).filter(|since| *since <= rested).min();
-            self.config.demand.set_unread(self.inserter.table.number, oldest);
+            let unread = oldest.map(|since| Unread { since, inserting_since });
+            self.config.demand.set_unread(self.inserter.table.number, unread);
         }
     }
 
@@ -161,6 +164,9 @@ impl<S: StoreAccess> Batcher<S> {
             return;
         }
         self.inserter.metrics.stages.enter(id, Stage::Collecting(self.inserter.table));
+        if self.config.age_unread.is_some() {
+            self.config.arrivals.record(id.agent_id, self.inserter.store.instant());
+        }
         self.held_bytes += permit.bytes();
         self.pending.insert(id, PendingBatch { blocks: blocks.len(), failure: None, permit });
         for block in blocks {
@@ -178,7 +184,7 @@ impl<S: StoreAccess> Batcher<S> {
             // Appending needs no extra insert, and must not delay the agent more than opening a new block
             // would.
             open.turn = open.turn.min(self.turns.next(id.agent_id));
-            open.grown = self.inserter.store.instant();
+            open.agent_id = id.agent_id;
             // Each batcher has one table.
             if let Err(error) = open.block.append(block) {
                 tracing::error!(%error, "rows were sent to the wrong batcher");
@@ -186,7 +192,7 @@ impl<S: StoreAccess> Batcher<S> {
             }
         } else {
             let (since, turn) = (self.inserter.store.instant(), self.turns.take(id.agent_id));
-            self.open.insert(self.next_serial, OpenBlock { block, since, grown: since, turn });
+            self.open.insert(self.next_serial, OpenBlock { block, since, agent_id: id.agent_id, turn });
             self.collecting.insert(key, self.next_serial);
             self.next_serial += 1;
         }
@@ -194,7 +200,8 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     fn due(&self, open: &OpenBlock) -> Instant {
-        self.pace.due((open.since, open.grown), self.held_bytes)
+        let heard = self.config.arrivals.latest(open.agent_id).unwrap_or(open.since);
+        self.pace.due((open.since, heard), self.held_bytes)
     }
 
     fn is_due(&self, open: &OpenBlock, now: Instant) -> bool {

@@ -4,9 +4,14 @@
 //! steady trickle is inserted once per `age_max`. That is a rate limit with a burst, which keeps occasional
 //! rows and a node's first rows prompt. With `age_unread`, the rate is lower still until somebody reads.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
 
 use super::Config;
+use crate::runtime::demand::UNREAD_AGE_MAX;
 
 /// Inserts that may follow each other before the rate limit applies.
 const BURST: u32 = 20;
@@ -15,6 +20,23 @@ const BURST: u32 = 20;
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
 /// For rows whose acknowledgment holds somebody up: a third-party sender, or the agents of a draining node.
 const URGENT_AGE: Duration = Duration::from_millis(250);
+
+/// When the recently active agents last sent a batch, for any table. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct Arrivals(Arc<Mutex<HashMap<u32, Instant>>>);
+
+impl Arrivals {
+    pub(super) fn record(&self, agent_id: u32, now: Instant) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.insert(agent_id, now).is_none() {
+            all.retain(|_, latest| now < *latest + UNREAD_AGE_MAX);
+        }
+    }
+
+    pub(super) fn latest(&self, agent_id: u32) -> Option<Instant> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&agent_id).copied()
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Pace {
@@ -44,9 +66,9 @@ impl Pace {
         }
     }
 
-    /// When a block that was opened at `since` and has last `grown` is due, if the table's batches hold
-    /// `held_bytes`.
-    pub(super) fn due(&self, (since, grown): (Instant, Instant), held_bytes: usize) -> Instant {
+    /// When a block that was opened at `since` is due, if its agent was last `heard` from then and the
+    /// table's batches hold `held_bytes`.
+    pub(super) fn due(&self, (since, heard): (Instant, Instant), held_bytes: usize) -> Instant {
         let is_awaited = self.requested.is_some_and(|requested| requested >= since);
         let age = if self.is_draining || self.has_waiting_sender {
             URGENT_AGE
@@ -57,7 +79,7 @@ impl Pace {
             debt.saturating_sub(self.period * (BURST - 1)).max(self.age_min)
         };
         // An agent that stops waits for its last rows.
-        (since + age.min(self.period)).min(grown + self.age_max)
+        (since + age.min(self.period)).min(heard + self.age_max)
     }
 
     pub(super) fn inserted(&mut self, now: Instant) {
@@ -106,7 +128,7 @@ mod tests {
         let (age_unread, now) = (Some(Duration::from_secs(15)), Instant::now());
         let mut pace = Pace::new(&Config { age_unread, ..Config::default() });
         (0..BURST).for_each(|_| pace.inserted(now));
-        let age = |grown| (pace.due((now, now + Duration::from_secs(grown)), 4_096) - now).as_secs();
+        let age = |heard| (pace.due((now, now + Duration::from_secs(heard)), 4_096) - now).as_secs();
         assert_eq!([0, 3, 14].map(age), [5, 8, 15]);
     }
 }

@@ -1,9 +1,11 @@
 //! The writer buffers a steady trickle of rows until somebody waits for them.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use metaflow_actors::runtime::{demand::UNREAD_AGE_MAX, memory::Budget, rows::Outcome};
+use metaflow_actors::runtime::rows::{Labeled, Outcome};
+use metaflow_actors::runtime::{demand::UNREAD_AGE_MAX, memory::Budget};
 use metaflow_actors::writer::{Config, Writer, noop_before_insert};
+use metaflow_schema::tables::NETWORK_MAP_1M;
 use tokio::time::timeout;
 
 use crate::kit::{self, NEW_YEAR, TEST_TIMEOUT};
@@ -59,6 +61,37 @@ async fn a_reader_gets_the_rows_that_were_kept_because_nobody_read_them() {
     demand.catch_up(|_| true).await;
     // Without the reader, they would wait for another three seconds. A busy machine may need some of them.
     let outcome = timeout(age_max / 5, outcomes.recv()).await.unwrap();
+    assert!(matches!(outcome, Some(Outcome::Committed(id)) if id.seq == 20));
+    writer.stop().await;
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_sparse_table_stays_buffered_until_its_agent_stops_sending() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let (report, mut outcomes) = kit::reports();
+    let config = Config { age_min: Duration::ZERO, age_unread: Some(UNREAD_AGE_MAX), ..Config::default() };
+    let (demand, age_max) = (config.demand.clone(), config.age_max);
+    let writer = Writer::start(store, config, noop_before_insert(), report, || ()).await;
+    let budget = Budget::new(64 << 20);
+    let batch = async |seq| kit::labeled(&budget, seq, &[NEW_YEAR], false).await;
+    for seq in 0..20 {
+        writer.handle().write(batch(seq).await).await.unwrap();
+        timeout(TEST_TIMEOUT, outcomes.recv()).await.unwrap();
+    }
+    let started = Instant::now();
+    writer.handle().write(batch(20).await).await.unwrap();
+    for seq in 21..28 {
+        let rows = kit::metric_rows(&NETWORK_MAP_1M, seq, &[NEW_YEAR]);
+        writer.handle().write(Labeled { rows, ..batch(seq).await }).await.unwrap();
+        let outcome = timeout(TEST_TIMEOUT, outcomes.recv()).await.unwrap();
+        assert!(matches!(outcome, Some(Outcome::Committed(id)) if id.seq == seq), "{outcome:?}");
+        assert!(timeout(age_max / 5, outcomes.recv()).await.is_err(), "the first table was not buffered");
+    }
+    assert!(demand.lag(started.elapsed()) < age_max, "buffering is reported as a lag");
+    // A stopping agent waits for this.
+    let outcome = timeout(UNREAD_AGE_MAX / 2, outcomes.recv()).await.unwrap();
     assert!(matches!(outcome, Some(Outcome::Committed(id)) if id.seq == 20));
     writer.stop().await;
     engine.stop().await;

@@ -58,13 +58,17 @@ pub(crate) fn id(seq: u64) -> BatchId {
 
 /// A batch with one row for each of these timestamps.
 pub(crate) fn network(seq: u64, seconds: &[u32]) -> Rows {
+    metric_rows(&NETWORK_MAP_1S, seq, seconds)
+}
+
+pub(crate) fn metric_rows(table: &'static Table, seq: u64, seconds: &[u32]) -> Rows {
     let rows = seconds.len();
     let columns = [
         ("time", ColumnData::U32(seconds.to_vec())),
         ("agent_id", ColumnData::U32(vec![7; rows])),
         ("batch_seq", ColumnData::U64(vec![seq; rows])),
     ];
-    Rows::with_columns(&NETWORK_MAP_1S, rows, columns).unwrap()
+    Rows::with_columns(table, rows, columns).unwrap()
 }
 
 pub(crate) async fn labeled(budget: &Budget, seq: u64, seconds: &[u32], maybe_duplicate: bool) -> Labeled {

@@ -54,7 +54,7 @@ pub(super) async fn run_checks(
         checks.extend(store::shards(&membership.view().borrow(), &store.topology()));
         checks.extend(fleet.open_losses().map(store::loss));
         checks.extend(store::state(&pipeline.ingester, dictionary));
-        checks.push(store::lag(&pipeline.ingester, config.ingest.lag_max).await);
+        checks.push(store::lag(pipeline, config.ingest.lag_max).await);
         checks.extend(queries::overdue(store, querier));
         checks.extend(queries::quotas(&metrics.quotas));
         let maintenance = pipeline.maintenance.status();

@@ -6,7 +6,6 @@ use std::{
 };
 
 use metaflow_actors::controller::{AgentSummary, Controller};
-use metaflow_actors::ingester::Ingester;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_api::cluster::{Counts, KnownAgent, Status};
 use metaflow_api::losses::LossKind;
@@ -47,9 +46,9 @@ pub(super) async fn problems(
 }
 
 /// Describes the ingestion lag if it exceeds `lag_max`.
-pub(super) async fn excessive_lag(ingester: &Ingester, lag_max: Duration) -> Option<String> {
-    let lag = ingester.oldest_age().await.filter(|lag| *lag > lag_max)?;
-    let batches = ingester.wal().metrics().batches.load(Relaxed);
+pub(super) async fn excessive_lag(pipeline: &Pipeline, lag_max: Duration) -> Option<String> {
+    let lag = pipeline.excessive_lag(lag_max).await?;
+    let batches = pipeline.ingester.wal().metrics().batches.load(Relaxed);
     Some(format!("ingestion lags by {} s: {batches} batch(es) are waiting to be stored", lag.as_secs()))
 }
 
@@ -68,7 +67,7 @@ pub(super) async fn status(
     let ready = problems.is_empty();
 
     if let Some(running) = running {
-        problems.extend(excessive_lag(&running.pipeline.ingester, lag_max).await);
+        problems.extend(excessive_lag(&running.pipeline, lag_max).await);
         problems.extend(stores::gaps(view, &running.store.topology()).into_iter().map(|gap| gap.problem));
         let lost = running.fleet.open_losses().filter(|loss| loss.kind == LossKind::Store);
         problems.extend(lost.map(|loss| format!("{} (metaflow ctl loss list)", loss.description)));

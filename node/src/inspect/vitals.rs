@@ -30,7 +30,7 @@ pub(super) async fn measure(
     Components { pipeline, store, .. }: &Components,
     failing_rules: BTreeSet<String>,
 ) -> Result<Vitals, String> {
-    let lag = pipeline.ingester.oldest_age().await.filter(|lag| *lag > config.ingest.lag_max);
+    let lag = pipeline.excessive_lag(config.ingest.lag_max).await;
     let store_down_seconds = store.down_for().map(|time| time.as_secs());
     let (topology, mut servers) = (store.topology(), store.topology().statuses());
     servers.retain(|it| it.shard == topology.own && it.condition != Condition::Complete);

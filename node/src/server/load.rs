@@ -5,6 +5,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::placement::view::is_eligible;
+use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::store::Store;
 use tokio::time::Instant;
 
@@ -24,6 +25,7 @@ const SAMPLES_MAX: usize = 60;
 /// Publishes load reports until the task is aborted.
 pub(super) async fn report_load(
     ingester: Ingester,
+    demand: Demand,
     sessions: Sessions,
     store: Store,
     membership: Arc<Membership>,
@@ -39,7 +41,8 @@ pub(super) async fn report_load(
         membership.set_eligible(is_settled && is_on_time && !store.topology().is_draining());
         if tick.is_multiple_of(LOAD_TICKS) {
             let work = Workload::measure(&ingester, &sessions);
-            let store_lag_ms = u64::try_from(lag.update(now, work.accepted, work.waiting).as_millis());
+            let waited = lag.update(now, work.accepted, work.waiting);
+            let store_lag_ms = u64::try_from(demand.lag(waited).as_millis());
             membership.set_load(work.load(store_lag_ms.unwrap_or(u64::MAX)));
         }
     }

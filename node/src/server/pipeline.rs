@@ -188,8 +188,8 @@ fn controller_config(is_shared: bool) -> controller::Config {
 fn writer_config(config: &Config) -> writer::Config {
     // Repairs insert too, and a second server may be added at any time.
     let is_shared = is_server(&config.store);
-    // Only this node reads an embedded engine. Its buffering must not look like a lag.
-    let age_unread = (!is_shared).then(|| UNREAD_AGE_MAX.min(config.ingest.lag_max / 2));
+    // Only this node reads an embedded engine.
+    let age_unread = (!is_shared).then_some(UNREAD_AGE_MAX);
     writer::Config { is_shared, age_unread, ..writer::Config::default() }
 }
 

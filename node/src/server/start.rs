@@ -91,7 +91,7 @@ pub(super) async fn start(
     // The ping also reads the store's clock, which the rows in the WAL are checked against.
     let is_intact = store.ping().await && KnownStore::is_intact(known.as_ref(), &store).await;
     let pipeline = Pipeline::start(config, disk.clone(), store.clone(), rows.clone(), is_intact).await?;
-    wiring.http.backups.set(backup::Backups::new(config, disk, store.clone()));
+    wiring.http.backups.set(backup::Backups::new(config, disk, store.clone(), pipeline.demand.clone()));
     wiring.http.store.set(store.clone());
     let settings = pipeline.dictionary.records().settings();
     let token_changes = wiring.http.guard.tokens().map(|tokens| tokio::spawn(tokens.follow(settings)));
@@ -284,7 +284,8 @@ impl StartedNode {
     /// Starts the task that gossips the node's load.
     pub(super) fn report_load(&self, membership: Arc<Membership>) -> JoinHandle<()> {
         let (ingester, sessions) = (self.pipeline.ingester.clone(), self.sessions.clone());
-        tokio::spawn(load::report_load(ingester, sessions, self.store.clone(), membership))
+        let demand = self.pipeline.demand.clone();
+        tokio::spawn(load::report_load(ingester, demand, sessions, self.store.clone(), membership))
     }
 
     pub(super) fn workload(&self) -> load::Workload {

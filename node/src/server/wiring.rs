@@ -134,6 +134,7 @@ impl Wiring {
             dictionary: dictionary.clone(),
             pipeline: inspect::Pipeline {
                 ingester: ingester.clone(),
+                demand: pipeline.demand.clone(),
                 labeler: Arc::clone(&pipeline.labeler),
                 writer: Arc::clone(&pipeline.writer),
                 memory: memory.clone(),

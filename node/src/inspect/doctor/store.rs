@@ -16,7 +16,7 @@ use metaflow_schema::TABLES;
 use super::{Check, NO_SANDBOX, NO_SANDBOX_ADVICE, rules};
 use crate::cluster::{membership::View, stores};
 use crate::config;
-use crate::inspect::{query_store, status::excessive_lag, with_store_timeout};
+use crate::inspect::{Pipeline, query_store, status::excessive_lag, with_store_timeout};
 
 /// Checks that ClickHouse responds and that its tables can store each batch exactly once.
 pub(super) async fn store(
@@ -168,11 +168,11 @@ fn engine(library: Option<&std::path::Path>) -> Check {
     }
 }
 
-pub(super) async fn lag(ingester: &Ingester, lag_max: Duration) -> Check {
+pub(super) async fn lag(pipeline: &Pipeline, lag_max: Duration) -> Check {
     const NAME: &str = "ingestion lag";
     let advice = "check the load and log of ClickHouse, and this node's log for failed inserts; the rows are \
          safe in the WAL (metaflow ctl wal status), but queries do not see them yet";
-    match excessive_lag(ingester, lag_max).await {
+    match excessive_lag(pipeline, lag_max).await {
         Some(found) => Check::fail(NAME, found, advice),
         None => Check::ok(NAME, format!("no batch has been waiting for more than {} s", lag_max.as_secs())),
     }
