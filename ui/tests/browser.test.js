@@ -107,6 +107,27 @@ test("navigates from the service list to a service and back, keeping the filter"
   await link("nginx").first().waitFor();
 });
 
+test("a service's page refreshes only the panels in sight, and charts pending requests if any", async () => {
+  const sent = [];
+  const count = (text) => sent.filter((sql) => sql.includes(text)).length;
+  let hasPending = false;
+  await page.route("**/v1/query/", (route) => {
+    const body = new URLSearchParams(route.request().postData());
+    sent.push(body.get("sql") ?? "");
+    // No request of the shop waits that long.
+    if (hasPending) body.set("sql", sent.at(-1).replace("Sum(pending)", "Sum(request)"));
+    return route.continue({ postData: `${body}` });
+  });
+  await page.goto(`${url}/service/nginx`);
+  await page.getByText("New connections").waitFor();
+  await waitFor(async () => count("AS client_errors") >= 3, 120);
+  assert.deepEqual([count("FROM network"), count("AS waiting\nFROM")], [1, 0]);
+  await page.getByText("New connections").scrollIntoViewIfNeeded();
+  await waitFor(async () => count("FROM network") > 1, 5);
+  hasPending = true;
+  await page.getByRole("img", { name: /Pending requests/ }).waitFor({ timeout: 60_000 });
+});
+
 test("opens a process's profile and zooms into the flame graph", async () => {
   await page.goto(`${url}/profiles`);
   await link("checkout").click();

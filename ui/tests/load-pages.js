@@ -27,8 +27,20 @@ const withoutState = {
 // A page may hide a failure, or leave a request running after one, so all requests are tracked here.
 let requests = [];
 const send = globalThis.fetch;
+
+/** Browsers open this many connections to a host, so the node gets a page's requests in waves. */
+let connections = 6;
+const queue = [];
+async function sendInTurn(path, options) {
+  if (connections-- <= 0) await new Promise((resolve) => queue.push(resolve));
+  return send(url + path, options).finally(() => {
+    connections += 1;
+    queue.shift()?.();
+  });
+}
+
 globalThis.fetch = (path, options) => {
-  const response = send(url + path, options);
+  const response = sendInTurn(path, options);
   const check = async (it) => {
     const text = await it.clone().text();
     if (!it.ok) throw new Error(`${path.split("?")[0]}: ${it.status} ${text}`);

@@ -149,7 +149,8 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     map: mapPage(""),
     "filter-map": mapPage(filters.map),
     service: (time) => {
-      const { sent: _, ...statements } = service.statements(name, time, "");
+      // Only for a pure client, and for a service with pending requests.
+      const { sent: _, pending: _pending, ...statements } = service.statements(name, time, "");
       const charts = processCharts({ service: name }, ["host", "pod", "process"], rangeOf(time));
       return [
         ...queries(...Object.values(statements)),

@@ -32,10 +32,12 @@
   import Findings from "./Findings.svelte";
   import MetricsTable from "./MetricsTable.svelte";
   import * as service from "./service";
-  import { latencyAccuracy } from "./services";
+  import { latencyAccuracy, NOTHING } from "./services";
   import ServiceTags from "./ServiceTags.svelte";
 
   const LOG_LINES = 10;
+  /** The panels below the charts have half of the page's statements, and few of them fit on a screen. */
+  const IN_SIGHT = { live: "in-sight" } as const;
 
   const name = view.subject;
   const sql = $derived(service.statements(name, view.time, view.filter));
@@ -55,6 +57,7 @@
       ...withRatesByTime(all, rangeOf(served, range)),
       isServer,
       isEmpty: !all.rows.some(hasRequests),
+      hasPending: data.rows.some((row) => number(row, "waiting") > 0),
     };
   });
   const timeSeries = traffic.current;
@@ -71,8 +74,9 @@
   const isClientSide = $derived(Boolean(direction) || hasClientTag(view.filter));
   const ownSide = $derived(`${hasClientTag(view.filter) ? "client" : "server"}-side latency`);
   const queries = $derived(service.chartQueries(name, view.filter, !direction));
-  const pending = createSource((time, signal) =>
-    query(service.statements(name, time, view.filter).pending, signal),
+  const hasPending = $derived(Boolean(timeSeries.data?.hasPending));
+  const pending = createSource(async (time, signal) =>
+    hasPending ? query(service.statements(name, time, view.filter).pending, signal) : NOTHING,
   );
   const callerLatency = createSource(async (time, signal) => {
     const [sql, range] = [service.statements(name, time, view.filter).callerLatency, clock.settled(time)];
@@ -89,7 +93,7 @@
     createResource(async (signal) => {
       const range = clock.settled(view.time);
       return withRates(await queryRequests((it) => query(it, signal), sql(), view.time, range), range);
-    });
+    }, IN_SIGHT);
   const callers = figures(() => sql.callers);
   const callees = figures(() => sql.callees);
   const endpoints = figures(() => sql.endpoints);
@@ -101,20 +105,20 @@
       range,
       "bytes",
     );
-  });
+  }, IN_SIGHT);
   const hints = createResource((signal) => serviceHints(name, clock.range(view.time), signal));
 
   const logFilter = $derived(withTerm(view.filter, term("service", name)));
   const listing = $derived({ signal: LOGS, time: view.time, filter: logFilter, columns: LOGS.columns });
   const logsSql = $derived(readableStatement(listing));
-  const latest = createResource((signal) =>
-    loadPage((sql) => query(sql, signal), listing, clock.range(view.time), LOG_LINES),
+  const latest = createResource(
+    (signal) => loadPage((sql) => query(sql, signal), listing, clock.range(view.time), LOG_LINES),
+    IN_SIGHT,
   );
   const usage = $derived(
     processCharts({ service: name }, ["host", "pod", "process"], clock.range(view.time)),
   );
 
-  const hasPending = $derived(pending.current.data?.rows.some((row) => number(row, "waiting") > 0));
   /** The service neither received nor sent any requests. */
   const isSilent = $derived(!hasPending && timeSeries.data?.isEmpty);
 

@@ -4,6 +4,7 @@ import { number, text, known, type Row } from "../shared/api/rows";
 import { seriesQuery } from "../shared/charts/query";
 import { quoted, term } from "../shared/filter/filter";
 import {
+  anyPending,
   bucketSeconds,
   ERRORS,
   fleetBucketSeconds,
@@ -32,7 +33,8 @@ const ANY_CLIENT = "auto_service_type_0 >= 0";
 /** Requests and latency over time, for either the client or the server side. */
 const timeSeriesStatement = (where: string, filter: string, bucket: number) =>
   `SELECT time(time, ${bucket}, 1, null) AS t, Sum(request) AS requests, Sum(client_error) AS client_errors,
-  Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, ${PERCENTILES}, ${P99}
+  Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, ${anyPending(filter)} AS waiting,
+  ${PERCENTILES}, ${P99}
 FROM ${source("application_map", filter)} ${where} GROUP BY t ORDER BY t`;
 
 export function statements(name: string, time: Time, filter: string) {

@@ -5,6 +5,7 @@ import type { Finding } from "../shared/api/diagnosis";
 import { known, number, text, type Query, type QueryResult, type Row } from "../shared/api/rows";
 import { quoted } from "../shared/filter/filter";
 import {
+  anyPending,
   callsSource,
   fleetBucketSeconds,
   isFinerThanEdges,
@@ -57,7 +58,7 @@ const BUCKETS = 30;
 const NAMED_MAX = 100;
 /** Above this many requests per second, a new caller is listed only when its first minute has closed. */
 const LIVE_CALLERS_RATE_MAX = 500;
-const NOTHING: QueryResult = { columns: [], rows: [], notes: [] };
+export const NOTHING: QueryResult = { columns: [], rows: [], notes: [] };
 
 export const PERCENTILES = "Percentile(rrt, 0.5) AS p50, Percentile(rrt, 0.95) AS p95";
 
@@ -72,11 +73,11 @@ function statements(time: Time, filter: string): [string, string, string] {
   const recent = whereClosed(latest(time), filter);
   // Rollups by instance have many more histograms than those by service. A filter may need raw rows anyway.
   const hasInstances = filter ? seconds(latest(time)) === seconds(time) : recent === where(time);
-  const waiting = needsRequestLog(filter) ? "0 * Sum(request)" : "Sum(pending)";
   return [
     `SELECT auto_service, Enum(auto_service_type) AS kind, TopK(l7_protocol_str, 3) AS protocols,
   ${REQUESTS}, Sum(error) AS errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts,
-  ${waiting} AS waiting, max(time) AS last_request, ${PERCENTILES}${hasInstances ? `, ${INSTANCES}` : ""}
+  ${anyPending(filter)} AS waiting, max(time) AS last_request,
+  ${PERCENTILES}${hasInstances ? `, ${INSTANCES}` : ""}
 FROM ${byServer} ${where(time, filter)}
 GROUP BY auto_service, kind HAVING requests > 0 OR waiting > 0 ORDER BY requests DESC LIMIT ${SERVICES_MAX}`,
     `SELECT time(time, ${fleetBucketSeconds(time, BUCKETS)}, 1, 0) AS t, auto_service,

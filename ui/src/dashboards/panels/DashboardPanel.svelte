@@ -6,6 +6,7 @@
   import { REDUCERS, tableOf as tableOfLines, type Stacking } from "../../shared/charts/lines";
   import PanelMenu from "../../shared/charts/PanelMenu.svelte";
   import { createSource } from "../../shared/charts/source.svelte";
+  import { watchSight } from "../../shared/page/sight";
   import { clock } from "../../shared/state/clock.svelte";
   import { view } from "../../shared/state/view.svelte";
   import { boundsOf, formatOf, thresholdsOf } from "../data/fields";
@@ -50,13 +51,7 @@
     lastBeat = beat;
     if (isStale) untrack(() => (wakes += 1));
   });
-  function observe(element: Element) {
-    const observer = new IntersectionObserver((all) => (isNear = all.at(-1)!.isIntersecting), {
-      rootMargin: "200px",
-    });
-    observer.observe(element);
-    return () => observer.disconnect();
-  }
+  const observe = watchSight((isInSight) => (isNear = isInSight), 200);
 
   const contextOf = (time = view.time) => ({ range: clock.range(time), now: clock.now(), bindings });
   const { current, earlier } = createSource(

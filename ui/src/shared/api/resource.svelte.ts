@@ -14,6 +14,12 @@ export class Resource<T> {
   isLoading = $state(true);
   /** Time of the latest successful fetch, in Unix seconds. */
   updatedAt = $state(0);
+  /** Set by the `ResourceView` that shows the data, while that is scrolled off the screen. */
+  isOutOfSight = $state(false);
+}
+
+interface Options {
+  live?: boolean | "in-sight";
 }
 
 /**
@@ -22,18 +28,21 @@ export class Resource<T> {
  *     const services = createResource((signal) => query(statement(view.time, view.filter), signal));
  *
  * Set `live: false` for expensive queries and for views that should not change while being read; these
- * refetch only on a state change or a manual refresh. `load` may call `early` with a partial result, which is
- * displayed if there is no data yet.
+ * refetch only on a state change or a manual refresh. With `live: "in-sight"`, a refresh tick waits until the
+ * data is on the screen; that is for data that only one `ResourceView` shows. `load` may call `early` with a
+ * partial result, which is displayed if there is no data yet.
  */
 export function createResource<T>(
   load: (signal: AbortSignal, early: (part: T) => void) => Promise<T>,
-  { live = true } = {},
+  { live = true }: Options = {},
 ): Resource<T> {
   const state = new Resource<T>();
   let attempts = $state(0);
+  let lastTick = 0;
+  const tick = $derived(live === "in-sight" && state.isOutOfSight ? lastTick : (lastTick = clock.tick));
   $effect(() => {
     void [clock.refreshes, attempts];
-    if (live) void clock.tick;
+    if (live) void tick;
     let again: ReturnType<typeof setTimeout> | undefined;
     const abort = new AbortController();
     state.isLoading = true;

@@ -135,6 +135,9 @@ export async function callsSource(query: Query, time: Time, filter: string, ...t
   return isLarge ? CALLS_BY_MINUTE : source("application_map", filter);
 }
 
+/** Positive if a `source` has pending requests. It is cheaper than their number. */
+export const anyPending = (filter: string) => (needsRequestLog(filter) ? "0 * Sum(request)" : "Sum(pending)");
+
 /** Peaks need every minute's rows, which longer ranges have too many of. */
 const PEAK_SECONDS_MAX = 6 * 3_600;
 

@@ -10,6 +10,7 @@
   import { clock } from "../state/clock.svelte";
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
+  import { watchSight } from "./sight";
 
   interface Props {
     of: Resource<T>;
@@ -20,6 +21,7 @@
   let { of, isOutdated, children }: Props = $props();
 
   const notes = $derived((of.data as { notes?: string[] } | undefined)?.notes ?? []);
+  const reportSight = watchSight((isInSight) => (of.isOutOfSight = !isInSight));
 </script>
 
 {#if of.failure}
@@ -37,7 +39,9 @@
   </div>
 {/if}
 {#if of.data !== undefined}
-  <div class={{ old: of.failure || isOutdated }} aria-busy={isOutdated}>{@render children(of.data)}</div>
+  <div class={{ old: of.failure || isOutdated }} aria-busy={isOutdated} {@attach reportSight}>
+    {@render children(of.data)}
+  </div>
   {#each notes as note (note)}<p class="note">Note: {note}</p>{/each}
 {:else if of.isLoading}
   <p class="waiting" role="status">Loading …</p>
