@@ -29,6 +29,7 @@ use tokio::task::spawn_blocking;
 
 use crate::ingester::wal::{EntryRef, Group, Wal, WriteError};
 use crate::local_state::Disk;
+use crate::runtime::demand::Demand;
 use crate::runtime::memory::{Budget, Memory, Permit};
 use crate::runtime::rows::{Accepted, BatchId, Outcome, Report};
 use crate::runtime::supervisor::{Mailbox, Supervisor};
@@ -82,6 +83,7 @@ pub struct Ingester {
     labeler: Mailbox<Accepted>,
     wal: Wal,
     memory: Memory,
+    demand: Demand,
     metrics: Arc<Metrics>,
 }
 
@@ -89,7 +91,19 @@ impl Ingester {
     /// Creates an ingester without starting it.
     pub fn new(disk: Disk, config: &Config, memory: Memory, labeler: Mailbox<Accepted>) -> Self {
         let wal = Wal::new(disk, config.wal_bytes_max, config.keep_free);
-        Self { mailbox: Mailbox::default(), labeler, wal, memory, metrics: Arc::default() }
+        Self {
+            mailbox: Mailbox::default(),
+            labeler,
+            wal,
+            memory,
+            demand: Demand::default(),
+            metrics: Arc::default(),
+        }
+    }
+
+    /// Has the writer insert the rows that it buffers whenever a batch must wait for their memory.
+    pub fn with_demand(self, demand: Demand) -> Self {
+        Self { demand, ..self }
     }
 
     /// Starts accepting batches, and replays those that a previous run left in the WAL.
@@ -259,6 +273,9 @@ impl State {
                 Some(permit) => self.forward(ingester, Accepted { permit, ..entry.into() }),
                 None => self.waiting.push(entry.reference(), bytes),
             }
+        }
+        if self.waiting.len() > 0 {
+            ingester.demand.request();
         }
     }
 

@@ -460,10 +460,13 @@ impl<S: QueryBackend> Querier<S> {
             freshness,
             encoded,
         } = statement;
-        let is_large = self.source.known_rollup_progress().is_some_and(|it| it.is_large);
-        let reuses_results = is_large && freshness.is_some() && self.workload == Workload::Interactive;
+        let reuses_results = self.is_large() && freshness.is_some() && self.workload == Workload::Interactive;
         self.record_freshness(freshness.take());
         self.validate(regexes, limits).await?;
+        if !id_sets.is_empty() {
+            // New names are stored with the first rows that have them.
+            self.catch_up_for(sql).await;
+        }
         for set in id_sets {
             if let Some(ids) = self.ids(set).await? {
                 set.inline(&ids, sql);

@@ -54,6 +54,11 @@ impl<S: QueryBackend> Querier<S> {
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// See [`Progress::is_large`].
+    pub(super) fn is_large(&self) -> bool {
+        self.source.known_rollup_progress().is_some_and(|it| it.is_large)
+    }
+
     pub(super) fn record_freshness(&self, freshness: Option<Freshness>) {
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner).merge(freshness.unwrap_or_default());
     }

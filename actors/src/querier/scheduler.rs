@@ -9,12 +9,13 @@ use std::{
 use bytes::Bytes;
 use futures::StreamExt as _;
 use metaflow_query::rollup::table_name;
-use metaflow_schema::{TABLES, Table};
+use metaflow_schema::{TABLES, names::DICTIONARY};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
-    BackendError, Msg, Querier, Query, QueryBackend, RESULT_BYTES_MAX, admission::busy, sharing::Execution,
+    BackendError, Msg, Querier, Query, QueryBackend, RESULT_BYTES_MAX, Workload, admission::busy,
+    sharing::Execution,
 };
 use crate::store;
 
@@ -64,11 +65,18 @@ impl State {
 }
 
 impl<S: QueryBackend> Querier<S> {
+    /// Waits for the buffered rows that a statement reads. Any of them may bring new names to somebody who
+    /// searches only those.
+    pub(super) async fn catch_up_for(&self, sql: &str) {
+        let read = Vec::from_iter(TABLES.iter().filter(|it| sql.contains(&table_name(it))));
+        let has_only_names = read.is_empty() && sql.contains(DICTIONARY);
+        let reads_all = has_only_names && self.workload == Workload::Interactive;
+        self.demand.catch_up(|number| reads_all || read.iter().any(|it| it.number == number)).await;
+    }
+
     async fn execute(self, execution: Arc<Execution>) {
         let (pool, principal) = (&self.pools().statements, &self.ticket.principal);
-        let is_read = |table: &&Table| execution.sql.contains(&table_name(table));
-        let reads = |number| TABLES.iter().find(|it| it.number == number).is_some_and(is_read);
-        self.demand.catch_up(reads).await;
+        self.catch_up_for(&execution.sql).await;
         let slot = tokio::select! {
             biased;
             () = execution.abandoned() => return,

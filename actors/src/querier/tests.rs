@@ -3,9 +3,11 @@
 use std::sync::Mutex;
 
 use futures::{StreamExt as _, stream};
+use metaflow_schema::tables::L7_FLOW_LOG;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::runtime::demand::TableState;
 
 /// A statement and its settings.
 type RecordedQuery = (String, Vec<(&'static str, String)>);
@@ -134,13 +136,57 @@ async fn executions_for_two(querier: &Querier<FakeBackend>) -> usize {
 #[tokio::test]
 async fn the_viewers_of_a_large_fleet_share_counts_for_some_seconds() {
     let (working, failing) = (querier(Some(Ok(BODY))).await, querier(Some(Err(241))).await);
-    assert_eq!(executions_for_two(&working).await, 2, "on a small fleet, new rows count at once");
+    assert_eq!(executions_for_two(&working).await, 2, "on a small fleet, each reads the newest rows");
     for querier in [&working, &failing] {
         *querier.source.progress.lock().unwrap() = Some(Progress { is_large: true, ..Progress::default() });
     }
     assert_eq!(executions_for_two(&failing).await, 2, "errors are not kept");
     assert_eq!(executions_for_two(&working).await, 1);
     assert_eq!(executions_for_two(&working.for_rule(Principal::system())).await, 2);
+}
+
+#[tokio::test]
+async fn later_viewers_share_preflights_and_rules_do_only_on_a_large_fleet() {
+    let querier = querier(Some(Ok(b"[\"result\"]\n[\"String\"]\n[\"0\"]\n"))).await;
+    let Ok(Compiled::Select(Statement { preflights, .. })) = metaflow_query::compile(SQL, &NOW) else {
+        panic!("not a statement");
+    };
+    let executions_for_two = async |admit: &dyn Fn() -> Querier<FakeBackend>| {
+        querier.source.queries.lock().unwrap().clear();
+        for _ in 0..2 {
+            assert_eq!(admit().run_preflights(&preflights[..1]).await.unwrap().len(), 1);
+        }
+        querier.source.queries.lock().unwrap().len()
+    };
+    let rule = || querier.for_rule(Principal::system());
+    assert_eq!(executions_for_two(&|| querier.admit(Principal::system(), "")).await, 1);
+    assert_eq!(executions_for_two(&rule).await, 2);
+    *querier.source.progress.lock().unwrap() = Some(Progress { is_large: true, ..Progress::default() });
+    assert_eq!(executions_for_two(&rule).await, 1);
+}
+
+#[tokio::test]
+async fn names_are_looked_up_after_the_buffered_rows_that_bring_them() {
+    let filtered = "SELECT flow_id FROM l7_flow_log WHERE endpoint = '/new'";
+    for (sql, is_rule) in [(filtered, true), ("SELECT name FROM flow_tag.dictionary", false)] {
+        let querier = querier(None).await;
+        let since = std::time::Instant::now().checked_sub(Duration::from_secs(10));
+        querier.demand.set_writer(L7_FLOW_LOG.number, TableState { unread_since: since, busy_since: None });
+        let (senders, executions) =
+            (querier.demand.senders(), || querier.source.queries.lock().unwrap().len());
+        let reader = async {
+            if is_rule {
+                drop(querier.for_rule(Principal::system()).all_rows(sql).await);
+            } else {
+                drop(read(querier.submit(sql, &LIMITS).unwrap()).await);
+            }
+        };
+        let is_waiting = || senders.borrow().contains_key(&L7_FLOW_LOG.number);
+        tokio::select! {
+            () = reader => panic!("{sql} did not wait"),
+            () = until("it waits for the rows", &is_waiting) => assert_eq!(executions(), 0, "{sql}"),
+        }
+    }
 }
 
 #[test]

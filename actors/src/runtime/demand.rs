@@ -21,21 +21,16 @@ pub(crate) type Senders = BTreeMap<u32, usize>;
 pub struct Demand {
     is_draining: watch::Sender<bool>,
     senders: watch::Sender<Senders>,
-    /// By table number, the oldest rows that the writer has kept only because nobody has read them.
-    unread: watch::Sender<BTreeMap<u32, Unread>>,
+    /// By table number, if the writer keeps rows that nobody reads.
+    tables: watch::Sender<BTreeMap<u32, TableState>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Unread {
-    pub(crate) since: Instant,
-    /// When their table's writer began to wait for the store, if it does.
-    pub(crate) inserting_since: Option<Instant>,
-}
-
-impl Unread {
-    fn kept_for(&self) -> Duration {
-        self.inserting_since.unwrap_or_else(Instant::now).saturating_duration_since(self.since)
-    }
+pub(crate) struct TableState {
+    /// Since when the writer has kept rows only because nobody has read them.
+    pub(crate) unread_since: Option<Instant>,
+    /// Since when it has been inserting without a break.
+    pub(crate) busy_since: Option<Instant>,
 }
 
 /// A sender that waits for its rows to be committed, until this is dropped.
@@ -80,26 +75,30 @@ impl Demand {
         let now = Instant::now();
         // An older one is stuck in its insert, and must not delay every reader.
         let ages = Duration::from_secs(BUFFER_SECONDS.into())..UNREAD_AGE_MAX + CATCH_UP_TIMEOUT;
-        let is_due = |(table, unread): &(&u32, &Unread)| {
-            ages.contains(&now.saturating_duration_since(unread.since)) && reads(**table)
+        let is_due = |(table, state): &(&u32, &TableState)| {
+            state.unread_since.is_some_and(|it| ages.contains(&now.saturating_duration_since(it)))
+                && reads(**table)
         };
-        let mut unread = self.unread.subscribe();
-        let due: Vec<u32> = unread.borrow().iter().filter(is_due).map(|(table, _)| *table).collect();
+        let mut tables = self.tables.subscribe();
+        let due: Vec<u32> = tables.borrow().iter().filter(is_due).map(|(table, _)| *table).collect();
         let _waiting: Vec<_> = due.into_iter().map(|table| self.wait_for(table)).collect();
-        timeout(CATCH_UP_TIMEOUT, unread.wait_for(|all| !all.iter().any(|it| is_due(&it)))).await.ok();
+        timeout(CATCH_UP_TIMEOUT, tables.wait_for(|all| !all.iter().any(|it| is_due(&it)))).await.ok();
     }
 
     /// How much of the time that the oldest batch has `waited` is a lag. Rows that nobody reads have none.
     pub fn lag(&self, waited: Duration) -> Duration {
-        let kept = self.unread.borrow().values().map(Unread::kept_for).max();
-        waited.saturating_sub(kept.unwrap_or_default())
+        let (now, mut kept, mut busy) = (Instant::now(), Duration::ZERO, Duration::ZERO);
+        for TableState { unread_since, busy_since } in self.tables.borrow().values() {
+            let busy_since = busy_since.unwrap_or(now);
+            kept = kept.max(busy_since.saturating_duration_since(unread_since.unwrap_or(now)));
+            busy = busy.max(now.saturating_duration_since(busy_since));
+        }
+        // The buffering of one table must not hide that another is stuck.
+        waited.saturating_sub(kept).max(waited.min(busy))
     }
 
-    pub(crate) fn set_unread(&self, table: u32, unread: Option<Unread>) {
-        self.unread.send_if_modified(|all| match unread {
-            Some(unread) => all.insert(table, unread) != Some(unread),
-            None => all.remove(&table).is_some(),
-        });
+    pub(crate) fn set_writer(&self, table: u32, state: TableState) {
+        self.tables.send_if_modified(|all| all.insert(table, state) != Some(state));
     }
 
     /// Changes when a table gets its first waiting sender or loses its last.
@@ -122,10 +121,12 @@ mod tests {
         let (demand, now, second) = (Demand::default(), Instant::now(), Duration::from_secs(1));
         let lag = || demand.lag(5 * second).as_secs();
         assert_eq!(lag(), 5);
-        let since = now.checked_sub(5 * second).unwrap();
-        demand.set_unread(1, Some(Unread { since, inserting_since: None }));
+        let ago = |seconds: u32| now.checked_sub(seconds * second);
+        demand.set_writer(1, TableState { unread_since: ago(5), busy_since: None });
         assert_eq!(lag(), 0);
-        demand.set_unread(1, Some(Unread { since, inserting_since: Some(since + 2 * second) }));
+        demand.set_writer(1, TableState { unread_since: ago(5), busy_since: ago(3) });
         assert_eq!(lag(), 3);
+        demand.set_writer(2, TableState { unread_since: ago(5), busy_since: None });
+        assert_eq!(lag(), 3, "another table's buffering hides the lag");
     }
 }

@@ -19,7 +19,7 @@ use super::{
     pace::Pace,
 };
 use crate::runtime::batch_stages::Stage;
-use crate::runtime::demand::Unread;
+use crate::runtime::demand::TableState;
 use crate::runtime::memory::Permit;
 use crate::runtime::rows::{BatchId, Labeled, Report};
 
@@ -44,8 +44,6 @@ pub(super) struct Batcher<S> {
 struct OpenBlock {
     block: Block,
     since: Instant,
-    /// The agent whose rows it took last.
-    agent_id: u32,
     turn: u64,
 }
 
@@ -114,12 +112,12 @@ impl<S: StoreAccess> Batcher<S> {
             let now = self.inserter.store.instant();
             if let Some(serial) = self.first(|open| self.is_due(open, now)) {
                 busy_since.get_or_insert(now);
-                self.publish_unread(rested, busy_since);
+                self.publish(rested, busy_since);
                 self.flush(serial).await;
                 continue;
             }
             (rested, busy_since) = (now, None);
-            self.publish_unread(rested, None);
+            self.publish(rested, None);
             let oldest = self.open.values().map(|open| self.due(open)).min();
             let time = &self.inserter.store;
             tokio::select! {
@@ -143,11 +141,11 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     /// Blocks opened since the batcher last `rested` wait for a backlog, which no reader can hasten.
-    fn publish_unread(&self, rested: Instant, inserting_since: Option<Instant>) {
+    fn publish(&self, rested: Instant, busy_since: Option<Instant>) {
         if self.config.age_unread.is_some() {
             let oldest = self.open.values().map(|open| open.since).filter(|since| *since <= rested).min();
-            let unread = oldest.map(|since| Unread { since, inserting_since });
-            self.config.demand.set_unread(self.inserter.table.number, unread);
+            let state = TableState { unread_since: oldest, busy_since };
+            self.config.demand.set_writer(self.inserter.table.number, state);
         }
     }
 
@@ -184,7 +182,6 @@ impl<S: StoreAccess> Batcher<S> {
             // Appending needs no extra insert, and must not delay the agent more than opening a new block
             // would.
             open.turn = open.turn.min(self.turns.next(id.agent_id));
-            open.agent_id = id.agent_id;
             // Each batcher has one table.
             if let Err(error) = open.block.append(block) {
                 tracing::error!(%error, "rows were sent to the wrong batcher");
@@ -192,7 +189,7 @@ impl<S: StoreAccess> Batcher<S> {
             }
         } else {
             let (since, turn) = (self.inserter.store.instant(), self.turns.take(id.agent_id));
-            self.open.insert(self.next_serial, OpenBlock { block, since, agent_id: id.agent_id, turn });
+            self.open.insert(self.next_serial, OpenBlock { block, since, turn });
             self.collecting.insert(key, self.next_serial);
             self.next_serial += 1;
         }
@@ -200,8 +197,8 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     fn due(&self, open: &OpenBlock) -> Instant {
-        let heard = self.config.arrivals.latest(open.agent_id).unwrap_or(open.since);
-        self.pace.due((open.since, heard), self.held_bytes)
+        let agents = open.block.chunks.iter().map(|chunk| chunk.id.agent_id);
+        self.pace.due(open.since, || self.config.arrivals.earliest(agents), self.held_bytes)
     }
 
     fn is_due(&self, open: &OpenBlock, now: Instant) -> bool {

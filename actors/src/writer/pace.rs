@@ -33,8 +33,10 @@ impl Arrivals {
         }
     }
 
-    pub(super) fn latest(&self, agent_id: u32) -> Option<Instant> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&agent_id).copied()
+    /// That of the one of these agents that has been silent for longest, unless it is unknown.
+    pub(super) fn earliest(&self, agent_ids: impl Iterator<Item = u32>) -> Option<Instant> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        agent_ids.map(|id| all.get(&id).copied()).min().flatten()
     }
 }
 
@@ -66,9 +68,14 @@ impl Pace {
         }
     }
 
-    /// When a block that was opened at `since` is due, if its agent was last `heard` from then and the
-    /// table's batches hold `held_bytes`.
-    pub(super) fn due(&self, (since, heard): (Instant, Instant), held_bytes: usize) -> Instant {
+    /// When a block that was opened at `since` is due, if the table's batches hold `held_bytes`.
+    /// `heard` is the time since which all its agents have sent a batch.
+    pub(super) fn due(
+        &self,
+        since: Instant,
+        heard: impl FnOnce() -> Option<Instant>,
+        held_bytes: usize,
+    ) -> Instant {
         let is_awaited = self.requested.is_some_and(|requested| requested >= since);
         let age = if self.is_draining || self.has_waiting_sender {
             URGENT_AGE
@@ -78,8 +85,12 @@ impl Pace {
             let debt = self.refilled.map_or(Duration::ZERO, |it| it.saturating_duration_since(since));
             debt.saturating_sub(self.period * (BURST - 1)).max(self.age_min)
         };
+        let age = age.min(self.period);
+        if age <= self.age_max {
+            return since + age;
+        }
         // An agent that stops waits for its last rows.
-        (since + age.min(self.period)).min(heard + self.age_max)
+        (since + age).min(heard().unwrap_or(since) + self.age_max)
     }
 
     pub(super) fn inserted(&mut self, now: Instant) {
@@ -106,7 +117,7 @@ mod tests {
         let age = |_| {
             let since = now;
             opened(&mut pace, since);
-            now = pace.due((since, since), held_bytes);
+            now = pace.due(since, || None, held_bytes);
             pace.inserted(now);
             (now - since).as_secs_f64()
         };
@@ -124,11 +135,16 @@ mod tests {
     }
 
     #[test]
-    fn unread_rows_wait_only_while_more_arrive() {
+    fn unread_rows_wait_only_while_all_their_agents_send_more() {
         let (age_unread, now) = (Some(Duration::from_secs(15)), Instant::now());
         let mut pace = Pace::new(&Config { age_unread, ..Config::default() });
         (0..BURST).for_each(|_| pace.inserted(now));
-        let age = |heard| (pace.due((now, now + Duration::from_secs(heard)), 4_096) - now).as_secs();
+        let arrivals = Arrivals::default();
+        arrivals.record(2, now + Duration::from_secs(14));
+        let age = |heard| {
+            arrivals.record(1, now + Duration::from_secs(heard));
+            (pace.due(now, || arrivals.earliest([1, 2].into_iter()), 4_096) - now).as_secs()
+        };
         assert_eq!([0, 3, 14].map(age), [5, 8, 15]);
     }
 }

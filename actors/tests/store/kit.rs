@@ -171,7 +171,8 @@ pub(crate) async fn in_state(
         }
         for preflight in statement.preflights {
             let rows = store.rows(preflight.sql()).await.unwrap_or_else(|error| panic!("{query}: {error}"));
-            state.preflights.insert(preflight, rows[0][0].as_str().into());
+            let [result] = rows.concat().try_into().unwrap_or_else(|_| panic!("{query}: {rows:?}"));
+            state.preflights.insert(preflight, result.into());
         }
     }
 }

@@ -1,13 +1,14 @@
 //! Retention applies to rows that are already stored, and IDs follow it.
 
-use metaflow_actors::store::Store;
+use metaflow_actors::store::{Store, StoredPartition};
 use metaflow_schema::{
     epochs,
     retention::{Retention, Signal},
+    tables::NETWORK_MAP_1S,
 };
 use metaflow_testkit::until;
 
-use crate::kit;
+use crate::kit::{self, NEW_YEAR};
 
 async fn cell(store: &Store, sql: &str) -> String {
     store.rows(sql).await.unwrap_or_else(|error| panic!("{sql}: {error}")).concat().join(" ")
@@ -60,5 +61,21 @@ async fn the_longest_setting_applies_to_existing_rows_and_to_their_ids() {
     cell(&store, "INSERT INTO event.file_event (time) VALUES (now() - 440 * 86400)").await;
     assert_eq!(store.apply_retention(2, logs(2)).await.unwrap().custom, ["file_event"]);
     assert_eq!(collect().await, "10 45");
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn minutes_serve_a_range_whose_seconds_a_full_disk_has_cost() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let start = NEW_YEAR - 7_200;
+    let query = format!("SELECT Sum(byte) FROM network WHERE time >= {start} AND time < {}", start + 90);
+    let reads_seconds = async || kit::planned(&store, &query, NEW_YEAR).await.contains("network_map.1s");
+    assert!(reads_seconds().await);
+    store
+        .drop_partition(&StoredPartition { table: &NETWORK_MAP_1S, start, rows: 0, bytes: 0 })
+        .await
+        .unwrap();
+    assert!(!reads_seconds().await);
     engine.stop().await;
 }

@@ -97,12 +97,12 @@ impl Pipeline {
         let to_labeler = Mailbox::default();
         let log =
             ingester::Config { wal_bytes_max: config.wal.size_max.0, keep_free: config.wal.keep_free.0 };
-        let ingester = Ingester::new(disk, &log, memory, to_labeler.clone());
+        let writer = writer_config(config);
+        let demand = writer.demand.clone();
+        let ingester = Ingester::new(disk, &log, memory, to_labeler.clone()).with_demand(demand.clone());
         let again = ingester.replay_callback();
         let before_insert = before_insert(dictionary.clone(), store.clone());
         let (exporters, routes) = Exporters::start(&config.exporters, &config.sinks, &store, &before_insert)?;
-        let writer = writer_config(config);
-        let demand = writer.demand.clone();
         let resources = resources::copy_to_store(controller.resources().clone(), store.clone());
         // Must run before any row is labeled.
         resources::refresh(&controller, false).await;

@@ -171,7 +171,7 @@ impl Planner<'_> {
         (self.count_once(table, range, filter, &candidates), peers)
     }
 
-    /// Adds the condition that selects one side's rows. Preflights read the rows that satisfy `candidates`.
+    /// Adds the condition that selects one side's rows. Only the rows that satisfy `candidates` matter.
     fn count_once(
         &self,
         table: &'static Table,

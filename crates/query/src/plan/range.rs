@@ -147,7 +147,7 @@ impl Range {
             return false;
         };
         let sql =
-            format!("SELECT 0, toString(max(version)) FROM {DROPPED} WHERE table_number = {}", table.number);
+            format!("SELECT toString(max(version)) FROM {DROPPED} WHERE table_number = {}", table.number);
         let until = budget.preflight(&clock.store, sql, &Sql::Integer(1));
         until.and_then(|it| it.parse::<i64>().ok()).is_some_and(|until| start < until)
     }

@@ -174,7 +174,7 @@ pub(super) async fn lag(pipeline: &Pipeline, lag_max: Duration) -> Check {
          safe in the WAL (metaflow ctl wal status), but queries do not see them yet";
     match excessive_lag(pipeline, lag_max).await {
         Some(found) => Check::fail(NAME, found, advice),
-        None => Check::ok(NAME, format!("no batch has been waiting for more than {} s", lag_max.as_secs())),
+        None => Check::ok(NAME, format!("no batch has waited over {} s for the store", lag_max.as_secs())),
     }
 }
 

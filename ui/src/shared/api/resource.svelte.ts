@@ -39,7 +39,9 @@ export function createResource<T>(
   const state = new Resource<T>();
   let attempts = $state(0);
   let lastTick = 0;
-  const tick = $derived(live === "in-sight" && state.isOutOfSight ? lastTick : (lastTick = clock.tick));
+  // It catches up when the page is paused, so that all its parts show the same time.
+  const isWaiting = $derived(live === "in-sight" && state.isOutOfSight && !clock.isPaused);
+  const tick = $derived(isWaiting ? lastTick : (lastTick = clock.tick));
   $effect(() => {
     void [clock.refreshes, attempts];
     if (live) void tick;
