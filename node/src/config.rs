@@ -160,7 +160,7 @@ pub struct Ingest {
     /// node's clock that is wrong, so the default tolerates a clock that was set in the wrong time zone.
     #[serde(with = "humantime_serde")]
     pub future_max: Duration,
-    /// `status` and `doctor` fail if a batch has waited this long to be stored.
+    /// `status` and `doctor` fail if a batch has waited this long for the store.
     #[serde(with = "humantime_serde")]
     pub lag_max: Duration,
 }

@@ -109,7 +109,8 @@ pub(crate) struct Pipeline {
 impl Pipeline {
     /// How long the oldest batch has been waiting for the store, if that is more than `lag_max`.
     async fn excessive_lag(&self, lag_max: Duration) -> Option<Duration> {
-        Some(self.demand.lag(self.ingester.oldest_age().await?)).filter(|lag| *lag > lag_max)
+        let buffering = self.demand.buffering();
+        Some(buffering.lag(self.ingester.oldest_age().await?)).filter(|lag| *lag > lag_max)
     }
 }
 

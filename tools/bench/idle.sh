@@ -2,8 +2,8 @@
 # ./dev bench idle: the CPU, memory and disk writes of release builds at ten requests per second. Sourced by
 # ./dev; demo.sh starts and stops the processes.
 
-# The agent rescans young processes, and the engine creates its tables, during the first minute.
-IDLE_WARM_UP_SECONDS=90
+# A node inserts the first twenty blocks of each table at once, which takes the sparse tables minutes.
+IDLE_WARM_UP_SECONDS=480
 IDLE_SECONDS=120
 
 cpu_ticks() { awk '{ sub(/.*\) /, ""); print $12 + $13 }' "/proc/$1/stat"; }

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use futures::StreamExt as _;
 use metaflow_query::rollup::table_name;
-use metaflow_schema::{TABLES, names::DICTIONARY};
+use metaflow_schema::{TABLES, ddl::IDS, names::DICTIONARY};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{task::JoinSet, time::Instant};
 
@@ -69,7 +69,7 @@ impl<S: QueryBackend> Querier<S> {
     /// searches only those.
     pub(super) async fn catch_up_for(&self, sql: &str) {
         let read = Vec::from_iter(TABLES.iter().filter(|it| sql.contains(&table_name(it))));
-        let has_only_names = read.is_empty() && sql.contains(DICTIONARY);
+        let has_only_names = read.is_empty() && [DICTIONARY, IDS].iter().any(|it| sql.contains(it));
         let reads_all = has_only_names && self.workload == Workload::Interactive;
         self.demand.catch_up(|number| reads_all || read.iter().any(|it| it.number == number)).await;
     }

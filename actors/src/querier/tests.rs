@@ -168,22 +168,16 @@ async fn later_viewers_share_preflights_and_rules_do_only_on_a_large_fleet() {
 #[tokio::test]
 async fn names_are_looked_up_after_the_buffered_rows_that_bring_them() {
     let filtered = "SELECT flow_id FROM l7_flow_log WHERE endpoint = '/new'";
-    for (sql, is_rule) in [(filtered, true), ("SELECT name FROM flow_tag.dictionary", false)] {
+    for (sql, is_rule) in [(filtered, true), ("SHOW TAG host VALUES FROM l7_flow_log", false)] {
         let querier = querier(None).await;
         let since = std::time::Instant::now().checked_sub(Duration::from_secs(10));
         querier.demand.set_writer(L7_FLOW_LOG.number, TableState { unread_since: since, busy_since: None });
         let (senders, executions) =
             (querier.demand.senders(), || querier.source.queries.lock().unwrap().len());
-        let reader = async {
-            if is_rule {
-                drop(querier.for_rule(Principal::system()).all_rows(sql).await);
-            } else {
-                drop(read(querier.submit(sql, &LIMITS).unwrap()).await);
-            }
-        };
+        let reader = if is_rule { querier.for_rule(Principal::system()) } else { querier.clone() };
         let is_waiting = || senders.borrow().contains_key(&L7_FLOW_LOG.number);
         tokio::select! {
-            () = reader => panic!("{sql} did not wait"),
+            _ = reader.all_rows(sql) => panic!("{sql} did not wait"),
             () = until("it waits for the rows", &is_waiting) => assert_eq!(executions(), 0, "{sql}"),
         }
     }

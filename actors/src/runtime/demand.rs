@@ -33,6 +33,21 @@ pub(crate) struct TableState {
     pub(crate) busy_since: Option<Instant>,
 }
 
+/// The longest that any table's writer has kept unread rows, and that any has been inserting.
+#[derive(Debug, Clone, Copy)]
+pub struct Buffering {
+    kept: Duration,
+    busy: Duration,
+}
+
+impl Buffering {
+    /// How much of the time that the oldest batch has `waited` is a lag. Rows that nobody reads have none.
+    pub fn lag(self, waited: Duration) -> Duration {
+        // The buffering of one table must not hide that another is stuck.
+        waited.saturating_sub(self.kept).max(waited.min(self.busy))
+    }
+}
+
 /// A sender that waits for its rows to be committed, until this is dropped.
 #[derive(Debug)]
 pub struct WaitingSender {
@@ -73,10 +88,11 @@ impl Demand {
     /// tables whose number `reads` accepts. Every reader of recent rows must call this first.
     pub async fn catch_up(&self, reads: impl Fn(u32) -> bool) {
         let now = Instant::now();
-        // An older one is stuck in its insert, and must not delay every reader.
-        let ages = Duration::from_secs(BUFFER_SECONDS.into())..UNREAD_AGE_MAX + CATCH_UP_TIMEOUT;
+        let is_older = |since: Option<Instant>, age| since.is_some_and(|it| now >= it + age);
         let is_due = |(table, state): &(&u32, &TableState)| {
-            state.unread_since.is_some_and(|it| ages.contains(&now.saturating_duration_since(it)))
+            // An insert that is stuck must not delay every reader.
+            is_older(state.unread_since, Duration::from_secs(BUFFER_SECONDS.into()))
+                && !is_older(state.busy_since, CATCH_UP_TIMEOUT)
                 && reads(**table)
         };
         let mut tables = self.tables.subscribe();
@@ -85,16 +101,15 @@ impl Demand {
         timeout(CATCH_UP_TIMEOUT, tables.wait_for(|all| !all.iter().any(|it| is_due(&it)))).await.ok();
     }
 
-    /// How much of the time that the oldest batch has `waited` is a lag. Rows that nobody reads have none.
-    pub fn lag(&self, waited: Duration) -> Duration {
+    /// A batch is reported as stored a moment after its buffering ends, so call this before measuring it.
+    pub fn buffering(&self) -> Buffering {
         let (now, mut kept, mut busy) = (Instant::now(), Duration::ZERO, Duration::ZERO);
         for TableState { unread_since, busy_since } in self.tables.borrow().values() {
             let busy_since = busy_since.unwrap_or(now);
             kept = kept.max(busy_since.saturating_duration_since(unread_since.unwrap_or(now)));
             busy = busy.max(now.saturating_duration_since(busy_since));
         }
-        // The buffering of one table must not hide that another is stuck.
-        waited.saturating_sub(kept).max(waited.min(busy))
+        Buffering { kept, busy }
     }
 
     pub(crate) fn set_writer(&self, table: u32, state: TableState) {
@@ -107,19 +122,35 @@ impl Demand {
     }
 
     /// Changes with every request and drain. The value is whether the node is draining.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
+    pub fn subscribe(&self) -> watch::Receiver<bool> {
         self.is_draining.subscribe()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_reader_waits_for_buffered_rows_but_not_for_a_stuck_insert() {
+        let (demand, now) = (Demand::default(), Instant::now());
+        let ago = |seconds| now.checked_sub(Duration::from_secs(seconds));
+        let waits = |unread, busy_since| {
+            demand.set_writer(1, TableState { unread_since: ago(unread), busy_since });
+            demand.catch_up(|_| true).now_or_never().is_none()
+        };
+        assert_eq!(
+            [waits(1, None), waits(30, None), waits(30, ago(0)), waits(30, ago(3))],
+            [false, true, true, false]
+        );
+    }
 
     #[test]
     fn only_the_wait_for_the_store_is_a_lag() {
         let (demand, now, second) = (Demand::default(), Instant::now(), Duration::from_secs(1));
-        let lag = || demand.lag(5 * second).as_secs();
+        let lag = || demand.buffering().lag(5 * second).as_secs();
         assert_eq!(lag(), 5);
         let ago = |seconds: u32| now.checked_sub(seconds * second);
         demand.set_writer(1, TableState { unread_since: ago(5), busy_since: None });

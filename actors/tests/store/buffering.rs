@@ -89,7 +89,7 @@ async fn a_sparse_table_stays_buffered_until_its_agent_stops_sending() {
         assert!(matches!(outcome, Some(Outcome::Committed(id)) if id.seq == seq), "{outcome:?}");
         assert!(timeout(age_max / 5, outcomes.recv()).await.is_err(), "the first table was not buffered");
     }
-    assert!(demand.lag(started.elapsed()) < age_max, "buffering is reported as a lag");
+    assert!(demand.buffering().lag(started.elapsed()) < age_max, "buffering is reported as a lag");
     // A stopping agent waits for this.
     let outcome = timeout(UNREAD_AGE_MAX / 2, outcomes.recv()).await.unwrap();
     assert!(matches!(outcome, Some(Outcome::Committed(id)) if id.seq == 20));

@@ -13,6 +13,7 @@ use std::{
 
 use metaflow_actors::ingester::{self, AckReceiver, Acks, Config, Ingester};
 use metaflow_actors::local_state::Disk;
+use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::runtime::memory::{Memory, Permit};
 use metaflow_actors::runtime::rows::{Accepted, Labeled};
 use metaflow_actors::runtime::supervisor::{Mailbox, Supervisor};
@@ -31,6 +32,7 @@ struct Run {
     supervisor: Supervisor,
     ingester: Ingester,
     memory: Memory,
+    demand: Demand,
     labeler: Mailbox<Accepted>,
     /// `None` if the run should end with every batch still in its WAL.
     writer: Option<Writer>,
@@ -85,7 +87,9 @@ impl Run {
         let memory = Memory::new(memory_bytes);
         let config = Config { wal_bytes_max, ..Config::default() };
         let (supervisor, labeler) = (Supervisor::start().await.unwrap(), Mailbox::default());
-        let ingester = Ingester::new(disk, &config, memory.clone(), labeler.clone());
+        let demand = Demand::default();
+        let ingester =
+            Ingester::new(disk, &config, memory.clone(), labeler.clone()).with_demand(demand.clone());
         let again = ingester.replay_callback();
         let writer = match store {
             Some(store) => {
@@ -102,7 +106,7 @@ impl Run {
         let actor = Labeler(writer.as_ref().map(Writer::handle));
         supervisor.start_actor("labeler", actor, &labeler, again).await.unwrap();
         ingester.start(&supervisor).await.unwrap();
-        Self { supervisor, ingester, memory, labeler, writer }
+        Self { supervisor, ingester, memory, demand, labeler, writer }
     }
 
     async fn send(&self, batch: wire::Batch, reply: &ingester::AckSender) {
@@ -112,7 +116,7 @@ impl Run {
 
     /// Stops like a killed process, waiting only for the disk lock to be released.
     async fn kill(self) {
-        let Self { supervisor, ingester, labeler, writer, memory: _ } = self;
+        let Self { supervisor, ingester, labeler, writer, memory: _, demand: _ } = self;
         drop(writer);
         ingester.stop().await;
         labeler.close().await;
@@ -261,7 +265,7 @@ async fn the_backlog_of_one_agent_leaves_memory_for_another() {
     let log = tempfile::tempdir().unwrap();
     // Nothing is stored, so every forwarded batch keeps its memory.
     let run = Run::start_with_memory(log.path(), None, 1 << 30, 1 << 20, noop_before_insert()).await;
-    let (reply, mut responses) = ingester::acks();
+    let ((reply, mut responses), requests) = (ingester::acks(), run.demand.subscribe());
     for seq in 0..BATCHES {
         run.send(batch(seq, false), &reply).await;
     }
@@ -269,6 +273,7 @@ async fn the_backlog_of_one_agent_leaves_memory_for_another() {
     // The ingester replies after it has forwarded what it can.
     run.ingester.oldest_age().await;
     assert!(run.ingester.metrics().waiting.load(Relaxed) > 0);
+    assert!(requests.has_changed().unwrap(), "the writer was not asked to give up its memory");
     let available = run.memory.pipeline.available();
     run.send(wire::Batch { agent_id: 8, ..batch(0, false) }, &reply).await;
     until("memory to be reserved", async || run.memory.pipeline.available() < available).await;

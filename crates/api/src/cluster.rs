@@ -121,7 +121,7 @@ pub struct Load {
     pub agents: u64,
     /// Bytes in the write-ahead log.
     pub wal_bytes: u64,
-    /// Age of the oldest batch waiting to be stored.
+    /// How long the oldest batch has been waiting for the store.
     pub store_lag_ms: u64,
 }
 

@@ -11,7 +11,7 @@ use crate::config::Config;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Vitals {
-    /// The age of the oldest batch that is not stored yet, if it exceeds `ingest.lag_max`.
+    /// How long the oldest batch has been waiting for the store, if that exceeds `ingest.lag_max`.
     pub(crate) lag_seconds: Option<u64>,
     /// For how long the store has not responded.
     pub(crate) store_down_seconds: Option<u64>,

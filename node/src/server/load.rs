@@ -33,6 +33,7 @@ pub(super) async fn report_load(
     let mut lag = LagEstimator::default();
     let mut ticks = tokio::time::interval(TICK);
     for tick in 0_u64.. {
+        let buffering = demand.buffering();
         let now = ticks.tick().await;
         let ready_for = ready_for(&membership.view().borrow(), now);
         let crashes = u32::try_from(membership.crashes()).unwrap_or(u32::MAX);
@@ -42,7 +43,7 @@ pub(super) async fn report_load(
         if tick.is_multiple_of(LOAD_TICKS) {
             let work = Workload::measure(&ingester, &sessions);
             let waited = lag.update(now, work.accepted, work.waiting);
-            let store_lag_ms = u64::try_from(demand.lag(waited).as_millis());
+            let store_lag_ms = u64::try_from(buffering.lag(waited).as_millis());
             membership.set_load(work.load(store_lag_ms.unwrap_or(u64::MAX)));
         }
     }

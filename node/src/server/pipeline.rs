@@ -99,7 +99,10 @@ impl Pipeline {
             ingester::Config { wal_bytes_max: config.wal.size_max.0, keep_free: config.wal.keep_free.0 };
         let writer = writer_config(config);
         let demand = writer.demand.clone();
-        let ingester = Ingester::new(disk, &log, memory, to_labeler.clone()).with_demand(demand.clone());
+        let mut ingester = Ingester::new(disk, &log, memory, to_labeler.clone());
+        if writer.age_unread.is_some() {
+            ingester = ingester.with_demand(demand.clone());
+        }
         let again = ingester.replay_callback();
         let before_insert = before_insert(dictionary.clone(), store.clone());
         let (exporters, routes) = Exporters::start(&config.exporters, &config.sinks, &store, &before_insert)?;

@@ -2542,7 +2542,7 @@ export interface components {
             agents: number;
             /**
              * Format: int64
-             * @description Age of the oldest batch waiting to be stored.
+             * @description How long the oldest batch has been waiting for the store.
              * @default 0
              */
             store_lag_ms: number;

@@ -207,8 +207,9 @@ impl StandIns {
         };
         format!(
             "WITH {spans} AS first_span, {log} AS first_request, greatest(assumeNotNull((SELECT max(version) \
-             FROM {DROPPED} WHERE table_number IN ({}, {}))), if({lacks_log}, first_request, first_span)) AS \
-             until SELECT toString(if(assumeNotNull((SELECT toUInt32(min(time)) FROM {})) < until, until, 0))",
+             FROM {DROPPED} WHERE table_number IN ({}, {}))), if({lacks_log}, first_request, first_span)) \
+             AS until SELECT \
+             toString(if(assumeNotNull((SELECT toUInt32(min(time)) FROM {})) < until, until, 0))",
             SPANS.number,
             L7_FLOW_LOG.number,
             name(metrics),
