@@ -95,14 +95,9 @@ impl Pipeline {
                 .await
                 .context("failed to start the controller")?;
         let to_labeler = Mailbox::default();
-        let log =
-            ingester::Config { wal_bytes_max: config.wal.size_max.0, keep_free: config.wal.keep_free.0 };
         let writer = writer_config(config);
         let demand = writer.demand.clone();
-        let mut ingester = Ingester::new(disk, &log, memory, to_labeler.clone());
-        if writer.age_unread.is_some() {
-            ingester = ingester.with_demand(demand.clone());
-        }
+        let ingester = new_ingester(config, disk, memory, to_labeler.clone(), &writer);
         let again = ingester.replay_callback();
         let before_insert = before_insert(dictionary.clone(), store.clone());
         let (exporters, routes) = Exporters::start(&config.exporters, &config.sinks, &store, &before_insert)?;
@@ -186,6 +181,19 @@ impl Pipeline {
 
 fn controller_config(is_shared: bool) -> controller::Config {
     controller::Config { clock: clock::seconds, publishes_hosts: is_shared, ..controller::Config::default() }
+}
+
+fn new_ingester(
+    config: &Config,
+    disk: Disk,
+    memory: Memory,
+    labeler: Mailbox<Accepted>,
+    writer: &writer::Config,
+) -> Ingester {
+    let log = ingester::Config { wal_bytes_max: config.wal.size_max.0, keep_free: config.wal.keep_free.0 };
+    let ingester = Ingester::new(disk, &log, memory, labeler);
+    // A shorter buffering holds little memory, and a slow store needs no further small inserts.
+    if writer.age_unread.is_some() { ingester.with_demand(writer.demand.clone()) } else { ingester }
 }
 
 fn writer_config(config: &Config) -> writer::Config {
