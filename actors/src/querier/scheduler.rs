@@ -65,8 +65,8 @@ impl State {
 }
 
 impl<S: QueryBackend> Querier<S> {
-    /// Waits for the buffered rows that a statement reads. Any of them may bring new names to somebody who
-    /// searches only those.
+    /// Waits for the buffered rows that a statement reads. New names are stored with their first rows, so a
+    /// user's lookup of names waits for all tables.
     pub(super) async fn catch_up_for(&self, sql: &str) {
         let read = Vec::from_iter(TABLES.iter().filter(|it| sql.contains(&table_name(it))));
         let has_only_names = read.is_empty() && [DICTIONARY, IDS].iter().any(|it| sql.contains(it));

@@ -21,7 +21,7 @@ pub(crate) type Senders = BTreeMap<u32, usize>;
 pub struct Demand {
     is_draining: watch::Sender<bool>,
     senders: watch::Sender<Senders>,
-    /// By table number, if the writer keeps rows that nobody reads.
+    /// The state of each table's writer, by table number. Empty unless it keeps rows that nobody reads.
     tables: watch::Sender<BTreeMap<u32, TableState>>,
 }
 

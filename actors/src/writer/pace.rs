@@ -33,7 +33,7 @@ impl Arrivals {
         }
     }
 
-    /// That of the one of these agents that has been silent for longest, unless it is unknown.
+    /// The last arrival of the agent that has been silent longest, or `None` if one has no recent batch.
     pub(super) fn earliest(&self, agent_ids: impl Iterator<Item = u32>) -> Option<Instant> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         agent_ids.map(|id| all.get(&id).copied()).min().flatten()
@@ -69,7 +69,7 @@ impl Pace {
     }
 
     /// When a block that was opened at `since` is due, if the table's batches hold `held_bytes`.
-    /// `heard` is the time since which all its agents have sent a batch.
+    /// `heard` returns [`Arrivals::earliest`] for its agents.
     pub(super) fn due(
         &self,
         since: Instant,

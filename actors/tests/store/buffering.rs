@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use metaflow_actors::runtime::rows::{Labeled, Outcome};
 use metaflow_actors::runtime::{demand::UNREAD_AGE_MAX, memory::Budget};
+use metaflow_actors::store::Store;
 use metaflow_actors::writer::{Config, Writer, noop_before_insert};
 use metaflow_schema::tables::NETWORK_MAP_1M;
-use tokio::time::timeout;
+use tokio::{sync::mpsc::Receiver, time::timeout};
 
 use crate::kit::{self, NEW_YEAR, TEST_TIMEOUT};
 
@@ -38,20 +39,25 @@ async fn buffered_rows_are_inserted_on_demand() {
     engine.stop().await;
 }
 
+/// A writer that keeps unread rows, and has used up its burst of prompt inserts on the batches 0 to 19.
+async fn buffering_writer(store: Store, budget: &Budget) -> (Writer, Config, Receiver<Outcome>) {
+    let (report, mut outcomes) = kit::reports();
+    let config = Config { age_min: Duration::ZERO, age_unread: Some(UNREAD_AGE_MAX), ..Config::default() };
+    let writer = Writer::start(store, config.clone(), noop_before_insert(), report, || ()).await;
+    for seq in 0..20 {
+        writer.handle().write(kit::labeled(budget, seq, &[NEW_YEAR], false).await).await.unwrap();
+        timeout(TEST_TIMEOUT, outcomes.recv()).await.unwrap();
+    }
+    (writer, config, outcomes)
+}
+
 #[tokio::test]
 async fn a_reader_gets_the_rows_that_were_kept_because_nobody_read_them() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
-    let (report, mut outcomes) = kit::reports();
-    let config = Config { age_min: Duration::ZERO, age_unread: Some(UNREAD_AGE_MAX), ..Config::default() };
-    let (demand, age_max) = (config.demand.clone(), config.age_max);
-    let writer = Writer::start(store, config, noop_before_insert(), report, || ()).await;
     let budget = Budget::new(64 << 20);
+    let (writer, Config { demand, age_max, .. }, mut outcomes) = buffering_writer(store, &budget).await;
     let write = async |seq| writer.handle().write(kit::labeled(&budget, seq, &[NEW_YEAR], false).await).await;
-    for seq in 0..20 {
-        write(seq).await.unwrap();
-        timeout(TEST_TIMEOUT, outcomes.recv()).await.unwrap();
-    }
     for seq in 20..24 {
         write(seq).await.unwrap();
         assert!(timeout(age_max / 3, outcomes.recv()).await.is_err(), "batch {seq} was not buffered");
@@ -70,16 +76,9 @@ async fn a_reader_gets_the_rows_that_were_kept_because_nobody_read_them() {
 async fn a_sparse_table_stays_buffered_until_its_agent_stops_sending() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
-    let (report, mut outcomes) = kit::reports();
-    let config = Config { age_min: Duration::ZERO, age_unread: Some(UNREAD_AGE_MAX), ..Config::default() };
-    let (demand, age_max) = (config.demand.clone(), config.age_max);
-    let writer = Writer::start(store, config, noop_before_insert(), report, || ()).await;
     let budget = Budget::new(64 << 20);
+    let (writer, Config { demand, age_max, .. }, mut outcomes) = buffering_writer(store, &budget).await;
     let batch = async |seq| kit::labeled(&budget, seq, &[NEW_YEAR], false).await;
-    for seq in 0..20 {
-        writer.handle().write(batch(seq).await).await.unwrap();
-        timeout(TEST_TIMEOUT, outcomes.recv()).await.unwrap();
-    }
     let started = Instant::now();
     writer.handle().write(batch(20).await).await.unwrap();
     for seq in 21..28 {
