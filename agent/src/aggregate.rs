@@ -436,7 +436,7 @@ impl Emitter {
     fn accept_second(&mut self, report: &FlowReport, now: u64, host: &FlowHost<'_>) {
         let peers = self.peer_cache.peers(&report.info, now, host);
         let second = second_of(report.start_time);
-        let first_in_minute = self.peer_cache.first_in_minute(report.info.flow_id, second / 60);
+        let first_in_minute = self.peer_cache.first_in_minute(report, second / 60);
         if peers.is_own(host) {
             self.counters.own += 1;
         } else {

@@ -17,7 +17,7 @@ use rustc_hash::FxHashMap;
 use super::eviction;
 use crate::endpoints::FlowEndpoints;
 use crate::host::lookup::HostInfo;
-use crate::network::flow::FlowInfo;
+use crate::network::flow::{FlowInfo, FlowReport};
 use link::Link;
 use nat::FlowHost;
 
@@ -115,7 +115,8 @@ impl RowPeers {
 const CLOSED_TTL_US: u64 = 30_000_000;
 /// How long an idle flow stays cached before it is looked up again.
 const IDLE_TTL_US: u64 = 600_000_000;
-/// The host's socket tables can be a second old, so a failed process lookup is retried a few times.
+/// The host's socket tables can be a second old, and eBPF may report a socket at any moment. So a failed
+/// process lookup is repeated for every row, during a few of these intervals.
 const RETRY_INTERVAL_US: u64 = 1_000_000;
 const RETRIES: u8 = 4;
 /// How often expired flows are evicted.
@@ -148,9 +149,11 @@ impl PeerCache {
         let entry = self.entries.get_mut(&flow.flow_id);
         if let Some(entry) = entry.filter(|entry| is_same(&entry.peers, flow)) {
             entry.used = now;
-            if entry.retries > 0 && now >= entry.resolved_at + RETRY_INTERVAL_US {
-                entry.resolved_at = now;
-                entry.retries -= 1;
+            if entry.retries > 0 {
+                if now >= entry.resolved_at + RETRY_INTERVAL_US {
+                    entry.resolved_at = now;
+                    entry.retries -= 1;
+                }
                 resolve(&mut entry.peers, flow, host);
                 if is_resolved(&entry.peers) {
                     entry.retries = 0;
@@ -185,10 +188,13 @@ impl PeerCache {
 
     /// Whether this is the flow's first report in this minute. For uncached flows, every report counts as the
     /// first.
-    pub(super) fn first_in_minute(&mut self, flow_id: u64, minute: u32) -> bool {
-        self.entries
-            .get_mut(&flow_id)
-            .is_none_or(|entry| std::mem::replace(&mut entry.minute, minute) != minute)
+    pub(super) fn first_in_minute(&mut self, report: &FlowReport, minute: u32) -> bool {
+        let Some(entry) = self.entries.get_mut(&report.info.flow_id) else { return true };
+        // A report that has waited for its process can follow the flow's next one.
+        if minute + 1 == entry.minute {
+            return report.is_new;
+        }
+        std::mem::replace(&mut entry.minute, minute) != minute
     }
 
     pub(super) fn close(&mut self, flow_id: u64, now: u64) {

@@ -1,6 +1,7 @@
 //! Tests of the rows that the emitter produces from flows and requests.
 
 mod dns;
+mod held_reports;
 mod overload;
 mod probes;
 mod sidecars;

@@ -37,7 +37,7 @@ pub(super) struct Lifecycle {
     flows: u64,
     /// Processes with a new socket, not yet collected.
     pub(super) new_socket_pids: Vec<u32>,
-    /// Failed connections and new UDP clients with their processes. They are collected after each poll.
+    /// New client sockets with their processes. They are collected after each poll.
     pub(super) brief_sockets: Vec<(SocketEndpoints, u32)>,
     pub(super) unseen_tls: ProcessCounts,
     /// Events from sockets beyond the tracking limit.
@@ -68,6 +68,7 @@ impl Lifecycle {
         if let Some(pid) = pipeline.correlator.on_opened(socket, links) {
             // The server may respond before the client's first system call is reported as finished.
             pipeline.owners.insert(endpoints, pid);
+            self.brief_sockets.push((endpoints, pid));
         }
         if !is_client {
             self.servers.insert(endpoints.local.port());

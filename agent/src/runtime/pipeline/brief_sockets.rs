@@ -1,5 +1,5 @@
-//! Finds the process of flows whose socket is gone before a scan of the host: failed connections and UDP
-//! clients. The eBPF thread reports these sockets later than the capture thread reports their packets, so
+//! Finds the client of flows whose socket is gone before a scan of the host: short and failed connections,
+//! and UDP. The eBPF thread reports these sockets later than the capture thread reports their packets, so
 //! such flows wait for a moment.
 
 use std::collections::VecDeque;
@@ -23,6 +23,8 @@ const GENERATION_US: u64 = 5_000_000;
 const GENERATION_MAX: usize = 14_000;
 /// Twice the eBPF thread's poll interval.
 const HOLD_US: u64 = 1_000_000;
+/// An older connection has been reported, or never will be.
+const NEW_US: u64 = 2 * HOLD_US;
 /// Further reports do not wait.
 const HELD_MAX: usize = 4_096;
 
@@ -32,8 +34,9 @@ pub struct BriefSockets(Mutex<Generations>);
 
 #[derive(Debug, Default)]
 struct Generations {
-    /// The newer one first. A wildcard address is always that of IPv4.
-    pids: [FxHashMap<SocketEndpoints, u32>; 2],
+    /// The newer one first, each process with the time of its report. A wildcard address is always that of
+    /// IPv4.
+    pids: [FxHashMap<SocketEndpoints, (u32, u64)>; 2],
     began: u64,
 }
 
@@ -62,7 +65,23 @@ impl BriefSockets {
             if endpoints.local.ip().is_unspecified() {
                 endpoints.local.set_ip(Ipv4Addr::UNSPECIFIED.into());
             }
-            pids[0].insert(endpoints, pid);
+            pids[0].insert(endpoints, (pid, now));
+        }
+    }
+
+    /// Forgets the connections that had the ports of these flows before them. A socket is always reported
+    /// after its first packet.
+    fn forget_predecessors<'a>(&self, flows: impl Iterator<Item = (&'a FlowEndpoints, u64)>) {
+        let mut known = self.lock();
+        for (flow, first_seen) in flows.filter(|(flow, _)| is(flow, Transport::Tcp)) {
+            let [local, remote] = [(flow.client_ip, flow.client_port), (flow.server_ip, flow.server_port)]
+                .map(SocketAddr::from);
+            let endpoints = SocketEndpoints { transport: Transport::Tcp, local, remote };
+            for pids in &mut known.pids {
+                if pids.get(&endpoints).is_some_and(|(_, reported)| *reported < first_seen) {
+                    pids.remove(&endpoints);
+                }
+            }
         }
     }
 
@@ -72,7 +91,7 @@ impl BriefSockets {
         let known = self.lock();
         [flow.client_ip, IpAddr::V4(Ipv4Addr::UNSPECIFIED)].into_iter().find_map(|ip| {
             let endpoints = SocketEndpoints { transport, local: (ip, flow.client_port).into(), remote };
-            known.pids.iter().find_map(|pids| pids.get(&endpoints).copied())
+            known.pids.iter().find_map(|pids| pids.get(&endpoints).map(|(pid, _)| *pid))
         })
     }
 
@@ -83,16 +102,19 @@ impl BriefSockets {
 
 impl HeldReports {
     /// Takes the reports out of `input` whose process may yet be reported, and puts back those that are due.
-    pub(super) fn exchange(&mut self, input: &mut Input, now: u64, host: &dyn HostInfo) {
+    pub(super) fn exchange(&mut self, input: &mut Input, now: u64, host: &Supplemented<'_>) {
+        let reported = input.seconds.iter().chain(&input.logs).map(|report| &report.info);
+        let flows = input.records.iter().map(|(info, _)| info).chain(reported);
+        host.1.forget_predecessors(flows.map(|info| (&info.endpoints, info.first_seen)));
         for (held, reports) in [(&mut self.seconds, &mut input.seconds), (&mut self.logs, &mut input.logs)] {
-            reports.retain(|report| {
-                let waits = held.len() < HELD_MAX && lacks_process(report, host);
-                held.extend(waits.then_some((now.saturating_add(HOLD_US), *report)));
-                !waits
-            });
             // The clock may have been set back.
             let is_waiting = |due: u64| (1..=HOLD_US).contains(&due.saturating_sub(now));
             let due = held.iter().take_while(|(due, _)| !is_waiting(*due)).count();
+            reports.retain(|report| {
+                let waits = held.len() - due < HELD_MAX && lacks_process(report, host);
+                held.extend(waits.then_some((now.saturating_add(HOLD_US), *report)));
+                !waits
+            });
             reports.splice(..0, held.drain(..due).map(|(_, report)| report));
         }
     }
@@ -115,7 +137,9 @@ fn has_local_client(flow: &FlowEndpoints, host: &dyn HostInfo) -> bool {
 fn lacks_process(report: &FlowReport, host: &dyn HostInfo) -> bool {
     let flow = &report.info.endpoints;
     let is_unanswered = report.total_tx.tcp_flags & !report.total_rx.tcp_flags & flags::SYN != 0;
-    (is_unanswered || is(flow, Transport::Udp)) && has_local_client(flow, host) && host.pids(flow).0 == 0
+    let is_new = report.end_time.saturating_sub(report.info.first_seen) <= NEW_US;
+    let may_be_reported = is(flow, Transport::Udp) || is(flow, Transport::Tcp) && (is_new || is_unanswered);
+    may_be_reported && has_local_client(flow, host) && host.pids(flow).0 == 0
 }
 
 impl HostInfo for Supplemented<'_> {
@@ -153,6 +177,19 @@ impl HostInfo for Supplemented<'_> {
 mod tests {
     use super::*;
     use crate::host::inventory::Host;
+
+    #[test]
+    fn a_connection_does_not_get_the_process_that_had_its_port_before() {
+        let brief = BriefSockets::default();
+        let [local, remote] = ["10.0.0.1:5000", "10.0.0.9:80"].map(|address| address.parse().unwrap());
+        brief.record(&[(SocketEndpoints { transport: Transport::Tcp, local, remote }, 7)], 1_000);
+        let (client_ip, server_ip) = (local.ip(), remote.ip());
+        let flow = FlowEndpoints { client_ip, server_ip, client_port: 5000, server_port: 80, ip_protocol: 6 };
+        for (first_seen, expected) in [(900, Some(7)), (1_100, None)] {
+            brief.forget_predecessors([(&flow, first_seen)].into_iter());
+            assert_eq!(brief.client_pid(&flow), expected);
+        }
+    }
 
     #[test]
     fn a_wildcard_socket_matches_only_local_clients_and_is_forgotten() {
