@@ -22,7 +22,8 @@ pub(crate) use self::recent_losses::RecentLosses;
 /// Cardinality limit for loss reasons, needed because nodes can send their own.
 const REASONS_MAX: usize = 64;
 
-/// Reasons for lost rows or packets. The names are part of the status output.
+/// Reasons for lost rows or packets. The names are part of the status output. Operators alert on their total,
+/// so what an agent merely cannot read belongs in [`metaflow_protocols::unread`].
 pub mod reason {
     /// The spool reached its size limit, so the oldest batches were deleted.
     pub const SPOOL_FULL: &str = "spool_full";
@@ -49,22 +50,9 @@ pub mod reason {
     pub const EVENT_DROPS: &str = "event_drops";
     /// Long transfers of which only the start and end were copied, because the agent could not keep up.
     pub const SHORTENED_TRANSFERS: &str = "shortened_transfers";
-    /// Socket transfers whose bytes could not be read (sendfile, io_uring).
-    pub const UNSEEN_TRANSFERS: &str = "unseen_transfers";
-    /// TLS connections whose plaintext was not captured, because the program has no supported TLS library or
-    /// no symbols to probe.
-    pub const UNSEEN_TLS: &str = "unseen_tls";
-    /// Go programs that could not be probed: built with Go before 1.17, with an unknown version, or without
-    /// debug information.
-    pub const UNSEEN_GO: &str = "unseen_go_programs";
-    /// io_uring submissions on kernels that do not expose which of them are transfers.
-    pub const IO_URING_SUBMISSIONS: &str = "io_uring_submissions";
     /// Stack samples, file events and process events lost because the kernel's buffer was full or they
     /// exceeded the agent's limits.
     pub const HOST_EVENT_DROPS: &str = "host_event_drops";
-    /// Stack samples that were unwound only by frame pointers, because the agent was behind. They count in
-    /// profiles, but may lack callers.
-    pub const SHALLOW_STACKS: &str = "shallow_stacks";
     /// Requests beyond `limits.request_rows_max`. They count in metrics but get no row in the request log.
     pub const REQUEST_ROWS: &str = "request_rows";
     /// Events from sockets beyond `ebpf.sockets_max`.
@@ -226,6 +214,11 @@ impl Metrics {
         if !unread.is_empty() {
             self.unread.lock().unwrap_or_else(PoisonError::into_inner).merge(unread);
         }
+    }
+
+    /// Like [`Self::record_unparsed`], for a reason without a protocol or program.
+    pub(crate) fn count_unparsed(&self, reason: &'static str, count: u64) {
+        self.unread.lock().unwrap_or_else(PoisonError::into_inner).add("", reason, "", count);
     }
 
     pub fn unread(&self) -> Vec<Unread> {

@@ -69,7 +69,7 @@ use crate::runtime::limiter::{
 use crate::runtime::pipeline::{BatchEncoder, CHUNK_QUEUE_CAPACITY, OutputChunk, Settings};
 use crate::{aggregate, clock, observed, watchdog};
 use metaflow_discovery::{DiscoveryProviders, VirtualMachine};
-use metaflow_protocols::{UnparsedTraffic, unread};
+use metaflow_protocols::unread;
 
 /// A running agent, excluding its packet source.
 struct Process {
@@ -402,10 +402,9 @@ async fn limiter(
 /// `counted` is the number of skipped calls already recorded in the metrics.
 fn count_contained_faults(metrics: &Metrics, counted: &mut u64) {
     metrics.record_loss(reason::PARSER_PANICS, watchdog::take_caught_panics());
-    let (mut blocked, skipped) = (UnparsedTraffic::default(), observed::skipped_calls());
-    blocked.add("", unread::BLOCKED_READS, "", skipped - std::mem::replace(counted, skipped));
-    blocked.add("", unread::NOT_ENRICHED, "", metaflow_protocols::plugin::take_unenriched());
-    metrics.record_unparsed(blocked);
+    let skipped = observed::skipped_calls();
+    metrics.count_unparsed(unread::BLOCKED_READS, skipped - std::mem::replace(counted, skipped));
+    metrics.count_unparsed(unread::NOT_ENRICHED, metaflow_protocols::plugin::take_unenriched());
 }
 
 fn limits(config: &Config) -> ResourceLimits {

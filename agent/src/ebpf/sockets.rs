@@ -69,8 +69,6 @@ pub struct Counters {
     pub unattributed: u64,
     /// Transfers preceded by missed bytes.
     pub gaps: u64,
-    /// TLS connections whose plaintext no probe reported.
-    pub unseen_tls: u64,
     /// Sockets shed because the agent exceeded its limits.
     pub shed: u64,
 }
@@ -272,8 +270,8 @@ impl Sockets {
         std::mem::take(&mut self.lifecycle.new_socket_pids)
     }
 
-    /// Returns the failed connections and the new UDP clients since the last call, with their processes. Most
-    /// are gone before a scan of the host can find them.
+    /// Returns the new client sockets since the last call, with their processes. Many are gone before a scan
+    /// of the host can find them.
     pub fn take_brief_sockets(&mut self) -> Vec<(SocketEndpoints, u32)> {
         std::mem::take(&mut self.lifecycle.brief_sockets)
     }
@@ -306,7 +304,6 @@ impl Sockets {
             excess: self.lifecycle.excess,
             unattributed: self.unattributed + self.tls.unattributed.total,
             gaps: self.gaps,
-            unseen_tls: self.lifecycle.unseen_tls.total,
             shed: self.lifecycle.shed,
         }
     }

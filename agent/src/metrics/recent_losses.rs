@@ -7,8 +7,8 @@ use super::{Losses, reason};
 /// How long the agent counts as losing data after a loss. Further losses are not logged during this time.
 const RECENT_LOSS_WINDOW: Duration = Duration::from_secs(60);
 
-/// Description and remedy for each loss reason. The other reasons are not losses: unparsed traffic and load
-/// shedding are reported elsewhere.
+/// Description and remedy for the reasons that make an agent's status `losing`. Load shedding has a status of
+/// its own.
 const LOSS_MESSAGES: [(&str, &str); 12] = [
     (
         reason::LOG_RECORDS,
@@ -103,7 +103,7 @@ mod tests {
             let counts = messages.iter().filter_map(|words| words.split(' ').next()?.parse().ok());
             (counts.collect::<Vec<u64>>(), recent.words(now).split(' ').next().unwrap_or_default())
         };
-        assert_eq!(look(0, reason::UNSEEN_TLS, 7), (vec![], ""));
+        assert_eq!(look(0, reason::SHED_PACKETS, 7), (vec![], ""));
         assert_eq!(look(1, reason::EVENT_DROPS, 7), (vec![7], "events"));
         assert_eq!(look(2, reason::EVENT_DROPS, 3), (vec![], "events"));
         assert_eq!(look(3, "rejected: too old", 2), (vec![2], "rows"));

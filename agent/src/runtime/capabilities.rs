@@ -105,15 +105,14 @@ const LOOPBACK_RING: u32 = 64 << 10;
 const LIMITS: [&str; 6] = [
     "call stacks in programs built without frame pointers: profiles show little more than the innermost \
      function",
-    "TLS in NSS and Java, and in stripped programs that embed OpenSSL or rustls (counted as unseen_tls and \
+    "TLS in NSS and Java, and in stripped programs that embed OpenSSL or rustls (counted as unparsed and \
      named in the log output)",
     "goroutines and TLS in Go programs older than 1.17, newer than 1.27 without debug information, or \
-     obfuscated (counted as unseen_go_programs and named in the log output)",
+     obfuscated (counted as unparsed and named in the log output)",
     "paths and headers that an HTTP/2 or gRPC connection sent before the agent started and has only \
      referenced since: they are missing from the rows",
     "Unix socket datagrams (counted as unix_datagrams)",
-    "payloads of sendfile and splice, and some of io_uring (counted as unseen_transfers if their length is \
-     known)",
+    "payloads of sendfile and splice, and some of io_uring (counted as unparsed if their length is known)",
 ];
 
 fn print_report(out: &mut dyn Write, report: Vec<Capability>) -> io::Result<()> {

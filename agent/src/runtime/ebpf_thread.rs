@@ -461,19 +461,18 @@ impl EbpfWorker {
         let Losses { dropped, unseen, unix_datagrams, submitted, shortened, unseen_go } = self.counted;
         self.metrics.record_loss(reason::EVENT_DROPS, losses.dropped.saturating_sub(dropped));
         self.metrics.record_loss(reason::SHORTENED_TRANSFERS, losses.shortened.saturating_sub(shortened));
-        self.metrics.record_loss(reason::UNSEEN_TRANSFERS, losses.unseen.saturating_sub(unseen));
-        self.metrics.record_loss(reason::IO_URING_SUBMISSIONS, losses.submitted.saturating_sub(submitted));
-        self.metrics.record_loss(reason::UNSEEN_GO, losses.unseen_go.saturating_sub(unseen_go));
+        self.metrics.count_unparsed(unread::UNREADABLE_PAYLOAD, losses.unseen.saturating_sub(unseen));
+        self.metrics.count_unparsed(unread::URING_SUBMISSIONS, losses.submitted.saturating_sub(submitted));
+        self.metrics.count_unparsed(unread::UNPROBED_GO, losses.unseen_go.saturating_sub(unseen_go));
         let datagrams = losses.unix_datagrams.saturating_sub(unix_datagrams);
         Metrics::add(&self.metrics.unix_datagrams, datagrams);
         self.counted = losses;
         if let Some(percent) = self.run_time.tick(|| probes.program_ids()) {
             self.metrics.ebpf_percent.store(percent, Ordering::Relaxed);
         }
-        let sockets::Counters { excess, unseen_tls, shed, .. } = self.sockets.counters();
+        let sockets::Counters { excess, shed, .. } = self.sockets.counters();
         self.metrics.record_loss(reason::SHED_SOCKETS, shed - self.socket_counters.shed);
         self.metrics.record_loss(reason::EXCESS_SOCKETS, excess - self.socket_counters.excess);
-        self.metrics.record_loss(reason::UNSEEN_TLS, unseen_tls - self.socket_counters.unseen_tls);
         self.socket_counters = self.sockets.counters();
         self.report_unparsed(&inventory);
     }

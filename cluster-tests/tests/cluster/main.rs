@@ -21,3 +21,4 @@ mod trace_quality;
 mod traces;
 mod tunnels;
 mod unix_trace;
+mod unparsed;

@@ -26,6 +26,13 @@ pub mod unread {
     /// A TLS library's read or write for which there is no evidence of the connection.
     pub const UNATTRIBUTED_TLS: &str = "TLS plaintext whose connection is unknown";
     pub const INDIRECT: &str = "transfer through io_uring or splice";
+    pub const UNREADABLE_PAYLOAD: &str = "transfer whose payload cannot be read";
+    /// The kernel does not expose which submissions are transfers.
+    pub const URING_SUBMISSIONS: &str = "io_uring submission that may be a transfer";
+    /// Built with Go before 1.17, or with an unknown version and without debug information.
+    pub const UNPROBED_GO: &str = "Go program that cannot be probed";
+    /// It counts in profiles, but may lack callers.
+    pub const SHALLOW_STACKS: &str = "stack sample unwound only by frame pointers";
     pub const EXCLUDED_PORTS: &str = "server at a port of capture.excluded_ports";
     pub const EXCLUDED_PROCESSES: &str = "process left out by ebpf.excluded_processes";
     /// The kernel cannot report the traffic of busy host-local servers, and their packets are not captured.

@@ -16,7 +16,7 @@ pub(super) const ALL_LOST: &str =
     "requests are observed only in packets, without TLS, threads or links to downstream requests";
 pub(super) const IO_URING: &str = "io_uring transfers";
 pub(super) const IO_URING_LOST: &str =
-    "requests are not observed on the side that uses io_uring; operations are counted (io_uring_submissions)";
+    "requests are not observed on the side that uses io_uring; operations are counted (unparsed)";
 pub(super) const TLS: &str = "TLS libraries (uprobes)";
 pub(super) const TLS_LOST: &str = "requests over TLS are not observed";
 pub(super) const RUST: &str = "TLS in Rust programs with symbols (uprobes on rustls)";

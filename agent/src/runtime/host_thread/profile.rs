@@ -13,6 +13,7 @@ use std::{
     time::Instant,
 };
 
+use metaflow_protocols::unread;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 
@@ -211,7 +212,7 @@ impl StackSampler {
         }
         metrics.record_loss(reason::HOST_EVENT_DROPS, lost + self.profile.take_excess());
         if probes::copies_stacks() {
-            metrics.record_loss(reason::SHALLOW_STACKS, self.profile.take_uncopied());
+            metrics.count_unparsed(unread::SHALLOW_STACKS, self.profile.take_uncopied());
         }
         let reported = std::mem::take(&mut self.waits) + lost;
         let odds = profiling::off_cpu_rate(self.odds, reported, *off_cpu_budget);

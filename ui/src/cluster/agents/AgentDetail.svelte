@@ -78,12 +78,23 @@
         {/if}
         {#if agent.last_error}<p class="bad">Last error: {agent.last_error}</p>{/if}
         {#if Object.keys(agent.losses).length}
-          <h3>Dropped or unobserved data</h3>
+          <h3>Dropped data</h3>
           <dl class="losses">
             {#each Object.entries(agent.losses) as [reason, count] (reason)}
               <div>
                 <dt class="code">{reason}</dt>
                 <dd><b>{amount(count)}</b> {describeLoss(reason)}</dd>
+              </div>
+            {/each}
+          </dl>
+        {/if}
+        {#if Object.keys(agent.unparsed).length}
+          <h3>Seen but not parsed</h3>
+          <dl class="losses">
+            {#each Object.entries(agent.unparsed) as [what, count] (what)}
+              <div>
+                <dt>{what}</dt>
+                <dd><b>{amount(count)}</b></dd>
               </div>
             {/each}
           </dl>

@@ -13,14 +13,8 @@ const LOSSES: Record<string, string> = {
   connection_ends: "Connection close events that the kernel could not report.",
   shortened_transfers: "Large transfers truncated because they arrived too fast. Raise ebpf.ring.",
   event_drops: "Requests that arrived faster than the agent could read them. Raise ebpf.ring.",
-  unseen_transfers: "Transfers whose payload cannot be read, such as sendfile calls. This is not data loss.",
-  unseen_tls: "TLS connections that use an unsupported library. Their packets are still counted.",
-  unseen_go_programs: "Go programs that cannot be instrumented. The agent's log lists them.",
-  io_uring_submissions: "io_uring operations that cannot be distinguished on this kernel.",
   host_event_drops:
     "Stack samples and process events dropped for lack of buffer space. Profiles have fewer samples.",
-  shallow_stacks:
-    "Stack samples that may lack callers because the agent was behind. Lower profile.frequency.",
   request_rows: "Requests not logged because of limits.request_rows_max. Metrics still count them.",
   usage_samples: "Samples of host metrics dropped because processes or containers had too many names.",
   telemetry_rejected: "Invalid or excess samples, log records and spans. The agent's log names the sender.",

@@ -95,18 +95,17 @@ mod tests {
         let entered = host.now();
         host.transfer(3, 70, IoDirection::Out, RECORD);
         host.plain(0xa, 70, IoDirection::Out, entered, GET);
-        let count = |host: &Host| host.sockets.counters().unseen_tls;
         host.tick(1_000);
-        assert_eq!(count(&host), 0, "its library may be found yet");
+        assert!(host.sockets.take_unseen_tls().is_empty(), "its library may be found yet");
         host.tick(5_000);
         host.tick(7_000);
-        assert_eq!((count(&host), host.sockets.take_unseen_tls()), (1, FxHashMap::from_iter([(7, 1)])));
+        assert_eq!(host.sockets.take_unseen_tls(), FxHashMap::from_iter([(7, 1)]));
         // A connection that closes within the grace period is counted on close.
         talk(&mut host, 4, 4);
         host.close(4);
         host.close(1);
         host.tick(8_000);
-        assert_eq!((count(&host), host.sockets.take_unseen_tls()), (2, FxHashMap::from_iter([(7, 1)])));
+        assert_eq!(host.sockets.take_unseen_tls(), FxHashMap::from_iter([(7, 1)]));
         assert!(host.sockets.take_unseen_tls().is_empty());
     }
 }
