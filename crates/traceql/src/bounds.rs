@@ -8,7 +8,7 @@ use metaflow_query::selection::{Expr as Sql, Literal, Operator, Predicate, field
 
 use crate::{
     expr::Expr,
-    fields::{Field, Format, Item, Source},
+    fields::{Derived, Field, Format, Item, Source},
     value::{Comparison, Value},
     view::{View, text},
 };
@@ -54,6 +54,34 @@ impl Bounds {
             Expr::Field(at) => Self::of_field(&fields[*at], test, view),
             _ => Self::at_most(may_exist(subject, fields, view)),
         }
+    }
+
+    /// A condition on the root span of any trace that has a span for which `expr` holds.
+    pub(crate) fn of_root(expr: &Expr, fields: &[Field], view: View) -> Predicate {
+        let each = |both: &[Expr; 2]| both.iter().map(|it| Self::of_root(it, fields, view)).collect();
+        let (at, constant) = match expr {
+            Expr::And(both) => return all(each(both)),
+            Expr::Or(both) => return any(each(both)),
+            Expr::Compare(Comparison::Equal, both) => match &**both {
+                // A trace without a root has empty names, and long ones are shortened.
+                [Expr::Field(at), Expr::Constant(constant @ Value::Text(text))]
+                    if (1..PATTERN_BYTES_MAX).contains(&text.len()) =>
+                {
+                    (*at, constant)
+                }
+                _ => return Predicate::constant(true),
+            },
+            _ => return Predicate::constant(true),
+        };
+        let subject = match fields[at].derived {
+            Some(Derived::RootService) => Field::service(),
+            Some(Derived::RootName) => Field::name(),
+            _ => return Predicate::constant(true),
+        };
+        let tests = [(subject, constant), (Field::is_root(), &Value::Bool(true))];
+        let possible =
+            |(it, value)| Self::of_field(&it, Test::Compare(Comparison::Equal, value), view).possible;
+        all(tests.into_iter().map(possible).collect())
     }
 
     fn of_field(subject: &Field, test: Test<'_>, view: View) -> Self {

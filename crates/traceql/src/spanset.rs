@@ -75,7 +75,13 @@ impl Query {
     /// A condition that at least one row of every matching trace satisfies.
     pub(crate) fn candidates(&self) -> Test {
         let witness = self.root.witness(&self.fields);
-        View::ALL.map(|view| Bounds::of(&witness, &self.fields, view).possible)
+        let [own, of_root]: [Test; 2] = [
+            View::ALL.map(|view| Bounds::of(&witness, &self.fields, view).possible),
+            View::ALL.map(|view| Bounds::of_root(&witness, &self.fields, view)),
+        ];
+        // The two may be about different spans, so only one of them can apply.
+        let is_open = |test: &Test| test.contains(&Predicate::constant(true));
+        if is_open(&own) && !is_open(&of_root) { of_root } else { own }
     }
 
     /// The query as a condition on each span, unless the outcome in this view depends on other spans.

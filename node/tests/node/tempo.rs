@@ -168,6 +168,10 @@ async fn check_search(client: &Client<'_>, host: &str) {
         ("{ .items * 25ms = duration }", &["checkout: checkout"]),
         // What an agent observes changes neither the size nor the leaves of an application's trace.
         (r#"{ rootName = "checkout" } | count() = 2"#, &["checkout: checkout, charge"]),
+        (
+            r#"{ rootName = "GET /home" && traceDuration > 1ms && nestedSetParent < 0 }"#,
+            &["GET /home: GET /home"],
+        ),
         (r#"{} !< { name = "charge" }"#, &["checkout: charge"]),
         ("{} | count() < 2", &["GET /idle: GET /idle"]),
     ] {
@@ -186,6 +190,10 @@ async fn check_search(client: &Client<'_>, host: &str) {
     let metrics = json!({ "inspectedTraces": 1, "completedJobs": 1, "totalJobs": 1 });
     let query = [("q", r#"{ .service.name = "cart" } | select(.items)"#), ("spss", "1"), ("limit", "1")];
     assert_eq!(client.get("search", &query).await, json!({ "traces": [trace], "metrics": metrics }));
+    // Other traces are not even loaded, or a busy service would hide all others.
+    let by_root = [("q", r#"{ rootServiceName = "cart" && traceDuration > 1ms }"#)];
+    let found = client.get("search", &by_root).await;
+    assert_eq!((&found["traces"][0]["traceID"], &found["metrics"]), (&json!(TRACE_ID), &metrics));
 }
 
 async fn check_traces(client: &Client<'_>) {
