@@ -72,6 +72,19 @@ async fn top_and_traces_show_ingested_requests() {
 }
 
 #[tokio::test]
+async fn a_result_that_ends_at_the_default_limit_says_so() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let (agent_id, sender, mut acks) = node.ingest("busy").await;
+    sender.send(requests(agent_id, 1, 10_001, now() - 5)).await.unwrap();
+    acks_until(&mut acks, |ack| covers(&ack.committed, 1)).await;
+    for (limit, rows, is_cut) in [("", 10_000, true), ("LIMIT 20000", 10_001, false)] {
+        let response = node.sql("", &format!("SELECT endpoint FROM l7_flow_log {limit}")).await;
+        assert_eq!((response.rows().len(), response.description().contains("may be more")), (rows, is_cut));
+    }
+}
+
+#[tokio::test]
 async fn counts_are_provisional_until_the_rollups_have_the_late_rows() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(dir.path()).await;

@@ -21,7 +21,7 @@ use metaflow_actors::{
 };
 use metaflow_api::query::{ColumnSchema, LabelType, Partial, QueryRequest, QueryResponse, ResultSet};
 use metaflow_api::{ErrorResponse, OptStatus};
-use metaflow_query::{ColumnKind, Export, Format};
+use metaflow_query::{ColumnKind, Export, Format, ROWS_DEFAULT};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -235,6 +235,9 @@ async fn result_set(
 ) -> Result<(ResultSet<Box<RawValue>>, Vec<String>), querier::Error> {
     let mut rows: Rows<Box<RawValue>> = querier.query(sql, request).await?;
     let values = rows.collect().await?;
+    if values.len() as u64 == ROWS_DEFAULT {
+        rows.notes.push(format!("there may be more than these {ROWS_DEFAULT} rows: set a higher LIMIT"));
+    }
     let columns = rows.columns.iter().map(|column| column.name.clone()).collect();
     let schemas = rows
         .columns

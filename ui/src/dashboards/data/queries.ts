@@ -262,7 +262,7 @@ export async function runSql(request: Request, context: Context, signal?: AbortS
   const notes = response.DESCRIPTION.split("; ").filter(
     (note) => note && note !== response.partial?.message && !note.endsWith("time zone UTC"),
   );
-  const limit = Number(/\bLIMIT\s+(\d+)[\s;]*$/i.exec(sql)?.[1] ?? ROWS_MAX);
+  const limit = Number(/\bLIMIT\s+(\d+)[\s;]*$/i.exec(sql)?.[1]);
   if (values.length === limit && limit > 1) notes.push(`only the first ${limit} rows are shown`);
   const seriesLimit = Number(/\bSLIMIT\s+(\d+)/i.exec(sql)?.[1]);
   const columns = schemas.map(({ label_type: label, value_type: type, unit }, at): Field => {
