@@ -39,6 +39,7 @@ cmd_bench() {
     if [[ intake = *"$part"* ]]; then bench_intake "$@"; fi
     if [[ java_agent = *"$part"* ]]; then bench_java_agent; fi
     if [[ idle = *"$part"* ]]; then bench_idle; fi
+    if [[ demo = *"$part"* ]]; then bench_demo; fi
     say "results are in bench/"
 }
 
