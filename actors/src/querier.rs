@@ -276,6 +276,8 @@ pub struct Querier<S> {
     config: Config,
     admission: Arc<Admission>,
     ticket: Arc<Ticket>,
+    /// `None` for a handle that was not admitted for one query.
+    arrival: Option<Instant>,
     demand: Demand,
     id_cache: Arc<id_sets::Cache>,
     shares_searches: bool,
@@ -299,6 +301,7 @@ impl<S> Clone for Querier<S> {
             config: self.config.clone(),
             admission: Arc::clone(&self.admission),
             ticket: Arc::clone(&self.ticket),
+            arrival: self.arrival,
             demand: self.demand.clone(),
             id_cache: Arc::clone(&self.id_cache),
             shares_searches: self.shares_searches,
@@ -321,6 +324,7 @@ impl<S: QueryBackend> Querier<S> {
             source: Arc::new(source),
             admission: Arc::new(Admission::new(&config)),
             ticket: Ticket::new(0, Principal::system()),
+            arrival: None,
             config,
             demand: Demand::default(),
             id_cache: Arc::new(id_sets::Cache::new()),
@@ -375,13 +379,14 @@ impl<S: QueryBackend> Querier<S> {
         self.ticket.set_text(sql);
         let Request { database, now_seconds, timezone, is_distributed: _ } = *request;
         let is_distributed = self.source.is_distributed();
-        let may_delay_one_sided = self.workload == Workload::Interactive;
+        let is_rule = self.workload == Workload::Rules;
         let (sql, database, timezone) =
             (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
         let compile = move |store| {
             let (database, timezone) = (database.as_deref(), timezone.as_deref());
             let request = Request { database, now_seconds, timezone, is_distributed };
-            metaflow_query::compile_with(&sql, &request, StoreState { may_delay_one_sided, ..store })
+            let store = StoreState { may_delay_one_sided: !is_rule, ends_ranges_now: is_rule, ..store };
+            metaflow_query::compile_with(&sql, &request, store)
         };
         self.plan_and_run(compile, |compiled| self.run_compiled(compiled)).await
     }

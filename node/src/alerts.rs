@@ -31,6 +31,7 @@ use metaflow_promql::Series;
 use metaflow_query::language::{Backend, Error};
 use metaflow_quota::Principal;
 use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::fleet::Fleet;
@@ -68,7 +69,7 @@ pub(crate) trait Source: Send + Sync + 'static {
     /// Runs `work` on a blocking thread. Also returns the reasons why it may have read incomplete data.
     fn read<T: Send + 'static>(
         &self,
-        principal: Principal,
+        reader: Reader,
         work: impl FnOnce(&dyn Backend) -> Result<T, Error> + Send + 'static,
     ) -> impl Future<Output = Result<(T, Caveats), String>> + Send;
 
@@ -78,12 +79,19 @@ pub(crate) trait Source: Send + Sync + 'static {
     /// `time` is in Unix seconds.
     fn sql(
         &self,
-        principal: Principal,
+        reader: Reader,
         query: &str,
         time: u32,
     ) -> impl Future<Output = Result<Samples, String>> + Send;
 
     fn querier(&self) -> Result<Querier<Store>, String>;
+}
+
+/// Who runs a rule's query.
+pub(crate) struct Reader {
+    pub(crate) principal: Principal,
+    /// When its group's evaluation started. The group's rules share what is looked up from then on.
+    pub(crate) started: Instant,
 }
 
 /// What this node's runners report.
@@ -149,7 +157,7 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
     if inspector.config.cluster.is_multi_node() {
         tokio::time::sleep(JOIN_DELAY).await;
     }
-    let started = tokio::time::Instant::now();
+    let started = Instant::now();
     let mut settings = fleet.dictionary.records().settings();
     settings.mark_changed();
     let (config, bytes) = Default::default();

@@ -103,8 +103,7 @@ impl<S: QueryBackend> Querier<S> {
             let is_overdue = self.started.elapsed().as_secs() > Progress::LAG_SECONDS_MAX.into();
             let rollups = progress.or_else(|| is_overdue.then(Progress::default));
             let (retention, is_one_region) = (self.config.retention, self.source.is_one_region());
-            let store =
-                StoreState { retention, rollups, preflights, is_one_region, may_delay_one_sided: false };
+            let store = StoreState { retention, rollups, preflights, is_one_region, ..StoreState::default() };
             let compile = Arc::clone(&compile);
             self.compile(move || compile(store))
         };

@@ -146,7 +146,7 @@ async fn the_viewers_of_a_large_fleet_share_counts_for_some_seconds() {
 }
 
 #[tokio::test]
-async fn later_viewers_share_preflights_and_rules_do_only_on_a_large_fleet() {
+async fn later_viewers_share_preflights_and_later_evaluations_do_only_on_a_large_fleet() {
     let querier = querier(Some(Ok(b"[\"result\"]\n[\"String\"]\n[\"0\"]\n"))).await;
     let Ok(Compiled::Select(Statement { preflights, .. })) = metaflow_query::compile(SQL, &NOW) else {
         panic!("not a statement");
@@ -161,6 +161,8 @@ async fn later_viewers_share_preflights_and_rules_do_only_on_a_large_fleet() {
     let rule = || querier.for_rule(Principal::system());
     assert_eq!(executions_for_two(&|| querier.admit(Principal::system(), "")).await, 1);
     assert_eq!(executions_for_two(&rule).await, 2);
+    let started = Instant::now();
+    assert_eq!(executions_for_two(&|| rule().arrived_at(started)).await, 1, "within a group");
     *querier.source.progress.lock().unwrap() = Some(Progress { is_large: true, ..Progress::default() });
     assert_eq!(executions_for_two(&rule).await, 1);
 }

@@ -24,6 +24,7 @@ mod peers;
 mod plain_tags;
 mod proxy;
 mod ranges;
+mod rates;
 mod refusals;
 mod resources;
 mod retention;

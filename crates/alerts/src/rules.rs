@@ -24,8 +24,9 @@ pub const NAME_BYTES_MAX: usize = 150;
 const METRIC_BYTES_MAX: usize = 256;
 /// Labels and annotations of a rule, each.
 const TEMPLATES_MAX: usize = 64;
-/// Samples take some seconds to reach the store, and a recorded value is never corrected.
-const RECORDING_OFFSET_SECONDS_DEFAULT: u32 = 10;
+/// Rows take some seconds to reach the store. A recorded value is never corrected, and SQL would take those
+/// seconds for a lull.
+const OFFSET_SECONDS_DEFAULT: u32 = 10;
 const INTERVAL_SECONDS_DEFAULT: u32 = 60;
 /// The upper limit of all durations: 30 days.
 const SECONDS_MAX: u32 = 30 * 86_400;
@@ -129,14 +130,14 @@ fn parse_any(yaml: &str, name: &str, now: u32, is_builtin: bool) -> Result<RuleF
 
 /// What all rules of a group have in common.
 fn shared_settings(group: &GroupSyntax) -> Result<Rule, String> {
-    let records = group.rules.iter().flatten().any(|rule| rule.record.is_some());
+    let needs_offset = group.rules.iter().flatten().any(|rule| rule.record.is_some() || rule.sql.is_some());
     Ok(Rule {
         interval_seconds: match seconds(group.interval.as_ref())? {
             0 => INTERVAL_SECONDS_DEFAULT,
             seconds => seconds,
         },
         offset_seconds: match &group.query_offset {
-            None if records => RECORDING_OFFSET_SECONDS_DEFAULT,
+            None if needs_offset => OFFSET_SECONDS_DEFAULT,
             offset => seconds(offset.as_ref())?,
         },
         limit: group.limit,

@@ -75,6 +75,9 @@ pub struct StoreState {
     /// Whether a large fleet's open minutes may lack what only one side has begun to observe. That is far
     /// cheaper, but only for readers that pass on the note which says so. A rule would never read again.
     pub may_delay_one_sided: bool,
+    /// Whether a range that only has a start ends at `now()`. A rule is evaluated for a time in the past, and
+    /// must not count the rows that have been stored since.
+    pub ends_ranges_now: bool,
 }
 
 /// A compiled SQL query.

@@ -21,6 +21,7 @@ mod parts;
 mod peers;
 pub(crate) mod query;
 pub(crate) mod range;
+mod rate;
 mod row;
 mod spans;
 mod stored_counts;
@@ -134,11 +135,13 @@ fn plan(
     is_aggregated: bool,
 ) -> Result<(Plan, Vec<String>), Error> {
     let source = range::source(&selection.table, request)?;
-    let in_range = range::predicates(selection.range);
+    let mut in_range = range::predicates(selection.range);
+    let written = range::bounds(in_range.iter().chain(&selection.filter), clock);
+    let width = selection.step.map(bucket::width_micros).transpose()?;
+    let chosen = source.table(written, width, clock, statement_budget);
+    in_range.extend(written.implied_end(chosen, clock));
     let filters: Vec<&Predicate> = in_range.iter().chain(&selection.filter).collect();
     let range = range::bounds(filters.iter().copied(), clock);
-    let width = selection.step.map(bucket::width_micros).transpose()?;
-    let chosen = source.table(range, width, clock, statement_budget);
     let plan_table = |table: &'static Table| {
         let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
         let plan_for = |preferred| {
@@ -223,6 +226,7 @@ impl<'a> Planner<'a> {
         self.warn_of_recorded_overlaps(filter.as_ref());
         let filter = self.read_rows(filters, filter)?;
         let span_note = self.finish_spans(filter.as_ref());
+        let rate_notes = self.rate_notes(filters);
         let Self { family, table, registry, outputs, needs, .. } = self;
         let plan = Plan {
             distinct,
@@ -239,8 +243,7 @@ impl<'a> Planner<'a> {
             offset,
         };
         let note = counting::log_note(family, &plan).filter(|_| needs.has_total);
-        let rate_note = range::note_on_gaps(filters).filter(|_| needs.has_rate);
-        Ok((plan, note.or(span_note).into_iter().chain(rate_note).collect()))
+        Ok((plan, note.or(span_note).into_iter().chain(rate_notes).collect()))
     }
 
     /// The other side is looked up for the rows within the limit, so the order must be known before that.

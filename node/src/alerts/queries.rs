@@ -10,9 +10,9 @@ use metaflow_promql::Evaluation;
 use metaflow_promql::rules::{GroupData, into_series};
 use metaflow_query::language::{Backend, Error};
 use metaflow_quota::Principal;
-use tokio::sync::SemaphorePermit;
+use tokio::{sync::SemaphorePermit, time::Instant};
 
-use super::{Caveats, Context, Source, base_url, checks, lock};
+use super::{Caveats, Context, Reader, Source, base_url, checks, lock};
 use crate::clock;
 
 /// The principals of users' rules. With one for each group, an editor could evade a suspension.
@@ -25,6 +25,7 @@ pub(super) struct Queries<'a, S> {
     pub(super) is_builtin: bool,
     /// In Unix seconds, with the group's offset.
     pub(super) time: u32,
+    pub(super) started: Instant,
 }
 
 impl<S: Source> Queries<'_, S> {
@@ -59,8 +60,8 @@ impl<S: Source> Queries<'_, S> {
                 self.read(move |_, backend| metaflow_logql::rules::evaluate(&text, time_ms, backend)).await?
             }
             Language::Sql => {
-                let (principal, _permit) = self.admit(SQL_RULES).await;
-                return source.sql(principal, &text, self.time).await;
+                let (reader, _permit) = self.admit(SQL_RULES).await;
+                return source.sql(reader, &text, self.time).await;
             }
             Language::Check => {
                 return checks::measure(Check::parse(&text)?, inspector, fleet, self.time).await;
@@ -101,17 +102,18 @@ impl<S: Source> Queries<'_, S> {
         &self,
         work: impl FnOnce(&mut GroupData, &dyn Backend) -> Result<T, Error> + Send + 'static,
     ) -> Result<(T, Caveats), String> {
-        let ((principal, _permit), data) = (self.admit(OTHER_RULES).await, Arc::clone(self.data));
-        self.ctx.source.read(principal, move |backend| work(&mut lock(&data), backend)).await
+        let ((reader, _permit), data) = (self.admit(OTHER_RULES).await, Arc::clone(self.data));
+        self.ctx.source.read(reader, move |backend| work(&mut lock(&data), backend)).await
     }
 
     /// Waits for a slot. Users' rules are charged to `name`, and never delay the built-in ones.
-    async fn admit(&self, name: &str) -> (Principal, Option<SemaphorePermit<'_>>) {
-        if self.is_builtin {
-            (Principal::system(), self.ctx.builtin_queries.acquire().await.ok())
+    async fn admit(&self, name: &str) -> (Reader, Option<SemaphorePermit<'_>>) {
+        let (principal, slots) = if self.is_builtin {
+            (Principal::system(), &self.ctx.builtin_queries)
         } else {
-            (Principal::named(name), self.ctx.user_queries.acquire().await.ok())
-        }
+            (Principal::named(name), &self.ctx.user_queries)
+        };
+        (Reader { principal, started: self.started }, slots.acquire().await.ok())
     }
 }
 

@@ -21,6 +21,7 @@ const RULES: &str = r#"
 groups:
   - name: test
     interval: 1s
+    query_offset: 0s
     rules:
       - alert: Hot
         expr: heat_degrees > 50
@@ -55,6 +56,11 @@ spec:
           labels: { heat: '{{ with query "room:heat" }}{{ . | first | value }}{{ end }}' }
         - { record: "room:alerts", expr: 'count by (heat, alertstate) (ALERTS{alertname="Fire"})' }
         - { alert: Misspelled, expr: heat_celsius > 50 }
+    - name: earlier
+      interval: 30d
+      query_offset: 10m
+      rules:
+        - { record: "earlier:rows", sql: "SELECT Count(row) AS value FROM logs WHERE time > now() - 60" }
 "#;
 
 #[tokio::test]
@@ -98,7 +104,7 @@ async fn check_life_cycle(node: &Node, dir: &Path) {
     let file = dir.join("rules.yaml");
     let apply = ["rule", "apply", file.to_str().unwrap()];
     std::fs::write(&file, RULES.replace("heat_degrees > 50", "heat >")).unwrap();
-    ctl(node, &apply, 1, "line 7, column 15: rule Hot: 1:7: parse error").await;
+    ctl(node, &apply, 1, "line 8, column 15: rule Hot: 1:7: parse error").await;
     std::fs::write(&file, RULES).unwrap();
     ctl(node, &["receiver", "set", "hook", "http://far/s3cret"], 1, "unencrypted").await;
     ctl(node, &["receiver", "set", "hook", &url], 0, "set the receiver hook").await;
@@ -147,6 +153,12 @@ async fn check_recording(node: &Node, dir: &Path) {
     let recorded = async || instant(node, "room:all or room:alerts", now()).await;
     eventually("the series", async || {
         Some(recorded().await).filter(|it| *it != expected).map_or(Ok(()), Err)
+    })
+    .await;
+    // The line was written after the time that this rule is evaluated for.
+    eventually("the earlier count", async || {
+        let count = instant(node, "sum(earlier:rows)", now() - 540).await;
+        if count == json!([[{}, "0"]]) { Ok(()) } else { Err(count) }
     })
     .await;
     let rules = node.page("/prometheus/api/v1/rules?type=alert&file[]=test/chain").await.body;

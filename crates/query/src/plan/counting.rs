@@ -153,7 +153,7 @@ pub(super) fn describe_read(source: &str, range: &Seconds) -> String {
     format!("reads {source}{}{}", from.unwrap_or_default(), to.unwrap_or_default())
 }
 
-fn utc(second: i64) -> String {
+pub(super) fn utc(second: i64) -> String {
     format_time(second * 1_000_000, None).unwrap_or_default()
 }
 

@@ -76,24 +76,6 @@ pub(super) fn other_terms<'a>(predicate: &'a Predicate, clock: &Clock, found: &m
     }
 }
 
-/// A note for rates, if a filter may leave gaps in the range, as an `OR` of two ranges does.
-pub(super) fn note_on_gaps(filters: &[&Predicate]) -> Option<String> {
-    fn has_gaps(predicate: &Predicate, is_required: bool) -> bool {
-        match predicate {
-            Predicate::All(terms) => terms.iter().any(|term| has_gaps(term, is_required)),
-            Predicate::Any(terms) => terms.iter().any(|term| has_gaps(term, false)),
-            Predicate::Not(term) => has_gaps(term, false),
-            Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations) if name == "time" => {
-                !is_required || relations.iter().any(|relation| relation.values.len() > 1)
-            }
-            _ => false,
-        }
-    }
-    const NOTE: &str = "rates are per second of one continuous range, with any gaps that the filter on time \
-                        leaves: query each range separately, or group by time(time, seconds)";
-    filters.iter().any(|filter| has_gaps(filter, true)).then(|| NOTE.to_owned())
-}
-
 /// Rounds a timestamp in microseconds up and down to whole seconds.
 pub(crate) fn seconds(micros: i64) -> (i64, i64) {
     // Seconds are stored in 32 bits, so larger bounds can be clamped.
@@ -120,6 +102,15 @@ impl Range {
     /// The lower bound. One beyond any retention, as in `time > 0`, counts as none.
     pub(super) fn start(self, clock: &Clock) -> Option<i64> {
         self.lower.filter(|it| *it >= i64::from(clock.now_seconds) - i64::from(DAYS_MAX) * DAY)
+    }
+
+    /// See [`crate::StoreState::ends_ranges_now`].
+    pub(super) fn implied_end(self, table: &Table, clock: &Clock) -> Option<Predicate> {
+        let lower = self.lower.filter(|_| clock.store.ends_ranges_now && self.upper.is_none())?;
+        let (now, is_coarse) = (i64::from(clock.now_seconds), table.interval.is_some_and(|it| it > 1));
+        // The row of the current minute also has later seconds. A shorter range may have no other.
+        let end = if is_coarse && now - lower >= 119 { (now + 1) / 60 * 60 } else { now + 1 };
+        Some(field("time").compare(Operator::Less, end))
     }
 
     fn narrow(&mut self, operator: Operator, literal: &Literal, clock: &Clock) {
@@ -366,6 +357,23 @@ mod tests {
             let table = source.table(range, None, &clock, &Budget::default());
             let found = (table.interval, source.note(range, false, table).is_some());
             assert_eq!(found, (Some(interval), has_note), "{range:?}");
+        }
+    }
+
+    #[test]
+    fn a_rules_range_ends_with_the_last_whole_row_before_now() {
+        let request = Request { database: None, now_seconds: 6_030, timezone: None, is_distributed: false };
+        let store = crate::StoreState { ends_ranges_now: true, ..Default::default() };
+        let clock = Clock::new(&request).unwrap().with_store(store);
+        for (name, lower, upper, expected) in [
+            ("application.1s", Some(5_731), None, Some(6_030)),
+            ("application.1m", Some(5_731), None, Some(5_999)),
+            ("application.1m", Some(5_971), None, Some(6_030)),
+            ("application.1s", Some(5_731), Some(7_000), None),
+            ("application.1s", None, None, None),
+        ] {
+            let end = Range { lower, upper }.implied_end(resolve(name).unwrap().table.unwrap(), &clock);
+            assert_eq!(bounds(&end, &clock).upper, expected, "{name} {lower:?} {upper:?}");
         }
     }
 

@@ -208,8 +208,7 @@ impl Planner<'_> {
             };
         }
         self.needs.has_rate = true;
-        let interval = self.table.interval.unwrap_or(1);
-        if let Some(seconds) = self.range.covered(interval, self.clock.now_seconds) {
+        if let Some(seconds) = self.seconds_of_range() {
             return Sql::Integer(i128::from(seconds));
         }
         let second = Sql::Call("toUnixTimestamp", vec![Sql::Column("time")]);
@@ -218,7 +217,10 @@ impl Planner<'_> {
         let last = self.registry.aggregate(plain("max", vec![second.clone()]));
         let first = self.registry.aggregate(plain("min", vec![second]));
         self.registry.condition = condition;
-        Sql::Infix("+", vec![Sql::Infix("-", vec![last, first]), Sql::Integer(i128::from(interval))])
+        Sql::Infix(
+            "+",
+            vec![Sql::Infix("-", vec![last, first]), Sql::Integer(self.table.interval.unwrap_or(1).into())],
+        )
     }
 }
 

@@ -85,8 +85,10 @@
         "",
       );
     }
+    // As in a rule file: SQL would take the rows that are on their way for a lull.
+    const offset = condition.language === "sql" ? 10 : 0;
     const rule = {
-      ...(current ?? { group, kind: "alerting" as const, offset_seconds: 0, limit: 0, ...timing }),
+      ...(current ?? { group, kind: "alerting" as const, offset_seconds: offset, limit: 0, ...timing }),
       name,
       language: condition.language,
       query: textOf(complete),

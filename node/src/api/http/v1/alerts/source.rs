@@ -16,7 +16,7 @@ use metaflow_quota::Principal;
 use metaflow_schema::native_histogram::NativeHistogram;
 use serde_json::Value;
 
-use crate::alerts::{Caveats, Source};
+use crate::alerts::{Caveats, Reader, Source};
 use crate::api::http::Services;
 use crate::api::http::compat::prometheus::{Blocking, classify, evaluate};
 use crate::api::receivers::Sender;
@@ -29,11 +29,11 @@ const WRITTEN_MAX: usize = 10_000;
 impl Source for Services {
     async fn read<T: Send + 'static>(
         &self,
-        principal: Principal,
+        Reader { principal, started }: Reader,
         work: impl FnOnce(&dyn Backend) -> Result<T, Error> + Send + 'static,
     ) -> Result<(T, Caveats), String> {
         let missing = MissingShards::default();
-        let querier = self.querier.require()?.for_rule(principal).recording(&missing);
+        let querier = self.querier.require()?.for_rule(principal).arrived_at(started).recording(&missing);
         let work = move |backend: &Blocking| Some(work(backend));
         let result =
             evaluate(self, querier.clone(), None, work).await.map_err(|failure| classify(&failure).3)?;
@@ -59,9 +59,10 @@ impl Source for Services {
         result
     }
 
-    async fn sql(&self, principal: Principal, query: &str, time: u32) -> Result<Samples, String> {
+    async fn sql(&self, reader: Reader, query: &str, time: u32) -> Result<Samples, String> {
+        let Reader { principal, started } = reader;
         let missing = MissingShards::default();
-        let querier = self.querier.require()?.for_rule(principal).recording(&missing);
+        let querier = self.querier.require()?.for_rule(principal).arrived_at(started).recording(&missing);
         let request = Request { database: None, now_seconds: time, timezone: None, is_distributed: false };
         let (query, limit) = without_default_limit(query, &request);
         let mut rows = querier.query::<Vec<Value>>(&query, &request).await.map_err(|it| it.to_string())?;

@@ -1,0 +1,49 @@
+//! A rate over a whole range is per second of the time that can have rows.
+
+use metaflow_query::rollup::Progress;
+
+use crate::kit::{self, NEW_YEAR};
+
+/// The agents started here, 10 minutes and 30 seconds ago.
+const START: u32 = NEW_YEAR - 630;
+
+#[tokio::test]
+async fn a_rate_leaves_out_the_time_before_the_first_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // Port 1 has ten requests a second, and port 2 only has 63 in the last one.
+    for (table, time) in [("1s", "second"), ("1m", "intDiv(second, 60) * 60")] {
+        let insert = format!(
+            "INSERT INTO flow_metrics.`application_map.{table}` (time, start_second, server_port, \
+             server_key, client_key, observation_point, request) SELECT toDateTime({time}), second - {time}, \
+             port, 1000 * port, 5, 4, [10, 63][port] FROM (SELECT {START} + least(number, 629) AS second, \
+             1 + intDiv(number, 630) AS port FROM numbers(631))"
+        );
+        store.rows(&insert).await.unwrap();
+    }
+    kit::roll_up(&store, NEW_YEAR).await;
+    let since = "rates are per second since 2039-12-31 23:49:30 UTC, when the data starts";
+    for (seconds, port, expected, notes) in [
+        (900, 1, "10", &[since][..]),
+        (86_400, 1, "10", &[since]),
+        (900, 2, "0.1", &[since]),
+        (360, 2, "0.175", &[]),
+    ] {
+        let query = format!(
+            "SELECT Avg(request) FROM application WHERE time >= now() - {seconds} AND time < now() \
+             AND server_port = {port}"
+        );
+        let statement = kit::statement(&store, &query, NEW_YEAR).await;
+        assert_eq!(store.rows(&statement.sql).await.unwrap(), [[expected]], "{query}");
+        assert_eq!(statement.notes, notes, "{query}");
+    }
+    // Late rows elsewhere in the range do not change its start.
+    let progress =
+        store.rollup_progress().await.map(|it| Progress { late_since: Some(NEW_YEAR - 120), ..it });
+    let query = "SELECT Avg(request) FROM application WHERE time >= now() - 900";
+    assert_eq!(kit::with_preflights(&store, query, NEW_YEAR, progress).await.0.notes, [since]);
+    let latest = "SELECT Avg(request) FROM application WHERE time > now() - 30";
+    let notes = kit::statement(&store, latest, NEW_YEAR).await.notes;
+    assert!(notes.concat().starts_with("rates are too low while"), "{notes:?}");
+    engine.stop().await;
+}
