@@ -38,6 +38,9 @@ pub(crate) struct Node {
     pub(crate) blame: Blame,
     /// The largest share first.
     pub(crate) callees: Vec<Callee>,
+    /// Another callee with a good share of the added latency, whose calls have changed too little to be
+    /// followed.
+    pub(crate) slower_callee: Option<(String, f64)>,
     /// Clients see added latency that the server does not, so it is in the network or in a queue.
     pub(crate) is_outside: bool,
     /// A callee to which it makes many more calls per request, and a caller that does so to it.
@@ -173,7 +176,12 @@ impl Graph {
                 edges().find_map(|(callee, calls)| bottleneck(window, sides.of(symptom.side), callee, calls))
             }
         };
-        Node { sides: sides.clone(), blame, callees, is_outside, fan_out, amplifier, bottleneck, symptom }
+        let is_slow = served.is_slower() && served.added_mean_micros() >= ADDED_MICROS_MIN;
+        let others = edges().filter(|(callee, _)| callees.iter().all(|it| it.name != **callee));
+        let slower_callee =
+            largest_share(window, &served, others).filter(|_| is_slow && !is_outside && !is_absent);
+        let sides = sides.clone();
+        Node { sides, blame, callees, slower_callee, is_outside, fan_out, amplifier, bottleneck, symptom }
     }
 
     /// `own_share` is the part of the latency that clients have gained which the service has too.
@@ -325,6 +333,21 @@ impl Node {
         let window = &self.symptom.window;
         window.compare(self.sides.of(self.sides.available(Side::Server, window)))
     }
+}
+
+/// Of the callees that are only a little slower, the one with most of a service's added latency, if that is a
+/// good share.
+fn largest_share<'a>(
+    window: &Window,
+    served: &Comparison,
+    edges: impl Iterator<Item = (&'a String, &'a Sides)>,
+) -> Option<(String, f64)> {
+    let share = |calls: &Sides| {
+        let calls = window.compare(calls.of(calls.available(Side::Client, window)));
+        if calls.is_slower() { 0.0 } else { ratio(calls.added_micros(), served.added_micros()).min(1.0) }
+    };
+    let largest = edges.map(|(callee, calls)| (callee, share(calls))).max_by(|a, b| a.1.total_cmp(&b.1));
+    largest.filter(|(_, share)| *share >= SHARE_MIN).map(|(callee, share)| (callee.clone(), share))
 }
 
 /// The services that can be reached from `start`, itself included, the nearest first.

@@ -81,7 +81,9 @@ pub(super) fn divide(case: &Case) -> (Vec<TimeShare>, Vec<Clue>) {
     // Collecting garbage is itself CPU time.
     parts.extend(paused.into_iter().chain(on_cpu(case).filter(|_| !is_collecting)).chain(fan_out(case)));
     parts.extend(throttled.into_iter().chain(run_queue(case, own)).chain(disk(case)).chain(pool(case, own)));
-    let is_explained = parts.iter().any(|part| part.share >= CAUSE_SHARE_MIN) || own < 0.5;
+    let is_explained = |parts: &[Part]| parts.iter().any(|part| part.share >= CAUSE_SHARE_MIN) || own < 0.5;
+    parts.extend(slower_calls(case).filter(|_| !is_explained(&parts)));
+    let is_explained = is_explained(&parts);
     parts.extend(callees.map(call));
     parts.sort_by(|a, b| b.share.total_cmp(&a.share));
 
@@ -364,6 +366,15 @@ fn fan_out(case: &Case) -> Option<Part> {
         Clue::new(Role::Fault, Cause::FanOut, text, link).about(plain(&it.other))
     };
     Some(Part { name: format!("more calls to {}", plain(&it.other)), share: it.share, clue: Some(clue) })
+}
+
+fn slower_calls(case: &Case) -> Option<Part> {
+    let (callee, share) = case.node.slower_callee.as_ref()?;
+    let name = format!("calls to {}", plain(callee));
+    let text = format!("{} of its added time is in {name}, which take only a little longer", percent(*share));
+    let filter = format!("{} {}", term("client", case.service), term("server", callee));
+    let link = link("requests", "", case.window(), &[("filter", &filter)]);
+    Some(Part { name, share: *share, clue: Some(Clue::new(Role::Saturation, Cause::Unknown, text, link)) })
 }
 
 /// Where the time is that nothing accounts for, as far as that is known.

@@ -187,7 +187,11 @@ fn may_be_retries(case: &Case, during: &Counts, rate_before: f64) -> bool {
 
 fn error(case: &Case) -> Option<Clue> {
     let first = case.details.errors.first()?;
-    let share = ratio(first.count, case.details.errors.iter().map(|error| error.count).sum());
+    // Timeouts have no code, and are not among these.
+    let Counts { server_errors, timeouts, .. } = case.node.comparison().during;
+    let has_timeouts = case.signal() != Signal::ClientErrors && server_errors > 0.0;
+    let answered = if has_timeouts { server_errors / (server_errors + timeouts) } else { 1.0 };
+    let share = answered * ratio(first.count, case.details.errors.iter().map(|error| error.count).sum());
     let label = match (first.code, first.message.as_str()) {
         (0, "") => return None,
         (status, message) if status == 0 || message.starts_with(&status.to_string()) => message.to_owned(),

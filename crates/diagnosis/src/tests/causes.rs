@@ -76,6 +76,31 @@ fn the_wait_that_accounts_for_the_added_time_is_named() {
 }
 
 #[test]
+fn time_in_calls_that_are_only_a_little_slower_is_not_called_waiting_inside() {
+    let world = World { samples: (vec!["orders"], vec![counter(PROCESS_CPU, 0.1, 0.1)]), ..World::default() };
+    let fault = |call: &Call| match (call.server, call.time >= ONSET) {
+        ("10.0.0.9", is_during) => Effect::Delay(if is_during { 1_400.0 } else { 1_000.0 }),
+        ("orders", true) => Effect::Delay(800.0),
+        _ => FINE,
+    };
+    let summary = check(&world, fault, &[("orders", Cause::Unknown)]);
+    assert!(summary.ends_with("is in calls to 10.0.0.9, which take only a little longer."), "{summary}");
+}
+
+#[test]
+fn the_share_of_an_error_allows_for_timeouts() {
+    let error = Some(ErrorCount { code: 500, message: String::new(), count: 1.0 });
+    let fault = |call: &Call| match call.server == "db" && call.time >= ONSET {
+        true if call.time % 5 == 0 => Effect::Timeout,
+        true => Effect::Error,
+        false => FINE,
+    };
+    let findings = World { error, ..World::default() }.run(0, &fault).findings;
+    let text = findings[0].evidence.iter().find(|it| it.text.contains("of its errors are `500"));
+    assert!(text.is_some_and(|it| !it.text.contains("100%")), "{findings:#?}");
+}
+
+#[test]
 fn a_circumstance_that_does_not_explain_the_time_is_not_offered() {
     let samples = vec![
         counter("container_cpu_throttled_time_seconds_total", 0.5, 0.6),
