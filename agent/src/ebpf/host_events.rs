@@ -1,11 +1,15 @@
 //! Converts slow file operations and process lifecycle events into rows. Does no I/O. Each kind is limited to
 //! `ROWS_PER_SECOND_MAX` rows per second; the excess is only counted.
 
+use rustc_hash::FxHashMap;
+
 use crate::ebpf::events::host::{FileCall, Lifecycle, Operation, Transition};
 
 /// Rate limit per kind of row. On a host that starts a thousand processes per second, one more adds no
 /// information.
 const ROWS_PER_SECOND_MAX: u32 = 1_000;
+/// Only lost exits let the known starts grow this far.
+const STARTS_MAX: usize = 32_768;
 
 /// A slow read, write or sync.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +55,8 @@ pub struct HostEventRows {
     files: u32,
     lifecycle_events: u32,
     excess: u64,
+    /// When running processes started, on the records' clock. An exit only has the age of the last thread.
+    starts: FxHashMap<u32, u64>,
 }
 
 impl HostEventRows {
@@ -81,8 +87,27 @@ impl HostEventRows {
         })
     }
 
+    /// Supplies the Unix second in which a process started, in case that was before the agent did.
+    pub fn assume_start(&mut self, pid: u32, second: u64) {
+        let end_us = second.saturating_add(1).saturating_mul(1_000_000);
+        let time = end_us.saturating_add_signed(-self.clock_offset_us).saturating_mul(1_000);
+        self.starts.entry(pid).or_insert(time);
+    }
+
     pub fn lifecycle_event(&mut self, event: Lifecycle) -> Option<LifecycleRow> {
-        let Lifecycle { time, pid, parent, name, transition } = event;
+        let Lifecycle { time, pid, parent, name, mut transition } = event;
+        match &mut transition {
+            Transition::Start => {
+                if self.starts.len() >= STARTS_MAX {
+                    self.starts.clear();
+                }
+                self.starts.insert(pid, time);
+            }
+            Transition::Exit { lifetime, .. } => {
+                *lifetime = time.saturating_sub(self.starts.remove(&pid).unwrap_or(time)).max(*lifetime);
+            }
+            Transition::Exec { .. } | Transition::Signal { .. } | Transition::OutOfMemory => {}
+        }
         self.admit(time, |this| &mut this.lifecycle_events)?;
         let row = LifecycleRow { time: self.wall_time(time), pid, parent, name, ..LifecycleRow::default() };
         Some(match transition {
@@ -205,6 +230,22 @@ mod tests {
         assert!(host_events.file(call(5_100_000_000, "/f")).is_some());
         assert!(host_events.lifecycle_event(lifecycle_event(6_000_000_000)).is_some());
         assert_eq!(host_events.take_excess(), 0);
+    }
+
+    #[test]
+    fn a_lifetime_is_that_of_the_process_and_not_of_its_last_thread() {
+        const SECOND: u64 = 1_000_000_000;
+        let mut rows = HostEventRows::default();
+        rows.set_clock(100_000_000);
+        let event =
+            |pid, time, transition| Lifecycle { time, pid, parent: 1, name: String::new(), transition };
+        rows.lifecycle_event(event(7, 6 * SECOND, Transition::Start));
+        [7, 8].into_iter().for_each(|pid| rows.assume_start(pid, 102));
+        let lived = [7, 8, 9].map(|pid| {
+            let exit = Transition::Exit { code: 0, signal: 0, lifetime: SECOND };
+            rows.lifecycle_event(event(pid, 10 * SECOND, exit)).unwrap().lived
+        });
+        assert_eq!(lived, [4_000_000, 7_000_000, 1_000_000]);
     }
 
     #[test]

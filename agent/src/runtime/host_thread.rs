@@ -237,7 +237,7 @@ impl HostWorker {
     }
 
     fn read(&mut self) {
-        let Self { host_events, output, metrics, short_lived, oom_kills, .. } = self;
+        let Self { host_events, output, metrics, short_lived, oom_kills, inventory, .. } = self;
         if let Some(HostEventMonitor { probes, host_events, began, .. }) = host_events {
             let taken = probes.poll(&mut |record| match records::read(record) {
                 Ok(Event::File(call)) => output.files.extend(host_events.file(call)),
@@ -245,6 +245,17 @@ impl HostWorker {
                     if matches!(event.transition, Transition::Start | Transition::Exec { .. }) {
                         *began = Instant::now();
                         short_lived.record(&process_change(&event), host_inventory::process);
+                    }
+                    if let Transition::Exit { signal, .. } = event.transition {
+                        if let Some(process) =
+                            inventory.borrow().processes.get(&event.pid).filter(|it| it.started > 0)
+                        {
+                            host_events.assume_start(event.pid, process.started);
+                        }
+                        // A crash needs its name. Shell pipelines end with SIGPIPE all the time.
+                        if ![0, libc::SIGPIPE].contains(&signal.into()) {
+                            short_lived.record_traffic([event.pid].into_iter());
+                        }
                     }
                     if matches!(event.transition, Transition::OutOfMemory) {
                         oom_kills.push(event.pid);
