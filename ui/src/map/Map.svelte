@@ -4,7 +4,7 @@
   import { healthForMap } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
   import ScannedPart, { partFinder } from "../shared/filter/ScannedPart.svelte";
-  import { callsNotes, queryRequests, withRates } from "../shared/filter/statement";
+  import { callsNotes, queryRequests, rangeOf, withRates } from "../shared/filter/statement";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
@@ -37,8 +37,8 @@
     const counts = await loadCounts(run, (await findPart({ time, filter })) ?? time, filter);
     const group = wanted ?? defaultGroup(counts);
     const part = await findPart({ time, filter, pairs: group.tag });
-    const range = clock.settled(part ?? time);
     const calls = await callsStatement(run, group, part ?? time, filter);
+    const range = rangeOf(calls, clock.settled(part ?? time));
     const data = await (filter ? queryRequests(run, calls, part ?? time, range) : run(calls));
     const health = group.key === "service" ? await pending : undefined;
     return {

@@ -7,6 +7,7 @@
   import Chart from "../shared/charts/Chart.svelte";
   import { quoted, term } from "../shared/filter/filter";
   import {
+    bucketRequests,
     bucketSeconds,
     ERRORS,
     hasClientTag,
@@ -34,7 +35,7 @@
 
   const own = $derived(`\`${group.tag}_1\` = ${quoted(name === UNNAMED ? "" : name)}`);
   const sql = $derived(`SELECT time(time, ${bucketSeconds(time, 60)}, 1, 0) AS t,
-  Sum(request) AS requests, ${ERRORS}, Percentile(rrt, 0.95) AS delay
+  ${bucketRequests(bucketSeconds(time, 60))}, ${ERRORS}, Percentile(rrt, 0.95) AS delay
 FROM ${source("application", view.filter)} ${where(time, view.filter, own)} GROUP BY t ORDER BY t`);
   const timeSeries = createResource(async (signal) => {
     const range = rangeOf(sql, clock.settled(time));

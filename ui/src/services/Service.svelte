@@ -91,7 +91,7 @@
 
   const figures = (sql: () => string) =>
     createResource(async (signal) => {
-      const range = clock.settled(view.time);
+      const range = rangeOf(sql(), clock.settled(view.time));
       return withRates(await queryRequests((it) => query(it, signal), sql(), view.time, range), range);
     }, IN_SIGHT);
   const callers = figures(() => sql.callers);
@@ -99,7 +99,7 @@
   const endpoints = figures(() => sql.endpoints);
   const instances = figures(() => sql.instances);
   const network = createResource(async (signal) => {
-    const range = clock.settled(view.time);
+    const range = rangeOf(sql.network, clock.settled(view.time));
     return withRates(
       await queryRequests((it) => query(it, signal), sql.network, view.time, range),
       range,

@@ -5,6 +5,7 @@ import { seriesQuery } from "../shared/charts/query";
 import { quoted, term } from "../shared/filter/filter";
 import {
   anyPending,
+  bucketRequests,
   bucketSeconds,
   ERRORS,
   fleetBucketSeconds,
@@ -32,7 +33,7 @@ const ANY_CLIENT = "auto_service_type_0 >= 0";
 
 /** Requests and latency over time, for either the client or the server side. */
 const timeSeriesStatement = (where: string, filter: string, bucket: number) =>
-  `SELECT time(time, ${bucket}, 1, null) AS t, Sum(request) AS requests, Sum(client_error) AS client_errors,
+  `SELECT time(time, ${bucket}, 1, null) AS t, ${bucketRequests(bucket)}, Sum(client_error) AS client_errors,
   Sum(server_error) AS server_errors, Sum(timeout) AS timeouts, ${anyPending(filter)} AS waiting,
   ${PERCENTILES}, ${P99}
 FROM ${source("application_map", filter)} ${where} GROUP BY t ORDER BY t`;

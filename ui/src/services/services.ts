@@ -129,12 +129,12 @@ export async function loadServices(
   const [totals, timeSeries, instances] = statements(time, filter);
   const figures = filter ? queryRequests(query, totals, time, range) : query(totals);
   const callers = figures.then((data) => {
-    const listed = services([data, NOTHING, NOTHING, NOTHING], range);
+    const listed = services([data, NOTHING, NOTHING, NOTHING], rangeOf(totals, range));
     early?.(listed);
     return listed.length ? loadCallers(query, callersTime(time, filter), filter, listed) : NOTHING;
   });
   const all = [figures, query(timeSeries), callers, instances ? query(instances) : NOTHING] as const;
-  return services(await Promise.all(all), range, rangeOf(timeSeries, range));
+  return services(await Promise.all(all), rangeOf(totals, range), rangeOf(timeSeries, range));
 }
 
 /** Server errors weigh more than client errors: a request for a missing page is not a service failure. */

@@ -4,7 +4,7 @@
 -->
 <script lang="ts">
   import { color } from "../../shared/charts/colors";
-  import { amount, clockTime, duration } from "../../shared/format";
+  import { amount, clockTime, dateTime, duration } from "../../shared/format";
   import { preferences } from "../../shared/state/preferences.svelte";
   import type { Box } from "../box";
   import { cellAt, cellBox, hull, labeledRows, cellBounds, type Cell } from "./cells";
@@ -74,11 +74,12 @@
       const { y, height } = cellBounds(heat, range, area, { column: 0, row });
       context.fillText(duration(heat.edges[row]), LEFT - 8, y + height);
     }
-    const marks = Math.max(2, Math.floor(area.width / 130));
+    const [format, spacing] = range.to - range.from > 86_400 ? [dateTime, 170] : [clockTime, 130];
+    const marks = Math.max(1, Math.floor(area.width / spacing));
     context.textAlign = "center";
     for (let mark = 0; mark < marks; mark++) {
       const share = (mark + 0.5) / marks;
-      const time = clockTime(range.from + share * (range.to - range.from), preferences.zone);
+      const time = format(range.from + share * (range.to - range.from), preferences.zone);
       context.fillText(time, LEFT + share * area.width, HEIGHT - 8);
     }
   }

@@ -68,6 +68,16 @@ test("a new service has a rate in a long range", () => {
   expect(cut.rows.map((row) => row.rate)).toEqual([0, 0, 2]);
 });
 
+test("a wide bucket's rate leaves out the time before the agents started", () => {
+  const rows = [0, 0, 600].map((requests, at) => ({
+    t: 7_200 * at,
+    requests,
+    observed: requests ? 1_600 : null,
+  }));
+  const cut = withRatesByTime({ columns: [], rows, notes: [] }, { from: 0, to: 20_300 });
+  expect(cut.rows.map((row) => row.rate)).toEqual([0, 0, 2]);
+});
+
 test("steady traffic has a steady rate, however much of the last seconds has arrived", () => {
   for (const [width, sql] of [
     [1, ""],

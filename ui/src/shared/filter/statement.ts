@@ -171,6 +171,10 @@ export const fleetBucketSeconds = (time: Time, points: number) =>
 /** Columns needed to compute rates. */
 export const REQUESTS = "Sum(request) AS requests, min(time) AS first";
 
+/** The columns for `withRatesByTime`. In narrow buckets, it does not matter when the data starts. */
+export const bucketRequests = (width: number) =>
+  `Sum(request) AS requests${width > 60 ? ", Time_interval AS observed" : ""}`;
+
 /** The time that a result covers. Its rows are complete up to `to`, and some may reach up to `until`. */
 export interface Range {
   from: number;
@@ -232,7 +236,8 @@ export function withRates(answer: QueryResult, range: Range, of = "requests"): Q
 
 /**
  * Adds `rate` to rows bucketed by `t`. The first and last buckets overlap the range only partly: they are
- * prorated, or dropped if the overlap is small or uncertain and other buckets have requests.
+ * prorated, or dropped if the overlap is small or uncertain and other buckets have requests. On a new system,
+ * only the last `observed` seconds of a bucket have data.
  */
 export function withRatesByTime(answer: QueryResult, range: Range): QueryResult {
   const [from, to, until] = [range.from, endOf(range), range.until ?? range.to];
@@ -243,8 +248,13 @@ export function withRatesByTime(answer: QueryResult, range: Range): QueryResult 
   const isMostlyCovered = ({ t }: Row) =>
     covered(Number(t)) >= width / 2 && uncertain(Number(t)) <= UNCERTAIN_SHARE_MAX * covered(Number(t));
   const hasRequests = answer.rows.some((row) => isMostlyCovered(row) && Number(row.requests) > 0);
+  const divisor = ({ t, observed }: Row) => {
+    const [start, unobserved] = [Number(t), observed ? Math.max(width - Number(observed), 0) : 0];
+    const rest = Math.min(start + width, to) - (start + unobserved);
+    return Math.min(covered(start), Math.max(rest, RATE_SECONDS_MIN));
+  };
   const rows = answer.rows
     .filter((row) => isMostlyCovered(row) || (!hasRequests && covered(Number(row.t)) >= RATE_SECONDS_MIN))
-    .map((row) => ({ ...row, rate: Number(row.requests) / covered(Number(row.t)) }));
+    .map((row) => ({ ...row, rate: Number(row.requests) / divisor(row) }));
   return { ...answer, rows };
 }
