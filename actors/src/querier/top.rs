@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use metaflow_api::query::ServiceStats;
 use metaflow_api::query::is_service_name;
-use metaflow_query::selection::{Aggregate, Expr, Operator, Selection, TimeRange, field};
+use metaflow_query::selection::{Aggregate, Expr, ExprKind, Operator, Selection, TimeRange, field};
 
-use super::{Error, Querier, QueryBackend};
+use super::{Error, Querier, QueryBackend, Rows};
 
 /// Pending requests are counted at each minute boundary, and those rows arrive a little later.
 const PENDING_SECONDS: u32 = 70;
@@ -22,23 +22,26 @@ const DELAY_SECONDS: u32 = metaflow_schema::rows::BUFFER_SECONDS + 2;
 const ENCRYPTED_PROTOCOL: &str = "TLS";
 
 /// A selection's rows: service, protocol, and the remaining columns.
-type Rates = Vec<(String, String, u64, u64, u64)>;
+type Rates = Vec<(String, String, u64, u64, u64, u32)>;
 type Latencies = Vec<(String, String, Option<f64>, Option<f64>)>;
 type Callers = Vec<(String, String, String, u64)>;
 type Pending = Vec<(String, String, u64)>;
 
+/// The active services, busiest first.
+#[derive(Debug)]
+pub struct Top {
+    pub services: Vec<ServiceStats>,
+    /// The time that their counts cover, which can differ from the time that was asked for.
+    pub seconds: u32,
+    pub notes: Vec<String>,
+}
+
 impl<S: QueryBackend> Querier<S> {
-    /// The services that were active in the last `seconds`, or in those `until` a time, busiest first.
-    /// Also returns the notes on their counts.
-    pub async fn top(
-        &self,
-        seconds: u32,
-        until: Option<u32>,
-        now_seconds: u32,
-    ) -> Result<(Vec<ServiceStats>, Vec<String>), Error> {
+    /// The services that were active in the last `seconds`, or in those `until` a time.
+    pub async fn top(&self, seconds: u32, until: Option<u32>, now_seconds: u32) -> Result<Top, Error> {
         let [rates, latencies, callers, pending, encrypted] = selections(seconds, until, now_seconds);
         let with_notes = async {
-            let mut rows = self.select(rates, now_seconds).await?;
+            let mut rows: Rows<(_, _, _, _, _, u32)> = self.select(rates, now_seconds).await?;
             Ok((rows.collect().await?, rows.notes))
         };
         let ((rates, notes), latencies, callers, pending, encrypted) = tokio::try_join!(
@@ -48,7 +51,8 @@ impl<S: QueryBackend> Querier<S> {
             self.select_all(pending, now_seconds),
             self.select_all(encrypted, now_seconds),
         )?;
-        Ok((join(rates, latencies, callers, pending, encrypted), notes))
+        let seconds = rates.first().map_or(seconds, |(.., covered)| *covered);
+        Ok(Top { services: join(rates, latencies, callers, pending, encrypted), seconds, notes })
     }
 }
 
@@ -66,7 +70,9 @@ fn selections(seconds: u32, until: Option<u32>, now: u32) -> [Selection; 5] {
     let latency = |level| Aggregate::Quantile { metric: "rrt".into(), level };
     let pending = Expr::from(Aggregate::Max("pending".into()));
     [
-        by_service("application_map", window).select(["request", "error", "timeout"].map(sum)),
+        by_service("application_map", window)
+            .select(["request", "error", "timeout"].map(sum))
+            .select([ExprKind::Seconds]),
         by_service("requests", window).select([0.5, 0.95].map(latency)),
         by_service("application_map", window).group_by([field("auto_service_0")]).select([sum("request")]),
         by_service("application_map", latest(seconds.max(PENDING_SECONDS)))
@@ -93,7 +99,7 @@ fn join(
     encrypted: Callers,
 ) -> Vec<ServiceStats> {
     let mut services: BTreeMap<(String, String), ServiceStats> = BTreeMap::new();
-    for (service, protocol, requests, errors, timeouts) in rates {
+    for (service, protocol, requests, errors, timeouts, _) in rates {
         let stats = services.entry((service, protocol)).or_default();
         (stats.requests, stats.errors) = (requests, errors.saturating_add(timeouts));
     }
@@ -136,9 +142,9 @@ mod tests {
     fn results_are_joined_sorted_and_without_idle_services() {
         let services = join(
             from_value(json!([
-                ["redis", "Redis", 30, 0, 0],
-                ["web", "HTTP", 120, 4, 2],
-                ["idle", "HTTP", 0, 0, 0]
+                ["redis", "Redis", 30, 0, 0, 60],
+                ["web", "HTTP", 120, 4, 2, 60],
+                ["idle", "HTTP", 0, 0, 0, 60]
             ]))
             .unwrap(),
             from_value(json!([["web", "HTTP", 250, 2500.5], ["unseen", "HTTP", 1, null]])).unwrap(),

@@ -37,6 +37,12 @@ async fn a_rate_leaves_out_the_time_before_the_first_data() {
         assert_eq!(store.rows(&statement.sql).await.unwrap(), [[expected]], "{query}");
         assert_eq!(statement.notes, notes, "{query}");
     }
+    let by_hour = "SELECT time(time, 3600) AS t, Avg(request) FROM application WHERE time >= now() - 86400 \
+                   AND server_port = 1 GROUP BY t";
+    assert_eq!(kit::query_result(&store, by_hour).await, [[(NEW_YEAR - 3_600).to_string(), "10".to_owned()]]);
+    let (_supervisor, querier) = kit::querier(store.clone()).await;
+    let top = querier.top(900, Some(NEW_YEAR - 1), NEW_YEAR + 60).await.unwrap();
+    assert_eq!((top.seconds, top.services[0].requests), (630, 6_363));
     // Late rows elsewhere in the range do not change its start.
     let progress =
         store.rollup_progress().await.map(|it| Progress { late_since: Some(NEW_YEAR - 120), ..it });
@@ -45,5 +51,28 @@ async fn a_rate_leaves_out_the_time_before_the_first_data() {
     let latest = "SELECT Avg(request) FROM application WHERE time > now() - 30";
     let notes = kit::statement(&store, latest, NEW_YEAR).await.notes;
     assert!(notes.concat().starts_with("rates are too low while"), "{notes:?}");
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_minutes_active_flows_are_not_the_sum_of_its_seconds() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    for (table, rows) in [("1s", 60), ("1m", 1)] {
+        let insert = format!(
+            "INSERT INTO flow_metrics.`network_map.{table}` (time, server_key, client_key, \
+             observation_point, flow_load, packet_tx) SELECT toDateTime({NEW_YEAR} - 120 + number), 1000, 5, \
+             2, 5, 300 / {rows} FROM numbers({rows})"
+        );
+        store.rows(&insert).await.unwrap();
+    }
+    kit::roll_up(&store, NEW_YEAR).await;
+    for seconds in [900, 7_200] {
+        let query = format!(
+            "SELECT Max(flow_load), Avg(flow_load) FROM network WHERE time >= now() - {seconds} AND time < \
+             now() - 60"
+        );
+        assert_eq!(kit::query_result(&store, &query).await, [["5", "5"]], "{query}");
+    }
     engine.stop().await;
 }

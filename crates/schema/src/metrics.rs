@@ -127,7 +127,7 @@ macro_rules! network_metrics {
 pub(crate) const NETWORK: &[Metric] = network_metrics![
     counter("new_flow", "flows", &["new_flow"], "new flows"),
     counter("closed_flow", "flows", &["closed_flow"], "closed flows"),
-    counter("flow_load", "flows", &["flow_load"], "active flows"),
+    counter("flow_load", "flows", &["flow_load"], "flows with packets in a row's second or minute"),
     counter("client_reset", "flows", &["client_reset"], "flows reset by the client"),
     counter("server_reset", "flows", &["server_reset"], "flows reset by the server"),
     counter(
@@ -184,7 +184,7 @@ pub(crate) const L4_FLOW_LOG: &[Metric] = network_metrics![
 pub(crate) const APPLICATION: &[Metric] = &[
     counter("request", "requests", &["request"], "requests"),
     counter("response", "responses", &["response"], "responses"),
-    counter("error", "requests", &["client_error", "server_error"], "errors"),
+    counter("error", "requests", &["client_error", "server_error"], "errors, without timeouts"),
     counter("client_error", "requests", &["client_error"], "client errors"),
     counter("server_error", "requests", &["server_error"], "server errors"),
     counter("timeout", "requests", &["timeout"], "requests that timed out"),
@@ -230,7 +230,7 @@ pub(crate) const APPLICATION: &[Metric] = &[
 pub(crate) const L7_FLOW_LOG: &[Metric] = &[
     counter("request", "requests", &["request"], "requests"),
     counter("response", "responses", &["response"], "responses"),
-    counter("error", "requests", &["client_error", "server_error"], "errors"),
+    counter("error", "requests", &["client_error", "server_error"], "errors, without timeouts"),
     counter("client_error", "requests", &["client_error"], "client errors"),
     counter("server_error", "requests", &["server_error"], "server errors"),
     counter("timeout", "requests", &["timeout"], "requests that timed out"),

@@ -161,6 +161,12 @@ impl Planner<'_> {
             return Ok(Output::metric(mean, metric.metric.unit));
         }
         let seconds = self.seconds();
+        if metric.metric.name == "flow_load" {
+            // A flow is in each row once, however long the row's interval is.
+            let interval = Sql::Integer(self.table.interval.unwrap_or(1).into());
+            let total = Sql::Infix("*", vec![self.sum(metric, at)?, interval]);
+            return Ok(Output::metric(total.divided_by(seconds), metric.metric.unit));
+        }
         Ok(Output::metric(self.sum(metric, at)?.divided_by(seconds), &per_second(metric.metric.unit)))
     }
 

@@ -63,6 +63,8 @@ impl Planner<'_> {
         };
         let source = self.family.metric(&name.text).map(|metric| metric.source);
         let interval = match (function, source) {
+            // Only the agent knows the distinct flows of a minute. Rollups may add up those of its seconds.
+            (_, Some(Source::Counter(["flow_load"]))) => 0,
             (F::Sum(_) | F::Avg(_), Some(Source::Counter(_))) => return self.needs.has_total = true,
             (F::Sum(_) | F::Avg(_), Some(Source::Latency { .. } | Source::Ratio { .. })) => return,
             (F::Max(_), Some(Source::Latency { .. } | Source::SingleLatency { .. })) => return,

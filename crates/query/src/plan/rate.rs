@@ -1,11 +1,15 @@
-//! What a rate over a query's whole range is divided by, and the notes on that.
+//! What a rate is divided by, and the notes on that.
 
 use metaflow_schema::{
     rollup::{Level, Rollup},
     tables::rollup::MANIFEST,
 };
 
-use super::{Planner, counting::utc, range::Range};
+use super::{
+    Planner, bucket,
+    counting::utc,
+    range::{Range, first_stored},
+};
 use crate::{
     render::{Sql, counting::name},
     selection::{Expr, ExprKind, Predicate},
@@ -18,11 +22,31 @@ impl Planner<'_> {
     /// The seconds of the range that can have rows. `None` if it has no start.
     pub(super) fn seconds_of_range(&self) -> Option<i64> {
         let (interval, now) = (self.table.interval.unwrap_or(1), self.clock.now_seconds);
-        let Some(first) = self.first_second_of_store() else { return self.range.covered(interval, now) };
+        let Some(first) = self.first_second_of_store().max(self.first_second_of_minutes()) else {
+            return self.range.covered(interval, now);
+        };
         // The row of that second may start earlier.
         let early = first % i64::from(interval);
         let covered = Range { lower: Some(first - early), ..self.range }.covered(interval, now)?;
         Some((covered - early).max(1))
+    }
+
+    /// The seconds of a row's bucket that can have rows. `width` is in seconds.
+    pub(super) fn seconds_of_bucket(&mut self, width: i64) -> Sql {
+        let number = |seconds: i64| Sql::Integer(seconds.into());
+        let days = self.bucket_micros.and_then(|micros| bucket::local_days(micros, self.clock));
+        // One low point among many narrow ones is not worth a preflight.
+        let first = if width > 60 { self.first_second_of_store() } else { None };
+        let Some(key) = self.bucket_key().filter(|_| days.is_some() || first.is_some()) else {
+            return number(width);
+        };
+        let key = self.registry.key(key);
+        let length = days.map_or(number(width), |days| bucket::length_of_days(key.clone(), days, self.clock));
+        let Some(first) = first else { return length };
+        let start =
+            days.and_then(|days| self.clock.start_of_days(first, days)).unwrap_or(first - first % width);
+        let before = Sql::Call("if", vec![key.equals(number(start)), number(first - start), number(0)]);
+        Sql::Infix("-", vec![length, before])
     }
 
     pub(super) fn rate_notes(&self, filters: &[&Predicate]) -> Vec<String> {
@@ -44,6 +68,15 @@ impl Planner<'_> {
             notes.push(note.to_owned());
         }
         notes
+    }
+
+    /// Where the rows start of a query that is older than they are, but that hourly rows cannot serve.
+    fn first_second_of_minutes(&self) -> Option<i64> {
+        let (start, now) = (self.range.start(self.clock)?, self.clock.now_seconds.into());
+        let has_fallen_back = Rollup::of(self.table).is_some() && self.table.interval == Some(60);
+        let first = self.clock.store.retention.first_second(self.table, now);
+        let is_cut = start < first_stored(self.table, self.clock) && first <= self.range.upper.unwrap_or(now);
+        (has_fallen_back && is_cut).then_some(first)
     }
 
     /// When the store's traffic starts, if that is within the range and after its first minute.

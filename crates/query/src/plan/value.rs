@@ -199,11 +199,8 @@ impl Planner<'_> {
     /// its first and last row.
     pub(super) fn seconds(&mut self) -> Sql {
         if let Some(micros) = self.bucket_micros {
-            if let Some((days, key)) = bucket::local_days(micros, self.clock).zip(self.bucket_key()) {
-                return bucket::length_of_days(self.registry.key(key), days, self.clock);
-            }
             return match micros % 1_000_000 {
-                0 => Sql::Integer(i128::from(micros / 1_000_000)),
+                0 => self.seconds_of_bucket((micros / 1_000_000).cast_signed()),
                 _ => Sql::Float(micros as f64 / 1e6),
             };
         }

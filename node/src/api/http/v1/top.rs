@@ -7,6 +7,7 @@ use axum::{
     response::Response,
     routing::get,
 };
+use metaflow_actors::querier::top::Top;
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{TopRequest, TopResponse};
@@ -36,13 +37,14 @@ async fn top(
         }
     };
     let top = api::with_querier(&services, |querier| async move {
-        let (services, notes) = Box::pin(querier.top(seconds, until, clock::seconds())).await?;
+        let Top { services, seconds, notes } =
+            Box::pin(querier.top(seconds, until, clock::seconds())).await?;
         let mut warnings = querier.freshness().warnings;
         warnings.extend(notes.into_iter().chain(querier.freshness().delays()));
-        Ok((services, Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty())))
+        Ok((services, seconds, Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty())))
     });
     match top.await {
-        Ok(((services, warning), partial)) => {
+        Ok(((services, seconds, warning), partial)) => {
             api::json(StatusCode::OK, &TopResponse { seconds, services, warning, partial })
         }
         Err(response) => response,
