@@ -41,7 +41,8 @@ impl Planner<'_> {
             return number(width);
         };
         let key = self.registry.key(key);
-        let length = days.map_or(number(width), |days| bucket::length_of_days(key.clone(), days, self.clock));
+        let length =
+            days.map_or_else(|| number(width), |days| bucket::length_of_days(key.clone(), days, self.clock));
         let Some(first) = first else { return length };
         let start =
             days.and_then(|days| self.clock.start_of_days(first, days)).unwrap_or(first - first % width);
