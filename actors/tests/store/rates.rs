@@ -41,7 +41,7 @@ async fn a_rate_leaves_out_the_time_before_the_first_data() {
                    AND server_port = 1 GROUP BY t";
     assert_eq!(kit::query_result(&store, by_hour).await, [[(NEW_YEAR - 3_600).to_string(), "10".to_owned()]]);
     let (_supervisor, querier) = kit::querier(store.clone()).await;
-    let top = querier.top(900, Some(NEW_YEAR - 1), NEW_YEAR + 60).await.unwrap();
+    let top = Box::pin(querier.top(900, Some(NEW_YEAR - 1), NEW_YEAR + 60)).await.unwrap();
     assert_eq!((top.seconds, top.services[0].requests), (630, 6_363));
     // Late rows elsewhere in the range do not change its start.
     let progress =

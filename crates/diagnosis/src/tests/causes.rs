@@ -91,7 +91,7 @@ fn time_in_calls_that_are_only_a_little_slower_is_not_called_waiting_inside() {
 fn the_share_of_an_error_allows_for_timeouts() {
     let error = Some(ErrorCount { code: 500, message: String::new(), count: 1.0 });
     let fault = |call: &Call| match call.server == "db" && call.time >= ONSET {
-        true if call.time % 5 == 0 => Effect::Timeout,
+        true if call.time.is_multiple_of(5) => Effect::Timeout,
         true => Effect::Error,
         false => FINE,
     };
