@@ -1,6 +1,10 @@
 //! Connection endpoints, the vocabulary shared by the host inventory, packet capture and eBPF.
 
+mod server_ports;
+
 use std::net::{IpAddr, SocketAddr};
+
+pub use self::server_ports::ServerPorts;
 
 /// The endpoints of a flow. The server is the side that accepted the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -135,9 +135,9 @@ impl Sockets {
         self.pipeline.set_parser_config(parser_config);
     }
 
-    /// Registers a listening port.
-    pub fn add_server_port(&mut self, port: u16) {
-        self.lifecycle.servers.insert(port);
+    /// Registers a listening port. `ip_protocol` is the IANA protocol number.
+    pub fn add_server_port(&mut self, ip_protocol: u8, port: u16) {
+        self.lifecycle.servers.insert(ip_protocol, port);
     }
 
     /// Processes one event and appends the requests that it completes.

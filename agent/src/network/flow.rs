@@ -37,6 +37,7 @@ use self::key::{Key, KeyedHash, PortSet};
 use self::payload::SharedParseState;
 use self::stream::ReorderBudget;
 use self::timers::Timers;
+use crate::endpoints::ServerPorts;
 use crate::network::packet::{Packet, TIMESTAMP_MAX, Transport, Tunnel, flags};
 
 pub use self::kernel_counters::{Served, SocketTraffic};
@@ -52,7 +53,7 @@ pub struct Config {
     /// Ports of the agent's and the node's own traffic. Packets from or to them are ignored.
     pub excluded_ports: Vec<u16>,
     /// Listening ports on this host, used to identify the server when the handshake was not captured.
-    pub server_ports: Vec<u16>,
+    pub server_ports: ServerPorts,
     /// Hash seed. Must be secret, or remote senders could choose ports that collide.
     pub hash_seed: u64,
     /// Limit on buffered out-of-order payload across all flows.
@@ -68,7 +69,7 @@ impl Default for Config {
             flows_max: 65_536,
             timeouts: Timeouts::default(),
             excluded_ports: Vec::new(),
-            server_ports: Vec::new(),
+            server_ports: ServerPorts::default(),
             hash_seed: 0,
             reorder_bytes_max: 16 << 20,
             is_parsing_enabled: true,
@@ -111,7 +112,7 @@ pub struct FlowTable {
     /// Unix time in seconds; 0 before the first packet.
     now: u64,
     excluded: PortSet,
-    servers: PortSet,
+    servers: ServerPorts,
     shared: SharedParseState,
     counters: Counters,
 }
@@ -138,7 +139,7 @@ impl FlowTable {
             minutes: Vec::new(),
             now: 0,
             excluded: PortSet::new(&config.excluded_ports),
-            servers: PortSet::new(&config.server_ports),
+            servers: config.server_ports.clone(),
             shared: SharedParseState {
                 config: Arc::clone(&config.parser_config),
                 budget: ReorderBudget::new(config.reorder_bytes_max),
@@ -187,11 +188,6 @@ impl FlowTable {
         for at in 0..self.slots.len() {
             self.close(at as u32, 0, RemovalReason::EndOfInput, output);
         }
-    }
-
-    /// Registers a listening port on this host.
-    pub fn add_server_port(&mut self, port: u16) {
-        self.servers.insert(port);
     }
 
     /// Enables or disables request parsing for flows that have not carried payload yet.
@@ -244,7 +240,7 @@ impl FlowTable {
                 flow.tcp(packet, tcp, from_low);
                 if tcp.flags & (flags::SYN | flags::ACK) == flags::SYN | flags::ACK && packet.tunnel.is_none()
                 {
-                    self.servers.insert(flow.info.endpoints.server_port);
+                    self.servers.insert(flow.info.endpoints.ip_protocol, flow.info.endpoints.server_port);
                 }
                 (self.config.is_parsing_enabled || flow.reader.is_some())
                     && flow.read_tcp_payload(packet, tcp, from_low, &mut self.shared)

@@ -453,7 +453,7 @@ impl EbpfWorker {
         self.sockets.set_clock(clock::wall_minus_monotonic_us());
         let inventory = Arc::clone(&self.inventory.borrow());
         for listener in &inventory.listeners {
-            self.sockets.add_server_port(listener.port);
+            self.sockets.add_server_port(listener.ip_protocol, listener.port);
         }
         self.set_process_verdicts(&inventory);
         let Some(probes) = &self.probes else { return };

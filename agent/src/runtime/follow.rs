@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::offline::{Offline, Origin};
 use super::{Status, run};
 use crate::config::Config;
+use crate::endpoints::ServerPorts;
 use crate::host::inventory::{Host, Identity, Snapshot};
 use crate::network::capture::StreamSource;
 use crate::plugins::Plugins;
@@ -45,7 +46,7 @@ pub async fn follow(
         spool_bytes_wait: None,
         plugins: Plugins::local(&config.plugins)?,
     };
-    let flows = run::flow_config(&config, Vec::new());
+    let flows = run::flow_config(&config, ServerPorts::default());
     let agent = Offline::start(config, origin)?;
     let mut source = StreamSource::start(std::io::stdin()).context("failed to start the stream thread")?;
     tracing::info!("following the capture on standard input");

@@ -21,6 +21,7 @@ use super::{Process, StartOptions, Status, heap, host_thread, initial_level, joi
 use crate::config::{Config, Enabled};
 use crate::delivery::sender::State;
 use crate::ebpf::loader::Loopback;
+use crate::endpoints::ServerPorts;
 use crate::host::inventory::{
     self, Collector, Guest, GuestScanner, Host, Identity, RecentlyEnded, SeenServers, ShortLivedProcesses,
     Snapshot, machine_id,
@@ -58,7 +59,8 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let sees_host = host_thread::is_only_agent();
     let mut collector = Collector::new(config.requests.sidecars.clone());
     let (snapshot, first_host) = collector.scan();
-    let server_ports = snapshot.listeners.iter().map(|listener| listener.port).collect();
+    let mut server_ports = ServerPorts::default();
+    server_ports.extend(snapshot.listeners.iter().map(|listener| (listener.ip_protocol, listener.port)));
     let (inventory, updates) = watch::channel(Arc::new(snapshot));
     let (host, host_changes) = watch::channel(Arc::new(first_host));
     let (seen_servers, seen_changes) = watch::channel(SeenServers::default());
@@ -128,7 +130,7 @@ fn set_initial_state(process: &Process, has_ebpf: bool) {
     process.metrics.lacks_ebpf.store(lacks_ebpf, Ordering::Relaxed);
 }
 
-fn feed(process: &Process, server_ports: Vec<u16>, sees_processes: bool) -> anyhow::Result<Feed> {
+fn feed(process: &Process, server_ports: ServerPorts, sees_processes: bool) -> anyhow::Result<Feed> {
     let (metrics, shedding) = (Arc::clone(&process.metrics), Arc::clone(&process.shedding));
     let flows = flow_config(&process.config, server_ports);
     let mut feed = Feed::new(flows, process.queue()?, Overflow::Drop, metrics, shedding);
@@ -188,7 +190,7 @@ pub(super) fn emit_config(config: &Config, sees_processes: bool) -> aggregate::C
     }
 }
 
-pub(super) fn flow_config(config: &Config, server_ports: Vec<u16>) -> flow::Config {
+pub(super) fn flow_config(config: &Config, server_ports: ServerPorts) -> flow::Config {
     flow::Config {
         flows_max: config.capture.flows_max,
         excluded_ports: config.excluded_ports(),

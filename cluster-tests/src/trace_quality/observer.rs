@@ -17,6 +17,7 @@ use metaflow_agent::ebpf::events;
 use metaflow_agent::ebpf::loader::{Probes, Settings};
 use metaflow_agent::ebpf::request::ProcessRequest;
 use metaflow_agent::ebpf::sockets::{Config, Sockets};
+use metaflow_protocols::Transport;
 use metaflow_schema::enums::{ObservationPoint, SignalSource};
 use metaflow_testkit::holds_within;
 
@@ -63,7 +64,7 @@ impl Observer {
             correlation_id_base: 0,
         });
         sockets.set_clock(clock::wall_minus_monotonic_us());
-        ports.iter().for_each(|port| sockets.add_server_port(*port));
+        ports.iter().for_each(|port| sockets.add_server_port(Transport::Tcp.ip_protocol(), *port));
         let calls = Arc::<Mutex<Vec<ProcessRequest>>>::default();
         let stop = Arc::new(AtomicBool::new(false));
         let (into, halt) = (Arc::clone(&calls), Arc::clone(&stop));

@@ -12,11 +12,18 @@ use serde_json::json;
 
 use crate::unix_trace::agent;
 
-/// The attempts are spread over a second, so that some are just before the end of an interval.
+/// The attempts are spread over a second, so that some are just before the end of an interval. Datagrams from
+/// one port are one flow with one process, so each program has its own UDP ports: the even or the odd ones.
 const PROGRAM: &str = r#"
 import socket, sys, time
+def datagram_socket():
+    while True:
+        udp = socket.socket(type=socket.SOCK_DGRAM)
+        udp.bind(("", 0))
+        if udp.getsockname()[1] % 2 == sys.argv[0].endswith("other.py"):
+            return udp
 for _ in range(20):
-    with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
+    with socket.socket() as tcp, datagram_socket() as udp:
         assert tcp.connect_ex(("127.0.0.1", int(sys.argv[1]))) != 0
         udp.sendto(b"orders:1|c", ("127.0.0.1", int(sys.argv[2])))
     with socket.create_connection(("127.0.0.1", int(sys.argv[3]))) as short:

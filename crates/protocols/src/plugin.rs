@@ -18,7 +18,7 @@ pub(crate) use codec::{parser, recognize};
 pub use enrich::take_unenriched;
 pub(crate) use enrich::{BodyTap, Content, Exchange};
 
-use crate::catch_panic;
+use crate::{Transport, catch_panic};
 
 /// Runs a call with an input, and appends its output. An error disables the plugin.
 pub trait Guest: FnMut(Call, &[u8], &mut Vec<u8>) -> Result<(), String> + Send + 'static {}
@@ -150,9 +150,11 @@ pub(crate) fn has_protocols() -> bool {
     HAS_PROTOCOLS.load(Ordering::Relaxed)
 }
 
-pub(crate) fn has_port(port: u16) -> bool {
+pub(crate) fn has_port(transport: Transport, port: u16) -> bool {
     has_protocols()
-        && installed().iter().flat_map(|plugin| &plugin.framing).any(|it| it.ports.contains(&port))
+        && installed().iter().flat_map(|plugin| &plugin.framing).any(|it| {
+            it.ports.contains(&port) && if transport == Transport::Udp { it.is_udp } else { it.is_tcp }
+        })
 }
 
 fn installed() -> Arc<[Arc<Plugin>]> {

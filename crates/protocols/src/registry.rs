@@ -268,8 +268,11 @@ pub fn rules() -> impl Iterator<Item = (L7Protocol, Rule)> {
 }
 
 /// Whether a protocol or a plugin expects its servers on this port.
-pub fn is_server_port(port: u16) -> bool {
-    Registry::installed().by_port.contains_key(&port) || crate::plugin::has_port(port)
+pub fn is_server_port(transport: Transport, port: u16) -> bool {
+    let registry = Registry::installed();
+    let carried = if transport == Transport::Udp { registry.udp } else { registry.tcp };
+    registry.by_port.get(&port).is_some_and(|port| port.expected & carried != 0)
+        || crate::plugin::has_port(transport, port)
 }
 
 /// The server ports whose packets should be captured in full before anything is detected there.

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use metaflow_protocols::Transport;
-use rustc_hash::FxHashSet;
 
 use super::pipeline::Pipeline;
 use super::socket::{ClosedBy, Socket};
@@ -12,6 +11,7 @@ use super::{Config, Key, Moment, unix};
 use crate::ebpf::events::{Data, IoDirection, SocketEndpoints, UnixSocketInfo};
 use crate::ebpf::request::ProcessRequest;
 use crate::ebpf::verdict::SocketVerdict;
+use crate::endpoints::ServerPorts;
 
 /// Set in socket flow IDs so that they never collide with those from packet capture.
 const FLOW_BIT: u64 = 1 << 63;
@@ -30,8 +30,7 @@ const NEW_SOCKET_PIDS_MAX: usize = 256;
 pub(super) struct Lifecycle {
     sockets_max: usize,
     has_tls_probes: bool,
-    /// Listening ports.
-    pub(super) servers: FxHashSet<u16>,
+    pub(super) servers: ServerPorts,
     /// Closed sockets with their removal times.
     closed: VecDeque<(u64, Key)>,
     flows: u64,
@@ -71,7 +70,7 @@ impl Lifecycle {
             self.brief_sockets.push((endpoints, pid));
         }
         if !is_client {
-            self.servers.insert(endpoints.local.port());
+            self.servers.insert(endpoints.transport.ip_protocol(), endpoints.local.port());
         }
     }
 
@@ -178,21 +177,10 @@ impl Lifecycle {
 
     /// Guesses whether this side is the client when the connection setup was not observed.
     fn is_client(&self, endpoints: &SocketEndpoints, io_direction: IoDirection) -> bool {
-        /// Only privileged programs listen below the first port, and Linux's ephemeral range starts at the
-        /// second.
-        const BOUNDS: [u16; 2] = [1_024, 32_768];
-        let (local, remote) = (endpoints.local.port(), endpoints.remote.port());
-        let serves = [self.servers.contains(&local), self.servers.contains(&remote)];
-        if serves[0] != serves[1] {
-            return serves[1];
-        }
-        for bound in BOUNDS {
-            if (local < bound) != (remote < bound) {
-                return remote < bound;
-            }
-        }
+        let hint =
+            self.servers.is_client(endpoints.transport, endpoints.local.port(), endpoints.remote.port());
         // The side that sends first is most likely the client.
-        io_direction == IoDirection::Out
+        hint.unwrap_or(io_direction == IoDirection::Out)
     }
 
     pub(super) fn set_shedding(

@@ -1,24 +1,19 @@
 //! A flow table entry: the flow's metadata, its current one-second and one-minute intervals, and their
 //! reports.
 
-use metaflow_protocols::is_server_port;
 use metaflow_protocols::{CONNECTION_TIMEOUT_US, ConnectionClose, DetectionRetry, Direction};
 use metaflow_schema::enums::{CloseType, L7Protocol};
 
 use super::clock::second_of;
-use super::key::{Key, PortSet};
+use super::key::Key;
 use super::latency::LatencyTracker;
 use super::payload::PayloadReader;
 use super::report::{Activity, FlowInfo, FlowReport, Output, Traffic};
 use super::sequence::Sequence;
 use super::state::{State, Timeouts};
-use crate::endpoints::FlowEndpoints;
+use crate::endpoints::{FlowEndpoints, ServerPorts};
 use crate::network::packet::{Packet, Transport, Tunnel, flags};
 
-/// Only privileged programs can listen below this port.
-const WELL_KNOWN_END: u16 = 1024;
-/// Start of Linux's ephemeral port range.
-const EPHEMERAL_START: u16 = 32_768;
 /// Idle timeout of a connection with a pending request. Slightly longer than the request timeout, so the
 /// request is reported before the flow closes.
 const PENDING_REQUEST_TIMEOUT_S: u64 = CONNECTION_TIMEOUT_US / 1_000_000 + 60;
@@ -72,27 +67,19 @@ pub(super) struct Flow {
 }
 
 /// Returns whether a flow's first packet comes from the client, and whether that is certain.
-pub(super) fn orientation(packet: &Packet<'_>, servers: &PortSet) -> (bool, bool) {
+pub(super) fn orientation(packet: &Packet<'_>, servers: &ServerPorts) -> (bool, bool) {
     let (source, destination) = packet.transport.ports();
-    let from_client_if = |source_serves: bool, destination_serves: bool| {
-        (source_serves != destination_serves).then_some(destination_serves)
-    };
-    let tcp = match &packet.transport {
+    let hint = |transport| servers.is_client(transport, source, destination);
+    match &packet.transport {
         Transport::Tcp(tcp) => match tcp.flags & (flags::SYN | flags::ACK) {
-            flags::SYN => return (true, true),
-            both if both == flags::SYN | flags::ACK => return (false, true),
-            _ => true,
+            flags::SYN => (true, true),
+            both if both == flags::SYN | flags::ACK => (false, true),
+            // A mid-connection packet gives no hint, so assume that the lower port is the server.
+            _ => (hint(metaflow_protocols::Transport::Tcp).unwrap_or(destination <= source), false),
         },
-        Transport::Udp { .. } => false,
-    };
-    let guess = from_client_if(servers.contains(source), servers.contains(destination))
-        .or_else(|| from_client_if(source < WELL_KNOWN_END, destination < WELL_KNOWN_END))
-        .or_else(|| from_client_if(source < EPHEMERAL_START, destination < EPHEMERAL_START))
-        .or_else(|| from_client_if(is_server_port(source), is_server_port(destination)))
-        // The first datagram is most likely a request. A mid-connection packet gives no hint, so assume that
-        // the lower port is the server.
-        .unwrap_or(!tcp || destination <= source);
-    (guess, false)
+        // The first datagram is most likely a request.
+        Transport::Udp { .. } => (hint(metaflow_protocols::Transport::Udp).unwrap_or(true), false),
+    }
 }
 
 impl Flow {

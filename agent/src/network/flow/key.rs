@@ -160,8 +160,7 @@ impl PortSet {
         set
     }
 
-    #[inline]
-    pub(super) fn insert(&mut self, port: u16) {
+    fn insert(&mut self, port: u16) {
         self.words[usize::from(port >> 6)] |= 1 << (port & 63);
         self.empty = false;
     }

@@ -260,7 +260,8 @@ fn the_server_is_found_without_a_handshake() {
         let header = Tcp { flags: ACK, ..tcp_header() };
         packet(0, from_client, ports, Some(header), 10)
     };
-    let known = Config { server_ports: vec![50_000], ..Config::default() };
+    let mut known = Config::default();
+    known.server_ports.insert(6, 50_000);
     check(Config::default(), &[middle((40_000, 80), false)], 80);
     check(Config::default(), &[middle((40_000, 8_080), false)], 8_080);
     check(Config::default(), &[middle((40_000, 50_000), true)], 40_000);
