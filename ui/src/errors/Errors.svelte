@@ -10,7 +10,7 @@
   import Table from "../shared/controls/Table.svelte";
   import { compile, term, withTerm } from "../shared/filter/filter";
   import Value from "../shared/filter/Value.svelte";
-  import { amount, clockTime } from "../shared/format";
+  import { amount, pastTime } from "../shared/format";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
@@ -122,7 +122,7 @@
               <td class="roomy"><Value tag="service" value={group.service} /></td>
               <td class="roomy"><Sparkline values={group.counts} color="var(--bad)" /></td>
               <td class="number">{amount(group.count)}</td>
-              <td class="number roomy quiet">{clockTime(group.last, preferences.zone)}</td>
+              <td class="number roomy quiet">{pastTime(group.last, preferences.zone)}</td>
             {/snippet}
           </Table>
         {:else}
@@ -171,7 +171,7 @@
               </td>
               <td class="number">{amount(number(row, "failed"))}</td>
               {#if hasDetails}<td class="number roomy quiet">
-                  {clockTime(number(row, "last"), preferences.zone)}
+                  {pastTime(number(row, "last"), preferences.zone)}
                 </td>{/if}
             {/snippet}
           </Table>

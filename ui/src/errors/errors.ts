@@ -1,13 +1,15 @@
 /** Queries for exceptions in logs and spans. */
 
 import { query } from "../shared/api/client";
-import { number, text, type Row } from "../shared/api/rows";
+import { noteLimit, number, text, type Row } from "../shared/api/rows";
 import { conditions, quoted } from "../shared/filter/filter";
 import { spanConditions } from "../shared/filter/spans";
 import { bucketSeconds, whereIn } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
-import { BUCKETS, GROUPS_MAX } from "./failures";
+import { BUCKETS } from "./failures";
 
+/** Per table. The chart is the sum of the groups, so this must cover a fleet's, not just a screenful. */
+const GROUPS_MAX = 2_000;
 const OCCURRENCES_MAX = 20;
 
 /** A table with exceptions, and SQL for their parts. */
@@ -88,7 +90,8 @@ GROUP BY exception_group, service ORDER BY occurrences DESC LIMIT ${GROUPS_MAX}`
   const known = new Set(logged.map(likeness));
   const groups = [...logged, ...traced.filter((group) => !known.has(likeness(group)))];
   const counts = times.map((_, at) => groups.reduce((sum, { counts }) => sum + counts[at]!, 0));
-  return { times, counts, groups };
+  const notes = results.flatMap((result) => noteLimit(result, GROUPS_MAX, "most frequent groups").notes);
+  return { times, counts, groups, notes: [...new Set(notes)] };
 }
 
 function group(row: Row, times: number[], width: number): ExceptionGroup {

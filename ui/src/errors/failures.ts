@@ -1,7 +1,7 @@
 /** Queries for failed requests. They read single requests, or the rollups if there are too many. */
 
 import { ERRORS } from "../explorer/signals";
-import { number, type Query, type Row } from "../shared/api/rows";
+import { noteLimit, number, type Query, type Row } from "../shared/api/rows";
 import { seriesQuery } from "../shared/charts/query";
 import {
   bucketSeconds,
@@ -17,8 +17,8 @@ import {
 } from "../shared/filter/statement";
 import { startUnit, type Time } from "../shared/state/url";
 
-/** These also apply to the page's exceptions. */
-export const GROUPS_MAX = 100;
+const GROUPS_MAX = 100;
+/** This also applies to the page's exceptions. */
 export const BUCKETS = 60;
 
 const TOTALS =
@@ -41,6 +41,7 @@ const from = (table: Table, time: Time, filter: string) =>
 /** Failures by server and status. With `hasDetails`, rows also have a method, code, message and time. */
 export async function loadFailures(query: Query, time: Time, filter: string) {
   const table = await tableFor(query, time, filter);
+  const run = async (sql: string) => noteLimit(await query(sql), GROUPS_MAX, "groups with the most failures");
   if (table !== "requests") {
     // No rollup has both clients and endpoints.
     const endpoint = table === "application" ? ", endpoint" : "";
@@ -48,14 +49,14 @@ export async function loadFailures(query: Query, time: Time, filter: string) {
   ${TOTALS}
 ${from(table, time, filter)}
 GROUP BY server${endpoint} HAVING failed > 0 ORDER BY failed DESC LIMIT ${GROUPS_MAX}`;
-    const result = await query(sql);
+    const result = await run(sql);
     return { ...result, rows: result.rows.flatMap(byStatus), sql, hasDetails: false };
   }
   const sql = `SELECT auto_service_1 AS server, request_type, endpoint, response_status_str AS status,
   response_code AS code, any(response_exception) AS message, Sum(request) AS failed, max(time) AS last
 ${from(table, time, filter)}
 GROUP BY server, request_type, endpoint, status, code ORDER BY failed DESC LIMIT ${GROUPS_MAX}`;
-  return { ...(await query(sql)), sql, hasDetails: true };
+  return { ...(await run(sql)), sql, hasDetails: true };
 }
 
 const byStatus = (row: Row): Row[] =>

@@ -5,7 +5,7 @@
   import PanelMenu from "../shared/charts/PanelMenu.svelte";
   import type { Source } from "../shared/charts/source.svelte";
   import ScannedPart from "../shared/filter/ScannedPart.svelte";
-  import { clockTime, duration } from "../shared/format";
+  import { duration, period } from "../shared/format";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
   import { preferences } from "../shared/state/preferences.svelte";
@@ -45,13 +45,12 @@
 
   /** Describes the selection. */
   function words({ from, to, least, most, onlyErrors }: Box): string {
-    const time = (seconds: number) => clockTime(seconds, preferences.zone);
     const took = least && most ? `${duration(least)} to ${duration(most)}` : "";
     return [
       onlyErrors
         ? "errors"
         : took || (least ? `over ${duration(least)}` : most ? `under ${duration(most)}` : ""),
-      from && to ? `${time(from)} – ${time(to)}` : "",
+      from && to ? period({ from, to }, preferences.zone) : "",
     ]
       .filter(Boolean)
       .join(", ");

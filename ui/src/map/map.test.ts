@@ -92,6 +92,19 @@ test("over the box limit, only the busiest boxes and their calls are drawn", () 
   expect(all).toBe(2_003);
 });
 
+test("a box counts the calls that are not drawn", () => {
+  const rows = Array.from({ length: 400 }, (_, at) =>
+    call(`client-${at}`, "shop", { errors: at < 4 ? 100 : 0 }),
+  );
+  for (const onlyErrors of [false, true])
+    expect(draw(rows, onlyErrors).boxes[1]).toMatchObject({ name: "shop", rate: 400, errors: 0.01 });
+});
+
+test("a map says if there are more calls than it has read", () => {
+  const notes = (length: number) => draw(Array.from({ length }, (_, at) => call(`${at}`, "shop"))).notes;
+  expect([notes(2_999), notes(3_000)]).toEqual([[], ["only the 3,000 busiest calls are included"]]);
+});
+
 test("errors-only mode drops calls without errors", () => {
   const rows = [call("web", "shop", { errors: 3 }), call("shop", "db")];
   expect(draw(rows, true).boxes.map(({ name }) => name)).toEqual(["web", "shop"]);

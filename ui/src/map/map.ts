@@ -3,7 +3,7 @@
 import { stateOf } from "../services/services";
 import { CONDITIONS, type State } from "../shared/api/conditions";
 import type { Diagnosis } from "../shared/api/diagnosis";
-import { known, number, text, type Query, type QueryResult, type Row } from "../shared/api/rows";
+import { known, noteLimit, number, text, type Query, type QueryResult, type Row } from "../shared/api/rows";
 import {
   callsSource,
   latest,
@@ -124,14 +124,13 @@ FROM ${await callsSource(query, time, filter, tag)} ${where(time, filter)}
 GROUP BY client, server ORDER BY requests DESC LIMIT ${CALLS_MAX}`;
 
 /**
- * Builds the graph from the busiest calls, up to the box limit. `onlyErrors` keeps only calls with errors.
+ * Builds the graph from the busiest calls, up to the box limit. `onlyErrors` keeps only calls with errors. A
+ * box's figures also include the calls that are not drawn.
  */
-export function buildGraph(
-  { rows, notes }: QueryResult,
-  onlyErrors: boolean,
-  health?: Diagnosis["services"],
-): Graph {
-  const calls = rows.map(call).filter(({ errors }) => !onlyErrors || errors > 0);
+export function buildGraph(result: QueryResult, onlyErrors: boolean, health?: Diagnosis["services"]): Graph {
+  const { rows, notes } = noteLimit(result, CALLS_MAX, "busiest calls");
+  const counted = rows.map(call);
+  const calls = counted.filter(({ errors }) => !onlyErrors || errors > 0);
   const all = new Set(calls.flatMap(({ client, server }) => [client, server])).size;
   const drawn = new Set<string>();
   for (const { client, server } of calls) {
@@ -139,7 +138,7 @@ export function buildGraph(
     if (drawn.size + more <= BOXES_MAX) drawn.add(client).add(server);
   }
   const shown = calls.filter(({ client, server }) => drawn.has(client) && drawn.has(server));
-  const boxes = [...drawn].map((name) => withHealth(box(name, shown), health));
+  const boxes = [...drawn].map((name) => withHealth(box(name, counted), health));
   return { boxes, calls: shown, all, notes };
 }
 

@@ -8,7 +8,7 @@
   import Hints from "./Hints.svelte";
   import SearchBox from "../shared/controls/SearchBox.svelte";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
-  import { amount, clockTime, duration, percent } from "../shared/format";
+  import { amount, clockTime, duration, percent, period } from "../shared/format";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
   import ResourceView from "../shared/page/ResourceView.svelte";
@@ -53,8 +53,6 @@
   }
 
   const title = $derived(name === ALL ? `All processes${host ? ` on ${host}` : ""}` : name);
-  const period = ({ from, to }: { from: number; to: number }) =>
-    `${clockTime(from, preferences.zone)} – ${clockTime(to, preferences.zone)}`;
   function about({ name, from, to, own, before }: Frame, all: number): string[] {
     const spent = to - from;
     return [
@@ -136,10 +134,12 @@
       {#if then && before}
         <p class="compared">
           {#if total(then)}
-            Compared with {period(before)}: {format(total(then) / 1e6 / (before.to - before.from))} before,
+            Compared with {period(before, preferences.zone)}: {format(
+              total(then) / 1e6 / (before.to - before.from),
+            )} before,
             {format(total(now) / 1e6 / (range.to - range.from))} now. Gray means no significant change.
           {:else}
-            <b>No profile for {period(before)}.</b> Choose another baseline.
+            <b>No profile for {period(before, preferences.zone)}.</b> Choose another baseline.
           {/if}
         </p>
       {/if}

@@ -2,7 +2,7 @@
 <script lang="ts">
   import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
-  import { number, text, type Row } from "../shared/api/rows";
+  import { noteLimit, number, text, type Row } from "../shared/api/rows";
   import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
   import type { Column } from "../shared/controls/table";
   import Table from "../shared/controls/Table.svelte";
@@ -14,7 +14,7 @@
   import { clock } from "../shared/state/clock.svelte";
   import { view } from "../shared/state/view.svelte";
   import NoProfile from "./NoProfile.svelte";
-  import { ALL, EVENTS, GROUPS, listStatement } from "./profiles";
+  import { ALL, EVENTS, GROUPS, LISTED_MAX, listStatement } from "./profiles";
 
   const event = $derived(EVENTS.find(({ key }) => key === view.get("event")) ?? EVENTS[0]!);
   const group = $derived(GROUPS.find(({ key }) => key === view.get("group")) ?? GROUPS[0]!);
@@ -23,7 +23,8 @@
     listStatement(group, { name: "", host, event: event.key, filter: view.selector }, view.time),
   );
   const found = createResource(async (signal) => {
-    const { rows, notes } = withRates(await query(sql, signal), clock.settled(view.time), "spent");
+    const all = noteLimit(await query(sql, signal), LISTED_MAX, "busiest");
+    const { rows, notes } = withRates(all, clock.settled(view.time), "spent");
     return { rows, notes, most: number(rows[0], "spent") || 1 };
   });
 

@@ -44,7 +44,7 @@ function conditions({ name, host, filter = "" }: ProfileSelector): string[] {
   ];
 }
 
-const LISTED_MAX = 1_000;
+export const LISTED_MAX = 1_000;
 
 export function listStatement(group: Group, selector: ProfileSelector, time: Time): string {
   const event = `profile_event_type = ${quoted(selector.event)}`;

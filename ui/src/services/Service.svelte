@@ -11,7 +11,7 @@
   import { CONDITIONS } from "../shared/api/conditions";
   import { diagnose, unlisted, type Diagnosis } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
-  import { number, text, known, type Row } from "../shared/api/rows";
+  import { noteLimit, number, text, known, type Row } from "../shared/api/rows";
   import ChartPanel from "../shared/charts/ChartPanel.svelte";
   import { createSource } from "../shared/charts/source.svelte";
   import Health from "../shared/controls/Health.svelte";
@@ -92,7 +92,8 @@
   const figures = (sql: () => string) =>
     createResource(async (signal) => {
       const range = rangeOf(sql(), clock.settled(view.time));
-      return withRates(await queryRequests((it) => query(it, signal), sql(), view.time, range), range);
+      const found = await queryRequests((it) => query(it, signal), sql(), view.time, range);
+      return withRates(noteLimit(found, service.ROWS_MAX, "busiest"), range);
     }, IN_SIGHT);
   const callers = figures(() => sql.callers);
   const callees = figures(() => sql.callees);

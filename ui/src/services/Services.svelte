@@ -26,7 +26,7 @@
     const part = await partFinder(run)({ time, filter });
     const read = { time: part ?? time, filter };
     const range = clock.settled(read.time);
-    return { part, active: await loadServices(run, read, range, (active) => early({ active, part })) };
+    return { part, ...(await loadServices(run, read, range, (active) => early({ active, part }))) };
   });
 
   const diagnosis = createResource(async (signal) => {

@@ -22,7 +22,7 @@ import { PERCENTILES } from "./services";
 const POINTS = 120;
 /** From this range on, charts have whole minutes, which the rollups serve. */
 const RAW_SECONDS_MAX = 3_600;
-const ROWS_MAX = 200;
+export const ROWS_MAX = 200;
 /** Pending requests are sampled once per minute. */
 const PENDING_INTERVAL = 60;
 

@@ -2,7 +2,7 @@
 
 import type { State } from "../shared/api/conditions";
 import type { Finding } from "../shared/api/diagnosis";
-import { known, number, text, type Query, type QueryResult, type Row } from "../shared/api/rows";
+import { known, noteLimit, number, text, type Query, type QueryResult, type Row } from "../shared/api/rows";
 import { quoted } from "../shared/filter/filter";
 import {
   anyPending,
@@ -125,7 +125,7 @@ export async function loadServices(
   { time, filter }: { time: Time; filter: string },
   range: Range,
   early?: (listed: Service[]) => void,
-): Promise<Service[]> {
+): Promise<{ active: Service[]; notes: string[] }> {
   const [totals, timeSeries, instances] = statements(time, filter);
   const figures = filter ? queryRequests(query, totals, time, range) : query(totals);
   const callers = figures.then((data) => {
@@ -134,7 +134,8 @@ export async function loadServices(
     return listed.length ? loadCallers(query, callersTime(time, filter), filter, listed) : NOTHING;
   });
   const all = [figures, query(timeSeries), callers, instances ? query(instances) : NOTHING] as const;
-  return services(await Promise.all(all), rangeOf(totals, range), rangeOf(timeSeries, range));
+  const active = services(await Promise.all(all), rangeOf(totals, range), rangeOf(timeSeries, range));
+  return { active, notes: noteLimit(await figures, SERVICES_MAX, "busiest services").notes };
 }
 
 /** Server errors weigh more than client errors: a request for a missing page is not a service failure. */

@@ -1,6 +1,24 @@
 import { expect, test } from "vitest";
 
-import { amount, bytes, dateTime, duration, longDuration, percent, roundStep } from "./format";
+import {
+  amount,
+  bytes,
+  dateTime,
+  duration,
+  longDuration,
+  pastTime,
+  percent,
+  period,
+  roundStep,
+} from "./format";
+
+test("a time has its date unless it is recent", () => {
+  expect([3_600, 86_400].map((now) => pastTime(60, "UTC", now))).toEqual(["00:01:00", "1970-01-01 00:01:00"]);
+  expect([120, 86_520].map((to) => period({ from: 60, to }, "UTC"))).toEqual([
+    "1970-01-01 00:01:00 – 00:02:00",
+    "1970-01-01 00:01:00 – 1970-01-02 00:02:00",
+  ]);
+});
 
 test.each([
   [0, "0"],

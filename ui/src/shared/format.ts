@@ -132,3 +132,17 @@ export const preciseTime = (micros: number, zone: Zone) =>
 /** Formats Unix seconds as "2026-12-24 14:03:07". */
 export const dateTime = (seconds: number, zone: Zone) =>
   dated(seconds, zone, { dateStyle: "short", timeStyle: "medium" });
+
+/** Beyond this age, a time of day could be taken for today's. */
+const UNDATED_SECONDS = 12 * 3_600;
+
+/** Formats Unix seconds as a `clockTime` if they are recent, and otherwise as a `dateTime`. */
+export const pastTime = (seconds: number, zone: Zone, now = Date.now() / 1_000) =>
+  (now - seconds < UNDATED_SECONDS ? clockTime : dateTime)(seconds, zone);
+
+/** Formats a range of Unix seconds. Its end has a date only if that differs from the start's. */
+export function period({ from, to }: { from: number; to: number }, zone: Zone, start = pastTime): string {
+  const day = (seconds: number) => dateTime(seconds, zone).slice(0, 10);
+  const [first, last] = day(from) === day(to) ? [start, clockTime] : [dateTime, dateTime];
+  return `${first(from, zone)} – ${last(to, zone)}`;
+}

@@ -85,10 +85,10 @@
         "",
       );
     }
-    // As in a rule file: SQL would take the rows that are on their way for a lull.
-    const offset = condition.language === "sql" ? 10 : 0;
+    // Without an offset, a rule that becomes SQL would take the rows that are on their way for a lull.
+    const keepsOffset = current && (current.offset_seconds > 0 || current.language === condition.language);
     const rule = {
-      ...(current ?? { group, kind: "alerting" as const, offset_seconds: offset, limit: 0, ...timing }),
+      ...(current ?? { group, kind: "alerting" as const, offset_seconds: 0, limit: 0, ...timing }),
       name,
       language: condition.language,
       query: textOf(complete),
@@ -99,9 +99,10 @@
     const all = current
       ? others.map((it) => (it === current ? rule : it)).filter((it) => !isRemoved || it !== rule)
       : [rule];
+    const yaml = fileOf(all, keepsOffset || isRemoved ? undefined : group);
     await post(
       "/v1/alerts",
-      all.length ? { apply_rules: { yaml: fileOf(all), file } } : { remove_group: { name: group, file } },
+      all.length ? { apply_rules: { yaml, file } } : { remove_group: { name: group, file } },
     );
     view.go(view.link("/alerts/rules", { rule: isRemoved ? undefined : name }));
   }

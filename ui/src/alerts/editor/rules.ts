@@ -132,12 +132,15 @@ export function firing(
   return ranges;
 }
 
-/** A rule file with these rules, which must be all of their groups. JSON is also YAML. */
-export function fileOf(rules: (Rule & { group: string })[]): string {
+/**
+ * A rule file with these rules, which must be all of their groups. JSON is also YAML. The group
+ * `withDefaultOffset` leaves its offset to the node, which chooses one that suits its rules.
+ */
+export function fileOf(rules: (Rule & { group: string })[], withDefaultOffset?: string): string {
   const groups = [...Map.groupBy(rules, ({ group }) => group)].map(([name, own]) => ({
     name,
     interval: `${own[0]!.interval_seconds}s`,
-    query_offset: `${own[0]!.offset_seconds}s`,
+    query_offset: name === withDefaultOffset ? undefined : `${own[0]!.offset_seconds}s`,
     limit: own[0]!.limit,
     rules: own.map(
       ({ name, kind, language, query, labels, annotations, for_seconds, keep_firing_seconds }) => ({

@@ -129,6 +129,10 @@
   <div class="head">
     {#if title}<h2 title={panel.description ? `${title}: ${panel.description}` : title}>{title}</h2>{/if}
     {#if defaults.custom?.axisLabel}<span class="quiet">{defaults.custom.axisLabel}</span>{/if}
+    <!-- A table has no axis that shows what time its figures are for. -->
+    {#if type === "table" && panel.description}
+      <span class="about quiet" title={panel.description}>{panel.description}</span>
+    {/if}
     {#if children || (type && type !== "text")}
       <PanelMenu
         {title}
@@ -194,6 +198,13 @@
     align-items: baseline;
     gap: 0 10px;
     padding: 9px 14px 4px;
+  }
+  .about {
+    overflow: hidden;
+    flex: 1;
+    font-size: 13px;
+    text-overflow: ellipsis;
+    white-space: nowrap;
   }
   .small .head {
     position: relative;

@@ -6,7 +6,7 @@
   import { query } from "../../shared/api/client";
   import { createResource } from "../../shared/api/resource.svelte";
   import { term } from "../../shared/filter/filter";
-  import { amount, clockTime } from "../../shared/format";
+  import { amount, pastTime } from "../../shared/format";
   import ResourceView from "../../shared/page/ResourceView.svelte";
   import { preferences } from "../../shared/state/preferences.svelte";
   import { view } from "../../shared/state/view.svelte";
@@ -51,7 +51,7 @@
 
   const expanded = new SvelteSet<string>();
   const shownMax = (tag: string) => (expanded.has(tag) ? VALUES_MAX : SHOWN_MAX);
-  const time = (seconds: number) => clockTime(seconds, preferences.zone);
+  const time = (seconds: number) => pastTime(seconds, preferences.zone);
   const shownAs = (tag: string, value: string) =>
     tag === "status"
       ? value.replace("normal", "ok")

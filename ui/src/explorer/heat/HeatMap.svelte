@@ -4,7 +4,7 @@
 -->
 <script lang="ts">
   import { color } from "../../shared/charts/colors";
-  import { amount, clockTime, dateTime, duration } from "../../shared/format";
+  import { amount, clockTime, dateTime, duration, pastTime } from "../../shared/format";
   import { preferences } from "../../shared/state/preferences.svelte";
   import type { Box } from "../box";
   import { cellAt, cellBox, hull, labeledRows, cellBounds, type Cell } from "./cells";
@@ -124,7 +124,7 @@
 
   const caption = $derived.by(() => {
     if (!at) return "";
-    const time = clockTime(heat.times[at.column] ?? 0, preferences.zone);
+    const time = pastTime(heat.times[at.column] ?? 0, preferences.zone);
     if (at.row === "errors") return `${time}: ${amount(heat.errors[at.column])} errors`;
     const [least, most] = [heat.edges[at.row], heat.edges[at.row + 1]];
     const count = heat.counts[at.column]?.[at.row] ?? 0;

@@ -6,7 +6,7 @@
   import Table from "../../shared/controls/Table.svelte";
   import { LEVELS, term, withTerm } from "../../shared/filter/filter";
   import Value from "../../shared/filter/Value.svelte";
-  import { amount, clockTime } from "../../shared/format";
+  import { amount, pastTime } from "../../shared/format";
   import Empty from "../../shared/page/Empty.svelte";
   import ResourceView from "../../shared/page/ResourceView.svelte";
   import { preferences } from "../../shared/state/preferences.svelte";
@@ -65,7 +65,7 @@
                   </mark>{/if}{part}{/each}
             </a>
           </td>
-          <td class="number roomy quiet">{clockTime(row.first_seen, preferences.zone)}</td>
+          <td class="number roomy quiet">{pastTime(row.first_seen, preferences.zone)}</td>
         {/snippet}
       </Table>
     {:else}

@@ -18,5 +18,11 @@ export interface QueryResult {
   notes: string[];
 }
 
+/** Adds a note if a result has reached its statement's limit. `kept` describes the rows, as in "busiest". */
+export const noteLimit = (result: QueryResult, limit: number, kept: string): QueryResult =>
+  result.rows.length < limit
+    ? result
+    : { ...result, notes: [...result.notes, `only the ${limit.toLocaleString("en")} ${kept} are included`] };
+
 /** Runs a statement. */
 export type Query = (sql: string) => Promise<QueryResult>;

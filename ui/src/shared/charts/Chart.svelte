@@ -36,7 +36,7 @@
   import uPlot from "uplot";
   import "uplot/dist/uPlot.min.css";
 
-  import { clockTime, dateTime } from "../format";
+  import { dateTime, pastTime } from "../format";
   import { clock } from "../state/clock.svelte";
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
@@ -282,7 +282,7 @@
   const headings = $derived(
     reducers.map((reducer, place) =>
       place === 0 && hovered !== null
-        ? clockTime(times[hovered]!, preferences.zone)
+        ? pastTime(times[hovered]!, preferences.zone)
         : (REDUCERS.get(reducer)?.name ?? reducer),
     ),
   );

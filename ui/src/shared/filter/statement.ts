@@ -219,6 +219,8 @@ export async function queryRequests(
 ): Promise<QueryResult> {
   const answer = await query(sql);
   if (answer.rows.length === 0 || firstOf(answer) - from <= (to - from) * LATE_START_SHARE) return answer;
+  // Metrics outlive single requests, so they do not tell when those start.
+  if (answer.notes.some((note) => note.includes("retention.requests"))) return answer;
   const all = await query(`SELECT ${REQUESTS} FROM application ${where(time)} HAVING requests > 0`);
   const first = Math.min(firstOf(answer), firstOf(all));
   return { ...answer, rows: answer.rows.map((row) => ({ ...row, first })) };

@@ -1,6 +1,6 @@
 <!-- The way back to the span whose logs, metrics or profile are shown. -->
 <script lang="ts">
-  import { clockTime } from "../format";
+  import { pastTime } from "../format";
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
 
@@ -13,7 +13,7 @@
     <a href={view.link(`/trace/${encodeURIComponent(origin)}`, { span: origin, from: "", to: "" })}>
       ← Back to the span
     </a>
-    <span class="quiet">at {clockTime(moment, preferences.zone)}, the dashed line in charts</span>
+    <span class="quiet">at {pastTime(moment, preferences.zone)}, the dashed line in charts</span>
   </p>
 {/if}
 

@@ -1,7 +1,7 @@
 <!-- Controls for the time range, time zone and auto-refresh. -->
 <script lang="ts">
   import { copyText } from "../controls/clipboard";
-  import { dateTime } from "../format";
+  import { dateTime, period } from "../format";
   import { clock } from "../state/clock.svelte";
   import { freshness } from "../state/freshness.svelte";
   import { preferences } from "../state/preferences.svelte";
@@ -23,10 +23,7 @@
   const shown = $derived.by(() => {
     const time = view.time;
     if ("last" in time) return `Last ${formatDuration(time.last)}`;
-    const end = dateTime(time.to, zone);
-    const start = dateTime(time.from, zone);
-    // Omit the second date if both ends are on the same day.
-    return `${start} – ${end.slice(0, 10) === start.slice(0, 10) ? end.slice(11) : end}`;
+    return period(time, zone, dateTime);
   });
 
   /** Prefills the inputs with the current range. */
