@@ -74,7 +74,7 @@ impl Senders {
         let (pid, is_new) = tokio::task::spawn_blocking(search).await.ok()??;
         let mut inventory = self.inventory.clone();
         if !inventory.borrow().processes.contains_key(&pid) && is_new {
-            self.short_lived.record_traffic(std::iter::once(pid));
+            self.short_lived.mark_relevant(std::iter::once(pid));
             let appears = inventory.wait_for(|snapshot| snapshot.processes.contains_key(&pid));
             timeout(INVENTORY_TIMEOUT, appears).await.ok()?.ok().map(drop)?;
             tokio::time::sleep(PROPAGATION_DELAY).await;

@@ -549,7 +549,7 @@ impl EbpfWorker {
         let pids = self.requests.iter().skip(from).map(|call| {
             if call.point == ObservationPoint::ClientProcess { call.client_pid } else { call.server_pid }
         });
-        self.short_lived.record_traffic(pids.chain(brief.iter().map(|(_, pid)| *pid)));
+        self.short_lived.mark_relevant(pids.chain(brief.iter().map(|(_, pid)| *pid)));
     }
 
     /// Sends all buffered requests, or keeps them if the queue is full.

@@ -254,7 +254,7 @@ impl HostWorker {
                         }
                         // A crash needs its name. Shell pipelines end with SIGPIPE all the time.
                         if ![0, libc::SIGPIPE].contains(&signal.into()) {
-                            short_lived.record_traffic([event.pid].into_iter());
+                            short_lived.mark_relevant([event.pid].into_iter());
                         }
                     }
                     if matches!(event.transition, Transition::OutOfMemory) {

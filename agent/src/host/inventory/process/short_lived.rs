@@ -122,8 +122,8 @@ impl ShortLivedProcesses {
         }
     }
 
-    /// Records that these processes sent or received data.
-    pub fn record_traffic(&self, pids: impl Iterator<Item = u32>) {
+    /// Records that rows will refer to these processes, because they sent or received data, or crashed.
+    pub fn mark_relevant(&self, pids: impl Iterator<Item = u32>) {
         let (mut known, now, mut last) = (self.known(), Instant::now(), 0);
         for pid in pids.filter(|pid| std::mem::replace(&mut last, *pid) != *pid) {
             if known.active.len() < STARTED_MAX {
@@ -277,10 +277,10 @@ mod tests {
         run(&processes, 7, 1, "curl");
         run(&processes, 8, 1, "silent");
         assert!(!processes.has_updates());
-        processes.record_traffic([1, 7, 9].into_iter());
+        processes.mark_relevant([1, 7, 9].into_iter());
         assert!(processes.has_updates());
         assert_eq!(reported(&processes, &[process(1, "init", "")]), ["1 init", "7 curl"]);
-        processes.record_traffic([1, 7].into_iter());
+        processes.mark_relevant([1, 7].into_iter());
         assert!(!processes.has_updates());
         run(&processes, 9, 1, "dig");
         assert!(processes.has_updates());
@@ -292,7 +292,7 @@ mod tests {
         let processes = ShortLivedProcesses::default();
         processes.record(&change(7, 1, "java", true), |pid| Some(process(pid, "java", "billing")));
         run(&processes, 7, 1, "curl");
-        processes.record_traffic([7].into_iter());
+        processes.mark_relevant([7].into_iter());
         assert_eq!(reported(&processes, &[process(7, "java", "billing")]), ["7 curl"]);
     }
 
@@ -303,7 +303,7 @@ mod tests {
         processes.record(&change(21, 20, "sh", false), |_| None);
         run(&processes, 22, 21, "curl");
         processes.record(&change(23, 20, "sh", false), |_| None);
-        processes.record_traffic([22, 23].into_iter());
+        processes.mark_relevant([22, 23].into_iter());
         let script = process(20, "sync.sh", "web");
         assert_eq!(reported(&processes, &[script])[1..], ["22 curl web", "23 sync.sh web"]);
         assert_eq!(reported(&processes, &[]), ["22 curl web", "23 sync.sh web"], "the container has stopped");
@@ -315,7 +315,7 @@ mod tests {
         processes.record(&change(20, 2, "runc:[1:CHILD]", false), |pid| Some(process(pid, "runc", "job")));
         processes.record(&change(20, 2, "sh", true), |_| None);
         run(&processes, 21, 20, "wget");
-        processes.record_traffic([20, 21].into_iter());
+        processes.mark_relevant([20, 21].into_iter());
         assert_eq!(reported(&processes, &[]), ["20 sh job", "21 wget job"]);
     }
 
@@ -327,7 +327,7 @@ mod tests {
                 looks.set(looks.get() + 1);
                 None
             });
-            processes.record_traffic([pid].into_iter());
+            processes.mark_relevant([pid].into_iter());
         }
         let known = processes.known();
         let sizes = [known.started.len(), known.order.len(), known.active.len(), known.reported.len()];
