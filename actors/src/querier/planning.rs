@@ -59,8 +59,8 @@ impl<S: QueryBackend> Querier<S> {
         self.source.known_rollup_progress().is_some_and(|it| it.is_large)
     }
 
-    pub(super) fn record_freshness(&self, freshness: Option<Freshness>) {
-        self.freshness.lock().unwrap_or_else(PoisonError::into_inner).merge(freshness.unwrap_or_default());
+    pub(super) fn record_freshness(&self, freshness: Freshness) {
+        self.freshness.lock().unwrap_or_else(PoisonError::into_inner).merge(freshness);
     }
 
     /// Regions that were cut off may have counted the same requests. If one returns between planning and

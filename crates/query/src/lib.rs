@@ -112,6 +112,8 @@ pub struct Statement {
     pub reads: Vec<String>,
     /// Set if the statement depends on [`StoreState::rollups`].
     pub freshness: Option<rollup::Freshness>,
+    /// The shortest range of Unix seconds that has all rows that it reads. `None` if it only reads names.
+    pub seconds: Option<std::ops::Range<i64>>,
     /// A cheaper form that leaves the names to the caller. It has the same `id_sets`.
     pub encoded: Option<Box<encoded::Encoded>>,
 }
@@ -186,6 +188,7 @@ impl Statement {
             preflights: vec![],
             reads: vec![],
             freshness: None,
+            seconds: None,
             encoded: None,
         }
     }

@@ -56,6 +56,8 @@ pub struct Freshness {
     pub late: Option<String>,
     /// Whether the statement makes use of [`crate::StoreState::may_delay_one_sided`].
     pub delays_one_sided: bool,
+    /// See [`crate::Statement::seconds`].
+    pub seconds: Option<Range<i64>>,
 }
 
 impl Progress {
@@ -77,6 +79,7 @@ impl Freshness {
         self.warnings.extend(other.warnings);
         self.late = self.late.take().or(other.late);
         self.delays_one_sided |= other.delays_one_sided;
+        self.seconds = hull(self.seconds.take(), other.seconds);
     }
 
     /// A note for each kind of rows that wait for the job.
@@ -85,6 +88,11 @@ impl Freshness {
                                  when its minute has closed";
         self.late.iter().cloned().chain(self.delays_one_sided.then(|| ONE_SIDED.to_owned())).collect()
     }
+}
+
+/// The shortest range that contains both.
+pub(crate) fn hull(one: Option<Seconds>, other: Option<Seconds>) -> Option<Seconds> {
+    one.into_iter().chain(other).reduce(|one, other| one.start.min(other.start)..one.end.max(other.end))
 }
 
 /// The condition that `time` is in a range of Unix seconds.

@@ -1,6 +1,7 @@
 //! Finds the data that this node's queries cannot see: that of unreachable shards, and that of nodes whose
 //! store is neither this node's nor one of its shards. Nodes gossip their store's ID for this.
 
+pub(crate) mod backlog;
 pub(crate) mod members;
 
 use std::collections::BTreeSet;

@@ -161,12 +161,16 @@ impl Files {
 
     /// Starts two nodes of one cluster, each with a region and the section for its store.
     async fn nodes(&self, settings: [(&str, &str); 2]) -> [Node; 2] {
+        self.nodes_with(settings, 100).await
+    }
+
+    async fn nodes_with(&self, settings: [(&str, &str); 2], phi_threshold: u8) -> [Node; 2] {
         let (ports, secret) = ([free_port(), free_port()], self.0.path().join("secret"));
         let start = async |own: usize| {
             let (region, store) = settings[own];
             let cluster = format!(
                 "{store}[cluster]\nregion = {region:?}\nlisten = \"127.0.0.1:{}\"\nseeds = \
-                 [\"127.0.0.1:{}\"]\nphi_threshold = 100.0\nsecret_file = {secret:?}\n",
+                 [\"127.0.0.1:{}\"]\nphi_threshold = {phi_threshold}.0\nsecret_file = {secret:?}\n",
                 ports[own],
                 ports[1 - own]
             );

@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
-use metaflow_api::cluster::Members;
 use metaflow_api::endpoints as v1;
 use metaflow_api::live::ObservedRequest;
 use metaflow_api::query::is_service_name;
@@ -42,8 +41,6 @@ const CSV_FIELDS: [&str; 8] =
 const HEADER: [&str; 8] = ["SERVICE", "PROTOCOL", "REQ/S", "ERRORS", "PENDING", "P50", "P95", "CALLERS"];
 /// Number of rows that fit on a typical terminal. A table that is printed once is complete.
 const ROWS_MAX: usize = 40;
-/// Nodes normally store rows within this time.
-const LAG_SECONDS_MAX: u64 = 10;
 /// Number of callers listed by name. The rest are only counted.
 const CALLERS_NAMED: usize = 3;
 
@@ -56,18 +53,12 @@ pub(crate) async fn run(client: &Client, arguments: Arguments) -> Result<(), Fai
     }
     let is_table = matches!(format, Format::Table | Format::Wide);
     if !once && is_table && range.until.is_none() && metaflow_terminal::is_interactive() {
-        let screen = async || {
-            let table = render(&fetch(client, range, &filter).await?, true);
-            Ok(table + &lag_warning(client).await.map_or_else(String::new, |text| format!("\n{text}\n")))
-        };
+        let screen = async || Ok(render(&fetch(client, range, &filter).await?, true));
         return repeat(interval, screen).await;
     }
     let top = fetch(client, range, &filter).await?;
     warn_if_partial(top.partial.as_ref());
     top.warning.iter().for_each(|text| metaflow_terminal::eprintln(&format_args!("warning: {text}")));
-    if let Some(text) = lag_warning(client).await {
-        metaflow_terminal::eprintln(&text);
-    }
     print(&match format {
         Format::Table | Format::Wide => render(&top, false),
         Format::Csv => csv_with_fields(&CSV_FIELDS, &objects(&top.services), true),
@@ -95,14 +86,6 @@ async fn fetch(client: &Client, range: TimeRange, filter: &Filter) -> Result<Top
         })
     });
     Ok(top)
-}
-
-/// Rows that are not stored yet make the rates too low. The table is useful even if the lag is unknown.
-async fn lag_warning(client: &Client) -> Option<String> {
-    let cluster: Members = client.get(v1::MEMBERS.path).await.ok()?;
-    let seconds = cluster.members.iter().map(|node| node.load.store_lag_ms / 1_000).max()?;
-    (seconds > LAG_SECONDS_MAX)
-        .then(|| format!("warning: storage is {seconds} s behind, so rates are too low"))
 }
 
 fn render(TopResponse { seconds, services, warning, partial }: &TopResponse, is_screen: bool) -> String {

@@ -13,8 +13,8 @@ use std::{
 use crate::{
     Error, IdSet, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
     id_set::Search,
-    render::{SQL_BYTES_MAX, Sql, compiled_size, id_rows, id_set, text, with_constants},
-    rollup::Freshness,
+    render::{SQL_BYTES_MAX, Sql, compiled_size, counting::Seconds, id_rows, id_set, text, with_constants},
+    rollup::{Freshness, hull},
 };
 
 /// Nodes that one statement may copy: about 6 MB. A statement that fits [`SQL_BYTES_MAX`] needs fewer.
@@ -39,6 +39,7 @@ pub(crate) struct Budget {
     preflights: RefCell<Vec<Preflight>>,
     reads: RefCell<Vec<String>>,
     freshness: RefCell<Option<Freshness>>,
+    seconds: RefCell<Option<Seconds>>,
 }
 
 impl Budget {
@@ -141,6 +142,11 @@ impl Budget {
         self.freshness.borrow_mut().get_or_insert_default().merge(freshness);
     }
 
+    /// Extends [`Statement::seconds`].
+    pub(crate) fn record_seconds(&self, seconds: Seconds) {
+        self.seconds.replace(hull(self.seconds.take(), Some(seconds)));
+    }
+
     /// Rejects a statement, or a part of one, that is too long for ClickHouse.
     pub(crate) fn check_length(sql: &str) -> Result<(), Error> {
         if sql.len() <= SQL_BYTES_MAX {
@@ -166,7 +172,15 @@ impl Budget {
         let sql = self.with_constants(sql)?;
         let (regexes, id_sets) = (self.regexes.take(), self.id_sets_of(&sql));
         let (reads, freshness) = (self.reads.take(), self.freshness.take());
-        let preflights = self.preflights.take();
-        Ok(Statement { regexes, id_sets, preflights, reads, freshness, ..Statement::new(sql, columns, rows) })
+        let (preflights, seconds) = (self.preflights.take(), self.seconds.take());
+        Ok(Statement {
+            regexes,
+            id_sets,
+            preflights,
+            reads,
+            freshness,
+            seconds,
+            ..Statement::new(sql, columns, rows)
+        })
     }
 }

@@ -268,7 +268,8 @@ impl Planner<'_> {
         let stale = (range.start < stale.1.into() && range.end > stale.0.into()).then(|| {
             let [from, to] = [stale.0, stale.1].map(|second| utc(second.into()));
             format!(
-                "the rollups are behind: rows that arrived late for {from} to {to} UTC are not counted yet"
+                "the rollups are behind: some rows for {from} to {to} UTC may not be counted yet, because \
+                 they arrived late or their shard was unreachable"
             )
         });
         let late = late_since.map(i64::from).filter(|it| *it < range.end).map(|it| it.max(range.start));

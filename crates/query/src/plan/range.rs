@@ -5,7 +5,7 @@ use metaflow_schema::{
     catalog::{self, LogicalTable},
     ddl::DROPPED,
     epochs::UsedSince,
-    retention::DAYS_MAX,
+    retention::{DAYS_MAX, Signal},
 };
 
 use super::budget::Budget;
@@ -102,6 +102,18 @@ impl Range {
     /// The lower bound. One beyond any retention, as in `time > 0`, counts as none.
     pub(super) fn start(self, clock: &Clock) -> Option<i64> {
         self.lower.filter(|it| *it >= i64::from(clock.now_seconds) - i64::from(DAYS_MAX) * DAY)
+    }
+
+    /// A note if the rows at the start of the range have expired, which would look like a time without any.
+    pub(super) fn expiry_note(self, table: &Table, clock: &Clock) -> Option<String> {
+        /// A range as long as the retention may have been rounded to whole hours.
+        const ROUNDING_SECONDS: i64 = 3_600;
+        let (retention, start) = (clock.store.retention, self.start(clock).or(self.upper)?);
+        let (signal, days) = (Signal::of(table)?.name(), retention.table_days(table)?);
+        let unit = if days == 1 { "day" } else { "days" };
+        (start < retention.first_second(table, clock.now_seconds.into()) - ROUNDING_SECONDS).then(|| {
+            format!("rows older than {days} {unit} are missing, because they expire (retention.{signal})")
+        })
     }
 
     /// See [`crate::StoreState::ends_ranges_now`].

@@ -136,3 +136,30 @@ fn a_rate_warns_of_the_gaps_in_its_range() {
         assert_eq!(statement.notes.concat().contains("gaps"), has_note, "{sql}");
     }
 }
+
+#[test]
+fn a_range_that_starts_before_the_retention_has_a_note() {
+    for (table, range, setting) in [
+        (
+            "requests",
+            "time > now() - 7 * 86400",
+            Some("3 days are missing, because they expire (retention.requests)"),
+        ),
+        ("requests", "time < now() - 4 * 86400", Some("retention.requests")),
+        ("requests", "time >= toStartOfHour(now() - 3 * 86400)", None),
+        ("requests", "time > 0", None),
+        ("logs", "time > now() - 7 * 86400", None),
+        ("logs", "time > now() - 30 * 86400", Some("retention.logs")),
+        ("`application.1s`", "time > now() - 2 * 86400", Some("1 day are missing")),
+        // Hourly rows take over.
+        ("application", "time > now() - 725 * 3600", None),
+        ("application", "time > now() - 90 * 86400", None),
+        ("application", "time > now() - 400 * 86400", Some("retention.hour_metrics")),
+    ] {
+        let value = if table == "logs" { "count()" } else { "Sum(request)" };
+        let sql = format!("SELECT {value} FROM {table} WHERE {range}");
+        let Compiled::Select(statement) = compile(&sql, &REQUEST).unwrap() else { panic!("{sql}") };
+        let notes = statement.notes.concat();
+        assert!(setting.map_or(!notes.contains("expire"), |it| notes.contains(it)), "{sql}: {notes}");
+    }
+}

@@ -21,14 +21,14 @@ use metaflow_actors::{
 };
 use metaflow_api::query::{ColumnSchema, LabelType, Partial, QueryRequest, QueryResponse, ResultSet};
 use metaflow_api::{ErrorResponse, OptStatus};
-use metaflow_query::{ColumnKind, Export, Format, ROWS_DEFAULT};
+use metaflow_query::{ColumnKind, Export, Format, ROWS_DEFAULT, rollup::Freshness};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{RECEIVE_TIMEOUT, Services, caller, quotas};
 use crate::clock;
 use crate::cluster::client::ClusterClient;
-use crate::cluster::stores;
+use crate::cluster::stores::{self, backlog};
 use crate::inspect::Inspector;
 use crate::monitoring::metrics::QueryOutcome;
 
@@ -148,7 +148,7 @@ async fn response(services: &Services, params: QueryRequest, accepted: Option<Fo
         Ok((((result, notes), freshness), partial)) => {
             // Clients that do not know `partial` may still show the description.
             let warning = partial.iter().map(|partial| partial.message.clone());
-            let notes: Vec<_> = warning.chain(notes).chain(freshness.delays()).collect();
+            let notes: Vec<_> = warning.chain(notes).chain(delays(services, &freshness)).collect();
             let provisional_since = freshness.provisional_since;
             let (opt_status, description) = (OptStatus::Success, notes.join("; "));
             json(
@@ -184,8 +184,12 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
     let (outcome, result) = match Box::pin(query(querier.clone())).await {
         Ok(value) => {
             let (view, topology) = (services.cluster.view(), components.store.topology());
-            let partial = stores::partial(&view, &topology, &missing.names());
-            (QueryOutcome::Answered, Ok((value, with_lag(partial, querier.freshness().lag))))
+            let Freshness { lag, seconds, .. } = querier.freshness();
+            let partial = stores::partial(&view, &topology, &missing.names()).or_else(|| {
+                let message = backlog::stranded(&view, &seconds?)?;
+                Some(Partial { missing_regions: vec![], message })
+            });
+            (QueryOutcome::Answered, Ok((value, with_lag(partial, lag))))
         }
         Err(error) => match refused(&error) {
             (QueryOutcome::Busy, response) => {
@@ -197,6 +201,12 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
     };
     services.metrics.query(outcome, started.elapsed());
     result
+}
+
+/// A note for each kind of rows that a result lacks only for now.
+pub(super) fn delays(services: &Services, freshness: &Freshness) -> Vec<String> {
+    let delayed = |read| backlog::delayed(&services.cluster.view(), read, clock::seconds().into());
+    freshness.seconds.as_ref().and_then(delayed).into_iter().chain(freshness.delays()).collect()
 }
 
 /// Counts may be too low while the rollups are behind, which every API reports as a partial result.

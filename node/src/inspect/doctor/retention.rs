@@ -20,7 +20,8 @@ pub(super) fn checks(status: &Status, now_seconds: u32) -> Vec<Check> {
             Step::Summaries => "summarize samples for long PromQL queries",
             Step::Space => "check or free the disk space of ClickHouse",
         };
-        let advice = "check that store.user owns MetaFlow's databases and may read system.*";
+        let advice =
+            "if ClickHouse responds, check that store.user owns MetaFlow's databases and may read system.*";
         checks.push(Check::warn(NAME, format!("failed to {what}: {error}"), advice));
     }
     for (signal, days, node_id) in &status.retention.overridden {

@@ -20,11 +20,17 @@ struct Region {
 
 impl Region {
     async fn start() -> Self {
+        Self::start_with(100).await
+    }
+
+    /// A node is presumed dead after about `phi_threshold` seconds.
+    async fn start_with(phi_threshold: u8) -> Self {
         let (files, state) = (Files::new().await, watch::Sender::new(LinkState::Up));
         let ports = [free_port(), free_port()];
         let [first, mut second] = files.stores(ports, [None, Some(&state)]).await;
         second.settings += "shard = 1\n";
-        let nodes = files.nodes([("eu", &first.settings), ("eu", &second.settings)]).await;
+        let nodes =
+            files.nodes_with([("eu", &first.settings), ("eu", &second.settings)], phi_threshold).await;
         Self { nodes, stores: [first, second], ports, link: state, files }
     }
 
@@ -100,6 +106,29 @@ async fn late_rows_make_counts_provisional_on_other_nodes_and_after_a_restart() 
     region.nodes[1].process.kill().await.unwrap();
     region.nodes[1].process.restart().await.unwrap();
     expect_since(&region.nodes[1], json!(minute)).await;
+}
+
+#[tokio::test]
+async fn results_are_partial_while_rows_may_wait_for_a_shard_without_a_node() {
+    let mut region = Region::start_with(8).await;
+    let [recent, earlier] = [0, 3_600].map(|ago| {
+        format!("SELECT count() FROM logs WHERE time >= now() - {ago} - 300 AND time < now() - {ago}")
+    });
+    let expect = async |node: &Node, sql: &str, is_partial: bool| {
+        eventually(&format!("{sql} to be partial: {is_partial}"), async || {
+            let body = node.sql("", sql).await.body;
+            let message = body["partial"]["message"].as_str();
+            let is_expected = message.map(|it| it.contains("spools")) == is_partial.then_some(true);
+            if is_expected && body["result"].is_object() { Ok(()) } else { Err(body) }
+        })
+        .await;
+    };
+    expect(&region.nodes[0], &recent, false).await;
+    region.nodes[1].process.kill().await.unwrap();
+    expect(&region.nodes[0], &recent, true).await;
+    expect(&region.nodes[0], &earlier, false).await;
+    region.nodes[1].process.restart().await.unwrap();
+    expect(&region.nodes[0], &recent, false).await;
 }
 
 #[tokio::test]

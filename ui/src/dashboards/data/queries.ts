@@ -3,7 +3,7 @@
 import { get, open, post } from "../../shared/api/client";
 import { partial } from "../../shared/api/partial.svelte";
 import { PREFIX, type Labels } from "../../shared/api/prometheus";
-import type { Value } from "../../shared/api/rows";
+import { notesOf, type Value } from "../../shared/api/rows";
 import type { ResponseOf } from "../../shared/api/types";
 import type { Range, Values } from "../../shared/charts/lines";
 import { expandMacros, type ChartQuery, type Language } from "../../shared/charts/query";
@@ -259,9 +259,7 @@ export async function runSql(request: Request, context: Context, signal?: AbortS
   // Buckets of days must start where the range does.
   const response = await post<ResponseOf<"query">>("/v1/query/", { sql, timezone: "UTC" }, signal);
   const { columns: names, schemas, values } = response.result;
-  const notes = response.DESCRIPTION.split("; ").filter(
-    (note) => note && note !== response.partial?.message && !note.endsWith("time zone UTC"),
-  );
+  const notes = notesOf(response).filter((note) => !note.endsWith("time zone UTC"));
   const limit = Number(/\bLIMIT\s+(\d+)[\s;]*$/i.exec(sql)?.[1]);
   if (values.length === limit && limit > 1) notes.push(`only the first ${limit} rows are shown`);
   const seriesLimit = Number(/\bSLIMIT\s+(\d+)/i.exec(sql)?.[1]);

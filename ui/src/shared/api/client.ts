@@ -6,7 +6,7 @@
 import { BASE } from "../state/base";
 import { clock } from "../state/clock.svelte";
 import { partial } from "./partial.svelte";
-import type { QueryResult, Value } from "./rows";
+import { notesOf, type QueryResult, type Value } from "./rows";
 import { session } from "./session.svelte";
 import type { ResponseOf, Schema } from "./types";
 
@@ -36,9 +36,7 @@ export async function query(sql: string, signal?: AbortSignal): Promise<QueryRes
   const rows = values.map((row) =>
     Object.fromEntries(columns.map((name, at) => [name, (row[at] ?? null) as Value])),
   );
-  // The banner shows that a result is partial.
-  const notes = response.DESCRIPTION.split("; ").filter((note) => note && note !== response.partial?.message);
-  return { columns, rows, notes };
+  return { columns, rows, notes: notesOf(response) };
 }
 
 /** Fetches a JSON endpoint. A node built without the UI lists its endpoints at `/`. */

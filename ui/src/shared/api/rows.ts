@@ -1,5 +1,7 @@
 /** The rows of an SQL result, and accessors for their values. */
 
+import type { ResponseOf } from "./types";
+
 export type Value = string | number | null;
 export type Row = Record<string, Value>;
 
@@ -16,6 +18,14 @@ export interface QueryResult {
   rows: Row[];
   /** Caveats for interpreting the result. */
   notes: string[];
+}
+
+/** A result's notes, without what the banners say: that it is partial, or that storage is behind. */
+export function notesOf({ DESCRIPTION, partial }: ResponseOf<"query">): string[] {
+  const inBanner = partial?.message.split("; ") ?? [];
+  return DESCRIPTION.split("; ").filter(
+    (it) => it && !inBanner.includes(it) && !it.startsWith("storage is "),
+  );
 }
 
 /** Adds a note if a result has reached its statement's limit. `kept` describes the rows, as in "busiest". */

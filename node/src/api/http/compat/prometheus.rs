@@ -65,7 +65,7 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
         };
         let mut reply = evaluate(&services, querier.clone(), requested, work).await?;
         reply.notes.warnings.extend(querier.freshness().warnings);
-        reply.notes.infos.extend(querier.freshness().delays());
+        reply.notes.infos.extend(api::delays(&services, &querier.freshness()));
         Ok(reply)
     };
     match api::with_querier_or(&services, refused, run).await {

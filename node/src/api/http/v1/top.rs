@@ -7,7 +7,10 @@ use axum::{
     response::Response,
     routing::get,
 };
-use metaflow_actors::querier::top::Top;
+use metaflow_actors::{
+    querier::{Querier, top::Top},
+    store::Store,
+};
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
 use metaflow_api::query::{TopRequest, TopResponse};
@@ -36,12 +39,12 @@ async fn top(
             return api::failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, &text);
         }
     };
-    let top = api::with_querier(&services, |querier| async move {
-        let Top { services, seconds, notes } =
+    let top = api::with_querier(&services, async |querier: Querier<Store>| {
+        let Top { services: listed, seconds, notes } =
             Box::pin(querier.top(seconds, until, clock::seconds())).await?;
         let mut warnings = querier.freshness().warnings;
-        warnings.extend(notes.into_iter().chain(querier.freshness().delays()));
-        Ok((services, seconds, Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty())))
+        warnings.extend(notes.into_iter().chain(api::delays(&services, &querier.freshness())));
+        Ok((listed, seconds, Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty())))
     });
     match top.await {
         Ok(((services, seconds, warning), partial)) => {
