@@ -167,7 +167,11 @@ async fn stop(
     started.hand_over(membership, config.shutdown_timeout / HAND_OVER_SHARE).await;
     let is_empty = started.flush(deadline.saturating_duration_since(Instant::now())).await;
     load.abort();
-    membership.set_load(started.workload().load(0));
+    // Queries warn of the rows that stay behind.
+    let view = membership.view().borrow().clone();
+    let reported = view.member(view.own).map(|it| it.metadata.load.store_lag_ms);
+    let lag_ms = if is_empty { 0 } else { reported.unwrap_or(0).max(1) };
+    membership.set_load(started.workload().load(lag_ms));
     if is_empty {
         // Embedded ClickHouse takes a few seconds to stop, but the node's work is already done.
         membership.set_state(State::Drained);

@@ -1,8 +1,8 @@
 //! Recent statistics of the services that are handling requests.
 //!
-//! Joins five selections: rates and errors from the metrics, latencies from the request log (where
-//! percentiles are exact), callers from the service map, pending requests, and, from the flows, services
-//! whose traffic is encrypted and cannot be parsed.
+//! Joins four selections: rates, errors and latencies, callers, pending requests, and, from the flows,
+//! services whose traffic is encrypted and cannot be parsed. All read metrics, so that rollups can serve
+//! them: the request log is far larger, expires sooner, and may have had rows deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +22,7 @@ const DELAY_SECONDS: u32 = metaflow_schema::rows::BUFFER_SECONDS + 2;
 const ENCRYPTED_PROTOCOL: &str = "TLS";
 
 /// A selection's rows: service, protocol, and the remaining columns.
-type Rates = Vec<(String, String, u64, u64, u64, u32)>;
-type Latencies = Vec<(String, String, Option<f64>, Option<f64>)>;
+type Rates = Vec<(String, String, u64, u64, u64, Option<f64>, Option<f64>, u32)>;
 type Callers = Vec<(String, String, String, u64)>;
 type Pending = Vec<(String, String, u64)>;
 
@@ -39,24 +38,23 @@ pub struct Top {
 impl<S: QueryBackend> Querier<S> {
     /// The services that were active in the last `seconds`, or in those `until` a time.
     pub async fn top(&self, seconds: u32, until: Option<u32>, now_seconds: u32) -> Result<Top, Error> {
-        let [rates, latencies, callers, pending, encrypted] = selections(seconds, until, now_seconds);
+        let [rates, callers, pending, encrypted] = selections(seconds, until, now_seconds);
         let with_notes = async {
-            let mut rows: Rows<(_, _, _, _, _, u32)> = self.select(rates, now_seconds).await?;
+            let mut rows: Rows<(_, _, _, _, _, _, _, u32)> = self.select(rates, now_seconds).await?;
             Ok((rows.collect().await?, rows.notes))
         };
-        let ((rates, notes), latencies, callers, pending, encrypted) = tokio::try_join!(
+        let ((rates, notes), callers, pending, encrypted) = tokio::try_join!(
             with_notes,
-            self.select_all(latencies, now_seconds),
             self.select_all(callers, now_seconds),
             self.select_all(pending, now_seconds),
             self.select_all(encrypted, now_seconds),
         )?;
         let seconds = rates.first().map_or(seconds, |(.., covered)| *covered);
-        Ok(Top { services: join(rates, latencies, callers, pending, encrypted), seconds, notes })
+        Ok(Top { services: join(rates, callers, pending, encrypted), seconds, notes })
     }
 }
 
-fn selections(seconds: u32, until: Option<u32>, now: u32) -> [Selection; 5] {
+fn selections(seconds: u32, until: Option<u32>, now: u32) -> [Selection; 4] {
     let protocol = || field("l7_protocol").enum_name();
     let by_service = |table: &str, range: TimeRange| {
         Selection::new(table).range(range).group_by([field("auto_service_1"), protocol()])
@@ -72,8 +70,8 @@ fn selections(seconds: u32, until: Option<u32>, now: u32) -> [Selection; 5] {
     [
         by_service("application_map", window)
             .select(["request", "error", "timeout"].map(sum))
+            .select([0.5, 0.95].map(latency))
             .select([ExprKind::Seconds]),
-        by_service("requests", window).select([0.5, 0.95].map(latency)),
         by_service("application_map", window).group_by([field("auto_service_0")]).select([sum("request")]),
         by_service("application_map", latest(seconds.max(PENDING_SECONDS)))
             .select([pending.clone()])
@@ -91,20 +89,12 @@ fn window(seconds: u32, now: u32) -> TimeRange {
     TimeRange::between(u64::from(end.saturating_sub(seconds)) + 1, end.into())
 }
 
-fn join(
-    rates: Rates,
-    latencies: Latencies,
-    callers: Callers,
-    pending: Pending,
-    encrypted: Callers,
-) -> Vec<ServiceStats> {
+fn join(rates: Rates, callers: Callers, pending: Pending, encrypted: Callers) -> Vec<ServiceStats> {
     let mut services: BTreeMap<(String, String), ServiceStats> = BTreeMap::new();
-    for (service, protocol, requests, errors, timeouts, _) in rates {
+    for (service, protocol, requests, errors, timeouts, p50, p95, _) in rates {
         let stats = services.entry((service, protocol)).or_default();
         (stats.requests, stats.errors) = (requests, errors.saturating_add(timeouts));
-    }
-    for (service, protocol, p50, p95) in latencies {
-        services.entry((service, protocol)).and_modify(|stats| (stats.p50_us, stats.p95_us) = (p50, p95));
+        (stats.p50_us, stats.p95_us) = (p50, p95);
     }
     for (service, protocol, caller, _) in callers {
         services.entry((service, protocol)).and_modify(|stats| stats.callers.extend([caller]));
@@ -142,12 +132,11 @@ mod tests {
     fn results_are_joined_sorted_and_without_idle_services() {
         let services = join(
             from_value(json!([
-                ["redis", "Redis", 30, 0, 0, 60],
-                ["web", "HTTP", 120, 4, 2, 60],
-                ["idle", "HTTP", 0, 0, 0, 60]
+                ["redis", "Redis", 30, 0, 0, null, null, 60],
+                ["web", "HTTP", 120, 4, 2, 250, 2500.5, 60],
+                ["idle", "HTTP", 0, 0, 0, null, null, 60]
             ]))
             .unwrap(),
-            from_value(json!([["web", "HTTP", 250, 2500.5], ["unseen", "HTTP", 1, null]])).unwrap(),
             from_value(json!([["web", "HTTP", "curl", 5], ["redis", "Redis", "", 5]])).unwrap(),
             from_value(json!([["web", "HTTP", 12], ["hung", "MySQL", 7]])).unwrap(),
             from_value(json!([["shop", "TLS", "curl", 9], ["web", "TLS", "a", 9], ["::1", "TLS", "a", 9]]))
@@ -186,10 +175,14 @@ mod tests {
     }
 
     #[test]
-    fn each_request_is_counted_once() {
+    fn each_request_is_counted_once_and_only_in_metrics() {
         for selection in selections(60, None, 1_700_000_000) {
             let statement = selection.compile(&crate::querier::request_at(1_700_000_000)).unwrap();
-            assert!(!statement.reads.is_empty(), "{}", statement.sql);
+            assert!(
+                !statement.reads.is_empty() && !statement.sql.contains("l7_flow_log"),
+                "{}",
+                statement.sql
+            );
         }
     }
 }

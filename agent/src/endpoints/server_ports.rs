@@ -15,19 +15,22 @@ pub struct ServerPorts(FxHashSet<(u8, u16)>);
 impl ServerPorts {
     /// Adds a listening port. `ip_protocol` is the IANA protocol number.
     pub fn insert(&mut self, ip_protocol: u8, port: u16) {
-        // A UDP client that has not called `connect` looks just like a listener.
-        if ip_protocol != Transport::Udp.ip_protocol() || port < EPHEMERAL_START {
-            self.0.insert((ip_protocol, port));
-        }
+        self.0.insert((ip_protocol, port));
     }
 
     /// Whether `port` is the client's and `peer` the server's, or `None` if the ports give no hint.
     pub fn is_client(&self, transport: Transport, port: u16, peer: u16) -> Option<bool> {
         let by = |serves: &dyn Fn(u16) -> bool| (serves(port) != serves(peer)).then(|| serves(peer));
-        by(&|port| self.0.contains(&(transport.ip_protocol(), port)))
-            .or_else(|| by(&|port| port < WELL_KNOWN_END))
-            .or_else(|| by(&|port| port < EPHEMERAL_START))
-            .or_else(|| by(&|port| is_server_port(transport, port)))
+        let listens = |port| self.0.contains(&(transport.ip_protocol(), port));
+        // A UDP client that has not called `connect` looks just like a server such as WireGuard. Only the
+        // first datagram tells them apart.
+        let is_ambiguous = |port| transport == Transport::Udp && port >= EPHEMERAL_START && listens(port);
+        let certain =
+            by(&|port| listens(port) && !is_ambiguous(port)).or_else(|| by(&|port| port < WELL_KNOWN_END));
+        if certain.is_some() || is_ambiguous(port) || is_ambiguous(peer) {
+            return certain;
+        }
+        by(&|port| port < EPHEMERAL_START).or_else(|| by(&|port| is_server_port(transport, port)))
     }
 }
 
@@ -50,6 +53,7 @@ mod tests {
         for port in [40_000, 40_001] {
             assert_eq!(servers.is_client(Transport::Udp, port, 53), Some(true));
         }
+        assert_eq!(servers.is_client(Transport::Udp, 12_000, 40_001), None, "it may be behind NAT");
         // MySQL's X protocol.
         assert_eq!(servers.is_client(Transport::Tcp, 33_060, 50_000), Some(false));
         assert_eq!(servers.is_client(Transport::Udp, 33_060, 50_000), None);

@@ -124,7 +124,9 @@ async fn top_reads_minutes_once_the_seconds_have_expired() {
     eventually("the requests of that minute", async || {
         let body = node.page(&format!("/v1/top?seconds=40&until={}", minute + 29)).await.body;
         let is_rounded = body["warning"].as_str().is_some_and(|it| it.contains("rounded"));
-        if is_rounded && body["services"][0]["requests"] == 10 { Ok(()) } else { Err(body) }
+        let service = &body["services"][0];
+        let is_complete = service["requests"] == 10 && service["p95_us"].is_number();
+        if is_rounded && is_complete { Ok(()) } else { Err(body) }
     })
     .await;
 }

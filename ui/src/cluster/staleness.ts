@@ -20,7 +20,7 @@ export async function staleness(seconds: number, signal: AbortSignal): Promise<S
     get<Schema["Members"]>("/v1/cluster/members", signal),
     get<Agents>(`/v1/cluster/agents?status=silent&sort=seen&limit=${LISTED_MAX}`, signal),
   ]);
-  const nodes = members.filter(({ state }) => state !== "dead");
+  const nodes = members.filter(({ state }) => state !== "dead" && state !== "left");
   const cluster = { agents: nodes.reduce((sum, node) => sum + node.agents, 0), nodes };
   // A reinstalled agent has a new ID, so its host may not be silent at all.
   const isChecked = agents.length > 0 && cluster.agents > 0 && cluster.agents <= LISTED_MAX;

@@ -77,7 +77,7 @@ export async function exceptions(
   any(kind) AS type, argMax(said, last) AS message, sum(found) AS occurrences, min(first) AS earliest,
   max(last) AS latest, groupArray(t) AS buckets, groupArray(found) AS counts
 FROM (SELECT exception_group, auto_service AS service, time(time, ${width}) AS t, any(exception_type) AS kind,
-  any(exception_message) AS said, ${source.count} AS found, min(time) AS first, max(time) AS last
+  argMax(exception_message, end_time) AS said, ${source.count} AS found, min(time) AS first, max(time) AS last
   ${from(source, time, filter)} GROUP BY exception_group, service, t)
 GROUP BY exception_group, service ORDER BY occurrences DESC LIMIT ${GROUPS_MAX}`;
   const results = await Promise.all(SOURCES.map((source) => query(statement(source), signal)));
@@ -91,6 +91,9 @@ GROUP BY exception_group, service ORDER BY occurrences DESC LIMIT ${GROUPS_MAX}`
   const groups = [...logged, ...traced.filter((group) => !known.has(likeness(group)))];
   const counts = times.map((_, at) => groups.reduce((sum, { counts }) => sum + counts[at]!, 0));
   const notes = results.flatMap((result) => noteLimit(result, GROUPS_MAX, "most frequent groups").notes);
+  const hidden = logged.length + traced.length - groups.length;
+  if (hidden)
+    notes.push(`groups of spans left out because their service logged the same type and message: ${hidden}`);
   return { times, counts, groups, notes: [...new Set(notes)] };
 }
 

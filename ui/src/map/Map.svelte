@@ -41,12 +41,14 @@
     const range = rangeOf(calls, clock.settled(part ?? time));
     const data = await (filter ? queryRequests(run, calls, part ?? time, range) : run(calls));
     const health = group.key === "service" ? await pending : undefined;
+    const all = withDeadCalls(withRates(data, range), health?.dead ?? []);
+    const graph = buildGraph(all, onlyErrors, health?.services);
     return {
       part,
       group,
       groups: availableGroups(counts, group),
-      ...buildGraph(withDeadCalls(withRates(data, range), health?.dead ?? []), onlyErrors, health?.services),
-      notes: [...data.notes, ...callsNotes(calls)],
+      ...graph,
+      notes: [...graph.notes, ...callsNotes(calls)],
     };
   });
 

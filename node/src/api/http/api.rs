@@ -186,7 +186,7 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
             let (view, topology) = (services.cluster.view(), components.store.topology());
             let Freshness { lag, seconds, .. } = querier.freshness();
             let partial = stores::partial(&view, &topology, &missing.names()).or_else(|| {
-                let message = backlog::stranded(&view, &seconds?)?;
+                let message = format!("partial result: {}", backlog::stranded(&view, &seconds?)?);
                 Some(Partial { missing_regions: vec![], message })
             });
             (QueryOutcome::Answered, Ok((value, with_lag(partial, lag))))

@@ -27,7 +27,8 @@ pub(crate) fn delayed(view: &View, read: &Range<i64>, now: i64) -> Option<String
 /// A warning if rows of these Unix seconds may wait for a dead node. Agents resend a batch only to the shard
 /// that they first sent it to, so it stays in their spools if that has no other node.
 pub(crate) fn stranded(view: &View, read: &Range<i64>) -> Option<String> {
-    view.dead().find_map(|dead| {
+    let left_with_rows = view.members.iter().filter(|it| !it.live && it.metadata.load.store_lag_ms > 0);
+    view.dead().chain(left_with_rows).find_map(|dead| {
         let own = &dead.metadata;
         let death = i64::try_from(own.clock_ms / 1_000).ok().filter(|it| *it > 0)?;
         if own.store.is_empty() || view.live().any(|it| it.metadata.store == own.store) {
@@ -38,8 +39,8 @@ pub(crate) fn stranded(view: &View, read: &Range<i64>) -> Option<String> {
             (first_waiting(dead, death), if can_move { death + FAILOVER_SECONDS } else { i64::MAX });
         (read.start < end && read.end > start).then(|| {
             format!(
-                "partial result: node {} stopped responding at {} UTC and its shard has no other, so the \
-                 rows that it had not stored wait in the agents' spools",
+                "node {} has been gone since {} UTC and its shard has no other, so rows that it had not \
+                 stored may wait in the agents' spools",
                 own.name,
                 format_time(death * 1_000_000, None).unwrap_or_default(),
             )
@@ -102,6 +103,11 @@ mod tests {
         let is_stranded = |store, read| stranded(&view(&[("a", 0), (store, 55)], false), &read).is_some();
         assert!(is_stranded("b", NOW - 60..NOW));
         assert!(!is_stranded("a", NOW - 60..NOW));
+        for (lag, expected) in [(0, false), (55, true)] {
+            let mut left = view(&[("a", 0), ("b", lag)], false);
+            left.members[1].metadata.state = State::Drained;
+            assert_eq!(stranded(&left, &(0..NOW)).is_some(), expected);
+        }
         assert!(!is_stranded("b", 0..NOW - 600) && !is_stranded("b", NOW + 600..i64::MAX));
     }
 }

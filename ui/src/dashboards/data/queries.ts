@@ -261,7 +261,8 @@ export async function runSql(request: Request, context: Context, signal?: AbortS
   const { columns: names, schemas, values } = response.result;
   const notes = notesOf(response).filter((note) => !note.endsWith("time zone UTC"));
   const limit = Number(/\bLIMIT\s+(\d+)[\s;]*$/i.exec(sql)?.[1]);
-  if (values.length === limit && limit > 1) notes.push(`only the first ${limit} rows are shown`);
+  if (values.length === limit && limit > 1)
+    notes.push(`only the first ${limit} rows are shown, sorted and downloaded`);
   const seriesLimit = Number(/\bSLIMIT\s+(\d+)/i.exec(sql)?.[1]);
   const columns = schemas.map(({ label_type: label, value_type: type, unit }, at): Field => {
     const isNumber = label === "metric" && /Int|Float|Decimal/.test(type);

@@ -131,7 +131,7 @@
     {#if defaults.custom?.axisLabel}<span class="quiet">{defaults.custom.axisLabel}</span>{/if}
     <!-- A table has no axis that shows what time its figures are for. -->
     {#if type === "table" && panel.description}
-      <span class="about quiet" title={panel.description}>{panel.description}</span>
+      <span class="about quiet">{panel.description}</span>
     {/if}
     {#if children || (type && type !== "text")}
       <PanelMenu
@@ -200,11 +200,8 @@
     padding: 9px 14px 4px;
   }
   .about {
-    overflow: hidden;
     flex: 1;
     font-size: 13px;
-    text-overflow: ellipsis;
-    white-space: nowrap;
   }
   .small .head {
     position: relative;

@@ -56,6 +56,9 @@ pub(super) const TOOLS: &[Tool] = &[
                 healthy <= HEALTHY_MAX
             });
             body["healthy_services"] = healthy.into();
+            if healthy > HEALTHY_MAX {
+                add_note(body, format!("only {HEALTHY_MAX} of the healthy services are listed"));
+            }
             body["findings"].as_array_mut().into_iter().flatten().for_each(remove_charts);
         },
     },
@@ -248,7 +251,12 @@ impl Tool {
         if self.name == "trace" && body["DATA"]["tracing"][0].is_null() {
             return Err("no trace has this ID in the time range; since widens it".to_owned());
         }
+        let is_list = body["traces"].is_array() || body["data"]["resultType"] == "streams";
         (self.trim)(&mut body);
+        let limit = Arguments { values, end: 0, seconds: 0 }.text_or(LIMIT.0, LIMIT_DEFAULT);
+        if is_list && body["values"].as_array().map(Vec::len) == limit.parse().ok() {
+            add_note(&mut body, format!("these are the latest {limit}; there may be more (limit)"));
+        }
         if response.status == 206 {
             body["partial"] = "some regions did not respond".into();
         }
@@ -310,6 +318,11 @@ fn parse_time(text: &str) -> Result<u32, String> {
     seconds.ok_or_else(|| format!("time: {text:?} is neither Unix seconds nor like 2026-01-02T03:04:05Z"))
 }
 
+fn add_note(body: &mut Value, note: String) {
+    let earlier = body["notes"].as_array().cloned().unwrap_or_default();
+    body["notes"] = earlier.into_iter().chain([note.into()]).collect();
+}
+
 fn retain(list: &mut Value, keep: impl FnMut(&Value) -> bool) {
     if let Some(list) = list.as_array_mut() {
         list.retain(keep);
@@ -351,6 +364,24 @@ mod tests {
         let body = json!({ "warnings": ["x".repeat(RESULT_BYTES_MAX)] }).to_string().into_bytes();
         let response = ForwardResponse { status: 200, body, ..ForwardResponse::default() };
         assert!(logs.result(&JsonObject::new(), &response).unwrap_err().ends_with("lower the limit"));
+    }
+
+    #[test]
+    fn a_list_that_is_cut_off_says_so() {
+        let has_note = |name, limit: u32, body: Value| {
+            let tool = TOOLS.iter().find(|tool| tool.name == name).unwrap();
+            let response =
+                ForwardResponse { status: 200, body: body.to_string().into(), ..Default::default() };
+            tool.result(json!({ "limit": limit }).as_object().unwrap(), &response).unwrap().contains("notes")
+        };
+        let lines = json!([{ "stream": {}, "values": [["1", "a"], ["2", "b"]] }]);
+        let logs = json!({ "data": { "resultType": "streams", "result": lines } });
+        let traces = json!({ "traces": [{ "traceID": "a" }, { "traceID": "b" }] });
+        for (name, body) in [("logs", logs), ("search_traces", traces)] {
+            assert_eq!([2, 3].map(|limit| has_note(name, limit, body.clone())), [true, false], "{name}");
+        }
+        let services = vec![json!({ "state": "healthy" }); HEALTHY_MAX + 1];
+        assert!(has_note("diagnose", 0, json!({ "findings": [], "services": services })));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use metaflow_intake_formats::{self as formats, Batch, Bucket, Group, Histogram, 
 use metaflow_intake_server::Backend as _;
 use metaflow_promql::Series;
 use metaflow_query::language::{Backend, Error, NAME};
-use metaflow_query::{Compiled, ROWS_DEFAULT, Request};
+use metaflow_query::{Compiled, ROWS_DEFAULT, Request, rollup::Freshness};
 use metaflow_quota::Principal;
 use metaflow_schema::native_histogram::NativeHistogram;
 use serde_json::Value;
@@ -20,6 +20,7 @@ use crate::alerts::{Caveats, Reader, Source};
 use crate::api::http::Services;
 use crate::api::http::compat::prometheus::{Blocking, classify, evaluate};
 use crate::api::receivers::Sender;
+use crate::cluster::stores::backlog;
 
 /// The sender of recorded series. It is the same on all nodes, and gives them the tags of none.
 const SENDER: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
@@ -38,7 +39,7 @@ impl Source for Services {
         let result =
             evaluate(self, querier.clone(), None, work).await.map_err(|failure| classify(&failure).3)?;
         let freshness = querier.freshness();
-        Ok((result, Caveats { gaps: gaps(&missing, freshness.lag), warnings: freshness.warnings }))
+        Ok((result, Caveats { gaps: gaps(self, &missing, &freshness), warnings: freshness.warnings }))
     }
 
     async fn write(&self, mut series: Vec<Series>) -> Result<(), String> {
@@ -81,7 +82,7 @@ impl Source for Services {
                 return Err(format!("the query has {limit} results or more; aggregate or filter them"));
             }
         }
-        samples.warnings = gaps(&missing, querier.freshness().lag);
+        samples.warnings = gaps(self, &missing, &querier.freshness());
         if !samples.warnings.is_empty() {
             samples.coverage = Coverage::Partial;
         }
@@ -144,7 +145,10 @@ fn text(cell: Value) -> String {
 }
 
 /// Why a result may be incomplete.
-fn gaps(missing: &MissingShards, lag: Option<String>) -> Vec<String> {
+fn gaps(services: &Services, missing: &MissingShards, freshness: &Freshness) -> Vec<String> {
+    let stranded =
+        freshness.seconds.as_ref().and_then(|read| backlog::stranded(&services.cluster.view(), read));
+    let lag = freshness.lag.clone().or(stranded);
     let regions = Vec::from_iter(missing.names());
     let regions = (!regions.is_empty()).then(|| format!("regions are missing: {}", regions.join(", ")));
     let reasons = regions.into_iter().chain(lag.map(|lag| format!("counts may be too low: {lag}")));
