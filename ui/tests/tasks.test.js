@@ -141,6 +141,8 @@ test("traces by an attribute, also in TraceQL and SQL", async () => {
   await open("spans");
   await enter("Filter", "attribute.tenant=acme duration>850ms");
   await link("orders 1", facet("Service")).waitFor();
+  // The facets can be faster than the list.
+  await link("GET /orders", list("Spans")).nth(1).waitFor({ state: "detached" });
   await click(link("GET /orders", list("Spans")));
   await details().getByText("orders-0").first().waitFor();
   await click(details().getByRole("button", { name: "Close" }));
