@@ -38,6 +38,9 @@ async function compareProfiles(page, since) {
 
 /** "Which service is dead?" */
 async function findOnMap(page) {
+  // The crash is reported at once, but a shorter outage than half a minute could be a restart.
+  const isDown = (all) => all.some(({ summary }) => summary.includes("payments is down"));
+  await waitFor("payments is not down", DIAGNOSIS_SECONDS_MAX, isDown, stored);
   await page.goto(url);
   await page.getByRole("navigation", { name: "Pages" }).getByRole("link", { name: "Map" }).click();
   await page.getByRole("link", { name: /^payments .*down/ }).waitFor();
