@@ -25,18 +25,17 @@ impl ServerPorts {
         // A UDP client that has not called `connect` looks just like a server such as WireGuard. Only the
         // first datagram tells them apart.
         let is_ambiguous = |port| transport == Transport::Udp && port >= EPHEMERAL_START && listens(port);
-        let certain =
-            by(&|port| listens(port) && !is_ambiguous(port)).or_else(|| by(&|port| port < WELL_KNOWN_END));
-        if certain.is_some() || is_ambiguous(port) || is_ambiguous(peer) {
-            return certain;
-        }
-        by(&|port| port < EPHEMERAL_START).or_else(|| by(&|port| is_server_port(transport, port)))
+        let is_range_a_hint = !is_ambiguous(port) && !is_ambiguous(peer);
+        by(&|port| listens(port) && !is_ambiguous(port))
+            .or_else(|| by(&|port| port < WELL_KNOWN_END))
+            .or_else(|| by(&|port| is_range_a_hint && port < EPHEMERAL_START))
+            .or_else(|| by(&|port| is_server_port(transport, port)))
     }
 }
 
-impl Extend<(u8, u16)> for ServerPorts {
-    fn extend<T: IntoIterator<Item = (u8, u16)>>(&mut self, listeners: T) {
-        listeners.into_iter().for_each(|(ip_protocol, port)| self.insert(ip_protocol, port));
+impl FromIterator<(u8, u16)> for ServerPorts {
+    fn from_iter<T: IntoIterator<Item = (u8, u16)>>(listeners: T) -> Self {
+        Self(listeners.into_iter().collect())
     }
 }
 
@@ -46,8 +45,7 @@ mod tests {
 
     #[test]
     fn a_udp_client_stays_one_on_a_port_that_a_tcp_server_or_an_earlier_client_had() {
-        let mut servers = ServerPorts::default();
-        servers.extend([(6, 40_000), (17, 40_001), (17, 9_000)]);
+        let servers = ServerPorts::from_iter([(6, 40_000), (17, 40_001), (17, 9_000)]);
         assert_eq!(servers.is_client(Transport::Tcp, 40_000, 8_080), Some(false));
         assert_eq!(servers.is_client(Transport::Udp, 9_000, 8_080), Some(false));
         for port in [40_000, 40_001] {

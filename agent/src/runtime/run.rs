@@ -59,8 +59,7 @@ pub async fn run(file: Config, stop: CancellationToken) -> anyhow::Result<Status
     let sees_host = host_thread::is_only_agent();
     let mut collector = Collector::new(config.requests.sidecars.clone());
     let (snapshot, first_host) = collector.scan();
-    let mut server_ports = ServerPorts::default();
-    server_ports.extend(snapshot.listeners.iter().map(|listener| (listener.ip_protocol, listener.port)));
+    let server_ports = snapshot.listeners.iter().map(|it| (it.ip_protocol, it.port)).collect();
     let (inventory, updates) = watch::channel(Arc::new(snapshot));
     let (host, host_changes) = watch::channel(Arc::new(first_host));
     let (seen_servers, seen_changes) = watch::channel(SeenServers::default());

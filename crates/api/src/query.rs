@@ -307,7 +307,7 @@ impl<R> Table<R> {
 }
 
 impl TopRequest {
-    /// Longer windows would scan too much of the request log on every refresh.
+    /// Longer windows would read too many per-second rows on every refresh.
     pub const SECONDS_MAX: u32 = 3_600;
 }
 

@@ -6,15 +6,9 @@
   import { freshness } from "../shared/state/freshness.svelte";
   import { view } from "../shared/state/view.svelte";
 
-  /** A fixed range that ended this recently may still lack rows. */
-  const RECENT_SECONDS = 600;
-
-  const seconds = $derived.by(() => {
-    const [time, now] = [view.time, Date.now() / 1_000];
-    if (!pageAt(view.page)?.uses.includes("time")) return 0;
-    if ("last" in time) return time.last;
-    return now - time.to < RECENT_SECONDS ? Math.max(now - time.from, 0) : 0;
-  });
+  const seconds = $derived(
+    "last" in view.time && pageAt(view.page)?.uses.includes("time") ? view.time.last : 0,
+  );
   // If this fails, so do the page's own queries, which report it.
   const found = createResource(async (signal) => (seconds ? staleness(seconds, signal) : []));
   const reasons = $derived((seconds && !found.failure && found.data) || []);

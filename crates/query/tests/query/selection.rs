@@ -160,6 +160,6 @@ fn a_range_that_starts_before_the_retention_has_a_note() {
         let sql = format!("SELECT {value} FROM {table} WHERE {range}");
         let Compiled::Select(statement) = compile(&sql, &REQUEST).unwrap() else { panic!("{sql}") };
         let notes = statement.notes.concat();
-        assert!(setting.map_or(!notes.contains("expire"), |it| notes.contains(it)), "{sql}: {notes}");
+        assert!(setting.map_or_else(|| !notes.contains("expire"), |it| notes.contains(it)), "{sql}: {notes}");
     }
 }

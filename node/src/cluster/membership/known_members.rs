@@ -230,8 +230,10 @@ impl KnownMembers {
             node.mark_down(now);
         }
         self.nodes.retain(|_, node| {
-            let shown =
-                if node.member.metadata.state == State::Drained { LEFT_RETENTION } else { DEAD_RETENTION };
+            // Queries warn of the rows that a node has left behind for as long as it is in the view.
+            let NodeMetadata { state, load, .. } = &node.member.metadata;
+            let is_done = *state == State::Drained && load.store_lag_ms == 0;
+            let shown = if is_done { LEFT_RETENTION } else { DEAD_RETENTION };
             node.member.live || now.saturating_duration_since(node.last_live) < shown
         });
     }

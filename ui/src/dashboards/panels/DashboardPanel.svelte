@@ -8,6 +8,7 @@
   import { createSource } from "../../shared/charts/source.svelte";
   import { watchSight } from "../../shared/page/sight";
   import { clock } from "../../shared/state/clock.svelte";
+  import { besideBanner } from "../../shared/state/freshness.svelte";
   import { view } from "../../shared/state/view.svelte";
   import { boundsOf, formatOf, thresholdsOf } from "../data/fields";
   import { inText, type Bindings } from "../data/interpolate";
@@ -74,7 +75,10 @@
   const isEmpty = $derived(
     !(table?.rows ?? lines?.series ?? (type === "logs" ? data?.lines : data?.series))?.length,
   );
-  const notes = $derived([...(data?.notes ?? []), ...(earlier.failure ? [earlier.failure.message] : [])]);
+  const notes = $derived([
+    ...besideBanner(data?.notes ?? []),
+    ...(earlier.failure ? [earlier.failure.message] : []),
+  ]);
 
   /** A variable's value may be refused, which the panel reports. */
   const queries = $derived(current.failure?.status === 422 || !data ? [] : requestsOf(panel, contextOf()));

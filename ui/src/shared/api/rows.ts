@@ -20,12 +20,10 @@ export interface QueryResult {
   notes: string[];
 }
 
-/** A result's notes, without what the banners say: that it is partial, or that storage is behind. */
+/** A result's notes, without that it is partial, which a banner says. */
 export function notesOf({ DESCRIPTION, partial }: ResponseOf<"query">): string[] {
   const inBanner = partial?.message.split("; ") ?? [];
-  return DESCRIPTION.split("; ").filter(
-    (it) => it && !inBanner.includes(it) && !it.startsWith("storage is "),
-  );
+  return DESCRIPTION.split("; ").filter((it) => it && !inBanner.includes(it));
 }
 
 /** Adds a note if a result has reached its statement's limit. `kept` describes the rows, as in "busiest". */

@@ -8,6 +8,7 @@
   import type { Resource } from "../api/resource.svelte";
   import { clockTime } from "../format";
   import { clock } from "../state/clock.svelte";
+  import { besideBanner } from "../state/freshness.svelte";
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
   import { watchSight } from "./sight";
@@ -20,7 +21,7 @@
   }
   let { of, isOutdated, children }: Props = $props();
 
-  const notes = $derived((of.data as { notes?: string[] } | undefined)?.notes ?? []);
+  const notes = $derived(besideBanner((of.data as { notes?: string[] } | undefined)?.notes ?? []));
   const reportSight = watchSight((isInSight) => (of.isOutOfSight = !isInSight));
 </script>
 
