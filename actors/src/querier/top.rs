@@ -178,11 +178,8 @@ mod tests {
     fn each_request_is_counted_once_and_only_in_metrics() {
         for selection in selections(60, None, 1_700_000_000) {
             let statement = selection.compile(&crate::querier::request_at(1_700_000_000)).unwrap();
-            assert!(
-                !statement.reads.is_empty() && !statement.sql.contains("l7_flow_log"),
-                "{}",
-                statement.sql
-            );
+            let reads = statement.reads.concat();
+            assert!(reads.contains("flow_metrics") && !reads.contains("l7_flow_log"), "{reads}");
         }
     }
 }
