@@ -188,6 +188,7 @@ mod tests {
                 ready_since: None,
                 flaps: 0,
                 skew_ms: None,
+                before_restart: None,
             };
             change(&mut member);
             member

@@ -236,6 +236,7 @@ mod tests {
                 ready_since: None,
                 flaps: 0,
                 skew_ms: None,
+                before_restart: None,
             }
         };
         let members = weights.iter().enumerate().map(member).collect();

@@ -32,6 +32,9 @@ const FLAPS_MAX: usize = 32;
 /// How long a dead node stays in the view. A node that left stays just long enough for every node to see it.
 const DEAD_RETENTION: Duration = Duration::from_secs(3600);
 const LEFT_RETENTION: Duration = Duration::from_secs(60);
+/// After a node has become ready, agents take up to 5 s to reconnect and hold their batches for up to 7 s,
+/// which are then stored within 5 s. By then, a longer backlog shows in the node's lag.
+const CATCH_UP: Duration = Duration::from_secs(20);
 /// Number of recent messages, covering a few seconds, from which clock skew is estimated.
 const SKEW_SAMPLES: usize = 8;
 /// A wall clock that gains or loses this much on the monotonic one between two snapshots has been set.
@@ -302,6 +305,7 @@ impl Node {
             ready_since: None,
             flaps: 0,
             skew_ms: None,
+            before_restart: None,
         };
         let mut node = Self { member, flaps: VecDeque::new(), last_seen: start.last_seen, last_live: now };
         node.update(identity, start, now);
@@ -317,7 +321,12 @@ impl Node {
         let is_other_process = before != 0 && after != 0 && before != after;
         self.member.gossip = identity.address;
         self.member.generation = identity.generation;
-        self.member.metadata = start.metadata.clone();
+        let previous = std::mem::replace(&mut self.member.metadata, start.metadata.clone());
+        if before != 0 && before != after {
+            self.member.before_restart.get_or_insert_with(|| previous.into());
+        }
+        // Its gossip may have restarted alone.
+        self.member.before_restart.take_if(|it| it.start == after);
         self.member.skew_ms = start.skew_ms();
         self.last_seen = start.last_seen;
         if !start.live {
@@ -335,6 +344,9 @@ impl Node {
         match start.metadata.state {
             State::Ready => self.member.ready_since = self.member.ready_since.or(Some(now)),
             State::Starting | State::Draining | State::Drained => self.member.ready_since = None,
+        }
+        if self.member.ready_since.is_some_and(|since| now >= since + CATCH_UP) {
+            self.member.before_restart = None;
         }
         self.count_flaps(now);
     }

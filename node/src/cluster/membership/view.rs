@@ -10,7 +10,7 @@ use metaflow_api::cluster::{Duplicate, MemberReport, MemberState, Members};
 use super::{NodeMetadata, State};
 
 /// All known members, sorted by node ID. Two nodes that have received the same metadata have the same members
-/// in their views. Only local observations (`live`, `ready_since`, `flaps`) may differ.
+/// in their views. Only local observations, such as `live` and `flaps`, may differ.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
     pub cluster: String,
@@ -39,6 +39,8 @@ pub struct Member {
     /// How far its wall clock was ahead of ours in its recent messages. Gossip takes up to a second to
     /// arrive, so clocks always look slightly behind.
     pub skew_ms: Option<i64>,
+    /// What its previous process last advertised, until agents have had time to deliver what they spooled.
+    pub before_restart: Option<Box<NodeMetadata>>,
 }
 
 impl View {
@@ -142,7 +144,17 @@ impl Member {
 
     pub(crate) fn report(&self, now: Instant) -> MemberReport {
         let idle = self.ineligible_reason(now);
-        let Self { node_id, gossip, generation, metadata, live: _, ready_since, flaps, skew_ms } = self;
+        let Self {
+            node_id,
+            gossip,
+            generation,
+            metadata,
+            live: _,
+            ready_since,
+            flaps,
+            skew_ms,
+            before_restart: _,
+        } = self;
         let NodeMetadata {
             name,
             zone,
@@ -207,6 +219,7 @@ mod tests {
             ready_since: Some(now),
             flaps: 1,
             skew_ms: None,
+            before_restart: None,
         };
         let report = |member: &Member| {
             serde_json::to_value(member.report(now + Duration::from_secs(4))).unwrap_or_default()

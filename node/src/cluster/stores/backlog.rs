@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use metaflow_query::format_time;
 
-use crate::cluster::membership::{Member, View};
+use crate::cluster::membership::{Member, NodeMetadata, State, View};
 
 /// Nodes normally store rows within this time.
 const LAG_SECONDS_MAX: i64 = 15;
@@ -18,43 +18,53 @@ const FAILOVER_SECONDS: i64 = 60;
 
 /// A note if a running node is behind with rows of these Unix seconds.
 pub(crate) fn delayed(view: &View, read: &Range<i64>, now: i64) -> Option<String> {
-    let slowest = view.live().max_by_key(|member| lag_seconds(member))?;
-    let (name, lag) = (&slowest.metadata.name, lag_seconds(slowest));
+    let slowest = view.live().map(|member| &member.metadata).max_by_key(|node| lag_seconds(node))?;
+    let (name, lag) = (&slowest.name, lag_seconds(slowest));
     (lag > LAG_SECONDS_MAX && read.end > first_waiting(slowest, now))
         .then(|| format!("storage is {lag} s behind on node {name}, so the latest figures are too low"))
 }
 
-/// A warning if rows of these Unix seconds may wait for a dead node. Agents resend a batch only to the shard
-/// that they first sent it to, so it stays in their spools if that has no other node.
+/// A warning if rows of these Unix seconds may wait for a node that is dead or has only just returned. Agents
+/// resend a batch only to the shard that they first sent it to, so it stays in their spools if that has no
+/// other node.
 pub(crate) fn stranded(view: &View, read: &Range<i64>) -> Option<String> {
-    let left_with_rows = view.members.iter().filter(|it| !it.live && it.metadata.load.store_lag_ms > 0);
-    view.dead().chain(left_with_rows).find_map(|dead| {
-        let own = &dead.metadata;
-        let death = i64::try_from(own.clock_ms / 1_000).ok().filter(|it| *it > 0)?;
-        if own.store.is_empty() || view.live().any(|it| it.metadata.store == own.store) {
-            return None;
-        }
-        let can_move = view.live().any(|it| it.metadata.region == own.region);
-        let (start, end) =
-            (first_waiting(dead, death), if can_move { death + FAILOVER_SECONDS } else { i64::MAX });
-        (read.start < end && read.end > start).then(|| {
-            format!(
-                "node {} has been gone since {} UTC and its shard has no other, so rows that it had not \
-                 stored may wait in the agents' spools",
-                own.name,
-                format_time(death * 1_000_000, None).unwrap_or_default(),
-            )
-        })
+    view.members.iter().find_map(|member| {
+        let mut ended =
+            member.before_restart.as_deref().into_iter().chain((!member.live).then_some(&member.metadata));
+        let last = ended.find(|last| {
+            stranded_seconds(view, member, last).is_some_and(|it| read.start < it.end && read.end > it.start)
+        })?;
+        Some(format!(
+            "node {} {} since {} UTC and its shard has no other, so rows that it had not stored may wait in \
+             the agents' spools",
+            last.name,
+            if member.live { "has just returned after being gone" } else { "has been gone" },
+            format_time(i64::try_from(last.clock_ms / 1_000).ok()? * 1_000_000, None).unwrap_or_default(),
+        ))
     })
 }
 
-fn lag_seconds(member: &Member) -> i64 {
-    i64::try_from(member.metadata.load.store_lag_ms / 1_000).unwrap_or(i64::MAX)
+/// The Unix seconds whose rows may wait since a process of the member ended. `last` is what that advertised.
+fn stranded_seconds(view: &View, member: &Member, last: &NodeMetadata) -> Option<Range<i64>> {
+    let death = i64::try_from(last.clock_ms / 1_000).ok().filter(|it| *it > 0)?;
+    let has_stored_all = |node: &NodeMetadata| node.state == State::Drained && node.load.store_lag_ms == 0;
+    let others = || view.members.iter().filter(|it| it.node_id != member.node_id);
+    let running = || others().filter(|it| it.live && it.before_restart.as_deref().is_none_or(has_stored_all));
+    let can_move = running().any(|it| it.metadata.region == last.region);
+    // In a rolling restart, the node that took over may already be the next to stop.
+    let could_move = can_move || member.live && others().any(|it| it.metadata.region == last.region);
+    let has_successor = last.store.is_empty() || running().any(|it| it.metadata.store == last.store);
+    let end = if can_move { death + FAILOVER_SECONDS } else { i64::MAX };
+    (!(has_successor || could_move && has_stored_all(last))).then(|| first_waiting(last, death)..end)
 }
 
-/// The first Unix second that a member's waiting rows may have, if it reported its lag at `time`.
-fn first_waiting(member: &Member, time: i64) -> i64 {
-    match lag_seconds(member) {
+fn lag_seconds(node: &NodeMetadata) -> i64 {
+    i64::try_from(node.load.store_lag_ms / 1_000).unwrap_or(i64::MAX)
+}
+
+/// The first Unix second that a node's waiting rows may have, if it reported its lag at `time`.
+fn first_waiting(node: &NodeMetadata, time: i64) -> i64 {
+    match lag_seconds(node) {
         MEASURED_LAG_SECONDS_MAX.. => 0,
         lag => time - lag - ROW_AGE_SECONDS_MAX,
     }
@@ -63,7 +73,7 @@ fn first_waiting(member: &Member, time: i64) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::membership::{Load, NodeMetadata, State};
+    use crate::cluster::membership::Load;
 
     const NOW: i64 = 10_000;
 
@@ -85,6 +95,7 @@ mod tests {
             ready_since: None,
             flaps: 0,
             skew_ms: None,
+            before_restart: None,
         };
         let members = nodes.iter().enumerate().map(member).collect();
         View { cluster: String::new(), own: 0, members, duplicates: vec![] }
@@ -107,7 +118,32 @@ mod tests {
             let mut left = view(&[("a", 0), ("b", lag)], false);
             left.members[1].metadata.state = State::Drained;
             assert_eq!(stranded(&left, &(0..NOW)).is_some(), expected);
+            left.members[1].metadata.region = "without other nodes".to_owned();
+            assert!(stranded(&left, &(0..NOW)).is_some());
         }
         assert!(!is_stranded("b", 0..NOW - 600) && !is_stranded("b", NOW + 600..i64::MAX));
+    }
+
+    #[test]
+    fn rows_remain_stranded_while_a_restarted_node_catches_up() {
+        for (store, expected) in [("a", false), ("b", true)] {
+            let mut view = view(&[("a", 0), (store, 0)], true);
+            view.members[1].before_restart = Some(view.members[1].metadata.clone().into());
+            assert_eq!(stranded(&view, &(0..NOW)).is_some(), expected);
+        }
+    }
+
+    #[test]
+    fn an_orderly_restart_strands_nothing_and_hides_no_later_crash() {
+        let restarted = |store, at: usize| {
+            let mut view = view(&[("a", 0), (store, 0)], false);
+            let stopped = NodeMetadata { state: State::Drained, ..view.members[at].metadata.clone() };
+            view.members[at].before_restart = Some(stopped.into());
+            view
+        };
+        assert!(stranded(&restarted("b", 1), &(0..NOW)).is_some());
+        let mut rolling = restarted("a", 0);
+        rolling.members[1].metadata.state = State::Drained;
+        assert_eq!(stranded(&rolling, &(0..NOW)), None);
     }
 }

@@ -128,6 +128,11 @@ async fn results_are_partial_while_rows_may_wait_for_a_shard_without_a_node() {
     expect(&region.nodes[0], &recent, true).await;
     expect(&region.nodes[0], &earlier, false).await;
     region.nodes[1].process.restart().await.unwrap();
+    eventually("the warning to outlast the start", async || {
+        let body = region.nodes[0].sql("", &recent).await.body;
+        if body["partial"].to_string().contains("has just returned") { Ok(()) } else { Err(body) }
+    })
+    .await;
     expect(&region.nodes[0], &recent, false).await;
 }
 

@@ -77,6 +77,24 @@ fn only_a_new_process_resets_readiness() {
 }
 
 #[test]
+fn the_previous_process_is_remembered_until_the_new_one_has_caught_up() {
+    let mut scenario = Scenario::new();
+    // Columns: seconds, generation, state, start of the process, start of the remembered one.
+    for (seconds, generation, state, start, expected) in [
+        (0, 7, State::Ready, 7, None),
+        (1, 8, State::Ready, 0, Some(7)),
+        (2, 8, State::Ready, 7, None),
+        (3, 9, State::Starting, 9, Some(7)),
+        (40, 10, State::Ready, 10, Some(7)),
+        (59, 10, State::Ready, 10, Some(7)),
+        (60, 10, State::Ready, 10, None),
+    ] {
+        let member = scenario.second(seconds as f64, &[seen(generation, seconds + 1, true, state, start)]);
+        assert_eq!(member.before_restart.map(|it| it.start), expected, "at {seconds} s");
+    }
+}
+
+#[test]
 fn incarnation_with_values_is_preferred() {
     let mut scenario = Scenario::new();
     scenario.at(0.0, &[seen(7, 1, true, State::Ready, 7)]);
