@@ -247,7 +247,15 @@ fn store_with_default_mode<'de, D: serde::Deserializer<'de>>(deserializer: D) ->
     if !table.contains_key("urls") {
         table.entry("mode").or_insert_with(|| "embedded".into());
     }
-    table.try_into().map_err(|error: toml::de::Error| serde::de::Error::custom(error.message()))
+    let parse = |table: toml::Table| table.try_into::<Store>().map_err(|error| error.message().to_owned());
+    parse(table.clone()).map_err(|message| {
+        // Nor does it keep track of the keys beside a tag.
+        let without = |key: &str| table.clone().into_iter().filter(|(own, _)| own != key).collect();
+        let is_at_fault =
+            |key: &&String| *key != "mode" && parse(without(key)).err() != Some(message.clone());
+        let key = table.keys().find(is_at_fault).map(|key| format!("store.{key}: ")).unwrap_or_default();
+        serde::de::Error::custom(key + &message)
+    })
 }
 
 /// A password. It is never printed.

@@ -26,6 +26,11 @@ impl Store {
         number(&client::parse_rows(body)?.concat().concat())
     }
 
+    /// Fails with [`Error::Setup`] if [`Self::delete_rows`] would refuse now.
+    pub fn check_deletion(&self, deletion: &Deletion) -> Result<(), Error> {
+        self.all_servers(&deletion.keys).map(drop)
+    }
+
     /// After [`Error::Setup`], nothing has been deleted.
     pub async fn delete_rows(&self, deletion: &Deletion) -> Result<(), Error> {
         let (servers, id) =

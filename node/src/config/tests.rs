@@ -103,6 +103,7 @@ fn errors_name_the_invalid_limit_or_store_key() {
         ("query.memory = '1MiB'", "query.memory"),
         ("query.memory = '2GiB'\nstore = { mode = 'embedded', memory = '1GiB' }", "raise store.memory"),
         ("store.memory = '100MiB'", "store.memory must be at least"),
+        ("store = { memory = '1GiB', threads = 0 }", "store.threads: invalid value"),
         ("store.urls = ['http://127.0.0.1:1']", "missing field `mode`"),
         ("memory.budget = '1MiB'", "memory.budget"),
         ("wal.size_max = '1 banana'", "size_max"),

@@ -111,7 +111,7 @@ pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<(
         tracing::warn!(
             limit_bytes = limits.memory_bytes,
             usable_bytes,
-            "ClickHouse lowers its memory limit to 90% of the machine's or container's memory"
+            "store.memory or --memory is lowered to 90% of the machine's or container's memory"
         );
     }
     let topology = peering.iter().map(|it| topology(it, &passwords.reader));

@@ -268,6 +268,9 @@ async fn servers_are_added_replaced_and_drained_while_rows_arrive() {
     }
     shard.kill(2).await;
     assert_ne!(shard.nodes[0].ctl(&delete).await.0, Some(0), "a server is away");
+    shard.expect_states(&[(0, "complete"), (2, "unreachable")]).await;
+    let (code, text) = shard.nodes[0].ctl(&[&delete[..], &["--dry-run"]].concat()).await;
+    assert!(code != Some(0) && text.contains("unreachable or behind"), "{text}");
     assert_eq!(complete(&shard.nodes[1], COUNT).await, json!([[8]]));
     assert_eq!(shard.losses().await, json!([]));
     let (_, list) = shard.store_command(&["list"]).await;

@@ -47,16 +47,13 @@ async fn delete(
     let matches = matches.map_err(|error| server_error(&format!("nothing was deleted: {error}")))?;
     // Even without matches, because the server that was counted may be the one that an earlier attempt
     // reached.
-    if !dry_run {
-        store.delete_rows(&deletion).await.map_err(|error| match error {
-            Error::Setup(reason) => {
-                failure(StatusCode::CONFLICT, OptStatus::Unsafe, &format!("nothing was deleted: {reason}"))
-            }
-            error => {
-                server_error(&format!("some rows may remain or come back, so repeat the deletion: {error}"))
-            }
-        })?;
-    }
+    let result = if dry_run { store.check_deletion(&deletion) } else { store.delete_rows(&deletion).await };
+    result.map_err(|error| match error {
+        Error::Setup(reason) => {
+            failure(StatusCode::CONFLICT, OptStatus::Unsafe, &format!("nothing was deleted: {reason}"))
+        }
+        error => server_error(&format!("some rows may remain or come back, so repeat the deletion: {error}")),
+    })?;
     let unit = if signal == "samples" { "series" } else { "rows" };
     let note = [REMAINS, if matches!(signal.as_str(), "spans" | "requests") { EDGES } else { "" }].concat();
     Ok(json(StatusCode::OK, &Deleted { matches, unit: unit.to_owned(), note }))
