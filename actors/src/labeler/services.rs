@@ -205,7 +205,8 @@ impl<N: IdResolver<Error = dictionary::Error>> BatchServices<'_, N> {
         let is_instance =
             (tags.auto_instance_type, tags.auto_instance_id) == (kind as u8, tags.auto_service_id);
         let auto_instance_id = if is_instance { id } else { tags.auto_instance_id };
-        Ok(Tags { auto_service_id: id, auto_instance_id, ..tags })
+        let service_id = if kind == Kind::Service { id } else { tags.service_id };
+        Ok(Tags { auto_service_id: id, auto_instance_id, service_id, ..tags })
     }
 }
 

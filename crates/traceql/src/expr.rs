@@ -101,10 +101,11 @@ impl Expr {
                 return Cow::Owned(value(&both[0]).apply(*symbol, &value(&both[1])));
             }
             Self::Compare(how, both) => how.holds(&value(&both[0]), &value(&both[1])),
-            Self::Matches(inner, matcher) => value(inner).passes(
-                matcher.is_negated,
-                |it| matches!(it, Value::Text(text) | Value::Observed(text) if matcher.matches(text, guard)),
-            ),
+            Self::Matches(inner, matcher) => value(inner).passes(matcher.is_negated, |it| match it {
+                Value::Text(text) | Value::Observed(text) => matcher.matches(text, guard),
+                Value::Resource(shown) => matcher.matches_resource(shown, guard),
+                _ => false,
+            }),
             Self::Exists(inner) => *value(inner) != Value::Nil,
             Self::Not(inner) => !inner.holds(record, guard),
             Self::And(both) => both.iter().all(|it| it.holds(record, guard)),

@@ -102,7 +102,7 @@ impl Trace {
                     Derived::TraceDuration => Value::Duration(self.duration_ns.cast_signed()),
                     Derived::RootName => of_root(&self.root().name),
                     Derived::RootService if self.root().is_reported => of_root(&self.root().service),
-                    Derived::RootService => Value::Observed(self.root().service.clone()),
+                    Derived::RootService => Value::Resource(self.root().service.clone()),
                     Derived::ChildCount => {
                         Value::Int(self.children[at].iter().filter(is_alike).count() as i64)
                     }

@@ -15,9 +15,10 @@ pub(crate) enum Value {
     /// In nanoseconds.
     Duration(i64),
     Text(String),
-    /// A tag or an observed attribute. It is also a number if it looks like one, and equals its name without
-    /// a qualifier.
+    /// A tag or an observed attribute. It is also a number if it looks like one.
     Observed(String),
+    /// The display name of a resource, which also matches as its name without qualifiers.
+    Resource(String),
     /// A status or a kind.
     Keyword(&'static str),
     Array(Vec<Self>),
@@ -96,17 +97,20 @@ impl Comparison {
     }
 
     pub(crate) fn holds(self, left: &Value, right: &Value) -> bool {
-        use Value::{Array, Bool, Duration, Int, Keyword, Observed, Text};
+        use Value::{Array, Bool, Duration, Int, Keyword, Observed, Resource, Text};
         let order = match (left, right) {
             (Array(_), Array(_)) => return false,
             (Array(_), _) => return left.passes(self == Self::NotEqual, |it| self.holds(it, right)),
             (_, Array(_)) => return self.flipped().holds(right, left),
-            (Observed(shown), Text(name))
+            (Resource(shown), Text(name))
                 if self.is_equality() && plain_names(shown).any(|it| it == name) =>
             {
                 Some(Ordering::Equal)
             }
-            (Text(left) | Observed(left), Text(right) | Observed(right)) => Some(left.cmp(right)),
+            (
+                Text(left) | Observed(left) | Resource(left),
+                Text(right) | Observed(right) | Resource(right),
+            ) => Some(left.cmp(right)),
             (Int(left) | Duration(left), Int(right) | Duration(right)) => Some(left.cmp(right)),
             (Bool(left), Bool(right)) if self.is_equality() => Some(left.cmp(right)),
             (Observed(left), Bool(right)) if self.is_equality() => Some(left.cmp(&right.to_string())),
@@ -173,7 +177,7 @@ impl Value {
         match self {
             Self::Int(number) | Self::Duration(number) => Some(*number as f64),
             Self::Float(number) => Some(*number),
-            Self::Observed(text) => text.parse().ok(),
+            Self::Observed(text) | Self::Resource(text) => text.parse().ok(),
             _ => None,
         }
     }
@@ -214,7 +218,7 @@ impl Value {
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>()
             + match self {
-                Self::Text(text) | Self::Observed(text) => text.len(),
+                Self::Text(text) | Self::Observed(text) | Self::Resource(text) => text.len(),
                 Self::Array(all) | Self::Each(all) => all.iter().map(Self::bytes).sum(),
                 Self::Map(all) => all.iter().map(|(key, value)| key.len() + value.bytes()).sum(),
                 _ => 0,
@@ -233,7 +237,7 @@ impl std::fmt::Display for Value {
                 let sign = if *nanos < 0 { "-" } else { "" };
                 write!(f, "{sign}{:?}", std::time::Duration::from_nanos(nanos.unsigned_abs()))
             }
-            Self::Text(text) | Self::Observed(text) => f.write_str(text),
+            Self::Text(text) | Self::Observed(text) | Self::Resource(text) => f.write_str(text),
             Self::Keyword(word) => f.write_str(word),
             Self::Array(all) | Self::Each(all) => {
                 write!(f, "[{}]", Vec::from_iter(all.iter().map(Self::to_string)).join(", "))

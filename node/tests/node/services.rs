@@ -131,7 +131,8 @@ async fn processes_and_defined_services_are_qualified_by_their_hosts_environment
     let define = ["tag", "service", "billing-api", "--as", "billing", "--process", "api"];
     assert_eq!(node.ctl(&[&define[..], &["--namespace", "shop"]].concat()).await.0, Some(0));
     let expected = json!(["billing (prod/shop)", "billing (shop)", "billing (staging/shop)"]);
-    expect_servers(&node, &mut agents, "service.namespace = 'shop'", expected).await;
+    expect_servers(&node, &mut agents, "service.namespace = 'shop'", expected.clone()).await;
+    expect_servers(&node, &mut agents, "service = 'billing'", expected).await;
     assert_eq!(node.ctl(&[&define[..], &["--environment", "test"]].concat()).await.0, Some(0));
     expect_servers(&node, &mut agents, "auto_environment_1 = 'test'", json!(["billing (test)"])).await;
 }
@@ -238,6 +239,7 @@ async fn a_plain_name_selects_all_services_that_share_it() {
             assert_eq!(total.map(|it| it.round().to_string()).as_deref(), Some(expected), "{query}: {body}");
         }
     }
+    expect_traces_by_plain_name(&node, second).await;
     let [since, until] = [second, second + 1]
         .map(|it| humantime::format_rfc3339(UNIX_EPOCH + Duration::from_secs(it)).to_string());
     let (_, top) = node.ctl(&["top", "--since", &since, "--until", &until, "--filter", "service=api"]).await;
@@ -255,6 +257,14 @@ async fn a_plain_name_selects_all_services_that_share_it() {
     let objectives = Vec::from_iter(body["objectives"].as_array().unwrap().iter().map(describe));
     assert_eq!(objectives, [r#""api" 0.9 2"#, r#""api (two)" 0.5 3"#], "{body}");
     assert!(body["notes"].to_string().contains("api (one)"), "{body}");
+}
+
+async fn expect_traces_by_plain_name(node: &Node, second: u64) {
+    for (test, expected) in [(r#"="api""#, 2), (r#"=~"a.i""#, 2), (r#"=~"api|x""#, 2), (r#"!~"a.i""#, 0)] {
+        let range = format!("start={second}&end={}", second + 1);
+        let body = node.page(&format!("/tempo/api/search?q={{.metaflow.service{test}}}&{range}")).await.body;
+        assert_eq!(body["traces"].as_array().map(Vec::len), Some(expected), "{test}: {body}");
+    }
 }
 
 /// Records `service:requests`, and checks that only there a plain name selects qualified ones.

@@ -155,9 +155,7 @@ impl Matcher {
     pub fn matches(&self, value: &str, guard: &SearchGuard<'_>) -> bool {
         match self.name.strip_prefix(TAG_PREFIX).and_then(tags::of) {
             Some(tag) => self.matches_tag(tag, value, guard),
-            None if self.is_on_resources => {
-                self.holds_for_resource(value, |name| self.matches_text(name, guard))
-            }
+            None if self.is_on_resources => self.matches_resource(value, guard),
             None => self.matches_text(value, guard),
         }
     }
@@ -168,7 +166,12 @@ impl Matcher {
         if !tags::is_resource(tag) {
             return self.matches_text(value, guard);
         }
-        self.holds_for_resource(value, |name| self.matches_text(name, guard))
+        self.matches_resource(value, guard)
+    }
+
+    /// Like [`Self::matches`], for the display name of a resource.
+    pub fn matches_resource(&self, shown: &str, guard: &SearchGuard<'_>) -> bool {
+        self.holds_for_resource(shown, |name| self.matches_text(name, guard))
     }
 
     /// Like [`Self::accepts`], for the display name of a resource.

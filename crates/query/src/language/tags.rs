@@ -57,7 +57,7 @@ pub fn of(label: &str) -> Option<&str> {
 }
 
 /// Whether a tag, with or without a side, has the display names of resources.
-pub(super) fn is_resource(tag: &str) -> bool {
+pub fn is_resource(tag: &str) -> bool {
     let tag = tag.strip_suffix("_0").or_else(|| tag.strip_suffix("_1")).unwrap_or(tag);
     tag == "auto_service" || TAGS.contains(&tag)
 }

@@ -190,7 +190,7 @@ fn typed(value: Value) -> Vec<TypedValue> {
         Value::Int(_) => "int",
         Value::Float(_) => "float",
         Value::Duration(_) => "duration",
-        Value::Text(_) | Value::Observed(_) => "string",
+        Value::Text(_) | Value::Observed(_) | Value::Resource(_) => "string",
         Value::Keyword(_) => "keyword",
     };
     vec![TypedValue { r#type, value: value.to_string() }]

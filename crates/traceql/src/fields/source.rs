@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use metaflow_otlp::{messages::KeyValue, reported, values};
-use metaflow_query::selection::{Expr, Literal, Predicate, field};
+use metaflow_query::{
+    language::tags,
+    selection::{Expr, ExprKind, Literal, Predicate, field},
+};
 
 use super::Field;
 use crate::{value::Value, view::View};
@@ -81,7 +84,7 @@ impl Source {
         match &self.format {
             Format::Typed(types) | Format::Map(types) => vec![types.clone()],
             Format::Items(_, Item::Time) => {
-                vec![metaflow_query::selection::ExprKind::Nanos.into(), field("duration_ns")]
+                vec![ExprKind::Nanos.into(), field("duration_ns")]
             }
             _ => vec![],
         }
@@ -95,7 +98,10 @@ impl Source {
             Format::Int => text.parse().map_or(Value::Nil, Value::Int),
             Format::Duration => text.parse().map_or(Value::Nil, Value::Duration),
             Format::Text => Value::Text(text),
-            Format::Observed => Value::Observed(text),
+            Format::Observed => match &self.value.kind {
+                ExprKind::Field(tag) if tags::is_resource(tag) => Value::Resource(text),
+                _ => Value::Observed(text),
+            },
             Format::Keyword => Value::keyword(&text).unwrap_or_default(),
             Format::Typed(_) => Value::from_otlp(values::restore(&text, &cells.next()?)),
             Format::Map(_) => {
