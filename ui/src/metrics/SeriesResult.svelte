@@ -33,11 +33,13 @@
   const data = $derived(lines(result));
   const rows = $derived.by(() => {
     const drawn = largest(data.series);
+    // A series that has ended, as after leaving a `topk`, has no current value.
+    const latest = data.times.findLastIndex((_, at) => data.series.some(({ values }) => values[at] != null));
     return data.series.map((one) => ({
       ...one,
       key: JSON.stringify(one.labels),
       color: drawn.includes(one) ? cssColor(seriesColor(drawn.indexOf(one))) : undefined,
-      last: reduce(one.values, "lastNotNull"),
+      last: reduce(one.values.slice(latest), "lastNotNull"),
       min: reduce(one.values, "min"),
       mean: reduce(one.values, "mean"),
       max: reduce(one.values, "max"),
