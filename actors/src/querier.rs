@@ -464,10 +464,11 @@ impl<S: QueryBackend> Querier<S> {
             reads: _,
             freshness,
             seconds,
+            dropped,
             encoded,
         } = statement;
         let reuses_results = self.is_large() && freshness.is_some() && self.workload == Workload::Interactive;
-        self.record_freshness(Freshness { seconds: seconds.take(), ..freshness.take().unwrap_or_default() });
+        self.record_freshness(freshness.take(), seconds.take(), dropped.take());
         self.validate(regexes, limits).await?;
         if !id_sets.is_empty() {
             // New names are stored with the first rows that have them.

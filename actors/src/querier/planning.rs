@@ -1,7 +1,10 @@
 //! Compiles queries for the current state of the rollups, and collects what that makes their results subject
 //! to.
 
-use std::sync::{Arc, PoisonError};
+use std::{
+    ops::Range,
+    sync::{Arc, PoisonError},
+};
 
 use metaflow_query::{
     Compiled, Preflight, PreflightResults, Statement, StoreState,
@@ -59,7 +62,15 @@ impl<S: QueryBackend> Querier<S> {
         self.source.known_rollup_progress().is_some_and(|it| it.is_large)
     }
 
-    pub(super) fn record_freshness(&self, freshness: Freshness) {
+    /// Takes the fields of a [`Statement`].
+    pub(super) fn record_freshness(
+        &self,
+        freshness: Option<Freshness>,
+        seconds: Option<Range<i64>>,
+        dropped: Option<String>,
+    ) {
+        let mut freshness = Freshness { seconds, ..freshness.unwrap_or_default() };
+        freshness.warnings.extend(dropped);
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner).merge(freshness);
     }
 

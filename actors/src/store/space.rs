@@ -4,7 +4,11 @@
 //! same factor. By age alone, a year of small hourly rollups would go before the first hour of large logs.
 //! Nodes that share a store choose the same partitions, so they need no coordination.
 
-use metaflow_schema::{Table, ddl::DROPPED, retention::Retention};
+use metaflow_schema::{
+    Table,
+    ddl::{DROPPED, dropped_key},
+    retention::{KEPT_SECONDS, Retention},
+};
 
 use super::{
     Error, Store,
@@ -16,8 +20,6 @@ use super::{
 
 /// The reserve is at most this fraction of a disk. The WAL stops at half of that.
 const RESERVE_DIVISOR: u64 = 8;
-/// A partition is kept for this long after its end, so that there is always recent data.
-const KEPT_SECONDS: u32 = 3_600;
 
 /// A partition of a table.
 #[derive(Debug, Clone)]
@@ -81,7 +83,7 @@ impl Store {
     pub async fn drop_partition(&self, partition: &StoredPartition) -> Result<(), Error> {
         let StoredPartition { table, start, .. } = *partition;
         let until = partition_around(table, start).end;
-        let record = format!("INSERT INTO {DROPPED} VALUES ({}, {until})", table.number);
+        let record = format!("INSERT INTO {DROPPED} VALUES ({}, {until})", dropped_key(table));
         let is_recorded = self.write_everywhere(Part::Retention, &record).await.is_ok();
         let sql = format!("ALTER TABLE {} DROP PARTITION ID '{start}'", qualified(table));
         for replica in self.replicas() {

@@ -1,10 +1,11 @@
 //! Retention applies to rows that are already stored, and IDs follow it.
 
 use metaflow_actors::store::{Store, StoredPartition};
+use metaflow_query::rollup::Progress;
 use metaflow_schema::{
     epochs,
     retention::{Retention, Signal},
-    tables::NETWORK_MAP_1S,
+    tables::{LOGS, NETWORK_MAP_1M, NETWORK_MAP_1S, rollup::NETWORK_1H},
 };
 use metaflow_testkit::until;
 
@@ -77,5 +78,34 @@ async fn minutes_serve_a_range_whose_seconds_a_full_disk_has_cost() {
         .await
         .unwrap();
     assert!(!reads_seconds().await);
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn queries_warn_of_the_rows_that_a_full_disk_has_cost() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let (recent, old) = (NEW_YEAR - 2 * 86_400, NEW_YEAR - 20 * 86_400);
+    for (table, start) in [(&LOGS, recent), (&NETWORK_MAP_1M, recent), (&NETWORK_1H, old)] {
+        store.drop_partition(&StoredPartition { table, start, rows: 0, bytes: 0 }).await.unwrap();
+    }
+    let progress = Progress { minutes_until: NEW_YEAR, hours_until: NEW_YEAR, ..Progress::default() };
+    let hour = |start: u32| format!("time >= {start} AND time < {}", start + 3_600);
+    for (query, warns) in [
+        (format!("SELECT count() FROM logs WHERE time >= {recent}"), true),
+        (format!("SELECT body FROM logs WHERE time < {recent}"), true),
+        (format!("SELECT count() FROM logs WHERE time >= {}", recent + 3_600), false),
+        ("SELECT count() FROM logs WHERE time >= 0 AND time <= now()".to_owned(), false),
+        (format!("SELECT count() FROM spans WHERE time >= {recent}"), false),
+        (format!("SELECT Sum(byte) FROM network_map WHERE {} GROUP BY host_0", hour(recent)), true),
+        (format!("SELECT Sum(byte) FROM network WHERE {}", hour(old)), true),
+        // Other rollups are still there.
+        (format!("SELECT Sum(byte) FROM network WHERE {}", hour(recent)), false),
+        (format!("SELECT Sum(byte) FROM network WHERE {} GROUP BY time(time, 60)", hour(old)), false),
+        (format!("SELECT Sum(request) FROM application WHERE {}", hour(old)), false),
+    ] {
+        let notes = kit::with_preflights(&store, &query, NEW_YEAR, Some(progress)).await.0.notes.concat();
+        assert_eq!(notes.contains("dropped to free disk space"), warns, "{query}: {notes}");
+    }
     engine.stop().await;
 }

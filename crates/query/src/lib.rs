@@ -114,6 +114,9 @@ pub struct Statement {
     pub freshness: Option<rollup::Freshness>,
     /// The shortest range of Unix seconds that has all rows that it reads. `None` if it only reads names.
     pub seconds: Option<std::ops::Range<i64>>,
+    /// A warning if it lacks rows that were dropped to free disk space, which takes a preflight to know. It
+    /// is also among the `notes`.
+    pub dropped: Option<String>,
     /// A cheaper form that leaves the names to the caller. It has the same `id_sets`.
     pub encoded: Option<Box<encoded::Encoded>>,
 }
@@ -189,6 +192,7 @@ impl Statement {
             reads: vec![],
             freshness: None,
             seconds: None,
+            dropped: None,
             encoded: None,
         }
     }
@@ -196,6 +200,7 @@ impl Statement {
     /// Reports the time zone if the statement depends on it, and requests that may count twice.
     fn with_final_notes(mut self, clock: &Clock) -> Self {
         self.notes.extend(self.freshness.iter().flat_map(|it| it.warnings.iter().cloned()));
+        self.notes.extend(self.dropped.clone());
         let note = |zone| format!("dates without an offset are interpreted in time zone {zone}");
         self.notes.extend(clock.used_zone().map(note));
         self

@@ -189,6 +189,10 @@ fn plan(
         // Otherwise, hourly rollups have what the minutes have lost.
         notes.extend(range.expiry_note(plan.table, clock));
     }
+    // Otherwise, each part has done so for its own table.
+    if plan.registry.parts.is_empty() || Rollup::of(plan.table).is_none() {
+        range.record_drops(plan.table, &range.rows(1), clock, &budget);
+    }
     budget.record_seconds(range.rows(1));
     *statement_budget = budget;
     Ok((plan, notes))

@@ -151,6 +151,12 @@ const DROPPED_COLUMNS: &str = "\n(\n    `table_number` UInt32,\n    `version` UI
 const DROPPED_ORDER: &str =
     "\nORDER BY table_number\nCOMMENT 'Until when each table has lost rows to a full disk'";
 
+/// A table's `table_number` in [`DROPPED`]: its own, or if it has none, the FNV-1a hash of its name.
+pub fn dropped_key(table: &Table) -> u32 {
+    let mix = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(16_777_619);
+    if table.number == 0 { table.name.bytes().fold(2_166_136_261, mix) } else { table.number }
+}
+
 /// What nodes have recorded on one server about the store: its members, the origin of its data, and repairs.
 /// `value` is JSON, and the highest version of a key counts.
 pub const SERVER_RECORDS: &str = "flow_tag.server_records";

@@ -8,7 +8,8 @@ use std::fmt;
 /// The schema of histograms with explicit bounds.
 pub const CUSTOM_SCHEMA: i32 = -53;
 const SCHEMA_MIN: i32 = -4;
-const SCHEMA_MAX: i32 = 8;
+/// The schema with the narrowest buckets, whose bounds are 0.3% apart.
+pub const SCHEMA_MAX: i32 = 8;
 
 /// An index, and the observations in that bucket alone.
 pub type Bucket = (i32, f64);

@@ -8,6 +8,8 @@ use crate::tables::{
 
 /// Ten years, which keeps expiry times far from the end of ClickHouse's `DateTime`.
 pub const DAYS_MAX: u32 = 3_650;
+/// Even on a full disk, a partition is kept for this long after its end, so that there is always recent data.
+pub const KEPT_SECONDS: u32 = 3_600;
 
 /// A group of tables with one retention setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -302,6 +302,13 @@ async fn check_computed(node: &Node, start: u64) {
         (r#"increase(metaflow_request_duration_seconds_bucket{le="0.0025"}[5m])"#, "118"),
         ("increase(metaflow_request_duration_seconds_count[5m])", "120"),
         ("increase(metaflow_request_duration_seconds_sum[5m])", "2.2124"),
+        ("histogram_count(increase(metaflow_request_duration_seconds[5m]))", "120"),
+        ("histogram_count(increase(metaflow_request_duration_seconds[1m]))", "20"),
+        ("histogram_count(rate(metaflow_request_duration_seconds[5m]))", "0.4"),
+        ("histogram_sum(increase(metaflow_request_duration_seconds[5m]))", "2.2124"),
+        // The classic buckets give 2.4 ms.
+        ("round(1e4 * histogram_quantile(0.9, sum(rate(metaflow_request_duration_seconds[5m]))))", "19"),
+        ("round(100 * histogram_quantile(0.99, rate(metaflow_request_duration_seconds[6h])))", "96"),
         (
             "ceil(histogram_quantile(0.999, rate(traces_service_graph_request_server_seconds_bucket[5m])))",
             "1",
@@ -314,6 +321,10 @@ async fn check_computed(node: &Node, start: u64) {
             "{query}"
         );
     }
+    // Hourly rollups alone would lack these requests.
+    let recent =
+        data(node, "query", &[("query", "round(sum(increase(metaflow_requests_total[45d])))")]).await;
+    assert_eq!(recent["result"][0]["value"][1], "120", "{recent}");
     let (from, to) = (start.to_string(), (start + 180).to_string());
     let query = "sum(increase(metaflow_requests_total[1m]))";
     let range =
@@ -329,7 +340,7 @@ async fn check_computed(node: &Node, start: u64) {
         let found = instant(node, &format!("count by (__name__) ({all})"), start + 120).await;
         names += found.as_array().unwrap().len();
     }
-    assert_eq!(names, 14);
+    assert_eq!(names, 15);
 }
 
 async fn check_handshakes(node: &Node, start: u64) {

@@ -2,6 +2,7 @@
 
 use std::{path::Path, process::Command};
 
+use metaflow_testkit::eventually;
 use serde_json::json;
 
 use crate::agents::now;
@@ -73,4 +74,17 @@ async fn a_full_disk_loses_the_oldest_partitions_and_ingestion_continues_as_root
     let check = node.check("retention").await;
     assert!(check.contains("dropped 1 partition(s) of logs with 1280 rows"), "{check}");
     assert!(std::fs::read_to_string(dir.path().join("node.log")).unwrap().contains("dropped a partition"));
+
+    for (days, warns) in [(20, true), (1, false)] {
+        let sql = format!("SELECT count() FROM logs WHERE time > now() - {days} * 86400");
+        let logql = format!(r#"/loki/api/v1/query?query=count_over_time({{age="0"}}[{days}d])"#);
+        eventually(&format!("a warning for {days} days: {warns}"), async || {
+            let notes =
+                [&node.sql("", &sql).await.body["DESCRIPTION"], &node.page(&logql).await.body["warnings"]]
+                    .map(ToString::to_string);
+            let is_expected = notes.iter().all(|it| it.contains("dropped to free disk space") == warns);
+            if is_expected { Ok(()) } else { Err(notes.join("; ")) }
+        })
+        .await;
+    }
 }

@@ -83,7 +83,8 @@ impl<'a> Mixed<'a> {
         if matches!(function, Window::Rate | Window::Increase | Window::Irate | Window::Resets) {
             for at in 0..series.values.len() {
                 ctx.work(series.histogram(at).map_or(1, |it| it.size()))?;
-                resets.push(at > 0 && is_reset(&point(series, at - 1), &point(series, at)));
+                resets
+                    .push(at > 0 && !series.is_exact && is_reset(&point(series, at - 1), &point(series, at)));
             }
         }
         Ok(Self { series, function, resets })
@@ -119,6 +120,9 @@ impl<'a> Mixed<'a> {
                 histograms.iter().try_for_each(|histogram| total.add(ctx, reducer, histogram))?;
                 total.result(ctx, reducer, range.len())
             }
+            Window::Rate | Window::Increase | Window::Delta if samples.baseline.is_some() => {
+                self.measured_change(ctx, samples, end - 1)?.map(Point::from)
+            }
             Window::Rate | Window::Increase | Window::Delta | Window::Irate | Window::Idelta => {
                 if histograms.len() < range.len() {
                     ctx.warn(MIXED);
@@ -140,6 +144,27 @@ impl<'a> Mixed<'a> {
                 on_floats(&Samples { times_ms: &times_ms, values: &values, ..*samples }).map(Point::Float)
             }
         })
+    }
+
+    /// The change from the [`Samples::baseline`] to the sample with the index `last`.
+    fn measured_change(
+        &self,
+        ctx: &Context<'_>,
+        samples: &Samples<'_>,
+        last: usize,
+    ) -> Result<Option<NativeHistogram>, Error> {
+        let Some((baseline_ms, _)) = samples.baseline else { return Ok(None) };
+        let first = self.series.times_ms.partition_point(|time_ms| *time_ms < baseline_ms);
+        let Some((old, new)) = self.series.histogram(first).zip(self.series.histogram(last)) else {
+            return Ok(None);
+        };
+        ctx.work(new.size())?;
+        let divisor = if self.function == Window::Rate { seconds(samples.range_ms) } else { 1.0 };
+        let factor = samples.coverage_since(baseline_ms) / divisor;
+        Ok(plus(ctx, new, old, -1.0).map(|mut change| {
+            change.map(|count| count * factor);
+            NativeHistogram { is_gauge: true, ..change }
+        }))
     }
 
     /// `resets` has an entry for each histogram, or is empty if they are not counters.

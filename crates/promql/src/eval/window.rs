@@ -69,8 +69,7 @@ impl Samples<'_> {
         let intervals = self.values.len() - 1;
         let (first, last) = (self.values[0], self.values[intervals]);
         if let Some((baseline_ms, baseline)) = self.baseline {
-            let coverage = self.range_ms as f64 / (self.times_ms[intervals] - baseline_ms) as f64;
-            return Some((last - baseline) * coverage / divisor);
+            return Some((last - baseline) * self.coverage_since(baseline_ms) / divisor);
         }
         if intervals == 0 {
             return None;
@@ -86,6 +85,11 @@ impl Samples<'_> {
             }
         }
         Some(change * (self.coverage(is_counter, first, change) / divisor))
+    }
+
+    /// The factor that extrapolates the change since the [`Self::baseline`] to the whole range.
+    pub(super) fn coverage_since(&self, baseline_ms: i64) -> f64 {
+        self.range_ms as f64 / (self.times_ms[self.times_ms.len() - 1] - baseline_ms) as f64
     }
 
     /// The factor that extrapolates a change between two or more samples to the whole range.

@@ -3,6 +3,8 @@
 //! Rows hold the events of their interval, so a counter is their running total from the earliest time that
 //! the query reads. A sample at time T covers the intervals that end by T.
 
+mod native;
+
 use std::{collections::BTreeSet, time::Duration};
 
 use metaflow_query::language::{
@@ -10,7 +12,7 @@ use metaflow_query::language::{
 };
 use metaflow_query::{
     ROWS_MAX, Selection,
-    selection::{Expr, ExprKind, Predicate, Step, TimeRange, field},
+    selection::{Aggregate, Expr, ExprKind, Predicate, Step, TimeRange, field},
 };
 use metaflow_schema::{
     enums::{Kind, SpanKind},
@@ -74,6 +76,8 @@ struct Buckets {
     starts: Vec<i64>,
     /// For each output, the amount in each bucket.
     amounts: Vec<Vec<f64>>,
+    /// If an output is a native histogram, the [`Aggregate::Distribution`] of each bucket.
+    distributions: Vec<String>,
 }
 
 pub(crate) fn has_metric(name: &str) -> bool {
@@ -207,13 +211,19 @@ impl<'a> Scan<'a> {
         self.columns.iter().find(|(label, _)| *label == matcher.name).map(|(_, column)| column)
     }
 
-    /// Selects the labels, the bucket and the outputs, ordered so that each series arrives in one piece.
+    fn has_native(&self) -> bool {
+        self.outputs.iter().any(|output| output.is_native)
+    }
+
+    /// Selects the labels, the bucket, the outputs and any distribution, ordered so that each series arrives
+    /// in one piece.
     fn samples(&self, grid: Grid) -> Selection {
         let selection = self
             .selection(grid.interval, seconds(grid.from * 1_000, (grid.to - 1) * 1_000))
             .group_by(self.keys())
             .step(Step { width: Duration::from_secs(grid.width.unsigned_abs()), fill: None })
             .select(self.outputs.iter().map(|output| output.value.clone()))
+            .select(self.has_native().then(|| Aggregate::Distribution("rrt".into())))
             .limit(ROWS_MAX);
         (0..=self.columns.len()).map(ExprKind::Column).fold(selection, Selection::order_by)
     }
@@ -237,9 +247,12 @@ impl<'a> Scan<'a> {
     }
 
     fn read(&self, store: Store<'_>, grid: Grid, each: Each<'_, Series>) -> Result<(), Error> {
-        let empty = || Buckets { starts: vec![], amounts: vec![vec![]; self.outputs.len()] };
+        let empty =
+            || Buckets { starts: vec![], amounts: vec![vec![]; self.outputs.len()], distributions: vec![] };
         let (mut current, mut buckets, mut count) = (vec![String::new(); self.columns.len()], empty(), 0);
         store.blocks(self.samples(grid), &mut |mut block| {
+            let last = if self.has_native() { block.pop() } else { None };
+            let distributions = last.as_ref().map(Column::texts).transpose()?;
             if block.len() != self.columns.len() + 1 + self.outputs.len() {
                 return Err(unexpected_row());
             }
@@ -255,6 +268,7 @@ impl<'a> Scan<'a> {
                 let end = (first..starts.len()).find(differs).unwrap_or(starts.len());
                 buckets.starts.extend(&starts[first..end]);
                 buckets.amounts.iter_mut().zip(&amounts).for_each(|(all, new)| all.extend(&new[first..end]));
+                buckets.distributions.extend_from_slice(distributions.map_or(&[], |all| &all[first..end]));
                 if end == starts.len() {
                     return Ok(());
                 }
@@ -296,7 +310,11 @@ impl<'a> Scan<'a> {
                 total / divisor
             };
             let (times_ms, values) = (times_ms.clone(), ends.iter().map(value).collect());
-            each(Series { labels, times_ms, values, is_exact: true, ..Series::default() })?;
+            let mut series = Series { labels, times_ms, values, is_exact: true, ..Series::default() };
+            if self.outputs[output].is_native {
+                native::set_histograms(&mut series, &buckets.distributions, &ends)?;
+            }
+            each(series)?;
         }
         Ok(())
     }
@@ -343,6 +361,11 @@ impl Grid {
         } else {
             ("1m", MINUTE, MINUTE_ROWS_DELAY)
         };
+        // The planner completes the current hour from finer rows. Its last seconds hardly matter here.
+        if unit == HOUR && end >= now - MINUTE_ROWS_DELAY {
+            let (from, to) = (floor(from, unit), end.min(now));
+            return (from < to).then_some(Self { from, to, width: width.max(unit), interval, shift: 0 });
+        }
         // An increase up to now is that of the latest complete range. Extrapolating would inflate a burst.
         let (complete, is_single) = (floor(now - delay, unit), width == WIDTH_OF_ENDS);
         let is_current = (complete..=now + SECOND_ROWS_DELAY).contains(&end);
@@ -405,7 +428,9 @@ mod tests {
         // The per-second rows have expired.
         assert_eq!(grid(9 * DAY, 8 * DAY, Some(15), 60, true), expected(9 * DAY + 60, 8 * DAY, 60, "1m"));
         // So have the per-minute rows.
-        assert_eq!(grid(60 * DAY, 0, Some(DAY), DAY, true), expected(61 * DAY, HOUR, DAY, "1h"));
+        assert_eq!(grid(60 * DAY, 0, Some(DAY), DAY, true), expected(61 * DAY, 0, DAY, "1h"));
+        assert_eq!(grid(7, 7, None, 45 * DAY, true), expected(45 * DAY + HOUR, 7, WIDTH_OF_ENDS, "1h"));
+        assert_eq!(grid(60, 60, None, 45 * DAY, true), expected(45 * DAY + HOUR, HOUR, WIDTH_OF_ENDS, "1h"));
         assert_eq!(grid(60 * DAY, 0, Some(DAY), 300, true), expected(60 * DAY + 300, 60, 300, "1m"));
         assert_eq!(grid(20, 20, None, 300, false), expected(360, 20, 60, "1s"));
         assert_eq!(grid(-600, -600, None, 300, true), None);

@@ -132,7 +132,7 @@ fn slow_requests(
             return Ok(());
         };
         let value = latency_us as f64 / 1e6;
-        // Buckets are in ascending order, and `_count` and `_sum` have no bound.
+        // Buckets are in ascending order, and the other series have no bound.
         let fits = |series: &Labels| series.get("le").parse().ok().is_none_or(|bound: f64| value <= bound);
         let Some((_, series)) = series.into_iter().find(|(_, series)| fits(series)) else { return Ok(()) };
         let labels = [("row_id", &*text(row_id)), ("trace_id", &*text(trace_id))].into_iter().collect();

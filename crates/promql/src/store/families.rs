@@ -37,7 +37,10 @@ enum Values {
     Counter(&'static [&'static str]),
     /// Counters that differ in the value of one label.
     Counters(&'static str, &'static [(&'static str, &'static [&'static str])]),
+    /// A classic histogram.
     Latency,
+    /// That, and a native one under the family's own name.
+    NativeLatency,
     /// The sum and count of a latency that has no histogram.
     Summary(&'static str),
 }
@@ -49,6 +52,8 @@ pub(super) struct Output {
     pub(super) value: Expr,
     /// Converts `value` to the metric's unit.
     pub(super) divisor: f64,
+    /// Whether it is a native histogram of latencies, and `value` is their sum.
+    pub(super) is_native: bool,
 }
 
 const REQUEST_DETAILS: Pairs = &[
@@ -124,7 +129,7 @@ pub(super) const FAMILIES: [Family; 18] = [
         name: "metaflow_request_duration_seconds",
         help: "Latency of responses.",
         shape: &REQUESTS,
-        values: Values::Latency,
+        values: Values::NativeLatency,
     },
     Family {
         name: "metaflow_network_bytes_total",
@@ -219,7 +224,7 @@ pub(super) const FAMILIES: [Family; 18] = [
 pub(super) fn metadata() -> impl Iterator<Item = (String, Metadata)> {
     FAMILIES.iter().map(|family| {
         let (kind, unit) = match family.values {
-            Values::Latency => ("histogram", "seconds"),
+            Values::Latency | Values::NativeLatency => ("histogram", "seconds"),
             Values::Summary(_) => ("summary", "seconds"),
             Values::Counter(_) | Values::Counters(..) => ("counter", ""),
         };
@@ -234,7 +239,7 @@ impl Family {
     }
 
     pub(super) fn is_request_latency(&self) -> bool {
-        matches!(self.values, Values::Latency) && self.shape.table != SPAN_METRICS
+        matches!(self.values, Values::Latency | Values::NativeLatency) && self.shape.table != SPAN_METRICS
     }
 
     /// Whether it presents requests as spans.
@@ -246,20 +251,26 @@ impl Family {
         let output = |suffix: &str, label: Option<(&str, &str)>, value: Expr| {
             let name = format!("{}{suffix}", self.name);
             let labels = self.shape.constants.iter().copied().chain(label).chain([(NAME, &*name)]).collect();
-            Output { labels, value, divisor: if suffix == "_sum" { 1e6 } else { 1.0 } }
+            Output { labels, value, divisor: if suffix == "_sum" { 1e6 } else { 1.0 }, is_native: false }
         };
         let up_to = |seconds: &str| {
             let limit = seconds.parse::<f64>().expect("bounds are numbers") * 1e6;
             Expr::from(Aggregate::CountUpTo { metric: "rrt".into(), limit })
+        };
+        let classic = || {
+            (BOUNDS.iter().map(|le| output("_bucket", Some(("le", le)), up_to(le))))
+                .chain([output("_count", None, up_to("+Inf")), output("_sum", None, sum(&["rrt"]))])
         };
         match self.values {
             Values::Counter(metrics) => vec![output("", None, sum(metrics))],
             Values::Counters(label, parts) => {
                 parts.iter().map(|(value, metrics)| output("", Some((label, value)), sum(metrics))).collect()
             }
-            Values::Latency => (BOUNDS.iter().map(|le| output("_bucket", Some(("le", le)), up_to(le))))
-                .chain([output("_count", None, up_to("+Inf")), output("_sum", None, sum(&["rrt"]))])
-                .collect(),
+            Values::Latency => classic().collect(),
+            Values::NativeLatency => {
+                let native = Output { divisor: 1e6, is_native: true, ..output("", None, sum(&["rrt"])) };
+                classic().chain([native]).collect()
+            }
             Values::Summary(metric) => {
                 // The number of measurements is not a metric of its own.
                 let mean = Box::new(Aggregate::Avg(metric.into()).into());

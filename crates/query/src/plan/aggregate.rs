@@ -70,6 +70,7 @@ impl Planner<'_> {
                 Err(Error::at(at, "invalid Apdex threshold").hint("use a finite number"))
             }
             Function::CountUpTo { metric, limit } => self.count_up_to(self.metric(metric)?, *limit, at),
+            Function::Distribution(name) => self.distribution(self.metric(name)?, at),
             Function::Keys(name) => self.map_keys(name),
             Function::Histogram { metric, bins } => {
                 let (metric, bins) = (self.metric(metric)?, size(*bins, "bins", at)?);

@@ -10,6 +10,8 @@ use std::{
     collections::BTreeMap,
 };
 
+use metaflow_schema::retention::Signal;
+
 use crate::{
     Error, IdSet, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
     id_set::Search,
@@ -40,6 +42,7 @@ pub(crate) struct Budget {
     reads: RefCell<Vec<String>>,
     freshness: RefCell<Option<Freshness>>,
     seconds: RefCell<Option<Seconds>>,
+    dropped: Cell<Option<(i64, &'static str)>>,
 }
 
 impl Budget {
@@ -147,6 +150,11 @@ impl Budget {
         self.seconds.replace(hull(self.seconds.take(), Some(seconds)));
     }
 
+    /// Records that rows before this Unix second are missing; see [`Statement::dropped`].
+    pub(crate) fn record_dropped(&self, until: i64, signal: Signal) {
+        self.dropped.set(self.dropped.get().max(Some((until, signal.name()))));
+    }
+
     /// Rejects a statement, or a part of one, that is too long for ClickHouse.
     pub(crate) fn check_length(sql: &str) -> Result<(), Error> {
         if sql.len() <= SQL_BYTES_MAX {
@@ -173,6 +181,10 @@ impl Budget {
         let (regexes, id_sets) = (self.regexes.take(), self.id_sets_of(&sql));
         let (reads, freshness) = (self.reads.take(), self.freshness.take());
         let (preflights, seconds) = (self.preflights.take(), self.seconds.take());
+        let dropped = self.dropped.get().map(|(until, signal)| {
+            let until = super::counting::utc(until);
+            format!("rows before {until} UTC were dropped to free disk space, ahead of retention.{signal}")
+        });
         Ok(Statement {
             regexes,
             id_sets,
@@ -180,6 +192,7 @@ impl Budget {
             reads,
             freshness,
             seconds,
+            dropped,
             ..Statement::new(sql, columns, rows)
         })
     }

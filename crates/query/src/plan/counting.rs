@@ -259,7 +259,9 @@ impl Planner<'_> {
         let open = (range.end > minutes_until.into()).then(|| range.start.max(minutes_until.into()));
         let is_behind =
             self.clock.store.rollups.is_some_and(|it| it.lag_seconds(self.clock.now_seconds).is_some());
-        let behind = open.filter(|_| is_behind).map(|since| {
+        let behind = open.filter(|_| is_behind).map(|open| {
+            // Without any rollups, there is no time at which they stopped.
+            let since = if minutes_until == 0 { open } else { minutes_until.into() };
             format!(
                 "the rollups are behind: since {} UTC, counts come from raw rows and may be too low",
                 utc(since)

@@ -8,6 +8,7 @@ use metaflow_schema::{
     enums::Kind,
     metrics::{COMPUTED, Source},
     rollup::{Level, Rollup},
+    tables::rollup::MANIFEST,
 };
 
 use super::{
@@ -57,7 +58,7 @@ impl Planner<'_> {
             F::Sum(name) | F::Avg(name) | F::Mean(name) | F::Max(name) | F::Min(name) | F::Stddev(name) => {
                 name
             }
-            F::Spread(name) | F::RelativeSpread(name) | F::Last(name) => name,
+            F::Spread(name) | F::RelativeSpread(name) | F::Last(name) | F::Distribution(name) => name,
             F::Quantile { metric, .. } | F::Apdex { metric, .. } => metric,
             F::CountUpTo { metric, .. } | F::Histogram { metric, .. } => metric,
         };
@@ -71,7 +72,7 @@ impl Planner<'_> {
             (F::Max(_) | F::Min(_), None) => return,
             // Only this latency has a histogram.
             (
-                F::Quantile { .. } | F::Apdex { .. } | F::CountUpTo { .. },
+                F::Quantile { .. } | F::Apdex { .. } | F::CountUpTo { .. } | F::Distribution(_),
                 Some(Source::Latency { prefix: "rrt" }),
             ) => return,
             // It is sampled once per minute, in any table.
@@ -224,6 +225,10 @@ impl Planner<'_> {
         conditions.push(Sql::Rendered(self.generations().condition(table.interval.unwrap_or(0), &all)));
         for range in ranges {
             self.record_read(&format!("{}.{} by {}", table.database, table.name, level.name()), range);
+            // Rows that the manifest does not list are invisible.
+            for table in [table, &MANIFEST] {
+                self.range.record_drops(table, range, self.clock, self.budget);
+            }
         }
         let values = self.registry.inputs.iter().map(value).collect();
         Part { table, registry: Registry::default(), values, filter: Sql::all(conditions) }
@@ -238,6 +243,7 @@ impl Planner<'_> {
             Sql::Column("source_rows") => Sql::Call("toUInt64", vec![Sql::Integer(1)]),
             _ => input.clone(),
         };
+        self.range.record_drops(table, &range, self.clock, self.budget);
         let conditions = [Sql::Rendered(within(&range))].into_iter().chain(filter.iter().cloned());
         let bounds =
             super::range::Range { lower: Some(range.start), upper: (range.end < END).then(|| range.end - 1) };

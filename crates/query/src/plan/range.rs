@@ -3,9 +3,10 @@
 use metaflow_schema::{
     Table,
     catalog::{self, LogicalTable},
-    ddl::DROPPED,
+    ddl::{DROPPED, dropped_key},
     epochs::UsedSince,
-    retention::{DAYS_MAX, Signal},
+    retention::{DAYS_MAX, KEPT_SECONDS, Signal},
+    tables::SERIES,
 };
 
 use super::budget::Budget;
@@ -90,6 +91,23 @@ pub(super) fn first_stored(table: &Table, clock: &Clock) -> i64 {
     clock.store.retention.first_second(table, clock.now_seconds.into()).div_euclid(DAY) * DAY
 }
 
+/// The end of the last partition of a table that was dropped to free disk space, if it is after `start`.
+fn dropped_until(table: &Table, start: i64, clock: &Clock, budget: &Budget) -> Option<i64> {
+    let length = i64::from(table.partition.seconds()?);
+    if (start.div_euclid(length) + 1) * length + i64::from(KEPT_SECONDS) > i64::from(clock.now_seconds) {
+        return None;
+    }
+    // One for all tables, so that the statements of a page share it.
+    let sql = format!(
+        "SELECT arrayStringConcat(groupArray(concat(table_number, ':', version)), ' ') FROM {DROPPED}"
+    );
+    let drops = budget.preflight(&clock.store, sql, &Sql::Integer(1))?.split(' ');
+    let own = drops
+        .filter_map(|it| it.split_once(':'))
+        .filter(|(number, _)| number.parse() == Ok(dropped_key(table)));
+    own.filter_map(|(_, until)| until.parse().ok()).max().filter(|until| start < *until)
+}
+
 impl Range {
     /// What limits a search for the resources of this range's rows, if that pays.
     pub(crate) fn used_since(self, clock: &Clock) -> Option<UsedSince> {
@@ -143,16 +161,21 @@ impl Range {
         }
     }
 
-    /// Whether a full disk has cost a table the start of this range. It never costs the last hour.
+    /// Whether a full disk has cost a table the start of this range.
     fn was_dropped(self, table: &Table, clock: &Clock, budget: &Budget) -> bool {
-        let Some(start) = self.lower.filter(|it| *it < i64::from(clock.now_seconds) - SECONDS_TABLE_AGE_MAX)
-        else {
-            return false;
-        };
-        let sql =
-            format!("SELECT toString(max(version)) FROM {DROPPED} WHERE table_number = {}", table.number);
-        let until = budget.preflight(&clock.store, sql, &Sql::Integer(1));
-        until.and_then(|it| it.parse::<i64>().ok()).is_some_and(|until| start < until)
+        self.lower.is_some_and(|start| dropped_until(table, start, clock, budget).is_some())
+    }
+
+    /// Records how much a full disk has cost a table of `read`, which is a part of this range. As for expired
+    /// rows, a range without a start is about whatever is stored.
+    pub(super) fn record_drops(self, table: &Table, read: &Seconds, clock: &Clock, budget: &Budget) {
+        // PromQL searches `series` for any metric. Those that are stored there lose their samples first.
+        let signal = Signal::of(table).filter(|_| !std::ptr::eq(table, &SERIES));
+        let Some((start, signal)) = self.start(clock).or(self.upper).zip(signal) else { return };
+        let start = start.max(read.start).max(first_stored(table, clock));
+        if let Some(until) = dropped_until(table, start, clock, budget).filter(|_| start < read.end) {
+            budget.record_dropped(until.min(read.end), signal);
+        }
     }
 
     /// Its length in seconds, if it has both bounds and one of them is within a minute.

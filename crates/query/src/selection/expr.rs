@@ -114,6 +114,9 @@ pub enum Aggregate {
         metric: Name,
         limit: f64,
     },
+    /// The stored histogram of a latency, as whole numbers separated by spaces: the latencies in the metric's
+    /// unit, and then the count of each.
+    Distribution(Name),
     /// An array of (lower, upper, height).
     Histogram {
         metric: Name,

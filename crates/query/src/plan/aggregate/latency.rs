@@ -44,21 +44,32 @@ impl Planner<'_> {
         limit: f64,
         position: Position,
     ) -> Result<Output, Error> {
-        let Some(Histogram { latencies, counts, all }) = metric.histogram() else {
-            return Err(Error::at(position, format!("{} has no histogram", metric.metric.name)));
-        };
+        let histogram = required_histogram(metric, position)?;
+        let bound = || number(&Literal::Float(limit), position);
         let count = match limit {
-            f64::INFINITY => all,
+            f64::INFINITY => histogram.all,
             _ if self.has_many_limits() => {
-                let arguments = vec![latencies, counts, positive(all)];
-                let sums = Aggregate { combinators: "If", ..plain("sumMappedArrays", arguments) };
-                let (sums, limit) =
-                    (self.registry.aggregate(sums), number(&Literal::Float(limit), position)?);
-                return Ok(Output::metric(sum_up_to(&sums.clone().element(1), &sums.element(2), limit), ""));
+                let [latencies, counts] = self.merged(histogram);
+                return Ok(Output::metric(sum_up_to(&latencies, &counts, bound()?), ""));
             }
-            _ => sum_up_to(&latencies, &counts, number(&Literal::Float(limit), position)?),
+            _ => sum_up_to(&histogram.latencies, &histogram.counts, bound()?),
         };
         Ok(Output::metric(self.registry.aggregate(plain("sum", vec![count])), ""))
+    }
+
+    pub(super) fn distribution(&mut self, metric: TableMetric, position: Position) -> Result<Output, Error> {
+        let [latencies, counts] = self.merged(required_histogram(metric, position)?);
+        let whole = Sql::Call("toUInt64", vec![Sql::Call("round", vec![Sql::Variable("d")])]);
+        let latencies = Sql::Call("arrayMap", vec![Sql::Lambda(&["d"], Box::new(whole)), latencies]);
+        let numbers = Sql::Call("arrayConcat", vec![latencies, counts]);
+        Ok(Output::metric(Sql::Call("arrayStringConcat", vec![numbers, Sql::text(" ")]), ""))
+    }
+
+    /// The latencies and the counts of a group's histogram.
+    fn merged(&mut self, Histogram { latencies, counts, all }: Histogram) -> [Sql; 2] {
+        let sums = plain("sumMappedArrays", vec![latencies, counts, positive(all)]);
+        let sums = self.registry.aggregate(Aggregate { combinators: "If", ..sums });
+        [sums.clone().element(1), sums.element(2)]
     }
 
     /// Whether it is cheaper to merge the histograms once than to search each row's for every limit. With
@@ -103,6 +114,10 @@ impl Planner<'_> {
         let halves = Sql::Infix("/", vec![Sql::Infix("+", vec![satisfied, tolerated]), Sql::Integer(2)]);
         Ok(Output::metric(halves.divided_by(all), ""))
     }
+}
+
+fn required_histogram(metric: TableMetric, position: Position) -> Result<Histogram, Error> {
+    metric.histogram().ok_or_else(|| Error::at(position, format!("{} has no histogram", metric.metric.name)))
 }
 
 /// The number of requests in a histogram whose latency does not exceed `limit`.

@@ -9,6 +9,7 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::get,
 };
+use metaflow_actors::{querier::Querier, store::Store};
 use metaflow_logql::api as logql;
 
 use super::prometheus::{Blocking, evaluate, json, read_parameters, refused_as_text};
@@ -38,7 +39,14 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
         logql::Request { parameters: &parameters, categorizes_labels, backend, now_ns: clock::nanoseconds() }
             .handle(&endpoint)
     };
-    match api::with_querier_or(&services, refused_as_text, |it| evaluate(&services, it, None, work)).await {
+    let run = async |querier: Querier<Store>| {
+        let mut response = evaluate(&services, querier.clone(), None, work).await?;
+        if let logql::Response::Wrapped(reply) = &mut response {
+            reply.notes.warnings.extend(querier.freshness().warnings);
+        }
+        Ok(response)
+    };
+    match api::with_querier_or(&services, refused_as_text, run).await {
         Ok((logql::Response::Wrapped(mut reply), partial)) => {
             reply.notes.warnings.extend(partial.map(|partial| partial.message));
             json(StatusCode::OK, reply.into_body())
