@@ -23,6 +23,11 @@ pub trait Source {
         each: &mut dyn FnMut(Series) -> Result<(), Error>,
     ) -> Result<(), Error>;
 
+    /// An info on what the fetch lacks, which also explains an empty result.
+    fn caveat(&self, _fetch: &Fetch<'_>) -> Option<String> {
+        None
+    }
+
     /// Fails if the query should stop. The evaluator calls it at short intervals.
     fn check_canceled(&self) -> Result<(), Error>;
 }

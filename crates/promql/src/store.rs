@@ -68,6 +68,10 @@ impl Source for Store<'_> {
         computed::select(*self, fetch, each)
     }
 
+    fn caveat(&self, fetch: &Fetch<'_>) -> Option<String> {
+        computed::caveat(*self, fetch)
+    }
+
     fn check_canceled(&self) -> Result<(), Error> {
         self.backend.check_canceled()
     }

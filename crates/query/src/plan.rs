@@ -179,7 +179,10 @@ fn plan(
     if plan.table.is_rollup() && plan.registry.parts.is_empty() {
         const REASON: &str = "hourly rows only have totals by service, edge, endpoint and instance";
         if source.table.is_some() {
-            let hint = format!("use {}.1m for this query", source.family.name);
+            let hint = format!(
+                "start the range within the retention of minutes, or in SQL use {}.1m",
+                source.family.name
+            );
             return Err(Error::at(selection.table.position, REASON).hint(hint));
         }
         (plan, budget, notes) = plan_table(source.written_table(range, width, clock))?;

@@ -298,6 +298,9 @@ async fn check_computed(node: &Node, start: u64) {
         (r#"increase(metaflow_requests_total{protocol="HTTP"}[5m])"#, "120"),
         (r#"increase(metaflow_requests_total{endpoint=~"/ca.*"}[6h])"#, "100"),
         ("increase(metaflow_requests_total[1m])", "20"),
+        ("delta(metaflow_requests_total[7m])", "120"),
+        ("idelta(metaflow_requests_total[6h])", "20"),
+        ("60 * irate(metaflow_requests_total[6h])", "20"),
         (r#"increase(metaflow_request_errors_total{reason="server_error"}[5m])"#, "5"),
         (r#"increase(metaflow_request_duration_seconds_bucket{le="0.0025"}[5m])"#, "118"),
         ("increase(metaflow_request_duration_seconds_count[5m])", "120"),
@@ -322,9 +325,11 @@ async fn check_computed(node: &Node, start: u64) {
         );
     }
     // Hourly rollups alone would lack these requests.
-    let recent =
-        data(node, "query", &[("query", "round(sum(increase(metaflow_requests_total[45d])))")]).await;
+    let recent = data(node, "query", &[("query", "sum(increase(metaflow_requests_total[45d]))")]).await;
     assert_eq!(recent["result"][0]["value"][1], "120", "{recent}");
+    let (_, earlier) =
+        post(node, "query", &[("query", "increase(metaflow_requests_total[45d] offset 1m)")]).await;
+    assert!(earlier["infos"].to_string().contains("whole hours, without its last"), "{earlier}");
     let (from, to) = (start.to_string(), (start + 180).to_string());
     let query = "sum(increase(metaflow_requests_total[1m]))";
     let range =

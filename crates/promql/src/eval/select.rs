@@ -98,7 +98,10 @@ pub(super) fn windows(
             let measured_ms = baseline.map(|(time_ms, _)| series.times_ms[end - 1] - time_ms);
             is_cut |= measured_ms.is_some_and(|it| range.range_ms - it >= 1_000);
             let is_complete = series.is_delta && is_increase(function);
-            let first = first.saturating_sub(is_complete.into());
+            // A computed counter's last interval may be longer than the range.
+            let needs_previous =
+                series.is_exact && end - first == 1 && matches!(function, Window::Irate | Window::Idelta);
+            let first = first.saturating_sub((is_complete || needs_previous).into());
             let samples = Samples {
                 times_ms: &series.times_ms[first..end],
                 values: &series.values[first..end],
@@ -115,10 +118,10 @@ pub(super) fn windows(
                 Some(mixed) => track.values.put(ctx, step, mixed.apply(ctx, first, &samples, on_floats)?)?,
             }
         }
-        if is_rounded && is_increase(function) {
+        if is_rounded && (is_increase(function) || function == Window::Delta) {
             ctx.inform("the agents' metrics were measured over ranges that are rounded to whole intervals");
         }
-        if is_cut && function == Window::Increase {
+        if is_cut && matches!(function, Window::Increase | Window::Delta) {
             ctx.inform("an increase of the agents' metrics is extrapolated from a part of its range");
         }
         Ok(vec![track])
@@ -206,6 +209,9 @@ fn select(ctx: &Context<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Resul
         is_empty = false;
         each(series)
     })?;
+    if let Some(caveat) = ctx.source.caveat(fetch) {
+        ctx.inform(&caveat);
+    }
     let is_missing = |metric: &&&str| {
         fetch.matchers.iter().any(|it| it.name == NAME && !it.is_negated && it.text.starts_with(**metric))
     };

@@ -69,6 +69,8 @@ struct Grid {
     interval: &'static str,
     /// By how much later the samples are reported.
     shift: i64,
+    /// By how much later again the first sample is reported.
+    lead: i64,
 }
 
 /// The rows of one combination of labels.
@@ -97,6 +99,21 @@ pub(crate) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>
         scan.without_reported(store, family, range)?.read(store, grid, each)?;
     }
     Ok(())
+}
+
+/// Says so if a fetch reads whole hours.
+pub(super) fn caveat(store: Store<'_>, fetch: &Fetch<'_>) -> Option<String> {
+    let now = store.now_ms / 1_000;
+    let grid = Grid::new(fetch, now, store.backend.retention()).filter(|grid| grid.interval == "1h")?;
+    let matches = |it| matches!(Scan::new(it, fetch.matchers, fetch.named_labels, |_| true), Ok(Some(_)));
+    FAMILIES.iter().any(matches).then(|| {
+        let text = "the query starts before the retention of minutes, so the agents' metrics are read by \
+                    whole hours";
+        match ((fetch.end_ms / 1_000).min(now) - grid.to) / MINUTE {
+            ..=0 => text.to_owned(),
+            minutes => format!("{text}, without its last {minutes} min"),
+        }
+    })
 }
 
 pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Labels>) -> Result<(), Error> {
@@ -291,7 +308,8 @@ impl<'a> Scan<'a> {
             return Ok(());
         }
         // Each sample's time, and the number of buckets that it includes.
-        let (mut time, mut times_ms, mut ends) = (grid.from, vec![(grid.from + grid.shift) * 1_000], vec![0]);
+        let (mut time, mut times_ms, mut ends) =
+            (grid.from, vec![(grid.from + grid.shift + grid.lead) * 1_000], vec![0]);
         let mut end = 0;
         while time < grid.to {
             time = (floor(time, grid.width) + grid.width).min(grid.to);
@@ -323,31 +341,15 @@ impl<'a> Scan<'a> {
 impl Grid {
     /// The coarsest grid that serves the fetch. `None` if it covers no complete interval.
     fn new(fetch: &Fetch<'_>, now: i64, retention: Retention) -> Option<Self> {
+        // These counters never fall, so their `delta` is their `increase`.
+        let as_increase = Fetch { function: Some(Window::Increase), origin_ms: None, ..*fetch };
+        let fetch = if fetch.function == Some(Window::Delta) { &as_increase } else { fetch };
         let [start, end, range] =
             [fetch.start_ms, fetch.end_ms, fetch.range_ms].map(|ms| ms.div_euclid(1_000));
-        let step = fetch.step_ms.map(|ms| ms / 1_000);
-        let slack = if fetch.function == Some(Window::Rate) { range / ROUNDING_DIVISOR } else { 0 };
         let from = fetch.origin_ms.map_or(start, |ms| floor(ms.div_euclid(1_000), MINUTE)).max(0);
         // Part of a minute would have to be read from raw rows.
-        let from = if slack >= MINUTE { floor(from, MINUTE) } else { from };
-        // Grafana's `$__rate_interval` is a little more than the step.
-        let is_aligned = |width: i64| {
-            step.is_none_or(|step| end % width == 0 && step % width == 0 && range % width <= slack)
-        };
-        let widest = |width_max: i64| {
-            // If the ends of the ranges fall between samples, closer samples keep the shift small.
-            let fits = |width: &i64| *width <= if is_aligned(*width) { width_max } else { width_max / 4 };
-            let width = WIDTHS.into_iter().find(fits).unwrap_or(1);
-            // Counts by local day or hour are worth the closer samples that make them exact.
-            let is_exact = |it: &i64| (ZONE_OFFSET_UNIT..=width).contains(it) && is_aligned(*it);
-            let is_count = fetch.function == Some(Window::Increase);
-            WIDTHS.into_iter().find(is_exact).filter(|_| is_count).unwrap_or(width)
-        };
-        let width = match (fetch.origin_ms, step) {
-            (None, None) => WIDTH_OF_ENDS,
-            (None, Some(step)) => widest(step.min(range)),
-            (Some(_), step) => widest(step.unwrap_or(range).min(range / 4)),
-        };
+        let from = if slack_of(fetch) >= MINUTE { floor(from, MINUTE) } else { from };
+        let width = width_of(fetch);
         // The margin is for partitions that expire while the query runs.
         let has_seconds = from >= retention.first_second(&APPLICATION_MAP_1S, now) + MINUTE;
         // A partition is kept until its last row expires.
@@ -361,18 +363,63 @@ impl Grid {
         } else {
             ("1m", MINUTE, MINUTE_ROWS_DELAY)
         };
-        // The planner completes the current hour from finer rows. Its last seconds hardly matter here.
-        if unit == HOUR && end >= now - MINUTE_ROWS_DELAY {
-            let (from, to) = (floor(from, unit), end.min(now));
-            return (from < to).then_some(Self { from, to, width: width.max(unit), interval, shift: 0 });
+        let is_total = width == WIDTH_OF_ENDS && fetch.function == Some(Window::Increase);
+        let grid = Self {
+            from: floor(from, unit),
+            to: end.min(now),
+            width: width.max(unit),
+            interval,
+            shift: 0,
+            lead: 0,
+        };
+        let grid = if unit == HOUR && end >= now - MINUTE_ROWS_DELAY {
+            // The planner completes the current hour from finer rows. Its last seconds hardly matter here.
+            Self { lead: if is_total { from - grid.from } else { 0 }, ..grid }
+        } else {
+            // An increase up to now is that of the latest complete range: extrapolation inflates a burst.
+            let complete = floor(now - delay, unit);
+            let is_current = (complete..=now + SECOND_ROWS_DELAY).contains(&end);
+            let shift = if is_total && is_current { end - complete } else { 0 };
+            Self {
+                from: floor((from - shift).max(0), unit),
+                to: floor(end, unit).min(complete),
+                shift,
+                ..grid
+            }
+        };
+        (grid.from + grid.lead < grid.to).then_some(grid)
+    }
+}
+
+/// By how many seconds the start of a range may move.
+fn slack_of(fetch: &Fetch<'_>) -> i64 {
+    if fetch.function == Some(Window::Rate) { fetch.range_ms / 1_000 / ROUNDING_DIVISOR } else { 0 }
+}
+
+/// The longest distance between samples that serves the fetch, in seconds.
+fn width_of(fetch: &Fetch<'_>) -> i64 {
+    let [end, range] = [fetch.end_ms, fetch.range_ms].map(|ms| ms.div_euclid(1_000));
+    let (step, slack) = (fetch.step_ms.map(|ms| ms / 1_000), slack_of(fetch));
+    // Grafana's `$__rate_interval` is a little more than the step.
+    let is_aligned =
+        |width: i64| step.is_none_or(|step| end % width == 0 && step % width == 0 && range % width <= slack);
+    let widest = |width_max: i64| {
+        // If the ends of the ranges fall between samples, closer samples keep the shift small.
+        let fits = |width: &i64| *width <= if is_aligned(*width) { width_max } else { width_max / 4 };
+        let width = WIDTHS.into_iter().find(fits).unwrap_or(1);
+        // Counts by local day or hour are worth the closer samples that make them exact.
+        let is_exact = |it: &i64| (ZONE_OFFSET_UNIT..=width).contains(it) && is_aligned(*it);
+        let is_count = fetch.function == Some(Window::Increase);
+        WIDTHS.into_iter().find(is_exact).filter(|_| is_count).unwrap_or(width)
+    };
+    match (fetch.origin_ms, step) {
+        (None, None) => WIDTH_OF_ENDS,
+        (None, Some(step)) => widest(step.min(range)),
+        // These use only the last interval, however long their range is.
+        (Some(_), step) if matches!(fetch.function, Some(Window::Irate | Window::Idelta)) => {
+            widest(step.unwrap_or(range).min(range / 4).min(MINUTE))
         }
-        // An increase up to now is that of the latest complete range. Extrapolating would inflate a burst.
-        let (complete, is_single) = (floor(now - delay, unit), width == WIDTH_OF_ENDS);
-        let is_current = (complete..=now + SECOND_ROWS_DELAY).contains(&end);
-        let is_shifted = is_single && is_current && fetch.function == Some(Window::Increase);
-        let shift = if is_shifted { end - complete } else { 0 };
-        let (from, to) = (floor((from - shift).max(0), unit), floor(end, unit).min(complete));
-        (from < to).then_some(Self { from, to, width: width.max(unit), interval, shift })
+        (Some(_), step) => widest(step.unwrap_or(range).min(range / 4)),
     }
 }
 
@@ -413,7 +460,8 @@ mod tests {
 
     #[test]
     fn the_grid_is_as_coarse_as_the_query_allows() {
-        let expected = |from, to, width, interval| Some(Grid { from, to, width, interval, shift: 0 });
+        let expected =
+            |from, to, width, interval| Some(Grid { from, to, width, interval, shift: 0, lead: 0 });
         assert_eq!(grid(0, 0, None, 300, true), expected(300, 10, WIDTH_OF_ENDS, "1s"));
         assert_eq!(grid(7, 7, None, 21_600, true), expected(21_660, 60, WIDTH_OF_ENDS, "1m"));
         assert_eq!(grid(3_600, 0, Some(15), 60, true), expected(3_660, 10, 15, "1s"));
