@@ -23,9 +23,9 @@ pub trait Source {
         each: &mut dyn FnMut(Series) -> Result<(), Error>,
     ) -> Result<(), Error>;
 
-    /// An info on what the fetch lacks, which also explains an empty result.
-    fn caveat(&self, _fetch: &Fetch<'_>) -> Option<String> {
-        None
+    /// Infos on what the fetch lacks, which also explain an empty result.
+    fn caveats(&self, _fetch: &Fetch<'_>) -> Vec<String> {
+        vec![]
     }
 
     /// Fails if the query should stop. The evaluator calls it at short intervals.

@@ -68,8 +68,8 @@ impl Source for Store<'_> {
         computed::select(*self, fetch, each)
     }
 
-    fn caveat(&self, fetch: &Fetch<'_>) -> Option<String> {
-        computed::caveat(*self, fetch)
+    fn caveats(&self, fetch: &Fetch<'_>) -> Vec<String> {
+        computed::caveats(*self, fetch)
     }
 
     fn check_canceled(&self) -> Result<(), Error> {

@@ -327,9 +327,13 @@ async fn check_computed(node: &Node, start: u64) {
     // Hourly rollups alone would lack these requests.
     let recent = data(node, "query", &[("query", "sum(increase(metaflow_requests_total[45d]))")]).await;
     assert_eq!(recent["result"][0]["value"][1], "120", "{recent}");
-    let (_, earlier) =
-        post(node, "query", &[("query", "increase(metaflow_requests_total[45d] offset 1m)")]).await;
-    assert!(earlier["infos"].to_string().contains("whole hours, without its last"), "{earlier}");
+    for (range, info) in
+        [("[45d] offset 1m", "whole hours, without its last"), ("[5m] offset 45d", "lack that time")]
+    {
+        let query = format!("increase(metaflow_requests_total{range})");
+        let (_, earlier) = post(node, "query", &[("query", &query)]).await;
+        assert!(earlier["infos"].to_string().contains(info), "{earlier}");
+    }
     let (from, to) = (start.to_string(), (start + 180).to_string());
     let query = "sum(increase(metaflow_requests_total[1m]))";
     let range =

@@ -209,7 +209,7 @@ fn select(ctx: &Context<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Resul
         is_empty = false;
         each(series)
     })?;
-    if let Some(caveat) = ctx.source.caveat(fetch) {
+    for caveat in ctx.source.caveats(fetch) {
         ctx.inform(&caveat);
     }
     let is_missing = |metric: &&&str| {

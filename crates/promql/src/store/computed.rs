@@ -45,6 +45,8 @@ const MINUTE_ROWS_DELAY: i64 = 30;
 const HOUR_ROWS_DELAY: i64 = 600;
 /// Longer spans read per-minute rows if their samples are whole minutes apart.
 const SECOND_ROWS_SPAN_MAX: i64 = 7_200;
+/// The part of a range that is read for its last interval alone. That is then a minute long.
+const LAST_INTERVAL_RANGE: i64 = 4 * MINUTE;
 /// Maximum samples per series.
 const SAMPLES_MAX: i64 = 200_000;
 
@@ -101,19 +103,27 @@ pub(crate) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>
     Ok(())
 }
 
-/// Says so if a fetch reads whole hours.
-pub(super) fn caveat(store: Store<'_>, fetch: &Fetch<'_>) -> Option<String> {
-    let now = store.now_ms / 1_000;
-    let grid = Grid::new(fetch, now, store.backend.retention()).filter(|grid| grid.interval == "1h")?;
-    let matches = |it| matches!(Scan::new(it, fetch.matchers, fetch.named_labels, |_| true), Ok(Some(_)));
-    FAMILIES.iter().any(matches).then(|| {
-        let text = "the query starts before the retention of minutes, so the agents' metrics are read by \
-                    whole hours";
-        match ((fetch.end_ms / 1_000).min(now) - grid.to) / MINUTE {
-            ..=0 => text.to_owned(),
-            minutes => format!("{text}, without its last {minutes} min"),
+/// What a fetch lacks because it starts before the retention of minutes.
+pub(super) fn caveats(store: Store<'_>, fetch: &Fetch<'_>) -> Vec<String> {
+    let (now, retention) = (store.now_ms / 1_000, store.backend.retention());
+    let is_old = |grid: &Grid| grid.interval != "1s" && grid.from < first_minute(retention, now);
+    let Some(grid) = Grid::new(fetch, now, retention).filter(is_old) else { return vec![] };
+    let lacks = |family: &Family| match (family.shape.table, grid.interval) {
+        (SPAN_METRICS, _) => "the metrics of spans have expired for that time".to_owned(),
+        (_, "1h") => {
+            let text = "the agents' metrics are read by whole hours";
+            match (grid.lead / MINUTE, ((fetch.end_ms / 1_000).min(now) - grid.to) / MINUTE) {
+                (..=0, ..=0) => text.to_owned(),
+                (minutes, ..=0) => format!("{text}, with {minutes} min before its start"),
+                (_, minutes) => format!("{text}, without its last {minutes} min"),
+            }
         }
-    })
+        _ => "the agents' metrics lack that time; ranges of two hours or more read hourly rollups".to_owned(),
+    };
+    let matches =
+        |it: &&_| matches!(Scan::new(it, fetch.matchers, fetch.named_labels, |_| true), Ok(Some(_)));
+    let families = FAMILIES.iter().filter(matches);
+    families.map(|it| format!("the query starts before the retention of minutes, so {}", lacks(it))).collect()
 }
 
 pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Labels>) -> Result<(), Error> {
@@ -341,9 +351,7 @@ impl<'a> Scan<'a> {
 impl Grid {
     /// The coarsest grid that serves the fetch. `None` if it covers no complete interval.
     fn new(fetch: &Fetch<'_>, now: i64, retention: Retention) -> Option<Self> {
-        // These counters never fall, so their `delta` is their `increase`.
-        let as_increase = Fetch { function: Some(Window::Increase), origin_ms: None, ..*fetch };
-        let fetch = if fetch.function == Some(Window::Delta) { &as_increase } else { fetch };
+        let fetch = &simplified(fetch, now);
         let [start, end, range] =
             [fetch.start_ms, fetch.end_ms, fetch.range_ms].map(|ms| ms.div_euclid(1_000));
         let from = fetch.origin_ms.map_or(start, |ms| floor(ms.div_euclid(1_000), MINUTE)).max(0);
@@ -352,12 +360,11 @@ impl Grid {
         let width = width_of(fetch);
         // The margin is for partitions that expire while the query runs.
         let has_seconds = from >= retention.first_second(&APPLICATION_MAP_1S, now) + MINUTE;
-        // A partition is kept until its last row expires.
-        let has_minutes = from >= floor(retention.first_second(&APPLICATION_MAP_1M, now), DAY);
+        let has_minutes = from >= first_minute(retention, now);
         let needs_seconds = width < MINUTE || end - from <= SECOND_ROWS_SPAN_MAX;
         let (interval, unit, delay) = if needs_seconds && has_seconds {
             ("1s", 1, SECOND_ROWS_DELAY)
-        } else if !has_minutes && (width >= HOUR || range >= 2 * HOUR) {
+        } else if !has_minutes && (width.min(range) >= HOUR || range >= 2 * HOUR) {
             // A shorter range would contain too few hourly samples.
             ("1h", HOUR, HOUR_ROWS_DELAY)
         } else {
@@ -391,6 +398,25 @@ impl Grid {
     }
 }
 
+/// A fetch with the same result that is cheaper or more exact.
+fn simplified<'a>(fetch: &Fetch<'a>, now: i64) -> Fetch<'a> {
+    match (fetch.function, fetch.step_ms) {
+        // These counters never fall.
+        (Some(Window::Delta), _) => Fetch { function: Some(Window::Increase), origin_ms: None, ..*fetch },
+        (Some(Window::Irate | Window::Idelta), None) => {
+            let range_ms = fetch.range_ms.min(LAST_INTERVAL_RANGE * 1_000);
+            let start_ms = fetch.start_ms.max(fetch.end_ms.min(now * 1_000) - range_ms);
+            Fetch { start_ms, range_ms, origin_ms: Some(start_ms), ..*fetch }
+        }
+        _ => *fetch,
+    }
+}
+
+/// The first Unix second that still has per-minute rows. A partition is kept until its last row expires.
+fn first_minute(retention: Retention, now: i64) -> i64 {
+    floor(retention.first_second(&APPLICATION_MAP_1M, now), DAY)
+}
+
 /// By how many seconds the start of a range may move.
 fn slack_of(fetch: &Fetch<'_>) -> i64 {
     if fetch.function == Some(Window::Rate) { fetch.range_ms / 1_000 / ROUNDING_DIVISOR } else { 0 }
@@ -415,10 +441,6 @@ fn width_of(fetch: &Fetch<'_>) -> i64 {
     match (fetch.origin_ms, step) {
         (None, None) => WIDTH_OF_ENDS,
         (None, Some(step)) => widest(step.min(range)),
-        // These use only the last interval, however long their range is.
-        (Some(_), step) if matches!(fetch.function, Some(Window::Irate | Window::Idelta)) => {
-            widest(step.unwrap_or(range).min(range / 4).min(MINUTE))
-        }
         (Some(_), step) => widest(step.unwrap_or(range).min(range / 4)),
     }
 }
@@ -480,6 +502,8 @@ mod tests {
         assert_eq!(grid(7, 7, None, 45 * DAY, true), expected(45 * DAY + HOUR, 7, WIDTH_OF_ENDS, "1h"));
         assert_eq!(grid(60, 60, None, 45 * DAY, true), expected(45 * DAY + HOUR, HOUR, WIDTH_OF_ENDS, "1h"));
         assert_eq!(grid(60 * DAY, 0, Some(DAY), 300, true), expected(60 * DAY + 300, 60, 300, "1m"));
+        assert_eq!(grid(45 * DAY, 45 * DAY, None, 300, true).map(|it| it.interval), Some("1m"));
+        assert_eq!(grid_of(Window::Irate, [0, 0], None, 45 * DAY), expected(240, 10, 60, "1s"));
         assert_eq!(grid(20, 20, None, 300, false), expected(360, 20, 60, "1s"));
         assert_eq!(grid(-600, -600, None, 300, true), None);
         assert_eq!(grid(NOW - 4, NOW - 4, None, 300, false), None);
