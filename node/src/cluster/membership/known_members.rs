@@ -8,7 +8,7 @@
 mod tests;
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -232,10 +232,13 @@ impl KnownMembers {
             // Gossip drops dead incarnations sooner than this module does.
             node.mark_down(now);
         }
+        let live = self.nodes.values().filter(|node| node.member.live);
+        let served: BTreeSet<_> = live.map(|node| node.member.metadata.region.clone()).collect();
         self.nodes.retain(|_, node| {
-            // Queries warn of the rows that a node has left behind for as long as it is in the view.
-            let NodeMetadata { state, load, .. } = &node.member.metadata;
-            let is_done = *state == State::Drained && load.store_lag_ms == 0;
+            // Queries warn of the rows that a node has left behind for as long as it is in the view. Without
+            // another node in its region, its agents keep theirs.
+            let last = &node.member.metadata;
+            let is_done = last.has_stored_all() && served.contains(&last.region);
             let shown = if is_done { LEFT_RETENTION } else { DEAD_RETENTION };
             node.member.live || now.saturating_duration_since(node.last_live) < shown
         });
@@ -323,7 +326,7 @@ impl Node {
         self.member.generation = identity.generation;
         let previous = std::mem::replace(&mut self.member.metadata, start.metadata.clone());
         if before != 0 && before != after {
-            self.member.before_restart.get_or_insert_with(|| previous.into());
+            self.remember(previous);
         }
         // Its gossip may have restarted alone.
         self.member.before_restart.take_if(|it| it.start == after);
@@ -349,6 +352,19 @@ impl Node {
             self.member.before_restart = None;
         }
         self.count_flaps(now);
+    }
+
+    /// Keeps what an ended process advertised, also if the node had not caught up with the one before it.
+    fn remember(&mut self, mut ended: NodeMetadata) {
+        if let Some(earlier) = &self.member.before_restart {
+            if ended.state == State::Starting || ended.has_stored_all() {
+                return;
+            }
+            let waited_ms = ended.clock_ms.saturating_sub(earlier.clock_ms);
+            let lag_ms = waited_ms.saturating_add(earlier.load.store_lag_ms);
+            ended.load.store_lag_ms = ended.load.store_lag_ms.max(lag_ms);
+        }
+        self.member.before_restart = Some(ended.into());
     }
 
     /// Marks the node as not live.

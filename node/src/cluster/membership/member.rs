@@ -129,6 +129,11 @@ pub(super) const KEYS: [&str; 21] = [
 ];
 
 impl NodeMetadata {
+    /// Whether the node has finished an orderly stop.
+    pub(crate) fn has_stored_all(&self) -> bool {
+        self.state == State::Drained && self.load.store_lag_ms == 0
+    }
+
     /// The metadata that this node advertises. `grpc` and `http` are its listen addresses.
     pub(crate) fn from_config(
         cluster: &config::Cluster,

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use metaflow_query::format_time;
 
-use crate::cluster::membership::{Member, NodeMetadata, State, View};
+use crate::cluster::membership::{Member, NodeMetadata, View};
 
 /// Nodes normally store rows within this time.
 const LAG_SECONDS_MAX: i64 = 15;
@@ -47,15 +47,16 @@ pub(crate) fn stranded(view: &View, read: &Range<i64>) -> Option<String> {
 /// The Unix seconds whose rows may wait since a process of the member ended. `last` is what that advertised.
 fn stranded_seconds(view: &View, member: &Member, last: &NodeMetadata) -> Option<Range<i64>> {
     let death = i64::try_from(last.clock_ms / 1_000).ok().filter(|it| *it > 0)?;
-    let has_stored_all = |node: &NodeMetadata| node.state == State::Drained && node.load.store_lag_ms == 0;
     let others = || view.members.iter().filter(|it| it.node_id != member.node_id);
-    let running = || others().filter(|it| it.live && it.before_restart.as_deref().is_none_or(has_stored_all));
+    let running = || {
+        others().filter(|it| it.live && it.before_restart.as_deref().is_none_or(NodeMetadata::has_stored_all))
+    };
     let can_move = running().any(|it| it.metadata.region == last.region);
     // In a rolling restart, the node that took over may already be the next to stop.
     let could_move = can_move || member.live && others().any(|it| it.metadata.region == last.region);
     let has_successor = last.store.is_empty() || running().any(|it| it.metadata.store == last.store);
     let end = if can_move { death + FAILOVER_SECONDS } else { i64::MAX };
-    (!(has_successor || could_move && has_stored_all(last))).then(|| first_waiting(last, death)..end)
+    (!(has_successor || could_move && last.has_stored_all())).then(|| first_waiting(last, death)..end)
 }
 
 fn lag_seconds(node: &NodeMetadata) -> i64 {
@@ -73,7 +74,7 @@ fn first_waiting(node: &NodeMetadata, time: i64) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::membership::Load;
+    use crate::cluster::membership::{Load, State};
 
     const NOW: i64 = 10_000;
 

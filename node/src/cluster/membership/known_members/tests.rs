@@ -95,6 +95,16 @@ fn the_previous_process_is_remembered_until_the_new_one_has_caught_up() {
 }
 
 #[test]
+fn a_crash_after_an_orderly_restart_is_remembered() {
+    let mut scenario = Scenario::new();
+    scenario.at(0.0, &[seen(7, 1, true, State::Drained, 7)]);
+    let restarted = scenario.second(5.0, &[seen(8, 1, true, State::Ready, 8)]);
+    assert!(restarted.before_restart.unwrap().has_stored_all());
+    let crashed = scenario.second(10.0, &[seen(9, 1, true, State::Ready, 9)]);
+    assert!(!crashed.before_restart.unwrap().has_stored_all());
+}
+
+#[test]
 fn incarnation_with_values_is_preferred() {
     let mut scenario = Scenario::new();
     scenario.at(0.0, &[seen(7, 1, true, State::Ready, 7)]);
@@ -136,7 +146,9 @@ fn left_nodes_expire_sooner_than_dead_ones() {
     scenario.at(0.0, &[seen(7, 1, true, State::Drained, 7)]);
     let left = scenario.second(1.0, &[seen(7, 1, false, State::Drained, 7)]);
     assert_eq!((left.state(), left.flaps), (MemberState::Left, 0));
-    assert!(scenario.at(120.0, &[]).members.is_empty());
+    assert_eq!(scenario.second(120.0, &[]).state(), MemberState::Left, "its region has no other node");
+    let other = GossipMember { identity: identity("3", 1), ..seen(1, 1, true, State::Ready, 1) };
+    assert!(scenario.at(121.0, &[other]).member(2).is_none());
 
     scenario.at(200.0, &[seen(8, 1, true, State::Ready, 8)]);
     assert_eq!(scenario.second(3000.0, &[]).state(), MemberState::Dead);
