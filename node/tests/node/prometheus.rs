@@ -324,16 +324,7 @@ async fn check_computed(node: &Node, start: u64) {
             "{query}"
         );
     }
-    // Hourly rollups alone would lack these requests.
-    let recent = data(node, "query", &[("query", "sum(increase(metaflow_requests_total[45d]))")]).await;
-    assert_eq!(recent["result"][0]["value"][1], "120", "{recent}");
-    for (range, info) in
-        [("[45d] offset 1m", "whole hours, without its last"), ("[5m] offset 45d", "lack that time")]
-    {
-        let query = format!("increase(metaflow_requests_total{range})");
-        let (_, earlier) = post(node, "query", &[("query", &query)]).await;
-        assert!(earlier["infos"].to_string().contains(info), "{earlier}");
-    }
+    check_beyond_minutes(node).await;
     let (from, to) = (start.to_string(), (start + 180).to_string());
     let query = "sum(increase(metaflow_requests_total[1m]))";
     let range =
@@ -350,6 +341,20 @@ async fn check_computed(node: &Node, start: u64) {
         names += found.as_array().unwrap().len();
     }
     assert_eq!(names, 15);
+}
+
+/// Ranges that start before the retention of minutes.
+async fn check_beyond_minutes(node: &Node) {
+    // Hourly rollups alone would lack these requests.
+    let recent = data(node, "query", &[("query", "sum(increase(metaflow_requests_total[45d]))")]).await;
+    assert_eq!(recent["result"][0]["value"][1], "120", "{recent}");
+    for (range, info) in
+        [("[45d] offset 1m", "whole hours, without its last"), ("[5m] offset 45d", "lack that time")]
+    {
+        let query = format!("increase(metaflow_requests_total{range})");
+        let (_, earlier) = post(node, "query", &[("query", &query)]).await;
+        assert!(earlier["infos"].to_string().contains(info), "{earlier}");
+    }
 }
 
 async fn check_handshakes(node: &Node, start: u64) {
