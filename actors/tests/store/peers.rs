@@ -179,7 +179,10 @@ async fn few_peers_on_several_shards_are_named_without_further_subqueries() {
             Compiled::Select(statement) => statement,
             Compiled::Catalog { .. } => panic!("{query} does not read the store"),
         };
-        let [preflight] = compile(&StoreState::default()).preflights.try_into().unwrap();
+        let mut preflights = compile(&StoreState::default()).preflights;
+        // An older range also asks which partitions were dropped.
+        preflights.retain(|it| !it.sql().contains(metaflow_schema::ddl::DROPPED));
+        let [preflight] = preflights.try_into().unwrap();
         let found = store.rows(preflight.sql()).await.unwrap().remove(0).remove(0);
         assert_eq!(found, "1 1", "{query}");
         for (found, has_subqueries, named) in
