@@ -21,7 +21,7 @@ fn queries_return_the_expected_results() {
     assert!(failures.is_empty() && skipped == 0 && passed > 0, "{}", failures.join("\n"));
 }
 
-/// Needs a checkout of Prometheus 3.14 in `METAFLOW_TEST_PROMETHEUS`.
+/// Needs a checkout of Prometheus in `METAFLOW_TEST_PROMETHEUS`, at the commit in the nightly workflow.
 #[test]
 fn stable_cases_of_promqltest_pass() {
     let checkout = std::env::var("METAFLOW_TEST_PROMETHEUS").expect("METAFLOW_TEST_PROMETHEUS is set");
