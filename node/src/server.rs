@@ -171,7 +171,7 @@ async fn stop(
     let view = membership.view().borrow().clone();
     let reported = view.member(view.own).map(|it| it.metadata.load.store_lag_ms);
     let lag_ms = if is_empty { 0 } else { reported.unwrap_or(0).max(1) };
-    membership.set_load(started.workload().load(lag_ms));
+    membership.set_load(started.load(lag_ms));
     if is_empty {
         // Embedded ClickHouse takes a few seconds to stop, but the node's work is already done.
         membership.set_state(State::Drained);

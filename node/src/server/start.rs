@@ -26,7 +26,7 @@ use crate::auth::tokens::SharedTokens;
 use crate::backup;
 use crate::cluster::agent_sessions::Sessions;
 use crate::cluster::fleet::Fleet;
-use crate::cluster::membership::Membership;
+use crate::cluster::membership::{Load, Membership};
 use crate::cluster::peers::Peers;
 use crate::cluster::{drain, placement};
 use crate::config::{self, Config};
@@ -288,8 +288,8 @@ impl StartedNode {
         tokio::spawn(load::report_load(ingester, demand, sessions, self.store.clone(), membership))
     }
 
-    pub(super) fn workload(&self) -> load::Workload {
-        load::Workload::measure(&self.pipeline.ingester, &self.sessions)
+    pub(super) fn load(&self, store_lag_ms: u64) -> Load {
+        load::measure(&self.pipeline.ingester, &self.sessions, store_lag_ms)
     }
 
     /// Hands the agents and then the dictionary over to other nodes. Each step takes at most `timeout`.

@@ -54,7 +54,7 @@ async fn back_up(node: &Node, kind: &str) -> (String, f64) {
 }
 
 /// Runs a statement directly in ClickHouse, and returns the response.
-async fn store_sql(store: &Store, sql: &str) -> String {
+pub(crate) async fn store_sql(store: &Store, sql: &str) -> String {
     let settings: toml::Table = toml::from_str(&store.settings).unwrap();
     let settings = &settings["store"];
     let password = std::fs::read_to_string(settings["password_file"].as_str().unwrap()).unwrap();

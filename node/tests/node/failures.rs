@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use metaflow_testkit::{Location, Store, clock, cluster, eventually, free_port, until};
 use metaflow_wire::{
-    Address, Heartbeat, Hello, Interface, InventoryUpdate, PROTOCOL_VERSION, SyncRequest, Welcome,
+    Address, Batch, Heartbeat, Hello, Interface, InventoryUpdate, PROTOCOL_VERSION, SyncRequest, Welcome,
     agent_service_client::AgentServiceClient, seq, sync_request::Body, sync_response,
 };
 use rustix::process::Signal;
@@ -15,6 +15,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::agents::now;
+use crate::backup::store_sql;
+use crate::profile::stacks;
 use crate::prometheus::instant;
 use crate::test_node::{Node, acks_until, covers, requests};
 
@@ -209,6 +211,41 @@ async fn expect_rules(node: &Node, name: &str, is_expected: impl Fn(&[&Value]) -
         if !rules.is_empty() && is_expected(&rules) { Ok(()) } else { Err(json!(rules)) }
     })
     .await;
+}
+
+#[tokio::test]
+async fn queries_and_rules_warn_of_one_stuck_batch_while_others_are_stored() {
+    const COUNT: &str = "SELECT Count(row) AS value FROM l7_flow_log WHERE time >= now() - 3600";
+    const PARTS: &str = "ALTER TABLE flow_log.l7_flow_log MODIFY SETTING max_parts_in_total";
+    let cluster = Cluster::start().await;
+    let [one, two] = &cluster.nodes;
+    let group = format!("- {{ name: g, interval: 5s, rules: [{{ alert: Counted, sql: '{COUNT}' }}] }}\n");
+    apply_rules(two, &cluster.dir, &group).await;
+    let (agent_id, sender, mut acks) = one.ingest("machine-1").await;
+    store_sql(&cluster.store, &format!("{PARTS} = 0")).await;
+    sender.send(requests(agent_id, seq(1, 1), 1, now())).await.unwrap();
+    let (other_id, other, mut other_acks) = one.ingest("machine-2").await;
+    let _others = AbortOnDropHandle::new(tokio::spawn(async move {
+        for seq in (1..).map(|counter| seq(1, counter)) {
+            other.send(Batch { seq, ..stacks(other_id, now()) }).await.unwrap();
+            acks_until(&mut other_acks, |ack| covers(&ack.committed, seq)).await;
+        }
+    }));
+
+    let is_behind = |text: &Value| text.to_string().contains("s behind on node n1");
+    until("SQL to warn", async || is_behind(&two.sql("", COUNT).await.body["DESCRIPTION"])).await;
+    for path in [
+        "/prometheus/api/v1/query?query=rate(metaflow_requests_total[5m])",
+        "/loki/api/v1/query_range?query={job=\"a\"}",
+    ] {
+        let body = two.page(path).await.body;
+        assert!(is_behind(&body["warnings"]), "{path}: {body}");
+    }
+    expect_rules(two, "Counted", |rules| is_behind(&rules[0]["warnings"])).await;
+
+    store_sql(&cluster.store, &format!("{PARTS} = 100000")).await;
+    acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
+    expect_rules(two, "Counted", |rules| !is_behind(&rules[0]["warnings"])).await;
 }
 
 #[tokio::test]

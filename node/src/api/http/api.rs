@@ -148,7 +148,8 @@ async fn response(services: &Services, params: QueryRequest, accepted: Option<Fo
         Ok((((result, notes), freshness), partial)) => {
             // Clients that do not know `partial` may still show the description.
             let warning = partial.iter().map(|partial| partial.message.clone());
-            let notes: Vec<_> = warning.chain(notes).chain(delays(services, &freshness)).collect();
+            let delays = store_lag(services, &freshness).into_iter().chain(freshness.delays());
+            let notes: Vec<_> = warning.chain(notes).chain(delays).collect();
             let provisional_since = freshness.provisional_since;
             let (opt_status, description) = (OptStatus::Success, notes.join("; "));
             json(
@@ -203,10 +204,9 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
     result
 }
 
-/// A note for each kind of rows that a result lacks only for now.
-pub(super) fn delays(services: &Services, freshness: &Freshness) -> Vec<String> {
-    let delayed = |read| backlog::delayed(&services.cluster.view(), read, clock::seconds().into());
-    freshness.seconds.as_ref().and_then(delayed).into_iter().chain(freshness.delays()).collect()
+/// A warning if a node is behind with rows that a query has read.
+pub(super) fn store_lag(services: &Services, freshness: &Freshness) -> Option<String> {
+    backlog::delayed(&services.cluster.view(), freshness.seconds.as_ref()?, clock::seconds().into())
 }
 
 /// Counts may be too low while the rollups are behind, which every API reports as a partial result.

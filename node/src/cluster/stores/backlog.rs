@@ -9,8 +9,9 @@ use crate::cluster::membership::{Member, NodeMetadata, View};
 
 /// Nodes normally store rows within this time.
 const LAG_SECONDS_MAX: i64 = 15;
-/// A longer lag is reported as this long.
-const MEASURED_LAG_SECONDS_MAX: i64 = 290;
+/// After a longer outage, the WAL is likely to have batches that waited elsewhere before, or in an earlier
+/// process. Their rows can have any time.
+const RECENT_LAG_SECONDS_MAX: i64 = 290;
 /// A row is at most this much older than its batch: per-minute rows have the time of their minute's start.
 const ROW_AGE_SECONDS_MAX: i64 = 90;
 /// Agents have moved on from a dead node after this time.
@@ -66,7 +67,7 @@ fn lag_seconds(node: &NodeMetadata) -> i64 {
 /// The first Unix second that a node's waiting rows may have, if it reported its lag at `time`.
 fn first_waiting(node: &NodeMetadata, time: i64) -> i64 {
     match lag_seconds(node) {
-        MEASURED_LAG_SECONDS_MAX.. => 0,
+        RECENT_LAG_SECONDS_MAX.. => 0,
         lag => time - lag - ROW_AGE_SECONDS_MAX,
     }
 }
@@ -107,7 +108,7 @@ mod tests {
         let note = |lag, end| delayed(&view(&[("a", 0), ("a", lag)], true), &(0..end), NOW);
         assert!(note(60, NOW - 100).unwrap().contains("60 s behind on node n1"));
         assert_eq!([note(5, NOW), note(60, NOW - 600)], [None, None]);
-        assert!(note(295, NOW - 3_600).is_some(), "the lag may be much longer than it was measured");
+        assert!(note(295, NOW - 3_600).is_some(), "the rows may be much older than the lag");
     }
 
     #[test]

@@ -42,7 +42,9 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
     let run = async |querier: Querier<Store>| {
         let mut response = evaluate(&services, querier.clone(), None, work).await?;
         if let logql::Response::Wrapped(reply) = &mut response {
-            reply.notes.warnings.extend(querier.freshness().warnings);
+            let freshness = querier.freshness();
+            reply.notes.warnings.extend(api::store_lag(&services, &freshness));
+            reply.notes.warnings.extend(freshness.warnings);
         }
         Ok(response)
     };

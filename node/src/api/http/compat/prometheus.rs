@@ -64,8 +64,10 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
             handle(&endpoint, &parameters, backend, now_ms)
         };
         let mut reply = evaluate(&services, querier.clone(), requested, work).await?;
-        reply.notes.warnings.extend(querier.freshness().warnings);
-        reply.notes.infos.extend(api::delays(&services, &querier.freshness()));
+        let freshness = querier.freshness();
+        reply.notes.infos.extend(freshness.delays());
+        reply.notes.warnings.extend(api::store_lag(&services, &freshness));
+        reply.notes.warnings.extend(freshness.warnings);
         Ok(reply)
     };
     match api::with_querier_or(&services, refused, run).await {

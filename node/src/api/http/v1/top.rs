@@ -42,8 +42,10 @@ async fn top(
     let top = api::with_querier(&services, async |querier: Querier<Store>| {
         let Top { services: listed, seconds, notes } =
             Box::pin(querier.top(seconds, until, clock::seconds())).await?;
-        let mut warnings = querier.freshness().warnings;
-        warnings.extend(notes.into_iter().chain(api::delays(&services, &querier.freshness())));
+        let freshness = querier.freshness();
+        let delays = api::store_lag(&services, &freshness).into_iter().chain(freshness.delays());
+        let mut warnings = freshness.warnings;
+        warnings.extend(notes.into_iter().chain(delays));
         Ok((listed, seconds, Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty())))
     });
     match top.await {

@@ -18,9 +18,9 @@ use serde_json::Value;
 
 use crate::alerts::{Caveats, Reader, Source};
 use crate::api::http::Services;
+use crate::api::http::api::store_lag;
 use crate::api::http::compat::prometheus::{Blocking, classify, evaluate};
 use crate::api::receivers::Sender;
-use crate::clock;
 use crate::cluster::stores::backlog;
 
 /// The sender of recorded series. It is the same on all nodes, and gives them the tags of none.
@@ -147,11 +147,9 @@ fn text(cell: Value) -> String {
 
 /// Why a result may be incomplete.
 fn gaps(services: &Services, missing: &MissingShards, freshness: &Freshness) -> Vec<String> {
-    let view = services.cluster.view();
-    let waiting = |read| {
-        backlog::stranded(&view, read).or_else(|| backlog::delayed(&view, read, clock::seconds().into()))
-    };
-    let lag = freshness.lag.clone().or_else(|| freshness.seconds.as_ref().and_then(waiting));
+    let stranded =
+        freshness.seconds.as_ref().and_then(|read| backlog::stranded(&services.cluster.view(), read));
+    let lag = freshness.lag.clone().or(stranded).or_else(|| store_lag(services, freshness));
     let regions = Vec::from_iter(missing.names());
     let regions = (!regions.is_empty()).then(|| format!("regions are missing: {}", regions.join(", ")));
     let reasons = regions.into_iter().chain(lag.map(|lag| format!("counts may be too low: {lag}")));
