@@ -111,7 +111,10 @@ pub(crate) async fn drain(
     for server in &servers {
         store.set_role(&server.url, Role::Removed).await?;
     }
-    Ok(format!("shard {shard} is removed, and its rows are no longer read"))
+    Ok(format!(
+        "shard {shard} is removed, and its rows are no longer read; rollups still count them, so results \
+         from raw rows can be lower"
+    ))
 }
 
 async fn drain_server(store: &Store, server: ServerStatus, force: bool) -> Result<String, Error> {
