@@ -45,8 +45,8 @@ const MINUTE_ROWS_DELAY: i64 = 30;
 const HOUR_ROWS_DELAY: i64 = 600;
 /// Longer spans read per-minute rows if their samples are whole minutes apart.
 const SECOND_ROWS_SPAN_MAX: i64 = 7_200;
-/// The part of a range that is read for its last interval alone. That is then a minute long.
-const LAST_INTERVAL_RANGE: i64 = 4 * MINUTE;
+/// A range of which only the last interval counts is divided into about this many, or into minutes.
+const INTERVALS_FOR_LAST: i64 = DAY / MINUTE;
 /// Maximum samples per series.
 const SAMPLES_MAX: i64 = 200_000;
 
@@ -108,16 +108,15 @@ pub(super) fn caveats(store: Store<'_>, fetch: &Fetch<'_>) -> Vec<String> {
     let (now, retention) = (store.now_ms / 1_000, store.backend.retention());
     let is_old = |grid: &Grid| grid.interval != "1s" && grid.from < first_minute(retention, now);
     let Some(grid) = Grid::new(fetch, now, retention).filter(is_old) else { return vec![] };
+    let rounding = match (grid.lead / MINUTE, ((fetch.end_ms / 1_000).min(now) - grid.to) / MINUTE) {
+        (..=0, ..=0) => "read by whole hours".to_owned(),
+        (minutes, ..=0) => format!("read by whole hours, with {minutes} min before its start"),
+        (_, minutes) => format!("read by whole hours, without its last {minutes} min"),
+    };
     let lacks = |family: &Family| match (family.shape.table, grid.interval) {
-        (SPAN_METRICS, _) => "the metrics of spans have expired for that time".to_owned(),
-        (_, "1h") => {
-            let text = "the agents' metrics are read by whole hours";
-            match (grid.lead / MINUTE, ((fetch.end_ms / 1_000).min(now) - grid.to) / MINUTE) {
-                (..=0, ..=0) => text.to_owned(),
-                (minutes, ..=0) => format!("{text}, with {minutes} min before its start"),
-                (_, minutes) => format!("{text}, without its last {minutes} min"),
-            }
-        }
+        (SPAN_METRICS, "1h") => format!("the metrics of spans lack that time, and are {rounding}"),
+        (SPAN_METRICS, _) => "the metrics of spans lack that time".to_owned(),
+        (_, "1h") => format!("the agents' metrics are {rounding}"),
         _ => "the agents' metrics lack that time; ranges of two hours or more read hourly rollups".to_owned(),
     };
     let matches =
@@ -351,7 +350,9 @@ impl<'a> Scan<'a> {
 impl Grid {
     /// The coarsest grid that serves the fetch. `None` if it covers no complete interval.
     fn new(fetch: &Fetch<'_>, now: i64, retention: Retention) -> Option<Self> {
-        let fetch = &simplified(fetch, now);
+        // These counters never fall, so their `delta` is their `increase`.
+        let as_increase = Fetch { function: Some(Window::Increase), origin_ms: None, ..*fetch };
+        let fetch = if fetch.function == Some(Window::Delta) { &as_increase } else { fetch };
         let [start, end, range] =
             [fetch.start_ms, fetch.end_ms, fetch.range_ms].map(|ms| ms.div_euclid(1_000));
         let from = fetch.origin_ms.map_or(start, |ms| floor(ms.div_euclid(1_000), MINUTE)).max(0);
@@ -398,20 +399,6 @@ impl Grid {
     }
 }
 
-/// A fetch with the same result that is cheaper or more exact.
-fn simplified<'a>(fetch: &Fetch<'a>, now: i64) -> Fetch<'a> {
-    match (fetch.function, fetch.step_ms) {
-        // These counters never fall.
-        (Some(Window::Delta), _) => Fetch { function: Some(Window::Increase), origin_ms: None, ..*fetch },
-        (Some(Window::Irate | Window::Idelta), None) => {
-            let range_ms = fetch.range_ms.min(LAST_INTERVAL_RANGE * 1_000);
-            let start_ms = fetch.start_ms.max(fetch.end_ms.min(now * 1_000) - range_ms);
-            Fetch { start_ms, range_ms, origin_ms: Some(start_ms), ..*fetch }
-        }
-        _ => *fetch,
-    }
-}
-
 /// The first Unix second that still has per-minute rows. A partition is kept until its last row expires.
 fn first_minute(retention: Retention, now: i64) -> i64 {
     floor(retention.first_second(&APPLICATION_MAP_1M, now), DAY)
@@ -441,6 +428,9 @@ fn width_of(fetch: &Fetch<'_>) -> i64 {
     match (fetch.origin_ms, step) {
         (None, None) => WIDTH_OF_ENDS,
         (None, Some(step)) => widest(step.min(range)),
+        (Some(_), None) if matches!(fetch.function, Some(Window::Irate | Window::Idelta)) => {
+            widest((range / INTERVALS_FOR_LAST).max(MINUTE).min(range / 4))
+        }
         (Some(_), step) => widest(step.unwrap_or(range).min(range / 4)),
     }
 }
@@ -470,7 +460,7 @@ mod tests {
             named_labels: &BTreeSet::new(),
             step_ms: step.map(|step| step * 1_000),
             range_ms: range * 1_000,
-            origin_ms: (function == Window::Last).then_some(start_ms),
+            origin_ms: matches!(function, Window::Last | Window::Irate).then_some(start_ms),
             function: Some(function),
         };
         Grid::new(&fetch, NOW, Retention::default()).map(|grid| Grid {
@@ -503,7 +493,7 @@ mod tests {
         assert_eq!(grid(60, 60, None, 45 * DAY, true), expected(45 * DAY + HOUR, HOUR, WIDTH_OF_ENDS, "1h"));
         assert_eq!(grid(60 * DAY, 0, Some(DAY), 300, true), expected(60 * DAY + 300, 60, 300, "1m"));
         assert_eq!(grid(45 * DAY, 45 * DAY, None, 300, true).map(|it| it.interval), Some("1m"));
-        assert_eq!(grid_of(Window::Irate, [0, 0], None, 45 * DAY), expected(240, 10, 60, "1s"));
+        assert_eq!(grid_of(Window::Irate, [0, 0], None, DAY), expected(DAY, 60, 60, "1m"));
         assert_eq!(grid(20, 20, None, 300, false), expected(360, 20, 60, "1s"));
         assert_eq!(grid(-600, -600, None, 300, true), None);
         assert_eq!(grid(NOW - 4, NOW - 4, None, 300, false), None);
