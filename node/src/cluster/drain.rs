@@ -188,7 +188,7 @@ mod tests {
                 ready_since: None,
                 flaps: 0,
                 skew_ms: None,
-                before_restart: None,
+                before_restart: vec![],
             };
             change(&mut member);
             member

@@ -236,7 +236,7 @@ mod tests {
                 ready_since: None,
                 flaps: 0,
                 skew_ms: None,
-                before_restart: None,
+                before_restart: vec![],
             }
         };
         let members = weights.iter().enumerate().map(member).collect();

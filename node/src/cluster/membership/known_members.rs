@@ -35,6 +35,8 @@ const LEFT_RETENTION: Duration = Duration::from_secs(60);
 /// After a node has become ready, agents take up to 5 s to reconnect and hold their batches for up to 7 s,
 /// which are then stored within 5 s. By then, a longer backlog shows in the node's lag.
 const CATCH_UP: Duration = Duration::from_secs(20);
+/// Of a node that keeps ending before it has caught up, the first processes and the last are remembered.
+const RESTARTS_MAX: usize = 32;
 /// Number of recent messages, covering a few seconds, from which clock skew is estimated.
 const SKEW_SAMPLES: usize = 8;
 /// A wall clock that gains or loses this much on the monotonic one between two snapshots has been set.
@@ -308,7 +310,7 @@ impl Node {
             ready_since: None,
             flaps: 0,
             skew_ms: None,
-            before_restart: None,
+            before_restart: vec![],
         };
         let mut node = Self { member, flaps: VecDeque::new(), last_seen: start.last_seen, last_live: now };
         node.update(identity, start, now);
@@ -329,7 +331,7 @@ impl Node {
             self.remember(previous);
         }
         // Its gossip may have restarted alone.
-        self.member.before_restart.take_if(|it| it.start == after);
+        self.member.before_restart.retain(|it| it.start != after);
         self.member.skew_ms = start.skew_ms();
         self.last_seen = start.last_seen;
         if !start.live {
@@ -349,22 +351,19 @@ impl Node {
             State::Starting | State::Draining | State::Drained => self.member.ready_since = None,
         }
         if self.member.ready_since.is_some_and(|since| now >= since + CATCH_UP) {
-            self.member.before_restart = None;
+            self.member.before_restart.clear();
         }
         self.count_flaps(now);
     }
 
     /// Keeps what an ended process advertised, also if the node had not caught up with the one before it.
-    fn remember(&mut self, mut ended: NodeMetadata) {
-        if let Some(earlier) = &self.member.before_restart {
-            if ended.state == State::Starting || ended.has_stored_all() {
-                return;
-            }
-            let waited_ms = ended.clock_ms.saturating_sub(earlier.clock_ms);
-            let lag_ms = waited_ms.saturating_add(earlier.load.store_lag_ms);
-            ended.load.store_lag_ms = ended.load.store_lag_ms.max(lag_ms);
+    fn remember(&mut self, ended: NodeMetadata) {
+        let earlier = &mut self.member.before_restart;
+        if !earlier.is_empty() && (ended.state == State::Starting || ended.has_stored_all()) {
+            return;
         }
-        self.member.before_restart = Some(ended.into());
+        earlier.truncate(RESTARTS_MAX - 1);
+        earlier.push(ended);
     }
 
     /// Marks the node as not live.

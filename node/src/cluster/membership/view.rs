@@ -39,8 +39,8 @@ pub struct Member {
     /// How far its wall clock was ahead of ours in its recent messages. Gossip takes up to a second to
     /// arrive, so clocks always look slightly behind.
     pub skew_ms: Option<i64>,
-    /// What its previous process last advertised, until agents have had time to deliver what they spooled.
-    pub before_restart: Option<Box<NodeMetadata>>,
+    /// What its previous processes last advertised, until agents have had time to deliver what they spooled.
+    pub before_restart: Vec<NodeMetadata>,
 }
 
 impl View {
@@ -219,7 +219,7 @@ mod tests {
             ready_since: Some(now),
             flaps: 1,
             skew_ms: None,
-            before_restart: None,
+            before_restart: vec![],
         };
         let report = |member: &Member| {
             serde_json::to_value(member.report(now + Duration::from_secs(4))).unwrap_or_default()

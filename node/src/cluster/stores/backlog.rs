@@ -30,8 +30,7 @@ pub(crate) fn delayed(view: &View, read: &Range<i64>, now: i64) -> Option<String
 /// other node.
 pub(crate) fn stranded(view: &View, read: &Range<i64>) -> Option<String> {
     view.members.iter().find_map(|member| {
-        let mut ended =
-            member.before_restart.as_deref().into_iter().chain((!member.live).then_some(&member.metadata));
+        let mut ended = member.before_restart.iter().chain((!member.live).then_some(&member.metadata));
         let last = ended.find(|last| {
             stranded_seconds(view, member, last).is_some_and(|it| read.start < it.end && read.end > it.start)
         })?;
@@ -49,9 +48,8 @@ pub(crate) fn stranded(view: &View, read: &Range<i64>) -> Option<String> {
 fn stranded_seconds(view: &View, member: &Member, last: &NodeMetadata) -> Option<Range<i64>> {
     let death = i64::try_from(last.clock_ms / 1_000).ok().filter(|it| *it > 0)?;
     let others = || view.members.iter().filter(|it| it.node_id != member.node_id);
-    let running = || {
-        others().filter(|it| it.live && it.before_restart.as_deref().is_none_or(NodeMetadata::has_stored_all))
-    };
+    let running =
+        || others().filter(|it| it.live && it.before_restart.iter().all(NodeMetadata::has_stored_all));
     let can_move = running().any(|it| it.metadata.region == last.region);
     // In a rolling restart, the node that took over may already be the next to stop.
     let could_move = can_move || member.live && others().any(|it| it.metadata.region == last.region);
@@ -97,7 +95,7 @@ mod tests {
             ready_since: None,
             flaps: 0,
             skew_ms: None,
-            before_restart: None,
+            before_restart: vec![],
         };
         let members = nodes.iter().enumerate().map(member).collect();
         View { cluster: String::new(), own: 0, members, duplicates: vec![] }
@@ -130,7 +128,7 @@ mod tests {
     fn rows_remain_stranded_while_a_restarted_node_catches_up() {
         for (store, expected) in [("a", false), ("b", true)] {
             let mut view = view(&[("a", 0), (store, 0)], true);
-            view.members[1].before_restart = Some(view.members[1].metadata.clone().into());
+            view.members[1].before_restart = vec![view.members[1].metadata.clone()];
             assert_eq!(stranded(&view, &(0..NOW)).is_some(), expected);
         }
     }
@@ -140,7 +138,7 @@ mod tests {
         let restarted = |store, at: usize| {
             let mut view = view(&[("a", 0), (store, 0)], false);
             let stopped = NodeMetadata { state: State::Drained, ..view.members[at].metadata.clone() };
-            view.members[at].before_restart = Some(stopped.into());
+            view.members[at].before_restart = vec![stopped];
             view
         };
         assert!(stranded(&restarted("b", 1), &(0..NOW)).is_some());

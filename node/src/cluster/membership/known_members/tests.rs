@@ -79,18 +79,22 @@ fn only_a_new_process_resets_readiness() {
 #[test]
 fn the_previous_process_is_remembered_until_the_new_one_has_caught_up() {
     let mut scenario = Scenario::new();
-    // Columns: seconds, generation, state, start of the process, start of the remembered one.
+    // Columns: seconds, generation, state, start of the process, starts of the remembered ones. A start of 0
+    // is a new incarnation whose values have not arrived.
     for (seconds, generation, state, start, expected) in [
-        (0, 7, State::Ready, 7, None),
-        (1, 8, State::Ready, 0, Some(7)),
-        (2, 8, State::Ready, 7, None),
-        (3, 9, State::Starting, 9, Some(7)),
-        (40, 10, State::Ready, 10, Some(7)),
-        (59, 10, State::Ready, 10, Some(7)),
-        (60, 10, State::Ready, 10, None),
+        (0, 7, State::Ready, 7, &[][..]),
+        (1, 8, State::Ready, 0, &[7]),
+        (2, 8, State::Ready, 7, &[]),
+        (3, 9, State::Starting, 9, &[7]),
+        (40, 10, State::Ready, 10, &[7]),
+        (41, 11, State::Ready, 0, &[7, 10]),
+        (42, 11, State::Ready, 10, &[7]),
+        (59, 11, State::Ready, 10, &[7]),
+        (60, 11, State::Ready, 10, &[]),
     ] {
         let member = scenario.second(seconds as f64, &[seen(generation, seconds + 1, true, state, start)]);
-        assert_eq!(member.before_restart.map(|it| it.start), expected, "at {seconds} s");
+        let starts: Vec<_> = member.before_restart.iter().map(|it| it.start).collect();
+        assert_eq!(starts, expected, "at {seconds} s");
     }
 }
 
@@ -98,10 +102,10 @@ fn the_previous_process_is_remembered_until_the_new_one_has_caught_up() {
 fn a_crash_after_an_orderly_restart_is_remembered() {
     let mut scenario = Scenario::new();
     scenario.at(0.0, &[seen(7, 1, true, State::Drained, 7)]);
-    let restarted = scenario.second(5.0, &[seen(8, 1, true, State::Ready, 8)]);
-    assert!(restarted.before_restart.unwrap().has_stored_all());
+    scenario.at(5.0, &[seen(8, 1, true, State::Ready, 8)]);
     let crashed = scenario.second(10.0, &[seen(9, 1, true, State::Ready, 9)]);
-    assert!(!crashed.before_restart.unwrap().has_stored_all());
+    let have_stored_all: Vec<_> = crashed.before_restart.iter().map(NodeMetadata::has_stored_all).collect();
+    assert_eq!(have_stored_all, [true, false]);
 }
 
 #[test]
