@@ -7,6 +7,7 @@ use metaflow_actors::ingester::Ingester;
 use metaflow_actors::metadata::placement::view::is_eligible;
 use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::store::Store;
+use metaflow_schema::rows::BUFFER_SECONDS;
 use tokio::time::{Instant, timeout};
 
 use crate::clock;
@@ -43,6 +44,10 @@ pub(super) async fn report_load(
             if let Ok(oldest) = timeout(TICK, ingester.oldest_age()).await {
                 let lag = buffering.lag(oldest.unwrap_or_default());
                 store_lag_ms = u64::try_from(lag.as_millis()).unwrap_or(u64::MAX);
+                // After a stall, the batches that it delayed must not also wait for a reader.
+                if lag.as_secs() > BUFFER_SECONDS.into() {
+                    demand.request();
+                }
             }
             membership.set_load(measure(&ingester, &sessions, store_lag_ms));
         }
