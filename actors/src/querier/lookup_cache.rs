@@ -3,7 +3,8 @@
 //!
 //! A lookup serves all queries that arrived before it started, such as a dashboard's panels that wait for
 //! their turn: it has seen everything that they must see. Later queries use it only if it may be stale.
-//! Entries expire instead of being invalidated, because any node may write to the store.
+//! Entries expire instead of being invalidated, because any node may write to the store. What counts is when
+//! a query arrived, so that a busy store does not get more lookups than an idle one.
 
 use std::{
     collections::HashMap,
@@ -15,6 +16,8 @@ use std::{
 use tokio::time::Instant;
 
 const KEY_BYTES_MAX: usize = 8_192;
+/// How long an expired entry is kept for the queries that arrived in time. This is their default timeout.
+const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The result of a lookup.
 pub(super) trait Cached: Clone {
@@ -35,8 +38,9 @@ pub(super) struct LookupCache<T, const ENTRIES_MAX: usize> {
 }
 
 impl<T: Cached> Entry<T> {
-    fn serves(&self, arrival: Instant) -> bool {
-        arrival < self.started || self.result.get().is_none_or(T::may_be_stale)
+    fn serves(&self, arrival: Instant, ttl: Duration) -> bool {
+        arrival < self.started
+            || arrival < self.started + ttl && self.result.get().is_none_or(T::may_be_stale)
     }
 }
 
@@ -73,8 +77,8 @@ impl<T: Cached, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
         Range { start: arrival, end: now }: Range<Instant>,
     ) -> Option<Arc<OnceLock<T>>> {
         let mut entries = self.entries();
-        entries.retain(|_, entry| now < entry.started + self.ttl);
-        if let Some(entry) = entries.get(sql).filter(|entry| entry.serves(arrival)) {
+        entries.retain(|_, entry| now < entry.started + self.ttl + WAIT_MAX);
+        if let Some(entry) = entries.get(sql).filter(|entry| entry.serves(arrival, self.ttl)) {
             return Some(Arc::clone(&entry.result));
         }
         if sql.len() > KEY_BYTES_MAX {
@@ -82,7 +86,7 @@ impl<T: Cached, const ENTRIES_MAX: usize> LookupCache<T, ENTRIES_MAX> {
         }
         if entries.len() >= ENTRIES_MAX {
             // A result that is of no use to later queries makes way, or else the oldest entry.
-            let rank = |entry: &Entry<T>| (entry.serves(now), entry.started);
+            let rank = |entry: &Entry<T>| (entry.serves(now, self.ttl), entry.started);
             let key = entries.iter().min_by_key(|(_, entry)| rank(entry))?.0.clone();
             entries.remove(&key);
         }
@@ -143,6 +147,15 @@ mod tests {
         assert_eq!(get(&cache, 0, start..first, "[]").await, None);
         assert_eq!(get(&cache, 0, start..second, "[1]").await, None);
         assert_eq!(get(&cache, 0, second..second, "[1]").await, ids("[1]"));
+    }
+
+    #[tokio::test]
+    async fn waiting_for_a_busy_store_does_not_make_a_query_repeat_a_lookup() {
+        let (cache, start) = (LookupCache::new(ID_TTL), Instant::now());
+        let (soon, late) = (start + ID_TTL / 2, start + 3 * ID_TTL);
+        assert_eq!(get(&cache, 0, start..start, "[1]").await, ids("[1]"));
+        assert_eq!(get(&cache, 0, soon..late, "[1,2]").await, ids("[1]"));
+        assert_eq!(get(&cache, 0, start + ID_TTL..late, "[1,2]").await, ids("[1,2]"));
     }
 
     #[tokio::test]
