@@ -1,9 +1,23 @@
 import { expect, test, vi } from "vitest";
 
 import { formatIn } from "../charts/units";
-import { firstQuery, narrowed, unitOf } from "./prometheus";
+import { firstQuery, matrix, narrowed, unitOf } from "./prometheus";
 
-vi.mock("./client", () => ({}));
+const FIRST_SAMPLE = 700_000;
+
+/** A node with one series that starts at `FIRST_SAMPLE`. It returns only the last step. */
+vi.mock("./client", () => ({
+  async open(path: string) {
+    const end = Number(new URL(path, "http://node").searchParams.get("end"));
+    return Response.json({ data: { result: end < FIRST_SAMPLE ? [] : [{ values: [[end, "1"]] }] } });
+  },
+}));
+
+test("a week's chart has a series that is younger than a step", async () => {
+  const to = FIRST_SAMPLE + 300;
+  const { times, series } = await matrix("up", { from: to - 7 * 86_400, to }, new AbortController().signal);
+  expect([times, series.map(({ values }) => values)]).toEqual([[to], [[1]]]);
+});
 
 test.each([
   ["up", "", "up"],

@@ -20,6 +20,8 @@ export interface Matrix {
 }
 
 const POINTS = 180;
+/** How long a chart may stay empty after its first samples. */
+const UNSEEN_SECONDS_MAX = 60;
 
 export async function call<T>(path: string, parameters: Labels, signal?: AbortSignal) {
   const response = await open(`${PREFIX}/${path}?${new URLSearchParams(parameters)}`, { signal });
@@ -31,6 +33,7 @@ export async function call<T>(path: string, parameters: Labels, signal?: AbortSi
 
 const finite = (text: string) => (Number.isFinite(Number(text)) ? Number(text) : null);
 
+/** Evaluates a query at multiples of a round step, so that a refresh shows the same values. */
 export async function matrix(
   query: string,
   range: Range,
@@ -43,11 +46,20 @@ export async function matrix(
     { length: Math.floor((range.to - start) / step) + 1 },
     (_, at) => start + at * step,
   );
-  const parameters = { query, start: `${start}`, end: `${times.at(-1) ?? start}`, step: `${step}` };
+  const parameters = { query, step: `${step}`, limit: `${limit}` };
+  const found = await evaluate(parameters, times.length ? times : [start], signal);
+  const end = Math.floor(range.to);
+  // All samples may be newer than the last step.
+  const mayBeNew = !found.series.length && end - (times.at(-1) ?? range.from) > UNSEEN_SECONDS_MAX;
+  const latest = mayBeNew ? await evaluate(parameters, [end], signal) : undefined;
+  return latest?.series.length ? latest : found;
+}
+
+async function evaluate(parameters: Labels, times: number[], signal: AbortSignal): Promise<Matrix> {
   type Result = { metric: Labels; values?: [number, string][]; histograms?: unknown }[];
   const { data, notes } = await call<{ result: Result }>(
     "query_range",
-    { ...parameters, limit: `${limit}` },
+    { ...parameters, start: `${times[0]}`, end: `${times.at(-1)}` },
     signal,
   );
   if (data.result.some(({ histograms }) => histograms)) {

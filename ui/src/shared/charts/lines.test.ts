@@ -28,6 +28,8 @@ test("the previous period lines up by time and name", () => {
   const earlier = { times: [0, 10, 20], series: [{ name: "a", values: [1, 2, 3] }] };
   expect(earlierValues("a", [110, 120, 130], earlier, 102)).toEqual([2, 3, null]);
   expect(earlierValues("b", [110], earlier, 100)).toEqual([null]);
+  const single = { times: [1_028], series: [{ name: "a", values: [7] }] };
+  expect(earlierValues("a", [1_110, 1_120, 1_130], single, 100)).toEqual([null, null, 7]);
 });
 
 test.each([

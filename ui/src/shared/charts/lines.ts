@@ -112,7 +112,8 @@ export function layers(series: Series[], stacking?: Stacking): Layer[] {
 /** A series' values `offset` seconds before each of the `times`, from the nearest point of `earlier`. */
 export function earlierValues(name: string, times: number[], earlier: Lines, offset: number): Values {
   const values = earlier.series.find((series) => series.name === name)?.values ?? [];
-  const step = (earlier.times[1] ?? 0) - (earlier.times[0] ?? 0);
+  const [first = 0, second = Infinity] = earlier.times.length > 1 ? earlier.times : times;
+  const step = second - first;
   let at = 0;
   return times.map((time) => {
     const distance = (index: number) => Math.abs((earlier.times[index] ?? Infinity) + offset - time);
