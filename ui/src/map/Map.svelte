@@ -39,7 +39,7 @@
     const part = await findPart({ time, filter, pairs: group.tag });
     const calls = await callsStatement(run, group, part ?? time, filter);
     const range = rangeOf(calls, clock.settled(part ?? time));
-    const data = await (filter ? queryRequests(run, calls, part ?? time, range) : run(calls));
+    const data = await queryRequests(run, calls, part ?? time, range, { isFiltered: Boolean(filter) });
     const health = group.key === "service" ? await pending : undefined;
     const all = withDeadCalls(withRates(data, range), health?.dead ?? []);
     const graph = buildGraph(all, onlyErrors, health?.services);

@@ -101,11 +101,9 @@
   const instances = figures(() => sql.instances);
   const network = createResource(async (signal) => {
     const range = rangeOf(sql.network, clock.settled(view.time));
-    return withRates(
-      await queryRequests((it) => query(it, signal), sql.network, view.time, range),
-      range,
-      "bytes",
-    );
+    const source = { table: "network", counter: "byte" };
+    const found = await queryRequests((it) => query(it, signal), sql.network, view.time, range, source);
+    return withRates(found, range, "bytes");
   }, IN_SIGHT);
   const hints = createResource((signal) => serviceHints(name, clock.range(view.time), signal));
 

@@ -127,7 +127,7 @@ export async function loadServices(
   early?: (listed: Service[]) => void,
 ): Promise<{ active: Service[]; notes: string[] }> {
   const [totals, timeSeries, instances] = statements(time, filter);
-  const figures = filter ? queryRequests(query, totals, time, range) : query(totals);
+  const figures = queryRequests(query, totals, time, range, { isFiltered: Boolean(filter) });
   const callers = figures.then((data) => {
     const listed = services([data, NOTHING, NOTHING, NOTHING], rangeOf(totals, range));
     early?.(listed);

@@ -52,6 +52,19 @@ test("a service that starts late has the same rate alone as among others", async
   }
 });
 
+test("a new system has the same rate in a range that is read by the hour", async () => {
+  const range = { from: 0, to: 3_603_300 };
+  const query = async (sql: string) => ({
+    columns: [],
+    rows: [{ requests: 3_000, first: sql.includes("time >= 3600000") ? 3_603_000 : 3_600_000 }],
+    notes: [],
+  });
+  for (const isFiltered of [false, true]) {
+    const found = await queryRequests(query, "by the hour", range, range, { isFiltered });
+    expect(withRates(found, range).rows[0]?.rate).toBe(10);
+  }
+});
+
 test("partial buckets are prorated", () => {
   const rows = [100, 110, 120, 130].map((t) => ({ t, requests: 10 }));
   const cut = withRatesByTime({ columns: [], rows, notes: [] }, { from: 105, to: 131 });

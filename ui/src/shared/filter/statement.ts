@@ -208,21 +208,27 @@ const firstOf = ({ rows }: QueryResult) =>
   rows.reduce((least, row) => Math.min(least, Number(row.first)), Infinity);
 
 /**
- * Runs a statement that selects `REQUESTS`, and moves `first` back to the first request of any service.
- * Otherwise, the rate of a service that started late would depend on what else the result has.
+ * Runs a statement that selects `REQUESTS`, and moves `first` to the first request of any service, which it
+ * has unless it `isFiltered`. Otherwise, the rate of a service that started late would depend on the others.
+ * For other traffic than requests, name its `table` and `counter`.
  */
 export async function queryRequests(
   query: Query,
   sql: string,
   time: Time,
   { from, to }: Range,
+  { isFiltered = true, table = "application", counter = "request" } = {},
 ): Promise<QueryResult> {
   const answer = await query(sql);
   if (answer.rows.length === 0 || firstOf(answer) - from <= (to - from) * LATE_START_SHARE) return answer;
   // Metrics outlive single requests, so they do not tell when those start.
   if (answer.notes.some((note) => note.includes("retention.requests"))) return answer;
-  const all = await query(`SELECT ${REQUESTS} FROM application ${where(time)} HAVING requests > 0`);
-  const first = Math.min(firstOf(answer), firstOf(all));
+  const all = `SELECT Sum(${counter}) AS amount, min(time) AS first FROM ${table}`;
+  const firstIn = async (time: Time) => firstOf(await query(`${all} ${where(time)} HAVING amount > 0`));
+  let first = Math.min(firstOf(answer), isFiltered ? await firstIn(time) : Infinity);
+  // A range that is longer than the retention of minutes has only told the hour.
+  const exact = first % 3_600 === 0 ? await firstIn({ from: first, to: first + 3_600 }) : Infinity;
+  if (exact < Infinity) first = exact;
   return { ...answer, rows: answer.rows.map((row) => ({ ...row, first })) };
 }
 
