@@ -32,7 +32,7 @@ import { get, post, query } from "../src/shared/api/client";
 import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/diagnosis";
 import { call, matrix, metrics } from "../src/shared/api/prometheus";
 import { term } from "../src/shared/filter/filter";
-import { scannedPart } from "../src/shared/filter/scan";
+import { scannedPart, type Scan } from "../src/shared/filter/scan";
 import * as trace from "../src/traces/trace";
 
 interface Time {
@@ -103,14 +103,18 @@ async function filled<T>(result: Promise<T>, items: (result: T) => unknown[]): P
 }
 const withRows = (sql: string) => filled(query(sql), ({ rows }) => rows);
 
+const partOf = (scan: Scan) => scannedPart(query, scan, now()) as Promise<Time | undefined>;
+
 const listed = (selection: Selection & { time: Time }, limit?: number) =>
   loadPage(query, { ...selection, columns: selection.signal.columns }, rangeOf(selection.time), limit);
 
 function explorer(selection: Selection & { time: Time }): unknown[] {
-  const range = rangeOf(selection.time);
-  const [overview, list] = [loadOverview(query, selection, range), listed(selection)];
+  const overview = partOf({ ...selection, scope: selection.signal.name }).then((part) =>
+    loadOverview(query, selection, rangeOf(part ?? selection.time), part),
+  );
+  const list = listed(selection);
   const facets = overview.then((it) =>
-    loadFacets(query, selection, selection.signal.facets, countedPart(it, range)),
+    loadFacets(query, selection, selection.signal.facets, countedPart(it, it.range) ?? it.part),
   );
   return [
     filled(overview, ({ totals }) => totals.filter(Boolean)),
@@ -122,7 +126,9 @@ function explorer(selection: Selection & { time: Time }): unknown[] {
 function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> {
   const { service: name, traceId, logText, host, instanceTag, filters } = subjects;
   const servicesPage = (filter: string) => (time: Time) => [
-    loadServices(withRows, { time, filter }, rangeOf(time)),
+    partOf({ time, filter }).then((part = time) =>
+      loadServices(withRows, { time: part, filter }, rangeOf(part)),
+    ),
     diagnose(time, signal).then((it) => formerCalls(it, ["down", "no_data"], filter, signal)),
   ];
   const mapPage = (filter: string) => (time: Time) => [
@@ -132,7 +138,7 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
       .loadCounts(query, time, filter)
       .then(map.defaultGroup)
       .then(async (group) => {
-        const part = await scannedPart(query, { time, filter, pairs: group.tag }, now());
+        const part = await partOf({ time, filter, pairs: group.tag });
         return map.callsStatement(query, group, part ?? time, filter);
       })
       .then(withRows),
@@ -163,6 +169,7 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     },
     requests: (time) => explorer({ signal: REQUESTS, time, filter: "" }),
     "filter-requests": (time) => explorer({ signal: REQUESTS, time, filter: filters.namespace }),
+    "filter-request-text": (time) => explorer({ signal: REQUESTS, time, filter: filters.text }),
     "filter-failures": (time) => explorer({ signal: REQUESTS, time, filter: filters.failures }),
     errors: (time) => [
       filled(loadFailures(query, time, ""), ({ rows }) => rows),

@@ -410,7 +410,7 @@ test("a long scan is only run on request, and can be stopped", async () => {
   });
   const [from, to] = [start - 86_400, start].map((it, at) => rangeFrom(it).split("&")[at]);
   await page.goto(`${url}/services?filter=code=200&${from}&${to}`);
-  const notice = page.getByText(/^Only the last 15/);
+  const notice = page.getByText(/^Only the last 5 /);
   await notice.waitFor();
   isSlow = true;
   await click(link("Read the whole range"));
@@ -422,6 +422,34 @@ test("a long scan is only run on request, and can be stopped", async () => {
   await click(link("Read the whole range"));
   await notice.waitFor({ state: "detached" });
   await link("orders").first().waitFor();
+});
+
+test("a page that is slow to load is refreshed less often", async () => {
+  const { promise: isLoaded, resolve: load } = Promise.withResolvers();
+  let loads = 0;
+  await page.route("**/v1/query/", async (route) => {
+    if (route.request().postDataJSON().sql.includes("GROUP BY t, bound")) {
+      loads += 1;
+      await isLoaded;
+    }
+    return route.fallback();
+  });
+  /** Lets this many seconds pass in the page, and returns whether that made it load again. */
+  const refreshesWithin = async (seconds) => {
+    await waitFor(async () => (await page.getByText("Loading …").count()) === 0, 30);
+    const before = loads;
+    await page.clock.runFor(seconds * 1_000);
+    return waitFor(async () => loads > before, 2).then(
+      () => true,
+      () => false,
+    );
+  };
+  await page.clock.install();
+  await page.goto(`${url}/requests`);
+  await waitFor(async () => loads > 0, 30);
+  await page.clock.runFor(20_000);
+  load();
+  assert.deepEqual([await refreshesWithin(30), await refreshesWithin(35)], [false, true]);
 });
 
 for (const [colorScheme, width] of [

@@ -12,7 +12,7 @@ use super::{
 use crate::store::regions::MissingShards;
 
 /// How long raw rows can miss what only a preflight finds, such as a new link with one side. Its rows take up
-/// to seven seconds to be stored, and must be visible within fifteen.
+/// to seven seconds to be stored, and must be visible to a query that arrives after fifteen.
 pub(super) const TTL: Duration = Duration::from_secs(5);
 
 /// Takes at most 25 MiB.

@@ -25,8 +25,8 @@ const ENTRIES_MAX: usize = 1_024;
 /// A statement and its settings.
 pub(super) type Key<'a> = (&'a str, &'a [(&'static str, String)]);
 
-/// A result has seen all rows that were stored [`TTL`] ago, as have the preflights that are part of its
-/// statement.
+/// A result has seen all rows that were stored [`TTL`] ago. The preflights that are part of its statement
+/// have seen those that were stored that long before the query arrived.
 #[derive(Default)]
 pub(super) struct RecentResults(Mutex<VecDeque<Entry>>);
 

@@ -46,7 +46,7 @@ export function createResource<T>(
     void [clock.refreshes, attempts];
     if (live) void tick;
     let again: ReturnType<typeof setTimeout> | undefined;
-    const abort = new AbortController();
+    const [abort, started] = [new AbortController(), performance.now()];
     state.isLoading = true;
     clock.waiting += 1;
     const early = (part: T) => {
@@ -58,6 +58,8 @@ export function createResource<T>(
       .then(
         (data) => {
           if (abort.signal.aborted) return;
+          // A timeout does not count, so that a page recovers as soon as its node does.
+          clock.restAfter(performance.now() - started, abort.signal);
           state.data = data;
           state.updatedAt = clock.now();
           state.failure = undefined;

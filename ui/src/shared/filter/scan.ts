@@ -18,8 +18,12 @@ import {
 const ROWS_MAX = 2 * SCANNED_MAX;
 /** The rate of rows is taken from the end of the range or, if that is empty, from its middle. */
 const SAMPLE_SECONDS = 300;
-const PART_SECONDS_MIN = 900;
-const PARTS = [7 * 86_400, 86_400, 6 * 3_600, 3_600];
+const PARTS = [7 * 86_400, 86_400, 6 * 3_600, 3_600, 900];
+/**
+ * The shortest part of each table. The request log is sorted in periods of five minutes, and shorter ranges
+ * of calls would be read by the second.
+ */
+const PART_SECONDS_MIN = { l7_flow_log: 300, "`application_map.1m`": 900 };
 
 const SLOW_MICROS = 100_000;
 
@@ -39,7 +43,7 @@ export interface Scan {
   pairs?: string;
 }
 
-function scannedTable({ filter, scope = "services", pairs }: Scan): string | undefined {
+function scannedTable({ filter, scope = "services", pairs }: Scan) {
   if (scope === "logs" || scope === "spans") return undefined;
   if (needsRequestLog(filter, scope)) {
     return compile(filter, scope).conditions.some((it) => !it.isNegated && it.any.every(isRare))
@@ -54,7 +58,7 @@ function scannedTable({ filter, scope = "services", pairs }: Scan): string | und
 export async function scannedPart(query: Query, scan: Scan, now: number): Promise<Time | undefined> {
   const time = "last" in scan.time ? scan.time : { ...scan.time, to: Math.min(scan.time.to, now) };
   const table = scannedTable(scan);
-  if (!table || seconds(time) <= 2 * PART_SECONDS_MIN) return undefined;
+  if (!table || seconds(time) <= 2 * PART_SECONDS_MIN[table]) return undefined;
   const count = async (to: number) => {
     const sample = { from: to - SAMPLE_SECONDS, to };
     // Naming the observation point selects the rows of all sides.
@@ -70,5 +74,5 @@ export async function scannedPart(query: Query, scan: Scan, now: number): Promis
   const affordable =
     (SAMPLE_SECONDS * ROWS_MAX) / ((await count(end)) || (await count(end - seconds(time) / 2)));
   if (seconds(time) <= affordable) return undefined;
-  return latest(time, PARTS.find((part) => part <= affordable) ?? PART_SECONDS_MIN);
+  return latest(time, PARTS.find((part) => part <= affordable) ?? PART_SECONDS_MIN[table]);
 }

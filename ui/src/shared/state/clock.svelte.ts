@@ -6,6 +6,12 @@ import { view } from "./view.svelte";
 /** Ranges up to an hour change visibly within seconds. */
 const refreshSeconds = (time: Time) => ("last" in time && time.last <= 3_600 ? 10 : 60);
 
+/** After a slow load, the next refresh waits this many times as long, which leaves the store to others. */
+const REST_FACTOR = 3;
+const REST_MS_MAX = 60_000;
+/** Faster loads have their rest between two refreshes anyway, and a live tail's would never end. */
+const SLOW_MS = 2_500;
+
 /** Rows reach the store this much later than their requests end: nodes buffer them for up to 5 s. */
 const DELAY_SECONDS = 8;
 
@@ -17,6 +23,8 @@ class Clock {
   isPaused = $state(false);
   /** Number of requests in flight. Auto-refresh waits for them to finish. */
   waiting = 0;
+  /** By `performance.now()`, the time before which each part of the page must not be refreshed. */
+  #rests = new Map<AbortSignal, number>();
   /** How far the node's clock is ahead of the browser's. */
   #aheadSeconds = 0;
   #isSynced = false;
@@ -26,7 +34,8 @@ class Clock {
     setInterval(() => {
       waited += 1;
       const isMoving = "last" in view.time && !this.isPaused && !document.hidden && this.waiting === 0;
-      if (isMoving && waited >= refreshSeconds(view.time)) {
+      const isRested = [...this.#rests.values()].every((until) => until <= performance.now());
+      if (isMoving && isRested && waited >= refreshSeconds(view.time)) {
         waited = 0;
         this.tick += 1;
       }
@@ -35,6 +44,13 @@ class Clock {
 
   refresh() {
     this.refreshes += 1;
+  }
+
+  /** Postpones auto-refresh after a load that took this long, unless its data is replaced or removed. */
+  restAfter(tookMs: number, signal: AbortSignal) {
+    if (tookMs < SLOW_MS) return;
+    this.#rests.set(signal, performance.now() + Math.min(REST_FACTOR * tookMs, REST_MS_MAX));
+    signal.addEventListener("abort", () => this.#rests.delete(signal));
   }
 
   /** Syncs with the node's clock, using a response's Date header. */
