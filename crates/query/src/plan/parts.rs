@@ -89,7 +89,8 @@ impl Planner<'_> {
         let Some(level) = rollup.levels.iter().copied().find(|level| self.fits(*level, filter)) else {
             return false;
         };
-        let (interval_max, range) = (self.interval_max(filter), self.range.rows(self.unit()));
+        let interval_max = self.interval_max(filter);
+        let range = self.range.rows(self.unit()).start..self.range.rows(self.end_unit()).end;
         let progress = self.clock.store.rollups.unwrap_or_default();
         let minutes = whole(&range, MINUTE, progress.minutes_until);
         // Hourly rows only exist as rollups.
@@ -121,8 +122,19 @@ impl Planner<'_> {
     }
 
     /// The interval of the planned table.
-    fn unit(&self) -> i64 {
+    pub(super) fn unit(&self) -> i64 {
         self.table.interval.unwrap_or(1).into()
+    }
+
+    /// The interval to which the end of the range is rounded. Hours stand in only for expired minutes, so
+    /// that a range that ends with the closed minutes reads no raw rows.
+    pub(super) fn end_unit(&self) -> i64 {
+        let (retention, now) = (self.clock.store.retention, self.clock.now_seconds.into());
+        let has_minutes = |rollup: &Rollup| {
+            self.range.upper.is_some_and(|it| it / HOUR * HOUR >= retention.first_second(rollup.minutes, now))
+        };
+        let ends_with_minutes = !self.is_interval_named && Rollup::of(self.table).is_some_and(has_minutes);
+        if ends_with_minutes { self.unit().min(MINUTE) } else { self.unit() }
     }
 
     /// Whether a level has the side and all tags that the query uses.

@@ -191,15 +191,12 @@ impl Range {
             ..self.upper.map_or(END, |it| END.min(floor(it) + interval))
     }
 
-    /// Seconds covered so far by the rows in the range, each `interval` seconds long. `None` without a lower
-    /// bound.
-    pub(crate) fn covered(&self, interval: u32, now: u32) -> Option<i64> {
-        let (interval, now) = (i64::from(interval), i64::from(now));
-        let rows_before = |second: i64| second.div_euclid(interval) * interval;
-        // A row's timestamp is the start of its interval, and the last interval may be incomplete.
-        let begin = rows_before(self.lower? + interval - 1);
-        let end = (rows_before(self.upper.unwrap_or(now)) + interval).min(now + 1);
-        Some((end - begin).max(1))
+    /// Seconds covered so far by the rows in the range, given the intervals of the first and the last. `None`
+    /// without a lower bound.
+    pub(crate) fn covered(&self, [first, last]: [i64; 2], now: u32) -> Option<i64> {
+        // The last interval may be incomplete.
+        let end = self.rows(last).end.min(i64::from(now) + 1);
+        self.lower.map(|_| (end - self.rows(first).start).max(1))
     }
 }
 
@@ -256,8 +253,8 @@ impl Source {
     /// What the choice of a table has cost: the range's exact bounds, or without any, the latest rows.
     pub(crate) fn note(&self, range: Range, has_buckets: bool, table: &Table) -> Option<String> {
         if self.table.is_none() && table.interval == Some(3_600) {
-            let note =
-                "the range starts before the retention of per-minute rows, so it is rounded to whole hours";
+            let note = "the range starts before the retention of per-minute rows, and is rounded to whole \
+                        hours where those are gone";
             return Some(note.to_owned());
         }
         if self.table.is_some() || table.interval != Some(60) || has_buckets {
@@ -442,7 +439,7 @@ mod tests {
             (None, Some(100), 1, None),
         ] {
             assert_eq!(
-                Range { lower, upper }.covered(interval, 1_000),
+                Range { lower, upper }.covered([interval; 2], 1_000),
                 expected,
                 "{lower:?} {upper:?} {interval}"
             );

@@ -21,13 +21,13 @@ const SHORT_SECONDS: i64 = 300;
 impl Planner<'_> {
     /// The seconds of the range that can have rows. `None` if it has no start.
     pub(super) fn seconds_of_range(&self) -> Option<i64> {
-        let (interval, now) = (self.table.interval.unwrap_or(1), self.clock.now_seconds);
+        let (units, now) = ([self.unit(), self.end_unit()], self.clock.now_seconds);
         let Some(first) = self.first_second_of_store().max(self.first_second_of_minutes()) else {
-            return self.range.covered(interval, now);
+            return self.range.covered(units, now);
         };
         // The row of that second may start earlier.
-        let early = first % i64::from(interval);
-        let covered = Range { lower: Some(first - early), ..self.range }.covered(interval, now)?;
+        let early = first % self.unit();
+        let covered = Range { lower: Some(first - early), ..self.range }.covered(units, now)?;
         Some((covered - early).max(1))
     }
 

@@ -188,17 +188,22 @@ mod tests {
         const MINUTE: u32 = 1_699_999_980;
         let request =
             Request { database: None, now_seconds: MINUTE + 40, timezone: None, is_distributed: false };
-        let query = "SELECT Sum(request) FROM application WHERE time >= 1699999500 AND time < closedUntil()";
-        for (lag, table, end) in
-            [(0, "rollup.", "22:13:00"), (60, "rollup.", "22:12:00"), (120, "flow_metrics.", "22:12:00")]
-        {
+        // The last range starts before the retention of minutes.
+        for (seconds, lag, table, end) in [
+            (480, 0, "rollup.", "22:13:00"),
+            (480, 60, "rollup.", "22:12:00"),
+            (480, 120, "flow_metrics.", "22:12:00"),
+            (45 * 86_400, 0, "rollup.", "22:13:00"),
+        ] {
+            let range = format!("time >= {} AND time < closedUntil()", MINUTE - seconds);
+            let query = format!("SELECT Sum(request) FROM application WHERE {range}");
             let rollups = Some(Progress { minutes_until: MINUTE - lag, ..Progress::default() });
-            let compiled = compile_with(query, &request, StoreState { rollups, ..StoreState::default() });
+            let compiled = compile_with(&query, &request, StoreState { rollups, ..StoreState::default() });
             let Ok(Compiled::Select(statement)) = compiled else { panic!("{compiled:?}") };
             let last = statement.reads.last().unwrap();
             assert!(
                 last.contains(table) && last.contains(&format!("until 2023-11-14 {end}")),
-                "{lag}: {last}"
+                "{seconds}, {lag}: {last}"
             );
         }
     }
