@@ -1,6 +1,6 @@
 <!-- A chart of a PromQL query of the agents' usage metrics. -->
 <script lang="ts">
-  import { matrix } from "../shared/api/prometheus";
+  import { matrix, withShortRates } from "../shared/api/prometheus";
   import ChartPanel from "../shared/charts/ChartPanel.svelte";
   import { createSource } from "../shared/charts/source.svelte";
   import { clock } from "../shared/state/clock.svelte";
@@ -14,7 +14,8 @@
   const source = createSource(async (time, signal) => {
     const range = clock.range(time);
     const stepMin = range.to - range.from >= 10 * SAMPLE_SECONDS ? SAMPLE_SECONDS : 1;
-    const { times, series, notes } = await matrix(query, range, signal, { stepMin });
+    const options = { stepMin, latestQuery: withShortRates(query) };
+    const { times, series, notes } = await matrix(query, range, signal, options);
     const named = series.map(({ labels, values }) => ({
       name: [...new Set(Object.values(labels))].join(" ") || title,
       values,

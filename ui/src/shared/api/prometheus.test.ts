@@ -1,7 +1,7 @@
 import { expect, test, vi } from "vitest";
 
 import { formatIn } from "../charts/units";
-import { firstQuery, matrix, narrowed, unitOf } from "./prometheus";
+import { firstQuery, matrix, narrowed, rate, unitOf, withShortRates } from "./prometheus";
 
 const FIRST_SAMPLE = 700_000;
 
@@ -17,6 +17,11 @@ test("a week's chart has a series that is younger than a step", async () => {
   const to = FIRST_SAMPLE + 300;
   const { times, series } = await matrix("up", { from: to - 7 * 86_400, to }, new AbortController().signal);
   expect([times, series.map(({ values }) => values)]).toEqual([[to], [[1]]]);
+});
+
+test("the rates of a long range can be shortened to those of a short one", () => {
+  const ratio = (to: number) => ['a{b="}"}', "c{}"].map((it) => rate(it, { from: 0, to })).join(" / ");
+  expect(withShortRates(ratio(86_400))).toBe(ratio(900));
 });
 
 test.each([

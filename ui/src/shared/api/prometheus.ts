@@ -33,12 +33,15 @@ export async function call<T>(path: string, parameters: Labels, signal?: AbortSi
 
 const finite = (text: string) => (Number.isFinite(Number(text)) ? Number(text) : null);
 
-/** Evaluates a query at multiples of a round step, so that a refresh shows the same values. */
+/**
+ * Evaluates a query at multiples of a round step, so that a refresh shows the same values. If there are none,
+ * the result is that of `latestQuery` at the end of the range.
+ */
 export async function matrix(
   query: string,
   range: Range,
   signal: AbortSignal,
-  { limit = 0, stepMin = 1 } = {},
+  { limit = 0, stepMin = 1, latestQuery = query } = {},
 ): Promise<Matrix> {
   const step = Math.max(bucketSeconds(range, POINTS), stepMin);
   const start = Math.ceil(range.from / step) * step;
@@ -51,7 +54,7 @@ export async function matrix(
   const end = Math.floor(range.to);
   // All samples may be newer than the last step.
   const mayBeNew = !found.series.length && end - (times.at(-1) ?? range.from) > UNSEEN_SECONDS_MAX;
-  const latest = mayBeNew ? await evaluate(parameters, [end], signal) : undefined;
+  const latest = mayBeNew ? await evaluate({ ...parameters, query: latestQuery }, [end], signal) : undefined;
   return latest?.series.length ? latest : found;
 }
 
@@ -88,6 +91,9 @@ export function rate(selector: string, range: Range): string {
   const step = bucketSeconds(range, POINTS);
   return step <= 30 ? `irate(${selector}[5m])` : `rate(${selector}[${Math.max(2 * step, 300)}s])`;
 }
+
+/** Shortens each `rate` of a long range, which would spread a new counter's increase over hours. */
+export const withShortRates = (query: string) => query.replace(/\brate\((.+?\})\[\d+s\]\)/g, "irate($1[5m])");
 
 export interface Metric {
   name: string;
