@@ -126,15 +126,12 @@ impl Planner<'_> {
         self.table.interval.unwrap_or(1).into()
     }
 
-    /// The interval to which the end of the range is rounded. Hours stand in only for expired minutes, so
-    /// that a range that ends with the closed minutes reads no raw rows.
+    /// The interval to which the end of the range is rounded. A range that ends with the closed minutes must
+    /// not get the open ones back. Its last hour is incomplete anyway, unlike that of an earlier range.
     pub(super) fn end_unit(&self) -> i64 {
-        let (retention, now) = (self.clock.store.retention, self.clock.now_seconds.into());
-        let has_minutes = |rollup: &Rollup| {
-            self.range.upper.is_some_and(|it| it / HOUR * HOUR >= retention.first_second(rollup.minutes, now))
-        };
-        let ends_with_minutes = !self.is_interval_named && Rollup::of(self.table).is_some_and(has_minutes);
-        if ends_with_minutes { self.unit().min(MINUTE) } else { self.unit() }
+        let recent = i64::from(self.clock.now_seconds) - 2 * MINUTE;
+        let ends_now = !self.is_interval_named && self.range.upper.is_some_and(|it| it >= recent);
+        if ends_now { self.unit().min(MINUTE) } else { self.unit() }
     }
 
     /// Whether a level has the side and all tags that the query uses.

@@ -253,8 +253,8 @@ impl Source {
     /// What the choice of a table has cost: the range's exact bounds, or without any, the latest rows.
     pub(crate) fn note(&self, range: Range, has_buckets: bool, table: &Table) -> Option<String> {
         if self.table.is_none() && table.interval == Some(3_600) {
-            let note = "the range starts before the retention of per-minute rows, and is rounded to whole \
-                        hours where those are gone";
+            let note =
+                "the range starts before the retention of per-minute rows, so it is rounded to whole hours";
             return Some(note.to_owned());
         }
         if self.table.is_some() || table.interval != Some(60) || has_buckets {
