@@ -121,9 +121,9 @@ test("a service's page refreshes only the panels in sight, and charts pending re
   await page.goto(`${url}/service/nginx`);
   await page.getByText("New connections").waitFor();
   await waitFor(async () => count("AS client_errors") >= 3, 120);
-  assert.deepEqual([count("FROM network"), count("AS waiting\nFROM")], [1, 0]);
+  assert.deepEqual([count("AS server_resets"), count("AS waiting\nFROM")], [1, 0]);
   await page.getByText("New connections").scrollIntoViewIfNeeded();
-  await waitFor(async () => count("FROM network") > 1, 5);
+  await waitFor(async () => count("AS server_resets") > 1, 5);
   hasPending = true;
   await page.getByRole("img", { name: /Pending requests/ }).waitFor({ timeout: 60_000 });
 });

@@ -35,7 +35,7 @@ const finite = (text: string) => (Number.isFinite(Number(text)) ? Number(text) :
 
 /**
  * Evaluates a query at multiples of a round step, so that a refresh shows the same values. If there are none,
- * the result is that of `latestQuery` at the end of the range.
+ * the result is that of `latestQuery`, or else of `query`, at the end of the range.
  */
 export async function matrix(
   query: string,
@@ -54,8 +54,11 @@ export async function matrix(
   const end = Math.floor(range.to);
   // All samples may be newer than the last step.
   const mayBeNew = !found.series.length && end - (times.at(-1) ?? range.from) > UNSEEN_SECONDS_MAX;
-  const latest = mayBeNew ? await evaluate({ ...parameters, query: latestQuery }, [end], signal) : undefined;
-  return latest?.series.length ? latest : found;
+  for (const text of new Set(mayBeNew ? [latestQuery, query] : [])) {
+    const latest = await evaluate({ ...parameters, query: text }, [end], signal);
+    if (latest.series.length) return latest;
+  }
+  return found;
 }
 
 async function evaluate(parameters: Labels, times: number[], signal: AbortSignal): Promise<Matrix> {
