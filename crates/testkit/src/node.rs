@@ -213,9 +213,18 @@ impl Node {
 
     /// Peak resident memory of the node's process, in bytes.
     pub fn peak_bytes(&self) -> Result<u64> {
+        self.status_bytes("VmHWM:")
+    }
+
+    /// The resident part of the program and its libraries, in bytes.
+    pub fn code_bytes(&self) -> Result<u64> {
+        self.status_bytes("RssFile:")
+    }
+
+    fn status_bytes(&self, key: &str) -> Result<u64> {
         let pid = self.pid().context("the node is not running")?.as_raw_nonzero();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line = status.lines().find(|line| line.starts_with("VmHWM:")).context("no VmHWM")?;
+        let line = status.lines().find(|line| line.starts_with(key)).context(format!("no {key}"))?;
         let kib: u64 = line.split_whitespace().nth(1).context("missing value")?.parse()?;
         Ok(kib * 1024)
     }
