@@ -52,6 +52,7 @@ CREATE TABLE IF NOT EXISTS telemetry.`logs`
     `auto_service_id` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(ZSTD(1)),
     `tag_source` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1)),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
+    INDEX by_arrival `observed_time` TYPE minmax GRANULARITY 1,
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.01) GRANULARITY 1,
     INDEX by_service `auto_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_reported_service `app_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,

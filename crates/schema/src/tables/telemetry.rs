@@ -192,6 +192,8 @@ pub static LOGS: Table = Table {
     sides: PROCESS,
     indexes: &[
         TIME_INDEX,
+        // Tails ask every second for the records that have arrived since.
+        Index { name: "by_arrival", column: "observed_time", kind: "minmax" },
         Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
         // A filter on the service also accepts the sender's name for it. ClickHouse applies such an `OR` to
         // indexes, but not to the sort key.
