@@ -202,7 +202,8 @@ show_refreshed() {
         else
             printf '\n%s\n' "$(cat "$DEMO/table")"
         fi
-        sleep 1
+        # As in `metaflow top`. Every second, the table would cost more than the rest of the node.
+        sleep 5
     done
 }
 

@@ -223,6 +223,7 @@ pub(crate) async fn repeat(
     mut show: impl AsyncFnMut() -> Result<String, Failure>,
 ) -> Result<(), Failure> {
     loop {
+        let started = tokio::time::Instant::now();
         let shown = match show().await {
             Ok(text) => text,
             // The node may just be restarting, so show the error and retry.
@@ -231,10 +232,17 @@ pub(crate) async fn repeat(
         };
         printed(metaflow_terminal::redraw(&shown))?;
         tokio::select! {
-            () = tokio::time::sleep(interval) => {}
+            () = tokio::time::sleep(pause(interval, started.elapsed())) => {}
             _ = tokio::signal::ctrl_c() => return Ok(()),
         }
     }
+}
+
+/// After a slow refresh, the pause is longer, which leaves the store to others. The UI does the same.
+fn pause(interval: Duration, took: Duration) -> Duration {
+    const FACTOR: u32 = 3;
+    const EXTENDED_MAX: Duration = Duration::from_secs(60);
+    interval.max((took * FACTOR).min(EXTENDED_MAX))
 }
 
 /// Parses a watch interval. Intervals below the minimum would only add load on the node.
@@ -281,6 +289,13 @@ mod tests {
             let error = parse(line).unwrap_err();
             assert!(error.contains(part), "{line}: {error}");
         }
+    }
+
+    #[test]
+    fn slow_refreshes_leave_the_store_most_of_its_time() {
+        let seconds =
+            |interval, took| pause(Duration::from_secs(interval), Duration::from_secs(took)).as_secs();
+        assert_eq!([seconds(5, 1), seconds(5, 4), seconds(5, 30), seconds(90, 30)], [5, 12, 60, 90]);
     }
 
     #[tokio::test]

@@ -23,8 +23,8 @@ pub struct Arguments {
     /// no named service had requests.
     #[arg(long)]
     once: bool,
-    /// Refresh interval.
-    #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
+    /// Refresh interval. After a slow refresh, the pause is three times as long as that took.
+    #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
     interval: Duration,
     #[command(flatten)]
     range: TimeRange,
