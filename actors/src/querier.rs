@@ -25,6 +25,7 @@ mod recent_results;
 mod rows;
 mod scheduler;
 mod sharing;
+mod sql;
 #[cfg(test)]
 mod tests;
 pub mod top;
@@ -35,7 +36,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use metaflow_query::{
-    Compiled, Limits, Regexes, Request, Selection, Statement, StoreState,
+    Limits, Regexes, Request, Selection, Statement,
     rollup::{Freshness, Progress},
 };
 use metaflow_quota::Principal;
@@ -370,43 +371,6 @@ impl<S: QueryBackend> Querier<S> {
         self.config.retention
     }
 
-    /// Runs a SQL query. The backend determines `is_distributed`.
-    pub async fn query<R: DeserializeOwned>(
-        &self,
-        sql: &str,
-        request: &Request<'_>,
-    ) -> Result<Rows<R>, Error> {
-        self.ticket.set_text(sql);
-        let Request { database, now_seconds, timezone, is_distributed: _ } = *request;
-        let is_distributed = self.source.is_distributed();
-        let is_rule = self.workload == Workload::Rules;
-        let (sql, database, timezone) =
-            (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
-        let compile = move |store| {
-            let (database, timezone) = (database.as_deref(), timezone.as_deref());
-            let request = Request { database, now_seconds, timezone, is_distributed };
-            let store = StoreState { may_delay_one_sided: !is_rule, ends_ranges_now: is_rule, ..store };
-            metaflow_query::compile_with(&sql, &request, store)
-        };
-        self.plan_and_run(compile, |compiled| self.run_compiled(compiled)).await
-    }
-
-    async fn run_compiled<R: DeserializeOwned>(&self, compiled: Compiled) -> Result<Rows<R>, Error> {
-        match compiled {
-            Compiled::Select(statement) => self.run(statement).await,
-            Compiled::Catalog { columns, rows, more: None } => Ok(Rows::from_catalog(columns, &rows, None)),
-            Compiled::Catalog { columns, rows, more: Some(more) } => match self.run(more).await {
-                Ok(more) => Ok(Rows::from_catalog(columns, &rows, Some(more))),
-                // The catalog's rows are still useful on their own.
-                Err(error) => {
-                    let mut rows = Rows::from_catalog(columns, &rows, None);
-                    rows.notes.push(format!("attributes are missing: {error}"));
-                    Ok(rows)
-                }
-            },
-        }
-    }
-
     /// Runs a selection. `now_seconds` is the end of an open time range.
     pub async fn select<R: DeserializeOwned>(
         &self,
@@ -465,6 +429,7 @@ impl<S: QueryBackend> Querier<S> {
             freshness,
             seconds,
             dropped,
+            narrowed: _,
             encoded,
         } = statement;
         let reuses_results = self.is_large() && freshness.is_some() && self.workload == Workload::Interactive;

@@ -106,7 +106,7 @@ const withRows = (sql: string) => filled(query(sql), ({ rows }) => rows);
 const partOf = (scan: Scan) => scannedPart(query, scan, now()) as Promise<Time | undefined>;
 
 const listed = (selection: Selection & { time: Time }, limit?: number) =>
-  loadPage(query, { ...selection, columns: selection.signal.columns }, rangeOf(selection.time), limit);
+  loadPage(query, { ...selection, columns: selection.signal.columns }, limit);
 
 function explorer(selection: Selection & { time: Time }): unknown[] {
   const overview = partOf({ ...selection, scope: selection.signal.name }).then((part) =>

@@ -17,8 +17,8 @@ use super::{Error, Querier, QueryBackend, Workload};
 const ATTEMPTS_MAX: usize = 3;
 /// The longest chain of preflights that wait for each other: whether there are spans, which of them may count
 /// by their metrics, their copies, those two again for single spans, and whether the copies are still stored.
-/// Each search of spans may first wait for the job's records.
-const PREFLIGHT_ROUNDS: usize = 9;
+/// Each search of spans may first wait for the job's records, and a list for the size of its table.
+const PREFLIGHT_ROUNDS: usize = 10;
 
 /// The result of a compilation.
 pub(super) trait Planned: Send + 'static {

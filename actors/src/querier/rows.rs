@@ -18,7 +18,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    BackendError, Error,
+    BackendError, Error, RESULT_BYTES_MAX,
     decoding::{Decodable, Table},
 };
 
@@ -83,6 +83,15 @@ impl<R: DeserializeOwned> Rows<R> {
             rows.push(row);
         }
         Ok(rows)
+    }
+
+    /// The number of remaining rows, which this receives without consuming them.
+    pub(super) async fn count(&mut self) -> Result<u64, Error> {
+        let Lines { buffer, start, body } = &mut self.lines;
+        if let Some(body) = body.take() {
+            buffer.extend(body.collect(RESULT_BYTES_MAX).await?);
+        }
+        Ok(memchr::memchr_iter(b'\n', &buffer[*start..]).count() as u64)
     }
 
     /// Waits for the result's header.

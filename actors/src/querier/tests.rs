@@ -148,7 +148,9 @@ async fn the_viewers_of_a_large_fleet_share_counts_for_some_seconds() {
 #[tokio::test]
 async fn later_viewers_share_preflights_and_later_evaluations_do_only_on_a_large_fleet() {
     let querier = querier(Some(Ok(b"[\"result\"]\n[\"String\"]\n[\"0\"]\n"))).await;
-    let Ok(Compiled::Select(Statement { preflights, .. })) = metaflow_query::compile(SQL, &NOW) else {
+    let Ok(metaflow_query::Compiled::Select(Statement { preflights, .. })) =
+        metaflow_query::compile(SQL, &NOW)
+    else {
         panic!("not a statement");
     };
     let executions_for_two = async |admit: &dyn Fn() -> Querier<FakeBackend>| {

@@ -36,6 +36,7 @@ use metaflow_schema::retention::Retention;
 use clock::Clock;
 pub use error::{Error, Position};
 pub use id_set::{IdSet, Ids};
+pub use plan::latest::{Look, Narrowed};
 pub use preflight::{Preflight, PreflightResults};
 pub use render::Regexes;
 pub use render::distributed::{DISTRIBUTED_SETTINGS, distributed, distributed_by_table};
@@ -78,6 +79,8 @@ pub struct StoreState {
     /// Whether a range that only has a start ends at `now()`. A rule is evaluated for a time in the past, and
     /// must not count the rows that have been stored since.
     pub ends_ranges_now: bool,
+    /// How far back an SQL query for the latest rows may be [`Narrowed`]. `None` reads its whole range.
+    pub look: Option<Look>,
 }
 
 /// A compiled SQL query.
@@ -117,6 +120,8 @@ pub struct Statement {
     /// A warning if it lacks rows that were dropped to free disk space, which takes a preflight to know. It
     /// is also among the `notes`.
     pub dropped: Option<String>,
+    /// Set if it lists the latest rows from only a part of its range; see [`StoreState::look`].
+    pub narrowed: Option<Narrowed>,
     /// A cheaper form that leaves the names to the caller. It has the same `id_sets`.
     pub encoded: Option<Box<encoded::Encoded>>,
 }
@@ -193,6 +198,7 @@ impl Statement {
             freshness: None,
             seconds: None,
             dropped: None,
+            narrowed: None,
             encoded: None,
         }
     }

@@ -15,6 +15,7 @@ mod counting;
 mod derived;
 mod encoded;
 mod filter;
+pub(crate) mod latest;
 pub(crate) mod listing;
 mod metric;
 mod parts;

@@ -20,7 +20,12 @@ use sqlparser::tokenizer::{Location, Span};
 use crate::{
     Compiled, Error, Limits, Position, ROWS_DEFAULT, Request, ResultColumn, StoreState, Value,
     clock::Clock,
-    plan::{query::Composer, range},
+    plan::{
+        latest::{self, Decision},
+        query::Composer,
+        range,
+    },
+    relation::Query,
     render::derived,
     selection::Selection,
 };
@@ -52,8 +57,19 @@ fn compile_statement(sql: &str, request: &Request<'_>, store: StoreState) -> Res
     let compiled = match statement::parse(sql)? {
         Statement::Query { query, explain, series_limits } => {
             let composer = Composer::new(request, &clock, matches!(explain, Some(Explain::Plan)));
-            let (query, rows) = Context::new(request, &clock).statement(&query, &composer, &series_limits)?;
-            explained(composer.statement(query, rows)?, explain)
+            let (mut query, rows) =
+                Context::new(request, &clock).statement(&query, &composer, &series_limits)?;
+            let decision = match &mut query {
+                Query::Table(selection) if explain.is_none() => latest::narrow(selection, request, &clock),
+                _ => Decision::Whole,
+            };
+            let mut statement = composer.statement(query, rows)?;
+            match decision {
+                Decision::Whole => {}
+                Decision::Narrowed(narrowed) => statement.narrowed = Some(narrowed),
+                Decision::Pending(preflight) => statement.preflights = vec![preflight],
+            }
+            explained(statement, explain)
         }
         Statement::Show(show) => show::compile(&show, request, &clock)?,
     };

@@ -111,7 +111,7 @@
   const listing = $derived({ signal: LOGS, time: view.time, filter: logFilter, columns: LOGS.columns });
   const logsSql = $derived(readableStatement(listing));
   const latest = createResource(
-    (signal) => loadPage((sql) => query(sql, signal), listing, clock.range(view.time), LOG_LINES),
+    (signal) => loadPage((sql) => query(sql, signal), listing, LOG_LINES),
     IN_SIGHT,
   );
   const usage = $derived(

@@ -42,12 +42,21 @@ pub(crate) fn predicates(TimeRange { from, to }: TimeRange) -> Vec<Predicate> {
 
 /// Extracts the bounds that apply to every row, from the filters' top-level `AND` terms.
 pub(crate) fn bounds<'a>(filters: impl IntoIterator<Item = &'a Predicate>, clock: &Clock) -> Range {
+    bounds_of("time", filters, clock)
+}
+
+/// The same for any timestamp.
+pub(super) fn bounds_of<'a>(
+    tag: &str,
+    filters: impl IntoIterator<Item = &'a Predicate>,
+    clock: &Clock,
+) -> Range {
     let mut range = Range::default();
     let mut open: Vec<&Predicate> = filters.into_iter().collect();
     while let Some(predicate) = open.pop() {
         match predicate {
             Predicate::All(terms) => open.extend(terms),
-            Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations) if name == "time" => {
+            Predicate::Compare(Expr { kind: ExprKind::Field(name), .. }, relations) if name == tag => {
                 for Relation { operator, values } in relations {
                     if let [Expr { kind: ExprKind::Literal(literal), .. }] = values.as_slice() {
                         range.narrow(*operator, literal, clock);

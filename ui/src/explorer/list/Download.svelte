@@ -3,7 +3,6 @@
   import { query } from "../../shared/api/client";
   import Dropdown from "../../shared/controls/Dropdown.svelte";
   import { csv, download } from "../../shared/csv";
-  import { clock } from "../../shared/state/clock.svelte";
   import { DOWNLOAD_ROWS_MAX, loadPage, partsOf, type Listing } from "./list";
 
   let { listing }: { listing: Listing } = $props();
@@ -14,7 +13,7 @@
     const all = { ...listing, start: undefined };
     status = "Loading …";
     try {
-      const { entries, isFull } = await loadPage(query, all, clock.range(all.time), DOWNLOAD_ROWS_MAX);
+      const { entries, isFull } = await loadPage(query, all, DOWNLOAD_ROWS_MAX);
       const rows = entries.map(({ time, values }) => ({ time: isoTime(time), ...values }));
       const columns = ["time", ...partsOf(all.columns)].map((name) => ({ name }));
       const text = format === "csv" ? csv({ columns, rows: rows.map(Object.values) }) : JSON.stringify(rows);

@@ -35,14 +35,10 @@
   const found = createResource(async (signal) => {
     void polls;
     const [own, key] = [wanted, wantedKey];
-    const { from, to } = clock.range(own.time);
-    const range = { from: Math.max(from, box?.from ?? 0), to: Math.min(to, box?.to ?? to) };
     const run = (sql: string) => query(sql, signal);
     const marks = line ? { line: line === `${moment}-0-0-0` ? "" : line, moment: Number(moment) } : {};
     const order = line ? undefined : own.order;
-    const page: Page & { newer?: string } = await (line
-      ? loadContext(run, own, line)
-      : loadPage(run, own, range));
+    const page: Page & { newer?: string } = await (line ? loadContext(run, own, line) : loadPage(run, own));
     return { ...page, key, order, marks, columns: own.columns };
   });
   $effect(() => {

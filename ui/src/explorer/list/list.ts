@@ -11,14 +11,6 @@ import { from, LOGS, SPANS, sqlOf, type Query, type Selection, type Signal } fro
 export const ROWS_MAX = 200;
 /** The longest list for which the node finds the other side of each request. */
 export const DOWNLOAD_ROWS_MAX = 10_000;
-/** The list first looks this far back, which includes the time until rows are stored. */
-const RECENT_SECONDS = 20;
-/** Logs are sorted by service within each hour, so a shorter look would save little. */
-const RECENT_LOG_SECONDS = 900;
-/** How far back it looks for earlier bursts, such as those of a periodic job, before it reads all. */
-const BURSTS_SECONDS = 3_600;
-/** How much further it looks after finding nothing. Ingestion may only be behind, with millions of rows. */
-const EMPTY_FACTOR = 8;
 
 export interface Entry {
   /** The signal's keys, joined by hyphens. Empty for a live request, which is not stored yet. */
@@ -77,7 +69,8 @@ export function relativeTo(keys: string[], position: string, operator: "<=" | ">
     const sign = at === keys.length - 1 ? operator : operator[0];
     return [...equal.slice(0, at), `${key} ${sign} ${values[at]}`].join(" AND ");
   });
-  return [`(${cases.join(" OR ")})`];
+  // The first term is implied, but tells the node where to look for the latest rows.
+  return [...(operator === "<=" ? [`${keys[0]} <= ${values[0]}`] : []), `(${cases.join(" OR ")})`];
 }
 
 function listStatement(listing: Listing, limit: number, ...more: string[]): string {
@@ -123,29 +116,7 @@ function page(listing: Listing, result: QueryResult, limit: number): Page {
   };
 }
 
-/** The latest rows are first looked for near the end of `range`, which reads far fewer rows. */
-export async function loadPage(
-  query: Query,
-  listing: Listing,
-  range: { from: number; to: number },
-  limit = ROWS_MAX,
-): Promise<Page> {
-  const { signal, order = "-time", start } = listing;
-  const to = Math.min(range.to, parseInt(start ?? "") / 1e6 || Infinity);
-  const recent = signal === LOGS ? RECENT_LOG_SECONDS : RECENT_SECONDS;
-  for (let seconds = recent; order === "-time" && 2 * seconds < to - range.from;) {
-    const since = Math.floor(to - seconds);
-    // Nothing ends before it starts, and only `time` lets ClickHouse skip rows.
-    const result = await query(
-      listStatement(listing, limit + 1, `time >= ${since}`, `${signal.keys[0]} >= ${since}`),
-    );
-    if (result.rows.length >= Math.min(limit + 1, DOWNLOAD_ROWS_MAX)) return page(listing, result, limit);
-    // After a burst, a slightly wider look would only find the same rows again.
-    const isBurst = seconds > recent && Number(cellsOf(result).at(-1)?.[0]) / 1e6 > to - seconds / 2;
-    if (!result.rows.length && seconds * EMPTY_FACTOR < BURSTS_SECONDS) seconds *= EMPTY_FACTOR;
-    else if (!isBurst) seconds *= (4 * limit) / result.rows.length;
-    else seconds = 2 * seconds < BURSTS_SECONDS ? BURSTS_SECONDS : Infinity;
-  }
+export async function loadPage(query: Query, listing: Listing, limit = ROWS_MAX): Promise<Page> {
   return page(listing, await query(listStatement(listing, limit + 1)), limit);
 }
 

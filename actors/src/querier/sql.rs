@@ -1,0 +1,63 @@
+//! Runs SQL queries. A list of the latest rows may take several attempts; see [`Look`].
+
+use metaflow_query::{Compiled, Look, Request, StoreState};
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use super::{Error, Querier, QueryBackend, Rows, Workload};
+
+impl<S: QueryBackend> Querier<S> {
+    /// Runs a SQL query. The backend determines `is_distributed`.
+    pub async fn query<R: DeserializeOwned>(
+        &self,
+        sql: &str,
+        request: &Request<'_>,
+    ) -> Result<Rows<R>, Error> {
+        self.ticket.set_text(sql);
+        let Request { database, now_seconds, timezone, is_distributed: _ } = *request;
+        let is_distributed = self.source.is_distributed();
+        let is_rule = self.workload == Workload::Rules;
+        // A start would give a rule's range an end, too.
+        let (mut look, started) = ((!is_rule).then(Look::default), Instant::now());
+        loop {
+            let (sql, database, timezone) =
+                (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
+            let compile = move |store| {
+                let (database, timezone) = (database.as_deref(), timezone.as_deref());
+                let request = Request { database, now_seconds, timezone, is_distributed };
+                let store = StoreState { may_delay_one_sided: !is_rule, ends_ranges_now: is_rule, ..store };
+                metaflow_query::compile_with(&sql, &request, StoreState { look, ..store })
+            };
+            let run = |compiled| async move {
+                let narrowed = if let Compiled::Select(it) = &compiled { it.narrowed } else { None };
+                Ok((self.run_compiled(compiled).await?, narrowed))
+            };
+            let (mut rows, narrowed) = self.plan_and_run(compile, run).await?;
+            let Some(narrowed) = narrowed else { return Ok(rows) };
+            let found = rows.count().await?;
+            if narrowed.is_complete(found) {
+                return Ok(rows);
+            }
+            if started.elapsed() >= self.config.timeout {
+                return Err(Error::TimedOut(self.config.timeout));
+            }
+            look = narrowed.widen(found);
+        }
+    }
+
+    async fn run_compiled<R: DeserializeOwned>(&self, compiled: Compiled) -> Result<Rows<R>, Error> {
+        match compiled {
+            Compiled::Select(statement) => self.run(statement).await,
+            Compiled::Catalog { columns, rows, more: None } => Ok(Rows::from_catalog(columns, &rows, None)),
+            Compiled::Catalog { columns, rows, more: Some(more) } => match self.run(more).await {
+                Ok(more) => Ok(Rows::from_catalog(columns, &rows, Some(more))),
+                // The catalog's rows are still useful on their own.
+                Err(error) => {
+                    let mut rows = Rows::from_catalog(columns, &rows, None);
+                    rows.notes.push(format!("attributes are missing: {error}"));
+                    Ok(rows)
+                }
+            },
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Narrows a list of the latest rows to the end of its range.
+//!
+//! No table is sorted by time, so ClickHouse would read the whole range for twenty rows. If the last seconds
+//! fill the list, no earlier row can be on it. Otherwise the caller looks further back.
+
+use metaflow_schema::{
+    Table,
+    tables::{L4_FLOW_LOG, L7_FLOW_LOG, LOGS, SPANS},
+};
+
+use super::range::{self, first_stored};
+use crate::{
+    Preflight, ROWS_DEFAULT, Request,
+    clock::Clock,
+    render::counting::name,
+    selection::{Expr, ExprKind, Operator, Selection, field},
+};
+
+/// Includes the time until rows are stored.
+const FIRST_SECONDS: i64 = 20;
+/// Logs are sorted by service within each hour, so a shorter look would save little.
+const FIRST_LOG_SECONDS: i64 = 900;
+/// How much further to look after finding nothing new. Ingestion may only be behind, with millions of rows.
+const EMPTY_FACTOR: i64 = 8;
+/// After a longer pause, the whole range is read.
+const PAUSE_SECONDS_MAX: i64 = 3_600;
+/// Reading this many rows costs less than planning a second statement.
+const CHEAP_ROWS_MAX: u64 = 100_000;
+
+/// One attempt to find the latest rows. The default is the first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Look {
+    seconds: i64,
+    /// What the previous attempt returned.
+    rows_found: u64,
+}
+
+/// Says that a statement reads only the end of its range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Narrowed {
+    look: Look,
+    limit: u64,
+}
+
+/// What [`narrow`] has decided.
+pub(crate) enum Decision {
+    Whole,
+    Narrowed(Narrowed),
+    /// This is all that should run before the query is compiled again.
+    Pending(Preflight),
+}
+
+impl Narrowed {
+    /// Whether a result with this many rows is that of the whole range.
+    pub fn is_complete(self, rows: u64) -> bool {
+        rows >= self.limit
+    }
+
+    /// The next attempt after an incomplete result. `None` is for the whole range.
+    pub fn widen(self, rows_found: u64) -> Option<Look> {
+        let seconds = if rows_found > self.look.rows_found {
+            self.look.seconds.saturating_mul(4 * self.limit.cast_signed()) / rows_found.cast_signed()
+        } else {
+            Some(self.look.seconds * EMPTY_FACTOR).filter(|it| *it < PAUSE_SECONDS_MAX)?
+        };
+        Some(Look { seconds, rows_found })
+    }
+}
+
+/// Applies [`crate::StoreState::look`] to the outermost query.
+pub(crate) fn narrow(selection: &mut Selection, request: &Request<'_>, clock: &Clock) -> Decision {
+    let Some((look, (table, key))) = clock.store.look.zip(sorted_by_time(selection, request)) else {
+        return Decision::Whole;
+    };
+    let in_range = range::predicates(selection.range);
+    let ranges =
+        ["time", key].map(|it| range::bounds_of(it, in_range.iter().chain(&selection.filter), clock));
+    let start = ranges.iter().filter_map(|it| it.lower).fold(first_stored(table, clock), i64::max);
+    let end = ranges.iter().filter_map(|it| it.upper).fold(clock.now_seconds.into(), i64::min);
+    let first = if table.number == LOGS.number { FIRST_LOG_SECONDS } else { FIRST_SECONDS };
+    let look = Look { seconds: look.seconds.max(first), ..look };
+    if look.seconds >= (end - start) / 2 {
+        return Decision::Whole;
+    }
+    let Some(preflight) = count_rows(table, [start, end]) else { return Decision::Whole };
+    let Some(rows) = clock.store.preflights.get(&preflight) else { return Decision::Pending(preflight) };
+    if rows.parse().is_ok_and(|rows: u64| rows <= CHEAP_ROWS_MAX) {
+        return Decision::Whole;
+    }
+    // Nothing ends before it starts, and only `time` lets ClickHouse skip rows.
+    for name in ["time"].into_iter().chain((key == "start_time").then_some(key)) {
+        *selection =
+            selection.clone().filter(field(name).compare(Operator::GreaterEqual, end - look.seconds));
+    }
+    Decision::Narrowed(Narrowed { look, limit: selection.limit })
+}
+
+/// The table and the sort key, if a selection lists the latest rows of a log.
+fn sorted_by_time(selection: &Selection, request: &Request<'_>) -> Option<(&'static Table, &'static str)> {
+    let is_list = !selection.is_grouped() && !selection.distinct && selection.limit <= ROWS_DEFAULT;
+    let mut values =
+        selection.columns.iter().map(|it| &it.value).chain(selection.order_by.iter().map(|it| &it.value));
+    let is_rate = |value: &Expr| matches!(value.kind, ExprKind::Seconds | ExprKind::PerSecond(_));
+    let depends_on_range = values.any(|value| value.contains(&is_rate));
+    let order =
+        selection.order_by.first().filter(|order| is_list && !depends_on_range && order.descending)?;
+    let value = match order.value.kind {
+        ExprKind::Column(at) => &selection.columns.get(at)?.value,
+        _ => &order.value,
+    };
+    let name = &value.as_field()?.text;
+    let key = ["time", "start_time", "end_time"].into_iter().find(|key| key == name)?;
+    let number = range::source(&selection.table, request).ok()?.family.tables[0].number;
+    let table = [&L7_FLOW_LOG, &L4_FLOW_LOG, &SPANS, &LOGS].into_iter().find(|it| it.number == number)?;
+    Some((table, key))
+}
+
+/// A preflight for the rows in the partitions from one Unix second to another. It reads only metadata.
+fn count_rows(table: &Table, seconds: [i64; 2]) -> Option<Preflight> {
+    let (key, length) = table.partition.key().zip(table.partition.seconds().map(i64::from))?;
+    let [first, last] = seconds.map(|second| second.max(0) / length * length);
+    let sql = format!(
+        "SELECT toString(count()) FROM {} WHERE {key} >= toDateTime({first}) AND {key} <= toDateTime({last})",
+        name(table)
+    );
+    Some(Preflight { sql, id_sets: vec![] })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Compiled, Statement, StoreState, compile_with};
+
+    const NOW: u32 = 1_700_000_000;
+    const LIST: &str = "SELECT endpoint FROM requests WHERE time >= now() - {} ORDER BY start_time DESC";
+
+    /// Compiles a query for a table with this many rows.
+    fn compiled(sql: &str, look: Option<Look>, stored_rows: &str) -> Statement {
+        let request = Request { database: None, now_seconds: NOW, timezone: None, is_distributed: false };
+        let compile = |preflights| match compile_with(
+            sql,
+            &request,
+            StoreState { look, preflights, ..StoreState::default() },
+        ) {
+            Ok(Compiled::Select(statement)) => statement,
+            other => panic!("{other:?}"),
+        };
+        let wanted = compile([].into()).preflights.into_iter();
+        let counts = wanted.filter(|it| it.sql.starts_with("SELECT toString(count())"));
+        compile(counts.map(|it| (it, stored_rows.into())).collect())
+    }
+
+    /// How far back each attempt reads, given the requests within some seconds.
+    fn attempts(range_seconds: i64, requests: impl Fn(i64) -> i64) -> Vec<i64> {
+        let sql = LIST.replace("{}", &range_seconds.to_string()) + " LIMIT 200";
+        let (mut look, mut read) = (Some(Look::default()), vec![]);
+        loop {
+            let statement = compiled(&sql, look, "9000000");
+            let seconds = i64::from(NOW) - statement.seconds.unwrap().start;
+            let rows = requests(seconds).clamp(0, 200).cast_unsigned();
+            read.push(seconds);
+            match statement.narrowed.filter(|it| !it.is_complete(rows)) {
+                Some(narrowed) => look = narrowed.widen(rows),
+                None => return read,
+            }
+        }
+    }
+
+    #[test]
+    fn the_look_widens_until_the_list_is_full() {
+        const DAY: i64 = 86_400;
+        assert_eq!(attempts(900, |seconds| 100 * seconds), [20]);
+        assert_eq!(attempts(900, |seconds| 2 * seconds), [20, 400]);
+        assert_eq!(attempts(900, |seconds| seconds / 10), [20, 900]);
+        assert_eq!(attempts(DAY, |_| 0), [20, 160, 1_280, DAY]);
+        // Ingestion is behind.
+        assert_eq!(attempts(DAY, |seconds| 100 * (seconds - 300)), [20, 160, 1_280]);
+        // A burst is not read again and again.
+        assert_eq!(attempts(DAY, |seconds| 2 * seconds.min(90)), [20, 400, 1_777, DAY]);
+    }
+
+    #[test]
+    fn only_lists_of_the_latest_among_many_rows_are_narrowed() {
+        let start = |sql: &str, rows| {
+            let statement = compiled(sql, Some(Look::default()), rows);
+            statement.narrowed.and(statement.seconds).map(|it| i64::from(NOW) - it.start)
+        };
+        for (sql, expected) in [
+            ("SELECT body FROM logs ORDER BY time DESC", Some(900)),
+            ("SELECT start_time AS t FROM spans ORDER BY t DESC", Some(20)),
+            ("SELECT time FROM requests WHERE start_time <= now() - 600 ORDER BY start_time DESC", Some(620)),
+            ("SELECT time FROM l4_flow_log WHERE time <= now() - 600 ORDER BY 1 DESC", Some(620)),
+            ("SELECT response_duration AS time FROM requests ORDER BY time DESC", None),
+            ("SELECT body FROM logs ORDER BY time", None),
+            ("SELECT body FROM logs ORDER BY level DESC, time DESC", None),
+            ("SELECT time, count(*) FROM logs GROUP BY time ORDER BY time DESC", None),
+            ("SELECT time_interval FROM logs WHERE time > now() - 9000 ORDER BY time DESC", None),
+            ("SELECT DISTINCT time FROM logs ORDER BY time DESC", None),
+            ("SELECT time, count(*) OVER () FROM logs ORDER BY time DESC", None),
+            ("SELECT time FROM application ORDER BY time DESC", None),
+        ] {
+            assert_eq!(start(sql, "9000000"), expected, "{sql}");
+            assert_eq!(start(sql, "9000"), None, "{sql}");
+        }
+    }
+}
