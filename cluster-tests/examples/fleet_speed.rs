@@ -1,7 +1,7 @@
 //! Measures the UI's pages, the dashboards and the detector on a generated fleet, during ingestion.
 //!
 //! Arguments: the size (`reference`, which is the default, `small` or `tiny`), and what to measure if not
-//! everything: parts of the names of pages, `ui` for all but dashboards, or `jobs`. `--shards=N` divides the
+//! everything: parts of the names of pages, `ui` for those of the UI, or `jobs`. `--shards=N` divides the
 //! store. With `--serve`, it only runs the fleet until Ctrl-C, for `./dev demo --fleet`.
 // bench: fleet.txt
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the results are the output")]

@@ -3,11 +3,15 @@
 //! `ui/tests/load-pages.js` sends the requests, with the UI's own code. The store's figures come from its
 //! query log, so they leave out the generator's inserts and all merges.
 
-use std::{path::Path, process::Stdio, time::Duration};
+use std::{
+    path::Path,
+    process::{Output, Stdio},
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use metaflow_agent::runtime::limiter::cpu_time;
-use metaflow_testkit::wait_for;
+use metaflow_testkit::{binary, wait_for};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     process::{Child, ChildStdin, ChildStdout, Command},
@@ -23,11 +27,14 @@ const IS_QUERY: &str = "(user = 'metaflow_query' AND Settings['max_execution_tim
 const IS_RULE: &str = "mapContains(Settings, 'memory_overcommit_ratio_denominator')";
 /// A node holds the detector back for its first minute.
 const DETECTOR_TIMEOUT: Duration = Duration::from_secs(300);
+/// The commands that are measured like pages, and whether they take the range.
+const COMMANDS: [(&str, bool); 3] = [("top", false), ("requests", true), ("logs", true)];
 
 /// Sends the requests of pages. Dropping this kills its process.
 pub struct Loader<'a> {
     fleet: &'a Fleet,
-    /// The UI's pages and the dashboards, and `diagnosis` for a round of the detector without its caches.
+    /// The UI's pages, the dashboards, the commands as `cli/NAME`, and `diagnosis` for a round of the
+    /// detector without its caches.
     pub pages: Vec<String>,
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
@@ -87,18 +94,35 @@ impl<'a> Loader<'a> {
         let mut output = BufReader::new(output).lines();
         let pages =
             output.next_line().await?.context("the loader has failed; `./dev ui true` installs it")?;
-        let pages: Vec<String> = pages.split(' ').map(str::to_owned).collect();
+        let commands = COMMANDS.map(|(name, _)| format!("cli/{name}"));
+        let pages = pages.split(' ').map(str::to_owned).chain(commands).collect();
         Ok(Self { fleet, pages, input, output, _process: process })
     }
 
     /// Loads a page for the last `seconds`. The second result is the first error that the page would show.
     pub async fn load(&mut self, page: &str, seconds: u32) -> Result<(Cost, Option<String>)> {
         let start = Mark::now(self.fleet).await?;
-        self.input.write_all(format!("{page} {seconds}\n").as_bytes()).await?;
-        let error = self.output.next_line().await?.context("the loader has exited")?;
+        let error = if let Some(command) = page.strip_prefix("cli/") {
+            self.run_command(command, seconds).await?
+        } else {
+            self.input.write_all(format!("{page} {seconds}\n").as_bytes()).await?;
+            self.output.next_line().await?.context("the loader has exited")?
+        };
         let end = Mark::now(self.fleet).await?;
         let is_page = format!("{IS_QUERY} AND NOT {IS_RULE}");
         Ok((start.cost_until(&end, self.fleet, &is_page).await?, Some(error).filter(|text| !text.is_empty())))
+    }
+
+    /// Returns its error, which is empty if it has printed some rows.
+    async fn run_command(&self, name: &str, seconds: u32) -> Result<String> {
+        let mut command = Command::new(binary("metaflow"));
+        command.arg(name).env("METAFLOW_URL", self.fleet.node.http_url());
+        if COMMANDS.contains(&(name, true)) {
+            command.arg(format!("--since={seconds}s"));
+        }
+        let Output { status, stdout, stderr } = command.output().await?;
+        let has_rows = status.success() && String::from_utf8_lossy(&stdout).lines().count() > 1;
+        Ok(if has_rows { String::new() } else { format!("no rows: {}", String::from_utf8_lossy(&stderr)) })
     }
 }
 

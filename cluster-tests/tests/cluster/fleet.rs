@@ -12,7 +12,7 @@ const MAIN_PAGES: [&str; 4] = ["services", "map", "service", "requests"];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is well above what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 36] = [
+const ROWS_MAX: [(&str, u64); 39] = [
     ("services", 2_500),
     ("filter-text", 2_500),
     ("filter-namespace", 2_500),
@@ -49,6 +49,9 @@ const ROWS_MAX: [(&str, u64); 36] = [
     ("overview", 1_000),
     ("slos", 1_000),
     ("diagnosis", 5_000),
+    ("cli/top", 2_500),
+    ("cli/requests", 2_000),
+    ("cli/logs", 250),
 ];
 
 #[tokio::test]
@@ -56,6 +59,7 @@ async fn pages_read_a_bounded_number_of_rows() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), Size::TINY, |_| ()).await?;
     check_fixture(&fleet).await?;
+    check_latest_rows(&fleet).await?;
     fleet.while_ingesting(Box::pin(check_pages(&fleet))).await
 }
 
@@ -89,6 +93,34 @@ async fn check_fixture(fleet: &Fleet) -> Result<()> {
         let sql = format!("SELECT Sum(request) FROM {table} WHERE {range}{filter}");
         assert_eq!(fleet.node.number("", &sql).await? as u64, requests + consumed, "{sql}");
     }
+    Ok(())
+}
+
+/// Only large tables are searched from the end of the range, and never for a computed order.
+async fn check_latest_rows(fleet: &Fleet) -> Result<()> {
+    let range = format!("time >= {} AND time < {}", fleet.first_second, fleet.first_second + 600);
+    // The last seconds fill the first list, minutes the second, and nothing the third.
+    for (filter, limit, expected) in [
+        ("", "20", 20..=20),
+        (" AND req_tcp_seq % 100 = 7", "50 OFFSET 10", 50..=50),
+        (" AND req_tcp_seq % 100 = 7", "5000", 100..=4_999),
+    ] {
+        let list = async |key: &str| {
+            let sql = format!(
+                "SELECT start_time, response_duration FROM requests WHERE {range}{filter} \
+                 ORDER BY {key} DESC, response_duration LIMIT {limit}"
+            );
+            fleet.node.sql("", &sql).await
+        };
+        let rows = list("start_time").await?;
+        assert!(expected.contains(&rows.len()), "{} rows with LIMIT {limit}", rows.len());
+        assert_eq!(rows, list("greatest(start_time, start_time)").await?, "LIMIT {limit}");
+    }
+    fleet.client.execute("SYSTEM FLUSH LOGS").await?;
+    let narrowed = "SELECT count() FROM system.query_log WHERE type = 'QueryFinish' AND user = \
+                    'metaflow_query' AND query LIKE '%Micro(start_time) >=%'";
+    let [attempts] = fleet.client.numbers(narrowed).await?;
+    assert!(attempts >= 3, "only {attempts} statements read less than their range");
     Ok(())
 }
 
