@@ -87,7 +87,8 @@ async fn measure(fleet: &Fleet, wanted: &[String]) -> Result<()> {
     let pages = loader.pages.iter().filter(|page| {
         is_wanted(&|word| if word == "ui" { !page.contains('/') } else { page.contains(word) })
     });
-    let ranges = |page: &str| if page == "diagnosis" { &[("", 0)][..] } else { &RANGES[..] };
+    let ranges =
+        |page: &str| if ["diagnosis", "cli/top"].contains(&page) { &[("", 0)][..] } else { &RANGES[..] };
     let mut results: Vec<_> =
         pages.flat_map(|page| ranges(page).iter().map(|range| (page.clone(), range, vec![]))).collect();
     for _ in 0..ROUNDS {

@@ -23,7 +23,7 @@ pub struct Arguments {
     /// no named service had requests.
     #[arg(long)]
     once: bool,
-    /// Refresh interval. After a slow refresh, the pause is three times as long as that took.
+    /// Refresh interval. After a slow refresh, the pause is three times as long, up to a minute.
     #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
     interval: Duration,
     #[command(flatten)]

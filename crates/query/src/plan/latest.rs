@@ -60,6 +60,9 @@ impl Narrowed {
     pub fn widen(self, rows_found: u64) -> Option<Look> {
         let seconds = if rows_found > self.look.rows_found {
             self.look.seconds.saturating_mul(4 * self.limit.cast_signed()) / rows_found.cast_signed()
+        } else if rows_found > 0 && 2 * self.look.seconds < PAUSE_SECONDS_MAX {
+            // A periodic job may have left an earlier burst.
+            (self.look.seconds * EMPTY_FACTOR).min(PAUSE_SECONDS_MAX)
         } else {
             Some(self.look.seconds * EMPTY_FACTOR).filter(|it| *it < PAUSE_SECONDS_MAX)?
         };
@@ -176,7 +179,9 @@ mod tests {
         // Ingestion is behind.
         assert_eq!(attempts(DAY, |seconds| 100 * (seconds - 300)), [20, 160, 1_280]);
         // A burst is not read again and again.
-        assert_eq!(attempts(DAY, |seconds| 2 * seconds.min(90)), [20, 400, 1_777, DAY]);
+        assert_eq!(attempts(DAY, |seconds| 2 * seconds.min(90)), [20, 400, 1_777, 3_600, DAY]);
+        let half_hourly = |seconds: i64| 150 * ((seconds + 1_700) / 1_800);
+        assert_eq!(attempts(DAY, half_hourly), [20, 160, 853, 3_600]);
     }
 
     #[test]

@@ -23,6 +23,7 @@ test("a later page bounds its time, so that the node reads only the rows just be
   const [start, bound] = ["1700000000000001-2-3-4", "end_time <= 1700000000000001"];
   expect((await load(11, "-time", start)).sql).toContain(bound);
   expect((await load(11, "time", start)).sql).not.toContain(bound);
+  expect(relativeTo(["response_duration", "time"], "5-6", "<=")).toHaveLength(1);
 });
 
 test("a position from a link cannot add SQL", () => {

@@ -69,8 +69,9 @@ export function relativeTo(keys: string[], position: string, operator: "<=" | ">
     const sign = at === keys.length - 1 ? operator : operator[0];
     return [...equal.slice(0, at), `${key} ${sign} ${values[at]}`].join(" AND ");
   });
-  // The first term is implied, but tells the node where to look for the latest rows.
-  return [...(operator === "<=" ? [`${keys[0]} <= ${values[0]}`] : []), `(${cases.join(" OR ")})`];
+  // It is implied, but tells the node where to look for the latest rows.
+  const end = operator === "<=" && keys[0]!.endsWith("time") ? [`${keys[0]} <= ${values[0]}`] : [];
+  return [...end, `(${cases.join(" OR ")})`];
 }
 
 function listStatement(listing: Listing, limit: number, ...more: string[]): string {
