@@ -202,7 +202,7 @@ show_refreshed() {
         else
             printf '\n%s\n' "$(cat "$DEMO/table")"
         fi
-        # As in `metaflow top`. Every second, the table would cost more than the rest of the node.
+        # As in `metaflow top`: each refresh runs several statements, and makes the node insert its rows.
         sleep 5
     done
 }

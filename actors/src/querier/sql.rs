@@ -17,7 +17,7 @@ impl<S: QueryBackend> Querier<S> {
         let Request { database, now_seconds, timezone, is_distributed: _ } = *request;
         let is_distributed = self.source.is_distributed();
         let is_rule = self.workload == Workload::Rules;
-        // A start would give a rule's range an end, too.
+        // For a rule, the added lower bound would also cut off the rows after its evaluation time.
         let (mut look, started) = ((!is_rule).then(Look::default), Instant::now());
         loop {
             let (sql, database, timezone) =
