@@ -1,4 +1,7 @@
 //! Rows for `l4_flow_log` and `l7_flow_log`.
+//!
+//! No row starts after it ends, even if the clock was set back in between. Lists of the latest rows rely on
+//! that.
 
 pub(super) mod log_sampling;
 
@@ -55,7 +58,7 @@ pub(super) fn push_flow(builder: &mut Builder<Flows>, peers: &RowPeers, report: 
         client_port: endpoints.client_port,
         interface_index: peers.interface_index,
         flow_id: *flow_id,
-        start_time: *start_time,
+        start_time: *start_time.min(end_time),
         time: *end_time,
         duration: end_time.saturating_sub(*first_seen),
         close_type: *close_type as u32,
@@ -149,7 +152,7 @@ pub(super) fn push_record(
     set_row!(builder.columns, {
         client_port: flow.endpoints.client_port, interface_index: peers.interface_index,
         flow_id: flow.flow_id,
-        start_time: *start_time,
+        start_time: *start_time.min(end_time),
         time: *end_time,
         response_duration: response_duration.unwrap_or(0),
         waiting_duration: waiting_duration.unwrap_or(0),

@@ -14,7 +14,7 @@ use metaflow_protocols::{BoxedRequestRecord, RequestRecord, Text, Texts};
 use metaflow_schema::enums::{
     CloseType, L7Protocol, L7Type, ObservationPoint, ResponseStatus, SyscallTraceSource,
 };
-use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG};
+use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, L4_FLOW_LOG, L7_FLOW_LOG};
 use proptest::prelude::*;
 
 use super::*;
@@ -228,6 +228,19 @@ proptest! {
             }
         }
         prop_assert_eq!(counters.records, records.len() as u64);
+    }
+}
+
+#[test]
+fn no_row_starts_after_it_ends_if_the_clock_is_set_back() {
+    let mut record = request_record(BEGIN, "/", ResponseStatus::Normal, None);
+    record.start_time += 60_000_000;
+    let report = report(flow(1, 1, 80), 60, 1, CloseType::ForcedReport);
+    let logs = vec![FlowReport { end_time: BEGIN, ..report }];
+    let mut input = Input { records: vec![(flow(1, 1, 80), record)], logs, ..Default::default() };
+    let (chunks, _) = run(Config::default(), &mut input);
+    for table in [&L7_FLOW_LOG, &L4_FLOW_LOG] {
+        assert_eq!(column(of_table(&chunks, table), "start_time"), [BEGIN], "{}", table.name);
     }
 }
 
