@@ -449,6 +449,57 @@ async fn searches_for_failed_slow_or_traced_requests_skip_the_others() {
 }
 
 #[tokio::test]
+async fn the_rows_of_a_pod_a_host_or_a_stream_are_found_without_reading_all_others() {
+    const ROWS: u64 = 200_000;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // Each service has 2,000 rows. Only the seventh has an attribute, and a request that takes two seconds.
+    let insert = |table: &str, columns: &str, values: &str| {
+        format!(
+            "INSERT INTO {table} (time, attributes, {columns}) WITH 1 + number % 100 AS n SELECT \
+             toDateTime({NEW_YEAR} - 60), if(n = 7, map('user', 'x'), map()), {values} FROM numbers({ROWS})"
+        )
+    };
+    let request_columns = "auto_service_id_1, pod_id_0, pod_id_1, host_id_0, host_id_1, start_time";
+    let request_values = format!("n, n, n + 1, n, n + 1, toDateTime({NEW_YEAR} - 60 - 2 * (number = 6))");
+    let statements = [
+        &*insert(
+            "telemetry.logs",
+            "auto_service_id, pod_id, host_id, labels",
+            "n, n, n, map('app', toString(n))",
+        ),
+        &insert("telemetry.spans", "auto_service_id", "n"),
+        &insert("flow_log.l7_flow_log", request_columns, &request_values),
+        "INSERT INTO flow_tag.dictionary VALUES (11, 7, 'web-1', 0), (3, 7, 'rack-1', 0)",
+    ];
+    execute(&store, &statements).await;
+    let count = async |source| run(&store, &statement(&format!("SELECT count() FROM {source}"))).await;
+    for (source, expected) in [
+        ("logs WHERE label.app = '7'", "2000"),
+        // What LogQL makes of a tag.
+        ("logs WHERE label.metaflow_pod = 'web-1' OR pod = 'web-1'", "2000"),
+        ("logs WHERE label.metaflow_host = 'rack-1' OR host = 'rack-1'", "2000"),
+        ("spans WHERE attribute.user = 'x'", "2000"),
+        ("l7_flow_log WHERE attribute.user = 'x'", "2000"),
+        ("l7_flow_log WHERE toInt64((end_time - start_time) * 1000) > 1000000000", "1"),
+    ] {
+        let (rows, read) = count(source).await;
+        assert!(rows == [expected] && read < ROWS / 4, "{source}: {rows:?} from {read} rows");
+    }
+    for filter in ["pod = 'web-1'", "host = 'rack-1'"] {
+        // Its preflight for peers to name still reads all rows.
+        let query = format!("SELECT count() FROM l7_flow_log WHERE time > now() - 120 AND {filter}");
+        let (rows, read) = run(&store, &kit::statement(&store, &query, NEW_YEAR).await.sql).await;
+        assert!(rows == ["4000"] && read < ROWS / 4, "{query}: {rows:?} from {read} rows");
+    }
+    // A missing key reads as an empty value, which no index has.
+    for source in ["logs WHERE label.other IN ('', 'a')", "l7_flow_log WHERE attribute.user IN ('', 'x')"] {
+        assert_eq!(count(source).await.0, [ROWS.to_string()], "{source}");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn a_search_for_a_rare_attribute_or_text_skips_the_other_log_lines() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;

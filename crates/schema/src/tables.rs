@@ -24,8 +24,11 @@ use crate::{
     metrics::{self, Metric},
     tags::{self, RowSide},
 };
+use indexes::{
+    ATTRIBUTE_INDEX, RELAY_INDEX, SERVER_INDEX, SPAN_INDEX, TIME_INDEX, TRACE_INDEXES, TRACE_PROJECTIONS,
+    id_index,
+};
 pub use indexes::{Index, Projection, SERVER_AND_PERIOD, SERVICE_ADDRESS, STREAM_LABELS};
-use indexes::{RELAY_INDEX, SERVER_INDEX, SPAN_INDEX, TIME_INDEX, TRACE_INDEXES, TRACE_PROJECTIONS};
 pub use spans::{SPAN_METRICS_1M, SPAN_METRICS_1S, SPANS};
 pub use telemetry::{EXEMPLARS, LOGS, SAMPLES, SERIES};
 

@@ -86,8 +86,20 @@ pub(super) const SPAN_INDEX: Index = Index { name: "by_point", column: "observat
 pub(super) const SERVER_INDEX: Index =
     Index { name: "by_server", column: "server_key", kind: "bloom_filter(0.001)" };
 
+/// Most attributes occur in the rows of a few services.
+pub(super) const ATTRIBUTE_INDEX: Index =
+    Index { name: "by_attribute_name", column: "attributes", kind: "bloom_filter(0.001)" };
+
+/// For the ID of a resource. Rows are sorted by service, so a block has few of all pods and hosts.
+pub(super) const fn id_index(name: &'static str, column: &'static str) -> Index {
+    Index { name, column, kind: "bloom_filter(0.001)" }
+}
+
 /// A request's server and its period in the sort key, which a block has few of.
 pub const SERVER_AND_PERIOD: &str = "server_key + toUInt32(toStartOfFiveMinutes(time))";
+
+/// A request's `duration` in TraceQL, which ends with the response's last byte.
+pub(super) const SPAN_DURATION: &str = "toUnixTimestamp64Micro(time) - toUnixTimestamp64Micro(start_time)";
 
 /// Traces are looked up by ID and time. The sort key only narrows the time to some minutes.
 pub(super) const TRACE_INDEXES: &[Index] = &[
@@ -95,10 +107,16 @@ pub(super) const TRACE_INDEXES: &[Index] = &[
     // A search looks up many traces at once, and their false positives add up.
     Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.001)" },
     // The calls that a service makes are stored under the services that it calls.
-    Index { name: "by_client_service", column: "auto_service_id_0", kind: "bloom_filter(0.001)" },
+    id_index("by_client_service", "auto_service_id_0"),
+    id_index("by_client_pod", "pod_id_0"),
+    id_index("by_server_pod", "pod_id_1"),
+    id_index("by_client_host", "host_id_0"),
+    id_index("by_server_host", "host_id_1"),
+    ATTRIBUTE_INDEX,
     // The sort key keeps the codes of failures together, and the requests of a slow service.
     Index { name: "by_code", column: "response_code", kind: "minmax" },
     Index { name: "by_duration", column: "response_duration", kind: "minmax" },
+    Index { name: "by_span_duration", column: SPAN_DURATION, kind: "minmax" },
     // A list looks up the other sides of hundreds of requests, for which a Bloom filter is 13 times slower.
     Index { name: "by_server_and_period", column: SERVER_AND_PERIOD, kind: "set(256)" },
     RELAY_INDEX,

@@ -7,7 +7,7 @@
 //! not show, numbered in document order: `["a",1,"AA=="]` may be an `array 2:double 3:bytes`.
 
 use super::{
-    Engine, Index, PROCESS, Partition, TIME_INDEX, Table,
+    ATTRIBUTE_INDEX, Engine, Index, PROCESS, Partition, TIME_INDEX, Table, id_index,
     indexes::minute_counts,
     sides::{OBSERVATION_POINT, SERVER_PORT},
     telemetry::{EXCEPTION, EXCEPTION_INDEX, HAS_EXCEPTION},
@@ -151,7 +151,8 @@ pub static SPANS: Table = Table {
         TIME_INDEX,
         // A search looks up a hundred traces at once, and their false positives add up.
         Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.001)" },
-        Index { name: "by_app_service", column: "app_service_id", kind: "bloom_filter(0.001)" },
+        id_index("by_app_service", "app_service_id"),
+        ATTRIBUTE_INDEX,
         EXCEPTION_INDEX,
     ],
     projections: &[minute_counts!("span_kind", "status_code", "response_status", metrics::DURATION_BUCKET)],

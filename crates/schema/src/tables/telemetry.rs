@@ -1,7 +1,7 @@
 //! The tables for third-party metrics and logs.
 
 use super::{
-    Engine, Index, PROCESS, Partition, TIME_INDEX, Table,
+    ATTRIBUTE_INDEX, Engine, Index, PROCESS, Partition, TIME_INDEX, Table, id_index,
     indexes::{STREAM_COUNTS, minute_counts},
 };
 use crate::{
@@ -197,10 +197,13 @@ pub static LOGS: Table = Table {
         Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.01)" },
         // A filter on the service also accepts the sender's name for it. ClickHouse applies such an `OR` to
         // indexes, but not to the sort key.
-        Index { name: "by_service", column: "auto_service_id", kind: "bloom_filter(0.001)" },
-        Index { name: "by_reported_service", column: "app_service_id", kind: "bloom_filter(0.001)" },
-        // Most attributes occur in the records of a few services.
-        Index { name: "by_attribute_name", column: "attributes", kind: "bloom_filter(0.001)" },
+        id_index("by_service", "auto_service_id"),
+        id_index("by_reported_service", "app_service_id"),
+        id_index("by_pod", "pod_id"),
+        id_index("by_host", "host_id"),
+        // Every LogQL query selects streams, and one for a tag also accepts a label of that name.
+        Index { name: "by_label_value", column: "labels", kind: "bloom_filter(0.001)" },
+        ATTRIBUTE_INDEX,
         // N-grams also find parts of words. An inverted index would be twice as large as the logs. With
         // half this size, up to half of the granules would seem to have a word of five letters.
         Index { name: "by_ngram", column: "body", kind: "ngrambf_v1(4, 8192, 2, 0)" },
