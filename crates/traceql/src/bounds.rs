@@ -8,7 +8,7 @@ use metaflow_query::selection::{Expr as Sql, Literal, Operator, Predicate, field
 
 use crate::{
     expr::Expr,
-    fields::{Derived, Field, Format, Item, Source},
+    fields::{Derived, Field, Format, Item, NAME_PARTS, Source},
     value::{Comparison, Value},
     view::{View, text},
 };
@@ -206,6 +206,32 @@ fn indexed(source: &Source, test: Test<'_>) -> Predicate {
         }
         _ => Predicate::constant(true),
     }
+}
+
+/// What a condition's `name = X` implies for a request's IDs, so that ClickHouse need not build the name of
+/// every row. That only works in a top-level `AND` term.
+pub(crate) fn may_have_name(expr: &Expr, fields: &[Field], view: View) -> Predicate {
+    if let Expr::And(both) = expr {
+        return all(both.iter().map(|it| may_have_name(it, fields, view)).collect());
+    }
+    // It is parsed as `name = X || endpoint = X`, and nothing else has that field.
+    if let Expr::Or(either) = expr
+        && let Expr::Compare(Comparison::Equal, both) = &either[1]
+        && let [Expr::Field(at), Expr::Constant(Value::Text(name))] = &**both
+        && (view != View::Spans && fields[*at] == Field::endpoint() && name.len() < PATTERN_BYTES_MAX)
+    {
+        // Each word is from the operation or the target, and the first is usually a common operation.
+        let word = name.split(' ').skip(1).max_by_key(|it| it.len()).unwrap_or(name);
+        let pattern = format!("%{}%", word.replace(['\\', '%'], "_"));
+        let has_word = |part: Sql| part.compare(Operator::Like, &pattern);
+        let [operation, endpoint, ..] = NAME_PARTS.map(field);
+        return any(vec![
+            Predicate::Exists(endpoint.clone()).negated(),
+            has_word(endpoint),
+            has_word(operation),
+        ]);
+    }
+    Predicate::constant(true)
 }
 
 /// Arithmetic on a missing field has no result.

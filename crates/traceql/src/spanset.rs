@@ -6,7 +6,7 @@ use metaflow_query::language::{Error, SearchGuard};
 use metaflow_query::selection::Predicate;
 
 use crate::{
-    bounds::Bounds,
+    bounds::{Bounds, all, may_have_name},
     expr::{Expr, Record},
     fields::Field,
     trace::{Relation, Trace},
@@ -76,7 +76,10 @@ impl Query {
     pub(crate) fn candidates(&self) -> Test {
         let witness = self.root.witness(&self.fields);
         let [own, of_root]: [Test; 2] = [
-            View::ALL.map(|view| Bounds::of(&witness, &self.fields, view).possible),
+            View::ALL.map(|view| {
+                let possible = Bounds::of(&witness, &self.fields, view).possible;
+                all(vec![may_have_name(&witness, &self.fields, view), possible])
+            }),
             View::ALL.map(|view| Bounds::of_root(&witness, &self.fields, view)),
         ];
         // The two may be about different spans, so only one of them can apply.
