@@ -279,6 +279,8 @@ pub struct Querier<S> {
     ticket: Arc<Ticket>,
     /// `None` for a handle that was not admitted for one query.
     arrival: Option<Instant>,
+    /// If set, it applies to all statements together. Otherwise each has the whole timeout.
+    deadline: Option<Instant>,
     demand: Demand,
     id_cache: Arc<id_sets::Cache>,
     shares_searches: bool,
@@ -303,6 +305,7 @@ impl<S> Clone for Querier<S> {
             admission: Arc::clone(&self.admission),
             ticket: Arc::clone(&self.ticket),
             arrival: self.arrival,
+            deadline: self.deadline,
             demand: self.demand.clone(),
             id_cache: Arc::clone(&self.id_cache),
             shares_searches: self.shares_searches,
@@ -326,6 +329,7 @@ impl<S: QueryBackend> Querier<S> {
             admission: Arc::new(Admission::new(&config)),
             ticket: Ticket::new(0, Principal::system()),
             arrival: None,
+            deadline: None,
             config,
             demand: Demand::default(),
             id_cache: Arc::new(id_sets::Cache::new()),
@@ -482,7 +486,7 @@ impl<S: QueryBackend> Querier<S> {
         let (sql, settings) = (format!("{sql} FORMAT {format}"), self.settings(limits));
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         // The timeout includes queueing and reading time, so a slow reader cannot hold a slot forever.
-        let deadline = Instant::now() + self.config.timeout + GRACE;
+        let deadline = self.deadline();
         let (missing, workload) = (self.missing.clone(), self.workload);
         if workload == Workload::Interactive {
             self.demand.request();

@@ -17,7 +17,8 @@ impl<S: QueryBackend> Querier<S> {
     pub async fn export(&self, export: Export, now_seconds: u32) -> Result<Exported, Error> {
         let is_distributed = self.source.is_distributed();
         let compile = move |store| export.compile(now_seconds, is_distributed, store);
-        self.plan_and_run(compile, |(statement, format)| self.encode(statement, format)).await
+        let querier = self.for_one_query();
+        querier.plan_and_run(compile, |(statement, format)| querier.encode(statement, format)).await
     }
 
     async fn encode(&self, mut statement: Statement, format: Format) -> Result<Exported, Error> {

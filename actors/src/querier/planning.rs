@@ -11,8 +11,9 @@ use metaflow_query::{
     rollup::{Freshness, Progress},
 };
 use metaflow_schema::rollup::INPUT_TABLES;
+use tokio::time::Instant;
 
-use super::{Error, Querier, QueryBackend, Workload};
+use super::{Error, GRACE, Querier, QueryBackend, Workload};
 
 const ATTEMPTS_MAX: usize = 3;
 /// The longest chain of preflights that wait for each other: whether there are spans, which of them may count
@@ -57,9 +58,24 @@ impl<S: QueryBackend> Querier<S> {
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// A handle whose statements share one timeout. A query may take many: preflights, lookups and attempts.
+    pub(super) fn for_one_query(&self) -> Self {
+        Self { deadline: Some(self.deadline()), ..self.clone() }
+    }
+
+    /// When a statement that is submitted now is abandoned.
+    pub(super) fn deadline(&self) -> Instant {
+        self.deadline.unwrap_or_else(|| Instant::now() + self.config.timeout + GRACE)
+    }
+
     /// See [`Progress::is_large`].
     pub(super) fn is_large(&self) -> bool {
         self.source.known_rollup_progress().is_some_and(|it| it.is_large)
+    }
+
+    /// See [`metaflow_query::language::Backend::prefers_whole_minutes`]. Alerts must not be delayed.
+    pub fn prefers_whole_minutes(&self) -> bool {
+        self.is_large() && self.workload == Workload::Interactive
     }
 
     /// Takes the fields of a [`Statement`].

@@ -2,7 +2,6 @@
 
 use metaflow_query::{Compiled, Look, Request, StoreState};
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
 
 use super::{Error, Querier, QueryBackend, Rows, Workload};
 
@@ -18,7 +17,7 @@ impl<S: QueryBackend> Querier<S> {
         let is_distributed = self.source.is_distributed();
         let is_rule = self.workload == Workload::Rules;
         // For a rule, the added lower bound would also cut off the rows after its evaluation time.
-        let (mut look, started) = ((!is_rule).then(Look::default), Instant::now());
+        let (mut look, querier) = ((!is_rule).then(Look::default), &self.for_one_query());
         loop {
             let (sql, database, timezone) =
                 (sql.to_owned(), database.map(str::to_owned), timezone.map(str::to_owned));
@@ -30,16 +29,13 @@ impl<S: QueryBackend> Querier<S> {
             };
             let run = |compiled| async move {
                 let narrowed = if let Compiled::Select(it) = &compiled { it.narrowed } else { None };
-                Ok((self.run_compiled(compiled).await?, narrowed))
+                Ok((querier.run_compiled(compiled).await?, narrowed))
             };
-            let (mut rows, narrowed) = self.plan_and_run(compile, run).await?;
+            let (mut rows, narrowed) = querier.plan_and_run(compile, run).await?;
             let Some(narrowed) = narrowed else { return Ok(rows) };
             let found = rows.count().await?;
             if narrowed.is_complete(found) {
                 return Ok(rows);
-            }
-            if started.elapsed() >= self.config.timeout {
-                return Err(Error::TimedOut(self.config.timeout));
             }
             look = narrowed.widen(found);
         }

@@ -20,6 +20,8 @@ struct FakeBackend {
     /// Responses wait while a test holds this for writing.
     gate: tokio::sync::RwLock<()>,
     progress: Mutex<Option<Progress>>,
+    /// How long each response takes.
+    latency: Mutex<Option<Duration>>,
 }
 
 impl QueryBackend for FakeBackend {
@@ -44,6 +46,10 @@ impl QueryBackend for FakeBackend {
         };
         stream::once(async {
             drop(self.gate.read().await);
+            let latency = *self.latency.lock().unwrap();
+            if let Some(latency) = latency {
+                tokio::time::sleep(latency).await;
+            }
             body
         })
         .flatten()
@@ -303,6 +309,17 @@ async fn queries_share_the_lookup_of_a_name() {
     let count = |text: &str| queries.iter().filter(|(sql, _)| sql.contains(text)).count() as u64;
     assert_eq!(count("WITH ([(13,7),(12,9)]) AS s0"), 5);
     assert!(count("'shop'") <= 1 + start.elapsed().as_secs() / id_sets::NAME_TTL.as_secs());
+}
+
+#[tokio::test]
+async fn the_timeout_applies_to_all_statements_of_a_query_together() {
+    let mut querier = querier(Some(Ok(b"[\"a\",\"b\"]\n[\"UInt64\",\"String\"]\n[1,\"[7]\"]\n"))).await;
+    querier.config.timeout = Duration::from_secs(1);
+    *querier.source.latency.lock().unwrap() = Some(Duration::from_millis(800));
+    let lookups = "endpoint = 'a' AND request_domain = 'b' AND request_type = 'c' AND version = 'd'";
+    let result =
+        querier.all_rows(&format!("SELECT flow_id, request_resource FROM l7_flow_log WHERE {lookups}")).await;
+    assert!(matches!(result, Err(Error::TimedOut(_))), "{result:?}");
 }
 
 #[tokio::test]

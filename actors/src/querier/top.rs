@@ -2,12 +2,12 @@
 //!
 //! Joins four selections: rates, errors and latencies, callers, pending requests, and, from the flows,
 //! services whose traffic is encrypted and cannot be parsed. All read metrics, so that rollups can serve
-//! them: the request log is far larger, expires sooner, and may have had rows deleted.
+//! them: the request log is far larger, expires sooner, and may have had rows deleted. On a large fleet, the
+//! ranges are rounded so that only the open minutes come from raw rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metaflow_api::query::ServiceStats;
-use metaflow_api::query::is_service_name;
+use metaflow_api::query::{ServiceStats, TopRequest, is_service_name};
 use metaflow_query::selection::{Aggregate, Expr, ExprKind, Operator, Selection, TimeRange, field};
 
 use super::{Error, Querier, QueryBackend, Rows};
@@ -35,10 +35,24 @@ pub struct Top {
     pub notes: Vec<String>,
 }
 
+/// The time that each selection covers.
+#[derive(Debug, PartialEq)]
+struct Ranges {
+    rates: TimeRange,
+    callers: TimeRange,
+    pending: TimeRange,
+    encrypted: TimeRange,
+}
+
 impl<S: QueryBackend> Querier<S> {
     /// The services that were active in the last `seconds`, or in those `until` a time.
     pub async fn top(&self, seconds: u32, until: Option<u32>, now_seconds: u32) -> Result<Top, Error> {
-        let [rates, callers, pending, encrypted] = selections(seconds, until, now_seconds);
+        let large = self.source.rollup_progress().await.filter(|it| it.is_large);
+        let ranges = match large.filter(|_| until.is_none() && seconds >= 60) {
+            Some(progress) => Ranges::rounded(seconds, progress.minutes_until, now_seconds),
+            None => Ranges::exact(seconds, until, now_seconds),
+        };
+        let [rates, callers, pending, encrypted] = selections(&ranges);
         let with_notes = async {
             let mut rows: Rows<(_, _, _, _, _, _, _, u32)> = self.select(rates, now_seconds).await?;
             Ok((rows.collect().await?, rows.notes))
@@ -54,39 +68,62 @@ impl<S: QueryBackend> Querier<S> {
     }
 }
 
-fn selections(seconds: u32, until: Option<u32>, now: u32) -> [Selection; 4] {
+impl Ranges {
+    fn exact(seconds: u32, until: Option<u32>, now: u32) -> Self {
+        let stored_until = now.saturating_sub(DELAY_SECONDS);
+        let end = until.map_or(stored_until, |until| until.min(stored_until));
+        let window = TimeRange::between(u64::from(end.saturating_sub(seconds)) + 1, end.into());
+        let latest = |seconds: u32| TimeRange {
+            from: Some(u64::from(until.unwrap_or(now).saturating_sub(seconds)) + 1),
+            to: until.map(u64::from),
+        };
+        let pending = latest(seconds.max(PENDING_SECONDS));
+        Self { rates: window, callers: window, pending, encrypted: latest(seconds) }
+    }
+
+    /// Starts with a whole minute. Names come from the last minutes before `closed_until`, unless the job is
+    /// behind.
+    fn rounded(seconds: u32, closed_until: u32, now: u32) -> Self {
+        let Self { rates, pending, .. } = Self::exact(seconds, None, now);
+        // The planner would read a window of over an hour by the minute, and miss its last seconds.
+        let slack = if seconds + 59 > TopRequest::SECONDS_MAX { 59 } else { 0 };
+        let rates = TimeRange { from: rates.from.map(|it| (it + slack) / 60 * 60), ..rates };
+        // No minute boundary is left out. With an end, it shares the preflights of the rates.
+        let pending =
+            TimeRange { from: pending.from.map(|it| it.next_multiple_of(60)), to: Some(now.into()) };
+        let closed_until = u64::from(closed_until);
+        let names = match rates.from.filter(|from| *from <= closed_until && closed_until > 0) {
+            Some(from) => TimeRange::between(from.min(closed_until.saturating_sub(60)), closed_until - 1),
+            None => rates,
+        };
+        Self { rates, callers: names, pending, encrypted: names }
+    }
+}
+
+fn selections(ranges: &Ranges) -> [Selection; 4] {
     let protocol = || field("l7_protocol").enum_name();
     let by_service = |table: &str, range: TimeRange| {
         Selection::new(table).range(range).group_by([field("auto_service_1"), protocol()])
-    };
-    let window = window(seconds, until.map_or(now, |until| now.min(until.saturating_add(DELAY_SECONDS))));
-    let latest = |seconds: u32| TimeRange {
-        from: Some(u64::from(until.unwrap_or(now).saturating_sub(seconds)) + 1),
-        to: until.map(u64::from),
     };
     let sum = |metric: &str| Aggregate::Sum(metric.into());
     let latency = |level| Aggregate::Quantile { metric: "rrt".into(), level };
     let pending = Expr::from(Aggregate::Max("pending".into()));
     [
-        by_service("application_map", window)
+        by_service("application_map", ranges.rates)
             .select(["request", "error", "timeout"].map(sum))
             .select([0.5, 0.95].map(latency))
             .select([ExprKind::Seconds]),
-        by_service("application_map", window).group_by([field("auto_service_0")]).select([sum("request")]),
-        by_service("application_map", latest(seconds.max(PENDING_SECONDS)))
+        by_service("application_map", ranges.callers)
+            .group_by([field("auto_service_0")])
+            .select([sum("request")]),
+        by_service("application_map", ranges.pending)
             .select([pending.clone()])
             .having(pending.compare(Operator::Greater, 0)),
-        by_service("network_map", latest(seconds))
+        by_service("network_map", ranges.encrypted)
             .filter(protocol().equals(ENCRYPTED_PROTOCOL))
             .group_by([field("auto_service_0")])
             .select([sum("byte")]),
     ]
-}
-
-/// The last `seconds` whose rows have been stored.
-fn window(seconds: u32, now: u32) -> TimeRange {
-    let end = now.saturating_sub(DELAY_SECONDS);
-    TimeRange::between(u64::from(end.saturating_sub(seconds)) + 1, end.into())
 }
 
 fn join(rates: Rates, callers: Callers, pending: Pending, encrypted: Callers) -> Vec<ServiceStats> {
@@ -168,15 +205,27 @@ mod tests {
 
     #[test]
     fn rates_leave_out_the_seconds_that_are_not_stored_yet() {
-        let [rates, ..] = selections(10, None, 1_000);
-        assert_eq!((rates.range.from, rates.range.to), (Some(984), Some(993)));
-        let [rates, ..] = selections(10, Some(500), 1_000);
-        assert_eq!((rates.range.from, rates.range.to), (Some(491), Some(500)));
+        assert_eq!(Ranges::exact(10, None, 1_000).rates, TimeRange::between(984, 993));
+        assert_eq!(Ranges::exact(10, Some(500), 1_000).rates, TimeRange::between(491, 500));
+    }
+
+    #[test]
+    fn rounded_ranges_keep_the_latest_requests_and_every_count_of_pending_ones() {
+        let range = TimeRange::between;
+        let (rates, pending) = (range(900, 993), range(960, 1_000));
+        // The job is on time, about to close a minute, and behind.
+        for (closed_until, names) in [(960, range(900, 959)), (900, range(840, 899)), (840, rates)] {
+            let expected = Ranges { rates, callers: names, pending, encrypted: names };
+            assert_eq!(Ranges::rounded(60, closed_until, 1_000), expected);
+        }
+        assert_eq!(Ranges::rounded(3_600, 4_560, 4_600).rates, range(1_020, 4_593));
+        // The count of the boundary that has just passed may not be stored yet.
+        assert_eq!(Ranges::rounded(60, 900, 965).pending, range(900, 965));
     }
 
     #[test]
     fn each_request_is_counted_once_and_only_in_metrics() {
-        for selection in selections(60, None, 1_700_000_000) {
+        for selection in selections(&Ranges::exact(60, None, 1_700_000_000)) {
             let statement = selection.compile(&crate::querier::request_at(1_700_000_000)).unwrap();
             let reads = statement.reads.concat();
             assert!(reads.contains("flow_metrics") && !reads.contains("l7_flow_log"), "{reads}");

@@ -55,6 +55,31 @@ async fn a_rate_leaves_out_the_time_before_the_first_data() {
 }
 
 #[tokio::test]
+async fn top_starts_with_a_whole_minute_on_a_large_fleet_and_still_has_the_open_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // Ten requests a second. Three are pending when the open minute starts.
+    for (table, time) in [("1s", "second"), ("1m", "intDiv(second, 60) * 60")] {
+        let insert = format!(
+            "INSERT INTO flow_metrics.`application_map.{table}` (time, start_second, server_key, client_key, \
+             observation_point, auto_service_type_0, ip_0, request, pending) SELECT toDateTime({time}), \
+             second - {time}, 1000, 5, 4, 255, toIPv6('10.0.0.1'), 10, 3 * (second = {NEW_YEAR} - 60) \
+             FROM (SELECT {NEW_YEAR} - 180 + number AS second FROM numbers(170))"
+        );
+        store.rows(&insert).await.unwrap();
+    }
+    assert!(kit::roll_up_large(&store, NEW_YEAR - 60).await.progress.is_large);
+    let (_supervisor, querier) = kit::querier(store.clone()).await;
+    for (seconds, until, covered) in [(60, None, 104), (30, None, 30), (60, Some(NEW_YEAR - 20), 60)] {
+        let top = Box::pin(querier.top(seconds, until, NEW_YEAR - 10)).await.unwrap();
+        let [service] = &top.services[..] else { panic!("{top:?}") };
+        assert_eq!((top.seconds, service.requests, service.pending), (covered, 10 * u64::from(covered), 3));
+        assert_eq!(Vec::from_iter(&service.callers), ["10.0.0.1"]);
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn a_minutes_active_flows_are_not_the_sum_of_its_seconds() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
