@@ -45,6 +45,8 @@ const MINUTE_ROWS_DELAY: i64 = 30;
 const HOUR_ROWS_DELAY: i64 = 600;
 /// Longer spans read per-minute rows if their samples are whole minutes apart.
 const SECOND_ROWS_SPAN_MAX: i64 = 7_200;
+/// From this length on, the time that whole minutes leave out is within a range's rounding.
+const LONG_RANGE_MIN: i64 = (MINUTE + MINUTE_ROWS_DELAY) * ROUNDING_DIVISOR;
 /// A range of which only the last interval counts is divided into about this many, or into minutes.
 const INTERVALS_FOR_LAST: i64 = DAY / MINUTE;
 /// Maximum samples per series.
@@ -89,7 +91,7 @@ pub(crate) fn has_metric(name: &str) -> bool {
 }
 
 pub(crate) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
-    let Some(grid) = Grid::new(fetch, store.now_ms / 1_000, store.backend.retention()) else { return Ok(()) };
+    let Some(grid) = Grid::of(store, fetch) else { return Ok(()) };
     // Grouping by client also decides whose observations count.
     let is_needed = |label: &str| fetch.needed != Needed::Summed || label == "client";
     for family in &FAMILIES {
@@ -103,11 +105,19 @@ pub(crate) fn select(store: Store<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>
     Ok(())
 }
 
-/// What a fetch lacks because it starts before the retention of minutes.
+/// What a fetch lacks because it starts before the retention of minutes, or ends with a whole minute.
 pub(super) fn caveats(store: Store<'_>, fetch: &Fetch<'_>) -> Vec<String> {
     let (now, retention) = (store.now_ms / 1_000, store.backend.retention());
+    let matches =
+        |it: &&_| matches!(Scan::new(it, fetch.matchers, fetch.named_labels, |_| true), Ok(Some(_)));
+    let mut families = FAMILIES.iter().filter(matches);
     let is_old = |grid: &Grid| grid.interval != "1s" && grid.from < first_minute(retention, now);
-    let Some(grid) = Grid::new(fetch, now, retention).filter(is_old) else { return vec![] };
+    let Some(grid) = Grid::of(store, fetch).filter(is_old) else {
+        let note =
+            "on a fleet this large, a rate over 15 minutes or more leaves out up to its last 90 seconds";
+        let is_cut = reads_whole_minutes(store, fetch) && families.next().is_some();
+        return Vec::from_iter(is_cut.then(|| note.to_owned()));
+    };
     let rounding = match (grid.lead / MINUTE, ((fetch.end_ms / 1_000).min(now) - grid.to) / MINUTE) {
         (..=0, ..=0) => "read by whole hours".to_owned(),
         (minutes, ..=0) => format!("read by whole hours, with {minutes} min before its start"),
@@ -119,14 +129,29 @@ pub(super) fn caveats(store: Store<'_>, fetch: &Fetch<'_>) -> Vec<String> {
         (_, "1h") => format!("the agents' metrics are {rounding}"),
         _ => "the agents' metrics lack that time; ranges of two hours or more read hourly rollups".to_owned(),
     };
-    let matches =
-        |it: &&_| matches!(Scan::new(it, fetch.matchers, fetch.named_labels, |_| true), Ok(Some(_)));
-    let families = FAMILIES.iter().filter(matches);
     families.map(|it| format!("the query starts before the retention of minutes, so {}", lacks(it))).collect()
+}
+
+/// Whether a fetch is for a single rate that is long enough to do without the open minute, as those of a
+/// dashboard's tables are. They then also share their statements, whichever second they arrive in.
+fn reads_whole_minutes(store: Store<'_>, fetch: &Fetch<'_>) -> bool {
+    let is_single_rate = fetch.function == Some(Window::Rate) && width_of(fetch) == WIDTH_OF_ENDS;
+    is_single_rate && fetch.range_ms >= LONG_RANGE_MIN * 1_000 && store.backend.prefers_whole_minutes()
+}
+
+/// The seconds in which a search looks for traffic.
+fn searched_range(store: Store<'_>, &Search { start_ms, mut end_ms, .. }: &Search<'_>) -> TimeRange {
+    let complete_ms = floor(store.now_ms / 1_000 - MINUTE_ROWS_DELAY, MINUTE) * 1_000;
+    if end_ms.min(store.now_ms) - start_ms >= LONG_RANGE_MIN * 1_000 && store.backend.prefers_whole_minutes()
+    {
+        end_ms = end_ms.min(complete_ms - 1);
+    }
+    seconds(start_ms - MINUTE * 1_000, end_ms)
 }
 
 pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Labels>) -> Result<(), Error> {
     let (is_series, mut listed) = (search.wanted == Wanted::Series, vec![]);
+    let range = searched_range(store, search);
     for family in &FAMILIES {
         let Some(scan) = Scan::new(family, search.matchers, search.named_labels, |_| is_series)? else {
             continue;
@@ -141,7 +166,6 @@ pub(super) fn search(store: Store<'_>, search: &Search<'_>, each: Each<'_, Label
             }
             listed.extend((is_column && !family.stands_in_for_spans()).then_some(rows));
         }
-        let range = seconds(search.start_ms - MINUTE * 1_000, search.end_ms);
         let scan = if scan.columns.is_empty() { scan } else { scan.without_reported(store, family, range)? };
         let mut found = |values: &[String]| {
             let suggested = family.shape.labels().filter(|_| search.wanted == Wanted::Names);
@@ -348,8 +372,12 @@ impl<'a> Scan<'a> {
 }
 
 impl Grid {
+    fn of(store: Store<'_>, fetch: &Fetch<'_>) -> Option<Self> {
+        Self::new(fetch, store.now_ms / 1_000, store.backend.retention(), reads_whole_minutes(store, fetch))
+    }
+
     /// The coarsest grid that serves the fetch. `None` if it covers no complete interval.
-    fn new(fetch: &Fetch<'_>, now: i64, retention: Retention) -> Option<Self> {
+    fn new(fetch: &Fetch<'_>, now: i64, retention: Retention, is_by_minute: bool) -> Option<Self> {
         // These counters never fall, so their `delta` is their `increase`.
         let as_increase = Fetch { function: Some(Window::Increase), origin_ms: None, ..*fetch };
         let fetch = if fetch.function == Some(Window::Delta) { &as_increase } else { fetch };
@@ -362,7 +390,7 @@ impl Grid {
         // The margin is for partitions that expire while the query runs.
         let has_seconds = from >= retention.first_second(&APPLICATION_MAP_1S, now) + MINUTE;
         let has_minutes = from >= first_minute(retention, now);
-        let needs_seconds = width < MINUTE || end - from <= SECOND_ROWS_SPAN_MAX;
+        let needs_seconds = width < MINUTE || end - from <= SECOND_ROWS_SPAN_MAX && !is_by_minute;
         let (interval, unit, delay) = if needs_seconds && has_seconds {
             ("1s", 1, SECOND_ROWS_DELAY)
         } else if !has_minutes && (width.min(range) >= HOUR || range >= 2 * HOUR) {
@@ -463,7 +491,7 @@ mod tests {
             origin_ms: matches!(function, Window::Last | Window::Irate).then_some(start_ms),
             function: Some(function),
         };
-        Grid::new(&fetch, NOW, Retention::default()).map(|grid| Grid {
+        Grid::new(&fetch, NOW, Retention::default(), false).map(|grid| Grid {
             from: NOW - grid.from,
             to: NOW - grid.to,
             ..grid

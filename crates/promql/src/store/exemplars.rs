@@ -9,7 +9,7 @@ use std::{
 use metaflow_query::language::{Each, Error, Labels, NAME, text, unexpected_row};
 use metaflow_query::{
     Selection,
-    selection::{Aggregate, Operator, Predicate, Step, field},
+    selection::{Aggregate, Expr, Literal, Step, field},
 };
 use metaflow_schema::catalog::REQUESTS;
 use serde_json::Value;
@@ -110,16 +110,15 @@ fn slow_requests(
         return Ok(());
     }
 
-    let is_slowest = slowest.iter().map(|(start, latency_us)| {
-        Predicate::All(vec![
-            field("time").compare(Operator::GreaterEqual, *start),
-            field("time").compare(Operator::Less, start + width),
-            field("rrt").equals(*latency_us),
-        ])
-    });
+    // One list of intervals with their latencies is several times cheaper than a condition for each.
+    let number = |value: i64| Expr::from(Literal::from(value));
+    let interval = Expr::call("toUInt64", [Expr::call("intDiv", [field("time"), number(width)])]);
+    let pair = Expr::call("bitOr", [Expr::call("bitShiftLeft", [interval, number(32)]), field("rrt")]);
+    let pairs = slowest.iter().map(|(start, latency_us)| (start / width).unsigned_abs() << 32 | latency_us);
     // The latency picks the observation, whichever side counts.
     let candidates = rows(REQUEST_LOG)
-        .filter(Predicate::Any(is_slowest.collect()))
+        .filter(field("rrt").is_in(slowest.values().copied()))
+        .filter(pair.is_in(pairs))
         .select(scan.keys())
         .select(["time", "end_time", "trace_id", "_id"].map(field));
     store.rows(candidates, &mut |row| {

@@ -44,6 +44,8 @@ pub(crate) struct Blocking {
     settings: Option<watch::Receiver<Settings>>,
     runtime: Handle,
     canceled: CancellationToken,
+    /// Decided once, so that all selectors of a query cover the same time.
+    prefers_whole_minutes: bool,
     /// Why the querier interrupted the evaluation.
     error: Cell<Option<querier::Error>>,
 }
@@ -127,7 +129,8 @@ pub(crate) async fn evaluate<T: Send + 'static>(
         let thread = spawn_blocking(move || {
             // Held here, because the thread outlives a canceled request until it notices.
             let _permit = permit;
-            let backend = Blocking { querier, settings, runtime, canceled, error: Cell::new(None) };
+            let (prefers_whole_minutes, error) = (querier.prefers_whole_minutes(), Cell::new(None));
+            let backend = Blocking { querier, settings, runtime, canceled, prefers_whole_minutes, error };
             let result = Regex::with_budget(Regex::QUERY_BUDGET_BYTES, || serve(&backend));
             let result = result.ok_or(Failure::UnknownEndpoint)?;
             result.map_err(|error| backend.error.take().map_or(Failure::Language(error), Failure::Querier))
@@ -226,6 +229,10 @@ impl Backend for Blocking {
 
     fn retention(&self) -> metaflow_schema::retention::Retention {
         self.querier.retention()
+    }
+
+    fn prefers_whole_minutes(&self) -> bool {
+        self.prefers_whole_minutes
     }
 
     fn is_recorded(&self, metric: &str) -> bool {
