@@ -155,9 +155,16 @@ impl Store {
 
     /// Gives restored tables this node's retention, and lets their rows expire again.
     pub async fn resume_expiry(&self, node_id: u16, retention: Retention) -> Result<(), Error> {
+        // An older backup is still getting new indexes. A change of the TTL would time out behind those.
+        self.wait_for_mutations("build the new indexes").await?;
         self.apply_retention(node_id, retention).await?;
-        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
         // Until then, each part has the time at which it would have expired under the old retention.
+        self.wait_for_mutations("apply the retention").await?;
+        self.switch_expiry("START").await
+    }
+
+    async fn wait_for_mutations(&self, purpose: &str) -> Result<(), Error> {
+        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
         let pending = format!(
             "SELECT latest_fail_reason FROM system.mutations WHERE NOT is_done AND {SYSTEM_NAME} IN ({}) \
              ORDER BY 1",
@@ -165,11 +172,11 @@ impl Store {
         );
         while let Some(failure) = self.rows(&pending).await?.concat().pop() {
             if !failure.is_empty() {
-                return Err(Error::Setup(format!("failed to apply the retention: {failure}")));
+                return Err(Error::Setup(format!("failed to {purpose}: {failure}")));
             }
             sleep(POLL_INTERVAL).await;
         }
-        self.switch_expiry("START").await
+        Ok(())
     }
 
     async fn switch_expiry(&self, action: &str) -> Result<(), Error> {
