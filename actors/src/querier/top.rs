@@ -18,6 +18,9 @@ const PENDING_SECONDS: u32 = 70;
 /// Rows reach the store this much later than their requests end. Rates leave those seconds out.
 const DELAY_SECONDS: u32 = metaflow_schema::rows::BUFFER_SECONDS + 2;
 
+/// How far the rollups may be behind for names to come from them alone.
+const LAG_SECONDS_MAX: u64 = 120;
+
 /// The protocol of flows whose requests cannot be parsed.
 const ENCRYPTED_PROTOCOL: &str = "TLS";
 
@@ -85,17 +88,18 @@ impl Ranges {
     /// behind.
     fn rounded(seconds: u32, closed_until: u32, now: u32) -> Self {
         let Self { rates, pending, .. } = Self::exact(seconds, None, now);
-        // The planner would read a window of over an hour by the minute, and miss its last seconds.
-        let slack = if seconds + 59 > TopRequest::SECONDS_MAX { 59 } else { 0 };
-        let rates = TimeRange { from: rates.from.map(|it| (it + slack) / 60 * 60), ..rates };
+        // The planner would read an earlier start by the minute, and miss the last seconds.
+        let earliest = u64::from(now.saturating_sub(TopRequest::SECONDS_MAX)).next_multiple_of(60);
+        let rates = TimeRange { from: rates.from.map(|it| earliest.max(it / 60 * 60)), ..rates };
         // No minute boundary is left out. With an end, it shares the preflights of the rates.
         let pending =
             TimeRange { from: pending.from.map(|it| it.next_multiple_of(60)), to: Some(now.into()) };
         let closed_until = u64::from(closed_until);
-        let names = match rates.from.filter(|from| *from <= closed_until && closed_until > 0) {
-            Some(from) => TimeRange::between(from.min(closed_until.saturating_sub(60)), closed_until - 1),
-            None => rates,
-        };
+        let names =
+            match rates.from.filter(|_| closed_until >= 60 && closed_until + LAG_SECONDS_MAX >= now.into()) {
+                Some(from) => TimeRange::between(from.min(closed_until - 60), closed_until - 1),
+                None => rates,
+            };
         Self { rates, callers: names, pending, encrypted: names }
     }
 }
@@ -219,6 +223,7 @@ mod tests {
             assert_eq!(Ranges::rounded(60, closed_until, 1_000), expected);
         }
         assert_eq!(Ranges::rounded(3_600, 4_560, 4_600).rates, range(1_020, 4_593));
+        assert_eq!(Ranges::rounded(3_600, 3_000, 4_600).callers, range(1_020, 4_593));
         // The count of the boundary that has just passed may not be stored yet.
         assert_eq!(Ranges::rounded(60, 900, 965).pending, range(900, 965));
     }

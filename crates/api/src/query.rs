@@ -234,7 +234,7 @@ pub struct TopResponse {
     pub seconds: u32,
     /// Busiest first.
     pub services: Vec<ServiceStats>,
-    /// Set if the range was rounded, some requests may count twice, or late ones may not count yet.
+    /// Caveats, such as that some requests may count twice, or that late ones may not count yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

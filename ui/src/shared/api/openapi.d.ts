@@ -4082,7 +4082,7 @@ export interface components {
             seconds: number;
             /** @description Busiest first. */
             services: components["schemas"]["ServiceStats"][];
-            /** @description Set if the range was rounded, some requests may count twice, or late ones may not count yet. */
+            /** @description Caveats, such as that some requests may count twice, or that late ones may not count yet. */
             warning?: string | null;
         };
         TraceRequest: {
