@@ -137,14 +137,17 @@ fn join(rates: Rates, callers: Callers, pending: Pending, encrypted: Callers) ->
         (stats.requests, stats.errors) = (requests, errors.saturating_add(timeouts));
         (stats.p50_us, stats.p95_us) = (p50, p95);
     }
+    // Callers and flows may be from an earlier time than the rates.
+    let mut parsed = BTreeSet::new();
     for (service, protocol, caller, _) in callers {
+        parsed.insert(service.clone());
         services.entry((service, protocol)).and_modify(|stats| stats.callers.extend([caller]));
     }
     // Pending requests may be all that a hung service has.
     for (service, protocol, pending) in pending {
         services.entry((service, protocol)).or_default().pending = pending;
     }
-    let parsed: BTreeSet<String> = services.keys().map(|(service, _)| service.clone()).collect();
+    parsed.extend(services.keys().map(|(service, _)| service.clone()));
     for (service, protocol, caller, _) in encrypted {
         if is_service_name(&service) && !parsed.contains(&service) {
             let stats = services.entry((service, protocol)).or_default();
@@ -205,6 +208,12 @@ mod tests {
             ServiceStats { is_unparsed: true, callers: callers(), ..named("shop", "TLS") },
         ];
         assert_eq!(services, expected);
+    }
+
+    #[test]
+    fn a_service_that_has_just_gone_idle_is_not_taken_for_encrypted() {
+        let row = |protocol: &str| vec![("web".to_owned(), protocol.to_owned(), "curl".to_owned(), 5)];
+        assert_eq!(join(vec![], row("HTTP"), vec![], row(ENCRYPTED_PROTOCOL)), []);
     }
 
     #[test]
