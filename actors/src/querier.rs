@@ -400,7 +400,8 @@ impl<S: QueryBackend> Querier<S> {
         work: impl FnOnce() -> Result<T, metaflow_query::Error> + Send + 'static,
     ) -> Result<T, Error> {
         let pool = &self.pools().compilers;
-        let permit = tokio::time::timeout(self.config.timeout, self.acquire(pool)).await;
+        let deadline = self.deadline().min(Instant::now() + self.config.timeout);
+        let permit = tokio::time::timeout_at(deadline, self.acquire(pool)).await;
         let permit = permit.map_err(|_| admission::busy(pool))??;
         let compiled = spawn_blocking(move || {
             // Held here, because the thread keeps working when the caller disconnects.
