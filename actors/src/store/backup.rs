@@ -29,6 +29,9 @@ const RANGE_MAX: u32 = 4_095;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A statement is given up when its server has not reported on it for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// ClickHouse repeats a mutation that has failed, such as for lack of memory.
+const MUTATION_FAILURE_TIMEOUT: Duration = Duration::from_secs(120);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 /// Far above the largest page of a node's state.
 const PAGE_BYTES_MAX: usize = 64 << 20;
 /// The name that a [`StateTable`] has in a backup.
@@ -166,17 +169,36 @@ impl Store {
     async fn wait_for_mutations(&self, purpose: &str) -> Result<(), Error> {
         let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
         let pending = format!(
-            "SELECT latest_fail_reason FROM system.mutations WHERE NOT is_done AND {SYSTEM_NAME} IN ({}) \
-             ORDER BY 1",
+            "SELECT sum(parts_to_do), max(latest_fail_time), argMax(latest_fail_reason, latest_fail_time) \
+             FROM system.mutations WHERE NOT is_done AND {SYSTEM_NAME} IN ({}) HAVING count() > 0",
             names.join(", ")
         );
-        while let Some(failure) = self.rows(&pending).await?.concat().pop() {
-            if !failure.is_empty() {
-                return Err(Error::Setup(format!("failed to {purpose}: {failure}")));
+        let (started, mut last_progress, mut last_logged) = (Instant::now(), Instant::now(), Instant::now());
+        let (mut known_parts, mut known_failure) = (String::new(), String::new());
+        loop {
+            let failure = match self.rows(&pending).await.map(|mut rows| rows.pop()) {
+                Ok(None) => return Ok(()),
+                Ok(Some(cells)) => {
+                    let [parts, failed_at, reason] = row(cells)?;
+                    if last_logged.elapsed() >= PROGRESS_INTERVAL {
+                        tracing::info!(parts_left = %parts, "waiting for ClickHouse to {purpose}");
+                        last_logged = Instant::now();
+                    }
+                    if reason.is_empty() || parts != known_parts {
+                        last_progress = Instant::now();
+                    }
+                    // The reason also stays while another attempt is going well.
+                    let has_failed_again = !reason.is_empty() && failed_at != known_failure;
+                    (known_parts, known_failure) = (parts, failed_at);
+                    has_failed_again.then(|| Error::Setup(format!("failed to {purpose}: {reason}")))
+                }
+                Err(error) => Some(error),
+            };
+            if let Some(error) = failure.filter(|_| last_progress.elapsed() >= MUTATION_FAILURE_TIMEOUT) {
+                return Err(error);
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(poll_interval(started)).await;
         }
-        Ok(())
     }
 
     async fn switch_expiry(&self, action: &str) -> Result<(), Error> {
@@ -195,7 +217,7 @@ impl Store {
             format!("SELECT status, error, total_size, compressed_size FROM system.backups WHERE id = {id}");
         let (started, mut last_report) = (Instant::now(), Instant::now());
         loop {
-            sleep((started.elapsed() / 10).clamp(POLL_INTERVAL / 5, 20 * POLL_INTERVAL)).await;
+            sleep(poll_interval(started)).await;
             let cells = match self.rows(&status).await {
                 Err(_) if last_report.elapsed() < SILENCE_TIMEOUT => continue,
                 rows => rows?.pop().ok_or_else(|| Error::Setup("ClickHouse has restarted".to_owned()))?,
@@ -210,6 +232,11 @@ impl Store {
             }
         }
     }
+}
+
+/// Grows with the time that some work has already taken.
+fn poll_interval(started: Instant) -> Duration {
+    (started.elapsed() / 10).clamp(POLL_INTERVAL / 5, 20 * POLL_INTERVAL)
 }
 
 impl BackupLocation {

@@ -57,7 +57,7 @@ impl Store {
                 applied.overridden.push((signal, days, number(&node)?));
             }
         }
-        let definitions = self.definitions().await?;
+        let (definitions, mut failure) = (self.definitions().await?, None);
         for table in TABLES {
             let (Some(days), name) = (retention.table_days(table), qualified(table)) else { continue };
             let Some((_, definition)) = definitions.iter().find(|(known, _)| *known == name) else {
@@ -66,13 +66,14 @@ impl Store {
             match ttl_days(definition) {
                 None if definition.contains(" TTL ") => applied.custom.push(table.name),
                 Some(current) if current == days => {}
-                before => {
-                    self.set_ttl(&name, days).await?;
-                    tracing::info!(table = table.name, before, days, "changed the retention");
-                }
+                before => match self.set_ttl(&name, days).await {
+                    Ok(()) => tracing::info!(table = table.name, before, days, "changed the retention"),
+                    // One busy table must not leave the others to expire under a shorter setting.
+                    Err(error) => failure = failure.or(Some(error)),
+                },
             }
         }
-        Ok(applied)
+        failure.map_or(Ok(applied), Err)
     }
 
     /// Forgets the settings of nodes that have been gone for [`SETTING_DAYS`]. After an outage of the whole
