@@ -5,14 +5,16 @@
 
 use std::{
     collections::HashMap,
+    num::NonZeroUsize,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use lru::LruCache;
 use metaflow_query::{
     Limits, Statement,
     encoded::{Cell, Encoded},
-    names::{NameRow, Names},
+    names::{NameId, NameRow, Names},
 };
 use tokio::time::Instant;
 
@@ -28,6 +30,11 @@ const SHAPES_MAX: usize = 4_096;
 /// How long the queries that arrived together can share a lookup.
 const NAMES_TTL: Duration = Duration::from_secs(5);
 const CACHED_BYTES_MAX: usize = 64 << 10;
+/// Enough for the services, hosts and pods of the reference fleet, and the endpoints that its pages show.
+const KEYS_MAX: NonZeroUsize = NonZeroUsize::new(32_768).unwrap();
+const KEY_BYTES_MAX: usize = 256;
+/// An ID keeps its key, unless another region loses both its store and its nodes' disks, and starts anew.
+const KEY_TTL: Duration = Duration::from_secs(600);
 
 /// What all handles of a querier share.
 pub(super) struct Decoder {
@@ -35,7 +42,12 @@ pub(super) struct Decoder {
     failed_shapes: Mutex<HashMap<u64, Instant>>,
     /// Takes at most 10 MiB.
     lookups: LookupCache<Found, 128>,
+    /// Takes at most 13 MiB.
+    keys: Mutex<Keys>,
 }
+
+/// The key of each ID, and when it was looked up.
+type Keys = LruCache<NameId, (String, Instant)>;
 
 #[derive(Clone)]
 struct Found(Arc<[NameRow]>, MissingShards);
@@ -64,7 +76,28 @@ impl Cached for Found {
 
 impl Decoder {
     pub(super) fn new() -> Self {
-        Self { failed_shapes: Mutex::default(), lookups: LookupCache::new(NAMES_TTL) }
+        let keys = Mutex::new(LruCache::sparse(KEYS_MAX));
+        Self { failed_shapes: Mutex::default(), lookups: LookupCache::new(NAMES_TTL), keys }
+    }
+
+    fn add_known_keys(&self, names: &mut Names) {
+        let mut keys = self.keys();
+        for (kind, id) in Vec::from_iter(names.without_keys()) {
+            if let Some((key, _)) = keys.get(&(kind, id)).filter(|(_, time)| time.elapsed() < KEY_TTL) {
+                names.add_key((kind, key.clone(), id, vec![]));
+            }
+        }
+    }
+
+    fn record_keys(&self, rows: &[NameRow]) {
+        let mut keys = self.keys();
+        for (kind, key, id, _) in rows.iter().filter(|(_, key, ..)| key.len() <= KEY_BYTES_MAX) {
+            keys.put((*kind, *id), (key.clone(), Instant::now()));
+        }
+    }
+
+    fn keys(&self) -> MutexGuard<'_, Keys> {
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_worthwhile(&self, encoded: &Encoded) -> bool {
@@ -119,11 +152,11 @@ impl<S: QueryBackend> Querier<S> {
 
     pub(super) async fn look_up_names(&self, names: &mut Names, bytes_max: usize) -> Result<(), Error> {
         let mut bytes_left = bytes_max;
+        self.decoder.add_known_keys(names);
         for statement in names.key_statements() {
-            self.name_rows(&statement, &mut bytes_left)
-                .await?
-                .iter()
-                .for_each(|it| names.add_key(it.clone()));
+            let rows = self.name_rows(&statement, &mut bytes_left).await?;
+            self.decoder.record_keys(&rows);
+            rows.iter().for_each(|it| names.add_key(it.clone()));
         }
         for step in [Names::recent_resource_statements, Names::resource_statements] {
             for statement in step(names) {

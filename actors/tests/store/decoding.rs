@@ -133,9 +133,15 @@ async fn displayed_names_are_not_looked_up_by_the_statement() {
     for panel in [admit(), admit(), admit()] {
         assert_eq!(rows(&panel, query).await, json!([["zoë"]]));
     }
-    assert_eq!(store.take_statements().len(), 3 + 2, "queries that arrive together share both lookups");
+    assert_eq!(store.take_statements().len(), 3 + 1, "the key is known, and they share the other lookup");
     store.0.rows(&format!("{RESOURCES} VALUES (11, 'a', 'renamed', '', '', {{}}, 3)")).await.unwrap();
     assert_eq!(rows(&admit(), query).await, json!([["renamed"]]));
+
+    // An ID that the dictionary lacked is looked up again.
+    let query = "SELECT pod FROM logs WHERE pod_id IN (1, 7) GROUP BY pod, pod_id ORDER BY pod_id";
+    assert_eq!(rows(&admit(), query).await, json!([["renamed"], [""]]));
+    store.0.rows("INSERT INTO flow_tag.dictionary (kind, id, name) VALUES (11, 7, 'late')").await.unwrap();
+    assert_eq!(rows(&admit(), query).await, json!([["renamed"], ["late"]]));
     engine.stop().await;
 }
 

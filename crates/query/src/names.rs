@@ -57,13 +57,15 @@ impl Names {
         }
     }
 
-    /// The first step, whose rows go to [`Self::add_key`].
+    /// The IDs that [`Self::add_key`] has not been called for.
+    pub fn without_keys(&self) -> impl Iterator<Item = NameId> {
+        self.ids.keys().copied().filter(|id| !self.keys.contains_key(id))
+    }
+
+    /// What remains of the first step, whose rows go to [`Self::add_key`].
     pub fn key_statements(&self) -> Vec<Statement> {
-        statements(
-            "id",
-            self.ids.keys().map(|&(kind, id)| (kind, Sql::Integer(id.into()))),
-            dictionary_entries,
-        )
+        let ids = self.without_keys().map(|(kind, id)| (kind, Sql::Integer(id.into())));
+        statements("id", ids, dictionary_entries)
     }
 
     pub fn add_key(&mut self, (kind, key, id, _): NameRow) {
