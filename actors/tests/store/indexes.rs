@@ -2,7 +2,8 @@
 //! older store gets their indexes.
 
 use metaflow_actors::store::Store;
-use metaflow_query::{Compiled, Request, compile, distributed, names::Names, rollup::Progress};
+use metaflow_query::selection::{Aggregate, field};
+use metaflow_query::{Compiled, Request, Selection, compile, distributed, names::Names, rollup::Progress};
 use metaflow_schema::enums::{
     Kind::Process,
     ObservationPoint::{ClientApp, ClientProcess, ServerProcess},
@@ -16,14 +17,15 @@ use crate::sql;
 
 const PODS: u32 = 100_000;
 const LINES: u32 = 100_000;
+const REQUEST: Request<'static> =
+    Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed: false };
 
 fn statement(query: &str) -> String {
     statement_for(query, false)
 }
 
 fn statement_for(query: &str, is_distributed: bool) -> String {
-    let request = Request { database: None, now_seconds: NEW_YEAR, timezone: None, is_distributed };
-    match compile(query, &request) {
+    match compile(query, &Request { is_distributed, ..REQUEST }) {
         Ok(Compiled::Select(statement)) => statement.sql,
         other => panic!("{query}: {other:?}"),
     }
@@ -460,15 +462,17 @@ async fn the_rows_of_a_pod_a_host_or_a_stream_are_found_without_reading_all_othe
              toDateTime({NEW_YEAR} - 60), if(n = 7, map('user', 'x'), map()), {values} FROM numbers({ROWS})"
         )
     };
-    let request_columns = "auto_service_id_1, pod_id_0, pod_id_1, host_id_0, host_id_1, start_time";
-    let request_values = format!("n, n, n + 1, n, n + 1, toDateTime({NEW_YEAR} - 60 - 2 * (number = 6))");
+    let request_columns =
+        "auto_service_id_1, pod_id_0, pod_id_1, host_id_0, host_id_1, start_time, x_request_id_1";
+    let request_values =
+        format!("n, n, n + 1, n, n + 1, toDateTime({NEW_YEAR} - 60 - 2 * (number = 6)), toString(number)");
     let statements = [
         &*insert(
             "telemetry.logs",
             "auto_service_id, pod_id, host_id, labels",
             "n, n, n, map('app', toString(n))",
         ),
-        &insert("telemetry.spans", "auto_service_id", "n"),
+        &insert("telemetry.spans", "auto_service_id, pod_id", "n, n"),
         &insert("flow_log.l7_flow_log", request_columns, &request_values),
         "INSERT INTO flow_tag.dictionary VALUES (11, 7, 'web-1', 0), (3, 7, 'rack-1', 0)",
     ];
@@ -481,17 +485,26 @@ async fn the_rows_of_a_pod_a_host_or_a_stream_are_found_without_reading_all_othe
         ("logs WHERE label.metaflow_host = 'rack-1' OR host = 'rack-1'", "2000"),
         ("spans WHERE attribute.user = 'x'", "2000"),
         ("l7_flow_log WHERE attribute.user = 'x'", "2000"),
+        ("spans WHERE pod = 'web-1'", "2000"),
+        ("l7_flow_log WHERE x_request_id = '1234'", "1"),
+        ("spans WHERE exist(attribute.user)", "2000"),
+        ("l7_flow_log WHERE exist(attribute.user)", "2000"),
         ("l7_flow_log WHERE toInt64((end_time - start_time) * 1000) > 1000000000", "1"),
     ] {
         let (rows, read) = count(source).await;
         assert!(rows == [expected] && read < ROWS / 4, "{source}: {rows:?} from {read} rows");
     }
+    // What TraceQL makes of an attribute.
+    let spans = Selection::new("spans").filter(field("attribute.user").is_present());
+    let (rows, read) = run(&store, &spans.select([Aggregate::Count]).compile(&REQUEST).unwrap().sql).await;
+    assert!(rows == ["2000"] && read < ROWS / 4, "{rows:?} from {read} rows");
     for filter in ["pod = 'web-1'", "host = 'rack-1'"] {
         // Its preflight for peers to name still reads all rows.
         let query = format!("SELECT count() FROM l7_flow_log WHERE time > now() - 120 AND {filter}");
         let (rows, read) = run(&store, &kit::statement(&store, &query, NEW_YEAR).await.sql).await;
         assert!(rows == ["4000"] && read < ROWS / 4, "{query}: {rows:?} from {read} rows");
     }
+    assert_eq!(count("l7_flow_log WHERE NOT exist(attribute.user)").await.0, ["198000"]);
     // A missing key reads as an empty value, which no index has.
     for source in ["logs WHERE label.other IN ('', 'a')", "l7_flow_log WHERE attribute.user IN ('', 'x')"] {
         assert_eq!(count(source).await.0, [ROWS.to_string()], "{source}");

@@ -250,7 +250,12 @@ async fn requests_has_probes_and_more_services_than_a_preflight_lists() {
         assert_eq!(query_result(&store, &query(table, true, range)).await.len(), edges, "{table}");
     }
     // A list that is too long stands for all services, also beside those that a filter selects.
-    for (filter, edges) in [("1 = 1", 602), ("response_code = 200", 602), ("auto_service_id_1 > 409", 200)] {
+    for (filter, edges) in [
+        ("1 = 1", 602),
+        ("response_code = 200", 602),
+        ("x_request_id != 'a'", 602),
+        ("auto_service_id_1 > 409", 200),
+    ] {
         let query = query("requests", true, range).replace("WHERE", &format!("WHERE {filter} AND"));
         assert_eq!(result_if_large(&store, &query, NEW_YEAR).await.split(", ").count(), edges, "{filter}");
     }

@@ -64,7 +64,7 @@ WITH (SELECT groupArray(id) FROM flow_tag.dictionary WHERE ((kind = 11) AND (kin
 --> SELECT Count(row) FROM l7_flow_log WHERE attribute.messaging.destination.name LIKE 'order%' AND NOT exist(attribute.db.namespace) AND `attribute.http.request.header.x-tenant` IN ('acme', '') AND attribute LIKE '%shop%'
 -- Metric Count(row) []
 -- at most 10000 rows
-SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE (like(arrayElement(attributes, 'messaging.destination.name'), 'order%') AND NOT (arrayElement(attributes, 'db.namespace') != '') AND arrayElement(attributes, 'http.request.header.x-tenant') IN ('acme', '') AND like(transform(replaceAll(toJSONString(attributes), '\\/', '/'), ['{}'], ['']), '%shop%')) LIMIT 10000;
+SELECT count() AS c0 FROM flow_log.`l7_flow_log` WHERE (like(arrayElement(attributes, 'messaging.destination.name'), 'order%') AND NOT ((arrayElement(attributes, 'db.namespace') != '') AND indexHint(mapContains(attributes, 'db.namespace'))) AND arrayElement(attributes, 'http.request.header.x-tenant') IN ('acme', '') AND like(transform(replaceAll(toJSONString(attributes), '\\/', '/'), ['{}'], ['']), '%shop%')) LIMIT 10000;
 
 --> SELECT Count(row) FROM l7_flow_log WHERE attribute.db.response.returned_rows >= 1000 AND attribute.db.response.affected_rows < '5' AND attribute.db.namespace > 'a' AND exist(attribute)
 -- Metric Count(row) []

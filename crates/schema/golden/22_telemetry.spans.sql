@@ -88,6 +88,7 @@ CREATE TABLE IF NOT EXISTS telemetry.`spans`
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_app_service `app_service_id` TYPE bloom_filter(0.001) GRANULARITY 1,
+    INDEX by_resources (pod_id, host_id, pod_ns_id) TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_attribute_name mapKeys(`attributes`) TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_exception `exception_group` TYPE minmax GRANULARITY 1,
     PROJECTION minute_counts (SELECT auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, span_kind, status_code, response_status, roundDown(intDiv(duration_ns + 999, 1000), [0, 1, 10, 18, 32, 56, 100, 178, 316, 562, 1000, 1778, 3162, 5623, 10000, 17783, 31623, 56234, 100000, 177828, 316228, 562341, 1000000, 1778279, 3162278, 5623413, 10000000, 17782794, 31622777, 56234133, 100000000, 177827941]), count() GROUP BY auto_service_type, auto_service_id, toStartOfMinute(time), if(auto_service_type = 255, ip, toIPv6('::')), app_service_id, region_id, pod_cluster_id, pod_ns_id, pod_group_id, span_kind, status_code, response_status, roundDown(intDiv(duration_ns + 999, 1000), [0, 1, 10, 18, 32, 56, 100, 178, 316, 562, 1000, 1778, 3162, 5623, 10000, 17783, 31623, 56234, 100000, 177828, 316228, 562341, 1000000, 1778279, 3162278, 5623413, 10000000, 17782794, 31622777, 56234133, 100000000, 177827941]))

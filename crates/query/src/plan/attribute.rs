@@ -94,11 +94,12 @@ pub(crate) fn find(
     Ok(found.map(Attribute::OfResource))
 }
 
-/// The condition that a row has an [`Attribute::OfRow`]. Logs have an index of their attributes' names.
+/// The condition that a row has an [`Attribute::OfRow`]. Some tables have an index of their names.
 pub(crate) fn exists(family: &LogicalTable, value: Sql) -> Sql {
+    let is_indexed = family.tables[0].indexes.iter().any(|index| index.column == "attributes");
     let hint = match &value {
         Sql::Call("arrayElement", operands)
-            if family.name == LOGS.family && operands.first() == Some(&Sql::Column("attributes")) =>
+            if is_indexed && operands.first() == Some(&Sql::Column("attributes")) =>
         {
             Some(Sql::Call("indexHint", vec![Sql::Call("mapContains", operands.clone())]))
         }

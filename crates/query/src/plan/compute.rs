@@ -120,7 +120,9 @@ pub(super) trait Values: Subjects {
         }
         Ok(match expr.callee() {
             // ClickHouse can only use an index for these if they stand alone.
-            Some(Callee::In(_) | Callee::Scalar(Function { signature: Signature::Truth, .. })) => value.sql,
+            Some(
+                Callee::In(_) | Callee::HasKey | Callee::Scalar(Function { signature: Signature::Truth, .. }),
+            ) => value.sql,
             _ => value.sql.not_equals(Sql::Integer(0)),
         })
     }

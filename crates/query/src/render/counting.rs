@@ -46,8 +46,15 @@ pub(crate) const SERVER_COLUMNS: [&str; 5] =
     ["auto_service_type_1", "auto_service_id_1", "ip_1", "server_port", "protocol"];
 /// Columns of the request log by which ClickHouse can skip rows. Naming a peer or joining a caller never
 /// changes them.
-pub(crate) const REQUEST_COLUMNS: [&str; 5] =
-    ["l7_protocol", "response_status", "response_code", "response_duration", "trace_id"];
+pub(crate) const REQUEST_COLUMNS: [&str; 7] = [
+    "l7_protocol",
+    "response_status",
+    "response_code",
+    "response_duration",
+    "trace_id",
+    "x_request_id_0",
+    "x_request_id_1",
+];
 
 /// An arbitrary odd number.
 const CLIENT_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;

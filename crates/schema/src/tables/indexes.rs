@@ -5,7 +5,7 @@
 pub struct Index {
     /// A changed index needs a new name: ClickHouse would misread the old one in the parts of a backup.
     pub name: &'static str,
-    /// A column, or an expression with a function.
+    /// A column, a tuple of several, or an expression with a function.
     pub column: &'static str,
     /// The ClickHouse index type.
     pub kind: &'static str,
@@ -90,7 +90,8 @@ pub(super) const SERVER_INDEX: Index =
 pub(super) const ATTRIBUTE_INDEX: Index =
     Index { name: "by_attribute_name", column: "attributes", kind: "bloom_filter(0.001)" };
 
-/// For the ID of a resource. Rows are sorted by service, so a block has few of all pods and hosts.
+/// For the IDs of resources. Rows are sorted by service, so a block has few of all pods and hosts. Several
+/// columns share an index, because each index adds two files to every part.
 pub(super) const fn id_index(name: &'static str, column: &'static str) -> Index {
     Index { name, column, kind: "bloom_filter(0.001)" }
 }
@@ -108,10 +109,8 @@ pub(super) const TRACE_INDEXES: &[Index] = &[
     Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.001)" },
     // The calls that a service makes are stored under the services that it calls.
     id_index("by_client_service", "auto_service_id_0"),
-    id_index("by_client_pod", "pod_id_0"),
-    id_index("by_server_pod", "pod_id_1"),
-    id_index("by_client_host", "host_id_0"),
-    id_index("by_server_host", "host_id_1"),
+    id_index("by_resources", "(pod_id_0, pod_id_1, host_id_0, host_id_1)"),
+    Index { name: "by_request_id", column: "(x_request_id_0, x_request_id_1)", kind: "bloom_filter(0.01)" },
     ATTRIBUTE_INDEX,
     // The sort key keeps the codes of failures together, and the requests of a slow service.
     Index { name: "by_code", column: "response_code", kind: "minmax" },

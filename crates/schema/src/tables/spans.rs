@@ -152,6 +152,7 @@ pub static SPANS: Table = Table {
         // A search looks up a hundred traces at once, and their false positives add up.
         Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.001)" },
         id_index("by_app_service", "app_service_id"),
+        id_index("by_resources", "(pod_id, host_id, pod_ns_id)"),
         ATTRIBUTE_INDEX,
         EXCEPTION_INDEX,
     ],

@@ -118,6 +118,8 @@ pub(super) const EXCEPTION: &[Declared] = columns! {
 };
 /// At the start of a sort key, this keeps the few rows with exceptions together for their index.
 pub(super) const HAS_EXCEPTION: &str = "notEmpty(exception_group)";
+/// The labels' values need an index of their own, because ClickHouse would only consult their names here.
+pub(super) const RESOURCES_AND_LABELS: &str = "(pod_id, host_id, pod_ns_id, mapKeys(labels))";
 pub(super) const EXCEPTION_INDEX: Index =
     Index { name: "by_exception", column: "exception_group", kind: "minmax" };
 
@@ -199,9 +201,8 @@ pub static LOGS: Table = Table {
         // indexes, but not to the sort key.
         id_index("by_service", "auto_service_id"),
         id_index("by_reported_service", "app_service_id"),
-        id_index("by_pod", "pod_id"),
-        id_index("by_host", "host_id"),
-        // Every LogQL query selects streams, and one for a tag also accepts a label of that name.
+        // In LogQL, a matcher for a tag also accepts a label of that name.
+        id_index("by_resources", RESOURCES_AND_LABELS),
         Index { name: "by_label_value", column: "labels", kind: "bloom_filter(0.001)" },
         ATTRIBUTE_INDEX,
         // N-grams also find parts of words. An inverted index would be twice as large as the logs. With

@@ -16,7 +16,8 @@ fn sort_keys_and_metrics_reference_existing_columns() {
             assert!(
                 name.trim_matches(['(', ')']).split(", ").all(has)
                     || name.ends_with("(time)")
-                    || [SERVER_AND_PERIOD, indexes::SPAN_DURATION, telemetry::HAS_EXCEPTION].contains(&name),
+                    || [SERVER_AND_PERIOD, indexes::SPAN_DURATION].contains(&name)
+                    || [telemetry::HAS_EXCEPTION, telemetry::RESOURCES_AND_LABELS].contains(&name),
                 "{}: {name}",
                 table.name
             );

@@ -33,6 +33,7 @@ test.each<[Partial<Scan>, number, object | undefined]>([
   [{ filter: "namespace=shop", pairs: "auto_service" }, 1e6, undefined],
   [{ filter: "zone=a orders" }, 1e6, undefined],
   [{ filter: "trace=abc", scope: "requests" }, 1e6, undefined],
+  [{ filter: "x_request_id=abc", scope: "requests" }, 1e6, undefined],
   [{ filter: "orders", scope: "logs" }, 1e6, undefined],
 ])("%j at %d rows per second is limited to %j", async (scan, rate, expected) => {
   expect(await scannedPart(store(rate), { time: DAY, filter: "", ...scan }, NOW)).toEqual(expected);

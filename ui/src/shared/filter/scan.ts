@@ -27,9 +27,9 @@ const PART_SECONDS_MIN = { l7_flow_log: 300, "`application_map.1m`": 900 };
 
 const SLOW_MICROS = 100_000;
 
-/** Whether a comparison selects a trace, or failed or slow requests. Indexes then skip most others. */
+/** Whether a comparison selects an ID, or failed or slow requests. Indexes then skip most others. */
 const isRare = ({ column, operator, value }: Comparison) =>
-  (column === "trace_id" && operator === "=") ||
+  (/^(trace_id|x_request_id(_[01])?)$/.test(column) && operator === "=") ||
   (column === "response_status_str" && operator === "=" && value !== "normal") ||
   (column === "response_code" && /^(class|=|>=?)$/.test(operator) && Number(value) >= 400) ||
   (column === "response_duration" && operator.startsWith(">") && Number(value) >= SLOW_MICROS);

@@ -170,8 +170,8 @@ impl Search<'_> {
             Vec::from_iter(tables.into_iter().map(|it| format!("{select}, {names} {}", of_table(it))));
         format!(
             "FROM (SELECT start AS time, {names} FROM ({} UNION ALL WITH \
-             {SPAN_DURATION} AS response_duration {select}, {} FROM {} WHERE {selected} AND {})) \
-             WHERE {servers}",
+             {SPAN_DURATION} AS response_duration, '' AS x_request_id_0, '' AS x_request_id_1 \
+             {select}, {} FROM {} WHERE {selected} AND {})) WHERE {servers}",
             parts.join(" UNION ALL "),
             all_of_call(&columns),
             name(&SPANS),
