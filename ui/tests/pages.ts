@@ -186,6 +186,16 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     spans: (time) => explorer({ signal: SPANS, time, filter: "" }),
     logs: (time) => explorer({ signal: LOGS, time, filter: "" }),
     "log-search": (time) => explorer({ signal: LOGS, time, filter: logText }),
+    // What Grafana's Explore sends for the lines and their volume.
+    "log-streams": (time) => {
+      const { from, to } = rangeOf(time);
+      const [selector, step] = [`{app=~".*${name}"}`, `${Math.max(60, time.last / 120)}s`];
+      return [selector, `sum by (detected_level) (count_over_time(${selector}[${step}]))`].map((query) => {
+        const search = new URLSearchParams({ query, step, start: `${from}`, end: `${to}`, limit: "1000" });
+        const found = get<{ data: { result: unknown[] } }>(`/loki/api/v1/query_range?${search}`);
+        return filled(found, (it) => it.data.result);
+      });
+    },
     // Once per visit, and for each word that is typed.
     navigation: () => [query(SELECTOR_STATEMENT), filled(namedHits(query, name), ({ hits }) => hits)],
     completion: () =>

@@ -12,7 +12,7 @@ const MAIN_PAGES: [&str; 4] = ["services", "map", "service", "requests"];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is well above what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 39] = [
+const ROWS_MAX: [(&str, u64); 40] = [
     ("services", 2_500),
     ("filter-text", 2_500),
     ("filter-namespace", 2_500),
@@ -31,6 +31,7 @@ const ROWS_MAX: [(&str, u64); 39] = [
     ("spans", 250),
     ("logs", 250),
     ("log-search", 40),
+    ("log-streams", 60),
     ("navigation", 1_000),
     ("completion", 1_000),
     ("add-data", 1_000),

@@ -5,8 +5,9 @@
 
 mod columns;
 mod conditions;
+mod values;
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{cell::OnceCell, collections::BTreeSet, ops::Range};
 
 use metaflow_query::language::{Backend, Error, SearchGuard, text, unexpected_row};
 use metaflow_query::{
@@ -41,6 +42,9 @@ pub(crate) struct Reader<'a> {
     filters: Vec<Predicate>,
     /// The stages that are not.
     pub(crate) stages: Vec<&'a Stage>,
+    /// The result of [`values::list`]. It is looked up at the first read, so a tail gets the streams of all
+    /// batches that it has listed before.
+    listed: OnceCell<Vec<Predicate>>,
 }
 
 /// The order and expected extent of a scan.
@@ -69,9 +73,8 @@ impl<'a> Reader<'a> {
         range_ns: Range<i64>,
     ) -> Result<Self, Error> {
         let range_ns = range_ns.start.clamp(0, TIME_NS_MAX)..range_ns.end.clamp(0, TIME_NS_MAX);
-        let filters = query.matchers.iter().filter_map(conditions::on_stream);
-        let filters = filters.chain(conditions::on_tenants(&query.tenants)).collect();
-        let mut reader = Self { backend, query, range_ns, filters, stages: vec![] };
+        let filters = conditions::on_streams(query.matchers.iter(), &query.tenants).collect();
+        let mut reader = Self { backend, query, range_ns, filters, stages: vec![], listed: OnceCell::new() };
         let (mut is_line_stored, mut are_labels_stored, mut label_filters) = (true, true, vec![]);
         for stage in &query.stages {
             match stage {
@@ -98,8 +101,7 @@ impl<'a> Reader<'a> {
         if columns.has_tags() {
             return self;
         }
-        let [start, end] = [self.range_ns.start, self.range_ns.end + HOUR_NS - 1].map(|ns| ns - ns % HOUR_NS);
-        Self { range_ns: start..end.min(TIME_NS_MAX), ..self }
+        Self { range_ns: self.hours_ns(), listed: vec![].into(), ..self }
     }
 
     pub(crate) fn filter(mut self, predicate: Predicate) -> Self {
@@ -140,7 +142,7 @@ impl<'a> Reader<'a> {
                 true => (first_us.max(last_us - window_us), last_us),
                 false => (first_us, last_us.min(first_us + window_us)),
             };
-            let page = self.page(columns, (from_us, to_us), is_backward).limit(limit as u64);
+            let page = self.indexed(self.page(columns, (from_us, to_us), is_backward))?.limit(limit as u64);
             let (mut rows, mut bytes) = (0, 0);
             self.backend.rows(Selection { offset: edge_rows, ..page }, &mut |row| {
                 bytes += row.iter().map(|cell| cell.as_str().map_or(8, str::len)).sum::<usize>();
@@ -182,7 +184,8 @@ impl<'a> Reader<'a> {
         aggregates: Vec<Expr>,
         mut each: impl FnMut(Entry, Vec<Value>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let selection = self.selection(self.bounds_us()).group_by(columns.values().chain(keys));
+        let selection =
+            self.indexed(self.selection(self.bounds_us()))?.group_by(columns.values().chain(keys));
         let mut rows = 0;
         self.backend.rows(selection.select(aggregates).limit(ROWS_MAX), &mut |row| {
             rows += 1;
@@ -237,6 +240,23 @@ impl<'a> Reader<'a> {
             })?;
         }
         Ok(keys)
+    }
+
+    /// Adds the conditions with which ClickHouse skips the lines of other streams.
+    fn indexed(&self, selection: Selection) -> Result<Selection, Error> {
+        if self.listed.get().is_none() {
+            let Range { start, end } = self.hours_ns();
+            let [start, end] = [start, end].map(|ns| ns.unsigned_abs() / 1_000_000_000);
+            let listed = values::list(self.backend, self.query, start..end)?;
+            self.listed.get_or_init(|| listed);
+        }
+        Ok(self.listed.get().into_iter().flatten().cloned().fold(selection, Selection::filter))
+    }
+
+    /// The whole hours around the range.
+    fn hours_ns(&self) -> Range<i64> {
+        let [start, end] = [self.range_ns.start, self.range_ns.end + HOUR_NS - 1].map(|ns| ns - ns % HOUR_NS);
+        start..end.min(TIME_NS_MAX)
     }
 
     fn bounds_us(&self) -> (i64, i64) {

@@ -131,6 +131,9 @@ async fn check_lines(client: &Client<'_>, host: &str) {
         // Tags never stand in for labels that were not sent.
         (r#"{app="cart", service="", host=""} | process="""#, &CART[..]),
         (r#"{app=~"c.+"} |= "/a" != "200""#, &CART[1..2]),
+        (r#"{app=~"(?i).*AR.*", instance=~`.*:\d+`, host!="given"}"#, &CART[..]),
+        (r#"{app=~".*a.*", app!~"s.*k", level!="error"}"#, &CART[..]),
+        (r#"{app=~".*ar.*", instance=~".*:80"}"#, &[]),
         (r#"{} |= "'s 100%_\\""#, &CART[3..]),
         (r#"{app="cart"} |= "1_0""#, &[]),
         (r#"{app="cart"} |~ "(?i)DONE\\s" or "/b" !~ "done.next""#, &CART[2..]),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use metaflow_query::language::{Matcher, tags};
+use metaflow_query::language::{Matcher, TAG_PREFIX, tags};
 use metaflow_query::selection::{Expr, Operator, Predicate, field};
 
 use super::columns;
@@ -11,18 +11,34 @@ use crate::pipeline::{LabelFilter, LineFilter, Needle};
 /// The longest pattern that a selection accepts.
 const PATTERN_BYTES_MAX: usize = 1_024;
 
+/// Further matchers are only approximated, which leaves the line filters their share of a statement's budget
+/// for regular expressions.
+const EXACT_MATCHERS_MAX: usize = 8;
+
 /// Loki without authentication gives all lines this tenant.
 const NO_TENANT: &str = "fake";
 
-pub(super) fn on_tenants(tenants: &[String]) -> Option<Predicate> {
+fn on_tenants(tenants: &[String]) -> Option<Predicate> {
     let none = tenants.iter().any(|tenant| tenant == NO_TENANT).then_some("");
     (!tenants.is_empty()).then(|| field("tenant").is_in(tenants.iter().map(String::as_str).chain(none)))
 }
 
-/// A condition that holds for every stream that the matcher accepts, if there is a useful one.
-pub(super) fn on_stream(matcher: &Matcher) -> Option<Predicate> {
-    let name = matcher.name();
-    on_any(matcher, [columns::stream_label(name)].into_iter().chain(columns::tag(name)))
+/// Conditions that hold for every stream of these tenants that the matchers accept.
+pub(super) fn on_streams<'a>(
+    matchers: impl Iterator<Item = &'a Matcher>,
+    tenants: &[String],
+) -> impl Iterator<Item = Predicate> {
+    let condition = |(at, matcher): (usize, &Matcher)| {
+        let label = columns::stream_label(matcher.name());
+        match columns::tag(matcher.name()) {
+            Some(tag) => on_label_or_tag(matcher, label, tag),
+            None => (at < EXACT_MATCHERS_MAX)
+                .then(|| tags::exact(matcher, label.clone()))
+                .flatten()
+                .or_else(|| tags::narrow(matcher, label)),
+        }
+    };
+    matchers.enumerate().filter_map(condition).chain(on_tenants(tenants))
 }
 
 /// A condition that holds for every line that the filter accepts. `keys` are attribute keys.
@@ -61,6 +77,16 @@ pub(super) fn on_line(filter: &LineFilter) -> Option<Predicate> {
     };
     let found = Predicate::Any(filter.needles.iter().map(condition).collect::<Option<_>>()?);
     Some(if filter.is_negated { found.negated() } else { found })
+}
+
+/// Hardly any stream has a label with a tag's name, and an index shows which do.
+fn on_label_or_tag(matcher: &Matcher, label: Expr, tag: Expr) -> Option<Predicate> {
+    let mut on_label = tags::narrow(matcher, label.clone())?;
+    // The stored counts of streams have the tenant, and cannot serve that condition.
+    if matcher.name().starts_with(TAG_PREFIX) {
+        on_label = Predicate::All(vec![label.is_present(), on_label]);
+    }
+    Some(Predicate::Any(vec![on_label, tags::narrow(matcher, tag)?]))
 }
 
 fn on_any(matcher: &Matcher, sources: impl Iterator<Item = Expr>) -> Option<Predicate> {
