@@ -82,7 +82,7 @@ pub(super) fn on_line(filter: &LineFilter) -> Option<Predicate> {
 /// Hardly any stream has a label with a tag's name, and an index shows which do.
 fn on_label_or_tag(matcher: &Matcher, label: Expr, tag: Expr) -> Option<Predicate> {
     let mut on_label = tags::narrow(matcher, label.clone())?;
-    // The stored counts of streams have the tenant, and cannot serve that condition.
+    // Not for the tenant: its queries can read the stored counts of streams, which this might rule out.
     if matcher.name().starts_with(TAG_PREFIX) {
         on_label = Predicate::All(vec![label.is_present(), on_label]);
     }

@@ -94,7 +94,7 @@ pub(crate) fn find(
     Ok(found.map(Attribute::OfResource))
 }
 
-/// The condition that a row has an [`Attribute::OfRow`]. Some tables have an index of their names.
+/// The condition that a row has an [`Attribute::OfRow`]. Some tables index attribute names.
 pub(crate) fn exists(family: &LogicalTable, value: Sql) -> Sql {
     let is_indexed = family.tables[0].indexes.iter().any(|index| index.column == "attributes");
     let hint = match &value {
