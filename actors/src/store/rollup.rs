@@ -134,7 +134,7 @@ impl RollupJob {
         if round.minutes > 0 || minutes_until != reached.minutes_until {
             (round.hours, hours_until) = periods::compute(store, minutes_until).await?;
             overlaps = store.overlaps(overlaps).await?;
-            is_large = minutes::last_second_rows(store, minutes_until).await? > self.second_rows_max;
+            is_large = minutes::peak_second_rows(store, minutes_until).await? > self.second_rows_max;
         }
         let mut stale = due.stale();
         if lacks_sibling() {

@@ -36,8 +36,8 @@ pub struct Progress {
     pub stale: (u32, u32),
     /// The same for the minutes with [`overlaps`].
     pub overlaps: (u32, u32),
-    /// Whether the last computed minute has so many rows that queries rely on what the job has recorded of
-    /// spans and sides. Otherwise they search for themselves, and late spans count at once.
+    /// Whether a recent minute has so many rows that queries rely on what the job has recorded of spans and
+    /// sides. Otherwise they search for themselves, and late spans count at once.
     pub is_large: bool,
     /// The first closed minute for which a node has just inserted rows, which the job may not have seen.
     pub late_since: Option<u32>,

@@ -33,6 +33,9 @@ use super::{
     schedule::{self, Inputs, Published},
 };
 
+/// The default range of pages.
+const PEAK_SECONDS: u32 = 15 * MINUTE;
+
 const _: () = assert!(
     schedule::BATCH_SECONDS_MAX + 3 * APART_SECONDS + LATE_SECONDS <= observations::RANGE_SECONDS_MAX,
     "a batch is compared with the minutes around it"
@@ -132,10 +135,11 @@ async fn compare(
     Ok(departures)
 }
 
-/// The number of per-second rows of requests in the minute before `until`.
-pub(super) async fn last_second_rows(store: &Store, until: u32) -> Result<u64, Error> {
-    let last = schedule::published(store, &(until.saturating_sub(MINUTE)..until)).await?;
-    Ok(last.values().map(|it| it.inputs[index(&APPLICATION_MAP_1S)]).sum())
+/// The most per-second rows of requests in one of the minutes before `until`. The last one alone is nearly
+/// empty while ingestion is behind, which is when the store can least afford the plans of a small fleet.
+pub(super) async fn peak_second_rows(store: &Store, until: u32) -> Result<u64, Error> {
+    let recent = schedule::published(store, &(until.saturating_sub(PEAK_SECONDS)..until)).await?;
+    Ok(recent.values().map(|it| it.inputs[index(&APPLICATION_MAP_1S)]).max().unwrap_or(0))
 }
 
 async fn add_up(

@@ -88,7 +88,7 @@ const WATERMARKS: &[Declared] = columns! {
     _ => overlaps_from: U32 Plain;
     /// end of the last such minute, or 0
     _ => overlaps_until: U32 Plain;
-    /// 1 if the last computed minute has so many rows that queries rely on the manifest's stand_ins
+    /// 1 if a recent minute has so many rows that queries rely on the manifest's stand_ins
     _ => is_large: U8 Plain;
 };
 
