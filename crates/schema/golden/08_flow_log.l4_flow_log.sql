@@ -139,7 +139,8 @@ CREATE TABLE IF NOT EXISTS flow_log.`l4_flow_log`
     `auto_service_id_1` UInt32 COMMENT 'first of: static service, pod service, workload, unit, process, service, device, internet, address' CODEC(ZSTD(1)),
     `tag_source_1` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1)),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
-    INDEX by_relay `relay_server_key` TYPE minmax GRANULARITY 1
+    INDEX by_relay `relay_server_key` TYPE minmax GRANULARITY 1,
+    INDEX by_peers (auto_service_id_0, pod_id_0, pod_id_1, host_id_0, host_id_1, ip_0, ip_1) TYPE bloom_filter(0.001) GRANULARITY 1
 )
 ENGINE = MergeTree
 PARTITION BY toStartOfHour(time)

@@ -127,7 +127,7 @@ CREATE TABLE IF NOT EXISTS flow_log.`l7_flow_log`
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
     INDEX by_trace_id `trace_id` TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_client_service `auto_service_id_0` TYPE bloom_filter(0.001) GRANULARITY 1,
-    INDEX by_resources (pod_id_0, pod_id_1, host_id_0, host_id_1) TYPE bloom_filter(0.001) GRANULARITY 1,
+    INDEX by_instances (pod_id_0, pod_id_1, host_id_0, host_id_1, ip_0, ip_1, endpoint_id) TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_request_id (x_request_id_0, x_request_id_1) TYPE bloom_filter(0.01) GRANULARITY 1,
     INDEX by_attribute_name mapKeys(`attributes`) TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_code `response_code` TYPE minmax GRANULARITY 1,

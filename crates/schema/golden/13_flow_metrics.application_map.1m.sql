@@ -98,7 +98,7 @@ CREATE TABLE IF NOT EXISTS flow_metrics.`application_map.1m`
     `tag_source_1` UInt8 COMMENT 'how the tags were resolved' CODEC(ZSTD(1)),
     INDEX by_time `time` TYPE minmax GRANULARITY 1,
     INDEX by_relay `relay_server_key` TYPE minmax GRANULARITY 1,
-    INDEX by_server `server_key` TYPE bloom_filter(0.001) GRANULARITY 1,
+    INDEX by_peers (server_key, auto_service_id_0, pod_id_0, pod_id_1, host_id_0, host_id_1, ip_0, ip_1) TYPE bloom_filter(0.001) GRANULARITY 1,
     INDEX by_point `observation_point` TYPE minmax GRANULARITY 1
 )
 ENGINE = MergeTree

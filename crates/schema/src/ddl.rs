@@ -39,7 +39,12 @@ pub const PROJECTION_SETTING: &str = "deduplicate_merge_projection_mode = 'rebui
 
 /// Indexes that earlier versions created and nothing uses, by table. Logs with `by_lowercase_text` still
 /// need it, because their granules are too large for `by_ngram`, and cannot be altered.
-pub const RETIRED_INDEXES: &[(&str, &str)] = &[("logs", "by_text")];
+pub const RETIRED_INDEXES: &[(&str, &str)] = &[
+    ("logs", "by_text"),
+    ("l7_flow_log", "by_resources"),
+    ("application_map.1s", "by_server"),
+    ("application_map.1m", "by_server"),
+];
 
 /// The current name and attributes of each resource, by the key that the dictionary stores as its name. A new
 /// row replaces the previous one. Rows with the same name and `apart` are displayed as one resource, such as

@@ -25,8 +25,8 @@ use crate::{
     tags::{self, RowSide},
 };
 use indexes::{
-    ATTRIBUTE_INDEX, RELAY_INDEX, SERVER_INDEX, SPAN_INDEX, TIME_INDEX, TRACE_INDEXES, TRACE_PROJECTIONS,
-    id_index,
+    ATTRIBUTE_INDEX, FLOW_INDEX, PEER_INDEX, RELAY_INDEX, SERVER_INDEX, SPAN_INDEX, TIME_INDEX,
+    TRACE_INDEXES, TRACE_PROJECTIONS, id_index,
 };
 pub use indexes::{Index, Projection, SERVER_AND_PERIOD, SERVICE_ADDRESS, STREAM_LABELS};
 pub use spans::{SPAN_METRICS_1M, SPAN_METRICS_1S, SPANS};
@@ -310,7 +310,7 @@ pub static L4_FLOW_LOG: Table = Table {
         TUNNEL_ENDPOINTS,
     ],
     sides: CLIENT_AND_SERVER,
-    indexes: &[TIME_INDEX, RELAY_INDEX],
+    indexes: &[TIME_INDEX, RELAY_INDEX, FLOW_INDEX],
     projections: &[],
     metrics: metrics::L4_FLOW_LOG,
 };
@@ -463,7 +463,7 @@ const APPLICATION_MAP: Table = Table {
     doc: "Request metrics by client and service, per second.",
     number: 9,
     parts: &[(application::INTERVAL, 0), LINK, TUNNEL],
-    indexes: &[TIME_INDEX, RELAY_INDEX, SERVER_INDEX, SPAN_INDEX],
+    indexes: &[TIME_INDEX, RELAY_INDEX, PEER_INDEX, SPAN_INDEX],
     metrics: metrics::APPLICATION,
     ..NETWORK_MAP
 };

@@ -86,6 +86,16 @@ pub(super) const SPAN_INDEX: Index = Index { name: "by_point", column: "observat
 pub(super) const SERVER_INDEX: Index =
     Index { name: "by_server", column: "server_key", kind: "bloom_filter(0.001)" };
 
+/// Like [`SERVER_INDEX`], and for what rollups lack: a client's open minute, and the calls of single instances.
+pub(super) const PEER_INDEX: Index = id_index(
+    "by_peers",
+    "(server_key, auto_service_id_0, pod_id_0, pod_id_1, host_id_0, host_id_1, ip_0, ip_1)",
+);
+
+/// Finds the flows of a client, and those of single instances.
+pub(super) const FLOW_INDEX: Index =
+    id_index("by_peers", "(auto_service_id_0, pod_id_0, pod_id_1, host_id_0, host_id_1, ip_0, ip_1)");
+
 /// Most attributes occur in the rows of a few services.
 pub(super) const ATTRIBUTE_INDEX: Index =
     Index { name: "by_attribute_name", column: "attributes", kind: "bloom_filter(0.001)" };
@@ -109,7 +119,7 @@ pub(super) const TRACE_INDEXES: &[Index] = &[
     Index { name: "by_trace_id", column: "trace_id", kind: "bloom_filter(0.001)" },
     // The calls that a service makes are stored under the services that it calls.
     id_index("by_client_service", "auto_service_id_0"),
-    id_index("by_resources", "(pod_id_0, pod_id_1, host_id_0, host_id_1)"),
+    id_index("by_instances", "(pod_id_0, pod_id_1, host_id_0, host_id_1, ip_0, ip_1, endpoint_id)"),
     Index { name: "by_request_id", column: "(x_request_id_0, x_request_id_1)", kind: "bloom_filter(0.01)" },
     ATTRIBUTE_INDEX,
     // The sort key keeps the codes of failures together, and the requests of a slow service.
