@@ -16,6 +16,7 @@ mod fairness;
 mod fence;
 mod indexes;
 mod insert;
+mod instances;
 mod kit;
 mod latency;
 mod minute_counts;

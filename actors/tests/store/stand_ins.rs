@@ -388,6 +388,18 @@ async fn a_large_fleet_searches_the_minutes_that_have_no_record() {
 }
 
 #[tokio::test]
+async fn a_fleet_stays_large_while_its_rows_are_late() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert(&store, [(START, OBSERVED)]).await;
+    for (minutes, is_large) in [(1, true), (2, true), (15, true), (16, false)] {
+        let round = roll_up_large(&store, START + minutes * 60).await;
+        assert_eq!(round.progress.is_large, is_large, "after {minutes} minutes");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn probes_of_an_idle_service_do_not_make_metrics_join_spans() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
@@ -396,6 +408,26 @@ async fn probes_of_an_idle_service_do_not_make_metrics_join_spans() {
     let raw = query("application_map", true, [START, START + 60]).replace("WHERE", "WHERE pid_0 = 0 AND");
     let sql = planned(&store, &raw, START + 90).await;
     assert!(!sql.contains("span"), "{sql}");
+    engine.stop().await;
+}
+
+/// A search may run out of memory, and the querier then runs the statement without its result.
+#[tokio::test]
+async fn observed_spans_of_closed_minutes_do_not_count_if_the_search_of_the_open_ones_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    insert(&store, [(START, OBSERVED), (START, QUERIED), (START + 60, CONSUMED)]).await;
+    roll_up_large(&store, START + 60).await;
+    let (query, now_seconds) = (query("requests", false, [START, START + 120]), START + 90);
+    let mut state = StoreState { rollups: progress(&store, true).await, ..StoreState::default() };
+    let (_, preflights) = kit::in_state(&store, &query, now_seconds, state.clone()).await;
+    let request = Request { database: None, now_seconds, timezone: None, is_distributed: false };
+    for failed in preflights.keys() {
+        state.preflights = preflights.clone();
+        state.preflights.remove(failed);
+        let Ok(Compiled::Select(statement)) = compile_with(&query, &request, state.clone()) else { panic!() };
+        assert_eq!(result(&store, &statement.sql).await, "2 2", "without {}", failed.sql());
+    }
     engine.stop().await;
 }
 

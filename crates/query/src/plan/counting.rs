@@ -17,7 +17,7 @@ use super::{
     Planner,
     filter::Subjects as _,
     metric::TableMetric,
-    peers::possible_servers,
+    peers::{or_nameable, possible_servers},
     range::{END, Range},
     spans::{SpanPlan, SpanPlanner},
     tag,
@@ -54,6 +54,23 @@ const OBSERVATION_COLUMNS: [&str; 13] = [
     "tunnel_ip_0",
     "tunnel_ip_1",
     "reported_service_id",
+];
+/// Columns of which few rows share a value, and whose indexes find those.
+const IDENTITY_COLUMNS: [&str; 14] = [
+    "auto_service_type_0",
+    "auto_service_id_0",
+    "auto_service_type_1",
+    "auto_service_id_1",
+    "pod_id_0",
+    "pod_id_1",
+    "host_id_0",
+    "host_id_1",
+    "ip_0",
+    "ip_1",
+    "endpoint_id",
+    "trace_id",
+    "x_request_id_0",
+    "x_request_id_1",
 ];
 /// Over a longer range, it pays to find out first which servers' departures a query needs.
 const UNNARROWED_SECONDS_MAX: i64 = 3_600;
@@ -132,6 +149,22 @@ pub(super) fn request_condition(table: &Table, filter: Option<&Sql>) -> Sql {
     Sql::all(found)
 }
 
+/// A condition on stored tags for the rows that a filter looks up by identity, if it does.
+fn identity_condition(table: &Table, filter: Option<&Sql>) -> Option<Sql> {
+    fn is_equality(sql: &Sql) -> bool {
+        match sql {
+            Sql::Infix("OR", terms) => terms.iter().all(is_equality),
+            Sql::Infix("AND", terms) => terms.iter().any(is_equality),
+            Sql::Infix("=" | "IN", _) | Sql::In(..) => !columns(sql).is_empty(),
+            _ => false,
+        }
+    }
+    let mut found = vec![];
+    conditions_on(&IDENTITY_COLUMNS, filter?, &mut found);
+    found.retain(is_equality);
+    (!found.is_empty()).then(|| Sql::all(found.into_iter().map(|it| or_nameable(table, it)).collect()))
+}
+
 /// Collects the top-level `AND` terms that depend on nothing but these columns.
 fn conditions_on(columns: &[&str], filter: &Sql, found: &mut Vec<Sql>) {
     if let Sql::Infix("AND", terms) = filter {
@@ -187,27 +220,19 @@ impl Planner<'_> {
         let closed_until = self.closed_until();
         let is_selective = |filter: &Sql| columns(filter).iter().any(|name| *name != "time");
         let is_long = range.end.min(closed_until) - range.start > UNNARROWED_SECONDS_MAX;
-        // A small fleet's sides cost little more than one server's, and then serve all statements.
-        let is_shared = !self.is_large() && table.interval.is_some() && Links(table).has_requests();
-        let searched = if is_shared { &Sql::Integer(1) } else { candidates };
-        let (links, rendered) = (Links(table), text(searched));
-        let preflight = |sql| self.budget.preflight(&self.clock.store, sql, searched);
         let SpanPlan { spans, joined, stand_ins, resent } =
             SpanPlanner::new(self, table, &range, candidates, filter.as_ref()).plan();
         let has_spans = spans != Spans::None || joined.is_some();
         // A filter on the client would not find the rows that only get its name later.
-        let is_long = is_long && !joined.as_ref().is_some_and(|it| it.names_clients);
-        // All open minutes, whatever the range, so that statements share the preflight.
-        let continued = Some((closed_until, self.generations()));
-        let is_continued = self.continues_last_minute(table, candidates, filter.as_ref());
-        let examined = if is_continued { Examined::Unobserved } else { Examined::Matching(&rendered) };
-        let open = OpenMinutes { links, range: closed_until..END, examined, continued };
-        let open = Some(open).filter(|_| range.end > closed_until && progress.lag_seconds(now).is_none());
-        if is_continued && open.is_some() {
-            self.budget.record_freshness(Freshness { delays_one_sided: true, ..Freshness::default() });
-        }
+        let names_clients = joined.as_ref().is_some_and(|it| it.names_clients);
+        let is_long = is_long && !names_clients;
+        let has_open_minutes = range.end > closed_until && progress.lag_seconds(now).is_none();
+        let open_sides = || {
+            let identity = identity_condition(table, filter.as_ref().filter(|_| !names_clients));
+            OpenSides::parse(self.open_sides(table, candidates, filter.as_ref(), identity)?, preferred)
+        };
         let counting = Counting {
-            open_sides: open.and_then(|open| OpenSides::parse(preflight(open.preflight())?, preferred)),
+            open_sides: has_open_minutes.then(open_sides).flatten(),
             spans,
             joined,
             stand_ins,
@@ -223,6 +248,36 @@ impl Planner<'_> {
             generations: self.generations(),
         };
         Some(Sql::all(filter.into_iter().chain([Sql::Counts(Box::new(counting))]).collect()))
+    }
+
+    /// The result of [`OpenMinutes::preflight`], for at least the rows that satisfy `candidates` and
+    /// `identity`.
+    fn open_sides(
+        &self,
+        table: &'static Table,
+        candidates: &Sql,
+        filter: Option<&Sql>,
+        identity: Option<Sql>,
+    ) -> Option<&str> {
+        let is_continued = self.continues_last_minute(table, candidates, filter);
+        // A small fleet's sides cost little more than one server's, and then serve all statements.
+        let is_shared = !self.is_large() && table.interval.is_some() && Links(table).has_requests();
+        let identity =
+            identity.filter(|_| self.is_large() && !is_continued && *candidates == Sql::Integer(1));
+        let searched = identity.as_ref().unwrap_or(if is_shared { &Sql::Integer(1) } else { candidates });
+        let rendered = text(searched);
+        let examined = if is_continued {
+            self.budget.record_freshness(Freshness { delays_one_sided: true, ..Freshness::default() });
+            Examined::Unobserved
+        } else if identity.is_some() {
+            Examined::ServicesOf(&rendered)
+        } else {
+            Examined::Matching(&rendered)
+        };
+        // All open minutes, whatever the range, so that statements share the preflight.
+        let (range, continued) = (self.closed_until()..END, Some((self.closed_until(), self.generations())));
+        let open = OpenMinutes { links: Links(table), range, examined, continued };
+        self.budget.preflight(&self.clock.store, open.preflight(), searched)
     }
 
     pub(super) fn closed_until(&self) -> i64 {

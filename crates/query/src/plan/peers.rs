@@ -122,11 +122,13 @@ fn any_unresolved(sides: &[&str]) -> Sql {
 pub(super) fn possible_servers(table: &Table, filter: Option<&Sql>) -> Sql {
     let mut conditions = vec![];
     filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));
-    let widened = |condition: Sql| {
-        let unresolved = sides_of(&peer_tags(table, [&condition])).into_iter().map(is_unresolved);
-        Sql::any([condition].into_iter().chain(unresolved).collect())
-    };
-    Sql::all(conditions.into_iter().map(widened).collect())
+    Sql::all(conditions.into_iter().map(|it| or_nameable(table, it)).collect())
+}
+
+/// Widens a condition to the rows that may satisfy it once their peers are named.
+pub(super) fn or_nameable(table: &Table, condition: Sql) -> Sql {
+    let unresolved = sides_of(&peer_tags(table, [&condition])).into_iter().map(is_unresolved);
+    Sql::any([condition].into_iter().chain(unresolved).collect())
 }
 
 /// For each top-level `AND` term on the sort key, collects a weaker one on the stored columns: the row

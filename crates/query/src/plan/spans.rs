@@ -48,6 +48,15 @@ pub(super) struct SpanPlan {
     pub(super) resent: Resent,
 }
 
+/// What a search has found in the planned table itself.
+#[derive(Clone, Copy)]
+struct OwnSpans {
+    spans: Spans,
+    may_overlap: bool,
+    /// Whether the closed minutes were left to the job's records, and may need any rule.
+    lacks_closed: bool,
+}
+
 /// Plans the spans in a range of one table. Each step waits for the preflights of the one before, and
 /// assumes that any span may count until then.
 pub(super) struct SpanPlanner<'a> {
@@ -85,9 +94,9 @@ impl<'a> SpanPlanner<'a> {
         let (from, is_edge) = (planner.first_single_span(table), planner.preferred == Some(Side::Client));
         // The request log has no rows for calls, and a server without spans may have callers with some.
         let may_join = (is_edge || planner.lists_many_clients()) && from < range.end;
-        let in_table = self.find(table, range, &self.selected());
+        let in_table = self.own_spans();
         let in_spans = if may_join { self.stored_kinds() } else { Some(vec![]) };
-        if range.end > planner.closed_until() && Spans::may_overlap(in_table) {
+        if range.end > planner.closed_until() && in_table.is_some_and(|it| it.may_overlap) {
             let open = planner.closed_until()..END;
             planner.warn_of_overlaps(self.filter, |servers| overlaps::open_preflight(&open, servers));
         }
@@ -95,7 +104,8 @@ impl<'a> SpanPlanner<'a> {
         let names_clients =
             is_edge && kinds().any(Spans::has_unobserved_callers) && self.has_unnamed_clients();
         let least = if in_spans.is_some() { Spans::None } else { Spans::parse(None) };
-        let (own, stored) = (Spans::parse(in_table), kinds().map(Spans::parse).fold(least, Spans::max));
+        let own = in_table.map_or(Spans::parse(None), |it| it.spans);
+        let stored = kinds().map(Spans::parse).fold(least, Spans::max);
         // Calls count only for edges.
         let settled_until = if is_edge { i64::from(planner.clock.now_seconds) - SETTLING_SECONDS } else { 0 };
         let joined = Joined { spans: stored, from, settled_until, names_clients };
@@ -109,12 +119,37 @@ impl<'a> SpanPlanner<'a> {
             .narrowed(&stand_ins)
             .filter(|_| own != Spans::None || table.interval.is_none() || names_clients)
             .and_then(|it| if found.is_some() { self.while_stored(it) } else { Some(it) });
-        let own = stand_ins.without_calls().narrow(own);
+        let is_unsearched = !stand_ins.is_known() && in_table.is_some_and(|it| it.lacks_closed);
+        let own = if is_unsearched { Spans::parse(None) } else { stand_ins.without_calls().narrow(own) };
         if own == Spans::None && joined.is_none() {
             return SpanPlan::default();
         }
         let spans = if joined.as_ref().is_some_and(|it| it.from <= range.start) { Spans::None } else { own };
         SpanPlan { spans, joined, stand_ins, resent: planner.resent(table, range, found.as_ref()) }
+    }
+
+    /// Without a condition to skip rows by, a search would read all of a large fleet's spans in the range.
+    fn own_spans(&self) -> Option<OwnSpans> {
+        let [closed, open] = &self.closed_and_open(self.range);
+        let (mut least, mut rest, mut lacks_closed) = (Spans::None, self.range, false);
+        if self.planner.is_large()
+            && self.selects_all()
+            && !self.has_attribute
+            && !closed.is_empty()
+            && let Some(Recorded { stand_ins, .. }) = Recorded::parse(self.records(closed)?)
+        {
+            least = if stand_ins.is_empty() { Spans::None } else { Spans::ByService };
+            (rest, lacks_closed) = (open, true);
+        }
+        if lacks_closed && rest.is_empty() {
+            return Some(OwnSpans { spans: least, may_overlap: false, lacks_closed });
+        }
+        let found = Some(self.find(self.table, rest, &self.selected())?);
+        Some(OwnSpans {
+            spans: Spans::parse(found).max(least),
+            may_overlap: Spans::may_overlap(found),
+            lacks_closed,
+        })
     }
 
     /// The spans that may count, given those that the table has.
@@ -219,7 +254,7 @@ impl<'a> SpanPlanner<'a> {
     /// Leaves out the other servers' stand-ins, which the statement would compare with agents' rows in vain.
     fn selected_among(&self, recorded: StandIns, search: Search<'_>) -> Option<StandIns> {
         let recorded = if self.table.interval.is_some() { recorded.without_probes() } else { recorded };
-        if recorded.is_empty() || [self.servers, &self.requests].iter().all(|it| **it == Sql::Integer(1)) {
+        if recorded.is_empty() || self.selects_all() {
             return Some(recorded);
         }
         let source = match search.source {
@@ -303,6 +338,10 @@ impl<'a> SpanPlanner<'a> {
 
     fn selected(&self) -> Sql {
         Sql::all(vec![self.servers.clone(), self.requests.clone()])
+    }
+
+    fn selects_all(&self) -> bool {
+        [self.servers, &self.requests].iter().all(|it| **it == Sql::Integer(1))
     }
 
     fn preflight(&self, sql: String, filter: &Sql) -> Option<&'a str> {

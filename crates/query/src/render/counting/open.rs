@@ -7,8 +7,11 @@
 
 use metaflow_schema::{Table, tables::sides::ANY_CLIENT_KEY};
 
-use super::{Generations, Links, Seconds, Side, link_key, minutes, name, recorded, within};
-use crate::preflight::RESULT_BYTES_MAX;
+use super::{Generations, Links, Seconds, Side, link_key, minutes, name, recorded, spans::SERVICE, within};
+use crate::{
+    preflight::RESULT_BYTES_MAX,
+    render::{peers::is_unresolved, text},
+};
 
 /// How far around the open minutes a row of the preferred side keeps the others from counting.
 const LOOKAROUND_SECONDS: i64 = 60;
@@ -28,6 +31,9 @@ pub(crate) struct OpenMinutes<'a> {
 pub(crate) enum Examined<'a> {
     /// Those that satisfy a condition. The result is for no others.
     Matching(&'a str),
+    /// The same for all servers of the services that have a row which satisfies a condition, and for the
+    /// unresolved ones. The condition need not hold for the other side's rows.
+    ServicesOf(&'a str),
     /// Those that are on no known host or behind one that forwards, whose rows may merge clients, or whose
     /// own side did not count in the last closed minute. The others have the sides that the job has recorded,
     /// which needs a table that [`continues_sides`].
@@ -127,6 +133,7 @@ impl OpenMinutes<'_> {
             continued.map(|(end, generations)| recorded(links.0.number, generations, &(end - 60..end)));
         let (servers, is_record) = match examined {
             Examined::Matching(servers) => (servers.to_owned(), "last_second = 59"),
+            Examined::ServicesOf(rows) => (self.has_service_of(rows), "last_second = 59"),
             Examined::Unobserved => {
                 (self.is_unobserved(records.as_deref()), "(last_second = 59 OR winner = preferred)")
             }
@@ -142,6 +149,15 @@ impl OpenMinutes<'_> {
             )
         }));
         sources.join(" UNION ALL ")
+    }
+
+    fn has_service_of(&self, rows: &str) -> String {
+        format!(
+            "(({SERVICE}) IN (SELECT {SERVICE} FROM {} WHERE {} AND {rows}) OR {})",
+            name(self.links.0),
+            within(&self.range),
+            text(&is_unresolved("_1")),
+        )
     }
 
     /// It selects by key, because other rows of the same server may know its host, as in another region.

@@ -16,7 +16,7 @@ pub(super) const CALL: u8 = SpanRole::Call as u8;
 /// Its spans always count: to an agent, a consumer is a client of its broker.
 pub(super) const CONSUMER: u8 = SpanRole::Consumer as u8;
 const NAMED: u8 = Kind::AppService as u8;
-const SERVICE: &str = "auto_service_type_1, auto_service_id_1";
+pub(super) const SERVICE: &str = "auto_service_type_1, auto_service_id_1";
 pub(super) const SERVICE_COLUMNS: [&str; 2] = ["auto_service_type_1", "auto_service_id_1"];
 /// What a span is compared by on its host: the server's port, or else the protocol.
 pub(super) const TARGET: &str = "if(server_port = 0, -l7_protocol, server_port)";
