@@ -462,10 +462,10 @@ async fn the_rows_of_a_pod_a_host_or_a_stream_are_found_without_reading_all_othe
              toDateTime({NEW_YEAR} - 60), if(n = 7, map('user', 'x'), map()), {values} FROM numbers({ROWS})"
         )
     };
-    let request_columns =
-        "auto_service_id_1, pod_id_0, pod_id_1, host_id_0, host_id_1, start_time, x_request_id_1";
+    let request_columns = "auto_service_id_1, pod_id_0, pod_id_1, host_id_0, host_id_1, start_time, \
+                           x_request_id_1, endpoint_id";
     let request_values =
-        format!("n, n, n + 1, n, n + 1, toDateTime({NEW_YEAR} - 60 - 2 * (number = 6)), toString(number)");
+        format!("n, n, n + 1, n, n + 1, toDateTime({NEW_YEAR} - 60 - 2 * (number = 6)), toString(number), n");
     let statements = [
         &*insert(
             "telemetry.logs",
@@ -474,7 +474,8 @@ async fn the_rows_of_a_pod_a_host_or_a_stream_are_found_without_reading_all_othe
         ),
         &insert("telemetry.spans", "auto_service_id, pod_id", "n, n"),
         &insert("flow_log.l7_flow_log", request_columns, &request_values),
-        "INSERT INTO flow_tag.dictionary VALUES (11, 7, 'web-1', 0), (3, 7, 'rack-1', 0)",
+        "INSERT INTO flow_tag.dictionary VALUES (11, 7, 'web-1', 0), (3, 7, 'rack-1', 0), \
+         (42, 7, '/cart', 0)",
     ];
     execute(&store, &statements).await;
     let count = async |source| run(&store, &statement(&format!("SELECT count() FROM {source}"))).await;
@@ -487,6 +488,7 @@ async fn the_rows_of_a_pod_a_host_or_a_stream_are_found_without_reading_all_othe
         ("l7_flow_log WHERE attribute.user = 'x'", "2000"),
         ("spans WHERE pod = 'web-1'", "2000"),
         ("l7_flow_log WHERE x_request_id = '1234'", "1"),
+        ("l7_flow_log WHERE endpoint = '/cart'", "2000"),
         ("spans WHERE exist(attribute.user)", "2000"),
         ("l7_flow_log WHERE exist(attribute.user)", "2000"),
         ("l7_flow_log WHERE toInt64((end_time - start_time) * 1000) > 1000000000", "1"),

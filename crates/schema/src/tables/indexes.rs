@@ -86,7 +86,7 @@ pub(super) const SPAN_INDEX: Index = Index { name: "by_point", column: "observat
 pub(super) const SERVER_INDEX: Index =
     Index { name: "by_server", column: "server_key", kind: "bloom_filter(0.001)" };
 
-/// Like [`SERVER_INDEX`], and for what rollups lack: a client's open minute, and the calls of single instances.
+/// Like [`SERVER_INDEX`], and for what rollups lack: a client's open minute, and the calls of instances.
 pub(super) const PEER_INDEX: Index = id_index(
     "by_peers",
     "(server_key, auto_service_id_0, pod_id_0, pod_id_1, host_id_0, host_id_1, ip_0, ip_1)",
