@@ -104,7 +104,7 @@ impl<'a> SpanPlanner<'a> {
         let names_clients =
             is_edge && kinds().any(Spans::has_unobserved_callers) && self.has_unnamed_clients();
         let least = if in_spans.is_some() { Spans::None } else { Spans::parse(None) };
-        let own = in_table.map_or(Spans::parse(None), |it| it.spans);
+        let own = in_table.map_or(Spans::ByRequest, |it| it.spans);
         let stored = kinds().map(Spans::parse).fold(least, Spans::max);
         // Calls count only for edges.
         let settled_until = if is_edge { i64::from(planner.clock.now_seconds) - SETTLING_SECONDS } else { 0 };
@@ -120,7 +120,7 @@ impl<'a> SpanPlanner<'a> {
             .filter(|_| own != Spans::None || table.interval.is_none() || names_clients)
             .and_then(|it| if found.is_some() { self.while_stored(it) } else { Some(it) });
         let is_unsearched = !stand_ins.is_known() && in_table.is_some_and(|it| it.lacks_closed);
-        let own = if is_unsearched { Spans::parse(None) } else { stand_ins.without_calls().narrow(own) };
+        let own = if is_unsearched { Spans::ByRequest } else { stand_ins.without_calls().narrow(own) };
         if own == Spans::None && joined.is_none() {
             return SpanPlan::default();
         }
