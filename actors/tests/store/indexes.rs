@@ -79,8 +79,9 @@ async fn insert_churn(store: &Store) {
 async fn insert_logs(store: &Store) {
     let sql = format!(
         r"INSERT INTO telemetry.logs (time, body) SELECT toDateTime({NEW_YEAR} - 1000) + number / 100,
-        transform(number, [7, 8, 20007, 40007, 60007, 80007], ['java.lang.OutOfMemoryError', 'οδος unknown',
-            'ÉCHEC de Connexion', '数据库连接失败', 'C:\\Temp\\100%_full', 'BROKEN PIPE'],
+        transform(number, [7, 8, 20007, 20008, 40007, 40008, 60007, 60008, 80007], [
+            'java.lang.OutOfMemoryError', 'οδος unknown', 'ÉCHEC de Connexion', 'ОшиБКа связи',
+            '数据库连接失败', 'no DISK', 'C:\\Temp\\100%_full', 'no diſk', 'BROKEN PIPE'],
             'request completed') FROM numbers({LINES})"
     );
     store.rows(&sql).await.unwrap();
@@ -326,6 +327,10 @@ async fn log_searches_skip_blocks_and_miss_no_line() {
         ("body ILIKE '%èchec de conn%'", 0),
         ("body LIKE '%ÉCHEC%'", 1),
         ("body ILIKE '%ΟΔΟΣ unknown%'", 1),
+        ("body ILIKE '%ΟΔΟΣ%'", 1),
+        ("body ILIKE '%ошибка%'", 1),
+        ("body ILIKE '%ОШИБКА%СВЯЗ_'", 1),
+        ("body LIKE '%ошибка%'", 0),
         ("body ILIKE '%连接失败%'", 1),
         (r"body ILIKE '%c:\\\\temp\\\\100\\%\\_f%'", 1),
         (r"body LIKE '%C:\\Temp%'", 1),
@@ -333,6 +338,8 @@ async fn log_searches_skip_blocks_and_miss_no_line() {
         (r"body REGEXP 'lang\\.Out.*Errors?'", 1),
         ("body REGEXP '(?i)échec de|n (pipe|link)'", 2),
         ("body REGEXP '(Fatal)?Memory'", 1),
+        ("body REGEXP '(?i)disk'", 2),
+        ("body REGEXP '(?i)ошибка|οδοσ'", 2),
     ] {
         let (rows, read) = run(&store, &statement(&format!("SELECT body FROM logs WHERE {filter}"))).await;
         assert_eq!(rows.len(), lines, "{filter}");

@@ -18,9 +18,9 @@ SELECT multiIf((k0 = 255), if((startsWith(toString(k2), '::ffff:') AND isIPv4Str
 --> SELECT body FROM logs WHERE body ILIKE '%Échec_DE%' OR body ILIKE '%Refused%' OR body LIKE 'GET %'
 -- Tag body []
 -- at most 10000 rows
-SELECT body AS c0 FROM telemetry.`logs` WHERE ((ilike(body, '%Échec_DE%') AND indexHint(like(lower(body), '%%chec_de%'))) OR like(lower(body), '%refused%') OR (like(body, 'GET %') AND indexHint(like(lower(body), 'get %')))) LIMIT 10000;
+SELECT body AS c0 FROM telemetry.`logs` WHERE ((ilike(body, '%Échec_DE%') AND indexHint((like(lower(body), '%%chec_de%') AND (like(lower(body), '%Éche%') OR like(lower(body), '%éche%'))))) OR like(lower(body), '%refused%') OR (like(body, 'GET %') AND indexHint(like(lower(body), 'get %')))) LIMIT 10000;
 
 --> SELECT body FROM logs WHERE body REGEXP '(?i)Disk (full|quota)s? at 100%' OR body REGEXP '[[a]|b]text'
 -- Tag body []
 -- at most 10000 rows
-SELECT body AS c0 FROM telemetry.`logs` WHERE ((match(body, '(\x3Fi)Disk (full|quota)s\x3F at 100%') AND indexHint(((like(lower(body), '%full%') OR like(lower(body), '%quota%')) AND like(lower(body), '%%di%% %% at 100\\%%')))) OR match(body, '[[a]|b]text')) LIMIT 10000;
+SELECT body AS c0 FROM telemetry.`logs` WHERE ((match(body, '(\x3Fi)Disk (full|quota)s\x3F at 100%') AND indexHint(((like(lower(body), '%full%') OR like(lower(body), '%quota%')) AND like(lower(body), '%%di%% %% at 100\\%%') AND (like(lower(body), '%disk%') OR like(lower(body), '%disK%') OR like(lower(body), '%diſk%') OR like(lower(body), '%diſK%')) AND (like(lower(body), '%isk %') OR like(lower(body), '%isK %') OR like(lower(body), '%iſk %') OR like(lower(body), '%iſK %'))))) OR match(body, '[[a]|b]text')) LIMIT 10000;

@@ -28,6 +28,8 @@ const REGEX_SIZE_MAX: usize = 200_000;
 const ID_SETS_MAX: usize = 8;
 /// The same for a round of preflights. Each range of raw rows has up to six.
 const PREFLIGHTS_MAX: usize = 24;
+/// Patterns that only help an index. ClickHouse analyzes each, and tests it against every block.
+const SPELLINGS_MAX: usize = 200;
 const HINT: &str = "use fewer aliases, shorter lists or smaller expressions, or split the query";
 
 /// What the statement being compiled has used so far.
@@ -35,6 +37,7 @@ const HINT: &str = "use fewer aliases, shorter lists or smaller expressions, or 
 pub(crate) struct Budget {
     nodes: Cell<usize>,
     regex_size: Cell<usize>,
+    spellings: Cell<usize>,
     regexes: RefCell<Regexes>,
     constants: RefCell<Vec<String>>,
     id_sets: RefCell<Vec<IdSet>>,
@@ -72,6 +75,13 @@ impl Budget {
         }
         self.regexes.borrow_mut().add(pattern, position);
         Ok(())
+    }
+
+    /// Charges this many spellings of a searched text, unless they no longer fit.
+    pub(crate) fn take_spellings(&self, count: usize) -> bool {
+        let fits = self.spellings.get() + count <= SPELLINGS_MAX;
+        self.spellings.update(|it| if fits { it + count } else { it });
+        fits
     }
 
     /// Records a subquery that is evaluated once, and returns its index for [`Sql::Constant`].

@@ -431,7 +431,7 @@ impl<'a> Comparison<'a> {
                 Sql::Call(function, vec![subject.clone(), Sql::text(&pattern)])
             };
             conditions.push(if has_index {
-                text_index::indexed(subject, self.operator, &pattern, condition)
+                text_index::indexed(subject, (self.operator, &pattern), condition, self.budget)
             } else {
                 condition
             });
