@@ -191,6 +191,8 @@ fn matchers_narrow_the_statement_for_series() {
         (r#"metaflow_service="x""#, "(auto_service_type, auto_service_id) IN ".to_owned()),
         (r#"metaflow_sender="x""#, "(sender = 'x')".to_owned()),
         (r#"code=~".*5..""#, r"match(arrayElement(labels, 'code'), '^(\x3Fs:.*5..)$')".to_owned()),
+        (r#"code=~"(?i).*err""#, "ilike(arrayElement(labels, 'code'), '%err%')".to_owned()),
+        (r#"metaflow_service=~".*(cart|pay)""#, "like(name, '%cart%') OR like(name, '%pay%')".to_owned()),
         (r#"job="""#, "(arrayElement(labels, 'job') = '')".to_owned()),
     ] {
         let backend = Scripted::default();
@@ -204,9 +206,9 @@ fn matchers_narrow_the_statement_for_series() {
 fn the_largest_selectors_still_compile() {
     let list = (0..12_000).map(|it| format!("{it:04x}")).collect::<Vec<_>>().join("|");
     let regexes = [r#"metaflow_sender=~"(a[0-9]{99}.*){3}""#; 128].join(",");
-    for matchers in
-        [format!(r#"metaflow_service=~"{list}""#), format!(r#"metaflow_sender=~"{list}""#), regexes]
-    {
+    let branches = vec![format!(r#"metaflow_pod=~"(a|b)(c|d)(e|f){}.*""#, "x".repeat(100)); 128].join(",");
+    let [services, senders] = ["service", "sender"].map(|tag| format!(r#"metaflow_{tag}=~"{list}""#));
+    for matchers in [services, senders, regexes, branches] {
         assert_eq!(Scripted::default().query(&format!("m{{{matchers}}}"), NOW), json!([]));
     }
     let metrics =

@@ -3,6 +3,7 @@
 mod backend;
 pub mod duration;
 mod labels;
+mod literals;
 mod parameters;
 mod regex;
 mod scanner;

@@ -125,6 +125,9 @@ async fn check_selectors(node: &Node, host: &str, time: u64) {
         (r#"huge{pod="web-42"}"#, 3),
         (r#"huge{pod=~"web-[0-9]{2}", code!~"2..|4.+"}"#, 90),
         (r#"huge{pod=~"web-1|web-2", code=~"(?i)5.*"}"#, 2),
+        (r#"huge{pod=~"(?i)WEB.*?-(69|70)9\\d"}"#, 30),
+        (r#"{__name__=~"cpu|up", metaflow_service=~"(?i).*(SERVER|_x)"}"#, 4),
+        (r#"{__name__=~"cpu|up", metaflow_service=~".*dis.*ver", metaflow_host=~".+"}"#, 4),
         (r#"huge{pod=""}"#, 0),
         (r#"huge{metaflow_service="redis-server", code!="x"}"#, 21_000),
         // Without the prefix, a name is only that of a sent label.

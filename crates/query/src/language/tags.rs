@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use crate::render::compiled_size;
 use crate::selection::{Expr, Operator, Predicate};
 
-use super::{Error, Matcher, Pattern, Regex};
+use super::{Error, Matcher, Pattern, Regex, literals};
 
 /// Tags that are labels of the same name.
 const TAGS: [&str; 16] = [
@@ -79,10 +79,9 @@ pub fn narrow(matcher: &Matcher, value: Expr) -> Option<Predicate> {
         _ if matcher.is_negated => Some(Predicate::Exists(value)),
         Pattern::Equal => Some(value.equals(&matcher.text)),
         Pattern::OneOf(values) => Some(value.is_in(values)),
-        Pattern::Regex(_) => Some(match prefix(&matcher.text) {
-            "" => Predicate::Exists(value),
-            prefix => value.compare(Operator::Like, format!("{prefix}%")),
-        }),
+        Pattern::Regex(regex) => {
+            literals::condition(regex.as_str(), value.clone()).or(Some(Predicate::Exists(value)))
+        }
     }
 }
 
@@ -101,9 +100,10 @@ pub fn exact(matcher: &Matcher, value: Expr) -> Option<Predicate> {
             {
                 return None;
             }
-            // The prefix lets ClickHouse use a primary key, and is faster to compare.
-            let starts = value.clone().compare(Operator::Like, format!("{}%", prefix(text)));
-            Predicate::All(vec![starts, value.compare(Operator::Match, regex.as_str())])
+            // A prefix lets ClickHouse use a primary key, and literals are faster to compare.
+            let literals = literals::condition(regex.as_str(), value.clone());
+            let matches = value.compare(Operator::Match, regex.as_str());
+            Predicate::All(literals.into_iter().chain([matches]).collect())
         }
     };
     Some(if matcher.is_negated { condition.negated() } else { condition })
@@ -122,20 +122,6 @@ fn is_portable(pattern: &str) -> bool {
     GRAMMAR.searcher().is_match(pattern)
 }
 
-/// A string that every match of a regular expression starts with.
-fn prefix(pattern: &str) -> &str {
-    /// Longer prefixes are no more selective.
-    const BYTES_MAX: usize = 100;
-    let rest = pattern.trim_start_matches(|it: char| it.is_ascii_alphanumeric() || "_-:/".contains(it));
-    let length = (pattern.len() - rest.len()).saturating_sub(rest.starts_with(['?', '*', '{']).into());
-    // A quantifier after a flag group, as in `ab(?i)*`, also repeats the last character.
-    if pattern.contains('|') || rest.starts_with("(?") || rest.starts_with(r"\Q") {
-        ""
-    } else {
-        &pattern[..length.min(BYTES_MAX)]
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -148,21 +134,6 @@ mod tests {
         for pattern in ["(?i)k", r"\s", r"\<a", "a**", "a{01}", "[a&&b]", "[a--b]", "[[:alpha:]]", "^*", "ä"]
         {
             assert!(!is_portable(pattern), "{pattern}");
-        }
-    }
-
-    #[test]
-    fn a_prefix_is_part_of_every_match() {
-        for (pattern, expected) in [
-            ("node_.*", "node_"),
-            ("https?://.+", "http"),
-            ("ab{0}c", "a"),
-            ("ab+", "ab"),
-            ("web-.*|db", ""),
-            ("(?i)web.*", ""),
-            ("ä.*", ""),
-        ] {
-            assert_eq!(prefix(pattern), expected, "{pattern}");
         }
     }
 }
