@@ -18,3 +18,12 @@ test("a partial result stays flagged when a complete one follows", async () => {
   await get("/v1/top");
   expect(partial.message).toBe(message);
 });
+
+test("only the node's own timeout ends a query, in any language", async () => {
+  const timeout = vi.spyOn(AbortSignal, "timeout");
+  respond({});
+  for (const path of ["/v1/top", "/api/v1/query", "/loki/api/v1/query", "/tempo/api/search", "/v1/tokens"]) {
+    await get(path);
+  }
+  expect(timeout.mock.calls.map(([ms]) => ms > 3_600_000)).toEqual([true, true, true, true, false]);
+});
