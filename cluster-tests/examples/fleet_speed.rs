@@ -80,7 +80,8 @@ async fn measure(fleet: &Fleet, wanted: &[String]) -> Result<()> {
             ["the detector's statements", "rollups, other jobs and the node"].into_iter().zip(costs)
         {
             let share = 100.0 * cost.cpu().div_duration_f64(cost.elapsed);
-            println!("{name:34} {share:5.1} %, peak {} MiB", cost.peak_bytes >> 20);
+            let (rows, peak) = (cost.rows_read / cost.elapsed.as_secs().max(1), cost.peak_bytes >> 20);
+            println!("{name:34} {share:5.1} %, {rows} rows read per second, peak {peak} MiB");
         }
     }
     let mut loader = Loader::start(fleet).await?;

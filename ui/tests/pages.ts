@@ -24,6 +24,7 @@ import { LOGS, REQUESTS, SPANS, type Selection } from "../src/explorer/signals";
 import { hostCharts, processCharts, processes } from "../src/hosts/usage";
 import { incidents, servicesStatement } from "../src/incidents/incidents";
 import * as map from "../src/map/map";
+import { serviceHints } from "../src/profiles/profiles";
 import * as service from "../src/services/service";
 import { loadServices } from "../src/services/services";
 import { tagsStatement } from "../src/services/tags";
@@ -33,6 +34,7 @@ import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/
 import { call, matrix, metrics } from "../src/shared/api/prometheus";
 import { term } from "../src/shared/filter/filter";
 import { scannedPart, type Scan } from "../src/shared/filter/scan";
+import { queryRequests } from "../src/shared/filter/statement";
 import * as trace from "../src/traces/trace";
 
 interface Time {
@@ -94,7 +96,6 @@ const STEPS = [15, 30, 60, 120, 300, 600, 900, 1_800, 3_600, 7_200, 10_800, 21_6
 const { signal } = new AbortController();
 const now = () => Math.floor(Date.now() / 1_000);
 const rangeOf = ({ last }: Time) => ({ from: now() - last, to: now() });
-const queries = (...statements: string[]) => statements.map((sql) => query(sql));
 
 /** Fails if a page that should show something is empty. */
 async function filled<T>(result: Promise<T>, items: (result: T) => unknown[]): Promise<T> {
@@ -134,14 +135,13 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
   const mapPage = (filter: string) => (time: Time) => [
     healthForMap(time, filter, signal),
     query(map.ATTRIBUTES),
-    map
-      .loadCounts(query, time, filter)
-      .then(map.defaultGroup)
-      .then(async (group) => {
-        const part = await partOf({ time, filter, pairs: group.tag });
-        return map.callsStatement(query, group, part ?? time, filter);
-      })
-      .then(withRows),
+    partOf({ time, filter }).then(async (counted = time) => {
+      const group = map.defaultGroup(await map.loadCounts(query, counted, filter));
+      const part = (await partOf({ time, filter, pairs: group.tag })) ?? time;
+      const calls = await map.callsStatement(query, group, part, filter);
+      const found = queryRequests(query, calls, part, rangeOf(part), { isFiltered: Boolean(filter) });
+      return filled(found, ({ rows }) => rows);
+    }),
   ];
   return {
     services: servicesPage(""),
@@ -157,9 +157,14 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     service: (time) => {
       // Only for a pure client, and for a service with pending requests.
       const { sent: _, pending: _pending, ...statements } = service.statements(name, time, "");
+      const { served, callerLatency, network, ...tables } = statements;
       const charts = processCharts({ service: name }, ["host", "pod", "process"], rangeOf(time));
       return [
-        ...queries(...Object.values(statements)),
+        query(served),
+        query(callerLatency),
+        ...Object.values(tables).map((sql) => service.loadFigures(query, sql, time, rangeOf(time))),
+        service.loadNetwork(query, network, time, rangeOf(time)),
+        serviceHints(name, rangeOf(time), signal),
         withRows(tagsStatement(name, "_1", time, "")),
         filled(listed({ signal: LOGS, time, filter: term("service", name) }, 10), (it) => it.entries),
         ...charts.map(({ query }) => matrix(query, rangeOf(time), signal, { stepMin: 30 })),

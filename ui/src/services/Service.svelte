@@ -11,18 +11,12 @@
   import { CONDITIONS } from "../shared/api/conditions";
   import { diagnose, unlisted, type Diagnosis } from "../shared/api/diagnosis";
   import { createResource } from "../shared/api/resource.svelte";
-  import { noteLimit, number, text, known, type Row } from "../shared/api/rows";
+  import { number, text, known, type Row } from "../shared/api/rows";
   import ChartPanel from "../shared/charts/ChartPanel.svelte";
   import { createSource } from "../shared/charts/source.svelte";
   import Health from "../shared/controls/Health.svelte";
   import { term, withTerm } from "../shared/filter/filter";
-  import {
-    hasClientTag,
-    queryRequests,
-    rangeOf,
-    withRates,
-    withRatesByTime,
-  } from "../shared/filter/statement";
+  import { hasClientTag, rangeOf, withRatesByTime } from "../shared/filter/statement";
   import Empty from "../shared/page/Empty.svelte";
   import Heading from "../shared/page/Heading.svelte";
   import Panel from "../shared/page/Panel.svelte";
@@ -90,21 +84,19 @@
     });
 
   const figures = (sql: () => string) =>
-    createResource(async (signal) => {
-      const range = rangeOf(sql(), clock.settled(view.time));
-      const found = await queryRequests((it) => query(it, signal), sql(), view.time, range);
-      return withRates(noteLimit(found, service.ROWS_MAX, "busiest"), range);
-    }, IN_SIGHT);
+    createResource(
+      (signal) => service.loadFigures((it) => query(it, signal), sql(), view.time, clock.settled(view.time)),
+      IN_SIGHT,
+    );
   const callers = figures(() => sql.callers);
   const callees = figures(() => sql.callees);
   const endpoints = figures(() => sql.endpoints);
   const instances = figures(() => sql.instances);
-  const network = createResource(async (signal) => {
-    const range = rangeOf(sql.network, clock.settled(view.time));
-    const source = { table: "network", counter: "byte" };
-    const found = await queryRequests((it) => query(it, signal), sql.network, view.time, range, source);
-    return withRates(found, range, "bytes");
-  }, IN_SIGHT);
+  const network = createResource(
+    (signal) =>
+      service.loadNetwork((it) => query(it, signal), sql.network, view.time, clock.settled(view.time)),
+    IN_SIGHT,
+  );
   const hints = createResource((signal) => serviceHints(name, clock.range(view.time), signal));
 
   const logFilter = $derived(withTerm(view.filter, term("service", name)));

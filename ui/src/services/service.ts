@@ -1,6 +1,6 @@
 /** Queries and network statistics for the service page. */
 
-import { number, text, known, type Row } from "../shared/api/rows";
+import { noteLimit, number, text, known, type Query, type Row } from "../shared/api/rows";
 import { seriesQuery } from "../shared/charts/query";
 import { quoted, term } from "../shared/filter/filter";
 import {
@@ -10,10 +10,14 @@ import {
   ERRORS,
   fleetBucketSeconds,
   pendingIn,
+  queryRequests,
+  rangeOf,
   REQUESTS,
   seconds,
   source,
   where,
+  withRates,
+  type Range,
 } from "../shared/filter/statement";
 import { amount, bytes, duration, percent } from "../shared/format";
 import type { Time } from "../shared/state/url";
@@ -22,7 +26,7 @@ import { PERCENTILES } from "./services";
 const POINTS = 120;
 /** From this range on, charts have whole minutes, which the rollups serve. */
 const RAW_SECONDS_MAX = 3_600;
-export const ROWS_MAX = 200;
+const ROWS_MAX = 200;
 /** Pending requests are sampled once per minute. */
 const PENDING_INTERVAL = 60;
 
@@ -71,6 +75,18 @@ GROUP BY machine, pod_name, container_name, address, server_port, reported ${bus
   Sum(client_reset) AS client_resets, Sum(server_reset) AS server_resets
 FROM network ${where(time, "", `auto_service = ${quoted(name)}`)}`,
   };
+}
+
+/** Runs one of the `statements` for a table, and adds the rates. */
+export async function loadFigures(query: Query, sql: string, time: Time, whole: Range) {
+  const range = rangeOf(sql, whole);
+  return withRates(noteLimit(await queryRequests(query, sql, time, range), ROWS_MAX, "busiest"), range);
+}
+
+/** The same for the statement `network`. */
+export async function loadNetwork(query: Query, sql: string, time: Time, whole: Range) {
+  const [range, source] = [rangeOf(sql, whole), { table: "network", counter: "byte" }];
+  return withRates(await queryRequests(query, sql, time, range, source), range, "bytes");
 }
 
 /** What the page's charts show, for dashboards and alerts. */
