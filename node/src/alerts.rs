@@ -23,19 +23,23 @@ use std::{
 };
 
 use metaflow_actors::metadata::placement::{shard_of, string_hash};
-use metaflow_actors::{querier::Querier, store::Store};
+use metaflow_actors::querier::Querier;
+use metaflow_actors::store::{Store, regions::MissingShards};
 use metaflow_alerts::settings::{self, Config, Settings};
 use metaflow_alerts::{results::Samples, rules};
 use metaflow_api::alerts::{Alerting, RuleHealth, RuleStatus};
 use metaflow_promql::Series;
 use metaflow_query::language::{Backend, Error};
+use metaflow_query::rollup::Freshness;
 use metaflow_quota::Principal;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::clock;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::View;
+use crate::cluster::stores::backlog;
 use crate::inspect::Inspector;
 use crate::monitoring::metrics::Reading;
 
@@ -150,6 +154,17 @@ impl Alerts {
             Reading::counter("alert_notifications_dropped", "Alerts given up before delivery", dropped),
         ]);
     }
+}
+
+/// Why a result may be incomplete, as clauses that follow "while".
+pub(crate) fn gaps(view: &View, missing: &MissingShards, freshness: &Freshness) -> Vec<String> {
+    let regions = Vec::from_iter(missing.names());
+    let regions = (!regions.is_empty()).then(|| format!("regions are missing: {}", regions.join(", ")));
+    let lag = freshness.lag.clone().or_else(|| {
+        let read = freshness.seconds.as_ref()?;
+        backlog::stranded(view, read).or_else(|| backlog::delayed(view, read, clock::seconds().into()))
+    });
+    regions.into_iter().chain(lag.map(|lag| format!("counts may be too low: {lag}"))).collect()
 }
 
 /// Keeps a runner going for each group that this node owns, until it is aborted.

@@ -10,10 +10,11 @@ use metaflow_api::alerts::AlertState;
 use metaflow_api::diagnosis::State;
 use metaflow_api::incidents::Deployment;
 use metaflow_diagnosis::{Detector, Round, incident};
+use metaflow_query::rollup::{Freshness, Progress};
 use metaflow_quota::Principal;
 use tokio::time::{Instant, sleep};
 
-use super::{Context, Source, TICK};
+use super::{Context, Source, TICK, gaps};
 use crate::clock;
 use crate::history::History;
 
@@ -26,6 +27,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How far back alerts are searched for those that belong to an incident.
 const ALERTS_SECONDS: u32 = 600;
 const EVALUATIONS_MAX: usize = 1_000;
+/// The latest rows, which decide whether an incident ends.
+const DECISIVE_SECONDS: u32 = 300;
 /// Quiet services that the status lists.
 const SILENT_MAX: usize = 300;
 
@@ -65,7 +68,13 @@ async fn examine<S: Source>(ctx: &Context<S>, detector: &mut Detector, now: u32)
     let context = History::of(&ctx.fleet).run(move |history| history.context(now)).await?;
     let missing = MissingShards::default();
     let querier = ctx.source.querier()?.for_rule(Principal::system()).recording(&missing);
-    let source = querier.at(now);
+    let (source, store) = (querier.at(now), &ctx.inspector.components.require()?.store);
+    let reasons = async || {
+        let latest = freshness(store.rollup_progress().await, now);
+        gaps(&ctx.inspector.cluster.view(), &missing, &latest)
+    };
+    // A backlog may be gone by the end of the round that it has affected.
+    let reasons_before = reasons().await;
     let mut round =
         detector.examine(&source, &context, (now, now), None).await.map_err(|it| it.to_string())?;
     let deployments = detector.deployments(&source, &round).await.unwrap_or_else(|error| {
@@ -73,10 +82,21 @@ async fn examine<S: Source>(ctx: &Context<S>, detector: &mut Detector, now: u32)
         vec![]
     });
     round.diagnosis.notes.extend(querier.freshness().warnings);
-    let regions = Vec::from_iter(missing.names());
-    let regions = (!regions.is_empty())
-        .then(|| format!("no incident ends while regions are missing: {}", regions.join(", ")));
-    Ok(Outcome { round, context, deployments, gaps: regions.into_iter().collect() })
+    // Only a note: raw rows stand in, and a job that keeps failing must not keep all incidents open.
+    let lag = store.known_rollup_progress().and_then(|it| it.lag_seconds(now));
+    round.diagnosis.notes.extend(lag.map(|_| "counts may be too low: the rollups are behind".to_owned()));
+    let reasons = Some(reasons().await).filter(|it| !it.is_empty()).unwrap_or(reasons_before);
+    let gaps = reasons.iter().map(|reason| format!("no incident ends while {reason}")).collect();
+    Ok(Outcome { round, context, deployments, gaps })
+}
+
+/// What the rows that can end an incident are subject to. A round's own queries do not tell: they also read
+/// old baselines, and the rollups only once per minute.
+fn freshness(progress: Option<Progress>, now: u32) -> Freshness {
+    let start = now.saturating_sub(DECISIVE_SECONDS);
+    let lacks_rows = progress.is_some_and(|it| it.stale.1 > start);
+    let lag = lacks_rows.then(|| "the rollups lack rows that arrived late".to_owned());
+    Freshness { lag, seconds: Some(start.into()..now.into()), ..Freshness::default() }
 }
 
 fn store(
@@ -110,4 +130,18 @@ fn store(
     (status.burning, status.error) = (burning, String::new());
     status.record_round(now);
     history.write_round(&changed, &deployments, &status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_rollups_that_lack_the_latest_rows_keep_incidents_open() {
+        let is_held = |minutes_until, stale| {
+            freshness(Some(Progress { minutes_until, stale, ..Progress::default() }), 6_000).lag.is_some()
+        };
+        assert!(is_held(5_940, (600, 5_880)));
+        assert!(!is_held(5_940, (0, 0)) && !is_held(5_940, (600, 1_200)) && !is_held(600, (0, 0)));
+    }
 }

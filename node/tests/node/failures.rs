@@ -214,7 +214,7 @@ async fn expect_rules(node: &Node, name: &str, is_expected: impl Fn(&[&Value]) -
 }
 
 #[tokio::test]
-async fn queries_and_rules_warn_of_one_stuck_batch_while_others_are_stored() {
+async fn queries_rules_and_the_detector_warn_of_one_stuck_batch_while_others_are_stored() {
     const COUNT: &str = "SELECT Count(row) AS value FROM l7_flow_log WHERE time >= now() - 3600";
     const PARTS: &str = "ALTER TABLE flow_log.l7_flow_log MODIFY SETTING max_parts_in_total";
     let cluster = Cluster::start().await;
@@ -242,6 +242,13 @@ async fn queries_and_rules_warn_of_one_stuck_batch_while_others_are_stored() {
         assert!(is_behind(&body["warnings"]), "{path}: {body}");
     }
     expect_rules(two, "Counted", |rules| is_behind(&rules[0]["warnings"])).await;
+    let notes = async |stored| two.page(&format!("/v1/diagnosis?stored={stored}")).await.body["notes"].take();
+    assert!(is_behind(&notes(false).await));
+    eventually("the detector to keep incidents open", async || {
+        let notes = notes(true).await;
+        if is_behind(&notes) && notes.to_string().contains("no incident ends") { Ok(()) } else { Err(notes) }
+    })
+    .await;
 
     store_sql(&cluster.store, &format!("{PARTS} = 100000")).await;
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;

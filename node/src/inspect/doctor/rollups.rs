@@ -27,3 +27,25 @@ pub(super) fn check(progress: Option<Progress>, error: Option<&str>, now_seconds
     };
     Check::warn(NAME, found, ADVICE)
 }
+
+#[cfg(test)]
+mod tests {
+    use metaflow_api::inspect::Health;
+
+    use super::*;
+
+    #[test]
+    fn every_kind_of_delay_is_a_warning() {
+        let at = |minutes_until, stale| Some(Progress { minutes_until, stale, ..Progress::default() });
+        for (progress, error, expected) in [
+            (at(5_940, (0, 0)), Some("no space"), "failed to compute the rollups: no space"),
+            (None, None, "no rollups yet"),
+            (at(5_400, (0, 0)), None, "10 minutes behind"),
+            (at(5_940, (600, 780)), None, "3 minutes must be checked"),
+        ] {
+            let Check { health, found, .. } = check(progress, error, 6_000);
+            assert!(health == Health::Warn && found.contains(expected), "{found}");
+        }
+        assert_eq!(check(at(5_940, (0, 0)), None, 6_000).health, Health::Ok);
+    }
+}

@@ -75,7 +75,8 @@ async fn examine(
     let run = |querier: Querier<Store>| async move {
         let round = Detector::default().examine(&querier.at(now), context, (time, now), wanted).await?;
         let mut diagnosis = round.diagnosis;
-        diagnosis.notes.extend(querier.freshness().warnings);
+        let freshness = querier.freshness();
+        diagnosis.notes.extend(api::store_lag(services, &freshness).into_iter().chain(freshness.warnings));
         Ok(diagnosis)
     };
     let (mut diagnosis, partial) = api::with_querier(services, run).await?;

@@ -16,12 +16,10 @@ use metaflow_quota::Principal;
 use metaflow_schema::native_histogram::NativeHistogram;
 use serde_json::Value;
 
-use crate::alerts::{Caveats, Reader, Source};
+use crate::alerts::{self, Caveats, Reader, Source};
 use crate::api::http::Services;
-use crate::api::http::api::store_lag;
 use crate::api::http::compat::prometheus::{Blocking, classify, evaluate};
 use crate::api::receivers::Sender;
-use crate::cluster::stores::backlog;
 
 /// The sender of recorded series. It is the same on all nodes, and gives them the tags of none.
 const SENDER: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
@@ -145,13 +143,8 @@ fn text(cell: Value) -> String {
     }
 }
 
-/// Why a result may be incomplete.
+/// A warning for each reason why a result may be incomplete.
 fn gaps(services: &Services, missing: &MissingShards, freshness: &Freshness) -> Vec<String> {
-    let stranded =
-        freshness.seconds.as_ref().and_then(|read| backlog::stranded(&services.cluster.view(), read));
-    let lag = freshness.lag.clone().or(stranded).or_else(|| store_lag(services, freshness));
-    let regions = Vec::from_iter(missing.names());
-    let regions = (!regions.is_empty()).then(|| format!("regions are missing: {}", regions.join(", ")));
-    let reasons = regions.into_iter().chain(lag.map(|lag| format!("counts may be too low: {lag}")));
+    let reasons = alerts::gaps(&services.cluster.view(), missing, freshness).into_iter();
     reasons.map(|reason| format!("results are partial, and no alert resolves while {reason}")).collect()
 }
