@@ -105,7 +105,7 @@ fn lowercase_pattern(pattern: &str, ignores_case: bool) -> (String, bool) {
 
 /// Whether a letter has a case that `lower` does not remove.
 fn is_unlowered(letter: char) -> bool {
-    !letter.is_ascii() && !(letter.to_lowercase().eq([letter]) && letter.to_uppercase().eq([letter]))
+    !letter.is_ascii() && (letter.to_lowercase().ne([letter]) || letter.to_uppercase().ne([letter]))
 }
 
 /// A condition that the text contains the literals that every match of a regular expression has.
