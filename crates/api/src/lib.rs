@@ -65,7 +65,8 @@ pub fn response_timeout(path: &str) -> Duration {
         "/tempo/",
         "/loki/",
     ];
-    let runs_queries = QUERY_PREFIXES.iter().any(|prefix| path.starts_with(prefix));
+    // The root is where ClickHouse's clients send theirs.
+    let runs_queries = path == "/" || QUERY_PREFIXES.iter().any(|prefix| path.starts_with(prefix));
     if runs_queries { QUERY_TIMEOUT_MAX + TIMEOUT } else { TIMEOUT }
 }
 
