@@ -29,6 +29,8 @@ const ALERTS_SECONDS: u32 = 600;
 const EVALUATIONS_MAX: usize = 1_000;
 /// The latest rows, which decide whether an incident ends.
 const DECISIVE_SECONDS: u32 = 300;
+/// The rollup job finds late rows within 150 seconds, and the detector reads its minutes once in 60.
+const CATCH_UP_SECONDS_MAX: u32 = 210;
 /// Quiet services that the status lists.
 const SILENT_MAX: usize = 300;
 
@@ -40,16 +42,40 @@ struct Outcome {
     gaps: Vec<String>,
 }
 
+/// The times of the first and the last round with gaps. The rows that those lacked take a while to be seen.
+#[derive(Default)]
+struct Outage(Option<(u32, u32)>);
+
+impl Outage {
+    /// Records a round. One without gaps is still affected for as long as the outage lasted, up to a limit.
+    fn is_catching_up(&mut self, has_gaps: bool, now: u32) -> bool {
+        self.0 = if has_gaps {
+            Some((self.0.map_or(now, |(first, _)| first), now))
+        } else {
+            self.0.filter(|(first, last)| {
+                now.abs_diff(*last) <= last.abs_diff(*first).min(CATCH_UP_SECONDS_MAX)
+            })
+        };
+        !has_gaps && self.0.is_some()
+    }
+}
+
 /// Returns when another node owns the detector.
 pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
     let (mut detector, mut next, mut failure) = (Detector::default(), Instant::now(), None);
+    let mut outage = Outage::default();
     while ctx.owns(ID) {
         if Instant::now() < next {
             sleep(TICK).await;
             continue;
         }
         let (now, started) = (clock::seconds(), Instant::now());
-        let outcome = Box::pin(examine(&ctx, &mut detector, now)).await;
+        let mut outcome = Box::pin(examine(&ctx, &mut detector, now)).await;
+        if let Ok(Outcome { gaps, .. }) = &mut outcome
+            && outage.is_catching_up(!gaps.is_empty(), now)
+        {
+            gaps.push("no incident ends until the rollups have the rows that were missing".to_owned());
+        }
         let interval = Duration::from_secs(outcome.as_ref().map_or(0, |it| it.round.interval_seconds.into()));
         let pause = interval.max((started.elapsed() * PAUSE_FACTOR).clamp(RETRY_INTERVAL, PAUSE_MAX));
         let error = outcome.as_ref().err().cloned();
@@ -143,5 +169,17 @@ mod tests {
         };
         assert!(is_held(5_940, (600, 5_880)));
         assert!(!is_held(5_940, (0, 0)) && !is_held(5_940, (600, 1_200)) && !is_held(600, (0, 0)));
+    }
+
+    #[test]
+    fn incidents_stay_open_after_an_outage_for_as_long_as_it_lasted_up_to_a_limit() {
+        let mut outage = Outage::default();
+        for (gaps, held_until) in [(0..=600, Some(810)), (1_500..=1_560, Some(1_620)), (3_000..=3_000, None)]
+        {
+            let rounds = (*gaps.start()..gaps.end() + 600).step_by(15);
+            let held = Vec::from_iter(rounds.filter(|now| outage.is_catching_up(gaps.contains(now), *now)));
+            assert_eq!(held.first().copied(), held_until.map(|_| gaps.end() + 15), "{gaps:?}");
+            assert_eq!(held.last().copied(), held_until, "{gaps:?}");
+        }
     }
 }
