@@ -1,8 +1,9 @@
 //! Runs the detector while this node owns it, and stores its incidents.
 //!
 //! All that a round depends on is in the store or in the replicated history, so any node can run the next.
+//! Only the wait after an [`Outage`] is lost when another takes over.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use metaflow_actors::store::regions::MissingShards;
 use metaflow_alerts::notification::{INCIDENT_LABEL, service};
@@ -42,21 +43,22 @@ struct Outcome {
     gaps: Vec<String>,
 }
 
-/// The times of the first and the last round with gaps. The rows that those lacked take a while to be seen.
+/// Consecutive rounds that failed or had gaps. The rows that they lacked take a while to be seen.
 #[derive(Default)]
-struct Outage(Option<(u32, u32)>);
+struct Outage {
+    since: Option<u32>,
+    affected: Range<u32>,
+}
 
 impl Outage {
     /// Records a round. One without gaps is still affected for as long as the outage lasted, up to a limit.
     fn is_catching_up(&mut self, has_gaps: bool, now: u32) -> bool {
-        self.0 = if has_gaps {
-            Some((self.0.map_or(now, |(first, _)| first), now))
-        } else {
-            self.0.filter(|(first, last)| {
-                now.abs_diff(*last) <= last.abs_diff(*first).min(CATCH_UP_SECONDS_MAX)
-            })
-        };
-        !has_gaps && self.0.is_some()
+        self.since = has_gaps.then(|| self.since.unwrap_or(now));
+        if let Some(since) = self.since {
+            let end = now + now.saturating_sub(since).min(CATCH_UP_SECONDS_MAX) + 1;
+            self.affected = now..if self.affected.contains(&now) { end.max(self.affected.end) } else { end };
+        }
+        !has_gaps && self.affected.contains(&now)
     }
 }
 
@@ -71,8 +73,8 @@ pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
         }
         let (now, started) = (clock::seconds(), Instant::now());
         let mut outcome = Box::pin(examine(&ctx, &mut detector, now)).await;
-        if let Ok(Outcome { gaps, .. }) = &mut outcome
-            && outage.is_catching_up(!gaps.is_empty(), now)
+        if outage.is_catching_up(!outcome.as_ref().is_ok_and(|it| it.gaps.is_empty()), now)
+            && let Ok(Outcome { gaps, .. }) = &mut outcome
         {
             gaps.push("no incident ends until the rollups have the rows that were missing".to_owned());
         }
@@ -181,5 +183,13 @@ mod tests {
             assert_eq!(held.first().copied(), held_until.map(|_| gaps.end() + 15), "{gaps:?}");
             assert_eq!(held.last().copied(), held_until, "{gaps:?}");
         }
+    }
+
+    #[test]
+    fn brief_lags_do_not_prolong_the_wait_after_an_outage() {
+        let mut outage = Outage::default();
+        let rounds = (0..3_600).step_by(15);
+        let held = rounds.filter(|now| outage.is_catching_up(*now <= 600 || now % 60 == 0, *now));
+        assert_eq!(held.max(), Some(810));
     }
 }
