@@ -13,8 +13,8 @@ use tokio::time::Instant;
 const PAUSE_DURATION: Duration = Duration::from_secs(60);
 /// Memory budget of the whole process, over its entire lifetime.
 const BUDGET: u64 = 192 << 20;
-/// A release build's code takes less than this, which is all its memory on a quiet host (bench/idle.txt).
-/// That of a debug build takes half the budget.
+/// A release build's code takes less than this: all its memory on a quiet host is little more
+/// (bench/idle.txt). That of a debug build takes half the budget.
 const CODE_BYTES_MAX: u64 = 53 << 20;
 const BATCHES: u32 = 1_200;
 const ROWS_PER_BATCH: u32 = 2_000;
