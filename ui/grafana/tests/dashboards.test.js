@@ -190,6 +190,7 @@ for (const { title, templating, panels } of dashboards) {
     const macros = {
       __timeFilter: `time > now() - ${RANGE_SECONDS}`,
       __timeGroup: "time(time, 60, 1, null)",
+      __timeFrom: `(now() - ${RANGE_SECONDS})`,
       __timeTo: "now()",
     };
     const variables = { ...BUILT_IN, ...macros, ...Object.fromEntries(initial), seconds: 900 };
