@@ -23,6 +23,7 @@ const RULE_SLACK_SECONDS = 15;
 const SUBJECTS = {
   host: hostname(),
   instanceTag: "process",
+  streamLabel: "service_name",
   filters: {
     text: "nginx",
     namespace: "protocol=HTTP",

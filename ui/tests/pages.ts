@@ -50,6 +50,8 @@ interface Subjects {
   host: string;
   /** The tag whose values contain the service's name. */
   instanceTag: string;
+  /** The label of log streams that has it. */
+  streamLabel: string;
   /** For the pages `filter-*`. */
   filters: Record<"text" | "namespace" | "label" | "pod" | "map" | "failures", string>;
 }
@@ -61,6 +63,7 @@ export const fleetSubjects = (service: string, traceId: string, logText: string)
   logText,
   host: "host-1",
   instanceTag: "pod",
+  streamLabel: "app",
   filters: {
     text: "orders",
     namespace: "namespace=team-3",
@@ -125,7 +128,7 @@ function explorer(selection: Selection & { time: Time }): unknown[] {
 }
 
 function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> {
-  const { service: name, traceId, logText, host, instanceTag, filters } = subjects;
+  const { service: name, traceId, logText, host, instanceTag, streamLabel, filters } = subjects;
   const servicesPage = (filter: string) => (time: Time) => [
     partOf({ time, filter }).then((part = time) =>
       loadServices(withRows, { time: part, filter }, rangeOf(part)),
@@ -194,7 +197,7 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     // What Grafana's Explore sends for the lines and their volume.
     "log-streams": (time) => {
       const { from, to } = rangeOf(time);
-      const [selector, step] = [`{app=~".*${name}"}`, `${Math.max(60, time.last / 120)}s`];
+      const [selector, step] = [`{${streamLabel}=~".*${name}"}`, `${Math.max(60, time.last / 120)}s`];
       return [selector, `sum by (detected_level) (count_over_time(${selector}[${step}]))`].map((query) => {
         const search = new URLSearchParams({ query, step, start: `${from}`, end: `${to}`, limit: "1000" });
         const found = get<{ data: { result: unknown[] } }>(`/loki/api/v1/query_range?${search}`);
