@@ -10,7 +10,7 @@
 //! * Rows that are derived from [`spans`] have their own rules, and for edges get their [`callers`].
 //!   They also name [`clients`] without an agent, and may have been [`resent`]. Queries warn of
 //!   [`overlaps`], which those rules miss. They read only the [`stand_ins`] among them, which the job has
-//!   [`recorded`].
+//!   [`recorded`](mod@recorded).
 
 pub(crate) mod callers;
 pub(crate) mod clients;
