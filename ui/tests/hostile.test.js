@@ -50,6 +50,12 @@ while ((await get("/v1/alerts")).rules.some((rule) => !rule.evaluated_at)) {
   assert.ok(process.uptime() < 120, "the rules are not evaluated");
   await sleep(1_000);
 }
+// The first screen's sparklines need a closed minute.
+const closed = sql("SELECT Sum(request) FROM application WHERE time > now() - 900 AND time < closedUntil()");
+while (!(await get(closed)).result.values[0]?.[0]) {
+  assert.ok(process.uptime() < 180, "no minute has closed");
+  await sleep(1_000);
+}
 const end = Date.now() + seconds * 1_000;
 const isSecondHalf = () => end - Date.now() < seconds * 500;
 const loki = (services, line) =>
