@@ -405,7 +405,10 @@ async fn wait_until_healed(cluster: &TestCluster<'_>, agents: &Agents) -> Result
     // as long as no agent has moved in the meantime.
     let before = connections();
     are_served().await.with_context(|| format!("I8: timed out, last result was {last:?}"))?;
-    ensure!(before == connections(), "I8: agents were still moving {RECOVERY_TIMEOUT:?} after healing");
+    ensure!(
+        before == connections(),
+        "I8: agents were still moving {RECOVERY_TIMEOUT:?} after healing; until then: {last:?}"
+    );
     Ok(u64::try_from(RECOVERY_TIMEOUT.as_millis()).unwrap_or(u64::MAX))
 }
 

@@ -56,8 +56,7 @@ pub struct Servers {
     is_region_down: bool,
     /// The current server was chosen only because batches are waiting for its shard.
     pub(super) is_visit: bool,
-    /// Unreachable servers, each with the end of its cooldown and its failure count.
-    cooldowns: BTreeMap<String, (Instant, u32)>,
+    cooldowns: BTreeMap<String, Cooldown>,
     /// Failed attempts since the last Welcome.
     failures: u32,
     /// How many of those attempts ended in a Welcome timeout.
@@ -68,10 +67,22 @@ pub struct Servers {
     spread: Duration,
 }
 
+/// For how long a server that has failed is no reason to leave a working one.
+#[derive(Debug, Clone, Copy)]
+struct Cooldown {
+    until: Instant,
+    /// The end while the agent is on none of its assigned nodes.
+    unassigned_until: Instant,
+    doublings: u32,
+}
+
 /// Cooldown for an unreachable server, doubling up to [`COOLDOWN_MAX`]. Other agents may be able to reach it,
 /// so nodes keep advertising it.
 const COOLDOWN_MIN: Duration = Duration::from_secs(10);
 const COOLDOWN_MAX: Duration = Duration::from_secs(600);
+/// The first cooldown while the agent is on none of its assigned nodes. Its node may be held back because it
+/// keeps crashing. With `move_jitter`, the agent is on an assigned one within 10 s of a brief fault.
+const UNASSIGNED_COOLDOWN_MIN: Duration = Duration::from_secs(2);
 /// Maximum cooldown for the agent's own servers while it is connected to another region.
 const HOME_COOLDOWN_MAX: Duration = Duration::from_secs(60);
 
@@ -187,6 +198,10 @@ impl Servers {
                     // The agent will be back soon.
                     self.cooldowns.remove(current);
                 }
+                // If this attempt fails, it counts, even if it is early.
+                if let Some(cooldown) = next.as_ref().and_then(|next| self.cooldowns.get_mut(next)) {
+                    cooldown.until = now;
+                }
                 let at = next.map_or(0, |next| position_or_push(&mut self.list, &next));
                 (self.at, self.failures, self.late) = (at, 0, 0);
                 Duration::ZERO
@@ -245,15 +260,18 @@ impl Servers {
     /// finds another.
     fn preferred_server(&self, now: Instant) -> Option<&String> {
         let ForeignServers { includes_current, failover, awaited } = &self.foreign;
-        let is_available =
-            |server: &&String| self.cooldowns.get(*server).is_none_or(|(until, _)| now >= *until);
+        let is_available = |server: &&String| self.cooldowns.get(*server).is_none_or(|it| now >= it.until);
         if *includes_current {
             let own = self.list.iter().filter(|server| !self.known_foreign.contains(*server));
             // Agents that fail over spread across the other region, instead of staying on its seed nodes.
             let is_assigned = self.list.get(self.at).is_some_and(|current| failover.contains(current));
             return own.chain(failover.iter().filter(|_| !is_assigned)).find(is_available);
         }
-        self.better_servers().iter().chain(awaited).find(is_available)
+        let better = self.better_servers();
+        let may_retry_early = |server: &&String| {
+            !self.is_advertised() && self.cooldowns.get(*server).is_some_and(|it| now >= it.unassigned_until)
+        };
+        better.iter().chain(awaited).find(is_available).or_else(|| better.iter().find(may_retry_early))
     }
 
     /// The advertised servers that are a reason to leave the current one.
@@ -265,24 +283,25 @@ impl Servers {
     /// server had been serving this agent.
     pub(super) fn fail(&mut self, now: Instant, was_connected: bool) {
         if let Some(server) = self.list.get(self.at) {
-            let times = match self.cooldowns.get(server) {
+            let doublings = match self.cooldowns.get(server) {
                 // Consecutive failed attempts, as during a node restart, count as one failure.
-                Some((until, times)) if !was_connected => times + u32::from(now >= *until),
+                Some(last) if !was_connected => last.doublings + u32::from(now >= last.until),
                 _ => 0,
             };
             let is_needed = self.foreign.includes_current && !self.known_foreign.contains(server);
             let pause_max = if is_needed { HOME_COOLDOWN_MAX } else { COOLDOWN_MAX };
-            let pause = COOLDOWN_MIN.saturating_mul(1 << times.min(16)).min(pause_max);
+            let [until, unassigned_until] = [COOLDOWN_MIN, UNASSIGNED_COOLDOWN_MIN]
+                .map(|first| now + first.saturating_mul(1 << doublings.min(16)).min(pause_max));
             if self.cooldowns.len() >= COOLDOWNS_MAX {
                 // The map is full, so evict the server whose cooldown ends first.
                 let first = self
                     .cooldowns
                     .iter()
-                    .min_by_key(|(_, (until, _))| *until)
+                    .min_by_key(|(_, cooldown)| cooldown.until)
                     .map(|(server, _)| server.clone());
                 first.and_then(|server| self.cooldowns.remove(&server));
             }
-            self.cooldowns.insert(server.clone(), (now + pause, times));
+            self.cooldowns.insert(server.clone(), Cooldown { until, unassigned_until, doublings });
         }
         self.at = (self.at + 1) % self.list.len().max(1);
     }
@@ -302,4 +321,49 @@ pub(super) fn backoff(failures: u32, min: Duration, max: Duration, random: u64) 
     let half = full / 2;
     let spread = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX).max(1);
     half + Duration::from_nanos(random % spread)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An agent that has just lost both of its nodes, `a` and `b`, and is served by `c`.
+    fn unassigned(now: Instant, config: &Config) -> Servers {
+        let mut servers = Servers::new(vec!["a:1".into(), "b:1".into(), "c:1".into()]);
+        servers.next(ConnectionOutcome::IdleTimeout, now, config, 0);
+        servers.next(ConnectionOutcome::Unreachable, now, config, 0);
+        servers.set_advertised("c:1", &["a:1".into(), "b:1".into()]);
+        servers
+    }
+
+    #[test]
+    fn an_agent_is_on_an_assigned_node_within_ten_seconds_of_a_brief_fault() {
+        let (now, config) = (Instant::now(), Config::new(vec![]));
+        let mut servers = unassigned(now, &config);
+        // A fault shows only after a timeout, so it may have ended that much earlier.
+        let latest = now + Duration::from_secs(10) - config.move_jitter - config.idle_timeout;
+        assert!(!servers.should_move(now) && servers.should_move(latest));
+        servers.next(ConnectionOutcome::Reassigned, latest, &config, 0);
+        assert_eq!(servers.current().as_deref(), Some("a:1"));
+    }
+
+    /// As behind NAT. Each attempt interrupts a connection that works.
+    #[test]
+    fn an_agent_that_never_reaches_its_nodes_tries_less_and_less_often() {
+        let (start, config) = (Instant::now(), Config::new(vec![]));
+        let mut servers = unassigned(start, &config);
+        let mut attempts = Vec::new();
+        for second in 0..7_200 {
+            let now = start + Duration::from_secs(second);
+            if servers.should_move(now) {
+                attempts.push(second);
+                servers.next(ConnectionOutcome::Reassigned, now, &config, 0);
+                while servers.current().as_deref() != Some("c:1") {
+                    servers.next(ConnectionOutcome::Unreachable, now, &config, 0);
+                }
+            }
+        }
+        let in_hour = |hour| attempts.iter().filter(|second| **second / 3_600 == hour).count();
+        assert!(in_hour(0) <= 24 && in_hour(1) == 6, "{attempts:?}");
+    }
 }
