@@ -283,14 +283,18 @@ impl Servers {
     /// server had been serving this agent.
     pub(super) fn fail(&mut self, now: Instant, was_connected: bool) {
         if let Some(server) = self.list.get(self.at) {
-            let doublings = match self.cooldowns.get(server) {
+            let last = self.cooldowns.get(server);
+            // A node that welcomes agents and loses them again at once is likely overloaded.
+            let is_relapse = was_connected && last.is_some_and(|last| now < last.until + COOLDOWN_MIN);
+            let unassigned_min = if is_relapse { COOLDOWN_MIN } else { UNASSIGNED_COOLDOWN_MIN };
+            let doublings = match last {
                 // Consecutive failed attempts, as during a node restart, count as one failure.
                 Some(last) if !was_connected => last.doublings + u32::from(now >= last.until),
                 _ => 0,
             };
             let is_needed = self.foreign.includes_current && !self.known_foreign.contains(server);
             let pause_max = if is_needed { HOME_COOLDOWN_MAX } else { COOLDOWN_MAX };
-            let [until, unassigned_until] = [COOLDOWN_MIN, UNASSIGNED_COOLDOWN_MIN]
+            let [until, unassigned_until] = [COOLDOWN_MIN, unassigned_min]
                 .map(|first| now + first.saturating_mul(1 << doublings.min(16)).min(pause_max));
             if self.cooldowns.len() >= COOLDOWNS_MAX {
                 // The map is full, so evict the server whose cooldown ends first.
@@ -345,6 +349,18 @@ mod tests {
         assert!(!servers.should_move(now) && servers.should_move(latest));
         servers.next(ConnectionOutcome::Reassigned, latest, &config, 0);
         assert_eq!(servers.current().as_deref(), Some("a:1"));
+    }
+
+    #[test]
+    fn an_agent_does_not_hurry_back_to_nodes_that_lose_it_again() {
+        let (start, config) = (Instant::now(), Config::new(vec![]));
+        let after = |seconds| start + Duration::from_secs(seconds);
+        let mut servers = unassigned(start, &config);
+        servers.next(ConnectionOutcome::Reassigned, after(3), &config, 0);
+        servers.next(ConnectionOutcome::IdleTimeout, after(7), &config, 0);
+        servers.next(ConnectionOutcome::IdleTimeout, after(13), &config, 0);
+        assert_eq!(servers.current().as_deref(), Some("c:1"));
+        assert!(!servers.should_move(after(16)) && servers.should_move(after(17)));
     }
 
     /// As behind NAT. Each attempt interrupts a connection that works.
