@@ -194,6 +194,9 @@ fn matchers_narrow_the_statement_for_series() {
         (r#"code=~"(?i).*err""#, "ilike(arrayElement(labels, 'code'), '%err%')".to_owned()),
         (r#"metaflow_service=~".*(cart|pay)""#, "like(name, '%cart%') OR like(name, '%pay%')".to_owned()),
         (r#"job="""#, "(arrayElement(labels, 'job') = '')".to_owned()),
+        (r#"metaflow_pod!~"x|y""#, "AND NOT (pod_id IN ".to_owned()),
+        (r#"metaflow_pod!~"x.*""#, r"match(name, '^(\x3Fs:x.*)$')".to_owned()),
+        (r#"metaflow_pod="""#, "(pod_id = 0)".to_owned()),
     ] {
         let backend = Scripted::default();
         backend.query(&format!("m{{{matcher}}}"), NOW);
@@ -208,7 +211,11 @@ fn the_largest_selectors_still_compile() {
     let regexes = [r#"metaflow_sender=~"(a[0-9]{99}.*){3}""#; 128].join(",");
     let branches = vec![format!(r#"metaflow_pod=~"(a|b)(c|d)(e|f){}.*""#, "x".repeat(100)); 128].join(",");
     let [services, senders] = ["service", "sender"].map(|tag| format!(r#"metaflow_{tag}=~"{list}""#));
-    for matchers in [services, senders, regexes, branches] {
+    let excluded =
+        |text: &str| Vec::from_iter((0..128).map(|it| format!(r#"metaflow_service!~"{it}{text}""#)));
+    let [long, large] = [&"a.".repeat(240), "[a-z]{99}x{2}"].map(|text| excluded(text).join(","));
+    let lists = vec![format!(r#"metaflow_service!~"{}""#, &list[..2_004]); 16].join(",");
+    for matchers in [services, senders, regexes, branches, long, large, lists] {
         assert_eq!(Scripted::default().query(&format!("m{{{matchers}}}"), NOW), json!([]));
     }
     let metrics =

@@ -224,9 +224,14 @@ async fn a_plain_name_selects_all_services_that_share_it() {
     }
     record_by_service(&node, dir.path(), second).await;
 
-    for (matcher, expected) in
-        [(r#"="api""#, "5"), (r#"=~"a.i""#, "5"), (r#"="api (one)""#, "2"), (r#"!="api""#, "0")]
-    {
+    for (matcher, expected) in [
+        (r#"="api""#, "5"),
+        (r#"=~"a.i""#, "5"),
+        (r#"="api (one)""#, "2"),
+        (r#"!="api""#, "0"),
+        (r#"!="api (one)""#, "3"),
+        (r#"!~"ap|.*two.""#, "2"),
+    ] {
         for (api, query) in [
             ("prometheus", format!("increase(metaflow_requests_total{{service{matcher}}}[1h])")),
             ("prometheus", format!("service:requests{{service{matcher}}}")),

@@ -21,7 +21,7 @@ use crate::{
 /// The structured metadata that has its own columns.
 const DEDICATED: [&str; 5] = ["detected_level", "severity_number", "severity_text", "span_id", "trace_id"];
 /// The label that tells tenants apart. It appears if a query names it, or reads several of them.
-const TENANT: &str = "__tenant_id__";
+pub(super) const TENANT: &str = "__tenant_id__";
 /// The severity that the receivers give to the level name `critical`.
 const CRITICAL: u8 = 22;
 /// The stream label that every line has.

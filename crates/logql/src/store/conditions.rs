@@ -31,6 +31,11 @@ pub(super) fn on_streams<'a>(
     let condition = |(at, matcher): (usize, &Matcher)| {
         let label = columns::stream_label(matcher.name());
         match columns::tag(matcher.name()) {
+            Some(tag)
+                if at < EXACT_MATCHERS_MAX && matcher.accepts("") && matcher.name() != columns::TENANT =>
+            {
+                tags::narrow_tag(matcher, tag).map(|it| Predicate::Any(vec![label.is_present(), it]))
+            }
             Some(tag) => on_label_or_tag(matcher, label, tag),
             None => (at < EXACT_MATCHERS_MAX)
                 .then(|| tags::exact(matcher, label.clone()))
@@ -91,4 +96,22 @@ fn on_label_or_tag(matcher: &Matcher, label: Expr, tag: Expr) -> Option<Predicat
 
 fn on_any(matcher: &Matcher, sources: impl Iterator<Item = Expr>) -> Option<Predicate> {
     sources.map(|source| tags::narrow(matcher, source)).collect::<Option<_>>().map(Predicate::Any)
+}
+
+#[cfg(test)]
+mod tests {
+    use metaflow_query::{Request, Selection};
+
+    use super::*;
+
+    #[test]
+    fn clickhouse_leaves_out_the_lines_of_excluded_tags() {
+        let matcher = Matcher::new("metaflow_pod".into(), "!=", "x".into()).unwrap();
+        let lines = Selection::new("logs").select([field("body")]);
+        let request =
+            Request { database: None, now_seconds: 1_800_000_000, timezone: None, is_distributed: false };
+        let lines = on_streams([&matcher].into_iter(), &[]).fold(lines, Selection::filter);
+        let sql = lines.compile(&request).unwrap().sql;
+        assert!(sql.contains("NOT (pod_id IN "), "{sql}");
+    }
 }

@@ -1,9 +1,9 @@
 //! The labels that AutoTagging provides, and conditions that push matchers down.
 
-use std::sync::LazyLock;
+use std::{net::IpAddr, sync::LazyLock};
 
 use crate::render::compiled_size;
-use crate::selection::{Expr, Operator, Predicate};
+use crate::selection::{Expr, ExprKind, Operator, Predicate};
 
 use super::{Error, Matcher, Pattern, Regex, literals};
 
@@ -34,12 +34,17 @@ const SERVICE: &str = "service";
 pub const PREFIXES: [&str; 6] =
     ["tag.", "cloud.tag.", "k8s.label.", "k8s.annotation.", "host.label.", "container.label."];
 
+/// A longer matcher is not compared with a tag, because the statement would repeat it several times.
+pub const MATCHER_BYTES_MAX: usize = 2 << 10;
+
 /// Maximum number of labels that are read as separate columns. Each may cost a dictionary lookup.
 const COLUMNS_MAX: usize = 32;
 
 /// Limits of a regular expression that is pushed down. A statement's budget has room for 32 of them.
 const REGEX_BYTES_MAX: usize = 1_000;
 const REGEX_SIZE_MAX: usize = 6_000;
+/// A tag's is charged up to four times: for its names, addresses, the internet and the empty value.
+const TAG_REGEX_SIZE_MAX: usize = REGEX_SIZE_MAX / 4;
 
 /// The labels of all tags that are not custom.
 pub fn labels() -> impl Iterator<Item = &'static str> {
@@ -85,6 +90,48 @@ pub fn narrow(matcher: &Matcher, value: Expr) -> Option<Predicate> {
     }
 }
 
+/// Like [`narrow`], but it also leaves out what a negated matcher rejects, and narrows by the empty value.
+/// It may take one regular expression from the statement's budget.
+///
+/// Not for the agents' tables, where the rows that a filter leaves out no longer name their peers.
+pub fn narrow_tag(matcher: &Matcher, tag: Expr) -> Option<Predicate> {
+    let condition = match &matcher.pattern {
+        _ if matcher.text.len() > MATCHER_BYTES_MAX => None,
+        _ if matcher.is_negated => rejected(matcher, tag.clone()).map(Predicate::negated),
+        Pattern::Equal => Some(tag.clone().equals(&matcher.text)),
+        Pattern::OneOf(values) => Some(tag.clone().is_in(values)),
+        Pattern::Regex(_) => None,
+    };
+    condition.or_else(|| narrow(matcher, tag))
+}
+
+/// A condition on a tag that holds only for values that a negated matcher rejects.
+fn rejected(matcher: &Matcher, tag: Expr) -> Option<Predicate> {
+    let values = match (&matcher.pattern, matcher.text.as_str()) {
+        // Whether a row has a tag at all is known without a lookup of names.
+        (_, "") => return None,
+        (Pattern::Regex(_), ".+") => return Some(Predicate::Exists(tag)),
+        (Pattern::Regex(regex), text) => {
+            return matches(regex.as_str(), TAG_REGEX_SIZE_MAX, tag).filter(|_| is_portable(text));
+        }
+        (Pattern::Equal, text) => vec![text],
+        (Pattern::OneOf(values), _) => values.iter().map(String::as_str).collect(),
+    };
+    // Equality uses an index, but it also holds for other spellings of an address or of an enum's name.
+    let has_names = matches!(&tag.kind, ExprKind::Field(name) if is_resource(name));
+    if has_names && values.iter().all(|it| it.parse::<IpAddr>().is_err()) {
+        return Some(tag.is_in(values));
+    }
+    let escaped = Vec::from_iter(values.into_iter().map(regex_syntax::escape));
+    matches(&format!("^(?:{})$", escaped.join("|")), TAG_REGEX_SIZE_MAX, tag)
+}
+
+/// `None` if the regular expression is too large.
+fn matches(regex: &str, size_max: usize, value: Expr) -> Option<Predicate> {
+    let fits = regex.len() <= REGEX_BYTES_MAX && compiled_size(regex) <= size_max;
+    fits.then(|| value.compare(Operator::Match, regex))
+}
+
 /// A condition on a string that holds if and only if `matcher` accepts it, unless ClickHouse might interpret
 /// its regular expression differently.
 pub fn exact(matcher: &Matcher, value: Expr) -> Option<Predicate> {
@@ -94,15 +141,10 @@ pub fn exact(matcher: &Matcher, value: Expr) -> Option<Predicate> {
         (Pattern::Regex(_), ".*") => Predicate::constant(true),
         (Pattern::Regex(_), ".+") => Predicate::Exists(value),
         (Pattern::Regex(regex), text) => {
-            if text.len() > REGEX_BYTES_MAX
-                || !is_portable(text)
-                || compiled_size(regex.as_str()) > REGEX_SIZE_MAX
-            {
-                return None;
-            }
+            let matches =
+                matches(regex.as_str(), REGEX_SIZE_MAX, value.clone()).filter(|_| is_portable(text))?;
             // A prefix lets ClickHouse use a primary key, and literals are faster to compare.
-            let literals = literals::condition(regex.as_str(), value.clone());
-            let matches = value.compare(Operator::Match, regex.as_str());
+            let literals = literals::condition(regex.as_str(), value);
             Predicate::All(literals.into_iter().chain([matches]).collect())
         }
     };

@@ -13,8 +13,6 @@ use crate::store::{Search, seconds};
 /// Further matchers only narrow by their own label, which keeps a statement within the budget for regular
 /// expressions.
 const MATCHERS_MAX: usize = 16;
-/// A longer matcher is not compared with a tag, because the statement would repeat it several times.
-const TAG_MATCHER_BYTES_MAX: usize = 2 << 10;
 
 pub(super) struct Selector<'a> {
     /// The labels that the query names and tags may provide, and those tags.
@@ -55,12 +53,13 @@ impl<'a> Selector<'a> {
                 continue;
             };
             // Without the label, the value is the fallback's or empty, and only the former can be narrowed.
-            let is_narrowed = is_pushed && matcher.text.len() <= TAG_MATCHER_BYTES_MAX;
-            let on_fallback = is_narrowed.then(|| tags::narrow(matcher, fallback)).flatten();
-            let without_label = [Predicate::Exists(label).negated()].into_iter().chain(on_fallback).collect();
+            let is_narrowed = is_pushed && matcher.text.len() <= tags::MATCHER_BYTES_MAX;
+            let on_fallback = is_narrowed.then(|| tags::narrow_tag(matcher, fallback)).flatten();
+            let has_label = Predicate::Exists(label);
+            let without_label = [has_label.clone().negated()].into_iter().chain(on_fallback).collect();
             let Some(on_label) = on_label else { continue };
             candidates = candidates.filter(Predicate::Any(vec![
-                on_label,
+                if matcher.accepts("") { Predicate::All(vec![has_label, on_label]) } else { on_label },
                 is_qualified,
                 Predicate::All(without_label),
             ]));
