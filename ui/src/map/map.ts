@@ -6,6 +6,7 @@ import type { Diagnosis } from "../shared/api/diagnosis";
 import { known, noteLimit, number, text, type Query, type QueryResult, type Row } from "../shared/api/rows";
 import {
   callsSource,
+  distinctSource,
   latest,
   REQUESTS,
   source,
@@ -92,13 +93,13 @@ export interface Graph {
 
 /** The number of boxes in each grouping. They change slowly, so closed minutes suffice if there are any. */
 export async function loadCounts(query: Query, time: Time, filter: string) {
-  const count = async (where: string) => {
+  const count = async (table: string, where: string) => {
     const counts = GROUPS.map(({ key, tag }) => `Uniq(${tag}) AS ${key}`).join(", ");
-    return (await query(`SELECT ${counts} FROM ${source("application", filter)} ${where}`)).rows[0];
+    return (await query(`SELECT ${counts} FROM ${table} ${where}`)).rows[0];
   };
   const [closed, all] = [whereClosed(latest(time), filter), whereLatest(time, filter)];
-  const counts = await count(closed);
-  return number(counts, "service") > 0 || closed === all ? counts : count(all);
+  const counts = await count(distinctSource(latest(time), filter), closed);
+  return number(counts, "service") > 0 || closed === all ? counts : count(source("application", filter), all);
 }
 
 /** The first grouping that yields several boxes and still fits on a screen. */

@@ -67,6 +67,20 @@ test("the query for callers costs no more than the list that it completes", asyn
 });
 
 test.each([
+  ["host=a", "application", true],
+  ["code=5xx", "requests", true],
+  ["", "`application.1m`", false],
+  ["-endpoint=/health", "`application.1m`", false],
+  ["-client=a", "`application_map.1m`", false],
+])("instances with the filter '%s' come from %s", async (filter, table, isWithFigures) => {
+  const sent: string[] = [];
+  const query = async (sql: string) => (sent.push(sql), answer([]));
+  await loadServices(query, { time: { last: 900 }, filter }, { from: 0, to: 900 });
+  const sql = sent.find((it) => it.includes("AS instances"))!;
+  expect([sql.includes(`FROM ${table} `), sql.includes("AS p95")]).toEqual([true, isWithFigures]);
+});
+
+test.each([
   [900, "", 1, "Callers"],
   [900, "", 1e4, "Callers (delayed)"],
   [300, "", 1e4, "Callers"],

@@ -7,7 +7,9 @@ import { quoted } from "../shared/filter/filter";
 import {
   anyPending,
   callsSource,
+  distinctSource,
   fleetBucketSeconds,
+  isAcrossInstances,
   isFinerThanEdges,
   latest,
   needsRequestLog,
@@ -71,8 +73,12 @@ const INSTANCES = "Uniq(auto_instance) AS instances";
 function statements(time: Time, filter: string): [string, string, string] {
   const byServer = source("application", filter);
   const recent = whereClosed(latest(time), filter);
-  // Rollups by instance have many more histograms than those by service. A filter may need raw rows anyway.
-  const hasInstances = filter ? seconds(latest(time)) === seconds(time) : recent === where(time);
+  // Rollups by instance have many more histograms than those by service. A filter may need them anyway, or
+  // single requests. With one that only other rollups serve, counting instances would take raw rows.
+  const readsInstances = needsRequestLog(filter) || (filter && !isAcrossInstances(filter));
+  const hasInstances = readsInstances
+    ? seconds(latest(time)) === seconds(time)
+    : recent === where(time, filter);
   return [
     `SELECT auto_service, Enum(auto_service_type) AS kind, TopK(l7_protocol_str, 3) AS protocols,
   ${REQUESTS}, Sum(error) AS errors, Sum(server_error) AS server_errors, Sum(timeout) AS timeouts,
@@ -86,7 +92,7 @@ FROM ${byServer} ${whereClosed(time, filter)}
 GROUP BY t, auto_service ORDER BY t SLIMIT ${SPARKLINES_MAX}`,
     hasInstances
       ? ""
-      : `SELECT auto_service, ${INSTANCES} FROM ${byServer} ${recent}
+      : `SELECT auto_service, ${INSTANCES} FROM ${distinctSource(latest(time), filter)} ${recent}
 GROUP BY auto_service LIMIT ${SERVICES_MAX}`,
   ];
 }

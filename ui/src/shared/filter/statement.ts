@@ -102,6 +102,19 @@ export function source(table: string, filter: string): string {
   return hasClientTag(filter) ? table.replace(/\bapplication\b/, "application_map") : table;
 }
 
+/**
+ * The `source` of distinct tags in `whereClosed`. Closed minutes have the same ones as their seconds, in far
+ * fewer rows, which matters if no rollup serves the query.
+ */
+export function distinctSource(time: Time, filter: string): string {
+  const table = source("application", filter);
+  return table !== "requests" && whereClosed(time, filter).includes(CLOSED) ? `\`${table}.1m\`` : table;
+}
+
+/** Whether a filter has tags that the rollups by instance lack. */
+export const isAcrossInstances = (filter: string) =>
+  hasClientTag(filter) || columns(filter).some((column) => /^(endpoint|request_domain)$/.test(column));
+
 /** Reading the raw rows of this many requests takes ClickHouse some seconds. */
 export const SCANNED_MAX = 4_000_000;
 
