@@ -152,6 +152,8 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     "filter-namespace": servicesPage(filters.namespace),
     "filter-label": servicesPage(filters.label),
     "filter-pod": servicesPage(filters.pod),
+    "filter-no-namespace": servicesPage("-namespace=team-3"),
+    "filter-no-endpoint": servicesPage("-endpoint=/health"),
     overview: (time) => [withRows(servicesStatement(time, "")), incidents(rangeOf(time), signal)],
     slos: () => [filled(get<{ objectives: unknown[] }>("/v1/objectives"), (it) => it.objectives)],
     diagnosis: () => [get("/v1/diagnosis")],

@@ -12,12 +12,14 @@ const MAIN_PAGES: [&str; 4] = ["services", "map", "service", "requests"];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is well above what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 40] = [
+const ROWS_MAX: [(&str, u64); 42] = [
     ("services", 2_500),
     ("filter-text", 2_500),
     ("filter-namespace", 2_500),
     ("filter-label", 4_000),
     ("filter-pod", 5_500),
+    ("filter-no-namespace", 2_500),
+    ("filter-no-endpoint", 5_500),
     ("filter-map", 3_000),
     ("filter-requests", 5_000),
     ("filter-request-text", 5_000),

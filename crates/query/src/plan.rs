@@ -234,7 +234,7 @@ impl<'a> Planner<'a> {
         self.check_order(&order)?;
         self.needs.sorts_by_name = order.iter().any(|order| order.looked_up);
         self.registry.may_have_many_pods =
-            self.grouped && self.is_large() && peers::named_servers(self.table, filter.as_ref()).is_none();
+            self.grouped && self.is_large() && self.named_servers(self.table, filter.as_ref()).is_none();
         self.warn_of_recorded_overlaps(filter.as_ref());
         let filter = self.read_rows(filters, filter)?;
         let span_note = self.finish_spans(filter.as_ref());

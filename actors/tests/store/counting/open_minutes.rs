@@ -145,6 +145,7 @@ async fn a_large_fleet_continues_the_sides_of_its_last_closed_minute() {
         check(table, "", 1).await;
         check(table, OF_EDGES, 2).await;
     }
+    check_exclusion(&store).await;
     // Whoever looks for that server or request finds it at once.
     for (table, filter) in [("application", "auto_service_id_1 = 7"), ("requests", "endpoint_id = 70")] {
         let query = format!("SELECT server_port FROM {table} WHERE time >= {START} AND {filter} GROUP BY 1");
@@ -172,4 +173,22 @@ async fn a_large_fleet_continues_the_sides_of_its_last_closed_minute() {
         check("application_map.1s", condition, 0).await;
     }
     engine.stop().await;
+}
+
+/// Excluding a server changes neither the figures of the others nor the searches for them.
+async fn check_exclusion(store: &Store) {
+    let run = async |filter: &str| {
+        let query = format!(
+            "SELECT server_port, Sum(request) FROM application WHERE time >= {START} AND {filter} \
+             GROUP BY 1 ORDER BY 1"
+        );
+        let rollups = store.rollup_progress().await;
+        let (statement, preflights) = kit::with_preflights(store, &query, START + 90, rollups).await;
+        (store.rows(&statement.sql).await.unwrap(), preflights)
+    };
+    let ((all, shared), (others, own)) = (run("1 = 1").await, run("server_port != 1").await);
+    assert_eq!((&others[..], &own), (&all[1..], &shared));
+    for selective in ["auto_namespace_1 = ''", "NOT exist(auto_service_1)"] {
+        assert_ne!(run(selective).await.1, shared, "{selective}");
+    }
 }

@@ -17,7 +17,7 @@ use super::{
     Planner,
     filter::Subjects as _,
     metric::TableMetric,
-    peers::{or_nameable, possible_servers},
+    peers::or_nameable,
     range::{END, Range},
     spans::{SpanPlan, SpanPlanner},
     tag,
@@ -140,6 +140,14 @@ pub(super) fn server_conditions(filter: &Sql, found: &mut Vec<Sql>) {
     conditions_on(&SERVER_COLUMNS, filter, found);
 }
 
+/// Whether a condition holds for all values but some.
+fn is_exclusion(sql: &Sql) -> bool {
+    match sql {
+        Sql::Not(inner) => !is_exclusion(inner),
+        _ => matches!(sql, Sql::Infix("!=", _)),
+    }
+}
+
 /// The part of a filter on the request log that also limits the rows that need a name or may stand in.
 pub(super) fn request_condition(table: &Table, filter: Option<&Sql>) -> Sql {
     let mut found = vec![];
@@ -191,6 +199,17 @@ pub(super) fn utc(second: i64) -> String {
 }
 
 impl Planner<'_> {
+    /// The [`server_conditions`] by which searches are narrowed. One that only excludes some servers saves
+    /// them little, and would rule out the plans of [`Self::continues_last_minute`].
+    pub(super) fn selected_servers(&self, filter: Option<&Sql>) -> Vec<Sql> {
+        let mut found = vec![];
+        filter.iter().for_each(|filter| server_conditions(filter, &mut found));
+        if self.clock.store.may_delay_one_sided && self.is_large() {
+            found.retain(|it| !is_exclusion(it));
+        }
+        found
+    }
+
     /// Completes a filter on a range of a raw table, so that peers are named and only the rows that count
     /// remain. `bounds` is the same range before it was rounded to the table's interval.
     pub(super) fn raw_rows(
@@ -199,7 +218,7 @@ impl Planner<'_> {
         (bounds, range): (Range, Seconds),
         filter: Option<Sql>,
     ) -> (Option<Sql>, Option<Peers>) {
-        let candidates = possible_servers(table, filter.as_ref());
+        let candidates = self.possible_servers(table, filter.as_ref());
         let (filter, peers) = self.name_peers(table, bounds, filter);
         (self.count_once(table, range, filter, &candidates), peers)
     }
@@ -214,8 +233,7 @@ impl Planner<'_> {
     ) -> Option<Sql> {
         let Some(preferred) = self.preferred else { return filter };
         self.record_read(&format!("{}.{}", table.database, table.name), &range);
-        let mut servers = vec![];
-        filter.iter().for_each(|filter| server_conditions(filter, &mut servers));
+        let servers = self.selected_servers(filter.as_ref());
         let (progress, now) = (self.clock.store.rollups.unwrap_or_default(), self.clock.now_seconds);
         let closed_until = self.closed_until();
         let is_selective = |filter: &Sql| columns(filter).iter().any(|name| *name != "time");

@@ -6,7 +6,7 @@ use metaflow_schema::{Column, Table};
 
 use super::{
     Planner,
-    counting::{columns, request_condition, server_conditions},
+    counting::{columns, request_condition},
     range::{self, Range},
 };
 use crate::render::{
@@ -49,13 +49,13 @@ impl Planner<'_> {
         let closed = self.clock.store.rollups.map(|progress| i64::from(progress.minutes_until));
         let is_worthwhile = |until: &i64| upper.unwrap_or(now).min(*until) - lower > SECONDS_RANGE_MAX;
         let minutes_until = closed.filter(is_worthwhile).filter(|_| source.interval == Some(1));
-        let servers = named_servers(table, filter.as_ref());
+        let servers = self.named_servers(table, filter.as_ref());
         // Sides are compared by all rows of the servers that a filter names, so those all need their names.
         let requests = request_condition(table, filter.as_ref().filter(|_| servers.is_none()));
         let evidence = |sides: &[&str]| {
             let is_own_evidence = std::ptr::eq(table, source) && minutes_until.is_none();
             let mut terms =
-                vec![possible_servers(table, filter.as_ref()), requests.clone(), any_unresolved(sides)];
+                vec![self.possible_servers(table, filter.as_ref()), requests.clone(), any_unresolved(sides)];
             terms.retain(|term| *term != Sql::Integer(1));
             let (condition, is_selective) = (Sql::all(terms), requests != Sql::Integer(1));
             let (servers, unnamed) = match servers.clone() {
@@ -93,14 +93,18 @@ impl Planner<'_> {
         };
         range::resolve(metrics).map(|source| source.written_table(self.range, None, self.clock))
     }
-}
 
-/// Selects the servers whose links matter by primary key, if the filter names them. A row can only be named
-/// as a service if that service's own rows have its server.
-pub(super) fn named_servers(table: &Table, filter: Option<&Sql>) -> Option<Sql> {
-    let mut conditions = vec![];
-    filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));
-    (!peer_tags(table, &conditions).is_empty()).then(|| Sql::all(conditions))
+    /// Selects the servers whose links matter by primary key, if the filter names them. A row can only be
+    /// named as a service if that service's own rows have its server.
+    pub(super) fn named_servers(&self, table: &Table, filter: Option<&Sql>) -> Option<Sql> {
+        let conditions = self.selected_servers(filter);
+        (!peer_tags(table, &conditions).is_empty()).then(|| Sql::all(conditions))
+    }
+
+    /// A condition on stored tags for the servers that a filter may select, once their rows are named.
+    pub(super) fn possible_servers(&self, table: &Table, filter: Option<&Sql>) -> Sql {
+        Sql::all(self.selected_servers(filter).into_iter().map(|it| or_nameable(table, it)).collect())
+    }
 }
 
 /// The tag columns in these expressions that a peer's own rows can supply.
@@ -116,13 +120,6 @@ fn sides_of(tags: &[&Column]) -> Vec<&'static str> {
 /// The condition that one of these sides is unresolved.
 fn any_unresolved(sides: &[&str]) -> Sql {
     Sql::any(sides.iter().copied().map(is_unresolved).collect())
-}
-
-/// A condition on stored tags for the servers that a filter may select, once their rows are named.
-pub(super) fn possible_servers(table: &Table, filter: Option<&Sql>) -> Sql {
-    let mut conditions = vec![];
-    filter.iter().for_each(|filter| server_conditions(filter, &mut conditions));
-    Sql::all(conditions.into_iter().map(|it| or_nameable(table, it)).collect())
 }
 
 /// Widens a condition to the rows that may satisfy it once their peers are named.
