@@ -190,13 +190,17 @@ async fn a_joined_cluster_has_distinct_ids_and_outlives_its_first_certificates_a
     for (machine, role) in [(&second, with_key.as_str()), (&third, "node")] {
         nodes.push(machine.start(&machine.join(role, &first, &tokens.node).await.unwrap(), ""));
     }
+    for node in [&third, &first] {
+        eventually("three ready nodes", async || {
+            let members = node.client(&admin, "ctl member list").await?;
+            if members.matches(" ready ").count() == 3 { Ok(()) } else { Err(members) }
+        })
+        .await;
+    }
+    // An agent starts with the nodes that its signer knew when it joined.
     let output = host.join("agent", &first, &tokens.agent).await.unwrap();
+    ensure!(host.read("agent.toml").contains(&second.address.to_string()), "{}", host.read("agent.toml"));
     let _agent = host.start(&output, "follow --host-name far --address 192.0.2.1");
-    eventually("three ready nodes", async || {
-        let members = third.client(&admin, "ctl member list").await?;
-        if members.matches(" ready ").count() == 3 { Ok(()) } else { Err(members) }
-    })
-    .await;
     assert_eq!([&first, &second, &third].map(Machine::node_id), [1, 2, 3]);
     ensure!(!third.dir.join("node/ca.key").exists(), "a node that was not named has the CA's key");
     ensure!(!(host.read("agent/ca.crt") + &host.read("agent/tls.crt")).contains("KEY"), "the key was sent");
