@@ -14,6 +14,8 @@ use tokio::process::Child;
 use crate::{Location, binary, free_port, signal, tail, wait_for};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Until the server listens, its proxy closes each connection at once, which can leave a request pending.
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 const USER: &str = "operator";
 const PASSWORD: &str = "pass & <word>";
 /// The credentials of a `metaflow store`, which requires long passwords.
@@ -142,7 +144,8 @@ impl StoreServer {
     pub async fn ready(&self) -> Result<()> {
         let url = format!("http://{}/ping", self.reached_at);
         wait_for("the server to respond", START_TIMEOUT, async || {
-            let response = metaflow_tls::http::builder().no_proxy().build()?.get(&url).send().await?;
+            let client = metaflow_tls::http::builder().no_proxy().timeout(PING_TIMEOUT).build()?;
+            let response = client.get(&url).send().await?;
             ensure!(response.status().is_success(), "{}", response.status());
             anyhow::Ok(())
         })
