@@ -9,7 +9,7 @@ import {
   callsSource,
   distinctSource,
   fleetBucketSeconds,
-  isAcrossInstances,
+  hasClientOrEndpointTag,
   isFinerThanEdges,
   latest,
   needsRequestLog,
@@ -75,7 +75,7 @@ function statements(time: Time, filter: string): [string, string, string] {
   const recent = whereClosed(latest(time), filter);
   // Rollups by instance have many more histograms than those by service. A filter may need them anyway, or
   // single requests. With one that only other rollups serve, counting instances would take raw rows.
-  const readsInstances = needsRequestLog(filter) || (filter && !isAcrossInstances(filter));
+  const readsInstances = needsRequestLog(filter) || (filter && !hasClientOrEndpointTag(filter));
   const hasInstances = readsInstances
     ? seconds(latest(time)) === seconds(time)
     : recent === where(time, filter);

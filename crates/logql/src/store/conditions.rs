@@ -31,6 +31,7 @@ pub(super) fn on_streams<'a>(
     let condition = |(at, matcher): (usize, &Matcher)| {
         let label = columns::stream_label(matcher.name());
         match columns::tag(matcher.name()) {
+            // Such as `!=`. The tenant is left out for the same reason as in `on_label_or_tag`.
             Some(tag)
                 if at < EXACT_MATCHERS_MAX && matcher.accepts("") && matcher.name() != columns::TENANT =>
             {

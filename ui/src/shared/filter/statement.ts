@@ -111,8 +111,8 @@ export function distinctSource(time: Time, filter: string): string {
   return table !== "requests" && whereClosed(time, filter).includes(CLOSED) ? `\`${table}.1m\`` : table;
 }
 
-/** Whether a filter has tags that the rollups by instance lack. */
-export const isAcrossInstances = (filter: string) =>
+/** The rollups by instance lack these tags. */
+export const hasClientOrEndpointTag = (filter: string) =>
   hasClientTag(filter) || columns(filter).some((column) => /^(endpoint|request_domain)$/.test(column));
 
 /** Reading the raw rows of this many requests takes ClickHouse some seconds. */

@@ -52,7 +52,7 @@ impl<'a> Selector<'a> {
                 candidates = on_label.into_iter().fold(candidates, Selection::filter);
                 continue;
             };
-            // Without the label, the value is the fallback's or empty, and only the former can be narrowed.
+            // Without the label, the fallback decides, even if the matcher accepts the empty label.
             let is_narrowed = is_pushed && matcher.text.len() <= tags::MATCHER_BYTES_MAX;
             let on_fallback = is_narrowed.then(|| tags::narrow_tag(matcher, fallback)).flatten();
             let has_label = Predicate::Exists(label);
