@@ -296,10 +296,15 @@ fn list_chart_and_csv_agree_with_nginx_through_a_rolling_restart_as_root() -> Re
             fleet.wait_for_agents().await?;
             fleet.hosts[0].run(&send(&format!("after-{host}"), 40))?;
         }
-        let log = fleet.hosts[2].run("cut -d' ' -f7 access.log | tr '\\n' ' '")?;
-        let mut logged: Vec<&str> = log.split_whitespace().collect();
+        // nginx logs a request after it has sent the response.
+        let log = wait_for("nginx to log every request", TEST_TIMEOUT, async || {
+            let log = fleet.hosts[2].run("cut -d' ' -f7 access.log")?;
+            ensure!(log.lines().count() == 110, "{log}");
+            anyhow::Ok(log)
+        })
+        .await?;
+        let mut logged: Vec<&str> = log.lines().collect();
         logged.sort_unstable();
-        ensure!(logged.len() == 110, "{log}");
 
         let recent = "WHERE time > now() - 600";
         let list = format!("SELECT request_resource FROM flow_log.requests {recent} ORDER BY 1");
