@@ -145,6 +145,8 @@ async fn serve(mut client: TcpStream, shared: Arc<Shared>) {
         Ok(server) => server,
         Err(error) => {
             *shared.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.to_string());
+            // An HTTP client may not notice a connection that closes before it has sent its request.
+            client.readable().await.ok();
             return;
         }
     };

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use metaflow_agent::ebpf::loader::Loopback;
 use metaflow_agent::network::capture::{LiveConfig, LiveSource, Source};
 use metaflow_agent::network::flow::{Config, FlowTable, Output};
-use metaflow_agent::network::packet::{Frame, decode};
+use metaflow_agent::network::packet::{Frame, Transport, decode, flags};
 use metaflow_schema::enums::CloseType;
 use metaflow_testkit::{holds_within, rerun};
 
@@ -40,26 +40,28 @@ fn exchange(listener: &TcpListener) -> u16 {
 fn flows_to(source: &mut LiveSource, table: &mut FlowTable, port: u16) -> Output {
     let mut output = Output::default();
     let deadline = Instant::now() + Duration::from_secs(20);
-    let mut now = 0;
+    let (mut now, mut fins) = (0, 0);
     while Instant::now() < deadline {
         source
             .poll(Duration::from_millis(100), &mut |frame| {
                 now = now.max(frame.timestamp);
                 if let Ok(packet) = decode(frame) {
+                    if let Transport::Tcp(tcp) = packet.transport
+                        && [tcp.source_port, tcp.destination_port].contains(&port)
+                    {
+                        fins += u8::from(tcp.flags & flags::FIN != 0);
+                    }
                     table.packet(&packet, &mut output);
                 }
             })
             .unwrap();
-        let seen = |output: &Output| {
-            output.records.iter().any(|(inventory, _)| inventory.endpoints.server_port == port)
-        };
-        if seen(&output) {
+        if fins >= 2 {
             // Closed flows wait for late packets, so advance the time.
             table.tick(now + 10_000_000, &mut output);
             return output;
         }
     }
-    panic!("no request to port {port} within 20 s: {:?}", source.statistics());
+    panic!("no closed connection to port {port} within 20 s: {:?}", source.statistics());
 }
 
 fn check_one_exchange(source: &mut LiveSource) {

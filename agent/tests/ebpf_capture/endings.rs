@@ -84,7 +84,7 @@ peer.send(b"HTTP/1.1 200 OK\r\nContent-Length: 50000000\r\n\r\n" + b"x" * 500000
 
 #[test]
 fn response_to_a_client_that_resets_passes_the_port_filter_as_root() {
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = free_port();
     let mut watch = Watch::start(Settings { only_ports: vec![port], ..Settings::default() });
     watch.python(RESET_DURING_WRITE, &[&port.to_string()]);
     let calls = watch.calls_until(port, 2);

@@ -225,10 +225,12 @@ fn check_each(script: &str, is_server_seen: bool, sent: [u32; 2], error: f64) ->
     let (mut watch, mut program, port) = serve(script, is_server_seen);
     let points = [ObservationPoint::ClientProcess, ObservationPoint::ServerProcess];
     let points = &points[..1 + usize::from(is_server_seen)];
-    let mut all = 0;
+    let (mut all, mut longest_ns) = (0, 0);
     for sent in sent {
+        let started = std::time::Instant::now();
         program.send_line(&sent.to_string());
         assert_eq!(program.line(), "done");
+        longest_ns = longest_ns.max(started.elapsed().as_nanos() as u64);
         all += sent;
         watch.until(|watch| {
             let [reported, counted] = sums(&watch.calls_to(port));
@@ -257,7 +259,7 @@ fn check_each(script: &str, is_server_seen: bool, sent: [u32; 2], error: f64) ->
         assert!((sent[0] + 1..1_000).contains(&reported[0]), "{reported:?} {counted:?}");
         let durations = calls.iter().filter_map(|call| call.counted).filter(|counted| counted.responses > 0);
         assert!(durations.clone().all(|counted| counted.duration_max_ns <= counted.duration_sum_ns));
-        assert!(durations.clone().all(|counted| (1_000..1_000_000_000).contains(&counted.duration_max_ns)));
+        assert!(durations.clone().all(|counted| (1_000..longest_ns).contains(&counted.duration_max_ns)));
         let reported = calls.iter().filter(|call| call.counted.is_none());
         reported.map(|call| call.record.texts.request_resource().to_owned()).collect::<BTreeSet<_>>()
     });

@@ -57,9 +57,10 @@ impl<'a> Cluster<'a> {
             let (node_id, tls) = (u16::try_from(index + 1)?, dir.join(ca_directory(index)));
             let configuration = format!(
                 "{}\n[cluster]\nlisten = \"127.0.0.1:{port}\"\nseeds = [{seeds}]\nsecret_file = {:?}\n\
-                 [tls]\ncertificate = {:?}\nkey = {:?}\nclient_ca = {:?}\n",
+                 {}[tls]\ncertificate = {:?}\nkey = {:?}\nclient_ca = {:?}\n",
                 store.node_configuration(),
                 dir.join("secret"),
+                cluster::TOLERATE_STALLS,
                 tls.join(format!("n{node_id}.crt")),
                 tls.join(format!("n{node_id}.key")),
                 tls.join("ca.crt"),
@@ -136,7 +137,8 @@ async fn nodes_with_one_ca_cooperate_and_reject_an_untrusted_node() -> Result<()
     check_untrusted_node(&cluster).await?;
     // Remove the third node, because nobody can serve its shards.
     cluster.nodes[2].kill().await?;
-    let (_, drained, stderr) = cluster.try_ctl(0, &["member", "drain", "n2", "--wait"]).await?;
+    // It needs force once the third node is known to be dead, because only the first one remains.
+    let (_, drained, stderr) = cluster.try_ctl(0, &["member", "drain", "n2", "--wait", "--force"]).await?;
     ensure!(stderr.is_empty(), "{stderr} {drained}");
     cluster.nodes[1].ended().await?;
     let (code, again, stderr) = cluster.try_ctl(0, &["member", "drain", "n2", "--wait"]).await?;

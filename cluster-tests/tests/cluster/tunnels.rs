@@ -96,6 +96,9 @@ fn a_request_through_an_overlay_counts_once_and_its_trace_shows_every_hop_as_roo
             let sql = "SELECT agent FROM l7_flow_log WHERE tunnel_id = 42 AND duplicate = 1 \
                        AND Enum(observation_point) IN ('c', 's') GROUP BY agent";
             ensure!(fleet.cluster.nodes[0].sql("flow_log", sql).await?.len() == 2);
+            // The first scan of the container may have preceded nginx.
+            let sql = "SELECT agent FROM l7_flow_log WHERE auto_service_1 = 'nginx' AND agent LIKE 'm-hc%'";
+            ensure!(!fleet.cluster.nodes[0].sql("flow_log", sql).await?.is_empty(), "nginx is unknown");
             Ok(())
         })
         .await?;

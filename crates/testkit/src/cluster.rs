@@ -52,6 +52,10 @@ impl Cluster {
     }
 }
 
+/// A line for the `[cluster]` table of tests that do not time a failover. By default, a node that waits a
+/// second for a CPU is presumed dead. With this, it takes about five.
+pub const TOLERATE_STALLS: &str = "phi_threshold = 25.0\n";
+
 /// The `[cluster]` table for a node that gossips on a local port. All nodes under `dir` share a secret.
 /// The caller may append more lines to the table.
 pub fn table(dir: &Path, port: u16, seeds: &[u16]) -> Result<String> {

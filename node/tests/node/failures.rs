@@ -67,7 +67,7 @@ async fn start_nodes(dir: &TempDir, places: [(&Store, &str); 2]) -> [Node; 2] {
     let start = async |own: usize, environment| {
         let (store, region) = places[own];
         let table = cluster::table(dir.path(), ports[own], &ports).unwrap();
-        let settings = format!("{}{table}region = {region:?}\n", store.settings);
+        let settings = format!("{}{table}{}region = {region:?}\n", store.settings, cluster::TOLERATE_STALLS);
         let (path, location) =
             (dir.path().join(format!("n{}", own + 1)), Location { environment, ..Location::default() });
         let mut process =
@@ -96,11 +96,6 @@ async fn expect_members(node: &Node, field: &str, expected: Value) {
 async fn push_line(node: &Node, line: &str) -> u16 {
     let streams = json!({ "streams": [{ "stream": {}, "values": [[format!("{}000000000", now()), line]] }] });
     node.push("/loki/api/v1/push", streams).await.0
-}
-
-/// Retries as senders do.
-async fn deliver(node: &Node, path: &str, body: &str) {
-    until("the node to accept the request", async || node.push(path, body).await.0 == 204).await;
 }
 
 /// Waits until `doctor` has this verdict on lost data, and returns the loss's ID.
@@ -264,7 +259,7 @@ async fn an_empty_store_gets_its_names_back_and_is_reported_until_acknowledged()
     let (agent_id, (sender, mut acks)) = (agent.welcome.agent_id, agent.ingest().await);
     let _control = keep_connected(one, agent.welcome.clone()).await;
     sender.send(requests(agent_id, seq(1, 1), 7, now())).await.unwrap();
-    deliver(two, "/write", "heat,room=a degrees=1").await;
+    two.deliver("/write", "heat,room=a degrees=1").await;
     two.expect_rows(NAMES, json!([[7, "/cart", "machine-1-host"]])).await;
     let rule = "- { name: a, interval: 1s, rules: [{ alert: Replaced, check: store_replaced }] }";
     apply_rules(one, &cluster.dir, rule).await;
@@ -276,7 +271,7 @@ async fn an_empty_store_gets_its_names_back_and_is_reported_until_acknowledged()
     let id = expect_loss(two, "fail", "the store was replaced").await;
     two.expect_rows(NAMES, json!([[3, "/cart", "machine-1-host"]])).await;
     eventually("the series to be stored again", async || {
-        deliver(two, "/write", "heat,room=a degrees=2").await;
+        two.deliver("/write", "heat,room=a degrees=2").await;
         let found = instant(one, "sum by (room) (heat_degrees)", now() + 1).await;
         if found == json!([[{ "room": "a" }, "2"]]) { Ok(()) } else { Err(found) }
     })

@@ -1,5 +1,6 @@
 //! `status` and `doctor` fail when data does not arrive, and blame the right component.
 
+use metaflow_testkit::eventually;
 use metaflow_wire::seq;
 use rustix::process::Signal;
 
@@ -15,9 +16,14 @@ const STATUS: &str = "/v1/cluster/status";
 async fn check_failure(node: &Node, part: &str) {
     poll_until(node, STATUS, |status| status["problems"].to_string().contains(part)).await;
     for command in [&["status"][..], &["doctor", "--problems"]] {
-        let (code, text) = node.ctl(command).await;
-        assert!(code == Some(3) && text.contains(part), "{command:?}: {text}");
-        assert!(!text.contains("did not respond") && !text.contains("store.user"), "{command:?}: {text}");
+        // A node waits only a second for the agent list of another.
+        eventually(&format!("{command:?} to fail with {part:?}"), async || {
+            let (code, text) = node.ctl(command).await;
+            assert!(!text.contains("store.user"), "{command:?}: {text}");
+            let is_right = code == Some(3) && text.contains(part) && !text.contains("did not respond");
+            if is_right { Ok(()) } else { Err(text) }
+        })
+        .await;
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{io::Read as _, path::Path, time::Duration};
 
-use metaflow_testkit::{Store, eventually, free_port};
+use metaflow_testkit::{Store, cluster::TOLERATE_STALLS, eventually, free_port};
 use metaflow_wire::{
     Batch, Heartbeat, Hello, PROTOCOL_VERSION, SyncRequest, seq, sync_request, sync_response,
 };
@@ -38,7 +38,7 @@ pub(crate) async fn start_pair(dirs: [&Path; 2], settings: &str) -> ([Node; 2], 
     let cluster = |own: usize| {
         format!(
             "{}{settings}[cluster]\nlisten = \"127.0.0.1:{}\"\nseeds = [\"127.0.0.1:{}\"]\nsecret_file = \
-             {secret:?}\n",
+             {secret:?}\n{TOLERATE_STALLS}",
             store.settings,
             ports[own],
             ports[1 - own]
@@ -125,6 +125,8 @@ async fn any_node_locates_agents_batches_and_tag_values() {
     check_hosts(&two).await;
     let _second_agent = check_events(&two, &one).await;
     check_invalid_requests(&two).await;
+    // The second agent's name takes a moment to reach the replica.
+    poll_until(&two, "/v1/dictionary/verify", |page| page["is_consistent"] == true).await;
     check_commands(&two, agent_id, dirs[0].path()).await;
 
     drop(one);

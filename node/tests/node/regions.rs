@@ -247,7 +247,7 @@ async fn complete(node: &Node, sql: &str) -> Value {
 async fn check_telemetry(nodes: [&Node; 2], second: u64) {
     for (at, node) in (1..).zip(nodes) {
         let lines = format!("shop,host=web,job=cart sold={at},note=\"n{at}\" {}", second + at);
-        assert_eq!(node.push("/write?precision=s", lines).await.0, 204);
+        node.deliver("/write?precision=s", lines).await;
     }
     let sql = "SELECT app_service, label.host, Sum(value) FROM samples WHERE metric = 'shop_sold' \
                AND time > now() - 3600 GROUP BY app_service, label.host";
@@ -269,7 +269,7 @@ async fn check_telemetry(nodes: [&Node; 2], second: u64) {
 async fn check_promql(nodes: [&Node; 2], second: u64) {
     for (at, node) in (1..).zip(nodes) {
         let line = |id| format!("stock,pod=web-{id} items={at} {}\n", second + at);
-        assert_eq!(node.push("/write?precision=s", (0..150).map(line).collect::<String>()).await.0, 204);
+        node.deliver("/write?precision=s", (0..150).map(line).collect::<String>()).await;
     }
     nodes[0].expect_rows("SELECT Count(row) FROM samples WHERE metric = 'stock_items'", json!([[300]])).await;
     for (matchers, expected) in

@@ -105,7 +105,7 @@ pub(crate) async fn send_spans_at(node: &Node, second: u64, count: u8, resource:
     let resource = [&[("service.name", "api"), ("host.name", "elsewhere")], resource].concat();
     let scopes = json!([{ "spans": (0..count).map(span).collect::<Value>() }]);
     let spans = json!([{ "resource": { "attributes": attributes(&resource) }, "scopeSpans": scopes }]);
-    assert_eq!(node.push("/v1/traces", json!({ "resourceSpans": spans })).await.0, 200);
+    node.deliver("/v1/traces", json!({ "resourceSpans": spans })).await;
 }
 
 #[tokio::test]
@@ -207,10 +207,10 @@ async fn a_plain_name_selects_all_services_that_share_it() {
         let gauge =
             json!({ "name": "g", "gauge": { "dataPoints": [{ "timeUnixNano": time, "asInt": count }] } });
         let metrics = json!([{ "resource": resource, "scopeMetrics": [{ "metrics": [gauge] }] }]);
-        assert_eq!(node.push("/v1/metrics", json!({ "resourceMetrics": metrics })).await.0, 200);
+        node.deliver("/v1/metrics", json!({ "resourceMetrics": metrics })).await;
         let lines = vec![json!({ "timeUnixNano": time, "body": { "stringValue": "hello" } }); count.into()];
         let logs = json!([{ "resource": resource, "scopeLogs": [{ "logRecords": lines }] }]);
-        assert_eq!(node.push("/v1/logs", json!({ "resourceLogs": logs })).await.0, 200);
+        node.deliver("/v1/logs", json!({ "resourceLogs": logs })).await;
     }
     let closed = "SELECT auto_service, Sum(request) FROM application WHERE time < closedUntil() GROUP BY 1 \
                   ORDER BY 1";
@@ -284,7 +284,7 @@ async fn record_by_service(node: &Node, dir: &Path, second: u64) {
     std::fs::write(&file, rules.to_string()).unwrap();
     assert_eq!(node.ctl(&["alert", "rule", "apply", file.to_str().unwrap()]).await.0, Some(0));
     let line = format!(r"sent,service=api\ (one) bytes=1 {second}000000000");
-    assert_eq!(node.push("/write", line).await.0, 204);
+    node.deliver("/write", line).await;
     let query =
         r#"sum(api:requests) + count(service:sent{service!="api"}) unless count(sent_bytes{service="api"})"#;
     eventually("the recorded series", async || {

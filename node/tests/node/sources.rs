@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use metaflow_schema::enums::Kind;
-use metaflow_testkit::until;
+use metaflow_testkit::{eventually, until};
 use metaflow_wire::{
     FailingSources, Heartbeat, Hello, PROTOCOL_VERSION, Place, Resource, ResourceKey, Resources, SyncRequest,
     SyncResponse, Welcome, seq, sync_request::Body, sync_response,
@@ -71,6 +71,16 @@ impl Agent {
         }))
     }
 
+    /// Repeats a heartbeat until the output of a command has all the parts.
+    async fn report(&self, heartbeat: &Heartbeat, node: &Node, command: &[&str], parts: &[&str]) {
+        eventually(&format!("{command:?} to show {parts:?}"), async || {
+            self.send(Body::Heartbeat(heartbeat.clone())).await;
+            let (_, text) = node.ctl(command).await;
+            if parts.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }
+        })
+        .await;
+    }
+
     /// Sends heartbeats until the node assigns discovery providers to this agent.
     async fn wait_for_assignment(&mut self) -> Vec<String> {
         let chosen = async {
@@ -127,16 +137,11 @@ async fn doctor_names_each_source_that_fails() {
     let errors = [(SOURCE, "forbidden"), ("consul 10.0.0.7:8500", "connection refused")];
     let errors = errors.map(|(source, error)| (source.to_owned(), error.to_owned())).into();
     let failing_sources = Some(FailingSources { errors });
-    agent.send(Body::Heartbeat(Heartbeat { failing_sources, ..Heartbeat::default() })).await;
-    // A response shows that the node has read the heartbeat.
-    agent.responses.message().await.unwrap();
-    let (_, doctor) = node.ctl(&["doctor"]).await;
-    for part in [
+    let parts = [
         "kubernetes/c1: machine-1-host has reported nothing yet: forbidden",
         "10.0.0.7:8500 on machine-1-host: connection refused",
-    ] {
-        assert!(doctor.contains(part), "{doctor}");
-    }
+    ];
+    agent.report(&Heartbeat { failing_sources, ..Heartbeat::default() }, &node, &["doctor"], &parts).await;
 }
 
 #[tokio::test]
@@ -146,13 +151,9 @@ async fn the_fault_of_an_agent_shows_in_the_agent_list_and_in_doctor() {
     let mut agent = Agent::connect(&node, "machine-1").await;
     agent.wait_for_assignment().await;
     let fault = "the inventory thread is stuck";
-    agent.send(Body::Heartbeat(Heartbeat { fault: fault.to_owned(), ..Heartbeat::default() })).await;
-    // A response shows that the node has read the heartbeat.
-    agent.responses.message().await.unwrap();
-    let (_, list) = node.ctl(&["agent", "list", "--status", "faulty"]).await;
-    assert!(list.contains("faulty") && list.contains(fault), "{list}");
-    let (_, doctor) = node.ctl(&["doctor"]).await;
-    assert!(doctor.contains(&format!("machine-1-host: {fault}")), "{doctor}");
+    let heartbeat = Heartbeat { fault: fault.to_owned(), ..Heartbeat::default() };
+    agent.report(&heartbeat, &node, &["agent", "list", "--status", "faulty"], &["faulty", fault]).await;
+    agent.report(&heartbeat, &node, &["doctor"], &[&format!("machine-1-host: {fault}")]).await;
 }
 
 #[tokio::test]
@@ -167,12 +168,10 @@ async fn the_gap_of_an_agent_shows_in_the_agent_list_and_in_doctor() {
         (1, true, "no agent restarted in the last hour"),
     ] {
         let gap = Some(metaflow_wire::Gap { end, seconds: 47, is_crash });
-        agent.send(Body::Heartbeat(Heartbeat { gap, ..Heartbeat::default() })).await;
-        agent.responses.message().await.unwrap();
-        let (_, list) = node.ctl(&["agent", "list", "-o", "wide"]).await;
-        assert!(list.contains("47s") && list.contains(if is_crash { "crash" } else { "restart" }), "{list}");
-        let (_, doctor) = node.ctl(&["doctor"]).await;
-        assert!(doctor.contains(expected), "{doctor}");
+        let heartbeat = Heartbeat { gap, ..Heartbeat::default() };
+        let cause = if is_crash { "crash" } else { "restart" };
+        agent.report(&heartbeat, &node, &["agent", "list", "-o", "wide"], &["47s", cause]).await;
+        agent.report(&heartbeat, &node, &["doctor"], &[expected]).await;
     }
 }
 

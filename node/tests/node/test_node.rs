@@ -112,6 +112,18 @@ impl Node {
         (response.status().as_u16(), response.text().await.unwrap())
     }
 
+    /// Pushes until the node accepts. Like senders, it retries while the node says that it is unavailable,
+    /// which it does after a ping to its store has been slow.
+    pub(crate) async fn deliver(&self, path: &str, body: impl ToString) {
+        let body = body.to_string();
+        metaflow_testkit::eventually("the node to accept the request", async || match self.push(path, &body).await {
+            (200 | 204, _) => Ok(()),
+            (503, text) => Err(text),
+            (status, text) => panic!("{path}: {status} {text}"),
+        })
+        .await;
+    }
+
     /// Fetches a JSON endpoint.
     pub(crate) async fn page(&self, path: &str) -> ApiResponse {
         let response = self.http.get(format!("{}{path}", self.url)).send().await.unwrap();

@@ -3,6 +3,7 @@
 import ctypes
 import http.client
 import http.server
+import json
 import platform
 import struct
 import subprocess
@@ -33,9 +34,10 @@ def wait_until(condition):
         time.sleep(0.05)
 
 
-def has_read(path):
-    """Whether the agent has the file open. It reads a new file at once."""
-    return any(link.resolve() == path.resolve() for link in Path(f"/proc/{agent.pid}/fd").iterdir())
+def has_everything():
+    path = Path("data/status.json")
+    status = json.loads(path.read_text()) if path.exists() else {}
+    return status.get("sessions", 0) >= 20 and status.get("rows", {}).get("logs", 0) >= 1
 
 
 subprocess.run("ip link set lo up".split(), check=True)
@@ -56,8 +58,10 @@ try:
         client = http.client.HTTPConnection("127.0.0.1", 8080)
         client.request("GET", "/agent.toml")
         client.getresponse().read()
+    # A file that exists at the first scan is read from its end.
+    wait_until(Path("data/log-positions").exists)
     Path("shop.log").write_text("started\n")
-    wait_until(lambda: has_read(Path("shop.log")))
+    wait_until(has_everything)
 finally:
     agent.terminate()
 sys.exit(agent.wait())

@@ -64,8 +64,7 @@ impl Shard {
             ingest(node, &format!("host-{number}"), second, &[(SERVER, number, &format!("/{number}"), "")])
                 .await;
             let line = format!("shop sold={number},note=\"n{number}\" {}", second + number);
-            until("the line to be accepted", async || node.push("/write?precision=s", &line).await.0 == 204)
-                .await;
+            node.deliver("/write?precision=s", line).await;
         }
     }
 

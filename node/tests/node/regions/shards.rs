@@ -260,7 +260,7 @@ async fn every_signal_and_name_is_read_from_both_shards() {
     check_telemetry(nodes, second).await;
     check_promql(nodes, second).await;
     for node in nodes {
-        assert_eq!(node.push("/write?precision=s", format!("resent value=7 {second}")).await.0, 204);
+        node.deliver("/write?precision=s", format!("resent value=7 {second}")).await;
     }
     let resent = "SELECT Sum(value) FROM samples WHERE metric LIKE 'resent%' AND time > now() - 3600";
     assert_eq!(complete(nodes[0], resent).await, json!([[7]]));
