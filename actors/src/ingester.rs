@@ -275,7 +275,7 @@ impl State {
             }
         }
         if self.waiting.len() > 0 {
-            ingester.demand.request();
+            ingester.demand.request(|_| true);
         }
     }
 

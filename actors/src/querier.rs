@@ -47,6 +47,7 @@ use tokio::{sync::mpsc, task::spawn_blocking, time::Instant};
 use crate::runtime::demand::Demand;
 use crate::runtime::supervisor::{Mailbox, Supervisor};
 use crate::store::{self, Store, regions::MissingShards};
+use crate::writer::{BeforeInsert, noop_before_insert};
 use admission::Admission;
 pub use admission::Ticket;
 pub use blocks::Blocks;
@@ -282,6 +283,7 @@ pub struct Querier<S> {
     /// If set, it applies to all statements together. Otherwise each has the whole timeout.
     deadline: Option<Instant>,
     demand: Demand,
+    flush_names: BeforeInsert,
     id_cache: Arc<id_sets::Cache>,
     shares_searches: bool,
     decoder: Arc<decoding::Decoder>,
@@ -307,6 +309,7 @@ impl<S> Clone for Querier<S> {
             arrival: self.arrival,
             deadline: self.deadline,
             demand: self.demand.clone(),
+            flush_names: Arc::clone(&self.flush_names),
             id_cache: Arc::clone(&self.id_cache),
             shares_searches: self.shares_searches,
             decoder: Arc::clone(&self.decoder),
@@ -322,7 +325,20 @@ impl<S> Clone for Querier<S> {
 }
 
 impl<S: QueryBackend> Querier<S> {
+    /// Starts a querier that waits for no writer.
     pub async fn start(supervisor: &Supervisor, source: S, config: Config) -> anyhow::Result<Self> {
+        Self::start_with_demand(supervisor, source, config, Demand::default(), noop_before_insert()).await
+    }
+
+    /// Starts a querier whose queries wait for rows that were buffered because nobody read them. Interactive
+    /// ones also have the writer insert the other rows of their tables, for the next ones to see.
+    pub async fn start_with_demand(
+        supervisor: &Supervisor,
+        source: S,
+        config: Config,
+        demand: Demand,
+        flush_names: BeforeInsert,
+    ) -> anyhow::Result<Self> {
         let querier = Self {
             mailbox: Mailbox::default(),
             source: Arc::new(source),
@@ -331,7 +347,8 @@ impl<S: QueryBackend> Querier<S> {
             arrival: None,
             deadline: None,
             config,
-            demand: Demand::default(),
+            demand,
+            flush_names,
             id_cache: Arc::new(id_sets::Cache::new()),
             shares_searches: true,
             decoder: Arc::new(decoding::Decoder::new()),
@@ -346,12 +363,6 @@ impl<S: QueryBackend> Querier<S> {
         // After a restart, pending callers get an error and retry.
         supervisor.start_actor("querier", querier.clone(), &querier.mailbox, || ()).await?;
         Ok(querier)
-    }
-
-    /// A handle whose queries wait for rows that were buffered because nobody read them. Interactive ones
-    /// also have the writer insert the rest, for the next ones to see.
-    pub fn with_demand(self, demand: Demand) -> Self {
-        Self { demand, ..self }
     }
 
     /// For a statement that does not go through the querier; see [`Demand::catch_up`].
@@ -440,10 +451,6 @@ impl<S: QueryBackend> Querier<S> {
         let reuses_results = self.is_large() && freshness.is_some() && self.workload == Workload::Interactive;
         self.record_freshness(freshness.take(), seconds.take(), dropped.take());
         self.validate(regexes, limits).await?;
-        if !id_sets.is_empty() {
-            // New names are stored with the first rows that have them.
-            self.catch_up_for(sql).await;
-        }
         for set in id_sets {
             if let Some(ids) = self.ids(set).await? {
                 set.inline(&ids, sql);
@@ -490,7 +497,7 @@ impl<S: QueryBackend> Querier<S> {
         let deadline = self.deadline();
         let (missing, workload) = (self.missing.clone(), self.workload);
         if workload == Workload::Interactive {
-            self.demand.request();
+            self.demand.request(scheduler::tables_of(&sql));
         }
         let body =
             Body { chunks, deadline, timeout: self.config.timeout, killed: self.ticket.killed.clone() };

@@ -14,8 +14,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
-    BackendError, Msg, Querier, Query, QueryBackend, RESULT_BYTES_MAX, Workload, admission::busy,
-    sharing::Execution,
+    BackendError, Msg, Querier, Query, QueryBackend, RESULT_BYTES_MAX, admission::busy, sharing::Execution,
 };
 use crate::store;
 
@@ -64,14 +63,19 @@ impl State {
     }
 }
 
+/// Tells by a table's number whether a statement reads it.
+pub(super) fn tables_of(sql: &str) -> impl Fn(u32) -> bool + use<> {
+    let read = Vec::from_iter(TABLES.iter().filter(|it| sql.contains(&table_name(it))).map(|it| it.number));
+    move |number| read.contains(&number)
+}
+
 impl<S: QueryBackend> Querier<S> {
-    /// Waits for the buffered rows that a statement reads. New names are stored with their first rows, so a
-    /// user's lookup of names waits for all tables.
-    pub(super) async fn catch_up_for(&self, sql: &str) {
-        let read = Vec::from_iter(TABLES.iter().filter(|it| sql.contains(&table_name(it))));
-        let has_only_names = read.is_empty() && [DICTIONARY, IDS].iter().any(|it| sql.contains(it));
-        let reads_all = has_only_names && self.workload == Workload::Interactive;
-        self.demand.catch_up(|number| reads_all || read.iter().any(|it| it.number == number)).await;
+    /// Waits for the buffered rows and names that a statement reads.
+    async fn catch_up_for(&self, sql: &str) {
+        self.demand.catch_up(tables_of(sql)).await;
+        if [DICTIONARY, IDS].iter().any(|it| sql.contains(it)) {
+            self.demand.catch_up_names(&*self.flush_names).await;
+        }
     }
 
     async fn execute(self, execution: Arc<Execution>) {

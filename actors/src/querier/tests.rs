@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use futures::{StreamExt as _, stream};
 use metaflow_schema::tables::L7_FLOW_LOG;
 use serde_json::{Value, json};
+use tokio::sync::Notify;
 
 use super::*;
 use crate::runtime::demand::TableState;
@@ -175,21 +176,46 @@ async fn later_viewers_share_preflights_and_later_evaluations_do_only_on_a_large
     assert_eq!(executions_for_two(&rule).await, 1);
 }
 
+/// A querier whose store hangs, as does the flush of names, which notifies. Requests are overdue.
+async fn with_buffered_requests() -> (Querier<FakeBackend>, Arc<Notify>) {
+    let (demand, flushing) = (Demand::default(), Arc::new(Notify::new()));
+    let since = std::time::Instant::now().checked_sub(Duration::from_secs(10));
+    demand.set_writer(L7_FLOW_LOG.number, TableState { unread_since: since, busy_since: None });
+    let notify = Arc::clone(&flushing);
+    let flush_names: BeforeInsert = Arc::new(move || {
+        notify.notify_one();
+        Box::pin(std::future::pending())
+    });
+    let (supervisor, config) = (Supervisor::start().await.unwrap(), querier(None).await.config);
+    let querier =
+        Querier::start_with_demand(&supervisor, FakeBackend::default(), config, demand, flush_names);
+    (querier.await.unwrap(), flushing)
+}
+
 #[tokio::test]
-async fn names_are_looked_up_after_the_buffered_rows_that_bring_them() {
+async fn a_rule_waits_for_buffered_rows() {
+    let (querier, _) = with_buffered_requests().await;
+    let (rule, senders) = (querier.for_rule(Principal::system()), querier.demand.senders());
+    let is_waiting = || senders.borrow().contains_key(&L7_FLOW_LOG.number);
+    tokio::select! {
+        _ = rule.all_rows("SELECT flow_id FROM l7_flow_log") => panic!("it did not wait"),
+        () = until("it waits for the rows", &is_waiting) => {}
+    }
+    assert!(querier.source.queries.lock().unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn new_names_are_stored_before_a_lookup_while_their_rows_stay_buffered() {
     let filtered = "SELECT flow_id FROM l7_flow_log WHERE endpoint = '/new'";
     for (sql, is_rule) in [(filtered, true), ("SHOW TAG host VALUES FROM l7_flow_log", false)] {
-        let querier = querier(None).await;
-        let since = std::time::Instant::now().checked_sub(Duration::from_secs(10));
-        querier.demand.set_writer(L7_FLOW_LOG.number, TableState { unread_since: since, busy_since: None });
-        let (senders, executions) =
-            (querier.demand.senders(), || querier.source.queries.lock().unwrap().len());
+        let (querier, flushing) = with_buffered_requests().await;
         let reader = if is_rule { querier.for_rule(Principal::system()) } else { querier.clone() };
-        let is_waiting = || senders.borrow().contains_key(&L7_FLOW_LOG.number);
         tokio::select! {
             _ = reader.all_rows(sql) => panic!("{sql} did not wait"),
-            () = until("it waits for the rows", &is_waiting) => assert_eq!(executions(), 0, "{sql}"),
+            () = flushing.notified() => {}
         }
+        assert!(querier.source.queries.lock().unwrap().is_empty(), "{sql}");
+        assert!(querier.demand.senders().borrow().is_empty(), "{sql}");
     }
 }
 
@@ -238,13 +264,14 @@ async fn all_readers_get_the_error_and_the_last_one_cancels() {
 }
 
 #[tokio::test]
-async fn only_interactive_queries_end_the_buffering_of_rows() {
-    let demand = Demand::default();
-    let (querier, writer) = (querier(Some(Ok(BODY))).await.with_demand(demand.clone()), demand.subscribe());
-    querier.for_rule(Principal::system()).all_rows(SQL).await.unwrap();
-    assert!(!writer.has_changed().unwrap());
-    querier.all_rows(SQL).await.unwrap();
-    assert!(writer.has_changed().unwrap());
+async fn only_interactive_queries_end_the_buffering_and_only_of_their_tables() {
+    let querier = querier(Some(Ok(BODY))).await;
+    let requested = || Vec::from_iter(querier.demand.requests().borrow().counts.keys().copied());
+    let sql = "SELECT ip_1, Count(row) FROM l7_flow_log GROUP BY ip_1";
+    querier.for_rule(Principal::system()).all_rows(sql).await.unwrap();
+    assert!(requested().is_empty());
+    querier.all_rows(sql).await.unwrap();
+    assert_eq!(requested(), [L7_FLOW_LOG.number]);
 }
 
 #[tokio::test]

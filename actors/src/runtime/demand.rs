@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metaflow_schema::rows::BUFFER_SECONDS;
+use metaflow_schema::{TABLES, rows::BUFFER_SECONDS};
 use tokio::{sync::watch, time::timeout};
 
 /// The longest that a writer may keep rows that nobody reads. The rollup job reads them this often.
@@ -19,10 +19,18 @@ pub(crate) type Senders = BTreeMap<u32, usize>;
 /// The signal. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct Demand {
-    is_draining: watch::Sender<bool>,
+    requests: watch::Sender<Requests>,
     senders: watch::Sender<Senders>,
     /// The state of each table's writer, by table number. Empty unless it keeps rows that nobody reads.
     tables: watch::Sender<BTreeMap<u32, TableState>>,
+}
+
+/// What has been asked of the writer so far.
+#[derive(Debug, Default)]
+pub struct Requests {
+    pub(crate) is_draining: bool,
+    /// How often the rows of each table have been requested, by table number.
+    pub(crate) counts: BTreeMap<u32, u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +39,19 @@ pub(crate) struct TableState {
     pub(crate) unread_since: Option<Instant>,
     /// Since when it has been inserting without a break.
     pub(crate) busy_since: Option<Instant>,
+}
+
+impl TableState {
+    /// Whether a reader who came at `now` waits for this table.
+    fn is_due(self, now: Instant) -> bool {
+        let age = Duration::from_secs(BUFFER_SECONDS.into());
+        self.unread_since.is_some_and(|since| now >= since + age) && !self.is_stuck(now)
+    }
+
+    /// An insert that is stuck must not delay every reader.
+    fn is_stuck(self, now: Instant) -> bool {
+        self.busy_since.is_some_and(|since| now >= since + CATCH_UP_TIMEOUT)
+    }
 }
 
 /// The longest that any table's writer has kept unread rows, and that any has been inserting.
@@ -65,15 +86,20 @@ impl Drop for WaitingSender {
 }
 
 impl Demand {
-    /// Ends the buffering of the rows that the writer has now. This never causes more than one insert per
-    /// table and [`age_min`](crate::writer::Config::age_min), however often it is called.
-    pub fn request(&self) {
-        self.is_draining.send_modify(|_| {});
+    /// Ends the buffering of the rows that the writer has now, in the tables whose number `reads` accepts.
+    /// This never causes more than one insert per table and [`age_min`](crate::writer::Config::age_min),
+    /// however often it is called.
+    pub fn request(&self, reads: impl Fn(u32) -> bool) {
+        let numbers = Vec::from_iter(TABLES.iter().map(|it| it.number).filter(|number| reads(*number)));
+        self.requests.send_if_modified(|requests| {
+            numbers.iter().for_each(|number| *requests.counts.entry(*number).or_default() += 1);
+            !numbers.is_empty()
+        });
     }
 
     /// Ends the buffering of all further rows, because the node is stopping.
     pub fn drain(&self) {
-        self.is_draining.send_replace(true);
+        self.requests.send_modify(|requests| requests.is_draining = true);
     }
 
     /// Shortens the buffering of the table with this number, because a request stays open until its rows are
@@ -88,17 +114,22 @@ impl Demand {
     /// tables whose number `reads` accepts. Every reader of recent rows must call this first.
     pub async fn catch_up(&self, reads: impl Fn(u32) -> bool) {
         let now = Instant::now();
-        let is_older = |since: Option<Instant>, age| since.is_some_and(|it| now >= it + age);
-        let is_due = |(table, state): &(&u32, &TableState)| {
-            // An insert that is stuck must not delay every reader.
-            is_older(state.unread_since, Duration::from_secs(BUFFER_SECONDS.into()))
-                && !is_older(state.busy_since, CATCH_UP_TIMEOUT)
-                && reads(**table)
-        };
+        let is_due = |(table, state): &(&u32, &TableState)| state.is_due(now) && reads(**table);
         let mut tables = self.tables.subscribe();
         let due: Vec<u32> = tables.borrow().iter().filter(is_due).map(|(table, _)| *table).collect();
         let _waiting: Vec<_> = due.into_iter().map(|table| self.wait_for(table)).collect();
         timeout(CATCH_UP_TIMEOUT, tables.wait_for(|all| !all.iter().any(|it| is_due(&it)))).await.ok();
+    }
+
+    /// Like [`catch_up`](Self::catch_up), for a reader of names. New names wait for the first rows that have
+    /// them, so this runs `flush_names` if any rows are due, and leaves those rows buffered.
+    pub async fn catch_up_names<F: Future>(&self, flush_names: impl FnOnce() -> F) {
+        let now = Instant::now();
+        let any = |is: fn(TableState, Instant) -> bool| self.tables.borrow().values().any(|it| is(*it, now));
+        // Names are flushed before every insert, so they may be what is stuck.
+        if any(TableState::is_due) && !any(TableState::is_stuck) {
+            timeout(CATCH_UP_TIMEOUT, flush_names()).await.ok();
+        }
     }
 
     /// A batch is reported as stored a moment after its buffering ends, so call this before measuring it.
@@ -121,9 +152,9 @@ impl Demand {
         self.senders.subscribe()
     }
 
-    /// Changes with every request and drain. The value is whether the node is draining.
-    pub fn subscribe(&self) -> watch::Receiver<bool> {
-        self.is_draining.subscribe()
+    /// Changes with every request and drain.
+    pub fn requests(&self) -> watch::Receiver<Requests> {
+        self.requests.subscribe()
     }
 }
 
@@ -132,6 +163,18 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+
+    #[tokio::test]
+    async fn names_are_flushed_while_rows_are_due_and_no_insert_is_stuck() {
+        let (demand, now) = (Demand::default(), Instant::now());
+        let ago = |seconds| now.checked_sub(Duration::from_secs(seconds));
+        let flushes = |unread, busy_since| {
+            demand.set_writer(1, TableState { unread_since: ago(unread), busy_since: None });
+            demand.set_writer(2, TableState { unread_since: None, busy_since });
+            demand.catch_up_names(std::future::pending::<()>).now_or_never().is_none()
+        };
+        assert_eq!([flushes(1, None), flushes(30, ago(0)), flushes(30, ago(3))], [false, true, false]);
+    }
 
     #[tokio::test]
     async fn a_reader_waits_for_buffered_rows_but_not_for_a_stuck_insert() {

@@ -99,9 +99,10 @@ impl<S: StoreAccess> Batcher<S> {
     }
 
     pub(super) async fn run(mut self, queue: &mut mpsc::Receiver<Labeled>) {
-        let (mut demand, mut senders) = (self.config.demand.subscribe(), self.config.demand.senders());
+        let (mut requests, mut senders) = (self.config.demand.requests(), self.config.demand.senders());
+        let (table, mut seen_count) = (self.inserter.table.number, None);
         // The node may be draining already, or a sender waiting.
-        demand.mark_changed();
+        requests.mark_changed();
         senders.mark_changed();
         let (mut rested, mut busy_since) = (self.inserter.store.instant(), None);
         loop {
@@ -123,9 +124,14 @@ impl<S: StoreAccess> Batcher<S> {
             tokio::select! {
                 // Poll in a fixed order so that runs are deterministic. Due blocks were handled above.
                 biased;
-                Ok(()) = demand.changed() => self.pace.demanded(time.instant(), *demand.borrow_and_update()),
+                Ok(()) = requests.changed() => {
+                    let requests = requests.borrow_and_update();
+                    let count = requests.counts.get(&table).copied();
+                    if std::mem::replace(&mut seen_count, count) != count || requests.is_draining {
+                        self.pace.demanded(time.instant(), requests.is_draining);
+                    }
+                }
                 Ok(()) = senders.changed() => {
-                    let table = self.inserter.table.number;
                     self.pace.set_waiting_sender(senders.borrow_and_update().contains_key(&table));
                 }
                 received = queue.recv() => match received {

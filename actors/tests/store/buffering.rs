@@ -29,8 +29,9 @@ async fn buffered_rows_are_inserted_on_demand() {
     for seq in 0..BATCHES {
         write(seq).await.unwrap();
         if seq >= 20 {
+            demand.request(|number| number == NETWORK_MAP_1M.number);
             assert!(commit(Duration::from_millis(300)).await.is_none(), "batch {seq} was not buffered");
-            demand.request();
+            demand.request(|_| true);
         }
         assert!(matches!(commit(TEST_TIMEOUT).await, Some(Outcome::Committed(id)) if id.seq == seq));
     }
@@ -42,7 +43,11 @@ async fn buffered_rows_are_inserted_on_demand() {
 }
 
 /// A writer that keeps unread rows, and has used up its burst of prompt inserts on the batches 0 to 19.
-async fn buffering_writer(store: Store, budget: &Budget, hook: BeforeInsert) -> (Writer, Config, Receiver<Outcome>) {
+async fn buffering_writer(
+    store: Store,
+    budget: &Budget,
+    hook: BeforeInsert,
+) -> (Writer, Config, Receiver<Outcome>) {
     let (report, mut outcomes) = kit::reports();
     let config = Config { age_min: Duration::ZERO, age_unread: Some(UNREAD_AGE_MAX), ..Config::default() };
     let writer = Writer::start(store, config.clone(), hook, report, || ()).await;
@@ -64,7 +69,8 @@ async fn a_reader_gets_the_rows_that_were_kept_because_nobody_read_them() {
         counter.fetch_add(1, Ordering::Relaxed);
         noop_before_insert()()
     });
-    let (writer, Config { demand, age_max, .. }, mut outcomes) = buffering_writer(store, &budget, count).await;
+    let (writer, Config { demand, age_max, .. }, mut outcomes) =
+        buffering_writer(store, &budget, count).await;
     let before = inserts.load(Ordering::Relaxed);
     let write = async |seq| writer.handle().write(kit::labeled(&budget, seq, &[NEW_YEAR], false).await).await;
     for seq in 20..24 {
@@ -87,7 +93,8 @@ async fn a_sparse_table_stays_buffered_until_its_agent_stops_sending() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
     let budget = Budget::new(64 << 20);
-    let (writer, Config { demand, age_max, .. }, mut outcomes) = buffering_writer(store, &budget, noop_before_insert()).await;
+    let (writer, Config { demand, age_max, .. }, mut outcomes) =
+        buffering_writer(store, &budget, noop_before_insert()).await;
     let batch = async |seq| kit::labeled(&budget, seq, &[NEW_YEAR], false).await;
     let started = Instant::now();
     writer.handle().write(batch(20).await).await.unwrap();

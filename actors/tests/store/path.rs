@@ -265,7 +265,7 @@ async fn the_backlog_of_one_agent_leaves_memory_for_another() {
     let log = tempfile::tempdir().unwrap();
     // Nothing is stored, so every forwarded batch keeps its memory.
     let run = Run::start_with_memory(log.path(), None, 1 << 30, 1 << 20, noop_before_insert()).await;
-    let ((reply, mut responses), requests) = (ingester::acks(), run.demand.subscribe());
+    let ((reply, mut responses), requests) = (ingester::acks(), run.demand.requests());
     for seq in 0..BATCHES {
         run.send(batch(seq, false), &reply).await;
     }

@@ -19,6 +19,7 @@ mod worker;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
+use metaflow_actors::runtime::demand::Demand;
 use metaflow_actors::runtime::memory::{Budget, Permit};
 use metaflow_actors::store::Store;
 use metaflow_actors::writer::BeforeInsert;
@@ -87,6 +88,7 @@ impl Exporters {
         exporters: &BTreeMap<String, Exporter>,
         config: &Sinks,
         store: &Store,
+        demand: &Demand,
         flush_names: &BeforeInsert,
     ) -> anyhow::Result<(Self, Vec<Route>)> {
         let stop = CancellationToken::new();
@@ -97,7 +99,8 @@ impl Exporters {
             let status = Arc::new(Status::new(name.clone(), Budget::new(bytes)));
             let client = Client::new(exporter.clone(), Arc::clone(&status))
                 .with_context(|| format!("invalid exporters.{name}"))?;
-            let resolver = Resolver::new(store.clone(), Arc::clone(flush_names), Arc::clone(&status));
+            let resolver =
+                Resolver::new(store.clone(), demand.clone(), Arc::clone(flush_names), Arc::clone(&status));
             let worker =
                 Worker { protocol: exporter.protocol, client, resolver, status: Arc::clone(&status) };
             let (sender, queue) = mpsc::channel(bytes / BATCH_OVERHEAD_BYTES);

@@ -9,9 +9,10 @@ use std::{
     time::Duration,
 };
 
-use metaflow_actors::runtime::backoff::Backoff;
+use metaflow_actors::runtime::{backoff::Backoff, demand::Demand};
 use metaflow_actors::store::{Error, Store, StoredSeries};
 use metaflow_actors::writer::BeforeInsert;
+use metaflow_schema::tables::SERIES;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -57,6 +58,7 @@ pub(super) struct CachedSeries {
 
 pub(super) struct Resolver {
     store: Store,
+    demand: Demand,
     flush_names: BeforeInsert,
     status: Arc<Status>,
     pub(super) names: Names,
@@ -68,9 +70,9 @@ pub(super) struct Resolver {
 }
 
 impl Resolver {
-    pub(super) fn new(store: Store, flush_names: BeforeInsert, status: Arc<Status>) -> Self {
+    pub(super) fn new(store: Store, demand: Demand, flush_names: BeforeInsert, status: Arc<Status>) -> Self {
         let (names, series, names_since) = (Names::new(), HashMap::new(), Instant::now());
-        Self { store, flush_names, status, names, names_since, series, series_bytes: 0, failed: None }
+        Self { store, demand, flush_names, status, names, names_since, series, series_bytes: 0, failed: None }
     }
 
     /// Makes `names` contain these keys. One that is not stored gets an empty name.
@@ -118,6 +120,8 @@ impl Resolver {
             {
                 break;
             }
+            // The writer would keep a row that nobody reads for longer than a sample waits.
+            self.demand.request(|table| table == SERIES.number);
             sleep(SERIES_RETRY_INTERVAL).await;
         }
     }

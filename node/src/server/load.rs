@@ -46,7 +46,7 @@ pub(super) async fn report_load(
                 store_lag_ms = u64::try_from(lag.as_millis()).unwrap_or(u64::MAX);
                 // After a stall, the batches that it delayed must not also wait for a reader.
                 if lag.as_secs() > BUFFER_SECONDS.into() {
-                    demand.request();
+                    demand.request(|_| true);
                 }
             }
             membership.set_load(measure(&ingester, &sessions, store_lag_ms));

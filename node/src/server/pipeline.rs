@@ -12,6 +12,7 @@ use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::{self, ClaimStore as _, Dictionary, IdSource, Name, NodeId};
 use metaflow_actors::metadata::overrides::{self, Overrides};
 use metaflow_actors::metadata::records::settings::SettingsMap;
+use metaflow_actors::querier::{self, Querier};
 use metaflow_actors::runtime::demand::{Demand, UNREAD_AGE_MAX};
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::runtime::rows::Accepted;
@@ -56,6 +57,7 @@ pub(super) struct Pipeline {
     pub(super) registry: Registry,
     pub(super) writer: Arc<writer::Metrics>,
     pub(super) demand: Demand,
+    flush_names: BeforeInsert,
     pub(super) ingester: Ingester,
     pub(super) maintenance: Maintenance,
     pub(super) exporters: Exporters,
@@ -99,8 +101,9 @@ impl Pipeline {
         let demand = writer.demand.clone();
         let ingester = new_ingester(config, disk, memory, to_labeler.clone(), &writer);
         let again = ingester.replay_callback();
-        let before_insert = before_insert(dictionary.clone(), store.clone());
-        let (exporters, routes) = Exporters::start(&config.exporters, &config.sinks, &store, &before_insert)?;
+        let flush_names = before_insert(dictionary.clone(), store.clone());
+        let (exporters, routes) =
+            Exporters::start(&config.exporters, &config.sinks, &store, &demand, &flush_names)?;
         let resources = resources::copy_to_store(controller.resources().clone(), store.clone());
         // Must run before any row is labeled.
         resources::refresh(&controller, false).await;
@@ -115,7 +118,7 @@ impl Pipeline {
         ];
         let labeler = labeler_config(config, &store);
         let writer_tasks =
-            Writer::start(store, writer, before_insert, ingester.report(), again.clone()).await;
+            Writer::start(store, writer, Arc::clone(&flush_names), ingester.report(), again.clone()).await;
         let mut labeler = Labeler::new(
             labeler,
             dictionary.clone(),
@@ -141,6 +144,7 @@ impl Pipeline {
             tap: labeler.tap(),
             writer: Arc::clone(writer_tasks.handle().metrics()),
             demand,
+            flush_names,
             ingester,
             maintenance,
             exporters,
@@ -150,6 +154,17 @@ impl Pipeline {
             _ranges: ranges,
             _background_tasks: background_tasks.map(AbortOnDropHandle::new),
         })
+    }
+
+    /// Starts the querier, which must see the rows and names that this pipeline buffers.
+    pub(super) async fn start_querier(
+        &self,
+        store: Store,
+        config: querier::Config,
+    ) -> anyhow::Result<Querier<Store>> {
+        let (demand, flush_names) = (self.demand.clone(), Arc::clone(&self.flush_names));
+        let querier = Querier::start_with_demand(&self.supervisor, store, config, demand, flush_names);
+        querier.await.context("failed to start the querier")
     }
 
     /// Waits up to `timeout` for accepted batches to be stored; any others stay in the WAL. No batches may be

@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context as _;
 use metaflow_actors::local_state::Disk;
 use metaflow_actors::metadata::dictionary::NodeId;
-use metaflow_actors::querier::{self, Querier};
+use metaflow_actors::querier;
 use metaflow_actors::runtime::memory::Memory;
 use metaflow_actors::store::{self, Credentials, Servers, Store};
 use metaflow_engine::supervisor;
@@ -122,8 +122,7 @@ pub(super) async fn start(
         proofs: grpc::Proofs::new(secret.clone()),
         tokens,
     };
-    let querier = Querier::start(&pipeline.supervisor, store.clone(), querier_config(config));
-    let querier = querier.await.context("failed to start the querier")?.with_demand(pipeline.demand.clone());
+    let querier = pipeline.start_querier(store.clone(), querier_config(config)).await?;
     let reconciler = Reconciler::new(known, &store, &fleet, &agents.receivers.intake);
     let reconciling = reconciler.start(config, pipeline.has_lost_wal, &wiring.http.cluster.membership).await;
     wiring.connect(&pipeline, &agents, &fleet, querier, store.clone(), memory.total);

@@ -1,8 +1,12 @@
 //! The endpoints and commands that are built on selections: top and traces, and how fresh their counts are.
 
-use metaflow_schema::tables::APPLICATION_MAP_1S;
+use std::time::Duration;
+
+use metaflow_schema::{rows::BUFFER_SECONDS, tables::APPLICATION_MAP_1S};
 use metaflow_testkit::eventually;
+use metaflow_wire::seq;
 use serde_json::json;
+use tokio::time::{Instant, timeout_at};
 
 use crate::agents::now;
 use crate::profile::batch;
@@ -129,4 +133,33 @@ async fn top_reads_minutes_once_the_seconds_have_expired() {
         if is_rounded && is_complete { Ok(()) } else { Err(body) }
     })
     .await;
+}
+
+/// An embedded engine gets a steady trickle of rows only once a minute, unless somebody reads them.
+#[tokio::test]
+async fn the_first_query_after_a_quiet_time_includes_buffered_rows() {
+    const BATCHES_PER_SECOND: u32 = 2;
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::start(directory.path()).await;
+    let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
+    let (mut sent, mut committed) = (0, 0);
+    // A query goes on without the rows if their insert is slow, as it can be on a busy machine.
+    for attempts_left in [1, 0] {
+        while sent - committed < 2 * BUFFER_SECONDS * BATCHES_PER_SECOND {
+            assert!(sent < 200 * BATCHES_PER_SECOND, "the node does not buffer");
+            sent += 1;
+            sender.send(requests(agent_id, seq(1, sent), 1, now())).await.unwrap();
+            let next = Instant::now() + Duration::from_secs(1) / BATCHES_PER_SECOND;
+            while let Ok(ack) = timeout_at(next, acks.message()).await {
+                let ranges = ack.unwrap().unwrap().committed;
+                committed = (committed..=sent).rfind(|at| covers(&ranges, seq(1, *at))).unwrap_or(committed);
+            }
+        }
+        let response = node.sql("flow_log", "SELECT Count(row) FROM l7_flow_log").await;
+        if response.rows()[0][0].as_u64() >= Some((sent - BUFFER_SECONDS * BATCHES_PER_SECOND).into()) {
+            return;
+        }
+        assert!(attempts_left > 0, "{sent} rows were sent: {response:?}");
+        committed = sent;
+    }
 }

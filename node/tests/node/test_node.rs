@@ -116,10 +116,12 @@ impl Node {
     /// which it does after a ping to its store has been slow.
     pub(crate) async fn deliver(&self, path: &str, body: impl ToString) {
         let body = body.to_string();
-        metaflow_testkit::eventually("the node to accept the request", async || match self.push(path, &body).await {
-            (200 | 204, _) => Ok(()),
-            (503, text) => Err(text),
-            (status, text) => panic!("{path}: {status} {text}"),
+        metaflow_testkit::eventually("the node to accept the request", async || {
+            match self.push(path, &body).await {
+                (200 | 204, _) => Ok(()),
+                (503, text) => Err(text),
+                (status, text) => panic!("{path}: {status} {text}"),
+            }
         })
         .await;
     }
