@@ -500,7 +500,7 @@ fn check_query(query: &Query, store: &Store) -> anyhow::Result<()> {
     ensure!(
         query.memory.is_none_or(|memory| memory.0 <= engine.readers_memory_bytes()),
         "query.memory exceeds the {} MiB that embedded ClickHouse has for queries: lower it, or raise \
-         store.memory",
+         store.memory, up to 90% of the machine's or container's memory",
         engine.readers_memory_bytes() / MIB
     );
     Ok(())

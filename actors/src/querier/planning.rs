@@ -113,7 +113,9 @@ impl<S: QueryBackend> Querier<S> {
     /// Late rows are noticed when they are inserted, so those that wait for a reader must come first.
     async fn current_progress(&self) -> Option<Progress> {
         if self.workload == Workload::Interactive {
-            self.demand.catch_up(|number| INPUT_TABLES.iter().any(|it| it.number == number)).await;
+            let inputs = self.demand.catch_up(|number| INPUT_TABLES.iter().any(|it| it.number == number));
+            // The statement that follows reports the timeout.
+            tokio::time::timeout_at(self.deadline(), inputs).await.ok();
         }
         self.source.rollup_progress().await
     }

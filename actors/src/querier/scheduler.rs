@@ -80,11 +80,14 @@ impl<S: QueryBackend> Querier<S> {
 
     async fn execute(self, execution: Arc<Execution>) {
         let (pool, principal) = (&self.pools().statements, &self.ticket.principal);
-        self.catch_up_for(&execution.sql).await;
+        let ready = async {
+            self.catch_up_for(&execution.sql).await;
+            pool.acquire(principal).await
+        };
         let slot = tokio::select! {
             biased;
             () = execution.abandoned() => return,
-            slot = pool.acquire(principal) => slot,
+            slot = ready => slot,
         };
         let Some(_slot) = slot else { return execution.reject(|| busy(pool)) };
         execution.start();

@@ -1,8 +1,8 @@
 //! Lets identical concurrent queries share one execution, such as those of a dashboard on several screens.
 //!
-//! A query can join until ClickHouse responds, which it does only once the statement is done. Only
-//! `recent_results` are kept beyond that. The execution is canceled when its last reader has gone or timed
-//! out.
+//! A query can join until ClickHouse responds, which it does only once the statement is done, but not after
+//! the rows that it reads have become too old. Only `recent_results` are kept beyond that. The execution is
+//! canceled when its last reader has gone or timed out.
 
 use std::{
     pin::pin,
@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{BackendError, Error, Query, Workload, recent_results::RecentResults, rows::Chunk};
+use super::{BackendError, Error, Query, Workload, preflights, recent_results::RecentResults, rows::Chunk};
 use crate::store::regions::MissingShards;
 
 /// Queries that join take no place in the queue, so they need a limit of their own.
@@ -86,7 +86,10 @@ impl Execution {
     }
 
     pub(super) fn start(&self) {
-        self.audience().queued_for = None;
+        let mut audience = self.audience();
+        audience.queued_for = None;
+        // A statement does not see the rows that are inserted while it runs.
+        audience.open_until = audience.open_until.map(|until| until.min(Instant::now() + preflights::TTL));
     }
 
     /// Returns once all readers have gone or timed out.

@@ -251,6 +251,17 @@ async fn a_statement_does_not_wait_in_the_queue_of_another_principal() {
 }
 
 #[tokio::test]
+async fn a_query_does_not_join_a_statement_that_has_run_for_long() {
+    let mut querier = querier(None).await;
+    querier.config.timeout = Duration::from_secs(600);
+    let _first = querier.submit("a", &LIMITS).unwrap();
+    until("it runs", &|| querier.running() == 1).await;
+    tokio::time::sleep(preflights::TTL).await;
+    let _second = querier.submit("a", &LIMITS).unwrap();
+    until("it waits for a slot of its own", &|| querier.waiting() == 1).await;
+}
+
+#[tokio::test]
 async fn all_readers_get_the_error_and_the_last_one_cancels() {
     let failing = querier(Some(Err(241))).await;
     for body in [(); 2].map(|()| failing.submit("a", &LIMITS).unwrap()) {

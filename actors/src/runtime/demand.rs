@@ -5,13 +5,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::future::join_all;
 use metaflow_schema::{TABLES, rows::BUFFER_SECONDS};
 use tokio::{sync::watch, time::timeout};
 
 /// The longest that a writer may keep rows that nobody reads. The rollup job reads them this often.
 pub const UNREAD_AGE_MAX: Duration = Duration::from_secs(60);
-/// A reader goes on without rows whose insert takes longer, as it does with any other slow insert.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Readers go on without rows whose insert takes longer. By then, responses warn that storage is behind: that
+/// takes a lag of over 15 s, which a node measures every 5 s.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The number of waiting senders by table number, for the tables that have any.
 pub(crate) type Senders = BTreeMap<u32, usize>;
@@ -42,15 +44,16 @@ pub(crate) struct TableState {
 }
 
 impl TableState {
-    /// Whether a reader who came at `now` waits for this table.
+    /// Whether a reader who came at `now` waits for this table. None waits for a timely insert.
     fn is_due(self, now: Instant) -> bool {
+        let kept_until = self.busy_since.map_or(now, |since| since.min(now));
         let age = Duration::from_secs(BUFFER_SECONDS.into());
-        self.unread_since.is_some_and(|since| now >= since + age) && !self.is_stuck(now)
+        self.unread_since.is_some_and(|since| kept_until >= since + age) && self.deadline(now) > now
     }
 
-    /// An insert that is stuck must not delay every reader.
-    fn is_stuck(self, now: Instant) -> bool {
-        self.busy_since.is_some_and(|since| now >= since + CATCH_UP_TIMEOUT)
+    /// When a reader who came at `now` stops waiting.
+    fn deadline(self, now: Instant) -> Instant {
+        self.busy_since.unwrap_or(now) + CATCH_UP_TIMEOUT
     }
 }
 
@@ -114,21 +117,25 @@ impl Demand {
     /// tables whose number `reads` accepts. Every reader of recent rows must call this first.
     pub async fn catch_up(&self, reads: impl Fn(u32) -> bool) {
         let now = Instant::now();
-        let is_due = |(table, state): &(&u32, &TableState)| state.is_due(now) && reads(**table);
-        let mut tables = self.tables.subscribe();
-        let due: Vec<u32> = tables.borrow().iter().filter(is_due).map(|(table, _)| *table).collect();
-        let _waiting: Vec<_> = due.into_iter().map(|table| self.wait_for(table)).collect();
-        timeout(CATCH_UP_TIMEOUT, tables.wait_for(|all| !all.iter().any(|it| is_due(&it)))).await.ok();
+        let mut due = self.tables.borrow().clone();
+        due.retain(|table, state| state.is_due(now) && reads(*table));
+        let waits = due.into_iter().map(async |(table, state)| {
+            let (_waiting, mut tables) = (self.wait_for(table), self.tables.subscribe());
+            let stored = tables.wait_for(|all| all.get(&table).is_none_or(|it| !it.is_due(now)));
+            timeout(state.deadline(now) - now, stored).await.ok();
+        });
+        join_all(Vec::from_iter(waits)).await;
     }
 
     /// Like [`catch_up`](Self::catch_up), for a reader of names. New names wait for the first rows that have
     /// them, so this runs `flush_names` if any rows are due, and leaves those rows buffered.
     pub async fn catch_up_names<F: Future>(&self, flush_names: impl FnOnce() -> F) {
         let now = Instant::now();
-        let any = |is: fn(TableState, Instant) -> bool| self.tables.borrow().values().any(|it| is(*it, now));
+        let is_due = self.tables.borrow().values().any(|it| it.is_due(now));
         // Names are flushed before every insert, so they may be what is stuck.
-        if any(TableState::is_due) && !any(TableState::is_stuck) {
-            timeout(CATCH_UP_TIMEOUT, flush_names()).await.ok();
+        let deadline = self.tables.borrow().values().map(|it| it.deadline(now)).min();
+        if let Some(deadline) = deadline.filter(|deadline| is_due && *deadline > now) {
+            timeout(deadline - now, flush_names()).await.ok();
         }
     }
 
@@ -173,7 +180,7 @@ mod tests {
             demand.set_writer(2, TableState { unread_since: None, busy_since });
             demand.catch_up_names(std::future::pending::<()>).now_or_never().is_none()
         };
-        assert_eq!([flushes(1, None), flushes(30, ago(0)), flushes(30, ago(3))], [false, true, false]);
+        assert_eq!([flushes(1, None), flushes(30, ago(0)), flushes(30, ago(26))], [false, true, false]);
     }
 
     #[tokio::test]
@@ -184,10 +191,10 @@ mod tests {
             demand.set_writer(1, TableState { unread_since: ago(unread), busy_since });
             demand.catch_up(|_| true).now_or_never().is_none()
         };
-        assert_eq!(
-            [waits(1, None), waits(30, None), waits(30, ago(0)), waits(30, ago(3))],
-            [false, true, true, false]
-        );
+        assert_eq!([waits(1, None), waits(30, None), waits(30, ago(0))], [false, true, true]);
+        assert!(waits(55, ago(10)), "nothing warns of this slow insert yet");
+        assert!(!waits(55, ago(26)), "responses warn of this one");
+        assert!(!waits(11, ago(10)), "these rows were not kept for lack of a reader");
     }
 
     #[test]

@@ -79,8 +79,8 @@ async fn a_reader_gets_the_rows_that_were_kept_because_nobody_read_them() {
     }
     demand.catch_up(|_| false).await;
     assert_eq!(inserts.load(Ordering::Relaxed), before, "a reader of other tables ended the buffering");
-    demand.catch_up(|_| true).await;
-    // Without the reader, they would wait for another three seconds, which is longer than a reader waits.
+    // Without the reader, they would wait for another three seconds. The insert itself may take longer.
+    timeout(age_max / 2, demand.catch_up(|_| true)).await.ok();
     assert!(inserts.load(Ordering::Relaxed) > before, "the reader did not end the buffering");
     let outcome = timeout(TEST_TIMEOUT, outcomes.recv()).await.unwrap();
     assert!(matches!(outcome, Some(Outcome::Committed(id)) if id.seq == 20));

@@ -102,6 +102,11 @@ fn errors_name_the_invalid_limit_or_store_key() {
         ("query.timeout = '0s'", "query.timeout"),
         ("query.memory = '1MiB'", "query.memory"),
         ("query.memory = '2GiB'\nstore = { mode = 'embedded', memory = '1GiB' }", "raise store.memory"),
+        // No machine has that much, so ClickHouse would lower its limit.
+        (
+            "query.memory = '100000GiB'\nstore = { mode = 'embedded', memory = '900000GiB' }",
+            "query.memory exceeds",
+        ),
         ("store.memory = '100MiB'", "store.memory must be at least"),
         ("store = { memory = '1GiB', threads = 0 }", "store.threads: invalid value"),
         ("store.urls = ['http://127.0.0.1:1']", "missing field `mode`"),

@@ -229,6 +229,9 @@ async fn queries_rules_and_the_detector_warn_of_one_stuck_batch_while_others_are
 
     let is_behind = |text: &Value| text.to_string().contains("s behind on node n1");
     until("SQL to warn", async || is_behind(&two.sql("", COUNT).await.body["DESCRIPTION"])).await;
+    let export = two.http.post(format!("{}/v1/query/", two.url)).form(&[("sql", COUNT), ("format", "csv")]);
+    let headers = format!("{:?}", export.send().await.unwrap().headers());
+    assert!(is_behind(&headers.as_str().into()), "{headers}");
     for path in [
         "/prometheus/api/v1/query?query=rate(metaflow_requests_total[5m])",
         "/loki/api/v1/query_range?query={job=\"a\"}",

@@ -143,23 +143,17 @@ async fn the_first_query_after_a_quiet_time_includes_buffered_rows() {
     let node = Node::start(directory.path()).await;
     let (agent_id, sender, mut acks) = node.ingest("machine-1").await;
     let (mut sent, mut committed) = (0, 0);
-    // A query goes on without the rows if their insert is slow, as it can be on a busy machine.
-    for attempts_left in [1, 0] {
-        while sent - committed < 2 * BUFFER_SECONDS * BATCHES_PER_SECOND {
-            assert!(sent < 200 * BATCHES_PER_SECOND, "the node does not buffer");
-            sent += 1;
-            sender.send(requests(agent_id, seq(1, sent), 1, now())).await.unwrap();
-            let next = Instant::now() + Duration::from_secs(1) / BATCHES_PER_SECOND;
-            while let Ok(ack) = timeout_at(next, acks.message()).await {
-                let ranges = ack.unwrap().unwrap().committed;
-                committed = (committed..=sent).rfind(|at| covers(&ranges, seq(1, *at))).unwrap_or(committed);
-            }
+    while sent - committed < 2 * BUFFER_SECONDS * BATCHES_PER_SECOND {
+        assert!(sent < 200 * BATCHES_PER_SECOND, "the node does not buffer");
+        sent += 1;
+        sender.send(requests(agent_id, seq(1, sent), 1, now())).await.unwrap();
+        let next = Instant::now() + Duration::from_secs(1) / BATCHES_PER_SECOND;
+        while let Ok(ack) = timeout_at(next, acks.message()).await {
+            let ranges = ack.unwrap().unwrap().committed;
+            committed = (committed..=sent).rfind(|at| covers(&ranges, seq(1, *at))).unwrap_or(committed);
         }
-        let response = node.sql("flow_log", "SELECT Count(row) FROM l7_flow_log").await;
-        if response.rows()[0][0].as_u64() >= Some((sent - BUFFER_SECONDS * BATCHES_PER_SECOND).into()) {
-            return;
-        }
-        assert!(attempts_left > 0, "{sent} rows were sent: {response:?}");
-        committed = sent;
     }
+    let response = node.sql("flow_log", "SELECT Count(row) FROM l7_flow_log").await;
+    let old_enough = u64::from(sent - BUFFER_SECONDS * BATCHES_PER_SECOND);
+    assert!(response.rows()[0][0].as_u64() >= Some(old_enough), "{sent} rows were sent: {response:?}");
 }

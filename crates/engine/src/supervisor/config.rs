@@ -83,7 +83,12 @@ impl Limits {
 
     /// What all queries may use together. The rest is reserved for inserts, merges and rollups.
     pub fn readers_memory_bytes(&self) -> u64 {
-        self.memory_bytes / 3 * 2
+        self.usable_memory_bytes() / 3 * 2
+    }
+
+    /// ClickHouse lowers its limit to 90% of the machine's or container's memory.
+    fn usable_memory_bytes(&self) -> u64 {
+        self.memory_bytes.min(machine::memory_bytes() / 10 * 9)
     }
 
     pub fn new(memory_bytes: u64, threads: u32) -> Self {
@@ -106,7 +111,7 @@ impl Default for Limits {
 
 pub(super) fn write(config: &Config, passwords: &Passwords) -> std::io::Result<()> {
     let Config { dir, limits, peering, backups, .. } = config;
-    let usable_bytes = machine::memory_bytes() / 10 * 9;
+    let usable_bytes = limits.usable_memory_bytes();
     if limits.memory_bytes > usable_bytes {
         tracing::warn!(
             limit_bytes = limits.memory_bytes,
@@ -303,7 +308,7 @@ fn users(limits: &Limits, passwords: &Passwords, has_peers: bool) -> String {
         u8::from(limits.query_log),
         limits.query_threads,
         // A node's `query.memory` replaces it.
-        limits.memory_bytes / 2,
+        limits.usable_memory_bytes() / 2,
         limits.readers_memory_bytes(),
     )
 }

@@ -353,6 +353,11 @@ impl Planner<'_> {
         let late = late.filter(|since| *since < minutes_until.into()).map(|since| {
             format!("rows that arrived late for {} UTC or later may not be counted yet", utc(since))
         });
+        // Nodes forget their late rows by the time that a running job would have counted them.
+        let late = late.or_else(|| {
+            let note = "rows that arrived late may not be counted yet, because the rollups only reach";
+            (is_behind && open.is_none()).then(|| format!("{note} {} UTC", utc(minutes_until.into())))
+        });
         let freshness = Freshness { provisional_since, lag: behind.or(stale), late, ..Freshness::default() };
         self.budget.record_read(describe_read(source, range), freshness);
     }

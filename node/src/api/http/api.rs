@@ -95,11 +95,21 @@ fn accepted_format(headers: &HeaderMap) -> Option<Format> {
 async fn export(services: &Services, params: QueryRequest, format: Format) -> Response {
     let [database, timezone] = [params.db, params.timezone].map(|it| Some(it).filter(|it| !it.is_empty()));
     let export = Export { sql: params.sql, database, timezone, format, parameters: vec![] };
-    let run = async |querier: Querier<Store>| querier.export(export, clock::seconds()).await;
-    match with_querier(services, run).await {
+    match with_querier(services, |querier| run_export(services, querier, export)).await {
         Ok((exported, partial)) => file(exported, partial),
         Err(response) => response,
     }
+}
+
+/// Exports a result with the same notes that it would have as JSON.
+pub(super) async fn run_export(
+    services: &Services,
+    querier: Querier<Store>,
+    export: Export,
+) -> Result<Exported, querier::Error> {
+    let mut exported = querier.export(export, clock::seconds()).await?;
+    exported.notes.extend(delays(services, &querier.freshness()));
+    Ok(exported)
 }
 
 /// A response with an exported result, whose notes are headers.
@@ -148,8 +158,7 @@ async fn response(services: &Services, params: QueryRequest, accepted: Option<Fo
         Ok((((result, notes), freshness), partial)) => {
             // Clients that do not know `partial` may still show the description.
             let warning = partial.iter().map(|partial| partial.message.clone());
-            let delays = store_lag(services, &freshness).into_iter().chain(freshness.delays());
-            let notes: Vec<_> = warning.chain(notes).chain(delays).collect();
+            let notes: Vec<_> = warning.chain(notes).chain(delays(services, &freshness)).collect();
             let provisional_since = freshness.provisional_since;
             let (opt_status, description) = (OptStatus::Success, notes.join("; "));
             json(
@@ -207,6 +216,11 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
 /// A warning if a node is behind with rows that a query has read.
 pub(super) fn store_lag(services: &Services, freshness: &Freshness) -> Option<String> {
     backlog::delayed(&services.cluster.view(), freshness.seconds.as_ref()?, clock::seconds().into())
+}
+
+/// A note for each kind of rows that a result may lack because they are still on their way.
+pub(super) fn delays(services: &Services, freshness: &Freshness) -> Vec<String> {
+    store_lag(services, freshness).into_iter().chain(freshness.delays()).collect()
 }
 
 /// Counts may be too low while the rollups are behind, which every API reports as a partial result.

@@ -12,16 +12,12 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::post,
 };
-use metaflow_actors::{
-    querier::{self, Querier},
-    store::Store,
-};
+use metaflow_actors::querier;
 use metaflow_query::{Export, Format, language::Parameters};
 use tokio::time::timeout;
 
 use crate::api::http::{RECEIVE_TIMEOUT, Services, api, caller};
 use crate::api::receivers::credentials;
-use crate::clock;
 use crate::monitoring::metrics::QueryOutcome;
 
 pub(crate) const PATH: &str = "/";
@@ -73,7 +69,7 @@ async fn serve(State(services): State<Services>, request: Request) -> Response {
         }
     };
     caller::set_description(&export.sql);
-    let run = async |querier: Querier<Store>| querier.export(export, clock::seconds()).await;
+    let run = |querier| api::run_export(&services, querier, export);
     match api::with_querier_or(&services, refused, run).await {
         // Drivers show neither headers nor the status.
         Ok((_, Some(partial))) if parameters.get("skip_unavailable_shards") != Some("1") => {

@@ -43,7 +43,7 @@ async fn top(
         let Top { services: listed, seconds, notes } =
             Box::pin(querier.top(seconds, until, clock::seconds())).await?;
         let freshness = querier.freshness();
-        let delays = api::store_lag(&services, &freshness).into_iter().chain(freshness.delays());
+        let delays = api::delays(&services, &freshness);
         let mut warnings = freshness.warnings;
         warnings.extend(notes.into_iter().chain(delays));
         Ok((listed, seconds, Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty())))
