@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use futures::StreamExt as _;
 use metaflow_query::rollup::table_name;
+use metaflow_quota::Lease;
 use metaflow_schema::{TABLES, ddl::IDS, names::DICTIONARY};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{task::JoinSet, time::Instant};
@@ -84,26 +85,29 @@ impl<S: QueryBackend> Querier<S> {
             self.catch_up_for(&execution.sql).await;
             pool.acquire(principal).await
         };
-        let slot = tokio::select! {
+        let mut slot = tokio::select! {
             biased;
             () = execution.abandoned() => return,
             slot = ready => slot,
         };
-        let Some(_slot) = slot else { return execution.reject(|| busy(pool)) };
+        if slot.is_none() {
+            return execution.reject(|| busy(pool));
+        }
         execution.start();
-        let (mark, mut has_responded) = (self.source.new_mark(), false);
+        let mark = self.source.new_mark();
         tokio::select! {
-            () = self.respond(&execution, &mark, &mut has_responded) => {}
+            () = self.respond(&execution, &mark, &mut slot) => {}
             () = execution.abandoned() => {}
         }
         drop(execution);
         // With `wait_end_of_query`, ClickHouse responds only once it is done.
-        if !has_responded {
+        if slot.is_some() {
             self.source.wait_for_canceled(&mark, || self.suspend(principal)).await;
         }
     }
 
-    async fn respond(&self, execution: &Execution, mark: &str, has_responded: &mut bool) {
+    /// Takes the slot once ClickHouse has responded.
+    async fn respond(&self, execution: &Execution, mark: &str, slot: &mut Option<Lease>) {
         let mut settings = execution.settings.clone();
         settings.push((store::MARK_SETTING, mark.to_owned()));
         loop {
@@ -117,9 +121,10 @@ impl<S: QueryBackend> Querier<S> {
             let is_unavailable =
                 matches!(body.as_mut().peek().await, Some(Err(BackendError::Unavailable(_))));
             if !(is_unavailable && self.source.is_restarting()) {
-                *has_responded = true;
                 return execution
-                    .deliver(body, (&self.recent_results, started), |error| self.map_error(error))
+                    .deliver(body, slot.take(), (&self.recent_results, started), |error| {
+                        self.map_error(error)
+                    })
                     .await;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

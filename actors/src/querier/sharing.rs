@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, future::join_all, stream};
-use metaflow_quota::Principal;
+use metaflow_quota::{Lease, Principal};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
@@ -116,13 +116,14 @@ impl Execution {
     pub(super) async fn deliver(
         &self,
         body: impl Stream<Item = Result<Bytes, BackendError>>,
+        slot: Option<Lease>,
         (recent, started): (&RecentResults, Instant),
         map_error: impl Fn(BackendError) -> Error,
     ) {
         let readers = self.close();
         readers.iter().for_each(|reader| reader.missing.extend(self.missing.names()));
         if let ([reader], false) = (readers.as_slice(), self.is_reusable) {
-            return reader.send(body, &map_error).await;
+            return reader.send(body, slot, &map_error).await;
         }
         // One copy is kept, so that a slow reader does not delay the others. The slot is held meanwhile,
         // which bounds the total.
@@ -138,7 +139,7 @@ impl Execution {
         }
         let mut sends = Vec::with_capacity(readers.len());
         for reader in &readers {
-            sends.push(reader.send(stream::iter(chunks.iter().cloned()), &map_error));
+            sends.push(reader.send(stream::iter(chunks.iter().cloned()), None, &map_error));
         }
         join_all(sends).await;
     }
@@ -163,15 +164,18 @@ impl Execution {
 }
 
 impl Reader {
+    /// Frees the slot before the reader sees the end, so that its next query finds it free.
     async fn send(
         &self,
         body: impl Stream<Item = Result<Bytes, BackendError>>,
+        mut slot: Option<Lease>,
         map_error: &impl Fn(BackendError) -> Error,
     ) {
         let mut body = pin!(body);
         loop {
             let chunk = body.next().await.transpose().map_err(map_error);
             let is_last = !matches!(chunk, Ok(Some(_)));
+            slot.take_if(|_| is_last);
             if self.chunks.send(chunk).await.is_err() || is_last {
                 return;
             }
