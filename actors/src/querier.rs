@@ -254,8 +254,8 @@ pub enum Error {
     #[error("the query was killed")]
     Killed,
     #[error(
-        "the query timed out after {0:?}: it is too expensive, or the node or ClickHouse is overloaded; \
-         narrow its time range, or raise query.timeout"
+        "the query timed out after {0:?}: it is too expensive, or the node or ClickHouse is overloaded or \
+         slow to store recent rows; narrow its time range, raise query.timeout, or run `metaflow doctor`"
     )]
     TimedOut(Duration),
     #[error("the query exceeds a resource limit: {0}; narrow its time range or set a LIMIT")]

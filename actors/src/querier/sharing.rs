@@ -6,7 +6,7 @@
 
 use std::{
     pin::pin,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use bytes::Bytes;
@@ -120,13 +120,13 @@ impl Execution {
         (recent, started): (&RecentResults, Instant),
         map_error: impl Fn(BackendError) -> Error,
     ) {
-        let readers = self.close();
+        let (readers, slot) = (self.close(), slot.map(Arc::new));
         readers.iter().for_each(|reader| reader.missing.extend(self.missing.names()));
         if let ([reader], false) = (readers.as_slice(), self.is_reusable) {
             return reader.send(body, slot, &map_error).await;
         }
-        // One copy is kept, so that a slow reader does not delay the others. The slot is held meanwhile,
-        // which bounds the total.
+        // One copy is kept, so that a slow reader does not delay the others. The slot is held until the
+        // last has read it, which bounds the total.
         let (mut body, mut chunks) = (pin!(body), vec![]);
         while !matches!(chunks.last(), Some(Err(_)))
             && let Some(chunk) = body.next().await
@@ -139,8 +139,9 @@ impl Execution {
         }
         let mut sends = Vec::with_capacity(readers.len());
         for reader in &readers {
-            sends.push(reader.send(stream::iter(chunks.iter().cloned()), None, &map_error));
+            sends.push(reader.send(stream::iter(chunks.iter().cloned()), slot.clone(), &map_error));
         }
+        drop(slot);
         join_all(sends).await;
     }
 
@@ -164,11 +165,11 @@ impl Execution {
 }
 
 impl Reader {
-    /// Frees the slot before the reader sees the end, so that its next query finds it free.
+    /// Gives up the slot before the reader sees the end, so that its next query finds it free.
     async fn send(
         &self,
         body: impl Stream<Item = Result<Bytes, BackendError>>,
-        mut slot: Option<Lease>,
+        mut slot: Option<Arc<Lease>>,
         map_error: &impl Fn(BackendError) -> Error,
     ) {
         let mut body = pin!(body);

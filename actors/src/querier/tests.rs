@@ -124,6 +124,23 @@ async fn identical_queries_share_an_execution_that_outlives_its_first_reader() {
     assert_eq!(executions(), 3, "a result that has begun is not shared");
 }
 
+#[tokio::test]
+async fn the_slot_is_free_before_the_last_reader_sees_the_end() {
+    for (readers, reuses_results) in [(1, false), (1, true), (2, false)] {
+        // The channel holds its two chunks, so the end has to wait for the reader.
+        let mut querier = Querier { reuses_results, ..querier(Some(Ok(b"123456"))).await };
+        querier.config.timeout = Duration::from_secs(600);
+        let gate = querier.source.gate.write().await;
+        let bodies = Vec::from_iter((0..readers).map(|_| querier.submit("a", &LIMITS).unwrap()));
+        until("it runs", &|| querier.running() == 1).await;
+        drop(gate);
+        until("the slot is free", &|| querier.running() == 0).await;
+        for body in bodies {
+            assert_eq!(read(body).await.unwrap(), b"123456");
+        }
+    }
+}
+
 /// Runs a count twice, and returns how often the store has run it.
 async fn executions_for_two(querier: &Querier<FakeBackend>) -> usize {
     querier.source.queries.lock().unwrap().clear();
