@@ -496,6 +496,8 @@ async fn the_rows_of_a_pod_a_host_or_a_stream_are_found_without_reading_all_othe
         ("spans WHERE pod = 'web-1'", "2000"),
         ("l7_flow_log WHERE x_request_id = '1234'", "1"),
         ("l7_flow_log WHERE endpoint = '/cart'", "2000"),
+        // What TraceQL makes of a name.
+        ("l7_flow_log WHERE NOT exist(endpoint) OR endpoint LIKE '%/cart' OR endpoint LIKE '% '", "2000"),
         ("spans WHERE exist(attribute.user)", "2000"),
         ("l7_flow_log WHERE exist(attribute.user)", "2000"),
         ("l7_flow_log WHERE toInt64((end_time - start_time) * 1000) > 1000000000", "1"),

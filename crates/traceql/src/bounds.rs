@@ -8,7 +8,7 @@ use metaflow_query::selection::{Expr as Sql, Literal, Operator, Predicate, field
 
 use crate::{
     expr::Expr,
-    fields::{Derived, Field, Format, Item, NAME_PARTS, Source},
+    fields::{Derived, Field, Format, Item, Source},
     value::{Comparison, Value},
     view::{View, text},
 };
@@ -220,16 +220,10 @@ pub(crate) fn may_have_name(expr: &Expr, fields: &[Field], view: View) -> Predic
         && let [Expr::Field(at), Expr::Constant(Value::Text(name))] = &**both
         && (view != View::Spans && fields[*at] == Field::endpoint() && name.len() < PATTERN_BYTES_MAX)
     {
-        // Each word is from the operation or the target, and the first is usually a common operation.
-        let word = name.split(' ').skip(1).max_by_key(|it| it.len()).unwrap_or(name);
-        let pattern = format!("%{}%", word.replace(['\\', '%'], "_"));
-        let has_word = |part: Sql| part.compare(Operator::Like, &pattern);
-        let [operation, endpoint, ..] = NAME_PARTS.map(field);
-        return any(vec![
-            Predicate::Exists(endpoint.clone()).negated(),
-            has_word(endpoint),
-            has_word(operation),
-        ]);
+        // A name ends with its endpoint, less trailing spaces. A condition on the operation has no index.
+        let word = name.rsplit(' ').next().unwrap_or(name).replace(['\\', '%'], "_");
+        let ends_with = |end: &str| field("endpoint").compare(Operator::Like, format!("%{end}"));
+        return any(vec![Predicate::Exists(field("endpoint")).negated(), ends_with(&word), ends_with(" ")]);
     }
     Predicate::constant(true)
 }

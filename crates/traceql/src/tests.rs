@@ -164,9 +164,9 @@ fn searches_and_tag_values_do_not_load_all_names() {
 #[test]
 fn a_required_name_selects_requests_by_their_endpoint_first() {
     for (query, pattern) in [
-        (r#"{ name = "GET /cart" && duration > 1s }"#, Some("%/cart%")),
-        (r#"{ name = "PING" }"#, Some("%PING%")),
-        (r#"{ name = "COM QUERY a\\b%c_d" }"#, Some("%a_b_c_d%")),
+        (r#"{ name = "GET /cart" && duration > 1s }"#, Some("%/cart'")),
+        (r#"{ name = "PING" }"#, Some("%PING'")),
+        (r#"{ name = "COM QUERY a\\b%c_d" }"#, Some("%a_b_c_d'")),
         (r#"{ name = "GET /cart" || duration > 1s }"#, None),
         (r#"{ !(name = "GET /cart") }"#, None),
     ] {
@@ -176,6 +176,7 @@ fn a_required_name_selects_requests_by_their_endpoint_first() {
         assert!(request.handle("search").unwrap().is_ok());
         let sql = backend.0.take().into_iter().find(|sql| sql.contains("l7_flow_log")).unwrap();
         assert_eq!(sql.contains(&format!("'{}", pattern.unwrap_or("%"))), pattern.is_some(), "{sql}");
+        assert!(pattern.is_none() || !sql.contains("request_type_id IN"), "no index serves {sql}");
     }
 }
 
