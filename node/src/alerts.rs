@@ -25,8 +25,8 @@ use std::{
 use metaflow_actors::metadata::placement::{shard_of, string_hash};
 use metaflow_actors::querier::Querier;
 use metaflow_actors::store::{Store, regions::MissingShards};
+use metaflow_alerts::rules;
 use metaflow_alerts::settings::{self, Config, Settings};
-use metaflow_alerts::{results::Samples, rules};
 use metaflow_api::alerts::{Alerting, RuleHealth, RuleStatus};
 use metaflow_promql::Series;
 use metaflow_query::language::{Backend, Error};
@@ -57,6 +57,8 @@ const QUERIES_MAX: usize = 2;
 const GROUPS_MAX: usize = 8;
 /// The alerts and the labels of the recorded series that all rules keep between evaluations.
 const BYTES_MAX: usize = 256 << 20;
+/// The rollup job finds late rows within 150 seconds, and the detector reads its minutes once in 60.
+const CATCH_UP_SECONDS_MAX: u32 = 210;
 /// Not a valid region name, so placement chooses among the nodes of all regions.
 const ANY_REGION: &str = "*";
 
@@ -66,6 +68,9 @@ pub(crate) struct Caveats {
     pub(crate) gaps: Vec<String>,
     /// What is reported without that effect, because it may last: for example, that requests count twice.
     pub(crate) warnings: BTreeSet<String>,
+    /// A note if it may lack rows that arrived late. That is a gap only after an outage, because it never
+    /// ends while a host's clock is slow.
+    pub(crate) late: Option<String>,
 }
 
 /// Runs the queries that rules and notifications need. Errors are shown to users.
@@ -80,13 +85,13 @@ pub(crate) trait Source: Send + Sync + 'static {
     /// Stores samples.
     fn write(&self, series: Vec<Series>) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// `time` is in Unix seconds.
+    /// `time` is in Unix seconds. Each series has one sample.
     fn sql(
         &self,
         reader: Reader,
         query: &str,
         time: u32,
-    ) -> impl Future<Output = Result<Samples, String>> + Send;
+    ) -> impl Future<Output = Result<(Vec<Series>, Caveats), String>> + Send;
 
     fn querier(&self) -> Result<Querier<Store>, String>;
 }

@@ -1,7 +1,7 @@
 //! Runs the detector while this node owns it, and stores its incidents.
 //!
 //! All that a round depends on is in the store or in the replicated history, so any node can run the next.
-//! Only the wait after an [`Outage`] is lost when another takes over.
+//! That node cannot know of a recent [`Outage`], so it takes late rows for the remains of one.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use metaflow_query::rollup::{Freshness, Progress};
 use metaflow_quota::Principal;
 use tokio::time::{Instant, sleep};
 
-use super::{Context, Source, TICK, gaps};
+use super::{CATCH_UP_SECONDS_MAX, Context, Source, TICK, gaps};
 use crate::clock;
 use crate::history::History;
 
@@ -30,8 +30,6 @@ const ALERTS_SECONDS: u32 = 600;
 const EVALUATIONS_MAX: usize = 1_000;
 /// The latest rows, which decide whether an incident ends.
 const DECISIVE_SECONDS: u32 = 300;
-/// The rollup job finds late rows within 150 seconds, and the detector reads its minutes once in 60.
-const CATCH_UP_SECONDS_MAX: u32 = 210;
 /// Quiet services that the status lists.
 const SILENT_MAX: usize = 300;
 
@@ -62,10 +60,15 @@ impl Outage {
     }
 }
 
+/// Whether the rollups may still lack the rows of an outage that only the previous owner has seen.
+fn may_follow_outage(progress: Option<Progress>, owned_since: u32, now: u32) -> bool {
+    now < owned_since + CATCH_UP_SECONDS_MAX && progress.is_some_and(|it| it.late_since.is_some())
+}
+
 /// Returns when another node owns the detector.
 pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
     let (mut detector, mut next, mut failure) = (Detector::default(), Instant::now(), None);
-    let mut outage = Outage::default();
+    let (mut outage, owned_since) = (Outage::default(), clock::seconds());
     while ctx.owns(ID) {
         if Instant::now() < next {
             sleep(TICK).await;
@@ -73,7 +76,9 @@ pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>) {
         }
         let (now, started) = (clock::seconds(), Instant::now());
         let mut outcome = Box::pin(examine(&ctx, &mut detector, now)).await;
-        if outage.is_catching_up(!outcome.as_ref().is_ok_and(|it| it.gaps.is_empty()), now)
+        let store_progress = ctx.inspector.components.get().and_then(|it| it.store.known_rollup_progress());
+        if (outage.is_catching_up(!outcome.as_ref().is_ok_and(|it| it.gaps.is_empty()), now)
+            || may_follow_outage(store_progress, owned_since, now))
             && let Ok(Outcome { gaps, .. }) = &mut outcome
         {
             gaps.push("no incident ends until the rollups have the rows that were missing".to_owned());
@@ -183,6 +188,17 @@ mod tests {
             assert_eq!(held.first().copied(), held_until.map(|_| gaps.end() + 15), "{gaps:?}");
             assert_eq!(held.last().copied(), held_until, "{gaps:?}");
         }
+    }
+
+    #[test]
+    fn a_new_owner_waits_for_late_rows_but_not_for_ever() {
+        let waits = |late_since, now| {
+            may_follow_outage(Some(Progress { late_since, ..Progress::default() }), 6_000, now)
+        };
+        assert_eq!(
+            [waits(Some(5_400), 6_015), waits(None, 6_015), waits(Some(6_180), 6_300)],
+            [true, false, false]
+        );
     }
 
     #[test]

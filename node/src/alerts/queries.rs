@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex};
 use metaflow_alerts::results::{self, Active, Coverage, Samples};
 use metaflow_alerts::template::{Environment, RunQuery};
 use metaflow_alerts::{rules::Check, settings::Configured};
-use metaflow_api::alerts::{Language, Rule};
-use metaflow_promql::Evaluation;
+use metaflow_api::alerts::{Language, Rule, RuleKind};
 use metaflow_promql::rules::{GroupData, into_series};
+use metaflow_promql::{Evaluation, Series};
 use metaflow_query::language::{Backend, Error};
 use metaflow_quota::Principal;
 use tokio::{sync::SemaphorePermit, time::Instant};
 
-use super::{Caveats, Context, Reader, Source, base_url, checks, lock};
+use super::{CATCH_UP_SECONDS_MAX, Caveats, Context, Reader, Source, base_url, checks, lock};
 use crate::clock;
 
 /// The principals of users' rules. With one for each group, an editor could evade a suspension.
@@ -47,29 +47,37 @@ impl<S: Source> Queries<'_, S> {
         }
     }
 
-    pub(super) async fn samples(&self, rule: &Rule) -> Result<Samples, String> {
+    /// `recovered` is the Unix second since which the rule's evaluations have had no gap. This updates it.
+    pub(super) async fn samples(&self, rule: &Rule, recovered: &mut Option<u32>) -> Result<Samples, String> {
         let Context { source, inspector, fleet, .. } = self.ctx;
         let (text, time_ms) = (rule.query.clone(), self.time_ms());
-        let (Evaluation { value, notes }, Caveats { gaps: mut warnings, warnings: lasting }) = match rule
-            .language
-        {
+        let to_series = |(Evaluation { value, notes }, mut caveats): (Evaluation, Caveats)| {
+            caveats.warnings.extend(notes.warnings);
+            (into_series(value, time_ms), caveats)
+        };
+        let mut result = match rule.language {
             Language::Promql => {
-                self.read(move |data, backend| data.evaluate(&text, time_ms, backend, now_ms())).await?
+                let read = self.read(move |data, backend| data.evaluate(&text, time_ms, backend, now_ms()));
+                read.await.map(to_series)
             }
             Language::Logql => {
-                self.read(move |_, backend| metaflow_logql::rules::evaluate(&text, time_ms, backend)).await?
+                let read =
+                    self.read(move |_, backend| metaflow_logql::rules::evaluate(&text, time_ms, backend));
+                read.await.map(to_series)
             }
             Language::Sql => {
                 let (reader, _permit) = self.admit(SQL_RULES).await;
-                return source.sql(reader, &text, self.time).await;
+                source.sql(reader, &text, self.time).await
             }
             Language::Check => {
                 return checks::measure(Check::parse(&text)?, inspector, fleet, self.time).await;
             }
         };
-        let coverage = if warnings.is_empty() { Coverage::Complete } else { Coverage::Partial };
-        warnings.extend(lasting.into_iter().chain(notes.warnings));
-        Ok(Samples { values: into_series(value, time_ms), coverage, warnings, annotations: vec![] })
+        if let Ok((_, caveats)) = &mut result {
+            // A partial result would cost recorded series their stale markers.
+            caveats.late.take_if(|_| rule.kind == RuleKind::Recording);
+        }
+        to_samples(result, recovered, clock::seconds())
     }
 
     /// Expands the templates of an alerting rule.
@@ -117,6 +125,22 @@ impl<S: Source> Queries<'_, S> {
     }
 }
 
+/// The rows that an outage has delayed are late for the rollups, so a result stays partial until those have
+/// them.
+fn to_samples(
+    result: Result<(Vec<Series>, Caveats), String>,
+    recovered: &mut Option<u32>,
+    now: u32,
+) -> Result<Samples, String> {
+    let is_whole = result.as_ref().is_ok_and(|(_, caveats)| caveats.gaps.is_empty());
+    *recovered = is_whole.then(|| recovered.unwrap_or(now));
+    let (values, Caveats { mut gaps, warnings, late }) = result?;
+    gaps.extend(late.filter(|_| recovered.is_some_and(|since| now < since + CATCH_UP_SECONDS_MAX)));
+    let coverage = if gaps.is_empty() { Coverage::Complete } else { Coverage::Partial };
+    let gaps = gaps.iter().map(|reason| format!("results are partial, and no alert resolves while {reason}"));
+    Ok(Samples { values, coverage, warnings: gaps.chain(warnings).collect(), annotations: vec![] })
+}
+
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
@@ -125,4 +149,26 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 fn now_ms() -> i64 {
     i64::from(clock::seconds()) * 1_000
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_rows_keep_alerts_from_resolving_only_after_an_outage() {
+        let mut recovered = Some(0);
+        let mut is_partial = |now, outcome| {
+            let gaps = Vec::from_iter((outcome == "gap").then(|| "storage is behind".to_owned()));
+            let late = (outcome == "late").then(|| "rows arrived late".to_owned());
+            let result = Ok((vec![], Caveats { gaps, warnings: [].into(), late }));
+            let result = if outcome == "error" { Err(String::new()) } else { result };
+            !to_samples(result, &mut recovered, now).is_ok_and(|it| it.coverage == Coverage::Complete)
+        };
+        for (start, outage) in [(1_000, "gap"), (2_000, "error")] {
+            let rounds = [(0, "late"), (30, outage), (330, "late"), (360, ""), (530, "late"), (540, "late")];
+            let partial = rounds.map(|(after, outcome)| is_partial(start + after, outcome));
+            assert_eq!(partial, [false, true, true, false, true, false], "{outage}");
+        }
+    }
 }

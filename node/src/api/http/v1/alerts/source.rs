@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use metaflow_actors::querier::Querier;
 use metaflow_actors::store::{Store, regions::MissingShards};
-use metaflow_alerts::results::{Coverage, RESULTS_MAX, Samples, sample};
+use metaflow_alerts::results::{RESULTS_MAX, sample};
 use metaflow_alerts::rules::VALUE_COLUMN;
 use metaflow_intake_formats::{self as formats, Batch, Bucket, Group, Histogram, Protocol, Sample};
 use metaflow_intake_server::Backend as _;
@@ -37,8 +37,7 @@ impl Source for Services {
         let work = move |backend: &Blocking| Some(work(backend));
         let result =
             evaluate(self, querier.clone(), None, work).await.map_err(|failure| classify(&failure).3)?;
-        let freshness = querier.freshness();
-        Ok((result, Caveats { gaps: gaps(self, &missing, &freshness), warnings: freshness.warnings }))
+        Ok((result, caveats(self, &missing, querier.freshness())))
     }
 
     async fn write(&self, mut series: Vec<Series>) -> Result<(), String> {
@@ -59,14 +58,14 @@ impl Source for Services {
         result
     }
 
-    async fn sql(&self, reader: Reader, query: &str, time: u32) -> Result<Samples, String> {
+    async fn sql(&self, reader: Reader, query: &str, time: u32) -> Result<(Vec<Series>, Caveats), String> {
         let Reader { principal, started } = reader;
         let missing = MissingShards::default();
         let querier = self.querier.require()?.for_rule(principal).arrived_at(started).recording(&missing);
         let request = Request { database: None, now_seconds: time, timezone: None, is_distributed: false };
         let (query, limit) = without_default_limit(query, &request);
         let mut rows = querier.query::<Vec<Value>>(&query, &request).await.map_err(|it| it.to_string())?;
-        let mut samples = Samples::default();
+        let mut samples = vec![];
         while let Some(row) = rows.next().await.map_err(|error| error.to_string())? {
             let mut labels: BTreeMap<_, _> =
                 rows.columns.iter().map(|it| it.name.clone()).zip(row.into_iter().map(text)).collect();
@@ -74,19 +73,12 @@ impl Source for Services {
                 null if null.is_empty() => f64::NAN,
                 text => text.parse().map_err(|_| format!("the column {VALUE_COLUMN} is not a number"))?,
             };
-            samples
-                .values
-                .push(sample(labels.iter().map(|(name, value)| (name.as_str(), value.as_str())), value));
-            if samples.values.len() >= limit {
+            samples.push(sample(labels.iter().map(|(name, value)| (name.as_str(), value.as_str())), value));
+            if samples.len() >= limit {
                 return Err(format!("the query has {limit} results or more; aggregate or filter them"));
             }
         }
-        samples.warnings = gaps(self, &missing, &querier.freshness());
-        if !samples.warnings.is_empty() {
-            samples.coverage = Coverage::Partial;
-        }
-        samples.warnings.extend(querier.freshness().warnings);
-        Ok(samples)
+        Ok((samples, caveats(self, &missing, querier.freshness())))
     }
 
     fn querier(&self) -> Result<Querier<Store>, String> {
@@ -143,8 +135,7 @@ fn text(cell: Value) -> String {
     }
 }
 
-/// A warning for each reason why a result may be incomplete.
-fn gaps(services: &Services, missing: &MissingShards, freshness: &Freshness) -> Vec<String> {
-    let reasons = alerts::gaps(&services.cluster.view(), missing, freshness).into_iter();
-    reasons.map(|reason| format!("results are partial, and no alert resolves while {reason}")).collect()
+fn caveats(services: &Services, missing: &MissingShards, freshness: Freshness) -> Caveats {
+    let gaps = alerts::gaps(&services.cluster.view(), missing, &freshness);
+    Caveats { gaps, warnings: freshness.warnings, late: freshness.late }
 }
