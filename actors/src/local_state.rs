@@ -155,12 +155,20 @@ impl Disk {
 
     /// Whether free disk space is below `keep_free`.
     pub fn is_nearly_full(&self, keep_free: u64) -> bool {
-        let Backing::Rocks(shared) = &self.backing else { return false };
-        // If `statvfs` fails, a full disk still shows up as a write error.
-        rustix::fs::statvfs(&shared.path).is_ok_and(|status| {
-            let reserve = keep_free.min(status.f_blocks * status.f_frsize / KEEP_FREE_DIVISOR);
-            status.f_bavail * status.f_frsize < reserve
-        })
+        // If the space is unknown, a full disk still shows up as a write error.
+        self.space().is_some_and(|(free, total)| free < keep_free.min(total / KEEP_FREE_DIVISOR))
+    }
+
+    /// The most that [`Self::is_nearly_full`] keeps free, in bytes.
+    pub fn keep_free_max(&self) -> Option<u64> {
+        self.space().map(|(_, total)| total / KEEP_FREE_DIVISOR)
+    }
+
+    /// The free and the total bytes.
+    fn space(&self) -> Option<(u64, u64)> {
+        let Backing::Rocks(shared) = &self.backing else { return None };
+        let status = rustix::fs::statvfs(&shared.path).ok()?;
+        Some((status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize))
     }
 
     /// Opens the database with a memory limit: half for the WAL's write buffers, a quarter for the other

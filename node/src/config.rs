@@ -24,9 +24,10 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use metaflow_actors::querier::RULE_QUERIES_MAX;
 use metaflow_actors::store::{REPLICAS_MAX, regions::Shard};
 use metaflow_api::QUERY_TIMEOUT_MAX;
-use metaflow_engine::supervisor::Limits;
+use metaflow_engine::supervisor::{Limits, QUERIES_MAX};
 use metaflow_exporters::config::{Exporter, Sinks};
 use serde::Deserialize;
 
@@ -466,12 +467,11 @@ fn check(config: &Config) -> anyhow::Result<()> {
     tls::check(config)?;
     join::check(config)?;
     check_query(query, store)?;
-    memory.check()?;
+    memory.check(receivers)?;
     ensure!(
         ingest.future_max.as_secs() >= 60,
         "ingest.future_max is below 1m: current rows could be refused"
     );
-    ensure!(receivers.decoders.get() <= 1_024, "receivers.decoders must be 1 to 1024");
     ensure!(receivers.sender_rate_max.0 >= 1_024, "receivers.sender_rate_max must be at least 1KiB");
     for name in exporters.keys() {
         ensure!(is_label(name), "exporters.{name}: choose another name");
@@ -495,6 +495,11 @@ fn check_query(query: &Query, store: &Store) -> anyhow::Result<()> {
         "query.memory must be at least 16MiB for any query to run"
     );
     let Store::Embedded { library: _, memory, threads, backups: _ } = store else { return Ok(()) };
+    let running_max = QUERIES_MAX as usize - RULE_QUERIES_MAX;
+    ensure!(
+        query.running_max.get() <= running_max,
+        "query.running_max is above {running_max}, the limit of embedded ClickHouse"
+    );
     let engine = engine_limits(*memory, *threads);
     ensure!(engine.memory_bytes >= Limits::MEMORY_BYTES_MIN, "store.memory must be at least 512MiB");
     ensure!(

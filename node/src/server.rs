@@ -14,6 +14,7 @@ mod change_events;
 mod check;
 mod credentials;
 mod data_dir;
+mod limits;
 mod load;
 pub(crate) mod open_files;
 mod pipeline;

@@ -51,6 +51,13 @@ impl Store {
         Ok(shortages.into_iter().min_by_key(|it| (it.missing_bytes, it.partitions.len())).unwrap_or_default())
     }
 
+    /// The most that [`Self::shortage`] keeps free on the largest disk of a server, in bytes.
+    pub async fn keep_free_max(&self) -> Result<u64, Error> {
+        let sql = format!("SELECT intDiv(max(total_space), {RESERVE_DIVISOR}) FROM system.disks");
+        let [bytes] = row(self.rows(&sql).await?.pop().unwrap_or_default())?;
+        number(&bytes)
+    }
+
     async fn own_shortage(&self, keep_free: u64, retention: Retention) -> Result<Shortage, Error> {
         let disks = format!(
             "SELECT name, least({keep_free}, intDiv(total_space, {RESERVE_DIVISOR})) AS reserve, free_space, \

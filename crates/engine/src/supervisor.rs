@@ -25,7 +25,7 @@ use tokio::{
 };
 
 use crate::{Error, Servers};
-pub use config::{Limits, QUERY_USER, USER};
+pub use config::{Limits, QUERIES_MAX, QUERY_USER, USER};
 use port::Ports;
 use start::Started;
 

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use metaflow_intake_formats::Limits;
 use serde::Deserialize;
 
-use super::{Config, GIB, MIB, Size};
+use super::{Config, GIB, MIB, Receivers, Size};
 
 /// Baseline for the program itself: code, runtime, connections, a small cluster's tag values and inventory,
 /// and allocator overhead. Measured: 50 MiB resident after startup, all included.
@@ -58,29 +58,65 @@ pub(crate) struct ReceiverMemory {
 }
 
 impl Memory {
-    pub(super) fn check(&self) -> anyhow::Result<()> {
+    pub(super) fn check(&self, receivers: &Receivers) -> anyhow::Result<()> {
         ensure!(
             self.budget.is_none_or(|budget| budget.0 >= BUDGET_MIN),
             "memory.budget must be at least {}MiB to fit a full batch",
             BUDGET_MIN / MIB
         );
+        let (total, decoders) = (self.total(), receivers.decoders.get() as u64);
+        ensure!(decoders <= 1_024, "receivers.decoders must be 1 to 1024");
+        ensure!(
+            receivers.decoders <= Receivers::default().decoders || receivers_eighths(total, decoders) > 0,
+            "receivers.decoders does not fit into {} MiB: lower it, or raise memory.budget",
+            total / MIB
+        );
         Ok(())
+    }
+
+    fn total(&self) -> u64 {
+        self.budget.map_or_else(default_budget, |size| size.0)
     }
 }
 
 impl Config {
     /// Divides the configured budget, or this machine's default.
     pub(crate) fn memory_split(&self) -> Split {
-        let total = self.memory.budget.map_or_else(default_budget, |size| size.0);
-        split(total, self.receivers.decoders.get() as u64)
+        split(self.memory.total(), self.receivers.decoders.get() as u64)
+    }
+
+    /// The size limit for a request's body, if additional decoders have lowered it.
+    pub(crate) fn lowered_body_bytes_max(&self) -> Option<usize> {
+        let usual = split(self.memory.total(), Receivers::default().decoders.get() as u64);
+        let own = self.memory_split().receivers.limits.body_bytes_max;
+        (own < usual.receivers.limits.body_bytes_max).then_some(own)
     }
 }
 
+fn database_bytes(total: u64) -> u64 {
+    (total / 8).clamp(DATABASE_MIN, DATABASE_MAX)
+}
+
+/// What rows and receivers share.
+fn shared_bytes(total: u64) -> u64 {
+    total.saturating_sub(PROGRAM + database_bytes(total)).max(ROWS_MIN)
+}
+
+/// What the receivers take with their full limits.
+fn receivers_bytes_max(decoders: u64) -> u64 {
+    BODIES + decoders * DECODER
+}
+
+/// How many eighths of their full limits the receivers have room for.
+fn receivers_eighths(total: u64, decoders: u64) -> u64 {
+    let shared = shared_bytes(total);
+    let room = (shared / RECEIVERS_DIVISOR).min(shared.saturating_sub(ROWS_KEPT));
+    (room / (receivers_bytes_max(decoders) / 8)).min(8)
+}
+
 fn split(total: u64, decoders: u64) -> Split {
-    let database = (total / 8).clamp(DATABASE_MIN, DATABASE_MAX);
-    let rest = total.saturating_sub(PROGRAM + database).max(ROWS_MIN);
-    let eighth = (BODIES + decoders * DECODER) / 8;
-    let eighths = ((rest / RECEIVERS_DIVISOR).min(rest.saturating_sub(ROWS_KEPT)) / eighth).min(8);
+    let eighths = receivers_eighths(total, decoders);
+    let rows = shared_bytes(total) - receivers_bytes_max(decoders) / 8 * eighths;
     let bytes = |size| usize::try_from(size).unwrap_or(usize::MAX);
     // The smallest budgets have no room for receivers, which then get the lowest limits on top of it.
     let (scaled, full) = (|size: usize| size / 8 * bytes(eighths.max(1)), Limits::default());
@@ -91,7 +127,7 @@ fn split(total: u64, decoders: u64) -> Split {
         ..full
     };
     let receivers = ReceiverMemory { bodies: scaled(bytes(BODIES)), limits };
-    Split { total: bytes(total), rows: bytes(rest - eighths * eighth), database: bytes(database), receivers }
+    Split { total: bytes(total), rows: bytes(rows), database: bytes(database_bytes(total)), receivers }
 }
 
 fn default_budget() -> u64 {

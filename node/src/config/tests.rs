@@ -100,6 +100,8 @@ fn errors_name_the_unknown_or_unsafe_key() {
 fn errors_name_the_invalid_limit_or_store_key() {
     assert_refused(&[
         ("query.timeout = '0s'", "query.timeout"),
+        ("query.running_max = 47", "query.running_max is above 46"),
+        ("receivers.decoders = 16\nmemory.budget = '1GiB'", "receivers.decoders"),
         ("query.memory = '1MiB'", "query.memory"),
         ("query.memory = '2GiB'\nstore = { mode = 'embedded', memory = '1GiB' }", "raise store.memory"),
         // No machine has that much, so ClickHouse would lower its limit.

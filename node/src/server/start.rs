@@ -17,7 +17,7 @@ use tokio::{net::TcpListener, task::JoinHandle};
 
 use super::pipeline::Pipeline;
 use super::reconcile::{KnownStore, Reconciler};
-use super::{DataDir, Wiring, backup_target, load, shards};
+use super::{DataDir, Wiring, backup_target, limits, load, shards};
 use crate::api::connections::ListenerSettings;
 use crate::api::grpc::{self, ShutdownPhases};
 use crate::api::receivers::{self, Receivers};
@@ -91,6 +91,7 @@ pub(super) async fn start(
     // The ping also reads the store's clock, which the rows in the WAL are checked against.
     let is_intact = store.ping().await && KnownStore::is_intact(known.as_ref(), &store).await;
     let pipeline = Pipeline::start(config, disk.clone(), store.clone(), rows.clone(), is_intact).await?;
+    limits::warn_of_lowered_settings(config, &disk, &store).await;
     wiring.http.backups.set(backup::Backups::new(config, disk, store.clone(), pipeline.demand.clone()));
     wiring.http.store.set(store.clone());
     let settings = pipeline.dictionary.records().settings();

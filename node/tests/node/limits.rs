@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use metaflow_schema::tables::L7_FLOW_LOG;
+use metaflow_testkit::eventually;
 use metaflow_wire::{Columns, encode_batch, seq};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 
@@ -32,6 +33,22 @@ async fn expensive_queries_and_invalid_patterns_are_the_clients_fault() {
             "{sql:.80}: {response:?}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_node_warns_of_settings_that_the_machine_is_too_small_for() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = "[memory]\nbudget = '1GiB'\n[receivers]\ndecoders = 4\n\
+                    [wal]\nkeep_free = '900000GiB'\n[retention]\nkeep_free = '900000GiB'";
+    // It does not become ready on a disk that is nearly full.
+    let node = Node::spawn_with(dir.path(), settings).await;
+    eventually("the warnings", async || {
+        let log = std::fs::read_to_string(node.process.log()).unwrap();
+        let parts =
+            ["receivers.decoders lowers", "wal.keep_free is lowered", "retention.keep_free is lowered"];
+        if parts.iter().all(|part| log.contains(part)) { Ok(()) } else { Err(log) }
+    })
+    .await;
 }
 
 #[tokio::test]

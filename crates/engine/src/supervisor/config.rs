@@ -29,8 +29,9 @@ pub const QUERY_USER: &str = "metaflow_query";
 const WRITER_GRANTS: &str = "SELECT, INSERT, ALTER TABLE, CREATE DATABASE, CREATE TABLE, CREATE VIEW, \
     CREATE DICTIONARY, DROP TABLE, DROP VIEW, DROP DICTIONARY, TRUNCATE, OPTIMIZE, BACKUP, dictGet";
 
-/// Half of the engine's limit, so that abandoned queries that are still ending cannot block inserts.
-const QUERIES_MAX: u32 = 50;
+/// The concurrent queries of [`QUERY_USER`]. It is half of the engine's limit, so that abandoned queries that
+/// are still ending cannot block inserts.
+pub const QUERIES_MAX: u32 = 50;
 
 const PLANNER_SETTINGS: &str = "\
 <!-- Compiling an expression takes 100 ms, which is more than most statements need in all. -->
