@@ -291,10 +291,10 @@ fn list_chart_and_csv_agree_with_nginx_through_a_rolling_restart_as_root() -> Re
         // Each agent misses two seconds, and both observe the requests in between.
         for host in [0, 2] {
             fleet.hosts[host].run("kill $agent; wait $agent")?;
-            fleet.hosts[0].run(&send(&format!("gap-{host}"), 10))?;
+            fleet.hosts[0].run(&send(&format!("gap-{}", HOSTS[host]), 10))?;
             fleet.hosts[host].start_agent(&format!("m-{}", HOSTS[host]), &fleet.cluster.servers(), "")?;
             fleet.wait_for_agents().await?;
-            fleet.hosts[0].run(&send(&format!("after-{host}"), 40))?;
+            fleet.hosts[0].run(&send(&format!("after-{}", HOSTS[host]), 40))?;
         }
         // nginx logs a request after it has sent the response.
         let log = wait_for("nginx to log every request", TEST_TIMEOUT, async || {
@@ -319,10 +319,21 @@ fn list_chart_and_csv_agree_with_nginx_through_a_rolling_restart_as_root() -> Re
         command.args(["requests", "-n", "1000", "-o", "csv", "--url", &fleet.cluster.nodes[0].http_url()]);
         let csv = String::from_utf8(command.output().await?.stdout)?;
         let mut lines = csv.lines().map(|line| line.split(',').collect::<Vec<_>>());
-        let other = lines.next().and_then(|names| names.iter().position(|name| *name == "other_status"));
-        let seen_twice: Vec<_> = lines.map(|cells| other.is_some_and(|at| cells[at] == "normal")).collect();
-        ensure!(seen_twice.len() == 110, "{csv}");
-        ensure!((80..=90).contains(&seen_twice.iter().filter(|it| **it).count()), "{csv}");
+        let (names, rows) = (lines.next().unwrap_or_default(), Vec::from_iter(lines));
+        let column = |name| {
+            let at = names.iter().position(|it| *it == name);
+            Vec::from_iter(rows.iter().filter_map(|cells| cells.get(at?).copied()))
+        };
+        // Endpoints have the phase of a request, but not its number.
+        let [exported, logged] = [column("endpoint"), logged].map(|paths| {
+            let mut phases =
+                Vec::from_iter(paths.iter().map(|path| path.split('/').nth(1).map(str::to_owned)));
+            phases.sort_unstable();
+            phases
+        });
+        ensure!(exported == logged, "{csv}");
+        let seen_twice = column("other_status").into_iter().filter(|it| *it == "normal").count();
+        ensure!((80..=90).contains(&seen_twice), "{csv}");
         Ok(())
     })
 }
