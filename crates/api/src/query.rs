@@ -45,8 +45,8 @@ pub struct QueryResponse<R> {
     pub provisional_since: Option<u32>,
 }
 
-/// Marks a result that lacks the data of some stores, or whose rollups are behind. Complete results do not
-/// have it.
+/// Marks a result that lacks the data of some stores, or whose rollups are behind. It also says that storage
+/// is behind, unless the response's notes do. Complete results do not have it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Partial {
     /// The regions whose data is missing, wholly or in part. Empty if they have no names.

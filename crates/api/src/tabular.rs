@@ -43,7 +43,8 @@ impl Table {
             items(&response["warnings"]).chain(items(&response["infos"])).chain([&response["message"]]);
         table.notes = notes.filter_map(Value::as_str).map(str::to_owned).collect();
         if response["metrics"]["completedJobs"] != response["metrics"]["totalJobs"] {
-            let note = "the result is partial: a limit was reached, or a shard is down (see metaflow doctor)";
+            let note = "the result is partial: a limit was reached, a shard is down, or storage is behind \
+                        (see metaflow doctor)";
             table.notes.push(note.to_owned());
         }
         table

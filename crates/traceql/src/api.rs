@@ -212,7 +212,7 @@ impl Response {
         if let Self::Tags { body: _, sampled_since } = self { *sampled_since } else { None }
     }
 
-    /// `is_partial` means that regions are missing.
+    /// `is_partial` means that regions are missing, or that storage is behind.
     pub fn into_body(self, is_partial: bool) -> Vec<u8> {
         match self {
             Self::Search(mut result) => {
@@ -221,7 +221,7 @@ impl Response {
             }
             Self::Metrics(mut result) => {
                 if is_partial {
-                    result.mark_partial("some regions or shards did not respond");
+                    result.mark_partial("some regions or shards did not respond, or storage is behind");
                 }
                 to_json(&result)
             }

@@ -6,6 +6,7 @@
 
 mod api;
 mod caller;
+mod caveats;
 mod compat;
 mod connection;
 mod index;

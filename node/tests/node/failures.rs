@@ -239,6 +239,18 @@ async fn queries_rules_and_the_detector_warn_of_one_stuck_batch_while_others_are
         let body = two.page(path).await.body;
         assert!(is_behind(&body["warnings"]), "{path}: {body}");
     }
+    for path in ["/v1/objectives", "/v1/log-patterns?filter=time > now() - 900"] {
+        let body = two.page(path).await.body;
+        assert!(is_behind(&body["partial"]), "{path}: {body}");
+    }
+    let trace = two.http.get(format!("{}/tempo/api/v2/traces/1", two.url)).send().await.unwrap();
+    let reason = trace.text().await.unwrap();
+    assert!(reason.contains("not found") && is_behind(&reason.as_str().into()), "{reason}");
+    let search = two.page("/tempo/api/search?q={}").await.body;
+    assert!(
+        search["metrics"]["completedJobs"].as_u64() < search["metrics"]["totalJobs"].as_u64(),
+        "{search}"
+    );
     expect_rules(two, "Counted", |rules| is_behind(&rules[0]["warnings"])).await;
     let notes = async |stored| two.page(&format!("/v1/diagnosis?stored={stored}")).await.body["notes"].take();
     assert!(is_behind(&notes(false).await));

@@ -2,6 +2,7 @@
 <script lang="ts">
   import { partial } from "../shared/api/partial.svelte";
   import { clock } from "../shared/state/clock.svelte";
+  import { besideBanner } from "../shared/state/freshness.svelte";
   import { view } from "../shared/state/view.svelte";
 
   const shown = $derived(`${view.page}/${view.subject}/${clock.refreshes}`);
@@ -11,7 +12,7 @@
   });
 </script>
 
-{#if partial.message}
+{#if besideBanner(partial.message ? [partial.message] : []).length}
   <p role="alert">
     <span><b>Data is missing from this page</b> ({partial.message}).</span>
     <button onclick={() => clock.refresh()}>Try again</button>

@@ -21,14 +21,13 @@ use metaflow_actors::{
 };
 use metaflow_api::query::{ColumnSchema, LabelType, Partial, QueryRequest, QueryResponse, ResultSet};
 use metaflow_api::{ErrorResponse, OptStatus};
-use metaflow_query::{ColumnKind, Export, Format, ROWS_DEFAULT, rollup::Freshness};
+use metaflow_query::{ColumnKind, Export, Format, ROWS_DEFAULT};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::{RECEIVE_TIMEOUT, Services, caller, quotas};
+use super::{RECEIVE_TIMEOUT, Services, caller, caveats::Caveats, quotas};
 use crate::clock;
 use crate::cluster::client::ClusterClient;
-use crate::cluster::stores::{self, backlog};
 use crate::inspect::Inspector;
 use crate::monitoring::metrics::QueryOutcome;
 
@@ -95,7 +94,7 @@ fn accepted_format(headers: &HeaderMap) -> Option<Format> {
 async fn export(services: &Services, params: QueryRequest, format: Format) -> Response {
     let [database, timezone] = [params.db, params.timezone].map(|it| Some(it).filter(|it| !it.is_empty()));
     let export = Export { sql: params.sql, database, timezone, format, parameters: vec![] };
-    match with_querier(services, |querier| run_export(services, querier, export)).await {
+    match run_export(services, refused, export).await {
         Ok((exported, partial)) => file(exported, partial),
         Err(response) => response,
     }
@@ -104,22 +103,47 @@ async fn export(services: &Services, params: QueryRequest, format: Format) -> Re
 /// Exports a result with the same notes that it would have as JSON.
 pub(super) async fn run_export(
     services: &Services,
-    querier: Querier<Store>,
+    refused: fn(&querier::Error) -> (QueryOutcome, Response),
     export: Export,
-) -> Result<Exported, querier::Error> {
-    let mut exported = querier.export(export, clock::seconds()).await?;
-    exported.notes.extend(delays(services, &querier.freshness()));
-    Ok(exported)
+) -> Result<(Exported, Option<Partial>), Response> {
+    let run = async |querier: Querier<Store>| querier.export(export, clock::seconds()).await;
+    let (mut exported, caveats) = with_caveats(services, refused, run).await?;
+    exported.notes.extend(caveats.delays());
+    Ok((exported, caveats.partial))
 }
 
 /// A response with an exported result, whose notes are headers.
 pub(super) fn file(Exported { format, content, notes }: Exported, partial: Option<Partial>) -> Response {
     let headers = [(header::CONTENT_TYPE, format.content_type), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
-    let mut response = (headers, content).into_response();
-    for note in partial.iter().map(|partial| &partial.message).chain(&notes).flat_map(HeaderValue::try_from) {
+    mark_partial((headers, content).into_response(), partial, notes)
+}
+
+/// Like [`add_note_headers`], and marks a partial result with status 206, as Tempo does.
+pub(super) fn mark_partial(
+    mut response: Response,
+    partial: Option<Partial>,
+    notes: impl IntoIterator<Item = String>,
+) -> Response {
+    if partial.is_some() {
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+    }
+    add_note_headers(response, partial, notes)
+}
+
+/// For a format that has no place for them, adds headers with the notes and the regions that a result lacks.
+pub(super) fn add_note_headers(
+    mut response: Response,
+    partial: Option<Partial>,
+    notes: impl IntoIterator<Item = String>,
+) -> Response {
+    let all = partial.iter().map(|partial| partial.message.clone()).chain(notes);
+    for note in all.flat_map(HeaderValue::try_from) {
         response.headers_mut().append("metaflow-note", note);
     }
-    mark_partial(response, partial)
+    if let Some(Ok(regions)) = partial.map(|it| HeaderValue::try_from(it.missing_regions.join(","))) {
+        response.headers_mut().insert("metaflow-missing-regions", regions);
+    }
+    response
 }
 
 async fn response(services: &Services, params: QueryRequest, accepted: Option<Format>) -> Response {
@@ -150,16 +174,12 @@ async fn response(services: &Services, params: QueryRequest, accepted: Option<Fo
         timezone: Some(params.timezone.as_str()).filter(|name| !name.is_empty()),
         is_distributed: false,
     };
-    let run = async |querier: Querier<Store>| {
-        let result = result_set(querier.clone(), &params.sql, &request).await?;
-        Ok((result, querier.freshness()))
-    };
-    match with_querier(services, run).await {
-        Ok((((result, notes), freshness), partial)) => {
+    match with_caveats(services, refused, |querier| result_set(querier, &params.sql, &request)).await {
+        Ok(((result, notes), caveats)) => {
             // Clients that do not know `partial` may still show the description.
-            let warning = partial.iter().map(|partial| partial.message.clone());
-            let notes: Vec<_> = warning.chain(notes).chain(delays(services, &freshness)).collect();
-            let provisional_since = freshness.provisional_since;
+            let warning = caveats.partial.iter().map(|partial| partial.message.clone());
+            let notes: Vec<_> = warning.chain(notes).chain(caveats.delays()).collect();
+            let Caveats { partial, provisional_since, .. } = caveats;
             let (opt_status, description) = (OptStatus::Success, notes.join("; "));
             json(
                 StatusCode::OK,
@@ -170,8 +190,7 @@ async fn response(services: &Services, params: QueryRequest, accepted: Option<Fo
     }
 }
 
-/// Runs a query, records its outcome and latency, and converts an error to a response. The caller must
-/// pass on that a result is partial.
+/// Like [`with_caveats`], for a response that has no notes. The caller must pass on that it is partial.
 pub(super) async fn with_querier<T, F: Future<Output = Result<T, querier::Error>>>(
     services: &Services,
     query: impl FnOnce(Querier<Store>) -> F,
@@ -185,6 +204,15 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
     refused: fn(&E) -> (QueryOutcome, Response),
     query: impl FnOnce(Querier<Store>) -> F,
 ) -> Result<(T, Option<Partial>), Response> {
+    with_caveats(services, refused, query).await.map(|(value, caveats)| (value, caveats.into_partial()))
+}
+
+/// Runs a query, records its outcome and latency, and has `refused` convert an error to a response.
+pub(super) async fn with_caveats<T, E, F: Future<Output = Result<T, E>>>(
+    services: &Services,
+    refused: fn(&E) -> (QueryOutcome, Response),
+    query: impl FnOnce(Querier<Store>) -> F,
+) -> Result<(T, Caveats), Response> {
     let started = Instant::now();
     let Some((querier, components)) = services.querier.get().zip(services.inspector.components.get()) else {
         return Err(failure(StatusCode::SERVICE_UNAVAILABLE, OptStatus::ServerError, "the node is starting"));
@@ -194,12 +222,10 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
     let (outcome, result) = match Box::pin(query(querier.clone())).await {
         Ok(value) => {
             let (view, topology) = (services.cluster.view(), components.store.topology());
-            let Freshness { lag, seconds, .. } = querier.freshness();
-            let partial = stores::partial(&view, &topology, &missing.names()).or_else(|| {
-                let message = format!("partial result: {}", backlog::stranded(&view, &seconds?)?);
-                Some(Partial { missing_regions: vec![], message })
-            });
-            (QueryOutcome::Answered, Ok((value, with_lag(partial, lag))))
+            (
+                QueryOutcome::Answered,
+                Ok((value, Caveats::new(&view, &topology, &missing, querier.freshness()))),
+            )
         }
         Err(error) => match refused(&error) {
             (QueryOutcome::Busy, response) => {
@@ -211,43 +237,6 @@ pub(super) async fn with_querier_or<T, E, F: Future<Output = Result<T, E>>>(
     };
     services.metrics.query(outcome, started.elapsed());
     result
-}
-
-/// A warning if a node is behind with rows that a query has read.
-pub(super) fn store_lag(services: &Services, freshness: &Freshness) -> Option<String> {
-    backlog::delayed(&services.cluster.view(), freshness.seconds.as_ref()?, clock::seconds().into())
-}
-
-/// A note for each kind of rows that a result may lack because they are still on their way.
-pub(super) fn delays(services: &Services, freshness: &Freshness) -> Vec<String> {
-    store_lag(services, freshness).into_iter().chain(freshness.delays()).collect()
-}
-
-/// Counts may be too low while the rollups are behind, which every API reports as a partial result.
-fn with_lag(partial: Option<Partial>, lag: Option<String>) -> Option<Partial> {
-    match (partial, lag) {
-        (partial, None) => partial,
-        (None, Some(message)) => Some(Partial { missing_regions: vec![], message }),
-        (Some(partial), Some(lag)) => {
-            Some(Partial { message: format!("{}; {lag}", partial.message), ..partial })
-        }
-    }
-}
-
-/// Marks a response whose format has no field for it as partial: with status 206, as Tempo does.
-pub(super) fn mark_partial(mut response: Response, partial: Option<Partial>) -> Response {
-    if partial.is_some() {
-        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-    }
-    name_missing_regions(response, partial)
-}
-
-/// Adds the header that lists the regions that a result lacks.
-pub(super) fn name_missing_regions(mut response: Response, partial: Option<Partial>) -> Response {
-    if let Some(Ok(regions)) = partial.map(|it| HeaderValue::try_from(it.missing_regions.join(","))) {
-        response.headers_mut().insert("metaflow-missing-regions", regions);
-    }
-    response
 }
 
 /// Collects all rows before responding, because the status precedes them. Rows are not decoded, so numbers
@@ -281,7 +270,7 @@ async fn result_set(
     Ok((ResultSet { columns, values, schemas }, rows.notes))
 }
 
-fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
+pub(super) fn refused(error: &querier::Error) -> (QueryOutcome, Response) {
     let (outcome, status, name) = classify(error);
     (outcome, failure(status, name, &error.to_string()))
 }

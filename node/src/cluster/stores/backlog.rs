@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use metaflow_actors::runtime::demand::UNREAD_AGE_MAX;
 use metaflow_query::format_time;
 
 use crate::cluster::membership::{Member, NodeMetadata, View};
@@ -12,8 +13,9 @@ const LAG_SECONDS_MAX: i64 = 15;
 /// After a longer outage, the WAL is likely to have batches that waited elsewhere before, or in an earlier
 /// process. Their rows can have any time.
 const RECENT_LAG_SECONDS_MAX: i64 = 290;
-/// A row is at most this much older than its batch: per-minute rows have the time of their minute's start.
-const ROW_AGE_SECONDS_MAX: i64 = 90;
+/// A row is at most this much older than the lag: per-minute rows have the time of their minute's start, and
+/// the time for which nobody has read them is no lag.
+const ROW_AGE_SECONDS_MAX: i64 = 90 + UNREAD_AGE_MAX.as_secs().cast_signed();
 /// Agents have moved on from a dead node after this time.
 const FAILOVER_SECONDS: i64 = 60;
 
@@ -22,7 +24,7 @@ pub(crate) fn delayed(view: &View, read: &Range<i64>, now: i64) -> Option<String
     let slowest = view.live().map(|member| &member.metadata).max_by_key(|node| lag_seconds(node))?;
     let (name, lag) = (&slowest.name, lag_seconds(slowest));
     (lag > LAG_SECONDS_MAX && read.end > first_waiting(slowest, now))
-        .then(|| format!("storage is {lag} s behind on node {name}, so the latest figures are too low"))
+        .then(|| format!("storage is {lag} s behind on node {name}, so the latest data is incomplete"))
 }
 
 /// A warning if rows of these Unix seconds may wait for a node that is dead or has only just returned. Agents
@@ -104,7 +106,7 @@ mod tests {
     #[test]
     fn a_lag_is_reported_for_the_ranges_that_it_affects() {
         let note = |lag, end| delayed(&view(&[("a", 0), ("a", lag)], true), &(0..end), NOW);
-        assert!(note(60, NOW - 100).unwrap().contains("60 s behind on node n1"));
+        assert!(note(60, NOW - 200).unwrap().contains("60 s behind on node n1"));
         assert_eq!([note(5, NOW), note(60, NOW - 600)], [None, None]);
         assert!(note(295, NOW - 3_600).is_some(), "the rows may be much older than the lag");
     }

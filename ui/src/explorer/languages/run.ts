@@ -82,7 +82,7 @@ export async function runTraceQL(q: string, range: Range, signal: AbortSignal): 
   const { metrics, traces, series } = await get<Tempo>(`/tempo/api/${path}`, signal);
   const notes =
     metrics.completedJobs < metrics.totalJobs
-      ? ["the result is partial: a limit was reached, or a shard is missing"]
+      ? ["the result is partial: a limit was reached, a shard is missing, or storage is behind"]
       : [];
   if (isMetric) {
     const all = series.map(({ labels, samples }) => ({

@@ -9,13 +9,15 @@ afterEach(() => void vi.unstubAllGlobals());
 
 const respond = (body: unknown) => vi.stubGlobal("fetch", async () => Response.json(body));
 
-test("a partial result stays flagged when a complete one follows", async () => {
+test("a partial result stays flagged when a complete or a delayed one follows", async () => {
   const message = "partial result: the store of region us is unreachable";
   const result = { columns: [], values: [] };
   respond({ DESCRIPTION: `${message}; a note`, result, partial: { missing_regions: ["us"], message } });
   expect((await query("SELECT")).notes).toEqual(["a note"]);
   respond({ services: [] });
   await get("/v1/top");
+  respond({ partial: { missing_regions: [], message: "storage is 20 s behind" } });
+  await get("/v1/objectives");
   expect(partial.message).toBe(message);
 });
 

@@ -3256,8 +3256,8 @@ export interface components {
             problems: string[];
         };
         /**
-         * @description Marks a result that lacks the data of some stores, or whose rollups are behind. Complete results do not
-         *     have it.
+         * @description Marks a result that lacks the data of some stores, or whose rollups are behind. It also says that storage
+         *     is behind, unless the response's notes do. Complete results do not have it.
          */
         Partial: {
             /** @description A sentence for the user. */

@@ -1,5 +1,6 @@
 /** Whether the current page shows results that lack some regions. */
 
+import { isStorageLag } from "../state/freshness.svelte";
 import type { Schema } from "./types";
 
 class Partial {
@@ -9,7 +10,8 @@ class Partial {
   /** Records a response. A complete one changes nothing, because other panels may still show partial data. */
   record(response: unknown) {
     const message = (response as { partial?: Schema["Partial"] } | null)?.partial?.message;
-    if (message) this.message = message;
+    // Another banner may say that storage is behind, and then that message is not shown.
+    if (message && !(this.message && isStorageLag(message))) this.message = message;
   }
 
   /** Call when all data is about to be refetched. */

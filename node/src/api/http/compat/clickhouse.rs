@@ -69,8 +69,7 @@ async fn serve(State(services): State<Services>, request: Request) -> Response {
         }
     };
     caller::set_description(&export.sql);
-    let run = |querier| api::run_export(&services, querier, export);
-    match api::with_querier_or(&services, refused, run).await {
+    match api::run_export(&services, refused, export).await {
         // Drivers show neither headers nor the status.
         Ok((_, Some(partial))) if parameters.get("skip_unavailable_shards") != Some("1") => {
             let message = format!("{}; set skip_unavailable_shards=1 to accept that", partial.message);

@@ -9,7 +9,6 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::get,
 };
-use metaflow_actors::{querier::Querier, store::Store};
 use metaflow_logql::api as logql;
 
 use super::prometheus::{Blocking, evaluate, json, read_parameters, refused_as_text};
@@ -39,21 +38,15 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
         logql::Request { parameters: &parameters, categorizes_labels, backend, now_ns: clock::nanoseconds() }
             .handle(&endpoint)
     };
-    let run = async |querier: Querier<Store>| {
-        let mut response = evaluate(&services, querier.clone(), None, work).await?;
-        if let logql::Response::Wrapped(reply) = &mut response {
-            let freshness = querier.freshness();
-            reply.notes.warnings.extend(api::store_lag(&services, &freshness));
-            reply.notes.warnings.extend(freshness.warnings);
-        }
-        Ok(response)
-    };
-    match api::with_querier_or(&services, refused_as_text, run).await {
-        Ok((logql::Response::Wrapped(mut reply), partial)) => {
-            reply.notes.warnings.extend(partial.map(|partial| partial.message));
+    match api::with_caveats(&services, refused_as_text, |it| evaluate(&services, it, None, work)).await {
+        Ok((logql::Response::Wrapped(mut reply), caveats)) => {
+            reply.notes.warnings.extend(caveats.store_lag.into_iter().chain(caveats.warnings));
+            reply.notes.warnings.extend(caveats.partial.map(|partial| partial.message));
             json(StatusCode::OK, reply.into_body())
         }
-        Ok((logql::Response::Plain(body), partial)) => api::mark_partial(json(StatusCode::OK, body), partial),
+        Ok((logql::Response::Plain(body), caveats)) => {
+            api::mark_partial(json(StatusCode::OK, body), caveats.partial, caveats.store_lag)
+        }
         Err(response) => response,
     }
 }

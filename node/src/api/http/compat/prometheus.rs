@@ -24,7 +24,7 @@ use metaflow_query::language::{Backend, Block, Each, Error, Parameters, Read, Re
 use tokio::{runtime::Handle, sync::watch, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::api::http::{RECEIVE_TIMEOUT, Services, api, caller};
+use crate::api::http::{RECEIVE_TIMEOUT, Services, api, caller, caveats::Caveats};
 use crate::clock;
 use crate::monitoring::metrics::QueryOutcome;
 
@@ -65,15 +65,12 @@ async fn serve(State(services): State<Services>, Path(endpoint): Path<String>, r
             let now_ms = i64::try_from(clock::milliseconds()).unwrap_or(i64::MAX);
             handle(&endpoint, &parameters, backend, now_ms)
         };
-        let mut reply = evaluate(&services, querier.clone(), requested, work).await?;
-        let freshness = querier.freshness();
-        reply.notes.infos.extend(freshness.delays());
-        reply.notes.warnings.extend(api::store_lag(&services, &freshness));
-        reply.notes.warnings.extend(freshness.warnings);
-        Ok(reply)
+        evaluate(&services, querier, requested, work).await
     };
-    match api::with_querier_or(&services, refused, run).await {
-        Ok((mut reply, partial)) => {
+    match api::with_caveats(&services, refused, run).await {
+        Ok((mut reply, Caveats { partial, store_lag, rollup_delays, warnings, provisional_since: _ })) => {
+            reply.notes.infos.extend(rollup_delays);
+            reply.notes.warnings.extend(store_lag.into_iter().chain(warnings));
             reply.notes.warnings.extend(partial.map(|partial| partial.message));
             json(StatusCode::OK, reply.into_body())
         }

@@ -23,7 +23,7 @@ use super::{
     otlp::{self, TraceResponse, Traces},
     prometheus::{Blocking, evaluate, json, refused_as_text},
 };
-use crate::api::http::{Services, api, v1::trace};
+use crate::api::http::{Services, api, caveats::Caveats, v1::trace};
 use crate::clock;
 
 const TRUNCATED: &str = "the trace exceeds the limits of trace assembly";
@@ -49,14 +49,15 @@ async fn serve(
     let work = move |backend: &Blocking| {
         Request { parameters: &parameters, backend, now_seconds: clock::seconds() }.handle(&endpoint)
     };
-    match api::with_querier_or(&services, refused_as_text, |it| evaluate(&services, it, None, work)).await {
-        Ok((result, partial)) => {
+    match api::with_caveats(&services, refused_as_text, |it| evaluate(&services, it, None, work)).await {
+        Ok((result, Caveats { partial, store_lag, .. })) => {
             let sampled_since = result.sampled_since();
-            let mut response = json(StatusCode::OK, result.into_body(partial.is_some()));
+            let mut response =
+                json(StatusCode::OK, result.into_body(partial.is_some() || store_lag.is_some()));
             if let Some(second) = sampled_since {
                 response.headers_mut().insert("metaflow-sampled-since", second.into());
             }
-            api::name_missing_regions(response, partial)
+            api::add_note_headers(response, partial, store_lag)
         }
         Err(response) => response,
     }
@@ -70,21 +71,22 @@ async fn by_id(
     headers: &HeaderMap,
 ) -> Response {
     let work = move |backend: &Blocking| Some(find(backend, &id, &parameters));
-    let found = api::with_querier_or(services, refused_as_text, |it| evaluate(services, it, None, work));
-    let (found, partial) = match found.await {
+    let found = api::with_caveats(services, refused_as_text, |it| evaluate(services, it, None, work));
+    let (found, caveats) = match found.await {
         Ok(found) => found,
         Err(response) => return response,
     };
-    let missing = partial.as_ref().map(|partial| partial.message.clone());
+    if let Some((traces, _)) = found.as_ref().filter(|_| !is_v2) {
+        return api::mark_partial(encode(headers, traces), caveats.partial, caveats.store_lag);
+    }
+    let partial = caveats.partial.clone();
+    let missing = caveats.into_partial().map(|partial| partial.message);
     let Some((traces, is_truncated)) = found else {
         let text = ["trace not found".to_owned()].into_iter().chain(missing).collect::<Vec<_>>().join("; ");
         return (StatusCode::NOT_FOUND, text).into_response();
     };
-    if !is_v2 {
-        return api::mark_partial(encode(headers, &traces), partial);
-    }
     let response = TraceResponse::new(traces, missing.or_else(|| is_truncated.then(|| TRUNCATED.to_owned())));
-    api::name_missing_regions(encode(headers, &response), partial)
+    api::add_note_headers(encode(headers, &response), partial, [])
 }
 
 /// The trace, and whether it is truncated.
@@ -118,17 +120,18 @@ async fn by_trace_id(
     Query(Range { start, end }): Query<Range>,
     headers: HeaderMap,
 ) -> Response {
-    let ((seed, trace), partial) = match trace::find(&services, &id, start, end).await {
+    let ((seed, trace), caveats) = match trace::find(&services, &id, start, end).await {
         Ok(found) => found,
         Err(response) => return response,
     };
     if trace.spans.is_empty() {
+        let partial = caveats.into_partial();
         let advice = partial.as_ref().map_or("set start and end in Unix seconds", |partial| &partial.message);
         let text = format!("no trace {id} found in that time range; {advice}");
         return api::failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &text);
     }
     let traces = Traces::new(otlp::trace_id(&seed), &trace);
-    api::mark_partial(encode(&headers, &traces), partial)
+    api::mark_partial(encode(&headers, &traces), caveats.partial, caveats.store_lag)
 }
 
 /// Responds with protobuf or JSON.

@@ -249,7 +249,8 @@ impl Tool {
             ));
         }
         if self.name == "trace" && body["DATA"]["tracing"][0].is_null() {
-            return Err("no trace has this ID in the time range; since widens it".to_owned());
+            let advice = body["partial"]["message"].as_str().unwrap_or("since widens it");
+            return Err(format!("no trace has this ID in the time range; {advice}"));
         }
         let is_list = body["traces"].is_array() || body["data"]["resultType"] == "streams";
         (self.trim)(&mut body);

@@ -11,7 +11,7 @@ use metaflow_actors::{querier::Querier, store::Store};
 use metaflow_api::OptStatus;
 use metaflow_api::diagnosis::{ChangesRequest, Diagnosis, DiagnosisRequest, ServiceChanges};
 use metaflow_api::endpoints as v1;
-use metaflow_diagnosis::{Context, DeploymentHistory, Detector, incident};
+use metaflow_diagnosis::{Context, DeploymentHistory, Detector, Round, incident};
 use metaflow_schema::names::is_named;
 
 use crate::api::http::{Services, api};
@@ -73,18 +73,15 @@ async fn examine(
     wanted: Option<&str>,
 ) -> Result<Diagnosis, Response> {
     let run = |querier: Querier<Store>| async move {
-        let round = Detector::default().examine(&querier.at(now), context, (time, now), wanted).await?;
-        let mut diagnosis = round.diagnosis;
-        let freshness = querier.freshness();
-        diagnosis.notes.extend(api::store_lag(services, &freshness).into_iter().chain(freshness.warnings));
-        Ok(diagnosis)
+        Detector::default().examine(&querier.at(now), context, (time, now), wanted).await
     };
-    let (mut diagnosis, partial) = api::with_querier(services, run).await?;
+    let (Round { mut diagnosis, .. }, caveats) = api::with_caveats(services, api::refused, run).await?;
+    diagnosis.notes.extend(caveats.store_lag.into_iter().chain(caveats.warnings));
     incident::link(&mut diagnosis.findings, &context.incidents);
     if diagnosis.services.is_empty() {
         diagnosis = Diagnosis { notes: diagnosis.notes, ..incident::diagnosis(&context.incidents, time) };
     }
-    Ok(Diagnosis { partial, ..diagnosis })
+    Ok(Diagnosis { partial: caveats.partial, ..diagnosis })
 }
 
 async fn changes(

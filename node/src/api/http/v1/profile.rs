@@ -12,9 +12,9 @@ use axum::{
 use metaflow_actors::querier::flame::{FlameGraph, FlameQuery, FunctionTime};
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
-use metaflow_api::query::{Partial, Profile, ProfileRequest, Success, Table};
+use metaflow_api::query::{Profile, ProfileRequest, Success, Table};
 
-use crate::api::http::{Services, api};
+use crate::api::http::{Services, api, caveats::Caveats};
 use crate::clock;
 
 /// The default time range.
@@ -42,25 +42,24 @@ async fn tracing(
         }
     };
     match find(&services, request).await {
-        Ok((flame, partial)) => api::json(StatusCode::OK, &Success::new(deepflow(flame), partial)),
+        Ok((flame, caveats)) => {
+            api::json(StatusCode::OK, &Success::new(deepflow(flame), caveats.into_partial()))
+        }
         Err(response) => response,
     }
 }
 
 async fn folded(State(services): State<Services>, Query(request): Query<ProfileRequest>) -> Response {
     match find(&services, request).await {
-        Ok((flame, partial)) => {
+        Ok((flame, caveats)) => {
             let response = ([(header::CONTENT_TYPE, "text/plain; charset=utf-8")], flame.folded());
-            api::mark_partial(response.into_response(), partial)
+            api::mark_partial(response.into_response(), caveats.partial, caveats.store_lag)
         }
         Err(response) => response,
     }
 }
 
-async fn find(
-    services: &Services,
-    request: ProfileRequest,
-) -> Result<(FlameGraph, Option<Partial>), Response> {
+async fn find(services: &Services, request: ProfileRequest) -> Result<(FlameGraph, Caveats), Response> {
     let ProfileRequest { app_service, profile_event_type, tag_filter, time_start, time_end } = request;
     let now = clock::seconds();
     let to = time_end.unwrap_or_else(|| u64::from(now) + 1);
@@ -73,7 +72,7 @@ async fn find(
         from: time_start.unwrap_or_else(|| to.saturating_sub(LOOK_BACK_SECONDS)),
         to,
     };
-    api::with_querier(services, |querier| async move { querier.flame(&query, now).await }).await
+    api::with_caveats(services, api::refused, |querier| async move { querier.flame(&query, now).await }).await
 }
 
 /// Converts to DeepFlow's ProfileTracing response format.

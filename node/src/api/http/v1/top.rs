@@ -1,5 +1,7 @@
 //! The endpoint behind `metaflow top`: recent statistics of the active services.
 
+use std::collections::BTreeSet;
+
 use axum::{
     Router,
     extract::{Query, State, rejection::QueryRejection},
@@ -39,18 +41,13 @@ async fn top(
             return api::failure(StatusCode::BAD_REQUEST, OptStatus::InvalidParameters, &text);
         }
     };
-    let top = api::with_querier(&services, async |querier: Querier<Store>| {
-        let Top { services: listed, seconds, notes } =
-            Box::pin(querier.top(seconds, until, clock::seconds())).await?;
-        let freshness = querier.freshness();
-        let delays = api::delays(&services, &freshness);
-        let mut warnings = freshness.warnings;
-        warnings.extend(notes.into_iter().chain(delays));
-        Ok((listed, seconds, Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty())))
-    });
-    match top.await {
-        Ok(((services, seconds, warning), partial)) => {
-            api::json(StatusCode::OK, &TopResponse { seconds, services, warning, partial })
+    let run = async |querier: Querier<Store>| Box::pin(querier.top(seconds, until, clock::seconds())).await;
+    match api::with_caveats(&services, api::refused, run).await {
+        Ok((Top { services, seconds, notes }, caveats)) => {
+            let mut warnings = BTreeSet::from_iter(notes.into_iter().chain(caveats.delays()));
+            warnings.extend(caveats.warnings);
+            let warning = Some(Vec::from_iter(warnings).join("; ")).filter(|it| !it.is_empty());
+            api::json(StatusCode::OK, &TopResponse { seconds, services, warning, partial: caveats.partial })
         }
         Err(response) => response,
     }

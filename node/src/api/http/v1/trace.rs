@@ -12,11 +12,11 @@ use axum::{
 use metaflow_actors::querier::trace::{Row, Seed, Span, TimeSpan, Timing, Trace, timings};
 use metaflow_api::OptStatus;
 use metaflow_api::endpoints as v1;
-use metaflow_api::query::{Partial, ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
+use metaflow_api::query::{ServiceTime, Success, TraceRequest, TraceSpan, TraceTree};
 use metaflow_query::selection::TimeRange;
 use metaflow_schema::enums::ObservationPoint;
 
-use crate::api::http::{Services, api};
+use crate::api::http::{Services, api, caveats::Caveats};
 use crate::clock;
 
 /// By default, search traces that ended in the last hour.
@@ -44,21 +44,23 @@ async fn flow_tracing(
     };
     let id = if id.is_empty() { &trace_id } else { &id };
     match find(&services, id, time_start, time_end).await {
-        Ok(((_, trace), partial)) => api::json(StatusCode::OK, &Success::new(deepflow(&trace), partial)),
+        Ok(((_, trace), caveats)) => {
+            api::json(StatusCode::OK, &Success::new(deepflow(&trace), caveats.into_partial()))
+        }
         Err(response) => response,
     }
 }
 
-pub(crate) async fn find(
+pub(in crate::api::http) async fn find(
     services: &Services,
     id: &str,
     from: Option<u64>,
     to: Option<u64>,
-) -> Result<((Seed, Trace), Option<Partial>), Response> {
+) -> Result<((Seed, Trace), Caveats), Response> {
     let now = clock::seconds();
     let to = to.unwrap_or_else(|| u64::from(now) + 1);
     let from = from.unwrap_or_else(|| to.saturating_sub(LOOK_BACK_SECONDS));
-    api::with_querier(services, |querier| async move {
+    api::with_caveats(services, api::refused, |querier| async move {
         let seed = Seed::parse(id)?;
         let mut trace = querier.trace(&seed, TimeSpan { from, to }, now).await?;
         // An ID from a search may stand for a row, or be older than the range of the client that opens it.

@@ -1,0 +1,62 @@
+//! Why a query's result may be incomplete. Every API must pass that on, in the way that its format allows.
+
+use std::collections::BTreeSet;
+
+use metaflow_actors::store::regions::{MissingShards, Topology};
+use metaflow_api::query::Partial;
+use metaflow_query::rollup::Freshness;
+
+use crate::clock;
+use crate::cluster::membership::View;
+use crate::cluster::stores::{self, backlog};
+
+#[derive(Debug, Default)]
+pub(super) struct Caveats {
+    /// Set if shards are missing, rows wait for a dead node, or the rollups are behind.
+    pub(super) partial: Option<Partial>,
+    /// A warning if a node is behind with rows that the query has read.
+    pub(super) store_lag: Option<String>,
+    /// See [`Freshness::delays`].
+    pub(super) rollup_delays: Vec<String>,
+    /// See [`Freshness::warnings`].
+    pub(super) warnings: BTreeSet<String>,
+    pub(super) provisional_since: Option<u32>,
+}
+
+impl Caveats {
+    pub(super) fn new(
+        view: &View,
+        topology: &Topology,
+        missing: &MissingShards,
+        freshness: Freshness,
+    ) -> Self {
+        let rollup_delays = freshness.delays();
+        let Freshness { provisional_since, lag, warnings, seconds, late: _, delays_one_sided: _ } = freshness;
+        let partial = stores::partial(view, topology, &missing.names()).or_else(|| {
+            let message = format!("partial result: {}", backlog::stranded(view, seconds.as_ref()?)?);
+            Some(Partial { missing_regions: vec![], message })
+        });
+        let store_lag = seconds.and_then(|read| backlog::delayed(view, &read, clock::seconds().into()));
+        Self { partial: with_reason(partial, lag), store_lag, rollup_delays, warnings, provisional_since }
+    }
+
+    /// A note for each kind of rows that are still on their way.
+    pub(super) fn delays(&self) -> impl Iterator<Item = String> {
+        self.store_lag.iter().chain(&self.rollup_delays).cloned()
+    }
+
+    /// For a response without notes, which can only be marked as partial while storage is behind.
+    pub(super) fn into_partial(self) -> Option<Partial> {
+        with_reason(self.partial, self.store_lag)
+    }
+}
+
+fn with_reason(partial: Option<Partial>, reason: Option<String>) -> Option<Partial> {
+    match (partial, reason) {
+        (partial, None) => partial,
+        (None, Some(message)) => Some(Partial { missing_regions: vec![], message }),
+        (Some(partial), Some(reason)) => {
+            Some(Partial { message: format!("{}; {reason}", partial.message), ..partial })
+        }
+    }
+}
