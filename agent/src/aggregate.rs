@@ -198,6 +198,13 @@ impl Emitter {
         self.counters.collapsed = self.network.collapsed + self.application.collapsed;
     }
 
+    /// Takes note of flows that may be accepted later than the requests through a sidecar can wait for them.
+    pub fn preview(&mut self, input: &Input, host: &dyn HostInfo) {
+        if let Some(pods) = host.sidecar_pods() {
+            self.sidecars.record_flows(&input.seconds, pods);
+        }
+    }
+
     /// Processes the requests that wait for other hops through a sidecar. Call it before the last `finish`.
     pub fn release_held(&mut self, now: u64, host: &dyn HostInfo) {
         for (call, hop) in self.sidecars.classify(&mut Input::default(), u64::MAX, host) {

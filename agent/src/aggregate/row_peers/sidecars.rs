@@ -26,8 +26,9 @@ use crate::aggregate::Input;
 use crate::ebpf::request::ProcessRequest;
 use crate::endpoints::FlowEndpoints;
 use crate::host::lookup::{HostInfo, SidecarPods};
+use crate::network::flow::FlowReport;
 
-/// How long a request waits for evidence. Flows are reported after each second.
+/// How long a request waits for evidence. Flows are reported up to 2.6 seconds after a packet.
 const HOLD_US: u64 = 3_000_000;
 /// Maximum held requests. Further ones are decided by the evidence so far.
 const HELD_MAX: usize = 10_000;
@@ -143,7 +144,17 @@ impl Sidecars {
                 self.record_crossing(*pod, true, record);
             }
         }
-        for report in &input.seconds {
+        self.record_flows(&input.seconds, pods);
+        for call in input.calls.iter().filter(|call| !is_inside(&call.info.endpoints)) {
+            if let Some(pod) = pods.by_proxy_pid.get(&pids(call)[0]) {
+                self.record_crossing(*pod, call.point == ObservationPoint::ServerProcess, &call.record);
+            }
+        }
+    }
+
+    /// Takes evidence from the reports of seconds. Repeating a report changes nothing.
+    pub(in crate::aggregate) fn record_flows(&mut self, reports: &[FlowReport], pods: &SidecarPods) {
+        for report in reports {
             let endpoints = report.info.endpoints;
             self.record_packets(&endpoints, report.end_time, pods);
             if matches!(report.l7_protocol, L7Protocol::Tls | L7Protocol::Unknown)
@@ -154,11 +165,6 @@ impl Sidecars {
                 if known.len() < OPAQUE_MAX && !known.iter().any(|it| server(it) == server(&endpoints)) {
                     known.push(endpoints);
                 }
-            }
-        }
-        for call in input.calls.iter().filter(|call| !is_inside(&call.info.endpoints)) {
-            if let Some(pod) = pods.by_proxy_pid.get(&pids(call)[0]) {
-                self.record_crossing(*pod, call.point == ObservationPoint::ServerProcess, &call.record);
             }
         }
     }

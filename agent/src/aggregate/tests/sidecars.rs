@@ -41,14 +41,19 @@ fn between(addresses: [&str; 2]) -> FlowInfo {
 /// Observes one request, 300 ms apart in this order, and then the packets of one connection. Returns its
 /// metric rows as `point port hop`.
 fn counted(observations: &[Observation], packets: [&str; 2], protocol: L7Protocol) -> Vec<String> {
-    counted_with(observations, packets, protocol, None)
+    let [timely, held] =
+        [false, true].map(|is_held| counted_with(observations, packets, protocol, is_held, None));
+    assert_eq!(timely, held, "the flow's report has waited for its process");
+    timely
 }
 
-/// Like [`counted`]. `later` replaces the host while requests are still held.
+/// Like [`counted`]. If `is_held`, the packets' report is accepted only after the requests. `later` replaces
+/// the host while requests are still held.
 fn counted_with(
     observations: &[Observation],
     packets: [&str; 2],
     protocol: L7Protocol,
+    is_held: bool,
     later: Option<&Host>,
 ) -> Vec<String> {
     let addresses = [[10, 0, 0, 1].into(), [10, 0, 0, 2].into()];
@@ -66,7 +71,12 @@ fn counted_with(
         emitter.accept(&mut Input { calls: vec![call], ..Input::default() }, now, &host);
     }
     let second = FlowReport { l7_protocol: protocol, ..report(between(packets), 0, 100, CloseType::Finish) };
-    emitter.accept(&mut Input { seconds: vec![second], ..Input::default() }, now, &host);
+    let mut input = Input { seconds: vec![second], ..Input::default() };
+    if is_held {
+        emitter.preview(&input, &host);
+        emitter.release_held(now, &host);
+    }
+    emitter.accept(&mut input, now, &host);
     emitter.release_held(now, later.unwrap_or(&host));
     emitter.finish(now);
     let chunks = emitter.take();
@@ -114,7 +124,7 @@ fn held_requests_count_although_their_pods_have_ended() {
     let other_pod = SidecarPods { by_proxy_pid: [(99, 9)].into_iter().collect(), ..SidecarPods::default() };
     for remaining in [SidecarPods::default(), other_pod] {
         let later = Host::default().with_sidecar_pods(remaining);
-        let rows = counted_with(&[FIRST, THIRD].concat(), WIRE, L7Protocol::Tls, Some(&later));
+        let rows = counted_with(&[FIRST, THIRD].concat(), WIRE, L7Protocol::Tls, false, Some(&later));
         assert_eq!(rows, ["c-p 81 outbound", "s-p 80 inbound"]);
     }
 }

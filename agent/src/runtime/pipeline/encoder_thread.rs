@@ -199,6 +199,7 @@ impl BatchEncoder {
         let host = conntrack.wrap(&host);
         let host = Supplemented(&host, &self.settings.brief_sockets);
         if may_hold {
+            self.emitter.preview(&input, &host);
             self.held.exchange(&mut input, now, &host);
         }
         self.emitter.accept(&mut input, now, &host);
