@@ -45,6 +45,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Poll interval after a process has started. It may exit soon, and its stacks can be symbolized only while
 /// its mappings exist.
 const NEW_PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Bounds the wakeups while processes keep starting. A process's container can be read only while it runs,
+/// and a command that is run in a container may last some tens of milliseconds.
+const READ_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// How often clocks, loss counters and the process list are refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often disk and network interface counters are read.
@@ -74,6 +77,7 @@ pub(super) fn spawn(
         oom_kills: Arc::clone(&process.oom_kills),
         is_only_agent,
         stacks: None,
+        stacks_due: Instant::now(),
         host_events: None,
         stacks_failed: false,
         host_events_failed: false,
@@ -114,6 +118,8 @@ struct HostWorker {
     /// Whether no other agent observes this host.
     is_only_agent: bool,
     stacks: Option<ProfileThread>,
+    /// When the profile thread may be woken again.
+    stacks_due: Instant,
     host_events: Option<HostEventMonitor>,
     /// Set after a failure, until the settings change.
     stacks_failed: bool,
@@ -158,18 +164,24 @@ impl HostWorker {
     }
 
     fn wait(&mut self) {
-        let reports_processes = self.config.events.processes;
-        match &mut self.host_events {
-            Some(watched) if reports_processes && watched.began.elapsed() >= REFRESH_INTERVAL => {
-                watched.probes.wait(POLL_INTERVAL);
+        let mut watched = self.host_events.as_mut().filter(|_| self.config.events.processes);
+        if let Some(quiet) = watched.as_mut().filter(|it| it.began.elapsed() >= REFRESH_INTERVAL) {
+            quiet.probes.wait(POLL_INTERVAL);
+            return;
+        }
+        // A process has just started, or starts are not reported.
+        if self.stacks_due <= Instant::now() {
+            self.stacks_due = Instant::now() + NEW_PROCESS_POLL_INTERVAL;
+            self.stacks.iter().for_each(ProfileThread::wake);
+        }
+        let left = self.stacks_due.saturating_duration_since(Instant::now());
+        match watched {
+            Some(watched) => {
+                // In this order, because the kernel wakes the thread only for what happens during the wait.
+                watched.probes.wait(left.saturating_sub(READ_INTERVAL_MIN));
+                std::thread::park_timeout(READ_INTERVAL_MIN);
             }
-            // A process has just started, or starts are not reported.
-            _ => {
-                if let Some(stacks) = &self.stacks {
-                    stacks.wake();
-                }
-                std::thread::park_timeout(NEW_PROCESS_POLL_INTERVAL);
-            }
+            None => std::thread::park_timeout(left),
         }
     }
 

@@ -28,7 +28,8 @@ const SETTLE_DURATION: Duration = Duration::from_secs(2);
 /// Maximum processes per second whose details are read when they start. Each takes about 0.2 ms.
 const INSPECTIONS_MAX: u32 = 50;
 /// Container runtimes fork a container's first process long before they let it run. So it can be inspected
-/// even if the container then lasts only milliseconds.
+/// even if the container then lasts only milliseconds. A command that they run in an existing container joins
+/// it only after the fork, so that is inspected again at its exec.
 const RUNTIMES: [&str; 3] = ["runc", "crun", "youki"];
 /// Maximum ancestors inspected: a shell, a script, and whatever it runs.
 const PARENTS_MAX: usize = 8;
@@ -73,6 +74,8 @@ struct Started {
     parent: u32,
     /// Until it calls exec, a process has its parent's name.
     has_own_name: bool,
+    /// Whether a container runtime has forked it, and it has not called exec yet.
+    is_runtime_fork: bool,
     /// Whether its details were read since the last change.
     is_inspected: bool,
     is_reported: bool,
@@ -89,7 +92,9 @@ impl ShortLivedProcesses {
     /// Records a start or exec. `look` reads the details of a process that is still running.
     pub fn record(&self, change: &ProcessChange<'_>, look: impl Fn(u32) -> Option<Process>) {
         let ProcessChange { pid, parent, command, is_exec, second } = *change;
-        let is_runtime = !is_exec && RUNTIMES.iter().any(|runtime| command.starts_with(runtime));
+        let is_runtime_fork = !is_exec && RUNTIMES.iter().any(|runtime| command.starts_with(runtime));
+        let is_runtime =
+            is_runtime_fork || is_exec && self.known().started.get(&pid).is_some_and(|it| it.is_runtime_fork);
         let may_look = (is_runtime || is_exec) && self.known().may_inspect(second, is_runtime);
         let details = may_look.then(|| look(pid)).flatten();
         let mut known = self.known();
@@ -104,6 +109,7 @@ impl ShortLivedProcesses {
             process: Process { name: command.to_owned(), ..process },
             parent,
             has_own_name: is_exec,
+            is_runtime_fork,
             is_inspected: false,
             is_reported: false,
             changed_at: Instant::now(),
@@ -317,6 +323,17 @@ mod tests {
         run(&processes, 21, 20, "wget");
         processes.mark_relevant([20, 21].into_iter());
         assert_eq!(reported(&processes, &[]), ["20 sh job", "21 wget job"]);
+    }
+
+    #[test]
+    fn command_that_is_run_in_a_container_gets_it_despite_other_churn() {
+        let processes = ShortLivedProcesses::default();
+        (100..100 + INSPECTIONS_MAX).for_each(|pid| run(&processes, pid, 1, "cron"));
+        processes.record(&change(20, 2, "runc:[1:CHILD]", false), |pid| Some(process(pid, "runc", "")));
+        processes.record(&change(20, 2, "sh", true), |pid| Some(process(pid, "sh", "web")));
+        run(&processes, 21, 20, "wget");
+        processes.mark_relevant([21].into_iter());
+        assert_eq!(reported(&processes, &[]), ["20 sh web", "21 wget web"]);
     }
 
     #[test]
