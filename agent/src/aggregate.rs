@@ -198,7 +198,8 @@ impl Emitter {
         self.counters.collapsed = self.network.collapsed + self.application.collapsed;
     }
 
-    /// Takes note of flows that may be accepted later than the requests through a sidecar can wait for them.
+    /// Records flows as evidence for sidecar hops. Call it before flows are held, because those hops wait
+    /// only briefly.
     pub fn preview(&mut self, input: &Input, host: &dyn HostInfo) {
         if let Some(pods) = host.sidecar_pods() {
             self.sidecars.record_flows(&input.seconds, pods);

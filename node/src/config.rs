@@ -498,7 +498,7 @@ fn check_query(query: &Query, store: &Store) -> anyhow::Result<()> {
     let running_max = QUERIES_MAX as usize - RULE_QUERIES_MAX;
     ensure!(
         query.running_max.get() <= running_max,
-        "query.running_max is above {running_max}, the limit of embedded ClickHouse"
+        "query.running_max is above {running_max}, the limit of embedded ClickHouse: lower it"
     );
     let engine = engine_limits(*memory, *threads);
     ensure!(engine.memory_bytes >= Limits::MEMORY_BYTES_MIN, "store.memory must be at least 512MiB");

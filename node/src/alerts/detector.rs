@@ -1,7 +1,7 @@
 //! Runs the detector while this node owns it, and stores its incidents.
 //!
 //! All that a round depends on is in the store or in the replicated history, so any node can run the next.
-//! That node cannot know of a recent [`Outage`], so it takes late rows for the remains of one.
+//! That node cannot know of a recent [`Outage`], so at first it assumes that late rows come from one.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Warns of settings that the machine is too small for. Defaults adapt to it without a word.
+//! Warns of settings that the machine is too small for. Lowering a default is not logged.
 
 use metaflow_actors::{
     local_state::Disk,

@@ -152,7 +152,7 @@ impl Sidecars {
         }
     }
 
-    /// Takes evidence from the reports of seconds. Repeating a report changes nothing.
+    /// Records the evidence in per-second flow reports. Repeating a report changes nothing.
     pub(in crate::aggregate) fn record_flows(&mut self, reports: &[FlowReport], pods: &SidecarPods) {
         for report in reports {
             let endpoints = report.info.endpoints;
