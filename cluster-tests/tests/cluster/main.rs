@@ -9,6 +9,7 @@ mod counting;
 mod encrypted;
 mod fleet;
 mod follow;
+mod freshness;
 mod host_data;
 mod hosts;
 mod joining;

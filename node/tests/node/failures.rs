@@ -2,6 +2,7 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
+use metaflow_schema::enums::ObservationPoint;
 use metaflow_testkit::{Location, Store, clock, cluster, eventually, free_port, until};
 use metaflow_wire::{
     Address, Batch, Heartbeat, Hello, Interface, InventoryUpdate, PROTOCOL_VERSION, SyncRequest, Welcome,
@@ -263,6 +264,47 @@ async fn queries_rules_and_the_detector_warn_of_one_stuck_batch_while_others_are
     store_sql(&cluster.store, &format!("{PARTS} = 100000")).await;
     acks_until(&mut acks, |ack| covers(&ack.committed, seq(1, 1))).await;
     expect_rules(two, "Counted", |rules| !is_behind(&rules[0]["warnings"])).await;
+}
+
+#[tokio::test]
+async fn rollups_that_are_behind_show_in_doctor_and_in_responses_but_lose_no_requests() {
+    let cluster = Cluster::start().await;
+    let [one, two] = &cluster.nodes;
+    let stopped = now() / 60 * 60 - 600;
+    let requests_in = |interval| {
+        format!(
+            "INSERT INTO flow_metrics.`application_map.{interval}` (time, request, server_key, \
+             observation_point) VALUES ({stopped} + 300, 3, 1, {})",
+            ObservationPoint::Server as u8
+        )
+    };
+    for sql in [
+        format!("ALTER TABLE rollup.progress ADD CONSTRAINT stopped CHECK minutes_until = {stopped}"),
+        format!(
+            "INSERT INTO rollup.progress (version, minutes_until) SELECT max(version) + 1, {stopped} \
+             FROM rollup.progress"
+        ),
+        requests_in("1s"),
+        requests_in("1m"),
+    ] {
+        store_sql(&cluster.store, &sql).await;
+    }
+    let count = format!("SELECT Sum(request) FROM application.1m WHERE time >= {stopped}");
+    let is_behind = |text: &Value| text.to_string().contains("the rollups are behind: since");
+    for node in [one, two] {
+        until("SQL to warn", async || is_behind(&node.sql("", &count).await.body["partial"])).await;
+        assert_eq!(node.sql("", &count).await.rows(), [[3]]);
+        let check = node.check("rollups").await;
+        assert!(check.contains("minutes behind") || check.contains("failed to compute"), "{check}");
+    }
+    let body =
+        two.page("/prometheus/api/v1/query?query=sum(increase(metaflow_requests_total[1h]))").await.body;
+    assert!(is_behind(&body["warnings"]) && body["data"]["result"][0]["value"][1] == "3", "{body}");
+    assert!(is_behind(&two.page("/v1/top").await.body["partial"]));
+
+    store_sql(&cluster.store, "ALTER TABLE rollup.progress DROP CONSTRAINT stopped").await;
+    until("the rollups to catch up", async || two.sql("", &count).await.body["partial"].is_null()).await;
+    assert_eq!(two.sql("", &count).await.rows(), [[3]]);
 }
 
 #[tokio::test]

@@ -407,6 +407,8 @@ async fn check_peer_names(files: &Files, stores: [&Store; 2], ports: [u16; 2], n
         let sql = format!("{edges} {filter} GROUP BY 1, 2");
         node.expect_rows(&sql, json!([["frontend", "backend", 3]])).await;
     }
+    let others = format!("{edges} time > now() - 600 AND auto_service_1 != 'backend' GROUP BY 1, 2");
+    node.expect_rows(&others, json!([])).await;
     // These rows bypassed the dictionary, which has no name for their endpoint.
     let verification = node.page("/v1/dictionary/verify").await.body;
     let unresolved = &verification["nodes"][0]["store"]["unresolved"]["examples"];
