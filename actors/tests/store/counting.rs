@@ -1,5 +1,6 @@
 //! Aggregations count each request once, whichever hosts observed it, in every table.
 
+mod busy_links;
 mod open_minutes;
 
 use std::collections::BTreeSet;

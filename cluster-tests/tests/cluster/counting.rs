@@ -337,3 +337,48 @@ fn list_chart_and_csv_agree_with_nginx_through_a_rolling_restart_as_root() -> Re
         Ok(())
     })
 }
+
+#[test]
+fn a_busy_link_is_counted_within_one_percent_in_a_rolling_restart_as_root() -> Result<()> {
+    const SENT: u32 = 6_001;
+    run_with_nodes(1, HOSTS, async |mut fleet| {
+        let link = fleet.network.move_behind_link(&[HOSTS[2].to_owned()])?;
+        // The client then stamps a request 100 ms after the server, so that some are always in between.
+        link.set_delay(100)?;
+        fleet.hosts[2].start_nginx("", 80)?;
+        let server = fleet.network.address("hc");
+        fleet.hosts[0].run(&format!("{CURL} http://{server}/ready"))?;
+        let client = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/busy_client.py");
+        fleet.hosts[0].spawn(&format!("/usr/bin/python3 {client} {server}"))?;
+        // Waits until nginx has served this many more requests, or all.
+        let serve = |more: u32| {
+            format!(
+                "n=$(($(wc -l <access.log) + {more})); \
+                 until [ $(wc -l <access.log) -ge $((n < {SENT} ? n : {SENT})) ]; do sleep 0.1; done"
+            )
+        };
+        for host in [0, 2] {
+            fleet.hosts[2].run(&serve(1_500))?;
+            fleet.hosts[host].run("kill $agent; wait $agent")?;
+            fleet.hosts[2].run(&serve(300))?;
+            fleet.hosts[host].start_agent(&format!("m-{}", HOSTS[host]), &fleet.cluster.servers(), "")?;
+            fleet.wait_for_agents().await?;
+        }
+        fleet.hosts[2].run(&serve(SENT))?;
+        for source in ["application_map", "application_map.1s", "flow_log.requests"] {
+            for keys in ["auto_service_1", "ip_0"] {
+                let groups = format!(
+                    "SELECT {keys}, Sum(request) AS n FROM {source} WHERE time > now() - 600 GROUP BY 1"
+                );
+                // Each gap can be off by the requests in flight, which are at most one per connection.
+                wait_for("both gaps to be filled", TEST_TIMEOUT, async || {
+                    let counted = fleet.query(0, &format!("SELECT sum(n) FROM ({groups})")).await?.concat();
+                    ensure!(counted.parse::<u32>()?.abs_diff(SENT) <= SENT / 100, "{counted}: {groups}");
+                    anyhow::Ok(())
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    })
+}

@@ -6,7 +6,7 @@ use futures::TryStreamExt as _;
 use metaflow_query::rollup::{
     continues_sides,
     observations::{self, Comparison, Difference, Observation},
-    sides::{Chooser, Departure},
+    sides::{Chooser, Departure, Restarts},
 };
 use metaflow_schema::{Table, rollup::Rollup};
 use tokio::time::timeout;
@@ -54,7 +54,12 @@ impl Comparer<'_> {
 
     /// Only one server's observations are in memory at a time.
     async fn choose(&self, table: &'static Table, differences: &[Difference]) -> Result<Departures, Error> {
-        let chooser = Chooser { comparison: Comparison::of(table), range: self.range.clone() };
+        let (comparison, mut restarts) = (Comparison::of(table), Restarts::default());
+        if comparison.bucket_seconds == 1 && differences.iter().any(|it| !it.agrees && it.only_side.is_none())
+        {
+            self.for_each_row(Restarts::select(&self.range), |row| restarts.decode(row)).await?;
+        }
+        let chooser = Chooser { comparison, range: self.range.clone(), restarts };
         let (mut departures, mut undecided) = (vec![], vec![]);
         for links in differences.chunks(ROWS_PER_YIELD) {
             for link in links.iter().filter(|it| !it.agrees) {

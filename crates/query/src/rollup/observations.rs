@@ -48,6 +48,8 @@ pub struct Observation {
     /// The start of the bucket.
     pub second: u32,
     pub side: Side,
+    /// The lowest ID, if several agents are on this side.
+    pub agent: u32,
     /// Requests and responses, or bytes.
     pub amount: u64,
     /// Identifies the requests. Flows are compared by their amounts alone.
@@ -104,7 +106,7 @@ impl Difference {
 
 impl Observation {
     /// The length of a row of [`select`].
-    pub const BYTES: usize = 34;
+    pub const BYTES: usize = 38;
 
     /// Decodes a row of [`select`].
     pub fn decode(row: &[u8; Self::BYTES]) -> Self {
@@ -118,6 +120,7 @@ impl Observation {
             checksum: number(24, 4) as u32,
             failures: number(28, 4) as u32,
             side: Side::from_number(row[32]).unwrap_or(Side::Between),
+            agent: number(34, 4) as u32,
             is_for_edges: flag(0),
             is_for_services: flag(1),
             is_answered: flag(2),
@@ -279,8 +282,9 @@ pub fn select(table: &'static Table, range: &Range<u32>, differences: &[Differen
              toUInt64(sum(if({is_early}, {failures}, {amount}))) AS total, \
              toUInt32(sumIf({checksum}, NOT {is_early})) AS hash, toUInt32(sum({failures})) AS failed, \
              toUInt8({side}) AS side, toUInt8({purposes}) AS purposes, \
-             4 * max({answered}) + 8 * max({is_sampled}) + 16 * max(relay_server_key != 0) AS flags \
-             FROM {} PREWHERE {filter} WHERE {rows} AND {} IN (SELECT link FROM wanted) \
+             4 * max({answered}) + 8 * max({is_sampled}) + 16 * max(relay_server_key != 0) AS flags, \
+             min(agent_id) AS agent FROM {} PREWHERE {filter} \
+             WHERE {rows} AND {} IN (SELECT link FROM wanted) \
              GROUP BY server, client, bucket, side, purposes",
             links.server(prefix),
             name(table),
@@ -291,7 +295,7 @@ pub fn select(table: &'static Table, range: &Range<u32>, differences: &[Differen
     let server_keys = each_of(differences.iter().map(|it| it.server_key).collect());
     format!(
         "WITH wanted AS (SELECT {wanted} AS link) \
-         SELECT server, client, bucket, total, hash, failed, side, toUInt8(purposes + flags) \
+         SELECT server, client, bucket, total, hash, failed, side, toUInt8(purposes + flags), agent \
          FROM ({} UNION ALL {}) ORDER BY server",
         buckets("", &links.side(), &format!("server_key IN (SELECT {server_keys})")),
         // A host that forwards a connection acts as the client of the link that it forwards to.
@@ -320,7 +324,7 @@ fn rows(table: &'static Table, range: &Range<u32>) -> (String, String) {
     (rows, is_early)
 }
 
-fn little_endian(bytes: &[u8]) -> u64 {
+pub(super) fn little_endian(bytes: &[u8]) -> u64 {
     let mut all = [0; 8];
     all[..bytes.len()].copy_from_slice(bytes);
     u64::from_le_bytes(all)

@@ -15,6 +15,7 @@
 //! can only leave a matched span if its stamps are more than [`MATCHED_SECONDS_MIN`] apart and a gap overlaps
 //! them.
 //!
+//! * A busy link may always have requests in flight. Its reported gaps are filled anyway ([`Restarts`]).
 //! * A server may finish a request minutes after its client gave up. Around timeouts that only the client
 //!   saw, the client is preferred and the timeline is not cut.
 //! * NAT that no agent sees changes the client address. A server's clients that only one side knows are
@@ -22,6 +23,7 @@
 //! * A host that forwards a connection is between its client and server. It also acts as the preferred client
 //!   of the link that it forwards to, so that the rows of that link do not count again.
 
+mod restarts;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +38,8 @@ use super::{
     Side,
     observations::{Comparison, Difference, Observation},
 };
+use restarts::Gaps;
+pub use restarts::Restarts;
 
 /// How long after a client's timeout the server may still report the request.
 pub const LATE_SECONDS: u32 = 600;
@@ -85,6 +89,8 @@ pub struct Chooser {
     pub comparison: Comparison,
     /// Observations outside it may have no counterpart among those that were read.
     pub range: Range<u32>,
+    /// Only for buckets of one second.
+    pub restarts: Restarts,
 }
 
 impl Departure {
@@ -162,7 +168,7 @@ impl Chooser {
 
     fn choose_for_pool(&self, pool: &[&Observation], preferred: Side, out: &mut Vec<Departure>) {
         let buckets = buckets(pool, preferred);
-        let spans = self.winners(&buckets, preferred);
+        let spans = self.winners(&buckets, &self.restarts.of(pool), preferred);
         let minutes: BTreeSet<_> = pool.iter().map(|it| (it.client, it.second / 60 * 60)).collect();
         let mut depart = |client, winner, seconds: Range<u32>, is_idle| {
             if (winner != preferred || is_idle) && !seconds.is_empty() && self.range.contains(&seconds.start)
@@ -189,16 +195,22 @@ impl Chooser {
 
     /// The side that counts in each stretch of time. Stretches cover whole minutes where they can, because
     /// those are cheaper to look up.
-    fn winners(&self, buckets: &[Bucket], preferred: Side) -> Vec<(Range<u32>, Side)> {
-        let (kinds, mut spans) = (self.kinds(buckets), Vec::<(Range<u32>, Side)>::new());
-        let mut rest = buckets;
-        for run in kinds.chunk_by(|left, right| left == right) {
+    fn winners(&self, buckets: &[Bucket], gaps: &Gaps, preferred: Side) -> Vec<(Range<u32>, Side)> {
+        let (mut parts, mut rest) = (vec![], buckets);
+        for run in self.kinds(buckets).chunk_by(|left, right| left == right) {
             let span;
             (span, rest) = rest.split_at(run.len());
-            let (start, winner) = (span[0].second, self.winner(span, preferred));
-            let end = span[span.len() - 1].second.saturating_add(self.comparison.bucket_seconds);
-            let end =
-                end.div_ceil(60).saturating_mul(60).min(rest.first().map_or(u32::MAX, |next| next.second));
+            match (run[0], self.winner(span, preferred)) {
+                (SpanKind::Undecided, winner) => parts.extend(gaps.divide(span, winner)),
+                (SpanKind::Matched | SpanKind::OneSided(_), winner) => parts.push((span, winner)),
+            }
+        }
+        let mut spans = Vec::<(Range<u32>, Side)>::new();
+        for (at, &(part, winner)) in parts.iter().enumerate() {
+            let start = part[0].second;
+            let next = parts.get(at + 1).map_or(u32::MAX, |(next, _)| next[0].second);
+            let end = part[part.len() - 1].second.saturating_add(self.comparison.bucket_seconds);
+            let end = end.div_ceil(60).saturating_mul(60).min(next);
             match spans.last_mut() {
                 Some((seconds, side)) if *side == winner => seconds.end = end,
                 last => {
