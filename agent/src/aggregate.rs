@@ -322,24 +322,18 @@ impl Emitter {
         let mut decision = self.deduplicate(peers, flow, record.l7_type == L7Type::Session, part, now);
         let FlowEndpoints { client_port, server_port, .. } = flow.endpoints;
         let rank = events::rank(client_port, server_port, record.sequence());
-        let sampled_out = self.limit.admit(now, rank, peers, &record);
-        if let Some(sampled_out) = sampled_out {
-            let row =
-                self.log((peers, flow, &record, origin), sampled_out, decision == Decision::Duplicate, now);
+        let is_duplicate = decision == Decision::Duplicate;
+        let admitted = self.limit.admit(now, rank, peers, &record, is_duplicate);
+        if let Some((peers, sampled_out)) = &admitted {
+            let row = self.log((peers, flow, &record, origin), *sampled_out, is_duplicate, now);
             if let Decision::Defer(deferred) = &mut decision {
                 deferred.row = Some(row);
             }
         }
         self.count(peers, &record, value, decision);
-        if sampled_out.is_none() {
-            self.leave_out(SampledOut {
-                requests: 1,
-                since: now,
-                peers: *peers,
-                flow: *flow,
-                record,
-                origin,
-            });
+        if admitted.is_none() {
+            let (peers, flow) = (*peers, *flow);
+            self.leave_out(SampledOut { requests: 1, since: now, is_duplicate, peers, flow, record, origin });
         }
     }
 
@@ -361,7 +355,8 @@ impl Emitter {
         let decision = self.deduplicate(peers, flow, exchanges.responses > 0, part, now);
         self.count(peers, &record, value, decision);
         if requests > 0 {
-            self.leave_out(SampledOut { requests, since: now, peers: *peers, flow: *flow, record, origin });
+            let (peers, flow, is_duplicate) = (*peers, *flow, decision == Decision::Duplicate);
+            self.leave_out(SampledOut { requests, since: now, is_duplicate, peers, flow, record, origin });
         }
     }
 
@@ -487,10 +482,8 @@ impl Emitter {
             Resolved::Duplicate(row) => row.into_iter().for_each(|row| request_log.mark_duplicate(row)),
         });
         for sampled_out in self.limit.overdue(now) {
-            let SampledOut { requests, since, peers, flow, record, origin } = sampled_out;
-            let is_elsewhere =
-                !peers.is_process_observation() && !self.interfaces.counts(&flow, false, since);
-            let is_duplicate = is_elsewhere || !self.deduplicator.is_best(peers.point, &flow.endpoints);
+            let SampledOut { requests, since, is_duplicate, peers, flow, record, origin } = sampled_out;
+            let is_duplicate = is_duplicate || !self.deduplicator.is_best(peers.point, &flow.endpoints);
             self.log((&peers, &flow, &record, origin), requests - 1, is_duplicate, since);
         }
     }

@@ -7,7 +7,7 @@
 //! Each row carries a sample weight: the number of requests with the same server, client and outcome that
 //! were sampled out since the previous row. Sums over the log therefore match the metrics. If no row follows
 //! within a second, the last sampled-out request gets one. If that would produce too many rows, clients are
-//! grouped together.
+//! grouped together, and the row's link says so.
 
 use std::net::IpAddr;
 
@@ -37,16 +37,19 @@ struct Group {
     /// Includes the observation point, and whether that is in a tunnel.
     server: (IpAddr, u16, ObservationPoint, bool),
     outcome: (L7Type, ResponseStatus),
+    /// The same requests are captured on each interface that they cross, and only one copy counts.
+    is_duplicate: bool,
     /// Address and PID; `None` matches any client.
     client: Option<(IpAddr, u32)>,
 }
 
 impl Group {
     /// A request's per-client group and its any-client group.
-    fn both(peers: &RowPeers, record: &RequestRecord) -> [Self; 2] {
+    fn both(peers: &RowPeers, record: &RequestRecord, is_duplicate: bool) -> [Self; 2] {
         let server = (peers.server_ip, peers.server_port, peers.point, peers.tunnel.is_some());
         let outcome = (record.l7_type, record.status);
-        [Some((peers.client_ip, peers.client_pid)), None].map(|client| Self { server, outcome, client })
+        let group = |client| Self { server, outcome, is_duplicate, client };
+        [Some((peers.client_ip, peers.client_pid)), None].map(group)
     }
 }
 
@@ -55,6 +58,7 @@ impl Group {
 pub(in crate::aggregate) struct SampledOut {
     pub requests: u32,
     pub since: u64,
+    pub is_duplicate: bool,
     /// The most recent of these requests.
     pub peers: RowPeers,
     pub flow: FlowInfo,
@@ -95,7 +99,8 @@ impl RowSampler {
         self.rows_max = rows_max;
     }
 
-    /// Decides whether a request gets a row and, if so, returns how many sampled-out requests it represents.
+    /// Decides whether a request gets a row. If so, returns its peers and how many sampled-out requests it
+    /// represents.
     /// `now` is in microseconds, and `rank` is the request's sampling rank.
     pub(in crate::aggregate) fn admit(
         &mut self,
@@ -103,21 +108,26 @@ impl RowSampler {
         rank: u32,
         peers: &RowPeers,
         record: &RequestRecord,
-    ) -> Option<u32> {
+        is_duplicate: bool,
+    ) -> Option<(RowPeers, u32)> {
         self.admits(now, rank).then(|| {
-            let groups = Group::both(peers, record);
-            let waiting = groups.iter().filter_map(|group| self.waiting.remove(group));
-            waiting.map(|sampled_out| sampled_out.requests).fold(0, u32::saturating_add)
+            let take = |group| self.waiting.remove(&group).map_or(0, |it| it.requests);
+            let [own, of_any_client] = Group::both(peers, record, is_duplicate).map(take);
+            let peers = if of_any_client > 0 { peers.linked_to_any_client() } else { *peers };
+            (peers, own.saturating_add(of_any_client))
         })
     }
 
     /// Records sampled-out requests.
     pub(in crate::aggregate) fn sample_out(&mut self, mut sampled_out: SampledOut) {
         self.sampled_out += u64::from(sampled_out.requests);
-        let [narrow, wide] = Group::both(&sampled_out.peers, &sampled_out.record);
+        let [narrow, wide] = Group::both(&sampled_out.peers, &sampled_out.record, sampled_out.is_duplicate);
         let has_capacity =
             self.waiting.len() < (GROUPS_MAX / 2).min((self.rows_max / ROWS_PER_GROUP) as usize);
         let group = if has_capacity || self.waiting.contains_key(&narrow) { narrow } else { wide };
+        if group == wide {
+            sampled_out.peers = sampled_out.peers.linked_to_any_client();
+        }
         if let Some(known) = self.waiting.get_mut(&group) {
             sampled_out.requests = sampled_out.requests.saturating_add(known.requests);
             sampled_out.since = known.since;

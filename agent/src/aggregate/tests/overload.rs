@@ -1,5 +1,7 @@
 //! Tests of request rates above the request log's limit.
 
+use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
+
 use super::*;
 
 /// The number of requests that the log rows represent, excluding duplicates.
@@ -85,4 +87,44 @@ fn row_represents_only_its_own_client_and_outcome() {
     let mut last = column(of_table(&chunks, &L7_FLOW_LOG), "sampled_out").split_off(100);
     last.sort_unstable();
     assert_eq!(last, [0, 0, 899]);
+}
+
+#[test]
+fn sampled_requests_that_cross_two_interfaces_count_once_in_the_log() {
+    for interfaces in [[2, 3], [3, 2]] {
+        let copies = |at: u64| {
+            interfaces.map(|interface_index| {
+                let endpoints =
+                    FlowEndpoints { client_port: 1 + (at % 50) as u16, ..flow(0, 1, 80).endpoints };
+                let id = at % 50 * 10 + u64::from(interface_index);
+                let record = request_record(BEGIN + at * 100, "/", ResponseStatus::Normal, Some(100));
+                (FlowInfo { endpoints, interface_index, ..flow(id, 1, 80) }, record)
+            })
+        };
+        let mut emitter = Emitter::new(Config { request_rows_max: 100, ..Config::default() });
+        for at in 0..30_000 {
+            let mut input = Input { records: copies(at).into(), ..Input::default() };
+            emitter.accept(&mut input, BEGIN + at * 100, &Here);
+        }
+        emitter.finish(BEGIN + 10_000_000);
+        let chunks = emitter.take();
+        assert_eq!((totals(&chunks)["application_map.1s"].1, requests_of_log(&chunks)), (30_000, 30_000));
+    }
+}
+
+#[test]
+fn only_rows_that_represent_several_clients_have_the_link_of_any_client() {
+    // Ten clients are kept apart.
+    for (clients, expected) in [(10_u32, 0), (20, 10 * 45)] {
+        let records = (0..50 * clients).map(|at| {
+            let client = 100 + (at % clients) as u8;
+            (flow(client.into(), client, 80), request_record(BEGIN, "/", ResponseStatus::Normal, Some(100)))
+        });
+        let mut input = Input { records: records.collect(), ..Input::default() };
+        let (chunks, _) = run(Config { request_rows_max: 100, ..Config::default() }, &mut input);
+        let [keys, weights] =
+            ["client_key", "sampled_out"].map(|it| column(of_table(&chunks, &L7_FLOW_LOG), it));
+        let merged = keys.iter().zip(weights).filter(|(key, _)| **key == u64::from(ANY_CLIENT_KEY));
+        assert_eq!(merged.map(|(_, weight)| 1 + weight).sum::<u64>(), expected, "{clients} clients");
+    }
 }
