@@ -20,15 +20,27 @@ const ROWS_PER_YIELD: usize = 1_024;
 
 /// Compares whole minutes.
 pub(super) struct Comparer<'a> {
-    pub(super) store: &'a Store,
-    pub(super) range: Range<u32>,
-    pub(super) missing: &'a MissingShards,
+    store: &'a Store,
+    range: Range<u32>,
+    missing: &'a MissingShards,
+    restarts: Restarts,
 }
 
 /// With the number of their table.
 pub(super) type Departures = Vec<(u32, Departure)>;
 
-impl Comparer<'_> {
+impl<'a> Comparer<'a> {
+    pub(super) async fn new(
+        store: &'a Store,
+        range: Range<u32>,
+        missing: &'a MissingShards,
+    ) -> Result<Self, Error> {
+        let comparer = Self { store, range, missing, restarts: Restarts::default() };
+        let mut restarts = Restarts::default();
+        comparer.for_each_row(Restarts::select(&comparer.range), |row| restarts.decode(row)).await?;
+        Ok(Self { restarts, ..comparer })
+    }
+
     pub(super) async fn departures(&self, table: &'static Table) -> Result<Departures, Error> {
         self.choose(table, &self.differences(table).await?).await
     }
@@ -47,18 +59,15 @@ impl Comparer<'_> {
     }
 
     async fn differences(&self, table: &'static Table) -> Result<Vec<Difference>, Error> {
-        let (sql, mut links) = (observations::differences(table, &self.range), vec![]);
+        let (sql, mut links) =
+            (observations::differences(table, &self.range, self.restarts.agents()), vec![]);
         self.for_each_row(sql, |row| links.push(Difference::decode(row))).await?;
         Ok(links)
     }
 
     /// Only one server's observations are in memory at a time.
     async fn choose(&self, table: &'static Table, differences: &[Difference]) -> Result<Departures, Error> {
-        let (comparison, mut restarts) = (Comparison::of(table), Restarts::default());
-        if comparison.bucket_seconds == 1 && differences.iter().any(|it| !it.agrees && it.only_side.is_none())
-        {
-            self.for_each_row(Restarts::select(&self.range), |row| restarts.decode(row)).await?;
-        }
+        let (comparison, restarts) = (Comparison::of(table), &self.restarts);
         let chooser = Chooser { comparison, range: self.range.clone(), restarts };
         let (mut departures, mut undecided) = (vec![], vec![]);
         for links in differences.chunks(ROWS_PER_YIELD) {

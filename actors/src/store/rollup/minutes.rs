@@ -82,7 +82,7 @@ pub(super) async fn compute(
     let (generation, _) = store.next_generation().await?;
     let mut minutes = stored_minutes(store, &revised, &compared, missing).await?;
     let departures =
-        compare(&Comparer { store, range: compared, missing }, &minutes, second_rows_max).await?;
+        compare(&Comparer::new(store, compared, missing).await?, &minutes, second_rows_max).await?;
     minutes.retain(|start, _| revised.contains(start));
     for (table, departure) in departures {
         if let Some(minute) = minutes.get_mut(&departure.minute()) {

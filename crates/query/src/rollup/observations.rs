@@ -21,6 +21,9 @@ use crate::render::counting::{
 pub const RANGE_SECONDS_MAX: u32 = 60 * u64::BITS;
 /// Sides see different packets because of loss and offloading. Flows within this share count as equal.
 const FLOW_DIFFERENCE_MAX: f64 = 0.01;
+/// Sides also agree if at most one request in this many is in question. Otherwise the requests in flight at
+/// the ends of the range would have every busy link compared second by second.
+const REQUESTS_PER_DIFFERENCE: u32 = 1_000;
 
 /// A link whose sides have not observed the same, or another link of its server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,8 +64,6 @@ pub struct Observation {
     /// Whether it may count for services.
     pub is_for_services: bool,
     pub is_answered: bool,
-    /// Whether it may include other clients' traffic.
-    pub is_sampled: bool,
     /// Whether its host forwards the connection.
     pub is_relayed: bool,
 }
@@ -83,7 +84,6 @@ struct Measures {
     failures: String,
     has_failed: String,
     answered: String,
-    is_sampled: &'static str,
 }
 
 impl Difference {
@@ -124,8 +124,7 @@ impl Observation {
             is_for_edges: flag(0),
             is_for_services: flag(1),
             is_answered: flag(2),
-            is_sampled: flag(3),
-            is_relayed: flag(4),
+            is_relayed: flag(3),
         }
     }
 }
@@ -154,7 +153,6 @@ impl Measures {
                 failures: "timeout".to_owned(),
                 has_failed: "timeout > 0".to_owned(),
                 answered: "response > 0".to_owned(),
-                is_sampled: "0",
             },
             "l7_flow_log" => Self {
                 amount: format!("(1 + (l7_type = {})) * (1 + toUInt64(sampled_out))", L7Type::Session as u8),
@@ -165,7 +163,6 @@ impl Measures {
                 ),
                 has_failed: format!("response_status = {}", ResponseStatus::Timeout as u8),
                 answered: format!("l7_type != {}", L7Type::Request as u8),
-                is_sampled: "sampled_out > 0",
             },
             _ => Self {
                 amount: "l4_byte_tx + l4_byte_rx + syn_count + 1".to_owned(),
@@ -173,7 +170,6 @@ impl Measures {
                 failures: "syn_timeout".to_owned(),
                 has_failed: "syn_timeout > 0".to_owned(),
                 answered: "packet_rx > 0".to_owned(),
-                is_sampled: "0",
             },
         }
     }
@@ -189,27 +185,38 @@ pub fn volume(table: &Table) -> &'static str {
 }
 
 /// A statement for the [`Difference`]s in whole minutes and the seconds next to them, ordered by server.
+/// The links of the agents that have `restarted` must agree exactly, because two gaps can cancel out.
 ///
 /// The innermost queries aggregate the table directly, so that each shard and region reduces its own rows.
 /// They compute as little as they can, and their keys fit into 16 bytes, which halves the cost of grouping.
-pub fn differences(table: &'static Table, range: &Range<u32>) -> String {
+pub fn differences(table: &'static Table, range: &Range<u32>, restarted: BTreeSet<u64>) -> String {
     let Measures { amount, checksum, failures, .. } = Measures::of(table);
     let (links, (rows, is_early)) = (Links(table), rows(table, range));
     // Earlier rows wrap around, and are shifted out.
     let minute = format!("intDiv(toUInt32(toUInt32(time) - {}), 60)", range.start);
+    let has_restarted = match restarted.is_empty() || !links.has_requests() {
+        true => "0".to_owned(),
+        false => format!("max(agent_id IN (SELECT {}))", each_of(restarted)),
+    };
     // Most rows in the range are earlier ones. With `WHERE`, ClickHouse would read all their columns.
     let by_point = format!(
         "SELECT {} AS server, client_key AS client, observation_point, {} AS is_indirect, {is_early} AS \
          is_early, sum({amount}) AS total, sum({checksum}) AS hash, sum({failures}) AS failed, \
-         groupBitOr(bitShiftLeft(toUInt64(1), {minute})) AS active, any(server_key) AS point_key \
-         FROM {} PREWHERE {rows} \
+         groupBitOr(bitShiftLeft(toUInt64(1), {minute})) AS active, any(server_key) AS point_key, \
+         {has_restarted} AS restarted FROM {} PREWHERE {rows} \
          GROUP BY server, client, observation_point, is_indirect, is_early",
         links.server(""),
         links.is_indirect(),
         name(table),
     );
     let agree = if links.has_requests() {
-        "totals[1] = totals[2] AND (totals[3] = 0 OR totals[3] = totals[1])".to_owned()
+        // The lower half is the amount. Equal amounts may still be those of different requests.
+        let [client, server, between] = [1, 2, 3].map(|side| format!("toUInt32(totals[{side}])"));
+        format!(
+            "totals[1] = totals[2] AND (totals[3] = 0 OR totals[3] = totals[1]) OR NOT max(restarted) AND \
+             greatest({client}, {server}, {between}) + 2 <= least({client}, {server}) * {}",
+            1.0 + 1.0 / f64::from(REQUESTS_PER_DIFFERENCE)
+        )
     } else {
         format!("arrayMax(totals) <= least(totals[1], totals[2]) * {}", 1.0 + FLOW_DIFFERENCE_MAX)
     };
@@ -272,7 +279,7 @@ pub fn have_same_links(rollup: &Rollup, range: &Range<u32>) -> String {
 /// A statement for the observations of some [`differences`] of a range, ordered by server. It takes up to 42
 /// bytes for each.
 pub fn select(table: &'static Table, range: &Range<u32>, differences: &[Difference]) -> String {
-    let Measures { amount, checksum, failures, has_failed: _, answered, is_sampled } = Measures::of(table);
+    let Measures { amount, checksum, failures, has_failed: _, answered } = Measures::of(table);
     let (links, (rows, is_early)) = (Links(table), rows(table, range));
     let (second, purposes, width) = (links.second(), links.purposes(), Comparison::of(table).bucket_seconds);
     let buckets = |prefix: &str, side: &str, filter: &str| {
@@ -282,7 +289,7 @@ pub fn select(table: &'static Table, range: &Range<u32>, differences: &[Differen
              toUInt64(sum(if({is_early}, {failures}, {amount}))) AS total, \
              toUInt32(sumIf({checksum}, NOT {is_early})) AS hash, toUInt32(sum({failures})) AS failed, \
              toUInt8({side}) AS side, toUInt8({purposes}) AS purposes, \
-             4 * max({answered}) + 8 * max({is_sampled}) + 16 * max(relay_server_key != 0) AS flags, \
+             4 * max({answered}) + 8 * max(relay_server_key != 0) AS flags, \
              min(agent_id) AS agent FROM {} PREWHERE {filter} \
              WHERE {rows} AND {} IN (SELECT link FROM wanted) \
              GROUP BY server, client, bucket, side, purposes",

@@ -32,7 +32,7 @@ use std::{
     ops::Range,
 };
 
-use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
+use metaflow_schema::tables::sides::{ANY_CLIENT_KEY, BOUNDARY_SECONDS};
 
 use super::{
     Side,
@@ -85,12 +85,11 @@ enum SpanKind {
 
 /// Compares the sides in a range of whole minutes.
 #[derive(Debug, Clone)]
-pub struct Chooser {
+pub struct Chooser<'a> {
     pub comparison: Comparison,
     /// Observations outside it may have no counterpart among those that were read.
     pub range: Range<u32>,
-    /// Only for buckets of one second.
-    pub restarts: Restarts,
+    pub restarts: &'a Restarts,
 }
 
 impl Departure {
@@ -109,7 +108,7 @@ impl Departure {
     }
 }
 
-impl Chooser {
+impl Chooser<'_> {
     /// Appends the departures of one server, given all its observations.
     pub fn choose(&self, observations: &[Observation], out: &mut Vec<Departure>) {
         for preferred in [Side::Client, Side::Server] {
@@ -167,7 +166,8 @@ impl Chooser {
     }
 
     fn choose_for_pool(&self, pool: &[&Observation], preferred: Side, out: &mut Vec<Departure>) {
-        let buckets = buckets(pool, preferred);
+        let mut buckets = buckets(pool, preferred);
+        cancel_shared_failures(&mut buckets, self.comparison.bucket_seconds);
         let spans = self.winners(&buckets, &self.restarts.of(pool), preferred);
         let minutes: BTreeSet<_> = pool.iter().map(|it| (it.client, it.second / 60 * 60)).collect();
         let mut depart = |client, winner, seconds: Range<u32>, is_idle| {
@@ -201,8 +201,11 @@ impl Chooser {
             let span;
             (span, rest) = rest.split_at(run.len());
             match (run[0], self.winner(span, preferred)) {
-                (SpanKind::Undecided, winner) => parts.extend(gaps.divide(span, winner)),
-                (SpanKind::Matched | SpanKind::OneSided(_), winner) => parts.push((span, winner)),
+                // Longer buckets would replace more than the gap.
+                (SpanKind::Undecided, winner) if self.comparison.bucket_seconds == 1 => {
+                    parts.extend(gaps.divide(span, winner));
+                }
+                (_, winner) => parts.push((span, winner)),
             }
         }
         let mut spans = Vec::<(Range<u32>, Side)>::new();
@@ -301,7 +304,7 @@ const fn index(side: Side) -> usize {
 fn pools<'a>(observations: impl Iterator<Item = &'a Observation>) -> Vec<Vec<&'a Observation>> {
     let (mut links, mut is_merged) = (BTreeMap::<u32, Vec<&Observation>>::new(), false);
     for observation in observations {
-        is_merged |= observation.is_sampled || observation.client == ANY_CLIENT_KEY;
+        is_merged |= observation.client == ANY_CLIENT_KEY;
         links.entry(observation.client).or_default().push(observation);
     }
     let (mut pools, mut shared) = (vec![], vec![]);
@@ -332,4 +335,19 @@ fn buckets(pool: &[&Observation], preferred: Side) -> Vec<Bucket> {
         bucket.is_relayed |= is_relayed;
     }
     buckets.into_values().collect()
+}
+
+/// Both sides may report a timeout, but in different buckets.
+fn cancel_shared_failures(buckets: &mut [Bucket], bucket_seconds: u32) {
+    let mut rest = buckets;
+    while let Some((bucket, later)) = rest.split_first_mut() {
+        let end = bucket.second.saturating_add(bucket_seconds.max(BOUNDARY_SECONDS));
+        for other in later.iter_mut().take_while(|it| it.second <= end) {
+            if bucket.abandoned.signum() == -other.abandoned.signum() {
+                let shared = bucket.abandoned.signum() * bucket.abandoned.abs().min(other.abandoned.abs());
+                (bucket.abandoned, other.abandoned) = (bucket.abandoned - shared, other.abandoned + shared);
+            }
+        }
+        rest = later;
+    }
 }

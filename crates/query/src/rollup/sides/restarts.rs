@@ -53,6 +53,11 @@ impl Restarts {
         self.insert(agent, end.saturating_sub(seconds)..end);
     }
 
+    /// The IDs of the agents that have any.
+    pub fn agents(&self) -> BTreeSet<u64> {
+        self.0.keys().copied().map(u64::from).collect()
+    }
+
     pub(super) fn insert(&mut self, agent: u32, gap: Range<u32>) {
         self.0.entry(agent).or_default().push(gap.start..gap.end.saturating_add(ATTACH_SECONDS));
     }

@@ -19,7 +19,6 @@ fn request(side: Side, second: u32, id: u32) -> Observation {
         is_for_edges: true,
         is_for_services: true,
         is_answered: true,
-        is_sampled: false,
         is_relayed: false,
     }
 }
@@ -36,7 +35,8 @@ fn departures(observations: &[Observation]) -> Vec<(Range<u32>, bool)> {
 
 fn departures_with(observations: &[Observation], restarts: Restarts) -> Vec<(Range<u32>, bool)> {
     let mut all = vec![];
-    Chooser { comparison: COMPARISON, range: START..START + 300, restarts }.choose(observations, &mut all);
+    Chooser { comparison: COMPARISON, range: START..START + 300, restarts: &restarts }
+        .choose(observations, &mut all);
     all.retain(|it| it.preferred == Side::Server);
     all.iter().map(|it| (it.seconds.start - START..it.seconds.end - START, it.is_idle)).collect()
 }
@@ -62,7 +62,7 @@ fn a_link_with_one_side_departs_for_whole_minutes() {
 #[test]
 fn the_minutes_of_a_link_with_one_side_give_the_same_departures_as_its_observations() {
     let chooser =
-        Chooser { comparison: COMPARISON, range: START + 60..START + 360, restarts: Restarts::default() };
+        Chooser { comparison: COMPARISON, range: START + 60..START + 360, restarts: &Restarts::default() };
     for (side, minutes) in SIDES.into_iter().flat_map(|side| (0..32).map(move |bits| (side, bits))) {
         let seconds = (0..5).filter(|bit| minutes >> bit & 1 == 1).map(|bit| 60 + 74 * bit);
         let observations = Vec::from_iter(seconds.chain([59, 361]).map(|at| request(side, at, at)));
@@ -207,4 +207,14 @@ fn a_restart_of_the_client_does_not_hide_its_timeouts_around_it() {
     let by_client: usize =
         departures_with(&observations, link.restarts()).iter().map(|(it, _)| it.len()).sum();
     assert!((295..=297).contains(&by_client), "{by_client} of 300 seconds");
+}
+
+#[test]
+fn a_timeout_that_both_sides_stamp_in_adjacent_seconds_is_no_reason_to_depart() {
+    let timeout = |side, second| Observation { failures: 1, amount: 1, ..request(side, second, 999) };
+    for (server_second, has_departed) in [(99, false), (101, false), (110, true)] {
+        let mut observations = BusyLink::STEADY.observations();
+        observations.extend([timeout(Side::Client, 100), timeout(Side::Server, server_second)]);
+        assert_eq!(!departures(&observations).is_empty(), has_departed, "{server_second}");
+    }
 }
