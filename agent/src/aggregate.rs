@@ -323,15 +323,15 @@ impl Emitter {
         let FlowEndpoints { client_port, server_port, .. } = flow.endpoints;
         let rank = events::rank(client_port, server_port, record.sequence());
         let is_duplicate = decision == Decision::Duplicate;
-        let admitted = self.limit.admit(now, rank, peers, &record, is_duplicate);
-        if let Some((peers, sampled_out)) = &admitted {
-            let row = self.log((peers, flow, &record, origin), *sampled_out, is_duplicate, now);
+        let sampled_out = self.limit.admit(now, rank, peers, &record, is_duplicate);
+        if let Some(sampled_out) = sampled_out {
+            let row = self.log((peers, flow, &record, origin), sampled_out, is_duplicate, now);
             if let Decision::Defer(deferred) = &mut decision {
                 deferred.row = Some(row);
             }
         }
         self.count(peers, &record, value, decision);
-        if admitted.is_none() {
+        if sampled_out.is_none() {
             let (peers, flow) = (*peers, *flow);
             self.leave_out(SampledOut { requests: 1, since: now, is_duplicate, peers, flow, record, origin });
         }
@@ -351,7 +351,8 @@ impl Emitter {
         self.counters.records += u64::from(requests);
         self.lookups.found(peers, &record);
         let value = ApplicationValue::from_exchanges(exchanges);
-        let part = if requests > 0 { Part::Request(record.sequence()) } else { Part::Response };
+        // Errors or responses without requests belong to requests that this process has counted before.
+        let part = Part::Request(record.sequence());
         let decision = self.deduplicate(peers, flow, exchanges.responses > 0, part, now);
         self.count(peers, &record, value, decision);
         if requests > 0 {

@@ -37,8 +37,9 @@ const PURGE_INTERVAL_US: u64 = 5_000_000;
 const ABANDONED_TTL_US: u64 = 600_000_000;
 /// Sequence numbers further apart than this may belong to different connections with the same ports.
 const SEQUENCE_GAP_MAX: u32 = 1 << 20;
-/// Maximum connections and requests tracked. Beyond these, a request may count twice.
+/// Maximum connections tracked. Beyond this, those that have been idle the longest are forgotten.
 const CONNECTIONS_MAX: usize = 100_000;
+/// Maximum requests tracked. Beyond this, a request may count twice.
 const REQUESTS_MAX: usize = 100_000;
 
 /// The endpoints of a connection, in an order that does not depend on which is the client.
@@ -233,7 +234,7 @@ impl Deduplicator {
         if !self.abandoned.is_empty() && self.abandoned.contains_key(&(side, part.sequence())) {
             return Decision::Duplicate;
         }
-        let (tracked, is_server_process) = (self.best.len(), point == ObservationPoint::ServerProcess);
+        let is_server_process = point == ObservationPoint::ServerProcess;
         match self.best.get_mut(&side) {
             Some(best) => {
                 if source > Source::ResponseOnly {
@@ -247,16 +248,17 @@ impl Deduplicator {
                 let is_old = 2 * SEQUENCE_GAP_MAX..u32::MAX / 2;
                 best.counted.take_if(|(first, _)| is_old.contains(&part.sequence().wrapping_sub(*first)));
                 if best.source <= source {
-                    // Multiplexed requests end in any order.
-                    if best.source < source || best.sequence.wrapping_sub(part.sequence()) >= SEQUENCE_GAP_MAX
-                    {
+                    // Multiplexed requests end in any order, and those that the kernel counts have no number.
+                    let is_later = best.sequence.wrapping_sub(part.sequence()) >= SEQUENCE_GAP_MAX;
+                    if best.source < source || is_later && part.sequence() != 0 {
                         (best.source, best.sequence) = (source, part.sequence());
                     }
                 } else if !matches!(part, Part::Failed(1..)) {
                     return Decision::Duplicate;
                 }
             }
-            None if source > Source::ResponseOnly && tracked < CONNECTIONS_MAX => {
+            None if source > Source::ResponseOnly => {
+                eviction::make_room(&mut self.best, CONNECTIONS_MAX, |best| best.used);
                 self.best.insert(
                     side,
                     Best { source, used: now, sequence: part.sequence(), counted: None, is_server_process },
@@ -523,6 +525,16 @@ mod tests {
         let seen = [(3, Local, Failed(300)), (3, ServerProcess, Failed(300))];
         assert_eq!(points(&seen), [ServerProcess]);
         assert_eq!(points(&[seen[1], seen[0]]), [ServerProcess]);
+    }
+
+    #[test]
+    fn a_timeout_counts_in_packets_after_requests_that_the_kernel_has_counted() {
+        use ObservationPoint::{Server, ServerProcess};
+        for first in [1 << 24, 3 << 30] {
+            let process = [first, 0].map(|sequence| (1, ServerProcess, Part::Request(sequence)));
+            let seen = [&process[..], &[(3, Server, Part::Failed(first + 500))]].concat();
+            assert_eq!(points(&seen), [ServerProcess, ServerProcess, Server], "{first}");
+        }
     }
 
     #[test]

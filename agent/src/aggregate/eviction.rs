@@ -11,6 +11,16 @@ pub(super) fn retain<K: Eq + Hash, V>(map: &mut FxHashMap<K, V>, keep: impl FnMu
     map.shrink_to(2 * map.len());
 }
 
+/// Makes room in a map of `limit` entries by evicting the half that was used least recently. New connections
+/// matter most, because the copies of their first request have yet to arrive.
+pub(super) fn make_room<K: Eq + Hash, V>(map: &mut FxHashMap<K, V>, limit: usize, used: impl Fn(&V) -> u64) {
+    if map.len() >= limit.max(1) {
+        let mut times = Vec::from_iter(map.values().map(&used));
+        let median = *times.select_nth_unstable(map.len() / 2).1;
+        map.retain(|_, entry| used(entry) > median);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -93,12 +93,7 @@ impl RowPeers {
 
     /// Keeps only the server side.
     pub(super) fn server_only(self) -> Self {
-        Self { client_ip: UNSPECIFIED_IP, client_pid: 0, ..self.linked_to_any_client() }
-    }
-
-    /// For a row that also represents other clients' requests, and so is compared with all their rows.
-    pub(super) fn linked_to_any_client(self) -> Self {
-        Self { links: self.links.map(Link::of_any_client), ..self }
+        Self { client_ip: UNSPECIFIED_IP, client_pid: 0, links: self.links.map(Link::of_any_client), ..self }
     }
 
     /// Keeps only the observation point and protocol, for intervals with too many keys even by server.

@@ -33,6 +33,8 @@ pub mod unread {
     pub const UNPROBED_GO: &str = "Go program that cannot be probed";
     /// It counts in profiles, but may lack callers.
     pub const SHALLOW_STACKS: &str = "stack sample unwound only by frame pointers";
+    /// It counts in the metrics, but its interval has so many rows that it lacks its endpoint or more.
+    pub const MERGED_METRICS: &str = "metric update beyond the cardinality limit";
     pub const EXCLUDED_PORTS: &str = "server at a port of capture.excluded_ports";
     pub const EXCLUDED_PROCESSES: &str = "process left out by ebpf.excluded_processes";
     /// The kernel cannot report the traffic of busy host-local servers, and their packets are not captured.

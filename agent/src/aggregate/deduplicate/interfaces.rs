@@ -12,7 +12,7 @@ use crate::network::packet::Tunnel;
 /// How long an idle connection's interface is remembered.
 const IDLE_TTL_US: u64 = 60_000_000;
 const PURGE_INTERVAL_US: u64 = 5_000_000;
-/// Maximum connections tracked. Beyond this, packets may be counted on every interface.
+/// Maximum connections tracked. Beyond this, those that have been idle the longest are forgotten.
 const CONNECTIONS_MAX: usize = 100_000;
 
 /// An interface index, and whether the addresses are post-NAT.
@@ -43,7 +43,8 @@ impl Interfaces {
             }
             return is_first;
         }
-        if is_bidirectional && self.first.len() < CONNECTIONS_MAX {
+        if is_bidirectional {
+            eviction::make_room(&mut self.first, CONNECTIONS_MAX, |(_, used)| *used);
             self.first.insert(connection, (point, now));
         }
         true

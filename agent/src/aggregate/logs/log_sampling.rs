@@ -7,7 +7,7 @@
 //! Each row carries a sample weight: the number of requests with the same server, client and outcome that
 //! were sampled out since the previous row. Sums over the log therefore match the metrics. If no row follows
 //! within a second, the last sampled-out request gets one. If that would produce too many rows, clients are
-//! grouped together, and the row's link says so.
+//! grouped together.
 
 use std::net::IpAddr;
 
@@ -99,8 +99,7 @@ impl RowSampler {
         self.rows_max = rows_max;
     }
 
-    /// Decides whether a request gets a row. If so, returns its peers and how many sampled-out requests it
-    /// represents.
+    /// Decides whether a request gets a row and, if so, returns how many sampled-out requests it represents.
     /// `now` is in microseconds, and `rank` is the request's sampling rank.
     pub(in crate::aggregate) fn admit(
         &mut self,
@@ -109,12 +108,11 @@ impl RowSampler {
         peers: &RowPeers,
         record: &RequestRecord,
         is_duplicate: bool,
-    ) -> Option<(RowPeers, u32)> {
+    ) -> Option<u32> {
         self.admits(now, rank).then(|| {
-            let take = |group| self.waiting.remove(&group).map_or(0, |it| it.requests);
-            let [own, of_any_client] = Group::both(peers, record, is_duplicate).map(take);
-            let peers = if of_any_client > 0 { peers.linked_to_any_client() } else { *peers };
-            (peers, own.saturating_add(of_any_client))
+            let groups = Group::both(peers, record, is_duplicate);
+            let waiting = groups.iter().filter_map(|group| self.waiting.remove(group));
+            waiting.map(|sampled_out| sampled_out.requests).fold(0, u32::saturating_add)
         })
     }
 
@@ -125,9 +123,6 @@ impl RowSampler {
         let has_capacity =
             self.waiting.len() < (GROUPS_MAX / 2).min((self.rows_max / ROWS_PER_GROUP) as usize);
         let group = if has_capacity || self.waiting.contains_key(&narrow) { narrow } else { wide };
-        if group == wide {
-            sampled_out.peers = sampled_out.peers.linked_to_any_client();
-        }
         if let Some(known) = self.waiting.get_mut(&group) {
             sampled_out.requests = sampled_out.requests.saturating_add(known.requests);
             sampled_out.since = known.since;

@@ -1,7 +1,5 @@
 //! Tests of request rates above the request log's limit.
 
-use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
-
 use super::*;
 
 /// The number of requests that the log rows represent, excluding duplicates.
@@ -113,18 +111,38 @@ fn sampled_requests_that_cross_two_interfaces_count_once_in_the_log() {
 }
 
 #[test]
-fn only_rows_that_represent_several_clients_have_the_link_of_any_client() {
-    // Ten clients are kept apart.
-    for (clients, expected) in [(10_u32, 0), (20, 10 * 45)] {
-        let records = (0..50 * clients).map(|at| {
-            let client = 100 + (at % clients) as u8;
-            (flow(client.into(), client, 80), request_record(BEGIN, "/", ResponseStatus::Normal, Some(100)))
-        });
-        let mut input = Input { records: records.collect(), ..Input::default() };
-        let (chunks, _) = run(Config { request_rows_max: 100, ..Config::default() }, &mut input);
-        let [keys, weights] =
-            ["client_key", "sampled_out"].map(|it| column(of_table(&chunks, &L7_FLOW_LOG), it));
-        let merged = keys.iter().zip(weights).filter(|(key, _)| **key == u64::from(ANY_CLIENT_KEY));
-        assert_eq!(merged.map(|(_, weight)| 1 + weight).sum::<u64>(), expected, "{clients} clients");
+fn errors_that_the_kernel_counted_for_a_server_at_its_client_are_in_the_metrics() {
+    let call = |counted| {
+        let record = request_record(BEGIN, "/", ResponseStatus::Normal, Some(100));
+        call_of(flow(1, 1, 80), ObservationPoint::ServerProcess, record, Some(counted))
+    };
+    let exchanges = RequestSums { requests: 90, responses: 90, ..RequestSums::default() };
+    let errors = RequestSums { server_errors: 4, ..RequestSums::default() };
+    let mut input = Input { calls: vec![call(exchanges), call(errors)], ..Default::default() };
+    let (chunks, _) = run(Config { sees_processes: true, ..Config::default() }, &mut input);
+    let application = of_table(&chunks, &APPLICATION_MAP_1S);
+    assert_eq!(["request", "server_error"].map(|name| column(application, name)), [[90], [4]]);
+}
+
+/// More than the agent remembers at a time.
+#[test]
+fn requests_on_many_new_connections_count_once() {
+    const CONNECTIONS: u64 = 150_000;
+    let mut emitter =
+        Emitter::new(Config { sees_processes: true, request_rows_max: 100, ..Config::default() });
+    for at in 0..CONNECTIONS {
+        let (now, own) = (BEGIN + at * 200, flow(2 * at, 1, 80 + (at >> 16) as u16));
+        let own = FlowInfo { endpoints: FlowEndpoints { client_port: at as u16, ..own.endpoints }, ..own };
+        let copy = FlowInfo { interface_index: 3, flow_id: 2 * at + 1, ..own };
+        let seen = || request_record(now, "/", ResponseStatus::Normal, Some(100));
+        // Every other one is also observed in its process.
+        let call = (at % 2 == 0).then(|| call_of(own, ObservationPoint::ServerProcess, seen(), None));
+        let records = vec![(own, seen()), (copy, seen())];
+        emitter.accept(&mut Input { records, calls: Vec::from_iter(call), ..Input::default() }, now, &Here);
+        if at % 1_000 == 0 {
+            emitter.tick(now, now);
+        }
     }
+    emitter.finish(BEGIN + 100_000_000);
+    assert_eq!(totals(&emitter.take())["application_map.1s"].1, CONNECTIONS);
 }

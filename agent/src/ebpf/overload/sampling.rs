@@ -84,7 +84,7 @@ pub(crate) struct SocketSampling {
     long_polls: bool,
     /// Time since the last reported request, while the socket is sampled.
     quiet: Duration,
-    /// The last reported request, while the socket is sampled.
+    /// The last reported request while the socket is sampled, and one of a busy socket before that.
     last: Option<BoxedRequestRecord>,
 }
 
@@ -188,7 +188,8 @@ impl SocketSampling {
         self.long_polls |= records.iter().any(|record| record.waiting_duration.is_some());
         self.reported = self.reported.saturating_add(records.len() as u32);
         self.pipeline.requests = self.pipeline.requests.saturating_add(records.len() as u32);
-        if self.is_on() {
+        // The first requests after sampling starts are counted before any is reported.
+        if self.is_on() || self.last.is_none() && self.reported >= BUSY_REQUESTS_PER_S / 2 {
             self.last = records.last().cloned().or_else(|| self.last.take());
         }
     }

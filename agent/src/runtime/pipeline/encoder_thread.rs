@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use metaflow_protocols::unread;
 use metaflow_schema::tables::process::{AGENT_CRASH, AGENT_RESTART};
 use metaflow_wire::{BATCH_BYTES_MAX, COLUMNS_BYTES_MAX, encode_batch};
 use tokio::sync::watch;
@@ -61,6 +62,7 @@ pub struct BatchEncoder {
     flushed: Instant,
     is_failing: bool,
     dropped_request_rows: u64,
+    collapsed_updates: u64,
     checkpoint: Option<Checkpoint>,
     /// The second by which capture was running, once the first chunk has arrived.
     started: Option<u32>,
@@ -93,6 +95,7 @@ impl BatchEncoder {
             flushed: Instant::now(),
             is_failing: false,
             dropped_request_rows: 0,
+            collapsed_updates: 0,
         }
     }
 
@@ -227,6 +230,8 @@ impl BatchEncoder {
         self.metrics.sessions.store(counters.records, Ordering::Relaxed);
         self.metrics.record_loss(reason::REQUEST_ROWS, counters.sampled_out - self.dropped_request_rows);
         self.dropped_request_rows = counters.sampled_out;
+        self.metrics.count_unparsed(unread::MERGED_METRICS, counters.collapsed - self.collapsed_updates);
+        self.collapsed_updates = counters.collapsed;
     }
 
     fn flush(&mut self) {

@@ -235,6 +235,16 @@ fn idle_connection_stops_being_sampled() {
 }
 
 #[test]
+fn requests_that_are_counted_before_the_first_sample_have_an_endpoint() {
+    let mut host = busy();
+    host.sockets.sample(100, SECOND);
+    host.calls.clear();
+    let counts = Counts { requests: 70, responses: 70, ..Counts::default() };
+    host.event(Event::Counted { time: host.now, socket: 101, counts, error: [0; 8] });
+    assert_eq!(host.call().record.texts.request_resource(), "/a");
+}
+
+#[test]
 fn counted_requests_copy_the_last_one_and_leave_no_gap() {
     let mut host = busy();
     host.sockets.sample(100, SECOND);
