@@ -118,11 +118,7 @@ fn cases() -> Vec<(&'static str, Vec<Observation>, u32)> {
         ("a sampled client", vec![sampled(observed(Client, 10, 7)), observed(Server, 10, 7)], 7),
         (
             "a sampled server",
-            vec![
-                observed(Client, 10, 7),
-                from(6, observed(Client, 10, 2)),
-                from(ANY_CLIENT_KEY, sampled(observed(Server, 10, 9))),
-            ],
+            vec![observed(Client, 10, 7), from(6, observed(Client, 10, 2)), sampled(observed(Server, 10, 9))],
             9,
         ),
         (
@@ -227,7 +223,10 @@ async fn insert(store: &Store, servers: &[(u64, Vec<Observation>)]) {
             "ARRAY JOIN range(if(sampled = 1, 1, n)) AS each",
         ),
     ] {
-        let select = format!("SELECT {values}, {shared}, server_port FROM flow_log.observed {each}");
+        // Only the request log is sampled. Other tables merge clients under ANY_CLIENT_KEY.
+        let client = if each.is_empty() { " if(sampled = 1, 1, client_key)" } else { " client_key" };
+        let selected = shared.replace(" client_key", client);
+        let select = format!("SELECT {values}, {selected}, server_port FROM flow_log.observed {each}");
         let insert = format!("INSERT INTO {table} (time, {columns}, {shared}, auto_service_id_1) {select}");
         store.rows(&insert).await.unwrap();
     }
@@ -238,7 +237,7 @@ async fn every_table_counts_each_request_once() {
     let mut cases = [cases(), timing_cases()].concat();
     count_in_every_table(cases.clone()).await;
     // Without merged clients, the per-minute rows also show which links of the per-second rows differ.
-    cases.retain(|(_, rows, _)| rows.iter().all(|one| one.client != ANY_CLIENT_KEY));
+    cases.retain(|(_, rows, _)| rows.iter().all(|one| one.client != ANY_CLIENT_KEY && !one.is_sampled));
     count_in_every_table(cases).await;
 }
 
@@ -363,11 +362,11 @@ async fn services_use_the_servers_figures_and_edges_the_clients() {
         [Observation { timed_out: true, ..observed(Client, second, 1) }, observed(Server, second + 60, 1)]
     };
     let chronic = (0..3_600).step_by(60).flat_map(slow).collect();
-    insert(
-        &store,
-        &[(1, both), (2, restarts.concat()), (3, hung), (4, boundary), (5, with_handshakes), (6, chronic)],
-    )
-    .await;
+    // The client's figures count from 200 seconds on, which is half of the time.
+    let timeout = Observation { timed_out: true, ..observed(Client, 320, 1) };
+    let incident = [steady(Client, 0..400), steady(Server, 0..400), vec![timeout]].concat();
+    let servers = [both, restarts.concat(), hung, boundary, with_handshakes, chronic, incident];
+    insert(&store, &(1..).zip(servers).collect::<Vec<_>>()).await;
     roll_up(&store, NEW_YEAR).await;
     let split = format!("time >= {}", START + 60);
     for table in ["application_map.1s", "application_map.1m", "requests"] {
@@ -386,11 +385,15 @@ async fn services_use_the_servers_figures_and_edges_the_clients() {
             ("Sum(request), Sum(timeout)", 3, "", "6 5"),
             ("Sum(request)", 5, "", "9"),
             ("Sum(request), Sum(timeout)", 6, "", "60 60"),
+            // Latencies around a timeout are not left out.
+            ("Sum(request), round(Avg(rrt))", 7, "", "4001 2000"),
         ] {
             let filter = format!("time >= {START} AND server_port = {port} {rest}");
             let query = format!("SELECT {columns} FROM {table} WHERE {filter}");
             assert_eq!(query_result(&store, &query).await.concat().join(" "), expected, "{query}");
         }
+        let of_all = format!("SELECT Avg(rrt) FROM {table} WHERE time >= {START}");
+        assert_eq!(query_result(&store, &of_all).await, [["1000"]], "{of_all}");
     }
     engine.stop().await;
 }

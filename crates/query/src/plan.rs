@@ -63,6 +63,8 @@ struct Planner<'a> {
     grouped: bool,
     /// The side whose rows count, or `None` if all do.
     preferred: Option<Side>,
+    /// See [`counting::names_servers`]. Only set together with `preferred`.
+    names_servers: bool,
     is_distributed: bool,
     needs: parts::Needs,
     /// The result columns planned so far.
@@ -145,7 +147,7 @@ fn plan(
     let range = range::bounds(filters.iter().copied(), clock);
     let plan_table = |table: &'static Table| {
         let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
-        let plan_for = |preferred| {
+        let plan_for = |preferred, names_servers| {
             let budget = statement_budget.clone();
             let mut registry = Registry::default();
             registry.is_distributed = request.is_distributed;
@@ -162,6 +164,7 @@ fn plan(
                 registry,
                 grouped: selection.is_grouped(),
                 preferred,
+                names_servers,
                 is_distributed: request.is_distributed,
                 needs: parts::Needs::default(),
                 outputs: vec![],
@@ -169,9 +172,9 @@ fn plan(
             planner.plan(&filters).map(|(plan, notes)| (plan, budget, notes))
         };
         // The side depends on the columns that the query uses, which are only known after planning.
-        let (mut plan, mut budget, mut notes) = plan_for(None)?;
+        let (mut plan, mut budget, mut notes) = plan_for(None, false)?;
         if let Some(side) = counting::preferred_side(source.family, &plan, is_aggregated) {
-            (plan, budget, notes) = plan_for(Some(side))?;
+            (plan, budget, notes) = plan_for(Some(side), counting::names_servers(source.family, &plan))?;
         }
         let of_table = [widened.flatten(), source.note(range, width.is_some(), table)];
         Ok::<_, Error>((plan, budget, Vec::from_iter(of_table.into_iter().flatten().chain(notes))))

@@ -4,7 +4,6 @@ use metaflow_actors::store::Store;
 use metaflow_query::{StoreState, rollup::Progress};
 use metaflow_schema::enums::L7Protocol;
 use metaflow_schema::enums::ObservationPoint::{Client, Server};
-use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
 
 use super::{Observation, START, cases, delayed, insert, observed, steady, timing_cases};
 use crate::kit::{self, planned, query_result, roll_up, roll_up_large};
@@ -103,7 +102,7 @@ async fn a_large_fleet_continues_the_sides_of_its_last_closed_minute() {
     let handshake = |one| Observation { protocol: L7Protocol::Tls, ..one };
     let late = Observation { id: 50, ..from(6, Server, 70) };
     let burst = observed(Client, 70, 7);
-    let merged = Observation { client: ANY_CLIENT_KEY, is_sampled: true, ..observed(Server, 70, 7) };
+    let merged = Observation { client: 6, is_sampled: true, ..observed(Server, 70, 7) };
     // Each has its requests up to 90 seconds, and those that its service and its edges show at once.
     let servers = [
         // Browsers come and go, while an observed client has requests in flight at the end of the minute.

@@ -16,7 +16,7 @@ use metaflow_schema::{
 use super::{
     Planner,
     filter::Subjects as _,
-    metric::TableMetric,
+    metric::{TableMetric, positive},
     peers::or_nameable,
     range::{END, Range},
     spans::{SpanPlan, SpanPlanner},
@@ -87,6 +87,15 @@ pub(super) fn preferred_side(family: &LogicalTable, plan: &Plan, is_aggregated: 
     let counts_once =
         family.is_requests || is_aggregated && Rollup::of(plan.table).is_some() && !names_observations(plan);
     counts_once.then(|| if used.iter().any(is_client_tag) { Side::Client } else { Side::Server })
+}
+
+/// Whether a plan selects some servers or groups by them, instead of aggregating all.
+pub(super) fn names_servers(family: &LogicalTable, plan: &Plan) -> bool {
+    let terms = plan.filter.as_ref().map(Sql::terms).unwrap_or_default();
+    let selected = terms.into_iter().filter(|term| !is_exclusion(term));
+    let is_server_tag = |name| family.tables[0].columns().iter().any(|it| it.side == "_1" && it.name == name);
+    let mut used = plan.registry.keys.iter().chain(selected).flat_map(columns);
+    used.any(|name| name == "server_port" || is_server_tag(name))
 }
 
 /// A note for a total over a log, which is a common way to count everything twice.
@@ -363,23 +372,42 @@ impl Planner<'_> {
     }
 
     /// Plans an aggregate. The sides' latencies differ by the network's, so a statistic of a latency uses the
-    /// preferred side's rows, and the others only in groups without any.
+    /// preferred side's rows, and the others only in groups without any. Around their timeouts, clients' rows
+    /// replace the server's. A group with such timeouts uses all rows, or it would leave out the slow ones.
+    /// A total of all servers does not, because one timeout would add those that have no agent.
     pub(super) fn aggregate_one_side(
         &mut self,
         function: &Function,
         filter: Option<&Predicate>,
-        plan: impl FnOnce(&mut Self) -> Result<Output, Error>,
+        plan: impl Fn(&mut Self) -> Result<Output, Error>,
     ) -> Result<Output, Error> {
         let filter = filter.map(|filter| self.scope().condition(filter)).transpose()?;
         self.require(function);
         self.needs.conditions.extend(filter.clone());
         let (preferred, has_latency) = self.preferred.zip(self.has_latency(function)).unzip();
         let terms = Vec::from_iter(has_latency.into_iter().chain(filter));
-        self.registry.condition = (!terms.is_empty()).then(|| Sql::all(terms));
-        self.registry.preferred_rows = preferred.map(Side::rows);
-        let output = plan(self);
+        let condition = (!terms.is_empty()).then(|| Sql::all(terms));
+        let output = self.with_rows(condition.clone(), preferred, &plan)?;
+        let may_mix = preferred == Some(Side::Server) && self.names_servers;
+        let timeouts = self.family.metric("timeout").filter(|_| may_mix);
+        let timeouts = timeouts.map(|metric| TableMetric { metric, family: self.family, table: self.table });
+        let sum = |this: &mut Self| timeouts?.sum(&mut this.registry);
+        let Some(timeouts) = self.with_rows(Some(Side::Client.rows()), None, sum) else { return Ok(output) };
+        let of_all_rows = self.with_rows(condition, None, &plan)?.sql;
+        Ok(Output { sql: Sql::Call("if", vec![positive(timeouts), of_all_rows, output.sql]), ..output })
+    }
+
+    /// Plans aggregates of the rows that satisfy a condition, and of those only one side's if it has any.
+    fn with_rows<T>(
+        &mut self,
+        condition: Option<Sql>,
+        side: Option<Side>,
+        plan: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        (self.registry.condition, self.registry.preferred_rows) = (condition, side.map(Side::rows));
+        let planned = plan(self);
         (self.registry.condition, self.registry.preferred_rows) = (None, None);
-        output
+        planned
     }
 
     /// If the function is a statistic of a latency, the condition that a row has that latency.

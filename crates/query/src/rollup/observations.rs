@@ -21,11 +21,13 @@ use crate::render::counting::{
 pub const RANGE_SECONDS_MAX: u32 = 60 * u64::BITS;
 /// Sides see different packets because of loss and offloading. Flows within this share count as equal.
 const FLOW_DIFFERENCE_MAX: f64 = 0.01;
-/// Sides also agree if at most one request in this many is in question. Otherwise the requests in flight at
-/// the ends of the range would have every busy link compared second by second.
-const REQUESTS_PER_DIFFERENCE: u32 = 1_000;
+/// Sides also agree if they differ by fewer requests than a link has in this time. Otherwise the requests in
+/// flight at the ends of the range would have every busy link compared second by second.
+const IN_FLIGHT_SECONDS: f64 = 0.3;
+/// The usual length of a range. A shorter one allows no greater share of its requests.
+const USUAL_RANGE_SECONDS: usize = 300;
 
-/// A link whose sides have not observed the same, or another link of its server.
+/// A link whose sides have not observed about the same, or another link of its server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Difference {
     pub server: u64,
@@ -64,6 +66,8 @@ pub struct Observation {
     /// Whether it may count for services.
     pub is_for_services: bool,
     pub is_answered: bool,
+    /// Whether it may include other clients' traffic.
+    pub is_sampled: bool,
     /// Whether its host forwards the connection.
     pub is_relayed: bool,
 }
@@ -84,6 +88,7 @@ struct Measures {
     failures: String,
     has_failed: String,
     answered: String,
+    is_sampled: &'static str,
 }
 
 impl Difference {
@@ -124,7 +129,8 @@ impl Observation {
             is_for_edges: flag(0),
             is_for_services: flag(1),
             is_answered: flag(2),
-            is_relayed: flag(3),
+            is_sampled: flag(3),
+            is_relayed: flag(4),
         }
     }
 }
@@ -153,6 +159,7 @@ impl Measures {
                 failures: "timeout".to_owned(),
                 has_failed: "timeout > 0".to_owned(),
                 answered: "response > 0".to_owned(),
+                is_sampled: "0",
             },
             "l7_flow_log" => Self {
                 amount: format!("(1 + (l7_type = {})) * (1 + toUInt64(sampled_out))", L7Type::Session as u8),
@@ -163,6 +170,7 @@ impl Measures {
                 ),
                 has_failed: format!("response_status = {}", ResponseStatus::Timeout as u8),
                 answered: format!("l7_type != {}", L7Type::Request as u8),
+                is_sampled: "sampled_out > 0",
             },
             _ => Self {
                 amount: "l4_byte_tx + l4_byte_rx + syn_count + 1".to_owned(),
@@ -170,6 +178,7 @@ impl Measures {
                 failures: "syn_timeout".to_owned(),
                 has_failed: "syn_timeout > 0".to_owned(),
                 answered: "packet_rx > 0".to_owned(),
+                is_sampled: "0",
             },
         }
     }
@@ -215,7 +224,7 @@ pub fn differences(table: &'static Table, range: &Range<u32>, restarted: BTreeSe
         format!(
             "totals[1] = totals[2] AND (totals[3] = 0 OR totals[3] = totals[1]) OR NOT max(restarted) AND \
              greatest({client}, {server}, {between}) + 2 <= least({client}, {server}) * {}",
-            1.0 + 1.0 / f64::from(REQUESTS_PER_DIFFERENCE)
+            1.0 + IN_FLIGHT_SECONDS / range.len().max(USUAL_RANGE_SECONDS) as f64
         )
     } else {
         format!("arrayMax(totals) <= least(totals[1], totals[2]) * {}", 1.0 + FLOW_DIFFERENCE_MAX)
@@ -279,7 +288,7 @@ pub fn have_same_links(rollup: &Rollup, range: &Range<u32>) -> String {
 /// A statement for the observations of some [`differences`] of a range, ordered by server. It takes up to 42
 /// bytes for each.
 pub fn select(table: &'static Table, range: &Range<u32>, differences: &[Difference]) -> String {
-    let Measures { amount, checksum, failures, has_failed: _, answered } = Measures::of(table);
+    let Measures { amount, checksum, failures, has_failed: _, answered, is_sampled } = Measures::of(table);
     let (links, (rows, is_early)) = (Links(table), rows(table, range));
     let (second, purposes, width) = (links.second(), links.purposes(), Comparison::of(table).bucket_seconds);
     let buckets = |prefix: &str, side: &str, filter: &str| {
@@ -289,7 +298,7 @@ pub fn select(table: &'static Table, range: &Range<u32>, differences: &[Differen
              toUInt64(sum(if({is_early}, {failures}, {amount}))) AS total, \
              toUInt32(sumIf({checksum}, NOT {is_early})) AS hash, toUInt32(sum({failures})) AS failed, \
              toUInt8({side}) AS side, toUInt8({purposes}) AS purposes, \
-             4 * max({answered}) + 8 * max(relay_server_key != 0) AS flags, \
+             4 * max({answered}) + 8 * max({is_sampled}) + 16 * max(relay_server_key != 0) AS flags, \
              min(agent_id) AS agent FROM {} PREWHERE {filter} \
              WHERE {rows} AND {} IN (SELECT link FROM wanted) \
              GROUP BY server, client, bucket, side, purposes",

@@ -302,16 +302,21 @@ const fn index(side: Side) -> usize {
 /// Groups a server's observations into those that are compared with each other. A client that both sides know
 /// is a pool of its own, as is one that never reached the server.
 fn pools<'a>(observations: impl Iterator<Item = &'a Observation>) -> Vec<Vec<&'a Observation>> {
-    let (mut links, mut is_merged) = (BTreeMap::<u32, Vec<&Observation>>::new(), false);
+    let (mut links, mut is_sampled) = (BTreeMap::<u32, Vec<&Observation>>::new(), false);
     for observation in observations {
-        is_merged |= observation.client == ANY_CLIENT_KEY;
+        is_sampled |= observation.is_sampled;
         links.entry(observation.client).or_default().push(observation);
     }
-    let (mut pools, mut shared) = (vec![], vec![]);
+    let (mut pools, mut shared, has_any_client) = (vec![], vec![], links.contains_key(&ANY_CLIENT_KEY));
     for link in links.into_values() {
         let has = |holds: fn(&Observation) -> bool| link.iter().any(|it| holds(it));
         let is_known = has(|it| it.side == Side::Client) && has(|it| it.side == Side::Server);
         let is_unanswered = has(|it| it.failures > 0) && !has(|it| it.is_answered);
+        let total =
+            |side| link.iter().filter(|it| it.side == side).map(|it| u128::from(it.amount)).sum::<u128>();
+        let [client, server] = [Side::Client, Side::Server].map(total);
+        // Sample weights may include other clients' requests, but hardly any if the sides are within 1 %.
+        let is_merged = has_any_client || is_sampled && client.abs_diff(server) > client / 100;
         if has(|it| it.is_relayed) || !is_merged && (is_known || is_unanswered) {
             pools.push(link);
         } else {

@@ -80,17 +80,20 @@ impl Gaps {
             Side::Server if may_fill => Side::Client,
             _ => return vec![(span, winner)],
         };
-        let is_missing = |bucket: &Bucket| {
-            amount(bucket, other) >= BUSY_AMOUNT_MIN
-                && amount(bucket, other) / 2 > amount(bucket, winner)
-                && self.0.iter().any(|(side, gap)| *side == winner && gap.contains(&bucket.second))
+        let around = |at: usize| at.saturating_sub(1)..span.len().min(at + 2);
+        let total =
+            |range: Range<usize>, side| span[range].iter().map(|it| u128::from(amount(it, side))).sum();
+        let surplus =
+            |range: Range<usize>| u128::saturating_sub(total(range.clone(), other), total(range, winner));
+        // Sampled requests may be reported a second late, so the adjacent seconds must not make up for it.
+        let is_missing = |at: usize| {
+            let expected = amount(&span[at], other);
+            expected >= BUSY_AMOUNT_MIN
+                && surplus(at..at + 1).min(surplus(around(at))) > u128::from(expected / 2)
+                && self.0.iter().any(|(side, gap)| *side == winner && gap.contains(&span[at].second))
         };
         // A gap starts and ends within a second.
-        let side_at = |at: usize| {
-            let around = &span[at.saturating_sub(1)..span.len().min(at + 2)];
-            let has_more = amount(&span[at], other) > amount(&span[at], winner);
-            if has_more && around.iter().any(is_missing) { other } else { winner }
-        };
+        let side_at = |at| if surplus(at..at + 1) > 0 && around(at).any(is_missing) { other } else { winner };
         let (sides, mut rest) = (Vec::from_iter((0..span.len()).map(side_at)), span);
         let part = |run: &[Side]| {
             let part;

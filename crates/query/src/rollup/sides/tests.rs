@@ -19,6 +19,7 @@ fn request(side: Side, second: u32, id: u32) -> Observation {
         is_for_edges: true,
         is_for_services: true,
         is_answered: true,
+        is_sampled: false,
         is_relayed: false,
     }
 }
@@ -217,4 +218,16 @@ fn a_timeout_that_both_sides_stamp_in_adjacent_seconds_is_no_reason_to_depart() 
         observations.extend([timeout(Side::Client, 100), timeout(Side::Server, server_second)]);
         assert_eq!(!departures(&observations).is_empty(), has_departed, "{server_second}");
     }
+}
+
+#[test]
+fn sample_weights_that_arrive_late_are_no_gap() {
+    let link = BusyLink { server_gap: 100_300..103_200, ..BusyLink::STEADY };
+    let delay = |it: Observation| {
+        let is_late = it.side == Side::Server && it.second == START + 106;
+        Observation { second: it.second + u32::from(is_late), ..it }
+    };
+    let observations = Vec::from_iter(link.observations().into_iter().map(delay));
+    let expected = departures_with(&link.observations(), link.restarts());
+    assert_eq!(departures_with(&observations, link.restarts()), expected);
 }
