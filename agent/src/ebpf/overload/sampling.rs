@@ -84,7 +84,7 @@ pub(crate) struct SocketSampling {
     long_polls: bool,
     /// Time since the last reported request, while the socket is sampled.
     quiet: Duration,
-    /// The last reported request while the socket is sampled, and one of a busy socket before that.
+    /// The last reported request while the socket is sampled, and a recent one if it is only busy.
     last: Option<BoxedRequestRecord>,
 }
 
@@ -186,10 +186,12 @@ impl SocketSampling {
     fn reported(&mut self, epoch: u32, records: &[BoxedRequestRecord]) {
         self.begin(epoch);
         self.long_polls |= records.iter().any(|record| record.waiting_duration.is_some());
+        let was_busy = self.reported >= BUSY_REQUESTS_PER_S / 2;
         self.reported = self.reported.saturating_add(records.len() as u32);
         self.pipeline.requests = self.pipeline.requests.saturating_add(records.len() as u32);
-        // The first requests after sampling starts are counted before any is reported.
-        if self.is_on() || self.last.is_none() && self.reported >= BUSY_REQUESTS_PER_S / 2 {
+        // The first requests after sampling starts are counted before any is reported. For those, one copy
+        // per evaluation is enough.
+        if self.is_on() || !was_busy && self.reported >= BUSY_REQUESTS_PER_S / 2 {
             self.last = records.last().cloned().or_else(|| self.last.take());
         }
     }
