@@ -353,8 +353,8 @@ fn a_busy_link_is_counted_within_one_percent_in_a_rolling_restart_as_root() -> R
         // Waits until nginx has served this many more requests, or all.
         let serve = |more: u32| {
             format!(
-                "n=$(($(wc -l <access.log) + {more})); \
-                 until [ $(wc -l <access.log) -ge $((n < {SENT} ? n : {SENT})) ]; do sleep 0.1; done"
+                "timeout 120 sh -c 'n=$(($(wc -l <access.log) + {more})); \
+                 until [ $(wc -l <access.log) -ge $((n < {SENT} ? n : {SENT})) ]; do sleep 0.1; done'"
             )
         };
         for host in [0, 2] {

@@ -19,7 +19,7 @@
 //! * A server may finish a request minutes after its client gave up. Around timeouts that only the client
 //!   saw, the client is preferred and the timeline is not cut.
 //! * NAT that no agent sees changes the client address. A server's clients that only one side knows are
-//!   therefore compared as one pool, as are all its clients if a row merges several.
+//!   therefore compared as one pool, as are its other clients if a row may merge several.
 //! * A host that forwards a connection is between its client and server. It also acts as the preferred client
 //!   of the link that it forwards to, so that the rows of that link do not count again.
 
@@ -115,7 +115,7 @@ impl Chooser<'_> {
             let is_eligible = |it: &&Observation| {
                 if preferred == Side::Client { it.is_for_edges } else { it.is_for_services }
             };
-            for pool in pools(observations.iter().filter(is_eligible)) {
+            for pool in pools(observations.iter().filter(is_eligible), preferred) {
                 if pool.iter().any(|it| it.side != preferred || it.is_relayed || it.failures > 0) {
                     self.choose_for_pool(&pool, preferred, out);
                 }
@@ -301,7 +301,10 @@ const fn index(side: Side) -> usize {
 
 /// Groups a server's observations into those that are compared with each other. A client that both sides know
 /// is a pool of its own, as is one that never reached the server.
-fn pools<'a>(observations: impl Iterator<Item = &'a Observation>) -> Vec<Vec<&'a Observation>> {
+fn pools<'a>(
+    observations: impl Iterator<Item = &'a Observation>,
+    preferred: Side,
+) -> Vec<Vec<&'a Observation>> {
     let (mut links, mut is_sampled) = (BTreeMap::<u32, Vec<&Observation>>::new(), false);
     for observation in observations {
         is_sampled |= observation.is_sampled;
@@ -315,8 +318,11 @@ fn pools<'a>(observations: impl Iterator<Item = &'a Observation>) -> Vec<Vec<&'a
         let total =
             |side| link.iter().filter(|it| it.side == side).map(|it| u128::from(it.amount)).sum::<u128>();
         let [client, server] = [Side::Client, Side::Server].map(total);
-        // Sample weights may include other clients' requests, but hardly any if the sides are within 1 %.
-        let is_merged = has_any_client || is_sampled && client.abs_diff(server) > client / 100;
+        // Sample weights may include other clients' requests, but hardly any if the sides are within 1 %. A
+        // pool would hide rare callers from edges. For services, the open minutes must not continue one
+        // link's departure to its client for the whole server.
+        let is_even = preferred == Side::Client && client.abs_diff(server) <= client / 100;
+        let is_merged = has_any_client || is_sampled && !is_even;
         if has(|it| it.is_relayed) || !is_merged && (is_known || is_unanswered) {
             pools.push(link);
         } else {
