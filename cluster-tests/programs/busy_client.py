@@ -1,9 +1,10 @@
-"""Sends 200 HTTP requests on each of 30 connections. Random pauses keep the connections out of step.
+"""Sends HTTP requests on 30 connections until the file `stop` exists. Random pauses keep them out of step.
 
 Usage: busy_client.py SERVER
 """
 
 import http.client
+import os
 import random
 import sys
 import time
@@ -14,7 +15,7 @@ CONNECTIONS = 30
 
 def send(server):
     connection = http.client.HTTPConnection(server)
-    for _ in range(200):
+    while not os.path.exists("stop"):
         time.sleep(random.uniform(0, 0.05))
         connection.request("GET", "/orders")
         connection.getresponse().read()

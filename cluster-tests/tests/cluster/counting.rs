@@ -340,7 +340,8 @@ fn list_chart_and_csv_agree_with_nginx_through_a_rolling_restart_as_root() -> Re
 
 #[test]
 fn a_busy_link_is_counted_within_one_percent_in_a_rolling_restart_as_root() -> Result<()> {
-    const SENT: u32 = 6_001;
+    // Each gap can be off by the requests in flight, which are at most one on each of 30 connections.
+    const ERROR_MAX: u32 = 60;
     run_with_nodes(1, HOSTS, async |mut fleet| {
         let link = fleet.network.move_behind_link(&[HOSTS[2].to_owned()])?;
         // The client then stamps a request 100 ms after the server, so that some are always in between.
@@ -350,11 +351,12 @@ fn a_busy_link_is_counted_within_one_percent_in_a_rolling_restart_as_root() -> R
         fleet.hosts[0].run(&format!("{CURL} http://{server}/ready"))?;
         let client = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/busy_client.py");
         fleet.hosts[0].spawn(&format!("/usr/bin/python3 {client} {server}"))?;
-        // Waits until nginx has served this many more requests, or all.
+        fleet.hosts[0].run("client=$!")?;
+        // Waits until nginx has served this many more requests.
         let serve = |more: u32| {
             format!(
                 "timeout 120 sh -c 'n=$(($(wc -l <access.log) + {more})); \
-                 until [ $(wc -l <access.log) -ge $((n < {SENT} ? n : {SENT})) ]; do sleep 0.1; done'"
+                 until [ $(wc -l <access.log) -ge $n ]; do sleep 0.1; done'"
             )
         };
         for host in [0, 2] {
@@ -364,16 +366,20 @@ fn a_busy_link_is_counted_within_one_percent_in_a_rolling_restart_as_root() -> R
             fleet.hosts[host].start_agent(&format!("m-{}", HOSTS[host]), &fleet.cluster.servers(), "")?;
             fleet.wait_for_agents().await?;
         }
-        fleet.hosts[2].run(&serve(SENT))?;
+        fleet.hosts[2].run(&serve(2_400))?;
+        fleet.hosts[0].run("touch stop; wait $client")?;
+        let sent: u32 = fleet.hosts[2].run("wc -l <access.log")?.trim().parse()?;
         for source in ["application_map", "application_map.1s", "flow_log.requests"] {
             for keys in ["auto_service_1", "ip_0"] {
                 let groups = format!(
                     "SELECT {keys}, Sum(request) AS n FROM {source} WHERE time > now() - 600 GROUP BY 1"
                 );
-                // Each gap can be off by the requests in flight, which are at most one per connection.
                 wait_for("both gaps to be filled", TEST_TIMEOUT, async || {
                     let counted = fleet.query(0, &format!("SELECT sum(n) FROM ({groups})")).await?.concat();
-                    ensure!(counted.parse::<u32>()?.abs_diff(SENT) <= SENT / 100, "{counted}: {groups}");
+                    ensure!(
+                        counted.parse::<u32>()?.abs_diff(sent) <= ERROR_MAX,
+                        "{counted}/{sent}: {groups}"
+                    );
                     anyhow::Ok(())
                 })
                 .await?;

@@ -278,12 +278,13 @@ async fn rollups_that_are_behind_show_in_doctor_and_in_responses_but_lose_no_req
             ObservationPoint::Server as u8
         )
     };
+    let rewind = format!(
+        "INSERT INTO rollup.progress (version, minutes_until) SELECT max(version) + 1, {stopped} \
+         FROM rollup.progress"
+    );
     for sql in [
         format!("ALTER TABLE rollup.progress ADD CONSTRAINT stopped CHECK minutes_until = {stopped}"),
-        format!(
-            "INSERT INTO rollup.progress (version, minutes_until) SELECT max(version) + 1, {stopped} \
-             FROM rollup.progress"
-        ),
+        rewind.clone(),
         requests_in("1s"),
         requests_in("1m"),
     ] {
@@ -292,7 +293,12 @@ async fn rollups_that_are_behind_show_in_doctor_and_in_responses_but_lose_no_req
     let count = format!("SELECT Sum(request) FROM application.1m WHERE time >= {stopped}");
     let is_behind = |text: &Value| text.to_string().contains("the rollups are behind: since");
     for node in [one, two] {
-        until("SQL to warn", async || is_behind(&node.sql("", &count).await.body["partial"])).await;
+        until("SQL to warn", async || {
+            // A node's insert that started before the constraint may have replaced the row.
+            store_sql(&cluster.store, &rewind).await;
+            is_behind(&node.sql("", &count).await.body["partial"])
+        })
+        .await;
         assert_eq!(node.sql("", &count).await.rows(), [[3]]);
         let check = node.check("rollups").await;
         assert!(check.contains("minutes behind") || check.contains("failed to compute"), "{check}");

@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, ops::Range};
 use metaflow_query::rollup::observations::differences;
 use metaflow_schema::enums::ObservationPoint::{self, Client, Server};
 use metaflow_schema::tables::process::{AGENT_CRASH, AGENT_RESTART};
+use metaflow_schema::tables::sides::ANY_CLIENT_KEY;
 use metaflow_schema::tables::{APPLICATION_MAP_1M, APPLICATION_MAP_1S, L7_FLOW_LOG};
 
-use super::{Observation, START, delayed, insert, observed};
-use crate::kit::{self, query_result, roll_up_large};
+use super::{Observation, START, delayed, insert, observed, steady};
+use crate::kit::{self, planned, query_result, roll_up_large};
 
 /// The requests of each second that the client stamps in the next one.
 const IN_FLIGHT: u32 = 3;
@@ -40,19 +41,50 @@ async fn only_links_with_a_gap_are_compared_second_by_second() {
 }
 
 #[tokio::test]
-async fn a_rare_caller_without_an_agent_is_listed_although_its_server_is_sampled() {
+async fn a_few_requests_that_the_server_has_under_another_client_count_once() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
-    // The requests that were sampled out last get their row late.
-    let sampled = busy(Server).into_iter().map(|it| Observation { is_sampled: true, ..it });
-    let sampled = sampled.map(|it| Observation { second: it.second + u32::from(it.second > 100), ..it });
-    let rare =
-        (0..SECONDS).step_by(10).map(|second| Observation { client: 6, ..observed(Server, second, 1) });
-    insert(&store, &[(1, sampled.chain(rare).chain(busy(Client)).collect())]).await;
+    let link = |client: u32, is_sampled: bool| {
+        let merge =
+            |it: Observation| if it.id == 401 { Observation { client, is_sampled, ..it } } else { it };
+        Vec::from_iter(busy(Server).into_iter().map(merge).chain(busy(Client)))
+    };
+    insert(&store, &[(1, link(ANY_CLIENT_KEY, false)), (2, link(6, true))]).await;
     roll_up_large(&store, START + 300).await;
-    let range = format!("time >= {START} AND time < {}", START + 300);
-    let query = format!("SELECT Sum(request) FROM requests WHERE {range} AND pid_0 = 0");
-    assert_eq!(query_result(&store, &query).await, [["30"]]);
+    let sent = (RATE * 300 - IN_FLIGHT).to_string();
+    for table in ["application_map.1s", "application_map.1m", "requests"] {
+        let query = format!(
+            "SELECT Sum(request) FROM {table} WHERE time >= {START} AND time < {} AND pid_0 >= 0 \
+             GROUP BY server_port",
+            START + 300
+        );
+        assert_eq!(query_result(&store, &query).await.concat(), [sent.as_str(); 2], "{query}");
+    }
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn one_link_does_not_decide_the_open_minutes_of_a_sampled_server() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let sampled = busy(Server).into_iter().map(|it| Observation { is_sampled: true, ..it });
+    let link = Vec::from_iter(sampled.chain(busy(Client)));
+    let from = |client: u32, all: Vec<Observation>| {
+        Vec::from_iter(all.into_iter().map(|it| Observation { client, ..it }))
+    };
+    let timeout = Observation { timed_out: true, ..observed(Client, 250, 1) };
+    let slow = from(7, [steady(Client, 0..SECONDS), steady(Server, 0..SECONDS), vec![timeout]].concat());
+    let browser = from(6, steady(Server, 0..SECONDS));
+    let rare = from(6, vec![observed(Server, 290, 1)]);
+    insert(&store, &[(1, [link.clone(), slow, browser].concat()), (2, [link, rare].concat())]).await;
+    roll_up_large(&store, START + 300).await;
+    let range = format!("time >= {} AND time < {}", START + 300, START + 320);
+    // The service keeps its browser, and the busy client does not become one without a process.
+    for (filter, expected) in [("server_port = 1", 20 * (RATE + 20)), ("server_port = 2 AND pid_0 = 0", 0)] {
+        let query = format!("SELECT Sum(request) FROM requests WHERE {range} AND {filter}");
+        let sql = planned(&store, &query, START + 330).await;
+        assert_eq!(store.rows(&sql).await.unwrap(), [[expected.to_string()]], "{query}");
+    }
     engine.stop().await;
 }
 

@@ -194,12 +194,13 @@ pub fn volume(table: &Table) -> &'static str {
 }
 
 /// A statement for the [`Difference`]s in whole minutes and the seconds next to them, ordered by server.
-/// The links of the agents that have `restarted` must agree exactly, because two gaps can cancel out.
+/// The links of the agents that have `restarted` must agree exactly, because two gaps can cancel out. So must
+/// all links of a server whose rows may merge clients, because one may have the requests that another lacks.
 ///
 /// The innermost queries aggregate the table directly, so that each shard and region reduces its own rows.
 /// They compute as little as they can, and their keys fit into 16 bytes, which halves the cost of grouping.
 pub fn differences(table: &'static Table, range: &Range<u32>, restarted: BTreeSet<u64>) -> String {
-    let Measures { amount, checksum, failures, .. } = Measures::of(table);
+    let Measures { amount, checksum, failures, is_sampled, .. } = Measures::of(table);
     let (links, (rows, is_early)) = (Links(table), rows(table, range));
     // Earlier rows wrap around, and are shifted out.
     let minute = format!("intDiv(toUInt32(toUInt32(time) - {}), 60)", range.start);
@@ -212,7 +213,7 @@ pub fn differences(table: &'static Table, range: &Range<u32>, restarted: BTreeSe
         "SELECT {} AS server, client_key AS client, observation_point, {} AS is_indirect, {is_early} AS \
          is_early, sum({amount}) AS total, sum({checksum}) AS hash, sum({failures}) AS failed, \
          groupBitOr(bitShiftLeft(toUInt64(1), {minute})) AS active, any(server_key) AS point_key, \
-         {has_restarted} AS restarted FROM {} PREWHERE {rows} \
+         {has_restarted} AS restarted, max({is_sampled}) AS sampled FROM {} PREWHERE {rows} \
          GROUP BY server, client, observation_point, is_indirect, is_early",
         links.server(""),
         links.is_indirect(),
@@ -223,6 +224,7 @@ pub fn differences(table: &'static Table, range: &Range<u32>, restarted: BTreeSe
         let [client, server, between] = [1, 2, 3].map(|side| format!("toUInt32(totals[{side}])"));
         format!(
             "totals[1] = totals[2] AND (totals[3] = 0 OR totals[3] = totals[1]) OR NOT max(restarted) AND \
+             (max(max(sampled) OR client = {ANY_CLIENT_KEY}) OVER (PARTITION BY server)) = 0 AND \
              greatest({client}, {server}, {between}) + 2 <= least({client}, {server}) * {}",
             1.0 + IN_FLIGHT_SECONDS / range.len().max(USUAL_RANGE_SECONDS) as f64
         )

@@ -19,7 +19,7 @@
 //! * A server may finish a request minutes after its client gave up. Around timeouts that only the client
 //!   saw, the client is preferred and the timeline is not cut.
 //! * NAT that no agent sees changes the client address. A server's clients that only one side knows are
-//!   therefore compared as one pool, as are its other clients if a row may merge several.
+//!   therefore compared as one pool, as are all its clients if a row may merge several.
 //! * A host that forwards a connection is between its client and server. It also acts as the preferred client
 //!   of the link that it forwards to, so that the rows of that link do not count again.
 
@@ -115,7 +115,7 @@ impl Chooser<'_> {
             let is_eligible = |it: &&Observation| {
                 if preferred == Side::Client { it.is_for_edges } else { it.is_for_services }
             };
-            for pool in pools(observations.iter().filter(is_eligible), preferred) {
+            for pool in pools(observations.iter().filter(is_eligible)) {
                 if pool.iter().any(|it| it.side != preferred || it.is_relayed || it.failures > 0) {
                     self.choose_for_pool(&pool, preferred, out);
                 }
@@ -301,28 +301,17 @@ const fn index(side: Side) -> usize {
 
 /// Groups a server's observations into those that are compared with each other. A client that both sides know
 /// is a pool of its own, as is one that never reached the server.
-fn pools<'a>(
-    observations: impl Iterator<Item = &'a Observation>,
-    preferred: Side,
-) -> Vec<Vec<&'a Observation>> {
-    let (mut links, mut is_sampled) = (BTreeMap::<u32, Vec<&Observation>>::new(), false);
+fn pools<'a>(observations: impl Iterator<Item = &'a Observation>) -> Vec<Vec<&'a Observation>> {
+    let (mut links, mut is_merged) = (BTreeMap::<u32, Vec<&Observation>>::new(), false);
     for observation in observations {
-        is_sampled |= observation.is_sampled;
+        is_merged |= observation.is_sampled || observation.client == ANY_CLIENT_KEY;
         links.entry(observation.client).or_default().push(observation);
     }
-    let (mut pools, mut shared, has_any_client) = (vec![], vec![], links.contains_key(&ANY_CLIENT_KEY));
+    let (mut pools, mut shared) = (vec![], vec![]);
     for link in links.into_values() {
         let has = |holds: fn(&Observation) -> bool| link.iter().any(|it| holds(it));
         let is_known = has(|it| it.side == Side::Client) && has(|it| it.side == Side::Server);
         let is_unanswered = has(|it| it.failures > 0) && !has(|it| it.is_answered);
-        let total =
-            |side| link.iter().filter(|it| it.side == side).map(|it| u128::from(it.amount)).sum::<u128>();
-        let [client, server] = [Side::Client, Side::Server].map(total);
-        // Sample weights may include other clients' requests, but hardly any if the sides are within 1 %. A
-        // pool would hide rare callers from edges. For services, the open minutes must not continue one
-        // link's departure to its client for the whole server.
-        let is_even = preferred == Side::Client && client.abs_diff(server) <= client / 100;
-        let is_merged = has_any_client || is_sampled && !is_even;
         if has(|it| it.is_relayed) || !is_merged && (is_known || is_unanswered) {
             pools.push(link);
         } else {

@@ -3,8 +3,7 @@
 //! Each pool of links (see [`crate::rollup::sides`]) gets one side for all its rows, which may miss a gap but
 //! counts nothing twice. It is the side with which the last computed minute ended, or else the only one that
 //! has rows. Finding the latter takes the rows of two minutes, which is too much for a whole large fleet, so
-//! there it is done for the [`Examined::Unobserved`] servers only. Unlike in the job, all links of a server
-//! with sampled rows are one pool.
+//! there it is done for the [`Examined::Unobserved`] servers only.
 
 use metaflow_schema::{Table, tables::sides::ANY_CLIENT_KEY};
 

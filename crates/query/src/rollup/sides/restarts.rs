@@ -85,11 +85,15 @@ impl Gaps {
             |range: Range<usize>, side| span[range].iter().map(|it| u128::from(amount(it, side))).sum();
         let surplus =
             |range: Range<usize>| u128::saturating_sub(total(range.clone(), other), total(range, winner));
+        let abandoned: u128 = span.iter().map(|it| u128::from(it.abandoned.max(0).unsigned_abs())).sum();
         // Sampled requests may be reported a second late, so the adjacent seconds must not make up for it.
         let is_missing = |at: usize| {
             let expected = amount(&span[at], other);
+            // While the client's agent reports, a surplus may be the requests that the client gave up on.
+            let late =
+                if winner == Side::Client && amount(&span[at], winner) > 0 { 2 * abandoned } else { 0 };
             expected >= BUSY_AMOUNT_MIN
-                && surplus(at..at + 1).min(surplus(around(at))) > u128::from(expected / 2)
+                && surplus(at..at + 1).min(surplus(around(at))) > u128::from(expected / 2) + late
                 && self.0.iter().any(|(side, gap)| *side == winner && gap.contains(&span[at].second))
         };
         // A gap starts and ends within a second.

@@ -231,3 +231,25 @@ fn sample_weights_that_arrive_late_are_no_gap() {
     let expected = departures_with(&link.observations(), link.restarts());
     assert_eq!(departures_with(&observations, link.restarts()), expected);
 }
+
+#[test]
+fn abandoned_requests_that_the_server_finishes_after_a_restart_are_no_gap() {
+    let link = BusyLink { client_gap: 100_300..103_200, ..BusyLink::STEADY };
+    let mut observations = link.observations();
+    observations.push(Observation { amount: 2_000, failures: 2_000, ..request(Side::Client, 90, 999) });
+    let expected = departures_with(&observations, link.restarts());
+    observations.push(Observation { amount: 4_000, ..request(Side::Server, 108, 999) });
+    assert_eq!(departures_with(&observations, link.restarts()), expected);
+}
+
+#[test]
+fn sample_weights_under_another_client_do_not_count_again() {
+    let mut observations = BusyLink::STEADY.observations();
+    for it in observations.iter_mut().filter(|it| it.side == Side::Server).step_by(200) {
+        (it.client, it.is_sampled) = (6, true);
+    }
+    let mut all = vec![];
+    Chooser { comparison: COMPARISON, range: START..START + 300, restarts: &Restarts::default() }
+        .choose(&observations, &mut all);
+    assert!(all.is_empty(), "{all:?}");
+}
