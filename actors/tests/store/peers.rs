@@ -137,6 +137,10 @@ async fn a_peer_gets_its_own_name_or_keeps_its_address() {
         let all = query_result(&store, &query).await;
         let filtered = query_result(&store, &format!("{query} AND auto_service_1 = 'backend'")).await;
         assert_eq!(Vec::from_iter(&filtered), Vec::from_iter(all.iter().filter(|row| row[2] == "backend")));
+        for excluded in ["backend", "10.2.0.1"] {
+            let rest = query_result(&store, &format!("{query} AND auto_service_1 != '{excluded}'")).await;
+            assert_eq!(Vec::from_iter(&rest), Vec::from_iter(all.iter().filter(|row| row[2] != excluded)));
+        }
         for (port, (name, _, expected)) in (1..).zip(&cases) {
             let rows = all.iter().filter(|row| row[0] == port.to_string());
             let shown: Vec<_> = rows.map(|row| row[2].as_str()).collect();

@@ -197,11 +197,28 @@ fn matchers_narrow_the_statement_for_series() {
         (r#"metaflow_pod!~"x|y""#, "AND NOT (pod_id IN ".to_owned()),
         (r#"metaflow_pod!~"x.*""#, r"match(name, '^(\x3Fs:x.*)$')".to_owned()),
         (r#"metaflow_pod="""#, "(pod_id = 0)".to_owned()),
+        (r#"metaflow_pod=~"[a-z]*""#, r"match(name, '^(\x3Fs:[a-z]*)$')".to_owned()),
+        (r#"code!~"(?i)ok""#, r"match(arrayElement(labels, 'code'), '^(\x3Fs:[oO][kK])$')".to_owned()),
     ] {
         let backend = Scripted::default();
         backend.query(&format!("m{{{matcher}}}"), NOW);
         let statements = backend.statements.borrow();
         assert!(statements.last().unwrap().contains(&expected), "{matcher}: {statements:?}");
+    }
+}
+
+#[test]
+fn negated_matchers_narrow_the_statement_for_the_agents_metrics() {
+    for (matcher, expected) in [
+        (r#"service!="x""#, "NOT ((auto_service_type_1, auto_service_id_1) IN "),
+        (r#"endpoint!~"/health.*""#, r"match(name, '^(\x3Fs:/health.*)$')"),
+        (r#"pod=~"[a-z]*""#, r"match(name, '^(\x3Fs:[a-z]*)$')"),
+    ] {
+        let backend = Scripted::default();
+        backend.query(&format!("rate(metaflow_requests_total{{{matcher}}}[5m])"), NOW);
+        let statements = backend.statements.borrow();
+        let found = statements.iter().find(|it| it.contains("application_map")).unwrap();
+        assert!(found.contains(expected), "{matcher}: {found}");
     }
 }
 
@@ -215,6 +232,10 @@ fn the_largest_selectors_still_compile() {
         |text: &str| Vec::from_iter((0..128).map(|it| format!(r#"metaflow_service!~"{it}{text}""#)));
     let [long, large] = [&"a.".repeat(240), "[a-z]{99}x{2}"].map(|text| excluded(text).join(","));
     let lists = vec![format!(r#"metaflow_service!~"{}""#, &list[..2_004]); 16].join(",");
+    for matchers in [&long, &large, &lists].map(|it| it.replace("metaflow_", "")) {
+        let query = format!("metaflow_requests_total{{{matchers}}}");
+        assert_eq!(Scripted::default().query(&query, NOW), json!([]));
+    }
     for matchers in [services, senders, regexes, branches, long, large, lists] {
         assert_eq!(Scripted::default().query(&format!("m{{{matchers}}}"), NOW), json!([]));
     }

@@ -253,8 +253,15 @@ impl<'a> Scan<'a> {
 
     /// Pushes the matchers down.
     pub(super) fn filter(&self, selection: Selection) -> Selection {
-        let narrow = |matcher: &Matcher| tags::narrow(matcher, self.column(matcher)?.clone());
-        self.matchers.iter().filter_map(narrow).fold(selection, Selection::filter)
+        // A statement on these tables repeats its filter many times.
+        let mut bytes = 0;
+        let narrow = |(at, matcher): (usize, &Matcher)| {
+            bytes += matcher.text.len();
+            let fits = at < tags::MATCHERS_MAX && bytes <= tags::MATCHER_BYTES_MAX;
+            let narrow = if fits { tags::narrow_tag } else { tags::narrow };
+            narrow(matcher, self.column(matcher)?.clone())
+        };
+        self.matchers.iter().enumerate().filter_map(narrow).fold(selection, Selection::filter)
     }
 
     fn column(&self, matcher: &Matcher) -> Option<&Expr> {

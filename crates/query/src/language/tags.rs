@@ -37,6 +37,9 @@ pub const PREFIXES: [&str; 6] =
 /// A longer matcher is not compared with a tag, because the statement would repeat it several times.
 pub const MATCHER_BYTES_MAX: usize = 2 << 10;
 
+/// The matchers of a selector that may each take a regular expression from the statement's budget.
+pub const MATCHERS_MAX: usize = 16;
+
 /// Maximum number of labels that are read as separate columns. Each may cost a dictionary lookup.
 const COLUMNS_MAX: usize = 32;
 
@@ -90,17 +93,20 @@ pub fn narrow(matcher: &Matcher, value: Expr) -> Option<Predicate> {
     }
 }
 
-/// Like [`narrow`], but it also leaves out what a negated matcher rejects, and narrows by the empty value.
+/// Like [`narrow`], but also for negated matchers, the empty value, and patterns without literals.
 /// It may take one regular expression from the statement's budget.
-///
-/// Not for the agents' tables, where the rows that a filter leaves out no longer name their peers.
 pub fn narrow_tag(matcher: &Matcher, tag: Expr) -> Option<Predicate> {
     let condition = match &matcher.pattern {
         _ if matcher.text.len() > MATCHER_BYTES_MAX => None,
         _ if matcher.is_negated => rejected(matcher, tag.clone()).map(Predicate::negated),
         Pattern::Equal => Some(tag.clone().equals(&matcher.text)),
         Pattern::OneOf(values) => Some(tag.clone().is_in(values)),
-        Pattern::Regex(_) => None,
+        Pattern::Regex(_) if [".*", ".+"].contains(&&*matcher.text) => None,
+        // Literals are cheaper to search for, and leave the node little to reject.
+        Pattern::Regex(regex) if literals::condition(regex.as_str(), tag.clone()).is_some() => None,
+        Pattern::Regex(_) => {
+            portable(&matcher.text).and_then(|it| matches(&it, TAG_REGEX_SIZE_MAX, tag.clone()))
+        }
     };
     condition.or_else(|| narrow(matcher, tag))
 }
@@ -111,9 +117,7 @@ fn rejected(matcher: &Matcher, tag: Expr) -> Option<Predicate> {
         // Whether a row has a tag at all is known without a lookup of names.
         (_, "") => return None,
         (Pattern::Regex(_), ".+") => return Some(Predicate::Exists(tag)),
-        (Pattern::Regex(regex), text) => {
-            return matches(regex.as_str(), TAG_REGEX_SIZE_MAX, tag).filter(|_| is_portable(text));
-        }
+        (Pattern::Regex(_), text) => return matches(&portable(text)?, TAG_REGEX_SIZE_MAX, tag),
         (Pattern::Equal, text) => vec![text],
         (Pattern::OneOf(values), _) => values.iter().map(String::as_str).collect(),
     };
@@ -141,14 +145,44 @@ pub fn exact(matcher: &Matcher, value: Expr) -> Option<Predicate> {
         (Pattern::Regex(_), ".*") => Predicate::constant(true),
         (Pattern::Regex(_), ".+") => Predicate::Exists(value),
         (Pattern::Regex(regex), text) => {
-            let matches =
-                matches(regex.as_str(), REGEX_SIZE_MAX, value.clone()).filter(|_| is_portable(text))?;
+            let matches = matches(&portable(text)?, REGEX_SIZE_MAX, value.clone())?;
             // A prefix lets ClickHouse use a primary key, and literals are faster to compare.
             let literals = literals::condition(regex.as_str(), value);
             Predicate::All(literals.into_iter().chain([matches]).collect())
         }
     };
     Some(if matcher.is_negated { condition.negated() } else { condition })
+}
+
+/// A matcher's valid regular expression, anchored and in a form that means the same in RE2.
+fn portable(pattern: &str) -> Option<String> {
+    let caseless = pattern.strip_prefix("(?i)");
+    let pattern = Some(caseless.unwrap_or(pattern)).filter(|it| is_portable(it))?;
+    Some(format!("^(?s:{})$", caseless.map_or_else(|| pattern.to_owned(), in_both_cases)))
+}
+
+/// Spells out both cases of a portable pattern's letters. RE2's own flag would also match some other
+/// characters, such as the Kelvin sign.
+fn in_both_cases(pattern: &str) -> String {
+    let other_case = |letter: char| char::from(letter as u8 ^ 0x20);
+    let (mut out, mut is_in_class, mut letters) = (String::new(), false, pattern.chars());
+    while let Some(letter) = letters.next() {
+        let range_end = letters.as_str().strip_prefix('-').and_then(|rest| rest.chars().next());
+        match (letter, range_end.filter(char::is_ascii_alphabetic)) {
+            ('\\', _) => out.extend([letter].into_iter().chain(letters.next())),
+            _ if !letter.is_ascii_alphabetic() => {
+                is_in_class = letter == '[' || is_in_class && letter != ']';
+                out.push(letter);
+            }
+            _ if !is_in_class => out.extend(['[', letter, other_case(letter), ']']),
+            (_, Some(end)) => {
+                out.extend([letter, '-', end, other_case(letter), '-', other_case(end)]);
+                letters.nth(1);
+            }
+            (_, None) => out.extend([letter, other_case(letter)]),
+        }
+    }
+    out
 }
 
 /// Whether a valid regular expression has only syntax that means the same in RE2. Flags, `\s`, word
@@ -176,6 +210,18 @@ mod tests {
         for pattern in ["(?i)k", r"\s", r"\<a", "a**", "a{01}", "[a&&b]", "[a--b]", "[[:alpha:]]", "^*", "ä"]
         {
             assert!(!is_portable(pattern), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_that_ignores_case_is_spelled_out() {
+        for (pattern, expected) in [
+            (r"(?i)k-a+|\d\[X", Some(r"[kK]-[aA]+|\d\[[Xx]")),
+            (r"(?i)(?:[^a-cZ\w0-9]b)[x-]", Some(r"(?:[^a-cA-CZz\w0-9][bB])[xX-]")),
+            ("(?i)ä", None),
+            ("a(?i)b", None),
+        ] {
+            assert_eq!(portable(pattern), expected.map(|it| format!("^(?s:{it})$")), "{pattern}");
         }
     }
 }

@@ -213,7 +213,7 @@ impl Planner<'_> {
     pub(super) fn selected_servers(&self, filter: Option<&Sql>) -> Vec<Sql> {
         let mut found = vec![];
         filter.iter().for_each(|filter| server_conditions(filter, &mut found));
-        if self.clock.store.may_delay_one_sided && self.is_large() {
+        if self.is_large() {
             found.retain(|it| !is_exclusion(it));
         }
         found

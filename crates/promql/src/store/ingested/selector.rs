@@ -10,10 +10,6 @@ use metaflow_query::{
 use crate::source::{SENDER, TENANT};
 use crate::store::{Search, seconds};
 
-/// Further matchers only narrow by their own label, which keeps a statement within the budget for regular
-/// expressions.
-const MATCHERS_MAX: usize = 16;
-
 pub(super) struct Selector<'a> {
     /// The labels that the query names and tags may provide, and those tags.
     pub(super) tags: Vec<(&'a str, Expr)>,
@@ -38,7 +34,7 @@ impl<'a> Selector<'a> {
         let mut own_matchers = vec![];
         for (at, matcher) in search.matchers.iter().enumerate() {
             let label = column(&matcher.name);
-            let is_pushed = at < MATCHERS_MAX && !matcher.name.is_empty();
+            let is_pushed = at < tags::MATCHERS_MAX && !matcher.name.is_empty();
             let exact = is_pushed.then(|| tags::exact(matcher, label.clone())).flatten();
             let on_label = exact.or_else(|| tags::narrow(matcher, label.clone()));
             // A rule may have recorded a display name, which the plain one also matches.
