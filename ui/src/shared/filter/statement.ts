@@ -237,8 +237,11 @@ export async function queryRequests(
   // Metrics outlive single requests, so they do not tell when those start.
   if (answer.notes.some((note) => note.includes("retention.requests"))) return answer;
   const all = `SELECT Sum(${counter}) AS amount, min(time) AS first FROM ${table}`;
-  const firstIn = async (time: Time) => firstOf(await query(`${all} ${where(time)} HAVING amount > 0`));
-  let first = Math.min(firstOf(answer), isFiltered ? await firstIn(time) : Infinity);
+  const firstIn = async (time: Time, ...more: string[]) =>
+    firstOf(await query(`${all} ${where(time, "", ...more)} HAVING amount > 0`));
+  // Later minutes cannot have the first request, and the open one would cost more than all others.
+  const isEarlier = `time < ${Math.floor(firstOf(answer) / 60) * 60 + 60}`;
+  let first = Math.min(firstOf(answer), isFiltered ? await firstIn(time, isEarlier) : Infinity);
   // A range that is longer than the retention of minutes has only told the hour.
   const exact = first % 3_600 === 0 ? await firstIn({ from: first, to: first + 3_600 }) : Infinity;
   if (exact < Infinity) first = exact;
