@@ -112,12 +112,16 @@ impl<S: QueryBackend> Querier<S> {
 
     /// Late rows are noticed when they are inserted, so those that wait for a reader must come first.
     async fn current_progress(&self) -> Option<Progress> {
-        if self.workload == Workload::Interactive {
-            let inputs = self.demand.catch_up(|number| INPUT_TABLES.iter().any(|it| it.number == number));
-            // The statement that follows reports the timeout.
-            tokio::time::timeout_at(self.deadline(), inputs).await.ok();
+        let progress = self.source.rollup_progress().await?;
+        if self.workload != Workload::Interactive {
+            return Some(progress);
         }
-        self.source.rollup_progress().await
+        let is_input = |number| INPUT_TABLES.iter().any(|it| it.number == number);
+        let late_rows = self.demand.catch_up_before(progress.minutes_until, is_input);
+        // The statement that follows reports the timeout.
+        tokio::time::timeout_at(self.deadline(), late_rows).await.ok();
+        let late_since = self.source.known_rollup_progress().map_or(progress.late_since, |it| it.late_since);
+        Some(Progress { late_since, ..progress })
     }
 
     /// Most queries count no requests, so the store is asked for its progress only once that is known to
