@@ -15,6 +15,7 @@ mod blocks;
 mod decoding;
 mod diagnosis;
 mod export;
+mod failed_shapes;
 pub mod flame;
 mod id_sets;
 mod lookup_cache;
@@ -30,6 +31,7 @@ mod sql;
 mod tests;
 pub mod top;
 pub mod trace;
+mod trial;
 
 use std::{sync::Arc, time::Duration};
 
@@ -52,10 +54,12 @@ use admission::Admission;
 pub use admission::Ticket;
 pub use blocks::Blocks;
 pub use export::Exported;
+use failed_shapes::FailedShapes;
 use lookup_cache::LookupCache;
 use recent_results::RecentResults;
 use rows::{Body, Chunk};
 pub use rows::{Column, Rows};
+pub use trial::TRIAL_SETTINGS;
 
 /// Maximum result size. It bounds the memory of callers that collect all rows.
 const RESULT_BYTES_MAX: usize = 64 << 20;
@@ -287,6 +291,7 @@ pub struct Querier<S> {
     id_cache: Arc<id_sets::Cache>,
     shares_searches: bool,
     decoder: Arc<decoding::Decoder>,
+    failed_trials: Arc<FailedShapes>,
     /// By [`Workload`], so that readers cannot fill that of the rules.
     preflight_caches: Arc<[preflights::Cache; 2]>,
     recent_results: Arc<RecentResults>,
@@ -313,6 +318,7 @@ impl<S> Clone for Querier<S> {
             id_cache: Arc::clone(&self.id_cache),
             shares_searches: self.shares_searches,
             decoder: Arc::clone(&self.decoder),
+            failed_trials: Arc::clone(&self.failed_trials),
             preflight_caches: Arc::clone(&self.preflight_caches),
             recent_results: Arc::clone(&self.recent_results),
             reuses_results: self.reuses_results,
@@ -352,6 +358,7 @@ impl<S: QueryBackend> Querier<S> {
             id_cache: Arc::new(id_sets::Cache::new()),
             shares_searches: true,
             decoder: Arc::new(decoding::Decoder::new()),
+            failed_trials: Arc::default(),
             preflight_caches: Arc::new([(); 2].map(|()| LookupCache::new(preflights::TTL))),
             recent_results: Arc::default(),
             reuses_results: false,

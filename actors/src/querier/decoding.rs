@@ -4,7 +4,6 @@
 //! a while those of the same shape run in full at once.
 
 use std::{
-    collections::HashMap,
     num::NonZeroUsize,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -20,13 +19,11 @@ use tokio::time::Instant;
 
 use super::{
     Error, Querier, QueryBackend,
+    failed_shapes::FailedShapes,
     lookup_cache::{Cached, LookupCache},
 };
 use crate::store::regions::MissingShards;
 
-/// A page that reloads every ten seconds then repeats one statement in sixty.
-const RETRY_INTERVAL: Duration = Duration::from_secs(600);
-const SHAPES_MAX: usize = 4_096;
 /// How long the queries that arrived together can share a lookup.
 const NAMES_TTL: Duration = Duration::from_secs(5);
 const CACHED_BYTES_MAX: usize = 64 << 10;
@@ -38,8 +35,8 @@ const KEY_TTL: Duration = Duration::from_secs(600);
 
 /// What all handles of a querier share.
 pub(super) struct Decoder {
-    /// When each [`Encoded::shape`] last needed its full statement.
-    failed_shapes: Mutex<HashMap<u64, Instant>>,
+    /// Each [`Encoded::shape`] that has needed its full statement.
+    failed_shapes: FailedShapes,
     /// Takes at most 10 MiB.
     lookups: LookupCache<Found, 128>,
     /// Takes at most 13 MiB.
@@ -77,7 +74,7 @@ impl Cached for Found {
 impl Decoder {
     pub(super) fn new() -> Self {
         let keys = Mutex::new(LruCache::sparse(KEYS_MAX));
-        Self { failed_shapes: Mutex::default(), lookups: LookupCache::new(NAMES_TTL), keys }
+        Self { failed_shapes: FailedShapes::default(), lookups: LookupCache::new(NAMES_TTL), keys }
     }
 
     fn add_known_keys(&self, names: &mut Names) {
@@ -99,28 +96,13 @@ impl Decoder {
     fn keys(&self) -> MutexGuard<'_, Keys> {
         self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn is_worthwhile(&self, encoded: &Encoded) -> bool {
-        self.failed_shapes().get(&encoded.shape).is_none_or(|time| time.elapsed() >= RETRY_INTERVAL)
-    }
-
-    fn record_failure(&self, encoded: &Encoded) {
-        let mut shapes = self.failed_shapes();
-        if shapes.len() >= SHAPES_MAX {
-            shapes.clear();
-        }
-        shapes.insert(encoded.shape, Instant::now());
-    }
-
-    fn failed_shapes(&self) -> MutexGuard<'_, HashMap<u64, Instant>> {
-        self.failed_shapes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl<S: QueryBackend> Querier<S> {
     /// The result of a prepared statement, or `None` if it must run in full.
     pub(super) async fn run_encoded<T: Decodable>(&self, statement: &Statement) -> Result<Option<T>, Error> {
-        let Some(encoded) = statement.encoded.as_deref().filter(|it| self.decoder.is_worthwhile(it)) else {
+        let failed = &self.decoder.failed_shapes;
+        let Some(encoded) = statement.encoded.as_deref().filter(|it| !failed.contains(it.shape)) else {
             return Ok(None);
         };
         match Box::pin(self.decode::<T>(encoded, statement.limits)).await {
@@ -132,7 +114,7 @@ impl<S: QueryBackend> Querier<S> {
             }
             Err(error) => return Err(error),
         }
-        self.decoder.record_failure(encoded);
+        failed.insert(encoded.shape);
         Ok(None)
     }
 

@@ -197,7 +197,7 @@ async fn later_viewers_share_preflights_and_later_evaluations_do_only_on_a_large
 async fn with_buffered_requests() -> (Querier<FakeBackend>, Arc<Notify>) {
     let (demand, flushing) = (Demand::default(), Arc::new(Notify::new()));
     let since = std::time::Instant::now().checked_sub(Duration::from_secs(10));
-    demand.set_writer(L7_FLOW_LOG.number, TableState { unread_since: since, busy_since: None });
+    demand.set_writer(L7_FLOW_LOG.number, TableState { unread_since: since, ..TableState::default() });
     let notify = Arc::clone(&flushing);
     let flush_names: BeforeInsert = Arc::new(move || {
         notify.notify_one();
@@ -379,17 +379,19 @@ async fn the_timeout_applies_to_all_statements_of_a_query_together() {
 
 #[tokio::test]
 async fn every_statement_runs_under_limits() {
-    let mut querier = querier(Some(Ok(BODY))).await;
+    let mut querier = querier(Some(Err(158))).await;
     (querier.config.timeout, querier.config.memory_bytes) = (Duration::from_secs(200), Some(8 << 30));
-    querier.all_rows(SQL).await.unwrap();
+    querier.all_rows(SQL).await.unwrap_err();
     let queries = querier.source.queries.lock().unwrap();
-    let (sql, settings) = &queries[0];
-    assert!(sql.ends_with(rows::FORMAT) && !sql.contains("Sum(request)"), "{sql}");
-    let get = |name| settings.iter().find(|setting| setting.0 == name).map(|setting| setting.1.as_str());
-    assert_eq!(get("readonly"), Some("2"));
-    assert_eq!(get("max_execution_time"), Some("200"));
-    assert_eq!(get("max_memory_usage"), Some("8589934592"));
-    assert!(get("max_result_rows").is_some() && get("max_result_bytes").is_some());
+    // A trial, and the usual attempt.
+    for ((sql, settings), seconds) in queries[..2].iter().zip(["1", "200"]) {
+        assert!(sql.ends_with(rows::FORMAT) && !sql.contains("Sum(request)"), "{sql}");
+        let get = |name| settings.iter().find(|setting| setting.0 == name).map(|setting| setting.1.as_str());
+        assert_eq!(get("readonly"), Some("2"));
+        assert_eq!(get("max_execution_time"), Some(seconds));
+        assert_eq!(get("max_memory_usage"), Some("8589934592"));
+        assert!(get("max_result_rows").is_some() && get("max_result_bytes").is_some());
+    }
 }
 
 #[tokio::test]

@@ -20,9 +20,9 @@ const RESOURCES: &str =
     "INSERT INTO flow_tag.resources (kind, key, name, apart, detail, attributes, version)";
 const LOGS: &str = "INSERT INTO telemetry.logs (time, body, pod_id, auto_service_type, auto_service_id)";
 
-/// A store that records its statements.
+/// A store that records its statements, and whether each was a trial.
 #[derive(Clone)]
-struct Recorder(Store, Arc<Mutex<Vec<String>>>);
+pub(crate) struct Recorder(pub(crate) Store, pub(crate) Arc<Mutex<Vec<(String, bool)>>>);
 
 /// A statement on the logs.
 #[derive(Debug, PartialEq)]
@@ -38,7 +38,8 @@ impl QueryBackend for Recorder {
         settings: &'a [(&'static str, String)],
         missing: &'a MissingShards,
     ) -> impl Stream<Item = Result<Bytes, BackendError>> + Send {
-        self.1.lock().unwrap().push(sql.to_owned());
+        let is_trial = settings.iter().any(|(name, _)| *name == "max_rows_to_read");
+        self.1.lock().unwrap().push((sql.to_owned(), is_trial));
         self.0.select(sql, settings, missing)
     }
 }
@@ -66,8 +67,11 @@ impl Recorder {
         Self(store, Arc::default())
     }
 
+    /// Without the trials that have failed.
     fn take_statements(&self) -> Vec<String> {
-        std::mem::take(&mut self.1.lock().unwrap())
+        let all = std::mem::take(&mut *self.1.lock().unwrap());
+        let has_failed = |(sql, is_trial): &(String, bool)| *is_trial && all.contains(&(sql.clone(), false));
+        all.iter().filter(|it| !has_failed(it)).map(|(sql, _)| sql.clone()).collect()
     }
 
     fn take_forms(&self) -> Vec<Form> {
@@ -151,10 +155,16 @@ async fn groups_with_one_name_are_merged_before_any_is_left_out() {
     let (engine, store) = kit::engine(dir.path()).await;
     let store = Recorder::filled(store).await;
     let counts = "SELECT pod, count() AS n FROM logs WHERE pod_id < 5 GROUP BY pod";
-    let (top, merged) = (format!("{counts} ORDER BY n DESC LIMIT 1"), json!([["twice", 5]]));
-    for query in [&top, &format!("{counts} HAVING n > 4")] {
-        store.check(query, merged.clone(), &[Form::Encoded, Form::Full]).await;
-    }
+    let merged = json!([["twice", 5]]);
+    store.check(&format!("{counts} ORDER BY n DESC LIMIT 1"), merged.clone(), &[Form::Encoded]).await;
+    let by_label =
+        "SELECT pod.label.app AS app, count() AS n, min(pod_id), max(pod_id) FROM logs GROUP BY app";
+    let expected = json!([["shop", 1, 1, 1], ["", 27, 2, 7]]);
+    store.check(&format!("{by_label} ORDER BY n"), expected, &[Form::Encoded]).await;
+    let distinct = "SELECT pod, uniqExact(body) FROM logs WHERE pod_id IN (2, 3) GROUP BY pod";
+    store.check(distinct, json!([["twice", 3]]), &[Form::Encoded, Form::Full]).await;
+    let top = format!("{counts} HAVING n > 4");
+    store.check(&top, merged.clone(), &[Form::Encoded, Form::Full]).await;
     let (_supervisor, querier) = kit::querier(store.clone()).await;
     for _ in 0..2 {
         assert_eq!(rows(&querier, &top).await, merged);

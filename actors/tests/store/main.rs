@@ -33,4 +33,5 @@ mod rollups;
 mod sql;
 mod stand_ins;
 mod summaries;
+mod trials;
 mod types;

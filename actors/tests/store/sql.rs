@@ -1,6 +1,6 @@
 //! Full SQL on the real engine: results are those worked out by hand, and filters still skip rows.
 
-use metaflow_actors::store::Store;
+use metaflow_actors::{querier::TRIAL_SETTINGS, store::Store};
 use metaflow_engine::regions;
 use metaflow_engine::supervisor::{Config, Engine, Peering};
 use metaflow_query::{
@@ -36,12 +36,15 @@ pub(crate) async fn run(
     Ok(text.lines().map(|line| line.replace('\t', " | ")).collect())
 }
 
-/// Checks all cases, either on the local tables or on these servers.
-async fn check_cases(store: &Store, servers: Option<&str>, more: &[(&'static str, &str)]) {
+async fn fill(store: &Store) {
     for insert in ROWS.split_terminator(";\n") {
         store.rows(insert).await.unwrap();
     }
     kit::roll_up(store, NEW_YEAR).await;
+}
+
+/// Checks all cases, either on the local tables or on these servers.
+async fn check_cases(store: &Store, servers: Option<&str>, more: &[(&'static str, &str)]) {
     let mut failures = vec![];
     for case in CASES.trim_end().split("\n\n").filter(|case| !case.starts_with('#')) {
         let mut parts = case.split("\n=> ");
@@ -84,7 +87,9 @@ async fn check_encoded_cases(store: &Store) {
 async fn queries_return_the_expected_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
+    fill(&store).await;
     check_cases(&store, None, &[]).await;
+    check_cases(&store, None, &TRIAL_SETTINGS).await;
     check_encoded_cases(&store).await;
 
     let Statement { sql, columns, .. } =
@@ -124,6 +129,7 @@ pub(crate) async fn one_of_two_shards(
 async fn distributed_queries_return_the_same_rows() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store, servers, settings) = one_of_two_shards(dir.path()).await;
+    fill(&store).await;
     check_cases(&store, Some(&servers), &settings).await;
     engine.stop().await;
 }

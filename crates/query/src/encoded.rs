@@ -3,12 +3,16 @@
 //! Analyzing the subqueries for names takes ClickHouse as long as all the rest of a typical statement. So a
 //! statement whose names are only displayed also has an [`Encoded`] form without them.
 //!
-//! Groups whose IDs have the same name must be merged, which only the full statement can do. To detect them,
-//! the encoded form returns all groups. [`Encoded::decode`] applies `HAVING` and `LIMIT`, and sorts by names.
+//! Groups whose IDs have the same name must be merged, so the encoded form returns all groups.
+//! [`Encoded::decode`] applies `HAVING` and `LIMIT`, and sorts by names. It merges sums, minima and maxima of
+//! whole numbers, and leaves other aggregates to the full statement.
 
-use std::{cmp::Ordering, collections::HashSet};
+use std::{cmp::Ordering, collections::HashMap};
 
-use crate::names::{Names, unpack};
+use crate::{
+    names::{Names, unpack},
+    render::Total,
+};
 
 /// A cheaper form of a [`crate::Statement`]. It may have further columns after the statement's own.
 #[derive(Debug, Clone, PartialEq)]
@@ -46,6 +50,17 @@ pub(crate) struct Groups {
     pub(crate) order: Vec<(usize, bool)>,
     pub(crate) limit: u64,
     pub(crate) offset: u64,
+    /// `None` if only the full statement can merge them.
+    pub(crate) merging: Option<Merging>,
+}
+
+/// How groups with the same names become one.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Merging {
+    /// The columns that have aggregates.
+    pub(crate) totals: Vec<(usize, Total)>,
+    /// All of `ORDER BY`, which has to be applied again.
+    pub(crate) order: Vec<(usize, bool)>,
 }
 
 /// A value in the result of an [`Encoded`] statement.
@@ -63,9 +78,12 @@ impl Encoded {
 
     /// Whether decoding needs a column as [`Cell::Text`] or [`Cell::Unsigned`].
     pub fn reads(&self, column: usize) -> bool {
+        let merging = || self.groups.iter().flat_map(|it| &it.merging);
+        let orders = self.groups.iter().map(|it| &it.order).chain(merging().map(|it| &it.order));
         column >= self.width
             || self.columns.iter().any(|it| it.at == column)
-            || self.groups.iter().flat_map(|it| &it.order).any(|(at, _)| *at == column)
+            || orders.flatten().any(|(at, _)| *at == column)
+            || merging().flat_map(|it| &it.totals).any(|(at, _)| *at == column)
     }
 
     /// The number of columns in the result.
@@ -103,15 +121,14 @@ impl Encoded {
                 row[*at] = Cell::Text(items.join(","));
             }
         }
-        let Some(Groups { order, limit, offset }) = &self.groups else { return Some(rows) };
-        if !self.are_distinct(&rows) {
-            return None;
+        let Some(Groups { order, limit, offset, merging }) = &self.groups else { return Some(rows) };
+        let (firsts, mut order) = (self.first_namesakes(&rows), order);
+        if firsts.iter().enumerate().any(|(at, first)| at != *first) {
+            let merging = merging.as_ref().filter(|_| !self.has_invalid_names(&rows))?;
+            (rows, order) = (merging.merge(rows, &firsts)?, &merging.order);
         }
         rows.retain(|row| matches!(row[self.width + 1], Cell::Unsigned(1)));
-        // Invalid UTF-8 has been replaced, and ClickHouse would sort the original bytes.
-        let is_sortable =
-            |it: &Cell<T>| it.key().is_some_and(|(_, text)| !text.contains(char::REPLACEMENT_CHARACTER));
-        if !rows.iter().all(|row| order.iter().all(|(at, _)| is_sortable(&row[*at]))) {
+        if !rows.iter().all(|row| order.iter().all(|(at, _)| row[*at].has_exact_key())) {
             return None;
         }
         rows.sort_by(|one, other| {
@@ -125,16 +142,46 @@ impl Encoded {
         Some(rows.into_iter().skip(*offset as usize).take(*limit as usize).collect())
     }
 
-    fn are_distinct<T>(&self, groups: &[Vec<Cell<T>>]) -> bool {
+    /// For each group, the index of the first one with the same names and other keys.
+    fn first_namesakes<T>(&self, groups: &[Vec<Cell<T>>]) -> Vec<usize> {
         let keys = self.columns.iter().filter(|it| !it.is_aggregate).map(|it| it.at).chain([self.width]);
-        let mut seen = HashSet::with_capacity(groups.len());
-        groups.iter().all(|group| seen.insert(Vec::from_iter(keys.clone().map(|at| group[at].key()))))
+        let mut firsts = HashMap::with_capacity(groups.len());
+        let keys = groups.iter().map(|group| Vec::from_iter(keys.clone().map(|at| group[at].key())));
+        keys.enumerate().map(|(at, key)| *firsts.entry(key).or_insert(at)).collect()
+    }
+
+    fn has_invalid_names<T>(&self, groups: &[Vec<Cell<T>>]) -> bool {
+        groups.iter().any(|group| self.columns.iter().any(|it| !group[it.at].has_exact_key()))
+    }
+}
+
+impl Merging {
+    /// `firsts` is from [`Encoded::first_namesakes`]. `None` if a value is null, or not a whole number.
+    fn merge<T>(&self, mut groups: Vec<Vec<Cell<T>>>, firsts: &[usize]) -> Option<Vec<Vec<Cell<T>>>> {
+        for (at, &first) in firsts.iter().enumerate().filter(|(at, first)| at != *first) {
+            for &(column, total) in &self.totals {
+                let [one, other] = [first, at].map(|it| groups[it][column].unsigned());
+                // A binary result has 0 for null, which would hide the other minimum.
+                let merged = total.merge(one?, other?).filter(|it| total != Total::Min || *it != 0)?;
+                groups[first][column] = Cell::Unsigned(merged);
+            }
+        }
+        Some(groups.into_iter().enumerate().filter(|(at, _)| *at == firsts[*at]).map(|(_, it)| it).collect())
     }
 }
 
 impl<T> Cell<T> {
     fn text(&self) -> Option<&str> {
         if let Self::Text(text) = self { Some(text) } else { None }
+    }
+
+    fn unsigned(&self) -> Option<u64> {
+        if let Self::Unsigned(number) = self { Some(*number) } else { None }
+    }
+
+    /// Invalid UTF-8 has been replaced, and ClickHouse would compare the original bytes.
+    fn has_exact_key(&self) -> bool {
+        self.key().is_some_and(|(_, text)| !text.contains(char::REPLACEMENT_CHARACTER))
     }
 
     /// Orders the values of one column as ClickHouse does.

@@ -30,7 +30,7 @@ pub(crate) use lookups::{
 pub use regexes::Regexes;
 pub(crate) use regexes::compiled_size;
 use registry::position;
-pub(crate) use registry::{Aggregate, Registry};
+pub(crate) use registry::{Aggregate, Registry, Total};
 
 /// Maximum statement length: ClickHouse's default `max_query_size`, less space for a `FORMAT` clause.
 pub(crate) const SQL_BYTES_MAX: usize = (256 << 10) - 64;
@@ -397,8 +397,7 @@ impl<'a> Writer<'a> {
     /// Writes a partial aggregate for the outer query to merge: a sum, a maximum or an intermediate state.
     fn partial(&mut self, number: usize) {
         let aggregate = &self.registry.aggregates[number];
-        let suffix = if stateless_merge_function(aggregate).is_some() { "" } else { "State" };
-        self.aggregate_call(aggregate, suffix);
+        self.aggregate_call(aggregate, if aggregate.total().is_some() { "" } else { "State" });
     }
 
     fn aggregate(&mut self, number: usize) {
@@ -408,8 +407,8 @@ impl<'a> Writer<'a> {
             Layer::Groups => return self.alias('a', number),
             Layer::Outer => {}
         }
-        match stateless_merge_function(aggregate) {
-            Some(function) => self.raw(function),
+        match aggregate.total() {
+            Some(total) => self.raw(total.function()),
             None => {
                 self.raw(aggregate.function);
                 self.raw(aggregate.combinators);
@@ -502,15 +501,4 @@ pub(crate) fn with_constants<'a>(
     let define = |(at, subquery)| format!("({subquery}) AS s{at}");
     let definitions: Vec<_> = subqueries.map(define).collect();
     if definitions.is_empty() { statement } else { format!("WITH {} {statement}", definitions.join(", ")) }
-}
-
-/// The function that merges partial results of `aggregate`, if no intermediate state is needed.
-fn stateless_merge_function(aggregate: &Aggregate) -> Option<&'static str> {
-    match aggregate.function {
-        _ if aggregate.combinators.contains("ArgMax") => None,
-        "sum" | "count" => Some("sum"),
-        "max" => Some("max"),
-        "min" => Some("min"),
-        _ => None,
-    }
 }

@@ -5,11 +5,11 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use super::{budget::Budget, counting::columns, tag};
 use crate::{
     ROWS_DEFAULT,
-    encoded::{Encoded, Groups, NameColumn},
+    encoded::{Encoded, Groups, Merging, NameColumn},
     relation::UNLIMITED,
     render::{
         Lookup, Sql,
-        select::{self, Output, Plan},
+        select::{self, Ordering, Output, Plan},
     },
 };
 
@@ -24,8 +24,10 @@ pub(super) fn encode(mut plan: Plan, budget: &Budget) -> Option<Box<Encoded>> {
     }
     let is_shown = |part: &Sql| matches!(part, Sql::Key(_)) || plan.outputs.iter().any(|it| it.sql == *part);
     // Many resources have the same attribute, so such groups are nearly always merged.
+    let merging = merging(&plan);
+    let may_merge_many = merging.is_some() && !plan.registry.may_have_many_pods;
     let is_attribute = |part: &Sql| matches!(part, Sql::Lookup(lookup) if lookup.attribute.is_some());
-    if !plan.group.iter().flatten().all(|part| is_shown(part) && !is_attribute(part)) {
+    if !plan.group.iter().flatten().all(|part| is_shown(part) && (may_merge_many || !is_attribute(part))) {
         return None;
     }
     let (width, mut names) = (plan.outputs.len(), vec![]);
@@ -40,7 +42,7 @@ pub(super) fn encode(mut plan: Plan, budget: &Budget) -> Option<Box<Encoded>> {
             });
         }
     }
-    let groups = if plan.group.is_some() { Some(defer_clauses(&mut plan, &names)?) } else { None };
+    let groups = if plan.group.is_some() { Some(defer_clauses(&mut plan, &names, merging)?) } else { None };
     let mut rest = plan.outputs.iter().map(|it| &it.sql).chain(plan.order.iter().map(|it| &it.sql));
     if rest.any(has_lookup) {
         return None;
@@ -61,12 +63,25 @@ pub(super) fn encode(mut plan: Plan, budget: &Budget) -> Option<Box<Encoded>> {
     }))
 }
 
+/// `None` if a column or a clause needs more than the merged groups' sums, minima and maxima.
+fn merging(plan: &Plan) -> Option<Merging> {
+    let mut totals = vec![];
+    for (at, output) in plan.outputs.iter().enumerate().filter(|(_, it)| it.sql.has_aggregate()) {
+        let Sql::Aggregate(number) = output.sql else { return None };
+        totals.push((at, plan.registry.aggregates[number].total()?));
+    }
+    Some(Merging { totals, order: columns_of(&plan.order)? }).filter(|_| plan.having.is_none())
+}
+
+/// The result columns that sort rows in this order, and whether each is descending.
+fn columns_of(order: &[Ordering]) -> Option<Vec<(usize, bool)>> {
+    order.iter().map(|it| Some((it.output.filter(|_| !it.by_number)?, it.descending))).collect()
+}
+
 /// Makes the plan return all its groups, with the columns that [`Groups`] needs.
-fn defer_clauses(plan: &mut Plan, names: &[NameColumn]) -> Option<Groups> {
+fn defer_clauses(plan: &mut Plan, names: &[NameColumn], merging: Option<Merging>) -> Option<Groups> {
     let last_name = plan.order.iter().rposition(|order| names.iter().any(|it| Some(it.at) == order.output));
-    let deferred = plan.order.drain(..last_name.map_or(0, |at| at + 1));
-    let order = deferred.map(|it| Some((it.output.filter(|_| !it.by_number)?, it.descending)));
-    let order = order.collect::<Option<_>>()?;
+    let order = columns_of(plan.order.drain(..last_name.map_or(0, |at| at + 1)).as_slice())?;
     let keys = plan.group.iter().flatten().filter(|part| matches!(part, Sql::Key(_))).cloned().collect();
     // The hash of a null would be null, but that of its text is not.
     let hash = Sql::Call("cityHash64", vec![Sql::Call("toString", vec![Sql::Call("tuple", keys)])]);
@@ -76,7 +91,7 @@ fn defer_clauses(plan: &mut Plan, names: &[NameColumn]) -> Option<Groups> {
     };
     plan.outputs.extend([Sql::Call("toString", vec![hash]), is_kept].map(Output::tag));
     let (limit, offset) = (std::mem::replace(&mut plan.limit, UNLIMITED), std::mem::take(&mut plan.offset));
-    Some(Groups { order, limit, offset })
+    Some(Groups { order, limit, offset, merging })
 }
 
 /// If the expression displays a tag or a list of its values, makes it yield IDs, and returns their lookup.

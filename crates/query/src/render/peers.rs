@@ -277,11 +277,13 @@ impl Evidence {
         let Some((until, rollup)) = self.minutes_until.zip(Rollup::of(self.table)) else {
             return name(self.table);
         };
+        // Only the optimizer would push the range down.
         let [minutes, seconds] =
             [(rollup.raw_minutes, "<"), (rollup.raw_seconds, ">=")].map(|(table, operator)| {
                 format!(
-                    "SELECT {columns} FROM {} WHERE time {operator} toDateTime({until}, 'UTC')",
-                    name(table)
+                    "SELECT {columns} FROM {} WHERE time {operator} toDateTime({until}, 'UTC') AND {}",
+                    name(table),
+                    self.range(),
                 )
             });
         format!("({minutes} UNION ALL {seconds})")

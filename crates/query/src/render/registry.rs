@@ -14,6 +14,14 @@ pub(crate) struct Aggregate {
     pub(crate) arguments: Vec<Sql>,
 }
 
+/// How partial results of an aggregate are merged, if that needs no intermediate state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Total {
+    Sum,
+    Min,
+    Max,
+}
+
 /// The keys, aggregates and lookups shared by a statement's expressions.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
@@ -46,6 +54,37 @@ pub(crate) struct Registry {
     /// own condition must then be one of the terms of `condition`, or it could choose other rows than the
     /// aggregates that it is combined with.
     pub(crate) preferred_rows: Option<Sql>,
+}
+
+impl Aggregate {
+    pub(crate) fn total(&self) -> Option<Total> {
+        match self.function {
+            _ if self.combinators.contains("ArgMax") => None,
+            "sum" | "count" => Some(Total::Sum),
+            "min" => Some(Total::Min),
+            "max" => Some(Total::Max),
+            _ => None,
+        }
+    }
+}
+
+impl Total {
+    pub(super) fn function(self) -> &'static str {
+        match self {
+            Self::Sum => "sum",
+            Self::Min => "min",
+            Self::Max => "max",
+        }
+    }
+
+    /// `None` on overflow.
+    pub(crate) fn merge(self, one: u64, other: u64) -> Option<u64> {
+        match self {
+            Self::Sum => one.checked_add(other),
+            Self::Min => Some(one.min(other)),
+            Self::Max => Some(one.max(other)),
+        }
+    }
 }
 
 impl Registry {
