@@ -232,7 +232,7 @@ fn the_largest_selectors_still_compile() {
         |text: &str| Vec::from_iter((0..128).map(|it| format!(r#"metaflow_service!~"{it}{text}""#)));
     let [long, large] = [&"a.".repeat(240), "[a-z]{99}x{2}"].map(|text| excluded(text).join(","));
     let lists = vec![format!(r#"metaflow_service!~"{}""#, &list[..2_004]); 16].join(",");
-    for matchers in [&long, &large, &lists].map(|it| it.replace("metaflow_", "")) {
+    for matchers in [&long, &large, &lists, &excluded(".*").join(",")].map(|it| it.replace("metaflow_", "")) {
         let query = format!("metaflow_requests_total{{{matchers}}}");
         assert_eq!(Scripted::default().query(&query, NOW), json!([]));
     }

@@ -8,7 +8,7 @@ mod native;
 use std::{collections::BTreeSet, time::Duration};
 
 use metaflow_query::language::{
-    Column, Each, Error, Labels, Matcher, NAME, SearchGuard, tags, text, unexpected_row,
+    Column, Each, Error, Labels, Matcher, NAME, Pattern, SearchGuard, tags, text, unexpected_row,
 };
 use metaflow_query::{
     ROWS_MAX, Selection,
@@ -51,6 +51,8 @@ const LONG_RANGE_MIN: i64 = (MINUTE + MINUTE_ROWS_DELAY) * ROUNDING_DIVISOR;
 const INTERVALS_FOR_LAST: i64 = DAY / MINUTE;
 /// Maximum samples per series.
 const SAMPLES_MAX: i64 = 200_000;
+/// What a regular expression on a tag is charged for the subquery that searches the names.
+const SEARCH_BYTES: usize = 500;
 
 /// The part of a family that a selector covers.
 pub(super) struct Scan<'a> {
@@ -257,6 +259,7 @@ impl<'a> Scan<'a> {
         let mut bytes = 0;
         let narrow = |(at, matcher): (usize, &Matcher)| {
             bytes += matcher.text.len();
+            bytes += if matches!(matcher.pattern, Pattern::Regex(_)) { SEARCH_BYTES } else { 0 };
             let fits = at < tags::MATCHERS_MAX && bytes <= tags::MATCHER_BYTES_MAX;
             let narrow = if fits { tags::narrow_tag } else { tags::narrow };
             narrow(matcher, self.column(matcher)?.clone())

@@ -250,9 +250,16 @@ impl Evidence {
         // Spans have no keys, and their 0 among the servers would match most blocks.
         let links = format!("{} AND client_key > {ANY_CLIENT_KEY}", self.range());
         let (table, mut filter) = (self.source(columns), links.clone());
-        if let Some(servers) = self.servers.as_ref().map(text) {
-            filter +=
-                &format!(" AND server_key IN (SELECT server_key FROM {table} WHERE {links} AND {servers})");
+        if let Some(servers) = &self.servers {
+            let keys_of =
+                |table: &str| format!("SELECT server_key FROM {table} WHERE {links} AND {}", text(servers));
+            let mut keys = keys_of(&table);
+            // A row that passes the filter as an address may fail it under its name.
+            if let Some(unnamed) = self.unnamed.as_ref().filter(|_| !selects_only_names(servers)) {
+                let is_unnamed = text(&is_unresolved(SIDES[1]));
+                keys += &format!(" UNION ALL {} AND {is_unnamed}", keys_of(&name(unnamed.table)));
+            }
+            filter += &format!(" AND server_key IN ({keys})");
         }
         let Some(Unnamed { table: other, condition, is_selective }) = &self.unnamed else {
             return format!("FROM {table} {by_minute} WHERE {filter}");
@@ -297,6 +304,14 @@ impl Evidence {
         let to = self.upper.map(|upper| format!(" AND time < {}", time((upper / 60 + 1) * 60 + margin)));
         format!("time >= {}{}", time(self.lower / 60 * 60 - margin), to.unwrap_or_default())
     }
+}
+
+/// Whether a condition on servers requires one of some entries of the dictionary.
+fn selects_only_names(servers: &Sql) -> bool {
+    servers.terms().into_iter().any(|term| match term {
+        Sql::Infix("IN", operands) => matches!(operands.first(), Some(Sql::Tuple(_))),
+        _ => matches!(term, Sql::InDictionary { .. }),
+    })
 }
 
 /// A column's side, its value in that side's own rows, and the condition that they agree on it.
