@@ -97,7 +97,10 @@
       service.loadNetwork((it) => query(it, signal), sql.network, view.time, clock.settled(view.time)),
     IN_SIGHT,
   );
-  const hints = createResource((signal) => serviceHints(name, clock.range(view.time), signal));
+  // They are about settings, and reading a profile on every refresh would cost more than a chart.
+  const hints = createResource((signal) => serviceHints(name, clock.range(view.time), signal), {
+    live: false,
+  });
 
   const logFilter = $derived(withTerm(view.filter, term("service", name)));
   const listing = $derived({ signal: LOGS, time: view.time, filter: logFilter, columns: LOGS.columns });
