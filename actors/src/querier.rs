@@ -531,6 +531,8 @@ impl<S: QueryBackend> Querier<S> {
             ("max_result_bytes", RESULT_BYTES_MAX.to_string()),
             // An error in the middle of a result must not look like a truncated result.
             ("wait_end_of_query", "1".to_owned()),
+            // Some versions would return an error as a row of JSON, which hides its code.
+            ("http_write_exception_in_output_format", "0".to_owned()),
             // Otherwise ClickHouse buffers every result in a file, which fails on a full disk.
             ("buffer_size", RESULT_BUFFER_BYTES.to_string()),
             // This parser takes many times the size of its input, which no memory limit counts.

@@ -102,11 +102,16 @@ impl<S: QueryBackend> Querier<S> {
     /// The result of a prepared statement, or `None` if it must run in full.
     pub(super) async fn run_encoded<T: Decodable>(&self, statement: &Statement) -> Result<Option<T>, Error> {
         let failed = &self.decoder.failed_shapes;
-        let Some(encoded) = statement.encoded.as_deref().filter(|it| !failed.contains(it.shape)) else {
+        let Some(encoded) =
+            statement.encoded.as_deref().filter(|it| !failed.contains(it.shape, Instant::now()))
+        else {
             return Ok(None);
         };
         match Box::pin(self.decode::<T>(encoded, statement.limits)).await {
-            Ok(Some(table)) => return Ok(Some(T::from_cells(table, statement))),
+            Ok(Some(table)) => {
+                failed.record_success(encoded.shape, Instant::now());
+                return Ok(Some(T::from_cells(table, statement)));
+            }
             Ok(None) => {}
             // The cause may be a group that `HAVING` or `LIMIT` would have left out.
             Err(error @ (Error::Store(_) | Error::Refused(_) | Error::TooLarge(_))) => {
@@ -114,7 +119,7 @@ impl<S: QueryBackend> Querier<S> {
             }
             Err(error) => return Err(error),
         }
-        failed.insert(encoded.shape);
+        failed.record_failure(encoded.shape, Instant::now());
         Ok(None)
     }
 

@@ -128,9 +128,12 @@ impl<S: QueryBackend> Querier<S> {
                 }
                 (Some(Err(error)), Some(trial)) if may_be_avoidable(error) => {
                     tracing::debug!(%error, "a statement failed its trial, so it runs with the optimizer");
-                    self.failed_trials.insert(trial.shape);
+                    self.failed_trials.record_failure(trial.shape, Instant::now());
                 }
-                _ => {
+                (first, _) => {
+                    if let Some(trial) = attempt.as_ref().filter(|_| !matches!(first, Some(Err(_)))) {
+                        self.failed_trials.record_success(trial.shape, Instant::now());
+                    }
                     let recent = (&*self.recent_results, started);
                     return execution.deliver(body, slot.take(), recent, |error| self.map_error(error)).await;
                 }

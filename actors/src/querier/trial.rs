@@ -12,6 +12,7 @@ use std::{
 
 use metaflow_query::rollup::table_name;
 use metaflow_schema::TABLES;
+use tokio::time::Instant;
 
 use super::{BackendError, Querier, QueryBackend};
 
@@ -46,7 +47,7 @@ impl<S: QueryBackend> Querier<S> {
         if self.source.is_distributed() || sql.starts_with("EXPLAIN") || self.is_large() && reads_raw_rows() {
             return None;
         }
-        let shape = Some(shape(sql)).filter(|it| !self.failed_trials.contains(*it))?;
+        let shape = Some(shape(sql)).filter(|it| !self.failed_trials.contains(*it, Instant::now()))?;
         let mut own = Vec::from(TRIAL_SETTINGS.map(|(name, value)| (name, value.to_owned())));
         own.push(("max_execution_time", TIMEOUT.min(self.config.timeout).as_secs_f64().to_string()));
         let mut settings = usual.to_vec();
@@ -59,8 +60,13 @@ impl<S: QueryBackend> Querier<S> {
 /// Whether the usual settings might avoid a trial's error. Even one in an expression may come from a row that
 /// the optimizer would have filtered out before.
 pub(super) fn may_be_avoidable(error: &BackendError) -> bool {
-    // TOO_MANY_SIMULTANEOUS_QUERIES, QUERY_WAS_CANCELLED.
-    matches!(error, BackendError::Refused { code, .. } if ![202, 394].contains(code))
+    match error {
+        // TOO_MANY_SIMULTANEOUS_QUERIES.
+        BackendError::Refused { code, .. } => *code != 202,
+        // A timeout during analysis is reported as a cancellation, which the store takes for an outage.
+        BackendError::Unavailable(message) => message.contains("Code: "),
+        BackendError::TooLarge(_) => false,
+    }
 }
 
 /// A hash of a statement's words, without its numbers and strings.

@@ -24,11 +24,15 @@ async fn a_statement_that_exceeds_its_trial_is_complete_and_skips_the_next() {
     let store = Recorder(store, Arc::default());
     let (_supervisor, querier) = kit::querier(store.clone()).await;
     let trials = || Vec::from_iter(store.1.lock().unwrap().drain(..).map(|(_, is_trial)| is_trial));
-    let ids = "(SELECT pod_id FROM logs WHERE time < now() - 7200 OR pod_id < 90000)";
+    let ids = "(SELECT pod_id AS id FROM logs WHERE time < now() - 7200)";
+    let tables = format!("{ids} a CROSS JOIN {ids} b CROSS JOIN {ids} c CROSS JOIN {ids} d");
+    let join = format!("SELECT count() FROM {tables} WHERE a.id = 1 AND b.id = 2 AND c.id = 3");
     for (query, expected) in [
         ("SELECT uniqExact(pod_id) FROM logs WHERE time > now() - 900", 300_000),
         ("SELECT uniqExact(pod_id) FROM logs WHERE time < now() - 7200 AND upper(body) != 'X'", 2_000),
-        (&format!("SELECT count() FROM {ids} a CROSS JOIN {ids} b WHERE a.pod_id = b.pod_id"), 95_999),
+        // This takes hours unless its filter is pushed down. A scalar subquery runs during the analysis.
+        (&join, 2_000),
+        (&format!("SELECT ({join})"), 2_000),
     ] {
         for attempts in [&[true, false][..], &[false]] {
             assert_eq!(rows(&querier, query).await, json!([[expected]]), "{query}");
@@ -37,6 +41,7 @@ async fn a_statement_that_exceeds_its_trial_is_complete_and_skips_the_next() {
     }
     let query = "SELECT max(pod_id) FROM logs WHERE time < now() - 7200";
     assert_eq!(rows(&querier, query).await, json!([[2_000]]));
-    assert_eq!(trials().last(), Some(&true));
+    let all = std::mem::take(&mut *store.1.lock().unwrap());
+    assert!(all.iter().any(|(sql, is_trial)| *is_trial && sql.contains("maxOrNull")), "{all:?}");
     engine.stop().await;
 }
