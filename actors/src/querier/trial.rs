@@ -17,16 +17,13 @@ use tokio::time::Instant;
 use super::{BackendError, Querier, QueryBackend};
 
 /// Indexes and projections still apply.
-pub const TRIAL_SETTINGS: [(&str, &str); 8] = [
+pub const TRIAL_SETTINGS: [(&str, &str); 6] = [
     ("max_threads", "1"),
     ("query_plan_enable_optimizations", "0"),
     ("optimize_move_to_prewhere", "0"),
     // Reading this much takes about as long as the optimizer, which might have avoided it.
     ("max_rows_to_read", "200000"),
     ("max_bytes_to_read", "8388608"),
-    // A server's profile could make these limits cut a result off.
-    ("read_overflow_mode", "throw"),
-    ("timeout_overflow_mode", "throw"),
     ("calculate_text_stack_trace", "0"),
 ];
 

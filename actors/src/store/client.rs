@@ -51,6 +51,21 @@ const UNKNOWN: &[u32] = &[
     734, // QUERY_WAS_CANCELLED_BY_CLIENT
 ];
 
+/// What ClickHouse does at a limit. A user's profile can set these to cut results off without an error.
+const OVERFLOW_MODES: [&str; 11] = [
+    "distinct_overflow_mode",
+    "group_by_overflow_mode",
+    "join_overflow_mode",
+    "read_overflow_mode",
+    "read_overflow_mode_leaf",
+    "result_overflow_mode",
+    "set_overflow_mode",
+    "sort_overflow_mode",
+    "timeout_overflow_mode",
+    "timeout_overflow_mode_leaf",
+    "transfer_overflow_mode",
+];
+
 /// The client of one server.
 #[derive(Clone)]
 pub(super) struct Client {
@@ -187,6 +202,7 @@ fn fetch(
 ) -> impl Stream<Item = Result<Bytes, Error>> + use<> {
     let query =
         settings.iter().fold(http.query_raw(sql), |query, (name, value)| query.with_setting(*name, value));
+    let query = OVERFLOW_MODES.iter().fold(query, |query, name| query.with_setting(*name, "throw"));
     let chunks = stream::try_unfold(query.fetch_bytes("TabSeparated"), |cursor| async {
         let mut cursor = cursor?;
         Ok(cursor.next().await?.map(|chunk| (chunk, Ok(cursor))))

@@ -45,3 +45,28 @@ async fn a_statement_that_exceeds_its_trial_is_complete_and_skips_the_next() {
     assert!(all.iter().any(|(sql, is_trial)| *is_trial && sql.contains("maxOrNull")), "{all:?}");
     engine.stop().await;
 }
+
+#[tokio::test]
+async fn no_setting_of_a_server_makes_a_limit_cut_a_result_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let values = format!("toDateTime({NEW_YEAR}), number FROM numbers(100000)");
+    store.rows(&format!("INSERT INTO telemetry.logs (time, pod_id) SELECT {values}")).await.unwrap();
+    for (limit, mode, rows) in [
+        ("max_rows_to_read", "read_overflow_mode", "SELECT pod_id FROM telemetry.logs"),
+        ("max_rows_to_group_by", "group_by_overflow_mode", "SELECT pod_id FROM telemetry.logs GROUP BY 1"),
+        ("max_rows_in_distinct", "distinct_overflow_mode", "SELECT DISTINCT pod_id FROM telemetry.logs"),
+    ] {
+        // As a profile would set them.
+        let settings = [(limit, "10".to_owned()), (mode, "break".to_owned())];
+        let result = store.query(&format!("SELECT sum(pod_id) FROM ({rows})"), &settings, 1 << 10).await;
+        assert!(
+            result
+                .as_ref()
+                .is_err_and(|it| it.to_string().contains("TOO_MANY_ROWS")
+                    || it.to_string().contains("SET_SIZE_LIMIT")),
+            "{mode}: {result:?}"
+        );
+    }
+    engine.stop().await;
+}

@@ -171,12 +171,11 @@ impl Value {
 
 impl Limits {
     /// The limits as ClickHouse settings.
-    pub fn settings(&self) -> [(&'static str, String); 4] {
+    pub fn settings(&self) -> [(&'static str, String); 3] {
         [
             // With `readonly = 1`, ClickHouse would reject the other settings in this list.
             ("readonly", if self.readonly { "2" } else { "0" }.to_owned()),
             ("max_result_rows", self.rows.to_string()),
-            ("result_overflow_mode", "throw".to_owned()),
             // Leaves room for inlined IDs.
             ("max_query_size", (4 << 20).to_string()),
         ]
