@@ -213,6 +213,10 @@ fn negated_matchers_narrow_the_statement_for_the_agents_metrics() {
         (r#"service!="x""#, "NOT ((auto_service_type_1, auto_service_id_1) IN "),
         (r#"endpoint!~"/health.*""#, r"match(name, '^(\x3Fs:/health.*)$')"),
         (r#"pod=~"[a-z]*""#, r"match(name, '^(\x3Fs:[a-z]*)$')"),
+        (
+            r#"host=~".*",pod=~".*",az=~".+",region=~".*",vpc=~".*",pod_ns!~"kube-.*""#,
+            r"match(name, '^(\x3Fs:kube-.*)$')",
+        ),
     ] {
         let backend = Scripted::default();
         backend.query(&format!("rate(metaflow_requests_total{{{matcher}}}[5m])"), NOW);

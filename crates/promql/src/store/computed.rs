@@ -256,15 +256,20 @@ impl<'a> Scan<'a> {
     /// Pushes the matchers down.
     pub(super) fn filter(&self, selection: Selection) -> Selection {
         // A statement on these tables repeats its filter many times.
-        let mut bytes = 0;
-        let narrow = |(at, matcher): (usize, &Matcher)| {
-            bytes += matcher.text.len();
-            bytes += if matches!(matcher.pattern, Pattern::Regex(_)) { SEARCH_BYTES } else { 0 };
-            let fits = at < tags::MATCHERS_MAX && bytes <= tags::MATCHER_BYTES_MAX;
-            let narrow = if fits { tags::narrow_tag } else { tags::narrow };
-            narrow(matcher, self.column(matcher)?.clone())
+        let (mut count, mut bytes) = (0, 0);
+        let narrow = |matcher: &Matcher| {
+            let column = self.column(matcher)?;
+            let searches = matches!(matcher.pattern, Pattern::Regex(_)) && matcher.text != ".+";
+            let total = bytes + matcher.text.len() + if searches { SEARCH_BYTES } else { 0 };
+            if count == tags::MATCHERS_MAX || total > tags::MATCHER_BYTES_MAX {
+                return tags::narrow(matcher, column.clone());
+            }
+            // The `.*` that dashboards send for "All" needs no condition, and so costs nothing.
+            let condition = tags::narrow_tag(matcher, column.clone())?;
+            (count, bytes) = (count + 1, total);
+            Some(condition)
         };
-        self.matchers.iter().enumerate().filter_map(narrow).fold(selection, Selection::filter)
+        self.matchers.iter().filter_map(narrow).fold(selection, Selection::filter)
     }
 
     fn column(&self, matcher: &Matcher) -> Option<&Expr> {
