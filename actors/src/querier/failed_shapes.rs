@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// A page that reloads every ten seconds then repeats one statement in sixty.
 const BACKOFF_MIN: Duration = Duration::from_secs(600);
 /// Otherwise a page that is opened a few times a day would repeat its statements each time.
-const BACKOFF_MAX: Duration = Duration::from_secs(7 * 86_400);
+const BACKOFF_MAX: Duration = Duration::from_secs(86_400);
 const BACKOFF_FACTOR: u32 = 12;
 const SHAPES_MAX: usize = 4_096;
 
@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn a_shape_is_skipped_for_longer_each_time_until_it_succeeds() {
         let (shapes, mut now) = (FailedShapes::default(), Instant::now());
-        for minutes in [10, 120, 1_440, 10_080, 10_080] {
+        for minutes in [10, 120, 1_440, 1_440] {
             shapes.record_failure(1, now);
             shapes.record_failure(1, now);
             now += Duration::from_secs(60 * minutes);
