@@ -341,6 +341,20 @@ test("logs are searched, grouped into patterns and followed", async () => {
   await page.getByRole("treegrid").waitFor();
 });
 
+test("a trace that was not found shows once it is stored, or in a longer range", async () => {
+  const path = await trace();
+  for (const isRecent of [true, false]) {
+    const json = { DATA: { tracing: [], truncated: false } };
+    await page.route("**/L7FlowTracing", (route) => route.fulfill({ json }));
+    await page.goto(`${url}/${path}${isRecent ? "" : "?from=2020-01-01T00:00:00Z&to=2020-01-01T00:10:00Z"}`);
+    await page.getByText("not found in this time range").waitFor();
+    assert.equal(await page.getByText("Still looking").isVisible(), isRecent);
+    await page.unroute("**/L7FlowTracing");
+    if (!isRecent) await page.getByRole("main").getByRole("link", { name: "1h", exact: true }).click();
+    await page.getByRole("treegrid").waitFor();
+  }
+});
+
 test("paging and surrounding lines miss none of many lines with one time", async () => {
   const app = `burst${Date.now()}`;
   const time = `${Date.now() - 5_000}000000`;

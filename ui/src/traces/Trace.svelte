@@ -24,25 +24,37 @@
   import Waterfall from "./Waterfall.svelte";
 
   const subject = view.subject;
-  /** A request from the live stream takes a few seconds to be stored. */
-  const ATTEMPTS = 10;
+  /** A request can take this long to be stored, while the live stream or a log line already links to it. */
   const FRESH_SECONDS = 15;
+  const RETRY_SECONDS = 1.5;
+  const ATTEMPTS = FRESH_SECONDS / RETRY_SECONDS;
+  const pause = () => new Promise((resolve) => setTimeout(resolve, RETRY_SECONDS * 1_000));
 
   async function storedId(signal: AbortSignal): Promise<string> {
     const sql = liveStatement(subject);
     for (let attempts = 0; sql && attempts < ATTEMPTS; attempts++) {
       const [row] = (await query(sql, signal)).rows;
       if (row) return text(row, "_id");
-      await new Promise((resolve) => setTimeout(resolve, 1_000));
+      await pause();
     }
     if (sql) throw new ApiError("This request has not been stored yet.", "Agents report with a short delay.");
     return subject;
   }
-  const found = createResource(
-    async (signal) => {
+  const found = createResource<api.Trace & { id: string; isAwaited?: boolean }>(
+    async (signal, early) => {
+      // Read before the first `await`, so that another range loads the trace again.
+      const { time } = view;
       const id = await storedId(signal);
-      const traceRequest = api.traceRequest(id, clock.range(view.time));
-      return { id, ...api.trace(await post<api.QueryResult>(api.PATH, traceRequest, signal)) };
+      const started = clock.now();
+      for (;;) {
+        const within = clock.range(time);
+        const result = await post<api.QueryResult>(api.PATH, api.traceRequest(id, within), signal);
+        const trace = { id, ...api.trace(result) };
+        const mayArrive = within.to > started - FRESH_SECONDS && clock.now() < started + FRESH_SECONDS;
+        if (trace.hops.length || !mayArrive) return trace;
+        early({ ...trace, isAwaited: true });
+        await pause();
+      }
     },
     { live: false },
   );
@@ -107,10 +119,11 @@
 </Heading>
 
 <ResourceView of={found}>
-  {#snippet children({ isTruncated })}
+  {#snippet children({ isTruncated, isAwaited })}
     {#if all.length === 0}
       <Panel>
         <Empty title="Trace “{subject}” not found in this time range">
+          {#if isAwaited}<p role="status">Still looking: a new trace takes a few seconds to arrive.</p>{/if}
           <p>
             Search further back:
             {#each ["1h", "1d", "3d"] as last (last)}
