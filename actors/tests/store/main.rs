@@ -27,6 +27,7 @@ mod proxy;
 mod ranges;
 mod rates;
 mod refusals;
+mod regexes;
 mod resources;
 mod retention;
 mod rollups;

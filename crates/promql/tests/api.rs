@@ -190,15 +190,15 @@ fn matchers_narrow_the_statement_for_series() {
         (r#"pod!~"x|y""#, format!("NOT ({pod} IN ('x', 'y'))")),
         (r#"metaflow_service="x""#, "(auto_service_type, auto_service_id) IN ".to_owned()),
         (r#"metaflow_sender="x""#, "(sender = 'x')".to_owned()),
-        (r#"code=~".*5..""#, r"match(arrayElement(labels, 'code'), '^(\x3Fs:.*5..)$')".to_owned()),
+        (r#"code=~".*5..""#, r"match(arrayElement(labels, 'code'), '^(\x3F:.*5..)$')".to_owned()),
         (r#"code=~"(?i).*err""#, "ilike(arrayElement(labels, 'code'), '%err%')".to_owned()),
         (r#"metaflow_service=~".*(cart|pay)""#, "like(name, '%cart%') OR like(name, '%pay%')".to_owned()),
         (r#"job="""#, "(arrayElement(labels, 'job') = '')".to_owned()),
         (r#"metaflow_pod!~"x|y""#, "AND NOT (pod_id IN ".to_owned()),
-        (r#"metaflow_pod!~"x.*""#, r"match(name, '^(\x3Fs:x.*)$')".to_owned()),
+        (r#"metaflow_pod!~"x.*""#, r"match(name, '^(\x3F:x.*)$')".to_owned()),
         (r#"metaflow_pod="""#, "(pod_id = 0)".to_owned()),
-        (r#"metaflow_pod=~"[a-z]*""#, r"match(name, '^(\x3Fs:[a-z]*)$')".to_owned()),
-        (r#"code!~"(?i)ok""#, r"match(arrayElement(labels, 'code'), '^(\x3Fs:[oO][kK])$')".to_owned()),
+        (r#"metaflow_pod=~"[a-z]*""#, r"match(name, '^(\x3F:[a-z]*)$')".to_owned()),
+        (r#"code!~"(?i)no""#, r"match(arrayElement(labels, 'code'), '^(\x3F:[Nn][Oo])$')".to_owned()),
     ] {
         let backend = Scripted::default();
         backend.query(&format!("m{{{matcher}}}"), NOW);
@@ -211,11 +211,12 @@ fn matchers_narrow_the_statement_for_series() {
 fn negated_matchers_narrow_the_statement_for_the_agents_metrics() {
     for (matcher, expected) in [
         (r#"service!="x""#, "NOT ((auto_service_type_1, auto_service_id_1) IN "),
-        (r#"endpoint!~"/health.*""#, r"match(name, '^(\x3Fs:/health.*)$')"),
-        (r#"pod=~"[a-z]*""#, r"match(name, '^(\x3Fs:[a-z]*)$')"),
+        (r#"endpoint!~"/health.*""#, r"match(name, '^(\x3F:/health.*)$')"),
+        (r#"endpoint!~`.*\bä\S`"#, r"match(name, '^(\x3F:.*\\bä[^"),
+        (r#"pod=~"[a-z]*""#, r"match(name, '^(\x3F:[a-z]*)$')"),
         (
             r#"host=~".*",pod=~".*",az=~".+",region=~".*",vpc=~".*",pod_ns!~"kube-.*""#,
-            r"match(name, '^(\x3Fs:kube-.*)$')",
+            r"match(name, '^(\x3F:kube\\-.*)$')",
         ),
     ] {
         let backend = Scripted::default();

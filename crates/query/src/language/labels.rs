@@ -245,6 +245,7 @@ mod tests {
             ("a.|b", "xb", false),
             (r"\d+", "12", true),
             ("(?i)ab", "AB", true),
+            ("(?i)münchen", "MÜNCHEN", true),
             (".+", "", false),
             (r"/a{2}/{id}\{\x{41}{,1}", "/aa/{id}{A{,1}", true),
             (r"\Qa.\E.\Q(", "a.x(", true),
@@ -252,7 +253,7 @@ mod tests {
             let matcher = Matcher::regex(String::new(), pattern.to_owned()).unwrap();
             assert_eq!(matcher.accepts(value), expected, "{pattern} {value:?}");
         }
-        for pattern in ["a)|(b", r"(a\)", "((a{100}){100}){100}"] {
+        for pattern in ["a)|(b", r"(a\)", "((a{100}){100}){100}", "(?x)a", "a**", r"\pL"] {
             assert!(Matcher::regex(String::new(), pattern.to_owned()).is_err(), "{pattern}");
         }
     }

@@ -23,7 +23,13 @@ pub(super) fn condition(regex: &str, value: Expr) -> Option<Predicate> {
 
 fn like_patterns(regex: &str) -> Option<(Operator, Vec<String>)> {
     let mut ignores_case = false;
-    let patterns = expand(&Parser::new().parse(regex).ok()?, &mut ignores_case);
+    let mut patterns = expand(&Parser::new().parse(regex).ok()?, &mut ignores_case);
+    // `ILIKE` knows fewer cases than RE2, which also takes the Kelvin sign for a k and the long s for an s.
+    let is_safe = |letter: &char| letter.is_ascii() && !"kKsS".contains(*letter);
+    for pattern in patterns.iter_mut().filter(|_| ignores_case) {
+        *pattern = pattern.iter().map(|it| it.filter(is_safe)).collect();
+        pattern.dedup_by(|one, other| one.is_none() && other.is_none());
+    }
     // Single letters inside a value, such as dashes, exclude too little to pay for a search of all names.
     let is_useful =
         |it: &Pattern| matches!(it[..], [Some(_), ..]) || it.split(Option::is_none).any(|run| run.len() > 1);
@@ -108,6 +114,7 @@ mod tests {
             ("ab{0}c+", "a%c%"),
             (r"^(api|web)-\d\.(eu|us)$", "api-%.eu% api-%.us% web-%.eu% web-%.us%"),
             ("(?i)Web.*|db", "i Web% db%"),
+            ("(?i)cask-ä1", "i ca%-%1%"),
             ("(?:(?i)a)?ä100%", r"%ä100\%%"),
             ("(a|b|c)(d|e|f)-x", "a%-x% b%-x% c%-x%"),
             // Nothing is certain, or too little.

@@ -3,15 +3,19 @@
 //! `regex-lite` limits only the compiled size. A search also takes memory for states × groups and time for
 //! states × bytes, and cannot be interrupted. So both are bounded before it starts.
 
+mod syntax;
+
 use std::{
     borrow::Cow,
     cell::{Cell, OnceCell},
+    sync::Arc,
 };
 
 pub use regex_lite::Captures;
 use regex_lite::RegexBuilder;
 
 use super::Error;
+use crate::render::disambiguate;
 
 const COMPILED_BYTES_MIN: usize = 1 << 10;
 /// Enough for a dashboard variable with some hundred values.
@@ -43,6 +47,7 @@ impl Drop for BudgetScope {
 
 #[derive(Debug, Clone)]
 pub struct Regex {
+    source: Arc<str>,
     compiled: regex_lite::Regex,
     /// An upper bound.
     states: usize,
@@ -93,12 +98,15 @@ impl Regex {
         work()
     }
 
+    /// `pattern` has RE2's syntax, without `\p` classes and octal escapes.
     pub fn new(pattern: &str) -> Result<Self, String> {
-        let pattern = &escape_literals(pattern);
+        let source = disambiguate(pattern);
+        let syntax::Translation { pattern, folded, .. } =
+            syntax::translate(&source).map_err(|error| format!("invalid regular expression: {error}"))?;
         // The library reveals the compiled size only by refusing to exceed a limit.
         let mut bytes = COMPILED_BYTES_MIN;
         let compiled = loop {
-            match RegexBuilder::new(pattern).size_limit(bytes).build() {
+            match RegexBuilder::new(&pattern).dot_matches_new_line(true).size_limit(bytes).build() {
                 Ok(compiled) => break compiled,
                 Err(_) if bytes < COMPILED_BYTES_MAX => bytes *= 2,
                 Err(error) => return Err(format!("invalid regular expression: {error}")),
@@ -106,9 +114,9 @@ impl Regex {
         };
         if let Some(left) = BUDGET_BYTES.get() {
             let error = "the regular expressions are too large in total; use fewer or simpler ones";
-            BUDGET_BYTES.set(Some(left.checked_sub(bytes).ok_or(error)?));
+            BUDGET_BYTES.set(Some(left.checked_sub(bytes.max(folded)).ok_or(error)?));
         }
-        let regex = Self { compiled, states: bytes / STATE_BYTES };
+        let regex = Self { source: source.into(), compiled, states: bytes / STATE_BYTES };
         if regex.search_bytes() > SEARCH_BYTES_MAX {
             return Err("the regular expression has too many capture groups; use (?:...) instead".to_owned());
         }
@@ -121,7 +129,13 @@ impl Regex {
         Self::new(pattern).and_then(|inner| Self::new(&format!("^(?s:{})$", inner.as_str())))
     }
 
+    /// The expression as written, but for the forms that other parsers would misread.
     pub fn as_str(&self) -> &str {
+        &self.source
+    }
+
+    /// An equivalent for ClickHouse's `match`.
+    pub(super) fn portable(&self) -> &str {
         self.compiled.as_str()
     }
 
@@ -163,34 +177,6 @@ impl Regex {
     }
 }
 
-/// Escapes what only RE2 takes literally: a brace that starts no repetition, and `\Q...\E`.
-fn escape_literals(pattern: &str) -> String {
-    let (mut out, mut letters) = (String::with_capacity(pattern.len()), pattern.chars());
-    let is_digit = |letter: char| letter.is_ascii_digit();
-    while let Some(letter) = letters.next() {
-        let rest = letters.as_str();
-        match letter {
-            '\\' if rest.starts_with('Q') => {
-                let (quoted, after) = rest[1..].split_once(r"\E").unwrap_or_else(|| (&rest[1..], ""));
-                out.push_str(&regex_lite::escape(quoted));
-                letters = after.chars();
-            }
-            '\\' => {
-                let has_braces = ["x{", "p{", "P{"].iter().any(|start| rest.starts_with(start));
-                out.push(letter);
-                out.extend(letters.by_ref().take(1 + usize::from(has_braces)));
-            }
-            '{' => {
-                let after = rest.trim_start_matches(is_digit);
-                let after = after.strip_prefix(',').unwrap_or(after).trim_start_matches(is_digit);
-                out.push_str(if rest.starts_with(is_digit) && after.starts_with('}') { "{" } else { r"\{" });
-            }
-            _ => out.push(letter),
-        }
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -203,6 +189,21 @@ mod tests {
         let list: Vec<_> = (0..100).map(|number| format!("(pod-{number}-.*)")).collect();
         let regex = Regex::anchored(&list.join("|")).unwrap();
         assert_eq!(SearchGuard::run(|| Ok(()), |guard| regex.is_match("pod-99-x", guard)), Ok(true));
+    }
+
+    #[test]
+    fn finding_the_cases_of_large_classes_is_limited() {
+        let classes = |count| format!("(?i){}", r"[a-\x{10FFFF}]".repeat(count));
+        assert!(Regex::new(&classes(3)).unwrap_err().contains("too large to ignore their case"));
+        let compiled = || (0..9).take_while(|_| Regex::new(&classes(1)).is_ok()).count();
+        assert_eq!(Regex::with_budget(1 << 20, compiled), 8);
+    }
+
+    #[test]
+    fn groups_keep_their_numbers_and_greed() {
+        let regex = Regex::new("(?U)(a){0}(?P<lazy>b+)(b+?)(.*)").unwrap();
+        let found = regex.searcher().captures("bbbbc").unwrap();
+        assert_eq!([&found["lazy"], &found[3], &found[4]], ["b", "bbb", ""]);
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! The labels that AutoTagging provides, and conditions that push matchers down.
 
-use std::{net::IpAddr, sync::LazyLock};
+use std::net::IpAddr;
 
 use crate::render::compiled_size;
 use crate::selection::{Expr, ExprKind, Operator, Predicate};
 
-use super::{Error, Matcher, Pattern, Regex, literals};
+use super::{Error, Matcher, Pattern, literals};
 
 /// Tags that are labels of the same name.
 const TAGS: [&str; 16] = [
@@ -104,9 +104,7 @@ pub fn narrow_tag(matcher: &Matcher, tag: Expr) -> Option<Predicate> {
         Pattern::Regex(_) if [".*", ".+"].contains(&&*matcher.text) => None,
         // Literals are cheaper to search for, and leave the node little to reject.
         Pattern::Regex(regex) if literals::condition(regex.as_str(), tag.clone()).is_some() => None,
-        Pattern::Regex(_) => {
-            portable(&matcher.text).and_then(|it| matches(&it, TAG_REGEX_SIZE_MAX, tag.clone()))
-        }
+        Pattern::Regex(regex) => matches(regex.portable(), TAG_REGEX_SIZE_MAX, tag.clone()),
     };
     condition.or_else(|| narrow(matcher, tag))
 }
@@ -117,7 +115,7 @@ fn rejected(matcher: &Matcher, tag: Expr) -> Option<Predicate> {
         // Whether a row has a tag at all is known without a lookup of names.
         (_, "") => return None,
         (Pattern::Regex(_), ".+") => return Some(Predicate::Exists(tag)),
-        (Pattern::Regex(_), text) => return matches(&portable(text)?, TAG_REGEX_SIZE_MAX, tag),
+        (Pattern::Regex(regex), _) => return matches(regex.portable(), TAG_REGEX_SIZE_MAX, tag),
         (Pattern::Equal, text) => vec![text],
         (Pattern::OneOf(values), _) => values.iter().map(String::as_str).collect(),
     };
@@ -136,92 +134,20 @@ fn matches(regex: &str, size_max: usize, value: Expr) -> Option<Predicate> {
     fits.then(|| value.compare(Operator::Match, regex))
 }
 
-/// A condition on a string that holds if and only if `matcher` accepts it, unless ClickHouse might interpret
-/// its regular expression differently.
+/// A condition on a string that holds if and only if `matcher` accepts it, unless its regular expression
+/// is too large.
 pub fn exact(matcher: &Matcher, value: Expr) -> Option<Predicate> {
     let condition = match (&matcher.pattern, matcher.text.as_str()) {
         (Pattern::Equal, text) => value.equals(text),
         (Pattern::OneOf(values), _) => value.is_in(values),
         (Pattern::Regex(_), ".*") => Predicate::constant(true),
         (Pattern::Regex(_), ".+") => Predicate::Exists(value),
-        (Pattern::Regex(regex), text) => {
-            let matches = matches(&portable(text)?, REGEX_SIZE_MAX, value.clone())?;
+        (Pattern::Regex(regex), _) => {
+            let matches = matches(regex.portable(), REGEX_SIZE_MAX, value.clone())?;
             // A prefix lets ClickHouse use a primary key, and literals are faster to compare.
             let literals = literals::condition(regex.as_str(), value);
             Predicate::All(literals.into_iter().chain([matches]).collect())
         }
     };
     Some(if matcher.is_negated { condition.negated() } else { condition })
-}
-
-/// A matcher's valid regular expression, anchored and in a form that means the same in RE2.
-fn portable(pattern: &str) -> Option<String> {
-    let caseless = pattern.strip_prefix("(?i)");
-    let pattern = Some(caseless.unwrap_or(pattern)).filter(|it| is_portable(it))?;
-    Some(format!("^(?s:{})$", caseless.map_or_else(|| pattern.to_owned(), in_both_cases)))
-}
-
-/// Spells out both cases of a portable pattern's letters. RE2's own flag would also match some other
-/// characters, such as the Kelvin sign.
-fn in_both_cases(pattern: &str) -> String {
-    let other_case = |letter: char| char::from(letter as u8 ^ 0x20);
-    let (mut out, mut is_in_class, mut letters) = (String::new(), false, pattern.chars());
-    while let Some(letter) = letters.next() {
-        let range_end = letters.as_str().strip_prefix('-').and_then(|rest| rest.chars().next());
-        match (letter, range_end.filter(char::is_ascii_alphabetic)) {
-            ('\\', _) => out.extend([letter].into_iter().chain(letters.next())),
-            _ if !letter.is_ascii_alphabetic() => {
-                is_in_class = letter == '[' || is_in_class && letter != ']';
-                out.push(letter);
-            }
-            _ if !is_in_class => out.extend(['[', letter, other_case(letter), ']']),
-            (_, Some(end)) => {
-                out.extend([letter, '-', end, other_case(letter), '-', other_case(end)]);
-                letters.nth(1);
-            }
-            (_, None) => out.extend([letter, other_case(letter)]),
-        }
-    }
-    out
-}
-
-/// Whether a valid regular expression has only syntax that means the same in RE2. Flags, `\s`, word
-/// boundaries, set operations in classes and stacked quantifiers do not.
-fn is_portable(pattern: &str) -> bool {
-    const LITERAL: &str = r"[\w !#%&,./:;<=>@~-]|\\[dw.+*?()|\[\]{}^$/\\-]";
-    const CLASS: &str = r"\[\^?(?:[a-z]-[a-z]|[A-Z]-[A-Z]|\d-\d|[\w./]|\\[dw.])+-?\]";
-    const QUANTIFIER: &str = r"[*+?]|\{[1-9]\d?(?:,(?:[1-9]\d?)?)?\}";
-    static GRAMMAR: LazyLock<Regex> = LazyLock::new(|| {
-        let token = format!(r"(?:{LITERAL}|{CLASS}|\))(?:{QUANTIFIER})?|\((?:\?:)?|[|^$]");
-        Regex::anchored(&format!("(?:{token})*")).expect("the grammar is valid")
-    });
-    GRAMMAR.searcher().is_match(pattern)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_syntax_that_both_engines_share_is_portable() {
-        for pattern in ["5..", r"^(?:web|db)-[a-z0-9_-]{5,}\.\d+$", "/api/(v1|v2)?[^/]*", "a|"] {
-            assert!(is_portable(pattern), "{pattern}");
-        }
-        for pattern in ["(?i)k", r"\s", r"\<a", "a**", "a{01}", "[a&&b]", "[a--b]", "[[:alpha:]]", "^*", "ä"]
-        {
-            assert!(!is_portable(pattern), "{pattern}");
-        }
-    }
-
-    #[test]
-    fn a_pattern_that_ignores_case_is_spelled_out() {
-        for (pattern, expected) in [
-            (r"(?i)k-a+|\d\[X", Some(r"[kK]-[aA]+|\d\[[Xx]")),
-            (r"(?i)(?:[^a-cZ\w0-9]b)[x-]", Some(r"(?:[^a-cA-CZz\w0-9][bB])[xX-]")),
-            ("(?i)ä", None),
-            ("a(?i)b", None),
-        ] {
-            assert_eq!(portable(pattern), expected.map(|it| format!("^(?s:{it})$")), "{pattern}");
-        }
-    }
 }

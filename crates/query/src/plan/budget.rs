@@ -15,7 +15,10 @@ use metaflow_schema::retention::Signal;
 use crate::{
     Error, IdSet, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
     id_set::Search,
-    render::{SQL_BYTES_MAX, Sql, compiled_size, counting::Seconds, id_rows, id_set, text, with_constants},
+    render::{
+        SQL_BYTES_MAX, Sql, compiled_size, counting::Seconds, disambiguate, id_rows, id_set, text,
+        with_constants,
+    },
     rollup::{Freshness, hull},
 };
 
@@ -66,15 +69,17 @@ impl Budget {
         Err(Error::at(cause, message).hint(HINT))
     }
 
-    /// Charges and records a regular expression that ClickHouse will have to compile.
-    pub(crate) fn add_regex(&self, pattern: &str, position: Position) -> Result<(), Error> {
+    /// Charges and records a regular expression that ClickHouse will have to compile. Returns the spelling
+    /// to send.
+    pub(crate) fn add_regex(&self, pattern: &str, position: Position) -> Result<String, Error> {
         self.regex_size.set(self.regex_size.get().saturating_add(compiled_size(pattern)));
         if self.regex_size.get() > REGEX_SIZE_MAX {
             let error = Error::at(position, "the regular expressions are too large in total");
             return Err(error.hint("use fewer patterns, Unicode classes or counted repetitions"));
         }
-        self.regexes.borrow_mut().add(pattern, position);
-        Ok(())
+        let pattern = disambiguate(pattern);
+        self.regexes.borrow_mut().add(&pattern, position);
+        Ok(pattern)
     }
 
     /// Charges this many spellings of a searched text, unless they no longer fit.

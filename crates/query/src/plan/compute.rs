@@ -309,11 +309,11 @@ fn scalar(
     let first_unit = arguments.first().and_then(Output::time_unit);
     let timestamps = match function.signature {
         Signature::Regex(index) => {
-            let Some(Output { sql: Sql::Text(pattern), .. }) = arguments.get(index) else {
+            let Some(Output { sql: Sql::Text(pattern), .. }) = arguments.get_mut(index) else {
                 return Err(Error::at(at, format!("{} requires a literal pattern", function.name))
                     .hint(format!("pass a regular expression in single quotes as argument {}", index + 1)));
             };
-            budget.add_regex(pattern, at)?;
+            *pattern = budget.add_regex(pattern, at)?;
             0..0
         }
         Signature::DatePart | Signature::DateText | Signature::Date | Signature::Timestamp => 0..1,

@@ -4,6 +4,10 @@
 //! reaches the condition. So patterns are tested by a statement of their own, and the engine's error is
 //! mapped back to a position in the user's text.
 
+mod spelling;
+
+pub(crate) use spelling::disambiguate;
+
 use super::{Layer, Registry, Sql, Writer};
 use crate::{Error, Position};
 

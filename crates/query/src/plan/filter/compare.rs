@@ -417,10 +417,7 @@ impl<'a> Comparison<'a> {
             let (function, pattern) = match self.operator {
                 Operator::Like => ("like", wildcards(&text)),
                 Operator::LikeIgnoreCase => ("ilike", wildcards(&text)),
-                _ => {
-                    self.budget.add_regex(&text, *at)?;
-                    ("match", text)
-                }
+                _ => ("match", self.budget.add_regex(&text, *at)?),
             };
             self.budget.charge(subject, *at)?;
             let condition = if function == "ilike" && pattern.contains(['Σ', 'σ', 'ς']) {

@@ -108,7 +108,8 @@ fn is_unlowered(letter: char) -> bool {
     !letter.is_ascii() && (letter.to_lowercase().ne([letter]) || letter.to_uppercase().ne([letter]))
 }
 
-/// A condition that the text contains the literals that every match of a regular expression has.
+/// A condition that the text contains the literals that every match of a regular expression has. Only its
+/// [`crate::render::disambiguate`]d spelling is parsed here as RE2 parses it.
 fn required_texts(regex: &str, hints: &Hints<'_>) -> Option<Sql> {
     let ast = Parser::new().parse(regex).ok()?;
     let mut ignores_case = false;
@@ -123,12 +124,6 @@ fn required_texts(regex: &str, hints: &Hints<'_>) -> Option<Sql> {
             Ast::Repetition(repetition) => pending.push(&repetition.ast),
             Ast::Alternation(alternation) => pending.extend(&alternation.asts),
             Ast::Concat(concat) => pending.extend(&concat.asts),
-            // RE2 has no nested classes, so it would end this one elsewhere.
-            Ast::ClassBracketed(class)
-                if regex[class.span.start.offset + 1..class.span.end.offset].contains('[') =>
-            {
-                return None;
-            }
             _ => {}
         }
     }
