@@ -10,8 +10,6 @@ use std::{
     time::Duration,
 };
 
-use metaflow_query::rollup::table_name;
-use metaflow_schema::TABLES;
 use tokio::time::Instant;
 
 use super::{BackendError, Querier, QueryBackend};
@@ -39,9 +37,9 @@ pub(super) struct Trial {
 impl<S: QueryBackend> Querier<S> {
     /// `None` if the statement is unlikely to be small, or needs its usual plan.
     pub(super) fn trial(&self, sql: &str, usual: &[(&'static str, String)]) -> Option<Trial> {
-        let reads_raw_rows = || TABLES.iter().any(|it| it.number != 0 && sql.contains(&table_name(it)));
-        // The optimizer also decides what other shards filter before they send their rows.
-        if self.source.is_distributed() || sql.starts_with("EXPLAIN") || self.is_large() && reads_raw_rows() {
+        // The optimizer also decides what other shards filter before they send their rows. On a large fleet,
+        // the trials that fail cost as much as the others save.
+        if self.source.is_distributed() || self.is_large() || sql.starts_with("EXPLAIN") {
             return None;
         }
         let shape = Some(shape(sql)).filter(|it| !self.failed_trials.contains(*it, Instant::now()))?;
