@@ -16,7 +16,7 @@ const LETTERS: [char; 18] =
     ['a', 'A', 'k', '\u{212A}', 'ſ', 'ä', 'Ä', 'σ', 'ς', '1', '-', '<', '[', '&', ' ', '\n', '\x0B', '\0'];
 const WORDS: [&str; 8] = ["München", "MÜNCHEN", "ошибк", "ошибки", "ОШИБКА", "a b", "cart-1.eu", "aaaA"];
 /// As users write them.
-const PATTERNS: [&str; 18] = [
+const PATTERNS: [&str; 20] = [
     "(?i)münchen",
     "(?i)ошибк.*",
     "ошибки?",
@@ -31,6 +31,8 @@ const PATTERNS: [&str; 18] = [
     r"aaa\x41",
     r"\x61aaA",
     "[]a]aaA",
+    "a{02}",
+    r"\w{8}-\w{4}-\w{4}|a{3}A",
     r"\Qошибки\E?",
     r"\Qcart-1.\Eeu",
     "c(?i)ART.*|münchen",
@@ -95,7 +97,7 @@ async fn node_and_store_match_what_re2_does() {
         let exact = tags::exact(&matcher, field("body")).unwrap_or_else(|| panic!("{pattern} is not pushed"));
         check("pushed matcher", &found_by(&store, exact).await, &expected);
 
-        // In a search, RE2 also finds `\B` between the bytes of one character.
+        // In a search, RE2 also finds `\B` between the bytes of one character, so LogQL does not push it.
         if !pattern.contains(r"\B") {
             let (regex, expected) = (Regex::new(&pattern).unwrap(), found_by_re2(&store, &pattern).await);
             let search = |it: &str| SearchGuard::run(|| Ok(()), |guard| regex.is_match(it, guard)).unwrap();

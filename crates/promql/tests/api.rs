@@ -214,6 +214,7 @@ fn negated_matchers_narrow_the_statement_for_the_agents_metrics() {
         (r#"endpoint!~"/health.*""#, r"match(name, '^(\x3F:/health.*)$')"),
         (r#"endpoint!~`.*\bä\S`"#, r"match(name, '^(\x3F:.*\\bä[^"),
         (r#"pod=~"[a-z]*""#, r"match(name, '^(\x3F:[a-z]*)$')"),
+        (r#"pod!~`web-\w{9,10}-\w{5}`"#, "[0-9A-Z_a-z]{5})$')"),
         (
             r#"host=~".*",pod=~".*",az=~".+",region=~".*",vpc=~".*",pod_ns!~"kube-.*""#,
             r"match(name, '^(\x3F:kube\\-.*)$')",

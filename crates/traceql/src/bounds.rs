@@ -159,10 +159,12 @@ impl Test<'_> {
             Self::Matches(Matcher { pattern: Pattern::OneOf(values), is_negated, .. }) => {
                 (value.is_in(values), *is_negated)
             }
-            Self::Matches(Matcher { text, .. }) if text.len() > PATTERN_BYTES_MAX => return None,
-            Self::Matches(Matcher { text, is_negated, .. }) => {
-                (value.compare(Operator::Match, format!("^(?s:{text})$")), *is_negated)
+            Self::Matches(Matcher { pattern: Pattern::Regex(regex), is_negated, .. })
+                if regex.as_str().len() <= PATTERN_BYTES_MAX =>
+            {
+                (value.compare(Operator::Match, regex.as_str()), *is_negated)
             }
+            Self::Matches(_) => return None,
             Self::Compare(how, constant) => {
                 let literal: Literal = match constant {
                     Value::Int(number) | Value::Duration(number) => (*number).into(),

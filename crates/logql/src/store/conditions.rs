@@ -72,6 +72,8 @@ pub(super) fn on_line(filter: &LineFilter) -> Option<Predicate> {
                 let text = text.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_");
                 (Operator::Like, format!("%{text}%"))
             }
+            // ClickHouse also finds it between the bytes of one character.
+            Needle::Regex(regex) if regex.as_str().contains(r"\B") => return None,
             // In ClickHouse, a dot matches a line break by default.
             Needle::Regex(regex) if regex.as_str().contains('.') => {
                 (Operator::Match, format!("(?-s){}", regex.as_str()))
@@ -101,7 +103,7 @@ fn on_any(matcher: &Matcher, sources: impl Iterator<Item = Expr>) -> Option<Pred
 
 #[cfg(test)]
 mod tests {
-    use metaflow_query::{Request, Selection};
+    use metaflow_query::{Request, Selection, language::Regex};
 
     use super::*;
 
@@ -114,5 +116,14 @@ mod tests {
         let lines = on_streams([&matcher].into_iter(), &[]).fold(lines, Selection::filter);
         let sql = lines.compile(&request).unwrap().sql;
         assert!(sql.contains("NOT (pod_id IN "), "{sql}");
+    }
+
+    #[test]
+    fn the_node_searches_for_what_is_no_word_boundary() {
+        let is_pushed = |pattern| {
+            let needles = vec![Needle::Regex(Regex::new(pattern).unwrap())];
+            on_line(&LineFilter { needles, is_negated: true }).is_some()
+        };
+        assert_eq!([r"\b", r"\B"].map(is_pushed), [true, false]);
     }
 }

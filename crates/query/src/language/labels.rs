@@ -246,6 +246,7 @@ mod tests {
             (r"\d+", "12", true),
             ("(?i)ab", "AB", true),
             ("(?i)münchen", "MÜNCHEN", true),
+            (r"[^\x00-\x{D7FF}\x{E000}-\x{10FFFF}]", "\u{E000}", false),
             (".+", "", false),
             (r"/a{2}/{id}\{\x{41}{,1}", "/aa/{id}{A{,1}", true),
             (r"\Qa.\E.\Q(", "a.x(", true),
@@ -253,7 +254,7 @@ mod tests {
             let matcher = Matcher::regex(String::new(), pattern.to_owned()).unwrap();
             assert_eq!(matcher.accepts(value), expected, "{pattern} {value:?}");
         }
-        for pattern in ["a)|(b", r"(a\)", "((a{100}){100}){100}", "(?x)a", "a**", r"\pL"] {
+        for pattern in ["a)|(b", r"(a\)", "((a{100}){100}){100}", "(?x)a", "a**", r"\pL", r"\u0041"] {
             assert!(Matcher::regex(String::new(), pattern.to_owned()).is_err(), "{pattern}");
         }
     }

@@ -3,6 +3,7 @@
 
 use regex_syntax::ast::{Ast, Flag, Flags, GroupKind, RepetitionKind, parse::Parser};
 
+use crate::render::has_case;
 use crate::selection::{Expr, Literal, Operator, Predicate, Relation};
 
 /// Each is compared with every value.
@@ -25,7 +26,7 @@ fn like_patterns(regex: &str) -> Option<(Operator, Vec<String>)> {
     let mut ignores_case = false;
     let mut patterns = expand(&Parser::new().parse(regex).ok()?, &mut ignores_case);
     // `ILIKE` knows fewer cases than RE2, which also takes the Kelvin sign for a k and the long s for an s.
-    let is_safe = |letter: &char| letter.is_ascii() && !"kKsS".contains(*letter);
+    let is_safe = |letter: &char| !has_case(*letter) || letter.is_ascii() && !"kKsS".contains(*letter);
     for pattern in patterns.iter_mut().filter(|_| ignores_case) {
         *pattern = pattern.iter().map(|it| it.filter(is_safe)).collect();
         pattern.dedup_by(|one, other| one.is_none() && other.is_none());
@@ -114,7 +115,7 @@ mod tests {
             ("ab{0}c+", "a%c%"),
             (r"^(api|web)-\d\.(eu|us)$", "api-%.eu% api-%.us% web-%.eu% web-%.us%"),
             ("(?i)Web.*|db", "i Web% db%"),
-            ("(?i)cask-ä1", "i ca%-%1%"),
+            ("(?i)cask-ä订", "i ca%-%订%"),
             ("(?:(?i)a)?ä100%", r"%ä100\%%"),
             ("(a|b|c)(d|e|f)-x", "a%-x% b%-x% c%-x%"),
             // Nothing is certain, or too little.

@@ -194,9 +194,10 @@ mod tests {
     #[test]
     fn finding_the_cases_of_large_classes_is_limited() {
         let classes = |count| format!("(?i){}", r"[a-\x{10FFFF}]".repeat(count));
-        assert!(Regex::new(&classes(3)).unwrap_err().contains("too large to ignore their case"));
-        let compiled = || (0..9).take_while(|_| Regex::new(&classes(1)).is_ok()).count();
-        assert_eq!(Regex::with_budget(1 << 20, compiled), 8);
+        assert!(Regex::new(&classes(100)).unwrap_err().contains("too large to ignore their case"));
+        assert!(Regex::new(&format!("(?i){}", "[一-龥]".repeat(100))).is_ok());
+        let compiled = || (0..9).take_while(|_| Regex::new(&classes(80)).is_ok()).count();
+        assert_eq!(Regex::with_budget(1 << 20, compiled), 4);
     }
 
     #[test]

@@ -72,12 +72,12 @@ impl Budget {
     /// Charges and records a regular expression that ClickHouse will have to compile. Returns the spelling
     /// to send.
     pub(crate) fn add_regex(&self, pattern: &str, position: Position) -> Result<String, Error> {
-        self.regex_size.set(self.regex_size.get().saturating_add(compiled_size(pattern)));
+        let pattern = disambiguate(pattern);
+        self.regex_size.set(self.regex_size.get().saturating_add(compiled_size(&pattern)));
         if self.regex_size.get() > REGEX_SIZE_MAX {
             let error = Error::at(position, "the regular expressions are too large in total");
             return Err(error.hint("use fewer patterns, Unicode classes or counted repetitions"));
         }
-        let pattern = disambiguate(pattern);
         self.regexes.borrow_mut().add(&pattern, position);
         Ok(pattern)
     }

@@ -5,24 +5,35 @@
 //! Its dot matches any character, as ClickHouse's does. The reference is
 //! <https://github.com/google/re2/wiki/Syntax>.
 
+use std::sync::LazyLock;
+
 use regex_syntax::{
     ast::{
         self, AssertionKind, Ast, ClassAsciiKind, ClassPerlKind, ClassSet, ClassSetItem, Flag, FlagsItemKind,
-        GroupKind, RepetitionKind, RepetitionRange, parse::Parser,
+        GroupKind,
+        HexLiteralKind::{UnicodeLong, UnicodeShort},
+        LiteralKind, RepetitionKind, RepetitionRange,
+        parse::Parser,
     },
     hir::{ClassUnicode, ClassUnicodeRange},
 };
 
-/// Only Unicode's first two planes have letters with a case.
-const CASED_MAX: char = '\u{1FFFF}';
-/// The other cases of a class take a lookup for each of its characters. These take a few milliseconds.
+use crate::render::has_case;
+
+/// The letters that have other cases: about 3,000, all in Unicode's first two planes.
+static CASED: LazyLock<ClassUnicode> = LazyLock::new(|| {
+    ClassUnicode::new(
+        ('\0'..='\u{1FFFF}').filter(|it| has_case(*it)).map(|it| ClassUnicodeRange::new(it, it)),
+    )
+});
+/// The other cases of a class take a lookup for each of its letters. These take a few milliseconds.
 const FOLDED_MAX: usize = 256 << 10;
 const NO_UNICODE_CLASSES: &str = r"`\p` classes are not supported; list the characters, as in `[a-zà-ÿ]`";
 
 #[derive(Debug)]
 pub(super) struct Translation {
     pub(super) pattern: String,
-    /// The number of characters whose other cases were looked up.
+    /// The number of letters whose other cases were looked up.
     pub(super) folded: usize,
     flags: Flags,
 }
@@ -113,7 +124,7 @@ impl Translation {
         let mut class = self.class(item)?;
         let is_negated = class.ranges().last().is_none_or(|it| it.end() == char::MAX);
         if is_negated {
-            class.negate();
+            negate(&mut class);
         }
         match class.ranges() {
             [] => self.pattern.push('.'),
@@ -146,8 +157,10 @@ impl Translation {
     fn class(&mut self, item: &ClassSetItem) -> Result<ClassUnicode, &'static str> {
         let (mut class, is_negated) = match item {
             ClassSetItem::Empty(_) => (ClassUnicode::empty(), false),
-            ClassSetItem::Literal(literal) => (self.ranges([(literal.c, literal.c)])?, false),
-            ClassSetItem::Range(range) => (self.ranges([(range.start.c, range.end.c)])?, false),
+            ClassSetItem::Literal(literal) => (self.ranges([(letter(literal)?, literal.c)])?, false),
+            ClassSetItem::Range(range) => {
+                (self.ranges([(letter(&range.start)?, letter(&range.end)?)])?, false)
+            }
             ClassSetItem::Ascii(class) => (self.ranges(pairs(posix_ranges(&class.kind)))?, class.negated),
             ClassSetItem::Perl(class) => (self.ranges(pairs(perl_ranges(&class.kind)))?, class.negated),
             ClassSetItem::Unicode(_) => return Err(NO_UNICODE_CLASSES),
@@ -164,7 +177,7 @@ impl Translation {
             }
         };
         if is_negated {
-            class.negate();
+            negate(&mut class);
         }
         Ok(class)
     }
@@ -173,8 +186,8 @@ impl Translation {
     fn ranges(&mut self, all: impl IntoIterator<Item = (char, char)>) -> Result<ClassUnicode, &'static str> {
         let mut class = ClassUnicode::new(all.into_iter().map(|it| ClassUnicodeRange::new(it.0, it.1)));
         if self.flags.ignores_case {
-            let mut cased = ClassUnicode::new([ClassUnicodeRange::new('\0', CASED_MAX)]);
-            cased.intersect(&class);
+            let mut cased = class.clone();
+            cased.intersect(&CASED);
             self.folded += cased.iter().map(ClassUnicodeRange::len).sum::<usize>();
             if self.folded > FOLDED_MAX {
                 return Err(
@@ -217,6 +230,24 @@ impl Flags {
     }
 }
 
+/// The library would find a gap between the neighbors of the surrogates, unless one range has both.
+fn negate(class: &mut ClassUnicode) {
+    let [below, above] = ['\u{D7FF}', '\u{E000}'];
+    if class.iter().any(|it| it.end() == below) && class.iter().any(|it| it.start() == above) {
+        class.push(ClassUnicodeRange::new(below, above));
+    }
+    class.negate();
+}
+
+/// Refuses `\u` and `\U`, which RE2 lacks.
+const fn letter(literal: &ast::Literal) -> Result<char, &'static str> {
+    match literal.kind {
+        LiteralKind::HexFixed(UnicodeShort | UnicodeLong)
+        | LiteralKind::HexBrace(UnicodeShort | UnicodeLong) => Err(r"write a code point as `\x{20AC}`"),
+        _ => Ok(literal.c),
+    }
+}
+
 fn pairs(bounds: &str) -> impl Iterator<Item = (char, char)> {
     bounds.chars().step_by(2).zip(bounds.chars().skip(1).step_by(2))
 }
@@ -248,5 +279,19 @@ const fn posix_ranges(kind: &ClassAsciiKind) -> &'static str {
         ClassAsciiKind::Upper => "AZ",
         ClassAsciiKind::Word => "09AZ__az",
         ClassAsciiKind::Xdigit => "09AFaf",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_other_character_has_a_case() {
+        let mut others = CASED.clone();
+        others.negate();
+        let mut folded = others.clone();
+        folded.case_fold_simple();
+        assert_eq!(folded, others);
     }
 }

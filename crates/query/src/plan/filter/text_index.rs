@@ -8,7 +8,11 @@ use std::collections::BTreeSet;
 use regex_syntax::ast::{Ast, Flag, Flags, GroupKind, parse::Parser};
 use regex_syntax::hir::{ClassUnicode, ClassUnicodeRange};
 
-use crate::{plan::budget::Budget, render::Sql, selection::Operator};
+use crate::{
+    plan::budget::Budget,
+    render::{Sql, has_case},
+    selection::Operator,
+};
 
 /// The letters of an n-gram in the index.
 const GRAM_LETTERS: usize = 4;
@@ -105,7 +109,7 @@ fn lowercase_pattern(pattern: &str, ignores_case: bool) -> (String, bool) {
 
 /// Whether a letter has a case that `lower` does not remove.
 fn is_unlowered(letter: char) -> bool {
-    !letter.is_ascii() && (letter.to_lowercase().ne([letter]) || letter.to_uppercase().ne([letter]))
+    !letter.is_ascii() && has_case(letter)
 }
 
 /// A condition that the text contains the literals that every match of a regular expression has. Only its

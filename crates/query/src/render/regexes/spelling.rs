@@ -36,10 +36,13 @@ pub(crate) fn disambiguate(pattern: &str) -> String {
 
 /// Whether the text after a brace is that of a repetition.
 fn is_count(rest: &str) -> bool {
-    let is_digit = |letter: char| letter.is_ascii_digit();
-    let after = rest.trim_start_matches(is_digit);
-    let after = after.strip_prefix(',').unwrap_or(after).trim_start_matches(is_digit);
-    rest.starts_with(is_digit) && after.starts_with('}')
+    let is_number = |text: &str| match text.as_bytes() {
+        [] | [b'0', _, ..] => false,
+        digits => digits.iter().all(u8::is_ascii_digit),
+    };
+    let (bounds, after) = rest.split_at(rest.find(|it| !matches!(it, '0'..='9' | ',')).unwrap_or(rest.len()));
+    let (min, max) = bounds.split_once(',').unwrap_or((bounds, ""));
+    after.starts_with('}') && is_number(min) && (max.is_empty() || is_number(max))
 }
 
 /// Copies an escape sequence, whose backslash has been read.
@@ -96,6 +99,7 @@ mod tests {
             (r"[]a][^]][\w-.][a&&[~]", Some(r"[\]a][^\]][\w\-.][a\&\&\[\~]")),
             (r"[--/][+--][\pL-a-z][\x41-\x5A-]", Some(r"[\--/][+-\-][\pL\-a-z][\x41-\x5A\-]")),
             ("ä{0,1}ö{x}ü+", Some(r"(?:ä){0,1}ö\{x}ü+")),
+            ("a{0}{02}{1,02}{1,}{1,2,3}", Some(r"a{0}\{02}\{1,02}{1,}\{1,2,3}")),
             // RE2 reports these.
             (r"[a", None),
             (r"\x{4", None),
