@@ -61,16 +61,18 @@ END
     java -XX:-Inline Burn
 }
 
-hottest() { metaflow profile "$1" -o csv 2>/dev/null | sed -n 2p | cut -d, -f3- | tr -d '\r"'; }
+profile() { metaflow profile --since 2h "$@"; }
+
+hottest() { profile "$1" -o csv 2>/dev/null | sed -n 2p | cut -d, -f3- | tr -d '\r"'; }
 
 actual() {
-    metaflow profile pyburn.py --folded 2>/dev/null | grep -o '<module>.*price_basket (.*)' | sort -u
+    profile pyburn.py --folded 2>/dev/null | grep -o '<module>.*price_basket (.*)' | sort -u
     hottest pyburn.py
     hottest gostripped
     hottest plain.js
-    metaflow profile plain.js 2>&1 | grep -o 'node --perf-basic-prof'
+    profile plain.js 2>&1 | grep -o 'node --perf-basic-prof'
     hottest flagged.js | grep -o priceBasket
-    metaflow profile Burn 2>&1 | grep -o 'Burn.priceBasket\|Compiler.perfmap' | sort -u
+    profile Burn 2>&1 | grep -o 'Burn.priceBasket\|Compiler.perfmap' | sort -u
 }
 
 expected() {

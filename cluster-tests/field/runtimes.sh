@@ -122,7 +122,7 @@ profile_cell() {
     local pids
     pids=$(query "SELECT pid_1 FROM l7_flow_log WHERE server_port = $((28800 + $1))
         AND Enum(observation_point) = 's-p' GROUP BY 1" | paste -sd,)
-    metaflow profile --where "pid IN ($pids)" --folded 2>/dev/null |
+    metaflow profile --since 2h --where "pid IN ($pids)" --folded 2>/dev/null |
         awk 'tolower($0) ~ /price_?basket/ { named++ } END { print NR ? (named ? "Yes" : "No") : "none" }'
 }
 

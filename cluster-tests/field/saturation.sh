@@ -47,9 +47,9 @@ END
     rmdir "${CGROUPS[@]}"
 }
 
-# Whether the largest value of a query in the last five minutes is within these bounds.
+# Whether the largest value of a query in the last two hours is within these bounds.
 is_within() {
-    promql "max(max_over_time(($1)[5m:10s]))" |
+    promql "max(max_over_time(($1)[2h:10s]))" |
         awk -v low="$2" -v high="$3" '{ print (low <= $1 && $1 <= high ? "yes" : $1) }'
 }
 

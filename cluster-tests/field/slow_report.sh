@@ -10,7 +10,7 @@ actual() {
     query "SELECT request_resource, response_code, Enum(response_status) FROM l7_flow_log
         WHERE server_port = 28016 AND duplicate = 0 AND Enum(observation_point) != 'c-p'"
     query "SELECT Sum(request), Sum(error), Sum(timeout) FROM application WHERE server_port = 28016
-        AND time > now() - 600"
+        AND time > now() - 7200"
 }
 
 expected() {
