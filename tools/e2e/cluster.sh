@@ -109,10 +109,12 @@ cluster_dns() {
     start dns dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file --user=root --bind-dynamic \
         --interface=cni0 --except-interface=lo --no-resolv --no-hosts --local=/local/ --local=/svc/ \
         --hostsdir="$CLUSTER/hosts"
+    # The API server may end a watch at any time.
     # shellcheck disable=SC2016 # The inner shell expands them.
-    start pod-names bash -c 'while read -r address name; do
+    start pod-names bash -c 'while sleep 1; do while read -r address name; do
             [[ -z $name || $name = .* ]] || echo "$address $name.svc.cluster.local" >"$0/$name"
-        done < <(exec kubectl get pods --all-namespaces --watch -l app.kubernetes.io/instance -o "$1")' \
+        done < <(exec kubectl get pods --all-namespaces --watch -l app.kubernetes.io/instance -o "$1")
+        done' \
         "$CLUSTER/hosts" "jsonpath=$fields{\"\\n\"}"
 }
 
