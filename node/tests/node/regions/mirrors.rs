@@ -136,8 +136,9 @@ async fn either_server_can_be_lost_and_is_repaired_unattended() {
         node.process.restart().await.unwrap();
     }
     for at in 0..2 {
-        let sql = "SELECT max(request) FROM rollup.`application.1m`";
-        until("the minute's rollup", async || shard.execute(at, sql).await == "5\n").await;
+        // Its rows arrive first, but count only once they are published.
+        let sql = format!("SELECT count() > 0 FROM rollup.manifest WHERE width = 60 AND time = {minute}");
+        until("the minute's rollup", async || shard.execute(at, &sql).await == "1\n").await;
     }
     for at in 0..2 {
         assert_eq!(shard.execute(at, "TRUNCATE TABLE flow_metrics.`application_map.1s`").await, "");
