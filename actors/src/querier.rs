@@ -203,7 +203,8 @@ impl QueryBackend for Store {
     }
 
     async fn rollup_progress(&self) -> Option<Progress> {
-        Self::rollup_progress(self).await
+        // Raw rows cover less time than rollups, so a result that must do without them needs the warning.
+        self.rollup_progress_or(Some(Progress::default())).await
     }
 
     fn known_rollup_progress(&self) -> Option<Progress> {

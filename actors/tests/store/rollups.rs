@@ -1,10 +1,13 @@
 //! Rollups give the answers of the raw rows, take in late rows, and outlive their sources.
 
+use std::pin::pin;
+
 use metaflow_actors::store::{RollupJob, Store};
 use metaflow_query::{
     Compiled, Ids, Request, Statement, StoreState, compile_with,
     rollup::{Progress, table_name},
 };
+use metaflow_quota::Principal;
 use metaflow_schema::{
     Table,
     enums::{ObservationPoint, SpanRole},
@@ -13,6 +16,7 @@ use metaflow_schema::{
 };
 use metaflow_testkit::until;
 
+use crate::decoding::rows;
 use crate::kit::{self, NEW_YEAR, query_result, roll_up, roll_up_large};
 
 /// Three hours of traffic end ten minutes before the queries.
@@ -495,6 +499,49 @@ async fn late_rows_correct_their_window_and_rollups_outlive_their_source() {
     let expiry = "SELECT DISTINCT intDiv(toUInt32(delete_ttl_info_max) - toUInt32(max_time), 86400) \
                   FROM system.parts WHERE active AND rows > 0 AND table = 'application.1h'";
     assert_eq!(cell(&store, expiry).await, "365");
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_minute_keeps_its_rows_if_its_source_is_deleted_while_it_is_added_up_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let insert = async |table: &str, column: &str| {
+        let table = format!("flow_metrics.`{table}.1m` (time, observation_point, {column})");
+        cell(&store, &format!("INSERT INTO {table} VALUES ({START}, 2, 5)")).await;
+    };
+    insert("network_map", "byte_tx").await;
+    roll_up(&store, UNTIL).await;
+
+    // The job adds up requests some statements before flows, and advances only while it is polled.
+    insert("application_map", "request").await;
+    let mut job = RollupJob::new(store.clone());
+    let mut round = pin!(job.run(UNTIL));
+    while cell(&store, "SELECT count() FROM rollup.`application.1m`").await == "0" {
+        assert!(futures::poll!(&mut round).is_pending());
+    }
+    cell(&store, "TRUNCATE TABLE flow_metrics.`network_map.1m`").await;
+    let interrupted = round.await;
+    roll_up(&store, UNTIL).await;
+    let query = format!("SELECT Sum(byte_tx) FROM network.1m WHERE time >= {START}");
+    assert_eq!(query_result(&store, &query).await, [["5"]]);
+    assert!(interrupted.unwrap_err().to_string().contains("raw rows disappeared"));
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_just_started_warns_if_it_cannot_read_how_far_the_rollups_reach() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let warning = async || {
+        let (_supervisor, querier) = kit::querier(Store::embedded(&engine, 2)).await;
+        let querier = querier.admit(Principal::system(), "");
+        rows(&querier, &format!("SELECT Sum(request) FROM application WHERE time >= {START}")).await;
+        querier.freshness().lag
+    };
+    assert_eq!(warning().await, None, "the job has yet to run for the first time");
+    cell(&store, "DETACH TABLE rollup.progress").await;
+    assert!(warning().await.is_some_and(|it| it.contains("may be too low")));
     engine.stop().await;
 }
 

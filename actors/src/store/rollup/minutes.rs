@@ -18,6 +18,7 @@ use metaflow_query::rollup::{
 use metaflow_schema::{
     Table,
     enums::ObservationPoint,
+    retention::KEPT_SECONDS,
     rollup::{COUNTED_TABLES, INPUT_TABLES, ROLLUPS, Rollup},
     tables::{
         APPLICATION_MAP_1S, L7_FLOW_LOG, SPANS,
@@ -103,6 +104,7 @@ pub(super) async fn compute(
             add_up(store, rollup, (source, &range), &mut minutes, generation, missing).await?;
         }
     }
+    ensure_still_stored(store, &minutes, until, missing).await?;
     let missing = missing.names().len();
     let line = |(start, minute): (&u32, &Minute)| {
         let (Minute { inputs, span_kinds, stand_ins, .. }, digest) = (minute, minute.digest());
@@ -112,6 +114,33 @@ pub(super) async fn compute(
     };
     store.insert_lines(&MANIFEST, minutes.iter().map(line).collect()).await?;
     Ok(minutes.len())
+}
+
+/// Fails if a published minute has lost rows since they were counted, as when their partition expires or is
+/// dropped to free disk space. Its new generation may lack them, and would replace one that has them.
+async fn ensure_still_stored(
+    store: &Store,
+    minutes: &BTreeMap<u32, Minute>,
+    until: u32,
+    missing: &MissingShards,
+) -> Result<(), Error> {
+    let old = || minutes.range(..until.saturating_sub(KEPT_SECONDS));
+    let Some(((first, _), (last, _))) = old().next().zip(old().next_back()) else { return Ok(()) };
+    let range = *first..last + MINUTE;
+    // Another node may have published them in the meantime.
+    let published = schedule::published(store, &range).await?;
+    if published.is_empty() {
+        return Ok(());
+    }
+    let stored = schedule::rows_by_minute(store, &INPUT_TABLES.map(|_| vec![range.clone()]), missing).await?;
+    for (start, minute) in old().filter(|(start, _)| published.contains_key(start)) {
+        let inputs = stored.get(start).copied().unwrap_or_default();
+        if inputs.iter().zip(minute.inputs).any(|(now, then)| *now < then) {
+            let message = "raw rows disappeared while they were added up".to_owned();
+            return Err(Error::Transient { code: 0, message });
+        }
+    }
+    Ok(())
 }
 
 async fn compare(

@@ -44,8 +44,14 @@ impl Store {
     }
 
     /// How far the rollups reach, or `None` if the job has never run in one of the regions. If the store does
-    /// not respond, so that the query will fail too, this is the last known value.
+    /// not respond, this is the last known value.
     pub async fn rollup_progress(&self) -> Option<Progress> {
+        self.rollup_progress_or(None).await
+    }
+
+    /// Like [`Self::rollup_progress`], but returns `unknown` if the store does not respond and no earlier
+    /// value can be trusted.
+    pub(crate) async fn rollup_progress_or(&self, unknown: Option<Progress>) -> Option<Progress> {
         let refresh = async {
             let mut read = self.shared.rollups.read.lock().await;
             let regions = self.topology().missing_shards();
@@ -56,9 +62,11 @@ impl Store {
             }
             Some(())
         };
-        let is_current = tokio::time::timeout(TIMEOUT, refresh).await.ok().flatten().is_some();
+        if tokio::time::timeout(TIMEOUT, refresh).await.ok().flatten().is_some() {
+            return self.known_rollup_progress();
+        }
         // Regions that have just met again may disagree.
-        self.known_rollup_progress().filter(|_| is_current || !self.is_distributed())
+        self.known_rollup_progress().filter(|_| !self.is_distributed()).or(unknown)
     }
 
     pub(super) async fn record_progress(&self, version: u64, progress: &Progress) -> Result<(), Error> {

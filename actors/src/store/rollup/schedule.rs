@@ -137,18 +137,6 @@ pub(super) async fn due_minutes(
             INPUT_TABLES.map(|_| vec![recent.clone()])
         }
     };
-    let counts = INPUT_TABLES.iter().zip(&ranges).enumerate();
-    let counts: Vec<_> = counts
-        .map(|(at, (table, ranges))| {
-            let ranges: Vec<_> = ranges.iter().map(within).collect();
-            format!(
-                "SELECT {at} AS source, {} AS minute, count() FROM {} WHERE {} GROUP BY minute",
-                start_of_minute(table),
-                table_name(table),
-                ranges.join(" OR "),
-            )
-        })
-        .collect();
     let mut due = DueMinutes::default();
     if store.is_distributed() {
         for (minute, rows, generation) in partial_minutes(store, until).await? {
@@ -156,7 +144,7 @@ pub(super) async fn due_minutes(
             due.partial.insert(minute, generation);
         }
     }
-    let stored = counted_rows(store, &counts.join(" UNION ALL "), missing).await?;
+    let stored = rows_by_minute(store, &ranges, missing).await?;
     let Some((first, _)) = stored.first_key_value() else { return Ok(due) };
     let published = published(store, &(*first..until)).await?;
     for (minute, inputs) in stored {
@@ -168,6 +156,27 @@ pub(super) async fn due_minutes(
         minutes.insert(minute, inputs.iter().sum());
     }
     Ok(due)
+}
+
+/// The rows of each minute, given some ranges for each of [`INPUT_TABLES`].
+pub(super) async fn rows_by_minute(
+    store: &Store,
+    ranges: &[Vec<Range<u32>>; INPUT_TABLES.len()],
+    missing: &MissingShards,
+) -> Result<BTreeMap<u32, Inputs>, Error> {
+    let counts = INPUT_TABLES.iter().zip(ranges).enumerate();
+    let counts: Vec<_> = counts
+        .map(|(at, (table, ranges))| {
+            let ranges: Vec<_> = ranges.iter().map(within).collect();
+            format!(
+                "SELECT {at} AS source, {} AS minute, count() FROM {} WHERE {} GROUP BY minute",
+                start_of_minute(table),
+                table_name(table),
+                ranges.join(" OR "),
+            )
+        })
+        .collect();
+    counted_rows(store, &counts.join(" UNION ALL "), missing).await
 }
 
 /// Accepts the partial minutes of a batch that has just been computed, if their raw rows are gone. Otherwise
