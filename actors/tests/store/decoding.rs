@@ -7,6 +7,7 @@ use futures::Stream;
 use metaflow_actors::querier::{BackendError, Querier, QueryBackend};
 use metaflow_actors::store::{Store, regions::MissingShards};
 use metaflow_query::language::{Column, Read};
+use metaflow_query::rollup::Progress;
 use metaflow_query::selection::{Aggregate, ExprKind, field};
 use metaflow_query::{Request, Selection};
 use metaflow_quota::Principal;
@@ -41,6 +42,10 @@ impl QueryBackend for Recorder {
         let is_trial = settings.iter().any(|(name, _)| *name == "max_rows_to_read");
         self.1.lock().unwrap().push((sql.to_owned(), is_trial));
         self.0.select(sql, settings, missing)
+    }
+
+    fn known_rollup_progress(&self) -> Option<Progress> {
+        self.0.known_rollup_progress()
     }
 }
 

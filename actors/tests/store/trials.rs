@@ -47,6 +47,25 @@ async fn a_statement_that_exceeds_its_trial_is_complete_and_skips_the_next() {
 }
 
 #[tokio::test]
+async fn a_large_fleet_runs_no_trials() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    let store = Recorder(store, Arc::default());
+    let (_supervisor, querier) = kit::querier(store.clone()).await;
+    let runs_trials = async || {
+        assert_eq!(rows(&querier, "SELECT count() FROM logs WHERE time > now() - 900").await, json!([[0]]));
+        store.1.lock().unwrap().drain(..).any(|(_, is_trial)| is_trial)
+    };
+    assert!(runs_trials().await);
+    let table = "flow_metrics.`application_map.1s` (time, observation_point, request)";
+    store.0.rows(&format!("INSERT INTO {table} VALUES ({NEW_YEAR} - 120, 2, 1)")).await.unwrap();
+    kit::roll_up_large(&store.0, NEW_YEAR - 60).await;
+    assert!(store.0.rollup_progress().await.unwrap().is_large);
+    assert!(!runs_trials().await);
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn no_setting_of_a_server_makes_a_limit_cut_a_result_off() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;
