@@ -24,6 +24,7 @@ pub mod names;
 pub mod patterns;
 mod plan;
 mod preflight;
+mod re2;
 mod relation;
 mod render;
 pub mod rollup;

@@ -28,7 +28,6 @@ pub(crate) use lookups::{
     matches_name, may_be_short_lived, possible_kinds, resources, source_of,
 };
 pub use regexes::Regexes;
-pub(crate) use regexes::{compiled_size, disambiguate, has_case};
 use registry::position;
 pub(crate) use registry::{Aggregate, Registry, Total};
 

@@ -3,7 +3,7 @@
 
 use regex_syntax::ast::{Ast, Flag, Flags, GroupKind, RepetitionKind, parse::Parser};
 
-use crate::render::has_case;
+use crate::re2::has_case;
 use crate::selection::{Expr, Literal, Operator, Predicate, Relation};
 
 /// Each is compared with every value.

@@ -15,7 +15,7 @@ pub use regex_lite::Captures;
 use regex_lite::RegexBuilder;
 
 use super::Error;
-use crate::render::disambiguate;
+use crate::re2::disambiguate;
 
 const COMPILED_BYTES_MIN: usize = 1 << 10;
 /// Enough for a dashboard variable with some hundred values.

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::render::compiled_size;
+use crate::re2::compiled_size;
 use crate::selection::{Expr, ExprKind, Operator, Predicate};
 
 use super::{Error, Matcher, Pattern, literals};

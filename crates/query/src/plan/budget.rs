@@ -15,10 +15,8 @@ use metaflow_schema::retention::Signal;
 use crate::{
     Error, IdSet, Position, Preflight, Regexes, ResultColumn, Statement, StoreState,
     id_set::Search,
-    render::{
-        SQL_BYTES_MAX, Sql, compiled_size, counting::Seconds, disambiguate, id_rows, id_set, text,
-        with_constants,
-    },
+    re2::{compiled_size, disambiguate},
+    render::{SQL_BYTES_MAX, Sql, counting::Seconds, id_rows, id_set, text, with_constants},
     rollup::{Freshness, hull},
 };
 

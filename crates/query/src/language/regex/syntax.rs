@@ -18,7 +18,7 @@ use regex_syntax::{
     hir::{ClassUnicode, ClassUnicodeRange},
 };
 
-use crate::render::has_case;
+use crate::re2::has_case;
 
 /// The letters that have other cases: about 3,000, all in Unicode's first two planes.
 static CASED: LazyLock<ClassUnicode> = LazyLock::new(|| {
@@ -47,7 +47,7 @@ struct Flags {
     is_lazy: bool,
 }
 
-/// `pattern` is a result of [`crate::render::disambiguate`].
+/// `pattern` is a result of [`crate::re2::disambiguate`].
 pub(super) fn translate(pattern: &str) -> Result<Translation, String> {
     let ast = Parser::new().parse(pattern).map_err(|error| error.kind().to_string())?;
     let mut out = Translation { pattern: String::new(), folded: 0, flags: Flags::default() };

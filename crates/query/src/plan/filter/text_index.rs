@@ -8,11 +8,7 @@ use std::collections::BTreeSet;
 use regex_syntax::ast::{Ast, Flag, Flags, GroupKind, parse::Parser};
 use regex_syntax::hir::{ClassUnicode, ClassUnicodeRange};
 
-use crate::{
-    plan::budget::Budget,
-    render::{Sql, has_case},
-    selection::Operator,
-};
+use crate::{plan::budget::Budget, re2::has_case, render::Sql, selection::Operator};
 
 /// The letters of an n-gram in the index.
 const GRAM_LETTERS: usize = 4;
@@ -113,7 +109,7 @@ fn is_unlowered(letter: char) -> bool {
 }
 
 /// A condition that the text contains the literals that every match of a regular expression has. Only its
-/// [`crate::render::disambiguate`]d spelling is parsed here as RE2 parses it.
+/// [`crate::re2::disambiguate`]d spelling is parsed here as RE2 parses it.
 fn required_texts(regex: &str, hints: &Hints<'_>) -> Option<Sql> {
     let ast = Parser::new().parse(regex).ok()?;
     let mut ignores_case = false;
