@@ -195,6 +195,11 @@ impl Store {
             return Ok(());
         };
         self.mirrored_from(from, Part::Rollups.into(), |server| async move {
+            // A new server has the default retention. It would discard older windows as they arrive, but keep
+            // their manifest rows, so that no repair would copy them again.
+            if server.pinned.as_ref().is_some_and(|url| !server.topology().is_complete(url)) {
+                server.copy(from, &Part::Retention.into()).await?;
+            }
             server.copy_rollups(from, false).await
         })
         .await
@@ -284,6 +289,11 @@ fn limits() -> Vec<(&'static str, String)> {
         ("buffer_size", (1 << 20).to_string()),
         ("output_format_parallel_formatting", "0".to_owned()),
     ]
+}
+
+/// The next round sees what is left of them.
+fn rows_disappeared() -> Error {
+    Error::Transient { code: 0, message: "rows disappeared while they were added up".to_owned() }
 }
 
 fn timed_out() -> Error {

@@ -30,7 +30,7 @@ use metaflow_schema::{
 use super::{
     Error, MINUTE, MissingShards, Store,
     comparison::{Comparer, Departures},
-    number, qualified, row,
+    number, qualified, row, rows_disappeared,
     schedule::{self, Inputs, Published},
 };
 
@@ -116,8 +116,8 @@ pub(super) async fn compute(
     Ok(minutes.len())
 }
 
-/// Fails if a published minute has lost rows since they were counted, as when their partition expires or is
-/// dropped to free disk space. Its new generation may lack them, and would replace one that has them.
+/// Fails if a minute has lost rows since they were counted, as when their partition expires or is dropped to
+/// free disk space. Its new generation may lack them, and would not be computed again.
 async fn ensure_still_stored(
     store: &Store,
     minutes: &BTreeMap<u32, Minute>,
@@ -126,21 +126,13 @@ async fn ensure_still_stored(
 ) -> Result<(), Error> {
     let old = || minutes.range(..until.saturating_sub(KEPT_SECONDS));
     let Some(((first, _), (last, _))) = old().next().zip(old().next_back()) else { return Ok(()) };
-    let range = *first..last + MINUTE;
-    // Another node may have published them in the meantime.
-    let published = schedule::published(store, &range).await?;
-    if published.is_empty() {
-        return Ok(());
-    }
-    let stored = schedule::rows_by_minute(store, &INPUT_TABLES.map(|_| vec![range.clone()]), missing).await?;
-    for (start, minute) in old().filter(|(start, _)| published.contains_key(start)) {
+    let ranges = INPUT_TABLES.map(|_| vec![*first..last + MINUTE]);
+    let stored = schedule::rows_by_minute(store, &ranges, missing).await?;
+    let has_shrunk = |(start, minute): (&u32, &Minute)| {
         let inputs = stored.get(start).copied().unwrap_or_default();
-        if inputs.iter().zip(minute.inputs).any(|(now, then)| *now < then) {
-            let message = "raw rows disappeared while they were added up".to_owned();
-            return Err(Error::Transient { code: 0, message });
-        }
-    }
-    Ok(())
+        inputs.iter().zip(minute.inputs).any(|(now, then)| *now < then)
+    };
+    if old().any(has_shrunk) { Err(rows_disappeared()) } else { Ok(()) }
 }
 
 async fn compare(

@@ -4,11 +4,11 @@ use metaflow_query::rollup::{
     add_up_period, copy_period, sides::APART_SECONDS, sources_with_rows, table_name, within,
 };
 use metaflow_schema::{
-    rollup::{Period, ROLLUPS},
+    rollup::{Period, ROLLUPS, Rollup},
     tables::rollup::MANIFEST,
 };
 
-use super::{Error, HOUR, MINUTE, Store, number, qualified, row};
+use super::{Error, HOUR, MINUTE, Store, number, qualified, row, rows_disappeared};
 
 /// Hours, and days, per round.
 const PERIODS_MAX: usize = 48;
@@ -59,12 +59,14 @@ async fn add_up(store: &Store, period: Period, start: u32, generation: u64) -> R
     let (included, changed) = last_publication(store, period, start).await?;
     let mut inputs = vec![];
     for (at, rollup) in ROLLUPS.iter().enumerate() {
-        let [stored] =
-            row(store.rows(&sources_with_rows(rollup, period, start)).await?.pop().unwrap_or_default())?;
-        let (stored, included) = (number::<Sources>(&stored)?, included.get(at).copied().unwrap_or(0));
+        let (stored, included) =
+            (stored_sources(store, rollup, period, start).await?, included.get(at).copied().unwrap_or(0));
         let target = qualified(period.table(rollup));
         if included & !changed & !stored == 0 {
             store.insert_selected(&add_up_period(rollup, period, start, &target, generation)).await?;
+            if stored != 0 && stored & !stored_sources(store, rollup, period, start).await? != 0 {
+                return Err(rows_disappeared());
+            }
             inputs.push(stored);
         } else {
             tracing::warn!(start, table = target, "late rows left out: the period's sources are deleted");
@@ -73,6 +75,17 @@ async fn add_up(store: &Store, period: Period, start: u32, generation: u64) -> R
         }
     }
     Ok(inputs)
+}
+
+async fn stored_sources(
+    store: &Store,
+    rollup: &Rollup,
+    period: Period,
+    start: u32,
+) -> Result<Sources, Error> {
+    let [stored] =
+        row(store.rows(&sources_with_rows(rollup, period, start)).await?.pop().unwrap_or_default())?;
+    number(&stored)
 }
 
 /// The sources that a period includes for each rollup, and those that were computed again since.

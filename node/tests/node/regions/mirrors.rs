@@ -19,11 +19,17 @@ struct Shard {
 impl Shard {
     /// The nodes list the first `count` servers.
     async fn start(count: usize) -> Self {
+        Self::start_with(count, "").await
+    }
+
+    /// `sections` are added to the nodes' configuration.
+    async fn start_with(count: usize, sections: &str) -> Self {
         let (files, ports) = (Files::new().await, [(); 3].map(|()| free_port()));
         let starts = (0..count).map(|at| files.store(at, [ports[at]; 2], QUERY_PASSWORD));
         let started = futures::future::join_all(starts).await;
         let urls: Vec<_> = ports[..count].iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
         let settings = started[0].settings.replace(&format!("[{:?}]", urls[0]), &format!("{urls:?}"));
+        let settings = settings + sections;
         let nodes = files.nodes([("eu", &settings), ("eu", &settings)]).await;
         let mut started = started.into_iter();
         let shard = Self { nodes, servers: [(); 3].map(|()| started.next()), ports, files, sent: 0 };
@@ -275,6 +281,28 @@ async fn servers_are_added_replaced_and_drained_while_rows_arrive() {
     assert_eq!(shard.losses().await, json!([]));
     let (_, list) = shard.store_command(&["list"]).await;
     assert!(list.lines().any(|line| line.contains(&first) && line.contains("complete")), "{list}");
+}
+
+#[tokio::test]
+async fn a_server_that_is_added_gets_the_rollups_that_the_default_retention_would_discard() {
+    let mut shard = Shard::start_with(1, "[retention]\nminute_metrics = \"90d\"\n").await;
+    let (table, minute) = ("flow_metrics.`application_map.1m`", (now() - 40 * 86_400) / 60 * 60);
+    let definition = format!("SHOW CREATE TABLE {table}");
+    until("the retention", async || shard.execute(0, &definition).await.contains("Day(90)")).await;
+    let columns = "time, request, server_key, observation_point";
+    let insert = format!("INSERT INTO {table} ({columns}) VALUES ({minute}, 5, 1, {SERVER})");
+    assert_eq!(shard.execute(0, &insert).await, "");
+    let sql = format!("SELECT Sum(request) FROM application WHERE time >= {minute} AND time < {minute} + 60");
+    shard.nodes[0].expect_rows(&sql, json!([[5]])).await;
+
+    shard.restart(1).await;
+    assert_eq!(shard.store_command(&["add", &shard.url(1)]).await.0, Some(0));
+    // The job shares its result for these late rows before the server is seeded.
+    shard.send().await;
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
+    shard.kill(0).await;
+    shard.expect_states(&[(0, "unreachable"), (1, "complete")]).await;
+    assert_eq!(complete(&shard.nodes[0], &sql).await, json!([[5]]));
 }
 
 #[tokio::test]
