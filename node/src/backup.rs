@@ -124,8 +124,17 @@ impl Backups {
         let name =
             Name { region: self.own.region.clone(), chain: base.as_ref().map_or(time, |it| it.chain), time };
         let numbers = shards.iter().map(|(shard, _)| shard.number).collect();
-        let manifest =
+        let mut manifest =
             Manifest { created: time, has_rows: !without_rows, shards: numbers, ..self.manifest.clone() };
+        // The store follows the node with the longest setting.
+        for (_, location) in &shards {
+            for (signal, days, _) in location.server().recorded_retention().await? {
+                manifest
+                    .retention_days
+                    .entry(signal.name().to_owned())
+                    .and_modify(|own| *own = days.max(*own));
+            }
+        }
         Ok(Job { name: name.to_string(), base: base.map(|it| it.to_string()), manifest, shards })
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use metaflow_schema::{
     TABLES, Table,
-    ddl::{self, BACKUP_DATABASE, BACKUP_DISK, ID_RANGES, RESOURCES, SERVER_RECORDS, SHARED_NAMES},
+    ddl::{self, BACKUP_DATABASE, BACKUP_DISK, DROPPED, ID_RANGES, RESOURCES, SERVER_RECORDS, SHARED_NAMES},
     retention::Retention,
     tables::{
         DICTIONARY,
@@ -46,7 +46,7 @@ pub enum Stage {
     /// The tables that publish rollups and summaries.
     Manifests,
     Rows,
-    /// The tables that give meaning to IDs, and a [`StateTable`].
+    /// The tables that give meaning to IDs and to missing rows, and a [`StateTable`].
     Names,
 }
 
@@ -65,7 +65,8 @@ impl Stage {
 
     /// Claims and retention settings only concern running nodes, and are in no stage.
     fn tables(self) -> impl Iterator<Item = String> {
-        let internal = [RESOURCES, SHARED_NAMES, ID_RANGES].into_iter().filter(move |_| self == Self::Names);
+        let internal =
+            [RESOURCES, SHARED_NAMES, ID_RANGES, DROPPED].into_iter().filter(move |_| self == Self::Names);
         let catalog = TABLES.into_iter().filter(move |table| Self::of(table) == self);
         catalog.map(qualified).chain(internal.map(str::to_owned))
     }

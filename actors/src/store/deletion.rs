@@ -1,12 +1,18 @@
 //! Deletes rows from every server of every shard.
 //!
 //! It needs all of them, because a repair would copy the rows back from one that was left out. For the same
-//! reason, a deletion that failed half way must be repeated.
+//! reason, a deletion that failed half way must be repeated. A repair can also copy them from a server whose
+//! turn is still to come, so a deletion ends only when none has any.
 
 use std::time::Duration;
 
-use metaflow_query::{deletion::Deletion, distributed};
+use futures::FutureExt as _;
+use metaflow_query::{
+    deletion::{Deletion, Target},
+    distributed,
+};
 use metaflow_schema::ddl::DELETED_KEYS;
+use tokio::time::timeout;
 
 use super::{
     Error, Store, client, number, qualified,
@@ -15,6 +21,10 @@ use super::{
 
 /// A mutation rewrites every part that has one of the rows.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// How long a server that fell behind during the mutations has to catch up.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
+/// Later passes only delete what has come back during the one before.
+const PASSES_MAX: usize = 4;
 
 impl Store {
     /// The number of keys that a deletion would remove.
@@ -42,22 +52,49 @@ impl Store {
                 server.client().execute_within(&sql, &distributed_settings(), STATEMENT_TIMEOUT).await;
             found.map_err(|error| Error::Setup(format!("failed to find the rows: {error}")))?;
         }
-        for (server, _) in &servers {
-            for target in &deletion.targets {
-                let sql = format!(
-                    "ALTER TABLE {} DELETE WHERE {} AND {} IN (SELECT key FROM {DELETED_KEYS} WHERE \
-                     deletion = {id})",
-                    qualified(target.table),
-                    target.condition,
-                    target.key
-                );
-                server
-                    .client()
-                    .execute_within(&sql, &[("mutations_sync", "1".to_owned())], STATEMENT_TIMEOUT)
-                    .await?;
+        let rows: Vec<_> =
+            deletion.targets.iter().map(|target| (qualified(target.table), keyed(target, id))).collect();
+        let mut pending: Vec<_> =
+            servers.iter().flat_map(|(server, _)| rows.iter().map(move |rows| (server, rows))).collect();
+        let all = pending.clone();
+        for _ in 0..PASSES_MAX {
+            for (server, (table, condition)) in pending.drain(..) {
+                let sql = format!("ALTER TABLE {table} DELETE WHERE {condition}");
+                let settings = [("mutations_sync", "1".to_owned())];
+                server.client().execute_within(&sql, &settings, STATEMENT_TIMEOUT).await?;
+            }
+            if servers.len() == 1 {
+                return Ok(());
+            }
+            self.wait_for_repairs().await?;
+            for &(server, rows @ (table, condition)) in &all {
+                let sql = format!("SELECT 1 FROM {table} WHERE {condition} LIMIT 1");
+                let found = server.client().execute_within(&sql, &[], STATEMENT_TIMEOUT).await?;
+                pending.extend((!client::parse_rows(found)?.is_empty()).then_some((server, rows)));
+            }
+            if pending.is_empty() {
+                return Ok(());
             }
         }
-        Ok(())
+        Err(unfinished("matching rows keep arriving"))
+    }
+
+    /// Whether this server has deleted rows so recently that the others may still have them.
+    pub(super) async fn is_deleting(&self) -> Result<bool, Error> {
+        let sql = format!(
+            "SELECT 1 FROM system.mutations WHERE position(command, '{DELETED_KEYS}') > 0 AND \
+             (NOT is_done OR create_time > now() - {}) LIMIT 1",
+            2 * STATEMENT_TIMEOUT.as_secs()
+        );
+        Ok(!self.rows(&sql).await?.is_empty())
+    }
+
+    /// A running repair may have read rows before they were deleted.
+    async fn wait_for_repairs(&self) -> Result<(), Error> {
+        let mut updates = self.shared.topology.subscribe();
+        let complete = updates.wait_for(|now| now.serving().all(|(url, _)| now.is_complete(url)));
+        let waited = timeout(REPAIR_TIMEOUT, complete.map(drop)).await;
+        waited.map_err(|_| unfinished("a server is behind"))
     }
 
     /// Every server, with a form of the query that reads that one and the other shards.
@@ -87,4 +124,13 @@ impl Store {
         }
         Ok(servers)
     }
+}
+
+/// The condition for the rows of a target that a deletion has found.
+fn keyed(Target { condition, key, .. }: &Target, deletion: u64) -> String {
+    format!("{condition} AND {key} IN (SELECT key FROM {DELETED_KEYS} WHERE deletion = {deletion})")
+}
+
+fn unfinished(reason: &str) -> Error {
+    Error::Transient { code: 0, message: reason.to_owned() }
 }

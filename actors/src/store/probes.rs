@@ -185,7 +185,7 @@ impl Store {
     }
 
     /// Runs a query on one server of any shard.
-    async fn rows_on(&self, url: &String, sql: &str) -> Result<Vec<Vec<String>>, Error> {
+    pub(super) async fn rows_on(&self, url: &String, sql: &str) -> Result<Vec<Vec<String>>, Error> {
         let topology = self.topology();
         if topology.servers.get(url).is_some_and(|server| server.member.shard == topology.own) {
             return self.at(url).client().rows(sql).await;

@@ -24,6 +24,7 @@ use super::{
     gaps::{Gap, Part, partition_around},
     number,
     probes::cause,
+    regions::Shard,
     row,
     topology::{Debt, Origin, RepairProgress, Role, SETTLE_TIME, Server, Topology, record},
 };
@@ -135,7 +136,10 @@ impl Repairs {
                 let differing =
                     differing.map(|(&(part, start, end), _)| Extent { part, seconds: start..end });
                 for extent in differing.chain([Part::Resources.into()]) {
-                    store.at(target).copy(source, &extent).await?;
+                    // The difference may be rows that only the source has yet to delete.
+                    if !store.at(target).is_deleting().await? {
+                        store.at(target).copy(source, &extent).await?;
+                    }
                 }
             }
         }
@@ -172,6 +176,24 @@ impl Topology {
 }
 
 impl Store {
+    /// Copies a shard's dictionary to its region's first shard, whose rollups go on using the IDs. Its ID
+    /// ranges keep a later node from assigning them again. Returns false if none of its servers responds.
+    pub async fn hand_over_names(&self, shard: &Shard) -> Result<bool, Error> {
+        let (topology, first) = (self.topology(), Shard { number: 0, ..shard.clone() });
+        let Some(source) = topology.choose(shard).filter(|url| topology.is_reachable(url)) else {
+            return Ok(false);
+        };
+        for (url, server) in topology.members_of(&first) {
+            if !server.is_reachable() {
+                return Err(Error::Unknown(format!("{url} is unreachable")));
+            }
+            for part in [Part::IdRanges, Part::Dictionary] {
+                self.at(url).copy(source, &part.into()).await?;
+            }
+        }
+        Ok(true)
+    }
+
     async fn repair<F: Future<Output = bool>>(
         &self,
         url: &String,

@@ -2,15 +2,18 @@
 //!
 //! Nodes that share a store may be configured differently, at least during a rollout. Each one records its
 //! settings in the store, and for each signal the longest applies. All nodes therefore set the same TTLs, and
-//! a node that joins with the defaults deletes nothing.
+//! a node that joins with the defaults deletes nothing. Each shard also keeps a copy of the settings in the
+//! other shards of its region, so that their absence shortens nothing.
 
+use futures::future::join_all;
 use metaflow_schema::{
     TABLES, Table,
     ddl::{self, RETENTION},
     retention::{DAYS_MAX, Retention, Signal},
 };
+use tokio::time::timeout;
 
-use super::{Error, Store, gaps::Part, number, qualified, row};
+use super::{Error, Store, gaps::Part, number, probes::PROBE_TIMEOUT, qualified, quoted, row};
 
 /// A node's settings are forgotten when it has not recorded them for this long.
 pub const SETTING_DAYS: u32 = 7;
@@ -32,12 +35,55 @@ impl Store {
     pub async fn apply_retention(&self, node_id: u16, own: Retention) -> Result<AppliedRetention, Error> {
         let values =
             Signal::ALL.map(|it| format!("({node_id}, '{}', {}, {NOW_MS})", it.name(), own.days(it)));
+        let values = [values.to_vec(), self.settings_of_siblings().await].concat();
         self.record_settings(&format!("VALUES {}", values.join(", "))).await?;
         let mut applied = AppliedRetention::default();
         for replica in self.replicas() {
             applied = replica.set_ttls(Some(own)).await?;
         }
         Ok(applied)
+    }
+
+    /// The rows of [`RETENTION`] in the region's other shards that respond, as tuples.
+    async fn settings_of_siblings(&self) -> Vec<String> {
+        let sql = &format!(
+            "SELECT node, signal, argMax(days, version), max(version) FROM {RETENTION} GROUP BY node, signal"
+        );
+        let tuple = |cells| {
+            let [node, signal, days, version] = row(cells)?;
+            let (node, days, version): (u16, u32, u64) = (number(&node)?, number(&days)?, number(&version)?);
+            Ok(format!("({node}, {}, {days}, {version})", quoted(&signal)))
+        };
+        let read = async |url: &String| {
+            let rows = timeout(PROBE_TIMEOUT, self.rows_on(url, sql)).await;
+            let rows = rows.map_err(|_| Error::Unknown("timed out".to_owned()))??;
+            rows.into_iter().map(tuple).collect::<Result<Vec<_>, Error>>()
+        };
+        let (topology, mut tuples) = (self.topology(), vec![]);
+        let shards = topology.region_shards();
+        let urls: Vec<_> = shards.iter().skip(1).filter_map(|shard| topology.choose(shard)).collect();
+        for (url, result) in urls.iter().zip(join_all(urls.iter().map(|url| read(url))).await) {
+            match result {
+                Ok(more) => tuples.extend(more),
+                Err(error) => {
+                    tracing::warn!(url, %error, "failed to read another shard's retention settings")
+                }
+            }
+        }
+        tuples
+    }
+
+    /// Each signal's longest setting that this server has a record of, with its days and a node that has it.
+    pub async fn recorded_retention(&self) -> Result<Vec<(Signal, u32, u16)>, Error> {
+        let sql = format!("SELECT signal, max(days), argMax(node, days) FROM {RETENTION} FINAL GROUP BY 1");
+        let mut longest = vec![];
+        for cells in self.rows(&sql).await? {
+            let [name, days, node] = row(cells)?;
+            if let Some(signal) = Signal::ALL.into_iter().find(|it| it.name() == name) {
+                longest.push((signal, number::<u32>(&days)?.min(DAYS_MAX), number(&node)?));
+            }
+        }
+        Ok(longest)
     }
 
     /// Sets one server's TTLs to the longest settings that it has a record of.
@@ -47,14 +93,10 @@ impl Store {
 
     async fn set_ttls(&self, own: Option<Retention>) -> Result<AppliedRetention, Error> {
         let (mut applied, mut retention) = (AppliedRetention::default(), own.unwrap_or_default());
-        let sql = format!("SELECT signal, max(days), argMax(node, days) FROM {RETENTION} FINAL GROUP BY 1");
-        for longest in self.rows(&sql).await? {
-            let [name, days, node] = row(longest)?;
-            let days = number::<u32>(&days)?.min(DAYS_MAX);
-            let is_longer = |signal: &Signal| days > own.map_or(0, |own| own.days(*signal));
-            if let Some(signal) = Signal::ALL.into_iter().find(|it| it.name() == name).filter(is_longer) {
+        for longest @ (signal, days, _) in self.recorded_retention().await? {
+            if days > own.map_or(0, |own| own.days(signal)) {
                 retention = retention.with(signal, days);
-                applied.overridden.push((signal, days, number(&node)?));
+                applied.overridden.push(longest);
             }
         }
         let (definitions, mut failure) = (self.definitions().await?, None);
@@ -89,7 +131,7 @@ impl Store {
     /// For how many days rows may exist: the longest setting, or the age of the oldest partition. Rows
     /// outlive their setting until ClickHouse has applied a shorter one, and under a custom TTL.
     pub(super) async fn row_days_max(&self) -> Result<u32, Error> {
-        let names: Vec<_> = self.expiring_tables().map(|(name, _)| super::quoted(&name)).collect();
+        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
         let sql = format!(
             "SELECT max(days) FROM (SELECT toInt64(days) AS days FROM {RETENTION} FINAL UNION ALL \
              SELECT intDiv(toInt64(toUnixTimestamp(now())) - toInt64OrZero(partition_id), 86400) \
@@ -107,7 +149,7 @@ impl Store {
 
     /// The [`qualified`] name and the engine definition of each table whose rows expire.
     pub(super) async fn definitions(&self) -> Result<Vec<(String, String)>, Error> {
-        let names: Vec<_> = self.expiring_tables().map(|(name, _)| super::quoted(&name)).collect();
+        let names: Vec<_> = self.expiring_tables().map(|(name, _)| quoted(&name)).collect();
         let sql = format!(
             "SELECT {SYSTEM_NAME} AS full_name, engine_full FROM system.tables WHERE full_name IN ({})",
             names.join(", ")

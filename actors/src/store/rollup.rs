@@ -195,11 +195,6 @@ impl Store {
             return Ok(());
         };
         self.mirrored_from(from, Part::Rollups.into(), |server| async move {
-            // A new server has the default retention. It would discard older windows as they arrive, but keep
-            // their manifest rows, so that no repair would copy them again.
-            if server.pinned.as_ref().is_some_and(|url| !server.topology().is_complete(url)) {
-                server.copy(from, &Part::Retention.into()).await?;
-            }
             server.copy_rollups(from, false).await
         })
         .await

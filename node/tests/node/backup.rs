@@ -2,6 +2,10 @@
 
 use std::path::Path;
 
+use metaflow_schema::{
+    ddl::{DROPPED, RETENTION, dropped_key},
+    tables::LOGS,
+};
 use metaflow_testkit::{Store, free_port, until};
 use metaflow_wire::{Batch, Welcome};
 use rustix::process::Signal;
@@ -137,6 +141,32 @@ async fn rows_that_have_expired_since_the_backup_are_restored_under_a_longer_ret
     let settings = single(backups.path(), 20);
     assert_eq!(restore(&name, new.path(), &settings, &[]).await.0, Some(0));
     check_requests(&Node::start_with(new.path(), &settings).await, &["a /cart 3"]).await;
+}
+
+#[tokio::test]
+async fn a_restored_store_keeps_the_retention_of_other_nodes_and_knows_what_was_dropped() {
+    let [old, new, backups] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let start_store = async |dir: &Path| {
+        let arguments = format!("--listen 127.0.0.1:{} --backups {}", free_port(), backups.path().display());
+        Store::start_with(&dir.join("server"), &arguments).await.unwrap()
+    };
+    let store = start_store(old.path()).await;
+    let node = Node::start_with(old.path(), &store.settings).await;
+    store_sql(&store, &format!("INSERT INTO {RETENTION} VALUES (9, 'logs', 40, {}000)", now())).await;
+    let dropped = format!("({}, {})", dropped_key(&LOGS), now() / 86_400 * 86_400 - 86_400);
+    store_sql(&store, &format!("INSERT INTO {DROPPED} VALUES {dropped}")).await;
+    let (name, _) = back_up(&node, "full").await;
+    drop((node, store));
+
+    let store = start_store(new.path()).await;
+    let (code, text) = restore(&name, new.path(), &store.settings, &[]).await;
+    assert!(code == Some(1) && text.contains("set it to \"40d\""), "{text}");
+    let settings = format!("{}[retention]\nlogs = \"40d\"\n", store.settings);
+    let (code, text) = restore(&name, new.path(), &settings, &[]).await;
+    assert_eq!(code, Some(0), "{text}");
+    let node = Node::start_with(new.path(), &settings).await;
+    let response = node.sql("", "SELECT Count(row) FROM logs WHERE time > now() - 5 * 86400").await;
+    assert!(response.body.to_string().contains("dropped to free disk space"), "{response:?}");
 }
 
 /// SeaweedFS, with a bucket `backups` that requires a signature.

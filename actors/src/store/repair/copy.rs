@@ -72,12 +72,7 @@ impl Store {
         Extent { part, seconds }: &Extent,
     ) -> Result<(), Error> {
         match *part {
-            Part::Retention => {
-                self.copy_newer(from, RETENTION, "node, signal", "version").await?;
-                self.copy_newer(from, DROPPED, "table_number", "version").await?;
-                // Under the default retention, ClickHouse would discard older rows as they arrive.
-                self.apply_recorded_retention().await
-            }
+            Part::Retention => self.copy_retention(from).await,
             Part::IdRanges => self.copy_newer(from, ID_RANGES, "node, number, holder", "number").await,
             Part::Dictionary => self.copy_newer(from, "flow_tag.dictionary", "kind, id", "term").await,
             Part::Resources => {
@@ -108,9 +103,20 @@ impl Store {
         }
     }
 
+    /// Under the default retention, ClickHouse would discard older rows as they arrive.
+    async fn copy_retention(&self, from: &String) -> Result<(), Error> {
+        self.copy_newer(from, RETENTION, "node, signal", "version").await?;
+        self.copy_newer(from, DROPPED, "table_number", "version").await?;
+        self.apply_recorded_retention().await
+    }
+
     /// Copies the latest generation of each window, unless this server's manifest has it. With `is_damaged`,
     /// the manifest is not trusted.
     pub(in crate::store) async fn copy_rollups(&self, from: &String, is_damaged: bool) -> Result<(), Error> {
+        // The manifest would outlive discarded rows, and then no repair would copy them again.
+        if self.pinned.as_ref().is_some_and(|url| !self.topology().is_complete(url)) {
+            self.copy_retention(from).await?;
+        }
         let latest = |table: &str| {
             format!(
                 "SELECT time, width, max((generation, -missing_regions)) AS latest FROM {table} GROUP BY \

@@ -108,12 +108,21 @@ pub(crate) async fn drain(
             node.name
         )));
     }
+    let keeps_names = shard.is_first()
+        || store.hand_over_names(shard).await.map_err(|error| {
+            refusal(format!(
+                "failed to copy the names of shard {shard}, which the rollups need: {error}; try again on a \
+                 node of shard {}, when all servers of that one are up",
+                shard.region
+            ))
+        })?;
     for server in &servers {
         store.set_role(&server.url, Role::Removed).await?;
     }
+    let names = if keeps_names { "" } else { "; it is unreachable, so the names that only it had are lost" };
     Ok(format!(
         "shard {shard} is removed, and its rows are no longer read; rollups still count them, so results \
-         from raw rows can be lower"
+         from raw rows can be lower{names}"
     ))
 }
 

@@ -306,6 +306,32 @@ async fn a_server_that_is_added_gets_the_rollups_that_the_default_retention_woul
 }
 
 #[tokio::test]
+async fn a_server_that_is_repaired_during_a_deletion_does_not_keep_the_rows() {
+    let mut shard = Shard::start(2).await;
+    shard.send().await;
+    shard.expect_everything().await;
+    // Servers are taken in the order of their URLs.
+    let first = usize::from(shard.url(1) < shard.url(0));
+    assert_eq!(shard.execute(1 - first, "SYSTEM STOP MERGES telemetry.logs").await, "");
+    let count = "SELECT count() FROM telemetry.logs";
+    let repair = async {
+        until("the first server to lose the rows", async || shard.execute(first, count).await == "0\n").await;
+        // As a repair does with the batches that one server lacks.
+        let rows = shard.execute(1 - first, "SELECT * FROM telemetry.logs FORMAT JSONEachRow").await;
+        let copy =
+            format!("INSERT INTO telemetry.logs SETTINGS insert_deduplicate = 0 FORMAT JSONEachRow {rows}");
+        assert_eq!(shard.execute(first, &copy).await, "");
+        assert_eq!(shard.execute(1 - first, "SYSTEM START MERGES telemetry.logs").await, "");
+    };
+    let delete = shard.nodes[0].ctl(&["delete", "logs", "--all", "--since", "1h"]);
+    let ((code, text), ()) = tokio::join!(delete, repair);
+    assert_eq!(code, Some(0), "{text}");
+    for at in 0..2 {
+        assert_eq!(shard.execute(at, count).await, "0\n");
+    }
+}
+
+#[tokio::test]
 async fn a_server_that_refuses_inserts_is_avoided_and_damaged_parts_are_copied_again() {
     let mut shard = Shard::start(2).await;
     shard.send().await;

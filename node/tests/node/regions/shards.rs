@@ -325,6 +325,46 @@ async fn a_drained_shard_takes_no_new_rows_and_is_read_until_it_is_removed() {
 }
 
 #[tokio::test]
+async fn a_drained_shard_leaves_its_names_to_the_rollups() {
+    let mut region = Region::start().await;
+    let minute = now() / 60 * 60 - 7_200;
+    let total = by_service(&format!("WHERE time >= {minute} AND time < {}", minute + 60));
+    // Only the second shard has the server's name.
+    rollups::insert_edge(&region.files, region.stores.each_ref(), region.ports, minute + 10, 0).await;
+    region.restart_job().await;
+    let sql = "SELECT count() > 0 FROM rollup.manifest";
+    until("the rollups", async || region.execute(0, sql).await == "1\n").await;
+    let Region { nodes: [mut first, second], stores: _stores, files: _files, .. } = region;
+    first.expect_rows(&total, json!([["backend", 3]])).await;
+
+    second.terminate().await;
+    let remove = ["store", "drain", "eu/1", "--force"];
+    until("the shard to be removed", async || first.ctl(&remove).await.0 == Some(0)).await;
+    first.process.kill().await.unwrap();
+    first.process.restart().await.unwrap();
+    assert_eq!(complete(&first, &total).await, json!([["backend", 3]]));
+}
+
+#[tokio::test]
+async fn the_longest_retention_of_any_shard_applies_to_all() {
+    let mut region = Region::start().await;
+    assert_eq!(complete(&region.nodes[1], COUNT).await, json!([[0]]));
+    let config = region.nodes[0].process.config_file();
+    let settings = std::fs::read_to_string(&config).unwrap();
+    std::fs::write(&config, settings + "\n[retention]\nlogs = \"30d\"\n").unwrap();
+    region.restart_job().await;
+    until("the second shard to keep logs for as long", async || {
+        // Otherwise, the node looks only every five minutes.
+        region.nodes[1].process.kill().await.unwrap();
+        region.nodes[1].process.restart().await.unwrap();
+        region.execute(1, "SHOW CREATE TABLE telemetry.logs").await.contains("Day(30)")
+    })
+    .await;
+    let check = region.nodes[1].check("retention").await;
+    assert!(check.contains("retention.logs is 30d, because node 1"), "{check}");
+}
+
+#[tokio::test]
 async fn one_backup_has_every_shard_and_each_is_restored_on_its_own_node() {
     let mut region = Region::start().await;
     for (at, node) in region.nodes.iter().enumerate() {
