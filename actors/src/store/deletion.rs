@@ -10,13 +10,15 @@ use futures::FutureExt as _;
 use metaflow_query::{
     deletion::{Deletion, Target},
     distributed,
+    rollup::within,
 };
-use metaflow_schema::ddl::DELETED_KEYS;
+use metaflow_schema::{Table, ddl::DELETED_KEYS};
 use tokio::time::timeout;
 
 use super::{
-    Error, Store, client, number, qualified,
+    Error, Store, client, number, qualified, quoted,
     regions::{MissingShards, distributed_settings},
+    retention::SYSTEM_NAME,
 };
 
 /// A mutation rewrites every part that has one of the rows.
@@ -45,6 +47,8 @@ impl Store {
     pub async fn delete_rows(&self, deletion: &Deletion) -> Result<(), Error> {
         let (servers, id) =
             (self.all_servers(&deletion.keys)?, crate::metadata::placement::string_hash(0, self.query_id()));
+        // A live series has the key of its deleted samples, and would never stay empty.
+        let is_old = within(&(0..self.seconds().await? + 1));
         // Each server has its keys before any has lost the rows that they are read from.
         for (server, keys) in &servers {
             let sql = format!("INSERT INTO {DELETED_KEYS} (deletion, key) SELECT {id}, * FROM ({keys})");
@@ -68,7 +72,7 @@ impl Store {
             }
             self.wait_for_repairs().await?;
             for &(server, rows @ (table, condition)) in &all {
-                let sql = format!("SELECT 1 FROM {table} WHERE {condition} LIMIT 1");
+                let sql = format!("SELECT 1 FROM {table} WHERE {condition} AND {is_old} LIMIT 1");
                 let found = server.client().execute_within(&sql, &[], STATEMENT_TIMEOUT).await?;
                 pending.extend((!client::parse_rows(found)?.is_empty()).then_some((server, rows)));
             }
@@ -79,11 +83,12 @@ impl Store {
         Err(unfinished("matching rows keep arriving"))
     }
 
-    /// Whether this server has deleted rows so recently that the others may still have them.
-    pub(super) async fn is_deleting(&self) -> Result<bool, Error> {
+    /// Whether this server has deleted rows of a table so recently that the others may still have them.
+    pub(super) async fn is_deleting(&self, table: &Table) -> Result<bool, Error> {
         let sql = format!(
-            "SELECT 1 FROM system.mutations WHERE position(command, '{DELETED_KEYS}') > 0 AND \
-             (NOT is_done OR create_time > now() - {}) LIMIT 1",
+            "SELECT 1 FROM system.mutations WHERE {SYSTEM_NAME} = {} AND \
+             position(command, '{DELETED_KEYS}') > 0 AND (NOT is_done OR create_time > now() - {}) LIMIT 1",
+            quoted(&qualified(table)),
             2 * STATEMENT_TIMEOUT.as_secs()
         );
         Ok(!self.rows(&sql).await?.is_empty())

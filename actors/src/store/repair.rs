@@ -12,18 +12,19 @@ use std::{
     time::Duration,
 };
 
+use futures::future::join_all;
 use metaflow_schema::{
     TABLES, Table,
     ddl::{DROPPED, ID_RANGES, RESOURCES, RETENTION},
     tables::{DICTIONARY, rollup, summaries::SUMMARIES},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Error, Extent, Store,
     gaps::{Gap, Part, partition_around},
     number,
-    probes::cause,
+    probes::{PROBE_TIMEOUT_MAX, cause},
     regions::Shard,
     row,
     topology::{Debt, Origin, RepairProgress, Role, SETTLE_TIME, Server, Topology, record},
@@ -137,9 +138,12 @@ impl Repairs {
                     differing.map(|(&(part, start, end), _)| Extent { part, seconds: start..end });
                 for extent in differing.chain([Part::Resources.into()]) {
                     // The difference may be rows that only the source has yet to delete.
-                    if !store.at(target).is_deleting().await? {
-                        store.at(target).copy(source, &extent).await?;
+                    if let Part::Rows(at) = extent.part
+                        && store.at(target).is_deleting(TABLES[at]).await?
+                    {
+                        continue;
                     }
+                    store.at(target).copy(source, &extent).await?;
                 }
             }
         }
@@ -177,8 +181,13 @@ impl Topology {
 
 impl Store {
     /// Copies a shard's dictionary to its region's first shard, whose rollups go on using the IDs. Its ID
-    /// ranges keep a later node from assigning them again. Returns false if none of its servers responds.
+    /// ranges keep a later node from assigning them again. Returns false if some may be missing, because no
+    /// complete server of the shard responds.
     pub async fn hand_over_names(&self, shard: &Shard) -> Result<bool, Error> {
+        // A server that is only busy may have missed its last probe.
+        let known = self.topology();
+        let silent = known.members_of(shard).filter(|(_, server)| !server.is_reachable());
+        join_all(silent.map(|(url, _)| timeout(PROBE_TIMEOUT_MAX, self.refresh(url)))).await;
         let (topology, first) = (self.topology(), Shard { number: 0, ..shard.clone() });
         let Some(source) = topology.choose(shard).filter(|url| topology.is_reachable(url)) else {
             return Ok(false);
@@ -191,7 +200,7 @@ impl Store {
                 self.at(url).copy(source, &part.into()).await?;
             }
         }
-        Ok(true)
+        Ok(topology.is_complete(source))
     }
 
     async fn repair<F: Future<Output = bool>>(

@@ -44,10 +44,12 @@ impl Store {
         Ok(applied)
     }
 
-    /// The rows of [`RETENTION`] in the region's other shards that respond, as tuples.
+    /// The rows of [`RETENTION`] in the region's other shards that respond, as tuples. Each shard forgets
+    /// absent nodes by itself: after an outage, another one may have been up for much longer.
     async fn settings_of_siblings(&self) -> Vec<String> {
         let sql = &format!(
-            "SELECT node, signal, argMax(days, version), max(version) FROM {RETENTION} GROUP BY node, signal"
+            "SELECT node, signal, argMax(days, version), max(version) FROM {RETENTION} GROUP BY node, signal \
+             HAVING argMax(days, version) > 0"
         );
         let tuple = |cells| {
             let [node, signal, days, version] = row(cells)?;

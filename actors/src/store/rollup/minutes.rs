@@ -126,8 +126,8 @@ async fn ensure_still_stored(
 ) -> Result<(), Error> {
     let old = || minutes.range(..until.saturating_sub(KEPT_SECONDS));
     let Some(((first, _), (last, _))) = old().next().zip(old().next_back()) else { return Ok(()) };
-    let ranges = INPUT_TABLES.map(|_| vec![*first..last + MINUTE]);
-    let stored = schedule::rows_by_minute(store, &ranges, missing).await?;
+    let range = *first..last + MINUTE;
+    let stored = schedule::rows_by_minute(store, &INPUT_TABLES.map(|_| vec![range.clone()]), missing).await?;
     let has_shrunk = |(start, minute): (&u32, &Minute)| {
         let inputs = stored.get(start).copied().unwrap_or_default();
         inputs.iter().zip(minute.inputs).any(|(now, then)| *now < then)

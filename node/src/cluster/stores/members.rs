@@ -119,7 +119,7 @@ pub(crate) async fn drain(
     for server in &servers {
         store.set_role(&server.url, Role::Removed).await?;
     }
-    let names = if keeps_names { "" } else { "; it is unreachable, so the names that only it had are lost" };
+    let names = if keeps_names { "" } else { "; no complete server of it responded, so names may be lost" };
     Ok(format!(
         "shard {shard} is removed, and its rows are no longer read; rollups still count them, so results \
          from raw rows can be lower{names}"

@@ -310,6 +310,7 @@ async fn a_server_that_is_repaired_during_a_deletion_does_not_keep_the_rows() {
     let mut shard = Shard::start(2).await;
     shard.send().await;
     shard.expect_everything().await;
+    shard.expect_states(&[(0, "complete"), (1, "complete")]).await;
     // Servers are taken in the order of their URLs.
     let first = usize::from(shard.url(1) < shard.url(0));
     assert_eq!(shard.execute(1 - first, "SYSTEM STOP MERGES telemetry.logs").await, "");

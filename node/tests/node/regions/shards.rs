@@ -353,6 +353,11 @@ async fn the_longest_retention_of_any_shard_applies_to_all() {
     let settings = std::fs::read_to_string(&config).unwrap();
     std::fs::write(&config, settings + "\n[retention]\nlogs = \"30d\"\n").unwrap();
     region.restart_job().await;
+    // The first shard has forgotten a node of the second, which may be about to start after a long outage.
+    for (shard, days, version) in [(1, 60, now() * 1_000), (0, 0, now() * 1_000 + 1)] {
+        let insert = format!("INSERT INTO flow_tag.retention VALUES (9, 'samples', {days}, {version})");
+        assert_eq!(region.execute(shard, &insert).await, "");
+    }
     until("the second shard to keep logs for as long", async || {
         // Otherwise, the node looks only every five minutes.
         region.nodes[1].process.kill().await.unwrap();
@@ -360,8 +365,9 @@ async fn the_longest_retention_of_any_shard_applies_to_all() {
         region.execute(1, "SHOW CREATE TABLE telemetry.logs").await.contains("Day(30)")
     })
     .await;
-    let check = region.nodes[1].check("retention").await;
-    assert!(check.contains("retention.logs is 30d, because node 1"), "{check}");
+    assert!(region.execute(1, "SHOW CREATE TABLE telemetry.samples").await.contains("Day(60)"));
+    let (_, text) = region.nodes[1].ctl(&["doctor"]).await;
+    assert!(text.contains("retention.logs is 30d, because node 1"), "{text}");
 }
 
 #[tokio::test]
