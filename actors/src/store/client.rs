@@ -5,7 +5,10 @@ use std::{fmt, time::Duration};
 use bytes::Bytes;
 use clickhouse::{Client as Http, Compression, error::Error as HttpError, insert_formatted::InsertFormatted};
 use futures::{Stream, TryStreamExt as _, stream};
-use hyper_util::{client::legacy::Client as Hyper, rt::TokioExecutor};
+use hyper_util::{
+    client::legacy::{Client as Hyper, connect::HttpConnector},
+    rt::TokioExecutor,
+};
 use tokio::sync::watch;
 
 use super::{Credentials, Error, INTERNAL_RESPONSE_BYTES_MAX, Insert, Servers, fence};
@@ -19,6 +22,9 @@ const INSERT_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) const INSERT_FREE_BYTES_MIN: &str = "16777216";
 /// ClickHouse closes connections after 3 s of idle time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A server that has lost its power closes no connections. The first probe after its return ends the requests
+/// that wait for it. Linux gives up after nine unanswered ones, so a link may be down for over a minute.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(8);
 /// An insert may have to wait for merges.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for internal queries, which are small.
@@ -84,12 +90,17 @@ impl fmt::Debug for Client {
 impl Client {
     /// All URLs must be `https` if `tls` is given, and none otherwise.
     pub(super) fn new(servers: watch::Receiver<Servers>, tls: Option<&metaflow_tls::Client>) -> Self {
-        let encrypted = |tls: &metaflow_tls::Client| {
-            let hyper =
-                Hyper::builder(TokioExecutor::new()).pool_idle_timeout(IDLE_TIMEOUT).build(tls.connector());
-            Http::with_http_client(hyper)
+        let mut hyper = Hyper::builder(TokioExecutor::new());
+        hyper.pool_idle_timeout(IDLE_TIMEOUT);
+        let http = if let Some(tls) = tls {
+            Http::with_http_client(hyper.build(tls.connector().with_keepalive(KEEPALIVE_INTERVAL)))
+        } else {
+            let mut connector = HttpConnector::new();
+            connector.set_keepalive(Some(KEEPALIVE_INTERVAL));
+            connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+            Http::with_http_client(hyper.build(connector))
         };
-        Self { http: tls.map_or_else(Http::default, encrypted), servers, url: None }
+        Self { http, servers, url: None }
     }
 
     /// The client of another server with the same users.

@@ -23,6 +23,7 @@ mod minute_counts;
 mod path;
 mod peers;
 mod plain_tags;
+mod power_loss;
 mod proxy;
 mod ranges;
 mod rates;

@@ -8,11 +8,13 @@ use std::{
     pin::Pin,
     sync::{Arc, OnceLock},
     task::{Context, Poll},
+    time::Duration,
 };
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, pki_types::ServerName};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -108,7 +110,7 @@ impl Client {
     /// A connector for tonic's `connect_with_connector` and for hyper's client. Addresses are
     /// `https://host:port`.
     pub fn connector(&self) -> Connector {
-        Connector { client: self.clone() }
+        Connector { client: self.clone(), keepalive: None }
     }
 }
 
@@ -117,6 +119,15 @@ impl Client {
 #[derive(Debug, Clone)]
 pub struct Connector {
     client: Client,
+    keepalive: Option<Duration>,
+}
+
+impl Connector {
+    /// Has TCP probe a silent connection at this interval, for protocols that have no pings of their own.
+    #[must_use]
+    pub fn with_keepalive(self, interval: Duration) -> Self {
+        Self { keepalive: Some(interval), ..self }
+    }
 }
 
 impl tower_service::Service<Uri> for Connector {
@@ -129,13 +140,15 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let client = self.client.clone();
+        let Self { client, keepalive } = self.clone();
         Box::pin(async move {
             let Some(host) = uri.host() else { return Err(Error::Name(uri.to_string())) };
-            client
-                .connect(host, uri.port_u16().unwrap_or(DEFAULT_PORT))
-                .await
-                .map(|stream| TokioIo::new(Stream(stream)))
+            let stream = client.connect(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?;
+            if let Some(interval) = keepalive {
+                let keepalive = TcpKeepalive::new().with_time(interval).with_interval(interval);
+                SockRef::from(stream.get_ref().0).set_tcp_keepalive(&keepalive).map_err(Error::Connect)?;
+            }
+            Ok(TokioIo::new(Stream(stream)))
         })
     }
 }
