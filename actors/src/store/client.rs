@@ -23,7 +23,7 @@ pub(super) const INSERT_FREE_BYTES_MIN: &str = "16777216";
 /// ClickHouse closes connections after 3 s of idle time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A server that has lost its power closes no connections. The first probe after its return ends the requests
-/// that wait for it. Linux gives up after nine unanswered ones, so a link may be down for over a minute.
+/// that wait for it. Linux gives up after nine unanswered ones, so a shorter outage of a link ends none.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(8);
 /// An insert may have to wait for merges.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
