@@ -55,6 +55,36 @@ async fn a_rate_leaves_out_the_time_before_the_first_data() {
 }
 
 #[tokio::test]
+async fn a_rate_of_minutes_is_the_same_in_a_range_that_is_older_than_they_are() {
+    const DAY: u32 = 86_400;
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, store) = kit::engine(dir.path()).await;
+    // One request a second for 40 days, as one row a day.
+    let insert = format!(
+        "INSERT INTO flow_metrics.`application_map.1m` (time, server_key, client_key, observation_point, \
+         request) SELECT toDateTime({NEW_YEAR} - (1 + number) * {DAY}), 1000, 5, 4, {DAY} FROM numbers(40)"
+    );
+    store.rows(&insert).await.unwrap();
+    kit::roll_up(&store, NEW_YEAR).await;
+    // The store's own clock is earlier, so it expires nothing.
+    for table in ["flow_metrics.`application_map.1m`", "rollup.`application.1m`"] {
+        let sql = format!(
+            "ALTER TABLE {table} DELETE WHERE time < {} SETTINGS mutations_sync = 1",
+            NEW_YEAR - 30 * DAY
+        );
+        store.rows(&sql).await.unwrap();
+    }
+    let mut rates = vec![];
+    for (table, start) in [("application", 38), ("application.1m", 38), ("application", NEW_YEAR / DAY)] {
+        let query =
+            format!("SELECT round(Avg(request), 2) FROM {table} WHERE time >= now() - {}", start * DAY);
+        rates.extend(store.rows(&kit::statement(&store, &query, NEW_YEAR).await.sql).await.unwrap().concat());
+    }
+    assert_eq!(rates, ["1"; 3]);
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn top_starts_with_a_whole_minute_on_a_large_fleet_and_still_has_the_open_one() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, store) = kit::engine(dir.path()).await;

@@ -1,5 +1,6 @@
 //! Rollups give the answers of the raw rows, take in late rows, and outlive their sources.
 
+mod expressions;
 mod lost_sources;
 
 use metaflow_actors::store::{RollupJob, Store};

@@ -22,8 +22,9 @@ use crate::{
         Registry, Sql,
         counting::{Seconds, Side, within},
         parts::Part,
+        select::Output,
     },
-    selection::Aggregate as Function,
+    selection::{Aggregate as Function, Arithmetic, Expr, ExprKind, call::Aggregation},
 };
 
 const MINUTE: i64 = 60;
@@ -83,6 +84,32 @@ impl Planner<'_> {
         self.needs.interval_max = Some(self.needs.interval_max.map_or(interval, |it| it.min(interval)));
     }
 
+    /// Records what one of ClickHouse's aggregates needs. Its arguments are computed for each row, so it
+    /// needs the raw ones unless it only adds up counters.
+    pub(super) fn require_for_call(&mut self, call: &Aggregation, arguments: &[Expr], planned: &[Output]) {
+        if call.function.name != "sum" || !arguments.first().is_some_and(|it| self.is_additive(it)) {
+            self.needs.interval_max = Some(0);
+        }
+        self.needs.conditions.extend(planned.last().filter(|_| call.is_conditional).map(|it| it.sql.clone()));
+    }
+
+    /// Whether an expression's value for a rollup row is the sum of those for its raw rows.
+    fn is_additive(&self, expr: &Expr) -> bool {
+        let is_constant = |expr: &Expr| matches!(expr.kind, ExprKind::Literal(_));
+        match &expr.kind {
+            ExprKind::Field(name) => self.family.metric(name).is_some_and(
+                |metric| matches!(metric.source, Source::Counter(columns) if columns != ["flow_load"]),
+            ),
+            ExprKind::Arithmetic(left, operator, right) => match operator {
+                Arithmetic::Add | Arithmetic::Subtract => self.is_additive(left) && self.is_additive(right),
+                Arithmetic::Multiply if is_constant(left) => self.is_additive(right),
+                Arithmetic::Multiply | Arithmetic::Divide => self.is_additive(left) && is_constant(right),
+                Arithmetic::Modulo => false,
+            },
+            _ => false,
+        }
+    }
+
     /// Makes the plan read rollups, if they serve any of its range. `filter` lacks the range's bounds.
     pub(super) fn read_rollups(&mut self, filter: &[Sql]) -> bool {
         let Some(rollup) = Rollup::of(self.table).filter(|_| self.grouped) else { return false };
@@ -98,8 +125,9 @@ impl Planner<'_> {
             return false;
         }
         // Hours outlive minutes. The time that a query without a start covers must not depend on its columns.
+        // A rate is per second of the time that the planned table keeps.
         let mut kept = minutes.clone();
-        if self.range.start(self.clock).is_none() && !self.table.is_rollup() {
+        if (self.range.start(self.clock).is_none() || self.needs.has_rate) && !self.table.is_rollup() {
             kept.start = kept.start.max(first_stored(rollup.minutes, self.clock));
         }
         let hours = whole(&kept, HOUR, if interval_max < HOUR { 0 } else { progress.hours_until });

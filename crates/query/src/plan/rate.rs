@@ -22,7 +22,7 @@ impl Planner<'_> {
     /// The seconds of the range that can have rows. `None` if it has no start.
     pub(super) fn seconds_of_range(&self) -> Option<i64> {
         let (units, now) = ([self.unit(), self.end_unit()], self.clock.now_seconds);
-        let Some(first) = self.first_second_of_store().max(self.first_second_of_minutes()) else {
+        let Some(first) = self.first_second() else {
             return self.range.covered(units, now);
         };
         // The row of that second may start earlier.
@@ -61,7 +61,8 @@ impl Planner<'_> {
             notes.push(note.to_owned());
         }
         let since = |first| format!("rates are per second since {} UTC, when the data starts", utc(first));
-        notes.extend(self.first_second_of_store().map(since));
+        let first = self.first_second_of_store().and(self.first_second());
+        notes.extend(first.map(since));
         let (Range { lower, upper }, now) = (self.range, i64::from(self.clock.now_seconds));
         if lower.is_some_and(|it| now - it < SHORT_SECONDS - 1) && upper.is_none_or(|it| it >= now) {
             let note = "rates are too low while the rows of the last seconds are on their way: add time <= \
@@ -71,13 +72,17 @@ impl Planner<'_> {
         notes
     }
 
-    /// Where the rows start of a query that is older than they are, but that hourly rows cannot serve.
+    /// Where the rows start, if that is within the range.
+    fn first_second(&self) -> Option<i64> {
+        self.first_second_of_store().max(self.first_second_of_minutes())
+    }
+
+    /// Where the rows start of a query of minutes that is older than they are.
     fn first_second_of_minutes(&self) -> Option<i64> {
-        let (start, now) = (self.range.start(self.clock)?, self.clock.now_seconds.into());
-        let has_fallen_back = Rollup::of(self.table).is_some() && self.table.interval == Some(60);
-        let first = self.clock.store.retention.first_second(self.table, now);
-        let is_cut = start < first_stored(self.table, self.clock) && first <= self.range.upper.unwrap_or(now);
-        (has_fallen_back && is_cut).then_some(first)
+        let (first, now) = (first_stored(self.table, self.clock), self.clock.now_seconds.into());
+        let is_by_minute = Rollup::of(self.table).is_some() && self.table.interval == Some(60);
+        let is_cut = self.range.lower? < first && first <= self.range.upper.unwrap_or(now);
+        (is_by_minute && is_cut).then_some(first)
     }
 
     /// When the store's traffic starts, if that is within the range and after its first minute.

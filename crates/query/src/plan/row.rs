@@ -95,6 +95,7 @@ impl Planner<'_> {
         match &call.callee {
             Callee::Aggregate(aggregation) if expr.is_aggregate() => {
                 let arguments = self.scope().arguments(call)?;
+                self.require_for_call(aggregation, &call.arguments, &arguments);
                 self.aggregate_values(aggregation, arguments, expr.position)
             }
             _ => self.row_key(expr),
