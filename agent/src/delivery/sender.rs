@@ -121,19 +121,24 @@ impl SharedSpool {
 
     /// Makes buffered batches durable and wakes the sender. The lock is not held during the disk sync.
     pub fn flush(&self) -> std::io::Result<()> {
+        self.flush_or_withdraw(&[])
+    }
+
+    fn flush_or_withdraw(&self, seqs: &[u64]) -> std::io::Result<()> {
         let mut has_failed = self.has_failed.lock().unwrap_or_else(PoisonError::into_inner);
-        *has_failed = true;
-        loop {
-            let Some(flush) = self.lock().begin_flush()? else { break };
+        let write = || loop {
+            let Some(flush) = self.lock().begin_flush()? else { return Ok(()) };
             let synced = flush.sync();
             self.lock().end_flush(flush, synced)?;
             self.durable.notify_one();
-        }
-        *has_failed = false;
-        Ok(())
+        };
+        let written = write().inspect_err(|_| self.lock().withdraw(seqs));
+        *has_failed = written.is_err();
+        written
     }
 
-    /// Appends batches, and returns once all are synced. After an error, some may still be sent.
+    /// Appends batches, and returns once all are synced. After an error, the caller will repeat them, so only
+    /// those that had already been synced are sent.
     pub(crate) fn append_durably(
         &self,
         batches: impl IntoIterator<Item = Batch>,
@@ -141,21 +146,21 @@ impl SharedSpool {
     ) -> std::io::Result<()> {
         /// Far below the spool's memory limit, at which it drops batches.
         const UNFLUSHED_BYTES_MAX: usize = 4 << 20;
-        // Otherwise, each retry would add a copy to the batches that wait for the disk.
+        // Otherwise, each retry could push out batches that wait for the disk.
         if *self.has_failed.lock().unwrap_or_else(PoisonError::into_inner) {
             self.flush()?;
         }
         let dropped = || self.lock().losses().get(reason::DISK_FULL);
-        let (before, mut bytes) = (dropped(), 0);
+        let (before, mut bytes, mut seqs) = (dropped(), 0, vec![]);
         for batch in batches {
             if bytes > UNFLUSHED_BYTES_MAX {
-                self.flush()?;
+                self.flush_or_withdraw(&seqs)?;
                 bytes = 0;
             }
             bytes += batch.payload.len();
-            self.lock().append(batch, generation_now);
+            seqs.extend(self.lock().append(batch, generation_now));
         }
-        self.flush()?;
+        self.flush_or_withdraw(&seqs)?;
         if dropped() == before { Ok(()) } else { Err(std::io::Error::other("the spool dropped batches")) }
     }
 }

@@ -16,7 +16,7 @@
 //!   dropped, counted as `disk_full`.
 //!
 //! Files: `SPOOL/<ordinal>.segment` (header, records), `SPOOL/<ordinal>.marks`, and beside the spool
-//! `generation`, `checkpoint`, `regions`, `agent-id` and `agent-key`.
+//! `generation`, `checkpoint`, `regions`, `evicted`, `agent-id` and `agent-key`.
 //!
 //! This code has no threads, clock or network. The caller decides when to flush, in two steps
 //! ([`Spool::begin_flush`] and [`Spool::end_flush`]), so that it holds no lock while the disk syncs.
@@ -24,6 +24,7 @@
 mod checkpoint;
 #[cfg(test)]
 mod damage_tests;
+mod evicted;
 mod identity;
 mod index;
 mod key;
@@ -169,6 +170,8 @@ pub struct Spool {
     /// Number of waiting batches, oldest first, that the current flush is writing.
     flushing: usize,
     losses: Losses,
+    /// The evicted rows that no node has been told of.
+    unreported_rows: u32,
     stats: Stats,
 }
 
@@ -210,10 +213,12 @@ impl Spool {
             waiting_bytes: 0,
             flushing: 0,
             losses: Losses::default(),
+            unreported_rows: 0,
             stats: Stats::default(),
             config,
         };
         let (known, mut recovery) = spool.load_segments()?;
+        spool.load_evicted()?;
         spool.regions = Regions::load(&spool.config.data_dir, spool.index.last_seq())?;
         recovery.created = stored.is_none() || stored != known;
         let highest = stored.max(known).unwrap_or(0);
@@ -403,6 +408,12 @@ impl Spool {
         Some(number)
     }
 
+    /// Takes back those of these batches that are still waiting. `seqs` is sorted, and no flush is running.
+    pub(super) fn withdraw(&mut self, seqs: &[u64]) {
+        self.waiting.retain(|batch| seqs.binary_search(&batch.seq).is_err());
+        self.waiting_bytes = self.waiting.iter().map(record::record_bytes).sum();
+    }
+
     /// Writes the waiting batches, or returns `None` if there are none. On error, all of them keep waiting.
     pub fn begin_flush(&mut self) -> io::Result<Option<Flush>> {
         if self.flushing > 0 || self.waiting.is_empty() {
@@ -525,8 +536,8 @@ impl Spool {
                 // Batches that are in a node's WAL are not lost.
                 rows += if entry.received { 0 } else { u64::from(entry.rows) };
             }
-            self.losses.add(reason::SPOOL_FULL, rows);
             self.delete_segment(oldest);
+            self.count_evicted(rows);
         }
     }
 

@@ -324,8 +324,9 @@ impl Sender {
 
     fn send_heartbeat(&mut self, link: &mut Link) -> anyhow::Result<()> {
         let mut losses = self.metrics.losses();
-        let spool = self.spool.lock();
+        let mut spool = self.spool.lock();
         losses.merge(spool.losses());
+        spool.losses_reported();
         let spool_bytes = spool.stats().pending_bytes;
         drop(spool);
         let ConfigStatus { version, pending, problem, is_limited } = self.control.status().clone();

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
+use crate::delivery::sender::SharedSpool;
 
 const NOW: u32 = 1_000;
 
@@ -270,6 +271,40 @@ fn unwritable_disk_keeps_memory_bounded() {
     fs::create_dir(&dir).unwrap();
     spool.flush().unwrap();
     assert_eq!(seqs(&spool), numbers[16..]);
+}
+
+#[test]
+fn a_request_that_is_repeated_after_a_failed_write_is_spooled_once() {
+    let directory = TempDir::new().unwrap();
+    let (mut spool, _) = open(&directory);
+    spool.active = None;
+    spool.append(batch(0, 60), NOW).unwrap();
+    let (dir, spool) = (directory.path().join("spool"), SharedSpool::new(spool));
+    fs::remove_dir_all(&dir).unwrap();
+    spool.append_durably([batch(1, 60)], NOW).unwrap_err();
+    fs::create_dir(&dir).unwrap();
+    spool.append_durably([batch(1, 60)], NOW).unwrap();
+    let spool = &mut *spool.lock();
+    let marks = seqs(spool).into_iter().map(|seq| spool.read(seq).unwrap().unwrap().payload[0]);
+    assert_eq!(Vec::from_iter(marks), [0, 1]);
+    assert_eq!(spool.waiting_bytes, 0);
+}
+
+#[test]
+fn evicted_rows_are_counted_across_restarts_until_they_are_reported() {
+    let directory = TempDir::new().unwrap();
+    let open = || Spool::open(config(directory.path(), 32 << 10), NOW).unwrap().0;
+    let mut spool = open();
+    for mark in 0..100 {
+        spool.append(batch(mark, 1_000), NOW).unwrap();
+        spool.flush().unwrap();
+    }
+    drop(spool);
+    let mut spool = open();
+    assert_eq!(spool.losses().get(reason::SPOOL_FULL), 10 * (100 - seqs(&spool).len() as u64));
+    spool.losses_reported();
+    drop(spool);
+    assert_eq!(open().losses().total(), 0);
 }
 
 #[test]
