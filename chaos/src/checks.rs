@@ -19,7 +19,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use metaflow_cluster_tests::ledger::LedgerAgent;
-use metaflow_testkit::{Node, wait_for};
+use metaflow_testkit::{Node, tail, wait_for};
 use serde_json::Value;
 
 use crate::{agent::Agent, check_ledger};
@@ -180,13 +180,30 @@ pub struct Ledgers<'a> {
     pub departed: &'a [LedgerAgent],
 }
 
+/// What tells why a node does not store its batches.
+async fn ingestion(nodes: &[Node]) -> String {
+    let mut text = String::new();
+    for node in nodes {
+        let names =
+            ["ingest_credit", "wal_batches", "wal_write_errors", "writer_failures", "writer_rows_waiting"];
+        let metrics = node.metrics().await.unwrap_or_default();
+        let wanted = metrics.lines().filter(|line| {
+            line.strip_prefix("metaflow_").is_some_and(|it| names.iter().any(|name| it.starts_with(name)))
+                && (line.contains("credit") || !line.ends_with(" 0"))
+        });
+        text +=
+            &format!("{}: {}\n{}\n", node.http_url(), Vec::from_iter(wanted).join(", "), tail(&node.log()));
+    }
+    text
+}
+
 /// Waits until all rows are stored, then checks all invariants. All nodes must be running.
 pub async fn check_end(nodes: &[Node], ledgers: &Ledgers<'_>) -> Result<()> {
     let observer = Observer::new(nodes, Duration::from_secs(30))?;
     wait_for("every batch to be stored", SETTLE_TIMEOUT, async || {
         let left: Vec<_> =
             ledgers.agents.iter().filter(|agent| !agent.is_done()).map(|agent| &agent.name).collect();
-        ensure!(left.is_empty(), "I5: the spools of {left:?} are not empty");
+        ensure!(left.is_empty(), "I5: the spools of {left:?} are not empty\n{}", ingestion(nodes).await);
         for node in nodes {
             let left = node.metric("metaflow_wal_batches").await?;
             ensure!(left == 0.0, "I5: {left} batches are still in the WAL of {}", node.http_url());

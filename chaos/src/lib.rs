@@ -11,7 +11,6 @@
 
 pub mod agent;
 pub mod checks;
-pub mod disk;
 pub mod plan;
 pub mod run;
 pub mod test_cluster;

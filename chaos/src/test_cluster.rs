@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use metaflow_cluster_tests::store_proxy::Proxy;
 use metaflow_testkit::{
     Node, StoreServer, binary, clock,
+    disk::SmallDisk,
     network::{Network, SlowLink},
     tail, upgraded_binary, wait_for,
 };
@@ -21,7 +22,6 @@ use tokio::runtime::Runtime;
 
 use crate::{
     checks::Observer,
-    disk::SmallDisk,
     now_seconds,
     plan::{AGENT_GROUPS, Fault, Plan, REGIONS},
     traffic::{

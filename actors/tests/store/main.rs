@@ -8,6 +8,7 @@
 mod access;
 mod attributes;
 mod buffering;
+mod closing_proxy;
 mod counting;
 mod crash;
 mod decoding;

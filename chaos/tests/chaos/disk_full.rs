@@ -6,10 +6,10 @@ use std::{path::Path, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use metaflow_actors::store::Store;
 use metaflow_agent::delivery::spool::{Config, Spool};
-use metaflow_chaos::{check_ledger, disk::SmallDisk, now_seconds, stored_batches};
+use metaflow_chaos::{check_ledger, now_seconds, stored_batches};
 use metaflow_cluster_tests::ledger::{LedgerAgent, request_batch};
 use metaflow_engine::supervisor;
-use metaflow_testkit::{Node, Replay, binary, corpus, tail, wait_for};
+use metaflow_testkit::{Node, Replay, binary, corpus, disk::SmallDisk, tail, wait_for};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const AGENT_DISK: u64 = 4 << 20;

@@ -7,6 +7,7 @@
 
 pub mod clock;
 pub mod cluster;
+pub mod disk;
 pub mod hosts;
 pub mod network;
 mod node;

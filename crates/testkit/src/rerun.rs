@@ -24,15 +24,15 @@ pub fn this_test() -> Command {
     named_test(&program, std::thread::current().name().unwrap_or_default())
 }
 
-/// Reruns the calling test in a new network namespace that has only a loopback interface. Returns true inside
-/// the rerun, and false once it has passed. Needs root.
+/// Reruns the calling test in a new network namespace that has only a loopback interface, with mounts of its
+/// own. Returns true inside the rerun, and false once it has passed. Needs root.
 #[must_use]
 pub fn in_network_namespace() -> bool {
     if std::env::var_os(NAMESPACE_ENV).is_some() {
         return true;
     }
     let (test, mut command) = (this_test(), Command::new("unshare"));
-    command.args(["-n", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]);
+    command.args(["-nm", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]);
     command.arg(test.get_program()).args(test.get_args()).env(NAMESPACE_ENV, "1");
     let status = command.status().expect("util-linux is installed");
     assert!(status.success(), "the test failed in its network namespace: {status}");

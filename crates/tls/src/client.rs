@@ -4,6 +4,7 @@
 
 use std::{
     future::Future,
+    io,
     path::PathBuf,
     pin::Pin,
     sync::{Arc, OnceLock},
@@ -12,16 +13,12 @@ use std::{
 };
 
 use http::Uri;
-use hyper_util::rt::TokioIo;
+use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use rustls::{ClientConfig, pki_types::ServerName};
-use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::{Error, Identity, Reloading, Stream, pem, provider, validity};
-
-/// Default port for addresses without one.
-const DEFAULT_PORT: u16 = 443;
 
 /// A connection to a server.
 pub type ClientStream = tokio_rustls::client::TlsStream<TcpStream>;
@@ -74,13 +71,17 @@ impl Client {
 
     /// Connects to a server, whose certificate must be valid for `host` (a DNS name or IP address).
     pub async fn connect(&self, host: &str, port: u16) -> Result<ClientStream, Error> {
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| Error::Name(host.to_owned()))?;
-        let loaded = self.current()?;
+        let host = without_brackets(host);
+        let (name, tls) = self.prepare(host)?;
         let stream = TcpStream::connect((host, port)).await.map_err(Error::Connect)?;
         // Send small messages immediately, since the peer is waiting for them.
         stream.set_nodelay(true).map_err(Error::Connect)?;
-        TlsConnector::from(Arc::clone(&loaded.config)).connect(name, stream).await.map_err(Error::Handshake)
+        tls.connect(name, stream).await.map_err(Error::Handshake)
+    }
+
+    fn prepare(&self, host: &str) -> Result<(ServerName<'static>, TlsConnector), Error> {
+        let name = ServerName::try_from(host.to_owned()).map_err(|_| Error::Name(host.to_owned()))?;
+        Ok((name, TlsConnector::from(Arc::clone(&self.current()?.config))))
     }
 
     /// An HTTP client with the current certificates that uses no proxy and follows no redirects. Call this
@@ -110,7 +111,10 @@ impl Client {
     /// A connector for tonic's `connect_with_connector` and for hyper's client. Addresses are
     /// `https://host:port`.
     pub fn connector(&self) -> Connector {
-        Connector { client: self.clone(), keepalive: None }
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        Connector { client: self.clone(), tcp, timeout: Duration::MAX }
     }
 }
 
@@ -119,14 +123,25 @@ impl Client {
 #[derive(Debug, Clone)]
 pub struct Connector {
     client: Client,
-    keepalive: Option<Duration>,
+    tcp: HttpConnector,
+    timeout: Duration,
 }
 
 impl Connector {
     /// Has TCP probe a silent connection at this interval, for protocols that have no pings of their own.
     #[must_use]
-    pub fn with_keepalive(self, interval: Duration) -> Self {
-        Self { keepalive: Some(interval), ..self }
+    pub fn with_keepalive(mut self, interval: Duration) -> Self {
+        self.tcp.set_keepalive(Some(interval));
+        self.tcp.set_keepalive_interval(Some(interval));
+        self
+    }
+
+    /// Limits the time to connect, which a name's addresses share, and then that for the handshake. One limit
+    /// around the connector would let a dead address or name server use it all up, every time.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.tcp.set_connect_timeout(Some(timeout));
+        Self { timeout, ..self }
     }
 }
 
@@ -140,17 +155,21 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let Self { client, keepalive } = self.clone();
+        let Self { client, mut tcp, timeout } = self.clone();
         Box::pin(async move {
             let Some(host) = uri.host() else { return Err(Error::Name(uri.to_string())) };
-            let stream = client.connect(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?;
-            if let Some(interval) = keepalive {
-                let keepalive = TcpKeepalive::new().with_time(interval).with_interval(interval);
-                SockRef::from(stream.get_ref().0).set_tcp_keepalive(&keepalive).map_err(Error::Connect)?;
-            }
+            let (name, tls) = client.prepare(without_brackets(host))?;
+            let stream = tcp.call(uri).await.map_err(|error| Error::Connect(io::Error::other(error)))?;
+            let handshake = tokio::time::timeout(timeout, tls.connect(name, stream.into_inner())).await;
+            let stream = handshake.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(Error::Handshake)?;
             Ok(TokioIo::new(Stream(stream)))
         })
     }
+}
+
+/// URLs have IPv6 addresses in brackets.
+fn without_brackets(host: &str) -> &str {
+    host.trim_start_matches('[').trim_end_matches(']')
 }
 
 fn build(files: &ClientFiles, protocol: &'static [u8], contents: &[Vec<u8>]) -> Result<LoadedConfig, Error> {

@@ -31,13 +31,14 @@ pub(super) async fn connect(config: &Config, server: &str) -> anyhow::Result<Cha
     let scheme = if config.tls.is_some() { "https" } else { "http" };
     let endpoint = Endpoint::from_shared(format!("{scheme}://{server}"))
         .with_context(|| format!("invalid server {server}: expected host:port"))?
-        .connect_timeout(config.connect_timeout)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(config.idle_timeout * 5)
         .keep_alive_timeout(config.idle_timeout * 5);
     let channel = match &config.tls {
-        Some(tls) => endpoint.connect_with_connector(tls.connector()).await,
-        None => endpoint.connect().await,
+        Some(tls) => {
+            endpoint.connect_with_connector(tls.connector().with_timeout(config.connect_timeout)).await
+        }
+        None => endpoint.connect_timeout(config.connect_timeout).connect().await,
     };
     channel.with_context(|| format!("failed to connect to {server}"))
 }

@@ -1,6 +1,6 @@
 //! Tests for plaintext restrictions and TLS connections.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{fs, path::Path, process::Command, sync::Arc, time::Duration};
 
 use metaflow_tls::{Client, ClientFiles, HTTP_2, Identity, Server, ServerFiles};
 use metaflow_wire::{SyncRequest, agent_service_client::AgentServiceClient, sync_request};
@@ -48,7 +48,8 @@ async fn token_is_sent_and_reread_for_each_connection() {
     }
 }
 
-/// Creates `ca.crt` and a certificate and key for each name, all valid for 127.0.0.1.
+/// Creates `ca.crt` and a certificate and key for each name, all valid for 127.0.0.1 and
+/// `nodes.test`.
 fn certificates(directory: &Path, names: &[&str]) {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -57,7 +58,7 @@ fn certificates(directory: &Path, names: &[&str]) {
     let issuer = Issuer::new(params, key);
     for name in names {
         let key = KeyPair::generate().unwrap();
-        let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
+        let params = CertificateParams::new(["127.0.0.1", "nodes.test"].map(String::from)).unwrap();
         let certificate = params.signed_by(&key, &issuer).unwrap();
         fs::write(directory.join(format!("{name}.crt")), certificate.pem()).unwrap();
         fs::write(directory.join(format!("{name}.key")), key.serialize_pem()).unwrap();
@@ -124,6 +125,34 @@ async fn connections_are_encrypted_and_the_second_one_resumes_the_session() {
     config.tls = Some(Client::load(ClientFiles { ca, identity: None }, HTTP_2).unwrap());
     let error = hello(&config, &server).await.unwrap_err();
     assert!(format!("{error:?}").contains("CertificateRequired"), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_dead_address_does_not_hide_the_others_of_a_name_as_root() {
+    if !metaflow_testkit::rerun::in_network_namespace() {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    certificates(directory, &["node"]);
+    let files = ServerFiles { identity: identity(directory, "node"), client_ca: None };
+    let peer: Arc<TestNode> = TestNode::new(NodeBehavior::Commit);
+    let (behind, _task) = peer.serve().await;
+    let (address, _handshakes) = tls_proxy(Server::load(files, HTTP_2).unwrap(), behind).await;
+    let script = "printf '127.0.0.2 nodes.test\\n127.0.0.1 nodes.test\\n' > hosts && \
+        mount --bind hosts /etc/hosts && \
+        printf 'precedence ::ffff:127.0.0.2/128 99\\n' > gai && mount --bind gai /etc/gai.conf && \
+        nft 'add table ip t; add chain ip t c { type filter hook input priority 0; }' && \
+        nft add rule ip t c ip daddr 127.0.0.2 drop";
+    assert!(Command::new("sh").args(["-c", script]).current_dir(directory).status().unwrap().success());
+    let server = address.replace("127.0.0.1", "nodes.test");
+    let first = tokio::net::lookup_host(&server).await.unwrap().next().unwrap();
+    assert_eq!(first.ip().to_string(), "127.0.0.2");
+
+    let mut config = Config::new(vec![]);
+    let files = ClientFiles { ca: directory.join("ca.crt"), identity: None };
+    config.tls = Some(Client::load(files, HTTP_2).unwrap());
+    hello(&config, &server).await.unwrap();
 }
 
 #[test]

@@ -9,7 +9,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use metaflow_testkit::network;
+
+use crate::network;
 
 const PREFIX: &str = "metaflow-test-";
 
