@@ -213,6 +213,23 @@ impl Disk {
         }
     }
 
+    /// Frees the disk space of a column family's deleted values now, which otherwise only further writes do.
+    /// Rewrites its other values.
+    pub fn reclaim(&self, family: ColumnFamily) -> Result<(), Error> {
+        let Backing::Rocks(shared) = &self.backing else { return Ok(()) };
+        let failed = |source: rocksdb::Error| Error {
+            action: "free disk space",
+            family: family.name(),
+            source: explained(&shared.path, source),
+        };
+        let db = shared.db();
+        let db = db.as_ref().map_err(|error| failed(error.clone()))?;
+        // RocksDB keeps its own log until all column families are flushed.
+        ColumnFamily::ALL.iter().try_for_each(|it| db.flush_cf(&handle(db, *it))).map_err(failed)?;
+        db.compact_range_cf(&handle(db, family), None::<&[u8]>, None::<&[u8]>);
+        Ok(())
+    }
+
     /// Calls `visit` for each key from `start` onward, in order, until it returns false.
     pub fn scan(
         &self,
@@ -244,12 +261,12 @@ impl Shared {
 
     fn apply(&self, changes: &Changes, durability: Durability) -> Result<(), Error> {
         let family = changes.changes.first().map_or("no column family", |change| change.0.name());
-        let written = match &*self.db() {
-            Ok(db) => write(db, changes, durability),
-            Err(error) => Err(error.clone()),
+        let (written, is_open) = match &*self.db() {
+            Ok(db) => (write(db, changes, durability), true),
+            Err(error) => (Err(error.clone()), false),
         };
         written.map_err(|source| {
-            if source.kind() == ErrorKind::IOError {
+            if !is_open || source.kind() == ErrorKind::IOError {
                 self.reopen(&source);
             }
             Error { action: "write", family, source: explained(&self.path, source) }

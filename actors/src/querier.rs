@@ -225,9 +225,9 @@ impl QueryBackend for Store {
             store::Error::Unknown(message) if message.starts_with("Code: 159.") => {
                 BackendError::Refused { code: 159, message }
             }
-            store::Error::Setup(message) | store::Error::Unknown(message) => {
-                BackendError::Unavailable(message)
-            }
+            store::Error::Setup(message)
+            | store::Error::Unknown(message)
+            | store::Error::Unfinished(message) => BackendError::Unavailable(message),
             // In a query, this is the code of `throwIf`.
             store::Error::Fenced(message) => BackendError::Refused { code: 395, message },
             store::Error::TooLarge(bytes) => BackendError::TooLarge(bytes),

@@ -90,6 +90,9 @@ pub enum Error {
     /// There was no response, so the request may or may not have taken effect.
     #[error("no response from ClickHouse: {0}")]
     Unknown(String),
+    /// Work that takes several requests cannot be finished in the store's present state, and can be repeated.
+    #[error("{0}")]
+    Unfinished(String),
     /// The request itself is invalid and will never succeed.
     #[error("ClickHouse rejected the request: {message}")]
     Refused { code: u32, message: String },

@@ -195,7 +195,19 @@ impl Wal {
         metrics.bytes.store(entries.iter().map(|entry| entry.bytes).sum(), Relaxed);
         metrics.batches.store(entries.len() as u64, Relaxed);
         next.fetch_max(entries.last().map_or(0, |entry| entry.key.order + 1), Relaxed);
+        self.reclaim();
         Ok(entries)
+    }
+
+    /// If the WAL itself has filled the disk, no new batch arrives that would make the database free the
+    /// space of the stored ones. That waits until the WAL is empty, because it would rewrite what is left.
+    fn reclaim(&self) {
+        if self.shared.metrics.batches.load(Relaxed) == 0
+            && self.is_disk_nearly_full()
+            && let Err(error) = self.shared.disk.reclaim(ColumnFamily::Wal)
+        {
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to shrink the WAL");
+        }
     }
 
     /// Remaining capacity in bytes; 0 while the disk is failing or nearly full.
@@ -299,6 +311,7 @@ impl Wal {
                     tracing::info!("the WAL is writable again");
                 }
                 self.shared.metrics.syncs.fetch_add(u64::from(!group.entries.is_empty()), Relaxed);
+                self.reclaim();
             }
             Err(error) => self.failed(error),
         }

@@ -268,6 +268,9 @@ impl<'a> TagResolver<'a> {
     }
 }
 
+/// Seconds by which a row may predate its caller: it may have its minute's start, by another clock.
+const CALLER_TOLERANCE: u32 = 120;
+
 /// Infers a peer's process on `host` from the server address.
 fn process_at<'a>(
     host: &'a AgentView,
@@ -283,7 +286,9 @@ fn process_at<'a>(
         }
         (host.listener(&ServerAddress { ip: peer.ip, ..peer.server }, second)?, TagSource::Listener)
     } else {
-        (host.process(host.seen(&peer.server)?.client_pid)?, TagSource::Caller)
+        // This is whoever calls the server now, but the row may have waited for hours.
+        let pid = host.seen(&peer.server)?.client_pid;
+        (host.process_at(pid, second.saturating_add(CALLER_TOLERANCE))?, TagSource::Caller)
     };
     // The address belonged to another pod at the row's time.
     let pod = process.pod.as_ref().and_then(|pod| resources.pod(&pod.uid));

@@ -5,7 +5,10 @@
 //! changes. Everything else can change at any time and is not stored on rows. It is reported here, and a task
 //! writes it to `flow_tag.resources`, where queries use it for rows of any age. Limits: one entry per host
 //! known to this node, plus [`WAITING_MAX`] unwritten resources, each bounded by [`ATTRIBUTES_MAX`] and
-//! [`TEXT_BYTES_MAX`]. Anything unwritten at shutdown is reported again when agents reconnect.
+//! [`TEXT_BYTES_MAX`]. Anything unwritten at shutdown is reported again when agents reconnect, or by
+//! [`Unstored`].
+
+mod unstored;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,6 +23,8 @@ use metaflow_schema::{enums::Kind, texts::shorten};
 use tokio::sync::Notify;
 
 use crate::metadata::address_matcher::AddressMatcher;
+
+pub use unstored::Unstored;
 
 /// Maximum attributes per resource.
 pub const ATTRIBUTES_MAX: usize = 64;

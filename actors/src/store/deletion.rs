@@ -80,7 +80,7 @@ impl Store {
                 return Ok(());
             }
         }
-        Err(unfinished("matching rows keep arriving"))
+        Err(Error::Unfinished("matching rows keep arriving".to_owned()))
     }
 
     /// Whether this server has deleted rows of a table so recently that the others may still have them.
@@ -99,7 +99,7 @@ impl Store {
         let mut updates = self.shared.topology.subscribe();
         let complete = updates.wait_for(|now| now.serving().all(|(url, _)| now.is_complete(url)));
         let waited = timeout(REPAIR_TIMEOUT, complete.map(drop)).await;
-        waited.map_err(|_| unfinished("a server is behind"))
+        waited.map_err(|_| Error::Unfinished("a server is behind".to_owned()))
     }
 
     /// Every server, with a form of the query that reads that one and the other shards.
@@ -134,8 +134,4 @@ impl Store {
 /// The condition for the rows of a target that a deletion has found.
 fn keyed(Target { condition, key, .. }: &Target, deletion: u64) -> String {
     format!("{condition} AND {key} IN (SELECT key FROM {DELETED_KEYS} WHERE deletion = {deletion})")
-}
-
-fn unfinished(reason: &str) -> Error {
-    Error::Transient { code: 0, message: reason.to_owned() }
 }

@@ -233,6 +233,6 @@ fn is_connection_failure(error: &Error) -> bool {
         Error::Refused { code, .. } | Error::Transient { code, .. } => matches!(code, 32 | 33 | 279),
         // SOCKET_TIMEOUT, NETWORK_ERROR.
         Error::Unknown(message) => ["Code: 209.", "Code: 210."].iter().any(|code| message.starts_with(code)),
-        Error::Setup(_) | Error::Fenced(_) | Error::TooLarge(_) => false,
+        Error::Setup(_) | Error::Unfinished(_) | Error::Fenced(_) | Error::TooLarge(_) => false,
     }
 }

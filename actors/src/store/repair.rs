@@ -194,7 +194,7 @@ impl Store {
         };
         for (url, server) in topology.members_of(&first) {
             if !server.is_reachable() {
-                return Err(Error::Unknown(format!("{url} is unreachable")));
+                return Err(Error::Unfinished(format!("{url} is unreachable")));
             }
             for part in [Part::IdRanges, Part::Dictionary] {
                 self.at(url).copy(source, &part.into()).await?;
@@ -307,7 +307,7 @@ impl Store {
                     BTreeSet::from_iter(gaps.iter().map(|it| it.debt.clone()))
                 {
                     if !report(LostRows { source, source_id, server }).await {
-                        return Err(Error::Unknown("a loss of rows has not been recorded yet".to_owned()));
+                        return Err(Error::Unfinished("a loss of rows has not been recorded yet".to_owned()));
                     }
                 }
             }
@@ -322,10 +322,10 @@ impl Store {
             return Ok(());
         };
         let (donor, source) =
-            topology.donor(url).ok_or_else(|| Error::Unknown("no other server is complete".to_owned()))?;
+            topology.donor(url).ok_or_else(|| Error::Unfinished("no other server is complete".to_owned()))?;
         let state = source.state.clone().unwrap_or_default();
         if state.members.get(url).is_none_or(|member| member.since != server.member.since) {
-            return Err(Error::Unknown(format!("{donor} does not list it yet")));
+            return Err(Error::Unfinished(format!("{donor} does not list it yet")));
         }
         // From then on, every write either reaches it or leaves a gap.
         if state.has_data {
@@ -334,7 +334,7 @@ impl Store {
         self.open_all_gaps(url, donor, source).await?;
         self.refresh(url).await?;
         if self.topology().servers.get(url).is_none_or(|now| now.id() != server.id()) {
-            return Err(Error::Unknown("it was emptied again".to_owned()));
+            return Err(Error::Unfinished("it was emptied again".to_owned()));
         }
         let id = source.origin(donor).unwrap_or_default().to_owned();
         let origin = Origin { id, url: url.clone(), since: server.member.since };

@@ -288,7 +288,7 @@ fn limits() -> Vec<(&'static str, String)> {
 
 /// The next round sees what is left of them.
 fn rows_disappeared() -> Error {
-    Error::Transient { code: 0, message: "rows disappeared while they were added up".to_owned() }
+    Error::Unfinished("rows disappeared while they were added up".to_owned())
 }
 
 fn timed_out() -> Error {

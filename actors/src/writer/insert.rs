@@ -294,7 +294,7 @@ impl<S: StoreAccess> Inserter<S> {
         let reason = match error {
             Error::Unknown(_) => metrics_reason::UNKNOWN,
             Error::Fenced(_) => metrics_reason::FENCED,
-            Error::Transient { .. } | Error::TooLarge(_) => metrics_reason::TRANSIENT,
+            Error::Transient { .. } | Error::Unfinished(_) | Error::TooLarge(_) => metrics_reason::TRANSIENT,
             Error::Setup(_) | Error::Refused { .. } => metrics_reason::SETUP,
         };
         self.metrics.failed(self.index, reason);

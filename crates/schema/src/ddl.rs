@@ -132,15 +132,14 @@ const CLAIMS_COLUMNS: &str = "\n(\n    `table` LowCardinality(String),\n    `par
 /// Claims are retained for longer than a node is expected to stay paused. The sort key keeps each partition's
 /// claims together.
 const CLAIMS_ORDER: &str = "\nORDER BY (table, partition, agent_id, batch_seq, token)\n\
-    TTL time + INTERVAL 30 DAY\nCOMMENT 'Batches that may be in the WALs of two nodes'";
+    TTL time + INTERVAL 30 DAY";
 
 /// The table of ID ranges claimed by nodes. A node claims new ranges on every start.
 pub const ID_RANGES: &str = "flow_tag.id_ranges";
 const ID_RANGES_COLUMNS: &str = "\n(\n    `node` UInt16,\n    `number` UInt32,\n    `holder` UInt64,\n    \
     `time` DateTime('UTC') DEFAULT now()\n)\n";
 /// Ranges are claimed permanently: the unused part of a range is never reallocated.
-const ID_RANGES_ORDER: &str =
-    "\nORDER BY (node, number)\nCOMMENT 'ID ranges reserved by each incarnation of a node'";
+const ID_RANGES_ORDER: &str = "\nORDER BY (node, number)";
 
 /// Each node's retention settings. `version` is when it recorded them, in Unix milliseconds, and 0 days mean
 /// that the node is gone.
@@ -252,13 +251,18 @@ pub fn statements(replicated: Option<&str>) -> Vec<String> {
     statements.extend(TABLES.iter().map(|table| create_table(table, replicated)));
     let claims = engine(Engine::ReplacingMergeTree, CLAIMS, replicated);
     let ranges = engine(Engine::MergeTree, ID_RANGES, replicated);
-    statements.push(format!("CREATE TABLE IF NOT EXISTS {CLAIMS}{CLAIMS_COLUMNS}{claims}{CLAIMS_ORDER}"));
-    statements
-        .push(format!("CREATE TABLE IF NOT EXISTS {ID_RANGES}{ID_RANGES_COLUMNS}{ranges}{ID_RANGES_ORDER}"));
+    statements.push(format!(
+        "CREATE TABLE IF NOT EXISTS {CLAIMS}{CLAIMS_COLUMNS}{claims}{CLAIMS_ORDER}\n\
+         SETTINGS {FSYNC_SETTINGS}\nCOMMENT 'Batches that may be in the WALs of two nodes'"
+    ));
+    statements.push(format!(
+        "CREATE TABLE IF NOT EXISTS {ID_RANGES}{ID_RANGES_COLUMNS}{ranges}{ID_RANGES_ORDER}\n\
+         SETTINGS {FSYNC_SETTINGS}\nCOMMENT 'ID ranges reserved by each incarnation of a node'"
+    ));
     let resources = engine(Engine::VersionedReplacingMergeTree, RESOURCES, replicated);
     statements.push(format!(
         "CREATE TABLE IF NOT EXISTS {RESOURCES}{RESOURCES_COLUMNS},\n    {}\n)\n{resources}\n\
-         ORDER BY (kind, key)\nSETTINGS {LOOKUP_SETTINGS}, {PROJECTION_SETTING}\n\
+         ORDER BY (kind, key)\nSETTINGS {LOOKUP_SETTINGS}, {PROJECTION_SETTING}, {FSYNC_SETTINGS}\n\
          COMMENT 'Current name and attributes of hosts, containers and other resources'",
         RESOURCES_PROJECTIONS.each_ref().map(declare_projection).join(",\n    ")
     ));

@@ -99,12 +99,12 @@ impl Pipeline {
         let to_labeler = Mailbox::default();
         let writer = writer_config(config);
         let demand = writer.demand.clone();
-        let ingester = new_ingester(config, disk, memory, to_labeler.clone(), &writer);
+        let ingester = new_ingester(config, disk.clone(), memory, to_labeler.clone(), &writer);
         let again = ingester.replay_callback();
         let flush_names = before_insert(dictionary.clone(), store.clone());
         let (exporters, routes) =
             Exporters::start(&config.exporters, &config.sinks, &store, &demand, &flush_names)?;
-        let resources = resources::copy_to_store(controller.resources().clone(), store.clone());
+        let resources = resources::copy_to_store(controller.resources().clone(), disk, store.clone())?;
         // Must run before any row is labeled.
         resources::refresh(&controller, false).await;
         let mut settings = dictionary.records().settings();

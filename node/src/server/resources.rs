@@ -1,11 +1,17 @@
 //! Background tasks for resources such as hosts and pods: copying their names and attributes to ClickHouse
 //! for queries, and loading changed records into the controller.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use metaflow_actors::controller::{Assignee, Controller};
-use metaflow_actors::metadata::resources::Resources;
+use metaflow_actors::local_state::{self, Disk};
+use metaflow_actors::metadata::resources::{Resources, Unstored};
 use metaflow_actors::store::{self, Store, regions::Shard};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::clock;
@@ -28,8 +34,17 @@ const FULL_COPY_INTERVAL_MS: u64 = 3_600_000;
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 const REFRESHES_PER_MINUTE: u32 = 120;
 
-/// Writes resource updates to ClickHouse until aborted.
-pub(super) async fn copy_to_store(resources: Resources, store: Store) {
+/// The task that writes resource updates to ClickHouse until aborted, also those of an earlier process.
+pub(super) fn copy_to_store(
+    resources: Resources,
+    disk: Disk,
+    store: Store,
+) -> Result<impl Future<Output = ()>, local_state::Error> {
+    Ok(copy(resources.clone(), Unstored::load(disk, resources)?, store))
+}
+
+async fn copy(resources: Resources, unstored: Unstored, store: Store) {
+    let unstored = Arc::new(Mutex::new(unstored));
     // The version of the oldest rows that have not been checked for shared names.
     let mut unchecked = None;
     let (mut next_check, mut next_insert) = (Instant::now(), Instant::now());
@@ -41,8 +56,10 @@ pub(super) async fn copy_to_store(resources: Resources, store: Store) {
                 unchecked.get_or_insert_with(clock::milliseconds);
                 while let Err(error) = store_all(&resources, &store).await {
                     tracing::warn!(%error, "failed to store resource names, retrying");
+                    update(&unstored, Unstored::save).await;
                     sleep(RETRY_INTERVAL).await;
                 }
+                update(&unstored, Unstored::clear).await;
             }
             () = sleep_until(next_check), if unchecked.is_some() => {
                 let start = Instant::now();
@@ -53,6 +70,17 @@ pub(super) async fn copy_to_store(resources: Resources, store: Store) {
                 next_check = Instant::now() + RETRY_INTERVAL + start.elapsed() * SHARED_NAMES_PAUSE_FACTOR;
             }
         }
+    }
+}
+
+async fn update(
+    unstored: &Arc<Mutex<Unstored>>,
+    change: fn(&mut Unstored) -> Result<(), local_state::Error>,
+) {
+    let unstored = Arc::clone(unstored);
+    let work = move || change(&mut unstored.lock().unwrap_or_else(PoisonError::into_inner));
+    if let Ok(Err(error)) = spawn_blocking(work).await {
+        tracing::warn!(%error, "failed to keep the names of containers on disk");
     }
 }
 

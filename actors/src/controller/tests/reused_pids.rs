@@ -71,3 +71,32 @@ async fn late_rows_keep_their_process_name_across_restart() {
     let controller = start(Config::default(), disk, dictionary.clone()).await;
     check(&controller.snapshot().load());
 }
+
+#[tokio::test]
+async fn late_rows_do_not_go_to_a_caller_that_started_after_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (controller, dictionary) = node(dir.path(), 1).await;
+    let agent_id = controller.hello(hello("m1")).await.unwrap().welcome.agent_id;
+    let server = wire::SeenServer { ip: vec![10, 0, 0, 9], port: 80, ip_protocol: 6, client_pid: PID };
+    let inventory = wire::InventoryUpdate {
+        interfaces: vec![interface([10, 0, 0, 1])],
+        seen_servers: Some(wire::SeenServers { servers: vec![server], forwardings: vec![] }),
+        ..full(1, vec![started_process("curl", 5_000)])
+    };
+    controller.inventory(agent_id, inventory).await.unwrap();
+    let snapshot = controller.snapshot();
+    let has_process = |second: u64| {
+        let cells = [("time", second), ("server_ip", 1), ("server_port", 80), ("protocol", 6)];
+        let columns = wire::Columns {
+            addresses: vec![vec![10, 0, 0, 1], vec![10, 0, 0, 9]],
+            cells: APPLICATION_MAP_1S.cells(cells.map(|(name, cell)| (name, vec![cell]))),
+            ..Default::default()
+        };
+        let input =
+            Input { snapshot: &snapshot.load(), names: &dictionary, id: BatchId { agent_id, seq: 1 } };
+        let rows = input.label_columns(&APPLICATION_MAP_1S, 1, columns).unwrap();
+        rows.column("process_id_0").unwrap().number(0) != 0
+    };
+    until("the caller", async || has_process(5_000)).await;
+    assert_eq!([4_940, 1_000].map(has_process), [true, false]);
+}

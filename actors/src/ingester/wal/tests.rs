@@ -1,5 +1,7 @@
 //! Tests of the WAL on real RocksDB: ordering, group commit, and torn or corrupt entries.
 
+use metaflow_testkit::disk::SmallDisk;
+
 use super::*;
 use crate::runtime::memory::Budget;
 
@@ -42,6 +44,25 @@ fn entries_are_replayed_in_arrival_order_until_removed() {
     assert_eq!(wal.read(left[1]).unwrap().unwrap().seq, 3);
     let next = wal.key(BatchId { agent_id: 7, seq: 9 });
     assert!(next > left[1].key, "new entries follow old ones");
+}
+
+#[test]
+fn a_wal_that_has_filled_its_disk_takes_batches_again_once_it_is_empty_as_root() {
+    let dir = tempfile::tempdir().unwrap();
+    let _disk = SmallDisk::mount(dir.path(), 1 << 30).unwrap();
+    let wal = Wal::new(Disk::open(dir.path()).unwrap(), 10 << 30, u64::MAX);
+    wal.load().unwrap();
+    let (mut written, payload) = (vec![], bytes::Bytes::from(vec![9; 1 << 20]));
+    while wal.available_bytes() > 0 {
+        let mut entry = entry(&wal, written.len() as u64);
+        entry.batch.payload = payload.clone();
+        written.push(entry.reference());
+        wal.append(entry);
+        wal.write(&wal.take_group().unwrap()).unwrap();
+    }
+    written.into_iter().for_each(|entry| wal.remove(entry));
+    wal.write(&wal.take_group().unwrap()).unwrap();
+    assert_eq!(wal.available_bytes(), 10 << 30);
 }
 
 #[test]
