@@ -10,6 +10,7 @@ mod delivery;
 mod detector;
 mod group;
 mod notifier;
+mod outage;
 mod queries;
 mod runner;
 
@@ -24,7 +25,8 @@ use std::{
 
 use metaflow_actors::metadata::placement::{shard_of, string_hash};
 use metaflow_actors::querier::Querier;
-use metaflow_actors::store::{Store, regions::MissingShards};
+use metaflow_actors::store::Store;
+use metaflow_actors::store::regions::{MissingShards, Topology};
 use metaflow_alerts::rules;
 use metaflow_alerts::settings::{self, Config, Settings};
 use metaflow_api::alerts::{Alerting, RuleHealth, RuleStatus};
@@ -39,7 +41,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::clock;
 use crate::cluster::fleet::Fleet;
 use crate::cluster::membership::View;
-use crate::cluster::stores::backlog;
+use crate::cluster::stores::{self, backlog};
 use crate::inspect::Inspector;
 use crate::monitoring::metrics::Reading;
 
@@ -57,8 +59,6 @@ const QUERIES_MAX: usize = 2;
 const GROUPS_MAX: usize = 8;
 /// The alerts and the labels of the recorded series that all rules keep between evaluations.
 const BYTES_MAX: usize = 256 << 20;
-/// The rollup job finds late rows within 150 seconds, and the detector reads its minutes once in 60.
-const CATCH_UP_SECONDS_MAX: u32 = 210;
 /// Not a valid region name, so placement chooses among the nodes of all regions.
 const ANY_REGION: &str = "*";
 
@@ -127,6 +127,7 @@ struct Context<S> {
     groups: Semaphore,
     /// How much of [`BYTES_MAX`] is taken.
     bytes: Arc<AtomicUsize>,
+    started: Instant,
 }
 
 impl Alerts {
@@ -162,14 +163,20 @@ impl Alerts {
 }
 
 /// Why a result may be incomplete, as clauses that follow "while".
-pub(crate) fn gaps(view: &View, missing: &MissingShards, freshness: &Freshness) -> Vec<String> {
+pub(crate) fn gaps(
+    view: &View,
+    topology: &Topology,
+    missing: &MissingShards,
+    freshness: &Freshness,
+) -> Vec<String> {
     let regions = Vec::from_iter(missing.names());
     let regions = (!regions.is_empty()).then(|| format!("regions are missing: {}", regions.join(", ")));
     let lag = freshness.lag.clone().or_else(|| {
         let read = freshness.seconds.as_ref()?;
         backlog::stranded(view, read).or_else(|| backlog::delayed(view, read, clock::seconds().into()))
     });
-    regions.into_iter().chain(lag.map(|lag| format!("counts may be too low: {lag}"))).collect()
+    let lag = lag.map(|lag| format!("counts may be too low: {lag}"));
+    [regions, stores::describe_unrelated(view, topology), lag].into_iter().flatten().collect()
 }
 
 /// Keeps a runner going for each group that this node owns, until it is aborted.
@@ -192,6 +199,7 @@ pub(crate) async fn run(alerts: Arc<Alerts>, source: impl Source, fleet: Fleet, 
         user_queries,
         groups,
         bytes,
+        started,
     });
     let (mut known, mut group_ids) = (None, BTreeSet::new());
     let mut runners: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();

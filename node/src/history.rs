@@ -39,6 +39,8 @@ pub(crate) struct Status {
     pub(crate) burning: Vec<Burning>,
     pub(crate) silent: Vec<ServiceHealth>,
     pub(crate) notes: Vec<String>,
+    /// Whether that round may have lacked rows.
+    pub(crate) is_partial: bool,
     /// Why the latest round failed.
     pub(crate) error: String,
 }

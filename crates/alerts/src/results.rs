@@ -41,6 +41,8 @@ pub enum Coverage {
     Complete,
     /// Those whose label `node` is one of these.
     WithoutNodes(Vec<String>),
+    /// Those whose label `host` is none of these, until they have been active for this many seconds.
+    OfHosts(HashSet<String>, u64),
     Partial,
 }
 
@@ -147,10 +149,14 @@ pub(crate) fn hash(value: impl Hash) -> u64 {
 }
 
 impl Coverage {
-    pub(crate) fn may_lack(&self, labels: &Labels) -> bool {
+    pub(crate) fn may_lack(&self, labels: &Labels, active_seconds: u32) -> bool {
         match self {
             Self::Complete => false,
             Self::WithoutNodes(nodes) => labels.get("node").is_some_and(|node| nodes.contains(node)),
+            Self::OfHosts(hosts, seconds) => {
+                u64::from(active_seconds) < *seconds
+                    && labels.get("host").is_some_and(|it| !hosts.contains(it))
+            }
             Self::Partial => true,
         }
     }

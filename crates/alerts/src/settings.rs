@@ -91,14 +91,17 @@ impl Config {
         for rules::Group { file, name, rules: own } in
             rules::builtin().iter().cloned().chain(files::groups(settings))
         {
-            // Rules that differ in their thresholds often share a name.
+            // Rules that differ in their thresholds often share a name. Their labels tell them apart, so
+            // that each keeps its alerts when another is removed or moved.
             let mut repeats = BTreeMap::new();
             for rule in own {
-                let repeat = repeats.entry(rule.name.clone()).and_modify(|count| *count += 1).or_insert(0);
+                let labels = crc32fast::hash(to_json(&rule.labels).as_bytes());
+                let repeat =
+                    repeats.entry((rule.name.clone(), labels)).and_modify(|it| *it += 1).or_insert(0);
                 let is_enabled = !name.starts_with(rules::BUILTIN)
                     || !settings.contains_key(&format!("{DISABLED_KEY}{}", rule.name));
                 let lane = if rule.language == Language::Check { "check" } else { "" };
-                let id = format!("{name}\t{file}\t{lane}\t{}\t{repeat}", rule.name);
+                let id = format!("{name}\t{file}\t{lane}\t{}\t{labels:08x}.{repeat}", rule.name);
                 if is_enabled {
                     groups.entry(group_id(&id).to_owned()).or_default().push(rules.len());
                 }

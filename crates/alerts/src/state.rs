@@ -20,7 +20,7 @@ use metaflow_promql::Series;
 use metaflow_query::language::NAME;
 use serde::{Deserialize, Serialize};
 
-use crate::results::{Active, Instance, hash, sample};
+use crate::results::{Active, Coverage, Instance, hash, sample};
 use crate::settings::Config;
 use crate::{ALERT_METRICS, ALERT_NAME, Labels, to_json};
 pub use replica::{Replica, Update};
@@ -52,6 +52,8 @@ const EVENTS_MAX: usize = 12;
 pub struct State {
     /// The time of the last successful evaluation.
     evaluated_at: u32,
+    /// The time of the last one whose result was not partial.
+    complete_at: u32,
     alerts: Vec<Entry>,
     /// What has happened since [`State::take_events`].
     #[serde(skip)]
@@ -91,11 +93,19 @@ struct Entry {
     missing_since: Option<u32>,
     /// The receivers that may know it as firing, with the time of the last delivery, or 0.
     notified: BTreeMap<String, u32>,
+    /// Another owner has resolved it since a receiver last heard of it. If it is returned again, the
+    /// receivers must be told.
+    disputed: bool,
 }
 
 impl State {
     pub fn is_empty(&self) -> bool {
         self.alerts.is_empty()
+    }
+
+    /// The time of the last evaluation that could have resolved its alerts, if it has any.
+    pub fn complete_at(&self) -> Option<u32> {
+        self.alerts.iter().any(|alert| alert.resolved_at.is_none()).then_some(self.complete_at)
     }
 
     /// An upper bound on its size as JSON.
@@ -107,6 +117,9 @@ impl State {
     pub fn evaluate(&mut self, rule: &Rule, active: Active, mut free_bytes: usize, now: u32) -> Losses {
         let restarted = self.forget_pending_after_outage(rule, now);
         self.evaluated_at = now;
+        if active.coverage != Coverage::Partial {
+            self.complete_at = now;
+        }
         let order = Vec::from_iter(active.alerts.iter().map(|alert| alert.id));
         let mut new: HashMap<_, _> = active.alerts.into_iter().map(|alert| (alert.id, alert)).collect();
         self.alerts.retain_mut(|alert| {
@@ -116,7 +129,7 @@ impl State {
             let before = alert.state();
             match new.remove(&alert.id) {
                 Some(instance) => alert.observe(rule, instance, now),
-                None if active.coverage.may_lack(&alert.labels) => {}
+                None if active.coverage.may_lack(&alert.labels, now.saturating_sub(alert.active_at)) => {}
                 None if alert.fired_at.is_none() => return false,
                 None => {
                     let missing_for = now.saturating_sub(*alert.missing_since.get_or_insert(now));
@@ -190,6 +203,7 @@ impl State {
         others.sort_by_key(|state| std::cmp::Reverse(state.evaluated_at));
         let restarted = others.iter_mut().map(|state| state.forget_pending_after_outage(rule, now)).sum();
         self.evaluated_at = others[0].evaluated_at;
+        self.complete_at = others.iter().map(|state| state.complete_at).max().unwrap_or_default();
         self.alerts = others.into_iter().flat_map(|state| state.alerts).collect();
         Losses { omitted: 0, restarted, undelivered: self.normalize(now) }
     }
@@ -329,6 +343,9 @@ impl Entry {
         let Instance { id, labels, annotations, value, bytes } = instance;
         (self.id, self.labels, self.annotations, self.bytes) = (id, labels, annotations, bytes);
         (self.value, self.missing_since) = (number(value), None);
+        if std::mem::take(&mut self.disputed) {
+            self.notified.values_mut().for_each(|sent_at| *sent_at = 0);
+        }
         if now.saturating_sub(self.active_at) >= rule.for_seconds {
             self.fired_at.get_or_insert(now);
         }
@@ -340,6 +357,11 @@ impl Entry {
         if self.resolved_at.is_none() && !is_new_incident {
             self.active_at = self.active_at.min(other.active_at);
         }
+        let is_last_word = |at| {
+            let mut told = self.notified.iter().filter(|(name, _)| !other.notified.contains_key(*name));
+            told.any(|(_, sent_at)| (1..=at).contains(sent_at))
+        };
+        self.disputed |= other.disputed || is_new_incident && other.resolved_at.is_some_and(is_last_word);
         for (name, sent_at) in other.notified {
             let known = self.notified.entry(name).or_default();
             if !is_new_incident {

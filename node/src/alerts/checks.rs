@@ -12,7 +12,8 @@ use metaflow_api::{diagnosis::State, incidents::Incident, losses::LossKind, obje
 use metaflow_diagnosis::objectives::Burning;
 use metaflow_promql::Series;
 
-use crate::cluster::fleet::Fleet;
+use crate::cluster::fleet::{Fleet, SILENT_SECONDS_MAX};
+use crate::cluster::membership::View;
 use crate::history::History;
 use crate::inspect::{self, Inspector, Topic, Vitals};
 
@@ -51,9 +52,19 @@ pub(super) async fn measure(
         let servers = BTreeSet::from_iter(nodes.responses().flat_map(|(_, vitals)| &vitals.degraded_servers));
         values.extend(servers.into_iter().map(|url| sample([("server", url.as_str())], 1.0)));
     }
-    let missing: Vec<_> = nodes.unresponsive().into_iter().map(|node| node.name).collect();
+    let (ids, missing): (Vec<_>, Vec<_>) =
+        nodes.unresponsive().into_iter().map(|it| (it.node_id, it.name)).unzip();
     let warnings = missing.iter().map(|name| format!("node {name} did not respond")).collect();
-    Ok(Samples { values, coverage: Coverage::WithoutNodes(missing), warnings, annotations: vec![] })
+    let is_partial = check == Check::StoreDegraded && has_unseen_store(&inspector.cluster.view(), &ids);
+    let coverage = if is_partial { Coverage::Partial } else { Coverage::WithoutNodes(missing) };
+    Ok(Samples { values, coverage, warnings, annotations: vec![] })
+}
+
+/// Whether all nodes of a shard are among the `missing` ones, so that none reports on its servers.
+fn has_unseen_store(view: &View, missing: &[u16]) -> bool {
+    let responding = || view.live().filter(|it| !missing.contains(&it.node_id));
+    let mut gone = view.members.iter().filter(|it| !it.live || missing.contains(&it.node_id));
+    gone.any(|gone| !responding().any(|it| it.metadata.shard() == gone.metadata.shard()))
 }
 
 fn detected(check: Check, history: &History, now: u32) -> anyhow::Result<Samples> {
@@ -79,7 +90,10 @@ fn detected(check: Check, history: &History, now: u32) -> anyhow::Result<Samples
         }
     }
     let (values, annotations) = alerts.into_iter().unzip();
-    Ok(Samples { values, annotations, coverage: Coverage::Complete, warnings: status.notes })
+    // An incident already stays open through such rounds.
+    let is_partial = check == Check::ErrorBudgetBurn && status.is_partial;
+    let coverage = if is_partial { Coverage::Partial } else { Coverage::Complete };
+    Ok(Samples { values, annotations, coverage, warnings: status.notes })
 }
 
 /// The cause is a label, so that a receiver hears of it when it changes.
@@ -115,7 +129,13 @@ async fn silent_agents(fleet: &Fleet) -> Result<Samples, String> {
         sample(labels, agent.silent_seconds.unwrap_or(0) as f64)
     });
     let warnings = agents.missing.iter().map(|node| format!("node {} did not respond", node.node_id));
-    let coverage = if agents.missing.is_empty() { Coverage::Complete } else { Coverage::Partial };
+    // A node takes what it knows of silent agents with it when it stops.
+    let hosts = || agents.agents.iter().map(|agent| agent.host.clone()).collect();
+    let coverage = if agents.missing.is_empty() {
+        Coverage::OfHosts(hosts(), SILENT_SECONDS_MAX)
+    } else {
+        Coverage::Partial
+    };
     Ok(Samples { values: values.collect(), coverage, warnings: warnings.collect(), annotations: vec![] })
 }
 

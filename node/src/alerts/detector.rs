@@ -3,7 +3,7 @@
 //! All that a round depends on is in the store or in the replicated history, so any node can run the next.
 //! That node cannot know of a recent [`Outage`], so at first it assumes that late rows come from one.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use metaflow_actors::store::regions::MissingShards;
 use metaflow_alerts::notification::{INCIDENT_LABEL, service};
@@ -15,7 +15,8 @@ use metaflow_query::rollup::{Freshness, Progress};
 use metaflow_quota::Principal;
 use tokio::time::{Instant, sleep};
 
-use super::{CATCH_UP_SECONDS_MAX, Context, Source, TICK, gaps};
+use super::outage::{CATCH_UP_SECONDS_MAX, Outage};
+use super::{Context, Source, TICK, gaps};
 use crate::clock;
 use crate::history::History;
 
@@ -39,25 +40,6 @@ struct Outcome {
     context: metaflow_diagnosis::Context,
     deployments: Vec<Deployment>,
     gaps: Vec<String>,
-}
-
-/// Consecutive rounds that failed or had gaps. The rows that they lacked take a while to be seen.
-#[derive(Default)]
-struct Outage {
-    since: Option<u32>,
-    affected: Range<u32>,
-}
-
-impl Outage {
-    /// Records a round. One without gaps is still affected for as long as the outage lasted, up to a limit.
-    fn is_catching_up(&mut self, has_gaps: bool, now: u32) -> bool {
-        self.since = has_gaps.then(|| self.since.unwrap_or(now));
-        if let Some(since) = self.since {
-            let end = now + now.saturating_sub(since).min(CATCH_UP_SECONDS_MAX) + 1;
-            self.affected = now..if self.affected.contains(&now) { end.max(self.affected.end) } else { end };
-        }
-        !has_gaps && self.affected.contains(&now)
-    }
 }
 
 /// Whether the rollups may still lack the rows of an outage that only the previous owner has seen.
@@ -104,7 +86,7 @@ async fn examine<S: Source>(ctx: &Context<S>, detector: &mut Detector, now: u32)
     let (source, store) = (querier.at(now), &ctx.inspector.components.require()?.store);
     let reasons = async || {
         let latest = freshness(store.rollup_progress().await, now);
-        gaps(&ctx.inspector.cluster.view(), &missing, &latest)
+        gaps(&ctx.inspector.cluster.view(), &store.topology(), &missing, &latest)
     };
     // A backlog may be gone by the end of the round that it has affected.
     let reasons_before = reasons().await;
@@ -159,6 +141,7 @@ fn store(
     let Round { diagnosis, burning, .. } = round;
     status.silent =
         diagnosis.services.into_iter().filter(|it| it.state == State::NoData).take(SILENT_MAX).collect();
+    status.is_partial = !gaps.is_empty();
     status.notes = diagnosis.notes.into_iter().chain(gaps).chain(unopened).collect();
     (status.burning, status.error) = (burning, String::new());
     status.record_round(now);
@@ -179,18 +162,6 @@ mod tests {
     }
 
     #[test]
-    fn incidents_stay_open_after_an_outage_for_as_long_as_it_lasted_up_to_a_limit() {
-        let mut outage = Outage::default();
-        for (gaps, held_until) in [(0..=600, Some(810)), (1_500..=1_560, Some(1_620)), (3_000..=3_000, None)]
-        {
-            let rounds = (*gaps.start()..gaps.end() + 600).step_by(15);
-            let held = Vec::from_iter(rounds.filter(|now| outage.is_catching_up(gaps.contains(now), *now)));
-            assert_eq!(held.first().copied(), held_until.map(|_| gaps.end() + 15), "{gaps:?}");
-            assert_eq!(held.last().copied(), held_until, "{gaps:?}");
-        }
-    }
-
-    #[test]
     fn a_new_owner_waits_for_late_rows_but_not_for_ever() {
         let waits = |late_since, now| {
             may_follow_outage(Some(Progress { late_since, ..Progress::default() }), 6_000, now)
@@ -199,13 +170,5 @@ mod tests {
             [waits(Some(5_400), 6_015), waits(None, 6_015), waits(Some(6_180), 6_300)],
             [true, false, false]
         );
-    }
-
-    #[test]
-    fn brief_lags_do_not_prolong_the_wait_after_an_outage() {
-        let mut outage = Outage::default();
-        let rounds = (0..3_600).step_by(15);
-        let held = rounds.filter(|now| outage.is_catching_up(*now <= 600 || now % 60 == 0, *now));
-        assert_eq!(held.max(), Some(810));
     }
 }

@@ -8,12 +8,18 @@ use std::{
     },
 };
 
+use metaflow_alerts::settings::Configured;
 use metaflow_alerts::state::{Losses, Replica, State};
-use metaflow_api::{alerts::Rule, incidents::AlertEvent};
+use metaflow_api::alerts::{Rule, RuleKind};
+use metaflow_api::incidents::AlertEvent;
 use tokio::sync::Notify;
 
+use super::outage::Outage;
 use super::{BYTES_MAX, Context, lock};
 use crate::monitoring::events::Kind;
+
+/// How old the replicated state of a rule with few alerts can be.
+const REPLICA_AGE_SECONDS: u64 = 60;
 
 pub(super) struct Group<S> {
     pub(super) ctx: Arc<Context<S>>,
@@ -74,6 +80,16 @@ impl<S> Group<S> {
         tracked.is_touched = true;
         tracked.memory.set(tracked.state.bytes());
         result
+    }
+
+    /// The time before this node's first evaluation of a rule in which its alerts had no complete one.
+    pub(super) fn earlier_outage(&self, Configured { id, rule, .. }: &Configured, now: u32) -> Outage {
+        let is_alerting = rule.kind == RuleKind::Alerting;
+        let last = is_alerting.then(|| self.update(id, Some(rule), now, |it| it.state.complete_at()));
+        // A takeover is no outage, but the time before this node started may well be one.
+        let tolerance = self.ctx.started.elapsed().as_secs().min(REPLICA_AGE_SECONDS) as u32;
+        let due = last.flatten().map(|at| at.saturating_add(rule.interval_seconds).saturating_add(tolerance));
+        Outage::between(due.unwrap_or(now), now)
     }
 
     pub(super) fn memory(&self) -> Memory {

@@ -12,12 +12,27 @@ use metaflow_query::language::{Backend, Error};
 use metaflow_quota::Principal;
 use tokio::{sync::SemaphorePermit, time::Instant};
 
-use super::{CATCH_UP_SECONDS_MAX, Caveats, Context, Reader, Source, base_url, checks, lock};
+use super::outage::{CATCH_UP_SECONDS_MAX, Outage};
+use super::{Caveats, Context, Reader, Source, base_url, checks, lock};
 use crate::clock;
 
 /// The principals of users' rules. With one for each group, an editor could evade a suspension.
 const SQL_RULES: &str = "rules:sql";
 const OTHER_RULES: &str = "rules";
+
+/// What a rule's evaluations have seen of outages.
+pub(super) struct Recovery {
+    outage: Outage,
+    /// The Unix second since which they have had no gap. The first one here may follow an outage that only
+    /// another node has seen.
+    since: Option<u32>,
+}
+
+impl Recovery {
+    pub(super) fn after(outage: Outage) -> Self {
+        Self { outage, since: None }
+    }
+}
 
 pub(super) struct Queries<'a, S> {
     pub(super) ctx: &'a Context<S>,
@@ -47,15 +62,15 @@ impl<S: Source> Queries<'_, S> {
         }
     }
 
-    /// `recovered` is the Unix second since which the rule's evaluations have had no gap. This updates it.
-    pub(super) async fn samples(&self, rule: &Rule, recovered: &mut Option<u32>) -> Result<Samples, String> {
+    /// Updates `recovery`.
+    pub(super) async fn samples(&self, rule: &Rule, recovery: &mut Recovery) -> Result<Samples, String> {
         let Context { source, inspector, fleet, .. } = self.ctx;
         let (text, time_ms) = (rule.query.clone(), self.time_ms());
         let to_series = |(Evaluation { value, notes }, mut caveats): (Evaluation, Caveats)| {
             caveats.warnings.extend(notes.warnings);
             (into_series(value, time_ms), caveats)
         };
-        let mut result = match rule.language {
+        let result = match rule.language {
             Language::Promql => {
                 let read = self.read(move |data, backend| data.evaluate(&text, time_ms, backend, now_ms()));
                 read.await.map(to_series)
@@ -73,11 +88,7 @@ impl<S: Source> Queries<'_, S> {
                 return checks::measure(Check::parse(&text)?, inspector, fleet, self.time).await;
             }
         };
-        if let Ok((_, caveats)) = &mut result {
-            // A partial result would cost recorded series their stale markers.
-            caveats.late.take_if(|_| rule.kind == RuleKind::Recording);
-        }
-        to_samples(result, recovered, clock::seconds())
+        to_samples(result, rule.kind, recovery, clock::seconds())
     }
 
     /// Expands the templates of an alerting rule.
@@ -125,17 +136,23 @@ impl<S: Source> Queries<'_, S> {
     }
 }
 
-/// The rows that an outage has delayed are late for the rollups, so a result stays partial until those have
-/// them.
+/// After an outage, a result stays partial while senders catch up, and then until the rollups have the late
+/// rows.
 fn to_samples(
     result: Result<(Vec<Series>, Caveats), String>,
-    recovered: &mut Option<u32>,
+    kind: RuleKind,
+    recovery: &mut Recovery,
     now: u32,
 ) -> Result<Samples, String> {
     let is_whole = result.as_ref().is_ok_and(|(_, caveats)| caveats.gaps.is_empty());
-    *recovered = is_whole.then(|| recovered.unwrap_or(now));
+    recovery.since = is_whole.then(|| recovery.since.unwrap_or(now));
+    let is_catching_up = recovery.outage.is_catching_up(!is_whole, now);
     let (values, Caveats { mut gaps, warnings, late }) = result?;
-    gaps.extend(late.filter(|_| recovered.is_some_and(|since| now < since + CATCH_UP_SECONDS_MAX)));
+    // A partial result would cost recorded series their stale markers.
+    if kind == RuleKind::Alerting {
+        gaps.extend(is_catching_up.then(|| "senders may still be catching up after an outage".to_owned()));
+        gaps.extend(late.filter(|_| recovery.since.is_some_and(|since| now < since + CATCH_UP_SECONDS_MAX)));
+    }
     let coverage = if gaps.is_empty() { Coverage::Complete } else { Coverage::Partial };
     let gaps = gaps.iter().map(|reason| format!("results are partial, and no alert resolves while {reason}"));
     Ok(Samples { values, coverage, warnings: gaps.chain(warnings).collect(), annotations: vec![] })
@@ -157,18 +174,32 @@ mod tests {
 
     #[test]
     fn late_rows_keep_alerts_from_resolving_only_after_an_outage() {
-        let mut recovered = Some(0);
+        let mut recovery = Recovery { outage: Outage::default(), since: Some(0) };
         let mut is_partial = |now, outcome| {
             let gaps = Vec::from_iter((outcome == "gap").then(|| "storage is behind".to_owned()));
             let late = (outcome == "late").then(|| "rows arrived late".to_owned());
             let result = Ok((vec![], Caveats { gaps, warnings: [].into(), late }));
             let result = if outcome == "error" { Err(String::new()) } else { result };
-            !to_samples(result, &mut recovered, now).is_ok_and(|it| it.coverage == Coverage::Complete)
+            !to_samples(result, RuleKind::Alerting, &mut recovery, now)
+                .is_ok_and(|it| it.coverage == Coverage::Complete)
         };
         for (start, outage) in [(1_000, "gap"), (2_000, "error")] {
             let rounds = [(0, "late"), (30, outage), (330, "late"), (360, ""), (530, "late"), (540, "late")];
             let partial = rounds.map(|(after, outcome)| is_partial(start + after, outcome));
             assert_eq!(partial, [false, true, true, false, true, false], "{outage}");
+        }
+    }
+
+    #[test]
+    fn no_alert_resolves_while_senders_catch_up_after_failed_evaluations() {
+        for (kind, expected) in [(RuleKind::Alerting, Some(200)), (RuleKind::Recording, None)] {
+            let mut recovery = Recovery::after(Outage::default());
+            let partial = (0..600).step_by(10).filter(|now| {
+                let whole = (vec![], Caveats { gaps: vec![], warnings: [].into(), late: None });
+                let result = if *now <= 100 { Err(String::new()) } else { Ok(whole) };
+                to_samples(result, kind, &mut recovery, *now).is_ok_and(|it| it.coverage == Coverage::Partial)
+            });
+            assert_eq!(partial.max(), expected);
         }
     }
 }

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::group::{Group, Memory};
 use super::notifier::Notifier;
-use super::queries::{Queries, blocking};
+use super::queries::{Queries, Recovery, blocking};
 use super::{BYTES_MAX, Context, Source, TICK, lock};
 use crate::clock;
 
@@ -31,9 +31,7 @@ struct Runner<S> {
     data: Arc<Mutex<GroupData>>,
     /// The series of each rule's last evaluation, which become stale when the next one lacks them.
     outputs: HashMap<String, (HashSet<Labels>, Memory)>,
-    /// Since when each rule's evaluations have had no gap. Its first one here may follow an outage that only
-    /// another node has seen.
-    recovered: HashMap<String, Option<u32>>,
+    recoveries: HashMap<String, Recovery>,
     /// The time of the last evaluation, and that of its samples.
     evaluated_at: u32,
     recorded_ms: i64,
@@ -46,7 +44,7 @@ struct Runner<S> {
 pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>, id: String) {
     let (rules, evaluated, events) = Default::default();
     let group = Arc::new(Group { ctx, id, rules, evaluated, events });
-    let (config, rules, data, outputs, recovered, evaluated_at, recorded_ms, written_ms, write_error) =
+    let (config, rules, data, outputs, recoveries, evaluated_at, recorded_ms, written_ms, write_error) =
         Default::default();
     let mut runner = Runner {
         group: Arc::clone(&group),
@@ -54,7 +52,7 @@ pub(super) async fn run<S: Source>(ctx: Arc<Context<S>>, id: String) {
         rules,
         data,
         outputs,
-        recovered,
+        recoveries,
         evaluated_at,
         recorded_ms,
         written_ms,
@@ -137,7 +135,7 @@ impl<S: Source> Runner<S> {
         let ids: HashSet<_> = new.iter().map(|it| &it.id).collect();
         for gone in self.rules.iter().filter(|it| !ids.contains(&it.id)) {
             lock(&self.group.ctx.alerts.evaluations).remove(&gone.id);
-            self.recovered.remove(&gone.id);
+            self.recoveries.remove(&gone.id);
             // Right after their last samples, because another group may continue these series.
             for labels in self.outputs.remove(&gone.id).into_iter().flat_map(|(series, _)| series) {
                 lock(&self.data).recorded.end(labels, self.recorded_ms + 1);
@@ -212,7 +210,9 @@ impl<S: Source> Runner<S> {
         status: &mut RuleStatus,
     ) -> Result<(), String> {
         let Configured { id, rule, .. } = configured;
-        let mut samples = queries.samples(rule, self.recovered.entry(id.clone()).or_default()).await?;
+        let first = || Recovery::after(self.group.earlier_outage(configured, self.evaluated_at));
+        let mut samples =
+            queries.samples(rule, self.recoveries.entry(id.clone()).or_insert_with(first)).await?;
         (status.results, status.warnings) =
             (samples.values.len() as u32, std::mem::take(&mut samples.warnings));
         let mut unknown = lock(&self.data).unknown_metrics(&rule.query);

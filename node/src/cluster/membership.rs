@@ -187,6 +187,11 @@ impl Membership {
         }
     }
 
+    /// Advertises whether this node sheds its load because it cannot store rows.
+    pub(crate) fn set_cannot_store(&self, cannot_store: bool) {
+        self.update_metadata(|metadata| metadata.cannot_store = cannot_store);
+    }
+
     /// Advertises whether this node's clock disagrees with the majority. Returns whether that has changed.
     pub(crate) fn set_clock_wrong(&self, is_wrong: bool) -> bool {
         let has_changed = self.is_clock_wrong() != is_wrong;

@@ -44,7 +44,7 @@ pub(crate) fn gaps(view: &View, topology: &Topology) -> Vec<Gap> {
                  complete again as soon as a server with all rows responds",
         }
     });
-    let unrelated = describe(&unrelated(view, topology)).map(|found| Gap {
+    let unrelated = describe_unrelated(view, topology).map(|found| Gap {
         problem: format!("queries are partial: {found}"),
         advice: "give the nodes of each shard the same servers, and other shards another cluster.region or \
              store.shard (docs/store.md); remove retired nodes with metaflow ctl member remove",
@@ -68,12 +68,16 @@ pub(crate) fn partial(view: &View, topology: &Topology, unreachable: &BTreeSet<S
     })
 }
 
+/// A clause that names the nodes whose rows this node's queries cannot see, if there are any.
+pub(crate) fn describe_unrelated(view: &View, topology: &Topology) -> Option<String> {
+    describe(&unrelated(view, topology))
+}
+
 /// The nodes that write to a store which this node's queries do not read. Dead nodes count, because they may
 /// only be cut off.
 fn unrelated<'a>(view: &'a View, topology: &Topology) -> Vec<&'a Member> {
     let is_unrelated = |member: &&Member| {
-        let store = &member.metadata.store;
-        let shard = Shard { region: member.metadata.region.clone(), number: member.metadata.store_shard };
+        let (store, shard) = (&member.metadata.store, member.metadata.shard());
         !(member.node_id == view.own || store.is_empty() || topology.accounts_for(&shard, store))
     };
     view.live().chain(view.dead()).filter(is_unrelated).collect()

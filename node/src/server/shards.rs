@@ -125,7 +125,7 @@ impl Follower {
     async fn step(&mut self) -> Option<Error> {
         let view = self.membership.view().borrow().clone();
         for metadata in view.live().chain(view.dead()).map(|member| &member.metadata) {
-            let shard = Shard { region: metadata.region.clone(), number: metadata.store_shard };
+            let shard = metadata.shard();
             self.store.discover(&shard, &metadata.store, &metadata.store_urls);
         }
         let result = self.upkeep.run().await;

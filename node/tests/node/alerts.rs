@@ -74,6 +74,40 @@ async fn rules_notify_receivers_and_assistants_can_read() {
     assert!(!std::fs::read_to_string(dir.path().join("node.log")).unwrap().contains("s3cret"));
 }
 
+#[tokio::test]
+async fn an_alert_does_not_resolve_while_senders_catch_up_after_a_restart() {
+    const RULES: &str = "groups: [{ name: test, interval: 1s, query_offset: 0s, rules: [\
+        { alert: Hot, expr: 'max_over_time(heat_degrees[10s]) > 50' }] }]";
+    let dir = tempfile::tempdir().unwrap();
+    let (mut node, file) = (Node::start(dir.path()).await, dir.path().join("rules.yaml"));
+    let (url, mut bodies) = webhook().await;
+    std::fs::write(&file, RULES).unwrap();
+    ctl(&node, &["receiver", "set", "hook", &url], 0, "set the receiver hook").await;
+    ctl(&node, &["rule", "apply", file.to_str().unwrap()], 0, "created").await;
+    until("the alert to be delivered", async || {
+        node.deliver("/write", "heat degrees=60").await;
+        node.metric("metaflow_alert_notifications_sent_total").await > 0.0
+    })
+    .await;
+
+    let stopped = now();
+    node.process.kill().await.unwrap();
+    until("the samples to leave the range", async || now() > stopped + 12).await;
+    node.process.restart().await.unwrap();
+    let rule = eventually("the rule to be evaluated", async || {
+        let mut body = node.page("/v1/alerts").await.body;
+        let rule = body["rules"].as_array_mut().unwrap().iter_mut().find(|it| it["group"] == "test");
+        rule.filter(|it| it["health"] == "ok").map(Value::take).ok_or("not yet")
+    })
+    .await;
+    assert_eq!((&rule["results"], &rule["alerts"][0]["state"]), (&json!(0), &json!("firing")), "{rule}");
+    assert!(rule["warnings"].to_string().contains("catching up"), "{rule}");
+    let resolved =
+        async { while !bodies.recv().await.unwrap()["text"].as_str().unwrap().starts_with("[RESOLVED]") {} };
+    tokio::time::timeout(TEST_TIMEOUT * 2, resolved).await.unwrap();
+    assert!(now() > stopped + 20);
+}
+
 /// Starts a webhook whose first request fails. Returns its URL and the bodies of the others.
 async fn webhook() -> (String, mpsc::Receiver<Value>) {
     let ((sender, bodies), has_failed) = (mpsc::channel(16), Arc::new(AtomicBool::new(false)));

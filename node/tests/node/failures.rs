@@ -3,10 +3,11 @@
 use std::{fs, path::PathBuf, time::Duration};
 
 use metaflow_schema::enums::ObservationPoint;
+use metaflow_testkit::disk::SmallDisk;
 use metaflow_testkit::{Location, Store, clock, cluster, eventually, free_port, until};
 use metaflow_wire::{
-    Address, Batch, Heartbeat, Hello, Interface, InventoryUpdate, PROTOCOL_VERSION, SyncRequest, Welcome,
-    agent_service_client::AgentServiceClient, seq, sync_request::Body, sync_response,
+    Address, Batch, Container, Heartbeat, Hello, Interface, InventoryUpdate, PROTOCOL_VERSION, SyncRequest,
+    Welcome, agent_service_client::AgentServiceClient, seq, sync_request::Body, sync_response,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -152,7 +153,7 @@ async fn acknowledged_telemetry_survives_the_loss_of_a_disk_which_is_reported() 
 
 /// Keeps a control stream open as an agent does: on each new one, it starts with a full inventory.
 /// Returns once the node has the first.
-async fn keep_connected(node: &Node, welcome: Welcome) -> AbortOnDropHandle<()> {
+async fn keep_connected(node: &Node, welcome: Welcome, containers: Vec<Container>) -> AbortOnDropHandle<()> {
     let (url, Welcome { agent_id, agent_id_proof, .. }) = (node.grpc.clone(), welcome);
     let hello = Hello {
         protocol_version: PROTOCOL_VERSION,
@@ -165,7 +166,7 @@ async fn keep_connected(node: &Node, welcome: Welcome) -> AbortOnDropHandle<()> 
     };
     let addresses = vec![Address { ip: vec![10, 0, 0, 2], prefix_length: 24 }];
     let interfaces = vec![Interface { addresses, ..Default::default() }];
-    let inventory = InventoryUpdate { version: 1, full: true, interfaces, ..Default::default() };
+    let inventory = InventoryUpdate { version: 1, full: true, interfaces, containers, ..Default::default() };
     let (reported, mut is_reported) = watch::channel(false);
     let task = AbortOnDropHandle::new(tokio::spawn(async move {
         let mut client = AgentServiceClient::connect(url).await.unwrap();
@@ -320,7 +321,7 @@ async fn an_empty_store_gets_its_names_back_and_is_reported_until_acknowledged()
     let [one, two] = &cluster.nodes;
     let mut agent = one.connect("machine-1", &Welcome::default()).await;
     let (agent_id, (sender, mut acks)) = (agent.welcome.agent_id, agent.ingest().await);
-    let _control = keep_connected(one, agent.welcome.clone()).await;
+    let _control = keep_connected(one, agent.welcome.clone(), vec![]).await;
     sender.send(requests(agent_id, seq(1, 1), 7, now())).await.unwrap();
     two.deliver("/write", "heat,room=a degrees=1").await;
     two.expect_rows(NAMES, json!([[7, "/cart", "machine-1-host"]])).await;
@@ -375,6 +376,40 @@ async fn rules_leave_the_nodes_whose_store_is_down_and_report_it() {
     .await;
     eu.signal_engine(Signal::CONT).unwrap();
     expect_rules(&two, "Counted", |rules| rules.iter().any(|rule| runs_on(rule, "n1"))).await;
+}
+
+#[tokio::test]
+async fn a_container_that_ends_during_an_outage_keeps_its_name_across_a_restart() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let store = start_store(&dir, port).await;
+    let mut node = Node::start_with(&dir.path().join("n1"), &store.settings).await;
+    let (welcome, engine) = (node.welcome("machine-1", &Welcome::default()).await, store.engine().unwrap());
+    store.kill().await.unwrap();
+    until("the engine to exit", async || !has_open_files(engine.as_raw_pid())).await;
+    let container = Container { id: "c0ffee".to_owned(), name: "job".to_owned(), ..Container::default() };
+    drop(keep_connected(&node, welcome, vec![container]).await);
+    let failures = || fs::read_to_string(node.process.log()).unwrap().matches("store resource names").count();
+    let before = failures();
+    until("the node to have tried", async || failures() >= before + 2).await;
+    node.process.kill().await.unwrap();
+
+    let store = start_store(&dir, port).await;
+    node.process.restart().await.unwrap();
+    let sql = "SELECT name FROM flow_tag.resources WHERE key = 'c0ffee'";
+    until("the name to be stored", async || store_sql(&store, sql).await.contains("job")).await;
+}
+
+#[tokio::test]
+async fn a_node_takes_no_work_while_its_disk_is_full_as_root() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let disk = SmallDisk::mount(&dir.path().join("n2/data/state"), 512 << 20).unwrap();
+    let store = start_store(&dir, port).await;
+    let [one, _two] = &start_nodes(&dir, [(&store, ""), (&store, "")]).await;
+    disk.fill(16 << 20).unwrap();
+    expect_members(one, "eligible", json!([true, false])).await;
+    assert!(one.page("/v1/cluster/members").await.body.to_string().contains("it cannot store rows"));
+    disk.empty().unwrap();
+    expect_members(one, "eligible", json!([true, true])).await;
 }
 
 #[tokio::test]

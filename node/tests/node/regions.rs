@@ -5,6 +5,7 @@ mod replicated;
 mod rollups;
 mod shards;
 mod summaries;
+mod unrelated;
 
 use std::{
     path::{Path, PathBuf},
@@ -575,23 +576,5 @@ async fn a_wrong_query_password_is_not_blamed_on_another_region() {
         let (code, text) = node.ctl(&[command]).await;
         assert!(code == Some(3) && text.contains(expected), "{text}");
         assert!(!text.contains("region us") && !text.contains("partial"), "{text}");
-    }
-}
-
-#[tokio::test]
-async fn nodes_with_unrelated_stores_are_reported() {
-    let files = Files::new().await;
-    let directories = ["one", "other"].map(|name| files.directory(name));
-    let (one, other) =
-        tokio::try_join!(Store::start(&directories[0]), Store::start(&directories[1])).unwrap();
-    let nodes = files.nodes([("eu", &one.settings), ("eu", &other.settings)]).await;
-    for node in &nodes {
-        let response = query_until(node, COUNT, true).await;
-        assert_eq!(response.body["partial"]["missing_regions"], json!(["eu"]));
-        assert!(response.description().contains("unrelated store"), "{response:?}");
-    }
-    for (command, expected) in [("status", "unrelated store"), ("doctor", "store.shard")] {
-        let (code, text) = nodes[0].ctl(&[command]).await;
-        assert!(code == Some(3) && text.contains(expected), "{text}");
     }
 }

@@ -53,6 +53,21 @@ fn a_file_replaces_only_its_own_groups() {
 }
 
 #[test]
+fn a_rule_keeps_its_id_when_one_of_the_same_name_is_removed_or_moved() {
+    let ids = |severities: &[&str]| {
+        let rules = severities.iter().map(|it| format!("{{alert: A, expr: up, labels: {{severity: {it}}}}}"));
+        let yaml = format!("groups: [{{name: g, rules: [{}]}}]", Vec::from_iter(rules).join(", "));
+        let mut settings = Settings::new();
+        apply(&mut settings, &Change::ApplyRules { yaml, file: String::new(), dry_run: false }, NOW).unwrap();
+        let rules = Config::new(&settings).rules.into_iter().filter(|it| it.group == "g");
+        BTreeMap::from_iter(rules.map(|it| (it.rule.labels["severity"].clone(), it.id)))
+    };
+    let both = ids(&["warning", "critical"]);
+    assert_eq!(ids(&["critical", "warning"]), both);
+    assert_eq!(ids(&["critical"])["critical"], both["critical"]);
+}
+
+#[test]
 fn builtin_rules_can_be_disabled() {
     let mut settings = Settings::new();
     for enabled in [false, true] {

@@ -79,14 +79,9 @@ impl Replica {
                 let essence = alerts.iter().map(|alert| essence(alert)).reduce(u64::wrapping_add);
                 if before.remove(&key) != Some(essence) || is_stale {
                     let alerts = alerts.iter().copied().cloned().collect();
-                    writes.push((
-                        key.clone(),
-                        Some(to_json(&State {
-                            evaluated_at: state.evaluated_at,
-                            alerts,
-                            ..State::default()
-                        })),
-                    ));
+                    let State { evaluated_at, complete_at, .. } = *state;
+                    let part = State { evaluated_at, complete_at, alerts, ..State::default() };
+                    writes.push((key.clone(), Some(to_json(&part))));
                 }
                 self.saved.insert(key, essence);
             }
@@ -111,7 +106,7 @@ impl Replica {
 
 /// A hash of all but values and the times of repeated events.
 fn essence(alert: &Entry) -> u64 {
-    let Entry { id, active_at, fired_at, resolved_at, missing_since, notified, .. } = alert;
+    let Entry { id, active_at, fired_at, resolved_at, missing_since, notified, disputed, .. } = alert;
     let notified = Vec::from_iter(notified.iter().map(|(name, at)| (name, *at > 0)));
-    hash((id, active_at, fired_at, resolved_at, missing_since, notified))
+    hash((id, active_at, fired_at, resolved_at, missing_since, notified, disputed))
 }

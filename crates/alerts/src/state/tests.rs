@@ -178,6 +178,47 @@ fn the_alerts_of_two_owners_are_merged() {
 }
 
 #[test]
+fn a_receiver_is_told_if_an_alert_that_another_owner_resolved_still_fires() {
+    let (mut first, mut second) = (webhook(0), webhook(0));
+    first.check(0, &["a", "b"], "a firing, b firing");
+    second.absorb(10, &first);
+    second.check(10, &[], "a resolved, b resolved");
+    first.absorb(20, &second);
+    let due = first.state.due("r", first.kind, &first.rule, &Config::new(&first.settings), START + 20);
+    assert!(due.is_empty(), "nothing is known before the next evaluation");
+    first.check(20, &["a"], "a firing, b resolved");
+    first.absorb(30, &second);
+    first.check(30, &["a"], "");
+}
+
+#[test]
+fn the_alert_of_a_host_that_no_node_knows_resolves_only_in_time() {
+    let mut owner = webhook(0);
+    owner.rule.labels.insert("host".to_owned(), "{{ $labels.service }}".to_owned());
+    owner.check(0, &["a", "b"], "a firing, b firing");
+    for (time, firing) in [(10, 1), (99, 1), (100, 0)] {
+        let coverage = Coverage::OfHosts(["a".to_owned()].into(), 100);
+        owner.state.evaluate(&owner.rule, Active { coverage, ..Active::default() }, 0, START + time);
+        assert_eq!(owner.state.count(AlertState::Firing), firing, "{time}");
+    }
+}
+
+#[test]
+fn a_new_owner_learns_since_when_results_have_been_partial() {
+    let (mut first, mut second) = (webhook(0), webhook(0));
+    first.check(0, &[], "");
+    assert_eq!(first.state.complete_at(), None);
+    first.check(10, &["a"], "a firing");
+    let partial = Active { coverage: Coverage::Partial, ..Active::default() };
+    first.state.evaluate(&first.rule, partial, 0, START + 20);
+    first.save(&mut Replica::new("A", 1));
+    let parts = Replica::new("A", 2).take_new(&first.settings);
+    let parts = parts.iter().map(|body| serde_json::from_str(body).unwrap());
+    second.state.absorb(parts.collect(), &second.rule, START + 30);
+    assert_eq!(second.state.complete_at(), Some(START + 10));
+}
+
+#[test]
 fn for_restarts_only_after_a_long_outage_which_is_reported() {
     let (mut first, mut second) = (webhook(20), webhook(20));
     first.check(0, &["a"], "");

@@ -9,7 +9,7 @@ use metaflow_wire::host_machine_id;
 use super::{Agent, ClusterAgents, agent::identity, format_hosts};
 
 /// Agents do not deregister, so one that has been silent for this long is presumed to be decommissioned.
-const SILENT_SECONDS_MAX: u64 = 3_600;
+pub(crate) const SILENT_SECONDS_MAX: u64 = 3_600;
 /// `metaflow-agent replay` appends this to its host's machine ID.
 const REPLAY_SUFFIX: &str = "-replay";
 

@@ -29,7 +29,8 @@ const NEVER_LIVE_GRACE: Duration = Duration::from_secs(5);
 /// How long flaps are remembered, and how many at most.
 const FLAP_WINDOW: Duration = Duration::from_secs(600);
 const FLAPS_MAX: usize = 32;
-/// How long a dead node stays in the view. A node that left stays just long enough for every node to see it.
+/// How long a dead node stays in the view, unless rows wait for it. A node that left stays just long enough
+/// for every node to see it.
 const DEAD_RETENTION: Duration = Duration::from_secs(3600);
 const LEFT_RETENTION: Duration = Duration::from_secs(60);
 /// After a node has become ready, agents take up to 5 s to reconnect and hold their batches for up to 7 s,
@@ -235,14 +236,15 @@ impl KnownMembers {
             node.mark_down(now);
         }
         let live = self.nodes.values().filter(|node| node.member.live);
-        let served: BTreeSet<_> = live.map(|node| node.member.metadata.region.clone()).collect();
+        let served: BTreeSet<_> = live.map(|node| node.member.metadata.shard()).collect();
         self.nodes.retain(|_, node| {
             // Queries warn of the rows that a node has left behind for as long as it is in the view. Without
             // another node in its region, its agents keep theirs.
             let last = &node.member.metadata;
-            let is_done = last.has_stored_all() && served.contains(&last.region);
+            let is_done = last.has_stored_all() && served.iter().any(|it| it.region == last.region);
             let shown = if is_done { LEFT_RETENTION } else { DEAD_RETENTION };
-            node.member.live || now.saturating_duration_since(node.last_live) < shown
+            let is_awaited = !is_done && !last.store.is_empty() && !served.contains(&last.shard());
+            node.member.live || is_awaited || now.saturating_duration_since(node.last_live) < shown
         });
     }
 

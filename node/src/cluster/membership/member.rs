@@ -4,6 +4,7 @@
 
 use std::net::SocketAddr;
 
+use metaflow_actors::store::regions::Shard;
 pub use metaflow_api::cluster::Load;
 use serde::Serialize;
 
@@ -63,6 +64,8 @@ pub struct NodeMetadata {
     pub eligible: bool,
     /// Whether its store has not responded for several seconds.
     pub store_down: bool,
+    /// Whether it sheds its load, because its disk is full or it alone has lost the store.
+    pub cannot_store: bool,
     /// Whether its clock disagrees with that of the majority.
     pub clock_wrong: bool,
     /// The process's first generation. A change means that the node has restarted.
@@ -92,6 +95,7 @@ impl Default for NodeMetadata {
             state: State::Starting,
             eligible: false,
             store_down: false,
+            cannot_store: false,
             clock_wrong: false,
             start: 0,
             protocol: (0, 0),
@@ -104,7 +108,7 @@ impl Default for NodeMetadata {
 
 /// The keys in the order of `key_values`. They double as the metric labels for malformed values. Gossip
 /// requires each to start with an ASCII letter.
-pub(super) const KEYS: [&str; 21] = [
+pub(super) const KEYS: [&str; 22] = [
     "name",
     "zone",
     "region",
@@ -118,6 +122,7 @@ pub(super) const KEYS: [&str; 21] = [
     "state",
     "eligible",
     "store_down",
+    "cannot_store",
     "clock_wrong",
     "start",
     "protocol",
@@ -129,6 +134,11 @@ pub(super) const KEYS: [&str; 21] = [
 ];
 
 impl NodeMetadata {
+    /// The shard that it writes to.
+    pub(crate) fn shard(&self) -> Shard {
+        Shard { region: self.region.clone(), number: self.store_shard }
+    }
+
     /// Whether the node has finished an orderly stop.
     pub(crate) fn has_stored_all(&self) -> bool {
         self.state == State::Drained && self.load.store_lag_ms == 0
@@ -176,6 +186,7 @@ impl NodeMetadata {
             state,
             eligible,
             store_down,
+            cannot_store,
             clock_wrong,
             start,
             protocol: (oldest, newest),
@@ -198,6 +209,7 @@ impl NodeMetadata {
             state.name().to_owned(),
             eligible.to_string(),
             store_down.to_string(),
+            cannot_store.to_string(),
             clock_wrong.to_string(),
             start.to_string(),
             format!("{oldest}-{newest}"),
@@ -242,6 +254,7 @@ impl NodeMetadata {
             "state" => self.state = State::ALL.into_iter().find(|state| state.name() == value)?,
             "eligible" => self.eligible = value.parse().ok()?,
             "store_down" => self.store_down = value.parse().ok()?,
+            "cannot_store" => self.cannot_store = value.parse().ok()?,
             "clock_wrong" => self.clock_wrong = value.parse().ok()?,
             "start" => self.start = value.parse().ok()?,
             "protocol" => {
@@ -298,6 +311,7 @@ mod tests {
             state: State::Draining,
             eligible: true,
             store_down: true,
+            cannot_store: true,
             clock_wrong: true,
             start: 12,
             protocol: (1, 2),

@@ -123,6 +123,10 @@ impl Member {
             (true, State::Ready) if metadata.clock_wrong => {
                 "its clock disagrees with the majority".to_owned()
             }
+            (true, State::Ready) if metadata.cannot_store => {
+                "it cannot store rows, or has only just recovered: see its disk and store in metaflow doctor"
+                    .to_owned()
+            }
             (true, State::Ready) if metadata.store_draining => "its store shard is draining".to_owned(),
             (true, State::Ready) => match ready_since {
                 Some(since) => format!(
@@ -169,6 +173,7 @@ impl Member {
             state: _,
             eligible: _,
             store_down: _,
+            cannot_store: _,
             clock_wrong: _,
             start: _,
             protocol,

@@ -38,10 +38,11 @@ pub(crate) fn stranded(view: &View, read: &Range<i64>) -> Option<String> {
         })?;
         Some(format!(
             "node {} {} since {} UTC and its shard has no other, so rows that it had not stored may wait in \
-             the agents' spools",
+             the agents' spools{}",
             last.name,
             if member.live { "has just returned after being gone" } else { "has been gone" },
             format_time(i64::try_from(last.clock_ms / 1_000).ok()? * 1_000_000, None).unwrap_or_default(),
+            if member.live { "" } else { "; if it is gone for good, run metaflow ctl member remove" },
         ))
     })
 }

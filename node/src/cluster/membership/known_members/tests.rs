@@ -160,6 +160,20 @@ fn left_nodes_expire_sooner_than_dead_ones() {
 }
 
 #[test]
+fn the_last_node_of_a_shard_is_remembered_until_the_shard_has_another() {
+    let node = |id, store_shard| {
+        let metadata = NodeMetadata { store: "s".to_owned(), store_shard, ..NodeMetadata::default() };
+        let values = Some(metadata.key_values());
+        GossipMember { identity: identity(id, 1), values, ..seen(1, 1, true, State::Ready, 1) }
+    };
+    let mut scenario = Scenario::new();
+    scenario.at(0.0, &[node("1", 0), node("2", 1)]);
+    scenario.at(1.0, &[node("1", 0)]);
+    assert_eq!(scenario.second(90_000.0, &[node("1", 0)]).state(), MemberState::Dead);
+    assert!(scenario.at(90_001.0, &[node("1", 0), node("3", 1)]).member(2).is_none());
+}
+
+#[test]
 fn flaps_are_forgotten_after_a_while_and_bounded() {
     let mut scenario = Scenario::new();
     for round in 0..50 {

@@ -136,6 +136,7 @@ fn text(cell: Value) -> String {
 }
 
 fn caveats(services: &Services, missing: &MissingShards, freshness: Freshness) -> Caveats {
-    let gaps = alerts::gaps(&services.cluster.view(), missing, &freshness);
+    let topology = services.inspector.components.get().map(|it| it.store.topology()).unwrap_or_default();
+    let gaps = alerts::gaps(&services.cluster.view(), &topology, missing, &freshness);
     Caveats { gaps, warnings: freshness.warnings, late: freshness.late }
 }
