@@ -85,6 +85,11 @@ impl Agent {
         (0..self.batches).map(|counter| seq(GENERATION, counter))
     }
 
+    /// Number of batches committed so far.
+    pub fn committed(&self) -> u64 {
+        self.spool.lock().stats().committed_batches
+    }
+
     /// Whether all batches are committed.
     pub fn is_done(&self) -> bool {
         self.spool.lock().is_empty()

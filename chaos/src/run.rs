@@ -59,6 +59,8 @@ pub struct Report {
     /// For each kind of fault that left agents unserved, the milliseconds from the start of the fault until
     /// all agents were served again.
     pub served_ms: BTreeMap<&'static str, Vec<u64>>,
+    /// The longest time during the faults in which an agent had none of its batches committed.
+    pub longest_stall: Duration,
     /// Milliseconds from the end of the last fault until all agents were served.
     pub healed_ms: u64,
     /// Number of placements and dictionaries compared during the faults.
@@ -174,6 +176,7 @@ async fn run_faults(
     let start = Instant::now();
     let watching = Task::start(|stop| check_continuously(observer.clone(), plan.nodes, stop));
     let service = Task::start(|stop| record_outages(Arc::clone(agents), start, stop));
+    let stalls = Task::start(|stop| longest_stall(Arc::clone(agents), stop));
     let urls = cluster.nodes.iter().map(Node::grpc_url).collect();
     let leaving = Task::start(|stop| {
         run_short_lived_agents(
@@ -190,12 +193,14 @@ async fn run_faults(
         bail!("the invariant checker exited early");
     }
     let served_ms = by_kind(plan, &service.finish().await?);
+    let longest_stall = stalls.finish().await?;
     let departed = leaving.finish().await??;
     cluster.ready().await.context("after the last fault")?;
     cluster.wait_for_twins_to_exit().await?;
     let healed_ms = wait_until_healed(cluster, agents).await?;
     let compared = watching.finish().await??;
-    Ok(Report { batches: 0, departed, served_ms, healed_ms, compared, restarts: cluster.restarts.len() })
+    let restarts = cluster.restarts.len();
+    Ok(Report { batches: 0, departed, served_ms, longest_stall, healed_ms, compared, restarts })
 }
 
 /// Starts and ends each fault on schedule, and restarts exited nodes in between.
@@ -364,6 +369,21 @@ async fn record_outages(agents: Agents, start: Instant, stop: CancellationToken)
     gaps
 }
 
+/// See [`Report::longest_stall`].
+async fn longest_stall(agents: Agents, stop: CancellationToken) -> Duration {
+    let mut latest = vec![(0, Instant::now()); lock(&agents).len()];
+    let (mut longest, mut ticks) = (Duration::ZERO, interval(SAMPLE_INTERVAL));
+    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+        for (agent, (committed, since)) in lock(&agents).iter().zip(&mut latest) {
+            longest = longest.max(since.elapsed());
+            if agent.committed() != *committed {
+                (*committed, *since) = (agent.committed(), Instant::now());
+            }
+        }
+    }
+    longest
+}
+
 /// Attributes each period to the last fault that started before it, and measures from that fault's start.
 fn by_kind(plan: &Plan, gaps: &[(u64, u64)]) -> BTreeMap<&'static str, Vec<u64>> {
     let mut served: BTreeMap<&'static str, Vec<u64>> = BTreeMap::new();
@@ -414,7 +434,7 @@ async fn wait_until_healed(cluster: &TestCluster<'_>, agents: &Agents) -> Result
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { batches, departed, served_ms, healed_ms, compared, restarts } = self;
+        let Self { batches, departed, served_ms, longest_stall: _, healed_ms, compared, restarts } = self;
         let acknowledged: usize = departed.iter().map(|agent| agent.received.len()).sum();
         writeln!(
             f,

@@ -6,6 +6,7 @@ mod disk_full;
 mod engine_stopped;
 mod lifecycle;
 mod link_faults;
+mod node_cannot_store;
 mod node_killed;
 mod node_lost;
 mod node_paused;
