@@ -173,7 +173,8 @@ pub(crate) fn gaps(
     let regions = (!regions.is_empty()).then(|| format!("regions are missing: {}", regions.join(", ")));
     let lag = freshness.lag.clone().or_else(|| {
         let read = freshness.seconds.as_ref()?;
-        backlog::stranded(view, read).or_else(|| backlog::delayed(view, read, clock::seconds().into()))
+        backlog::stranded(view, topology, read)
+            .or_else(|| backlog::delayed(view, read, clock::seconds().into()))
     });
     let lag = lag.map(|lag| format!("counts may be too low: {lag}"));
     [regions, stores::describe_unrelated(view, topology), lag].into_iter().flatten().collect()

@@ -75,12 +75,24 @@ async fn a_rate_of_minutes_is_the_same_in_a_range_that_is_older_than_they_are() 
         store.rows(&sql).await.unwrap();
     }
     let mut rates = vec![];
-    for (table, start) in [("application", 38), ("application.1m", 38), ("application", NEW_YEAR / DAY)] {
-        let query =
-            format!("SELECT round(Avg(request), 2) FROM {table} WHERE time >= now() - {}", start * DAY);
+    for (table, start, end, filter) in [
+        ("application", 38, 0, ""),
+        ("application", 38, 0, "AND server_key > 0"),
+        ("application", NEW_YEAR / DAY, 0, ""),
+        ("application.1m", 38, 0, ""),
+        ("application.1m", 38, 0, "AND server_key > 0"),
+        ("application.1m", 38, 33, ""),
+        ("application.1s", 38, 0, ""),
+    ] {
+        let query = format!(
+            "SELECT round(Avg(request), 2) FROM {table} WHERE time >= now() - {} AND time < now() - {} \
+             {filter}",
+            start * DAY,
+            end * DAY
+        );
         rates.extend(store.rows(&kit::statement(&store, &query, NEW_YEAR).await.sql).await.unwrap().concat());
     }
-    assert_eq!(rates, ["1"; 3]);
+    assert_eq!(rates, ["1"; 7]);
     engine.stop().await;
 }
 

@@ -39,10 +39,14 @@ pub struct Samples {
 pub enum Coverage {
     #[default]
     Complete,
-    /// Those whose label `node` is one of these.
-    WithoutNodes(Vec<String>),
-    /// Those whose label `host` is none of these, until they have been active for this many seconds.
-    OfHosts(HashSet<String>, u64),
+    /// Those in which this label has one of these values.
+    Without(&'static str, Vec<String>),
+    /// Those that have none of these IDs and hosts, until they have been active for this many seconds.
+    OfAgents {
+        ids: HashSet<String>,
+        hosts: HashSet<String>,
+        seconds: u64,
+    },
     Partial,
 }
 
@@ -152,10 +156,10 @@ impl Coverage {
     pub(crate) fn may_lack(&self, labels: &Labels, active_seconds: u32) -> bool {
         match self {
             Self::Complete => false,
-            Self::WithoutNodes(nodes) => labels.get("node").is_some_and(|node| nodes.contains(node)),
-            Self::OfHosts(hosts, seconds) => {
-                u64::from(active_seconds) < *seconds
-                    && labels.get("host").is_some_and(|it| !hosts.contains(it))
+            Self::Without(name, values) => labels.get(*name).is_some_and(|value| values.contains(value)),
+            Self::OfAgents { ids, hosts, seconds } => {
+                let is_in = |name, known: &HashSet<_>| labels.get(name).is_some_and(|it| known.contains(it));
+                u64::from(active_seconds) < *seconds && !is_in("agent_id", ids) && !is_in("host", hosts)
             }
             Self::Partial => true,
         }

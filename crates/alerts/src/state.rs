@@ -361,7 +361,8 @@ impl Entry {
             let mut told = self.notified.iter().filter(|(name, _)| !other.notified.contains_key(*name));
             told.any(|(_, sent_at)| (1..=at).contains(sent_at))
         };
-        self.disputed |= other.disputed || is_new_incident && other.resolved_at.is_some_and(is_last_word);
+        self.disputed |=
+            if is_new_incident { other.resolved_at.is_some_and(is_last_word) } else { other.disputed };
         for (name, sent_at) in other.notified {
             let known = self.notified.entry(name).or_default();
             if !is_new_incident {

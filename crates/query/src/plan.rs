@@ -65,6 +65,8 @@ struct Planner<'a> {
     preferred: Option<Side>,
     /// See [`counting::names_servers`]. Only set together with `preferred`.
     names_servers: bool,
+    /// Whether hourly rollups stand in for the table's expired minutes.
+    reads_older_hours: bool,
     is_distributed: bool,
     needs: parts::Needs,
     /// The result columns planned so far.
@@ -147,7 +149,7 @@ fn plan(
     let range = range::bounds(filters.iter().copied(), clock);
     let plan_table = |table: &'static Table| {
         let (bucket_micros, widened) = width.map(|width| bucket::align_to_rows(width, table)).unzip();
-        let plan_for = |preferred, names_servers| {
+        let plan_for = |preferred, names_servers, reads_older_hours| {
             let budget = statement_budget.clone();
             let mut registry = Registry::default();
             registry.is_distributed = request.is_distributed;
@@ -165,6 +167,7 @@ fn plan(
                 grouped: selection.is_grouped(),
                 preferred,
                 names_servers,
+                reads_older_hours,
                 is_distributed: request.is_distributed,
                 needs: parts::Needs::default(),
                 outputs: vec![],
@@ -172,9 +175,14 @@ fn plan(
             planner.plan(&filters).map(|(plan, notes)| (plan, budget, notes))
         };
         // The side depends on the columns that the query uses, which are only known after planning.
-        let (mut plan, mut budget, mut notes) = plan_for(None, false)?;
+        let (mut plan, mut budget, mut notes) = plan_for(None, false, false)?;
         if let Some(side) = counting::preferred_side(source.family, &plan, is_aggregated) {
-            (plan, budget, notes) = plan_for(Some(side), counting::names_servers(source.family, &plan))?;
+            let names_servers = counting::names_servers(source.family, &plan);
+            (plan, budget, notes) = plan_for(Some(side), names_servers, false)?;
+            // So are the rows that it reads, and with them the seconds of a rate.
+            if parts::reads_older_hours(&plan, range, clock) {
+                (plan, budget, notes) = plan_for(Some(side), names_servers, true)?;
+            }
         }
         let of_table = [widened.flatten(), source.note(range, width.is_some(), table)];
         Ok::<_, Error>((plan, budget, Vec::from_iter(of_table.into_iter().flatten().chain(notes))))

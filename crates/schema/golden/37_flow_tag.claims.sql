@@ -10,4 +10,5 @@ CREATE TABLE IF NOT EXISTS flow_tag.claims
 ENGINE = ReplacingMergeTree
 ORDER BY (table, partition, agent_id, batch_seq, token)
 TTL time + INTERVAL 30 DAY
+SETTINGS fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Batches that may be in the WALs of two nodes';

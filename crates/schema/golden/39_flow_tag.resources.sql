@@ -19,5 +19,5 @@ CREATE TABLE IF NOT EXISTS flow_tag.resources
 )
 ENGINE = ReplacingMergeTree(version)
 ORDER BY (kind, key)
-SETTINGS index_granularity = 256, min_compress_block_size = 4096, deduplicate_merge_projection_mode = 'rebuild'
+SETTINGS index_granularity = 256, min_compress_block_size = 4096, deduplicate_merge_projection_mode = 'rebuild', fsync_after_insert = 1, fsync_part_directory = 1
 COMMENT 'Current name and attributes of hosts, containers and other resources';

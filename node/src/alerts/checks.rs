@@ -52,19 +52,28 @@ pub(super) async fn measure(
         let servers = BTreeSet::from_iter(nodes.responses().flat_map(|(_, vitals)| &vitals.degraded_servers));
         values.extend(servers.into_iter().map(|url| sample([("server", url.as_str())], 1.0)));
     }
-    let (ids, missing): (Vec<_>, Vec<_>) =
-        nodes.unresponsive().into_iter().map(|it| (it.node_id, it.name)).unzip();
-    let warnings = missing.iter().map(|name| format!("node {name} did not respond")).collect();
-    let is_partial = check == Check::StoreDegraded && has_unseen_store(&inspector.cluster.view(), &ids);
-    let coverage = if is_partial { Coverage::Partial } else { Coverage::WithoutNodes(missing) };
+    let missing: Vec<_> = nodes.unresponsive().into_iter().map(|node| node.name).collect();
+    let mut warnings: Vec<_> = missing.iter().map(|name| format!("node {name} did not respond")).collect();
+    let coverage = if check == Check::StoreDegraded {
+        let unseen = unseen_servers(&inspector.cluster.view(), &missing);
+        warnings.extend(unseen.iter().map(|url| format!("no node reports on the server {url}")));
+        Coverage::Without("server", unseen)
+    } else {
+        Coverage::Without("node", missing)
+    };
     Ok(Samples { values, coverage, warnings, annotations: vec![] })
 }
 
-/// Whether all nodes of a shard are among the `missing` ones, so that none reports on its servers.
-fn has_unseen_store(view: &View, missing: &[u16]) -> bool {
-    let responding = || view.live().filter(|it| !missing.contains(&it.node_id));
-    let mut gone = view.members.iter().filter(|it| !it.live || missing.contains(&it.node_id));
-    gone.any(|gone| !responding().any(|it| it.metadata.shard() == gone.metadata.shard()))
+/// The mirrors of the shards whose nodes are all gone, or have one of the `missing` names.
+fn unseen_servers(view: &View, missing: &[String]) -> Vec<String> {
+    let (responding, gone): (Vec<_>, Vec<_>) =
+        view.members.iter().partition(|it| it.live && !missing.contains(&it.metadata.name));
+    let seen = BTreeSet::from_iter(responding.iter().map(|it| it.metadata.shard()));
+    let unseen = gone
+        .iter()
+        .map(|it| &it.metadata)
+        .filter(|it| it.store_urls.len() > 1 && !seen.contains(&it.shard()));
+    BTreeSet::from_iter(unseen.flat_map(|it| it.store_urls.clone())).into_iter().collect()
 }
 
 fn detected(check: Check, history: &History, now: u32) -> anyhow::Result<Samples> {
@@ -130,12 +139,9 @@ async fn silent_agents(fleet: &Fleet) -> Result<Samples, String> {
     });
     let warnings = agents.missing.iter().map(|node| format!("node {} did not respond", node.node_id));
     // A node takes what it knows of silent agents with it when it stops.
-    let hosts = || agents.agents.iter().map(|agent| agent.host.clone()).collect();
-    let coverage = if agents.missing.is_empty() {
-        Coverage::OfHosts(hosts(), SILENT_SECONDS_MAX)
-    } else {
-        Coverage::Partial
-    };
+    let (ids, hosts) = agents.agents.iter().map(|it| (it.agent_id.to_string(), it.host.clone())).unzip();
+    let known = Coverage::OfAgents { ids, hosts, seconds: SILENT_SECONDS_MAX };
+    let coverage = if agents.missing.is_empty() { known } else { Coverage::Partial };
     Ok(Samples { values: values.collect(), coverage, warnings: warnings.collect(), annotations: vec![] })
 }
 

@@ -19,7 +19,7 @@ use super::{BYTES_MAX, Context, lock};
 use crate::monitoring::events::Kind;
 
 /// How old the replicated state of a rule with few alerts can be.
-const REPLICA_AGE_SECONDS: u64 = 60;
+const REPLICA_AGE_SECONDS: u32 = 60;
 
 pub(super) struct Group<S> {
     pub(super) ctx: Arc<Context<S>>,
@@ -87,8 +87,9 @@ impl<S> Group<S> {
         let is_alerting = rule.kind == RuleKind::Alerting;
         let last = is_alerting.then(|| self.update(id, Some(rule), now, |it| it.state.complete_at()));
         // A takeover is no outage, but the time before this node started may well be one.
-        let tolerance = self.ctx.started.elapsed().as_secs().min(REPLICA_AGE_SECONDS) as u32;
-        let due = last.flatten().map(|at| at.saturating_add(rule.interval_seconds).saturating_add(tolerance));
+        let uptime = u32::try_from(self.ctx.started.elapsed().as_secs()).unwrap_or(u32::MAX);
+        let tolerance = uptime.min(rule.interval_seconds.saturating_add(REPLICA_AGE_SECONDS));
+        let due = last.flatten().map(|at| at.saturating_add(tolerance));
         Outage::between(due.unwrap_or(now), now)
     }
 

@@ -26,6 +26,11 @@ impl Outage {
         outage
     }
 
+    /// Dates the start of an outage before the round that is its first, unless one is already under way.
+    pub(super) fn began(&mut self, since: u32) {
+        self.since.get_or_insert(since);
+    }
+
     /// Records a round. One without gaps is still affected for as long as the outage lasted, up to a limit.
     pub(super) fn is_catching_up(&mut self, has_gaps: bool, now: u32) -> bool {
         self.since = has_gaps.then(|| self.since.unwrap_or(now));

@@ -88,7 +88,7 @@ impl<S: Source> Queries<'_, S> {
                 return checks::measure(Check::parse(&text)?, inspector, fleet, self.time).await;
             }
         };
-        to_samples(result, rule.kind, recovery, clock::seconds())
+        to_samples(result, rule, recovery, clock::seconds())
     }
 
     /// Expands the templates of an alerting rule.
@@ -140,16 +140,20 @@ impl<S: Source> Queries<'_, S> {
 /// rows.
 fn to_samples(
     result: Result<(Vec<Series>, Caveats), String>,
-    kind: RuleKind,
+    rule: &Rule,
     recovery: &mut Recovery,
     now: u32,
 ) -> Result<Samples, String> {
     let is_whole = result.as_ref().is_ok_and(|(_, caveats)| caveats.gaps.is_empty());
     recovery.since = is_whole.then(|| recovery.since.unwrap_or(now));
+    if result.is_err() {
+        // The store may have been down since the last evaluation, and may be until just before the next.
+        recovery.outage.began(now.saturating_sub(rule.interval_seconds));
+    }
     let is_catching_up = recovery.outage.is_catching_up(!is_whole, now);
     let (values, Caveats { mut gaps, warnings, late }) = result?;
     // A partial result would cost recorded series their stale markers.
-    if kind == RuleKind::Alerting {
+    if rule.kind == RuleKind::Alerting {
         gaps.extend(is_catching_up.then(|| "senders may still be catching up after an outage".to_owned()));
         gaps.extend(late.filter(|_| recovery.since.is_some_and(|since| now < since + CATCH_UP_SECONDS_MAX)));
     }
@@ -180,7 +184,7 @@ mod tests {
             let late = (outcome == "late").then(|| "rows arrived late".to_owned());
             let result = Ok((vec![], Caveats { gaps, warnings: [].into(), late }));
             let result = if outcome == "error" { Err(String::new()) } else { result };
-            !to_samples(result, RuleKind::Alerting, &mut recovery, now)
+            !to_samples(result, &Rule::default(), &mut recovery, now)
                 .is_ok_and(|it| it.coverage == Coverage::Complete)
         };
         for (start, outage) in [(1_000, "gap"), (2_000, "error")] {
@@ -192,12 +196,14 @@ mod tests {
 
     #[test]
     fn no_alert_resolves_while_senders_catch_up_after_failed_evaluations() {
-        for (kind, expected) in [(RuleKind::Alerting, Some(200)), (RuleKind::Recording, None)] {
+        for (kind, expected) in [(RuleKind::Alerting, Some(1_210)), (RuleKind::Recording, None)] {
             let mut recovery = Recovery::after(Outage::default());
-            let partial = (0..600).step_by(10).filter(|now| {
+            let rule = Rule { kind, interval_seconds: 10, ..Rule::default() };
+            let partial = (1_000..1_600).step_by(10).filter(|now| {
                 let whole = (vec![], Caveats { gaps: vec![], warnings: [].into(), late: None });
-                let result = if *now <= 100 { Err(String::new()) } else { Ok(whole) };
-                to_samples(result, kind, &mut recovery, *now).is_ok_and(|it| it.coverage == Coverage::Partial)
+                let result = if *now <= 1_100 { Err(String::new()) } else { Ok(whole) };
+                to_samples(result, &rule, &mut recovery, *now)
+                    .is_ok_and(|it| it.coverage == Coverage::Partial)
             });
             assert_eq!(partial.max(), expected);
         }

@@ -49,7 +49,11 @@ pub(crate) fn gaps(view: &View, topology: &Topology) -> Vec<Gap> {
         advice: "give the nodes of each shard the same servers, and other shards another cluster.region or \
              store.shard (docs/store.md); remove retired nodes with metaflow ctl member remove",
     });
-    unreachable.chain(unrelated).collect()
+    let left = backlog::stranded_by_leaving(view, topology).map(|found| Gap {
+        problem: format!("queries are partial: {found}"),
+        advice: "start a node in that region; until then, no alert on recent rows resolves",
+    });
+    unreachable.chain(unrelated).chain(left).collect()
 }
 
 /// Describes a result that was computed without the shards in `unreachable`. `None` if it is complete.

@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeMap,
+    pin::pin,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -12,7 +13,7 @@ use metaflow_actors::local_state::{self, Disk};
 use metaflow_actors::metadata::resources::{Resources, Unstored};
 use metaflow_actors::store::{self, Store, regions::Shard};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::clock;
 
@@ -20,6 +21,7 @@ use crate::clock;
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// Many small inserts would keep ClickHouse busy with merges.
 const INSERT_INTERVAL: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Finding shared names scans all resources, so a node pauses for this multiple of the time that it took.
 const SHARED_NAMES_PAUSE_FACTOR: u32 = 20;
@@ -54,7 +56,7 @@ async fn copy(resources: Resources, unstored: Unstored, store: Store) {
                 sleep_until(next_insert.max(Instant::now() + BATCH_DELAY)).await;
                 next_insert = Instant::now() + INSERT_INTERVAL;
                 unchecked.get_or_insert_with(clock::milliseconds);
-                while let Err(error) = store_all(&resources, &store).await {
+                while let Err(error) = store_or_save(&resources, &unstored, &store).await {
                     tracing::warn!(%error, "failed to store resource names, retrying");
                     update(&unstored, Unstored::save).await;
                     sleep(RETRY_INTERVAL).await;
@@ -69,6 +71,21 @@ async fn copy(resources: Resources, unstored: Unstored, store: Store) {
                 }
                 next_check = Instant::now() + RETRY_INTERVAL + start.elapsed() * SHARED_NAMES_PAUSE_FACTOR;
             }
+        }
+    }
+}
+
+/// Saves what arrives while a store that hangs keeps it waiting.
+async fn store_or_save(
+    resources: &Resources,
+    unstored: &Arc<Mutex<Unstored>>,
+    store: &Store,
+) -> Result<(), store::Error> {
+    let mut storing = pin!(store_all(resources, store));
+    loop {
+        match timeout(SAVE_INTERVAL, &mut storing).await {
+            Ok(result) => return result,
+            Err(_) => update(unstored, Unstored::save).await,
         }
     }
 }

@@ -14,6 +14,8 @@ async fn an_aggregate_of_an_expression_reads_rollups_only_where_they_give_the_sa
         ("sum(8 * (request - error) / 2)", true),
         ("sumIf(request + error, auto_service = '10-1')", true),
         ("sumIf(request + error, toMinute(time) < 10)", true),
+        ("uniqExact(lower(auto_service))", true),
+        ("max(toMinute(time))", true),
         ("sumIf(request + error, error > 0)", false),
         ("sum(request + 1)", false),
         ("sum(request * error)", false),

@@ -189,15 +189,19 @@ fn a_receiver_is_told_if_an_alert_that_another_owner_resolved_still_fires() {
     first.check(20, &["a"], "a firing, b resolved");
     first.absorb(30, &second);
     first.check(30, &["a"], "");
+    first.check(40, &["a", "b"], "b firing");
+    first.check(50, &["a", "b"], "");
 }
 
 #[test]
 fn the_alert_of_a_host_that_no_node_knows_resolves_only_in_time() {
     let mut owner = webhook(0);
     owner.rule.labels.insert("host".to_owned(), "{{ $labels.service }}".to_owned());
-    owner.check(0, &["a", "b"], "a firing, b firing");
+    owner.rule.labels.insert("agent_id".to_owned(), "{{ $labels.service }}".to_owned());
+    owner.check(0, &["a", "b", "c"], "a firing, b firing, c firing");
     for (time, firing) in [(10, 1), (99, 1), (100, 0)] {
-        let coverage = Coverage::OfHosts(["a".to_owned()].into(), 100);
+        let [ids, hosts] = ["a", "b"].map(|known| [known.to_owned()].into());
+        let coverage = Coverage::OfAgents { ids, hosts, seconds: 100 };
         owner.state.evaluate(&owner.rule, Active { coverage, ..Active::default() }, 0, START + time);
         assert_eq!(owner.state.count(AlertState::Firing), firing, "{time}");
     }
@@ -232,7 +236,7 @@ fn incomplete_results_resolve_nothing() {
     let mut owner = webhook(0);
     owner.rule.labels.insert("node".to_owned(), "{{ $labels.service }}".to_owned());
     owner.check(0, &["a", "b"], "a firing, b firing");
-    for (coverage, firing) in [(Coverage::Partial, 2), (Coverage::WithoutNodes(vec!["a".to_owned()]), 1)] {
+    for (coverage, firing) in [(Coverage::Partial, 2), (Coverage::Without("node", vec!["a".to_owned()]), 1)] {
         owner.state.evaluate(&owner.rule, Active { coverage, ..Active::default() }, 0, START + 10);
         assert_eq!(owner.state.count(AlertState::Firing), firing);
     }

@@ -14,15 +14,16 @@ use metaflow_schema::{
 use super::{
     Planner,
     counting::columns,
-    range::{END, first_stored},
+    range::{END, Range, first_stored},
     tag,
 };
 use crate::{
+    clock::Clock,
     render::{
         Registry, Sql,
         counting::{Seconds, Side, within},
         parts::Part,
-        select::Output,
+        select::{Output, Plan},
     },
     selection::{Aggregate as Function, Arithmetic, Expr, ExprKind, call::Aggregation},
 };
@@ -36,7 +37,7 @@ const DAY: i64 = 86_400;
 pub(super) struct Needs {
     /// The longest interval of rows that still gives their result, if there is one. 0 means raw rows.
     pub(super) interval_max: Option<i64>,
-    /// The conditions of aggregates such as `sumIf`.
+    /// The conditions of aggregates such as `sumIf`, and other arguments that a rollup must have as tags.
     pub(super) conditions: Vec<Sql>,
     /// Whether a counter is added up.
     pub(super) has_total: bool,
@@ -85,8 +86,13 @@ impl Planner<'_> {
     }
 
     /// Records what one of ClickHouse's aggregates needs. Its arguments are computed for each row, so it
-    /// needs the raw ones unless it only adds up counters.
+    /// needs the raw ones, unless it only adds up counters or ignores how often a tag's value occurs.
     pub(super) fn require_for_call(&mut self, call: &Aggregation, arguments: &[Expr], planned: &[Output]) {
+        const OF_SETS: [&str; 8] =
+            ["min", "max", "any", "uniq", "uniqExact", "uniqCombined", "uniqHLL12", "groupUniqArray"];
+        if OF_SETS.contains(&call.function.name) {
+            return self.needs.conditions.extend(planned.iter().map(|it| it.sql.clone()));
+        }
         if call.function.name != "sum" || !arguments.first().is_some_and(|it| self.is_additive(it)) {
             self.needs.interval_max = Some(0);
         }
@@ -125,9 +131,8 @@ impl Planner<'_> {
             return false;
         }
         // Hours outlive minutes. The time that a query without a start covers must not depend on its columns.
-        // A rate is per second of the time that the planned table keeps.
         let mut kept = minutes.clone();
-        if (self.range.start(self.clock).is_none() || self.needs.has_rate) && !self.table.is_rollup() {
+        if self.range.start(self.clock).is_none() && !self.table.is_rollup() {
             kept.start = kept.start.max(first_stored(rollup.minutes, self.clock));
         }
         let hours = whole(&kept, HOUR, if interval_max < HOUR { 0 } else { progress.hours_until });
@@ -282,8 +287,7 @@ impl Planner<'_> {
         };
         self.range.record_drops(table, &range, self.clock, self.budget);
         let conditions = [Sql::Rendered(within(&range))].into_iter().chain(filter.iter().cloned());
-        let bounds =
-            super::range::Range { lower: Some(range.start), upper: (range.end < END).then(|| range.end - 1) };
+        let bounds = Range { lower: Some(range.start), upper: (range.end < END).then(|| range.end - 1) };
         let (filter, peers) = self.raw_rows(table, (bounds, range), Some(Sql::all(conditions.collect())));
         let filter = Sql::all(filter.into_iter().collect());
         let values = self.registry.inputs.iter().map(value).collect();
@@ -298,6 +302,13 @@ impl Planner<'_> {
             _ => time,
         }
     }
+}
+
+/// Whether a plan of minutes reads hourly rollups for a range that starts before the minutes do.
+pub(super) fn reads_older_hours(plan: &Plan, range: Range, clock: &Clock) -> bool {
+    plan.table.interval == Some(60)
+        && range.start(clock).is_some_and(|start| start < first_stored(plan.table, clock))
+        && plan.registry.parts.iter().any(|part| part.table.interval > Some(60))
 }
 
 /// The whole intervals in a range that end by `until`.

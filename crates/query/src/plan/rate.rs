@@ -61,7 +61,7 @@ impl Planner<'_> {
             notes.push(note.to_owned());
         }
         let since = |first| format!("rates are per second since {} UTC, when the data starts", utc(first));
-        let first = self.first_second_of_store().and(self.first_second());
+        let first = self.first_second_of_store().and_then(|_| self.first_second());
         notes.extend(first.map(since));
         let (Range { lower, upper }, now) = (self.range, i64::from(self.clock.now_seconds));
         if lower.is_some_and(|it| now - it < SHORT_SECONDS - 1) && upper.is_none_or(|it| it >= now) {
@@ -77,12 +77,12 @@ impl Planner<'_> {
         self.first_second_of_store().max(self.first_second_of_minutes())
     }
 
-    /// Where the rows start of a query of minutes that is older than they are.
+    /// Where the rows start of a query that is older than they are, but that hourly rows do not serve.
     fn first_second_of_minutes(&self) -> Option<i64> {
         let (first, now) = (first_stored(self.table, self.clock), self.clock.now_seconds.into());
         let is_by_minute = Rollup::of(self.table).is_some() && self.table.interval == Some(60);
         let is_cut = self.range.lower? < first && first <= self.range.upper.unwrap_or(now);
-        (is_by_minute && is_cut).then_some(first)
+        (is_by_minute && is_cut && !self.reads_older_hours).then_some(first)
     }
 
     /// When the store's traffic starts, if that is within the range and after its first minute.

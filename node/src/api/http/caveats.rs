@@ -33,7 +33,8 @@ impl Caveats {
         let rollup_delays = freshness.delays();
         let Freshness { provisional_since, lag, warnings, seconds, late: _, delays_one_sided: _ } = freshness;
         let partial = stores::partial(view, topology, &missing.names()).or_else(|| {
-            let message = format!("partial result: {}", backlog::stranded(view, seconds.as_ref()?)?);
+            let message =
+                format!("partial result: {}", backlog::stranded(view, topology, seconds.as_ref()?)?);
             Some(Partial { missing_regions: vec![], message })
         });
         let store_lag = seconds.and_then(|read| backlog::delayed(view, &read, clock::seconds().into()));

@@ -4,6 +4,8 @@
 use std::ops::Range;
 
 use metaflow_actors::runtime::demand::UNREAD_AGE_MAX;
+use metaflow_actors::store::regions::Topology;
+use metaflow_api::cluster::MemberState;
 use metaflow_query::format_time;
 
 use crate::cluster::membership::{Member, NodeMetadata, View};
@@ -30,8 +32,27 @@ pub(crate) fn delayed(view: &View, read: &Range<i64>, now: i64) -> Option<String
 /// A warning if rows of these Unix seconds may wait for a node that is dead or has only just returned. Agents
 /// resend a batch only to the shard that they first sent it to, so it stays in their spools if that has no
 /// other node.
-pub(crate) fn stranded(view: &View, read: &Range<i64>) -> Option<String> {
-    view.members.iter().find_map(|member| {
+pub(crate) fn stranded(view: &View, topology: &Topology, read: &Range<i64>) -> Option<String> {
+    stranded_by(view, view.members.iter().filter(|it| it.live || is_read(it, topology)), read)
+}
+
+/// Like [`stranded`], for the nodes that have left in an orderly way, which nothing else reports.
+pub(super) fn stranded_by_leaving(view: &View, topology: &Topology) -> Option<String> {
+    let left = view.members.iter().filter(|it| it.state() == MemberState::Left && is_read(it, topology));
+    stranded_by(view, left, &(i64::MAX - 1..i64::MAX))
+}
+
+/// Whether queries read the member's shard. Nothing waits for one that was removed.
+fn is_read(member: &Member, topology: &Topology) -> bool {
+    topology.accounts_for(&member.metadata.shard(), &member.metadata.store)
+}
+
+fn stranded_by<'a>(
+    view: &View,
+    mut members: impl Iterator<Item = &'a Member>,
+    read: &Range<i64>,
+) -> Option<String> {
+    members.find_map(|member| {
         let mut ended = member.before_restart.iter().chain((!member.live).then_some(&member.metadata));
         let last = ended.find(|last| {
             stranded_seconds(view, member, last).is_some_and(|it| read.start < it.end && read.end > it.start)
@@ -80,6 +101,10 @@ mod tests {
 
     const NOW: i64 = 10_000;
 
+    fn stranded(view: &View, read: &Range<i64>) -> Option<String> {
+        stranded_by(view, view.members.iter(), read)
+    }
+
     /// Each node has a store and a lag in seconds. The last one died at `NOW` unless all are live.
     fn view(nodes: &[(&str, u64)], are_all_live: bool) -> View {
         let member = |(at, (store, lag)): (usize, &(&str, u64))| Member {
@@ -102,6 +127,19 @@ mod tests {
         };
         let members = nodes.iter().enumerate().map(member).collect();
         View { cluster: String::new(), own: 0, members, duplicates: vec![] }
+    }
+
+    #[test]
+    fn a_region_whose_last_node_has_left_is_reported_until_its_store_is_removed() {
+        let mut view = view(&[("a", 0), ("b", 0)], false);
+        let last = &mut view.members[1].metadata;
+        (last.state, last.region) = (State::Drained, "us".to_owned());
+        for (origin, expected) in [("b", true), ("a", false)] {
+            let mut topology = Topology::default();
+            origin.clone_into(&mut topology.origin);
+            assert_eq!(stranded_by_leaving(&view, &topology).is_some(), expected);
+            assert_eq!(super::stranded(&view, &topology, &(0..NOW)).is_some(), expected);
+        }
     }
 
     #[test]
