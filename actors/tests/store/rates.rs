@@ -40,6 +40,9 @@ async fn a_rate_leaves_out_the_time_before_the_first_data() {
     let by_hour = "SELECT time(time, 3600) AS t, Avg(request) FROM application WHERE time >= now() - 86400 \
                    AND server_port = 1 GROUP BY t";
     assert_eq!(kit::query_result(&store, by_hour).await, [[(NEW_YEAR - 3_600).to_string(), "10".to_owned()]]);
+    let by_row = "SELECT DISTINCT r FROM (SELECT time, Avg(request) AS r FROM application.1m WHERE time >= \
+                  now() - 360 AND server_port = 1 GROUP BY time)";
+    assert_eq!(kit::query_result(&store, by_row).await, [["10"]]);
     let (_supervisor, querier) = kit::querier(store.clone()).await;
     let top = Box::pin(querier.top(900, Some(NEW_YEAR - 1), NEW_YEAR + 60)).await.unwrap();
     assert_eq!((top.seconds, top.services[0].requests), (630, 6_363));

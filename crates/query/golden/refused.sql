@@ -160,6 +160,9 @@
 --> SELECT toHour(time) AS h, Avg(request) FROM application GROUP BY h
 -- refused: a rate over time requires buckets of a fixed width (line 1, column 27); group by time(time, N) or toStartOfDay(time), or use Sum
 
+--> SELECT toHour(time) AS h, Sum(request) FROM application GROUP BY h HAVING Avg(request) > 1
+-- refused: a rate over time requires buckets of a fixed width (line 1, column 75); group by time(time, N) or toStartOfDay(time), or use Sum
+
 --> SELECT extract(endpoint, pod) FROM application
 -- refused: extract requires a literal pattern (line 1, column 8); pass a regular expression in single quotes as argument 2
 

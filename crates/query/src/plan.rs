@@ -61,6 +61,8 @@ struct Planner<'a> {
     registry: Registry,
     /// Whether the selection aggregates rows rather than listing them.
     grouped: bool,
+    /// Whether it, or a query around it, does.
+    is_aggregated: bool,
     /// The side whose rows count, or `None` if all do.
     preferred: Option<Side>,
     /// See [`counting::names_servers`]. Only set together with `preferred`.
@@ -165,6 +167,7 @@ fn plan(
                 budget: &budget,
                 registry,
                 grouped: selection.is_grouped(),
+                is_aggregated: is_aggregated || selection.is_grouped(),
                 preferred,
                 names_servers,
                 reads_older_hours,

@@ -82,6 +82,8 @@ async fn check_spans(node: &Node, new: u64) {
     for table in ["span_metrics.1s", "span_metrics.1m"] {
         let sql = format!("SELECT service_name, Sum(span), Avg(rrt) FROM {table} GROUP BY 1 ORDER BY 1");
         node.expect_rows(&sql, json!([["cart", 24, 2_000], ["job", 2, 2_000]])).await;
+        let nested = node.sql("", &format!("SELECT sum(span) FROM (SELECT span FROM {table})")).await;
+        assert_eq!(json!(nested.rows()), json!([[26]]), "{nested:?}");
     }
     assert_eq!(increase(node, "traces_spanmetrics_latency_bucket{service='job',le='0.005'}").await, "2");
     let counted = node.page("/tempo/api/metrics/query?q={}|count_over_time()").await.body;

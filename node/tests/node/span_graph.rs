@@ -200,6 +200,8 @@ async fn an_agent_replaces_only_the_spans_whose_requests_it_observes() {
     }
     node.expect_rows("SELECT Sum(span) FROM span_metrics.1s", json!([[7]])).await;
     assert_eq!(increase(&node, "traces_spanmetrics_calls_total{service='shop'}").await, "7");
+    let nested = node.sql("", "SELECT max(t) FROM (SELECT attribute.tenant AS t FROM requests)").await;
+    assert_eq!(json!(nested.rows()), json!([["acme"]]), "{nested:?}");
 }
 
 #[tokio::test]

@@ -450,7 +450,7 @@ impl Planner<'_> {
     /// The condition that a row has one of the attributes by which requests are selected or aggregated.
     pub(super) fn has_attribute(&self, filter: Option<&Sql>) -> Option<Sql> {
         let arguments = self.registry.aggregates.iter().flat_map(|aggregate| &aggregate.arguments);
-        let is_aggregated = self.grouped || self.selection.distinct;
+        let is_aggregated = self.is_aggregated || self.selection.distinct;
         let mut values = vec![];
         for sql in self.registry.keys.iter().chain(arguments).filter(|_| is_aggregated).chain(filter) {
             sql.walk(&mut |part| {
@@ -469,7 +469,8 @@ impl Planner<'_> {
     /// Leaves out resent spans from their metrics, and from the spans themselves if the selection says so.
     /// Makes a list of requests show the callers of spans. Returns a note if spans may replace agents' rows.
     pub(super) fn finish_spans(&mut self, filter: Option<&Sql>) -> Option<String> {
-        if self.selection.without_resent || self.grouped && self.table.family == SPAN_METRICS_1S.family {
+        if self.selection.without_resent || self.is_aggregated && self.table.family == SPAN_METRICS_1S.family
+        {
             // That makes the querier look up the job's progress.
             self.budget.record_read(format!("reads {}", self.table.name), Freshness::default());
             let range = self.range.rows(self.table.interval.unwrap_or(1).into());

@@ -195,14 +195,17 @@ impl Planner<'_> {
         Some(Sql::Infix("/", vec![bucket, Sql::Integer(1_000_000)]))
     }
 
-    /// The seconds that a group covers: the bucket width, else the query's time range, else the time between
-    /// its first and last row.
+    /// The seconds that a group covers: the width of its bucket or of its rows, else the query's time range,
+    /// else the time between its first and last row.
     pub(super) fn seconds(&mut self) -> Sql {
         if let Some(micros) = self.bucket_micros {
             return match micros % 1_000_000 {
                 0 => self.seconds_of_bucket((micros / 1_000_000).cast_signed()),
                 _ => Sql::Float(micros as f64 / 1e6),
             };
+        }
+        if self.selection.group_by.iter().any(|key| key.as_field().is_some_and(|name| name.text == "time")) {
+            return Sql::Integer(self.unit().into());
         }
         self.needs.has_rate = true;
         if let Some(seconds) = self.seconds_of_range() {

@@ -36,7 +36,7 @@ pub(super) fn lower(
     let (step, is_grouped) = (find_step(&query)?, query.is_grouped());
     let shape = Shape { family, keys: std::mem::take(&mut query.group_by), is_grouped };
     if step.is_none() {
-        shape.check_rates(&query)?;
+        shape.check_rates(&mut query)?;
     }
     let mut selection = Selection {
         filter: query.filter.take(),
@@ -98,7 +98,7 @@ fn find_step(query: &Derived) -> Result<Option<Step>, Error> {
 
 impl Shape {
     /// A rate divides by the bucket width or the whole time range, which fit no group such as a weekday.
-    fn check_rates(&self, query: &Derived) -> Result<(), Error> {
+    fn check_rates(&self, query: &mut Derived) -> Result<(), Error> {
         let is_time = |expr: &Expr| match &expr.kind {
             ExprKind::Field(name) => matches!(name.as_str(), "time" | "start_time" | "end_time"),
             _ => false,
@@ -115,12 +115,13 @@ impl Shape {
             }
             _ => false,
         };
-        let rate = query.columns.iter().find(|column| column.value.contains(&is_rate));
+        let position = |expr: &mut Expr| expr.contains(&is_rate).then_some(expr.position);
+        let rate = query.results().into_iter().find_map(position);
+        let rate =
+            rate.or_else(|| query.having.iter_mut().flat_map(Predicate::operands_mut).find_map(position));
         match rate.filter(|_| self.keys.iter().any(|key| !is_time(key) && key.contains(&is_time))) {
-            Some(rate) => {
-                Err(Error::at(rate.value.position, "a rate over time requires buckets of a fixed width")
-                    .hint("group by time(time, N) or toStartOfDay(time), or use Sum"))
-            }
+            Some(at) => Err(Error::at(at, "a rate over time requires buckets of a fixed width")
+                .hint("group by time(time, N) or toStartOfDay(time), or use Sum")),
             None => Ok(()),
         }
     }
