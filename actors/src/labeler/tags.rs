@@ -268,7 +268,8 @@ impl<'a> TagResolver<'a> {
     }
 }
 
-/// Seconds by which a row may predate its caller: it may have its minute's start, by another clock.
+/// Seconds by which a row may predate its caller. Per-minute rows have the time of the minute's start, and
+/// the caller may be on a host with another clock.
 const CALLER_TOLERANCE: u32 = 120;
 
 /// Infers a peer's process on `host` from the server address.

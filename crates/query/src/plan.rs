@@ -61,7 +61,7 @@ struct Planner<'a> {
     registry: Registry,
     /// Whether the selection aggregates rows rather than listing them.
     grouped: bool,
-    /// Whether it, or a query around it, does.
+    /// Whether the selection or an outer query aggregates the rows.
     is_aggregated: bool,
     /// The side whose rows count, or `None` if all do.
     preferred: Option<Side>,
@@ -182,7 +182,7 @@ fn plan(
         if let Some(side) = counting::preferred_side(source.family, &plan, is_aggregated) {
             let names_servers = counting::names_servers(source.family, &plan);
             (plan, budget, notes) = plan_for(Some(side), names_servers, false)?;
-            // So are the rows that it reads, and with them the seconds of a rate.
+            // What a rate is divided by depends on the rollups, which are chosen last.
             if parts::reads_older_hours(&plan, range, clock) {
                 (plan, budget, notes) = plan_for(Some(side), names_servers, true)?;
             }

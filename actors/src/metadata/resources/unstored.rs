@@ -16,7 +16,7 @@ const PREFIX: &[u8] = b"unstored-container/";
 /// A container's name, disambiguator, detail and attributes.
 type Saved = (String, String, String, BTreeMap<String, String>);
 
-/// The containers on disk, of which there are no more than the buffer holds. Calls block.
+/// The containers that have waited since the buffer was last stored completely. Calls block.
 pub struct Unstored {
     disk: Disk,
     resources: Resources,
