@@ -31,6 +31,7 @@ pub use stored_span::StoredSpan;
 pub use timing::{Timing, timings};
 
 use futures::future::try_join_all;
+use metaflow_otlp::ids;
 use metaflow_query::names::Names;
 use metaflow_query::selection::{Predicate, Selection, field};
 
@@ -86,14 +87,14 @@ impl<S: QueryBackend> Querier<S> {
     /// Finds the trace for a row or trace ID, among rows that ended within `span`. Empty if there is none.
     pub async fn trace(&self, seed: &Seed, span: TimeSpan, now_seconds: u32) -> Result<Trace, Error> {
         let mut found = RowSet::default();
-        let (mut known, mut rounds, mut bridges) = (Keys::default(), 0, 0);
+        let (mut known, mut rounds, mut bridges) = (Searched::default(), 0, 0);
         match seed {
             Seed::TraceId(id) => {
                 let keys = Keys::of_trace(id);
                 self.look_up_keys(&keys, span, now_seconds, &mut found).await?;
                 let around = TimeSpan::around(&found.rows);
                 if span.from <= around.from && around.to <= span.to {
-                    known = keys;
+                    known = Searched { keys, span: around };
                 }
             }
             Seed::Row(id) => {
@@ -120,13 +121,16 @@ impl<S: QueryBackend> Querier<S> {
             let is_found = |row: &Row| found.seen.contains(&(row.lookup_key(), 0));
             self.look_up(keys::full_rows(&requests), now_seconds, &mut whole, is_found).await?;
             // The other requests on these connections stay, because they can make a link ambiguous.
+            found.truncated |= whole.truncated;
             let (count, selections) = (whole.rows.len(), application::counterparts(&whole.rows));
             self.look_up(selections, now_seconds, &mut whole, |_| true).await?;
-            // Like the results of lookups, these have no flow ID.
-            let new = application::partners(&whole.rows, count).map(|row| Row { flow_id: 0, ..row.clone() });
-            let new: Vec<Row> = new.collect();
+            // Like the results of lookups, these have no flow ID or request ID.
+            let new = application::partners(&whole.rows, count);
+            let new: Vec<Row> = new.map(|row| Row { flow_id: 0, request_id: 0, ..row.clone() }).collect();
             found.truncated |= !new.is_empty() && bridges == BRIDGES_MAX;
             if new.is_empty() || found.truncated {
+                // A busy connection exceeds the limit too, which hides nothing where no spans are sent.
+                found.truncated |= whole.truncated && whole.rows.iter().any(Row::is_server_span);
                 break whole.rows;
             }
             found.add(new, |_| true);
@@ -134,7 +138,7 @@ impl<S: QueryBackend> Querier<S> {
         };
         self.resolve_names(&mut rows).await?;
         let spans = trees_with(assemble(rows), |row| match seed {
-            Seed::TraceId(id) => row.trace_id == *id,
+            Seed::TraceId(id) => row.trace_number() == ids::trace(id),
             // Of the copies of a resent span, another one may have been kept.
             Seed::Row(id) => row.id() == *id || row.is_app_span() && id.span_key() == Some(row.span_key()),
         });
@@ -142,7 +146,7 @@ impl<S: QueryBackend> Querier<S> {
     }
 
     /// Adds the rows that share keys with those found, and returns the number of rounds that found any.
-    async fn follow_keys(&self, found: &mut RowSet, known: &mut Keys, now: u32) -> Result<usize, Error> {
+    async fn follow_keys(&self, found: &mut RowSet, known: &mut Searched, now: u32) -> Result<usize, Error> {
         let (mut rounds, mut grew) = (0, !found.rows.is_empty());
         while grew && rounds < ROUNDS_MAX && !found.truncated {
             let before = found.rows.len();
@@ -151,9 +155,14 @@ impl<S: QueryBackend> Querier<S> {
             for part in [Keys::network_keys, Keys::syscall_keys] {
                 let mut keys = Keys::default();
                 found.rows.iter().for_each(|row| keys.add(row));
-                let keys = part(keys).without(known);
-                self.look_up_keys(&keys, TimeSpan::around(&found.rows), now, found).await?;
-                known.merge(keys);
+                let span = TimeSpan::around(&found.rows);
+                // A long ancestor has children outside the window in which its keys were searched for.
+                if known.keys == Keys::default() || found.rows.iter().any(|row| known.span.cuts(row)) {
+                    *known = Searched { keys: Keys::default(), span };
+                }
+                let keys = part(keys).without(&known.keys);
+                self.look_up_keys(&keys, span, now, found).await?;
+                known.keys.merge(keys);
             }
             grew = found.rows.len() > before;
             rounds += usize::from(grew);
@@ -212,11 +221,18 @@ impl<S: QueryBackend> Querier<S> {
     }
 }
 
+/// The keys that have been looked up, and a window that all those lookups covered.
+#[derive(Default)]
+struct Searched {
+    keys: Keys,
+    span: TimeSpan,
+}
+
 /// A deduplicated set of rows.
 #[derive(Default)]
 struct RowSet {
     rows: Vec<Row>,
-    /// Each key with [`Row::span_key`], which lookups do not read.
+    /// Each key with [`Row::discriminator`], which lookups do not read.
     seen: HashSet<(LookupKey, u64)>,
     truncated: bool,
 }
@@ -228,7 +244,7 @@ impl RowSet {
         for row in rows.into_iter().filter(|row| wanted(row)) {
             if self.rows.len() >= ROWS_MAX {
                 self.truncated = true;
-            } else if self.seen.insert((row.lookup_key(), row.span_key())) {
+            } else if self.seen.insert((row.lookup_key(), row.discriminator())) {
                 // A span takes the place of the row that was derived from it.
                 self.seen.extend(row.is_stored_span().then(|| (row.lookup_key(), 0)));
                 self.rows.push(row);

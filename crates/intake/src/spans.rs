@@ -6,7 +6,10 @@
 mod nested;
 mod request;
 
-use std::borrow::Cow;
+use std::{
+    borrow::Cow,
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+};
 
 use foldhash::{HashMap, HashSet};
 use metaflow_intake_formats::{Group, Labels, ResourceDetails, Scope, Span};
@@ -35,6 +38,23 @@ pub(crate) const TCP: u8 = 6;
 
 layout!(SpanRows = SPANS);
 layout!(RequestRows = L7_FLOW_LOG);
+
+/// The number of deletions from `spans` and from the request log. It is part of a table's receipt keys, so a
+/// deletion voids those, and keeps the keys of the metrics, which still count the span.
+#[derive(Debug, Default)]
+pub(crate) struct Deletions([AtomicU32; 2]);
+
+impl Deletions {
+    pub(crate) fn record(&self, table: u32) {
+        if let Some(count) = self.of(table) {
+            count.fetch_add(1, Relaxed);
+        }
+    }
+
+    fn of(&self, table: u32) -> Option<&AtomicU32> {
+        [SPANS.number, L7_FLOW_LOG.number].iter().position(|number| *number == table).map(|at| &self.0[at])
+    }
+}
 
 /// The values of the batch field `origin` for one resource, which differ in the peer that they name.
 pub(crate) struct Origins<'a> {
@@ -120,7 +140,8 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
 /// What a table's receipts have for a span, or `None` if the table already has that span. Each table's batch
 /// is confirmed on its own, so a retry must fill in only the missing ones.
 pub(crate) fn receipt_key<L: Layout>(conversion: &Conversion<'_>, span_key: u64) -> Option<u64> {
-    let key = span_key.wrapping_add(L::TABLE.number.into());
+    let deletions = conversion.intake.span_deletions.of(L::TABLE.number).map_or(0, |it| it.load(Relaxed));
+    let key = span_key.wrapping_add((u64::from(deletions) << 32) | u64::from(L::TABLE.number));
     (!lock(&conversion.intake.spans).contains(key)).then_some(key)
 }
 

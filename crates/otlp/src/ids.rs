@@ -4,6 +4,8 @@
 //! A trace without an ID is named after one of its rows: 16 bits of a marker, 52 bits of the row's start time
 //! in microseconds, and 60 bits of a hash of its row ID. The time finds the row again.
 
+use std::collections::BTreeSet;
+
 const MARKER: u128 = 0xeb9f;
 const TIME_BITS: u32 = 52;
 const HASH_BITS: u32 = 60;
@@ -14,6 +16,14 @@ pub fn parse(text: &str) -> Option<u128> {
     u128::from_str_radix(text, 16).ok().filter(|_| is_hex)
 }
 
+/// The ways in which a trace ID may be stored. OTLP pads it to 32 digits, B3 may have 16, and Jaeger omits
+/// leading zeros.
+pub fn spellings(text: &str) -> BTreeSet<String> {
+    let others = parse(text).map(|id| [format!("{id:032x}"), format!("{id:016x}"), format!("{id:x}")]);
+    others.into_iter().flatten().chain([text.to_owned()]).collect()
+}
+
+/// The same number for all spellings of an ID.
 pub fn trace(text: &str) -> u128 {
     parse(text).unwrap_or_else(|| hash(text))
 }

@@ -263,7 +263,7 @@ fn of_spans(scope: &str, key: &str) -> Vec<Source> {
     let [own, mut resource] = ["attribute", "resource"].map(|map| Source::attribute(map, key));
     match (scope, key.strip_prefix(TAG_PREFIX).and_then(tags::of)) {
         ("span", _) => vec![own],
-        (_, Some(tag)) => vec![Source::column(tag, Format::Observed)],
+        (_, Some(tag)) => vec![Source::column(&tags::one_sided(tag), Format::Observed)],
         ("resource", None) => vec![resource],
         (_, None) => {
             resource.rows = Predicate::All(vec![own.rows.clone().negated(), resource.rows]);

@@ -29,6 +29,24 @@ mod tests;
 
 /// Runs selections and assembles traces.
 pub trait Backend: language::Backend {
-    /// The row IDs of the trace that contains a row, each with the index of its parent, which precedes it.
-    fn assemble(&self, row_id: &str) -> Result<Vec<(String, Option<usize>)>, Error>;
+    /// Assembles the trace with this ID, or else the one that contains the row.
+    fn assemble(&self, seed: Seed<'_>) -> Result<Assembled, Error>;
+}
+
+/// What is known of a trace before its assembly.
+#[derive(Debug, Clone, Copy)]
+pub struct Seed<'a> {
+    pub row_id: &'a str,
+    /// Empty if the row has none.
+    pub trace_id: &'a str,
+    /// The Unix seconds between which its known rows ended.
+    pub seconds: [u64; 2],
+}
+
+#[derive(Debug, Default)]
+pub struct Assembled {
+    /// Row IDs, each with the index of its parent, which precedes it.
+    pub rows: Vec<(String, Option<usize>)>,
+    /// Whether rows may be missing because of a limit.
+    pub is_truncated: bool,
 }

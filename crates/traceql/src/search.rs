@@ -13,7 +13,7 @@ use metaflow_query::language::{Error, SearchGuard};
 use metaflow_query::selection::{Operator, Predicate, field};
 
 use crate::{
-    Backend,
+    Assembled, Backend, Seed,
     bounds::all,
     expr::Record,
     spanset::{Query, Spanset},
@@ -162,6 +162,7 @@ impl<'a> Search<'a> {
     }
 
     fn inspect_page(&mut self, page: &[Span]) -> Result<(), Error> {
+        let page = &with_streams(page);
         let (mut groups, mut keys) = (HashMap::<_, Vec<_>>::new(), vec![]);
         for (key, span) in page.iter().map(|span| (key(span), span)).filter(|it| !self.seen.contains(&it.0)) {
             keys.extend((!groups.contains_key(&key)).then(|| key.clone()));
@@ -184,13 +185,14 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// The rows of the candidates' traces, by trace ID.
+    /// The rows of the candidates' traces, by [`key`].
     fn load(&mut self, mut candidates: Vec<&Span>) -> Result<HashMap<String, Vec<Span>>, Error> {
         candidates.retain(|span| !span.trace_id.is_empty());
         let mut traces = HashMap::<_, Vec<_>>::new();
         let ends = || candidates.iter().map(|span| span.end_us);
         let Some((first_us, last_us)) = ends().min().zip(ends().max()) else { return Ok(traces) };
-        let filter = field("trace_id").is_in(candidates.iter().map(|span| &span.trace_id));
+        let filter =
+            field("trace_id").is_in(candidates.iter().flat_map(|span| ids::spellings(&span.trace_id)));
         // An application's trace may continue hours later, as after a queue.
         for (is_reported, margin_us) in [(true, self.span_margin_us), (false, MARGIN_US)] {
             let filter = View::ALL
@@ -202,7 +204,7 @@ impl<'a> Search<'a> {
                 BATCH_ROWS_MAX,
             )?;
             self.outcome.is_cut_short |= spans.len() == BATCH_ROWS_MAX;
-            spans.into_iter().for_each(|span| traces.entry(span.trace_id.clone()).or_default().push(span));
+            spans.into_iter().for_each(|span| traces.entry(key(&span)).or_default().push(span));
         }
         Ok(traces)
     }
@@ -210,7 +212,9 @@ impl<'a> Search<'a> {
     fn inspect(&mut self, spans: Vec<Span>) -> Result<(), Error> {
         let trace = match spans.first() {
             Some(first) if self.needs_trace && !spans.iter().any(|span| span.is_reported) => {
-                self.assemble(&first.row_id)?
+                let ends = || spans.iter().map(|span| span.end_us / 1_000_000);
+                let seconds = [ends().min().unwrap_or(0), ends().max().unwrap_or(0) + 1];
+                self.assemble(Seed { row_id: &first.row_id, trace_id: &first.trace_id, seconds })?
             }
             _ => link(spans, self.query),
         };
@@ -225,13 +229,14 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    fn assemble(&mut self, row_id: &str) -> Result<Option<Trace>, Error> {
+    fn assemble(&mut self, seed: Seed<'_>) -> Result<Option<Trace>, Error> {
         self.assembled += 1;
         if self.assembled > ASSEMBLED_MAX {
             self.outcome.is_cut_short = true;
             return Ok(None);
         }
-        let tree = self.backend.assemble(row_id)?;
+        let Assembled { rows: tree, is_truncated } = self.backend.assemble(seed)?;
+        self.outcome.is_cut_short |= is_truncated;
         let starts =
             Vec::from_iter(tree.iter().filter_map(|(id, _)| ids::row_start_us(id)).collect::<BTreeSet<_>>());
         let mut loaded = HashMap::new();
@@ -264,10 +269,23 @@ impl<'a> Search<'a> {
 /// What the rows of one result have in common.
 fn key(span: &Span) -> String {
     match span.identity {
-        _ if !span.trace_id.is_empty() => span.trace_id.clone(),
-        (0, 0) => span.row_id.clone(),
-        (request, response) => format!("{request} {response}"),
+        _ if !span.trace_id.is_empty() => format!("{:032x}", ids::trace(&span.trace_id)),
+        (0, 0, _) => span.row_id.clone(),
+        (request, response, stream) => format!("{request} {response} {stream}"),
     }
+}
+
+/// Gives observations without a request ID that of the others, since only one side may have a plugin that
+/// knows it.
+fn with_streams(page: &[Span]) -> Vec<Span> {
+    let identities = page.iter().map(|span| span.identity).filter(|(.., stream)| *stream != 0);
+    let streams: HashMap<_, _> =
+        identities.map(|(request, response, stream)| ((request, response), stream)).collect();
+    let mut page = page.to_vec();
+    for (request, response, stream) in page.iter_mut().map(|span| &mut span.identity).filter(|it| it.2 == 0) {
+        *stream = streams.get(&(*request, *response)).copied().unwrap_or(0);
+    }
+    page
 }
 
 /// Links rows by their span IDs. An observed request has the ID of the span that sent it.
@@ -277,10 +295,10 @@ fn link(mut spans: Vec<Span>, query: &Query) -> Option<Trace> {
     let mut distinct = HashSet::new();
     spans.retain(|span| !span.is_reported || distinct.insert(span.identity));
     let reported = spans.iter().enumerate().filter(|(_, span)| span.is_reported);
-    let by_id: HashMap<&str, usize> = reported.map(|(at, span)| (span.span_id.as_str(), at)).collect();
+    let by_id: HashMap<u64, usize> = reported.map(|(at, span)| (ids::span(&span.span_id), at)).collect();
     let parent = |span: &Span| {
-        let sender = by_id.get(span.span_id.as_str()).filter(|_| !span.is_reported);
-        sender.or_else(|| by_id.get(span.parent_span_id.as_str())).copied()
+        let sender = by_id.get(&ids::span(&span.span_id)).filter(|_| !span.is_reported);
+        sender.or_else(|| by_id.get(&ids::span(&span.parent_span_id))).copied()
     };
     let parents = spans.iter().map(parent).collect();
     Trace::new(spans, parents, &query.fields)

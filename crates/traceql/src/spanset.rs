@@ -203,7 +203,8 @@ impl Combination {
             Self::Related(how) => related(&left, how, &right, true).collect(),
             Self::Unrelated(how) => {
                 let (spans, requests) = right.into_iter().partition(|(at, _)| trace.spans[*at].is_reported);
-                let own = own_spans(left.clone(), trace);
+                // Adding an agent must not change what an application's spans lack.
+                let own = left.clone().into_iter().filter(|(at, _)| trace.spans[*at].is_reported).collect();
                 related(&own, how, &spans, false).chain(related(&left, how, &requests, false)).collect()
             }
             Self::Pairs(how) => {
@@ -239,8 +240,8 @@ impl Aggregate {
     }
 }
 
-/// Leaves out the observed requests among an application's spans, so that adding an agent changes neither a
-/// statistic of those nor what they lack.
+/// Leaves out the observed requests among an application's spans, so that adding an agent does not change a
+/// statistic of those.
 fn own_spans<'a>(mut members: Members<'a>, trace: &Trace) -> Members<'a> {
     if members.keys().any(|at| trace.spans[*at].is_reported) {
         members.retain(|at, _| trace.spans[*at].is_reported);

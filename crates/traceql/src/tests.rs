@@ -43,8 +43,8 @@ impl language::Backend for Recorder {
 }
 
 impl Backend for Recorder {
-    fn assemble(&self, _: &str) -> Result<Vec<(String, Option<usize>)>, Error> {
-        Ok(vec![])
+    fn assemble(&self, _: crate::Seed<'_>) -> Result<crate::Assembled, Error> {
+        Ok(crate::Assembled::default())
     }
 }
 
@@ -200,8 +200,8 @@ impl language::Backend for Busy {
 }
 
 impl Backend for Busy {
-    fn assemble(&self, _: &str) -> Result<Vec<(String, Option<usize>)>, Error> {
-        Ok(vec![])
+    fn assemble(&self, _: crate::Seed<'_>) -> Result<crate::Assembled, Error> {
+        Ok(crate::Assembled::default())
     }
 }
 

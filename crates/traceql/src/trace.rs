@@ -28,8 +28,9 @@ pub(crate) struct Span {
     pub(crate) end_us: u64,
     pub(crate) start_ns: u64,
     pub(crate) duration_ns: u64,
-    /// What all observations of a request share, its TCP sequence numbers, or all copies of a resent span.
-    pub(crate) identity: (u64, u64),
+    /// What all observations of a request share, its TCP sequence numbers and request ID, or all copies of a
+    /// resent span.
+    pub(crate) identity: (u64, u64, u64),
     /// Whether it is an application's span rather than an observed request.
     pub(crate) is_reported: bool,
     pub(crate) service: String,

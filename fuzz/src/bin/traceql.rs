@@ -38,8 +38,8 @@ impl language::Backend for Fixture {
 }
 
 impl Backend for Fixture {
-    fn assemble(&self, _: &str) -> Result<Vec<(String, Option<usize>)>, Error> {
-        Ok(vec![])
+    fn assemble(&self, _: metaflow_traceql::Seed<'_>) -> Result<metaflow_traceql::Assembled, Error> {
+        Ok(metaflow_traceql::Assembled::default())
     }
 }
 

@@ -227,11 +227,8 @@ async fn arbitrary_spans_come_back_from_tempo_and_the_exporter_as_they_were_sent
     }
 }
 
-#[tokio::test]
-async fn spans_join_a_request_by_its_connection_and_each_row_opens_the_trace() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(dir.path()).await;
-    let (agent, second) = (Agent::connect(&node, "web", "", inventory()).await, now());
+/// The resource of the process `api`, once the node knows it.
+async fn known_process(node: &Node) -> serde_json::Value {
     let resource = json!({ "attributes": attributes(&[("host.name", "web"), ("process.pid", "7")]) });
     let logs = json!({ "resourceLogs": [{ "resource": resource, "scopeLogs": [{ "logRecords": [{}] }] }] });
     until("the process to be known", async || {
@@ -239,6 +236,15 @@ async fn spans_join_a_request_by_its_connection_and_each_row_opens_the_trace() {
         !node.sql("", "SELECT pid FROM logs WHERE process = 'api'").await.rows().is_empty()
     })
     .await;
+    resource
+}
+
+#[tokio::test]
+async fn spans_join_a_request_by_its_connection_and_each_row_opens_the_trace() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let (agent, second) = (Agent::connect(&node, "web", "", inventory()).await, now());
+    let resource = known_process(&node).await;
     let cells = [
         ("start_time", second * 1_000_000),
         ("time", second * 1_000_000 + 900_000),
@@ -286,4 +292,41 @@ async fn spans_join_a_request_by_its_connection_and_each_row_opens_the_trace() {
     for id in listed.iter().chain([&whole[2]["_id"]]) {
         assert_eq!(trace(id).await, whole, "{id}");
     }
+}
+
+#[tokio::test]
+async fn a_wide_fan_out_finds_the_spans_on_every_connection() {
+    const CALLS: u64 = 150;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let (agent, second) = (Agent::connect(&node, "web", "", inventory()).await, now());
+    let resource = known_process(&node).await;
+    let same = |cell| vec![cell; CALLS as usize];
+    let cells = [
+        ("start_time", (0..CALLS).map(|call| second * 1_000_000 + call).collect()),
+        ("time", same(second * 1_000_000 + 900_000)),
+        ("observation_point", same(4)),
+        ("signal_source", same(3)),
+        ("client_port", (40_000..40_000 + CALLS).collect()),
+        ("server_pid", same(7)),
+        ("trace_id", same(1)),
+    ];
+    agent.sender.send(batch(agent.id, 1, &L7_FLOW_LOG, &["fan-out"], cells)).await.unwrap();
+    // The service cannot read the header, so it starts a trace for each call.
+    let span = |call: u64| {
+        json!({
+            "traceId": format!("{:032x}", call + 1), "spanId": format!("{:016x}", call + 1), "name": "serve",
+            "kind": 2, "attributes": attributes(&[("client.port", &(40_000 + call).to_string())]),
+            "startTimeUnixNano": format!("{second}100{call:03}999"),
+            "endTimeUnixNano": format!("{second}800000001"),
+        })
+    };
+    let spans = Vec::from_iter((0..CALLS).map(span));
+    let spans = json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [{ "spans": spans }] }] });
+    assert_eq!(node.push("/v1/traces", spans).await.0, 200);
+    node.expect_rows("SELECT count(*) FROM spans", json!([[CALLS]])).await;
+    node.expect_rows("SELECT count(*) FROM l7_flow_log", json!([[2 * CALLS]])).await;
+    let (_, body) = node.push("/v1/stats/querier/L7FlowTracing", json!({ "_id": "fan-out" })).await;
+    let rows = body.parse::<serde_json::Value>().unwrap()["DATA"]["tracing"].take();
+    assert_eq!(rows.as_array().unwrap().len() as u64, 2 * CALLS);
 }

@@ -173,6 +173,11 @@ async fn check_search(client: &Client<'_>, host: &str) {
             &["GET /home: GET /home"],
         ),
         (r#"{} !< { name = "charge" }"#, &["checkout: charge"]),
+        (r#"{ kind = client && status = unset } !< { name = "charge" }"#, &["checkout: charge"]),
+        (
+            r#"{ .metaflow.host.label.rack = "7" && .metaflow.host.label.rack_1 = nil }"#,
+            &["checkout: checkout, charge"],
+        ),
         ("{} | count() < 2", &["GET /idle: GET /idle"]),
     ] {
         assert_eq!(client.search(query).await, expected, "{query}");
@@ -274,4 +279,124 @@ async fn check_metrics(client: &Client<'_>) {
         body["series"][0]["samples"],
         json!([sample(client.second, 0.3), sample(client.second + 1, 0.19)])
     );
+}
+
+impl Client<'_> {
+    /// A server span. Times are seconds in the client's range.
+    fn span(&self, trace_id: &str, [id, parent]: [u64; 2], name: &str, [start, end]: [u64; 2]) -> Value {
+        let time = |second| format!("{}000000000", self.second + second);
+        json!({
+            "traceId": format!("{trace_id:0>32}"), "spanId": format!("{id:016x}"), "name": name, "kind": 2,
+            "parentSpanId": format!("{parent:016x}"), "startTimeUnixNano": time(start),
+            "endTimeUnixNano": time(end),
+        })
+    }
+
+    async fn push(&self, spans: Vec<Value>) {
+        let resource = json!({ "attributes": attributes(&[("service.name", "cart")]) });
+        let body = json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [{ "spans": spans }] }] });
+        assert_eq!(self.node.push("/v1/traces", body).await.0, 200);
+    }
+
+    /// Sends served requests, each with an endpoint, a trace ID, a span ID, a stream and a start in seconds.
+    /// Those with the same start are in one TLS record.
+    async fn observe(&self, requests: &[(&str, &str, &str, u64, u64)]) {
+        let (agent_id, sender, mut acks) = self.node.ingest("observer").await;
+        let texts = Vec::from_iter(requests.iter().flat_map(|it| [it.0, it.1, it.2]));
+        let (count, starts) = (requests.len(), requests.iter().map(|it| self.second + it.4));
+        let text = |offset| (0..count as u64).map(|at| 3 * at + offset).collect();
+        let cells = [
+            ("start_time", starts.clone().map(|second| second * 1_000_000 + 1_000).collect()),
+            ("time", starts.map(|second| second * 1_000_000 + 9_000).collect()),
+            ("observation_point", vec![4; count]),
+            ("signal_source", vec![3; count]),
+            ("l7_protocol", vec![20; count]),
+            ("l7_type", vec![2; count]),
+            ("req_tcp_seq", requests.iter().map(|it| 100 + it.4).collect()),
+            ("resp_tcp_seq", requests.iter().map(|it| 200 + it.4).collect()),
+            ("request_id", requests.iter().map(|it| it.3).collect()),
+            ("endpoint_id", text(1)),
+            ("trace_id", text(2)),
+            ("span_id", text(3)),
+        ];
+        let batch = batch(agent_id, 1, &L7_FLOW_LOG, &texts, cells);
+        let seq = batch.seq;
+        sender.send(batch).await.unwrap();
+        acks_until(&mut acks, |ack| covers(&ack.committed, seq)).await;
+    }
+
+    /// The endpoints in the trace that the UI opens for a row.
+    async fn trace_of_row(&self, endpoint: &str) -> Value {
+        let sql = format!("SELECT _id FROM l7_flow_log WHERE endpoint = '{endpoint}' AND time > 0");
+        let id = json!({ "_id": self.node.sql("", &sql).await.rows()[0][0] });
+        let (_, body) = self.node.push("/v1/stats/querier/L7FlowTracing", id).await;
+        items(&body.parse::<Value>().unwrap()["DATA"]["tracing"]).map(|it| it["endpoint"].clone()).collect()
+    }
+}
+
+#[tokio::test]
+async fn a_trace_is_the_same_wherever_it_is_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let client = Client { node: &node, second: now() - 600 };
+    let [long, queued, first, second] = ["a", "b", "c", "d"].map(|digit| digit.repeat(32));
+    // As in a 64-bit header of Zipkin or Jaeger.
+    let short = "80f198ee56343ba8";
+    client
+        .push(vec![
+            client.span(&long, [1, 0], "root", [0, 30]),
+            client.span(&long, [2, 1], "early", [1, 2]),
+            client.span(&long, [3, 1], "late", [28, 29]),
+            client.span(short, [0xf4, 0], "padded", [40, 41]),
+            client.span(&first, [5, 0], "one", [50, 51]),
+            client.span(&second, [6, 0], "three", [50, 51]),
+        ])
+        .await;
+    client
+        .observe(&[
+            ("/short", short, "f4", 0, 40),
+            ("/one", &first, "0000000000000005", 1, 50),
+            ("/three", &second, "0000000000000006", 3, 50),
+            ("/put", &queued, "0000000000000007", 0, 60),
+            ("/take", &queued, "0000000000000008", 0, 62),
+        ])
+        .await;
+    node.expect_rows("SELECT Count(row) FROM spans WHERE time > 0", json!([[6]])).await;
+    node.expect_rows("SELECT Count(row) FROM l7_flow_log WHERE time > 0", json!([[11]])).await;
+    let names = async |id| Value::from_iter(client.trace(id).await.iter().map(|it| it["name"].clone()));
+    let found = json!({
+        "from a late row": client.trace_of_row("late").await,
+        "from a short ID": [client.trace_of_row("/short").await, names(short).await],
+        "searched by a short ID": client.search(r#"{ name = "padded" } > { name = "/short" }"#).await,
+        "from a stream": [client.trace_of_row("/one").await, client.trace_of_row("/three").await],
+        "unlinked": client.search(r#"{ name = "/put" } && { name = "/take" }"#).await,
+    });
+    let expected = json!({
+        "from a late row": ["root", "early", "late"],
+        "from a short ID": [["padded", "/short"], ["padded", "/short"]],
+        "searched by a short ID": ["padded: /short"],
+        "from a stream": [["one", "/one"], ["three", "/three"]],
+        "unlinked": ["/put: /put, /take"],
+    });
+    assert_eq!(found, expected);
+}
+
+#[tokio::test]
+async fn every_endpoint_says_that_a_trace_is_truncated() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let client = Client { node: &node, second: now() - 60 };
+    let span = |id| {
+        let mut span = client.span(TRACE_ID, [id, id.min(2) - 1], "step", [0, 1]);
+        span["kind"] = 1.into();
+        span
+    };
+    client.push((1..=10_001).map(span).collect()).await;
+    node.expect_rows("SELECT Count(row) FROM spans", json!([[10_001]])).await;
+    for path in ["tempo/api/traces", "api/traces"] {
+        let request = node.http.get(format!("{}/{path}/{TRACE_ID}", node.url));
+        let response = request.header("accept", "application/protobuf").send().await.unwrap();
+        let notes = format!("{:?}", Vec::from_iter(response.headers().get_all("metaflow-note")));
+        assert!(notes.contains("exceeds the limits"), "{path}: {response:?}");
+    }
 }

@@ -3,7 +3,7 @@
 //! A server span belongs to the request on the same connection during which it began. That connects tracers
 //! that cannot read each other's headers, and puts a root span below the proxy in front of it.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use metaflow_api::query::LinkReason;
 use metaflow_query::selection::{Operator, Predicate, Selection, field};
@@ -16,8 +16,8 @@ use super::{
     row::Row,
 };
 
-/// Maximum rows whose connection is looked up, which bounds the length of the statement.
-const CONNECTIONS_MAX: usize = 100;
+/// Maximum time conditions per statement, which bounds its length. With more rows, neighbors share one.
+const PERIODS_MAX: usize = 100;
 /// SkyWalking and JavaScript have timestamps in whole milliseconds.
 const MILLISECOND_US: u64 = 1_000;
 
@@ -52,40 +52,49 @@ fn rounding(span: &Row) -> u64 {
 /// headers already link them.
 pub(super) fn counterparts(rows: &[Row]) -> Vec<Selection> {
     let spans = rows.iter().filter(|row| row.is_server_span());
-    let parents: HashSet<&str> = spans.map(|row| row.parent_span_id.as_str()).collect();
+    let parents: HashSet<_> = spans.map(Row::parent_numbers).collect();
     let served = rows.iter().filter(|row| row.is_server_process());
-    let headers: HashSet<&str> = served.map(|row| row.span_id.as_str()).collect();
+    let headers: HashSet<_> = served.map(Row::span_numbers).collect();
     let is_open = |row: &&Row| {
-        let is_linked = |ids: &HashSet<&str>, id: &str| !id.is_empty() && ids.contains(id);
         row.client_port != 0
-            && (row.is_server_process() && !is_linked(&parents, &row.span_id)
-                || row.is_server_span() && !is_linked(&headers, &row.parent_span_id))
+            && (row.is_server_process() && (row.span_id.is_empty() || !parents.contains(&row.span_numbers()))
+                || row.is_server_span()
+                    && (row.parent_span_id.is_empty() || !headers.contains(&row.parent_numbers())))
     };
-    let open: Vec<&Row> = rows.iter().filter(is_open).take(CONNECTIONS_MAX).collect();
-    if open.is_empty() {
-        return vec![];
-    }
-    let overlaps = |row: &&Row| {
+    let mut open: Vec<&Row> = rows.iter().filter(is_open).collect();
+    open.sort_by_key(|row| row.start_time);
+    let selection = |open| keys::select(usize::MAX, on_connections(open), keys::Span::around(rows));
+    open.chunks(keys::VALUES_MAX).map(selection).collect()
+}
+
+/// Matches at least the server spans and served requests that overlap these rows on their connections.
+fn on_connections(open: &[&Row]) -> Predicate {
+    let overlaps = |rows: &[&Row]| {
         let margin = MILLISECOND_US + TOLERANCE_US;
+        let first = rows.iter().map(|row| row.start_time).min().unwrap_or(0);
+        let last = rows.iter().map(|row| row.end_time).max().unwrap_or(0);
         Predicate::All(vec![
-            field("client_port").equals(u32::from(row.client_port)),
-            field("start_time").compare(Operator::LessEqual, row.end_time + margin),
-            field("end_time").compare(Operator::GreaterEqual, row.start_time.saturating_sub(margin)),
+            field("client_port")
+                .is_in(BTreeSet::from_iter(rows.iter().map(|row| u32::from(row.client_port)))),
+            field("start_time").compare(Operator::LessEqual, last + margin),
+            field("end_time").compare(Operator::GreaterEqual, first.saturating_sub(margin)),
         ])
     };
+    let periods = open.chunks(open.len().div_ceil(PERIODS_MAX)).map(overlaps).collect();
     let points = [ObservationPoint::ServerProcess, ObservationPoint::ServerApp].map(|it| it as u8);
-    let mut all =
-        vec![field("observation_point").is_in(points), Predicate::Any(open.iter().map(overlaps).collect())];
+    let mut all = vec![field("observation_point").is_in(points), Predicate::Any(periods)];
     // This is the primary key, but a span that matched no process does not tell the service of its request.
     let unmatched = Kind::AppService as u8;
     if open.iter().all(|row| row.auto_service_type_1 != unmatched) {
+        let types = BTreeSet::from_iter(open.iter().map(|row| row.auto_service_type_1));
+        let ids = BTreeSet::from_iter(open.iter().map(|row| row.auto_service_id_1));
         let services = Predicate::All(vec![
-            field("auto_service_type_1").is_in(open.iter().map(|row| row.auto_service_type_1)),
-            field("auto_service_id_1").is_in(open.iter().map(|row| row.auto_service_id_1)),
+            field("auto_service_type_1").is_in(types),
+            field("auto_service_id_1").is_in(ids),
         ]);
         all.push(Predicate::Any(vec![services, field("auto_service_type_1").equals(unmatched)]));
     }
-    vec![keys::select(usize::MAX, Predicate::All(all), keys::Span::around(rows))]
+    Predicate::All(all)
 }
 
 /// The rows after the first `known` ones that are the only span or request for one of those.

@@ -4,7 +4,7 @@
 //! are only linked for a reason that is sufficient on its own, and each span records that reason. Anything
 //! else becomes a separate root: a missing link is better than a false one.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use metaflow_api::query::LinkReason;
 
@@ -74,14 +74,20 @@ fn requests(rows: &[Row]) -> Vec<Request> {
         }
     }
     let mut by_half: HashMap<(u32, bool), Vec<usize>> = HashMap::new();
-    for ((request, response), mut members) in whole {
-        members.sort_unstable_by_key(|at| rows[*at].start_time);
-        for half in [(request, false), (response, true)] {
-            by_half.entry(half).or_default().push(requests.len());
+    for ((request, response), members) in whole {
+        for members in streams(rows, members) {
+            for half in [(request, false), (response, true)] {
+                by_half.entry(half).or_default().push(requests.len());
+            }
+            requests.push(Request { rows: members });
         }
-        requests.push(Request { rows: members });
     }
-    by_half.values().for_each(|alike| merge_client_and_server(rows, &mut requests, alike));
+    for alike in by_half.values().filter(|alike| alike.len() > 1) {
+        let id = |request: usize| requests[request].rows.first().map_or(0, |at| rows[*at].request_id);
+        for stream in group_by(alike, id).into_values() {
+            merge_client_and_server(rows, &mut requests, &stream);
+        }
+    }
     // A row with only one sequence number joins the request with that number on the same connection.
     for at in partial {
         let row = &rows[at];
@@ -89,7 +95,10 @@ fn requests(rows: &[Row]) -> Vec<Request> {
         let known = by_half.entry(half).or_default();
         let is_same = |request: &usize| {
             let first = requests[*request].rows.first();
-            first.is_some_and(|first| same_connection(&rows[*first], row))
+            first.map(|first| &rows[*first]).is_some_and(|first| {
+                let ids = [first.request_id, row.request_id];
+                same_connection(first, row) && (ids[0] == ids[1] || ids.contains(&0))
+            })
         };
         match known.iter().find(|request| is_same(request)) {
             Some(request) => requests[*request].rows.push(at),
@@ -105,6 +114,23 @@ fn requests(rows: &[Row]) -> Vec<Request> {
     }
     requests.sort_by_key(|request| request.rows.iter().copied().min());
     requests
+}
+
+/// Splits rows with the same sequence numbers by request ID, since one TLS record may have several streams.
+/// Only one side may know the ID, as with a plugin, so rows without it join the only stream that there is.
+fn streams(rows: &[Row], members: Vec<usize>) -> Vec<Vec<usize>> {
+    let streams = group_by(&members, |at| rows[at].request_id);
+    if streams.keys().filter(|id| **id != 0).count() > 1 {
+        streams.into_values().collect()
+    } else {
+        vec![members]
+    }
+}
+
+fn group_by(indexes: &[usize], key: impl Fn(usize) -> u64) -> BTreeMap<u64, Vec<usize>> {
+    let mut groups: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
+    indexes.iter().for_each(|at| groups.entry(key(*at)).or_default().push(*at));
+    groups
 }
 
 /// Merges requests that share only one sequence number. With TLS, a connection's first request may be read
@@ -126,7 +152,7 @@ fn merge_client_and_server(rows: &[Row], requests: &mut [Request], alike: &[usiz
     let (outgoing, served) = (&rows[requests[client].first()], &rows[requests[server].first()]);
     let is_then = outgoing.agent_id != served.agent_id
         || outgoing.start_time <= served.end_time && served.start_time <= outgoing.end_time;
-    if is_then && outgoing.request_id == served.request_id && same_connection(outgoing, served) {
+    if is_then && same_connection(outgoing, served) {
         let views = std::mem::take(&mut requests[server].rows);
         requests[client].rows.extend(views);
     }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use metaflow_otlp::ids::spellings;
 use metaflow_query::selection::{Literal, Predicate, Selection, TimeRange, field};
 
 use super::row::{LOOKUP_COLUMNS, Row, columns};
 
 /// Maximum values per statement. Even with twenty-digit numbers, this stays far below the statement length
 /// limit.
-const VALUES_MAX: usize = 1_500;
+pub(super) const VALUES_MAX: usize = 1_500;
 /// Maximum rows per statement.
 pub(super) const ROWS_MAX: usize = 10_000;
 /// Longer IDs are not searched for.
@@ -19,7 +20,7 @@ const BEFORE_SECONDS: u64 = 5;
 const AFTER_SECONDS: u64 = 60;
 
 /// An inclusive range of request end times, in whole seconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Span {
     pub from: u64,
     pub to: u64,
@@ -31,6 +32,15 @@ impl Span {
         let first = rows.iter().map(|row| row.start_time).min().unwrap_or(0) / 1_000_000;
         let last = rows.iter().map(|row| row.end_time).max().unwrap_or(0) / 1_000_000;
         Self { from: first.saturating_sub(BEFORE_SECONDS), to: last.saturating_add(AFTER_SECONDS) }
+    }
+
+    /// Whether a row may be a long ancestor of the rows that this window is [around](Self::around), and uses
+    /// up more than half of a margin. Other rows do not count, or a reused ID would keep moving the window.
+    pub(super) fn cuts(self, row: &Row) -> bool {
+        let (start, end) = (row.start_time / 1_000_000, row.end_time / 1_000_000);
+        let slack = BEFORE_SECONDS / 2;
+        let may_be_ancestor = end > start + slack && start <= self.from + BEFORE_SECONDS + slack;
+        may_be_ancestor && (start < self.from + slack || end + AFTER_SECONDS / 2 > self.to)
     }
 }
 
@@ -46,12 +56,12 @@ pub(super) struct Keys {
 
 impl Keys {
     pub(super) fn of_trace(id: &str) -> Self {
-        Self { traces: BTreeSet::from([id.to_owned()]), ..Self::default() }
+        Self { traces: spellings(id), ..Self::default() }
     }
 
     pub(super) fn add(&mut self, row: &Row) {
-        if !row.trace_id.is_empty() {
-            self.traces.insert(row.trace_id.clone());
+        if !row.trace_id.is_empty() && !self.traces.contains(&row.trace_id) {
+            self.traces.extend(spellings(&row.trace_id));
         }
         self.syscalls.extend(row.syscalls());
         self.requests.extend(Some(row.req_tcp_seq).filter(|seq| *seq != 0));
@@ -208,11 +218,23 @@ mod tests {
         for selection in selections {
             let statement = selection.compile(&crate::querier::request_at(1_700_000_000)).unwrap();
             let sql = statement.sql;
-            assert_eq!(statement.columns.len(), LOOKUP_COLUMNS + usize::from(sql.contains("trace_id = '")));
+            assert_eq!(statement.columns.len(), LOOKUP_COLUMNS + usize::from(sql.contains("trace_id IN")));
             assert!(sql.contains("toDateTime(1700000000"), "{sql}");
             all.push_str(&sql);
         }
         assert!(all.contains("18446744073709551615") && !all.contains('\\'));
+    }
+
+    #[test]
+    fn only_a_long_ancestor_widens_the_window() {
+        let row =
+            |start, end| Row { start_time: start * 1_000_000, end_time: end * 1_000_000, ..Row::default() };
+        let window = Span::around(&[row(100, 101)]);
+        for (start, end, expected) in
+            [(70, 102, true), (100, 150, true), (99, 105, false), (95, 96, false), (140, 160, false)]
+        {
+            assert_eq!(window.cuts(&row(start, end)), expected, "{start} to {end}");
+        }
     }
 
     #[test]

@@ -20,9 +20,9 @@ pub(super) struct Links<'a> {
     served: HashMap<(u32, u64), Vec<usize>>,
     /// Union-find forest of the syscall correlation IDs that belong together on an agent.
     joined: HashMap<(u32, u64), u64>,
-    by_span: HashMap<(&'a str, &'a str), Vec<usize>>,
+    by_span: HashMap<(u128, u64), Vec<usize>>,
     by_x_request: HashMap<&'a str, Vec<usize>>,
-    by_trace: HashMap<&'a str, Vec<usize>>,
+    by_trace: HashMap<u128, Vec<usize>>,
     /// The requests that a server process was observed handling, by client port.
     by_client_port: HashMap<u16, Vec<usize>>,
 }
@@ -112,13 +112,13 @@ impl<'a> Links<'a> {
                 }
             }
             if !row.span_id.is_empty() {
-                push(self.by_span.entry((&row.trace_id, &row.span_id)).or_default(), at);
+                push(self.by_span.entry(row.span_numbers()).or_default(), at);
             }
             for id in row.x_request_ids() {
                 push(self.by_x_request.entry(id).or_default(), at);
             }
             if !row.trace_id.is_empty() {
-                push(self.by_trace.entry(&row.trace_id).or_default(), at);
+                push(self.by_trace.entry(row.trace_number()).or_default(), at);
             }
         }
     }
@@ -147,8 +147,9 @@ impl<'a> Links<'a> {
         let is_served = |at: &usize| application::describes(span, &self.rows[self.requests[*at].last()]);
         let mut served = served.filter(is_served);
         let Some(request) = served.next().filter(|_| served.next().is_none()) else { return named };
-        let has_header =
-            self.row_with(request, |row| &row.span_id).is_some_and(|it| it.span_id == span.parent_span_id);
+        let has_header = self
+            .row_with(request, |row| &row.span_id)
+            .is_some_and(|it| it.span_numbers() == span.parent_numbers());
         match named {
             Some(_) if has_header => Some((request, LinkReason::ParentSpanId)),
             Some(_) => named,
@@ -159,7 +160,7 @@ impl<'a> Links<'a> {
     /// The request whose headers a proxy without instrumentation copied into this one.
     fn forwarded_from(&self, child: usize) -> Option<(usize, LinkReason)> {
         let row = self.row_with(child, |row| &row.span_id)?;
-        let same_ids = self.by_span.get(&(row.trace_id.as_str(), row.span_id.as_str()))?;
+        let same_ids = self.by_span.get(&row.span_numbers())?;
         let by_syscall = self.by_syscall(child, self.first(child)).filter(|(at, _)| same_ids.contains(at));
         by_syscall.or_else(|| {
             let observed = same_ids.iter().copied().filter(|at| !self.first(*at).is_app_span());
@@ -174,13 +175,13 @@ impl<'a> Links<'a> {
         if row.is_app_span() {
             return None;
         }
-        let candidates = self.by_span.get(&(row.trace_id.as_str(), row.span_id.as_str()))?;
+        let candidates = self.by_span.get(&row.span_numbers())?;
         candidates.iter().find(|at| **at != child && of_app(at)).map(|at| (*at, LinkReason::SpanId))
     }
 
     fn by_parent_span(&self, child: usize) -> Option<(usize, LinkReason)> {
         let row = self.row_with(child, |row| &row.parent_span_id)?;
-        let candidates = self.by_span.get(&(row.trace_id.as_str(), row.parent_span_id.as_str()))?;
+        let candidates = self.by_span.get(&row.parent_numbers())?;
         // A network observation of the parent span is closer to an application span than the sender's own
         // span is.
         let (apps, seen): (Vec<usize>, Vec<usize>) = (candidates.iter().copied())
@@ -222,7 +223,7 @@ impl<'a> Links<'a> {
 
     /// Whether both have a trace ID and the IDs differ.
     fn trace_ids_differ(&self, parent: usize, child: usize) -> bool {
-        let of = |request| self.row_with(request, |row| &row.trace_id).map(|row| &row.trace_id);
+        let of = |request| self.row_with(request, |row| &row.trace_id).map(Row::trace_number);
         matches!((of(parent), of(child)), (Some(one), Some(other)) if one != other)
     }
 
@@ -236,7 +237,7 @@ impl<'a> Links<'a> {
 
     fn by_trace(&self, child: usize) -> Option<(usize, LinkReason)> {
         let row = self.row_with(child, |row| &row.trace_id)?;
-        let candidates = self.by_trace.get(row.trace_id.as_str())?;
+        let candidates = self.by_trace.get(&row.trace_number())?;
         self.unambiguous_parent(candidates, child, LinkReason::TraceId)
     }
 

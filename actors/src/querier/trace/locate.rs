@@ -12,13 +12,12 @@ impl<S: QueryBackend> Querier<S> {
     /// The trace with this ID, which is empty if there is none. An open range covers the whole retention.
     pub async fn trace_by_id(&self, text: &str, range: TimeRange, now: u32) -> Result<Trace, Error> {
         let Some(id) = ids::parse(text) else { return Ok(Trace::default()) };
-        let spellings = [format!("{id:032x}"), format!("{id:016x}"), format!("{id:x}"), text.to_owned()];
         let (spellings, range) = match self.marked_row(id, now).await? {
             Some((row_id, trace_id, time)) if trace_id.is_empty() => {
                 return self.trace(&Seed::parse(&row_id)?, TimeSpan { from: time, to: time + 1 }, now).await;
             }
             Some((_, trace_id, _)) => (BTreeSet::from([trace_id]), TimeRange::default()),
-            None => (spellings.into(), range),
+            None => (ids::spellings(text), range),
         };
         let rows = self.locate(field("trace_id").is_in(spellings), range, now).await?;
         let times = || rows.iter().map(|(.., time)| *time);

@@ -1,7 +1,12 @@
 //! The request log row used for trace assembly. One list defines both the selected columns and the struct.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::{
+    cmp::Reverse,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    sync::Arc,
+};
 
+use metaflow_otlp::ids;
 use metaflow_query::selection::{Expr, Predicate, field};
 use metaflow_schema::enums::{ObservationPoint, SignalSource, SyscallTraceSource};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -208,6 +213,8 @@ pub(super) struct LookupKey {
     agent_id: u32,
     observation_point: u8,
     seqs: (u32, u32),
+    /// A hash of the IDs that lead to other rows. Streams in one TLS record may differ only in those.
+    links: u64,
 }
 
 impl std::fmt::Display for RowId {
@@ -235,12 +242,41 @@ impl Row {
     }
 
     pub(super) fn lookup_key(&self) -> LookupKey {
+        let seqs = (self.req_tcp_seq, self.resp_tcp_seq);
+        let syscalls = [self.syscall_trace_id_request, self.syscall_trace_id_response];
+        let links = (&self.trace_id, &self.x_request_id_0, &self.x_request_id_1, syscalls);
         LookupKey {
             times: (self.start_time, self.end_time),
             agent_id: self.agent_id,
             observation_point: self.observation_point,
-            seqs: (self.req_tcp_seq, self.resp_tcp_seq),
+            seqs,
+            // A span has no sequence numbers, and must have the key of the row that was derived from it.
+            links: if seqs == (0, 0) {
+                0
+            } else {
+                BuildHasherDefault::<DefaultHasher>::new().hash_one(links)
+            },
         }
+    }
+
+    /// Tells apart the rows with one [`LookupKey`].
+    pub(super) fn discriminator(&self) -> u64 {
+        if self.is_app_span() { self.flow_id } else { self.request_id }
+    }
+
+    /// IDs are compared as numbers, because headers and spans differ in their leading zeros.
+    pub(super) fn trace_number(&self) -> u128 {
+        ids::trace(&self.trace_id)
+    }
+
+    /// The numbers of its trace and span.
+    pub(super) fn span_numbers(&self) -> (u128, u64) {
+        (self.trace_number(), ids::span(&self.span_id))
+    }
+
+    /// The numbers of its trace and parent span.
+    pub(super) fn parent_numbers(&self) -> (u128, u64) {
+        (self.trace_number(), ids::span(&self.parent_span_id))
     }
 
     /// Tells apart application spans with the same times; 0 for other rows.

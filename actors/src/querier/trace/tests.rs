@@ -113,6 +113,35 @@ fn tls_sides_sharing_one_sequence_number_are_one_request() {
 }
 
 #[test]
+fn streams_in_one_tls_record_are_separate_requests() {
+    let of = |name: &str, at, request_id, seq| Row { request_id, ..row(name, at, 1, (1, 9), seq) };
+    let [client, server] = [At::ClientProcess, At::ServerProcess];
+    for server_seq in [(7, 9), (6, 9), (7, 0)] {
+        check(
+            &[
+                of("a", client, 1, (7, 9)),
+                of("b", client, 3, (7, 9)),
+                of("a", server, 1, server_seq),
+                of("b", server, 3, server_seq),
+            ],
+            &["a c-p", "  a s-p tcp_seq", "b c-p", "  b s-p tcp_seq"],
+        );
+    }
+    // The client wrote two records, which the server read together.
+    check(
+        &[
+            of("a", client, 1, (7, 9)),
+            of("b", client, 3, (8, 11)),
+            of("a", server, 1, (7, 9)),
+            of("b", server, 3, (7, 11)),
+        ],
+        &["a c-p", "  a s-p tcp_seq", "b c-p", "  b s-p tcp_seq"],
+    );
+    // Only one side may know the ID, as with a plugin.
+    check(&[of("a", client, 1, (7, 9)), of("a", server, 0, (7, 9))], &["a c-p", "  a s-p tcp_seq"]);
+}
+
+#[test]
 fn system_calls_link_what_a_process_sends_to_what_it_serves() {
     let served = |name: &str, time, ids: (u64, u64), seq| {
         syscalls(row(name, At::ServerProcess, 2, time, (seq, seq)), ids.0, ids.1)

@@ -68,14 +68,16 @@ impl<'a> Rows<'a> {
 
     fn selection(&self, view: View) -> Selection {
         let (identity, name) = match view {
-            View::Spans => (["span_key", "start_time"], &["span_name"][..]),
-            View::Clients | View::Servers => (["req_tcp_seq", "resp_tcp_seq"], &NAME_PARTS[..]),
+            View::Spans => (&["span_key", "start_time"][..], &["span_name"][..]),
+            View::Clients | View::Servers => {
+                (&["req_tcp_seq", "resp_tcp_seq", "request_id"][..], &NAME_PARTS[..])
+            }
         };
         let shown = [&self.service].into_iter().chain(&self.query.fields).filter(|it| it.name != "name");
         (view.searched().select([view.row_id()]))
             .select(["trace_id", "span_id", "parent_span_id"].map(field))
             .select([ExprKind::Nanos.into(), fields::duration_ns(view)])
-            .select(name.iter().copied().chain(identity).map(field))
+            .select(name.iter().chain(identity).copied().map(field))
             .select(shown.flat_map(|field| field.columns(view)))
             .order_by_descending(field("end_time"))
     }
@@ -92,7 +94,8 @@ impl<'a> Rows<'a> {
                 observed::name(&text(next()?), &text(next()?), &text(next()?), &text(next()?))
             }
         };
-        let identity = (next()?.as_u64()?, next()?.as_u64()?);
+        let mut number = || next()?.as_u64();
+        let identity = (number()?, number()?, if view == View::Spans { 0 } else { number()? });
         let mut cells = cells.map(text);
         let mut value = |field: &Field| match field.name.as_str() {
             "name" => Some(Value::Text(name.clone())),

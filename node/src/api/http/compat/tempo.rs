@@ -16,7 +16,10 @@ use metaflow_otlp::{
     messages::{self, ResourceSpans},
 };
 use metaflow_query::language::{Error, Parameters};
-use metaflow_traceql::api::{Request, time_range};
+use metaflow_traceql::{
+    Assembled,
+    api::{Request, time_range},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -76,8 +79,8 @@ async fn by_id(
         Ok(found) => found,
         Err(response) => return response,
     };
-    if let Some((traces, _)) = found.as_ref().filter(|_| !is_v2) {
-        return api::mark_partial(encode(headers, traces), caveats.partial, caveats.store_lag);
+    if let Some((traces, is_truncated)) = found.as_ref().filter(|_| !is_v2) {
+        return respond_v1(headers, traces, *is_truncated, caveats);
     }
     let partial = caveats.partial.clone();
     let missing = caveats.into_partial().map(|partial| partial.message);
@@ -98,12 +101,18 @@ fn find(backend: &Blocking, id: &str, parameters: &Parameters) -> Result<Option<
 }
 
 impl metaflow_traceql::Backend for Blocking {
-    fn assemble(&self, row_id: &str) -> Result<Vec<(String, Option<usize>)>, Error> {
-        // A row ID has its own time.
-        let span = TimeSpan { from: 0, to: 0 };
-        let spans =
-            self.call(async |it| it.trace(&Seed::parse(row_id)?, span, clock::seconds()).await)?.spans;
-        Ok(spans.iter().map(|span| (span.row.id().to_string(), span.parent.map(|(at, _)| at))).collect())
+    fn assemble(&self, seed: metaflow_traceql::Seed<'_>) -> Result<Assembled, Error> {
+        let metaflow_traceql::Seed { row_id, trace_id, seconds: [from, to] } = seed;
+        let trace = self.call(async |querier| {
+            // A trace ID also covers the rows that nothing links, such as the two sides of a queue.
+            let seed = match Seed::parse(trace_id) {
+                Ok(Seed::TraceId(id)) if id == trace_id => Seed::TraceId(id),
+                _ => Seed::parse(row_id)?,
+            };
+            querier.trace(&seed, TimeSpan { from, to }, clock::seconds()).await
+        })?;
+        let rows = trace.spans.iter().map(|span| (span.row.id().to_string(), span.parent.map(|(at, _)| at)));
+        Ok(Assembled { rows: rows.collect(), is_truncated: trace.truncated })
     }
 }
 
@@ -131,7 +140,13 @@ async fn by_trace_id(
         return api::failure(StatusCode::NOT_FOUND, OptStatus::NotFound, &text);
     }
     let traces = Traces::new(otlp::trace_id(&seed), &trace);
-    api::mark_partial(encode(&headers, &traces), caveats.partial, caveats.store_lag)
+    respond_v1(&headers, &traces, trace.truncated, caveats)
+}
+
+/// Version 1 of the API has no place in its body to say that spans are missing.
+fn respond_v1(headers: &HeaderMap, traces: &Traces, is_truncated: bool, caveats: Caveats) -> Response {
+    let notes = caveats.store_lag.into_iter().chain(is_truncated.then(|| TRUNCATED.to_owned()));
+    api::mark_partial(encode(headers, traces), caveats.partial, notes)
 }
 
 /// Responds with protobuf or JSON.
