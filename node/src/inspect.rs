@@ -141,6 +141,8 @@ pub(crate) enum Topic {
         limit: Option<usize>,
         after: Option<String>,
     },
+    /// Makes the receivers forget what they have stored in the tables with these numbers.
+    ForgetDeleted(Vec<u32>),
     Logs {
         limit: Option<usize>,
     },
@@ -213,6 +215,13 @@ impl Inspector {
             Topic::Events { kind, limit, after } => {
                 to_json(log::events(events, config.node_id, *kind, *limit, after.as_deref())?)
             }
+            Topic::ForgetDeleted(tables) => {
+                // A node that is starting has stored nothing yet.
+                if let Ok(Components { intake, .. }) = running {
+                    tables.iter().for_each(|table| intake.forget_deleted(*table));
+                }
+                Ok(Value::Null)
+            }
             Topic::Logs { limit } => to_json(log::lines(*limit)),
             Topic::Metrics => to_json(metrics.encode().map_err(|error| error.to_string())?),
             Topic::Queries => to_json(queries::list(config.node_id, running?)),
@@ -224,8 +233,8 @@ impl Inspector {
     }
 
     /// Why the node is not ready. Empty if it is.
-    pub(crate) async fn problems(&self) -> Vec<String> {
-        status::problems(&self.lifecycle, &self.cluster.view(), self.components.get()).await
+    pub(crate) fn problems(&self) -> Vec<String> {
+        status::problems(&self.lifecycle, &self.cluster.view(), self.components.get())
     }
 
     pub(crate) async fn status(&self) -> Status {
@@ -291,6 +300,15 @@ pub(crate) async fn query_cluster<T: DeserializeOwned>(
     node: Option<&str>,
 ) -> InspectResult<PerNode<T>> {
     Ok(per_node(gather(inspector, topic, node).await?))
+}
+
+/// Makes all nodes store the deleted rows of these tables if they are sent again, instead of taking them for
+/// retries. Returns the nodes that did not confirm that.
+pub(crate) async fn forget_deleted(
+    inspector: &Inspector,
+    tables: Vec<u32>,
+) -> InspectResult<Vec<Unresponsive>> {
+    Ok(unresponsive_nodes(&gather::<()>(inspector, &Topic::ForgetDeleted(tables), None).await?))
 }
 
 /// Queries all nodes, or the one with this name or ID. The result is sorted by node ID.

@@ -19,7 +19,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -93,12 +93,13 @@ impl Reach {
     }
 
     /// The number of partitions, and the maximum number of records on one node. The cluster-wide limit allows
-    /// a setting for each of 100,000 agents and as many again, besides the audit log and the history.
+    /// a setting for each of 100,000 agents and as many again, besides the history and a reserve for
+    /// tokens and logouts.
     const fn limits(self) -> (u16, usize) {
         match self {
             Self::Partition => (PARTITIONS, 10_000_000),
             Self::Region => (256, 1_000_000),
-            Self::Cluster => (64, 350_000),
+            Self::Cluster => (64, 400_000),
         }
     }
 }
@@ -160,6 +161,8 @@ struct Inner {
     writing: Mutex<()>,
     /// The number of records in each partition, and the XOR of their hashes.
     digests: Mutex<BTreeMap<(Reach, PartitionId), (u32, u64)>>,
+    /// How many of the records are entries or tombstones of the audit log.
+    audit_records: AtomicUsize,
     /// The resource topics that the controller has yet to load.
     changed: Mutex<BTreeSet<Vec<u8>>>,
     cluster: OnceLock<Arc<dyn Cluster>>,
@@ -179,6 +182,7 @@ impl Records {
             counter: AtomicU64::new(0),
             writing: Mutex::default(),
             digests: Mutex::default(),
+            audit_records: AtomicUsize::new(0),
             changed: Mutex::default(),
             cluster: OnceLock::new(),
             cache: Mutex::default(),
@@ -232,9 +236,13 @@ impl Records {
                 dropped += 1;
             }
         }
-        let full = Reach::ALL.map(|reach| (self.len(reach) >= reach.limits().1).then_some(reach));
+        let full = Reach::ALL.map(|reach| (self.limited_len(reach) >= reach.limits().1).then_some(reach));
         self.edit(topics, |record, members| {
-            if members.is_empty() && full.contains(&locate(&record.topic).map(|(reach, _)| reach)) {
+            let is_limited = Topic::of(&record.topic) != Some(Topic::Audit);
+            if is_limited
+                && members.is_empty()
+                && full.contains(&locate(&record.topic).map(|(reach, _)| reach))
+            {
                 dropped += 1;
             } else if members.get(&record.member).is_none_or(|known| version(&record) > version(&known.0)) {
                 let is_address = Topic::of(&record.topic) == Some(Topic::Address);
@@ -315,6 +323,16 @@ impl Records {
         digests.iter().filter(|((of, _), _)| *of == reach).map(|(_, (records, _))| *records as usize).sum()
     }
 
+    /// The number of records that count toward the limit. The audit log has its own, so that it can neither
+    /// fill a node nor go silent on a full one.
+    fn limited_len(&self, reach: Reach) -> usize {
+        self.len(reach).saturating_sub(if reach == Reach::Cluster { self.audit_len() } else { 0 })
+    }
+
+    fn audit_len(&self) -> usize {
+        self.inner.audit_records.load(Ordering::Relaxed)
+    }
+
     /// Calls `change` for each record with its topic's unexpired members, and stores all results atomically.
     fn edit(
         &self,
@@ -374,6 +392,10 @@ impl Records {
         let Some(partition) = locate(&stored.0.topic) else { return };
         self.inner.counter.fetch_max(stored.0.counter, Ordering::AcqRel);
         self.inner.history.update(&stored.0, sign > 0);
+        if Topic::of(&stored.0.topic) == Some(Topic::Audit) {
+            let add = |count: usize| Some(count.saturating_add_signed(sign as isize));
+            self.inner.audit_records.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok();
+        }
         let mut digests = lock(&self.inner.digests);
         let (records, hash) = digests.entry(partition).or_default();
         (*records, *hash) = (records.saturating_add_signed(sign), *hash ^ stored.hash());

@@ -67,8 +67,13 @@ async fn kill_repeatedly(server: &mut StoreServer, proxy: &Proxy, node: &Node) -
         let (status, response) = node.query_raw("flow_log", "SELECT Count(row) FROM l7_flow_log").await?;
         let reason = response["DESCRIPTION"].as_str().unwrap_or_default();
         ensure!(status == 503 && reason.contains("ClickHouse is unreachable"), "{status} {response}");
-        let (status, text) = node.health().await?;
-        ensure!(status == 503 && text.contains("ClickHouse is not responding"), "{status} {text}");
+        // The node asks the store once a second, and not for each check.
+        wait_for("the node to notice", Duration::from_secs(5), async || {
+            let (status, text) = node.health().await?;
+            ensure!(status == 503 && text.contains("ClickHouse is not responding"), "{status} {text}");
+            Ok(())
+        })
+        .await?;
         // Queries that do not need ClickHouse still succeed.
         ensure!(node.query_raw("flow_log", "SHOW TABLES").await?.0 == 200, "SHOW TABLES");
         server.start().await?;

@@ -129,7 +129,7 @@ async fn not_found() -> Response {
 }
 
 async fn ready(State(inspector): State<Arc<Inspector>>) -> Response {
-    let problems = inspector.problems().await;
+    let problems = inspector.problems();
     if problems.is_empty() {
         return "ready\n".into_response();
     }

@@ -17,11 +17,7 @@ use crate::cluster::{clocks, stores};
 use crate::lifecycle::Lifecycle;
 
 /// Why the node is not ready. Empty if it is.
-pub(super) async fn problems(
-    lifecycle: &Lifecycle,
-    view: &View,
-    running: Option<&Components>,
-) -> Vec<String> {
+pub(super) fn problems(lifecycle: &Lifecycle, view: &View, running: Option<&Components>) -> Vec<String> {
     let mut problems = Vec::new();
     if view.member(view.own).is_some_and(|own| own.metadata.clock_wrong) {
         problems.push(clocks::WRONG_CLOCK.to_owned());
@@ -29,7 +25,8 @@ pub(super) async fn problems(
     match running {
         None => problems.push(format!("still starting: {}", lifecycle.stage())),
         Some(Components { store, pipeline, .. }) => {
-            if !store.ping().await {
+            // Health checks need no token, so they must not cost a statement.
+            if store.down_for().is_some() {
                 problems.push("ClickHouse is not responding".to_owned());
             }
             if pipeline.ingester.wal().is_failing() {
@@ -58,7 +55,7 @@ pub(super) async fn status(
     lag_max: Duration,
     running: Option<&Components>,
 ) -> Status {
-    let mut problems = problems(lifecycle, view, running).await;
+    let mut problems = problems(lifecycle, view, running);
     let counts = match running {
         Some(running) => counts(running).await,
         None => Counts::default(),

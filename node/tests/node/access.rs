@@ -227,6 +227,7 @@ async fn users_log_in_through_nginx_and_cannot_bypass_it() {
         (as_ada(change()).header("origin", "https://evil.example"), 403),
         (as_ada(node.http.post(url("/v1/tags"))).body(service.to_string()), 415),
         (as_ada(node.http.post(url("/v1/logs"))).json(&json!({})), 401),
+        (as_ada(node.http.post(url("/v1/logs"))).json(&json!({})).header("metaflow-node", "1"), 401),
         (as_ada(change()).header("origin", url("")), 200),
     ] {
         let description = format!("{request:?}");

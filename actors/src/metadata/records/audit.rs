@@ -10,6 +10,9 @@ use super::{Error, Reach, Record, Records, Topic};
 pub const ENTRIES_MAX: usize = 20_000;
 /// A node that was down for longer brings deleted entries back, and they are deleted again.
 const TOMBSTONE_SECONDS: u32 = 86_400;
+/// With this many tombstones, new ones expire sooner, so that a flood of changes leaves a bounded number.
+const TOMBSTONES_MAX: usize = 80_000;
+const FLOOD_TOMBSTONE_SECONDS: u32 = 600;
 
 impl Records {
     /// Adds an entry, and blocks until it is durable.
@@ -40,14 +43,16 @@ impl Records {
     }
 
     fn trim_audit(&self, entries_max: usize) -> Result<(), Error> {
-        if self.len(Reach::Cluster) < entries_max {
+        if self.audit_len() < entries_max {
             return Ok(());
         }
         let mut topics = BTreeSet::new();
         self.scan_audit(|topic, _| topics.extend([topic]))?;
         let Some(excess) = topics.len().checked_sub(entries_max) else { return Ok(()) };
         let counter = self.next_counter();
-        let tombstone = |topic| Record { ttl: TOMBSTONE_SECONDS, ..self.record(topic, counter, None) };
+        let is_flooded = self.audit_len() >= entries_max + TOMBSTONES_MAX;
+        let ttl = if is_flooded { FLOOD_TOMBSTONE_SECONDS } else { TOMBSTONE_SECONDS };
+        let tombstone = |topic| Record { ttl, ..self.record(topic, counter, None) };
         self.publish(topics.into_iter().take(excess + entries_max / 10).map(tombstone).collect())
     }
 

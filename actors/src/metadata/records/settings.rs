@@ -13,6 +13,9 @@ use tokio::sync::watch;
 use super::{Reach, Record, Records, Topic, is_valid, lock};
 use crate::local_state;
 
+/// The records that only tokens and logouts may use, so that a full node can still revoke access.
+const ACCESS_RESERVE: usize = 50_000;
+
 /// All settings' bodies, by key.
 pub type SettingsMap = BTreeMap<String, String>;
 
@@ -25,7 +28,10 @@ pub enum Error {
     Disk(#[from] local_state::Error),
     #[error("{0:?} exceeds the size limit for a replicated setting")]
     TooLarge(String),
-    #[error("the limit of {} replicated settings has been reached", Reach::Cluster.limits().1)]
+    #[error(
+        "the limit of {} replicated settings has been reached",
+        Reach::Cluster.limits().1 - ACCESS_RESERVE
+    )]
     Full,
 }
 
@@ -104,9 +110,25 @@ impl Records {
         &self,
         plan: impl FnOnce(&SettingsMap) -> Result<Vec<Write>, E>,
     ) -> Result<Vec<Record>, E> {
+        self.update_up_to(Reach::Cluster.limits().1 - ACCESS_RESERVE, plan)
+    }
+
+    /// Like [`Self::update_settings`], for tokens and logouts.
+    pub fn update_access_settings<E: From<Error>>(
+        &self,
+        plan: impl FnOnce(&SettingsMap) -> Result<Vec<Write>, E>,
+    ) -> Result<Vec<Record>, E> {
+        self.update_up_to(Reach::Cluster.limits().1, plan)
+    }
+
+    fn update_up_to<E: From<Error>>(
+        &self,
+        records_max: usize,
+        plan: impl FnOnce(&SettingsMap) -> Result<Vec<Write>, E>,
+    ) -> Result<Vec<Record>, E> {
         let _updating = lock(&self.inner.settings.updating);
         let writes = plan(&self.inner.settings.current.borrow())?;
-        let (counter, is_full) = (self.next_counter(), self.len(Reach::Cluster) >= Reach::Cluster.limits().1);
+        let (counter, is_full) = (self.next_counter(), self.limited_len(Reach::Cluster) >= records_max);
         let mut records = Vec::new();
         for (key, body) in writes {
             let record =

@@ -277,3 +277,25 @@ fn retiring_a_setting_loses_to_a_write_that_is_still_on_its_way() {
     other.merge(late).unwrap();
     assert!([author, other].iter().all(|node| node.settings().borrow()["key"] == "new"));
 }
+
+#[test]
+fn settings_cannot_crowd_out_the_audit_log_or_a_logout() {
+    let records = open(1, &Memory::default());
+    let pretend = |count: usize| {
+        // No topic is in this partition.
+        let unused = (Reach::Cluster, PartitionId::all().last().unwrap());
+        lock(&records.inner.digests).insert(unused, (count as u32, 0));
+    };
+    let write = |key: &str| Ok::<_, SettingsError>(vec![(key.to_owned(), Some(String::new()))]);
+    pretend(350_000);
+    assert!(matches!(records.update_settings(|_| write("rules")), Err(SettingsError::Full)));
+    records.update_access_settings(|_| write("logout/ada")).unwrap();
+    assert!(records.settings().borrow().contains_key("logout/ada"));
+    // The audit log does not use up the reserve.
+    pretend(Reach::Cluster.limits().1 - 2);
+    records.append_audit(vec![6]).unwrap();
+    records.update_access_settings(|_| write("logout/bob")).unwrap();
+    assert!(matches!(records.update_access_settings(|_| write("logout/eve")), Err(SettingsError::Full)));
+    records.append_audit(vec![7]).unwrap();
+    assert_eq!(records.read_audit(1).unwrap(), [[7]]);
+}

@@ -105,16 +105,15 @@ impl Authorizer {
         let headers = request.headers();
         let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
         let query = request.uri().query().unwrap_or_default();
-        let of_sender = receivers::protocol(request.method(), request.uri().path())
-            .and_then(|protocol| credentials::bearer(protocol, headers, query));
+        let protocol = receivers::protocol(request.method(), request.uri().path());
+        let of_sender = protocol.and_then(|protocol| credentials::bearer(protocol, headers, query));
         let authorization = of_sender.as_deref().or(authorization);
         let refusal = match tokens.authorize(authorization, scope) {
             Ok(grant) => return Ok(Identity::of_token(grant)),
             Err(refusal) => refusal,
         };
         // A proxy may pass on the identity provider's token. Senders of telemetry always need one of ours.
-        let is_person =
-            matches!(refusal, AuthError::NoToken | AuthError::UnknownToken) && !Scope::Ingest.includes(scope);
+        let is_person = matches!(refusal, AuthError::NoToken | AuthError::UnknownToken) && protocol.is_none();
         let person = is_person.then(|| self.identify_person(request, tokens, scope)).flatten();
         person.unwrap_or(Err(Denied::Token(refusal, scope)))
     }
@@ -187,8 +186,15 @@ const READ_ONLY_POSTS: [&str; 6] = [
     crate::api::http::mcp::PATH,
 ];
 
-/// Endpoints that only administrators may read.
-const ADMIN_READS: [&str; 4] = ["/v1/backup", v1::TOKENS.path, v1::AUDIT.path, v1::RUNNING_QUERIES.path];
+/// Endpoints that only administrators may read. The last two run statements outside the limits on queries.
+const ADMIN_READS: [&str; 6] = [
+    "/v1/backup",
+    v1::TOKENS.path,
+    v1::AUDIT.path,
+    v1::RUNNING_QUERIES.path,
+    v1::DICTIONARY_VERIFY.path,
+    v1::BATCH_TRACE.path,
+];
 
 /// Paths that need another scope than the general rules give them.
 const EXCEPTIONS: [(Method, &str, Option<Scope>); 17] = [
@@ -399,6 +405,8 @@ mod tests {
             (Method::POST, "/v1/objectives", Some(Scope::Edit)),
             (Method::POST, "/v1/objectives/preview", Some(Scope::Read)),
             (Method::GET, "/v1/queries", Some(Scope::Admin)),
+            (Method::GET, "/v1/dictionary/verify", Some(Scope::Admin)),
+            (Method::GET, "/v1/ingest/trace", Some(Scope::Admin)),
             (Method::POST, "/v1/session/revoke", Some(Scope::Admin)),
             (Method::POST, "/mcp", Some(Scope::Read)),
             (Method::GET, "/v1/tokens", Some(Scope::Admin)),

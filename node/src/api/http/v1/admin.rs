@@ -96,7 +96,7 @@ pub(crate) async fn change(
     plan: impl FnOnce(&SettingsMap) -> Result<Vec<Write>, TokenError> + Send + 'static,
 ) -> Result<Vec<MissingNode>, Response> {
     let records = fleet.dictionary.records().clone();
-    let written = spawn_blocking(move || records.update_settings(plan)).await;
+    let written = spawn_blocking(move || records.update_access_settings(plan)).await;
     let written =
         written.map_err(|error| server_error(&error.to_string()))?.map_err(|error| match error {
             TokenError::Invalid(text) => invalid(&text),
