@@ -223,6 +223,10 @@ impl Providers {
         }
         let mut list = self.lists.remove(&(source.clone(), agent_id)).unwrap_or_default();
         if begins {
+            // Another agent may have had the provider meanwhile, and changed or ended what this one reported.
+            if !list.is_complete {
+                list = Listing::default();
+            }
             (list.seen, list.is_complete, list.since) = (Some(HashSet::new()), false, now);
         }
         let mut updates = ResourceUpdates::default();
@@ -244,7 +248,7 @@ impl Providers {
             resource.hash(&mut hasher);
             let hash = hasher.finish();
             if list.reported.get(&key) != Some(&hash) {
-                resource.discovery.since = known.since(&key).unwrap_or(now);
+                resource.discovery.since = start_time(resource.discovery.since, known.since(&key), now);
                 list.reported.insert(key.clone(), hash);
                 if self.belongs_to_other_provider(&key, &source, known) {
                     list.shadowed.insert(key, resource);
@@ -308,7 +312,7 @@ impl Listing {
 
 /// Converts a resource to its stored form; `None` if a provider may not report it.
 pub(super) fn parse_resource(resource: wire::Resource, source: &str) -> Option<Resource> {
-    let wire::Resource { key, name, detail, parents, attributes, places: addresses } = resource;
+    let wire::Resource { key, name, detail, parents, attributes, places: addresses, since } = resource;
     let (kind, key) = parse_key(key?)?;
     let parents: BTreeMap<Kind, String> = parents.into_iter().filter_map(parse_key).collect();
     let mut addresses: Vec<AddressMatcher> =
@@ -321,7 +325,7 @@ pub(super) fn parse_resource(resource: wire::Resource, source: &str) -> Option<R
         Some(cluster) => format!("{cluster}/{detail}"),
         None => key.clone(),
     };
-    let discovery = DiscoveryInfo { source: source.to_owned(), parents, addresses, since: 0, until: 0 };
+    let discovery = DiscoveryInfo { source: source.to_owned(), parents, addresses, since, until: 0 };
     Some(Resource {
         kind,
         key,
@@ -331,6 +335,12 @@ pub(super) fn parse_resource(resource: wire::Resource, source: &str) -> Option<R
         attributes: attributes.into_iter().collect(),
         discovery,
     })
+}
+
+/// When a resource started: at the time that its provider reports, whose clock may be ahead, or else at its
+/// first report.
+fn start_time(reported: u32, known: Option<u32>, now: u32) -> u32 {
+    if reported == 0 { known.unwrap_or(now) } else { reported.min(now) }
 }
 
 /// Gives a discovered service its qualifiers. `environment` is that of the agent that reported it.

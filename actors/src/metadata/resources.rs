@@ -59,7 +59,7 @@ pub struct DiscoveryInfo {
     pub parents: BTreeMap<Kind, String>,
     /// The addresses at which it is reached.
     pub addresses: Vec<AddressMatcher>,
-    /// Unix time at which it was first reported.
+    /// Unix time at which it started, if its provider knows that, or else at which it was first reported.
     pub since: u32,
     /// Unix time at which it ended; 0 while it is live.
     pub until: u32,

@@ -18,6 +18,7 @@ mod sockets;
 
 pub use collect::Collector;
 pub(crate) use collect::OWN_PROGRAMS;
+pub(crate) use containers::boot_id;
 pub use ended::RecentlyEnded;
 pub use guests::{Guest, GuestScanner};
 pub use host::{Host, Socket};

@@ -166,7 +166,7 @@ impl Cloud {
             name: if name.is_empty() { id } else { name },
             parents: parents.map(|(kind, key)| ResourceKey { kind: kind as u32, key }).collect(),
             attributes: attributes.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
-            places: Vec::new(),
+            ..Resource::default()
         })
     }
 }

@@ -97,7 +97,7 @@ fn split_host_name(place: &str) -> Option<(&str, &str)> {
 }
 
 impl From<Resource> for JsonResource {
-    fn from(Resource { key, name, detail, parents, attributes, places }: Resource) -> Self {
+    fn from(Resource { key, name, detail, parents, attributes, places, since: _ }: Resource) -> Self {
         let key = key.unwrap_or_default();
         Self {
             kind: kind_name(&key).to_owned(),
@@ -124,6 +124,7 @@ impl TryFrom<JsonResource> for Resource {
         };
         anyhow::ensure!(!key.is_empty(), "a {kind} has no key");
         Ok(Self {
+            since: 0,
             // Fall back to the key if there is no name.
             name: if name.is_empty() { key.clone() } else { name },
             key: Some(resource_key(&kind, key)?),

@@ -26,6 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const PAGE_SIZE: usize = 500;
 /// Maximum number of services read per namespace.
 const SERVICES_MAX: usize = 100_000;
+/// Nodes ignore providers with longer names.
+const NAME_BYTES_MAX: usize = 256;
 /// Prefix of Dubbo service names, each of which is an interface: `providers:shop.Orders:1.0:`.
 const DUBBO_PROVIDER_PREFIX: &str = "providers:";
 
@@ -85,7 +87,8 @@ pub(super) async fn find(
 ) -> anyhow::Result<Arc<dyn DiscoveryProvider>> {
     let servers = Servers::new(&Registry::new(setting), &config.tls)?;
     // Nacos has no cluster ID.
-    let nacos = Nacos { servers, name: format!("nacos/{setting}"), login: config.nacos_login_file.clone() };
+    let name = crate::registry_snapshot::fit(format!("nacos/{setting}"), NAME_BYTES_MAX);
+    let nacos = Nacos { servers, name, login: config.nacos_login_file.clone() };
     let session = Session::begin(&nacos).await?;
     session.namespaces().await?;
     Ok(Arc::new(nacos))

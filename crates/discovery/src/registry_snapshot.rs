@@ -18,6 +18,8 @@ const INSTANCES_MAX: usize = 100_000;
 /// Nodes accept at most this many addresses per resource. Further instances go into another resource with the
 /// same name.
 const ADDRESSES_MAX: usize = 250;
+/// Nodes ignore resources with longer keys.
+const KEY_BYTES_MAX: usize = 200;
 /// Memory for all attributes of a registry, and for those of one service, which its resources repeat.
 const ATTRIBUTE_BYTES_MAX: usize = 32 << 20;
 const SERVICE_ATTRIBUTE_BYTES_MAX: usize = 128 << 10;
@@ -147,13 +149,26 @@ impl RegistrySnapshot {
             let places: Vec<Place> = instances.into_iter().map(place).collect();
             for (part, places) in places.chunks(ADDRESSES_MAX).enumerate() {
                 let part = if part == 0 { String::new() } else { format!("#{part}") };
-                let key = ResourceKey { kind: Kind::Service as u32, key: format!("{source}/{name}{part}") };
+                let key = fit(format!("{source}/{name}{part}"), KEY_BYTES_MAX);
+                let key = ResourceKey { kind: Kind::Service as u32, key };
                 let (name, places, attributes) = (name.clone(), places.to_vec(), attributes.clone());
                 resources.push(Resource { key: Some(key), name, places, attributes, ..Default::default() });
             }
         }
         resources
     }
+}
+
+/// Replaces the end of an identifier that is too long with a hash of all of it.
+pub(super) fn fit(mut text: String, bytes_max: usize) -> String {
+    if text.len() > bytes_max {
+        // FNV-1a, because agents of all releases must agree on the result.
+        let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        let suffix = format!("~{:016x}", text.bytes().fold(0xcbf2_9ce4_8422_2325, mix));
+        text.truncate(text.floor_char_boundary(bytes_max.saturating_sub(suffix.len())));
+        text.push_str(&suffix);
+    }
+    text
 }
 
 fn place(address: SocketAddr) -> Place {
@@ -183,6 +198,17 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
+
+    #[test]
+    fn keys_fit_the_limit_and_stay_distinct() {
+        let mut registered = RegistrySnapshot::default();
+        ["a", "orders-eu", "orders-us"].into_iter().for_each(|name| registered.add(name, "10.0.0.7", 80));
+        let source = "n".repeat(195);
+        let keys =
+            BTreeSet::from_iter(registered.resources(&source).into_iter().map(|it| it.key.unwrap().key));
+        assert!(keys.len() == 3 && keys.iter().all(|key| key.len() <= KEY_BYTES_MAX), "{keys:?}");
+        assert!(keys.contains(&format!("{source}/a")));
+    }
 
     #[test]
     fn a_service_with_endless_tags_leaves_room_for_those_of_others() {

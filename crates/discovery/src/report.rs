@@ -150,10 +150,10 @@ impl Report {
     }
 
     fn hash(&self, resource: &Resource) -> u64 {
-        let Resource { key, name, detail, parents, attributes, places } = resource;
+        let Resource { key, name, detail, parents, attributes, places, since } = resource;
         // Attributes are unordered.
         let attributes = attributes.iter().map(|pair| self.hasher.hash_one(pair));
         let attributes = attributes.fold(0, u64::wrapping_add);
-        self.hasher.hash_one((key, name, detail, parents, attributes, places))
+        self.hasher.hash_one((key, name, detail, parents, attributes, places, since))
     }
 }

@@ -103,6 +103,7 @@ fn resource(kind: Kind, key: &str, name: &str, ip: [u8; 4], port: u32) -> Resour
     Resource {
         key: Some(ResourceKey { kind: kind as u32, key: key.to_owned() }),
         name: name.to_owned(),
+        since: 0,
         detail: "shop".to_owned(),
         parents: vec![ResourceKey { kind: Kind::PodCluster as u32, key: "c1".to_owned() }],
         attributes: [("label.app".to_owned(), name.to_owned())].into(),

@@ -48,6 +48,7 @@ fn pod(uid: &str, ip: [u8; 4]) -> wire::Resource {
         parents: vec![key(Kind::PodGroup, "web"), key(Kind::PodCluster, "c1")],
         attributes: [("label.app".to_owned(), "web".to_owned())].into(),
         places: vec![wire::Place { ip: ip.to_vec(), ..Default::default() }],
+        since: 0,
     }
 }
 
@@ -96,6 +97,42 @@ async fn pods_are_stored_once_and_end_when_missing_from_full_listing() {
     assert_eq!(store.take(&controller), (vec!["p3".into()], vec!["p2".into()]));
     controller.refresh(true).await.unwrap();
     assert_eq!(store.take(&controller), (vec![], vec![]), "nothing is missing");
+    controller.mailbox().close().await;
+}
+
+#[tokio::test]
+async fn a_pod_has_its_address_from_its_start_whenever_it_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let (controller, _) = node(dir.path(), 1).await;
+    let (agent_id, mut store) = (connect(&controller, "m1", &[SOURCE]).await, FakeStore::default());
+    // The time is 1,000. A pending pod has no start yet, and a kubelet's clock may be ahead.
+    for (since, expected) in [(0, 1_000), (400, 400), (5_000, 1_000)] {
+        let pods = vec![wire::Resource { since, ..pod("p1", [10, 42, 0, 1]) }];
+        controller.report_resources(agent_id, full_listing(pods)).await.unwrap();
+        controller.refresh(true).await.unwrap();
+        store.take(&controller);
+        assert_eq!(store.rows[&(Kind::Pod, "p1".to_owned())].1.discovery.since, expected);
+    }
+    controller.mailbox().close().await;
+}
+
+#[tokio::test]
+async fn an_agent_that_takes_a_provider_back_restores_what_another_has_ended() {
+    let dir = tempfile::tempdir().unwrap();
+    let (controller, _) = node(dir.path(), 1).await;
+    let mut store = FakeStore::default();
+    let (lower, higher) =
+        (connect(&controller, "m1", &[]).await, connect(&controller, "m2", &[SOURCE]).await);
+    let mut report = async |agent_id, pods| {
+        controller.report_resources(agent_id, full_listing(pods)).await.unwrap();
+        controller.refresh(true).await.unwrap();
+        store.take(&controller)
+    };
+    report(higher, vec![pod("p1", [10, 42, 0, 1])]).await;
+    connect(&controller, "m1", &[SOURCE]).await;
+    assert_eq!(report(lower, vec![]).await, (vec![], vec!["p1".into()]));
+    connect(&controller, "m1", &[]).await;
+    assert_eq!(report(higher, vec![pod("p1", [10, 42, 0, 1])]).await, (vec!["p1".into()], vec![]));
     controller.mailbox().close().await;
 }
 
@@ -248,6 +285,16 @@ async fn provider_is_assigned_to_lowest_connected_agent() {
     controller.disconnected(first, 1);
     until("the second agent runs the provider", async || assigned(second) == [SOURCE]).await;
     assert_eq!(assigned(first), Vec::<String>::new());
+    controller.mailbox().close().await;
+}
+
+#[tokio::test]
+async fn an_agent_is_assigned_up_to_64_providers() {
+    let dir = tempfile::tempdir().unwrap();
+    let (controller, _) = node(dir.path(), 1).await;
+    let sources: Vec<_> = (0..65).map(|number| format!("file/{number}")).collect();
+    let agent_id = connect(&controller, "m1", &sources.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    assert_eq!(controller.assignments().borrow()[&agent_id].len(), 64);
     controller.mailbox().close().await;
 }
 

@@ -157,7 +157,7 @@ fn option_value(helper: u32, option: &str) -> Option<String> {
 }
 
 /// Identifies this boot of the host. Needed because container names are only unique per host.
-fn boot_id() -> &'static str {
+pub(crate) fn boot_id() -> &'static str {
     static KNOWN: OnceLock<String> = OnceLock::new();
     let read = || fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     KNOWN.get_or_init(read).trim_end()

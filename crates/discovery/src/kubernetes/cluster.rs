@@ -34,6 +34,8 @@ pub(super) struct Cluster {
     names: BTreeMap<(ObjectKind, String, String), String>,
     /// The workload of each pod, keyed by pod UID. It is kept even if the owner is deleted before the pod.
     workloads: HashMap<String, Workload>,
+    /// The pods that were reported without a workload, because their owner had not arrived in time.
+    orphans: HashSet<String>,
     /// Objects that changed since the last report, and how many times each has been deferred.
     changed: BTreeMap<(ObjectKind, String), u8>,
     gone: Vec<ResourceKey>,
@@ -60,6 +62,7 @@ impl Cluster {
             objects: HashMap::new(),
             names: BTreeMap::new(),
             workloads: HashMap::new(),
+            orphans: HashSet::new(),
             changed: BTreeMap::new(),
             gone: Vec::new(),
             terminated: HashMap::new(),
@@ -83,6 +86,9 @@ impl Cluster {
             self.mark_dependents(&object);
             self.names.insert(name_of(&object), object.uid.clone());
         }
+        if matches!(object.object_kind, ObjectKind::ReplicaSet | ObjectKind::Job) {
+            self.changed.extend(self.orphans.drain().map(|uid| ((ObjectKind::Pod, uid), OWNER_WAITS_MAX)));
+        }
         if self.is_complete {
             self.changed.insert((object.object_kind, object.uid.clone()), 0);
         }
@@ -93,6 +99,7 @@ impl Cluster {
         let Some(object) = self.objects.remove(uid) else { return };
         self.changed.remove(&(object.object_kind, object.uid.clone()));
         self.terminated.remove(uid);
+        self.orphans.remove(uid);
         self.gone.push(key(kind(object.object_kind), uid));
         if let Some(workload) = self.workloads.remove(uid)
             && workload.synthetic_name.is_some()
@@ -165,7 +172,9 @@ impl Cluster {
                 Some(workload) => {
                     self.workloads.insert(uid.to_owned(), workload);
                 }
-                None if is_late => {}
+                None if is_late => {
+                    self.orphans.insert(uid.to_owned());
+                }
                 None => return None,
             }
         }
@@ -191,6 +200,9 @@ impl Cluster {
         resource.parents = parents;
         resource.attributes = object.attributes.clone().into_iter().collect();
         resource.places = self.places(object);
+        if let Details::Pod { started, .. } = object.details {
+            resource.since = started;
+        }
         resources.push(resource);
         Some(resources)
     }
@@ -203,23 +215,21 @@ impl Cluster {
             Some(Workload { key: format!("{namespace}/{name}"), synthetic_name: Some(name.to_owned()) })
         };
         let Some(owner) = &pod.owner else { return alone(&pod.name) };
-        if owner.kind == "Node" {
+        if owner.object_kind == Some(ObjectKind::Node) {
             // A static pod, named after its manifest and its node.
             return alone(pod.name.strip_suffix(&format!("-{}", owner.name)).unwrap_or(&pod.name));
         }
         let top = match self.objects.get(&owner.uid) {
             Some(between) if is_intermediate_owner(between) => between.owner.as_ref()?,
-            Some(_) => return Some(known(&owner.uid)),
-            None => owner,
+            _ => owner,
         };
-        match object_kind(&top.kind) {
-            Some(object_kind)
-                if object_kind < ObjectKind::ReplicaSet || self.objects.contains_key(&top.uid) =>
-            {
-                Some(known(&top.uid))
-            }
-            Some(_) => None,
-            None => Some(Workload { key: top.uid.clone(), synthetic_name: Some(top.name.clone()) }),
+        match top.object_kind {
+            // Spark's executors, for example, get the workload that their driver has as a standalone pod.
+            Some(ObjectKind::Pod) => alone(&top.name),
+            // It may have an owner itself.
+            Some(ObjectKind::ReplicaSet | ObjectKind::Job) if !self.objects.contains_key(&top.uid) => None,
+            Some(object_kind) if kind(object_kind) == Kind::PodGroup => Some(known(&top.uid)),
+            _ => Some(Workload { key: top.uid.clone(), synthetic_name: Some(top.name.clone()) }),
         }
     }
 
@@ -367,11 +377,6 @@ fn routes_to(ingress: &Object, service: &Object) -> bool {
 /// Whether an object is only an intermediate owner between pods and the workload that a user created.
 fn is_intermediate_owner(object: &Object) -> bool {
     matches!(object.object_kind, ObjectKind::ReplicaSet | ObjectKind::Job) && object.owner.is_some()
-}
-
-/// Parses a `kind` string from the API.
-fn object_kind(kind: &str) -> Option<ObjectKind> {
-    ObjectKind::ALL.into_iter().find(|object_kind| format!("{object_kind:?}") == kind)
 }
 
 fn kind(object_kind: ObjectKind) -> Kind {

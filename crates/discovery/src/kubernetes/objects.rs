@@ -7,6 +7,7 @@ use k8s_openapi::api::{
     apps::v1 as apps, batch::v1 as batch, core::v1 as core, discovery::v1 as discovery,
     networking::v1 as networking,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::{
     Api, Client, Resource,
     api::ApiResource,
@@ -26,6 +27,8 @@ const LAST_APPLIED_SUFFIX: &str = "last-applied-configuration";
 /// A static pod's UID on its host differs from that of its mirror pod in the API. This annotation holds the
 /// host's UID, which is the one in cgroup paths.
 const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
+/// Prefix of the labels for a node's region and zone.
+const TOPOLOGY_PREFIX: &str = "topology.kubernetes.io/";
 /// Label that names the service of an endpoint slice.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// Excludes endpoints that Kubernetes derives from a service's selector. The agent derives those itself, and
@@ -66,6 +69,13 @@ impl ObjectKind {
         Self::Pod,
     ];
 
+    /// The kind of an owner, if it is watched. Operators reuse the built-in names in their own API groups.
+    fn of_owner(api_version: &str, kind: &str) -> Option<Self> {
+        let group = api_version.split_once('/').map_or("", |(group, _)| group);
+        let is_built_in = matches!(group, "" | "apps" | "batch" | "extensions");
+        Self::ALL.into_iter().find(|object_kind| is_built_in && format!("{object_kind:?}") == kind)
+    }
+
     /// Whether pods would be misnamed without objects of this kind.
     pub(super) fn is_required(self) -> bool {
         !matches!(self, Self::Node | Self::Ingress | Self::EndpointSlice)
@@ -90,7 +100,8 @@ pub(super) struct Object {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Owner {
-    pub(super) kind: String,
+    /// `None` for a custom resource, or another kind that is not watched.
+    pub(super) object_kind: Option<ObjectKind>,
     pub(super) uid: String,
     pub(super) name: String,
 }
@@ -107,6 +118,8 @@ pub(super) enum Details {
         node: String,
         addresses: Vec<IpAddr>,
         has_terminated: bool,
+        /// The Unix time at which the kubelet accepted it, which is before it gets an address; 0 until then.
+        started: u32,
     },
     /// A service selects pods by label. It is reachable at `port` on its addresses and at `node_port` on
     /// every node.
@@ -215,14 +228,21 @@ impl Object {
             uid: on_host.filter(|_| object_kind == ObjectKind::Pod).unwrap_or(&uid).clone(),
             name: head.name.unwrap_or_default(),
             namespace: head.namespace.unwrap_or_default(),
-            owner: owner.map(|owner| Owner { kind: owner.kind, uid: owner.uid, name: owner.name }),
+            owner: owner.map(|owner| Owner {
+                object_kind: ObjectKind::of_owner(&owner.api_version, &owner.kind),
+                uid: owner.uid,
+                name: owner.name,
+            }),
             attributes: BTreeMap::new(),
             details,
         };
         if object_kind == ObjectKind::Pod {
             object.attributes.insert("uid".to_owned(), uid);
         }
-        object.add("label", head.labels.into_iter().flatten());
+        // Node Feature Discovery alone adds more labels than the limit, and they sort before these.
+        let (topology, labels): (Vec<_>, Vec<_>) =
+            head.labels.into_iter().flatten().partition(|(name, _)| name.starts_with(TOPOLOGY_PREFIX));
+        object.add("label", topology.into_iter().chain(labels));
         let annotations = head.annotations.into_iter().flatten();
         object.add("annotation", annotations.filter(|(name, _)| !name.ends_with(LAST_APPLIED_SUFFIX)));
         object.add("env", environment.into_iter());
@@ -308,6 +328,8 @@ pub(super) struct PodStatus {
     phase: String,
     #[serde(default, rename = "podIPs")]
     addresses: Vec<Ip>,
+    #[serde(rename = "startTime")]
+    start_time: Option<Time>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -320,10 +342,12 @@ impl ExtractFields for Pod {
         let status = self.status.as_ref();
         let addresses =
             status.filter(|_| !self.spec.host_network).map_or(&[][..], |status| &status.addresses);
+        let start_time = status.and_then(|status| status.start_time.as_ref());
         Details::Pod {
             node: self.spec.node_name.clone(),
             addresses: addresses.iter().filter_map(|address| address.ip).collect(),
             has_terminated: status.is_some_and(|it| matches!(it.phase.as_str(), "Succeeded" | "Failed")),
+            started: start_time.and_then(|time| u32::try_from(time.0.as_second()).ok()).unwrap_or(0),
         }
     }
 

@@ -159,6 +159,50 @@ fn every_pod_has_a_workload() {
 }
 
 #[test]
+fn the_pods_of_operators_have_a_workload_with_a_name() {
+    for (api_version, kind, key) in [
+        ("v1", "Pod", "Namespace-shop/owner"),
+        ("apps.kruise.io/v1beta1", "StatefulSet", "u1"),
+        ("batch.volcano.sh/v1alpha1", "Job", "u1"),
+    ] {
+        let owner = json!({
+            "apiVersion": api_version, "kind": kind, "name": "owner", "uid": "u1", "controller": true,
+        });
+        let owned = pod("a", None, json!({ "/metadata/ownerReferences/": [owner] }));
+        let resources: Vec<_> = cluster([owned]).snapshot().collect();
+        assert!(summary(&resources, "Pod-a").contains(key), "{kind}: {resources:?}");
+        assert_eq!(summary(&resources, key), "owner in Namespace-shop c1", "{kind}");
+    }
+}
+
+#[test]
+fn a_pod_gets_its_workload_however_late_its_owner_arrives() {
+    let mut cluster = cluster([]);
+    cluster.snapshot().count();
+    cluster.put(pod("web-1-x", Some(("ReplicaSet", "web-1")), json!({})));
+    let resources: Vec<_> = (0..=OWNER_WAITS_MAX).flat_map(|_| cluster.changes().0).collect();
+    assert_eq!(summary(&resources, "Pod-web-1-x"), "web-1-x in Namespace-shop c1");
+    cluster.put(plain(ObjectKind::ReplicaSet, "web-1", Some(("Deployment", "web"))));
+    assert_eq!(summary(&cluster.changes().0, "Pod-web-1-x"), "web-1-x in Deployment-web Namespace-shop c1");
+}
+
+#[test]
+fn a_node_with_many_labels_keeps_its_zone() {
+    let mut labels = json!({ "topology.kubernetes.io/zone": "eu-1b" });
+    (0..100).for_each(|number| labels[format!("feature.node.kubernetes.io/{number}")] = "true".into());
+    let resources: Vec<_> = cluster([node(labels)]).snapshot().collect();
+    assert_eq!(summary(&resources, "Node-n1"), "n1 in c1 eu-1b");
+}
+
+#[test]
+fn a_pod_reports_when_it_started() {
+    let started = pod("a", None, json!({ "/status/": { "startTime": "2027-01-15T08:00:00Z" } }));
+    let since =
+        cluster([started]).snapshot().find(|it| it.key == Some(key(Kind::Pod, "Pod-a"))).map(|it| it.since);
+    assert_eq!(since, Some(1_800_000_000));
+}
+
+#[test]
 fn change_reports_all_dependents() {
     let mut cluster = cluster([service("web"), pod("web-0", Some(("StatefulSet", "web")), json!({}))]);
     assert_eq!(cluster.snapshot().count(), 4);
