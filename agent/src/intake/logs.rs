@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::sink::{Provenance, Sink};
 use crate::config::Config;
-use crate::host::inventory::{Identity, Snapshot};
+use crate::host::inventory::{Identity, Snapshot, boot_id};
 use crate::metrics::reason;
 use crate::{clock, watchdog};
 
@@ -46,6 +46,7 @@ struct Context {
     sink: Arc<Sink>,
     inventory: watch::Receiver<Arc<Snapshot>>,
     host_name: String,
+    boot_id: String,
     bytes_per_second_max: u64,
     stop: CancellationToken,
 }
@@ -67,8 +68,14 @@ pub(crate) fn collect(
 ) -> anyhow::Result<Vec<JoinHandle<()>>> {
     let (logs, mut threads) = (&config.logs, Vec::new());
     let (sink, host_name, stop) = (Arc::clone(sink), Identity::read().hostname, stop.clone());
-    let context =
-        Arc::new(Context { sink, inventory, host_name, bytes_per_second_max: logs.rate_max.0, stop });
+    let context = Arc::new(Context {
+        sink,
+        inventory,
+        host_name,
+        boot_id: boot_id().replace('-', ""),
+        bytes_per_second_max: logs.rate_max.0,
+        stop,
+    });
     let mut spawn = |name: &'static str, run: Box<dyn FnOnce(&Context) + Send>| {
         let context = Arc::clone(&context);
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
@@ -150,7 +157,8 @@ impl Context {
             started.is_some_and(|started| started <= time_ns / 1_000_000_000 + START_TOLERANCE_SECONDS)
         };
         let now_ns = clock::now().cast_signed() * 1_000;
-        watchdog::catch_panic(|| decode(Host { name: &self.host_name, now_ns, had_pid: &had_pid }))
+        let host = Host { name: &self.host_name, boot_id: &self.boot_id, now_ns, had_pid: &had_pid };
+        watchdog::catch_panic(|| decode(host))
     }
 }
 

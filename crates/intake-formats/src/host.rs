@@ -24,6 +24,8 @@ const NAME_BYTES_MAX: usize = 128;
 #[derive(Clone, Copy)]
 pub struct Host<'a> {
     pub name: &'a str,
+    /// The ID of the current boot as the journal writes it, without dashes. Empty if unknown.
+    pub boot_id: &'a str,
     /// The time since the Unix epoch, for records that have none.
     pub now_ns: i64,
     /// Whether the process that has a PID now also had it at a time.

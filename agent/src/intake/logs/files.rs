@@ -6,7 +6,7 @@
 mod source;
 mod tail;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::{
     collections::HashSet,
@@ -24,11 +24,13 @@ use serde::{Deserialize, Serialize};
 use super::{BATCH_BYTES, Context, POLL_INTERVAL, Saved, weight};
 use crate::config::{FileFormat, LogFiles, Logs, Patterns};
 use crate::observed::logs::{Candidate, find};
-use crate::watchdog;
+use crate::{clock, watchdog};
 use tail::{Position, Read, Tail};
 
 /// Maximum open files.
 const FILES_MAX: usize = 1_024;
+/// How long a position is kept without its file, whose file system may be mounted after the agent starts.
+const MISSING_TTL_SECONDS: u64 = 86_400;
 /// Maximum distinct problems that are reported.
 const PROBLEMS_MAX: usize = 64;
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,12 +42,22 @@ const CONTAINER_FILES: [(&str, FileFormat); 2] = [
     ("/var/lib/docker/containers/*/*-json.log", FileFormat::Docker),
 ];
 
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Positions {
     /// Files that appear under these patterns are new, and are read from their start.
     patterns: Vec<String>,
-    /// Each with the pattern that it matched.
+    /// Each with the pattern that it matched, which only earlier releases read.
     files: Vec<(String, Position)>,
+    #[serde(default)]
+    missing: Vec<MissingFile>,
+}
+
+/// A saved position whose file was not found at startup.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct MissingFile {
+    /// The Unix time at which it was first missed.
+    since: u64,
+    position: Position,
 }
 
 pub(super) struct Files {
@@ -53,6 +65,8 @@ pub(super) struct Files {
     rules: Vec<LogFiles>,
     read_existing: bool,
     tails: Vec<Tail>,
+    /// At most [`FILES_MAX`].
+    missing: Vec<MissingFile>,
     saved: Saved<Positions>,
     problems: HashSet<String>,
 }
@@ -67,8 +81,15 @@ impl Files {
                 record_start: Patterns::default(),
             });
         let rules = config.files.iter().cloned().chain(containers).collect();
-        let (tails, problems) = Default::default();
-        Self { rules, read_existing: config.read_existing, tails, saved: Saved::load(path), problems }
+        let (tails, missing, problems) = Default::default();
+        Self {
+            rules,
+            read_existing: config.read_existing,
+            tails,
+            missing,
+            saved: Saved::load(path),
+            problems,
+        }
     }
 
     pub(super) fn run(mut self, context: &Context) {
@@ -89,24 +110,30 @@ impl Files {
     }
 
     fn start(&mut self, context: &Context) {
-        for (pattern, position) in self.saved.value.files.clone() {
-            if let Some(rule) = self.rules.iter().position(|rule| rule.path == pattern) {
-                self.resume(rule, &position);
+        let (Positions { patterns, files, missing }, since) =
+            (self.saved.value.clone(), clock::now() / 1_000_000);
+        for file in files.into_iter().map(|(_, position)| MissingFile { since, position }).chain(missing) {
+            if let Some(rule) = self.rule_of(&file.position)
+                && !self.resume(rule, &file.position)
+                && self.missing.len() < FILES_MAX
+            {
+                self.missing.push(file);
             }
         }
-        let (known, read_existing) = (self.saved.value.patterns.clone(), self.read_existing);
-        self.scan(context, |rule| !read_existing && !known.contains(&rule.path));
+        let read_existing = self.read_existing;
+        self.scan(context, |path| !read_existing && !patterns.iter().any(|pattern| is_match(pattern, path)));
         self.save(true);
     }
 
-    /// Opens new files, at their end if `skips` holds for their rule.
-    fn scan(&mut self, context: &Context, skips: impl Fn(&LogFiles) -> bool) {
+    /// The rule that applies to a saved position now. The rules may have changed since it was saved.
+    fn rule_of(&self, position: &Position) -> Option<usize> {
+        self.rules.iter().position(|rule| is_match(&rule.path, Path::new(&position.path)))
+    }
+
+    /// Opens new files, at their end if `skips` holds for their path.
+    fn scan(&mut self, context: &Context, skips: impl Fn(&Path) -> bool) {
         let Self { rules, tails, problems, .. } = self;
-        let mut report = |problem: String| {
-            if problems.len() < PROBLEMS_MAX && problems.insert(problem.clone()) {
-                context.report(&problem);
-            }
-        };
+        let mut report = |problem: String| report_once(problems, context, problem);
         let (open, mut matched): (HashSet<_>, _) =
             (tails.iter().map(|tail| tail.id).collect(), HashSet::new());
         for (number, rule) in rules.iter().enumerate() {
@@ -117,7 +144,7 @@ impl Files {
                 if tails.len() >= FILES_MAX {
                     return report(format!("skipped files of {}: {FILES_MAX} files are open", rule.path));
                 }
-                match Tail::open(&file, number, skips(rule)) {
+                match Tail::open(&file, number, skips(&file.path)) {
                     Ok(tail) => tails.push(tail),
                     Err(error) => report(format!("skipped {}: {error}", file.path.display())),
                 }
@@ -129,10 +156,30 @@ impl Files {
             }
         }
         tails.iter_mut().for_each(|tail| tail.set_matched(matched.contains(&tail.id), Instant::now()));
+        self.resume_missing();
     }
 
-    /// Continues at `position` in the file that has its content now: the same one, or a rotated copy.
-    fn resume(&mut self, rule: usize, position: &Position) {
+    /// Retries the positions whose path has a file again, before that is read from its start. Each gets one
+    /// attempt, since a much later file could start with the same bytes.
+    fn resume_missing(&mut self) {
+        if self.missing.is_empty() {
+            return;
+        }
+        let now = clock::now() / 1_000_000;
+        self.missing.retain(|file| now.abs_diff(file.since) < MISSING_TTL_SECONDS);
+        let open: HashSet<&str> = self.tails.iter().map(|tail| tail.position.path.as_str()).collect();
+        let found: Vec<_> =
+            self.missing.extract_if(.., |it| open.contains(it.position.path.as_str())).collect();
+        for MissingFile { position, .. } in found {
+            if let Some(rule) = self.rule_of(&position) {
+                self.resume(rule, &position);
+            }
+        }
+    }
+
+    /// Continues at `position` in the file that has its content now: the same one, or a rotated copy. Returns
+    /// whether there is one.
+    fn resume(&mut self, rule: usize, position: &Position) -> bool {
         let path = Path::new(&position.path);
         let stem = Pattern::escape(&path.file_stem().unwrap_or_default().to_string_lossy());
         let mut best: Option<Tail> = None;
@@ -149,12 +196,12 @@ impl Files {
             // The next scan reports any error.
             find(&pattern, path.parent(), &mut consider).ok();
         }
-        if let Some(tail) = best {
-            self.tails.retain(|known| known.id != tail.id);
-            if self.tails.len() < FILES_MAX {
-                self.tails.insert(0, tail);
-            }
+        let Some(tail) = best else { return false };
+        self.tails.retain(|known| known.id != tail.id);
+        if self.tails.len() < FILES_MAX {
+            self.tails.insert(0, tail);
         }
+        true
     }
 
     /// Reads one window of each file, so that a busy one cannot starve the others. Returns whether more is
@@ -187,7 +234,14 @@ impl Files {
         context.throttle(read_bytes, started);
         self.tails.retain(|tail| !tail.is_finished(now));
         for (rule, position) in &truncated {
-            watchdog::idle(|| self.resume(*rule, position));
+            if !watchdog::idle(|| self.resume(*rule, position)) {
+                let problem = format!(
+                    "{} was truncated and no copy was found, so its last lines may be lost: if logrotate \
+                     compresses it, set delaycompress",
+                    position.path
+                );
+                report_once(&mut self.problems, context, problem);
+            }
         }
         has_more || !truncated.is_empty()
     }
@@ -216,21 +270,36 @@ impl Files {
             }
             Err(error) => {
                 let problem = format!("failed to read {}: {error}", tail.position.path);
-                if self.problems.len() < PROBLEMS_MAX && self.problems.insert(problem.clone()) {
-                    context.report(&problem);
-                }
+                report_once(&mut self.problems, context, problem);
                 None
             }
         }
     }
 
     fn save(&mut self, is_last: bool) {
-        let Self { rules, tails, saved, .. } = self;
+        let Self { rules, tails, missing, saved, .. } = self;
         saved.save(is_last, || Positions {
             patterns: rules.iter().map(|rule| rule.path.clone()).collect(),
             files: tails.iter().map(|tail| (rules[tail.rule].path.clone(), tail.position.clone())).collect(),
+            missing: missing.clone(),
         });
     }
+}
+
+fn report_once(problems: &mut HashSet<String>, context: &Context, problem: String) {
+    if problems.len() < PROBLEMS_MAX && !problems.contains(&problem) {
+        context.report(&problem);
+        problems.insert(problem);
+    }
+}
+
+/// Matches component by component, like [`find`].
+fn is_match(pattern: &str, path: &Path) -> bool {
+    let pattern = Path::new(pattern);
+    pattern.iter().count() == path.iter().count()
+        && pattern.iter().zip(path).all(|(part, name)| {
+            Pattern::new(&part.to_string_lossy()).is_ok_and(|part| part.matches(&name.to_string_lossy()))
+        })
 }
 
 fn is_compressed(path: &Path) -> bool {

@@ -3,7 +3,7 @@
 use std::{
     io::{self, Read as _},
     path::PathBuf,
-    process::{ChildStdout, Command, Stdio},
+    process::{ChildStdout, Command, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
@@ -30,6 +30,8 @@ struct Position {
 }
 
 pub(super) struct Journal {
+    /// The program and its first arguments.
+    command: &'static [&'static str],
     directory: Option<PathBuf>,
     position: Position,
     saved: Saved<Position>,
@@ -42,14 +44,18 @@ impl Journal {
         if position == Position::default() {
             position.since = if config.read_existing { 1 } else { clock::now() / 1_000_000 };
         }
-        Self { directory: config.journal_directory.clone(), position, saved }
+        Self { command: &["journalctl"], directory: config.journal_directory.clone(), position, saved }
     }
 
     pub(super) fn run(mut self, context: &Context) {
         while !context.stop.is_cancelled() {
             let started = Instant::now();
-            if let Err(error) = self.run_journalctl(context) {
-                context.report(&format!("failed to read the journal with journalctl: {error}"));
+            if let Err(error) = self.read(context) {
+                // systemd signals the child along with the agent.
+                context.pause(POLL_INTERVAL);
+                if !context.stop.is_cancelled() {
+                    context.report(&format!("failed to read the journal with journalctl: {error}"));
+                }
             }
             while started.elapsed() < RESTART_INTERVAL && !context.stop.is_cancelled() {
                 context.pause(POLL_INTERVAL);
@@ -58,29 +64,51 @@ impl Journal {
         self.saved.save(true, || self.position.clone());
     }
 
-    fn run_journalctl(&mut self, context: &Context) -> io::Result<()> {
-        let mut command = Command::new("journalctl");
-        command.args(["--follow", "--no-tail", "--all", "--quiet", "--output=json", "--output-fields"]);
-        command.arg(JOURNAL_FIELDS).arg(match &self.position {
+    /// Catches up before it follows, because `--follow` skips all boots but the last.
+    fn read(&mut self, context: &Context) -> io::Result<()> {
+        let Some(status) = self.run_journalctl(&[], context)? else { return Ok(()) };
+        match status.code() {
+            Some(0) => {}
+            // Retrying would let a corrupt file of an earlier boot block new entries forever.
+            Some(_) => {
+                context.report(&format!("journal entries may be missing: journalctl failed ({status})"))
+            }
+            None => return Err(io::Error::other(format!("it was killed ({status})"))),
+        }
+        match self.run_journalctl(&["--follow", "--no-tail"], context)? {
+            Some(_) => Err(io::Error::other("it has exited")),
+            None => Ok(()),
+        }
+    }
+
+    /// Stores the entries after the position until `journalctl` exits. Returns `None` if the agent stops.
+    fn run_journalctl(&mut self, options: &[&str], context: &Context) -> io::Result<Option<ExitStatus>> {
+        let mut command = Command::new(self.command[0]);
+        command.args(&self.command[1..]).args(options).args(["--all", "--quiet", "--output=json"]);
+        command.arg(match &self.position {
             Position { since, cursor } if cursor.is_empty() => format!("--since=@{since}"),
             Position { cursor, .. } => format!("--after-cursor={cursor}"),
         });
+        let mut fields = JOURNAL_FIELDS.to_owned();
+        // Only a directory can have entries of other hosts. All others are local, whatever name they have.
         if let Some(directory) = &self.directory {
-            command.arg("--directory").arg(directory);
+            command.args(["--merge", "--directory"]).arg(directory);
+            fields.push_str(",_HOSTNAME");
         }
+        command.arg("--output-fields").arg(fields);
         // Its messages go to the agent's log.
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-        let followed = self.follow(child.stdout.take().expect("it is piped"), context);
-        child.kill()?;
-        watchdog::idle(|| child.wait())?;
-        // systemd signals the child along with the agent.
-        followed.or_else(|error| {
-            context.pause(POLL_INTERVAL);
-            if context.stop.is_cancelled() { Ok(()) } else { Err(error) }
-        })
+        let stored = self.store_output(child.stdout.take().expect("it is piped"), context);
+        // Otherwise it has closed its output and is exiting, and a signal could replace its exit status.
+        if stored.is_err() || context.stop.is_cancelled() {
+            child.kill()?;
+        }
+        let status = watchdog::idle(|| child.wait())?;
+        stored.map(|()| (!context.stop.is_cancelled()).then_some(status))
     }
 
-    fn follow(&mut self, mut output: ChildStdout, context: &Context) -> io::Result<()> {
+    /// Returns when the output ends or the agent stops.
+    fn store_output(&mut self, mut output: ChildStdout, context: &Context) -> io::Result<()> {
         let (mut buffer, mut chunk) = (Vec::new(), vec![0; 64 << 10]);
         while !context.stop.is_cancelled() {
             watchdog::beat();
@@ -102,7 +130,7 @@ impl Journal {
                 buffer = b"?".to_vec();
             }
             if has_ended {
-                return Err(io::Error::other("it has exited"));
+                break;
             }
         }
         Ok(())
@@ -122,5 +150,28 @@ impl Journal {
         if let Some(cursor) = last.filter(|_| context.store("journal", &groups)) {
             self.position.cursor = cursor;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::files::tests::Fixture, *};
+
+    /// Has the entries 1 and 2 from the previous boot, and 3 from this one. Like systemd 252, it follows only
+    /// the last boot.
+    const JOURNALCTL: &str = r#"
+        first=1
+        for argument; do case $argument in --after-cursor=*) first=$((${argument#*=} + 1)) ;; esac; done
+        case " $* " in *" --follow "*) [ $first -ge 3 ] || first=3 ;; esac
+        for n in $(seq $first 3); do printf '{"__CURSOR":"%s","MESSAGE":"%s"}\n' $n $n; done"#;
+
+    #[test]
+    fn the_rest_of_the_previous_boot_is_read() {
+        let mut it = Fixture::new("*.log", "");
+        let mut journal = Journal::new(&Logs::default(), it.path("position"));
+        (journal.command, journal.position.cursor) =
+            (&["sh", "-c", JOURNALCTL, "journalctl"], "1".to_owned());
+        assert_eq!(journal.read(&it.context).unwrap_err().to_string(), "it has exited");
+        assert_eq!(it.new_bodies(), ["2", "3"]);
     }
 }

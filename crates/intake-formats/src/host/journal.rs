@@ -12,7 +12,7 @@ use crate::{Group, LogRecord};
 pub const JOURNAL_FIELDS: &str =
     "MESSAGE,PRIORITY,SYSLOG_IDENTIFIER,CONTAINER_ID_FULL,CONTAINER_NAME,_PID,_UID,_COMM,_SYSTEMD_UNIT";
 
-/// An entry and its cursor, or `None` if the line is not one.
+/// An entry and its cursor, or `None` if the line is not one. An entry without `_HOSTNAME` is of this host.
 pub fn journal(line: &[u8], host: Host<'_>) -> Option<(Group, String)> {
     let entry: Map<String, Value> = serde_json::from_slice(line).ok()?;
     let field = |key: &str| entry.get(key).map_or(Cow::Borrowed(""), text);
@@ -28,10 +28,14 @@ pub fn journal(line: &[u8], host: Host<'_>) -> Option<(Group, String)> {
         unit.strip_suffix(".service").and_then(|unit| unit.split('@').next()).filter(|it| *it != "user");
     let names = [&*container, service.unwrap_or(""), &*identifier, &*program];
     let service = names.into_iter().find(|name| !name.is_empty()).unwrap_or("");
-    let is_known = container_id.is_empty() && pid.parse().is_ok_and(|pid| (host.had_pid)(pid, time_ns));
+    let host_name = field("_HOSTNAME");
+    let is_local = is_local(&host_name, &field("_BOOT_ID"), host);
+    let is_known =
+        is_local && container_id.is_empty() && pid.parse().is_ok_and(|pid| (host.had_pid)(pid, time_ns));
     let resource =
         [("process.pid", if is_known { &*pid } else { "" }), ("container.id", name(&container_id))];
-    let mut group = super::group("journal", host.name, service, &[], &resource);
+    let host_name = if is_local { host.name } else { &*host_name };
+    let mut group = super::group("journal", host_name, service, &[], &resource);
     let attributes = [
         ("process.pid", name(&pid)),
         ("systemd.unit", name(&unit)),
@@ -47,6 +51,17 @@ pub fn journal(line: &[u8], host: Host<'_>) -> Option<(Group, String)> {
     };
     super::push(&mut group.logs, &template, field("MESSAGE").trim_end_matches('\n'));
     Some((group, cursor))
+}
+
+/// Whether an entry is of this host. The boot ID survives a rename and is the same inside a container. The
+/// machine ID would not do, because cloned hosts share it.
+fn is_local(host_name: &str, boot_id: &str, host: Host<'_>) -> bool {
+    let is_short_for = |short: &str, full: &str| full.split('.').next() == Some(short);
+    host_name.is_empty()
+        || host_name == host.name
+        || is_short_for(host_name, host.name)
+        || is_short_for(host.name, host_name)
+        || (!boot_id.is_empty() && boot_id == host.boot_id)
 }
 
 /// A field is a string, an array of bytes if it is not printable, or an array of those if it is repeated.

@@ -3,7 +3,8 @@
 use super::*;
 
 const NOW: i64 = 1_800_000_000_000_000_000;
-const HOST: Host<'static> = Host { name: "web-1.example", now_ns: NOW, had_pid: &|pid, _| pid == 77 };
+const HOST: Host<'static> =
+    Host { name: "web-1.example", boot_id: "b1", now_ns: NOW, had_pid: &|pid, _| pid == 77 };
 
 fn decode(format: LineFormat, is_multiline: bool, text: &str, end: End) -> (Vec<LogRecord>, usize) {
     let is_start: &dyn Fn(&[u8]) -> bool = &|line| !line.starts_with(b" ");
@@ -113,5 +114,15 @@ fn journal_entries_are_trusted_only_as_far_as_journald_vouches_for_them() {
     check(r#""_PID":"78","_COMM":"sh","CONTAINER_ID_FULL":"c","MESSAGE":["a","b"]"#, ["sh", "", "", "a\nb"]);
     let of_docker = r#""_PID":"77","_UID":"0","CONTAINER_ID_FULL":"c","CONTAINER_NAME":"db","MESSAGE":"m""#;
     check(of_docker, ["db", "", "c", "m"]);
+    let remote = br#"{"__CURSOR":"s=1","_HOSTNAME":"db-1","_PID":"77"}"#;
+    let resource = journal(remote, HOST).unwrap().0.resource;
+    assert_eq!([resource.get("host.name"), resource.get("process.pid")], [Some("db-1"), None]);
+    for (name, boot_id, is_local) in [("web-1", "b0", true), ("old", "b1", true), ("web-1.test", "b2", false)]
+    {
+        let line = format!(r#"{{"__CURSOR":"s=1","_HOSTNAME":"{name}","_BOOT_ID":"{boot_id}","_PID":"77"}}"#);
+        let resource = journal(line.as_bytes(), HOST).unwrap().0.resource;
+        let expected = if is_local { [Some(HOST.name), Some("77")] } else { [Some(name), None] };
+        assert_eq!([resource.get("host.name"), resource.get("process.pid")], expected);
+    }
     assert!(journal(b"-- No entries --", HOST).is_none());
 }

@@ -1,7 +1,7 @@
 //! One open log file, and how far it has been stored.
 
 use std::{
-    fs::File,
+    fs::{File, Metadata},
     io,
     os::unix::fs::{FileExt as _, MetadataExt as _},
     time::{Duration, Instant},
@@ -63,10 +63,11 @@ pub(super) enum Read {
 impl Tail {
     pub(super) fn open(found: &Candidate, rule: usize, is_at_end: bool) -> io::Result<Self> {
         let (file, id, now) = (found.open()?, found.id(), Instant::now());
-        let stamp = stamp(&file)?;
+        let metadata = file.metadata()?;
+        let stamp = stamp(&metadata);
         let offset = if is_at_end { stamp.0 } else { 0 };
         let head = crc32fast::hash(&read_at(&file, 0, offset.min(HEAD_BYTES))?);
-        let (path, owner) = (found.path.to_string_lossy().into_owned(), file.metadata()?.uid());
+        let (path, owner) = (found.path.to_string_lossy().into_owned(), metadata.uid());
         let position = Position { path, inode: id.1, owner, offset, head };
         let (source, exhausted) = (None, None);
         Ok(Self {
@@ -85,10 +86,15 @@ impl Tail {
 
     /// Opens a file at `position`, if it has the content that was read up to there.
     pub(super) fn resume(found: &Candidate, rule: usize, position: &Position) -> Option<Self> {
-        let mut tail =
-            Self::open(found, rule, false).ok().filter(|it| it.position.owner == position.owner)?;
-        let is_same = tail.position.inode == position.inode;
-        tail.position = Position { inode: tail.position.inode, ..position.clone() };
+        let mut tail = Self::open(found, rule, false).ok()?;
+        let Position { inode, owner, .. } = tail.position;
+        let is_same = inode == position.inode;
+        // Inodes are reused, so a new owner is accepted only under the name that the rule matches anyway.
+        let is_in_place = is_same && tail.position.path == position.path;
+        if owner != position.owner && !is_in_place {
+            return None;
+        }
+        tail.position = Position { inode, owner, ..position.clone() };
         ((is_same || position.offset > 0) && tail.is_intact(&tail.head().ok()?)).then_some(tail)
     }
 
@@ -99,7 +105,10 @@ impl Tail {
 
     /// Returns `None` if nothing is new.
     pub(super) fn read(&mut self, lines: &Lines<'_>, now: Instant) -> io::Result<Option<Read>> {
-        let stamp = stamp(&self.file)?;
+        let metadata = self.file.metadata()?;
+        // Only root can change the owner, and a rotated copy will have the new one.
+        self.position.owner = metadata.uid();
+        let stamp = stamp(&metadata);
         if stamp != self.stamp {
             (self.stamp, self.changed_at, self.exhausted) = (stamp, now, None);
         }
@@ -164,8 +173,8 @@ impl Tail {
     }
 }
 
-fn stamp(file: &File) -> io::Result<(u64, [i64; 2])> {
-    file.metadata().map(|metadata| (metadata.len(), [metadata.mtime(), metadata.mtime_nsec()]))
+fn stamp(metadata: &Metadata) -> (u64, [i64; 2]) {
+    (metadata.len(), [metadata.mtime(), metadata.mtime_nsec()])
 }
 
 /// Reads up to `length` bytes.

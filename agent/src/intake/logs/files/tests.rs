@@ -17,17 +17,17 @@ use crate::delivery::sender::SharedSpool;
 use crate::delivery::spool::{self, Spool};
 use crate::intake::Sink;
 
-struct Fixture {
+pub(in crate::intake::logs) struct Fixture {
     directory: tempfile::TempDir,
     config: Config,
     spool: SharedSpool,
-    context: Context,
+    pub(in crate::intake::logs) context: Context,
     last_seq: Option<u64>,
 }
 
 impl Fixture {
     /// `rule` has the keys of a rule other than its path.
-    fn new(pattern: &str, rule: &str) -> Self {
+    pub(in crate::intake::logs) fn new(pattern: &str, rule: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let pattern = directory.path().join(pattern);
         let config = Config::parse(&format!("[[logs.files]]\npath = {pattern:?}\n{rule}")).unwrap();
@@ -38,13 +38,14 @@ impl Fixture {
             sink: Arc::new(sink),
             inventory: watch::channel(Arc::default()).1,
             host_name: "web-1".to_owned(),
+            boot_id: String::new(),
             bytes_per_second_max: u64::MAX,
             stop: CancellationToken::new(),
         };
         Self { directory, config, spool, context, last_seq: None }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(in crate::intake::logs) fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
@@ -66,6 +67,10 @@ impl Fixture {
         for now in [Instant::now(), Instant::now() + Duration::from_secs(seconds)] {
             while files.poll(&self.context, now) {}
         }
+        self.new_bodies()
+    }
+
+    pub(in crate::intake::logs) fn new_bodies(&mut self) -> Vec<String> {
         let (mut spool, mut bodies) = (self.spool.lock(), Vec::new());
         while let Some((seq, _)) = spool.next_after(self.last_seq) {
             self.last_seq = Some(seq);
@@ -115,6 +120,79 @@ fn a_truncated_file_is_not_continued_in_that_of_another_owner_as_root() {
     std::os::unix::fs::chown(it.path("app.log.1"), Some(12_345), None).unwrap();
     fs::write(it.path("app.log"), "new\n").unwrap();
     assert_eq!(it.read(&mut files, 5), ["new"]);
+}
+
+#[test]
+fn a_file_keeps_its_position_when_the_rules_change() {
+    let mut it = Fixture::new("*.log", "");
+    let (general, mut files) = (it.config.logs.files[0].clone(), it.start());
+    let path = it.path("app*.log").display().to_string();
+    let joining = Config::parse(&format!("[[logs.files]]\npath = {path:?}\nrecord_start = ['^a']")).unwrap();
+    let joining = joining.logs.files[0].clone();
+    it.append("app.log", "first\n");
+    assert_eq!(it.read(&mut files, 5), ["first"]);
+    for (rules, expected) in [
+        (vec![joining.clone(), general.clone()], &["a\nb"][..]),
+        (vec![general], &["a", "b"]),
+        (vec![joining], &["a\nb"]),
+    ] {
+        files.save(true);
+        it.append("app.log", "a\nb\n");
+        it.config.logs.files = rules;
+        files = it.start();
+        assert_eq!(it.read(&mut files, 5), expected);
+    }
+    files.save(true);
+    fs::rename(it.path("app.log"), it.path("app.log.1")).unwrap();
+    it.append("app.log", "rotated\n");
+    it.config.logs.files[0].path = it.path("a*.log").display().to_string();
+    files = it.start();
+    assert_eq!(it.read(&mut files, 5), ["rotated"]);
+}
+
+#[test]
+fn a_file_keeps_its_position_when_its_owner_changes_as_root() {
+    let mut it = Fixture::new("*.log", "");
+    let mut files = it.start();
+    let chown = |path, user| std::os::unix::fs::chown(path, Some(user), None).unwrap();
+    it.append("app.log", "one\n");
+    assert_eq!(it.read(&mut files, 5), ["one"]);
+    files.save(true);
+    chown(it.path("app.log"), 12_345);
+    files = it.start();
+    assert!(it.read(&mut files, 5).is_empty());
+    chown(it.path("app.log"), 12_346);
+    it.append("app.log", "two\n");
+    fs::copy(it.path("app.log"), it.path("app.log.1")).unwrap();
+    chown(it.path("app.log.1"), 12_346);
+    fs::write(it.path("app.log"), "").unwrap();
+    assert_eq!(it.read(&mut files, 5), ["two"]);
+}
+
+#[test]
+fn a_file_keeps_its_position_until_its_file_system_is_mounted() {
+    let mut it = Fixture::new("logs/*.log", "");
+    let mut files = it.start();
+    it.append("logs/app.log", "one\n");
+    assert_eq!(it.read(&mut files, 5), ["one"]);
+    files.save(true);
+    fs::rename(it.path("logs"), it.path("away")).unwrap();
+    it.start();
+    files = it.start();
+    fs::rename(it.path("away"), it.path("logs")).unwrap();
+    it.append("logs/app.log", "two\n");
+    assert_eq!(it.read(&mut files, 5), ["two"]);
+}
+
+#[test]
+fn a_truncation_without_a_copy_is_reported() {
+    let mut it = Fixture::new("*.log", "");
+    let mut files = it.start();
+    it.append("app.log", "one\n");
+    assert_eq!(it.read(&mut files, 5), ["one"]);
+    fs::write(it.path("app.log"), "").unwrap();
+    it.read(&mut files, 5);
+    assert!(files.problems.iter().any(|it| it.contains("delaycompress")), "{:?}", files.problems);
 }
 
 #[test]
