@@ -28,7 +28,7 @@ const FAILING_SOURCES_MAX: usize = 64;
 const PENDING_MAX: usize = 16;
 const LABELS_MAX: usize = 16;
 /// Maximum discovery providers per agent.
-const SOURCES_MAX: usize = 16;
+const SOURCES_MAX: usize = 64;
 /// Maximum size of a machine's cloud metadata, which is mostly tags.
 const MACHINE_BYTES_MAX: usize = 16 << 10;
 /// Agents listed per call; takes about a third of a millisecond.
@@ -550,8 +550,18 @@ pub(super) fn validate_hello(mut hello: wire::Hello) -> Result<wire::Hello, Agen
     if labels.len() > LABELS_MAX || !labels.iter().all(|(name, value)| are_sound(name) && are_sound(value)) {
         labels.clear();
     }
-    sources.truncate(SOURCES_MAX);
+    let offered = sources.len();
     sources.retain(|source| !source.is_empty() && are_sound(source));
+    sources.truncate(SOURCES_MAX);
+    if sources.len() < offered {
+        tracing::warn!(
+            hostname = hostname.as_str(),
+            ignored = offered - sources.len(),
+            providers_max = SOURCES_MAX,
+            name_bytes_max = TEXT_BYTES_MAX,
+            "ignoring discovery providers of an agent: too many, or their names are too long"
+        );
+    }
     machine.take_if(|machine| machine.encoded_len() > MACHINE_BYTES_MAX);
     for text in [agent_version, hostname, kernel_release, architecture, os, region, zone] {
         if text.len() > TEXT_BYTES_MAX {

@@ -29,7 +29,11 @@ use std::{
 
 use metaflow_intake_formats::{Batch, Counts, Error, Labels, Protocol, Reason, Rejected};
 use metaflow_quota::Principal;
-use metaflow_schema::{Table, retention::Retention};
+use metaflow_schema::{
+    Table,
+    retention::Retention,
+    tables::{LOGS, SERIES},
+};
 
 pub use series::SenderUsage;
 pub use source::SenderProcess;
@@ -69,6 +73,7 @@ pub struct Intake {
     series: Mutex<series::ActiveSeries>,
     metadata: Mutex<metrics::MetadataCache>,
     spans: Mutex<recent::RecentKeys>,
+    span_deletions: spans::Deletions,
     instances: Mutex<instances::Instances>,
     deltas: deltas::Deltas,
 }
@@ -110,8 +115,8 @@ struct Conversion<'a> {
 impl Intake {
     pub fn new(config: Config) -> Self {
         let series = Mutex::new(series::ActiveSeries::new(config.series_max, config.sender_series_max));
-        let (logs, retention, metadata, spans, instances, deltas) = Default::default();
-        Self { config, logs, retention, series, metadata, spans, instances, deltas }
+        let (logs, retention, metadata, spans, span_deletions, instances, deltas) = Default::default();
+        Self { config, logs, retention, series, metadata, spans, span_deletions, instances, deltas }
     }
 
     /// Rejects items that are older than this, instead of the default retention.
@@ -166,6 +171,17 @@ impl Intake {
         *lock(&self.logs) = recent::RecentKeys::default();
         *lock(&self.spans) = recent::RecentKeys::default();
         lock(&self.series).forget_written();
+    }
+
+    /// Forgets what the table with this number has, because some of its rows were deleted.
+    pub fn forget_deleted(&self, table: u32) {
+        if table == LOGS.number {
+            *lock(&self.logs) = recent::RecentKeys::default();
+        } else if table == SERIES.number {
+            lock(&self.series).forget_written();
+        } else {
+            self.span_deletions.record(table);
+        }
     }
 
     /// The number of active series.

@@ -3,6 +3,7 @@
 use std::{
     collections::{HashMap, HashSet},
     ops::RangeInclusive,
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use metaflow_intake_formats::{Group, Metadata, MetricType, Reason, STALE_NAN_BITS, Sample, Series};
@@ -75,6 +76,8 @@ struct Rows {
     last: Option<(u64, u16)>,
     /// Whether the request's deltas were added before.
     is_retry: bool,
+    /// Set once the request's deltas are stored.
+    is_stored: Arc<AtomicBool>,
 }
 
 /// A series that is within the limits.
@@ -92,10 +95,14 @@ struct Admitted<'a> {
 
 pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
     let (series, samples, exemplars) = (Batches::new(), Batches::new(), Batches::new());
-    let attempt = conversion.intake.deltas.begin(conversion.arrival.sender, groups);
-    let is_retry = attempt.as_ref().is_some_and(|attempt| attempt.is_retry);
-    let mut rows = Rows { series, samples, exemplars, described: HashSet::new(), last: None, is_retry };
-    let sender = source::sender(conversion);
+    let (protocol, sender) = (conversion.arrival.protocol, source::sender(conversion));
+    let attempt = conversion.intake.deltas.begin(groups, |group, series| {
+        Source::new(protocol, &sender, &group.resource, &series.labels).discriminator()
+    });
+    let (is_retry, is_stored) =
+        attempt.as_ref().map(|it| (it.is_retry, Arc::clone(&it.is_stored))).unwrap_or_default();
+    let described = HashSet::new();
+    let mut rows = Rows { series, samples, exemplars, described, last: None, is_retry, is_stored };
     for group in groups {
         for series in &group.series {
             let mut range = conversion.time_range(&SAMPLES);
@@ -103,7 +110,7 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
                 let last = i64::from(conversion.now_seconds()) + DELTA_FUTURE_SECONDS_MAX;
                 range = *range.start()..=last.min(*range.end());
             }
-            let source = Source::new(conversion.arrival.protocol, &sender, &group.resource, &series.labels);
+            let source = Source::new(protocol, &sender, &group.resource, &series.labels);
             if let Some(admitted) = admit(conversion, (series, &group.tenant), source, &range) {
                 rows.add_samples(conversion, &admitted, &range);
                 rows.add_histograms(conversion, &admitted, &range);
@@ -111,7 +118,7 @@ pub(crate) fn convert(conversion: &mut Conversion<'_>, groups: &[Group]) {
             }
         }
     }
-    let Rows { series, samples, exemplars, described: _, last: _, is_retry: _ } = rows;
+    let Rows { series, samples, exemplars, described: _, last: _, is_retry: _, is_stored: _ } = rows;
     for mut output in series.finish().chain(samples.finish()).chain(exemplars.finish()) {
         output.receipt.deltas = attempt.clone().map(Unconfirmed::new);
         conversion.result.outputs.push(output);
@@ -237,7 +244,8 @@ impl Rows {
 
     fn delta<V>(&self, admitted: &Admitted<'_>, end_ms: i64, value: V) -> Delta<V> {
         let start_ms = admitted.series.interval_ns[0] / 1_000_000;
-        Delta { series_id: admitted.series_id, start_ms, end_ms, value, is_retry: self.is_retry }
+        let (is_retry, is_stored) = (self.is_retry, Arc::clone(&self.is_stored));
+        Delta { series_id: admitted.series_id, start_ms, end_ms, value, is_retry, is_stored }
     }
 
     fn add_row(

@@ -167,6 +167,74 @@ fn every_delta_counts_once() {
     }
 }
 
+/// Converts the delta of an instance for the ten seconds up to `end`. Times are seconds since an hour ago.
+fn convert_delta(intake: &Intake, sender: &str, now: i64, end: i64, value: f64) -> Converted {
+    let [now, end] = [now, end].map(|second| NOW - 3_600 + second);
+    let interval_ns = [end - 10, end].map(|second| second * 1_000_000_000 + 123_456);
+    let series = vec![Series { is_delta: true, interval_ns, ..series("hits", &[], &[(end, value)]) }];
+    let resource = [("service.instance.id", "one")].into_iter().collect();
+    convert(intake, OTLP, sender, now, one_group(Group { resource, series, ..Group::default() }))
+}
+
+/// Confirms the batches, and returns the samples with their milliseconds since an hour ago.
+fn store_sums(intake: &Intake, converted: Converted) -> Vec<(i64, f64)> {
+    let times = sample_cells(&converted, "time").into_iter().map(|ms| ms as i64 - (NOW - 3_600) * 1_000);
+    let values = sample_cells(&converted, "value").into_iter().map(f64::from_bits);
+    store(intake, converted);
+    times.zip(values).collect()
+}
+
+#[test]
+fn a_sum_that_was_not_stored_comes_with_the_next() {
+    let intake = intake();
+    let send = |end, value| convert_delta(&intake, "10.0.0.1", end, end, value);
+    drop(send(10, 2.0));
+    let all = [(0, 0.0), (10_000, 2.0), (20_000, 2.0), (30_000, 3.0)];
+    assert_eq!(store_sums(&intake, send(30, 1.0)), all);
+    assert_eq!(store_sums(&intake, send(10, 2.0)), all, "its retry");
+    // If this one fails and goes to another node, queries must find it in both sums to count it once.
+    let undecided = send(40, 5.0);
+    assert_eq!(store_sums(&intake, send(50, 1.0)), [(40_000, 8.0), (50_000, 9.0)]);
+    store(&intake, undecided);
+    assert_eq!(store_sums(&intake, send(60, 1.0)), [(60_000, 10.0)]);
+    // A long outage costs the times of some deltas, but not their amounts.
+    (7..100).for_each(|step| drop(send(10 * step, 1.0)));
+    let sums = store_sums(&intake, send(1_000, 1.0));
+    assert!(
+        sums.len() < 10 && sums[0] == (70_000, 11.0) && sums.ends_with(&[(1_000_000, 104.0)]),
+        "{sums:?}"
+    );
+}
+
+#[test]
+fn a_long_outage_keeps_the_sample_that_ends_a_pause() {
+    let intake = intake();
+    let send = |end| convert_delta(&intake, "10.0.0.1", end, end, 1.0);
+    [10].into_iter().chain((30..50).map(|step| 10 * step)).for_each(|end| drop(send(end)));
+    let sums = store_sums(&intake, send(500));
+    assert!(sums.contains(&(290_000, 1.0)), "{sums:?}");
+}
+
+#[test]
+fn a_delta_that_is_retried_through_another_proxy_counts_once() {
+    let intake = intake();
+    for proxy in ["10.0.0.1", "10.0.0.2"] {
+        store(&intake, convert_delta(&intake, proxy, 10, 10, 5.0));
+    }
+    assert_eq!(store_sums(&intake, convert_delta(&intake, "10.0.0.1", 20, 20, 1.0)), [(20_000, 6.0)]);
+}
+
+#[test]
+fn a_sum_that_starts_again_after_an_outage_replaces_no_sample() {
+    // The next interval, or that of another worker.
+    for end in [20, 15] {
+        let intake = intake();
+        store(&intake, convert_delta(&intake, "10.0.0.1", 10, 10, 7.0));
+        let backlog = convert_delta(&intake, "10.0.0.1", 1_800, end, 1.0);
+        assert_eq!(store_sums(&intake, backlog), [(10_002, 0.0), (end * 1_000, 1.0)]);
+    }
+}
+
 #[test]
 fn delta_histograms_are_summed_once_at_the_lower_resolution() {
     let intake = intake();

@@ -50,3 +50,25 @@ async fn only_the_rows_that_match_are_deleted() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn what_is_sent_again_after_its_deletion_is_stored() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let (old, recent) = (now() - 2 * 86_400, now() - 100);
+    let line =
+        json!({ "streams": [{ "stream": { "a": "b" }, "values": [[format!("{recent}000000000"), "x"]] }] });
+    for _ in 0..2 {
+        assert_eq!(node.push("/write?precision=s", format!("shop sold=1 {old}")).await.0, 204);
+        assert_eq!(node.push("/loki/api/v1/push", &line).await.0, 204);
+        send(&node, [recent, recent], &[("service.name", "shop")], &[(1, 0, SERVER, &[])]).await;
+        for table in ["series", "logs", "spans", "l7_flow_log"] {
+            node.expect_rows(&format!("SELECT Count(row) FROM {table} WHERE time > 0"), json!([[1]])).await;
+        }
+        for signal in ["samples", "logs", "spans"] {
+            assert_eq!(node.ctl(&["delete", signal, "--all", "--since", "5d"]).await.0, Some(0), "{signal}");
+        }
+    }
+    // These are not deleted, so they must not count the span again.
+    node.expect_rows("SELECT Count(row) FROM span_metrics.1s WHERE time > now() - 3600", json!([[1]])).await;
+}

@@ -6,7 +6,17 @@ use crate::Labels;
 
 /// Replaces what PromQL and LogQL do not accept in an unquoted name with underscores.
 pub(crate) fn escape(name: &str) -> Cow<'_, str> {
-    let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    escape_unless(name, |c| c.is_ascii_alphanumeric())
+}
+
+/// Like [`escape`], but keeps the letters and digits of all scripts. Without them, names of equal length
+/// would all be one metric.
+pub(crate) fn escape_metric(name: &str) -> Cow<'_, str> {
+    escape_unless(name, char::is_alphanumeric)
+}
+
+fn escape_unless(name: &str, is_kept: impl Fn(char) -> bool) -> Cow<'_, str> {
+    let is_valid = |c: char| is_kept(c) || c == '_';
     let prefix = if name.starts_with(|c: char| c.is_ascii_digit()) { "_" } else { "" };
     if prefix.is_empty() && name.chars().all(is_valid) {
         return Cow::Borrowed(name);
@@ -27,6 +37,28 @@ pub(crate) fn escape_all<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) ->
         is_same
     });
     pairs.into_iter().collect()
+}
+
+/// Renames a point's own `job` and `instance` where its source has another, as Prometheus does in a scrape.
+/// Otherwise one of the two values would be lost, and different series would become one.
+pub(crate) fn export_conflicts(own: Labels, source: &Labels) -> Labels {
+    let conflicts = |(name, value): (&str, &str)| {
+        matches!(name, "job" | "instance")
+            && source.get(name).is_some_and(|other| !other.is_empty() && other != value)
+    };
+    if !own.iter().any(conflicts) {
+        return own;
+    }
+    let rename = |name: &str| {
+        let mut name = name.to_owned();
+        while own.get(&name).is_some() {
+            name.insert_str(0, "exported_");
+        }
+        name
+    };
+    own.iter()
+        .map(|pair| (if conflicts(pair) { rename(pair.0) } else { pair.0.to_owned() }, pair.1))
+        .collect()
 }
 
 /// The value of an `le` or `quantile` label.

@@ -59,14 +59,15 @@ fn add(builder: &mut Builder<'_>, line: Line<'_>, unit_ns: i64, database: &str) 
     let time_ns = time_ns.ok_or_else(|| Fault::invalid("timestamp", "out of range; check the precision"))?;
     let tags = names::escape_all(line.tags.iter().map(|(name, value)| (&**name, &**value)));
     // The same series in two databases is two series.
-    let labels = [("db", database)].into_iter().chain(tags.iter());
+    let has_other = tags.get("db").is_some_and(|tag| !tag.is_empty() && tag != database);
+    let labels = [(if has_other { "influx_db" } else { "db" }, database)].into_iter().chain(tags.iter());
     let mut has_stream = false;
     for (field, value) in line.fields {
         match value {
             Value::Number(value) => {
                 let name = format!("{}_{field}", line.measurement);
                 let sample = Sample { time_ms: time_ns.div_euclid(1_000_000), value };
-                builder.add_sample(&names::escape(&name), labels.clone(), sample)?;
+                builder.add_sample(&names::escape_metric(&name), labels.clone(), sample)?;
             }
             Value::Text(text) => {
                 if !std::mem::replace(&mut has_stream, true) {

@@ -113,6 +113,36 @@ fn otlp_scopes_and_resources_distinguish_series() {
 }
 
 #[test]
+fn labels_and_names_that_would_collide_stay_apart() {
+    let text = |key, value| serde_json::json!({ "key": key, "value": { "stringValue": value } });
+    let point =
+        serde_json::json!({ "asInt": 1, "attributes": [text("instance", "db"), text("job", "import")] });
+    let otlp = serde_json::json!({ "resourceMetrics": [{
+        "resource": { "attributes": [text("service.instance.id", "a")] },
+        "scopeMetrics": [{ "metrics": [{ "name": "m", "gauge": { "dataPoints": [point] } }] }],
+    }] });
+    let batch = Sent::new("/v1/metrics", JSON, otlp.to_string()).decode();
+    assert_eq!(samples(&batch, &[]), ["m{exported_instance=db,instance=a,job=import} 1"]);
+
+    let meter = field(1, [field(1, "m"), pair(2, "job", "import")].concat());
+    let body = [meter, field(3, "shop"), field(4, "one")].concat();
+    let batch = Sent::new("/skywalking.v3.MeterReportService/collect", "", body).decode();
+    assert_eq!(samples(&batch, &[]), ["m{exported_job=import,instance=one,job=shop} 0"]);
+
+    let batch =
+        Sent::new("/write?db=prod", "", "room 温度=21,湿度=60\npg,db=app v=1\npg,db=prod v=2").decode();
+    assert_eq!(
+        samples(&batch, &[]),
+        [
+            "room_温度{db=prod} 21",
+            "room_湿度{db=prod} 60",
+            "pg_v{db=app,influx_db=prod} 1",
+            "pg_v{db=prod} 2"
+        ]
+    );
+}
+
+#[test]
 fn requests_that_would_look_empty_are_refused() {
     let (mut one, mut two) =
         (Sent::recorded("prometheus_v1-").remove(0), Sent::recorded("prometheus_v2-").remove(0));

@@ -119,6 +119,7 @@ fn metric(builder: &mut Builder<'_>, metric: Field<'_>, shared: &Labels) -> Resu
             ])?;
             let own = values::pairs(builder, attributes)?;
             let own = names::escape_all(own.iter().map(|(name, value)| (&**name, &**value)));
+            let own = names::export_conflicts(own, shared);
             let labels = builder.labels(&name, shared.iter().chain(own.iter()))?;
             let time_ms = if time.int()? == 0 { builder.now_ms() } else { time.int()? / 1_000_000 };
             let interval_ns = if is_delta { [start.int()?, time.int()?] } else { [0; 2] };

@@ -1,10 +1,10 @@
 //! SkyWalking's meters and JVM metrics as series, with the service as `job` and the instance as `instance`.
 
 use super::Stream;
-use crate::Sample;
 use crate::decode::builder::Builder;
 use crate::decode::field::Field;
 use crate::decode::{Fault, Result, names};
+use crate::{Labels, Sample};
 
 const POOLS: [&str; 11] = [
     "code_cache",
@@ -37,8 +37,9 @@ pub(super) fn meter(stream: &mut Stream, builder: &mut Builder<'_>, message: Fie
     let (name, own) = (name.text()?, builder.pairs(labels, "name")?);
     let name = names::escape(&name);
     let own = names::escape_all(own.iter().map(|(name, value)| (&**name, &**value)));
-    let labels = own.iter().chain([("job", &*stream.service), ("instance", &*stream.instance)]);
-    let labels = builder.labels(&name, labels)?;
+    let source: Labels = [("job", &*stream.service), ("instance", &*stream.instance)].into_iter().collect();
+    let own = names::export_conflicts(own, &source);
+    let labels = builder.labels(&name, own.iter().chain(source.iter()))?;
     if single.is_present() || name.is_empty() {
         return builder.add_sample(&name, labels.iter(), Sample { time_ms, value: value.float()? }).map(drop);
     }

@@ -15,7 +15,7 @@ use metaflow_query::{Request, deletion::Deletion};
 use super::admin::{invalid, rejected, server_error};
 use crate::api::http::Services;
 use crate::api::http::api::{failure, json};
-use crate::clock;
+use crate::{clock, inspect};
 
 const REMAINS: &str =
     "metrics that were derived from them, tag values such as endpoints, and backups are kept";
@@ -55,6 +55,16 @@ async fn delete(
         error => server_error(&format!("some rows may remain or come back, so repeat the deletion: {error}")),
     })?;
     let unit = if signal == "samples" { "series" } else { "rows" };
-    let note = [REMAINS, if matches!(signal.as_str(), "spans" | "requests") { EDGES } else { "" }].concat();
+    let edges = if matches!(signal.as_str(), "spans" | "requests") { EDGES } else { "" };
+    let mut note = [REMAINS, edges].concat();
+    if !dry_run {
+        let tables = deletion.targets.iter().map(|target| target.table.number).collect();
+        let missed = inspect::forget_deleted(&services.inspector, tables).await;
+        let missed = missed.map_err(|error| server_error(&format!("repeat the deletion: {error}")))?;
+        if !missed.is_empty() {
+            let names = Vec::from_iter(missed.into_iter().map(|node| node.name)).join(", ");
+            note += &format!("; {names} did not respond, and may ignore the same data if it is sent again");
+        }
+    }
     Ok(json(StatusCode::OK, &Deleted { matches, unit: unit.to_owned(), note }))
 }
