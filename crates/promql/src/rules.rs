@@ -6,10 +6,11 @@
 mod prefetch;
 mod recorded;
 
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet};
 
 use metaflow_query::language::{Backend, Each, Error, Matcher, NAME, SearchGuard};
 
+use crate::source::TENANT;
 use crate::store::{Store, computed, ingested};
 use crate::{Evaluation, Fetch, Query, Series, Source, Steps, Value, api::QUERY_BYTES_MAX};
 pub use prefetch::Prefetch;
@@ -55,7 +56,19 @@ impl Source for GroupSource<'_> {
             None => ingested::select(self.store, fetch, each),
         };
         let matchers = self.store.stored_matchers(fetch.matchers);
-        self.data.recorded.overlay(self, &Fetch { matchers: &matchers, ..*fetch }, stored, each)?;
+        let of_stored = Fetch { matchers: &matchers, ..*fetch };
+        let recorded = Vec::from_iter(self.data.recorded.candidates(fetch).into_iter().map(|it| &it.labels));
+        let namesakes = ingested::Namesakes::with_recorded(self.store, &of_stored, &recorded)?;
+        // A recorded series finds its stored samples by all its labels, so its tenant is hidden after that.
+        let mut named_labels = Cow::Borrowed(fetch.named_labels);
+        if namesakes.is_some() {
+            named_labels.to_mut().insert(TENANT.to_owned());
+        }
+        let of_stored = Fetch { named_labels: &named_labels, ..of_stored };
+        self.data.recorded.overlay(self, &of_stored, stored, &mut |mut series: Series| {
+            namesakes.iter().for_each(|it| it.hide_tenant(&mut series));
+            each(series)
+        })?;
         computed::select(self.store, fetch, each)
     }
 

@@ -55,6 +55,13 @@ pub struct Fetch<'a> {
     pub(crate) function: Option<Window>,
 }
 
+impl Fetch<'_> {
+    /// Whether its function takes a rise between two samples for an increase, and a fall for a reset.
+    pub(crate) fn reads_counters(&self) -> bool {
+        matches!(self.function, Some(Window::Rate | Window::Increase | Window::Irate))
+    }
+}
+
 /// The labels that the series of a fetch must have. A source may always provide more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needed {
@@ -97,6 +104,8 @@ pub struct Series {
     pub is_delta: bool,
     /// Whether some of its deltas may be retries of others.
     pub may_repeat: bool,
+    /// Whether it combines the series of several senders.
+    pub is_merged: bool,
     /// Whether it has its tenant's label only because another tenant has the same series.
     pub has_namesake: bool,
     /// One per time if the series comes from summaries, and otherwise empty. Such a series has no histograms,

@@ -4,7 +4,8 @@
 
 use std::cell::RefCell;
 
-use metaflow_promql::api::handle;
+use metaflow_promql::rules::{GroupData, into_series};
+use metaflow_promql::{Series, api::handle};
 use metaflow_query::language::{Backend, Block, Column, Each, Error, Parameters, Read};
 use metaflow_query::{Request, Selection};
 use serde_json::{Value, json};
@@ -276,6 +277,79 @@ fn senders_stay_apart_only_if_they_write_at_the_same_time() {
     check(["a", "b"], [40, 20, 30, 10], "sort(m + 0)", apart);
     for (query, expected) in [("m + 0", "15"), ("increase(m[1h])", "5"), ("increase(m[15s])", "3")] {
         check(["a@1", "a@2"], [40, 20, 30, 10], query, json!([[{}, expected]]));
+    }
+}
+
+/// A store of counters with the same labels. Each has a sender, a first value, and the ages of its samples in
+/// seconds, and rises by 1 per second.
+fn counters(all: [(&str, f64, &[i64]); 2]) -> Scripted {
+    let mut backend = Scripted::default();
+    for (id, (sender, first, ages)) in (7001..).zip(all) {
+        backend.series.push(json!(["m", id, 1, sender, ""]));
+        backend
+            .samples
+            .extend(ages.iter().map(|age| sample(id, age * 1_000, first + (ages[0] - age) as f64)));
+    }
+    backend
+}
+
+#[test]
+fn senders_that_overlap_outside_the_range_are_not_joined() {
+    for all in [
+        // The first has ended just inside the range, while the second was already writing.
+        [("a", 1e3, &[55][..]), ("b", 5e6, &[50, 35, 20, 5])],
+        // The first is still writing when the second starts.
+        [("a", 1e3, &[55, 40, 25, 10]), ("b", 5e6, &[5])],
+        // One follows the other.
+        [("a", 1e3, &[58, 43]), ("b", 0.0, &[28, 13])],
+        // It restarts soon after the start of the range.
+        [("a", 1e3, &[58, 50]), ("b", 0.0, &[47, 17])],
+    ] {
+        let rates = counters(all).query("rate(m[1m]) < 1.5", NOW);
+        assert_eq!(rates.as_array().unwrap().len(), 1, "{all:?}: {rates}");
+        // If it is a restart after all, a gauge must not count twice.
+        assert_eq!(counters(all).query("m + 0", NOW).as_array().unwrap().len(), 1, "{all:?}");
+    }
+}
+
+#[test]
+fn results_that_several_senders_distort_have_a_warning() {
+    let time = NOW.to_string();
+    let warnings = |[one, other]: [&str; 2], query| {
+        let mut backend = counters([(one, 0.0, &[61, 31, 1]), (other, 0.0, &[60, 30, 0])]);
+        // An aggregation reads a hash of the labels in their place.
+        if !str::starts_with(query, 'i') {
+            backend.series.iter_mut().for_each(|row| row[4] = "1".into());
+        }
+        let body = backend.get("query", &[("query", query), ("time", &time)]).unwrap();
+        body.parse::<Value>().unwrap()["warnings"].to_string()
+    };
+    // These may be two proxies in front of one source.
+    assert!(warnings(["a", "b"], "sum(rate(m[5m]))").contains("several senders"));
+    assert!(warnings(["a@1", "b@1"], "irate(m[5m])").contains("use rate"));
+    assert_eq!(warnings(["a@1", "b@1"], "increase(m[5m])"), "null");
+}
+
+#[test]
+fn a_recorded_series_with_a_tenant_counts_once_in_later_rules() {
+    let (labels, now_ms) = (json!({ "__tenant_id__": "a", "job": "x" }), i64::from(NOW) * 1_000);
+    let mut group = GroupData::default();
+    let recorded = [("__name__", "m"), ("__tenant_id__", "a"), ("job", "x")].into_iter().collect();
+    group.recorded.add(&Series {
+        labels: recorded,
+        times_ms: vec![now_ms],
+        values: vec![5.0],
+        ..Series::default()
+    });
+    let stored = Scripted {
+        series: vec![series(7001, &labels)],
+        samples: vec![sample(7001, 60_000, 4.0)],
+        ..Scripted::default()
+    };
+    for backend in [Scripted::default(), stored] {
+        let result = into_series(group.evaluate("m + 0", now_ms, &backend, now_ms).unwrap().value, now_ms);
+        let shown = result.iter().map(|it| (it.labels.to_string(), it.values[0]));
+        assert_eq!(Vec::from_iter(shown), [(r#"{job="x"}"#.to_owned(), 5.0)]);
     }
 }
 

@@ -225,13 +225,18 @@ fn select(ctx: &Context<'_>, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Resul
 }
 
 fn report(ctx: &Context<'_>, series: &Series, fetch: &Fetch<'_>) {
-    if fetch.needed == Needed::All
-        && !fetch.named_labels.contains(SENDER)
-        && !series.labels.get(SENDER).is_empty()
-    {
+    // Aggregations need this too, because one source behind two proxies counts twice in them.
+    if !fetch.named_labels.contains(SENDER) && !series.labels.get(SENDER).is_empty() {
         ctx.warn(&format!(
-            "several senders write the same series of {}, so it has the label {SENDER}; give each sender its \
-             own labels",
+            "several senders write the same series of {}, so it counts once for each {SENDER}; give each \
+             source its own labels, such as service.instance.id",
+            series.labels.get(NAME)
+        ));
+    }
+    if series.is_delta && series.is_merged && matches!(fetch.function, Some(Window::Irate | Window::Idelta)) {
+        ctx.warn(&format!(
+            "{} adds up the deltas of several senders, so its last two samples may show only one; use rate \
+             or increase",
             series.labels.get(NAME)
         ));
     }

@@ -96,7 +96,9 @@ impl Prefetch {
     /// All series of the fetch's metric, if they were read for its whole range.
     pub(super) fn get(&self, fetch: &Fetch<'_>) -> Option<&[Series]> {
         let (start_ms, all) = self.series.get(metric(fetch)?)?;
-        (range_ms(fetch, self.time_ms)? <= self.time_ms - start_ms).then_some(all)
+        // Whether the counters of two senders can be joined depends on the range.
+        let is_usable = !fetch.reads_counters() || !all.iter().any(|series| series.is_merged);
+        (is_usable && range_ms(fetch, self.time_ms)? <= self.time_ms - start_ms).then_some(all)
     }
 
     pub(super) fn unknown_metrics(&self, text: &str) -> impl Iterator<Item = &String> {
@@ -174,7 +176,7 @@ impl Prefetch {
         })?;
         for (name, all) in read {
             // How senders are combined depends on the range and the function.
-            let is_usable = all.iter().all(|series| !series.is_delta && series.labels.get(SENDER).is_empty());
+            let is_usable = all.iter().all(|it| !it.is_delta && it.labels.get(SENDER).is_empty());
             if let Some(count) = self.counts.get_mut(&name).filter(|_| !all.is_empty()) {
                 *count = Some(if is_usable { all.len() as u64 } else { COST_MAX }).max(*count);
             }

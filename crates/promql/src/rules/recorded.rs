@@ -55,6 +55,12 @@ impl Recorded {
         self.by_metric.contains_key(name)
     }
 
+    /// The series of the metrics that a fetch can match.
+    pub(super) fn candidates(&self, fetch: &Fetch<'_>) -> Vec<&Series> {
+        let name = metric(fetch).map_or(Bound::Unbounded, Bound::Included);
+        self.by_metric.range::<str, _>((name, name)).flat_map(|(_, all)| all.values()).collect()
+    }
+
     /// Passes on the series that are `stored`, together with what has been recorded since.
     pub(super) fn overlay(
         &self,
@@ -63,10 +69,8 @@ impl Recorded {
         stored: impl Fn(&Fetch<'_>, Each<'_, Series>) -> Result<(), Error>,
         each: Each<'_, Series>,
     ) -> Result<(), Error> {
-        let name = metric(fetch).map_or(Bound::Unbounded, Bound::Included);
-        let metrics = self.by_metric.range::<str, _>((name, name));
         let (on_tags, on_labels): (Vec<_>, Vec<_>) = fetch.matchers.iter().partition(|it| is_tag(&it.name));
-        let recent = matching(metrics.flat_map(|(_, all)| all.values()), on_labels.iter().copied(), source)?;
+        let recent = matching(self.candidates(fetch), on_labels.iter().copied(), source)?;
         let Some(example) = recent.first() else { return stored(fetch, each) };
         // The store adds the tags that the rule has not recorded as labels.
         let added = Vec::from_iter(

@@ -308,7 +308,7 @@ impl Shape {
         let is_own = !self.constants.contains(&SOURCE);
         let label = label.strip_prefix(TAG_PREFIX).or_else(|| is_own.then_some(label))?;
         if self.table == SPAN_METRICS {
-            return tags::of(label).map(field);
+            return tags::of(label).map(|tag| field(tags::one_sided(tag)));
         }
         let (label, side) = label.strip_prefix("client_").map_or((label, 1), |label| (label, 0));
         tags::of(label).map(|tag| field(format!("{tag}_{side}")))

@@ -27,6 +27,7 @@ use crate::{Fetch, Series};
 
 pub(crate) use selector::tag;
 pub(super) use series::{Found, find, search};
+pub(crate) use tenants::Namesakes;
 
 /// How far back metadata is searched.
 const METADATA_AGE_MS: i64 = 86_400_000;

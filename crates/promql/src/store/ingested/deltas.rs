@@ -3,7 +3,7 @@
 //! A delta that was retried to another node is in two sums. Its source, time and value identify it, if its
 //! sender's times are precise and it arrived in order. Otherwise it counts twice, with a warning.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use metaflow_query::language::Error;
 use metaflow_schema::{native_histogram::NativeHistogram, tables::telemetry::COARSE_DELTAS};
@@ -82,7 +82,11 @@ impl<'a> Sum<'a> {
         let Self { base: mut total, mut deltas, sums: _, mut bytes } = self;
         deltas.sort_by_key(|delta| delta.time_ms);
         let may_repeat = remove_retries(&mut deltas);
-        let mut series = Series { is_delta: true, may_repeat, ..Series::default() };
+        // Sums that only follow each other, as after a restart, are one sender's.
+        let mut turns = Vec::from_iter(deltas.iter().filter(|it| it.amount.0 != 0.0).map(|it| it.sum));
+        turns.dedup();
+        let is_merged = turns.len() > HashSet::<&usize>::from_iter(&turns).len();
+        let mut series = Series { is_delta: true, may_repeat, is_merged, ..Series::default() };
         for same_time in deltas.chunk_by(|left, right| left.time_ms == right.time_ms) {
             total = same_time.iter().fold(total, |total, delta| total.plus(&delta.amount, 1.0));
             series.push(same_time[0].time_ms, total.0);

@@ -74,6 +74,5 @@ pub(crate) fn tag(label: &str) -> Option<Expr> {
     if label == SENDER {
         return Some(field("sender"));
     }
-    // The side is explicit, because the name of a custom tag may itself end in `_0` or `_1`.
-    Some(field(format!("{}_1", tags::of(label.strip_prefix(TAG_PREFIX)?)?)))
+    Some(field(tags::one_sided(tags::of(label.strip_prefix(TAG_PREFIX)?)?)))
 }

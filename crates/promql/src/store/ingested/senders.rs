@@ -23,8 +23,10 @@ use crate::{
 
 /// Intake stores a sample less than this long before every delta.
 const DELTA_LOOKBACK_MS: i64 = 62_000;
+/// A restarted counter may rise by this many of its usual steps before its first sample.
+const RESTART_STEPS_MAX: f64 = 4.0;
 /// Memory for the series of one metric, which must all be known before any is read.
-const HELD_BYTES_MAX: usize = 256 << 20;
+pub(super) const HELD_BYTES_MAX: usize = 256 << 20;
 
 pub(super) struct Combiner<'a> {
     store: Store<'a>,
@@ -76,7 +78,7 @@ impl<'a> Combiner<'a> {
         let mut all = std::mem::take(&mut self.held);
         self.held_bytes = 0;
         let shows_tenants = self.store.tenants.len() > 1 || self.fetch.named_labels.contains(TENANT);
-        let namesakes = (!shows_tenants).then(|| Namesakes::among(&all)).flatten();
+        let namesakes = (!shows_tenants).then(|| Namesakes::among(all.iter().map(|it| &it.labels))).flatten();
         let each = &mut |mut series: Series| {
             namesakes.iter().for_each(|it| it.hide_tenant(&mut series));
             each(series)
@@ -117,7 +119,7 @@ impl<'a> Combiner<'a> {
         let members =
             groups.iter().flat_map(|group| group.iter().map(move |it| (it.id, (&*it.sender, *group))));
         let (members, is_counter) = (HashMap::<_, _>::from_iter(members), self.is_increase());
-        let (mut open, mut summarized) = (HashMap::<u64, Group<'_>>::new(), vec![]);
+        let (mut open, mut summarized, fetch) = (HashMap::<u64, Group<'_>>::new(), vec![], self.fetch);
         self.read(groups.concat(), input, &mut |(id, series)| {
             let (sender, all) = members[&id];
             if all.len() == 1 && !(input == Input::Deltas && deltas::has_late(&series)) {
@@ -137,7 +139,7 @@ impl<'a> Combiner<'a> {
                 // Summaries do not know the reset between two senders.
                 summarized.push(all);
             } else {
-                group.finish(each)?;
+                group.finish(fetch, each)?;
             }
             Ok(())
         })?;
@@ -165,6 +167,13 @@ impl<'a> Combiner<'a> {
     }
 }
 
+/// Whether a counter has just started from zero after another, so that joining them causes no spike.
+fn is_restart(before: &Series, after: &Series) -> bool {
+    let (Some(last), Some(first)) = (before.values.last(), after.values.first()) else { return false };
+    let steps = before.values.windows(2).chain(after.values.windows(2)).map(|pair| pair[1] - pair[0]);
+    first <= last && *first <= RESTART_STEPS_MAX * steps.fold(0.0, f64::max)
+}
+
 impl<'a> Group<'a> {
     /// Keeps series only while they do not overlap, so together they are about as large as one.
     fn add(&mut self, sender: &'a str, new: Series, each: Each<'_, Series>) -> Result<(), Error> {
@@ -175,15 +184,47 @@ impl<'a> Group<'a> {
         if self.is_concurrent { self.separate(each) } else { Ok(()) }
     }
 
-    fn finish(mut self, each: Each<'_, Series>) -> Result<(), Error> {
+    fn finish(mut self, fetch: &Fetch<'_>, each: Each<'_, Series>) -> Result<(), Error> {
         // Single samples do not show whether their senders take turns.
         if self.parts.len() > 1 && self.parts.iter().all(|(_, part)| part.values.len() == 1) {
             return self.separate(each);
         }
+        // These would count the step from one sender's counter to another's as an increase.
+        if fetch.reads_counters() && !self.trim_overlaps(fetch) {
+            return self.separate(each);
+        }
+        let is_merged = self.parts.len() > 1;
         let mut parts = self.parts.into_iter().map(|(_, part)| part);
         let mut whole = parts.next().unwrap_or_default();
         parts.for_each(|part| whole.append(&part));
-        each(whole)
+        each(Series { is_merged, ..whole })
+    }
+
+    /// Two senders may overlap just outside the range, if the interval of one puts its adjacent sample there.
+    /// The other is then removed if it has a single sample, which has no increase of its own. That keeps the
+    /// labels stable if it is a restart after all. Returns whether the remaining parts can be joined.
+    fn trim_overlaps(&mut self, fetch: &Fetch<'_>) -> bool {
+        if let [(_, first), (_, next), ..] = &self.parts[..]
+            && let [start_ms, second_ms, ..] = next.times_ms[..]
+            && start_ms - (second_ms - start_ms) <= fetch.start_ms
+            && !is_restart(first, next)
+        {
+            if first.values.len() > 1 {
+                return false;
+            }
+            self.parts.remove(0);
+        }
+        if let [.., (_, previous), (_, last)] = &self.parts[..]
+            && let [.., before_ms, end_ms] = previous.times_ms[..]
+            && end_ms + (end_ms - before_ms) > fetch.end_ms
+            && !is_restart(previous, last)
+        {
+            if last.values.len() > 1 {
+                return false;
+            }
+            self.parts.pop();
+        }
+        true
     }
 
     fn separate(&mut self, each: Each<'_, Series>) -> Result<(), Error> {
