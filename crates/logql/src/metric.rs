@@ -71,9 +71,12 @@ impl Samples<'_> {
             [fetch.start_ms, fetch.end_ms].map(|ms| ms.saturating_mul(MS_NS).saturating_add(1));
         let mut reader = Reader::new(backend, query, start_ns..end_ns)?;
         if matches!(grouping, Grouping::Only(names) if names.is_empty()) {
-            // No label is left, so the stages after the last filter have no effect.
+            // No label is left, so the stages after the last filter can only clear its errors.
             let matters = |stage: &&Stage| stage.is_filter() || *counts_bytes && stage.changes_line();
-            reader.stages.truncate(reader.stages.iter().rposition(matters).map_or(0, |last| last + 1));
+            let count = reader.stages.iter().rposition(matters).map_or(0, |last| last + 1);
+            let may_fail = reader.stages[..count].iter().any(|stage| stage.may_fail());
+            let clearing = reader.stages.iter().rposition(|stage| may_fail && stage.may_clear_error());
+            reader.stages.truncate(count.max(clearing.map_or(0, |last| last + 1)));
         }
         let (columns, is_unwrapped) = (
             match grouping {

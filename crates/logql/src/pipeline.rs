@@ -4,6 +4,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod entry;
+mod json;
 pub(crate) mod parsers;
 pub(crate) mod pattern;
 pub(crate) mod template;
@@ -137,6 +138,26 @@ impl Stage {
         matches!(self, Self::LineFormat(_) | Self::Decolorize | Self::Parse(Parser::Unpack))
     }
 
+    /// Whether it may record an error.
+    pub(crate) fn may_fail(&self) -> bool {
+        match self {
+            Self::Line(_) | Self::Drop(_) | Self::Keep(_) | Self::Decolorize => false,
+            Self::Filter(filter) => filter.may_fail(),
+            Self::Parse(_) | Self::LineFormat(_) | Self::LabelFormat(_) | Self::Unwrap(..) => true,
+        }
+    }
+
+    /// Whether it may remove the error that an earlier stage has recorded.
+    pub(crate) fn may_clear_error(&self) -> bool {
+        match self {
+            Self::Drop(targets) => targets.iter().any(|target| target.name == ERROR),
+            Self::LabelFormat(all) => all.iter().any(|(name, format)| {
+                name == ERROR || matches!(format, Format::Rename(source) if source == ERROR)
+            }),
+            _ => false,
+        }
+    }
+
     pub(crate) fn is_filter(&self) -> bool {
         matches!(self, Self::Line(_) | Self::Filter(_) | Self::Unwrap(..))
     }
@@ -155,6 +176,14 @@ impl LineFilter {
 }
 
 impl LabelFilter {
+    fn may_fail(&self) -> bool {
+        match self {
+            Self::All(filters) | Self::Any(filters) => filters.iter().any(Self::may_fail),
+            Self::Text(_) => false,
+            Self::Number { .. } | Self::Address { .. } => true,
+        }
+    }
+
     fn accepts(&self, entry: &mut Entry, guard: &SearchGuard<'_>) -> bool {
         match self {
             // Every term runs, because each may record an error.

@@ -128,6 +128,8 @@ async fn check_lines(client: &Client<'_>, host: &str) {
         format!(r#"{{metaflow_service="redis-server", metaflow_host="{host}", metaflow_tag_team=""}}"#);
     for (query, expected) in [
         (by_tags.as_str(), &CART[..]),
+        // The end of a custom tag's name is not a side.
+        (r#"{app="cart", metaflow_host_label_rack="7", metaflow_host_label_rack_1=""}"#, &CART[..]),
         // Tags never stand in for labels that were not sent.
         (r#"{app="cart", service="", host=""} | process="""#, &CART[..]),
         (r#"{app=~"c.+"} |= "/a" != "200""#, &CART[1..2]),
@@ -184,6 +186,7 @@ async fn check_metrics(client: &Client<'_>, host: &str) {
         ("vector(1) / 0", json!([[{}, "NaN"]])),
         ("vector(1) * (-2^2 + (2 > 1))", json!([[{}, "5"]])),
         ("sum by (level, detected_level) (count_over_time({} | drop __error__[5m]))", levels),
+        (r#"sum(count_over_time({app="cart"} | json | a!="b" | drop __error__ [5m]))"#, json!([[{}, "4"]])),
         (r#"sum(rate({app="stack"} | logfmt | n >= 600 [5m]))"#, json!([[{}, "2"]])),
         (
             r#"max by (host, metaflow_host) (count_over_time({app="cart"}[5m]))"#,
@@ -257,6 +260,8 @@ async fn check_volumes(client: &Client<'_>) {
     assert_eq!(total["data"]["result"][0]["value"][1], "111", "{total}");
     let filtered = client.get("index/volume", &[("query", r#"{size="known"} |= "xx""#)]).await;
     assert_eq!(filtered["data"]["result"][0]["value"][1], "110", "{filtered}");
+    let by_absent = client.get("index/volume", &[sized, ("targetLabels", "team")]).await;
+    assert_eq!(by_absent["data"]["result"], json!([]), "{by_absent}");
     let steps = client.get("index/volume_range", &[sized, ("step", "250")]).await;
     let expected = json!([[start + 250, "1"], [start + 500, "10"], [start + 600, "100"]]);
     assert_eq!(steps["data"]["result"][0]["values"], expected, "{steps}");

@@ -133,13 +133,15 @@ impl Request<'_> {
     }
 
     /// The bytes by `targetLabels` or by the selector's labels, in total or for each step. As in a listing,
-    /// the range excludes its end. A step is reported at its end, and the last one may be shorter.
+    /// the range excludes its end. A step is reported at its end, and the last one may be shorter. Lines
+    /// that lack one of the `targetLabels` are left out.
     pub(super) fn volume(&self, is_range: bool) -> Result<Reply, Error> {
         if self.parameters.get("aggregateBy").is_some_and(|mode| mode != "series") {
             return Err(Error::Invalid("only aggregateBy=series is supported".to_owned()));
         }
         let query = log_query(self.parameters, self.parameters.required("query")?)?;
-        let names: BTreeSet<&str> = match self.parameters.get("targetLabels") {
+        let targets = self.parameters.get("targetLabels").filter(|labels| !labels.is_empty());
+        let names: BTreeSet<&str> = match targets {
             Some(labels) => labels.split(',').collect(),
             None => query.matchers.iter().map(Matcher::name).collect(),
         };
@@ -156,6 +158,9 @@ impl Request<'_> {
         let (mut volumes, mut memory) = (Volumes::new(), Memory::default());
         let columns = reader.named_columns(names.iter().copied())?;
         reader.groups(&columns, Vec::from_iter(step), vec![total_bytes()], |entry, cells| {
+            if targets.is_some() && names.iter().any(|name| entry.get(name).is_empty()) {
+                return Ok(());
+            }
             let number = |cell: Option<&Value>| cell.and_then(Value::as_f64).ok_or_else(unexpected_row);
             let time_ms = match step_ms {
                 Some(width_ms) => end_ms

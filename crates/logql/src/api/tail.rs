@@ -1,9 +1,9 @@
 //! Live tailing, by polling the table.
 //!
 //! Lines arrive late and out of order, so their own time cannot tell which are new. Each poll lists the
-//! batches that were received recently, and reads those that the previous poll did not list.
+//! batches that were received recently, and reads those that no earlier poll has listed.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use metaflow_query::language::{Backend, Error, Labels, Parameters};
 use metaflow_query::selection::{Operator, Predicate, field};
@@ -28,8 +28,9 @@ pub struct Tail {
     start_ns: i64,
     /// How many earlier lines the first message has.
     limit: usize,
-    /// The batches of the previous poll. `None` before the first one.
-    known: Option<HashSet<(u64, u64)>>,
+    /// The batches of recent polls, and when each was last listed, in Unix microseconds. `None` before the
+    /// first poll.
+    known: Option<HashMap<(u64, u64), i64>>,
 }
 
 /// The result of a poll.
@@ -65,7 +66,7 @@ impl Tail {
         let oldest_us = now_ns / 1_000 - DELAY_US_MAX;
         let reader = Reader::new(backend, &self.query, recent_ns.clone())?.filter(received_since(oldest_us));
         let (mut listed, mut first_new_us) = (HashSet::new(), i64::MAX);
-        let is_new = |batch| !self.known.as_ref().is_some_and(|known| known.contains(&batch));
+        let is_new = |batch| !self.known.as_ref().is_some_and(|known| known.contains_key(&batch));
         reader.arrivals(|Arrival { time_us, batch }| {
             listed.insert(batch);
             first_new_us = first_new_us.min(if is_new(batch) { time_us } else { i64::MAX });
@@ -86,7 +87,10 @@ impl Tail {
             )?;
             dropped = if entries.len() > POLL_LINES_MAX { entries.pop() } else { None };
         }
-        self.known = Some(listed);
+        // A region may miss a poll, so its batches are remembered until they are too old to be listed again.
+        let known = self.known.get_or_insert_default();
+        known.retain(|_, listed_us| *listed_us >= oldest_us);
+        known.extend(listed.into_iter().map(|batch| (batch, now_ns / 1_000)));
         entries.reverse();
         let dropped_entries =
             dropped.map(|it| [Dropped { labels: it.labels(|_, _| true), timestamp: it.time_ns.to_string() }]);

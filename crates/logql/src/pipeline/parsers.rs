@@ -1,16 +1,12 @@
 //! The stages that extract labels from a line.
 
-use std::{borrow::Cow, fmt};
+use std::borrow::Cow;
 
 use metaflow_query::language::{Regex, SearchGuard};
-use serde::{
-    Deserializer as _,
-    de::{MapAccess, Visitor},
-};
-use serde_json::value::RawValue;
 
 use super::{
     entry::{Entry, Origin, escape},
+    json::{self, Object},
     pattern::Pattern,
 };
 
@@ -40,13 +36,6 @@ pub(crate) enum Parser {
 pub(crate) enum Step {
     Key(String),
     Index(usize),
-}
-
-/// The fields of a JSON object in their order, up to its end or to a syntax error.
-#[derive(Default)]
-struct Object<'a> {
-    fields: Vec<(String, &'a RawValue)>,
-    error: Option<serde_json::Error>,
 }
 
 pub(crate) fn json_path(text: &str) -> Result<Vec<Step>, String> {
@@ -79,9 +68,9 @@ impl Parser {
         let mut unpacked = None;
         match self {
             Self::Json(paths) if paths.is_empty() => {
-                let object = Object::read(&line);
-                flatten(&object, "", 1, entry);
-                object.report_error(entry);
+                if let Err(error) = flatten(&line, "", 1, entry) {
+                    entry.fail(JSON_ERROR, error);
+                }
             }
             Self::Json(_) | Self::Unpack if line.is_empty() => {}
             Self::Json(_) if !line.starts_with(['{', '[', '"']) => {
@@ -90,8 +79,9 @@ impl Parser {
             Self::Json(paths) => {
                 let object = Object::read(&line);
                 for (name, path) in paths {
-                    let text = |value| if value == "null" { "".into() } else { json_text(value) };
-                    entry.extract(name, follow(&object, &line, path).map(text).as_deref());
+                    let text = |value| if value == "null" { "".into() } else { json::text(value) };
+                    let value = follow(&object, &line, path).filter(|value| json::check(value).is_ok());
+                    entry.extract(name, value.map(text).as_deref());
                 }
             }
             Self::Unpack => unpacked = unpack(&Object::read(&line), entry),
@@ -123,65 +113,38 @@ impl Parser {
     }
 }
 
-impl<'a> Object<'a> {
-    fn read(text: &'a str) -> Self {
-        let mut object = Self::default();
-        object.error = serde_json::Deserializer::from_str(text).deserialize_map(&mut object).err();
-        object
-    }
-
-    /// The source text of a key's first value.
-    fn get(&self, key: &str) -> Option<&'a str> {
-        self.fields.iter().find(|(own, _)| own == key).map(|(_, value)| value.get())
-    }
-
-    fn report_error(&self, entry: &mut Entry) {
-        if let Some(error) = &self.error {
-            entry.fail(JSON_ERROR, &format!("{:.100}", error.to_string()));
-        }
-    }
-}
-
-impl<'a> Visitor<'a> for &mut Object<'a> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<(), A::Error> {
-        while let Some(field) = map.next_entry()? {
-            self.fields.push(field);
-        }
-        Ok(())
-    }
-}
-
 /// Returns the line that the object wraps, if any.
 fn unpack(object: &Object<'_>, entry: &mut Entry) -> Option<String> {
-    object.report_error(entry);
-    let line = object.get(PACKED_LINE).filter(|line| is_string(line) && object.error.is_none())?;
-    for (key, value) in object.fields.iter().filter(|(key, it)| key != PACKED_LINE && is_string(it.get())) {
-        entry.add(key, &json_text(value.get()), Origin::Parsed);
+    if let Some(error) = object.fields.iter().find_map(|(_, it)| json::check(it).err()).or(object.error) {
+        entry.fail(JSON_ERROR, error);
+        return None;
     }
-    Some(json_text(line).into_owned())
+    let line = object.get(PACKED_LINE).filter(|line| json::is_string(line))?;
+    for (key, value) in object.fields.iter().filter(|(key, it)| key != PACKED_LINE && json::is_string(it)) {
+        entry.add(key, &json::text(value), Origin::Parsed);
+    }
+    Some(json::text(line).into_owned())
 }
 
-/// Adds a label for each string, number and boolean. The keys of nested objects are joined by `_`.
-fn flatten(object: &Object<'_>, prefix: &str, depth: usize, entry: &mut Entry) {
-    for (key, value) in &object.fields {
+/// Adds a label for each string, number and boolean, up to the first error. The keys of nested objects are
+/// joined by `_`.
+fn flatten(text: &str, prefix: &str, depth: usize, entry: &mut Entry) -> Result<(), json::Error> {
+    let Object { fields, error } = Object::read(text);
+    for (key, value) in fields {
         if entry.is_full() {
-            return;
+            break;
         }
+        json::check(value)?;
         let name = || format!("{prefix}{}", key.trim());
-        match value.get().as_bytes().first() {
+        match value.as_bytes().first() {
             Some(b'[' | b'n') => {}
             Some(b'{') if depth < JSON_DEPTH_MAX => {
-                flatten(&Object::read(value.get()), &format!("{}_", name()), depth + 1, entry);
+                flatten(value, &format!("{}_", name()), depth + 1, entry)?;
             }
-            _ => entry.add(&name(), &json_text(value.get()), Origin::Parsed),
+            _ => entry.add(&name(), &json::text(value), Origin::Parsed),
         }
     }
+    error.map_or(Ok(()), Err)
 }
 
 /// `object` is what has been read of `line`.
@@ -189,18 +152,8 @@ fn follow<'a>(object: &Object<'a>, line: &'a str, path: &[Step]) -> Option<&'a s
     path.iter().enumerate().try_fold(line, |value, (depth, step)| match step {
         Step::Key(key) if depth == 0 => object.get(key),
         Step::Key(key) => Object::read(value).get(key),
-        Step::Index(at) => Some(serde_json::from_str::<Vec<&'a RawValue>>(value).ok()?.get(*at)?.get()),
+        Step::Index(at) => json::element(value, *at),
     })
-}
-
-fn is_string(value: &str) -> bool {
-    value.starts_with('"')
-}
-
-/// The content of a string, and anything else as it was written.
-fn json_text(value: &str) -> Cow<'_, str> {
-    let string = is_string(value).then(|| serde_json::from_str::<String>(value).ok()).flatten();
-    string.map_or_else(|| value.into(), Cow::from)
 }
 
 /// Passes on each pair, and returns whether all were valid. Unless strict, it skips those that are not.

@@ -38,9 +38,10 @@ impl Pattern {
         }
     }
 
-    /// Whether the pattern covers the whole line, with no empty hole.
+    /// Whether the pattern covers the line from the first occurrence of its prefix to the end, with no empty
+    /// hole. As in Loki, only the parser is anchored at the start.
     pub(crate) fn is_match(&self, line: &str) -> bool {
-        let rest = line.strip_prefix(&self.prefix).and_then(|rest| {
+        let rest = line.split_once(&self.prefix).and_then(|(_, rest)| {
             self.holes.iter().try_fold(rest, |rest, (_, after)| {
                 let (value, rest) = if after.is_empty() { (rest, "") } else { rest.split_once(after)? };
                 (!value.is_empty()).then_some(rest)

@@ -52,7 +52,7 @@ pub(super) fn tag(label: &str) -> Option<Expr> {
         let key = label.strip_prefix(&prefix.replace('.', "_")).filter(|key| !key.is_empty())?;
         Some(format!("{prefix}{key}"))
     });
-    custom.or_else(|| tags::of(label).map(str::to_owned)).map(field)
+    custom.as_deref().or_else(|| tags::of(label)).map(|tag| field(tags::one_sided(tag)))
 }
 
 pub(super) fn stream_label(name: &str) -> Expr {

@@ -64,6 +64,13 @@ pub fn of(label: &str) -> Option<&str> {
     }
 }
 
+/// The field name of a tag in a table with one side. A custom tag's name may itself end in `_0` or `_1`,
+/// which would be read as a side suffix unless an explicit one follows.
+pub fn one_sided(tag: &str) -> String {
+    let suffix = if tag.ends_with("_0") || tag.ends_with("_1") { "_1" } else { "" };
+    format!("{tag}{suffix}")
+}
+
 /// Whether a tag, with or without a side, has the display names of resources.
 pub fn is_resource(tag: &str) -> bool {
     let tag = tag.strip_suffix("_0").or_else(|| tag.strip_suffix("_1")).unwrap_or(tag);
