@@ -425,6 +425,8 @@ test("a host leads to its processes", async () => {
   await page.goto(`${url}/hosts`);
   await page.getByRole("table", { name: "Hosts" }).getByRole("rowheader").getByRole("link").click();
   await page.getByRole("img", { name: /^Memory.*used/ }).waitFor();
+  const node = page.getByRole("table", { name: "Processes" }).getByRole("row", { name: /^metaflow / });
+  assert.match(await node.innerText(), /\d [MG]i?B\s+[1-9]/, "its peak memory and its processes");
   await page
     .getByRole("table", { name: "Processes" })
     .getByRole("rowheader")
@@ -491,6 +493,13 @@ test("a permalink works in another time zone and with a skewed clock", async () 
     await theirs.getByRole("table", { name: "Callers" }).getByRole("link", { name: "shopper" }).waitFor();
     await theirs.getByRole("img", { name: /Requests per second.*latest [1-9]/ }).waitFor();
   }
+  await theirs.goto(`${url}/?from=2027-01-01T00:00:00Z&to=2027-01-01T01:00:00Z`);
+  await theirs.getByLabel(/^Time: /).click();
+  const shows = (time) =>
+    waitFor(async () => (await theirs.getByLabel("From").inputValue()).startsWith(`2027-01-01T${time}`), 5);
+  await shows("05:30");
+  await theirs.getByRole("button", { name: /^Asia\// }).click();
+  await shows("00:00");
   await other.close();
 });
 

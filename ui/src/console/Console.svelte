@@ -102,7 +102,7 @@
             >
               {#each result.notes as note (note)}<p class="note">Note: {note}</p>{/each}
               {#if result.rows.length}
-                <ResultTable {result} />
+                <ResultTable {result} {sql} />
               {:else}
                 <Empty title="No results">
                   <p>

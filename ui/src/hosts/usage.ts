@@ -140,15 +140,25 @@ async function table<Key extends string>(
   );
 }
 
-const whole = ({ from, to }: Range) => `[${Math.max(Math.round(to - from), 120)}s]`;
+/** The peak of a sum is found in at most this many steps. */
+const PEAK_STEPS = 180;
+/** Only steps that are multiples of this are read from summaries. */
+const SUMMARY_SECONDS = 300;
 
 /** The mean CPU and peak memory of a host's processes in the range. */
 export function processes(host: string, range: Range, signal: AbortSignal) {
-  const over = (step: string, metric: string) =>
-    `sum by (metaflow_process) (${step}(${selecting({ host })(metric)}${whole(range)}))`;
+  const whole = Math.max(Math.round(range.to - range.from), 120);
+  const over = (reducer: string, metric: string, seconds = whole) =>
+    `sum by (metaflow_process) (${reducer}(${selecting({ host })(metric)}[${seconds}s]))`;
+  // Adding up the peaks of the whole range would count a container and its replacement together. A new
+  // process only has samples after the subquery's last step.
+  const unit = whole > 60 * PEAK_STEPS ? SUMMARY_SECONDS : 60;
+  const step = Math.ceil(whole / PEAK_STEPS / unit) * unit;
+  const peak = over("max_over_time", "process_memory_usage_bytes", step);
+  const peaks = `max_over_time((${peak})[${whole}s:${step}s]) or ${named("latest", peak)}`;
   const queries = {
     cpu: over("rate", "process_cpu_time_seconds_total"),
-    memory: over("max_over_time", "process_memory_usage_bytes"),
+    memory: `max by (metaflow_process) (${peaks})`,
     count: over("last_over_time", "process_count"),
     restarts: over("increase", "process_restarts_total"),
     kills: over("increase", "process_oom_kills_total"),

@@ -48,7 +48,7 @@
       group,
       groups: availableGroups(counts, group),
       ...graph,
-      notes: [...graph.notes, ...callsNotes(calls)],
+      notes: [...new Set([...graph.notes, ...callsNotes(calls), ...(health?.notes ?? [])])],
     };
   });
 

@@ -34,6 +34,16 @@ test("joins a service's totals, latency and time series", () => {
 });
 
 test.each([
+  ["a,b", 1, ["a,b"]],
+  ["a,a,web", 2, []],
+  ["a,a,web", 7, ["a", "web"]],
+])("the callers %s, of %d, are not split into more than there are", (callers, callers_count, expected) => {
+  const [shop, none] = [{ auto_service: "shop", auto_service_1: "shop", callers, callers_count }, answer([])];
+  const [service] = services([answer([shop]), none, answer([shop]), none], { from: 0, to: 1 });
+  expect(service!.callers).toEqual(expected);
+});
+
+test.each([
   [0, 0, "fine"],
   [0.05, 0, "fine"],
   [0.2, 0, "errors"],

@@ -56,6 +56,8 @@ const SERVICES_MAX = 5_000;
 /** Maximum number of services with a sparkline. */
 const SPARKLINES_MAX = 300;
 const BUCKETS = 30;
+/** Maximum number of callers that the list names for a service. */
+const CALLERS_MAX = 3;
 /** Up to this many services are named in the query for their callers, which then skips the others' rows. */
 const NAMED_MAX = 100;
 /** Above this many requests per second, a new caller is listed only when its first minute has closed. */
@@ -118,7 +120,7 @@ export function callersHeading(time: Time, filter: string, listed: Service[]) {
 async function loadCallers(query: Query, time: Time, filter: string, listed: Service[]) {
   const names = listed.map(({ name }) => quoted(name)).join(", ");
   const servers = filter && listed.length <= NAMED_MAX ? [`auto_service_1 IN (${names})`] : [];
-  return query(`SELECT auto_service_1, TopK(auto_service_0, 3) AS callers,
+  return query(`SELECT auto_service_1, TopK(auto_service_0, ${CALLERS_MAX}) AS callers,
   Uniq(auto_service_0) AS callers_count
 FROM ${await callsSource(query, time, filter)}
 ${(isBusy(listed) ? whereClosed : where)(time, filter, ...servers)}
@@ -187,11 +189,17 @@ export function services(
       lastRequest: number(row, "last_request"),
       p50: known(row, "p50"),
       p95: known(row, "p95"),
-      callers: text(callers, "callers").split(",").filter(Boolean),
+      callers: callerNames(text(callers, "callers"), number(callers, "callers_count")),
       callersCount: number(callers, "callers_count"),
       timeSeries: (seriesOf.get(row.auto_service ?? null) ?? []).map((point) => number(point, "rate")),
     };
   });
+}
+
+/** Splits the result of `TopK`, whose separator may also occur in a name. Empty if that is ambiguous. */
+function callerNames(joined: string, count: number): string[] {
+  const names = (count === 1 ? [joined] : joined.split(",")).filter(Boolean);
+  return names.length > Math.min(count, CALLERS_MAX) ? [] : [...new Set(names)];
 }
 
 /**

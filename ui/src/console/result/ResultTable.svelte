@@ -1,13 +1,16 @@
 <!-- Query result table. Service names and IDs link to their pages. -->
 <script lang="ts">
   import type { Value } from "../../shared/api/rows";
+  import { unitOfColumn } from "../../shared/charts/units";
   import Table from "../../shared/controls/Table.svelte";
   import { dateTime, DASH, inUnit } from "../../shared/format";
   import { preferences } from "../../shared/state/preferences.svelte";
   import { serviceLink, view } from "../../shared/state/view.svelte";
   import type { Column, Result } from "./result";
 
-  let { result }: { result: Result } = $props();
+  let { result, sql }: { result: Result; sql: string } = $props();
+
+  const percentUnit = $derived(unitOfColumn("%", sql));
 
   interface Line {
     cells: Value[];
@@ -33,7 +36,10 @@
       const rest = `${Math.floor((micros % 1e6) / 1e3)}`.padStart(3, "0");
       return `${dateTime(Math.floor(micros / 1e6), preferences.zone)}.${rest}`;
     }
-    return kind === "metric" && typeof value === "number" ? inUnit(value, unit) : `${value}`;
+    if (kind !== "metric" || typeof value !== "number") return `${value}`;
+    if (unit !== "%" || percentUnit === "percentunit") return inUnit(value, unit);
+    // If a statement has both ratios and percentages, the scale of a column is unknown.
+    return percentUnit === "percent" ? inUnit(value / 100, unit) : inUnit(value, "");
   }
 </script>
 

@@ -12,8 +12,9 @@ test.each([
   ["", '{service_name=~".+"}', []],
   [
     "-a.b service=cart level>=error",
-    '{metaflow_service="cart"} !~ "(?i)a\\\\.b" | detected_level=~"error|fatal"',
+    '{metaflow_service="cart"} !~ "(?i)a\\\\.b" | detected_level=~"error|fatal|critical"',
     [],
   ],
+  ["level=fatal", '{service_name=~".+"} | detected_level=~"fatal|critical"', []],
   ["label.job=x body.user.id=7 pid>3", '{job="x"} | json | user_id="7"', ["pid>3"]],
 ])("%s in LogQL", (filter, query, omitted) => expect(toLogQL(filter)).toEqual({ query, omitted }));

@@ -75,9 +75,14 @@ const OWN_LABELS = new Map([
   ["trace_id", "trace_id"],
 ]);
 
+/** The level `fatal` includes the lines whose `detected_level` is `critical`. */
+const withCritical = (one: Comparison): Comparison[] =>
+  one.column === "level_str" && one.value === "fatal" ? [one, { ...one, value: "critical" }] : [one];
+
 /** A matcher of the stream selector, or a stage if it starts with `|` or `!`. */
 function logCondition({ any: all, isNegated }: Condition): string | undefined {
-  const any = all.filter(({ column }) => column !== "app_service" || all[0]!.column === column);
+  const own = all.filter(({ column }) => column !== "app_service" || all[0]!.column === column);
+  const any = own.flatMap(withCritical);
   const { column, operator, value } = any[0]!;
   if (column === "body" && operator === "contains") {
     const texts = any.map(({ value }) => escapedRegex(value)).join("|");

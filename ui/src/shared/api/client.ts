@@ -69,13 +69,24 @@ async function request(path: string, options: RequestInit): Promise<unknown> {
   const timeout = AbortSignal.timeout(QUERY_PATH.test(path) ? QUERY_TIMEOUT_MS : TIMEOUT_MS);
   const signal = options.signal ? AbortSignal.any([options.signal, timeout]) : timeout;
   try {
-    const body: unknown = await (await open(path, { ...options, signal })).json();
+    const response = await open(path, { ...options, signal });
+    const body: unknown = path === "/v1/query/" ? parseExactly(await response.text()) : await response.json();
     partial.record(body);
     return body;
   } catch (error) {
     if (error instanceof ApiError || !timeout.aborted) throw error;
     throw new ApiError("The request timed out.", ADVICE[504]!, 504);
   }
+}
+
+/** Parses JSON. Integers that a number would round become strings, if the browser provides their source. */
+function parseExactly(text: string): unknown {
+  // A reviver makes parsing several times slower, and few results have an integer of 2^53 or more.
+  if (!/[^\d."](?:\d{17}|9\d{15})/.test(text)) return JSON.parse(text);
+  return JSON.parse(text, (_, value: unknown, context?: { source?: string }) => {
+    const source = context?.source ?? "";
+    return !Number.isSafeInteger(value) && /^-?\d+$/.test(source) ? source : value;
+  });
 }
 
 async function failure(response: Response): Promise<ApiError> {

@@ -56,9 +56,11 @@ GROUP BY client, server ORDER BY requests DESC LIMIT ${10 * MISSING_MAX}`;
 export async function healthForMap(time: Time, filter: string, signal: AbortSignal) {
   try {
     const diagnosis = await diagnose(time, signal);
-    return { services: diagnosis.services, dead: await formerCalls(diagnosis, ["down"], filter, signal) };
-  } catch {
-    return undefined;
+    const dead = await formerCalls(diagnosis, ["down"], filter, signal);
+    return { services: diagnosis.services, dead, notes: diagnosis.notes };
+  } catch (error) {
+    const reason = error instanceof Error ? error.message : `${error}`;
+    return { services: undefined, dead: [], notes: [`the health of services is unknown: ${reason}`] };
   }
 }
 

@@ -30,13 +30,18 @@
   function opened() {
     isCopied = false;
     const range = clock.range(view.time);
-    [from, to] = [range.from, range.to].map((seconds) => dateTime(seconds, zone).replace(" ", "T")) as [
-      string,
-      string,
-    ];
+    [from, to] = [inputText(range.from), inputText(range.to)];
   }
 
   const seconds = (text: string) => Date.parse(zone === "UTC" ? `${text}Z` : text) / 1000;
+  const inputText = (time: number) => (Number.isNaN(time) ? "" : dateTime(time, zone).replace(" ", "T"));
+
+  /** Converts the inputs too, or Apply would shift the range by the difference between the zones. */
+  function switchZone() {
+    const range = { from: seconds(from), to: seconds(to) };
+    preferences.zone = zone === "UTC" ? "local" : "UTC";
+    [from, to] = [inputText(range.from), inputText(range.to)];
+  }
 
   function apply(event: SubmitEvent) {
     event.preventDefault();
@@ -82,7 +87,7 @@
       </form>
       <p>
         Time zone:
-        <button class="plain" onclick={() => (preferences.zone = zone === "UTC" ? "local" : "UTC")}>
+        <button class="plain" onclick={switchZone}>
           {zone === "UTC" ? "UTC" : Intl.DateTimeFormat().resolvedOptions().timeZone}
         </button>
         <button class="plain copy" onclick={copyLink}>{isCopied ? "Copied" : "Copy permalink"}</button>
