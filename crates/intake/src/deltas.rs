@@ -72,8 +72,8 @@ pub(crate) struct Delta<V> {
 /// What can be added up.
 pub(crate) trait Amount: Clone {
     const SERIES_MAX: usize;
-    /// Limit on the unconfirmed samples before a sum's last one. It is at least 2: the first of them, and the
-    /// one that ends a pause.
+    /// Limit on the unconfirmed samples before a sum's last one. It is at least 3: the first of them, a delta
+    /// that may have been retried to another node, and the one that ends a pause.
     const EARLIER_MAX: usize;
 
     fn zero(&self) -> Self;
@@ -292,9 +292,9 @@ impl Amount for f64 {
 }
 
 impl Amount for NativeHistogram {
-    /// In at most 165 MB.
+    /// In at most 220 MB.
     const SERIES_MAX: usize = 10_000;
-    const EARLIER_MAX: usize = 2;
+    const EARLIER_MAX: usize = 3;
 
     fn zero(&self) -> Self {
         Self { count: 0.0, sum: 0.0, zero_count: 0.0, positive: vec![], negative: vec![], ..self.clone() }

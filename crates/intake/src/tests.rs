@@ -259,6 +259,21 @@ fn delta_histograms_are_summed_once_at_the_lower_resolution() {
 }
 
 #[test]
+fn a_failed_delta_histogram_keeps_its_time() {
+    let intake = intake();
+    let send = |second: i64| {
+        let interval_ns = [NOW + second - 10, NOW + second].map(|second| second * 1_000_000_000);
+        let delta = Histogram { time_ms: (NOW + second) * 1_000, count: 1.0, ..Histogram::default() };
+        let series = Series { is_delta: true, interval_ns, histograms: vec![delta], ..series("a", &[], &[]) };
+        convert(&intake, OTLP, "10.0.0.1", NOW, metrics([series]))
+    };
+    // By its time, queries recognize the retry that another node has stored.
+    drop(send(-20));
+    let seconds = sample_cells(&send(0), "time").into_iter().map(|ms| ms as i64 / 1_000 - NOW);
+    assert_eq!(Vec::from_iter(seconds), [-30, -20, -10, 0]);
+}
+
+#[test]
 fn a_retried_server_span_is_added_only_to_the_tables_that_lack_it() {
     let intake = intake();
     let send = || {
