@@ -114,7 +114,7 @@ impl Files {
             (self.saved.value.clone(), clock::now() / 1_000_000);
         for file in files.into_iter().map(|(_, position)| MissingFile { since, position }).chain(missing) {
             if let Some(rule) = self.rule_of(&file.position)
-                && !self.resume(rule, &file.position)
+                && !self.resume(rule, &file.position, |_| true)
                 && self.missing.len() < FILES_MAX
             {
                 self.missing.push(file);
@@ -160,7 +160,7 @@ impl Files {
     }
 
     /// Retries the positions whose path has a file again, before that is read from its start. Each gets one
-    /// attempt, since a much later file could start with the same bytes.
+    /// attempt, and needs its inode, since a later file could start with the same bytes.
     fn resume_missing(&mut self) {
         if self.missing.is_empty() {
             return;
@@ -172,14 +172,14 @@ impl Files {
             self.missing.extract_if(.., |it| open.contains(it.position.path.as_str())).collect();
         for MissingFile { position, .. } in found {
             if let Some(rule) = self.rule_of(&position) {
-                self.resume(rule, &position);
+                self.resume(rule, &position, |tail| tail.has_inode(&position));
             }
         }
     }
 
     /// Continues at `position` in the file that has its content now: the same one, or a rotated copy. Returns
-    /// whether there is one.
-    fn resume(&mut self, rule: usize, position: &Position) -> bool {
+    /// whether there is one that it `accepts`.
+    fn resume(&mut self, rule: usize, position: &Position, accepts: impl Fn(&Tail) -> bool) -> bool {
         let path = Path::new(&position.path);
         let stem = Pattern::escape(&path.file_stem().unwrap_or_default().to_string_lossy());
         let mut best: Option<Tail> = None;
@@ -187,7 +187,7 @@ impl Files {
             let pattern = Path::new(&self.rules[rule].path).with_file_name(name);
             let mut consider = |file: Candidate| {
                 let is_read = self.tails.iter().any(|tail| tail.id == file.id() && tail.position.offset > 0);
-                if let Some(tail) = Tail::resume(&file, rule, position).filter(|_| !is_read)
+                if let Some(tail) = Tail::resume(&file, rule, position).filter(|it| !is_read && accepts(it))
                     && best.as_ref().is_none_or(|best| tail.likeness(position) > best.likeness(position))
                 {
                     best = Some(tail);
@@ -234,7 +234,7 @@ impl Files {
         context.throttle(read_bytes, started);
         self.tails.retain(|tail| !tail.is_finished(now));
         for (rule, position) in &truncated {
-            if !watchdog::idle(|| self.resume(*rule, position)) {
+            if !watchdog::idle(|| self.resume(*rule, position, |_| true)) {
                 let problem = format!(
                     "{} was truncated and no copy was found, so its last lines may be lost: if logrotate \
                      compresses it, set delaycompress",

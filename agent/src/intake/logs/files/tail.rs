@@ -98,9 +98,13 @@ impl Tail {
         ((is_same || position.offset > 0) && tail.is_intact(&tail.head().ok()?)).then_some(tail)
     }
 
+    pub(super) fn has_inode(&self, position: &Position) -> bool {
+        self.position.inode == position.inode
+    }
+
     /// Orders the files that can continue `position`: the same inode, or else the latest.
     pub(super) fn likeness(&self, position: &Position) -> (bool, [i64; 2]) {
-        (self.position.inode == position.inode, self.stamp.1)
+        (self.has_inode(position), self.stamp.1)
     }
 
     /// Returns `None` if nothing is new.

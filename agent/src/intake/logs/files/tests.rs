@@ -185,6 +185,19 @@ fn a_file_keeps_its_position_until_its_file_system_is_mounted() {
 }
 
 #[test]
+fn a_file_that_is_created_again_is_read_from_its_start() {
+    let mut it = Fixture::new("*.log", "");
+    let mut files = it.start();
+    it.append("job.log", "backup ok\n");
+    assert_eq!(it.read(&mut files, 5), ["backup ok"]);
+    files.save(true);
+    fs::rename(it.path("job.log"), it.path("away")).unwrap();
+    files = it.start();
+    it.append("job.log", "backup ok\n");
+    assert_eq!(it.read(&mut files, 5), ["backup ok"]);
+}
+
+#[test]
 fn a_truncation_without_a_copy_is_reported() {
     let mut it = Fixture::new("*.log", "");
     let mut files = it.start();
