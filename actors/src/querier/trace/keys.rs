@@ -227,8 +227,11 @@ mod tests {
 
     #[test]
     fn only_a_long_ancestor_widens_the_window() {
-        let row =
-            |start, end| Row { start_time: start * 1_000_000, end_time: end * 1_000_000, ..Row::default() };
+        let row = |start: u64, end: u64| Row {
+            start_time: start * 1_000_000,
+            end_time: end * 1_000_000,
+            ..Row::default()
+        };
         let window = Span::around(&[row(100, 101)]);
         for (start, end, expected) in
             [(70, 102, true), (100, 150, true), (99, 105, false), (95, 96, false), (140, 160, false)]
