@@ -83,7 +83,7 @@ traffic() {
         wait_for_port $((28800 + at))
         case $name in
             go) wait_for_probes goshop ;;
-            node) wait_for_probes "$NODE_VERSION/bin/node" ;;
+            node) wait_for_probes "$(realpath "$NODE_BIN/node")" ;;
             java_attached) wait_for_probes libmetaflow-java ;;
             node_attached) wait_for_probes libmetaflow-nodejs ;;
             php) url=http://shop.test:$NGINX ;;

@@ -131,7 +131,7 @@ impl Shared {
 
     fn cuts(&self) -> bool {
         let less = |cuts: u32| cuts.checked_sub(1);
-        self.cuts.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+        self.cuts.try_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 
     async fn released(&self) {

@@ -23,7 +23,7 @@ install_bpf_linker() {
     done
     [ -e "$prefix/lib/libLLVM.so" ] || { echo "the toolchain does not include libLLVM"; return 1; }
     (cd "$ROOT" && LLVM_PREFIX=$prefix CARGO_TARGET_DIR=$1/build \
-        cargo install --locked --version "$BPF_LINKER_VERSION" --no-default-features --features llvm-22 \
+        cargo install --locked --version "$BPF_LINKER_VERSION" --no-default-features --features llvm-23 \
         --root "$1" bpf-linker) && rm -rf "$1/build"
 }
 

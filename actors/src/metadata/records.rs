@@ -207,7 +207,7 @@ impl Records {
         let now = (self.inner.clock)() << 10;
         let next = |last: u64| ((last | 1) + 1).max(now);
         let last =
-            self.inner.counter.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(next(last)));
+            self.inner.counter.try_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(next(last)));
         next(last.unwrap_or_else(|last| last))
     }
 
@@ -394,7 +394,7 @@ impl Records {
         self.inner.history.update(&stored.0, sign > 0);
         if Topic::of(&stored.0.topic) == Some(Topic::Audit) {
             let add = |count: usize| Some(count.saturating_add_signed(sign as isize));
-            self.inner.audit_records.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok();
+            self.inner.audit_records.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok();
         }
         let mut digests = lock(&self.inner.digests);
         let (records, hash) = digests.entry(partition).or_default();

@@ -209,6 +209,7 @@ impl<S: StoreAccess> Inserter<S> {
     }
 
     /// Removes the batches that are already stored. Returns `None` if all of them are.
+    #[expect(clippy::result_large_err, reason = "both variants return the work")]
     async fn look_up(
         &self,
         mut work: PendingInsert,

@@ -52,7 +52,7 @@ async fn serve(mut client: TcpStream, target: String, faults: Arc<Faults>) {
             read = server.read(&mut down) => match read {
                 Ok(length) if length > 0 => {
                     let cut = inserting
-                        && faults.cut.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok();
+                        && faults.cut.try_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok();
                     inserting = false;
                     if cut {
                         faults.cuts.fetch_add(1, SeqCst);

@@ -317,7 +317,7 @@ pub enum ContextAction {
 
 /// Parses the fields of [`Event::Fields`].
 pub fn fields(bytes: &[u8]) -> impl Iterator<Item = HeaderField<'_>> {
-    bytes.chunks_exact(size_of::<FieldText>()).map(|field| {
+    bytes.as_chunks::<{ size_of::<FieldText>() }>().0.iter().map(|field| {
         let (lengths, texts) = field.split_at(size_of::<[u32; 2]>());
         let (name, value) = texts.split_at(FIELD_NAME);
         let length =

@@ -291,7 +291,7 @@ impl Probes {
         let (excluded, included) =
             (constants::port_set(&settings.excluded_ports), constants::port_set(&settings.only_ports));
         let mut ebpf = EbpfLoader::new()
-            .btf(Some(&btf.library))
+            .btf(&btf.library)
             .override_global("CONSTANTS", &constants[..], true)
             .override_global("EXCLUDED_PORTS", &excluded[..], true)
             .override_global("INCLUDED_PORTS", &included[..], true)
@@ -359,7 +359,7 @@ impl Probes {
     /// Starts reporting thread wakeups for this process.
     pub fn watch_thread_pool(&mut self, pid: u32) {
         let Some(pools) = &mut self.thread_pools else { return };
-        let result = pools.insert(pid, 1, 0).map_err(|error| explain(&error)).and_then(|()| {
+        let result = pools.insert(&pid, &1, 0).map_err(|error| explain(&error)).and_then(|()| {
             if self.wakes.is_none() {
                 self.wakes = Some(tracepoints::link_btf(&mut self.ebpf, "wakes")?);
             }
@@ -517,6 +517,6 @@ fn kernel_types() -> Result<KernelTypes, String> {
     const PATH: &str = "/sys/kernel/btf/vmlinux";
     let bytes = std::fs::read(PATH)
         .map_err(|error| format!("{PATH}: {error} (requires a kernel with CONFIG_DEBUG_INFO_BTF)"))?;
-    let library = Btf::parse(&bytes, object::Endianness::default()).map_err(|error| explain(&error))?;
+    let library = Btf::parse(&bytes, aya::Endianness::default()).map_err(|error| explain(&error))?;
     Ok(KernelTypes { bytes, library })
 }

@@ -28,15 +28,15 @@ const EXPORTS_BYTES_MAX: u64 = 2 << 20;
 const SYMBOLS_READ: u64 = 16_384;
 
 #[cfg(target_arch = "x86_64")]
-const MACHINE: u16 = elf::EM_X86_64;
+const MACHINE: elf::Machine = elf::EM_X86_64;
 #[cfg(target_arch = "aarch64")]
-const MACHINE: u16 = elf::EM_AARCH64;
+const MACHINE: elf::Machine = elf::EM_AARCH64;
 
 /// The relocation type for addresses within the file itself.
 #[cfg(target_arch = "x86_64")]
-const RELATIVE: u32 = elf::R_X86_64_RELATIVE;
+const RELATIVE: elf::RelocationType = elf::R_X86_64_RELATIVE;
 #[cfg(target_arch = "aarch64")]
-const RELATIVE: u32 = elf::R_AARCH64_RELATIVE;
+const RELATIVE: elf::RelocationType = elf::R_AARCH64_RELATIVE;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -70,8 +70,8 @@ pub(crate) struct Elf<'file> {
 #[derive(Debug, Clone)]
 pub(crate) struct Section {
     name: String,
-    kind: u32,
-    flags: u64,
+    kind: elf::SectionType,
+    flags: elf::SectionFlags,
     /// Address in memory.
     pub(crate) address: u64,
     pub(crate) offset: u64,
@@ -124,7 +124,7 @@ impl<'file> Elf<'file> {
     fn parse<Header: FileHeader<Endian = LE>>(
         file: &'file ObservedFile,
         budget: &'file Budget,
-        machine: Option<u16>,
+        machine: Option<elf::Machine>,
     ) -> Result<Self, Error> {
         let is_64 = Header::is_type_64_sized();
         let mut elf = Self { file, budget, is_64, sections: Vec::new(), segments: Vec::new() };
@@ -146,7 +146,7 @@ impl<'file> Elf<'file> {
                 address: segment.p_vaddr(LE).into(),
                 offset: segment.p_offset(LE).into(),
                 size: segment.p_filesz(LE).into(),
-                is_code: segment.p_flags(LE) & elf::PF_X != 0,
+                is_code: segment.p_flags(LE).contains(elf::PF_X),
             })
             .collect();
         let (offset, count): (u64, u64) = (head.e_shoff(LE).into(), head.e_shnum(LE).into());
@@ -155,7 +155,7 @@ impl<'file> Elf<'file> {
             return Err(Error::Format("too many headers"));
         }
         let headers: Vec<Header::SectionHeader> = elf.table(offset, count)?;
-        let names = match headers.get(usize::from(head.e_shstrndx(LE))) {
+        let names = match headers.get(usize::from(head.e_shstrndx(LE).0)) {
             Some(names) => elf.read(names.sh_offset(LE).into(), names.sh_size(LE).into())?,
             None => Vec::new(),
         };
@@ -164,7 +164,7 @@ impl<'file> Elf<'file> {
             .map(|header| Section {
                 name: text_up_to(&names, header.sh_name(LE).into(), SECTION_NAME_MAX).to_owned(),
                 kind: header.sh_type(LE),
-                flags: header.sh_flags(LE).into(),
+                flags: header.sh_flags(LE),
                 address: header.sh_addr(LE).into(),
                 offset: header.sh_offset(LE).into(),
                 size: header.sh_size(LE).into(),
@@ -194,7 +194,7 @@ impl<'file> Elf<'file> {
     }
 
     /// The first symbol table of this type (`SHT_SYMTAB` or `SHT_DYNSYM`) and its string table.
-    pub(crate) fn symbol_table(&self, kind: u32) -> Option<(&Section, &Section)> {
+    pub(crate) fn symbol_table(&self, kind: elf::SectionType) -> Option<(&Section, &Section)> {
         let table = self.tables().find(|table| table.kind == kind)?;
         Some((table, self.sections.get(table.link as usize)?))
     }
@@ -252,7 +252,7 @@ impl<'file> Elf<'file> {
             return Err(Error::Format("a section is too large"));
         }
         let bytes = self.read(section.offset, section.size)?;
-        let (compressed, size) = if section.flags & u64::from(elf::SHF_COMPRESSED) != 0 {
+        let (compressed, size) = if section.flags.contains(elf::SHF_COMPRESSED) {
             let (head, rest) = from_bytes::<CompressionHeader64<LE>>(&bytes)
                 .map_err(|()| Error::Format("a section is too short"))?;
             if head.ch_type.get(LE) != elf::ELFCOMPRESS_ZLIB {

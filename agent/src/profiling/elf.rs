@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use object::elf::{SHT_DYNSYM, SHT_SYMTAB};
+use object::elf::{SHT_DYNSYM, SHT_SYMTAB, SectionType};
 
 use super::{python, unwind::table::UnwindTable};
 use crate::observed::{
@@ -145,7 +145,7 @@ fn go_symbols(elf: &Elf) -> Option<(Vec<Symbol>, u64)> {
 }
 
 /// Returns a symbol table's functions and the file offset of its string table.
-fn symbols(elf: &Elf, budget: &Budget, kind: u32) -> Option<(Vec<Symbol>, u64)> {
+fn symbols(elf: &Elf, budget: &Budget, kind: SectionType) -> Option<(Vec<Symbol>, u64)> {
     let (table, names) = elf.symbol_table(kind).filter(|(table, _)| table.size <= TABLE_BYTES_MAX)?;
     // The table is read in chunks, but its functions are all kept.
     budget.check(table.size).ok()?;

@@ -44,7 +44,7 @@ fn begin(registers: *const u8, number: u32, kind: u8) {
         Some(sk) if !transfer::reads_no_data(registers, number) => sk,
         _ => core::ptr::null(),
     };
-    let known = CALLS.get_ptr_mut(task.thread);
+    let known = CALLS.get_ptr_mut(&task.thread);
     if sk.is_null() {
         if let Some(known) = known {
             // SAFETY: only this thread uses its entry.
@@ -57,7 +57,7 @@ fn begin(registers: *const u8, number: u32, kind: u8) {
     match known {
         // SAFETY: only this thread uses its entry.
         Some(known) => unsafe { *known = call },
-        None => drop(CALLS.insert(task.thread, call, 0)),
+        None => drop(CALLS.insert(&task.thread, &call, 0)),
     }
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn call_ends(ctx: RawTracePointContext) -> i32 {
 #[inline(always)]
 fn end(ctx: &RawTracePointContext, registers: *const u8, number: u32, kind: u8, result: i64) {
     let Some(task) = Task::of_interest() else { return };
-    let Some(known) = CALLS.get_ptr_mut(task.thread) else { return };
+    let Some(known) = CALLS.get_ptr_mut(&task.thread) else { return };
     // SAFETY: only this thread uses its entry. It is cleared so that an exit without an entry is ignored.
     let call = unsafe {
         let call = *known;

@@ -113,10 +113,10 @@ pub(crate) fn message(at: u64) -> Buffers {
 /// Index of the current message within its call. Messages are processed in order.
 #[inline(always)]
 pub(crate) fn next_message(thread: u32, count: u64) -> u32 {
-    let Some(next) = MESSAGES.get_ptr_mut(thread) else {
+    let Some(next) = MESSAGES.get_ptr_mut(&thread) else {
         // Only multi-message calls create an entry, so without one this is the first message.
         if count > 1 {
-            let _ = MESSAGES.insert(thread, 1, 0);
+            let _ = MESSAGES.insert(&thread, &1, 0);
         }
         return 0;
     };
@@ -131,7 +131,7 @@ pub(crate) fn next_message(thread: u32, count: u64) -> u32 {
 /// Resets the message index after a failed call, so that the next call starts at its first message.
 #[inline(always)]
 pub(crate) fn reset_messages(thread: u32) {
-    if let Some(next) = MESSAGES.get_ptr_mut(thread) {
+    if let Some(next) = MESSAGES.get_ptr_mut(&thread) {
         // SAFETY: only this thread uses its entry.
         unsafe { *next = 0 };
     }

@@ -470,7 +470,7 @@ pub(crate) fn ends(socket: u64, kind: u8, length: u32, source: u64) -> [u32; 2] 
         return [payload_max, 0];
     }
     // SAFETY: only the presence of the entry is checked.
-    if unsafe { BRIEF.get(source) }.is_some() {
+    if unsafe { BRIEF.get(&source) }.is_some() {
         return [payload_max.min(BRIEF_MAX), 0];
     }
     if record::is_filling() {

@@ -31,11 +31,11 @@ pub(crate) fn file_enter(ctx: RawTracePointContext) -> i32 {
     let Some(task) = Task::of_interest() else { return 0 };
     // SAFETY: no arguments.
     let now = unsafe { bpf_ktime_get_ns() };
-    match FILE_CALLS.get_ptr_mut(task.thread) {
+    match FILE_CALLS.get_ptr_mut(&task.thread) {
         // SAFETY: only this thread uses its entry.
         Some(entered) => unsafe { *entered = now },
         None => {
-            let _ = FILE_CALLS.insert(task.thread, now, 0);
+            let _ = FILE_CALLS.insert(&task.thread, &now, 0);
         }
     }
     0
@@ -49,7 +49,7 @@ pub(crate) fn file_exit(ctx: RawTracePointContext) -> i32 {
         return 0;
     }
     let Some(task) = Task::of_interest() else { return 0 };
-    let Some(entry) = FILE_CALLS.get_ptr_mut(task.thread) else { return 0 };
+    let Some(entry) = FILE_CALLS.get_ptr_mut(&task.thread) else { return 0 };
     // SAFETY: only this thread uses its entry. It is cleared so that an exit without an entry is ignored.
     let entered_ns = unsafe { core::ptr::replace(entry, 0) };
     // SAFETY: no arguments.

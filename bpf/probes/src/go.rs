@@ -29,7 +29,7 @@ pub(crate) struct Goroutine {
 #[inline(always)]
 pub(crate) fn current(pid: u32, registers: *const u8) -> u64 {
     // SAFETY: the value is copied immediately.
-    let Some(offsets) = unsafe { GO_PROCESSES.get(pid) }.copied() else { return 0 };
+    let Some(offsets) = unsafe { GO_PROCESSES.get(&pid) }.copied() else { return 0 };
     number(offsets, argument(registers, go_register::GOROUTINE)).unwrap_or(0)
 }
 
@@ -99,7 +99,7 @@ fn enter(registers: *const u8, task: Task, number: u64) {
         // SAFETY: no arguments.
         entered_ns: unsafe { bpf_ktime_get_ns() },
     };
-    let _ = GO_CALLS.insert(Goroutine { pid: task.pid.into(), number }, call, 0);
+    let _ = GO_CALLS.insert(&Goroutine { pid: task.pid.into(), number }, &call, 0);
 }
 
 #[uprobe]
@@ -118,7 +118,7 @@ pub(crate) fn go_tls_write(ctx: ProbeContext) -> u32 {
 fn leave(registers: *const u8, kind: u8) {
     let Some((task, number)) = acting(registers) else { return };
     let goroutine = Goroutine { pid: task.pid.into(), number };
-    let Some(entry) = GO_CALLS.get_ptr_mut(goroutine) else { return };
+    let Some(entry) = GO_CALLS.get_ptr_mut(&goroutine) else { return };
     // SAFETY: only this goroutine uses its entry. The session is cleared so that a return without an entry is
     // ignored.
     let call = unsafe {
@@ -141,10 +141,10 @@ fn learn(ctx: &ProbeContext) {
     }
     let pid = Task::current().pid;
     // SAFETY: no reference to the value is kept.
-    if unsafe { GO_PROCESSES.get(pid) }.is_none() {
+    if unsafe { GO_PROCESSES.get(&pid) }.is_none() {
         // SAFETY: the context is the one that this program was called with.
         let offsets = unsafe { bpf_get_attach_cookie(ctx.as_ptr()) };
-        let _ = GO_PROCESSES.insert(pid, offsets, 0);
+        let _ = GO_PROCESSES.insert(&pid, &offsets, 0);
     }
 }
 
@@ -155,7 +155,7 @@ pub(crate) fn go_spawn(ctx: ProbeContext) -> u32 {
     learn(&ctx);
     let Some((task, parent)) = acting(registers) else { return 0 };
     // SAFETY: the value is copied immediately.
-    let Some(offsets) = unsafe { GO_PROCESSES.get(task.pid) }.copied() else { return 0 };
+    let Some(offsets) = unsafe { GO_PROCESSES.get(&task.pid) }.copied() else { return 0 };
     if let Some(child) = goid(offsets, argument(registers, 0)) {
         submit(kind::SPAWN, task, parent, child, 0);
     }
@@ -277,7 +277,7 @@ const BLOCKS_MAX: u32 = 1_024;
 #[inline(always)]
 fn begin_reporting(goroutine: Goroutine, stream: u32) {
     if stream == STREAM_FIRST {
-        let _ = GO_REPORTED.insert(goroutine, BLOCKS_MAX, 0);
+        let _ = GO_REPORTED.insert(&goroutine, &BLOCKS_MAX, 0);
     }
 }
 
@@ -287,11 +287,11 @@ fn begin_reporting(goroutine: Goroutine, stream: u32) {
 fn report(kind: u8, task: Task, number: u64, stream: u32, Slice { at, count }: Slice) {
     let goroutine = Goroutine { pid: task.pid.into(), number };
     // SAFETY: the value is copied immediately.
-    let reported = unsafe { GO_REPORTED.get(goroutine) }.copied().unwrap_or(0);
+    let reported = unsafe { GO_REPORTED.get(&goroutine) }.copied().unwrap_or(0);
     if reported >= BLOCKS_MAX || count == 0 || count > FIELDS_MAX as u64 {
         return;
     }
-    let _ = GO_REPORTED.insert(goroutine, reported + 1, 0);
+    let _ = GO_REPORTED.insert(&goroutine, &(reported + 1), 0);
     let Some(mut entry) = record::reserve::<Fields>() else { return };
     let record = entry.as_mut_ptr();
     // SAFETY: the record is ours until it is submitted; `begin` writes the whole header.

@@ -26,7 +26,7 @@ const THREAD_DESCRIPTOR_BYTES: u64 = 4_096;
 pub(crate) fn stack(task: *const u8, pid: u32, space: u64, frames: &mut [u64; PYTHON_FRAMES]) {
     frames[0] = 0;
     // SAFETY: the values are only used as offsets for checked reads, so a concurrent update is harmless.
-    let Some(layout) = (unsafe { INTERPRETERS.get(pid) }) else { return };
+    let Some(layout) = (unsafe { INTERPRETERS.get(&pid) }) else { return };
     if layout[python::SPACE] != space {
         return;
     }

@@ -67,7 +67,7 @@ impl Task {
             return None;
         }
         // SAFETY: the value is copied immediately.
-        let known = unsafe { PROCESSES.get(task.pid) }.copied();
+        let known = unsafe { PROCESSES.get(&task.pid) }.copied();
         match known {
             Some(verdict::IGNORE) => None,
             None if maps::constant(constant::ONLY_LISTED) != 0 => None,
@@ -105,7 +105,7 @@ pub(crate) fn clear<T: Copy>(record: &mut T) {
 /// Notes that a record was lost for a socket (`pid` is 0) or for a process's TLS session.
 #[inline(always)]
 pub(crate) fn record_loss(socket: u64, pid: u32) {
-    let _ = LOST.insert([socket, pid.into()], 1, 0);
+    let _ = LOST.insert(&[socket, pid.into()], &1, 0);
 }
 
 /// Submits a record without payload. Returns false if the buffer is full.

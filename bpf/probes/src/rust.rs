@@ -53,7 +53,7 @@ pub(crate) fn rustls_enter(ctx: ProbeContext) -> u32 {
     let session = read_user::<u64>(argument(registers, 0)).unwrap_or(0);
     let call =
         Call { session, buffer: argument(registers, 1), result: argument(registers, 2), entered_ns: 0 };
-    let _ = RUSTLS_CALLS.insert(task.thread, call, 0);
+    let _ = RUSTLS_CALLS.insert(&task.thread, &call, 0);
     0
 }
 
@@ -104,7 +104,7 @@ pub(crate) fn rustls_write_vectored(ctx: RetProbeContext) -> u32 {
 #[inline(always)]
 fn left(ctx: &RetProbeContext) -> Option<(Call, Task, u32)> {
     let task = Task::of_interest()?;
-    let entry = RUSTLS_CALLS.get_ptr_mut(task.thread)?;
+    let entry = RUSTLS_CALLS.get_ptr_mut(&task.thread)?;
     // SAFETY: only this thread uses its entry. The session is cleared so that a return without an entry is
     // ignored.
     let call = unsafe {
@@ -128,7 +128,7 @@ pub(crate) fn rustls_shown(ctx: RetProbeContext) -> u32 {
     let Some(Slice { base, length }) = read_user::<Slice>(result) else { return 0 };
     if base != 0 && length > 0 {
         let call = Call { session: 0, buffer: base, result: length, entered_ns: 0 };
-        let _ = RUSTLS_CALLS.insert(task.thread, call, 0);
+        let _ = RUSTLS_CALLS.insert(&task.thread, &call, 0);
     }
     0
 }
@@ -137,7 +137,7 @@ pub(crate) fn rustls_shown(ctx: RetProbeContext) -> u32 {
 #[uprobe]
 pub(crate) fn rustls_taken(ctx: ProbeContext) -> u32 {
     let Some(task) = Task::of_interest() else { return 0 };
-    let Some(entry) = RUSTLS_CALLS.get_ptr_mut(task.thread) else { return 0 };
+    let Some(entry) = RUSTLS_CALLS.get_ptr_mut(&task.thread) else { return 0 };
     let registers = ctx.as_ptr().cast_const().cast::<u8>();
     let taken = argument(registers, 1);
     // SAFETY: only this thread uses its entry. It is advanced so that bytes are reported only once.

@@ -64,7 +64,7 @@ pub(crate) fn off_cpu(ctx: BtfTracePointContext) -> i32 {
         return 0;
     }
     if sample(ctx.as_ptr(), task, kind::OFF_CPU, odds) {
-        let _ = WAITING.insert(task.thread, 0, 0);
+        let _ = WAITING.insert(&task.thread, &0, 0);
     }
     0
 }
@@ -73,10 +73,10 @@ pub(crate) fn off_cpu(ctx: BtfTracePointContext) -> i32 {
 #[inline(always)]
 fn woke(next: *const u8) {
     let Some(thread) = read::<u32>(next, host_constant(constant::TASK_PID)) else { return };
-    if WAITING.get_ptr(thread).is_none() {
+    if WAITING.get_ptr(&thread).is_none() {
         return;
     }
-    let _ = WAITING.remove(thread);
+    let _ = WAITING.remove(&thread);
     let Some(mut entry) = record::reserve::<Wake>() else { return };
     // SAFETY: no arguments.
     let time_ns = unsafe { bpf_ktime_get_ns() };

@@ -34,10 +34,10 @@ pub(crate) fn exec_raw(_: RawTracePointContext) -> i32 {
 #[inline(always)]
 fn ends() {
     let Task { pid, thread } = Task::current();
-    let _ = TOKIO_POLLS.remove(thread);
+    let _ = TOKIO_POLLS.remove(&thread);
     if pid == thread {
-        let _ = GO_PROCESSES.remove(pid);
-        let _ = THREAD_POOLS.remove(pid);
+        let _ = GO_PROCESSES.remove(&pid);
+        let _ = THREAD_POOLS.remove(&pid);
     }
     submit(kind::THREAD_EXIT);
 }
@@ -45,7 +45,7 @@ fn ends() {
 /// Drops the state of a process on exec, because it does not apply to the new program.
 #[inline(always)]
 fn begins() {
-    let _ = GO_PROCESSES.remove(Task::current().pid);
+    let _ = GO_PROCESSES.remove(&Task::current().pid);
     submit(kind::EXEC);
 }
 

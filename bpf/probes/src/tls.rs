@@ -66,8 +66,9 @@ fn enter(session: u64, buffer: u64, result: u64) {
     let Some(task) = Task::of_interest() else { return };
     // SAFETY: no arguments.
     let call = Call { session, buffer, result, entered_ns: unsafe { bpf_ktime_get_ns() } };
-    let Some(entry) = TLS_CALLS.get_ptr_mut(task.thread) else {
-        let _ = TLS_CALLS.insert(task.thread, Calls { current: call, outer: Call { session: 0, ..call } }, 0);
+    let Some(entry) = TLS_CALLS.get_ptr_mut(&task.thread) else {
+        let _ =
+            TLS_CALLS.insert(&task.thread, &Calls { current: call, outer: Call { session: 0, ..call } }, 0);
         return;
     };
     // SAFETY: only this thread uses its entry.
@@ -84,7 +85,7 @@ fn enter(session: u64, buffer: u64, result: u64) {
 /// Ends the thread's current call and returns it, unless its entry was not observed.
 #[inline(always)]
 fn finish(task: Task) -> Option<Call> {
-    let entry = TLS_CALLS.get_ptr_mut(task.thread)?;
+    let entry = TLS_CALLS.get_ptr_mut(&task.thread)?;
     // SAFETY: only this thread uses its entry.
     let call = unsafe {
         let call = (*entry).current;
@@ -100,7 +101,7 @@ fn finish(task: Task) -> Option<Call> {
 pub(crate) fn tls_ciphertext(ctx: ProbeContext) -> u32 {
     let task = Task::current();
     // SAFETY: the value is copied immediately.
-    let Some(call) = unsafe { TLS_CALLS.get(task.thread) }.map(|calls| calls.current) else { return 0 };
+    let Some(call) = unsafe { TLS_CALLS.get(&task.thread) }.map(|calls| calls.current) else { return 0 };
     let length = argument(&ctx, 2) as i32;
     if call.session != 0 && length > 0 {
         Call { buffer: argument(&ctx, 1), ..call }.submit_ciphertext(length as u32, task);

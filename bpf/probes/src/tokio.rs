@@ -54,7 +54,7 @@ pub(crate) struct Wake {
 #[inline(always)]
 pub(crate) fn current(thread: u32, registers: *const u8) -> u64 {
     // SAFETY: the value is copied immediately.
-    let Some(poll) = unsafe { TOKIO_POLLS.get(thread) }.copied() else { return 0 };
+    let Some(poll) = unsafe { TOKIO_POLLS.get(&thread) }.copied() else { return 0 };
     let stack: u64 = read(registers, constant(constant::STACK_POINTER)).unwrap_or(u64::MAX);
     if stack < poll.stack && read_user::<u64>(poll.stack) == Some(poll.word) { poll.number } else { 0 }
 }
@@ -92,11 +92,11 @@ pub(crate) fn tokio_poll(ctx: ProbeContext) -> u32 {
     let stack: u64 = read(registers, constant(constant::STACK_POINTER)).unwrap_or(0);
     let word: u64 = read_user(stack).unwrap_or(0);
     let poll = Poll { number, stack, word };
-    match TOKIO_POLLS.get_ptr_mut(task.thread) {
+    match TOKIO_POLLS.get_ptr_mut(&task.thread) {
         // SAFETY: only this thread uses its entry.
         Some(entry) => unsafe { *entry = poll },
         None => {
-            let _ = TOKIO_POLLS.insert(task.thread, poll, 0);
+            let _ = TOKIO_POLLS.insert(&task.thread, &poll, 0);
         }
     }
     0
@@ -120,8 +120,8 @@ pub(crate) fn tokio_wake(ctx: ProbeContext) -> u32 {
     let Some((task, from)) = acting(registers) else { return 0 };
     let Some(to) = number(argument(registers, 0)) else { return 0 };
     let wake = Wake { pid: task.pid.into(), from, to };
-    if from != to && TOKIO_WAKES.get_ptr(wake).is_none() {
-        let _ = TOKIO_WAKES.insert(wake, 0, 0);
+    if from != to && TOKIO_WAKES.get_ptr(&wake).is_none() {
+        let _ = TOKIO_WAKES.insert(&wake, &0, 0);
         submit(kind::TASK_WAKE, task, from, to);
     }
     0
@@ -146,8 +146,8 @@ pub(crate) fn tokio_wait(ctx: ProbeContext) -> u32 {
     let address = argument(registers, 0);
     let place = Place { pid: task.pid.into(), address };
     // SAFETY: the value is copied immediately.
-    if unsafe { TOKIO_WAITS.get(place) }.copied() != Some(number) {
-        let _ = TOKIO_WAITS.insert(place, number, 0);
+    if unsafe { TOKIO_WAITS.get(&place) }.copied() != Some(number) {
+        let _ = TOKIO_WAITS.insert(&place, &number, 0);
         submit(kind::TASK_WAIT, task, number, address);
     }
     0

@@ -208,7 +208,7 @@ pub(crate) fn policy(socket: &Socket, key: u64, task: Task) -> Option<SocketPoli
     const NONE: SocketPolicy =
         SocketPolicy { verdict: 0, skips: 0, sent_until: 0, received_until: 0, identity: 0 };
     // SAFETY: the value is copied immediately.
-    let mut policy = unsafe { SOCKETS.get(key) }.copied().unwrap_or(NONE);
+    let mut policy = unsafe { SOCKETS.get(&key) }.copied().unwrap_or(NONE);
     if policy.identity != 0 && policy.identity != socket.identity() {
         policy = NONE;
     }

@@ -85,10 +85,10 @@ fn address(sk: *const u8) -> u64 {
 pub(crate) fn name(sk: *const u8, key: u64, task: Task) {
     let inode = inode(sk);
     // SAFETY: the value is copied immediately.
-    if unsafe { NAMED.get(key) }.copied() == Some(inode) {
+    if unsafe { NAMED.get(&key) }.copied() == Some(inode) {
         return;
     }
-    let _ = NAMED.insert(key, inode, 0);
+    let _ = NAMED.insert(&key, &inode, 0);
     let own = address(sk);
     let bound = if own != 0 {
         own

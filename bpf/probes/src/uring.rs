@@ -44,13 +44,13 @@ pub(crate) fn uring_submits(ctx: BtfTracePointContext) -> i32 {
     let Some(sk) = descriptor::socket(descriptor) else { return 0 };
     let place = [sk as u64, kind.into()];
     // SAFETY: the value is copied immediately.
-    let known = unsafe { OPERATIONS.get(place) }.copied();
+    let known = unsafe { OPERATIONS.get(&place) }.copied();
     // With two operations in flight, there is no way to know which transfers first.
     let is_alone = known.is_none_or(|known| {
         known.is_used != 0 || known.request != 0 && !is_at(known.request as *const u8, sk)
     });
     let request = if is_alone { request as u64 } else { 0 };
-    let _ = OPERATIONS.insert(place, Operation { request, is_used: 0 }, 0);
+    let _ = OPERATIONS.insert(&place, &Operation { request, is_used: 0 }, 0);
     0
 }
 
@@ -75,7 +75,7 @@ fn is_at(request: *const u8, sk: *const u8) -> bool {
 /// The buffers of a transfer outside a system call. Empty if its operation is unknown.
 #[inline(always)]
 pub(crate) fn buffers(sk: *const u8, kind: u8) -> Buffers {
-    let Some(operation) = OPERATIONS.get_ptr_mut([sk as u64, kind.into()]) else { return Buffers::NONE };
+    let Some(operation) = OPERATIONS.get_ptr_mut(&[sk as u64, kind.into()]) else { return Buffers::NONE };
     // SAFETY: plain integers.
     let request = unsafe {
         (*operation).is_used = 1;

@@ -12,7 +12,7 @@ use crate::record::{self, Task};
 #[btf_tracepoint(function = "sched_waking")]
 pub(crate) fn wakes(ctx: BtfTracePointContext) -> i32 {
     let Task { pid, thread } = Task::current();
-    if THREAD_POOLS.get_ptr(pid).is_none() {
+    if THREAD_POOLS.get_ptr(&pid).is_none() {
         return 0;
     }
     let woken: *const u8 = ctx.arg(0);

@@ -152,7 +152,7 @@ impl Connection {
             RST_STREAM => bail!("stream {stream} was reset"),
             GOAWAY => bail!("the server sent GOAWAY"),
             SETTINGS if flags & ACK == 0 => {
-                for setting in payload.chunks_exact(6) {
+                for setting in payload.as_chunks::<6>().0 {
                     if u16::from_be_bytes([setting[0], setting[1]]) == INITIAL_WINDOW_SIZE {
                         let size = i64::from(number(&setting[2..])?);
                         self.control_window += size - self.initial_window;

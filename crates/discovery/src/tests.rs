@@ -70,10 +70,7 @@ impl DiscoveryProvider for Fake {
 
     async fn watch(&self, report: &mut Report) -> anyhow::Result<Infallible> {
         *self.attempts.lock().unwrap() += 1;
-        if self
-            .failures
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
-            .is_ok()
+        if self.failures.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
         {
             anyhow::bail!("no answer");
         }

@@ -140,7 +140,7 @@ impl Deltas {
         }
         let known = new.remove(&key).or_else(|| old.remove(&key));
         let is_retry = known.as_ref().is_some_and(|failures| {
-            failures.fetch_update(Relaxed, Relaxed, |count| count.checked_sub(1)).is_ok() || is_unique
+            failures.try_update(Relaxed, Relaxed, |count| count.checked_sub(1)).is_ok() || is_unique
         });
         let failures = known.unwrap_or_default();
         new.insert(key, Arc::clone(&failures));

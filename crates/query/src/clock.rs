@@ -5,7 +5,7 @@
 use std::cell::Cell;
 
 use jiff::{
-    Timestamp, Zoned,
+    Timestamp, ZonedDateTime,
     civil::{DateTime, date},
     tz::{TimeZone, TimeZoneDatabase},
 };
@@ -103,9 +103,9 @@ impl Clock {
     }
 
     /// The date and time of a timestamp in the query's time zone.
-    pub(crate) fn zoned(&self, micros: i64) -> Option<Zoned> {
+    pub(crate) fn zoned(&self, micros: i64) -> Option<ZonedDateTime> {
         self.zone_used.set(true);
-        Some(Timestamp::from_microsecond(micros).ok()?.to_zoned(self.zone.clone()))
+        Some(Timestamp::from_microsecond(micros).ok()?.to_zoned_datetime(self.zone.clone()))
     }
 }
 

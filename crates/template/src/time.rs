@@ -1,6 +1,6 @@
 //! Times and durations: Go's layouts, their methods, and the functions that convert them. Local time is UTC.
 
-use jiff::{SignedDuration, Timestamp, Zoned, civil, fmt::strtime, tz::TimeZone};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime, civil, fmt::strtime, tz::TimeZone};
 
 use crate::Value;
 
@@ -33,7 +33,7 @@ pub(crate) fn call(name: &str, all: &[Value]) -> Option<Result<Value, String>> {
             let zone = (all.len() == 3).then(|| TimeZone::get(&all[1].text()).ok()).flatten();
             // Go returns its zero time for a text that does not fit.
             parse(&first.text(), &last.text(), zone.unwrap_or(TimeZone::UTC))
-                .or_else(|_| civil::date(1, 1, 1).to_zoned(TimeZone::UTC))
+                .or_else(|_| civil::date(1, 1, 1).to_zoned_datetime(TimeZone::UTC))
                 .map(Value::from)
                 .map_err(|error| error.to_string())
         }
@@ -54,7 +54,7 @@ pub(crate) fn method(receiver: &Value, name: &str, arguments: &[Value]) -> Resul
     result.ok_or_else(|| format!("cannot evaluate {name:.40} of a {}", receiver.type_name()))
 }
 
-pub(crate) fn format(time: &Zoned, layout: &str) -> String {
+pub(crate) fn format(time: &ZonedDateTime, layout: &str) -> String {
     let mut out = String::new();
     for (part, directive) in parts(layout) {
         let text = strtime::format(directive, time).unwrap_or_else(|_| time.strftime("%z").to_string());
@@ -80,11 +80,11 @@ pub(crate) fn format_duration(ns: i64) -> String {
     }
 }
 
-fn time_method(time: &Zoned, name: &str, arguments: &[Value]) -> Option<Value> {
+fn time_method(time: &ZonedDateTime, name: &str, arguments: &[Value]) -> Option<Value> {
     let at = time.timestamp();
     Some(match (name, arguments) {
         ("Format", [layout]) => format(time, &layout.text()).into(),
-        ("UTC" | "Local", []) => at.to_zoned(TimeZone::UTC).into(),
+        ("UTC" | "Local", []) => at.to_zoned_datetime(TimeZone::UTC).into(),
         ("Add", [ns]) => time.checked_add(SignedDuration::from_nanos(ns.integer())).ok()?.into(),
         ("Sub", [Value::Time(other)]) => {
             Value::Duration(time.duration_since(other).as_nanos().try_into().ok()?)
@@ -114,11 +114,14 @@ fn from_epoch(text: &str) -> Option<Value> {
         _ => return None,
     };
     Some(
-        Timestamp::from_nanosecond(text.parse::<i128>().ok()? * unit_ns).ok()?.to_zoned(TimeZone::UTC).into(),
+        Timestamp::from_nanosecond(text.parse::<i128>().ok()? * unit_ns)
+            .ok()?
+            .to_zoned_datetime(TimeZone::UTC)
+            .into(),
     )
 }
 
-fn parse(layout: &str, text: &str, mut zone: TimeZone) -> Result<Zoned, jiff::Error> {
+fn parse(layout: &str, text: &str, mut zone: TimeZone) -> Result<ZonedDateTime, jiff::Error> {
     let mut pattern = String::new();
     for (part, directive) in parts(layout) {
         let utc = match part {
@@ -137,7 +140,7 @@ fn parse(layout: &str, text: &str, mut zone: TimeZone) -> Result<Zoned, jiff::Er
     let found = strtime::parse(pattern, text)?;
     let date =
         civil::Date::new(found.year().unwrap_or(0), found.month().unwrap_or(1), found.day().unwrap_or(1))?;
-    date.to_datetime(found.to_time()?).to_zoned(found.offset().map_or(zone, TimeZone::fixed))
+    date.to_datetime(found.to_time()?).to_zoned_datetime(found.offset().map_or(zone, TimeZone::fixed))
 }
 
 /// The parts of a layout with their directives. Any other character is its own directive.

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
-use jiff::{Timestamp, Zoned, tz::TimeZone};
+use jiff::{Timestamp, ZonedDateTime, tz::TimeZone};
 
 use crate::{format, time};
 
@@ -18,7 +18,7 @@ pub enum Value {
     Integer(i64),
     Float(f64),
     Text(Arc<str>),
-    Time(Arc<Zoned>),
+    Time(Arc<ZonedDateTime>),
     /// In nanoseconds.
     Duration(i64),
     List(Arc<[Value]>),
@@ -37,7 +37,7 @@ impl Value {
     }
 
     pub fn time(unix_ns: i64) -> Self {
-        Timestamp::from_nanosecond(unix_ns.into()).unwrap_or_default().to_zoned(TimeZone::UTC).into()
+        Timestamp::from_nanosecond(unix_ns.into()).unwrap_or_default().to_zoned_datetime(TimeZone::UTC).into()
     }
 
     /// As Go's `%v` prints it.
@@ -149,8 +149,8 @@ impl From<String> for Value {
     }
 }
 
-impl From<Zoned> for Value {
-    fn from(time: Zoned) -> Self {
+impl From<ZonedDateTime> for Value {
+    fn from(time: ZonedDateTime) -> Self {
         Self::Time(Arc::new(time))
     }
 }

@@ -58,6 +58,7 @@ pub fn system_ca_bundle() -> Option<PathBuf> {
 }
 
 /// The crypto provider, passed explicitly so that no global default is needed.
+#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but see deny.toml")]
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

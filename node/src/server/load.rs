@@ -54,7 +54,7 @@ pub(super) async fn report_load(
 ) {
     let (mut store_lag_ms, mut shedding) = (0, Shedding::default());
     let mut ticks = tokio::time::interval(TICK);
-    for tick in 0_u64.. {
+    for tick in 0..u64::MAX {
         let buffering = demand.buffering();
         let now = ticks.tick().await;
         let ready_for = ready_for(&membership.view().borrow(), now);

@@ -237,7 +237,7 @@ async fn check_observe(node: &Node) {
     let mut lines = BufReader::new(command.stdout.take().unwrap()).lines();
     let (agent_id, sender, mut acks) = node.ingest("web-1").await;
     let sending = async {
-        for at in 1.. {
+        for at in 1..u32::MAX {
             sender.send(requests(agent_id, seq(9, at), 2, now())).await.unwrap();
             acks_until(&mut acks, |ack| covers(&ack.committed, seq(9, at))).await;
         }

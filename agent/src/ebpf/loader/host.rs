@@ -163,7 +163,7 @@ impl HostProbes {
         drop(bytes);
         let mut loader = EbpfLoader::new();
         loader
-            .btf(Some(&library))
+            .btf(&library)
             .override_global("CONSTANTS", &constants[..], true)
             .override_global("HOST_CONSTANTS", &own[..], true)
             .map_max_entries("EVENTS", ring_bytes);
@@ -240,7 +240,7 @@ impl HostProbes {
     /// See [`super::Probes::set_process_verdict`].
     pub fn set_process_verdict(&mut self, pid: u32, verdict: Option<Verdict>) {
         let result = match verdict {
-            Some(verdict) => self.processes.insert(pid, verdict.number(), 0),
+            Some(verdict) => self.processes.insert(&pid, &verdict.number(), 0),
             None => self.processes.remove(&pid),
         };
         if let Err(error) = result {
@@ -250,14 +250,14 @@ impl HostProbes {
 
     /// Makes the samples of a process include its Python frames.
     pub fn set_interpreter(&mut self, pid: u32, interpreter: python::Interpreter) {
-        if let Err(error) = self.interpreters.insert(pid, interpreter, 0) {
+        if let Err(error) = self.interpreters.insert(&pid, &interpreter, 0) {
             tracing::debug!(%error, pid, "failed to register a Python interpreter");
         }
     }
 
     /// Sets the probability of reporting a wait, as a fraction of 2^32.
     pub fn set_off_cpu_rate(&mut self, off_cpu_rate: u32) {
-        if let Err(error) = self.off_cpu_rate.set(0, off_cpu_rate, 0) {
+        if let Err(error) = self.off_cpu_rate.set(0, &off_cpu_rate, 0) {
             tracing::debug!(%error, "failed to set off-CPU sampling rate");
         }
     }

@@ -1,13 +1,14 @@
 //! Captures loopback packets with an eBPF program instead of a packet socket, so that the kernel delivers
 //! only the wanted packets. For a socket it would prepare every packet, even those that the filter rejects.
 
+use std::ffi::CStr;
 use std::mem::{offset_of, size_of};
 use std::os::fd::RawFd;
 
 use aya::{
     EbpfLoader,
     maps::{Array, MapData, PerCpuArray},
-    programs::{LinkOrder, SchedClassifier, TcAttachType, tc::TcAttachOptions},
+    programs::{LinkOrder, SchedClassifier, TcAttachType, tc::TcAttach},
 };
 use bpf_abi::{BUSY_PORTS_MAX, Frame, HUGE, PORT_WORDS, constant, counter};
 
@@ -19,7 +20,7 @@ use crate::clock;
 use crate::network::capture::LoopbackCapture;
 use crate::network::packet;
 
-const INTERFACE: &str = "lo";
+const INTERFACE: &CStr = c"lo";
 const PROGRAM: &str = "loopback";
 /// Enough for a few maximum-size frames.
 const RING_MIN: u32 = 64 << 10;
@@ -54,7 +55,6 @@ impl LoopbackCapture for Loopback {
         let ring_bytes = 1 << ring_bytes.max(RING_MIN).ilog2();
         let mut loader = EbpfLoader::new();
         loader
-            .btf(None)
             .override_global("CONSTANTS", &constants[..], true)
             .override_global("EXCLUDED_PORTS", &excluded[..], true)
             .map_max_entries("EVENTS", ring_bytes);
@@ -79,13 +79,13 @@ impl LoopbackCapture for Loopback {
         let mut all = [0; BUSY_PORTS_MAX];
         // The list is zero-terminated.
         all.iter_mut().take(BUSY_PORTS_MAX - 1).zip(ports).for_each(|(slot, port)| *slot = *port);
-        self.busy_ports.set(0, all, 0).map_err(|error| explain(&error))
+        self.busy_ports.set(0, &all, 0).map_err(|error| explain(&error))
     }
 
     fn capture_in_full(&mut self, from: &[u16], to: &[u16]) -> Result<(), String> {
         for (first, ports) in [(0, from), (PORT_WORDS, to)] {
             for (at, word) in constants::port_set(ports).iter().enumerate().filter(|(_, word)| **word != 0) {
-                self.whole_ports.set((first + at) as u32, *word, 0).map_err(|error| explain(&error))?;
+                self.whole_ports.set((first + at) as u32, word, 0).map_err(|error| explain(&error))?;
             }
         }
         Ok(())
@@ -95,9 +95,9 @@ impl LoopbackCapture for Loopback {
         self.link = None;
         if listens {
             let program = &mut self.program;
-            let order = TcAttachOptions::TcxOrder(LinkOrder::default());
+            let hook = TcAttach::Tcx { attach_type: TcAttachType::Ingress, order: LinkOrder::default() };
             let link = program
-                .attach_with_options(INTERFACE, TcAttachType::Ingress, order)
+                .attach(INTERFACE, hook)
                 .and_then(|id| program.take_link(id))
                 .map_err(|error| explain(&error))?;
             self.link = Some(Box::new(link));

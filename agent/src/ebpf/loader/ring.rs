@@ -50,7 +50,7 @@ impl Ring {
     /// other descriptors.
     pub(super) fn prepare(&mut self) -> RawFd {
         self.take_wakeup(Duration::ZERO);
-        if let Err(error) = self.wakeup_request.set(0, 1, 0) {
+        if let Err(error) = self.wakeup_request.set(0, &1, 0) {
             tracing::debug!(%error, "failed to request a wakeup from the kernel");
         }
         self.wakeups.as_raw_fd()

@@ -12,9 +12,12 @@ mod worker_threads;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
+use std::sync::LazyLock;
 
 use aya::Ebpf;
 use aya::maps::{HashMap as KernelMap, MapData};
+use aya::programs::ProgramType;
+use aya::sys::{BpfHelper, is_helper_supported, is_perf_link_supported};
 
 use super::costs::VerifierStats;
 use super::{Settings, explain};
@@ -507,7 +510,7 @@ impl Uprobes {
             _ => None,
         });
         let Some(offsets) = offsets else { return };
-        match go_processes.insert(pid, offsets, 0) {
+        match go_processes.insert(&pid, &offsets, 0) {
             Ok(()) => process.is_go = true,
             Err(error) => tracing::debug!(%error, pid, "failed to register process for goroutine tracking"),
         }
@@ -548,8 +551,11 @@ impl Drop for Uprobes {
 
 /// Whether this kernel supports BPF cookies on probes (Linux 5.15 and later).
 pub(super) fn has_cookies() -> bool {
-    let features = aya::features();
-    features.bpf_cookie() && features.bpf_perf_link()
+    static HAS_COOKIES: LazyLock<bool> = LazyLock::new(|| {
+        is_helper_supported(ProgramType::KProbe, BpfHelper::BPF_FUNC_get_attach_cookie).unwrap_or(false)
+            && is_perf_link_supported().unwrap_or(false)
+    });
+    *HAS_COOKIES
 }
 
 /// Raises this process's file descriptor limit as far as allowed.

@@ -40,7 +40,7 @@ impl Verdict {
 impl Probes {
     /// Sets the sampling rate for requests on sampled connections, as a fraction of 2^32.
     pub fn set_sample_rate(&mut self, share: u32) {
-        if let Err(error) = self.sample.set(0, share, 0) {
+        if let Err(error) = self.sample.set(0, &share, 0) {
             tracing::debug!(%error, "failed to set request sampling rate");
         }
     }
@@ -91,7 +91,7 @@ impl Probes {
         if !may_replace(holder) {
             return None;
         }
-        if let Err(error) = self.sampled.set(slot, value, 0) {
+        if let Err(error) = self.sampled.set(slot, &value, 0) {
             tracing::trace!(%error, socket, "failed to update connection sampling");
             return None;
         }
@@ -120,7 +120,7 @@ impl Probes {
             SocketVerdict::Clear | SocketVerdict::Sample { .. } | SocketVerdict::ReportAll => None,
         };
         let result = match policy {
-            Some(policy) => self.sockets.insert(socket, policy, 0),
+            Some(policy) => self.sockets.insert(&socket, &policy, 0),
             None => {
                 // Most sockets have no path.
                 self.named.remove(&socket).ok();
@@ -134,7 +134,7 @@ impl Probes {
 
     pub fn set_process_verdict(&mut self, pid: u32, verdict: Option<Verdict>) {
         let result = match verdict {
-            Some(verdict) => self.processes.insert(pid, verdict.number(), 0),
+            Some(verdict) => self.processes.insert(&pid, &verdict.number(), 0),
             None => self.processes.remove(&pid),
         };
         if let Err(error) = result {
@@ -144,7 +144,7 @@ impl Probes {
 
     /// Sets whether only the start of long transfers from a source is copied.
     pub fn set_brief(&mut self, source: u64, is_brief: bool) {
-        let result = if is_brief { self.brief.insert(source, 1, 0) } else { self.brief.remove(&source) };
+        let result = if is_brief { self.brief.insert(&source, &1, 0) } else { self.brief.remove(&source) };
         if let Err(error) = result {
             tracing::trace!(%error, source, "failed to set the copy limit for a source");
         }
@@ -157,7 +157,7 @@ pub(super) fn set_rules(ebpf: &mut Ebpf) -> Result<(), String> {
     for (number, rule) in metaflow_protocols::rules() {
         let Rule { header, countable, outcome, error: [from, to], interim: [first, last] } = rule;
         let rule = [header, countable, outcome, u32::from_ne_bytes([from, to, first, last])];
-        rules.set(u32::from(number as u8), rule, 0).map_err(|error| format!("map RULES: {error}"))?;
+        rules.set(u32::from(number as u8), &rule, 0).map_err(|error| format!("map RULES: {error}"))?;
     }
     Ok(())
 }

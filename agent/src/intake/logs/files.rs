@@ -257,7 +257,7 @@ impl Files {
             FileFormat::Docker => LineFormat::Docker,
         };
         let is_start: &dyn Fn(&[u8]) -> bool = &|line| rule.record_start.is_match(line);
-        let is_start = Some(is_start).filter(|_| !rule.record_start.is_empty());
+        let is_start = (!rule.record_start.is_empty()).then_some(is_start);
         let read = watchdog::idle(|| {
             context.decode(|host| tail.read(&Lines { format, is_start, now_ns: host.now_ns }, now))
         });

@@ -118,7 +118,7 @@ impl MemoryPermit {
     fn take(bytes: usize) -> Option<Self> {
         let size = u32::try_from(bytes).ok()?;
         let fits = |taken: usize| Some(taken + bytes).filter(|taken| *taken <= MEMORY_MAX);
-        RESERVED_BYTES.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
+        RESERVED_BYTES.try_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
         Some(Self(size))
     }
 }

@@ -166,7 +166,7 @@ fn headers(frame: Frame, payload: &[u8], last: bool) -> Recognition {
 /// Whether all settings are defined by the standard or by a widely used extension.
 fn known_settings(payload: &[u8], length: u32) -> bool {
     let payload = &payload[..payload.len().min(length as usize)];
-    payload.chunks_exact(6).all(|setting| setting[0] == 0 && (1..=16).contains(&setting[1]))
+    payload.as_chunks::<6>().0.iter().all(|setting| setting[0] == 0 && (1..=16).contains(&setting[1]))
         && payload.len() >= 6
 }
 

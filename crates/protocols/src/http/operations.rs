@@ -121,7 +121,7 @@ fn json_string<'a>(json: &'a [u8], name: &str) -> Option<&'a [u8]> {
                 let string = &json[start..at.min(json.len())];
                 if depth == 1 && is_value && is_named {
                     // The start of a document is useful, but not that of a name.
-                    return Some(string).filter(|_| at < json.len() || name == "query");
+                    return (at < json.len() || name == "query").then_some(string);
                 }
                 (is_named, at) = (depth == 1 && !is_value && string == name.as_bytes(), at + 1);
             }

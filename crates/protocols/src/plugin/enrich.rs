@@ -122,7 +122,7 @@ impl Exchange {
         let bytes = content.head.as_ref().map_or(0, Vec::len) + body.len();
         let reserve = |held: usize| Some(held + bytes).filter(|held| *held <= HELD_BYTES_MAX);
         self.is_over_budget = self.is_over_budget
-            || HELD_BYTES.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_err();
+            || HELD_BYTES.try_update(Ordering::Relaxed, Ordering::Relaxed, reserve).is_err();
         if self.is_over_budget {
             return;
         }

@@ -70,7 +70,7 @@ fn merging(plan: &Plan) -> Option<Merging> {
         let Sql::Aggregate(number) = output.sql else { return None };
         totals.push((at, plan.registry.aggregates[number].total()?));
     }
-    Some(Merging { totals, order: columns_of(&plan.order)? }).filter(|_| plan.having.is_none())
+    plan.having.is_none().then_some(Merging { totals, order: columns_of(&plan.order)? })
 }
 
 /// The result columns that sort rows in this order, and whether each is descending.

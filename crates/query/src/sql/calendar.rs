@@ -1,6 +1,6 @@
 //! Evaluates SQL's date arithmetic and time functions, such as `now() - INTERVAL 5 MINUTE`.
 
-use jiff::{RoundMode, Timestamp, Unit, ZonedRound};
+use jiff::{RoundMode, Timestamp, Unit, ZonedDateTimeRound};
 use sqlparser::ast::{BinaryOperator, DateTimeField};
 
 use super::constant::Constant;
@@ -108,7 +108,7 @@ impl Clock {
     }
 
     fn truncated(&self, moment: &Constant, unit: Unit) -> Option<Constant> {
-        let down = ZonedRound::new().smallest(unit).mode(RoundMode::Trunc);
+        let down = ZonedDateTimeRound::new().smallest(unit).mode(RoundMode::Trunc);
         let start = self.zoned(self.timestamp(moment)?)?.round(down).ok()?;
         Some(Constant::Timestamp(start.timestamp().as_microsecond()))
     }

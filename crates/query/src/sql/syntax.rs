@@ -30,8 +30,7 @@ pub(super) fn start(mut expr: &Expr) -> Position {
             | Expr::ILike { expr, .. }
             | Expr::RLike { expr, .. }
             | Expr::Between { expr, .. }
-            | Expr::InList { expr, .. }
-            | Expr::InSubquery { expr, .. }
+            | Expr::In { expr, .. }
             | Expr::CompoundFieldAccess { root: expr, .. }
             | Expr::Cast { expr, .. } => expr,
             Expr::Tuple(list) if !list.is_empty() => &list[0],

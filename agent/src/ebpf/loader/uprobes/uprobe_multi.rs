@@ -1,10 +1,10 @@
 //! Attaches one eBPF program to many offsets in a file at once (`uprobe_multi`, Linux 6.6 and later).
 //!
 //! Otherwise each probe is a separate `perf` event. The kernel removes these serially, at a tenth of a second
-//! each, and no others can be added meanwhile: 4 s for a Go program. aya supports `uprobe_multi` since 0.15,
-//! which requires Rust 1.98. Until we upgrade, aya parses and relocates the programs, and this module makes
-//! the two system calls.
-#![expect(unsafe_code, reason = "system calls that this aya release does not wrap")]
+//! each, and no others can be added meanwhile: 4 s for a Go program. aya uses `uprobe_multi` only for
+//! programs in an ELF section of that kind, which older kernels cannot attach. One object must serve all
+//! kernels, so aya parses and relocates the programs, and this module makes the two system calls.
+#![expect(unsafe_code, reason = "aya cannot choose the kind of link at run time")]
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::{CString, c_char};
@@ -77,7 +77,7 @@ impl Programs {
         programs.load(ebpf, names)?;
         let program: &mut UProbe = find(ebpf, first)?;
         program
-            .attach(TEST_TARGET.1, TEST_TARGET.0, UProbeScope::CallingProcess)
+            .attach([TEST_TARGET.1], TEST_TARGET.0, UProbeScope::CallingProcess)
             .and_then(|link| program.detach(link))
             .map_err(|error| explain(&error))?;
         Ok(programs)
@@ -135,7 +135,7 @@ impl Programs {
             let location = UProbeAttachLocation::AbsoluteOffset(*slot);
             let point = UProbeAttachPoint { location, cookie };
             let link = program
-                .attach(point, path, scope)
+                .attach([point], path, scope)
                 .and_then(|id| program.take_link(id))
                 .map_err(|error| explain(&error))?;
             links.push(Box::new(link));

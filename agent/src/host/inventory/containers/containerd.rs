@@ -83,7 +83,7 @@ fn of_database(
 ) -> Option<Container> {
     let OciConfig { mut annotations } = serde_json::from_str(settings).ok()?;
     let id = runtime_id(container_id);
-    let chosen = Some(id.to_owned()).filter(|_| !is_container_id(id));
+    let chosen = (!is_container_id(id)).then(|| id.to_owned());
     let name = annotations.remove("nerdctl/name").or(chosen)?;
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
     let database = database.and_then(bolt::Database::open);

@@ -90,7 +90,7 @@ impl Conntrack {
         NatAwareHost {
             host,
             netlink: self.netlink.as_ref().filter(|_| is_in_use),
-            load_balancer: Some(&self.load_balancer).filter(|_| balances),
+            load_balancer: balances.then_some(&self.load_balancer),
         }
     }
 }

@@ -73,8 +73,9 @@ impl Lowerer<'_> {
                 partitions,
                 json_path: None,
                 sample: None,
-                index_hints,
-            } if with_hints.is_empty() && partitions.is_empty() && index_hints.is_empty() => {
+                index_directives,
+                inheritance: None,
+            } if with_hints.is_empty() && partitions.is_empty() && index_directives.is_empty() => {
                 let mut name = object_name(name);
                 let at = name.position;
                 if args.is_some() {

@@ -34,10 +34,12 @@ impl Lowerer<'_> {
             ast::Expr::RLike { negated, expr, pattern, regexp: _ } => {
                 (self.compare(expr, Operator::Match, [&**pattern]), *negated)
             }
-            ast::Expr::InList { expr, list, negated } => {
+            ast::Expr::In { expr, target: ast::InTarget::List(list), negated, global: false } => {
                 (self.compare(expr, Operator::Equal, list), *negated)
             }
-            ast::Expr::InSubquery { expr, subquery, negated } => (self.is_in(expr, subquery), *negated),
+            ast::Expr::In { expr, target: ast::InTarget::Subquery(subquery), negated, global: false } => {
+                (self.is_in(expr, subquery), *negated)
+            }
             ast::Expr::Exists { subquery, negated } => {
                 let exists = |query| Predicate::Holds(Callee::Exists(query).with(vec![], start(expr)));
                 (self.subquery(subquery, start(expr)).map(exists), *negated)

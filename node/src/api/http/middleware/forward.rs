@@ -60,7 +60,6 @@ pub(crate) async fn to_member(
 }
 
 /// Finds the member named in a path or header.
-#[expect(clippy::result_large_err, reason = "the error is the response, built once per request")]
 pub(crate) fn find(cluster: &ClusterClient, name: &str) -> Result<Member, Response> {
     let view = cluster.view();
     view.find(name).cloned().ok_or_else(|| {
