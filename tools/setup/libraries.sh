@@ -114,6 +114,6 @@ compile_rocksdb() {
     cd "$crate" && CARGO_TARGET_DIR=$1/target CARGO_PROFILE_RELEASE_OPT_LEVEL=2 \
         RUSTFLAGS=$([ "$(uname -m)" != x86_64 ] || echo -Ctarget-feature=+sse4.2) \
         cargo build --release --no-default-features --features lz4,snappy,zlib,zstd,bindgen-runtime &&
-        mv "$1"/target/release/build/*/out/lib{rocksdb,snappy}.a "$1/lib" &&
+        mv "$1"/target/release/build/librocksdb-sys/*/out/lib{rocksdb,snappy}.a "$1/lib" &&
         cp -f "$(g++ -print-file-name=libstdc++.a)" "$1/lib"
 }

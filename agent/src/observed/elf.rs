@@ -376,8 +376,9 @@ impl<'file> Elf<'file> {
         self.exports([name]).map(|[address]| address)
     }
 
-    /// The address of a variable in the full symbol table of a 64-bit file, which need not export it.
-    pub(crate) fn variable(&self, name: &str) -> Result<Option<u64>, Error> {
+    /// The address of a variable with one of these names in the full symbol table of a 64-bit file, which
+    /// need not export it.
+    pub(crate) fn variable(&self, wanted: &[&str]) -> Result<Option<u64>, Error> {
         let Some((table, names)) = self.symbol_table(elf::SHT_SYMTAB).filter(|_| self.is_64) else {
             return Ok(None);
         };
@@ -386,7 +387,7 @@ impl<'file> Elf<'file> {
             .map_err(|()| Error::Format("a table has an invalid size"))?;
         for symbol in symbols.iter().filter(|it| it.st_type() == elf::STT_OBJECT && !it.is_undefined(LE)) {
             self.step()?;
-            if string_at(&names, symbol.st_name(LE).into()) == name {
+            if wanted.contains(&string_at(&names, symbol.st_name(LE).into())) {
                 return Ok(Some(symbol.st_value(LE)));
             }
         }

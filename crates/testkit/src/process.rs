@@ -9,12 +9,12 @@ use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
-/// Path of one of this workspace's binaries, which are next to the running test's directory.
+/// Path of one of this workspace's binaries. They are in the profile's directory, and the running test is
+/// somewhere below it, at a depth that Cargo does not promise.
 pub fn binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a running test has a path");
-    let path = test.ancestors().nth(2).expect("tests live in target/PROFILE/deps").join(name);
-    assert!(path.is_file(), "{} is missing: build the workspace's binaries first", path.display());
-    path
+    let path = test.ancestors().skip(1).map(|directory| directory.join(name)).find(|path| path.is_file());
+    path.unwrap_or_else(|| panic!("{name} is missing: build the workspace's binaries first"))
 }
 
 /// The binary that a process runs after a chaos test restarts it: the one in the directory

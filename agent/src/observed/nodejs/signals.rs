@@ -6,7 +6,8 @@ use std::io;
 use crate::observed::elf::{Elf, TABLE_MAX};
 use crate::observed::{Budget, MappedFile, Root, jvm, proc};
 
-const TREE: &str = "uv__signal_tree";
+/// Clang, which builds Node.js 26, replaces the structure with its only field.
+const TREE: [&str; 2] = ["uv__signal_tree", "uv__signal_tree.0"];
 /// Size of the part of `uv_signal_t` that is read, and the offsets of its type, signal and two children.
 const HANDLE_BYTES: usize = 128;
 const TYPE: usize = 16;
@@ -31,7 +32,7 @@ pub(super) fn check(root: &Root, libuv: &MappedFile) -> io::Result<()> {
 fn tree_address(root: &Root, libuv: &MappedFile) -> io::Result<Option<u64>> {
     let (file, budget) = (root.open_mapped(libuv)?, Budget::new(2 * TABLE_MAX));
     let elf = Elf::open(&file, &budget).map_err(io::Error::other)?;
-    let variable = elf.variable(TREE).map_err(io::Error::other)?;
+    let variable = elf.variable(&TREE).map_err(io::Error::other)?;
     // The lowest mapping of a file is its first segment.
     let maps = proc::text(root.pid, "maps", 4 << 20).unwrap_or_default();
     let mut mappings = maps.lines().filter_map(MappedFile::parse).map(|(_, file)| file);

@@ -10,14 +10,14 @@ use crate::observed::elf::Elf;
 /// The library's name as it appears in its symbols. `*` stands for it below.
 pub(super) const LIBRARY: &str = "rustls";
 
-/// Demangled function names and the eBPF programs that run there. The first is required, as is some way to
-/// capture received plaintext.
+/// Function names, as [`canonical`] spells them, and the eBPF programs that run there. The first is required,
+/// as is some way to capture received plaintext.
 const FUNCTIONS: [(&str, &[&str]); 5] = [
-    ("<*::conn::Writer as std::io::Write>::write", &["rustls_enter", "rustls_write"]),
-    ("<*::conn::Writer as std::io::Write>::write_vectored", &["rustls_enter", "rustls_write_vectored"]),
-    ("<*::conn::Reader as std::io::Read>::read", &["rustls_enter", "rustls_read"]),
-    ("*::conn::Reader::into_first_chunk", &["rustls_shown"]),
-    ("<*::conn::Reader as std::io::BufRead>::consume", &["rustls_taken"]),
+    ("<*::conn::Writer as Write>::write", &["rustls_enter", "rustls_write"]),
+    ("<*::conn::Writer as Write>::write_vectored", &["rustls_enter", "rustls_write_vectored"]),
+    ("<*::conn::Reader as Read>::read", &["rustls_enter", "rustls_read"]),
+    ("<*::conn::Reader>::into_first_chunk", &["rustls_shown"]),
+    ("<*::conn::Reader as BufRead>::consume", &["rustls_taken"]),
 ];
 pub(in crate::ebpf::loader) const PROGRAMS: [&str; 6] =
     ["rustls_enter", "rustls_read", "rustls_write", "rustls_write_vectored", "rustls_shown", "rustls_taken"];
@@ -43,15 +43,26 @@ pub(super) fn find(elf: &Elf, findings: &mut BinaryAnalysis) -> Result<(), Error
     Ok(())
 }
 
-/// Returns the index of the function that a symbol refers to. Some functions have moved to another module
-/// between rustls versions.
+/// Returns the index of the function that a symbol refers to.
 fn function_index(symbol: &str) -> Option<usize> {
     if !symbol.contains(LIBRARY) || !(symbol.contains("Reader") || symbol.contains("Writer")) {
         return None;
     }
     let name = rustc_demangle::try_demangle(symbol).ok()?;
-    let name = format!("{name:#}").replace("::connection::", "::").replace(LIBRARY, "*");
+    let name = canonical(&format!("{name:#}"))?;
     FUNCTIONS.iter().position(|(known, _)| *known == name)
+}
+
+/// Removes from a method's demangled name what differs between releases of rustls and of Rust: the type's
+/// module, the trait's path, which has moved from `std` to `core` and `alloc`, and the mangling scheme's
+/// brackets.
+fn canonical(name: &str) -> Option<String> {
+    let (owner, method) = name.rsplit_once("::")?;
+    let owner = owner.trim_matches(['<', '>']).replace("::connection::", "::").replace(LIBRARY, "*");
+    Some(match owner.split_once(" as ") {
+        Some((owner, path)) => format!("<{owner} as {}>::{method}", path.rsplit_once("::")?.1),
+        None => format!("<{owner}>::{method}"),
+    })
 }
 
 #[cfg(test)]
@@ -66,17 +77,30 @@ mod tests {
         check(
             "_ZN67_$LT$rustls..conn..connection..Writer$u20$as$u20$std..io..Write$GT$\
              5write17h38958d7eb71f47a0E",
-            Some("<*::conn::Writer as std::io::Write>::write"),
+            Some("<*::conn::Writer as Write>::write"),
         );
         check(
             "_ZN54_$LT$rustls..conn..Reader$u20$as$u20$std..io..Read$GT$4read17h38958d7eb71f47a0E",
-            Some("<*::conn::Reader as std::io::Read>::read"),
+            Some("<*::conn::Reader as Read>::read"),
         );
         check(
             "_ZN6rustls4conn10connection6Reader16into_first_chunk17h1d0d06dd0957a831E",
-            Some("*::conn::Reader::into_first_chunk"),
+            Some("<*::conn::Reader>::into_first_chunk"),
         );
         check("_ZN6rustls4conn10connection6Reader20check_no_bytes_state17h1d0d06dd0957a831E", None);
         check("rustls Reader", None);
+        // From Rust 1.100.
+        let module = "NtNtCslqCM08HubEA_6rustls4conn10connectionNtB5_";
+        let writer = format!("_RNvXs5_{module}6WriterNtNtNtCsiNekjdl96nZ_4core2io5write5Write");
+        check(&format!("{writer}5write"), Some("<*::conn::Writer as Write>::write"));
+        check(&format!("{writer}5flush"), None);
+        check(
+            &format!("_RNvMs1_{module}6Reader16into_first_chunk"),
+            Some("<*::conn::Reader>::into_first_chunk"),
+        );
+        check(
+            &format!("_RNvXs3_{module}6ReaderNtNtNtCs5SeityxpVkl_5alloc2io8buf_read7BufRead7consume"),
+            Some("<*::conn::Reader as BufRead>::consume"),
+        );
     }
 }
