@@ -68,6 +68,13 @@ start_dotnet() {
 
 wait_for_probes() { until_true 90 "the probes in $1" grep -q "attached probes.*/$1" "$DEMO/log/agent"; }
 
+# The releases from nodejs.org contain OpenSSL; conda-forge's has it as a library.
+wait_for_node_probes() {
+    local program
+    program=$(realpath --relative-to=/ "$NODE_BIN/node")
+    wait_for_probes "\\($program\\|${program%/bin/node}/lib/libssl\\)"
+}
+
 is_named_after() { curl -sf "$1/burn" && [ "$(profile_cell "$2")" = Yes ]; }
 
 traffic() {
@@ -83,7 +90,7 @@ traffic() {
         wait_for_port $((28800 + at))
         case $name in
             go) wait_for_probes goshop ;;
-            node) wait_for_probes "$(realpath "$NODE_BIN/node")" ;;
+            node) wait_for_node_probes ;;
             java_attached) wait_for_probes libmetaflow-java ;;
             node_attached) wait_for_probes libmetaflow-nodejs ;;
             php) url=http://shop.test:$NGINX ;;

@@ -9,10 +9,12 @@ import { createHash } from "node:crypto";
 import { once } from "node:events";
 import { request } from "node:http";
 import { text } from "node:stream/consumers";
+import { setTimeout } from "node:timers/promises";
 
 /** The data covers this long. The large fleet has the same length before it. */
 export const SECONDS = 600;
 const BATCH_ITEMS = 2_000;
+const ATTEMPTS_MAX = 5;
 const KINDS = { internal: 1, server: 2, client: 3 };
 
 export const times = (count, item) => Array.from({ length: count }, (_, at) => item(at));
@@ -128,9 +130,15 @@ export async function send(url, path, [signal, items], resources, localAddress) 
   );
   const body = JSON.stringify({ [`resource${signal}`]: all });
   const options = { method: "POST", headers: { "Content-Type": "application/json" }, localAddress };
-  const [response] = await once(request(url + path, options).end(body), "response");
-  const reply = await text(response);
-  assert.ok(response.statusCode === 200 && !reply.includes("rejected"), reply);
+  for (let attempt = 1; ; attempt++) {
+    const [response] = await once(request(url + path, options).end(body), "response");
+    const reply = await text(response);
+    // A fast machine reaches the sender's rate limit. Wait as an SDK would.
+    if (response.statusCode !== 429 || attempt === ATTEMPTS_MAX) {
+      return assert.ok(response.statusCode === 200 && !reply.includes("rejected"), reply);
+    }
+    await setTimeout(1_000 * Number(response.headers["retry-after"]));
+  }
 }
 
 /** The URL parameters for the data that begins at a Unix time. */
