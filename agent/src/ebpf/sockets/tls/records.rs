@@ -12,6 +12,9 @@ const APPLICATION_DATA: u8 = 0x17;
 const FINGERPRINT_AT: usize = 13;
 /// These bytes of a HelloRetryRequest, whose random is a constant (RFC 8446, section 4.1.3).
 const RETRY_REQUEST: [u8; 8] = [0xad, 0x74, 0xe5, 0x9a, 0x61, 0x11, 0xbe, 0x1d];
+/// The lengths of a TLS 1.3 Finished record with SHA-256 and with SHA-384, without its header.
+const FINISHED_BYTES: [u8; 2] = [53, 69];
+const CHANGE_CIPHER_SPEC: [u8; 6] = [0x14, 3, 3, 0, 1, 1];
 /// Size of the buffer in which OpenSSL collects a handshake's records.
 const FLIGHT_MAX: u32 = 4_096;
 
@@ -34,6 +37,8 @@ pub(super) fn fingerprint(record: &[u8]) -> Option<u64> {
 pub(crate) struct RecordPositions {
     /// The first record of the last read that began with one.
     received: u32,
+    /// Whether that read began with a ClientHello, apart from a ChangeCipherSpec.
+    follows_client_hello: bool,
     /// The next byte that will be encrypted.
     next: u32,
     /// When the library call that encrypted last began, and its first record.
@@ -52,8 +57,16 @@ impl RecordPositions {
                 [0x14, 3, _, 0, 1, 1, _, 3, _, high, low, ..] => {
                     2 * HEADER_BYTES + 1 + u32::from(u16::from_be_bytes([high, low]))
                 }
+                // After a HelloRetryRequest, the ChangeCipherSpec has come before the second hello.
+                [APPLICATION_DATA, 3, _, 0, length, ..]
+                    if self.follows_client_hello && FINISHED_BYTES.contains(&length) =>
+                {
+                    HEADER_BYTES + u32::from(length)
+                }
                 _ => 0,
             };
+            let record = data.payload.strip_prefix(&CHANGE_CIPHER_SPEC).unwrap_or(data.payload);
+            self.follows_client_hello = matches!(record, [HANDSHAKE, 3, _, _, _, 1, ..]);
             self.received = tcp_seq.wrapping_add(handshake);
         }
     }
@@ -80,5 +93,26 @@ impl RecordPositions {
             IoDirection::Out if self.call.0 == entered => self.call.1,
             IoDirection::Out => self.next,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ebpf::events::Task;
+
+    #[test]
+    fn a_first_request_follows_the_finished_record_after_a_second_hello() {
+        let mut positions = RecordPositions::default();
+        let mut receive = |tcp_seq, head: &[u8]| {
+            let (task, payload) = (Task { pid: 1, thread: 1, coroutine: 0 }, [head, &[0; 32]].concat());
+            let data = Data { io_direction: IoDirection::In, task, length: 300, payload: &payload };
+            positions.on_transfer(tcp_seq, &data);
+            positions.of_call(0, IoDirection::In)
+        };
+        receive(0, &[&CHANGE_CIPHER_SPEC[..], &[HANDSHAKE, 3, 3, 1, 33, 1, 0, 1, 29, 3, 3]].concat());
+        let record = [APPLICATION_DATA, 3, 3, 0, 69];
+        assert_eq!(receive(300, &record), 374);
+        assert_eq!(receive(600, &record), 600, "a request of the same length");
     }
 }
