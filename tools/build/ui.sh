@@ -19,7 +19,7 @@ has_node() {
 setup_node() {
     local dir
     ! has_node "$NODE_BIN" || return 0
-    dir=$(dirname "$(command -v node)")
+    dir=$(dirname "$(command -v node || true)")
     if [[ $dir != /* ]] || ! has_node "$dir"; then
         conda_package "nodejs=$NODE_FALLBACK"
         dir=$CONDA_DIR/bin
