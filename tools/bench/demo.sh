@@ -2,7 +2,7 @@
 # ./dev bench demo: the CPU time of the main pages for the shop of ./dev demo, with release builds. Sourced by
 # ./dev; tools/demo.sh starts and stops the processes.
 
-DEMO_PAGES=(services map service requests)
+DEMO_PAGES=(services map service service-{instances,dependencies,network,logs} requests)
 DEMO_LOADS=7
 # Until the pages' 15 minutes have rollups, and the detector has run.
 DEMO_WARM_UP_SECONDS=180
@@ -51,9 +51,9 @@ measure_demo() (
     done
     alive
     echo "The median of $DEMO_LOADS loads for 15 minutes, in seconds, without the work in the background."
-    printf '%-9s %7s %7s %7s %7s\n' "" CPU node store wall
+    printf '%-20s %7s %7s %7s %7s\n' "" CPU node store wall
     for page in "${DEMO_PAGES[@]}"; do
-        printf '%-9s %s\n' "$page" "$(median_load <"$DEMO/loads-$page")"
+        printf '%-20s %s\n' "$page" "$(median_load <"$DEMO/loads-$page")"
     done
 )
 

@@ -18,6 +18,10 @@ const PAGES = [
   "services",
   "map",
   "service/nginx",
+  "service/nginx?tab=instances",
+  "service/nginx?tab=dependencies",
+  "service/nginx?tab=network",
+  "service/nginx?tab=logs",
   "requests",
   "requests?view=groups",
   "spans",
@@ -87,6 +91,7 @@ async function allPages() {
 }
 
 const link = (name) => page.getByRole("link", { name, exact: true });
+const tab = (name) => page.getByRole("navigation", { name: /^Details of/ }).getByRole("link", { name });
 const heading = (name) => page.getByRole("heading", { level: 1, name, exact: true });
 
 test("navigates from the service list to a service and back, keeping the filter", async () => {
@@ -107,7 +112,7 @@ test("navigates from the service list to a service and back, keeping the filter"
   await link("nginx").first().waitFor();
 });
 
-test("a service's page refreshes only the panels in sight, and charts pending requests if any", async () => {
+test("a service's page queries only its open tab, and charts pending requests if any", async () => {
   const sent = [];
   const count = (text) => sent.filter((sql) => sql.includes(text)).length;
   let hasPending = false;
@@ -119,13 +124,33 @@ test("a service's page refreshes only the panels in sight, and charts pending re
     return route.continue({ postData: `${body}` });
   });
   await page.goto(`${url}/service/nginx`);
+  await page.getByRole("table", { name: "Endpoints" }).waitFor();
+  await waitFor(async () => count("GROUP BY endpoint") >= 2, 120);
+  assert.deepEqual(["AS server_resets", "AS callee", "AS waiting\nFROM"].map(count), [0, 0, 0]);
+  await tab("Network").click();
   await page.getByText("New connections").waitFor();
-  await waitFor(async () => count("AS client_errors") >= 3, 120);
-  assert.deepEqual([count("AS server_resets"), count("AS waiting\nFROM")], [1, 0]);
-  await page.getByText("New connections").scrollIntoViewIfNeeded();
-  await waitFor(async () => count("AS server_resets") > 1, 5);
+  const endpoints = count("GROUP BY endpoint");
+  await waitFor(async () => count("AS server_resets") >= 2, 120);
+  assert.equal(count("GROUP BY endpoint"), endpoints);
   hasPending = true;
   await page.getByRole("img", { name: /Pending requests/ }).waitFor({ timeout: 60_000 });
+});
+
+test("a chain of calls is followed on one tab, which Back and a reload keep", async () => {
+  const peer = (table, name) => page.getByRole("table", { name: table }).getByRole("link", { name });
+  // A pure client has no endpoints.
+  await page.goto(`${url}/service/shopper`);
+  await peer("Callees", "nginx").click();
+  await heading("nginx").waitFor();
+  await peer("Callers", "shopper").waitFor();
+  await page.getByRole("img", { name: /^Latency for callers.*p95/ }).waitFor();
+  await tab("Latest logs").click();
+  await page.getByRole("table", { name: "Logs" }).waitFor();
+  await page.goBack();
+  await page.reload();
+  await peer("Callees", "catalog").waitFor();
+  await page.goto(`${url}/service/nginx?tab=constructor`);
+  await page.getByRole("table", { name: "Endpoints" }).waitFor();
 });
 
 test("opens a process's profile and zooms into the flame graph", async () => {
@@ -289,11 +314,12 @@ test("a service's page shows its health and the cause", async () => {
 
 test("a service's instances are told apart", async () => {
   await page.goto(`${url}/service/catalog`);
+  await tab("Instances").click();
   const instances = page.getByRole("table", { name: "Instances" }).getByRole("rowheader").getByRole("link");
   await instances.nth(1).waitFor();
   const [, port] = (await instances.first().innerText()).split(":");
   await page.getByRole("img", { name: /^Latency.*p99/ }).waitFor();
-  await page.getByRole("table", { name: "Logs" }).waitFor();
+  await page.getByRole("img", { name: /^Memory.*catalog/ }).waitFor();
   await page
     .getByRole("table", { name: "Instances" })
     .getByRole("link", { name: `:${port}` })
@@ -468,7 +494,7 @@ test("Back restores the scroll position in a long list", async () => {
 });
 
 test("a permalink works in another time zone and with a skewed clock", async () => {
-  await page.goto(`${url}/service/nginx?last=5m`);
+  await page.goto(`${url}/service/nginx?last=5m&tab=dependencies`);
   await page.getByLabel("Time: Last 5m").click();
   await context.grantPermissions(["clipboard-read", "clipboard-write"]);
   await page.getByRole("button", { name: "Copy permalink" }).click();
@@ -488,7 +514,7 @@ test("a permalink works in another time zone and with a skewed clock", async () 
     const answer = await fetch(`${url}/v1/query/`, { method: "POST", body: new URLSearchParams({ sql }) });
     return (await answer.json()).result.values[0][0] > 0;
   }, 120);
-  for (const address of [copied, `${url}/service/nginx?last=3h`]) {
+  for (const address of [copied, `${url}/service/nginx?last=3h&tab=dependencies`]) {
     await theirs.goto(address);
     await theirs.getByRole("table", { name: "Callers" }).getByRole("link", { name: "shopper" }).waitFor();
     await theirs.getByRole("img", { name: /Requests per second.*latest [1-9]/ }).waitFor();

@@ -146,6 +146,34 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
       return filled(found, ({ rows }) => rows);
     }),
   ];
+  // From a link to the tab. A click on it sends only the tab's own requests.
+  const servicePage = (tab: service.Tab) => (time: Time) => {
+    const [sql, range] = [service.statements(name, time, ""), rangeOf(time)];
+    const figures = (sql: string) => service.loadFigures(query, sql, time, range);
+    const tabs: Record<service.Tab, () => unknown[]> = {
+      endpoints: () => [figures(sql.endpoints)],
+      instances: () => [
+        figures(sql.instances),
+        ...processCharts({ service: name }, ["host", "pod", "process"], range).map(({ query }) =>
+          matrix(query, range, signal, { stepMin: 30 }),
+        ),
+        serviceHints(name, range, signal),
+      ],
+      dependencies: () => [figures(sql.callers), figures(sql.callees), query(sql.callerLatency)],
+      network: () => [service.loadNetwork(query, sql.network, time, range)],
+      logs: () => {
+        const lines = listed({ signal: LOGS, time, filter: term("service", name) }, service.LOG_LINES);
+        return [filled(lines, (it) => it.entries)];
+      },
+    };
+    return [
+      query(sql.served),
+      withRows(tagsStatement(name, "_1", time, "")),
+      ...tabs[tab](),
+      diagnose(time, signal, name),
+      changes(name, time, now(), `${Date.now()}`),
+    ];
+  };
   return {
     services: servicesPage(""),
     "filter-text": servicesPage(filters.text),
@@ -159,24 +187,11 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     diagnosis: () => [get("/v1/diagnosis")],
     map: mapPage(""),
     "filter-map": mapPage(filters.map),
-    service: (time) => {
-      // Only for a pure client, and for a service with pending requests.
-      const { sent: _, pending: _pending, ...statements } = service.statements(name, time, "");
-      const { served, callerLatency, network, ...tables } = statements;
-      const charts = processCharts({ service: name }, ["host", "pod", "process"], rangeOf(time));
-      return [
-        query(served),
-        query(callerLatency),
-        ...Object.values(tables).map((sql) => service.loadFigures(query, sql, time, rangeOf(time))),
-        service.loadNetwork(query, network, time, rangeOf(time)),
-        serviceHints(name, rangeOf(time), signal),
-        withRows(tagsStatement(name, "_1", time, "")),
-        filled(listed({ signal: LOGS, time, filter: term("service", name) }, 10), (it) => it.entries),
-        ...charts.map(({ query }) => matrix(query, rangeOf(time), signal, { stepMin: 30 })),
-        diagnose(time, signal, name),
-        changes(name, time, now(), `${Date.now()}`),
-      ];
-    },
+    service: servicePage("endpoints"),
+    "service-instances": servicePage("instances"),
+    "service-dependencies": servicePage("dependencies"),
+    "service-network": servicePage("network"),
+    "service-logs": servicePage("logs"),
     requests: (time) => explorer({ signal: REQUESTS, time, filter: "" }),
     "filter-requests": (time) => explorer({ signal: REQUESTS, time, filter: filters.namespace }),
     "filter-request-text": (time) => explorer({ signal: REQUESTS, time, filter: filters.text }),

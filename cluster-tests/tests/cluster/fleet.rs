@@ -12,7 +12,7 @@ const MAIN_PAGES: [&str; 4] = ["services", "map", "service", "requests"];
 
 /// The most rows that a page may read, in thousands, whatever its range. That is well above what was
 /// measured, because it depends on the merges and on the length of the open minute.
-const ROWS_MAX: [(&str, u64); 42] = [
+const ROWS_MAX: [(&str, u64); 46] = [
     ("services", 2_500),
     ("filter-text", 2_500),
     ("filter-namespace", 2_500),
@@ -24,7 +24,11 @@ const ROWS_MAX: [(&str, u64); 42] = [
     ("filter-requests", 5_000),
     ("filter-request-text", 5_000),
     ("map", 2_500),
-    ("service", 9_000),
+    ("service", 4_000),
+    ("service-instances", 4_500),
+    ("service-dependencies", 5_500),
+    ("service-network", 4_000),
+    ("service-logs", 3_500),
     ("requests", 3_500),
     ("filter-failures", 4_000),
     ("errors", 2_000),

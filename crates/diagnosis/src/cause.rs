@@ -266,6 +266,11 @@ impl Case<'_> {
         link("service", self.service, self.window(), &[])
     }
 
+    /// A link to a tab of the service's page; see `TABS` in the UI.
+    fn tab_link(&self, tab: &str) -> String {
+        link("service", self.service, self.window(), &[("tab", tab)])
+    }
+
     /// A link to the bad requests that match these filter terms.
     fn requests_link(&self, terms: &str) -> String {
         requests_link(&format!("{} {terms}", term("server", self.service)), self.signal(), self.window())
@@ -338,7 +343,7 @@ fn unreachable(case: &Case) -> Option<Clue> {
     };
     let count = comparison.during.failed_connections;
     let text = format!("{count:.0} connections to {}{more} {verb}", first.address);
-    Some(Clue::new(Role::Fault, Cause::Unreachable, text, case.service_link()).about(&first.address))
+    Some(Clue::new(Role::Fault, Cause::Unreachable, text, case.tab_link("network")).about(&first.address))
 }
 
 fn hang(case: &Case) -> Option<Clue> {

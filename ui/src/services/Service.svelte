@@ -1,12 +1,10 @@
-<!-- Service page: health, requests, CPU and memory, callers, callees, endpoints, instances and logs. -->
+<!--
+  Service page: health and charts of requests, and below them one tab of details. Each tab has its own
+  queries, so the page's cost follows what it shows.
+-->
 <script lang="ts">
-  import { loadPage, readableStatement } from "../explorer/list/list";
-  import RowList from "../explorer/list/RowList.svelte";
-  import { LOGS } from "../explorer/signals";
   import { processCharts } from "../hosts/usage";
   import UsagePanel from "../hosts/UsagePanel.svelte";
-  import Hints from "../profiles/Hints.svelte";
-  import { serviceHints } from "../profiles/profiles";
   import { query } from "../shared/api/client";
   import { CONDITIONS } from "../shared/api/conditions";
   import { diagnose, unlisted, type Diagnosis } from "../shared/api/diagnosis";
@@ -15,6 +13,7 @@
   import ChartPanel from "../shared/charts/ChartPanel.svelte";
   import { createSource } from "../shared/charts/source.svelte";
   import Health from "../shared/controls/Health.svelte";
+  import SegmentedControl from "../shared/controls/SegmentedControl.svelte";
   import { term, withTerm } from "../shared/filter/filter";
   import { hasClientTag, rangeOf, withRatesByTime } from "../shared/filter/statement";
   import Empty from "../shared/page/Empty.svelte";
@@ -24,14 +23,14 @@
   import { clock } from "../shared/state/clock.svelte";
   import { serviceLink, view } from "../shared/state/view.svelte";
   import Findings from "./Findings.svelte";
-  import MetricsTable from "./MetricsTable.svelte";
   import * as service from "./service";
   import { latencyAccuracy, NOTHING } from "./services";
   import ServiceTags from "./ServiceTags.svelte";
-
-  const LOG_LINES = 10;
-  /** The panels below the charts have half of the page's statements, and few of them fit on a screen. */
-  const IN_SIGHT = { live: "in-sight" } as const;
+  import CallerLatency from "./tabs/CallerLatency.svelte";
+  import LatestLogs from "./tabs/LatestLogs.svelte";
+  import MetricsTable from "./tabs/MetricsTable.svelte";
+  import Network from "./tabs/Network.svelte";
+  import SettingHints from "./tabs/SettingHints.svelte";
 
   const name = view.subject;
   const sql = $derived(service.statements(name, view.time, view.filter));
@@ -72,43 +71,9 @@
   const pending = createSource(async (time, signal) =>
     hasPending ? query(service.statements(name, time, view.filter).pending, signal) : NOTHING,
   );
-  const callerLatency = createSource(async (time, signal) => {
-    const [sql, range] = [service.statements(name, time, view.filter).callerLatency, clock.settled(time)];
-    return withRatesByTime(await query(sql, signal), rangeOf(sql, range));
-  });
-  const lines =
-    (...all: { name: string; color?: string; of: (row: Row) => number | null }[]) =>
-    ({ rows }: { rows: Row[] }) => ({
-      times: rows.map((row) => number(row, "t")),
-      series: all.map(({ of, ...series }) => ({ ...series, values: rows.map(of) })),
-    });
 
-  const figures = (sql: () => string) =>
-    createResource(
-      (signal) => service.loadFigures((it) => query(it, signal), sql(), view.time, clock.settled(view.time)),
-      IN_SIGHT,
-    );
-  const callers = figures(() => sql.callers);
-  const callees = figures(() => sql.callees);
-  const endpoints = figures(() => sql.endpoints);
-  const instances = figures(() => sql.instances);
-  const network = createResource(
-    (signal) =>
-      service.loadNetwork((it) => query(it, signal), sql.network, view.time, clock.settled(view.time)),
-    IN_SIGHT,
-  );
-  // They are about settings, and reading a profile on every refresh would cost more than a chart.
-  const hints = createResource((signal) => serviceHints(name, clock.range(view.time), signal), {
-    live: false,
-  });
-
+  const tab = $derived(service.chosenTab(view.get("tab"), !direction));
   const logFilter = $derived(withTerm(view.filter, term("service", name)));
-  const listing = $derived({ signal: LOGS, time: view.time, filter: logFilter, columns: LOGS.columns });
-  const logsSql = $derived(readableStatement(listing));
-  const latest = createResource(
-    (signal) => loadPage((sql) => query(sql, signal), listing, LOG_LINES),
-    IN_SIGHT,
-  );
   const usage = $derived(
     processCharts({ service: name }, ["host", "pod", "process"], clock.range(view.time)),
   );
@@ -118,6 +83,8 @@
 
   const own = $derived(withTerm(view.filter, term("server", name)));
   const requestsOf = (filter: string) => view.link("/requests", { filter });
+  /** Keeps the tab, so that a chain of calls can be followed. */
+  const peerLink = (column: string) => (row: Row) => serviceLink(text(row, column), { tab });
 </script>
 
 <Heading title={name}>
@@ -146,13 +113,16 @@
 {/if}
 
 {#if isSilent}
-  <div class="silent">
+  <div class="row">
     <Panel>
       <Empty title="No requests for “{name}” in this time range">
         <p><a href={view.link("/services")}>Show all services</a></p>
       </Empty>
     </Panel>
   </div>
+  <SettingHints service={name} />
+  <div class="row"><LatestLogs filter={logFilter} /></div>
+  <Network sql={sql.network} />
 {:else}
   <div class="charts">
     <ChartPanel
@@ -160,7 +130,7 @@
       about="{direction} per second"
       label="Requests per second"
       source={traffic}
-      lines={lines({ name: "requests/s", of: (row) => known(row, "rate") })}
+      lines={service.lines({ name: "requests/s", of: (row) => known(row, "rate") })}
       query={queries.requests}
     />
     <ChartPanel
@@ -169,7 +139,7 @@
       label="Error rate"
       unit="percentunit"
       source={traffic}
-      lines={lines(
+      lines={service.lines(
         { name: "server, timeout", of: service.serverErrors, color: "--bad" },
         { name: "client", of: service.clientErrors, color: "--warn" },
       )}
@@ -180,126 +150,85 @@
       about="{direction} {isClientSide ? 'client side' : 'server side'} {latencyAccuracy(view.filter)}"
       unit="µs"
       source={traffic}
-      lines={lines(
+      lines={service.lines(
         { name: "p99", of: (row) => known(row, "p99"), color: "--series-4" },
         { name: "p95", of: (row) => known(row, "p95"), color: "--series-1" },
         { name: "p50", of: (row) => known(row, "p50"), color: "--series-3" },
       )}
       query={queries.latency}
     />
-  </div>
-  <div class="charts">
-    {#if timeSeries.data && !isClientSide}
-      <ChartPanel
-        title="Latency for callers"
-        about="client side, where observed"
-        unit="µs"
-        source={callerLatency}
-        lines={lines(
-          { name: "p95", of: (row) => known(row, "p95"), color: "--series-1" },
-          { name: "p50", of: (row) => known(row, "p50"), color: "--series-3" },
-        )}
-        query={queries.callerLatency}
-      />
-    {/if}
-    {#each usage as chart (chart.title)}<UsagePanel {...chart} />{/each}
     {#if hasPending}
       <ChartPanel
         title="Pending"
         about="requests waiting 10 s or more"
         label="Pending requests"
         source={pending}
-        lines={lines({ name: "requests", of: (row) => known(row, "waiting"), color: "--warn" })}
+        lines={service.lines({ name: "requests", of: (row) => known(row, "waiting"), color: "--warn" })}
         query={queries.pending}
       />
     {/if}
   </div>
 
-  <div class="pairs">
-    <Panel title="Endpoints" about={ownSide} sql={sql.endpoints}>
-      <ResourceView of={endpoints}>
-        {#snippet children({ rows })}
-          <MetricsTable
-            label="Endpoints"
-            {rows}
-            by="endpoint"
-            link={(row) => requestsOf(`${own} ${term("endpoint", text(row, "endpoint"))}`)}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
-    <Panel title="Instances" about={ownSide} sql={sql.instances}>
-      <ResourceView of={instances}>
-        {#snippet children({ rows })}
-          <MetricsTable
-            label="Instances"
-            rows={rows.map((row) => ({ ...row, ...service.instance(row) }))}
-            by="instance"
-            beside="host"
-            link={(row) => requestsOf(`${own} ${text(row, "filter")}`)}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
-    <Panel title="Callers" about="client-side latency" sql={sql.callers}>
-      <ResourceView of={callers}>
-        {#snippet children({ rows })}
-          <MetricsTable
-            label="Callers"
-            {rows}
-            by="caller"
-            nothing="No callers in this time range"
-            link={(row) => serviceLink(text(row, "caller"))}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
-    <Panel title="Callees" about="client-side latency" sql={sql.callees}>
-      <ResourceView of={callees}>
-        {#snippet children({ rows })}
-          <MetricsTable
-            label="Callees"
-            {rows}
-            by="callee"
-            nothing="No callees in this time range"
-            link={(row) => serviceLink(text(row, "callee"))}
-          />
-        {/snippet}
-      </ResourceView>
-    </Panel>
+  <div class="tabs">
+    <SegmentedControl
+      label="Details of {name}"
+      choices={Object.entries(service.TABS).map(([key, name]) => ({
+        name,
+        href: view.linkHere({ tab: key }),
+        isChosen: key === tab,
+      }))}
+    />
   </div>
+  {#if tab === "endpoints"}
+    <MetricsTable
+      title="Endpoints"
+      about={ownSide}
+      sql={sql.endpoints}
+      by="endpoint"
+      link={(row) => requestsOf(`${own} ${term("endpoint", text(row, "endpoint"))}`)}
+    />
+  {:else if tab === "instances"}
+    <div class="row">
+      <MetricsTable
+        title="Instances"
+        about={ownSide}
+        sql={sql.instances}
+        extend={service.instance}
+        by="instance"
+        beside="host"
+        link={(row) => requestsOf(`${own} ${text(row, "filter")}`)}
+      />
+    </div>
+    <div class="charts">
+      {#each usage as chart (chart.title)}<UsagePanel {...chart} />{/each}
+    </div>
+    <SettingHints service={name} />
+  {:else if tab === "dependencies"}
+    <div class="pairs">
+      <MetricsTable
+        title="Callers"
+        about="client-side latency"
+        sql={sql.callers}
+        by="caller"
+        nothing="No callers in this time range"
+        link={peerLink("caller")}
+      />
+      <MetricsTable
+        title="Callees"
+        about="client-side latency"
+        sql={sql.callees}
+        by="callee"
+        nothing="No callees in this time range"
+        link={peerLink("callee")}
+      />
+    </div>
+    {#if timeSeries.data && !isClientSide}<CallerLatency service={name} />{/if}
+  {:else if tab === "network"}
+    <Network sql={sql.network} />
+  {:else}
+    <LatestLogs filter={logFilter} />
+  {/if}
 {/if}
-
-<Hints hints={hints.data ?? []} />
-
-<div class="logs">
-  <Panel title="Logs" about="the latest lines" sql={logsSql}>
-    <ResourceView of={latest}>
-      {#snippet children({ entries })}
-        {#if entries.length}
-          {#key logsSql}<RowList signal={LOGS} {entries} columns={LOGS.columns} filter={logFilter} />{/key}
-        {:else}
-          <p class="quiet">None in this time range</p>
-        {/if}
-      {/snippet}
-    </ResourceView>
-  </Panel>
-</div>
-
-<Panel title="Network" about="TCP connections to this service" sql={sql.network}>
-  <ResourceView of={network}>
-    {#snippet children({ rows })}
-      <dl>
-        {#each service.networkStats(rows[0]) as { name, value, title, isBad } (name)}
-          <div {title}>
-            <dt>{name}</dt>
-            <dd class={{ bad: isBad }}>{value}</dd>
-          </div>
-        {/each}
-      </dl>
-    {/snippet}
-  </ResourceView>
-</Panel>
 
 <style>
   nav {
@@ -307,12 +236,12 @@
     flex-wrap: wrap;
     gap: 0 14px;
   }
-  .logs p {
-    padding: 4px 14px 14px;
-  }
-  .logs,
-  .silent {
+  .row,
+  .tabs {
     margin-bottom: 12px;
+  }
+  .tabs {
+    display: flex;
   }
   .charts,
   .pairs {
@@ -324,21 +253,5 @@
   .pairs {
     grid-template-columns: repeat(auto-fit, minmax(min(100%, 480px), 1fr));
     align-items: start;
-  }
-  dl {
-    display: flex;
-    flex-wrap: wrap;
-    gap: 10px 36px;
-    margin: 0;
-    padding: 4px 14px 14px;
-  }
-  dt {
-    color: var(--quiet);
-    font-size: 12.5px;
-  }
-  dd {
-    margin: 0;
-    font-size: 17px;
-    font-weight: 550;
   }
 </style>

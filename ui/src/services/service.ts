@@ -23,6 +23,21 @@ import { amount, bytes, duration, percent } from "../shared/format";
 import type { Time } from "../shared/state/url";
 import { PERCENTILES } from "./services";
 
+/** The values of the URL parameter `tab`, and their names. Evidence of incidents links to them. */
+export const TABS = {
+  endpoints: "Endpoints",
+  instances: "Instances",
+  dependencies: "Dependencies",
+  network: "Network",
+  logs: "Latest logs",
+};
+export type Tab = keyof typeof TABS;
+
+/** The tab that the URL names, or else the first that has content. A pure client has no endpoints. */
+export const chosenTab = (parameter: string, isServer: boolean): Tab =>
+  Object.hasOwn(TABS, parameter) ? (parameter as Tab) : isServer ? "endpoints" : "dependencies";
+
+export const LOG_LINES = 20;
 const POINTS = 120;
 /** From this range on, charts have whole minutes, which the rollups serve. */
 const RAW_SECONDS_MAX = 3_600;
@@ -104,6 +119,14 @@ export function chartQueries(name: string, filter: string, isServer: boolean) {
     pending: of("Max(pending) AS waiting"),
   };
 }
+
+/** Converts rows by `t` to the lines of a chart. */
+export const lines =
+  (...all: { name: string; color?: string; of: (row: Row) => number | null }[]) =>
+  ({ rows }: { rows: Row[] }) => ({
+    times: rows.map((row) => number(row, "t")),
+    series: all.map(({ of, ...series }) => ({ ...series, values: rows.map(of) })),
+  });
 
 const share = (row: Row, errors: number) => errors / Math.max(number(row, "requests"), 1);
 

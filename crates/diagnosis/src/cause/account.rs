@@ -164,7 +164,11 @@ fn added_per_second(case: &Case) -> f64 {
 }
 
 fn host_link(case: &Case, series: &Samples) -> String {
-    if series.host.is_empty() { case.service_link() } else { link("hosts", &series.host, case.window(), &[]) }
+    if series.host.is_empty() {
+        case.tab_link("instances")
+    } else {
+        link("hosts", &series.host, case.window(), &[])
+    }
 }
 
 fn on_cpu(case: &Case) -> Option<Part> {

@@ -86,7 +86,7 @@ pub(super) fn network(case: &Case) -> Option<Clue> {
             format!("the network's round-trip time is {}, up from {}", duration(now), duration(usual))
         })?
     };
-    Some(Clue::new(Role::Fault, Cause::Network, text, case.service_link()))
+    Some(Clue::new(Role::Fault, Cause::Network, text, case.tab_link("network")))
 }
 
 /// The clue of requests that take more CPU time, and the added CPUs. Profiles are preferred to the `measured`
@@ -121,7 +121,7 @@ pub(super) fn cpu(case: &Case, measured: Option<Levels>) -> Option<(Clue, f64)> 
     let profile = |it: &Stack| {
         link_for("profiles", &it.process, window.during(), &[("before", &baseline), ("find", name)])
     };
-    let link = busiest.map_or_else(|| case.service_link(), profile);
+    let link = busiest.map_or_else(|| case.tab_link("instances"), profile);
     Some((Clue::new(Role::Fault, Cause::Cpu, text, link).about(plain(name)), cpus(added)))
 }
 

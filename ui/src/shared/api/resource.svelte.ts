@@ -14,12 +14,6 @@ export class Resource<T> {
   isLoading = $state(true);
   /** Time of the latest successful fetch, in Unix seconds. */
   updatedAt = $state(0);
-  /** Set by the `ResourceView` that shows the data, while that is scrolled off the screen. */
-  isOutOfSight = $state(false);
-}
-
-interface Options {
-  live?: boolean | "in-sight";
 }
 
 /**
@@ -28,23 +22,18 @@ interface Options {
  *     const services = createResource((signal) => query(statement(view.time, view.filter), signal));
  *
  * Set `live: false` for expensive queries and for views that should not change while being read; these
- * refetch only on a state change or a manual refresh. With `live: "in-sight"`, a refresh tick waits until the
- * data is on the screen; that is for data that only one `ResourceView` shows. `load` may call `early` with a
- * partial result, which is displayed if there is no data yet.
+ * refetch only on a state change or a manual refresh. `load` may call `early` with a partial result, which
+ * is displayed if there is no data yet.
  */
 export function createResource<T>(
   load: (signal: AbortSignal, early: (part: T) => void) => Promise<T>,
-  { live = true }: Options = {},
+  { live = true } = {},
 ): Resource<T> {
   const state = new Resource<T>();
   let attempts = $state(0);
-  let lastTick = 0;
-  // It catches up when the page is paused, so that all its parts show the same time.
-  const isWaiting = $derived(live === "in-sight" && state.isOutOfSight && !clock.isPaused);
-  const tick = $derived(isWaiting ? lastTick : (lastTick = clock.tick));
   $effect(() => {
     void [clock.refreshes, attempts];
-    if (live) void tick;
+    if (live) void clock.tick;
     let again: ReturnType<typeof setTimeout> | undefined;
     const [abort, started] = [new AbortController(), performance.now()];
     state.isLoading = true;

@@ -11,7 +11,6 @@
   import { besideBanner } from "../state/freshness.svelte";
   import { preferences } from "../state/preferences.svelte";
   import { view } from "../state/view.svelte";
-  import { watchSight } from "./sight";
 
   interface Props {
     of: Resource<T>;
@@ -22,7 +21,6 @@
   let { of, isOutdated, children }: Props = $props();
 
   const notes = $derived(besideBanner((of.data as { notes?: string[] } | undefined)?.notes ?? []));
-  const reportSight = watchSight((isInSight) => (of.isOutOfSight = !isInSight));
 </script>
 
 {#if of.failure}
@@ -40,7 +38,7 @@
   </div>
 {/if}
 {#if of.data !== undefined}
-  <div class={{ old: of.failure || isOutdated }} aria-busy={isOutdated} {@attach reportSight}>
+  <div class={{ old: of.failure || isOutdated }} aria-busy={isOutdated}>
     {@render children(of.data)}
   </div>
   {#each notes as note (note)}<p class="note">Note: {note}</p>{/each}

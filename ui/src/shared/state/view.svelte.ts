@@ -106,7 +106,8 @@ function decode(text: string): string {
 export const view = new View();
 
 /** URL of a service's page. */
-export const serviceLink = (name: string) => view.link(`/service/${encodeURIComponent(name)}`);
+export const serviceLink = (name: string, parameters: Changes = {}) =>
+  view.link(`/service/${encodeURIComponent(name)}`, parameters);
 
 /** URL of a host's page. */
 export const hostLink = (name: string, parameters: Changes = {}) =>

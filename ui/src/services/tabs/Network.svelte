@@ -1,0 +1,50 @@
+<!-- TCP statistics of the connections to a service. -->
+<script lang="ts">
+  import { query } from "../../shared/api/client";
+  import { createResource } from "../../shared/api/resource.svelte";
+  import Panel from "../../shared/page/Panel.svelte";
+  import ResourceView from "../../shared/page/ResourceView.svelte";
+  import { clock } from "../../shared/state/clock.svelte";
+  import { view } from "../../shared/state/view.svelte";
+  import { loadNetwork, networkStats } from "../service";
+
+  let { sql }: { sql: string } = $props();
+
+  const network = createResource((signal) =>
+    loadNetwork((it) => query(it, signal), sql, view.time, clock.settled(view.time)),
+  );
+</script>
+
+<Panel title="Network" about="TCP connections to this service" {sql}>
+  <ResourceView of={network}>
+    {#snippet children({ rows })}
+      <dl>
+        {#each networkStats(rows[0]) as { name, value, title, isBad } (name)}
+          <div {title}>
+            <dt>{name}</dt>
+            <dd class={{ bad: isBad }}>{value}</dd>
+          </div>
+        {/each}
+      </dl>
+    {/snippet}
+  </ResourceView>
+</Panel>
+
+<style>
+  dl {
+    display: flex;
+    flex-wrap: wrap;
+    gap: 10px 36px;
+    margin: 0;
+    padding: 4px 14px 14px;
+  }
+  dt {
+    color: var(--quiet);
+    font-size: 12.5px;
+  }
+  dd {
+    margin: 0;
+    font-size: 17px;
+    font-weight: 550;
+  }
+</style>
