@@ -96,6 +96,15 @@ async fn a_rate_of_minutes_is_the_same_in_a_range_that_is_older_than_they_are() 
         rates.extend(store.rows(&kit::statement(&store, &query, NEW_YEAR).await.sql).await.unwrap().concat());
     }
     assert_eq!(rates, ["1"; 7]);
+    // Only rollups outlive the minutes.
+    for (filter, expected) in
+        [("", "minutes older than 30 days"), ("AND server_key > 0", "rows older than 30")]
+    {
+        let query =
+            format!("SELECT Sum(request) FROM application.1m WHERE time >= now() - {} {filter}", 38 * DAY);
+        let notes = kit::statement(&store, &query, NEW_YEAR).await.notes;
+        assert!(matches!(&notes[..], [note] if note.starts_with(expected)), "{notes:?}");
+    }
     engine.stop().await;
 }
 

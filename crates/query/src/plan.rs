@@ -203,6 +203,8 @@ fn plan(
         (plan, budget, notes) = plan_table(source.written_table(range, width, clock))?;
         let days = clock.store.retention.table_days(plan.table).unwrap_or(0);
         notes.push(format!("only the last {days} days are included, because {REASON}"));
+    } else if source.table.is_some() && parts::reads_older_hours(&plan, range, clock) {
+        notes.extend(range.older_hours_notes(plan.table, clock));
     } else if source.table.is_some() || plan.table.interval != Some(60) || plan.registry.parts.is_empty() {
         // Otherwise, hourly rollups have what the minutes have lost.
         notes.extend(range.expiry_note(plan.table, clock));

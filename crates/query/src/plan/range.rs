@@ -6,6 +6,7 @@ use metaflow_schema::{
     ddl::{DROPPED, dropped_key},
     epochs::UsedSince,
     retention::{DAYS_MAX, KEPT_SECONDS, Signal},
+    rollup::Rollup,
     tables::SERIES,
 };
 
@@ -141,6 +142,15 @@ impl Range {
         (start < retention.first_second(table, clock.now_seconds.into()) - ROUNDING_SECONDS).then(|| {
             format!("rows older than {days} {unit} are missing, because they expire (retention.{signal})")
         })
+    }
+
+    /// Takes the place of [`Self::expiry_note`] where hourly rollups have what a table of minutes has lost.
+    pub(super) fn older_hours_notes(self, minutes: &Table, clock: &Clock) -> impl Iterator<Item = String> {
+        let days = clock.store.retention.table_days(minutes).unwrap_or(0);
+        let unit = if days == 1 { "day" } else { "days" };
+        let note =
+            format!("minutes older than {days} {unit} have expired, so only whole hours are read there");
+        [note].into_iter().chain(Rollup::of(minutes).and_then(|it| self.expiry_note(it.hours, clock)))
     }
 
     /// See [`crate::StoreState::ends_ranges_now`].
