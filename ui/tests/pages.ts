@@ -205,7 +205,7 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
       ...hostCharts(host, rangeOf(time)).map(({ query }) =>
         matrix(query, rangeOf(time), signal, { stepMin: 30 }),
       ),
-      filled(processes(host, rangeOf(time), signal), (all) => all),
+      filled(processes(host, rangeOf(time), signal), ({ rows }) => rows),
     ],
     metrics: (time) => [filled(metrics(rangeOf(time), signal), (all) => all)],
     spans: (time) => explorer({ signal: SPANS, time, filter: "" }),

@@ -59,7 +59,7 @@
 
 <Panel title="Processes" about="in this time range">
   <ResourceView of={processes}>
-    {#snippet children(rows)}
+    {#snippet children({ rows })}
       <Table
         label="Processes"
         {rows}

@@ -127,17 +127,20 @@ async function table<Key extends string>(
   range: Range,
   signal: AbortSignal,
 ) {
-  const run = async ([key, query]: [string, string]) =>
-    [key, await vector(query, label, range.to, signal)] as const;
+  const run = async ([key, query]: [string, string]) => ({
+    key,
+    ...(await vector(query, label, range.to, signal)),
+  });
   const columns = await Promise.all(Object.entries<string>(queries).map(run));
-  const names = new Set(columns.flatMap(([, values]) => [...values.keys()]));
-  return [...names].map(
+  const names = new Set(columns.flatMap(({ values }) => [...values.keys()]));
+  const rows = [...names].map(
     (name) =>
       ({
         name,
-        ...Object.fromEntries(columns.map(([key, values]) => [key, values.get(name) ?? null])),
+        ...Object.fromEntries(columns.map(({ key, values }) => [key, values.get(name) ?? null])),
       }) as Usage<Key>,
   );
+  return { rows, notes: [...new Set(columns.flatMap(({ notes }) => notes))] };
 }
 
 /** The peak of a sum is found in at most this many steps. */

@@ -81,8 +81,10 @@ async function evaluate(parameters: Labels, times: number[], signal: AbortSignal
 /** The result of an instant query, by the value of one label. */
 export async function vector(query: string, label: string, time: number, signal: AbortSignal) {
   type Result = { metric: Labels; value: [number, string] }[];
-  const { data } = await call<{ result: Result }>("query", { query, time: `${Math.floor(time)}` }, signal);
-  return new Map(data.result.map(({ metric, value }) => [metric[label] ?? "", finite(value[1])]));
+  const parameters = { query, time: `${Math.floor(time)}` };
+  const { data, notes } = await call<{ result: Result }>("query", parameters, signal);
+  const values = new Map(data.result.map(({ metric, value }) => [metric[label] ?? "", finite(value[1])]));
+  return { values, notes };
 }
 
 /** `name="value"`, for a selector. */
