@@ -27,6 +27,8 @@ const ROUNDS: usize = 3;
 const REPEATED_CPU_MAX: Duration = Duration::from_secs(5);
 /// A load that follows another sooner could be served from the node's caches.
 const PAUSE: Duration = Duration::from_secs(5);
+/// The log line and the trace that a loader searches for must stay within the shortest range.
+const LOADER_AGE_MAX: Duration = Duration::from_secs(300);
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -84,7 +86,7 @@ async fn measure(fleet: &Fleet, wanted: &[String]) -> Result<()> {
             println!("{name:34} {share:5.1} %, {rows} rows read per second, peak {peak} MiB");
         }
     }
-    let mut loader = Loader::start(fleet).await?;
+    let (mut loader, mut started) = (Loader::start(fleet).await?, Instant::now());
     let pages = loader.pages.iter().filter(|page| {
         is_wanted(&|word| if word == "ui" { !page.contains('/') } else { page.contains(word) })
     });
@@ -95,6 +97,9 @@ async fn measure(fleet: &Fleet, wanted: &[String]) -> Result<()> {
     for _ in 0..ROUNDS {
         for (page, (range, seconds), loads) in &mut results {
             if loads.first().is_none_or(|(cost, _): &(Cost, _)| cost.cpu() < REPEATED_CPU_MAX) {
+                if started.elapsed() > LOADER_AGE_MAX {
+                    (loader, started) = (Loader::start(fleet).await?, Instant::now());
+                }
                 tokio::time::sleep(PAUSE).await;
                 let (cost, error) = loader.load(page, *seconds).await?;
                 eprintln!(

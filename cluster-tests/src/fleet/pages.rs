@@ -68,10 +68,12 @@ impl Cost {
 }
 
 impl<'a> Loader<'a> {
+    /// Its pages search for a log line and a trace that are recent now.
     pub async fn start(fleet: &'a Fleet) -> Result<Self> {
         wait_for_detector(fleet).await?;
+        let [latest] = fleet.client.numbers("SELECT toUnixTimestamp(max(time)) FROM telemetry.logs").await?;
         // Only even seconds have traces.
-        let second = (fleet.filled_until - 10) / 2 * 2;
+        let second = (latest - 10) / 2 * 2;
         // With whole seconds as bounds, ClickHouse would skip a part that starts within the last one.
         let recent = format!("WHERE toUnixTimestamp(time) = {second}");
         let subjects = format!(
