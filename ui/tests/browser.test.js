@@ -134,6 +134,14 @@ test("a service's page queries only its open tab, and charts pending requests if
   assert.equal(count("GROUP BY endpoint"), endpoints);
   hasPending = true;
   await page.getByRole("img", { name: /Pending requests/ }).waitFor({ timeout: 60_000 });
+  // A fixed range is not refreshed.
+  const [from, to] = [Date.now() - 900_000, Date.now()].map((it) => new Date(it).toISOString());
+  await page.goto(`${url}/service/nginx?from=${from}&to=${to}`);
+  await page.getByRole("img", { name: /Requests per second/ }).waitFor();
+  const charts = count("AS client_errors");
+  await tab("Network").click();
+  await page.getByText("New connections").waitFor();
+  assert.equal(count("AS client_errors"), charts);
 });
 
 test("a chain of calls is followed on one tab, which Back and a reload keep", async () => {

@@ -24,11 +24,11 @@ const ROWS_MAX: [(&str, u64); 46] = [
     ("filter-requests", 5_000),
     ("filter-request-text", 5_000),
     ("map", 2_500),
-    ("service", 4_000),
-    ("service-instances", 4_500),
-    ("service-dependencies", 5_500),
-    ("service-network", 4_000),
-    ("service-logs", 3_500),
+    ("service", 5_500),
+    ("service-instances", 6_500),
+    ("service-dependencies", 7_000),
+    ("service-network", 5_500),
+    ("service-logs", 5_500),
     ("requests", 3_500),
     ("filter-failures", 4_000),
     ("errors", 2_000),
@@ -140,7 +140,7 @@ async fn check_pages(fleet: &Fleet) -> Result<()> {
         let ranges = match page.as_str() {
             // Dashboards take long, and these have their own range.
             name if name.contains('/') || name == "diagnosis" || name == "slos" => 1,
-            name if MAIN_PAGES.contains(&name) => 3,
+            name if MAIN_PAGES.contains(&name) || name.starts_with("service-") => 3,
             _ => rounds(1, 3),
         };
         for seconds in &RANGES[..ranges as usize] {

@@ -308,7 +308,10 @@ impl<'a> Report<'a> {
             Vec::from_iter(clues.iter().map(|it| about(root, &it.text, it.link.clone(), it.chart.clone())));
         evidence.truncate(EVIDENCE_MAX - 2);
         if symptom.signal != Signal::Exit {
-            evidence.push(about(root, &own_figures, link("service", root, window, &[]), symptom_chart(node)));
+            // The charts above the tabs have the server's side, which then shows nothing.
+            let tab = node.is_outside.then_some(("tab", "dependencies"));
+            let link = link("service", root, window, tab.as_slice());
+            evidence.push(about(root, &own_figures, link, symptom_chart(node)));
         }
         if let Some((caller, _)) = caller {
             let own = &self.nodes[*caller];

@@ -320,6 +320,21 @@ fn time_outside_the_server_is_the_network_if_packets_are_retransmitted() {
 }
 
 #[test]
+fn evidence_links_to_the_tab_that_shows_it() {
+    let tabs = |world: World, effect| {
+        let finding = world.run(0, &at("db", effect)).findings.remove(0);
+        let links = finding.evidence.into_iter().map(|it| it.link);
+        Vec::from_iter(links.filter_map(|link| Some(link.split_once("&tab=")?.1.to_owned())))
+    };
+    let packets = |retransmissions| Packets { packets: 5_000.0, retransmissions, handshake_micros: None };
+    let lossy = World { packets: Some(("db", [packets(1.0), packets(300.0)])), ..World::default() };
+    assert_eq!(tabs(lossy, Effect::Network(80.0)), ["network", "dependencies"]);
+    let killed = World { events: vec![("db", event(ONSET, "oom", ""))], ..World::default() };
+    assert_eq!(tabs(killed, FINE), ["instances"]);
+    assert!(tabs(World::default(), Effect::Delay(300.0)).is_empty());
+}
+
+#[test]
 fn the_function_that_burns_cpu_is_named() {
     let stack = |frames: &str, before, during| Stack {
         process: "search".into(),

@@ -72,7 +72,13 @@
     hasPending ? query(service.statements(name, time, view.filter).pending, signal) : NOTHING,
   );
 
-  const tab = $derived(service.chosenTab(view.get("tab"), !direction));
+  /** It follows only the first result, so that no zoom or refresh changes the tab. */
+  let defaultTab = $state<service.Tab>();
+  $effect(() => {
+    // A pure client has no endpoints.
+    if (timeSeries.data?.isEmpty === false) defaultTab ??= direction ? "dependencies" : "endpoints";
+  });
+  const tab = $derived(service.parseTab(view.get("tab")) ?? defaultTab ?? "endpoints");
   const logFilter = $derived(withTerm(view.filter, term("service", name)));
   const usage = $derived(
     processCharts({ service: name }, ["host", "pod", "process"], clock.range(view.time)),
@@ -121,8 +127,8 @@
     </Panel>
   </div>
   <SettingHints service={name} />
-  <div class="row"><LatestLogs filter={logFilter} /></div>
-  <Network sql={sql.network} />
+  <div class="row"><Network sql={sql.network} /></div>
+  <LatestLogs filter={logFilter} />
 {:else}
   <div class="charts">
     <ChartPanel
@@ -179,55 +185,57 @@
       }))}
     />
   </div>
-  {#if tab === "endpoints"}
-    <MetricsTable
-      title="Endpoints"
-      about={ownSide}
-      sql={sql.endpoints}
-      by="endpoint"
-      link={(row) => requestsOf(`${own} ${term("endpoint", text(row, "endpoint"))}`)}
-    />
-  {:else if tab === "instances"}
-    <div class="row">
+  <div class="details">
+    {#if tab === "endpoints"}
       <MetricsTable
-        title="Instances"
+        title="Endpoints"
         about={ownSide}
-        sql={sql.instances}
-        extend={service.instance}
-        by="instance"
-        beside="host"
-        link={(row) => requestsOf(`${own} ${text(row, "filter")}`)}
+        sql={sql.endpoints}
+        by="endpoint"
+        link={(row) => requestsOf(`${own} ${term("endpoint", text(row, "endpoint"))}`)}
       />
-    </div>
-    <div class="charts">
-      {#each usage as chart (chart.title)}<UsagePanel {...chart} />{/each}
-    </div>
-    <SettingHints service={name} />
-  {:else if tab === "dependencies"}
-    <div class="pairs">
-      <MetricsTable
-        title="Callers"
-        about="client-side latency"
-        sql={sql.callers}
-        by="caller"
-        nothing="No callers in this time range"
-        link={peerLink("caller")}
-      />
-      <MetricsTable
-        title="Callees"
-        about="client-side latency"
-        sql={sql.callees}
-        by="callee"
-        nothing="No callees in this time range"
-        link={peerLink("callee")}
-      />
-    </div>
-    {#if timeSeries.data && !isClientSide}<CallerLatency service={name} />{/if}
-  {:else if tab === "network"}
-    <Network sql={sql.network} />
-  {:else}
-    <LatestLogs filter={logFilter} />
-  {/if}
+    {:else if tab === "instances"}
+      <div class="row">
+        <MetricsTable
+          title="Instances"
+          about={ownSide}
+          sql={sql.instances}
+          extend={service.instance}
+          by="instance"
+          beside="host"
+          link={(row) => requestsOf(`${own} ${text(row, "filter")}`)}
+        />
+      </div>
+      <div class="charts">
+        {#each usage as chart (chart.title)}<UsagePanel {...chart} />{/each}
+      </div>
+      <SettingHints service={name} />
+    {:else if tab === "dependencies"}
+      <div class="pairs">
+        <MetricsTable
+          title="Callers"
+          about="client-side latency"
+          sql={sql.callers}
+          by="caller"
+          nothing="No callers in this time range"
+          link={peerLink("caller")}
+        />
+        <MetricsTable
+          title="Callees"
+          about="client-side latency"
+          sql={sql.callees}
+          by="callee"
+          nothing="No callees in this time range"
+          link={peerLink("callee")}
+        />
+      </div>
+      {#if timeSeries.data && !isClientSide}<CallerLatency service={name} />{/if}
+    {:else if tab === "network"}
+      <Network sql={sql.network} />
+    {:else}
+      <LatestLogs filter={logFilter} />
+    {/if}
+  </div>
 {/if}
 
 <style>
@@ -242,6 +250,10 @@
   }
   .tabs {
     display: flex;
+  }
+  /* Otherwise a scrolled page would jump while a tab loads. */
+  .details {
+    min-height: 360px;
   }
   .charts,
   .pairs {

@@ -33,9 +33,7 @@ export const TABS = {
 };
 export type Tab = keyof typeof TABS;
 
-/** The tab that the URL names, or else the first that has content. A pure client has no endpoints. */
-export const chosenTab = (parameter: string, isServer: boolean): Tab =>
-  Object.hasOwn(TABS, parameter) ? (parameter as Tab) : isServer ? "endpoints" : "dependencies";
+export const parseTab = (text: string) => (Object.hasOwn(TABS, text) ? (text as Tab) : undefined);
 
 export const LOG_LINES = 20;
 const POINTS = 120;

@@ -242,7 +242,7 @@ fn pauses(case: &Case) -> Option<Part> {
     text.extend(
         (limit > 0.0).then(|| format!(", with {} of its heap of {} in use", bytes(used), bytes(limit))),
     );
-    let clue = Clue::new(Role::Fault, Cause::GarbageCollection, text, case.service_link());
+    let clue = Clue::new(Role::Fault, Cause::GarbageCollection, text, case.tab_link("instances"));
     let clue = Some(clue.with_chart(usage.chart("Paused", EvidenceUnit::Ratio)));
     Some(Part {
         name: "garbage collection".to_owned(),
@@ -332,7 +332,7 @@ fn pool(case: &Case, own: f64) -> Option<Part> {
         Some(Bottleneck::Workers { width }) => (
             format!("requests queue because it serves only {width} at a time"),
             String::new(),
-            case.service_link(),
+            case.tab_link("dependencies"),
         ),
         None => {
             let usage = measured.as_ref()?;

@@ -56,7 +56,8 @@ pub(super) fn end(case: &Case) -> Option<Clue> {
         1 => format!("it {} at {time}", last.text),
         times => format!("it {} {times} times, last at {time}", last.text),
     };
-    Some(Clue::new(Role::End, cause, text, case.service_link()).about(&last.subject))
+    let link = if cause == Cause::OutOfMemory { case.tab_link("instances") } else { case.service_link() };
+    Some(Clue::new(Role::End, cause, text, link).about(&last.subject))
 }
 
 /// The first of the crashes that follow each other closely until now.
