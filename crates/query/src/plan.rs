@@ -203,11 +203,8 @@ fn plan(
         (plan, budget, notes) = plan_table(source.written_table(range, width, clock))?;
         let days = clock.store.retention.table_days(plan.table).unwrap_or(0);
         notes.push(format!("only the last {days} days are included, because {REASON}"));
-    } else if source.table.is_some() && parts::reads_older_hours(&plan, range, clock) {
-        notes.extend(range.older_hours_notes(plan.table, clock));
-    } else if source.table.is_some() || plan.table.interval != Some(60) || plan.registry.parts.is_empty() {
-        // Otherwise, hourly rollups have what the minutes have lost.
-        notes.extend(range.expiry_note(plan.table, clock));
+    } else {
+        notes.extend(expiry_notes(&plan, source.table.is_some(), range, clock));
     }
     // Otherwise, each part has done so for its own table.
     if plan.registry.parts.is_empty() || Rollup::of(plan.table).is_none() {
@@ -216,6 +213,18 @@ fn plan(
     budget.record_seconds(range.rows(1));
     *statement_budget = budget;
     Ok((plan, notes))
+}
+
+/// Notes on the rows at the start of a range that have expired.
+fn expiry_notes(plan: &Plan, is_interval_named: bool, range: Range, clock: &Clock) -> Vec<String> {
+    if is_interval_named && parts::reads_older_hours(plan, range, clock) {
+        range.older_hours_notes(plan.table, clock).collect()
+    } else if is_interval_named || plan.table.interval != Some(60) || plan.registry.parts.is_empty() {
+        Vec::from_iter(range.expiry_note(plan.table, clock))
+    } else {
+        // Hourly rollups have what the minutes have lost.
+        vec![]
+    }
 }
 
 /// The metrics that `*` and `DESCRIBE` list. A query that selects `value_bits` also gets stale markers and
