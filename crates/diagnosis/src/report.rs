@@ -308,7 +308,7 @@ impl<'a> Report<'a> {
             Vec::from_iter(clues.iter().map(|it| about(root, &it.text, it.link.clone(), it.chart.clone())));
         evidence.truncate(EVIDENCE_MAX - 2);
         if symptom.signal != Signal::Exit {
-            // The charts above the tabs have the server's side, which then shows nothing.
+            // Latency that is added outside the server shows only in the callers' measurements.
             let tab = node.is_outside.then_some(("tab", "dependencies"));
             let link = link("service", root, window, tab.as_slice());
             evidence.push(about(root, &own_figures, link, symptom_chart(node)));

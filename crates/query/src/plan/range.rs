@@ -148,8 +148,10 @@ impl Range {
     pub(super) fn older_hours_notes(self, minutes: &Table, clock: &Clock) -> impl Iterator<Item = String> {
         let days = clock.store.retention.table_days(minutes).unwrap_or(0);
         let unit = if days == 1 { "day" } else { "days" };
-        let note =
-            format!("minutes older than {days} {unit} have expired, so only whole hours are read there");
+        let note = format!(
+            "minutes older than {days} {unit} have expired (retention.minute_metrics), so that part of the \
+             range includes only whole hours"
+        );
         [note].into_iter().chain(Rollup::of(minutes).and_then(|it| self.expiry_note(it.hours, clock)))
     }
 
