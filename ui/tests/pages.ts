@@ -27,7 +27,7 @@ import * as map from "../src/map/map";
 import { serviceHints } from "../src/profiles/profiles";
 import * as service from "../src/services/service";
 import { loadServices } from "../src/services/services";
-import { tagsStatement } from "../src/services/tags";
+import { loadTags } from "../src/services/tags";
 import { names } from "../src/shared/api/catalog";
 import { get, post, query } from "../src/shared/api/client";
 import { changes, diagnose, formerCalls, healthForMap } from "../src/shared/api/diagnosis";
@@ -168,7 +168,7 @@ function uiPages(subjects: Subjects): Record<string, (time: Time) => unknown[]> 
     };
     return [
       query(sql.served),
-      withRows(tagsStatement(name, "_1", time, "")),
+      loadTags(withRows, name, time, ""),
       ...tabs[tab](),
       diagnose(time, signal, name),
       changes(name, time, now(), `${Date.now()}`),

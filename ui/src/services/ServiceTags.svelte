@@ -3,7 +3,7 @@
   import { query } from "../shared/api/client";
   import { createResource } from "../shared/api/resource.svelte";
   import { view } from "../shared/state/view.svelte";
-  import { tags, tagsStatement } from "./tags";
+  import { loadTags } from "./tags";
 
   interface Props {
     service: string;
@@ -14,12 +14,7 @@
   const SHOWN = 12;
 
   const found = createResource(
-    async (signal) => {
-      const { time, filter } = view;
-      const served = await query(tagsStatement(service, "_1", time, filter), signal);
-      if (served.rows.length) return tags(served.rows);
-      return tags((await query(tagsStatement(service, "_0", time, filter), signal)).rows);
-    },
+    (signal) => loadTags((sql) => query(sql, signal), service, view.time, view.filter),
     { live: false },
   );
 </script>

@@ -1,8 +1,8 @@
 /** Resource tags shown on the service page. */
 
-import { text, type Row } from "../shared/api/rows";
+import { text, type Query, type Row } from "../shared/api/rows";
 import { quoted, term } from "../shared/filter/filter";
-import { source, whereLatest } from "../shared/filter/statement";
+import { latest, source, whereClosed, whereLatest } from "../shared/filter/statement";
 import type { Time } from "../shared/state/url";
 
 const TAGS = [
@@ -35,13 +35,23 @@ export interface Tag {
   values: { text: string; filter: string }[];
 }
 
-/** Query for a service's tags, as either server (`_1`) or client (`_0`). */
-export function tagsStatement(name: string, end: "_0" | "_1", time: Time, filter: string): string {
-  const columns = [...TAGS, ...LABELS].map(({ tag }) => `\`${tag}${end}\` AS \`${tag}\``);
-  return `SELECT ${columns.join(", ")}, Sum(request) AS requests
+/**
+ * The tags of a service as a server, or else as a client. Only a service that has just started is worth
+ * reading the open minute.
+ */
+export async function loadTags(query: Query, name: string, time: Time, filter: string): Promise<Tag[]> {
+  for (const end of ["_1", "_0"]) {
+    const own = `auto_service${end} = ${quoted(name)}`;
+    const columns = [...TAGS, ...LABELS].map(({ tag }) => `\`${tag}${end}\` AS \`${tag}\``);
+    for (const where of new Set([whereClosed(latest(time), filter, own), whereLatest(time, filter, own)])) {
+      const { rows } = await query(`SELECT ${columns.join(", ")}, Sum(request) AS requests
 FROM ${source("application_map", filter)}
-${whereLatest(time, filter, `auto_service${end} = ${quoted(name)}`)}
-GROUP BY ALL ORDER BY requests DESC LIMIT ${ROWS_MAX}`;
+${where}
+GROUP BY ALL ORDER BY requests DESC LIMIT ${ROWS_MAX}`);
+      if (rows.length) return tags(rows);
+    }
+  }
+  return [];
 }
 
 export function tags(rows: Row[]): Tag[] {
