@@ -5,6 +5,9 @@ use metaflow_schema::{Table, catalog::TagValue};
 use super::{Layer, Registry, Sql, Writer, derived};
 use crate::{ColumnKind, relation::UNLIMITED};
 
+/// Up to this many copies of an aggregate cost less than a subquery.
+const COPIES_MAX: usize = 2;
+
 /// Everything needed to render the statement.
 pub(crate) struct Plan {
     pub(crate) distinct: bool,
@@ -80,9 +83,7 @@ pub(crate) fn statement(plan: &Plan) -> String {
 
 /// Renders a plan without names or `HAVING`, with a row for each group of IDs.
 pub(crate) fn unmerged(plan: &Plan) -> String {
-    let mut out = Writer::new(&plan.registry, Layer::Groups);
-    out.outputs(plan);
-    out.from(&groups_by_id(plan, Writer::aggregate));
+    let mut out = shared(plan);
     out.order(plan, true);
     out.limit(plan.limit, plan.offset);
     out.out
@@ -107,6 +108,7 @@ fn resolves_names(plan: &Plan) -> bool {
 /// Renders everything except the final `ORDER BY` and `LIMIT`.
 fn layers(plan: &Plan) -> Writer<'_> {
     match (&plan.group, resolves_names(plan)) {
+        (Some(group), false) if has_all_keys(plan, group) && repeats_aggregates(plan) => shared(plan),
         (_, false) => flat(plan),
         (Some(group), true) => grouped(plan, group),
         (None, true) => listed(plan),
@@ -123,6 +125,35 @@ fn flat(plan: &Plan) -> Writer<'_> {
         out.list(group);
     }
     out.having(plan);
+    out
+}
+
+fn has_all_keys(plan: &Plan, group: &[Sql]) -> bool {
+    !group.is_empty() && (0..plan.registry.keys.len()).all(|number| group.contains(&Sql::Key(number)))
+}
+
+/// Whether the columns have many copies of an aggregate, as several percentiles of one latency do.
+fn repeats_aggregates(plan: &Plan) -> bool {
+    let mut uses = vec![0; plan.registry.aggregates.len()];
+    for output in &plan.outputs {
+        output.sql.walk(&mut |part| {
+            if let Sql::Aggregate(number) = part {
+                uses[*number] += 1;
+            }
+        });
+    }
+    uses.into_iter().any(|count: usize| count > COPIES_MAX)
+}
+
+/// Like [`flat`], but an inner query has each aggregate once, because ClickHouse analyzes every copy.
+fn shared(plan: &Plan) -> Writer<'_> {
+    let mut out = Writer::new(&plan.registry, Layer::Groups);
+    out.outputs(plan);
+    out.from(&groups_by_id(plan, Writer::aggregate));
+    if let Some(having) = &plan.having {
+        out.raw(" WHERE ");
+        out.sql(having);
+    }
     out
 }
 
