@@ -218,11 +218,13 @@ async fn a_peer_is_named_although_the_metrics_have_resolved_it() {
             );
             assert_eq!(query_result(&store, &query).await, [["frontend", "backend"]; 2], "{query}");
         }
-        for filter in ["!= 'backend'", "= '10.2.0.1'", "REGEXP '^10'"] {
+        for (filter, rows) in
+            [("= 'backend'", 2), ("!= 'backend'", 0), ("= '10.2.0.1'", 0), ("REGEXP '^10'", 0)]
+        {
             let query = format!(
                 "SELECT auto_service_1 FROM {table} WHERE time >= {START} AND auto_service_1 {filter}"
             );
-            assert_eq!(query_result(&store, &query).await.concat(), [""; 0], "{query}");
+            assert_eq!(query_result(&store, &query).await.concat(), vec!["backend"; rows], "{query}");
         }
     }
     engine.stop().await;

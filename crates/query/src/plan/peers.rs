@@ -68,10 +68,9 @@ impl Planner<'_> {
         // Statements share a preflight for both sides, but the primary key finds only unresolved servers.
         let sides = if self.is_large() && servers.is_none() { sides_of(&columns) } else { SIDES.into() };
         // A long range nearly always has a peer to name, but on several shards it also matters how many.
-        let found = (!is_hourly || self.is_distributed).then(|| evidence(&sides)).and_then(|rows| {
-            let sql = rows.preflight(is_hourly);
-            NameableLinks::parse(self.budget.preflight(&self.clock.store, sql, &rows.conditions())?)
-        });
+        let found = (!is_hourly || self.is_distributed)
+            .then(|| self.nameable_links(&evidence(&sides), &columns, is_hourly))
+            .flatten();
         columns.retain(|column| found.is_none_or(|it| it.has(column.side)));
         if columns.is_empty() {
             return (filter, None);
@@ -82,6 +81,19 @@ impl Planner<'_> {
         let mut terms = vec![];
         filter.iter().for_each(|filter| key_conditions(table, filter, &mut terms));
         (filter.map(|filter| Sql::all(terms.into_iter().chain([filter]).collect())), Some(peers))
+    }
+
+    /// `None` until the preflights have run.
+    fn nameable_links(&self, rows: &Evidence, tags: &[&Column], is_hourly: bool) -> Option<NameableLinks> {
+        let run = |sql| self.budget.preflight(&self.clock.store, sql, &rows.conditions());
+        let needs_clients = sides_of(tags).contains(&SIDES[0]);
+        if !needs_clients
+            && let Some(sql) = rows.count_unresolved_servers()
+            && run(sql)? == "0"
+        {
+            return Some(NameableLinks::NONE);
+        }
+        NameableLinks::parse(run(rows.preflight(is_hourly))?)
     }
 
     /// Logs are larger than their metrics and may be sampled, so their peers are looked up in the metrics.

@@ -47,6 +47,8 @@ const COPIED_LINKS_MAX: u64 = 10_000;
 pub(crate) struct NameableLinks([u64; 2]);
 
 impl NameableLinks {
+    pub(crate) const NONE: Self = Self([0, 0]);
+
     pub(crate) fn parse(result: &str) -> Option<Self> {
         let (clients, servers) = result.split_once(' ')?;
         Some(Self([clients.parse().ok()?, servers.parse().ok()?]))
@@ -227,6 +229,25 @@ impl Evidence {
         )
     }
 
+    /// If the rows are those of some services, a preflight that returns 0 if none of their servers is
+    /// unresolved in any row. That is usual, and takes half as long to find out as [`Self::preflight`].
+    pub(crate) fn count_unresolved_servers(&self) -> Option<String> {
+        let servers = text(self.servers.as_ref().filter(|it| selects_only_names(it))?);
+        let (links, evidence) = (self.has_link(), self.source(LINK_COLUMNS));
+        Some(format!(
+            "SELECT toString(count()) FROM {} WHERE {links} AND {} \
+             AND server_key IN (SELECT server_key FROM {evidence} WHERE {links} AND {servers})",
+            name(self.unnamed.as_ref().map_or(self.table, |it| it.table)),
+            text(&is_unresolved(SIDES[1])),
+        ))
+    }
+
+    /// The condition that a row is in the range and has a link.
+    fn has_link(&self) -> String {
+        // Spans have no keys, and their 0 among the servers would match most blocks.
+        format!("{} AND client_key > {ANY_CLIENT_KEY}", self.range())
+    }
+
     /// A query for aggregates of each unambiguous `link`. It ends with a `HAVING` clause.
     fn links(&self, link: &str, aggregates: &str, aliases: Option<&str>) -> String {
         let [one_client, one_server] = SIDES.map(|side| {
@@ -247,8 +268,7 @@ impl Evidence {
             format!("toUInt32(intDiv(toUnixTimestamp(time) + start_second {sign} {BOUNDARY_SECONDS}, 60))")
         });
         let by_minute = format!("ARRAY JOIN arrayDistinct([{}]) AS minute", minutes.join(", "));
-        // Spans have no keys, and their 0 among the servers would match most blocks.
-        let links = format!("{} AND client_key > {ANY_CLIENT_KEY}", self.range());
+        let links = self.has_link();
         let (table, mut filter) = (self.source(columns), links.clone());
         if let Some(servers) = &self.servers {
             let keys_of =
